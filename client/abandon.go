@@ -12,7 +12,10 @@ import (
 // maxRangePages bounds the DescribeTopic calls of hasGroupPassedMerge.
 const maxRangePages = 100
 
-// abandonUncommitted rewinds to the last commit after other members have waited a whole session for one. That is enough to reassign a range, but not after a merge: the merged range is assigned only when both parents are committed, and two members that each wait for more records before committing deadlock. One of them then leaves the group until the group has passed the merge.
+// abandonUncommitted rewinds to the last commit after other members have waited a whole session for
+// one. That is enough to reassign a range, but not after a merge: the merged range is assigned only
+// when both parents are committed, and two members that each wait for more records before
+// committing deadlock. One of them then leaves the group until the group has passed the merge.
 func (m *Member) abandonUncommitted(ctx context.Context, current *membership) {
 	m.rewindPosition(current)
 	if m.commits != m.stalledAt {
@@ -34,7 +37,8 @@ func (m *Member) abandonUncommitted(ctx context.Context, current *membership) {
 	}
 }
 
-// hasGroupPassedMerge reports whether the group has no position left in a retired range, or has no members.
+// hasGroupPassedMerge reports whether the group has no position left in a retired range, or has no
+// members.
 func (m *Member) hasGroupPassedMerge(ctx context.Context) bool {
 	ctx, cancel := context.WithTimeout(ctx, m.client.cfg.RequestTimeout)
 	defer cancel()
@@ -52,7 +56,8 @@ func (m *Member) hasGroupPassedMerge(ctx context.Context) bool {
 			return false
 		}
 		for _, r := range t.GetRanges() {
-			if r.GetState() != malachiv1.Range_ACTIVE && slices.ContainsFunc(g.GetPositions(), func(p *malachiv1.GroupPositionInfo) bool { return p.GetRange() == r.GetId() }) {
+			if r.GetState() != malachiv1.Range_ACTIVE && slices.ContainsFunc(g.GetPositions(),
+				func(p *malachiv1.GroupPositionInfo) bool { return p.GetRange() == r.GetId() }) {
 				return false
 			}
 		}

@@ -43,11 +43,14 @@ func (i *instant) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &http.Response{StatusCode: http.StatusOK, ProtoMajor: 1, ProtoMinor: 1, Request: r, ContentLength: int64(len(out)),
-		Header: http.Header{"Content-Type": {"application/proto"}}, Body: io.NopCloser(bytes.NewReader(out))}, nil
+	return &http.Response{
+		StatusCode: http.StatusOK, ProtoMajor: 1, ProtoMinor: 1, Request: r, ContentLength: int64(len(out)),
+		Header: http.Header{"Content-Type": {"application/proto"}}, Body: io.NopCloser(bytes.NewReader(out)),
+	}, nil
 }
 
-// Allocations are per batch, not per record: with 2,000 records in a batch some hundreds of allocations for the call vanish.
+// Allocations are per batch, not per record: with 2,000 records in a batch some hundreds of
+// allocations for the call vanish.
 func TestProduceAllocatesPerBatch(t *testing.T) {
 	net := &instant{}
 	c := open(t, "http://instant", func(cfg *Config) { cfg.HTTPClient, cfg.Lanes = &http.Client{Transport: net}, 1 })
@@ -105,7 +108,8 @@ func BenchmarkProduceAsync(b *testing.B) {
 			b.ReportAllocs()
 			b.ResetTimer()
 			for i := range b.N {
-				if err := c.ProduceAsync(b.Context(), "t", Record{Key: keys[i%1000], Value: value}, func(Result) {}); err != nil {
+				if err := c.ProduceAsync(b.Context(), "t", Record{Key: keys[i%1000], Value: value},
+					func(Result) {}); err != nil {
 					b.Fatal(err)
 				}
 			}
@@ -117,7 +121,8 @@ func BenchmarkProduceAsync(b *testing.B) {
 	}
 	for _, max := range []int{10, 100, 512} {
 		for _, compression := range []string{CompressionNone, CompressionS2} {
-			run(fmt.Sprintf("instant/%d/%s", max, compression), "http://instant", max, &http.Client{Transport: &instant{}}, compression)
+			run(fmt.Sprintf("instant/%d/%s", max, compression), "http://instant", max,
+				&http.Client{Transport: &instant{}}, compression)
 			f := newFake(0)
 			f.forget = true
 			run(fmt.Sprintf("loopback/%d/%s", max, compression), f.serve(b), max, nil, compression)

@@ -21,7 +21,8 @@ type ServerChange struct {
 	Server string
 	// Err is why the broker is unreachable, or nil if it has recovered.
 	Err error
-	// Next is the base URL of the broker that the client fails over to. It is empty if there is none and the client retries Server.
+	// Next is the base URL of the broker that the client fails over to. It is empty if there is
+	// none and the client retries Server.
 	Next string
 }
 
@@ -30,9 +31,11 @@ const (
 	maxBrokers = 256
 	// minProbeDelay and maxProbeDelay bound the backoff between probes of an unreachable broker.
 	minProbeDelay, maxProbeDelay = 500 * time.Millisecond, time.Minute
-	// isolatedPenalty is how long other brokers are preferred to one that cannot reach the metadata.
+	// isolatedPenalty is how long other brokers are preferred to one that cannot reach the
+	// metadata.
 	isolatedPenalty = 3 * time.Second
-	// maxFailedProbes is the number of consecutive failures after which a discovered broker is removed.
+	// maxFailedProbes is the number of consecutive failures after which a discovered broker is
+	// removed.
 	maxFailedProbes = 12
 	// probeTimeout bounds one probe of an unreachable broker.
 	probeTimeout = 5 * time.Second
@@ -56,7 +59,8 @@ type server struct {
 	probing      bool
 }
 
-// brokers lists the configured brokers, followed by the discovered ones. While there is an alternative, an unreachable broker gets no application calls until a background probe succeeds.
+// brokers lists the configured brokers, followed by the discovered ones. While there is an
+// alternative, an unreachable broker gets no application calls until a background probe succeeds.
 type brokers struct {
 	dial     func(base string) *server
 	run      func(func(context.Context)) // in the background
@@ -186,7 +190,8 @@ func (b *brokers) markReachable(s *server) {
 	}
 }
 
-// recordFailure records a failed call. A broker that responds UNAVAILABLE may still serve other calls, so it is only avoided briefly.
+// recordFailure records a failed call. A broker that responds UNAVAILABLE may still serve other
+// calls, so it is only avoided briefly.
 func (b *brokers) recordFailure(s *server, e *Error) {
 	if e.local {
 		b.markUnreachable(s, e)
@@ -245,7 +250,8 @@ func (b *brokers) maybeProbeLocked(s *server) {
 		defer cancel()
 		err := s.ping(ctx, probeTimeout)
 		ce, ok := errors.AsType[*connect.Error](err)
-		back := err == nil || ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable // it rejected the empty topic name
+		// It rejected the empty topic name.
+		back := err == nil || ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable
 		if wrong, ok := errors.AsType[*wrongClusterError](err); ok && b.mayBeRestored(s) {
 			back = b.pin.followRestore(ctx, s, wrong.got)
 		}
@@ -268,7 +274,9 @@ func (b *brokers) maybeProbeLocked(s *server) {
 func (b *brokers) mayBeRestored(s *server) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	return slices.Contains(b.all[:b.configured], s) && !slices.ContainsFunc(b.all, func(o *server) bool { return o.failures == 0 })
+	return slices.Contains(b.all[:b.configured], s) && !slices.ContainsFunc(b.all, func(o *server) bool {
+		return o.failures == 0
+	})
 }
 
 // maybeRemoveLocked removes a discovered broker after maxFailedProbes failures.
@@ -322,12 +330,14 @@ func (w *monitoredStream) Receive(msg any) error {
 	return w.recordResult(err)
 }
 
-// hungAfter is how long a call must have waited before an expired deadline counts against the broker.
+// hungAfter is how long a call must have waited before an expired deadline counts against the
+// broker.
 const hungAfter = time.Second
 
 // recordResult records a retryable err against the broker, and returns err.
 func (w *monitoredStream) recordResult(err error) error {
-	if err == nil || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) && time.Since(w.began) < hungAfter {
+	if err == nil || errors.Is(err, context.Canceled) ||
+		errors.Is(err, context.DeadlineExceeded) && time.Since(w.began) < hungAfter {
 		return err
 	}
 	if e := AsError("call", err); e.Temporary() {

@@ -28,7 +28,8 @@ func (a *away) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// TestFailoverToDiscoveredBroker: a client that was given one broker writes and reads on when that one dies, and says who is asked. When it is back, that is said too.
+// TestFailoverToDiscoveredBroker: a client that was given one broker writes and reads on when that
+// one dies, and says who is asked. When it is back, that is said too.
 func TestFailoverToDiscoveredBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f, a := newFake(0), &away{}
@@ -68,7 +69,8 @@ func TestFailoverToDiscoveredBroker(t *testing.T) {
 	}
 }
 
-// TestConsumerDiscoversBrokers: a reader that begins at a cursor asks a broker nothing before it reads, but for who else is there.
+// TestConsumerDiscoversBrokers: a reader that begins at a cursor asks a broker nothing before it
+// reads, but for who else is there.
 func TestConsumerDiscoversBrokers(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f, a := newFake(0), &away{}
@@ -100,14 +102,16 @@ func TestConsumerDiscoversBrokers(t *testing.T) {
 	}
 }
 
-// TestNoBrokerWithoutTLS: whoever was given https:// sends nothing in the clear because a broker names such an address.
+// TestNoBrokerWithoutTLS: whoever was given https:// sends nothing in the clear because a broker
+// names such an address.
 func TestNoBrokerWithoutTLS(t *testing.T) {
 	c, err := New(Config{Servers: []string{"HTTPS://a:1"}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	c.brokers.addDiscovered([]string{"http://b:1", "https://c:1", "ftp://d:1"})
-	if c.brokers.findHealthy("http://b:1") != nil || c.brokers.findHealthy("https://c:1") == nil || len(c.brokers.all) != 2 {
+	if c.brokers.findHealthy("http://b:1") != nil || c.brokers.findHealthy("https://c:1") == nil ||
+		len(c.brokers.all) != 2 {
 		t.Errorf("%d brokers are known", len(c.brokers.all))
 	}
 	if err := c.Close(t.Context()); err != nil {
@@ -115,7 +119,8 @@ func TestNoBrokerWithoutTLS(t *testing.T) {
 	}
 }
 
-// TestUnresolvedLatestResumesAtStartTime: a consumer of what is new that ended before a broker answered goes on at the time when it began, not at the oldest record.
+// TestUnresolvedLatestResumesAtStartTime: a consumer of what is new that ended before a broker
+// answered goes on at the time when it began, not at the oldest record.
 func TestUnresolvedLatestResumesAtStartTime(t *testing.T) {
 	f := newFake(0)
 	a := &away{}
@@ -172,7 +177,8 @@ func TestDataLossIsLoggedByDefault(t *testing.T) {
 	}
 }
 
-// TestFailoverFromUnavailableBroker: a client that was given one broker, which is cut off from the others and refuses, goes to those that it has named.
+// TestFailoverFromUnavailableBroker: a client that was given one broker, which is cut off from the
+// others and refuses, goes to those that it has named.
 func TestFailoverFromUnavailableBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	alone, f := newFake(0), newFake(0)
@@ -214,7 +220,8 @@ func TestReadDoesNotFailOverToAPausedBroker(t *testing.T) {
 	}
 }
 
-// TestAdminCallsAvoidHungBroker: a broker that takes connections and never answers costs an administrative call its time once, and not each of them.
+// TestAdminCallsAvoidHungBroker: a broker that takes connections and never answers costs an
+// administrative call its time once, and not each of them.
 func TestAdminCallsAvoidHungBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	l, err := net.Listen("tcp", "127.0.0.1:0") // the system accepts, nobody answers
@@ -222,7 +229,9 @@ func TestAdminCallsAvoidHungBroker(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = l.Close() }()
-	c := open(t, "http://"+l.Addr().String(), func(cfg *Config) { cfg.Servers = append(cfg.Servers, newFake(0).serve(t)) })
+	c := open(t, "http://"+l.Addr().String(), func(cfg *Config) {
+		cfg.Servers = append(cfg.Servers, newFake(0).serve(t))
+	})
 	call := func() error {
 		ctx, cancel := context.WithTimeout(t.Context(), hungAfter+100*time.Millisecond)
 		defer cancel()
@@ -232,12 +241,14 @@ func TestAdminCallsAvoidHungBroker(t *testing.T) {
 	if err := call(); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("the first call: %v", err)
 	}
-	if err := call(); connect.CodeOf(err) != connect.CodeUnimplemented { // so says the other one, which has no such calls
+	if err := call(); connect.CodeOf(err) != connect.CodeUnimplemented {
+		// So says the other one, which has no such calls.
 		t.Errorf("the second call: %v", err)
 	}
 }
 
-// TestConsumerIsUsedAgain: each iteration to the end has an end of its own, and Close ends one that waits.
+// TestConsumerIsUsedAgain: each iteration to the end has an end of its own, and Close ends one that
+// waits.
 func TestConsumerIsUsedAgain(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), nil)

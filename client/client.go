@@ -1,16 +1,27 @@
-// Package client is Malachi's Go SDK. It produces records to topics and consumes them by opaque cursor or in consumer groups.
+// Package client is Malachi's Go SDK. It produces records to topics and consumes them by opaque
+// cursor or in consumer groups.
 //
-// Create one Client and share it: it is safe for concurrent use. It owns its connections and one goroutine per busy lane, and Close releases them. The client persists nothing, so a record is durable only once its result reports success.
+// Create one Client and share it: it is safe for concurrent use. It owns its connections and one
+// goroutine per busy lane, and Close releases them. The client persists nothing, so a record is
+// durable only once its result reports success.
 //
 // # Producing
 //
-// Produce waits for the result, and ProduceAsync passes it to a callback. Records are batched per lane. A lane is an idempotent producer for one part of the keyspace, with a random producer ID, increasing sequence numbers and one batch in flight. Records with the same key are therefore stored in submission order, even across retries. The next batch fills while one is in flight, and Config.Linger adds a further wait.
+// Produce waits for the result, and ProduceAsync passes it to a callback. Records are batched per
+// lane. A lane is an idempotent producer for one part of the keyspace, with a random producer ID,
+// increasing sequence numbers and one batch in flight. Records with the same key are therefore
+// stored in submission order, even across retries. The next batch fills while one is in flight, and
+// Config.Linger adds a further wait.
 //
-// The client retries temporary failures until Config.DeliveryTimeout, and brokers deduplicate these retries. An error that matches ErrOutcomeUnknown means that the record may have been stored, so producing it again can create a duplicate.
+// The client retries temporary failures until Config.DeliveryTimeout, and brokers deduplicate these
+// retries. An error that matches ErrOutcomeUnknown means that the record may have been stored, so
+// producing it again can create a duplicate.
 //
 // # Consuming
 //
-// Consume returns a Consumer: Records iterates over the topic, and Cursor is the position after the last record yielded. ConsumeGroup returns a Member, which shares the topic with the other members of its group and commits its position to the cluster.
+// Consume returns a Consumer: Records iterates over the topic, and Cursor is the position after the
+// last record yielded. ConsumeGroup returns a Member, which shares the topic with the other members
+// of its group and commits its position to the cluster.
 package client
 
 import (
@@ -53,38 +64,58 @@ const (
 
 // Config configures a Client. Only Servers is required.
 type Config struct {
-	// Servers lists bootstrap brokers as base URLs, such as "http://127.0.0.1:4040", or as host:port (https if TLS is set). Any broker accepts any call. The client discovers the other brokers and fails over between them. If any URL is https, it never connects without TLS. It stays in the cluster that responds first, or in one restored from it at these addresses.
+	// Servers lists bootstrap brokers as base URLs, such as "http://127.0.0.1:4040", or as
+	// host:port (https if TLS is set). Any broker accepts any call. The client discovers the other
+	// brokers and fails over between them. If any URL is https, it never connects without TLS. It
+	// stays in the cluster that responds first, or in one restored from it at these addresses.
 	Servers []string
-	// DisableDiscovery restricts the client to Servers, for example behind a tunnel or a load balancer.
+	// DisableDiscovery restricts the client to Servers, for example behind a tunnel or a load
+	// balancer.
 	DisableDiscovery bool
-	// OnServerChange, if not nil, is called when a broker becomes unreachable or recovers. It runs concurrently on the client's goroutines and must not block on the client.
+	// OnServerChange, if not nil, is called when a broker becomes unreachable or recovers. It runs
+	// concurrently on the client's goroutines and must not block on the client.
 	OnServerChange func(ServerChange)
-	// Lanes is the number of concurrent batches per topic for keyed records; keyless records get as many again. The default is 4 and the maximum 64. The client rounds it up to a power of two, and raises it to match the topic's ranges, also after splits.
+	// Lanes is the number of concurrent batches per topic for keyed records; keyless records get as
+	// many again. The default is 4 and the maximum 64. The client rounds it up to a power of two,
+	// and raises it to match the topic's ranges, also after splits.
 	Lanes int
-	// KeylessInOrder sends all keyless records of a topic to one range, which preserves their order. By default they are spread over the ranges. If Lanes is also 1, all records of a range keep their order until the range is merged.
+	// KeylessInOrder sends all keyless records of a topic to one range, which preserves their
+	// order. By default they are spread over the ranges. If Lanes is also 1, all records of a range
+	// keep their order until the range is merged.
 	KeylessInOrder bool
-	// Linger is how long a batch waits for more records after its first. With 0, a batch is sent as soon as its lane has none in flight.
+	// Linger is how long a batch waits for more records after its first. With 0, a batch is sent as
+	// soon as its lane has none in flight.
 	Linger time.Duration
 	// MaxBatchRecords limits the records in a batch: 1 to 65536, default 8192.
 	MaxBatchRecords int
-	// MaxBatchBytes limits the uncompressed size of a batch: 1 KiB to 7 MiB, default 1 MiB. A single record may exceed it.
+	// MaxBatchBytes limits the uncompressed size of a batch: 1 KiB to 7 MiB, default 1 MiB. A
+	// single record may exceed it.
 	MaxBatchBytes int
-	// Compression is "none", "s2" or "zstd". The default is s2, which saves more I/O time than it costs. A batch that does not shrink is sent uncompressed.
+	// Compression is "none", "s2" or "zstd". The default is s2, which saves more I/O time than it
+	// costs. A batch that does not shrink is sent uncompressed.
 	Compression string
-	// MaxBufferedBytes limits the size of queued and in-flight records, counting 64 extra bytes each: at least 2 MiB, default 64 MiB. At the limit, Produce and ProduceAsync block until there is room or their context ends.
+	// MaxBufferedBytes limits the size of queued and in-flight records, counting 64 extra bytes
+	// each: at least 2 MiB, default 64 MiB. At the limit, Produce and ProduceAsync block until
+	// there is room or their context ends.
 	MaxBufferedBytes int
-	// MaxBufferedRecords limits the number of queued and in-flight records. The default is 1,000,000.
+	// MaxBufferedRecords limits the number of queued and in-flight records. The default is
+	// 1,000,000.
 	MaxBufferedRecords int
-	// RequestTimeout bounds one attempt of a call, not counting the wait of a long poll. The default is 10 s. The client fails over sooner from a broker that fails a health check.
+	// RequestTimeout bounds one attempt of a call, not counting the wait of a long poll. The
+	// default is 10 s. The client fails over sooner from a broker that fails a health check.
 	RequestTimeout time.Duration
-	// DeliveryTimeout bounds the time from a batch's first record to its result, including queueing and retries. It also bounds how long a consumer retries. The default is 2 min.
+	// DeliveryTimeout bounds the time from a batch's first record to its result, including queueing
+	// and retries. It also bounds how long a consumer retries. The default is 2 min.
 	DeliveryTimeout time.Duration
-	// MinBackoff and MaxBackoff bound the jittered exponential backoff between attempts. The defaults are 20 ms and 2 s. A longer retry delay from the broker takes precedence.
+	// MinBackoff and MaxBackoff bound the jittered exponential backoff between attempts. The
+	// defaults are 20 ms and 2 s. A longer retry delay from the broker takes precedence.
 	MinBackoff time.Duration
 	MaxBackoff time.Duration
-	// TLS configures https connections; nil trusts the system's CAs. The client does not modify it. It cannot be combined with HTTPClient.
+	// TLS configures https connections; nil trusts the system's CAs. The client does not modify it.
+	// It cannot be combined with HTTPClient.
 	TLS *tls.Config
-	// HTTPClient replaces the default HTTP/1.1 client, for proxies or tests. Its Timeout must be 0 or exceed RequestTimeout plus the longest poll. Close does not close its connections.
+	// HTTPClient replaces the default HTTP/1.1 client, for proxies or tests. Its Timeout must be 0
+	// or exceed RequestTimeout plus the longest poll. Close does not close its connections.
 	HTTPClient *http.Client
 }
 
@@ -139,7 +170,8 @@ func (c Config) Validate() error {
 	}
 	for _, s := range c.Servers {
 		u, err := url.Parse(c.baseURL(s))
-		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery != "" || u.Fragment != "" {
+		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery != "" ||
+			u.Fragment != "" {
 			bad("client config: server %.200q: want host:port, http://host:port or https://host:port", s)
 		}
 	}
@@ -212,9 +244,14 @@ func New(cfg Config) (*Client, error) {
 	}
 	ctx, abort := context.WithCancel(context.Background())
 	c := &Client{
-		cfg: cfg, codec: compression, abort: abort, close: func() {}, topics: map[string]*topic{},
-		bytes: semaphore.NewWeighted(int64(cfg.MaxBufferedBytes)), records: semaphore.NewWeighted(int64(cfg.MaxBufferedRecords)),
-		bufs: sync.Pool{New: func() any { return new(pendingBatch) }},
+		cfg:     cfg,
+		codec:   compression,
+		abort:   abort,
+		close:   func() {},
+		topics:  map[string]*topic{},
+		bytes:   semaphore.NewWeighted(int64(cfg.MaxBufferedBytes)),
+		records: semaphore.NewWeighted(int64(cfg.MaxBufferedRecords)),
+		bufs:    sync.Pool{New: func() any { return new(pendingBatch) }},
 	}
 	c.onClose = func(f func()) func() bool { return context.AfterFunc(ctx, f) }
 	c.start = func(run func(context.Context)) { c.lanes.Go(func() { run(ctx) }) }
@@ -232,8 +269,13 @@ func New(cfg Config) (*Client, error) {
 	dial := func(base string) *server {
 		conn := connecthttp.NewTransport(pin, base, options...)
 		callers := connect.NewClient(conn)
-		return &server{base: base, conn: conn, produce: malachiv1connect.NewProduceServiceClient(callers), fetch: malachiv1connect.NewFetchServiceClient(callers),
-			groups: malachiv1connect.NewGroupServiceClient(callers)}
+		return &server{
+			base:    base,
+			conn:    conn,
+			produce: malachiv1connect.NewProduceServiceClient(callers),
+			fetch:   malachiv1connect.NewFetchServiceClient(callers),
+			groups:  malachiv1connect.NewGroupServiceClient(callers),
+		}
 	}
 	c.brokers = &brokers{dial: dial, run: c.start, onChange: cfg.OnServerChange, pin: pin, fixed: cfg.DisableDiscovery}
 	for _, base := range cfg.Servers {
@@ -246,19 +288,23 @@ func New(cfg Config) (*Client, error) {
 	}
 	c.brokers.configured = len(cfg.Servers)
 	answering := connect.NewClient(failoverTransport{c.brokers})
-	c.admin, c.groups = malachiv1connect.NewAdminServiceClient(answering), malachiv1connect.NewGroupServiceClient(answering)
+	c.admin, c.groups = malachiv1connect.NewAdminServiceClient(answering),
+		malachiv1connect.NewGroupServiceClient(answering)
 	return c, nil
 }
 
-// newHTTPTransport uses only HTTP/1.1, which is about twice as fast as HTTP/2 for unary calls with large bodies.
+// newHTTPTransport uses only HTTP/1.1, which is about twice as fast as HTTP/2 for unary calls with
+// large bodies.
 func newHTTPTransport(secure *tls.Config) *http.Transport {
 	var t *http.Transport
 	if of, ok := http.DefaultTransport.(*http.Transport); ok {
 		t = of.Clone()
 	} else { // the program has wrapped it
 		t = &http.Transport{
-			Proxy: http.ProxyFromEnvironment, DialContext: (&net.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}).DialContext,
-			IdleConnTimeout: 90 * time.Second, TLSHandshakeTimeout: 10 * time.Second,
+			Proxy:               http.ProxyFromEnvironment,
+			DialContext:         (&net.Dialer{Timeout: 30 * time.Second, KeepAlive: 30 * time.Second}).DialContext,
+			IdleConnTimeout:     90 * time.Second,
+			TLSHandshakeTimeout: 10 * time.Second,
 		}
 	}
 	t.TLSClientConfig = secure.Clone() // nil stays nil
@@ -272,13 +318,16 @@ func newHTTPTransport(secure *tls.Config) *http.Transport {
 	return t
 }
 
-// Admin returns the generated client for topics, segments and the cluster. Each call goes to a healthy broker and is not retried. It returns Connect errors, which AsError converts.
+// Admin returns the generated client for topics, segments and the cluster. Each call goes to a
+// healthy broker and is not retried. It returns Connect errors, which AsError converts.
 func (c *Client) Admin() malachiv1connect.AdminServiceClient { return c.admin }
 
-// Groups returns the generated client for consumer groups, which behaves like Admin. To consume as a member, use ConsumeGroup.
+// Groups returns the generated client for consumer groups, which behaves like Admin. To consume as
+// a member, use ConsumeGroup.
 func (c *Client) Groups() malachiv1connect.GroupServiceClient { return c.groups }
 
-// Flush sends all buffered records and waits until each has a result. Failures go to the callers of Produce and ProduceAsync: Flush returns only the error of ctx.
+// Flush sends all buffered records and waits until each has a result. Failures go to the callers of
+// Produce and ProduceAsync: Flush returns only the error of ctx.
 func (c *Client) Flush(ctx context.Context) error {
 	var waits []<-chan struct{}
 	c.mu.Lock()
@@ -296,7 +345,10 @@ func (c *Client) Flush(ctx context.Context) error {
 	return nil
 }
 
-// Close rejects new records with ErrClosed, flushes, and stops the client's goroutines and connections. If ctx ends first, Close returns its error, and the remaining records fail with ErrClosed, plus ErrOutcomeUnknown if they were sent. The goroutines have exited in either case. A second Close returns nil.
+// Close rejects new records with ErrClosed, flushes, and stops the client's goroutines and
+// connections. If ctx ends first, Close returns its error, and the remaining records fail with
+// ErrClosed, plus ErrOutcomeUnknown if they were sent. The goroutines have exited in either case. A
+// second Close returns nil.
 func (c *Client) Close(ctx context.Context) error {
 	c.closed.Store(true)
 	err := c.Flush(ctx)
@@ -307,7 +359,8 @@ func (c *Client) Close(ctx context.Context) error {
 	return err
 }
 
-// topicFor finds or opens a topic's lanes. Opening is shared, and one caller's cancellation does not affect the others.
+// topicFor finds or opens a topic's lanes. Opening is shared, and one caller's cancellation does
+// not affect the others.
 func (c *Client) topicFor(ctx context.Context, name string) (*topic, error) {
 	c.mu.Lock()
 	t := c.topics[name]

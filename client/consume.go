@@ -16,25 +16,31 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ConsumeConfig configures a Consumer. The zero value starts at the earliest record and follows the topic.
+// ConsumeConfig configures a Consumer. The zero value starts at the earliest record and follows the
+// topic.
 type ConsumeConfig struct {
 	// From is the start position.
 	From Start
-	// MaxRecords limits the records in a page: up to 100,000, default 10,000. A page consists of whole batches, and its first batch may exceed the limit.
+	// MaxRecords limits the records in a page: up to 100,000, default 10,000. A page consists of
+	// whole batches, and its first batch may exceed the limit.
 	MaxRecords int
-	// MaxBytes limits the size of a page: up to 8 MiB, default 4 MiB. The first batch may exceed the limit. A consumer buffers two pages.
+	// MaxBytes limits the size of a page: up to 8 MiB, default 4 MiB. The first batch may exceed
+	// the limit. A consumer buffers two pages.
 	MaxBytes int
-	// Wait is the long-poll duration: up to 60 s, default 4 s. It adds no latency, because the broker responds as soon as records arrive.
+	// Wait is the long-poll duration: up to 60 s, default 4 s. It adds no latency, because the
+	// broker responds as soon as records arrive.
 	Wait time.Duration
 	// ExitAtEnd ends the iteration after the records that were acknowledged before it began.
 	ExitAtEnd bool
-	// Until ends the iteration at a position, which is resolved when the iteration begins. The zero value means no end.
+	// Until ends the iteration at a position, which is resolved when the iteration begins. The zero
+	// value means no end.
 	Until Start
 	// IDs fills in Record.ID for deduplication, at a small cost per record.
 	IDs bool
 	// FailOnGap ends the iteration with an error instead of skipping expired or lost records.
 	FailOnGap bool
-	// OnGap is called on the loop's goroutine for each gap, before the next record. If it is nil, lost records cause a warning in the default logger of log/slog.
+	// OnGap is called on the loop's goroutine for each gap, before the next record. If it is nil,
+	// lost records cause a warning in the default logger of log/slog.
 	OnGap func(Gap)
 }
 
@@ -48,10 +54,12 @@ type Gap struct {
 	Range string
 }
 
-// BatchError reports a stored batch that fails verification or decoding. Continuing the loop skips the batch.
+// BatchError reports a stored batch that fails verification or decoding. Continuing the loop skips
+// the batch.
 type BatchError struct {
 	Topic string
-	// Base is the batch's first offset in its range, and Records is its record count. Both are 0 if the header is corrupt.
+	// Base is the batch's first offset in its range, and Records is its record count. Both are 0 if
+	// the header is corrupt.
 	Base    storage.Offset
 	Records uint32
 	// Err wraps ErrCorrupt, ErrInvalid, ErrTooLarge or ErrNewerFormat.
@@ -84,12 +92,14 @@ type Consumer struct {
 	failedAt  time.Time // last failed fetch; owned by the fetch goroutine
 }
 
-// Consume creates a consumer without any I/O. Its error lists every problem, and wraps ErrInvalid or ErrTooLarge.
+// Consume creates a consumer without any I/O. Its error lists every problem, and wraps ErrInvalid
+// or ErrTooLarge.
 func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error) {
 	var errs []error
 	within := func(name string, v, high int64) {
 		if v < 0 || v > high {
-			errs = append(errs, fmt.Errorf("consume %s: %s is %d, want 0 to %d: %w", topicName, name, v, high, storage.ErrInvalid))
+			errs = append(errs, fmt.Errorf("consume %s: %s is %d, want 0 to %d: %w",
+				topicName, name, v, high, storage.ErrInvalid))
 		}
 	}
 	within("MaxRecords", int64(cfg.MaxRecords), 100_000)
@@ -118,9 +128,12 @@ func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error)
 	return &Consumer{client: c, topic: topicName, cfg: cfg, start: start, cursor: cursor, done: done}, nil
 }
 
-// Cursor returns the exact position after the last record yielded. A consumer that starts there neither skips nor repeats a record.
+// Cursor returns the exact position after the last record yielded. A consumer that starts there
+// neither skips nor repeats a record.
 //
-// Before the first response, it is empty for Earliest, and for Latest it encodes the local time of the first call of Records. Only this SDK accepts it; CursorAtPage returns a cursor for any client.
+// Before the first response, it is empty for Earliest, and for Latest it encodes the local time of
+// the first call of Records. Only this SDK accepts it; CursorAtPage returns a cursor for any
+// client.
 func (c *Consumer) Cursor() string {
 	if c.start != nil {
 		return formatStart(c.start, c.began)
@@ -132,12 +145,15 @@ func (c *Consumer) Cursor() string {
 	return formatToken(c.cursor, done)
 }
 
-// CursorAtPage returns the broker's cursor for the start of the current page. Resuming there redelivers the records already yielded from that page.
+// CursorAtPage returns the broker's cursor for the start of the current page. Resuming there
+// redelivers the records already yielded from that page.
 func (c *Consumer) CursorAtPage() string { return c.cursor }
 
-// Records yields records, and waits for new ones until ctx ends. Keys, values and header values are read-only. They remain valid, and keep their page in memory.
+// Records yields records, and waits for new ones until ctx ends. Keys, values and header values are
+// read-only. They remain valid, and keep their page in memory.
 //
-// Temporary failures are retried for DeliveryTimeout. Any yielded error, including that of ctx, ends the iteration, except a *BatchError. Calling Records again resumes at Cursor.
+// Temporary failures are retried for DeliveryTimeout. Any yielded error, including that of ctx,
+// ends the iteration, except a *BatchError. Calling Records again resumes at Cursor.
 func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
 		c.saveBatchProgress()
@@ -179,7 +195,8 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 	}
 }
 
-// resolveStart converts the start position into a broker cursor. Every later position then has a token, and the broker knows what was delivered when it computes gaps.
+// resolveStart converts the start position into a broker cursor. Every later position then has a
+// token, and the broker knows what was delivered when it computes gaps.
 func (c *Consumer) resolveStart(ctx context.Context, attempt time.Duration) error {
 	if err := c.client.discoverBrokers(ctx, c.topic); err != nil {
 		return err
@@ -187,7 +204,9 @@ func (c *Consumer) resolveStart(ctx context.Context, attempt time.Duration) erro
 	if c.start == nil && c.cursor != "" && len(c.done) == 0 {
 		return nil
 	}
-	req := &malachiv1.GetCursorRequest{Topic: c.topic, Start: c.start, Cursor: c.cursor, Delivered: encodeProgress(c.done)}
+	req := &malachiv1.GetCursorRequest{
+		Topic: c.topic, Start: c.start, Cursor: c.cursor, Delivered: encodeProgress(c.done),
+	}
 	var cursor string
 	attempts := 0
 	err := c.client.retry(ctx, "get cursor", attempt, func(ctx context.Context, s *server) error {
@@ -202,7 +221,9 @@ func (c *Consumer) resolveStart(ctx context.Context, attempt time.Duration) erro
 		return err
 	}
 	if cursor == "" {
-		return &Error{Op: "get cursor", Code: connect.CodeInternal, Message: "the broker returned an empty cursor", local: true}
+		return &Error{
+			Op: "get cursor", Code: connect.CodeInternal, Message: "the broker returned an empty cursor", local: true,
+		}
 	}
 	c.start, c.cursor = nil, cursor
 	clear(c.done)
@@ -243,12 +264,19 @@ func (c *Consumer) prefetchPage(ctx context.Context, g *sync.WaitGroup, cursor s
 	return out
 }
 
-// fetchPage fetches one page. With ExitAtEnd, it polls until there is progress or the end is confirmed.
+// fetchPage fetches one page. With ExitAtEnd, it polls until there is progress or the end is
+// confirmed.
 func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 	req := &malachiv1.FetchRequest{
-		Topic: c.topic, Cursor: cursor, MaxRecords: int32(c.cfg.MaxRecords), MaxBytes: int32(c.cfg.MaxBytes),
-		WaitMs: int32(c.cfg.Wait.Milliseconds()), Encoding: malachiv1.Encoding_RAW, FailOnGap: c.cfg.FailOnGap, WantAtTail: c.cfg.ExitAtEnd,
-		End: c.end,
+		Topic:      c.topic,
+		Cursor:     cursor,
+		MaxRecords: int32(c.cfg.MaxRecords),
+		MaxBytes:   int32(c.cfg.MaxBytes),
+		WaitMs:     int32(c.cfg.Wait.Milliseconds()),
+		Encoding:   malachiv1.Encoding_RAW,
+		FailOnGap:  c.cfg.FailOnGap,
+		WantAtTail: c.cfg.ExitAtEnd,
+		End:        c.end,
 	}
 	if c.cfg.ExitAtEnd {
 		req.WaitMs = 0
@@ -272,8 +300,13 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 		case err != nil:
 			return page{err: err}
 		case resp.GetCursor() == "":
-			return page{err: &Error{Op: "fetch", Code: connect.CodeInternal, Message: "the broker returned no cursor", local: true}}
-		case !c.cfg.ExitAtEnd || len(resp.GetBatches()) > 0 || len(resp.GetGaps()) > 0 || resp.GetAtTail() || resp.GetCursor() != cursor:
+			return page{
+				err: &Error{
+					Op: "fetch", Code: connect.CodeInternal, Message: "the broker returned no cursor", local: true,
+				},
+			}
+		case !c.cfg.ExitAtEnd || len(resp.GetBatches()) > 0 || len(resp.GetGaps()) > 0 || resp.GetAtTail() ||
+			resp.GetCursor() != cursor:
 			return page{FetchResponse: resp}
 		}
 		// The page is empty, but the broker could not confirm the end of the topic.
@@ -288,12 +321,16 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 }
 
 // retry calls f until it succeeds, fails permanently, or DeliveryTimeout expires.
-func (c *Client) retry(ctx context.Context, op string, limit time.Duration, f func(context.Context, *server) error) error {
+func (c *Client) retry(
+	ctx context.Context, op string, limit time.Duration, f func(context.Context, *server) error,
+) error {
 	return c.retryFrom(ctx, nil, op, limit, f)
 }
 
 // retryFrom is like retry, but tries first before any other broker if it is not nil.
-func (c *Client) retryFrom(ctx context.Context, first *server, op string, limit time.Duration, f func(context.Context, *server) error) error {
+func (c *Client) retryFrom(
+	ctx context.Context, first *server, op string, limit time.Duration, f func(context.Context, *server) error,
+) error {
 	deadline := time.Now().Add(c.cfg.DeliveryTimeout)
 	pause := c.backoff()
 	s := first
@@ -366,7 +403,9 @@ func (c *Consumer) deliverPage(ctx context.Context, p *pageReader, yield func(Re
 			if p.header.Slice != c.slice {
 				c.saveBatchProgress()
 			}
-			c.slice, c.upTo, c.open = p.header.Slice, p.end, true
+			c.slice = p.header.Slice
+			c.upTo = p.end
+			c.open = true
 		}
 		if !yield(p.record, p.err) {
 			return false

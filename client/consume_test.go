@@ -33,8 +33,8 @@ func fillTopic(t testing.TB, c *Client, from, n int) {
 	}
 }
 
-// Stop anywhere, go on from the token with another consumer, while records come in and pages are cut otherwise: none is lost,
-// none comes twice, and the order of each key holds.
+// Stop anywhere, go on from the token with another consumer, while records come in and pages are
+// cut otherwise: none is lost, none comes twice, and the order of each key holds.
 func TestResumeIsExact(t *testing.T) {
 	inv.Covers(t, "INV-C9")
 	for _, depth := range []uint8{0, 3} {
@@ -137,7 +137,8 @@ func TestConsumerResumesAfterBreak(t *testing.T) {
 	}
 }
 
-// What was trimmed between stop and resume must not make the resume skip what is still there, and it is told only of what it has not had.
+// What was trimmed between stop and resume must not make the resume skip what is still there, and
+// it is told only of what it has not had.
 func TestResumeAfterTrim(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), func(cfg *Config) { cfg.Lanes = 1 })
@@ -158,7 +159,10 @@ func TestResumeAfterTrim(t *testing.T) {
 		f.mu.Unlock()
 		var gaps []Gap
 		want := max(10, int(start))
-		next, err := c.Consume("t", ConsumeConfig{From: Cursor(con.Cursor()), ExitAtEnd: true, FailOnGap: want == 10, OnGap: func(g Gap) { gaps = append(gaps, g) }})
+		next, err := c.Consume("t", ConsumeConfig{
+			From: Cursor(con.Cursor()), ExitAtEnd: true, FailOnGap: want == 10,
+			OnGap: func(g Gap) { gaps = append(gaps, g) },
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -172,7 +176,8 @@ func TestResumeAfterTrim(t *testing.T) {
 		if want != 40 {
 			t.Errorf("start %d: ended before record %d", start, want)
 		}
-		if len(gaps) != min(1, int(missed)) || missed > 0 && (gaps[0].Lost || gaps[0].Offsets != missed || gaps[0].Range == "") {
+		if len(gaps) != min(1, int(missed)) ||
+			missed > 0 && (gaps[0].Lost || gaps[0].Offsets != missed || gaps[0].Range == "") {
 			t.Errorf("start %d: gaps %+v", start, gaps)
 		}
 	}
@@ -295,7 +300,8 @@ func TestCorruptBatchIsReportedAndSkipped(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), nil)
 	for i := range 5 {
-		if err := c.Produce(t.Context(), "t", Record{Value: fmt.Append(nil, i)}, Record{Value: fmt.Append(nil, i)}); err != nil {
+		if err := c.Produce(t.Context(), "t", Record{Value: fmt.Append(nil, i)},
+			Record{Value: fmt.Append(nil, i)}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -341,9 +347,13 @@ func TestCursorTokensAreValidated(t *testing.T) {
 	}
 	f := newFake(0)
 	c := open(t, f.serve(t), nil)
-	for _, bad := range []string{"a~", "a~1", "a~0.0.-1", "a~9.1.1", "a~0.25.1", "a~0.0.1,0.0.2", "a~0.0.1.2", "a~0.0.99999999999999999999", "a~~",
-		strings.Repeat("a", storage.MaxCursorBytes+1), "a~" + strings.Repeat("0.0.1,", maxProgress)} {
-		if _, err := c.Consume("t", ConsumeConfig{From: Cursor(bad)}); !errors.Is(err, storage.ErrInvalid) && !errors.Is(err, storage.ErrTooLarge) {
+	for _, bad := range []string{
+		"a~", "a~1", "a~0.0.-1", "a~9.1.1", "a~0.25.1", "a~0.0.1,0.0.2", "a~0.0.1.2", "a~0.0.99999999999999999999",
+		"a~~",
+		strings.Repeat("a", storage.MaxCursorBytes+1), "a~" + strings.Repeat("0.0.1,", maxProgress),
+	} {
+		if _, err := c.Consume("t", ConsumeConfig{From: Cursor(bad)}); !errors.Is(err, storage.ErrInvalid) &&
+			!errors.Is(err, storage.ErrTooLarge) {
 			t.Errorf("%.40q: %v", bad, err)
 		}
 	}

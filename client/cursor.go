@@ -36,9 +36,12 @@ func At(t time.Time) Start {
 // Cursor starts at a position from Consumer.Cursor or from a broker. An empty token means Earliest.
 func Cursor(token string) Start { return Start{token: token} }
 
-// Broker cursors point between pages. A position within a page is the page's cursor plus the next offset of each range that has advanced. A record count would not work, because a second fetch may return a different page.
+// Broker cursors point between pages. A position within a page is the page's cursor plus the next
+// offset of each range that has advanced. A record count would not work, because a second fetch may
+// return a different page.
 //
-// A token is the broker's cursor, optionally followed by "~", a list of prefix.depth.offset, "~" and a checksum. Broker cursors contain no "~". GetCursor combines both parts into a plain cursor.
+// A token is the broker's cursor, optionally followed by "~", a list of prefix.depth.offset, "~"
+// and a checksum. Broker cursors contain no "~". GetCursor combines both parts into a plain cursor.
 const (
 	tokenSep    = "~"
 	maxProgress = 2048 // ranges of a topic
@@ -115,7 +118,8 @@ func tokenChecksum(token string) string {
 func parseToken(token string) (cursor string, done progress, err error) {
 	cursor, list, found := strings.Cut(token, tokenSep)
 	if len(cursor) > storage.MaxCursorBytes {
-		return "", nil, fmt.Errorf("cursor of %d bytes, limit %d: %w", len(cursor), storage.MaxCursorBytes, storage.ErrTooLarge)
+		return "", nil, fmt.Errorf("cursor of %d bytes, limit %d: %w",
+			len(cursor), storage.MaxCursorBytes, storage.ErrTooLarge)
 	}
 	if !found {
 		return cursor, nil, nil

@@ -57,13 +57,15 @@ const (
 	MaxHeaderKeyBytes = storage.MaxHeaderKey
 )
 
-// Error is the final failure of a call or batch: it is not retryable, or DeliveryTimeout has expired.
+// Error is the final failure of a call or batch: it is not retryable, or DeliveryTimeout has
+// expired.
 type Error struct {
 	// Op is the failed operation, such as "produce" or "fetch".
 	Op string
 	// Code is the Connect status code.
 	Code connect.Code
-	// Reason is the broker's error reason, or REASON_UNSPECIFIED if there is none or no broker responded.
+	// Reason is the broker's error reason, or REASON_UNSPECIFIED if there is none or no broker
+	// responded.
 	Reason malachiv1.Reason
 	// Message is the text of the broker's error or of the local error.
 	Message string
@@ -139,13 +141,21 @@ func AsError(op string, err error) *Error {
 	if e, ok := errors.AsType[*Error](err); ok {
 		return e
 	}
-	e := &Error{Op: op, Code: connect.CodeOf(err), Message: err.Error(), cause: err, local: true, OutcomeUnknown: !neverSent(err)}
+	e := &Error{
+		Op:             op,
+		Code:           connect.CodeOf(err),
+		Message:        err.Error(),
+		cause:          err,
+		local:          true,
+		OutcomeUnknown: !neverSent(err),
+	}
 	ce, ok := errors.AsType[*connect.Error](err)
 	if !ok {
 		return e
 	}
 	e.Message, e.local = ce.Message(), !ce.IsRemote()
-	e.OutcomeUnknown = e.OutcomeUnknown && !(ce.IsRemote() && isRejection(ce.Code())) && ce.Code() != connect.CodePermissionDenied
+	e.OutcomeUnknown = e.OutcomeUnknown && !(ce.IsRemote() && isRejection(ce.Code())) &&
+		ce.Code() != connect.CodePermissionDenied
 	for _, d := range ce.Details() {
 		m, err := connectproto.UnmarshalErrorDetail(d)
 		if err != nil {
@@ -178,7 +188,8 @@ func (e *Error) setDetail(d *malachiv1.ErrorDetail) {
 func isRejection(code connect.Code) bool {
 	switch code {
 	case connect.CodeInvalidArgument, connect.CodeNotFound, connect.CodeAlreadyExists, connect.CodePermissionDenied,
-		connect.CodeResourceExhausted, connect.CodeFailedPrecondition, connect.CodeOutOfRange, connect.CodeUnimplemented,
+		connect.CodeResourceExhausted, connect.CodeFailedPrecondition, connect.CodeOutOfRange,
+		connect.CodeUnimplemented,
 		connect.CodeUnauthenticated:
 		return true
 	}
@@ -199,11 +210,14 @@ func neverSent(err error) bool {
 	return ok && (op.Op == "dial" || op.Op == "proxyconnect")
 }
 
-// Temporary reports whether a retry may succeed. If OutcomeUnknown is set, a retry may apply the operation twice.
+// Temporary reports whether a retry may succeed. If OutcomeUnknown is set, a retry may apply the
+// operation twice.
 func (e *Error) Temporary() bool {
 	switch e.Reason {
-	case malachiv1.Reason_UNAVAILABLE, malachiv1.Reason_NO_QUORUM, malachiv1.Reason_STALE_ROUTE, malachiv1.Reason_OVERLOADED,
-		malachiv1.Reason_DISK_FULL, malachiv1.Reason_STORAGE_FAILED, malachiv1.Reason_SHUTTING_DOWN, malachiv1.Reason_DEADLINE,
+	case malachiv1.Reason_UNAVAILABLE, malachiv1.Reason_NO_QUORUM, malachiv1.Reason_STALE_ROUTE,
+		malachiv1.Reason_OVERLOADED,
+		malachiv1.Reason_DISK_FULL, malachiv1.Reason_STORAGE_FAILED, malachiv1.Reason_SHUTTING_DOWN,
+		malachiv1.Reason_DEADLINE,
 		malachiv1.Reason_RANGE_BLOCKED, malachiv1.Reason_WRONG_CLUSTER:
 		return true
 	case malachiv1.Reason_REASON_UNSPECIFIED:
@@ -229,8 +243,8 @@ func (c *Client) backoff() backoff {
 	return backoff{pause.Backoff{First: c.cfg.MinBackoff, Most: c.cfg.MaxBackoff}}
 }
 
-// wait sleeps before the next attempt, at least as long as the server asked, up to the deadline at most. It reports whether there
-// is time for one more.
+// wait sleeps before the next attempt, at least as long as the server asked, up to the deadline at
+// most. It reports whether there is time for one more.
 func (b *backoff) wait(ctx context.Context, asked time.Duration, deadline time.Time) bool {
 	d := max(b.Next(), asked)
 	if time.Until(deadline) < 2*d { // an attempt that is cut off at once would only make the outcome unknown
@@ -255,7 +269,8 @@ type Failures struct {
 
 // Error returns the number of failures and the first one's message.
 func (f *Failures) Error() string {
-	return fmt.Sprintf("%d of %d records failed: first, record %d: %v", len(f.Failed), f.Of, f.Failed[0].Index, f.Failed[0].Err)
+	return fmt.Sprintf("%d of %d records failed: first, record %d: %v",
+		len(f.Failed), f.Of, f.Failed[0].Index, f.Failed[0].Err)
 }
 
 // Unwrap returns the errors of the failed records, without consecutive duplicates.

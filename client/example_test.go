@@ -16,7 +16,9 @@ func ExampleClient_Produce() {
 	}
 	defer c.Close(ctx)
 
-	err = c.Produce(ctx, "orders", client.Record{Key: []byte("u1"), Value: []byte("paid"), Headers: []client.Header{{Key: "h", Value: []byte("x")}}})
+	err = c.Produce(ctx, "orders", client.Record{
+		Key: []byte("u1"), Value: []byte("paid"), Headers: []client.Header{{Key: "h", Value: []byte("x")}},
+	})
 	fmt.Println(err)
 	// Prints: <nil>
 }
@@ -31,7 +33,8 @@ func ExampleClient_ProduceAsync() {
 
 	written := make(chan error, 10)
 	for i := range 10 {
-		err := c.ProduceAsync(ctx, "orders", client.Record{Key: []byte("u1"), Value: fmt.Append(nil, i)}, func(r client.Result) { written <- r.Err })
+		err := c.ProduceAsync(ctx, "orders", client.Record{Key: []byte("u1"), Value: fmt.Append(nil, i)},
+			func(r client.Result) { written <- r.Err })
 		if err != nil {
 			log.Fatal(err)
 		}

@@ -49,8 +49,9 @@ type fakeRange struct {
 	start   uint64 // below it all is trimmed
 }
 
-// fake is a broker that stores in memory, with one topic "t". It knows a (producer, sequence) again, as a later Malachi does: so
-// a record stored twice means that the client changed its content or its name.
+// fake is a broker that stores in memory, with one topic "t". It knows a (producer, sequence)
+// again, as a later Malachi does: so a record stored twice means that the client changed its
+// content or its name.
 type fake struct {
 	malachiv1connect.UnimplementedProduceServiceHandler
 	malachiv1connect.UnimplementedFetchServiceHandler
@@ -112,7 +113,8 @@ func (f *fake) serveAs(t testing.TB, produce malachiv1connect.ProduceServiceHand
 	malachiv1connect.RegisterProduceServiceHandler(s, produce)
 	malachiv1connect.RegisterFetchServiceHandler(s, f)
 	mux := http.NewServeMux()
-	connecthttp.Mount(mux, s, connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec()), connecthttp.WithCompressors(),
+	connecthttp.Mount(mux, s, connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec()),
+		connecthttp.WithCompressors(),
 		connecthttp.WithReadMaxBytes(storage.MaxRequestBytes))
 	web := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		var cut bool
@@ -150,8 +152,10 @@ func (c *cutter) Write(b []byte) (int, error) {
 }
 
 func detailed(code connect.Code, reason malachiv1.Reason) error {
-	d, err := connectproto.NewErrorDetail(&malachiv1.ErrorDetail{Reason: reason, RetryDelay: durationpb.New(time.Millisecond),
-		Metadata: map[string]string{"topic": "t"}})
+	d, err := connectproto.NewErrorDetail(&malachiv1.ErrorDetail{
+		Reason: reason, RetryDelay: durationpb.New(time.Millisecond),
+		Metadata: map[string]string{"topic": "t"},
+	})
 	if err != nil {
 		return err
 	}
@@ -184,8 +188,10 @@ func (f *fake) Produce(ctx context.Context, r *malachiv1.ProduceRequest) (*malac
 	case invalid:
 		return nil, detailed(connect.CodeInvalidArgument, malachiv1.Reason_INVALID_BATCH)
 	case refuseInResult:
-		return &malachiv1.ProduceResponse{Results: []*malachiv1.ProduceResult{{Error: &malachiv1.ProduceError{Code: "resource_exhausted",
-			Detail: &malachiv1.ErrorDetail{Reason: malachiv1.Reason_OVERLOADED}}}}}, nil
+		return &malachiv1.ProduceResponse{
+			Results: []*malachiv1.ProduceResult{{Error: &malachiv1.ProduceError{Code: "resource_exhausted",
+				Detail: &malachiv1.ErrorDetail{Reason: malachiv1.Reason_OVERLOADED}}}},
+		}, nil
 	}
 	resp := &malachiv1.ProduceResponse{}
 	for i, b := range r.Batches {
@@ -267,12 +273,15 @@ func (f *fake) GetRoutes(_ context.Context, r *malachiv1.GetRoutesRequest) (*mal
 	}
 	resp := &malachiv1.GetRoutesResponse{Servers: f.servers}
 	for _, r := range f.ranges[:cmp.Or(f.before, len(f.ranges))] {
-		resp.Routes = append(resp.Routes, &malachiv1.Route{Slice: &malachiv1.KeySlice{Prefix: r.slice.Prefix, Depth: uint32(r.slice.Depth)}})
+		resp.Routes = append(resp.Routes, &malachiv1.Route{
+			Slice: &malachiv1.KeySlice{Prefix: r.slice.Prefix, Depth: uint32(r.slice.Depth)},
+		})
 	}
 	return resp, nil
 }
 
-// place is what the fake's cursors hold: the next offset of each range, and which range comes first.
+// place is what the fake's cursors hold: the next offset of each range, and which range comes
+// first.
 type place struct {
 	Next []uint64
 	Turn int
@@ -392,7 +401,9 @@ func (f *fake) pageLocked(r *malachiv1.FetchRequest, n int) (*malachiv1.FetchRes
 				return nil, detailed(connect.CodeDataLoss, malachiv1.Reason_DATA_TRIMMED)
 			}
 			skipped := fr.start - p.Next[at]
-			resp.Gaps = append(resp.Gaps, &malachiv1.Gap{Kind: malachiv1.Gap_TRIMMED, Offsets: &skipped, Range: fr.slice.String()})
+			resp.Gaps = append(resp.Gaps, &malachiv1.Gap{
+				Kind: malachiv1.Gap_TRIMMED, Offsets: &skipped, Range: fr.slice.String(),
+			})
 			p.Next[at] = fr.start
 		}
 		for _, b := range fr.batches {
@@ -400,10 +411,13 @@ func (f *fake) pageLocked(r *malachiv1.FetchRequest, n int) (*malachiv1.FetchRes
 			if err != nil {
 				return nil, err
 			}
-			if uint64(h.End()) <= p.Next[at] || limit <= 0 || bytes <= 0 || r.End != "" && uint64(h.Base) >= end.Next[at] {
+			if uint64(h.End()) <= p.Next[at] || limit <= 0 || bytes <= 0 ||
+				r.End != "" && uint64(h.Base) >= end.Next[at] {
 				continue
 			}
-			resp.Batches = append(resp.Batches, &malachiv1.RawBatch{Data: b, SkipRecords: int32(max(p.Next[at], uint64(h.Base)) - uint64(h.Base))})
+			resp.Batches = append(resp.Batches, &malachiv1.RawBatch{
+				Data: b, SkipRecords: int32(max(p.Next[at], uint64(h.Base)) - uint64(h.Base)),
+			})
 			p.Next[at] = uint64(h.End())
 			limit -= int(h.Records)
 			bytes -= len(b)

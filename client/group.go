@@ -35,9 +35,12 @@ var (
 type GroupConfig struct {
 	// From is the start position of a new group. An existing group ignores it.
 	From Start
-	// Name is the member's static identity, like Kafka's group.instance.id. A restarted member with the same name gets its ranges back immediately, and replaces a running member of that name. The default is a unique name.
+	// Name is the member's static identity, like Kafka's group.instance.id. A restarted member with
+	// the same name gets its ranges back immediately, and replaces a running member of that name.
+	// The default is a unique name.
 	Name string
-	// Session is the session timeout, after which an unreachable member's ranges are reassigned: 1 s to 10 min, default 30 s.
+	// Session is the session timeout, after which an unreachable member's ranges are reassigned:
+	// 1 s to 10 min, default 30 s.
 	Session time.Duration
 	// WorkTimeout limits how long the loop may spend on one record or one call of
 	// BeforeCommit. After that the member leaves, so that others get its ranges,
@@ -92,11 +95,14 @@ const (
 
 // Assigned summarizes a member's assignment.
 type Assigned struct {
-	// Ranges counts the ranges that the member owns, and Coming those that it gets once other members release them. Members is the size of the group; members in excess of the topic's ranges are idle.
+	// Ranges counts the ranges that the member owns, and Coming those that it gets once other
+	// members release them. Members is the size of the group; members in excess of the topic's
+	// ranges are idle.
 	Ranges, Coming, Members int
 }
 
-// Member consumes a topic as part of a consumer group, in which each range has one owner at a time. It is not safe for concurrent use.
+// Member consumes a topic as part of a consumer group, in which each range has one owner at a time.
+// It is not safe for concurrent use.
 type Member struct {
 	client *Client
 	group  string
@@ -126,7 +132,8 @@ func (c *Client) ConsumeGroup(topicName, group string, cfg GroupConfig) (*Member
 	case cfg.Session != 0 && (cfg.Session < time.Second || cfg.Session > 10*time.Minute):
 		return nil, fmt.Errorf("group %s: Session is %v, want 1s to 10m: %w", group, cfg.Session, storage.ErrInvalid)
 	case cfg.CommitEvery < 0 || cfg.Commit < CommitAuto || cfg.Commit > CommitManual:
-		return nil, fmt.Errorf("group %s: CommitEvery is %v and Commit %d: %w", group, cfg.CommitEvery, cfg.Commit, storage.ErrInvalid)
+		return nil, fmt.Errorf("group %s: CommitEvery is %v and Commit %d: %w",
+			group, cfg.CommitEvery, cfg.Commit, storage.ErrInvalid)
 	case cfg.WorkTimeout < 0:
 		return nil, fmt.Errorf("group %s: WorkTimeout is %v, want 0 or more: %w", group, cfg.WorkTimeout, ErrInvalid)
 	}
@@ -148,14 +155,18 @@ func (c *Client) ConsumeGroup(topicName, group string, cfg GroupConfig) (*Member
 // GroupReset holds the options of ResetGroup.
 type GroupReset struct {
 	To Start
-	// Force removes the group's members, which then rejoin. Without it, a group with members is not reset.
+	// Force removes the group's members, which then rejoin. Without it, a group with members is not
+	// reset.
 	Force bool
 	// DryRun returns the result without changing the group.
 	DryRun bool
 }
 
-// ResetGroup sets a consumer group's position, and creates the group if necessary. It returns the new position and lag.
-func (c *Client) ResetGroup(ctx context.Context, topicName, group string, r GroupReset) (*malachiv1.ResetGroupResponse, error) {
+// ResetGroup sets a consumer group's position, and creates the group if necessary. It returns the
+// new position and lag.
+func (c *Client) ResetGroup(
+	ctx context.Context, topicName, group string, r GroupReset,
+) (*malachiv1.ResetGroupResponse, error) {
 	at, err := c.Consume(topicName, ConsumeConfig{From: r.To})
 	if err == nil {
 		err = at.resolveStart(ctx, c.cfg.RequestTimeout)
@@ -163,8 +174,10 @@ func (c *Client) ResetGroup(ctx context.Context, topicName, group string, r Grou
 	if err != nil {
 		return nil, err
 	}
-	resp, err := c.groups.ResetGroup(ctx, &malachiv1.ResetGroupRequest{Topic: topicName, Group: group, To: &malachiv1.ResetGroupRequest_Cursor{Cursor: at.cursor}, Force: r.Force,
-		DryRun: r.DryRun})
+	resp, err := c.groups.ResetGroup(ctx, &malachiv1.ResetGroupRequest{
+		Topic: topicName, Group: group, To: &malachiv1.ResetGroupRequest_Cursor{Cursor: at.cursor}, Force: r.Force,
+		DryRun: r.DryRun,
+	})
 	if err != nil {
 		return nil, AsError("reset group", err)
 	}

@@ -234,7 +234,9 @@ func (l *groupLoop) rejoinGroup(ctx context.Context, m *membership) error {
 		return cause
 	case l.cfg.Name != "": // joining would evict the other program, which would do the same
 		g, _ := l.describeGroup(ctx)
-		if slices.ContainsFunc(g.GetMembers(), func(o *malachiv1.GroupMemberInfo) bool { return o.GetName() == l.name }) {
+		if slices.ContainsFunc(g.GetMembers(), func(o *malachiv1.GroupMemberInfo) bool {
+			return o.GetName() == l.name
+		}) {
 			return fmt.Errorf("another consumer has joined group %s under the name %s and replaced this one: %w",
 				l.group, l.name, cause)
 		}

@@ -10,8 +10,9 @@ import (
 	"testing"
 )
 
-// TestHalfReadRequestIsRetried: a server that was stopped for longer than a header may take gives up each connection that was made before, with an answer
-// that is none: it has read the beginning of the request only.
+// TestHalfReadRequestIsRetried: a server that was stopped for longer than a header may take gives
+// up each connection that was made before, with an answer that is none: it has read the beginning
+// of the request only.
 func TestHalfReadRequestIsRetried(t *testing.T) {
 	var asked atomic.Int32
 	front, err := net.Listen("tcp", "127.0.0.1:0")
@@ -60,7 +61,8 @@ func (l givesUp) Accept() (net.Conn, error) {
 	if _, err := c.Read(make([]byte, 14)); err != nil {
 		return nil, err
 	}
-	_, err = fmt.Fprint(c, "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close\r\n\r\n400 Bad Request")
+	_, err = fmt.Fprint(c, "HTTP/1.1 400 Bad Request\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: "+
+		"close\r\n\r\n400 Bad Request")
 	if err != nil {
 		return nil, err
 	}

@@ -30,10 +30,12 @@ type pendingBatch struct {
 	wire     []byte        // the built batch
 }
 
-// laneIdleTimeout is how long an idle lane keeps its goroutine, to avoid growing a new stack for each batch.
+// laneIdleTimeout is how long an idle lane keeps its goroutine, to avoid growing a new stack for
+// each batch.
 const laneIdleTimeout = 250 * time.Millisecond
 
-// lane is an idempotent producer with a random ID, increasing sequence numbers and one batch in flight. Its goroutine starts on demand and exits after laneIdleTimeout.
+// lane is an idempotent producer with a random ID, increasing sequence numbers and one batch in
+// flight. Its goroutine starts on demand and exits after laneIdleTimeout.
 type lane struct {
 	topic   *topic
 	index   uint32
@@ -111,14 +113,17 @@ func (l *lane) openBatch() *pendingBatch {
 		return l.queue[n-1]
 	}
 	p := l.topic.client.bufs.Get().(*pendingBatch)
-	p.sequence, p.opened, p.full = l.topic.nextSequence(l), time.Now(), false
+	p.sequence = l.topic.nextSequence(l)
+	p.opened = time.Now()
+	p.full = false
 	p.keyless = batch.KeylessPosition(l.id, p.sequence)
 	l.next = p.sequence + 1
 	l.queue = append(l.queue, p)
 	return p
 }
 
-// sealBatch closes p to new records. Keyless records move to the next lane, so that several batches are in flight.
+// sealBatch closes p to new records. Keyless records move to the next lane, so that several batches
+// are in flight.
 func (l *lane) sealBatch(p *pendingBatch) {
 	p.full = true
 	if l.keyless {
@@ -162,7 +167,8 @@ func (l *lane) startLocked() {
 	}
 }
 
-// flush sends the open batch without lingering. The returned channel is closed when all current records have a result, and is nil if there are none.
+// flush sends the open batch without lingering. The returned channel is closed when all current
+// records have a result, and is nil if there are none.
 func (l *lane) flush() <-chan struct{} {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -197,7 +203,8 @@ func (l *lane) run(ctx context.Context) {
 	}
 }
 
-// awaitBatch waits until a batch is ready and marks it in flight. It returns nil when the goroutine should exit.
+// awaitBatch waits until a batch is ready and marks it in flight. It returns nil when the goroutine
+// should exit.
 func (l *lane) awaitBatch(ctx context.Context, t *time.Timer) *pendingBatch {
 	for expired := false; ; {
 		l.mu.Lock()
@@ -267,12 +274,15 @@ func (l *lane) completeBatch(p *pendingBatch, r Result) {
 		close(done)
 	}
 	clear(p.entries)
-	p.entries, p.cost, p.done = p.entries[:0], 0, nil
+	p.entries = p.entries[:0]
+	p.cost = 0
+	p.done = nil
 	p.builder.Reset()
 	l.topic.client.bufs.Put(p)
 }
 
-// completeEntries releases buffer space before it delivers results, so that a callback can produce again.
+// completeEntries releases buffer space before it delivers results, so that a callback can produce
+// again.
 func (c *Client) completeEntries(entries []entry, cost int64, r Result) {
 	c.bytes.Release(cost)
 	c.records.Release(int64(len(entries)))
@@ -296,8 +306,12 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 	}
 	deadline := p.opened.Add(c.cfg.DeliveryTimeout) // includes the time in the queue
 	if !time.Now().Before(deadline) {
-		return Result{Err: &Error{Op: "produce", Code: connect.CodeDeadlineExceeded, Reason: malachiv1.Reason_DEADLINE, local: true,
-			Message: "not sent: delivery timeout expired while the batch was queued"}}
+		return Result{
+			Err: &Error{
+				Op: "produce", Code: connect.CodeDeadlineExceeded, Reason: malachiv1.Reason_DEADLINE, local: true,
+				Message: "not sent: delivery timeout expired while the batch was queued",
+			},
+		}
 	}
 	l.watchdog = watchdog{brokers: c.brokers}
 	pause := c.backoff()
@@ -326,12 +340,15 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 
 // encodeBatch encodes p into the lane's request.
 func (l *lane) encodeBatch(p *pendingBatch) (err error) {
-	p.wire, err = p.builder.Build(p.wire[:0], batch.Options{Codec: l.topic.client.codec, Producer: l.id, Sequence: p.sequence})
+	p.wire, err = p.builder.Build(p.wire[:0], batch.Options{
+		Codec: l.topic.client.codec, Producer: l.id, Sequence: p.sequence,
+	})
 	l.outgoing.Batches[0] = p.wire
 	return err
 }
 
-// sendOnce makes one attempt, bounded by deadline. On failure it records the error in the batch's remaining entries.
+// sendOnce makes one attempt, bounded by deadline. On failure it records the error in the batch's
+// remaining entries.
 func (l *lane) sendOnce(ctx context.Context, s *server, p *pendingBatch, deadline time.Time) (Result, *Error) {
 	r, err := l.callProduce(ctx, s, len(p.entries), deadline)
 	if err == nil && r.GetError() != nil {
@@ -361,7 +378,9 @@ func storedResult(at *timestamppb.Timestamp, duplicate bool) Result {
 }
 
 // callProduce sends the lane's request and validates its single result.
-func (l *lane) callProduce(ctx context.Context, s *server, records int, deadline time.Time) (*malachiv1.ProduceResult, *Error) {
+func (l *lane) callProduce(
+	ctx context.Context, s *server, records int, deadline time.Time,
+) (*malachiv1.ProduceResult, *Error) {
 	var resp *malachiv1.ProduceResponse
 	timeout := min(l.topic.client.cfg.RequestTimeout, time.Until(deadline))
 	err := l.watchdog.callWithin(ctx, s, 0, timeout, func(ctx context.Context, s *server) (err error) {
@@ -377,13 +396,19 @@ func (l *lane) callProduce(ctx context.Context, s *server, records int, deadline
 	}
 	r := resp.GetResults()[0]
 	if r.GetError() == nil && (int(r.GetRecordCount()) != records || r.GetIndex() != 0) {
-		return nil, invalidResponse("result covers %d records of batch %d, but %d were sent", r.GetRecordCount(), r.GetIndex(), records)
+		return nil, invalidResponse("result covers %d records of batch %d, but %d were sent",
+			r.GetRecordCount(), r.GetIndex(), records)
 	}
 	return r, nil
 }
 
 // invalidResponse returns a non-retryable error with an unknown outcome.
 func invalidResponse(format string, args ...any) *Error {
-	return &Error{Op: "produce", Code: connect.CodeInternal, Message: "invalid response: " + fmt.Sprintf(format, args...), OutcomeUnknown: true,
-		local: true}
+	return &Error{
+		Op:             "produce",
+		Code:           connect.CodeInternal,
+		Message:        "invalid response: " + fmt.Sprintf(format, args...),
+		OutcomeUnknown: true,
+		local:          true,
+	}
 }

@@ -7,16 +7,22 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Lanes match the ranges that existed when the topic was opened. After a range split, brokers must divide each batch, so a lane splits into two children once a response reports that.
+// Lanes match the ranges that existed when the topic was opened. After a range split, brokers must
+// divide each batch, so a lane splits into two children once a response reports that.
 //
-// A key must never be in flight in two lanes, or the newer record could arrive first. The children are therefore blocked until the parent's last batch has a result. A lane never splits after an attempt with an unknown outcome: that request may still arrive, and a broker recognizes it as stale only by newer batches of the same lane.
+// A key must never be in flight in two lanes, or the newer record could arrive first. The children
+// are therefore blocked until the parent's last batch has a result. A lane never splits after an
+// attempt with an unknown outcome: that request may still arrive, and a broker recognizes it as
+// stale only by newer batches of the same lane.
 
 // errLaneSplit makes enqueueRecord look up the key's lane again.
 var errLaneSplit = errors.New("another lane has the key")
 
-// maybeSplit moves the lane's keys to two children if its batches span ranges. The lane's goroutine calls it with mu held.
+// maybeSplit moves the lane's keys to two children if its batches span ranges. The lane's goroutine
+// calls it with mu held.
 func (l *lane) maybeSplit() {
-	if !l.spansRanges || l.hadUnknownOutcome || l.children.Load() != nil || int(l.slice.Depth) >= bits.Len(maxLanes-1) || l.topic.client.closed.Load() {
+	if !l.spansRanges || l.hadUnknownOutcome || l.children.Load() != nil ||
+		int(l.slice.Depth) >= bits.Len(maxLanes-1) || l.topic.client.closed.Load() {
 		return
 	}
 	if n := len(l.queue); n > 0 && !l.queue[n-1].full {

@@ -19,7 +19,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// cuttingServer has one range when it is asked, and cuts each batch over several. It answers when it is told to.
+// cuttingServer has one range when it is asked, and cuts each batch over several. It answers when
+// it is told to.
 type cuttingServer struct {
 	malachiv1connect.ProduceServiceClient
 	answer chan error
@@ -47,11 +48,14 @@ func (s *cuttingServer) Produce(_ context.Context, r *malachiv1.ProduceRequest) 
 	if err := <-s.answer; err != nil {
 		return nil, err
 	}
-	return &malachiv1.ProduceResponse{Results: []*malachiv1.ProduceResult{{RecordCount: int32(h.Records), Ranges: 8}}}, nil
+	return &malachiv1.ProduceResponse{
+		Results: []*malachiv1.ProduceResult{{RecordCount: int32(h.Records), Ranges: 8}},
+	}, nil
 }
 
-// cut has a client with one lane write records of one key to a server that cuts batches: one, three that wait behind it, and two more after its answer. Nothing else is
-// answered before all that may come has come.
+// cut has a client with one lane write records of one key to a server that cuts batches: one, three
+// that wait behind it, and two more after its answer. Nothing else is answered before all that may
+// come has come.
 func cut(t *testing.T, first error) *cuttingServer {
 	s := &cuttingServer{answer: make(chan error), lanes: map[storage.ProducerID]bool{}}
 	c, err := New(Config{Servers: []string{"http://cuts"}, Lanes: 1, MaxBatchRecords: 1})
@@ -88,7 +92,8 @@ func cut(t *testing.T, first error) *cuttingServer {
 	return s
 }
 
-// TestKeyHasOneLaneAtATime: when a lane gives its keys to others, nothing of these is sent before all that it has is written.
+// TestKeyHasOneLaneAtATime: when a lane gives its keys to others, nothing of these is sent before
+// all that it has is written.
 func TestKeyHasOneLaneAtATime(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	synctest.Test(t, func(t *testing.T) {
@@ -102,7 +107,8 @@ func TestKeyHasOneLaneAtATime(t *testing.T) {
 	})
 }
 
-// TestLaneDoesNotSplitAfterUnknownOutcome: an attempt that may still be on its way is known to be late by newer batches of its own lane only.
+// TestLaneDoesNotSplitAfterUnknownOutcome: an attempt that may still be on its way is known to be
+// late by newer batches of its own lane only.
 func TestLaneDoesNotSplitAfterUnknownOutcome(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	synctest.Test(t, func(t *testing.T) {
@@ -112,8 +118,9 @@ func TestLaneDoesNotSplitAfterUnknownOutcome(t *testing.T) {
 	})
 }
 
-// TestLanesFollowRanges: lanes that are wider than the ranges become narrower while records of many keys come, and no batch is cut any more. Each key's records, and those
-// without one, keep their order.
+// TestLanesFollowRanges: lanes that are wider than the ranges become narrower while records of many
+// keys come, and no batch is cut any more. Each key's records, and those without one, keep their
+// order.
 func TestLanesFollowRanges(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	seed := rand.Uint64()

@@ -7,7 +7,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// A batch may span ranges, and only some of its parts may be stored. The rest is retried with the same producer ID and sequence number, so that the broker divides it into the same parts.
+// A batch may span ranges, and only some of its parts may be stored. The rest is retried with the
+// same producer ID and sequence number, so that the broker divides it into the same parts.
 
 // recordFailure records err for all remaining records.
 func (p *pendingBatch) recordFailure(err *Error) {
@@ -17,7 +18,8 @@ func (p *pendingBatch) recordFailure(err *Error) {
 	}
 }
 
-// recordFailure records err. If an earlier attempt had an unknown outcome it records unsure, which is err with OutcomeUnknown set.
+// recordFailure records err. If an earlier attempt had an unknown outcome it records unsure, which
+// is err with OutcomeUnknown set.
 func (e *entry) recordFailure(err, unsure *Error) {
 	if e.failed != nil && e.failed.OutcomeUnknown {
 		err = unsure
@@ -57,7 +59,8 @@ type partOutcome struct {
 // needsRetry reports whether the part failed with a temporary error.
 func (f *partOutcome) needsRetry() bool { return f.failed != nil && f.failed.Temporary() }
 
-// applyPartResults completes the records whose part has a final result, and leaves the others in p. It returns a temporary error if p must be retried.
+// applyPartResults completes the records whose part has a final result, and leaves the others in p.
+// It returns a temporary error if p must be retried.
 func (l *lane) applyPartResults(p *pendingBatch, parts []*malachiv1.ProducePart) (Result, *Error) {
 	of, err := mapRecordsToParts(parts, len(p.entries))
 	l.spansRanges = l.spansRanges || len(parts) > 1
@@ -95,7 +98,8 @@ func mapRecordsToParts(parts []*malachiv1.ProducePart, n int) ([]int, *Error) {
 	for i, part := range parts {
 		for _, at := range part.GetRecordIndexes() {
 			if at < 0 || int(at) >= n || of[at] >= 0 {
-				return nil, invalidResponse("part %d lists record %d of %d, which is out of range or listed twice", i, at, n)
+				return nil, invalidResponse("part %d lists record %d of %d, which is out of range or listed twice",
+					i, at, n)
 			}
 			of[at] = i
 			found++
@@ -107,7 +111,8 @@ func mapRecordsToParts(parts []*malachiv1.ProducePart, n int) ([]int, *Error) {
 	return of, nil
 }
 
-// rebuildForRetry re-encodes p with the records to retry, and moves the others to their partOutcome.
+// rebuildForRetry re-encodes p with the records to retry, and moves the others to their
+// partOutcome.
 func (l *lane) rebuildForRetry(p *pendingBatch, outcomeOf func(i int) *partOutcome) *Error {
 	var d batch.Decoder
 	if _, err := d.Open(p.wire); err != nil {

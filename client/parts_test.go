@@ -29,7 +29,9 @@ type cutting struct {
 }
 
 func refused(reason malachiv1.Reason, unknown bool) *malachiv1.ProduceError {
-	return &malachiv1.ProduceError{Code: "unavailable", Detail: &malachiv1.ErrorDetail{Reason: reason, OutcomeUnknown: unknown}}
+	return &malachiv1.ProduceError{
+		Code: "unavailable", Detail: &malachiv1.ErrorDetail{Reason: reason, OutcomeUnknown: unknown},
+	}
 }
 
 func (c *cutting) Produce(_ context.Context, r *malachiv1.ProduceRequest) (*malachiv1.ProduceResponse, error) {
@@ -82,7 +84,8 @@ func keysOf(b []byte) (out []string) {
 	return out
 }
 
-// TestOnlyFailedPartsAreRetried: of a batch over several ranges only what was not written is sent again, and each record gets the outcome of its own range.
+// TestOnlyFailedPartsAreRetried: of a batch over several ranges only what was not written is sent
+// again, and each record gets the outcome of its own range.
 func TestOnlyFailedPartsAreRetried(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	f := newFake(7)
@@ -129,7 +132,9 @@ func TestOnlyFailedPartsAreRetried(t *testing.T) {
 		}, failed: keys[10:14], unknown: doubtful},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			broker := &cutting{fake: newFake(7), refuses: c.refuses, attempts: map[storage.ProducerID]int{}, took: map[string]int{}}
+			broker := &cutting{
+				fake: newFake(7), refuses: c.refuses, attempts: map[storage.ProducerID]int{}, took: map[string]int{},
+			}
 			cl := open(t, broker.serveAs(t, broker), func(cfg *Config) { cfg.Lanes = 1 })
 			var failed, unknown []string
 			if err := cl.Produce(t.Context(), "t", records...); err != nil {
@@ -163,8 +168,8 @@ func (beforeTheSplit) GetRoutes(context.Context, *malachiv1.GetRoutesRequest) (*
 	return &malachiv1.GetRoutesResponse{}, nil
 }
 
-// TestLaneSplitsAroundBlockedRange: after a split one range refuses for long. The lane that has its keys and those of others becomes narrower all the same, so that it holds up
-// these no longer.
+// TestLaneSplitsAroundBlockedRange: after a split one range refuses for long. The lane that has its
+// keys and those of others becomes narrower all the same, so that it holds up these no longer.
 func TestLaneSplitsAroundBlockedRange(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	f := newFake(1)
@@ -188,7 +193,8 @@ func TestLaneSplitsAroundBlockedRange(t *testing.T) {
 	c := open(t, broker.serveAs(t, broker), func(cfg *Config) { cfg.Lanes = 1 })
 	for range 3 { // the second call may still meet the whole lane, which ends a batch after its results are out
 		var fs *Failures
-		if err := c.Produce(t.Context(), "t", Record{Key: []byte(full)}, Record{Key: []byte(well)}); !errors.As(err, &fs) || len(fs.Failed) != 1 {
+		if err := c.Produce(t.Context(), "t", Record{Key: []byte(full)}, Record{Key: []byte(well)}); !errors.As(err,
+			&fs) || len(fs.Failed) != 1 {
 			t.Fatal(err)
 		}
 	}
@@ -202,7 +208,8 @@ func TestIncompletePartResultsFailTheBatch(t *testing.T) {
 	broker := &cutting{fake: newFake(7), attempts: map[storage.ProducerID]int{}, took: map[string]int{}, lie: true,
 		refuses: func(int, string) *malachiv1.ProduceError { return refused(malachiv1.Reason_DISK_FULL, false) }}
 	c := open(t, broker.serveAs(t, broker), nil)
-	if err := c.Produce(t.Context(), "t", Record{Key: []byte("k")}, Record{Key: []byte("l")}); !errors.Is(err, ErrOutcomeUnknown) {
+	if err := c.Produce(t.Context(), "t", Record{Key: []byte("k")}, Record{Key: []byte("l")}); !errors.Is(err,
+		ErrOutcomeUnknown) {
 		t.Error(err)
 	}
 }

@@ -16,16 +16,19 @@ import (
 
 // Record is a message in a topic.
 type Record struct {
-	// Key determines the range. Records with the same key keep their order. Nil means no key, which differs from an empty key.
+	// Key determines the range. Records with the same key keep their order. Nil means no key, which
+	// differs from an empty key.
 	Key   []byte
 	Value []byte
 	// Headers keep their order and may repeat a key.
 	Headers []Header
-	// Time is the producer's timestamp, and defaults to the current time. It must fit in an int64 of Unix nanoseconds.
+	// Time is the producer's timestamp, and defaults to the current time. It must fit in an int64
+	// of Unix nanoseconds.
 	Time time.Time
 	// AppendTime is when the broker accepted the record. Produce ignores it.
 	AppendTime time.Time
-	// ID identifies the record across redeliveries, and across a duplicate stored after the deduplication window. It is set only with ConsumeConfig.IDs. Produce ignores it.
+	// ID identifies the record across redeliveries, and across a duplicate stored after the
+	// deduplication window. It is set only with ConsumeConfig.IDs. Produce ignores it.
 	ID string
 }
 
@@ -37,7 +40,8 @@ type Header struct {
 
 // Result is the outcome of producing one record.
 type Result struct {
-	// Err is nil if the record is durable. Otherwise it is an *Error, or wraps ErrClosed, ErrTooLarge or ErrInvalid.
+	// Err is nil if the record is durable. Otherwise it is an *Error, or wraps ErrClosed,
+	// ErrTooLarge or ErrInvalid.
 	Err error
 	// AppendTime is when the broker accepted the record.
 	AppendTime time.Time
@@ -45,7 +49,10 @@ type Result struct {
 	Duplicate bool
 }
 
-// Produce writes records and returns nil once all are durable. It copies them, so their slices may be reused afterwards. If a record exceeds a limit, none is sent. A call with one record returns that record's error, and a call with several returns *Failures. If ctx ends, buffered records may still be stored, and the error wraps both ErrOutcomeUnknown and the error of ctx.
+// Produce writes records and returns nil once all are durable. It copies them, so their slices may
+// be reused afterwards. If a record exceeds a limit, none is sent. A call with one record returns
+// that record's error, and a call with several returns *Failures. If ctx ends, buffered records may
+// still be stored, and the error wraps both ErrOutcomeUnknown and the error of ctx.
 func (c *Client) Produce(ctx context.Context, topicName string, records ...Record) error {
 	if len(records) == 0 {
 		return nil
@@ -90,9 +97,11 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 	return w.result(len(records))
 }
 
-// ProduceAsync copies a record into the buffer and returns. It blocks while the buffer is full and on the first use of a topic; ctx bounds only that wait.
+// ProduceAsync copies a record into the buffer and returns. It blocks while the buffer is full and
+// on the first use of a topic; ctx bounds only that wait.
 //
-// Unless ProduceAsync returns an error, it calls then exactly once with the result. The callback may be nil. It runs on the lane's goroutine and must not block on the client.
+// Unless ProduceAsync returns an error, it calls then exactly once with the result. The callback
+// may be nil. It runs on the lane's goroutine and must not block on the client.
 func (c *Client) ProduceAsync(ctx context.Context, topicName string, record Record, then func(Result)) error {
 	if err := validateRecord(&record); err != nil {
 		return err
@@ -255,7 +264,8 @@ func (ls *heldLanes) release() {
 	*ls = (*ls)[:0]
 }
 
-// enqueueRecord waits for room and puts r into its lane. held, if not nil, collects lanes that the caller must release.
+// enqueueRecord waits for room and puts r into its lane. held, if not nil, collects lanes that the
+// caller must release.
 func (t *topic) enqueueRecord(ctx context.Context, r *Record, e entry, held *heldLanes) error {
 	c := t.client
 	size := int64(bufferCost(r))

@@ -66,8 +66,8 @@ func readAll(t testing.TB, c *Client) map[string][]string {
 	return out
 }
 
-// Faults of every retryable kind, several producers at once, a topic with more ranges than lanes and one with fewer: each key's
-// records are there once and in order.
+// Faults of every retryable kind, several producers at once, a topic with more ranges than lanes
+// and one with fewer: each key's records are there once and in order.
 func TestOrderPerKeyAcrossRetries(t *testing.T) {
 	for _, depth := range []uint8{0, 3, 7} {
 		for _, compression := range []string{CompressionNone, CompressionS2, CompressionZstd} {
@@ -148,7 +148,10 @@ func TestProduceKeepsEveryPartOfARecord(t *testing.T) {
 	c := open(t, f.serve(t), nil)
 	at := time.Unix(1_700_000_000, 123_456_789)
 	want := []Record{
-		{Key: []byte("k"), Value: []byte("v"), Headers: []Header{{"a", []byte("1")}, {"a", nil}, {"größe", []byte{0xff}}}, Time: at},
+		{
+			Key: []byte("k"), Value: []byte("v"),
+			Headers: []Header{{"a", []byte("1")}, {"a", nil}, {"größe", []byte{0xff}}}, Time: at,
+		},
 		{Key: []byte{}, Value: []byte("empty key"), Time: at.Add(-time.Hour)},
 		{Value: []byte("no key"), Time: time.Unix(0, -5)},
 		{Key: []byte("now")},
@@ -176,8 +179,10 @@ func TestProduceKeepsEveryPartOfARecord(t *testing.T) {
 		} else if !got.Time.Equal(w.Time) {
 			t.Errorf("record %d: time %s, want %s", i, got.Time, w.Time)
 		}
-		if (got.Key == nil) != (w.Key == nil) || string(got.Key) != string(w.Key) || string(got.Value) != string(w.Value) ||
-			got.AppendTime.Before(before.Add(-time.Second)) || fmt.Sprint(got.Headers) != fmt.Sprint(append([]Header(nil), w.Headers...)) {
+		if (got.Key == nil) != (w.Key == nil) || string(got.Key) != string(w.Key) ||
+			string(got.Value) != string(w.Value) ||
+			got.AppendTime.Before(before.Add(-time.Second)) ||
+			fmt.Sprint(got.Headers) != fmt.Sprint(append([]Header(nil), w.Headers...)) {
 			t.Errorf("record %d: %+v, want %+v", i, got, w)
 		}
 		i++
@@ -214,7 +219,8 @@ func TestBackPressureBlocksAndReleases(t *testing.T) {
 	waitFor(t, f.arrived, 1)
 	short, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
-	if err := c.ProduceAsync(short, "t", Record{Key: []byte("k")}, nil); !errors.Is(err, context.DeadlineExceeded) || errors.Is(err, ErrOutcomeUnknown) {
+	if err := c.ProduceAsync(short, "t", Record{Key: []byte("k")}, nil); !errors.Is(err, context.DeadlineExceeded) ||
+		errors.Is(err, ErrOutcomeUnknown) {
 		t.Fatalf("the 11th record of 10: %v", err)
 	}
 	blocked := make(chan error, 1)
@@ -289,7 +295,8 @@ func TestCloseFailsRecordsAtDeadline(t *testing.T) {
 	c := open(t, f.serve(t), func(cfg *Config) { cfg.MaxBatchRecords, cfg.Lanes = 1, 1 })
 	results := make(chan Result, 2)
 	for range 2 {
-		if err := c.ProduceAsync(t.Context(), "t", Record{Key: []byte("k")}, func(r Result) { results <- r }); err != nil {
+		if err := c.ProduceAsync(t.Context(), "t", Record{Key: []byte("k")},
+			func(r Result) { results <- r }); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -329,13 +336,16 @@ func TestProduceContextEnds(t *testing.T) {
 func TestPermanentErrorsAreNotRetried(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), func(cfg *Config) { // the last attempt has 40 ms, on a busy machine too
-		cfg.DeliveryTimeout, cfg.MinBackoff, cfg.MaxBackoff = 300*time.Millisecond, 20*time.Millisecond, 40*time.Millisecond
+		cfg.DeliveryTimeout = 300 * time.Millisecond
+		cfg.MinBackoff = 20 * time.Millisecond
+		cfg.MaxBackoff = 40 * time.Millisecond
 	})
 	one := func() error { return c.Produce(t.Context(), "t", Record{Key: []byte("k")}) }
 
 	var e *Error
 	err := c.Produce(t.Context(), "no-such-topic", Record{})
-	if !errors.As(err, &e) || e.Reason != malachiv1.Reason_TOPIC_NOT_FOUND || !errors.Is(err, storage.ErrTopicNotFound) || e.OutcomeUnknown ||
+	if !errors.As(err, &e) || e.Reason != malachiv1.Reason_TOPIC_NOT_FOUND ||
+		!errors.Is(err, storage.ErrTopicNotFound) || e.OutcomeUnknown ||
 		e.Metadata["topic"] != "t" {
 		t.Errorf("unknown topic: %#v", err)
 	}
@@ -345,7 +355,8 @@ func TestPermanentErrorsAreNotRetried(t *testing.T) {
 	}
 	err = c.Produce(t.Context(), "t", make([]Record, 3)...)
 	var fs *Failures
-	if !errors.As(err, &fs) || fs.Of != 3 || len(fs.Failed) != 3 || fs.Failed[2].Index != 2 || !errors.Is(err, storage.ErrInvalid) {
+	if !errors.As(err, &fs) || fs.Of != 3 || len(fs.Failed) != 3 || fs.Failed[2].Index != 2 ||
+		!errors.Is(err, storage.ErrInvalid) {
 		t.Errorf("three invalid records: %v", err)
 	}
 	f.set(func() { f.faults = func(int) fault { return refuse } })
@@ -396,7 +407,8 @@ func TestRequestTimeoutIsRetried(t *testing.T) {
 	}
 }
 
-// The time of a record begins when the client takes it in: what waits behind a batch that is not taken fails with it, and not after a time of its own.
+// The time of a record begins when the client takes it in: what waits behind a batch that is not
+// taken fails with it, and not after a time of its own.
 func TestDeliveryTimeoutIncludesQueueing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const timeout, batches = 5 * time.Second, 20
@@ -408,7 +420,8 @@ func TestDeliveryTimeoutIncludesQueueing(t *testing.T) {
 		c.brokers.all = []*server{{produce: full}}
 		began, results := time.Now(), make(chan Result, batches)
 		for range batches {
-			if err := c.ProduceAsync(t.Context(), "t", Record{Key: []byte("k")}, func(r Result) { results <- r }); err != nil {
+			if err := c.ProduceAsync(t.Context(), "t", Record{Key: []byte("k")},
+				func(r Result) { results <- r }); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -419,7 +432,8 @@ func TestDeliveryTimeoutIncludesQueueing(t *testing.T) {
 			t.Errorf("the last of %d records had its result after %v, with a timeout of %v", batches, took, timeout)
 		}
 		for i := range batches {
-			if r := <-results; r.Err == nil || errors.Is(r.Err, ErrOutcomeUnknown) || i == 0 && !errors.Is(r.Err, storage.ErrDiskFull) {
+			if r := <-results; r.Err == nil || errors.Is(r.Err, ErrOutcomeUnknown) ||
+				i == 0 && !errors.Is(r.Err, storage.ErrDiskFull) {
 				t.Errorf("record %d: %v", i, r.Err)
 			}
 		}
@@ -456,7 +470,8 @@ func TestFailoverFromDeadBroker(t *testing.T) {
 	}
 	f := newFake(0)
 	c := open(t, f.serve(t), func(cfg *Config) { cfg.Servers = []string{dead, cfg.Servers[0]} })
-	if err := c.Produce(t.Context(), "t", Record{Key: []byte("a")}, Record{Key: []byte("b")}, Record{Key: []byte("c")}); err != nil {
+	if err := c.Produce(t.Context(), "t", Record{Key: []byte("a")}, Record{Key: []byte("b")},
+		Record{Key: []byte("c")}); err != nil {
 		t.Fatal(err)
 	}
 	alone := open(t, dead, func(cfg *Config) { cfg.DeliveryTimeout = 20 * time.Millisecond })
@@ -544,7 +559,8 @@ func (g *gone) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// TestUnreachablePrimaryIsTriedOnce: a broker that others name, and that this client does not reach, costs it one attempt and not one for each batch.
+// TestUnreachablePrimaryIsTriedOnce: a broker that others name, and that this client does not
+// reach, costs it one attempt and not one for each batch.
 func TestUnreachablePrimaryIsTriedOnce(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f, g := newFake(0), &gone{host: "broker2.invalid:4040"}
@@ -568,7 +584,8 @@ func TestFailoverFromBrokerWithoutQuorum(t *testing.T) {
 	alone.faults = func(int) fault { return refuse }
 	alone.fetchErr = func(int) error { return detailed(connect.CodeUnavailable, malachiv1.Reason_UNAVAILABLE) }
 	c := open(t, alone.serve(t), func(cfg *Config) { cfg.Servers = append(cfg.Servers, f.serve(t)) })
-	if err := c.Produce(t.Context(), "t", Record{Key: []byte("a")}, Record{Key: []byte("b")}, Record{Key: []byte("c")}); err != nil {
+	if err := c.Produce(t.Context(), "t", Record{Key: []byte("a")}, Record{Key: []byte("b")},
+		Record{Key: []byte("c")}); err != nil {
 		t.Fatal(err)
 	}
 	if got := readAll(t, c); len(got) != 3 {
@@ -598,7 +615,9 @@ func TestBatching(t *testing.T) {
 	if got := f.sent(); !slices.Equal(got, []int{3, 3, 3, 1}) {
 		t.Errorf("10 records of 20 KiB in batches of 64 KiB went as %v", got)
 	}
-	if err := c.Produce(t.Context(), "t", Record{Key: []byte("k"), Value: make([]byte, storage.MaxRecordBytes-1)}); err != nil {
+	if err := c.Produce(t.Context(), "t", Record{
+		Key: []byte("k"), Value: make([]byte, storage.MaxRecordBytes-1),
+	}); err != nil {
 		t.Errorf("a record larger than MaxBatchBytes: %v", err)
 	}
 }
@@ -638,11 +657,13 @@ func TestRecordLimits(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), nil)
 	for name, r := range map[string]Record{
-		"value":         {Value: make([]byte, storage.MaxRecordBytes+1)},
-		"key":           {Key: make([]byte, storage.MaxKeyBytes+1)},
-		"headers":       {Headers: make([]Header, storage.MaxHeaders+1)},
-		"header key":    {Headers: []Header{{Key: strings.Repeat("h", storage.MaxHeaderKey+1)}}},
-		"all together":  {Key: make([]byte, 10), Value: make([]byte, storage.MaxRecordBytes-10), Headers: []Header{{Key: "h"}}},
+		"value":      {Value: make([]byte, storage.MaxRecordBytes+1)},
+		"key":        {Key: make([]byte, storage.MaxKeyBytes+1)},
+		"headers":    {Headers: make([]Header, storage.MaxHeaders+1)},
+		"header key": {Headers: []Header{{Key: strings.Repeat("h", storage.MaxHeaderKey+1)}}},
+		"all together": {
+			Key: make([]byte, 10), Value: make([]byte, storage.MaxRecordBytes-10), Headers: []Header{{Key: "h"}},
+		},
 		"time too far":  {Time: time.Date(3000, 1, 1, 0, 0, 0, 0, time.UTC)},
 		"time too long": {Time: time.Date(1, 1, 2, 0, 0, 0, 0, time.UTC)},
 		"no UTF-8":      {Headers: []Header{{Key: "\xff"}}},
@@ -654,7 +675,9 @@ func TestRecordLimits(t *testing.T) {
 		if err := c.Produce(t.Context(), "t", Record{Value: []byte("good")}, r); !errors.Is(err, want) {
 			t.Errorf("%s: %v, want %v", name, err, want)
 		}
-		if err := c.ProduceAsync(t.Context(), "t", r, func(Result) { t.Errorf("%s: result of a refused record", name) }); !errors.Is(err, want) {
+		if err := c.ProduceAsync(t.Context(), "t", r, func(Result) {
+			t.Errorf("%s: result of a refused record", name)
+		}); !errors.Is(err, want) {
 			t.Errorf("%s: async: %v, want %v", name, err, want)
 		}
 	}
@@ -664,14 +687,19 @@ func TestRecordLimits(t *testing.T) {
 }
 
 func TestValidateReportsAllProblems(t *testing.T) {
-	err := Config{Servers: []string{"ftp://x", "http://"}, Lanes: -1, MaxBatchRecords: 1 << 20, MaxBatchBytes: 1, Compression: "gzip",
-		MaxBufferedBytes: 5, MaxBufferedRecords: -1, Linger: -1, RequestTimeout: -1, DeliveryTimeout: -1, MinBackoff: time.Hour,
-		MaxBackoff: time.Second}.Validate()
+	err := Config{
+		Servers: []string{"ftp://x", "http://"}, Lanes: -1, MaxBatchRecords: 1 << 20, MaxBatchBytes: 1,
+		Compression: "gzip", MaxBufferedBytes: 5, MaxBufferedRecords: -1, Linger: -1, RequestTimeout: -1,
+		DeliveryTimeout: -1, MinBackoff: time.Hour,
+		MaxBackoff: time.Second,
+	}.Validate()
 	if !errors.Is(err, storage.ErrInvalid) {
 		t.Fatal(err)
 	}
-	for _, part := range []string{`"ftp://x"`, `"http://"`, "Lanes", "MaxBatchRecords", "MaxBatchBytes", "Compression", "MaxBufferedBytes",
-		"MaxBufferedRecords", "Linger", "RequestTimeout", "DeliveryTimeout", "MinBackoff"} {
+	for _, part := range []string{
+		`"ftp://x"`, `"http://"`, "Lanes", "MaxBatchRecords", "MaxBatchBytes", "Compression", "MaxBufferedBytes",
+		"MaxBufferedRecords", "Linger", "RequestTimeout", "DeliveryTimeout", "MinBackoff",
+	} {
 		if !strings.Contains(err.Error(), part) {
 			t.Errorf("not told: %s in\n%v", part, err)
 		}
@@ -679,7 +707,9 @@ func TestValidateReportsAllProblems(t *testing.T) {
 	if _, err := New(Config{}); !errors.Is(err, storage.ErrInvalid) {
 		t.Errorf("no servers: %v", err)
 	}
-	if err := (Config{Servers: []string{"http://h:1"}, Linger: time.Second, DeliveryTimeout: time.Second}).Validate(); !errors.Is(err, storage.ErrInvalid) {
+	if err := (Config{
+		Servers: []string{"http://h:1"}, Linger: time.Second, DeliveryTimeout: time.Second,
+	}).Validate(); !errors.Is(err, storage.ErrInvalid) {
 		t.Errorf("a linger that takes all the time: %v", err)
 	}
 	if err := (Config{Servers: []string{"http://127.0.0.1:4040"}}).Validate(); err != nil {

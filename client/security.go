@@ -22,10 +22,12 @@ var (
 	ErrOtherName = errors.New("the server's certificate is for another name")
 )
 
-// errHalfRead: the broker timed out before reading the request line, as happens after its process was paused. It applied nothing, so the call is retried.
+// errHalfRead: the broker timed out before reading the request line, as happens after its process
+// was paused. It applied nothing, so the call is retried.
 var errHalfRead = errors.New("the broker closed the connection before it read the request")
 
-// diagnosingTransport turns TLS mismatches and plain-text HTTP errors into errors that name the cause.
+// diagnosingTransport turns TLS mismatches and plain-text HTTP errors into errors that name the
+// cause.
 type diagnosingTransport struct{ next *http.Transport }
 
 // RoundTrip implements http.RoundTripper.
@@ -42,7 +44,8 @@ func (t diagnosingTransport) RoundTrip(r *http.Request) (*http.Response, error) 
 			return nil, errors.Join(err, res.Body.Close())
 		}
 	}
-	if kind := res.Header.Get("Content-Type"); res.StatusCode == http.StatusBadRequest && (kind == "" || strings.HasPrefix(kind, "text/plain")) {
+	if kind := res.Header.Get("Content-Type"); res.StatusCode == http.StatusBadRequest &&
+		(kind == "" || strings.HasPrefix(kind, "text/plain")) {
 		// This response comes from net/http itself: API responses always have another content type.
 		b, rerr := io.ReadAll(io.LimitReader(res.Body, 1<<10))
 		if err := errors.Join(rerr, res.Body.Close()); err != nil {

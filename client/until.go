@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// findEndTimeout bounds the lookup of a topic's end. After that, ExitAtEnd stops when the consumer has caught up.
+// findEndTimeout bounds the lookup of a topic's end. After that, ExitAtEnd stops when the consumer
+// has caught up.
 const findEndTimeout = 3 * time.Second
 
 // findEnd resolves the end of the iteration to a cursor.

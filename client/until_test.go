@@ -7,7 +7,8 @@ import (
 	"time"
 )
 
-// A reader ends where he began to want to, though something new comes with every record that he reads; and goes on behind that.
+// A reader ends where he began to want to, though something new comes with every record that he
+// reads; and goes on behind that.
 func TestExitAtEndStopsOnBusyTopic(t *testing.T) {
 	for name, until := range map[string]func(between time.Time) ConsumeConfig{
 		"at the end":     func(time.Time) ConsumeConfig { return ConsumeConfig{ExitAtEnd: true} },
@@ -18,7 +19,9 @@ func TestExitAtEndStopsOnBusyTopic(t *testing.T) {
 		f := newFake(2)
 		c := open(t, f.serve(t), nil)
 		write := func(i int) {
-			if err := c.Produce(t.Context(), "t", Record{Key: fmt.Append(nil, i), Value: fmt.Append(nil, i)}); err != nil {
+			if err := c.Produce(t.Context(), "t", Record{
+				Key: fmt.Append(nil, i), Value: fmt.Append(nil, i),
+			}); err != nil {
 				t.Fatal(err)
 			}
 		}

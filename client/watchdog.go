@@ -15,14 +15,19 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 )
 
-// watchdog abandons an overdue call if its broker fails a health check that another broker passes. A paused or degraded broker would otherwise cost the whole RequestTimeout. One watchdog serves all attempts of an operation and fires at most once, so false alarms cannot starve a slow call.
+// watchdog abandons an overdue call if its broker fails a health check that another broker passes.
+// A paused or degraded broker would otherwise cost the whole RequestTimeout. One watchdog serves
+// all attempts of an operation and fires at most once, so false alarms cannot starve a slow call.
 type watchdog struct {
 	brokers *brokers
 	fired   bool
 }
 
-// callWithin runs call with a timeout. wait is how long a healthy broker may hold the call, as in a long poll.
-func (w *watchdog) callWithin(ctx context.Context, s *server, wait, timeout time.Duration, call func(context.Context, *server) error) error {
+// callWithin runs call with a timeout. wait is how long a healthy broker may hold the call, as in a
+// long poll.
+func (w *watchdog) callWithin(
+	ctx context.Context, s *server, wait, timeout time.Duration, call func(context.Context, *server) error,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if w.fired {
@@ -50,7 +55,8 @@ func (w *watchdog) callWithin(ctx context.Context, s *server, wait, timeout time
 	return err
 }
 
-// shouldFailOver reports whether s is unhealthy while another broker is healthy. Concurrent callers share one check.
+// shouldFailOver reports whether s is unhealthy while another broker is healthy. Concurrent callers
+// share one check.
 func (b *brokers) shouldFailOver(ctx context.Context, s *server) bool {
 	result := b.healthChecks.DoChan(s.base, func() (any, error) {
 		b.mu.Lock()
@@ -67,11 +73,13 @@ func (b *brokers) shouldFailOver(ctx context.Context, s *server) bool {
 	}
 }
 
-// checkHealth calls the gRPC health service. Any response but NOT_SERVING passes, because a proxy may not route it.
+// checkHealth calls the gRPC health service. Any response but NOT_SERVING passes, because a proxy
+// may not route it.
 func (b *brokers) checkHealth(ctx context.Context, s *server) bool {
 	ctx, cancel := context.WithTimeout(ctx, pingTimeout)
 	defer cancel()
-	req, err := http.NewRequestWithContext(ctx, http.MethodPost, s.base+"/grpc.health.v1.Health/Check", strings.NewReader("{}"))
+	req, err := http.NewRequestWithContext(ctx, http.MethodPost, s.base+"/grpc.health.v1.Health/Check",
+		strings.NewReader("{}"))
 	if err != nil {
 		return false
 	}

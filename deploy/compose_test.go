@@ -97,7 +97,8 @@ func TestComposeScrapesEveryBroker(t *testing.T) {
 	}
 }
 
-// checkBroker has the broker itself check its settings, and compares those that name other services.
+// checkBroker has the broker itself check its settings, and compares those that name other
+// services.
 func checkBroker(t *testing.T, malachi string, s types.ServiceConfig) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), malachi, "server", "--check")
@@ -109,7 +110,8 @@ func checkBroker(t *testing.T, malachi string, s types.ServiceConfig) {
 	if text, err := cmd.CombinedOutput(); err != nil {
 		t.Errorf("%s: %v: %s", s.Name, err, text)
 	}
-	if env["MALACHI_ADVERTISE"] != s.Name || !strings.Contains(env["MALACHI_FOUNDERS"]+",", s.Name+":4042,") || s.Volumes[0].Source != s.Name {
+	if env["MALACHI_ADVERTISE"] != s.Name || !strings.Contains(env["MALACHI_FOUNDERS"]+",", s.Name+":4042,") ||
+		s.Volumes[0].Source != s.Name {
 		t.Errorf("%s has the settings of another one: %v", s.Name, env)
 	}
 	u, err := url.Parse(env["MALACHI_BUCKET"])
@@ -129,7 +131,8 @@ func TestComposeNeedsAKey(t *testing.T) {
 	}
 }
 
-// TestDockerfile: it builds with the Go version of the Makefile, from every tree that the binary needs, and no package needs cgo.
+// TestDockerfile: it builds with the Go version of the Makefile, from every tree that the binary
+// needs, and no package needs cgo.
 func TestDockerfile(t *testing.T) {
 	read := func(name string) string {
 		b, err := os.ReadFile(name)
@@ -143,7 +146,8 @@ func TestDockerfile(t *testing.T) {
 	if version == "" || !strings.Contains(read("compose/Dockerfile"), "FROM golang:"+version+"-") {
 		t.Errorf("the Makefile has Go %q", version)
 	}
-	cmd := exec.CommandContext(t.Context(), "go", "list", "-deps", "-f", "{{if .Module}}{{if .Module.Main}}{{.ImportPath}}{{end}}{{end}}", "./cmd/malachi")
+	cmd := exec.CommandContext(t.Context(),
+		"go", "list", "-deps", "-f", "{{if .Module}}{{if .Module.Main}}{{.ImportPath}}{{end}}{{end}}", "./cmd/malachi")
 	cmd.Dir, cmd.Env = "..", append(os.Environ(), "CGO_ENABLED=0")
 	out, err := cmd.Output()
 	if err != nil {
@@ -152,7 +156,9 @@ func TestDockerfile(t *testing.T) {
 	sent := strings.Split(read("compose/Dockerfile.dockerignore"), "\n")
 	for _, pkg := range strings.Fields(string(out)) {
 		tree := strings.TrimPrefix(pkg, "github.com/malachilog/malachi/")
-		if !slices.ContainsFunc(sent, func(l string) bool { return l != "" && strings.HasPrefix(tree+"/", strings.TrimPrefix(l, "!")+"/") }) {
+		if !slices.ContainsFunc(sent, func(l string) bool {
+			return l != "" && strings.HasPrefix(tree+"/", strings.TrimPrefix(l, "!")+"/")
+		}) {
 			t.Errorf("%s is not in the build's context", tree)
 		}
 	}

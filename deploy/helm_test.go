@@ -39,7 +39,9 @@ func helm(t *testing.T) string {
 // render returns the output of `helm template`, including errors.
 func render(t *testing.T, args ...string) (string, error) {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), helm(t), append([]string{"template", "logs", "helm/malachi", "--namespace", "prod", "--kube-version", "1.35.0"}, args...)...)
+	cmd := exec.CommandContext(t.Context(), helm(t), append([]string{
+		"template", "logs", "helm/malachi", "--namespace", "prod", "--kube-version", "1.35.0",
+	}, args...)...)
 	cmd.Env = append(os.Environ(), "HOME="+t.TempDir())
 	var said bytes.Buffer
 	cmd.Stderr = &said
@@ -73,8 +75,10 @@ func decode(t *testing.T, rendered string) (o objects) {
 		o.kinds = append(o.kinds, head.Kind)
 		var service core.Service
 		into := map[string]any{
-			"StatefulSet": &o.set, "ConfigMap": &o.config, "Service": &service, "ServiceAccount": &core.ServiceAccount{}, "PodDisruptionBudget": &policy.PodDisruptionBudget{},
-			"NetworkPolicy": &o.network, "ServiceMonitor": &prometheus.ServiceMonitor{}, "Certificate": &certmanager.Certificate{},
+			"StatefulSet": &o.set, "ConfigMap": &o.config, "Service": &service,
+			"ServiceAccount": &core.ServiceAccount{}, "PodDisruptionBudget": &policy.PodDisruptionBudget{},
+			"NetworkPolicy": &o.network, "ServiceMonitor": &prometheus.ServiceMonitor{},
+			"Certificate": &certmanager.Certificate{},
 		}[head.Kind]
 		if into == nil {
 			t.Fatalf("an object of kind %s is not expected", head.Kind)
@@ -89,11 +93,13 @@ func decode(t *testing.T, rendered string) (o objects) {
 	return o
 }
 
-// checkPod has the broker check the settings that the first pod gets. Certificates are left out: there are none here.
+// checkPod has the broker check the settings that the first pod gets. Certificates are left out:
+// there are none here.
 func checkPod(t *testing.T, malachi string, o objects) {
 	t.Helper()
 	dir := t.TempDir()
-	file := regexp.MustCompile(`(?m)^(tls_\w+|gossip_keys|broker_names):.*\n`).ReplaceAllString(o.config.Data["server.yaml"], "")
+	file := regexp.MustCompile(`(?m)^(tls_\w+|gossip_keys|broker_names):.*\n`).ReplaceAllString(
+		o.config.Data["server.yaml"], "")
 	file = strings.NewReplacer("0.0.0.0", "127.0.0.1", " /data/", " "+dir+"/").Replace(file)
 	path := filepath.Join(dir, "server.yaml")
 	if err := os.WriteFile(path, []byte(file), 0o600); err != nil {
@@ -126,7 +132,9 @@ func TestChartExamples(t *testing.T) {
 				t.Fatal(out)
 			}
 			o := decode(t, out)
-			for _, kind := range []string{"StatefulSet", "ConfigMap", "Service", "ServiceAccount", "PodDisruptionBudget", "NetworkPolicy"} {
+			for _, kind := range []string{
+				"StatefulSet", "ConfigMap", "Service", "ServiceAccount", "PodDisruptionBudget", "NetworkPolicy",
+			} {
 				if !slices.Contains(o.kinds, kind) {
 					t.Errorf("there is no %s", kind)
 				}
@@ -154,7 +162,8 @@ func TestChartExamples(t *testing.T) {
 	}
 }
 
-// Kubernetes refuses to add a Raft volume to an existing StatefulSet but accepts the ConfigMap, so the ConfigMap must not refer to the volume.
+// Kubernetes refuses to add a Raft volume to an existing StatefulSet but accepts the ConfigMap, so
+// the ConfigMap must not refer to the volume.
 func TestChartVolume(t *testing.T) {
 	var files []string
 	for _, size := range []string{"", "1Gi"} {
@@ -165,7 +174,9 @@ func TestChartVolume(t *testing.T) {
 		o := decode(t, out)
 		files = append(files, o.config.Data["server.yaml"])
 		c := o.set.Spec.Template.Spec.Containers[0]
-		named := slices.ContainsFunc(c.Env, func(e core.EnvVar) bool { return e.Name == "MALACHI_RAFT_DIR" && strings.HasPrefix(e.Value, "/raft/") })
+		named := slices.ContainsFunc(c.Env, func(e core.EnvVar) bool {
+			return e.Name == "MALACHI_RAFT_DIR" && strings.HasPrefix(e.Value, "/raft/")
+		})
 		mounted := slices.ContainsFunc(c.VolumeMounts, func(m core.VolumeMount) bool { return m.MountPath == "/raft" })
 		if want := size != ""; named != want || mounted != want {
 			t.Errorf("size %q: the volume is named %v, mounted %v", size, named, mounted)
@@ -176,7 +187,8 @@ func TestChartVolume(t *testing.T) {
 	}
 }
 
-// Brokers must reach each other on every port, because CLI commands in their pods use the operations ports.
+// Brokers must reach each other on every port, because CLI commands in their pods use the
+// operations ports.
 func TestChartNetwork(t *testing.T) {
 	out, err := render(t, "--values", "helm/examples/cert-manager.yaml")
 	if err != nil {
@@ -202,7 +214,8 @@ func TestChartNetwork(t *testing.T) {
 
 // Extra environment variables reach the broker.
 func TestChartEnvironment(t *testing.T) {
-	out, err := render(t, "--set", "config.insecure=true", "--set-json", `env={"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318", "OTEL_METRIC_EXPORT_INTERVAL": 15000000}`)
+	out, err := render(t, "--set", "config.insecure=true", "--set-json",
+		`env={"OTEL_EXPORTER_OTLP_ENDPOINT": "http://collector:4318", "OTEL_METRIC_EXPORT_INTERVAL": 15000000}`)
 	if err != nil {
 		t.Fatal(out)
 	}
@@ -210,7 +223,8 @@ func TestChartEnvironment(t *testing.T) {
 	for _, e := range decode(t, out).set.Spec.Template.Spec.Containers[0].Env {
 		got[e.Name] = e.Value
 	}
-	if got["OTEL_EXPORTER_OTLP_ENDPOINT"] != "http://collector:4318" || got["OTEL_METRIC_EXPORT_INTERVAL"] != "15000000" {
+	if got["OTEL_EXPORTER_OTLP_ENDPOINT"] != "http://collector:4318" ||
+		got["OTEL_METRIC_EXPORT_INTERVAL"] != "15000000" {
 		t.Errorf("%v", got)
 	}
 }
@@ -309,7 +323,8 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 			t.Errorf("%v: want %q, got\n%s", args, want, said)
 		}
 	}
-	if said, err := render(t, "--set", "config.insecure=true", "--set", "zones=true", "--kube-version", "1.34.0"); err == nil || !strings.Contains(said, "set zones: false") {
+	if said, err := render(t, "--set", "config.insecure=true", "--set", "zones=true", "--kube-version",
+		"1.34.0"); err == nil || !strings.Contains(said, "set zones: false") {
 		t.Errorf("zones without Kubernetes 1.35: %v: %s", err, said)
 	}
 }

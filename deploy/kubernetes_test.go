@@ -32,7 +32,8 @@ func ports(t *testing.T, n int) (out []string) {
 	return out
 }
 
-// cluster is the API server of Kubernetes. Nothing runs there: it checks objects, fills in defaults and keeps them.
+// cluster is the API server of Kubernetes. Nothing runs there: it checks objects, fills in defaults
+// and keeps them.
 type cluster struct {
 	url, home string
 	client    http.Client
@@ -58,7 +59,8 @@ func (c *cluster) call(t *testing.T, method, path string) int {
 func (c *cluster) helm(t *testing.T, what, namespace string, args ...string) (string, error) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), helm(t), append([]string{
-		what, "logs", "helm/malachi", "--namespace", namespace, "--create-namespace", "--kube-apiserver=" + c.url, "--kube-token=token", "--kube-insecure-skip-tls-verify",
+		what, "logs", "helm/malachi", "--namespace", namespace, "--create-namespace", "--kube-apiserver=" + c.url,
+		"--kube-token=token", "--kube-insecure-skip-tls-verify",
 	}, args...)...)
 	cmd.Env = append(os.Environ(), "HOME="+c.home)
 	out, err := cmd.CombinedOutput()
@@ -72,7 +74,8 @@ func kubernetes(t *testing.T) *cluster {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(programs); err != nil {
-		t.Skip("the chart is not installed: there is no Kubernetes; `make .tools/kube` installs it where there is micromamba")
+		t.Skip("the chart is not installed: there is no Kubernetes; `make .tools/kube` installs it where there " +
+			"is micromamba")
 	}
 	dir, port := t.TempDir(), ports(t, 3)
 	key, err := rsa.GenerateKey(rand.Reader, 2048)
@@ -86,14 +89,23 @@ func kubernetes(t *testing.T) *cluster {
 		}
 		return path
 	}
-	signer := file("sa.key", pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(key)}))
+	signer := file("sa.key", pem.EncodeToMemory(&pem.Block{
+		Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(key),
+	}))
 	store, peers, api := "http://127.0.0.1:"+port[0], "http://127.0.0.1:"+port[1], "https://127.0.0.1:"+port[2]
 	for _, args := range [][]string{
-		{"etcd", "--data-dir=" + dir + "/etcd", "--listen-client-urls=" + store, "--advertise-client-urls=" + store, "--listen-peer-urls=" + peers, "--initial-advertise-peer-urls=" + peers, "--initial-cluster=default=" + peers},
 		{
-			"kube-apiserver", "--etcd-servers=" + store, "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1", "--secure-port=" + port[2], "--cert-dir=" + dir, "--endpoint-reconciler-type=none",
-			"--service-account-issuer=https://kubernetes", "--service-account-key-file=" + signer, "--service-account-signing-key-file=" + signer, "--service-cluster-ip-range=10.96.0.0/16",
-			"--token-auth-file=" + file("tokens", []byte("token,admin,admin,system:masters\n")), "--authorization-mode=RBAC",
+			"etcd", "--data-dir=" + dir + "/etcd", "--listen-client-urls=" + store, "--advertise-client-urls=" + store,
+			"--listen-peer-urls=" + peers, "--initial-advertise-peer-urls=" + peers,
+			"--initial-cluster=default=" + peers,
+		},
+		{
+			"kube-apiserver", "--etcd-servers=" + store, "--bind-address=127.0.0.1", "--advertise-address=127.0.0.1",
+			"--secure-port=" + port[2], "--cert-dir=" + dir, "--endpoint-reconciler-type=none",
+			"--service-account-issuer=https://kubernetes", "--service-account-key-file=" + signer,
+			"--service-account-signing-key-file=" + signer, "--service-cluster-ip-range=10.96.0.0/16",
+			"--token-auth-file=" + file("tokens", []byte("token,admin,admin,system:masters\n")),
+			"--authorization-mode=RBAC",
 		},
 	} {
 		cmd := exec.Command(filepath.Join(programs, args[0]), args[1:]...)
@@ -114,7 +126,8 @@ func kubernetes(t *testing.T) *cluster {
 		})
 	}
 	c := &cluster{url: api, home: dir, client: http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
-		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true, // it has made its certificate itself
+		// It has made its certificate itself.
+		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true,
 	}}}
 	tick := time.NewTicker(100 * time.Millisecond)
 	defer tick.Stop()
@@ -128,7 +141,8 @@ func kubernetes(t *testing.T) *cluster {
 	return nil
 }
 
-// TestChartInKubernetes installs and upgrades the examples, including the procedure for expanding volumes.
+// TestChartInKubernetes installs and upgrades the examples, including the procedure for expanding
+// volumes.
 func TestChartInKubernetes(t *testing.T) {
 	c := kubernetes(t)
 	for _, name := range []string{"bucket", "nvme", "single", "tls"} {
@@ -137,18 +151,22 @@ func TestChartInKubernetes(t *testing.T) {
 			t.Errorf("%s: %v: %s", name, err, out)
 			continue
 		}
-		if out, err := c.helm(t, "upgrade", name, "--values", example, "--set", "replicas=5,config.log_level=debug,ports.api=5050,sharedNodes=true,image.tag=next"); err != nil {
+		if out, err := c.helm(t, "upgrade", name, "--values", example,
+			"--set", "replicas=5,config.log_level=debug,ports.api=5050,sharedNodes=true,image.tag=next"); err != nil {
 			t.Errorf("%s: %v: %s", name, err, out)
 		}
 	}
-	if out, err := c.helm(t, "upgrade", "nvme", "--values", "helm/examples/nvme.yaml", "--set", "storage.size=1536000Mi"); err != nil { // another way to write what the example has
+	if out, err := c.helm(t,
+		"upgrade", "nvme", "--values", "helm/examples/nvme.yaml", "--set", "storage.size=1536000Mi"); err != nil {
+		// Another way to write what the example has.
 		t.Errorf("the same size: %v: %s", err, out)
 	}
 	larger := []string{"--values", "helm/examples/bucket.yaml", "--set", "storage.size=7Ti"}
 	if out, err := c.helm(t, "upgrade", "bucket", larger...); err == nil || !strings.Contains(out, "docs/install.md") {
 		t.Errorf("larger volumes: %v, and not what to do: %s", err, out)
 	}
-	if status := c.call(t, http.MethodDelete, "/apis/apps/v1/namespaces/bucket/statefulsets/logs?propagationPolicy=Background"); status != http.StatusOK {
+	if status := c.call(t, http.MethodDelete,
+		"/apis/apps/v1/namespaces/bucket/statefulsets/logs?propagationPolicy=Background"); status != http.StatusOK {
 		t.Errorf("the StatefulSet is not deleted: %d", status)
 	}
 	if out, err := c.helm(t, "upgrade", "bucket", larger...); err != nil {

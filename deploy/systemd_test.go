@@ -34,7 +34,8 @@ func TestUnitDoesNotRestartAfterPermanentErrors(t *testing.T) {
 		}
 		cmd := exec.CommandContext(t.Context(), malachi, "server", "--config", path)
 		said, err := cmd.CombinedOutput()
-		if code := cmd.ProcessState.ExitCode(); err == nil || !slices.Contains(strings.Fields(string(codes[1])), strconv.Itoa(code)) {
+		if code := cmd.ProcessState.ExitCode(); err == nil ||
+			!slices.Contains(strings.Fields(string(codes[1])), strconv.Itoa(code)) {
 			t.Errorf("%s: after exit code %d it starts again: %s", name, code, said)
 		}
 	}

@@ -8,11 +8,14 @@ import (
 	"unicode/utf8"
 )
 
-// Errors that cross package boundaries. They are compared with errors.Is; services/rpc maps each to one Connect code and Reason.
+// Errors that cross package boundaries. They are compared with errors.Is; services/rpc maps each to
+// one Connect code and Reason.
 var (
-	// ErrCorrupt means that data failed validation (magic, version, length, CRC or digest) and must not be used.
+	// ErrCorrupt means that data failed validation (magic, version, length, CRC or digest) and must
+	// not be used.
 	ErrCorrupt = sentinel("corrupt data")
-	// ErrNewerFormat means that this build does not support the data's format version or feature level. Nothing was changed.
+	// ErrNewerFormat means that this build does not support the data's format version or feature
+	// level. Nothing was changed.
 	ErrNewerFormat = sentinel("data written by a newer version")
 	// ErrTooLarge means that a limit would be exceeded. The wrapping error names the limit.
 	ErrTooLarge = sentinel("limit exceeded")
@@ -27,25 +30,33 @@ var (
 	ErrUnknownSegment = sentinel("segment is not on this broker")
 	// ErrGap means that an append starts past the replica's end.
 	ErrGap = sentinel("append starts beyond the end")
-	// ErrStorageFailed means that a write or fsync in the data directory failed. The broker rejects appends and reports no end offsets to the seal protocol until the failure is cleared.
+	// ErrStorageFailed means that a write or fsync in the data directory failed. The broker rejects
+	// appends and reports no end offsets to the seal protocol until the failure is cleared.
 	ErrStorageFailed = sentinel("storage has failed")
-	// ErrDamaged means that the replica is known to be corrupt. It does not count toward a seal quorum and is not a source for repair.
+	// ErrDamaged means that the replica is known to be corrupt. It does not count toward a seal
+	// quorum and is not a source for repair.
 	ErrDamaged = sentinel("replica is damaged")
 	// ErrDiskFull means that free space is below the reserve. Retryable.
 	ErrDiskFull = sentinel("disk is full")
 	// ErrOverloaded means that a queue or the journal is full. Retryable.
 	ErrOverloaded = sentinel("overloaded")
-	// ErrStaleBoot means that the segment was opened before this process started and must be sealed.
+	// ErrStaleBoot means that the segment was opened before this process started and must be
+	// sealed.
 	ErrStaleBoot = sentinel("segment was opened before the restart")
-	// ErrStaleRoute means that this broker does not serve the topic, range or segment. Retryable after a new route lookup.
+	// ErrStaleRoute means that this broker does not serve the topic, range or segment. Retryable
+	// after a new route lookup.
 	ErrStaleRoute = sentinel("stale route")
-	// ErrStaleSequence means that the producer has already written a newer batch to the range. Nothing was appended.
+	// ErrStaleSequence means that the producer has already written a newer batch to the range.
+	// Nothing was appended.
 	ErrStaleSequence = sentinel("producer has already written a newer batch")
-	// ErrFencedProducer means that another process uses the producer ID with a newer epoch. Nothing was appended.
+	// ErrFencedProducer means that another process uses the producer ID with a newer epoch. Nothing
+	// was appended.
 	ErrFencedProducer = sentinel("producer is fenced by a newer epoch")
-	// ErrResplit means that part of the batch may already be in the log. Nothing was appended. The caller must split the batch and send each part separately.
+	// ErrResplit means that part of the batch may already be in the log. Nothing was appended. The
+	// caller must split the batch and send each part separately.
 	ErrResplit = sentinel("part of the batch may already be written")
-	// ErrUnavailable means that a shard, replica or range cannot serve the request now. The request had no effect. Retryable.
+	// ErrUnavailable means that a shard, replica or range cannot serve the request now. The request
+	// had no effect. Retryable.
 	ErrUnavailable = sentinel("unavailable")
 	// ErrOutcomeUnknown means that the append was queued and may or may not be in the log.
 	ErrOutcomeUnknown = sentinel("outcome unknown")
@@ -56,20 +67,24 @@ var (
 
 	// ErrTopicNotFound means that no topic has the name or UID.
 	ErrTopicNotFound = sentinel("topic not found")
-	// ErrTopicExists means that the name is taken by a topic with different settings or a different creation nonce.
+	// ErrTopicExists means that the name is taken by a topic with different settings or a different
+	// creation nonce.
 	ErrTopicExists = sentinel("topic exists")
 	// ErrPolicyNotFound means that no policy has the name.
 	ErrPolicyNotFound = sentinel("policy not found")
-	// ErrPolicyUnresolved means that the topic's policy does not exist and the range has no previous segment to take settings from.
+	// ErrPolicyUnresolved means that the topic's policy does not exist and the range has no
+	// previous segment to take settings from.
 	ErrPolicyUnresolved = sentinel("the topic's policy does not exist")
 	// ErrConflict means that the expected version or state did not match.
 	ErrConflict = sentinel("conflict")
 
-	// ErrDataDirRefused means that this process cannot use the data directory: it has a newer format, belongs to another cluster, is in use, or is a clone. The exit code is 78.
+	// ErrDataDirRefused means that this process cannot use the data directory: it has a newer
+	// format, belongs to another cluster, is in use, or is a clone. The exit code is 78.
 	ErrDataDirRefused = sentinel("data directory refused")
 )
 
-// sentinels holds the messages of the errors above. It is written only during package initialization.
+// sentinels holds the messages of the errors above. It is written only during package
+// initialization.
 var sentinels []string
 
 func sentinel(text string) error {
@@ -77,7 +92,8 @@ func sentinel(text string) error {
 	return errors.New(text)
 }
 
-// Text returns err's message for display, with each sentinel's message at most once. Errors that are wrapped by several layers or relayed between brokers can repeat it.
+// Text returns err's message for display, with each sentinel's message at most once. Errors that
+// are wrapped by several layers or relayed between brokers can repeat it.
 func Text(err error) string {
 	s := dropRepeatedParts(err.Error())
 	for _, words := range sentinels {
@@ -98,7 +114,8 @@ func dropRepeatedParts(s string) string {
 	return strings.Join(slices.Compact(parts), ": ")
 }
 
-// countWords counts occurrences of words in s that are not quoted or part of a longer word, name or path.
+// countWords counts occurrences of words in s that are not quoted or part of a longer word, name or
+// path.
 func countWords(s, words string) (n int) {
 	for at := 0; ; {
 		i := strings.Index(s[at:], words)

@@ -1,6 +1,8 @@
-// Package storage defines Malachi's core types: IDs, keyspace positions, offsets, limits, and the errors that cross package boundaries. It does no I/O and imports no other Malachi package.
+// Package storage defines Malachi's core types: IDs, keyspace positions, offsets, limits, and the
+// errors that cross package boundaries. It does no I/O and imports no other Malachi package.
 //
-// All types are values. They are safe to copy, to compare with == where comparable, and to use from any goroutine.
+// All types are values. They are safe to copy, to compare with == where comparable, and to use from
+// any goroutine.
 package storage
 
 import (
@@ -13,7 +15,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// TopicUID identifies one incarnation of a topic. It is 128 random bits, so a topic that is recreated under the same name never sees the old data. The zero value means no topic.
+// TopicUID identifies one incarnation of a topic. It is 128 random bits, so a topic that is
+// recreated under the same name never sees the old data. The zero value means no topic.
 type TopicUID [16]byte
 
 // String is the uid as 32 lower-case hex digits.
@@ -34,7 +37,8 @@ func ParseTopicUID(s string) (TopicUID, error) {
 	return u, nil
 }
 
-// Timeline distinguishes a topic's history before and after a restore. The first timeline is 0; each restore generates a random one.
+// Timeline distinguishes a topic's history before and after a restore. The first timeline is 0;
+// each restore generates a random one.
 type Timeline uint64
 
 // RangeID uniquely identifies a range. Seq increases per (topic, timeline) and is never reused.
@@ -44,12 +48,14 @@ type RangeID struct {
 	Seq      uint32
 }
 
-// String is "<topic uid>/<timeline in hex>-<seq>": a legal relative path, used for directories and object keys.
+// String is "<topic uid>/<timeline in hex>-<seq>": a legal relative path, used for directories and
+// object keys.
 func (r RangeID) String() string {
 	return fmt.Sprintf("%s/%016x-%d", r.Topic, uint64(r.Timeline), r.Seq)
 }
 
-// ParseRangeID parses the output of RangeID.String. It rejects anything else, including path traversal.
+// ParseRangeID parses the output of RangeID.String. It rejects anything else, including path
+// traversal.
 func ParseRangeID(s string) (RangeID, error) {
 	bad := func() (RangeID, error) {
 		return RangeID{}, fmt.Errorf("range id %.80q: want <uid>/<timeline>-<seq>", s)
@@ -96,7 +102,8 @@ func ParseSegmentID(s string) (SegmentID, error) {
 	return SegmentID{}, fmt.Errorf("segment id %.120q: want <uid>/<timeline>-<range>/<seq>", s)
 }
 
-// SegmentID uniquely identifies a segment. Seq increases per range and is never reused, even if a segment is abandoned.
+// SegmentID uniquely identifies a segment. Seq increases per range and is never reused, even if a
+// segment is abandoned.
 type SegmentID struct {
 	Range RangeID
 	Seq   uint32
@@ -108,7 +115,8 @@ func (s SegmentID) String() string { return fmt.Sprintf("%s/%d", s.Range, s.Seq)
 // Offset is the zero-based index of a record (or control batch) in its range.
 type Offset uint64
 
-// End is an exclusive upper bound on offsets. All ends (durable, committed, sealed, cursor) are exclusive. The distinct type prevents accidental comparison with an Offset.
+// End is an exclusive upper bound on offsets. All ends (durable, committed, sealed, cursor) are
+// exclusive. The distinct type prevents accidental comparison with an Offset.
 type End uint64
 
 // MaxOffset is the largest offset a range can reach; appends beyond it are refused.
@@ -135,7 +143,8 @@ func PositionOfKey(key []byte) Position { return Position(xxhash.Sum64(key)) }
 // MaxDepth is the largest number of bits that a slice fixes.
 const MaxDepth = 24
 
-// Slice is the part of the keyspace whose top Depth bits equal Prefix. The zero value is the whole keyspace.
+// Slice is the part of the keyspace whose top Depth bits equal Prefix. The zero value is the whole
+// keyspace.
 type Slice struct {
 	Prefix uint32
 	Depth  uint8
@@ -190,7 +199,8 @@ func (s Slice) String() string {
 	return fmt.Sprintf("%0*b/%d", int(s.Depth), s.Prefix, s.Depth)
 }
 
-// BrokerID identifies a broker's data directory, not a machine or an address. It is 64 random bits, generated when the directory is initialized. Zero means no broker.
+// BrokerID identifies a broker's data directory, not a machine or an address. It is 64 random bits,
+// generated when the directory is initialized. Zero means no broker.
 type BrokerID uint64
 
 // String is 16 lower-case hex digits.
@@ -223,20 +233,25 @@ func ParseClusterID(s string) (ClusterID, error) {
 	return ClusterID(u), nil
 }
 
-// Boot counts a broker's process starts. It is incremented and fsynced before the broker serves requests.
+// Boot counts a broker's process starts. It is incremented and fsynced before the broker serves
+// requests.
 type Boot uint64
 
-// Level is a feature level: the version of the cluster's commands and formats. A process rejects data written at a level it does not support.
+// Level is a feature level: the version of the cluster's commands and formats. A process rejects
+// data written at a level it does not support.
 type Level uint32
 
 const (
-	// FirstLevel is the level of the first release, and of data directories that have not joined a cluster.
+	// FirstLevel is the level of the first release, and of data directories that have not joined a
+	// cluster.
 	FirstLevel Level = 1
-	// CurrentLevel is the highest level this build supports, and the level of clusters it bootstraps. In an older cluster, the build writes at that cluster's level.
+	// CurrentLevel is the highest level this build supports, and the level of clusters it
+	// bootstraps. In an older cluster, the build writes at that cluster's level.
 	CurrentLevel Level = 4
 )
 
-// ProducerID names a producer's stream: 128 random bits for unnamed ones. The zero value means none.
+// ProducerID names a producer's stream: 128 random bits for unnamed ones. The zero value means
+// none.
 type ProducerID [16]byte
 
 // IsZero reports whether there is no producer id.
@@ -245,7 +260,8 @@ func (p ProducerID) IsZero() bool { return p == ProducerID{} }
 // String is 32 lower-case hex digits.
 func (p ProducerID) String() string { return hex.EncodeToString(p[:]) }
 
-// Digest is a segment's data digest: a 64-bit chain over its batch headers, each of which holds its payload's CRC.
+// Digest is a segment's data digest: a 64-bit chain over its batch headers, each of which holds its
+// payload's CRC.
 type Digest uint64
 
 // Time is nanoseconds since the Unix epoch, UTC.

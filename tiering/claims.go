@@ -8,11 +8,13 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Claim is one epoch of a cluster's ownership of a bucket; see services/tier/claim. It is stored as the immutable object <cluster>/claims/<epoch, 20 digits>.
+// Claim is one epoch of a cluster's ownership of a bucket; see services/tier/claim. It is stored as
+// the immutable object <cluster>/claims/<epoch, 20 digits>.
 type Claim struct {
 	Epoch uint64 // from 1; 0: there is none
 	Token [16]byte
-	// Objection marks a claim that contests a clone's claim and is not yet known to have been written in time. It is stored only in the metadata.
+	// Objection marks a claim that contests a clone's claim and is not yet known to have been
+	// written in time. It is stored only in the metadata.
 	Objection bool
 }
 

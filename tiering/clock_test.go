@@ -8,7 +8,8 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// A clock that is a year off or in 1970 is detected from its peers or, on a single broker, from its own history.
+// A clock that is a year off or in 1970 is detected from its peers or, on a single broker, from its
+// own history.
 func TestOneWrongClockExpiresNothing(t *testing.T) {
 	inv.Covers(t, "INV-T12")
 	for name, c := range map[string]struct {

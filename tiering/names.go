@@ -9,7 +9,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// All of a cluster's keys start with its ID, so clusters can share a bucket; a restored cluster has a new ID. A key identifies a segment and an upload attempt, and is never reused.
+// All of a cluster's keys start with its ID, so clusters can share a bucket; a restored cluster has
+// a new ID. A key identifies a segment and an upload attempt, and is never reused.
 //
 // 	<cluster>/OWNER
 // 	<cluster>/v1/<topic>/<timeline>-<range>/<base>-<segment>-<attempt>.seg
@@ -36,7 +37,8 @@ func TopicPrefix(c storage.ClusterID, t storage.TopicUID) string {
 
 // Key returns the object key.
 func (n Name) Key(c storage.ClusterID) string {
-	return fmt.Sprintf("%s%s/%020d-%d-%d.seg", SegmentPrefix(c), n.Segment.Range, uint64(n.Base), n.Segment.Seq, n.Attempt)
+	return fmt.Sprintf("%s%s/%020d-%d-%d.seg", SegmentPrefix(c), n.Segment.Range, uint64(n.Base), n.Segment.Seq,
+		n.Attempt)
 }
 
 // ParseKey is the strict inverse of Key. Objects whose keys do not parse must not be deleted.
@@ -58,7 +60,9 @@ func ParseKey(c storage.ClusterID, key string) (Name, error) {
 	base, err1 := strconv.ParseUint(parts[0], 10, 64)
 	seq, err2 := strconv.ParseUint(parts[1], 10, 32)
 	attempt, err3 := strconv.ParseUint(parts[2], 10, 32)
-	n := Name{Segment: storage.SegmentID{Range: r, Seq: uint32(seq)}, Base: storage.Offset(base), Attempt: uint32(attempt)}
+	n := Name{
+		Segment: storage.SegmentID{Range: r, Seq: uint32(seq)}, Base: storage.Offset(base), Attempt: uint32(attempt),
+	}
 	if err1 != nil || err2 != nil || err3 != nil || attempt == 0 || n.Key(c) != key {
 		return Name{}, bad
 	}

@@ -17,9 +17,16 @@ func TestKeysRoundTripAndSortByOffset(t *testing.T) {
 	c := storage.ClusterID{7, 1}
 	rapid.Check(t, func(rt *rapid.T) {
 		draw := func() Name {
-			return Name{Base: storage.Offset(rapid.Uint64Range(0, uint64(storage.MaxOffset)).Draw(rt, "base")), Attempt: rapid.Uint32Min(1).Draw(rt, "attempt"),
-				Segment: storage.SegmentID{Seq: rapid.Uint32().Draw(rt, "seq"), Range: storage.RangeID{Topic: storage.TopicUID{rapid.Byte().Draw(rt, "topic")},
-					Timeline: storage.Timeline(rapid.Uint64().Draw(rt, "timeline")), Seq: rapid.Uint32().Draw(rt, "range")}}}
+			return Name{
+				Base:    storage.Offset(rapid.Uint64Range(0, uint64(storage.MaxOffset)).Draw(rt, "base")),
+				Attempt: rapid.Uint32Min(1).Draw(rt, "attempt"),
+				Segment: storage.SegmentID{
+					Seq: rapid.Uint32().Draw(rt, "seq"),
+					Range: storage.RangeID{Topic: storage.TopicUID{rapid.Byte().Draw(rt, "topic")},
+						Timeline: storage.Timeline(rapid.Uint64().Draw(rt, "timeline")),
+						Seq:      rapid.Uint32().Draw(rt, "range")},
+				},
+			}
 		}
 		a, b := draw(), draw()
 		got, err := ParseKey(c, a.Key(c))
@@ -39,9 +46,14 @@ func TestKeysRoundTripAndSortByOffset(t *testing.T) {
 			rt.Fatalf("%s is not under its topic", a.Key(c))
 		}
 	})
-	good := Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}, Base: 5, Attempt: 1}.Key(c)
-	for _, bad := range []string{"", OwnerKey(c), good + "x", strings.Replace(good, ".seg", "", 1), strings.Replace(good, "-1.seg", "-0.seg", 1),
-		strings.Replace(good, "-1.seg", "-01.seg", 1), strings.Replace(good, "00005-", "5-", 1), strings.Replace(good, "/v1/", "/v1/../", 1)} {
+	good := Name{
+		Segment: storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}, Base: 5, Attempt: 1,
+	}.Key(c)
+	for _, bad := range []string{
+		"", OwnerKey(c), good + "x", strings.Replace(good, ".seg", "", 1), strings.Replace(good, "-1.seg", "-0.seg", 1),
+		strings.Replace(good, "-1.seg", "-01.seg", 1), strings.Replace(good, "00005-", "5-", 1),
+		strings.Replace(good, "/v1/", "/v1/../", 1),
+	} {
 		if n, err := ParseKey(c, bad); err == nil {
 			t.Errorf("%q was read as %+v", bad, n)
 		}

@@ -23,13 +23,16 @@ type Policy struct {
 	// Tiering uploads sealed segments once they are Delay old.
 	Tiering bool
 	Delay   time.Duration
-	// RetentionAge counts from a segment's seal or restore. RetentionBytes counts each sealed segment once, in any tier, except those within RestoreGrace.
+	// RetentionAge counts from a segment's seal or restore. RetentionBytes counts each sealed
+	// segment once, in any tier, except those within RestoreGrace.
 	RetentionAge   Limit[time.Duration]
 	RetentionBytes Limit[uint64]
-	// LocalAge and LocalBytes limit local retention of uploaded segments. Bytes are counted for one replica.
+	// LocalAge and LocalBytes limit local retention of uploaded segments. Bytes are counted for one
+	// replica.
 	LocalAge   Limit[time.Duration]
 	LocalBytes Limit[uint64]
-	// ProducerExpiry is how long the newest sealed segment of a range stays local: its producers' sequences are read from it.
+	// ProducerExpiry is how long the newest sealed segment of a range stays local: its producers'
+	// sequences are read from it.
 	ProducerExpiry time.Duration
 	// Bucket and StorageClass select the upload destination. The plan does not depend on them.
 	Bucket, StorageClass string
@@ -53,10 +56,12 @@ type Segment struct {
 	Deleted bool
 }
 
-// RestoreGrace exempts restored segments from size-based retention, so that the operator can inspect them. They use no local disk space.
+// RestoreGrace exempts restored segments from size-based retention, so that the operator can
+// inspect them. They use no local disk space.
 const RestoreGrace = 24 * time.Hour
 
-// retentionStart returns the restore time or seal time, so that old restored data does not expire immediately.
+// retentionStart returns the restore time or seal time, so that old restored data does not expire
+// immediately.
 func (s *Segment) retentionStart() storage.Time {
 	if s.Restored > 0 {
 		return s.Restored
@@ -98,10 +103,12 @@ type Action struct {
 // Input is what a plan is made from.
 type Input struct {
 	Now storage.Time
-	// ClockTrusted is false while the clock disagrees with others': then nothing is deleted or expired by time or by size.
+	// ClockTrusted is false while the clock disagrees with others': then nothing is deleted or
+	// expired by time or by size.
 	ClockTrusted bool
 	Policy       Policy
-	// Room is the disk space to free by evicting uploaded segments, oldest first, regardless of local retention and ClockTrusted.
+	// Room is the disk space to free by evicting uploaded segments, oldest first, regardless of
+	// local retention and ClockTrusted.
 	Room   uint64
 	Ranges []Range
 	// Terse omits Plan.Why, which dominates the cost for large topics.
@@ -188,7 +195,8 @@ func (p *planner) inRestoreGrace(s *Segment) bool {
 	return s.Restored > 0 && !p.hasElapsed(s.Restored, RestoreGrace)
 }
 
-// planExpiry advances range start offsets over a prefix of whole sealed segments, never over an open one (INV-T5).
+// planExpiry advances range start offsets over a prefix of whole sealed segments, never over an
+// open one (INV-T5).
 func (p *planner) planExpiry() {
 	p.expired = map[storage.SegmentID]bool{}
 	pol := p.in.Policy
@@ -255,7 +263,8 @@ func (p *planner) oldestFront(front []int) (best int, ok bool) {
 		if at >= len(segs) || segs[at].Open {
 			continue
 		}
-		if !ok || p.compareAge(segmentRef{i, &segs[at]}, segmentRef{best, &p.in.Ranges[best].Segments[front[best]]}) < 0 {
+		if !ok ||
+			p.compareAge(segmentRef{i, &segs[at]}, segmentRef{best, &p.in.Ranges[best].Segments[front[best]]}) < 0 {
 			best, ok = i, true
 		}
 	}
@@ -273,7 +282,8 @@ func (p *planner) planUploads() {
 			p.setReason(id, "its policy is unresolved: tiering is suspended")
 		case !p.in.Policy.Tiering:
 			p.setReason(id, "tiering is off")
-		case l.s.SealTime <= p.in.Now && !p.hasElapsed(l.s.SealTime, p.in.Policy.Delay): // a future seal time comes from a wrong clock, so do not wait for it
+		case l.s.SealTime <= p.in.Now && !p.hasElapsed(l.s.SealTime, p.in.Policy.Delay):
+			// A future seal time comes from a wrong clock, so do not wait for it.
 			p.setReason(id, "not uploaded before the policy's delay")
 		default:
 			p.setReason(id, "not uploaded yet")
@@ -306,7 +316,8 @@ func (p *planner) planEvictions() {
 	}
 }
 
-// reasonToKeepLocal returns why an uploaded segment keeps its local replicas, or "" if it can be evicted.
+// reasonToKeepLocal returns why an uploaded segment keeps its local replicas, or "" if it can be
+// evicted.
 func (p *planner) reasonToKeepLocal(l segmentRef, local, room uint64) string {
 	pol := p.in.Policy
 	switch {
@@ -320,7 +331,8 @@ func (p *planner) reasonToKeepLocal(l segmentRef, local, room uint64) string {
 		return "its policy is unresolved: tiering is suspended"
 	case !p.in.ClockTrusted:
 		return "clock_skew: nothing is expired"
-	case pol.LocalAge.On && p.hasElapsed(l.s.SealTime, pol.LocalAge.Value), pol.LocalBytes.On && local > pol.LocalBytes.Value:
+	case pol.LocalAge.On && p.hasElapsed(l.s.SealTime, pol.LocalAge.Value),
+		pol.LocalBytes.On && local > pol.LocalBytes.Value:
 		return ""
 	}
 	return "within local retention"

@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// BenchmarkPlan plans a topic whose segments all have an object and local copies, and of which nothing is to be done: what each look at it costs.
+// BenchmarkPlan plans a topic whose segments all have an object and local copies, and of which
+// nothing is to be done: what each look at it costs.
 func BenchmarkPlan(b *testing.B) {
 	for _, n := range []int{1000, 50_000, 250_000} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {

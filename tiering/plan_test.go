@@ -16,11 +16,15 @@ const hour = storage.Time(time.Hour)
 
 func rangeID(n uint32) storage.RangeID { return storage.RangeID{Topic: storage.TopicUID{1}, Seq: n} }
 
-// sealed are segments of ten records and 100 bytes each, sealed an hour apart, the first at hour 1; then an open one.
+// sealed are segments of ten records and 100 bytes each, sealed an hour apart, the first at hour 1;
+// then an open one.
 func sealed(n int, change func(i int, s *Segment)) []Segment {
 	var out []Segment
 	for i := range n {
-		s := Segment{Seq: uint32(i), Base: storage.Offset(10 * i), End: storage.End(10 * (i + 1)), Bytes: 100, SealTime: hour * storage.Time(i+1), Local: 3}
+		s := Segment{
+			Seq: uint32(i), Base: storage.Offset(10 * i), End: storage.End(10 * (i + 1)), Bytes: 100,
+			SealTime: hour * storage.Time(i+1), Local: 3,
+		}
 		if change != nil {
 			change(i, &s)
 		}
@@ -51,7 +55,8 @@ func TestPlanUploads(t *testing.T) {
 	check(t, "two are old enough", one(p, 4*hour, sealed(4, nil)), up(0), up(1))
 	check(t, "one has an object", one(p, 4*hour, sealed(4, func(i int, s *Segment) { s.Tiered = i == 0 })), up(1))
 	check(t, "tiering is off", one(Policy{}, 9*hour, sealed(4, nil)))
-	check(t, "an abandoned segment has nothing", one(p, 9*hour, sealed(1, func(_ int, s *Segment) { s.Abandoned, s.End = true, storage.EndBefore(s.Base) })))
+	check(t, "an abandoned segment has nothing",
+		one(p, 9*hour, sealed(1, func(_ int, s *Segment) { s.Abandoned, s.End = true, storage.EndBefore(s.Base) })))
 	if why := Make(one(p, 4*hour, sealed(4, nil))).Why[segment(0, 3)]; why != "not uploaded before the policy's delay" {
 		t.Errorf("why: %q", why)
 	}
@@ -61,7 +66,8 @@ func TestPlanExpiry(t *testing.T) {
 	inv.Covers(t, "INV-T5", "INV-O1")
 	to := func(r uint32, at storage.Offset) Action { return Action{Kind: Advance, Range: rangeID(r), Start: at} }
 	check(t, "off keeps all", one(Policy{}, 1000*hour, sealed(4, nil)))
-	check(t, "zero keeps the open one", one(Policy{RetentionAge: Max(time.Duration(0))}, 4*hour, sealed(4, nil)), to(0, 40))
+	check(t, "zero keeps the open one", one(Policy{RetentionAge: Max(time.Duration(0))}, 4*hour, sealed(4, nil)),
+		to(0, 40))
 	check(t, "two are too old", one(Policy{RetentionAge: Max(2 * time.Hour)}, 4*hour, sealed(4, nil)), to(0, 20))
 	check(t, "sealed in the future", one(Policy{RetentionAge: Max(time.Duration(0))}, 0, sealed(4, nil)))
 	check(t, "300 bytes stay", one(Policy{RetentionBytes: Max(uint64(399))}, 0, sealed(4, nil)), to(0, 10))
@@ -95,7 +101,9 @@ func TestRestoredSegmentsGetFullRetention(t *testing.T) {
 
 	in := one(Policy{RetentionBytes: Max(uint64(200))}, 101*hour, sealed(4, back)[:4])
 	check(t, "more than its size allows", in)
-	in.Ranges = append(in.Ranges, Range{ID: rangeID(1), Segments: sealed(3, func(_ int, s *Segment) { s.SealTime += 100 * hour })})
+	in.Ranges = append(in.Ranges, Range{
+		ID: rangeID(1), Segments: sealed(3, func(_ int, s *Segment) { s.SealTime += 100 * hour }),
+	})
 	check(t, "what is new is bounded by itself", in, to(1, 10))
 	in.Now = 124 * hour
 	check(t, "a day later all count", in, to(0, 40), to(1, 10))
@@ -108,12 +116,14 @@ func TestPlanEvictions(t *testing.T) {
 	check(t, "off keeps all", one(Policy{}, 1000*hour, sealed(4, tiered)))
 	check(t, "two are too old", one(age, 4*hour, sealed(4, tiered)), out(0), out(1))
 	check(t, "without an object nothing goes", one(age, 1000*hour, sealed(4, nil)))
-	check(t, "one is in use", one(age, 4*hour, sealed(4, func(i int, s *Segment) { s.Tiered, s.Pinned = true, i == 0 })), out(1))
+	check(t, "one is in use",
+		one(age, 4*hour, sealed(4, func(i int, s *Segment) { s.Tiered, s.Pinned = true, i == 0 })), out(1))
 	zero := Policy{LocalAge: Max(time.Duration(0)), ProducerExpiry: time.Hour}
 	check(t, "the newest stays for the producers", one(zero, 4*hour, sealed(4, tiered)), out(0), out(1), out(2))
 	check(t, "until their window has passed", one(zero, 5*hour, sealed(4, tiered)), out(0), out(1), out(2), out(3))
 	check(t, "250 local bytes", one(Policy{LocalBytes: Max(uint64(250))}, 4*hour, sealed(4, tiered)), out(0), out(1))
-	check(t, "what has no object stays, and counts", one(Policy{LocalBytes: Max(uint64(250))}, 4*hour, sealed(4, func(i int, s *Segment) { s.Tiered = i > 0 })), out(1), out(2))
+	check(t, "what has no object stays, and counts", one(Policy{LocalBytes: Max(uint64(250))}, 4*hour,
+		sealed(4, func(i int, s *Segment) { s.Tiered = i > 0 })), out(1), out(2))
 	room := one(Policy{ProducerExpiry: time.Hour}, 4*hour, sealed(4, tiered))
 	room.Room, room.ClockTrusted = 101, false
 	check(t, "the disk needs room, whatever the clock", room, out(0), out(1))
@@ -122,16 +132,20 @@ func TestPlanEvictions(t *testing.T) {
 // draw is any topic.
 func draw(t *rapid.T) Input {
 	limit := func(name string) Limit[time.Duration] {
-		return Limit[time.Duration]{rapid.Bool().Draw(t, name), time.Duration(rapid.IntRange(0, 12).Draw(t, name)) * time.Hour}
+		return Limit[time.Duration]{
+			rapid.Bool().Draw(t, name), time.Duration(rapid.IntRange(0, 12).Draw(t, name)) * time.Hour,
+		}
 	}
 	bytes := func(name string) Limit[uint64] {
 		return Limit[uint64]{rapid.Bool().Draw(t, name), uint64(rapid.IntRange(0, 1000).Draw(t, name))}
 	}
 	in := Input{
-		Now: hour * storage.Time(rapid.IntRange(0, 14).Draw(t, "now")), ClockTrusted: rapid.IntRange(0, 4).Draw(t, "clock") > 0,
+		Now:          hour * storage.Time(rapid.IntRange(0, 14).Draw(t, "now")),
+		ClockTrusted: rapid.IntRange(0, 4).Draw(t, "clock") > 0,
 		Policy: Policy{
-			Resolved: rapid.IntRange(0, 4).Draw(t, "resolved") > 0, Tiering: rapid.Bool().Draw(t, "tiering"), RetentionAge: limit("age"), RetentionBytes: bytes("bytes"),
-			LocalAge: limit("local age"), LocalBytes: bytes("local bytes"), ProducerExpiry: time.Hour,
+			Resolved: rapid.IntRange(0, 4).Draw(t, "resolved") > 0, Tiering: rapid.Bool().Draw(t, "tiering"),
+			RetentionAge: limit("age"), RetentionBytes: bytes("bytes"), LocalAge: limit("local age"),
+			LocalBytes: bytes("local bytes"), ProducerExpiry: time.Hour,
 		},
 		Room: uint64(rapid.SampledFrom([]int{0, 0, 150}).Draw(t, "room")),
 	}
@@ -141,8 +155,13 @@ func draw(t *rapid.T) Input {
 		deleted := rapid.IntRange(0, 2).Draw(t, "deleted")
 		for i := range rapid.IntRange(0, 5).Draw(t, "segments") {
 			when += hour * storage.Time(rapid.IntRange(0, 3).Draw(t, "later"))
-			s := Segment{Seq: uint32(i), Base: at, End: storage.EndAfter(at, 10), Bytes: uint64(rapid.IntRange(1, 200).Draw(t, "size")), SealTime: when,
-				Restored: storage.Time(rapid.SampledFrom([]int{0, 0, 0, 7}).Draw(t, "restored")) * hour, Tiered: rapid.Bool().Draw(t, "tiered"), Local: rapid.IntRange(0, 3).Draw(t, "local"), Pinned: rapid.IntRange(0, 5).Draw(t, "pinned") == 0}
+			s := Segment{
+				Seq: uint32(i), Base: at, End: storage.EndAfter(at, 10),
+				Bytes: uint64(rapid.IntRange(1, 200).Draw(t, "size")), SealTime: when,
+				Restored: storage.Time(rapid.SampledFrom([]int{0, 0, 0, 7}).Draw(t, "restored")) * hour,
+				Tiered:   rapid.Bool().Draw(t, "tiered"), Local: rapid.IntRange(0, 3).Draw(t, "local"),
+				Pinned: rapid.IntRange(0, 5).Draw(t, "pinned") == 0,
+			}
 			if rapid.IntRange(0, 7).Draw(t, "abandoned") == 0 {
 				s.Abandoned, s.Tiered, s.End = true, false, storage.EndBefore(at)
 			}
@@ -157,14 +176,18 @@ func draw(t *rapid.T) Input {
 			rng.Segments = append(rng.Segments, s)
 		}
 		if rapid.Bool().Draw(t, "open") {
-			rng.Segments = append(rng.Segments, Segment{Seq: uint32(len(rng.Segments)), Base: at, Open: true, Bytes: 100, Local: 3})
+			rng.Segments = append(rng.Segments, Segment{
+				Seq: uint32(len(rng.Segments)), Base: at, Open: true, Bytes: 100, Local: 3,
+			})
 		}
 		in.Ranges = append(in.Ranges, rng)
 	}
 	return in
 }
 
-// Random plans never delete open, interior or retained segments, or act on an unknown policy or untrusted clock. They never evict segments that are not uploaded, in use or needed for deduplication. Replanning finds nothing more to do.
+// Random plans never delete open, interior or retained segments, or act on an unknown policy or
+// untrusted clock. They never evict segments that are not uploaded, in use or needed for
+// deduplication. Replanning finds nothing more to do.
 func TestPlansAreSafe(t *testing.T) {
 	inv.Covers(t, "INV-T2", "INV-T5", "INV-O2")
 	kinds := map[Kind]int{}

@@ -1,4 +1,5 @@
-// Package clienttest runs a real Malachi broker inside a test, in a temporary directory and on free loopback ports.
+// Package clienttest runs a real Malachi broker inside a test, in a temporary directory and on free
+// loopback ports.
 package clienttest
 
 import (
@@ -42,8 +43,18 @@ func Start(t testing.TB) *Server {
 // Open runs a broker in dir, for examples and TestMain. The caller must call Stop.
 func Open(dir string, log *slog.Logger) (*Server, error) {
 	s := &Server{dir: dir, log: log, cfg: broker.Config{
-		Data: dir, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true, Vnodes: 4,
-		ElectionTimeout: 200 * time.Millisecond, DiskReserve: 64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20,
+		Data:             dir,
+		API:              "127.0.0.1:0",
+		Ops:              "127.0.0.1:0",
+		RPC:              "127.0.0.1:0",
+		Raft:             "127.0.0.1:0",
+		Gossip:           "127.0.0.1:0",
+		Bootstrap:        true,
+		Vnodes:           4,
+		ElectionTimeout:  200 * time.Millisecond,
+		DiskReserve:      64 << 20,
+		JournalFileBytes: 16 << 20,
+		JournalMaxBytes:  128 << 20,
 	}}
 	return s, s.start()
 }
@@ -86,7 +97,8 @@ func (s *Server) Restart() error {
 	return s.start()
 }
 
-// Client returns a client of this broker with the given topics created; it is closed when the test ends.
+// Client returns a client of this broker with the given topics created; it is closed when the test
+// ends.
 func (s *Server) Client(t testing.TB, topics ...string) *client.Client {
 	t.Helper()
 	c, err := client.New(client.Config{Servers: []string{s.url}})

@@ -18,7 +18,8 @@ type commit struct{ key, hash, date, text string }
 // maxText is the longest piece of a commit that goes into one record.
 const maxText = 64 << 10
 
-// readHistory returns the commits, oldest first, with their messages and changed files, keyed by author. With patches it returns the full diffs in chunks, keyed by commit.
+// readHistory returns the commits, oldest first, with their messages and changed files, keyed by
+// author. With patches it returns the full diffs in chunks, keyed by commit.
 func readHistory(ctx context.Context, repo string, patches bool) ([]commit, error) {
 	what := "--numstat"
 	if patches {
@@ -55,12 +56,17 @@ const sequenceHeader = "n"
 
 func (c commit) record(n int) client.Record {
 	return client.Record{Key: []byte(c.key), Value: []byte(c.text), Headers: []client.Header{
-		{Key: "hash", Value: []byte(c.hash)}, {Key: "date", Value: []byte(c.date)}, {Key: sequenceHeader, Value: strconv.AppendInt(nil, int64(n), 10)},
+		{Key: "hash", Value: []byte(c.hash)},
+		{Key: "date", Value: []byte(c.date)},
+		{Key: sequenceHeader, Value: strconv.AppendInt(nil, int64(n), 10)},
 	}}
 }
 
-// produceHistory writes records [from, from+count) and returns how many were acknowledged. It calls before ahead of each record, and acked for each acknowledgement.
-func produceHistory(ctx context.Context, c *client.Client, history []commit, from, count int, acked func(), before func(n int)) (int64, error) {
+// produceHistory writes records [from, from+count) and returns how many were acknowledged. It calls
+// before ahead of each record, and acked for each acknowledgement.
+func produceHistory(
+	ctx context.Context, c *client.Client, history []commit, from, count int, acked func(), before func(n int),
+) (int64, error) {
 	var done atomic.Int64
 	var failed atomic.Pointer[error]
 	for n := from; n < from+count; n++ {
@@ -95,10 +101,12 @@ type result struct{ read, total, keys int }
 
 // String formats the summary.
 func (r result) String() string {
-	return fmt.Sprintf("%d records of %d keys: all %d acknowledged ones are there, byte for byte and in order", r.read, r.keys, r.total)
+	return fmt.Sprintf("%d records of %d keys: all %d acknowledged ones are there, byte for byte and in order",
+		r.read, r.keys, r.total)
 }
 
-// verifyTopic checks that every acknowledged record is read exactly once, unchanged, and in order per key.
+// verifyTopic checks that every acknowledged record is read exactly once, unchanged, and in order
+// per key.
 func verifyTopic(ctx context.Context, c *client.Client, history []commit, total int) (result, error) {
 	consumer, err := c.Consume(topic, client.ConsumeConfig{From: client.Earliest(), ExitAtEnd: true})
 	if err != nil {

@@ -13,7 +13,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// killDemo loads the history, kills the broker in the middle of a second load, starts it again and compares.
+// killDemo loads the history, kills the broker in the middle of a second load, starts it again and
+// compares.
 func killDemo(ctx context.Context, o options) (err error) {
 	target := o.records
 	history, err := readHistory(ctx, o.repo, false)
@@ -27,7 +28,9 @@ func killDemo(ctx context.Context, o options) (err error) {
 	defer func() { err = errors.Join(err, os.RemoveAll(folder)) }()
 	b := &brokerProcess{malachi: o.malachi, ready: filepath.Join(folder, "ready.json")}
 	dev := func(api, ops string) []string {
-		return []string{"dev", "--data", filepath.Join(folder, "data"), "--api", api, "--ops", ops, "--log-level", "warn"}
+		return []string{
+			"dev", "--data", filepath.Join(folder, "data"), "--api", api, "--ops", ops, "--log-level", "warn",
+		}
 	}
 	if err := b.start(ctx, dev("127.0.0.1:0", "127.0.0.1:0")...); err != nil {
 		return err
@@ -47,8 +50,8 @@ func killDemo(ctx context.Context, o options) (err error) {
 	}
 	fmt.Printf("loaded the history: %d records, all acknowledged\n", first)
 
-	// The broker is killed when half of the second load is acknowledged, with more in flight. The last quarter is written only afterwards: the
-	// fault can't miss the load.
+	// The broker is killed when half of the second load is acknowledged, with more in flight. The
+	// last quarter is written only afterwards: the fault can't miss the load.
 	var acked atomic.Int64
 	half := make(chan struct{})
 	dead := make(chan struct{})
@@ -57,7 +60,8 @@ func killDemo(ctx context.Context, o options) (err error) {
 		<-half
 		b.Kill()
 		close(dead)
-		restarted <- b.start(ctx, dev(strings.TrimPrefix(b.node.API, "http://"), strings.TrimPrefix(b.node.Ops, "http://"))...)
+		restarted <- b.start(ctx,
+			dev(strings.TrimPrefix(b.node.API, "http://"), strings.TrimPrefix(b.node.Ops, "http://"))...)
 	}()
 	second, err := produceHistory(ctx, c, history, len(history), target, func() {
 		if acked.Add(1) == int64(target/2) {

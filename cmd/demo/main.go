@@ -1,6 +1,8 @@
-// Command demo runs real brokers with this repository's history as input. It exits with an error if the records read differ from those acknowledged.
+// Command demo runs real brokers with this repository's history as input. It exits with an error if
+// the records read differ from those acknowledged.
 //
-// "demo kill" kills and restarts the broker during a load. "demo tier" uploads all records, deletes the disk and restores from the bucket. "demo s3" runs a broker and an S3 server until Ctrl-C.
+// "demo kill" kills and restarts the broker during a load. "demo tier" uploads all records, deletes
+// the disk and restores from the bucket. "demo s3" runs a broker and an S3 server until Ctrl-C.
 package main
 
 import (

@@ -28,9 +28,11 @@ const (
 	s3URL              = "s3://" + s3Bucket + "?path_style=true&endpoint=http://" + s3Address
 )
 
-// s3Demo runs an S3 server and a broker that tiers into it, and prints new objects until ctx is cancelled.
+// s3Demo runs an S3 server and a broker that tiers into it, and prints new objects until ctx is
+// cancelled.
 func s3Demo(ctx context.Context, o options) error {
-	// The parent-death signal, which prevents orphans, is tied to the thread that started the child.
+	// The parent-death signal, which prevents orphans, is tied to the thread that started the
+	// child.
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	free, err := net.Listen("tcp", s3Address)
@@ -48,7 +50,8 @@ func s3Demo(ctx context.Context, o options) error {
 
 	// The server must outlive the broker, which finishes its uploads during shutdown.
 	forServer, stopServer := context.WithCancel(context.WithoutCancel(ctx))
-	server := exec.CommandContext(forServer, o.gateway, "--port", s3Address, "--quiet", "--keep-alive", "--region", "us-east-1", "posix", buckets)
+	server := exec.CommandContext(forServer, o.gateway, "--port", s3Address,
+		"--quiet", "--keep-alive", "--region", "us-east-1", "posix", buckets)
 	server.Env = append(os.Environ(), "ROOT_ACCESS_KEY="+s3Access, "ROOT_SECRET_KEY="+s3Secret)
 	server.Stderr, server.SysProcAttr = os.Stderr, newProcessGroup()
 	if err := server.Start(); err != nil {
@@ -109,9 +112,11 @@ func awaitS3Server(ctx context.Context, ended <-chan struct{}) error {
 	}
 }
 
-// loadAndWatch configures small segments, loads the history, prints example commands, and watches the bucket.
+// loadAndWatch configures small segments, loads the history, prints example commands, and watches
+// the bucket.
 func loadAndWatch(ctx context.Context, o options, b *brokerProcess, bucket string) (err error) {
-	cmd := exec.CommandContext(ctx, o.malachi, "--server", b.node.API, "policy", "update", "default", "--segment-max-bytes", "1MiB", "--segment-max-age", "20s")
+	cmd := exec.CommandContext(ctx, o.malachi, "--server", b.node.API,
+		"policy", "update", "default", "--segment-max-bytes", "1MiB", "--segment-max-age", "20s")
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("make segments small: %w: %s", err, out)
 	}
@@ -124,7 +129,8 @@ func loadAndWatch(ctx context.Context, o options, b *brokerProcess, bucket strin
 		return err
 	}
 	defer func() { err = errors.Join(err, c.Close(context.WithoutCancel(ctx))) }()
-	if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic}); err == nil { // otherwise an earlier run loaded it
+	if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: topic}); err == nil {
+		// Otherwise an earlier run loaded it.
 		if _, err := produceHistory(ctx, c, history, 0, len(history), nil, nil); err != nil {
 			return err
 		}
@@ -165,7 +171,8 @@ func watchBucket(ctx context.Context, bucket string) error {
 			}
 			seen[path] = true
 			if info, err := d.Info(); err == nil {
-				fmt.Printf("  %s  %8.1f KiB  %s\n", info.ModTime().Format(time.TimeOnly), float64(info.Size())/1024, strings.TrimPrefix(path, bucket+"/"))
+				fmt.Printf("  %s  %8.1f KiB  %s\n", info.ModTime().Format(time.TimeOnly), float64(info.Size())/1024,
+					strings.TrimPrefix(path, bucket+"/"))
 			}
 			return nil
 		})

@@ -25,7 +25,8 @@ type site struct {
 	began  time.Time
 }
 
-// tierDemo uploads and evicts all records, destroys the broker's disk, restores on a new broker, and verifies the records.
+// tierDemo uploads and evicts all records, destroys the broker's disk, restores on a new broker,
+// and verifies the records.
 func tierDemo(ctx context.Context, o options) (err error) {
 	history, err := readHistory(ctx, o.repo, true)
 	if err != nil {
@@ -53,7 +54,8 @@ func tierDemo(ctx context.Context, o options) (err error) {
 	if err := os.RemoveAll(filepath.Join(folder, "first")); err != nil {
 		return err
 	}
-	s.logStep("killed the broker (kill -9) and deleted its disk: %s of objects are all there is", mib(dirSize(s.bucket())))
+	s.logStep("killed the broker (kill -9) and deleted its disk: %s of objects are all there is",
+		mib(dirSize(s.bucket())))
 	if err := s.startBroker(ctx, "second"); err != nil {
 		return err
 	}
@@ -79,8 +81,10 @@ func (s *site) bucket() string { return filepath.Join(s.folder, "bucket") }
 func (s *site) startBroker(ctx context.Context, disk string) error {
 	config := filepath.Join(s.folder, disk+".yaml")
 	text := strings.Join([]string{
-		"data: " + strconv.Quote(filepath.Join(s.folder, disk)), "bucket: " + strconv.Quote("dir:"+s.bucket()), "bootstrap: true", "vnodes: 4", "election_timeout: 200ms",
-		"api: 127.0.0.1:0", "ops: 127.0.0.1:0", "rpc: 127.0.0.1:0", "raft: 127.0.0.1:0", "gossip: 127.0.0.1:0", "log_level: warn", "disk_reserve: 64MiB",
+		"data: " + strconv.Quote(filepath.Join(s.folder, disk)), "bucket: " + strconv.Quote("dir:"+s.bucket()),
+		"bootstrap: true", "vnodes: 4", "election_timeout: 200ms",
+		"api: 127.0.0.1:0", "ops: 127.0.0.1:0", "rpc: 127.0.0.1:0", "raft: 127.0.0.1:0", "gossip: 127.0.0.1:0",
+		"log_level: warn", "disk_reserve: 64MiB",
 		"segment_max_bytes: 1MiB", "producer_expiry: 1s", "",
 	}, "\n")
 	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
@@ -139,7 +143,8 @@ func (s *site) flushAndEvict(ctx context.Context) error {
 	if err := s.runCommand(ctx, os.Stdout, "tiering", "flush", topic); err != nil {
 		return err
 	}
-	if err := s.runCommand(ctx, io.Discard, "policy", "update", "default", "--local-retention-max-age", "0s"); err != nil {
+	if err := s.runCommand(ctx, io.Discard,
+		"policy", "update", "default", "--local-retention-max-age", "0s"); err != nil {
 		return err
 	}
 	return s.withClient(ctx, func(c *client.Client) error {

@@ -55,8 +55,10 @@ the scheduled time.`,
 	fl.StringVar(&f.Ops, "ops", "", "with --server: base URL of the operations port, for broker metrics")
 	fl.StringVar(&f.rate, "rate", "", "total records per second, such as 5000 or 5000/s")
 	fl.Var(flags.Size(&f.RecordBytes, 1024), "record-bytes", "size of a record's key and value together")
-	fl.Var(flags.Count(&f.Batch, 0), "batch", "records per request, with one request in flight per producer; 0 lets the SDK batch")
-	fl.Var(flags.Count(&f.InFlight, 0), "in-flight", "records in flight per producer with SDK batching; 0 uses the SDK's limit")
+	fl.Var(flags.Count(&f.Batch, 0),
+		"batch", "records per request, with one request in flight per producer; 0 lets the SDK batch")
+	fl.Var(flags.Count(&f.InFlight, 0),
+		"in-flight", "records in flight per producer with SDK batching; 0 uses the SDK's limit")
 	fl.Var(flags.Count(&f.Producers, 1), "producers", "number of producers")
 	fl.Var(flags.Count(&f.Keys, 16), "keys", "distinct keys per producer")
 	fl.Var(flags.Count(&f.Topics, 1), "topics", "number of topics, written round-robin")
@@ -64,7 +66,8 @@ the scheduled time.`,
 	fl.Var(flags.Count(&f.Consumers, 0), "consumers", "concurrent consumers per topic")
 	fl.Var(flags.Duration(&f.Duration, 10*time.Second), "duration", "how long to write")
 	fl.Var(flags.Count(&f.Records, 0), "records", "stop after this many records, or at --duration")
-	fl.StringVar(&f.Compression, "compression", "none", "none, s2 or zstd; values are random bytes with none, words with the others")
+	fl.StringVar(&f.Compression,
+		"compression", "none", "none, s2 or zstd; values are random bytes with none, words with the others")
 	fl.BoolVar(&f.ReadPass, "read-pass", false, "read all records again to measure read throughput")
 	fl.BoolVar(&f.noFloor, "no-floor", false, "skip the disk and network baseline")
 	fl.StringVar(&f.cpuProfile, "cpu-profile", "", "write the load generator's CPU profile to this file")

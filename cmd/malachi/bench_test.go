@@ -25,13 +25,16 @@ import (
 func runBenchLine(t *testing.T, args ...string) (code int, out, diag string) {
 	t.Helper()
 	var o, e bytes.Buffer
-	code = run(t.Context(), append([]string{"bench"}, args...), terminal.Streams{In: strings.NewReader(""), Out: &o, Err: &e})
+	code = run(t.Context(), append([]string{"bench"}, args...), terminal.Streams{
+		In: strings.NewReader(""), Out: &o, Err: &e,
+	})
 	return code, o.String(), e.String()
 }
 
 func TestBenchPrintsReport(t *testing.T) {
 	s := clienttest.Start(t)
-	code, out, diag := runBenchLine(t, "--server", s.URL(), "--ops", s.OpsURL(), "--records", "200", "--batch", "10", "--no-floor", "-o", "json")
+	code, out, diag := runBenchLine(t, "--server", s.URL(), "--ops", s.OpsURL(),
+		"--records", "200", "--batch", "10", "--no-floor", "-o", "json")
 	if code != exit.OK || !strings.Contains(out, `"outcome": "ok"`) || !strings.Contains(out, `"recordsPerSecond"`) {
 		t.Errorf("exit %d, stdout %s, stderr %s", code, out, diag)
 	}
@@ -57,8 +60,10 @@ func TestBenchWithAnErrorExitsWith8(t *testing.T) {
 	defer front.Close()
 	for _, output := range []string{"table", "json"} {
 		calls.Store(0)
-		code, out, diag := runBenchLine(t, "--server", front.URL, "--records", "500", "--batch", "10", "--no-floor", "-o", output)
-		if code != exit.Check || !strings.Contains(out, "FAILED") || strings.Contains(out, "records/s, ") || strings.Contains(out, "PerSecond") {
+		code, out, diag := runBenchLine(t, "--server", front.URL,
+			"--records", "500", "--batch", "10", "--no-floor", "-o", output)
+		if code != exit.Check || !strings.Contains(out, "FAILED") || strings.Contains(out, "records/s, ") ||
+			strings.Contains(out, "PerSecond") {
 			t.Errorf("exit %d, stdout %s, stderr %s", code, out, diag)
 		}
 	}
@@ -73,8 +78,15 @@ func TestBenchWithoutABrokerIsUnavailable(t *testing.T) {
 
 func TestBenchRejectsInvalidFlags(t *testing.T) {
 	for _, args := range [][]string{
-		{"--rate", "fast"}, {"--rate", "-1"}, {"--record-bytes", "3"}, {"--ranges", "3"}, {"--batch", "10", "--in-flight", "2"}, {"-o", "xml"},
-		{"--ops", "http://127.0.0.1:1"}, {"suite", "--only", "everything"}, {"--compression", "rar"},
+		{"--rate", "fast"},
+		{"--rate", "-1"},
+		{"--record-bytes", "3"},
+		{"--ranges", "3"},
+		{"--batch", "10", "--in-flight", "2"},
+		{"-o", "xml"},
+		{"--ops", "http://127.0.0.1:1"},
+		{"suite", "--only", "everything"},
+		{"--compression", "rar"},
 	} {
 		if code, out, diag := runBenchLine(t, args...); code != exit.WrongUsage || out != "" {
 			t.Errorf("%v: exit %d, stdout %s, stderr %s", args, code, out, diag)

@@ -23,8 +23,9 @@ import (
 // refusing fails every call.
 func refusing(metadata map[string]string, text string) http.Handler {
 	return rpc.Handler(rpc.Services{
-		Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{},
-		Admin: malachiv1connect.UnimplementedAdminServiceHandler{},
+		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
+		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
+		Admin:   malachiv1connect.UnimplementedAdminServiceHandler{},
 	}, rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker(), Refuse: func() error {
 		return rpc.Fail(v1.Reason_UNAVAILABLE, metadata, "%s", text)
 	}})
@@ -52,7 +53,9 @@ func TestCommandsWaitForABrokerThatStarts(t *testing.T) {
 			}))
 			defer server.Close()
 			var errOut bytes.Buffer
-			run(t.Context(), []string{"--server", server.URL, "cluster", "status"}, terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: &errOut})
+			run(t.Context(), []string{"--server", server.URL, "cluster", "status"}, terminal.Streams{
+				In: strings.NewReader(""), Out: io.Discard, Err: &errOut,
+			})
 			if calls.Load() != c.calls || !strings.Contains(errOut.String(), c.answer) {
 				t.Errorf("%d calls, and then: %s", calls.Load(), errOut.String())
 			}
@@ -78,7 +81,9 @@ func (l *leaving) GetClusterStatus(context.Context, *v1.GetClusterStatusRequest)
 	l.looks++
 	resp := &v1.GetClusterStatusResponse{Brokers: []*v1.Broker{{Id: "00000000000000cd"}}}
 	if state != "" {
-		resp.Brokers = append(resp.Brokers, &v1.Broker{Id: leaver, AdministrativeState: state, Waits: []string{"its last copy"}})
+		resp.Brokers = append(resp.Brokers, &v1.Broker{
+			Id: leaver, AdministrativeState: state, Waits: []string{"its last copy"},
+		})
 	}
 	return resp, nil
 }
@@ -95,12 +100,15 @@ func TestDecommissionWaitsUntilRemovedOrCancelled(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			admin := &leaving{states: c.states}
 			server := httptest.NewServer(rpc.Handler(rpc.Services{
-				Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{}, Admin: admin,
+				Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
+				Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{}, Admin: admin,
 			}, rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()}))
 			defer server.Close()
 			var errOut bytes.Buffer
-			code := run(t.Context(), []string{"--server", server.URL, "broker", "decommission", "--wait", leaver}, terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: &errOut})
-			if code != c.code || admin.looks != len(c.states) || strings.Count(errOut.String(), "its last copy") != 1 || !strings.Contains(errOut.String(), c.told) {
+			code := run(t.Context(), []string{"--server", server.URL, "broker", "decommission", "--wait", leaver},
+				terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: &errOut})
+			if code != c.code || admin.looks != len(c.states) || strings.Count(errOut.String(), "its last copy") != 1 ||
+				!strings.Contains(errOut.String(), c.told) {
 				t.Errorf("exit code %d after %d looks: %s", code, admin.looks, errOut.String())
 			}
 		})

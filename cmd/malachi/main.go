@@ -1,6 +1,7 @@
 // Command malachi is the broker and its CLI.
 //
-// The first SIGINT, SIGTERM or SIGHUP cancels the command's context, so that it can stop cleanly and report its progress. A second signal terminates the process.
+// The first SIGINT, SIGTERM or SIGHUP cancels the command's context, so that it can stop cleanly
+// and report its progress. A second signal terminates the process.
 package main
 
 import (

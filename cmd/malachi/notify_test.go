@@ -38,8 +38,10 @@ func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {
 		}
 		var said bytes.Buffer
 		cmd := exec.CommandContext(t.Context(), program, "server")
-		cmd.Env = append(os.Environ(), "NOTIFY_SOCKET="+socket, "MALACHI_DATA="+filepath.Join(dir, "data"), "MALACHI_BOOTSTRAP=true",
-			"MALACHI_API=127.0.0.1:0", "MALACHI_OPS=127.0.0.1:0", "MALACHI_RPC=127.0.0.1:0", "MALACHI_RAFT=127.0.0.1:0", "MALACHI_GOSSIP=127.0.0.1:0")
+		cmd.Env = append(os.Environ(), "NOTIFY_SOCKET="+socket, "MALACHI_DATA="+filepath.Join(dir, "data"),
+			"MALACHI_BOOTSTRAP=true",
+			"MALACHI_API=127.0.0.1:0", "MALACHI_OPS=127.0.0.1:0", "MALACHI_RPC=127.0.0.1:0", "MALACHI_RAFT=127.0.0.1:0",
+			"MALACHI_GOSSIP=127.0.0.1:0")
 		cmd.Stderr = &said
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)

@@ -12,7 +12,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// apiPage describes the calls, messages and fields of the API with the comments of their definition.
+// apiPage describes the calls, messages and fields of the API with the comments of their
+// definition.
 func apiPage(t *testing.T) string {
 	const folder = "malachi/v1"
 	entries, err := os.ReadDir("../../proto/" + folder)
@@ -24,7 +25,9 @@ func apiPage(t *testing.T) string {
 		names = append(names, path.Join(folder, e.Name()))
 	}
 	files, err := (&protocompile.Compiler{
-		Resolver:       protocompile.WithStandardImports(&protocompile.SourceResolver{ImportPaths: []string{"../../proto"}}),
+		Resolver: protocompile.WithStandardImports(&protocompile.SourceResolver{
+			ImportPaths: []string{"../../proto"},
+		}),
 		SourceInfoMode: protocompile.SourceInfoStandard,
 	}).Compile(t.Context(), names...)
 	if err != nil {
@@ -33,7 +36,8 @@ func apiPage(t *testing.T) string {
 	var services, messages, enums strings.Builder
 	for _, f := range files {
 		for s := range all(f.Services()) {
-			fmt.Fprintf(&services, "\n## %s\n\n%s\n\n| call | response | description |\n| --- | --- | --- |\n", s.Name(), leadingComment(f, s))
+			fmt.Fprintf(&services, "\n## %s\n\n%s\n\n| call | response | description |\n| --- | --- | --- |\n",
+				s.Name(), leadingComment(f, s))
 			for m := range all(s.Methods()) {
 				answer := typeLink(m.Output())
 				if m.IsStreamingServer() {
@@ -42,7 +46,8 @@ func apiPage(t *testing.T) string {
 				if leadingComment(f, m) == "" {
 					t.Errorf("%s has no comment", m.FullName())
 				}
-				fmt.Fprintf(&services, "| `%s`(%s) | %s | %s |\n", m.Name(), typeLink(m.Input()), answer, leadingComment(f, m))
+				fmt.Fprintf(&services, "| `%s`(%s) | %s | %s |\n",
+					m.Name(), typeLink(m.Input()), answer, leadingComment(f, m))
 			}
 		}
 		for m := range all(f.Messages()) {
@@ -123,7 +128,8 @@ func leadingComment(f protoreflect.FileDescriptor, d protoreflect.Descriptor) st
 	return strings.ReplaceAll(text, "|", `\|`)
 }
 
-// collapseBlankLines leaves one empty line where there were several, and no blanks at the end of a line.
+// collapseBlankLines leaves one empty line where there were several, and no blanks at the end of a
+// line.
 func collapseBlankLines(text string) string {
 	lines := strings.Split(text, "\n")
 	for i := range lines {

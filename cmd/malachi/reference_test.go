@@ -35,8 +35,8 @@ var rewrite = flag.Bool("rewrite", false, "regenerate docs/reference")
 // TestReference checks that the generated pages in docs/reference are up to date.
 func TestReference(t *testing.T) {
 	for name, page := range map[string]func(*testing.T) string{
-		"commands.md": commandsPage, "errors.md": errorsPage, "metrics.md": metricsPage, "limits.md": limitsPage, "api.md": apiPage,
-		"configuration.md": configurationPage,
+		"commands.md": commandsPage, "errors.md": errorsPage, "metrics.md": metricsPage, "limits.md": limitsPage,
+		"api.md": apiPage, "configuration.md": configurationPage,
 	} {
 		path, want := filepath.Join("../../docs/reference", name), page(t)
 		if *rewrite {
@@ -54,7 +54,8 @@ func TestReference(t *testing.T) {
 func commandsPage(*testing.T) string {
 	var out strings.Builder
 	root := newRoot(terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: io.Discard})
-	out.WriteString("# Commands\n\nThis is the output of `malachi COMMAND --help`. Every command takes these flags:\n\n```text\n" + formatFlags(root.PersistentFlags()) + "```\n")
+	out.WriteString("# Commands\n\nThis is the output of `malachi COMMAND --help`. Every command takes these flags:\n" +
+		"\n```text\n" + formatFlags(root.PersistentFlags()) + "```\n")
 	var each func(*cobra.Command)
 	each = func(c *cobra.Command) {
 		if c != root && (!c.IsAvailableCommand() || c.Name() == "completion") {
@@ -102,7 +103,8 @@ func errorsPage(t *testing.T) string {
 		"```\n\n" +
 		"| reason | Connect code | retryable | meaning |\n" +
 		"| --- | --- | --- | --- |\n")
-	for _, m := range regexp.MustCompile(`(?m)((?:^  // .*\n)+)  ([A-Z_]+) = (\d+);`).FindAllStringSubmatch(string(proto), -1) {
+	for _, m := range regexp.MustCompile(`(?m)((?:^  // .*\n)+)  ([A-Z_]+) = (\d+);`).FindAllStringSubmatch(
+		string(proto), -1) {
 		number, ok := v1.Reason_value[m[2]]
 		if !ok || number == 0 {
 			continue
@@ -136,12 +138,15 @@ func metricsPage(t *testing.T) string {
 		t.Fatal(err)
 	}
 	if err := m.Observe(telemetry.Gauges{
-		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: zero, DiskFull: zero, Serving: none, Topics: none, Leaderless: none,
-		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 }, Short: func() (int, int64) { return 0, 0 }, Blocked: none,
-		Lags:      func() map[storage.BrokerID]int64 { return map[storage.BrokerID]int64{0: 0} },
-		Groups:    func() []telemetry.GroupLag { return make([]telemetry.GroupLag, 1) },
-		TopicName: func(storage.TopicUID) (string, bool) { return "", true },
-		Tier:      func() telemetry.Tier { return telemetry.Tier{} }, CertificateEnds: func() time.Time { return time.Time{} },
+		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: zero, DiskFull: zero, Serving: none,
+		Topics: none, Leaderless: none,
+		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },
+		Short: func() (int, int64) { return 0, 0 }, Blocked: none,
+		Lags:            func() map[storage.BrokerID]int64 { return map[storage.BrokerID]int64{0: 0} },
+		Groups:          func() []telemetry.GroupLag { return make([]telemetry.GroupLag, 1) },
+		TopicName:       func(storage.TopicUID) (string, bool) { return "", true },
+		Tier:            func() telemetry.Tier { return telemetry.Tier{} },
+		CertificateEnds: func() time.Time { return time.Time{} },
 	}); err != nil {
 		t.Fatal(err)
 	}
@@ -157,11 +162,13 @@ func metricsPage(t *testing.T) string {
 		t.Error(err)
 	}
 	var out bytes.Buffer
-	out.WriteString("# Metrics\n\nBrokers serve these Prometheus metrics at `/metrics` on the operations port, along with Go runtime\n" +
+	out.WriteString("# Metrics\n\nBrokers serve these Prometheus metrics at `/metrics` on the operations port, " +
+		"along with Go runtime\n" +
 		"and process metrics. See [monitoring and alerts](../alerts.md).\n\n" +
 		"| metric | type | labels | meaning |\n| --- | --- | --- | --- |\n")
 	label := regexp.MustCompile(`(\w+)="`)
-	for _, m := range regexp.MustCompile(`# HELP (malachi_\S+) (.*)\n# TYPE \S+ (\w+)\n(.*)`).FindAllStringSubmatch(w.Body.String(), -1) {
+	for _, m := range regexp.MustCompile(`# HELP (malachi_\S+) (.*)\n# TYPE \S+ (\w+)\n(.*)`).FindAllStringSubmatch(
+		w.Body.String(), -1) {
 		var labels []string
 		for _, l := range label.FindAllStringSubmatch(m[4], -1) {
 			if l[1] != "le" {

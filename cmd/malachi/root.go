@@ -58,14 +58,19 @@ func newRoot(std terminal.Streams) *cobra.Command {
 	root.SetOut(std.Out)
 	root.SetErr(std.Err)
 	root.SetFlagErrorFunc(explainFlagError)
-	root.PersistentFlags().String("server", "", "comma-separated broker URLs or host:port addresses (default: $MALACHI_SERVER, or "+session.DefaultServer+")")
-	root.PersistentFlags().String("profile", "", "`NAME` of a connection profile (default: $MALACHI_PROFILE, or the current profile)")
-	root.PersistentFlags().String("tls-ca", "", "PEM `FILE` with the CAs to trust (default: $MALACHI_TLS_CA, or the system's CAs)")
-	root.PersistentFlags().Bool("no-discovery", false, "use only the brokers of --server, not the addresses that they advertise")
+	root.PersistentFlags().String("server", "",
+		"comma-separated broker URLs or host:port addresses (default: $MALACHI_SERVER, or "+session.DefaultServer+")")
+	root.PersistentFlags().String("profile", "",
+		"`NAME` of a connection profile (default: $MALACHI_PROFILE, or the current profile)")
+	root.PersistentFlags().String("tls-ca", "",
+		"PEM `FILE` with the CAs to trust (default: $MALACHI_TLS_CA, or the system's CAs)")
+	root.PersistentFlags().Bool("no-discovery", false,
+		"use only the brokers of --server, not the addresses that they advertise")
 	root.AddCommand(server.Commands(std, version)...)
 	root.AddCommand(records.Commands(std)...)
 	root.AddCommand(admin.Commands(std)...)
-	root.AddCommand(offline.NewDoctor(std), support.NewDebug(std, version), top.New(std), session.NewProfile(std), newBench(std), newVersion(std))
+	root.AddCommand(offline.NewDoctor(std), support.NewDebug(std, version), top.New(std), session.NewProfile(std),
+		newBench(std), newVersion(std))
 	root.InitDefaultCompletionCmd()
 	root.InitDefaultHelpCmd()
 	root.SetGlobalNormalizationFunc(resolveFlagAlias)
@@ -137,5 +142,6 @@ func explainFlagError(cmd *cobra.Command, err error) error {
 	if len(name) == 1 { // edit distance is meaningless for one letter
 		return exit.Usage("%s has no flag -%s; see %s --help", cmd.CommandPath(), name, cmd.CommandPath())
 	}
-	return exit.Usage("%s has no flag --%s%s", cmd.CommandPath(), name, flags.DidYouMean("--"+name, names, "see "+cmd.CommandPath()+" --help"))
+	return exit.Usage("%s has no flag --%s%s",
+		cmd.CommandPath(), name, flags.DidYouMean("--"+name, names, "see "+cmd.CommandPath()+" --help"))
 }

@@ -12,7 +12,13 @@ import (
 
 func TestErrorsAreOneLine(t *testing.T) {
 	var errOut bytes.Buffer
-	for _, args := range [][]string{{"nope"}, {"topic", "x"}, {"produce", "--nope"}, {"dev", "--api", "x", "--ops", "y", "--data", "z"}, {"topic", "create"}} {
+	for _, args := range [][]string{
+		{"nope"},
+		{"topic", "x"},
+		{"produce", "--nope"},
+		{"dev", "--api", "x", "--ops", "y", "--data", "z"},
+		{"topic", "create"},
+	} {
 		errOut.Reset()
 		code := run(t.Context(), args, terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: &errOut})
 		if code != exit.WrongUsage || strings.Count(errOut.String(), "\n") != 1 {

@@ -45,8 +45,8 @@ func TestMain(m *testing.M) {
 	testscript.Main(m, map[string]func(){"malachi": main})
 }
 
-// TestScripts runs the real program. Scripts have a broker at $MALACHI_SERVER, shared: each has topics of its own. Those that stop or
-// kill a broker start one.
+// TestScripts runs the real program. Scripts have a broker at $MALACHI_SERVER, shared: each has
+// topics of its own. Those that stop or kill a broker start one.
 func TestScripts(t *testing.T) {
 	shared := clienttest.Start(t)
 	testscript.Run(t, testscript.Params{
@@ -103,7 +103,8 @@ func await(ts *testscript.TestScript, what string, f func() bool) {
 	}
 }
 
-// cmdReady is `ready FILE`: wait for a ready file and set MALACHI_SERVER, OPS, ID, NODE_PID and RESTART from it.
+// cmdReady is `ready FILE`: wait for a ready file and set MALACHI_SERVER, OPS, ID, NODE_PID and
+// RESTART from it.
 func cmdReady(ts *testscript.TestScript, _ bool, args []string) {
 	file := ts.MkAbs(args[0])
 	await(ts, file, func() bool {
@@ -161,8 +162,8 @@ func makeNewer(folder string) error {
 	return os.WriteFile(path, b, 0o600)
 }
 
-// cmdCert writes ca.pem, and broker.pem and broker.key signed by it for loopback; and sets RPC to an address that was free a moment ago, in
-// tls.yaml too.
+// cmdCert writes ca.pem, and broker.pem and broker.key signed by it for loopback; and sets RPC to
+// an address that was free a moment ago, in tls.yaml too.
 func cmdCert(ts *testscript.TestScript, _ bool, _ []string) {
 	pemFile := func(name, kind string, der []byte) {
 		ts.Check(os.WriteFile(ts.MkAbs(name), pem.EncodeToMemory(&pem.Block{Type: kind, Bytes: der}), 0o600))
@@ -171,12 +172,17 @@ func cmdCert(ts *testscript.TestScript, _ bool, _ []string) {
 	ts.Check(err)
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	ts.Check(err)
-	ca := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "ca"}, NotBefore: time.Now().Add(-time.Hour),
-		NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
+	ca := &x509.Certificate{
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "ca"}, NotBefore: time.Now().Add(-time.Hour),
+		NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+	}
 	caDER, err := x509.CreateCertificate(rand.Reader, ca, ca, &caKey.PublicKey, caKey)
 	ts.Check(err)
-	leaf := &x509.Certificate{SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "broker"}, NotBefore: ca.NotBefore, NotAfter: ca.NotAfter,
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}}
+	leaf := &x509.Certificate{
+		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "broker"}, NotBefore: ca.NotBefore,
+		NotAfter: ca.NotAfter, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+	}
 	der, err := x509.CreateCertificate(rand.Reader, leaf, ca, &key.PublicKey, caKey)
 	ts.Check(err)
 	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
@@ -235,14 +241,18 @@ func TestNewerDataDirIsRefusedUnchanged(t *testing.T) {
 	}
 	before := hashTree(t, folder)
 	config := filepath.Join(t.TempDir(), "server.yaml")
-	text := "data: " + folder + "\napi: 127.0.0.1:0\nops: 127.0.0.1:0\nrpc: 127.0.0.1:0\nraft: 127.0.0.1:0\ngossip: 127.0.0.1:0\nbootstrap: true\n"
+	text := "data: " + folder + "\napi: 127.0.0.1:0\nops: 127.0.0.1:0\nrpc: 127.0.0.1:0\nraft: 127.0.0.1:0\ngossip: " +
+		"127.0.0.1:0\nbootstrap: true\n"
 	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for _, args := range [][]string{{"dev", "--data", folder, "--api", ":0", "--ops", ":0"}, {"server", "--config", config}} {
+	for _, args := range [][]string{
+		{"dev", "--data", folder, "--api", ":0", "--ops", ":0"}, {"server", "--config", config},
+	} {
 		var errOut bytes.Buffer
 		code := run(t.Context(), args, terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: &errOut})
-		if code != exit.Folder || strings.Count(errOut.String(), "\n") != 1 || !strings.Contains(errOut.String(), "newer version") {
+		if code != exit.Folder || strings.Count(errOut.String(), "\n") != 1 ||
+			!strings.Contains(errOut.String(), "newer version") {
 			t.Errorf("%s: exit %d: %s", args[0], code, errOut.String())
 		}
 	}
@@ -273,7 +283,8 @@ func TestPrintedCommandsWork(t *testing.T) {
 		t.Fatal(err)
 	}
 	ready := filepath.Join(odd, "ready file.json")
-	dev := exec.CommandContext(t.Context(), program, "dev", "--data", "the data", "--api", ":0", "--ops", ":0", "--ready-file", ready, "--allowed-hosts", "logs.example")
+	dev := exec.CommandContext(t.Context(), program, "dev", "--data", "the data",
+		"--api", ":0", "--ops", ":0", "--ready-file", ready, "--allowed-hosts", "logs.example")
 	dev.Dir = odd
 	var errOut bytes.Buffer
 	dev.Stderr = &errOut
@@ -301,12 +312,14 @@ func TestPrintedCommandsWork(t *testing.T) {
 			t.Fatal(err)
 		}
 		go func() { ended <- again.Wait() }()
-		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, waitReady(t, ready, ended).Ops+"/livez", nil)
+		req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, waitReady(t, ready, ended).Ops+"/livez",
+			nil)
 		if err != nil {
 			t.Fatal(err)
 		}
 		req.Host = "logs.example"
-		if res, err := http.DefaultClient.Do(req); err != nil || res.Body.Close() != nil || res.StatusCode != http.StatusOK {
+		if res, err := http.DefaultClient.Do(req); err != nil || res.Body.Close() != nil ||
+			res.StatusCode != http.StatusOK {
 			t.Errorf("called by an allowed name: %v, %v", res, err)
 		}
 		return again, said
@@ -341,7 +354,9 @@ func TestPrintedCommandsWork(t *testing.T) {
 	if err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
-	for _, want := range []string{"greetings", "stored 1 record", "hello\n", `"name":"events"`, `"recordCount":1`, `{"text":"u1"}`} {
+	for _, want := range []string{
+		"greetings", "stored 1 record", "hello\n", `"name":"events"`, `"recordCount":1`, `{"text":"u1"}`,
+	} {
 		if !strings.Contains(strings.ReplaceAll(string(out), `": `, `":`), want) {
 			t.Errorf("%s is missing in:\n%s", want, out)
 		}

@@ -116,7 +116,9 @@ func TestInterruptCancelsPrompt(t *testing.T) {
 	if code := run(t.Context(), []string{"topic", "create", "asked", "--server", server}, quiet); code != exit.OK {
 		t.Fatalf("create: exit %d", code)
 	}
-	for _, args := range [][]string{{"topic", "delete", "asked"}, {"policy", "update", "default", "--retention-max-age", "0"}} {
+	for _, args := range [][]string{
+		{"topic", "delete", "asked"}, {"policy", "update", "default", "--retention-max-age", "0"},
+	} {
 		s := newScreen(t)
 		ctx, interrupt := context.WithCancel(t.Context())
 		code := s.run(ctx, append(args, "--server", server)...)
@@ -141,7 +143,8 @@ func TestInteractiveProduceShowsNoProgress(t *testing.T) {
 	}
 	s := newScreen(t)
 	code := s.run(t.Context(), "produce", "typed", "--key-sep", ":", "--on-error", "skip", "--server", server)
-	if _, err := s.keys.WriteString("a:1\nno key\nb:2\x04\x04"); err != nil { // the first EOF completes the line, and the second ends the input
+	if _, err := s.keys.WriteString("a:1\nno key\nb:2\x04\x04"); err != nil {
+		// The first EOF completes the line, and the second ends the input.
 		t.Fatal(err)
 	}
 	if got := s.ended(t, code); got != exit.Partly {

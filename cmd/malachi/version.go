@@ -36,7 +36,8 @@ func newVersion(std terminal.Streams) *cobra.Command {
 			Level  storage.Level `json:"level"`
 		}{version, runtime.Version(), runtime.GOOS, runtime.GOARCH, datadir.Format, storage.CurrentLevel}
 		if out.Value == "table" {
-			_, err := fmt.Fprintf(std.Out, "malachi %s (%s, %s/%s), data format %d, level %d\n", v.Version, v.Go, v.OS, v.Arch, v.Format, v.Level)
+			_, err := fmt.Fprintf(std.Out, "malachi %s (%s, %s/%s), data format %d, level %d\n",
+				v.Version, v.Go, v.OS, v.Arch, v.Format, v.Level)
 			return err
 		}
 		b, err := json.Marshal(v)

@@ -1,4 +1,5 @@
-// Command collector is the OpenTelemetry collector with the parts that deploy/compose/observe/collector.yaml uses, for machines without containers.
+// Command collector is the OpenTelemetry collector with the parts that
+// deploy/compose/observe/collector.yaml uses, for machines without containers.
 package main
 
 import (
@@ -36,7 +37,9 @@ func settings(config ...string) otelcol.CollectorSettings {
 			return f, err
 		},
 		ConfigProviderSettings: otelcol.ConfigProviderSettings{ResolverSettings: confmap.ResolverSettings{
-			URIs: config, ProviderFactories: []confmap.ProviderFactory{fileprovider.NewFactory(), yamlprovider.NewFactory()}, DefaultScheme: "file",
+			URIs:              config,
+			ProviderFactories: []confmap.ProviderFactory{fileprovider.NewFactory(), yamlprovider.NewFactory()},
+			DefaultScheme:     "file",
 		}},
 	}
 }

@@ -51,10 +51,12 @@ func missing(text string, want []string) (left []string) {
 	return left
 }
 
-// TestCollector: a collector with the configuration of the compose file gets metrics, traces and logs of a broker, by both protocols.
+// TestCollector: a collector with the configuration of the compose file gets metrics, traces and
+// logs of a broker, by both protocols.
 func TestCollector(t *testing.T) {
 	malachi := filepath.Join(t.TempDir(), "malachi")
-	build := exec.CommandContext(t.Context(), "go", "build", "-buildvcs=false", "-trimpath", "-o", malachi, "./cmd/malachi")
+	build := exec.CommandContext(t.Context(), "go", "build", "-buildvcs=false", "-trimpath", "-o", malachi,
+		"./cmd/malachi")
 	build.Dir = "../.."
 	if text, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, text)
@@ -62,9 +64,11 @@ func TestCollector(t *testing.T) {
 	grpc, http := free(t), free(t)
 	full, short := filepath.Join(t.TempDir(), "full"), filepath.Join(t.TempDir(), "short")
 	c, err := otelcol.NewCollector(settings("../compose/observe/collector.yaml",
-		"yaml:receivers::otlp::protocols::grpc::endpoint: "+grpc, "yaml:receivers::otlp::protocols::http::endpoint: "+http,
+		"yaml:receivers::otlp::protocols::grpc::endpoint: "+grpc,
+		"yaml:receivers::otlp::protocols::http::endpoint: "+http,
 		fmt.Sprintf("yaml:exporters::debug: {use_internal_logger: false, output_paths: [%s]}", full),
-		fmt.Sprintf("yaml:exporters::debug/short: {verbosity: detailed, sampling_initial: 1000, use_internal_logger: false, output_paths: [%s]}", short)))
+		fmt.Sprintf("yaml:exporters::debug/short: {verbosity: detailed, sampling_initial: 1000, use_internal_logger: "+
+			"false, output_paths: [%s]}", short)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -81,7 +85,8 @@ func TestCollector(t *testing.T) {
 			name := strings.ReplaceAll(protocol, "/", "-")
 			api := free(t)
 			broker := exec.Command(malachi, "dev", "--data", t.TempDir(), "--api", api)
-			broker.Env = append(os.Environ(), "OTEL_EXPORTER_OTLP_ENDPOINT=http://"+endpoint, "OTEL_EXPORTER_OTLP_PROTOCOL="+protocol, "OTEL_METRIC_EXPORT_INTERVAL=500",
+			broker.Env = append(os.Environ(), "OTEL_EXPORTER_OTLP_ENDPOINT=http://"+endpoint,
+				"OTEL_EXPORTER_OTLP_PROTOCOL="+protocol, "OTEL_METRIC_EXPORT_INTERVAL=500",
 				"OTEL_BSP_SCHEDULE_DELAY=100", "OTEL_RESOURCE_ATTRIBUTES=deployment.environment.name="+name)
 			if err := broker.Start(); err != nil {
 				t.Fatal(err)
@@ -92,7 +97,8 @@ func TestCollector(t *testing.T) {
 					t.Error(err)
 				}
 			}()
-			produce := exec.CommandContext(t.Context(), malachi, "--server", api, "produce", name, "--header", "traceparent=00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01")
+			produce := exec.CommandContext(t.Context(), malachi, "--server", api, "produce", name,
+				"--header", "traceparent=00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01")
 			create := exec.CommandContext(t.Context(), malachi, "--server", api, "topic", "create", name)
 			produce.Stdin = strings.NewReader("hello\n")
 			for _, cmd := range []*exec.Cmd{create, produce} {
@@ -100,8 +106,10 @@ func TestCollector(t *testing.T) {
 					t.Fatalf("%v: %s", err, text)
 				}
 			}
-			until(t, full, "deployment.environment.name: Str("+name+")", "produce "+name, "quorum "+name, "0af7651916cd43dd8448eb211c80319c", "Body: Str(cluster bootstrapped)")
-			until(t, short, "deployment.environment.name: Str("+name+")", "malachi.disk.free", "malachi.topic.produce.records")
+			until(t, full, "deployment.environment.name: Str("+name+")", "produce "+name, "quorum "+name,
+				"0af7651916cd43dd8448eb211c80319c", "Body: Str(cluster bootstrapped)")
+			until(t, short, "deployment.environment.name: Str("+name+")",
+				"malachi.disk.free", "malachi.topic.produce.records")
 		})
 	}
 	if b, err := os.ReadFile(full); err != nil || strings.Contains(string(b), "unhandled") {

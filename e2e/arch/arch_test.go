@@ -26,7 +26,8 @@ func load(t *testing.T) []pkg {
 	t.Helper()
 	// Walk the tree so that the test cache tracks it. The cache does not see what go list reads.
 	if err := filepath.WalkDir("../..", func(path string, d fs.DirEntry, err error) error {
-		if d != nil && d.IsDir() && path != "../.." && (strings.HasPrefix(d.Name(), ".") || d.Name() == "node_modules") {
+		if d != nil && d.IsDir() && path != "../.." &&
+			(strings.HasPrefix(d.Name(), ".") || d.Name() == "node_modules") {
 			return fs.SkipDir
 		}
 		return err
@@ -64,16 +65,22 @@ func rank(path string) int {
 	return 0
 }
 
-// service returns the service that a package belongs to. Packages of one service may import each other.
+// service returns the service that a package belongs to. Packages of one service may import each
+// other.
 func service(path string) string {
 	parts := strings.SplitN(path, "/", 3)
 	return strings.Join(parts[:min(2, len(parts))], "/")
 }
 
-// shared lists the packages that any service may import. All others are connected only in services/broker.
-var shared = []string{"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/watch",
-	"services/controlplane/reconciler", "services/controlplane/recovery", "services/replica", "services/repair", "services/repair/heal", "services/transport", "services/replica/wire",
-	"services/placement", "services/tier", "services/tier/restore", "services/tier/sweep"}
+// shared lists the packages that any service may import. All others are connected only in
+// services/broker.
+var shared = []string{
+	"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata",
+	"services/controlplane/root", "services/controlplane/watch",
+	"services/controlplane/reconciler", "services/controlplane/recovery", "services/replica", "services/repair",
+	"services/repair/heal", "services/transport", "services/replica/wire",
+	"services/placement", "services/tier", "services/tier/restore", "services/tier/sweep",
+}
 
 func violations(all []pkg) (out []string) {
 	only := map[string][]string{ // library prefix -> the one tree that may import it
@@ -89,11 +96,17 @@ func violations(all []pkg) (out []string) {
 	}
 	// Only bucketurl imports the drivers. Everything else uses the interface.
 	drivers := []string{"tiering/objectstore/s3store", "tiering/objectstore/miniostore", "tiering/objectstore/dirstore"}
-	pure := []string{"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers", "storage/replication", "services/controlplane/metadata", "services/controlplane/root", "services/controlplane/voters", "services/placement", "tiering"}
+	pure := []string{
+		"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers",
+		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
+		"services/controlplane/voters", "services/placement", "tiering",
+	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
-	// batch pools encoders. root uses durations, and a separate test checks that it never reads the clock.
+	// batch pools encoders. root uses durations, and a separate test checks that it never reads the
+	// clock.
 	excused := map[string]string{"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time"}
-	known := []string{"client", "storage", "services/transport", "services/controlplane/metadata"} // to the Terraform provider
+	// To the Terraform provider.
+	known := []string{"client", "storage", "services/transport", "services/controlplane/metadata"}
 	for _, p := range all {
 		from := strings.TrimPrefix(p.ImportPath, module+"/")
 		for _, imp := range p.Imports {
@@ -111,21 +124,29 @@ func violations(all []pkg) (out []string) {
 				case to == "tiering/objectstore/objecttest", to == "services/internal/fakecluster":
 					out = append(out, from+" imports "+to+", which is for tests")
 				case from == "client" || from == "client/clienttest":
-					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" || to == "internal/pause" || from == "client/clienttest" && (to == "client" || to == "services/broker")
+					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" ||
+						to == "internal/pause" ||
+						from == "client/clienttest" && (to == "client" || to == "services/broker")
 					if !allowed {
-						out = append(out, from+" imports "+to+": the SDK may import only the API, storage and the codec")
+						out = append(out,
+							from+" imports "+to+": the SDK may import only the API, storage and the codec")
 					}
-				case strings.HasPrefix(from, "terraform/") && !slices.Contains(known, to) && !strings.HasPrefix(to, "internal/") && !strings.HasPrefix(to, "terraform/"):
-					out = append(out, from+" imports "+to+": the provider may import only the API, the SDK and name validation")
+				case strings.HasPrefix(from, "terraform/") && !slices.Contains(known, to) &&
+					!strings.HasPrefix(to, "internal/") && !strings.HasPrefix(to, "terraform/"):
+					out = append(out,
+						from+" imports "+to+": the provider may import only the API, the SDK and name validation")
 				case rank(from) > 0 && rank(to) > rank(from):
 					out = append(out, from+" imports "+to+", which is in a higher layer")
-				case rank(from) == 3 && rank(to) == 3 && from != "services/broker" && !slices.Contains(shared, to) && service(from) != service(to):
+				case rank(from) == 3 && rank(to) == 3 && from != "services/broker" && !slices.Contains(shared, to) &&
+					service(from) != service(to):
 					out = append(out, from+" imports "+to+": only services/broker may connect services")
 				}
 				continue
 			}
 			for lib, owners := range only {
-				if strings.HasPrefix(imp, lib) && !slices.ContainsFunc(owners, func(o string) bool { return from == o || strings.HasPrefix(from, o+"/") }) {
+				if strings.HasPrefix(imp, lib) && !slices.ContainsFunc(owners, func(o string) bool {
+					return from == o || strings.HasPrefix(from, o+"/")
+				}) {
 					out = append(out, from+" imports "+imp+", which belongs to "+owners[0])
 				}
 			}
@@ -154,14 +175,20 @@ func TestImportCheckReportsEachViolation(t *testing.T) {
 		{ImportPath: module + "/services/placement", Imports: []string{"math/rand/v2"}},
 		{ImportPath: module + "/tiering/objectstore", Imports: []string{"github.com/aws/aws-sdk-go-v2/service/s3"}},
 		{ImportPath: module + "/tiering/objectstore/s3store", Imports: []string{"github.com/minio/minio-go/v7"}},
-		{ImportPath: module + "/tiering/objectstore/objecttest", Imports: []string{"github.com/versity/versitygw/s3api"}},
+		{
+			ImportPath: module + "/tiering/objectstore/objecttest",
+			Imports:    []string{"github.com/versity/versitygw/s3api"},
+		},
 		{ImportPath: module + "/services/tier/upload", Imports: []string{module + "/tiering/objectstore/dirstore"}},
 		{ImportPath: module + "/tiering/objectstore", Imports: []string{module + "/services/rpc"}},
 		{ImportPath: module + "/services/broker", Imports: []string{module + "/tiering/objectstore/objecttest"}},
 		{ImportPath: module + "/internal/load", Imports: []string{module + "/client"}},
 		{ImportPath: module + "/terraform/provider", Imports: []string{module + "/services/broker"}},
 		{ImportPath: module + "/cmd/malachi", Imports: []string{module + "/terraform/provider"}},
-		{ImportPath: module + "/cmd/malachi", Imports: []string{"github.com/hashicorp/terraform-plugin-framework/types"}},
+		{
+			ImportPath: module + "/cmd/malachi",
+			Imports:    []string{"github.com/hashicorp/terraform-plugin-framework/types"},
+		},
 	}
 	if got := violations(bad); len(got) != len(bad) {
 		t.Errorf("want %d violations, got %d: %v", len(bad), len(got), got)

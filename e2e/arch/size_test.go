@@ -38,7 +38,8 @@ func countCodeLines(src []byte) int {
 func findSizeViolations(sizes map[string]int, exceptions map[string]string) (out []string) {
 	for path, n := range sizes {
 		if n > maxPackageLines && exceptions[path] == "" {
-			out = append(out, fmt.Sprintf("%s has %d lines of code, the limit is %d: split it", path, n, maxPackageLines))
+			out = append(out, fmt.Sprintf("%s has %d lines of code, the limit is %d: split it",
+				path, n, maxPackageLines))
 		}
 	}
 	for path := range exceptions {

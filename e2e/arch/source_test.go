@@ -10,7 +10,8 @@ import (
 	"unicode/utf8"
 )
 
-// TestSDKDoesNotPullInTheBroker follows imports as `go mod tidy` does for a program that imports the SDK: it includes the tests of every imported package.
+// TestSDKDoesNotPullInTheBroker follows imports as `go mod tidy` does for a program that imports
+// the SDK: it includes the tests of every imported package.
 func TestSDKDoesNotPullInTheBroker(t *testing.T) {
 	list := func(args ...string) []string {
 		out, err := exec.CommandContext(t.Context(), "go", append([]string{"list", "-deps"}, args...)...).Output()

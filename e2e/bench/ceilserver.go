@@ -149,7 +149,8 @@ func pwritev(fd int, q [][]byte, off int64) error {
 		iov = append(iov, v)
 		n += len(b)
 	}
-	r, _, e := syscall.Syscall6(syscall.SYS_PWRITEV, uintptr(fd), uintptr(unsafe.Pointer(&iov[0])), uintptr(len(iov)), uintptr(off), 0, 0)
+	r, _, e := syscall.Syscall6(syscall.SYS_PWRITEV, uintptr(fd), uintptr(unsafe.Pointer(&iov[0])), uintptr(len(iov)),
+		uintptr(off), 0, 0)
 	if e != 0 {
 		return e
 	}
@@ -178,7 +179,8 @@ func readFrame(r *bufio.Reader) ([]byte, error) {
 	return b, nil
 }
 
-// serveCeiling is one node, by its number, the number of nodes, the mode and the folder. Node 0 is the primary.
+// serveCeiling is one node, by its number, the number of nodes, the mode and the folder. Node 0 is
+// the primary.
 func serveCeiling(a []string) {
 	me, _ := strconv.Atoi(a[0])
 	n, _ := strconv.Atoi(a[1])

@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-// kill9 is w8: a producer with one record in flight resends what is not acknowledged in 250 ms. The leader is killed. Afterwards every acknowledged record
-// must be readable.
+// kill9 is w8: a producer with one record in flight resends what is not acknowledged in 250 ms. The
+// leader is killed. Afterwards every acknowledged record must be readable.
 func kill9(t Peer, topic string) (result, error) {
 	p, err := t.NewProducer(topic)
 	if err != nil {
@@ -19,7 +19,8 @@ func kill9(t Peer, topic string) (result, error) {
 	var killed time.Time
 	retries := 0
 	var victim *Node
-	for start, id := time.Now(), uint64(1); time.Since(start) < 12*time.Second || len(times) > 0 && times[len(times)-1].Before(killed) && time.Since(start) < 60*time.Second; id++ {
+	for start, id := time.Now(), uint64(1); time.Since(start) < 12*time.Second ||
+		len(times) > 0 && times[len(times)-1].Before(killed) && time.Since(start) < 60*time.Second; id++ {
 		if victim == nil && time.Since(start) > 2*time.Second {
 			l, err := t.Leader(topic)
 			if err != nil {
@@ -65,7 +66,8 @@ func kill9(t Peer, topic string) (result, error) {
 	return r, countAcked(t, topic, acked, r)
 }
 
-// countAcked reads until the last acknowledged record, and notes how many are not there, and how many more than once.
+// countAcked reads until the last acknowledged record, and notes how many are not there, and how
+// many more than once.
 func countAcked(t Peer, topic string, acked []uint64, r result) error {
 	var mu sync.Mutex // a reader that is given up goes on
 	seen := map[uint64]int{}

@@ -1,4 +1,5 @@
-// Command benchpeers runs one set of loads against replicated logs on loopback, Malachi among them, and prints medians over runs.
+// Command benchpeers runs one set of loads against replicated logs on loopback, Malachi among them,
+// and prints medians over runs.
 //
 //	benchpeers -targets "nats-always;malachi" -nodes 3 -w w1,w2,w3,w4 -runs 5
 //
@@ -22,9 +23,11 @@ import (
 
 var (
 	dir     = flag.String("dir", filepath.Join(os.TempDir(), "peers"), "scratch directory")
-	targets = flag.String("targets", "nats-always", "semicolon list: malachi nats-always nats-default ceiling-append ceiling-recycled ceiling-direct")
-	nodes   = flag.Int("nodes", 3, "nodes (and replicas)")
-	work    = flag.String("w", "w1,w2,w3,w4", "workloads: w1 w2 w3 w4 w5 w6 w7 w8, or hold: only keep the servers up for -e2e")
+	targets = flag.String("targets", "nats-always",
+		"semicolon list: malachi nats-always nats-default ceiling-append ceiling-recycled ceiling-direct")
+	nodes = flag.Int("nodes", 3, "nodes (and replicas)")
+	work  = flag.String("w", "w1,w2,w3,w4",
+		"workloads: w1 w2 w3 w4 w5 w6 w7 w8, or hold: only keep the servers up for -e2e")
 	runs    = flag.Int("runs", 5, "runs; medians are printed")
 	dur     = flag.Duration("dur", 3*time.Second, "time per run of w1-w4")
 	window  = flag.Int("window", 1000, "records in flight in w2 and w4")
@@ -34,9 +37,10 @@ var (
 	e2eDur  = flag.Duration("e2e", 10*time.Second, "time per run of w6 and w7")
 	qmax    = flag.Float64("quiet", 0.4, "wait until the machine is less busy than this before a run")
 	qlim    = flag.Duration("quietwait", 10*time.Second, "but at most this long")
-	reuse   = flag.Bool("reuse", false, "start each target once, not anew for every run (for servers slow to start; not with w5)")
-	wrap    = flag.String("wrap", "", "command put before each server's, e.g. a tracer that delays fsync")
-	out     = flag.String("json", "", "append one JSON line per run to this file")
+	reuse   = flag.Bool("reuse", false,
+		"start each target once, not anew for every run (for servers slow to start; not with w5)")
+	wrap = flag.String("wrap", "", "command put before each server's, e.g. a tracer that delays fsync")
+	out  = flag.String("json", "", "append one JSON line per run to this file")
 )
 
 // newPeer gives a peer by its name; nil: there is none of that name.
@@ -81,7 +85,9 @@ func record(name, w string, r result, err error) {
 	fmt.Fprintf(os.Stderr, "%s %s nodes=%d load=%s %s\n", name, w, *nodes, loadAverage(), show(r))
 	if *out != "" {
 		if f, err := os.OpenFile(*out, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644); err == nil {
-			json.NewEncoder(f).Encode(map[string]any{"target": name, "nodes": *nodes, "w": w, "load": loadAverage(), "wrap": *wrap, "r": r})
+			json.NewEncoder(f).Encode(map[string]any{
+				"target": name, "nodes": *nodes, "w": w, "load": loadAverage(), "wrap": *wrap, "r": r,
+			})
 			f.Close()
 		}
 	}

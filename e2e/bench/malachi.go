@@ -45,9 +45,11 @@ func (t *malachiPeer) Start(n int) error {
 	}
 	for i := range n {
 		d := filepath.Join(t.dir, fmt.Sprintf("malachi%d", i))
-		conf := fmt.Sprintf("data: %q\napi: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\nlog_level: info\n", d, port(i, 0), port(i, 1), port(i, 2), port(i, 3), port(i, 4))
+		conf := fmt.Sprintf("data: %q\napi: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\nlog_level: info\n",
+			d, port(i, 0), port(i, 1), port(i, 2), port(i, 3), port(i, 4))
 		if n > 1 {
-			conf += fmt.Sprintf("bootstrap_expect: %d\nfounders: [%s]\njoin: [%s]\n", n, strings.Join(founders, ", "), strings.Join(founders, ", "))
+			conf += fmt.Sprintf("bootstrap_expect: %d\nfounders: [%s]\njoin: [%s]\n",
+				n, strings.Join(founders, ", "), strings.Join(founders, ", "))
 		} else {
 			conf += "bootstrap: true\n"
 		}
@@ -115,7 +117,8 @@ func (t *malachiPeer) NewProducer(string) (Producer, error) {
 
 // Send implements Producer.
 func (p malachiProducer) Send(topic string, b []byte, done func(error)) {
-	if err := p.c.ProduceAsync(context.Background(), topic, client.Record{Value: b}, func(r client.Result) { done(r.Err) }); err != nil {
+	if err := p.c.ProduceAsync(context.Background(), topic, client.Record{Value: b},
+		func(r client.Result) { done(r.Err) }); err != nil {
 		done(err)
 	}
 }

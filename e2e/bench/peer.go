@@ -11,8 +11,8 @@ import (
 	"golang.org/x/sync/errgroup"
 )
 
-// Peer is one of the products that are compared: it can start itself on loopback with n nodes, create replicated topics, and hand out producers and
-// consumers.
+// Peer is one of the products that are compared: it can start itself on loopback with n nodes,
+// create replicated topics, and hand out producers and consumers.
 type Peer interface {
 	Start(nodes int) error
 	Stop()
@@ -65,7 +65,9 @@ func (n *Node) Start() error {
 	}
 	n.cmd = exec.Command(n.Args[0], n.Args[1:]...)
 	n.cmd.Stdout, n.cmd.Stderr = out, out
-	for _, v := range os.Environ() { // the bench's own settings are none of a broker's, which refuses names that it does not know
+	for _, v := range os.Environ() {
+		// The bench's own settings are none of a broker's, which refuses names that it does not
+		// know.
 		if !strings.HasPrefix(v, "MALACHI_") {
 			n.cmd.Env = append(n.cmd.Env, v)
 		}

@@ -15,7 +15,8 @@ import (
 	"github.com/malachilog/malachi/internal/load"
 )
 
-// patience is how long a peer may be silent. The goroutines of a run that is given up end with this process.
+// patience is how long a peer may be silent. The goroutines of a run that is given up end with this
+// process.
 const patience = 20 * time.Second
 
 func us(d time.Duration) float64 { return float64(d.Nanoseconds()) / 1e3 }
@@ -31,7 +32,8 @@ func latencies(r result, pre string, l *load.Latency) {
 	if l == nil {
 		l = &load.Latency{}
 	}
-	r[pre+"p50_us"], r[pre+"p99_us"], r[pre+"p99.9_us"], r[pre+"max_us"] = float64(l.P50), float64(l.P99), float64(l.P999), float64(l.Max)
+	r[pre+"p50_us"], r[pre+"p99_us"], r[pre+"p99.9_us"], r[pre+"max_us"] = float64(l.P50), float64(l.P99),
+		float64(l.P999), float64(l.Max)
 }
 
 // costs adds what the run used.
@@ -45,7 +47,8 @@ func costs(r result, a, b usage, recs, bytes float64) {
 	r["server_rss_mb"], r["server_fds"] = float64(b.rss)/1e6, float64(b.fds)
 }
 
-// sender is a peer's producer for the load generator. Each record begins with the time at which it was due.
+// sender is a peer's producer for the load generator. Each record begins with the time at which it
+// was due.
 type sender struct {
 	Producer
 	topics []string // in turn
@@ -113,7 +116,8 @@ func run(l load.Load, producers ...load.Producer) (took *load.Latency, err error
 	return took, err
 }
 
-// closedLoop measures producers that send when they may. Before that, so many records are sent to warm up.
+// closedLoop measures producers that send when they may. Before that, so many records are sent to
+// warm up.
 func closedLoop(t Peer, topic string, producers, size int, warm int64, l load.Load) (result, error) {
 	var ps []load.Producer
 	for range producers {
@@ -168,7 +172,8 @@ func measure(t Peer, w, topic string) (result, error) {
 	return nil, errors.New("no such workload")
 }
 
-// backlogRead is w5: it fills a topic, restarts the servers without anything in the page cache, and reads the topic once cold and three times warm.
+// backlogRead is w5: it fills a topic, restarts the servers without anything in the page cache, and
+// reads the topic once cold and three times warm.
 func backlogRead(t Peer, topic string, report func(row string, r result, err error)) {
 	records := (*backlog + 1023) / 1024
 	r, err := closedLoop(t, topic, 1, 1024, 0, load.Load{Duration: time.Hour, Records: records, InFlight: *window})
@@ -253,8 +258,8 @@ func manyTopics(t Peer, prefix string) (result, error) {
 	return r, err
 }
 
-// openLoop sends at a fixed rate over the topics. All latencies count from the time at which a record was due, so a stall is charged to every record that it
-// held up.
+// openLoop sends at a fixed rate over the topics. All latencies count from the time at which a
+// record was due, so a stall is charged to every record that it held up.
 func openLoop(t Peer, names []string, consume bool) (result, error) {
 	p, err := t.NewProducer(names[0])
 	if err != nil {
@@ -272,7 +277,9 @@ func openLoop(t Peer, names []string, consume bool) (result, error) {
 	var fails atomic.Int64
 	s := &sender{Producer: p, topics: names, value: payload(1024), late: load.NewRecorder(), fails: &fails}
 	u := sample(t)
-	acks, err := run(load.Load{Duration: *e2eDur + time.Second, Records: int64(total), Rate: float64(*rate), Sleep: sleep}, s)
+	acks, err := run(load.Load{
+		Duration: *e2eDur + time.Second, Records: int64(total), Rate: float64(*rate), Sleep: sleep,
+	}, s)
 	if err != nil {
 		return nil, err
 	}
@@ -293,7 +300,8 @@ func openLoop(t Peer, names []string, consume bool) (result, error) {
 	return r, nil
 }
 
-// follow starts a consumer of so many records, and returns when it has been seen to read. The end of reading comes on a channel.
+// follow starts a consumer of so many records, and returns when it has been seen to read. The end
+// of reading comes on a channel.
 func follow(t Peer, p Producer, topic string, total int, took *load.Recorder, read chan error) error {
 	ready := make(chan struct{})
 	go func() {
@@ -329,7 +337,8 @@ func follow(t Peer, p Producer, topic string, total int, took *load.Recorder, re
 	return nil
 }
 
-// sleep does so in the kernel, with the least slack: Go's timers are good for about a millisecond only.
+// sleep does so in the kernel, with the least slack: Go's timers are good for about a millisecond
+// only.
 func sleep(d time.Duration) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()

@@ -17,12 +17,14 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// page is what the browser opens: beside the program of docs/clients.md it tells the test what stands on the page.
+// page is what the browser opens: beside the program of docs/clients.md it tells the test what
+// stands on the page.
 const page = `<body><script>
 new MutationObserver(() => fetch("/seen", { method: "POST", body: document.body.textContent })).observe(document.body, { childList: true });
 </script><script type="module" src="page.js"></script></body>`
 
-// TestWebPage: a page in a real browser, of another site than the broker, gets records as they come.
+// TestWebPage: a page in a real browser, of another site than the broker, gets records as they
+// come.
 func TestWebPage(t *testing.T) {
 	if os.Getenv("QUICKSTARTS") == "" {
 		t.Skip("make quickstarts runs it")
@@ -59,8 +61,11 @@ func TestWebPage(t *testing.T) {
 	if _, err := c.Admin().CreateTopic(ctx, &malachiv1.CreateTopicRequest{Name: "typescript"}); err != nil {
 		t.Fatal(err)
 	}
-	args := []string{"--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-sync",
-		"--user-data-dir=" + filepath.Join(folder, "profile"), server.URL + "/page.html"}
+	args := []string{
+		"--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
+		"--disable-component-update", "--disable-sync",
+		"--user-data-dir=" + filepath.Join(folder, "profile"), server.URL + "/page.html",
+	}
 	if os.Geteuid() == 0 {
 		args = append([]string{"--no-sandbox"}, args...) // root's browser does not start with one
 	}
@@ -70,7 +75,8 @@ func TestWebPage(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { stop(); _ = browser.Wait() }()
-	for _, value := range []string{"first", "second", "restarted"} { // the second is written when the page shows the first: the stream is open
+	for _, value := range []string{"first", "second", "restarted"} {
+		// The second is written when the page shows the first: the stream is open.
 		if value == "restarted" {
 			if err := broker.Restart(); err != nil {
 				t.Fatal(err)

@@ -14,7 +14,8 @@ import (
 
 const root = "../.."
 
-// TestQuickStarts needs python3, node with npm, and grpcurl: `make quickstarts` fetches what is not there.
+// TestQuickStarts needs python3, node with npm, and grpcurl: `make quickstarts` fetches what is not
+// there.
 func TestQuickStarts(t *testing.T) {
 	if os.Getenv("QUICKSTARTS") == "" {
 		t.Skip("make quickstarts runs it")
@@ -36,7 +37,8 @@ func TestQuickStarts(t *testing.T) {
 	}
 }
 
-// quickStart writes the programs of a section of docs/clients.md to a folder, and returns its commands.
+// quickStart writes the programs of a section of docs/clients.md to a folder, and returns its
+// commands.
 func quickStart(t *testing.T, folder, section, address string) string {
 	t.Helper()
 	page, err := os.ReadFile(filepath.Join(root, "docs/clients.md"))
@@ -51,7 +53,8 @@ func quickStart(t *testing.T, folder, section, address string) string {
 		t.Fatalf("docs/clients.md has no section %s", section)
 	}
 	text, _, _ = strings.Cut(text, "\n## ")
-	script, program := "set -e\n", map[string]string{"Python": "orders.py", "TypeScript": "orders.ts", "Web page": "page.ts"}[section]
+	script := "set -e\n"
+	program := map[string]string{"Python": "orders.py", "TypeScript": "orders.ts", "Web page": "page.ts"}[section]
 	for _, block := range regexp.MustCompile("(?s)```(\\w+)\n(.*?)```").FindAllStringSubmatch(text, -1) {
 		switch block[1] {
 		case "sh":

@@ -88,7 +88,9 @@ func (x *chaos) newSDK(n int) *client.Client {
 func (x *chaos) writeWithSDK(writing context.Context, s *client.Client, h *history, key string, every time.Duration) {
 	ctx := x.t.Context()
 	for pause.For(writing, every) == nil {
-		if err := s.Produce(ctx, h.topic, client.Record{Key: []byte(key), Value: []byte(h.recordSend(key))}); err != nil {
+		if err := s.Produce(ctx, h.topic, client.Record{
+			Key: []byte(key), Value: []byte(h.recordSend(key)),
+		}); err != nil {
 			x.reportFailure("produce to "+h.topic, err)
 			return
 		}
@@ -264,7 +266,9 @@ func (x *chaos) startGroup(h *history) {
 // runMember is the documented consumer loop. One member in five ends without
 // leaving, as if its machine had died.
 func (x *chaos) runMember(s *client.Client, group *view, handle behavior, rng *rand.Rand) {
-	m, err := s.ConsumeGroup(group.h.topic, "chaos", client.GroupConfig{Session: 4 * time.Second, OnGap: group.checkGap})
+	m, err := s.ConsumeGroup(group.h.topic, "chaos", client.GroupConfig{
+		Session: 4 * time.Second, OnGap: group.checkGap,
+	})
 	if err != nil {
 		x.reportFailure("join", err)
 		return

@@ -139,7 +139,9 @@ func partition(out, in string) func(*chaos, target) func() {
 		for _, b := range x.c.nodes {
 			routes = append(routes, route{at.victim, b, out}, route{b, at.victim, in})
 		}
-		return x.dropPackets(slices.DeleteFunc(routes, func(r route) bool { return r.from == r.to || r.ports == "" })...)
+		return x.dropPackets(slices.DeleteFunc(routes, func(r route) bool {
+			return r.from == r.to || r.ports == ""
+		})...)
 	}
 }
 
@@ -163,7 +165,9 @@ func startBucketProxy(t *testing.T) *bucketProxy {
 	}
 	p := &bucketProxy{}
 	forward := httputil.NewSingleHostReverseProxy(backend)
-	forward.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) { w.WriteHeader(http.StatusBadGateway) }
+	forward.ErrorHandler = func(w http.ResponseWriter, _ *http.Request, _ error) {
+		w.WriteHeader(http.StatusBadGateway)
+	}
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		outage := p.outage.Load()
 		if outage == nil {

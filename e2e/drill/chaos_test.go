@@ -131,7 +131,8 @@ func startChaos(t *testing.T) *chaos {
 	}})
 	x.administer("create a policy", func(ctx context.Context, api adminAPI) error {
 		_, err := api.CreatePolicy(ctx, &v1.CreatePolicyRequest{
-			Name: expiringPolicy, Nonce: "chaos", Settings: &v1.PolicySettings{LocalRetentionMaxAge: maxAge(segmentAge)},
+			Name: expiringPolicy, Nonce: "chaos",
+			Settings: &v1.PolicySettings{LocalRetentionMaxAge: maxAge(segmentAge)},
 		})
 		return err
 	})
@@ -250,7 +251,8 @@ func (x *chaos) awaitDiagnosis(victim, peer, witness *node) {
 	until(x.t, "/readyz and the cluster status show the fault", func() bool {
 		return slices.ContainsFunc(x.c.status(witness).GetBrokers(), func(s *v1.Broker) bool {
 			b := x.c.byID(s.GetId())
-			return (b == victim || b == peer) && (!s.GetAlive() || len(s.GetWaits()) > 0) && !b.ready() && failsGRPCHealth(b)
+			return (b == victim || b == peer) && (!s.GetAlive() || len(s.GetWaits()) > 0) && !b.ready() &&
+				failsGRPCHealth(b)
 		})
 	})
 }

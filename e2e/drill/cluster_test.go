@@ -1,5 +1,6 @@
-// Package drill runs three real brokers as processes of their own, does to them what happens to machines, and holds what three readers get against a
-// ledger of what was acknowledged. A drill whose fault did not happen fails.
+// Package drill runs three real brokers as processes of their own, does to them what happens to
+// machines, and holds what three readers get against a ledger of what was acknowledged. A drill
+// whose fault did not happen fails.
 package drill
 
 import (
@@ -132,7 +133,8 @@ func (c *cluster) end() {
 			if slices.ContainsFunc(c.explained, func(part string) bool { return strings.Contains(line, part) }) {
 				continue
 			}
-			if strings.Contains(line, "level=ERROR") || strings.Contains(line, "panic:") || strings.Contains(line, "DATA RACE") {
+			if strings.Contains(line, "level=ERROR") || strings.Contains(line, "panic:") ||
+				strings.Contains(line, "DATA RACE") {
 				c.t.Errorf("node %d says what no fault explains: %s", b.number, line)
 			}
 		}
@@ -160,7 +162,8 @@ func (b *node) signal(s syscall.Signal) {
 func (b *node) launch() {
 	b.t.Helper()
 	bin, _ := binary()
-	text := fmt.Sprintf("data: %q\napi: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\nvnodes: 4\ndisk_reserve: 64MiB\njournal_file_bytes: 16MiB\njournal_max_bytes: 256MiB\n%s",
+	text := fmt.Sprintf("data: %q\napi: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\nvnodes: 4\ndisk_reserve: 64MiB\n"+
+		"journal_file_bytes: 16MiB\njournal_max_bytes: 256MiB\n%s",
 		b.data, b.ports[0], b.ports[1], b.ports[2], b.ports[3], b.ports[4], b.extra)
 	if err := os.WriteFile(b.config(), []byte(text), 0o600); err != nil {
 		b.t.Fatal(err)
@@ -318,7 +321,9 @@ func (c *cluster) segments(topic string) []*v1.Segment {
 func (c *cluster) segmentsAt(b *node, topic string) []*v1.Segment {
 	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 	defer cancel()
-	res, err := c.client(b).Admin().ListSegments(ctx, &v1.ListSegmentsRequest{Topic: topic, Page: &v1.PageRequest{PageSize: 1000}})
+	res, err := c.client(b).Admin().ListSegments(ctx, &v1.ListSegmentsRequest{
+		Topic: topic, Page: &v1.PageRequest{PageSize: 1000},
+	})
 	if err != nil {
 		return nil
 	}

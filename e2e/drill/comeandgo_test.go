@@ -14,7 +14,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestComeAndGo grows a cluster of one broker and shrinks it again to one, which is not the founder. Several join at a time, and several leave.
+// TestComeAndGo grows a cluster of one broker and shrinks it again to one, which is not the
+// founder. Several join at a time, and several leave.
 func TestComeAndGo(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1")
@@ -48,7 +49,8 @@ func TestComeAndGo(t *testing.T) {
 	u.end()
 }
 
-// TestReplaceEach replaces each of three brokers by a new one with other ports and another folder, and moves one with its folder to other ports.
+// TestReplaceEach replaces each of three brokers by a new one with other ports and another folder,
+// and moves one with its folder to other ports.
 func TestReplaceEach(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-S18", "INV-D1")
@@ -86,7 +88,8 @@ func TestReplaceEach(t *testing.T) {
 	u.end()
 }
 
-// TestEachDiskIsLostOnce kills one broker after the other and starts it with an empty disk and the same configuration.
+// TestEachDiskIsLostOnce kills one broker after the other and starts it with an empty disk and the
+// same configuration.
 func TestEachDiskIsLostOnce(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1", "INV-D9", "INV-H2")
@@ -117,8 +120,9 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 	u.end()
 }
 
-// TestLostMajority loses two of three disks at once. The third broker is made to go on alone: it serves what it has, says what is lost, and takes in two new
-// ones. The lost folders turn up again and are refused.
+// TestLostMajority loses two of three disks at once. The third broker is made to go on alone: it
+// serves what it has, says what is lost, and takes in two new ones. The lost folders turn up again
+// and are refused.
 func TestLostMajority(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M14", "INV-M15", "INV-S18", "INV-D9", "INV-H2")
@@ -133,7 +137,9 @@ func TestLostMajority(t *testing.T) {
 	u.works()
 	three := cluster{t: t, nodes: c.nodes[:3]}
 	until(t, "all copies hold the same", func() bool {
-		return same(&three, c.segments(topic), func(b *node, s *v1.Segment) string { return segmentFile(t, b, s.GetId()) })
+		return same(&three, c.segments(topic), func(b *node, s *v1.Segment) string {
+			return segmentFile(t, b, s.GetId())
+		})
 	})
 
 	gone := c.only(single, lost)
@@ -151,7 +157,8 @@ func TestLostMajority(t *testing.T) {
 	if err != nil {
 		t.Fatalf("recover: %v\n%s", err, out)
 	}
-	for _, word := range append(slices.Collect(maps.Values(gone)), "declared lost: "+lost[0].id, "declared lost: "+lost[1].id) {
+	for _, word := range append(slices.Collect(maps.Values(gone)), "declared lost: "+lost[0].id,
+		"declared lost: "+lost[1].id) {
 		if !strings.Contains(string(out), word) {
 			t.Errorf("the recovery does not name %q:\n%s", word, out)
 		}
@@ -180,8 +187,9 @@ func TestLostMajority(t *testing.T) {
 	c.check(u.ledger)
 }
 
-// TestComeBackLate has a broker away for so long that its votes are given to others. It joins again by itself, although its configuration names only one other
-// broker, which is dead: while the others run, and when all start after a power cut, whoever is first.
+// TestComeBackLate has a broker away for so long that its votes are given to others. It joins again
+// by itself, although its configuration names only one other broker, which is dead: while the
+// others run, and when all start after a power cut, whoever is first.
 func TestComeBackLate(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1", "INV-H2")

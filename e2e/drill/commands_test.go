@@ -15,7 +15,8 @@ import (
 	"github.com/malachilog/malachi/internal/process"
 )
 
-// TestCommandsOutliveTheirBroker: a produce and a consume that were given one broker go on when that one is killed, and say who is asked instead.
+// TestCommandsOutliveTheirBroker: a produce and a consume that were given one broker go on when
+// that one is killed, and say who is asked instead.
 func TestCommandsOutliveTheirBroker(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C14")
@@ -88,12 +89,14 @@ func TestCommandsOutliveTheirBroker(t *testing.T) {
 	if err := consume.Wait(); err != nil {
 		t.Errorf("consume: %v", err)
 	}
-	if s := said.String(); !strings.Contains(s, "stored 200 records") || !strings.Contains(s, given.ports[0]+" is not responding, continuing with http") {
+	if s := said.String(); !strings.Contains(s, "stored 200 records") ||
+		!strings.Contains(s, given.ports[0]+" is not responding, continuing with http") {
 		t.Errorf("the commands said:\n%s", s)
 	}
 }
 
-// TestFileThroughKills: a file is written while one broker after the other is killed and started again. The topic has its lines, each once and in order.
+// TestFileThroughKills: a file is written while one broker after the other is killed and started
+// again. The topic has its lines, each once and in order.
 func TestFileThroughKills(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-P1", "INV-H2")

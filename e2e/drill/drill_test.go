@@ -18,7 +18,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestKillEachRole kills the primary, a follower and the leader of the metadata in turn, under load, and starts each again.
+// TestKillEachRole kills the primary, a follower and the leader of the metadata in turn, under
+// load, and starts each again.
 func TestKillEachRole(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D1", "INV-S8", "INV-S10", "INV-H2")
@@ -71,7 +72,8 @@ func TestKillAll(t *testing.T) {
 	})
 }
 
-// TestWipedDisk loses a broker's folder: an empty one is a new broker, which joins beside the memory of the old, and never votes in its name.
+// TestWipedDisk loses a broker's folder: an empty one is a new broker, which joins beside the
+// memory of the old, and never votes in its name.
 func TestWipedDisk(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
@@ -99,8 +101,8 @@ func TestWipedDisk(t *testing.T) {
 	})
 }
 
-// TestClonedAndRolledBackDisks: a copy of a broker's folder beside the original, and a folder that was set back, are refused with exit code 78, and
-// disturb nobody.
+// TestClonedAndRolledBackDisks: a copy of a broker's folder beside the original, and a folder that
+// was set back, are refused with exit code 78, and disturb nobody.
 func TestClonedAndRolledBackDisks(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
@@ -147,7 +149,8 @@ func copyDir(t *testing.T, to, from string) {
 	}
 }
 
-// TestCopyWaitsToBeJudged: a copy that starts while no other broker answers waits for one, and takes no part in the metadata in the original's name.
+// TestCopyWaitsToBeJudged: a copy that starts while no other broker answers waits for one, and
+// takes no part in the metadata in the original's name.
 func TestCopyWaitsToBeJudged(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
@@ -177,7 +180,8 @@ func TestCopyWaitsToBeJudged(t *testing.T) {
 	c.check(l)
 }
 
-// TestPausedOriginalYieldsToItsCopy: a broker that was paused for so long that a copy of its folder was let in ends by itself, and says why.
+// TestPausedOriginalYieldsToItsCopy: a broker that was paused for so long that a copy of its folder
+// was let in ends by itself, and says why.
 func TestPausedOriginalYieldsToItsCopy(t *testing.T) {
 	long(t)
 	inv.Covers(t, "INV-D9")
@@ -205,7 +209,8 @@ func refused(t *testing.T, b *node, what, why string) {
 	b.endsRefused(from, what, why)
 }
 
-// endsRefused waits for the end of a node that must not start; its log is looked at from a position on.
+// endsRefused waits for the end of a node that must not start; its log is looked at from a position
+// on.
 func (b *node) endsRefused(from int, what, why string) {
 	t := b.t
 	t.Helper()
@@ -223,8 +228,8 @@ func (b *node) endsRefused(from int, what, why string) {
 	}
 }
 
-// TestRotIsHealed flips a byte in one sealed copy of a stopped broker, cuts another short and removes a third: all are whole again soon after the start,
-// byte by byte as on the other brokers.
+// TestRotIsHealed flips a byte in one sealed copy of a stopped broker, cuts another short and
+// removes a third: all are whole again soon after the start, byte by byte as on the other brokers.
 func TestRotIsHealed(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R1", "INV-S3", "INV-H2")
@@ -233,7 +238,9 @@ func TestRotIsHealed(t *testing.T) {
 	c.create(1)
 	age := func(d time.Duration) {
 		t.Helper()
-		if _, err := c.client().Admin().UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(d)}}); err != nil {
+		if _, err := c.client().Admin().UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
+			Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(d)},
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -318,7 +325,8 @@ func same(c *cluster, segs []*v1.Segment, file func(*node, *v1.Segment) string) 
 	return true
 }
 
-// TestGrowth grows a cluster of one to three, raises the replication factor, sees the heads roll onto three brokers, and kills one.
+// TestGrowth grows a cluster of one to three, raises the replication factor, sees the heads roll
+// onto three brokers, and kills one.
 func TestGrowth(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M6")
@@ -342,7 +350,9 @@ func TestGrowth(t *testing.T) {
 		t.Helper()
 		until(t, fmt.Sprintf("what is sealed has %d copies", n), func() bool {
 			closed := sealed(c.segments(topic))
-			return len(closed) >= 2 && !slices.ContainsFunc(closed, func(s *v1.Segment) bool { return len(s.GetReplicas()) != n })
+			return len(closed) >= 2 && !slices.ContainsFunc(closed, func(s *v1.Segment) bool {
+				return len(s.GetReplicas()) != n
+			})
 		})
 	}
 	c.replicas(first, 3)
@@ -369,7 +379,8 @@ func TestGrowth(t *testing.T) {
 	l.grow(t, 300)
 	acknowledged := l.count() // more is written while they are read
 	if got, err := c.read(c.nodes[1], 500); err != nil || len(got) < acknowledged {
-		t.Errorf("without the first broker %d records are read of %d that were acknowledged: %v", len(got), acknowledged, err)
+		t.Errorf("without the first broker %d records are read of %d that were acknowledged: %v",
+			len(got), acknowledged, err)
 	}
 	first.launch()
 	first.await()
@@ -380,7 +391,8 @@ func TestGrowth(t *testing.T) {
 	c.check(l)
 }
 
-// TestActivate drains a broker and activates it again: the ranges are back on three replicas at once, and when the primary is killed then, nobody waits for it.
+// TestActivate drains a broker and activates it again: the ranges are back on three replicas at
+// once, and when the primary is killed then, nobody waits for it.
 func TestActivate(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-S16")
@@ -389,7 +401,9 @@ func TestActivate(t *testing.T) {
 	other := c.nodes[drained.number%3]
 	state := func(to string, replicas int) {
 		t.Helper()
-		if _, err := c.client(other).Admin().SetBrokerState(t.Context(), &v1.SetBrokerStateRequest{Broker: drained.id, State: to}); err != nil {
+		if _, err := c.client(other).Admin().SetBrokerState(t.Context(), &v1.SetBrokerStateRequest{
+			Broker: drained.id, State: to,
+		}); err != nil {
 			t.Fatal(err)
 		}
 		until(t, fmt.Sprintf("%s: each range has %d replicas", to, replicas), func() bool {

@@ -23,7 +23,8 @@ func long(t *testing.T) {
 	}
 }
 
-// cannot ends a drill whose fault can't be injected on this machine. Under CI=true that is a failure.
+// cannot ends a drill whose fault can't be injected on this machine. Under CI=true that is a
+// failure.
 func cannot(t *testing.T, what string, err error) {
 	t.Helper()
 	if os.Getenv("CI") == "true" {
@@ -32,8 +33,8 @@ func cannot(t *testing.T, what string, err error) {
 	t.Skipf("the fault cannot be injected here: %s: %v", what, err)
 }
 
-// network puts each broker into a network namespace of its own, joined by a bridge, so that packets between two of them can be dropped while clients in
-// this process reach all.
+// network puts each broker into a network namespace of its own, joined by a bridge, so that packets
+// between two of them can be dropped while clients in this process reach all.
 type network struct {
 	t      *testing.T
 	c      *cluster
@@ -122,7 +123,8 @@ func (w *network) dropPackets(routes ...route) (heal func()) {
 	}
 	changeRules := func(verb string) {
 		for _, r := range routes {
-			ip(r, "rule", verb, "priority", priority, "to", w.address(r.to.number), "dport", r.ports, "table", sinkTable)
+			ip(r, "rule", verb, "priority", priority, "to", w.address(r.to.number), "dport", r.ports,
+				"table", sinkTable)
 		}
 	}
 	changeRules("add")
@@ -170,7 +172,8 @@ func fill(t *testing.T, b *node, leave uint64) (free func()) {
 	if err == nil {
 		err = unix.Fallocate(int(f.Fd()), 0, 0, int64(have-leave))
 	}
-	for more := leave; errors.Is(err, unix.ENOSPC) && more < have/2; more += leave { // the broker has taken some of it meanwhile
+	for more := leave; errors.Is(err, unix.ENOSPC) && more < have/2; more += leave {
+		// The broker has taken some of it meanwhile.
 		err = unix.Fallocate(int(f.Fd()), 0, 0, int64(have-leave-more))
 	}
 	if err != nil {
@@ -193,7 +196,8 @@ const writes = "pwrite64,fdatasync,fsync,sync_file_range"
 func slow(t *testing.T, b *node, calls string, micros int) (stop func()) {
 	t.Helper()
 	inject := fmt.Sprintf("inject=%s:delay_enter=%d", calls, micros)
-	cmd := exec.Command("strace", "-f", "-q", "-o", "/dev/null", "-e", "trace="+calls, "-e", inject, "-p", fmt.Sprint(b.Cmd.Process.Pid))
+	cmd := exec.Command("strace", "-f", "-q", "-o", "/dev/null", "-e", "trace="+calls, "-e", inject,
+		"-p", fmt.Sprint(b.Cmd.Process.Pid))
 	if err := cmd.Start(); err != nil {
 		cannot(t, "strace", err)
 	}

@@ -23,13 +23,15 @@ func (b *node) waitsFor() string {
 	return string(text)
 }
 
-// TestFounderLosesItsDisk: the broker that founded the cluster alone starts with an empty disk and the same configuration. It joins the others under another id, also if
-// these are stopped and come later.
+// TestFounderLosesItsDisk: the broker that founded the cluster alone starts with an empty disk and
+// the same configuration. It joins the others under another id, also if these are stopped and come
+// later.
 func TestFounderLosesItsDisk(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M11", "INV-M15", "INV-H2")
 	for name, c := range map[string]struct{ stopped, bucket bool }{
-		"others run": {}, "others are stopped": {stopped: true}, "others are stopped, the bucket knows them": {stopped: true, bucket: true},
+		"others run": {}, "others are stopped": {stopped: true},
+		"others are stopped, the bucket knows them": {stopped: true, bucket: true},
 	} {
 		t.Run(name, func(t *testing.T) { founderLosesItsDisk(t, c.stopped, c.bucket) })
 	}

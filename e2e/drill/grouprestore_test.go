@@ -19,7 +19,8 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// worked is what a group has worked off, and the ranges of which it was told that something is lost.
+// worked is what a group has worked off, and the ranges of which it was told that something is
+// lost.
 type worked struct {
 	mu   sync.Mutex
 	got  map[entry]int
@@ -28,14 +29,16 @@ type worked struct {
 
 // work has a member of a group read until it has so many records more, 0: all.
 func (w *worked) work(c *cluster, group string, most int) {
-	m, err := c.client().ConsumeGroup(topic, group, client.GroupConfig{ExitAtEnd: true, MaxRecords: 7, OnGap: func(g client.Gap) {
-		w.mu.Lock()
-		defer w.mu.Unlock()
-		if !g.Lost {
-			c.t.Errorf("group %s: %+v", group, g)
-		}
-		w.lost[g.Range]++
-	}})
+	m, err := c.client().ConsumeGroup(topic, group, client.GroupConfig{
+		ExitAtEnd: true, MaxRecords: 7, OnGap: func(g client.Gap) {
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			if !g.Lost {
+				c.t.Errorf("group %s: %+v", group, g)
+			}
+			w.lost[g.Range]++
+		},
+	})
 	if err != nil {
 		c.t.Error(err)
 		return
@@ -92,7 +95,8 @@ func (c *cluster) recorded(url, group string) bool {
 			return err
 		}
 		said = slices.ContainsFunc(g.Groups, func(p manifest.GroupPosition) bool {
-			return p.Name == group && int64(p.Committed) == now.GetCommitTime().AsTime().UnixNano() && len(p.Frontier.Positions) == len(now.GetPositions())
+			return p.Name == group && int64(p.Committed) == now.GetCommitTime().AsTime().UnixNano() &&
+				len(p.Frontier.Positions) == len(now.GetPositions())
 		})
 		return nil
 	})
@@ -102,8 +106,10 @@ func (c *cluster) recorded(url, group string) bool {
 	return said
 }
 
-// TestGroupsOutliveTheirCluster splits a topic, has one group read half of it and another one all, and loses the cluster with what was not in the bucket yet. Restored elsewhere, both
-// go on: nothing that was worked off comes again, nothing that came back is left out, and who had read what is lost is told, once for each range.
+// TestGroupsOutliveTheirCluster splits a topic, has one group read half of it and another one all,
+// and loses the cluster with what was not in the bucket yet. Restored elsewhere, both go on:
+// nothing that was worked off comes again, nothing that came back is left out, and who had read
+// what is lost is told, once for each range.
 func TestGroupsOutliveTheirCluster(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-G5", "INV-G10", "INV-C12")
@@ -118,13 +124,16 @@ func TestGroupsOutliveTheirCluster(t *testing.T) {
 		s := c.client()
 		for n := from; n < to; n++ {
 			for k := range 8 {
-				if err := s.Produce(t.Context(), topic, client.Record{Key: fmt.Appendf(nil, "key-%d", k), Value: strconv.AppendInt(nil, int64(n), 10)}); err != nil {
+				if err := s.Produce(t.Context(), topic, client.Record{
+					Key: fmt.Appendf(nil, "key-%d", k), Value: strconv.AppendInt(nil, int64(n), 10),
+				}); err != nil {
 					t.Fatal(err)
 				}
 			}
 		}
 	}
-	half, all := &worked{got: map[entry]int{}, lost: map[string]int{}}, &worked{got: map[entry]int{}, lost: map[string]int{}}
+	half := &worked{got: map[entry]int{}, lost: map[string]int{}}
+	all := &worked{got: map[entry]int{}, lost: map[string]int{}}
 
 	url := place()
 	c := one(url)
@@ -141,7 +150,9 @@ func TestGroupsOutliveTheirCluster(t *testing.T) {
 	if len(half.got) != 40 || len(all.got) != 8*13 || len(half.lost)+len(all.lost) > 0 {
 		t.Fatalf("%d and %d records, %v, %v", len(half.got), len(all.got), half.lost, all.lost)
 	}
-	until(t, "the bucket knows where the groups are", func() bool { return c.recorded(url, "all") && c.recorded(url, "half") })
+	until(t, "the bucket knows where the groups are", func() bool {
+		return c.recorded(url, "all") && c.recorded(url, "half")
+	})
 	c.nodes[0].kill()
 
 	n := one(place())
@@ -150,7 +161,9 @@ func TestGroupsOutliveTheirCluster(t *testing.T) {
 	if err != nil || len(plan.GetTopics()) != 1 || plan.GetTopics()[0].GetGroups() != 2 {
 		t.Fatal(plan, err)
 	}
-	done, err := admin.RestoreTopic(t.Context(), &v1.RestoreTopicRequest{From: url, Cluster: plan.GetCluster(), Uid: plan.GetTopics()[0].GetUid()})
+	done, err := admin.RestoreTopic(t.Context(), &v1.RestoreTopicRequest{
+		From: url, Cluster: plan.GetCluster(), Uid: plan.GetTopics()[0].GetUid(),
+	})
 	if err != nil || done.GetTopic().GetGroups() != 2 || done.GetTopic().GetNote() != "" {
 		t.Fatal(done, err)
 	}

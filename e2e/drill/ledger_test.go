@@ -25,8 +25,8 @@ type ledger struct {
 	fails []error
 }
 
-// load writes until the returned function is called: each worker writes record after record of its own keys, so that a key's next record is sent only
-// after the one before was acknowledged.
+// load writes until the returned function is called: each worker writes record after record of its
+// own keys, so that a key's next record is sent only after the one before was acknowledged.
 func (c *cluster) load(l *ledger, workers int) (stop func()) {
 	c.t.Helper()
 	s := c.client()
@@ -50,7 +50,8 @@ func (l *ledger) write(ctx context.Context, s *client.Client, key string) {
 	l.mu.Lock()
 	n := l.acked[key]
 	l.mu.Unlock()
-	// The record is written to its end whatever happens to ctx: one that is half sent is in no ledger.
+	// The record is written to its end whatever happens to ctx: one that is half sent is in no
+	// ledger.
 	err := s.Produce(context.WithoutCancel(ctx), topic, client.Record{Key: []byte(key), Value: []byte(strconv.Itoa(n))})
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -94,8 +95,9 @@ type entry struct {
 	n   int
 }
 
-// judge holds what a reader got against the ledger: every acknowledged record is there, first copies of each key's records are in order and without a
-// hole, and nothing is there that was never sent.
+// judge holds what a reader got against the ledger: every acknowledged record is there, first
+// copies of each key's records are in order and without a hole, and nothing is there that was never
+// sent.
 func (l *ledger) judge(got []entry) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -115,7 +117,8 @@ func (l *ledger) judge(got []entry) error {
 	}
 	for key, n := range next {
 		if n > l.acked[key]+1 {
-			return fmt.Errorf("key %s: %d records are read, %d were acknowledged and one more may have been sent", key, n, l.acked[key])
+			return fmt.Errorf("key %s: %d records are read, %d were acknowledged and one more may have been sent",
+				key, n, l.acked[key])
 		}
 	}
 	return nil
@@ -125,7 +128,8 @@ func (l *ledger) judge(got []entry) error {
 func (c *cluster) read(b *node, page int) (got []entry, err error) {
 	ctx, cancel := context.WithTimeout(c.t.Context(), patience)
 	defer cancel()
-	err = consume(ctx, c.client(b), topic, client.ConsumeConfig{ExitAtEnd: true, MaxRecords: page}, func(e entry) { got = append(got, e) })
+	err = consume(ctx, c.client(b), topic, client.ConsumeConfig{ExitAtEnd: true, MaxRecords: page},
+		func(e entry) { got = append(got, e) })
 	return got, err
 }
 
@@ -174,13 +178,16 @@ func (c *cluster) check(l *ledger) {
 		}
 		c.t.Logf("reader at node %d: %d records", b.number, len(got))
 	}
-	c.t.Logf("%d acknowledged; the longest time without an acknowledgement was %v", l.count(), l.gap().Round(time.Millisecond))
+	c.t.Logf("%d acknowledged; the longest time without an acknowledgement was %v",
+		l.count(), l.gap().Round(time.Millisecond))
 }
 
 // create makes the topic.
 func (c *cluster) create(ranges int32) {
 	c.t.Helper()
-	if _, err := c.client().Admin().CreateTopic(c.t.Context(), &v1.CreateTopicRequest{Name: topic, InitialRanges: ranges}); err != nil {
+	if _, err := c.client().Admin().CreateTopic(c.t.Context(), &v1.CreateTopicRequest{
+		Name: topic, InitialRanges: ranges,
+	}); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -222,7 +229,8 @@ func TestJudgeSees(t *testing.T) {
 
 var errNoFault = errors.New("the fault did not happen")
 
-// underLoad starts three brokers, and workers who write to a topic, and returns once so many records are acknowledged.
+// underLoad starts three brokers, and workers who write to a topic, and returns once so many
+// records are acknowledged.
 func underLoad(t *testing.T, ranges int32, workers, records int) (c *cluster, l *ledger, stop func()) {
 	t.Helper()
 	c = newCluster(t, 3)

@@ -12,7 +12,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestGroupsAtTheLimitAreRestored backs up as many groups as a metadata shard accepts, and restores them in a new cluster.
+// TestGroupsAtTheLimitAreRestored backs up as many groups as a metadata shard accepts, and restores
+// them in a new cluster.
 func TestGroupsAtTheLimitAreRestored(t *testing.T) {
 	long(t)
 	const groups = 100_000
@@ -55,13 +56,17 @@ func TestGroupsAtTheLimitAreRestored(t *testing.T) {
 		t.Fatal(plan, err)
 	}
 	began := time.Now()
-	done, err := sdk.Admin().RestoreTopic(t.Context(), &v1.RestoreTopicRequest{From: bucket, Cluster: plan.GetCluster(), Uid: plan.GetTopics()[0].GetUid()})
+	done, err := sdk.Admin().RestoreTopic(t.Context(), &v1.RestoreTopicRequest{
+		From: bucket, Cluster: plan.GetCluster(), Uid: plan.GetTopics()[0].GetUid(),
+	})
 	if err != nil || done.GetTopic().GetGroups() != groups {
 		t.Fatal(done, err)
 	}
 	t.Logf("restored in %v", time.Since(began))
 	for n := 0; n < groups; n += 1111 {
-		g, err := sdk.Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{Topic: topic, Group: fmt.Sprint("group-", n)})
+		g, err := sdk.Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{
+			Topic: topic, Group: fmt.Sprint("group-", n),
+		})
 		if err != nil || g.GetLag() != 1 {
 			t.Fatal(g, err)
 		}

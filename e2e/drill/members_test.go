@@ -13,7 +13,8 @@ import (
 )
 
 const (
-	// changing bounds a change of who is in the cluster: copies are made, and one vote after the other moves.
+	// changing bounds a change of who is in the cluster: copies are made, and one vote after the
+	// other moves.
 	changing = 3 * patience
 	// readableIn and writableIn bound what an idle range takes to serve again after a fault ended.
 	readableIn, writableIn = 15 * time.Second, 5 * time.Second
@@ -44,7 +45,9 @@ func begin(nodes ...*node) {
 // replicas has the policy of all topics ask for so many copies, as told to one broker.
 func (c *cluster) replicas(told *node, n int32) {
 	c.t.Helper()
-	if _, err := c.client(told).Admin().UpdatePolicy(c.t.Context(), &v1.UpdatePolicyRequest{Settings: &v1.PolicySettings{ReplicationFactor: &n}}); err != nil {
+	if _, err := c.client(told).Admin().UpdatePolicy(c.t.Context(), &v1.UpdatePolicyRequest{
+		Settings: &v1.PolicySettings{ReplicationFactor: &n},
+	}); err != nil {
 		c.t.Fatal(err)
 	}
 }
@@ -53,13 +56,16 @@ func (c *cluster) replicas(told *node, n int32) {
 func (c *cluster) decommission(told *node, ids ...string) {
 	c.t.Helper()
 	for _, id := range ids {
-		if _, err := c.client(told).Admin().SetBrokerState(c.t.Context(), &v1.SetBrokerStateRequest{Broker: id, State: "decommissioning"}); err != nil {
+		if _, err := c.client(told).Admin().SetBrokerState(c.t.Context(), &v1.SetBrokerStateRequest{
+			Broker: id, State: "decommissioning",
+		}); err != nil {
 			c.t.Fatalf("decommission %s: %v", id, err)
 		}
 	}
 }
 
-// leave decommissions brokers that run. Their processes end by themselves, and have nothing to complain about.
+// leave decommissions brokers that run. Their processes end by themselves, and have nothing to
+// complain about.
 func (c *cluster) leave(told *node, nodes ...*node) {
 	c.t.Helper()
 	for _, b := range nodes {
@@ -82,7 +88,8 @@ func (c *cluster) leave(told *node, nodes ...*node) {
 	}
 }
 
-// settled waits until the cluster says that it consists of these brokers, and that nothing is left to do.
+// settled waits until the cluster says that it consists of these brokers, and that nothing is left
+// to do.
 func (c *cluster) settled(members ...*node) {
 	c.t.Helper()
 	var why string
@@ -117,7 +124,8 @@ func (c *cluster) unsettled(members []*node) string {
 			return fmt.Sprintf("node %d knows %d brokers", b.number, len(s.GetBrokers()))
 		}
 		for _, o := range s.GetBrokers() {
-			if !slices.Contains(ids, o.GetId()) || !o.GetAlive() || o.GetAdministrativeState() != "active" || len(o.GetWaits()) > 0 {
+			if !slices.Contains(ids, o.GetId()) || !o.GetAlive() || o.GetAdministrativeState() != "active" ||
+				len(o.GetWaits()) > 0 {
 				return fmt.Sprintf("node %d says %v", b.number, o)
 			}
 		}
@@ -128,7 +136,8 @@ func (c *cluster) unsettled(members []*node) string {
 			if g.GetLeader() != b.id {
 				continue // its leader knows what it waits for
 			}
-			if len(g.GetVoters()) != votes || g.GetWaits() != "" || slices.ContainsFunc(g.GetVoters(), func(id string) bool { return !slices.Contains(ids, id) }) {
+			if len(g.GetVoters()) != votes || g.GetWaits() != "" ||
+				slices.ContainsFunc(g.GetVoters(), func(id string) bool { return !slices.Contains(ids, id) }) {
 				return fmt.Sprintf("node %d leads %v", b.number, g)
 			}
 			groups[g.GetVnode()] = true
@@ -162,7 +171,9 @@ func (c *cluster) quiet(topics int, ranges int32) *idle {
 	i := &idle{c: c, s: c.client(), keys: 4*int(ranges) - 3, written: map[string]*ledger{}}
 	for n := range topics {
 		name := fmt.Sprintf("idle-%d", n)
-		if _, err := i.s.Admin().CreateTopic(c.t.Context(), &v1.CreateTopicRequest{Name: name, InitialRanges: ranges}); err != nil {
+		if _, err := i.s.Admin().CreateTopic(c.t.Context(), &v1.CreateTopicRequest{
+			Name: name, InitialRanges: ranges,
+		}); err != nil {
 			c.t.Fatal(err)
 		}
 		i.written[name] = newLedger()
@@ -223,7 +234,8 @@ func (i *idle) worksWithout(victim *node) {
 	i.works()
 }
 
-// works is called when a fault has ended: every idle range can be read before anybody writes to it, and then written.
+// works is called when a fault has ended: every idle range can be read before anybody writes to it,
+// and then written.
 func (i *idle) works() {
 	i.c.t.Helper()
 	began := time.Now()
@@ -236,14 +248,16 @@ func (i *idle) read() {
 	i.c.t.Helper()
 	i.each(readableIn, "read", func(ctx context.Context, name string, l *ledger) error {
 		var got []entry
-		if err := consume(ctx, i.s, name, client.ConsumeConfig{ExitAtEnd: true}, func(e entry) { got = append(got, e) }); err != nil {
+		if err := consume(ctx, i.s, name, client.ConsumeConfig{ExitAtEnd: true},
+			func(e entry) { got = append(got, e) }); err != nil {
 			return err
 		}
 		return l.judge(got)
 	})
 }
 
-// follow reads all the time. The returned function is called once nobody writes any more, and waits until everything acknowledged was read.
+// follow reads all the time. The returned function is called once nobody writes any more, and waits
+// until everything acknowledged was read.
 func (c *cluster) follow(l *ledger) (finish func()) {
 	c.t.Helper()
 	ctx, cancel := context.WithCancel(context.WithoutCancel(c.t.Context()))
@@ -305,7 +319,8 @@ func (c *cluster) use() *busy {
 	return u
 }
 
-// votes counts the metadata groups in which a broker votes, as their leaders among the others say; -1 if one has no leader.
+// votes counts the metadata groups in which a broker votes, as their leaders among the others say;
+// -1 if one has no leader.
 func (c *cluster) votes(others []*node, of *node) (n int) {
 	led := 0
 	for _, b := range others {
@@ -339,12 +354,16 @@ func (c *cluster) voter(members []*node) *node {
 func (c *cluster) singles() (names []string) {
 	c.t.Helper()
 	s, one := c.client(), int32(1)
-	if _, err := s.Admin().CreatePolicy(c.t.Context(), &v1.CreatePolicyRequest{Name: "single", Settings: &v1.PolicySettings{ReplicationFactor: &one}}); err != nil {
+	if _, err := s.Admin().CreatePolicy(c.t.Context(), &v1.CreatePolicyRequest{
+		Name: "single", Settings: &v1.PolicySettings{ReplicationFactor: &one},
+	}); err != nil {
 		c.t.Fatal(err)
 	}
 	for n := range 8 {
 		name := fmt.Sprintf("single-%d", n)
-		_, err := s.Admin().CreateTopic(c.t.Context(), &v1.CreateTopicRequest{Name: name, InitialRanges: 1, Policy: "single"})
+		_, err := s.Admin().CreateTopic(c.t.Context(), &v1.CreateTopicRequest{
+			Name: name, InitialRanges: 1, Policy: "single",
+		})
 		if err == nil {
 			err = s.Produce(c.t.Context(), name, client.Record{Value: []byte("0")})
 		}
@@ -356,12 +375,15 @@ func (c *cluster) singles() (names []string) {
 	return names
 }
 
-// only are those of these topics whose only copy is on some of the brokers, with the words in which a recovery names their segments.
+// only are those of these topics whose only copy is on some of the brokers, with the words in which
+// a recovery names their segments.
 func (c *cluster) only(topics []string, nodes []*node) map[string]string {
 	out := map[string]string{}
 	for _, name := range topics {
 		for _, seg := range c.segments(name) {
-			if slices.ContainsFunc(nodes, func(b *node) bool { return slices.Equal(seg.GetReplicas(), []string{b.id}) }) {
+			if slices.ContainsFunc(nodes, func(b *node) bool {
+				return slices.Equal(seg.GetReplicas(), []string{b.id})
+			}) {
 				out[name] = "topic " + name + ", segment " + seg.GetId()
 			}
 		}

@@ -25,7 +25,8 @@ func (c *cluster) recovers() {
 	})
 }
 
-// TestSlowDisk makes each write of a follower take 50 ms longer: the quorum of the others goes on without waiting for it.
+// TestSlowDisk makes each write of a follower take 50 ms longer: the quorum of the others goes on
+// without waiting for it.
 func TestSlowDisk(t *testing.T) {
 	long(t)
 	inv.Covers(t, "INV-D1")
@@ -54,7 +55,8 @@ func TestSlowDisk(t *testing.T) {
 	if rate := (groups() - written) / took; rate > 20 {
 		t.Errorf("the fault did not happen: the slow disk takes %.0f groups a second", rate)
 	}
-	t.Logf("with a slow follower, node %d: %.0f records acknowledged a second", victim.number, float64(l.count()-from)/took)
+	t.Logf("with a slow follower, node %d: %.0f records acknowledged a second",
+		victim.number, float64(l.count()-from)/took)
 	fast()
 	c.recovers()
 	l.grow(t, 300)

@@ -7,8 +7,9 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// TestQuietRangesComeBack kills, stops, pauses and fills a broker, with nobody writing: a write would cure what stays stuck without one. Every range can be read
-// again soon, then written, while the broker is away and when it is back.
+// TestQuietRangesComeBack kills, stops, pauses and fills a broker, with nobody writing: a write
+// would cure what stays stuck without one. Every range can be read again soon, then written, while
+// the broker is away and when it is back.
 func TestQuietRangesComeBack(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-S18", "INV-S19", "INV-S11")

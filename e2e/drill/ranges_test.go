@@ -17,7 +17,9 @@ func (c *cluster) ranges() (out []*v1.Range) {
 			res, err := c.client(b).Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: topic})
 			cancel()
 			if err == nil {
-				out = slices.DeleteFunc(res.GetRanges(), func(r *v1.Range) bool { return r.GetState() != v1.Range_ACTIVE })
+				out = slices.DeleteFunc(res.GetRanges(), func(r *v1.Range) bool {
+					return r.GetState() != v1.Range_ACTIVE
+				})
 				return true
 			}
 		}
@@ -26,7 +28,8 @@ func (c *cluster) ranges() (out []*v1.Range) {
 	return out
 }
 
-// replace splits a range, or merges two halves, and asks again until it is done: the same order twice is carried out once.
+// replace splits a range, or merges two halves, and asks again until it is done: the same order
+// twice is carried out once.
 func (c *cluster) replace(ranges ...*v1.Range) {
 	c.t.Helper()
 	var last error
@@ -41,7 +44,9 @@ func (c *cluster) replace(ranges ...*v1.Range) {
 			if admin := c.client(b).Admin(); len(ranges) == 1 {
 				_, last = admin.SplitRange(ctx, &v1.SplitRangeRequest{Topic: topic, Range: ranges[0].GetId()})
 			} else {
-				_, last = admin.MergeRanges(ctx, &v1.MergeRangesRequest{Topic: topic, Ranges: []string{ranges[0].GetId(), ranges[1].GetId()}})
+				_, last = admin.MergeRanges(ctx, &v1.MergeRangesRequest{
+					Topic: topic, Ranges: []string{ranges[0].GetId(), ranges[1].GetId()},
+				})
 			}
 			cancel()
 			if last == nil {
@@ -56,7 +61,8 @@ func (c *cluster) replace(ranges ...*v1.Range) {
 func halves(all []*v1.Range) []*v1.Range {
 	for i, a := range all {
 		for _, b := range all[i+1:] {
-			if a.GetSlice().GetDepth() == b.GetSlice().GetDepth() && a.GetSlice().GetPrefix()^1 == b.GetSlice().GetPrefix() {
+			if a.GetSlice().GetDepth() == b.GetSlice().GetDepth() &&
+				a.GetSlice().GetPrefix()^1 == b.GetSlice().GetPrefix() {
 				return []*v1.Range{a, b}
 			}
 		}

@@ -96,7 +96,8 @@ func TestRecoverOnALaggingSurvivor(t *testing.T) {
 			t.Errorf("read %v with %d gaps, want %v with one for each range: %v", rounds, gaps, want, err)
 		}
 	}
-	group, err := c.client(survivor).Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{Topic: topic, Group: "g"})
+	group, err := c.client(survivor).Groups().DescribeGroup(t.Context(),
+		&v1.DescribeGroupRequest{Topic: topic, Group: "g"})
 	if lag := group.GetLag(); err != nil || lag < 40 || lag > 50 { // control batches count too
 		t.Errorf("the group's lag is %d, want about 40: %v", lag, err)
 	}

@@ -41,9 +41,10 @@ func batchOver(t *testing.T, path string, num, den int) (found batch.Header) {
 	return found
 }
 
-// TestEveryCopyRots: a segment whose three copies are all damaged is a typed error at its place, until an operator gives up what nobody holds; then
-// readers get all else, are told of the one lost batch with its count, and go on behind it, and the copies are identical again. One whose copies are damaged in
-// different places is healed without a word.
+// TestEveryCopyRots: a segment whose three copies are all damaged is a typed error at its place,
+// until an operator gives up what nobody holds; then readers get all else, are told of the one lost
+// batch with its count, and go on behind it, and the copies are identical again. One whose copies
+// are damaged in different places is healed without a word.
 func TestEveryCopyRots(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R5", "INV-C4")
@@ -52,7 +53,9 @@ func TestEveryCopyRots(t *testing.T) {
 	c.create(1)
 	age := func(d time.Duration) {
 		t.Helper()
-		if _, err := c.client().Admin().UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(d)}}); err != nil {
+		if _, err := c.client().Admin().UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
+			Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(d)},
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -85,7 +88,9 @@ func TestEveryCopyRots(t *testing.T) {
 	read := func() (records, lost uint64, err error) {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
-		consumer, err := c.client().Consume(topic, client.ConsumeConfig{ExitAtEnd: true, OnGap: func(g client.Gap) { lost += uint64(g.Offsets) }})
+		consumer, err := c.client().Consume(topic, client.ConsumeConfig{ExitAtEnd: true, OnGap: func(g client.Gap) {
+			lost += uint64(g.Offsets)
+		}})
 		if err != nil {
 			return 0, 0, err
 		}
@@ -121,14 +126,17 @@ func TestEveryCopyRots(t *testing.T) {
 		records, lost, err = read()
 		return err == nil
 	})
-	if lost != uint64(missing.Records) || plan.GetCanLoseFrom() != uint64(missing.Base) || records+lost != uint64(l.count()) {
-		t.Errorf("%d records and %d lost of %d acknowledged; rotten is the batch of %d at %d", records, lost, l.count(), missing.Records, missing.Base)
+	if lost != uint64(missing.Records) || plan.GetCanLoseFrom() != uint64(missing.Base) ||
+		records+lost != uint64(l.count()) {
+		t.Errorf("%d records and %d lost of %d acknowledged; rotten is the batch of %d at %d",
+			records, lost, l.count(), missing.Records, missing.Base)
 	}
 	// What rotted in other places in each copy needs nobody: together they held it all.
 	until(t, "the copies are identical again", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
 }
 
-// TestNewestRecordsRot: the copy of an open segment that readers are served from does not verify any more. The others do: everything is read, by who waits a moment.
+// TestNewestRecordsRot: the copy of an open segment that readers are served from does not verify
+// any more. The others do: everything is read, by who waits a moment.
 func TestNewestRecordsRot(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C14")

@@ -32,10 +32,12 @@ func tiered(t *testing.T, bucket string) *cluster {
 func (c *cluster) evictAll() {
 	c.t.Helper()
 	bytes := uint64(64 << 10)
-	_, err := c.client().Admin().UpdatePolicy(c.t.Context(), &v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{
-		SegmentMaxBytes: &bytes, SegmentMaxAge: durationpb.New(2 * time.Second),
-		LocalRetentionMaxAge: &v1.MaxAge{Bound: &v1.MaxAge_Max{Max: durationpb.New(0)}},
-	}})
+	_, err := c.client().Admin().UpdatePolicy(c.t.Context(), &v1.UpdatePolicyRequest{
+		Name: "default", Settings: &v1.PolicySettings{
+			SegmentMaxBytes: &bytes, SegmentMaxAge: durationpb.New(2 * time.Second),
+			LocalRetentionMaxAge: &v1.MaxAge{Bound: &v1.MaxAge_Max{Max: durationpb.New(0)}},
+		},
+	})
 	if err != nil {
 		c.t.Fatal(err)
 	}
@@ -50,7 +52,8 @@ func (c *cluster) flush() {
 	})
 }
 
-// audit compares record and bucket: every closed segment has its object, with its length, and nothing else is there that a fact does not explain.
+// audit compares record and bucket: every closed segment has its object, with its length, and
+// nothing else is there that a fact does not explain.
 func (c *cluster) audit(url string) {
 	c.t.Helper()
 	b, err := bucketurl.Open(c.t.Context(), url)
@@ -83,13 +86,16 @@ func (c *cluster) audit(url string) {
 			c.t.Fatal(sweep, err)
 		}
 		found = sweep.GetBuckets()[0]
-		return found.GetLive().GetCount() == uint64(objects) && found.GetUnknown().GetCount()+found.GetStrange().GetCount()+found.GetFailed().GetCount() == 0
+		return found.GetLive().GetCount() == uint64(objects) &&
+			found.GetUnknown().GetCount()+found.GetStrange().GetCount()+found.GetFailed().GetCount() == 0
 	})
 	c.t.Logf("%d objects, %d left by uploads that were overtaken", objects, found.GetWaiting().GetCount())
 }
 
-// TestTierUnderFire kills brokers and stops the bucket while segments go there as fast as they are closed: nothing is lost, readers cross bucket and disks
-// without noticing, and in the end the bucket holds what the record says. Then all disks are lost, and an empty cluster restores everything.
+// TestTierUnderFire kills brokers and stops the bucket while segments go there as fast as they are
+// closed: nothing is lost, readers cross bucket and disks without noticing, and in the end the
+// bucket holds what the record says. Then all disks are lost, and an empty cluster restores
+// everything.
 func TestTierUnderFire(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T2", "INV-T9", "INV-T14", "INV-D1", "INV-H2")
 	server := objecttest.StartGateway(t)
@@ -137,7 +143,9 @@ func TestTierUnderFire(t *testing.T) {
 	if err != nil || len(plan.GetTopics()) != 1 || len(plan.GetTopics()[0].GetHoles()) > 0 {
 		t.Fatal(plan, err)
 	}
-	if _, err := admin.RestoreTopic(t.Context(), &v1.RestoreTopicRequest{From: url, Cluster: plan.GetCluster(), Uid: plan.GetTopics()[0].GetUid()}); err != nil {
+	if _, err := admin.RestoreTopic(t.Context(), &v1.RestoreTopicRequest{
+		From: url, Cluster: plan.GetCluster(), Uid: plan.GetTopics()[0].GetUid(),
+	}); err != nil {
 		t.Fatal(err)
 	}
 	n.check(l)
@@ -146,7 +154,9 @@ func TestTierUnderFire(t *testing.T) {
 	}
 	n.audit(other)
 	if b, err := bucketurl.Open(t.Context(), url); err == nil { // the source is not needed any more
-		err = objectstore.Each(t.Context(), b, "", func(o objectstore.Info) error { return b.Delete(t.Context(), []string{o.Key})[0] })
+		err = objectstore.Each(t.Context(), b, "", func(o objectstore.Info) error {
+			return b.Delete(t.Context(), []string{o.Key})[0]
+		})
 		if err != nil {
 			t.Error(err)
 		}
@@ -155,8 +165,9 @@ func TestTierUnderFire(t *testing.T) {
 	n.check(l)
 }
 
-// TestRottedFooters: of evicted segments nothing but the records is left in the bucket's folder, headers and footers have rotted. They are read, no operator can give them up, and they get new objects
-// without a copy on any disk.
+// TestRottedFooters: of evicted segments nothing but the records is left in the bucket's folder,
+// headers and footers have rotted. They are read, no operator can give them up, and they get new
+// objects without a copy on any disk.
 func TestRottedFooters(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R3", "INV-R5")

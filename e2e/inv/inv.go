@@ -1,5 +1,6 @@
-// Package inv ties tests to the list of what must never happen (docs/invariants.md). A test that proves a line calls Covers with
-// its id; `go run ./e2e/inv/invcheck` prints the ids that no test covers and the ids that tests name but the list does not know.
+// Package inv ties tests to the list of what must never happen (docs/invariants.md). A test that
+// proves a line calls Covers with its id; `go run ./e2e/inv/invcheck` prints the ids that no test
+// covers and the ids that tests name but the list does not know.
 package inv
 
 import (
@@ -9,8 +10,8 @@ import (
 
 var id = regexp.MustCompile(`^INV-[A-Z]\d+$`)
 
-// Covers declares that t proves the named invariants. A malformed id fails the test. The declaration itself is found by reading
-// the test sources, so it must be a call with literal ids.
+// Covers declares that t proves the named invariants. A malformed id fails the test. The
+// declaration itself is found by reading the test sources, so it must be a call with literal ids.
 func Covers(t testing.TB, ids ...string) {
 	t.Helper()
 	if len(ids) == 0 {

@@ -1,5 +1,5 @@
-// Package kill runs the real binary as a process of its own, kills it without warning while it is written to, and holds what several readers get
-// against a ledger of what was acknowledged.
+// Package kill runs the real binary as a process of its own, kills it without warning while it is
+// written to, and holds what several readers get against a ledger of what was acknowledged.
 package kill
 
 import (
@@ -34,7 +34,8 @@ type dev struct {
 func build(t *testing.T) string {
 	t.Helper()
 	out := filepath.Join(t.TempDir(), "malachi")
-	if b, err := exec.CommandContext(t.Context(), "go", "build", "-o", out, "github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
+	if b, err := exec.CommandContext(t.Context(), "go", "build", "-o", out,
+		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, b)
 	}
 	return out
@@ -133,7 +134,9 @@ func (l *ledger) load(t *testing.T, p *dev, c *client.Client, r *rand.Rand, roun
 		seq := l.sent[key]
 		l.sent[key]++
 		l.mu.Unlock()
-		err := c.ProduceAsync(t.Context(), "t", client.Record{Key: []byte(key), Value: []byte(strconv.Itoa(seq))}, func(res client.Result) {
+		err := c.ProduceAsync(t.Context(), "t", client.Record{
+			Key: []byte(key), Value: []byte(strconv.Itoa(seq)),
+		}, func(res client.Result) {
 			if res.Err != nil {
 				t.Errorf("round %d: %v", round, res.Err)
 				return
@@ -160,7 +163,8 @@ func (l *ledger) load(t *testing.T, p *dev, c *client.Client, r *rand.Rand, roun
 	}
 }
 
-// check reads everything: each acknowledged record is there, once, and those of each key are in order.
+// check reads everything: each acknowledged record is there, once, and those of each key are in
+// order.
 func (l *ledger) check(t *testing.T, c *client.Client, reader int) {
 	consumer, err := c.Consume("t", client.ConsumeConfig{ExitAtEnd: true, MaxRecords: 100 * (reader + 1)})
 	if err != nil {
@@ -189,7 +193,8 @@ func (l *ledger) check(t *testing.T, c *client.Client, reader int) {
 	}
 	for key, acked := range l.acked {
 		if next[key] != len(acked) || len(acked) != l.sent[key] {
-			t.Errorf("reader %d: key %s: %d sent, %d acknowledged, %d read", reader, key, l.sent[key], len(acked), next[key])
+			t.Errorf("reader %d: key %s: %d sent, %d acknowledged, %d read",
+				reader, key, l.sent[key], len(acked), next[key])
 		}
 	}
 	t.Logf("reader %d: %d records", reader, total)

@@ -36,15 +36,18 @@ func (s logState) with(value string) logState {
 	return logState{s.tail + 1, crc64.Update(crc64.Checksum(b[:], table), table, []byte(value))}
 }
 
-// logCall is an append of one record (of a value that no other has), or, without a value, a read of everything.
+// logCall is an append of one record (of a value that no other has), or, without a value, a read of
+// everything.
 type logCall struct{ value string }
 
 // logAnswer is what came of it.
 type logAnswer struct {
 	outcome outcome
-	// at is the place of the appended record among all that were read at the end; -1: it is not there.
+	// at is the place of the appended record among all that were read at the end; -1: it is not
+	// there.
 	at int
-	// read is what a read has seen: the whole range as it was then, or, if more, not necessarily all of it.
+	// read is what a read has seen: the whole range as it was then, or, if more, not necessarily
+	// all of it.
 	read logState
 	more bool
 }
@@ -70,8 +73,8 @@ var logModel = porcupine.Model{
 	DescribeOperation: func(input, output any) string { return fmt.Sprintf("%+v -> %+v", input, output) },
 }
 
-// placed makes a history of calls whose appends know their place, which all brokers agreed on in the end. What is not there and was not acknowledged
-// has no part in it: nobody can have seen it.
+// placed makes a history of calls whose appends know their place, which all brokers agreed on in
+// the end. What is not there and was not acknowledged has no part in it: nobody can have seen it.
 func placed(ops []porcupine.Operation, final []string) []porcupine.Operation {
 	at := map[string]int{}
 	for i, v := range final {
@@ -146,7 +149,9 @@ func (h *logHistory) append(ctx context.Context, n *node, r *rand.Rand, value st
 		why = why[:min(len(why), 60)]
 	}
 	h.whys[why]++
-	h.ops = append(h.ops, porcupine.Operation{Input: logCall{value}, Output: logAnswer{outcome: out}, Call: from, Return: to})
+	h.ops = append(h.ops, porcupine.Operation{
+		Input: logCall{value}, Output: logAnswer{outcome: out}, Call: from, Return: to,
+	})
 	return out == okay
 }
 
@@ -160,12 +165,16 @@ type reader struct {
 	state  logState
 }
 
-// step reads one page. If it is empty and the server says that there was no more, the reader has seen the whole range at some time during this call.
+// step reads one page. If it is empty and the server says that there was no more, the reader has
+// seen the whole range at some time during this call.
 func (r *reader) step(ctx context.Context) (atTail bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 4*time.Second)
 	defer cancel()
 	from := r.h.c.now()
-	res, err := r.n.fetch.Fetch(ctx, &v1.FetchRequest{Topic: r.h.topic, Cursor: r.cursor, MaxRecords: 200, Encoding: v1.Encoding_TEXT, WantAtTail: true, FailOnGap: true})
+	res, err := r.n.fetch.Fetch(ctx, &v1.FetchRequest{
+		Topic: r.h.topic, Cursor: r.cursor, MaxRecords: 200, Encoding: v1.Encoding_TEXT, WantAtTail: true,
+		FailOnGap: true,
+	})
 	to := r.h.c.now()
 	if err != nil {
 		return false, err
@@ -183,7 +192,9 @@ func (r *reader) step(ctx context.Context) (atTail bool, err error) {
 	if atTail {
 		r.h.reads++
 	}
-	r.h.ops = append(r.h.ops, porcupine.Operation{Input: logCall{}, Output: logAnswer{read: r.state, more: !atTail}, Call: from, Return: to})
+	r.h.ops = append(r.h.ops, porcupine.Operation{
+		Input: logCall{}, Output: logAnswer{read: r.state, more: !atTail}, Call: from, Return: to,
+	})
 	return atTail, nil
 }
 
@@ -225,18 +236,23 @@ func (h *logHistory) primary() (n *node, segments int) {
 	return nil, segments
 }
 
-// TestAppendsAreLinearizable: every acknowledged record is in the range, in an order that calls which did not overlap were made in; readers of all
-// brokers who are told that they are at the tail have seen every record that was acknowledged before they asked; what was refused is not there. All that
-// while segments roll each second, and the broker that serves the range is stopped, twice.
+// TestAppendsAreLinearizable: every acknowledged record is in the range, in an order that calls
+// which did not overlap were made in; readers of all brokers who are told that they are at the tail
+// have seen every record that was acknowledged before they asked; what was refused is not there.
+// All that while segments roll each second, and the broker that serves the range is stopped, twice.
 func TestAppendsAreLinearizable(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C13", "INV-H1")
 	c := newCluster(t)
 	c.create("log")
-	if _, err := c.nodes[0].admin.UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(time.Second)}}); err != nil {
+	if _, err := c.nodes[0].admin.UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
+		Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(time.Second)},
+	}); err != nil {
 		t.Fatal(err)
 	}
-	h := &logHistory{c: c, topic: "log", outcomes: map[outcome]int{}, whys: map[string]int{}, seen: map[string][]string{}}
+	h := &logHistory{
+		c: c, topic: "log", outcomes: map[outcome]int{}, whys: map[string]int{}, seen: map[string][]string{},
+	}
 	w := c.workers()
 	for i := range 2 * brokers {
 		r, calls := rand.New(rand.NewPCG(c.rand.Uint64(), 0)), 0
@@ -270,7 +286,9 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	if _, segments := h.primary(); segments < 4 {
 		t.Errorf("%d segments: they did not roll", segments)
 	}
-	var final []string // of the last one: the others must have the beginning of it, and what they said of the tail is in the history
+	// Of the last one: the others must have the beginning of it, and what they said of the tail is
+	// in the history.
+	var final []string
 	for i, n := range c.nodes {
 		final = h.whole(n, fmt.Sprintf("last %d", i))
 	}
@@ -306,7 +324,8 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 		middle++
 	}
 	t.Run("an acknowledged record is lost", func(t *testing.T) {
-		decide(t, logModel, placed(h.appends(), slices.Delete(slices.Clone(final), middle, middle+1)), porcupine.Illegal)
+		decide(t, logModel, placed(h.appends(), slices.Delete(slices.Clone(final), middle, middle+1)),
+			porcupine.Illegal)
 	})
 	t.Run("two records are swapped", func(t *testing.T) {
 		for i := middle; i < len(final); i++ {
@@ -343,7 +362,8 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 		spoiled := slices.Clone(history)
 		for i, op := range slices.Backward(spoiled) {
 			a := op.Output.(logAnswer)
-			if a.read.tail == 0 || a.more || acked[final[a.read.tail-1]].Return == 0 || acked[final[a.read.tail-1]].Return >= op.Call {
+			if a.read.tail == 0 || a.more || acked[final[a.read.tail-1]].Return == 0 ||
+				acked[final[a.read.tail-1]].Return >= op.Call {
 				continue
 			}
 			a.read = states[a.read.tail-1]
@@ -366,10 +386,13 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 
 // appends are the history's appends alone: what a checker sees where nobody reads before the end.
 func (h *logHistory) appends() []porcupine.Operation {
-	return slices.DeleteFunc(slices.Clone(h.ops), func(op porcupine.Operation) bool { return op.Input.(logCall).value == "" })
+	return slices.DeleteFunc(slices.Clone(h.ops), func(op porcupine.Operation) bool {
+		return op.Input.(logCall).value == ""
+	})
 }
 
-// TestLogModelSees gives the model short histories by hand, of which it must take the good and refuse the bad ones.
+// TestLogModelSees gives the model short histories by hand, of which it must take the good and
+// refuse the bad ones.
 func TestLogModelSees(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-H1")
@@ -397,18 +420,48 @@ func TestLogModelSees(t *testing.T) {
 		final []string
 		ops   []porcupine.Operation
 	}{
-		{"in order", porcupine.Ok, []string{"a", "b"}, []porcupine.Operation{add(1, 2, "a", okay), read(3, 4, "a"), add(5, 6, "b", okay)}},
-		{"beside one another, in either order", porcupine.Ok, []string{"b", "a"}, []porcupine.Operation{add(1, 5, "a", okay), add(2, 4, "b", okay)}},
-		{"unknown, and there", porcupine.Ok, []string{"b", "a"}, []porcupine.Operation{add(1, never, "a", unknown), add(3, 4, "b", okay), read(5, 6, "b")}},
-		{"unknown, and not there", porcupine.Ok, []string{"b"}, []porcupine.Operation{add(1, never, "a", unknown), add(3, 4, "b", okay)}},
+		{
+			"in order", porcupine.Ok, []string{"a", "b"},
+			[]porcupine.Operation{add(1, 2, "a", okay), read(3, 4, "a"), add(5, 6, "b", okay)},
+		},
+		{
+			"beside one another, in either order",
+			porcupine.Ok, []string{"b", "a"}, []porcupine.Operation{add(1, 5, "a", okay), add(2, 4, "b", okay)},
+		},
+		{
+			"unknown, and there", porcupine.Ok, []string{"b", "a"},
+			[]porcupine.Operation{add(1, never, "a", unknown), add(3, 4, "b", okay), read(5, 6, "b")},
+		},
+		{
+			"unknown, and not there",
+			porcupine.Ok, []string{"b"}, []porcupine.Operation{add(1, never, "a", unknown), add(3, 4, "b", okay)},
+		},
 		{"lost", porcupine.Illegal, []string{"b"}, []porcupine.Operation{add(1, 2, "a", okay), add(3, 4, "b", okay)}},
-		{"swapped", porcupine.Illegal, []string{"b", "a"}, []porcupine.Operation{add(1, 2, "a", okay), add(3, 4, "b", okay)}},
+		{
+			"swapped", porcupine.Illegal, []string{"b", "a"},
+			[]porcupine.Operation{add(1, 2, "a", okay), add(3, 4, "b", okay)},
+		},
 		{"refused, and there", porcupine.Illegal, []string{"a"}, []porcupine.Operation{add(1, 2, "a", refused)}},
-		{"a reader at the tail misses one", porcupine.Illegal, []string{"a"}, []porcupine.Operation{add(1, 2, "a", okay), read(3, 4)}},
-		{"seen, then gone", porcupine.Illegal, []string{"b"}, []porcupine.Operation{add(1, never, "a", unknown), read(3, 4, "a"), add(5, 6, "b", okay)}},
-		{"a page of more", porcupine.Ok, []string{"a", "b"}, []porcupine.Operation{add(1, 2, "a", okay), add(3, 4, "b", okay), page(5, 6, "a")}},
-		{"a page before it was sent", porcupine.Illegal, []string{"a"}, []porcupine.Operation{page(1, 2, "a"), add(3, 4, "a", okay)}},
-		{"read before it was sent", porcupine.Illegal, []string{"a"}, []porcupine.Operation{read(1, 2, "a"), add(3, 4, "a", okay)}},
+		{
+			"a reader at the tail misses one",
+			porcupine.Illegal, []string{"a"}, []porcupine.Operation{add(1, 2, "a", okay), read(3, 4)},
+		},
+		{
+			"seen, then gone", porcupine.Illegal, []string{"b"},
+			[]porcupine.Operation{add(1, never, "a", unknown), read(3, 4, "a"), add(5, 6, "b", okay)},
+		},
+		{
+			"a page of more", porcupine.Ok, []string{"a", "b"},
+			[]porcupine.Operation{add(1, 2, "a", okay), add(3, 4, "b", okay), page(5, 6, "a")},
+		},
+		{
+			"a page before it was sent",
+			porcupine.Illegal, []string{"a"}, []porcupine.Operation{page(1, 2, "a"), add(3, 4, "a", okay)},
+		},
+		{
+			"read before it was sent",
+			porcupine.Illegal, []string{"a"}, []porcupine.Operation{read(1, 2, "a"), add(3, 4, "a", okay)},
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) { decide(t, logModel, placed(c.ops, c.final), c.want) })
 	}

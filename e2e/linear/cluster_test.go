@@ -1,5 +1,6 @@
-// Package linear records what clients of a running cluster see, and has porcupine decide whether one order of all calls explains it: for commands
-// on topics, and for the records of one range. The cluster is three real brokers in this process, which are stopped and started under the load.
+// Package linear records what clients of a running cluster see, and has porcupine decide whether
+// one order of all calls explains it: for commands on topics, and for the records of one range. The
+// cluster is three real brokers in this process, which are stopped and started under the load.
 package linear
 
 import (
@@ -45,7 +46,8 @@ type node struct {
 	fetch   malachiv1connect.FetchServiceClient
 }
 
-// cluster is three brokers that have founded a cluster together. The clients make one attempt per call: a retry would hide what came of it.
+// cluster is three brokers that have founded a cluster together. The clients make one attempt per
+// call: a retry would hide what came of it.
 type cluster struct {
 	all    context.Context // of all brokers
 	giveUp context.CancelFunc
@@ -92,7 +94,10 @@ func newCluster(t *testing.T) *cluster {
 			t.Logf("the brokers said last:\n%s", log.last(120))
 		}
 	})
-	c := &cluster{t: t, log: slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelInfo})), rand: rand.New(rand.NewPCG(seed, 1)), start: time.Now()}
+	c := &cluster{
+		t: t, log: slog.New(slog.NewTextHandler(log, &slog.HandlerOptions{Level: slog.LevelInfo})),
+		rand: rand.New(rand.NewPCG(seed, 1)), start: time.Now(),
+	}
 	c.all, c.giveUp = context.WithCancel(context.WithoutCancel(t.Context()))
 	t.Cleanup(c.giveUp)
 	hc := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 32}}
@@ -102,14 +107,18 @@ func newCluster(t *testing.T) *cluster {
 	var opening sync.WaitGroup
 	for i := range c.nodes {
 		p := ports[5*i:]
-		conn := connect.NewClient(connecthttp.NewTransport(hc, "http://"+p[0], connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec())))
+		conn := connect.NewClient(connecthttp.NewTransport(hc, "http://"+p[0],
+			connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec())))
 		n := &node{
-			admin: malachiv1connect.NewAdminServiceClient(conn), produce: malachiv1connect.NewProduceServiceClient(conn),
-			fetch: malachiv1connect.NewFetchServiceClient(conn),
+			admin:   malachiv1connect.NewAdminServiceClient(conn),
+			produce: malachiv1connect.NewProduceServiceClient(conn),
+			fetch:   malachiv1connect.NewFetchServiceClient(conn),
 			cfg: broker.Config{
-				Data: filepath.Join(folder, fmt.Sprintf("node%d", i+1)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3], Gossip: p[4],
-				BootstrapExpect: brokers, Founders: rpc, Join: rpc, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond, DiskReserve: 64 << 20,
-				JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20, DrainGrace: 2 * time.Second,
+				Data: filepath.Join(folder, fmt.Sprintf("node%d", i+1)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3],
+				Gossip:          p[4],
+				BootstrapExpect: brokers, Founders: rpc, Join: rpc, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond,
+				DiskReserve: 64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20,
+				DrainGrace: 2 * time.Second,
 			},
 		}
 		c.nodes[i] = n
@@ -185,7 +194,8 @@ func (c *cluster) create(name string) {
 	})
 }
 
-// workers run until stop is called. Each pauses between its calls, so that a history stays short, and makes as many as it likes.
+// workers run until stop is called. Each pauses between its calls, so that a history stays short,
+// and makes as many as it likes.
 type workers struct {
 	ctx    context.Context
 	cancel context.CancelFunc

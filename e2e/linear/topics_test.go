@@ -43,7 +43,8 @@ type topicCall struct {
 	expect uint64
 }
 
-// topicAnswer is what came of it. uid, label and version are those of a read, uid is also that of a creation.
+// topicAnswer is what came of it. uid, label and version are those of a read, uid is also that of a
+// creation.
 type topicAnswer struct {
 	outcome outcome
 	uid     string
@@ -69,7 +70,9 @@ var topicModel = porcupine.Model{
 					last = max(last, op.Return)
 				}
 			}
-			out = append(out, append(ops, porcupine.Operation{Input: topicCall{kind: topicEnd, name: name}, Output: topicAnswer{}, Call: last + 1, Return: last + 2}))
+			out = append(out, append(ops, porcupine.Operation{
+				Input: topicCall{kind: topicEnd, name: name}, Output: topicAnswer{}, Call: last + 1, Return: last + 2,
+			}))
 		}
 		return out
 	},
@@ -150,9 +153,12 @@ func (h *topicHistory) add(c topicCall, a topicAnswer, from, to int64) {
 	h.ops = append(h.ops, porcupine.Operation{Input: c, Output: a, Call: from, Return: to})
 }
 
-// observed adds the topic that a call has answered with: it is as at some time between call and answer, when others may have changed it again.
+// observed adds the topic that a call has answered with: it is as at some time between call and
+// answer, when others may have changed it again.
 func (h *topicHistory) observed(t *v1.Topic, from, to int64) {
-	h.add(topicCall{kind: topicRead, name: t.GetName()}, topicAnswer{uid: t.GetUid(), label: t.GetLabels()["by"], version: t.GetMetaVersion()}, from, to)
+	h.add(topicCall{kind: topicRead, name: t.GetName()}, topicAnswer{
+		uid: t.GetUid(), label: t.GetLabels()["by"], version: t.GetMetaVersion(),
+	}, from, to)
 }
 
 // call makes one random call on a random name by way of one broker.
@@ -183,7 +189,9 @@ func (h *topicHistory) call(ctx context.Context, n *node, r *rand.Rand, id strin
 		call.expect = max(1, h.last[call.name])
 		h.mu.Unlock()
 		var res *v1.UpdateTopicResponse
-		res, err = n.admin.UpdateTopic(ctx, &v1.UpdateTopicRequest{Name: call.name, ExpectMetaVersion: call.expect, Labels: &v1.LabelSet{Labels: labels}})
+		res, err = n.admin.UpdateTopic(ctx, &v1.UpdateTopicRequest{
+			Name: call.name, ExpectMetaVersion: call.expect, Labels: &v1.LabelSet{Labels: labels},
+		})
 		topic = res.GetTopic()
 	default:
 		call.kind = topicRead
@@ -202,8 +210,8 @@ func (h *topicHistory) call(ctx context.Context, n *node, r *rand.Rand, id strin
 	return err == nil
 }
 
-// TestTopicsAreLinearizable: what callers of all brokers see of topics is explained by one order of their calls, while a broker stops and comes back,
-// and callers give up in the middle.
+// TestTopicsAreLinearizable: what callers of all brokers see of topics is explained by one order of
+// their calls, while a broker stops and comes back, and callers give up in the middle.
 func TestTopicsAreLinearizable(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M12", "INV-H1")
@@ -315,7 +323,8 @@ var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine
 				twin.Input, twin.Call, twin.Return = c, op.Return+1, op.Return+1
 				next := int64(math.MaxInt64)
 				for _, other := range ops { // where nothing but the creation is under way
-					if o := other.Input.(topicCall); o.name == c.name && o.kind != topicRead && other.Return > op.Return && other.Input != op.Input {
+					if o := other.Input.(topicCall); o.name == c.name && o.kind != topicRead &&
+						other.Return > op.Return && other.Input != op.Input {
 						next = min(next, other.Call)
 					}
 				}
@@ -340,7 +349,8 @@ func without(t *testing.T, ops []porcupine.Operation, which func(topicCall, topi
 	return nil
 }
 
-// TestTopicModelSees gives the model short histories by hand, of which it must take the good and refuse the bad ones.
+// TestTopicModelSees gives the model short histories by hand, of which it must take the good and
+// refuse the bad ones.
 func TestTopicModelSees(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-H1")
@@ -365,14 +375,36 @@ func TestTopicModelSees(t *testing.T) {
 	}{
 		{"read what was made", porcupine.Ok, []porcupine.Operation{create(1, 2, "a", okay), read(3, 4, "a", 1)}},
 		{"unknown was done", porcupine.Ok, []porcupine.Operation{create(1, never, "a", unknown), read(3, 4, "a", 1)}},
-		{"unknown was done late", porcupine.Ok, []porcupine.Operation{create(1, never, "a", unknown), create(3, 4, "b", okay), read(5, 6, "b", 1)}},
-		{"conflict after an unknown update", porcupine.Ok, []porcupine.Operation{create(1, 2, "a", okay), update(3, never, "b", 1, unknown), update(5, 6, "c", 1, conflict)}},
-		{"one expected version, two updates", porcupine.Illegal, []porcupine.Operation{create(1, 2, "a", okay), update(3, 4, "b", 1, okay), update(3, 4, "c", 1, okay)}},
-		{"an unknown update is done twice", porcupine.Illegal, []porcupine.Operation{create(1, 2, "a", okay), update(3, never, "b", 1, unknown), read(4, 5, "b", 3)}},
-		{"a stale read", porcupine.Illegal, []porcupine.Operation{create(1, 2, "a", okay), update(3, 4, "b", 1, okay), read(5, 6, "a", 1)}},
+		{
+			"unknown was done late", porcupine.Ok,
+			[]porcupine.Operation{create(1, never, "a", unknown), create(3, 4, "b", okay), read(5, 6, "b", 1)},
+		},
+		{
+			"conflict after an unknown update", porcupine.Ok,
+			[]porcupine.Operation{
+				create(1, 2, "a", okay), update(3, never, "b", 1, unknown), update(5, 6, "c", 1, conflict),
+			},
+		},
+		{
+			"one expected version, two updates", porcupine.Illegal,
+			[]porcupine.Operation{create(1, 2, "a", okay), update(3, 4, "b", 1, okay), update(3, 4, "c", 1, okay)},
+		},
+		{
+			"an unknown update is done twice", porcupine.Illegal,
+			[]porcupine.Operation{create(1, 2, "a", okay), update(3, never, "b", 1, unknown), read(4, 5, "b", 3)},
+		},
+		{
+			"a stale read", porcupine.Illegal,
+			[]porcupine.Operation{create(1, 2, "a", okay), update(3, 4, "b", 1, okay), read(5, 6, "a", 1)},
+		},
 		{"a refused creation shows", porcupine.Illegal, []porcupine.Operation{read(3, 4, "a", 1)}},
 		{"made twice", porcupine.Illegal, []porcupine.Operation{create(1, 2, "a", okay), create(3, 4, "b", okay)}},
-		{"an update goes back", porcupine.Illegal, []porcupine.Operation{create(1, 2, "a", okay), update(1, 9, "b", 1, okay), read(3, 4, "b", 2), read(5, 6, "a", 1)}},
+		{
+			"an update goes back", porcupine.Illegal,
+			[]porcupine.Operation{
+				create(1, 2, "a", okay), update(1, 9, "b", 1, okay), read(3, 4, "b", 2), read(5, 6, "a", 1),
+			},
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) { decide(t, topicModel, c.ops, c.want) })
 	}

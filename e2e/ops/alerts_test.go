@@ -63,7 +63,9 @@ func panels(t *testing.T) (out []asked) {
 		}
 		for _, p := range board.Panels {
 			for _, e := range p.Targets {
-				out = append(out, asked{filepath.Base(f) + ": " + p.Title, strings.NewReplacer(typed...).Replace(e.Expr)})
+				out = append(out, asked{
+					filepath.Base(f) + ": " + p.Title, strings.NewReplacer(typed...).Replace(e.Expr),
+				})
 			}
 		}
 	}
@@ -94,7 +96,8 @@ func alerts(t *testing.T) (out []asked) {
 	for _, g := range file.Groups {
 		for _, r := range g.Rules {
 			out = append(out, asked{r.Alert, r.Expr})
-			if r.Annotations.Runbook != "docs/alerts.md#"+strings.ToLower(r.Alert) || !strings.Contains(string(page), "\n### "+r.Alert+"\n") {
+			if r.Annotations.Runbook != "docs/alerts.md#"+strings.ToLower(r.Alert) ||
+				!strings.Contains(string(page), "\n### "+r.Alert+"\n") {
 				t.Errorf("docs/alerts.md does not say what to do about %s, or the alert does not lead there", r.Alert)
 			}
 		}
@@ -108,7 +111,8 @@ var (
 	groupedIn = regexp.MustCompile(`\b(?:by|without|on|ignoring)\s*\(([^)]*)\)`)
 )
 
-// unknown is what an expression names and no broker has, given the labels of each metric. Prometheus adds labels of its own.
+// unknown is what an expression names and no broker has, given the labels of each metric.
+// Prometheus adds labels of its own.
 func unknown(expr string, has map[string][]string) (out []string) {
 	any := []string{"instance", "job"}
 	for _, m := range metricIn.FindAllStringSubmatch(expr, -1) {
@@ -138,7 +142,8 @@ func TestUnknownIsFound(t *testing.T) {
 	t.Parallel()
 	has := map[string][]string{"malachi_a": {"topic"}}
 	for expr, want := range map[string]string{
-		`sum by (topic, instance) (malachi_a{topic="x"})`: "[]", `malachi_b / malachi_a`: "[malachi_b]", `malachi_a{group="x"}`: "[malachi_a{group}]", `max by (group) (malachi_a)`: "[group]",
+		`sum by (topic, instance) (malachi_a{topic="x"})`: "[]", `malachi_b / malachi_a`: "[malachi_b]",
+		`malachi_a{group="x"}`: "[malachi_a{group}]", `max by (group) (malachi_a)`: "[group]",
 	} {
 		if got := fmt.Sprint(unknown(expr, has)); got != want {
 			t.Errorf("%s: %s, want %s", expr, got, want)
@@ -146,7 +151,8 @@ func TestUnknownIsFound(t *testing.T) {
 	}
 }
 
-// three are the addresses of the API and operations ports of three brokers that have founded a cluster with a bucket.
+// three are the addresses of the API and operations ports of three brokers that have founded a
+// cluster with a bucket.
 func three(t *testing.T) (apis, ops []string) {
 	t.Helper()
 	ports := testport.Reserve(t, 15)
@@ -161,9 +167,10 @@ func three(t *testing.T) (apis, ops []string) {
 		p := ports[5*i:]
 		apis, ops = append(apis, "http://"+p[0]), append(ops, "http://"+p[1])
 		cfg := broker.Config{
-			Data: filepath.Join(folder, fmt.Sprint("node", i)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3], Gossip: p[4], Bucket: "dir:" + filepath.Join(folder, "bucket"),
-			BootstrapExpect: 3, Founders: founders, Join: founders, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond, DiskReserve: 64 << 20,
-			JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20, DrainGrace: 2 * time.Second,
+			Data: filepath.Join(folder, fmt.Sprint("node", i)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3],
+			Gossip: p[4], Bucket: "dir:" + filepath.Join(folder, "bucket"),
+			BootstrapExpect: 3, Founders: founders, Join: founders, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond,
+			DiskReserve: 64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20, DrainGrace: 2 * time.Second,
 		}
 		running.Go(func() {
 			b, err := broker.Open(ctx, cfg, slog.New(slog.DiscardHandler))
@@ -209,7 +216,8 @@ func scrape(t *testing.T, ops string, has map[string][]string) {
 	}
 }
 
-// TestPanelsAndAlertsHaveTheirMetrics: three brokers are written to and read from, by a consumer group, too. Then they have every metric and label that a panel or an alert names.
+// TestPanelsAndAlertsHaveTheirMetrics: three brokers are written to and read from, by a consumer
+// group, too. Then they have every metric and label that a panel or an alert names.
 func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	t.Parallel()
 	all := append(panels(t), alerts(t)...)
@@ -269,7 +277,8 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	})
 }
 
-// TestPromtool: Prometheus reads the alerts and the expressions of the panels, and each alert fires when it should and not when all is well.
+// TestPromtool: Prometheus reads the alerts and the expressions of the panels, and each alert fires
+// when it should and not when all is well.
 func TestPromtool(t *testing.T) {
 	t.Parallel()
 	tool, err := exec.LookPath("promtool")

@@ -17,7 +17,8 @@ import (
 	"time"
 )
 
-// patience is for the whole page on a machine that is busy with other things; alone it takes a minute or less.
+// patience is for the whole page on a machine that is busy with other things; alone it takes a
+// minute or less.
 const patience = 8 * time.Minute
 
 // block is one fenced block of shell commands, and the section that it stands in.
@@ -56,7 +57,10 @@ var procedures = []struct {
 	{"Lost disk", []string{` down for `, `(?m)^\w+ +\d+ +decommissioning +down for `}},
 	{"Remove brokers", []string{`has left the cluster`}},
 	{"Scale a topic", nil},
-	{"Lost quorum", []string{`exit code 6`, `shows cached data`, `(declared lost: .*\n.*){2}`, `(?m)^recovered`, `(?m)^third`}},
+	{
+		"Lost quorum",
+		[]string{`exit code 6`, `shows cached data`, `(declared lost: .*\n.*){2}`, `(?m)^recovered`, `(?m)^third`},
+	},
 	{"Shrink to one broker", []string{`(?m)^root +\S+ +\w+ +- `}},
 }
 
@@ -95,12 +99,16 @@ func TestPage(t *testing.T) {
 		raw = append(raw, text...)
 	}
 	dir := t.TempDir()
-	if out, err := exec.Command("go", "build", "-o", filepath.Join(dir, "bin", "malachi"), "github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", "-o", filepath.Join(dir, "bin", "malachi"),
+		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
 	}
 	page := string(raw)
-	if runtime.GOOS == "linux" { // all of 127/8 is loopback there: two runs on one machine take no port from each other, nor from `make run`
-		page = strings.ReplaceAll(page, "127.0.0.1", fmt.Sprintf("127.%d.%d.1", 1+os.Getpid()>>8&0x7f, os.Getpid()&0xff))
+	if runtime.GOOS == "linux" {
+		// All of 127/8 is loopback there: two runs on one machine take no port from each other, nor
+		// from `make run`.
+		page = strings.ReplaceAll(page,
+			"127.0.0.1", fmt.Sprintf("127.%d.%d.1", 1+os.Getpid()>>8&0x7f, os.Getpid()&0xff))
 	}
 	blocks := procedureBlocks(t, page)
 	var script strings.Builder
@@ -132,7 +140,8 @@ var variable = regexp.MustCompile(`…|\[…\]|\b[NMQAB]\b|\bID\b|"zone"`)
 // wrappedString matches the line break inside a long string.
 var wrappedString = regexp.MustCompile(`" ?\+\n\s*"`)
 
-// TestMessages looks up every message that the tables explain in the source: who changes one is sent to the page.
+// TestMessages looks up every message that the tables explain in the source: who changes one is
+// sent to the page.
 func TestMessages(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile("../../docs/troubleshooting.md")
@@ -189,7 +198,8 @@ func run(t *testing.T, dir, script string) {
 			cmd.Env = append(cmd.Env, v)
 		}
 	}
-	cmd.Env = append(cmd.Env, "PATH="+filepath.Join(dir, "bin")+":"+os.Getenv("PATH"), "MALACHI_JOURNAL_FILE_BYTES=16MiB")
+	cmd.Env = append(cmd.Env, "PATH="+filepath.Join(dir, "bin")+":"+os.Getenv("PATH"),
+		"MALACHI_JOURNAL_FILE_BYTES=16MiB")
 	var fault bytes.Buffer
 	cmd.Stderr = &fault
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}

@@ -11,24 +11,40 @@ import (
 	"github.com/malachilog/malachi/internal/testport"
 )
 
-// TestPages runs the commands of pages that speak of one broker on this machine: those of each block in which a word is found, with what a reader has done before and does next.
+// TestPages runs the commands of pages that speak of one broker on this machine: those of each
+// block in which a word is found, with what a reader has done before and does next.
 func TestPages(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
 	bin := t.TempDir()
-	if out, err := exec.Command("go", "build", "-o", filepath.Join(bin, "malachi"), "github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
+	if out, err := exec.Command("go", "build", "-o", filepath.Join(bin, "malachi"),
+		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
 		t.Fatalf("build: %v\n%s", err, out)
 	}
 	for _, p := range []struct{ page, word, before, next, seen string }{
 		{page: "README.md", word: "printf", seen: `(?m)^one\ntwo$`},
 		{page: "README.md", word: "curl", seen: `paid\\": ?12.5`},
-		{page: "docs/policies.md", word: "policy create", before: "malachi topic create orders", seen: `(?m)^retention_max_age +3d`},
-		{page: "docs/consuming.md", word: "topic create", next: "echo hello | malachi produce orders; until grep -q ^hello ../printed.out; do sleep 0.1; done; kill -INT %2; wait %2", seen: `(?m)^hello$`},
+		{
+			page: "docs/policies.md", word: "policy create", before: "malachi topic create orders",
+			seen: `(?m)^retention_max_age +3d`,
+		},
+		{
+			page: "docs/consuming.md", word: "topic create",
+			next: "echo hello | malachi produce orders; until grep -q ^hello ../printed.out; do sleep 0.1; done; " +
+				"kill -INT %2; wait %2", seen: `(?m)^hello$`,
+		},
 		{page: "docs/consuming.md", word: "Poll", before: "malachi topic create orders; " + header, seen: `"member"`},
-		{page: "docs/disaster-recovery.md", word: "flush", before: "malachi topic create clicks; echo hello | malachi produce clicks", seen: `(?m)^hello$`},
-		{page: "docs/security.md", word: "openssl", next: "printf 'data: here\\nadvertise: broker1\\nbootstrap: true\\n' | cat - printed.yaml > s.yaml; malachi server --config s.yaml --check", seen: `is valid`},
+		{
+			page: "docs/disaster-recovery.md", word: "flush",
+			before: "malachi topic create clicks; echo hello | malachi produce clicks", seen: `(?m)^hello$`,
+		},
+		{
+			page: "docs/security.md", word: "openssl",
+			next: "printf 'data: here\\nadvertise: broker1\\nbootstrap: true\\n' | cat - printed.yaml > s.yaml; " +
+				"malachi server --config s.yaml --check", seen: `is valid`,
+		},
 	} {
 		t.Run(p.page+" "+p.word, func(t *testing.T) {
 			raw, err := os.ReadFile(filepath.Join("../..", p.page))
@@ -50,10 +66,13 @@ func TestPages(t *testing.T) {
 			}
 			_, yaml, _ := strings.Cut(string(raw), "```yaml\n")
 			yaml, _, _ = strings.Cut(yaml, "```")
-			own := strings.NewReplacer("127.0.0.1:4040", ports[0], "127.0.0.1:5040", ports[1], "--api :5040", "--api "+ports[1]+" --ops 127.0.0.1:0", "# in two terminals", "&")
-			run(t, dir, own.Replace("exec > ../printed.out 2>&1; ln -s ../bin bin; export MALACHI_SERVER="+ports[0]+"\n"+
-				"malachi dev --data malachi-data --api "+ports[0]+" --ops 127.0.0.1:0 --ready-file ready & until [ -s ready ]; do sleep 0.1; done\n"+
-				"cat > printed.yaml <<'END'\n"+yaml+"END\n"+p.before+"\n"+commands+"\n"+p.next))
+			own := strings.NewReplacer("127.0.0.1:4040", ports[0], "127.0.0.1:5040", ports[1], "--api :5040",
+				"--api "+ports[1]+" --ops 127.0.0.1:0", "# in two terminals", "&")
+			run(t, dir,
+				own.Replace("exec > ../printed.out 2>&1; ln -s ../bin bin; export MALACHI_SERVER="+ports[0]+"\n"+
+					"malachi dev --data malachi-data --api "+ports[0]+
+					" --ops 127.0.0.1:0 --ready-file ready & until [ -s ready ]; do sleep 0.1; done\n"+
+					"cat > printed.yaml <<'END'\n"+yaml+"END\n"+p.before+"\n"+commands+"\n"+p.next))
 			out, err := os.ReadFile(filepath.Join(dir, "printed.out"))
 			if err != nil || !regexp.MustCompile(p.seen).Match(out) {
 				t.Errorf("%v, no %s in:\n%s", err, p.seen, out)

@@ -54,7 +54,8 @@ func TestNoFailoverIntoAnotherCluster(t *testing.T) {
 	}
 	defer http.DefaultClient.CloseIdleConnections()
 	for server, want := range map[*clienttest.Server]int{own: 2, other: 0} {
-		fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, server.URL())))
+		fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient,
+			server.URL())))
 		page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "orders"})
 		if err != nil || len(page.GetRecords()) != want {
 			t.Errorf("%d records, want %d: %v", len(page.GetRecords()), want, err)

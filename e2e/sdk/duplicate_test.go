@@ -16,7 +16,8 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestRetryAfterLostResponseIsDeduplicated: a record is written and its answer is lost; the range is split, and the broker restarts, before the client sends it again. It is there once, with or
+// TestRetryAfterLostResponseIsDeduplicated: a record is written and its answer is lost; the range
+// is split, and the broker restarts, before the client sends it again. It is there once, with or
 // without a key, and the client is told.
 func TestRetryAfterLostResponseIsDeduplicated(t *testing.T) {
 	t.Parallel()
@@ -39,7 +40,9 @@ func TestRetryAfterLostResponseIsDeduplicated(t *testing.T) {
 		if err == nil {
 			for _, old := range topic.GetRanges() {
 				if old.GetState() == v1.Range_ACTIVE && err == nil {
-					_, err = direct.Admin().SplitRange(t.Context(), &v1.SplitRangeRequest{Topic: "t", Range: old.GetId()})
+					_, err = direct.Admin().SplitRange(t.Context(), &v1.SplitRangeRequest{
+						Topic: "t", Range: old.GetId(),
+					})
 				}
 			}
 		}
@@ -54,13 +57,15 @@ func TestRetryAfterLostResponseIsDeduplicated(t *testing.T) {
 	t.Cleanup(lossy.Close)
 	for _, key := range [][]byte{[]byte("k"), nil} {
 		for _, lost := range []bool{false, true} {
-			c, err := client.New(client.Config{Servers: []string{lossy.URL}}) // its first lane stays with the broker that it was given
+			// Its first lane stays with the broker that it was given.
+			c, err := client.New(client.Config{Servers: []string{lossy.URL}})
 			if err != nil {
 				t.Fatal(err)
 			}
 			lose.Store(lost)
 			told := make(chan client.Result, 1)
-			if err := c.ProduceAsync(t.Context(), "t", client.Record{Key: key, Value: []byte("v")}, func(r client.Result) { told <- r }); err != nil {
+			if err := c.ProduceAsync(t.Context(), "t", client.Record{Key: key, Value: []byte("v")},
+				func(r client.Result) { told <- r }); err != nil {
 				t.Fatal(err)
 			}
 			select {

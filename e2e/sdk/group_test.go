@@ -44,7 +44,9 @@ func (s *shared) once(t *testing.T, n int) {
 
 func topicOf(t testing.TB, c *client.Client, ranges int) {
 	t.Helper()
-	if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "orders", InitialRanges: int32(ranges)}); err != nil {
+	if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{
+		Name: "orders", InitialRanges: int32(ranges),
+	}); err != nil {
 		t.Fatal(err)
 	}
 }
@@ -74,7 +76,8 @@ func until(t *testing.T, what string, ok func() bool) {
 	}
 }
 
-// TestMembersShareATopic: one reads all, three read a part each, and after two have left the last one has all again. No record comes twice, as nobody dies.
+// TestMembersShareATopic: one reads all, three read a part each, and after two have left the last
+// one has all again. No record comes twice, as nobody dies.
 func TestMembersShareATopic(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -137,7 +140,9 @@ func TestMembersShareATopic(t *testing.T) {
 	until(t, "not all came while three read", func() bool { return all.len() == 2000 })
 	leaveA()
 	leaveB()
-	until(t, "the last member does not have all ranges", func() bool { return partsC() == client.Assigned{Ranges: 4, Members: 1} })
+	until(t, "the last member does not have all ranges", func() bool {
+		return partsC() == client.Assigned{Ranges: 4, Members: 1}
+	})
 	write(t, c, 97, 2000, 3000)
 	until(t, "not all came to the last member", func() bool { return all.len() == 3000 })
 	leaveC()
@@ -145,7 +150,8 @@ func TestMembersShareATopic(t *testing.T) {
 	all.once(t, 3000)
 }
 
-// TestMemberResumesAfterProcessedRecords: a loop that breaks within a record gets that one again, here or at the next member, and nothing before.
+// TestMemberResumesAfterProcessedRecords: a loop that breaks within a record gets that one again,
+// here or at the next member, and nothing before.
 func TestMemberResumesAfterProcessedRecords(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -210,7 +216,8 @@ func TestMemberResumesAfterProcessedRecords(t *testing.T) {
 	}
 }
 
-// TestStaticMemberReplacesPredecessor: a reader that is started again under its name has its ranges at once, and the one before ends instead of taking them back.
+// TestStaticMemberReplacesPredecessor: a reader that is started again under its name has its ranges
+// at once, and the one before ends instead of taking them back.
 func TestStaticMemberReplacesPredecessor(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -248,8 +255,9 @@ func TestStaticMemberReplacesPredecessor(t *testing.T) {
 	}
 }
 
-// TestManualCommitsDoNotBlockMerge: two members commit every 50th record, not counting what comes again, and their ranges are merged when neither has reached it. The rest comes all the same: at once where
-// the program says how to finish, else when one has left its half to the other.
+// TestManualCommitsDoNotBlockMerge: two members commit every 50th record, not counting what comes
+// again, and their ranges are merged when neither has reached it. The rest comes all the same: at
+// once where the program says how to finish, else when one has left its half to the other.
 func TestManualCommitsDoNotBlockMerge(t *testing.T) {
 	t.Parallel()
 	for _, told := range []bool{true, false} {
@@ -283,14 +291,19 @@ func TestManualCommitsDoNotBlockMerge(t *testing.T) {
 				}()
 			}
 			until(t, "both have a range", func() bool {
-				g, err := c.Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{Topic: "orders", Group: "bills"})
+				g, err := c.Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{
+					Topic: "orders", Group: "bills",
+				})
 				p := g.GetPositions()
-				return err == nil && len(p) == 2 && p[0].GetMember() != p[1].GetMember() && p[0].GetNextMember()+p[1].GetNextMember() == ""
+				return err == nil && len(p) == 2 && p[0].GetMember() != p[1].GetMember() &&
+					p[0].GetNextMember()+p[1].GetNextMember() == ""
 			})
 			write(t, c, 97, 0, 30)
 			until(t, "the first records did not come", func() bool { return all.len() == 30 })
 			one := int32(1)
-			if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "orders", Ranges: &one}); err != nil {
+			if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{
+				Name: "orders", Ranges: &one,
+			}); err != nil {
 				t.Fatal(err)
 			}
 			write(t, c, 97, 30, 130)

@@ -15,16 +15,19 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestRecordIDs: readers of the SDK and of the API know a record by one name, also those who begin within a page.
+// TestRecordIDs: readers of the SDK and of the API know a record by one name, also those who begin
+// within a page.
 func TestRecordIDs(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
-	if err := c.Produce(t.Context(), "t", client.Record{Key: []byte("a")}, client.Record{Key: []byte("a")}, client.Record{Key: []byte("b")}); err != nil {
+	if err := c.Produce(t.Context(), "t", client.Record{Key: []byte("a")}, client.Record{Key: []byte("a")},
+		client.Record{Key: []byte("b")}); err != nil {
 		t.Fatal(err)
 	}
 	conn := connecthttp.NewTransport(http.DefaultClient, s.URL(), connecthttp.WithCodecs(connectproto.NewBinaryCodec()))
-	page, err := malachiv1connect.NewFetchServiceClient(connect.NewClient(conn)).Fetch(t.Context(), &malachiv1.FetchRequest{Topic: "t"})
+	page, err := malachiv1connect.NewFetchServiceClient(connect.NewClient(conn)).Fetch(t.Context(),
+		&malachiv1.FetchRequest{Topic: "t"})
 	if err != nil {
 		t.Fatal(err)
 	}

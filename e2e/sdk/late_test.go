@@ -20,7 +20,8 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestDelayedAttemptIsNotStored: the first attempt of a record is held up on its way and arrives when the client has sent it again, and a newer one of its key after it.
+// TestDelayedAttemptIsNotStored: the first attempt of a record is held up on its way and arrives
+// when the client has sent it again, and a newer one of its key after it.
 func TestDelayedAttemptIsNotStored(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C5")
@@ -39,7 +40,8 @@ func TestDelayedAttemptIsNotStored(t *testing.T) {
 			return
 		}
 		body, err := io.ReadAll(r.Body)
-		late, lerr := http.NewRequestWithContext(context.WithoutCancel(t.Context()), r.Method, s.URL()+r.URL.Path, bytes.NewReader(body))
+		late, lerr := http.NewRequestWithContext(context.WithoutCancel(t.Context()), r.Method, s.URL()+r.URL.Path,
+			bytes.NewReader(body))
 		if err != nil || lerr != nil {
 			t.Errorf("hold the first attempt: %v, %v", err, lerr)
 			return

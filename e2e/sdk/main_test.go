@@ -1,4 +1,5 @@
-// Package sdk tests the Go SDK against a real broker. These tests cannot live in package client, because `go mod tidy` downloads the test dependencies of every imported package.
+// Package sdk tests the Go SDK against a real broker. These tests cannot live in package client,
+// because `go mod tidy` downloads the test dependencies of every imported package.
 package sdk
 
 import (

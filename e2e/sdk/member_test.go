@@ -16,7 +16,8 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestCommitFlushesFirst: a program that gathers what it writes has written the record in hand, too, when the group is told of it.
+// TestCommitFlushesFirst: a program that gathers what it writes has written the record in hand,
+// too, when the group is told of it.
 func TestCommitFlushesFirst(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -104,7 +105,8 @@ func TestMemberRejoinsAfterLeave(t *testing.T) {
 	}
 }
 
-// TestForcedResetStopsThePage: who hears that the group was put elsewhere goes on there at once, and not behind the page in hand.
+// TestForcedResetStopsThePage: who hears that the group was put elsewhere goes on there at once,
+// and not behind the page in hand.
 func TestForcedResetStopsThePage(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -156,7 +158,8 @@ func (d *twoDoors) RoundTrip(r *http.Request) (*http.Response, error) {
 	return resp, err
 }
 
-// TestMemberSurvivesHungBroker: the broker hangs that a member calls while its program works on a record. Another one hears of it within the session.
+// TestMemberSurvivesHungBroker: the broker hangs that a member calls while its program works on a
+// record. Another one hears of it within the session.
 func TestMemberSurvivesHungBroker(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -167,7 +170,9 @@ func TestMemberSurvivesHungBroker(t *testing.T) {
 		t.Fatal(err)
 	}
 	doors := &twoDoors{broker: broker, beats: make(chan int, 100)}
-	c, err := client.New(client.Config{Servers: []string{"http://first", "http://second"}, HTTPClient: &http.Client{Transport: doors}})
+	c, err := client.New(client.Config{
+		Servers: []string{"http://first", "http://second"}, HTTPClient: &http.Client{Transport: doors},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -188,7 +193,8 @@ func TestMemberSurvivesHungBroker(t *testing.T) {
 	}
 }
 
-// TestManualCommitsUnderLoad: a program that commits seldom never comes to the end of the topic, and is asked all the same to finish when another member is to get a range.
+// TestManualCommitsUnderLoad: a program that commits seldom never comes to the end of the topic,
+// and is asked all the same to finish when another member is to get a range.
 func TestManualCommitsUnderLoad(t *testing.T) {
 	t.Parallel()
 	for _, told := range []bool{true, false} {
@@ -253,7 +259,8 @@ func (p *polls) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// TestExitAtEndDoesNotBusyPoll: a member that is to exit at the end has to wait for another one, which has the other half of what was merged. It does not ask without a pause.
+// TestExitAtEndDoesNotBusyPoll: a member that is to exit at the end has to wait for another one,
+// which has the other half of what was merged. It does not ask without a pause.
 func TestExitAtEndDoesNotBusyPoll(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -272,17 +279,19 @@ func TestExitAtEndDoesNotBusyPoll(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer func() { _ = counted.Close(t.Context()) }()
-	m, err := counted.ConsumeGroup("orders", "bills", client.GroupConfig{ExitAtEnd: true, OnAssign: func(a client.Assigned) {
-		if a.Coming == 0 {
-			return
-		}
-		release := &v1.PollRequest{Topic: "orders", Group: "bills", Member: slow.GetMember()}
-		for range 2 { // the first call learns of the rebalance
-			resp, err := c.Groups().Poll(t.Context(), release)
-			requireOK(t, err)
-			release.Cursor = resp.GetPage().GetCursor()
-		}
-	}})
+	m, err := counted.ConsumeGroup("orders", "bills", client.GroupConfig{
+		ExitAtEnd: true, OnAssign: func(a client.Assigned) {
+			if a.Coming == 0 {
+				return
+			}
+			release := &v1.PollRequest{Topic: "orders", Group: "bills", Member: slow.GetMember()}
+			for range 2 { // the first call learns of the rebalance
+				resp, err := c.Groups().Poll(t.Context(), release)
+				requireOK(t, err)
+				release.Cursor = resp.GetPage().GetCursor()
+			}
+		},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -319,7 +328,8 @@ func TestExitAtEndDoesNotBusyPoll(t *testing.T) {
 	t.Error("it has ended before the merged range had a reader")
 }
 
-// TestCommitsAreBatched: records come one by one. The group is told of them once a second, and not with each call.
+// TestCommitsAreBatched: records come one by one. The group is told of them once a second, and not
+// with each call.
 func TestCommitsAreBatched(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)

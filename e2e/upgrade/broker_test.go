@@ -1,4 +1,5 @@
-// Package upgrade holds this build against what released ones have left: their data folders and buckets, and brokers of theirs that run beside it.
+// Package upgrade holds this build against what released ones have left: their data folders and
+// buckets, and brokers of theirs that run beside it.
 package upgrade
 
 import (
@@ -25,11 +26,13 @@ const patience = 40 * time.Second
 // exitFolder is the exit code of a broker that refuses its folder.
 const exitFolder = 78
 
-// bucket lies in the folder that a broker runs in. A URL is recorded whole, and this one means the same in every copy of the folder.
+// bucket lies in the folder that a broker runs in. A URL is recorded whole, and this one means the
+// same in every copy of the folder.
 const bucket = "dir:/proc/self/cwd/bucket"
 
 // single is the configuration of a broker alone.
-const single = "bootstrap: true\napi: 127.0.0.1:0\nops: 127.0.0.1:0\nrpc: 127.0.0.1:0\nraft: 127.0.0.1:0\ngossip: 127.0.0.1:0\nbucket: " + bucket + "\n"
+const single = "bootstrap: true\napi: 127.0.0.1:0\nops: 127.0.0.1:0\nrpc: 127.0.0.1:0\nraft: 127.0.0.1:0\ngossip: " +
+	"127.0.0.1:0\nbucket: " + bucket + "\n"
 
 // broker is a process of whichever build, in a folder of its own.
 type broker struct {
@@ -75,7 +78,8 @@ func (b *broker) ready() string { return filepath.Join(b.dir, "ready.json") }
 // launch starts a process of this build on the folder.
 func (b *broker) launch(binary string) {
 	b.t.Helper()
-	text := "data: data\nvnodes: 2\nelection_timeout: 200ms\ndisk_reserve: 64MiB\njournal_file_bytes: 16MiB\njournal_max_bytes: 64MiB\nproducer_expiry: 1s\nlog_level: info\n" + b.extra
+	text := "data: data\nvnodes: 2\nelection_timeout: 200ms\ndisk_reserve: 64MiB\njournal_file_bytes: 16MiB\n" +
+		"journal_max_bytes: 64MiB\nproducer_expiry: 1s\nlog_level: info\n" + b.extra
 	if err := os.WriteFile(filepath.Join(b.dir, "broker.yaml"), []byte(text), 0o600); err != nil {
 		b.t.Fatal(err)
 	}
@@ -199,7 +203,8 @@ var current = sync.OnceValues(func() (string, error) { return compile("malachi",
 // compile builds the binary of the module around a folder.
 func compile(name, dir string) (string, error) {
 	out := filepath.Join(binaries, name)
-	cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=false", "-o", out, "github.com/malachilog/malachi/cmd/malachi")
+	cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=false", "-o", out,
+		"github.com/malachilog/malachi/cmd/malachi")
 	cmd.Dir = dir
 	if b, err := cmd.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("build: %w\n%s", err, b)

@@ -46,7 +46,8 @@ func sendBatch(t *testing.T, b *broker, producer byte, from, to int) bool {
 	if err != nil {
 		t.Fatal(err)
 	}
-	api := malachiv1connect.NewProduceServiceClient(connectrpc.NewClient(connecthttp.NewTransport(http.DefaultClient, b.api)))
+	api := malachiv1connect.NewProduceServiceClient(connectrpc.NewClient(connecthttp.NewTransport(http.DefaultClient,
+		b.api)))
 	res, err := api.Produce(t.Context(), &v1.ProduceRequest{Topic: "elastic", Batches: [][]byte{data}})
 	if err != nil || res.GetResults()[0].GetError() != nil {
 		t.Fatal(res, err)

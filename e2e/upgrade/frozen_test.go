@@ -20,17 +20,22 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-var freeze = flag.String("freeze", "", "the binary of a release: have it write the frozen folders of its commit, once, as -commit")
+var freeze = flag.String("freeze", "",
+	"the binary of a release: have it write the frozen folders of its commit, once, as -commit")
 var commit = flag.String("commit", "", "what -freeze is called")
 
-// written is how many records the frozen topics hold. The first two thirds of each are in the bucket, and of "cold" nowhere else.
+// written is how many records the frozen topics hold. The first two thirds of each are in the
+// bucket, and of "cold" nowhere else.
 var written = map[string]int{"orders": 300, "bills": 150, "cold": 90}
 
 const keys = 7
 
 // record is the n-th of a topic.
 func record(topic string, n int) client.Record {
-	return client.Record{Key: fmt.Appendf(nil, "key-%d", n%keys), Value: fmt.Appendf(nil, "%s %d", topic, n), Headers: []client.Header{{Key: "n", Value: strconv.AppendInt(nil, int64(n), 10)}}}
+	return client.Record{
+		Key: fmt.Appendf(nil, "key-%d", n%keys), Value: fmt.Appendf(nil, "%s %d", topic, n),
+		Headers: []client.Header{{Key: "n", Value: strconv.AppendInt(nil, int64(n), 10)}},
+	}
 }
 
 // said is what the release said of its cluster when it had written all.
@@ -79,10 +84,12 @@ func TestFreeze(t *testing.T) {
 		b := newBroker(t, t.TempDir(), single)
 		b.start(*freeze)
 		b.malachi(*freeze, "policy", "create", "cold", "--local-retention-max-age", "0s")
-		b.malachi(*freeze, "policy", "create", "keep", "--segment-max-bytes", "64KiB", "--segment-max-age", "2h", "--retention-max-age", "off", "--retention-max-bytes", "1GiB",
+		b.malachi(*freeze, "policy", "create", "keep", "--segment-max-bytes", "64KiB", "--segment-max-age", "2h",
+			"--retention-max-age", "off", "--retention-max-bytes", "1GiB",
 			"--tiering-delay", "1s", "--spread-by", "rack")
 		b.malachi(*freeze, "topic", "create", "orders", "--ranges", "4")
-		b.malachi(*freeze, "topic", "create", "bills", "--policy", "keep", "--label", "team=payments", "--deletion-protection")
+		b.malachi(*freeze,
+			"topic", "create", "bills", "--policy", "keep", "--label", "team=payments", "--deletion-protection")
 		b.malachi(*freeze, "topic", "create", "cold", "--policy", "cold")
 		b.malachi(*freeze, "topic", "create", "gone")
 		write := func(topic string, from, to int) {
@@ -111,7 +118,9 @@ func TestFreeze(t *testing.T) {
 		c := connect(t, "none", b)
 		until(t, "the copies of what is cold are gone", func() bool {
 			res, err := c.Admin().ListSegments(t.Context(), &v1.ListSegmentsRequest{Topic: "cold"})
-			return err == nil && slices.ContainsFunc(res.GetSegments(), func(s *v1.Segment) bool { return s.GetObject() != nil && len(s.GetReplicas()) == 0 })
+			return err == nil && slices.ContainsFunc(res.GetSegments(), func(s *v1.Segment) bool {
+				return s.GetObject() != nil && len(s.GetReplicas()) == 0
+			})
 		})
 		b.malachi(*freeze, "topic", "delete", "gone", "--yes")
 		for topic, n := range written {
@@ -142,7 +151,9 @@ func TestFreeze(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		pack(t, filepath.Join("testdata", *commit+map[syscall.Signal]string{syscall.SIGTERM: "-stopped", syscall.SIGKILL: "-killed"}[end]+".tar.zst"), b.dir)
+		pack(t, filepath.Join("testdata", *commit+map[syscall.Signal]string{
+			syscall.SIGTERM: "-stopped", syscall.SIGKILL: "-killed",
+		}[end]+".tar.zst"), b.dir)
 	}
 }
 
@@ -193,7 +204,8 @@ func within(got, want any) bool {
 	return ok
 }
 
-// read reads a topic to its end: each record once, whole, and those of a key in order. It returns how many there are, and the lowest n.
+// read reads a topic to its end: each record once, whole, and those of a key in order. It returns
+// how many there are, and the lowest n.
 func read(t *testing.T, c *client.Client, topic string, from client.Start) (count, first int) {
 	t.Helper()
 	reader, err := c.Consume(topic, client.ConsumeConfig{From: from, ExitAtEnd: true, FailOnGap: true})
@@ -206,7 +218,8 @@ func read(t *testing.T, c *client.Client, topic string, from client.Start) (coun
 			t.Fatalf("read %s: %v", topic, err)
 		}
 		n, err := strconv.Atoi(string(r.Headers[0].Value))
-		if want := record(topic, n); err != nil || string(r.Key) != string(want.Key) || string(r.Value) != string(want.Value) {
+		if want := record(topic, n); err != nil || string(r.Key) != string(want.Key) ||
+			string(r.Value) != string(want.Value) {
 			t.Fatalf("%s holds %q: %q, %v", topic, r.Key, r.Value, err)
 		}
 		if before, ok := last[string(r.Key)]; ok && n != before+keys {

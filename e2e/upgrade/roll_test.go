@@ -39,7 +39,8 @@ func buildRelease(release string) (string, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return "", err
 	}
-	if out, err := exec.Command("sh", "-c", "git -C ../.. archive "+release+" | tar -x -C "+dir).CombinedOutput(); err != nil {
+	if out, err := exec.Command("sh", "-c",
+		"git -C ../.. archive "+release+" | tar -x -C "+dir).CombinedOutput(); err != nil {
 		return "", fmt.Errorf("unpack %s: %w\n%s", release, err, out)
 	}
 	return compile("malachi-"+release, dir)
@@ -51,13 +52,16 @@ func trio(t *testing.T) (all []*broker) {
 	ports := testport.Reserve(t, 15)
 	list := "[" + strings.Join([]string{ports[2], ports[7], ports[12]}, ", ") + "]"
 	for i := 0; i < len(ports); i += 5 {
-		all = append(all, newBroker(t, t.TempDir(), fmt.Sprintf("api: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\nbootstrap_expect: 3\nfounders: %s\njoin: %s\n",
-			ports[i], ports[i+1], ports[i+2], ports[i+3], ports[i+4], list, list)))
+		all = append(all, newBroker(t, t.TempDir(),
+			fmt.Sprintf(
+				"api: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\nbootstrap_expect: 3\nfounders: %s\njoin: %s\n",
+				ports[i], ports[i+1], ports[i+2], ports[i+3], ports[i+4], list, list)))
 	}
 	return all
 }
 
-// load writes to a topic until stop is called, which returns how many records of each key were acknowledged: all that were written.
+// load writes to a topic until stop is called, which returns how many records of each key were
+// acknowledged: all that were written.
 func load(t *testing.T, c *client.Client, topic string) (acked *atomic.Int64, stop func() []int) {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
@@ -67,7 +71,9 @@ func load(t *testing.T, c *client.Client, topic string) (acked *atomic.Int64, st
 	for w := range counts {
 		writers.Go(func() {
 			for ; ctx.Err() == nil; counts[w]++ {
-				if err := c.Produce(t.Context(), topic, client.Record{Key: fmt.Appendf(nil, "writer-%d", w), Value: strconv.AppendInt(nil, int64(counts[w]), 10)}); err != nil {
+				if err := c.Produce(t.Context(), topic, client.Record{
+					Key: fmt.Appendf(nil, "writer-%d", w), Value: strconv.AppendInt(nil, int64(counts[w]), 10),
+				}); err != nil {
 					t.Errorf("write: %v", err)
 					return
 				}
@@ -82,7 +88,8 @@ func load(t *testing.T, c *client.Client, topic string) (acked *atomic.Int64, st
 	}
 }
 
-// holds reads a topic: all that was acknowledged, in order. What was under way when a broker stopped may be there twice.
+// holds reads a topic: all that was acknowledged, in order. What was under way when a broker
+// stopped may be there twice.
 func holds(t *testing.T, c *client.Client, topic string, counts []int) {
 	t.Helper()
 	reader, err := c.Consume(topic, client.ConsumeConfig{ExitAtEnd: true, FailOnGap: true})
@@ -129,7 +136,8 @@ func tree(t *testing.T, dir string) string {
 	return b.String()
 }
 
-// TestThereAndBack takes a cluster of the release over by a rolling restart under load, back again, and over once more; then it raises the level, which ends the way back.
+// TestThereAndBack takes a cluster of the release over by a rolling restart under load, back again,
+// and over once more; then it raises the level, which ends the way back.
 func TestThereAndBack(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
@@ -149,7 +157,8 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 		t.Fatal(err)
 	}
 	if older == "" {
-		t.Skipf("WARNING: no rolling upgrade was tried: commit %s is not in this clone (git fetch --unshallow brings it)", release)
+		t.Skipf("WARNING: no rolling upgrade was tried: commit %s is not in this clone (git fetch "+
+			"--unshallow brings it)", release)
 	}
 	newer := present(t)
 	all := trio(t)
@@ -164,7 +173,9 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 	acked, stop := load(t, c, "roll")
 	grow := func() {
 		t.Helper()
-		until(t, "writes go on", func(from int64) func() bool { return func() bool { return acked.Load() >= from+50 } }(acked.Load()))
+		until(t, "writes go on", func(from int64) func() bool {
+			return func() bool { return acked.Load() >= from+50 }
+		}(acked.Load()))
 	}
 	roll := func(binary string, brokers ...*broker) {
 		t.Helper()
@@ -213,7 +224,8 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 	for _, b := range all {
 		one := connect(t, "s2", b)
 		holds(t, one, "roll", counts)
-		if res, err := one.Admin().ListTopics(t.Context(), &v1.ListTopicsRequest{}); err != nil || len(res.GetTopics()) != 4 {
+		if res, err := one.Admin().ListTopics(t.Context(), &v1.ListTopicsRequest{}); err != nil ||
+			len(res.GetTopics()) != 4 {
 			t.Errorf("%d topics, %v", len(res.GetTopics()), err)
 		}
 	}

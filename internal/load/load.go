@@ -1,7 +1,9 @@
-// Package load is the load generator of `malachi bench` and of the comparison with other products in e2e/bench. It has producers send records at a pace,
-// and measures how long each answer takes. It knows no product: what a producer sends, and where to, is the caller's.
+// Package load is the load generator of `malachi bench` and of the comparison with other products
+// in e2e/bench. It has producers send records at a pace, and measures how long each answer takes.
+// It knows no product: what a producer sends, and where to, is the caller's.
 //
-// Run owns one goroutine for each producer, and returns after the last answer has come. Nothing is kept on disk.
+// Run owns one goroutine for each producer, and returns after the last answer has come. Nothing is
+// kept on disk.
 package load
 
 import (
@@ -15,8 +17,9 @@ import (
 
 // Producer is one stream of records. Its methods are called by one goroutine.
 type Producer interface {
-	// Send sends the next n records, and calls done once: when all of them are acknowledged, or with an error. It may block, and it may call done before it
-	// returns. The records were due at the given time.
+	// Send sends the next n records, and calls done once: when all of them are acknowledged, or
+	// with an error. It may block, and it may call done before it returns. The records were due at
+	// the given time.
 	Send(ctx context.Context, n int, due time.Time, done func(error))
 	// Flush sends what the producer holds back. It is called before the generator waits.
 	Flush()
@@ -26,20 +29,25 @@ type Producer interface {
 type Load struct {
 	// Duration ends the sending.
 	Duration time.Duration
-	// Records ends the sending after so many records of all producers, rounded up to whole batches. 0: only Duration does.
+	// Records ends the sending after so many records of all producers, rounded up to whole batches.
+	// 0: only Duration does.
 	Records int64
 	// Batch is the number of records that a producer is told to send at once; 0 means 1.
 	Batch int
-	// InFlight bounds the batches that one producer has under way. 0: only the producer bounds them.
+	// InFlight bounds the batches that one producer has under way. 0: only the producer bounds
+	// them.
 	InFlight int
-	// Rate is records a second over all producers, sent on time whatever the answers do (open loop): a latency begins when its record was due.
-	// 0: each producer sends the next when it may (closed loop).
+	// Rate is records a second over all producers, sent on time whatever the answers do (open
+	// loop): a latency begins when its record was due. 0: each producer sends the next when it may
+	// (closed loop).
 	Rate float64
-	// Sleep waits for the time of the next record in an open loop. nil: a timer does, to about a millisecond.
+	// Sleep waits for the time of the next record in an open loop. nil: a timer does, to about a
+	// millisecond.
 	Sleep func(time.Duration)
 }
 
-// Run sends until the load's end, and until every batch has its answer. It returns the latencies of all batches. The first failure ends the run, and is its error.
+// Run sends until the load's end, and until every batch has its answer. It returns the latencies of
+// all batches. The first failure ends the run, and is its error.
 func (l Load) Run(ctx context.Context, producers ...Producer) (*Latency, error) {
 	l.Batch = max(l.Batch, 1)
 	g, ctx := errgroup.WithContext(ctx)
@@ -137,7 +145,8 @@ func (l Load) paces(began time.Time, n int) []*pace {
 	return out
 }
 
-// wait returns the intended start of the next n records, waiting for it in an open loop; false at the end of the run.
+// wait returns the intended start of the next n records, waiting for it in an open loop; false at
+// the end of the run.
 func (p *pace) wait(ctx context.Context, n int) (time.Time, bool) {
 	if p.left != nil && p.left.Add(-int64(n)) <= -int64(n) {
 		return time.Time{}, false

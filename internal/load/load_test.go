@@ -75,7 +75,8 @@ func TestRunEndsWithTheFirstFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		for _, l := range []Load{{InFlight: 1}, {InFlight: 9}, {Rate: 10}} {
 			l.Duration = time.Minute
-			if took, err := l.Run(t.Context(), &slow{refuses: true}, &slow{}); took != nil || err == nil || err.Error() != "refused" {
+			if took, err := l.Run(t.Context(), &slow{refuses: true}, &slow{}); took != nil || err == nil ||
+				err.Error() != "refused" {
 				t.Errorf("%+v gave %v, %v; want the refusal", l, took, err)
 			}
 		}

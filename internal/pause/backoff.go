@@ -5,18 +5,21 @@ import (
 	"time"
 )
 
-// Backoff is an exponential retry schedule: the delay starts at First and doubles up to Most. Next and Reset are not safe for concurrent use.
+// Backoff is an exponential retry schedule: the delay starts at First and doubles up to Most. Next
+// and Reset are not safe for concurrent use.
 type Backoff struct {
 	First, Most time.Duration
 	last        time.Duration
 }
 
-// After returns the delay that follows previous, without jitter. Pass 0 for the first retry. It does not change b, so one schedule can serve many peers.
+// After returns the delay that follows previous, without jitter. Pass 0 for the first retry. It
+// does not change b, so one schedule can serve many peers.
 func (b *Backoff) After(previous time.Duration) time.Duration {
 	return min(max(2*previous, b.First), b.Most)
 }
 
-// Next advances the schedule and returns the next delay. Up to half of it is random, so that callers do not retry in lockstep.
+// Next advances the schedule and returns the next delay. Up to half of it is random, so that
+// callers do not retry in lockstep.
 func (b *Backoff) Next() time.Duration {
 	b.last = b.After(b.last)
 	return b.last/2 + rand.N(b.last/2+1)

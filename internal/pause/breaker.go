@@ -9,7 +9,8 @@ import (
 // WarnInterval is the minimum time between two warnings of the same kind.
 const WarnInterval = time.Minute
 
-// Breaker is a circuit breaker whose open period doubles with each consecutive failure. It is safe for concurrent use.
+// Breaker is a circuit breaker whose open period doubles with each consecutive failure. It is safe
+// for concurrent use.
 type Breaker struct {
 	First, Last time.Duration // shortest and longest open period; default 1 s and 1 min
 
@@ -32,7 +33,9 @@ func (b *Breaker) Trip(now time.Time, err error) {
 func (b *Breaker) Reset() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.pause, b.until, b.why = 0, time.Time{}, nil
+	b.pause = 0
+	b.until = time.Time{}
+	b.why = nil
 }
 
 // Observe calls Trip if err is not nil, and Reset otherwise.

@@ -1,4 +1,5 @@
-// Package process runs a broker as a process of its own, for measurements, demonstrations and tests, and has the ready file by which a broker tells that it serves.
+// Package process runs a broker as a process of its own, for measurements, demonstrations and
+// tests, and has the ready file by which a broker tells that it serves.
 //
 // Start owns one goroutine, which ends with the process. The caller ends the process.
 package process
@@ -28,7 +29,8 @@ type Broker struct {
 	ready  string
 }
 
-// Start starts a command, which gets the flag --ready-file. An old file of that name is removed first: it tells of another process.
+// Start starts a command, which gets the flag --ready-file. An old file of that name is removed
+// first: it tells of another process.
 func Start(cmd *exec.Cmd, ready string) (*Broker, error) {
 	if err := os.Remove(ready); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("start broker: %w", err)
@@ -63,7 +65,8 @@ func (b *Broker) Running() bool {
 	}
 }
 
-// Await waits until the broker serves, and returns what it says of itself. ErrEnded, or the cause of ctx.
+// Await waits until the broker serves, and returns what it says of itself. ErrEnded, or the cause
+// of ctx.
 func (b *Broker) Await(ctx context.Context) (Node, error) {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()

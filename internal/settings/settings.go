@@ -1,4 +1,5 @@
-// Package settings parses and formats policy settings such as "7d", "1GiB" and "off". Formatted values parse back unchanged. The package is pure.
+// Package settings parses and formats policy settings such as "7d", "1GiB" and "off". Formatted
+// values parse back unchanged. The package is pure.
 package settings
 
 import (
@@ -25,7 +26,8 @@ const (
 // Setting describes one policy setting. Name is its field name in the API.
 type Setting struct {
 	Name, Usage string
-	// Parse sets the field in s, ignoring surrounding spaces. After an error the field is undefined.
+	// Parse sets the field in s, ignoring surrounding spaces. After an error the field is
+	// undefined.
 	Parse func(s *v1.PolicySettings, word string) error
 	// Text formats the field, which must be set, in the form that Parse accepts.
 	Text func(s *v1.PolicySettings) string
@@ -96,7 +98,8 @@ func switchField(name, usage string, at func(*v1.PolicySettings) **bool) Setting
 
 // isOff reports whether word is "off" or a synonym.
 func isOff(word string) bool {
-	return slices.Contains([]string{wordOff, "never", "none", "unlimited", "forever"}, strings.ToLower(strings.TrimSpace(word)))
+	return slices.Contains([]string{wordOff, "never", "none", "unlimited", "forever"},
+		strings.ToLower(strings.TrimSpace(word)))
 }
 
 func maxAgeField(name, usage string, at func(*v1.PolicySettings) **v1.MaxAge) Setting {
@@ -152,31 +155,54 @@ func maxCountField(name, usage string, at func(*v1.PolicySettings) **v1.MaxCount
 
 // All lists the settings in display order.
 var All = []Setting{
-	countField("replication_factor", "replicas per segment, 1 to 7", func(s *v1.PolicySettings) **int32 { return &s.ReplicationFactor }),
-	countField("min_replicas", "live replicas required to open a segment, at least the quorum", func(s *v1.PolicySettings) **int32 { return &s.MinReplicas }),
-	wordField("acks", "replicas that must fsync a write: quorum or all", "", func(s *v1.PolicySettings) **string { return &s.Acks }),
-	wordField("spread_by", "broker attribute that defines failure domains, or off", wordOff, func(s *v1.PolicySettings) **string { return &s.SpreadBy }),
-	countField("min_domains", "minimum number of failure domains per replica set, 1 to 7", func(s *v1.PolicySettings) **int32 { return &s.MinDomains }),
-	wordField("placement", "with too few failure domains, soft continues and hard blocks writes", "", func(s *v1.PolicySettings) **string { return &s.Placement }),
-	sizeField("segment_max_bytes", "seal a segment at this size, such as 256MiB", func(s *v1.PolicySettings) **uint64 { return &s.SegmentMaxBytes }),
-	durationField("segment_max_age", "seal a segment at this age, such as 1h", func(s *v1.PolicySettings) **durationpb.Duration { return &s.SegmentMaxAge }),
-	maxAgeField("retention_max_age", "delete segments this long after they were sealed, such as 7d, or off", func(s *v1.PolicySettings) **v1.MaxAge { return &s.RetentionMaxAge }),
-	maxBytesField("retention_max_bytes", "delete a topic's oldest sealed segments above this total size, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.RetentionMaxBytes }),
-	switchField("tiering", "upload sealed segments if a bucket is configured: on or off", func(s *v1.PolicySettings) **bool { return &s.Tiering }),
-	wordField("tiering_bucket", "bucket URL, or own for the broker's bucket", wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringBucket }),
-	wordField("tiering_storage_class", "storage class of objects, or own for the bucket's default", wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringStorageClass }),
-	durationField("tiering_delay", "time between sealing and uploading a segment", func(s *v1.PolicySettings) **durationpb.Duration { return &s.TieringDelay }),
-	maxAgeField("local_retention_max_age", "evict local copies of uploaded segments at this age, or off", func(s *v1.PolicySettings) **v1.MaxAge { return &s.LocalRetentionMaxAge }),
-	maxBytesField("local_retention_max_bytes", "evict a topic's oldest uploaded segments above this local size, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.LocalRetentionMaxBytes }),
-	maxBytesField("split_bytes_per_second", "split a range above this sustained throughput, such as 32MiB, or off", func(s *v1.PolicySettings) **v1.MaxBytes { return &s.SplitBytesPerSecond }),
-	maxCountField("split_records_per_second", "split a range above this sustained record rate, or off", func(s *v1.PolicySettings) **v1.MaxCount { return &s.SplitRecordsPerSecond }),
-	countField("max_ranges", "stop automatic splits at this many ranges, 1 to 2048 (1 disables them)", func(s *v1.PolicySettings) **int32 { return &s.MaxRanges }),
+	countField("replication_factor", "replicas per segment, 1 to 7", func(s *v1.PolicySettings) **int32 {
+		return &s.ReplicationFactor
+	}),
+	countField("min_replicas", "live replicas required to open a segment, at least the quorum",
+		func(s *v1.PolicySettings) **int32 { return &s.MinReplicas }),
+	wordField("acks", "replicas that must fsync a write: quorum or all",
+		"", func(s *v1.PolicySettings) **string { return &s.Acks }),
+	wordField("spread_by", "broker attribute that defines failure domains, or off",
+		wordOff, func(s *v1.PolicySettings) **string { return &s.SpreadBy }),
+	countField("min_domains", "minimum number of failure domains per replica set, 1 to 7",
+		func(s *v1.PolicySettings) **int32 { return &s.MinDomains }),
+	wordField("placement", "with too few failure domains, soft continues and hard blocks writes",
+		"", func(s *v1.PolicySettings) **string { return &s.Placement }),
+	sizeField("segment_max_bytes", "seal a segment at this size, such as 256MiB", func(s *v1.PolicySettings) **uint64 {
+		return &s.SegmentMaxBytes
+	}),
+	durationField("segment_max_age", "seal a segment at this age, such as 1h",
+		func(s *v1.PolicySettings) **durationpb.Duration { return &s.SegmentMaxAge }),
+	maxAgeField("retention_max_age", "delete segments this long after they were sealed, such as 7d, or off",
+		func(s *v1.PolicySettings) **v1.MaxAge { return &s.RetentionMaxAge }),
+	maxBytesField("retention_max_bytes", "delete a topic's oldest sealed segments above this total size, or off",
+		func(s *v1.PolicySettings) **v1.MaxBytes { return &s.RetentionMaxBytes }),
+	switchField("tiering", "upload sealed segments if a bucket is configured: on or off",
+		func(s *v1.PolicySettings) **bool { return &s.Tiering }),
+	wordField("tiering_bucket", "bucket URL, or own for the broker's bucket",
+		wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringBucket }),
+	wordField("tiering_storage_class", "storage class of objects, or own for the bucket's default",
+		wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringStorageClass }),
+	durationField("tiering_delay", "time between sealing and uploading a segment",
+		func(s *v1.PolicySettings) **durationpb.Duration { return &s.TieringDelay }),
+	maxAgeField("local_retention_max_age", "evict local copies of uploaded segments at this age, or off",
+		func(s *v1.PolicySettings) **v1.MaxAge { return &s.LocalRetentionMaxAge }),
+	maxBytesField("local_retention_max_bytes", "evict a topic's oldest uploaded segments above this local size, or off",
+		func(s *v1.PolicySettings) **v1.MaxBytes { return &s.LocalRetentionMaxBytes }),
+	maxBytesField("split_bytes_per_second", "split a range above this sustained throughput, such as 32MiB, or off",
+		func(s *v1.PolicySettings) **v1.MaxBytes { return &s.SplitBytesPerSecond }),
+	maxCountField("split_records_per_second", "split a range above this sustained record rate, or off",
+		func(s *v1.PolicySettings) **v1.MaxCount { return &s.SplitRecordsPerSecond }),
+	countField("max_ranges", "stop automatic splits at this many ranges, 1 to 2048 (1 disables them)",
+		func(s *v1.PolicySettings) **int32 { return &s.MaxRanges }),
 	maxAgeField("group_max_idle", "delete a consumer group that has had no members for this long, such as 7d, or off",
 		func(s *v1.PolicySettings) **v1.MaxAge { return &s.GroupMaxIdle }),
 }
 
-// KeepNothing reports whether s has a retention of 0, which deletes every segment when it is sealed.
+// KeepNothing reports whether s has a retention of 0, which deletes every segment when it is
+// sealed.
 func KeepNothing(s *v1.PolicySettings) bool {
 	age, bytes := s.GetRetentionMaxAge(), s.GetRetentionMaxBytes()
-	return age.GetMax() != nil && age.GetMax().AsDuration() == 0 || bytes.GetBound() != nil && !bytes.GetOff() && bytes.GetMax() == 0
+	return age.GetMax() != nil && age.GetMax().AsDuration() == 0 ||
+		bytes.GetBound() != nil && !bytes.GetOff() && bytes.GetMax() == 0
 }

@@ -1,4 +1,5 @@
-// Package tasks runs the on-demand goroutines of a service and ties their lifetime to its Run method.
+// Package tasks runs the on-demand goroutines of a service and ties their lifetime to its Run
+// method.
 package tasks
 
 import (
@@ -22,7 +23,8 @@ func NewGroup() *Group {
 	return g
 }
 
-// Start runs f in a new goroutine, with a context that Stop cancels. After Stop it returns false and does not run f.
+// Start runs f in a new goroutine, with a context that Stop cancels. After Stop it returns false
+// and does not run f.
 func (g *Group) Start(f func(context.Context)) bool {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -1,6 +1,9 @@
-// Package testport reserves loopback ports for tests that must know an address before a server listens on it, or that restart a server at the same address.
+// Package testport reserves loopback ports for tests that must know an address before a server
+// listens on it, or that restart a server at the same address.
 //
-// Listening on port 0 and closing the listener is not enough: any outgoing connection or other test may take the port in between. These ports are below the kernel's ephemeral range, and a UDP socket on a companion port locks each against other test processes.
+// Listening on port 0 and closing the listener is not enough: any outgoing connection or other test
+// may take the port in between. These ports are below the kernel's ephemeral range, and a UDP
+// socket on a companion port locks each against other test processes.
 package testport
 
 import (

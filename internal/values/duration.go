@@ -69,7 +69,8 @@ func durationUnit(name string) (time.Duration, error) {
 	}
 	switch {
 	case name == "M":
-		return 0, errors.New("the unit M can mean minutes or months: write m for minutes, and months in days, such as 30d")
+		return 0,
+			errors.New("the unit M can mean minutes or months: write m for minutes, and months in days, such as 30d")
 	case strings.HasPrefix(lower, "mo"), strings.HasPrefix(lower, "y"):
 		return 0, errors.New("months and years differ in length: write them in days, such as 30d or 365d")
 	case !ok:

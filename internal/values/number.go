@@ -1,4 +1,6 @@
-// Package values parses and formats user-supplied numbers, sizes, durations, times and addresses. Ambiguous input is rejected with its possible meanings. The package is pure: callers pass the current time and zone.
+// Package values parses and formats user-supplied numbers, sizes, durations, times and addresses.
+// Ambiguous input is rejected with its possible meanings. The package is pure: callers pass the
+// current time and zone.
 package values
 
 import (

@@ -15,7 +15,8 @@ const DefaultServer = "http://127.0.0.1:4040"
 
 var errServer = errors.New("want http://host:port, https://host:port or host:port")
 
-// Server converts a URL, host:port, :port or host to a base URL, with scheme as the default. Errors start with s, minus any credentials.
+// Server converts a URL, host:port, :port or host to a base URL, with scheme as the default. Errors
+// start with s, minus any credentials.
 func Server(s, scheme string) (string, error) {
 	base, err := parseServer(s, scheme)
 	if i := strings.LastIndex(s, "@"); err != nil && i >= 0 {
@@ -38,7 +39,8 @@ func parseServer(s, scheme string) (string, error) {
 		s = scheme + "://" + s
 	}
 	u, err := url.Parse(s)
-	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || strings.Trim(u.Path, "/") != "" || u.RawQuery != "" ||
+	if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" ||
+		strings.Trim(u.Path, "/") != "" || u.RawQuery != "" ||
 		u.Fragment != "" || u.User != nil || !validPort(u.Port()) || strings.ContainsAny(u.Host, ",;") {
 		return "", errServer
 	}
@@ -51,7 +53,8 @@ func validPort(port string) bool {
 	return port == "" || err == nil && n > 0
 }
 
-// Words splits a list at commas, semicolons and spaces. It returns an empty list unchanged as one item, so that the caller's parser rejects it.
+// Words splits a list at commas, semicolons and spaces. It returns an empty list unchanged as one
+// item, so that the caller's parser rejects it.
 func Words(list string) []string {
 	words := strings.FieldsFunc(list, func(r rune) bool { return r == ',' || r == ';' || unicode.IsSpace(r) })
 	if len(words) == 0 {

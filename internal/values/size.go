@@ -18,10 +18,19 @@ var errSize = errors.New("want a size, such as 1048576, 256MiB or 2GB")
 
 // sizeUnits lists the decimal and binary units. The final B is optional in input.
 var sizeUnits = []sizeUnit{
-	{"B", 1}, {"kB", 1e3}, {"KiB", 1 << 10}, {"MB", 1e6}, {"MiB", 1 << 20}, {"GB", 1e9}, {"GiB", 1 << 30}, {"TB", 1e12}, {"TiB", 1 << 40},
+	{"B", 1},
+	{"kB", 1e3},
+	{"KiB", 1 << 10},
+	{"MB", 1e6},
+	{"MiB", 1 << 20},
+	{"GB", 1e9},
+	{"GiB", 1 << 30},
+	{"TB", 1e12},
+	{"TiB", 1 << 40},
 }
 
-// Size parses a byte count below 2^63, such as 1048576, 256MiB or 1.5 GB. It ignores case and rounds down.
+// Size parses a byte count below 2^63, such as 1048576, 256MiB or 1.5 GB. It ignores case and
+// rounds down.
 func Size(s string) (uint64, error) {
 	s = strings.ToLower(normalizeInput(s))
 	digits := strings.TrimRight(s, "abcdefghijklmnopqrstuvwxyz")

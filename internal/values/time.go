@@ -17,13 +17,17 @@ var ErrTime = errors.New("want a time such as 2026-01-31, 2026-01-31T12:00:00Z, 
 var (
 	// dates are complete dates. Input such as 01/02/2026 matches two of them.
 	dates = []string{
-		"2006-1-2", "2006/1/2", "2006.1.2", "20060102", "2 Jan 2006", "Jan 2 2006", "Jan 2, 2006", "2-Jan-2006", "2/Jan/2006", "2.1.2006",
+		"2006-1-2", "2006/1/2", "2006.1.2", "20060102", "2 Jan 2006", "Jan 2 2006", "Jan 2, 2006",
+		"2-Jan-2006", "2/Jan/2006", "2.1.2006",
 		"2/1/2006", "1/2/2006", "2-1-2006", "1-2-2006",
 	}
 	// ambiguousDates are never accepted. They only provide suggestions in errors.
-	ambiguousDates = []string{"2006", "2006-1", "2006/1", "1/2006", "Jan 2006", "200601", "06-1-2", "2.1.06", "2 Jan 06", "2-Jan-06", "2/1/06", "1/2/06", "060102", "02012006", "01022006"}
-	clocks         = []string{"15:04", "15:04:05", "1504", "150405", "3:04PM", "3:04 PM", "3PM", "3 PM"}
-	zones          = []string{"", "Z07:00", "Z0700", "Z07", " Z07:00", " Z0700", " Z07"}
+	ambiguousDates = []string{
+		"2006", "2006-1", "2006/1", "1/2006", "Jan 2006", "200601", "06-1-2", "2.1.06", "2 Jan 06",
+		"2-Jan-06", "2/1/06", "1/2/06", "060102", "02012006", "01022006",
+	}
+	clocks = []string{"15:04", "15:04:05", "1504", "150405", "3:04PM", "3:04 PM", "3PM", "3 PM"}
+	zones  = []string{"", "Z07:00", "Z0700", "Z07", " Z07:00", " Z0700", " Z07"}
 )
 
 var (
@@ -31,7 +35,9 @@ var (
 	month   = regexp.MustCompile(`\b(JAN|FEB|MAR|APR|MAY|JUN|JUL|AUG|SEP|OCT|NOV|DEC)[A-Z]*`)
 )
 
-// Time parses a date with an optional time and zone; now, today or yesterday; -15m or 15m ago; or a Unix time in seconds, milliseconds, microseconds or nanoseconds. A leading @ is ignored. The location of now is the default zone.
+// Time parses a date with an optional time and zone; now, today or yesterday; -15m or 15m ago; or a
+// Unix time in seconds, milliseconds, microseconds or nanoseconds. A leading @ is ignored. The
+// location of now is the default zone.
 func Time(s string, now time.Time) (time.Time, error) {
 	s = strings.TrimSpace(strings.TrimPrefix(normalizeInput(s), "@"))
 	back, ago := strings.CutPrefix(s, "-")
@@ -109,7 +115,8 @@ func ambiguityError(s string, is []time.Time) error {
 
 var digits = regexp.MustCompile(`^\d+(\.\d+)?$`)
 
-// unixUnits infers the unit of a Unix time from its number of digits, for the years 1973 to 2286. No date format has these lengths.
+// unixUnits infers the unit of a Unix time from its number of digits, for the years 1973 to 2286.
+// No date format has these lengths.
 var unixUnits = map[int]int64{9: 1e9, 10: 1e9, 13: 1e6, 16: 1e3, 19: 1}
 
 func parseUnixTime(s string) (time.Time, bool) {

@@ -1,4 +1,5 @@
-// Package admin implements the public AdminService: topics, ranges, segments, policies, tiered storage and cluster status. No state or goroutine outlives the calls that use it.
+// Package admin implements the public AdminService: topics, ranges, segments, policies, tiered
+// storage and cluster status. No state or goroutine outlives the calls that use it.
 package admin
 
 import (
@@ -35,14 +36,16 @@ type ControlPlane interface {
 
 // Local provides the live state of ranges and segments, which is not in the metadata.
 type Local interface {
-	// Committed asks the primaries of open segments for their committed ends. It omits those that time out.
+	// Committed asks the primaries of open segments for their committed ends. It omits those that
+	// time out.
 	Committed(context.Context, []*metadata.Segment) map[storage.SegmentID]storage.End
 	Blocked(storage.RangeID) string
 }
 
 // State is the storage state of a broker.
 type State struct {
-	// Name is "serving", "storage_failed", "disk_full", "disk_hung" or "degraded", or empty if unknown.
+	// Name is "serving", "storage_failed", "disk_full", "disk_hung" or "degraded", or empty if
+	// unknown.
 	Name string
 	// DiskFree and DiskTotal are bytes.
 	DiskFree, DiskTotal uint64
@@ -107,9 +110,15 @@ func nonceOf(s string) (n metadata.Nonce) {
 
 func topicToProto(t *metadata.Topic) *v1.Topic {
 	return &v1.Topic{
-		Policy: cmp.Or(t.Policy, root.DefaultPolicy),
-		Name:   t.Name, Uid: t.UID.String(), CreateTime: rpc.Timestamp(t.CreateTime), MetaVersion: t.MetaVersion, Labels: t.Labels,
-		DeletionProtection: t.DeletionProtection, InitialRanges: int32(t.InitialRanges), ActiveRanges: int32(len(t.Owners())),
+		Policy:             cmp.Or(t.Policy, root.DefaultPolicy),
+		Name:               t.Name,
+		Uid:                t.UID.String(),
+		CreateTime:         rpc.Timestamp(t.CreateTime),
+		MetaVersion:        t.MetaVersion,
+		Labels:             t.Labels,
+		DeletionProtection: t.DeletionProtection,
+		InitialRanges:      int32(t.InitialRanges),
+		ActiveRanges:       int32(len(t.Owners())),
 	}
 }
 
@@ -120,7 +129,8 @@ func (s *Service) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v
 		return nil, err
 	}
 	if len(req.GetPrefix()) > storage.MaxTopicName {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "prefix of %d bytes: topic names have at most %d", len(req.GetPrefix()), storage.MaxTopicName)
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "prefix of %d bytes: topic names have at most %d",
+			len(req.GetPrefix()), storage.MaxTopicName)
 	}
 	topics, more, err := s.deps.ControlPlane.ListTopics(ctx, req.GetPrefix(), after, size)
 	if err != nil {
@@ -154,7 +164,9 @@ func (s *Service) DescribeTopic(ctx context.Context, req *v1.DescribeTopicReques
 		return nil, err
 	}
 	within := t.UID.String() + "/"
-	ranges, next, err := selectPage(req.GetPage(), "r:"+within, t.Ranges(), func(r *metadata.Range) string { return strings.TrimPrefix(r.ID.String(), within) }, compareNumericIDs)
+	ranges, next, err := selectPage(req.GetPage(), "r:"+within, t.Ranges(), func(r *metadata.Range) string {
+		return strings.TrimPrefix(r.ID.String(), within)
+	}, compareNumericIDs)
 	if err != nil {
 		return nil, err
 	}
@@ -178,9 +190,14 @@ func (s *Service) rangesOf(ctx context.Context, ranges []*metadata.Range) []*v1.
 
 func (s *Service) rangeOf(r *metadata.Range, committed map[storage.SegmentID]storage.End) *v1.Range {
 	out := &v1.Range{
-		Id: r.ID.String(), Slice: &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)},
-		State: v1.Range_State(r.State), Start: uint64(r.Start), SealedEnd: uint64(r.SealedEnd), Segments: int32(r.Len()),
-		BlockedBy: s.deps.Local.Blocked(r.ID), Seq: r.ID.Seq,
+		Id:        r.ID.String(),
+		Slice:     &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)},
+		State:     v1.Range_State(r.State),
+		Start:     uint64(r.Start),
+		SealedEnd: uint64(r.SealedEnd),
+		Segments:  int32(r.Len()),
+		BlockedBy: s.deps.Local.Blocked(r.ID),
+		Seq:       r.ID.Seq,
 	}
 	for _, id := range r.Children {
 		out.Children = append(out.Children, id.String())
@@ -208,7 +225,9 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	if err := validName(req.GetName()); err != nil {
 		return nil, err
 	}
-	u := controlplane.TopicUpdate{Name: req.GetName(), ExpectVersion: req.GetExpectMetaVersion(), DeletionProtection: req.DeletionProtection}
+	u := controlplane.TopicUpdate{
+		Name: req.GetName(), ExpectVersion: req.GetExpectMetaVersion(), DeletionProtection: req.DeletionProtection,
+	}
 	if l := req.GetLabels(); l != nil {
 		labels := l.GetLabels()
 		u.Labels = &labels
@@ -216,16 +235,19 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	u.Policy = req.Policy
 	of := u.Labels != nil || u.DeletionProtection != nil || u.Policy != nil
 	if !of && req.Ranges == nil {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change", req.GetName())
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change",
+			req.GetName())
 	}
 	if n := req.GetRanges(); req.Ranges != nil && metadata.ValidRanges(int64(n)) != nil {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges: want a power of two, 1 to %d", n, metadata.MaxActiveRanges)
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges: want a power of two, 1 to %d",
+			n, metadata.MaxActiveRanges)
 	}
 	var t *metadata.Topic
 	var err error
 	if of {
 		t, err = s.deps.ControlPlane.UpdateTopic(ctx, u)
-	} else if t, err = s.readTopic(ctx, u.Name); err == nil && u.ExpectVersion != 0 && u.ExpectVersion != t.MetaVersion {
+	} else if t, err = s.readTopic(ctx, u.Name); err == nil && u.ExpectVersion != 0 &&
+		u.ExpectVersion != t.MetaVersion {
 		err = fmt.Errorf("topic %s is at version %d: %w", u.Name, t.MetaVersion, storage.ErrConflict)
 	}
 	if err != nil {
@@ -277,19 +299,27 @@ func (s *Service) ListSegments(ctx context.Context, req *v1.ListSegmentsRequest)
 		return nil, err
 	}
 	out, places := &v1.ListSegmentsResponse{NextPageToken: next}, s.deps.Tier.Locations(t)
-	committed := s.deps.Local.Committed(ctx, slices.DeleteFunc(slices.Clone(segments), func(seg *metadata.Segment) bool { return seg.State != metadata.SegmentOpen }))
+	committed := s.deps.Local.Committed(ctx, slices.DeleteFunc(slices.Clone(segments),
+		func(seg *metadata.Segment) bool { return seg.State != metadata.SegmentOpen }))
 	for _, seg := range segments {
 		g := s.segmentOf(t, seg, committed)
 		g.WaitsFor = places[seg.ID].Why
 		if o := seg.Object; o != nil {
-			g.Object = &v1.StoredObject{Bucket: s.deps.ControlPlane.CachedState().Place(o.Bucket).URL, Key: places[seg.ID].Key, Bytes: o.Bytes, Foreign: o.Origin != nil}
+			g.Object = &v1.StoredObject{
+				Bucket:  s.deps.ControlPlane.CachedState().Place(o.Bucket).URL,
+				Key:     places[seg.ID].Key,
+				Bytes:   o.Bytes,
+				Foreign: o.Origin != nil,
+			}
 		}
 		out.Segments = append(out.Segments, g)
 	}
 	return out, nil
 }
 
-func (s *Service) segmentOf(t *metadata.Topic, seg *metadata.Segment, committed map[storage.SegmentID]storage.End) *v1.Segment {
+func (s *Service) segmentOf(
+	t *metadata.Topic, seg *metadata.Segment, committed map[storage.SegmentID]storage.End,
+) *v1.Segment {
 	out := &v1.Segment{
 		Id: seg.ID.String(), Range: seg.ID.Range.String(), State: v1.Segment_State(seg.State), Base: uint64(seg.Base),
 		CreateTime: rpc.Timestamp(seg.CreateTime),
@@ -298,7 +328,8 @@ func (s *Service) segmentOf(t *metadata.Topic, seg *metadata.Segment, committed 
 	if p, resolved := s.deps.ControlPlane.CachedState().PolicyOf(t.Policy); resolved {
 		wanted = p.ReplicationFactor
 	}
-	out.Replicas, out.Incoming, out.CopiesWanted = formatBrokerIDs(seg.Replicas), formatBrokerIDs(seg.Incoming()), int32(wanted)
+	out.Replicas, out.Incoming, out.CopiesWanted = formatBrokerIDs(seg.Replicas), formatBrokerIDs(seg.Incoming()),
+		int32(wanted)
 	if seg.State == metadata.SegmentOpen {
 		if end, told := committed[seg.ID]; told {
 			e := uint64(end)

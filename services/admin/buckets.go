@@ -14,7 +14,8 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// Buckets is an allowlist of bucket and directory URLs, each including everything below it. An empty list allows all.
+// Buckets is an allowlist of bucket and directory URLs, each including everything below it. An
+// empty list allows all.
 type Buckets []string
 
 // Check validates the URLs.
@@ -27,16 +28,19 @@ func (b Buckets) Check() error {
 	return nil
 }
 
-// validateBucketURL rejects malformed URLs, and relative paths, which would depend on a broker's working directory.
+// validateBucketURL rejects malformed URLs, and relative paths, which would depend on a broker's
+// working directory.
 func validateBucketURL(url string) error {
 	t, err := bucketurl.Parse(url)
 	if err == nil && t.Dir != nil && !filepath.IsAbs(t.Dir.Path) {
-		err = fmt.Errorf("dir:%s: use an absolute path, because every broker reads it: %w", t.Dir.Path, storage.ErrInvalid)
+		err = fmt.Errorf("dir:%s: use an absolute path, because every broker reads it: %w",
+			t.Dir.Path, storage.ErrInvalid)
 	}
 	return err
 }
 
-// Allow rejects a bucket that is not on the list. It ignores malformed URLs, which fail when they are opened.
+// Allow rejects a bucket that is not on the list. It ignores malformed URLs, which fail when they
+// are opened.
 func (b Buckets) Allow(url string) error {
 	t, err := bucketurl.Parse(url)
 	if err != nil || len(b) == 0 {
@@ -51,7 +55,8 @@ func (b Buckets) Allow(url string) error {
 		"bucket %s is not allowed: see allowed_buckets in the broker's configuration", url)
 }
 
-// flattenAllowError moves the wrapping context of an Allow error into its text. Clients see only that text, and need to know where the bucket came from.
+// flattenAllowError moves the wrapping context of an Allow error into its text. Clients see only
+// that text, and need to know where the bucket came from.
 func flattenAllowError(err error) error {
 	own, ok := errors.AsType[*rpc.Error](err)
 	if !ok || own.Metadata["config_key"] != "allowed_buckets" {
@@ -60,15 +65,18 @@ func flattenAllowError(err error) error {
 	return &rpc.Error{Reason: own.Reason, Text: err.Error(), Metadata: own.Metadata}
 }
 
-// containsBucket reports whether other is b or is located within it. Options such as region, storage class and encryption are ignored.
+// containsBucket reports whether other is b or is located within it. Options such as region,
+// storage class and encryption are ignored.
 func containsBucket(b, other bucketurl.Target) bool {
 	switch {
 	case b.Dir != nil && other.Dir != nil:
 		return containsPath(filepath.Clean(b.Dir.Path), filepath.Clean(other.Dir.Path), string(filepath.Separator))
 	case b.S3 != nil && other.S3 != nil:
-		return b.S3.Bucket == other.S3.Bucket && strings.TrimSuffix(b.S3.Endpoint, "/") == strings.TrimSuffix(other.S3.Endpoint, "/") && containsPath(b.Prefix, other.Prefix, "/")
+		return b.S3.Bucket == other.S3.Bucket && strings.TrimSuffix(b.S3.Endpoint,
+			"/") == strings.TrimSuffix(other.S3.Endpoint, "/") && containsPath(b.Prefix, other.Prefix, "/")
 	case b.Minio != nil && other.Minio != nil:
-		return b.Minio.Bucket == other.Minio.Bucket && b.Minio.Endpoint == other.Minio.Endpoint && b.Minio.Plain == other.Minio.Plain && containsPath(b.Prefix, other.Prefix, "/")
+		return b.Minio.Bucket == other.Minio.Bucket && b.Minio.Endpoint == other.Minio.Endpoint &&
+			b.Minio.Plain == other.Minio.Plain && containsPath(b.Prefix, other.Prefix, "/")
 	}
 	return false
 }
@@ -77,7 +85,8 @@ func containsPath(path, other, separator string) bool {
 	return path == "" || path == other || strings.HasPrefix(other, strings.TrimSuffix(path, separator)+separator)
 }
 
-// sources counts the references to the buckets that restores are reading, and closes each after its last use.
+// sources counts the references to the buckets that restores are reading, and closes each after its
+// last use.
 type sources struct {
 	mu sync.Mutex
 	of map[string]*sourceRefs
@@ -88,8 +97,11 @@ type sourceRefs struct {
 	closed chan struct{} // created when closing starts, closed when it ends
 }
 
-// acquireSource adds a reference to a bucket, after waiting for a close in progress. done releases it.
-func (s *sources) acquireSource(ctx context.Context, url string, closeIt func(context.Context, string) error) (done func() error, err error) {
+// acquireSource adds a reference to a bucket, after waiting for a close in progress. done releases
+// it.
+func (s *sources) acquireSource(
+	ctx context.Context, url string, closeIt func(context.Context, string) error,
+) (done func() error, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for s.of[url] != nil && s.of[url].closed != nil {
@@ -116,7 +128,9 @@ func (s *sources) acquireSource(ctx context.Context, url string, closeIt func(co
 	return func() error { return s.releaseSource(context.WithoutCancel(ctx), url, r, closeIt) }, nil
 }
 
-func (s *sources) releaseSource(ctx context.Context, url string, r *sourceRefs, closeIt func(context.Context, string) error) error {
+func (s *sources) releaseSource(
+	ctx context.Context, url string, r *sourceRefs, closeIt func(context.Context, string) error,
+) error {
 	s.mu.Lock()
 	if r.calls--; r.calls > 0 {
 		s.mu.Unlock()

@@ -17,16 +17,23 @@ import (
 )
 
 func TestOnlyAllowedBucketsAreAccepted(t *testing.T) {
-	list := Buckets{"s3://logs/a?region=x", "s3://whole?endpoint=http://127.0.0.1:9000", "dir:/srv/malachi", "minio://127.0.0.1:9000/bkt/p?tls=false"}
+	list := Buckets{
+		"s3://logs/a?region=x", "s3://whole?endpoint=http://127.0.0.1:9000", "dir:/srv/malachi",
+		"minio://127.0.0.1:9000/bkt/p?tls=false",
+	}
 	if err := list.Check(); err != nil {
 		t.Fatal(err)
 	}
 	for url, good := range map[string]bool{
-		"s3://logs/a": true, "s3://logs/a/b?region=y&storage_class=STANDARD_IA": true, "s3://logs": false, "s3://logs/ab": false, "s3://other/a": false,
-		"s3://logs/a?endpoint=http://127.0.0.1:1":                      false, // would receive requests signed for another endpoint
+		"s3://logs/a": true, "s3://logs/a/b?region=y&storage_class=STANDARD_IA": true, "s3://logs": false,
+		"s3://logs/ab": false, "s3://other/a": false,
+		// Would receive requests signed for another endpoint.
+		"s3://logs/a?endpoint=http://127.0.0.1:1":                      false,
 		"s3://whole/p?endpoint=http://127.0.0.1:9000/&path_style=true": true, "s3://whole": false,
-		"dir:/srv/malachi": true, "dir:///srv/malachi/x?read_only=true": true, "dir:/srv/malachi/../other": false, "dir:/srv/malachi2": false, "dir:/": false, "dir:srv/malachi": false,
-		"minio://127.0.0.1:9000/bkt/p/q?tls=false": true, "minio://127.0.0.1:9000/bkt/p/q": false, "minio://127.0.0.1:9001/bkt/p?tls=false": false,
+		"dir:/srv/malachi": true, "dir:///srv/malachi/x?read_only=true": true, "dir:/srv/malachi/../other": false,
+		"dir:/srv/malachi2": false, "dir:/": false, "dir:srv/malachi": false,
+		"minio://127.0.0.1:9000/bkt/p/q?tls=false": true, "minio://127.0.0.1:9000/bkt/p/q": false,
+		"minio://127.0.0.1:9001/bkt/p?tls=false": false,
 	} {
 		if err := list.Allow(url); (err == nil) != good {
 			t.Errorf("%s: %v", url, err)
@@ -58,7 +65,9 @@ func (p *plans) Source(_ context.Context, url string, _ storage.ClusterID) (stor
 	return storage.ClusterID{1}, nil
 }
 
-func (p *plans) Plans(ctx context.Context, _ string, _ storage.ClusterID, want restore.Options) ([]restore.Restorable, error) {
+func (p *plans) Plans(
+	ctx context.Context, _ string, _ storage.ClusterID, want restore.Options,
+) ([]restore.Restorable, error) {
 	for range 2 {
 		if err := p.openOther(ctx, want); err != nil {
 			return nil, err
@@ -68,7 +77,9 @@ func (p *plans) Plans(ctx context.Context, _ string, _ storage.ClusterID, want r
 	return nil, want.Allow("dir:/etc")
 }
 
-func (p *plans) Topic(ctx context.Context, _ string, _ storage.ClusterID, _ storage.TopicUID, want restore.Options) (restore.Restorable, error) {
+func (p *plans) Topic(
+	ctx context.Context, _ string, _ storage.ClusterID, _ storage.TopicUID, want restore.Options,
+) (restore.Restorable, error) {
 	return restore.Restorable{}, errors.Join(p.openOther(ctx, want), want.Allow("dir:/etc"))
 }
 
@@ -84,7 +95,9 @@ func (p *plans) openOther(ctx context.Context, want restore.Options) error {
 }
 
 func (p *plans) PoliciesIn(context.Context, string, storage.ClusterID) ([]manifest.Policy, error) {
-	return []manifest.Policy{{Name: "far", Settings: []manifest.Setting{{Key: "tiering_bucket", Text: "dir:/etc"}}}}, nil
+	return []manifest.Policy{
+		{Name: "far", Settings: []manifest.Setting{{Key: "tiering_bucket", Text: "dir:/etc"}}},
+	}, nil
 }
 
 func (p *plans) CloseSource(_ context.Context, url string) error {
@@ -95,7 +108,8 @@ func (p *plans) CloseSource(_ context.Context, url string) error {
 	return nil
 }
 
-// This includes failed restores and buckets that only a manifest names. Disallowed buckets are never opened.
+// This includes failed restores and buckets that only a manifest names. Disallowed buckets are
+// never opened.
 func TestRestoresCloseTheirSource(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &plans{open: map[string]int{}, hold: make(chan struct{})}
@@ -125,7 +139,9 @@ func TestRestoresCloseTheirSource(t *testing.T) {
 				return err
 			},
 			"topic": func() error {
-				_, err := s.RestoreTopic(ctx, &v1.RestoreTopicRequest{From: "dir:/srv/../etc", Uid: storage.TopicUID{1}.String()})
+				_, err := s.RestoreTopic(ctx, &v1.RestoreTopicRequest{
+					From: "dir:/srv/../etc", Uid: storage.TopicUID{1}.String(),
+				})
 				return err
 			},
 			"move": func() error {
@@ -145,7 +161,9 @@ func TestRestoresCloseTheirSource(t *testing.T) {
 				return err
 			},
 			"topic that brings another": func() error {
-				_, err := s.RestoreTopic(ctx, &v1.RestoreTopicRequest{From: "dir:/srv/a", Uid: storage.TopicUID{1}.String()})
+				_, err := s.RestoreTopic(ctx, &v1.RestoreTopicRequest{
+					From: "dir:/srv/a", Uid: storage.TopicUID{1}.String(),
+				})
 				return err
 			},
 		} {
@@ -190,7 +208,8 @@ func TestDirectoryBucketRequiresAbsolutePath(t *testing.T) {
 		},
 	} {
 		var own *rpc.Error
-		if err := call(); !errors.As(err, &own) || own.Reason != v1.Reason_INVALID_ARGUMENT || !strings.Contains(own.Text, "use an absolute path") {
+		if err := call(); !errors.As(err, &own) || own.Reason != v1.Reason_INVALID_ARGUMENT ||
+			!strings.Contains(own.Text, "use an absolute path") {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

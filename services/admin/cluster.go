@@ -39,11 +39,13 @@ type Peers interface {
 	Waits(root.Broker) []string
 	// Copies summarizes the under-replicated segments.
 	Copies() *v1.Copies
-	// AllBlocked collects the blocked ranges from all brokers. unanswered lists the metadata shards without a report.
+	// AllBlocked collects the blocked ranges from all brokers. unanswered lists the metadata shards
+	// without a report.
 	AllBlocked(context.Context) (blocked map[storage.RangeID]string, unanswered []int32, err error)
 	// States returns the storage state of every broker that responds.
 	States(context.Context) map[storage.BrokerID]State
-	// ClearFailed makes a broker recover from a storage failure. It returns storage.ErrConflict if there is none.
+	// ClearFailed makes a broker recover from a storage failure. It returns storage.ErrConflict if
+	// there is none.
 	ClearFailed(context.Context, storage.BrokerID) error
 	// Resolve inspects a segment or accepts its data loss. See repair.Service.Resolve.
 	Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error)
@@ -53,13 +55,18 @@ type Peers interface {
 	TopicName(storage.TopicUID) string
 }
 
-var stateNames = map[string]root.BrokerState{"active": root.BrokerActive, "draining": root.BrokerDraining, "decommissioning": root.BrokerDecommissioning}
+var stateNames = map[string]root.BrokerState{
+	"active": root.BrokerActive, "draining": root.BrokerDraining, "decommissioning": root.BrokerDecommissioning,
+}
 
 // SetBrokerState drains, decommissions or reactivates a broker.
-func (s *Service) SetBrokerState(ctx context.Context, req *v1.SetBrokerStateRequest) (*v1.SetBrokerStateResponse, error) {
+func (s *Service) SetBrokerState(
+	ctx context.Context, req *v1.SetBrokerStateRequest,
+) (*v1.SetBrokerStateResponse, error) {
 	to, ok := stateNames[req.GetState()]
 	if !ok {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "state %.40q: want active, draining or decommissioning", req.GetState())
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "state %.40q: want active, draining or decommissioning",
+			req.GetState())
 	}
 	id, err := s.parseMemberID(ctx, req.GetBroker())
 	if err != nil {
@@ -92,14 +99,18 @@ func (s *Service) RaiseLevel(ctx context.Context, req *v1.RaiseLevelRequest) (*v
 }
 
 // ListBlockedRanges collects the blocked ranges from all brokers.
-func (s *Service) ListBlockedRanges(ctx context.Context, req *v1.ListBlockedRangesRequest) (*v1.ListBlockedRangesResponse, error) {
+func (s *Service) ListBlockedRanges(
+	ctx context.Context, req *v1.ListBlockedRangesRequest,
+) (*v1.ListBlockedRangesResponse, error) {
 	blocked, unanswered, err := s.deps.Peers.AllBlocked(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("list blocked ranges: %w", err)
 	}
 	out := &v1.ListBlockedRangesResponse{UnansweredVnodes: unanswered}
 	for id, by := range blocked {
-		out.Ranges = append(out.Ranges, &v1.BlockedRange{Topic: s.deps.Peers.TopicName(id.Topic), Range: id.String(), By: by})
+		out.Ranges = append(out.Ranges, &v1.BlockedRange{
+			Topic: s.deps.Peers.TopicName(id.Topic), Range: id.String(), By: by,
+		})
 	}
 	key := func(r *v1.BlockedRange) string { return r.Topic + "\x00" + r.Range }
 	slices.SortFunc(out.Ranges, func(a, b *v1.BlockedRange) int { return strings.Compare(key(a), key(b)) })
@@ -111,13 +122,22 @@ func (s *Service) ListBlockedRanges(ctx context.Context, req *v1.ListBlockedRang
 func (s *Service) brokerToProto(b root.Broker, states map[storage.BrokerID]State) *v1.Broker {
 	absent := s.deps.Peers.Absent(b.ID)
 	e := &v1.Broker{
-		Id: b.ID.String(), Boot: uint64(b.Boot), AdministrativeState: b.State.String(), Alive: absent == 0 && b.Boot > 0, Addresses: b.Addresses,
-		Attributes: b.Attributes, Version: s.deps.Peers.Version(b.ID), Level: int32(b.AdvertisedLevel), Waits: s.deps.Peers.Waits(b),
+		Id:                  b.ID.String(),
+		Boot:                uint64(b.Boot),
+		AdministrativeState: b.State.String(),
+		Alive:               absent == 0 && b.Boot > 0,
+		Addresses:           b.Addresses,
+		Attributes:          b.Attributes,
+		Version:             s.deps.Peers.Version(b.ID),
+		Level:               int32(b.AdvertisedLevel),
+		Waits:               s.deps.Peers.Waits(b),
 	}
 	if absent > 0 {
 		e.Absent = durationpb.New(absent.Round(time.Second))
 	}
-	e.State, e.DiskFreeBytes, e.DiskTotalBytes = states[b.ID].Name, states[b.ID].DiskFree, states[b.ID].DiskTotal
+	e.State = states[b.ID].Name
+	e.DiskFreeBytes = states[b.ID].DiskFree
+	e.DiskTotalBytes = states[b.ID].DiskTotal
 	return e
 }
 
@@ -140,8 +160,11 @@ type statusEntry struct {
 	add func()
 }
 
-// GetClusterStatus describes the cluster. A partitioned broker returns its cached view and marks it as such, because that is when operators need it most.
-func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatusRequest) (*v1.GetClusterStatusResponse, error) {
+// GetClusterStatus describes the cluster. A partitioned broker returns its cached view and marks it
+// as such, because that is when operators need it most.
+func (s *Service) GetClusterStatus(
+	ctx context.Context, req *v1.GetClusterStatusRequest,
+) (*v1.GetClusterStatusResponse, error) {
 	st := s.deps.ControlPlane.Status()
 	call, cancel := context.WithTimeout(ctx, rootReadTimeout)
 	defer cancel()
@@ -153,14 +176,28 @@ func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatus
 	case err != nil:
 		return nil, fmt.Errorf("cluster status: %w", err)
 	}
-	out := &v1.GetClusterStatusResponse{ClusterId: st.Cluster.String(), Level: int32(st.Level), Vnodes: int32(len(st.Vnodes)), Version: s.deps.Version, Copies: s.deps.Peers.Copies()}
+	out := &v1.GetClusterStatusResponse{
+		ClusterId: st.Cluster.String(),
+		Level:     int32(st.Level),
+		Vnodes:    int32(len(st.Vnodes)),
+		Version:   s.deps.Version,
+		Copies:    s.deps.Peers.Copies(),
+	}
 	states := s.deps.Peers.States(ctx)
 	var parts []statusEntry
 	for _, b := range brokers {
-		parts = append(parts, statusEntry{"b" + b.ID.String(), func() { out.Brokers = append(out.Brokers, s.brokerToProto(b, states)) }})
+		parts = append(parts, statusEntry{"b" + b.ID.String(), func() {
+			out.Brokers = append(out.Brokers, s.brokerToProto(b, states))
+		}})
 	}
 	for _, g := range s.deps.Cluster.RaftGroups() {
-		m := &v1.MetadataGroup{Vnode: int32(g.Vnode), Voters: formatBrokerIDs(g.Voters), NonVoting: formatBrokerIDs(g.NonVoting), Applied: g.Applied, Waits: g.Waits}
+		m := &v1.MetadataGroup{
+			Vnode:     int32(g.Vnode),
+			Voters:    formatBrokerIDs(g.Voters),
+			NonVoting: formatBrokerIDs(g.NonVoting),
+			Applied:   g.Applied,
+			Waits:     g.Waits,
+		}
 		if g.Leader != 0 {
 			m.Leader = g.Leader.String()
 		}
@@ -170,9 +207,13 @@ func (s *Service) GetClusterStatus(ctx context.Context, req *v1.GetClusterStatus
 		case m.Leader == "" && m.Waits == "":
 			m.Waits = "a leader, which requires a quorum of its voters"
 		}
-		parts = append(parts, statusEntry{fmt.Sprintf("g%08d", m.GetVnode()+1), func() { out.Groups = append(out.Groups, m) }}) // the root's is -1
+		// The root's is -1.
+		parts = append(parts, statusEntry{fmt.Sprintf("g%08d", m.GetVnode()+1), func() {
+			out.Groups = append(out.Groups, m)
+		}})
 	}
-	parts, out.NextPageToken, err = selectPage(req.GetPage(), "c:", parts, func(p statusEntry) string { return p.key }, strings.Compare)
+	parts, out.NextPageToken, err = selectPage(req.GetPage(), "c:", parts, func(p statusEntry) string { return p.key },
+		strings.Compare)
 	for _, p := range parts {
 		p.add()
 	}

@@ -9,8 +9,11 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 )
 
-// selectPage returns the requested page of a list that is sorted by key, or the whole list if p is nil. The token holds the last key, whose entry need not exist any more.
-func selectPage[T any](p *v1.PageRequest, kind string, all []T, key func(T) string, order func(a, b string) int) (of []T, next string, err error) {
+// selectPage returns the requested page of a list that is sorted by key, or the whole list if p is
+// nil. The token holds the last key, whose entry need not exist any more.
+func selectPage[T any](
+	p *v1.PageRequest, kind string, all []T, key func(T) string, order func(a, b string) int,
+) (of []T, next string, err error) {
 	if p == nil {
 		return all, "", nil
 	}
@@ -31,7 +34,8 @@ func selectPage[T any](p *v1.PageRequest, kind string, all []T, key func(T) stri
 	return all[:size], rpc.PageToken(kind, key(all[size-1])), nil
 }
 
-// compareNumericIDs orders range and segment ids of the form <timeline>-<range>/<segment> numerically.
+// compareNumericIDs orders range and segment ids of the form <timeline>-<range>/<segment>
+// numerically.
 func compareNumericIDs(a, b string) int {
 	numbers := func(s string) []string {
 		return strings.FieldsFunc(s, func(r rune) bool { return r == '-' || r == '/' })

@@ -13,7 +13,10 @@ import (
 
 func TestPagingContinuesAfterDeletedEntry(t *testing.T) {
 	const timeline = "0000000000000000-"
-	all := []string{timeline + "2/0", timeline + "2/9", timeline + "2/10", timeline + "10/0", timeline + "10/1", "00000000000000a0-1/0"}
+	all := []string{
+		timeline + "2/0", timeline + "2/9", timeline + "2/10", timeline + "10/0", timeline + "10/1",
+		"00000000000000a0-1/0",
+	}
 	self := func(s string) string { return s }
 	for _, gone := range append([]string{""}, all...) {
 		var got []string
@@ -36,10 +39,12 @@ func TestPagingContinuesAfterDeletedEntry(t *testing.T) {
 			t.Errorf("with %q deleted on the way: %q", gone, got)
 		}
 	}
-	if page, next, err := selectPage(nil, "s:", all, self, compareNumericIDs); err != nil || next != "" || len(page) != len(all) {
+	if page, next, err := selectPage(nil, "s:", all, self, compareNumericIDs); err != nil || next != "" ||
+		len(page) != len(all) {
 		t.Errorf("without a request: %q, %q, %v", page, next, err)
 	}
-	if _, _, err := selectPage(&v1.PageRequest{PageToken: rpc.PageToken("t:", all[0])}, "s:", all, self, compareNumericIDs); err == nil {
+	if _, _, err := selectPage(&v1.PageRequest{PageToken: rpc.PageToken("t:", all[0])}, "s:", all, self,
+		compareNumericIDs); err == nil {
 		t.Error("the token of another list is taken")
 	}
 }
@@ -47,7 +52,9 @@ func TestPagingContinuesAfterDeletedEntry(t *testing.T) {
 // listed is a bucket with topics of the uids 1 to 5.
 type listed struct{ plans }
 
-func (*listed) Plans(_ context.Context, _ string, _ storage.ClusterID, want restore.Options) (out []restore.Restorable, err error) {
+func (*listed) Plans(
+	_ context.Context, _ string, _ storage.ClusterID, want restore.Options,
+) (out []restore.Restorable, err error) {
 	for i := want.After[0] + 1; i <= 5 && (want.Limit == 0 || len(out) < want.Limit); i++ {
 		out = append(out, restore.Restorable{UID: storage.TopicUID{i}})
 	}
@@ -75,7 +82,8 @@ func TestPlanRestoreIsPaginated(t *testing.T) {
 				req.Page.PageToken = res.GetNextPageToken()
 			}
 		}
-		if want := map[int32]int{0: 1, 2: 3, 5: 1}[size]; pages != want || !slices.Equal(got, []string{"01", "02", "03", "04", "05"}) {
+		if want := map[int32]int{0: 1, 2: 3, 5: 1}[size]; pages != want ||
+			!slices.Equal(got, []string{"01", "02", "03", "04", "05"}) {
 			t.Errorf("in pages of %d: %d pages with %q", size, pages, got)
 		}
 	}

@@ -162,9 +162,17 @@ func parseSettings(p *v1.PolicySettings) (s root.Settings, faults []string) {
 	if p == nil {
 		return s, nil
 	}
-	s = root.Settings{ReplicationFactor: convertInt[int32, int](p.ReplicationFactor), MinReplicas: convertInt[int32, int](p.MinReplicas), SpreadBy: p.SpreadBy,
-		MinDomains: convertInt[int32, int](p.MinDomains), SegmentMaxBytes: p.SegmentMaxBytes, Tiering: p.Tiering, TieringBucket: p.TieringBucket,
-		TieringStorageClass: p.TieringStorageClass, MaxRanges: convertInt[int32, int](p.MaxRanges)}
+	s = root.Settings{
+		ReplicationFactor:   convertInt[int32, int](p.ReplicationFactor),
+		MinReplicas:         convertInt[int32, int](p.MinReplicas),
+		SpreadBy:            p.SpreadBy,
+		MinDomains:          convertInt[int32, int](p.MinDomains),
+		SegmentMaxBytes:     p.SegmentMaxBytes,
+		Tiering:             p.Tiering,
+		TieringBucket:       p.TieringBucket,
+		TieringStorageClass: p.TieringStorageClass,
+		MaxRanges:           convertInt[int32, int](p.MaxRanges),
+	}
 	s.Acks, faults = parseEnum("acks", acksNames, p.Acks, faults)
 	s.Placement, faults = parseEnum("placement", placementNames, p.Placement, faults)
 	s.SegmentMaxAge, faults = parseDuration("segment_max_age", p.SegmentMaxAge, faults)
@@ -189,26 +197,47 @@ func parseSettings(p *v1.PolicySettings) (s root.Settings, faults []string) {
 }
 
 func settingsToProto(s root.Settings) *v1.PolicySettings {
-	return &v1.PolicySettings{ReplicationFactor: convertInt[int, int32](s.ReplicationFactor), MinReplicas: convertInt[int, int32](s.MinReplicas),
-		Acks: nameOf(acksNames, s.Acks), SpreadBy: s.SpreadBy, MinDomains: convertInt[int, int32](s.MinDomains), Placement: nameOf(placementNames, s.Placement),
-		SegmentMaxBytes: s.SegmentMaxBytes, SegmentMaxAge: durationToProto(s.SegmentMaxAge), RetentionMaxAge: ageBoundOf(s.RetentionMaxAge),
-		RetentionMaxBytes: byteBoundOf(s.RetentionMaxBytes), Tiering: s.Tiering, TieringBucket: s.TieringBucket, TieringStorageClass: s.TieringStorageClass,
-		TieringDelay: durationToProto(s.TieringDelay), LocalRetentionMaxAge: ageBoundOf(s.LocalRetentionMaxAge),
-		LocalRetentionMaxBytes: byteBoundOf(s.LocalRetentionMaxBytes), SplitBytesPerSecond: byteBoundOf(s.SplitBytesPerSecond),
-		SplitRecordsPerSecond: countBoundOf(s.SplitRecordsPerSecond), MaxRanges: convertInt[int, int32](s.MaxRanges),
-		GroupMaxIdle: ageBoundOf(s.GroupMaxIdle)}
+	return &v1.PolicySettings{
+		ReplicationFactor:      convertInt[int, int32](s.ReplicationFactor),
+		MinReplicas:            convertInt[int, int32](s.MinReplicas),
+		Acks:                   nameOf(acksNames, s.Acks),
+		SpreadBy:               s.SpreadBy,
+		MinDomains:             convertInt[int, int32](s.MinDomains),
+		Placement:              nameOf(placementNames, s.Placement),
+		SegmentMaxBytes:        s.SegmentMaxBytes,
+		SegmentMaxAge:          durationToProto(s.SegmentMaxAge),
+		RetentionMaxAge:        ageBoundOf(s.RetentionMaxAge),
+		RetentionMaxBytes:      byteBoundOf(s.RetentionMaxBytes),
+		Tiering:                s.Tiering,
+		TieringBucket:          s.TieringBucket,
+		TieringStorageClass:    s.TieringStorageClass,
+		TieringDelay:           durationToProto(s.TieringDelay),
+		LocalRetentionMaxAge:   ageBoundOf(s.LocalRetentionMaxAge),
+		LocalRetentionMaxBytes: byteBoundOf(s.LocalRetentionMaxBytes),
+		SplitBytesPerSecond:    byteBoundOf(s.SplitBytesPerSecond),
+		SplitRecordsPerSecond:  countBoundOf(s.SplitRecordsPerSecond),
+		MaxRanges:              convertInt[int, int32](s.MaxRanges),
+		GroupMaxIdle:           ageBoundOf(s.GroupMaxIdle),
+	}
 }
 
 func policyToProto(st *root.State, p root.NamedPolicy) *v1.Policy {
-	out := &v1.Policy{Name: p.Name, Version: p.Version, Settings: settingsToProto(p.Settings), Effective: settingsToProto(p.Values()), Origins: map[string]string{},
-		Quorum: int32(p.Quorum())}
+	out := &v1.Policy{
+		Name:      p.Name,
+		Version:   p.Version,
+		Settings:  settingsToProto(p.Settings),
+		Effective: settingsToProto(p.Values()),
+		Origins:   map[string]string{},
+		Quorum:    int32(p.Quorum()),
+	}
 	for _, name := range root.SettingNames() {
 		out.Origins[name] = st.Origin(p, name)
 	}
 	return out
 }
 
-// describeChangedPolicy returns a policy that this broker has just changed, so its cache is current.
+// describeChangedPolicy returns a policy that this broker has just changed, so its cache is
+// current.
 func (s *Service) describeChangedPolicy(name string) (*v1.Policy, error) {
 	st := s.deps.ControlPlane.CachedState()
 	p, ok := st.NamedPolicy(name)
@@ -236,7 +265,8 @@ func (s *Service) ListPolicies(ctx context.Context, req *v1.ListPoliciesRequest)
 	if err != nil {
 		return nil, err
 	}
-	policies, next, err := selectPage(cmp.Or(req.GetPage(), &v1.PageRequest{}), "p:", st.Policies, func(p root.NamedPolicy) string { return p.Name }, strings.Compare)
+	policies, next, err := selectPage(cmp.Or(req.GetPage(), &v1.PageRequest{}), "p:", st.Policies,
+		func(p root.NamedPolicy) string { return p.Name }, strings.Compare)
 	if err != nil {
 		return nil, err
 	}
@@ -248,7 +278,9 @@ func (s *Service) ListPolicies(ctx context.Context, req *v1.ListPoliciesRequest)
 }
 
 // DescribePolicy shows a policy.
-func (s *Service) DescribePolicy(ctx context.Context, req *v1.DescribePolicyRequest) (*v1.DescribePolicyResponse, error) {
+func (s *Service) DescribePolicy(
+	ctx context.Context, req *v1.DescribePolicyRequest,
+) (*v1.DescribePolicyResponse, error) {
 	st, p, err := s.policyOf(ctx, req.GetName())
 	if err != nil {
 		return nil, err
@@ -256,7 +288,8 @@ func (s *Service) DescribePolicy(ctx context.Context, req *v1.DescribePolicyRequ
 	return &v1.DescribePolicyResponse{Policy: policyToProto(st, p)}, nil
 }
 
-// parsePolicyChange parses the settings that a request sets and unsets. It reports all errors together.
+// parsePolicyChange parses the settings that a request sets and unsets. It reports all errors
+// together.
 func parsePolicyChange(name string, set *v1.PolicySettings, unset []string) (root.Settings, error) {
 	to, faults := parseSettings(set)
 	for _, u := range unset {
@@ -289,7 +322,9 @@ func (s *Service) CreatePolicy(ctx context.Context, req *v1.CreatePolicyRequest)
 	if req.GetNonce() != "" {
 		nonce = nonceOf(req.GetName() + "\x00" + req.GetNonce()) // scope the nonce to this policy
 	}
-	if _, err := s.deps.Cluster.UpdatePolicy(ctx, controlplane.PolicyUpdate{Name: req.GetName(), Create: true, Settings: set, Nonce: nonce}); err != nil {
+	if _, err := s.deps.Cluster.UpdatePolicy(ctx, controlplane.PolicyUpdate{
+		Name: req.GetName(), Create: true, Settings: set, Nonce: nonce,
+	}); err != nil {
 		return nil, err
 	}
 	p, err := s.describeChangedPolicy(req.GetName())
@@ -305,7 +340,9 @@ func (s *Service) UpdatePolicy(ctx context.Context, req *v1.UpdatePolicyRequest)
 	if err := s.deps.Buckets.Allow(req.GetSettings().GetTieringBucket()); err != nil {
 		return nil, err
 	}
-	_, err = s.deps.Cluster.UpdatePolicy(ctx, controlplane.PolicyUpdate{Name: req.GetName(), ExpectVersion: req.GetExpectVersion(), Settings: set, Unset: req.GetUnset()})
+	_, err = s.deps.Cluster.UpdatePolicy(ctx, controlplane.PolicyUpdate{
+		Name: req.GetName(), ExpectVersion: req.GetExpectVersion(), Settings: set, Unset: req.GetUnset(),
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -329,7 +366,8 @@ func (s *Service) eachTopic(ctx context.Context, f func(*metadata.Topic)) error 
 	return nil
 }
 
-// DeletePolicy deletes an unused policy, or with force any policy but "default". If a metadata shard is unreadable, the policy counts as in use.
+// DeletePolicy deletes an unused policy, or with force any policy but "default". If a metadata
+// shard is unreadable, the policy counts as in use.
 func (s *Service) DeletePolicy(ctx context.Context, req *v1.DeletePolicyRequest) (*v1.DeletePolicyResponse, error) {
 	_, p, err := s.policyOf(ctx, req.GetName())
 	if err != nil {
@@ -346,7 +384,8 @@ func (s *Service) DeletePolicy(ctx context.Context, req *v1.DeletePolicyRequest)
 			return nil, fmt.Errorf("delete policy %s: topics may be bound to it: %w", p.Name, err)
 		}
 		if n := len(bound); n > 0 {
-			return nil, rpc.Fail(v1.Reason_CONFLICT, nil, "delete policy %s: topics are bound to it: %s (%d in all)", p.Name, strings.Join(bound[:min(n, 10)], ", "), n)
+			return nil, rpc.Fail(v1.Reason_CONFLICT, nil, "delete policy %s: topics are bound to it: %s (%d in all)",
+				p.Name, strings.Join(bound[:min(n, 10)], ", "), n)
 		}
 	}
 	if err := s.deps.Cluster.DeletePolicy(ctx, p.Name, req.GetExpectVersion()); err != nil {
@@ -355,13 +394,16 @@ func (s *Service) DeletePolicy(ctx context.Context, req *v1.DeletePolicyRequest)
 	return &v1.DeletePolicyResponse{}, nil
 }
 
-// PreviewPolicy runs the tiering planner before and after a change, and returns the difference per topic.
+// PreviewPolicy runs the tiering planner before and after a change, and returns the difference per
+// topic.
 func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyRequest) (*v1.PreviewPolicyResponse, error) {
 	set, err := parsePolicyChange(req.GetName(), req.GetSettings(), req.GetUnset())
 	if err != nil {
 		return nil, err
 	}
-	now, next, err := s.deps.Cluster.PreviewPolicy(ctx, controlplane.PolicyUpdate{Name: req.GetName(), Create: req.GetCreate(), Settings: set, Unset: req.GetUnset()})
+	now, next, err := s.deps.Cluster.PreviewPolicy(ctx, controlplane.PolicyUpdate{
+		Name: req.GetName(), Create: req.GetCreate(), Settings: set, Unset: req.GetUnset(),
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -387,7 +429,8 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 	if err != nil {
 		return nil, err
 	}
-	out.Topics, out.NextPageToken, err = selectPage(req.GetPage(), "e:", out.Topics, (*v1.PolicyEffect).GetTopic, strings.Compare)
+	out.Topics, out.NextPageToken, err = selectPage(req.GetPage(), "e:", out.Topics, (*v1.PolicyEffect).GetTopic,
+		strings.Compare)
 	return out, err
 }
 
@@ -413,8 +456,13 @@ func diffPlans(t *metadata.Topic, before, after tiering.Plan) *v1.PolicyEffect {
 		return out
 	}
 	old := steps(before)
-	e := &v1.PolicyEffect{Topic: t.Name, Deleted: &v1.SegmentSum{}, Uploaded: &v1.SegmentSum{}, Evicted: &v1.SegmentSum{}}
-	sums, any := map[tiering.Kind]*v1.SegmentSum{tiering.Advance: e.Deleted, tiering.Upload: e.Uploaded, tiering.Evict: e.Evicted}, false
+	e := &v1.PolicyEffect{
+		Topic: t.Name, Deleted: &v1.SegmentSum{}, Uploaded: &v1.SegmentSum{}, Evicted: &v1.SegmentSum{},
+	}
+	sums := map[tiering.Kind]*v1.SegmentSum{
+		tiering.Advance: e.Deleted, tiering.Upload: e.Uploaded, tiering.Evict: e.Evicted,
+	}
+	any := false
 	for st := range steps(after) {
 		if old[st] {
 			continue

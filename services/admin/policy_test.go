@@ -66,12 +66,18 @@ func TestSettingsRoundTripThroughJSON(t *testing.T) {
 func TestAllInvalidSettingsAreReported(t *testing.T) {
 	some := "some"
 	ftp := "ftp://x"
-	_, err := parsePolicyChange("p", &v1.PolicySettings{Acks: &some, Placement: &some, RetentionMaxAge: &v1.MaxAge{}, RetentionMaxBytes: &v1.MaxBytes{},
-		LocalRetentionMaxAge: &v1.MaxAge{Bound: &v1.MaxAge_Off{}}, TieringBucket: &ftp}, []string{"colour", "acks", "tiering_bucket"})
+	_, err := parsePolicyChange("p", &v1.PolicySettings{
+		Acks: &some, Placement: &some, RetentionMaxAge: &v1.MaxAge{}, RetentionMaxBytes: &v1.MaxBytes{},
+		LocalRetentionMaxAge: &v1.MaxAge{Bound: &v1.MaxAge_Off{}},
+		TieringBucket:        &ftp,
+	}, []string{"colour", "acks", "tiering_bucket"})
 	if err == nil {
 		t.Fatal("taken")
 	}
-	for _, text := range []string{"acks \"some\"", "placement", "retention_max_age: want", "retention_max_bytes: want", "local_retention_max_age: want", "ftp", "colour", "tiering_bucket is both set and unset"} {
+	for _, text := range []string{
+		"acks \"some\"", "placement", "retention_max_age: want", "retention_max_bytes: want",
+		"local_retention_max_age: want", "ftp", "colour", "tiering_bucket is both set and unset",
+	} {
 		if !strings.Contains(err.Error(), text) {
 			t.Errorf("nothing is said of %s: %v", text, err)
 		}
@@ -141,14 +147,25 @@ func TestPreviewExcludesAlreadyPendingWork(t *testing.T) {
 	apply(&metadata.InitVnode{Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{Last: ^uint64(0)}}})
 	apply(&metadata.CreateTopic{Nonce: metadata.Nonce{1}, UID: uid, Name: "t", InitialRanges: 1, Time: 1})
 	for i := range uint32(3) {
-		apply(&metadata.OpenSegment{TopicName: "t", Topic: uid, Range: rid, Seq: i, Base: storage.Offset(10 * i), Nonce: metadata.Nonce{2, byte(i)},
-			Replicas: []storage.BrokerID{7}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 2})
-		apply(&metadata.SealSegment{TopicName: "t", Topic: uid, Segment: storage.SegmentID{Range: rid, Seq: i}, Nonce: metadata.Nonce{3, byte(i)},
-			End: storage.EndBefore(storage.Offset(10*i + 10)), DataBytes: 100, Digest: 1, Votes: []storage.BrokerID{7}, Time: 3, Reason: metadata.SealSize})
+		apply(&metadata.OpenSegment{
+			TopicName: "t", Topic: uid, Range: rid, Seq: i, Base: storage.Offset(10 * i),
+			Nonce: metadata.Nonce{2, byte(i)}, Replicas: []storage.BrokerID{7}, Quorum: 1, ReplicationFactor: 1,
+			PrimaryBoot: 1, Header: []byte("h"), Time: 2,
+		})
+		apply(&metadata.SealSegment{
+			TopicName: "t", Topic: uid, Segment: storage.SegmentID{Range: rid, Seq: i},
+			Nonce: metadata.Nonce{3, byte(i)}, End: storage.EndBefore(storage.Offset(10*i + 10)), DataBytes: 100,
+			Digest: 1, Votes: []storage.BrokerID{7}, Time: 3, Reason: metadata.SealSize,
+		})
 	}
 	topic := m.View().TopicByUID(uid)
 	advance := func(to storage.Offset) tiering.Plan {
-		return tiering.Plan{Actions: []tiering.Action{{Kind: tiering.Advance, Range: rid, Start: to}, {Kind: tiering.Upload, Segment: storage.SegmentID{Range: rid, Seq: 2}}}}
+		return tiering.Plan{
+			Actions: []tiering.Action{
+				{Kind: tiering.Advance, Range: rid, Start: to},
+				{Kind: tiering.Upload, Segment: storage.SegmentID{Range: rid, Seq: 2}},
+			},
+		}
 	}
 	e := diffPlans(topic, advance(10), advance(20))
 	if e.GetDeleted().GetSegments() != 1 || e.GetDeleted().GetBytes() != 100 || e.GetUploaded().GetSegments() != 0 {
@@ -157,13 +174,16 @@ func TestPreviewExcludesAlreadyPendingWork(t *testing.T) {
 	if e := diffPlans(topic, advance(20), advance(20)); e != nil {
 		t.Errorf("no change: %v", e)
 	}
-	if e := diffPlans(topic, tiering.Plan{}, advance(20)); e.GetDeleted().GetSegments() != 2 || e.GetUploaded().GetBytes() != 100 {
+	if e := diffPlans(topic, tiering.Plan{}, advance(20)); e.GetDeleted().GetSegments() != 2 ||
+		e.GetUploaded().GetBytes() != 100 {
 		t.Errorf("all of it: %v", e)
 	}
 }
 
 func TestPolicyDirectoriesMustBeAbsolute(t *testing.T) {
-	for url, ok := range map[string]bool{"dir:/shared": true, "dir:shared": false, "s3://logs?region=eu-central-1": true} {
+	for url, ok := range map[string]bool{
+		"dir:/shared": true, "dir:shared": false, "s3://logs?region=eu-central-1": true,
+	} {
 		if _, faults := parseSettings(&v1.PolicySettings{TieringBucket: &url}); (len(faults) == 0) != ok {
 			t.Errorf("%s: %v", url, faults)
 		}

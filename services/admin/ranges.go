@@ -24,7 +24,8 @@ func (s *Service) SplitRange(ctx context.Context, req *v1.SplitRangeRequest) (*v
 // MergeRanges replaces two sibling ranges with their union.
 func (s *Service) MergeRanges(ctx context.Context, req *v1.MergeRangesRequest) (*v1.MergeRangesResponse, error) {
 	if len(req.GetRanges()) != 2 {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges to merge: want the two halves of one", len(req.GetRanges()))
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges to merge: want the two halves of one",
+			len(req.GetRanges()))
 	}
 	ranges, err := s.replaceRanges(ctx, req.GetTopic(), req.GetRanges()...)
 	if err != nil {
@@ -41,13 +42,18 @@ func (s *Service) replaceRanges(ctx context.Context, name string, named ...strin
 	old := make([]*metadata.Range, len(named))
 	for i, text := range named {
 		if old[i] = findRange(t, text); old[i] == nil {
-			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "topic %s has no range %.120q: see malachi range list %s", t.Name, text, t.Name)
+			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+				"topic %s has no range %.120q: see malachi range list %s", t.Name, text, t.Name)
 		}
 	}
-	slices.SortFunc(old, func(a, b *metadata.Range) int { return int(int64(a.Slice.First()>>32) - int64(b.Slice.First()>>32)) })
+	slices.SortFunc(old, func(a, b *metadata.Range) int {
+		return int(int64(a.Slice.First()>>32) - int64(b.Slice.First()>>32))
+	})
 	if len(old) == 2 {
 		if _, halves := old[0].Slice.MergeWith(old[1].Slice); !halves {
-			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "ranges %d and %d are not the two halves of one: their slices are %s and %s", old[0].ID.Seq, old[1].ID.Seq, old[0].Slice, old[1].Slice)
+			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+				"ranges %d and %d are not the two halves of one: their slices are %s and %s",
+				old[0].ID.Seq, old[1].ID.Seq, old[0].Slice, old[1].Slice)
 		}
 	}
 	ids := make([]storage.RangeID, len(old))
@@ -77,7 +83,8 @@ func (s *Service) replaceRanges(ctx context.Context, name string, named ...strin
 // resizeConcurrency limits the concurrent splits or merges of a resize.
 const resizeConcurrency = 4
 
-// resizeTopic splits and merges until a topic has n equally wide ranges. It replans after each step, so it tolerates concurrent changes.
+// resizeTopic splits and merges until a topic has n equally wide ranges. It replans after each
+// step, so it tolerates concurrent changes.
 func (s *Service) resizeTopic(ctx context.Context, t *metadata.Topic, n int) (*v1.UpdateTopicResponse, error) {
 	out, uid := &v1.UpdateTopicResponse{}, t.UID
 	for {
@@ -114,13 +121,15 @@ func (s *Service) resizeTopic(ctx context.Context, t *metadata.Topic, n int) (*v
 			}
 		}
 		if err != nil && next.MetaVersion == t.MetaVersion { // no progress
-			return nil, fmt.Errorf("resize of topic %s stopped at %d ranges; repeat the request to continue: %w", t.Name, len(t.Owners()), err)
+			return nil, fmt.Errorf("resize of topic %s stopped at %d ranges; repeat the request to continue: %w",
+				t.Name, len(t.Owners()), err)
 		}
 		t = next
 	}
 }
 
-// planResizeStep returns the pairs to merge, or if there are none, the ranges to split. Merging first keeps the range count at or below the larger of its old and new values.
+// planResizeStep returns the pairs to merge, or if there are none, the ranges to split. Merging
+// first keeps the range count at or below the larger of its old and new values.
 func planResizeStep(owners []*metadata.Range, depth uint8) (steps [][]storage.RangeID) {
 	for i, r := range owners {
 		if i > 0 && r.Slice.Depth > depth {
@@ -140,7 +149,8 @@ func planResizeStep(owners []*metadata.Range, depth uint8) (steps [][]storage.Ra
 	return steps
 }
 
-// findRange looks up a range by id, or by sequence number in the newest timeline. It returns nil if there is none.
+// findRange looks up a range by id, or by sequence number in the newest timeline. It returns nil if
+// there is none.
 func findRange(t *metadata.Topic, text string) *metadata.Range {
 	if id, err := storage.ParseRangeID(text); err == nil {
 		return t.Range(id)

@@ -54,7 +54,9 @@ func TestResizeConvergesFromAnyLayout(t *testing.T) {
 				t.Fatalf("seed %d: %d ranges on the way to %d", seed, len(owners), 1<<depth)
 			}
 		}
-		if len(owners) != 1<<depth || slices.ContainsFunc(owners, func(r *metadata.Range) bool { return r.Slice.Depth != depth }) {
+		if len(owners) != 1<<depth || slices.ContainsFunc(owners, func(r *metadata.Range) bool {
+			return r.Slice.Depth != depth
+		}) {
 			t.Fatalf("seed %d: %d ranges, not %d equal ones", seed, len(owners), 1<<depth)
 		}
 	}

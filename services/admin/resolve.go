@@ -34,22 +34,27 @@ func (s *Service) ClearFailed(ctx context.Context, req *v1.ClearFailedRequest) (
 func (s *Service) parseMemberID(ctx context.Context, text string) (storage.BrokerID, error) {
 	id, err := storage.ParseBrokerID(text)
 	if err != nil {
-		return 0, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "broker %.40q: want 16 hex digits: see malachi broker list", text)
+		return 0, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "broker %.40q: want 16 hex digits: see malachi broker list",
+			text)
 	}
 	brokers, err := s.deps.ControlPlane.ReadBrokers(ctx)
 	if err != nil {
 		return 0, fmt.Errorf("broker %s: %w", id, err)
 	}
 	if !slices.ContainsFunc(brokers, func(b root.Broker) bool { return b.ID == id }) {
-		return 0, rpc.Fail(v1.Reason_BROKER_NOT_FOUND, nil, "broker %s is not part of this cluster: see malachi broker list", id)
+		return 0, rpc.Fail(v1.Reason_BROKER_NOT_FOUND, nil,
+			"broker %s is not part of this cluster: see malachi broker list", id)
 	}
 	return id, nil
 }
 
 // ResolveSegment inspects a segment, or accepts the loss of data that no replica holds.
-func (s *Service) ResolveSegment(ctx context.Context, req *v1.ResolveSegmentRequest) (*v1.ResolveSegmentResponse, error) {
+func (s *Service) ResolveSegment(
+	ctx context.Context, req *v1.ResolveSegmentRequest,
+) (*v1.ResolveSegmentResponse, error) {
 	if req.LostFrom != nil && req.GetGiveUp() {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "set either lost_from (for a sealed segment) or give_up (for an open one), not both")
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"set either lost_from (for a sealed segment) or give_up (for an open one), not both")
 	}
 	t, err := s.readTopic(ctx, req.GetTopic())
 	if err != nil {
@@ -57,10 +62,12 @@ func (s *Service) ResolveSegment(ctx context.Context, req *v1.ResolveSegmentRequ
 	}
 	id, err := storage.ParseSegmentID(req.GetSegment())
 	if err != nil {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "segment %.120q: want an id as ListSegments shows it", req.GetSegment())
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "segment %.120q: want an id as ListSegments shows it",
+			req.GetSegment())
 	}
 	if id.Range.Topic != t.UID || t.Segment(id) == nil {
-		return nil, fmt.Errorf("resolve segment %s: topic %s has no such segment: %w", id, t.Name, storage.ErrUnknownSegment)
+		return nil, fmt.Errorf("resolve segment %s: topic %s has no such segment: %w",
+			id, t.Name, storage.ErrUnknownSegment)
 	}
 	var from *storage.Offset
 	if req.LostFrom != nil {

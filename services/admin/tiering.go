@@ -35,10 +35,14 @@ type Restore interface {
 	Source(ctx context.Context, url string, named storage.ClusterID) (storage.ClusterID, error)
 	// CloseSource is called when no restore reads the bucket of a URL any more.
 	CloseSource(ctx context.Context, url string) error
-	Plans(ctx context.Context, url string, cluster storage.ClusterID, want restore.Options) ([]restore.Restorable, error)
+	Plans(
+		ctx context.Context, url string, cluster storage.ClusterID, want restore.Options,
+	) ([]restore.Restorable, error)
 	PoliciesIn(ctx context.Context, url string, cluster storage.ClusterID) ([]manifest.Policy, error)
 	Policies(ctx context.Context, url string, cluster storage.ClusterID) (restore.RestoredPolicies, error)
-	Topic(ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want restore.Options) (restore.Restorable, error)
+	Topic(
+		ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want restore.Options,
+	) (restore.Restorable, error)
 	Adopt(ctx context.Context, topic string, told func(restore.Adopted)) error
 }
 
@@ -46,17 +50,27 @@ type Restore interface {
 func (s *Service) GetTieringStatus(context.Context, *v1.GetTieringStatusRequest) (*v1.GetTieringStatusResponse, error) {
 	st := s.deps.Tier.Status()
 	out := &v1.GetTieringStatusResponse{
-		Paused: s.deps.Tier.Paused(), Clock: st.Clock, WaitingSegments: uint64(st.Waiting), WaitingBytes: st.Bytes, OldestWaiting: durationpb.New(st.Oldest),
-		StoredSegments: uint64(st.Tiered), StoredBytes: st.TieredBytes, MissingObjects: uint64(st.Missing),
+		Paused:          s.deps.Tier.Paused(),
+		Clock:           st.Clock,
+		WaitingSegments: uint64(st.Waiting),
+		WaitingBytes:    st.Bytes,
+		OldestWaiting:   durationpb.New(st.Oldest),
+		StoredSegments:  uint64(st.Tiered),
+		StoredBytes:     st.TieredBytes,
+		MissingObjects:  uint64(st.Missing),
 	}
 	for _, b := range st.Buckets {
-		out.Buckets = append(out.Buckets, &v1.BucketStatus{Url: b.URL, Failing: b.Failing, Fault: b.Fault, ReadFault: b.ReadFault, BytesRead: uint64(b.Cold.Fetched)})
+		out.Buckets = append(out.Buckets, &v1.BucketStatus{
+			Url: b.URL, Failing: b.Failing, Fault: b.Fault, ReadFault: b.ReadFault, BytesRead: uint64(b.Cold.Fetched),
+		})
 	}
 	return out, nil
 }
 
 // SetTieringPaused stops or resumes uploads, evictions and retention.
-func (s *Service) SetTieringPaused(ctx context.Context, req *v1.SetTieringPausedRequest) (*v1.SetTieringPausedResponse, error) {
+func (s *Service) SetTieringPaused(
+	ctx context.Context, req *v1.SetTieringPausedRequest,
+) (*v1.SetTieringPausedResponse, error) {
 	if err := s.deps.ControlPlane.PauseTiering(ctx, req.GetPaused()); err != nil {
 		return nil, err
 	}
@@ -74,11 +88,15 @@ func (s *Service) MoveBucket(ctx context.Context, req *v1.MoveBucketRequest) (*v
 	if err := s.deps.Buckets.Allow(req.GetTo()); err != nil {
 		return nil, err
 	}
-	did, err := s.deps.Tier.MoveBucket(ctx, tier.Move{From: req.GetFrom(), To: req.GetTo(), DryRun: req.GetDryRun(), WithoutMissing: req.GetWithoutMissing()})
+	did, err := s.deps.Tier.MoveBucket(ctx, tier.Move{
+		From: req.GetFrom(), To: req.GetTo(), DryRun: req.GetDryRun(), WithoutMissing: req.GetWithoutMissing(),
+	})
 	if err != nil {
 		return nil, err
 	}
-	return &v1.MoveBucketResponse{Segments: uint64(did.Segments), Bytes: did.Bytes, Missing: objectSum(did.Missing), Moved: did.Done}, nil
+	return &v1.MoveBucketResponse{
+		Segments: uint64(did.Segments), Bytes: did.Bytes, Missing: objectSum(did.Missing), Moved: did.Done,
+	}, nil
 }
 
 // ReclaimBucket takes a bucket back from a clone of this cluster.
@@ -99,7 +117,8 @@ func (s *Service) FlushTopic(ctx context.Context, req *v1.FlushTopicRequest) (*v
 	}
 	err := s.deps.Tier.FlushTo(ctx, req.GetTopic(), req.GetCursor(), nil)
 	if early, ok := errors.AsType[*tier.UnfinishedError](err); ok {
-		return nil, rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"cursor": early.Cursor}, "%s", storage.Text(early))
+		return nil, rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"cursor": early.Cursor},
+			"%s", storage.Text(early))
 	}
 	if err != nil {
 		return nil, err
@@ -115,8 +134,10 @@ func (s *Service) SweepBuckets(ctx context.Context, req *v1.SweepBucketsRequest)
 	}
 	out := &v1.SweepBucketsResponse{}
 	for _, b := range swept {
-		out.Buckets = append(out.Buckets, &v1.BucketSweep{Bucket: b.Bucket, Live: objectSum(b.Live), Removed: objectSum(b.Removed), Waiting: objectSum(b.Waiting),
-			Unknown: objectSum(b.Unknown), Strange: objectSum(b.Strange), Failed: objectSum(b.Failed), Fault: b.Fault})
+		out.Buckets = append(out.Buckets, &v1.BucketSweep{
+			Bucket: b.Bucket, Live: objectSum(b.Live), Removed: objectSum(b.Removed), Waiting: objectSum(b.Waiting),
+			Unknown: objectSum(b.Unknown), Strange: objectSum(b.Strange), Failed: objectSum(b.Failed), Fault: b.Fault,
+		})
 	}
 	return out, nil
 }
@@ -136,7 +157,8 @@ type source struct {
 	reads   *sourceLeases
 }
 
-// withRestoreSource opens the source of a request, calls read, and then releases all buckets opened for it.
+// withRestoreSource opens the source of a request, calls read, and then releases all buckets opened
+// for it.
 func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, read func(source) error) (err error) {
 	var of source
 	if err := validateBucketURL(from); err != nil {
@@ -171,7 +193,12 @@ func (s *Service) withRestoreSource(ctx context.Context, from, cluster string, r
 // PlanRestore lists what can be restored from a bucket.
 func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (*v1.PlanRestoreResponse, error) {
 	out := &v1.PlanRestoreResponse{}
-	want := restore.Options{Topic: req.GetTopic(), WithoutPolicies: req.GetWithoutPolicies(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow}
+	want := restore.Options{
+		Topic:              req.GetTopic(),
+		WithoutPolicies:    req.GetWithoutPolicies(),
+		WithoutUnreachable: req.GetWithoutUnreachable(),
+		Allow:              s.deps.Buckets.Allow,
+	}
 	size := 0
 	if req.GetPage() != nil { // each topic costs reads of the bucket, so those of other pages are not planned
 		var after string
@@ -211,18 +238,28 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 }
 
 func restorableToProto(r restore.Restorable) *v1.RestorableTopic {
-	out := &v1.RestorableTopic{Uid: r.UID.String(), Name: r.Name, NotRestorable: r.Why, Deleted: r.Deleted, Note: r.Note, Kept: r.Kept}
+	out := &v1.RestorableTopic{
+		Uid: r.UID.String(), Name: r.Name, NotRestorable: r.Why, Deleted: r.Deleted, Note: r.Note, Kept: r.Kept,
+	}
 	if p := r.Plan; p != nil {
-		out.Name, out.Segments, out.Records, out.Bytes, out.Groups = p.State.Name, uint64(p.Segments), p.Offsets, p.Bytes, uint64(len(p.Groups))
+		out.Name = p.State.Name
+		out.Segments = uint64(p.Segments)
+		out.Records = p.Offsets
+		out.Bytes = p.Bytes
+		out.Groups = uint64(len(p.Groups))
 		for _, h := range p.Holes {
-			out.Holes = append(out.Holes, &v1.RestoreHole{Range: h.Range.String(), From: uint64(h.From), To: uint64(h.To), Why: h.Why})
+			out.Holes = append(out.Holes, &v1.RestoreHole{
+				Range: h.Range.String(), From: uint64(h.From), To: uint64(h.To), Why: h.Why,
+			})
 		}
 	}
 	return out
 }
 
 // RestorePolicies restores the policies from a bucket.
-func (s *Service) RestorePolicies(ctx context.Context, req *v1.RestorePoliciesRequest) (*v1.RestorePoliciesResponse, error) {
+func (s *Service) RestorePolicies(
+	ctx context.Context, req *v1.RestorePoliciesRequest,
+) (*v1.RestorePoliciesResponse, error) {
 	out := &v1.RestorePoliciesResponse{}
 	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
 		if err := s.allowPolicies(ctx, from); err != nil {
@@ -270,7 +307,12 @@ func (s *Service) RestoreTopic(ctx context.Context, req *v1.RestoreTopicRequest)
 	}
 	out := &v1.RestoreTopicResponse{}
 	return out, s.withRestoreSource(ctx, req.GetFrom(), req.GetCluster(), func(from source) error {
-		want := restore.Options{As: req.GetAs(), WithoutUnreachable: req.GetWithoutUnreachable(), Allow: s.deps.Buckets.Allow, OnOpen: from.reads.acquireSource}
+		want := restore.Options{
+			As:                 req.GetAs(),
+			WithoutUnreachable: req.GetWithoutUnreachable(),
+			Allow:              s.deps.Buckets.Allow,
+			OnOpen:             from.reads.acquireSource,
+		}
 		r, err := s.deps.Restore.Topic(ctx, from.url, from.cluster, uid, want)
 		if err != nil {
 			return flattenAllowError(fmt.Errorf("restore topic %s from %s: %w", uid, req.GetFrom(), err))
@@ -286,7 +328,9 @@ func (s *Service) AdoptTopic(ctx context.Context, req *v1.AdoptTopicRequest) (*v
 		return nil, err
 	}
 	out := &v1.AdoptTopicResponse{}
-	err := s.deps.Restore.Adopt(ctx, req.GetTopic(), func(a restore.Adopted) { out.Segments, out.Bytes = uint64(a.Segments), a.Bytes })
+	err := s.deps.Restore.Adopt(ctx, req.GetTopic(), func(a restore.Adopted) {
+		out.Segments, out.Bytes = uint64(a.Segments), a.Bytes
+	})
 	if err != nil {
 		return nil, err
 	}

@@ -63,7 +63,8 @@ type ViewDeps struct {
 	Logger  *slog.Logger
 }
 
-// ClusterView collects the live state that the metadata does not hold, from this broker and its peers. It implements Peers and Local, and is safe for concurrent use.
+// ClusterView collects the live state that the metadata does not hold, from this broker and its
+// peers. It implements Peers and Local, and is safe for concurrent use.
 type ClusterView struct{ deps ViewDeps }
 
 // NewClusterView returns a view. It does no I/O.
@@ -125,12 +126,19 @@ func (cv *ClusterView) TopicName(uid storage.TopicUID) string {
 func (cv *ClusterView) Copies() *v1.Copies {
 	s := cv.deps.Repair.CountUnderReplicated(false)
 	return &v1.Copies{
-		ShortSegments: int64(s.Segments), MissingBytes: s.Missing, Coming: int64(s.Incoming), ComingBytes: s.IncomingBytes, ShortOpen: int64(s.Open),
+		ShortSegments: int64(s.Segments),
+		MissingBytes:  s.Missing,
+		Coming:        int64(s.Incoming),
+		ComingBytes:   s.IncomingBytes,
+		ShortOpen:     int64(s.Open),
 	}
 }
 
-// AllBlocked collects the blocked ranges from all online brokers. It also returns the shards without a report, so that a shard without a quorum does not appear healthy.
-func (cv *ClusterView) AllBlocked(ctx context.Context) (blocked map[storage.RangeID]string, unanswered []int32, err error) {
+// AllBlocked collects the blocked ranges from all online brokers. It also returns the shards
+// without a report, so that a shard without a quorum does not appear healthy.
+func (cv *ClusterView) AllBlocked(
+	ctx context.Context,
+) (blocked map[storage.RangeID]string, unanswered []int32, err error) {
 	ctx, cancel := context.WithTimeout(ctx, blockedTimeout)
 	defer cancel()
 	before := cv.vnodeLeaders()
@@ -156,8 +164,11 @@ func (cv *ClusterView) AllBlocked(ctx context.Context) (blocked map[storage.Rang
 	return blocked, listUnreportedShards(cv.deps.ControlPlane.Vnodes(), led, before, cv.vnodeLeaders(), answered), nil
 }
 
-// listUnreportedShards returns the shards that have no quorum, or whose leader changed or did not respond.
-func listUnreportedShards(vnodes []uint32, led map[uint32]bool, before, after map[uint32]storage.BrokerID, answered map[storage.BrokerID]bool) (out []int32) {
+// listUnreportedShards returns the shards that have no quorum, or whose leader changed or did not
+// respond.
+func listUnreportedShards(
+	vnodes []uint32, led map[uint32]bool, before, after map[uint32]storage.BrokerID, answered map[storage.BrokerID]bool,
+) (out []int32) {
 	for _, v := range vnodes {
 		leader := before[v]
 		if !led[v] || leader == 0 || leader != after[v] || !answered[leader] {
@@ -233,7 +244,9 @@ func (cv *ClusterView) States(ctx context.Context) map[storage.BrokerID]State {
 	out := map[storage.BrokerID]State{cv.deps.Self: cv.deps.State()}
 	var mu sync.Mutex
 	cv.callLivePeers(func(id storage.BrokerID, c *connect.Client) {
-		res, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(cv.deps.Self)})
+		res, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{
+			Broker: uint64(cv.deps.Self),
+		})
 		if err != nil || storage.BrokerID(res.GetBroker()) != id {
 			return // its state stays unknown
 		}
@@ -260,7 +273,9 @@ func (cv *ClusterView) ClearFailed(ctx context.Context, id storage.BrokerID) err
 }
 
 // Resolve calls repair.Service.Resolve and converts the result for the API.
-func (cv *ClusterView) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
+func (cv *ClusterView) Resolve(
+	ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool,
+) (Resolution, error) {
 	res, err := cv.deps.Repair.Resolve(ctx, id, lostFrom, giveUp)
 	if err != nil {
 		return Resolution{}, err

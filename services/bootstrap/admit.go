@@ -40,8 +40,10 @@ func (a admitter) Admit(ctx context.Context, n discovery.Applicant) (discovery.A
 	if n.Start.Ops != "" {
 		addresses["ops"] = n.Start.Ops
 	}
-	admitted, err := a.registry.Admit(ctx, controlplane.AdmitRequest{Broker: n.Broker, Addresses: addresses, Attributes: n.Attributes, Level: n.Level,
-		Boot: n.Start.Boot, JournalGroup: n.Start.JournalGroup, Start: n.Start.Nonce})
+	admitted, err := a.registry.Admit(ctx, controlplane.AdmitRequest{
+		Broker: n.Broker, Addresses: addresses, Attributes: n.Attributes, Level: n.Level,
+		Boot: n.Start.Boot, JournalGroup: n.Start.JournalGroup, Start: n.Start.Nonce,
+	})
 	if err != nil {
 		return discovery.Admission{}, err
 	}
@@ -50,21 +52,26 @@ func (a admitter) Admit(ctx context.Context, n discovery.Applicant) (discovery.A
 		if r.ID == n.Broker {
 			out.Boot, out.JournalGroup = r.Boot, r.JournalGroup
 		}
-		out.Known = append(out.Known, discovery.Known{Broker: r.ID, RPC: r.Addresses["rpc"], Raft: r.Addresses["raft"], Gossip: r.Addresses["gossip"]})
+		out.Known = append(out.Known, discovery.Known{
+			Broker: r.ID, RPC: r.Addresses["rpc"], Raft: r.Addresses["raft"], Gossip: r.Addresses["gossip"],
+		})
 	}
 	return out, nil
 }
 
-// rejectClone rejects a broker whose id still responds at a different registered address, which means that its data directory is a clone.
+// rejectClone rejects a broker whose id still responds at a different registered address, which
+// means that its data directory is a clone.
 func (a admitter) rejectClone(ctx context.Context, n discovery.Applicant) error {
 	known, _ := a.registry.CachedState().Broker(n.Broker)
 	at := known.Addresses["rpc"]
 	if at == "" || at == n.RPC {
 		return nil
 	}
-	res, err := intrav1connect.NewClusterServiceClient(a.peers.At(at)).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(a.self)})
+	res, err := intrav1connect.NewClusterServiceClient(a.peers.At(at)).Hello(ctx,
+		&intrav1.HelloRequest{Broker: uint64(a.self)})
 	if err == nil && storage.BrokerID(res.GetBroker()) == n.Broker {
-		return fmt.Errorf("clone_or_rollback: broker %s is running at %s, so the data directory at %s is a clone: %w", n.Broker, at, n.RPC, storage.ErrDataDirRefused)
+		return fmt.Errorf("clone_or_rollback: broker %s is running at %s, so the data directory at %s is a clone: %w",
+			n.Broker, at, n.RPC, storage.ErrDataDirRefused)
 	}
 	return nil
 }

@@ -1,10 +1,14 @@
 // Package bootstrap establishes which cluster a broker belongs to, and that it may start.
 //
-//   - A broker with an empty data directory bootstraps a cluster or joins one. Package discovery decides which, and bucket.go checks the bucket for an existing cluster first.
-//   - On every start, verify.go has the other brokers confirm that the data directory is not a clone, a rollback or that of a removed broker.
-//   - admit.go is the other side of both requests, and peers.go has the identity checks between brokers.
+//   - A broker with an empty data directory bootstraps a cluster or joins one. Package discovery
+//     decides which, and bucket.go checks the bucket for an existing cluster first.
+//   - On every start, verify.go has the other brokers confirm that the data directory is not a
+//     clone, a rollback or that of a removed broker.
+//   - admit.go is the other side of both requests, and peers.go has the identity checks between
+//     brokers.
 //
-// The result is durable in the marker of the data directory. After a crash, the next start repeats the procedure. No goroutine outlives a call.
+// The result is durable in the marker of the data directory. After a crash, the next start repeats
+// the procedure. No goroutine outlives a call.
 package bootstrap
 
 import (
@@ -23,7 +27,8 @@ import (
 
 // Config holds the settings of a Node.
 type Config struct {
-	// Config holds the identity, the advertised addresses and the bootstrap settings. New sets Member.
+	// Config holds the identity, the advertised addresses and the bootstrap settings. New sets
+	// Member.
 	discovery.Config
 	Boot storage.Boot
 	// Bucket is the URL of the default bucket, or empty.
@@ -32,7 +37,8 @@ type Config struct {
 	MutualTLS *transport.Files
 }
 
-// Deps are the collaborators of a Node. BootstrapOrJoin calls neither Addresses nor KnownPeers, so both may depend on gossip.
+// Deps are the collaborators of a Node. BootstrapOrJoin calls neither Addresses nor KnownPeers, so
+// both may depend on gossip.
 type Deps struct {
 	Dir   *datadir.Dir
 	Peers *rpc.Peers
@@ -45,9 +51,11 @@ type Deps struct {
 	Logger *slog.Logger
 }
 
-// Node is a broker in its role as a prospective or current cluster member. It is safe for concurrent use.
+// Node is a broker in its role as a prospective or current cluster member. It is safe for
+// concurrent use.
 type Node struct {
-	// Discovery implements intrav1connect.ClusterServiceHandler. It must be served before BootstrapOrJoin is called.
+	// Discovery implements intrav1connect.ClusterServiceHandler. It must be served before
+	// BootstrapOrJoin is called.
 	Discovery *discovery.Service
 
 	cfg    Config
@@ -59,7 +67,9 @@ type Node struct {
 func New(cfg Config, deps Deps) (_ *Node, err error) {
 	n := &Node{cfg: cfg, deps: deps, marker: marker{deps.Dir}}
 	n.cfg.Member = IsMember(deps.Dir)
-	d := discovery.Deps{Logger: deps.Logger, Marker: n.marker, Dial: deps.Peers.At, Command: n.formatInitCommand, State: deps.State}
+	d := discovery.Deps{
+		Logger: deps.Logger, Marker: n.marker, Dial: deps.Peers.At, Command: n.formatInitCommand, State: deps.State,
+	}
 	if cfg.Bucket != "" {
 		d.ListBucketClusters = n.listBucketClusters
 	}
@@ -72,10 +82,12 @@ func New(cfg Config, deps Deps) (_ *Node, err error) {
 // IsMember reports whether a data directory belongs to a cluster.
 func IsMember(dir *datadir.Dir) bool { return !marker{dir}.Cluster().IsZero() }
 
-// BootstrapOrJoin blocks until the broker durably belongs to a cluster: that of its data directory, a new one, or one that it joins.
+// BootstrapOrJoin blocks until the broker durably belongs to a cluster: that of its data directory,
+// a new one, or one that it joins.
 func (n *Node) BootstrapOrJoin(ctx context.Context) (discovery.Outcome, error) {
 	if n.AwaitsInit() {
-		n.deps.Logger.WarnContext(ctx, "this broker belongs to no cluster: waiting for cluster init, because bootstrap, bootstrap_expect and join are unset", "command", n.formatInitCommand("", false))
+		n.deps.Logger.WarnContext(ctx, "this broker belongs to no cluster: waiting for cluster init, "+
+			"because bootstrap, bootstrap_expect and join are unset", "command", n.formatInitCommand("", false))
 	}
 	out, err := n.Discovery.Discover(ctx)
 	if err != nil {
@@ -102,11 +114,13 @@ func (n *Node) AwaitsInit() bool {
 	return !n.cfg.Alone && n.cfg.Expect == 0 && len(n.cfg.Seeds) == 0 && n.marker.Cluster().IsZero()
 }
 
-// formatInitCommand returns a `cluster init` command line that works on this machine. An empty address means this broker.
+// formatInitCommand returns a `cluster init` command line that works on this machine. An empty
+// address means this broker.
 func (n *Node) formatInitCommand(address string, ignoreUnreachable bool) string {
 	words := []string{"malachi", "cluster", "init"}
 	if n.cfg.MutualTLS != nil {
-		words = append(words, "--tls-cert", n.cfg.MutualTLS.Cert, "--tls-key", n.cfg.MutualTLS.Key, "--tls-ca", n.cfg.MutualTLS.CA)
+		words = append(words, "--tls-cert", n.cfg.MutualTLS.Cert, "--tls-key", n.cfg.MutualTLS.Key,
+			"--tls-ca", n.cfg.MutualTLS.CA)
 	}
 	if ignoreUnreachable {
 		words = append(words, "--ignore-unreachable")

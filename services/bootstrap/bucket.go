@@ -44,7 +44,8 @@ func (n *Node) listBucketClusters(ctx context.Context) (out []discovery.BucketCl
 		switch {
 		case err == nil, errors.Is(err, objectstore.ErrNotFound): // a cluster of an older build records none
 		case errors.Is(err, storage.ErrCorrupt), errors.Is(err, storage.ErrNewerFormat):
-			n.deps.Logger.WarnContext(ctx, "the bucket has an unreadable broker list for a cluster; not querying its brokers", "cluster", c.String(), "error", err)
+			n.deps.Logger.WarnContext(ctx, "the bucket has an unreadable broker list for a cluster; "+
+				"not querying its brokers", "cluster", c.String(), "error", err)
 		default:
 			return nil, err
 		}
@@ -54,13 +55,15 @@ func (n *Node) listBucketClusters(ctx context.Context) (out []discovery.BucketCl
 	return out, nil
 }
 
-// onLoopback reports whether an address is a loopback address. The brokers of a cluster are either all on loopback or none is, so addresses of the other kind cannot be peers.
+// onLoopback reports whether an address is a loopback address. The brokers of a cluster are either
+// all on loopback or none is, so addresses of the other kind cannot be peers.
 func onLoopback(address string) bool {
 	host, _, err := net.SplitHostPort(address)
 	return err == nil && transport.IsLoopback(host)
 }
 
-// OpenBucketReadOnly opens a bucket without creating it. It returns objectstore.ErrNoBucket if there is none.
+// OpenBucketReadOnly opens a bucket without creating it. It returns objectstore.ErrNoBucket if
+// there is none.
 func OpenBucketReadOnly(ctx context.Context, url string) (*bucketurl.Bucket, error) {
 	url, err := bucketurl.ReadOnly(url)
 	if err != nil {
@@ -73,10 +76,12 @@ func OpenBucketReadOnly(ctx context.Context, url string) (*bucketurl.Bucket, err
 	return b, err
 }
 
-// warnOfOtherClusters logs the clusters that used the bucket before this bootstrap. One of them may hold data that this broker has lost.
+// warnOfOtherClusters logs the clusters that used the bucket before this bootstrap. One of them may
+// hold data that this broker has lost.
 func (n *Node) warnOfOtherClusters(others []discovery.BucketCluster) {
 	for _, r := range others {
-		n.deps.Logger.Warn("the bucket holds another cluster with no reachable broker: its topics can be restored into this one", "cluster", r.Cluster.String(),
+		n.deps.Logger.Warn("the bucket holds another cluster with no reachable broker: "+
+			"its topics can be restored into this one", "cluster", r.Cluster.String(),
 			"command", fmt.Sprintf("malachi restore --from '%s' --cluster %s --plan", n.cfg.Bucket, r.Cluster))
 	}
 }

@@ -44,6 +44,10 @@ func (m marker) Bootstrap() (storage.ClusterID, error) {
 func (m marker) Join(id storage.ClusterID) error { return m.setCluster(id, false) }
 
 func (m marker) setCluster(id storage.ClusterID, founding bool) error {
-	_, err := m.dir.Update(func(m *datadir.Marker) { m.Cluster, m.Founding, m.Joining = id.String(), founding, !founding })
+	_, err := m.dir.Update(func(m *datadir.Marker) {
+		m.Cluster = id.String()
+		m.Founding = founding
+		m.Joining = !founding
+	})
 	return err
 }

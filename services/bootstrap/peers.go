@@ -24,7 +24,8 @@ type RaftReplicas interface {
 	Numbers(context.Context, storage.BrokerID) (reconciler.Assignment, error)
 }
 
-// RaftGroupServer implements intrav1connect.GroupServiceHandler, which is about Raft groups, not consumer groups.
+// RaftGroupServer implements intrav1connect.GroupServiceHandler, which is about Raft groups, not
+// consumer groups.
 type RaftGroupServer struct {
 	Self     storage.BrokerID
 	Replicas RaftReplicas
@@ -48,20 +49,27 @@ func (s RaftGroupServer) Numbers(ctx context.Context, req *intrav1.NumbersReques
 	return &intrav1.NumbersResponse{Removed: told.Removed, Numbers: told.Numbers}, nil
 }
 
-// ProbeRaftReplica checks a broker's replica of a Raft group and returns the broker's boot. It fails if a different broker responds at the address. For an older version it checks only the identity, and returns 0.
-func (n *Node) ProbeRaftReplica(ctx context.Context, id storage.BrokerID, group uint64, number uint32) (storage.Boot, error) {
+// ProbeRaftReplica checks a broker's replica of a Raft group and returns the broker's boot. It
+// fails if a different broker responds at the address. For an older version it checks only the
+// identity, and returns 0.
+func (n *Node) ProbeRaftReplica(
+	ctx context.Context, id storage.BrokerID, group uint64, number uint32,
+) (storage.Boot, error) {
 	c, err := n.deps.Peers.Client(id)
 	if err != nil {
 		return 0, err
 	}
-	res, err := intrav1connect.NewGroupServiceClient(c).Replica(ctx, &intrav1.ReplicaRequest{Group: group, Number: number})
+	res, err := intrav1connect.NewGroupServiceClient(c).Replica(ctx, &intrav1.ReplicaRequest{
+		Group: group, Number: number,
+	})
 	switch {
 	case isUnimplemented(err):
 		return 0, n.ProbeBroker(ctx, id)
 	case err != nil:
 		return 0, rpc.PeerCallError(ctx, id, err)
 	case storage.BrokerID(res.GetBroker()) != id || res.GetBoot() == 0:
-		return 0, fmt.Errorf("broker %s responds at the address of broker %s: %w", storage.BrokerID(res.GetBroker()), id, storage.ErrUnavailable)
+		return 0, fmt.Errorf("broker %s responds at the address of broker %s: %w",
+			storage.BrokerID(res.GetBroker()), id, storage.ErrUnavailable)
 	}
 	return storage.Boot(res.GetBoot()), nil
 }
@@ -75,8 +83,11 @@ func isUnimplemented(err error) bool {
 // peerTimeout keeps an unresponsive peer from blocking the caller.
 const peerTimeout = time.Second
 
-// callAllPeers calls f concurrently for every configured or previously seen peer address, and waits for all calls.
-func (n *Node) callAllPeers(ctx context.Context, patience time.Duration, f func(ctx context.Context, at string, c *connect.Client)) {
+// callAllPeers calls f concurrently for every configured or previously seen peer address, and waits
+// for all calls.
+func (n *Node) callAllPeers(
+	ctx context.Context, patience time.Duration, f func(ctx context.Context, at string, c *connect.Client),
+) {
 	self := n.cfg.RPC
 	addresses := slices.Concat(n.cfg.Seeds, n.cfg.List, n.deps.KnownPeers())
 	slices.Sort(addresses)
@@ -94,14 +105,16 @@ func (n *Node) callAllPeers(ctx context.Context, patience time.Duration, f func(
 // identifyPeer returns the peer's identity, or nil if it is unreachable or in another cluster.
 func (n *Node) identifyPeer(ctx context.Context, c *connect.Client) *intrav1.HelloResponse {
 	cluster := n.marker.Cluster()
-	hello, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx, &intrav1.HelloRequest{Broker: uint64(n.cfg.Self)})
+	hello, err := intrav1connect.NewClusterServiceClient(c).Hello(ctx,
+		&intrav1.HelloRequest{Broker: uint64(n.cfg.Self)})
 	if err != nil || !bytes.Equal(hello.GetClusterId(), cluster[:]) {
 		return nil
 	}
 	return hello
 }
 
-// FetchReplicaNumbers asks all peers for this broker's replica number in each Raft group. Numbers never decrease, so the highest wins.
+// FetchReplicaNumbers asks all peers for this broker's replica number in each Raft group. Numbers
+// never decrease, so the highest wins.
 func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Assignment, error) {
 	var mu sync.Mutex // guards the next two variables
 	told, answers := reconciler.Assignment{Numbers: map[uint64]uint32{}}, 0
@@ -109,7 +122,8 @@ func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Assignment, 
 		if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
 			return
 		}
-		res, err := intrav1connect.NewGroupServiceClient(c).Numbers(ctx, &intrav1.NumbersRequest{Broker: uint64(n.cfg.Self)})
+		res, err := intrav1connect.NewGroupServiceClient(c).Numbers(ctx,
+			&intrav1.NumbersRequest{Broker: uint64(n.cfg.Self)})
 		if err != nil {
 			return
 		}
@@ -127,7 +141,8 @@ func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Assignment, 
 	return told, nil
 }
 
-// ProbeBroker checks by RPC that a broker is running. It fails if a different broker, such as one with a new disk, responds at the address.
+// ProbeBroker checks by RPC that a broker is running. It fails if a different broker, such as one
+// with a new disk, responds at the address.
 func (n *Node) ProbeBroker(ctx context.Context, id storage.BrokerID) error {
 	c, err := n.deps.Peers.Client(id)
 	if err != nil {

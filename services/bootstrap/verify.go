@@ -18,7 +18,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Peers that accept a connection but do not respond are retried with a doubling timeout, for 14 s in total. The first timeout exceeds the dial timeout, so that a failed connection does not count as a hang.
+// Peers that accept a connection but do not respond are retried with a doubling timeout, for 14 s
+// in total. The first timeout exceeds the dial timeout, so that a failed connection does not count
+// as a hang.
 const (
 	firstVerifyTimeout = 2 * peerTimeout
 	maxVerifyTimeout   = 4 * firstVerifyTimeout
@@ -31,13 +33,18 @@ type verification struct {
 	registered bool // and has registered its nonce
 	timedOut   bool // a peer is listening but did not respond
 	err        error
-	// legacyErr is the objection of an older version without nonces. The registration that it sees may be this very start.
+	// legacyErr is the objection of an older version without nonces. The registration that it sees
+	// may be this very start.
 	legacyErr error
 }
 
-// VerifyStart asks the cluster whether this broker was removed, whether its Raft replicas were replaced, and whether its disk is the registered one. The peer also registers the start. Call it before opening the Raft log: a clone would acknowledge Raft messages in the original's name, which crashes the original and breaks its promises.
+// VerifyStart asks the cluster whether this broker was removed, whether its Raft replicas were
+// replaced, and whether its disk is the registered one. The peer also registers the start. Call it
+// before opening the Raft log: a clone would acknowledge Raft messages in the original's name,
+// which crashes the original and breaks its promises.
 //
-// If no peer can verify, as when all brokers start together, the start continues. The groups may need this broker for their quorum, and the root group verifies it as soon as it has one.
+// If no peer can verify, as when all brokers start together, the start continues. The groups may
+// need this broker for their quorum, and the root group verifies it as soon as it has one.
 func (n *Node) VerifyStart(ctx context.Context) (generation uint32, err error) {
 	for patience := firstVerifyTimeout; ; patience *= 2 {
 		j := n.verifyWithAll(ctx, patience)
@@ -54,18 +61,23 @@ func (n *Node) verifyWithAll(ctx context.Context, patience time.Duration) (j ver
 		one := n.verifyWithPeer(ctx, at, c, strings.Fields(m.GivenUp), m.Proof)
 		mu.Lock()
 		defer mu.Unlock()
-		j.accepted, j.timedOut, j.generation = j.accepted || one.accepted, j.timedOut || one.timedOut, max(j.generation, one.generation)
+		j.accepted = j.accepted || one.accepted
+		j.timedOut = j.timedOut || one.timedOut
+		j.generation = max(j.generation, one.generation)
 		j.registered = j.registered || one.registered
 		j.err, j.legacyErr = cmp.Or(j.err, one.err), cmp.Or(j.legacyErr, one.legacyErr)
 	})
-	if j.err == nil && !j.registered && (!j.timedOut || patience >= maxVerifyTimeout) { // an unresponsive peer may have registered it
+	if j.err == nil && !j.registered && (!j.timedOut || patience >= maxVerifyTimeout) {
+		// An unresponsive peer may have registered it.
 		j.err = j.legacyErr
 	}
 	return j
 }
 
 // verifyWithPeer verifies this start with the broker at one address.
-func (n *Node) verifyWithPeer(ctx context.Context, at string, c *connect.Client, givenUp []string, proof uint64) verification {
+func (n *Node) verifyWithPeer(
+	ctx context.Context, at string, c *connect.Client, givenUp []string, proof uint64,
+) verification {
 	refused := func(format string, args ...any) verification {
 		return verification{err: fmt.Errorf("%w: %s", storage.ErrDataDirRefused, fmt.Sprintf(format, args...))}
 	}
@@ -79,7 +91,8 @@ func (n *Node) verifyWithPeer(ctx context.Context, at string, c *connect.Client,
 	case who == n.cfg.Self:
 		return verification{}
 	case slices.Contains(givenUp, who.String()):
-		return refused("broker %s is running at %s, but a cluster recovery declared it lost: stop it and empty its data directory, then start this broker", who, at)
+		return refused("broker %s is running at %s, but a cluster recovery declared it lost: "+
+			"stop it and empty its data directory, then start this broker", who, at)
 	}
 	return n.registerStart(ctx, c, proof)
 }
@@ -88,23 +101,36 @@ func (n *Node) verifyWithPeer(ctx context.Context, at string, c *connect.Client,
 func (n *Node) registerStart(ctx context.Context, c *connect.Client, proof uint64) verification {
 	addresses := n.deps.Addresses()
 	res, err := intrav1connect.NewClusterServiceClient(c).Join(ctx, &intrav1.JoinRequest{
-		Broker: uint64(n.cfg.Self), RpcAddress: addresses["rpc"], RaftAddress: addresses["raft"], ApiAddress: addresses["api"], GossipAddress: addresses["gossip"],
-		OpsAddress: addresses["ops"], Level: uint32(storage.CurrentLevel), Attributes: n.cfg.Attributes,
-		Boot: uint64(n.cfg.Boot), JournalGroup: proof, Start: n.cfg.Start[:],
+		Broker:        uint64(n.cfg.Self),
+		RpcAddress:    addresses["rpc"],
+		RaftAddress:   addresses["raft"],
+		ApiAddress:    addresses["api"],
+		GossipAddress: addresses["gossip"],
+		OpsAddress:    addresses["ops"],
+		Level:         uint32(storage.CurrentLevel),
+		Attributes:    n.cfg.Attributes,
+		Boot:          uint64(n.cfg.Boot),
+		JournalGroup:  proof,
+		Start:         n.cfg.Start[:],
 	})
 	switch {
 	case err != nil:
 		return verification{timedOut: ctx.Err() != nil}
 	case res.GetRefused() != "":
 		return verification{err: fmt.Errorf("%w: %.300s", storage.ErrDataDirRefused, res.GetRefused())}
-	case !res.GetRegistered() && (uint64(n.cfg.Boot) <= res.GetRegisteredBoot() || proof < res.GetRegisteredGroup()): // an older version, which does not register starts
-		return verification{legacyErr: fmt.Errorf("%w: clone_or_rollback: this disk has boot %d and journal group %d, but the cluster has registered %d and %d", storage.ErrDataDirRefused,
-			n.cfg.Boot, proof, res.GetRegisteredBoot(), res.GetRegisteredGroup())}
+	case !res.GetRegistered() && (uint64(n.cfg.Boot) <= res.GetRegisteredBoot() || proof < res.GetRegisteredGroup()):
+		// An older version, which does not register starts.
+		return verification{
+			legacyErr: fmt.Errorf("%w: clone_or_rollback: this disk has boot %d and journal group %d, "+
+				"but the cluster has registered %d and %d", storage.ErrDataDirRefused,
+				n.cfg.Boot, proof, res.GetRegisteredBoot(), res.GetRegisteredGroup()),
+		}
 	}
 	return verification{accepted: true, registered: res.GetRegistered(), generation: res.GetGeneration()}
 }
 
-// CheckNotReplaced returns an error if a clone has registered under this broker's id, as can happen during a long pause. A running broker calls it when it cannot reach the metadata.
+// CheckNotReplaced returns an error if a clone has registered under this broker's id, as can happen
+// during a long pause. A running broker calls it when it cannot reach the metadata.
 func (n *Node) CheckNotReplaced(ctx context.Context) (err error) {
 	proof := n.deps.Dir.Marker().Proof
 	var mu sync.Mutex // guards err
@@ -121,7 +147,8 @@ func (n *Node) CheckNotReplaced(ctx context.Context) (err error) {
 	return n.ExplainRejection(ctx, err)
 }
 
-// ExplainRejection returns reconciler.ErrRemoved if the cluster has removed this broker, and otherwise refusal.
+// ExplainRejection returns reconciler.ErrRemoved if the cluster has removed this broker, and
+// otherwise refusal.
 func (n *Node) ExplainRejection(ctx context.Context, refusal error) error {
 	if refusal == nil {
 		return nil

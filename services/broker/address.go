@@ -8,7 +8,8 @@ import (
 	"strings"
 )
 
-// normalizeAddresses converts addresses to the form that brokers advertise: trimmed, lowercase and with canonical IP addresses. It drops empty entries.
+// normalizeAddresses converts addresses to the form that brokers advertise: trimmed, lowercase and
+// with canonical IP addresses. It drops empty entries.
 func normalizeAddresses(addresses []string) (out []string) {
 	for _, a := range addresses {
 		a = strings.ToLower(strings.TrimSpace(a))
@@ -39,7 +40,8 @@ func isAddress(a string) bool {
 	return err == nil && perr == nil && n > 0 && isHost(host)
 }
 
-// isHost reports whether h can be a host name or IP address. It allows underscores, which container names often have.
+// isHost reports whether h can be a host name or IP address. It allows underscores, which container
+// names often have.
 func isHost(h string) bool {
 	_, err := netip.ParseAddr(h)
 	return err == nil || h != "" && !strings.ContainsAny(h, ":/@?#[]\"',;= \t")

@@ -33,7 +33,8 @@ import (
 // post sends a plain HTTP request, as curl would.
 func post(t *testing.T, s *clienttest.Server, method, body string) (int, map[string]any) {
 	t.Helper()
-	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1."+method, strings.NewReader(body))
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1."+method,
+		strings.NewReader(body))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -76,11 +77,17 @@ func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
 	if code, out := post(t, s, "AdminService/CreateTopic", `{"name":"orders","initialRanges":4}`); code != 200 {
 		t.Fatalf("%d %v", code, out)
 	}
-	code, out := post(t, s, "ProduceService/Produce", `{"topic":"orders","records":[{"key":{"text":"u1"},"value":{"json":{"b":[1,2.5,"x"],"a":1}},"headers":[{"key":"h","value":{"text":"x"}}]}]}`)
+	code, out := post(
+		t,
+		s,
+		"ProduceService/Produce",
+		`{"topic":"orders","records":[{"key":{"text":"u1"},"value":{"json":{"b":[1,2.5,"x"],"a":1}},"headers":[{"key":"h","value":{"text":"x"}}]}]}`,
+	)
 	if code != 200 {
 		t.Fatalf("%d %v", code, out)
 	}
-	code, out = post(t, s, "FetchService/Fetch", `{"topic":"orders","cursor":"","maxRecords":10,"waitMs":0,"encoding":"TEXT"}`)
+	code, out = post(t, s,
+		"FetchService/Fetch", `{"topic":"orders","cursor":"","maxRecords":10,"waitMs":0,"encoding":"TEXT"}`)
 	records, _ := out["records"].([]any)
 	if code != 200 || len(records) != 1 || out["cursor"] == "" {
 		t.Fatalf("%d %v", code, out)
@@ -91,7 +98,8 @@ func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
 	}
 	// Reads support HTTP GET and are not cached.
 	q := url.Values{"connect": {"v1"}, "encoding": {"json"}, "message": {`{"topic":"orders","encoding":"JSON"}`}}
-	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, s.URL()+"/malachi.v1.FetchService/Fetch?"+q.Encode(), nil)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet,
+		s.URL()+"/malachi.v1.FetchService/Fetch?"+q.Encode(), nil)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -104,7 +112,8 @@ func TestCreateProduceAndFetchOverPlainHTTP(t *testing.T) {
 		t.Errorf("GET: %d, Cache-Control %q", res.StatusCode, res.Header.Get("Cache-Control"))
 	}
 	// The cursor resumes after the record.
-	if _, out = post(t, s, "FetchService/Fetch", fmt.Sprintf(`{"topic":"orders","cursor":%q,"wantAtTail":true}`, out["cursor"])); out["records"] != nil || out["atTail"] != true {
+	if _, out = post(t, s, "FetchService/Fetch", fmt.Sprintf(`{"topic":"orders","cursor":%q,"wantAtTail":true}`,
+		out["cursor"])); out["records"] != nil || out["atTail"] != true {
 		t.Errorf("at the end: %v", out)
 	}
 }
@@ -139,19 +148,38 @@ func TestInvalidInputIsRejected(t *testing.T) {
 		{"AdminService/ListTopics", `{"page":{"pageToken":"!!"}}`, "INVALID_ARGUMENT"},
 		{"ProduceService/Produce", `{"topic":"a"}`, "INVALID_ARGUMENT"},
 		{"ProduceService/Produce", `{"topic":"a","records":[{"value":{"text":"` + big + `"}}]}`, "LIMIT_EXCEEDED"},
-		{"ProduceService/Produce", `{"topic":"a","records":[{"value":{"json":12345678901234567890}}]}`, "INVALID_JSON_NUMBER"},
-		{"ProduceService/Produce", `{"topic":"a","records":[{"value":{"json":[9007199254740993]}}]}`, "INVALID_JSON_NUMBER"},
-		{"ProduceService/Produce", `{"topic":"a","batches":["` + base64.StdEncoding.EncodeToString(corrupt) + `"]}`, "INVALID_BATCH"},
-		{"ProduceService/Produce", `{"topic":"a","batches":["` + base64.StdEncoding.EncodeToString(good[:50]) + `"]}`, "INVALID_BATCH"},
+		{
+			"ProduceService/Produce", `{"topic":"a","records":[{"value":{"json":12345678901234567890}}]}`,
+			"INVALID_JSON_NUMBER",
+		},
+		{
+			"ProduceService/Produce", `{"topic":"a","records":[{"value":{"json":[9007199254740993]}}]}`,
+			"INVALID_JSON_NUMBER",
+		},
+		{
+			"ProduceService/Produce", `{"topic":"a","batches":["` + base64.StdEncoding.EncodeToString(corrupt) + `"]}`,
+			"INVALID_BATCH",
+		},
+		{
+			"ProduceService/Produce",
+			`{"topic":"a","batches":["` + base64.StdEncoding.EncodeToString(good[:50]) + `"]}`, "INVALID_BATCH",
+		},
 		{"ProduceService/Produce", `{"topic":"a","batches":["AAAA"]}`, "INVALID_BATCH"},
-		{"ProduceService/Produce", `{"topic":"a","batches":["` + base64.StdEncoding.EncodeToString(withCodec(good, 9)) + `"]}`, "UNKNOWN_CODEC"},
+		{
+			"ProduceService/Produce",
+			`{"topic":"a","batches":["` + base64.StdEncoding.EncodeToString(withCodec(good, 9)) + `"]}`,
+			"UNKNOWN_CODEC",
+		},
 		{"FetchService/Fetch", `{"topic":"a","cursor":"garbage"}`, "INVALID_CURSOR"},
 		{"FetchService/Fetch", `{"topic":"b","cursor":"` + cursorOfA + `"}`, "INVALID_CURSOR"},
 		{"FetchService/Fetch", `{"topic":"a","cursor":"` + strings.Repeat("A", 257<<10) + `"}`, "LIMIT_EXCEEDED"},
 		{"FetchService/Fetch", `{"topic":"a","maxRecords":-1}`, "INVALID_ARGUMENT"},
 		{"FetchService/Fetch", `{"topic":"a","waitMs":60001}`, "INVALID_ARGUMENT"},
 		{"FetchService/Fetch", `{"topic":"a","encoding":77}`, "INVALID_ARGUMENT"},
-		{"ProduceService/Produce", `{"topic":"a","records":[{"value":{"text":"` + strings.Repeat("y", 9<<20) + `"}}]}`, "LIMIT_EXCEEDED"},
+		{
+			"ProduceService/Produce",
+			`{"topic":"a","records":[{"value":{"text":"` + strings.Repeat("y", 9<<20) + `"}}]}`, "LIMIT_EXCEEDED",
+		},
 	} {
 		code, out := post(t, s, c.method, c.body)
 		if got := reason(out); code == 200 || got != c.reason {
@@ -204,16 +232,19 @@ func TestAllProtocolsStoreSameBytes(t *testing.T) {
 	h2.Protocols.SetUnencryptedHTTP2(true)
 	defer h2.CloseIdleConnections()
 	for name, o := range map[string][]connecthttp.Option{
-		"connect": nil, "json": {connecthttp.WithProtoJSON()}, "grpc": {connecthttp.WithGRPC()}, "grpcweb": {connecthttp.WithGRPCWeb()},
-		"get": {connecthttp.WithHTTPGet()},
+		"connect": nil, "json": {connecthttp.WithProtoJSON()}, "grpc": {connecthttp.WithGRPC()},
+		"grpcweb": {connecthttp.WithGRPCWeb()}, "get": {connecthttp.WithHTTPGet()},
 	} {
 		c := connect.NewClient(connecthttp.NewTransport(&http.Client{Transport: h2}, s.URL(), o...))
-		admin, produce, fetch := malachiv1connect.NewAdminServiceClient(c), malachiv1connect.NewProduceServiceClient(c), malachiv1connect.NewFetchServiceClient(c)
+		admin := malachiv1connect.NewAdminServiceClient(c)
+		produce := malachiv1connect.NewProduceServiceClient(c)
+		fetch := malachiv1connect.NewFetchServiceClient(c)
 		if _, err := admin.CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: name}); err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
 		if _, err := produce.Produce(t.Context(), &v1.ProduceRequest{Topic: name, Records: []*v1.Record{{
-			Key: &v1.Payload{Form: &v1.Payload_Data{Data: []byte{}}}, Value: &v1.Payload{Form: &v1.Payload_Json{Json: value}},
+			Key:   &v1.Payload{Form: &v1.Payload_Data{Data: []byte{}}},
+			Value: &v1.Payload{Form: &v1.Payload_Json{Json: value}},
 		}}}); err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
@@ -234,7 +265,8 @@ func TestAllProtocolsStoreSameBytes(t *testing.T) {
 			t.Errorf("%s: JSON comes back as %v, %v", name, again.GetRecords(), err)
 		}
 		_, err = admin.DescribeTopic(t.Context(), &v1.DescribeTopicRequest{Name: "nope"})
-		if e := client.AsError("describe", err); e.Reason != v1.Reason_TOPIC_NOT_FOUND || connect.CodeOf(err) != connect.CodeNotFound {
+		if e := client.AsError("describe", err); e.Reason != v1.Reason_TOPIC_NOT_FOUND ||
+			connect.CodeOf(err) != connect.CodeNotFound {
 			t.Errorf("%s: error %v", name, err)
 		}
 	}
@@ -259,11 +291,14 @@ func TestFetchIsFairAndOrderedAcrossRanges(t *testing.T) {
 		}
 	}
 	for _, budget := range []int{1, 3, 7, 1000} {
-		fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
+		fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient,
+			s.URL())))
 		next := map[string]int{}
 		cursor, pages, firstSeen := "", 0, map[string]int{}
 		for total := 0; total < keys*each; pages++ {
-			page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor, MaxRecords: int32(budget), Encoding: v1.Encoding_TEXT})
+			page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{
+				Topic: "t", Cursor: cursor, MaxRecords: int32(budget), Encoding: v1.Encoding_TEXT,
+			})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -294,7 +329,8 @@ func TestFetchIsFairAndOrderedAcrossRanges(t *testing.T) {
 				t.Errorf("of the first 16 pages only %d brought a new key: some range starves", len(ranges))
 			}
 		}
-		if page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor}); err != nil || len(page.GetRecords()) != 0 {
+		if page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor}); err != nil ||
+			len(page.GetRecords()) != 0 {
 			t.Errorf("behind the end: %v, %v", page, err)
 		}
 	}
@@ -305,7 +341,8 @@ func TestLongPollWakesOnRecordOrTimesOut(t *testing.T) {
 	inv.Covers(t, "INV-C10")
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
-	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
+	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient,
+		s.URL())))
 	page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 30})
 	if err != nil || page.GetCursor() == "" || len(page.GetRecords()) != 0 {
 		t.Fatalf("nothing came: %v, %v", page, err)
@@ -336,7 +373,8 @@ func TestSubscribeStreamsHeartbeatsAndResumes(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t, "t")
-	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
+	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient,
+		s.URL())))
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	stream, err := fetch.Subscribe(ctx, &v1.SubscribeRequest{Topic: "t", HeartbeatMs: 100, Encoding: v1.Encoding_TEXT})
@@ -368,7 +406,8 @@ func TestSubscribeStreamsHeartbeatsAndResumes(t *testing.T) {
 	if strings.Join(values, " ") != "0 1 2" {
 		t.Errorf("streamed %v", values)
 	}
-	if page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor}); err != nil || len(page.GetRecords()) != 0 {
+	if page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor}); err != nil ||
+		len(page.GetRecords()) != 0 {
 		t.Errorf("the stream's last cursor is not behind what it gave: %v, %v", page, err)
 	}
 	// A drain ends the stream with a reason.
@@ -431,7 +470,8 @@ func TestRestartLosesAndDuplicatesNothing(t *testing.T) {
 	for i, seg := range segs.GetSegments() {
 		next := i == 4 && seg.GetState() == v1.Segment_OPEN // which the broker opens a while after its start
 		if seg.GetState() != v1.Segment_SEALED && !next || seg.GetBase() != end {
-			t.Errorf("segment %s: %s from %d, the one before ended at %d", seg.GetId(), seg.GetState(), seg.GetBase(), end)
+			t.Errorf("segment %s: %s from %d, the one before ended at %d",
+				seg.GetId(), seg.GetState(), seg.GetBase(), end)
 		}
 		end = seg.GetEnd()
 	}
@@ -447,7 +487,8 @@ func TestRecreatedTopicRejectsOldCursors(t *testing.T) {
 	if err := c.Produce(t.Context(), "t", client.Record{Value: []byte("old")}); err != nil {
 		t.Fatal(err)
 	}
-	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
+	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient,
+		s.URL())))
 	page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "t"})
 	if err != nil {
 		t.Fatal(err)
@@ -461,7 +502,9 @@ func TestRecreatedTopicRejectsOldCursors(t *testing.T) {
 	if p, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "t"}); err != nil || len(p.GetRecords()) != 0 {
 		t.Errorf("the new topic begins with %v, %v", p, err)
 	}
-	if _, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor()}); client.AsError("fetch", err).Reason != v1.Reason_INVALID_CURSOR {
+	if _, err := fetch.Fetch(t.Context(),
+		&v1.FetchRequest{Topic: "t", Cursor: page.GetCursor()}); client.AsError("fetch",
+		err).Reason != v1.Reason_INVALID_CURSOR {
 		t.Errorf("a cursor of the old life: %v", err)
 	}
 }
@@ -524,19 +567,22 @@ func TestOpsPortServesEndpoints(t *testing.T) {
 		}
 	}
 	// A browser's preflight, and the headers that gRPC-Web must be able to read.
-	req, err := http.NewRequestWithContext(t.Context(), http.MethodOptions, s.URL()+"/malachi.v1.FetchService/Fetch", nil)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodOptions, s.URL()+"/malachi.v1.FetchService/Fetch",
+		nil)
 	if err != nil {
 		t.Fatal(err)
 	}
 	req.Header.Set("Origin", "http://localhost:5173")
 	req.Header.Set("Access-Control-Request-Method", "POST")
-	req.Header.Set("Access-Control-Request-Headers", "connect-protocol-version,content-type") // sorted, as browsers send it
+	// Sorted, as browsers send it.
+	req.Header.Set("Access-Control-Request-Headers", "connect-protocol-version,content-type")
 	res, err := http.DefaultClient.Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}
 	res.Body.Close()
-	if res.Header.Get("Access-Control-Allow-Origin") != "http://localhost:5173" || res.Header.Get("Access-Control-Allow-Headers") == "" {
+	if res.Header.Get("Access-Control-Allow-Origin") != "http://localhost:5173" ||
+		res.Header.Get("Access-Control-Allow-Headers") == "" {
 		t.Errorf("preflight: %v", res.Header)
 	}
 	req.Header.Set("Origin", "http://page.example") // an arbitrary website must not reach a local broker
@@ -547,7 +593,8 @@ func TestOpsPortServesEndpoints(t *testing.T) {
 	if o := res.Header.Get("Access-Control-Allow-Origin"); o != "" {
 		t.Errorf("a foreign page is allowed: %q", o)
 	}
-	req2, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1.AdminService/ListTopics", strings.NewReader("{}"))
+	req2, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1.AdminService/ListTopics",
+		strings.NewReader("{}"))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -563,7 +610,8 @@ func TestOpsPortServesEndpoints(t *testing.T) {
 	}
 }
 
-// TestPagesDoNotShareMemory reads several topics at once, in every encoding: no call sees the bytes of another.
+// TestPagesDoNotShareMemory reads several topics at once, in every encoding: no call sees the bytes
+// of another.
 func TestPagesDoNotShareMemory(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -577,7 +625,8 @@ func TestPagesDoNotShareMemory(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
+	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient,
+		s.URL())))
 	var wg sync.WaitGroup
 	for g := range 8 {
 		i := g % 4
@@ -585,7 +634,9 @@ func TestPagesDoNotShareMemory(t *testing.T) {
 		wg.Go(func() {
 			for n := range 40 {
 				enc := []v1.Encoding{v1.Encoding_DATA, v1.Encoding_TEXT, v1.Encoding_RAW}[n%3]
-				page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{Topic: fmt.Sprintf("t%d", i), Encoding: enc, MaxRecords: int32(50 + n)})
+				page, err := fetch.Fetch(t.Context(), &v1.FetchRequest{
+					Topic: fmt.Sprintf("t%d", i), Encoding: enc, MaxRecords: int32(50 + n),
+				})
 				if err != nil {
 					t.Error(err)
 					return

@@ -54,7 +54,8 @@ func bootstrapWithBucket(t *testing.T, url string) (cluster, said string) {
 func TestBootstrapWithMissingOrEmptyBucket(t *testing.T) {
 	t.Parallel()
 	for _, folder := range []string{t.TempDir(), filepath.Join(t.TempDir(), "not", "there")} {
-		if _, said := bootstrapWithBucket(t, "dir:"+folder); !strings.Contains(said, "bootstrapping a cluster") || strings.Contains(said, "level=WARN msg=\"the bucket") {
+		if _, said := bootstrapWithBucket(t, "dir:"+folder); !strings.Contains(said, "bootstrapping a cluster") ||
+			strings.Contains(said, "level=WARN msg=\"the bucket") {
 			t.Errorf("%s", said)
 		}
 	}
@@ -69,7 +70,8 @@ func TestBootstrapWithBucketOfLostCluster(t *testing.T) {
 			return manifest.WriteBrokers(ctx, b, lost, []string{"broker1.invalid:4042"})
 		},
 		"a damaged record": func(ctx context.Context, b objectstore.Bucket) error {
-			_, err := b.Put(ctx, manifest.BrokersKey(lost), objectstore.ContentOf([]byte("malachi-brokers 1")), objectstore.PutOptions{})
+			_, err := b.Put(ctx, manifest.BrokersKey(lost), objectstore.ContentOf([]byte("malachi-brokers 1")),
+				objectstore.PutOptions{})
 			return err
 		},
 		"an older build's": func(ctx context.Context, b objectstore.Bucket) error {
@@ -90,7 +92,8 @@ func TestBootstrapWithBucketOfLostCluster(t *testing.T) {
 				t.Fatal(err)
 			}
 			cluster, said := bootstrapWithBucket(t, url)
-			if want := "malachi restore --from '" + url + "' --cluster " + lost.String(); !strings.Contains(said, want) {
+			if want := "malachi restore --from '" + url + "' --cluster " + lost.String(); !strings.Contains(said,
+				want) {
 				t.Errorf("the log lacks %q:\n%s", want, said)
 			}
 			if !strings.HasSuffix(cluster, ", which it bootstrapped") {

@@ -1,6 +1,9 @@
-// Package broker wires the services of one broker together. It opens the data directory, recovers the store, joins the control plane and serves the listeners.
+// Package broker wires the services of one broker together. It opens the data directory, recovers
+// the store, joins the control plane and serves the listeners.
 //
-// Open completes startup but accepts no client requests. Run owns the service goroutines, shuts down gracefully when its context ends, and returns after they have. All durable state is in the data directory and the Raft directory, from which Open recovers after a crash at any point.
+// Open completes startup but accepts no client requests. Run owns the service goroutines, shuts
+// down gracefully when its context ends, and returns after they have. All durable state is in the
+// data directory and the Raft directory, from which Open recovers after a crash at any point.
 package broker
 
 import (
@@ -94,8 +97,8 @@ type Broker struct {
 	raftFull    atomic.Bool // the disk of the Raft log is full
 }
 
-// Open recovers the node and leaves it ready to Run. Errors: storage.ErrDataDirRefused and storage.ErrNewerFormat (exit 78), storage.ErrInvalid
-// (configuration), ErrPortInUse.
+// Open recovers the node and leaves it ready to Run. Errors: storage.ErrDataDirRefused and
+// storage.ErrNewerFormat (exit 78), storage.ErrInvalid (configuration), ErrPortInUse.
 func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Broker, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -107,18 +110,25 @@ func Open(ctx context.Context, cfg Config, log *slog.Logger) (*Broker, error) {
 func retryOnPortConflict(cfg Config, open func() (*Broker, error)) (*Broker, error) {
 	for try := 1; ; try++ {
 		b, err := open()
-		if try == openTries || !errors.Is(err, ErrPortInUse) || !strings.HasSuffix(cfg.Raft, ":0") && !strings.HasSuffix(cfg.Gossip, ":0") {
+		if try == openTries || !errors.Is(err, ErrPortInUse) ||
+			!strings.HasSuffix(cfg.Raft, ":0") && !strings.HasSuffix(cfg.Gossip, ":0") {
 			return b, err
 		}
 	}
 }
 
-// openTries limits those attempts. Another process can take a free port before the Raft or gossip library binds it.
+// openTries limits those attempts. Another process can take a free port before the Raft or gossip
+// library binds it.
 const openTries = 3
 
 func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err error) {
 	lines := telemetry.NewLog(log.Handler())
-	b := &Broker{cfg: cfg.WithDefaults(), log: slog.New(rpc.RequestLog(lines)), closing: make(chan struct{}), restart: make(chan struct{})}
+	b := &Broker{
+		cfg:     cfg.WithDefaults(),
+		log:     slog.New(rpc.RequestLog(lines)),
+		closing: make(chan struct{}),
+		restart: make(chan struct{}),
+	}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, b.close())
@@ -127,13 +137,18 @@ func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err err
 	b.background, b.backgroundCtx = errgroup.WithContext(context.Background())
 	b.backgroundCtx, b.stopBackground = context.WithCancel(b.backgroundCtx)
 	b.net.cfg = b.cfg
-	if err := b.net.open(b.transportDeps()); err != nil { // first, so that a port conflict does not increment the boot counter
+	if err := b.net.open(b.transportDeps()); err != nil {
+		// First, so that a port conflict does not increment the boot counter.
 		return nil, err
 	}
-	if b.telemetry, err = telemetry.New(telemetry.Config{Version: b.cfg.Version, Instance: b.net.advertisedAddress(b.OpsAddr()), Log: lines}, b.log); err != nil {
+	if b.telemetry, err = telemetry.New(telemetry.Config{
+		Version: b.cfg.Version, Instance: b.net.advertisedAddress(b.OpsAddr()), Log: lines,
+	}, b.log); err != nil {
 		return nil, err
 	}
-	b.ops = ops.New(ops.Config{Profiling: b.cfg.Profiling}, ops.Deps{Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Logger: b.log})
+	b.ops = ops.New(ops.Config{Profiling: b.cfg.Profiling}, ops.Deps{
+		Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Logger: b.log,
+	})
 	b.startFrontend()
 	if err := b.telemetry.ObserveReady(func() bool { return b.ops.ReadyForReads() == nil }); err != nil {
 		return nil, err
@@ -159,9 +174,11 @@ func (b *Broker) explainDiskFull(err error) error {
 		return err
 	}
 	if b.dir == nil || !b.dir.Marker().Journal {
-		return fmt.Errorf("%w: not enough space for the first start: %s; free some space and restart (%w)", storage.ErrDiskFull, b.cfg.describeInitialSpace(), err)
+		return fmt.Errorf("%w: not enough space for the first start: %s; free some space and restart (%w)",
+			storage.ErrDiskFull, b.cfg.describeInitialSpace(), err)
 	}
-	return fmt.Errorf("%w: not enough space to start: free about 16 MiB and restart; no data is lost (%w)", storage.ErrDiskFull, err)
+	return fmt.Errorf("%w: not enough space to start: free about 16 MiB and restart; no data is lost (%w)",
+		storage.ErrDiskFull, err)
 }
 
 // openDataDir locks the data directory, recovers the store and increments the boot counter.
@@ -190,12 +207,20 @@ func (b *Broker) openDataDir() (err error) {
 		Journal:     journal.Config{FileBytes: b.cfg.JournalFileBytes, MaxBytes: b.cfg.JournalMaxBytes},
 		DiskReserve: b.cfg.DiskReserve,
 		MustExist:   m.Journal,
-	}, rangelog.Deps{FS: b.fs, Logger: b.log, NewJournalID: jid, OnFound: b.saveJournalProof, OnFailed: b.saveStorageFailure, OnBarrier: b.telemetry.Barrier})
+	}, rangelog.Deps{
+		FS:           b.fs,
+		Logger:       b.log,
+		NewJournalID: jid,
+		OnFound:      b.saveJournalProof,
+		OnFailed:     b.saveStorageFailure,
+		OnBarrier:    b.telemetry.Barrier,
+	})
 	if err != nil {
 		return err
 	}
 	if rec := b.store.Recovery(); rec.Entries > 1 {
-		b.log.Info("journal replayed", "groups", rec.Groups, "entries", rec.Entries, "segments", rec.Segments, "damaged", len(rec.Damaged))
+		b.log.Info("journal replayed",
+			"groups", rec.Groups, "entries", rec.Entries, "segments", rec.Segments, "damaged", len(rec.Damaged))
 	}
 	m, err = b.dir.Update(func(m *datadir.Marker) {
 		m.Boot++
@@ -206,7 +231,8 @@ func (b *Broker) openDataDir() (err error) {
 	return err
 }
 
-// saveJournalProof saves the journal's last commit group before this start writes anything, for rollback detection. After an unregistered start, the value can only decrease.
+// saveJournalProof saves the journal's last commit group before this start writes anything, for
+// rollback detection. After an unregistered start, the value can only decrease.
 func (b *Broker) saveJournalProof(last uint64) error {
 	_, err := b.dir.Update(func(m *datadir.Marker) {
 		if m.Registered {
@@ -224,7 +250,8 @@ func (b *Broker) saveStorageFailure(cause error) {
 	}
 }
 
-// ErrRestart means that the caller should open the broker again, with the same data directory and addresses. That recovers failed storage, or rejoins after a long outage.
+// ErrRestart means that the caller should open the broker again, with the same data directory and
+// addresses. That recovers failed storage, or rejoins after a long outage.
 var ErrRestart = errors.New("the broker is restarting")
 
 // requestRestart makes Run end with ErrRestart.
@@ -233,36 +260,73 @@ func (b *Broker) requestRestart() { b.restartOnce.Do(func() { close(b.restart) }
 // wireServices creates the services and connects them.
 func (b *Broker) wireServices(context.Context) error {
 	b.tier = b.newTier()
-	b.replicas = replica.New(replica.Config{Self: b.self, Boot: b.boot, ProducerExpiry: b.cfg.ProducerExpiry}, replica.Deps{
+	b.replicas = replica.New(replica.Config{
+		Self: b.self, Boot: b.boot, ProducerExpiry: b.cfg.ProducerExpiry,
+	}, replica.Deps{
 		Store: b.store, Logger: b.log, Peers: b.net.peers, StillOpen: b.stillOpen,
 		RequestSeal:     func(id storage.SegmentID, why replication.Reason) { b.coord.RequestSeal(id, why) },
 		Restart:         b.requestRestart,
 		Committed:       b.telemetry.Committed,
 		SegmentMaxBytes: b.segmentMaxBytes,
 		Topic:           b.cp.Await,
-		ReadClosed: func(ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error) {
+		ReadClosed: func(
+			ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
+		) ([]reader.Batch, storage.End, error) {
 			return b.router.Read(ctx, seg, from, maxBytes, alloc)
 		},
 	})
 	b.copies = heal.New(heal.Deps{
-		Self: b.self, Store: b.store, Objects: b.tier.Buckets, Logger: b.log, Peer: func(id storage.BrokerID) (heal.Peer, error) { return wire.NewRemote(b.net.peers, id) },
+		Self:    b.self,
+		Store:   b.store,
+		Objects: b.tier.Buckets,
+		Logger:  b.log,
+		Peer:    func(id storage.BrokerID) (heal.Peer, error) { return wire.NewRemote(b.net.peers, id) },
 	})
-	b.coord = coordinator.New(coordinator.Config{Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter}, coordinator.Deps{
-		ControlPlane: b.cp, Brokers: b.listPlacementBrokers, Peers: b.net.peers, Local: b.replicas, Store: b.store, Logger: b.log,
+	b.coord = coordinator.New(coordinator.Config{
+		Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter,
+	}, coordinator.Deps{
+		ControlPlane:       b.cp,
+		Brokers:            b.listPlacementBrokers,
+		Peers:              b.net.peers,
+		Local:              b.replicas,
+		Store:              b.store,
+		Logger:             b.log,
 		Replicas:           func(id storage.BrokerID) coordinator.Replicas { return b.replicaClientOf(id) },
 		BeforeTopicRemoval: b.tier.Manifests.WriteTombstone,
 	})
 	b.repair = repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
-		ControlPlane: b.cp, Coordinator: b.coord, Brokers: b.listPlacementBrokers, Absent: b.offlineFor, Peers: b.net.peers,
-		Copies: b.copies, Local: b.replicas, Store: b.store, Logger: b.log, CheckObject: b.tier.Audit.CheckEvictable,
-		Replicas: func(id storage.BrokerID) repair.Replicas { return b.replicaClientOf(id) },
+		ControlPlane: b.cp,
+		Coordinator:  b.coord,
+		Brokers:      b.listPlacementBrokers,
+		Absent:       b.offlineFor,
+		Peers:        b.net.peers,
+		Copies:       b.copies,
+		Local:        b.replicas,
+		Store:        b.store,
+		Logger:       b.log,
+		CheckObject:  b.tier.Audit.CheckEvictable,
+		Replicas:     func(id storage.BrokerID) repair.Replicas { return b.replicaClientOf(id) },
 	})
 	b.router = router.New(router.Config{Self: b.self, Boot: b.boot}, router.Deps{
-		Local: b.replicas, Store: b.store, Peers: b.net.peers, Cold: b.tier.Buckets, Impaired: b.isImpaired, Damaged: b.repair.Upkeep.Damaged, RequestSeal: b.coord.RequestSeal,
+		Local:       b.replicas,
+		Store:       b.store,
+		Peers:       b.net.peers,
+		Cold:        b.tier.Buckets,
+		Impaired:    b.isImpaired,
+		Damaged:     b.repair.Upkeep.Damaged,
+		RequestSeal: b.coord.RequestSeal,
 	})
 	traceWrite, traceRead := b.telemetry.Traces()
 	pages := fetch.New(fetch.Deps{
-		Self: b.self, Topics: b.cp, Replicas: b.router, API: b.apiURLOf, Servers: b.listAPIURLs, Blocked: b.coord.Blocked, Closing: b.closing, Observe: b.telemetry.Fetched, Trace: traceRead,
+		Self:     b.self,
+		Topics:   b.cp,
+		Replicas: b.router,
+		API:      b.apiURLOf,
+		Servers:  b.listAPIURLs,
+		Blocked:  b.coord.Blocked,
+		Closing:  b.closing,
+		Observe:  b.telemetry.Fetched,
+		Trace:    traceRead,
 	})
 	b.groups = groups.New(groups.Deps{Records: b.cp, Fetch: pages, Logger: b.log})
 	b.decommission = decommission.New(decommission.Deps{
@@ -270,24 +334,55 @@ func (b *Broker) wireServices(context.Context) error {
 	})
 	view := b.newClusterView()
 	b.services = rpc.Services{
-		Produce: produce.New(produce.Deps{Self: b.self, Topics: b.cp, Heads: b.coord, Router: b.router, API: b.apiURLOf, Servers: b.listAPIURLs, Observe: b.telemetry.Produced, Trace: traceWrite}),
-		Fetch:   pages,
-		Group:   b.groups,
+		Produce: produce.New(produce.Deps{
+			Self:    b.self,
+			Topics:  b.cp,
+			Heads:   b.coord,
+			Router:  b.router,
+			API:     b.apiURLOf,
+			Servers: b.listAPIURLs,
+			Observe: b.telemetry.Produced,
+			Trace:   traceWrite,
+		}),
+		Fetch: pages,
+		Group: b.groups,
 		Admin: admin.New(admin.Deps{
-			ControlPlane: b.cp, Cluster: b.cp, Peers: view, Local: view, Tier: b.tier, Restore: b.tier.Restore, Sweep: b.tier.Sweep.SweepBuckets, Plan: b.previewTiering, Version: b.cfg.Version,
-			Buckets: b.cfg.allowedBuckets(),
+			ControlPlane: b.cp,
+			Cluster:      b.cp,
+			Peers:        view,
+			Local:        view,
+			Tier:         b.tier,
+			Restore:      b.tier.Restore,
+			Sweep:        b.tier.Sweep.SweepBuckets,
+			Plan:         b.previewTiering,
+			Version:      b.cfg.Version,
+			Buckets:      b.cfg.allowedBuckets(),
 		}),
 	}
 	b.services = b.health.Gate(b.services, b.checkQuorum)
 	return b.telemetry.Observe(telemetry.Gauges{
-		Journal: b.store.Stats, StorageFailed: func() bool { return b.store.Failed() != nil }, DiskFull: b.isAnyDiskFull,
-		Disk: b.readDiskSpace, DiskReserve: b.store.CheckSpace, Serving: func() int { return len(b.replicas.Serving()) }, Topics: func() int { return countCoordinatedTopics(b.cp.Status().Vnodes) },
-		Leaderless: func() int { return b.cp.Status().Leaderless },
+		Journal:       b.store.Stats,
+		StorageFailed: func() bool { return b.store.Failed() != nil },
+		DiskFull:      b.isAnyDiskFull,
+		Disk:          b.readDiskSpace,
+		DiskReserve:   b.store.CheckSpace,
+		Serving:       func() int { return len(b.replicas.Serving()) },
+		Topics:        func() int { return countCoordinatedTopics(b.cp.Status().Vnodes) },
+		Leaderless:    func() int { return b.cp.Status().Leaderless },
 		Tier: func() telemetry.Tier {
 			st := b.tier.Status()
-			return telemetry.Tier{WaitingBytes: st.Bytes, StoredBytes: st.TieredBytes, Oldest: st.Oldest, Missing: st.Missing, Trusted: st.Clock == ""}
+			return telemetry.Tier{
+				WaitingBytes: st.Bytes,
+				StoredBytes:  st.TieredBytes,
+				Oldest:       st.Oldest,
+				Missing:      st.Missing,
+				Trusted:      st.Clock == "",
+			}
 		},
-		Short:           func() (int, int64) { s := b.repair.CountUnderReplicated(true); return s.Segments + s.Open, s.Missing },
+		Short: func() (int, int64) {
+			s := b.repair.CountUnderReplicated(true)
+			return s.Segments + s.Open, s.Missing
+		},
 		Blocked:         func() int { return len(b.coord.AllBlocked()) },
 		Lags:            b.replicas.Lags,
 		Groups:          b.groupLags,
@@ -366,7 +461,9 @@ func (b *Broker) OpsAddr() string { return b.net.ops.Addr().String() }
 // SameAddresses returns cfg with the addresses that this broker has actually bound.
 func (b *Broker) SameAddresses(cfg Config) Config {
 	cfg.API, cfg.Ops = b.APIAddr(), b.OpsAddr()
-	cfg.RPC, cfg.Raft, cfg.Gossip = b.net.rpc.Addr().String(), b.net.raft, b.net.gossip
+	cfg.RPC = b.net.rpc.Addr().String()
+	cfg.Raft = b.net.raft
+	cfg.Gossip = b.net.gossip
 	return cfg
 }
 

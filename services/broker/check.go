@@ -17,7 +17,8 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Check reports the problems that would prevent a start on this machine: invalid settings, TLS files, directories, disk space and addresses. It changes nothing and is safe while a broker runs.
+// Check reports the problems that would prevent a start on this machine: invalid settings, TLS
+// files, directories, disk space and addresses. It changes nothing and is safe while a broker runs.
 func (c Config) Check(ctx context.Context) error {
 	if err := c.Validate(); err != nil {
 		return err
@@ -27,7 +28,8 @@ func (c Config) Check(ctx context.Context) error {
 	if err == nil {
 		err = c.checkRaftDir(member)
 	}
-	return errors.Join(transport.Check(c.TLS, c.Host(), c.BrokerNames, c.GossipKeys), err, c.checkAddresses(ctx, member))
+	return errors.Join(transport.Check(c.TLS, c.Host(), c.BrokerNames, c.GossipKeys), err,
+		c.checkAddresses(ctx, member))
 }
 
 // checkDataDir checks the data directory, and reports whether it belongs to a cluster.
@@ -58,19 +60,22 @@ func (c Config) checkDataDir() (member bool, err error) {
 		}
 	}
 	if free, _, err := fs.Space("."); err == nil && !m.Journal && free < c.initialDiskBytes() {
-		return false, fmt.Errorf("data directory %s: %w: %d MiB are free; %s", c.Data, storage.ErrDiskFull, free>>20, c.describeInitialSpace())
+		return false, fmt.Errorf("data directory %s: %w: %d MiB are free; %s",
+			c.Data, storage.ErrDiskFull, free>>20, c.describeInitialSpace())
 	}
 	return m.Cluster != "", nil
 }
 
-// checkRaftDir rejects a used Raft directory with a new data directory. The control plane would too, but only after the cluster has registered the new broker.
+// checkRaftDir rejects a used Raft directory with a new data directory. The control plane would
+// too, but only after the cluster has registered the new broker.
 func (c Config) checkRaftDir(member bool) error {
 	if member {
 		return nil
 	}
 	of, err := controlplane.ReadDirOwner(c.raftDir())
 	if err == nil && of != "" {
-		err = fmt.Errorf("it holds the metadata of %.80q, but the data directory %s is new: correct the paths, or empty both", of, c.Data)
+		err = fmt.Errorf("it holds the metadata of %.80q, but the data directory %s is new: correct the paths, "+
+			"or empty both", of, c.Data)
 	}
 	if err != nil {
 		return fmt.Errorf("raft_dir %s: %w: %w", c.raftDir(), storage.ErrDataDirRefused, err)
@@ -78,33 +83,44 @@ func (c Config) checkRaftDir(member bool) error {
 	return nil
 }
 
-// initialDiskBytes returns the space that a new data directory needs: two journal files and the metadata.
+// initialDiskBytes returns the space that a new data directory needs: two journal files and the
+// metadata.
 func (c Config) initialDiskBytes() uint64 { return 2*uint64(c.journalFileBytes()) + 16<<20 }
 
 func (c Config) describeInitialSpace() string {
-	return fmt.Sprintf("a new data directory needs %d MiB, mostly for two journal files of %d MiB (journal_file_bytes, minimum 16MiB)", c.initialDiskBytes()>>20, c.journalFileBytes()>>20)
+	return fmt.Sprintf("a new data directory needs %d MiB, "+
+		"mostly for two journal files of %d MiB (journal_file_bytes, minimum 16MiB)", c.initialDiskBytes()>>20,
+		c.journalFileBytes()>>20)
 }
 
 func (c Config) journalFileBytes() int64 { return cmp.Or(c.JournalFileBytes, 64<<20) }
 
-// checkAddresses verifies that the listen addresses are local, and that founders includes this broker.
+// checkAddresses verifies that the listen addresses are local, and that founders includes this
+// broker.
 func (c Config) checkAddresses(ctx context.Context, member bool) error {
 	var faults []error
-	for _, l := range []struct{ name, addr string }{{"api", c.API}, {"ops", c.Ops}, {"rpc", c.RPC}, {"raft", c.Raft}, {"gossip", c.Gossip}} {
+	for _, l := range []struct{ name, addr string }{
+		{"api", c.API}, {"ops", c.Ops}, {"rpc", c.RPC}, {"raft", c.Raft}, {"gossip", c.Gossip},
+	} {
 		host, port, err := net.SplitHostPort(l.addr)
 		if err != nil {
 			return err // already checked by Validate
 		}
-		free, err := (&net.ListenConfig{}).Listen(ctx, "tcp", net.JoinHostPort(host, "0")) // a running broker would hold the real port
+		// A running broker would hold the real port.
+		free, err := (&net.ListenConfig{}).Listen(ctx, "tcp", net.JoinHostPort(host, "0"))
 		if err != nil {
-			faults = append(faults, fmt.Errorf("%s %q: cannot listen on this address (%w): use an address of this machine: %w", l.name, l.addr, err, storage.ErrInvalid))
+			faults = append(faults,
+				fmt.Errorf("%s %q: cannot listen on this address (%w): use an address of this machine: %w",
+					l.name, l.addr, err, storage.ErrInvalid))
 			continue
 		}
 		ip, _, _ := net.SplitHostPort(free.Addr().String())
 		faults = append(faults, free.Close())
 		own := net.JoinHostPort(cmp.Or(c.Advertise, ip), port)
 		if l.name == "rpc" && port != "0" && !member && len(c.Founders) > 0 && !slices.Contains(c.Founders, own) {
-			faults = append(faults, fmt.Errorf("founders does not include this broker's own address %s: add it, or set advertise to the listed host: %w", own, storage.ErrInvalid))
+			faults = append(faults,
+				fmt.Errorf("founders does not include this broker's own address %s: add it, "+
+					"or set advertise to the listed host: %w", own, storage.ErrInvalid))
 		}
 	}
 	return errors.Join(faults...)

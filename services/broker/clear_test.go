@@ -21,7 +21,8 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
-// breakJournal makes every write to the journal files that this process has open below dir fail, as a device that is gone would.
+// breakJournal makes every write to the journal files that this process has open below dir fail, as
+// a device that is gone would.
 func breakJournal(t *testing.T, dir string) {
 	t.Helper()
 	none, err := unix.Open(os.DevNull, unix.O_RDONLY, 0)
@@ -53,7 +54,8 @@ func breakJournal(t *testing.T, dir string) {
 	}
 }
 
-// After a write error, reads continue. Clearing it recovers all acknowledged records and keeps the addresses.
+// After a write error, reads continue. Clearing it recovers all acknowledged records and keeps the
+// addresses.
 func TestClearFailedResumesAppendsInProcess(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D8")
@@ -64,7 +66,9 @@ func TestClearFailedResumesAppendsInProcess(t *testing.T) {
 	}
 	done := make(chan error, 1)
 	go func() { done <- b.Run(context.WithoutCancel(t.Context())) }()
-	c, err := client.New(client.Config{Servers: []string{"http://" + b.APIAddr()}, RequestTimeout: 3 * time.Second, DeliveryTimeout: 3 * time.Second})
+	c, err := client.New(client.Config{
+		Servers: []string{"http://" + b.APIAddr()}, RequestTimeout: 3 * time.Second, DeliveryTimeout: 3 * time.Second,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}

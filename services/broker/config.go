@@ -26,26 +26,31 @@ type Config struct {
 	Data string
 	// RaftDir is where metadata's Raft log lives. Default: "raft" in Data.
 	RaftDir string
-	// API, Ops, RPC, Raft and Gossip are host:port of the listeners: the public API, operations, and three for other brokers. Port 0 takes a
-	// free one. Defaults 127.0.0.1:4040 to 4044, in this order.
+	// API, Ops, RPC, Raft and Gossip are host:port of the listeners: the public API, operations,
+	// and three for other brokers. Port 0 takes a free one. Defaults 127.0.0.1:4040 to 4044, in
+	// this order.
 	API    string
 	Ops    string
 	RPC    string
 	Raft   string
 	Gossip string
-	// Advertise is the host under which other brokers and clients reach the listeners. Default: the listeners' own; required if one of them
-	// listens on every interface.
+	// Advertise is the host under which other brokers and clients reach the listeners. Default: the
+	// listeners' own; required if one of them listens on every interface.
 	Advertise string
-	// Bootstrap lets an uninitialized broker bootstrap a single-broker cluster. With Join, it first waits until all those brokers report that they have no cluster.
+	// Bootstrap lets an uninitialized broker bootstrap a single-broker cluster. With Join, it first
+	// waits until all those brokers report that they have no cluster.
 	Bootstrap bool
-	// BootstrapExpect and Founders request a joint bootstrap. Founders holds the RPC addresses of BootstrapExpect brokers, including this one, and must be the same on all of them.
+	// BootstrapExpect and Founders request a joint bootstrap. Founders holds the RPC addresses of
+	// BootstrapExpect brokers, including this one, and must be the same on all of them.
 	BootstrapExpect int
 	Founders        []string
-	// Join holds RPC addresses of the cluster to join. With Bootstrap, it must list all other brokers.
+	// Join holds RPC addresses of the cluster to join. With Bootstrap, it must list all other
+	// brokers.
 	Join []string
 	// Attributes define failure domains for placement, such as "zone" -> "a".
 	Attributes map[string]string
-	// TLS names PEM files. A certificate enables TLS on the API and operations ports, and a CA also enables mTLS between brokers. GossipKeys is a file of gossip encryption keys.
+	// TLS names PEM files. A certificate enables TLS on the API and operations ports, and a CA also
+	// enables mTLS between brokers. GossipKeys is a file of gossip encryption keys.
 	TLS        transport.Files
 	GossipKeys string
 	// Insecure allows non-loopback listeners without TLS or gossip keys.
@@ -54,35 +59,47 @@ type Config struct {
 	Vnodes int
 	// ElectionTimeout of the Raft groups. Default 1 s.
 	ElectionTimeout time.Duration
-	// ReplaceAfter is how long a broker must be offline before it is replaced as a Raft voter; at least 1 s. Default 10 min.
+	// ReplaceAfter is how long a broker must be offline before it is replaced as a Raft voter; at
+	// least 1 s. Default 10 min.
 	ReplaceAfter time.Duration
-	// SegmentMaxBytes and SegmentMaxAge initialize the policy "default" at bootstrap, and are ignored later. Defaults 256 MiB and 1 h.
+	// SegmentMaxBytes and SegmentMaxAge initialize the policy "default" at bootstrap, and are
+	// ignored later. Defaults 256 MiB and 1 h.
 	SegmentMaxBytes int64
 	SegmentMaxAge   time.Duration
 	// JournalFileBytes and JournalMaxBytes size the journal. Defaults 64 MiB and 1 GiB.
 	JournalFileBytes int64
 	JournalMaxBytes  int64
-	// DiskReserve is the free space in bytes below which appends are refused. Default: the smaller of 5 % and 2 GiB.
+	// DiskReserve is the free space in bytes below which appends are refused. Default: the smaller
+	// of 5 % and 2 GiB.
 	DiskReserve uint64
-	// SplitAfter is how long a range must exceed its policy's rates before it is split automatically. Default 1 min.
+	// SplitAfter is how long a range must exceed its policy's rates before it is split
+	// automatically. Default 1 min.
 	SplitAfter time.Duration
-	// EagerHeads opens the first segments of a topic when it is created, not when it is first written to.
+	// EagerHeads opens the first segments of a topic when it is created, not when it is first
+	// written to.
 	EagerHeads bool
-	// Bucket is the URL of the bucket that sealed segments go to, unless a topic's policy names another. Empty: they stay on the brokers' disks.
+	// Bucket is the URL of the bucket that sealed segments go to, unless a topic's policy names
+	// another. Empty: they stay on the brokers' disks.
 	Bucket string
-	// AllowedBuckets lists the bucket and directory URLs, besides Bucket, that API callers may use in policies and restores. Default: any.
+	// AllowedBuckets lists the bucket and directory URLs, besides Bucket, that API callers may use
+	// in policies and restores. Default: any.
 	AllowedBuckets []string
-	// AllowedOrigins lists the CORS origins, such as https://app.example.net, that may use the API in addition to local ones.
+	// AllowedOrigins lists the CORS origins, such as https://app.example.net, that may use the API
+	// in addition to local ones.
 	AllowedOrigins []string
-	// AllowedHosts lists extra Host header values, such as a proxy's, for listeners on loopback. Advertise and loopback names are always allowed. Other listeners accept any host.
+	// AllowedHosts lists extra Host header values, such as a proxy's, for listeners on loopback.
+	// Advertise and loopback names are always allowed. Other listeners accept any host.
 	AllowedHosts []string
 	// Profiling serves profiles on the operations port to callers of other machines, too.
 	Profiling bool
-	// BrokerNames lists names or addresses, such as *.brokers.example.net. A peer's certificate must match one to authenticate as a broker. Default: any.
+	// BrokerNames lists names or addresses, such as *.brokers.example.net. A peer's certificate
+	// must match one to authenticate as a broker. Default: any.
 	BrokerNames []string
-	// ProducerExpiry is how long the newest sealed segment of a range keeps its local copies, whatever the policy says. Default 1 h.
+	// ProducerExpiry is how long the newest sealed segment of a range keeps its local copies,
+	// whatever the policy says. Default 1 h.
 	ProducerExpiry time.Duration
-	// DeleteGrace is how long objects stay in the bucket after their segment or topic was deleted. Default 24 h.
+	// DeleteGrace is how long objects stay in the bucket after their segment or topic was deleted.
+	// Default 24 h.
 	DeleteGrace time.Duration
 	// DrainGrace is how long a shutdown waits for in-flight requests. Default 10 s.
 	DrainGrace time.Duration
@@ -126,7 +143,8 @@ func (c Config) WithDefaults() Config {
 	return c
 }
 
-// commonListenHost returns the host name that all listeners share, or "". Certificates are issued for names, so the broker must advertise that name and not its IP address.
+// commonListenHost returns the host name that all listeners share, or "". Certificates are issued
+// for names, so the broker must advertise that name and not its IP address.
 func (c Config) commonListenHost() (name string) {
 	for _, addr := range []string{c.API, c.Ops, c.RPC, c.Raft, c.Gossip} {
 		host, _, err := net.SplitHostPort(addr)
@@ -197,7 +215,8 @@ func (c Config) Validate() error {
 	if c.DrainGrace < 0 {
 		fault("drain_grace %v is negative", c.DrainGrace)
 	}
-	for _, text := range root.ValidateSegmentLimits(cmp.Or(uint64(c.SegmentMaxBytes), root.DefaultSegmentMaxBytes), cmp.Or(c.SegmentMaxAge, root.DefaultSegmentMaxAge)) {
+	for _, text := range root.ValidateSegmentLimits(cmp.Or(uint64(c.SegmentMaxBytes), root.DefaultSegmentMaxBytes),
+		cmp.Or(c.SegmentMaxAge, root.DefaultSegmentMaxAge)) {
 		fault("%s", text) // the bootstrap would reject the policy "default"
 	}
 	file, all := c.journalFileBytes(), cmp.Or(c.JournalMaxBytes, 1<<30)
@@ -210,7 +229,8 @@ func (c Config) Validate() error {
 	return errors.Join(faults...)
 }
 
-// Host returns the name that this broker's certificate must cover: Advertise, or with mTLS the host of the RPC listener. It returns "" if that is unknown.
+// Host returns the name that this broker's certificate must cover: Advertise, or with mTLS the host
+// of the RPC listener. It returns "" if that is unknown.
 func (c Config) Host() string {
 	c = c.WithDefaults()
 	if transport.IsLoopback(c.Advertise) && c.Advertise == c.commonListenHost() { // a standalone broker has no peers
@@ -244,7 +264,13 @@ func (c Config) validateNetwork() (faults []error) {
 	for i, a := range []struct {
 		name, addr string
 		secure     bool
-	}{{"api", c.API, secure}, {"ops", c.Ops, secure}, {"rpc", c.RPC, mutual}, {"raft", c.Raft, mutual}, {"gossip", c.Gossip, c.GossipKeys != ""}} {
+	}{
+		{"api", c.API, secure},
+		{"ops", c.Ops, secure},
+		{"rpc", c.RPC, mutual},
+		{"raft", c.Raft, mutual},
+		{"gossip", c.Gossip, c.GossipKeys != ""},
+	} {
 		host, port, err := net.SplitHostPort(a.addr)
 		if err != nil {
 			_, address := suggestAddress(a.addr, strconv.Itoa(4040+i)) // the default
@@ -256,7 +282,8 @@ func (c Config) validateNetwork() (faults []error) {
 			continue
 		}
 		if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() && c.Advertise == "" {
-			fault("%s %q listens on every interface: set advertise to the host that others should connect to", a.name, a.addr)
+			fault("%s %q listens on every interface: set advertise to the host that others should connect to",
+				a.name, a.addr)
 		}
 		if err := transport.RequireSecure(a.addr, a.secure, c.Insecure); err != nil {
 			faults = append(faults, fmt.Errorf("%s: %w", a.name, err))
@@ -299,11 +326,14 @@ func (c Config) validateBootstrap() (faults []error) {
 	}
 	switch named := len(c.Founders); {
 	case c.Bootstrap && c.BootstrapExpect+named > 0:
-		fault("bootstrap (one broker) conflicts with bootstrap_expect and founders (several brokers): remove one or the other")
+		fault("bootstrap (one broker) conflicts with bootstrap_expect and founders (several brokers): " +
+			"remove one or the other")
 	case c.BootstrapExpect > 0 && named == 0:
-		fault("bootstrap_expect %d: list the rpc addresses of those brokers, including this one, in founders", c.BootstrapExpect)
+		fault("bootstrap_expect %d: list the rpc addresses of those brokers, including this one, in founders",
+			c.BootstrapExpect)
 	case c.BootstrapExpect != named:
-		fault("bootstrap_expect %d: founders names %d brokers: set bootstrap_expect: %d, or correct the list", c.BootstrapExpect, named, named)
+		fault("bootstrap_expect %d: founders names %d brokers: set bootstrap_expect: %d, or correct the list",
+			c.BootstrapExpect, named, named)
 	}
 	return faults
 }

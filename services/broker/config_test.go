@@ -22,14 +22,18 @@ func TestValidateReportsEveryError(t *testing.T) {
 		t.Errorf("the defaults: %v", err)
 	}
 	err := Config{
-		API: "10.0.0.1:4040", Ops: ":4041", Raft: "127.0.0.1:http", Vnodes: 1025, ElectionTimeout: time.Hour, ReplaceAfter: 1, SplitAfter: 1, DrainGrace: -1, SegmentMaxBytes: 1,
-		SegmentMaxAge: 1, JournalFileBytes: 16<<20 + 1, JournalMaxBytes: 1 << 20,
+		API: "10.0.0.1:4040", Ops: ":4041", Raft: "127.0.0.1:http", Vnodes: 1025, ElectionTimeout: time.Hour,
+		ReplaceAfter: 1, SplitAfter: 1, DrainGrace: -1, SegmentMaxBytes: 1, SegmentMaxAge: 1,
+		JournalFileBytes: 16<<20 + 1, JournalMaxBytes: 1 << 20,
 	}.Validate()
 	if !errors.Is(err, storage.ErrInvalid) {
 		t.Fatal(err)
 	}
-	want := []string{"data", "api", "ops", "raft", "vnodes", "election_timeout", "replace_after", "split_after", "drain_grace", "segment_max_bytes", "segment_max_age",
-		"journal_file_bytes", "journal_max_bytes"}
+	want := []string{
+		"data", "api", "ops", "raft", "vnodes", "election_timeout", "replace_after", "split_after", "drain_grace",
+		"segment_max_bytes", "segment_max_age",
+		"journal_file_bytes", "journal_max_bytes",
+	}
 	lines := strings.Split(err.Error(), "\n")
 	if len(lines) != len(want) {
 		t.Errorf("want %d faults, got:\n%v", len(want), err)
@@ -48,7 +52,10 @@ func TestValidateReportsEveryError(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "api already uses this port") {
 		t.Errorf("got %v", err)
 	}
-	if err = (Config{Data: "d", API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0"}).Validate(); err != nil {
+	if err = (Config{
+		Data: "d", API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0",
+		Gossip: "127.0.0.1:0",
+	}).Validate(); err != nil {
 		t.Error(err)
 	}
 }
@@ -60,7 +67,10 @@ func TestInvalidDataPathIsRejected(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, data := range []string{file, filepath.Join(file, "below")} {
-		_, err := Open(t.Context(), Config{Data: data, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true},
+		_, err := Open(t.Context(), Config{
+			Data: data, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0",
+			Gossip: "127.0.0.1:0", Bootstrap: true,
+		},
 			slog.New(slog.DiscardHandler))
 		if !errors.Is(err, storage.ErrDataDirRefused) {
 			t.Errorf("%s: %v", data, err)
@@ -70,16 +80,21 @@ func TestInvalidDataPathIsRejected(t *testing.T) {
 
 func TestAddressesAreNormalized(t *testing.T) {
 	t.Parallel()
-	clean := Config{Data: "d", Advertise: "broker1", Join: []string{"broker1:4042", "broker2:4042", "broker3:4042"}, Bootstrap: true}
+	clean := Config{
+		Data: "d", Advertise: "broker1", Join: []string{"broker1:4042", "broker2:4042", "broker3:4042"},
+		Bootstrap: true,
+	}
 	for _, join := range [][]string{
-		{"Broker1:4042", " broker2:4042 ", "BROKER3:4042"}, {"broker1:4042", "broker2:4042", "broker2:4042", "", "broker3:4042", "broker1:4042"},
+		{"Broker1:4042", " broker2:4042 ", "BROKER3:4042"},
+		{"broker1:4042", "broker2:4042", "broker2:4042", "", "broker3:4042", "broker1:4042"},
 	} {
 		typed := clean
 		typed.Advertise, typed.Join = " Broker1", join
 		if err := typed.Validate(); err != nil {
 			t.Errorf("%q: %v", join, err)
 		}
-		if got, want := typed.WithDefaults(), clean.WithDefaults(); !reflect.DeepEqual(got, want) || typed.Host() != clean.Host() {
+		if got, want := typed.WithDefaults(),
+			clean.WithDefaults(); !reflect.DeepEqual(got, want) || typed.Host() != clean.Host() {
 			t.Errorf("%q: %+v, want %+v", join, got, want)
 		}
 	}
@@ -92,12 +107,20 @@ func TestAddressesAreNormalized(t *testing.T) {
 func TestHostnameIsAdvertisedWithTLS(t *testing.T) {
 	t.Parallel()
 	on := func(api, others, ca string) Config {
-		return Config{API: api + ":1", Ops: others + ":2", RPC: others + ":3", Raft: others + ":4", Gossip: others + ":5", TLS: transport.Files{CA: ca}}.WithDefaults()
+		return Config{
+			API: api + ":1", Ops: others + ":2", RPC: others + ":3", Raft: others + ":4", Gossip: others + ":5",
+			TLS: transport.Files{CA: ca},
+		}.WithDefaults()
 	}
 	for _, c := range []struct {
 		cfg  Config
 		want string
-	}{{on("Broker1", "Broker1", "ca.pem"), "broker1"}, {on("broker1", "broker1", ""), ""}, {on("localhost", "broker1", "ca.pem"), ""}, {on("10.0.0.1", "10.0.0.1", "ca.pem"), ""}} {
+	}{
+		{on("Broker1", "Broker1", "ca.pem"), "broker1"},
+		{on("broker1", "broker1", ""), ""},
+		{on("localhost", "broker1", "ca.pem"), ""},
+		{on("10.0.0.1", "10.0.0.1", "ca.pem"), ""},
+	} {
 		if c.cfg.Advertise != c.want {
 			t.Errorf("%s and %s: %q, want %q", c.cfg.API, c.cfg.RPC, c.cfg.Advertise, c.want)
 		}

@@ -21,7 +21,8 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// smallDisk is a file system of so many bytes. Mounting needs root; under CI=true the test fails without it.
+// smallDisk is a file system of so many bytes. Mounting needs root; under CI=true the test fails
+// without it.
 func smallDisk(t *testing.T, size string) string {
 	t.Helper()
 	dir := t.TempDir()
@@ -71,14 +72,16 @@ func TestFullDiskServesReadsAndRecovers(t *testing.T) {
 		if err != nil || st.GetBrokers()[0].GetState() == "storage_failed" {
 			t.Fatalf("%v, %v", st, err)
 		}
-		return malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, apiURL(t, c))))
+		return malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient,
+			apiURL(t, c))))
 	}
 	const size = 256 << 10
 	value := bytes.Repeat([]byte("x"), size)
 	put := func(topic string, n int) error {
 		binary.BigEndian.PutUint32(value, uint32(n))
 		res, err := raw().Produce(t.Context(), &v1.ProduceRequest{Topic: topic, Records: []*v1.Record{{
-			Key: &v1.Payload{Form: &v1.Payload_Text{Text: "k"}}, Value: &v1.Payload{Form: &v1.Payload_Data{Data: value}},
+			Key:   &v1.Payload{Form: &v1.Payload_Text{Text: "k"}},
+			Value: &v1.Payload{Form: &v1.Payload_Data{Data: value}},
 		}}})
 		if err == nil && res.GetResults()[0].GetError() != nil {
 			t.Fatalf("one record, and the call did not fail: %v", res)
@@ -99,7 +102,8 @@ func TestFullDiskServesReadsAndRecovers(t *testing.T) {
 		switch e := client.AsError("produce", err); {
 		case err == nil:
 			written++
-		case e.Reason == v1.Reason_DISK_FULL && e.Code == connect.CodeResourceExhausted && e.RetryDelay > 0 && !e.OutcomeUnknown:
+		case e.Reason == v1.Reason_DISK_FULL && e.Code == connect.CodeResourceExhausted && e.RetryDelay > 0 &&
+			!e.OutcomeUnknown:
 			full = true
 		case e.Reason == v1.Reason_OVERLOADED: // the journal waits for a checkpoint
 		default:
@@ -113,7 +117,8 @@ func TestFullDiskServesReadsAndRecovers(t *testing.T) {
 	if err != nil || st.GetBrokers()[0].GetState() != "disk_full" {
 		t.Errorf("the cluster's status does not show the full disk: %v, %v", st.GetBrokers(), err)
 	}
-	if code, text := answerOf(t, "http://"+st.GetBrokers()[0].GetAddresses()["ops"]+"/readyz"); code != http.StatusOK || !strings.Contains(text, "disk is full") {
+	if code, text := answerOf(t, "http://"+st.GetBrokers()[0].GetAddresses()["ops"]+"/readyz"); code != http.StatusOK ||
+		!strings.Contains(text, "disk is full") {
 		t.Errorf("a broker that can be read answers readers with %d %s", code, text)
 	}
 	readAll(t, c, written, size)

@@ -17,7 +17,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// frontend serves the API and operations ports from the beginning of startup. A broker may wait a long time for its cluster, and callers should learn why instead of timing out.
+// frontend serves the API and operations ports from the beginning of startup. A broker may wait a
+// long time for its cluster, and callers should learn why instead of timing out.
 type frontend struct {
 	api, ops *http.Server
 	health   *grpchealth.StaticChecker
@@ -33,7 +34,10 @@ type frontend struct {
 	running chan struct{}
 }
 
-var publicServices = []string{"", malachiv1connect.ProduceServiceName, malachiv1connect.FetchServiceName, malachiv1connect.AdminServiceName, malachiv1connect.GroupServiceName}
+var publicServices = []string{
+	"", malachiv1connect.ProduceServiceName, malachiv1connect.FetchServiceName, malachiv1connect.AdminServiceName,
+	malachiv1connect.GroupServiceName,
+}
 
 // startFrontend starts serving both ports.
 func (b *Broker) startFrontend() {
@@ -43,22 +47,31 @@ func (b *Broker) startFrontend() {
 	b.setHealth(grpchealth.StatusNotServing)
 	b.setStartupStep("the broker is starting")
 	starting := rpc.Handler(rpc.Services{
-		Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{},
-		Admin: malachiv1connect.UnimplementedAdminServiceHandler{},
-	}, rpc.Deps{Logger: b.log, Health: f.health, Origins: b.cfg.AllowedOrigins, Hosts: b.cfg.allowedHosts(b.cfg.API), Refuse: func() error {
-		err := b.checkStarted()
-		if err == nil { // startup completed during this request
-			return fmt.Errorf("the broker has just finished starting; retry: %w", storage.ErrUnavailable)
-		}
-		refusal := &rpc.Error{Reason: v1.Reason_UNAVAILABLE, Text: err.Error(), Retry: time.Second}
-		if !b.frontend.awaitsInit.Load() {
-			refusal.Metadata = map[string]string{rpc.Starting: "true"}
-		}
-		return refusal
-	}})
+		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
+		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
+		Admin:   malachiv1connect.UnimplementedAdminServiceHandler{},
+	}, rpc.Deps{
+		Logger:  b.log,
+		Health:  f.health,
+		Origins: b.cfg.AllowedOrigins,
+		Hosts:   b.cfg.allowedHosts(b.cfg.API),
+		Refuse: func() error {
+			err := b.checkStarted()
+			if err == nil { // startup completed during this request
+				return fmt.Errorf("the broker has just finished starting; retry: %w", storage.ErrUnavailable)
+			}
+			refusal := &rpc.Error{Reason: v1.Reason_UNAVAILABLE, Text: err.Error(), Retry: time.Second}
+			if !b.frontend.awaitsInit.Load() {
+				refusal.Metadata = map[string]string{rpc.Starting: "true"}
+			}
+			return refusal
+		},
+	})
 	f.handler.Store(&starting)
 	f.api = &http.Server{
-		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { (*f.handler.Load()).ServeHTTP(w, r) }),
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			(*f.handler.Load()).ServeHTTP(w, r)
+		}),
 		ReadHeaderTimeout: 10 * time.Second,
 		IdleTimeout:       5 * time.Minute,
 		Protocols:         new(http.Protocols),
@@ -78,7 +91,10 @@ func (b *Broker) startFrontend() {
 		name   string
 		server *http.Server
 		on     net.Listener
-	}{{"api", f.api, b.net.wrapClientListener(rpc.WithWriteTimeout(b.net.api, b.closing), "api", b.transportDeps())}, {"ops", f.ops, b.net.wrapClientListener(rpc.WithWriteTimeout(b.net.ops, b.closing), "ops", b.transportDeps())}} {
+	}{
+		{"api", f.api, b.net.wrapClientListener(rpc.WithWriteTimeout(b.net.api, b.closing), "api", b.transportDeps())},
+		{"ops", f.ops, b.net.wrapClientListener(rpc.WithWriteTimeout(b.net.ops, b.closing), "ops", b.transportDeps())},
+	} {
 		b.background.Go(func() error {
 			if err := s.server.Serve(s.on); !errors.Is(err, http.ErrServerClosed) {
 				return fmt.Errorf("serve %s: %w", s.name, err)
@@ -111,7 +127,12 @@ func (b *Broker) checkStarted() error {
 func (b *Broker) serveAPI() {
 	services := rpc.Handler(b.services, rpc.Deps{
 		Cluster: b.cp.Status().Cluster.String(),
-		Logger:  b.log, Observe: b.telemetry.Call, Health: b.frontend.health, Closing: b.closing, Origins: b.cfg.AllowedOrigins, Hosts: b.cfg.allowedHosts(b.cfg.API),
+		Logger:  b.log,
+		Observe: b.telemetry.Call,
+		Health:  b.frontend.health,
+		Closing: b.closing,
+		Origins: b.cfg.AllowedOrigins,
+		Hosts:   b.cfg.allowedHosts(b.cfg.API),
 	})
 	h := http.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		select {

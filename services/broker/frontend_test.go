@@ -48,8 +48,8 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 	ended := make(chan error, 1)
 	go func() {
 		_, err := Open(ctx, Config{
-			Data: t.TempDir(), API: ports[0], Ops: ports[1], RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Join: []string{ports[2]},
-			JournalFileBytes: 16 << 20, JournalMaxBytes: 64 << 20,
+			Data: t.TempDir(), API: ports[0], Ops: ports[1], RPC: "127.0.0.1:0", Raft: "127.0.0.1:0",
+			Gossip: "127.0.0.1:0", Join: []string{ports[2]}, JournalFileBytes: 16 << 20, JournalMaxBytes: 64 << 20,
 		}, slog.New(slog.DiscardHandler))
 		ended <- err
 	}()
@@ -58,7 +58,8 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 	}
 	for _, path := range []string{"/readyz", "/startupz"} {
 		code, text := get(t, "http://"+ports[1]+path)
-		for ; code == 503 && !strings.Contains(text, "no seed responds"); code, text = get(t, "http://"+ports[1]+path) { // first discovery round
+		for ; code == 503 && !strings.Contains(text, "no seed responds"); code, text = get(t, "http://"+ports[1]+path) {
+			// First discovery round.
 			if !strings.Contains(text, "not serving yet: ") {
 				t.Fatalf("%s gives no reason: %s", path, text)
 			}
@@ -75,7 +76,8 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 		t.Fatal(err)
 	}
 	_, err = c.Admin().ListTopics(t.Context(), &v1.ListTopicsRequest{})
-	if e := client.AsError("list", err); e == nil || e.Reason != v1.Reason_UNAVAILABLE || !strings.Contains(e.Message, "no seed responds") {
+	if e := client.AsError("list", err); e == nil || e.Reason != v1.Reason_UNAVAILABLE ||
+		!strings.Contains(e.Message, "no seed responds") {
 		t.Errorf("a client is told: %v", err)
 	}
 	cancel()
@@ -90,7 +92,9 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 // This keeps cluster-wide sums correct. A full Raft disk also counts as a full disk.
 func TestGaugesCountOnlyLocalWork(t *testing.T) {
 	t.Parallel()
-	if n := countCoordinatedTopics([]controlplane.VnodeStatus{{Topics: 1, Leader: true}, {Topics: 2, HasLeader: true}, {Topics: 4, Leader: true}}); n != 5 {
+	if n := countCoordinatedTopics([]controlplane.VnodeStatus{
+		{Topics: 1, Leader: true}, {Topics: 2, HasLeader: true}, {Topics: 4, Leader: true},
+	}); n != 5 {
 		t.Errorf("it coordinates %d topics", n)
 	}
 	b := &Broker{}

@@ -26,7 +26,9 @@ func TestPollingConsumersShareTopicAndRebalance(t *testing.T) {
 	got := map[string]int{}
 	poll := func(member, cursor string) (string, string, int) {
 		t.Helper()
-		code, out := post(t, s, "GroupService/Poll", fmt.Sprintf(`{"topic":"orders","group":"bills","member":%q,"cursor":%q,"maxRecords":5,"waitMs":20}`, member, cursor))
+		code, out := post(t, s, "GroupService/Poll",
+			fmt.Sprintf(`{"topic":"orders","group":"bills","member":%q,"cursor":%q,"maxRecords":5,"waitMs":20}`, member,
+				cursor))
 		if code != 200 {
 			t.Fatalf("%d %v", code, out)
 		}
@@ -50,7 +52,8 @@ func TestPollingConsumersShareTopicAndRebalance(t *testing.T) {
 			quiet = 0
 		}
 	}
-	if code, out := post(t, s, "GroupService/Leave", fmt.Sprintf(`{"topic":"orders","group":"bills","member":%q,"cursor":%q}`, a, ca)); code != 200 {
+	if code, out := post(t, s, "GroupService/Leave",
+		fmt.Sprintf(`{"topic":"orders","group":"bills","member":%q,"cursor":%q}`, a, ca)); code != 200 {
 		t.Fatalf("%d %v", code, out)
 	}
 	write(40, 80)
@@ -68,7 +71,8 @@ func TestPollingConsumersShareTopicAndRebalance(t *testing.T) {
 			t.Errorf("%s came %d times", v, n)
 		}
 	}
-	code, out := post(t, s, "GroupService/Poll", fmt.Sprintf(`{"topic":"orders","group":"bills","member":%q,"cursor":%q}`, a, ca))
+	code, out := post(t,
+		s, "GroupService/Poll", fmt.Sprintf(`{"topic":"orders","group":"bills","member":%q,"cursor":%q}`, a, ca))
 	if code != 400 || reason(out) != "MEMBER_GONE" {
 		t.Errorf("who has left: %d %v", code, out)
 	}
@@ -78,7 +82,8 @@ func TestInvalidGroupRequestsChangeNothing(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
 	for _, name := range []string{"orders", "others"} {
-		if code, out := post(t, s, "AdminService/CreateTopic", fmt.Sprintf(`{"name":%q,"initialRanges":2}`, name)); code != 200 {
+		if code, out := post(t, s,
+			"AdminService/CreateTopic", fmt.Sprintf(`{"name":%q,"initialRanges":2}`, name)); code != 200 {
 			t.Fatalf("%d %v", code, out)
 		}
 	}
@@ -124,7 +129,8 @@ func TestInvalidGroupRequestsChangeNothing(t *testing.T) {
 	if now := describe(); now != before {
 		t.Errorf("refused calls have changed the group:\n%s\n%s", before, now)
 	}
-	if _, out := post(t, s, "FetchService/Fetch", `{"topic":"orders","cursor":"`+ca+`"}`); reason(out) != "INVALID_CURSOR" {
+	if _, out := post(t,
+		s, "FetchService/Fetch", `{"topic":"orders","cursor":"`+ca+`"}`); reason(out) != "INVALID_CURSOR" {
 		t.Errorf("a member's cursor without the group: %v", out)
 	}
 	_, out := post(t, s, "GroupService/ListGroups", `{"topic":"orders"}`)

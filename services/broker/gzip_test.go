@@ -20,16 +20,25 @@ import (
 func TestGzipRequestsAreAcceptedWithinSizeLimit(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
-	for name, o := range map[string][]connecthttp.Option{"connect": nil, "json": {connecthttp.WithProtoJSON()}, "grpc": {connecthttp.WithGRPC()}, "grpcweb": {connecthttp.WithGRPCWeb()}} {
-		c := connect.NewClient(connecthttp.NewTransport(&http.Client{Transport: h2()}, s.URL(), append(o, connecthttp.WithSendGzip())...))
-		if _, err := malachiv1connect.NewAdminServiceClient(c).CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: name}); err != nil {
+	for name, o := range map[string][]connecthttp.Option{
+		"connect": nil, "json": {connecthttp.WithProtoJSON()}, "grpc": {connecthttp.WithGRPC()},
+		"grpcweb": {connecthttp.WithGRPCWeb()},
+	} {
+		c := connect.NewClient(connecthttp.NewTransport(&http.Client{Transport: h2()}, s.URL(),
+			append(o, connecthttp.WithSendGzip())...))
+		if _, err := malachiv1connect.NewAdminServiceClient(c).CreateTopic(t.Context(),
+			&v1.CreateTopicRequest{Name: name}); err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
 		value := strings.Repeat(name, 1000)
-		if _, err := malachiv1connect.NewProduceServiceClient(c).Produce(t.Context(), &v1.ProduceRequest{Topic: name, Records: []*v1.Record{{Value: &v1.Payload{Form: &v1.Payload_Text{Text: value}}}}}); err != nil {
+		if _, err := malachiv1connect.NewProduceServiceClient(c).Produce(t.Context(), &v1.ProduceRequest{
+			Topic: name, Records: []*v1.Record{{Value: &v1.Payload{Form: &v1.Payload_Text{Text: value}}}},
+		}); err != nil {
 			t.Fatalf("%s: %v", name, err)
 		}
-		page, err := malachiv1connect.NewFetchServiceClient(c).Fetch(t.Context(), &v1.FetchRequest{Topic: name, Encoding: v1.Encoding_TEXT})
+		page, err := malachiv1connect.NewFetchServiceClient(c).Fetch(t.Context(), &v1.FetchRequest{
+			Topic: name, Encoding: v1.Encoding_TEXT,
+		})
 		if err != nil || len(page.GetRecords()) != 1 || page.GetRecords()[0].GetValue().GetText() != value {
 			t.Errorf("%s: %v, %v", name, page, err)
 		}
@@ -47,7 +56,8 @@ func TestGzipRequestsAreAcceptedWithinSizeLimit(t *testing.T) {
 	if _, err := fmt.Fprint(z, `"}}]}`); err != nil || z.Close() != nil {
 		t.Fatal(err)
 	}
-	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1.ProduceService/Produce", &bomb)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1.ProduceService/Produce",
+		&bomb)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -56,7 +66,8 @@ func TestGzipRequestsAreAcceptedWithinSizeLimit(t *testing.T) {
 	if code, out := answer(t, req); code != http.StatusTooManyRequests || reason(out) != "LIMIT_EXCEEDED" {
 		t.Errorf("64 MiB in %d bytes: %d %v", bomb.Len(), code, out)
 	}
-	read, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1.FetchService/Fetch", strings.NewReader(`{"topic":"json"}`))
+	read, err := http.NewRequestWithContext(t.Context(), http.MethodPost, s.URL()+"/malachi.v1.FetchService/Fetch",
+		strings.NewReader(`{"topic":"json"}`))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -68,7 +68,8 @@ func (b *Broker) listLivePeers() []storage.BrokerID {
 
 func (b *Broker) isAbsent(id storage.BrokerID) bool { return b.offlineFor(id) > 0 }
 
-// isReadOnly reports whether a broker's disk is full or has failed. It uses gossip, which routes around a broken link.
+// isReadOnly reports whether a broker's disk is full or has failed. It uses gossip, which routes
+// around a broken link.
 func (b *Broker) isReadOnly(id storage.BrokerID) bool {
 	return slices.ContainsFunc(b.members.Members(), func(m membership.Member) bool {
 		return m.ID == id && (m.State == stateFull || m.State == stateFailed)

@@ -27,8 +27,12 @@ func TestRejectionsNameLimitAndRecord(t *testing.T) {
 	s.Client(t, "t")
 	x := func(n int) string { return strings.Repeat("x", n) }
 	for record, wants := range map[string][]string{
-		`{"value":{"text":"` + x(1<<20+1) + `"}}`:           {"limit:record_bytes", "limit_bytes:1048576", "actual_bytes:", "record_index:1"},
-		`{"key":{"text":"` + x(1<<16+1) + `"}}`:             {"limit:key_bytes", "actual_bytes:65537", "record_index:1"},
+		`{"value":{"text":"` + x(1<<20+1) + `"}}`: {
+			"limit:record_bytes", "limit_bytes:1048576", "actual_bytes:", "record_index:1",
+		},
+		`{"key":{"text":"` + x(1<<16+1) + `"}}`: {
+			"limit:key_bytes", "actual_bytes:65537", "record_index:1",
+		},
 		`{"headers":[{"key":"` + x(257) + `"}]}`:            {"limit:header_key_bytes", "record_index:1"},
 		`{"headers":[{}` + strings.Repeat(",{}", 64) + `]}`: {"limit:headers", "actual_headers:65", "record_index:1"},
 		`{"value":{"json":1766645407000000001}}`:            {"record 1: ", "outside", "record_index:1"},
@@ -43,7 +47,8 @@ func TestRejectionsNameLimitAndRecord(t *testing.T) {
 			}
 		}
 	}
-	if _, out := post(t, s, "AdminService/CreateTopic", `{"name":"u","labels":{"a":"`+x(1025)+`"}}`); !strings.Contains(fmt.Sprint(out), "limit:label_value_bytes") {
+	if _, out := post(t, s, "AdminService/CreateTopic",
+		`{"name":"u","labels":{"a":"`+x(1025)+`"}}`); !strings.Contains(fmt.Sprint(out), "limit:label_value_bytes") {
 		t.Errorf("a long label: %v", out)
 	}
 }
@@ -56,14 +61,16 @@ func TestJSONPagesFitBinaryClients(t *testing.T) {
 		return client.Record{Value: []byte(strings.Repeat(`{"a":`, n) + "1" + strings.Repeat("}", n))}
 	}
 	numbers := func(n int) client.Record { return client.Record{Value: []byte("[1" + strings.Repeat(",1", n) + "]")} }
-	records := append([]client.Record{nested(30), nested(31), numbers(400_000)}, slices.Repeat([]client.Record{numbers(500)}, 1000)...)
+	records := append([]client.Record{nested(30), nested(31), numbers(400_000)},
+		slices.Repeat([]client.Record{numbers(500)}, 1000)...)
 	for i := range records {
 		records[i].Key = []byte("k")
 	}
 	if err := s.Client(t, "t").Produce(t.Context(), "t", records...); err != nil {
 		t.Fatal(err)
 	}
-	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
+	fetch := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient,
+		s.URL())))
 	req := &v1.FetchRequest{Topic: "t", Encoding: v1.Encoding_JSON}
 	for read := 0; read < len(records); {
 		page, err := fetch.Fetch(t.Context(), req)
@@ -88,7 +95,8 @@ func TestStreamsPassProxies(t *testing.T) {
 	subscribe := func(contentType string) *http.Response {
 		beforeHeartbeat := &http.Client{Timeout: 50 * time.Second}
 		body := append([]byte{0, 0, 0, 0, byte(len(request))}, request...)
-		res, err := beforeHeartbeat.Post(s.URL()+"/malachi.v1.FetchService/Subscribe", contentType, bytes.NewReader(body))
+		res, err := beforeHeartbeat.Post(s.URL()+"/malachi.v1.FetchService/Subscribe", contentType,
+			bytes.NewReader(body))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -98,7 +106,8 @@ func TestStreamsPassProxies(t *testing.T) {
 	res := subscribe("application/connect+json")
 	frames := bufio.NewReader(res.Body)
 	frames.Discard(5)
-	if first, err := frames.ReadString('}'); !strings.Contains(first, `"cursor"`) || res.Header.Get("X-Accel-Buffering") != "no" {
+	if first, err := frames.ReadString('}'); !strings.Contains(first, `"cursor"`) ||
+		res.Header.Get("X-Accel-Buffering") != "no" {
 		t.Errorf("first message %q, headers %v: %v", first, res.Header, err)
 	}
 	if text, _ := io.ReadAll(subscribe("application/json").Body); !bytes.Contains(text, []byte("waitMs")) {

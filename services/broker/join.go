@@ -37,7 +37,8 @@ func (b *Broker) rpcAddress(id storage.BrokerID) (string, bool) {
 	return b.members.RPCAddress(id)
 }
 
-// chooseVoters places the voters of a Raft group like the replicas of a segment, keeping current voters.
+// chooseVoters places the voters of a Raft group like the replicas of a segment, keeping current
+// voters.
 func (b *Broker) chooseVoters(group uint64, candidates []voters.Candidate, n int) []storage.BrokerID {
 	var all []placement.Broker
 	var keep []storage.BrokerID
@@ -47,14 +48,17 @@ func (b *Broker) chooseVoters(group uint64, candidates []voters.Candidate, n int
 			keep = append(keep, c.ID)
 		}
 	}
-	set, err := placement.Choose(placement.KeyOfGroup(group), all, n, placement.Rules{SpreadBy: b.cp.CachedPolicy().SpreadBy, Keep: keep})
+	set, err := placement.Choose(placement.KeyOfGroup(group), all, n, placement.Rules{
+		SpreadBy: b.cp.CachedPolicy().SpreadBy, Keep: keep,
+	})
 	if err != nil {
 		return keep
 	}
 	return set
 }
 
-// bootstrapOrJoin opens the inter-broker port, waits until this broker belongs to a cluster, and starts gossip.
+// bootstrapOrJoin opens the inter-broker port, waits until this broker belongs to a cluster, and
+// starts gossip.
 func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	if err := b.cfg.checkRaftDir(bootstrap.IsMember(b.dir)); err != nil {
 		return err
@@ -130,18 +134,22 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 // dnsRetryInterval is the delay between lookups of this broker's own name.
 const dnsRetryInterval = time.Second
 
-// openGossip starts gossip once this broker's name resolves. In orchestrated environments, DNS records appear after the process.
+// openGossip starts gossip once this broker's name resolves. In orchestrated environments, DNS
+// records appear after the process.
 func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*membership.Membership, error) {
 	again := time.NewTicker(dnsRetryInterval)
 	defer again.Stop()
 	for told := false; ; told = true {
-		m, err := membership.Open(ctx, cfg, b.meta, membership.Deps{Logger: b.log, FS: b.fs, Discover: b.node.Discovery.GossipAddresses})
+		m, err := membership.Open(ctx, cfg, b.meta, membership.Deps{
+			Logger: b.log, FS: b.fs, Discover: b.node.Discovery.GossipAddresses,
+		})
 		if _, unknown := errors.AsType[*net.DNSError](err); !unknown {
 			return m, err
 		}
 		if !told {
 			b.setStartupStep("the advertised name does not resolve yet: " + cfg.Advertise)
-			b.log.WarnContext(ctx, "the advertised name does not resolve yet; if it is wrong, correct advertise", "error", err)
+			b.log.WarnContext(ctx, "the advertised name does not resolve yet; if it is wrong, correct advertise",
+				"error", err)
 		}
 		select {
 		case <-again.C:
@@ -159,17 +167,28 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		return err
 	}
 	cfg := controlplane.Config{
-		Dir: b.cfg.raftDir(), RaftAddress: b.net.raft, Vnodes: b.cfg.Vnodes, ElectionTimeout: b.cfg.ElectionTimeout, InitialBrokers: max(1, b.cfg.BootstrapExpect),
-		ReplaceAfter: b.cfg.ReplaceAfter,
+		Dir:             b.cfg.raftDir(),
+		RaftAddress:     b.net.raft,
+		Vnodes:          b.cfg.Vnodes,
+		ElectionTimeout: b.cfg.ElectionTimeout,
+		InitialBrokers:  max(1, b.cfg.BootstrapExpect),
+		ReplaceAfter:    b.cfg.ReplaceAfter,
 	}
 	if b.cfg.Advertise != "" {
 		cfg.RaftAdvertise = b.net.advertisedAddress(b.net.raft)
 	}
 	deps := controlplane.Deps{
-		Logger: b.log, Addresses: b.members, Absent: b.offlineFor, Attributes: b.cfg.Attributes,
-		Alive: func(id storage.BrokerID) bool { return b.offlineFor(id) == 0 }, Probe: b.node.ProbeRaftReplica, Ask: b.node.FetchReplicaNumbers,
-		ChooseVoters: b.chooseVoters, SaveLevel: b.saveFeatureLevel, Impaired: b.health.Impaired,
-		FenceTopic: func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
+		Logger:       b.log,
+		Addresses:    b.members,
+		Absent:       b.offlineFor,
+		Attributes:   b.cfg.Attributes,
+		Alive:        func(id storage.BrokerID) bool { return b.offlineFor(id) == 0 },
+		Probe:        b.node.ProbeRaftReplica,
+		Ask:          b.node.FetchReplicaNumbers,
+		ChooseVoters: b.chooseVoters,
+		SaveLevel:    b.saveFeatureLevel,
+		Impaired:     b.health.Impaired,
+		FenceTopic:   func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
 	}
 	if b.net.usesMutualTLS() {
 		deps.TLS = b.net.source
@@ -180,12 +199,19 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		return err
 	}
 	addresses := b.advertisedAddresses()
-	b.meta.API, b.meta.RPC, b.meta.Raft = addresses["api"], addresses["rpc"], addresses["raft"]
+	b.meta.API = addresses["api"]
+	b.meta.RPC = addresses["rpc"]
+	b.meta.Raft = addresses["raft"]
 	if err := b.members.Update(b.meta); err != nil {
 		return err
 	}
 	b.cp, err = controlplane.Open(ctx, cfg, controlplane.Identity{
-		Cluster: cluster, Broker: b.self, Bootstrapping: m.Founding, Joining: m.Joining, Generation: generation, Start: b.start,
+		Cluster:       cluster,
+		Broker:        b.self,
+		Bootstrapping: m.Founding,
+		Joining:       m.Joining,
+		Generation:    generation,
+		Start:         b.start,
 	}, deps)
 	if err != nil {
 		return portError("raft", b.net.raft, err)
@@ -231,7 +257,8 @@ func (b *Broker) applyInitialPolicy(ctx context.Context) error {
 	return err
 }
 
-// saveFeatureLevel writes the feature level to the marker, so that an older version refuses the data directory before changing it.
+// saveFeatureLevel writes the feature level to the marker, so that an older version refuses the
+// data directory before changing it.
 func (b *Broker) saveFeatureLevel(l storage.Level) error {
 	_, err := b.dir.Update(func(m *datadir.Marker) { m.Level = max(m.Level, l) })
 	return err
@@ -241,12 +268,16 @@ func (b *Broker) saveFeatureLevel(l storage.Level) error {
 func (b *Broker) advertisedAddresses() map[string]string {
 	n := &b.net
 	return map[string]string{
-		"api": n.advertisedAddress(n.api.Addr().String()), "ops": n.advertisedAddress(n.ops.Addr().String()), "rpc": n.advertisedAddress(n.rpc.Addr().String()),
-		"raft": n.advertisedAddress(n.raft), "gossip": b.members.Gossip(),
+		"api":    n.advertisedAddress(n.api.Addr().String()),
+		"ops":    n.advertisedAddress(n.ops.Addr().String()),
+		"rpc":    n.advertisedAddress(n.rpc.Addr().String()),
+		"raft":   n.advertisedAddress(n.raft),
+		"gossip": b.members.Gossip(),
 	}
 }
 
-// Cluster returns the cluster id as text, and notes if this start bootstrapped or joined the cluster.
+// Cluster returns the cluster id as text, and notes if this start bootstrapped or joined the
+// cluster.
 func (b *Broker) Cluster() string {
 	switch id := b.joined.Cluster.String(); {
 	case b.joined.At != "":

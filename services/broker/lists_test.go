@@ -55,8 +55,11 @@ func TestCreatePolicyIsIdempotent(t *testing.T) {
 	admin := clienttest.Start(t).Client(t).Admin()
 	one := int32(1)
 	create := func(name, nonce string) error {
-		res, err := admin.CreatePolicy(t.Context(), &v1.CreatePolicyRequest{Name: name, Nonce: nonce, Settings: &v1.PolicySettings{ReplicationFactor: &one}})
-		if err == nil && (res.GetPolicy().GetName() != name || res.GetPolicy().GetSettings().GetReplicationFactor() != one) {
+		res, err := admin.CreatePolicy(t.Context(), &v1.CreatePolicyRequest{
+			Name: name, Nonce: nonce, Settings: &v1.PolicySettings{ReplicationFactor: &one},
+		})
+		if err == nil &&
+			(res.GetPolicy().GetName() != name || res.GetPolicy().GetSettings().GetReplicationFactor() != one) {
 			t.Errorf("%s: %v", name, res)
 		}
 		return err
@@ -77,7 +80,9 @@ func TestPreviewValidatesNewPolicyWithoutCreatingIt(t *testing.T) {
 	t.Parallel()
 	c := clienttest.Start(t).Client(t)
 	preview := func(name string, copies int32) error {
-		_, err := c.Admin().PreviewPolicy(t.Context(), &v1.PreviewPolicyRequest{Name: name, Create: true, Settings: &v1.PolicySettings{ReplicationFactor: &copies}})
+		_, err := c.Admin().PreviewPolicy(t.Context(), &v1.PreviewPolicyRequest{
+			Name: name, Create: true, Settings: &v1.PolicySettings{ReplicationFactor: &copies},
+		})
 		return err
 	}
 	if err := preview("few", 1); err != nil {
@@ -89,7 +94,8 @@ func TestPreviewValidatesNewPolicyWithoutCreatingIt(t *testing.T) {
 	if e := client.AsError("", preview("default", 1)); e == nil || e.Reason != v1.Reason_CONFLICT {
 		t.Errorf("one that is there: %v", e)
 	}
-	if all, err := c.Admin().ListPolicies(t.Context(), &v1.ListPoliciesRequest{}); err != nil || len(all.GetPolicies()) != 1 {
+	if all, err := c.Admin().ListPolicies(t.Context(), &v1.ListPoliciesRequest{}); err != nil ||
+		len(all.GetPolicies()) != 1 {
 		t.Errorf("after the previews: %v, %v", all, err)
 	}
 }

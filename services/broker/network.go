@@ -45,14 +45,17 @@ func (n *network) open(deps transport.Deps) (err error) {
 	if n.cfg.Insecure {
 		deps.Logger.Warn("insecure: true: ports beyond loopback may be served without transport security")
 	}
-	if host, _, err := net.SplitHostPort(n.cfg.API); err == nil && !transport.IsLoopback(host) && len(n.cfg.AllowedBuckets) == 0 {
-		deps.Logger.Warn("allowed_buckets is not set: any API client can use any bucket or local directory in policies and restores")
+	if host, _, err := net.SplitHostPort(n.cfg.API); err == nil && !transport.IsLoopback(host) &&
+		len(n.cfg.AllowedBuckets) == 0 {
+		deps.Logger.Warn("allowed_buckets is not set: any API client can use any bucket or local directory in " +
+			"policies and restores")
 	}
 	if n.cfg.TLS.Cert != "" {
 		if n.source, err = transport.Open(n.cfg.TLS, deps); err != nil {
 			return err
 		}
-		if err := errors.Join(n.source.RequireHost(n.cfg.Host()), n.source.RequireBrokerNames(n.cfg.BrokerNames)); err != nil {
+		if err := errors.Join(n.source.RequireHost(n.cfg.Host()),
+			n.source.RequireBrokerNames(n.cfg.BrokerNames)); err != nil {
 			return err
 		}
 	}
@@ -100,7 +103,8 @@ func listen(name, addr string) (net.Listener, error) {
 // portError converts EADDRINUSE to ErrPortInUse, with advice.
 func portError(name, addr string, err error) error {
 	if errors.Is(err, syscall.EADDRINUSE) {
-		return fmt.Errorf("%s %s: %w: another process listens there; choose another address for %s", name, addr, ErrPortInUse, name)
+		return fmt.Errorf("%s %s: %w: another process listens there; choose another address for %s",
+			name, addr, ErrPortInUse, name)
 	}
 	return err
 }
@@ -108,7 +112,8 @@ func portError(name, addr string, err error) error {
 // usesMutualTLS reports whether brokers authenticate each other with certificates.
 func (n *network) usesMutualTLS() bool { return n.source != nil && n.source.Mutual() }
 
-// certificateExpiry returns a function for the expiry time of the current certificate, or nil without TLS.
+// certificateExpiry returns a function for the expiry time of the current certificate, or nil
+// without TLS.
 func (n *network) certificateExpiry() func() time.Time {
 	if n.source == nil {
 		return nil
@@ -154,11 +159,16 @@ func (n *network) scheme() string {
 	return "http"
 }
 
-// servePeers returns a function that serves the inter-broker port. Only discovery is available until servePeerServices.
+// servePeers returns a function that serves the inter-broker port. Only discovery is available
+// until servePeerServices.
 func (n *network) servePeers(b *Broker) func() error {
-	n.setPeerHandler(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) { intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery) }))
+	n.setPeerHandler(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) {
+		intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery)
+	}))
 	n.peerServer = &http.Server{
-		Handler:           http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { (*n.peerHandler.Load()).ServeHTTP(w, r) }),
+		Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			(*n.peerHandler.Load()).ServeHTTP(w, r)
+		}),
 		ReadHeaderTimeout: 10 * time.Second, IdleTimeout: 5 * time.Minute, ErrorLog: quietLog(b.log),
 	}
 	l := n.wrapPeerListener(b.transportDeps())
@@ -176,10 +186,14 @@ func (n *network) setPeerHandler(h http.Handler) { n.peerHandler.Store(&h) }
 func (n *network) servePeerServices(b *Broker) {
 	n.setPeerHandler(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) {
 		intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery)
-		intrav1connect.RegisterGroupServiceHandler(s, bootstrap.RaftGroupServer{Self: b.self, Replicas: b.cp.Reconciler})
+		intrav1connect.RegisterGroupServiceHandler(s, bootstrap.RaftGroupServer{
+			Self: b.self, Replicas: b.cp.Reconciler,
+		})
 		intrav1connect.RegisterReplicaServiceHandler(s, replica.NewServer(b.replicas, b.tier.Audit.SeeObject))
 		intrav1connect.RegisterHealthServiceHandler(s, b.health)
-		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinatorServer{coordinator.NewServer(b.coord), repair.ResolveHandler{Service: b.repair}})
+		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinatorServer{
+			coordinator.NewServer(b.coord), repair.ResolveHandler{Service: b.repair},
+		})
 	}))
 }
 

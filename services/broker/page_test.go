@@ -20,7 +20,9 @@ func TestStatusPageListsTopicsWithoutActiveContent(t *testing.T) {
 	c := s.Client(t)
 	const topics = 120
 	for i := range topics {
-		if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: fmt.Sprintf("topic-%03d", i)}); err != nil {
+		if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{
+			Name: fmt.Sprintf("topic-%03d", i),
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -64,7 +66,8 @@ func TestStatusPageListsTopicsWithoutActiveContent(t *testing.T) {
 		if len(seen) == 100 && !regexp.MustCompile(`topic-000<td>[\d.]+ records/s, `).MatchString(page) {
 			t.Errorf("the rate of a topic is missing in\n%s", page)
 		}
-		if regexp.MustCompile(`(?i)<script|\ssrc=|@import|url\(|<link`).MatchString(page) || !strings.Contains(page, "records/s") {
+		if regexp.MustCompile(`(?i)<script|\ssrc=|@import|url\(|<link`).MatchString(page) ||
+			!strings.Contains(page, "records/s") {
 			t.Errorf("not what it should be:\n%s", page)
 		}
 	}

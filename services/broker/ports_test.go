@@ -11,7 +11,8 @@ import (
 func TestPortConflictIsRetriedOnlyForAutomaticPorts(t *testing.T) {
 	t.Parallel()
 	taken := fmt.Errorf("raft: %w", ErrPortInUse)
-	free, fixed := Config{Raft: "127.0.0.1:0", Gossip: "127.0.0.1:4044"}, Config{Raft: "127.0.0.1:4043", Gossip: "127.0.0.1:4044"}
+	free := Config{Raft: "127.0.0.1:0", Gossip: "127.0.0.1:4044"}
+	fixed := Config{Raft: "127.0.0.1:4043", Gossip: "127.0.0.1:4044"}
 	for name, c := range map[string]struct {
 		cfg  Config
 		errs []error // of each try

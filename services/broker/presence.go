@@ -56,7 +56,8 @@ func (b *Broker) gossipStorageState() error {
 // offlineFor returns how long a broker has been offline, or 0. All liveness decisions use it.
 func (b *Broker) offlineFor(id storage.BrokerID) time.Duration { return b.presence.Absent(id) }
 
-// describeGossipGap returns advice if a broker responds to RPCs but is missing from gossip, and otherwise "".
+// describeGossipGap returns advice if a broker responds to RPCs but is missing from gossip, and
+// otherwise "".
 func (b *Broker) describeGossipGap(id storage.BrokerID) string {
 	if id == b.self || b.members.Absent(id) == 0 || b.offlineFor(id) > 0 {
 		return ""
@@ -64,7 +65,8 @@ func (b *Broker) describeGossipGap(id storage.BrokerID) string {
 	return "gossip (the broker responds to RPCs): check gossip_keys and the gossip ports on both sides"
 }
 
-// gossipFault returns why gossip sees no other broker, or "". That alone does not make the broker unready: it still works over RPC, and a mistyped key must not take the cluster out of service.
+// gossipFault returns why gossip sees no other broker, or "". That alone does not make the broker
+// unready: it still works over RPC, and a mistyped key must not take the cluster out of service.
 func (b *Broker) gossipFault() string {
 	if at := b.members.KeyMismatch(); at != "" {
 		return describeKeyMismatch(at)
@@ -84,10 +86,14 @@ func (b *Broker) listPlacementBrokers() []placement.Broker {
 			continue // admitted, but never started
 		}
 		out = append(out, placement.Broker{
-			ID: r.ID, Attributes: r.Attributes, Absent: b.offlineFor(r.ID) > 0, Draining: r.State != root.BrokerActive, Skewed: skewed[r.ID],
-			Failed:   told[r.ID] == stateFailed || r.ID == b.self && b.store.Failed() != nil,
-			Full:     told[r.ID] == stateFull || r.ID == b.self && b.isAnyDiskFull(),
-			Degraded: b.health.Reason(r.ID) != "",
+			ID:         r.ID,
+			Attributes: r.Attributes,
+			Absent:     b.offlineFor(r.ID) > 0,
+			Draining:   r.State != root.BrokerActive,
+			Skewed:     skewed[r.ID],
+			Failed:     told[r.ID] == stateFailed || r.ID == b.self && b.store.Failed() != nil,
+			Full:       told[r.ID] == stateFull || r.ID == b.self && b.isAnyDiskFull(),
+			Degraded:   b.health.Reason(r.ID) != "",
 		})
 	}
 	return out

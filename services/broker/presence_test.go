@@ -83,7 +83,8 @@ func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 		for i, b := range brokers {
 			for _, o := range status(i).GetBrokers() {
 				differ := o.GetId() != b.ID().String() && (i == odd || o.GetId() == brokers[odd].ID().String())
-				if lost := !o.GetAlive() || strings.Contains(strings.Join(o.GetWaits(), ";"), "gossip"); lost != differ {
+				if lost := !o.GetAlive() ||
+					strings.Contains(strings.Join(o.GetWaits(), ";"), "gossip"); lost != differ {
 					return false
 				}
 			}
@@ -114,7 +115,8 @@ func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 		if code, text := ready(b); code != http.StatusOK {
 			t.Errorf("broker %d is not ready: %s", i, text)
 		}
-		if s := status(i); slices.ContainsFunc(s.GetBrokers(), func(o *v1.Broker) bool { return !o.GetAlive() }) || len(s.GetBrokers()) != 3 {
+		if s := status(i); slices.ContainsFunc(s.GetBrokers(), func(o *v1.Broker) bool { return !o.GetAlive() }) ||
+			len(s.GetBrokers()) != 3 {
 			t.Errorf("broker %d sees: %v", i, s.GetBrokers())
 		}
 	}

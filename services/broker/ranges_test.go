@@ -30,7 +30,9 @@ func TestSplitAndMergeUnderLoad(t *testing.T) {
 		writers.Go(func() {
 			for n := 0; !stop.Load(); n++ {
 				for k := w; k < keys; k += 4 {
-					if err := c.Produce(t.Context(), "orders", client.Record{Key: fmt.Append(nil, k), Value: fmt.Append(nil, n)}); err != nil {
+					if err := c.Produce(t.Context(), "orders", client.Record{
+						Key: fmt.Append(nil, k), Value: fmt.Append(nil, n),
+					}); err != nil {
 						t.Errorf("key %d, record %d: %v", k, n, err)
 						return
 					}
@@ -53,12 +55,16 @@ func TestSplitAndMergeUnderLoad(t *testing.T) {
 	}
 	for round := range 12 {
 		if now := active(); round%3 < 2 {
-			if _, err := admin.SplitRange(t.Context(), &v1.SplitRangeRequest{Topic: "orders", Range: strconv.Itoa(int(now[round%len(now)].GetSeq()))}); err != nil {
+			if _, err := admin.SplitRange(t.Context(), &v1.SplitRangeRequest{
+				Topic: "orders", Range: strconv.Itoa(int(now[round%len(now)].GetSeq())),
+			}); err != nil {
 				t.Fatalf("round %d: split: %v", round, err)
 			}
 		} else {
 			halves := now[len(now)-2:] // the children of the last split
-			if _, err := admin.MergeRanges(t.Context(), &v1.MergeRangesRequest{Topic: "orders", Ranges: []string{halves[1].GetId(), halves[0].GetId()}}); err != nil {
+			if _, err := admin.MergeRanges(t.Context(), &v1.MergeRangesRequest{
+				Topic: "orders", Ranges: []string{halves[1].GetId(), halves[0].GetId()},
+			}); err != nil {
 				t.Fatalf("round %d: merge: %v", round, err)
 			}
 		}
@@ -128,7 +134,8 @@ func TestBusyTopicSplitsUpToPolicyLimit(t *testing.T) {
 	}
 	written := 0
 	for after := 0; after < 500; written++ { // keep writing after the last split
-		if err := errors.Join(c.Produce(t.Context(), "orders", client.Record{Key: fmt.Append(nil, written)}), c.Produce(t.Context(), "one", client.Record{Key: []byte("k")})); err != nil {
+		if err := errors.Join(c.Produce(t.Context(), "orders", client.Record{Key: fmt.Append(nil, written)}),
+			c.Produce(t.Context(), "one", client.Record{Key: []byte("k")})); err != nil {
 			t.Fatalf("record %d: %v", written, err)
 		}
 		if after > 0 || written%50 == 0 && ranges("orders") == most {
@@ -156,7 +163,9 @@ func TestPipelinedProducerKeepsOrderAcrossResize(t *testing.T) {
 			default:
 			}
 			k := n % keys
-			if err := c.ProduceAsync(t.Context(), "orders", client.Record{Key: fmt.Append(nil, k), Value: fmt.Append(nil, written[k])}, func(r client.Result) {
+			if err := c.ProduceAsync(t.Context(), "orders", client.Record{
+				Key: fmt.Append(nil, k), Value: fmt.Append(nil, written[k]),
+			}, func(r client.Result) {
 				if r.Err != nil {
 					t.Errorf("key %d: %v", k, r.Err)
 				}
@@ -168,7 +177,8 @@ func TestPipelinedProducerKeepsOrderAcrossResize(t *testing.T) {
 		}
 	})
 	for _, n := range []int32{16, 2, 32, 1} {
-		if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "orders", Ranges: &n}); err != nil {
+		if _, err := c.Admin().UpdateTopic(t.Context(),
+			&v1.UpdateTopicRequest{Name: "orders", Ranges: &n}); err != nil {
 			t.Errorf("%d ranges: %v", n, err)
 		}
 	}

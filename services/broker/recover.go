@@ -40,7 +40,9 @@ type Recovery struct {
 // merges the cluster's buckets into its metadata. Nothing changes before decide
 // consents, and no bucket is written to. After a crash the metadata is either
 // unchanged or fully recovered. Errors: those of controlplane.Recover.
-func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.BrokerID, decide func(Recovery) bool) (out Recovery, err error) {
+func Recover(
+	ctx context.Context, cfg Config, log *slog.Logger, lost []storage.BrokerID, decide func(Recovery) bool,
+) (out Recovery, err error) {
 	fs, err := vfs.NewOS(cfg.Data)
 	if err != nil {
 		return out, fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
@@ -57,7 +59,8 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, lost []storage.B
 		return out, err
 	}
 	if id.Cluster, err = bootstrap.ParseClusterID(m.Cluster); err != nil || m.Founding || m.Joining {
-		return out, fmt.Errorf("data directory %s: its broker never finished joining a cluster: %w", cfg.Data, storage.ErrDataDirRefused)
+		return out, fmt.Errorf("data directory %s: its broker never finished joining a cluster: %w",
+			cfg.Data, storage.ErrDataDirRefused)
 	}
 	r := &recoverer{b: &Broker{cfg: cfg, fs: fs, dir: dir, log: log}}
 	var planErr error
@@ -163,7 +166,8 @@ func (r *recoverer) rebuildMetadata(found recovery.Report) (none recovery.Metada
 	return merged.Metadata, err
 }
 
-// restoreOwnership gives all files to the owner of the data directory, because operators often recover as root.
+// restoreOwnership gives all files to the owner of the data directory, because operators often
+// recover as root.
 func restoreOwnership(dir string) error {
 	var st unix.Stat_t
 	if err := unix.Stat(dir, &st); err != nil {

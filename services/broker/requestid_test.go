@@ -19,7 +19,8 @@ import (
 func TestRequestIDMatchesInResponseErrorAndLog(t *testing.T) {
 	t.Parallel()
 	said := &logs{}
-	b, err := broker.Open(t.Context(), config(t.TempDir()), slog.New(slog.NewTextHandler(said, &slog.HandlerOptions{Level: slog.LevelDebug})))
+	b, err := broker.Open(t.Context(), config(t.TempDir()),
+		slog.New(slog.NewTextHandler(said, &slog.HandlerOptions{Level: slog.LevelDebug})))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -35,7 +36,8 @@ func TestRequestIDMatchesInResponseErrorAndLog(t *testing.T) {
 	url, _ := b.URLs()
 	for _, own := range []string{"abc-1/2", "", "two words", strings.Repeat("x", 200)} {
 		for _, body := range []string{`{"name":"nope"}`, `{"name":`, `{}`} {
-			req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, url+"/malachi.v1.AdminService/DescribeTopic", strings.NewReader(body))
+			req, err := http.NewRequestWithContext(t.Context(), http.MethodPost,
+				url+"/malachi.v1.AdminService/DescribeTopic", strings.NewReader(body))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -60,7 +62,8 @@ func TestRequestIDMatchesInResponseErrorAndLog(t *testing.T) {
 		}
 	}
 	grpc := connect.NewClient(connecthttp.NewTransport(&http.Client{Transport: h2()}, url, connecthttp.WithGRPC()))
-	_, err = malachiv1connect.NewAdminServiceClient(grpc).DescribeTopic(t.Context(), &v1.DescribeTopicRequest{Name: "nope"})
+	_, err = malachiv1connect.NewAdminServiceClient(grpc).DescribeTopic(t.Context(),
+		&v1.DescribeTopicRequest{Name: "nope"})
 	if id := client.AsError("describe", err).Metadata["request_id"]; id == "" || !said.has("request_id="+id) {
 		t.Errorf("the error of a gRPC call has the id %q", id)
 	}

@@ -22,8 +22,10 @@ import (
 
 func config(folder string) broker.Config {
 	return broker.Config{
-		Data: folder, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true, Vnodes: 1,
-		ElectionTimeout: 200 * time.Millisecond, DiskReserve: 1 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 64 << 20,
+		Data: folder, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0",
+		Gossip: "127.0.0.1:0", Bootstrap: true, Vnodes: 1,
+		ElectionTimeout: 200 * time.Millisecond, DiskReserve: 1 << 20, JournalFileBytes: 16 << 20,
+		JournalMaxBytes: 64 << 20,
 	}
 }
 
@@ -98,7 +100,9 @@ func TestSegmentsRollOnSizeWithoutGaps(t *testing.T) {
 	default:
 	}
 	readAll(t, c, records, size)
-	res, err := c.Admin().ListSegments(t.Context(), &v1.ListSegmentsRequest{Topic: "t", Page: &v1.PageRequest{PageSize: 1000}})
+	res, err := c.Admin().ListSegments(t.Context(), &v1.ListSegmentsRequest{
+		Topic: "t", Page: &v1.PageRequest{PageSize: 1000},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -145,11 +149,15 @@ func readAll(t *testing.T, c *client.Client, records, size int) {
 func TestAllConfigErrorsAreReported(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-O5")
-	_, err := broker.Open(t.Context(), broker.Config{API: "nonsense", Ops: "0.0.0.0:4041", SegmentMaxBytes: 5, JournalFileBytes: 7}, slog.New(slog.DiscardHandler))
+	_, err := broker.Open(t.Context(),
+		broker.Config{API: "nonsense", Ops: "0.0.0.0:4041", SegmentMaxBytes: 5, JournalFileBytes: 7},
+		slog.New(slog.DiscardHandler))
 	if !errors.Is(err, storage.ErrInvalid) {
 		t.Fatal(err)
 	}
-	for _, part := range []string{"data", "api", "ops", "advertise", "insecure", "segment_max_bytes", "journal_file_bytes"} {
+	for _, part := range []string{
+		"data", "api", "ops", "advertise", "insecure", "segment_max_bytes", "journal_file_bytes",
+	} {
 		if !strings.Contains(err.Error(), part) {
 			t.Errorf("%q says nothing of %s", err, part)
 		}
@@ -160,7 +168,8 @@ func TestUnusableDataDirsAreRejected(t *testing.T) {
 	t.Parallel()
 	cfg := config(t.TempDir())
 	_, stop := serve(t, cfg)
-	if _, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler)); !errors.Is(err, storage.ErrDataDirRefused) {
+	if _, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler)); !errors.Is(err,
+		storage.ErrDataDirRefused) {
 		t.Errorf("a folder in use: %v", err)
 	}
 	stop()
@@ -168,7 +177,8 @@ func TestUnusableDataDirsAreRejected(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(strange, "thesis.txt"), []byte("x"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := broker.Open(t.Context(), config(strange), slog.New(slog.DiscardHandler)); !errors.Is(err, storage.ErrDataDirRefused) {
+	if _, err := broker.Open(t.Context(), config(strange), slog.New(slog.DiscardHandler)); !errors.Is(err,
+		storage.ErrDataDirRefused) {
 		t.Errorf("somebody's folder: %v", err)
 	}
 	if entries, err := os.ReadDir(strange); err != nil || len(entries) != 1 {

@@ -13,13 +13,17 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// refreshEvery is how often the journal's last durable commit group is reported to the root group. The first report comes after refreshFirst, so that a clone taken at startup is soon detectable.
+// refreshEvery is how often the journal's last durable commit group is reported to the root group.
+// The first report comes after refreshFirst, so that a clone taken at startup is soon detectable.
 const (
 	refreshEvery = 30 * time.Second
 	refreshFirst = 2 * time.Second
 )
 
-// Run serves until ctx is done and then shuts down: it fails readiness, ends streams, waits up to DrainGrace for requests, and checkpoints the journal. It returns nil after a graceful shutdown. storage.ErrNewerFormat means exit code 78, ErrRestart that the broker must be reopened, and ErrRemoved that it was decommissioned. After a storage failure, it continues to serve reads.
+// Run serves until ctx is done and then shuts down: it fails readiness, ends streams, waits up to
+// DrainGrace for requests, and checkpoints the journal. It returns nil after a graceful shutdown.
+// storage.ErrNewerFormat means exit code 78, ErrRestart that the broker must be reopened, and
+// ErrRemoved that it was decommissioned. After a storage failure, it continues to serve reads.
 func (b *Broker) Run(ctx context.Context) (err error) {
 	defer func() { err = errors.Join(err, b.close()) }()
 	// Shut down in this order: requests, services, store.
@@ -118,7 +122,8 @@ func (b *Broker) handOver(ctx context.Context) {
 	}
 }
 
-// refreshLoop reports the journal position for rollback detection, and runs the periodic clock checks.
+// refreshLoop reports the journal position for rollback detection, and runs the periodic clock
+// checks.
 func (b *Broker) refreshLoop(ctx context.Context) error {
 	due := time.NewTimer(refreshFirst)
 	defer due.Stop()
@@ -145,7 +150,8 @@ func (b *Broker) refreshLoop(ctx context.Context) error {
 			due.Reset(refreshFirst)
 		}
 		if err := b.clock.CompensateJump(ctx); err != nil && ctx.Err() == nil {
-			b.log.WarnContext(ctx, "failed to correct timestamps after a clock jump; retention is suspended", "error", err)
+			b.log.WarnContext(ctx, "failed to correct timestamps after a clock jump; retention is suspended",
+				"error", err)
 		}
 		if err := b.clock.SaveTime(); err != nil {
 			b.log.WarnContext(ctx, "failed to save the current time in the data directory", "error", err)
@@ -155,7 +161,8 @@ func (b *Broker) refreshLoop(ctx context.Context) error {
 
 // describeKeyMismatch says why no other broker is seen by gossip.
 func describeKeyMismatch(at string) string {
-	return "gossip sees no other broker: messages from " + at + " cannot be decrypted, because gossip_keys differs or is missing on one side"
+	return "gossip sees no other broker: messages from " + at +
+		" cannot be decrypted, because gossip_keys differs or is missing on one side"
 }
 
 // ErrRemoved is returned by Run when a decommission has completed. It is not a failure.

@@ -27,15 +27,20 @@ func TestClientsDiscoverBrokersAndPrimaries(t *testing.T) {
 		clients = append(clients, connect.NewClient(connecthttp.NewTransport(hc, api)))
 	}
 	slices.Sort(urls)
-	if _, err := malachiv1connect.NewAdminServiceClient(clients[0]).CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t", InitialRanges: 1}); err != nil {
+	if _, err := malachiv1connect.NewAdminServiceClient(clients[0]).CreateTopic(t.Context(), &v1.CreateTopicRequest{
+		Name: "t", InitialRanges: 1,
+	}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := malachiv1connect.NewProduceServiceClient(clients[0]).Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Records: []*v1.Record{{}}}); err != nil {
+	if _, err := malachiv1connect.NewProduceServiceClient(clients[0]).Produce(t.Context(), &v1.ProduceRequest{
+		Topic: "t", Records: []*v1.Record{{}},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	near := map[string]int{}
 	for i := range clients {
-		routes, err := malachiv1connect.NewProduceServiceClient(clients[i]).GetRoutes(t.Context(), &v1.GetRoutesRequest{Topic: "t"})
+		routes, err := malachiv1connect.NewProduceServiceClient(clients[i]).GetRoutes(t.Context(),
+			&v1.GetRoutesRequest{Topic: "t"})
 		if err != nil {
 			t.Fatal(err)
 		}

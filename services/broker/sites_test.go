@@ -16,9 +16,15 @@ func TestUnknownHostHeaderIsRejectedOnLoopback(t *testing.T) {
 		listen, host string
 		good         bool
 	}{
-		{"127.0.0.1:0", "", true}, {"127.0.0.1:0", "localhost:4040", true}, {"127.0.0.1:0", "[::1]:4040", true}, {"127.0.0.1:0", "logs.localhost", true},
-		{"127.0.0.1:0", "Logs.example.net", true}, {"127.0.0.1:0", "127.0.0.1.evil.example", false}, {"127.0.0.1:0", "evil.example:4040", false},
-		{"0.0.0.0:0", "any.example", false}, {"0.0.0.0:0", "192.0.2.1:4040", true},
+		{"127.0.0.1:0", "", true},
+		{"127.0.0.1:0", "localhost:4040", true},
+		{"127.0.0.1:0", "[::1]:4040", true},
+		{"127.0.0.1:0", "logs.localhost", true},
+		{"127.0.0.1:0", "Logs.example.net", true},
+		{"127.0.0.1:0", "127.0.0.1.evil.example", false},
+		{"127.0.0.1:0", "evil.example:4040", false},
+		{"0.0.0.0:0", "any.example", false},
+		{"0.0.0.0:0", "192.0.2.1:4040", true},
 	} {
 		cfg := config(t.TempDir())
 		cfg.API, cfg.Ops, cfg.Insecure, cfg.AllowedHosts = c.listen, c.listen, true, []string{"logs.example.net"}
@@ -35,7 +41,8 @@ func TestUnknownHostHeaderIsRejectedOnLoopback(t *testing.T) {
 		}
 		for port, path := range map[string]string{"api": "/malachi.v1.AdminService/DeleteTopic", "ops": "/livez"} {
 			method := map[string]string{"api": http.MethodPost, "ops": http.MethodGet}[port]
-			req, err := http.NewRequestWithContext(t.Context(), method, "http://"+status.GetBrokers()[0].GetAddresses()[port]+path, strings.NewReader(`{"name":"t"}`))
+			req, err := http.NewRequestWithContext(t.Context(), method,
+				"http://"+status.GetBrokers()[0].GetAddresses()[port]+path, strings.NewReader(`{"name":"t"}`))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -62,9 +69,12 @@ func TestOnlyAllowedOriginsPassCORS(t *testing.T) {
 	cfg.AllowedOrigins = []string{"https://App.example.net:443/"}
 	client, stop := serve(t, cfg)
 	defer stop()
-	for origin, good := range map[string]bool{"https://app.example.net": true, "http://app.example.net": false, "https://example.net": false, "null": false} {
+	for origin, good := range map[string]bool{
+		"https://app.example.net": true, "http://app.example.net": false, "https://example.net": false, "null": false,
+	} {
 		ask := func(method string, header map[string]string) *http.Response {
-			req, err := http.NewRequestWithContext(t.Context(), method, apiURL(t, client)+"/malachi.v1.AdminService/ListTopics", strings.NewReader("{}"))
+			req, err := http.NewRequestWithContext(t.Context(), method,
+				apiURL(t, client)+"/malachi.v1.AdminService/ListTopics", strings.NewReader("{}"))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -82,17 +92,26 @@ func TestOnlyAllowedOriginsPassCORS(t *testing.T) {
 			}
 			return res
 		}
-		for _, headers := range []string{"connect-protocol-version,connect-timeout-ms,content-type", "content-type,grpc-timeout,x-grpc-web,x-user-agent", "x-request-id"} {
-			leave := ask(http.MethodOptions, map[string]string{"Access-Control-Request-Method": "POST", "Access-Control-Request-Headers": headers})
-			if got := leave.Header.Get("Access-Control-Allow-Origin"); (got == origin) != good || good && leave.Header.Get("Access-Control-Allow-Headers") == "" {
+		for _, headers := range []string{
+			"connect-protocol-version,connect-timeout-ms,content-type",
+			"content-type,grpc-timeout,x-grpc-web,x-user-agent", "x-request-id",
+		} {
+			leave := ask(http.MethodOptions, map[string]string{
+				"Access-Control-Request-Method": "POST", "Access-Control-Request-Headers": headers,
+			})
+			if got := leave.Header.Get("Access-Control-Allow-Origin"); (got == origin) != good ||
+				good && leave.Header.Get("Access-Control-Allow-Headers") == "" {
 				t.Errorf("a page of %s that would send %s: %v", origin, headers, leave.Header)
 			}
 		}
-		if res := ask(http.MethodPost, map[string]string{"Content-Type": "application/json"}); (res.StatusCode == http.StatusOK) != good {
+		if res := ask(http.MethodPost,
+			map[string]string{"Content-Type": "application/json"}); (res.StatusCode == http.StatusOK) != good {
 			t.Errorf("a call of a page of %s: %s", origin, res.Status)
 		}
 	}
-	for _, bad := range []string{"*", "app.example.net", "https://*.example.net", "https://a.example/path", "ftp://a.example"} {
+	for _, bad := range []string{
+		"*", "app.example.net", "https://*.example.net", "https://a.example/path", "ftp://a.example",
+	} {
 		c := broker.Config{Data: "x", AllowedOrigins: []string{bad}}
 		if err := c.Validate(); err == nil || !strings.Contains(err.Error(), "allowed_origins") {
 			t.Errorf("%s in the list: %v", bad, err)

@@ -21,8 +21,11 @@ func TestStalledSubscriberDoesNotBlockWrites(t *testing.T) {
 	inv.Covers(t, "INV-G6", "INV-G7")
 	s := clienttest.Start(t)
 	c := s.Client(t, "orders")
-	reader := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
-	stream, err := reader.Subscribe(t.Context(), &v1.SubscribeRequest{Topic: "orders", Encoding: v1.Encoding_TEXT, MaxBytes: 1 << 20})
+	reader := malachiv1connect.NewFetchServiceClient(
+		connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
+	stream, err := reader.Subscribe(t.Context(), &v1.SubscribeRequest{
+		Topic: "orders", Encoding: v1.Encoding_TEXT, MaxBytes: 1 << 20,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,7 +35,9 @@ func TestStalledSubscriberDoesNotBlockWrites(t *testing.T) {
 		value[i] = 'x'
 	}
 	for i := range records {
-		if err := c.Produce(t.Context(), "orders", client.Record{Key: []byte("k"), Value: fmt.Appendf(nil, "%d %s", i, value)}); err != nil {
+		if err := c.Produce(t.Context(), "orders", client.Record{
+			Key: []byte("k"), Value: fmt.Appendf(nil, "%d %s", i, value),
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -11,9 +11,19 @@ import (
 
 func (b *Broker) newClusterView() *admin.ClusterView {
 	return admin.NewClusterView(admin.ViewDeps{
-		Self: b.self, ControlPlane: b.cp, Coordinator: b.coord, Repair: b.repair, Peers: b.net.peers, Logger: b.log,
-		LivePeers: b.listLivePeers, Committed: b.router.Committed, State: b.storageState, ClearFailed: b.replicas.ClearFailed,
-		Absent: b.offlineFor, Version: b.versionOf, Waits: b.describeWaits,
+		Self:         b.self,
+		ControlPlane: b.cp,
+		Coordinator:  b.coord,
+		Repair:       b.repair,
+		Peers:        b.net.peers,
+		Logger:       b.log,
+		LivePeers:    b.listLivePeers,
+		Committed:    b.router.Committed,
+		State:        b.storageState,
+		ClearFailed:  b.replicas.ClearFailed,
+		Absent:       b.offlineFor,
+		Version:      b.versionOf,
+		Waits:        b.describeWaits,
 	})
 }
 
@@ -32,7 +42,8 @@ func (b *Broker) attachOps() {
 	})
 }
 
-// Ready returns nil while the broker serves requests, and otherwise the reason. With storage.ErrDiskFull it still serves reads. Ready is safe for concurrent use, also before Run.
+// Ready returns nil while the broker serves requests, and otherwise the reason. With
+// storage.ErrDiskFull it still serves reads. Ready is safe for concurrent use, also before Run.
 func (b *Broker) Ready() error { return b.ops.Ready() }
 
 // TopicNames returns the sorted names of all topics in the cached metadata.

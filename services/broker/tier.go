@@ -22,12 +22,19 @@ import (
 // newTier creates the tiered storage service. It uses the other services only once it runs.
 func (b *Broker) newTier() *tier.Service {
 	return tier.New(tier.Config{
-		Self: b.self, Cluster: b.cp.CachedState().Cluster, Bucket: b.cfg.Bucket, EphemeralAddress: strings.HasSuffix(b.cfg.RPC, ":0"), ProducerExpiry: b.cfg.ProducerExpiry, Grace: b.cfg.DeleteGrace,
+		Self:             b.self,
+		Cluster:          b.cp.CachedState().Cluster,
+		Bucket:           b.cfg.Bucket,
+		EphemeralAddress: strings.HasSuffix(b.cfg.RPC, ":0"),
+		ProducerExpiry:   b.cfg.ProducerExpiry,
+		Grace:            b.cfg.DeleteGrace,
 	}, tier.Deps{
 		ControlPlane: b.cp, Disk: tierDisk{b.store, b}, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
 		Examine: examineBucket, Observe: b.telemetry.Requested,
 		Gone: func(id storage.BrokerID) bool { return b.offlineFor(id) > 0 },
-		SeeObject: func(ctx context.Context, id storage.BrokerID, seg storage.SegmentID, attempt uint32, replace bool) (bool, error) {
+		SeeObject: func(
+			ctx context.Context, id storage.BrokerID, seg storage.SegmentID, attempt uint32, replace bool,
+		) (bool, error) {
 			r, err := wire.NewRemote(b.net.peers, id)
 			if err != nil {
 				return false, err
@@ -96,10 +103,12 @@ func (c tierDisk) Drop(ctx context.Context, id storage.SegmentID) error {
 // Appended implements tier.Disk.
 func (c tierDisk) Appended() uint64 { return c.Stats().Appended }
 
-// Room returns the bytes to free to reach three times the disk reserve. Writes are rejected at the reserve itself.
+// Room returns the bytes to free to reach three times the disk reserve. Writes are rejected at the
+// reserve itself.
 func (c tierDisk) Room() uint64 { return c.SpaceShortfall(3) }
 
-// newClockGuard may be called as soon as the data directory is open. The guard uses the other services only once the broker runs.
+// newClockGuard may be called as soon as the data directory is open. The guard uses the other
+// services only once the broker runs.
 func (b *Broker) newClockGuard() *clock.Guard {
 	return clock.NewGuard(clock.Deps{
 		Dir: b.dir, Logger: b.log,

@@ -52,11 +52,15 @@ func certificates(t *testing.T) (files transport.Files, pool *x509.CertPool) {
 		return k
 	}
 	caKey, leafKey := key(), key()
-	ca := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "ca"}, NotBefore: time.Now().Add(-time.Hour),
-		NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
-	leaf := &x509.Certificate{SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "broker"}, NotBefore: ca.NotBefore, NotAfter: ca.NotAfter,
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, DNSNames: []string{"localhost"},
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}}
+	ca := &x509.Certificate{
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "ca"}, NotBefore: time.Now().Add(-time.Hour),
+		NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+	}
+	leaf := &x509.Certificate{
+		SerialNumber: big.NewInt(2), Subject: pkix.Name{CommonName: "broker"}, NotBefore: ca.NotBefore,
+		NotAfter: ca.NotAfter, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, DNSNames: []string{"localhost"},
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+	}
 	caDER, err := x509.CreateCertificate(rand.Reader, ca, ca, &caKey.PublicKey, caKey)
 	if err != nil {
 		t.Fatal(err)
@@ -75,7 +79,10 @@ func certificates(t *testing.T) (files transport.Files, pool *x509.CertPool) {
 	}
 	pool = x509.NewCertPool()
 	pool.AddCert(root)
-	return transport.Files{Cert: file("leaf.pem", "CERTIFICATE", leafDER), Key: file("leaf.key", "PRIVATE KEY", keyDER), CA: file("ca.pem", "CERTIFICATE", caDER)}, pool
+	return transport.Files{
+		Cert: file("leaf.pem", "CERTIFICATE", leafDER), Key: file("leaf.key", "PRIVATE KEY", keyDER),
+		CA: file("ca.pem", "CERTIFICATE", caDER),
+	}, pool
 }
 
 // logs collects broker logs.
@@ -100,14 +107,18 @@ func (l *logs) has(text string) bool {
 func keyFile(t *testing.T, key byte) string {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "keys")
-	if err := os.WriteFile(path, []byte(base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{key}, 32))+"\n"), 0o600); err != nil {
+	if err := os.WriteFile(path, []byte(base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{key}, 32))+"\n"),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 	return path
 }
 
-// startSecureCluster bootstraps three brokers with the given security settings and one key file each.
-func startSecureCluster(t *testing.T, files transport.Files, keys []string, said *logs) (brokers []*broker.Broker, rpc []string) {
+// startSecureCluster bootstraps three brokers with the given security settings and one key file
+// each.
+func startSecureCluster(
+	t *testing.T, files transport.Files, keys []string, said *logs,
+) (brokers []*broker.Broker, rpc []string) {
 	t.Helper()
 	ports := testport.Reserve(t, 15)
 	rpc = []string{ports[2], ports[7], ports[12]}
@@ -203,7 +214,8 @@ func TestClusterOverTLS(t *testing.T) {
 		t.Fatal(err)
 	}
 	metrics, err := io.ReadAll(res.Body)
-	if err := errors.Join(err, res.Body.Close()); err != nil || !bytes.Contains(metrics, []byte("\nmalachi_tls_certificate_end_seconds ")) {
+	if err := errors.Join(err, res.Body.Close()); err != nil ||
+		!bytes.Contains(metrics, []byte("\nmalachi_tls_certificate_end_seconds ")) {
 		t.Errorf("the end of the certificate is no metric: %v", err)
 	}
 

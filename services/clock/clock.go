@@ -1,6 +1,9 @@
-// Package clock decides whether the broker's wall clock can be trusted. Retention and other expiry are suspended while it cannot, because a wrong clock would delete data early.
+// Package clock decides whether the broker's wall clock can be trusted. Retention and other expiry
+// are suspended while it cannot, because a wrong clock would delete data early.
 //
-// A broker compares its clock with those of its peers. A single broker compares it with the monotonic clock, and with the time that it last saved in the data directory. The package starts no goroutines.
+// A broker compares its clock with those of its peers. A single broker compares it with the
+// monotonic clock, and with the time that it last saved in the data directory. The package starts
+// no goroutines.
 package clock
 
 import (
@@ -26,7 +29,8 @@ type Deps struct {
 	Logger     *slog.Logger
 }
 
-// Guard watches the wall clock. Fault is safe for concurrent use; the other methods must be called from one goroutine.
+// Guard watches the wall clock. Fault is safe for concurrent use; the other methods must be called
+// from one goroutine.
 type Guard struct {
 	deps   Deps
 	warned bool // about the current backward step
@@ -46,7 +50,8 @@ type baseline struct {
 	last  storage.Time // last time saved by the previous process
 }
 
-// detectJump returns the size of a clock step since the start, or else of the downtime before it, and the last reading before that. It returns zeros for a jump within tiering.MaxSkew.
+// detectJump returns the size of a clock step since the start, or else of the downtime before it,
+// and the last reading before that. It returns zeros for a jump within tiering.MaxSkew.
 func (c baseline) detectJump(now time.Time) (until storage.Time, by time.Duration) {
 	if by = c.measureStep(now); by.Abs() > tiering.MaxSkew {
 		return storage.Time(now.Add(-by).UnixNano()), by
@@ -79,7 +84,9 @@ func (g *Guard) Fault() string {
 	return tiering.ClockFault(v)
 }
 
-// CompensateJump shifts retention timestamps after a forward jump on a single broker, which has no peer to compare with. A backward jump needs no shift, because retention corrects future timestamps itself.
+// CompensateJump shifts retention timestamps after a forward jump on a single broker, which has no
+// peer to compare with. A backward jump needs no shift, because retention corrects future
+// timestamps itself.
 func (g *Guard) CompensateJump(ctx context.Context) error {
 	g.mu.Lock()
 	at := g.baseline
@@ -94,25 +101,29 @@ func (g *Guard) CompensateJump(ctx context.Context) error {
 			return err
 		}
 	}
-	g.deps.Logger.InfoContext(ctx, "the clock jumped or the broker was down; retention does not count this time", "by", by.Round(time.Second))
+	g.deps.Logger.InfoContext(ctx, "the clock jumped or the broker was down; retention does not count this time",
+		"by", by.Round(time.Second))
 	g.mu.Lock()
 	g.baseline = baseline{start: now}
 	g.mu.Unlock()
 	return g.SaveTime()
 }
 
-// WarnIfSteppedBack logs once per backward step. The Raft transport retries an unreachable peer only after the clock has caught up again.
+// WarnIfSteppedBack logs once per backward step. The Raft transport retries an unreachable peer
+// only after the clock has caught up again.
 func (g *Guard) WarnIfSteppedBack() {
 	g.mu.Lock()
 	by := -g.baseline.measureStep(time.Now())
 	g.mu.Unlock()
 	if by > tiering.MaxSkew && !g.warned && g.deps.Brokers() > 1 {
-		g.deps.Logger.Warn("the clock stepped backward, which can delay reconnecting to other brokers by as much; restart this broker", "by", by.Round(time.Second))
+		g.deps.Logger.Warn("the clock stepped backward, which can delay reconnecting to other brokers by as much; "+
+			"restart this broker", "by", by.Round(time.Second))
 	}
 	g.warned = by > tiering.MaxSkew
 }
 
-// SaveTime writes the current time to the data directory for the next start, if the clock is trusted.
+// SaveTime writes the current time to the data directory for the next start, if the clock is
+// trusted.
 func (g *Guard) SaveTime() error {
 	if g.Fault() != "" {
 		return nil

@@ -25,7 +25,8 @@ func TestClockJumpIsDetected(t *testing.T) {
 		{"off for a year, or by a wrong clock", at(-year), year},
 		{"set back", at(time.Hour), -time.Hour},
 	} {
-		if until, by := (baseline{start: start, last: c.last}).detectJump(start.Add(2 * year)); by != c.by || by != 0 && until != c.last {
+		if until, by := (baseline{start: start, last: c.last}).detectJump(start.Add(2 * year)); by != c.by ||
+			by != 0 && until != c.last {
 			t.Errorf("%s: %v %v", c.name, until, by)
 		}
 	}

@@ -17,7 +17,8 @@ import (
 // Brokers manages the list of brokers and the feature level.
 type Brokers struct{ core *Core }
 
-// leaderlessElections is the number of election timeouts without a leader after which the root group is assumed to have no quorum.
+// leaderlessElections is the number of election timeouts without a leader after which the root
+// group is assumed to have no quorum.
 const leaderlessElections = 3
 
 // AdmitRequest describes a broker that asks to join.
@@ -27,7 +28,8 @@ type AdmitRequest struct {
 	Addresses  map[string]string // "raft" is required
 	Attributes map[string]string
 	Level      storage.Level
-	// Boot, if positive, also registers this start, as Core.Register would. A returning broker opens its Raft log only after that. JournalGroup is as in Register, and Start as in Identity.
+	// Boot, if positive, also registers this start, as Core.Register would. A returning broker
+	// opens its Raft log only after that. JournalGroup is as in Register, and Start as in Identity.
 	Boot         storage.Boot
 	JournalGroup uint64
 	Start        metadata.Nonce
@@ -43,9 +45,13 @@ type Admission struct {
 	RaftAddresses map[storage.BrokerID]string
 }
 
-// Admit adds a broker to the cluster and to the root group. A broker requests that before every start, because it may have been removed meanwhile. Admit is idempotent and works on any member.
+// Admit adds a broker to the cluster and to the root group. A broker requests that before every
+// start, because it may have been removed meanwhile. Admit is idempotent and works on any member.
 //
-// Errors: storage.ErrDataDirRefused (the broker was removed, or its disk was cloned or rolled back), storage.ErrConflict (it does not support the feature level), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable (immediately if the root group has long had no leader), storage.ErrOutcomeUnknown.
+// Errors: storage.ErrDataDirRefused (the broker was removed, or its disk was cloned or rolled
+// back), storage.ErrConflict (it does not support the feature level), storage.ErrInvalid,
+// storage.ErrTooLarge, storage.ErrUnavailable (immediately if the root group has long had no
+// leader), storage.ErrOutcomeUnknown.
 func (c Brokers) Admit(ctx context.Context, req AdmitRequest) (Admission, error) {
 	a, err := c.admitBroker(ctx, req)
 	if err != nil {
@@ -58,20 +64,24 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 	if req.Addresses["raft"] == "" {
 		return Admission{}, fmt.Errorf("the request has no raft address: %w", storage.ErrInvalid)
 	}
-	if c.core.root.leader.Load() == 0 && time.Since(time.Unix(0, c.core.root.since.Load())) > leaderlessElections*c.core.cfg.ElectionTimeout {
+	if c.core.root.leader.Load() == 0 &&
+		time.Since(time.Unix(0, c.core.root.since.Load())) > leaderlessElections*c.core.cfg.ElectionTimeout {
 		return Admission{}, fmt.Errorf("the root metadata group has no quorum: %w", storage.ErrUnavailable)
 	}
 	if err := c.core.fillNonce(&req.Nonce); err != nil {
 		return Admission{}, err
 	}
 	if l := c.core.root.state.Load().Level; req.Boot > 0 && req.Level < l {
-		return Admission{}, fmt.Errorf("the cluster is at feature level %d, but the broker supports only %d: %w", l, req.Level, storage.ErrNewerFormat)
+		return Admission{}, fmt.Errorf("the cluster is at feature level %d, but the broker supports only %d: %w",
+			l, req.Level, storage.ErrNewerFormat)
 	}
 	commands := []root.Command{&root.AdmitBroker{ID: req.Broker, Nonce: req.Nonce, Addresses: req.Addresses,
 		Attributes: req.Attributes, AdvertisedLevel: req.Level, Time: c.core.now()}}
 	if req.Boot > 0 {
-		commands = append(commands, &root.RegisterBroker{ID: req.Broker, Boot: req.Boot, JournalGroup: req.JournalGroup, Nonce: req.Start,
-			Addresses: req.Addresses, Attributes: req.Attributes, AdvertisedLevel: req.Level, Time: c.core.now()})
+		commands = append(commands, &root.RegisterBroker{
+			ID: req.Broker, Boot: req.Boot, JournalGroup: req.JournalGroup, Nonce: req.Start,
+			Addresses: req.Addresses, Attributes: req.Attributes, AdvertisedLevel: req.Level, Time: c.core.now(),
+		})
 	}
 	for _, cmd := range commands {
 		if err := c.core.applyRoot(ctx, cmd); err != nil {
@@ -86,7 +96,9 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 	if err := c.addToRoot(ctx, b); err != nil {
 		return Admission{}, err
 	}
-	a := Admission{Cluster: st.Cluster, Level: st.Level, Generation: b.Generation, RaftAddresses: map[storage.BrokerID]string{}}
+	a := Admission{
+		Cluster: st.Cluster, Level: st.Level, Generation: b.Generation, RaftAddresses: map[storage.BrokerID]string{},
+	}
 	for _, o := range st.Brokers {
 		if address := o.Addresses["raft"]; o.ID != req.Broker && address != "" {
 			a.RaftAddresses[o.ID] = address
@@ -95,7 +107,8 @@ func (c Brokers) admitBroker(ctx context.Context, req AdmitRequest) (Admission, 
 	return a, nil
 }
 
-// addToRoot adds a broker to the root group if necessary. The reconciler would too, but this lets the broker start immediately.
+// addToRoot adds a broker to the root group if necessary. The reconciler would too, but this lets
+// the broker start immediately.
 func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 	ctx, cancel := c.core.host.WithCommandTimeout(ctx)
 	defer cancel()
@@ -110,7 +123,9 @@ func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 				return nil
 			}
 			next := voters.Replica{Broker: b.ID, Number: ms.Number(b.ID, b.Generation)}
-			err = c.core.host.ChangeMembers(ctx, raft.RootShard, ms.Version, voters.Change{Kind: voters.Follow, Replica: next})
+			err = c.core.host.ChangeMembers(ctx, raft.RootShard, ms.Version, voters.Change{
+				Kind: voters.Follow, Replica: next,
+			})
 		}
 		if err == nil {
 			return nil
@@ -121,7 +136,9 @@ func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 	}
 }
 
-// SetBrokerState sets the administrative state of a broker. It is idempotent. Errors: storage.ErrConflict (draining and decommissioning exclude each other), storage.ErrDataDirRefused (unknown or removed broker), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// SetBrokerState sets the administrative state of a broker. It is idempotent. Errors:
+// storage.ErrConflict (draining and decommissioning exclude each other), storage.ErrDataDirRefused
+// (unknown or removed broker), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) SetBrokerState(ctx context.Context, id storage.BrokerID, state root.BrokerState) error {
 	if err := c.setBrokerState(ctx, id, state); err != nil {
 		return fmt.Errorf("make broker %s %s: %w", id, state, err)
@@ -145,7 +162,10 @@ func (c Brokers) setBrokerState(ctx context.Context, id storage.BrokerID, state 
 	return c.core.applyRoot(ctx, &root.SetBrokerState{ID: id, ExpectVersion: b.StateVersion, To: state, Nonce: nonce})
 }
 
-// RemoveBroker permanently removes a decommissioning broker that has left all Raft groups. Its id is never accepted again. Errors: storage.ErrConflict (not decommissioning, the last broker, or still in a group), storage.ErrDataDirRefused (unknown broker), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// RemoveBroker permanently removes a decommissioning broker that has left all Raft groups. Its id
+// is never accepted again. Errors: storage.ErrConflict (not decommissioning, the last broker, or
+// still in a group), storage.ErrDataDirRefused (unknown broker), storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
 func (c Brokers) RemoveBroker(ctx context.Context, id storage.BrokerID) error {
 	if err := c.removeBroker(ctx, id); err != nil {
 		return fmt.Errorf("remove broker %s: %w", id, err)
@@ -156,7 +176,8 @@ func (c Brokers) RemoveBroker(ctx context.Context, id storage.BrokerID) error {
 func (c Brokers) removeBroker(ctx context.Context, id storage.BrokerID) error {
 	groups := c.core.Reconciler.ReadAllMembers(ctx)
 	if all := c.core.listReplicas(); len(groups) < len(all) {
-		return fmt.Errorf("%d of %d metadata groups are unavailable: %w", len(all)-len(groups), len(all), storage.ErrUnavailable)
+		return fmt.Errorf("%d of %d metadata groups are unavailable: %w",
+			len(all)-len(groups), len(all), storage.ErrUnavailable)
 	}
 	if !voters.MayRemove(id, slices.Collect(maps.Values(groups))) {
 		return fmt.Errorf("it is still in metadata groups: %w", storage.ErrConflict)
@@ -164,7 +185,9 @@ func (c Brokers) removeBroker(ctx context.Context, id storage.BrokerID) error {
 	return c.core.applyRoot(ctx, &root.RemoveBroker{ID: id})
 }
 
-// RaiseLevel raises the feature level. Every broker, even an offline one, must have advertised support. It is idempotent. Errors: storage.ErrConflict (a broker has not), storage.ErrInvalid, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// RaiseLevel raises the feature level. Every broker, even an offline one, must have advertised
+// support. It is idempotent. Errors: storage.ErrConflict (a broker has not), storage.ErrInvalid,
+// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
 	st, err := c.core.readRoot(ctx)
 	if err == nil {
@@ -179,7 +202,8 @@ func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
 	return nil
 }
 
-// ReadBrokers returns all registered brokers by id, with a linearizable read. Errors: storage.ErrUnavailable.
+// ReadBrokers returns all registered brokers by id, with a linearizable read. Errors:
+// storage.ErrUnavailable.
 func (c Brokers) ReadBrokers(ctx context.Context) ([]root.Broker, error) {
 	st, err := c.core.readRoot(ctx)
 	if err != nil {
@@ -188,10 +212,13 @@ func (c Brokers) ReadBrokers(ctx context.Context) ([]root.Broker, error) {
 	return st.Brokers, nil
 }
 
-// Refresh reports the last durable journal group to root; due every 30 s. storage.ErrDataDirRefused: another process runs with this
-// broker's identity, or it was never registered; this one must stop serving.
+// Refresh reports the last durable journal group to root; due every 30 s.
+// storage.ErrDataDirRefused: another process runs with this broker's identity, or it was never
+// registered; this one must stop serving.
 func (c Brokers) Refresh(ctx context.Context, journalGroup uint64) error {
-	if err := c.core.applyRoot(ctx, &root.RefreshBroker{ID: c.core.id.Broker, Boot: storage.Boot(c.core.boot.Load()), JournalGroup: journalGroup}); err != nil {
+	if err := c.core.applyRoot(ctx, &root.RefreshBroker{
+		ID: c.core.id.Broker, Boot: storage.Boot(c.core.boot.Load()), JournalGroup: journalGroup,
+	}); err != nil {
 		return fmt.Errorf("refresh broker %s: %w", c.core.id.Broker, err)
 	}
 	return nil

@@ -8,10 +8,12 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// TopicCache looks up topics in the state that this broker has applied, which may be arbitrarily stale. A result never justifies a final error or a deletion; use Topics.ReadTopic for that.
+// TopicCache looks up topics in the state that this broker has applied, which may be arbitrarily
+// stale. A result never justifies a final error or a deletion; use Topics.ReadTopic for that.
 type TopicCache struct{ core *Core }
 
-// CachedTopic looks up a topic by name, without locking or allocating. A miss does not prove that the topic does not exist; use ReadTopic for that.
+// CachedTopic looks up a topic by name, without locking or allocating. A miss does not prove that
+// the topic does not exist; use ReadTopic for that.
 func (c TopicCache) CachedTopic(name string) (*metadata.Topic, bool) {
 	r := c.core.routes.Load().find(name)
 	if r == nil {
@@ -79,8 +81,11 @@ func (c TopicCache) Changed(uid storage.TopicUID) (changed <-chan struct{}, done
 	return c.core.changes.Wait(uid)
 }
 
-// Await waits until the topic is in the cache and satisfies until. It fails if ctx is done or the control plane stops, and with storage.ErrTopicNotFound if the topic is deleted.
-func (c TopicCache) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
+// Await waits until the topic is in the cache and satisfies until. It fails if ctx is done or the
+// control plane stops, and with storage.ErrTopicNotFound if the topic is deleted.
+func (c TopicCache) Await(
+	ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool,
+) (*metadata.Topic, error) {
 	ch, done := c.core.changes.Wait(uid) // subscribe first, so that no change is missed
 	defer done()
 	for {

@@ -140,8 +140,10 @@ func (cl *cluster) everywhere(f func(*Config)) *cluster {
 }
 
 func newCluster(t *testing.T) *cluster {
-	return &cluster{t: t, id: storage.ClusterID{7, 7, 7}, book: map[storage.BrokerID]string{}, dead: map[storage.BrokerID]bool{}, cut: map[storage.BrokerID]bool{},
-		away: map[storage.BrokerID]time.Duration{}}
+	return &cluster{
+		t: t, id: storage.ClusterID{7, 7, 7}, book: map[storage.BrokerID]string{}, dead: map[storage.BrokerID]bool{},
+		cut: map[storage.BrokerID]bool{}, away: map[storage.BrokerID]time.Duration{},
+	}
 }
 
 // add creates a broker with an empty disk. The first one bootstraps.
@@ -149,9 +151,11 @@ func (cl *cluster) add() *peer {
 	cl.t.Helper()
 	n := len(cl.nodes) + cl.gone
 	address := testport.Reserve(cl.t, 1)[0]
-	p := &peer{cl: cl, id: storage.BrokerID(0x1111_0000_0000_0000 * uint64(n+1)), zone: fmt.Sprintf("z%d", n%3), cfg: Config{
-		Dir: filepath.Join(cl.t.TempDir(), "raft"), RaftAddress: address, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond,
-		CommandTimeout: 10 * time.Second, InitialBrokers: 3}}
+	p := &peer{
+		cl: cl, id: storage.BrokerID(0x1111_0000_0000_0000 * uint64(n+1)), zone: fmt.Sprintf("z%d", n%3), cfg: Config{
+			Dir: filepath.Join(cl.t.TempDir(), "raft"), RaftAddress: address, Vnodes: 4,
+			ElectionTimeout: 300 * time.Millisecond, CommandTimeout: 10 * time.Second, InitialBrokers: 3},
+	}
 	p.new = Identity{Cluster: cl.id, Broker: p.id, Bootstrapping: n == 0, Joining: n > 0}
 	if cl.settings != nil {
 		cl.settings(&p.cfg)
@@ -174,8 +178,10 @@ func (p *peer) start() error {
 			}
 			asking, cancel := context.WithTimeout(ctx, patience)
 			defer cancel()
-			a, err := o.Admit(asking, AdmitRequest{Broker: p.id, Addresses: map[string]string{"raft": p.cfg.RaftAddress},
-				Attributes: map[string]string{"zone": p.zone}, Level: cmp.Or(p.cl.level, storage.CurrentLevel)})
+			a, err := o.Admit(asking, AdmitRequest{
+				Broker: p.id, Addresses: map[string]string{"raft": p.cfg.RaftAddress},
+				Attributes: map[string]string{"zone": p.zone}, Level: cmp.Or(p.cl.level, storage.CurrentLevel),
+			})
 			switch {
 			case errors.Is(err, storage.ErrDataDirRefused):
 				return err
@@ -186,9 +192,12 @@ func (p *peer) start() error {
 			break
 		}
 	}
-	cp, err := Open(ctx, p.cfg, id, Deps{Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
-		Alive: p.cl.alive, Absent: p.cl.absent, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone}, Probe: p.cl.probe, Level: p.cl.level,
-		Ask: func(ctx context.Context) (reconciler.Assignment, error) { return p.cl.tell(ctx, p.id) }})
+	cp, err := Open(ctx, p.cfg, id, Deps{
+		Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
+		Alive: p.cl.alive, Absent: p.cl.absent, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone},
+		Probe: p.cl.probe, Level: p.cl.level,
+		Ask: func(ctx context.Context) (reconciler.Assignment, error) { return p.cl.tell(ctx, p.id) },
+	})
 	if err != nil {
 		return err
 	}
@@ -198,7 +207,9 @@ func (p *peer) start() error {
 	p.cl.set(func() { p.cp = cp })
 	go func() { p.ran <- cp.Run(runs) }()
 	p.cl.set(func() { p.cl.dead[p.id], p.cl.away[p.id] = false, 0 })
-	if err := cp.Register(ctx, p.boot, uint64(p.boot), map[string]string{"api": "127.0.0.1:1", "rpc": "127.0.0.1:2"}); err != nil {
+	if err := cp.Register(ctx, p.boot, uint64(p.boot), map[string]string{
+		"api": "127.0.0.1:1", "rpc": "127.0.0.1:2",
+	}); err != nil {
 		return err
 	}
 	p.new.Bootstrapping, p.new.Joining = false, false
@@ -249,7 +260,8 @@ func (cl *cluster) running() []*peer {
 	return slices.DeleteFunc(slices.Clone(cl.nodes), func(p *peer) bool { return p.cp == nil })
 }
 
-// settled waits until every running broker sees the given numbers of voters and non-voters in every group.
+// settled waits until every running broker sees the given numbers of voters and non-voters in every
+// group.
 func (cl *cluster) settled(voters, nonVoting int) {
 	cl.t.Helper()
 	cl.settledGroups(5, voters, nonVoting)
@@ -313,7 +325,8 @@ func (cl *cluster) agree(topics map[string]storage.TopicUID) {
 			got[t.Name] = t.UID
 		}
 		if !maps.Equal(got, topics) {
-			cl.t.Fatalf("broker %s has %v, want %v", p.id, slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(topics)))
+			cl.t.Fatalf("broker %s has %v, want %v",
+				p.id, slices.Sorted(maps.Keys(got)), slices.Sorted(maps.Keys(topics)))
 		}
 		for name, uid := range topics {
 			if t, ok := p.cp.CachedTopic(name); !ok || t.UID != uid {
@@ -380,7 +393,8 @@ func TestClusterGrowsFromOneBroker(t *testing.T) {
 	cl.agree(topics)
 	make3("after")
 	for _, p := range cl.nodes {
-		if b, ok := p.cp.CachedState().Broker(p.id); !ok || !b.Ready() || b.Attributes["zone"] != p.zone || b.Addresses["rpc"] == "" {
+		if b, ok := p.cp.CachedState().Broker(p.id); !ok || !b.Ready() || b.Attributes["zone"] != p.zone ||
+			b.Addresses["rpc"] == "" {
 			t.Fatalf("broker %s as recorded: %+v", p.id, b)
 		}
 	}
@@ -458,7 +472,8 @@ func TestLeadershipIsSpread(t *testing.T) {
 		for _, p := range cl.nodes {
 			for _, g := range p.cp.RaftGroups() {
 				members, _ := p.cp.Reconciler.CachedMembers(g.Group)
-				if want, ok := reconciler.PreferredLeader(g.Group, members, st, cl.alive); !ok || g.Leader != want.Broker {
+				if want, ok := reconciler.PreferredLeader(g.Group, members, st, cl.alive); !ok ||
+					g.Leader != want.Broker {
 					last = fmt.Sprintf("%s sees %+v, want leader %s", p.id, g, want.Broker)
 					return false
 				}
@@ -642,11 +657,14 @@ func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 		cl.start(cl.add())
 	}
 	cl.settledGroups(17, 3, 2)
-	// Spread one broker's votes over two others, so that groups have different voters. It is alone in its zone, so neither is preferred.
+	// Spread one broker's votes over two others, so that groups have different voters. It is alone
+	// in its zone, so neither is preferred.
 	const i = 2
 	cl.unseen(cl.nodes[i], true)
 	within(t, 2*time.Minute, func() bool {
-		return !slices.ContainsFunc(cl.nodes[0].cp.RaftGroups(), func(g RaftGroupStatus) bool { return slices.Contains(g.Voters, cl.nodes[i].id) || len(g.Voters) != 3 })
+		return !slices.ContainsFunc(cl.nodes[0].cp.RaftGroups(), func(g RaftGroupStatus) bool {
+			return slices.Contains(g.Voters, cl.nodes[i].id) || len(g.Voters) != 3
+		})
 	}, func() string { return fmt.Sprintf("%+v", cl.nodes[0].cp.RaftGroups()) })
 	cl.unseen(cl.nodes[i], false)
 	cl.settledGroups(17, 3, 2)
@@ -678,7 +696,9 @@ func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 		t.Fatal("every group is lost: nothing was tried")
 	}
 	cl.start(a) // and the others come back by themselves
-	within(t, 2*time.Minute, func() bool { return third.cp.Status().Leaderless == 0 }, func() string { return fmt.Sprintf("%+v", third.cp.Status()) })
+	within(t, 2*time.Minute, func() bool {
+		return third.cp.Status().Leaderless == 0
+	}, func() string { return fmt.Sprintf("%+v", third.cp.Status()) })
 }
 
 // unseen starts or ends a long partition of a broker.
@@ -775,9 +795,12 @@ func certificates(t *testing.T) rafttransport.Security {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cert := &x509.Certificate{SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "broker"}, NotAfter: time.Now().Add(time.Hour),
+	cert := &x509.Certificate{
+		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "broker"}, NotAfter: time.Now().Add(time.Hour),
 		IsCA: true, BasicConstraintsValid: true, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		KeyUsage: x509.KeyUsageDigitalSignature | x509.KeyUsageCertSign, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}}
+		KeyUsage:    x509.KeyUsageDigitalSignature | x509.KeyUsageCertSign,
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+	}
 	der, err := x509.CreateCertificate(rand.Reader, cert, cert, &key.PublicKey, key)
 	if err != nil {
 		t.Fatal(err)
@@ -786,8 +809,10 @@ func certificates(t *testing.T) rafttransport.Security {
 	if err != nil {
 		t.Fatal(err)
 	}
-	source, err := transport.Open(transport.Files{CA: write("ca.pem", "CERTIFICATE", der), Cert: write("cert.pem", "CERTIFICATE", der),
-		Key: write("key.pem", "EC PRIVATE KEY", secret)}, transport.Deps{})
+	source, err := transport.Open(transport.Files{
+		CA: write("ca.pem", "CERTIFICATE", der), Cert: write("cert.pem", "CERTIFICATE", der),
+		Key: write("key.pem", "EC PRIVATE KEY", secret),
+	}, transport.Deps{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -807,10 +832,13 @@ func TestFollowerCanChangePolicyAndFeatureLevel(t *testing.T) {
 		t.Fatalf("%+v, %v", p, err)
 	}
 	<-changed
-	if _, err := c.UpdatePolicy(ctx, PolicyUpdate{ExpectVersion: 1, Settings: root.Settings{ReplicationFactor: &one}}); !errors.Is(err, storage.ErrConflict) {
+	if _, err := c.UpdatePolicy(ctx, PolicyUpdate{
+		ExpectVersion: 1, Settings: root.Settings{ReplicationFactor: &one},
+	}); !errors.Is(err, storage.ErrConflict) {
 		t.Fatalf("an old version: %v", err)
 	}
-	if _, err := c.UpdatePolicy(ctx, PolicyUpdate{Settings: root.Settings{MinReplicas: &least}}); !errors.Is(err, storage.ErrInvalid) {
+	if _, err := c.UpdatePolicy(ctx, PolicyUpdate{Settings: root.Settings{MinReplicas: &least}}); !errors.Is(err,
+		storage.ErrInvalid) {
 		t.Fatalf("more copies than there are: %v", err)
 	}
 	if _, err := c.UpdatePolicy(ctx, PolicyUpdate{}); !errors.Is(err, storage.ErrInvalid) {
@@ -842,18 +870,23 @@ func TestFollowerCanChangePolicyAndFeatureLevel(t *testing.T) {
 	}
 }
 
-// namedPolicies checks that topics can bind only to existing policies, and that a binding outlives its policy.
+// namedPolicies checks that topics can bind only to existing policies, and that a binding outlives
+// its policy.
 func namedPolicies(t *testing.T, cl *cluster) {
 	t.Helper()
 	ctx, a, b := t.Context(), cl.nodes[0].cp, cl.nodes[1].cp
 	two := 2
-	if _, err := a.UpdatePolicy(ctx, PolicyUpdate{Name: "p", Settings: root.Settings{ReplicationFactor: &two}}); !errors.Is(err, storage.ErrPolicyNotFound) {
+	if _, err := a.UpdatePolicy(ctx, PolicyUpdate{
+		Name: "p", Settings: root.Settings{ReplicationFactor: &two},
+	}); !errors.Is(err, storage.ErrPolicyNotFound) {
 		t.Fatalf("changed before it was there: %v", err)
 	}
 	if _, err := a.CreateTopic(ctx, NewTopic{Name: "bound", Policy: "p"}); !errors.Is(err, storage.ErrPolicyNotFound) {
 		t.Fatalf("bound to nothing: %v", err)
 	}
-	p, err := a.UpdatePolicy(ctx, PolicyUpdate{Name: "p", Create: true, Settings: root.Settings{ReplicationFactor: &two}})
+	p, err := a.UpdatePolicy(ctx, PolicyUpdate{
+		Name: "p", Create: true, Settings: root.Settings{ReplicationFactor: &two},
+	})
 	if err != nil || p.ReplicationFactor != 2 {
 		t.Fatalf("%+v, %v", p, err)
 	}
@@ -907,7 +940,8 @@ func TestRemovedBrokerStops(t *testing.T) {
 	}
 	out.kill()
 	cl.settled(3, 0)
-	if _, err := out.openAlone(t); !errors.Is(err, storage.ErrDataDirRefused) && !errors.Is(err, storage.ErrUnavailable) {
+	if _, err := out.openAlone(t); !errors.Is(err, storage.ErrDataDirRefused) &&
+		!errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("a removed broker that asks nobody: %v", err)
 	}
 	cl.nodes[1].create("after")
@@ -966,7 +1000,9 @@ func TestInterruptedJoinResumes(t *testing.T) {
 	for i, wait := range []time.Duration{20, 60, 100, 200, 400} {
 		p := cl.add()
 		ctx, cancel := context.WithTimeout(t.Context(), wait*time.Millisecond)
-		a, err := cl.nodes[0].cp.Admit(t.Context(), AdmitRequest{Broker: p.id, Level: storage.CurrentLevel, Addresses: map[string]string{"raft": p.cfg.RaftAddress}})
+		a, err := cl.nodes[0].cp.Admit(t.Context(), AdmitRequest{
+			Broker: p.id, Level: storage.CurrentLevel, Addresses: map[string]string{"raft": p.cfg.RaftAddress},
+		})
 		if err != nil || a.Cluster != cl.id || a.RaftAddresses[cl.nodes[0].id] == "" {
 			t.Fatalf("%+v, %v", a, err)
 		}

@@ -20,25 +20,33 @@ import (
 
 // Config is the control plane's settings.
 type Config struct {
-	// Dir holds the Raft log, snapshots and identity. It may be on a different volume than the data. Required.
+	// Dir holds the Raft log, snapshots and identity. It may be on a different volume than the
+	// data. Required.
 	Dir string
-	// RaftAddress is host:port of the Raft listener. Port 0 picks a free one; an empty host is 127.0.0.1. Default ":0".
+	// RaftAddress is host:port of the Raft listener. Port 0 picks a free one; an empty host is
+	// 127.0.0.1. Default ":0".
 	RaftAddress string
-	// RaftAdvertise is host:port under which the others reach this broker. Default: the address that it listens on.
+	// RaftAdvertise is host:port under which the others reach this broker. Default: the address
+	// that it listens on.
 	RaftAdvertise string
-	// InitialBrokers is the number of founders. The initial replication factor is this or 3, whichever is lower. It applies only at bootstrap. Default 1.
+	// InitialBrokers is the number of founders. The initial replication factor is this or 3,
+	// whichever is lower. It applies only at bootstrap. Default 1.
 	InitialBrokers int
-	// ReplaceAfter is how long a broker must be offline before it is replaced in the Raft groups; at least 1 s. Default 10 min.
+	// ReplaceAfter is how long a broker must be offline before it is replaced in the Raft groups;
+	// at least 1 s. Default 10 min.
 	ReplaceAfter time.Duration
-	// BalanceAfter is how long a group must be stable before its leadership moves to the preferred voter; at least 1 s. Default 30 s.
+	// BalanceAfter is how long a group must be stable before its leadership moves to the preferred
+	// voter; at least 1 s. Default 30 s.
 	BalanceAfter time.Duration
 	// Vnodes is the number of metadata shards, 1 to 1024. It applies only at bootstrap. Default 16.
 	Vnodes int
 	// ElectionTimeout is how long a follower waits for its leader; 100 ms to 60 s. Default 1 s.
 	ElectionTimeout time.Duration
-	// SnapshotEntries is the number of applied commands between snapshots; at least 10. Default 10,000.
+	// SnapshotEntries is the number of applied commands between snapshots; at least 10. Default
+	// 10,000.
 	SnapshotEntries int
-	// CommandTimeout bounds one proposal or linearizable read if the caller's ctx has no nearer deadline. Default 5 s.
+	// CommandTimeout bounds one proposal or linearizable read if the caller's ctx has no nearer
+	// deadline. Default 5 s.
 	CommandTimeout time.Duration
 }
 
@@ -71,11 +79,18 @@ func (c Config) withDefaults() Config {
 }
 
 func (c Config) raftConfig() raft.Config {
-	return raft.Config{Dir: c.Dir, Address: c.RaftAddress, Advertise: c.RaftAdvertise, ElectionTimeout: c.ElectionTimeout, SnapshotEntries: c.SnapshotEntries,
-		CommandTimeout: c.CommandTimeout}
+	return raft.Config{
+		Dir:             c.Dir,
+		Address:         c.RaftAddress,
+		Advertise:       c.RaftAdvertise,
+		ElectionTimeout: c.ElectionTimeout,
+		SnapshotEntries: c.SnapshotEntries,
+		CommandTimeout:  c.CommandTimeout,
+	}
 }
 
-// Validate reports all errors together, each wrapping storage.ErrInvalid. Zero values stand for the defaults.
+// Validate reports all errors together, each wrapping storage.ErrInvalid. Zero values stand for the
+// defaults.
 func (c Config) Validate() error {
 	c = c.withDefaults()
 	var faults []error
@@ -89,7 +104,8 @@ func (c Config) Validate() error {
 		fault("raft address %q: want host:port", c.RaftAddress)
 	}
 	if c.RaftAdvertise != "" {
-		if host, port, err := net.SplitHostPort(c.RaftAdvertise); err != nil || host == "" || port == "" || port == "0" {
+		if host, port, err := net.SplitHostPort(c.RaftAdvertise); err != nil || host == "" || port == "" ||
+			port == "0" {
 			fault("advertised raft address %q: want host:port", c.RaftAdvertise)
 		}
 	}
@@ -121,11 +137,16 @@ func (c Config) Validate() error {
 type Identity struct {
 	Cluster storage.ClusterID
 	Broker  storage.BrokerID
-	// Bootstrapping allows this start to bootstrap the cluster, or to finish an interrupted bootstrap. Clear it in the marker once Register has returned, so that a directory without its root group is refused instead of bootstrapped again.
+	// Bootstrapping allows this start to bootstrap the cluster, or to finish an interrupted
+	// bootstrap. Clear it in the marker once Register has returned, so that a directory without its
+	// root group is refused instead of bootstrapped again.
 	Bootstrapping bool
-	// Joining allows an admitted broker to start with an empty directory and receive its replicas from the leaders. Clear it like Bootstrapping.
+	// Joining allows an admitted broker to start with an empty directory and receive its replicas
+	// from the leaders. Clear it like Bootstrapping.
 	Joining bool
-	// Generation is the value from Admit, or 0 if no peer responded. If it exceeds the directory's generation, the broker's replicas were replaced while it was offline, and it joins with new ones.
+	// Generation is the value from Admit, or 0 if no peer responded. If it exceeds the directory's
+	// generation, the broker's replicas were replaced while it was offline, and it joins with new
+	// ones.
 	Generation uint32
 	// Start is the nonce under which a peer registered this start. It is generated if zero.
 	Start metadata.Nonce
@@ -137,31 +158,36 @@ func (id Identity) raftIdentity() raft.Identity {
 
 // Deps are the collaborators of a ControlPlane.
 type Deps struct {
-	// Logger also receives the Raft library's warnings and errors. The library has one global log, which goes to the ControlPlane opened last. Default: discard.
+	// Logger also receives the Raft library's warnings and errors. The library has one global log,
+	// which goes to the ControlPlane opened last. Default: discard.
 	Logger *slog.Logger
-	// Addresses resolves the other brokers. The fallback is the address of a broker's last message, and then its registered address.
+	// Addresses resolves the other brokers. The fallback is the address of a broker's last message,
+	// and then its registered address.
 	Addresses raft.Addresses
-	// Alive reports whether a broker seems to run. It must not block. A suspicion only delays a change of a group's members.
-	// Default: all do.
+	// Alive reports whether a broker seems to run. It must not block. A suspicion only delays a
+	// change of a group's members. Default: all do.
 	Alive func(storage.BrokerID) bool
 	// Impaired reports whether a broker, which may be this one, runs but should
 	// not lead a group. It must not block. Default: none is.
 	Impaired func(storage.BrokerID) bool
-	// Probe calls Reconciler.Replica on another broker before a membership change. A boot of 0 without an error means a running broker of an older version. Default: rely on Alive.
+	// Probe calls Reconciler.Replica on another broker before a membership change. A boot of 0
+	// without an error means a running broker of an older version. Default: rely on Alive.
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
 	// Ask calls Reconciler.Numbers for this broker on all known peers. It is optional.
 	Ask func(ctx context.Context) (reconciler.Assignment, error)
-	// Absent returns how long a broker has been offline, or 0. It must not block. Default: always 0.
+	// Absent returns how long a broker has been offline, or 0. It must not block. Default: always
+	// 0.
 	Absent func(storage.BrokerID) time.Duration
-	// ChooseVoters picks n of the candidates, those that vote already included, for a Raft group. It must be deterministic.
-	// Default: rendezvous hashing, spread over the attribute "zone".
+	// ChooseVoters picks n of the candidates, those that vote already included, for a Raft group.
+	// It must be deterministic. Default: rendezvous hashing, spread over the attribute "zone".
 	ChooseVoters func(group uint64, candidates []voters.Candidate, n int) []storage.BrokerID
 	// FenceTopic returns nil once no open segment of a deleted topic can commit
 	// an append. It is called before the name is reused. Nil: no broker serves.
 	FenceTopic func(context.Context, *metadata.Topic) error
 	// Attributes of this broker, recorded at Register: "zone" -> "a".
 	Attributes map[string]string
-	// TLS secures the Raft port. Each new connection uses the current certificates. Nil means plaintext.
+	// TLS secures the Raft port. Each new connection uses the current certificates. Nil means
+	// plaintext.
 	TLS rafttransport.Security
 	// Now is the clock that creation, deletion and seal times are read from. Default time.Now.
 	Now func() time.Time
@@ -169,7 +195,8 @@ type Deps struct {
 	Rand io.Reader
 	// Level is the highest feature level that this process supports. Default storage.CurrentLevel.
 	Level storage.Level
-	// SaveLevel durably stores the feature level where an older version checks first. It is called at each start, when the level rises, and on encountering a level above Level. It is optional.
+	// SaveLevel durably stores the feature level where an older version checks first. It is called
+	// at each start, when the level rises, and on encountering a level above Level. It is optional.
 	SaveLevel func(storage.Level) error
 }
 

@@ -12,7 +12,10 @@ import (
 // ConsumerGroups reads, changes and expires consumer groups.
 type ConsumerGroups struct{ core *Core }
 
-// ChangeGroup applies a change to a consumer group and returns the result, or nil if the group was deleted. A zero Time defaults to now. Errors: those of package group, storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, *LevelError, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// ChangeGroup applies a change to a consumer group and returns the result, or nil if the group was
+// deleted. A zero Time defaults to now. Errors: those of package group, storage.ErrTopicNotFound,
+// storage.ErrInvalid, storage.ErrTooLarge, *LevelError, storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
 func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error) {
 	if change.Time == 0 {
 		change.Time = c.core.now()
@@ -21,7 +24,9 @@ func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupCh
 	if err != nil {
 		return nil, err
 	}
-	res, err := c.core.proposeVnode(ctx, r, &metadata.ChangeGroups{Changes: []metadata.GroupChange{change}}, storage.RangeID{})
+	res, err := c.core.proposeVnode(ctx, r, &metadata.ChangeGroups{
+		Changes: []metadata.GroupChange{change},
+	}, storage.RangeID{})
 	if err == nil {
 		err = commandError(res)
 	}
@@ -34,10 +39,12 @@ func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupCh
 	if err != nil {
 		return nil, err
 	}
-	return r.view.Load().Group(metadata.GroupID{Topic: change.Topic, Name: change.Group}), nil // the local replica has applied the change
+	// The local replica has applied the change.
+	return r.view.Load().Group(metadata.GroupID{Topic: change.Topic, Name: change.Group}), nil
 }
 
-// ReadGroup reads a consumer group and its topic with a linearizable read. The group is nil if there is none. Errors as ReadTopic.
+// ReadGroup reads a consumer group and its topic with a linearizable read. The group is nil if
+// there is none. Errors as ReadTopic.
 func (c ConsumerGroups) ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error) {
 	if err := c.core.CheckContact(topic); err != nil {
 		return nil, nil, err // so that members move to another broker without a timeout
@@ -66,8 +73,11 @@ type NamedGroup struct {
 	*group.Group
 }
 
-// ReadGroups returns up to limit consumer groups of a topic that have a prefix and sort after a name, with a linearizable read. Errors as ReadTopic.
-func (c ConsumerGroups) ReadGroups(ctx context.Context, topic, prefix, after string, limit int) (groups []NamedGroup, more bool, err error) {
+// ReadGroups returns up to limit consumer groups of a topic that have a prefix and sort after a
+// name, with a linearizable read. Errors as ReadTopic.
+func (c ConsumerGroups) ReadGroups(
+	ctx context.Context, topic, prefix, after string, limit int,
+) (groups []NamedGroup, more bool, err error) {
 	v, t, err := c.core.readTopic(ctx, topic)
 	if err != nil {
 		return nil, false, err
@@ -81,7 +91,8 @@ func (c ConsumerGroups) ReadGroups(ctx context.Context, topic, prefix, after str
 	return groups, more, nil
 }
 
-// CachedGroups calls yield for each group of a vnode, as this broker has applied it, until it returns false.
+// CachedGroups calls yield for each group of a vnode, as this broker has applied it, until it
+// returns false.
 func (c ConsumerGroups) CachedGroups(vnode uint32, yield func(NamedGroup) bool) {
 	r := c.core.routes.Load().vnode(vnode)
 	if r == nil {
@@ -94,7 +105,8 @@ func (c ConsumerGroups) CachedGroups(vnode uint32, yield func(NamedGroup) bool) 
 	})
 }
 
-// GroupChanged returns a channel that is signaled after each change of a consumer group, until done is called.
+// GroupChanged returns a channel that is signaled after each change of a consumer group, until done
+// is called.
 func (c ConsumerGroups) GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func()) {
 	return c.core.groupChanges.Wait(id.Key())
 }

@@ -55,7 +55,8 @@ func (c *Core) probeLeader(ctx context.Context, r *vnodeReplica) {
 // Nil bounds the age of the cache; it does not replace a linearizable read.
 func (c *Core) CheckContact(topic string) error {
 	if r := c.routes.Load().find(topic); r != nil && r.stale.Load() {
-		return fmt.Errorf("this broker has lost contact with the leader of metadata shard %d; retry at another broker: %w",
+		return fmt.Errorf(
+			"this broker has lost contact with the leader of metadata shard %d; retry at another broker: %w",
 			r.vnode, storage.ErrUnavailable)
 	}
 	return nil

@@ -25,7 +25,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ControlPlane bundles a Core with its typed clients. They are embedded so that a service can declare one interface with just the methods that it needs. All are safe for concurrent use.
+// ControlPlane bundles a Core with its typed clients. They are embedded so that a service can
+// declare one interface with just the methods that it needs. All are safe for concurrent use.
 type ControlPlane struct {
 	Core
 	Topics
@@ -37,7 +38,8 @@ type ControlPlane struct {
 	Tiering
 }
 
-// Core runs this broker's replicas of the Raft groups. It routes a topic name to its metadata shard, proposes commands and reads state.
+// Core runs this broker's replicas of the Raft groups. It routes a topic name to its metadata
+// shard, proposes commands and reads state.
 type Core struct {
 	// Reconciler maintains the members and leaders of the Raft groups. Run runs it.
 	Reconciler *reconciler.Reconciler
@@ -67,15 +69,19 @@ type Core struct {
 	closed    chan struct{}
 }
 
-// Open starts the Raft host and the root replica, bootstraps the cluster if id allows and requires that, and waits until the root group is readable. The metadata shards start in Register.
+// Open starts the Raft host and the root replica, bootstraps the cluster if id allows and requires
+// that, and waits until the root group is readable. The metadata shards start in Register.
 //
-// Errors: storage.ErrNewerFormat (the directory has a higher feature level, and is unchanged), storage.ErrDataDirRefused (in use, owned by another broker or cluster, or missing its root group), storage.ErrInvalid (configuration), storage.ErrUnavailable (no root quorum).
+// Errors: storage.ErrNewerFormat (the directory has a higher feature level, and is unchanged),
+// storage.ErrDataDirRefused (in use, owned by another broker or cluster, or missing its root
+// group), storage.ErrInvalid (configuration), storage.ErrUnavailable (no root quorum).
 func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlane, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
 	if id.Broker == 0 || id.Cluster.IsZero() || id.Bootstrapping && id.Joining {
-		return nil, fmt.Errorf("open control plane: no broker or cluster id, or both bootstrapping and joining: %w", storage.ErrInvalid)
+		return nil, fmt.Errorf("open control plane: no broker or cluster id, or both bootstrapping and joining: %w",
+			storage.ErrInvalid)
 	}
 	c := newControlPlane(cfg, id, deps)
 	var err error
@@ -89,10 +95,12 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps) (*ControlPlan
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
 	if fresh && !id.Bootstrapping && !id.Joining {
-		return nil, fmt.Errorf("open control plane: %s holds no metadata of broker %s, which has been part of a cluster before: %w",
+		return nil, fmt.Errorf(
+			"open control plane: %s holds no metadata of broker %s, which has been part of a cluster before: %w",
 			c.cfg.Dir, id.Broker, storage.ErrDataDirRefused)
 	}
-	if c.host, err = raft.Open(ctx, c.cfg.raftConfig(), id.raftIdentity(), c.deps.raftDeps(), c.raftEvents()); err != nil {
+	if c.host, err = raft.Open(ctx, c.cfg.raftConfig(), id.raftIdentity(), c.deps.raftDeps(),
+		c.raftEvents()); err != nil {
 		return nil, fmt.Errorf("open control plane: %w", err)
 	}
 	if err := c.openRoot(ctx); err != nil {
@@ -124,7 +132,10 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 	cp.ConsumerGroups = ConsumerGroups{c}
 	cp.Tiering = Tiering{c}
 	c.Reconciler = reconciler.New(reconciler.Config{
-		Self: id.Broker, ElectionTimeout: c.cfg.ElectionTimeout, ReplaceAfter: c.cfg.ReplaceAfter, BalanceAfter: c.cfg.BalanceAfter,
+		Self:            id.Broker,
+		ElectionTimeout: c.cfg.ElectionTimeout,
+		ReplaceAfter:    c.cfg.ReplaceAfter,
+		BalanceAfter:    c.cfg.BalanceAfter,
 	}, reconciler.Deps{
 		Node: internals{cp}, RootChanged: &c.roots, Stopped: c.stopped, Closed: c.closed, Logger: c.deps.Logger,
 		Alive: c.deps.Alive, Impaired: c.deps.Impaired, Absent: c.deps.Absent,
@@ -139,8 +150,13 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 
 // raftEvents returns the callbacks for the Raft host.
 func (c *Core) raftEvents() raft.Events {
-	return raft.Events{Leader: c.leaderChanged, Members: c.Reconciler.Invalidate, Deleted: c.Reconciler.OnReplicaRemoved, Recorded: c.registeredAddress,
-		Owner: func(replica uint64) (storage.BrokerID, bool) { return ownerOf(c.root.state.Load(), replica) }}
+	return raft.Events{
+		Leader:   c.leaderChanged,
+		Members:  c.Reconciler.Invalidate,
+		Deleted:  c.Reconciler.OnReplicaRemoved,
+		Recorded: c.registeredAddress,
+		Owner:    func(replica uint64) (storage.BrokerID, bool) { return ownerOf(c.root.state.Load(), replica) },
+	}
 }
 
 func (d Deps) withDefaults() Deps {
@@ -171,7 +187,10 @@ func (d Deps) withDefaults() Deps {
 	return d
 }
 
-// Run reconciles the Raft groups and monitors the local replicas. It returns nil when ctx is done or after Close, and reconciler.ErrRemoved if this broker was removed. It returns storage.ErrNewerFormat if a replica stopped at an unsupported feature level. All calls then fail, and the process must exit with code 78.
+// Run reconciles the Raft groups and monitors the local replicas. It returns nil when ctx is done
+// or after Close, and reconciler.ErrRemoved if this broker was removed. It returns
+// storage.ErrNewerFormat if a replica stopped at an unsupported feature level. All calls then fail,
+// and the process must exit with code 78.
 func (c *Core) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return c.Reconciler.Run(ctx) })
@@ -205,7 +224,8 @@ func (c *Core) Run(ctx context.Context) error {
 
 var errClosed = errors.New("closed")
 
-// Close stops the replicas and the Raft host. Acknowledged commands are already durable. In-flight calls fail with storage.ErrClosed.
+// Close stops the replicas and the Raft host. Acknowledged commands are already durable. In-flight
+// calls fail with storage.ErrClosed.
 func (c *Core) Close() error {
 	c.closeOnce.Do(func() {
 		close(c.closed)
@@ -219,7 +239,8 @@ func (c *Core) stop(err error) {
 	c.stopOnce.Do(func() {
 		if errors.Is(err, storage.ErrNewerFormat) {
 			// So that the next start of this build refuses before it touches anything.
-			if werr := errors.Join(c.deps.SaveLevel(c.deps.Level+1), raft.WriteLevel(c.cfg.Dir, c.deps.Level+1)); werr != nil {
+			if werr := errors.Join(c.deps.SaveLevel(c.deps.Level+1),
+				raft.WriteLevel(c.cfg.Dir, c.deps.Level+1)); werr != nil {
 				c.log.Warn("failed to save the feature level", "err", werr)
 			}
 		}

@@ -130,10 +130,13 @@ func TestTopicsSurviveARestart(t *testing.T) {
 	n.create(c, "bills")
 	yes := true
 	updated, err := c.UpdateTopic(ctx, TopicUpdate{Name: "orders", DeletionProtection: &yes})
-	if err != nil || !updated.DeletionProtection || updated.Labels["team"] != "a" || updated.MetaVersion <= made.MetaVersion {
+	if err != nil || !updated.DeletionProtection || updated.Labels["team"] != "a" ||
+		updated.MetaVersion <= made.MetaVersion {
 		t.Fatalf("updated %+v, %v", updated, err)
 	}
-	if _, err := c.UpdateTopic(ctx, TopicUpdate{Name: "orders", ExpectVersion: made.MetaVersion, DeletionProtection: &yes}); !errors.Is(err, storage.ErrConflict) {
+	if _, err := c.UpdateTopic(ctx, TopicUpdate{
+		Name: "orders", ExpectVersion: made.MetaVersion, DeletionProtection: &yes,
+	}); !errors.Is(err, storage.ErrConflict) {
 		t.Fatalf("update of an old version: %v", err)
 	}
 	if err := c.DeleteTopic(ctx, TopicDelete{Name: "orders"}); !errors.Is(err, storage.ErrConflict) {
@@ -181,7 +184,8 @@ func TestTopicsSurviveARestart(t *testing.T) {
 		t.Fatal("a forgotten topic is still deleting")
 	}
 	brokers, err := c.ReadBrokers(ctx)
-	if err != nil || len(brokers) != 1 || brokers[0].Boot != 2 || brokers[0].JournalGroup != 12 || brokers[0].Addresses["api"] == "" {
+	if err != nil || len(brokers) != 1 || brokers[0].Boot != 2 || brokers[0].JournalGroup != 12 ||
+		brokers[0].Addresses["api"] == "" {
 		t.Fatalf("brokers %+v, %v", brokers, err)
 	}
 }
@@ -287,7 +291,9 @@ func TestRetryAfterLostResponseIsIdempotent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cmd, err := metadata.Encode(&metadata.CreateTopic{Nonce: nonce, UID: storage.TopicUID{5}, Name: "orders", InitialRanges: 1, Time: 1})
+	cmd, err := metadata.Encode(&metadata.CreateTopic{
+		Nonce: nonce, UID: storage.TopicUID{5}, Name: "orders", InitialRanges: 1, Time: 1,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -356,7 +362,8 @@ func TestListIsNeverPartial(t *testing.T) {
 		t.Fatalf("%d topics listed, want 60", seen)
 	}
 	gone, _ := c.VnodeFor("t-00")
-	if err := c.host.Leave(ctx, raft.VnodeShard+uint64(gone), c.host.Numbers.Replica(raft.VnodeShard+uint64(gone))); err != nil {
+	if err := c.host.Leave(ctx, raft.VnodeShard+uint64(gone),
+		c.host.Numbers.Replica(raft.VnodeShard+uint64(gone))); err != nil {
 		t.Fatal(err)
 	}
 	if page, _, err := c.ListTopics(ctx, "", "", 100); !errors.Is(err, storage.ErrUnavailable) || page != nil {
@@ -388,10 +395,13 @@ func TestSegmentsThroughRaft(t *testing.T) {
 		}
 		return v
 	}
-	open := metadata.OpenSegment{TopicName: "orders", Topic: topic.UID, Range: rng, Nonce: nonce(), Replicas: []storage.BrokerID{n.id.Broker},
-		Quorum: 1, ReplicationFactor: 1, PrimaryBoot: n.boot, Header: []byte("header bytes")}
+	open := metadata.OpenSegment{
+		TopicName: "orders", Topic: topic.UID, Range: rng, Nonce: nonce(), Replicas: []storage.BrokerID{n.id.Broker},
+		Quorum: 1, ReplicationFactor: 1, PrimaryBoot: n.boot, Header: []byte("header bytes"),
+	}
 	seg, err := c.OpenSegment(ctx, open)
-	if err != nil || seg.State != metadata.SegmentOpen || string(seg.Header()) != "header bytes" || seg.CreateTime == 0 {
+	if err != nil || seg.State != metadata.SegmentOpen || string(seg.Header()) != "header bytes" ||
+		seg.CreateTime == 0 {
 		t.Fatalf("opened %+v, %v", seg, err)
 	}
 	if again, err := c.OpenSegment(ctx, open); err != nil || again.ID != seg.ID {
@@ -408,18 +418,22 @@ func TestSegmentsThroughRaft(t *testing.T) {
 	}
 	next := open
 	next.Seq, next.Base, next.Nonce = 1, 10, nonce()
-	seal := metadata.SealSegment{TopicName: "orders", Topic: topic.UID, Segment: seg.ID, Nonce: nonce(), End: 10, DataBytes: 500, Digest: 7,
-		Votes: []storage.BrokerID{n.id.Broker}, Reason: metadata.SealSize, Next: &next}
+	seal := metadata.SealSegment{
+		TopicName: "orders", Topic: topic.UID, Segment: seg.ID, Nonce: nonce(), End: 10, DataBytes: 500, Digest: 7,
+		Votes: []storage.BrokerID{n.id.Broker}, Reason: metadata.SealSize, Next: &next,
+	}
 	sealed, err := c.SealSegment(ctx, seal)
 	if err != nil || sealed.Segment.End != 10 || sealed.Next == nil || sealed.Next.Base != 10 || sealed.Already {
 		t.Fatalf("sealed %+v, %v", sealed, err)
 	}
-	if again, err := c.SealSegment(ctx, seal); err != nil || !again.Already || again.Next == nil || again.Segment.Digest != 7 {
+	if again, err := c.SealSegment(ctx, seal); err != nil || !again.Already || again.Next == nil ||
+		again.Segment.Digest != 7 {
 		t.Fatalf("sealed again: %+v, %v", again, err)
 	}
 	other := seal
 	other.Nonce, other.End, other.Digest = nonce(), 9, 8
-	if lost, err := c.SealSegment(ctx, other); !errors.Is(err, storage.ErrConflict) || lost.Segment == nil || lost.Segment.End != 10 || lost.Segment.Digest != 7 {
+	if lost, err := c.SealSegment(ctx, other); !errors.Is(err, storage.ErrConflict) || lost.Segment == nil ||
+		lost.Segment.End != 10 || lost.Segment.Digest != 7 {
 		t.Fatalf("a racing seal: %+v, %v", lost, err)
 	}
 	foreign := n.create(c, "bills")
@@ -442,7 +456,8 @@ func TestSnapshotAndRestart(t *testing.T) {
 		t.Fatal(err)
 	}
 	waitFor(t, func() bool {
-		found, err := filepath.Glob(filepath.Join(n.cfg.Dir, "*", "*", "*", "snapshot-16-*", "snapshot-*", "snapshot-*.gbsnap"))
+		found, err := filepath.Glob(filepath.Join(n.cfg.Dir,
+			"*", "*", "*", "snapshot-16-*", "snapshot-*", "snapshot-*.gbsnap"))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -506,7 +521,9 @@ func TestWatchAndAwait(t *testing.T) {
 	done := make(chan error, 1)
 	var version uint64
 	go func() {
-		topic, err := c.Await(ctx, orders.UID, func(t *metadata.Topic) bool { return t.State == metadata.TopicDeleting })
+		topic, err := c.Await(ctx, orders.UID, func(t *metadata.Topic) bool {
+			return t.State == metadata.TopicDeleting
+		})
 		if err == nil {
 			version = topic.MetaVersion
 		}
@@ -522,12 +539,14 @@ func TestWatchAndAwait(t *testing.T) {
 	if err := <-done; err != nil || version != 4 {
 		t.Fatalf("awaited version %d, %v", version, err)
 	}
-	if _, err := c.Await(ctx, orders.UID, func(*metadata.Topic) bool { return false }); !errors.Is(err, storage.ErrTopicNotFound) {
+	if _, err := c.Await(ctx, orders.UID, func(*metadata.Topic) bool { return false }); !errors.Is(err,
+		storage.ErrTopicNotFound) {
 		t.Fatalf("await a deleted topic: %v", err)
 	}
 	short, cancel := context.WithCancel(ctx)
 	cancel()
-	if _, err := c.Await(short, bills.UID, func(*metadata.Topic) bool { return false }); !errors.Is(err, context.Canceled) {
+	if _, err := c.Await(short, bills.UID, func(*metadata.Topic) bool { return false }); !errors.Is(err,
+		context.Canceled) {
 		t.Fatalf("await with a cancelled context: %v", err)
 	}
 }
@@ -637,7 +656,10 @@ func TestImportAcceptsMaximumRangeHistory(t *testing.T) {
 	low, high := storage.Slice{}.Halves()
 	var ranges []*metadata.Range
 	add := func(s storage.Slice, parents ...*metadata.Range) *metadata.Range {
-		r := &metadata.Range{ID: storage.RangeID{Topic: uid, Seq: uint32(len(ranges))}, Slice: s, State: metadata.RangeSealed, Start: storage.Offset(len(ranges)), SealedEnd: storage.End(len(ranges)), Restored: true}
+		r := &metadata.Range{
+			ID: storage.RangeID{Topic: uid, Seq: uint32(len(ranges))}, Slice: s, State: metadata.RangeSealed,
+			Start: storage.Offset(len(ranges)), SealedEnd: storage.End(len(ranges)), Restored: true,
+		}
 		for _, p := range parents {
 			r.Parents = append(r.Parents, metadata.Parent{Range: p.ID, Slice: p.Slice, End: p.SealedEnd})
 		}

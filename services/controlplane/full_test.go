@@ -36,7 +36,8 @@ func fill(t *testing.T, path string) {
 	}
 }
 
-// Creations are rejected while other writes use the reserve. Once that is exhausted, the log blocks and reads continue.
+// Creations are rejected while other writes use the reserve. Once that is exhausted, the log blocks
+// and reads continue.
 func TestRaftLogSurvivesFullDisk(t *testing.T) {
 	inv.Covers(t, "INV-R7", "INV-R15")
 	disk := t.TempDir()
@@ -52,7 +53,10 @@ func TestRaftLogSurvivesFullDisk(t *testing.T) {
 		}
 	})
 	n := newNode(t)
-	n.cfg.Dir, n.cfg.Vnodes, n.cfg.CommandTimeout, n.cfg.SnapshotEntries = filepath.Join(disk, "raft"), 1, 2*time.Second, 1_000_000
+	n.cfg.Dir = filepath.Join(disk, "raft")
+	n.cfg.Vnodes = 1
+	n.cfg.CommandTimeout = 2 * time.Second
+	n.cfg.SnapshotEntries = 1_000_000
 	c := n.start()
 	if err := c.host.Reserve.Fill(); err != nil {
 		t.Fatal(err)

@@ -5,7 +5,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// VnodeFor returns the vnode that owns a topic's name by the recorded ring; false before the ring is known.
+// VnodeFor returns the vnode that owns a topic's name by the recorded ring; false before the ring
+// is known.
 func (c *ControlPlane) VnodeFor(name string) (uint32, bool) {
 	r := c.routes.Load().find(name)
 	if r == nil {

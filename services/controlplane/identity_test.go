@@ -38,7 +38,8 @@ func TestRestartWithNewAddressAndHostname(t *testing.T) {
 	for _, hostname := range []string{"elsewhere", "and-elsewhere"} {
 		done := make(chan result)
 		go func() {
-			// Change only this thread's hostname. The thread stays locked, so it exits with the goroutine.
+			// Change only this thread's hostname. The thread stays locked, so it exits with the
+			// goroutine.
 			runtime.LockOSThread()
 			if err := unix.Unshare(unix.CLONE_NEWUTS); err != nil {
 				done <- result{err: fmt.Errorf("no host name of our own: %w", err)}
@@ -170,8 +171,10 @@ func TestOnlyOneOfTwoClonesRegisters(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	c := newNode(t).start()
 	ask := func(start byte, boot storage.Boot, level storage.Level) error {
-		_, err := c.Admit(t.Context(), AdmitRequest{Broker: 0xb, Addresses: map[string]string{"raft": "127.0.0.1:1"}, Level: level, Boot: boot, JournalGroup: 7,
-			Start: metadata.Nonce{start}})
+		_, err := c.Admit(t.Context(), AdmitRequest{
+			Broker: 0xb, Addresses: map[string]string{"raft": "127.0.0.1:1"}, Level: level, Boot: boot, JournalGroup: 7,
+			Start: metadata.Nonce{start},
+		})
 		return err
 	}
 	for i, step := range []struct {
@@ -265,7 +268,9 @@ func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	body, err := metadata.Encode(&metadata.CreateTopic{Nonce: metadata.Nonce{9}, UID: storage.TopicUID{9}, Name: "later", InitialRanges: 1, Time: 1})
+	body, err := metadata.Encode(&metadata.CreateTopic{
+		Nonce: metadata.Nonce{9}, UID: storage.TopicUID{9}, Name: "later", InitialRanges: 1, Time: 1,
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -315,7 +320,8 @@ func TestPortInUse(t *testing.T) {
 	n := newNode(t)
 	n.cfg.RaftAddress = l.Addr().String()
 	_, err = n.open()
-	if err == nil || !strings.Contains(err.Error(), n.cfg.RaftAddress+" is in use") || strings.Contains(err.Error(), "\n") {
+	if err == nil || !strings.Contains(err.Error(), n.cfg.RaftAddress+" is in use") ||
+		strings.Contains(err.Error(), "\n") {
 		t.Fatalf("a port in use: %v", err)
 	}
 	n.cfg.RaftAddress = "127.0.0.1:0" // the directory lock was released
@@ -327,7 +333,8 @@ func TestEveryElectionTimeoutStarts(t *testing.T) {
 	t.Parallel()
 	for d := 100 * time.Millisecond; d <= time.Minute; d += 50 * time.Millisecond {
 		tick, n := raft.Ticks(d)
-		if tick < 10*time.Millisecond || 2*tick > raft.ReadAttempt || n < 10 || time.Duration(n)*tick > d || time.Duration(n+1)*tick < d {
+		if tick < 10*time.Millisecond || 2*tick > raft.ReadAttempt || n < 10 || time.Duration(n)*tick > d ||
+			time.Duration(n+1)*tick < d {
 			t.Fatalf("%v: %d ticks of %v", d, n, tick)
 		}
 	}
@@ -336,7 +343,8 @@ func TestEveryElectionTimeoutStarts(t *testing.T) {
 	n.create(n.start(), "orders")
 }
 
-// Addresses that dragonboat's transport rejects must work, and listen errors must not blame the directory.
+// Addresses that dragonboat's transport rejects must work, and listen errors must not blame the
+// directory.
 func TestUnusualAddresses(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
@@ -353,7 +361,8 @@ func TestUnusualAddresses(t *testing.T) {
 	}
 	_ = c.Close()
 	n.cfg.RaftAddress = "127.0.0.1:99999"
-	if _, err := n.open(); err == nil || errors.Is(err, storage.ErrDataDirRefused) || !strings.Contains(err.Error(), n.cfg.RaftAddress) {
+	if _, err := n.open(); err == nil || errors.Is(err, storage.ErrDataDirRefused) ||
+		!strings.Contains(err.Error(), n.cfg.RaftAddress) {
 		t.Errorf("a port that cannot be: %v", err)
 	}
 }
@@ -363,7 +372,9 @@ func TestConfigValidate(t *testing.T) {
 	if err := (Config{Dir: "x"}).Validate(); err != nil {
 		t.Fatal(err)
 	}
-	err := Config{RaftAddress: "nonsense", Vnodes: -1, ElectionTimeout: time.Millisecond, SnapshotEntries: 1, CommandTimeout: -1}.Validate()
+	err := Config{
+		RaftAddress: "nonsense", Vnodes: -1, ElectionTimeout: time.Millisecond, SnapshotEntries: 1, CommandTimeout: -1,
+	}.Validate()
 	if !errors.Is(err, storage.ErrInvalid) {
 		t.Fatal(err)
 	}

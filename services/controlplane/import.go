@@ -18,10 +18,18 @@ const (
 	positionBytes = 64
 )
 
-// ImportTopic restores a topic with its ranges and segments. Its name becomes visible once everything is durable. A retry with the same nonce resumes the import. Errors: storage.ErrTopicExists (the name or uid is taken), storage.ErrConflict (it was deleted here, or another import has started), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown, storage.ErrDiskFull.
+// ImportTopic restores a topic with its ranges and segments. Its name becomes visible once
+// everything is durable. A retry with the same nonce resumes the import. Errors:
+// storage.ErrTopicExists (the name or uid is taken), storage.ErrConflict (it was deleted here, or
+// another import has started), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown, storage.ErrDiskFull.
 //
-// Consumer groups are imported first, so that no consumer joins before the positions are restored. A rejected group is reported to refused and does not fail the import.
-func (c Topics) ImportTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange, refused func(group string, why error)) (*metadata.Topic, error) {
+// Consumer groups are imported first, so that no consumer joins before the positions are restored.
+// A rejected group is reported to refused and does not fail the import.
+func (c Topics) ImportTopic(
+	ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange,
+	refused func(group string, why error),
+) (*metadata.Topic, error) {
 	err := c.checkDiskSpace()
 	if err == nil {
 		err = c.importAll(ctx, t, ranges)
@@ -32,7 +40,9 @@ func (c Topics) ImportTopic(ctx context.Context, t *metadata.Topic, ranges []*me
 	if err != nil {
 		return nil, fmt.Errorf("import topic %.250q: %w", t.Name, err)
 	}
-	got, err := c.claimName(ctx, t.Name, t.Nonce, &metadata.FinishImport{TopicName: t.Name, Topic: t.UID, Nonce: t.Nonce})
+	got, err := c.claimName(ctx, t.Name, t.Nonce, &metadata.FinishImport{
+		TopicName: t.Name, Topic: t.UID, Nonce: t.Nonce,
+	})
 	if err != nil {
 		return nil, fmt.Errorf("import topic %.250q: %w", t.Name, err)
 	}
@@ -59,7 +69,9 @@ func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*meta
 				}
 				n++
 			}
-			cmd := &metadata.ImportSegments{TopicName: t.Name, Topic: t.UID, Range: r.ID, Have: have, Segments: r.Closed[have : have+n]}
+			cmd := &metadata.ImportSegments{
+				TopicName: t.Name, Topic: t.UID, Range: r.ID, Have: have, Segments: r.Closed[have : have+n],
+			}
 			if err := c.core.applyCommand(ctx, t.Name, cmd); err != nil {
 				return fmt.Errorf("%d of %d segments of range %s: %w", have, len(r.Closed), r.ID, err)
 			}
@@ -70,7 +82,9 @@ func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*meta
 }
 
 // importGroups brings consumer groups into a topic that is being imported.
-func (c Topics) importGroups(ctx context.Context, name string, groups []metadata.GroupChange, refused func(string, error)) error {
+func (c Topics) importGroups(
+	ctx context.Context, name string, groups []metadata.GroupChange, refused func(string, error),
+) error {
 	for len(groups) > 0 {
 		n, size := 0, 0
 		for n < len(groups) && (n == 0 || size < importBytes) {
@@ -91,7 +105,9 @@ func (c Topics) importGroups(ctx context.Context, name string, groups []metadata
 		}
 		for i, g := range groups[:n] {
 			if err == nil && i < len(res.Groups) {
-				if why := commandError(metadata.Result{Outcome: res.Groups[i].Outcome, Detail: res.Groups[i].Detail}); why != nil {
+				if why := commandError(metadata.Result{
+					Outcome: res.Groups[i].Outcome, Detail: res.Groups[i].Detail,
+				}); why != nil {
 					refused(g.Group, why)
 				}
 			} else {

@@ -29,12 +29,18 @@ func TestImportIncludesConsumerGroups(t *testing.T) {
 		var groups []metadata.GroupChange
 		for i := range 2000 { // more than one command takes
 			at := []frontier.Position{{Range: old, Offset: storage.Offset(i)}}
-			groups = append(groups, metadata.GroupChange{TopicName: name, Topic: uid, Group: string([]byte{'g', byte('a' + i/100), byte('a' + i/10%10), byte('a' + i%10)}),
-				Change: group.Change{Kind: group.Restore, Start: at, Generation: 5, Time: 6}})
+			groups = append(groups, metadata.GroupChange{
+				TopicName: name, Topic: uid,
+				Group:  string([]byte{'g', byte('a' + i/100), byte('a' + i/10%10), byte('a' + i%10)}),
+				Change: group.Change{Kind: group.Restore, Start: at, Generation: 5, Time: 6},
+			})
 		}
 		groups[3].Group = "../x"
-		topic, err = c.ImportTopic(t.Context(), &metadata.Topic{UID: uid, Name: name, Nonce: nonce, InitialRanges: 1}, []*metadata.Range{
-			{ID: old, State: metadata.RangeSealed, Restored: true}, {ID: next, State: metadata.RangeActive, Parents: []metadata.Parent{{Range: old}}},
+		topic, err = c.ImportTopic(t.Context(), &metadata.Topic{
+			UID: uid, Name: name, Nonce: nonce, InitialRanges: 1,
+		}, []*metadata.Range{
+			{ID: old, State: metadata.RangeSealed, Restored: true},
+			{ID: next, State: metadata.RangeActive, Parents: []metadata.Parent{{Range: old}}},
 		}, groups, func(_ string, why error) { refused = append(refused, why) })
 		if err != nil {
 			t.Fatal(err)
@@ -52,7 +58,8 @@ func TestImportIncludesConsumerGroups(t *testing.T) {
 	if len(refused) != 1 || !errors.Is(refused[0], storage.ErrInvalid) {
 		t.Errorf("%d groups are refused, %v", len(refused), refused)
 	}
-	if groups, _, err := c.ReadGroups(t.Context(), "b", "", "", 5000); err != nil || len(groups) != 1999 || groups[9].Positions[0].Range.Topic != topic.UID {
+	if groups, _, err := c.ReadGroups(t.Context(), "b", "", "", 5000); err != nil || len(groups) != 1999 ||
+		groups[9].Positions[0].Range.Topic != topic.UID {
 		t.Errorf("%d groups, %v", len(groups), err)
 	}
 }

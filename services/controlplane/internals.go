@@ -12,7 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// internals exposes the private operations of a Core to its subpackages. It implements reconciler.Node and recovery.Node, which document the methods.
+// internals exposes the private operations of a Core to its subpackages. It implements
+// reconciler.Node and recovery.Node, which document the methods.
 type internals struct{ *ControlPlane }
 
 func (c internals) Host() *raft.Host               { return c.host }
@@ -62,5 +63,7 @@ func Recover(ctx context.Context, cfg Config, id Identity, deps Deps, req recove
 		c.host, err = raft.Open(ctx, hostCfg, id.raftIdentity(), hostDeps, c.raftEvents())
 		return internals{c}, err
 	}
-	return recovery.Run(ctx, recovery.Config{Config: cfg.raftConfig(), ID: id.raftIdentity()}, recovery.Deps{Deps: deps.withDefaults().raftDeps(), Open: open}, req)
+	return recovery.Run(ctx, recovery.Config{Config: cfg.raftConfig(), ID: id.raftIdentity()}, recovery.Deps{
+		Deps: deps.withDefaults().raftDeps(), Open: open,
+	}, req)
 }

@@ -16,7 +16,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// victim is the child process. It starts a control plane, then creates topics and prints each acknowledged name until it is killed.
+// victim is the child process. It starts a control plane, then creates topics and prints each
+// acknowledged name until it is killed.
 func victim(dir string, boot storage.Boot) error {
 	ctx := context.Background()
 	c, err := Open(ctx, Config{Dir: dir, Vnodes: 4, ElectionTimeout: 200 * time.Millisecond},
@@ -53,7 +54,8 @@ func TestAcknowledgedTopicsSurviveRepeatedKills(t *testing.T) {
 	ready := 0
 	const starts = 16
 	for boot := range starts {
-		// Early kills hit the bootstrap. The last ones hit topic creation, however slow the machine is.
+		// Early kills hit the bootstrap. The last ones hit topic creation, however slow the machine
+		// is.
 		wait, load := time.Duration(5+boot*boot*3)*time.Millisecond, 0
 		if boot >= starts-4 {
 			wait, load = 0, 100
@@ -68,7 +70,8 @@ func TestAcknowledgedTopicsSurviveRepeatedKills(t *testing.T) {
 		}
 	}
 	if ready == 0 || ready == starts || len(answered) == 0 {
-		t.Fatalf("%d of %d starts came up, %d topics: the kills missed what they were for", ready, starts, len(answered))
+		t.Fatalf("%d of %d starts came up, %d topics: the kills missed what they were for",
+			ready, starts, len(answered))
 	}
 	t.Logf("%d of %d starts came up before their kill; %d topics answered", ready, starts, len(answered))
 	n := newNode(t)
@@ -85,7 +88,8 @@ func TestAcknowledgedTopicsSurviveRepeatedKills(t *testing.T) {
 	}
 }
 
-// killed runs the victim up to a time or line limit, kills it, and returns its complete output lines and errors.
+// killed runs the victim up to a time or line limit, kills it, and returns its complete output
+// lines and errors.
 func killed(t *testing.T, dir string, boot int, wait time.Duration, load int) (lines []string, stderr string) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^TestAcknowledgedTopicsSurviveRepeatedKills$")

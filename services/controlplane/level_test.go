@@ -36,7 +36,8 @@ func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
 		}
 		_, err = c.proposeVnode(t.Context(), r, adopt, storage.RangeID{})
 		refused, ok := errors.AsType[*LevelError](err)
-		if !ok || refused.Needs != storage.CurrentLevel || refused.Cluster != storage.FirstLevel || !errors.Is(err, storage.ErrConflict) ||
+		if !ok || refused.Needs != storage.CurrentLevel || refused.Cluster != storage.FirstLevel ||
+			!errors.Is(err, storage.ErrConflict) ||
 			!strings.Contains(err.Error(), fmt.Sprintf("`malachi cluster level %d`", storage.CurrentLevel)) {
 			t.Fatalf("%s: what only the newest level has is proposed at level 1: %v", name, err)
 		}
@@ -81,7 +82,10 @@ func TestPreviewRejectsSettingsAboveFeatureLevel(t *testing.T) {
 	n.deps.Level = storage.CurrentLevel
 	c := n.start()
 	ranges := 4
-	for _, u := range []PolicyUpdate{{Name: "default", Settings: root.Settings{MaxRanges: &ranges}}, {Name: "p", Create: true, Unset: []string{"max_ranges"}}} {
+	for _, u := range []PolicyUpdate{
+		{Name: "default", Settings: root.Settings{MaxRanges: &ranges}},
+		{Name: "p", Create: true, Unset: []string{"max_ranges"}},
+	} {
 		if _, _, err := c.PreviewPolicy(t.Context(), u); !errors.As(err, new(*LevelError)) {
 			t.Errorf("%v is previewed at level 1: %v", u, err)
 		}

@@ -42,14 +42,16 @@ type LevelError struct {
 
 // Error says what to do.
 func (e *LevelError) Error() string {
-	return fmt.Sprintf("this needs feature level %d, but the cluster is at level %d: upgrade all brokers, then run `malachi cluster level %d`",
+	return fmt.Sprintf("this needs feature level %d, but the cluster is at level %d: upgrade all brokers, "+
+		"then run `malachi cluster level %d`",
 		e.Needs, e.Cluster, e.Needs)
 }
 
 // Unwrap returns storage.ErrConflict.
 func (e *LevelError) Unwrap() error { return storage.ErrConflict }
 
-// checkFeatureLevel returns a LevelError if the cluster is below a feature level. Proposing such a command would stop every broker that runs an older version.
+// checkFeatureLevel returns a LevelError if the cluster is below a feature level. Proposing such a
+// command would stop every broker that runs an older version.
 func (c *Core) checkFeatureLevel(ctx context.Context, needs storage.Level) error {
 	if needs <= max(c.root.state.Load().Level, storage.FirstLevel) {
 		return nil
@@ -89,7 +91,8 @@ func rootError(res root.Result) error {
 	switch res.Outcome {
 	case root.OutcomeOK:
 		return nil
-	case root.OutcomeCloneOrRollback, root.OutcomeStaleBoot, root.OutcomeUnknownBroker, root.OutcomeAlreadyBootstrapped, root.OutcomeNotBootstrapped,
+	case root.OutcomeCloneOrRollback, root.OutcomeStaleBoot, root.OutcomeUnknownBroker, root.OutcomeAlreadyBootstrapped,
+		root.OutcomeNotBootstrapped,
 		root.OutcomeRemoved:
 		kind = storage.ErrDataDirRefused
 	case root.OutcomeUnknownPolicy:
@@ -104,7 +107,9 @@ func rootError(res root.Result) error {
 	return fmt.Errorf("%s: %w", res.Detail, kind)
 }
 
-func (c *Core) proposeVnode(ctx context.Context, r *vnodeReplica, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
+func (c *Core) proposeVnode(
+	ctx context.Context, r *vnodeReplica, cmd metadata.Command, rng storage.RangeID,
+) (metadata.Result, error) {
 	if err := c.checkFeatureLevel(ctx, metadata.LevelOf(cmd)); err != nil {
 		return metadata.Result{}, err
 	}
@@ -112,7 +117,8 @@ func (c *Core) proposeVnode(ctx context.Context, r *vnodeReplica, cmd metadata.C
 	if l := c.root.state.Load().Level; l > r.view.Load().Level() {
 		_, err := c.proposeToVnode(ctx, r, &metadata.AdoptLevel{Level: l}, rng)
 		if errors.Is(err, storage.ErrOutcomeUnknown) { // cmd itself was never proposed
-			err = fmt.Errorf("metadata shard %d did not confirm feature level %d: %w", r.vnode, l, storage.ErrUnavailable)
+			err = fmt.Errorf("metadata shard %d did not confirm feature level %d: %w",
+				r.vnode, l, storage.ErrUnavailable)
 		}
 		if err != nil {
 			return metadata.Result{}, err
@@ -121,7 +127,9 @@ func (c *Core) proposeVnode(ctx context.Context, r *vnodeReplica, cmd metadata.C
 	return c.proposeToVnode(ctx, r, cmd, rng)
 }
 
-func (c *Core) proposeToVnode(ctx context.Context, r *vnodeReplica, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
+func (c *Core) proposeToVnode(
+	ctx context.Context, r *vnodeReplica, cmd metadata.Command, rng storage.RangeID,
+) (metadata.Result, error) {
 	b, err := metadata.Encode(cmd)
 	if err != nil {
 		return metadata.Result{}, err
@@ -137,7 +145,9 @@ func (c *Core) applyCommand(ctx context.Context, name string, cmd metadata.Comma
 	return err
 }
 
-func (c *Core) applyRangeCommand(ctx context.Context, name string, cmd metadata.Command, rng storage.RangeID) (metadata.Result, error) {
+func (c *Core) applyRangeCommand(
+	ctx context.Context, name string, cmd metadata.Command, rng storage.RangeID,
+) (metadata.Result, error) {
 	r, err := c.findShard(name)
 	if err != nil {
 		return metadata.Result{}, err

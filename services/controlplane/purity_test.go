@@ -15,9 +15,10 @@ import (
 
 // pureImports lists what a state machine may import: no clock, I/O or randomness.
 var pureImports = map[string]bool{
-	"bufio": true, "bytes": true, "cmp": true, "encoding/base64": true, "encoding/binary": true, "encoding/hex": true, "errors": true, "fmt": true, "hash": true, "hash/crc32": true, "io": true,
-	"iter": true, "maps": true, "math": true, "math/bits": true, "slices": true, "sort": true, "strconv": true, "strings": true, "unicode/utf8": true, "unique": true,
-	"time":                         true, // for durations: see pureTime
+	"bufio": true, "bytes": true, "cmp": true, "encoding/base64": true, "encoding/binary": true, "encoding/hex": true,
+	"errors": true, "fmt": true, "hash": true, "hash/crc32": true, "io": true,
+	"iter": true, "maps": true, "math": true, "math/bits": true, "slices": true, "sort": true, "strconv": true,
+	"strings": true, "unicode/utf8": true, "unique": true, "time": true, // for durations: see pureTime
 	"github.com/cespare/xxhash/v2": true, "github.com/google/btree": true, "google.golang.org/protobuf/proto": true,
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1":        true,
 	"github.com/malachilog/malachi/services/controlplane/metadata": true,
@@ -28,7 +29,9 @@ var pureImports = map[string]bool{
 }
 
 // pureTime lists the names in package time that do not read the clock.
-var pureTime = map[string]bool{"Duration": true, "Millisecond": true, "Second": true, "Hour": true, "ParseDuration": true}
+var pureTime = map[string]bool{
+	"Duration": true, "Millisecond": true, "Second": true, "Hour": true, "ParseDuration": true,
+}
 
 // impurities reports the nondeterministic constructs in a file.
 func impurities(f *ast.File) []string {
@@ -49,12 +52,14 @@ func impurities(f *ast.File) []string {
 			out = append(out, "has a channel")
 		case *ast.GenDecl:
 			for _, s := range n.Specs {
-				if v, ok := s.(*ast.ValueSpec); ok && n.Tok == token.VAR && len(v.Values) == 0 && f.Scope.Lookup(v.Names[0].Name) != nil {
+				if v, ok := s.(*ast.ValueSpec); ok && n.Tok == token.VAR && len(v.Values) == 0 &&
+					f.Scope.Lookup(v.Names[0].Name) != nil {
 					out = append(out, "has the global variable "+v.Names[0].Name)
 				}
 			}
 		case *ast.SelectorExpr:
-			if x, ok := n.X.(*ast.Ident); ok && (x.Name == "fmt" && strings.HasPrefix(n.Sel.Name, "Print") || x.Name == "fmt" && strings.HasPrefix(n.Sel.Name, "Scan")) {
+			if x, ok := n.X.(*ast.Ident); ok && (x.Name == "fmt" && strings.HasPrefix(n.Sel.Name, "Print") ||
+				x.Name == "fmt" && strings.HasPrefix(n.Sel.Name, "Scan")) {
 				out = append(out, "calls fmt."+n.Sel.Name)
 			}
 			if x, ok := n.X.(*ast.Ident); ok && x.Name == "time" && !pureTime[n.Sel.Name] {
@@ -128,7 +133,8 @@ func TestOnlyTheControlPlaneImportsTheRaftLibrary(t *testing.T) {
 	if !seen {
 		t.Error("pebble is not in the module graph: this test looks in the wrong place")
 	}
-	out, err = exec.CommandContext(t.Context(), "go", "list", "-f", "{{.ImportPath}} {{.Imports}}", "github.com/malachilog/malachi/...").Output()
+	out, err = exec.CommandContext(t.Context(), "go", "list", "-f", "{{.ImportPath}} {{.Imports}}",
+		"github.com/malachilog/malachi/...").Output()
 	if err != nil {
 		t.Skipf("some package does not load: %v", err)
 	}

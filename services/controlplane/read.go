@@ -72,7 +72,8 @@ func (c *Core) ReadState(ctx context.Context) (*root.State, error) {
 	return st, nil
 }
 
-// CachedState is root's state as last applied here: brokers, policy, ring, level. It is immutable and shared: do not write to it.
+// CachedState is root's state as last applied here: brokers, policy, ring, level. It is immutable
+// and shared: do not write to it.
 func (c *Core) CachedState() *root.State { return c.root.state.Load() }
 
 // readRoot is a linearizable read of root.
@@ -108,7 +109,8 @@ func (c *Core) read(ctx context.Context, shard uint64) (any, error) {
 	return v, nil
 }
 
-// Watch begins to collect changes of all topics of this broker's vnodes. The first Take says All. Close it when done.
+// Watch begins to collect changes of all topics of this broker's vnodes. The first Take says All.
+// Close it when done.
 func (c *Core) Watch() *watch.Watcher { return c.changes.Watch() }
 
 // notifyAllWatchers wakes all watchers of topics and consumer groups.

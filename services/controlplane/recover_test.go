@@ -18,8 +18,10 @@ import (
 // recovered runs a recovery on a stopped broker.
 func (p *peer) recovered(lost []storage.BrokerID, agree bool) (recovery.Report, error) {
 	p.boot++
-	return Recover(p.cl.t.Context(), p.cfg, p.new, Deps{}, recovery.Request{Lost: lost, Boot: p.boot, Decide: func(recovery.Report) bool { return agree },
-		Rebuild: markRebuilt})
+	return Recover(p.cl.t.Context(), p.cfg, p.new, Deps{}, recovery.Request{
+		Lost: lost, Boot: p.boot, Decide: func(recovery.Report) bool { return agree },
+		Rebuild: markRebuilt,
+	})
 }
 
 // markRebuilt makes a change outside the log that every replica must receive.
@@ -48,7 +50,8 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 		t.Fatal(err)
 	}
 	plan, err := left.recovered(nil, false)
-	if err != nil || plan.Recovered != 5 || plan.Topics != 100 || len(plan.GivenUp) != 2 || len(plan.Left) != 1 || plan.Backup != "" {
+	if err != nil || plan.Recovered != 5 || plan.Topics != 100 || len(plan.GivenUp) != 2 || len(plan.Left) != 1 ||
+		plan.Backup != "" {
 		t.Fatalf("%+v, %v", plan, err)
 	}
 	after, err := os.ReadDir(filepath.Dir(left.cfg.Dir))
@@ -87,7 +90,8 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 	cl.settled(3, 0)
 	topics["three"] = cl.nodes[2].create("three").UID
 	cl.agree(topics)
-	if st := left.cp.CachedState(); !st.WasDeclaredLost(dead[0].id) || !st.WasDeclaredLost(dead[1].id) || len(st.Brokers) != 3 {
+	if st := left.cp.CachedState(); !st.WasDeclaredLost(dead[0].id) || !st.WasDeclaredLost(dead[1].id) ||
+		len(st.Brokers) != 3 {
 		t.Fatalf("%+v", st.Brokers)
 	}
 }
@@ -117,7 +121,8 @@ func TestRecoverFromNonVoter(t *testing.T) {
 			left = append(left, p)
 		}
 	}
-	if _, err := left[0].recovered(nil, true); !errors.Is(err, storage.ErrConflict) && !errors.Is(err, storage.ErrInvalid) {
+	if _, err := left[0].recovered(nil, true); !errors.Is(err, storage.ErrConflict) &&
+		!errors.Is(err, storage.ErrInvalid) {
 		t.Fatalf("without a word of which disks are lost: %v", err)
 	}
 	done, err := left[0].recovered(lost, true)
@@ -180,7 +185,8 @@ func TestRecoverNothing(t *testing.T) {
 	if _, err := only.recovered(nil, true); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("no folder: %v", err)
 	}
-	if left, err := filepath.Glob(filepath.Dir(only.cfg.Dir) + "/*"); err != nil || slices.ContainsFunc(left, func(p string) bool { return filepath.Ext(p) == ".recovering" }) {
+	if left, err := filepath.Glob(filepath.Dir(only.cfg.Dir) + "/*"); err != nil ||
+		slices.ContainsFunc(left, func(p string) bool { return filepath.Ext(p) == ".recovering" }) {
 		t.Fatalf("%v, %v", left, err)
 	}
 }

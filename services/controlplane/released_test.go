@@ -56,8 +56,12 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 		command proto.Message
 		without []protoreflect.Name // commands that the build did not have, or that changed nothing there
 	}{
-		"f04c156-root": {func() machine { return rootMachine{root.New(storage.CurrentLevel)} }, &intrav1.RootCommand{}, []protoreflect.Name{"set_level", "give_up_brokers"}},
-		"f04c156-metadata": {func() machine { return vnodeMachine{metadata.New(storage.CurrentLevel)} }, &intrav1.MetadataCommand{},
+		"f04c156-root": {func() machine {
+			return rootMachine{root.New(storage.CurrentLevel)}
+		}, &intrav1.RootCommand{}, []protoreflect.Name{"set_level", "give_up_brokers"}},
+		"f04c156-metadata": {func() machine {
+			return vnodeMachine{metadata.New(storage.CurrentLevel)}
+		}, &intrav1.MetadataCommand{},
 			[]protoreflect.Name{"adopt_level", "replace_ranges", "change_groups", "expire_groups"}},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -120,7 +124,8 @@ func replayReleased(t *testing.T, path string, fresh func() machine, command pro
 			if err := m.snapshot(&state); err != nil {
 				t.Fatal(err)
 			}
-			if words[0] == "entry" && fmt.Sprintf("%016x", xxhash.Sum64(state.Bytes())) != words[3] || words[0] == "snapshot" && !bytes.Equal(state.Bytes(), bytesOf) {
+			if words[0] == "entry" && fmt.Sprintf("%016x", xxhash.Sum64(state.Bytes())) != words[3] ||
+				words[0] == "snapshot" && !bytes.Equal(state.Bytes(), bytesOf) {
 				t.Fatalf("line %d, machine %d: another state than the build had", n+1, i)
 			}
 		}

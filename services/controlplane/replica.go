@@ -40,7 +40,8 @@ func (r *rootReplica) publish(st *root.State) {
 	r.c.roots.Fire()
 }
 
-// saveFeatureLevel writes a changed feature level to disk, so that an older version refuses the directory.
+// saveFeatureLevel writes a changed feature level to disk, so that an older version refuses the
+// directory.
 func (r *rootReplica) saveFeatureLevel(before, st *root.State) {
 	if st.Level > 0 && st.Level != before.Level {
 		if err := errors.Join(r.c.deps.SaveLevel(st.Level), raft.WriteLevel(r.c.cfg.Dir, st.Level)); err != nil {
@@ -67,7 +68,8 @@ func (r *vnodeReplica) create(uint64, uint64) sm.IConcurrentStateMachine {
 	return r.Adapt(&vnodeApplier{Machine: metadata.New(r.c.deps.Level), r: r}, r.c.stop, r.c.checkRunning)
 }
 
-// rootApplier implements raft.Machine. It makes a new feature level durable before the state is published.
+// rootApplier implements raft.Machine. It makes a new feature level durable before the state is
+// published.
 type rootApplier struct {
 	*root.Machine
 	r *rootReplica

@@ -90,7 +90,8 @@ func (c *Core) Vnodes() []uint32 {
 	return out
 }
 
-// Leader reports whether this broker believes that it leads a shard. That may be stale; only a committed command is authoritative. A leader change wakes every Watcher with All.
+// Leader reports whether this broker believes that it leads a shard. That may be stale; only a
+// committed command is authoritative. A leader change wakes every Watcher with All.
 func (c *Core) Leader(vnode uint32) bool {
 	r := c.routes.Load().vnode(vnode)
 	return r != nil && c.isLocalReplica(r.leader.Load())
@@ -141,7 +142,8 @@ func ownerOf(st *root.State, id uint64) (storage.BrokerID, bool) {
 	return at(i, found, len(st.Removed), func(i int) storage.BrokerID { return st.Removed[i] })
 }
 
-// VnodeOfTopic is the vnode that holds a topic, active or deleting, in what this broker has applied. False: not known here.
+// VnodeOfTopic is the vnode that holds a topic, active or deleting, in what this broker has
+// applied. False: not known here.
 func (c *Core) VnodeOfTopic(uid storage.TopicUID) (uint32, bool) {
 	for _, r := range c.routes.Load().vnodes {
 		if r.view.Load().TopicByUID(uid) != nil {
@@ -188,11 +190,15 @@ func (c *Core) findShard(name string) (*vnodeReplica, error) {
 func (c *Core) listReplicas() []raft.LocalReplica {
 	var out []raft.LocalReplica
 	if c.root.started.Load() {
-		out = append(out, raft.LocalReplica{Shard: raft.RootShard, Vnode: -1, Leader: c.root.leader.Load(), Applied: c.root.Applied.Load()})
+		out = append(out, raft.LocalReplica{
+			Shard: raft.RootShard, Vnode: -1, Leader: c.root.leader.Load(), Applied: c.root.Applied.Load(),
+		})
 	}
 	for _, r := range c.routes.Load().vnodes {
 		if r.started.Load() {
-			out = append(out, raft.LocalReplica{Shard: r.shard, Vnode: int(r.vnode), Leader: r.leader.Load(), Applied: r.Applied.Load()})
+			out = append(out, raft.LocalReplica{
+				Shard: r.shard, Vnode: int(r.vnode), Leader: r.leader.Load(), Applied: r.Applied.Load(),
+			})
 		}
 	}
 	return out

@@ -11,9 +11,10 @@ import (
 // Segments opens and seals segments and changes their replica sets.
 type Segments struct{ core *Core }
 
-// OpenSegment records an open segment and returns it as recorded. The caller fills Nonce (NewNonce) and keeps it on retries; a zero
-// Time is filled here. Errors: storage.ErrConflict (the tail is another one, or a segment is open; re-read the topic),
-// storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// OpenSegment records an open segment and returns it as recorded. The caller fills Nonce (NewNonce)
+// and keeps it on retries; a zero Time is filled here. Errors: storage.ErrConflict (the tail is
+// another one, or a segment is open; re-read the topic), storage.ErrTopicNotFound,
+// storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Segments) OpenSegment(ctx context.Context, cmd metadata.OpenSegment) (*metadata.Segment, error) {
 	if cmd.Time == 0 {
 		cmd.Time = c.core.now()
@@ -28,11 +29,14 @@ func (c Segments) OpenSegment(ctx context.Context, cmd metadata.OpenSegment) (*m
 // Sealed is the result of SealSegment.
 type Sealed struct {
 	Segment *metadata.Segment // nil only with an error other than storage.ErrConflict
-	Next    *metadata.Segment // the segment opened by the same command; nil if none was asked for or it could not be opened
-	Already bool              // an earlier attempt of this command had succeeded
+	// The segment opened by the same command; nil if none was asked for or it could not be opened.
+	Next    *metadata.Segment
+	Already bool // an earlier attempt of this command had succeeded
 }
 
-// SealSegment permanently sets the end of a segment. Only the seal protocol may call it. The caller sets Nonce and reuses it on retries; zero times default to now. With storage.ErrConflict, the result holds the seal that won. Other errors as OpenSegment.
+// SealSegment permanently sets the end of a segment. Only the seal protocol may call it. The caller
+// sets Nonce and reuses it on retries; zero times default to now. With storage.ErrConflict, the
+// result holds the seal that won. Other errors as OpenSegment.
 func (c Segments) SealSegment(ctx context.Context, cmd metadata.SealSegment) (Sealed, error) {
 	if cmd.Time == 0 {
 		cmd.Time = c.core.now()
@@ -50,7 +54,9 @@ func (c Segments) SealSegment(ctx context.Context, cmd metadata.SealSegment) (Se
 	return s, nil
 }
 
-// UpdateReplicas applies one change to the replica set of a sealed segment, and returns the segment. With storage.ErrConflict (the set has changed, or the change does not apply), it returns the current segment. Other errors as OpenSegment.
+// UpdateReplicas applies one change to the replica set of a sealed segment, and returns the
+// segment. With storage.ErrConflict (the set has changed, or the change does not apply), it returns
+// the current segment. Other errors as OpenSegment.
 func (c Segments) UpdateReplicas(ctx context.Context, cmd metadata.UpdateReplicas) (*metadata.Segment, error) {
 	res, err := c.core.applyRangeCommand(ctx, cmd.TopicName, &cmd, cmd.Segment.Range)
 	if err != nil {
@@ -59,7 +65,8 @@ func (c Segments) UpdateReplicas(ctx context.Context, cmd metadata.UpdateReplica
 	return res.Segment, nil
 }
 
-// ResolveSegment records data loss in a sealed segment that an operator has accepted. The caller sets Nonce and reuses it on retries; a zero Time defaults to now. Errors as UpdateReplicas.
+// ResolveSegment records data loss in a sealed segment that an operator has accepted. The caller
+// sets Nonce and reuses it on retries; a zero Time defaults to now. Errors as UpdateReplicas.
 func (c Segments) ResolveSegment(ctx context.Context, cmd metadata.ResolveSegment) (*metadata.Segment, error) {
 	if cmd.Time == 0 {
 		cmd.Time = c.core.now()

@@ -89,7 +89,9 @@ func TestRecoverWithNoEntriesSinceSnapshot(t *testing.T) {
 	left.kill()
 	left.moved()
 	cl.start(left)
-	within(t, 20*time.Second, func() bool { return left.cp.host.MovedSnapshotPath(raft.VnodeShard) == "" }, func() string { return "cannot snapshot" })
+	within(t, 20*time.Second, func() bool {
+		return left.cp.host.MovedSnapshotPath(raft.VnodeShard) == ""
+	}, func() string { return "cannot snapshot" })
 	left.kill() // before the others: no new leader, no new entry
 	for _, p := range cl.nodes {
 		p.kill()
@@ -104,7 +106,9 @@ func TestUnrelatedSubdirectoriesAreLeftAlone(t *testing.T) {
 	inv.Covers(t, "INV-R16")
 	n := newNode(t)
 	foreign := filepath.Join(n.cfg.Dir, "photos")
-	for _, dir := range []string{filepath.Join(n.cfg.Dir, "lost+found"), filepath.Join(foreign, "00000000000000000001")} {
+	for _, dir := range []string{
+		filepath.Join(n.cfg.Dir, "lost+found"), filepath.Join(foreign, "00000000000000000001"),
+	} {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			t.Fatal(err)
 		}

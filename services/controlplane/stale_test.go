@@ -83,7 +83,8 @@ func TestLostContactIsReported(t *testing.T) {
 // A call site must show whether it can get stale metadata.
 func TestLookupsAreNamedByFreshness(t *testing.T) {
 	t.Parallel()
-	metadataType := regexp.MustCompile(`metadata\.(Topic|View|Catalog)\b|root\.(State|Policy)\b|group\.Group\b|NamedGroup`)
+	metadataType := regexp.MustCompile(
+		`metadata\.(Topic|View|Catalog)\b|root\.(State|Policy)\b|group\.Group\b|NamedGroup`)
 	for method := range reflect.TypeFor[*ControlPlane]().Methods() {
 		signature := method.Type.String()
 		local := metadataType.MatchString(signature) && !strings.Contains(signature, "context.Context")

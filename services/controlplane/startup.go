@@ -32,13 +32,15 @@ func (c *Core) openRoot(ctx context.Context) error {
 		}
 	}
 	if st.Cluster != c.id.Cluster {
-		return fmt.Errorf("the Raft directory belongs to cluster %s, not %s: %w", st.Cluster, c.id.Cluster, storage.ErrDataDirRefused)
+		return fmt.Errorf("the Raft directory belongs to cluster %s, not %s: %w",
+			st.Cluster, c.id.Cluster, storage.ErrDataDirRefused)
 	}
 	if st.WasRemoved(c.id.Broker) {
 		return fmt.Errorf("broker %s was removed from the cluster: %w", c.id.Broker, storage.ErrDataDirRefused)
 	}
 	if n := len(st.Ring.Vnodes); n != c.cfg.Vnodes {
-		c.log.InfoContext(ctx, "ignoring the vnodes setting, which applies only at bootstrap", "recorded_vnodes", n, "configured_vnodes", c.cfg.Vnodes)
+		c.log.InfoContext(ctx, "ignoring the vnodes setting, which applies only at bootstrap",
+			"recorded_vnodes", n, "configured_vnodes", c.cfg.Vnodes)
 	}
 	return nil
 }
@@ -54,8 +56,8 @@ func (c *Core) awaitRoot(ctx context.Context) (st *root.State, err error) {
 	return st, err
 }
 
-// retryUntilQuorum repeats a read at the start of a broker while its group has no quorum: the other brokers may start later than this one,
-// so only ctx ends the wait.
+// retryUntilQuorum repeats a read at the start of a broker while its group has no quorum: the other
+// brokers may start later than this one, so only ctx ends the wait.
 func (c *Core) retryUntilQuorum(ctx context.Context, group string, read func() error) error {
 	for warned := false; ; {
 		err := read()
@@ -71,14 +73,17 @@ func (c *Core) retryUntilQuorum(ctx context.Context, group string, read func() e
 
 func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 	if !c.id.Bootstrapping {
-		return nil, fmt.Errorf("the root group has no cluster, and this start may not bootstrap one: %w", storage.ErrDataDirRefused)
+		return nil, fmt.Errorf("the root group has no cluster, and this start may not bootstrap one: %w",
+			storage.ErrDataDirRefused)
 	}
 	nonce, err := c.NewNonce()
 	if err != nil {
 		return nil, err
 	}
-	res, err := c.proposeRoot(ctx, &root.Found{Cluster: c.id.Cluster, Vnodes: c.cfg.Vnodes, Broker: c.id.Broker, Level: c.deps.Level,
-		Nonce: nonce, Brokers: c.initialBrokerCount()})
+	res, err := c.proposeRoot(ctx, &root.Found{
+		Cluster: c.id.Cluster, Vnodes: c.cfg.Vnodes, Broker: c.id.Broker, Level: c.deps.Level,
+		Nonce: nonce, Brokers: c.initialBrokerCount(),
+	})
 	if err != nil {
 		return nil, fmt.Errorf("bootstrap the cluster: %w", err)
 	}
@@ -89,7 +94,8 @@ func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read root: %w", err)
 	}
-	c.log.InfoContext(ctx, "cluster bootstrapped", "cluster", c.id.Cluster, "broker", c.id.Broker, "vnodes", len(st.Ring.Vnodes))
+	c.log.InfoContext(ctx, "cluster bootstrapped",
+		"cluster", c.id.Cluster, "broker", c.id.Broker, "vnodes", len(st.Ring.Vnodes))
 	return st, nil
 }
 
@@ -101,10 +107,17 @@ func (c *Core) initialBrokerCount() int {
 	return c.cfg.InitialBrokers
 }
 
-// Register registers this start with the root group, starts the local replicas of all shards, and waits until they are readable. A shard without a quorum is left to Run after a timeout, and affects only its own topics. boot must already be incremented and fsynced. journalGroup is the journal's last durable commit group, and addresses are the advertised ones. Register may be retried after a temporary error.
+// Register registers this start with the root group, starts the local replicas of all shards, and
+// waits until they are readable. A shard without a quorum is left to Run after a timeout, and
+// affects only its own topics. boot must already be incremented and fsynced. journalGroup is the
+// journal's last durable commit group, and addresses are the advertised ones. Register may be
+// retried after a temporary error.
 //
-// Errors: storage.ErrDataDirRefused (the disk was cloned or rolled back, or a shard's replica is missing), storage.ErrUnavailable, storage.ErrOutcomeUnknown, storage.ErrNewerFormat.
-func (c *Core) Register(ctx context.Context, boot storage.Boot, journalGroup uint64, addresses map[string]string) error {
+// Errors: storage.ErrDataDirRefused (the disk was cloned or rolled back, or a shard's replica is
+// missing), storage.ErrUnavailable, storage.ErrOutcomeUnknown, storage.ErrNewerFormat.
+func (c *Core) Register(
+	ctx context.Context, boot storage.Boot, journalGroup uint64, addresses map[string]string,
+) error {
 	all := map[string]string{"raft": c.host.Address}
 	for k, v := range addresses {
 		all[k] = v
@@ -134,7 +147,8 @@ func (c *Core) Register(ctx context.Context, boot storage.Boot, journalGroup uin
 	return nil
 }
 
-// becomeReady marks the replicas as complete on disk and then in the root group. The order matters: once the root group knows, a leader of an older version may make them voters.
+// becomeReady marks the replicas as complete on disk and then in the root group. The order matters:
+// once the root group knows, a leader of an older version may make them voters.
 func (c *Core) becomeReady(ctx context.Context) error {
 	b, known := c.root.state.Load().Broker(c.id.Broker)
 	if !known || b.Ready() {
@@ -146,7 +160,9 @@ func (c *Core) becomeReady(ctx context.Context) error {
 	if err := c.host.DeleteRemovedReplicas(); err != nil {
 		return err
 	}
-	return c.applyRoot(ctx, &root.BrokerReady{ID: c.id.Broker, Boot: storage.Boot(c.boot.Load()), Generation: b.Generation})
+	return c.applyRoot(ctx, &root.BrokerReady{
+		ID: c.id.Broker, Boot: storage.Boot(c.boot.Load()), Generation: b.Generation,
+	})
 }
 
 // startVnodes starts the replicas of all shards, and waits up to startupElections for them.
@@ -218,8 +234,10 @@ func (c *Core) awaitVnode(ctx context.Context, st *root.State, rec root.Vnode, r
 		return err
 	}
 	if !v.Initialized() {
-		res, err := c.proposeVnode(ctx, r, &metadata.InitVnode{Cluster: st.Cluster, Vnode: rec.ID, RingVersion: st.Ring.Version,
-			Arcs: rec.Arcs}, storage.RangeID{})
+		res, err := c.proposeVnode(ctx, r, &metadata.InitVnode{
+			Cluster: st.Cluster, Vnode: rec.ID, RingVersion: st.Ring.Version,
+			Arcs: rec.Arcs,
+		}, storage.RangeID{})
 		if err != nil {
 			return err
 		}

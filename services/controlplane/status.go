@@ -43,8 +43,13 @@ func (c *Core) Status() Status {
 		Boot: storage.Boot(c.boot.Load()), Err: c.checkRunning(), Full: c.host.Reserve.IsLow()}
 	for _, r := range c.routes.Load().vnodes {
 		leader := r.leader.Load()
-		v := VnodeStatus{Vnode: r.vnode, Local: r.started.Load(), Leader: c.isLocalReplica(leader), HasLeader: leader != 0 && !r.stale.Load(),
-			Applied: r.Applied.Load()}
+		v := VnodeStatus{
+			Vnode:     r.vnode,
+			Local:     r.started.Load(),
+			Leader:    c.isLocalReplica(leader),
+			HasLeader: leader != 0 && !r.stale.Load(),
+			Applied:   r.Applied.Load(),
+		}
 		view := r.view.Load()
 		v.Topics, v.Deleting = view.Len()
 		s.Vnodes = append(s.Vnodes, v)

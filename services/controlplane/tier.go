@@ -14,7 +14,9 @@ import (
 // Tiering manages the metadata of tiered storage.
 type Tiering struct{ core *Core }
 
-// Tier proposes a tiering command and returns the resulting segment, or nil for a command on a range. Errors: storage.ErrConflict (reread the topic), storage.ErrTopicNotFound, storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// Tier proposes a tiering command and returns the resulting segment, or nil for a command on a
+// range. Errors: storage.ErrConflict (reread the topic), storage.ErrTopicNotFound,
+// storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Tiering) Tier(ctx context.Context, cmd metadata.TierCommand) (*metadata.Segment, error) {
 	name, r := cmd.Of()
 	res, err := c.core.applyRangeCommand(ctx, name, cmd, r)
@@ -24,7 +26,8 @@ func (c Tiering) Tier(ctx context.Context, cmd metadata.TierCommand) (*metadata.
 	return res.Segment, nil
 }
 
-// ObsoleteReason returns why and since when the metadata marks a name for deletion, or "". A stale cache can miss a mark, but never invents one.
+// ObsoleteReason returns why and since when the metadata marks a name for deletion, or "". A stale
+// cache can miss a mark, but never invents one.
 func (c Tiering) ObsoleteReason(n metadata.Name) (why string, since storage.Time) {
 	for _, r := range c.core.routes.Load().vnodes {
 		if why, since = r.view.Load().ObsoleteReason(n); why != "" {
@@ -34,7 +37,8 @@ func (c Tiering) ObsoleteReason(n metadata.Name) (why string, since storage.Time
 	return "", 0
 }
 
-// ClaimBucket replaces the claim last on a bucket with next. Errors: storage.ErrConflict (the claim has changed), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// ClaimBucket replaces the claim last on a bucket with next. Errors: storage.ErrConflict (the claim
+// has changed), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Tiering) ClaimBucket(ctx context.Context, url string, last, next tiering.Claim) error {
 	if err := c.core.applyRoot(ctx, &root.ClaimBucket{URL: url, Last: last, Next: next}); err != nil {
 		return fmt.Errorf("claim bucket %s: %w", url, err)
@@ -42,7 +46,9 @@ func (c Tiering) ClaimBucket(ctx context.Context, url string, last, next tiering
 	return nil
 }
 
-// MoveBucket records the new location of a bucket. Errors: storage.ErrConflict (the tiering state has changed, tiering is not paused, or the new URL is itself redirected), storage.ErrInvalid, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// MoveBucket records the new location of a bucket. Errors: storage.ErrConflict (the tiering state
+// has changed, tiering is not paused, or the new URL is itself redirected), storage.ErrInvalid,
+// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Tiering) MoveBucket(ctx context.Context, cmd root.MoveBucket) error {
 	if err := c.core.applyRoot(ctx, &cmd); err != nil {
 		return fmt.Errorf("move bucket %s to %s: %w", cmd.From, cmd.To, err)
@@ -50,7 +56,9 @@ func (c Tiering) MoveBucket(ctx context.Context, cmd root.MoveBucket) error {
 	return nil
 }
 
-// SameBucket records that two URLs name the same bucket and share one claim. Errors: storage.ErrConflict (url has a different claim), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// SameBucket records that two URLs name the same bucket and share one claim. Errors:
+// storage.ErrConflict (url has a different claim), storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
 func (c Tiering) SameBucket(ctx context.Context, url, as string) error {
 	if err := c.core.applyRoot(ctx, &root.ClaimBucket{URL: url, SameAs: as}); err != nil {
 		return fmt.Errorf("claim bucket %s as an alias of %s: %w", url, as, err)
@@ -58,14 +66,17 @@ func (c Tiering) SameBucket(ctx context.Context, url, as string) error {
 	return nil
 }
 
-// PauseTiering stops or resumes uploads, evictions and retention of the whole cluster. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// PauseTiering stops or resumes uploads, evictions and retention of the whole cluster. Errors:
+// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Tiering) PauseTiering(ctx context.Context, paused bool) error {
 	for {
 		st, err := c.core.readRoot(ctx)
 		if err != nil {
 			return fmt.Errorf("pause tiering: %w", err)
 		}
-		if err := c.core.applyRoot(ctx, &root.PauseTiering{ExpectVersion: st.TieringVersion, Paused: paused}); !errors.Is(err, storage.ErrConflict) || ctx.Err() != nil {
+		if err := c.core.applyRoot(ctx, &root.PauseTiering{
+			ExpectVersion: st.TieringVersion, Paused: paused,
+		}); !errors.Is(err, storage.ErrConflict) || ctx.Err() != nil {
 			return err
 		}
 	}

@@ -21,7 +21,8 @@ type NewTopic struct {
 	Labels             map[string]string
 	DeletionProtection bool
 	Policy             string // name of the policy that it is bound to; empty: "default"
-	// Nonce makes retries idempotent. If it is zero, one is generated, and a retry by the caller may get storage.ErrTopicExists.
+	// Nonce makes retries idempotent. If it is zero, one is generated, and a retry by the caller
+	// may get storage.ErrTopicExists.
 	Nonce metadata.Nonce
 }
 
@@ -42,7 +43,10 @@ type TopicDelete struct {
 	Nonce         metadata.Nonce   // generated if zero
 }
 
-// CreateTopic durably creates a topic and returns it. Errors: storage.ErrInvalid, storage.ErrTooLarge, storage.ErrTopicExists, storage.ErrTopicNotFound (this nonce's topic has been deleted), storage.ErrUnavailable, storage.ErrOutcomeUnknown (retry with the same nonce), storage.ErrDiskFull (the local Raft log's disk).
+// CreateTopic durably creates a topic and returns it. Errors: storage.ErrInvalid,
+// storage.ErrTooLarge, storage.ErrTopicExists, storage.ErrTopicNotFound (this nonce's topic has
+// been deleted), storage.ErrUnavailable, storage.ErrOutcomeUnknown (retry with the same nonce),
+// storage.ErrDiskFull (the local Raft log's disk).
 func (c Topics) CreateTopic(ctx context.Context, n NewTopic) (*metadata.Topic, error) {
 	t, err := c.createTopic(ctx, n)
 	if err != nil {
@@ -55,7 +59,8 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	if n.InitialRanges == 0 {
 		n.InitialRanges = 1
 	}
-	if err := errors.Join(metadata.ValidTopicName(n.Name), metadata.ValidInitialRanges(n.InitialRanges), metadata.ValidLabels(n.Labels)); err != nil {
+	if err := errors.Join(metadata.ValidTopicName(n.Name), metadata.ValidInitialRanges(n.InitialRanges),
+		metadata.ValidLabels(n.Labels)); err != nil {
 		return nil, err
 	}
 	if err := c.checkDiskSpace(); err != nil {
@@ -117,7 +122,8 @@ func (c Topics) claimName(
 	return t, nil
 }
 
-// checkDiskSpace rejects new topics while the Raft log's disk is full. The reserve is for existing topics and for deletions.
+// checkDiskSpace rejects new topics while the Raft log's disk is full. The reserve is for existing
+// topics and for deletions.
 func (c Topics) checkDiskSpace() error {
 	if c.core.host.Reserve.IsLow() {
 		return fmt.Errorf("no disk space for new metadata: %w", storage.ErrDiskFull)
@@ -125,7 +131,8 @@ func (c Topics) checkDiskSpace() error {
 	return nil
 }
 
-// resolvePolicyName returns the policy name to store in a topic. It checks that the policy exists, because a typo would block writes. A concurrent deletion can still have that effect.
+// resolvePolicyName returns the policy name to store in a topic. It checks that the policy exists,
+// because a typo would block writes. A concurrent deletion can still have that effect.
 func (c Topics) resolvePolicyName(ctx context.Context, policy string) (string, error) {
 	if policy == "" || policy == root.DefaultPolicy {
 		return "", nil
@@ -160,8 +167,9 @@ func (c Topics) changeTopic(ctx context.Context, name string, cmd metadata.Comma
 	return r.view.Load().ActiveTopic(res.UID)
 }
 
-// UpdateTopic changes a topic and returns it. Errors: storage.ErrTopicNotFound, storage.ErrConflict (ExpectVersion was not met),
-// storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// UpdateTopic changes a topic and returns it. Errors: storage.ErrTopicNotFound, storage.ErrConflict
+// (ExpectVersion was not met), storage.ErrInvalid, storage.ErrTooLarge, storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
 func (c Topics) UpdateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic, error) {
 	t, err := c.updateTopic(ctx, u)
 	if err != nil {
@@ -189,7 +197,8 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 		u.Policy = &name
 	}
 	for {
-		// Even without ExpectVersion, compare the current uid and version, so that a delayed proposal cannot undo a newer change.
+		// Even without ExpectVersion, compare the current uid and version, so that a delayed
+		// proposal cannot undo a newer change.
 		t, err := c.ReadTopic(ctx, u.Name)
 		if err != nil {
 			return nil, err
@@ -209,9 +218,13 @@ func (c Topics) updateTopic(ctx context.Context, u TopicUpdate) (*metadata.Topic
 	}
 }
 
-// DeleteTopic frees the name immediately. The topic stays in the deleting state until ForgetTopic. Errors: storage.ErrTopicNotFound, storage.ErrConflict (the version differs, or deletion_protection is set), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// DeleteTopic frees the name immediately. The topic stays in the deleting state until ForgetTopic.
+// Errors: storage.ErrTopicNotFound, storage.ErrConflict (the version differs, or
+// deletion_protection is set), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
-	cmd := &metadata.DeleteTopic{Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now()}
+	cmd := &metadata.DeleteTopic{
+		Name: d.Name, UID: d.UID, Nonce: d.Nonce, ExpectVersion: d.ExpectVersion, Time: c.core.now(),
+	}
 	err := c.core.fillNonce(&cmd.Nonce)
 	if err == nil {
 		err = c.core.applyCommand(ctx, d.Name, cmd)
@@ -222,7 +235,9 @@ func (c Topics) DeleteTopic(ctx context.Context, d TopicDelete) error {
 	return nil
 }
 
-// ForgetTopic replaces a deleting topic with a tombstone, once its replicas are deleted. Errors: storage.ErrTopicNotFound, storage.ErrConflict (it is not deleting), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// ForgetTopic replaces a deleting topic with a tombstone, once its replicas are deleted. Errors:
+// storage.ErrTopicNotFound, storage.ErrConflict (it is not deleting), storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
 func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicUID) error {
 	if err := c.core.applyCommand(ctx, name, &metadata.ForgetTopic{Name: name, UID: uid}); err != nil {
 		return fmt.Errorf("forget topic %.250q (%s): %w", name, uid, err)
@@ -230,7 +245,9 @@ func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicU
 	return nil
 }
 
-// ReplaceRanges splits or merges ranges and returns the updated topic. Errors: storage.ErrConflict (a range was already replaced, or has a different open segment), storage.ErrInvalid, *LevelError, and those of Segments.OpenSegment.
+// ReplaceRanges splits or merges ranges and returns the updated topic. Errors: storage.ErrConflict
+// (a range was already replaced, or has a different open segment), storage.ErrInvalid, *LevelError,
+// and those of Segments.OpenSegment.
 func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (*metadata.Topic, error) {
 	t, err := c.changeTopic(ctx, cmd.TopicName, &cmd)
 	if err != nil {

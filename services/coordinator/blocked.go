@@ -11,7 +11,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Blocked returns why a range coordinated here accepts no writes, or "". It re-evaluates placement failures, because there may have been no attempt since.
+// Blocked returns why a range coordinated here accepts no writes, or "". It re-evaluates placement
+// failures, because there may have been no attempt since.
 func (c *Coordinator) Blocked(id storage.RangeID) string {
 	c.mu.Lock()
 	by := c.blocked[id]

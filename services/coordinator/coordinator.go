@@ -1,4 +1,5 @@
-// Package coordinator opens and seals the segments of the topics whose metadata shard this broker leads.
+// Package coordinator opens and seals the segments of the topics whose metadata shard this broker
+// leads.
 //
 //   - reconcile.go and triggers.go find the segments to seal, and seal.go runs the seal protocol.
 //   - placement.go chooses the replicas of the next segment, and open.go opens it.
@@ -6,7 +7,9 @@
 //   - remove.go deletes the data of deleted topics.
 //   - rpc.go forwards requests to a topic's coordinator.
 //
-// The loops are level-triggered and their steps idempotent, so no state has to survive a crash. Two coordinators that work on one range delay each other but lose no data, because the metadata accepts only one of two conflicting commands.
+// The loops are level-triggered and their steps idempotent, so no state has to survive a crash. Two
+// coordinators that work on one range delay each other but lose no data, because the metadata
+// accepts only one of two conflicting commands.
 //
 // Run owns all goroutines. The exported methods are safe for concurrent use.
 package coordinator
@@ -44,12 +47,14 @@ type Config struct {
 	RollInterval time.Duration
 	// Workers limits concurrent seals, and separately concurrent opens. Default 16.
 	Workers int
-	// SettleTime is how long enough brokers must be online before an under-replicated open segment is rolled. Default 60 s.
+	// SettleTime is how long enough brokers must be online before an under-replicated open segment
+	// is rolled. Default 60 s.
 	SettleTime time.Duration
-	// SplitAfter is how long a range must exceed its policy's rates before it is split automatically. Default 1 min.
+	// SplitAfter is how long a range must exceed its policy's rates before it is split
+	// automatically. Default 1 min.
 	SplitAfter time.Duration
-	// EagerHeads opens the first segment of a range when its topic is created, so that the first produce does not wait for it. False: the first
-	// produce opens it.
+	// EagerHeads opens the first segment of a range when its topic is created, so that the first
+	// produce does not wait for it. False: the first produce opens it.
 	EagerHeads bool
 }
 
@@ -107,7 +112,9 @@ type Replicas interface {
 	Ask(context.Context, storage.SegmentID) (serving bool, err error)
 	Drain(context.Context, storage.SegmentID) error
 	Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error)
-	Extend(ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End) (storage.End, storage.Digest, error)
+	Extend(
+		ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
+	) (storage.End, storage.Digest, error)
 	Drop(context.Context, storage.SegmentID) error
 }
 
@@ -132,7 +139,8 @@ type Deps struct {
 	Brokers func() []placement.Broker
 	// Peers connects to the other brokers.
 	Peers *rpc.Peers
-	// BeforeTopicRemoval, if set, is called before a deleted topic is removed from the metadata. If it fails, the removal is retried.
+	// BeforeTopicRemoval, if set, is called before a deleted topic is removed from the metadata. If
+	// it fails, the removal is retried.
 	BeforeTopicRemoval func(context.Context, *metadata.Topic) error
 	Local              Local
 	Store              Store
@@ -172,10 +180,19 @@ func New(cfg Config, deps Deps) *Coordinator {
 		deps.Now = time.Now
 	}
 	c := &Coordinator{
-		cfg: cfg, deps: deps, log: deps.Logger, sealQueue: sealqueue.New(cfg.Workers), opens: make(chan struct{}, cfg.Workers), blocked: map[storage.RangeID]string{},
-		eagerOpens: make(chan struct{}, cfg.Workers), busy: map[string]bool{}, changes: map[storage.RangeID]chan struct{}{},
-		avoid: map[storage.RangeID]map[storage.BrokerID]time.Time{}, history: history{settle: cfg.SettleTime, rolled: map[storage.RangeID]time.Time{}},
-		asked: map[storage.SegmentID]time.Time{}, unconfirmed: map[storage.SegmentID]string{},
+		cfg:          cfg,
+		deps:         deps,
+		log:          deps.Logger,
+		sealQueue:    sealqueue.New(cfg.Workers),
+		opens:        make(chan struct{}, cfg.Workers),
+		blocked:      map[storage.RangeID]string{},
+		eagerOpens:   make(chan struct{}, cfg.Workers),
+		busy:         map[string]bool{},
+		changes:      map[storage.RangeID]chan struct{}{},
+		avoid:        map[storage.RangeID]map[storage.BrokerID]time.Time{},
+		history:      history{settle: cfg.SettleTime, rolled: map[storage.RangeID]time.Time{}},
+		asked:        map[storage.SegmentID]time.Time{},
+		unconfirmed:  map[storage.SegmentID]string{},
 		failingSince: map[storage.BrokerID]time.Time{},
 	}
 	return c
@@ -187,13 +204,16 @@ func (c *Coordinator) Run(ctx context.Context) error {
 	g.Go(func() error { c.reconcileLoop(ctx); return nil })
 	g.Go(func() error { c.rollLoop(ctx); return nil })
 	g.Go(func() error {
-		autosplit.New(c.cfg.SplitAfter, autosplit.Deps{Traffic: c.deps.Local.Traffic, Rates: c.splitThresholds, Split: c.startAutoSplit, Now: c.deps.Now}).Run(ctx)
+		autosplit.New(c.cfg.SplitAfter, autosplit.Deps{
+			Traffic: c.deps.Local.Traffic, Rates: c.splitThresholds, Split: c.startAutoSplit, Now: c.deps.Now,
+		}).Run(ctx)
 		return nil
 	})
 	return g.Wait()
 }
 
-// startGroup enables spawn until ctx is done. One goroutine stays in the group until spawn is disabled, so that nothing is added to an empty group during Wait.
+// startGroup enables spawn until ctx is done. One goroutine stays in the group until spawn is
+// disabled, so that nothing is added to an empty group during Wait.
 func (c *Coordinator) startGroup(ctx context.Context) (*errgroup.Group, context.Context) {
 	g, ctx := errgroup.WithContext(ctx)
 	c.mu.Lock()

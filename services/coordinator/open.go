@@ -16,7 +16,9 @@ import (
 
 const (
 	ensureOpenTimeout = 10 * time.Second
-	// openTimeout is how long an open may take before the segment is abandoned and placed elsewhere. It doubles with each consecutive abandoned segment, up to maxOpenTimeout, because every new segment adds load to slow disks.
+	// openTimeout is how long an open may take before the segment is abandoned and placed
+	// elsewhere. It doubles with each consecutive abandoned segment, up to maxOpenTimeout, because
+	// every new segment adds load to slow disks.
 	openTimeout    = 2 * time.Second
 	maxOpenTimeout = time.Minute
 	openRetryDelay = 500 * time.Millisecond
@@ -24,7 +26,8 @@ const (
 	maxSealsPerOpen = 5
 )
 
-// ensureOpenLocally implements EnsureHead on the coordinator. It opens a segment if there is none, and replaces one that can no longer be served.
+// ensureOpenLocally implements EnsureHead on the coordinator. It opens a segment if there is none,
+// and replaces one that can no longer be served.
 func (c *Coordinator) ensureOpenLocally(ctx context.Context, id storage.RangeID) (*metadata.Segment, error) {
 	ch := c.once.DoChan("head "+id.String(), func() (any, error) {
 		work, cancel := context.WithTimeout(context.WithoutCancel(ctx), ensureOpenTimeout)
@@ -102,7 +105,8 @@ func (c *Coordinator) openOrReplaceSegment(ctx context.Context, id storage.Range
 	return nil, fmt.Errorf("range %s: segments are sealed as fast as they are opened: %w", id, storage.ErrUnavailable)
 }
 
-// shouldRelocate reports whether to abandon an unconfirmed segment: its timeout has passed, and a new placement would have healthier replicas or a better primary.
+// shouldRelocate reports whether to abandon an unconfirmed segment: its timeout has passed, and a
+// new placement would have healthier replicas or a better primary.
 func (c *Coordinator) shouldRelocate(r *metadata.Range, seg *metadata.Segment) bool {
 	policy, err := c.NextPolicy(r)
 	if err != nil {
@@ -148,7 +152,9 @@ func (c *Coordinator) findActiveRange(id storage.RangeID) (*metadata.Topic, *met
 }
 
 // proposeOpen adds the next segment of a range to the metadata.
-func (c *Coordinator) proposeOpen(ctx context.Context, t *metadata.Topic, r *metadata.Range) (*metadata.Segment, error) {
+func (c *Coordinator) proposeOpen(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range,
+) (*metadata.Segment, error) {
 	cmd, err := c.buildOpenCommand(t, r, r.SealedEnd, c.chooseCreateTime(t, r, 0))
 	if err != nil {
 		c.setBlocked(r.ID, err.Error())
@@ -162,7 +168,10 @@ func (c *Coordinator) proposeOpen(ctx context.Context, t *metadata.Topic, r *met
 	return seg, nil
 }
 
-// openReplicas opens a segment on its followers, and then on its primary once that completes a quorum. Late followers are retried in the background. With an error, why is the reason to seal the segment, or "" if that would not help. Concurrent calls share one attempt, because a broker rejects a second open while the first is in progress.
+// openReplicas opens a segment on its followers, and then on its primary once that completes a
+// quorum. Late followers are retried in the background. With an error, why is the reason to seal
+// the segment, or "" if that would not help. Concurrent calls share one attempt, because a broker
+// rejects a second open while the first is in progress.
 func (c *Coordinator) openReplicas(ctx context.Context, seg *metadata.Segment) (why replication.Reason, err error) {
 	out, err, _ := c.once.Do("open "+seg.ID.String(), func() (any, error) {
 		why, err := c.openSet(context.WithoutCancel(ctx), seg) // its calls have deadlines of their own
@@ -199,10 +208,13 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	if have < int(seg.Quorum) {
 		c.avoidBrokers(seg.ID.Range, late...)
 		if !slices.ContainsFunc(faults, func(err error) bool { return !errors.Is(err, storage.ErrDiskFull) }) {
-			return replication.ReasonUnconfirmed, fmt.Errorf("segment %s: %d replicas have disk space, %d are needed: %w", seg.ID, have, seg.Quorum, storage.ErrDiskFull)
+			return replication.ReasonUnconfirmed,
+				fmt.Errorf("segment %s: %d replicas have disk space, %d are needed: %w",
+					seg.ID, have, seg.Quorum, storage.ErrDiskFull)
 		}
-		return replication.ReasonUnconfirmed, fmt.Errorf("segment %s: %d replicas confirmed the open, %d are needed: %w: %w", seg.ID, have, seg.Quorum,
-			storage.ErrUnavailable, errors.Join(faults...))
+		return replication.ReasonUnconfirmed,
+			fmt.Errorf("segment %s: %d replicas confirmed the open, %d are needed: %w: %w", seg.ID, have, seg.Quorum,
+				storage.ErrUnavailable, errors.Join(faults...))
 	}
 	err = c.openReplica(ctx, seg.Primary(), o)
 	switch {
@@ -222,9 +234,11 @@ type openResult struct {
 	err error
 }
 
-// isFencedOrSealed reports whether a replica can never be opened. If the metadata lists its segment as open, the segment must be sealed.
+// isFencedOrSealed reports whether a replica can never be opened. If the metadata lists its segment
+// as open, the segment must be sealed.
 func isFencedOrSealed(err error) bool {
-	return errors.Is(err, storage.ErrStaleBoot) || errors.Is(err, storage.ErrSealed) || errors.Is(err, storage.ErrFenced)
+	return errors.Is(err, storage.ErrStaleBoot) || errors.Is(err, storage.ErrSealed) ||
+		errors.Is(err, storage.ErrFenced)
 }
 
 func (c *Coordinator) openReplica(ctx context.Context, b storage.BrokerID, o wire.Open) error {
@@ -246,7 +260,8 @@ func (c *Coordinator) openReplica(ctx context.Context, b storage.BrokerID, o wir
 	return err
 }
 
-// isStuckOpening distinguishes a stuck broker from a slow one, for which a new segment would only add load.
+// isStuckOpening distinguishes a stuck broker from a slow one, for which a new segment would only
+// add load.
 func (c *Coordinator) isStuckOpening(b storage.BrokerID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -254,8 +269,11 @@ func (c *Coordinator) isStuckOpening(b storage.BrokerID) bool {
 	return failing && c.deps.Now().Sub(since) >= 3*openTimeout
 }
 
-// retryLateFollowers retries the idempotent open until all followers have confirmed or the segment is sealed. late have already failed, and pending more results will arrive on answers.
-func (c *Coordinator) retryLateFollowers(seg *metadata.Segment, o wire.Open, late []storage.BrokerID, answers <-chan openResult, pending int) {
+// retryLateFollowers retries the idempotent open until all followers have confirmed or the segment
+// is sealed. late have already failed, and pending more results will arrive on answers.
+func (c *Coordinator) retryLateFollowers(
+	seg *metadata.Segment, o wire.Open, late []storage.BrokerID, answers <-chan openResult, pending int,
+) {
 	if len(late)+pending == 0 {
 		return
 	}

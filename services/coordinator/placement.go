@@ -13,7 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// chooseNextReplicas returns the policy and replica set for the next segment of a range. Errors: *placement.Shortage (a storage.ErrUnavailable), and those of NextPolicy.
+// chooseNextReplicas returns the policy and replica set for the next segment of a range. Errors:
+// *placement.Shortage (a storage.ErrUnavailable), and those of NextPolicy.
 func (c *Coordinator) chooseNextReplicas(r *metadata.Range) (policy root.Policy, set []storage.BrokerID, err error) {
 	if policy, err = c.NextPolicy(r); err != nil {
 		return policy, nil, err
@@ -25,7 +26,9 @@ func (c *Coordinator) chooseNextReplicas(r *metadata.Range) (policy root.Policy,
 	return policy, set, err
 }
 
-// NextPolicy returns the policy for the next segment of a range. If the topic's policy does not exist, the settings of the last segment apply. Errors: storage.ErrPolicyUnresolved (there is no last segment), storage.ErrTopicNotFound.
+// NextPolicy returns the policy for the next segment of a range. If the topic's policy does not
+// exist, the settings of the last segment apply. Errors: storage.ErrPolicyUnresolved (there is no
+// last segment), storage.ErrTopicNotFound.
 func (c *Coordinator) NextPolicy(r *metadata.Range) (root.Policy, error) {
 	t, err := c.deps.ControlPlane.CachedActiveTopic(r.ID.Topic)
 	if err != nil {
@@ -37,7 +40,8 @@ func (c *Coordinator) NextPolicy(r *metadata.Range) (root.Policy, error) {
 	}
 	last := findLastSegment(t, r)
 	if last == nil {
-		return root.Policy{}, fmt.Errorf("POLICY_UNRESOLVED: topic %s is bound to policy %s: %w", t.Name, t.Policy, storage.ErrPolicyUnresolved)
+		return root.Policy{}, fmt.Errorf("POLICY_UNRESOLVED: topic %s is bound to policy %s: %w",
+			t.Name, t.Policy, storage.ErrPolicyUnresolved)
 	}
 	return policy.WithReplication(int(last.ReplicationFactor), int(last.Quorum)), nil
 }
@@ -51,7 +55,8 @@ func (c *Coordinator) refreshCache(ctx context.Context, t *metadata.Topic) error
 	return err
 }
 
-// findLastSegment returns the last segment of a range, or else of its nearest ancestor that has one.
+// findLastSegment returns the last segment of a range, or else of its nearest ancestor that has
+// one.
 func findLastSegment(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
 	seen := map[storage.RangeID]bool{r.ID: true} // splits and merges create many paths to one ancestor
 	for next := []*metadata.Range{r}; len(next) > 0; next = next[1:] {
@@ -104,7 +109,9 @@ func (c *Coordinator) listAvoided(id storage.RangeID) map[storage.BrokerID]bool 
 	return out
 }
 
-// chooseCreateTime returns a creation time that keeps the range's append times monotonic: the latest of now, the previous seal time, and last, which is the final append time of the segment being sealed.
+// chooseCreateTime returns a creation time that keeps the range's append times monotonic: the
+// latest of now, the previous seal time, and last, which is the final append time of the segment
+// being sealed.
 func (c *Coordinator) chooseCreateTime(t *metadata.Topic, r *metadata.Range, last storage.Time) storage.Time {
 	return max(storage.Time(c.deps.Now().UnixNano()), last, findLastSealTime(t, r))
 }
@@ -115,15 +122,20 @@ func findLastSealTime(t *metadata.Topic, r *metadata.Range) (at storage.Time) {
 		return r.Closed[n-1].SealTime
 	}
 	for _, p := range r.Parents {
-		if from := t.Range(p.Range); from != nil && len(from.Closed) > 0 { // a parent without segments ended long ago or was empty
+		if from := t.Range(p.Range); from != nil && len(from.Closed) > 0 {
+			// A parent without segments ended long ago or was empty.
 			at = max(at, from.Closed[len(from.Closed)-1].SealTime)
 		}
 	}
 	return at
 }
 
-// buildOpenCommand builds the command that opens the next segment of a range at base. The current replication factor and quorum are stored with the segment and fixed from then on. Errors: those of chooseNextReplicas.
-func (c *Coordinator) buildOpenCommand(t *metadata.Topic, r *metadata.Range, base storage.End, at storage.Time) (*metadata.OpenSegment, error) {
+// buildOpenCommand builds the command that opens the next segment of a range at base. The current
+// replication factor and quorum are stored with the segment and fixed from then on. Errors: those
+// of chooseNextReplicas.
+func (c *Coordinator) buildOpenCommand(
+	t *metadata.Topic, r *metadata.Range, base storage.End, at storage.Time,
+) (*metadata.OpenSegment, error) {
 	policy, set, err := c.chooseNextReplicas(r)
 	if err != nil {
 		return nil, err
@@ -142,7 +154,17 @@ func (c *Coordinator) buildOpenCommand(t *metadata.Topic, r *metadata.Range, bas
 		return nil, err
 	}
 	return &metadata.OpenSegment{
-		TopicName: t.Name, Topic: t.UID, Range: r.ID, Seq: id.Seq, Base: base.Next(), Nonce: nonce,
-		Replicas: set, Quorum: policy.Quorum(), ReplicationFactor: policy.ReplicationFactor, PrimaryBoot: c.bootOf(set[0]), Header: raw, Time: at,
+		TopicName:         t.Name,
+		Topic:             t.UID,
+		Range:             r.ID,
+		Seq:               id.Seq,
+		Base:              base.Next(),
+		Nonce:             nonce,
+		Replicas:          set,
+		Quorum:            policy.Quorum(),
+		ReplicationFactor: policy.ReplicationFactor,
+		PrimaryBoot:       c.bootOf(set[0]),
+		Header:            raw,
+		Time:              at,
 	}, nil
 }

@@ -12,7 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// reconcileLoop reconciles topics when they change. It also reconciles all of them every second, because broker failures change no topic and a notification could be missed.
+// reconcileLoop reconciles topics when they change. It also reconciles all of them every second,
+// because broker failures change no topic and a notification could be missed.
 func (c *Coordinator) reconcileLoop(ctx context.Context) {
 	w := c.deps.ControlPlane.Watch()
 	defer w.Close()
@@ -77,15 +78,19 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 }
 
 // findSealReason returns why the open segment of a range must be sealed, or "".
-func (c *Coordinator) findSealReason(r *metadata.Range, brokers map[storage.BrokerID]placement.Broker) replication.Reason {
+func (c *Coordinator) findSealReason(
+	r *metadata.Range, brokers map[storage.BrokerID]placement.Broker,
+) replication.Reason {
 	if r.State == metadata.RangeSealing { // after a cluster recovery, even if its primary still serves
 		return replication.ReasonRestart
 	}
 	now := c.deps.Now()
 	policy, err := c.NextPolicy(r)
 	s := sealInputs{
-		brokers: brokers, boot: c.bootOf(r.Open.Primary()), resize: err == nil && c.history.shouldResize(r.Open, policy, now),
-		next: func() (root.Policy, []storage.BrokerID, error) { return c.chooseNextReplicas(r) },
+		brokers: brokers,
+		boot:    c.bootOf(r.Open.Primary()),
+		resize:  err == nil && c.history.shouldResize(r.Open, policy, now),
+		next:    func() (root.Policy, []storage.BrokerID, error) { return c.chooseNextReplicas(r) },
 	}
 	why := s.findSealReason(r.Open)
 	if why == replication.ReasonUnderReplicated {
@@ -116,7 +121,8 @@ func (c *Coordinator) startSeal(id storage.SegmentID, why replication.Reason) {
 		defer cancel()
 		c.awaitReplacement(ctx, id.Range) // a split or merge seals it anyway, and would lose the race
 		if err := c.sealSegment(ctx, id, why); err != nil && c.ctx.Err() == nil {
-			c.log.WarnContext(ctx, "failed to seal the segment", "segment", id.String(), "reason", string(why), "error", err)
+			c.log.WarnContext(ctx, "failed to seal the segment",
+				"segment", id.String(), "reason", string(why), "error", err)
 		}
 	})
 }
@@ -150,7 +156,8 @@ func (c *Coordinator) rollLoop(ctx context.Context) {
 	}
 }
 
-// HandOver moves this broker's primaries to other brokers by sealing their segments. It returns when none is left or ctx is done.
+// HandOver moves this broker's primaries to other brokers by sealing their segments. It returns
+// when none is left or ctx is done.
 func (c *Coordinator) HandOver(ctx context.Context) {
 	for ctx.Err() == nil {
 		serving := c.deps.Local.Serving()

@@ -42,14 +42,16 @@ func (c *Coordinator) startRemove(uid storage.TopicUID) {
 				return
 			}
 			if tries%removeAttemptsPerWarning == 0 {
-				c.log.WarnContext(ctx, "failed to remove the data of a deleted topic; will retry", "topic", t.Name, "uid", uid.String(), "error", err)
+				c.log.WarnContext(ctx, "failed to remove the data of a deleted topic; will retry",
+					"topic", t.Name, "uid", uid.String(), "error", err)
 			}
 			_ = pause.For(ctx, removeRetryDelay)
 		}
 	})
 }
 
-// removeTopic deletes all listed replicas of a deleted topic, then any other local files with its uid, and finally its metadata.
+// removeTopic deletes all listed replicas of a deleted topic, then any other local files with its
+// uid, and finally its metadata.
 func (c *Coordinator) removeTopic(ctx context.Context, t *metadata.Topic) error {
 	failed := map[storage.BrokerID]error{} // one broker that is down must not keep the data on the others
 	for _, r := range t.Ranges() {
@@ -138,7 +140,8 @@ func (c *Coordinator) fenceSegment(ctx context.Context, seg *metadata.Segment) e
 		case b := <-fenced:
 			left = slices.DeleteFunc(left, func(other storage.BrokerID) bool { return other == b })
 		case <-ctx.Done():
-			return fmt.Errorf("a deleted topic with this name could still accept writes on brokers %v, which do not respond; "+
+			return fmt.Errorf("a deleted topic with this name could still accept writes on brokers %v, "+
+				"which do not respond; "+
 				"restart or decommission them, or use another name: %w", left, storage.ErrUnavailable)
 		}
 	}

@@ -20,19 +20,25 @@ const (
 	replaceTries = 5
 	// replaceTimeout bounds a replacement, changes of the coordinator included.
 	replaceTimeout = 30 * time.Second
-	// mergePartnerWait is how long a fenced range waits for the other half of a merge before it resumes unmerged.
+	// mergePartnerWait is how long a fenced range waits for the other half of a merge before it
+	// resumes unmerged.
 	mergePartnerWait = time.Second
 )
 
-// sealHook commits a seal as part of a larger command. If it returns false, the seal is proposed on its own.
+// sealHook commits a seal as part of a larger command. If it returns false, the seal is proposed on
+// its own.
 type sealHook func(context.Context, *metadata.SealSegment) (recorded bool)
 
-// Replace splits one range, or merges two sibling ranges given in keyspace order, and returns the new ranges. It is idempotent and runs on the topic's coordinator. Errors: storage.ErrConflict (they were replaced differently), storage.ErrInvalid, storage.ErrTooLarge (too many ranges), *controlplane.LevelError, storage.ErrTopicNotFound, storage.ErrUnavailable.
+// Replace splits one range, or merges two sibling ranges given in keyspace order, and returns the
+// new ranges. It is idempotent and runs on the topic's coordinator. Errors: storage.ErrConflict
+// (they were replaced differently), storage.ErrInvalid, storage.ErrTooLarge (too many ranges),
+// *controlplane.LevelError, storage.ErrTopicNotFound, storage.ErrUnavailable.
 func (c *Coordinator) Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error) {
 	return c.replaceUpTo(ctx, 0, ids)
 }
 
-// replaceUpTo is like Replace, but fails if the topic would have more than most ranges. 0 means the general limit.
+// replaceUpTo is like Replace, but fails if the topic would have more than most ranges. 0 means the
+// general limit.
 func (c *Coordinator) replaceUpTo(ctx context.Context, most int, ids []storage.RangeID) ([]storage.RangeID, error) {
 	if len(ids) == 0 {
 		return nil, fmt.Errorf("no range given: %w", storage.ErrInvalid)
@@ -47,7 +53,9 @@ func (c *Coordinator) replaceUpTo(ctx context.Context, most int, ids []storage.R
 	}
 }
 
-func (c *Coordinator) replaceAtCoordinator(ctx context.Context, most int, ids []storage.RangeID) ([]storage.RangeID, error) {
+func (c *Coordinator) replaceAtCoordinator(
+	ctx context.Context, most int, ids []storage.RangeID,
+) ([]storage.RangeID, error) {
 	uid := ids[0].Topic
 	b, ok := c.deps.ControlPlane.CoordinatorOf(uid)
 	switch {
@@ -115,8 +123,11 @@ func (c *Coordinator) replaceLocally(ctx context.Context, most int, ids []storag
 	}
 }
 
-// replaceOnce seals the open segments and replaces the ranges in one command. final means that a retry cannot succeed.
-func (c *Coordinator) replaceOnce(ctx context.Context, t *metadata.Topic, most int, ids []storage.RangeID) (next *metadata.Topic, final bool, err error) {
+// replaceOnce seals the open segments and replaces the ranges in one command. final means that a
+// retry cannot succeed.
+func (c *Coordinator) replaceOnce(
+	ctx context.Context, t *metadata.Topic, most int, ids []storage.RangeID,
+) (next *metadata.Topic, final bool, err error) {
 	cmd := metadata.ReplaceRanges{TopicName: t.Name, Topic: t.UID, Ranges: ids, AtMost: uint32(most)}
 	var open []storage.SegmentID
 	for _, id := range ids {
@@ -147,12 +158,14 @@ func (c *Coordinator) replaceOnce(ctx context.Context, t *metadata.Topic, most i
 		f.recorded <- err == nil
 	}
 	if err == nil {
-		c.log.InfoContext(ctx, "ranges replaced", "topic", t.Name, "ranges", fmt.Sprint(ids), "by", fmt.Sprint(next.Range(ids[0]).Children))
+		c.log.InfoContext(ctx, "ranges replaced",
+			"topic", t.Name, "ranges", fmt.Sprint(ids), "by", fmt.Sprint(next.Range(ids[0]).Children))
 	}
 	return next, final, err
 }
 
-// markReplacing makes opens and seals of the ranges wait until over is called. Otherwise each rejected producer would seal the segment itself and open another in the old range.
+// markReplacing makes opens and seals of the ranges wait until over is called. Otherwise each
+// rejected producer would seal the segment itself and open another in the old range.
 func (c *Coordinator) markReplacing(ids []storage.RangeID) (over func()) {
 	done := make(chan struct{})
 	c.mu.Lock()
@@ -191,7 +204,8 @@ type pendingSeal struct {
 	recorded chan<- bool
 }
 
-// sealTogether runs the seal protocol on each segment, up to the commit. The caller must respond to every returned seal, even on error.
+// sealTogether runs the seal protocol on each segment, up to the commit. The caller must respond to
+// every returned seal, even on error.
 func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID) (all []pendingSeal, err error) {
 	why := replication.ReasonSplit
 	if len(open) > 1 {
@@ -231,7 +245,8 @@ func (c *Coordinator) sealTogether(ctx context.Context, open []storage.SegmentID
 	return all, nil
 }
 
-// openFirstSegments opens the first segments of new ranges, so that no write has to wait. After a failure, the first write retries.
+// openFirstSegments opens the first segments of new ranges, so that no write has to wait. After a
+// failure, the first write retries.
 func (c *Coordinator) openFirstSegments(ctx context.Context, ids []storage.RangeID) {
 	over := make(chan error, len(ids))
 	for _, id := range ids {
@@ -250,7 +265,9 @@ func (c *Coordinator) openFirstSegments(ctx context.Context, ids []storage.Range
 }
 
 // ReplaceRanges splits or merges ranges that this broker coordinates.
-func (s *Server) ReplaceRanges(ctx context.Context, req *intrav1.ReplaceRangesRequest) (*intrav1.ReplaceRangesResponse, error) {
+func (s *Server) ReplaceRanges(
+	ctx context.Context, req *intrav1.ReplaceRangesRequest,
+) (*intrav1.ReplaceRangesResponse, error) {
 	ids, err := parseRanges(req.GetRanges())
 	if err != nil {
 		return nil, err

@@ -119,7 +119,9 @@ func TestSplitWithMissingPolicyUsesParentSettings(t *testing.T) {
 		topic := w.AddTopic("orders")
 		w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
 		gone, now := "gone", w.Topic(topic.UID)
-		w.MustApply(&metadata.UpdateTopic{Name: now.Name, UID: now.UID, Nonce: metadata.Nonce{99}, ExpectVersion: now.MetaVersion, Policy: &gone})
+		w.MustApply(&metadata.UpdateTopic{
+			Name: now.Name, UID: now.UID, Nonce: metadata.Nonce{99}, ExpectVersion: now.MetaVersion, Policy: &gone,
+		})
 		halves, err := w.coordinator().Replace(t.Context(), topic.Owners()[0].ID)
 		if err != nil {
 			t.Fatal(err)
@@ -141,7 +143,8 @@ func TestFailedMergeReopensHealthyRange(t *testing.T) {
 		var topic *metadata.Topic
 		var halves []storage.RangeID
 		var away, stays *metadata.Range
-		for name := 'a'; away == nil || away.Open.Primary() == stays.Open.Primary(); name++ { // until they lie on two brokers
+		for name := 'a'; away == nil || away.Open.Primary() == stays.Open.Primary(); name++ {
+			// Until they lie on two brokers.
 			topic = w.AddTopic(string(name))
 			var err error
 			if halves, err = c.Replace(t.Context(), topic.Owners()[0].ID); err != nil {

@@ -20,8 +20,12 @@ import (
 // sealRequestTimeout bounds a background seal request to another broker.
 const sealRequestTimeout = 2 * time.Second
 
-// EnsureHead returns the open segment of a range once it is served. It runs on the topic's coordinator. Errors: storage.ErrTopicNotFound, ErrStaleRoute (the range was replaced), and ErrUnavailable with the reason that the range is blocked.
-func (c *Coordinator) EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
+// EnsureHead returns the open segment of a range once it is served. It runs on the topic's
+// coordinator. Errors: storage.ErrTopicNotFound, ErrStaleRoute (the range was replaced), and
+// ErrUnavailable with the reason that the range is blocked.
+func (c *Coordinator) EnsureHead(
+	ctx context.Context, uid storage.TopicUID, id storage.RangeID,
+) (*metadata.Segment, error) {
 	for {
 		seg, err := c.ensureOpenAtCoordinator(ctx, uid, id)
 		if !errors.Is(err, storage.ErrStaleRoute) || ctx.Err() != nil {
@@ -34,7 +38,9 @@ func (c *Coordinator) EnsureHead(ctx context.Context, uid storage.TopicUID, id s
 	}
 }
 
-func (c *Coordinator) ensureOpenAtCoordinator(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
+func (c *Coordinator) ensureOpenAtCoordinator(
+	ctx context.Context, uid storage.TopicUID, id storage.RangeID,
+) (*metadata.Segment, error) {
 	b, ok := c.deps.ControlPlane.CoordinatorOf(uid)
 	switch {
 	case !ok:
@@ -64,8 +70,11 @@ func (c *Coordinator) ensureOpenAtCoordinator(ctx context.Context, uid storage.T
 	return c.awaitSegment(ctx, storage.SegmentID{Range: id, Seq: res.GetSegment()})
 }
 
-// callCoordinator runs a call to a topic's coordinator. It aborts with storage.ErrStaleRoute if the coordinator changes, because a paused or partitioned one may not respond for a long time.
-func (c *Coordinator) callCoordinator(ctx context.Context, uid storage.TopicUID, b storage.BrokerID, f func(context.Context) error) error {
+// callCoordinator runs a call to a topic's coordinator. It aborts with storage.ErrStaleRoute if the
+// coordinator changes, because a paused or partitioned one may not respond for a long time.
+func (c *Coordinator) callCoordinator(
+	ctx context.Context, uid storage.TopicUID, b storage.BrokerID, f func(context.Context) error,
+) error {
 	elsewhere := func() bool {
 		now, ok := c.deps.ControlPlane.CoordinatorOf(uid)
 		return ok && now != b
@@ -95,7 +104,9 @@ func (c *Coordinator) callCoordinator(ctx context.Context, uid storage.TopicUID,
 
 // awaitSegment waits until a segment appears in the cached metadata.
 func (c *Coordinator) awaitSegment(ctx context.Context, id storage.SegmentID) (*metadata.Segment, error) {
-	t, err := c.deps.ControlPlane.Await(ctx, id.Range.Topic, func(t *metadata.Topic) bool { return t.Segment(id) != nil })
+	t, err := c.deps.ControlPlane.Await(ctx, id.Range.Topic, func(t *metadata.Topic) bool {
+		return t.Segment(id) != nil
+	})
 	if err != nil {
 		return nil, fmt.Errorf("segment %s is not known here yet: %w: %w", id, storage.ErrUnavailable, err)
 	}
@@ -112,14 +123,16 @@ func (c *Coordinator) coordinatorClient(b storage.BrokerID) (intrav1connect.Coor
 
 // requestableReasons are the seal reasons that a request may give.
 var requestableReasons = []replication.Reason{
-	replication.ReasonSize, replication.ReasonAge, replication.ReasonPrimaryGone, replication.ReasonFenced, replication.ReasonFailed,
+	replication.ReasonSize, replication.ReasonAge, replication.ReasonPrimaryGone, replication.ReasonFenced,
+	replication.ReasonFailed,
 	replication.ReasonNoQuorum, replication.ReasonDrain, replication.ReasonFlush,
 }
 
 // sealRequestInterval is the minimum time between seal requests for one segment.
 const sealRequestInterval = 500 * time.Millisecond
 
-// RequestSeal asks the coordinator of a segment to seal it. It does not block, and drops repeated requests.
+// RequestSeal asks the coordinator of a segment to seal it. It does not block, and drops repeated
+// requests.
 func (c *Coordinator) RequestSeal(id storage.SegmentID, why replication.Reason) {
 	c.mu.Lock()
 	now := c.deps.Now()
@@ -153,7 +166,9 @@ func (c *Coordinator) sendSealRequest(ctx context.Context, id storage.SegmentID,
 	}
 	ctx, cancel := context.WithTimeout(ctx, sealRequestTimeout)
 	defer cancel()
-	_, err = client.RequestPass(ctx, &intrav1.RequestPassRequest{Segment: rpc.SegmentKey(id), Reason: string(why), From: uint64(c.cfg.Self)})
+	_, err = client.RequestPass(ctx, &intrav1.RequestPassRequest{
+		Segment: rpc.SegmentKey(id), Reason: string(why), From: uint64(c.cfg.Self),
+	})
 	return rpc.PeerCallError(ctx, b, err)
 }
 
@@ -181,7 +196,8 @@ func (c *Coordinator) handleSealRequest(id storage.SegmentID, why replication.Re
 	return nil
 }
 
-// Server handles requests from other brokers. With repair.ResolveHandler, it implements intrav1connect.CoordinatorServiceHandler.
+// Server handles requests from other brokers. With repair.ResolveHandler, it implements
+// intrav1connect.CoordinatorServiceHandler.
 type Server struct{ c *Coordinator }
 
 // NewServer returns the server of a coordinator.

@@ -30,7 +30,9 @@ const (
 	// stragglerWait is how long a seal waits for fence responses that it does not need.
 	stragglerWait = time.Second
 	extendTimeout = time.Minute
-	// quorumWait is how long a seal waits for a write quorum before it continues with fewer replicas: about one broker restart. Writes are blocked meanwhile. Acknowledged records are safe either way; unacknowledged ones stay under-replicated until the other brokers return.
+	// quorumWait is how long a seal waits for a write quorum before it continues with fewer
+	// replicas: about one broker restart. Writes are blocked meanwhile. Acknowledged records are
+	// safe either way; unacknowledged ones stay under-replicated until the other brokers return.
 	quorumWait = 5 * time.Second
 )
 
@@ -52,7 +54,8 @@ var sealReasons = map[replication.Reason]metadata.SealReason{
 	replication.ReasonMerge:           metadata.SealMerge,
 }
 
-// sealSegment runs the seal protocol until the metadata shows the segment as sealed, by any coordinator, or ctx is done. Concurrent calls share one run.
+// sealSegment runs the seal protocol until the metadata shows the segment as sealed, by any
+// coordinator, or ctx is done. Concurrent calls share one run.
 func (c *Coordinator) sealSegment(ctx context.Context, id storage.SegmentID, why replication.Reason) error {
 	_, err, _ := c.once.Do("pass "+id.String(), func() (any, error) {
 		return nil, c.runSealProtocol(ctx, id, why, nil, nil)
@@ -76,8 +79,11 @@ type sealRun struct {
 	hasSlot bool // in the seal queue
 }
 
-// runSealProtocol drives the seal state machine for one segment. gone lists the brokers that an operator has declared lost. hook is optional.
-func (c *Coordinator) runSealProtocol(ctx context.Context, id storage.SegmentID, why replication.Reason, gone []storage.BrokerID, hook sealHook) error {
+// runSealProtocol drives the seal state machine for one segment. gone lists the brokers that an
+// operator has declared lost. hook is optional.
+func (c *Coordinator) runSealProtocol(
+	ctx context.Context, id storage.SegmentID, why replication.Reason, gone []storage.BrokerID, hook sealHook,
+) error {
 	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
 	if err != nil {
 		return fmt.Errorf("topic %s: %w", id.Range.Topic, err)
@@ -89,15 +95,23 @@ func (c *Coordinator) runSealProtocol(ctx context.Context, id storage.SegmentID,
 	if len(gone) == 0 {
 		if gone = c.listLostReplicas(seg); len(gone) > 0 {
 			why = replication.ReasonOperator
-			c.log.WarnContext(ctx, "sealing a segment without the replicas that were declared lost", "topic", t.Name, "segment", id.String(), "brokers", fmt.Sprint(gone))
+			c.log.WarnContext(ctx, "sealing a segment without the replicas that were declared lost",
+				"topic", t.Name, "segment", id.String(), "brokers", fmt.Sprint(gone))
 		}
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // abort calls that are still in flight
 	defer c.sealQueue.ClearPriority(id.Range)
 	p := &sealRun{
-		c: c, topic: t, seg: seg, why: why, gone: gone, hook: hook, machine: replication.NewSealer(seg.Replicas, int(seg.Quorum), why), votes: map[storage.BrokerID]rangelog.Vote{},
-		events: make(chan func() []replication.Order, 4*len(seg.Replicas)),
+		c:       c,
+		topic:   t,
+		seg:     seg,
+		why:     why,
+		gone:    gone,
+		hook:    hook,
+		machine: replication.NewSealer(seg.Replicas, int(seg.Quorum), why),
+		votes:   map[storage.BrokerID]rangelog.Vote{},
+		events:  make(chan func() []replication.Order, 4*len(seg.Replicas)),
 	}
 	defer c.setBlocked(id.Range, "")
 	defer p.releaseSlot()
@@ -144,7 +158,9 @@ func (p *sealRun) chooseTimeout(usual time.Duration, waitsFor ...storage.BrokerI
 	brokers := p.c.brokersByID()
 	_, writable := placement.CountAvailable(p.seg.Replicas, brokers)
 	needed := max(int(p.seg.Quorum), p.seg.N()-int(p.seg.Quorum)+1)
-	if writable >= needed && slices.ContainsFunc(waitsFor, func(b storage.BrokerID) bool { return brokers[b].Degraded }) {
+	if writable >= needed && slices.ContainsFunc(waitsFor, func(b storage.BrokerID) bool {
+		return brokers[b].Degraded
+	}) {
 		return usual / 10
 	}
 	return usual
@@ -170,7 +186,8 @@ func (p *sealRun) releaseSlot() {
 	}
 }
 
-// listLostReplicas returns the replicas on disks that a cluster recovery declared lost, if the others are too few to seal the segment.
+// listLostReplicas returns the replicas on disks that a cluster recovery declared lost, if the
+// others are too few to seal the segment.
 func (c *Coordinator) listLostReplicas(seg *metadata.Segment) (gone []storage.BrokerID) {
 	st := c.deps.ControlPlane.CachedState()
 	for _, b := range seg.Replicas {
@@ -184,7 +201,8 @@ func (c *Coordinator) listLostReplicas(seg *metadata.Segment) (gone []storage.Br
 	return gone
 }
 
-// isSealed reports whether the cached metadata no longer lists a segment as open. It also considers topics that are being deleted.
+// isSealed reports whether the cached metadata no longer lists a segment as open. It also considers
+// topics that are being deleted.
 func (c *Coordinator) isSealed(id storage.SegmentID) bool {
 	t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
 	if !ok {
@@ -214,7 +232,8 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 		if p.waits++; p.waits%warningRounds == firstWarningRound {
 			level = slog.LevelWarn
 		}
-		p.c.log.Log(ctx, level, "range is blocked", "topic", p.topic.Name, "segment", p.seg.ID.String(), "by", o.Blocked)
+		p.c.log.Log(ctx, level, "range is blocked",
+			"topic", p.topic.Name, "segment", p.seg.ID.String(), "by", o.Blocked)
 		p.releaseSlot()
 		_ = pause.For(ctx, sealRetryDelay)
 		if ctx.Err() != nil {
@@ -246,7 +265,8 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 
 // awaitQuorum waits up to quorumWait for a write quorum of replicas to respond.
 func (p *sealRun) awaitQuorum(ctx context.Context) {
-	p.c.setBlocked(p.seg.ID.Range, fmt.Sprintf("fewer than %d of its replicas respond: waiting up to %v for more", p.seg.Quorum, quorumWait))
+	p.c.setBlocked(p.seg.ID.Range, fmt.Sprintf("fewer than %d of its replicas respond: waiting up to %v for more",
+		p.seg.Quorum, quorumWait))
 	ctx, cancel := context.WithTimeout(ctx, quorumWait)
 	defer cancel()
 	for ctx.Err() == nil && !p.c.isSealed(p.seg.ID) {
@@ -286,7 +306,9 @@ func (p *sealRun) postEvent(f func() []replication.Order) {
 
 // callReplica sends an order to one broker, and returns the event that applies its result.
 func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() []replication.Order {
-	m, id, b := p.machine, p.seg.ID, o.Broker
+	m := p.machine
+	id := p.seg.ID
+	b := o.Broker
 	unreachable := func() []replication.Order {
 		p.c.avoidBrokers(id.Range, b)
 		return m.Unreachable(b)
@@ -324,13 +346,16 @@ func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() [
 	defer cancel()
 	end, digest, err := w.Extend(ctx, id, o.Holder, o.Outcome.End)
 	if err != nil {
-		p.c.log.WarnContext(ctx, "replica could not be extended", "segment", id.String(), "broker", b.String(), "holder", o.Holder.String(), "error", err)
+		p.c.log.WarnContext(ctx, "replica could not be extended",
+			"segment", id.String(), "broker", b.String(), "holder", o.Holder.String(), "error", err)
 		return func() []replication.Order { return m.NotExtended(b, o.Holder, errors.Is(err, rpc.ErrHolderFailed)) }
 	}
 	return func() []replication.Order { return m.Extended(b, end, digest) }
 }
 
-func (p *sealRun) fenceReplica(ctx context.Context, w Replicas, b storage.BrokerID, err error) func() []replication.Order {
+func (p *sealRun) fenceReplica(
+	ctx context.Context, w Replicas, b storage.BrokerID, err error,
+) func() []replication.Order {
 	m := p.machine
 	var v rangelog.Vote
 	if err == nil {
@@ -348,7 +373,8 @@ func (p *sealRun) fenceReplica(ctx context.Context, w Replicas, b storage.Broker
 		p.c.avoidBrokers(p.seg.ID.Range, b)
 		return func() []replication.Order { return m.NoVote(b, err) }
 	}
-	p.c.log.DebugContext(ctx, "failed to fence the replica", "segment", p.seg.ID.String(), "broker", b.String(), "error", err)
+	p.c.log.DebugContext(ctx, "failed to fence the replica",
+		"segment", p.seg.ID.String(), "broker", b.String(), "error", err)
 	return func() []replication.Order {
 		if errors.Is(err, storage.ErrUnavailable) {
 			p.c.avoidBrokers(p.seg.ID.Range, b)
@@ -357,7 +383,8 @@ func (p *sealRun) fenceReplica(ctx context.Context, w Replicas, b storage.Broker
 	}
 }
 
-// proposeSeal commits the seal to the metadata. If a concurrent seal won, its values apply. The same command opens the next segment if it can be placed.
+// proposeSeal commits the seal to the metadata. If a concurrent seal won, its values apply. The
+// same command opens the next segment if it can be placed.
 func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) error {
 	c := p.c
 	nonce, err := c.deps.ControlPlane.NewNonce()
@@ -367,9 +394,17 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 	r := p.topic.Range(p.seg.ID.Range)
 	at := c.chooseCreateTime(p.topic, r, max(p.votes[out.Holder].LastAppend, p.seg.CreateTime))
 	cmd := metadata.SealSegment{
-		TopicName: p.topic.Name, Topic: p.topic.UID, Segment: p.seg.ID, Nonce: nonce,
-		End: out.End, DataBytes: uint64(out.Bytes), Digest: out.Digest, Votes: out.Holders, Time: at, Reason: sealReasons[p.why],
-		Gone: p.gone,
+		TopicName: p.topic.Name,
+		Topic:     p.topic.UID,
+		Segment:   p.seg.ID,
+		Nonce:     nonce,
+		End:       out.End,
+		DataBytes: uint64(out.Bytes),
+		Digest:    out.Digest,
+		Votes:     out.Holders,
+		Time:      at,
+		Reason:    sealReasons[p.why],
+		Gone:      p.gone,
 	}
 	if p.hook != nil && len(p.gone) == 0 {
 		p.releaseSlot()
@@ -380,7 +415,8 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 	}
 	if p.shouldOpenNext(out) && r.State == metadata.RangeActive {
 		if cmd.Next, err = c.buildOpenCommand(p.topic, r, out.End, at); err != nil {
-			c.log.WarnContext(ctx, "the next segment cannot be placed yet", "topic", p.topic.Name, "range", r.ID.String(), "error", err)
+			c.log.WarnContext(ctx, "the next segment cannot be placed yet",
+				"topic", p.topic.Name, "range", r.ID.String(), "error", err)
 		}
 	}
 	sealed, err := c.deps.ControlPlane.SealSegment(ctx, cmd)
@@ -391,13 +427,15 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 	p.logSealed(ctx, sealed.Segment)
 	if sealed.Next != nil {
 		if why, err := c.openReplicas(ctx, sealed.Next); err != nil {
-			c.log.InfoContext(ctx, "the next segment is not served yet", "segment", sealed.Next.ID.String(), "reason", string(why), "error", err)
+			c.log.InfoContext(ctx, "the next segment is not served yet",
+				"segment", sealed.Next.ID.String(), "reason", string(why), "error", err)
 		}
 	}
 	return nil
 }
 
-// shouldOpenNext reports whether the seal also opens the next segment. After a restart or an empty segment, that is left to the first produce request.
+// shouldOpenNext reports whether the seal also opens the next segment. After a restart or an empty
+// segment, that is left to the first produce request.
 func (p *sealRun) shouldOpenNext(out replication.Outcome) bool {
 	switch p.why {
 	case replication.ReasonDelete, replication.ReasonRestart, replication.ReasonUnconfirmed, replication.ReasonOperator:
@@ -414,11 +452,13 @@ func (p *sealRun) logSealed(ctx context.Context, seg *metadata.Segment) {
 	if p.why == replication.ReasonRestart { // this affects every open segment, and recovery logs a summary
 		level = slog.LevelDebug
 	}
-	p.c.log.Log(ctx, level, "segment sealed", "topic", p.topic.Name, "segment", p.seg.ID.String(), "reason", string(p.why),
+	p.c.log.Log(ctx, level, "segment sealed",
+		"topic", p.topic.Name, "segment", p.seg.ID.String(), "reason", string(p.why),
 		"state", seg.State.String(), "end", uint64(seg.End))
 }
 
-// SealWithout seals an open segment without the replicas on brokers that an operator has declared lost. Records that only those replicas held are lost.
+// SealWithout seals an open segment without the replicas on brokers that an operator has declared
+// lost. Records that only those replicas held are lost.
 func (c *Coordinator) SealWithout(ctx context.Context, id storage.SegmentID, lost []storage.BrokerID) error {
 	return c.runSealProtocol(ctx, id, replication.ReasonOperator, lost, nil)
 }

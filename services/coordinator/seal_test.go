@@ -48,7 +48,8 @@ func requireSealed(t *testing.T, done <-chan error) {
 	}
 }
 
-// With one of three brokers unreachable, the other two are brought to the same end and one of them becomes the next primary.
+// With one of three brokers unreachable, the other two are brought to the same end and one of them
+// becomes the next primary.
 func TestSealUsesHighestEndOfQuorum(t *testing.T) {
 	inv.Covers(t, "INV-S3", "INV-S12")
 	bubble(t, func(t *testing.T) {
@@ -64,12 +65,14 @@ func TestSealUsesHighestEndOfQuorum(t *testing.T) {
 			t.Fatal(err)
 		}
 		got := w.Segment(seg.ID)
-		if got.State != metadata.SegmentSealed || got.End != 12 || got.DataBytes != 1200 || got.Digest != 12 || got.SealReason != metadata.SealFailedCopy {
+		if got.State != metadata.SegmentSealed || got.End != 12 || got.DataBytes != 1200 || got.Digest != 12 ||
+			got.SealReason != metadata.SealFailedCopy {
 			t.Fatalf("recorded %+v", got)
 		}
 		a, b := w.Brokers[brokerA], w.Brokers[brokerB]
 		if a.ExtendedFrom != brokerC || a.Drained != 1 || b.Fenced != 0 {
-			t.Errorf("A was extended from %v and drained %d times, B fenced %d times", a.ExtendedFrom, a.Drained, b.Fenced)
+			t.Errorf("A was extended from %v and drained %d times, B fenced %d times",
+				a.ExtendedFrom, a.Drained, b.Fenced)
 		}
 		next := w.Topic(seg.ID.Range.Topic).Owners()[0].Open
 		if next == nil || next.Base != 12 || next.Primary() == brokerB || next.Quorum != 2 || next.N() != 3 {
@@ -122,7 +125,8 @@ func TestDamagedReplicaDoesNotCountTowardQuorum(t *testing.T) {
 			if s := w.Segment(seg.ID); s.State != metadata.SegmentOpen {
 				t.Fatalf("%v: sealed at %d by one vote", fault, s.End)
 			}
-			if by := c.Blocked(seg.ID.Range); !strings.Contains(by, "1 of 3 replicas confirmed the fence, 2 are needed") || !strings.Contains(by, fault.Error()) {
+			if by := c.Blocked(seg.ID.Range); !strings.Contains(by,
+				"1 of 3 replicas confirmed the fence, 2 are needed") || !strings.Contains(by, fault.Error()) {
 				t.Errorf("blocked by %q", by)
 			}
 			w.Do(func() { w.Brokers[brokerB].Unreachable = false })
@@ -187,8 +191,10 @@ func TestSealEndsWhenAnotherCoordinatorSealsFirst(t *testing.T) {
 			}
 		})
 		nonce, _ := w.NewNonce()
-		w.MustApply(&metadata.SealSegment{TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: nonce, End: 10, DataBytes: 1000, Digest: 77,
-			Votes: seg.Replicas, Time: 3, Reason: metadata.SealPrimaryRestarted})
+		w.MustApply(&metadata.SealSegment{
+			TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: nonce, End: 10, DataBytes: 1000,
+			Digest: 77, Votes: seg.Replicas, Time: 3, Reason: metadata.SealPrimaryRestarted,
+		})
 		after(2 * sealRetryDelay)
 		requireSealed(t, done)
 		if by := c.AllBlocked(); len(by) > 0 {
@@ -203,12 +209,14 @@ func TestProduceToBlockedRangeReturnsReason(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC)
 		c := w.coordinator()
 		seg := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC)
-		w.UpdateBroker(brokerB, func(b *root.Broker) { b.Boot = 2 }) // it has restarted: the segment is not served any more
+		// It has restarted: the segment is not served any more.
+		w.UpdateBroker(brokerB, func(b *root.Broker) { b.Boot = 2 })
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = true, true })
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
 		_, err := c.EnsureHead(ctx, seg.ID.Range.Topic, seg.ID.Range)
-		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 of 3 replicas are reachable, 2 are needed") {
+		if !errors.Is(err, storage.ErrUnavailable) ||
+			!strings.Contains(err.Error(), "1 of 3 replicas are reachable, 2 are needed") {
 			t.Fatalf("the caller is told %v", err)
 		}
 		after(ensureOpenTimeout) // let the abandoned call finish
@@ -337,7 +345,8 @@ func TestOnlyCoordinatorSeals(t *testing.T) {
 			return err
 		}
 		w.Do(func() { w.Self = brokerB })
-		if err := ask(); !errors.Is(err, storage.ErrStaleRoute) || w.CountFences() > 0 || w.Segment(seg.ID).State != metadata.SegmentOpen {
+		if err := ask(); !errors.Is(err, storage.ErrStaleRoute) || w.CountFences() > 0 ||
+			w.Segment(seg.ID).State != metadata.SegmentOpen {
 			t.Errorf("%v, %d brokers fenced", err, w.CountFences())
 		}
 		w.Do(func() { w.Self = brokerA })
@@ -355,7 +364,8 @@ func TestSegmentNeverOpensBelowMinReplicas(t *testing.T) {
 		topic := w.AddTopic("t")
 		id := topic.Owners()[0].ID
 		w.Do(func() { w.Absent[brokerC] = time.Second })
-		if seg, err := c.EnsureHead(t.Context(), topic.UID, id); !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "needs 3 brokers and finds 2") {
+		if seg, err := c.EnsureHead(t.Context(), topic.UID, id); !errors.Is(err, storage.ErrUnavailable) ||
+			!strings.Contains(err.Error(), "needs 3 brokers and finds 2") {
 			t.Errorf("opened %+v, %v", seg, err)
 		}
 		w.Do(func() { clear(w.Absent) })
@@ -413,7 +423,8 @@ func headed(t *testing.T, w *world, by storage.BrokerID) *metadata.Topic {
 	return nil
 }
 
-// For 30 seconds, such a broker is never the primary, and is a follower only if there is no alternative.
+// For 30 seconds, such a broker is never the primary, and is a follower only if there is no
+// alternative.
 func TestPlacementAvoidsRecentlyFailedBrokers(t *testing.T) {
 	inv.Covers(t, "INV-S10")
 	faults := map[string]func(w *world, c *Coordinator, seg *metadata.Segment) replication.Reason{
@@ -505,7 +516,10 @@ func TestMissingPolicyReusesLastSegmentSettings(t *testing.T) {
 		seg := w.AddOpen(written, 3, brokerA, brokerB, brokerC) // acks: all, where "default" has a quorum
 		gone := "gone"
 		for _, topic := range []*metadata.Topic{written, fresh} {
-			w.MustApply(&metadata.UpdateTopic{Name: topic.Name, UID: topic.UID, Nonce: metadata.Nonce{9}, ExpectVersion: w.Topic(topic.UID).MetaVersion, Policy: &gone})
+			w.MustApply(&metadata.UpdateTopic{
+				Name: topic.Name, UID: topic.UID, Nonce: metadata.Nonce{9},
+				ExpectVersion: w.Topic(topic.UID).MetaVersion, Policy: &gone,
+			})
 		}
 		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonSize); err != nil {
 			t.Fatal(err)
@@ -531,7 +545,9 @@ func TestBlockedStatusRefreshesWithoutWrites(t *testing.T) {
 		topic := w.AddTopic("t")
 		bind := func(policy string) {
 			nonce, _ := w.NewNonce()
-			w.MustApply(&metadata.UpdateTopic{Name: "t", UID: topic.UID, Nonce: nonce, ExpectVersion: w.Topic(topic.UID).MetaVersion, Policy: &policy})
+			w.MustApply(&metadata.UpdateTopic{
+				Name: "t", UID: topic.UID, Nonce: nonce, ExpectVersion: w.Topic(topic.UID).MetaVersion, Policy: &policy,
+			})
 		}
 		id := topic.Owners()[0].ID
 		bind("gone")
@@ -575,7 +591,8 @@ func TestForcedSealRequiresDecommissionedBrokers(t *testing.T) {
 		synctest.Wait() // the seal has seen that both are offline
 		giveUp := func(why error) {
 			t.Helper()
-			if _, err := w.repair(c).Resolve(t.Context(), seg.ID, nil, true); !errors.Is(err, why) || w.Segment(seg.ID).State != metadata.SegmentOpen {
+			if _, err := w.repair(c).Resolve(t.Context(), seg.ID, nil, true); !errors.Is(err, why) ||
+				w.Segment(seg.ID).State != metadata.SegmentOpen {
 				t.Errorf("given up: %v, %s", err, w.Segment(seg.ID).State)
 			}
 		}
@@ -607,7 +624,8 @@ func TestForcedSealRequiresDecommissionedBrokers(t *testing.T) {
 			t.Errorf("the pass that waited for votes: %v", err)
 		}
 		if r := w.Topic(topic.UID).Owners()[0]; r.SealedEnd <= 10+1<<32 {
-			t.Errorf("the range goes on at %d: a reader of what was lost would skip what gets those offsets", r.SealedEnd)
+			t.Errorf("the range goes on at %d: a reader of what was lost would skip what gets those offsets",
+				r.SealedEnd)
 		}
 	})
 }
@@ -632,7 +650,8 @@ func TestBrokersDeclaredLostDoNotBlockSeals(t *testing.T) {
 		if err := c.sealSegment(t.Context(), seg.ID, replication.ReasonRestart); err != nil {
 			t.Fatal(err)
 		}
-		if end, _, digest := w.Segment(seg.ID).Remaining(); end != 10 || digest != 77 || w.Segment(seg.ID).Loss() == nil {
+		if end, _, digest := w.Segment(seg.ID).Remaining(); end != 10 || digest != 77 ||
+			w.Segment(seg.ID).Loss() == nil {
 			t.Errorf("closed at %d with digest %x: %+v", end, digest, w.Segment(seg.ID).Loss())
 		}
 	})

@@ -131,7 +131,8 @@ func TestFullDisksAreReportedAsFull(t *testing.T) {
 		r := w.Topic(topic.UID).Owners()[0].ID
 		w.all(func(b *fakecluster.Broker) { b.OpenErr = storage.ErrDiskFull })
 		for range 10 {
-			if _, err := c.ensureOpenLocally(t.Context(), r); !errors.Is(err, storage.ErrDiskFull) || errors.Is(err, storage.ErrUnavailable) {
+			if _, err := c.ensureOpenLocally(t.Context(), r); !errors.Is(err, storage.ErrDiskFull) ||
+				errors.Is(err, storage.ErrUnavailable) {
 				t.Fatal(err)
 			}
 			after(time.Second)
@@ -157,7 +158,8 @@ func TestBrokerWithFailedStorageIsExcluded(t *testing.T) {
 		c.spawn(c.reconcileLoop)
 		after(5 * time.Second)
 		r := w.Topic(quiet.ID.Range.Topic).Owners()[0]
-		if r.Open == nil || slices.Contains(r.Open.Replicas, brokerB) || w.Segment(quiet.ID).State != metadata.SegmentSealed {
+		if r.Open == nil || slices.Contains(r.Open.Replicas, brokerB) ||
+			w.Segment(quiet.ID).State != metadata.SegmentSealed {
 			t.Errorf("the range has %+v", r.Open)
 		}
 		if s := w.repair(c).CountUnderReplicated(false); s.Segments != 2 || s.Missing == 0 {
@@ -213,7 +215,8 @@ func TestSealCanceledAtAnyStepIsResumed(t *testing.T) {
 				c.spawn(c.reconcileLoop)
 				after(15 * time.Second)
 				if s := w.Segment(seg.ID); s.State == metadata.SegmentOpen && w.CountFences() > 0 {
-					t.Errorf("a pass for %s that ended at call %d leaves fenced replicas under an open record", why, ends+1)
+					t.Errorf("a pass for %s that ended at call %d leaves fenced replicas under an open record",
+						why, ends+1)
 				}
 			})
 		}
@@ -231,7 +234,10 @@ func TestDeletionWaitsQuietlyForOfflineBroker(t *testing.T) {
 		c.log = slog.New(slog.NewTextHandler(&log, nil))
 		topic := w.AddTopic("t")
 		w.AddSealed(topic, brokerA, brokerB, brokerC)
-		w.MustApply(&metadata.DeleteTopic{Name: topic.Name, UID: topic.UID, Nonce: metadata.Nonce{9}, ExpectVersion: w.Topic(topic.UID).MetaVersion, Time: 4})
+		w.MustApply(&metadata.DeleteTopic{
+			Name: topic.Name, UID: topic.UID, Nonce: metadata.Nonce{9}, ExpectVersion: w.Topic(topic.UID).MetaVersion,
+			Time: 4,
+		})
 		w.Do(func() { w.Brokers[brokerC].Unreachable = true })
 		c.spawn(c.reconcileLoop)
 		after(5*time.Minute - time.Second)

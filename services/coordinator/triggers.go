@@ -20,7 +20,9 @@ type sealInputs struct {
 	next func() (root.Policy, []storage.BrokerID, error)
 }
 
-// findSealReason returns why an open segment must be sealed, or "": it can no longer be served, or a new one would be placed better. A working segment stays open while the next one cannot be placed. The primary reports size, age and a lost quorum through RequestSeal.
+// findSealReason returns why an open segment must be sealed, or "": it can no longer be served, or
+// a new one would be placed better. A working segment stays open while the next one cannot be
+// placed. The primary reports size, age and a lost quorum through RequestSeal.
 func (s *sealInputs) findSealReason(seg *metadata.Segment) replication.Reason {
 	primary := s.brokers[seg.Primary()]
 	there, writable := placement.CountAvailable(seg.Replicas, s.brokers)
@@ -69,9 +71,13 @@ type history struct {
 	rolled map[storage.RangeID]time.Time            // last roll for a set that was too small
 }
 
-// observeBrokers updates the history. If an operator has activated a broker, the settle time and the roll interval are waived.
+// observeBrokers updates the history. If an operator has activated a broker, the settle time and
+// the roll interval are waived.
 func (h *history) observeBrokers(brokers []placement.Broker, now time.Time) {
-	fit, drains, activated, failed := 0, map[storage.BrokerID]bool{}, false, map[storage.BrokerID]time.Time{}
+	fit := 0
+	drains := map[storage.BrokerID]bool{}
+	activated := false
+	failed := map[storage.BrokerID]time.Time{}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, b := range brokers {
@@ -106,7 +112,8 @@ func (h *history) observeBrokers(brokers []placement.Broker, now time.Time) {
 	}
 }
 
-// shouldResize reports whether to roll a segment because its replica set does not match the policy and enough brokers are available.
+// shouldResize reports whether to roll a segment because its replica set does not match the policy
+// and enough brokers are available.
 func (h *history) shouldResize(seg *metadata.Segment, policy root.Policy, now time.Time) bool {
 	changed := int(seg.ReplicationFactor) != policy.ReplicationFactor || int(seg.Quorum) != policy.Quorum()
 	if seg.N() >= policy.ReplicationFactor && !changed {

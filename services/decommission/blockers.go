@@ -49,7 +49,8 @@ func (s *Service) findBlockers(b root.Broker) (out blockers) {
 	return out
 }
 
-// findOfflineHolders returns the offline brokers that share a sealed segment with broker id. It keeps those replicas until they return or are decommissioned.
+// findOfflineHolders returns the offline brokers that share a sealed segment with broker id. It
+// keeps those replicas until they return or are decommissioned.
 func (s *Service) findOfflineHolders(id storage.BrokerID, brokers []placement.Broker) (out []storage.BrokerID) {
 	for _, o := range brokers {
 		if o.ID == id || !o.Absent {
@@ -62,7 +63,9 @@ func (s *Service) findOfflineHolders(id storage.BrokerID, brokers []placement.Br
 				})
 			})
 		}
-		if slices.ContainsFunc(s.deps.ControlPlane.Vnodes(), func(v uint32) bool { return slices.ContainsFunc(s.deps.ControlPlane.CachedTopics(v), both) }) {
+		if slices.ContainsFunc(s.deps.ControlPlane.Vnodes(), func(v uint32) bool {
+			return slices.ContainsFunc(s.deps.ControlPlane.CachedTopics(v), both)
+		}) {
 			out = append(out, o.ID)
 		}
 	}
@@ -78,8 +81,11 @@ func (s *Service) replicationFactorOf(t *metadata.Topic) int {
 	return policy.ReplicationFactor
 }
 
-// countUnplaceable counts the segments, open or sealed, whose replica on a broker cannot move because too few other brokers are eligible.
-func countUnplaceable(id storage.BrokerID, topics []*metadata.Topic, brokers []placement.Broker, copies func(*metadata.Topic) int) (n int) {
+// countUnplaceable counts the segments, open or sealed, whose replica on a broker cannot move
+// because too few other brokers are eligible.
+func countUnplaceable(
+	id storage.BrokerID, topics []*metadata.Topic, brokers []placement.Broker, copies func(*metadata.Topic) int,
+) (n int) {
 	able := 0
 	for _, b := range brokers {
 		if b.ID != id && b.Fit() {

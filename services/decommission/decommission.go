@@ -1,6 +1,9 @@
-// Package decommission removes a decommissioning broker from the cluster once it holds no replica and is no longer a Raft voter, and reports what a drain or decommission is waiting for. The coordinator, repair and the control plane move the replicas and voters.
+// Package decommission removes a decommissioning broker from the cluster once it holds no replica
+// and is no longer a Raft voter, and reports what a drain or decommission is waiting for. The
+// coordinator, repair and the control plane move the replicas and voters.
 //
-// Every broker runs the service. It keeps no durable state. Removal is permanent, so it is confirmed with a linearizable read of all metadata shards.
+// Every broker runs the service. It keeps no durable state. Removal is permanent, so it is
+// confirmed with a linearizable read of all metadata shards.
 package decommission
 
 import (
@@ -90,7 +93,8 @@ func (s *Service) tryRemove(ctx context.Context, b root.Broker) string {
 	return ""
 }
 
-// canRemove confirms with a linearizable read that a broker holds no replica. The cache may be stale, and removal is permanent.
+// canRemove confirms with a linearizable read that a broker holds no replica. The cache may be
+// stale, and removal is permanent.
 func (s *Service) canRemove(ctx context.Context, id storage.BrokerID) bool {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
@@ -101,14 +105,18 @@ func (s *Service) canRemove(ctx context.Context, id storage.BrokerID) bool {
 	return err == nil
 }
 
-// checkNoReplicas says what prevents the removal of a broker: metadata that cannot be read, or a replica on the broker.
-func checkNoReplicas(ctx context.Context, id storage.BrokerID, readAll func(context.Context) (*metadata.Catalog, error)) error {
+// checkNoReplicas says what prevents the removal of a broker: metadata that cannot be read, or a
+// replica on the broker.
+func checkNoReplicas(
+	ctx context.Context, id storage.BrokerID, readAll func(context.Context) (*metadata.Catalog, error),
+) error {
 	all, err := readAll(ctx)
 	if err != nil {
 		return err
 	}
 	if open, closed := countReplicas(id, slices.Collect(all.Topics())); open+closed > 0 {
-		return fmt.Errorf("the broker still holds %d open and %d sealed segments: %w", open, closed, storage.ErrConflict)
+		return fmt.Errorf("the broker still holds %d open and %d sealed segments: %w",
+			open, closed, storage.ErrConflict)
 	}
 	return nil
 }

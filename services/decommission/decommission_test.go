@@ -18,10 +18,14 @@ func viewAfter(t *testing.T, on []storage.BrokerID, more ...metadata.Command) *m
 	m := metadata.New(storage.CurrentLevel)
 	uid := storage.TopicUID{1}
 	commands := []metadata.Command{
-		&metadata.InitVnode{Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}}},
+		&metadata.InitVnode{
+			Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
+		},
 		&metadata.CreateTopic{Nonce: metadata.Nonce{1}, UID: uid, Name: "t", InitialRanges: 1, Time: 1},
-		&metadata.OpenSegment{TopicName: "t", Topic: uid, Range: storage.RangeID{Topic: uid}, Nonce: metadata.Nonce{2}, Replicas: on, Quorum: 2, ReplicationFactor: 3,
-			PrimaryBoot: 1, Header: []byte("h"), Time: 1},
+		&metadata.OpenSegment{
+			TopicName: "t", Topic: uid, Range: storage.RangeID{Topic: uid}, Nonce: metadata.Nonce{2}, Replicas: on,
+			Quorum: 2, ReplicationFactor: 3, PrimaryBoot: 1, Header: []byte("h"), Time: 1,
+		},
 	}
 	for _, c := range append(commands, more...) {
 		b, err := metadata.Encode(c)
@@ -58,8 +62,9 @@ func TestUnplaceableReplicasAreReported(t *testing.T) {
 	const leaver = 0xc
 	uid := storage.TopicUID{1}
 	topic := viewAfter(t, []storage.BrokerID{0xa, 0xb, leaver}, &metadata.SealSegment{
-		TopicName: "t", Topic: uid, Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 1000, Digest: 7,
-		Votes: []storage.BrokerID{0xa, 0xb}, Time: 2, Reason: metadata.SealSize,
+		TopicName: "t", Topic: uid, Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}},
+		Nonce: metadata.Nonce{3}, End: 10, DataBytes: 1000, Digest: 7, Votes: []storage.BrokerID{0xa, 0xb}, Time: 2,
+		Reason: metadata.SealSize,
 	}).TopicByUID(uid)
 	brokers := []placement.Broker{{ID: 0xa}, {ID: 0xb}, {ID: leaver, Draining: true}}
 	for _, c := range []struct {
@@ -73,7 +78,8 @@ func TestUnplaceableReplicasAreReported(t *testing.T) {
 		{"another broker", []placement.Broker{{ID: 0xd}}, 3, 0},
 		{"another that is away", []placement.Broker{{ID: 0xd, Absent: true}}, 3, 1},
 	} {
-		got := countUnplaceable(leaver, []*metadata.Topic{topic}, append(brokers, c.more...), func(*metadata.Topic) int { return c.copies })
+		got := countUnplaceable(leaver, []*metadata.Topic{topic}, append(brokers, c.more...),
+			func(*metadata.Topic) int { return c.copies })
 		if got != c.want {
 			t.Errorf("%s: %d segments have no other place, want %d", c.what, got, c.want)
 		}
@@ -86,7 +92,10 @@ func TestBlockersAreReportedUntilRemoval(t *testing.T) {
 		waits blockers
 		told  int
 	}{
-		{root.BrokerActive, blockers{}, 0}, {root.BrokerDraining, blockers{}, 0}, {root.BrokerDecommissioning, blockers{}, 1}, {root.BrokerDecommissioning, blockers{open: 1, raftGroups: 1}, 2},
+		{root.BrokerActive, blockers{}, 0},
+		{root.BrokerDraining, blockers{}, 0},
+		{root.BrokerDecommissioning, blockers{}, 1},
+		{root.BrokerDecommissioning, blockers{open: 1, raftGroups: 1}, 2},
 	} {
 		if got := c.waits.format(c.state); len(got) != c.told {
 			t.Errorf("a broker that is %s and waits for %+v: %q", c.state, c.waits, got)

@@ -97,7 +97,8 @@ func (s *Service) readEnd(ctx context.Context, r *metadata.Range) (storage.End, 
 	return end, s.asBlockedError(r, err)
 }
 
-// checkEnd returns BEYOND_END if position p of f is past its range's end. seen may come from the cache or a deposed primary, so the end is reread before the position is rejected.
+// checkEnd returns BEYOND_END if position p of f is past its range's end. seen may come from the
+// cache or a deposed primary, so the end is reread before the position is rejected.
 func (s *Service) checkEnd(
 	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, seen storage.End,
 ) error {
@@ -134,7 +135,12 @@ func badCursor(err error) error {
 		if tokenErr != nil {
 			return tokenErr
 		}
-		return &rpc.Error{Reason: v1.Reason_BEYOND_END, Text: "fetch", Cause: err, Metadata: map[string]string{"nearest_cursor": near}}
+		return &rpc.Error{
+			Reason:   v1.Reason_BEYOND_END,
+			Text:     "fetch",
+			Cause:    err,
+			Metadata: map[string]string{"nearest_cursor": near},
+		}
 	case errors.Is(err, frontier.ErrUnknownRange):
 		return &rpc.Error{Reason: v1.Reason_UNKNOWN_RANGE, Text: "fetch", Cause: err}
 	case errors.Is(err, storage.ErrTooLarge):

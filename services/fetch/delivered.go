@@ -13,12 +13,15 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// advanceByDelivered advances a cursor by the records delivered from the page that follows it. That page has only ranges of the cursor, so a slice identifies its range even after a later split. A batch's slice may be narrower than its range's.
+// advanceByDelivered advances a cursor by the records delivered from the page that follows it. That
+// page has only ranges of the cursor, so a slice identifies its range even after a later split. A
+// batch's slice may be narrower than its range's.
 func advanceByDelivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
 	if len(had) > frontier.MaxPositions {
 		return fmt.Errorf("%d ranges were delivered from: %w", len(had), frontier.ErrMalformed)
 	}
-	gone := slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return t.Range(p.Range) == nil }) // a range lost in a restore is reported at any offset
+	// A range lost in a restore is reported at any offset.
+	gone := slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return t.Range(p.Range) == nil })
 	for _, d := range had {
 		key := d.GetSlice()
 		named := storage.Slice{Prefix: key.GetPrefix(), Depth: uint8(min(key.GetDepth(), math.MaxUint8))}
@@ -43,8 +46,12 @@ func advanceByDelivered(t *metadata.Topic, f *frontier.Frontier, had []*v1.Deliv
 	return f.Fit(metadata.Lineage{Topic: t})
 }
 
-// applyDelivered is advanceByDelivered for a cursor that is returned to the client. An offset past the end would skip later records. The check has a timeout, so that an unavailable range cannot prevent saving a position.
-func (s *Service) applyDelivered(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered) error {
+// applyDelivered is advanceByDelivered for a cursor that is returned to the client. An offset past
+// the end would skip later records. The check has a timeout, so that an unavailable range cannot
+// prevent saving a position.
+func (s *Service) applyDelivered(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, had []*v1.Delivered,
+) error {
 	if err := advanceByDelivered(t, f, had); err != nil {
 		return badCursor(err)
 	}

@@ -1,6 +1,8 @@
-// Package fetch is the public FetchService of a broker: it reads committed records by cursor, fairly over a topic's ranges, and waits for more.
+// Package fetch is the public FetchService of a broker: it reads committed records by cursor,
+// fairly over a topic's ranges, and waits for more.
 //
-// A Service holds no state between calls; a stream lives as long as its call. It starts no goroutine. Cursors are checked, never trusted.
+// A Service holds no state between calls; a stream lives as long as its call. It starts no
+// goroutine. Cursors are checked, never trusted.
 package fetch
 
 import (
@@ -30,9 +32,11 @@ const (
 	maxWait   = time.Minute
 	// grace is how long a fetch may exceed its wait before it fails.
 	grace = 10 * time.Second
-	// blockedGrace is the minimum wait for a blocked range, such as one between segments, if the page is empty.
+	// blockedGrace is the minimum wait for a blocked range, such as one between segments, if the
+	// page is empty.
 	blockedGrace = 2 * time.Second
-	// applyGrace is how long a non-empty page waits for committed records that are not readable yet.
+	// applyGrace is how long a non-empty page waits for committed records that are not readable
+	// yet.
 	applyGrace = 100 * time.Millisecond
 	// unresponsiveAfter is how long a broker may take to fail before it counts as unresponsive.
 	unresponsiveAfter = 500 * time.Millisecond
@@ -50,13 +54,16 @@ type Topics interface {
 	// CheckContact fails if this broker has lost contact with the metadata leader of a topic.
 	CheckContact(name string) error
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
-	// Changed returns a channel that is signaled after each change of the topic's metadata, until done is called.
+	// Changed returns a channel that is signaled after each change of the topic's metadata, until
+	// done is called.
 	Changed(uid storage.TopicUID) (changed <-chan struct{}, done func())
 }
 
 // Replicas reads segments from any broker or from object storage.
 type Replicas interface {
-	Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error)
+	Read(
+		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
+	) ([]reader.Batch, storage.End, error)
 	Committed(ctx context.Context, seg *metadata.Segment) (storage.End, error)
 	// Latest is Committed, confirmed by a quorum after the call began.
 	Latest(ctx context.Context, seg *metadata.Segment) (storage.End, error)
@@ -71,7 +78,8 @@ type Deps struct {
 	Self     storage.BrokerID
 	Topics   Topics
 	Replicas Replicas
-	// API returns a broker's base URL, or "", and Servers those of all brokers. If nil, responses do not mention other brokers.
+	// API returns a broker's base URL, or "", and Servers those of all brokers. If nil, responses
+	// do not mention other brokers.
 	API     func(storage.BrokerID) string
 	Servers func() []string
 	// Blocked returns the reason why a range is blocked, or "".
@@ -79,9 +87,11 @@ type Deps struct {
 	// Closing is closed when the broker drains: waits and streams end.
 	Closing <-chan struct{}
 	Now     func() time.Time
-	// Observe, if not nil, is called for each page or failed fetch. For pages with records, took excludes the long-poll wait.
+	// Observe, if not nil, is called for each page or failed fetch. For pages with records, took
+	// excludes the long-poll wait.
 	Observe func(topic storage.TopicUID, records, bytes int, took time.Duration, err error)
-	// Trace, if not nil, is called with the first batch of each page that has one. It must not keep the batch.
+	// Trace, if not nil, is called with the first batch of each page that has one. It must not keep
+	// the batch.
 	Trace func(topic storage.TopicUID, b []byte, began time.Time)
 }
 
@@ -113,7 +123,9 @@ func parseLimit(name string, v int32, def, most int) (int, error) {
 	case v == 0:
 		return def, nil
 	case v < 0 || int(v) > most:
-		return 0, rpc.Fail(v1.Reason_INVALID_ARGUMENT, map[string]string{"limit": name, "limit_value": fmt.Sprint(most)}, "%s %d: want 1 to %d, or 0 for %d", name, v, most, def)
+		return 0, rpc.Fail(v1.Reason_INVALID_ARGUMENT,
+			map[string]string{"limit": name, "limit_value": fmt.Sprint(most)}, "%s %d: want 1 to %d, or 0 for %d",
+			name, v, most, def)
 	}
 	return int(v), nil
 }
@@ -130,7 +142,8 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 		return r, err
 	}
 	if _, known := v1.Encoding_name[int32(req.GetEncoding())]; !known {
-		return r, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "encoding %d is not one of TEXT, JSON, DATA, RAW", req.GetEncoding())
+		return r, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "encoding %d is not one of TEXT, JSON, DATA, RAW",
+			req.GetEncoding())
 	}
 	r.wait, r.encoding = time.Duration(wait)*time.Millisecond, resolveEncoding(ctx, req.GetEncoding())
 	r.failOnGap, r.wantTail = req.GetFailOnGap(), req.GetWantAtTail()
@@ -162,8 +175,11 @@ func (s *Service) Fetch(ctx context.Context, req *v1.FetchRequest) (*v1.FetchRes
 	return s.fetchPage(ctx, t, &f, r)
 }
 
-// fetchPage reads a page and advances f on success. It reports failures other than cancellation to Observe.
-func (s *Service) fetchPage(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request) (*v1.FetchResponse, error) {
+// fetchPage reads a page and advances f on success. It reports failures other than cancellation to
+// Observe.
+func (s *Service) fetchPage(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request,
+) (*v1.FetchResponse, error) {
 	began := time.Now()
 	var page *v1.FetchResponse
 	_, err := s.confirmFailure(ctx, t, func(t *metadata.Topic) (err error) {
@@ -180,14 +196,18 @@ func (s *Service) fetchPage(ctx context.Context, t *metadata.Topic, f *frontier.
 	return page, err
 }
 
-// readPage long-polls until there is a page, the wait expires, or it fails. It returns within the wait plus grace.
-func (s *Service) readPage(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request) (*v1.FetchResponse, error) {
+// readPage long-polls until there is a page, the wait expires, or it fails. It returns within the
+// wait plus grace.
+func (s *Service) readPage(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request,
+) (*v1.FetchResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, r.wait+grace)
 	defer cancel()
 	waiting, over := time.NewTimer(r.wait), time.Now().Add(r.wait)
 	defer waiting.Stop()
 	patient := false // a range is blocked, and its grace has begun
-	// A long poll skips remote ranges that recently had no new data, because their watches will wake it.
+	// A long poll skips remote ranges that recently had no new data, because their watches will
+	// wake it.
 	for waited := r.wait >= pollInterval; ; {
 		// Watch before reading: what arrives in between wakes the wait.
 		w, t, err := s.watchLatest(t, f, r.wait > 0 || patient)
@@ -256,10 +276,13 @@ func (r *request) endOffset(t *metadata.Topic, p frontier.Position) storage.Offs
 
 // reachedEnd reports whether f has reached the request's end.
 func (r *request) reachedEnd(t *metadata.Topic, f *frontier.Frontier) bool {
-	return r.end != nil && !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool { return p.Offset < r.endOffset(t, p) })
+	return r.end != nil && !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool {
+		return p.Offset < r.endOffset(t, p)
+	})
 }
 
-// awaitApplied briefly waits for committed records to become readable and adds them, so that the page includes writes acknowledged before the fetch.
+// awaitApplied briefly waits for committed records to become readable and adds them, so that the
+// page includes writes acknowledged before the fetch.
 func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) error {
 	var w watches
 	s.watchSegments(&w, t, f)
@@ -282,7 +305,9 @@ func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *fronti
 }
 
 // waitForChange blocks until there may be new data (true) or the wait is over (false).
-func (s *Service) waitForChange(ctx context.Context, part *Part, w watches, waiting *time.Timer, again time.Duration) (bool, error) {
+func (s *Service) waitForChange(
+	ctx context.Context, part *Part, w watches, waiting *time.Timer, again time.Duration,
+) (bool, error) {
 	look := time.NewTimer(again)
 	defer look.Stop()
 	for {
@@ -308,7 +333,8 @@ func (s *Service) waitForChange(ctx context.Context, part *Part, w watches, wait
 	}
 }
 
-// allRangesNotify reports whether new records in any of f's ranges will wake the fetch, because this broker is the primary or has a watch there.
+// allRangesNotify reports whether new records in any of f's ranges will wake the fetch, because
+// this broker is the primary or has a watch there.
 func (s *Service) allRangesNotify(t *metadata.Topic, f *frontier.Frontier) bool {
 	return !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool {
 		r := t.Range(p.Range)
@@ -376,8 +402,11 @@ func (s *Service) finishPage(t *metadata.Topic, f *frontier.Frontier, b *pageBui
 	return b.out, nil
 }
 
-// emptyPage builds a response without records. It claims to be at the tail only after rereading the metadata and confirming each range's end with a quorum (INV-C13).
-func (s *Service) emptyPage(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) (*v1.FetchResponse, error) {
+// emptyPage builds a response without records. It claims to be at the tail only after rereading the
+// metadata and confirming each range's end with a quorum (INV-C13).
+func (s *Service) emptyPage(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder,
+) (*v1.FetchResponse, error) {
 	if b.req.wantTail && b.req.end != nil {
 		tail := b.req.reachedEnd(t, f)
 		b.out.AtTail = &tail
@@ -393,7 +422,8 @@ func (s *Service) emptyPage(ctx context.Context, t *metadata.Topic, f *frontier.
 	return s.finishPage(t, f, b)
 }
 
-// preferredServer returns the base URL of the broker that is primary for the most of f's ranges, or "" if none has more than this one.
+// preferredServer returns the base URL of the broker that is primary for the most of f's ranges, or
+// "" if none has more than this one.
 func (s *Service) preferredServer(t *metadata.Topic, f *frontier.Frontier) string {
 	if s.deps.API == nil {
 		return ""
@@ -458,20 +488,28 @@ func (s *Service) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.
 	return out, nil
 }
 
-// Subscribe streams pages, and heartbeats while there is nothing. It ends with an error that says why; the last cursor resumes it.
-func (s *Service) Subscribe(ctx context.Context, req *v1.SubscribeRequest, stream malachiv1connect.FetchServiceSubscribeServerStream) error {
+// Subscribe streams pages, and heartbeats while there is nothing. It ends with an error that says
+// why; the last cursor resumes it.
+func (s *Service) Subscribe(
+	ctx context.Context, req *v1.SubscribeRequest, stream malachiv1connect.FetchServiceSubscribeServerStream,
+) error {
 	r, err := s.parseRequest(ctx, &v1.FetchRequest{
-		Encoding: req.GetEncoding(), MaxRecords: req.GetMaxRecords(), MaxBytes: req.GetMaxBytes(), FailOnGap: req.GetFailOnGap(),
+		Encoding:   req.GetEncoding(),
+		MaxRecords: req.GetMaxRecords(),
+		MaxBytes:   req.GetMaxBytes(),
+		FailOnGap:  req.GetFailOnGap(),
 	})
 	if err != nil {
 		return err
 	}
-	beat, err := parseLimit("heartbeat_ms", req.GetHeartbeatMs(), int(defaultHeartbeat/time.Millisecond), int(maxWait/time.Millisecond))
+	beat, err := parseLimit("heartbeat_ms", req.GetHeartbeatMs(), int(defaultHeartbeat/time.Millisecond),
+		int(maxWait/time.Millisecond))
 	if err != nil {
 		return err
 	}
 	if r.wait = time.Duration(beat) * time.Millisecond; r.wait < minHeartbeat {
-		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "heartbeat_ms %d: want at least %d", beat, minHeartbeat/time.Millisecond)
+		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "heartbeat_ms %d: want at least %d",
+			beat, minHeartbeat/time.Millisecond)
 	}
 	t, f, err := s.resolveStart(ctx, req.GetTopic(), req.GetCursor(), req.GetStart())
 	if err != nil {

@@ -90,7 +90,9 @@ func (f *fakes) Watch(_ *metadata.Segment, _ storage.End, c chan<- struct{}) fun
 	return func() {}
 }
 func (f *fakes) Grown(*metadata.Segment, storage.Offset) bool { return !f.quiet }
-func (f *fakes) Read(_ context.Context, seg *metadata.Segment, from storage.Offset, _ int, _ func(int) []byte) (out []reader.Batch, limit storage.End, err error) {
+func (f *fakes) Read(
+	_ context.Context, seg *metadata.Segment, from storage.Offset, _ int, _ func(int) []byte,
+) (out []reader.Batch, limit storage.End, err error) {
 	f.reads++
 	if limit = seg.End; seg.State == metadata.SegmentOpen {
 		limit, err = f.committed, f.broken
@@ -118,11 +120,16 @@ func (f *fakes) Read(_ context.Context, seg *metadata.Segment, from storage.Offs
 func newFakes(t *testing.T) *fakes {
 	t.Helper()
 	f := &fakes{machine: metadata.New(storage.CurrentLevel)}
-	f.apply(t, &metadata.InitVnode{Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}}})
-	f.apply(t, &metadata.CreateTopic{Nonce: metadata.Nonce{1}, UID: storage.TopicUID{1}, Name: "t", InitialRanges: 1, Time: 1})
+	f.apply(t, &metadata.InitVnode{
+		Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
+	})
+	f.apply(t, &metadata.CreateTopic{
+		Nonce: metadata.Nonce{1}, UID: storage.TopicUID{1}, Name: "t", InitialRanges: 1, Time: 1,
+	})
 	f.apply(t, &metadata.OpenSegment{
-		TopicName: "t", Topic: storage.TopicUID{1}, Range: storage.RangeID{Topic: storage.TopicUID{1}}, Nonce: metadata.Nonce{2},
-		Replicas: []storage.BrokerID{1}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 1,
+		TopicName: "t", Topic: storage.TopicUID{1}, Range: storage.RangeID{Topic: storage.TopicUID{1}},
+		Nonce: metadata.Nonce{2}, Replicas: []storage.BrokerID{1}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
+		Header: []byte("h"), Time: 1,
 	})
 	return f
 }
@@ -158,7 +165,9 @@ func (f *fakes) addBatch(t *testing.T, b *batch.Builder, base storage.Offset) {
 }
 
 func (f *fakes) service() *Service {
-	return New(Deps{Topics: f, Replicas: f, Blocked: func(storage.RangeID) string { return "votes" }, Closing: make(chan struct{})})
+	return New(Deps{
+		Topics: f, Replicas: f, Blocked: func(storage.RangeID) string { return "votes" }, Closing: make(chan struct{}),
+	})
 }
 
 func reasonOf(err error) v1.Reason {
@@ -166,7 +175,8 @@ func reasonOf(err error) v1.Reason {
 	return d.GetReason()
 }
 
-// TestBlockedRangeIsAnError: what can't be read now is UNAVAILABLE within the deadline, never an empty page and never a hang.
+// TestBlockedRangeIsAnError: what can't be read now is UNAVAILABLE within the deadline, never an
+// empty page and never a hang.
 func TestBlockedRangeIsAnError(t *testing.T) {
 	inv.Covers(t, "INV-C1", "INV-C10")
 	for _, wait := range []int32{0, 500, 60_000} {
@@ -188,7 +198,9 @@ func TestBlockedRangeIsAnError(t *testing.T) {
 // powerless has a broker 2 whose machine is off: a call to it takes a second.
 type powerless struct{ *fakes }
 
-func (f powerless) Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, most int, alloc func(int) []byte) ([]reader.Batch, storage.End, error) {
+func (f powerless) Read(
+	ctx context.Context, seg *metadata.Segment, from storage.Offset, most int, alloc func(int) []byte,
+) ([]reader.Batch, storage.End, error) {
 	if seg.Primary() != 2 {
 		return f.fakes.Read(ctx, seg, from, most, alloc)
 	}
@@ -204,16 +216,21 @@ func TestOneBrokerIsWaitedForOnce(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	synctest.Test(t, func(t *testing.T) {
 		f := &fakes{machine: metadata.New(storage.CurrentLevel)}
-		f.apply(t, &metadata.InitVnode{Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}}})
-		f.apply(t, &metadata.CreateTopic{Nonce: metadata.Nonce{1}, UID: storage.TopicUID{1}, Name: "t", InitialRanges: 16, Time: 1})
+		f.apply(t, &metadata.InitVnode{
+			Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
+		})
+		f.apply(t, &metadata.CreateTopic{
+			Nonce: metadata.Nonce{1}, UID: storage.TopicUID{1}, Name: "t", InitialRanges: 16, Time: 1,
+		})
 		for i, r := range f.topic.Owners() {
 			primary := storage.BrokerID(2)
 			if i == 15 {
 				primary = 1
 			}
 			f.apply(t, &metadata.OpenSegment{
-				TopicName: "t", Topic: storage.TopicUID{1}, Range: r.ID, Nonce: metadata.Nonce{2, byte(i)}, Replicas: []storage.BrokerID{primary}, Quorum: 1,
-				ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 1,
+				TopicName: "t", Topic: storage.TopicUID{1}, Range: r.ID, Nonce: metadata.Nonce{2, byte(i)},
+				Replicas: []storage.BrokerID{primary}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
+				Header: []byte("h"), Time: 1,
 			})
 		}
 		f.add(t, 3)
@@ -269,7 +286,9 @@ func TestMissingObjectIsFinalError(t *testing.T) {
 				return nil
 			}
 		}, v1.Reason_RANGE_BLOCKED},
-		"a copy is away": {func(_ *testing.T, f *fakes) { f.readErr = errors.Join(storage.ErrUnavailable, f.readErr) }, v1.Reason_RANGE_BLOCKED},
+		"a copy is away": {func(_ *testing.T, f *fakes) {
+			f.readErr = errors.Join(storage.ErrUnavailable, f.readErr)
+		}, v1.Reason_RANGE_BLOCKED},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			f := with(t, 1)
@@ -278,14 +297,16 @@ func TestMissingObjectIsFinalError(t *testing.T) {
 			if err == nil || reasonOf(err) != c.want {
 				t.Fatalf("%s: %v, want %v", name, err, c.want)
 			}
-			if told := strings.Contains(err.Error(), "the-key") && strings.Contains(err.Error(), "dir:/b"); c.want == v1.Reason_DATA_CORRUPT && !told {
+			if told := strings.Contains(err.Error(), "the-key") &&
+				strings.Contains(err.Error(), "dir:/b"); c.want == v1.Reason_DATA_CORRUPT && !told {
 				t.Errorf("%s: object and bucket are not named: %v", name, err)
 			}
 		})
 	}
 }
 
-// TestCommittedButNotWritten: a record that is committed and not yet in the file is waited for, not left out.
+// TestCommittedButNotWritten: a record that is committed and not yet in the file is waited for, not
+// left out.
 func TestCommittedButNotWritten(t *testing.T) {
 	inv.Covers(t, "INV-C8")
 	synctest.Test(t, func(t *testing.T) {
@@ -318,7 +339,8 @@ func TestCommittedButNotWritten(t *testing.T) {
 	})
 }
 
-// TestTailIsClaimedOnlyWhenKnown: not while metadata or the primary do not answer, and not where records follow.
+// TestTailIsClaimedOnlyWhenKnown: not while metadata or the primary do not answer, and not where
+// records follow.
 func TestTailIsClaimedOnlyWhenKnown(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakes(t)
@@ -332,11 +354,15 @@ func TestTailIsClaimedOnlyWhenKnown(t *testing.T) {
 		}
 		f.add(t, 1)
 		f.committed, f.written = 1, 1
-		if page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WantAtTail: true}); err != nil || page.AtTail != nil || len(page.GetRecords()) != 1 {
+		if page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WantAtTail: true}); err != nil ||
+			page.AtTail != nil || len(page.GetRecords()) != 1 {
 			t.Errorf("with a record: %v, %v", page, err)
 		}
 		f.broken = storage.ErrStaleRoute
-		if _, err := s.GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t", Start: &v1.StartPosition{At: &v1.StartPosition_Latest{Latest: true}}}); reasonOf(err) != v1.Reason_RANGE_BLOCKED {
+		if _, err := s.GetCursor(t.Context(),
+			&v1.GetCursorRequest{
+				Topic: "t", Start: &v1.StartPosition{At: &v1.StartPosition_Latest{Latest: true}},
+			}); reasonOf(err) != v1.Reason_RANGE_BLOCKED {
 			t.Errorf("latest without the primary's answer: %v", err)
 		}
 	})
@@ -345,19 +371,25 @@ func TestTailIsClaimedOnlyWhenKnown(t *testing.T) {
 func TestCursorWorksOnBrokerBehindSplit(t *testing.T) {
 	f := newFakes(t)
 	before := f.topic
-	f.apply(t, &metadata.ReplaceRanges{TopicName: "t", Topic: only.Range.Topic, Ranges: []storage.RangeID{only.Range}, Seals: []*metadata.SealSegment{{
-		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSplit}}})
+	f.apply(t, &metadata.ReplaceRanges{
+		TopicName: "t", Topic: only.Range.Topic, Ranges: []storage.RangeID{only.Range}, Seals: []*metadata.SealSegment{{
+			TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3},
+			Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSplit}},
+	})
 	after := f.topic
 	cursor, err := f.service().GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t"})
 	if err != nil {
 		t.Fatal(err)
 	}
 	f.topic, f.fresh = before, after
-	if _, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor.GetCursor(), End: cursor.GetCursor()}); err != nil {
+	if _, err := f.service().Fetch(t.Context(), &v1.FetchRequest{
+		Topic: "t", Cursor: cursor.GetCursor(), End: cursor.GetCursor(),
+	}); err != nil {
 		t.Error(err)
 	}
 	f.topic, f.fresh = before, before
-	if _, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor.GetCursor()}); reasonOf(err) != v1.Reason_UNKNOWN_RANGE {
+	if _, err := f.service().Fetch(t.Context(),
+		&v1.FetchRequest{Topic: "t", Cursor: cursor.GetCursor()}); reasonOf(err) != v1.Reason_UNKNOWN_RANGE {
 		t.Errorf("of ranges that the topic does not have: %v", err)
 	}
 }
@@ -367,7 +399,10 @@ func TestLatestUsesCurrentMetadata(t *testing.T) {
 	f := newFakes(t)
 	f.fresh = f.topic
 	behind := newFakes(t)
-	behind.apply(t, &metadata.SealSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 2, DataBytes: 50, Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize})
+	behind.apply(t, &metadata.SealSegment{
+		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 2, DataBytes: 50,
+		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+	})
 	f.topic, f.committed = behind.topic, 9
 	at := &v1.StartPosition{At: &v1.StartPosition_Latest{Latest: true}}
 	place, err := f.service().GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t", Start: at})
@@ -386,12 +421,16 @@ func TestTimeSeekStopsAtCommittedEnd(t *testing.T) {
 	f.add(t, 3)
 	f.committed, f.written, f.timeAt = 3, 6, 6
 	s := f.service()
-	page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Start: &v1.StartPosition{At: &v1.StartPosition_Time{Time: timestamppb.New(time.Now().Add(-time.Second))}}})
+	page, err := s.Fetch(t.Context(), &v1.FetchRequest{
+		Topic: "t",
+		Start: &v1.StartPosition{At: &v1.StartPosition_Time{Time: timestamppb.New(time.Now().Add(-time.Second))}},
+	})
 	if err != nil || len(page.GetRecords()) != 0 {
 		t.Fatal(page, err)
 	}
 	f.committed = 6
-	if page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor()}); err != nil || len(page.GetRecords()) != 3 {
+	if page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor()}); err != nil ||
+		len(page.GetRecords()) != 3 {
 		t.Errorf("what was committed since: %v, %v", page, err)
 	}
 }
@@ -411,12 +450,14 @@ func TestBeyondEndNamesTheNearestCursor(t *testing.T) {
 	if !errors.As(err, &e) || e.Reason != v1.Reason_BEYOND_END || e.Metadata["nearest_cursor"] == "" {
 		t.Fatalf("beyond the end: %v", err)
 	}
-	if page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: e.Metadata["nearest_cursor"]}); err != nil || len(page.GetRecords()) != 0 {
+	if page, err := s.Fetch(t.Context(),
+		&v1.FetchRequest{Topic: "t", Cursor: e.Metadata["nearest_cursor"]}); err != nil || len(page.GetRecords()) != 0 {
 		t.Errorf("the nearest cursor: %v, %v", page, err)
 	}
 }
 
-// TestPagesCutBatches: pages smaller than a batch give each record once; RAW gives whole batches and says what to skip.
+// TestPagesCutBatches: pages smaller than a batch give each record once; RAW gives whole batches
+// and says what to skip.
 func TestPagesCutBatches(t *testing.T) {
 	inv.Covers(t, "INV-C9")
 	f := newFakes(t)
@@ -431,7 +472,9 @@ func TestPagesCutBatches(t *testing.T) {
 	ids := map[string]bool{}
 	cursor, next := "", 0
 	for next < 10 {
-		page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor, MaxRecords: 4, Encoding: v1.Encoding_TEXT})
+		page, err := s.Fetch(t.Context(), &v1.FetchRequest{
+			Topic: "t", Cursor: cursor, MaxRecords: 4, Encoding: v1.Encoding_TEXT,
+		})
 		if err != nil || len(page.GetRecords()) == 0 {
 			t.Fatal(page, err)
 		}
@@ -446,8 +489,11 @@ func TestPagesCutBatches(t *testing.T) {
 			next++
 		}
 		if next == 4 {
-			raw, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor(), Encoding: v1.Encoding_RAW})
-			if err != nil || len(raw.GetBatches()) != 2 || raw.GetBatches()[0].GetSkipRecords() != 4 || raw.GetBatches()[1].GetSkipRecords() != 0 {
+			raw, err := s.Fetch(t.Context(), &v1.FetchRequest{
+				Topic: "t", Cursor: page.GetCursor(), Encoding: v1.Encoding_RAW,
+			})
+			if err != nil || len(raw.GetBatches()) != 2 || raw.GetBatches()[0].GetSkipRecords() != 4 ||
+				raw.GetBatches()[1].GetSkipRecords() != 0 {
 				t.Fatalf("RAW from the middle of a batch: %v, %v", raw, err)
 			}
 		}
@@ -476,7 +522,8 @@ func TestWaitingReaderMakesNoCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFakes(t)
 		f.quiet = true
-		if page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 30_000}); err != nil || len(page.GetRecords()) != 0 {
+		if page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 30_000}); err != nil ||
+			len(page.GetRecords()) != 0 {
 			t.Fatalf("%v, %v", page, err)
 		}
 		if f.reads > 1 {
@@ -485,7 +532,8 @@ func TestWaitingReaderMakesNoCalls(t *testing.T) {
 		over := make(chan struct{})
 		go func() {
 			defer close(over)
-			if page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 30_000}); err != nil || len(page.GetRecords()) != 1 {
+			if page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 30_000}); err != nil ||
+				len(page.GetRecords()) != 1 {
 				t.Errorf("%v, %v", page, err)
 			}
 		}()
@@ -513,7 +561,9 @@ func TestJSONPagesAreBounded(t *testing.T) {
 	f.committed, f.written = records, records
 	cursor, pages := "", []int{}
 	for range records {
-		page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor, Encoding: v1.Encoding_JSON, MaxBytes: maxBytes})
+		page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{
+			Topic: "t", Cursor: cursor, Encoding: v1.Encoding_JSON, MaxBytes: maxBytes,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -573,16 +623,20 @@ func TestFetchStopsAtRequestedEnd(t *testing.T) {
 			t.Fatalf("%s: %v, %v", encoding, page, err)
 		}
 		f.broken = storage.ErrStaleRoute // no read is needed
-		page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor(), End: end.GetCursor(), WantAtTail: true, WaitMs: 60_000})
+		page, err = s.Fetch(t.Context(), &v1.FetchRequest{
+			Topic: "t", Cursor: page.GetCursor(), End: end.GetCursor(), WantAtTail: true, WaitMs: 60_000,
+		})
 		if err != nil || !page.GetAtTail() || len(page.GetRecords()) != 0 {
 			t.Errorf("%s, at the end: %v, %v", encoding, page, err)
 		}
 		f.broken = nil
-		if page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor()}); err != nil || len(page.GetRecords()) != 3 {
+		if page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor()}); err != nil ||
+			len(page.GetRecords()) != 3 {
 			t.Errorf("%s, behind it: %v, %v", encoding, page, err)
 		}
 	}
-	if _, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", End: "x"}); reasonOf(err) != v1.Reason_INVALID_CURSOR {
+	if _, err := s.Fetch(t.Context(),
+		&v1.FetchRequest{Topic: "t", End: "x"}); reasonOf(err) != v1.Reason_INVALID_CURSOR {
 		t.Errorf("an end that is no cursor: %v", err)
 	}
 }

@@ -25,9 +25,14 @@ func TestLossIsReportedOnce(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 4)
 	f.written = 4
-	f.apply(t, &metadata.SealSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 500, Digest: 1,
-		Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize})
-	f.apply(t, &metadata.ResolveSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{4}, LostFrom: 4, DataBytes: 200, Digest: 2, Time: 3})
+	f.apply(t, &metadata.SealSegment{
+		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 500,
+		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+	})
+	f.apply(t, &metadata.ResolveSegment{
+		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{4}, LostFrom: 4, DataBytes: 200,
+		Digest: 2, Time: 3,
+	})
 	s := f.service()
 	page, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t"})
 	if err != nil || len(page.GetRecords()) != 4 || len(page.GetGaps()) != 1 {
@@ -45,7 +50,9 @@ func TestLossIsReportedOnce(t *testing.T) {
 		t.Fatalf("%v, %v", first, err)
 	}
 	for range 2 {
-		if _, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: first.GetCursor(), FailOnGap: true}); reasonOf(err) != v1.Reason_DATA_LOST {
+		if _, err := s.Fetch(t.Context(), &v1.FetchRequest{
+			Topic: "t", Cursor: first.GetCursor(), FailOnGap: true,
+		}); reasonOf(err) != v1.Reason_DATA_LOST {
 			t.Errorf("fail_on_gap: %v", err)
 		}
 	}
@@ -72,7 +79,8 @@ func TestLostBatchesAreOneGap(t *testing.T) {
 		if err != nil || len(page.GetRecords())+len(page.GetBatches()) == 0 || len(page.GetGaps()) != 1 {
 			t.Fatalf("%v, %v", page, err)
 		}
-		if e == v1.Encoding_DATA && len(page.GetRecords()) != 5 || e == v1.Encoding_RAW && len(page.GetBatches()) != len(f.batches)-2 {
+		if e == v1.Encoding_DATA && len(page.GetRecords()) != 5 ||
+			e == v1.Encoding_RAW && len(page.GetBatches()) != len(f.batches)-2 {
 			t.Errorf("%d records, %d batches", len(page.GetRecords()), len(page.GetBatches()))
 		}
 		if g := page.GetGaps()[0]; g.GetKind() != v1.Gap_LOST || g.GetOffsets() != 5 {
@@ -87,7 +95,9 @@ func TestLostBatchesAreOneGap(t *testing.T) {
 	if err != nil || len(first.GetRecords()) != 4 || len(first.GetGaps()) != 0 {
 		t.Fatalf("%v, %v", first, err)
 	}
-	if _, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: first.GetCursor(), FailOnGap: true}); reasonOf(err) != v1.Reason_DATA_LOST {
+	if _, err := s.Fetch(t.Context(), &v1.FetchRequest{
+		Topic: "t", Cursor: first.GetCursor(), FailOnGap: true,
+	}); reasonOf(err) != v1.Reason_DATA_LOST {
 		t.Errorf("fail_on_gap: %v", err)
 	}
 }
@@ -100,10 +110,17 @@ func TestLossIsSkippedBeforeRepair(t *testing.T) {
 	f.add(t, 3)
 	f.batches = slices.Delete(f.batches, 1, 2)
 	f.written = 10
-	f.apply(t, &metadata.SealSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 5000, Digest: 1,
-		Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize})
-	f.apply(t, &metadata.ResolveSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{4}, LostFrom: 10, DataBytes: 5000, Digest: 2, Time: 3,
-		Places: []metadata.LostPlace{{Pos: 400, Bytes: 200, Base: 4, Records: 1}, {Pos: 600, Bytes: 200, Base: 5, Records: 2}}})
+	f.apply(t, &metadata.SealSegment{
+		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 10, DataBytes: 5000,
+		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+	})
+	f.apply(t, &metadata.ResolveSegment{
+		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{4}, LostFrom: 10, DataBytes: 5000,
+		Digest: 2, Time: 3,
+		Places: []metadata.LostPlace{
+			{Pos: 400, Bytes: 200, Base: 4, Records: 1}, {Pos: 600, Bytes: 200, Base: 5, Records: 2},
+		},
+	})
 	page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t"})
 	if err != nil || len(page.GetRecords()) != 7 || len(page.GetGaps()) != 1 || page.GetGaps()[0].GetOffsets() != 3 {
 		t.Errorf("%v, %v", page, err)
@@ -114,8 +131,10 @@ func TestLossIsSkippedBeforeRepair(t *testing.T) {
 func TestUnknownLossHasNoCount(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
-	f.apply(t, &metadata.SealSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, Gone: []storage.BrokerID{1}, Time: 2,
-		Reason: metadata.SealOperator})
+	f.apply(t, &metadata.SealSegment{
+		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, Gone: []storage.BrokerID{1},
+		Time: 2, Reason: metadata.SealOperator,
+	})
 	page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t"})
 	if err != nil || len(page.GetGaps()) != 1 || page.GetGaps()[0].Offsets != nil {
 		t.Fatalf("%v, %v", page, err)
@@ -127,7 +146,9 @@ func TestTimeBeforeAllRecords(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 3)
 	f.written, f.committed, f.timeAt = 3, 3, 3
-	start := &v1.StartPosition{At: &v1.StartPosition_Time{Time: timestamppb.New(time.Date(1601, 1, 1, 0, 0, 0, 0, time.UTC))}}
+	start := &v1.StartPosition{
+		At: &v1.StartPosition_Time{Time: timestamppb.New(time.Date(1601, 1, 1, 0, 0, 0, 0, time.UTC))},
+	}
 	page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Start: start})
 	if err != nil || len(page.GetRecords()) != 3 {
 		t.Errorf("%v, %v", page, err)
@@ -138,10 +159,15 @@ func TestTimeBeforeAllRecords(t *testing.T) {
 func TestTimeSeekReportsLoss(t *testing.T) {
 	inv.Covers(t, "INV-C4")
 	f := newFakes(t)
-	f.apply(t, &metadata.SealSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 20, DataBytes: 5000, Digest: 1,
-		Votes: []storage.BrokerID{1}, Time: 100, Reason: metadata.SealSize})
+	f.apply(t, &metadata.SealSegment{
+		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 20, DataBytes: 5000,
+		Digest: 1, Votes: []storage.BrokerID{1}, Time: 100, Reason: metadata.SealSize,
+	})
 	begins := func(at int64) storage.Offset {
-		c, err := f.service().GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t", Start: &v1.StartPosition{At: &v1.StartPosition_Time{Time: &timestamppb.Timestamp{Nanos: int32(at)}}}})
+		c, err := f.service().GetCursor(t.Context(), &v1.GetCursorRequest{
+			Topic: "t",
+			Start: &v1.StartPosition{At: &v1.StartPosition_Time{Time: &timestamppb.Timestamp{Nanos: int32(at)}}},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -152,8 +178,11 @@ func TestTimeSeekReportsLoss(t *testing.T) {
 		return fr.Positions[0].Offset
 	}
 	resolve := func(nonce byte, from storage.Offset, places ...metadata.LostPlace) {
-		f.apply(t, &metadata.ResolveSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{nonce}, ExpectVersion: uint64(nonce - 4),
-			LostFrom: from, DataBytes: 4000 - uint64(nonce), Digest: 2, Time: 200, Places: places})
+		f.apply(t, &metadata.ResolveSegment{
+			TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{nonce},
+			ExpectVersion: uint64(nonce - 4), LostFrom: from, DataBytes: 4000 - uint64(nonce), Digest: 2, Time: 200,
+			Places: places,
+		})
 	}
 	resolve(4, 15, metadata.LostPlace{Pos: 400, Bytes: 200, Base: 4, Records: 2, Appended: 50})
 	for _, c := range []struct {
@@ -174,10 +203,14 @@ func TestTimeSeekReportsLoss(t *testing.T) {
 func TestEarliestStartReportsNoGap(t *testing.T) {
 	f := newFakes(t)
 	f.add(t, 4)
-	f.apply(t, &metadata.SealSegment{TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 4, DataBytes: 500, Digest: 1,
-		Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize})
-	f.apply(t, &metadata.OpenSegment{TopicName: "t", Topic: only.Range.Topic, Range: only.Range, Seq: 1, Base: 4, Nonce: metadata.Nonce{4}, Replicas: []storage.BrokerID{1},
-		Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 2})
+	f.apply(t, &metadata.SealSegment{
+		TopicName: "t", Topic: only.Range.Topic, Segment: only, Nonce: metadata.Nonce{3}, End: 4, DataBytes: 500,
+		Digest: 1, Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize,
+	})
+	f.apply(t, &metadata.OpenSegment{
+		TopicName: "t", Topic: only.Range.Topic, Range: only.Range, Seq: 1, Base: 4, Nonce: metadata.Nonce{4},
+		Replicas: []storage.BrokerID{1}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 2,
+	})
 	f.add(t, 2)
 	f.written, f.committed = 6, 6
 	s := f.service()
@@ -197,7 +230,9 @@ func TestEarliestStartReportsNoGap(t *testing.T) {
 			t.Errorf("%s: %v, %v", name, page, err)
 		}
 	}
-	if _, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: before.GetCursor(), FailOnGap: true}); reasonOf(err) != v1.Reason_DATA_TRIMMED {
+	if _, err := s.Fetch(t.Context(), &v1.FetchRequest{
+		Topic: "t", Cursor: before.GetCursor(), FailOnGap: true,
+	}); reasonOf(err) != v1.Reason_DATA_TRIMMED {
 		t.Errorf("from a cursor of before: %v", err)
 	}
 }

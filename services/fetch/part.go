@@ -13,7 +13,8 @@ import (
 
 // Part customizes a fetch for a consumer group member, which reads part of a topic.
 type Part struct {
-	// Wake is signaled when the assignment may have changed. If Changed then returns true, the long poll ends.
+	// Wake is signaled when the assignment may have changed. If Changed then returns true, the long
+	// poll ends.
 	Wake    <-chan struct{}
 	Changed func() bool
 	// Cursor encodes a frontier as the response's cursor.
@@ -25,7 +26,9 @@ type Part struct {
 }
 
 // Page returns a page of a part of a topic, from f on.
-func (s *Service) Page(ctx context.Context, t *metadata.Topic, f frontier.Frontier, req *v1.FetchRequest, part Part) (*v1.FetchResponse, error) {
+func (s *Service) Page(
+	ctx context.Context, t *metadata.Topic, f frontier.Frontier, req *v1.FetchRequest, part Part,
+) (*v1.FetchResponse, error) {
 	r, err := s.parseRequest(ctx, req)
 	if err != nil {
 		return nil, err
@@ -42,7 +45,9 @@ func (s *Service) ValidateRequest(ctx context.Context, req *v1.FetchRequest) err
 }
 
 // ResolveStart resolves a cursor, or else a start position, to a frontier.
-func (s *Service) ResolveStart(ctx context.Context, topic, cursor string, start *v1.StartPosition) (*metadata.Topic, frontier.Frontier, error) {
+func (s *Service) ResolveStart(
+	ctx context.Context, topic, cursor string, start *v1.StartPosition,
+) (*metadata.Topic, frontier.Frontier, error) {
 	return s.resolveStart(ctx, topic, cursor, start)
 }
 
@@ -103,7 +108,8 @@ func (s *Service) CheckOffsets(
 	return nil
 }
 
-// NextAppendTime returns the append time of the next record after f, or the zero time if there is none.
+// NextAppendTime returns the append time of the next record after f, or the zero time if there is
+// none.
 func (s *Service) NextAppendTime(ctx context.Context, t *metadata.Topic, f frontier.Frontier) (time.Time, error) {
 	part := Part{Uncounted: true, Cursor: func(at frontier.Frontier) (string, error) {
 		f = at

@@ -37,8 +37,11 @@ func codecOf(ctx context.Context) string {
 	return ""
 }
 
-// frontierAtStart resolves a start position. For the latest position, t must come from a linearizable read.
-func (s *Service) frontierAtStart(ctx context.Context, t *metadata.Topic, start *v1.StartPosition) (frontier.Frontier, error) {
+// frontierAtStart resolves a start position. For the latest position, t must come from a
+// linearizable read.
+func (s *Service) frontierAtStart(
+	ctx context.Context, t *metadata.Topic, start *v1.StartPosition,
+) (frontier.Frontier, error) {
 	f := metadata.Lineage{Topic: t}.Beginning()
 	var err error
 	switch at := start.GetTime(); {
@@ -47,7 +50,8 @@ func (s *Service) frontierAtStart(ctx context.Context, t *metadata.Topic, start 
 	case s.meansLatest(start):
 		f, err = s.latestFrontier(ctx, t)
 	case at != nil && at.GetSeconds() >= 0: // earlier times mean the oldest record, and may overflow storage.Time
-		for moved := true; moved && err == nil; moved = skipExpired(t, &f) { // continue in the children of ranges that ended earlier
+		for moved := true; moved && err == nil; moved = skipExpired(t, &f) {
+			// Continue in the children of ranges that ended earlier.
 			err = s.seekTime(ctx, t, &f, storage.Time(at.AsTime().UnixNano()))
 		}
 	}
@@ -65,7 +69,8 @@ func (s *Service) meansLatest(start *v1.StartPosition) bool {
 	return start.GetLatest() || start.GetTime().AsTime().After(s.deps.Now())
 }
 
-// skipExpired moves a new start position past data that retention deleted, which is not a gap for a new consumer. It reports whether that entered other ranges.
+// skipExpired moves a new start position past data that retention deleted, which is not a gap for a
+// new consumer. It reports whether that entered other ranges.
 func skipExpired(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 	for {
 		for i := range f.Positions {
@@ -80,7 +85,8 @@ func skipExpired(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 	}
 }
 
-// latestFrontier is the end of everything acknowledged before the call. It fails unless every range responds.
+// latestFrontier is the end of everything acknowledged before the call. It fails unless every range
+// responds.
 func (s *Service) latestFrontier(ctx context.Context, t *metadata.Topic) (frontier.Frontier, error) {
 	f := frontier.Frontier{Topic: t.UID}
 	for _, r := range t.Owners() {
@@ -93,7 +99,8 @@ func (s *Service) latestFrontier(ctx context.Context, t *metadata.Topic) (fronti
 	return f, nil
 }
 
-// seekTime moves each position to the first record appended at or after a time. Append times never fall within a range.
+// seekTime moves each position to the first record appended at or after a time. Append times never
+// fall within a range.
 func (s *Service) seekTime(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, at storage.Time) error {
 	for i := range f.Positions {
 		r := t.Range(f.Positions[i].Range)
@@ -104,7 +111,9 @@ func (s *Service) seekTime(ctx context.Context, t *metadata.Topic, f *frontier.F
 	return nil
 }
 
-func (s *Service) seekRange(ctx context.Context, t *metadata.Topic, r *metadata.Range, p *frontier.Position, at storage.Time) error {
+func (s *Service) seekRange(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, p *frontier.Position, at storage.Time,
+) error {
 	segs := r.Closed
 	if r.Open != nil {
 		segs = append(segs[:len(segs):len(segs)], r.Open)
@@ -112,7 +121,8 @@ func (s *Service) seekRange(ctx context.Context, t *metadata.Topic, r *metadata.
 	for _, seg := range segs {
 		most := storage.MaxOffset
 		expired := seg.DeleteTime() != 0 // its entry outlives its replicas
-		if seg.State == metadata.SegmentAbandoned || seg.State == metadata.SegmentSealed && (seg.SealTime < at || expired) {
+		if seg.State == metadata.SegmentAbandoned ||
+			seg.State == metadata.SegmentSealed && (seg.SealTime < at || expired) {
 			if seg.State == metadata.SegmentSealed {
 				p.Offset = seg.End.Next()
 			}
@@ -141,7 +151,8 @@ func (s *Service) seekRange(ctx context.Context, t *metadata.Topic, r *metadata.
 	return nil
 }
 
-// offsetAt returns the offset for a time in a segment. If lost records may be from that time, it returns their offset, so that the loss is reported.
+// offsetAt returns the offset for a time in a segment. If lost records may be from that time, it
+// returns their offset, so that the loss is reported.
 func (s *Service) offsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
 	l := seg.Loss()
 	if l != nil && l.From == seg.Base { // the whole segment is lost
@@ -154,7 +165,8 @@ func (s *Service) offsetAt(ctx context.Context, seg *metadata.Segment, at storag
 	return o, err
 }
 
-// confirmMissingObject rereads the metadata after a missing-object error. If the segment is unchanged, it returns a non-retryable DATA_CORRUPT; otherwise it returns err.
+// confirmMissingObject rereads the metadata after a missing-object error. If the segment is
+// unchanged, it returns a non-retryable DATA_CORRUPT; otherwise it returns err.
 func (s *Service) confirmMissingObject(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, err error) error {
 	var gone *coldread.Missing
 	if !errors.As(err, &gone) || errors.Is(err, storage.ErrUnavailable) {
@@ -169,25 +181,36 @@ func (s *Service) confirmMissingObject(ctx context.Context, t *metadata.Topic, s
 		return err
 	}
 	same := r.SegmentAt(seg.Base)
-	if same == nil || same.ID != seg.ID || same.Object == nil || same.Object.Attempt != seg.Object.Attempt || same.Object.Bucket != seg.Object.Bucket ||
+	if same == nil || same.ID != seg.ID || same.Object == nil || same.Object.Attempt != seg.Object.Attempt ||
+		same.Object.Bucket != seg.Object.Bucket ||
 		!slices.Equal(same.Replicas, seg.Replicas) {
 		return err
 	}
 	return rpc.Fail(v1.Reason_DATA_CORRUPT, map[string]string{"segment": seg.ID.String(), "object": gone.Key},
-		"segment %s cannot be read: object %q is missing from its bucket %s, and no broker has a readable replica", seg.ID, gone.Key, seg.Object.Bucket)
+		"segment %s cannot be read: object %q is missing from its bucket %s, and no broker has a readable replica",
+		seg.ID, gone.Key, seg.Object.Bucket)
 }
 
 // asBlockedError converts a transient read error to RANGE_BLOCKED with an explanation.
 func (s *Service) asBlockedError(r *metadata.Range, err error) error {
-	for _, e := range []error{storage.ErrStaleRoute, storage.ErrStaleBoot, storage.ErrUnknownSegment, storage.ErrFenced, storage.ErrUnavailable} {
+	for _, e := range []error{
+		storage.ErrStaleRoute, storage.ErrStaleBoot, storage.ErrUnknownSegment, storage.ErrFenced,
+		storage.ErrUnavailable,
+	} {
 		if errors.Is(err, e) {
 			why := s.deps.Blocked(r.ID)
 			if away := (*coldread.UnreachableError)(nil); errors.As(err, &away) {
-				why = fmt.Sprintf("bucket %s, which holds its records, is unreachable; if it has moved, run `malachi tiering move`", away.Bucket)
+				why = fmt.Sprintf("bucket %s, which holds its records, is unreachable; if it has moved, "+
+					"run `malachi tiering move`", away.Bucket)
 			} else if why == "" {
 				why = "its open segment is being sealed, or its replicas are unreachable"
 			}
-			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: fmt.Sprintf("range %s cannot be read now: %s", r.ID, why), Retry: pollInterval / 10, Cause: err}
+			return &rpc.Error{
+				Reason: v1.Reason_RANGE_BLOCKED,
+				Text:   fmt.Sprintf("range %s cannot be read now: %s", r.ID, why),
+				Retry:  pollInterval / 10,
+				Cause:  err,
+			}
 		}
 	}
 	return err
@@ -217,8 +240,13 @@ type pageBuilder struct {
 func newPageBuilder(ctx context.Context, r request) *pageBuilder {
 	until, _ := ctx.Deadline()
 	return &pageBuilder{
-		req: r, began: time.Now(), deadline: until, out: &v1.FetchResponse{}, binary: codecOf(ctx) == connect.CodecNameProto,
-		alloc: func(n int) []byte { return rpc.Scratch(ctx, n) }, reserveValues: func(values int) bool { return rpc.ReserveValues(ctx, values) },
+		req:           r,
+		began:         time.Now(),
+		deadline:      until,
+		out:           &v1.FetchResponse{},
+		binary:        codecOf(ctx) == connect.CodecNameProto,
+		alloc:         func(n int) []byte { return rpc.Scratch(ctx, n) },
+		reserveValues: func(values int) bool { return rpc.ReserveValues(ctx, values) },
 	}
 }
 
@@ -230,14 +258,16 @@ func (b *pageBuilder) full() bool {
 	return b.ended || b.records >= b.req.records || max(b.bytes, b.encoded) >= b.req.bytes
 }
 
-// reserveRecord reports whether there is time and memory for one more record, and reserves the memory. The first record needs only memory.
+// reserveRecord reports whether there is time and memory for one more record, and reserves the
+// memory. The first record needs only memory.
 func (b *pageBuilder) reserveRecord(r *batch.Record) (bool, error) {
 	values := 0
 	if b.req.encoding == v1.Encoding_JSON {
 		values = rpc.JSONValues(r)
 	}
 	if b.records > 0 {
-		late := !b.deadline.IsZero() && time.Until(b.deadline) < time.Since(b.began) // encoding takes about as long as building did
+		// Encoding takes about as long as building did.
+		late := !b.deadline.IsZero() && time.Until(b.deadline) < time.Since(b.began)
 		b.ended = late || b.values+values > maxValues
 	}
 	if !b.ended && !b.reserveValues(values) {
@@ -249,8 +279,12 @@ func (b *pageBuilder) reserveRecord(r *batch.Record) (bool, error) {
 	return !b.ended, nil
 }
 
-// readRanges fills the page in one round-robin pass over the positions. The next page starts after the last range that had data, so none starves. blocked explains a range that could not be read; the page is still valid.
-func (s *Service) readRanges(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) (blocked, err error) {
+// readRanges fills the page in one round-robin pass over the positions. The next page starts after
+// the last range that had data, so none starves. blocked explains a range that could not be read;
+// the page is still valid.
+func (s *Service) readRanges(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder,
+) (blocked, err error) {
 	told := len(b.out.Gaps)
 	if err := b.reportRestoreGaps(t, f); err != nil {
 		return nil, err
@@ -289,7 +323,9 @@ func (s *Service) readRanges(ctx context.Context, t *metadata.Topic, f *frontier
 var errNotApplied = errors.New("committed records are not readable yet")
 
 // readPosition adds what one range has from p on, segment by segment.
-func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, b *pageBuilder) error {
+func (s *Service) readPosition(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, p *frontier.Position, b *pageBuilder,
+) error {
 	r := t.Range(p.Range)
 	if r == nil {
 		return badCursor(fmt.Errorf("range %s: %w", p.Range, frontier.ErrUnknownRange))
@@ -297,7 +333,8 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *fronti
 	end := b.req.endOffset(t, *p)
 	if p.Offset < min(r.Start, end) {
 		if b.req.failOnGap {
-			return rpc.Fail(v1.Reason_DATA_TRIMMED, map[string]string{"range": r.ID.String()}, "%d offsets of range %s were removed by retention", r.Start-p.Offset, r.ID)
+			return rpc.Fail(v1.Reason_DATA_TRIMMED, map[string]string{"range": r.ID.String()},
+				"%d offsets of range %s were removed by retention", r.Start-p.Offset, r.ID)
 		}
 		skipped := uint64(r.Start - p.Offset)
 		b.out.Gaps = append(b.out.Gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Offsets: &skipped, Range: r.ID.String()})
@@ -327,13 +364,19 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *fronti
 		}
 		got, limit, err := b.readAt(ctx, s.deps.Replicas, seg, p.Offset)
 		if err != nil {
-			return s.asBlockedError(r, fmt.Errorf("fetch from topic %s: %w", t.Name, s.confirmMissingObject(ctx, t, seg, err)))
+			return s.asBlockedError(r,
+				fmt.Errorf("fetch from topic %s: %w", t.Name, s.confirmMissingObject(ctx, t, seg, err)))
 		}
 		if !limit.Holds(p.Offset) {
 			return s.checkEnd(ctx, t, f, p, limit)
 		}
 		if len(got) == 0 { // committed but not yet applied; the watch will wake the fetch
-			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: fmt.Sprintf("range %s", r.ID), Retry: pollInterval / 10, Cause: errNotApplied}
+			return &rpc.Error{
+				Reason: v1.Reason_RANGE_BLOCKED,
+				Text:   fmt.Sprintf("range %s", r.ID),
+				Retry:  pollInterval / 10,
+				Cause:  errNotApplied,
+			}
 		}
 		for _, e := range got {
 			if b.full() || e.Header.Base >= end {
@@ -347,8 +390,11 @@ func (s *Service) readPosition(ctx context.Context, t *metadata.Topic, f *fronti
 	return nil
 }
 
-// readAt reads a segment, skipping primaries that already timed out so that they delay other ranges only once.
-func (b *pageBuilder) readAt(ctx context.Context, from Replicas, seg *metadata.Segment, at storage.Offset) ([]reader.Batch, storage.End, error) {
+// readAt reads a segment, skipping primaries that already timed out so that they delay other ranges
+// only once.
+func (b *pageBuilder) readAt(
+	ctx context.Context, from Replicas, seg *metadata.Segment, at storage.Offset,
+) ([]reader.Batch, storage.End, error) {
 	if seg.State != metadata.SegmentOpen { // any replica can serve it
 		return from.Read(ctx, seg, at, b.req.bytes-b.bytes, b.alloc)
 	}
@@ -375,18 +421,21 @@ func (b *pageBuilder) skipLostTail(r *metadata.Range, seg *metadata.Segment, p *
 		gap.Offsets, many = &n, fmt.Sprint(n)
 	}
 	if b.req.failOnGap {
-		return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": r.ID.String()}, "%s offsets of range %s were lost", many, r.ID)
+		return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": r.ID.String()},
+			"%s offsets of range %s were lost", many, r.ID)
 	}
 	b.out.Gaps = append(b.out.Gaps, gap)
 	p.Offset = seg.End.Next()
 	return nil
 }
 
-// skipLostSpan reports the offsets from p to end as lost and moves p there. Adjacent spans merge into one gap.
+// skipLostSpan reports the offsets from p to end as lost and moves p there. Adjacent spans merge
+// into one gap.
 func (b *pageBuilder) skipLostSpan(end storage.End, p *frontier.Position) error {
 	n := uint64(end.Next() - p.Offset)
 	if b.req.failOnGap {
-		return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()}, "%d offsets of range %s were lost", n, p.Range)
+		return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()},
+			"%d offsets of range %s were lost", n, p.Range)
 	}
 	if b.lastGapEnd == *p {
 		n += b.out.Gaps[len(b.out.Gaps)-1].GetOffsets()
@@ -398,7 +447,8 @@ func (b *pageBuilder) skipLostSpan(end storage.End, p *frontier.Position) error 
 	return nil
 }
 
-// addBatch puts one batch on the page, from p.Offset on, and moves p. A batch is cut between records where the page is full, except in RAW.
+// addBatch puts one batch on the page, from p.Offset on, and moves p. A batch is cut between
+// records where the page is full, except in RAW.
 func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position) error {
 	h := &e.Header
 	skip := uint32(0)

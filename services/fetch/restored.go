@@ -12,7 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// reportRestoreGaps reports a gap of unknown size for each position past the restored data, and moves it to where the topic continues.
+// reportRestoreGaps reports a gap of unknown size for each position past the restored data, and
+// moves it to where the topic continues.
 func (b *pageBuilder) reportRestoreGaps(t *metadata.Topic, f *frontier.Frontier) error {
 	for i := 0; i < len(f.Positions); i++ {
 		p := f.Positions[i]
@@ -27,7 +28,8 @@ func (b *pageBuilder) reportRestoreGaps(t *metadata.Topic, f *frontier.Frontier)
 			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: text, Retry: pollInterval / 10}
 		}
 		if b.req.failOnGap {
-			return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()}, "data of range %s at offset %d was lost before the topic was restored", p.Range, p.Offset)
+			return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()},
+				"data of range %s at offset %d was lost before the topic was restored", p.Range, p.Offset)
 		}
 		b.out.Gaps = append(b.out.Gaps, &v1.Gap{Kind: v1.Gap_LOST, Range: p.Range.String()})
 		if r != nil {
@@ -42,7 +44,8 @@ func (b *pageBuilder) reportRestoreGaps(t *metadata.Topic, f *frontier.Frontier)
 	return nil
 }
 
-// resumePositions returns the ends of the restored ranges that overlap p, whose own range was not restored.
+// resumePositions returns the ends of the restored ranges that overlap p, whose own range was not
+// restored.
 func resumePositions(t *metadata.Topic, p frontier.Position) (out []frontier.Position) {
 	gone, _ := metadata.Lineage{Topic: t}.Range(p.Range)
 	for _, id := range gone.Cut {

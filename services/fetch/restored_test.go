@@ -11,7 +11,8 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// A consumer past the restored data gets one gap and continues on the new timeline. One exactly at the end gets none.
+// A consumer past the restored data gets one gap and continues on the new timeline. One exactly at
+// the end gets none.
 func TestConsumerResumesAfterRestore(t *testing.T) {
 	inv.Covers(t, "INV-C4", "INV-C11", "INV-C12")
 	uid := storage.TopicUID{9}
@@ -20,14 +21,21 @@ func TestConsumerResumesAfterRestore(t *testing.T) {
 	f := newFakes(t)
 	var ranges []*metadata.Range
 	for i, s := range halves {
-		r := &metadata.Range{ID: storage.RangeID{Topic: uid, Seq: uint32(i)}, Slice: s, State: metadata.RangeSealed, Start: 10, SealedEnd: 10, Restored: true}
+		r := &metadata.Range{
+			ID: storage.RangeID{Topic: uid, Seq: uint32(i)}, Slice: s, State: metadata.RangeSealed, Start: 10,
+			SealedEnd: 10, Restored: true,
+		}
 		ranges = append(ranges, r)
 	}
 	for i, s := range halves {
-		ranges = append(ranges, &metadata.Range{ID: storage.RangeID{Topic: uid, Timeline: 77, Seq: uint32(i)}, Slice: s, State: metadata.RangeActive,
-			Parents: []metadata.Parent{{Range: ranges[i].ID, Slice: s, End: 10}}})
+		ranges = append(ranges, &metadata.Range{
+			ID: storage.RangeID{Topic: uid, Timeline: 77, Seq: uint32(i)}, Slice: s, State: metadata.RangeActive,
+			Parents: []metadata.Parent{{Range: ranges[i].ID, Slice: s, End: 10}},
+		})
 	}
-	f.apply(t, &metadata.ImportTopic{Topic: &metadata.Topic{UID: uid, Name: "r", Nonce: metadata.Nonce{1}, InitialRanges: 2}, Ranges: ranges})
+	f.apply(t, &metadata.ImportTopic{
+		Topic: &metadata.Topic{UID: uid, Name: "r", Nonce: metadata.Nonce{1}, InitialRanges: 2}, Ranges: ranges,
+	})
 	f.apply(t, &metadata.FinishImport{TopicName: "r", Topic: uid, Nonce: metadata.Nonce{1}})
 	f.topic, _ = f.machine.View().Topic("r")
 	read := func(cursor string, fail bool) (*v1.FetchResponse, error) {
@@ -37,10 +45,29 @@ func TestConsumerResumesAfterRestore(t *testing.T) {
 		at   []frontier.Position
 		gaps int
 	}{
-		"at the end":          {[]frontier.Position{{Range: old, Slice: halves[0], Offset: 10}, {Range: storage.RangeID{Topic: uid, Seq: 1}, Slice: halves[1], Offset: 10}}, 0},
-		"beyond one end":      {[]frontier.Position{{Range: old, Slice: halves[0], Offset: 500}, {Range: storage.RangeID{Topic: uid, Seq: 1}, Slice: halves[1], Offset: 10}}, 1},
-		"in a range gone":     {[]frontier.Position{{Range: storage.RangeID{Topic: uid, Seq: 7}, Offset: 3}}, 1},
-		"in a quarter of one": {[]frontier.Position{{Range: storage.RangeID{Topic: uid, Seq: 7}, Slice: storage.Slice{Prefix: 0, Depth: 2}, Offset: 3}, {Range: storage.RangeID{Topic: uid, Seq: 8}, Slice: storage.Slice{Prefix: 1, Depth: 2}}, {Range: storage.RangeID{Topic: uid, Seq: 1}, Slice: halves[1], Offset: 10}}, 2},
+		"at the end": {
+			[]frontier.Position{
+				{Range: old, Slice: halves[0], Offset: 10},
+				{Range: storage.RangeID{Topic: uid, Seq: 1}, Slice: halves[1], Offset: 10},
+			},
+			0,
+		},
+		"beyond one end": {
+			[]frontier.Position{
+				{Range: old, Slice: halves[0], Offset: 500},
+				{Range: storage.RangeID{Topic: uid, Seq: 1}, Slice: halves[1], Offset: 10},
+			},
+			1,
+		},
+		"in a range gone": {[]frontier.Position{{Range: storage.RangeID{Topic: uid, Seq: 7}, Offset: 3}}, 1},
+		"in a quarter of one": {
+			[]frontier.Position{
+				{Range: storage.RangeID{Topic: uid, Seq: 7}, Slice: storage.Slice{Prefix: 0, Depth: 2}, Offset: 3},
+				{Range: storage.RangeID{Topic: uid, Seq: 8}, Slice: storage.Slice{Prefix: 1, Depth: 2}},
+				{Range: storage.RangeID{Topic: uid, Seq: 1}, Slice: halves[1], Offset: 10},
+			},
+			2,
+		},
 	} {
 		fr := frontier.Frontier{Topic: uid, Positions: c.at}
 		cursor, err := fr.Token()
@@ -73,7 +100,9 @@ func TestConsumerResumesAfterRestore(t *testing.T) {
 			t.Errorf("%s: told twice: %v, %v", name, again, err)
 		}
 	}
-	never := frontier.Frontier{Topic: uid, Positions: []frontier.Position{{Range: storage.RangeID{Topic: uid, Timeline: 77, Seq: 9}}}}
+	never := frontier.Frontier{
+		Topic: uid, Positions: []frontier.Position{{Range: storage.RangeID{Topic: uid, Timeline: 77, Seq: 9}}},
+	}
 	cursor, err := never.Token()
 	if err != nil {
 		t.Fatal(err)
@@ -90,16 +119,26 @@ func TestConsumerResumesAfterSecondRestore(t *testing.T) {
 		return storage.RangeID{Topic: uid, Timeline: line, Seq: seq}
 	}
 	f := newFakes(t)
-	f.apply(t, &metadata.ImportTopic{Topic: &metadata.Topic{UID: uid, Name: "r", Nonce: metadata.Nonce{1}, InitialRanges: 1}, Ranges: []*metadata.Range{
-		{ID: id(0, 0), State: metadata.RangeSealed, Start: 10, SealedEnd: 10, Restored: true},
-		{ID: id(77, 0), State: metadata.RangeSealed, Start: 5, SealedEnd: 5, Restored: true, Parents: []metadata.Parent{{Range: id(0, 0), End: 10}}},
-		{ID: id(99, 0), State: metadata.RangeActive, Parents: []metadata.Parent{{Range: id(77, 0), End: 5}}},
-	}})
+	f.apply(t, &metadata.ImportTopic{
+		Topic: &metadata.Topic{UID: uid, Name: "r", Nonce: metadata.Nonce{1}, InitialRanges: 1},
+		Ranges: []*metadata.Range{
+			{ID: id(0, 0), State: metadata.RangeSealed, Start: 10, SealedEnd: 10, Restored: true},
+			{
+				ID: id(77, 0), State: metadata.RangeSealed, Start: 5, SealedEnd: 5, Restored: true,
+				Parents: []metadata.Parent{{Range: id(0, 0), End: 10}},
+			},
+			{ID: id(99, 0), State: metadata.RangeActive, Parents: []metadata.Parent{{Range: id(77, 0), End: 5}}},
+		},
+	})
 	f.apply(t, &metadata.FinishImport{TopicName: "r", Topic: uid, Nonce: metadata.Nonce{1}})
 	f.topic, _ = f.machine.View().Topic("r")
 	low, high := storage.Slice{}.Halves()
 	for line, want := range map[storage.Timeline]storage.RangeID{0: id(77, 0), 77: id(99, 0), 5: id(77, 0)} {
-		cursor, err := (&frontier.Frontier{Topic: uid, Positions: []frontier.Position{{Range: id(line, 7), Slice: low, Offset: 3}, {Range: id(line, 8), Slice: high, Offset: 4}}}).Token()
+		cursor, err := (&frontier.Frontier{
+			Topic: uid, Positions: []frontier.Position{
+				{Range: id(line, 7), Slice: low, Offset: 3}, {Range: id(line, 8), Slice: high, Offset: 4},
+			},
+		}).Token()
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -109,7 +148,8 @@ func TestConsumerResumesAfterSecondRestore(t *testing.T) {
 			continue
 		}
 		next, err := frontier.Parse(page.GetCursor(), uid)
-		if err != nil || len(next.Positions) != 1 || next.Positions[0].Range != want || next.Positions[0].Offset != 0 || len(page.GetGaps()) != 2 {
+		if err != nil || len(next.Positions) != 1 || next.Positions[0].Range != want || next.Positions[0].Offset != 0 ||
+			len(page.GetGaps()) != 2 {
 			t.Errorf("timeline %d: it goes on at %+v, told %v, %v", line, next.Positions, page.GetGaps(), err)
 		}
 	}
@@ -119,14 +159,17 @@ func TestTimeSeekAfterRestore(t *testing.T) {
 	uid := storage.TopicUID{9}
 	old, next := storage.RangeID{Topic: uid}, storage.RangeID{Topic: uid, Timeline: 77}
 	f := newFakes(t)
-	f.apply(t, &metadata.ImportTopic{Topic: &metadata.Topic{UID: uid, Name: "r", Nonce: metadata.Nonce{1}, InitialRanges: 1}, Ranges: []*metadata.Range{
-		{ID: old, State: metadata.RangeSealed, Start: 10, SealedEnd: 10, Restored: true},
-		{ID: next, State: metadata.RangeActive, Parents: []metadata.Parent{{Range: old, End: 10}}},
-	}})
+	f.apply(t, &metadata.ImportTopic{
+		Topic: &metadata.Topic{UID: uid, Name: "r", Nonce: metadata.Nonce{1}, InitialRanges: 1},
+		Ranges: []*metadata.Range{
+			{ID: old, State: metadata.RangeSealed, Start: 10, SealedEnd: 10, Restored: true},
+			{ID: next, State: metadata.RangeActive, Parents: []metadata.Parent{{Range: old, End: 10}}},
+		},
+	})
 	f.apply(t, &metadata.FinishImport{TopicName: "r", Topic: uid, Nonce: metadata.Nonce{1}})
 	f.apply(t, &metadata.OpenSegment{
-		TopicName: "r", Topic: uid, Range: next, Nonce: metadata.Nonce{2}, Replicas: []storage.BrokerID{1}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
-		Header: []byte("h"), Time: 1,
+		TopicName: "r", Topic: uid, Range: next, Nonce: metadata.Nonce{2}, Replicas: []storage.BrokerID{1}, Quorum: 1,
+		ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 1,
 	})
 	f.topic, _ = f.machine.View().Topic("r")
 	f.committed, f.timeAt = 9, 6
@@ -141,7 +184,8 @@ func TestTimeSeekAfterRestore(t *testing.T) {
 	}
 }
 
-// Positions in halves that a restore rejoined yield each record once. A cursor with two offsets in one range is rejected.
+// Positions in halves that a restore rejoined yield each record once. A cursor with two offsets in
+// one range is rejected.
 func TestRangeHasOneReadPosition(t *testing.T) {
 	inv.Covers(t, "INV-C9")
 	f := newFakes(t)
@@ -149,13 +193,18 @@ func TestRangeHasOneReadPosition(t *testing.T) {
 	f.committed, f.written = 3, 3
 	low, high := storage.Slice{}.Halves()
 	for _, second := range []storage.Offset{0, 1} {
-		fr := frontier.Frontier{Topic: only.Range.Topic, Positions: []frontier.Position{{Range: only.Range, Slice: low}, {Range: only.Range, Slice: high, Offset: second}}}
+		fr := frontier.Frontier{
+			Topic: only.Range.Topic, Positions: []frontier.Position{
+				{Range: only.Range, Slice: low}, {Range: only.Range, Slice: high, Offset: second},
+			},
+		}
 		cursor, err := fr.Token()
 		if err != nil {
 			t.Fatal(err)
 		}
 		page, err := f.service().Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: cursor})
-		if second == 0 && (err != nil || len(page.GetRecords()) != 3) || second > 0 && reasonOf(err) != v1.Reason_INVALID_CURSOR {
+		if second == 0 && (err != nil || len(page.GetRecords()) != 3) ||
+			second > 0 && reasonOf(err) != v1.Reason_INVALID_CURSOR {
 			t.Errorf("at 0 and %d: %d records, %v", second, len(page.GetRecords()), err)
 		}
 	}
@@ -171,14 +220,23 @@ func TestSuccessorsOfManySplits(t *testing.T) {
 	ranges := []*metadata.Range{{ID: id(0), State: metadata.RangeSealed}}
 	for seq := 0; seq < 300; seq += 3 {
 		from := []metadata.Parent{{Range: id(seq), Slice: whole}}
-		ranges = append(ranges, &metadata.Range{ID: id(seq + 1), Slice: low, State: metadata.RangeSealed, Parents: from}, &metadata.Range{ID: id(seq + 2), Slice: high, State: metadata.RangeSealed, Parents: from},
-			&metadata.Range{ID: id(seq + 3), State: metadata.RangeSealed, Parents: []metadata.Parent{{Range: id(seq + 1), Slice: low}, {Range: id(seq + 2), Slice: high}}})
+		ranges = append(ranges, &metadata.Range{
+			ID: id(seq + 1), Slice: low, State: metadata.RangeSealed, Parents: from,
+		}, &metadata.Range{ID: id(seq + 2), Slice: high, State: metadata.RangeSealed, Parents: from},
+			&metadata.Range{
+				ID: id(seq + 3), State: metadata.RangeSealed,
+				Parents: []metadata.Parent{{Range: id(seq + 1), Slice: low}, {Range: id(seq + 2), Slice: high}},
+			})
 	}
 	last := ranges[len(ranges)-1]
 	last.Restored = true
 	next := storage.RangeID{Topic: uid, Timeline: 77}
-	ranges = append(ranges, &metadata.Range{ID: next, State: metadata.RangeActive, Parents: []metadata.Parent{{Range: last.ID}}})
-	f.apply(t, &metadata.ImportTopic{Topic: &metadata.Topic{UID: uid, Name: "r", Nonce: metadata.Nonce{1}, InitialRanges: 1}, Ranges: ranges})
+	ranges = append(ranges, &metadata.Range{
+		ID: next, State: metadata.RangeActive, Parents: []metadata.Parent{{Range: last.ID}},
+	})
+	f.apply(t, &metadata.ImportTopic{
+		Topic: &metadata.Topic{UID: uid, Name: "r", Nonce: metadata.Nonce{1}, InitialRanges: 1}, Ranges: ranges,
+	})
 	f.apply(t, &metadata.FinishImport{TopicName: "r", Topic: uid, Nonce: metadata.Nonce{1}})
 	topic, _ := f.machine.View().Topic("r")
 	if got := (metadata.Lineage{Topic: topic}).Successors(); len(got) != 1 || got[0].ID != next {

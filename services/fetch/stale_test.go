@@ -33,7 +33,8 @@ func (f *fakes) openSegment(t *testing.T) {
 	})
 }
 
-// sealedFakes has records 0 to 3, of which the first two are in a sealed segment. No segment is open.
+// sealedFakes has records 0 to 3, of which the first two are in a sealed segment. No segment is
+// open.
 func sealedFakes(t *testing.T) *fakes {
 	f := newFakes(t)
 	f.add(t, 2)
@@ -60,7 +61,9 @@ func cursorAt(t *testing.T, topic *metadata.Topic, offsets ...storage.Offset) st
 
 func (f *fakes) recreate(t *testing.T, ranges int) {
 	f.apply(t, &metadata.DeleteTopic{Name: "t", Nonce: metadata.Nonce{6}, Time: 5})
-	f.apply(t, &metadata.CreateTopic{Nonce: metadata.Nonce{7}, UID: storage.TopicUID{2}, Name: "t", InitialRanges: ranges, Time: 5})
+	f.apply(t, &metadata.CreateTopic{
+		Nonce: metadata.Nonce{7}, UID: storage.TopicUID{2}, Name: "t", InitialRanges: ranges, Time: 5,
+	})
 }
 
 func TestStaleBrokerRefusesNoValidCursor(t *testing.T) {
@@ -119,7 +122,8 @@ func TestIsolatedBrokerReturnsNoEmptyPage(t *testing.T) {
 	if err != nil || len(page.GetRecords()) != 2 {
 		t.Fatalf("the records that it has: %v, %v", page, err)
 	}
-	if page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor()}); !errors.Is(err, storage.ErrUnavailable) {
+	if page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor()}); !errors.Is(err,
+		storage.ErrUnavailable) {
 		t.Errorf("after them: %v, %v", page, err)
 	}
 }
@@ -159,7 +163,9 @@ func TestChangeBeforeTheWatchIsSeen(t *testing.T) {
 
 func TestSeekSkipsExpiredSegments(t *testing.T) {
 	f := sealedFakes(t)
-	f.apply(t, &metadata.AdvanceStart{TopicName: "t", Topic: f.topic.UID, Range: f.topic.Owners()[0].ID, Start: 2, Time: 6})
+	f.apply(t, &metadata.AdvanceStart{
+		TopicName: "t", Topic: f.topic.UID, Range: f.topic.Owners()[0].ID, Start: 2, Time: 6,
+	})
 	f.readErr = storage.ErrUnavailable // its replicas are deleted
 	start := &v1.StartPosition{At: &v1.StartPosition_Time{Time: rpc.Timestamp(1)}}
 	res, err := f.service().GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t", Start: start})

@@ -19,7 +19,9 @@ type gate struct {
 	checkQuorum  func(topic string) error
 }
 
-// Gate wraps the public services so that they reject producers and consumers while this broker is degraded. checkQuorum returns an error if too few brokers are reachable to commit a write to the topic.
+// Gate wraps the public services so that they reject producers and consumers while this broker is
+// degraded. checkQuorum returns an error if too few brokers are reachable to commit a write to the
+// topic.
 func (m *Monitor) Gate(s rpc.Services, checkQuorum func(topic string) error) rpc.Services {
 	g := &gate{s.Produce, s.Fetch, s.Group, m.WhileHealthy, checkQuorum}
 	return rpc.Services{Produce: g, Fetch: g, Group: g, Admin: s.Admin}

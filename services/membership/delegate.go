@@ -10,7 +10,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// duplicateAfter is how long after a newer process appears a response from the older one proves that both are running.
+// duplicateAfter is how long after a newer process appears a response from the older one proves
+// that both are running.
 const duplicateAfter = time.Second
 
 // delegate implements memberlist's callbacks. Some run under its lock, so they must not call it.
@@ -59,8 +60,10 @@ func (d *delegate) checkSameCluster(n *memberlist.Node) error {
 		return nil
 	}
 	if d.logLimiter.allow("cluster "+cluster.String(), 10*time.Minute) {
-		d.log.Warn("a broker of another cluster gossips with this one and is refused: correct its seeds, or this broker's",
-			"address", n.Address(), "its_cluster", cluster.String(), "its_broker", id.String(), "cluster", d.cfg.Cluster.String())
+		d.log.Warn(
+			"a broker of another cluster gossips with this one and is refused: correct its seeds, or this broker's",
+			"address", n.Address(), "its_cluster", cluster.String(), "its_broker", id.String(),
+			"cluster", d.cfg.Cluster.String())
 	}
 	return fmt.Errorf("node %s belongs to cluster %s: %w", n.Name, cluster, storage.ErrInvalid)
 }
@@ -186,9 +189,13 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 }
 
 // logDuplicateBroker logs an error that two processes share a broker ID.
-func (d *delegate) logDuplicateBroker(id storage.BrokerID, boot storage.Boot, at string, otherBoot storage.Boot, otherAt string) {
+func (d *delegate) logDuplicateBroker(
+	id storage.BrokerID, boot storage.Boot, at string, otherBoot storage.Boot, otherAt string,
+) {
 	if d.logLimiter.allow("rival "+id.String(), time.Minute) {
-		d.log.Error("two processes run with one broker id; the higher boot takes precedence: stop the other, whose data directory was cloned or rolled back",
-			"broker", id.String(), "boot", uint64(boot), "gossip", at, "other_boot", uint64(otherBoot), "other_gossip", otherAt)
+		d.log.Error("two processes run with one broker id; the higher boot takes precedence: stop the other, "+
+			"whose data directory was cloned or rolled back",
+			"broker", id.String(), "boot", uint64(boot), "gossip", at, "other_boot", uint64(otherBoot),
+			"other_gossip", otherAt)
 	}
 }

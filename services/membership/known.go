@@ -1,6 +1,7 @@
 package membership
 
-// RPCAddresses returns the RPC addresses of all known brokers, including this one and those that are down.
+// RPCAddresses returns the RPC addresses of all known brokers, including this one and those that
+// are down.
 func (m *Membership) RPCAddresses() (out []string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -1,10 +1,17 @@
-// Package membership provides broker discovery and failure detection through gossip (hashicorp/memberlist).
+// Package membership provides broker discovery and failure detection through gossip
+// (hashicorp/memberlist).
 //
-// Its view is advisory. Addresses can be stale and a broker reported down may be running, so no durable decision relies on it alone.
+// Its view is advisory. Addresses can be stale and a broker reported down may be running, so no
+// durable decision relies on it alone.
 //
-// Each process gossips under a unique name (broker ID, boot and a random suffix), so a restart at a new address causes no conflict. If two processes share a broker ID, the higher boot takes precedence and an error is logged. Known addresses are saved to a file, so that brokers find each other after a full restart.
+// Each process gossips under a unique name (broker ID, boot and a random suffix), so a restart at a
+// new address causes no conflict. If two processes share a broker ID, the higher boot takes
+// precedence and an error is logged. Known addresses are saved to a file, so that brokers find each
+// other after a full restart.
 //
-// Open starts listening, on memberlist's goroutines. Run joins, rejoins and saves the file, and leaves when its context is done. One mutex guards the view and is never held during I/O or calls to memberlist. If the file is lost or corrupt, the seeds are used.
+// Open starts listening, on memberlist's goroutines. Run joins, rejoins and saves the file, and
+// leaves when its context is done. One mutex guards the view and is never held during I/O or calls
+// to memberlist. If the file is lost or corrupt, the seeds are used.
 package membership
 
 import (
@@ -43,15 +50,18 @@ const defaultRejoin = 2 * time.Second
 type Config struct {
 	// Bind is host:port for gossip, TCP and UDP; port 0 takes a free one. Required.
 	Bind string
-	// Advertise is the host:port that peers use. It defaults to the bound address, and is required if Bind's host is unspecified.
+	// Advertise is the host:port that peers use. It defaults to the bound address, and is required
+	// if Bind's host is unspecified.
 	Advertise string
-	// Seeds are gossip addresses, contacted while this broker has no peers and otherwise once a minute.
+	// Seeds are gossip addresses, contacted while this broker has no peers and otherwise once a
+	// minute.
 	Seeds []string
 	// Cluster and Self identify this broker and are required. Nodes of other clusters are rejected.
 	Cluster storage.ClusterID
 	Self    storage.BrokerID
 	Boot    storage.Boot
-	// Keys encrypt the gossip, each of 16, 24 or 32 bytes; the first encrypts, all decrypt. None: plain. Not kept.
+	// Keys encrypt the gossip, each of 16, 24 or 32 bytes; the first encrypts, all decrypt. None:
+	// plain. Not kept.
 	Keys [][]byte
 	// PeersFile is the file, in Deps.FS, that keeps the known brokers. Empty: none.
 	PeersFile string
@@ -65,12 +75,15 @@ func (c Config) Validate() error {
 	fault := func(format string, args ...any) {
 		faults = append(faults, fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), storage.ErrInvalid))
 	}
-	for _, a := range append([]struct{ name, addr string }{{"gossip", c.Bind}, {"gossip advertise", c.Advertise}}, seedFields(c.Seeds)...) {
+	for _, a := range append([]struct{ name, addr string }{
+		{"gossip", c.Bind}, {"gossip advertise", c.Advertise},
+	}, seedFields(c.Seeds)...) {
 		if a.addr == "" && a.name == "gossip advertise" {
 			continue
 		}
 		host, port, err := net.SplitHostPort(a.addr)
-		if n, perr := strconv.ParseUint(port, 10, 16); err != nil || host == "" || perr != nil || n == 0 && a.name != "gossip" {
+		if n, perr := strconv.ParseUint(port, 10, 16); err != nil || host == "" || perr != nil ||
+			n == 0 && a.name != "gossip" {
 			fault("%s address %q: want host:port", a.name, a.addr)
 		}
 	}
@@ -131,7 +144,8 @@ type Member struct {
 	Self bool
 	// LastSeen is the local time of its last response or update.
 	LastSeen time.Time
-	// Skew is how far its clock is ahead of this one, accurate to one round trip. It is valid if SkewKnown.
+	// Skew is how far its clock is ahead of this one, accurate to one round trip. It is valid if
+	// SkewKnown.
 	Skew      time.Duration
 	SkewKnown bool
 }
@@ -166,7 +180,8 @@ type Membership struct {
 	closed  bool
 }
 
-// Open starts listening for gossip. Errors: storage.ErrInvalid (bad settings), storage.ErrTooLarge (oversized Meta), or network errors such as syscall.EADDRINUSE.
+// Open starts listening for gossip. Errors: storage.ErrInvalid (bad settings), storage.ErrTooLarge
+// (oversized Meta), or network errors such as syscall.EADDRINUSE.
 func Open(ctx context.Context, cfg Config, meta Meta, deps Deps) (*Membership, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, err
@@ -218,18 +233,26 @@ func (m *Membership) memberlistConfig(ctx context.Context) (*memberlist.Config, 
 	c := memberlist.DefaultLANConfig()
 	c.Name = m.name
 	c.ProbeInterval, c.ProbeTimeout = probeInterval, probeTimeout
-	c.GossipInterval, c.PushPullInterval, c.TCPTimeout = gossipInterval, pushPull, streamTimeout
+	c.GossipInterval = gossipInterval
+	c.PushPullInterval = pushPull
+	c.TCPTimeout = streamTimeout
 	c.SuspicionMult, c.SuspicionMaxTimeoutMult = 4, 2
 	c.GossipToTheDeadTime = 30 * time.Second
 	c.RequireNodeNames = false
 	c.Logger = m.memberlistLogger()
 	d := (*delegate)(m)
-	c.Delegate, c.Events, c.Alive, c.Merge, c.Ping = d, d, d, d, d
+	c.Delegate = d
+	c.Events = d
+	c.Alive = d
+	c.Merge = d
+	c.Ping = d
 	host, port, err := resolve(ctx, m.cfg.Bind)
 	if err != nil {
 		return nil, err
 	}
-	c.BindAddr, c.BindPort, c.AdvertisePort = host.String(), port, port
+	c.BindAddr = host.String()
+	c.BindPort = port
+	c.AdvertisePort = port
 	switch {
 	case m.cfg.Advertise != "":
 		ahost, aport, err := resolve(ctx, m.cfg.Advertise)
@@ -238,7 +261,8 @@ func (m *Membership) memberlistConfig(ctx context.Context) (*memberlist.Config, 
 		}
 		c.AdvertiseAddr, c.AdvertisePort = ahost.String(), aport
 	case host.IsUnspecified():
-		return nil, fmt.Errorf("gossip listens on every interface (%s): set advertise to the address that other brokers use: %w", m.cfg.Bind, storage.ErrInvalid)
+		return nil, fmt.Errorf("gossip listens on every interface (%s): set advertise to the address that other "+
+			"brokers use: %w", m.cfg.Bind, storage.ErrInvalid)
 	}
 	if len(m.cfg.Keys) > 0 {
 		if m.ring, err = memberlist.NewKeyring(m.cfg.Keys, m.cfg.Keys[0]); err != nil {
@@ -249,7 +273,8 @@ func (m *Membership) memberlistConfig(ctx context.Context) (*memberlist.Config, 
 	return c, nil
 }
 
-// resolve resolves host:port to an IP and port. memberlist would treat a host name as all interfaces.
+// resolve resolves host:port to an IP and port. memberlist would treat a host name as all
+// interfaces.
 func resolve(ctx context.Context, addr string) (net.IP, int, error) {
 	host, p, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -277,7 +302,8 @@ func resolve(ctx context.Context, addr string) (net.IP, int, error) {
 // Gossip returns this member's advertised gossip address.
 func (m *Membership) Gossip() string { return m.gossip }
 
-// Update replaces this broker's Meta. While Run is active, peers see it within about a second. On storage.ErrTooLarge nothing changes.
+// Update replaces this broker's Meta. While Run is active, peers see it within about a second. On
+// storage.ErrTooLarge nothing changes.
 func (m *Membership) Update(meta Meta) error {
 	b, err := m.encodeMeta(meta)
 	if err != nil {
@@ -285,7 +311,9 @@ func (m *Membership) Update(meta Meta) error {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.meta, m.encoded, m.resend = meta, b, true
+	m.meta = meta
+	m.encoded = b
+	m.resend = true
 	m.updateSelf()
 	m.notifyChanged()
 	return nil
@@ -305,7 +333,8 @@ func (m *Membership) wake() {
 	}
 }
 
-// Changed returns a channel that is closed when members or addresses change. Call it before reading them.
+// Changed returns a channel that is closed when members or addresses change. Call it before reading
+// them.
 func (m *Membership) Changed() <-chan struct{} {
 	m.mu.Lock()
 	defer m.mu.Unlock()

@@ -72,7 +72,8 @@ func open(t *testing.T, s start) *member {
 	t.Helper()
 	l := &logs{}
 	cfg := Config{
-		Bind: s.bind, Seeds: s.seeds, Cluster: storage.ClusterID{s.cluster + 1}, Self: s.id, Boot: max(s.boot, 1), Keys: s.keys, Rejoin: 200 * time.Millisecond,
+		Bind: s.bind, Seeds: s.seeds, Cluster: storage.ClusterID{s.cluster + 1}, Self: s.id, Boot: max(s.boot, 1),
+		Keys: s.keys, Rejoin: 200 * time.Millisecond,
 	}
 	if cfg.Bind == "" {
 		cfg.Bind = "127.0.0.1:0"
@@ -83,9 +84,13 @@ func open(t *testing.T, s start) *member {
 	if s.raft == "" {
 		s.raft = fmt.Sprintf("raft-%s:4043", s.id)
 	}
-	meta := Meta{RPC: fmt.Sprintf("rpc-%s:4042", s.id), Raft: s.raft, Attributes: map[string]string{"zone": s.zone}, Level: 1, Version: "v1"}
+	meta := Meta{
+		RPC: fmt.Sprintf("rpc-%s:4042", s.id), Raft: s.raft, Attributes: map[string]string{"zone": s.zone}, Level: 1,
+		Version: "v1",
+	}
 	m, err := Open(t.Context(), cfg, meta, Deps{
-		Logger: slog.New(slog.NewTextHandler(l, &slog.HandlerOptions{Level: slog.LevelDebug})), FS: s.fs, Discover: s.find,
+		Logger: slog.New(slog.NewTextHandler(l, &slog.HandlerOptions{Level: slog.LevelDebug})), FS: s.fs,
+		Discover: s.find,
 	})
 	if err != nil {
 		t.Fatal(err)
@@ -160,8 +165,8 @@ func (p *member) find(id storage.BrokerID) Member {
 	return Member{}
 }
 
-// noLeaks looks for goroutines that are left when everything registered later was cleaned up. The library's last goroutines end some time
-// after its Shutdown.
+// noLeaks looks for goroutines that are left when everything registered later was cleaned up. The
+// library's last goroutines end some time after its Shutdown.
 func noLeaks(t *testing.T) {
 	before := goleak.IgnoreCurrent()
 	t.Cleanup(func() {
@@ -190,7 +195,8 @@ func TestMembersFindEachOther(t *testing.T) {
 	for _, m := range []*member{a, b, c} {
 		m.sees(1, 2, 3)
 	}
-	if m := a.find(3); m.Attributes["zone"] != "c" || m.RPC != "rpc-0000000000000003:4042" || m.Version != "v1" || m.Level != 1 || m.Boot != 1 || m.Self || m.Gossip != c.Gossip() {
+	if m := a.find(3); m.Attributes["zone"] != "c" || m.RPC != "rpc-0000000000000003:4042" || m.Version != "v1" ||
+		m.Level != 1 || m.Boot != 1 || m.Self || m.Gossip != c.Gossip() {
 		t.Fatalf("broker 3 is %+v", m)
 	}
 	if m := a.find(1); !m.Self || !m.SkewKnown || m.Skew != 0 {
@@ -261,7 +267,8 @@ func TestAStoppedProcessIsNoticed(t *testing.T) {
 	a.sees(1, 3)
 	c.sees(1, 3)
 	t.Logf("noticed after %v", time.Since(began))
-	// On another port, and again at once on yet another: the higher boot counts while the ghost of the lower is still there.
+	// On another port, and again at once on yet another: the higher boot counts while the ghost of
+	// the lower is still there.
 	b2 := open(t, start{id: 2, boot: 2, raft: "second:1", seeds: []string{a.Gossip()}})
 	a.sees(1, 2, 3)
 	b2.kill()
@@ -302,7 +309,9 @@ func TestTwoProcessesOfOneBroker(t *testing.T) {
 	// A clone has the same boot. Both processes log it.
 	clone := open(t, start{id: 1, seeds: []string{a.Gossip()}})
 	for _, m := range []*member{a, clone} {
-		m.until("the clone is told", func() bool { return m.logs.count("broker=0000000000000001") > 0 && m.logs.count(line) > 0 })
+		m.until("the clone is told", func() bool {
+			return m.logs.count("broker=0000000000000001") > 0 && m.logs.count(line) > 0
+		})
 	}
 }
 
@@ -361,7 +370,9 @@ func TestKeys(t *testing.T) {
 	wrong := open(t, start{id: 3, keys: [][]byte{key(9)}, seeds: []string{a.Gossip()}})
 	plain := open(t, start{id: 4, seeds: []string{a.Gossip()}})
 	for _, m := range []*member{wrong, plain} {
-		m.until("the key is told", func() bool { return m.logs.count("level=WARN msg=\"gossip with this address can't be read") == 1 })
+		m.until("the key is told", func() bool {
+			return m.logs.count("level=WARN msg=\"gossip with this address can't be read") == 1
+		})
 		m.sees(m.cfg.Self)
 		if got := m.KeyMismatch(); got != a.Gossip() {
 			t.Errorf("a member with the wrong key takes the gossip of %q for unreadable, want %s", got, a.Gossip())
@@ -372,7 +383,8 @@ func TestKeys(t *testing.T) {
 		t.Errorf("a member that sees another blames its own key, for %s", got)
 	}
 
-	// Rotation, one member at a time: both keys, the new one first, the new one alone. Each stage is checked by news that has to travel.
+	// Rotation, one member at a time: both keys, the new one first, the new one alone. Each stage
+	// is checked by news that has to travel.
 	news := uint32(0)
 	travels := func() {
 		t.Helper()
@@ -417,7 +429,9 @@ func TestKeys(t *testing.T) {
 
 func TestRejoinBackoffIsCapped(t *testing.T) {
 	m := &Membership{cfg: Config{Rejoin: defaultRejoin}}
-	for of, want := range map[int]time.Duration{0: 4 * time.Second, 1: 4 * time.Second, 4: 8 * time.Second, 100: maxRejoinDelay} {
+	for of, want := range map[int]time.Duration{
+		0: 4 * time.Second, 1: 4 * time.Second, 4: 8 * time.Second, 100: maxRejoinDelay,
+	} {
 		if got := m.longestDelay(of); got != want {
 			t.Errorf("%d missing: %v, want %v", of, got, want)
 		}
@@ -473,9 +487,12 @@ func TestLaterBootReplacesAddresses(t *testing.T) {
 	a.sees(1, 2)
 }
 
-// TestColdRestartOnOtherPorts stops all and starts them without seeds: the file knows where to look.
+// TestColdRestartOnOtherPorts stops all and starts them without seeds: the file knows where to
+// look.
 func TestColdRestartOnOtherPorts(t *testing.T) {
-	disks := map[storage.BrokerID]vfs.FS{1: memfs.New(memfs.Options{}), 2: memfs.New(memfs.Options{}), 3: memfs.New(memfs.Options{})}
+	disks := map[storage.BrokerID]vfs.FS{
+		1: memfs.New(memfs.Options{}), 2: memfs.New(memfs.Options{}), 3: memfs.New(memfs.Options{}),
+	}
 	var running []*member
 	for id := storage.BrokerID(1); id <= 3; id++ {
 		s := start{id: id, fs: disks[id]}
@@ -525,9 +542,11 @@ func TestInvalidPeersFileIsIgnored(t *testing.T) {
 		return fs
 	}
 	good := memfs.New(memfs.Options{})
-	if err := writePeersFile(good, "peers", peersFile{Format: 1, Cluster: (storage.ClusterID{1}).String(), Peers: map[string]*entry{
-		storage.BrokerID(7).String(): {Raft: "seven:1"}, "nonsense": {Raft: "x"}, storage.BrokerID(8).String(): nil,
-	}}); err != nil {
+	if err := writePeersFile(good, "peers", peersFile{
+		Format: 1, Cluster: (storage.ClusterID{1}).String(), Peers: map[string]*entry{
+			storage.BrokerID(7).String(): {Raft: "seven:1"}, "nonsense": {Raft: "x"}, storage.BrokerID(8).String(): nil,
+		},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if m := open(t, start{id: 1, fs: good}); m.logs.count("known brokers is unusable") > 0 {
@@ -546,7 +565,9 @@ func TestInvalidPeersFileIsIgnored(t *testing.T) {
 	}
 	flipped[20] ^= 1
 	newer := `{"format":2}`
-	for name, fs := range map[string]vfs.FS{"flipped": write(flipped), "cut": write(flipped[:10]), "newer": write([]byte(newer + "\n" + sumLine(newer)))} {
+	for name, fs := range map[string]vfs.FS{
+		"flipped": write(flipped), "cut": write(flipped[:10]), "newer": write([]byte(newer + "\n" + sumLine(newer))),
+	} {
 		m := open(t, start{id: 1, fs: fs})
 		if m.logs.count("known brokers is unusable") != 1 {
 			t.Errorf("%s: it is not told", name)
@@ -564,19 +585,26 @@ func TestInvalidPeersFileIsIgnored(t *testing.T) {
 }
 
 func TestConfigAndMetaAreChecked(t *testing.T) {
-	err := Config{Bind: "host", Advertise: "x:0", Seeds: []string{"a:b"}, Keys: [][]byte{make([]byte, 5)}, Rejoin: -1}.Validate()
-	for _, part := range []string{`gossip address "host"`, `advertise address "x:0"`, `seed address "a:b"`, "cluster id", "broker id", "key 1 has 5 bytes", "negative"} {
+	err := Config{
+		Bind: "host", Advertise: "x:0", Seeds: []string{"a:b"}, Keys: [][]byte{make([]byte, 5)}, Rejoin: -1,
+	}.Validate()
+	for _, part := range []string{
+		`gossip address "host"`, `advertise address "x:0"`, `seed address "a:b"`, "cluster id", "broker id",
+		"key 1 has 5 bytes", "negative",
+	} {
 		if !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), part) {
 			t.Errorf("%q is not told: %v", part, err)
 		}
 	}
 	good := Config{Bind: "127.0.0.1:0", Cluster: storage.ClusterID{1}, Self: 1}
-	if _, err := Open(t.Context(), good, Meta{Version: strings.Repeat("x", 600)}, Deps{}); !errors.Is(err, storage.ErrTooLarge) {
+	if _, err := Open(t.Context(), good, Meta{Version: strings.Repeat("x", 600)}, Deps{}); !errors.Is(err,
+		storage.ErrTooLarge) {
 		t.Errorf("a meta that does not fit: %v", err)
 	}
 	wide := good
 	wide.Bind = "0.0.0.0:0"
-	if _, err := Open(t.Context(), wide, Meta{}, Deps{}); !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), "advertise") {
+	if _, err := Open(t.Context(), wide, Meta{}, Deps{}); !errors.Is(err, storage.ErrInvalid) ||
+		!strings.Contains(err.Error(), "advertise") {
 		t.Errorf("every interface, and no address to tell: %v", err)
 	}
 	l, err := net.Listen("tcp", "127.0.0.1:0")
@@ -620,7 +648,9 @@ func TestSkewIsJudgedByMajority(t *testing.T) {
 
 // FuzzMeta fuzzes the metadata of other nodes.
 func FuzzMeta(f *testing.F) {
-	b, err := proto.Marshal(&intrav1.MemberMeta{ClusterId: make([]byte, 16), Broker: 1, Attributes: map[string]string{"a": "b"}})
+	b, err := proto.Marshal(&intrav1.MemberMeta{
+		ClusterId: make([]byte, 16), Broker: 1, Attributes: map[string]string{"a": "b"},
+	})
 	if err != nil {
 		f.Fatal(err)
 	}

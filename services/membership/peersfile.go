@@ -31,7 +31,8 @@ type peersFile struct {
 	Peers   map[string]*entry `json:"peers"` // by broker id
 }
 
-// loadPeersFile loads the address book. An invalid file is logged and ignored, because the seeds are enough.
+// loadPeersFile loads the address book. An invalid file is logged and ignored, because the seeds
+// are enough.
 func (m *Membership) loadPeersFile() {
 	if m.cfg.PeersFile == "" {
 		return

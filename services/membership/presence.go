@@ -20,9 +20,11 @@ const (
 	probeRPCTimeout = time.Second
 	// reprobeInterval is the delay after a successful probe.
 	reprobeInterval = time.Second
-	// Backoff bounds after failed probes. longestPause dominates the time to notice that a broker is back.
+	// Backoff bounds after failed probes. longestPause dominates the time to notice that a broker
+	// is back.
 	firstPause, longestPause = 250 * time.Millisecond, 1500 * time.Millisecond
-	// responseValidFor is how long a response keeps a broker alive, so that one lost probe does not mark it down.
+	// responseValidFor is how long a response keeps a broker alive, so that one lost probe does not
+	// mark it down.
 	responseValidFor = 2 * time.Second
 	// maxConcurrentProbes limits the probes in flight.
 	maxConcurrentProbes = 16
@@ -32,7 +34,8 @@ const (
 	gossipWarnInterval = 10 * time.Minute
 )
 
-// PresenceDeps are the collaborators of a Presence. All are required and must be safe for concurrent use. Only Probe may block.
+// PresenceDeps are the collaborators of a Presence. All are required and must be safe for
+// concurrent use. Only Probe may block.
 type PresenceDeps struct {
 	Self   storage.BrokerID
 	Logger *slog.Logger
@@ -44,9 +47,12 @@ type PresenceDeps struct {
 	Probe func(context.Context, storage.BrokerID) error
 }
 
-// Presence is the failure detector that decisions use. Gossip alone cannot mark a broker down, because its keys may be wrong or its port blocked. A broker that gossip misses is probed directly, and counts as alive until a probe fails.
+// Presence is the failure detector that decisions use. Gossip alone cannot mark a broker down,
+// because its keys may be wrong or its port blocked. A broker that gossip misses is probed
+// directly, and counts as alive until a probe fails.
 //
-// Queries are safe for concurrent use and never block. Run owns the goroutines. There is no persistent state.
+// Queries are safe for concurrent use and never block. Run owns the goroutines. There is no
+// persistent state.
 type Presence struct {
 	deps       PresenceDeps
 	logLimiter logLimiter
@@ -71,7 +77,8 @@ func NewPresence(deps PresenceDeps) *Presence {
 	return &Presence{deps: deps, probes: map[storage.BrokerID]*probeState{}}
 }
 
-// Absent returns how long a broker has been down according to both gossip and direct probes. It returns 0 until a probe has failed.
+// Absent returns how long a broker has been down according to both gossip and direct probes. It
+// returns 0 until a probe has failed.
 func (p *Presence) Absent(id storage.BrokerID) time.Duration {
 	if id == p.deps.Self {
 		return 0
@@ -88,7 +95,8 @@ func (p *Presence) Absent(id storage.BrokerID) time.Duration {
 		return missed
 	}
 	a.lastQueried = now
-	if !a.isUnresponsive(now) || now.Sub(a.failedAt) > missed { // a probe from before gossip lost the broker is inconclusive
+	if !a.isUnresponsive(now) || now.Sub(a.failedAt) > missed {
+		// A probe from before gossip lost the broker is inconclusive.
 		return 0
 	}
 	return max(1, min(missed, now.Sub(a.lastResponse)))
@@ -99,7 +107,8 @@ func (a *probeState) isUnresponsive(now time.Time) bool {
 	return !a.failedAt.IsZero() && now.Sub(a.lastResponse) > responseValidFor
 }
 
-// stateFor returns a broker's state, creating it if needed, or nil if too many are tracked. Called with mu held.
+// stateFor returns a broker's state, creating it if needed, or nil if too many are tracked. Called
+// with mu held.
 func (p *Presence) stateFor(id storage.BrokerID) *probeState {
 	a := p.probes[id]
 	if a == nil && len(p.probes) < maxKnownBrokers {
@@ -113,7 +122,8 @@ func (p *Presence) stateFor(id storage.BrokerID) *probeState {
 // up to two seconds behind, and false before Run starts.
 func (p *Presence) Blind() bool { return p.isolated.Load() }
 
-// Run probes the brokers that gossip misses until ctx is done. It waits for running probes and returns nil.
+// Run probes the brokers that gossip misses until ctx is done. It waits for running probes and
+// returns nil.
 func (p *Presence) Run(ctx context.Context) error {
 	var questions sync.WaitGroup
 	defer questions.Wait()
@@ -131,7 +141,8 @@ func (p *Presence) Run(ctx context.Context) error {
 	}
 }
 
-// updateIsolation starts tracking missing brokers and updates the result of Blind. It returns the current time.
+// updateIsolation starts tracking missing brokers and updates the result of Blind. It returns the
+// current time.
 func (p *Presence) updateIsolation() time.Time {
 	all, seen := p.deps.Registered(), 0
 	now := time.Now()
@@ -144,7 +155,8 @@ func (p *Presence) updateIsolation() time.Time {
 	return now
 }
 
-// startDueProbes marks due probes as in flight and returns their brokers, most overdue first. It drops brokers that gossip sees or that are no longer queried.
+// startDueProbes marks due probes as in flight and returns their brokers, most overdue first. It
+// drops brokers that gossip sees or that are no longer queried.
 func (p *Presence) startDueProbes(now time.Time) (out []storage.BrokerID) {
 	p.mu.Lock()
 	known := slices.Collect(maps.Keys(p.probes))
@@ -181,8 +193,10 @@ func (p *Presence) probeBroker(ctx context.Context, id storage.BrokerID) {
 	err := p.deps.Probe(call, id)
 	cancel()
 	p.recordProbe(id, began, err)
-	if missed := p.deps.Missed(id); err == nil && missed > 0 && p.logLimiter.allow("unseen "+id.String(), gossipWarnInterval) {
-		p.deps.Logger.WarnContext(ctx, "gossip does not see a broker that responds to direct probes and counts as alive: check the gossip_keys and gossip ports of both",
+	if missed := p.deps.Missed(id); err == nil && missed > 0 &&
+		p.logLimiter.allow("unseen "+id.String(), gossipWarnInterval) {
+		p.deps.Logger.WarnContext(ctx, "gossip does not see a broker that responds to direct probes and counts as "+
+			"alive: check the gossip_keys and gossip ports of both",
 			"broker", id.String(), "unseen_for", missed.Round(time.Second).String())
 	}
 }

@@ -74,7 +74,9 @@ func (o *others) questions(id storage.BrokerID) (n int) {
 // watch runs a Presence over o while f does.
 func watch(t *testing.T, o *others, f func(t *testing.T, p *Presence)) {
 	synctest.Test(t, func(t *testing.T) {
-		o.lost, o.answer, o.asked = map[storage.BrokerID]time.Time{}, map[storage.BrokerID]time.Duration{}, map[storage.BrokerID]int{}
+		o.lost = map[storage.BrokerID]time.Time{}
+		o.answer = map[storage.BrokerID]time.Duration{}
+		o.asked = map[storage.BrokerID]int{}
 		p := NewPresence(PresenceDeps{
 			Self: 1, Logger: slog.New(slog.NewTextHandler(&o.logs, nil)), Missed: o.missed, Probe: o.ask,
 			Registered: func() (out []storage.BrokerID) {

@@ -93,17 +93,20 @@ func (m *Membership) rejoin(ctx context.Context, asked map[string]attempt, lastS
 		a.next = time.Now().Add(a.delay)
 		asked[t] = a
 	}
-	if _, alone, _ := m.missingBrokers(); alone && len(failed) > 0 && ctx.Err() == nil && m.logLimiter.allow("alone", time.Minute) {
+	if _, alone, _ := m.missingBrokers(); alone && len(failed) > 0 && ctx.Err() == nil &&
+		m.logLimiter.allow("alone", time.Minute) {
 		m.log.WarnContext(ctx, "no other broker is found by gossip; retrying", "tried", strings.Join(failed, ", "))
 	}
 }
 
-// longestDelay returns the backoff cap for the given number of addresses. It is short for a few, so that a partition heals quickly.
+// longestDelay returns the backoff cap for the given number of addresses. It is short for a few, so
+// that a partition heals quickly.
 func (m *Membership) longestDelay(of int) time.Duration {
 	return min(m.cfg.Rejoin*time.Duration(max(2, of)), maxRejoinDelay)
 }
 
-// missingBrokers returns the gossip addresses of known brokers that are down, whether this broker has no peers, and the addresses of live nodes.
+// missingBrokers returns the gossip addresses of known brokers that are down, whether this broker
+// has no peers, and the addresses of live nodes.
 func (m *Membership) missingBrokers() (addresses []string, alone bool, there map[string]bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -195,13 +198,16 @@ func (m *Membership) Close() error {
 	return m.list.Shutdown()
 }
 
-// SetKeys replaces the keys at runtime; the first one encrypts. To rotate, give all brokers [old, new], then [new, old], then [new]. It returns storage.ErrInvalid, changing nothing, for a bad key length or an attempt to turn encryption on or off.
+// SetKeys replaces the keys at runtime; the first one encrypts. To rotate, give all brokers [old,
+// new], then [new, old], then [new]. It returns storage.ErrInvalid, changing nothing, for a bad key
+// length or an attempt to turn encryption on or off.
 func (m *Membership) SetKeys(keys [][]byte) error {
 	if err := checkKeys(keys); err != nil {
 		return err
 	}
 	if m.ring == nil || len(keys) == 0 {
-		return fmt.Errorf("gossip keys can't be turned on or off while running: restart with them: %w", storage.ErrInvalid)
+		return fmt.Errorf("gossip keys can't be turned on or off while running: restart with them: %w",
+			storage.ErrInvalid)
 	}
 	for _, k := range keys {
 		if err := m.ring.AddKey(slices.Clone(k)); err != nil {
@@ -213,8 +219,8 @@ func (m *Membership) SetKeys(keys [][]byte) error {
 	}
 	drop := slices.DeleteFunc(slices.Clone(m.ring.GetKeys()), keep)
 	if len(drop) > 0 {
-		// Removing any but the last key would move the others in an array that readers hold, so those that go are brought to the end first:
-		// each use moves a key to the front.
+		// Removing any but the last key would move the others in an array that readers hold, so
+		// those that go are brought to the end first: each use moves a key to the front.
 		for _, k := range slices.Backward(keys) {
 			if err := m.ring.UseKey(k); err != nil {
 				return err
@@ -241,7 +247,8 @@ func checkKeys(keys [][]byte) error {
 
 // isKeyMismatch recognizes memberlist's messages for mismatched encryption.
 func isKeyMismatch(text string) bool {
-	return containsAny(strings.ToLower(text), "could decrypt", "decrypt packet failed", "unsupported encryption version", "encryption is configured but", "encryption is not configured")
+	return containsAny(strings.ToLower(text), "could decrypt", "decrypt packet failed",
+		"unsupported encryption version", "encryption is configured but", "encryption is not configured")
 }
 
 func (m *Membership) recordKeyMismatch(at string) {
@@ -250,14 +257,16 @@ func (m *Membership) recordKeyMismatch(at string) {
 	m.keyMismatch, m.keyMismatchAt = at, time.Now()
 }
 
-// KeyMismatch returns the address of a peer whose gossip cannot be decrypted, if this broker has no peers at all, which suggests that its own keys are wrong. Otherwise it returns "".
+// KeyMismatch returns the address of a peer whose gossip cannot be decrypted, if this broker has no
+// peers at all, which suggests that its own keys are wrong. Otherwise it returns "".
 func (m *Membership) KeyMismatch() string {
 	if _, alone, _ := m.missingBrokers(); !alone {
 		return ""
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if m.keyMismatch == "" || time.Since(m.keyMismatchAt) > 2*maxRejoinDelay { // a persistent mismatch would have recurred by now
+	if m.keyMismatch == "" || time.Since(m.keyMismatchAt) > 2*maxRejoinDelay {
+		// A persistent mismatch would have recurred by now.
 		return ""
 	}
 	return m.keyMismatch
@@ -269,11 +278,13 @@ func (m *Membership) logKeyMismatch(at string) {
 		host = at
 	}
 	if m.logLimiter.allow("key "+host, 10*time.Minute) {
-		m.log.Warn("gossip with this address can't be read: the keys of the two sides differ, or one has none", "address", at)
+		m.log.Warn("gossip with this address can't be read: the keys of the two sides differ, or one has none",
+			"address", at)
 	}
 }
 
-// memberlistLogger forwards memberlist's log at Debug level, except for lines that need an operator.
+// memberlistLogger forwards memberlist's log at Debug level, except for lines that need an
+// operator.
 func (m *Membership) memberlistLogger() *log.Logger { return log.New((*memberlistWriter)(m), "", 0) }
 
 type memberlistWriter Membership

@@ -42,9 +42,17 @@ type entry struct {
 
 func (m *Membership) encodeMeta(meta Meta) ([]byte, error) {
 	b, err := proto.Marshal(&intrav1.MemberMeta{
-		ClusterId: m.cfg.Cluster[:], Broker: uint64(m.cfg.Self), Boot: uint64(m.cfg.Boot),
-		ApiAddress: meta.API, RpcAddress: meta.RPC, RaftAddress: meta.Raft,
-		Attributes: meta.Attributes, Version: meta.Version, Level: uint32(meta.Level), Load: meta.Load, State: meta.State,
+		ClusterId:   m.cfg.Cluster[:],
+		Broker:      uint64(m.cfg.Self),
+		Boot:        uint64(m.cfg.Boot),
+		ApiAddress:  meta.API,
+		RpcAddress:  meta.RPC,
+		RaftAddress: meta.Raft,
+		Attributes:  meta.Attributes,
+		Version:     meta.Version,
+		Level:       uint32(meta.Level),
+		Load:        meta.Load,
+		State:       meta.State,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("encode gossip metadata: %w: %w", storage.ErrInvalid, err)
@@ -70,18 +78,26 @@ func decodeMeta(b []byte) (c storage.ClusterID, id storage.BrokerID, boot storag
 	}
 	copy(c[:], p.GetClusterId())
 	return c, storage.BrokerID(p.GetBroker()), storage.Boot(p.GetBoot()), Meta{
-		API: p.GetApiAddress(), RPC: p.GetRpcAddress(), Raft: p.GetRaftAddress(), Attributes: p.GetAttributes(), Version: p.GetVersion(),
-		Level: storage.Level(p.GetLevel()), Load: p.GetLoad(), State: p.GetState(),
+		API:        p.GetApiAddress(),
+		RPC:        p.GetRpcAddress(),
+		Raft:       p.GetRaftAddress(),
+		Attributes: p.GetAttributes(),
+		Version:    p.GetVersion(),
+		Level:      storage.Level(p.GetLevel()),
+		Load:       p.GetLoad(),
+		State:      p.GetState(),
 	}, nil
 }
 
-// currentNode returns a broker's process with the highest boot, preferring the one seen first. Called with mu held.
+// currentNode returns a broker's process with the highest boot, preferring the one seen first.
+// Called with mu held.
 func (m *Membership) currentNode(id storage.BrokerID) (name string, best *node) {
 	for k, n := range m.nodes {
 		if n.id != id {
 			continue
 		}
-		if best == nil || n.boot > best.boot || n.boot == best.boot && (n.since.Before(best.since) || n.since.Equal(best.since) && k < name) {
+		if best == nil || n.boot > best.boot ||
+			n.boot == best.boot && (n.since.Before(best.since) || n.since.Equal(best.since) && k < name) {
 			name, best = k, n
 		}
 	}
@@ -96,7 +112,8 @@ func (m *Membership) updateSelf() {
 	}
 }
 
-// recordAddresses updates the address book from a node. A starting process publishes no addresses until the cluster admits it, so the old ones are kept. Called with mu held.
+// recordAddresses updates the address book from a node. A starting process publishes no addresses
+// until the cluster admits it, so the old ones are kept. Called with mu held.
 func (m *Membership) recordAddresses(n *node) {
 	e := m.addressBook[n.id]
 	if e == nil {
@@ -116,7 +133,9 @@ func (m *Membership) recordAddresses(n *node) {
 	if _, head := m.currentNode(n.id); head != n || n.boot < e.Boot || n.meta.RPC+n.meta.Raft == "" {
 		return
 	}
-	now := entry{Boot: n.boot, API: n.meta.API, RPC: n.meta.RPC, Raft: n.meta.Raft, Gossip: n.gossip, returns: e.returns}
+	now := entry{
+		Boot: n.boot, API: n.meta.API, RPC: n.meta.RPC, Raft: n.meta.Raft, Gossip: n.gossip, returns: e.returns,
+	}
 	if now != *e {
 		*e = now
 		m.dirty = true
@@ -136,7 +155,14 @@ func (m *Membership) Members() []Member {
 	out := make([]Member, 0, len(heads))
 	for id, n := range heads {
 		b := Member{
-			ID: id, Boot: n.boot, Meta: n.meta, Gossip: n.gossip, Self: id == m.cfg.Self, LastSeen: n.seen, Skew: n.skew, SkewKnown: n.skewKnown,
+			ID:        id,
+			Boot:      n.boot,
+			Meta:      n.meta,
+			Gossip:    n.gossip,
+			Self:      id == m.cfg.Self,
+			LastSeen:  n.seen,
+			Skew:      n.skew,
+			SkewKnown: n.skewKnown,
 		}
 		b.Attributes = maps.Clone(n.meta.Attributes)
 		if b.Self {
@@ -148,7 +174,8 @@ func (m *Membership) Members() []Member {
 	return out
 }
 
-// Skewed returns the brokers, possibly including this one, whose clocks differ from the majority's by more than limit. Without a majority it returns none.
+// Skewed returns the brokers, possibly including this one, whose clocks differ from the majority's
+// by more than limit. Without a majority it returns none.
 func (m *Membership) Skewed(limit time.Duration) map[storage.BrokerID]bool {
 	clocks := map[storage.BrokerID]time.Duration{}
 	for _, b := range m.Members() {
@@ -206,7 +233,8 @@ func (m *Membership) address(id storage.BrokerID, of func(*entry) string) (strin
 	return "", false
 }
 
-// Absent returns how long gossip has not seen a broker, or 0 if it is alive. For a broker that was never seen, it counts from Open.
+// Absent returns how long gossip has not seen a broker, or 0 if it is alive. For a broker that was
+// never seen, it counts from Open.
 func (m *Membership) Absent(id storage.BrokerID) time.Duration {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -223,12 +251,14 @@ func (m *Membership) Absent(id storage.BrokerID) time.Duration {
 	return max(time.Since(since), 1)
 }
 
-// Learn adds a broker's addresses from another source, such as its registration or a join response (boot 0). It replaces only addresses from an earlier boot, so that a moved broker can be found.
+// Learn adds a broker's addresses from another source, such as its registration or a join response
+// (boot 0). It replaces only addresses from an earlier boot, so that a moved broker can be found.
 func (m *Membership) Learn(id storage.BrokerID, boot storage.Boot, rpc, raft, gossip string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	old := m.addressBook[id]
-	if id == 0 || id == m.cfg.Self || old == nil && len(m.addressBook) >= maxKnownBrokers || old != nil && boot <= old.Boot {
+	if id == 0 || id == m.cfg.Self || old == nil && len(m.addressBook) >= maxKnownBrokers ||
+		old != nil && boot <= old.Boot {
 		return
 	}
 	e := entry{Boot: boot, RPC: rpc, Raft: raft, Gossip: gossip}

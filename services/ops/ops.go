@@ -1,6 +1,8 @@
-// Package ops serves the operations port: liveness, startup and readiness probes, metrics, profiles and a status page.
+// Package ops serves the operations port: liveness, startup and readiness probes, metrics, profiles
+// and a status page.
 //
-// The port responds from the beginning of startup, and uses only local state, so it also works without a quorum. The package starts no goroutines.
+// The port responds from the beginning of startup, and uses only local state, so it also works
+// without a quorum. The package starts no goroutines.
 package ops
 
 import (
@@ -110,7 +112,8 @@ func (s *Server) Handler() http.Handler {
 	}
 	nothing := func() string { return "" }
 	mux.HandleFunc("GET /{$}", s.servePage)
-	mux.Handle("GET /livez", answer(func() error { return nil }, nothing)) // a failed disk or a lost quorum is no reason to be killed
+	// A failed disk or a lost quorum is no reason to be killed.
+	mux.Handle("GET /livez", answer(func() error { return nil }, nothing))
 	mux.Handle("GET /startupz", answer(s.checkStartup, nothing))
 	mux.Handle("GET /readyz", answer(s.ReadyForReads, s.describeWarnings))
 	mux.Handle("GET /metrics", s.deps.Metrics)
@@ -124,12 +127,14 @@ func (s *Server) Handler() http.Handler {
 	return mux
 }
 
-// restrictToLoopback rejects remote callers unless Config.Profiling is set. Profiles expose memory and cost CPU.
+// restrictToLoopback rejects remote callers unless Config.Profiling is set. Profiles expose memory
+// and cost CPU.
 func (s *Server) restrictToLoopback(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		host, _, err := net.SplitHostPort(r.RemoteAddr)
 		if !s.cfg.Profiling && (err != nil || !transport.IsLoopback(host)) {
-			http.Error(w, "profiles are served only on loopback; set profiling: true to allow remote access", http.StatusForbidden)
+			http.Error(w, "profiles are served only on loopback; set profiling: true to allow remote access",
+				http.StatusForbidden)
 			return
 		}
 		next.ServeHTTP(w, r)

@@ -12,7 +12,10 @@ func TestProfilesAreLocalOnlyByDefault(t *testing.T) {
 		all  bool
 		want int
 	}{
-		{"127.0.0.1:1", false, http.StatusOK}, {"[::1]:1", false, http.StatusOK}, {"192.0.2.1:1", false, http.StatusForbidden}, {"192.0.2.1:1", true, http.StatusOK},
+		{"127.0.0.1:1", false, http.StatusOK},
+		{"[::1]:1", false, http.StatusOK},
+		{"192.0.2.1:1", false, http.StatusForbidden},
+		{"192.0.2.1:1", true, http.StatusOK},
 	} {
 		s := &Server{cfg: Config{Profiling: c.all}}
 		r := httptest.NewRequestWithContext(t.Context(), http.MethodGet, "/debug/pprof/cmdline", nil)

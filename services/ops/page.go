@@ -64,7 +64,8 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Set("Content-Type", "text/html; charset=utf-8")
 	w.Header().Set("Cache-Control", "no-store")
-	w.Header().Set("Content-Security-Policy", "default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; frame-ancestors 'none'")
+	w.Header().Set("Content-Security-Policy",
+		"default-src 'none'; style-src 'unsafe-inline'; form-action 'self'; frame-ancestors 'none'")
 	if _, err := w.Write(out.Bytes()); err != nil {
 		s.deps.Logger.DebugContext(r.Context(), "failed to send the status page", "error", err)
 	}
@@ -72,7 +73,8 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request) {
 
 func (s *Server) fillOverview(o *overview, prefix, after string) {
 	st := s.broker.ControlPlane.Status()
-	o.Faults, o.ID, o.Version, o.Cluster, o.Level = s.describeWarnings(), s.broker.ID.String(), s.broker.Version, st.Cluster.String(), int(st.Level)
+	o.Faults, o.ID, o.Version, o.Cluster, o.Level = s.describeWarnings(), s.broker.ID.String(), s.broker.Version,
+		st.Cluster.String(), int(st.Level)
 	o.API = s.broker.API
 	o.Written, o.Read = s.formatRates(storage.TopicUID{})
 	free, total := s.broker.DiskSpace()
@@ -91,13 +93,17 @@ func (s *Server) fillOverview(o *overview, prefix, after string) {
 	}
 	topics := s.ListTopics()
 	o.Total, o.Prefix = len(topics), prefix
-	topics = slices.DeleteFunc(topics, func(t *metadata.Topic) bool { return t.Name <= after || !strings.HasPrefix(t.Name, prefix) })
+	topics = slices.DeleteFunc(topics, func(t *metadata.Topic) bool {
+		return t.Name <= after || !strings.HasPrefix(t.Name, prefix)
+	})
 	if len(topics) > pageTopics {
 		topics = topics[:pageTopics]
 		o.Next = topics[pageTopics-1].Name
 	}
 	for _, t := range topics {
-		e := pageTopic{Name: t.Name, Policy: cmp.Or(t.Policy, root.DefaultPolicy), Ranges: len(t.Owners()), Segments: t.Segments()}
+		e := pageTopic{
+			Name: t.Name, Policy: cmp.Or(t.Policy, root.DefaultPolicy), Ranges: len(t.Owners()), Segments: t.Segments(),
+		}
 		e.Written, e.Read = s.formatRates(t.UID)
 		for _, r := range t.Owners() {
 			e.Blocked = cmp.Or(e.Blocked, s.broker.Blocked(r.ID))
@@ -112,7 +118,8 @@ func (s *Server) formatRates(topic storage.TopicUID) (written, read string) {
 		if r.Records < 0.1 {
 			return ""
 		}
-		return fmt.Sprintf("%s records/s, %s/s", humanize.CommafWithDigits(r.Records, 1), humanize.IBytes(uint64(r.Bytes)))
+		return fmt.Sprintf("%s records/s, %s/s",
+			humanize.CommafWithDigits(r.Records, 1), humanize.IBytes(uint64(r.Bytes)))
 	}
 	w, r := s.broker.Flow(topic)
 	return words(w), words(r)

@@ -8,7 +8,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Ready returns nil while the broker serves requests, and otherwise the reason. With storage.ErrDiskFull it still serves reads.
+// Ready returns nil while the broker serves requests, and otherwise the reason. With
+// storage.ErrDiskFull it still serves reads.
 func (s *Server) Ready() error {
 	if err := s.deps.Starting(); err != nil {
 		return err
@@ -35,14 +36,17 @@ func (s *Server) Ready() error {
 		return errors.New("verifying replicas after the restart")
 	case s.checkDiskFull():
 		free, _ := s.broker.DiskSpace()
-		return fmt.Errorf("%w: only %d bytes are free, too close to the reserve: writes are rejected, reads continue", storage.ErrDiskFull, free)
+		return fmt.Errorf("%w: only %d bytes are free, too close to the reserve: writes are rejected, reads continue",
+			storage.ErrDiskFull, free)
 	case s.broker.RaftFull():
-		return fmt.Errorf("%w: no space for the Raft log in %s: this broker cannot create topics or become a primary until space is freed", storage.ErrDiskFull, s.broker.RaftDir)
+		return fmt.Errorf("%w: no space for the Raft log in %s: this broker cannot create topics or become a primary "+
+			"until space is freed", storage.ErrDiskFull, s.broker.RaftDir)
 	}
 	return nil
 }
 
-// ReadyForReads is like Ready, but accepts a full disk: reads still work, and producers get an error. It backs /readyz.
+// ReadyForReads is like Ready, but accepts a full disk: reads still work, and producers get an
+// error. It backs /readyz.
 func (s *Server) ReadyForReads() error {
 	err := s.Ready()
 	if errors.Is(err, storage.ErrDiskFull) {
@@ -58,7 +62,9 @@ func (s *Server) describeWarnings() string {
 		out = strings.TrimPrefix(out+"\n"+err.Error(), "\n")
 	}
 	if st := s.broker.ControlPlane.Status(); st.Leaderless > 0 {
-		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader that this broker can reach: their topics are unavailable here; see `malachi cluster status`", out, st.Leaderless, len(st.Vnodes)), "\n")
+		out = strings.TrimPrefix(fmt.Sprintf("%s\n%d of %d metadata groups have no leader that this broker can "+
+			"reach: their topics are unavailable here; see `malachi cluster status`", out, st.Leaderless,
+			len(st.Vnodes)), "\n")
 	}
 	return out
 }

@@ -1,6 +1,9 @@
-// Package placement chooses the replicas of a segment and the voters of a Raft group. It is pure, so every broker gets the same result from the same arguments.
+// Package placement chooses the replicas of a segment and the voters of a Raft group. It is pure,
+// so every broker gets the same result from the same arguments.
 //
-// It uses rendezvous hashing: each broker has a score per key, and the highest scores win. A broker that joins or leaves affects only the placements that include it, and one that returns gets the same ones back. Every failure domain, such as a zone, gets one replica before any gets a second.
+// It uses rendezvous hashing: each broker has a score per key, and the highest scores win. A broker
+// that joins or leaves affects only the placements that include it, and one that returns gets the
+// same ones back. Every failure domain, such as a zone, gets one replica before any gets a second.
 package placement
 
 import (
@@ -15,7 +18,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Broker is a candidate for placement. One that is Absent, Failed, Draining or Skewed is never chosen.
+// Broker is a candidate for placement. One that is Absent, Failed, Draining or Skewed is never
+// chosen.
 type Broker struct {
 	ID         storage.BrokerID
 	Attributes map[string]string
@@ -55,7 +59,9 @@ func (b Broker) Fit() bool { return !b.Absent && !b.Failed && !b.Draining && !b.
 
 // Rules constrain a placement. The zero value uses only the scores.
 type Rules struct {
-	// SpreadBy is the attribute that defines failure domains. If it is empty, each broker is its own domain. Brokers without the attribute form one domain, which does not count toward MinDomains.
+	// SpreadBy is the attribute that defines failure domains. If it is empty, each broker is its
+	// own domain. Brokers without the attribute form one domain, which does not count toward
+	// MinDomains.
 	SpreadBy string
 	// MinDomains is the number of failure domains to reach. 0 and 1 impose no constraint.
 	MinDomains int
@@ -63,13 +69,16 @@ type Rules struct {
 	Hard bool
 	// Min is the minimum number of brokers, such as the quorum of a segment. 0 means 1.
 	Min int
-	// Avoid marks recently failed brokers. They are chosen, or made the primary, only as a last resort.
+	// Avoid marks recently failed brokers. They are chosen, or made the primary, only as a last
+	// resort.
 	Avoid map[storage.BrokerID]bool
-	// Keep lists the current holders. Eligible ones are chosen first, so that no data moves needlessly.
+	// Keep lists the current holders. Eligible ones are chosen first, so that no data moves
+	// needlessly.
 	Keep []storage.BrokerID
 }
 
-// KeyOfSegment returns the placement key of a segment. Each segment has its own, so new brokers get load at the next roll.
+// KeyOfSegment returns the placement key of a segment. Each segment has its own, so new brokers get
+// load at the next roll.
 func KeyOfSegment(id storage.SegmentID) uint64 {
 	var b [40]byte
 	copy(b[:16], id.Range.Topic[:])
@@ -96,11 +105,13 @@ func score(key uint64, id storage.BrokerID) uint64 {
 	return xxhash.Sum64(b[:])
 }
 
-// Shortage is the error for too few eligible brokers or domains. It wraps storage.ErrUnavailable, because brokers may return.
+// Shortage is the error for too few eligible brokers or domains. It wraps storage.ErrUnavailable,
+// because brokers may return.
 type Shortage struct {
 	// Wanted is the minimum number of brokers, and Fit the number of eligible ones.
 	Wanted, Fit int
-	// WantedDomains and Domains are the same for the values of SpreadBy; WantedDomains is 0 where none are demanded.
+	// WantedDomains and Domains are the same for the values of SpreadBy; WantedDomains is 0 where
+	// none are demanded.
 	SpreadBy               string
 	WantedDomains, Domains int
 	// The ineligible brokers, by reason.
@@ -111,14 +122,20 @@ type Shortage struct {
 func (s *Shortage) Error() string {
 	var b strings.Builder
 	if s.WantedDomains > 0 && s.Domains < s.WantedDomains {
-		fmt.Fprintf(&b, "placement needs %d values of attribute %q and finds %d", s.WantedDomains, s.SpreadBy, s.Domains)
+		fmt.Fprintf(&b, "placement needs %d values of attribute %q and finds %d",
+			s.WantedDomains, s.SpreadBy, s.Domains)
 	} else {
 		fmt.Fprintf(&b, "placement needs %d brokers and finds %d", s.Wanted, s.Fit)
 	}
 	for _, w := range []struct {
 		n    int
 		what string
-	}{{s.Absent, "absent"}, {s.Draining, "draining"}, {s.Skewed, "with a wrong clock"}, {s.Failed, "with failed storage"}} {
+	}{
+		{s.Absent, "absent"},
+		{s.Draining, "draining"},
+		{s.Skewed, "with a wrong clock"},
+		{s.Failed, "with failed storage"},
+	} {
 		if w.n > 0 {
 			fmt.Fprintf(&b, ", %d %s", w.n, w.what)
 		}
@@ -129,8 +146,9 @@ func (s *Shortage) Error() string {
 // Unwrap is storage.ErrUnavailable.
 func (s *Shortage) Unwrap() error { return storage.ErrUnavailable }
 
-// Choose returns up to n brokers for the key, fewer if there are no more, the first of which is to be the primary. Brokers are identified by
-// id alone, and their order does not matter. Errors: *Shortage, storage.ErrInvalid (n below 1, a broker twice).
+// Choose returns up to n brokers for the key, fewer if there are no more, the first of which is to
+// be the primary. Brokers are identified by id alone, and their order does not matter. Errors:
+// *Shortage, storage.ErrInvalid (n below 1, a broker twice).
 func Choose(key uint64, brokers []Broker, n int, rules Rules) ([]storage.BrokerID, error) {
 	least := max(rules.Min, 1)
 	if n < least {
@@ -217,7 +235,8 @@ func (c *chooser) scoreCandidates(key uint64, brokers []Broker) error {
 	return nil
 }
 
-// selectBrokers picks the current holders and then the others by ascending penalty, and sorts the primary first.
+// selectBrokers picks the current holders and then the others by ascending penalty, and sorts the
+// primary first.
 func (c *chooser) selectBrokers(n int) {
 	c.addEligible(n, func(b candidate) bool { return b.kept })
 	for penalty := range maxPenalty + 1 {
@@ -230,7 +249,8 @@ func (c *chooser) selectBrokers(n int) {
 	})
 }
 
-// addEligible adds eligible brokers until n are chosen: always the highest score among the domains of which the fewest are chosen.
+// addEligible adds eligible brokers until n are chosen: always the highest score among the domains
+// of which the fewest are chosen.
 func (c *chooser) addEligible(n int, eligible func(candidate) bool) {
 	for len(c.chosen) < n {
 		best := -1
@@ -249,7 +269,8 @@ func (c *chooser) addEligible(n int, eligible func(candidate) bool) {
 	}
 }
 
-// swapForNewDomain replaces a broker that shares its domain with the best broker of an unused domain. It replaces current holders last.
+// swapForNewDomain replaces a broker that shares its domain with the best broker of an unused
+// domain. It replaces current holders last.
 func (c *chooser) swapForNewDomain() bool {
 	in := slices.IndexFunc(c.fit, func(b candidate) bool { return b.domain != "" && c.domains[b.domain] == 0 })
 	if in < 0 {
@@ -288,7 +309,8 @@ func (c *chooser) countDomains() (n int) {
 	return n
 }
 
-// CountAvailable returns how many brokers of a replica set are online with working storage, and how many of those are writable.
+// CountAvailable returns how many brokers of a replica set are online with working storage, and how
+// many of those are writable.
 func CountAvailable(set []storage.BrokerID, brokers map[storage.BrokerID]Broker) (available, writable int) {
 	for _, id := range set {
 		if b, known := brokers[id]; known && !b.Absent && !b.Failed {

@@ -47,7 +47,11 @@ func drawBrokers(t *rapid.T) []Broker {
 	ids := rapid.SliceOfNDistinct(rapid.Uint64Range(1, 1<<62), 1, 9, rapid.ID[uint64]).Draw(t, "ids")
 	var out []Broker
 	for i, id := range ids {
-		b := Broker{ID: storage.BrokerID(id), Attributes: map[string]string{"zone": rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, fmt.Sprint("zone", i))}}
+		b := Broker{
+			ID: storage.BrokerID(id), Attributes: map[string]string{
+				"zone": rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, fmt.Sprint("zone", i)),
+			},
+		}
 		switch rapid.IntRange(0, 9).Draw(t, fmt.Sprint("state", i)) {
 		case 0:
 			b.Absent = true
@@ -73,7 +77,9 @@ func TestRandomPlacementsSatisfyConstraints(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	rapid.Check(t, func(t *rapid.T) {
 		brokers, n := drawBrokers(t), rapid.IntRange(1, 5).Draw(t, "n")
-		rules := Rules{SpreadBy: rapid.SampledFrom([]string{"", "zone"}).Draw(t, "spread"), Avoid: map[storage.BrokerID]bool{}}
+		rules := Rules{
+			SpreadBy: rapid.SampledFrom([]string{"", "zone"}).Draw(t, "spread"), Avoid: map[storage.BrokerID]bool{},
+		}
 		for _, b := range brokers {
 			if rapid.IntRange(0, 3).Draw(t, "avoid") == 0 {
 				rules.Avoid[b.ID] = true
@@ -84,7 +90,8 @@ func TestRandomPlacementsSatisfyConstraints(t *testing.T) {
 		got, err := Choose(key, brokers, n, rules)
 		if len(good) == 0 {
 			var short *Shortage
-			if !errors.As(err, &short) || !errors.Is(err, storage.ErrUnavailable) || short.Absent+short.Draining+short.Skewed+short.Failed != len(brokers) {
+			if !errors.As(err, &short) || !errors.Is(err, storage.ErrUnavailable) ||
+				short.Absent+short.Draining+short.Skewed+short.Failed != len(brokers) {
 				t.Fatalf("of no fit broker: %v, %v", got, err)
 			}
 			return
@@ -145,7 +152,11 @@ func TestAddingBrokerMovesAtMostOneReplica(t *testing.T) {
 		if len(brokers) == 0 {
 			return
 		}
-		fresh := Broker{ID: 1 << 63, Attributes: map[string]string{"zone": rapid.SampledFrom([]string{"a", "b", "c", "d"}).Draw(t, "zone of the new")}}
+		fresh := Broker{
+			ID: 1 << 63, Attributes: map[string]string{
+				"zone": rapid.SampledFrom([]string{"a", "b", "c", "d"}).Draw(t, "zone of the new"),
+			},
+		}
 		rules := Rules{SpreadBy: rapid.SampledFrom([]string{"", "zone"}).Draw(t, "spread")}
 		key := rapid.Uint64().Draw(t, "key")
 		before := mustChoose(t, key, brokers, n, rules)
@@ -169,7 +180,8 @@ func TestAddingBrokerMovesAtMostOneReplica(t *testing.T) {
 		}
 		kept := rules
 		kept.Keep = before
-		if same := mustChoose(t, key, append(slices.Clone(brokers), fresh), n, kept); len(before) == n && !slices.Equal(slices.Sorted(slices.Values(same)), slices.Sorted(slices.Values(before))) {
+		if same := mustChoose(t, key, append(slices.Clone(brokers), fresh), n, kept); len(before) == n &&
+			!slices.Equal(slices.Sorted(slices.Values(same)), slices.Sorted(slices.Values(before))) {
 			t.Fatalf("asked to keep %v it took %v", before, same)
 		}
 	})
@@ -180,7 +192,9 @@ func TestPrimariesAndReplicasAreSpreadEvenly(t *testing.T) {
 	first, all := map[storage.BrokerID]int{}, map[storage.BrokerID]int{}
 	const keys = 5000
 	for i := range uint32(keys) {
-		got := mustChoose(t, KeyOfSegment(storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{7}, Seq: i % 50}, Seq: i / 50}), brokers, 3, Rules{})
+		got := mustChoose(t, KeyOfSegment(storage.SegmentID{
+			Range: storage.RangeID{Topic: storage.TopicUID{7}, Seq: i % 50}, Seq: i / 50,
+		}), brokers, 3, Rules{})
 		first[got[0]]++
 		for _, id := range got {
 			all[id]++
@@ -209,7 +223,8 @@ func TestHardPlacementRequiresEnoughDomains(t *testing.T) {
 	}
 	_, err := Choose(1, zoned("a", "a", "b"), 3, hard)
 	var short *Shortage
-	if !errors.As(err, &short) || short.WantedDomains != 3 || short.Domains != 2 || !strings.Contains(err.Error(), `3 values of attribute "zone" and finds 2`) {
+	if !errors.As(err, &short) || short.WantedDomains != 3 || short.Domains != 2 ||
+		!strings.Contains(err.Error(), `3 values of attribute "zone" and finds 2`) {
 		t.Fatalf("two zones for three: %v", err)
 	}
 	brokers := zoned("a", "a", "b", "c")
@@ -222,7 +237,8 @@ func TestHardPlacementRequiresEnoughDomains(t *testing.T) {
 		t.Fatalf("an unknown zone for a third: %v, %v", got, err)
 	}
 	for key := range uint64(50) {
-		if got := mustChoose(t, key, zoned("a", "b", "", "c", ""), 3, hard); slices.Contains(got, 3) || slices.Contains(got, 5) {
+		if got := mustChoose(t, key, zoned("a", "b", "", "c", ""), 3, hard); slices.Contains(got, 3) ||
+			slices.Contains(got, 5) {
 			t.Fatalf("an unknown zone in the place of a known one: %v", got)
 		}
 	}
@@ -240,7 +256,8 @@ func TestHardPlacementRequiresEnoughDomains(t *testing.T) {
 		}
 	}
 	hard.Keep = []storage.BrokerID{1, 2}
-	if got := mustChoose(t, 1, zoned("a", "a", "a", "b", "c"), 3, hard); len(domainsOf(zoned("a", "a", "a", "b", "c"), got)) != 3 {
+	if got := mustChoose(t, 1, zoned("a", "a", "a", "b", "c"), 3,
+		hard); len(domainsOf(zoned("a", "a", "a", "b", "c"), got)) != 3 {
 		t.Fatalf("keeping two of a zone broke the hard rule: %v", got)
 	}
 }
@@ -249,7 +266,8 @@ func TestTooFewBrokersAndInvalidArgumentsFail(t *testing.T) {
 	brokers := zoned("a", "b", "c")
 	brokers[0].Absent, brokers[1].Skewed = true, true
 	_, err := Choose(1, brokers, 3, Rules{Min: 2})
-	if !errors.Is(err, storage.ErrUnavailable) || err.Error() != "placement needs 2 brokers and finds 1, 1 absent, 1 with a wrong clock" {
+	if !errors.Is(err, storage.ErrUnavailable) ||
+		err.Error() != "placement needs 2 brokers and finds 1, 1 absent, 1 with a wrong clock" {
 		t.Fatalf("too few: %v", err)
 	}
 	if got := mustChoose(t, 1, brokers, 3, Rules{}); !slices.Equal(got, []storage.BrokerID{3}) {
@@ -258,7 +276,9 @@ func TestTooFewBrokersAndInvalidArgumentsFail(t *testing.T) {
 	for name, call := range map[string]func() ([]storage.BrokerID, error){
 		"none wanted":    func() ([]storage.BrokerID, error) { return Choose(1, brokers, 0, Rules{}) },
 		"fewer than min": func() ([]storage.BrokerID, error) { return Choose(1, brokers, 1, Rules{Min: 2}) },
-		"twice":          func() ([]storage.BrokerID, error) { return Choose(1, append(brokers, brokers[2]), 3, Rules{}) },
+		"twice": func() ([]storage.BrokerID, error) {
+			return Choose(1, append(brokers, brokers[2]), 3, Rules{})
+		},
 	} {
 		if got, err := call(); !errors.Is(err, storage.ErrInvalid) {
 			t.Errorf("%s: %v, %v", name, got, err)
@@ -269,7 +289,8 @@ func TestTooFewBrokersAndInvalidArgumentsFail(t *testing.T) {
 func TestDrainingAndOfflineBrokersAreNotChosen(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	states := map[string]func(*Broker){
-		"absent": func(b *Broker) { b.Absent = true }, "draining": func(b *Broker) { b.Draining = true }, "skewed": func(b *Broker) { b.Skewed = true }, "failed": func(b *Broker) { b.Failed = true },
+		"absent": func(b *Broker) { b.Absent = true }, "draining": func(b *Broker) { b.Draining = true },
+		"skewed": func(b *Broker) { b.Skewed = true }, "failed": func(b *Broker) { b.Failed = true },
 	}
 	for _, name := range slices.Sorted(maps.Keys(states)) {
 		for key := range uint64(20) {

@@ -45,7 +45,8 @@ const (
 	unknown                 // it may be stored
 )
 
-// call is the state of one produce request. The request's goroutine owns it, except for the append and lookup results, which other goroutines post under mu. No range waits for another.
+// call is the state of one produce request. The request's goroutine owns it, except for the append
+// and lookup results, which other goroutines post under mu. No range waits for another.
 type call struct {
 	s              *Service
 	topic          storage.TopicUID
@@ -84,7 +85,8 @@ type appendResult struct {
 	err       error
 }
 
-// lookupResult is the result of looking up a range's next segment. With neither segment nor error, the caller rechecks the metadata.
+// lookupResult is the result of looking up a range's next segment. With neither segment nor error,
+// the caller rechecks the metadata.
 type lookupResult struct {
 	rangeID storage.RangeID
 	head    *metadata.Segment
@@ -113,13 +115,15 @@ func (c *call) run(ctx context.Context) {
 	for _, whole := range c.writes {
 		for _, w := range whole.leafWrites() {
 			if w.state < written {
-				c.finishWrite(w, unknown, fmt.Errorf("timed out waiting for a quorum of replicas: %w", storage.ErrOutcomeUnknown))
+				c.finishWrite(w, unknown, fmt.Errorf("timed out waiting for a quorum of replicas: %w",
+					storage.ErrOutcomeUnknown))
 			}
 		}
 	}
 }
 
-// nextRound waits for writes to retry and returns them in request order. It returns nil when all writes are final or ctx is done.
+// nextRound waits for writes to retry and returns them in request order. It returns nil when all
+// writes are final or ctx is done.
 func (c *call) nextRound(ctx context.Context) []*write {
 	for c.pending > 0 && ctx.Err() == nil {
 		if round := c.takeReadyRetries(); len(round) > 0 {
@@ -148,7 +152,8 @@ func (c *call) takeReadyRetries() (round []*write) {
 	return round
 }
 
-// postResult passes a primary's response to the request's goroutine. Any goroutine may call it, even after the request has ended.
+// postResult passes a primary's response to the request's goroutine. Any goroutine may call it,
+// even after the request has ended.
 func (c *call) postResult(a appendResult) {
 	c.mu.Lock()
 	c.appendResults = append(c.appendResults, a)
@@ -188,7 +193,8 @@ func (c *call) drainResults() {
 			a.w.appendTime, a.w.duplicate = a.at, a.duplicate
 			c.finishWrite(a.w, written, nil)
 		case c.handleFailure(a.w, a.err, stageCommit):
-			a.w.data = bytes.Clone(a.w.data) // the next primary stamps it, and this one may still be sending it to its followers
+			// The next primary stamps it, and this one may still be sending it to its followers.
+			a.w.data = bytes.Clone(a.w.data)
 			c.retryElsewhere(a.w)
 		}
 	}
@@ -223,13 +229,15 @@ func (c *call) queueRetry(w *write) {
 	c.retries, c.retriesChanged = append(c.retries, w), true
 }
 
-// retryElsewhere schedules a retry that avoids the write's last segment until that is known to be served.
+// retryElsewhere schedules a retry that avoids the write's last segment until that is known to be
+// served.
 func (c *call) retryElsewhere(w *write) {
 	w.state = needsRetry
 	c.queueRetry(w)
 }
 
-// splitInHalves retries the two halves of a write separately, because its range has already stored part of it.
+// splitInHalves retries the two halves of a write separately, because its range has already stored
+// part of it.
 func (c *call) splitInHalves(w *write) {
 	low, high := producers.Halves(&w.header)
 	parts, err := splitWrite(w, []storage.Slice{low, high})
@@ -254,7 +262,8 @@ func (c *call) finishWrite(w *write, s state, err error) {
 	c.topicDeleted = c.topicDeleted || errors.Is(err, storage.ErrTopicNotFound)
 }
 
-// replaceWithParts replaces a write with its parts. The parts of a part are attached directly to the original batch.
+// replaceWithParts replaces a write with its parts. The parts of a part are attached directly to
+// the original batch.
 func (c *call) replaceWithParts(w *write, parts []*write) {
 	whole := w
 	if w.parent != nil {
@@ -268,19 +277,23 @@ func (c *call) replaceWithParts(w *write, parts []*write) {
 	c.pending += len(parts) - 1
 }
 
-// wouldOvertake reports whether a write submitted now could be appended before an in-flight write to the same range or a predecessor. Order is guaranteed only among writes to the same segment on this broker.
+// wouldOvertake reports whether a write submitted now could be appended before an in-flight write
+// to the same range or a predecessor. Order is guaranteed only among writes to the same segment on
+// this broker.
 func (c *call) wouldOvertake(r *metadata.Range, to *metadata.Segment) bool {
 	for id, first := range c.inFlight {
 		switch {
 		case first.writes == 0:
-		case id != r.ID && first.slice.Overlaps(r.Slice), id == r.ID && (first.to != to.ID || to.Primary() != c.s.deps.Self):
+		case id != r.ID && first.slice.Overlaps(r.Slice),
+			id == r.ID && (first.to != to.ID || to.Primary() != c.s.deps.Self):
 			return true
 		}
 	}
 	return false
 }
 
-// hasEarlierRetry reports whether an earlier write that may share a key with w is waiting for a retry. If so, w must wait too.
+// hasEarlierRetry reports whether an earlier write that may share a key with w is waiting for a
+// retry. If so, w must wait too.
 func (c *call) hasEarlierRetry(w *write) bool {
 	return slices.ContainsFunc(c.retries, func(other *write) bool {
 		meet := other.header.Lowest <= w.header.Highest && w.header.Lowest <= other.header.Highest

@@ -12,8 +12,10 @@ import (
 // errNoOpenSegment rejects a batch that no primary accepted before the deadline.
 var errNoOpenSegment = fmt.Errorf("timed out waiting for an open segment: %w", storage.ErrUnavailable)
 
-// errEarlierBatchPending rejects a batch that was not sent because it could have overtaken an in-flight one.
-var errEarlierBatchPending = fmt.Errorf("timed out waiting for an earlier batch of the request: %w", storage.ErrUnavailable)
+// errEarlierBatchPending rejects a batch that was not sent because it could have overtaken an
+// in-flight one.
+var errEarlierBatchPending = fmt.Errorf("timed out waiting for an earlier batch of the request: %w",
+	storage.ErrUnavailable)
 
 // wrapTimeout returns errNoOpenSegment, with the batch's last error if there is one.
 func wrapTimeout(last error) error {
@@ -25,7 +27,9 @@ func wrapTimeout(last error) error {
 
 // wrapBlocked wraps a cause as RANGE_BLOCKED.
 func wrapBlocked(why error) error {
-	return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: "range is not accepting writes", Retry: segmentWait, Cause: why}
+	return &rpc.Error{
+		Reason: v1.Reason_RANGE_BLOCKED, Text: "range is not accepting writes", Retry: segmentWait, Cause: why,
+	}
 }
 
 // stage is the step at which a write failed.
@@ -48,7 +52,9 @@ const (
 	actionRetry                 // nothing was appended, and another segment or range may accept it
 )
 
-// classify decides what an error means for a write. An error can match several sentinels, so the order of the cases matters. In particular, a write with an unknown outcome is never retried. A strict request waits for an unavailable range instead of failing.
+// classify decides what an error means for a write. An error can match several sentinels, so the
+// order of the cases matters. In particular, a write with an unknown outcome is never retried. A
+// strict request waits for an unavailable range instead of failing.
 func classify(err error, at stage, strict bool) action {
 	unavailable := errors.Is(err, storage.ErrUnavailable)
 	mayBeStored := errors.Is(err, storage.ErrOutcomeUnknown)
@@ -73,15 +79,18 @@ func classify(err error, at stage, strict bool) action {
 
 // isSegmentGone reports whether the segment that a write was routed to does not accept appends.
 func isSegmentGone(err error) bool {
-	return isNotServed(err) || errors.Is(err, storage.ErrFenced) || errors.Is(err, storage.ErrSealed) || errors.Is(err, storage.ErrStaleBoot)
+	return isNotServed(err) || errors.Is(err, storage.ErrFenced) || errors.Is(err, storage.ErrSealed) ||
+		errors.Is(err, storage.ErrStaleBoot)
 }
 
-// isNotServed reports whether the primary does not serve the segment, which takes the coordinator to fix.
+// isNotServed reports whether the primary does not serve the segment, which takes the coordinator
+// to fix.
 func isNotServed(err error) bool {
 	return errors.Is(err, storage.ErrStaleRoute) || errors.Is(err, storage.ErrUnknownSegment)
 }
 
-// handleFailure finishes or splits a failed write. If it returns true, the caller must schedule a retry.
+// handleFailure finishes or splits a failed write. If it returns true, the caller must schedule a
+// retry.
 func (c *call) handleFailure(w *write, err error, at stage) (retry bool) {
 	switch classify(err, at, c.strict) {
 	case actionRetry:

@@ -20,7 +20,10 @@ import (
 
 func TestBlockedRangeDoesNotDelayOthers(t *testing.T) {
 	inv.Covers(t, "INV-O7")
-	for name, refuse := range map[string]error{"it has no segment": nil, "its segment is fenced": storage.ErrFenced, "its primary serves nothing": storage.ErrStaleRoute} {
+	for name, refuse := range map[string]error{
+		"it has no segment": nil, "its segment is fenced": storage.ErrFenced,
+		"its primary serves nothing": storage.ErrStaleRoute,
+	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := newWorld(t, 2)
@@ -43,7 +46,9 @@ func TestBlockedRangeDoesNotDelayOthers(t *testing.T) {
 					later(time.Millisecond, func() { a.done(nil) })
 					return nil
 				}
-				res, err := w.service().Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{w.batch("1", w.keyIn(0)), w.batch("2", w.keyIn(1))}})
+				res, err := w.service().Produce(t.Context(), &v1.ProduceRequest{
+					Topic: "t", Batches: [][]byte{w.batch("1", w.keyIn(0)), w.batch("2", w.keyIn(1))},
+				})
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -56,7 +61,8 @@ func TestBlockedRangeDoesNotDelayOthers(t *testing.T) {
 	}
 }
 
-// chaosTopic is a topic with random seals, splits and slow primaries. It implements Heads and Router.
+// chaosTopic is a topic with random seals, splits and slow primaries. It implements Heads and
+// Router.
 type chaosTopic struct {
 	*world
 	at sync.Mutex // guards the rest
@@ -79,7 +85,9 @@ type storedBatch struct {
 	done    func(wire.Appended, error)
 }
 
-func (s *chaosTopic) EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error) {
+func (s *chaosTopic) EnsureHead(
+	ctx context.Context, uid storage.TopicUID, id storage.RangeID,
+) (*metadata.Segment, error) {
 	<-time.After(s.randomDelay(50))
 	s.at.Lock()
 	defer s.at.Unlock()

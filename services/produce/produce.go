@@ -45,7 +45,8 @@ type Heads interface {
 	EnsureHead(ctx context.Context, uid storage.TopicUID, id storage.RangeID) (*metadata.Segment, error)
 }
 
-// Router appends at the primary of a segment, local or remote. A rejection is either returned or passed to done.
+// Router appends at the primary of a segment, local or remote. A rejection is either returned or
+// passed to done.
 type Router interface {
 	Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error
 }
@@ -56,11 +57,13 @@ type Deps struct {
 	Topics Topics
 	Heads  Heads
 	Router Router
-	// API returns the base URL of a broker's API, or "". Servers returns those of all brokers. If they are nil, responses carry no routing hints.
+	// API returns the base URL of a broker's API, or "". Servers returns those of all brokers. If
+	// they are nil, responses carry no routing hints.
 	API     func(storage.BrokerID) string
 	Servers func() []string
 	Now     func() time.Time
-	// Observe, if not nil, is called per batch with its topic, records, bytes, outcome ("ok" or a Reason), and how long its request took.
+	// Observe, if not nil, is called per batch with its topic, records, bytes, outcome ("ok" or a
+	// Reason), and how long its request took.
 	Observe func(topic storage.TopicUID, records, bytes int, outcome string, took time.Duration)
 	// Trace, if not nil, is called per batch that is written. It must not keep the batch.
 	Trace func(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time)
@@ -143,7 +146,9 @@ func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.
 		out.Servers = s.deps.Servers()
 	}
 	for _, r := range t.Owners() {
-		out.Routes = append(out.Routes, &v1.Route{Slice: &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)}})
+		out.Routes = append(out.Routes, &v1.Route{
+			Slice: &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)},
+		})
 	}
 	return out, nil
 }

@@ -30,7 +30,8 @@ const (
 
 var topicUID = storage.TopicUID{0xaa}
 
-// world is one topic in a real metadata machine, and the primaries of its ranges. It implements Topics, Heads and Router.
+// world is one topic in a real metadata machine, and the primaries of its ranges. It implements
+// Topics, Heads and Router.
 type world struct {
 	t testing.TB
 
@@ -53,8 +54,13 @@ type appending struct {
 }
 
 func newWorld(t testing.TB, ranges int) *world {
-	w := &world{t: t, machine: metadata.New(storage.CurrentLevel), changed: make(chan struct{}), primary: self, took: map[uint32][]string{}, names: map[string]string{}}
-	w.must(&metadata.InitVnode{Cluster: storage.ClusterID{7}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}}})
+	w := &world{
+		t: t, machine: metadata.New(storage.CurrentLevel), changed: make(chan struct{}), primary: self,
+		took: map[uint32][]string{}, names: map[string]string{},
+	}
+	w.must(&metadata.InitVnode{
+		Cluster: storage.ClusterID{7}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
+	})
 	w.must(&metadata.CreateTopic{Nonce: w.nonce(), UID: topicUID, Name: "t", InitialRanges: ranges, Time: 1})
 	return w
 }
@@ -86,14 +92,16 @@ func (w *world) roll(id storage.RangeID) *metadata.Segment {
 	r := w.machine.View().TopicByUID(topicUID).Range(id)
 	if r.Open != nil {
 		w.must(&metadata.SealSegment{
-			TopicName: "t", Topic: topicUID, Segment: r.Open.ID, Nonce: w.nonce(), End: storage.EndAfter(r.Open.Base, 1), DataBytes: 100, Digest: 1,
-			Votes: r.Open.Replicas, Time: 3, Reason: metadata.SealSize,
+			TopicName: "t", Topic: topicUID, Segment: r.Open.ID, Nonce: w.nonce(),
+			End: storage.EndAfter(r.Open.Base, 1), DataBytes: 100, Digest: 1, Votes: r.Open.Replicas, Time: 3,
+			Reason: metadata.SealSize,
 		})
 		r = w.machine.View().TopicByUID(topicUID).Range(id)
 	}
 	return w.must(&metadata.OpenSegment{
-		TopicName: "t", Topic: topicUID, Range: id, Seq: r.NextSegment, Base: r.SealedEnd.Next(), Nonce: w.nonce(), Replicas: []storage.BrokerID{w.primary},
-		Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 2,
+		TopicName: "t", Topic: topicUID, Range: id, Seq: r.NextSegment, Base: r.SealedEnd.Next(), Nonce: w.nonce(),
+		Replicas: []storage.BrokerID{w.primary}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"),
+		Time: 2,
 	}).Segment
 }
 
@@ -162,7 +170,9 @@ func (w *world) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
 
 func (w *world) CheckContact(string) error { return nil }
 
-func (w *world) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
+func (w *world) Await(
+	ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool,
+) (*metadata.Topic, error) {
 	for {
 		w.mu.Lock()
 		changed := w.changed
@@ -350,16 +360,37 @@ func TestResultsDistinguishRejectedFromUnknown(t *testing.T) {
 		lasts   time.Duration
 	}{
 		{name: "both are in", first: at(0, nil), second: at(0, nil)},
-		{name: "both refused at once", first: refuses(storage.ErrDiskFull), second: refuses(storage.ErrOverloaded), whole: storage.ErrDiskFull},
-		{name: "both refused later", first: at(time.Second, storage.ErrStorageFailed), second: refuses(storage.ErrOverloaded), whole: storage.ErrStorageFailed, lasts: time.Second},
-		{name: "one is refused", first: at(0, nil), second: refuses(storage.ErrDiskFull), failed: [2]error{nil, storage.ErrDiskFull}},
-		{name: "one is unknown", first: at(time.Second, storage.ErrOutcomeUnknown), second: at(0, nil), failed: [2]error{storage.ErrOutcomeUnknown, nil}, unknown: [2]bool{true, false}, lasts: time.Second},
-		{name: "one is not answered", first: at(time.Hour, nil), second: refuses(storage.ErrDiskFull), failed: [2]error{storage.ErrOutcomeUnknown, storage.ErrDiskFull}, unknown: [2]bool{true, false}, lasts: defaultDeadline},
 		{
-			name: "no head within the deadline", first: refuses(storage.ErrFenced), second: refuses(storage.ErrFenced), whole: storage.ErrUnavailable, lasts: defaultDeadline,
+			name: "both refused at once", first: refuses(storage.ErrDiskFull), second: refuses(storage.ErrOverloaded),
+			whole: storage.ErrDiskFull,
+		},
+		{
+			name: "both refused later", first: at(time.Second, storage.ErrStorageFailed),
+			second: refuses(storage.ErrOverloaded), whole: storage.ErrStorageFailed, lasts: time.Second,
+		},
+		{
+			name: "one is refused", first: at(0, nil), second: refuses(storage.ErrDiskFull),
+			failed: [2]error{nil, storage.ErrDiskFull},
+		},
+		{
+			name: "one is unknown", first: at(time.Second, storage.ErrOutcomeUnknown), second: at(0, nil),
+			failed: [2]error{storage.ErrOutcomeUnknown, nil}, unknown: [2]bool{true, false}, lasts: time.Second,
+		},
+		{
+			name: "one is not answered", first: at(time.Hour, nil), second: refuses(storage.ErrDiskFull),
+			failed: [2]error{storage.ErrOutcomeUnknown, storage.ErrDiskFull}, unknown: [2]bool{true, false},
+			lasts: defaultDeadline,
+		},
+		{
+			name: "no head within the deadline", first: refuses(storage.ErrFenced), second: refuses(storage.ErrFenced),
+			whole: storage.ErrUnavailable, lasts: defaultDeadline,
 			noHead: func(ctx context.Context) error { <-ctx.Done(); return storage.ErrUnavailable },
 		},
-		{name: "every head refuses after it was queued", first: at(3*time.Second, storage.ErrFenced), second: at(0, nil), failed: [2]error{storage.ErrUnavailable, nil}, unknown: [2]bool{true, false}, lasts: defaultDeadline},
+		{
+			name: "every head refuses after it was queued", first: at(3*time.Second, storage.ErrFenced),
+			second: at(0, nil), failed: [2]error{storage.ErrUnavailable, nil}, unknown: [2]bool{true, false},
+			lasts: defaultDeadline,
+		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -373,7 +404,9 @@ func TestResultsDistinguishRejectedFromUnknown(t *testing.T) {
 				}
 				w.roll(w.rangeAt(0))
 				w.roll(w.rangeAt(1))
-				req := &v1.ProduceRequest{Topic: "t", Batches: [][]byte{w.batch("1", w.keyIn(0)), w.batch("2", w.keyIn(1))}}
+				req := &v1.ProduceRequest{
+					Topic: "t", Batches: [][]byte{w.batch("1", w.keyIn(0)), w.batch("2", w.keyIn(1))},
+				}
 				start := time.Now()
 				res, err := w.service().Produce(t.Context(), req)
 				if took := time.Since(start); took != c.lasts {
@@ -383,7 +416,8 @@ func TestResultsDistinguishRejectedFromUnknown(t *testing.T) {
 					t.Fatalf("the call failed with %v, want %v", err, c.whole)
 				}
 				for i, r := range res.GetResults() {
-					if e := r.GetError(); (e != nil) != (c.failed[i] != nil) || e.GetDetail().GetOutcomeUnknown() != c.unknown[i] {
+					if e := r.GetError(); (e != nil) != (c.failed[i] != nil) ||
+						e.GetDetail().GetOutcomeUnknown() != c.unknown[i] {
 						t.Errorf("batch %d: %v, want %v, unknown: %v", i+1, e, c.failed[i], c.unknown[i])
 					}
 				}
@@ -401,11 +435,15 @@ func TestUnknownOutcomeIsNotRetried(t *testing.T) {
 		w := newWorld(t, 1)
 		w.append = func(a appending) error {
 			w.takes(a)
-			later(time.Millisecond, func() { a.done(fmt.Errorf("the segment was fenced meanwhile: %w", storage.ErrOutcomeUnknown)) })
+			later(time.Millisecond, func() {
+				a.done(fmt.Errorf("the segment was fenced meanwhile: %w", storage.ErrOutcomeUnknown))
+			})
 			return nil
 		}
 		w.roll(w.rangeAt(0))
-		res, err := w.service().Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{w.batch("1", "k")}})
+		res, err := w.service().Produce(t.Context(), &v1.ProduceRequest{
+			Topic: "t", Batches: [][]byte{w.batch("1", "k")},
+		})
 		if err != nil || !res.GetResults()[0].GetError().GetDetail().GetOutcomeUnknown() {
 			t.Fatalf("%v, %v", res, err)
 		}
@@ -442,12 +480,15 @@ func TestBatchQueuedAfterSlowPrimaryIsReportedUnsent(t *testing.T) {
 		w.primary = self + 1
 		w.roll(w.rangeAt(0))
 		w.append = func(appending) error { return nil }
-		res, err := w.service().Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{w.batch("1", "k"), w.batch("2", "k")}})
+		res, err := w.service().Produce(t.Context(), &v1.ProduceRequest{
+			Topic: "t", Batches: [][]byte{w.batch("1", "k"), w.batch("2", "k")},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 		first, second := res.GetResults()[0].GetError(), res.GetResults()[1].GetError()
-		if !first.GetDetail().GetOutcomeUnknown() || second.GetDetail().GetOutcomeUnknown() || !strings.Contains(second.GetMessage(), "an earlier batch") {
+		if !first.GetDetail().GetOutcomeUnknown() || second.GetDetail().GetOutcomeUnknown() ||
+			!strings.Contains(second.GetMessage(), "an earlier batch") {
 			t.Errorf("%v\n%v", first, second)
 		}
 	})
@@ -462,8 +503,14 @@ func TestBlockedRangeReturnsReasonNotStaleRoute(t *testing.T) {
 		noHead    error
 	}{
 		{"at once", "twice its size", func(appending) error { return full }, storage.ErrUnavailable},
-		{"later", "no leader", func(a appending) error { later(time.Millisecond, func() { a.done(full) }); return nil }, storage.ErrUnavailable},
-		{"nobody knows whether there is a next segment", "no leader", func(a appending) error { later(time.Millisecond, func() { a.done(full) }); return nil }, storage.ErrOutcomeUnknown},
+		{"later", "no leader", func(a appending) error {
+			later(time.Millisecond, func() { a.done(full) })
+			return nil
+		}, storage.ErrUnavailable},
+		{"nobody knows whether there is a next segment", "no leader", func(a appending) error {
+			later(time.Millisecond, func() { a.done(full) })
+			return nil
+		}, storage.ErrOutcomeUnknown},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -474,9 +521,12 @@ func TestBlockedRangeReturnsReasonNotStaleRoute(t *testing.T) {
 					<-ctx.Done()
 					return fmt.Errorf("the topic's metadata has no leader: %w", c.noHead)
 				}
-				_, err := w.service().Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{w.batch("1", "k")}})
+				_, err := w.service().Produce(t.Context(), &v1.ProduceRequest{
+					Topic: "t", Batches: [][]byte{w.batch("1", "k")},
+				})
 				var own *rpc.Error
-				if !errors.As(err, &own) || own.Reason != v1.Reason_RANGE_BLOCKED || errors.Is(err, storage.ErrOutcomeUnknown) || !strings.Contains(err.Error(), c.why) {
+				if !errors.As(err, &own) || own.Reason != v1.Reason_RANGE_BLOCKED ||
+					errors.Is(err, storage.ErrOutcomeUnknown) || !strings.Contains(err.Error(), c.why) {
 					t.Errorf("%v", err)
 				}
 			})
@@ -507,7 +557,9 @@ func TestPartlyRejectedBatchReportsEachPart(t *testing.T) {
 				}
 				w.roll(w.rangeAt(0))
 				w.roll(w.rangeAt(1))
-				res, err := w.service().Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{w.batch("1", w.keyIn(1), w.keyIn(0), w.keyIn(1))}})
+				res, err := w.service().Produce(t.Context(), &v1.ProduceRequest{
+					Topic: "t", Batches: [][]byte{w.batch("1", w.keyIn(1), w.keyIn(0), w.keyIn(1))},
+				})
 				if err != nil || len(res.GetResults()) != 1 {
 					t.Fatalf("%v, %v", res, err)
 				}
@@ -516,10 +568,12 @@ func TestPartlyRejectedBatchReportsEachPart(t *testing.T) {
 					t.Fatalf("%v", r)
 				}
 				other, full := r.GetParts()[0], r.GetParts()[1]
-				if d := full.GetError().GetDetail(); d.GetReason() != v1.Reason_DISK_FULL || d.GetOutcomeUnknown() || !slices.Equal(full.GetRecordIndexes(), []int32{0, 2}) {
+				if d := full.GetError().GetDetail(); d.GetReason() != v1.Reason_DISK_FULL || d.GetOutcomeUnknown() ||
+					!slices.Equal(full.GetRecordIndexes(), []int32{0, 2}) {
 					t.Errorf("refused: %v", full)
 				}
-				if d := other.GetError().GetDetail(); d.GetOutcomeUnknown() != c.unknown || (other.GetError() == nil) == c.unknown || !slices.Equal(other.GetRecordIndexes(), []int32{1}) {
+				if d := other.GetError().GetDetail(); d.GetOutcomeUnknown() != c.unknown ||
+					(other.GetError() == nil) == c.unknown || !slices.Equal(other.GetRecordIndexes(), []int32{1}) {
 					t.Errorf("the other: %v", other)
 				}
 				<-time.After(2 * time.Hour)
@@ -532,9 +586,12 @@ func TestPartlyRejectedBatchReportsEachPart(t *testing.T) {
 func (w *world) split(id storage.RangeID) {
 	w.mu.Lock()
 	r := w.machine.View().TopicByUID(topicUID).Range(id)
-	w.must(&metadata.ReplaceRanges{TopicName: "t", Topic: topicUID, Ranges: []storage.RangeID{id}, Seals: []*metadata.SealSegment{{
-		TopicName: "t", Topic: topicUID, Segment: r.Open.ID, Nonce: w.nonce(), End: storage.EndBefore(r.Open.Base), Votes: r.Open.Replicas, Time: 3, Reason: metadata.SealSplit,
-	}}})
+	w.must(&metadata.ReplaceRanges{
+		TopicName: "t", Topic: topicUID, Ranges: []storage.RangeID{id}, Seals: []*metadata.SealSegment{{
+			TopicName: "t", Topic: topicUID, Segment: r.Open.ID, Nonce: w.nonce(), End: storage.EndBefore(r.Open.Base),
+			Votes: r.Open.Replicas, Time: 3, Reason: metadata.SealSplit,
+		}},
+	})
 	halves := w.machine.View().TopicByUID(topicUID).Range(id).Children
 	w.mu.Unlock()
 	for _, half := range halves {
@@ -560,7 +617,9 @@ func TestOrderAcrossASplit(t *testing.T) {
 			later(time.Millisecond, func() { a.done(nil) })
 			return nil
 		}
-		_, err := w.service().Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{w.batch("first", key), w.batch("second", key)}})
+		_, err := w.service().Produce(t.Context(), &v1.ProduceRequest{
+			Topic: "t", Batches: [][]byte{w.batch("first", key), w.batch("second", key)},
+		})
 		if err != nil || !slices.Equal(order, []string{"first", "second"}) {
 			t.Errorf("one key, one request, in the log as %v, %v", order, err)
 		}
@@ -574,7 +633,8 @@ func TestPartIsResplitAfterRangeSplit(t *testing.T) {
 	c := newCall(New(Deps{}), &metadata.Topic{}, []*write{whole}, false)
 	low, high := &write{indexes: []int32{0, 2}, segment: to}, &write{indexes: []int32{1, 3}}
 	c.replaceWithParts(whole, []*write{low, high})
-	first, second := &write{indexes: high.mapRecordIndexes([]uint32{0}), segment: to}, &write{indexes: high.mapRecordIndexes([]uint32{1}), segment: to}
+	first := &write{indexes: high.mapRecordIndexes([]uint32{0}), segment: to}
+	second := &write{indexes: high.mapRecordIndexes([]uint32{1}), segment: to}
 	c.replaceWithParts(high, []*write{first, second})
 	for _, a := range []appendResult{{w: first, at: 1}, {w: second, at: 1}, {w: low, err: storage.ErrDiskFull}} {
 		if c.pending == 0 {
@@ -594,7 +654,8 @@ func TestPartIsResplitAfterRangeSplit(t *testing.T) {
 	for _, p := range res.GetResults()[0].GetParts() {
 		told = append(told, p.GetRecordIndexes())
 	}
-	if n := res.GetResults()[0].GetRanges(); !slices.EqualFunc(told, [][]int32{{0, 2}, {1}, {3}}, slices.Equal) || n != 3 {
+	if n := res.GetResults()[0].GetRanges(); !slices.EqualFunc(told, [][]int32{{0, 2}, {1}, {3}}, slices.Equal) ||
+		n != 3 {
 		t.Errorf("told of %v in %d ranges", told, n)
 	}
 }
@@ -635,7 +696,8 @@ func TestBadRequestsAppendNothing(t *testing.T) {
 	}
 }
 
-// Callers that send records may check only the call's status. Callers that send batches get a result for each.
+// Callers that send records may check only the call's status. Callers that send batches get a
+// result for each.
 func TestUnknownRecordsFailTheCall(t *testing.T) {
 	inv.Covers(t, "INV-D1")
 	for name, test := range map[string]struct {
@@ -647,7 +709,8 @@ func TestUnknownRecordsFailTheCall(t *testing.T) {
 		"one of two":                  {[][]int32{{0}, {1}}, nil, false},
 		"batches":                     {[][]int32{nil, nil}, storage.ErrOutcomeUnknown, false},
 	} {
-		first, second := &write{indexes: test.indexes[0], state: unknown, err: test.first}, &write{indexes: test.indexes[1], state: unknown, err: storage.ErrOutcomeUnknown}
+		first := &write{indexes: test.indexes[0], state: unknown, err: test.first}
+		second := &write{indexes: test.indexes[1], state: unknown, err: storage.ErrOutcomeUnknown}
 		if test.first == nil {
 			first.state = written
 		}
@@ -706,7 +769,9 @@ func TestRetryAppendsOnlyMissingPartOfBatch(t *testing.T) {
 		}
 		eighth := storage.Slice{Prefix: 5, Depth: 3}
 		k := &dedupRouter{table: producers.NewTable(), later: later}
-		k.table.Record(storage.RangeID{}, &batch.Header{Kind: batch.KindData, Producer: storage.ProducerID{1}, Sequence: 7, Slice: eighth, Records: 1})
+		k.table.Record(storage.RangeID{}, &batch.Header{
+			Kind: batch.KindData, Producer: storage.ProducerID{1}, Sequence: 7, Slice: eighth, Records: 1,
+		})
 		s := New(Deps{Self: self, Topics: w, Heads: w, Router: k})
 		for _, known := range []bool{false, true} {
 			res, err := s.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{bytes.Clone(data)}})

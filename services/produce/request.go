@@ -12,7 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// parseRequest validates a request and converts it to writes. One invalid record or batch rejects the whole request before anything is appended.
+// parseRequest validates a request and converts it to writes. One invalid record or batch rejects
+// the whole request before anything is appended.
 func (s *Service) parseRequest(t *metadata.Topic, req *v1.ProduceRequest) ([]*write, error) {
 	switch {
 	case len(req.GetRecords()) > 0 && len(req.GetBatches()) > 0:
@@ -37,11 +38,13 @@ func fromBatches(batches [][]byte) ([]*write, error) {
 			return nil, wrapBatchError(i, err)
 		}
 		if h.Kind != batch.KindData {
-			return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil, "batch %d is a control batch: only brokers write those", i)
+			return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil, "batch %d is a control batch: only brokers write those",
+				i)
 		}
 		if seen != nil && !h.Producer.IsZero() {
 			if other, twice := seen[h.Producer]; twice {
-				return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil, "batches %d and %d have the same producer id: send one batch per producer at a time", other, i)
+				return nil, rpc.Fail(v1.Reason_INVALID_BATCH, nil,
+					"batches %d and %d have the same producer id: send one batch per producer at a time", other, i)
 			}
 			seen[h.Producer] = i
 		}
@@ -61,7 +64,8 @@ func wrapBatchError(i int, err error) error {
 	return &rpc.Error{Reason: reason, Text: fmt.Sprintf("batch %d", i), Cause: err}
 }
 
-// fromRecords builds one batch per range, ordered by each range's first record. All keyless records of a request go to one random position.
+// fromRecords builds one batch per range, ordered by each range's first record. All keyless records
+// of a request go to one random position.
 func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*write, error) {
 	if len(records) > storage.MaxBatchRecords {
 		return nil, storage.LimitRecords.Exceeded(len(records))

@@ -11,13 +11,20 @@ import (
 
 // buildResponse builds the response. A strict request succeeds only if every record is
 // stored (INV-P10); any other fails only if nothing is known to be stored.
-func (s *Service) buildResponse(topic storage.TopicUID, writes []*write, strict bool, began time.Time) (*v1.ProduceResponse, error) {
+func (s *Service) buildResponse(
+	topic storage.TopicUID, writes []*write, strict bool, began time.Time,
+) (*v1.ProduceResponse, error) {
 	out := &v1.ProduceResponse{Results: make([]*v1.ProduceResult, 0, len(writes))}
 	some, maybe := false, false // whether any record is, or may be, stored
 	for _, w := range writes {
 		o := w.summarizeOutcome()
 		some, maybe = some || o.someStored, maybe || o.maybeStored
-		r := &v1.ProduceResult{RecordCount: int32(w.header.Records), Index: int32(w.index), RecordIndexes: w.indexes, Ranges: int32(len(w.parts))}
+		r := &v1.ProduceResult{
+			RecordCount:   int32(w.header.Records),
+			Index:         int32(w.index),
+			RecordIndexes: w.indexes,
+			Ranges:        int32(len(w.parts)),
+		}
 		word := "ok"
 		if o.err != nil {
 			r.Error, r.Parts = resultError(o.err, o.maybeStored), w.describeParts()
@@ -86,7 +93,9 @@ type outcome struct {
 func (w *write) summarizeOutcome() (o outcome) {
 	o.duplicate = true
 	for _, p := range w.leafWrites() {
-		o.at, o.someStored, o.maybeStored = max(o.at, p.appendTime), o.someStored || p.state == written, o.maybeStored || p.state != rejected
+		o.at = max(o.at, p.appendTime)
+		o.someStored = o.someStored || p.state == written
+		o.maybeStored = o.maybeStored || p.state != rejected
 		o.duplicate = o.duplicate && p.duplicate
 		if o.err == nil {
 			o.err = p.err
@@ -102,7 +111,8 @@ func resultError(err error, maybe bool) *v1.ProduceError {
 	return e
 }
 
-// describeParts returns the outcome of each part of a split write, so that the client does not resend stored records.
+// describeParts returns the outcome of each part of a split write, so that the client does not
+// resend stored records.
 func (w *write) describeParts() []*v1.ProducePart {
 	out := make([]*v1.ProducePart, 0, len(w.parts))
 	for _, p := range w.parts {
@@ -117,7 +127,8 @@ func (w *write) describeParts() []*v1.ProducePart {
 	return out
 }
 
-// findPrimaryURL returns the API URL of the write's primary, or "" if that is this broker. Clients use it to save a hop.
+// findPrimaryURL returns the API URL of the write's primary, or "" if that is this broker. Clients
+// use it to save a hop.
 func (s *Service) findPrimaryURL(w *write) string {
 	if s.deps.API == nil || w.segment == nil || w.segment.Primary() == s.deps.Self {
 		return ""

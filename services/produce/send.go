@@ -19,7 +19,8 @@ const segmentWait = 100 * time.Millisecond
 // maxLookups limits the concurrent segment lookups of one request.
 const maxLookups = 8
 
-// sendWrite routes a write to its range, and splits it if it spans several. If the range cannot accept it now, the write is queued for a retry without delaying the others.
+// sendWrite routes a write to its range, and splits it if it spans several. If the range cannot
+// accept it now, the write is queued for a retry without delaying the others.
 func (c *call) sendWrite(ctx context.Context, w *write) {
 	t, r, err := c.findRange(w)
 	if err == nil && ctx.Err() != nil {
@@ -47,7 +48,8 @@ func (c *call) sendWrite(ctx context.Context, w *write) {
 		head, sure = w.nextSegment, true
 	}
 	w.nextSegment = nil
-	if !sure && (head == nil || w.state == needsRetry && w.segment.ID == head.ID) { // EnsureHead checks whether that segment is served again
+	if !sure && (head == nil || w.state == needsRetry && w.segment.ID == head.ID) {
+		// EnsureHead checks whether that segment is served again.
 		c.startSegmentLookup(ctx, r, w, true)
 		return
 	}
@@ -108,7 +110,8 @@ func (w *write) mapRecordIndexes(within []uint32) []int32 {
 	return out
 }
 
-// appendToPrimary submits a write to the primary of a segment, after waiting for any write that it could overtake. An error means that nothing was appended.
+// appendToPrimary submits a write to the primary of a segment, after waiting for any write that it
+// could overtake. An error means that nothing was appended.
 func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *metadata.Segment, w *write) error {
 	c.drainResults()
 	for c.wouldOvertake(r, head) {
@@ -121,14 +124,17 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 		c.retryElsewhere(w)
 		return nil
 	}
-	err := c.s.deps.Router.Append(head, w.data, func(a wire.Appended, err error) { c.postResult(appendResult{w, a.AppendTime, a.Duplicate, err}) })
+	err := c.s.deps.Router.Append(head, w.data, func(a wire.Appended, err error) {
+		c.postResult(appendResult{w, a.AppendTime, a.Duplicate, err})
+	})
 	if err == nil {
 		c.markInFlight(w, r)
 	}
 	return err
 }
 
-// startSegmentLookup parks a write until its range may accept it: until EnsureHead returns, the range's metadata changes, or segmentWait has passed. Other ranges continue meanwhile.
+// startSegmentLookup parks a write until its range may accept it: until EnsureHead returns, the
+// range's metadata changes, or segmentWait has passed. Other ranges continue meanwhile.
 func (c *call) startSegmentLookup(ctx context.Context, r *metadata.Range, w *write, ensure bool) {
 	if err := c.s.deps.Topics.CheckContact(c.name); err != nil && !c.strict {
 		c.rejectWrite(w, err) // this broker would not learn of the next segment, and the client can try another
@@ -178,6 +184,7 @@ func (c *call) awaitRangeChange(ctx context.Context, r *metadata.Range) {
 	// The caller rechecks in any case.
 	_, _ = c.s.deps.Topics.Await(wait, c.topic, func(t *metadata.Topic) bool {
 		now := t.Range(r.ID)
-		return now == nil || now.State != r.State || (now.Open == nil) != (r.Open == nil) || now.Open != nil && now.Open.ID != r.Open.ID
+		return now == nil || now.State != r.State || (now.Open == nil) != (r.Open == nil) ||
+			now.Open != nil && now.Open.ID != r.Open.ID
 	})
 }

@@ -26,7 +26,8 @@ func (w *world) recordsRequest() *v1.ProduceRequest {
 func TestSuccessMeansEveryRecordIsStored(t *testing.T) {
 	inv.Covers(t, "INV-P10")
 	for _, fault := range []error{
-		storage.ErrOutcomeUnknown, storage.ErrUnavailable, storage.ErrDiskFull, storage.ErrOverloaded, storage.ErrStorageFailed,
+		storage.ErrOutcomeUnknown, storage.ErrUnavailable, storage.ErrDiskFull, storage.ErrOverloaded,
+		storage.ErrStorageFailed,
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, 2)
@@ -109,7 +110,8 @@ func TestWriteFollowsARecreatedTopic(t *testing.T) {
 			w.must(&metadata.CreateTopic{Nonce: w.nonce(), UID: next, Name: "t", InitialRanges: 1, Time: 4})
 			w.must(&metadata.OpenSegment{
 				TopicName: "t", Topic: next, Range: storage.RangeID{Topic: next}, Nonce: w.nonce(), Time: 5,
-				Replicas: []storage.BrokerID{self}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"),
+				Replicas: []storage.BrokerID{self}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
+				Header: []byte("h"),
 			})
 			return storage.ErrFenced
 		}

@@ -42,10 +42,12 @@ const (
 	dataLost                         // some data exists nowhere
 )
 
-// assessLoss decides whether data is lost. It is not while any source might still hold more (INV-R5).
+// assessLoss decides whether data is lost. It is not while any source might still hold more
+// (INV-R5).
 func (h *inventory) assessLoss(seg *metadata.Segment) verdict {
 	from, lost := h.measureLoss(seg)
-	together := h.recoverable.Recorded == heal.Recorded(seg) && lost == 0 // after a restore, the digest may cover placeholders that the metadata does not list
+	// After a restore, the digest may cover placeholders that the metadata does not list.
+	together := h.recoverable.Recorded == heal.Recorded(seg) && lost == 0
 	switch {
 	case len(h.listIntact(seg)) > 0:
 		return copyIntact
@@ -73,25 +75,30 @@ func (h *inventory) assessLoss(seg *metadata.Segment) verdict {
 func (h *inventory) formatAdvice(seg *metadata.Segment, v verdict) string {
 	switch v {
 	case copyIntact:
-		return "nothing is lost: the replica on broker " + joinBrokerIDs(h.listIntact(seg)) + " is intact, and the others will be repaired from it"
+		return "nothing is lost: the replica on broker " + joinBrokerIDs(h.listIntact(seg)) +
+			" is intact, and the others will be repaired from it"
 	case intactWithObject:
 		return "nothing is lost: its object and its replicas together hold all data"
 	case intactTogether:
 		return "nothing is lost: the replicas together hold all data, and will be repaired from each other"
 	case brokersOffline:
-		return "broker " + joinBrokerIDs(h.offline) + " is unreachable and may hold more data: restart it, or decommission it if its disk is permanently lost"
+		return "broker " + joinBrokerIDs(h.offline) +
+			" is unreachable and may hold more data: restart it, or decommission it if its disk is permanently lost"
 	case copyDiffers:
-		return "the replica on broker " + joinBrokerIDs(h.listMismatched(seg)) + " is valid but does not match the metadata: report this as a bug; nothing is overwritten"
+		return "the replica on broker " + joinBrokerIDs(h.listMismatched(seg)) +
+			" is valid but does not match the metadata: report this as a bug; nothing is overwritten"
 	case objectUnavailable:
 		return "its object is unreadable and may hold more data: retry when the bucket is available: " + h.err.Error()
 	case allDiffer:
-		return "the combined data is valid but does not match the metadata: report this as a bug; nothing is overwritten"
+		return "the combined data is valid but does not match the metadata: report this as a bug; " +
+			"nothing is overwritten"
 	case copiesChange:
 		return "the replicas changed while they were being read: retry"
 	}
 	from, lost := h.measureLoss(seg)
 	behind := uint64(heal.Recorded(seg).End.Next()-from) - lost
-	return fmt.Sprintf("%d offsets, starting at %d, are corrupt or missing in every replica and in the bucket; %d later offsets are intact. Restore an intact replica, or accept the loss with --lost-from %d",
+	return fmt.Sprintf("%d offsets, starting at %d, are corrupt or missing in every replica and in the bucket; "+
+		"%d later offsets are intact. Restore an intact replica, or accept the loss with --lost-from %d",
 		lost, from, behind, from)
 }
 
@@ -127,7 +134,8 @@ func (h *inventory) listIntact(seg *metadata.Segment) (out []storage.BrokerID) {
 	return out
 }
 
-// listMismatched returns the brokers whose replica is valid up to the sealed end, but has different content.
+// listMismatched returns the brokers whose replica is valid up to the sealed end, but has different
+// content.
 func (h *inventory) listMismatched(seg *metadata.Segment) (out []storage.BrokerID) {
 	for _, c := range h.copies {
 		if c.Found && c.End == heal.Recorded(seg).End && !c.isIntact(seg) {
@@ -137,7 +145,8 @@ func (h *inventory) listMismatched(seg *metadata.Segment) (out []storage.BrokerI
 	return out
 }
 
-// measureLoss returns the first unrecoverable offset and their number, excluding losses that are already in the metadata.
+// measureLoss returns the first unrecoverable offset and their number, excluding losses that are
+// already in the metadata.
 func (h *inventory) measureLoss(seg *metadata.Segment) (from storage.Offset, n uint64) {
 	var known []metadata.LostPlace
 	if l := seg.Loss(); l != nil {
@@ -152,15 +161,18 @@ func (h *inventory) measureLoss(seg *metadata.Segment) (from storage.Offset, n u
 	return from, n
 }
 
-// canDeclareLost decides whether an open segment may be sealed without its decommissioned replicas, and explains why.
+// canDeclareLost decides whether an open segment may be sealed without its decommissioned replicas,
+// and explains why.
 func canDeclareLost(seg *metadata.Segment, there, away, gone []storage.BrokerID) (may bool, advice string) {
 	switch {
 	case len(there) >= seg.N()-int(seg.Quorum)+1:
 		return false, "nothing is lost: enough replicas are online to seal the segment"
 	case len(away) > 0:
-		return false, "broker " + joinBrokerIDs(away) + " is unreachable and may hold more data: restart it, or decommission it if its disk is permanently lost"
+		return false, "broker " + joinBrokerIDs(away) +
+			" is unreachable and may hold more data: restart it, or decommission it if its disk is permanently lost"
 	}
-	return true, fmt.Sprintf("%d of its %d replicas are permanently lost: --give-up discards the records that only they held", len(gone), seg.N())
+	return true, fmt.Sprintf("%d of its %d replicas are permanently lost: "+
+		"--give-up discards the records that only they held", len(gone), seg.N())
 }
 
 func joinBrokerIDs(brokers []storage.BrokerID) string {

@@ -21,13 +21,15 @@ const (
 	busyPlanInterval = 500 * time.Millisecond
 	// replaceAfter is how long a broker must be offline before its replicas are rebuilt elsewhere.
 	replaceAfter = 10 * time.Minute
-	// incomingTimeout is the same for a replica that is not built yet. It is shorter because there is no data to wait for.
+	// incomingTimeout is the same for a replica that is not built yet. It is shorter because there
+	// is no data to wait for.
 	incomingTimeout = 30 * time.Second
 	// maxIncoming limits the replicas being built per coordinator.
 	maxIncoming = 16
 )
 
-// addReplicasLoop assigns new replicas to under-replicated sealed segments, and cancels assignments that will not complete.
+// addReplicasLoop assigns new replicas to under-replicated sealed segments, and cancels assignments
+// that will not complete.
 func (s *Service) addReplicasLoop(ctx context.Context) {
 	s.repeatScan(ctx, func() (busy bool) {
 		brokers, under := s.deps.Brokers(), 0
@@ -52,7 +54,9 @@ func (s *Service) addReplicasLoop(ctx context.Context) {
 	})
 }
 
-// dropReplicasLoop removes unneeded replicas from the metadata: those on departing brokers, of evicted segments, or above the replication factor. It is a separate loop because it reads the other replicas in full first.
+// dropReplicasLoop removes unneeded replicas from the metadata: those on departing brokers, of
+// evicted segments, or above the replication factor. It is a separate loop because it reads the
+// other replicas in full first.
 func (s *Service) dropReplicasLoop(ctx context.Context) {
 	s.repeatScan(ctx, func() (busy bool) {
 		brokers := s.deps.Brokers()
@@ -97,13 +101,22 @@ func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 	return cmd.Change == metadata.ReplicaDrop && slices.Contains(seg.Replicas, cmd.Broker)
 }
 
-// planReplicaChange returns the next change that brings a segment's replicas in line with the current policy, or nil.
-func (s *Service) planReplicaChange(t *metadata.Topic, seg *metadata.Segment, brokers []placement.Broker, under int) *metadata.UpdateReplicas {
+// planReplicaChange returns the next change that brings a segment's replicas in line with the
+// current policy, or nil.
+func (s *Service) planReplicaChange(
+	t *metadata.Topic, seg *metadata.Segment, brokers []placement.Broker, under int,
+) *metadata.UpdateReplicas {
 	stay, leave := s.partitionReplicas(seg)
 	policy := s.effectivePolicy(t, seg, len(stay))
 	step := func(change metadata.ReplicaChange, b storage.BrokerID) *metadata.UpdateReplicas {
 		return &metadata.UpdateReplicas{
-			TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Change: change, Broker: b, Wanted: policy.ReplicationFactor,
+			TopicName:     t.Name,
+			Topic:         t.UID,
+			Segment:       seg.ID,
+			ExpectVersion: uint64(seg.ReplicaVersion),
+			Change:        change,
+			Broker:        b,
+			Wanted:        policy.ReplicationFactor,
 		}
 	}
 	for _, b := range seg.Incoming() {
@@ -155,7 +168,8 @@ func (s *Service) planReplicaChange(t *metadata.Topic, seg *metadata.Segment, br
 	return nil
 }
 
-// effectivePolicy returns the policy for a sealed segment. If the topic's policy does not exist, no surplus replica is dropped, and the segment's original replication factor applies.
+// effectivePolicy returns the policy for a sealed segment. If the topic's policy does not exist, no
+// surplus replica is dropped, and the segment's original replication factor applies.
 func (s *Service) effectivePolicy(t *metadata.Topic, seg *metadata.Segment, stay int) root.Policy {
 	policy, resolved := s.deps.ControlPlane.CachedPolicyOf(t)
 	if !resolved {
@@ -176,7 +190,10 @@ func (s *Service) partitionReplicas(seg *metadata.Segment) (stay, leave []storag
 	return stay, leave
 }
 
-// verifyOtherReplicas reports whether enough intact replicas remain after a drop. It reads them, because a listed broker may have been offline at the seal, or its replica may have become corrupt. An expired segment needs none, and neither does an evicted one whose object this broker can verify.
+// verifyOtherReplicas reports whether enough intact replicas remain after a drop. It reads them,
+// because a listed broker may have been offline at the seal, or its replica may have become
+// corrupt. An expired segment needs none, and neither does an evicted one whose object this broker
+// can verify.
 func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 	if seg.DeleteTime() != 0 {
 		return true
@@ -198,7 +215,8 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 		}
 	}
 	if proved < max(wanted, 1) {
-		s.log.DebugContext(ctx, "keeping a surplus replica: too few others are verified", "segment", seg.ID.String(), "proved", proved, "wanted", wanted)
+		s.log.DebugContext(ctx, "keeping a surplus replica: too few others are verified",
+			"segment", seg.ID.String(), "proved", proved, "wanted", wanted)
 		return false
 	}
 	return true
@@ -214,14 +232,17 @@ func countSpareBrokers(seg *metadata.Segment, brokers []placement.Broker) (n int
 	return n
 }
 
-// shouldEvacuate reports whether a broker's replicas must be rebuilt elsewhere: it is decommissioning or removed, or has been offline or failed for longer than replaceAfter.
+// shouldEvacuate reports whether a broker's replicas must be rebuilt elsewhere: it is
+// decommissioning or removed, or has been offline or failed for longer than replaceAfter.
 func (s *Service) shouldEvacuate(b storage.BrokerID) bool {
 	st := s.deps.ControlPlane.CachedState()
 	rec, _ := st.Broker(b) // a miss may be a broker that has just joined
-	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || s.deps.Absent(b) > replaceAfter || s.deps.Coordinator.StorageFailedFor(b) > replaceAfter
+	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || s.deps.Absent(b) > replaceAfter ||
+		s.deps.Coordinator.StorageFailedFor(b) > replaceAfter
 }
 
-// UnderReplication summarizes the under-replicated segments. Replicas on offline brokers or failed storage count as missing.
+// UnderReplication summarizes the under-replicated segments. Replicas on offline brokers or failed
+// storage count as missing.
 type UnderReplication struct {
 	Segments int   // sealed ones
 	Missing  int64 // total bytes of the missing replicas
@@ -237,7 +258,8 @@ func (s *Service) CountUnderReplicated(ledOnly bool) (sum UnderReplication) {
 	for t, seg := range upkeep.Sealed(s.listTopics(ledOnly)) {
 		_, size, _ := seg.Remaining()
 		there, _ := placement.CountAvailable(seg.Replicas, brokers)
-		if short := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - there; short > 0 && seg.DeleteTime() == 0 {
+		if short := seg.WantedReplicas(s.effectivePolicy(t, seg, 0).ReplicationFactor) - there; short > 0 &&
+			seg.DeleteTime() == 0 {
 			sum.Segments++
 			sum.Missing += int64(short) * int64(size)
 		}

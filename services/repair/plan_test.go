@@ -30,8 +30,10 @@ func (w *world) step(c *Service, id storage.SegmentID) *metadata.UpdateReplicas 
 func TestNewReplicaIsConfirmedBeforeOldIsDropped(t *testing.T) {
 	inv.Covers(t, "INV-R1")
 	leaves := map[string]func(w *world){
-		"decommissioned": func(w *world) { w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning }) },
-		"gone for long":  func(w *world) { w.Absent[brokerC] = replaceAfter + time.Second },
+		"decommissioned": func(w *world) {
+			w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = root.BrokerDecommissioning })
+		},
+		"gone for long": func(w *world) { w.Absent[brokerC] = replaceAfter + time.Second },
 		"removed": func(w *world) {
 			w.State.Brokers = slices.DeleteFunc(w.State.Brokers, func(b root.Broker) bool { return b.ID == brokerC })
 			w.State.Removed = []storage.BrokerID{brokerC}
@@ -48,7 +50,8 @@ func TestNewReplicaIsConfirmedBeforeOldIsDropped(t *testing.T) {
 			}
 			leave(w)
 			w.step(c, seg.ID)
-			if s := w.Segment(seg.ID); len(s.Replicas) != 3 || !slices.Equal(s.Incoming(), []storage.BrokerID{brokerD}) {
+			if s := w.Segment(seg.ID); len(s.Replicas) != 3 ||
+				!slices.Equal(s.Incoming(), []storage.BrokerID{brokerD}) {
 				t.Fatalf("replicas %v, incoming %v", s.Replicas, s.Incoming())
 			}
 			if cmd := w.step(c, seg.ID); cmd != nil {
@@ -68,7 +71,8 @@ func TestNewReplicaIsConfirmedBeforeOldIsDropped(t *testing.T) {
 			w.Do(func() { w.HealErr = nil })
 			target.Upkeep.Heal(t.Context())
 			w.step(c, seg.ID)
-			if s := w.Segment(seg.ID); !slices.Equal(s.Replicas, []storage.BrokerID{brokerA, brokerB, brokerD}) || len(s.Incoming()) > 0 {
+			if s := w.Segment(seg.ID); !slices.Equal(s.Replicas, []storage.BrokerID{brokerA, brokerB, brokerD}) ||
+				len(s.Incoming()) > 0 {
 				t.Fatalf("replicas %v, incoming %v", s.Replicas, s.Incoming())
 			}
 			if cmd := w.step(c, seg.ID); cmd != nil {
@@ -110,7 +114,8 @@ func TestSealedReplicasFollowPolicy(t *testing.T) {
 	one := w.AddOpen(topic, 1, brokerA)
 	nonce, _ := w.NewNonce()
 	seg := w.MustApply(&metadata.SealSegment{
-		TopicName: "t", Topic: topic.UID, Segment: one.ID, Nonce: nonce, End: 10, DataBytes: 1000, Digest: 77, Votes: one.Replicas, Time: 3, Reason: metadata.SealSize,
+		TopicName: "t", Topic: topic.UID, Segment: one.ID, Nonce: nonce, End: 10, DataBytes: 1000, Digest: 77,
+		Votes: one.Replicas, Time: 3, Reason: metadata.SealSize,
 	}).Segment
 	if on := w.steps(seg.ID); len(on) != 1 {
 		t.Fatalf("one copy is wanted, and there are %v", on)
@@ -237,7 +242,9 @@ func TestFailedHealIsRetriedUnlessExpired(t *testing.T) {
 	c := w.service()
 	topic := w.AddTopic("t")
 	old, seg := w.AddSealed(topic, brokerA, brokerB, brokerC), w.AddSealed(topic, brokerA, brokerB, brokerC)
-	w.MustApply(&metadata.AdvanceStart{TopicName: "t", Topic: topic.UID, Range: old.ID.Range, Start: old.End.Next(), Time: 9})
+	w.MustApply(&metadata.AdvanceStart{
+		TopicName: "t", Topic: topic.UID, Range: old.ID.Range, Start: old.End.Next(), Time: 9,
+	})
 	w.Listed = []storage.SegmentID{seg.ID}
 	c.Upkeep.Damaged(seg.ID)
 	w.HealErr = errors.New("no copy is intact")
@@ -289,7 +296,10 @@ func TestStaleMetadataDeletesNoReplica(t *testing.T) {
 		seg := w.AddSealed(topic, brokerA, brokerB, brokerC)
 		old := w.View()
 		step := func(version uint64, change metadata.ReplicaChange, b storage.BrokerID) {
-			w.MustApply(&metadata.UpdateReplicas{TopicName: "t", Topic: topic.UID, Segment: seg.ID, ExpectVersion: version, Change: change, Broker: b, Boot: 1})
+			w.MustApply(&metadata.UpdateReplicas{
+				TopicName: "t", Topic: topic.UID, Segment: seg.ID, ExpectVersion: version, Change: change, Broker: b,
+				Boot: 1,
+			})
 		}
 		step(0, metadata.ReplicaIncoming, brokerD)
 		step(1, metadata.ReplicaConfirm, brokerD)
@@ -332,7 +342,8 @@ func TestUnderReplicationIsReported(t *testing.T) {
 	}
 	w.step(c, second.ID)
 	w.Do(func() { w.Absent[brokerC], w.Absent[brokerA] = time.Second, time.Second })
-	if s, want := c.CountUnderReplicated(true), (UnderReplication{Segments: 2, Missing: 4000, Incoming: 1, IncomingBytes: 1000, Open: 1}); s != want {
+	if s, want := c.CountUnderReplicated(true),
+		(UnderReplication{Segments: 2, Missing: 4000, Incoming: 1, IncomingBytes: 1000, Open: 1}); s != want {
 		t.Errorf("%+v, want %+v", s, want)
 	}
 	w.Do(func() { clear(w.Absent) })

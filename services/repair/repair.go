@@ -1,10 +1,15 @@
 // Package repair keeps sealed segments fully replicated and intact.
 //
-//   - On the broker that coordinates a topic, plan.go decides which brokers gain or lose a replica and writes that to the metadata. A replica is dropped only after enough others have been verified.
-//   - On every broker, package upkeep brings the local disk in line with the metadata and scrubs it. It uses package heal to rebuild a replica.
-//   - If data is lost everywhere, loss.go determines the extent and resolve.go lets an operator accept the loss.
+//   - On the broker that coordinates a topic, plan.go decides which brokers gain or lose a replica
+//     and writes that to the metadata. A replica is dropped only after enough others have been
+//     verified.
+//   - On every broker, package upkeep brings the local disk in line with the metadata and scrubs
+//     it. It uses package heal to rebuild a replica.
+//   - If data is lost everywhere, loss.go determines the extent and resolve.go lets an operator
+//     accept the loss.
 //
-// Run owns all goroutines. Every step is idempotent and derived from the metadata, so no state has to survive a crash.
+// Run owns all goroutines. Every step is idempotent and derived from the metadata, so no state has
+// to survive a crash.
 package repair
 
 import (
@@ -79,7 +84,8 @@ type Deps struct {
 	Brokers func() []placement.Broker
 	// Absent returns how long a broker has been offline, or 0.
 	Absent func(storage.BrokerID) time.Duration
-	// CheckObject returns nil if the object of a segment is intact in the bucket and local copies may be evicted.
+	// CheckObject returns nil if the object of a segment is intact in the bucket and local copies
+	// may be evicted.
 	CheckObject func(context.Context, *metadata.Segment) error
 	Peers       *rpc.Peers
 	Copies      Copies
@@ -102,8 +108,16 @@ type Service struct {
 func New(cfg Config, deps Deps) *Service {
 	s := &Service{cfg: cfg, deps: deps, log: deps.Logger}
 	s.Upkeep = upkeep.New(upkeep.Deps{
-		Self: cfg.Self, Boot: cfg.Boot, ControlPlane: deps.ControlPlane, Topics: s.listTopics(false), Own: deps.Replicas(cfg.Self),
-		Local: deps.Local, Copies: deps.Copies, Store: deps.Store, RequestSeal: deps.Coordinator.RequestSeal, Logger: deps.Logger,
+		Self:         cfg.Self,
+		Boot:         cfg.Boot,
+		ControlPlane: deps.ControlPlane,
+		Topics:       s.listTopics(false),
+		Own:          deps.Replicas(cfg.Self),
+		Local:        deps.Local,
+		Copies:       deps.Copies,
+		Store:        deps.Store,
+		RequestSeal:  deps.Coordinator.RequestSeal,
+		Logger:       deps.Logger,
 	})
 	return s
 }

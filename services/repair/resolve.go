@@ -26,7 +26,8 @@ const (
 // Resolution describes the replicas of a segment and the result of a Resolve call.
 type Resolution struct {
 	Copies []CopyState
-	// CanLoseFrom, if set, is the first unrecoverable offset of a sealed segment. An operator passes it to accept the loss.
+	// CanLoseFrom, if set, is the first unrecoverable offset of a sealed segment. An operator
+	// passes it to accept the loss.
 	CanLoseFrom *storage.Offset
 	// Advice is the recommended action, as text.
 	Advice string
@@ -42,13 +43,20 @@ type CopyState struct {
 	Fault       string
 }
 
-// Resolve accepts data loss on an operator's request. For a sealed segment, it marks exactly the unrecoverable batches as lost; the first must start at lostFrom. For an open segment, giveUp discards what only decommissioned or removed brokers held. With neither argument it only reports. An offline broker is always assumed to still have its replica (INV-R5).
+// Resolve accepts data loss on an operator's request. For a sealed segment, it marks exactly the
+// unrecoverable batches as lost; the first must start at lostFrom. For an open segment, giveUp
+// discards what only decommissioned or removed brokers held. With neither argument it only reports.
+// An offline broker is always assumed to still have its replica (INV-R5).
 //
-// Errors: storage.ErrConflict with the obstacle, ErrInvalid, ErrUnknownSegment, ErrTopicNotFound, ErrUnavailable.
-func (s *Service) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
+// Errors: storage.ErrConflict with the obstacle, ErrInvalid, ErrUnknownSegment, ErrTopicNotFound,
+// ErrUnavailable.
+func (s *Service) Resolve(
+	ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool,
+) (Resolution, error) {
 	b, ok := s.deps.ControlPlane.CoordinatorOf(id.Range.Topic)
 	if !ok {
-		return Resolution{}, fmt.Errorf("resolve %s: the topic's metadata has no leader: %w", id, storage.ErrUnavailable)
+		return Resolution{}, fmt.Errorf("resolve %s: the topic's metadata has no leader: %w",
+			id, storage.ErrUnavailable)
 	}
 	if b == s.cfg.Self {
 		return s.resolveLocally(ctx, id, lostFrom, giveUp)
@@ -69,7 +77,9 @@ func (s *Service) Resolve(ctx context.Context, id storage.SegmentID, lostFrom *s
 	return fromResolveResponse(res), nil
 }
 
-func (s *Service) resolveLocally(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error) {
+func (s *Service) resolveLocally(
+	ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool,
+) (Resolution, error) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
 	t, err := s.deps.ControlPlane.CachedActiveTopic(id.Range.Topic)
@@ -90,16 +100,20 @@ func (s *Service) resolveLocally(ctx context.Context, id storage.SegmentID, lost
 	case seg == nil:
 		return Resolution{}, fmt.Errorf("resolve %s: %w", id, storage.ErrUnknownSegment)
 	case seg.State == metadata.SegmentOpen && lostFrom != nil:
-		return Resolution{}, fmt.Errorf("resolve %s: the segment is open: use --give-up instead of --lost-from: %w", id, storage.ErrInvalid)
+		return Resolution{}, fmt.Errorf("resolve %s: the segment is open: use --give-up instead of --lost-from: %w",
+			id, storage.ErrInvalid)
 	case seg.State != metadata.SegmentOpen && giveUp:
-		return Resolution{}, fmt.Errorf("resolve %s: the segment is %s: use --lost-from instead of --give-up: %w", id, seg.State, storage.ErrInvalid)
+		return Resolution{}, fmt.Errorf("resolve %s: the segment is %s: use --lost-from instead of --give-up: %w",
+			id, seg.State, storage.ErrInvalid)
 	case seg.State == metadata.SegmentOpen:
 		return s.resolveOpen(ctx, seg, giveUp)
 	}
 	return s.resolveSealed(ctx, t, seg, lostFrom)
 }
 
-func (s *Service) resolveSealed(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, lostFrom *storage.Offset) (Resolution, error) {
+func (s *Service) resolveSealed(
+	ctx context.Context, t *metadata.Topic, seg *metadata.Segment, lostFrom *storage.Offset,
+) (Resolution, error) {
 	if !seg.HasData() {
 		return Resolution{Advice: "nothing is lost: the segment has no data"}, nil
 	}
@@ -119,7 +133,13 @@ func (s *Service) resolveSealed(ctx context.Context, t *metadata.Topic, seg *met
 		return out, err
 	}
 	cmd := metadata.ResolveSegment{
-		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Nonce: nonce, LostFrom: h.recoverable.End.Next(), Places: h.recoverable.Lost,
+		TopicName:     t.Name,
+		Topic:         t.UID,
+		Segment:       seg.ID,
+		ExpectVersion: uint64(seg.ReplicaVersion),
+		Nonce:         nonce,
+		LostFrom:      h.recoverable.End.Next(),
+		Places:        h.recoverable.Lost,
 	}
 	if h.recoverable.End > storage.EndBefore(seg.Base) {
 		cmd.DataBytes, cmd.Digest = uint64(h.recoverable.Bytes), h.recoverable.Digest
@@ -127,15 +147,18 @@ func (s *Service) resolveSealed(ctx context.Context, t *metadata.Topic, seg *met
 	if _, err := s.deps.ControlPlane.ResolveSegment(ctx, cmd); err != nil {
 		return out, err
 	}
-	s.log.WarnContext(ctx, "operator accepted data loss", "topic", t.Name, "segment", seg.ID.String(), "lost_from", uint64(*lostFrom), "recorded_end", uint64(seg.End))
+	s.log.WarnContext(ctx, "operator accepted data loss",
+		"topic", t.Name, "segment", seg.ID.String(), "lost_from", uint64(*lostFrom), "recorded_end", uint64(seg.End))
 	if slices.Contains(seg.Replicas, s.cfg.Self) {
 		s.Upkeep.Damaged(seg.ID)
 	}
-	out.CanLoseFrom, out.Advice = nil, "the loss is recorded; replicas will be rebuilt from the remaining data, and consumers will see a gap"
+	out.CanLoseFrom = nil
+	out.Advice = "the loss is recorded; replicas will be rebuilt from the remaining data, and consumers will see a gap"
 	return out, nil
 }
 
-// inspectReplicas verifies every replica of a sealed segment. If none is intact, it checks what they and the object hold in combination.
+// inspectReplicas verifies every replica of a sealed segment. If none is intact, it checks what
+// they and the object hold in combination.
 func (s *Service) inspectReplicas(ctx context.Context, seg *metadata.Segment) (h inventory) {
 	for _, b := range slices.Concat(seg.Replicas, seg.Incoming()) {
 		have, err := s.verifyPrefix(ctx, b, seg.ID, heal.Recorded(seg).End)
@@ -159,7 +182,9 @@ func (s *Service) inspectReplicas(ctx context.Context, seg *metadata.Segment) (h
 	return h
 }
 
-func (s *Service) verifyPrefix(ctx context.Context, b storage.BrokerID, id storage.SegmentID, limit storage.End) (wire.Prefix, error) {
+func (s *Service) verifyPrefix(
+	ctx context.Context, b storage.BrokerID, id storage.SegmentID, limit storage.End,
+) (wire.Prefix, error) {
 	w, err := s.replicaClient(b)
 	if err != nil {
 		return wire.Prefix{}, err
@@ -267,7 +292,12 @@ func fromResolveResponse(res *intrav1.ResolveResponse) Resolution {
 		out.CanLoseFrom = &o
 	}
 	for _, p := range res.GetCopies() {
-		e := CopyState{Broker: storage.BrokerID(p.GetBroker()), Reached: p.GetReached(), Intact: p.GetIntact(), Fault: p.GetFault()}
+		e := CopyState{
+			Broker:  storage.BrokerID(p.GetBroker()),
+			Reached: p.GetReached(),
+			Intact:  p.GetIntact(),
+			Fault:   p.GetFault(),
+		}
 		if p.VerifiedEnd != nil {
 			end := storage.End(p.GetVerifiedEnd())
 			e.VerifiedEnd = &end

@@ -38,7 +38,8 @@ func TestLossIsRecordedOnlyBeyondLongestReplica(t *testing.T) {
 		})
 		refused := func(from *storage.Offset, why error, says string) {
 			t.Helper()
-			if _, err := c.Resolve(t.Context(), seg.ID, from, false); !errors.Is(err, why) || !strings.Contains(err.Error(), says) {
+			if _, err := c.Resolve(t.Context(), seg.ID, from, false); !errors.Is(err, why) ||
+				!strings.Contains(err.Error(), says) {
 				t.Errorf("lost from %d: %v", *from, err)
 			}
 			if w.Segment(seg.ID).Loss() != nil {
@@ -55,14 +56,16 @@ func TestLossIsRecordedOnlyBeyondLongestReplica(t *testing.T) {
 		refused(offset(6), storage.ErrConflict, "does not match the metadata")
 
 		w.Do(func() {
-			w.Brokers[brokerB].Verified, w.Assembled = holds(6, 600, 6), rangelog.Recorded{End: 8, Bytes: 800, Digest: 8}
+			w.Brokers[brokerB].Verified = holds(6, 600, 6)
+			w.Assembled = rangelog.Recorded{End: 8, Bytes: 800, Digest: 8}
 		})
 		refused(offset(6), storage.ErrInvalid, "--lost-from 8") // together they hold more than each
 		w.Do(func() { w.Assembled = rangelog.Recorded{End: 10, Bytes: 1000, Digest: 77} })
 		refused(offset(6), storage.ErrConflict, "together")
 		w.Do(func() { w.Assembled = rangelog.Recorded{} })
 		plan, err := c.Resolve(t.Context(), seg.ID, nil, false)
-		if err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 6 || len(plan.Copies) != 3 || plan.Copies[2].Reached {
+		if err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 6 || len(plan.Copies) != 3 ||
+			plan.Copies[2].Reached {
 			t.Fatalf("plan: %+v, %v", plan, err)
 		}
 		if _, err := c.Resolve(t.Context(), seg.ID, plan.CanLoseFrom, false); err != nil {
@@ -93,7 +96,8 @@ func TestObjectIsCheckedBeforeRecordingLoss(t *testing.T) {
 			{rangelog.Recorded{End: 10, Bytes: 1000, Digest: 78}, nil, "does not match the metadata"},
 		} {
 			w.Do(func() { w.Assembled, w.AssembleErr = step.holds, step.err })
-			if _, err := c.Resolve(t.Context(), seg.ID, offset(0), false); !errors.Is(err, storage.ErrConflict) || !strings.Contains(err.Error(), step.says) {
+			if _, err := c.Resolve(t.Context(), seg.ID, offset(0), false); !errors.Is(err, storage.ErrConflict) ||
+				!strings.Contains(err.Error(), step.says) {
 				t.Errorf("%s: %v", step.says, err)
 			}
 		}
@@ -119,34 +123,47 @@ func TestOnlyUnrecoverableBatchesAreDeclaredLost(t *testing.T) {
 		topic := w.AddTopic("t")
 		seg := w.AddSealed(topic, brokerA, brokerB, brokerC)
 		w.Evict(topic, seg)
-		places := []metadata.LostPlace{{Pos: 300, Bytes: 200, Base: 3, Records: 2, Appended: 1}, {Pos: 700, Bytes: 200, Base: 7, Records: 1, Appended: 1}}
+		places := []metadata.LostPlace{
+			{Pos: 300, Bytes: 200, Base: 3, Records: 2, Appended: 1},
+			{Pos: 700, Bytes: 200, Base: 7, Records: 1, Appended: 1},
+		}
 		w.Do(func() {
-			w.Assembled, w.Lost, w.Silent = rangelog.Recorded{End: 10, Bytes: 1000, Digest: 5}, places[1:], []storage.BrokerID{brokerB}
+			w.Assembled = rangelog.Recorded{End: 10, Bytes: 1000, Digest: 5}
+			w.Lost = places[1:]
+			w.Silent = []storage.BrokerID{brokerB}
 		})
-		if _, err := c.Resolve(t.Context(), seg.ID, offset(7), false); !errors.Is(err, storage.ErrConflict) || !strings.Contains(err.Error(), "may hold more") {
+		if _, err := c.Resolve(t.Context(), seg.ID, offset(7), false); !errors.Is(err, storage.ErrConflict) ||
+			!strings.Contains(err.Error(), "may hold more") {
 			t.Errorf("a broker was silent: %v", err)
 		}
 		w.Do(func() { w.Silent = nil })
 		plan, err := c.Resolve(t.Context(), seg.ID, nil, false)
-		if err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 7 || !strings.HasPrefix(plan.Advice, "1 offsets, starting at 7") || !strings.Contains(plan.Advice, "2 later offsets") {
+		if err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 7 ||
+			!strings.HasPrefix(plan.Advice, "1 offsets, starting at 7") ||
+			!strings.Contains(plan.Advice, "2 later offsets") {
 			t.Fatalf("%+v, %v", plan, err)
 		}
 		if _, err := c.Resolve(t.Context(), seg.ID, offset(7), false); err != nil {
 			t.Fatal(err)
 		}
 		now := w.Segment(seg.ID)
-		if end, bytes, digest := now.Remaining(); end != 10 || bytes != 1000 || digest != 5 || !slices.Equal(now.Loss().Places, places[1:]) || !now.Outdated() {
+		if end, bytes, digest := now.Remaining(); end != 10 || bytes != 1000 || digest != 5 ||
+			!slices.Equal(now.Loss().Places, places[1:]) || !now.Outdated() {
 			t.Errorf("what remains is recorded as %d, %d bytes, %x, %+v", end, bytes, digest, now.Loss())
 		}
 		if plan, err = c.Resolve(t.Context(), seg.ID, nil, false); err != nil || plan.CanLoseFrom != nil {
 			t.Errorf("nothing more is lost: %+v, %v", plan, err)
 		}
-		w.Do(func() { w.Lost = places }) // with placeholders the digest matches; a restore knows the digest but not the lost regions
-		if plan, err = c.Resolve(t.Context(), seg.ID, nil, false); err != nil || plan.CanLoseFrom == nil || *plan.CanLoseFrom != 3 {
+		// With placeholders the digest matches; a restore knows the digest but not the lost
+		// regions.
+		w.Do(func() { w.Lost = places })
+		if plan, err = c.Resolve(t.Context(), seg.ID, nil, false); err != nil || plan.CanLoseFrom == nil ||
+			*plan.CanLoseFrom != 3 {
 			t.Errorf("what nobody holds is told as there: %+v, %v", plan, err)
 		}
 		w.Do(func() { w.Assembled.Digest = 6 })
-		if _, err := c.Resolve(t.Context(), seg.ID, offset(3), false); err != nil || !slices.Equal(w.Segment(seg.ID).Loss().Places, places) {
+		if _, err := c.Resolve(t.Context(), seg.ID, offset(3), false); err != nil ||
+			!slices.Equal(w.Segment(seg.ID).Loss().Places, places) {
 			t.Errorf("more was lost: %v, %+v", err, w.Segment(seg.ID).Loss())
 		}
 	})

@@ -32,7 +32,8 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// cluster is a few brokers' replica services, each with its own memory disk, that call each other over loopback.
+// cluster is a few brokers' replica services, each with its own memory disk, that call each other
+// over loopback.
 type cluster struct {
 	t       *testing.T
 	brokers []*node
@@ -102,7 +103,10 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 		}
 		return nil
 	})
-	store, err := rangelog.Open(rangelog.Config{Journal: journal.Config{FileBytes: 256 << 10, MaxBytes: 4 << 20}, DiskReserve: 1, ReserveTimeout: time.Second / 2},
+	store, err := rangelog.Open(rangelog.Config{
+		Journal: journal.Config{FileBytes: 256 << 10, MaxBytes: 4 << 20}, DiskReserve: 1,
+		ReserveTimeout: time.Second / 2,
+	},
 		rangelog.Deps{FS: b.disk, Logger: slog.New(slog.DiscardHandler), NewJournalID: journal.ID{byte(b.id)}})
 	if err != nil {
 		t.Fatal(err)
@@ -116,15 +120,21 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 		}
 		return attempt == 1, nil
 	}
-	deps := Deps{Store: store, Logger: slog.New(slog.DiscardHandler), Peers: peers, RequestSeal: func(_ storage.SegmentID, why replication.Reason) {
-		c.mu.Lock()
-		defer c.mu.Unlock()
-		c.asked[why]++
-	}}
+	deps := Deps{
+		Store: store, Logger: slog.New(slog.DiscardHandler), Peers: peers,
+		RequestSeal: func(_ storage.SegmentID, why replication.Reason) {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			c.asked[why]++
+		},
+	}
 	if c.log != nil {
-		deps.Topic, deps.ReadClosed = c.log.await, func(ctx context.Context, seg *metadata.Segment, from storage.Offset, most int, alloc func(int) []byte) ([]reader.Batch, storage.End, error) {
-			return c.log.read(ctx, b, seg, from, most, alloc)
-		}
+		deps.Topic, deps.ReadClosed = c.log.await,
+			func(
+				ctx context.Context, seg *metadata.Segment, from storage.Offset, most int, alloc func(int) []byte,
+			) ([]reader.Batch, storage.End, error) {
+				return c.log.read(ctx, b, seg, from, most, alloc)
+			}
 	}
 	b.Service = New(cfg, deps)
 	b.router = router.New(router.Config{Self: b.id, Boot: boot, ProduceDeadline: cfg.ProduceDeadline}, router.Deps{
@@ -177,7 +187,9 @@ func (c *cluster) open(q int, set ...storage.BrokerID) *metadata.Segment {
 			c.t.Fatal(err)
 		}
 	}
-	return metadata.Segment{ID: id, State: metadata.SegmentOpen, Replicas: set, Quorum: uint8(q)}.With(metadata.Details{PrimaryBoot: 1, Header: o.Header})
+	return metadata.Segment{ID: id, State: metadata.SegmentOpen, Replicas: set, Quorum: uint8(q)}.With(metadata.Details{
+		PrimaryBoot: 1, Header: o.Header,
+	})
 }
 
 type outcome struct {
@@ -291,7 +303,8 @@ func TestAppendRequiresQuorum(t *testing.T) {
 	}
 }
 
-// A follower that falls out of the in-memory buffer catches up from the log without stalling writes.
+// A follower that falls out of the in-memory buffer catches up from the log without stalling
+// writes.
 func TestSlowFollowerCatchesUp(t *testing.T) {
 	c := newCluster(t, 3, Config{MaxLag: 16 << 10})
 	p, g := c.brokers[0], c.brokers[2]
@@ -438,7 +451,9 @@ func TestFencedFollowerNeverReportsItsEnd(t *testing.T) {
 	f.store.CheckSpace()
 	ship := func() *intrav1.SegmentAnswer {
 		t.Helper()
-		res, err := NewServer(f.Service, nil).Ship(t.Context(), &intrav1.ShipRequest{Appends: []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(id), Batches: [][]byte{two}}}})
+		res, err := NewServer(f.Service, nil).Ship(t.Context(), &intrav1.ShipRequest{
+			Appends: []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(id), Batches: [][]byte{two}}},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -578,13 +593,15 @@ func TestNewBrokerAtOldAddressDoesNotVote(t *testing.T) {
 	if end, err := c.brokers[1].router.Latest(t.Context(), seg); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("the lost replica ends at %d: %v", end, err)
 	}
-	if _, end, err := c.brokers[1].router.Read(t.Context(), seg, 0, 1<<20, nil); !errors.Is(err, storage.ErrUnavailable) {
+	if _, end, err := c.brokers[1].router.Read(t.Context(), seg, 0, 1<<20, nil); !errors.Is(err,
+		storage.ErrUnavailable) {
 		t.Errorf("the lost replica is read up to %d: %v", end, err)
 	}
 	if vote, err := lost.Fence(t.Context(), seg.ID, seg.Header()); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("the lost replica votes: %+v, %v", vote, err)
 	}
-	if o := <-c.send(c.brokers[1], seg, "two"); !errors.Is(o.err, storage.ErrStaleRoute) || errors.Is(o.err, storage.ErrOutcomeUnknown) {
+	if o := <-c.send(c.brokers[1], seg, "two"); !errors.Is(o.err, storage.ErrStaleRoute) ||
+		errors.Is(o.err, storage.ErrOutcomeUnknown) {
 		t.Errorf("a batch for the lost replica: %v", o.err)
 	}
 }

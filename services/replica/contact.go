@@ -13,7 +13,8 @@ import (
 // contactTimeout bounds one round of follower probes.
 const contactTimeout = 2 * time.Second
 
-// contact shares probe rounds among concurrent callers. A caller that arrives during a round waits for the next one.
+// contact shares probe rounds among concurrent callers. A caller that arrives during a round waits
+// for the next one.
 type contact struct {
 	running bool
 	next    *round
@@ -24,7 +25,9 @@ type round struct {
 	err  error
 }
 
-// Contact returns nil once a quorum of replicas has responded to a probe that started after this call. The local committed end then covers every earlier acknowledgement. Errors: those of Committed, and storage.ErrUnavailable without a quorum.
+// Contact returns nil once a quorum of replicas has responded to a probe that started after this
+// call. The local committed end then covers every earlier acknowledgement. Errors: those of
+// Committed, and storage.ErrUnavailable without a quorum.
 func (s *Service) Contact(ctx context.Context, id storage.SegmentID) error {
 	if _, err := s.Committed(id); err != nil {
 		return err
@@ -70,7 +73,8 @@ func (p *primary) runContactRounds(ctx context.Context) {
 	}
 }
 
-// probeFollowers checks that a quorum still accepts appends. It returns as soon as the result is known.
+// probeFollowers checks that a quorum still accepts appends. It returns as soon as the result is
+// known.
 func (p *primary) probeFollowers(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, contactTimeout)
 	defer cancel()
@@ -87,7 +91,11 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 	answers := make(chan bool, len(p.feeds))
 	for _, f := range p.feeds {
 		if !p.s.work.Start(func(context.Context) {
-			a, err := f.to.callFollower(ctx, &intrav1.ShipRequest{From: uint64(p.s.cfg.Self), Boot: uint64(p.s.cfg.Boot), Appends: []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(p.id)}}})
+			a, err := f.to.callFollower(ctx, &intrav1.ShipRequest{
+				From:    uint64(p.s.cfg.Self),
+				Boot:    uint64(p.s.cfg.Boot),
+				Appends: []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(p.id)}},
+			})
 			answers <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
 		}) {
 			return storage.ErrClosed
@@ -107,7 +115,8 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 	case p.fenced: // another primary may have taken over
 		return fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced)
 	case with < quorum:
-		return fmt.Errorf("segment %s: %d replicas responded, %d are needed: %w", p.id, with, quorum, storage.ErrUnavailable)
+		return fmt.Errorf("segment %s: %d replicas responded, %d are needed: %w",
+			p.id, with, quorum, storage.ErrUnavailable)
 	}
 	return nil
 }

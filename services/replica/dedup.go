@@ -15,10 +15,13 @@ import (
 	"github.com/malachilog/malachi/storage/producers"
 )
 
-// A producer's retry may reach a different primary. The first append to a segment therefore waits until the producer table at the end of the previous segment has been loaded. The table is then written before the new data, where the next primary finds it.
+// A producer's retry may reach a different primary. The first append to a segment therefore waits
+// until the producer table at the end of the previous segment has been loaded. The table is then
+// written before the new data, where the next primary finds it.
 
 const (
-	// minDedupWindow is how long after the last seal a range remembers its producers, unless Config.ProducerExpiry is longer.
+	// minDedupWindow is how long after the last seal a range remembers its producers, unless
+	// Config.ProducerExpiry is longer.
 	minDedupWindow = time.Hour
 	// tablePause is the longest delay between attempts to load the table.
 	tablePause = 250 * time.Millisecond
@@ -36,7 +39,8 @@ type heldAppend struct {
 	done  func(wire.Appended, error)
 }
 
-// dedupState is a primary's deduplication state: the producer table of its range, and the appends that wait for the table to load. The primary's mu guards it.
+// dedupState is a primary's deduplication state: the producer table of its range, and the appends
+// that wait for the table to load. The primary's mu guards it.
 type dedupState struct {
 	table      *producers.Table // nil until loaded
 	sinceTable int64            // bytes appended since the table was last written to the segment
@@ -67,7 +71,8 @@ func (d *dedupState) takeHeld(n int) (taken []heldAppend) {
 	return taken
 }
 
-// takeExpired removes the appends that were held past the deadline, and returns them with their error.
+// takeExpired removes the appends that were held past the deadline, and returns them with their
+// error.
 func (d *dedupState) takeExpired(now time.Time, deadline time.Duration) ([]heldAppend, error) {
 	n := 0
 	for n < len(d.held) && now.Sub(d.held[n].since) > deadline {
@@ -102,7 +107,8 @@ func (p *primary) holdAppend(now time.Time, h *batch.Header, b []byte, done func
 	return nil
 }
 
-// loadTableAndResume loads the producer table, with retries, and then appends the held batches in order.
+// loadTableAndResume loads the producer table, with retries, and then appends the held batches in
+// order.
 func (p *primary) loadTableAndResume(ctx context.Context) {
 	warnAt := p.s.deps.Now().Add(p.s.cfg.ProduceDeadline)
 	table, err := p.s.history.loadInitialTable(ctx, p)
@@ -145,8 +151,11 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 	}
 }
 
-// checkSequence reports whether to append a batch. An error rejects it. For a duplicate, done receives the outcome of the original. The caller must hold mu.
-func (p *primary) checkSequence(now time.Time, h *batch.Header, done func(wire.Appended, error)) (appendIt bool, err error) {
+// checkSequence reports whether to append a batch. An error rejects it. For a duplicate, done
+// receives the outcome of the original. The caller must hold mu.
+func (p *primary) checkSequence(
+	now time.Time, h *batch.Header, done func(wire.Appended, error),
+) (appendIt bool, err error) {
 	verdict, at := p.dedup.table.Classify(h)
 	switch verdict {
 	case producers.Stale:
@@ -162,9 +171,13 @@ func (p *primary) checkSequence(now time.Time, h *batch.Header, done func(wire.A
 }
 
 // ackDuplicate gives a duplicate the outcome of its original. Called with mu held.
-func (p *primary) ackDuplicate(now time.Time, h *batch.Header, at producers.Location, done func(wire.Appended, error)) error {
+func (p *primary) ackDuplicate(
+	now time.Time, h *batch.Header, at producers.Location, done func(wire.Appended, error),
+) error {
 	end := storage.EndAfter(at.Last, 1)
-	a := wire.Appended{Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true}
+	a := wire.Appended{
+		Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true,
+	}
 	here := at.Range == p.id.Range && at.Last >= p.base
 	if here && end > p.machine.Committed() { // the original is not committed yet
 		i := slices.IndexFunc(p.waiters, func(w waiter) bool { return w.a.End > end })
@@ -211,7 +224,8 @@ func (p *primary) maybeWriteTable(now time.Time) error {
 	return nil
 }
 
-// captureTable returns the final table of a fenced segment, for a successor on this broker. The caller must hold mu.
+// captureTable returns the final table of a fenced segment, for a successor on this broker. The
+// caller must hold mu.
 func (p *primary) captureTable() *cachedTable {
 	if p.dedup.table == nil || p.machine.Next() == p.base {
 		return nil

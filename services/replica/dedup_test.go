@@ -34,7 +34,9 @@ type history struct {
 
 func newHistory(t *testing.T, brokers int, cfg Config) (*history, *cluster) {
 	h := &history{t: t, machine: metadata.New(storage.CurrentLevel), now: 1_700_000_000e9}
-	h.must(&metadata.InitVnode{Cluster: storage.ClusterID{7}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}}})
+	h.must(&metadata.InitVnode{
+		Cluster: storage.ClusterID{7}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
+	})
 	h.must(&metadata.CreateTopic{Nonce: h.nonce(), UID: id.Range.Topic, Name: "t", InitialRanges: 1, Time: h.now})
 	return h, startCluster(t, brokers, cfg, h)
 }
@@ -66,14 +68,18 @@ func (h *history) topic() *metadata.Topic {
 	return h.machine.View().TopicByUID(id.Range.Topic)
 }
 
-func (h *history) await(_ context.Context, _ storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
+func (h *history) await(
+	_ context.Context, _ storage.TopicUID, until func(*metadata.Topic) bool,
+) (*metadata.Topic, error) {
 	if t := h.topic(); until(t) {
 		return t, nil
 	}
 	return nil, storage.ErrUnavailable
 }
 
-func (h *history) read(ctx context.Context, b *node, seg *metadata.Segment, from storage.Offset, most int, alloc func(int) []byte) ([]reader.Batch, storage.End, error) {
+func (h *history) read(
+	ctx context.Context, b *node, seg *metadata.Segment, from storage.Offset, most int, alloc func(int) []byte,
+) ([]reader.Batch, storage.End, error) {
 	if h.away.Load() {
 		return nil, 0, fmt.Errorf("all of its brokers are away: %w", storage.ErrUnavailable)
 	}
@@ -88,7 +94,10 @@ func (h *history) read(ctx context.Context, b *node, seg *metadata.Segment, from
 func (c *cluster) next(r storage.RangeID, q int, set ...storage.BrokerID) *metadata.Segment {
 	c.t.Helper()
 	rng := c.log.topic().Range(r)
-	head := segment.Header{ID: storage.SegmentID{Range: r, Seq: rng.NextSegment}, Topic: "t", Slice: rng.Slice, Base: rng.SealedEnd.Next(), CreateTime: c.log.now}
+	head := segment.Header{
+		ID: storage.SegmentID{Range: r, Seq: rng.NextSegment}, Topic: "t", Slice: rng.Slice, Base: rng.SealedEnd.Next(),
+		CreateTime: c.log.now,
+	}
 	for _, p := range rng.Parents {
 		head.Lineage = append(head.Lineage, segment.Parent(p))
 	}
@@ -97,8 +106,8 @@ func (c *cluster) next(r storage.RangeID, q int, set ...storage.BrokerID) *metad
 		c.t.Fatal(err)
 	}
 	seg := c.log.must(&metadata.OpenSegment{
-		TopicName: "t", Topic: r.Topic, Range: r, Seq: head.ID.Seq, Base: head.Base, Nonce: c.log.nonce(), Replicas: set, Quorum: q, ReplicationFactor: len(set),
-		PrimaryBoot: 1, Header: raw, Time: c.log.now,
+		TopicName: "t", Topic: r.Topic, Range: r, Seq: head.ID.Seq, Base: head.Base, Nonce: c.log.nonce(),
+		Replicas: set, Quorum: q, ReplicationFactor: len(set), PrimaryBoot: 1, Header: raw, Time: c.log.now,
 	}).Segment
 	for _, b := range slices.Backward(set) {
 		if err := c.brokers[b-1].Open(c.t.Context(), wire.Open{Header: raw, Set: set, Quorum: q, Boot: 1}); err != nil {
@@ -121,8 +130,8 @@ func (c *cluster) end(seg *metadata.Segment, voters ...storage.BrokerID) {
 	}
 	v := votes[0]
 	c.log.must(&metadata.SealSegment{
-		TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: c.log.nonce(), End: v.End, DataBytes: uint64(v.Pos), Digest: v.Digest, Votes: voters, Time: c.log.now,
-		Reason: metadata.SealPrimaryGone,
+		TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: c.log.nonce(), End: v.End,
+		DataBytes: uint64(v.Pos), Digest: v.Digest, Votes: voters, Time: c.log.now, Reason: metadata.SealPrimaryGone,
 	})
 	for _, b := range voters {
 		if err := c.brokers[b-1].Seal(c.t.Context(), seg.ID, v.End, v.Digest); err != nil {
@@ -151,7 +160,9 @@ func (s *stream) send(c *cluster, from storage.BrokerID, seg *metadata.Segment, 
 		c.t.Fatal(err)
 	}
 	done := make(chan outcome, 1)
-	if err := c.brokers[from-1].router.Append(seg, raw, func(a wire.Appended, err error) { done <- outcome{a, err} }); err != nil {
+	if err := c.brokers[from-1].router.Append(seg, raw, func(a wire.Appended, err error) {
+		done <- outcome{a, err}
+	}); err != nil {
 		done <- outcome{err: err}
 	}
 	return done
@@ -298,7 +309,8 @@ func TestAppendsWaitForProducerTable(t *testing.T) {
 	c.end(seg, 1)
 	h.away.Store(true)
 	seg = c.next(id.Range, 1, 2)
-	if o := <-s.send(c, 2, seg, 1); !errors.Is(o.err, storage.ErrUnavailable) || errors.Is(o.err, storage.ErrOutcomeUnknown) {
+	if o := <-s.send(c, 2, seg, 1); !errors.Is(o.err, storage.ErrUnavailable) ||
+		errors.Is(o.err, storage.ErrOutcomeUnknown) {
 		t.Errorf("for longer than the deadline: %+v", o)
 	}
 	if got := c.brokers[1].Serving(); got[0].Blocked == "" {
@@ -408,7 +420,8 @@ func TestProducerTableMayExceedSegmentSize(t *testing.T) {
 		for n := range uint64(100) {
 			s := &stream{keys: []string{"k"}}
 			for i := range 2 { // ids that do not compress
-				binary.BigEndian.PutUint64(s.id[8*i:], uint64(storage.PositionOfKey(fmt.Appendf(nil, "%d %d %d", i, round, n))))
+				binary.BigEndian.PutUint64(s.id[8*i:],
+					uint64(storage.PositionOfKey(fmt.Appendf(nil, "%d %d %d", i, round, n))))
 			}
 			s.must(c, seg, 1)
 		}

@@ -144,7 +144,8 @@ func TestPrimaryWithReadErrorRequestsSeal(t *testing.T) {
 			return nil
 		})
 		if from >= 0 {
-			if _, _, err := c.brokers[from].router.Read(t.Context(), seg, 0, 1<<20, nil); !errors.Is(err, storage.ErrUnavailable) {
+			if _, _, err := c.brokers[from].router.Read(t.Context(), seg, 0, 1<<20, nil); !errors.Is(err,
+				storage.ErrUnavailable) {
 				t.Errorf("read from broker %d: %v", from+1, err)
 			}
 			if _, err := c.brokers[from].router.OffsetAt(t.Context(), seg, 1); !errors.Is(err, storage.ErrUnavailable) {

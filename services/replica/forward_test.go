@@ -15,7 +15,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// openStuckAndHealthy are the open segments of two ranges with one primary. One has no quorum until the gate of broker 2 is unlocked.
+// openStuckAndHealthy are the open segments of two ranges with one primary. One has no quorum until
+// the gate of broker 2 is unlocked.
 func openStuckAndHealthy(t *testing.T) (c *cluster, stuck, well *metadata.Segment) {
 	h, c := newHistory(t, 3, Config{ProduceDeadline: 10 * time.Second})
 	h.must(&metadata.ReplaceRanges{TopicName: "t", Topic: id.Range.Topic, Ranges: []storage.RangeID{id.Range}})

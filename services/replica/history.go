@@ -22,7 +22,8 @@ type cachedTable struct {
 	at    time.Time
 }
 
-// producerHistory reconstructs the producer table of a range from its sealed segments. It is safe for concurrent use.
+// producerHistory reconstructs the producer table of a range from its sealed segments. It is safe
+// for concurrent use.
 type producerHistory struct {
 	cfg  *Config
 	deps *Deps
@@ -31,7 +32,8 @@ type producerHistory struct {
 	tables map[storage.RangeID]*cachedTable // from the last segment of each range that this process was the primary of
 }
 
-// cacheTable saves the final table of a fenced segment, so that its successor need not read it back.
+// cacheTable saves the final table of a fenced segment, so that its successor need not read it
+// back.
 func (h *producerHistory) cacheTable(k *cachedTable) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -55,7 +57,8 @@ func (h *producerHistory) loadInitialTable(ctx context.Context, p *primary) (*pr
 	if err != nil {
 		return nil, err
 	}
-	// Wall clocks can jump, so use the coordinator's timestamps plus the monotonic time since the open.
+	// Wall clocks can jump, so use the coordinator's timestamps plus the monotonic time since the
+	// open.
 	now := t.Segment(p.id).CreateTime + storage.Time(h.deps.Now().Sub(p.opened))
 	table, err := h.loadRangeTable(ctx, t, t.Range(p.id.Range), p.id.Seq, now, map[storage.RangeID]*producers.Table{})
 	if err != nil {
@@ -64,12 +67,19 @@ func (h *producerHistory) loadInitialTable(ctx context.Context, p *primary) (*pr
 	return producers.Join(p.slice, table), nil
 }
 
-// loadRangeTable returns the table at the end of the range's last non-empty segment before the given sequence number, or else the merged tables of its parents. known memoizes the results, because splits and merges create many paths to one ancestor.
-func (h *producerHistory) loadRangeTable(ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time, known map[storage.RangeID]*producers.Table) (*producers.Table, error) {
+// loadRangeTable returns the table at the end of the range's last non-empty segment before the
+// given sequence number, or else the merged tables of its parents. known memoizes the results,
+// because splits and merges create many paths to one ancestor.
+func (h *producerHistory) loadRangeTable(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time,
+	known map[storage.RangeID]*producers.Table,
+) (*producers.Table, error) {
 	for _, seg := range slices.Backward(r.Closed) {
 		switch {
 		case seg.ID.Seq >= before || !seg.HasData():
-		case seg.CreateTime == 0, seg.DeleteTime() != 0, now-seg.SealTime > storage.Time(max(minDedupWindow, h.cfg.ProducerExpiry)): // restored, deleted or too old
+		case seg.CreateTime == 0, seg.DeleteTime() != 0,
+			now-seg.SealTime > storage.Time(max(minDedupWindow, h.cfg.ProducerExpiry)):
+			// Restored, deleted or too old.
 			return producers.NewTable(), nil
 		default:
 			expired := len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
@@ -94,8 +104,11 @@ func (h *producerHistory) loadRangeTable(ctx context.Context, t *metadata.Topic,
 	return producers.Join(r.Slice, all...), nil
 }
 
-// readTable returns the table at exactly the sealed end of a segment, ignoring any excess data in a replica. If the producers have expired and the segment is evicted, the read is best effort.
-func (h *producerHistory) readTable(ctx context.Context, seg *metadata.Segment, expired bool) (*producers.Table, error) {
+// readTable returns the table at exactly the sealed end of a segment, ignoring any excess data in a
+// replica. If the producers have expired and the segment is evicted, the read is best effort.
+func (h *producerHistory) readTable(
+	ctx context.Context, seg *metadata.Segment, expired bool,
+) (*producers.Table, error) {
 	end, size, _ := seg.Remaining()
 	h.mu.RLock()
 	k := h.tables[seg.ID.Range]
@@ -119,9 +132,12 @@ func (h *producerHistory) readTable(ctx context.Context, seg *metadata.Segment, 
 	}
 }
 
-// scanProducers builds a table from the batches between from and end. whole reports whether they included a stored table.
-func (h *producerHistory) scanProducers(ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End,
-	expired bool) (table *producers.Table, whole bool, err error) {
+// scanProducers builds a table from the batches between from and end. whole reports whether they
+// included a stored table.
+func (h *producerHistory) scanProducers(
+	ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End,
+	expired bool,
+) (table *producers.Table, whole bool, err error) {
 	table = producers.NewTable()
 	var room []byte
 	alloc := func(n int) []byte {
@@ -139,8 +155,10 @@ func (h *producerHistory) scanProducers(ctx context.Context, seg *metadata.Segme
 			if errors.Is(err, storage.ErrUnavailable) && !expired || ctx.Err() != nil {
 				return nil, false, err
 			}
-			// The data is permanently unreadable or the producers have expired, so do not block the range. Retries of these batches will be stored twice.
-			h.deps.Logger.WarnContext(ctx, "cannot load producers from an unreadable segment; duplicates are possible", "segment", seg.ID.String(), "error", err)
+			// The data is permanently unreadable or the producers have expired, so do not block the
+			// range. Retries of these batches will be stored twice.
+			h.deps.Logger.WarnContext(ctx, "cannot load producers from an unreadable segment; duplicates are possible",
+				"segment", seg.ID.String(), "error", err)
 			return table, true, nil
 		}
 		for i := range batches {
@@ -155,7 +173,8 @@ func (h *producerHistory) scanProducers(ctx context.Context, seg *metadata.Segme
 	return table, whole, nil
 }
 
-// checkDurable returns nil if a batch in a sealed segment is as durable as a new append would be: on as many disks, or in a bucket.
+// checkDurable returns nil if a batch in a sealed segment is as durable as a new append would be:
+// on as many disks, or in a bucket.
 func (h *producerHistory) checkDurable(ctx context.Context, at producers.Location, quorum int) error {
 	t, err := h.deps.Topic(ctx, at.Range.Topic, func(*metadata.Topic) bool { return true })
 	if err != nil {
@@ -167,12 +186,14 @@ func (h *producerHistory) checkDurable(ctx context.Context, at producers.Locatio
 	}
 	seg := r.SegmentAt(at.Last)
 	if seg == nil {
-		return fmt.Errorf("the batch was written to a segment that is not in the metadata: %w", storage.ErrOutcomeUnknown)
+		return fmt.Errorf("the batch was written to a segment that is not in the metadata: %w",
+			storage.ErrOutcomeUnknown)
 	}
 	end, _, _ := seg.Remaining()
 	switch {
 	case !end.Holds(at.Last):
-		return fmt.Errorf("the batch was written, but declared lost with segment %s: %w", seg.ID, storage.ErrOutcomeUnknown)
+		return fmt.Errorf("the batch was written, but declared lost with segment %s: %w",
+			seg.ID, storage.ErrOutcomeUnknown)
 	case seg.Object != nil, !seg.Thin && seg.SealReason != metadata.SealOperator:
 		return nil
 	}
@@ -189,7 +210,9 @@ func (h *producerHistory) checkDurable(ctx context.Context, at producers.Locatio
 }
 
 // isReplicaIntact reports whether a broker has an undamaged replica that is sealed at end.
-func (h *producerHistory) isReplicaIntact(ctx context.Context, b storage.BrokerID, id storage.SegmentID, end storage.End) bool {
+func (h *producerHistory) isReplicaIntact(
+	ctx context.Context, b storage.BrokerID, id storage.SegmentID, end storage.End,
+) bool {
 	if b == h.cfg.Self {
 		info, err := h.deps.Store.Info(id)
 		return err == nil && info.State == "sealed" && info.End == end && info.Damaged == nil

@@ -20,7 +20,8 @@ func TestObjectChecksAreForwardedToPeers(t *testing.T) {
 	if seen, err := r.SeeObject(t.Context(), id, 2, true); seen || err != nil {
 		t.Errorf("one that is missing, and to be replaced: %v, %v", seen, err)
 	}
-	if seen, err := r.SeeObject(t.Context(), storage.SegmentID{Range: id.Range, Seq: id.Seq + 1}, 1, false); seen || !errors.Is(err, storage.ErrConflict) {
+	if seen, err := r.SeeObject(t.Context(), storage.SegmentID{Range: id.Range, Seq: id.Seq + 1}, 1, false); seen ||
+		!errors.Is(err, storage.ErrConflict) {
 		t.Errorf("one of which nothing is on record: %v, %v", seen, err)
 	}
 }

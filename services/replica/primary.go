@@ -17,7 +17,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// maxWaiterAge limits how long an append waits for its outcome. It exceeds the deadline of any caller.
+// maxWaiterAge limits how long an append waits for its outcome. It exceeds the deadline of any
+// caller.
 const maxWaiterAge = time.Minute
 
 // primary is a segment that this process opened as its primary and serves.
@@ -52,7 +53,8 @@ type primary struct {
 	drainUntil time.Time
 	idle       chan struct{} // closed when inflight falls to 0 during a drain
 	dedup      dedupState
-	// When the local disk stopped making progress, and when it began to reject appends. Zero while it is healthy.
+	// When the local disk stopped making progress, and when it began to reject appends. Zero while
+	// it is healthy.
 	stalledSince, rejectingSince time.Time
 }
 
@@ -64,7 +66,8 @@ type waiter struct {
 	done  func(wire.Appended, error)
 }
 
-// diskFullDelay is the minimum age of a segment before a full disk triggers a failover. It limits the rate of useless failovers when all disks are full.
+// diskFullDelay is the minimum age of a segment before a full disk triggers a failover. It limits
+// the rate of useless failovers when all disks are full.
 const diskFullDelay = 10 * time.Second
 
 // shipped is a batch that followers may still need.
@@ -78,13 +81,26 @@ type shipped struct {
 func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o wire.Open) *primary {
 	now := s.deps.Now()
 	p := &primary{
-		s: s, id: h.ID, slice: h.Slice, base: h.Base, opened: now, clock: max(storage.Time(now.UnixNano()), h.CreateTime), machine: machine,
-		quorum: o.Quorum, last: h.CreateTime, bytes: int64(len(o.Header)), meter: newMeter(h.Slice),
-		dedup: dedupState{brokerInflight: &s.inflight},
+		s:       s,
+		id:      h.ID,
+		slice:   h.Slice,
+		base:    h.Base,
+		opened:  now,
+		clock:   max(storage.Time(now.UnixNano()), h.CreateTime),
+		machine: machine,
+		quorum:  o.Quorum,
+		last:    h.CreateTime,
+		bytes:   int64(len(o.Header)),
+		meter:   newMeter(h.Slice),
+		dedup:   dedupState{brokerInflight: &s.inflight},
 	}
 	for _, b := range o.Set {
 		if b != s.cfg.Self {
-			p.feeds = append(p.feeds, &feed{p: p, to: s.shipperTo(b), Follower: replication.NewFollower(h.Base, replication.Limits{Live: s.cfg.MaxLag})})
+			p.feeds = append(p.feeds, &feed{
+				p:        p,
+				to:       s.shipperTo(b),
+				Follower: replication.NewFollower(h.Base, replication.Limits{Live: s.cfg.MaxLag}),
+			})
 		}
 	}
 	if s.deps.Topic == nil || h.ID.Seq == 0 && len(h.Lineage) == 0 {
@@ -93,9 +109,15 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 	return p
 }
 
-// Append assigns b its offsets, append time and slice in place, and queues it to the journal and all followers. It takes ownership of b. done is called once a quorum has fsynced the batch, with storage.ErrOutcomeUnknown if that cannot be determined, or with storage.ErrFenced if the segment was sealed before the batch. A duplicate is not appended, and gets the outcome of the original.
+// Append assigns b its offsets, append time and slice in place, and queues it to the journal and
+// all followers. It takes ownership of b. done is called once a quorum has fsynced the batch, with
+// storage.ErrOutcomeUnknown if that cannot be determined, or with storage.ErrFenced if the segment
+// was sealed before the batch. A duplicate is not appended, and gets the outcome of the original.
 //
-// A returned error means that nothing was appended. done can receive the same errors: storage.ErrStaleRoute (not served here), ErrFenced, ErrSealed, ErrOverloaded, ErrDiskFull, ErrStorageFailed, ErrStaleSequence, ErrFencedProducer, ErrResplit (split the batch) and ErrUnavailable (the deduplication state cannot be loaded).
+// A returned error means that nothing was appended. done can receive the same errors:
+// storage.ErrStaleRoute (not served here), ErrFenced, ErrSealed, ErrOverloaded, ErrDiskFull,
+// ErrStorageFailed, ErrStaleSequence, ErrFencedProducer, ErrResplit (split the batch) and
+// ErrUnavailable (the deduplication state cannot be loaded).
 func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
 	p, err := s.requirePrimary(id)
 	if err != nil {
@@ -108,7 +130,9 @@ func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended
 	return p.append(h, b, done, false)
 }
 
-// append appends a batch, growing the file if necessary. It does that outside the lock, so that a hung disk does not block a failover. first is set for a held batch, which goes ahead of those still held.
+// append appends a batch, growing the file if necessary. It does that outside the lock, so that a
+// hung disk does not block a failover. first is set for a held batch, which goes ahead of those
+// still held.
 func (p *primary) append(h batch.Header, b []byte, done func(wire.Appended, error), first bool) error {
 	for {
 		err := p.tryAppend(h, b, done, first)
@@ -200,10 +224,12 @@ func (p *primary) writeBatch(now time.Time, h *batch.Header, b []byte, done func
 	return nil
 }
 
-// handleStoreError updates the primary's state after the local store rejected an append. The caller must hold mu.
+// handleStoreError updates the primary's state after the local store rejected an append. The caller
+// must hold mu.
 func (p *primary) handleStoreError(now time.Time, err error) {
 	switch {
-	case errors.Is(err, storage.ErrFenced), errors.Is(err, storage.ErrSealed), errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrStorageFailed):
+	case errors.Is(err, storage.ErrFenced), errors.Is(err, storage.ErrSealed),
+		errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrStorageFailed):
 		p.machine.Stop(err) // fences and disk failures are permanent
 	case errors.Is(err, storage.ErrDiskFull) && len(p.feeds) > 0 && now.Sub(p.opened) > diskFullDelay:
 		p.s.deps.RequestSeal(p.id, replication.ReasonDrain) // another broker may have space
@@ -212,7 +238,8 @@ func (p *primary) handleStoreError(now time.Time, err error) {
 	}
 }
 
-// checkAccepting returns an error if the segment cannot accept size more bytes now. The caller must hold mu.
+// checkAccepting returns an error if the segment cannot accept size more bytes now. The caller must
+// hold mu.
 func (p *primary) checkAccepting(now time.Time, size int64) error {
 	if now.Sub(p.maxBytesAt) >= time.Second {
 		p.maxBytes, p.maxBytesAt = p.s.deps.SegmentMaxBytes(p.id.Range.Topic), now
@@ -223,16 +250,19 @@ func (p *primary) checkAccepting(now time.Time, size int64) error {
 	case now.Before(p.drainUntil):
 		return fmt.Errorf("segment %s is being sealed: %w", p.id, storage.ErrFenced)
 	case p.maxBytes > 0 && p.bytes >= 2*p.maxBytes:
-		return fmt.Errorf("segment %s has reached twice its maximum size and is not sealed yet: %w", p.id, storage.ErrFenced)
+		return fmt.Errorf("segment %s has reached twice its maximum size and is not sealed yet: %w",
+			p.id, storage.ErrFenced)
 	case p.inflight+p.dedup.heldBytes > 0 && p.inflight+p.dedup.heldBytes+size > p.s.cfg.MaxInflight:
-		return fmt.Errorf("segment %s has %d bytes in flight: %w", p.id, p.inflight+p.dedup.heldBytes, storage.ErrOverloaded)
+		return fmt.Errorf("segment %s has %d bytes in flight: %w",
+			p.id, p.inflight+p.dedup.heldBytes, storage.ErrOverloaded)
 	case p.s.inflight.Load() > p.s.cfg.MaxInflightAll:
 		return fmt.Errorf("%d bytes are in flight on this broker: %w", p.s.inflight.Load(), storage.ErrOverloaded)
 	}
 	return nil
 }
 
-// addBytes counts appended bytes, and signals once when the segment reaches its maximum size. The caller must hold mu.
+// addBytes counts appended bytes, and signals once when the segment reaches its maximum size. The
+// caller must hold mu.
 func (p *primary) addBytes(size int64) {
 	p.bytes += size
 	if p.maxBytes > 0 && p.bytes >= p.maxBytes && p.bytes-size < p.maxBytes {
@@ -294,7 +324,8 @@ func (p *primary) onLocalSync(end storage.End, err error) {
 	p.unlockAndNotify(p.confirmEnd(p.s.cfg.Self, end))
 }
 
-// confirmEnd records a replica's durable end, and removes and returns the waiters that are now committed. The caller must hold mu.
+// confirmEnd records a replica's durable end, and removes and returns the waiters that are now
+// committed. The caller must hold mu.
 func (p *primary) confirmEnd(member storage.BrokerID, end storage.End) (ready []waiter) {
 	before := p.machine.Committed()
 	committed := p.machine.Confirm(member, end)
@@ -325,7 +356,8 @@ func (p *primary) takeWaiters(n int) (taken []waiter) {
 	return taken
 }
 
-// unlockAndNotify releases mu, completes the committed appends and then wakes consumers. The callbacks must not run under the lock.
+// unlockAndNotify releases mu, completes the committed appends and then wakes consumers. The
+// callbacks must not run under the lock.
 func (p *primary) unlockAndNotify(ready []waiter) {
 	watched := len(p.watchers) > 0
 	p.mu.Unlock()
@@ -348,7 +380,8 @@ func (p *primary) unlockAndNotify(ready []waiter) {
 	}
 }
 
-// stopAppends fences the primary. It reports whether appends are waiting for the sealed end, and returns the final producer table.
+// stopAppends fences the primary. It reports whether appends are waiting for the sealed end, and
+// returns the final producer table.
 func (p *primary) stopAppends() (waiting bool, table *cachedTable) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -364,7 +397,8 @@ func (p *primary) stopAppends() (waiting bool, table *cachedTable) {
 	return len(p.waiters) > 0, p.captureTable()
 }
 
-// resolveWaiters completes all waiting appends. Those within the sealed end get the outcome held, and the others storage.ErrFenced.
+// resolveWaiters completes all waiting appends. Those within the sealed end get the outcome held,
+// and the others storage.ErrFenced.
 func (p *primary) resolveWaiters(end storage.End, held error) {
 	p.mu.Lock()
 	all := p.takeWaiters(len(p.waiters))
@@ -373,7 +407,8 @@ func (p *primary) resolveWaiters(end storage.End, held error) {
 		if w.a.End <= end {
 			w.done(w.a, held)
 		} else {
-			w.done(wire.Appended{}, fmt.Errorf("segment %s was sealed at %d, before this batch: %w", p.id, end, storage.ErrFenced))
+			w.done(wire.Appended{}, fmt.Errorf("segment %s was sealed at %d, before this batch: %w",
+				p.id, end, storage.ErrFenced))
 		}
 	}
 }
@@ -388,7 +423,8 @@ func (p *primary) failWaiters(err error) {
 	}
 }
 
-// compactRecent copies the batches buffered for followers, so that they no longer pin the larger messages they arrived in. It returns their total size.
+// compactRecent copies the batches buffered for followers, so that they no longer pin the larger
+// messages they arrived in. It returns their total size.
 func (p *primary) compactRecent() (bytes int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
@@ -411,7 +447,8 @@ func (p *primary) limitFollowerBuffers(live int64) {
 	p.trimRecent()
 }
 
-// checkTimeouts expires old appends, and requests a seal if the disk has failed or a commit is overdue.
+// checkTimeouts expires old appends, and requests a seal if the disk has failed or a commit is
+// overdue.
 func (p *primary) checkTimeouts(now time.Time, failed error) {
 	p.mu.Lock()
 	p.trimTailCache()
@@ -445,7 +482,9 @@ func (p *primary) checkTimeouts(now time.Time, failed error) {
 // sealRequestInterval is the minimum time between repeated failover requests.
 const sealRequestInterval = time.Second
 
-// findFailoverReason returns why the range needs another primary, or "". A primary with a hung disk is replaced even if its followers form a quorum, before pending writes fill its memory. The caller must hold mu.
+// findFailoverReason returns why the range needs another primary, or "". A primary with a hung disk
+// is replaced even if its followers form a quorum, before pending writes fill its memory. The
+// caller must hold mu.
 func (p *primary) findFailoverReason(now time.Time) replication.Reason {
 	why, urgent, _ := p.machine.Due()
 	late := func(since time.Time) bool { return !since.IsZero() && now.Sub(since) > p.s.cfg.ProduceDeadline }

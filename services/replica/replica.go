@@ -1,11 +1,16 @@
-// Package replica manages the segment replicas of one broker. It executes the decisions of storage/replication on a storage/rangelog store.
+// Package replica manages the segment replicas of one broker. It executes the decisions of
+// storage/replication on a storage/rangelog store.
 //
-//   - primary.go appends to the open segments that this broker is the primary of, and ship.go replicates them.
+//   - primary.go appends to the open segments that this broker is the primary of, and ship.go
+//     replicates them.
 //   - dedup.go and history.go deduplicate producer retries.
 //   - seal.go is the replica's side of the seal protocol.
 //   - server.go handles requests from other brokers.
 //
-// All methods are safe for concurrent use. Run owns the goroutines. The done callback of an append runs on one of them or on the journal's writer, and must not block. A primary's state is in memory only: after a restart it serves none of its earlier segments, and the coordinator seals them (INV-D5).
+// All methods are safe for concurrent use. Run owns the goroutines. The done callback of an append
+// runs on one of them or on the journal's writer, and must not block. A primary's state is in
+// memory only: after a restart it serves none of its earlier segments, and the coordinator seals
+// them (INV-D5).
 package replica
 
 import (
@@ -35,17 +40,22 @@ const drainExpiry = 2 * time.Second
 type Config struct {
 	Self storage.BrokerID
 	Boot storage.Boot
-	// MaxInflight bounds the bytes of one segment that are appended and not yet committed. Default 64 MiB.
+	// MaxInflight bounds the bytes of one segment that are appended and not yet committed. Default
+	// 64 MiB.
 	MaxInflight int64
 	// MaxInflightAll bounds the same over all segments. Default 256 MiB.
 	MaxInflightAll int64
-	// MaxLag is how many bytes a follower may be behind before it catches up from the log. Default 32 MiB.
+	// MaxLag is how many bytes a follower may be behind before it catches up from the log. Default
+	// 32 MiB.
 	MaxLag int64
-	// MaxKept limits the bytes buffered for lagging followers over all segments. Above it, they catch up from the log sooner. Default 128 MiB.
+	// MaxKept limits the bytes buffered for lagging followers over all segments. Above it, they
+	// catch up from the log sooner. Default 128 MiB.
 	MaxKept int64
-	// TableEvery is the number of bytes after which the producer table is rewritten. It bounds the read that restores the table. Default 256 MiB.
+	// TableEvery is the number of bytes after which the producer table is rewritten. It bounds the
+	// read that restores the table. Default 256 MiB.
 	TableEvery int64
-	// ProduceDeadline is how long an append may stay uncommitted before the primary requests a seal. Default 5 s.
+	// ProduceDeadline is how long an append may stay uncommitted before the primary requests a
+	// seal. Default 5 s.
 	ProduceDeadline time.Duration
 	// DrainGrace is how long a drain waits for in-flight appends. Default 1 s.
 	DrainGrace time.Duration
@@ -91,17 +101,24 @@ type Deps struct {
 	StillOpen func(ctx context.Context, topic string, id storage.SegmentID) (bool, error)
 	// RequestSeal asks the coordinator to seal a segment. It is optional and must not block.
 	RequestSeal func(id storage.SegmentID, why replication.Reason)
-	// Restart makes the broker stop and recover its data directory. It is optional and must not block.
+	// Restart makes the broker stop and recover its data directory. It is optional and must not
+	// block.
 	Restart func()
-	// SegmentMaxBytes returns the size at which a topic's segments are sealed. At twice that size, appends are rejected. It is called about once a second per segment and must not block. Nil or 0 means no limit.
+	// SegmentMaxBytes returns the size at which a topic's segments are sealed. At twice that size,
+	// appends are rejected. It is called about once a second per segment and must not block. Nil or
+	// 0 means no limit.
 	SegmentMaxBytes func(storage.TopicUID) int64
-	// Topic waits until the cached topic satisfies until; see controlplane.TopicCache.Await. If it is nil, as in tests, segments have no predecessors.
+	// Topic waits until the cached topic satisfies until; see controlplane.TopicCache.Await. If it
+	// is nil, as in tests, segments have no predecessors.
 	Topic func(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
 	// ReadClosed reads a sealed segment; see router.Router.Read. It is required if Topic is set.
-	ReadClosed func(ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error)
+	ReadClosed func(
+		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
+	) ([]reader.Batch, storage.End, error)
 	// Committed receives the commit latency of each batch. It is optional and must not block.
 	Committed func(waited time.Duration)
-	// Now reads the clock; only differences of it are used, for append times within one segment. Default time.Now.
+	// Now reads the clock; only differences of it are used, for append times within one segment.
+	// Default time.Now.
 	Now func() time.Time
 }
 
@@ -143,10 +160,19 @@ func New(cfg Config, deps Deps) *Service {
 		deps.SegmentMaxBytes = func(storage.TopicUID) int64 { return 0 }
 	}
 	s := &Service{
-		cfg: cfg, deps: deps, full: make(chan struct{}, 1), work: tasks.NewGroup(), closing: make(chan struct{}),
-		primaries: map[storage.SegmentID]*primary{}, fenced: map[storage.SegmentID]*primary{}, shippers: map[storage.BrokerID]*shipper{},
-		rejoining: map[storage.SegmentID]bool{}, expected: map[storage.SegmentID]map[chan<- struct{}]struct{}{}, followerBufferBytes: cfg.MaxLag,
-		pastTraffic: map[storage.RangeID]Traffic{}, opening: map[storage.SegmentID]bool{},
+		cfg:                 cfg,
+		deps:                deps,
+		full:                make(chan struct{}, 1),
+		work:                tasks.NewGroup(),
+		closing:             make(chan struct{}),
+		primaries:           map[storage.SegmentID]*primary{},
+		fenced:              map[storage.SegmentID]*primary{},
+		shippers:            map[storage.BrokerID]*shipper{},
+		rejoining:           map[storage.SegmentID]bool{},
+		expected:            map[storage.SegmentID]map[chan<- struct{}]struct{}{},
+		followerBufferBytes: cfg.MaxLag,
+		pastTraffic:         map[storage.RangeID]Traffic{},
+		opening:             map[storage.SegmentID]bool{},
 	}
 	s.history = &producerHistory{cfg: &s.cfg, deps: &s.deps, tables: map[storage.RangeID]*cachedTable{}}
 	return s
@@ -155,7 +181,8 @@ func New(cfg Config, deps Deps) *Service {
 // maintenanceInterval is how often overdue appends are checked for.
 const maintenanceInterval = 250 * time.Millisecond
 
-// Run blocks until ctx is done and all goroutines have returned. Appends that are still waiting then have an unknown outcome.
+// Run blocks until ctx is done and all goroutines have returned. Appends that are still waiting
+// then have an unknown outcome.
 func (s *Service) Run(ctx context.Context) error {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
@@ -188,11 +215,14 @@ func (s *Service) listPrimaries() []*primary {
 	return out
 }
 
-// runMaintenance checks the timeouts of all primaries, and adjusts the follower buffers to Config.MaxKept.
+// runMaintenance checks the timeouts of all primaries, and adjusts the follower buffers to
+// Config.MaxKept.
 func (s *Service) runMaintenance() {
 	now, failed := s.deps.Now(), s.deps.Store.Failed()
 	s.history.evictTables(now)
-	all, kept, keeping := s.listPrimaries(), int64(0), int64(0)
+	all := s.listPrimaries()
+	kept := int64(0)
+	keeping := int64(0)
 	for _, p := range all {
 		p.checkTimeouts(now, failed)
 		if n := p.compactRecent(); n > 0 {
@@ -212,7 +242,8 @@ func (s *Service) runMaintenance() {
 	}
 }
 
-// Rejoin lets a follower's replica of an earlier boot take appends again: see rangelog.Store.Rejoin.
+// Rejoin lets a follower's replica of an earlier boot take appends again: see
+// rangelog.Store.Rejoin.
 func (s *Service) Rejoin(ctx context.Context, id storage.SegmentID) error {
 	return s.deps.Store.Rejoin(ctx, id)
 }
@@ -230,12 +261,15 @@ func (s *Service) startRejoin(id storage.SegmentID) {
 		delete(s.rejoining, id)
 		s.mu.Unlock()
 		if err != nil && ctx.Err() == nil {
-			s.deps.Logger.WarnContext(ctx, "failed to resume replication after a restart", "segment", id.String(), "error", err)
+			s.deps.Logger.WarnContext(ctx, "failed to resume replication after a restart",
+				"segment", id.String(), "error", err)
 		}
 	})
 }
 
-// Open durably creates a replica, and starts serving it if this broker is the primary. It is idempotent. Errors: storage.ErrStaleBoot (the segment was assigned to an earlier boot and must be sealed), and those of rangelog.Store.Create.
+// Open durably creates a replica, and starts serving it if this broker is the primary. It is
+// idempotent. Errors: storage.ErrStaleBoot (the segment was assigned to an earlier boot and must be
+// sealed), and those of rangelog.Store.Create.
 func (s *Service) Open(ctx context.Context, o wire.Open) error {
 	h, _, err := segment.ParseHeader(o.Header)
 	if err != nil {
@@ -314,7 +348,8 @@ func (s *Service) isOpening(id storage.SegmentID) bool {
 	return s.opening[id]
 }
 
-// checkStillOpen refuses to create a replica of a segment that the metadata does not list as open. A dropped replica leaves no fence, so a delayed request could otherwise revive it.
+// checkStillOpen refuses to create a replica of a segment that the metadata does not list as open.
+// A dropped replica leaves no fence, so a delayed request could otherwise revive it.
 func (s *Service) checkStillOpen(ctx context.Context, h *segment.Header) error {
 	if _, err := s.deps.Store.Info(h.ID); err == nil || s.deps.StillOpen == nil {
 		return nil
@@ -339,8 +374,9 @@ func (s *Service) requirePrimary(id storage.SegmentID) (*primary, error) {
 	return nil, fmt.Errorf("segment %s is not served here: %w", id, storage.ErrStaleRoute)
 }
 
-// Committed returns the committed end of a segment that is served here. Errors: storage.ErrUnknownSegment if this broker has no replica of it
-// (recorded, but not opened here yet), else storage.ErrStaleRoute.
+// Committed returns the committed end of a segment that is served here. Errors:
+// storage.ErrUnknownSegment if this broker has no replica of it (recorded, but not opened here
+// yet), else storage.ErrStaleRoute.
 func (s *Service) Committed(id storage.SegmentID) (storage.End, error) {
 	p, err := s.requirePrimary(id)
 	if err != nil {
@@ -386,7 +422,8 @@ func (s *Service) Serving() []Load {
 	return out
 }
 
-// Lags returns the unconfirmed bytes per follower, over all segments served here. For a lagging follower it may be up to 1 MiB per segment too high.
+// Lags returns the unconfirmed bytes per follower, over all segments served here. For a lagging
+// follower it may be up to 1 MiB per segment too high.
 func (s *Service) Lags() map[storage.BrokerID]int64 {
 	out := map[storage.BrokerID]int64{}
 	s.mu.RLock()
@@ -410,7 +447,8 @@ func (s *Service) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offse
 	return o, err
 }
 
-// ClearFailed restarts the broker to recover from a storage failure. It returns storage.ErrConflict if the storage has not failed.
+// ClearFailed restarts the broker to recover from a storage failure. It returns storage.ErrConflict
+// if the storage has not failed.
 func (s *Service) ClearFailed(context.Context) error {
 	if s.deps.Store.Failed() == nil {
 		return fmt.Errorf("the storage of broker %s has not failed: %w", s.cfg.Self, storage.ErrConflict)

@@ -22,7 +22,9 @@ func service(t *testing.T, boot storage.Boot, clock *time.Time) *Service {
 	t.Helper()
 	store, err := rangelog.Open(rangelog.Config{
 		Journal: journal.Config{FileBytes: 256 << 10, MaxBytes: 2 << 20}, DiskReserve: 1,
-	}, rangelog.Deps{FS: memfs.New(memfs.Options{Direct: true}), Logger: slog.New(slog.DiscardHandler), NewJournalID: journal.ID{1}})
+	}, rangelog.Deps{
+		FS: memfs.New(memfs.Options{Direct: true}), Logger: slog.New(slog.DiscardHandler), NewJournalID: journal.ID{1},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -36,14 +38,16 @@ func service(t *testing.T, boot storage.Boot, clock *time.Time) *Service {
 		}
 	})
 	return New(Config{Self: 1, Boot: boot}, Deps{
-		Store: store, Logger: slog.New(slog.DiscardHandler), SegmentMaxBytes: func(storage.TopicUID) int64 { return 4 << 10 }, Now: func() time.Time { return *clock },
+		Store: store, Logger: slog.New(slog.DiscardHandler),
+		SegmentMaxBytes: func(storage.TopicUID) int64 { return 4 << 10 }, Now: func() time.Time { return *clock },
 	})
 }
 
 func header(t *testing.T, created time.Time) []byte {
 	t.Helper()
 	b, err := segment.Header{
-		ID: storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}, Topic: "t", CreateTime: storage.Time(created.UnixNano()),
+		ID: storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{1}}}, Topic: "t",
+		CreateTime: storage.Time(created.UnixNano()),
 	}.Encode()
 	if err != nil {
 		t.Fatal(err)
@@ -79,7 +83,9 @@ func put(t *testing.T, s *Service, size int) (wire.Appended, error) {
 func TestAppendTimeIsTheWallClock(t *testing.T) {
 	clock := time.Unix(1_700_000_000, 0)
 	s := service(t, 1, &clock)
-	if err := s.Open(t.Context(), wire.Open{Header: header(t, clock.Add(-4*time.Second)), Set: []storage.BrokerID{1}, Quorum: 1, Boot: 1}); err != nil {
+	if err := s.Open(t.Context(), wire.Open{
+		Header: header(t, clock.Add(-4*time.Second)), Set: []storage.BrokerID{1}, Quorum: 1, Boot: 1,
+	}); err != nil {
 		t.Fatal(err)
 	}
 	clock = clock.Add(time.Second)
@@ -107,12 +113,15 @@ func TestAnotherBootsSegmentIsNotServed(t *testing.T) {
 	}
 }
 
-// A segment requests a seal at its size limit and rejects appends at twice that. A drain expires, but a fence does not.
+// A segment requests a seal at its size limit and rejects appends at twice that. A drain expires,
+// but a fence does not.
 func TestFullAndDrainedSegments(t *testing.T) {
 	inv.Covers(t, "INV-S5")
 	clock := time.Unix(1_700_000_000, 0)
 	s := service(t, 1, &clock)
-	if err := s.Open(t.Context(), wire.Open{Header: header(t, clock), Set: []storage.BrokerID{1}, Quorum: 1, Boot: 1}); err != nil {
+	if err := s.Open(t.Context(), wire.Open{
+		Header: header(t, clock), Set: []storage.BrokerID{1}, Quorum: 1, Boot: 1,
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if err := s.Drain(t.Context(), id); err != nil {

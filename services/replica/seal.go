@@ -18,7 +18,8 @@ import (
 // probeTimeout bounds a probe of other replicas. The coordinator waits about one second for Ask.
 const probeTimeout = 700 * time.Millisecond
 
-// Ask reports whether this broker serves the segment with a working quorum. It probes the followers, because an idle primary does not notice their failure.
+// Ask reports whether this broker serves the segment with a working quorum. It probes the
+// followers, because an idle primary does not notice their failure.
 func (s *Service) Ask(ctx context.Context, id storage.SegmentID) (serving bool, err error) {
 	p := s.findPrimary(id)
 	if p == nil || s.deps.Store.Failed() != nil {
@@ -35,7 +36,8 @@ func (s *Service) Ask(ctx context.Context, id storage.SegmentID) (serving bool, 
 	return s.Contact(ctx, id) == nil, nil
 }
 
-// Drain stops accepting appends to the segment, and waits up to Config.DrainGrace for those in flight.
+// Drain stops accepting appends to the segment, and waits up to Config.DrainGrace for those in
+// flight.
 func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {
 	p := s.findPrimary(id)
 	if p == nil {
@@ -64,7 +66,8 @@ func (s *Service) Drain(ctx context.Context, id storage.SegmentID) error {
 	return nil
 }
 
-// Fence fences the replica and returns its durable end. A replica on failed storage returns an error; see rangelog.Store.Fence.
+// Fence fences the replica and returns its durable end. A replica on failed storage returns an
+// error; see rangelog.Store.Fence.
 func (s *Service) Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error) {
 	v, err := s.deps.Store.Fence(ctx, id, header)
 	if err == nil || s.Fenced(id) { // the fence holds even if the caller has gone
@@ -103,12 +106,15 @@ func (s *Service) fencePrimary(id storage.SegmentID) *primary {
 	return p
 }
 
-// ResolveAsUnknown completes the waiting appends of a segment whose sealed end was on fewer replicas than a quorum. Those within end get an unknown outcome, and the others are rejected.
+// ResolveAsUnknown completes the waiting appends of a segment whose sealed end was on fewer
+// replicas than a quorum. Those within end get an unknown outcome, and the others are rejected.
 func (s *Service) ResolveAsUnknown(id storage.SegmentID, end storage.End) {
-	s.resolveWaiters(id, end, fmt.Errorf("segment %s was sealed with fewer replicas than a quorum: %w", id, storage.ErrOutcomeUnknown))
+	s.resolveWaiters(id, end, fmt.Errorf("segment %s was sealed with fewer replicas than a quorum: %w",
+		id, storage.ErrOutcomeUnknown))
 }
 
-// resolveWaiters stops serving a segment and completes its waiting appends. Those within end get held, where nil means success.
+// resolveWaiters stops serving a segment and completes its waiting appends. Those within end get
+// held, where nil means success.
 func (s *Service) resolveWaiters(id storage.SegmentID, end storage.End, held error) {
 	s.stopServing(id)
 	s.mu.Lock()
@@ -139,8 +145,12 @@ func (s *Service) Drop(ctx context.Context, id storage.SegmentID) error {
 	return s.deps.Store.Drop(ctx, id)
 }
 
-// Extend copies verified batches from holder until a fenced replica reaches end, and returns the durable end and digest. It returns rpc.ErrHolderFailed if the holder cannot supply the data. Other errors are local.
-func (s *Service) Extend(ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End) (storage.End, storage.Digest, error) {
+// Extend copies verified batches from holder until a fenced replica reaches end, and returns the
+// durable end and digest. It returns rpc.ErrHolderFailed if the holder cannot supply the data.
+// Other errors are local.
+func (s *Service) Extend(
+	ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
+) (storage.End, storage.Digest, error) {
 	info, err := s.deps.Store.Info(id)
 	if err != nil {
 		return 0, 0, fmt.Errorf("extend %s: %w", id, err)
@@ -165,7 +175,9 @@ func (s *Service) Extend(ctx context.Context, id storage.SegmentID, holder stora
 }
 
 // appendFenced queues batches onto a fenced replica and returns their end when they are durable.
-func (s *Service) appendFenced(ctx context.Context, id storage.SegmentID, batches []reader.Batch) (end storage.End, err error) {
+func (s *Service) appendFenced(
+	ctx context.Context, id storage.SegmentID, batches []reader.Batch,
+) (end storage.End, err error) {
 	done := make(chan error, len(batches))
 	for i := range batches {
 		b := &batches[i]
@@ -188,7 +200,9 @@ func (s *Service) appendFenced(ctx context.Context, id storage.SegmentID, batche
 }
 
 // readFrom reads a fenced or sealed replica, local or remote.
-func (s *Service) readFrom(ctx context.Context, holder storage.BrokerID, id storage.SegmentID, from storage.Offset, limit storage.End) ([]reader.Batch, error) {
+func (s *Service) readFrom(
+	ctx context.Context, holder storage.BrokerID, id storage.SegmentID, from storage.Offset, limit storage.End,
+) ([]reader.Batch, error) {
 	ctx, cancel := context.WithTimeout(ctx, wire.ReadTimeout) // the holder may have hung since it was fenced
 	defer cancel()
 	if holder == s.cfg.Self {
@@ -198,12 +212,16 @@ func (s *Service) readFrom(ctx context.Context, holder storage.BrokerID, id stor
 	if err != nil {
 		return nil, err
 	}
-	batches, _, err := r.Read(ctx, &intrav1.ReadRequest{Segment: rpc.SegmentKey(id), From: uint64(from), Limit: uint64(limit), MaxBytes: maxPage, Fenced: true})
+	batches, _, err := r.Read(ctx, &intrav1.ReadRequest{
+		Segment: rpc.SegmentKey(id), From: uint64(from), Limit: uint64(limit), MaxBytes: maxPage, Fenced: true,
+	})
 	return batches, err
 }
 
 // readWritten reads the local replica, waiting for journaled data to reach the segment file.
-func (s *Service) readWritten(ctx context.Context, id storage.SegmentID, from storage.Offset, limit storage.End, most int) ([]reader.Batch, error) {
+func (s *Service) readWritten(
+	ctx context.Context, id storage.SegmentID, from storage.Offset, limit storage.End, most int,
+) ([]reader.Batch, error) {
 	wake := make(chan struct{}, 1)
 	defer s.deps.Store.Watch(id, wake)()
 	for {
@@ -226,7 +244,8 @@ func (s *Service) readWritten(ctx context.Context, id storage.SegmentID, from st
 	}
 }
 
-// Prefix verifies the local replica from its start up to limit, and returns the valid prefix. An error does not imply that data is missing.
+// Prefix verifies the local replica from its start up to limit, and returns the valid prefix. An
+// error does not imply that data is missing.
 func (s *Service) Prefix(_ context.Context, id storage.SegmentID, limit storage.End) (wire.Prefix, error) {
 	have, fault, err := s.deps.Store.ValidPrefix(id, limit)
 	switch {

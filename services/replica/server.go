@@ -32,7 +32,8 @@ type SeeObject func(ctx context.Context, id storage.SegmentID, attempt uint32, r
 // NewServer returns the server of a service.
 func NewServer(s *Service, see SeeObject) *Server { return &Server{s: s, seeObject: see} }
 
-// Ship appends batches from a primary. It queues those of all segments in order, and then waits for the fsync.
+// Ship appends batches from a primary. It queues those of all segments in order, and then waits for
+// the fsync.
 func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.ShipResponse, error) {
 	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(req.GetAppends()))}
 	var durable sync.WaitGroup
@@ -111,7 +112,8 @@ func (s *Service) handleContact(id storage.SegmentID, answer *intrav1.SegmentAns
 	}
 }
 
-// endForRejection returns the end to report with a rejection. A fenced or sealed replica never reports one. It also starts the rejoin of a restarted replica.
+// endForRejection returns the end to report with a rejection. A fenced or sealed replica never
+// reports one. It also starts the rejoin of a restarted replica.
 func (s *Service) endForRejection(id storage.SegmentID, err error) storage.End {
 	if errors.Is(err, storage.ErrStaleBoot) {
 		s.startRejoin(id)
@@ -123,7 +125,8 @@ func (s *Service) endForRejection(id storage.SegmentID, err error) storage.End {
 	return info.End
 }
 
-// Forward appends batches that another broker received from clients. It responds when all have an outcome or the deadline is near.
+// Forward appends batches that another broker received from clients. It responds when all have an
+// outcome or the deadline is near.
 func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*intrav1.ForwardResponse, error) {
 	if at, ok := ctx.Deadline(); ok { // respond early, so that one stuck batch does not hide the other results
 		var cancel context.CancelFunc
@@ -152,10 +155,16 @@ func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*int
 	for range n {
 		select {
 		case o := <-outcomes:
-			out.Answers[o.i] = &intrav1.ForwardAnswer{Error: rpc.PeerError(o.err), Base: uint64(o.a.Base), End: uint64(o.a.End), AppendTime: int64(o.a.AppendTime),
-				Duplicate: o.a.Duplicate}
+			out.Answers[o.i] = &intrav1.ForwardAnswer{
+				Error:      rpc.PeerError(o.err),
+				Base:       uint64(o.a.Base),
+				End:        uint64(o.a.End),
+				AppendTime: int64(o.a.AppendTime),
+				Duplicate:  o.a.Duplicate,
+			}
 		case <-ctx.Done():
-			unknown := rpc.PeerError(fmt.Errorf("timed out waiting for a quorum of replicas: %w", storage.ErrOutcomeUnknown))
+			unknown := rpc.PeerError(fmt.Errorf("timed out waiting for a quorum of replicas: %w",
+				storage.ErrOutcomeUnknown))
 			for i, a := range out.Answers {
 				if a == nil {
 					out.Answers[i] = &intrav1.ForwardAnswer{Error: unknown}
@@ -168,7 +177,9 @@ func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*int
 }
 
 // OpenReplica opens a replica. See Service.Open.
-func (v *Server) OpenReplica(ctx context.Context, req *intrav1.OpenReplicaRequest) (*intrav1.OpenReplicaResponse, error) {
+func (v *Server) OpenReplica(
+	ctx context.Context, req *intrav1.OpenReplicaRequest,
+) (*intrav1.OpenReplicaResponse, error) {
 	o := wire.Open{Header: req.GetHeader(), Quorum: int(req.GetQuorum()), Boot: storage.Boot(req.GetBoot())}
 	for _, b := range req.GetSet() {
 		o.Set = append(o.Set, storage.BrokerID(b))
@@ -180,7 +191,9 @@ func (v *Server) OpenReplica(ctx context.Context, req *intrav1.OpenReplicaReques
 }
 
 // withSegmentID parses the segment id of a request and calls the handler.
-func withSegmentID[R any](req interface{ GetSegment() *intrav1.SegmentKey }, answer func(id storage.SegmentID) (*R, error)) (*R, error) {
+func withSegmentID[R any](
+	req interface{ GetSegment() *intrav1.SegmentKey }, answer func(id storage.SegmentID) (*R, error),
+) (*R, error) {
 	id, err := rpc.ParseSegmentKey(req.GetSegment())
 	if err != nil {
 		return nil, err
@@ -211,7 +224,9 @@ func (v *Server) Drain(ctx context.Context, req *intrav1.DrainRequest) (*intrav1
 func (v *Server) Fence(ctx context.Context, req *intrav1.FenceRequest) (*intrav1.FenceResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.FenceResponse, error) {
 		vote, err := v.s.Fence(ctx, id, req.GetHeader())
-		return &intrav1.FenceResponse{End: uint64(vote.End), Bytes: vote.Pos, Digest: uint64(vote.Digest), LastAppend: int64(vote.LastAppend)}, err
+		return &intrav1.FenceResponse{
+			End: uint64(vote.End), Bytes: vote.Pos, Digest: uint64(vote.Digest), LastAppend: int64(vote.LastAppend),
+		}, err
 	})
 }
 
@@ -316,14 +331,21 @@ func (v *Server) Copy(_ context.Context, req *intrav1.CopyRequest) (*intrav1.Cop
 		if errors.Is(err, storage.ErrUnknownSegment) {
 			return &intrav1.CopyResponse{Boot: uint64(v.s.cfg.Boot)}, nil
 		}
-		return &intrav1.CopyResponse{State: info.State, End: uint64(info.End), Bytes: info.Bytes, Damaged: info.Damaged != nil, Boot: uint64(v.s.cfg.Boot)}, err
+		return &intrav1.CopyResponse{
+			State:   info.State,
+			End:     uint64(info.End),
+			Bytes:   info.Bytes,
+			Damaged: info.Damaged != nil,
+			Boot:    uint64(v.s.cfg.Boot),
+		}, err
 	})
 }
 
 // ReadRaw returns unverified bytes of a sealed replica.
 func (v *Server) ReadRaw(_ context.Context, req *intrav1.ReadRawRequest) (*intrav1.ReadRawResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.ReadRawResponse, error) {
-		data, total, err := v.s.deps.Store.ReadRaw(id, req.GetPosition(), int(min(req.GetMaxBytes(), storage.MaxBatchBytes)))
+		data, total, err := v.s.deps.Store.ReadRaw(id, req.GetPosition(),
+			int(min(req.GetMaxBytes(), storage.MaxBatchBytes)))
 		return &intrav1.ReadRawResponse{Data: data, Total: total}, err
 	})
 }
@@ -332,7 +354,9 @@ func (v *Server) ReadRaw(_ context.Context, req *intrav1.ReadRawRequest) (*intra
 func (v *Server) Prefix(ctx context.Context, req *intrav1.PrefixRequest) (*intrav1.PrefixResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (*intrav1.PrefixResponse, error) {
 		p, err := v.s.Prefix(ctx, id, storage.End(req.GetLimit()))
-		return &intrav1.PrefixResponse{Found: p.Found, End: uint64(p.End), Bytes: uint64(p.Bytes), Digest: uint64(p.Digest), Fault: p.Fault}, err
+		return &intrav1.PrefixResponse{
+			Found: p.Found, End: uint64(p.End), Bytes: uint64(p.Bytes), Digest: uint64(p.Digest), Fault: p.Fault,
+		}, err
 	})
 }
 

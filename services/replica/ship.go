@@ -34,7 +34,8 @@ type feed struct {
 	catchingUp bool // guarded by the primary's mu
 }
 
-// shipper replicates all segments served here to one other broker. It combines pending batches into requests and pipelines them in order.
+// shipper replicates all segments served here to one other broker. It combines pending batches into
+// requests and pipelines them in order.
 type shipper struct {
 	s  *Service
 	to storage.BrokerID
@@ -61,7 +62,8 @@ func (s *Service) shipperTo(b storage.BrokerID) *shipper {
 	return sh
 }
 
-// enqueueIfPending queues the feed if it has batches to send. The caller must hold the primary's mu.
+// enqueueIfPending queues the feed if it has batches to send. The caller must hold the primary's
+// mu.
 func (f *feed) enqueueIfPending() {
 	if f.p.fenced || f.catchingUp {
 		return
@@ -134,7 +136,8 @@ func (sh *shipper) collectRequest() (parts []part, number uint64) {
 	return parts, sh.number
 }
 
-// takeBatches returns the feed's next batches from memory. If they are no longer buffered, it starts a catch-up from the log.
+// takeBatches returns the feed's next batches from memory. If they are no longer buffered, it
+// starts a catch-up from the log.
 func (f *feed) takeBatches(room int) (_ part, size int, ok bool) {
 	p := f.p
 	p.mu.Lock()
@@ -264,7 +267,9 @@ func (sh *shipper) resumeAfterBackoff(feeds []*feed) {
 	})
 }
 
-// catchUp replicates from the log until the follower reaches the buffered batches, pauses or fails. It sends one request at a time outside the live path, so a lagging follower does not delay the others.
+// catchUp replicates from the log until the follower reaches the buffered batches, pauses or fails.
+// It sends one request at a time outside the live path, so a lagging follower does not delay the
+// others.
 func (f *feed) catchUp(ctx context.Context) {
 	p := f.p
 	for ctx.Err() == nil {
@@ -297,7 +302,8 @@ func (f *feed) catchUp(ctx context.Context) {
 // awaitLog waits briefly for queued data to reach the file, or longer after a read error.
 func (f *feed) awaitLog(ctx context.Context, err error) {
 	if err != nil {
-		f.p.s.deps.Logger.WarnContext(ctx, "failed to read the log for a lagging follower", "segment", f.p.id.String(), "follower", f.to.to.String(), "error", err)
+		f.p.s.deps.Logger.WarnContext(ctx, "failed to read the log for a lagging follower",
+			"segment", f.p.id.String(), "follower", f.to.to.String(), "error", err)
 		_ = pause.For(ctx, longestPause)
 		return
 	}

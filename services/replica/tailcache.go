@@ -14,7 +14,8 @@ import (
 // maxTailCacheBytes limits the tail cache of one segment.
 const maxTailCacheBytes = 4 << 20
 
-// tailCache holds the newest batches of a segment, which may not be in its file yet. Consumers can read them as soon as they commit, however busy the disk is.
+// tailCache holds the newest batches of a segment, which may not be in its file yet. Consumers can
+// read them as soon as they commit, however busy the disk is.
 type tailCache struct {
 	batches []shipped
 	bytes   int64
@@ -43,7 +44,8 @@ func (f *tailCache) dropWritten(end storage.End) {
 	f.dropOldest(sort.Search(len(f.batches), func(i int) bool { return f.batches[i].end > end }))
 }
 
-// read returns the cached batches between from and limit, or nil on a miss. The first batch may exceed maxBytes.
+// read returns the cached batches between from and limit, or nil on a miss. The first batch may
+// exceed maxBytes.
 func (f *tailCache) read(from storage.Offset, limit storage.End, maxBytes int) (out []reader.Batch) {
 	if len(f.batches) == 0 || from < f.batches[0].base {
 		return nil
@@ -62,8 +64,11 @@ func (f *tailCache) read(from storage.Offset, limit storage.End, maxBytes int) (
 	return out
 }
 
-// ReadCommitted returns committed batches of a segment that is served here, from memory or its file, and the committed end.
-func (s *Service) ReadCommitted(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error) {
+// ReadCommitted returns committed batches of a segment that is served here, from memory or its
+// file, and the committed end.
+func (s *Service) ReadCommitted(
+	id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
+) ([]reader.Batch, storage.End, error) {
 	committed, err := s.Committed(id)
 	if err != nil {
 		return nil, 0, err
@@ -87,17 +92,22 @@ func (s *Service) ReadCommitted(id storage.SegmentID, from storage.Offset, limit
 }
 
 // readServed reads the file of a segment that is served here.
-func (s *Service) readServed(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error) {
+func (s *Service) readServed(
+	id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
+) ([]reader.Batch, error) {
 	got, err := s.deps.Store.Read(id, from, limit, maxBytes, alloc)
 	return got, s.handleReadError(id, err)
 }
 
-// handleReadError requests a seal if the primary cannot read its own replica, so that the other replicas become readable. The error is then retriable.
+// handleReadError requests a seal if the primary cannot read its own replica, so that the other
+// replicas become readable. The error is then retriable.
 func (s *Service) handleReadError(id storage.SegmentID, err error) error {
 	if err == nil {
 		return nil
 	}
-	for _, passing := range []error{storage.ErrBeyondEnd, storage.ErrOverloaded, storage.ErrUnknownSegment, storage.ErrStaleBoot, storage.ErrClosed} {
+	for _, passing := range []error{
+		storage.ErrBeyondEnd, storage.ErrOverloaded, storage.ErrUnknownSegment, storage.ErrStaleBoot, storage.ErrClosed,
+	} {
 		if errors.Is(err, passing) {
 			return err
 		}

@@ -5,7 +5,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Traffic is the volume written to a range in some period, for the lower and upper half of its slice.
+// Traffic is the volume written to a range in some period, for the lower and upper half of its
+// slice.
 type Traffic struct {
 	Bytes, Records [2]uint64
 }
@@ -19,7 +20,9 @@ func (t Traffic) Plus(o Traffic) Traffic {
 	return t
 }
 
-// meter counts a primary's traffic per half from the batch headers. A batch that spans both halves would have to be decoded, so for a busy range one such batch per period is kept as a sample for all.
+// meter counts a primary's traffic per half from the batch headers. A batch that spans both halves
+// would have to be decoded, so for a busy range one such batch per period is kept as a sample for
+// all.
 type meter struct {
 	upper  storage.Position // where the upper half begins
 	halves Traffic
@@ -52,7 +55,8 @@ func (m *meter) takeCounts(wanted bool) meter {
 	return out
 }
 
-// estimateTraffic divides the spanning batches between the halves according to the sample, or evenly without one.
+// estimateTraffic divides the spanning batches between the halves according to the sample, or
+// evenly without one.
 func (m *meter) estimateTraffic() Traffic {
 	if m.both.Records[0] == 0 {
 		return m.halves
@@ -78,10 +82,13 @@ func (m *meter) estimateTraffic() Traffic {
 		low := uint64(float64(n) * float64(of[0]) / float64(of[0]+of[1]))
 		return [2]uint64{low, n - low}
 	}
-	return m.halves.Plus(Traffic{Bytes: share(m.both.Bytes[0], of.Bytes), Records: share(m.both.Records[0], of.Records)})
+	return m.halves.Plus(Traffic{
+		Bytes: share(m.both.Bytes[0], of.Bytes), Records: share(m.both.Records[0], of.Records),
+	})
 }
 
-// Traffic returns the traffic since the last call for each range served here, omitting idle ranges. The ranges in busy are sampled in the next period. It takes ownership of busy.
+// Traffic returns the traffic since the last call for each range served here, omitting idle ranges.
+// The ranges in busy are sampled in the next period. It takes ownership of busy.
 func (s *Service) Traffic(busy map[storage.RangeID]bool) map[storage.RangeID]Traffic {
 	s.mu.Lock()
 	out := s.pastTraffic

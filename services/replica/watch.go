@@ -5,7 +5,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Watch signals c when a segment commits or writes more data or changes state. The segment need not be open yet.
+// Watch signals c when a segment commits or writes more data or changes state. The segment need not
+// be open yet.
 func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func()) {
 	stop := s.deps.Store.Watch(id, c)
 	p := s.findPrimary(id)
@@ -36,7 +37,8 @@ func (s *Service) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func())
 	}
 }
 
-// watchForOpen registers c for the opening of a segment. If it is already open, it returns the primary instead.
+// watchForOpen registers c for the opening of a segment. If it is already open, it returns the
+// primary instead.
 func (s *Service) watchForOpen(id storage.SegmentID, c chan<- struct{}) *primary {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -21,13 +21,17 @@ import (
 const (
 	// forwardBytes limits one request to a primary, unless a single batch is larger.
 	forwardBytes = 4 << 20
-	// MaxForwardsInFlight limits the concurrent requests to one primary. A request completes when its batches are committed.
+	// MaxForwardsInFlight limits the concurrent requests to one primary. A request completes when
+	// its batches are committed.
 	MaxForwardsInFlight = 8
-	// maxQueuedBytes limits the queued and in-flight bytes per primary, and maxIsolatedBytes those per isolated segment.
+	// maxQueuedBytes limits the queued and in-flight bytes per primary, and maxIsolatedBytes those
+	// per isolated segment.
 	maxQueuedBytes, maxIsolatedBytes = 64 << 20, 16 << 20
-	// isolateAfter is how long a request may take before it loses its slot and its segments are isolated, because one of them may lack a quorum.
+	// isolateAfter is how long a request may take before it loses its slot and its segments are
+	// isolated, because one of them may lack a quorum.
 	isolateAfter = 500 * time.Millisecond
-	// An isolated segment keeps its own forwarder for at least minIsolationTime, with up to maxIsolatedInFlight concurrent requests. At most maxIsolated segments are isolated.
+	// An isolated segment keeps its own forwarder for at least minIsolationTime, with up to
+	// maxIsolatedInFlight concurrent requests. At most maxIsolated segments are isolated.
 	minIsolationTime    = 10 * time.Second
 	maxIsolatedInFlight = 2
 	maxIsolated         = 64
@@ -46,7 +50,8 @@ type forwardedBatch struct {
 	done func(wire.Appended, error)
 }
 
-// forwarder sends batches to one remote primary, in order. It combines queued batches into requests and pipelines them.
+// forwarder sends batches to one remote primary, in order. It combines queued batches into requests
+// and pipelines them.
 type forwarder struct {
 	router   *Router
 	to       storage.BrokerID
@@ -60,8 +65,11 @@ type forwarder struct {
 	number   uint64
 }
 
-// forwardBatch queues a batch for a remote primary. done runs on another goroutine, and also receives the errors that the remote Append returns.
-func (r *Router) forwardBatch(to storage.BrokerID, id storage.SegmentID, b []byte, done func(wire.Appended, error)) error {
+// forwardBatch queues a batch for a remote primary. done runs on another goroutine, and also
+// receives the errors that the remote Append returns.
+func (r *Router) forwardBatch(
+	to storage.BrokerID, id storage.SegmentID, b []byte, done func(wire.Appended, error),
+) error {
 	r.mu.Lock()
 	f := r.forwarders[forwarderKey{to, id}]
 	if f == nil {
@@ -130,7 +138,8 @@ func (f *forwarder) sendLoop(ctx context.Context) {
 	}
 }
 
-// bypassSlowRequest frees the slot of an overdue request, and moves the queued batches of its segments to isolated forwarders.
+// bypassSlowRequest frees the slot of an overdue request, and moves the queued batches of its
+// segments to isolated forwarders.
 func (f *forwarder) bypassSlowRequest(late []forwardedBatch) {
 	apart := f.router.isolateSegments(f.to, late)
 	f.mu.Lock()
@@ -230,16 +239,23 @@ func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []fo
 	}
 	for i, b := range batches {
 		a := res.GetAnswers()[i]
-		b.done(wire.Appended{Base: storage.Offset(a.GetBase()), End: storage.End(a.GetEnd()), AppendTime: storage.Time(a.GetAppendTime()), Duplicate: a.GetDuplicate()},
+		b.done(wire.Appended{
+			Base:       storage.Offset(a.GetBase()),
+			End:        storage.End(a.GetEnd()),
+			AppendTime: storage.Time(a.GetAppendTime()),
+			Duplicate:  a.GetDuplicate(),
+		},
 			rpc.FromPeer(f.to, a.GetError()))
 	}
 }
 
-// classifySendError returns storage.ErrStaleRoute if a failed request never reached the primary, and storage.ErrOutcomeUnknown otherwise.
+// classifySendError returns storage.ErrStaleRoute if a failed request never reached the primary,
+// and storage.ErrOutcomeUnknown otherwise.
 func (f *forwarder) classifySendError(ctx context.Context, err error) error {
 	var dial *net.OpError
 	var ce *connect.Error
-	starting := errors.As(err, &ce) && ce.Code() == connect.CodeUnimplemented // it is not registered yet, and serves nothing
+	// It is not registered yet, and serves nothing.
+	starting := errors.As(err, &ce) && ce.Code() == connect.CodeUnimplemented
 	if starting || errors.Is(err, storage.ErrUnavailable) || errors.As(err, &dial) && dial.Op == "dial" {
 		return fmt.Errorf("broker %s, the primary, cannot be reached: %w", f.to, storage.ErrStaleRoute)
 	}

@@ -17,8 +17,12 @@ import (
 	"github.com/malachilog/malachi/tiering/coldread"
 )
 
-// Read returns committed batches of a segment, and its readable end: the committed end if it is open, and otherwise the sealed end minus any lost tail. An open segment is read at its primary. A sealed one is read from any replica, or else from its object.
-func (r *Router) Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error) {
+// Read returns committed batches of a segment, and its readable end: the committed end if it is
+// open, and otherwise the sealed end minus any lost tail. An open segment is read at its primary. A
+// sealed one is read from any replica, or else from its object.
+func (r *Router) Read(
+	ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
+) ([]reader.Batch, storage.End, error) {
 	if seg.State == metadata.SegmentOpen {
 		return r.readOpen(ctx, seg, from, maxBytes, alloc)
 	}
@@ -46,13 +50,16 @@ func (r *Router) Read(ctx context.Context, seg *metadata.Segment, from storage.O
 	return nil, 0, joinReadErrors(errs)
 }
 
-// joinReadErrors combines the errors of all sources. The result is retriable unless every source is corrupt or definitely missing (coldread.ErrGone): an unreachable replica does not prove data loss.
+// joinReadErrors combines the errors of all sources. The result is retriable unless every source is
+// corrupt or definitely missing (coldread.ErrGone): an unreachable replica does not prove data
+// loss.
 func joinReadErrors(errs []error) error {
 	if len(errs) == 0 {
 		return fmt.Errorf("the metadata lists no replica and no object: %w", storage.ErrUnavailable)
 	}
 	for _, err := range errs {
-		if !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrDamaged) && !errors.Is(err, coldread.ErrGone) {
+		if !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrDamaged) &&
+			!errors.Is(err, coldread.ErrGone) {
 			return fmt.Errorf("no replica is readable: %w: %w", storage.ErrUnavailable, errors.Join(errs...))
 		}
 	}
@@ -70,10 +77,13 @@ func (r *Router) orderReplicas(seg *metadata.Segment) []storage.BrokerID {
 		}
 		return 1
 	}
-	return slices.SortedStableFunc(slices.Values(seg.Replicas), func(a, b storage.BrokerID) int { return cmp.Compare(far(a), far(b)) })
+	return slices.SortedStableFunc(slices.Values(seg.Replicas), func(a, b storage.BrokerID) int {
+		return cmp.Compare(far(a), far(b))
+	})
 }
 
-// chooseTimeout returns the timeout of a remote read. An impaired broker gets less, because it will probably not respond.
+// chooseTimeout returns the timeout of a remote read. An impaired broker gets less, because it will
+// probably not respond.
 func (r *Router) chooseTimeout(b storage.BrokerID) time.Duration {
 	if r.deps.Impaired(b) {
 		return wire.ReadTimeout / 5
@@ -81,8 +91,11 @@ func (r *Router) chooseTimeout(b storage.BrokerID) time.Duration {
 	return wire.ReadTimeout
 }
 
-func (r *Router) readReplica(ctx context.Context, b storage.BrokerID, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int,
-	alloc func(n int) []byte) ([]reader.Batch, error) {
+func (r *Router) readReplica(
+	ctx context.Context, b storage.BrokerID, seg *metadata.Segment, from storage.Offset, limit storage.End,
+	maxBytes int,
+	alloc func(n int) []byte,
+) ([]reader.Batch, error) {
 	if b == r.cfg.Self {
 		got, err := r.deps.Store.Read(seg.ID, from, limit, maxBytes, alloc)
 		if errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrUnknownSegment) {
@@ -90,11 +103,15 @@ func (r *Router) readReplica(ctx context.Context, b storage.BrokerID, seg *metad
 		}
 		return got, err
 	}
-	got, _, err := r.readRemote(ctx, b, &intrav1.ReadRequest{Segment: rpc.SegmentKey(seg.ID), From: uint64(from), Limit: uint64(limit), MaxBytes: uint32(maxBytes)})
+	got, _, err := r.readRemote(ctx, b, &intrav1.ReadRequest{
+		Segment: rpc.SegmentKey(seg.ID), From: uint64(from), Limit: uint64(limit), MaxBytes: uint32(maxBytes),
+	})
 	return got, err
 }
 
-func (r *Router) readRemote(ctx context.Context, b storage.BrokerID, req *intrav1.ReadRequest) ([]reader.Batch, storage.End, error) {
+func (r *Router) readRemote(
+	ctx context.Context, b storage.BrokerID, req *intrav1.ReadRequest,
+) ([]reader.Batch, storage.End, error) {
 	there, err := wire.NewRemote(r.deps.Peers, b)
 	if err != nil {
 		return nil, 0, err
@@ -104,9 +121,12 @@ func (r *Router) readRemote(ctx context.Context, b storage.BrokerID, req *intrav
 	return there.Read(ctx, req)
 }
 
-func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error) {
+func (r *Router) readOpen(
+	ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
+) ([]reader.Batch, storage.End, error) {
 	if seg.Primary() == r.cfg.Self {
-		got, committed, err := r.deps.Local.ReadCommitted(seg.ID, from, storage.EndBefore(storage.MaxOffset), maxBytes, alloc)
+		got, committed, err := r.deps.Local.ReadCommitted(seg.ID, from, storage.EndBefore(storage.MaxOffset), maxBytes,
+			alloc)
 		if errors.Is(err, storage.ErrUnknownSegment) {
 			return nil, storage.EndBefore(seg.Base), nil // in the metadata, but not opened yet
 		}
@@ -114,7 +134,11 @@ func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from stora
 		return got, committed, err
 	}
 	got, committed, err := r.readRemote(ctx, seg.Primary(), &intrav1.ReadRequest{
-		Segment: rpc.SegmentKey(seg.ID), Open: true, From: uint64(from), Limit: uint64(storage.MaxOffset), MaxBytes: uint32(maxBytes),
+		Segment:  rpc.SegmentKey(seg.ID),
+		Open:     true,
+		From:     uint64(from),
+		Limit:    uint64(storage.MaxOffset),
+		MaxBytes: uint32(maxBytes),
 	})
 	r.reportPrimaryFailure(seg.ID, err)
 	switch {
@@ -127,7 +151,8 @@ func (r *Router) readOpen(ctx context.Context, seg *metadata.Segment, from stora
 	return got, committed, err
 }
 
-// readLocalEnd returns the committed end of a segment whose primary is this broker. A segment that is not opened yet is empty, because nothing can have been acknowledged in it.
+// readLocalEnd returns the committed end of a segment whose primary is this broker. A segment that
+// is not opened yet is empty, because nothing can have been acknowledged in it.
 func (r *Router) readLocalEnd(seg *metadata.Segment) (storage.End, error) {
 	end, err := r.deps.Local.Committed(seg.ID)
 	if errors.Is(err, storage.ErrUnknownSegment) {
@@ -142,7 +167,8 @@ func (r *Router) Committed(ctx context.Context, seg *metadata.Segment) (storage.
 	return r.readCommittedEnd(ctx, seg, false)
 }
 
-// Latest is like Committed, but the primary first contacts a quorum. The result covers every write acknowledged before the call (INV-C13).
+// Latest is like Committed, but the primary first contacts a quorum. The result covers every write
+// acknowledged before the call (INV-C13).
 func (r *Router) Latest(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
 	return r.readCommittedEnd(ctx, seg, true)
 }
@@ -171,7 +197,8 @@ func (r *Router) readCommittedEnd(ctx context.Context, seg *metadata.Segment, co
 	return end, nil
 }
 
-// treatUnopenedAsEmpty maps storage.ErrUnknownSegment from a primary to the end of an empty segment.
+// treatUnopenedAsEmpty maps storage.ErrUnknownSegment from a primary to the end of an empty
+// segment.
 func (r *Router) treatUnopenedAsEmpty(seg *metadata.Segment, err error) (storage.End, error) {
 	if errors.Is(err, storage.ErrUnknownSegment) {
 		return storage.EndBefore(seg.Base), nil
@@ -206,7 +233,9 @@ func (r *Router) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage
 	return 0, joinReadErrors(errs)
 }
 
-func (r *Router) offsetAt(ctx context.Context, b storage.BrokerID, id storage.SegmentID, at storage.Time) (storage.Offset, error) {
+func (r *Router) offsetAt(
+	ctx context.Context, b storage.BrokerID, id storage.SegmentID, at storage.Time,
+) (storage.Offset, error) {
 	if b == r.cfg.Self {
 		return r.deps.Local.OffsetAt(id, at)
 	}
@@ -219,7 +248,8 @@ func (r *Router) offsetAt(ctx context.Context, b storage.BrokerID, id storage.Se
 	return there.OffsetAt(ctx, id, at)
 }
 
-// Watch signals c whenever an open segment may have readable data after beyond, until cancel is called.
+// Watch signals c whenever an open segment may have readable data after beyond, until cancel is
+// called.
 func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func()) {
 	if seg.Primary() == r.cfg.Self {
 		return r.deps.Local.Watch(seg.ID, c)
@@ -227,20 +257,25 @@ func (r *Router) Watch(seg *metadata.Segment, beyond storage.End, c chan<- struc
 	return r.tails.watchSegment(seg, beyond, c)
 }
 
-// Grown reports, without a remote call, whether a watched open segment may hold an offset. False reflects the primary's last response, so it must not answer a request that arrived after that.
+// Grown reports, without a remote call, whether a watched open segment may hold an offset. False
+// reflects the primary's last response, so it must not answer a request that arrived after that.
 func (r *Router) Grown(seg *metadata.Segment, at storage.Offset) bool {
 	return seg.Primary() == r.cfg.Self || r.tails.mayHaveOffset(seg.ID, at)
 }
 
 // pollPrimary long-polls the primary of an open segment for its committed end.
-func (r *Router) pollPrimary(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error) {
+func (r *Router) pollPrimary(
+	ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration,
+) (storage.End, error) {
 	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {
 		return 0, err
 	}
 	call, cancel := context.WithTimeout(ctx, wait+wire.ReadTimeout)
 	defer cancel()
-	end, err := there.Tail(call, &intrav1.TailRequest{Segment: rpc.SegmentKey(seg.ID), Beyond: uint64(beyond), WaitMs: uint32(wait / time.Millisecond)})
+	end, err := there.Tail(call, &intrav1.TailRequest{
+		Segment: rpc.SegmentKey(seg.ID), Beyond: uint64(beyond), WaitMs: uint32(wait / time.Millisecond),
+	})
 	if ctx.Err() == nil {
 		r.reportPrimaryFailure(seg.ID, err)
 	}

@@ -1,6 +1,9 @@
-// Package router sends appends and reads to the broker that can serve them, so that any broker can accept any client request.
+// Package router sends appends and reads to the broker that can serve them, so that any broker can
+// accept any client request.
 //
-// An open segment is written and read at its primary. A sealed segment is read from the nearest replica, or else from object storage. Appends to a remote primary are batched (forward.go), and consumers that wait on the same remote segment share one long poll (tails.go).
+// An open segment is written and read at its primary. A sealed segment is read from the nearest
+// replica, or else from object storage. Appends to a remote primary are batched (forward.go), and
+// consumers that wait on the same remote segment share one long poll (tails.go).
 //
 // Run owns all goroutines. A Router keeps no durable state and is safe for concurrent use.
 package router
@@ -33,7 +36,9 @@ type Config struct {
 // Local serves the segments whose primary is this broker. See replica.Service for the contracts.
 type Local interface {
 	Append(id storage.SegmentID, b []byte, done func(wire.Appended, error)) error
-	ReadCommitted(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, storage.End, error)
+	ReadCommitted(
+		id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
+	) ([]reader.Batch, storage.End, error)
 	Committed(storage.SegmentID) (storage.End, error)
 	Contact(context.Context, storage.SegmentID) error
 	OffsetAt(storage.SegmentID, storage.Time) (storage.Offset, error)
@@ -42,12 +47,18 @@ type Local interface {
 
 // Store reads this broker's replicas of sealed segments.
 type Store interface {
-	Read(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error)
+	Read(
+		id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
+	) ([]reader.Batch, error)
 }
 
-// Cold reads sealed segments from object storage. It returns storage.ErrUnavailable if there is no object.
+// Cold reads sealed segments from object storage. It returns storage.ErrUnavailable if there is no
+// object.
 type Cold interface {
-	Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error)
+	Read(
+		ctx context.Context, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int,
+		alloc func(n int) []byte,
+	) ([]reader.Batch, error)
 	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)
 }
 
@@ -88,7 +99,8 @@ func New(cfg Config, deps Deps) *Router {
 // pruneInterval is how often idle per-segment forwarders are removed.
 const pruneInterval = 250 * time.Millisecond
 
-// Run blocks until ctx is done and all goroutines have returned. Forwarded appends that are still in flight then have an unknown outcome.
+// Run blocks until ctx is done and all goroutines have returned. Forwarded appends that are still
+// in flight then have an unknown outcome.
 func (r *Router) Run(ctx context.Context) {
 	defer r.work.Stop()
 	for pause.For(ctx, pruneInterval) == nil {
@@ -96,7 +108,8 @@ func (r *Router) Run(ctx context.Context) {
 	}
 }
 
-// Append calls replica.Service.Append on the segment's primary. Rejections by a remote primary are passed to done.
+// Append calls replica.Service.Append on the segment's primary. Rejections by a remote primary are
+// passed to done.
 func (r *Router) Append(seg *metadata.Segment, b []byte, done func(wire.Appended, error)) error {
 	if seg.Primary() == r.cfg.Self {
 		return r.deps.Local.Append(seg.ID, b, done)
@@ -104,7 +117,8 @@ func (r *Router) Append(seg *metadata.Segment, b []byte, done func(wire.Appended
 	return r.forwardBatch(seg.Primary(), seg.ID, b, done)
 }
 
-// reportPrimaryFailure requests a seal if err shows that the primary is unreachable or no longer serves the segment, as after a restart. The seal protocol verifies that.
+// reportPrimaryFailure requests a seal if err shows that the primary is unreachable or no longer
+// serves the segment, as after a restart. The seal protocol verifies that.
 func (r *Router) reportPrimaryFailure(id storage.SegmentID, err error) {
 	if errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrStaleRoute) {
 		r.deps.RequestSeal(id, replication.ReasonPrimaryGone)

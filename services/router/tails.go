@@ -14,14 +14,17 @@ import (
 )
 
 const (
-	// tailWait is the duration of a long poll. It can be long, because a failover shows in the metadata.
+	// tailWait is the duration of a long poll. It can be long, because a failover shows in the
+	// metadata.
 	tailWait = wire.MaxTailWait
-	// firstTailPause is the first retry delay, which grows to tailPause. It is short because a new segment is usually opened within moments.
+	// firstTailPause is the first retry delay, which grows to tailPause. It is short because a new
+	// segment is usually opened within moments.
 	firstTailPause = 5 * time.Millisecond
 	tailPause      = time.Second
 )
 
-// tails tracks the committed ends of remote open segments, with one long poll per segment for all local consumers.
+// tails tracks the committed ends of remote open segments, with one long poll per segment for all
+// local consumers.
 type tails struct {
 	// poll returns the committed end as soon as it is past beyond, or after wait.
 	poll  func(ctx context.Context, seg *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error)
@@ -37,7 +40,8 @@ type tail struct {
 	known   bool // the last poll succeeded and returned end
 }
 
-// watchSegment signals c when the segment grows past beyond or polling fails, until cancel is called.
+// watchSegment signals c when the segment grows past beyond or polling fails, until cancel is
+// called.
 func (s *tails) watchSegment(seg *metadata.Segment, beyond storage.End, c chan<- struct{}) (cancel func()) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -94,7 +98,8 @@ func (s *tails) publishEnd(ctx context.Context, id storage.SegmentID, t *tail, e
 	lost := t.known && err != nil
 	t.end, t.known = end, err == nil
 	for c, beyond := range t.waiting {
-		// Signal an unreachable primary only once. Watchers retry on their own and would otherwise spin.
+		// Signal an unreachable primary only once. Watchers retry on their own and would otherwise
+		// spin.
 		if t.known && end > beyond || lost || err != nil && !errors.Is(err, storage.ErrUnavailable) {
 			tasks.Notify(c)
 		}

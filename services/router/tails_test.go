@@ -24,7 +24,9 @@ type remotePrimary struct {
 	grown chan struct{}
 }
 
-func (f *remotePrimary) ask(ctx context.Context, _ *metadata.Segment, beyond storage.End, wait time.Duration) (storage.End, error) {
+func (f *remotePrimary) ask(
+	ctx context.Context, _ *metadata.Segment, beyond storage.End, wait time.Duration,
+) (storage.End, error) {
 	over := time.After(wait)
 	f.mu.Lock()
 	f.asked++
@@ -87,7 +89,8 @@ func TestReadersShareOneTailRequest(t *testing.T) {
 			}
 		}
 		f.mu.Lock()
-		// A new request may start whenever no reader is waiting. Without sharing there would be 6,000.
+		// A new request may start whenever no reader is waiting. Without sharing there would be
+		// 6,000.
 		if most := 2 * int(time.Minute/tailWait); f.asked > most {
 			t.Errorf("the primary was asked %d times in a minute, want %d at most", f.asked, most)
 		}

@@ -29,7 +29,8 @@ func (counting) Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceRespons
 	return &v1.ProduceResponse{}, nil
 }
 
-// Stalled senders stay within the budget. Further requests get a retryable error until there is room.
+// Stalled senders stay within the budget. Further requests get a retryable error until there is
+// room.
 func TestRequestBodiesHaveABudget(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	const size = 1 << 20
@@ -50,7 +51,8 @@ func TestRequestBodiesHaveABudget(t *testing.T) {
 	web := httptest.NewServer(limitBodiesTo(mux, 2*size))
 	defer web.Close()
 	produce := func() error {
-		client := malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(web.Client(), web.URL)))
+		client := malachiv1connect.NewProduceServiceClient(
+			connect.NewClient(connecthttp.NewTransport(web.Client(), web.URL)))
 		_, err := client.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{make([]byte, size)}})
 		return err
 	}
@@ -60,14 +62,16 @@ func TestRequestBodiesHaveABudget(t *testing.T) {
 	body, more := io.Pipe()
 	done := make(chan error, 1)
 	go func() {
-		res, err := http.Post(web.URL+"/slow", "application/octet-stream", io.MultiReader(bytes.NewReader(make([]byte, size)), body))
+		res, err := http.Post(web.URL+"/slow",
+			"application/octet-stream", io.MultiReader(bytes.NewReader(make([]byte, size)), body))
 		if err == nil {
 			err = res.Body.Close()
 		}
 		done <- err
 	}()
 	<-reading
-	if err := produce(); connect.CodeOf(err) != connect.CodeResourceExhausted || !strings.Contains(err.Error(), "retry") {
+	if err := produce(); connect.CodeOf(err) != connect.CodeResourceExhausted ||
+		!strings.Contains(err.Error(), "retry") {
 		t.Errorf("beyond the budget: %v", err)
 	} else if d := detailOf(t, err); d.GetReason() != v1.Reason_OVERLOADED || d.GetRetryDelay() == nil {
 		t.Errorf("beyond the budget, told as %v", d)

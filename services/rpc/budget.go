@@ -7,7 +7,9 @@ import (
 // smallUsageLimit is the most that a connection can hold and still use a budget's reserve.
 const smallUsageLimit = 256 << 10
 
-// budget limits the memory of one port's calls. A connection may hold at most three times what remains free, so none can take it all. An eighth is reserved for small users, so stalled large calls cannot starve them. It is safe for concurrent use.
+// budget limits the memory of one port's calls. A connection may hold at most three times what
+// remains free, so none can take it all. An eighth is reserved for small users, so stalled large
+// calls cannot starve them. It is safe for concurrent use.
 type budget struct {
 	mu      sync.Mutex
 	free    int64

@@ -22,10 +22,13 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Two bytes of JSON can decode to a 100-byte message. To bound memory, the fields of a large request are counted first, records are decoded one at a time, and json payloads are converted directly to their stored bytes.
+// Two bytes of JSON can decode to a 100-byte message. To bound memory, the fields of a large
+// request are counted first, records are decoded one at a time, and json payloads are converted
+// directly to their stored bytes.
 
 const (
-	// largeRequestBytes is the size from which fields are counted. Smaller requests cannot expand past the request limit.
+	// largeRequestBytes is the size from which fields are counted. Smaller requests cannot expand
+	// past the request limit.
 	largeRequestBytes = 64 << 10
 	// valueBytes estimates the response memory per JSON value.
 	valueBytes = 100
@@ -43,7 +46,8 @@ func newJSONCodec() jsonCodec {
 // UnmarshalRead implements connect.Codec.
 func (c jsonCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error {
 	err := c.decodeBounded(ctx, src, msg)
-	if _, ok := msg.(*v1.ProduceRequest); ok && err != nil && strings.Contains(err.Error(), "unexpected token") { // mostly "value":"x"
+	if _, ok := msg.(*v1.ProduceRequest); ok && err != nil && strings.Contains(err.Error(), "unexpected token") {
+		// Mostly "value":"x".
 		return fmt.Errorf(`%w: a record looks like {"key":{"text":"k"},"value":{"text":"x"}}`, err)
 	}
 	return err
@@ -81,7 +85,8 @@ func (c jsonCodec) decodeBounded(ctx context.Context, src io.Reader, msg any) er
 	return c.JSONCodec.UnmarshalRead(ctx, buf, msg)
 }
 
-// binaryCodec bounds large binary requests in the same way, because an empty message also takes only two bytes.
+// binaryCodec bounds large binary requests in the same way, because an empty message also takes
+// only two bytes.
 type binaryCodec struct{ *codec.Codec }
 
 // UnmarshalRead implements connect.Codec.
@@ -98,7 +103,8 @@ func (c binaryCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) 
 	return c.Codec.UnmarshalRead(ctx, src, msg)
 }
 
-// countFields rejects a message, or a record of a produce request, with too many fields. It leaves syntax errors to the codec.
+// countFields rejects a message, or a record of a produce request, with too many fields. It leaves
+// syntax errors to the codec.
 func countFields(data []byte, produce bool) error {
 	fields := func(b []byte, limit storage.Limit, others int, each func(protowire.Number, []byte) error) error {
 		for n := 0; len(b) > 0; n++ {
@@ -121,7 +127,8 @@ func countFields(data []byte, produce bool) error {
 	if !produce {
 		return fields(data, storage.LimitFields, 0, nil)
 	}
-	return fields(data, storage.LimitRecords, 2, func(num protowire.Number, field []byte) error { // topic, allow_partial, and as many records as a batch may have
+	return fields(data, storage.LimitRecords, 2, func(num protowire.Number, field []byte) error {
+		// Topic, allow_partial, and as many records as a batch may have.
 		if num != 2 {
 			return nil
 		}
@@ -131,7 +138,8 @@ func countFields(data []byte, produce bool) error {
 	})
 }
 
-// decodeProduce decodes the records one at a time and leaves the other fields to the protobuf library.
+// decodeProduce decodes the records one at a time and leaves the other fields to the protobuf
+// library.
 func (c jsonCodec) decodeProduce(data []byte, req *v1.ProduceRequest) error {
 	dec := jsontext.NewDecoder(bytes.NewBuffer(data))
 	if dec.PeekKind() != jsontext.KindBeginObject {
@@ -217,7 +225,8 @@ func (c jsonCodec) decodeRecords(dec *jsontext.Decoder) (out []*v1.Record, err e
 	return out, err
 }
 
-// ParseRecord decodes a record in the JSON request format. now is its default time. The result may alias text.
+// ParseRecord decodes a record in the JSON request format. now is its default time. The result may
+// alias text.
 func ParseRecord(text []byte, now storage.Time) (batch.Record, error) {
 	if !jsontext.Value(text).IsValid() {
 		return batch.Record{}, errors.New("not one JSON value")
@@ -234,7 +243,8 @@ func mayHoldJSON(text []byte) bool {
 	return bytes.Contains(text, []byte("json")) || bytes.Contains(text, []byte(`\u`))
 }
 
-// decodeRecord decodes one record. Its json payloads are replaced by indexes during decoding and restored as bytes afterwards.
+// decodeRecord decodes one record. Its json payloads are replaced by indexes during decoding and
+// restored as bytes afterwards.
 func (c jsonCodec) decodeRecord(raw jsontext.Value) (*v1.Record, error) {
 	text, payloads, err := extractJSONPayloads(raw)
 	if err != nil {
@@ -257,7 +267,8 @@ func (c jsonCodec) decodeRecord(raw jsontext.Value) (*v1.Record, error) {
 	return r, nil
 }
 
-// extractJSONPayloads replaces each "json" field of a record with an index into payloads. A small record without one is returned unchanged.
+// extractJSONPayloads replaces each "json" field of a record with an index into payloads. A small
+// record without one is returned unchanged.
 func extractJSONPayloads(raw jsontext.Value) (text []byte, payloads [][]byte, err error) {
 	if len(raw) < largeRequestBytes && !mayHoldJSON(raw) {
 		return raw, nil, nil
@@ -317,7 +328,8 @@ func nameEquals(v jsontext.Value, name string) bool {
 	return err == nil && string(is) == name
 }
 
-// canonicalizeJSON returns the stored form of a json payload. appendJSON does the same for a protobuf Value.
+// canonicalizeJSON returns the stored form of a json payload. appendJSON does the same for a
+// protobuf Value.
 func canonicalizeJSON(v jsontext.Value) ([]byte, error) {
 	if n := bytes.Count(v, []byte{','}); n > storage.MaxRecordBytes { // every comma is stored
 		return nil, storage.LimitRecord.Exceeded(0)
@@ -339,7 +351,8 @@ func canonicalizeJSON(v jsontext.Value) ([]byte, error) {
 			}
 			if !isExactFloat(t.String(), f) {
 				return nil, Fail(v1.Reason_INVALID_JSON_NUMBER, nil,
-					"a number in a json payload has more digits than a float64 holds and would be rounded: send the payload as text")
+					"a number in a json payload has more digits than a float64 holds and would be rounded: "+
+						"send the payload as text")
 			}
 		}
 		if depth > storage.LimitJSONDepth.Max {
@@ -351,7 +364,8 @@ func canonicalizeJSON(v jsontext.Value) ([]byte, error) {
 	return out, err
 }
 
-// isExactFloat reports whether f preserves every digit of text. It avoids allocation, because a request may have millions of numbers.
+// isExactFloat reports whether f preserves every digit of text. It avoids allocation, because a
+// request may have millions of numbers.
 func isExactFloat(text string, f float64) bool {
 	const always = 15 // digits that a float64 always preserves
 	if len(text) <= always && !strings.ContainsAny(text, "eE") {
@@ -372,7 +386,8 @@ func appendSignificantDigits(b []byte, text string) []byte {
 	return bytes.TrimRight(b, "0")
 }
 
-// parseJSON parses b if that is lossless apart from whitespace and field order, and otherwise returns nil. A scalar must round-trip exactly, because text such as 1.10 may not be a number.
+// parseJSON parses b if that is lossless apart from whitespace and field order, and otherwise
+// returns nil. A scalar must round-trip exactly, because text such as 1.10 may not be a number.
 func parseJSON(b []byte) *structpb.Value {
 	again, err := canonicalizeJSON(b)
 	if err != nil || !bytes.Equal(again, b) && again[0] != '{' && again[0] != '[' {
@@ -437,7 +452,8 @@ func JSONValues(r *batch.Record) int {
 	return n
 }
 
-// ReserveValues charges n JSON values to the response memory budget. It returns false if the budget is exhausted.
+// ReserveValues charges n JSON values to the response memory budget. It returns false if the budget
+// is exhausted.
 func ReserveValues(ctx context.Context, n int) bool {
 	s, ok := ctx.Value(scratchKey{}).(*scratch)
 	if !ok || n == 0 {

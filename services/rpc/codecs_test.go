@@ -29,9 +29,12 @@ func TestLargeRequestsReadTheSame(t *testing.T) {
 		`{"records":[{"headers":[{"key":"json","value":{"text":"json"}},{"key":"k","value":{"json":1.0}}],"key":{"data":"AAE"}},%s,{}]}`,
 		`{"topic":"t","batches":["AAEC"],"records":[%s]}`,
 		`{"topic":null,"records":[%s]}`,
-		`{"topic":%s}`, `[%s]`, `{"records":%s}`, `{"records":[%s,null]}`, `{"records":[%s,{"valu":{}}]}`, `{"records":[%s],"x":1}`,
-		`{"records":[%s],"records":[]}`, `{"records":[%s]`, `{"records":[%s]} {}`, `{"records":[%s,{"value":{"json":1,"text":""}}]}`,
-		`{"records":[%s,{"value":{"json":{"a":1,"a":2}}}]}`, `{"records":[%s,{"value":{"json":}}]}`, `{"records":[%s,{"value":{"json":[1}}]}`,
+		`{"topic":%s}`, `[%s]`, `{"records":%s}`, `{"records":[%s,null]}`, `{"records":[%s,{"valu":{}}]}`,
+		`{"records":[%s],"x":1}`,
+		`{"records":[%s],"records":[]}`, `{"records":[%s]`, `{"records":[%s]} {}`,
+		`{"records":[%s,{"value":{"json":1,"text":""}}]}`,
+		`{"records":[%s,{"value":{"json":{"a":1,"a":2}}}]}`, `{"records":[%s,{"value":{"json":}}]}`,
+		`{"records":[%s,{"value":{"json":[1}}]}`,
 	} {
 		text := []byte(fmt.Sprintf(in, long))
 		want, got := &v1.ProduceRequest{}, &v1.ProduceRequest{}
@@ -69,13 +72,16 @@ func TestLargeRequestsReadTheSame(t *testing.T) {
 
 // A byte order mark is ignored, and a string in place of a payload gets an example.
 func TestHandWrittenJSONGetsHelpfulErrors(t *testing.T) {
-	for _, value := range []string{`{"text":"x"}`, `{"json":"x"}`} { // without and with json payloads, they are read in two ways
+	for _, value := range []string{`{"text":"x"}`, `{"json":"x"}`} {
+		// Without and with json payloads, they are read in two ways.
 		req := &v1.ProduceRequest{}
 		text := "\ufeff" + `{"records":[{"value":` + value + `}%s]}`
-		if err := newJSONCodec().UnmarshalRead(t.Context(), bytes.NewBufferString(fmt.Sprintf(text, "")), req); err != nil || len(req.Records) != 1 {
+		if err := newJSONCodec().UnmarshalRead(t.Context(), bytes.NewBufferString(fmt.Sprintf(text, "")),
+			req); err != nil || len(req.Records) != 1 {
 			t.Errorf("%s behind a byte order mark: %v, %v", value, req, err)
 		}
-		err := newJSONCodec().UnmarshalRead(t.Context(), bytes.NewBufferString(fmt.Sprintf(text, `,{"value":"x"}`)), req)
+		err := newJSONCodec().UnmarshalRead(t.Context(), bytes.NewBufferString(fmt.Sprintf(text, `,{"value":"x"}`)),
+			req)
 		if err == nil || !strings.Contains(err.Error(), `"value":{"text":"x"}`) {
 			t.Errorf("text for a payload, beside %s: %v", value, err)
 		}
@@ -98,12 +104,23 @@ func TestLargeRequestsStaySmall(t *testing.T) {
 		{"lists", `{"records":[{"key":{"json":[` + many("[]") + `]}}]}`, &v1.ProduceRequest{}, true},
 		{"records", `{"records":[` + many("{}") + `]}`, &v1.ProduceRequest{}, true},
 		{"headers", `{"records":[{"headers":[` + many("{}") + `]}]}`, &v1.ProduceRequest{}, true},
-		{"depth", `{"records":[{"value":{"json":` + strings.Repeat("[", 9000) + strings.Repeat("]", 9000) + strings.Repeat(" ", 1<<20) + `}}]}`, &v1.ProduceRequest{}, true},
+		{
+			"depth",
+			`{"records":[{"value":{"json":` + strings.Repeat("[", 9000) + strings.Repeat("]", 9000) +
+				strings.Repeat(" ", 1<<20) + `}}]}`, &v1.ProduceRequest{}, true,
+		},
 		{"delivered", `{"delivered":[` + many("{}") + `]}`, &v1.GetCursorRequest{}, true},
 		{"many records", strings.Repeat("\x12\x00", 3<<20), &v1.ProduceRequest{}, true},
-		{"many headers", string(protowire.AppendBytes([]byte{0x12}, []byte(strings.Repeat("\x1a\x00", 3<<20)))), &v1.ProduceRequest{}, true},
+		{
+			"many headers", string(protowire.AppendBytes([]byte{0x12}, []byte(strings.Repeat("\x1a\x00", 3<<20)))),
+			&v1.ProduceRequest{}, true,
+		},
 		{"many delivered", strings.Repeat("\x22\x00", 3<<20), &v1.GetCursorRequest{}, true},
-		{"as much as is allowed", `{"records":[` + strings.TrimSuffix(strings.Repeat(`{"value":{"json":[`+third+`]}},`, 7), ",") + `]}`, &v1.ProduceRequest{}, false},
+		{
+			"as much as is allowed",
+			`{"records":[` + strings.TrimSuffix(strings.Repeat(`{"value":{"json":[`+third+`]}},`, 7), ",") + `]}`,
+			&v1.ProduceRequest{}, false,
+		},
 	} {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
@@ -117,7 +134,8 @@ func TestLargeRequestsStaySmall(t *testing.T) {
 			t.Errorf("%s: %d MiB of text took %d MiB", c.name, len(c.text)>>20, took)
 		}
 		var own *Error
-		if refused := errors.As(err, &own) && own.Reason == v1.Reason_LIMIT_EXCEEDED; refused != c.refused || !refused && err != nil {
+		if refused := errors.As(err, &own) && own.Reason == v1.Reason_LIMIT_EXCEEDED; refused != c.refused ||
+			!refused && err != nil {
 			t.Errorf("%s: %v", c.name, err)
 		}
 	}

@@ -1,4 +1,6 @@
-// Package rpc holds the transport code that the services share: the mapping of errors to Connect codes and Reasons; the HTTP handler with its limits, codecs, CORS, health and reflection; payload conversion; and calls between brokers.
+// Package rpc holds the transport code that the services share: the mapping of errors to Connect
+// codes and Reasons; the HTTP handler with its limits, codecs, CORS, health and reflection; payload
+// conversion; and calls between brokers.
 package rpc
 
 import (
@@ -64,7 +66,8 @@ var codes = map[v1.Reason]connect.Code{
 	v1.Reason_UNIMPLEMENTED:       connect.CodeUnimplemented,
 }
 
-// sentinels maps sentinel errors to Reasons. The first match wins, so more specific errors come first.
+// sentinels maps sentinel errors to Reasons. The first match wins, so more specific errors come
+// first.
 var sentinels = []struct {
 	err    error
 	reason v1.Reason
@@ -109,7 +112,8 @@ var sentinels = []struct {
 	{objectstore.ErrDenied, v1.Reason_INVALID_ARGUMENT, 0},
 }
 
-// Error is an error with an explicit Reason. Text and Metadata are sent to the client, so they must not contain record data, tokens or secrets.
+// Error is an error with an explicit Reason. Text and Metadata are sent to the client, so they must
+// not contain record data, tokens or secrets.
 type Error struct {
 	Reason   v1.Reason
 	Text     string
@@ -150,7 +154,11 @@ func Annotate(err error, prefix, key, value string) *Error {
 	metadata := map[string]string{key: value}
 	maps.Copy(metadata, detail.GetMetadata())
 	return &Error{
-		Reason: detail.GetReason(), Text: prefix, Metadata: metadata, Retry: detail.GetRetryDelay().AsDuration(), Cause: err,
+		Reason:   detail.GetReason(),
+		Text:     prefix,
+		Metadata: metadata,
+		Retry:    detail.GetRetryDelay().AsDuration(),
+		Cause:    err,
 	}
 }
 
@@ -237,7 +245,8 @@ func classify(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 	return connect.CodeInternal, internalText, &v1.ErrorDetail{Reason: v1.Reason_INTERNAL}, false
 }
 
-// toConnectError converts err to a Connect error with a Reason and the request ID. Connect's own errors keep their code and message where possible, unless they wrap an *Error.
+// toConnectError converts err to a Connect error with a Reason and the request ID. Connect's own
+// errors keep their code and message where possible, unless they wrap an *Error.
 func toConnectError(err error, request string) (_ *connect.Error, known bool) {
 	withDetail := func(ce *connect.Error, d *v1.ErrorDetail) *connect.Error {
 		if request != "" {
@@ -264,7 +273,8 @@ func toConnectError(err error, request string) (_ *connect.Error, known bool) {
 		reason := v1.Reason_INTERNAL
 		switch ce.Code() {
 		case connect.CodeUnknown: // Connect's code for an undecodable message
-			return withDetail(connect.NewError(connect.CodeInvalidArgument, ce.Message()).WithCause(err), &v1.ErrorDetail{Reason: v1.Reason_INVALID_ARGUMENT}), true
+			return withDetail(connect.NewError(connect.CodeInvalidArgument, ce.Message()).WithCause(err),
+				&v1.ErrorDetail{Reason: v1.Reason_INVALID_ARGUMENT}), true
 		case connect.CodeResourceExhausted:
 			return toConnectError(tooLarge(storage.LimitRequest), request)
 		case connect.CodeInvalidArgument:

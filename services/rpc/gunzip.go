@@ -9,7 +9,9 @@ import (
 	"connectrpc.com/connect/v2/connectgzip"
 )
 
-// gunzip is Connect's gzip compressor with limited concurrent decompression, because input can expand a thousandfold. Connect enforces the message size limit, and chargeDecompressed accounts for the result.
+// gunzip is Connect's gzip compressor with limited concurrent decompression, because input can
+// expand a thousandfold. Connect enforces the message size limit, and chargeDecompressed accounts
+// for the result.
 type gunzip struct {
 	*connectgzip.Compressor
 	slots chan struct{}
@@ -17,7 +19,8 @@ type gunzip struct {
 
 func newGunzip() gunzip { return gunzip{connectgzip.New(), make(chan struct{}, runtime.GOMAXPROCS(0))} }
 
-// Decompress implements connect.Compressor. The input is already buffered, so a slot is held only for CPU work.
+// Decompress implements connect.Compressor. The input is already buffered, so a slot is held only
+// for CPU work.
 func (g gunzip) Decompress(src io.Reader) (io.ReadCloser, error) {
 	g.slots <- struct{}{}
 	done := sync.OnceFunc(func() { <-g.slots })
@@ -40,7 +43,8 @@ func (r inflating) Close() error {
 	return r.ReadCloser.Close()
 }
 
-// chargeDecompressed raises the call's body reservation to the decompressed size, or returns errBodyBudget.
+// chargeDecompressed raises the call's body reservation to the decompressed size, or returns
+// errBodyBudget.
 func chargeDecompressed(ctx context.Context, bytes int) error {
 	h, ok := ctx.Value(bodyReservationKey{}).(*bodyReservation)
 	if !ok || h.tryGrow(int64(bytes)-h.taken.Load()) {

@@ -21,14 +21,18 @@ func TestGzipIsChargedAtDecompressedSize(t *testing.T) {
 	server := connect.NewServer((Deps{Logger: slog.New(slog.DiscardHandler)}).interceptor(newBudget(pageBudget)))
 	malachiv1connect.RegisterProduceServiceHandler(server, counting{})
 	mux := http.NewServeMux()
-	connecthttp.Mount(mux, server, connecthttp.WithCodecs(binaryCodec{codec.New()}, newJSONCodec()), connecthttp.WithCompressors(newGunzip()))
+	connecthttp.Mount(mux, server, connecthttp.WithCodecs(binaryCodec{codec.New()}, newJSONCodec()),
+		connecthttp.WithCompressors(newGunzip()))
 	for _, room := range []int64{size / 2, 4 * size} {
 		web := httptest.NewServer(limitBodiesTo(mux, room))
 		defer web.Close()
 		for name, o := range map[string][]connecthttp.Option{"binary": nil, "json": {connecthttp.WithProtoJSON()}} {
-			client := malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(web.Client(), web.URL, append(o, connecthttp.WithSendGzip())...)))
+			client := malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(web.Client(),
+				web.URL, append(o, connecthttp.WithSendGzip())...)))
 			for range 5 { // what was taken comes back
-				_, err := client.Produce(t.Context(), &v1.ProduceRequest{Topic: "t", Batches: [][]byte{make([]byte, size)}})
+				_, err := client.Produce(t.Context(), &v1.ProduceRequest{
+					Topic: "t", Batches: [][]byte{make([]byte, size)},
+				})
 				if room > size != (err == nil) || err != nil && detailOf(t, err).GetReason() != v1.Reason_OVERLOADED {
 					t.Errorf("%s, with room for %d bytes: %v", name, room, err)
 				}

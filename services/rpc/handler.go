@@ -25,7 +25,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// maxMessageBytes bounds a received message: a request of the largest size with the framing of its fields.
+// maxMessageBytes bounds a received message: a request of the largest size with the framing of its
+// fields.
 const maxMessageBytes = storage.MaxRequestBytes + 64<<10
 
 // rootText is shown when the API port is opened in a browser.
@@ -60,7 +61,8 @@ type Deps struct {
 	Hosts   Hosts
 }
 
-// Handler serves Connect, gRPC and gRPC-Web on one mux, with reflection, health and CORS. Side-effect-free calls answer HTTP GET too.
+// Handler serves Connect, gRPC and gRPC-Web on one mux, with reflection, health and CORS.
+// Side-effect-free calls answer HTTP GET too.
 func Handler(s Services, d Deps) http.Handler {
 	server := connect.NewServer(d.interceptor(newBudget(pageBudget)))
 	malachiv1connect.RegisterProduceServiceHandler(server, s.Produce)
@@ -77,7 +79,8 @@ func Handler(s Services, d Deps) http.Handler {
 			switch spec.Procedure {
 			case malachiv1connect.ProduceServiceProduceProcedure, malachiv1connect.FetchServiceFetchProcedure,
 				malachiv1connect.FetchServiceSubscribeProcedure, malachiv1connect.GroupServicePollProcedure:
-				// Producers already compress batches, and gzip makes these responses many times slower.
+				// Producers already compress batches, and gzip makes these responses many times
+				// slower.
 				return []connecthttp.Option{connecthttp.WithCompressMinBytes(math.MaxInt)}
 			}
 			return nil
@@ -93,32 +96,41 @@ func Handler(s Services, d Deps) http.Handler {
 		ExposedHeaders:  append(connectcors.ExposedHeaders(), requestIDHeader, codec.ClusterHeader),
 		MaxAge:          7200,
 	})
-	return assignRequestID(d.Hosts.Restrict(browsers.Handler(d.Origins.rejectCrossSite(requireContentType(withStreamWriteTimeout(limitBodies(mux), d.Closing))))))
+	return assignRequestID(d.Hosts.Restrict(browsers.Handler(
+		d.Origins.rejectCrossSite(requireContentType(withStreamWriteTimeout(limitBodies(mux), d.Closing))))))
 }
 
-// requireContentType explains an unsupported Content-Type, such as that of a plain `curl -d`. Connect's own response has no body.
+// requireContentType explains an unsupported Content-Type, such as that of a plain `curl -d`.
+// Connect's own response has no body.
 func requireContentType(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		is := r.Header.Get("Content-Type")
-		if start, ok := strings.CutSuffix(strings.ToLower(is), "charset=utf8"); ok { // a common misspelling that Connect rejects
+		if start, ok := strings.CutSuffix(strings.ToLower(is), "charset=utf8"); ok {
+			// A common misspelling that Connect rejects.
 			r.Header.Set("Content-Type", start+"charset=utf-8")
 		}
 		known := func(prefix string) bool { return strings.HasPrefix(strings.ToLower(is), prefix) }
 		if r.URL.Path == malachiv1connect.FetchServiceSubscribeProcedure && known("application/json") {
 			http.Error(w, "Subscribe is a stream and needs a Connect, gRPC or gRPC-Web client. "+
-				`With plain JSON, call Fetch in a loop with the last cursor and "waitMs":10000.`, http.StatusUnsupportedMediaType)
+				`With plain JSON, call Fetch in a loop with the last cursor and "waitMs":10000.`,
+				http.StatusUnsupportedMediaType)
 			return
 		}
-		if r.Method != http.MethodPost || slices.ContainsFunc([]string{"application/json", "application/proto", "application/connect+", "application/grpc"}, known) {
+		if r.Method != http.MethodPost || slices.ContainsFunc([]string{
+			"application/json", "application/proto", "application/connect+", "application/grpc",
+		}, known) {
 			next.ServeHTTP(w, r)
 			return
 		}
-		http.Error(w, fmt.Sprintf("The header Content-Type is %.100q: send Content-Type: application/json (with curl: -H 'Content-Type: application/json').", is),
+		http.Error(w,
+			fmt.Sprintf("The header Content-Type is %.100q: send Content-Type: application/json (with curl: "+
+				"-H 'Content-Type: application/json').", is),
 			http.StatusUnsupportedMediaType)
 	})
 }
 
-// interceptor maps errors, recovers from panics, sets response headers and applies the response memory budget.
+// interceptor maps errors, recovers from panics, sets response headers and applies the response
+// memory budget.
 func (d Deps) interceptor(budget *budget) connect.ServerInterceptor {
 	return func(next connect.ServerFunc) connect.ServerFunc { return d.intercept(budget, next) }
 }
@@ -131,7 +143,8 @@ func (d Deps) intercept(budget *budget, next connect.ServerFunc) connect.ServerF
 				if r == http.ErrAbortHandler {
 					panic(r)
 				}
-				d.Logger.ErrorContext(ctx, "panic in a call", "procedure", spec.Procedure, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
+				d.Logger.ErrorContext(ctx, "panic in a call",
+					"procedure", spec.Procedure, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
 				err = fmt.Errorf("panic in %s", spec.Procedure)
 			}
 			code := "ok"
@@ -140,7 +153,8 @@ func (d Deps) intercept(budget *budget, next connect.ServerFunc) connect.ServerF
 				if !known {
 					d.Logger.ErrorContext(ctx, "call failed", "procedure", spec.Procedure, "error", err)
 				} else {
-					d.Logger.DebugContext(ctx, "call refused", "procedure", spec.Procedure, "code", ce.Code().String(), "error", err)
+					d.Logger.DebugContext(ctx, "call refused",
+						"procedure", spec.Procedure, "code", ce.Code().String(), "error", err)
 				}
 				code, err = ce.Code().String(), attachResults(ctx, ce)
 			}
@@ -180,7 +194,8 @@ func (d Deps) exchangeHeaders(ctx context.Context, spec connect.Spec) error {
 	}
 	info.ResponseHeader().Set(codec.ClusterHeader, d.Cluster)
 	if want := info.RequestHeader().Get(codec.ClusterHeader); want != "" && want != d.Cluster {
-		return Fail(v1.Reason_WRONG_CLUSTER, nil, "this broker belongs to cluster %s, not to %.40q: check its address", d.Cluster, want)
+		return Fail(v1.Reason_WRONG_CLUSTER, nil, "this broker belongs to cluster %s, not to %.40q: check its address",
+			d.Cluster, want)
 	}
 	return nil
 }

@@ -27,7 +27,8 @@ func ParseSegmentKey(k *intrav1.SegmentKey) (storage.SegmentID, error) {
 func ParseRangeKey(k *intrav1.RangeKey) (storage.RangeID, error) {
 	id := storage.RangeID{Timeline: storage.Timeline(k.GetTimeline()), Seq: k.GetSeq()}
 	if copy(id.Topic[:], k.GetTopic()) != len(id.Topic) || len(k.GetTopic()) != len(id.Topic) || id.Topic.IsZero() {
-		return storage.RangeID{}, fmt.Errorf("range key with a topic uid of %d bytes: %w", len(k.GetTopic()), storage.ErrInvalid)
+		return storage.RangeID{}, fmt.Errorf("range key with a topic uid of %d bytes: %w",
+			len(k.GetTopic()), storage.ErrInvalid)
 	}
 	return id, nil
 }

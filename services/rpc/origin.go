@@ -17,14 +17,16 @@ func isLoopbackHost(host string) bool {
 	return host == "localhost" || strings.HasSuffix(host, ".localhost") || ip != nil && ip.IsLoopback()
 }
 
-// Origins lists the web origins, such as https://app.example.net, that may use the API in addition to loopback origins. The API has no authentication.
+// Origins lists the web origins, such as https://app.example.net, that may use the API in addition
+// to loopback origins. The API has no authentication.
 type Origins []string
 
 // Check validates the list.
 func (o Origins) Check() error {
 	for _, origin := range o {
 		u, err := url.Parse(origin)
-		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" || strings.Contains(u.Host, "*") || strings.Trim(u.Path, "/")+u.RawQuery+u.Fragment != "" || u.User != nil {
+		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Hostname() == "" ||
+			strings.Contains(u.Host, "*") || strings.Trim(u.Path, "/")+u.RawQuery+u.Fragment != "" || u.User != nil {
 			return fmt.Errorf("%q: want http:// or https://, the host, and an optional port", origin)
 		}
 	}
@@ -51,11 +53,13 @@ func (o Origins) allow(origin string) bool {
 	})
 }
 
-// rejectCrossSite rejects browser requests from disallowed sites. CORS alone is not enough: a GET needs no preflight, and a proxy may approve preflights on the broker's behalf.
+// rejectCrossSite rejects browser requests from disallowed sites. CORS alone is not enough: a GET
+// needs no preflight, and a proxy may approve preflights on the broker's behalf.
 func (o Origins) rejectCrossSite(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if o.isCrossSite(r) {
-			http.Error(w, "cross-origin request denied: see allowed_origins in the broker's configuration", http.StatusForbidden)
+			http.Error(w, "cross-origin request denied: see allowed_origins in the broker's configuration",
+				http.StatusForbidden)
 			return
 		}
 		next.ServeHTTP(w, r)
@@ -73,13 +77,15 @@ func (o Origins) isCrossSite(r *http.Request) bool {
 	case "": // not a browser, or an old one, which sends Origin on a GET only across origins
 		return plain && origin != ""
 	}
-	return plain || r.Method == http.MethodPost && strings.HasPrefix(r.URL.Path, "/"+malachiv1connect.AdminServiceName+"/")
+	return plain ||
+		r.Method == http.MethodPost && strings.HasPrefix(r.URL.Path, "/"+malachiv1connect.AdminServiceName+"/")
 }
 
 // Hosts lists the allowed Host headers in addition to loopback. Nil allows any.
 type Hosts []string
 
-// HostsOf returns a listener's allowed hosts, which protect against DNS rebinding. Any host is allowed unless the listener is on loopback or names are configured.
+// HostsOf returns a listener's allowed hosts, which protect against DNS rebinding. Any host is
+// allowed unless the listener is on loopback or names are configured.
 func HostsOf(listen, advertised string, allowed []string) Hosts {
 	names := append(Hosts{advertised}, allowed...)
 	if host, _, err := net.SplitHostPort(listen); err == nil && isLoopbackHost(host) {
@@ -107,7 +113,10 @@ func (h Hosts) Restrict(next http.Handler) http.Handler {
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if host := normalizeHost(r.Host); !h.allow(host) {
-			http.Error(w, fmt.Sprintf("This broker does not serve the host %.253q. If that is one of its names, such as that of a proxy, add it to allowed_hosts in its configuration, or to malachi dev --allowed-hosts.", host),
+			http.Error(w,
+				fmt.Sprintf("This broker does not serve the host %.253q. If that is one of its names, "+
+					"such as that of a proxy, add it to allowed_hosts in its configuration, "+
+					"or to malachi dev --allowed-hosts.", host),
 				http.StatusForbidden)
 			return
 		}

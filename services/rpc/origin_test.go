@@ -36,7 +36,8 @@ func (p plans) ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopic
 func TestCrossSiteRequestsAreRejected(t *testing.T) {
 	calls := 0
 	server := httptest.NewServer(Handler(Services{
-		Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{}, Admin: plans{calls: &calls},
+		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
+		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{}, Admin: plans{calls: &calls},
 	}, Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()}))
 	defer server.Close()
 	const other, own = "https://other.example", "http://localhost:3000"
@@ -91,7 +92,8 @@ func TestPeerPortRejectsBrowsers(t *testing.T) {
 	}))
 	defer web.Close()
 	for origin, want := range map[string]int{"": http.StatusOK, web.URL: http.StatusForbidden} {
-		r, err := http.NewRequestWithContext(t.Context(), http.MethodPost, web.URL+intrav1connect.ReplicaServiceTailProcedure, http.NoBody)
+		r, err := http.NewRequestWithContext(t.Context(), http.MethodPost,
+			web.URL+intrav1connect.ReplicaServiceTailProcedure, http.NoBody)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -18,7 +18,8 @@ func Page(p *v1.PageRequest, kind string) (size int, after string, err error) {
 	case size == 0:
 		size = defaultPage
 	case size < 0 || size > maxPage:
-		return 0, "", Fail(v1.Reason_INVALID_ARGUMENT, map[string]string{"limit": "page_size"}, "page_size %d: want 1 to %d, or 0 for %d", size, maxPage, defaultPage)
+		return 0, "", Fail(v1.Reason_INVALID_ARGUMENT, map[string]string{"limit": "page_size"},
+			"page_size %d: want 1 to %d, or 0 for %d", size, maxPage, defaultPage)
 	}
 	if p.GetPageToken() == "" {
 		return size, "", nil

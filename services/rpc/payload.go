@@ -28,7 +28,8 @@ const (
 	maxPortableBytes = 2 << 20
 )
 
-// Bytes returns the bytes that a payload stands for; nil only if no form is set. The result may alias p.
+// Bytes returns the bytes that a payload stands for; nil only if no form is set. The result may
+// alias p.
 func Bytes(p *v1.Payload) ([]byte, error) {
 	switch f := p.GetForm().(type) {
 	case *v1.Payload_Data:
@@ -50,11 +51,12 @@ func notNil(b []byte) []byte {
 
 func errNumber() error {
 	return Fail(v1.Reason_INVALID_JSON_NUMBER, map[string]string{"limit": "±(2^53-1)"},
-		"a number in a json payload is outside ±(2^53-1) and would be altered by JSON parsers: send the payload as text")
+		"a number in a json payload is outside ±(2^53-1) and would be altered by JSON parsers: "+
+			"send the payload as text")
 }
 
-// appendJSON writes v as canonical JSON (RFC 8785): members ordered by the UTF-16 units of their names, shortest escapes, numbers as
-// ECMAScript prints them.
+// appendJSON writes v as canonical JSON (RFC 8785): members ordered by the UTF-16 units of their
+// names, shortest escapes, numbers as ECMAScript prints them.
 func appendJSON(b []byte, v *structpb.Value, depth int) ([]byte, error) {
 	if depth > storage.LimitJSONDepth.Max {
 		return nil, storage.LimitJSONDepth.Exceeded(0)
@@ -105,8 +107,9 @@ func compareUTF16(a, b string) int {
 	return slices.Compare(utf16.Encode([]rune(a)), utf16.Encode([]rune(b)))
 }
 
-// appendNumber prints a number as ECMAScript does: encoding/json follows the same rule. What a float64 cannot hold exactly may have been
-// changed on the way here, so it is refused rather than stored.
+// appendNumber prints a number as ECMAScript does: encoding/json follows the same rule. What a
+// float64 cannot hold exactly may have been changed on the way here, so it is refused rather than
+// stored.
 func appendNumber(b []byte, f float64) ([]byte, error) {
 	if math.IsNaN(f) || math.IsInf(f, 0) || math.Abs(f) > maxExactInt {
 		return nil, errNumber()
@@ -177,8 +180,10 @@ func RecordFrom(r *v1.Record, now storage.Time) (batch.Record, error) {
 	}
 	out := batch.Record{Key: key, Value: value, Time: now}
 	if t := r.GetTime(); t != nil {
-		if err := t.CheckValid(); err != nil || t.AsTime().Before(time.Unix(0, math.MinInt64)) || t.AsTime().After(time.Unix(0, math.MaxInt64)) {
-			return batch.Record{}, Fail(v1.Reason_INVALID_RECORD, nil, "record time is out of range: years 1678 to 2261 are supported")
+		if err := t.CheckValid(); err != nil || t.AsTime().Before(time.Unix(0, math.MinInt64)) ||
+			t.AsTime().After(time.Unix(0, math.MaxInt64)) {
+			return batch.Record{}, Fail(v1.Reason_INVALID_RECORD, nil,
+				"record time is out of range: years 1678 to 2261 are supported")
 		}
 		out.Time = storage.Time(t.AsTime().UnixNano())
 	}
@@ -192,10 +197,14 @@ func RecordFrom(r *v1.Record, now storage.Time) (batch.Record, error) {
 	return out, nil
 }
 
-// RecordTo converts a stored record to its API form. The result aliases r, which must not change until it is sent.
+// RecordTo converts a stored record to its API form. The result aliases r, which must not change
+// until it is sent.
 func RecordTo(r *batch.Record, appended storage.Time, enc v1.Encoding) *v1.FetchedRecord {
 	out := &v1.FetchedRecord{
-		Key: Payload(r.Key, enc), Value: Payload(notNil(r.Value), enc), Time: Timestamp(r.Time), AppendTime: Timestamp(appended),
+		Key:        Payload(r.Key, enc),
+		Value:      Payload(notNil(r.Value), enc),
+		Time:       Timestamp(r.Time),
+		AppendTime: Timestamp(appended),
 	}
 	for _, h := range r.Headers {
 		out.Headers = append(out.Headers, &v1.Header{Key: string(h.Key), Value: Payload(notNil(h.Value), enc)})

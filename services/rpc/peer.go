@@ -22,7 +22,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ErrHolderFailed means that a source replica could not supply valid batches up to the end that it reported.
+// ErrHolderFailed means that a source replica could not supply valid batches up to the end that it
+// reported.
 var ErrHolderFailed = errors.New("source replica cannot supply the data it reported")
 
 // refusals maps sentinel errors to their codes between brokers. More specific errors come first.
@@ -71,10 +72,13 @@ func PeerError(err error) *intrav1.PeerError {
 	if err == nil {
 		return nil
 	}
-	return &intrav1.PeerError{Refusal: RefusalOf(err), Text: err.Error(), OutcomeUnknown: errors.Is(err, storage.ErrOutcomeUnknown)}
+	return &intrav1.PeerError{
+		Refusal: RefusalOf(err), Text: err.Error(), OutcomeUnknown: errors.Is(err, storage.ErrOutcomeUnknown),
+	}
 }
 
-// FromPeer decodes a PeerError into an error that matches the original sentinels. It returns nil for nil.
+// FromPeer decodes a PeerError into an error that matches the original sentinels. It returns nil
+// for nil.
 func FromPeer(broker storage.BrokerID, e *intrav1.PeerError) error {
 	if e == nil {
 		return nil
@@ -90,7 +94,8 @@ func FromPeer(broker storage.BrokerID, e *intrav1.PeerError) error {
 	return &relayedError{text, err}
 }
 
-// relayedError matches its sentinels without printing them, because the peer's message already names them.
+// relayedError matches its sentinels without printing them, because the peer's message already
+// names them.
 type relayedError struct {
 	text      string
 	sentinels error
@@ -109,7 +114,9 @@ func Refused(n intrav1.Refusal) error {
 	return storage.ErrUnavailable
 }
 
-// PeerCallError converts a failed call to another broker into the error that it reported, or storage.ErrUnavailable. In the latter case the call may have taken effect; callers add storage.ErrOutcomeUnknown where that matters.
+// PeerCallError converts a failed call to another broker into the error that it reported, or
+// storage.ErrUnavailable. In the latter case the call may have taken effect; callers add
+// storage.ErrOutcomeUnknown where that matters.
 func PeerCallError(ctx context.Context, broker storage.BrokerID, err error) error {
 	if err == nil {
 		return nil
@@ -134,14 +141,18 @@ func PeerCallError(ctx context.Context, broker storage.BrokerID, err error) erro
 // targetBrokerHeader names the broker that a call is for.
 const targetBrokerHeader = "Malachi-Broker"
 
-// checkTargetBroker rejects a call meant for another broker that had this address. Otherwise a new broker with an empty disk could respond to a fence in its place. The code is the one that an unregistered broker returns, and means that the call had no effect. Calls without a target are accepted.
+// checkTargetBroker rejects a call meant for another broker that had this address. Otherwise a new
+// broker with an empty disk could respond to a fence in its place. The code is the one that an
+// unregistered broker returns, and means that the call had no effect. Calls without a target are
+// accepted.
 func checkTargetBroker(ctx context.Context, self string) error {
 	info, ok := connect.CallInfoForServerContext(ctx)
 	if !ok {
 		return nil
 	}
 	if called := info.RequestHeader().Get(targetBrokerHeader); called != "" && called != self {
-		return connect.NewError(connect.CodeUnimplemented, fmt.Sprintf("the request is for broker %.20s, but this is broker %s", called, self))
+		return connect.NewError(connect.CodeUnimplemented,
+			fmt.Sprintf("the request is for broker %.20s, but this is broker %s", called, self))
 	}
 	return nil
 }
@@ -156,7 +167,8 @@ func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect
 					if r == http.ErrAbortHandler {
 						panic(r)
 					}
-					log.ErrorContext(ctx, "panic in an inter-broker call", "procedure", spec.Procedure, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
+					log.ErrorContext(ctx, "panic in an inter-broker call",
+						"procedure", spec.Procedure, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
 					err = fmt.Errorf("panic in %s: %w", spec.Procedure, storage.ErrUnavailable)
 				}
 				err = toPeerConnectError(err)
@@ -189,7 +201,8 @@ func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect
 	}))
 }
 
-// toPeerConnectError converts err to a Connect error with a PeerError detail. Connect's own errors are unchanged.
+// toPeerConnectError converts err to a Connect error with a PeerError detail. Connect's own errors
+// are unchanged.
 func toPeerConnectError(err error) error {
 	var ce *connect.Error
 	if err == nil || errors.As(err, &ce) && !ce.IsRemote() && !errors.Is(err, errBodyBudget) {
@@ -209,7 +222,8 @@ func toPeerConnectError(err error) error {
 	return out
 }
 
-// Peers dials other brokers. Safe for concurrent use. A broker's address is asked for at every call, so it may change at any time.
+// Peers dials other brokers. Safe for concurrent use. A broker's address is asked for at every
+// call, so it may change at any time.
 type Peers struct {
 	// Address returns host:port of a broker's peer port, if known. It must not block.
 	address func(storage.BrokerID) (string, bool)
@@ -239,10 +253,16 @@ func NewPeers(address func(storage.BrokerID) (string, bool), secure *http.Transp
 	t.IdleConnTimeout = time.Minute
 	t.ReadBufferSize, t.WriteBufferSize = 256<<10, 256<<10
 	t.DialContext = (&net.Dialer{Timeout: time.Second, KeepAlive: 5 * time.Second}).DialContext
-	return &Peers{address: address, scheme: scheme, http: &http.Client{Transport: codec.CoalesceWrites(t)}, clients: map[peerTarget]*connect.Client{}}
+	return &Peers{
+		address: address,
+		scheme:  scheme,
+		http:    &http.Client{Transport: codec.CoalesceWrites(t)},
+		clients: map[peerTarget]*connect.Client{},
+	}
 }
 
-// Client returns a client whose calls only broker b accepts. It returns storage.ErrUnavailable if b's address is unknown.
+// Client returns a client whose calls only broker b accepts. It returns storage.ErrUnavailable if
+// b's address is unknown.
 func (p *Peers) Client(b storage.BrokerID) (*connect.Client, error) {
 	address, ok := p.address(b)
 	if !ok {
@@ -264,7 +284,8 @@ func (p *Peers) clientFor(w peerTarget) *connect.Client {
 			interceptors = append(interceptors, peerHeaderInterceptor(w.broker))
 		}
 		c = connect.NewClient(connecthttp.NewTransport(p.http, p.scheme+"://"+w.address,
-			connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(), connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes)), interceptors...)
+			connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(),
+			connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes)), interceptors...)
 		p.clients[w] = c
 	}
 	return c

@@ -42,9 +42,13 @@ func switches() float64 {
 func BenchmarkPeerCall(b *testing.B) {
 	for _, size := range []int{1 << 10, 256 << 10, 1 << 20} {
 		b.Run(fmt.Sprint(size), func(b *testing.B) {
-			web := httptest.NewServer(PeerHandler(slog.New(slog.DiscardHandler), 1, func(s *connect.Server) { intrav1connect.RegisterReplicaServiceHandler(s, sink{}) }))
+			web := httptest.NewServer(PeerHandler(slog.New(slog.DiscardHandler), 1, func(s *connect.Server) {
+				intrav1connect.RegisterReplicaServiceHandler(s, sink{})
+			}))
 			defer web.Close()
-			peers := NewPeers(func(storage.BrokerID) (string, bool) { return strings.TrimPrefix(web.URL, "http://"), true }, nil)
+			peers := NewPeers(func(storage.BrokerID) (string, bool) {
+				return strings.TrimPrefix(web.URL, "http://"), true
+			}, nil)
 			defer peers.Close()
 			c, _ := peers.Client(1)
 			client := intrav1connect.NewReplicaServiceClient(c)

@@ -30,7 +30,8 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// TestEverySentinelHasAReason reads the vocabulary's source, so that a new sentinel without a catalogue entry fails here.
+// TestEverySentinelHasAReason reads the vocabulary's source, so that a new sentinel without a
+// catalogue entry fails here.
 func TestEverySentinelHasAReason(t *testing.T) {
 	file, err := parser.ParseFile(token.NewFileSet(), "../../storage/errors.go", nil, 0)
 	if err != nil {
@@ -75,16 +76,26 @@ func TestDescribe(t *testing.T) {
 	}{
 		{storage.ErrTopicNotFound, connect.CodeNotFound, v1.Reason_TOPIC_NOT_FOUND, false, false},
 		{fmt.Errorf("x: %w", storage.ErrOverloaded), connect.CodeResourceExhausted, v1.Reason_OVERLOADED, true, false},
-		{fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, storage.ErrStorageFailed), connect.CodeUnavailable, v1.Reason_STORAGE_FAILED, true, true},
+		{
+			fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, storage.ErrStorageFailed), connect.CodeUnavailable,
+			v1.Reason_STORAGE_FAILED, true, true,
+		},
 		{storage.ErrOutcomeUnknown, connect.CodeUnavailable, v1.Reason_NO_QUORUM, true, true},
 		{batch.ErrUnknownCodec, connect.CodeInvalidArgument, v1.Reason_UNKNOWN_CODEC, false, false},
-		{objectstore.Fail("list", "", objectstore.ErrUnavailable, errors.New("no such host")), connect.CodeUnavailable, v1.Reason_UNAVAILABLE, true, false},
-		{objectstore.Fail("list", "", objectstore.ErrNoBucket, nil), connect.CodeInvalidArgument, v1.Reason_INVALID_ARGUMENT, false, false},
+		{
+			objectstore.Fail("list", "", objectstore.ErrUnavailable, errors.New("no such host")),
+			connect.CodeUnavailable, v1.Reason_UNAVAILABLE, true, false,
+		},
+		{
+			objectstore.Fail("list", "", objectstore.ErrNoBucket, nil), connect.CodeInvalidArgument,
+			v1.Reason_INVALID_ARGUMENT, false, false,
+		},
 		{Fail(v1.Reason_BEYOND_END, nil, "x"), connect.CodeOutOfRange, v1.Reason_BEYOND_END, false, false},
 		{fmt.Errorf("x: %w", context.DeadlineExceeded), connect.CodeDeadlineExceeded, v1.Reason_DEADLINE, false, false},
 	} {
 		code, text, d, known := Describe(c.err)
-		if !known || code != c.code || d.GetReason() != c.reason || (d.GetRetryDelay() != nil) != c.retry || d.GetOutcomeUnknown() != c.unknown {
+		if !known || code != c.code || d.GetReason() != c.reason || (d.GetRetryDelay() != nil) != c.retry ||
+			d.GetOutcomeUnknown() != c.unknown {
 			t.Errorf("%v: %s %v known %v", c.err, code, d, known)
 		}
 		if !strings.Contains(text, c.err.Error()) {
@@ -128,17 +139,21 @@ func TestCanonicalJSON(t *testing.T) {
 			t.Errorf("%s is not given back as JSON", got)
 		}
 	}
-	for _, in := range []string{`0.1234567890123456789`, `1e-400`, `1e400`, `[1.00000000000000001]`} { // a float64 loses digits of them
+	for _, in := range []string{`0.1234567890123456789`, `1e-400`, `1e400`, `[1.00000000000000001]`} {
+		// A float64 loses digits of them.
 		var e *Error
 		if _, err := canonicalizeJSON([]byte(in)); !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER {
 			t.Errorf("%s: %v", in, err)
 		}
 		request := bytes.NewBufferString(`{"records":[{"value":{"json":` + in + `}}]}`)
-		if err := newJSONCodec().UnmarshalRead(t.Context(), request, &v1.ProduceRequest{}); !errors.As(err, &e) || e.Reason != v1.Reason_INVALID_JSON_NUMBER {
+		if err := newJSONCodec().UnmarshalRead(t.Context(), request, &v1.ProduceRequest{}); !errors.As(err, &e) ||
+			e.Reason != v1.Reason_INVALID_JSON_NUMBER {
 			t.Errorf("%s in a request: %v", in, err)
 		}
 	}
-	for in, want := range map[string]string{`0.10000000000000001`: `0.1`, `0.30000000000000004`: `0.30000000000000004`, `100.00`: `100`, `5e-324`: `5e-324`} {
+	for in, want := range map[string]string{
+		`0.10000000000000001`: `0.1`, `0.30000000000000004`: `0.30000000000000004`, `100.00`: `100`, `5e-324`: `5e-324`,
+	} {
 		if got, err := canonicalizeJSON([]byte(in)); err != nil || string(got) != want {
 			t.Errorf("%s: %s, %v, want %s", in, got, err, want)
 		}
@@ -157,7 +172,8 @@ func TestCanonicalJSON(t *testing.T) {
 			t.Errorf("%s, from its text: %v", in, err)
 		}
 	}
-	for depth, good := range map[int]bool{storage.LimitJSONDepth.Max: true, storage.LimitJSONDepth.Max + 1: false} { // of a value in so many lists
+	for depth, good := range map[int]bool{storage.LimitJSONDepth.Max: true, storage.LimitJSONDepth.Max + 1: false} {
+		// Of a value in so many lists.
 		v := structpb.NewNullValue()
 		for range depth {
 			v = structpb.NewListValue(&structpb.ListValue{Values: []*structpb.Value{v}})
@@ -177,7 +193,8 @@ func TestCanonicalJSON(t *testing.T) {
 	}
 }
 
-// TestCanonicalJSONKeepsTheValue: any JSON that is stored means the same as what was sent, and is stored the same however it was spelled.
+// TestCanonicalJSONKeepsTheValue: any JSON that is stored means the same as what was sent, and is
+// stored the same however it was spelled.
 func TestCanonicalJSONKeepsTheValue(t *testing.T) {
 	inv.Covers(t, "INV-O6")
 	number := rapid.Map(rapid.Float64Range(-1e15, 1e15), func(f float64) float64 {
@@ -189,10 +206,12 @@ func TestCanonicalJSONKeepsTheValue(t *testing.T) {
 	var value func(depth int) *rapid.Generator[any]
 	value = func(depth int) *rapid.Generator[any] {
 		leaves := []*rapid.Generator[any]{
-			rapid.Just[any](nil), rapid.Bool().AsAny(), rapid.String().AsAny(), number.AsAny(), rapid.Int64Range(-1<<52, 1<<52).AsAny(),
+			rapid.Just[any](nil), rapid.Bool().AsAny(), rapid.String().AsAny(), number.AsAny(),
+			rapid.Int64Range(-1<<52, 1<<52).AsAny(),
 		}
 		if depth > 0 {
-			leaves = append(leaves, rapid.SliceOfN(value(depth-1), 0, 4).AsAny(), rapid.MapOfN(rapid.String(), value(depth-1), 0, 4).AsAny())
+			leaves = append(leaves, rapid.SliceOfN(value(depth-1), 0, 4).AsAny(),
+				rapid.MapOfN(rapid.String(), value(depth-1), 0, 4).AsAny())
 		}
 		return rapid.OneOf(leaves...)
 	}
@@ -268,7 +287,9 @@ func TestPayloadForms(t *testing.T) {
 		`{"b": 1.0, "a": [1e2]}`: `{"a":[100],"b":1}`,
 		"\r\n [ 1,\t2 ]\n":       `[1,2]`,
 	} {
-		if b, err := Bytes(&v1.Payload{Form: &v1.Payload_Json{Json: Payload([]byte(in), v1.Encoding_JSON).GetJson()}}); err != nil || string(b) != want {
+		if b, err := Bytes(&v1.Payload{
+			Form: &v1.Payload_Json{Json: Payload([]byte(in), v1.Encoding_JSON).GetJson()},
+		}); err != nil || string(b) != want {
 			t.Errorf("%q comes back as %s, %v, want %s", in, b, err, want)
 		}
 	}
@@ -283,13 +304,18 @@ func TestPayloadForms(t *testing.T) {
 // The explanation must be in the response body, because curl prints nothing else.
 func TestMissingContentTypeIsNamed(t *testing.T) {
 	h := Handler(Services{
-		Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: malachiv1connect.UnimplementedFetchServiceHandler{},
-		Admin: malachiv1connect.UnimplementedAdminServiceHandler{},
+		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
+		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
+		Admin:   malachiv1connect.UnimplementedAdminServiceHandler{},
 	}, Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
 	server := httptest.NewServer(h)
 	defer server.Close()
-	for kind, want := range map[string]int{"": 415, "application/x-www-form-urlencoded": 415, "application/json; charset=utf-8": 501, "application/json;charset=UTF8": 501} {
-		res, err := server.Client().Post(server.URL+malachiv1connect.AdminServiceListTopicsProcedure, kind, strings.NewReader("{}"))
+	for kind, want := range map[string]int{
+		"": 415, "application/x-www-form-urlencoded": 415, "application/json; charset=utf-8": 501,
+		"application/json;charset=UTF8": 501,
+	} {
+		res, err := server.Client().Post(server.URL+malachiv1connect.AdminServiceListTopicsProcedure, kind,
+			strings.NewReader("{}"))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -10,9 +10,11 @@ import (
 const (
 	// maxScratch is the largest buffer that is pooled.
 	maxScratch = 9 << 20
-	// pageBudget limits the memory of all responses in progress, so that stalled consumers cannot exhaust it.
+	// pageBudget limits the memory of all responses in progress, so that stalled consumers cannot
+	// exhaust it.
 	pageBudget = 512 << 20
-	// Memory per response byte: it is held once as read and once encoded. JSON adds base64 or escaping, and intermediate copies.
+	// Memory per response byte: it is held once as read and once encoded. JSON adds base64 or
+	// escaping, and intermediate copies.
 	binaryCost, jsonCost = 2, 5
 )
 
@@ -41,7 +43,9 @@ func withScratch(ctx context.Context, all *budget) (context.Context, *scratch) {
 	return context.WithValue(ctx, scratchKey{}, s), s
 }
 
-// Scratch returns an uninitialized n-byte response buffer, or nil if the budget is exhausted. It is valid until the call ends or ReleaseScratch is called. Outside a call it allocates. Only the handler's goroutine may call it.
+// Scratch returns an uninitialized n-byte response buffer, or nil if the budget is exhausted. It is
+// valid until the call ends or ReleaseScratch is called. Outside a call it allocates. Only the
+// handler's goroutine may call it.
 func Scratch(ctx context.Context, n int) []byte {
 	s, ok := ctx.Value(scratchKey{}).(*scratch)
 	if !ok {
@@ -59,7 +63,8 @@ func Scratch(ctx context.Context, n int) []byte {
 	return (*b)[:n]
 }
 
-// ReleaseScratch frees the call's Scratch buffers, which must not be used afterwards. Streams call it after each send.
+// ReleaseScratch frees the call's Scratch buffers, which must not be used afterwards. Streams call
+// it after each send.
 func ReleaseScratch(ctx context.Context) {
 	if s, ok := ctx.Value(scratchKey{}).(*scratch); ok {
 		s.release()

@@ -77,7 +77,8 @@ func TestServerDeadlinePrecedesCallerDeadline(t *testing.T) {
 			from := time.Now()
 			<-ctx.Done()
 			if took := time.Since(from); took != c.ends || caller.Err() != nil {
-				t.Errorf("a call with %v ends after %v, want %v; the caller: %v", c.patience, took, c.ends, caller.Err())
+				t.Errorf("a call with %v ends after %v, want %v; the caller: %v",
+					c.patience, took, c.ends, caller.Err())
 			}
 			stop()
 			cancel()

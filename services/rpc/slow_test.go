@@ -79,7 +79,9 @@ func (bigPages) Fetch(ctx context.Context, r *v1.FetchRequest) (*v1.FetchRespons
 	return page(ctx, int(r.GetMaxBytes()))
 }
 
-func (bigPages) Subscribe(ctx context.Context, r *v1.SubscribeRequest, s malachiv1connect.FetchServiceSubscribeServerStream) error {
+func (bigPages) Subscribe(
+	ctx context.Context, r *v1.SubscribeRequest, s malachiv1connect.FetchServiceSubscribeServerStream,
+) error {
 	for {
 		p, err := page(ctx, int(r.GetMaxBytes()))
 		if err == nil {
@@ -97,7 +99,10 @@ func TestStalledConsumersDoNotBlockOthers(t *testing.T) {
 	inv.Covers(t, "INV-O7", "INV-G6")
 	synctest.Test(t, func(t *testing.T) {
 		closing, ended := make(chan struct{}), make(chan string, 1000)
-		handler := Handler(Services{Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: bigPages{}, Admin: malachiv1connect.UnimplementedAdminServiceHandler{}},
+		handler := Handler(Services{
+			Produce: malachiv1connect.UnimplementedProduceServiceHandler{}, Fetch: bigPages{},
+			Admin: malachiv1connect.UnimplementedAdminServiceHandler{},
+		},
 			Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker(), Closing: closing,
 				Observe: func(_, code string, _ time.Duration) { ended <- code }})
 		server := &http.Server{Handler: handler, Protocols: new(http.Protocols)}
@@ -106,11 +111,14 @@ func TestStalledConsumersDoNotBlockOthers(t *testing.T) {
 		go server.Serve(WithWriteTimeout(l, closing))
 		defer server.Close()
 		over := func(c *http.Client) malachiv1connect.FetchServiceClient {
-			return malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(c, "http://broker", connecthttp.WithGRPC())))
+			return malachiv1connect.NewFetchServiceClient(
+				connect.NewClient(connecthttp.NewTransport(c, "http://broker", connecthttp.WithGRPC())))
 		}
 		subscribe := func(c *http.Client) {
 			for range 90 {
-				if _, err := over(c).Subscribe(t.Context(), &v1.SubscribeRequest{Topic: "t", MaxBytes: 8 << 20}); err != nil {
+				if _, err := over(c).Subscribe(t.Context(), &v1.SubscribeRequest{
+					Topic: "t", MaxBytes: 8 << 20,
+				}); err != nil {
 					t.Fatal(err)
 				}
 			}

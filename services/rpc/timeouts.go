@@ -24,7 +24,8 @@ const (
 	stallCheckInterval = time.Second
 )
 
-// responseMargin is how long before the caller's deadline the server ends a call, so that the caller learns the outcome. It is capped at an eighth of the remaining time.
+// responseMargin is how long before the caller's deadline the server ends a call, so that the
+// caller learns the outcome. It is capped at an eighth of the remaining time.
 const responseMargin = 150 * time.Millisecond
 
 // withResponseMargin shortens ctx's deadline to leave time for the response.
@@ -36,7 +37,8 @@ func withResponseMargin(ctx context.Context) (context.Context, context.CancelFun
 	return context.WithDeadline(ctx, at.Add(-min(responseMargin, time.Until(at)/8)))
 }
 
-// isStalled reports whether a write that started at since has timed out. The timeout is short while the server drains.
+// isStalled reports whether a write that started at since has timed out. The timeout is short while
+// the server drains.
 func isStalled(since time.Time, closing <-chan struct{}) bool {
 	patience := writeTimeout
 	select {
@@ -47,7 +49,8 @@ func isStalled(since time.Time, closing <-chan struct{}) bool {
 	return time.Since(since) >= patience
 }
 
-// WithWriteTimeout wraps a listener so that writes to a peer that stops reading time out, sooner once closing is closed.
+// WithWriteTimeout wraps a listener so that writes to a peer that stops reading time out, sooner
+// once closing is closed.
 func WithWriteTimeout(l net.Listener, closing <-chan struct{}) net.Listener {
 	return timeoutListener{l, closing}
 }
@@ -71,7 +74,8 @@ type timeoutConn struct {
 	closing <-chan struct{}
 }
 
-// CloseWrite half-closes the connection if supported. net/http uses it when the peer is still sending.
+// CloseWrite half-closes the connection if supported. net/http uses it when the peer is still
+// sending.
 func (c timeoutConn) CloseWrite() error {
 	if w, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return w.CloseWrite()
@@ -99,7 +103,8 @@ func (c timeoutConn) Write(b []byte) (n int, err error) {
 	return n, nil
 }
 
-// withStreamWriteTimeout applies the write timeout to each HTTP/2 stream, because a peer can stall one stream and read the others.
+// withStreamWriteTimeout applies the write timeout to each HTTP/2 stream, because a peer can stall
+// one stream and read the others.
 func withStreamWriteTimeout(h http.Handler, closing <-chan struct{}) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.ProtoMajor >= 2 {
@@ -163,13 +168,20 @@ func (w *timeoutWriter) Flush() {
 	w.writeWithTimeout(func() { _ = w.control.Flush() }) // the next write reports the error
 }
 
-// bodyBudget limits the total memory of one port's request bodies, so that slow senders cannot exhaust it. It is 1.5 times the journal's limit of pending bytes.
+// bodyBudget limits the total memory of one port's request bodies, so that slow senders cannot
+// exhaust it. It is 1.5 times the journal's limit of pending bytes.
 const bodyBudget = 384 << 20
 
 // errBodyBudget rejects a request when bodyBudget is exhausted.
-var errBodyBudget = &Error{Reason: v1.Reason_OVERLOADED, Text: "too many request bytes are in flight; retry shortly", Retry: 50 * time.Millisecond, Cause: storage.ErrOverloaded}
+var errBodyBudget = &Error{
+	Reason: v1.Reason_OVERLOADED,
+	Text:   "too many request bytes are in flight; retry shortly",
+	Retry:  50 * time.Millisecond,
+	Cause:  storage.ErrOverloaded,
+}
 
-// limitBodies applies an idle timeout and a shared memory budget to request bodies. Reads beyond the budget fail with errBodyBudget.
+// limitBodies applies an idle timeout and a shared memory budget to request bodies. Reads beyond
+// the budget fail with errBodyBudget.
 func limitBodies(h http.Handler) http.Handler { return limitBodiesTo(h, bodyBudget) }
 
 func limitBodiesTo(h http.Handler, bytes int64) http.Handler {
@@ -179,7 +191,9 @@ func limitBodiesTo(h http.Handler, bytes int64) http.Handler {
 		defer held.release()
 		r = r.WithContext(context.WithValue(r.Context(), bodyReservationKey{}, held))
 		if r.Body != nil && r.Body != http.NoBody && r.ContentLength != 0 {
-			r.Body = &limitedBody{ReadCloser: r.Body, control: http.NewResponseController(w), held: held, http1: r.ProtoMajor == 1}
+			r.Body = &limitedBody{
+				ReadCloser: r.Body, control: http.NewResponseController(w), held: held, http1: r.ProtoMajor == 1,
+			}
 		}
 		h.ServeHTTP(w, r)
 	})
@@ -209,7 +223,8 @@ func (h *bodyReservation) tryGrow(n int64) bool {
 	return true
 }
 
-// release returns the reservation when the call ends. Data that remains in the journal has its own limit.
+// release returns the reservation when the call ends. Data that remains in the journal has its own
+// limit.
 func (h *bodyReservation) release() { h.budget.release(h.peer, h.taken.Swap(0)) }
 
 type limitedBody struct {
@@ -227,7 +242,8 @@ const discardTimeout = 5 * time.Second
 // read the response only after sending everything, and would get a connection
 // reset instead of the error.
 func (b *limitedBody) Close() error {
-	if b.http1 && b.held.taken.Load() > maxMessageBytes && b.control.SetReadDeadline(time.Now().Add(discardTimeout)) == nil {
+	if b.http1 && b.held.taken.Load() > maxMessageBytes &&
+		b.control.SetReadDeadline(time.Now().Add(discardTimeout)) == nil {
 		if _, err := io.Copy(io.Discard, b.ReadCloser); err == nil { // else the server closes the connection
 			_ = b.control.SetReadDeadline(time.Time{})
 		}

@@ -7,7 +7,8 @@ import (
 )
 
 const (
-	// fillRateWindow is the averaging window, long enough to include space that retention frees periodically.
+	// fillRateWindow is the averaging window, long enough to include space that retention frees
+	// periodically.
 	fillRateWindow = time.Hour
 	// minObservation is the time needed before an estimate is reported.
 	minObservation = 5 * time.Minute
@@ -15,7 +16,8 @@ const (
 	maxTimeToFull = 365 * 24 * time.Hour
 )
 
-// fillEstimator estimates when a disk will be full from samples of its free space. It is safe for concurrent use.
+// fillEstimator estimates when a disk will be full from samples of its free space. It is safe for
+// concurrent use.
 type fillEstimator struct {
 	mu       sync.Mutex
 	at       time.Time // time of the last sample

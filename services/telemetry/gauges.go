@@ -23,7 +23,8 @@ type Gauges struct {
 	Serving       func() int    // open segments served here
 	Topics        func() int
 	Leaderless    func() int // metadata groups without a leader
-	// Short returns the under-replicated segments and missing bytes of the topics that this broker coordinates.
+	// Short returns the under-replicated segments and missing bytes of the topics that this broker
+	// coordinates.
 	Short func() (segments int, missing int64)
 	// Blocked counts the ranges of those topics that reject writes.
 	Blocked func() int
@@ -70,7 +71,17 @@ type snapshot struct {
 }
 
 func (t *Telemetry) takeSnapshot(g *Gauges) *snapshot {
-	l := &snapshot{journal: g.Journal(), tier: g.Tier(), reserve: g.DiskReserve(), blocked: g.Blocked(), storageFailed: g.StorageFailed(), full: g.DiskFull(), serving: g.Serving(), topics: g.Topics(), leaderless: g.Leaderless()}
+	l := &snapshot{
+		journal:       g.Journal(),
+		tier:          g.Tier(),
+		reserve:       g.DiskReserve(),
+		blocked:       g.Blocked(),
+		storageFailed: g.StorageFailed(),
+		full:          g.DiskFull(),
+		serving:       g.Serving(),
+		topics:        g.Topics(),
+		leaderless:    g.Leaderless(),
+	}
 	l.free, _ = g.Disk()
 	l.short, l.missing = g.Short()
 	l.left = t.disk.timeToFull(time.Now(), l.free, l.reserve)
@@ -114,9 +125,11 @@ func boolToInt(on bool) int64 {
 	return 0
 }
 
-// ObserveReady registers the readiness gauge. Call it once, early, so that a broker that never becomes ready is visible.
+// ObserveReady registers the readiness gauge. Call it once, early, so that a broker that never
+// becomes ready is visible.
 func (t *Telemetry) ObserveReady(ready func() bool) error {
-	_, err := t.provider.Meter(scope).Int64ObservableGauge("malachi.ready", metric.WithUnit("1"), metric.WithDescription("1 if the broker is ready, as reported by /readyz."),
+	_, err := t.provider.Meter(scope).Int64ObservableGauge("malachi.ready", metric.WithUnit("1"),
+		metric.WithDescription("1 if the broker is ready, as reported by /readyz."),
 		metric.WithInt64Callback(func(_ context.Context, o metric.Int64Observer) error {
 			o.Observe(boolToInt(ready()))
 			return nil
@@ -128,29 +141,63 @@ func (t *Telemetry) ObserveReady(ready func() bool) error {
 func (t *Telemetry) Observe(g Gauges) error {
 	t.topics.name.Store(&g.TopicName)
 	s := &instrumentSet{meter: t.provider.Meter(scope)}
-	s.addCounter("malachi.journal.groups", "{group}", "Group commits of the journal.", func(l *snapshot) uint64 { return l.journal.Groups })
-	s.addCounter("malachi.journal.entries", "{entry}", "Batches made durable.", func(l *snapshot) uint64 { return l.journal.Entries })
-	s.addCounter("malachi.journal.bytes", "By", "Bytes written to the journal, padding included.", func(l *snapshot) uint64 { return l.journal.Bytes })
-	s.addCounter("malachi.journal.barriers", "{barrier}", "Journal fsyncs or equivalent durable writes.", func(l *snapshot) uint64 { return l.journal.Barriers })
-	s.addGauge("malachi.journal.pending", "By", "Bytes journaled and not yet in segment files.", func(l *snapshot) int64 { return max(l.journal.Pending, 0) })
-	s.addGauge("malachi.journal.files_in_use", "{file}", "Journal files that a restart would replay.", func(l *snapshot) int64 { return int64(l.journal.FilesInUse) })
-	s.addGauge("malachi.storage.failed", "1", "1 after a write or fsync has failed.", func(l *snapshot) int64 { return boolToInt(l.storageFailed) })
-	s.addGauge("malachi.disk.full", "1", "1 while less than disk_reserve is free, or the Raft log has no space.", func(l *snapshot) int64 { return boolToInt(l.full) })
-	s.addGauge("malachi.disk.free", "By", "Free space on the disk of the data directory.", func(l *snapshot) int64 { return int64(l.free) })
-	s.addGauge("malachi.disk.left", "s", "Time until only disk_reserve is free at the last hour's rate; one year if usage is not growing.", func(l *snapshot) int64 { return int64(l.left / time.Second) })
-	s.addGauge("malachi.segments.serving", "{segment}", "Open segments for which this broker is the primary.", func(l *snapshot) int64 { return int64(l.serving) })
-	s.addGauge("malachi.topics", "{topic}", "Topics that this broker coordinates.", func(l *snapshot) int64 { return int64(l.topics) })
-	s.addGauge("malachi.metadata.leaderless", "{group}", "Metadata Raft groups for which this broker knows no leader. Their topics are unavailable.", func(l *snapshot) int64 { return int64(l.leaderless) })
-	s.addGauge("malachi.segments.short", "{segment}", "Under-replicated segments of the topics that this broker coordinates.", func(l *snapshot) int64 { return int64(l.short) })
-	s.addGauge("malachi.segments.missing", "By", "Size of the missing replicas of under-replicated segments.", func(l *snapshot) int64 { return l.missing })
-	s.addGauge("malachi.ranges.blocked", "{range}", "Ranges that are not accepting writes, in the topics that this broker coordinates.", func(l *snapshot) int64 { return int64(l.blocked) })
-	s.addGauge("malachi.tier.oldest_waiting", "s", "Age of the oldest acknowledged record that is not yet uploaded.", func(l *snapshot) int64 { return int64(l.tier.Oldest / time.Second) })
-	s.addGauge("malachi.tier.waiting", "By", "Size of the sealed segments waiting for upload.", func(l *snapshot) int64 { return int64(l.tier.WaitingBytes) })
-	s.addGauge("malachi.tier.stored", "By", "Size of all uploaded segments, according to the metadata.", func(l *snapshot) int64 { return int64(l.tier.StoredBytes) })
-	s.addGauge("malachi.tier.missing", "{object}", "Objects that this broker's last check did not find in the bucket.", func(l *snapshot) int64 { return int64(l.tier.Missing) })
-	s.addGauge("malachi.clock.trusted", "1", "1 while this broker's clock agrees with the others. Retention is suspended at 0.", func(l *snapshot) int64 { return boolToInt(l.tier.Trusted) })
+	s.addCounter("malachi.journal.groups", "{group}", "Group commits of the journal.", func(l *snapshot) uint64 {
+		return l.journal.Groups
+	})
+	s.addCounter("malachi.journal.entries", "{entry}", "Batches made durable.", func(l *snapshot) uint64 {
+		return l.journal.Entries
+	})
+	s.addCounter("malachi.journal.bytes", "By", "Bytes written to the journal, padding included.",
+		func(l *snapshot) uint64 { return l.journal.Bytes })
+	s.addCounter("malachi.journal.barriers", "{barrier}", "Journal fsyncs or equivalent durable writes.",
+		func(l *snapshot) uint64 { return l.journal.Barriers })
+	s.addGauge("malachi.journal.pending", "By", "Bytes journaled and not yet in segment files.",
+		func(l *snapshot) int64 { return max(l.journal.Pending, 0) })
+	s.addGauge("malachi.journal.files_in_use", "{file}", "Journal files that a restart would replay.",
+		func(l *snapshot) int64 { return int64(l.journal.FilesInUse) })
+	s.addGauge("malachi.storage.failed", "1", "1 after a write or fsync has failed.", func(l *snapshot) int64 {
+		return boolToInt(l.storageFailed)
+	})
+	s.addGauge("malachi.disk.full", "1", "1 while less than disk_reserve is free, or the Raft log has no space.",
+		func(l *snapshot) int64 { return boolToInt(l.full) })
+	s.addGauge("malachi.disk.free", "By", "Free space on the disk of the data directory.",
+		func(l *snapshot) int64 { return int64(l.free) })
+	s.addGauge("malachi.disk.left", "s",
+		"Time until only disk_reserve is free at the last hour's rate; one year if usage is not growing.",
+		func(l *snapshot) int64 { return int64(l.left / time.Second) })
+	s.addGauge("malachi.segments.serving", "{segment}", "Open segments for which this broker is the primary.",
+		func(l *snapshot) int64 { return int64(l.serving) })
+	s.addGauge("malachi.topics", "{topic}", "Topics that this broker coordinates.", func(l *snapshot) int64 {
+		return int64(l.topics)
+	})
+	s.addGauge("malachi.metadata.leaderless", "{group}",
+		"Metadata Raft groups for which this broker knows no leader. Their topics are unavailable.",
+		func(l *snapshot) int64 { return int64(l.leaderless) })
+	s.addGauge("malachi.segments.short", "{segment}",
+		"Under-replicated segments of the topics that this broker coordinates.", func(l *snapshot) int64 {
+			return int64(l.short)
+		})
+	s.addGauge("malachi.segments.missing", "By", "Size of the missing replicas of under-replicated segments.",
+		func(l *snapshot) int64 { return l.missing })
+	s.addGauge("malachi.ranges.blocked", "{range}",
+		"Ranges that are not accepting writes, in the topics that this broker coordinates.", func(l *snapshot) int64 {
+			return int64(l.blocked)
+		})
+	s.addGauge("malachi.tier.oldest_waiting", "s", "Age of the oldest acknowledged record that is not yet uploaded.",
+		func(l *snapshot) int64 { return int64(l.tier.Oldest / time.Second) })
+	s.addGauge("malachi.tier.waiting", "By", "Size of the sealed segments waiting for upload.",
+		func(l *snapshot) int64 { return int64(l.tier.WaitingBytes) })
+	s.addGauge("malachi.tier.stored", "By", "Size of all uploaded segments, according to the metadata.",
+		func(l *snapshot) int64 { return int64(l.tier.StoredBytes) })
+	s.addGauge("malachi.tier.missing", "{object}", "Objects that this broker's last check did not find in the bucket.",
+		func(l *snapshot) int64 { return int64(l.tier.Missing) })
+	s.addGauge("malachi.clock.trusted", "1",
+		"1 while this broker's clock agrees with the others. Retention is suspended at 0.", func(l *snapshot) int64 {
+			return boolToInt(l.tier.Trusted)
+		})
 	if ends := g.CertificateEnds; ends != nil {
-		s.addGauge("malachi.tls.certificate_end", "s", "Expiry time of the TLS certificate, as a Unix timestamp.", func(*snapshot) int64 { return max(0, ends().Unix()) })
+		s.addGauge("malachi.tls.certificate_end", "s", "Expiry time of the TLS certificate, as a Unix timestamp.",
+			func(*snapshot) int64 { return max(0, ends().Unix()) })
 	}
 	s.addReplicaLag(g.Lags)
 	s.addGroupLag(g.Groups)
@@ -168,7 +215,8 @@ func (t *Telemetry) Observe(g Gauges) error {
 }
 
 func (s *instrumentSet) addReplicaLag(lags func() map[storage.BrokerID]int64) {
-	lag := s.newGauge("malachi.replica.lag", "By", "Bytes that a follower has not acknowledged, in segments for which this broker is the primary.")
+	lag := s.newGauge("malachi.replica.lag", "By",
+		"Bytes that a follower has not acknowledged, in segments for which this broker is the primary.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {
 		for to, n := range lags() {
 			o.ObserveInt64(lag, n, metric.WithAttributes(attribute.String("broker", to.String())))
@@ -180,13 +228,15 @@ func (s *instrumentSet) addReplicaLag(lags func() map[storage.BrokerID]int64) {
 const overflowLabel = "_others"
 
 func (s *instrumentSet) addGroupLag(lags func() []GroupLag) {
-	records := s.newGauge("malachi.group.lag_records", "{record}", "Records after a consumer group's committed position. Reported by the topic's coordinator.")
+	records := s.newGauge("malachi.group.lag_records", "{record}",
+		"Records after a consumer group's committed position. Reported by the topic's coordinator.")
 	oldest := s.newGauge("malachi.group.lag", "s", "Age of a consumer group's oldest uncommitted record.")
 	expired := s.newGauge("malachi.group.expired_records", "{record}",
 		"Records that retention deleted before a consumer group committed them, until the group passes the gap.")
 	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {
 		tell := func(l GroupLag) {
-			of := metric.WithAttributeSet(attribute.NewSet(attribute.String("topic", l.Topic), attribute.String("group", l.Group)))
+			of := metric.WithAttributeSet(attribute.NewSet(attribute.String("topic", l.Topic),
+				attribute.String("group", l.Group)))
 			o.ObserveInt64(records, int64(l.Records), of)
 			o.ObserveInt64(expired, int64(l.Expired), of)
 			o.ObserveInt64(oldest, int64(l.Oldest/time.Second), of)

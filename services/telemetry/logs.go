@@ -16,7 +16,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Log is a handler that also exports records over OTLP, once New has attached a collector. This lets components keep loggers that they created before telemetry was set up.
+// Log is a handler that also exports records over OTLP, once New has attached a collector. This
+// lets components keep loggers that they created before telemetry was set up.
 type Log struct {
 	slog.Handler
 	collector *atomic.Pointer[slog.Handler]
@@ -95,7 +96,8 @@ func newLogs(ctx context.Context, cfg Config, log *slog.Logger) (*logs, error) {
 	if err != nil {
 		return nil, err
 	}
-	l.provider = sdklog.NewLoggerProvider(sdklog.WithProcessor(sdklog.NewBatchProcessor(l)), sdklog.WithResource(newResource(cfg)))
+	l.provider = sdklog.NewLoggerProvider(sdklog.WithProcessor(sdklog.NewBatchProcessor(l)),
+		sdklog.WithResource(newResource(cfg)))
 	var h slog.Handler = otelslog.NewHandler(scope, otelslog.WithLoggerProvider(l.provider))
 	cfg.Log.collector.Store(&h)
 	return l, nil

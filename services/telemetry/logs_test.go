@@ -37,18 +37,22 @@ func TestLogsAreExported(t *testing.T) {
 		t.Fatal(err)
 	}
 	log.Debug("too fine")
-	log.Warn("said", "broker", storage.BrokerID(7), "took", 1500*time.Millisecond, "error", errors.New("it broke"), "n", 3)
+	log.Warn("said", "broker", storage.BrokerID(7), "took", 1500*time.Millisecond, "error", errors.New("it broke"),
+		"n", 3)
 	sent := <-got
 	if err := m.Close(t.Context()); err != nil {
 		t.Error(err)
 	}
 	log.Info("after")
 	records := sent.GetResourceLogs()[0].GetScopeLogs()[0].GetLogRecords()
-	if len(records) != 1 || len(got) > 0 || !strings.Contains(sent.GetResourceLogs()[0].GetResource().String(), "here:1") {
+	if len(records) != 1 || len(got) > 0 ||
+		!strings.Contains(sent.GetResourceLogs()[0].GetResource().String(), "here:1") {
 		t.Errorf("%v and %d more requests", sent, len(got))
 	}
 	text := records[0].String()
-	for _, want := range []string{`"said"`, `"WARN"`, `"0000000000000007"`, `"1.5s"`, `"it broke"`, "int_value:3", `"part"`, `"g"`} {
+	for _, want := range []string{
+		`"said"`, `"WARN"`, `"0000000000000007"`, `"1.5s"`, `"it broke"`, "int_value:3", `"part"`, `"g"`,
+	} {
 		if !strings.Contains(strings.ReplaceAll(text, "  ", " "), want) {
 			t.Errorf("%s is missing in %s", want, text)
 		}

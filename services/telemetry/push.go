@@ -76,7 +76,9 @@ func newPush(ctx context.Context, log *slog.Logger) (*push, error) {
 	return p, err
 }
 
-// otlpProtocol returns the OTLP protocol for METRICS, TRACES or LOGS from the standard variables, or "" if export is off. It validates them, because the SDK silently replaces invalid values with defaults.
+// otlpProtocol returns the OTLP protocol for METRICS, TRACES or LOGS from the standard variables,
+// or "" if export is off. It validates them, because the SDK silently replaces invalid values with
+// defaults.
 func otlpProtocol(env func(string) string, signal string) (protocol string, err error) {
 	first := func(names ...string) (string, string) {
 		for _, n := range names {
@@ -89,14 +91,17 @@ func otlpProtocol(env func(string) string, signal string) (protocol string, err 
 	asked := strings.Split(strings.ToLower(strings.ReplaceAll(env("OTEL_"+signal+"_EXPORTER"), " ", "")), ",")
 	name, endpoint := first("OTEL_EXPORTER_OTLP_"+signal+"_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT")
 	switch {
-	case strings.EqualFold(strings.TrimSpace(env("OTEL_SDK_DISABLED")), "true"), asked[0] != "" && !slices.Contains(asked, "otlp"), asked[0] == "" && name == "":
+	case strings.EqualFold(strings.TrimSpace(env("OTEL_SDK_DISABLED")), "true"),
+		asked[0] != "" && !slices.Contains(asked, "otlp"), asked[0] == "" && name == "":
 		return "", nil
 	case name != "":
 		if err := CheckEndpoint(endpoint); err != nil {
-			return "", fmt.Errorf("%s %.200q: %w", name, endpoint[strings.LastIndex(endpoint, "@")+1:], err) // omit any credentials
+			// Omit any credentials.
+			return "", fmt.Errorf("%s %.200q: %w", name, endpoint[strings.LastIndex(endpoint, "@")+1:], err)
 		}
 	}
-	switch name, p := first("OTEL_EXPORTER_OTLP_"+signal+"_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"); strings.ToLower(strings.TrimSpace(p)) {
+	switch name, p := first("OTEL_EXPORTER_OTLP_"+signal+"_PROTOCOL",
+		"OTEL_EXPORTER_OTLP_PROTOCOL"); strings.ToLower(strings.TrimSpace(p)) {
 	case "", "http/protobuf":
 		return "http/protobuf", nil
 	case "grpc":

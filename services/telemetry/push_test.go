@@ -79,7 +79,9 @@ func TestMetricsAreExported(t *testing.T) {
 	if who := <-from; !strings.Contains(who, "here:1") || !strings.Contains(who, "v7") {
 		t.Errorf("the metrics are of %s", who)
 	}
-	missing := map[string]bool{"malachi.disk.free": true, "malachi.topic.produce.records": true, "malachi.group.lag": true}
+	missing := map[string]bool{
+		"malachi.disk.free": true, "malachi.topic.produce.records": true, "malachi.group.lag": true,
+	}
 	for len(missing) > 0 {
 		delete(missing, <-names)
 	}

@@ -14,7 +14,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// topicCollector exports per-topic counters to Prometheus and OTLP. With ten counters for a thousand topics, SDK instruments would double the scrape time.
+// topicCollector exports per-topic counters to Prometheus and OTLP. With ten counters for a
+// thousand topics, SDK instruments would double the scrape time.
 type topicCollector struct {
 	flows *flows
 	start time.Time
@@ -31,20 +32,82 @@ type counter struct {
 
 var counters = func() []counter {
 	written, read := func(t *tallies) *tally { return &t.written }, func(t *tallies) *tally { return &t.read }
-	calls, failed := func(t *tally) float64 { return float64(t.calls) }, func(t *tally) float64 { return float64(t.failed) }
-	records, bytes := func(t *tally) float64 { return float64(t.records) }, func(t *tally) float64 { return float64(t.bytes) }
+	calls := func(t *tally) float64 { return float64(t.calls) }
+	failed := func(t *tally) float64 { return float64(t.failed) }
+	records := func(t *tally) float64 { return float64(t.records) }
+	bytes := func(t *tally) float64 { return float64(t.bytes) }
 	took := func(t *tally) float64 { return t.took.Seconds() }
 	all := []counter{
-		{name: "malachi.topic.produce.batches", unit: "{batch}", about: "Batches written to a topic through this broker.", of: written, read: calls},
-		{name: "malachi.topic.produce.errors", unit: "{batch}", about: "Batches for a topic that failed or have an unknown outcome.", of: written, read: failed},
-		{name: "malachi.topic.produce.records", unit: "{record}", about: "Records written to a topic through this broker.", of: written, read: records},
-		{name: "malachi.topic.produce.bytes", unit: "By", about: "Bytes written to a topic through this broker.", of: written, read: bytes},
-		{name: "malachi.topic.produce.time", unit: "s", about: "Total latency of the batches written to a topic. Divide by batches for the mean.", of: written, read: took},
-		{name: "malachi.topic.fetch.pages", unit: "{page}", about: "Non-empty pages read from a topic through this broker.", of: read, read: calls},
-		{name: "malachi.topic.fetch.errors", unit: "{page}", about: "Failed fetches from a topic.", of: read, read: failed},
-		{name: "malachi.topic.fetch.records", unit: "{record}", about: "Records read from a topic through this broker.", of: read, read: records},
-		{name: "malachi.topic.fetch.bytes", unit: "By", about: "Bytes read from a topic through this broker.", of: read, read: bytes},
-		{name: "malachi.topic.fetch.time", unit: "s", about: "Total latency of the pages read from a topic, excluding long-poll waits.", of: read, read: took},
+		{
+			name:  "malachi.topic.produce.batches",
+			unit:  "{batch}",
+			about: "Batches written to a topic through this broker.",
+			of:    written,
+			read:  calls,
+		},
+		{
+			name:  "malachi.topic.produce.errors",
+			unit:  "{batch}",
+			about: "Batches for a topic that failed or have an unknown outcome.",
+			of:    written,
+			read:  failed,
+		},
+		{
+			name:  "malachi.topic.produce.records",
+			unit:  "{record}",
+			about: "Records written to a topic through this broker.",
+			of:    written,
+			read:  records,
+		},
+		{
+			name:  "malachi.topic.produce.bytes",
+			unit:  "By",
+			about: "Bytes written to a topic through this broker.",
+			of:    written,
+			read:  bytes,
+		},
+		{
+			name:  "malachi.topic.produce.time",
+			unit:  "s",
+			about: "Total latency of the batches written to a topic. Divide by batches for the mean.",
+			of:    written,
+			read:  took,
+		},
+		{
+			name:  "malachi.topic.fetch.pages",
+			unit:  "{page}",
+			about: "Non-empty pages read from a topic through this broker.",
+			of:    read,
+			read:  calls,
+		},
+		{
+			name:  "malachi.topic.fetch.errors",
+			unit:  "{page}",
+			about: "Failed fetches from a topic.",
+			of:    read,
+			read:  failed,
+		},
+		{
+			name:  "malachi.topic.fetch.records",
+			unit:  "{record}",
+			about: "Records read from a topic through this broker.",
+			of:    read,
+			read:  records,
+		},
+		{
+			name:  "malachi.topic.fetch.bytes",
+			unit:  "By",
+			about: "Bytes read from a topic through this broker.",
+			of:    read,
+			read:  bytes,
+		},
+		{
+			name:  "malachi.topic.fetch.time",
+			unit:  "s",
+			about: "Total latency of the pages read from a topic, excluding long-poll waits.",
+			of:    read,
+			read:  took,
+		},
 	}
 	for i := range all {
 		c := &all[i]
@@ -57,7 +120,8 @@ var counters = func() []counter {
 	return all
 }()
 
-// forEachTopic yields the counters of each existing topic that was used through this broker, and then the overflow.
+// forEachTopic yields the counters of each existing topic that was used through this broker, and
+// then the overflow.
 func (s *topicCollector) forEachTopic(yield func(topic string, t *tallies)) {
 	name := s.name.Load()
 	if name == nil {
@@ -97,7 +161,9 @@ func (s *topicCollector) Produce(context.Context) ([]metricdata.ScopeMetrics, er
 		of := attribute.NewSet(attribute.String("topic", topic))
 		for i := range counters {
 			if c := &counters[i]; *c.of(t) != (tally{}) {
-				points[i] = append(points[i], metricdata.DataPoint[float64]{Attributes: of, StartTime: s.start, Time: now, Value: c.read(c.of(t))})
+				points[i] = append(points[i], metricdata.DataPoint[float64]{
+					Attributes: of, StartTime: s.start, Time: now, Value: c.read(c.of(t)),
+				})
 			}
 		}
 	})
@@ -105,7 +171,12 @@ func (s *topicCollector) Produce(context.Context) ([]metricdata.ScopeMetrics, er
 	for i, p := range points {
 		if c := &counters[i]; len(p) > 0 {
 			out.Metrics = append(out.Metrics, metricdata.Metrics{
-				Name: c.name, Description: c.about, Unit: c.unit, Data: metricdata.Sum[float64]{Temporality: metricdata.CumulativeTemporality, IsMonotonic: true, DataPoints: p},
+				Name:        c.name,
+				Description: c.about,
+				Unit:        c.unit,
+				Data: metricdata.Sum[float64]{
+					Temporality: metricdata.CumulativeTemporality, IsMonotonic: true, DataPoints: p,
+				},
 			})
 		}
 	}

@@ -1,4 +1,6 @@
-// Package telemetry exports the broker's metrics to Prometheus, and its metrics, traces and logs over OTLP. It is the only package that imports the OpenTelemetry SDK. It measures per call and per batch, never per record, and exports no user data.
+// Package telemetry exports the broker's metrics to Prometheus, and its metrics, traces and logs
+// over OTLP. It is the only package that imports the OpenTelemetry SDK. It measures per call and
+// per batch, never per record, and exports no user data.
 package telemetry
 
 import (
@@ -64,21 +66,25 @@ type (
 	requestKey struct{ operation, outcome string }
 )
 
-// New creates the instruments, and exporters if the environment names an OpenTelemetry collector. Export never blocks the broker, and its errors are only logged.
+// New creates the instruments, and exporters if the environment names an OpenTelemetry collector.
+// Export never blocks the broker, and its errors are only logged.
 func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	t := &Telemetry{registry: prometheus.NewRegistry()}
-	t.registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
+	t.registry.MustRegister(collectors.NewGoCollector(),
+		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	exporter, err := promexporter.New(promexporter.WithRegisterer(t.registry), promexporter.WithoutScopeInfo())
 	if err != nil {
 		return nil, fmt.Errorf("make prometheus exporter: %w", err)
 	}
 	t.topics = topicCollector{flows: &t.flows, start: time.Now()}
 	t.registry.MustRegister(&t.topics)
-	options := []sdk.Option{sdk.WithReader(exporter), sdk.WithExemplarFilter(exemplar.AlwaysOffFilter)} // no measurement is made within a span
+	// No measurement is made within a span.
+	options := []sdk.Option{sdk.WithReader(exporter), sdk.WithExemplarFilter(exemplar.AlwaysOffFilter)}
 	if t.push, err = newPush(context.Background(), log); err != nil {
 		log.Warn("metrics are not pushed to an OpenTelemetry collector", "error", err)
 	} else if t.push != nil {
-		options = append(options, sdk.WithReader(sdk.NewPeriodicReader(t.push, sdk.WithProducer(&t.topics))), sdk.WithResource(newResource(cfg)))
+		options = append(options, sdk.WithReader(sdk.NewPeriodicReader(t.push, sdk.WithProducer(&t.topics))),
+			sdk.WithResource(newResource(cfg)))
 	}
 	t.provider = sdk.NewMeterProvider(options...)
 	if t.traces, err = newTraces(context.Background(), cfg, log, &t.topics); err != nil {
@@ -94,12 +100,23 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 		about  string
 		bounds []float64
 	}{
-		{&t.calls, "malachi.rpc.duration", "Server-side duration of API calls.", []float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60}},
-		{&t.quorum, "malachi.quorum.wait", "Time from the arrival of a batch at the primary until a quorum has fsynced it.", diskLatencyBuckets},
+		{
+			&t.calls, "malachi.rpc.duration", "Server-side duration of API calls.",
+			[]float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60},
+		},
+		{
+			&t.quorum, "malachi.quorum.wait",
+			"Time from the arrival of a batch at the primary until a quorum has fsynced it.", diskLatencyBuckets,
+		},
 		{&t.barrier, "malachi.journal.barrier.duration", "Fsync latency of journal group commits.", diskLatencyBuckets},
-		{&t.requests, "malachi.bucket.request.duration", "Duration of bucket requests by operation, outcome and price class. For gets, time to first byte.", []float64{.01, .05, .1, .5, 1, 5, 30}},
+		{
+			&t.requests, "malachi.bucket.request.duration",
+			"Duration of bucket requests by operation, outcome and price class. For gets, time to first byte.",
+			[]float64{.01, .05, .1, .5, 1, 5, 30},
+		},
 	} {
-		if *h.to, err = m.Float64Histogram(h.name, metric.WithUnit("s"), metric.WithDescription(h.about), metric.WithExplicitBucketBoundaries(h.bounds...)); err != nil {
+		if *h.to, err = m.Float64Histogram(h.name, metric.WithUnit("s"), metric.WithDescription(h.about),
+			metric.WithExplicitBucketBoundaries(h.bounds...)); err != nil {
 			return nil, err
 		}
 	}
@@ -127,7 +144,8 @@ var diskLatencyBuckets = []float64{.0001, .00025, .0005, .001, .0025, .005, .01,
 
 // newResource describes this broker to a collector. Environment attributes take precedence.
 func newResource(cfg Config) *resource.Resource {
-	own := resource.NewSchemaless(attribute.String("service.name", "malachi"), attribute.String("service.version", cfg.Version), attribute.String("service.instance.id", cfg.Instance))
+	own := resource.NewSchemaless(attribute.String("service.name", "malachi"),
+		attribute.String("service.version", cfg.Version), attribute.String("service.instance.id", cfg.Instance))
 	if r, err := resource.Merge(own, resource.Environment()); err == nil {
 		return r
 	}
@@ -150,7 +168,8 @@ func (t *Telemetry) Requested(operation string, err error, took time.Duration) {
 	o, ok := t.options.Load(key)
 	if !ok {
 		o, _ = t.options.LoadOrStore(key, metric.WithAttributeSet(attribute.NewSet(
-			attribute.String("operation", strings.ReplaceAll(operation, " ", "_")), attribute.String("outcome", key.outcome), attribute.String("class", priceClass(operation)))))
+			attribute.String("operation", strings.ReplaceAll(operation, " ", "_")),
+			attribute.String("outcome", key.outcome), attribute.String("class", priceClass(operation)))))
 	}
 	t.requests.Record(context.Background(), took.Seconds(), o.(metric.MeasurementOption))
 }
@@ -181,7 +200,8 @@ func (t *Telemetry) Call(procedure, code string, took time.Duration) {
 func (t *Telemetry) Produced(topic storage.TopicUID, records, bytes int, outcome string, took time.Duration) {
 	o, ok := t.options.Load(outcome)
 	if !ok {
-		o, _ = t.options.LoadOrStore(outcome, metric.WithAttributeSet(attribute.NewSet(attribute.String("outcome", outcome))))
+		o, _ = t.options.LoadOrStore(outcome,
+			metric.WithAttributeSet(attribute.NewSet(attribute.String("outcome", outcome))))
 	}
 	now, written := time.Now(), outcome == "ok"
 	t.flows.add(topic, now, func(f *flow) {
@@ -215,7 +235,8 @@ func (t *Telemetry) Fetched(topic storage.TopicUID, records, bytes int, took tim
 
 // Handler serves the Prometheus text format.
 func (t *Telemetry) Handler() http.Handler {
-	return promhttp.HandlerFor(t.registry, promhttp.HandlerOpts{MaxRequestsInFlight: 16}) // a scrape can block on a hung disk after its client has left
+	// A scrape can block on a hung disk after its client has left.
+	return promhttp.HandlerFor(t.registry, promhttp.HandlerOpts{MaxRequestsInFlight: 16})
 }
 
 // Close shuts down the providers without waiting for an unreachable collector.

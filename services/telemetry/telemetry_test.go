@@ -53,9 +53,12 @@ func openedAs(t testing.TB, groups int, cfg Config) *Telemetry {
 		lags[i] = GroupLag{"orders", fmt.Sprint("bills-", i), 2, time.Duration(i) * time.Second, 3}
 	}
 	if err := m.Observe(Gauges{
-		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: no, DiskFull: no, Serving: none, Topics: none, Leaderless: none, Blocked: none,
-		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 }, Short: func() (int, int64) { return 0, 0 },
-		Tier: func() Tier { return Tier{} }, Lags: func() map[storage.BrokerID]int64 { return nil }, Groups: func() []GroupLag { return lags }, TopicName: topicName,
+		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: no, DiskFull: no, Serving: none,
+		Topics: none, Leaderless: none, Blocked: none,
+		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },
+		Short: func() (int, int64) { return 0, 0 },
+		Tier:  func() Tier { return Tier{} }, Lags: func() map[storage.BrokerID]int64 { return nil },
+		Groups: func() []GroupLag { return lags }, TopicName: topicName,
 	}); err != nil {
 		t.Fatal(err)
 	}
@@ -127,8 +130,10 @@ func TestSeriesAreBounded(t *testing.T) {
 		if got := sum["malachi_group_expired_records"]; got != 3*topics {
 			t.Errorf("%v expired records, want %d", got, 3*topics)
 		}
-		if series["malachi_group_lag_records"] != maxSeries+1 || sum["malachi_group_lag_records"] != 2*topics || !strings.Contains(out, `malachi_group_lag_seconds{group="_others",topic="_others"} 2999`) {
-			t.Errorf("%d series of groups, %v records", series["malachi_group_lag_records"], sum["malachi_group_lag_records"])
+		if series["malachi_group_lag_records"] != maxSeries+1 || sum["malachi_group_lag_records"] != 2*topics ||
+			!strings.Contains(out, `malachi_group_lag_seconds{group="_others",topic="_others"} 2999`) {
+			t.Errorf("%d series of groups, %v records",
+				series["malachi_group_lag_records"], sum["malachi_group_lag_records"])
 		}
 	}
 }
@@ -142,10 +147,12 @@ func TestFailuresAreNotCountedAsTraffic(t *testing.T) {
 	m.Fetched(uid(1), 0, 0, time.Minute, errors.New("no"))
 	out := scrape(t, m)
 	for series, want := range map[string]string{
-		"produce_batches": "1", "produce_errors": "1", "produce_records": "7", "produce_bytes": "70", "produce_time_seconds": "1",
-		"fetch_pages": "1", "fetch_errors": "1", "fetch_records": "7", "fetch_bytes": "70", "fetch_time_seconds": "1",
+		"produce_batches": "1", "produce_errors": "1", "produce_records": "7", "produce_bytes": "70",
+		"produce_time_seconds": "1", "fetch_pages": "1", "fetch_errors": "1", "fetch_records": "7", "fetch_bytes": "70",
+		"fetch_time_seconds": "1",
 	} {
-		if line := "malachi_topic_" + series + `_total{topic="orders-of-shop-0001"} ` + want + "\n"; !strings.Contains(out, line) {
+		if line := "malachi_topic_" + series + `_total{topic="orders-of-shop-0001"} ` + want +
+			"\n"; !strings.Contains(out, line) {
 			t.Errorf("missing: %s", line)
 		}
 	}

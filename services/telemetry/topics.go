@@ -55,20 +55,23 @@ type flow struct {
 	total         *tallies // its own counters, or the shared overflow
 }
 
-// flows tracks the traffic of active topics. The zero UID holds the total. It is safe for concurrent use.
+// flows tracks the traffic of active topics. The zero UID holds the total. It is safe for
+// concurrent use.
 type flows struct {
 	mu      sync.Mutex
 	byTopic map[storage.TopicUID]*flow
 	// pruneAt is the size at which idle topics are dropped.
 	pruneAt int
-	// namedSeries counts topics with their own series. Topics beyond maxSeries share one and stay there, because counters must not decrease.
+	// namedSeries counts topics with their own series. Topics beyond maxSeries share one and stay
+	// there, because counters must not decrease.
 	namedSeries int
 	others      tallies
 }
 
 const (
 	minFlows = 1000
-	// maxSeries limits the labeled topics or groups, to stay within the SDK's limit of 2,000 attribute sets including the overflow.
+	// maxSeries limits the labeled topics or groups, to stay within the SDK's limit of 2,000
+	// attribute sets including the overflow.
 	maxSeries = 1998
 )
 
@@ -83,7 +86,8 @@ func (f *flows) add(topic storage.TopicUID, now time.Time, count func(*flow)) {
 	}
 }
 
-// addTopic starts tracking a topic, first dropping idle ones if there are many. Called with mu held.
+// addTopic starts tracking a topic, first dropping idle ones if there are many. Called with mu
+// held.
 func (f *flows) addTopic(id storage.TopicUID, now time.Time) {
 	if len(f.byTopic) >= max(f.pruneAt, minFlows) {
 		maps.DeleteFunc(f.byTopic, func(id storage.TopicUID, e *flow) bool {
@@ -122,7 +126,8 @@ func (f *flows) totals() (of map[storage.TopicUID]tallies, others tallies) {
 	return of, f.others
 }
 
-// Flow returns a topic's produce and fetch rates on this broker over about ten seconds. The zero UID selects all topics.
+// Flow returns a topic's produce and fetch rates on this broker over about ten seconds. The zero
+// UID selects all topics.
 func (t *Telemetry) Flow(topic storage.TopicUID) (written, read Rate) {
 	t.flows.mu.Lock()
 	defer t.flows.mu.Unlock()

@@ -23,13 +23,16 @@ func TestRateTracksTraffic(t *testing.T) {
 	}
 }
 
-// TestRatesOfIdleTopicsAreForgotten: what is kept grows with the topics in use, not with all that ever were.
+// TestRatesOfIdleTopicsAreForgotten: what is kept grows with the topics in use, not with all that
+// ever were.
 func TestRatesOfIdleTopicsAreForgotten(t *testing.T) {
 	var f flows
 	now := time.Unix(1_800_000_000, 0)
 	for i := range 100 * minFlows {
 		now = now.Add(time.Second)
-		f.add(storage.TopicUID{1, byte(i), byte(i >> 8), byte(i >> 16)}, now, func(e *flow) { e.written.add(now, 1, 1) })
+		f.add(storage.TopicUID{1, byte(i), byte(i >> 8), byte(i >> 16)}, now, func(e *flow) {
+			e.written.add(now, 1, 1)
+		})
 	}
 	if len(f.byTopic) > 2*minFlows || f.byTopic[storage.TopicUID{}].written.add(now, 0, 0).Records < 0.9 {
 		t.Errorf("%d rates are kept, all topics together have %+v", len(f.byTopic), f.byTopic[storage.TopicUID{}])

@@ -19,7 +19,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// traces creates spans for batches whose first record has a sampled W3C traceparent header. The context travels in the record, so each broker reports independently.
+// traces creates spans for batches whose first record has a sampled W3C traceparent header. The
+// context travels in the record, so each broker reports independently.
 type traces struct {
 	sdktrace.SpanExporter
 	guard    exportGuard
@@ -32,7 +33,8 @@ type traces struct {
 	inspectedBytes int // in the current second
 }
 
-// maxInspectedBytes limits the batch bytes decoded per second, to about 1% of a core. Further batches are not traced.
+// maxInspectedBytes limits the batch bytes decoded per second, to about 1% of a core. Further
+// batches are not traced.
 const maxInspectedBytes = 8 << 20
 
 // newTraces returns nil unless the environment enables tracing. It does not connect.
@@ -49,7 +51,8 @@ func newTraces(ctx context.Context, cfg Config, log *slog.Logger, names *topicCo
 	if t.SpanExporter, err = otlptrace.New(ctx, client); err != nil {
 		return nil, err
 	}
-	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t), sdktrace.WithResource(newResource(cfg)), sdktrace.WithSampler(sdktrace.ParentBased(sdktrace.NeverSample())))
+	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t), sdktrace.WithResource(newResource(cfg)),
+		sdktrace.WithSampler(sdktrace.ParentBased(sdktrace.NeverSample())))
 	t.tracer = t.provider.Tracer(scope)
 	return t, nil
 }
@@ -87,7 +90,9 @@ func (t *traces) sampledParent(b []byte) (context.Context, bool) {
 	}
 	for _, h := range r.Headers {
 		if string(h.Key) == "traceparent" {
-			ctx := propagation.TraceContext{}.Extract(context.Background(), propagation.MapCarrier{"traceparent": string(h.Value)})
+			ctx := propagation.TraceContext{}.Extract(context.Background(), propagation.MapCarrier{
+				"traceparent": string(h.Value),
+			})
 			return ctx, trace.SpanContextFromContext(ctx).IsSampled()
 		}
 	}
@@ -95,13 +100,16 @@ func (t *traces) sampledParent(b []byte) (context.Context, bool) {
 }
 
 // recordSpan records a completed span.
-func (t *traces) recordSpan(ctx context.Context, name string, topic storage.TopicUID, kind trace.SpanKind, from, to time.Time) context.Context {
+func (t *traces) recordSpan(
+	ctx context.Context, name string, topic storage.TopicUID, kind trace.SpanKind, from, to time.Time,
+) context.Context {
 	if of := t.topics.name.Load(); of != nil {
 		if topic, ok := (*of)(topic); ok {
 			name += " " + topic
 		}
 	}
-	ctx, s := t.tracer.Start(ctx, name, trace.WithTimestamp(from), trace.WithSpanKind(kind), trace.WithAttributes(attribute.String("messaging.system", "malachi")))
+	ctx, s := t.tracer.Start(ctx, name, trace.WithTimestamp(from), trace.WithSpanKind(kind),
+		trace.WithAttributes(attribute.String("messaging.system", "malachi")))
 	s.End(trace.WithTimestamp(to))
 	return ctx
 }
@@ -116,7 +124,8 @@ func (t *traces) traceProduce(topic storage.TopicUID, b []byte, began time.Time,
 	if from.Before(began) || from.After(now) { // another broker's clock, or a duplicate
 		from = began
 	}
-	t.recordSpan(t.recordSpan(ctx, "produce", topic, trace.SpanKindServer, began, now), "quorum", topic, trace.SpanKindInternal, from, now)
+	t.recordSpan(t.recordSpan(ctx, "produce", topic, trace.SpanKindServer, began, now), "quorum", topic,
+		trace.SpanKindInternal, from, now)
 }
 
 // traceFetch records a fetch span for the first batch of a page.
@@ -126,8 +135,12 @@ func (t *traces) traceFetch(topic storage.TopicUID, b []byte, began time.Time) {
 	}
 }
 
-// Traces returns the hooks for produced batches and for the first batch of each page, or nil if tracing is off.
-func (t *Telemetry) Traces() (produced func(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time), fetched func(topic storage.TopicUID, b []byte, began time.Time)) {
+// Traces returns the hooks for produced batches and for the first batch of each page, or nil if
+// tracing is off.
+func (t *Telemetry) Traces() (
+	produced func(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time),
+	fetched func(topic storage.TopicUID, b []byte, began time.Time),
+) {
 	if t.traces == nil {
 		return nil, nil
 	}

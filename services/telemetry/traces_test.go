@@ -73,8 +73,11 @@ func TestTraces(t *testing.T) {
 			t.Errorf("%s is in another trace", s.GetName())
 		}
 	}
-	produce, quorum, fetch := got["produce orders-of-shop-0001"], got["quorum orders-of-shop-0001"], got["fetch orders-of-shop-0001"]
-	if len(got) != 3 || produce == nil || quorum == nil || fetch == nil || string(quorum.GetParentSpanId()) != string(produce.GetSpanId()) {
+	produce := got["produce orders-of-shop-0001"]
+	quorum := got["quorum orders-of-shop-0001"]
+	fetch := got["fetch orders-of-shop-0001"]
+	if len(got) != 3 || produce == nil || quorum == nil || fetch == nil ||
+		string(quorum.GetParentSpanId()) != string(produce.GetSpanId()) {
 		t.Fatalf("%v", got)
 	}
 }
@@ -82,7 +85,9 @@ func TestTraces(t *testing.T) {
 // One batch per second is always allowed.
 func TestTraceInspectionIsRateLimited(t *testing.T) {
 	tr, now := &traces{}, time.Unix(1_800_000_000, 0)
-	if !tr.allowInspection(now, 2*maxInspectedBytes) || tr.allowInspection(now, 1) || !tr.allowInspection(now.Add(time.Second), maxInspectedBytes/2) || !tr.allowInspection(now.Add(time.Second), maxInspectedBytes/2) || tr.allowInspection(now.Add(time.Second), 1) {
+	if !tr.allowInspection(now, 2*maxInspectedBytes) || tr.allowInspection(now, 1) ||
+		!tr.allowInspection(now.Add(time.Second), maxInspectedBytes/2) ||
+		!tr.allowInspection(now.Add(time.Second), maxInspectedBytes/2) || tr.allowInspection(now.Add(time.Second), 1) {
 		t.Error("not bounded")
 	}
 }

@@ -36,9 +36,13 @@ func TestRestoreRejectsPolicyWithDisallowedBucket(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		far, policy := "s3://far/x", "far"
 		topic := w.topic("orders", 1)
-		w.must(&metadata.UpdateTopic{Name: "orders", UID: topic.UID, Nonce: w.nonce(), ExpectVersion: topic.MetaVersion, Policy: &policy})
+		w.must(&metadata.UpdateTopic{
+			Name: "orders", UID: topic.UID, Nonce: w.nonce(), ExpectVersion: topic.MetaVersion, Policy: &policy,
+		})
 		w.do(func() {
-			w.root.Policies = append(w.root.Policies, root.NamedPolicy{Name: policy, Settings: root.Settings{TieringBucket: &far}})
+			w.root.Policies = append(w.root.Policies, root.NamedPolicy{
+				Name: policy, Settings: root.Settings{TieringBucket: &far},
+			})
 			w.root.PolicyVersion++
 		})
 		w.seal(topic, 0, 2, brokerA)
@@ -55,7 +59,8 @@ func TestRestoreRejectsPolicyWithDisallowedBucket(t *testing.T) {
 		n.startAll()
 		s := n.brokers[brokerB].service
 		_, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, allowing())
-		if _, there := n.CachedState().NamedPolicy(policy); !errors.Is(err, errNotAllowed) || there || n.record(topic.UID) != nil {
+		if _, there := n.CachedState().NamedPolicy(policy); !errors.Is(err, errNotAllowed) || there ||
+			n.record(topic.UID) != nil {
 			t.Fatalf("it came back, or its policy: %v, %v", err, there)
 		}
 		n.do(func() { n.root.Policies = append(n.root.Policies, root.NamedPolicy{Name: policy}) })
@@ -65,7 +70,8 @@ func TestRestoreRejectsPolicyWithDisallowedBucket(t *testing.T) {
 	})
 }
 
-// A bucket named only by a manifest is opened if the caller may use it or the cluster already does. Otherwise the topic can be restored without it.
+// A bucket named only by a manifest is opened if the caller may use it or the cluster already does.
+// Otherwise the topic can be restored without it.
 func TestRestoreOpensOnlyAllowedBuckets(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		const url = "s3://other/x"
@@ -88,7 +94,8 @@ func TestRestoreOpensOnlyAllowedBuckets(t *testing.T) {
 			used bool
 			why  string
 		}{
-			"any": {}, "may be named": {want: allowing(url)}, "used here": {want: allowing(), used: true}, "may not be named": {want: allowing(), why: errNotAllowed.Error()},
+			"any": {}, "may be named": {want: allowing(url)}, "used here": {want: allowing(), used: true},
+			"may not be named": {want: allowing(), why: errNotAllowed.Error()},
 		} {
 			n := newWorld(t)
 			n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store, url: other}
@@ -108,7 +115,8 @@ func TestRestoreOpensOnlyAllowedBuckets(t *testing.T) {
 			var reads []string
 			c.want.OnOpen = func(_ context.Context, url string) error { reads = append(reads, url); return nil }
 			plans, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, c.want)
-			if err != nil || len(plans) != 1 || (plans[0].Plan == nil) != (c.why != "") || !strings.Contains(plans[0].Why, c.why) || (opened.Load() == 0) != (c.why != "") {
+			if err != nil || len(plans) != 1 || (plans[0].Plan == nil) != (c.why != "") ||
+				!strings.Contains(plans[0].Why, c.why) || (opened.Load() == 0) != (c.why != "") {
 				t.Errorf("%s: %+v, %v, opened %d times", name, plans, err, opened.Load())
 			}
 			for _, at := range reads { // as its caller does
@@ -116,11 +124,13 @@ func TestRestoreOpensOnlyAllowedBuckets(t *testing.T) {
 					t.Error(err)
 				}
 			}
-			if open := slices.ContainsFunc(s.Buckets.Status(), func(b buckets.Status) bool { return b.URL == url }); open != c.used {
+			if open := slices.ContainsFunc(s.Buckets.Status(),
+				func(b buckets.Status) bool { return b.URL == url }); open != c.used {
 				t.Errorf("%s: open afterwards: %v", name, open)
 			}
 			if c.why != "" {
-				if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, c.want); !errors.Is(err, storage.ErrInvalid) {
+				if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, c.want); !errors.Is(err,
+					storage.ErrInvalid) {
 					t.Errorf("%s: %v", name, err)
 				}
 				c.want.WithoutUnreachable = true

@@ -19,13 +19,17 @@ import (
 
 func names(t testing.TB, b objectstore.Bucket, prefix string) (out []string) {
 	t.Helper()
-	if err := objectstore.Each(t.Context(), b, prefix, func(o objectstore.Info) error { out = append(out, o.Key); return nil }); err != nil {
+	if err := objectstore.Each(t.Context(), b, prefix, func(o objectstore.Info) error {
+		out = append(out, o.Key)
+		return nil
+	}); err != nil {
 		t.Fatal(err)
 	}
 	return out
 }
 
-// A clone neither writes nor deletes, reports why, and keeps its replicas. The original continues, and the clone works with its own bucket.
+// A clone neither writes nor deletes, reports why, and keeps its replicas. The original continues,
+// and the clone works with its own bucket.
 func TestClonedClusterDoesNotModifyBucket(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-T2", "INV-T3")
 	bubble(t, func(t *testing.T, w *world) {
@@ -135,10 +139,12 @@ func TestRolledBackClusterIsDetected(t *testing.T) {
 		seg := old.seal(same, 0, 3, brokerA)
 		old.brokers[brokerA].start()
 		pass(10 * time.Minute)
-		if now := names(t, w.store, tiering.SegmentPrefix(cluster)); old.record(same.UID).Segment(seg.ID).Object != nil || !slices.Equal(now, before) {
+		if now := names(t, w.store, tiering.SegmentPrefix(cluster)); old.record(same.UID).Segment(
+			seg.ID).Object != nil || !slices.Equal(now, before) {
 			t.Errorf("it has uploaded something: %v", now)
 		}
-		if err := old.brokers[brokerA].service.Flush(t.Context(), same.Name, nil); !errors.Is(err, storage.ErrConflict) {
+		if err := old.brokers[brokerA].service.Flush(t.Context(), same.Name, nil); !errors.Is(err,
+			storage.ErrConflict) {
 			t.Errorf("flush: %v, want a refusal", err)
 		}
 		for _, b := range []storage.BrokerID{brokerA, brokerB} { // the one that has found it out, and one that has not
@@ -146,7 +152,8 @@ func TestRolledBackClusterIsDetected(t *testing.T) {
 				old.brokers[b].start()
 				pass(time.Minute)
 			}
-			if err := old.brokers[b].service.Reclaim(t.Context(), ""); !errors.Is(err, storage.ErrConflict) || !strings.Contains(err.Error(), same.Name) {
+			if err := old.brokers[b].service.Reclaim(t.Context(), ""); !errors.Is(err, storage.ErrConflict) ||
+				!strings.Contains(err.Error(), same.Name) {
 				t.Errorf("reclaimed, and the next flush would refuse: %v", err)
 			}
 		}
@@ -162,7 +169,9 @@ func TestReclaimMoved(t *testing.T) {
 		w.seal(topic, 0, 2, brokerA)
 		w.await("in the bucket", w.tiered)
 		w.do(func() { w.root.TieringPaused = true })
-		if err := w.MoveBucket(t.Context(), root.MoveBucket{From: "mem:/", To: "mem:/moved", ExpectVersion: w.CachedState().TieringVersion}); err != nil {
+		if err := w.MoveBucket(t.Context(), root.MoveBucket{
+			From: "mem:/", To: "mem:/moved", ExpectVersion: w.CachedState().TieringVersion,
+		}); err != nil {
 			t.Fatal(err)
 		}
 		w.do(func() { w.root.TieringPaused = false })
@@ -218,7 +227,9 @@ func TestEquivalentBucketURLsShareClaim(t *testing.T) {
 			w.killAll()
 			if url == "mem:/moved" {
 				w.do(func() { w.root.TieringPaused = true })
-				if err := w.MoveBucket(t.Context(), root.MoveBucket{From: "mem:/", To: url, ExpectVersion: w.CachedState().TieringVersion}); err != nil {
+				if err := w.MoveBucket(t.Context(), root.MoveBucket{
+					From: "mem:/", To: url, ExpectVersion: w.CachedState().TieringVersion,
+				}); err != nil {
 					t.Fatal(err)
 				}
 				w.do(func() { w.root.TieringPaused = false })

@@ -30,7 +30,11 @@ type FlushProgress struct {
 	Next storage.BrokerID
 }
 
-// Flush seals a topic's non-empty open segments and waits until all records acknowledged before the call are in the bucket, with a manifest. Missing objects are re-uploaded. progress, if not nil, is called periodically. Errors: storage.ErrTopicNotFound, ErrInvalid (the topic is not tiered), ErrConflict (tiering is paused, or a clone owns the bucket), ErrCorrupt (a missing object has no replica; the rest is flushed), ErrUnavailable (ctx ended).
+// Flush seals a topic's non-empty open segments and waits until all records acknowledged before the
+// call are in the bucket, with a manifest. Missing objects are re-uploaded. progress, if not nil,
+// is called periodically. Errors: storage.ErrTopicNotFound, ErrInvalid (the topic is not tiered),
+// ErrConflict (tiering is paused, or a clone owns the bucket), ErrCorrupt (a missing object has no
+// replica; the rest is flushed), ErrUnavailable (ctx ended).
 func (s *Service) Flush(ctx context.Context, name string, progress func(FlushProgress)) error {
 	return s.FlushTo(ctx, name, "", progress)
 }
@@ -45,7 +49,8 @@ type UnfinishedError struct {
 // Unwrap gives the cause.
 func (e *UnfinishedError) Unwrap() error { return e.error }
 
-// FlushTo is Flush for the records before cursor; an empty cursor means the committed end. It also fails with *UnfinishedError, or if the cursor is invalid for the topic.
+// FlushTo is Flush for the records before cursor; an empty cursor means the committed end. It also
+// fails with *UnfinishedError, or if the cursor is invalid for the topic.
 func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress func(FlushProgress)) error {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
@@ -55,10 +60,12 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 		return err
 	}
 	if s.Topics.Paused() {
-		return fmt.Errorf("flush topic %s: tiering is paused: run `malachi tiering resume`: %w", name, storage.ErrConflict)
+		return fmt.Errorf("flush topic %s: tiering is paused: run `malachi tiering resume`: %w",
+			name, storage.ErrConflict)
 	}
 	if !s.Topics.Policy(t).Tiering {
-		return fmt.Errorf("flush topic %s: its policy has tiering off, or there is no bucket: %w", name, storage.ErrInvalid)
+		return fmt.Errorf("flush topic %s: its policy has tiering off, or there is no bucket: %w",
+			name, storage.ErrInvalid)
 	}
 	if cursor == "" {
 		if cursor, err = s.committedCursor(ctx, t); err != nil {
@@ -70,9 +77,12 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 		return fmt.Errorf("flush topic %s: cursor: %w: %w", name, storage.ErrInvalid, err)
 	}
 	for {
-		left, next, why := s.sealAndCountPending(t, until), flushPollInterval, ""
+		left := s.sealAndCountPending(t, until)
+		next := flushPollInterval
+		why := ""
 		if left.Open == 0 && left.Segments == 0 {
-			if left.Missing, err = s.verifyFlushed(ctx, t, until); left.Missing == 0 && !errors.Is(err, storage.ErrUnavailable) {
+			if left.Missing, err = s.verifyFlushed(ctx, t, until); left.Missing == 0 &&
+				!errors.Is(err, storage.ErrUnavailable) {
 				return err
 			}
 			next = flushVerifyInterval
@@ -88,7 +98,10 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 		}
 		select {
 		case <-ctx.Done():
-			return &UnfinishedError{cursor, fmt.Errorf("flush topic %s: %s%s: %w: %w", name, s.describePending(t, left), why, storage.ErrUnavailable, ctx.Err())}
+			return &UnfinishedError{
+				cursor, fmt.Errorf("flush topic %s: %s%s: %w: %w",
+					name, s.describePending(t, left), why, storage.ErrUnavailable, ctx.Err()),
+			}
 		case <-time.After(next):
 		}
 		if t, err = s.Topics.CachedActiveTopic(t.UID); err != nil {
@@ -97,8 +110,13 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 	}
 }
 
-// verifyFlushed checks that the bucket has all of the topic's objects below until, and then writes the manifests. If some are missing, it schedules their re-upload and returns their count. Errors: storage.ErrCorrupt (a missing object has no replica), storage.ErrUnavailable, or those of manifests.Service.WriteTopic.
-func (s *Service) verifyFlushed(ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End) (replaced int, err error) {
+// verifyFlushed checks that the bucket has all of the topic's objects below until, and then writes
+// the manifests. If some are missing, it schedules their re-upload and returns their count. Errors:
+// storage.ErrCorrupt (a missing object has no replica), storage.ErrUnavailable, or those of
+// manifests.Service.WriteTopic.
+func (s *Service) verifyFlushed(
+	ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End,
+) (replaced int, err error) {
 	missing, err := s.Audit.FindMissing(ctx, t, until)
 	if err != nil {
 		return 0, err
@@ -126,7 +144,8 @@ func (s *Service) verifyFlushed(ctx context.Context, t *metadata.Topic, until ma
 	if err != nil || len(lost) == 0 {
 		return 0, err
 	}
-	return 0, fmt.Errorf("flush topic %s: %d objects are missing from the bucket and have no local replica; the rest is flushed; the first is %s in %s: %w",
+	return 0, fmt.Errorf("flush topic %s: %d objects are missing from the bucket and have no local replica; "+
+		"the rest is flushed; the first is %s in %s: %w",
 		t.Name, len(lost), s.Buckets.Key(lost[0]), lost[0].Object.Bucket, storage.ErrCorrupt)
 }
 
@@ -138,7 +157,8 @@ func (s *Service) describePending(t *metadata.Topic, left FlushProgress) string 
 	if left.Open == 0 && left.Segments == 0 {
 		return "all segments are uploaded, but not yet verified in the bucket"
 	}
-	out := fmt.Sprintf("%d open and %d sealed segments with %d bytes are not in the bucket yet", left.Open, left.Segments, left.Bytes)
+	out := fmt.Sprintf("%d open and %d sealed segments with %d bytes are not in the bucket yet",
+		left.Open, left.Segments, left.Bytes)
 	if left.Segments == 0 {
 		return out
 	}
@@ -188,12 +208,14 @@ func rangeEndsAt(t *metadata.Topic, cursor string) (map[storage.RangeID]storage.
 	return out, nil
 }
 
-// sealAndCountPending counts the segments below until that are not uploaded, and requests a seal for the open ones.
+// sealAndCountPending counts the segments below until that are not uploaded, and requests a seal
+// for the open ones.
 func (s *Service) sealAndCountPending(t *metadata.Topic, until map[storage.RangeID]storage.End) FlushProgress {
 	out := FlushProgress{Topic: t.Name}
 	for _, r := range t.Ranges() {
 		for _, seg := range r.Closed {
-			if seg.HasData() && (seg.Object == nil || seg.Outdated()) && seg.DeleteTime() == 0 && until[r.ID].Holds(seg.Base) {
+			if seg.HasData() && (seg.Object == nil || seg.Outdated()) && seg.DeleteTime() == 0 &&
+				until[r.ID].Holds(seg.Base) {
 				if out.Segments++; out.Next == 0 {
 					out.Next = s.Topics.FirstLiveReplica(seg)
 				}

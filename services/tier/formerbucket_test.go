@@ -33,7 +33,8 @@ func (w *world) leave(url string) *memstore.Store {
 	return other
 }
 
-// This includes the topic's deletion, and buckets that hold only a manifest. An unreachable bucket does not block others.
+// This includes the topic's deletion, and buckets that hold only a manifest. An unreachable bucket
+// does not block others.
 func TestFormerBucketGetsLatestManifest(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -50,15 +51,21 @@ func TestFormerBucketGetsLatestManifest(t *testing.T) {
 			pass(3 * time.Minute)
 			r := newest(t, want, topic.UID).Ranges[0]
 			if last := r.Segments[len(r.Segments)-1]; last.Seq != seg.ID.Seq || last.Object == nil {
-				t.Errorf("the newest segment that the bucket tells of is %+v, want %d with its object", last, seg.ID.Seq)
+				t.Errorf("the newest segment that the bucket tells of is %+v, want %d with its object",
+					last, seg.ID.Seq)
 			}
 		}
 		goOn(w.store)
 		goOn(other)
 
 		last := w.record(topic.UID).Owners()[0]
-		w.must(&metadata.AdvanceStart{TopicName: "orders", Topic: topic.UID, Range: last.ID, Start: last.Closed[0].End.Next(), Time: storage.Time(time.Now().UnixNano())})
-		w.await("the first segment forgotten", func() bool { return w.record(topic.UID).Owners()[0].Closed[0].ID.Seq > 0 })
+		w.must(&metadata.AdvanceStart{
+			TopicName: "orders", Topic: topic.UID, Range: last.ID, Start: last.Closed[0].End.Next(),
+			Time: storage.Time(time.Now().UnixNano()),
+		})
+		w.await("the first segment forgotten", func() bool {
+			return w.record(topic.UID).Owners()[0].Closed[0].ID.Seq > 0
+		})
 		if left := names(t, w.store, tiering.TopicPrefix(cluster, topic.UID)); len(left) > 0 {
 			t.Fatalf("still there: %v", left)
 		}
@@ -111,7 +118,9 @@ func TestTombstoneIsWrittenAfterBucketRecovers(t *testing.T) {
 		if pass(15 * time.Minute); newest(t, w.store, topic.UID).State != manifest.TopicDeleting {
 			t.Error("a restore from there would bring a deleted topic back")
 		}
-		w.await("all of it gone", func() bool { return len(names(t, w.store, manifest.Prefix(cluster)+topic.UID.String())) == 0 })
+		w.await("all of it gone", func() bool {
+			return len(names(t, w.store, manifest.Prefix(cluster)+topic.UID.String())) == 0
+		})
 		if left := names(t, w.store, tiering.TopicPrefix(cluster, topic.UID)); len(left) > 0 {
 			t.Errorf("objects of a deleted topic are left: %v", left)
 		}

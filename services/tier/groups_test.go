@@ -19,7 +19,14 @@ import (
 func (w *world) reset(t *metadata.Topic, name string, o storage.Offset) {
 	w.t.Helper()
 	at := []frontier.Position{{Range: t.Ranges()[0].ID, Offset: o}}
-	r := w.must(&metadata.ChangeGroups{Changes: []metadata.GroupChange{{TopicName: t.Name, Topic: t.UID, Group: name, Change: group.Change{Kind: group.Reset, Start: at, Time: 77}}}})
+	r := w.must(&metadata.ChangeGroups{
+		Changes: []metadata.GroupChange{
+			{
+				TopicName: t.Name, Topic: t.UID, Group: name,
+				Change: group.Change{Kind: group.Reset, Start: at, Time: 77},
+			},
+		},
+	})
 	if r.Groups[0].Outcome != metadata.OutcomeOK {
 		w.t.Fatalf("%+v", r)
 	}
@@ -40,7 +47,8 @@ func (w *world) groups(t *metadata.Topic) (objects int, newest *manifest.Groups)
 	return len(seen), newest
 }
 
-// Backups follow commits and deletions with few PUTs, across leader changes. An idle group causes no requests.
+// Backups follow commits and deletions with few PUTs, across leader changes. An idle group causes
+// no requests.
 func TestConsumerGroupsAreBackedUp(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic, quiet := w.topic("orders", 1), w.topic("quiet", 1)
@@ -68,9 +76,17 @@ func TestConsumerGroupsAreBackedUp(t *testing.T) {
 		w.do(func() { w.leader = brokerB })
 		w.reset(topic, "readers", 100)
 		w.await("the next leader goes on", func() bool { return at(1, 100) })
-		w.must(&metadata.ChangeGroups{Changes: []metadata.GroupChange{{TopicName: "orders", Topic: topic.UID, Group: "idle", Change: group.Change{Kind: group.Delete}}}})
+		w.must(&metadata.ChangeGroups{
+			Changes: []metadata.GroupChange{
+				{TopicName: "orders", Topic: topic.UID, Group: "idle", Change: group.Change{Kind: group.Delete}},
+			},
+		})
 		w.await("a group is forgotten", func() bool { return at(0, 100) })
-		w.must(&metadata.ChangeGroups{Changes: []metadata.GroupChange{{TopicName: "orders", Topic: topic.UID, Group: "readers", Change: group.Change{Kind: group.Delete}}}})
+		w.must(&metadata.ChangeGroups{
+			Changes: []metadata.GroupChange{
+				{TopicName: "orders", Topic: topic.UID, Group: "readers", Change: group.Change{Kind: group.Delete}},
+			},
+		})
 		w.await("the last group is forgotten", func() bool { _, g := w.groups(topic); return len(g.Groups) == 0 })
 		if n, _ := w.groups(quiet); n != 0 {
 			t.Errorf("%d records of no groups", n)
@@ -110,9 +126,11 @@ func TestRestoreRecoversConsumerGroups(t *testing.T) {
 			}
 			uid, v := r.Plan.State.UID, n.view()
 			old := storage.RangeID{Topic: uid}
-			for name, o := range map[string]storage.Offset{"behind": 2, "beyond": end + 1} { // where the consumer gets one gap
+			for name, o := range map[string]storage.Offset{"behind": 2, "beyond": end + 1} {
+				// Where the consumer gets one gap.
 				g := v.Group(metadata.GroupID{Topic: uid, Name: name})
-				if g == nil || len(g.Positions) != 1 || g.Positions[0].Range != old || g.Positions[0].Offset != o || g.Committed != 77 {
+				if g == nil || len(g.Positions) != 1 || g.Positions[0].Range != old || g.Positions[0].Offset != o ||
+					g.Committed != 77 {
 					t.Errorf("group %s of %s stands at %+v", name, r.Name, g)
 				}
 			}

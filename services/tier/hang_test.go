@@ -10,7 +10,8 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// A hung mount gets few calls and is reported. Other buckets, retention and shutdown are unaffected, and work resumes when it recovers.
+// A hung mount gets few calls and is reported. Other buckets, retention and shutdown are
+// unaffected, and work resumes when it recovers.
 func TestHungMount(t *testing.T) {
 	for _, hung := range []string{"open", "list", "all"} {
 		t.Run(hung, func(t *testing.T) {
@@ -27,7 +28,8 @@ func TestHungMount(t *testing.T) {
 				}
 				away := func() { until := make(chan struct{}); gate.Store(&until) }
 				back := func() { close(*gate.Swap(nil)) }
-				w.others, w.buckets = map[string]*memstore.Store{"mem:/far": memstore.New(memstore.Config{})}, map[string]string{"far": "mem:/far"}
+				w.others = map[string]*memstore.Store{"mem:/far": memstore.New(memstore.Config{})}
+				w.buckets = map[string]string{"far": "mem:/far"}
 				near, far, a := w.topic("near", 1), w.topic("far", 1), w.brokers[brokerA]
 				if hung != "open" {
 					w.seal(far, 0, 1, brokerA)
@@ -53,7 +55,8 @@ func TestHungMount(t *testing.T) {
 					if n := looks.Load(); n != 1 {
 						t.Errorf("%d looks hang", n)
 					}
-					if st := a.service.Status().Buckets; len(st) != 2 || !strings.Contains(st[1].Fault, "not responding") || st[0].Fault != "" {
+					if st := a.service.Status().Buckets; len(st) != 2 ||
+						!strings.Contains(st[1].Fault, "not responding") || st[0].Fault != "" {
 						t.Errorf("%+v", st)
 					}
 				}

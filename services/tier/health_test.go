@@ -49,7 +49,8 @@ func TestBrokenConditionalPutIsReported(t *testing.T) {
 		b.start()
 		w.await("all in the bucket", w.tiered)
 		pass(10 * time.Minute)
-		if st := b.service.Status().Buckets; len(st) != 1 || !strings.Contains(st[0].Fault, "If-None-Match") || st[0].Failing != "" {
+		if st := b.service.Status().Buckets; len(st) != 1 || !strings.Contains(st[0].Fault, "If-None-Match") ||
+			st[0].Failing != "" {
 			t.Errorf("%+v", st)
 		}
 		if w.store.Heal() == 0 {
@@ -65,7 +66,9 @@ func TestBrokenConditionalPutIsReported(t *testing.T) {
 			t.Error("it is still looked at")
 		}
 		b.kill()
-		if n := strings.Count(log.String(), "level=WARN"); n != 1 || !strings.Contains(log.String(), "malachi doctor bucket 'mem:/'") || !strings.Contains(log.String(), "If-None-Match") {
+		if n := strings.Count(log.String(), "level=WARN"); n != 1 ||
+			!strings.Contains(log.String(), "malachi doctor bucket 'mem:/'") ||
+			!strings.Contains(log.String(), "If-None-Match") {
 			t.Errorf("%d warnings: %s", n, log.String())
 		}
 	})

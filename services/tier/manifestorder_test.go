@@ -28,8 +28,10 @@ func unexplained(t *testing.T, s *memstore.Store) (out []string) {
 		if err != nil {
 			return err
 		}
-		m, _, err := manifest.NewestReadable(t.Context(), s, cluster, n.Segment.Range.Topic) // the store may have spoilt one that was not counted
-		if errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) || err == nil && m.Range(n.Segment.Range) == nil {
+		// The store may have spoilt one that was not counted.
+		m, _, err := manifest.NewestReadable(t.Context(), s, cluster, n.Segment.Range.Topic)
+		if errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) ||
+			err == nil && m.Range(n.Segment.Range) == nil {
 			out = append(out, o.Key)
 			err = nil
 		}
@@ -41,7 +43,8 @@ func unexplained(t *testing.T, s *memstore.Store) (out []string) {
 	return out
 }
 
-// Under broker crashes and store failures, a manifest always covers every object's range, so all recorded uploads are restorable even if no leader wrote a manifest.
+// Under broker crashes and store failures, a manifest always covers every object's range, so all
+// recorded uploads are restorable even if no leader wrote a manifest.
 func TestNoObjectWithoutAManifest(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	for seed := range uint64(5) {
@@ -50,11 +53,16 @@ func TestNoObjectWithoutAManifest(t *testing.T) {
 				rng := rand.New(rand.NewPCG(seed, 3))
 				w.leader = 0
 				w.startAll()
-				faults := []memstore.FaultKind{memstore.Internal500, memstore.LostReply, memstore.HangBefore, memstore.WrongBody}
+				faults := []memstore.FaultKind{
+					memstore.Internal500, memstore.LostReply, memstore.HangBefore, memstore.WrongBody,
+				}
 				all := []storage.BrokerID{brokerA, brokerB, brokerC}
 				for i := range 10 {
 					topic := w.topic(fmt.Sprint("t", i), 1+rng.IntN(2))
-					w.store.Inject(memstore.Fault{Kind: faults[rng.IntN(len(faults))], Op: memstore.Put, Prefix: manifest.Prefix(cluster), Times: 1 + rng.IntN(8)})
+					w.store.Inject(memstore.Fault{
+						Kind: faults[rng.IntN(len(faults))], Op: memstore.Put, Prefix: manifest.Prefix(cluster),
+						Times: 1 + rng.IntN(8),
+					})
 					rng.Shuffle(3, func(i, k int) { all[i], all[k] = all[k], all[i] })
 					for range 1 + rng.IntN(3) {
 						w.seal(topic, 0, 1+rng.IntN(3), all...)
@@ -81,12 +89,14 @@ func TestNoObjectWithoutAManifest(t *testing.T) {
 				defer n.killAll()
 				n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
 				n.startAll()
-				plans, err := n.brokers[brokerA].service.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Options{})
+				plans, err := n.brokers[brokerA].service.Restore.Plans(t.Context(), "mem:/old", cluster,
+					restore.Options{})
 				if err != nil || len(plans) != len(was) {
 					t.Fatalf("%d of %d topics come back, %v", len(plans), len(was), err)
 				}
 				for _, p := range plans {
-					if _, err := n.brokers[brokerA].service.Restore.Topic(t.Context(), "mem:/old", cluster, p.UID, restore.Options{}); err != nil {
+					if _, err := n.brokers[brokerA].service.Restore.Topic(t.Context(), "mem:/old", cluster, p.UID,
+						restore.Options{}); err != nil {
 						t.Fatal(err)
 					}
 					if got := n.brokers[brokerA].batches(n.record(p.UID)); !bytes.Equal(got, was[p.UID]) {
@@ -98,7 +108,8 @@ func TestNoObjectWithoutAManifest(t *testing.T) {
 	}
 }
 
-// Uploads stop while manifests fail, and resume automatically. One manifest per range and bucket suffices.
+// Uploads stop while manifests fail, and resume automatically. One manifest per range and bucket
+// suffices.
 func TestUploadsWaitForTheirManifest(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		w.leader = 0
@@ -109,7 +120,8 @@ func TestUploadsWaitForTheirManifest(t *testing.T) {
 		a := w.brokers[brokerA]
 		a.start()
 		pass(time.Hour)
-		if st := a.service.Status(); st.Waiting != 1 || len(st.Buckets) != 1 || !strings.Contains(st.Buckets[0].Failing, "manifest") {
+		if st := a.service.Status(); st.Waiting != 1 || len(st.Buckets) != 1 ||
+			!strings.Contains(st.Buckets[0].Failing, "manifest") {
 			t.Errorf("%+v", st)
 		}
 		w.store.Heal()
@@ -150,8 +162,10 @@ func TestManifestRecordsLossBeforeUpload(t *testing.T) {
 			t.Fatal(err)
 		}
 		left := segmenttest.Build(t, seg.ID, seg.Base, 3)
-		w.must(&metadata.ResolveSegment{TopicName: "orders", Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Nonce: w.nonce(),
-			LostFrom: left.End.Next(), DataBytes: uint64(left.Bytes), Digest: left.Digest, Time: 5})
+		w.must(&metadata.ResolveSegment{
+			TopicName: "orders", Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion),
+			Nonce: w.nonce(), LostFrom: left.End.Next(), DataBytes: uint64(left.Bytes), Digest: left.Digest, Time: 5,
+		})
 		w.do(func() { a.disk[seg.ID], w.made[seg.ID], w.root.TieringPaused = left.File, left, false })
 		w.await("all in the bucket", w.tiered)
 		m, err := manifest.Newest(t.Context(), w.store, cluster, topic.UID)

@@ -23,7 +23,8 @@ func (w *world) empty() {
 	}
 }
 
-// Flush re-uploads missing objects and manifests, on any broker. An object without a replica is an error but does not block the rest.
+// Flush re-uploads missing objects and manifests, on any broker. An object without a replica is an
+// error but does not block the rest.
 func TestFlushVerifiesObjectsExist(t *testing.T) {
 	inv.Covers(t, "INV-T1")
 	bubble(t, func(t *testing.T, w *world) {
@@ -51,10 +52,13 @@ func TestFlushVerifiesObjectsExist(t *testing.T) {
 		}
 
 		seg := w.record(topic.UID).Segment(gone.ID)
-		w.must(&metadata.DropLocal{TopicName: "orders", Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion)})
+		w.must(&metadata.DropLocal{
+			TopicName: "orders", Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion),
+		})
 		w.await("one evicted", func() bool { return len(w.record(topic.UID).Segment(gone.ID).Replicas) == 0 })
 		w.empty()
-		if err := flush(); !errors.Is(err, storage.ErrCorrupt) || !strings.Contains(err.Error(), "1 objects are missing") {
+		if err := flush(); !errors.Is(err, storage.ErrCorrupt) ||
+			!strings.Contains(err.Error(), "1 objects are missing") {
 			t.Errorf("flush with a lost object: %v", err)
 		}
 		for _, seg := range w.record(topic.UID).Ranges()[0].Closed {

@@ -36,14 +36,19 @@ type Moved struct {
 	Done     bool
 }
 
-// MoveBucket records a bucket's new location after checking that the destination has all its objects. It writes to neither bucket, and the source need not exist. Tiering must be paused, because an upload or eviction could otherwise race with the check. Errors: storage.ErrInvalid (bad URL, unused source, or missing destination), storage.ErrConflict (not paused, or a clone of this cluster writes to the destination), storage.ErrUnavailable.
+// MoveBucket records a bucket's new location after checking that the destination has all its
+// objects. It writes to neither bucket, and the source need not exist. Tiering must be paused,
+// because an upload or eviction could otherwise race with the check. Errors: storage.ErrInvalid
+// (bad URL, unused source, or missing destination), storage.ErrConflict (not paused, or a clone of
+// this cluster writes to the destination), storage.ErrUnavailable.
 func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error) {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
 		return out, err
 	}
 	if !st.TieringPaused && !m.DryRun {
-		return out, fmt.Errorf("cannot move the bucket while tiering is active: run `malachi tiering pause`, copy any new objects, then retry: %w", storage.ErrConflict)
+		return out, fmt.Errorf("cannot move the bucket while tiering is active: run `malachi tiering pause`, "+
+			"copy any new objects, then retry: %w", storage.ErrConflict)
 	}
 	moves := []root.MoveBucket{{From: m.From, To: m.To}}
 	source, err1 := bucketurl.ReadOnly(m.From)
@@ -78,7 +83,8 @@ func (s *Service) MoveBucket(ctx context.Context, m Move) (out Moved, err error)
 			return out, err
 		}
 	}
-	s.log.InfoContext(ctx, "bucket moved", "from", m.From, "to", m.To, "segments", out.Segments, "missing", out.Missing.Count)
+	s.log.InfoContext(ctx, "bucket moved",
+		"from", m.From, "to", m.To, "segments", out.Segments, "missing", out.Missing.Count)
 	out.Done = true
 	return out, nil
 }
@@ -95,8 +101,11 @@ func (s *Service) openExistingBucket(ctx context.Context, url string) (buckets.O
 	return b, nil
 }
 
-// checkMoveTarget checks b for every object that the metadata places in the source, and returns the moves that affect an object or claim.
-func (s *Service) checkMoveTarget(ctx context.Context, st *root.State, b objectstore.Bucket, moves []root.MoveBucket, out *Moved) ([]root.MoveBucket, error) {
+// checkMoveTarget checks b for every object that the metadata places in the source, and returns the
+// moves that affect an object or claim.
+func (s *Service) checkMoveTarget(
+	ctx context.Context, st *root.State, b objectstore.Bucket, moves []root.MoveBucket, out *Moved,
+) ([]root.MoveBucket, error) {
 	used := make([]bool, len(moves))
 	var known []string
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
@@ -129,13 +138,17 @@ func (s *Service) checkMoveTarget(ctx context.Context, st *root.State, b objects
 		}
 	}
 	if len(needed) == 0 {
-		return nil, fmt.Errorf("the metadata has no objects in %s; buckets in use: %q: %w", moves[0].From, known, storage.ErrInvalid)
+		return nil, fmt.Errorf("the metadata has no objects in %s; buckets in use: %q: %w",
+			moves[0].From, known, storage.ErrInvalid)
 	}
 	return needed, nil
 }
 
-// countMissingObjects adds segs to out, noting objects that are missing from b or have the wrong size.
-func (s *Service) countMissingObjects(ctx context.Context, b objectstore.Bucket, segs []*metadata.Segment, out *Moved) error {
+// countMissingObjects adds segs to out, noting objects that are missing from b or have the wrong
+// size.
+func (s *Service) countMissingObjects(
+	ctx context.Context, b objectstore.Bucket, segs []*metadata.Segment, out *Moved,
+) error {
 	sizes, listed := map[string]int64{}, map[string]bool{}
 	for _, seg := range segs {
 		cluster, topic := s.Buckets.Cluster, seg.ID.Range.Topic
@@ -144,7 +157,10 @@ func (s *Service) countMissingObjects(ctx context.Context, b objectstore.Bucket,
 		}
 		if prefix := tiering.TopicPrefix(cluster, topic); !listed[prefix] {
 			listed[prefix] = true
-			err := objectstore.Each(ctx, b, prefix, func(i objectstore.Info) error { sizes[i.Key] = i.Size; return nil })
+			err := objectstore.Each(ctx, b, prefix, func(i objectstore.Info) error {
+				sizes[i.Key] = i.Size
+				return nil
+			})
 			if err != nil {
 				return fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
 			}
@@ -168,10 +184,15 @@ func (s *Service) countMissingObjects(ctx context.Context, b objectstore.Bucket,
 	return nil
 }
 
-// shouldKeepTargetClaim returns true if the destination holds the claim already recorded for it, and false if it holds a copy of the source's claim. Any other claim belongs to a clone of this cluster: storage.ErrConflict.
-func (s *Service) shouldKeepTargetClaim(ctx context.Context, st *root.State, b objectstore.Bucket, m Move) (keep bool, err error) {
+// shouldKeepTargetClaim returns true if the destination holds the claim already recorded for it,
+// and false if it holds a copy of the source's claim. Any other claim belongs to a clone of this
+// cluster: storage.ErrConflict.
+func (s *Service) shouldKeepTargetClaim(
+	ctx context.Context, st *root.State, b objectstore.Bucket, m Move,
+) (keep bool, err error) {
 	if c := st.Claim(m.To); c.Epoch > 0 {
-		if at, last, err := claim.ReadAt(ctx, b, s.Buckets.Cluster, c.Epoch); err != nil || last && at.Token == c.Token {
+		if at, last, err := claim.ReadAt(ctx, b, s.Buckets.Cluster, c.Epoch); err != nil ||
+			last && at.Token == c.Token {
 			return true, err
 		}
 	}
@@ -181,7 +202,8 @@ func (s *Service) shouldKeepTargetClaim(ctx context.Context, st *root.State, b o
 	}
 	at, last, err := claim.ReadAt(ctx, b, s.Buckets.Cluster, c.Epoch)
 	ours := last && at.Token == c.Token
-	if err == nil && last && at.Epoch == 0 { // recorded after the copy or during a source outage; it will be written next
+	if err == nil && last && at.Epoch == 0 {
+		// Recorded after the copy or during a source outage; it will be written next.
 		ours, err = s.claimMatchesSource(ctx, b, st.Place(m.From).URL, c.Epoch)
 	}
 	if err == nil && !ours {
@@ -190,8 +212,11 @@ func (s *Service) shouldKeepTargetClaim(ctx context.Context, st *root.State, b o
 	return false, err
 }
 
-// claimMatchesSource reports whether b's latest claim below epoch matches the source's. An unreachable source counts as a match.
-func (s *Service) claimMatchesSource(ctx context.Context, b objectstore.Bucket, old string, epoch uint64) (bool, error) {
+// claimMatchesSource reports whether b's latest claim below epoch matches the source's. An
+// unreachable source counts as a match.
+func (s *Service) claimMatchesSource(
+	ctx context.Context, b objectstore.Bucket, old string, epoch uint64,
+) (bool, error) {
 	for epoch--; epoch > 0; epoch-- {
 		at, _, err := claim.ReadAt(ctx, b, s.Buckets.Cluster, epoch)
 		if err != nil {
@@ -210,7 +235,9 @@ func (s *Service) claimMatchesSource(ctx context.Context, b objectstore.Bucket, 
 	return true, nil
 }
 
-// Reclaim takes a bucket back after an operator confirms that no clone of this cluster uses it. An empty url means the default bucket. Errors: storage.ErrConflict (a clone is active or wrote conflicting data), storage.ErrInvalid (unknown bucket), storage.ErrUnavailable.
+// Reclaim takes a bucket back after an operator confirms that no clone of this cluster uses it. An
+// empty url means the default bucket. Errors: storage.ErrConflict (a clone is active or wrote
+// conflicting data), storage.ErrInvalid (unknown bucket), storage.ErrUnavailable.
 func (s *Service) Reclaim(ctx context.Context, url string) error {
 	url = cmp.Or(url, s.cfg.Bucket)
 	at := s.Topics.Place(url).URL // it may have moved

@@ -48,7 +48,8 @@ func copyObject(t *testing.T, from, to *memstore.Store, key string) {
 	}
 }
 
-// After a verified move, reads and uploads use the new location, even though policies have the old URL.
+// After a verified move, reads and uploads use the new location, even though policies have the old
+// URL.
 func TestMovedBucketIsReadAndWritten(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
@@ -62,7 +63,10 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 		was := w.brokers[brokerA].batches(w.record(topic.UID))
 		w.killAll()
 
-		last := tiering.Name{Segment: w.record(topic.UID).Ranges()[0].Closed[4].ID, Base: w.record(topic.UID).Ranges()[0].Closed[4].Base, Attempt: 1}.Key(cluster)
+		last := tiering.Name{
+			Segment: w.record(topic.UID).Ranges()[0].Closed[4].ID, Base: w.record(topic.UID).Ranges()[0].Closed[4].Base,
+			Attempt: 1,
+		}.Key(cluster)
 		old, here := w.store, copyOf(t, w.store, last)
 		w.others = map[string]*memstore.Store{"mem:/": memstore.New(memstore.Config{}), "mem:/new": here}
 		w.startAll()
@@ -71,7 +75,8 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 			t.Errorf("moved while uploads go on: %v", err)
 		}
 		w.do(func() { w.root.TieringPaused, w.root.TieringVersion = true, w.root.TieringVersion+1 })
-		if got, err := s.MoveBucket(t.Context(), move); err != nil || got.Done || got.Segments != 5 || got.Missing.Count != 1 || got.Missing.First[0].Key != last {
+		if got, err := s.MoveBucket(t.Context(), move); err != nil || got.Done || got.Segments != 5 ||
+			got.Missing.Count != 1 || got.Missing.First[0].Key != last {
 			t.Fatalf("moved without all of it: %+v, %v", got, err)
 		}
 		copyObject(t, old, here, last)
@@ -80,7 +85,8 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 		}
 		pass(time.Second) // a claim renewal may be in flight
 		before := writes(w.others["mem:/"])
-		if _, err := s.MoveBucket(t.Context(), Move{From: "mem:/unknown", To: "mem:/new"}); !errors.Is(err, storage.ErrInvalid) {
+		if _, err := s.MoveBucket(t.Context(), Move{From: "mem:/unknown", To: "mem:/new"}); !errors.Is(err,
+			storage.ErrInvalid) {
 			t.Errorf("a bucket of which nothing is on record has moved: %v", err)
 		}
 		w.do(func() { w.root.TieringPaused, w.root.TieringVersion = false, w.root.TieringVersion+1 })
@@ -114,14 +120,16 @@ func TestMoveRejectsBucketClaimedByClone(t *testing.T) {
 		w.await("all in the bucket", w.tiered)
 		w.killAll()
 		taken := copyOf(t, w.store)
-		_, err := taken.Put(t.Context(), tiering.Claim{Epoch: 2}.Key(cluster), objectstore.ContentOf(tiering.Claim{Epoch: 2, Token: [16]byte{1}}.Encode()), objectstore.PutOptions{})
+		_, err := taken.Put(t.Context(), tiering.Claim{Epoch: 2}.Key(cluster),
+			objectstore.ContentOf(tiering.Claim{Epoch: 2, Token: [16]byte{1}}.Encode()), objectstore.PutOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
 		w.others = map[string]*memstore.Store{"mem:/new": taken}
 		w.root.TieringPaused = true
 		w.startAll()
-		if got, err := w.brokers[brokerB].service.MoveBucket(t.Context(), Move{From: "mem:/", To: "mem:/new"}); !errors.Is(err, storage.ErrConflict) {
+		if got, err := w.brokers[brokerB].service.MoveBucket(t.Context(),
+			Move{From: "mem:/", To: "mem:/new"}); !errors.Is(err, storage.ErrConflict) {
 			t.Errorf("%+v, %v", got, err)
 		}
 	})

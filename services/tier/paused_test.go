@@ -30,7 +30,10 @@ func TestNothingIsDeletedWhilePaused(t *testing.T) {
 		}
 		set(true)
 		now := w.record(topic.UID).Segment(seg.ID)
-		w.must(&metadata.DropLocal{TopicName: topic.Name, Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(now.ReplicaVersion)}) // its leader did not know yet
+		// Its leader did not know yet.
+		w.must(&metadata.DropLocal{
+			TopicName: topic.Name, Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(now.ReplicaVersion),
+		})
 		w.must(&metadata.DeleteTopic{Name: "deleted", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
 		s := w.brokers[brokerA].service
 		for range 3 {
@@ -43,7 +46,8 @@ func TestNothingIsDeletedWhilePaused(t *testing.T) {
 				t.Errorf("copy %d is gone", i)
 			}
 		}
-		if _, err := s.Sweep.SweepBuckets(t.Context(), false); !errors.Is(err, storage.ErrConflict) || w.object(condemned) == nil {
+		if _, err := s.Sweep.SweepBuckets(t.Context(), false); !errors.Is(err, storage.ErrConflict) ||
+			w.object(condemned) == nil {
 			t.Errorf("the bucket was swept: %v", err)
 		}
 		if got, err := s.Sweep.SweepBuckets(t.Context(), true); err != nil || got[0].Removed.Count == 0 {
@@ -97,7 +101,8 @@ func TestNothingIsAdoptedWhilePaused(t *testing.T) {
 				t.Errorf("%s: %d segments are copied, %v", when, done, err)
 			}
 		}
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Options{As: "copy"}); !errors.Is(err, storage.ErrConflict) || len(n.CachedTopics(0)) != 1 {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID,
+			restore.Options{As: "copy"}); !errors.Is(err, storage.ErrConflict) || len(n.CachedTopics(0)) != 1 {
 			t.Errorf("restored under another name: %v", err)
 		}
 		n.do(func() { n.lose, n.root.TieringPaused = nil, false })

@@ -60,7 +60,8 @@ func (w *world) diskAt(v *metadata.View) survivorDisk {
 	return disk
 }
 
-// completeRoot gives the root state the default policy of a bootstrapped cluster, so that it can be reloaded.
+// completeRoot gives the root state the default policy of a bootstrapped cluster, so that it can be
+// reloaded.
 func (w *world) completeRoot() {
 	w.root.PolicyVersion, w.root.Policies, w.root.FoundNonce = 0, nil, metadata.Nonce{1}
 	st, err := w.root.Reload()
@@ -71,7 +72,9 @@ func (w *world) completeRoot() {
 }
 
 func (w *world) split(t *metadata.Topic, k int) {
-	w.must(&metadata.ReplaceRanges{TopicName: t.Name, Topic: t.UID, Ranges: []storage.RangeID{w.record(t.UID).Owners()[k].ID}})
+	w.must(&metadata.ReplaceRanges{
+		TopicName: t.Name, Topic: t.UID, Ranges: []storage.RangeID{w.record(t.UID).Owners()[k].ID},
+	})
 }
 
 // runHistory seals, splits, creates and flushes at random, and then kills the
@@ -145,7 +148,8 @@ func (w *world) checkRecoveredTopic(t, lost *metadata.Topic, disk survivorDisk) 
 		}
 		kept, _, _ := seg.Remaining()
 		if kept < disk[was.ID].End || kept < was.End && seg.Loss() == nil {
-			w.t.Errorf("segment %s of %d records ends at %d; the survivor has %d", was.ID, was.End, kept, disk[was.ID].End)
+			w.t.Errorf("segment %s of %d records ends at %d; the survivor has %d",
+				was.ID, was.End, kept, disk[was.ID].End)
 		}
 		if _, local := disk[seg.ID]; seg.HasData() && seg.Object == nil && !local {
 			w.t.Errorf("segment %s is neither readable nor marked as lost", seg.ID)
@@ -171,7 +175,9 @@ func (w *world) simulateRecovery(rng *rand.Rand, unreachable bool) {
 	first := w.CachedState()
 	states, flushed := w.runHistory(rng)
 	lost, survivor := w.view(), states[rng.IntN(len(states))]
-	old := recovery.Metadata{Root: []*root.State{first, w.CachedState()}[rng.IntN(2)], Vnodes: map[uint32]*metadata.View{0: survivor}}
+	old := recovery.Metadata{
+		Root: []*root.State{first, w.CachedState()}[rng.IntN(2)], Vnodes: map[uint32]*metadata.View{0: survivor},
+	}
 	disk := w.diskAt(survivor)
 	var bucketErr error
 	if unreachable {
@@ -215,7 +221,8 @@ func (w *world) simulateRecovery(rng *rand.Rand, unreachable bool) {
 		if topic == nil {
 			t.Fatalf("the topic of flushed segment %s is missing", was.ID)
 		}
-		if seg := topic.Segment(was.ID); seg == nil || seg.Object == nil || seg.Loss() != nil || a.service.Buckets.Key(seg) != key {
+		if seg := topic.Segment(was.ID); seg == nil || seg.Object == nil || seg.Loss() != nil ||
+			a.service.Buckets.Key(seg) != key {
 			t.Errorf("flushed segment %s is recovered as %+v", was.ID, seg)
 		}
 	}
@@ -229,7 +236,8 @@ func TestRecoveredRangeEndsWithItsOpenSegment(t *testing.T) {
 	topic := w.topic("orders", 1)
 	open := metadata.OpenSegment{
 		TopicName: topic.Name, Topic: topic.UID, Range: topic.Ranges()[0].ID, Nonce: w.nonce(), Time: 1,
-		Replicas: []storage.BrokerID{brokerB}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("header"),
+		Replicas: []storage.BrokerID{brokerB}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
+		Header: []byte("header"),
 	}
 	seg := w.must(&open).Segment
 	old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: w.view()}}

@@ -30,7 +30,9 @@ func (w *world) changeTopic(rng *rand.Rand, t *metadata.Topic) {
 	case 3, 4:
 		if len(r.Closed) > 0 {
 			start := r.Closed[rng.IntN(len(r.Closed))].End.Next()
-			_, _ = w.command(&metadata.AdvanceStart{TopicName: t.Name, Topic: t.UID, Range: r.ID, Start: start, Time: now})
+			_, _ = w.command(&metadata.AdvanceStart{
+				TopicName: t.Name, Topic: t.UID, Range: r.ID, Start: start, Time: now,
+			})
 		}
 	case 5:
 		w.must(&metadata.DeleteTopic{Name: t.Name, Nonce: w.nonce(), Time: now})

@@ -46,7 +46,8 @@ func writes(s *memstore.Store) int {
 	return s.Calls(memstore.Put) + s.Calls(memstore.Delete) + s.Calls(memstore.Start)
 }
 
-// An empty cluster restores without writing to the source. A restore under another name is independent of the source.
+// An empty cluster restores without writing to the source. A restore under another name is
+// independent of the source.
 func TestRestoreFromTheBucketAlone(t *testing.T) {
 	inv.Covers(t, "INV-T8", "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -71,7 +72,9 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 		w.do(func() {
 			five := 5
 			w.root.Policies[0].Settings = root.Settings{RetentionMaxAge: &week, ReplicationFactor: &five}
-			w.root.Policies = append(w.root.Policies, root.NamedPolicy{Name: "week", Settings: root.Settings{RetentionMaxAge: &week}},
+			w.root.Policies = append(w.root.Policies, root.NamedPolicy{
+				Name: "week", Settings: root.Settings{RetentionMaxAge: &week},
+			},
 				root.NamedPolicy{Name: "wide", Settings: root.Settings{ReplicationFactor: &five}})
 			w.root.PolicyVersion++
 		})
@@ -93,10 +96,12 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 			n.refused, n.root.Policies[0].Settings = "wide", root.Settings{ReplicationFactor: &one}
 		})
 		did, err := s.Restore.Policies(t.Context(), "mem:/old", from)
-		if p, ok := n.CachedState().NamedPolicy("week"); err != nil || len(did.Created) != 2 || len(did.Kept) != 0 || len(did.Failed) != 1 || !ok || *p.Settings.RetentionMaxAge != week {
+		if p, ok := n.CachedState().NamedPolicy("week"); err != nil || len(did.Created) != 2 || len(did.Kept) != 0 ||
+			len(did.Failed) != 1 || !ok || *p.Settings.RetentionMaxAge != week {
 			t.Errorf("policies %+v, %+v, %v", did, p, err)
 		}
-		if p, _ := n.CachedState().NamedPolicy(root.DefaultPolicy); p.Settings.ReplicationFactor != nil && *p.Settings.ReplicationFactor != 1 || p.Settings.RetentionMaxAge == nil {
+		if p, _ := n.CachedState().NamedPolicy(root.DefaultPolicy); p.Settings.ReplicationFactor != nil &&
+			*p.Settings.ReplicationFactor != 1 || p.Settings.RetentionMaxAge == nil {
 			t.Errorf("default came back as %+v", p.Settings)
 		}
 		if did, err = s.Restore.Policies(t.Context(), "mem:/old", from); err != nil || len(did.Kept) != 2 {
@@ -110,7 +115,8 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 			if (p.Plan == nil) != (p.Name == "gone") {
 				t.Errorf("%+v", p)
 			}
-			if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, p.UID, restore.Options{}); (err == nil) != (p.Plan != nil) {
+			if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, p.UID,
+				restore.Options{}); (err == nil) != (p.Plan != nil) {
 				t.Errorf("%s: %v", p.Name, err)
 			}
 		}
@@ -121,7 +127,8 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 		if writes(w.store) != before {
 			t.Error("the source was written to")
 		}
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, topic.UID, restore.Options{}); !errors.Is(err, storage.ErrConflict) && !errors.Is(err, storage.ErrTopicExists) {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", from, topic.UID, restore.Options{}); !errors.Is(err,
+			storage.ErrConflict) && !errors.Is(err, storage.ErrTopicExists) {
 			t.Errorf("restored twice: %v", err)
 		}
 		copied, err := s.Restore.Topic(t.Context(), "mem:/old", from, topic.UID, restore.Options{As: "orders2"})
@@ -148,14 +155,17 @@ func TestRestoreFromTheBucketAlone(t *testing.T) {
 		if s.Audit.Scrub(t.Context()); s.Status().Missing != 0 {
 			t.Error("an object is missing")
 		}
-		key := tiering.Name{Segment: n.record(copied.Plan.State.UID).Ranges()[0].Closed[0].ID, Attempt: 1}.Key(n.cluster)
+		key := tiering.Name{
+			Segment: n.record(copied.Plan.State.UID).Ranges()[0].Closed[0].ID, Attempt: 1,
+		}.Key(n.cluster)
 		if _, err := n.store.Head(t.Context(), key); err != nil && !errors.Is(err, objectstore.ErrNotFound) {
 			t.Error(err)
 		}
 	})
 }
 
-// A corrupt manifest falls back to the previous one, and a corrupt object does not block the others. Both are reported.
+// A corrupt manifest falls back to the previous one, and a corrupt object does not block the
+// others. Both are reported.
 func TestRestoreOfADamagedBucket(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -166,7 +176,10 @@ func TestRestoreOfADamagedBucket(t *testing.T) {
 		if err := w.brokers[brokerA].service.Flush(t.Context(), "orders", nil); err != nil {
 			t.Fatal(err)
 		}
-		w.must(&metadata.UpdateTopic{Name: "orders", UID: topic.UID, Nonce: w.nonce(), ExpectVersion: w.record(topic.UID).MetaVersion, Labels: &map[string]string{"a": "b"}})
+		w.must(&metadata.UpdateTopic{
+			Name: "orders", UID: topic.UID, Nonce: w.nonce(), ExpectVersion: w.record(topic.UID).MetaVersion,
+			Labels: &map[string]string{"a": "b"},
+		})
 		version, err := w.brokers[brokerA].service.Manifests.WriteTopic(t.Context(), "orders", topic.UID)
 		if err != nil {
 			t.Fatal(err)
@@ -214,11 +227,13 @@ func TestRestoreToleratesCorruptFooters(t *testing.T) {
 		w.await("all in the bucket", w.tiered)
 		was := w.brokers[brokerA].batches(w.record(topic.UID))
 		w.killAll()
-		if m, err := manifest.Newest(t.Context(), w.store, cluster, topic.UID); err != nil || len(m.Ranges[0].Segments) != 1 || !w.tiered() {
+		if m, err := manifest.Newest(t.Context(), w.store, cluster, topic.UID); err != nil ||
+			len(m.Ranges[0].Segments) != 1 || !w.tiered() {
 			t.Fatalf("%+v, %v", m, err)
 		}
 		for _, seg := range w.record(topic.UID).Ranges()[0].Closed {
-			w.store.Damage(tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: 1}.Key(cluster), int64(seg.Object.Bytes)-30)
+			w.store.Damage(tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: 1}.Key(cluster),
+				int64(seg.Object.Bytes)-30)
 		}
 
 		n := newWorld(t)
@@ -259,7 +274,8 @@ func TestRestoreRestartsRetention(t *testing.T) {
 		for i := range 2 {
 			pass(30 * 24 * time.Hour)
 			n := newWorld(t)
-			n.cluster, n.policy.RetentionAge, n.others = storage.ClusterID{8 + byte(i)}, hour, map[string]*memstore.Store{"mem:/old": from.store}
+			n.cluster, n.policy.RetentionAge, n.others = storage.ClusterID{8 + byte(i)}, hour,
+				map[string]*memstore.Store{"mem:/old": from.store}
 			n.clock = "it is wrong"
 			defer n.killAll()
 			n.startAll()
@@ -268,7 +284,8 @@ func TestRestoreRestartsRetention(t *testing.T) {
 			if err != nil || len(plans) != 1 || plans[0].Kept != "for 1h0m0s after the restore" {
 				t.Fatalf("%+v, %v", plans, err)
 			}
-			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, restore.Options{}); !errors.Is(err, storage.ErrUnavailable) {
+			if _, err := s.Restore.Topic(t.Context(), "mem:/old", source, topic.UID, restore.Options{}); !errors.Is(err,
+				storage.ErrUnavailable) {
 				t.Errorf("retention begins by a wrong clock: %v", err)
 			}
 			n.do(func() { n.clock = "" })
@@ -282,13 +299,16 @@ func TestRestoreRestartsRetention(t *testing.T) {
 				t.Fatal(err)
 			}
 			pass(50 * time.Minute)
-			if n.record(topic.UID).Ranges()[0].Start != 0 || !bytes.Equal(n.brokers[brokerB].batches(n.record(topic.UID)), was) {
+			if n.record(topic.UID).Ranges()[0].Start != 0 ||
+				!bytes.Equal(n.brokers[brokerB].batches(n.record(topic.UID)), was) {
 				t.Fatalf("restore %d: records are gone within their retention", i+1)
 			}
 			if i == 1 {
 				back := n.record(topic.UID) // the clock was a year ahead, undetected
-				n.must(&metadata.CorrectTimes{TopicName: back.Name, Topic: back.UID, Until: back.RestoreTime, By: storage.Time(365 * 24 * time.Hour),
-					ExpectVersion: back.MetaVersion})
+				n.must(&metadata.CorrectTimes{
+					TopicName: back.Name, Topic: back.UID, Until: back.RestoreTime,
+					By: storage.Time(365 * 24 * time.Hour), ExpectVersion: back.MetaVersion,
+				})
 				pass(2 * time.Hour)
 				if n.record(topic.UID).Ranges()[0].Start == 0 {
 					t.Error("they stay for ever")
@@ -300,7 +320,8 @@ func TestRestoreRestartsRetention(t *testing.T) {
 	})
 }
 
-// A topic with objects in an unreachable bucket waits or is partly restored, without blocking other topics.
+// A topic with objects in an unreachable bucket waits or is partly restored, without blocking other
+// topics.
 func TestRestoreWithoutAnotherBucket(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -339,14 +360,18 @@ func TestRestoreWithoutAnotherBucket(t *testing.T) {
 				t.Errorf("%+v", p)
 			}
 		}
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, moved.UID, restore.Options{}); !errors.Is(err, storage.ErrUnavailable) {
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, moved.UID, restore.Options{}); !errors.Is(err,
+			storage.ErrUnavailable) {
 			t.Errorf("restored at once: %v", err)
 		}
-		if one, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Options{Topic: "whole"}); err != nil || len(one) != 1 || one[0].Plan == nil {
+		if one, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Options{Topic: "whole"}); err != nil ||
+			len(one) != 1 || one[0].Plan == nil {
 			t.Errorf("%+v, %v", one, err)
 		}
-		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, moved.UID, restore.Options{WithoutUnreachable: true})
-		if err != nil || r.Plan.Segments != 1 || len(r.Plan.Holes) != 20 || !strings.Contains(r.Plan.Holes[0].Why, url) {
+		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, moved.UID,
+			restore.Options{WithoutUnreachable: true})
+		if err != nil || r.Plan.Segments != 1 || len(r.Plan.Holes) != 20 ||
+			!strings.Contains(r.Plan.Holes[0].Why, url) {
 			t.Fatalf("%+v, %v", r.Plan, err)
 		}
 		if n := away.Calls(memstore.Head) - before; n == 0 || n > 5 {

@@ -68,7 +68,8 @@ func TestUnresponsiveBucketDoesNotBlockOthers(t *testing.T) {
 	})
 }
 
-// TestManifestWritesAreRateLimited: however many segments a topic gets and loses, its manifest is written once a minute at most.
+// TestManifestWritesAreRateLimited: however many segments a topic gets and loses, its manifest is
+// written once a minute at most.
 func TestManifestWritesAreRateLimited(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		w.policy.RetentionAge = tiering.Max(15 * time.Minute)
@@ -85,37 +86,56 @@ func TestManifestWritesAreRateLimited(t *testing.T) {
 			t.Fatal("no segment was forgotten")
 		}
 		n := 0
-		err := objectstore.Each(t.Context(), w.store, manifest.Prefix(cluster)+topic.UID.String(), func(o objectstore.Info) error {
-			if time.Since(o.Modified) < 30*time.Minute {
-				n++
-			}
-			return nil
-		})
+		err := objectstore.Each(t.Context(), w.store, manifest.Prefix(cluster)+topic.UID.String(),
+			func(o objectstore.Info) error {
+				if time.Since(o.Modified) < 30*time.Minute {
+					n++
+				}
+				return nil
+			})
 		if err != nil || n == 0 || n > 31 {
 			t.Errorf("%d manifests in 30 minutes, %v", n, err)
 		}
 	})
 }
 
-// A topic at the segment limit accepts writes as soon as some expire, regardless of the grace period or a bucket outage.
+// A topic at the segment limit accepts writes as soon as some expire, regardless of the grace
+// period or a bucket outage.
 func TestExpiredSegmentsDoNotBlockWrites(t *testing.T) {
 	inv.Covers(t, "INV-T17")
 	bubble(t, func(t *testing.T, w *world) {
 		most := metadata.MaxSegmentsAt(w.root.Level)
 		uid := storage.TopicUID{1}
-		from := &metadata.Range{ID: storage.RangeID{Topic: uid}, State: metadata.RangeSealed, NextSegment: uint32(most), SealedEnd: storage.End(most)}
+		from := &metadata.Range{
+			ID: storage.RangeID{Topic: uid}, State: metadata.RangeSealed, NextSegment: uint32(most),
+			SealedEnd: storage.End(most),
+		}
 		lies := &metadata.Place{Bucket: "mem:/", Origin: &metadata.Origin{Cluster: storage.ClusterID{4}, Topic: uid}}
 		for i := range most {
-			seg := metadata.Segment{ID: storage.SegmentID{Range: from.ID, Seq: uint32(i)}, State: metadata.SegmentSealed, Base: storage.Offset(i), End: storage.End(i + 1), Quorum: 1, ReplicationFactor: 1,
-				DataBytes: 9, Digest: 1, SealTime: 5, SealReason: metadata.SealSize, Object: &metadata.Object{Attempt: 1, Bytes: 10, Time: 6, Place: lies}}
+			seg := metadata.Segment{
+				ID: storage.SegmentID{Range: from.ID, Seq: uint32(i)}, State: metadata.SegmentSealed,
+				Base: storage.Offset(i), End: storage.End(i + 1), Quorum: 1, ReplicationFactor: 1, DataBytes: 9,
+				Digest: 1, SealTime: 5, SealReason: metadata.SealSize,
+				Object: &metadata.Object{Attempt: 1, Bytes: 10, Time: 6, Place: lies},
+			}
 			from.Closed = append(from.Closed, &seg)
 		}
-		to := &metadata.Range{ID: storage.RangeID{Topic: uid, Timeline: 1}, State: metadata.RangeActive, Parents: []metadata.Parent{{Range: from.ID, End: from.SealedEnd}}}
-		topic, err := w.ImportTopic(t.Context(), &metadata.Topic{UID: uid, Name: "orders", Nonce: w.nonce(), InitialRanges: 1, RestoreTime: 5, Policy: root.DefaultPolicy}, []*metadata.Range{from, to}, nil, nil)
+		to := &metadata.Range{
+			ID: storage.RangeID{Topic: uid, Timeline: 1}, State: metadata.RangeActive,
+			Parents: []metadata.Parent{{Range: from.ID, End: from.SealedEnd}},
+		}
+		topic, err := w.ImportTopic(t.Context(),
+			&metadata.Topic{
+				UID: uid, Name: "orders", Nonce: w.nonce(), InitialRanges: 1, RestoreTime: 5,
+				Policy: root.DefaultPolicy,
+			}, []*metadata.Range{from, to}, nil, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
-		open := &metadata.OpenSegment{TopicName: "orders", Topic: uid, Range: to.ID, Nonce: w.nonce(), Replicas: []storage.BrokerID{brokerA}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("header"), Time: 1}
+		open := &metadata.OpenSegment{
+			TopicName: "orders", Topic: uid, Range: to.ID, Nonce: w.nonce(), Replicas: []storage.BrokerID{brokerA},
+			Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("header"), Time: 1,
+		}
 		if _, err := w.command(open); err == nil {
 			t.Fatalf("a topic with %d segments takes one more", topic.Segments())
 		}

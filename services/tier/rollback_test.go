@@ -14,7 +14,8 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// The sweep never deletes objects that the restored topic reads, and the cluster keeps its claim. After adoption the old objects are unreferenced.
+// The sweep never deletes objects that the restored topic reads, and the cluster keeps its claim.
+// After adoption the old objects are unreferenced.
 func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T14")
 	bubble(t, func(t *testing.T, w *world) {
@@ -43,7 +44,8 @@ func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Options{}); !errors.Is(err, storage.ErrTopicExists) {
+		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Options{}); !errors.Is(err,
+			storage.ErrTopicExists) {
 			t.Errorf("a second time: %v", err)
 		}
 		whole := func(when string) {
@@ -56,7 +58,9 @@ func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 			}
 		}
 		whole("restored")
-		w.store.Inject(memstore.Fault{Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster), Skip: 1})
+		w.store.Inject(memstore.Fault{
+			Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster), Skip: 1,
+		})
 		for range 2 {
 			if err := a.Restore.Adopt(t.Context(), "orders", nil); err == nil {
 				t.Error("all was copied to a store that throttles")
@@ -74,13 +78,15 @@ func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 		back.await("all in the bucket", back.tiered)
 
 		back.must(&metadata.DeleteTopic{Name: "orders", Nonce: back.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, r.Plan.State.UID, restore.Options{}); !errors.Is(err, storage.ErrConflict) {
+		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, r.Plan.State.UID,
+			restore.Options{}); !errors.Is(err, storage.ErrConflict) {
 			t.Errorf("a topic that was deleted here comes back: %v", err)
 		}
 	})
 }
 
-// Objects that a restored topic reads are kept until copied, even if they expire in the original topic.
+// Objects that a restored topic reads are kept until copied, even if they expire in the original
+// topic.
 func TestBorrowedObjectsStay(t *testing.T) {
 	inv.Covers(t, "INV-T3")
 	bubble(t, func(t *testing.T, w *world) {
@@ -94,13 +100,18 @@ func TestBorrowedObjectsStay(t *testing.T) {
 			t.Fatal(err)
 		}
 		was := w.brokers[brokerA].batches(w.record(topic.UID))
-		w.store.Inject(memstore.Fault{Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster)})
+		w.store.Inject(memstore.Fault{
+			Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster),
+		})
 		r, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Options{As: "copy"})
 		if err == nil {
 			t.Fatal("all was copied to a store that throttles")
 		}
 		old := w.record(topic.UID).Ranges()[0]
-		w.must(&metadata.AdvanceStart{TopicName: "orders", Topic: topic.UID, Range: old.ID, Start: old.SealedEnd.Next(), Time: storage.Time(time.Now().UnixNano())})
+		w.must(&metadata.AdvanceStart{
+			TopicName: "orders", Topic: topic.UID, Range: old.ID, Start: old.SealedEnd.Next(),
+			Time: storage.Time(time.Now().UnixNano()),
+		})
 		pass(3 * time.Hour)
 		if got := w.brokers[brokerA].batches(w.record(r.Plan.State.UID)); !bytes.Equal(got, was) {
 			t.Fatalf("%d of %d bytes are left", len(got), len(was))

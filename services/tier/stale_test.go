@@ -30,7 +30,8 @@ func TestNoObjectIsDeletedWhileAVnodeIsUnknown(t *testing.T) {
 		key := w.brokers[brokerA].service.Buckets.Key(seg)
 		w.vnodeDown.Store(true)
 		w.must(&metadata.AdvanceStart{
-			TopicName: "orders", Topic: topic.UID, Range: seg.ID.Range, Start: seg.End.Next(), Time: storage.Time(time.Now().UnixNano()),
+			TopicName: "orders", Topic: topic.UID, Range: seg.ID.Range, Start: seg.End.Next(),
+			Time: storage.Time(time.Now().UnixNano()),
 		})
 		pass(25 * time.Minute)
 		if w.object(key) == nil {

@@ -13,7 +13,9 @@ type Status struct {
 	// Waiting and Bytes count the sealed segments that await upload.
 	Waiting int
 	Bytes   uint64
-	// Oldest is the age of the oldest acknowledged data that awaits upload, which bounds the data loss if all disks fail (the RPO). It includes non-empty open segments on this broker. It is 0 if there is no backlog.
+	// Oldest is the age of the oldest acknowledged data that awaits upload, which bounds the data
+	// loss if all disks fail (the RPO). It includes non-empty open segments on this broker. It is 0
+	// if there is no backlog.
 	Oldest time.Duration
 	// Tiered and TieredBytes count the uploaded segments.
 	Tiered      int
@@ -29,7 +31,9 @@ type Status struct {
 // Status computes the status from the cached metadata.
 func (s *Service) Status() Status {
 	out := Status{Clock: s.Topics.ClockFault()}
-	now, oldest, bad := s.Topics.Now(), storage.Time(0), s.Audit.BadObjects()
+	now := s.Topics.Now()
+	oldest := storage.Time(0)
+	bad := s.Audit.BadObjects()
 	from := func(at storage.Time) {
 		if oldest == 0 || at < oldest {
 			oldest = at
@@ -39,7 +43,8 @@ func (s *Service) Status() Status {
 		tiering := s.Topics.Policy(t).Tiering
 		for _, r := range t.Ranges() {
 			for _, seg := range r.Closed {
-				if attempt, ok := bad[seg.ID]; ok && seg.Object != nil && seg.Object.Attempt == attempt && seg.DeleteTime() == 0 {
+				if attempt, ok := bad[seg.ID]; ok && seg.Object != nil && seg.Object.Attempt == attempt &&
+					seg.DeleteTime() == 0 {
 					out.Missing++
 				}
 				switch {

@@ -1,4 +1,5 @@
-// Package tier runs tiered storage on a broker. Service wires up and runs the background jobs, and handles operator requests: status, flush, bucket moves and reclaims.
+// Package tier runs tiered storage on a broker. Service wires up and runs the background jobs, and
+// handles operator requests: status, flush, bucket moves and reclaims.
 //
 // # Jobs
 //
@@ -9,11 +10,13 @@
 //   - audit finds and repairs missing or corrupt objects.
 //   - restore recovers topics from a bucket.
 //
-// The jobs share the packages buckets, claim and topics. tiering.Make plans their work from the metadata alone, so a crash needs no recovery beyond planning again.
+// The jobs share the packages buckets, claim and topics. tiering.Make plans their work from the
+// metadata alone, so a crash needs no recovery beyond planning again.
 //
 // # Outages
 //
-// An unreachable bucket delays uploads, deletions, manifests and cold reads. It never causes writes to be rejected or the broker to be reported unhealthy.
+// An unreachable bucket delays uploads, deletions, manifests and cold reads. It never causes writes
+// to be rejected or the broker to be reported unhealthy.
 //
 // Run owns all goroutines except those of cold reads. No mutex is held during I/O.
 package tier
@@ -46,17 +49,21 @@ import (
 type Config struct {
 	Self    storage.BrokerID
 	Cluster storage.ClusterID
-	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket are tiered.
+	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket
+	// are tiered.
 	Bucket string
-	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be published.
+	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be
+	// published.
 	EphemeralAddress bool
-	// ProducerExpiry is how long a range's latest sealed segment stays local, because producer sequences are recovered from it. Default 1 h.
+	// ProducerExpiry is how long a range's latest sealed segment stays local, because producer
+	// sequences are recovered from it. Default 1 h.
 	ProducerExpiry time.Duration
 	// Grace is how long objects are kept after they are marked for deletion. Default 24 h.
 	Grace time.Duration
 	// SweepEvery is the garbage collection interval. Default 1 h.
 	SweepEvery time.Duration
-	// ScrubEvery is the interval between checks of each object. Default 1 day. If the store has no checksums, objects are read in full every seventh interval.
+	// ScrubEvery is the interval between checks of each object. Default 1 day. If the store has no
+	// checksums, objects are read in full every seventh interval.
 	ScrubEvery time.Duration
 }
 
@@ -98,12 +105,15 @@ type Deps struct {
 	// Gone reports whether a broker is down.
 	Gone func(storage.BrokerID) bool
 	// SeeObject asks another broker: see audit.Service.SeeObject.
-	SeeObject func(ctx context.Context, b storage.BrokerID, id storage.SegmentID, attempt uint32, replace bool) (bool, error)
+	SeeObject func(
+		ctx context.Context, b storage.BrokerID, id storage.SegmentID, attempt uint32, replace bool,
+	) (bool, error)
 	// Close requests that an open segment be sealed. It is idempotent and does not block.
 	Close func(storage.SegmentID)
 	// Committed returns an open segment's committed end.
 	Committed func(context.Context, *metadata.Segment) (storage.End, error)
-	// Open opens a bucket, returning objectstore.ErrNoBucket if it is missing and create is false. The default uses package bucketurl.
+	// Open opens a bucket, returning objectstore.ErrNoBucket if it is missing and create is false.
+	// The default uses package bucketurl.
 	Open func(ctx context.Context, url string, create bool) (buckets.Opened, error)
 	// Examine, if not nil, checks a bucket and returns a one-line description of any problem.
 	Examine func(ctx context.Context, b objectstore.Bucket) string
@@ -134,33 +144,70 @@ func New(cfg Config, deps Deps) *Service {
 	cp, log := deps.ControlPlane, deps.Logger
 	s := &Service{cfg: cfg, deps: deps, log: log}
 	s.Topics = &topics.View{
-		ControlPlane: cp, Self: cfg.Self, Bucket: cfg.Bucket, ProducerExpiry: cfg.ProducerExpiry, PolicyOf: deps.Policy, ClockFault: deps.Clock, IsDown: deps.Gone,
+		ControlPlane:   cp,
+		Self:           cfg.Self,
+		Bucket:         cfg.Bucket,
+		ProducerExpiry: cfg.ProducerExpiry,
+		PolicyOf:       deps.Policy,
+		ClockFault:     deps.Clock,
+		IsDown:         deps.Gone,
 	}
 	s.Buckets = buckets.New(cfg.Cluster, buckets.Deps{
 		Topics: s.Topics, ControlPlane: cp, Open: deps.Open, Examine: deps.Examine, Observe: deps.Observe, Logger: log,
 		OnCorruptFooter: func(o coldread.Object) { s.Audit.ScheduleRewrite(o) },
-		OnReadError:     func(ctx context.Context, seg *metadata.Segment, err error) { s.Audit.HandleReadError(ctx, seg, err) },
+		OnReadError: func(ctx context.Context, seg *metadata.Segment, err error) {
+			s.Audit.HandleReadError(ctx, seg, err)
+		},
 	})
-	s.Sweep = sweep.New(sweep.Config{Every: cfg.SweepEvery, Grace: cfg.Grace}, sweep.Deps{Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Disk: deps.Disk, Logger: log})
-	s.Manifests = manifests.New(manifests.Config{EphemeralAddress: cfg.EphemeralAddress, RewriteEvery: cfg.ScrubEvery}, manifests.Deps{
+	s.Sweep = sweep.New(sweep.Config{Every: cfg.SweepEvery, Grace: cfg.Grace}, sweep.Deps{
+		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Disk: deps.Disk, Logger: log,
+	})
+	s.Manifests = manifests.New(manifests.Config{
+		EphemeralAddress: cfg.EphemeralAddress, RewriteEvery: cfg.ScrubEvery,
+	}, manifests.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, OnSynced: s.Sweep.RemoveDeleted, Logger: log,
 	})
-	s.Upload = upload.New(upload.Deps{Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Disk: deps.Disk, EnsureManifest: s.Manifests.EnsureManifest, Logger: log})
-	s.Audit = audit.New(cfg.ScrubEvery, audit.Deps{
-		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, ControlPlane: cp, Check: deps.Disk.Check, SeeObject: deps.SeeObject, Logger: log,
+	s.Upload = upload.New(upload.Deps{
+		Topics:         s.Topics,
+		Buckets:        s.Buckets,
+		ControlPlane:   cp,
+		Disk:           deps.Disk,
+		EnsureManifest: s.Manifests.EnsureManifest,
+		Logger:         log,
 	})
-	s.Retention = retention.New(retention.Deps{Topics: s.Topics, ControlPlane: cp, CheckEvictable: s.Audit.CheckEvictable, BytesToFree: deps.Disk.Room, Logger: log})
-	s.Restore = restore.New(restore.Deps{Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, ControlPlane: cp, Logger: log})
+	s.Audit = audit.New(cfg.ScrubEvery, audit.Deps{
+		Topics:       s.Topics,
+		Buckets:      s.Buckets,
+		Upload:       s.Upload,
+		ControlPlane: cp,
+		Check:        deps.Disk.Check,
+		SeeObject:    deps.SeeObject,
+		Logger:       log,
+	})
+	s.Retention = retention.New(retention.Deps{
+		Topics:         s.Topics,
+		ControlPlane:   cp,
+		CheckEvictable: s.Audit.CheckEvictable,
+		BytesToFree:    deps.Disk.Room,
+		Logger:         log,
+	})
+	s.Restore = restore.New(restore.Deps{
+		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, ControlPlane: cp, Logger: log,
+	})
 	return s
 }
 
-// shutdownTimeout limits the wait for calls that cannot be canceled, such as on a hung network mount.
+// shutdownTimeout limits the wait for calls that cannot be canceled, such as on a hung network
+// mount.
 const shutdownTimeout = 5 * time.Second
 
-// Run runs the jobs until ctx is done, then closes the buckets. It abandons hung calls after shutdownTimeout.
+// Run runs the jobs until ctx is done, then closes the buckets. It abandons hung calls after
+// shutdownTimeout.
 func (s *Service) Run(ctx context.Context) {
 	var jobs sync.WaitGroup
-	for _, run := range []func(context.Context){s.Buckets.Run, s.Manifests.Run, s.Upload.Run, s.Audit.Run, s.Retention.Run, s.Sweep.Run} {
+	for _, run := range []func(context.Context){
+		s.Buckets.Run, s.Manifests.Run, s.Upload.Run, s.Audit.Run, s.Retention.Run, s.Sweep.Run,
+	} {
 		jobs.Go(func() { run(ctx) })
 	}
 	ended := make(chan struct{})
@@ -177,5 +224,6 @@ func (s *Service) Run(ctx context.Context) {
 	}
 }
 
-// Paused reports whether an operator has paused uploads, eviction and retention. Reads are unaffected.
+// Paused reports whether an operator has paused uploads, eviction and retention. Reads are
+// unaffected.
 func (s *Service) Paused() bool { return s.Topics.Paused() }

@@ -36,11 +36,15 @@ func bubble(t *testing.T, f func(t *testing.T, w *world)) {
 	})
 }
 
-// Despite store faults, crashes and lost metadata responses, every segment ends with exactly one complete object.
+// Despite store faults, crashes and lost metadata responses, every segment ends with exactly one
+// complete object.
 func TestEverySegmentReachesTheBucketOnce(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T3", "INV-T4", "INV-T6", "INV-T7", "INV-T9")
-	faults := []memstore.FaultKind{memstore.Throttle503, memstore.Internal500, memstore.HangBefore, memstore.HangAfterHeaders, memstore.LostReply, memstore.WrongBody,
-		memstore.Delayed, memstore.Conflict409}
+	faults := []memstore.FaultKind{
+		memstore.Throttle503, memstore.Internal500, memstore.HangBefore, memstore.HangAfterHeaders, memstore.LostReply,
+		memstore.WrongBody,
+		memstore.Delayed, memstore.Conflict409,
+	}
 	for seed := range uint64(20) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
 			bubble(t, func(_ *testing.T, w *world) {
@@ -58,7 +62,11 @@ func TestEverySegmentReachesTheBucketOnce(t *testing.T) {
 				for range 12 {
 					rng.Shuffle(3, func(i, k int) { all[i], all[k] = all[k], all[i] })
 					w.seal(topic, rng.IntN(2), 1+rng.IntN(4), all...)
-					w.store.Inject(memstore.Fault{Kind: faults[rng.IntN(len(faults))], Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster), Times: 1 + rng.IntN(8)}) // more often than a request is repeated
+					// More often than a request is repeated.
+					w.store.Inject(memstore.Fault{
+						Kind: faults[rng.IntN(len(faults))], Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster),
+						Times: 1 + rng.IntN(8),
+					})
 					b := w.brokers[all[rng.IntN(3)]]
 					pass(time.Duration(rng.IntN(5000)) * time.Millisecond)
 					if b.kill(); rng.IntN(2) == 0 {
@@ -130,7 +138,8 @@ func TestEvictionRequiresRecordedObject(t *testing.T) {
 		w.store.Heal()
 		w.await("all in the bucket", w.tiered)
 		pass(time.Minute)
-		if now := w.record(topic.UID); now.Segment(old.ID).WantedReplicas(2) != 0 || now.Segment(newest.ID).WantedReplicas(2) != 0 {
+		if now := w.record(topic.UID); now.Segment(old.ID).WantedReplicas(2) != 0 ||
+			now.Segment(newest.ID).WantedReplicas(2) != 0 {
 			t.Error("copies are still wanted") // two hours have passed since the seal: no producer needs them
 		}
 		next := w.seal(topic, 0, 2, brokerA, brokerB)
@@ -142,7 +151,8 @@ func TestEvictionRequiresRecordedObject(t *testing.T) {
 	})
 }
 
-// The order is start offset, replicas, object, metadata. Nothing is deleted while the clock is untrusted.
+// The order is start offset, replicas, object, metadata. Nothing is deleted while the clock is
+// untrusted.
 func TestRetentionDeletesInOrder(t *testing.T) {
 	inv.Covers(t, "INV-T5", "INV-T12", "INV-R8")
 	bubble(t, func(t *testing.T, w *world) {
@@ -160,7 +170,9 @@ func TestRetentionDeletesInOrder(t *testing.T) {
 		}
 		w.do(func() { w.clock = "" })
 		young := w.seal(topic, 0, 2, brokerA)
-		w.await("the start of the range moved", func() bool { return w.record(topic.UID).Ranges()[0].Start == old.End.Next() })
+		w.await("the start of the range moved", func() bool {
+			return w.record(topic.UID).Ranges()[0].Start == old.End.Next()
+		})
 		key := tiering.Name{Segment: old.ID, Attempt: 1}.Key(cluster)
 		if w.object(key) == nil {
 			t.Error("the object is gone before the grace")
@@ -243,7 +255,8 @@ func TestFlush(t *testing.T) {
 		defer cancel()
 		var told FlushProgress
 		err := w.brokers[brokerB].service.Flush(ctx, "orders", func(l FlushProgress) { told = l })
-		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 sealed segments") || told.Segments != 1 {
+		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 sealed segments") ||
+			told.Segments != 1 {
 			t.Errorf("%v, told %+v", err, told)
 		}
 		early, ok := errors.AsType[*UnfinishedError](err)
@@ -259,7 +272,8 @@ func TestFlush(t *testing.T) {
 				t.Errorf("to %q: %v, told %+v, want %d segments", cursor, err, told, want)
 			}
 		}
-		if err := w.brokers[brokerB].service.FlushTo(t.Context(), "orders", "xyz", nil); !errors.Is(err, storage.ErrInvalid) {
+		if err := w.brokers[brokerB].service.FlushTo(t.Context(), "orders", "xyz", nil); !errors.Is(err,
+			storage.ErrInvalid) {
 			t.Errorf("no cursor: %v", err)
 		}
 		w.do(func() { w.policy.Tiering = false })
@@ -286,7 +300,8 @@ func TestCorruptObjectIsReuploaded(t *testing.T) {
 			return err
 		}
 		for _, b := range []storage.BrokerID{brokerC, brokerB} { // no replica, and a corrupt one
-			if err := read(b); !errors.Is(err, storage.ErrCorrupt) || w.record(topic.UID).Segment(seg.ID).Object == nil {
+			if err := read(b); !errors.Is(err, storage.ErrCorrupt) ||
+				w.record(topic.UID).Segment(seg.ID).Object == nil {
 				t.Fatalf("broker %s: %v", b, err)
 			}
 		}
@@ -319,7 +334,8 @@ func TestMissingObjectIsReuploaded(t *testing.T) {
 		w.store.Heal()
 		w.brokers[brokerA].service.Audit.Scrub(t.Context()) // not its business
 		w.brokers[brokerB].service.Audit.Scrub(t.Context())
-		if o := w.record(topic.UID).Segment(seg.ID).Object; o != nil && o.Attempt == 1 { // a later one may be there already
+		if o := w.record(topic.UID).Segment(seg.ID).Object; o != nil && o.Attempt == 1 {
+			// A later one may be there already.
 			t.Fatal("the record still names what is gone")
 		}
 		w.await("all in the bucket", w.tiered)
@@ -327,7 +343,8 @@ func TestMissingObjectIsReuploaded(t *testing.T) {
 	})
 }
 
-// The object stays readable and is rewritten without a replica. A corrupt batch prevents the rewrite but affects only that batch.
+// The object stays readable and is rewritten without a replica. A corrupt batch prevents the
+// rewrite but affects only that batch.
 func TestCorruptFooterIsRewritten(t *testing.T) {
 	inv.Covers(t, "INV-R3", "INV-T3")
 	for _, reads := range []bool{true, false} {
@@ -340,9 +357,11 @@ func TestCorruptFooterIsRewritten(t *testing.T) {
 				w.await("all evicted", func() bool { return len(w.record(topic.UID).Segment(bad.ID).Replicas) == 0 })
 				for _, s := range []*metadata.Segment{seg, bad} {
 					now := w.record(topic.UID).Segment(s.ID)
-					w.store.Damage(tiering.Name{Segment: s.ID, Base: s.Base, Attempt: now.Object.Attempt}.Key(cluster), int64(now.Object.Bytes)-20)
+					w.store.Damage(tiering.Name{Segment: s.ID, Base: s.Base, Attempt: now.Object.Attempt}.Key(cluster),
+						int64(now.Object.Bytes)-20)
 				}
-				w.store.Damage(tiering.Name{Segment: bad.ID, Base: bad.Base, Attempt: 1}.Key(cluster), int64(bad.DataBytes)-20)
+				w.store.Damage(tiering.Name{Segment: bad.ID, Base: bad.Base, Attempt: 1}.Key(cluster),
+					int64(bad.DataBytes)-20)
 				if reads {
 					now := w.record(topic.UID).Segment(seg.ID)
 					got, err := w.brokers[brokerC].service.Buckets.Read(t.Context(), now, 0, now.End, 1<<20, nil)
@@ -352,22 +371,28 @@ func TestCorruptFooterIsRewritten(t *testing.T) {
 				} else {
 					w.brokers[brokerA].service.Audit.Scrub(t.Context())
 				}
-				w.await("the object made anew", func() bool { return w.record(topic.UID).Segment(seg.ID).Object.Attempt > 1 })
+				w.await("the object made anew", func() bool {
+					return w.record(topic.UID).Segment(seg.ID).Object.Attempt > 1
+				})
 				for _, b := range w.brokers {
 					if b.service.Audit.Scrub(t.Context()); b.service.Status().Missing != 0 {
 						t.Error("an object that can be read is told as missing")
 					}
 				}
 				now := w.record(topic.UID).Segment(bad.ID)
-				if got, err := w.brokers[brokerC].service.Buckets.Read(t.Context(), now, now.Base, now.End, 1<<20, nil); err != nil || len(got) != 2 || now.Object.Attempt != 1 {
+				if got, err := w.brokers[brokerC].service.Buckets.Read(t.Context(), now, now.Base, now.End, 1<<20,
+					nil); err != nil || len(got) != 2 || now.Object.Attempt != 1 {
 					t.Errorf("%d batches before the rotted one, %v, %+v", len(got), err, now.Object)
 				}
-				if _, err := w.brokers[brokerC].service.Buckets.Read(t.Context(), now, now.End.Next()-1, now.End, 1<<20, nil); !errors.Is(err, storage.ErrCorrupt) {
+				if _, err := w.brokers[brokerC].service.Buckets.Read(t.Context(), now, now.End.Next()-1, now.End, 1<<20,
+					nil); !errors.Is(err, storage.ErrCorrupt) {
 					t.Errorf("the rotted batch: %v", err)
 				}
 				pass(3 * time.Hour)
 				key := tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: 1}.Key(cluster)
-				if w.object(key) != nil || !bytes.Equal(w.object(w.brokers[brokerA].service.Buckets.Key(w.record(topic.UID).Segment(seg.ID))), w.made[seg.ID].File) {
+				if w.object(key) != nil ||
+					!bytes.Equal(w.object(w.brokers[brokerA].service.Buckets.Key(w.record(topic.UID).Segment(seg.ID))),
+						w.made[seg.ID].File) {
 					t.Error("the old object is still there, or the new one is not the segment")
 				}
 			})
@@ -380,12 +405,15 @@ func TestDiskPressureEvictsOldestFirst(t *testing.T) {
 	inv.Covers(t, "INV-R7", "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
-		first, second, third := w.seal(topic, 0, 3, brokerA, brokerB), w.seal(topic, 0, 3, brokerA, brokerB), w.seal(topic, 0, 3, brokerA, brokerB)
+		first := w.seal(topic, 0, 3, brokerA, brokerB)
+		second := w.seal(topic, 0, 3, brokerA, brokerB)
+		third := w.seal(topic, 0, 3, brokerA, brokerB)
 		w.startAll()
 		w.await("all in the bucket", w.tiered)
 		w.brokers[brokerA].service.Retention.MakeRoom(t.Context(), 1)
 		now := w.record(topic.UID)
-		if got := now.Segment(first.ID).Replicas; len(got) != 1 || got[0] != brokerB || len(now.Segment(second.ID).Replicas) != 2 {
+		if got := now.Segment(first.ID).Replicas; len(got) != 1 || got[0] != brokerB ||
+			len(now.Segment(second.ID).Replicas) != 2 {
 			t.Errorf("after room for a byte the copies are on %v", got)
 		}
 		w.brokers[brokerA].service.Retention.MakeRoom(t.Context(), 1<<40)
@@ -431,31 +459,38 @@ func TestSweepReportsAndKeepsUnknownObjects(t *testing.T) {
 		seg := w.seal(topic, 0, 2, brokerA)
 		w.startAll()
 		w.await("all in the bucket", w.tiered)
-		unknown := tiering.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{99}}}, Attempt: 1}.Key(cluster)
+		unknown := tiering.Name{
+			Segment: storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{99}}}, Attempt: 1,
+		}.Key(cluster)
 		strange := tiering.SegmentPrefix(cluster) + "notes.txt"
 		stale := tiering.Name{Segment: seg.ID, Attempt: 1}.Key(cluster)
 		for _, key := range []string{unknown, strange} {
-			if _, err := w.store.Put(t.Context(), key, objectstore.ContentOf([]byte("x")), objectstore.PutOptions{}); err != nil {
+			if _, err := w.store.Put(t.Context(), key, objectstore.ContentOf([]byte("x")),
+				objectstore.PutOptions{}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		pass(2 * time.Hour)
 		got, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), false)
-		if err != nil || len(got) != 1 || got[0].Unknown.Count != 1 || got[0].Strange.Count != 1 || got[0].Live.Count != 1 || got[0].Removed.Count != 0 {
+		if err != nil || len(got) != 1 || got[0].Unknown.Count != 1 || got[0].Strange.Count != 1 ||
+			got[0].Live.Count != 1 || got[0].Removed.Count != 0 {
 			t.Errorf("%+v, %v", got, err)
 		}
 		if w.object(unknown) == nil || w.object(strange) == nil || w.object(stale) == nil {
 			t.Error("something is gone")
 		}
 		w.must(&metadata.DeleteTopic{Name: "orders", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		if got, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), false); err != nil || got[0].Waiting.Count != 1 || w.object(stale) == nil {
+		if got, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), false); err != nil ||
+			got[0].Waiting.Count != 1 || w.object(stale) == nil {
 			t.Errorf("within the grace: %+v, %v", got, err)
 		}
 		pass(time.Hour)
-		if got, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), true); err != nil || got[0].Removed.Count != 2 || w.object(stale) == nil {
+		if got, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), true); err != nil ||
+			got[0].Removed.Count != 2 || w.object(stale) == nil {
 			t.Errorf("a dry run: %+v, %v", got, err)
 		}
-		if _, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), false); err != nil || w.object(stale) != nil {
+		if _, err := w.brokers[brokerA].service.Sweep.SweepBuckets(t.Context(), false); err != nil ||
+			w.object(stale) != nil {
 			t.Errorf("the object of a deleted topic is still there: %v", err)
 		}
 	})
@@ -538,8 +573,10 @@ func TestPartlyLostSegmentIsServed(t *testing.T) {
 		w.await("all in the bucket", w.tiered)
 		left := segmenttest.Build(t, seg.ID, seg.Base, 3)
 		now := func() *metadata.Segment { return w.record(topic.UID).Segment(seg.ID) }
-		w.must(&metadata.ResolveSegment{TopicName: "orders", Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(now().ReplicaVersion), Nonce: w.nonce(),
-			LostFrom: left.End.Next(), DataBytes: uint64(left.Bytes), Digest: left.Digest, Time: 5})
+		w.must(&metadata.ResolveSegment{
+			TopicName: "orders", Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(now().ReplicaVersion),
+			Nonce: w.nonce(), LostFrom: left.End.Next(), DataBytes: uint64(left.Bytes), Digest: left.Digest, Time: 5,
+		})
 		read := func() {
 			t.Helper()
 			got, err := w.brokers[brokerC].service.Buckets.Read(t.Context(), now(), seg.Base, left.End, 1<<20, nil)
@@ -563,9 +600,13 @@ func TestPartlyLostSegmentIsServed(t *testing.T) {
 		w.await("new object", func() bool { return !now().Outdated() && now().Object.Attempt > 1 })
 		read()
 		less := segmenttest.Build(t, seg.ID, seg.Base, 2) // more is lost: the object still holds what was left before
-		w.must(&metadata.ResolveSegment{TopicName: "orders", Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(now().ReplicaVersion), Nonce: w.nonce(),
-			LostFrom: less.End.Next(), DataBytes: uint64(less.Bytes), Digest: less.Digest, Time: storage.Time(time.Now().UnixNano())})
-		if got, err := w.brokers[brokerC].service.Buckets.Read(t.Context(), now(), seg.Base, less.End, 1<<20, nil); err != nil || len(got) != 2 {
+		w.must(&metadata.ResolveSegment{
+			TopicName: "orders", Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(now().ReplicaVersion),
+			Nonce: w.nonce(), LostFrom: less.End.Next(), DataBytes: uint64(less.Bytes), Digest: less.Digest,
+			Time: storage.Time(time.Now().UnixNano()),
+		})
+		if got, err := w.brokers[brokerC].service.Buckets.Read(t.Context(), now(), seg.Base, less.End, 1<<20,
+			nil); err != nil || len(got) != 2 {
 			t.Fatalf("after a second loss: %d batches, %v", len(got), err)
 		}
 		w.do(func() { w.brokers[brokerA].disk[seg.ID], w.made[seg.ID] = less.File, less })
@@ -586,7 +627,8 @@ func TestEvictionRequiresVisibleObject(t *testing.T) {
 		seg := w.seal(topic, 0, 2, brokerA, brokerB, brokerC)
 		w.startAll()
 		pass(3 * w.scrubs)
-		if now := w.record(topic.UID).Segment(seg.ID); !slices.Equal(now.Replicas, []storage.BrokerID{brokerB}) || now.Object.Attempt != 1 {
+		if now := w.record(topic.UID).Segment(seg.ID); !slices.Equal(now.Replicas, []storage.BrokerID{brokerB}) ||
+			now.Object.Attempt != 1 {
 			t.Errorf("copies are on %v, evicted to %d, the object is %+v", now.Replicas, now.LocalWanted, now.Object)
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -662,8 +704,10 @@ func TestOldestAgeIgnoresEmptySegments(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
 		r := w.record(topic.UID).Owners()[0]
-		seg := w.must(&metadata.OpenSegment{TopicName: "orders", Topic: topic.UID, Range: r.ID, Nonce: w.nonce(), Replicas: []storage.BrokerID{brokerA}, Quorum: 1,
-			ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("header"), Time: 1}).Segment
+		seg := w.must(&metadata.OpenSegment{
+			TopicName: "orders", Topic: topic.UID, Range: r.ID, Nonce: w.nonce(), Replicas: []storage.BrokerID{brokerA},
+			Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("header"), Time: 1,
+		}).Segment
 		w.startAll()
 		a := w.brokers[brokerA]
 		if st := a.service.Status(); st.Oldest != 0 {

@@ -14,7 +14,9 @@ import (
 func TestDeletedTopicDoesNotBlockUploads(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		gone, other := w.topic("gone", 1), w.topic("other", 1)
-		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster)})
+		w.store.Inject(memstore.Fault{
+			Kind: memstore.Denied403, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster),
+		})
 		for range 3 {
 			w.seal(gone, 0, 1, brokerA)
 		}

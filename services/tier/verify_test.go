@@ -19,7 +19,8 @@ func (w *world) keyOf(seg *metadata.Segment) string {
 	return tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: seg.Object.Attempt}.Key(cluster)
 }
 
-// Without store checksums, the whole object is verified before eviction and re-uploaded if corrupt. With them, only the footer is read.
+// Without store checksums, the whole object is verified before eviction and re-uploaded if corrupt.
+// With them, only the footer is read.
 func TestCorruptObjectPreventsEviction(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	for _, sums := range []bool{false, true} {
@@ -35,7 +36,8 @@ func TestCorruptObjectPreventsEviction(t *testing.T) {
 				w.await("all in the bucket", w.tiered)
 				segs := w.record(topic.UID).Ranges()[0].Closed
 				if !sums {
-					for i, at := range []int64{20, int64(segs[1].DataBytes) - 20, int64(segs[2].Object.Bytes) - 20} { // header, batch, footer
+					for i, at := range []int64{20, int64(segs[1].DataBytes) - 20, int64(segs[2].Object.Bytes) - 20} {
+						// Header, batch, footer.
 						w.store.Damage(w.keyOf(segs[i]), at)
 					}
 				}
@@ -43,7 +45,8 @@ func TestCorruptObjectPreventsEviction(t *testing.T) {
 					w.policy.LocalAge, w.root.PolicyVersion = tiering.Max(time.Duration(0)), w.root.PolicyVersion+1
 				})
 				w.await("all evicted", func() bool { return w.evicted(topic) })
-				if n := w.brokers[brokerA].service.Status().Buckets[0].Cold.Gets; sums && n < 4 { // a copy whose record has changed meanwhile is looked at again
+				if n := w.brokers[brokerA].service.Status().Buckets[0].Cold.Gets; sums && n < 4 {
+					// A copy whose record has changed meanwhile is looked at again.
 					t.Errorf("the copies of 4 objects went after %d looks into those", n)
 				}
 				for _, seg := range w.record(topic.UID).Ranges()[0].Closed {
@@ -66,7 +69,9 @@ func TestDeepScrubRepairsCorruptObject(t *testing.T) {
 		w.startAll()
 		w.await("all in the bucket", w.tiered)
 		now := func(seg *metadata.Segment) *metadata.Segment { return w.record(topic.UID).Segment(seg.ID) }
-		w.must(&metadata.DropLocal{TopicName: "orders", Topic: topic.UID, Segment: gone.ID, ExpectVersion: uint64(now(gone).ReplicaVersion)})
+		w.must(&metadata.DropLocal{
+			TopicName: "orders", Topic: topic.UID, Segment: gone.ID, ExpectVersion: uint64(now(gone).ReplicaVersion),
+		})
 		w.await("one evicted", func() bool { return len(now(gone).Replicas) == 0 })
 		for _, seg := range []*metadata.Segment{kept, gone} {
 			w.store.Damage(w.keyOf(now(seg)), int64(seg.DataBytes)-20)
@@ -85,14 +90,17 @@ func TestDeepScrubRepairsCorruptObject(t *testing.T) {
 	})
 }
 
-// HEAD succeeds for an archived object but GET fails. The status explains this, and eviction resumes once it is readable.
+// HEAD succeeds for an archived object but GET fails. The status explains this, and eviction
+// resumes once it is readable.
 func TestArchivedObjectPreventsEviction(t *testing.T) {
 	inv.Covers(t, "INV-T16")
 	bubble(t, func(t *testing.T, w *world) {
 		w.scrubs = 10_000 * time.Hour
 		w.policy.LocalAge = tiering.Max(time.Duration(0))
 		w.policy.ProducerExpiry = 0
-		w.store.Inject(memstore.Fault{Kind: memstore.Archived, Op: memstore.Get, Prefix: tiering.SegmentPrefix(cluster)})
+		w.store.Inject(memstore.Fault{
+			Kind: memstore.Archived, Op: memstore.Get, Prefix: tiering.SegmentPrefix(cluster),
+		})
 		topic := w.topic("orders", 1)
 		w.seal(topic, 0, 2, brokerA, brokerB, brokerC)
 		w.startAll()
@@ -106,7 +114,8 @@ func TestArchivedObjectPreventsEviction(t *testing.T) {
 				t.Errorf("behind an archived object %d of 3 copies are left", len(seg.Replicas))
 			}
 		}
-		if why := w.brokers[brokerA].service.Status().Buckets[0].ReadFault; !strings.Contains(why, objectstore.CodeArchived) {
+		if why := w.brokers[brokerA].service.Status().Buckets[0].ReadFault; !strings.Contains(why,
+			objectstore.CodeArchived) {
 			t.Errorf("the status says %q", why)
 		}
 		if w.store.Heal() == 0 {
@@ -120,7 +129,9 @@ func TestArchivedObjectPreventsEviction(t *testing.T) {
 func TestRejectedTopicDoesNotBlockOthers(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		refused, other := w.topic("refused", 1), w.topic("other", 1)
-		w.store.Inject(memstore.Fault{Kind: memstore.Invalid400, Op: memstore.Put, Prefix: tiering.TopicPrefix(cluster, refused.UID)})
+		w.store.Inject(memstore.Fault{
+			Kind: memstore.Invalid400, Op: memstore.Put, Prefix: tiering.TopicPrefix(cluster, refused.UID),
+		})
 		for range 3 {
 			w.seal(refused, 0, 2, brokerA)
 		}

@@ -44,7 +44,8 @@ const (
 
 var cluster = storage.ClusterID{7}
 
-// world is the metadata of a cluster, one real vnode machine, with brokers that hold segments in memory and a bucket that misbehaves.
+// world is the metadata of a cluster, one real vnode machine, with brokers that hold segments in
+// memory and a bucket that misbehaves.
 type world struct {
 	t       testing.TB
 	cluster storage.ClusterID
@@ -97,13 +98,17 @@ type broker struct {
 
 func newWorld(t testing.TB) *world {
 	w := &world{
-		t: t, cluster: cluster, store: memstore.New(memstore.Config{}), machine: metadata.New(storage.CurrentLevel), leader: brokerA, brokers: map[storage.BrokerID]*broker{},
-		made:   map[storage.SegmentID]segmenttest.Sealed{},
-		root:   root.State{Cluster: cluster, Level: 1, PolicyVersion: 1, Policies: []root.NamedPolicy{{Name: root.DefaultPolicy}}},
+		t: t, cluster: cluster, store: memstore.New(memstore.Config{}), machine: metadata.New(storage.CurrentLevel),
+		leader: brokerA, brokers: map[storage.BrokerID]*broker{}, made: map[storage.SegmentID]segmenttest.Sealed{},
+		root: root.State{
+			Cluster: cluster, Level: 1, PolicyVersion: 1, Policies: []root.NamedPolicy{{Name: root.DefaultPolicy}},
+		},
 		policy: tiering.Policy{Resolved: true, Tiering: true},
 		hang:   func(_, _ string) {}, grace: time.Hour,
 	}
-	w.must(&metadata.InitVnode{Cluster: cluster, Vnode: 0, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}}})
+	w.must(&metadata.InitVnode{
+		Cluster: cluster, Vnode: 0, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
+	})
 	for _, id := range []storage.BrokerID{brokerA, brokerB, brokerC} {
 		w.root.Brokers = append(w.root.Brokers, root.Broker{ID: id, State: root.BrokerActive, Boot: 1})
 		w.brokers[id] = &broker{world: w, id: id, disk: map[storage.SegmentID][]byte{}}
@@ -119,7 +124,9 @@ type opened struct {
 
 func (o opened) Moved() bool { o.hang("moved"); return o.moved() }
 
-func (o opened) Put(ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions) (objectstore.Info, error) {
+func (o opened) Put(
+	ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions,
+) (objectstore.Info, error) {
 	o.hang("put")
 	return o.Bucket.Put(ctx, key, c, opts)
 }
@@ -131,7 +138,10 @@ func (o opened) List(ctx context.Context, prefix, after string, limit int) (obje
 
 // start runs a broker's service until kill, at the latest the test's end.
 func (b *broker) start() {
-	service := New(Config{Self: b.id, Cluster: b.cluster, Bucket: "mem:/", Grace: b.grace, SweepEvery: 10 * time.Minute, ScrubEvery: b.scrubs}, Deps{
+	service := New(Config{
+		Self: b.id, Cluster: b.cluster, Bucket: "mem:/", Grace: b.grace, SweepEvery: 10 * time.Minute,
+		ScrubEvery: b.scrubs,
+	}, Deps{
 		ControlPlane: b, Disk: b, Policy: b.policyOf, Clock: func() string { return b.now().clock },
 		SeeObject: b.ask, Gone: b.gone,
 		Close: func(id storage.SegmentID) { b.do(func() { b.asked = append(b.asked, id) }) },
@@ -154,7 +164,9 @@ func (b *broker) start() {
 			if mounted != nil {
 				store = mounted
 			}
-			return opened{retry.Wrap(store, retry.Config{IdleTimeout: 5 * time.Second}), func() bool { return b.mounted.Load() != mounted }, func(op string) { b.hang(url, op) }}, nil
+			return opened{retry.Wrap(store, retry.Config{IdleTimeout: 5 * time.Second}), func() bool {
+				return b.mounted.Load() != mounted
+			}, func(op string) { b.hang(url, op) }}, nil
 		},
 		Examine: b.examine, Logger: cmp.Or(b.log, slog.New(slog.DiscardHandler)),
 	})
@@ -262,8 +274,9 @@ func (w *world) seal(t *metadata.Topic, k, n int, set ...storage.BrokerID) *meta
 	r := w.record(t.UID).Owners()[k]
 	at := storage.Time(time.Now().Add(w.ahead).UnixNano())
 	seg := w.must(&metadata.OpenSegment{
-		TopicName: t.Name, Topic: t.UID, Range: r.ID, Seq: r.NextSegment, Base: r.SealedEnd.Next(), Nonce: w.nonce(), Replicas: set, Quorum: len(set)/2 + 1,
-		ReplicationFactor: len(set), PrimaryBoot: 1, Header: []byte("header"), Time: at,
+		TopicName: t.Name, Topic: t.UID, Range: r.ID, Seq: r.NextSegment, Base: r.SealedEnd.Next(), Nonce: w.nonce(),
+		Replicas: set, Quorum: len(set)/2 + 1, ReplicationFactor: len(set), PrimaryBoot: 1, Header: []byte("header"),
+		Time: at,
 	}).Segment
 	made := segmenttest.Build(w.t, seg.ID, seg.Base, n)
 	w.do(func() {
@@ -273,8 +286,8 @@ func (w *world) seal(t *metadata.Topic, k, n int, set ...storage.BrokerID) *meta
 		}
 	})
 	return w.must(&metadata.SealSegment{
-		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: w.nonce(), End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Votes: set,
-		Time: at, Reason: metadata.SealSize,
+		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: w.nonce(), End: made.End,
+		DataBytes: uint64(made.Bytes), Digest: made.Digest, Votes: set, Time: at, Reason: metadata.SealSize,
 	}).Segment
 }
 
@@ -348,7 +361,9 @@ func (w *world) CachedState() *root.State {
 	return &st
 }
 
-func (w *world) ReadGroups(_ context.Context, topic, _, _ string, _ int) (out []controlplane.NamedGroup, more bool, err error) {
+func (w *world) ReadGroups(
+	_ context.Context, topic, _, _ string, _ int,
+) (out []controlplane.NamedGroup, more bool, err error) {
 	v := w.view()
 	t, outcome := v.Topic(topic)
 	if outcome != metadata.OutcomeOK {
@@ -419,7 +434,10 @@ func (w *world) NewNonce() (metadata.Nonce, error) {
 	return w.nonce(), nil
 }
 
-func (w *world) ImportTopic(_ context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange, refused func(string, error)) (*metadata.Topic, error) {
+func (w *world) ImportTopic(
+	_ context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange,
+	refused func(string, error),
+) (*metadata.Topic, error) {
 	var bare []*metadata.Range
 	for _, r := range ranges {
 		b := *r
@@ -430,7 +448,9 @@ func (w *world) ImportTopic(_ context.Context, t *metadata.Topic, ranges []*meta
 	for _, r := range ranges {
 		for have := 0; err == nil && have < len(r.Closed); have += 1000 {
 			part := r.Closed[have:min(have+1000, len(r.Closed))]
-			_, err = w.command(&metadata.ImportSegments{TopicName: t.Name, Topic: t.UID, Range: r.ID, Have: have, Segments: part})
+			_, err = w.command(&metadata.ImportSegments{
+				TopicName: t.Name, Topic: t.UID, Range: r.ID, Have: have, Segments: part,
+			})
 		}
 	}
 	if err == nil && len(groups) > 0 {
@@ -499,7 +519,9 @@ func (b *broker) Check(seg *metadata.Segment) error {
 }
 
 // ask is how a broker asks another one for an object.
-func (w *world) ask(ctx context.Context, id storage.BrokerID, seg storage.SegmentID, attempt uint32, replace bool) (bool, error) {
+func (w *world) ask(
+	ctx context.Context, id storage.BrokerID, seg storage.SegmentID, attempt uint32, replace bool,
+) (bool, error) {
 	var other *Service
 	if w.do(func() { other = w.brokers[id].service }); other == nil {
 		return false, storage.ErrUnavailable
@@ -513,7 +535,8 @@ func (w *world) gone(id storage.BrokerID) bool {
 	return w.brokers[id].service == nil
 }
 
-// audit compares the bucket with the record: every recorded object is there, whole, and once all have had their grace nothing else of segments is.
+// audit compares the bucket with the record: every recorded object is there, whole, and once all
+// have had their grace nothing else of segments is.
 func (w *world) audit(alone bool) {
 	w.t.Helper()
 	w.store.Reveal()
@@ -527,7 +550,8 @@ func (w *world) audit(alone bool) {
 				key := tiering.Name{Segment: seg.ID, Base: seg.Base, Attempt: seg.Object.Attempt}.Key(cluster)
 				recorded[key] = true
 				if got := w.object(key); !bytes.Equal(got, w.made[seg.ID].File) {
-					w.t.Errorf("object %s has %d bytes that are not those of its segment (%d)", key, len(got), len(w.made[seg.ID].File))
+					w.t.Errorf("object %s has %d bytes that are not those of its segment (%d)",
+						key, len(got), len(w.made[seg.ID].File))
 				}
 			}
 		}
@@ -575,7 +599,9 @@ func (w *world) await(what string, cond func() bool) {
 
 // evicted reports whether no closed segment of a topic's first range has a local copy.
 func (w *world) evicted(t *metadata.Topic) bool {
-	return !slices.ContainsFunc(w.record(t.UID).Ranges()[0].Closed, func(s *metadata.Segment) bool { return len(s.Replicas) > 0 })
+	return !slices.ContainsFunc(w.record(t.UID).Ranges()[0].Closed, func(s *metadata.Segment) bool {
+		return len(s.Replicas) > 0
+	})
 }
 
 // tiered reports whether every sealed segment that lives has an object.

@@ -14,7 +14,8 @@ import (
 // maxKeys bounds the keys of a file.
 const maxKeys = 16
 
-// KeyFile is a file of gossip keys, one per line, each the base64 of 16, 24 or 32 bytes. The first encrypts and all decrypt. Empty lines and lines starting with # are ignored.
+// KeyFile is a file of gossip keys, one per line, each the base64 of 16, 24 or 32 bytes. The first
+// encrypts and all decrypt. Empty lines and lines starting with # are ignored.
 type KeyFile struct {
 	path string
 	deps Deps
@@ -49,7 +50,12 @@ func readKeys(path string) ([][]byte, error) {
 			continue
 		}
 		bad := func(fault string) ([][]byte, error) {
-			return nil, &FileError{What: what, Path: path, Fault: fmt.Sprintf("line %d %s", i+1, fault), Advice: "make keys with: openssl rand -base64 32"}
+			return nil, &FileError{
+				What:   what,
+				Path:   path,
+				Fault:  fmt.Sprintf("line %d %s", i+1, fault),
+				Advice: "make keys with: openssl rand -base64 32",
+			}
 		}
 		key, err := base64.StdEncoding.DecodeString(line)
 		switch n := len(key); {
@@ -68,7 +74,9 @@ func readKeys(path string) ([][]byte, error) {
 		keys = append(keys, key)
 	}
 	if len(keys) == 0 {
-		return nil, &FileError{What: what, Path: path, Fault: "it holds no key", Advice: "make one with: openssl rand -base64 32"}
+		return nil, &FileError{
+			What: what, Path: path, Fault: "it holds no key", Advice: "make one with: openssl rand -base64 32",
+		}
 	}
 	return keys, nil
 }
@@ -76,7 +84,8 @@ func readKeys(path string) ([][]byte, error) {
 // Keys returns the keys as last read. The caller must not change them.
 func (k *KeyFile) Keys() [][]byte { return *k.keys.Load() }
 
-// Reload passes the keys to use if they have changed, and adopts them if use succeeds. An error is returned and logged once per change of the file.
+// Reload passes the keys to use if they have changed, and adopts them if use succeeds. An error is
+// returned and logged once per change of the file.
 func (k *KeyFile) Reload(use func([][]byte) error) (bool, error) {
 	k.mu.Lock()
 	defer k.mu.Unlock()
@@ -107,7 +116,8 @@ func (k *KeyFile) Run(ctx context.Context, use func([][]byte) error) error {
 	return reloadLoop(ctx, func() { _, _ = k.Reload(use) }) // Reload has logged it
 }
 
-// Check validates the files as startup would, and reports each problem as a *FileError. host and names are as in Source.RequireHost and Source.RequireBrokerNames.
+// Check validates the files as startup would, and reports each problem as a *FileError. host and
+// names are as in Source.RequireHost and Source.RequireBrokerNames.
 func Check(files Files, host string, names []string, gossipKeys string) error {
 	var faults []error
 	if files != (Files{}) {

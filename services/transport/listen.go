@@ -18,7 +18,9 @@ const handshakeByte = 0x16
 // mismatchLogInterval rate-limits a listener's TLS mismatch warnings.
 const mismatchLogInterval = time.Minute
 
-// LogTLSMismatches wraps a raw listener to log, at most once a minute, plaintext peers on a TLS port and TLS peers on a plaintext port. It does not alter the traffic. name identifies the port in the log.
+// LogTLSMismatches wraps a raw listener to log, at most once a minute, plaintext peers on a TLS
+// port and TLS peers on a plaintext port. It does not alter the traffic. name identifies the port
+// in the log.
 func LogTLSMismatches(l net.Listener, name string, tls bool, deps Deps) net.Listener {
 	return &mismatchListener{Listener: l, name: name, tls: tls, deps: deps.withDefaults()}
 }
@@ -54,7 +56,8 @@ type mismatchConn struct {
 // lingerTimeout limits the wait for a rejected peer to read its response.
 const lingerTimeout = time.Second
 
-// CloseWrite half-closes the connection, so that a peer that is still sending can read the response.
+// CloseWrite half-closes the connection, so that a peer that is still sending can read the
+// response.
 func (c *mismatchConn) CloseWrite() error {
 	if w, ok := c.Conn.(interface{ CloseWrite() error }); ok {
 		return w.CloseWrite()
@@ -62,9 +65,11 @@ func (c *mismatchConn) CloseWrite() error {
 	return nil
 }
 
-// Close implements net.Conn. It drains a rejected peer first, because a connection reset would discard the error response.
+// Close implements net.Conn. It drains a rejected peer first, because a connection reset would
+// discard the error response.
 func (c *mismatchConn) Close() error {
-	if c.refused.CompareAndSwap(true, false) && c.CloseWrite() == nil && c.SetReadDeadline(time.Now().Add(lingerTimeout)) == nil {
+	if c.refused.CompareAndSwap(true, false) && c.CloseWrite() == nil &&
+		c.SetReadDeadline(time.Now().Add(lingerTimeout)) == nil {
 		_, _ = io.CopyN(io.Discard, c.Conn, 1<<20) // until the peer closes, or long enough
 	}
 	return c.Conn.Close()
@@ -89,16 +94,21 @@ func (l *mismatchListener) logMismatch(peer string) {
 		return
 	}
 	more := l.suppressed
-	l.lastLogged, l.suppressed, l.hasLogged = now, 0, true
+	l.lastLogged = now
+	l.suppressed = 0
+	l.hasLogged = true
 	l.mu.Unlock()
 	text := "a peer without TLS called a TLS port and is refused: give it the TLS files, or the right address"
 	if !l.tls {
-		text = "a peer with TLS called a port without TLS and is refused: give this broker the TLS files, or the peer the right address"
+		text = "a peer with TLS called a port without TLS and is refused: give this broker the TLS files, " +
+			"or the peer the right address"
 	}
-	l.deps.Logger.Warn(text, slog.String("port", l.name), slog.String("address", l.Addr().String()), slog.String("peer", peer), slog.Int("more_before", more))
+	l.deps.Logger.Warn(text, slog.String("port", l.name), slog.String("address", l.Addr().String()),
+		slog.String("peer", peer), slog.Int("more_before", more))
 }
 
-// RequireSecure returns storage.ErrInvalid for a non-loopback address without transport security, unless insecure is set.
+// RequireSecure returns storage.ErrInvalid for a non-loopback address without transport security,
+// unless insecure is set.
 func RequireSecure(addr string, secure, insecure bool) error {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -107,11 +117,13 @@ func RequireSecure(addr string, secure, insecure bool) error {
 	if secure || insecure || IsLoopback(host) {
 		return nil
 	}
-	return fmt.Errorf("%s can be reached from other machines and has no transport security: configure certificate, key and CA files"+
+	return fmt.Errorf("%s can be reached from other machines and has no transport security: configure certificate, "+
+		"key and CA files"+
 		" (for gossip, a key file), listen on 127.0.0.1, or set insecure: true: %w", addr, storage.ErrInvalid)
 }
 
-// IsLoopback reports whether host is a loopback IP or "localhost". Other names could resolve to anything.
+// IsLoopback reports whether host is a loopback IP or "localhost". Other names could resolve to
+// anything.
 func IsLoopback(host string) bool {
 	ip := net.ParseIP(host)
 	return host == "localhost" || ip != nil && ip.IsLoopback()

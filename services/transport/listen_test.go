@@ -59,8 +59,10 @@ func TestKeyFile(t *testing.T) {
 	reload(false, "")
 	secret := base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{7}, 20))
 	for fault, text := range map[string]string{
-		"line 1 is a key of 20 bytes, want 16, 24 or 32": secret + "\n", "line 2 is not base64": "\n?secret?", "holds no key": "# nothing\n",
-		"line 4 repeats a key": string(keyLines(1, 1)), "line 19 is one key more than 16": string(keyLines(1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17)),
+		"line 1 is a key of 20 bytes, want 16, 24 or 32": secret + "\n", "line 2 is not base64": "\n?secret?",
+		"holds no key":                    "# nothing\n",
+		"line 4 repeats a key":            string(keyLines(1, 1)),
+		"line 19 is one key more than 16": string(keyLines(1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17)),
 	} {
 		put(t, path, []byte(text))
 		reload(false, fault)
@@ -83,7 +85,8 @@ func TestKeyFile(t *testing.T) {
 	if k.Keys()[0][0] != 2 {
 		t.Fatal("keys that were refused are said to be in use")
 	}
-	if _, err := OpenKeys(path+"-none", Deps{}); err == nil || !strings.Contains(err.Error(), "gossip keys file "+path+"-none: it does not exist") {
+	if _, err := OpenKeys(path+"-none", Deps{}); err == nil ||
+		!strings.Contains(err.Error(), "gossip keys file "+path+"-none: it does not exist") {
 		t.Fatalf("no file: %v", err)
 	}
 }
@@ -130,7 +133,8 @@ func TestTLSMismatchIsLogged(t *testing.T) {
 		send(c.bad)
 		send(c.bad)
 		send(c.bad)
-		if log.count(c.line) != 1 || log.count("\n") != 1 || log.count("port=rpc") != 1 || log.count("peer=127.0.0.1") != 1 {
+		if log.count(c.line) != 1 || log.count("\n") != 1 || log.count("port=rpc") != 1 ||
+			log.count("peer=127.0.0.1") != 1 {
 			t.Fatalf("three strangers: %s", log.text())
 		}
 		now = now.Add(mismatchLogInterval)
@@ -187,17 +191,28 @@ func TestRequireSecure(t *testing.T) {
 		secure, insecure bool
 		ok               bool
 	}{
-		{"127.0.0.1:4042", false, false, true}, {"[::1]:4042", false, false, true}, {"localhost:4042", false, false, true}, {"127.9.9.9:1", false, false, true},
-		{"0.0.0.0:4042", false, false, false}, {":4042", false, false, false}, {"[::]:4042", false, false, false}, {"10.0.0.1:4042", false, false, false},
-		{"broker-1:4042", false, false, false}, {"localhost.example.com:1", false, false, false},
-		{"0.0.0.0:4042", true, false, true}, {"0.0.0.0:4042", false, true, true}, {"nonsense", true, true, false},
+		{"127.0.0.1:4042", false, false, true},
+		{"[::1]:4042", false, false, true},
+		{"localhost:4042", false, false, true},
+		{"127.9.9.9:1", false, false, true},
+		{"0.0.0.0:4042", false, false, false},
+		{":4042", false, false, false},
+		{"[::]:4042", false, false, false},
+		{"10.0.0.1:4042", false, false, false},
+		{"broker-1:4042", false, false, false},
+		{"localhost.example.com:1", false, false, false},
+		{"0.0.0.0:4042", true, false, true},
+		{"0.0.0.0:4042", false, true, true},
+		{"nonsense", true, true, false},
 	} {
 		err := RequireSecure(c.addr, c.secure, c.insecure)
-		if (err == nil) != c.ok || err != nil && (!errors.Is(err, storage.ErrInvalid) || strings.Contains(err.Error(), "\n")) {
+		if (err == nil) != c.ok ||
+			err != nil && (!errors.Is(err, storage.ErrInvalid) || strings.Contains(err.Error(), "\n")) {
 			t.Errorf("%+v: %v", c, err)
 		}
 	}
-	if err := RequireSecure("0.0.0.0:4042", false, false); !strings.Contains(err.Error(), "0.0.0.0:4042 can be reached from other machines") || !strings.Contains(err.Error(), "insecure: true") {
+	if err := RequireSecure("0.0.0.0:4042", false, false); !strings.Contains(err.Error(),
+		"0.0.0.0:4042 can be reached from other machines") || !strings.Contains(err.Error(), "insecure: true") {
 		t.Errorf("it does not say what to do: %v", err)
 	}
 }

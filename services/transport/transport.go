@@ -1,8 +1,11 @@
-// Package transport provides transport security: TLS for clients, mutual TLS (mTLS) between brokers, and gossip encryption keys.
+// Package transport provides transport security: TLS for clients, mutual TLS (mTLS) between
+// brokers, and gossip encryption keys.
 //
-// Run polls the files every few seconds. New connections use the changed files, and existing ones continue. An invalid file is logged once, and the last valid one stays in use.
+// Run polls the files every few seconds. New connections use the changed files, and existing ones
+// continue. An invalid file is logged once, and the last valid one stays in use.
 //
-// Source and KeyFile are safe for concurrent use and start no goroutines. Key material never appears in logs or errors.
+// Source and KeyFile are safe for concurrent use and start no goroutines. Key material never
+// appears in logs or errors.
 package transport
 
 import (
@@ -38,7 +41,8 @@ const (
 	handshakeTimeout = 5 * time.Second
 )
 
-// Files holds the paths of PEM files: a certificate chain, its private key, and the CAs for verifying peers.
+// Files holds the paths of PEM files: a certificate chain, its private key, and the CAs for
+// verifying peers.
 type Files struct {
 	Cert, Key string
 	// CA is optional for serving clients, and required for mTLS between brokers.
@@ -133,7 +137,12 @@ func (s *Source) load() (*material, error) {
 		return nil, err
 	}
 	if !hasBlock(certPEM, "CERTIFICATE") {
-		return nil, &FileError{What: "certificate", Path: s.files.Cert, Fault: "it holds no PEM certificate", Advice: "name a file with -----BEGIN CERTIFICATE-----"}
+		return nil, &FileError{
+			What:   "certificate",
+			Path:   s.files.Cert,
+			Fault:  "it holds no PEM certificate",
+			Advice: "name a file with -----BEGIN CERTIFICATE-----",
+		}
 	}
 	pair, err := tls.X509KeyPair(certPEM, keyPEM)
 	if err != nil { // the library's error contains no key material
@@ -144,15 +153,24 @@ func (s *Source) load() (*material, error) {
 	}
 	if pair.Leaf == nil {
 		if pair.Leaf, err = x509.ParseCertificate(pair.Certificate[0]); err != nil {
-			return nil, &FileError{What: "certificate", Path: s.files.Cert, Fault: "it does not parse", Advice: "reissue it", Cause: err}
+			return nil, &FileError{
+				What: "certificate", Path: s.files.Cert, Fault: "it does not parse", Advice: "reissue it", Cause: err,
+			}
 		}
 	}
 	m := &material{cert: pair}
 	if now := s.deps.Now(); now.After(pair.Leaf.NotAfter) {
-		return nil, &FileError{What: "certificate", Path: s.files.Cert, Fault: "it expired on " + pair.Leaf.NotAfter.UTC().Format(time.RFC3339), Advice: "renew it"}
+		return nil, &FileError{
+			What:   "certificate",
+			Path:   s.files.Cert,
+			Fault:  "it expired on " + pair.Leaf.NotAfter.UTC().Format(time.RFC3339),
+			Advice: "renew it",
+		}
 	} else if now.Before(pair.Leaf.NotBefore) {
 		return nil, &FileError{
-			What: "certificate", Path: s.files.Cert, Fault: "it is not valid before " + pair.Leaf.NotBefore.UTC().Format(time.RFC3339),
+			What:   "certificate",
+			Path:   s.files.Cert,
+			Fault:  "it is not valid before " + pair.Leaf.NotBefore.UTC().Format(time.RFC3339),
 			Advice: "check this machine's clock, or the certificate",
 		}
 	}
@@ -162,7 +180,8 @@ func (s *Source) load() (*material, error) {
 	return m, s.loadAndVerifyCAs(m)
 }
 
-// RequireHost requires the current and all reloaded certificates to be valid for host, a name or IP address. Errors: *FileError.
+// RequireHost requires the current and all reloaded certificates to be valid for host, a name or IP
+// address. Errors: *FileError.
 func (s *Source) RequireHost(host string) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -179,8 +198,13 @@ func (s *Source) checkHostname(m *material) error {
 	if err == nil {
 		return nil
 	}
-	return &FileError{What: "certificate", Path: s.files.Cert, Fault: fmt.Sprintf("it is not valid for %s, this broker's advertised host (%v)", s.host, err),
-		Advice: "add the host to its subjectAltName, or correct advertise", Cause: err}
+	return &FileError{
+		What:   "certificate",
+		Path:   s.files.Cert,
+		Fault:  fmt.Sprintf("it is not valid for %s, this broker's advertised host (%v)", s.host, err),
+		Advice: "add the host to its subjectAltName, or correct advertise",
+		Cause:  err,
+	}
 }
 
 // LoadCAs reads the certificates of a PEM file. Errors: *FileError.
@@ -191,12 +215,18 @@ func LoadCAs(path string) (*x509.CertPool, error) {
 	}
 	roots := x509.NewCertPool()
 	if !roots.AppendCertsFromPEM(b) {
-		return nil, &FileError{What: "CA", Path: path, Fault: "it holds no PEM certificate", Advice: "use the certificate of the CA that signs the brokers' certificates"}
+		return nil, &FileError{
+			What:   "CA",
+			Path:   path,
+			Fault:  "it holds no PEM certificate",
+			Advice: "use the certificate of the CA that signs the brokers' certificates",
+		}
 	}
 	return roots, nil
 }
 
-// loadAndVerifyCAs loads the CA file and checks that peers with the same CAs will accept this certificate.
+// loadAndVerifyCAs loads the CA file and checks that peers with the same CAs will accept this
+// certificate.
 func (s *Source) loadAndVerifyCAs(m *material) error {
 	roots, err := LoadCAs(s.files.CA)
 	if err != nil {
@@ -218,20 +248,26 @@ func (s *Source) loadAndVerifyCAs(m *material) error {
 		})
 		if err != nil {
 			return &FileError{
-				What: "certificate", Path: s.files.Cert, Fault: fmt.Sprintf("as a %s certificate it is not accepted by the CAs in %s (%v)", use.name, s.files.CA, err),
-				Advice: "have it signed by one of them, for use as server and as client", Cause: err,
+				What: "certificate",
+				Path: s.files.Cert,
+				Fault: fmt.Sprintf("as a %s certificate it is not accepted by the CAs in %s (%v)",
+					use.name, s.files.CA, err),
+				Advice: "have it signed by one of them, for use as server and as client",
+				Cause:  err,
 			}
 		}
 	}
 	return nil
 }
 
-// Reload adopts the files if they changed and are valid, and reports whether it did. An error is returned and logged once per change.
+// Reload adopts the files if they changed and are valid, and reports whether it did. An error is
+// returned and logged once per change.
 func (s *Source) Reload() (bool, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.warnIfExpiring()
-	stamps := statFiles(s.files.Cert, s.files.Key, s.files.CA) // stat first, so that a concurrent change is seen next time
+	// Stat first, so that a concurrent change is seen next time.
+	stamps := statFiles(s.files.Cert, s.files.Key, s.files.CA)
 	if stamps.same(s.stamps) {
 		return false, nil
 	}
@@ -243,7 +279,8 @@ func (s *Source) Reload() (bool, error) {
 	}
 	s.current.Store(m)
 	warnIfWorldReadable(s.deps, "private key", s.files.Key)
-	s.deps.Logger.Info("TLS files reloaded", "certificate", s.files.Cert, "until", m.cert.Leaf.NotAfter.UTC().Format(time.RFC3339))
+	s.deps.Logger.Info("TLS files reloaded",
+		"certificate", s.files.Cert, "until", m.cert.Leaf.NotAfter.UTC().Format(time.RFC3339))
 	return true, nil
 }
 
@@ -255,7 +292,8 @@ func (s *Source) warnIfExpiring() {
 	now, end := s.deps.Now(), s.NotAfter()
 	if end.Sub(now) < expiryWarning && now.Sub(s.lastExpiryWarning) >= 24*time.Hour {
 		s.lastExpiryWarning = now
-		s.deps.Logger.Warn("the TLS certificate in use expires soon or has expired: renew it", "certificate", s.files.Cert, "until", end.UTC().Format(time.RFC3339))
+		s.deps.Logger.Warn("the TLS certificate in use expires soon or has expired: renew it",
+			"certificate", s.files.Cert, "until", end.UTC().Format(time.RFC3339))
 	}
 }
 
@@ -277,46 +315,68 @@ func reloadLoop(ctx context.Context, do func()) error {
 	}
 }
 
-// Server returns a server configuration that uses the current certificate and no client authentication. It offers HTTP/2 and HTTP/1.1, so the http.Server must enable both.
+// Server returns a server configuration that uses the current certificate and no client
+// authentication. It offers HTTP/2 and HTTP/1.1, so the http.Server must enable both.
 func (s *Source) Server() *tls.Config {
-	return &tls.Config{MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
-		return &tls.Config{MinVersion: tls.VersionTLS12, Certificates: []tls.Certificate{s.current.Load().cert}, NextProtos: []string{"h2", "http/1.1"}}, nil
-	}}
+	return &tls.Config{
+		MinVersion: tls.VersionTLS12, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+			return &tls.Config{
+				MinVersion:   tls.VersionTLS12,
+				Certificates: []tls.Certificate{s.current.Load().cert},
+				NextProtos:   []string{"h2", "http/1.1"},
+			}, nil
+		},
+	}
 }
 
-// MutualServer returns an mTLS server configuration for calls between brokers, using the current certificate and CAs. It offers only HTTP/1.1. It panics without a CA file; see Mutual.
+// MutualServer returns an mTLS server configuration for calls between brokers, using the current
+// certificate and CAs. It offers only HTTP/1.1. It panics without a CA file; see Mutual.
 func (s *Source) MutualServer() *tls.Config {
 	s.mustBeMutual()
-	return &tls.Config{MinVersion: tls.VersionTLS13, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
-		m := s.current.Load()
-		auth := tls.RequireAndVerifyClientCert
-		return &tls.Config{
-			MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{m.cert}, ClientCAs: m.roots, ClientAuth: auth,
-			NextProtos:       []string{"http/1.1"}, // the faster one for the large calls between brokers
-			VerifyConnection: func(c tls.ConnectionState) error { return s.verifyBrokerCert(c.PeerCertificates) },
-		}, nil
-	}}
+	return &tls.Config{
+		MinVersion: tls.VersionTLS13, GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
+			m := s.current.Load()
+			auth := tls.RequireAndVerifyClientCert
+			return &tls.Config{
+				MinVersion:       tls.VersionTLS13,
+				Certificates:     []tls.Certificate{m.cert},
+				ClientCAs:        m.roots,
+				ClientAuth:       auth,
+				NextProtos:       []string{"http/1.1"}, // the faster one for the large calls between brokers
+				VerifyConnection: func(c tls.ConnectionState) error { return s.verifyBrokerCert(c.PeerCertificates) },
+			}, nil
+		},
+	}
 }
 
-// RequireBrokerNames accepts only peers whose certificate has one of these names or addresses, such as *.brokers.example.net. An empty list allows any. Call it before the first connection. It returns a *FileError if this broker's certificate has none.
+// RequireBrokerNames accepts only peers whose certificate has one of these names or addresses, such
+// as *.brokers.example.net. An empty list allows any. Call it before the first connection. It
+// returns a *FileError if this broker's certificate has none.
 func (s *Source) RequireBrokerNames(names []string) error {
 	s.names = names
 	if leaf := s.current.Load().cert.Leaf; len(names) > 0 && !hasName(leaf, names) {
-		return &FileError{What: "certificate", Path: s.files.Cert, Fault: "it has none of the broker_names " + strings.Join(names, ", "),
-			Advice: "correct the list, or add one of them to its subjectAltName"}
+		return &FileError{
+			What:   "certificate",
+			Path:   s.files.Cert,
+			Fault:  "it has none of the broker_names " + strings.Join(names, ", "),
+			Advice: "correct the list, or add one of them to its subjectAltName",
+		}
 	}
 	return nil
 }
 
-// verifyBrokerCert rejects a CA-signed certificate that is for client use only or has none of the broker names.
+// verifyBrokerCert rejects a CA-signed certificate that is for client use only or has none of the
+// broker names.
 func (s *Source) verifyBrokerCert(shown []*x509.Certificate) error {
 	if len(shown) == 0 {
 		return nil
 	}
 	leaf := shown[0]
 	anyUse := len(leaf.ExtKeyUsage)+len(leaf.UnknownExtKeyUsage) == 0
-	if !anyUse && !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageAny) && !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) {
-		return fmt.Errorf("the certificate of %.100q is for clients only; brokers also need serverAuth", leaf.Subject.CommonName)
+	if !anyUse && !slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageAny) &&
+		!slices.Contains(leaf.ExtKeyUsage, x509.ExtKeyUsageServerAuth) {
+		return fmt.Errorf("the certificate of %.100q is for clients only; brokers also need serverAuth",
+			leaf.Subject.CommonName)
 	}
 	if len(s.names) > 0 && !hasName(leaf, s.names) {
 		return fmt.Errorf("the certificate of %.100q has none of the broker_names", leaf.Subject.CommonName)
@@ -324,7 +384,8 @@ func (s *Source) verifyBrokerCert(shown []*x509.Certificate) error {
 	return nil
 }
 
-// hasName reports whether a certificate is for one of these names or addresses. A * stands for one label.
+// hasName reports whether a certificate is for one of these names or addresses. A * stands for one
+// label.
 func hasName(leaf *x509.Certificate, names []string) bool {
 	return slices.ContainsFunc(names, func(want string) bool {
 		if ip := net.ParseIP(want); ip != nil {
@@ -342,7 +403,8 @@ func hasName(leaf *x509.Certificate, names []string) bool {
 // warnIfWorldReadable warns of a file with a key that every user of this machine can read.
 func warnIfWorldReadable(deps Deps, what, path string) {
 	if info, err := os.Stat(path); err == nil && info.Mode().Perm()&0o004 != 0 {
-		deps.Logger.Warn("every user of this machine can read a file with a secret: chmod o-r", "what", what, "file", path)
+		deps.Logger.Warn("every user of this machine can read a file with a secret: chmod o-r",
+			"what", what, "file", path)
 	}
 }
 
@@ -355,16 +417,20 @@ func (s *Source) mustBeMutual() {
 	}
 }
 
-// Client returns an mTLS client configuration that verifies serverName, a host name or IP address. It does not see later CA changes, but Dial does. It panics without a CA file.
+// Client returns an mTLS client configuration that verifies serverName, a host name or IP address.
+// It does not see later CA changes, but Dial does. It panics without a CA file.
 func (s *Source) Client(serverName string) *tls.Config {
 	s.mustBeMutual()
 	return &tls.Config{
 		MinVersion: tls.VersionTLS12, RootCAs: s.current.Load().roots, ServerName: serverName,
-		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &s.current.Load().cert, nil },
+		GetClientCertificate: func(*tls.CertificateRequestInfo) (*tls.Certificate, error) {
+			return &s.current.Load().cert, nil
+		},
 	}
 }
 
-// Dial opens an mTLS connection to addr with the current files. It can be used as http.Transport.DialTLSContext.
+// Dial opens an mTLS connection to addr with the current files. It can be used as
+// http.Transport.DialTLSContext.
 func (s *Source) Dial(ctx context.Context, network, addr string) (net.Conn, error) {
 	host, _, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -392,16 +458,19 @@ func explainHandshakeError(addr string, err error) error {
 	var name x509.HostnameError
 	switch {
 	case errors.As(err, &plain):
-		return fmt.Errorf("%s responded without TLS: configure TLS on both sides or on neither: %w: %w", addr, storage.ErrUnavailable, err)
+		return fmt.Errorf("%s responded without TLS: configure TLS on both sides or on neither: %w: %w",
+			addr, storage.ErrUnavailable, err)
 	case errors.As(err, &unknown):
-		return fmt.Errorf("%s presented a certificate signed by an unknown CA: %w: %w", addr, storage.ErrUnavailable, err)
+		return fmt.Errorf("%s presented a certificate signed by an unknown CA: %w: %w",
+			addr, storage.ErrUnavailable, err)
 	case errors.As(err, &name):
 		return fmt.Errorf("%s presented a certificate for another name: %w: %w", addr, storage.ErrUnavailable, err)
 	}
 	return fmt.Errorf("TLS handshake with %s: %w: %w", addr, storage.ErrUnavailable, err)
 }
 
-// Transport returns an HTTP transport for calls between brokers, over Dial. The caller may set its other fields. It panics without a CA file.
+// Transport returns an HTTP transport for calls between brokers, over Dial. The caller may set its
+// other fields. It panics without a CA file.
 func (s *Source) Transport() *http.Transport {
 	s.mustBeMutual()
 	return &http.Transport{DialTLSContext: s.Dial, TLSClientConfig: &tls.Config{MinVersion: tls.VersionTLS12}}
@@ -462,7 +531,8 @@ func (s stamps) same(o stamps) bool {
 		if (s[i] == nil) != (o[i] == nil) {
 			return false
 		}
-		if s[i] != nil && (!os.SameFile(s[i], o[i]) || s[i].Size() != o[i].Size() || !s[i].ModTime().Equal(o[i].ModTime())) {
+		if s[i] != nil && (!os.SameFile(s[i], o[i]) || s[i].Size() != o[i].Size() ||
+			!s[i].ModTime().Equal(o[i].ModTime())) {
 			return false
 		}
 	}

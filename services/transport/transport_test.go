@@ -71,8 +71,8 @@ func newAuthority(t *testing.T) *authority {
 	a := &authority{t: t, key: newKey(t)}
 	serial++
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(serial), Subject: pkix.Name{CommonName: fmt.Sprint("authority ", serial)}, NotBefore: longAgo, NotAfter: farOff,
-		IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		SerialNumber: big.NewInt(serial), Subject: pkix.Name{CommonName: fmt.Sprint("authority ", serial)},
+		NotBefore: longAgo, NotAfter: farOff, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
 	}
 	raw, err := x509.CreateCertificate(rand.Reader, tmpl, tmpl, &a.key.PublicKey, a.key)
 	if err != nil {
@@ -108,8 +108,9 @@ func (a *authority) sign(w want) (cert, key []byte) {
 		w.hosts = []string{"localhost"}
 	}
 	tmpl := &x509.Certificate{
-		SerialNumber: big.NewInt(serial), Subject: pkix.Name{CommonName: w.name}, NotBefore: w.from, NotAfter: w.to, ExtKeyUsage: use,
-		KeyUsage: x509.KeyUsageDigitalSignature, DNSNames: w.hosts, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
+		SerialNumber: big.NewInt(serial), Subject: pkix.Name{CommonName: w.name}, NotBefore: w.from, NotAfter: w.to,
+		ExtKeyUsage: use, KeyUsage: x509.KeyUsageDigitalSignature, DNSNames: w.hosts,
+		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
 	}
 	if w.hosts[0] != "localhost" {
 		tmpl.IPAddresses = nil
@@ -140,7 +141,9 @@ func put(t *testing.T, path string, b []byte) {
 func issue(t *testing.T, a *authority, w want) Files {
 	t.Helper()
 	dir := t.TempDir()
-	f := Files{Cert: filepath.Join(dir, "cert.pem"), Key: filepath.Join(dir, "key.pem"), CA: filepath.Join(dir, "ca.pem")}
+	f := Files{
+		Cert: filepath.Join(dir, "cert.pem"), Key: filepath.Join(dir, "key.pem"), CA: filepath.Join(dir, "ca.pem"),
+	}
 	cert, key := a.sign(w)
 	put(t, f.Cert, cert)
 	put(t, f.Key, key)
@@ -223,14 +226,17 @@ func TestMutualTLSSucceeds(t *testing.T) {
 		t.Fatalf("%q, %v", who, err)
 	}
 	elsewhere := mustOpen(t, issue(t, ours, want{name: "c", hosts: []string{"elsewhere"}}), Deps{})
-	if _, err := call(t, b.Transport(), serve(t, elsewhere.MutualServer())); err == nil || !strings.Contains(err.Error(), "a certificate for another name") {
+	if _, err := call(t, b.Transport(), serve(t, elsewhere.MutualServer())); err == nil ||
+		!strings.Contains(err.Error(), "a certificate for another name") {
 		t.Fatalf("another name: %v", err)
 	}
 	_, err := stranger.Dial(t.Context(), "tcp", addr)
-	if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), addr+" presented a certificate signed by an unknown CA") {
+	if !errors.Is(err, storage.ErrUnavailable) ||
+		!strings.Contains(err.Error(), addr+" presented a certificate signed by an unknown CA") {
 		t.Fatalf("a server of other authorities: %v", err)
 	}
-	if _, err := b.Dial(t.Context(), "tcp", serve(t, nil)); err == nil || !strings.Contains(err.Error(), "responded without TLS") {
+	if _, err := b.Dial(t.Context(), "tcp", serve(t, nil)); err == nil ||
+		!strings.Contains(err.Error(), "responded without TLS") {
 		t.Fatalf("a server without TLS: %v", err)
 	}
 }
@@ -255,7 +261,9 @@ func TestOnlyBrokersAreServed(t *testing.T) {
 	for name, cfg := range map[string]*tls.Config{
 		"of a client": {RootCAs: roots, Certificates: []tls.Certificate{client}},
 		"none":        {RootCAs: roots}, "a stranger's": {RootCAs: roots, Certificates: []tls.Certificate{pair}},
-		"old TLS": {RootCAs: roots, Certificates: []tls.Certificate{a.current.Load().cert}, MaxVersion: tls.VersionTLS12},
+		"old TLS": {
+			RootCAs: roots, Certificates: []tls.Certificate{a.current.Load().cert}, MaxVersion: tls.VersionTLS12,
+		},
 	} {
 		if who, err := call(t, &http.Transport{TLSClientConfig: cfg}, addr); err == nil {
 			t.Errorf("with the certificate %s it is served as %q", name, who)
@@ -265,14 +273,16 @@ func TestOnlyBrokersAreServed(t *testing.T) {
 	f := issue(t, ours, want{name: "api"})
 	f.CA = ""
 	api := mustOpen(t, f, Deps{})
-	if who, err := call(t, &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}}, serve(t, api.Server())); err != nil || who != "nobody" {
+	if who, err := call(t, &http.Transport{TLSClientConfig: &tls.Config{RootCAs: roots}},
+		serve(t, api.Server())); err != nil || who != "nobody" {
 		t.Fatalf("%q, %v", who, err)
 	}
 	if api.Mutual() || !a.Mutual() {
 		t.Fatal("mutual is told wrongly")
 	}
 	for name, use := range map[string]func(){
-		"server": func() { api.MutualServer() }, "client": func() { api.Client("x") }, "transport": func() { api.Transport() },
+		"server": func() { api.MutualServer() }, "client": func() { api.Client("x") },
+		"transport": func() { api.Transport() },
 	} {
 		func() {
 			defer func() {
@@ -296,13 +306,17 @@ func TestBrokerNames(t *testing.T) {
 		t.Fatal(err)
 	}
 	addr := serve(t, s.MutualServer())
-	for host, good := range map[string]bool{"b1.brokers": true, "B2.Brokers": true, "*.brokers": true, "localhost": true, "brokers": false, "x.b1.brokers": false, "web": false} {
+	for host, good := range map[string]bool{
+		"b1.brokers": true, "B2.Brokers": true, "*.brokers": true, "localhost": true, "brokers": false,
+		"x.b1.brokers": false, "web": false,
+	} {
 		other := mustOpen(t, issue(t, a, want{name: host, hosts: []string{host}}), Deps{})
 		if who, err := call(t, other.Transport(), addr); (err == nil) != good {
 			t.Errorf("%s: %q, %v", host, who, err)
 		}
 	}
-	if !hasName(s.current.Load().cert.Leaf, []string{"127.0.0.1"}) || hasName(s.current.Load().cert.Leaf, []string{"127.0.0.2"}) {
+	if !hasName(s.current.Load().cert.Leaf, []string{"127.0.0.1"}) ||
+		hasName(s.current.Load().cert.Leaf, []string{"127.0.0.2"}) {
 		t.Error("addresses are no names")
 	}
 }
@@ -344,7 +358,8 @@ func TestPeersOverTransport(t *testing.T) {
 		_ = server.Serve(tls.NewListener(l, a.MutualServer()))
 	}()
 	peers := rpc.NewPeers(nil, a.Transport())
-	_, err = intrav1connect.NewClusterServiceClient(peers.At(l.Addr().String())).Hello(t.Context(), &intrav1.HelloRequest{})
+	_, err = intrav1connect.NewClusterServiceClient(peers.At(l.Addr().String())).Hello(t.Context(),
+		&intrav1.HelloRequest{})
 	var ce *connect.Error
 	if !errors.As(err, &ce) || !ce.IsRemote() || ce.Code() != connect.CodeUnimplemented {
 		t.Fatalf("the other side did not answer: %v", err)
@@ -401,7 +416,8 @@ func TestChangedFilesAreReloaded(t *testing.T) {
 		t.Fatalf("it shows the certificate of %q", got)
 	}
 	_ = conn.Close()
-	// New authorities: first both are trusted, then everyone has a new certificate, then the old are dropped. At no step is a call refused.
+	// New authorities: first both are trusted, then everyone has a new certificate, then the old
+	// are dropped. At no step is a call refused.
 	both := append(ours.pem(), next.pem()...)
 	step := func(name string) {
 		t.Helper()
@@ -442,23 +458,41 @@ func TestFilesThatCannotBeUsed(t *testing.T) {
 	now := time.Date(2026, 11, 1, 0, 0, 0, 0, time.UTC)
 	deps := Deps{Now: func() time.Time { return now }}
 	for fault, spoil := range map[string]func(*Files){
-		"certificate file (none): no path is set: set one":                  func(f *Files) { f.Cert = "" },
-		"private key file /nowhere: it does not exist: create it":           func(f *Files) { f.Key = "/nowhere" },
-		"it holds no PEM certificate: name a file with":                     func(f *Files) { f.Cert = f.Key },
-		"it does not match certificate":                                     func(f *Files) { _, k := ours.sign(want{}); put(t, f.Key, k) },
-		"it is larger than 1048576 bytes":                                   func(f *Files) { put(t, f.CA, make([]byte, maxFileBytes+1)) },
-		"CA file":                                                           func(f *Files) { put(t, f.CA, []byte("x")) },
-		"it can't be read":                                                  func(f *Files) { f.CA = filepath.Dir(f.CA) },
-		"as a server certificate it is not accepted by the CAs":             func(f *Files) { put(t, f.CA, theirs.pem()) },
-		"it expired on 2026-10-01T00:00:00Z: renew it":                      func(f *Files) { *f = issue(t, ours, want{to: now.AddDate(0, -1, 0)}) },
-		"it is not valid before 2026-12-01T00:00:00Z: check this machine's": func(f *Files) { *f = issue(t, ours, want{from: now.AddDate(0, 1, 0)}) },
-		"for use as server and as client":                                   func(f *Files) { *f = issue(t, ours, want{clientOnly: true}) },
+		"certificate file (none): no path is set: set one":        func(f *Files) { f.Cert = "" },
+		"private key file /nowhere: it does not exist: create it": func(f *Files) { f.Key = "/nowhere" },
+		"it holds no PEM certificate: name a file with":           func(f *Files) { f.Cert = f.Key },
+		"it does not match certificate": func(f *Files) {
+			_, k := ours.sign(want{})
+			put(t, f.Key, k)
+		},
+		"it is larger than 1048576 bytes": func(f *Files) {
+			put(t, f.CA, make([]byte, maxFileBytes+1))
+		},
+		"CA file": func(f *Files) {
+			put(t, f.CA, []byte("x"))
+		},
+		"it can't be read": func(f *Files) {
+			f.CA = filepath.Dir(f.CA)
+		},
+		"as a server certificate it is not accepted by the CAs": func(f *Files) {
+			put(t, f.CA, theirs.pem())
+		},
+		"it expired on 2026-10-01T00:00:00Z: renew it": func(f *Files) {
+			*f = issue(t, ours, want{to: now.AddDate(0, -1, 0)})
+		},
+		"it is not valid before 2026-12-01T00:00:00Z: check this machine's": func(f *Files) {
+			*f = issue(t, ours, want{from: now.AddDate(0, 1, 0)})
+		},
+		"for use as server and as client": func(f *Files) {
+			*f = issue(t, ours, want{clientOnly: true})
+		},
 	} {
 		f := issue(t, ours, want{name: "a"})
 		spoil(&f)
 		_, err := Open(f, deps)
 		var fe *FileError
-		if !errors.As(err, &fe) || !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), fault) || strings.Contains(err.Error(), "\n") {
+		if !errors.As(err, &fe) || !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), fault) ||
+			strings.Contains(err.Error(), "\n") {
 			t.Errorf("want %q: %v", fault, err)
 		}
 		if strings.Contains(fmt.Sprint(err), "PRIVATE") {
@@ -470,7 +504,9 @@ func TestFilesThatCannotBeUsed(t *testing.T) {
 func TestCertificateExpiryIsLogged(t *testing.T) {
 	now := time.Date(2026, 11, 1, 0, 0, 0, 0, time.UTC)
 	var log lines
-	s := mustOpen(t, issue(t, newAuthority(t), want{to: now.AddDate(0, 0, 10)}), Deps{Logger: log.logger(), Now: func() time.Time { return now }})
+	s := mustOpen(t, issue(t, newAuthority(t), want{to: now.AddDate(0, 0, 10)}), Deps{
+		Logger: log.logger(), Now: func() time.Time { return now },
+	})
 	for _, told := range []int{0, 0, 0, 0, 1, 2} { // 10, 9, 8, 7 days before, then twice a day
 		for range 2 {
 			if _, err := s.Reload(); err != nil {
@@ -555,7 +591,8 @@ func TestCertificateMustBeForTheAdvertisedName(t *testing.T) {
 	}
 	for _, host := range []string{"broker2", "10.0.0.1"} {
 		var fault *FileError
-		if err := Check(files, host, nil, ""); !errors.As(err, &fault) || !strings.Contains(err.Error(), "not valid for "+host) {
+		if err := Check(files, host, nil, ""); !errors.As(err, &fault) ||
+			!strings.Contains(err.Error(), "not valid for "+host) {
 			t.Errorf("%s: %v", host, err)
 		}
 	}

@@ -1,10 +1,18 @@
-// Package batch encodes and decodes record batches. The producer builds a batch once, and it is never re-encoded on its way to the journal, segment, replicas, object storage and consumers. FORMAT.md specifies the layout.
+// Package batch encodes and decodes record batches. The producer builds a batch once, and it is
+// never re-encoded on its way to the journal, segment, replicas, object storage and consumers.
+// FORMAT.md specifies the layout.
 //
-// A batch is a header of HeaderSize bytes and a payload. Only the builder computes the payload CRC. The primary sets the base offset, append time and slice in place (Stamp) and recomputes the header CRC. All-zero bytes never verify, so preallocated space cannot be mistaken for a batch.
+// A batch is a header of HeaderSize bytes and a payload. Only the builder computes the payload CRC.
+// The primary sets the base offset, append time and slice in place (Stamp) and recomputes the
+// header CRC. All-zero bytes never verify, so preallocated space cannot be mistaken for a batch.
 //
-// The package does no I/O and starts no goroutines. Functions are safe for concurrent use; a Builder or Decoder is not. Compressors and scratch buffers are pooled per process. A decoder allocates at most the declared uncompressed length, which is limited to storage.MaxBatchBytes.
+// The package does no I/O and starts no goroutines. Functions are safe for concurrent use; a
+// Builder or Decoder is not. Compressors and scratch buffers are pooled per process. A decoder
+// allocates at most the declared uncompressed length, which is limited to storage.MaxBatchBytes.
 //
-// Errors wrap the sentinels of package storage: ErrCorrupt (verification failed), ErrNewerFormat, ErrTooLarge (the message names the limit) and ErrInvalid (the checksums match but the content violates the format, as with ErrUnknownCodec).
+// Errors wrap the sentinels of package storage: ErrCorrupt (verification failed), ErrNewerFormat,
+// ErrTooLarge (the message names the limit) and ErrInvalid (the checksums match but the content
+// violates the format, as with ErrUnknownCodec).
 package batch
 
 import (
@@ -24,13 +32,15 @@ const (
 	minRecordBytes = 4 // flags, value length, header count, time delta
 )
 
-// ErrUnknownCodec means that this build does not support the batch's compression codec. It wraps storage.ErrInvalid.
+// ErrUnknownCodec means that this build does not support the batch's compression codec. It wraps
+// storage.ErrInvalid.
 var ErrUnknownCodec = fmt.Errorf("unknown compression codec: %w", storage.ErrInvalid)
 
 // Kind says what a batch is for.
 type Kind uint8
 
-// Batch kinds. A control batch has one record, occupies one offset, and is hidden from consumers. A lost batch has no records and is a placeholder for the offsets of lost ones; see Lost.
+// Batch kinds. A control batch has one record, occupies one offset, and is hidden from consumers. A
+// lost batch has no records and is a placeholder for the offsets of lost ones; see Lost.
 const (
 	KindData    Kind = 1
 	KindControl Kind = 2
@@ -53,8 +63,8 @@ func (k Kind) String() string {
 // Codec says how the payload is compressed.
 type Codec uint8
 
-// Codecs. S2 is the block format of github.com/klauspost/compress/s2, Zstd one Zstandard frame that says its length and
-// needs no dictionary.
+// Codecs. S2 is the block format of github.com/klauspost/compress/s2, Zstd one Zstandard frame that
+// says its length and needs no dictionary.
 const (
 	CodecNone Codec = 1
 	CodecS2   Codec = 2
@@ -115,7 +125,8 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 type Header struct {
 	Kind  Kind
 	Codec Codec
-	// Slice is the part of the keyspace that the batch was split for or appended to. It is the whole keyspace until Stamp or Split sets it.
+	// Slice is the part of the keyspace that the batch was split for or appended to. It is the
+	// whole keyspace until Stamp or Split sets it.
 	Slice storage.Slice
 	// PayloadBytes is the payload's length as stored, PlainBytes its length uncompressed.
 	PayloadBytes uint32
@@ -150,11 +161,13 @@ func (h *Header) End() storage.End { return storage.EndAfter(h.Base, uint64(h.Re
 // FitsIn reports whether s contains all positions of the batch, according to the header.
 func (h *Header) FitsIn(s storage.Slice) bool { return s.Holds(h.Lowest) && s.Holds(h.Highest) }
 
-// ParseHeader reads and checks the header at the front of b, which may be longer or, after the header, shorter than the batch:
-// the caller compares Size with what it has. It reads no payload and allocates nothing unless it fails.
+// ParseHeader reads and checks the header at the front of b, which may be longer or, after the
+// header, shorter than the batch: the caller compares Size with what it has. It reads no payload
+// and allocates nothing unless it fails.
 //
-// Errors: storage.ErrCorrupt (short, magic, header CRC), storage.ErrNewerFormat (a verified header of a later version),
-// ErrUnknownCodec, storage.ErrTooLarge and storage.ErrInvalid (a verified header that breaks a rule).
+// Errors: storage.ErrCorrupt (short, magic, header CRC), storage.ErrNewerFormat (a verified header
+// of a later version), ErrUnknownCodec, storage.ErrTooLarge and storage.ErrInvalid (a verified
+// header that breaks a rule).
 func ParseHeader(b []byte) (Header, error) {
 	if len(b) < HeaderSize {
 		return Header{}, fmt.Errorf("batch header: %d bytes of %d: %w", len(b), HeaderSize, storage.ErrCorrupt)
@@ -164,7 +177,8 @@ func ParseHeader(b []byte) (Header, error) {
 	if m := le.Uint32(b[offMagic:]); m != Magic {
 		return Header{}, fmt.Errorf("batch header: magic %#x: %w", m, storage.ErrCorrupt)
 	}
-	// Check the CRC first, so that a bit flip is reported as corruption and not as a newer format. Later versions must keep the magic, version and header CRC at the same offsets.
+	// Check the CRC first, so that a bit flip is reported as corruption and not as a newer format.
+	// Later versions must keep the magic, version and header CRC at the same offsets.
 	h := Header{HeaderCRC: le.Uint32(b[offHeaderCRC:])}
 	if sum := crc32.Checksum(b[:offHeaderCRC], castagnoli); sum != h.HeaderCRC {
 		return Header{}, fmt.Errorf("batch header: CRC %08x, computed %08x: %w", h.HeaderCRC, sum, storage.ErrCorrupt)
@@ -195,7 +209,8 @@ func ParseHeader(b []byte) (Header, error) {
 	return h, nil
 }
 
-// check validates the header fields. The value receiver keeps h from escaping to the heap through the errors.
+// check validates the header fields. The value receiver keeps h from escaping to the heap through
+// the errors.
 func (h Header) check() error {
 	switch {
 	case h.Kind != KindData && h.Kind != KindControl && h.Kind != KindLost:
@@ -217,21 +232,24 @@ func (h Header) check() error {
 	case h.PayloadBytes == 0:
 		return fmt.Errorf("batch without a payload: %w", storage.ErrInvalid)
 	case h.Codec == CodecNone && h.PayloadBytes != h.PlainBytes:
-		return fmt.Errorf("uncompressed batch has %d bytes but declares %d: %w", h.PayloadBytes, h.PlainBytes, storage.ErrInvalid)
+		return fmt.Errorf("uncompressed batch has %d bytes but declares %d: %w",
+			h.PayloadBytes, h.PlainBytes, storage.ErrInvalid)
 	case !h.Slice.Valid():
 		return fmt.Errorf("batch slice prefix %d, depth %d: %w", h.Slice.Prefix, h.Slice.Depth, storage.ErrInvalid)
 	case h.Lowest > h.Highest:
 		return fmt.Errorf("batch positions %d to %d: %w", h.Lowest, h.Highest, storage.ErrInvalid)
 	case h.FirstTime > h.MaxTime:
-		return fmt.Errorf("batch times: first %d is after the latest %d: %w", h.FirstTime, h.MaxTime, storage.ErrInvalid)
+		return fmt.Errorf("batch times: first %d is after the latest %d: %w",
+			h.FirstTime, h.MaxTime, storage.ErrInvalid)
 	case h.Base > storage.MaxOffset || storage.MaxOffset-h.Base < storage.Offset(h.Records-1):
 		return fmt.Errorf("batch of %d records at offset %d: %w", h.Records, h.Base, storage.ErrInvalid)
 	}
 	return nil
 }
 
-// Verify checks that b is exactly one batch whose header and payload CRCs are right. It does not look into the payload: Check
-// does. It allocates nothing unless it fails. Errors: as ParseHeader; a wrong length or payload CRC is storage.ErrCorrupt.
+// Verify checks that b is exactly one batch whose header and payload CRCs are right. It does not
+// look into the payload: Check does. It allocates nothing unless it fails. Errors: as ParseHeader;
+// a wrong length or payload CRC is storage.ErrCorrupt.
 func Verify(b []byte) (Header, error) {
 	h, err := ParseHeader(b)
 	if err != nil {
@@ -246,7 +264,10 @@ func Verify(b []byte) (Header, error) {
 	return h, nil
 }
 
-// Stamp sets the fields that the primary assigns, in place, and recomputes the header CRC. The payload CRC is unchanged, so existing corruption remains detectable. b must start with a valid header, and the records must fit between base and storage.MaxOffset. It panics if b is shorter than a header or covered is invalid.
+// Stamp sets the fields that the primary assigns, in place, and recomputes the header CRC. The
+// payload CRC is unchanged, so existing corruption remains detectable. b must start with a valid
+// header, and the records must fit between base and storage.MaxOffset. It panics if b is shorter
+// than a header or covered is invalid.
 func Stamp(b []byte, base storage.Offset, appendTime storage.Time, covered storage.Slice) {
 	if !covered.Valid() {
 		panic("batch: stamp with an invalid slice")
@@ -283,12 +304,24 @@ func (h *Header) encode(b []byte) {
 	le.PutUint32(b[offPayloadCRC:], h.PayloadCRC)
 }
 
-// Lost builds the placeholder batch for lost records starting at base. size is the number of bytes they occupied, at least HeaderSize+1. The result is deterministic and its payload is zeros. It panics if the header would be invalid.
+// Lost builds the placeholder batch for lost records starting at base. size is the number of bytes
+// they occupied, at least HeaderSize+1. The result is deterministic and its payload is zeros. It
+// panics if the header would be invalid.
 func Lost(base storage.Offset, records uint32, appended storage.Time, size int) []byte {
 	b := make([]byte, size)
 	payload := b[HeaderSize:]
-	h := Header{Kind: KindLost, Codec: CodecNone, PayloadBytes: uint32(len(payload)), PlainBytes: uint32(len(payload)), Records: records, Base: base, AppendTime: appended,
-		FirstTime: appended, MaxTime: appended, PayloadCRC: crc32.Checksum(payload, castagnoli)}
+	h := Header{
+		Kind:         KindLost,
+		Codec:        CodecNone,
+		PayloadBytes: uint32(len(payload)),
+		PlainBytes:   uint32(len(payload)),
+		Records:      records,
+		Base:         base,
+		AppendTime:   appended,
+		FirstTime:    appended,
+		MaxTime:      appended,
+		PayloadCRC:   crc32.Checksum(payload, castagnoli),
+	}
 	if err := h.check(); err != nil {
 		panic(err)
 	}

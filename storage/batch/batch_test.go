@@ -78,7 +78,9 @@ func text(n int, seed byte) []byte {
 func sample(n int) []Record {
 	out := make([]Record, n)
 	for i := range out {
-		out[i] = Record{Key: fmt.Appendf(nil, "user-%d", i%17), Value: text(100, byte(i)), Time: storage.Time(1e18 + int64(i)*1000)}
+		out[i] = Record{
+			Key: fmt.Appendf(nil, "user-%d", i%17), Value: text(100, byte(i)), Time: storage.Time(1e18 + int64(i)*1000),
+		}
 	}
 	return out
 }
@@ -93,7 +95,9 @@ func resum(b []byte) []byte {
 }
 
 func genRecord(t *rapid.T) Record {
-	r := Record{Value: rapid.SliceOfN(rapid.Byte(), 0, 60).Draw(t, "value"), Time: storage.Time(rapid.Int64().Draw(t, "time"))}
+	r := Record{
+		Value: rapid.SliceOfN(rapid.Byte(), 0, 60).Draw(t, "value"), Time: storage.Time(rapid.Int64().Draw(t, "time")),
+	}
 	if rapid.Bool().Draw(t, "keyed") {
 		r.Key = append([]byte{}, rapid.SliceOfN(rapid.Byte(), 0, 20).Draw(t, "key")...)
 	}
@@ -131,7 +135,8 @@ func TestRoundTrip(t *testing.T) {
 		if d := cmp.Diff(records, got); d != "" {
 			rt.Fatalf("records (-built +decoded):\n%s", d)
 		}
-		if h.Producer != o.Producer || h.Epoch != o.Epoch || h.Sequence != o.Sequence || int(h.Records) != len(records) {
+		if h.Producer != o.Producer || h.Epoch != o.Epoch || h.Sequence != o.Sequence ||
+			int(h.Records) != len(records) {
 			rt.Fatalf("header %+v of options %+v", h, o)
 		}
 		// The other way round: what was decoded encodes to the same bytes.
@@ -161,7 +166,10 @@ func TestStampChangesOnlyItsFields(t *testing.T) {
 		if err != nil {
 			t.Fatalf("%s: after Stamp: %v", codec, err)
 		}
-		want.Base, want.AppendTime, want.Slice, want.HeaderCRC = 1234, 99, storage.Slice{Prefix: 1, Depth: 1}, got.HeaderCRC
+		want.Base = 1234
+		want.AppendTime = 99
+		want.Slice = storage.Slice{Prefix: 1, Depth: 1}
+		want.HeaderCRC = got.HeaderCRC
 		if got != want {
 			t.Errorf("%s: Stamp changed more than its fields:\n got %+v\nwant %+v", codec, got, want)
 		}
@@ -221,26 +229,36 @@ func TestHeaderRules(t *testing.T) {
 		edit func(b []byte)
 		want error
 	}{
-		"newer version":           {func(b []byte) { b[offVersion] = 2 }, storage.ErrNewerFormat},
-		"version 0":               {func(b []byte) { b[offVersion] = 0 }, storage.ErrInvalid},
-		"kind 0":                  {func(b []byte) { b[offKind] = 0 }, storage.ErrInvalid},
-		"kind 4":                  {func(b []byte) { b[offKind] = 4 }, storage.ErrInvalid},
-		"codec 0":                 {func(b []byte) { b[offCodec] = 0 }, ErrUnknownCodec},
-		"codec 4":                 {func(b []byte) { b[offCodec] = 4 }, ErrUnknownCodec},
-		"control of many":         {func(b []byte) { b[offKind] = 2 }, storage.ErrInvalid},
-		"depth 25":                {func(b []byte) { b[offDepth] = 25 }, storage.ErrInvalid},
-		"prefix beyond depth":     {func(b []byte) { le.PutUint32(b[offPrefix:], 1) }, storage.ErrInvalid},
-		"payload too long":        {func(b []byte) { le.PutUint32(b[offPayloadBytes:], storage.MaxBatchBytes) }, storage.ErrTooLarge},
-		"payload 4 GiB":           {func(b []byte) { le.PutUint32(b[offPayloadBytes:], math.MaxUint32) }, storage.ErrTooLarge},
-		"uncompressed too long":   {func(b []byte) { le.PutUint32(b[offPlainBytes:], math.MaxUint32) }, storage.ErrTooLarge},
-		"lengths differ":          {func(b []byte) { le.PutUint32(b[offPlainBytes:], 1000) }, storage.ErrInvalid},
-		"too many records":        {func(b []byte) { le.PutUint32(b[offRecords:], storage.MaxBatchRecords+1) }, storage.ErrTooLarge},
+		"newer version":       {func(b []byte) { b[offVersion] = 2 }, storage.ErrNewerFormat},
+		"version 0":           {func(b []byte) { b[offVersion] = 0 }, storage.ErrInvalid},
+		"kind 0":              {func(b []byte) { b[offKind] = 0 }, storage.ErrInvalid},
+		"kind 4":              {func(b []byte) { b[offKind] = 4 }, storage.ErrInvalid},
+		"codec 0":             {func(b []byte) { b[offCodec] = 0 }, ErrUnknownCodec},
+		"codec 4":             {func(b []byte) { b[offCodec] = 4 }, ErrUnknownCodec},
+		"control of many":     {func(b []byte) { b[offKind] = 2 }, storage.ErrInvalid},
+		"depth 25":            {func(b []byte) { b[offDepth] = 25 }, storage.ErrInvalid},
+		"prefix beyond depth": {func(b []byte) { le.PutUint32(b[offPrefix:], 1) }, storage.ErrInvalid},
+		"payload too long": {func(b []byte) {
+			le.PutUint32(b[offPayloadBytes:], storage.MaxBatchBytes)
+		}, storage.ErrTooLarge},
+		"payload 4 GiB": {func(b []byte) {
+			le.PutUint32(b[offPayloadBytes:], math.MaxUint32)
+		}, storage.ErrTooLarge},
+		"uncompressed too long": {func(b []byte) {
+			le.PutUint32(b[offPlainBytes:], math.MaxUint32)
+		}, storage.ErrTooLarge},
+		"lengths differ": {func(b []byte) { le.PutUint32(b[offPlainBytes:], 1000) }, storage.ErrInvalid},
+		"too many records": {func(b []byte) {
+			le.PutUint32(b[offRecords:], storage.MaxBatchRecords+1)
+		}, storage.ErrTooLarge},
 		"more records than bytes": {func(b []byte) { le.PutUint32(b[offRecords:], 60000) }, storage.ErrInvalid},
 		"reserved":                {func(b []byte) { b[offReserved] = 1 }, storage.ErrInvalid},
 		"positions":               {func(b []byte) { le.PutUint64(b[offLowest:], math.MaxUint64) }, storage.ErrInvalid},
 		"times":                   {func(b []byte) { le.PutUint64(b[offMaxTime:], 1<<63) }, storage.ErrInvalid},
 		"offset beyond the last":  {func(b []byte) { le.PutUint64(b[offBase:], math.MaxUint64) }, storage.ErrInvalid},
-		"end beyond the last":     {func(b []byte) { le.PutUint64(b[offBase:], uint64(storage.MaxOffset)) }, storage.ErrInvalid},
+		"end beyond the last": {func(b []byte) {
+			le.PutUint64(b[offBase:], uint64(storage.MaxOffset))
+		}, storage.ErrInvalid},
 	}
 	for name, tt := range tests {
 		b := build(t, sample(3), Options{})
@@ -282,15 +300,19 @@ func TestBuilderLimits(t *testing.T) {
 		r    Record
 		want error
 	}{
-		"record at the limit":      {Record{Key: big(10), Value: big(storage.MaxRecordBytes - 10)}, nil},
-		"record beyond":            {Record{Key: big(10), Value: big(storage.MaxRecordBytes - 9)}, storage.ErrTooLarge},
-		"key at the limit":         {Record{Key: big(storage.MaxKeyBytes)}, nil},
-		"key beyond":               {Record{Key: big(storage.MaxKeyBytes + 1)}, storage.ErrTooLarge},
-		"headers at the limit":     {Record{Headers: make([]RecordHeader, storage.MaxHeaders)}, nil},
-		"headers beyond":           {Record{Headers: make([]RecordHeader, storage.MaxHeaders+1)}, storage.ErrTooLarge},
-		"header key beyond":        {Record{Headers: []RecordHeader{{Key: big(storage.MaxHeaderKey + 1)}}}, storage.ErrTooLarge},
-		"header key no UTF-8":      {Record{Headers: []RecordHeader{{Key: []byte{0xff}}}}, storage.ErrInvalid},
-		"header value counts, too": {Record{Headers: []RecordHeader{{Value: big(storage.MaxRecordBytes + 1)}}}, storage.ErrTooLarge},
+		"record at the limit":  {Record{Key: big(10), Value: big(storage.MaxRecordBytes - 10)}, nil},
+		"record beyond":        {Record{Key: big(10), Value: big(storage.MaxRecordBytes - 9)}, storage.ErrTooLarge},
+		"key at the limit":     {Record{Key: big(storage.MaxKeyBytes)}, nil},
+		"key beyond":           {Record{Key: big(storage.MaxKeyBytes + 1)}, storage.ErrTooLarge},
+		"headers at the limit": {Record{Headers: make([]RecordHeader, storage.MaxHeaders)}, nil},
+		"headers beyond":       {Record{Headers: make([]RecordHeader, storage.MaxHeaders+1)}, storage.ErrTooLarge},
+		"header key beyond": {
+			Record{Headers: []RecordHeader{{Key: big(storage.MaxHeaderKey + 1)}}}, storage.ErrTooLarge,
+		},
+		"header key no UTF-8": {Record{Headers: []RecordHeader{{Key: []byte{0xff}}}}, storage.ErrInvalid},
+		"header value counts, too": {
+			Record{Headers: []RecordHeader{{Value: big(storage.MaxRecordBytes + 1)}}}, storage.ErrTooLarge,
+		},
 	}
 	for name, tt := range tests {
 		var b Builder
@@ -366,7 +388,8 @@ func TestBuildAppendsAndRefuses(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, o := range map[string]Options{
-		"codec": {Codec: 9}, "kind": {Kind: 9}, "control of two": {Kind: KindControl}, "slice": {Slice: storage.Slice{Depth: 99}},
+		"codec": {Codec: 9}, "kind": {Kind: 9}, "control of two": {Kind: KindControl},
+		"slice": {Slice: storage.Slice{Depth: 99}},
 	} {
 		if out, err := b.Build([]byte("x"), o); !errors.Is(err, storage.ErrInvalid) || string(out) != "x" {
 			t.Errorf("%s: %q, %v", name, out, err)

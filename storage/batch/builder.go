@@ -8,11 +8,12 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ErrFull means that the record is valid but must go into the next batch. It wraps storage.ErrTooLarge.
+// ErrFull means that the record is valid but must go into the next batch. It wraps
+// storage.ErrTooLarge.
 var ErrFull = fmt.Errorf("batch is full: %w", storage.ErrTooLarge)
 
-// Builder collects records and makes batches of them. The zero value is ready. It keeps its buffer over Reset, so a reused one
-// allocates nothing per record. Not safe for concurrent use.
+// Builder collects records and makes batches of them. The zero value is ready. It keeps its buffer
+// over Reset, so a reused one allocates nothing per record. Not safe for concurrent use.
 type Builder struct {
 	plain     []byte
 	records   int
@@ -44,9 +45,9 @@ func (b *Builder) Records() int { return b.records }
 // Bytes is the size in bytes that the batch has now, header included, before compression.
 func (b *Builder) Bytes() int { return HeaderSize + len(b.plain) }
 
-// Add appends a copy of r. Its position is storage.PositionOfKey of its key, or keyless if it has none; a producer with an id
-// passes KeylessPosition(id, sequence). On error the builder is as before: ErrFull if only this batch has no room, else as
-// CheckRecord.
+// Add appends a copy of r. Its position is storage.PositionOfKey of its key, or keyless if it has
+// none; a producer with an id passes KeylessPosition(id, sequence). On error the builder is as
+// before: ErrFull if only this batch has no room, else as CheckRecord.
 func (b *Builder) Add(r *Record, keyless storage.Position) error {
 	if err := CheckRecord(r); err != nil {
 		return err
@@ -63,7 +64,10 @@ func (b *Builder) add(r *Record, p storage.Position) error {
 		return ErrFull
 	}
 	if b.records == 0 {
-		b.first, b.max, b.low, b.high = r.Time, r.Time, p, p
+		b.first = r.Time
+		b.max = r.Time
+		b.low = p
+		b.high = p
 	}
 	at := len(b.plain)
 	b.plain = appendRecord(b.plain, r, b.first)
@@ -77,9 +81,10 @@ func (b *Builder) add(r *Record, p storage.Position) error {
 	return nil
 }
 
-// Build appends the batch of all records added since Reset to dst and returns it, as append does. The builder keeps its records:
-// Reset it before the next batch. Errors, all storage.ErrInvalid: no record, a control batch with more than one, an unknown kind
-// or codec (ErrUnknownCodec), an invalid slice.
+// Build appends the batch of all records added since Reset to dst and returns it, as append does.
+// The builder keeps its records: Reset it before the next batch. Errors, all storage.ErrInvalid: no
+// record, a control batch with more than one, an unknown kind or codec (ErrUnknownCodec), an
+// invalid slice.
 func (b *Builder) Build(dst []byte, o Options) ([]byte, error) {
 	h := Header{
 		Kind: o.Kind, Codec: o.Codec, Slice: o.Slice,

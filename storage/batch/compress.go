@@ -14,12 +14,13 @@ import (
 // maxWindow bounds what a zstd frame may ask for as history: no batch is longer.
 const maxWindow = storage.MaxBatchBytes
 
-// The pools are per process: a coder costs some 100 KiB and has no goroutine at concurrency 1, so the collector may drop idle
-// ones.
+// The pools are per process: a coder costs some 100 KiB and has no goroutine at concurrency 1, so
+// the collector may drop idle ones.
 var (
 	zstdEncoders = sync.Pool{New: func() any {
 		e, err := zstd.NewWriter(nil, zstd.WithEncoderConcurrency(1), zstd.WithEncoderLevel(zstd.SpeedFastest),
-			zstd.WithEncoderCRC(false), zstd.WithSingleSegment(true), zstd.WithWindowSize(1<<20), zstd.WithLowerEncoderMem(true))
+			zstd.WithEncoderCRC(false), zstd.WithSingleSegment(true), zstd.WithWindowSize(1<<20),
+			zstd.WithLowerEncoderMem(true))
 		if err != nil {
 			panic("batch: zstd encoder options: " + err.Error()) // constants above, no input
 		}
@@ -27,7 +28,8 @@ var (
 	}}
 	zstdDecoders = sync.Pool{New: func() any {
 		d, err := zstd.NewReader(nil, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true),
-			zstd.WithDecoderMaxMemory(storage.MaxBatchBytes), zstd.WithDecoderMaxWindow(maxWindow), zstd.WithDecodeAllCapLimit(true))
+			zstd.WithDecoderMaxMemory(storage.MaxBatchBytes), zstd.WithDecoderMaxWindow(maxWindow),
+			zstd.WithDecodeAllCapLimit(true))
 		if err != nil {
 			panic("batch: zstd decoder options: " + err.Error())
 		}
@@ -35,7 +37,8 @@ var (
 	}}
 )
 
-// maxCompressedSize returns the worst-case compressed size of n bytes, so that the caller allocates once.
+// maxCompressedSize returns the worst-case compressed size of n bytes, so that the caller allocates
+// once.
 func maxCompressedSize(n int, codec Codec) int {
 	switch codec {
 	case CodecS2:
@@ -46,7 +49,8 @@ func maxCompressedSize(n int, codec Codec) int {
 	return n
 }
 
-// compress appends plain, compressed, to dst; dst may be moved. ok is false, and dst as it was, if the result is not shorter.
+// compress appends plain, compressed, to dst; dst may be moved. ok is false, and dst as it was, if
+// the result is not shorter.
 func compress(dst, plain []byte, codec Codec) (_ []byte, ok bool) {
 	at := len(dst)
 	switch codec {
@@ -67,7 +71,9 @@ func compress(dst, plain []byte, codec Codec) (_ []byte, ok bool) {
 	return dst, true
 }
 
-// decompress decompresses payload into buf and fails unless it fills buf exactly. It allocates only a pooled decoder's tables and, briefly, less than twice len(buf) if a frame declares a wrong length.
+// decompress decompresses payload into buf and fails unless it fills buf exactly. It allocates only
+// a pooled decoder's tables and, briefly, less than twice len(buf) if a frame declares a wrong
+// length.
 func decompress(buf, payload []byte, codec Codec) error {
 	switch codec {
 	case CodecS2:
@@ -76,7 +82,8 @@ func decompress(buf, payload []byte, codec Codec) error {
 			return fmt.Errorf("batch payload is not s2: %w", storage.ErrInvalid)
 		}
 		if n != len(buf) {
-			return fmt.Errorf("batch payload decompresses to %d bytes but declares %d: %w", n, len(buf), storage.ErrInvalid)
+			return fmt.Errorf("batch payload decompresses to %d bytes but declares %d: %w",
+				n, len(buf), storage.ErrInvalid)
 		}
 		if _, err := s2.Decode(buf, payload); err != nil {
 			return fmt.Errorf("batch payload is not s2: %w", storage.ErrInvalid)
@@ -93,7 +100,8 @@ func decompress(buf, payload []byte, codec Codec) error {
 			return fmt.Errorf("batch payload is not zstd of %d bytes: %w: %w", len(buf), storage.ErrInvalid, err)
 		}
 		if len(out) != len(buf) {
-			return fmt.Errorf("batch payload decompresses to %d bytes but declares %d: %w", len(out), len(buf), storage.ErrInvalid)
+			return fmt.Errorf("batch payload decompresses to %d bytes but declares %d: %w",
+				len(out), len(buf), storage.ErrInvalid)
 		}
 		if len(buf) > 0 && &out[0] != &buf[0] { // never seen under the capacity limit, but buf would hold rubbish
 			copy(buf, out)
@@ -103,7 +111,8 @@ func decompress(buf, payload []byte, codec Codec) error {
 	return fmt.Errorf("batch codec %d: %w", uint8(codec), ErrUnknownCodec)
 }
 
-// checkFrame checks, without decompressing, that p is exactly one zstd frame that declares want bytes.
+// checkFrame checks, without decompressing, that p is exactly one zstd frame that declares want
+// bytes.
 func checkFrame(p []byte, want int) error {
 	bad := func(what string) error { return fmt.Errorf("batch payload: zstd %s: %w", what, storage.ErrInvalid) }
 	var f zstd.Header
@@ -146,7 +155,8 @@ func checkFrame(p []byte, want int) error {
 // plainBuffers pools scratch buffers for decompressed payloads.
 var plainBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
-// plainPayload returns the uncompressed payload of a verified batch. It aliases b for CodecNone and a pooled buffer otherwise. The caller passes release to releasePlain when done.
+// plainPayload returns the uncompressed payload of a verified batch. It aliases b for CodecNone and
+// a pooled buffer otherwise. The caller passes release to releasePlain when done.
 func plainPayload(h *Header, b []byte) (plain []byte, release *[]byte, err error) {
 	payload := b[HeaderSize:h.Size()]
 	if h.Codec == CodecNone {

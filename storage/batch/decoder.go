@@ -6,7 +6,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Decoder reads the records of one batch after another. The zero value is ready. Not safe for concurrent use.
+// Decoder reads the records of one batch after another. The zero value is ready. Not safe for
+// concurrent use.
 type Decoder struct {
 	buf  []byte // decompressed payload, reused
 	w    recordReader
@@ -14,9 +15,13 @@ type Decoder struct {
 	err  error
 }
 
-// Open verifies b and prepares its records for Next. It reuses the decompression buffer, which invalidates the previous batch's records; use a new Decoder to retain them. b must not change until the last record is read.
+// Open verifies b and prepares its records for Next. It reuses the decompression buffer, which
+// invalidates the previous batch's records; use a new Decoder to retain them. b must not change
+// until the last record is read.
 //
-// Open allocates nothing for CodecNone, and otherwise at most the declared uncompressed length, up to storage.MaxBatchBytes. A payload that decompresses to a different length fails with storage.ErrInvalid.
+// Open allocates nothing for CodecNone, and otherwise at most the declared uncompressed length, up
+// to storage.MaxBatchBytes. A payload that decompresses to a different length fails with
+// storage.ErrInvalid.
 func (d *Decoder) Open(b []byte) (Header, error) {
 	d.left, d.err = 0, nil
 	h, err := Verify(b)
@@ -43,9 +48,10 @@ func (d *Decoder) fail(err error) error {
 	return err
 }
 
-// Next reads the next record into r and reports whether there was one; after false Err says whether the batch was read to its
-// end. The record's key and value alias the batch (CodecNone) or the decoder's buffer, read-only, until the next Open; its
-// Headers slice is overwritten by the next Next.
+// Next reads the next record into r and reports whether there was one; after false Err says whether
+// the batch was read to its end. The record's key and value alias the batch (CodecNone) or the
+// decoder's buffer, read-only, until the next Open; its Headers slice is overwritten by the next
+// Next.
 func (d *Decoder) Next(r *Record) bool {
 	if d.left == 0 {
 		return false
@@ -60,12 +66,18 @@ func (d *Decoder) Next(r *Record) bool {
 	return true
 }
 
-// Err returns the error that stopped decoding, if any: Open's error, or storage.ErrInvalid or storage.ErrTooLarge for a record.
+// Err returns the error that stopped decoding, if any: Open's error, or storage.ErrInvalid or
+// storage.ErrTooLarge for a record.
 func (d *Decoder) Err() error { return d.err }
 
-// Check runs Verify and validates every record: the payload decompresses to the declared length, the records fill it exactly and respect the limits, and their times and positions match the header and its slice. Untrusted batches must pass Check before they are appended. A batch that passes can be decoded and split.
+// Check runs Verify and validates every record: the payload decompresses to the declared length,
+// the records fill it exactly and respect the limits, and their times and positions match the
+// header and its slice. Untrusted batches must pass Check before they are appended. A batch that
+// passes can be decoded and split.
 //
-// It allocates nothing for CodecNone and otherwise uses a pooled buffer of at most storage.MaxBatchBytes. Errors: those of Verify, storage.ErrInvalid for inconsistent content, storage.ErrTooLarge for an oversized record.
+// It allocates nothing for CodecNone and otherwise uses a pooled buffer of at most
+// storage.MaxBatchBytes. Errors: those of Verify, storage.ErrInvalid for inconsistent content,
+// storage.ErrTooLarge for an oversized record.
 func Check(b []byte) (Header, error) {
 	h, err := Verify(b)
 	if err != nil {
@@ -113,9 +125,11 @@ func checkRecords(h Header, plain []byte) error {
 		return err
 	}
 	if latest != h.MaxTime {
-		return fmt.Errorf("latest record time is %d but the batch declares %d: %w", latest, h.MaxTime, storage.ErrInvalid)
+		return fmt.Errorf("latest record time is %d but the batch declares %d: %w",
+			latest, h.MaxTime, storage.ErrInvalid)
 	}
-	// Without a producer ID, the builder chooses the position of keyless records. The header's bounds may then be wider than those of the keys, but not narrower.
+	// Without a producer ID, the builder chooses the position of keyless records. The header's
+	// bounds may then be wider than those of the keys, but not narrower.
 	if exact := low == h.Lowest && high == h.Highest; !exact && (!free || low < h.Lowest || high > h.Highest) {
 		return fmt.Errorf("record positions do not match the batch header: %w", storage.ErrInvalid)
 	}

@@ -14,7 +14,9 @@ func seeds(f *testing.F) {
 	}
 	f.Add(build(f, []Record{{}}, Options{Kind: KindControl}))
 	f.Add(build(f, []Record{
-		{Key: []byte{}, Headers: []RecordHeader{{[]byte("h"), []byte("x")}}, Time: 7}, {Value: []byte("v"), Time: -7}, {Key: []byte("k"), Time: 9},
+		{Key: []byte{}, Headers: []RecordHeader{{[]byte("h"), []byte("x")}}, Time: 7},
+		{Value: []byte("v"), Time: -7},
+		{Key: []byte("k"), Time: 9},
 	}, Options{}))
 	f.Add(forge([]byte{1, 0x80, 0, 0}, 4, 1, CodecNone, nil))
 	f.Add(make([]byte, HeaderSize+4))
@@ -22,11 +24,13 @@ func seeds(f *testing.F) {
 }
 
 func typed(err error) bool {
-	return errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrInvalid) || errors.Is(err, storage.ErrTooLarge) ||
+	return errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrInvalid) ||
+		errors.Is(err, storage.ErrTooLarge) ||
 		errors.Is(err, storage.ErrNewerFormat)
 }
 
-// FuzzHeader: a header that is taken is written back to the same bytes; all else fails with a typed error.
+// FuzzHeader: a header that is taken is written back to the same bytes; all else fails with a typed
+// error.
 func FuzzHeader(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -75,7 +79,9 @@ func FuzzCheck(f *testing.F) {
 				t.Fatalf("passes Check, but the builder refuses record %d: %v", i, err)
 			}
 		}
-		again, err := bld.Build(nil, Options{Kind: h.Kind, Producer: h.Producer, Epoch: h.Epoch, Sequence: h.Sequence, Slice: h.Slice})
+		again, err := bld.Build(nil, Options{
+			Kind: h.Kind, Producer: h.Producer, Epoch: h.Epoch, Sequence: h.Sequence, Slice: h.Slice,
+		})
 		if err != nil {
 			t.Fatal(err)
 		}

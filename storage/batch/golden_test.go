@@ -17,7 +17,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// freeze writes fixtures that do not exist yet. One that exists is never written again: it is what some disk holds.
+// freeze writes fixtures that do not exist yet. One that exists is never written again: it is what
+// some disk holds.
 var freeze = flag.Bool("freeze", false, "write missing fixtures")
 
 type fixture struct {
@@ -41,16 +42,28 @@ func fixtures() map[string]fixture {
 		{Key: []byte("user-1"), Value: []byte{}, Headers: []RecordHeader{
 			{[]byte("trace"), []byte{0, 1, 0xff}}, {[]byte("trace"), []byte{}}, {[]byte("größe"), []byte("300")},
 		}, Time: -5},
-		{Key: bytes.Repeat([]byte("k"), 200), Value: bytes.Repeat([]byte("value "), 60), Time: 1_700_000_000_123_456_790},
+		{
+			Key: bytes.Repeat([]byte("k"), 200), Value: bytes.Repeat([]byte("value "), 60),
+			Time: 1_700_000_000_123_456_790,
+		},
 	}
 	return map[string]fixture{
-		"none":        {Options: Options{Kind: KindData, Codec: CodecNone, Producer: id, Epoch: 3, Sequence: 1 << 40}, Records: mixed},
+		"none": {
+			Options: Options{Kind: KindData, Codec: CodecNone, Producer: id, Epoch: 3, Sequence: 1 << 40},
+			Records: mixed,
+		},
 		"s2":          {Options: Options{Kind: KindData, Codec: CodecS2, Producer: id, Sequence: 1}, Records: mixed},
 		"zstd":        {Options: Options{Kind: KindData, Codec: CodecZstd, Producer: id, Sequence: 2}, Records: mixed},
 		"no-producer": {Options: Options{Kind: KindData, Codec: CodecNone}, Records: mixed[:3]},
-		"control":     {Options: Options{Kind: KindControl, Codec: CodecNone, Slice: storage.Slice{Prefix: 5, Depth: 3}}, Records: []Record{{Value: []byte("epoch"), Time: 1}}},
+		"control": {
+			Options: Options{Kind: KindControl, Codec: CodecNone, Slice: storage.Slice{Prefix: 5, Depth: 3}},
+			Records: []Record{{Value: []byte("epoch"), Time: 1}},
+		},
 		"stamped": {Options: Options{Kind: KindData, Codec: CodecNone, Producer: id, Sequence: 9}, Records: mixed[:1],
-			Stamp: &stamp{Base: 1 << 33, AppendTime: 1_800_000_000_000_000_000, Slice: storage.Slice{Prefix: uint32(storage.PositionOfKey([]byte("user-1")) >> 61), Depth: 3}}},
+			Stamp: &stamp{
+				Base: 1 << 33, AppendTime: 1_800_000_000_000_000_000,
+				Slice: storage.Slice{Prefix: uint32(storage.PositionOfKey([]byte("user-1")) >> 61), Depth: 3},
+			}},
 	}
 }
 
@@ -138,7 +151,8 @@ func writeFixture(t *testing.T, name string, f fixture) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := errors.Join(os.WriteFile(path+".json", append(text, '\n'), 0o644), os.WriteFile(path+".hex", []byte(lines.String()), 0o644)); err != nil {
+	if err := errors.Join(os.WriteFile(path+".json", append(text, '\n'), 0o644),
+		os.WriteFile(path+".hex", []byte(lines.String()), 0o644)); err != nil {
 		t.Fatal(err)
 	}
 }

@@ -15,8 +15,10 @@ import (
 
 // forge makes a batch of any payload under a header that says whatever edit wants, with right CRCs.
 func forge(payload []byte, plain int, records uint32, codec Codec, edit func(h *Header)) []byte {
-	h := Header{Kind: KindData, Codec: codec, PayloadBytes: uint32(len(payload)), PlainBytes: uint32(plain), Records: records,
-		Highest: ^storage.Position(0)}
+	h := Header{
+		Kind: KindData, Codec: codec, PayloadBytes: uint32(len(payload)), PlainBytes: uint32(plain), Records: records,
+		Highest: ^storage.Position(0),
+	}
 	if edit != nil {
 		edit(&h)
 	}
@@ -67,15 +69,19 @@ func TestMalformedRecordsAreRejected(t *testing.T) {
 		"length in long spelling": {rec(0, []byte{0x81, 0x00}, 0, 0, 0), 1, storage.ErrInvalid},
 		"zero in long spelling":   {rec(0, []byte{0x80, 0x00}, 0, 0), 1, storage.ErrInvalid},
 		"cut off number":          {rec(0, 0, 0, 0x80), 1, storage.ErrInvalid},
-		"key too long":            {rec(1, uint64(storage.MaxKeyBytes+1), zero(storage.MaxKeyBytes+1), 0, 0, 0), 1, storage.ErrTooLarge},
-		"value too long":          {rec(0, uint64(storage.MaxRecordBytes+1), zero(storage.MaxRecordBytes+1), 0, 0), 1, storage.ErrTooLarge},
-		"too many headers":        {rec(0, 0, 65, zero(130), 0), 1, storage.ErrTooLarge},
-		"2^60 headers":            {rec(0, 0, uint64(1<<60), 0), 1, storage.ErrTooLarge},
-		"header key too long":     {rec(0, 0, 1, uint64(257), zero(257), 0, 0), 1, storage.ErrTooLarge},
-		"header key no UTF-8":     {rec(0, 0, 1, 1, 0xff, 0, 0), 1, storage.ErrInvalid},
-		"count too high":          {rec(0, 4, zero(4), 0, 0), 2, storage.ErrInvalid},
-		"count too low":           {rec(0, 0, 0, 0, 0, 0, 0, 0), 1, storage.ErrInvalid},
-		"rubbish after the last":  {rec(0, 0, 0, 0, 7), 1, storage.ErrInvalid},
+		"key too long": {
+			rec(1, uint64(storage.MaxKeyBytes+1), zero(storage.MaxKeyBytes+1), 0, 0, 0), 1, storage.ErrTooLarge,
+		},
+		"value too long": {
+			rec(0, uint64(storage.MaxRecordBytes+1), zero(storage.MaxRecordBytes+1), 0, 0), 1, storage.ErrTooLarge,
+		},
+		"too many headers":       {rec(0, 0, 65, zero(130), 0), 1, storage.ErrTooLarge},
+		"2^60 headers":           {rec(0, 0, uint64(1<<60), 0), 1, storage.ErrTooLarge},
+		"header key too long":    {rec(0, 0, 1, uint64(257), zero(257), 0, 0), 1, storage.ErrTooLarge},
+		"header key no UTF-8":    {rec(0, 0, 1, 1, 0xff, 0, 0), 1, storage.ErrInvalid},
+		"count too high":         {rec(0, 4, zero(4), 0, 0), 2, storage.ErrInvalid},
+		"count too low":          {rec(0, 0, 0, 0, 0, 0, 0, 0), 1, storage.ErrInvalid},
+		"rubbish after the last": {rec(0, 0, 0, 0, 7), 1, storage.ErrInvalid},
 	}
 	for name, tt := range tests {
 		everyWay(t, name, forge(tt.payload, len(tt.payload), tt.records, CodecNone, nil), tt.want)
@@ -171,7 +177,8 @@ func bombs(t *testing.T) map[string][]byte {
 	return out
 }
 
-// allocated runs f and gives the bytes that it took from the heap, without what other goroutines do: there are none here.
+// allocated runs f and gives the bytes that it took from the heap, without what other goroutines
+// do: there are none here.
 func allocated(f func()) uint64 {
 	var before, after runtime.MemStats
 	runtime.ReadMemStats(&before)
@@ -195,7 +202,8 @@ func TestDecompressionMemoryIsBounded(t *testing.T) {
 				t.Errorf("%s: opened", name)
 			}
 		})
-		// The declared length, as much again for a frame that lies, and the tables of a fresh pooled decoder.
+		// The declared length, as much again for a frame that lies, and the tables of a fresh
+		// pooled decoder.
 		if limit := uint64(2*plain + 1<<20); n > limit {
 			t.Errorf("%s: %d bytes allocated for a batch that says %d, limit %d", name, n, plain, limit)
 		}

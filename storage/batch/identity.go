@@ -7,7 +7,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Identities generates IDs for the records of a batch, unique within the topic. An ID is stable across reads, and duplicates from producer retries share it, even if the batch was split differently. Without a producer ID, it derives from the record's location and append time.
+// Identities generates IDs for the records of a batch, unique within the topic. An ID is stable
+// across reads, and duplicates from producer retries share it, even if the batch was split
+// differently. Without a producer ID, it derives from the record's location and append time.
 type Identities struct {
 	header          *Header
 	recordsSeen     uint64
@@ -29,7 +31,8 @@ func (n *Identities) Next(r *Record) string {
 		n.recordsSeen++
 		return base64.RawURLEncoding.EncodeToString(id)
 	}
-	// The record's index is not stable, because a retried batch may be split differently. Records with the same position always stay together.
+	// The record's index is not stable, because a retried batch may be split differently. Records
+	// with the same position always stay together.
 	at := h.KeylessPosition()
 	if r.Key != nil {
 		at = storage.PositionOfKey(r.Key)

@@ -29,7 +29,8 @@ type RecordHeader struct {
 	Value []byte
 }
 
-// Bytes is the size that storage.MaxRecordBytes bounds: key, value, and the headers' keys and values.
+// Bytes is the size that storage.MaxRecordBytes bounds: key, value, and the headers' keys and
+// values.
 func (r *Record) Bytes() int {
 	n := len(r.Key) + len(r.Value)
 	for i := range r.Headers {
@@ -38,8 +39,9 @@ func (r *Record) Bytes() int {
 	return n
 }
 
-// KeylessPosition is where the records without a key of a producer's batch live: xxhash64 (seed 0) of the id's 16 bytes and the
-// sequence as 8 bytes, little endian. All of one batch share it, so a batch of keyless records never straddles ranges.
+// KeylessPosition is where the records without a key of a producer's batch live: xxhash64 (seed 0)
+// of the id's 16 bytes and the sequence as 8 bytes, little endian. All of one batch share it, so a
+// batch of keyless records never straddles ranges.
 func KeylessPosition(id storage.ProducerID, sequence uint64) storage.Position {
 	var b [24]byte
 	copy(b[:], id[:])
@@ -47,8 +49,8 @@ func KeylessPosition(id storage.ProducerID, sequence uint64) storage.Position {
 	return storage.Position(xxhash.Sum64(b[:]))
 }
 
-// KeylessPosition is the position of the batch's records without a key: by producer id and sequence, or, without an id, the
-// lowest position of the batch.
+// KeylessPosition is the position of the batch's records without a key: by producer id and
+// sequence, or, without an id, the lowest position of the batch.
 func (h *Header) KeylessPosition() storage.Position {
 	if h.Producer.IsZero() {
 		return h.Lowest
@@ -56,7 +58,8 @@ func (h *Header) KeylessPosition() storage.Position {
 	return KeylessPosition(h.Producer, h.Sequence)
 }
 
-// CheckRecord validates r against the record limits. Errors: storage.ErrTooLarge, naming the limit; storage.ErrInvalid for a header key that is not UTF-8.
+// CheckRecord validates r against the record limits. Errors: storage.ErrTooLarge, naming the limit;
+// storage.ErrInvalid for a header key that is not UTF-8.
 func CheckRecord(r *Record) error {
 	if len(r.Headers) > storage.MaxHeaders {
 		return storage.LimitHeaders.Exceeded(len(r.Headers))
@@ -91,7 +94,8 @@ func checkRecordBytes(n int) error {
 
 const flagKey = 1 << 0
 
-// appendRecord writes r; first is the header's first producer time. The delta is taken modulo 2^64, so any two times have one.
+// appendRecord writes r; first is the header's first producer time. The delta is taken modulo 2^64,
+// so any two times have one.
 func appendRecord(dst []byte, r *Record, first storage.Time) []byte {
 	if r.Key != nil {
 		dst = append(dst, flagKey)
@@ -114,16 +118,19 @@ func appendRecord(dst []byte, r *Record, first storage.Time) []byte {
 	return binary.AppendUvarint(dst, uint64(delta<<1)^uint64(delta>>63)) // zigzag
 }
 
-// recordReader iterates over the records of an uncompressed payload. The CRC has already matched, so its errors wrap storage.ErrInvalid or storage.ErrTooLarge.
+// recordReader iterates over the records of an uncompressed payload. The CRC has already matched,
+// so its errors wrap storage.ErrInvalid or storage.ErrTooLarge.
 type recordReader struct {
 	rest  []byte
 	first storage.Time
-	// headers collects a record's headers; nil capacity is fine. Unless keep is set they are only checked.
+	// headers collects a record's headers; nil capacity is fine. Unless keep is set they are only
+	// checked.
 	headers []RecordHeader
 	keep    bool
 }
 
-// next reads one record into r; its slices alias the payload, its headers also w.headers, which the next call overwrites.
+// next reads one record into r; its slices alias the payload, its headers also w.headers, which the
+// next call overwrites.
 func (w *recordReader) next(r *Record) error {
 	if len(w.rest) == 0 {
 		return fmt.Errorf("batch payload ends before its last record: %w", storage.ErrInvalid)
@@ -196,7 +203,8 @@ func (w *recordReader) readHeaders(r *Record, n uint64) (size int, err error) {
 	return size, nil
 }
 
-// readBytes reads a length and as many bytes. What it returns is never nil and has no spare capacity.
+// readBytes reads a length and as many bytes. What it returns is never nil and has no spare
+// capacity.
 func (w *recordReader) readBytes() ([]byte, error) {
 	n, ok := w.readUvarint()
 	if !ok {
@@ -210,7 +218,8 @@ func (w *recordReader) readBytes() ([]byte, error) {
 	return b, nil
 }
 
-// readUvarint reads a varint and takes only the shortest form of a number, so that one record has one encoding.
+// readUvarint reads a varint and takes only the shortest form of a number, so that one record has
+// one encoding.
 func (w *recordReader) readUvarint() (uint64, bool) {
 	if len(w.rest) > 0 && w.rest[0] < 0x80 {
 		v := uint64(w.rest[0])

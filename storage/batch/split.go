@@ -17,13 +17,19 @@ type Part struct {
 	Indexes []uint32
 }
 
-// Split validates a data batch as Check does and splits it into one batch per slice that has records. The slices must be disjoint and in keyspace order. Parts keep the record order, kind, codec, producer ID, epoch, sequence and times; base offset and append time are reset to 0. The result is deterministic, so a retry is split identically.
+// Split validates a data batch as Check does and splits it into one batch per slice that has
+// records. The slices must be disjoint and in keyspace order. Parts keep the record order, kind,
+// codec, producer ID, epoch, sequence and times; base offset and append time are reset to 0. The
+// result is deterministic, so a retry is split identically.
 //
-// Split allocates about twice the uncompressed length plus 4 bytes per record. Errors: those of Check; storage.ErrInvalid if the slices overlap, are out of order, or miss a record; storage.ErrTooLarge if larger time deltas push a part over the batch size limit.
+// Split allocates about twice the uncompressed length plus 4 bytes per record. Errors: those of
+// Check; storage.ErrInvalid if the slices overlap, are out of order, or miss a record;
+// storage.ErrTooLarge if larger time deltas push a part over the batch size limit.
 func Split(b []byte, into []storage.Slice) ([]Part, error) {
 	for i, s := range into {
 		if !s.Valid() || i > 0 && into[i-1].Last() >= s.First() {
-			return nil, fmt.Errorf("split batch: slice %d (%s) is invalid, overlaps or is out of order: %w", i, s, storage.ErrInvalid)
+			return nil, fmt.Errorf("split batch: slice %d (%s) is invalid, overlaps or is out of order: %w",
+				i, s, storage.ErrInvalid)
 		}
 	}
 	h, err := Verify(b)
@@ -83,7 +89,9 @@ func splitRecords(h *Header, plain []byte, into []storage.Slice) ([]Part, error)
 		if p == nil {
 			continue
 		}
-		data, err := p.Build(nil, Options{Codec: h.Codec, Producer: h.Producer, Epoch: h.Epoch, Sequence: h.Sequence, Slice: into[i]})
+		data, err := p.Build(nil, Options{
+			Codec: h.Codec, Producer: h.Producer, Epoch: h.Epoch, Sequence: h.Sequence, Slice: into[i],
+		})
 		if err != nil {
 			return nil, fmt.Errorf("split batch: part for slice %s: %w", into[i], err)
 		}

@@ -47,7 +47,8 @@ func TestSplitKeepsEverything(t *testing.T) {
 			if err != nil {
 				rt.Fatalf("part %d: %v", n, err)
 			}
-			if h.Slice != p.Slice || !h.FitsIn(p.Slice) || h.Producer != o.Producer || h.Epoch != o.Epoch || h.Sequence != o.Sequence ||
+			if h.Slice != p.Slice || !h.FitsIn(p.Slice) || h.Producer != o.Producer || h.Epoch != o.Epoch ||
+				h.Sequence != o.Sequence ||
 				h.Base != 0 || h.AppendTime != 0 || h.Kind != KindData {
 				rt.Fatalf("part %d for %s: header %+v", n, p.Slice, h)
 			}
@@ -83,13 +84,15 @@ func TestSplitRejectsInvalidInput(t *testing.T) {
 	b := build(t, sample(100), Options{})
 	low, high := storage.Slice{}.Halves()
 	for name, into := range map[string][]storage.Slice{
-		"nothing": nil, "a hole": {low}, "out of order": {high, low}, "overlap": {{}, high}, "twice": {low, low, high}, "invalid": {{Prefix: 9}},
+		"nothing": nil, "a hole": {low}, "out of order": {high, low}, "overlap": {{}, high}, "twice": {low, low, high},
+		"invalid": {{Prefix: 9}},
 	} {
 		if parts, err := Split(b, into); !errors.Is(err, storage.ErrInvalid) {
 			t.Errorf("%s: %d parts, %v", name, len(parts), err)
 		}
 	}
-	if _, err := Split(build(t, sample(1), Options{Kind: KindControl}), []storage.Slice{{}}); !errors.Is(err, storage.ErrInvalid) {
+	if _, err := Split(build(t, sample(1), Options{Kind: KindControl}), []storage.Slice{{}}); !errors.Is(err,
+		storage.ErrInvalid) {
 		t.Errorf("control batch: %v", err)
 	}
 	b[HeaderSize] ^= 4
@@ -98,7 +101,8 @@ func TestSplitRejectsInvalidInput(t *testing.T) {
 	}
 }
 
-// Times that lie far apart make a part longer than it was in the whole: it is refused, not cut short.
+// Times that lie far apart make a part longer than it was in the whole: it is refused, not cut
+// short.
 func TestSplitThatGrowsBeyondTheLimit(t *testing.T) {
 	low, high := storage.Slice{}.Halves()
 	key := func(s storage.Slice) []byte {

@@ -1,6 +1,9 @@
-// Package datadir manages a broker's data directory: its lock, and a marker file that identifies the broker and cluster.
+// Package datadir manages a broker's data directory: its lock, and a marker file that identifies
+// the broker and cluster.
 //
-// The marker is a line of JSON followed by its CRC32C. It is replaced atomically (temporary file, fsync, rename, directory fsync), so a crash leaves the old or the new version. A Dir is safe for concurrent use and starts no goroutines.
+// The marker is a line of JSON followed by its CRC32C. It is replaced atomically (temporary file,
+// fsync, rename, directory fsync), so a crash leaves the old or the new version. A Dir is safe for
+// concurrent use and starts no goroutines.
 package datadir
 
 import (
@@ -21,7 +24,8 @@ const (
 	tempName   = markerName + ".tmp"
 	lockName   = "LOCK"
 	spareName  = "SPARE"
-	// spareBytes covers the writes needed at startup: the marker and the Raft log entries for registration.
+	// spareBytes covers the writes needed at startup: the marker and the Raft log entries for
+	// registration.
 	spareBytes = 16 << 20
 	// Format is the version of the directory's layout that this build writes.
 	Format = 1
@@ -38,22 +42,28 @@ type Marker struct {
 	Broker  string `json:"broker_id"`  // 16 hex digits
 	// Boot counts the starts of a process on this directory.
 	Boot storage.Boot `json:"boot"`
-	// Level is the highest feature level the cluster reached while this broker was a member. A build that does not support it leaves the directory unchanged.
+	// Level is the highest feature level the cluster reached while this broker was a member. A
+	// build that does not support it leaves the directory unchanged.
 	Level storage.Level `json:"level"`
 	// Journal is set once a journal exists. A missing journal is then corruption.
 	Journal bool `json:"journal"`
-	// Founding is set while this broker bootstraps the cluster, including after a crash during bootstrap.
+	// Founding is set while this broker bootstraps the cluster, including after a crash during
+	// bootstrap.
 	Founding bool `json:"founding"`
 	// Joining is set when the cluster has admitted this broker but it has not registered yet.
 	Joining bool `json:"joining,omitempty"`
-	// Registered is set if the cluster accepted the latest boot. Proof is the last journal commit group that existed before startup wrote anything. It keeps a rejected, rolled-back disk from reaching the expected group number through repeated restarts.
+	// Registered is set if the cluster accepted the latest boot. Proof is the last journal commit
+	// group that existed before startup wrote anything. It keeps a rejected, rolled-back disk from
+	// reaching the expected group number through repeated restarts.
 	Registered bool   `json:"registered,omitempty"`
 	Proof      uint64 `json:"proof,omitempty"`
-	// GivenUp lists the space-separated IDs of brokers that an operator declared lost in a recovery run on this directory.
+	// GivenUp lists the space-separated IDs of brokers that an operator declared lost in a recovery
+	// run on this directory.
 	GivenUp string `json:"given_up,omitempty"`
 	// Time is when a broker last ran here with a clock that it trusted, in ns since 1970.
 	Time storage.Time `json:"time,omitempty"`
-	// StorageFailed is the error that stopped writes, until an operator or a completed recovery clears it.
+	// StorageFailed is the error that stopped writes, until an operator or a completed recovery
+	// clears it.
 	StorageFailed string `json:"storage_failed,omitempty"`
 }
 
@@ -66,9 +76,10 @@ type Dir struct {
 	marker Marker
 }
 
-// Open locks the directory and reads its marker. An empty directory gets one, with a broker id from rand. Errors wrap
-// storage.ErrFolderRefused: in use, not empty and without a marker, of a newer format or level (also storage.ErrNewerFormat), or a marker
-// that does not verify. On error nothing but the lock file was changed.
+// Open locks the directory and reads its marker. An empty directory gets one, with a broker id from
+// rand. Errors wrap storage.ErrFolderRefused: in use, not empty and without a marker, of a newer
+// format or level (also storage.ErrNewerFormat), or a marker that does not verify. On error nothing
+// but the lock file was changed.
 func Open(fs vfs.FS, rand io.Reader) (*Dir, error) {
 	marker, found, err := loadMarker(fs)
 	if err != nil {
@@ -107,7 +118,8 @@ func Open(fs vfs.FS, rand io.Reader) (*Dir, error) {
 	return d, nil
 }
 
-// ReadMarker returns the marker without locking or changing the directory. An uninitialized directory yields an empty marker. Errors are those of Open.
+// ReadMarker returns the marker without locking or changing the directory. An uninitialized
+// directory yields an empty marker. Errors are those of Open.
 func ReadMarker(fs vfs.FS) (Marker, error) {
 	m, found, err := loadMarker(fs)
 	if err == nil && !found {
@@ -116,7 +128,8 @@ func ReadMarker(fs vfs.FS) (Marker, error) {
 	return m, err
 }
 
-// releaseSpareIfFull frees half of the spare file if there is too little space to start, so that a broker can serve reads from a full disk. The other half is kept for later starts.
+// releaseSpareIfFull frees half of the spare file if there is too little space to start, so that a
+// broker can serve reads from a full disk. The other half is kept for later starts.
 func (d *Dir) releaseSpareIfFull() error {
 	free, _, err := d.fs.Space(".")
 	if err != nil || free >= spareBytes {
@@ -129,7 +142,8 @@ func (d *Dir) releaseSpareIfFull() error {
 	if left > 0 {
 		return d.spare().Shrink(left / 2 / vfs.BlockSize * vfs.BlockSize)
 	}
-	if err := d.fs.Remove(spareName); err != nil && !vfs.IsNotExist(err) { // earlier builds allocated the space beyond the file's size
+	if err := d.fs.Remove(spareName); err != nil && !vfs.IsNotExist(err) {
+		// Earlier builds allocated the space beyond the file's size.
 		return fmt.Errorf("release the spare file: %w", err)
 	}
 	return nil
@@ -137,7 +151,8 @@ func (d *Dir) releaseSpareIfFull() error {
 
 func (d *Dir) spare() Spare { return Spare{FS: d.fs, Name: spareName, Bytes: spareBytes} }
 
-// KeepSpare allocates the spare file, which allows startup on a full disk, if there is ample space. It may be called at any time.
+// KeepSpare allocates the spare file, which allows startup on a full disk, if there is ample space.
+// It may be called at any time.
 func (d *Dir) KeepSpare() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -164,7 +179,8 @@ func checkEmpty(fs vfs.FS) error {
 	}
 	for _, e := range entries {
 		if e.Name != lockName && e.Name != tempName && e.Name != "lost+found" {
-			return fmt.Errorf("%w: it has no marker and is not empty (it holds %q): specify an empty directory or a broker's data directory", storage.ErrDataDirRefused, e.Name)
+			return fmt.Errorf("%w: it has no marker and is not empty (it holds %q): "+
+				"specify an empty directory or a broker's data directory", storage.ErrDataDirRefused, e.Name)
 		}
 	}
 	return nil
@@ -209,7 +225,8 @@ func Parse(b []byte) (Marker, error) {
 		return bad("it is not JSON")
 	}
 	if v.Format > Format || v.Level > storage.CurrentLevel {
-		return Marker{}, fmt.Errorf("%w: %w: format %d, feature level %d; this build supports %d and %d", storage.ErrDataDirRefused, storage.ErrNewerFormat,
+		return Marker{}, fmt.Errorf("%w: %w: format %d, feature level %d; this build supports %d and %d",
+			storage.ErrDataDirRefused, storage.ErrNewerFormat,
 			v.Format, v.Level, Format, storage.CurrentLevel)
 	}
 	var m Marker
@@ -271,7 +288,8 @@ func (d *Dir) Marker() Marker {
 	return d.marker
 }
 
-// Update changes the marker durably. On error the directory holds the old marker or the new one; the caller ends the process.
+// Update changes the marker durably. On error the directory holds the old marker or the new one;
+// the caller ends the process.
 func (d *Dir) Update(change func(*Marker)) (Marker, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()

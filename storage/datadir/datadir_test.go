@@ -53,7 +53,8 @@ func TestMarkerSurvivesReopen(t *testing.T) {
 	}
 }
 
-// A power loss at any step of initialization or update leaves the old marker, the new marker, or an effectively empty directory.
+// A power loss at any step of initialization or update leaves the old marker, the new marker, or an
+// effectively empty directory.
 func TestMarkerUpdateIsAtomicOnPowerLoss(t *testing.T) {
 	inv.Covers(t, "INV-D9")
 	states := 0
@@ -154,7 +155,8 @@ func sealed(json string) string {
 	return json + fmt.Sprintf("\ncrc32c %08x\n", crc32.Checksum([]byte(json), castagnoli))
 }
 
-// Newer formats and levels, corruption and foreign directories get distinct errors and are left unchanged.
+// Newer formats and levels, corruption and foreign directories get distinct errors and are left
+// unchanged.
 func TestRefusalsChangeNothing(t *testing.T) {
 	inv.Covers(t, "INV-R11")
 	const fine = `{"format":1,"cluster_id":"","broker_id":"00000000000000ff","boot":3,"level":1,"journal":true,"founding":false}`

@@ -7,7 +7,8 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Spare is an empty file that reserves space for release when the disk is full. After a crash it may be complete, partial or missing. It is not safe for concurrent use.
+// Spare is an empty file that reserves space for release when the disk is full. After a crash it
+// may be complete, partial or missing. It is not safe for concurrent use.
 type Spare struct {
 	FS    vfs.FS
 	Name  string
@@ -26,7 +27,8 @@ func (s Spare) Remaining() (int64, error) {
 	return min(e.Size, s.Bytes), nil
 }
 
-// Fill grows the file to its full size if four times that much is free. It reports whether the file has its full size.
+// Fill grows the file to its full size if four times that much is free. It reports whether the file
+// has its full size.
 func (s Spare) Fill() (bool, error) {
 	left, err := s.Remaining()
 	if err != nil || left == s.Bytes {
@@ -60,7 +62,8 @@ func (s Spare) Shrink(left int64) error {
 		return nil
 	}
 	if err == nil {
-		err = errors.Join(f.Truncate(left), f.Sync(), f.Close()) // synced, as some file systems hand out freed space only then
+		// Synced, as some file systems hand out freed space only then.
+		err = errors.Join(f.Truncate(left), f.Sync(), f.Close())
 	}
 	if err != nil {
 		return fmt.Errorf("release the spare file: %w", err)

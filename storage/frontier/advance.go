@@ -6,7 +6,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Advance moves f forward to p, in place, and reports whether f is then at p. f is unchanged if it is already past p or does not cover p's slice. Both must fit v.
+// Advance moves f forward to p, in place, and reports whether f is then at p. f is unchanged if it
+// is already past p or does not cover p's slice. Both must fit v.
 func (f *Frontier) Advance(p Position, v View) bool {
 	first, end := f.FindOverlap(p.Slice)
 	next := p.Slice.First()

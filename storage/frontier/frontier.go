@@ -1,6 +1,9 @@
-// Package frontier tracks a consumer's progress across range splits and merges. A frontier is a set of positions (range, offset) whose slices are disjoint and cover the keyspace; every record before it was delivered. Cursors and consumer group positions are both frontiers.
+// Package frontier tracks a consumer's progress across range splits and merges. A frontier is a set
+// of positions (range, offset) whose slices are disjoint and cover the keyspace; every record
+// before it was delivered. Cursors and consumer group positions are both frontiers.
 //
-// The package is pure: a View supplies the topic's ranges. Values are not safe for concurrent modification.
+// The package is pure: a View supplies the topic's ranges. Values are not safe for concurrent
+// modification.
 package frontier
 
 import (
@@ -21,7 +24,8 @@ type Position struct {
 	Offset storage.Offset
 }
 
-// Frontier is a consumer's position in a whole topic. Positions are in keyspace order. Rotation is the index of the position where the next read starts, so that no range starves.
+// Frontier is a consumer's position in a whole topic. Positions are in keyspace order. Rotation is
+// the index of the position where the next read starts, so that no range starves.
 type Frontier struct {
 	Topic     storage.TopicUID
 	Positions []Position
@@ -35,11 +39,14 @@ type Range struct {
 	Closed bool           // sealed: End is final
 	Start  storage.Offset // first retained offset
 	End    storage.End    // set if the range is sealed
-	// Lossy is set if a restore sealed the range at the end of the restored data. A position past End is valid, and its consumer must be notified of the loss.
+	// Lossy is set if a restore sealed the range at the end of the restored data. A position past
+	// End is valid, and its consumer must be notified of the loss.
 	Lossy bool
-	// Gone is set if a restore did not recover the range. Its consumer is notified and continues in the ranges that own its slice.
+	// Gone is set if a restore did not recover the range. Its consumer is notified and continues in
+	// the ranges that own its slice.
 	Gone bool
-	// Cut lists, for a Gone range, the ranges that the restore truncated. They include its ancestors.
+	// Cut lists, for a Gone range, the ranges that the restore truncated. They include its
+	// ancestors.
 	Cut []storage.RangeID
 	// Parents must be fully read before this range. Children succeed a sealed range.
 	Parents  []storage.RangeID
@@ -52,7 +59,9 @@ type View interface {
 	Range(storage.RangeID) (Range, bool)
 }
 
-// Errors of a frontier that does not fit its topic. Each wraps storage.ErrInvalid or storage.ErrBeyondEnd. The messages of Check and Fit are part of replicated consumer group results and must not change.
+// Errors of a frontier that does not fit its topic. Each wraps storage.ErrInvalid or
+// storage.ErrBeyondEnd. The messages of Check and Fit are part of replicated consumer group results
+// and must not change.
 var (
 	// ErrMalformed means that the frontier is invalid or belongs to another topic.
 	ErrMalformed = fmt.Errorf("not a valid cursor: %w", storage.ErrInvalid)
@@ -60,7 +69,8 @@ var (
 	ErrUnknownRange = fmt.Errorf("cursor names a range that the topic never had: %w", storage.ErrInvalid)
 )
 
-// BeyondEndError reports a position past the end of a sealed range, with the nearest valid frontier. It matches storage.ErrBeyondEnd.
+// BeyondEndError reports a position past the end of a sealed range, with the nearest valid
+// frontier. It matches storage.ErrBeyondEnd.
 type BeyondEndError struct {
 	Position Position
 	End      storage.End
@@ -74,8 +84,8 @@ func (e *BeyondEndError) Error() string {
 // Unwrap makes it a storage.ErrBeyondEnd.
 func (e *BeyondEndError) Unwrap() error { return storage.ErrBeyondEnd }
 
-// Check reports whether f is a frontier: positions in keyspace order, disjoint, covering the whole keyspace, all of f.Topic. It allocates
-// nothing unless it fails.
+// Check reports whether f is a frontier: positions in keyspace order, disjoint, covering the whole
+// keyspace, all of f.Topic. It allocates nothing unless it fails.
 func (f *Frontier) Check() error {
 	if len(f.Positions) == 0 {
 		return fmt.Errorf("no positions: %w", ErrMalformed)
@@ -87,13 +97,15 @@ func (f *Frontier) Check() error {
 	return err
 }
 
-// CheckPart is Check for a partial frontier, such as a consumer group member's. It allows gaps between positions.
+// CheckPart is Check for a partial frontier, such as a consumer group member's. It allows gaps
+// between positions.
 func (f *Frontier) CheckPart() error {
 	_, _, err := f.checkPositions()
 	return err
 }
 
-// checkPositions validates the positions. It returns where the last one ends and whether they are contiguous.
+// checkPositions validates the positions. It returns where the last one ends and whether they are
+// contiguous.
 func (f *Frontier) checkPositions() (next storage.Position, whole bool, err error) {
 	if len(f.Positions) > MaxPositions {
 		return 0, false, fmt.Errorf("%d positions: %w", len(f.Positions), ErrMalformed)
@@ -140,7 +152,8 @@ func (f *Frontier) Sort() {
 	})
 }
 
-// Join merges sibling positions at the same offset of the same range, which would otherwise be read twice.
+// Join merges sibling positions at the same offset of the same range, which would otherwise be read
+// twice.
 func (f *Frontier) Join() {
 	out := f.Positions[:0]
 	for _, p := range f.Positions {
@@ -160,7 +173,9 @@ func (f *Frontier) Join() {
 	}
 }
 
-// Fit validates f against the topic: every range exists and has at most one unfinished position, no position is past the end of a sealed range, and each position's slice is within its range's slice.
+// Fit validates f against the topic: every range exists and has at most one unfinished position, no
+// position is past the end of a sealed range, and each position's slice is within its range's
+// slice.
 func (f *Frontier) Fit(v View) error {
 	var reading map[storage.RangeID]bool
 	if len(f.Positions) > 1 {
@@ -189,7 +204,9 @@ func (f *Frontier) Fit(v View) error {
 	return nil
 }
 
-// Resolve repeatedly moves positions that have finished a sealed range to the start of its children, and reports whether any moved. A merged range is entered only when both parents are finished. No range is skipped, and positions with an unreported loss stay. f must fit v.
+// Resolve repeatedly moves positions that have finished a sealed range to the start of its
+// children, and reports whether any moved. A merged range is entered only when both parents are
+// finished. No range is skipped, and positions with an unreported loss stay. f must fit v.
 func (f *Frontier) Resolve(v View) (moved bool) {
 	for i := 0; i < len(f.Positions); {
 		from, to, entered := f.findChild(i, v)
@@ -266,7 +283,8 @@ func (f *Frontier) Contains(p Position) bool {
 	return ok && offset == p.Offset
 }
 
-// Bound returns the offset at which a read from p reaches f: 0 if f is before p's range, MaxOffset+1 if it is after. Both must fit v.
+// Bound returns the offset at which a read from p reaches f: 0 if f is before p's range,
+// MaxOffset+1 if it is after. Both must fit v.
 func (f *Frontier) Bound(p Position, v View) storage.Offset {
 	from, to := f.FindOverlap(p.Slice)
 	behind := storage.Offset(0)
@@ -321,12 +339,16 @@ func descendsFrom(id, from storage.RangeID, v View) bool {
 // Finished reports whether p is at or past the end of the sealed range r.
 func Finished(p Position, r Range) bool { return r.Closed && storage.EndBefore(p.Offset) >= r.End }
 
-// HasUnreportedLoss reports whether p is past the data that a restore recovered. The consumer must be notified before it continues.
+// HasUnreportedLoss reports whether p is past the data that a restore recovered. The consumer must
+// be notified before it continues.
 func HasUnreportedLoss(p Position, r Range) bool {
 	return r.Gone || r.Lossy && storage.EndBefore(p.Offset) > r.End
 }
 
-// Recover moves positions with an unreported loss to just past the end of the ranges that the restore truncated. Each such range then has one position, however its lost descendants were split and merged, so one consumer is notified of the whole loss. f must fit v, and the result must be validated again.
+// Recover moves positions with an unreported loss to just past the end of the ranges that the
+// restore truncated. Each such range then has one position, however its lost descendants were split
+// and merged, so one consumer is notified of the whole loss. f must fit v, and the result must be
+// validated again.
 func (f *Frontier) Recover(v View) {
 	var out []Position
 	told := map[storage.RangeID]bool{}

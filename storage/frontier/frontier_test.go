@@ -19,7 +19,8 @@ var topic = storage.TopicUID{7}
 
 func rangeID(seq uint32) storage.RangeID { return storage.RangeID{Topic: topic, Seq: seq} }
 
-// model is a topic whose ranges split and merge, and the records that were ever appended, in order per key (a position of the keyspace).
+// model is a topic whose ranges split and merge, and the records that were ever appended, in order
+// per key (a position of the keyspace).
 type model struct {
 	ranges map[storage.RangeID]*modelRange
 	owners []storage.RangeID
@@ -180,7 +181,8 @@ func TestEveryRecordOnceInKeyOrder(t *testing.T) {
 	})
 }
 
-// A bounded read returns each record before the bound exactly once and none after it, across splits and merges.
+// A bounded read returns each record before the bound exactly once and none after it, across splits
+// and merges.
 func TestBoundedReadStopsAtFrontier(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel()
@@ -203,7 +205,9 @@ func TestBoundedReadStopsAtFrontier(t *testing.T) {
 		latest := func() Frontier {
 			f := Frontier{Topic: topic}
 			for _, id := range m.owners {
-				f.Positions = append(f.Positions, Position{Range: id, Slice: m.ranges[id].Slice, Offset: storage.Offset(len(m.ranges[id].records))})
+				f.Positions = append(f.Positions, Position{
+					Range: id, Slice: m.ranges[id].Slice, Offset: storage.Offset(len(m.ranges[id].records)),
+				})
 			}
 			f.Sort()
 			return f
@@ -219,7 +223,8 @@ func TestBoundedReadStopsAtFrontier(t *testing.T) {
 			reached = true
 			for i := range f.Positions {
 				p := &f.Positions[i]
-				for bound := min(end.Bound(*p, m), storage.Offset(len(m.ranges[p.Range].records))); p.Offset < bound; p.Offset++ {
+				for bound := min(end.Bound(*p, m),
+					storage.Offset(len(m.ranges[p.Range].records))); p.Offset < bound; p.Offset++ {
 					if rec := m.ranges[p.Range].records[p.Offset]; p.Slice.Holds(rec.key) {
 						got[rec.key]++
 					}
@@ -293,7 +298,8 @@ func TestFitValidatesAgainstTopic(t *testing.T) {
 	}
 }
 
-// TestInvalidTokensAreRejected: forged, oversized, compressed and foreign cursors are refused without an allocation beyond their own size.
+// TestInvalidTokensAreRejected: forged, oversized, compressed and foreign cursors are refused
+// without an allocation beyond their own size.
 func TestInvalidTokensAreRejected(t *testing.T) {
 	inv.Covers(t, "INV-C7")
 	f := Begin(topic, []Range{{ID: rangeID(0)}})
@@ -340,7 +346,10 @@ func TestInvalidTokensAreRejected(t *testing.T) {
 func TestFrozenToken(t *testing.T) {
 	f := Frontier{Topic: topic, Rotation: 1, Positions: []Position{
 		{Range: rangeID(3), Slice: storage.Slice{Prefix: 0, Depth: 1}, Offset: 17},
-		{Range: storage.RangeID{Topic: topic, Timeline: 5, Seq: 4}, Slice: storage.Slice{Prefix: 1, Depth: 1}, Offset: 1 << 40},
+		{
+			Range: storage.RangeID{Topic: topic, Timeline: 5, Seq: 4}, Slice: storage.Slice{Prefix: 1, Depth: 1},
+			Offset: 1 << 40,
+		},
 	}}
 	const frozen = "AQoQBwAAAAAAAAAAAAAAAAAAABIGEAMgASgREg8IBRAEGAEgASiAgICAgCAYAXYJzhU"
 	got, err := f.Token()

@@ -21,7 +21,9 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Token encodes f as an opaque cursor: base64url of a version byte, a protobuf Cursor, and a CRC32C. It is neither secret nor signed; a forged token can only select a position in the same topic.
+// Token encodes f as an opaque cursor: base64url of a version byte, a protobuf Cursor, and a
+// CRC32C. It is neither secret nor signed; a forged token can only select a position in the same
+// topic.
 func (f *Frontier) Token() (string, error) {
 	return encodeToken(tokenVersion, f.toProto())
 }
@@ -34,10 +36,15 @@ func (f *Frontier) toProto() *intrav1.Cursor {
 	return m
 }
 
-// PositionToProto converts p to the form used in cursors and metadata, which store the topic separately.
+// PositionToProto converts p to the form used in cursors and metadata, which store the topic
+// separately.
 func PositionToProto(p Position) *intrav1.CursorPosition {
 	return &intrav1.CursorPosition{
-		Timeline: uint64(p.Range.Timeline), RangeSeq: p.Range.Seq, Prefix: p.Slice.Prefix, Depth: uint32(p.Slice.Depth), Offset: uint64(p.Offset),
+		Timeline: uint64(p.Range.Timeline),
+		RangeSeq: p.Range.Seq,
+		Prefix:   p.Slice.Prefix,
+		Depth:    uint32(p.Slice.Depth),
+		Offset:   uint64(p.Offset),
 	}
 }
 
@@ -92,7 +99,8 @@ func decodeToken(token string, version byte, m proto.Message) error {
 	return nil
 }
 
-// Parse decodes and validates an untrusted token for the given topic. Allocation is bounded by the token's size. Errors: ErrMalformed, storage.ErrTooLarge.
+// Parse decodes and validates an untrusted token for the given topic. Allocation is bounded by the
+// token's size. Errors: ErrMalformed, storage.ErrTooLarge.
 func Parse(token string, topic storage.TopicUID) (Frontier, error) {
 	m := new(intrav1.Cursor)
 	if err := decodeToken(token, tokenVersion, m); err != nil {
@@ -111,7 +119,8 @@ func fromProto(m *intrav1.Cursor, topic storage.TopicUID) (Frontier, error) {
 	}
 	f := Frontier{Topic: storage.TopicUID(m.GetTopicUid()), Rotation: m.GetRotation()}
 	if f.Topic != topic {
-		return Frontier{}, fmt.Errorf("token belongs to another topic, or to a deleted topic of the same name: %w", ErrMalformed)
+		return Frontier{}, fmt.Errorf("token belongs to another topic, or to a deleted topic of the same name: %w",
+			ErrMalformed)
 	}
 	if len(m.GetPositions()) > MaxPositions {
 		return Frontier{}, fmt.Errorf("%d positions: %w", len(m.GetPositions()), ErrMalformed)
@@ -127,7 +136,8 @@ func fromProto(m *intrav1.Cursor, topic storage.TopicUID) (Frontier, error) {
 	return f, nil
 }
 
-// MemberToken encodes a consumer group member's cursor: its ID, the group's generation and a partial frontier.
+// MemberToken encodes a consumer group member's cursor: its ID, the group's generation and a
+// partial frontier.
 func (f *Frontier) MemberToken(member [16]byte, generation uint64) (string, error) {
 	return encodeToken(memberVersion, &intrav1.MemberCursor{Member: member[:], Generation: generation, At: f.toProto()})
 }

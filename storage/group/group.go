@@ -1,6 +1,11 @@
-// Package group is the replicated state machine of a consumer group. It holds the members and, for each part of the keyspace, the committed position and its owner. It is pure, and brokers keep no other group state.
+// Package group is the replicated state machine of a consumer group. It holds the members and, for
+// each part of the keyspace, the committed position and its owner. It is pure, and brokers keep no
+// other group state.
 //
-// Two rules keep a range from having two consumers. An owner keeps a position until it releases it, leaves or is evicted. A member is evicted only if its replicated heartbeat count has not changed for a session timeout, while the member itself stops one session timeout after it sent its last acknowledged heartbeat.
+// Two rules keep a range from having two consumers. An owner keeps a position until it releases it,
+// leaves or is evicted. A member is evicted only if its replicated heartbeat count has not changed
+// for a session timeout, while the member itself stops one session timeout after it sent its last
+// acknowledged heartbeat.
 package group
 
 import (
@@ -13,7 +18,8 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// MemberID identifies one membership with 128 random bits, and is never reused. Zero means no member.
+// MemberID identifies one membership with 128 random bits, and is never reused. Zero means no
+// member.
 type MemberID [16]byte
 
 // IsZero reports whether m means no member.
@@ -107,9 +113,11 @@ type Change struct {
 	// Name and SessionMS are the new member's (Join).
 	Name      string
 	SessionMS uint32
-	// Start is a complete frontier: the position of a new group (Join), or the new position (Reset, Restore).
+	// Start is a complete frontier: the position of a new group (Join), or the new position (Reset,
+	// Restore).
 	Start []frontier.Position
-	// Worked lists commits for positions that the member has owned since Generation or earlier (Act, Leave).
+	// Worked lists commits for positions that the member has owned since Generation or earlier
+	// (Act, Leave).
 	Worked     []Worked
 	Generation uint64 // for Restore, the generation in the backup
 	// Beats is the heartbeat count that has not changed (Evict).
@@ -125,7 +133,8 @@ type Worked struct {
 	Idle bool
 }
 
-// Apply returns the state after a change, without modifying g. A nil group, as argument or result, is one that does not exist.
+// Apply returns the state after a change, without modifying g. A nil group, as argument or result,
+// is one that does not exist.
 func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 	switch {
 	case c.Kind == Restore:
@@ -288,7 +297,9 @@ func (e *edit) removeMember(i int, heir MemberID) {
 
 // transferOwnership makes p.Next the owner of p.
 func (e *edit) transferOwnership(p *Position) {
-	p.Owner, p.Next, p.Since = p.Next, MemberID{}, e.Generation+1
+	p.Owner = p.Next
+	p.Next = MemberID{}
+	p.Since = e.Generation + 1
 	e.reassigned = true
 }
 
@@ -304,7 +315,8 @@ func SelectPositions(g *Group, chosen func(*Position) bool) frontier.Frontier {
 	return f
 }
 
-// SameAssignment reports whether m has the same assigned and revoked slices in two states. Either may be nil.
+// SameAssignment reports whether m has the same assigned and revoked slices in two states. Either
+// may be nil.
 func SameAssignment(a, b *Group, m MemberID) bool {
 	if a == nil || b == nil {
 		return a == b
@@ -318,7 +330,8 @@ func SameAssignment(a, b *Group, m MemberID) bool {
 		return out
 	}
 	there := func(g *Group) bool { return slices.ContainsFunc(g.Members, func(o Member) bool { return o.ID == m }) }
-	return a == b || there(a) == there(b) && (a.Generation == b.Generation && len(a.Positions) == len(b.Positions) || slices.Equal(part(a), part(b)))
+	return a == b || there(a) == there(b) && (a.Generation == b.Generation && len(a.Positions) == len(b.Positions) ||
+		slices.Equal(part(a), part(b)))
 }
 
 // commit advances a position of the member, and releases it if it is revoked and idle.
@@ -352,7 +365,8 @@ func (p *Position) isOwnedSince(m MemberID, since uint64) bool {
 	return p.Owner == m && p.Since <= since
 }
 
-// commitAcrossRanges commits a position whose range or slice differs from the recorded one, after a split or merge. Positions[from:to] are those that overlap w.
+// commitAcrossRanges commits a position whose range or slice differs from the recorded one, after a
+// split or merge. Positions[from:to] are those that overlap w.
 func (e *edit) commitAcrossRanges(c *Change, w Worked, from, to int) error {
 	var f frontier.Frontier
 	for _, p := range e.Positions[from:to] {
@@ -385,9 +399,15 @@ func (e *edit) inheritOwners(old []Position, now []frontier.Position) []Position
 		for _, o := range old[from:to] {
 			switch {
 			case first:
-				n.Owner, n.Next, n.Since, first = o.Owner, o.Next, o.Since, false
+				n.Owner = o.Owner
+				n.Next = o.Next
+				n.Since = o.Since
+				first = false
 			case o.Owner != n.Owner:
-				n.Owner, n.Next, n.Since, e.reassigned = MemberID{}, MemberID{}, 0, true
+				n.Owner = MemberID{}
+				n.Next = MemberID{}
+				n.Since = 0
+				e.reassigned = true
 			default:
 				n.Since = max(n.Since, o.Since)
 				if o.Next != n.Next { // who gives up a part gives up the whole
@@ -403,17 +423,20 @@ func (e *edit) inheritOwners(old []Position, now []frontier.Position) []Position
 	return out
 }
 
-// HasFinishedRange reports whether the group has finished a retired range and not yet moved to its children.
+// HasFinishedRange reports whether the group has finished a retired range and not yet moved to its
+// children.
 func HasFinishedRange(g *Group, v frontier.View) bool {
 	_, moved := resolveSuccessors(g, v)
 	return moved
 }
 
-// resolveSuccessors returns the frontier with finished ranges replaced by their children. A merged range appears only when both parents are finished.
+// resolveSuccessors returns the frontier with finished ranges replaced by their children. A merged
+// range appears only when both parents are finished.
 func resolveSuccessors(g *Group, v frontier.View) (f frontier.Frontier, moved bool) {
 	if !slices.ContainsFunc(g.Positions, func(p Position) bool {
 		r, ok := v.Range(p.Range)
-		return ok && frontier.Finished(p.Position, r) && !frontier.HasUnreportedLoss(p.Position, r) && len(r.Children) > 0
+		return ok && frontier.Finished(p.Position, r) && !frontier.HasUnreportedLoss(p.Position, r) &&
+			len(r.Children) > 0
 	}) {
 		return f, false
 	}

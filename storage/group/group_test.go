@@ -30,7 +30,10 @@ func joined(t *testing.T) (*Group, *log) {
 func twoMembers(t *testing.T) (*Group, *log) {
 	t.Helper()
 	g, l := joined(t)
-	g, err := Apply(g, &Change{Kind: Act, Member: MemberID{1}, Generation: 2, Worked: []Worked{{Position: g.Positions[1].Position, Idle: true}}}, l)
+	g, err := Apply(g, &Change{
+		Kind: Act, Member: MemberID{1}, Generation: 2,
+		Worked: []Worked{{Position: g.Positions[1].Position, Idle: true}},
+	}, l)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -57,14 +60,27 @@ func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 		Change
 		want error
 	}{
-		"somebody else's range":         {Change{Kind: Act, Member: MemberID{1}, Generation: 9, Worked: at(1, 3)}, ErrNotOwner},
-		"a range that it had before":    {Change{Kind: Act, Member: MemberID{2}, Generation: 2, Worked: at(1, 3)}, ErrNotOwner},
-		"nobody's member":               {Change{Kind: Act, Member: MemberID{3}}, ErrNoMember},
-		"a member that shows itself":    {Change{Kind: Evict, Member: MemberID{1}, Beats: 0}, ErrMemberAlive},
-		"a reset under members":         {Change{Kind: Reset, Start: []frontier.Position{g.Positions[0].Position, g.Positions[1].Position}}, ErrMembers},
-		"a group with members":          {Change{Kind: Delete}, ErrMembers},
-		"a session of a moment":         {Change{Kind: Join, Member: MemberID{4}, SessionMS: 1}, storage.ErrInvalid},
-		"a range that was never there":  {Change{Kind: Act, Member: MemberID{1}, Worked: []Worked{{Position: frontier.Position{Range: storage.RangeID{Topic: topicUID, Seq: 9}}}}}, frontier.ErrUnknownRange},
+		"somebody else's range": {
+			Change{Kind: Act, Member: MemberID{1}, Generation: 9, Worked: at(1, 3)}, ErrNotOwner,
+		},
+		"a range that it had before": {
+			Change{Kind: Act, Member: MemberID{2}, Generation: 2, Worked: at(1, 3)}, ErrNotOwner,
+		},
+		"nobody's member":            {Change{Kind: Act, Member: MemberID{3}}, ErrNoMember},
+		"a member that shows itself": {Change{Kind: Evict, Member: MemberID{1}, Beats: 0}, ErrMemberAlive},
+		"a reset under members": {
+			Change{Kind: Reset, Start: []frontier.Position{g.Positions[0].Position, g.Positions[1].Position}},
+			ErrMembers,
+		},
+		"a group with members":  {Change{Kind: Delete}, ErrMembers},
+		"a session of a moment": {Change{Kind: Join, Member: MemberID{4}, SessionMS: 1}, storage.ErrInvalid},
+		"a range that was never there": {
+			Change{
+				Kind: Act, Member: MemberID{1},
+				Worked: []Worked{{Position: frontier.Position{Range: storage.RangeID{Topic: topicUID, Seq: 9}}}},
+			},
+			frontier.ErrUnknownRange,
+		},
 		"a change that nobody has made": {Change{Kind: 99, Member: MemberID{1}}, storage.ErrInvalid},
 	} {
 		if now, err := Apply(g, &c.Change, l); !errors.Is(err, c.want) || now != nil {
@@ -77,12 +93,14 @@ func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 		t.Fatalf("%+v, %v", next, err)
 	}
 	back[0].Offset = 2 // a late copy
-	if next, err = Apply(next, &Change{Kind: Act, Member: MemberID{1}, Generation: 9, Worked: back}, l); err != nil || next.Positions[0].Offset != 4 {
+	if next, err = Apply(next, &Change{Kind: Act, Member: MemberID{1}, Generation: 9, Worked: back}, l); err != nil ||
+		next.Positions[0].Offset != 4 {
 		t.Errorf("a late commit moves the group back: %+v, %v", next.Positions, err)
 	}
 }
 
-// TestLeaveKeepsOtherAssignments: who stays keeps what it has, and the generation says when hands change.
+// TestLeaveKeepsOtherAssignments: who stays keeps what it has, and the generation says when hands
+// change.
 func TestLeaveKeepsOtherAssignments(t *testing.T) {
 	inv.Covers(t, "INV-G4")
 	g, l := twoMembers(t)
@@ -148,14 +166,17 @@ func TestSameAssignmentIgnoresOtherMembers(t *testing.T) {
 	}
 }
 
-// TestRangeWithUnprocessedRecordsIsNotReleased: a member that is to give a range up keeps it until it has worked off all that it has had of it.
+// TestRangeWithUnprocessedRecordsIsNotReleased: a member that is to give a range up keeps it until
+// it has worked off all that it has had of it.
 func TestRangeWithUnprocessedRecordsIsNotReleased(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, l := twoMembers(t)
 	for range 5 {
 		l.append(1 << 63)
 	}
-	for _, c := range []Change{{Kind: Leave, Member: MemberID{2}}, {Kind: Join, Member: MemberID{3}, SessionMS: 30_000}} {
+	for _, c := range []Change{
+		{Kind: Leave, Member: MemberID{2}}, {Kind: Join, Member: MemberID{3}, SessionMS: 30_000},
+	} {
 		var err error
 		if g, err = Apply(g, &c, l); err != nil {
 			t.Fatal(err)
@@ -167,16 +188,21 @@ func TestRangeWithUnprocessedRecordsIsNotReleased(t *testing.T) {
 	to := func(o storage.Offset) Place {
 		p := g.Positions[1].Position
 		p.Offset = o
-		return Place{Member: MemberID{1}, Generation: g.Generation, Frontier: frontier.Frontier{Topic: topicUID, Positions: []frontier.Position{p}}}
+		return Place{
+			Member: MemberID{1}, Generation: g.Generation,
+			Frontier: frontier.Frontier{Topic: topicUID, Positions: []frontier.Position{p}},
+		}
 	}
 	for worked, gives := range map[storage.Offset]bool{3: false, 5: true} {
-		if got := PlanPoll(g, to(5), to(worked), l).Worked; len(got) != 1 || got[0].Offset != worked || got[0].Idle != gives {
+		if got := PlanPoll(g, to(5), to(worked), l).Worked; len(got) != 1 || got[0].Offset != worked ||
+			got[0].Idle != gives {
 			t.Errorf("read to 5 and worked off to %d: %+v", worked, got)
 		}
 	}
 }
 
-// TestDelayedCommandReleasesNothing: a member's call was lost, its command was not. Meanwhile the member has called again and has more in hand, and another one waits for its range.
+// TestDelayedCommandReleasesNothing: a member's call was lost, its command was not. Meanwhile the
+// member has called again and has more in hand, and another one waits for its range.
 func TestDelayedCommandReleasesNothing(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, l := twoMembers(t)
@@ -194,7 +220,10 @@ func TestDelayedCommandReleasesNothing(t *testing.T) {
 	apply(Change{Kind: Leave, Member: MemberID{2}})
 	p := g.Positions[1].Position
 	p.Offset = 5
-	at := Place{Member: MemberID{1}, Generation: g.Generation, Frontier: frontier.Frontier{Topic: topicUID, Positions: []frontier.Position{p}}}
+	at := Place{
+		Member: MemberID{1}, Generation: g.Generation,
+		Frontier: frontier.Frontier{Topic: topicUID, Positions: []frontier.Position{p}},
+	}
 	call := Change{Kind: Act, Member: MemberID{1}, Worked: PlanPoll(g, at, at, l).Worked, Generation: g.Generation}
 	apply(call)
 	apply(Change{Kind: Join, Member: MemberID{3}, SessionMS: 30_000})
@@ -204,7 +233,8 @@ func TestDelayedCommandReleasesNothing(t *testing.T) {
 	}
 }
 
-// TestRangeIsAssignedOnlyAfterRelease: a member that joins gets a range when its owner has given it up, not before.
+// TestRangeIsAssignedOnlyAfterRelease: a member that joins gets a range when its owner has given it
+// up, not before.
 func TestRangeIsAssignedOnlyAfterRelease(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, _ := joined(t)
@@ -218,7 +248,10 @@ func TestRangeIsAssignedOnlyAfterRelease(t *testing.T) {
 func TestDelayedPollReleasesNothing(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, l := joined(t)
-	at := Place{Member: MemberID{1}, Generation: g.Generation - 1, Frontier: SelectPositions(g, func(*Position) bool { return true })}
+	at := Place{
+		Member: MemberID{1}, Generation: g.Generation - 1,
+		Frontier: SelectPositions(g, func(*Position) bool { return true }),
+	}
 	if s := PlanPoll(g, at, at, l); len(s.Worked) != 0 || !s.NeedsNewCursor(at) {
 		t.Errorf("with a cursor from before the rebalance: %+v", s)
 	}

@@ -35,7 +35,8 @@ func PlanPoll(g *Group, read, worked Place, v frontier.View) PollPlan {
 		return g.anyOverlaps(p.Slice, func(r Position) bool { return !r.Next.IsZero() })
 	}
 	for _, p := range done.Positions {
-		// Release only revoked positions: a delayed command could otherwise release one from which the member has fetched more.
+		// Release only revoked positions: a delayed command could otherwise release one from which
+		// the member has fetched more.
 		w := Worked{Position: p, Idle: leaving(p) && at.Contains(p)}
 		// An older cursor may be that of a delayed request, whose retry fetched
 		// more records of the range before the range was reassigned.
@@ -99,7 +100,8 @@ func (g *Group) hasPosition(p frontier.Position) bool {
 	return g.anyOverlaps(p.Slice, func(r Position) bool { return r.Position == p })
 }
 
-// IsCommitAwaited reports whether other members are waiting for a commit by m, because its range is revoked or was merged with theirs.
+// IsCommitAwaited reports whether other members are waiting for a commit by m, because its range is
+// revoked or was merged with theirs.
 func IsCommitAwaited(g *Group, m MemberID, v frontier.View) bool {
 	return slices.ContainsFunc(g.Positions, func(p Position) bool {
 		if p.Owner != m {

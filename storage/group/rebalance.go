@@ -5,7 +5,8 @@ import (
 	"slices"
 )
 
-// rebalance spreads the positions evenly over the members, and moves as few as possible. An unowned position is assigned immediately, any other when its owner releases it.
+// rebalance spreads the positions evenly over the members, and moves as few as possible. An unowned
+// position is assigned immediately, any other when its owner releases it.
 func (e *edit) rebalance() {
 	if len(e.Members) == 0 {
 		return
@@ -58,7 +59,8 @@ func (e *edit) rebalance() {
 	}
 }
 
-// computeQuotas returns how many positions each member must gain, or lose if negative. The remainder goes to the members that already have most.
+// computeQuotas returns how many positions each member must gain, or lose if negative. The
+// remainder goes to the members that already have most.
 func (e *edit) computeQuotas(has map[MemberID]int) map[MemberID]int {
 	order := slices.Clone(e.Members)
 	slices.SortStableFunc(order, func(a, b Member) int { return cmp.Compare(has[b.ID], has[a.ID]) })

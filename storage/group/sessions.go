@@ -2,7 +2,8 @@ package group
 
 import "github.com/malachilog/malachi/storage"
 
-// SessionTracker detects expired sessions. It uses only its own observations and monotonic clock. The zero value is ready for use.
+// SessionTracker detects expired sessions. It uses only its own observations and monotonic clock.
+// The zero value is ready for use.
 type SessionTracker struct{ seen map[MemberID]observation }
 
 type observation struct {
@@ -10,8 +11,11 @@ type observation struct {
 	since storage.Time
 }
 
-// FindExpired returns an Evict change, and its group, for each expired member. A session runs from when this observer first saw the member's heartbeat count, and margin is added for clock drift.
-func (s *SessionTracker) FindExpired(groups func(yield func(*Group) bool), now, margin storage.Time) (silent []Change, of []*Group) {
+// FindExpired returns an Evict change, and its group, for each expired member. A session runs from
+// when this observer first saw the member's heartbeat count, and margin is added for clock drift.
+func (s *SessionTracker) FindExpired(
+	groups func(yield func(*Group) bool), now, margin storage.Time,
+) (silent []Change, of []*Group) {
 	next := make(map[MemberID]observation, len(s.seen))
 	for g := range groups {
 		for _, m := range g.Members {

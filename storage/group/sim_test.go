@@ -18,8 +18,10 @@ import (
 	"github.com/malachilog/malachi/storage/group/member"
 )
 
-// The simulation runs the group's record, the places of its members and what finds the silent ones, as brokers do, among members that stall, die, return and answer
-// late, under brokers that are behind and of which two believe that they lead, while the topic's ranges split and merge. Now and then all is lost but what a bucket has.
+// The simulation runs the group's record, the places of its members and what finds the silent ones,
+// as brokers do, among members that stall, die, return and answer late, under brokers that are
+// behind and of which two believe that they lead, while the topic's ranges split and merge. Now and
+// then all is lost but what a bucket has.
 
 const (
 	second  = storage.Time(1e9)
@@ -59,8 +61,9 @@ func (l *log) add(s storage.Slice, parents ...storage.RangeID) storage.RangeID {
 	return id
 }
 
-// restore leaves what a bucket has: of the ranges that its manifest, which has the first ones and knows that some of them had ended, each that had not ended with a part of its
-// records. On a new timeline others follow these. It returns how many records of each key came back.
+// restore leaves what a bucket has: of the ranges that its manifest, which has the first ones and
+// knows that some of them had ended, each that had not ended with a part of its records. On a new
+// timeline others follow these. It returns how many records of each key came back.
 func (l *log) restore(closed []bool, part func(records int) int) map[storage.Position]int {
 	l.line++
 	var cut []storage.RangeID
@@ -70,7 +73,9 @@ func (l *log) restore(closed []bool, part func(records int) int) map[storage.Pos
 		case r.Gone || i < len(closed) && closed[i]:
 		case i >= len(closed):
 			r.records = nil
-			r.Range = frontier.Range{ID: r.ID, Closed: true, Lossy: true, Gone: true, End: storage.EndAfter(storage.MaxOffset, 1)}
+			r.Range = frontier.Range{
+				ID: r.ID, Closed: true, Lossy: true, Gone: true, End: storage.EndAfter(storage.MaxOffset, 1),
+			}
 		default:
 			r.records = r.records[:part(len(r.records))]
 			l.close(r, l.add(r.Slice, r.ID))
@@ -228,7 +233,9 @@ func (w *world) join(name string) {
 	}
 	m := &consumer{State: member.New(cfg), cfg: cfg, id: MemberID{w.next}, name: name, next: map[storage.Position]int{}}
 	start := frontier.Begin(topicUID, []frontier.Range{w.log.ranges[0].Range})
-	if err := w.apply(Change{Kind: Join, Member: m.id, Name: name, SessionMS: uint32(session / 1e6), Start: start.Positions}); err != nil {
+	if err := w.apply(Change{
+		Kind: Join, Member: m.id, Name: name, SessionMS: uint32(session / 1e6), Start: start.Positions,
+	}); err != nil {
 		w.Fatal(err)
 	}
 	m.request = m.StartPoll()
@@ -264,7 +271,8 @@ func (w *world) restore() {
 	w.manifest, w.saved = w.log.ended(), w.record
 }
 
-// tell moves a reader over what a restore has not brought back, and returns of which part of the keyspace he is to be told so.
+// tell moves a reader over what a restore has not brought back, and returns of which part of the
+// keyspace he is to be told so.
 func (w *world) tell(f *frontier.Frontier) (told []storage.Slice) {
 	for i := range f.Positions {
 		p := &f.Positions[i]
@@ -359,7 +367,8 @@ func (w *world) step(keys []storage.Position) {
 	w.members = slices.DeleteFunc(w.members, func(m *consumer) bool { return m.dead })
 }
 
-// TestSimulatedGroupHasOneOwnerPerRange: no range has two readers, each key comes in order, nothing is skipped, what was worked off never comes again, and whoever is left gets all.
+// TestSimulatedGroupHasOneOwnerPerRange: no range has two readers, each key comes in order, nothing
+// is skipped, what was worked off never comes again, and whoever is left gets all.
 func TestSimulatedGroupHasOneOwnerPerRange(t *testing.T) {
 	inv.Covers(t, "INV-G1", "INV-G3", "INV-G4", "INV-G5", "INV-G8", "INV-G9", "INV-G11", "INV-G12")
 	rounds := 20 // of 100 histories each: some faults need many

@@ -99,12 +99,15 @@ func (w *world) servePoll(id MemberID, req member.Request, budget int) *response
 		p := &f.Positions[i]
 		for r := w.log.ranges[p.Range.Seq]; budget > 0 && int(p.Offset) < len(r.records); budget-- {
 			p.Offset++
-			out.records = append(out.records, fetched{r.records[p.Offset-1], member.Item{Slice: p.Slice, End: p.Offset}})
+			out.records = append(out.records, fetched{
+				r.records[p.Offset-1], member.Item{Slice: p.Slice, End: p.Offset},
+			})
 		}
 	}
 	f.Resolve(w.log)
 	out.Page = member.Page{
-		Cursor: w.encodeCursor(stand.Place(w.record, id, f)), HasRecords: len(out.records) > 0, HasGaps: len(out.gaps) > 0,
+		Cursor: w.encodeCursor(stand.Place(w.record, id, f)), HasRecords: len(out.records) > 0,
+		HasGaps: len(out.gaps) > 0,
 	}
 	return out
 }
@@ -208,7 +211,9 @@ func holdsKey(in []storage.Slice, key storage.Position) bool {
 }
 
 func (w *world) checkOwner(m *consumer, r keyed) {
-	if !slices.ContainsFunc(w.record.Positions, func(p Position) bool { return p.Slice.Holds(r.key) && p.Owner == m.id }) {
+	if !slices.ContainsFunc(w.record.Positions, func(p Position) bool {
+		return p.Slice.Holds(r.key) && p.Owner == m.id
+	}) {
 		w.Fatalf("member %s works on %+v, which it does not own: %+v", m.id, r, w.record.Positions)
 	}
 }

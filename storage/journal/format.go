@@ -22,7 +22,8 @@ const (
 	checkpointHeaderSize  = 16
 	checkpointSegmentSize = 64
 
-	// maxEntryData bounds one entry's data: a whole batch with room for a checkpoint of 100,000 segments.
+	// maxEntryData bounds one entry's data: a whole batch with room for a checkpoint of 100,000
+	// segments.
 	maxEntryData = storage.MaxBatchBytes + 64<<10
 	// maxGroupBytes is the largest group on disk, padding included.
 	maxGroupBytes = (groupHeaderSize + entryHeaderSize + maxEntryData + blockSize - 1) / blockSize * blockSize
@@ -35,7 +36,8 @@ const (
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// ID is a journal's random 128-bit identifier. Every commit group contains it and clients never see it, so client data cannot be mistaken for a commit group.
+// ID is a journal's random 128-bit identifier. Every commit group contains it and clients never see
+// it, so client data cannot be mistaken for a commit group.
 type ID [16]byte
 
 // Kind says what an entry records.
@@ -43,12 +45,14 @@ type Kind uint8
 
 // The kinds of FORMAT.md.
 const (
-	KindOpen       Kind = 1 // Data: the segment's complete header bytes.
-	KindAppend     Kind = 2 // Data: one batch that starts at the segment's end. The only kind that an API client causes.
-	KindRecovered  Kind = 3 // Data: one batch, appended to a fenced replica by the seal protocol.
-	KindFence      Kind = 4 // No data. After it only KindRecovered extends the segment.
-	KindCut        Kind = 5 // Data: the new end. Written before the file is truncated.
-	KindSealed     Kind = 6 // Data: end and digest. Written after the footer is synced. Ends the replay of this segment.
+	KindOpen Kind = 1 // Data: the segment's complete header bytes.
+	// Data: one batch that starts at the segment's end. The only kind that an API client causes.
+	KindAppend    Kind = 2
+	KindRecovered Kind = 3 // Data: one batch, appended to a fenced replica by the seal protocol.
+	KindFence     Kind = 4 // No data. After it only KindRecovered extends the segment.
+	KindCut       Kind = 5 // Data: the new end. Written before the file is truncated.
+	// Data: end and digest. Written after the footer is synced. Ends the replay of this segment.
+	KindSealed     Kind = 6
 	KindDropped    Kind = 7 // No data. Written before the file is removed. Ends the replay of this segment.
 	KindCheckpoint Kind = 8 // Data: a Checkpoint.
 )
@@ -71,7 +75,8 @@ type SegmentCheckpoint struct {
 	Pos    int64          // length in bytes of the file's header and batches
 	Digest storage.Digest // over the batches as received
 	Fenced bool
-	// Damaged marks a replica as corrupt. It stays set even if the file is readable after a restart.
+	// Damaged marks a replica as corrupt. It stays set even if the file is readable after a
+	// restart.
 	Damaged bool
 }
 
@@ -80,7 +85,8 @@ const (
 	flagDamaged = 2
 )
 
-// Checkpoint records where replay starts (commit group From) and the state of the live segments at that point.
+// Checkpoint records where replay starts (commit group From) and the state of the live segments at
+// that point.
 type Checkpoint struct {
 	From     uint64
 	Segments []SegmentCheckpoint
@@ -129,7 +135,8 @@ func parseCheckpoint(b []byte) (Checkpoint, error) {
 	}
 	n := Checkpoint{From: binary.LittleEndian.Uint64(b)}
 	count := int(binary.LittleEndian.Uint32(b[8:]))
-	if len(b) != checkpointHeaderSize+count*checkpointSegmentSize || binary.LittleEndian.Uint32(b[12:]) != 0 || n.From == 0 {
+	if len(b) != checkpointHeaderSize+count*checkpointSegmentSize || binary.LittleEndian.Uint32(b[12:]) != 0 ||
+		n.From == 0 {
 		return Checkpoint{}, fmt.Errorf("checkpoint of %d bytes for %d segments: %w", len(b), count, storage.ErrCorrupt)
 	}
 	n.Segments = make([]SegmentCheckpoint, count)
@@ -192,22 +199,26 @@ func parseFileHeader(b []byte) (id ID, size int64, err error) {
 	if len(b) < fileHeaderSize || binary.LittleEndian.Uint64(b) != fileMagic {
 		return id, 0, fmt.Errorf("not a journal file: %w", storage.ErrCorrupt)
 	}
-	// Check the CRC first, so that a bit flip is reported as corruption. Later versions keep the magic, version and CRC in place.
+	// Check the CRC first, so that a bit flip is reported as corruption. Later versions keep the
+	// magic, version and CRC in place.
 	if binary.LittleEndian.Uint32(b[44:]) != crc32.Checksum(b[:44], castagnoli) {
 		return id, 0, fmt.Errorf("journal file header: CRC: %w", storage.ErrCorrupt)
 	}
 	if v := binary.LittleEndian.Uint16(b[8:]); v > formatVersion {
-		return id, 0, fmt.Errorf("journal format %d, this build supports %d: %w", v, formatVersion, storage.ErrNewerFormat)
+		return id, 0, fmt.Errorf("journal format %d, this build supports %d: %w",
+			v, formatVersion, storage.ErrNewerFormat)
 	}
 	copy(id[:], b[16:])
 	size = int64(binary.LittleEndian.Uint64(b[32:]))
-	if !validFileBytes(size) || binary.LittleEndian.Uint16(b[8:]) == 0 || b[10]|b[11]|b[12]|b[13]|b[14]|b[15]|b[40]|b[41]|b[42]|b[43] != 0 {
+	if !validFileBytes(size) || binary.LittleEndian.Uint16(b[8:]) == 0 ||
+		b[10]|b[11]|b[12]|b[13]|b[14]|b[15]|b[40]|b[41]|b[42]|b[43] != 0 {
 		return ID{}, 0, fmt.Errorf("journal file header: inconsistent fields: %w", storage.ErrCorrupt)
 	}
 	return id, size, nil
 }
 
-// sealGroup writes the header of the commit group in buf and returns its size on disk. It zeroes the padding, so that stale buffer contents never reach the disk.
+// sealGroup writes the header of the commit group in buf and returns its size on disk. It zeroes
+// the padding, so that stale buffer contents never reach the disk.
 func sealGroup(buf []byte, n int, id ID, number uint64, entries int) int {
 	h := buf[:groupHeaderSize]
 	clear(h)
@@ -226,7 +237,8 @@ func sealGroup(buf []byte, n int, id ID, number uint64, entries int) int {
 
 func roundUp(n int) int { return (n + blockSize - 1) / blockSize * blockSize }
 
-// claimedSize returns the unverified on-disk size of the commit group at the start of b, capped at maxGroupBytes, or blockSize if there is no group header.
+// claimedSize returns the unverified on-disk size of the commit group at the start of b, capped at
+// maxGroupBytes, or blockSize if there is no group header.
 func claimedSize(b []byte) int {
 	if len(b) < groupHeaderSize || binary.LittleEndian.Uint64(b) != groupMagic {
 		return blockSize
@@ -242,8 +254,8 @@ type parsedGroup struct {
 	size    int    // on disk, padding included
 }
 
-// parseGroup reads the group that starts at b[0]. ok is false for anything that does not verify; a group of another journal or
-// format version does not.
+// parseGroup reads the group that starts at b[0]. ok is false for anything that does not verify; a
+// group of another journal or format version does not.
 func parseGroup(b []byte, id ID) (g parsedGroup, ok bool) {
 	if len(b) < groupHeaderSize || binary.LittleEndian.Uint64(b) != groupMagic {
 		return g, false
@@ -277,8 +289,8 @@ func putEntryHeader(b []byte, k Kind, id storage.SegmentID, n int) {
 	putSegmentID(b[8:], id)
 }
 
-// forEachEntry calls fn for every entry of a verified group. Entries that do not parse although the CRC holds were written by a faulty
-// writer: corrupt.
+// forEachEntry calls fn for every entry of a verified group. Entries that do not parse although the
+// CRC holds were written by a faulty writer: corrupt.
 func (g parsedGroup) forEachEntry(fn func(Kind, storage.SegmentID, []byte) error) error {
 	b, n := g.payload, 0
 	for len(b) > 0 {
@@ -287,7 +299,8 @@ func (g parsedGroup) forEachEntry(fn func(Kind, storage.SegmentID, []byte) error
 		}
 		k, size := Kind(b[0]), int(binary.LittleEndian.Uint32(b[4:]))
 		if !k.valid() || size > len(b)-entryHeaderSize {
-			return fmt.Errorf("group %d: entry %d of kind %d and %d bytes: %w", g.number, n, k, size, storage.ErrCorrupt)
+			return fmt.Errorf("group %d: entry %d of kind %d and %d bytes: %w",
+				g.number, n, k, size, storage.ErrCorrupt)
 		}
 		if err := fn(k, getSegmentID(b[8:]), b[entryHeaderSize:entryHeaderSize+size]); err != nil {
 			return err
@@ -296,7 +309,8 @@ func (g parsedGroup) forEachEntry(fn func(Kind, storage.SegmentID, []byte) error
 		n++
 	}
 	if n != g.entries {
-		return fmt.Errorf("group %d holds %d entries, its header says %d: %w", g.number, n, g.entries, storage.ErrCorrupt)
+		return fmt.Errorf("group %d holds %d entries, its header says %d: %w",
+			g.number, n, g.entries, storage.ErrCorrupt)
 	}
 	return nil
 }

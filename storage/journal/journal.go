@@ -1,10 +1,16 @@
-// Package journal is the broker's write-ahead log, shared by all open segments. It uses group commit: one barrier (an fsync or a synchronous direct write) makes the entries of many segments durable. In this package, "group" means such a commit group.
+// Package journal is the broker's write-ahead log, shared by all open segments. It uses group
+// commit: one barrier (an fsync or a synchronous direct write) makes the entries of many segments
+// durable. In this package, "group" means such a commit group.
 //
-// Append is safe for concurrent use and does no I/O. Run owns two goroutines: the writer, which alone accesses the current file, and one that preallocates files. A single consumer receives durable groups in order from Next.
+// Append is safe for concurrent use and does no I/O. Run owns two goroutines: the writer, which
+// alone accesses the current file, and one that preallocates files. A single consumer receives
+// durable groups in order from Next.
 //
-// After a crash, the journal holds every entry whose Done was called with nil, in append order, and possibly some later entries. FORMAT.md specifies the layout and the numbered recovery steps.
+// After a crash, the journal holds every entry whose Done was called with nil, in append order, and
+// possibly some later entries. FORMAT.md specifies the layout and the numbered recovery steps.
 //
-// The first failed write or barrier is permanent: every later Append fails with storage.ErrStorageFailed (INV-D8).
+// The first failed write or barrier is permanent: every later Append fails with
+// storage.ErrStorageFailed (INV-D8).
 package journal
 
 import (
@@ -22,18 +28,23 @@ import (
 
 // Config sizes a journal.
 type Config struct {
-	// FileBytes is the size of one file; files are written in full once and then recycled. Default (0) 64 MiB; at least 16 MiB
-	// outside tests (a group of one largest batch must fit).
+	// FileBytes is the size of one file; files are written in full once and then recycled. Default
+	// (0) 64 MiB; at least 16 MiB outside tests (a group of one largest batch must fit).
 	FileBytes int64
-	// MaxBytes is the space in files at which client appends are refused. A checkpoint is due at half of it. Default 1 GiB.
+	// MaxBytes is the space in files at which client appends are refused. A checkpoint is due at
+	// half of it. Default 1 GiB.
 	MaxBytes int64
-	// Reserve is the number of bytes that preallocation leaves free on the disk. Only the spare file, which fencing and sealing depend on, may use them. Default 0.
+	// Reserve is the number of bytes that preallocation leaves free on the disk. Only the spare
+	// file, which fencing and sealing depend on, may use them. Default 0.
 	Reserve uint64
-	// MaxPending bounds the bytes that were appended and not yet applied to the segment files (Applied). Default 64 MiB.
+	// MaxPending bounds the bytes that were appended and not yet applied to the segment files
+	// (Applied). Default 64 MiB.
 	MaxPending int64
-	// GroupBytes is where a group stops growing; one larger entry makes a group of its own. Default 4 MiB, at most what one file holds.
+	// GroupBytes is where a group stops growing; one larger entry makes a group of its own. Default
+	// 4 MiB, at most what one file holds.
 	GroupBytes int
-	// IdleClose is the idle time after which the writer appends an empty group, so that corruption of the last group can be distinguished from a torn write. Default 50 ms.
+	// IdleClose is the idle time after which the writer appends an empty group, so that corruption
+	// of the last group can be distinguished from a torn write. Default 50 ms.
 	IdleClose time.Duration
 }
 
@@ -66,7 +77,8 @@ func (c Config) Validate() error {
 		errs = append(errs, fmt.Errorf("journal setting below zero: %w", storage.ErrInvalid))
 	}
 	if c.MaxBytes < 4*c.FileBytes {
-		errs = append(errs, fmt.Errorf("journal cap %d: want at least four files of %d: %w", c.MaxBytes, c.FileBytes, storage.ErrInvalid))
+		errs = append(errs, fmt.Errorf("journal cap %d: want at least four files of %d: %w",
+			c.MaxBytes, c.FileBytes, storage.ErrInvalid))
 	}
 	return errors.Join(errs...)
 }
@@ -77,7 +89,9 @@ type Entry struct {
 	Segment storage.SegmentID
 	// Data is copied by Append. The consumer owns the journal's copy until it calls Applied.
 	Data []byte
-	// Done, if not nil, is called once by the writer, in append order: with nil after the barrier, or with storage.ErrStorageFailed if durability is unknown. It must not block and may call Append.
+	// Done, if not nil, is called once by the writer, in append order: with nil after the barrier,
+	// or with storage.ErrStorageFailed if durability is unknown. It must not block and may call
+	// Append.
 	Done func(error)
 }
 
@@ -108,8 +122,9 @@ type group struct {
 	bytes   int64 // of entry data
 }
 
-// maxLent is how many groups the consumer may hold with the buffers they were written from. A consumer that lags gets copies of exactly their size
-// instead: a buffer is much larger than a small group.
+// maxLent is how many groups the consumer may hold with the buffers they were written from. A
+// consumer that lags gets copies of exactly their size instead: a buffer is much larger than a
+// small group.
 const maxLent = 3
 
 // Journal is an open journal. See the package comment for its goroutines.
@@ -155,7 +170,9 @@ type file struct {
 	last   uint64
 }
 
-// Append queues an entry after all earlier ones. It does no I/O. When the journal is full, a client append (KindAppend) fails with storage.ErrOverloaded or storage.ErrDiskFull; other kinds may use the spare file. On error the entry was not queued.
+// Append queues an entry after all earlier ones. It does no I/O. When the journal is full, a client
+// append (KindAppend) fails with storage.ErrOverloaded or storage.ErrDiskFull; other kinds may use
+// the spare file. On error the entry was not queued.
 func (j *Journal) Append(e Entry) error {
 	if len(e.Data) > maxEntryData {
 		return fmt.Errorf("journal entry of %d bytes, limit %d: %w", len(e.Data), maxEntryData, storage.ErrTooLarge)
@@ -216,7 +233,10 @@ func (j *Journal) tailGroupWithRoom(need int) *group {
 	return g
 }
 
-// hasRoom reports whether the queued groups fit in the existing files once tail (or a new group) grows to size. Client appends must leave a whole file for fences, seals and drops. Those must leave a quarter of a file for a checkpoint, which is the only way to free space. Called with mu held.
+// hasRoom reports whether the queued groups fit in the existing files once tail (or a new group)
+// grows to size. Client appends must leave a whole file for fences, seals and drops. Those must
+// leave a quarter of a file for a checkpoint, which is the only way to free space. Called with mu
+// held.
 func (j *Journal) hasRoom(tail *group, size int, kind Kind) bool {
 	room := int64(0)
 	if j.current != nil {
@@ -263,7 +283,8 @@ func (j *Journal) newGroup() *group {
 	return &group{buf: vfs.AlignedBuffer(min(64<<10, roundUp(j.cfg.GroupBytes))), n: groupHeaderSize}
 }
 
-// add copies the entry in. The buffer doubles up to limit, so that it is worth keeping; only one larger entry takes it beyond.
+// add copies the entry in. The buffer doubles up to limit, so that it is worth keeping; only one
+// larger entry takes it beyond.
 func (g *group) add(e Entry, need, limit int) {
 	if end := roundUp(g.n + need); end > len(g.buf) {
 		grown := vfs.AlignedBuffer(max(end, min(2*len(g.buf), limit)))
@@ -284,7 +305,8 @@ func (j *Journal) signal(c chan struct{}) {
 	}
 }
 
-// Run writes groups until ctx is done, flushes the queue, and waits for its goroutines. It returns the storage failure, if any.
+// Run writes groups until ctx is done, flushes the queue, and waits for its goroutines. It returns
+// the storage failure, if any.
 func (j *Journal) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -331,11 +353,13 @@ func (j *Journal) drain() error {
 	return err
 }
 
-// ObserveWrites registers a callback for each group's write latency. Call it before Run. The callback runs on the writer and must not block.
+// ObserveWrites registers a callback for each group's write latency. Call it before Run. The
+// callback runs on the writer and must not block.
 func (j *Journal) ObserveWrites(written func(took time.Duration)) { j.onWritten = written }
 
-// WriteGroup writes the oldest waiting group, waits for its barrier, calls its Done functions and hands it to the consumer. It
-// reports whether there was one. It is the writer: only Run, or a test in place of Run, calls it.
+// WriteGroup writes the oldest waiting group, waits for its barrier, calls its Done functions and
+// hands it to the consumer. It reports whether there was one. It is the writer: only Run, or a test
+// in place of Run, calls it.
 func (j *Journal) WriteGroup() (bool, error) {
 	j.mu.Lock()
 	if j.failed != nil {
@@ -351,7 +375,9 @@ func (j *Journal) WriteGroup() (bool, error) {
 	j.queue = j.queue[:copy(j.queue, j.queue[1:])]
 	j.writing = true
 	pos, err := j.reserveBlocks(int64(roundUp(g.n)))
-	f, number, began := j.current, j.seq+1, time.Now()
+	f := j.current
+	number := j.seq + 1
+	began := time.Now()
 	j.mu.Unlock()
 
 	size := 0
@@ -380,7 +406,8 @@ func (j *Journal) WriteGroup() (bool, error) {
 	return true, nil
 }
 
-// CloseGroup writes an empty group unless the last group is already empty. The previous group then has a valid successor, so recovery reports damage to it as corruption, not as a torn write.
+// CloseGroup writes an empty group unless the last group is already empty. The previous group then
+// has a valid successor, so recovery reports damage to it as corruption, not as a torn write.
 func (j *Journal) CloseGroup() error {
 	j.mu.Lock()
 	if j.lastEmpty || j.seq == 0 || j.failed != nil || !j.hasRoom(nil, blockSize, KindFence) {
@@ -393,7 +420,8 @@ func (j *Journal) CloseGroup() error {
 	return err
 }
 
-// reserveBlocks reserves size bytes for the next group, switching files if needed, so that Append does not count them as free during the write. Called with mu held.
+// reserveBlocks reserves size bytes for the next group, switching files if needed, so that Append
+// does not count them as free during the write. Called with mu held.
 func (j *Journal) reserveBlocks(size int64) (pos int64, err error) {
 	if j.current == nil || j.current.pos+size > j.cfg.FileBytes {
 		if len(j.free) == 0 {
@@ -401,7 +429,9 @@ func (j *Journal) reserveBlocks(size int64) (pos int64, err error) {
 		}
 		j.current = j.free[0]
 		j.free = j.free[:copy(j.free, j.free[1:])]
-		j.current.pos, j.current.first, j.current.last = blockSize, 0, 0
+		j.current.pos = blockSize
+		j.current.first = 0
+		j.current.last = 0
 		j.inUse = append(j.inUse, j.current)
 		j.signal(j.prep)
 	}
@@ -434,7 +464,8 @@ func (j *Journal) recordWrite(f *file, number uint64, size, entries int) {
 	j.stats.Bytes += uint64(size)
 }
 
-// fail marks the journal as permanently failed, keeping the first error. It fails g, if not nil, and all queued groups. Nothing is retried.
+// fail marks the journal as permanently failed, keeping the first error. It fails g, if not nil,
+// and all queued groups. Nothing is retried.
 func (j *Journal) fail(err error, g *group) error {
 	j.mu.Lock()
 	if j.failed == nil {
@@ -488,7 +519,8 @@ func (j *Journal) publishGroup(g *group, number uint64, lend bool) {
 	}
 }
 
-// recycleBuffer keeps a group's buffer for reuse. Several are kept, so that filling, writing and consuming can overlap. Called with mu held.
+// recycleBuffer keeps a group's buffer for reuse. Several are kept, so that filling, writing and
+// consuming can overlap. Called with mu held.
 func (j *Journal) recycleBuffer(g *group) {
 	g.n, g.bytes = groupHeaderSize, 0
 	if len(j.spare) < maxLent+1 && len(g.buf) <= roundUp(j.cfg.GroupBytes) {
@@ -496,8 +528,8 @@ func (j *Journal) recycleBuffer(g *group) {
 	}
 }
 
-// Next returns the oldest durable group that was not taken yet, waiting for one. It returns ctx's error, or the storage failure
-// once every durable group was taken. One consumer only.
+// Next returns the oldest durable group that was not taken yet, waiting for one. It returns ctx's
+// error, or the storage failure once every durable group was taken. One consumer only.
 func (j *Journal) Next(ctx context.Context) (Group, error) {
 	for {
 		g, ok, err := j.TryNext()
@@ -537,22 +569,28 @@ func (j *Journal) Applied(g Group) {
 	}
 }
 
-// checkpointFiles is the number of files in use that triggers a checkpoint, if less than half the cap. Recycling a small set avoids zero-filling new files.
+// checkpointFiles is the number of files in use that triggers a checkpoint, if less than half the
+// cap. Recycling a small set avoids zero-filling new files.
 const checkpointFiles = 3
 
-// CheckpointDue reports whether half the cap is in use, or a few files, or whether the disk has no room for another one.
+// CheckpointDue reports whether half the cap is in use, or a few files, or whether the disk has no
+// room for another one.
 func (j *Journal) CheckpointDue() bool {
 	j.mu.Lock()
 	defer j.mu.Unlock()
-	return j.prepErr != nil && len(j.inUse) > 1 || j.usedBytes() >= min(j.cfg.MaxBytes/2, checkpointFiles*j.cfg.FileBytes)
+	return j.prepErr != nil && len(j.inUse) > 1 ||
+		j.usedBytes() >= min(j.cfg.MaxBytes/2, checkpointFiles*j.cfg.FileBytes)
 }
 
-// MaxCheckpointSegments returns the number of live segments that fit in a checkpoint of this journal.
+// MaxCheckpointSegments returns the number of live segments that fit in a checkpoint of this
+// journal.
 func (j *Journal) MaxCheckpointSegments() int {
-	return min(MaxLiveSegments, int((j.cfg.FileBytes-blockSize-groupHeaderSize-entryHeaderSize-checkpointHeaderSize)/checkpointSegmentSize))
+	return min(MaxLiveSegments,
+		int((j.cfg.FileBytes-blockSize-groupHeaderSize-entryHeaderSize-checkpointHeaderSize)/checkpointSegmentSize))
 }
 
-// SyncRecovered fsyncs the groups that Open read, which may exist only in the page cache. Recovery must call it before acting on them.
+// SyncRecovered fsyncs the groups that Open read, which may exist only in the page cache. Recovery
+// must call it before acting on them.
 func (j *Journal) SyncRecovered() error {
 	j.mu.Lock()
 	files := slices.Clone(j.inUse)
@@ -565,7 +603,8 @@ func (j *Journal) SyncRecovered() error {
 	return nil
 }
 
-// Checkpoint queues a checkpoint. Once it is durable, files that hold only groups before n.From are recycled and done is called. The caller must have fsynced the state that n describes.
+// Checkpoint queues a checkpoint. Once it is durable, files that hold only groups before n.From are
+// recycled and done is called. The caller must have fsynced the state that n describes.
 func (j *Journal) Checkpoint(n Checkpoint, done func(error)) error {
 	if most := j.MaxCheckpointSegments(); len(n.Segments) > most {
 		return fmt.Errorf("checkpoint of %d live segments, limit %d: %w", len(n.Segments), most, storage.ErrTooLarge)
@@ -597,7 +636,8 @@ func (j *Journal) reclaimFiles(from uint64) {
 	j.inUse = keep
 }
 
-// Fail permanently fails the journal because of an external storage error, such as a failed segment write. The writer then fails all queued entries.
+// Fail permanently fails the journal because of an external storage error, such as a failed segment
+// write. The writer then fails all queued entries.
 func (j *Journal) Fail(err error) {
 	j.mu.Lock()
 	if j.failed == nil {
@@ -620,7 +660,10 @@ func (j *Journal) Stats() Stats {
 	j.mu.Lock()
 	defer j.mu.Unlock()
 	s := j.stats
-	s.LastGroup, s.FilesInUse, s.FilesFree, s.Pending = j.seq, len(j.inUse), len(j.free), j.pending
+	s.LastGroup = j.seq
+	s.FilesInUse = len(j.inUse)
+	s.FilesFree = len(j.free)
+	s.Pending = j.pending
 	return s
 }
 
@@ -633,6 +676,8 @@ func (j *Journal) Close() error {
 	for _, f := range append(j.inUse, j.free...) {
 		errs = append(errs, f.f.Close())
 	}
-	j.inUse, j.free, j.current = nil, nil, nil
+	j.inUse = nil
+	j.free = nil
+	j.current = nil
 	return errors.Join(errs...)
 }

@@ -41,7 +41,10 @@ var testSegment = storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicU
 func put(t testing.TB, j *Journal, k Kind, data []byte) {
 	t.Helper()
 	acked := false
-	must(t, j.Append(Entry{Kind: k, Segment: testSegment, Data: data, Done: func(err error) { must(t, err); acked = true }}))
+	must(t, j.Append(Entry{Kind: k, Segment: testSegment, Data: data, Done: func(err error) {
+		must(t, err)
+		acked = true
+	}}))
 	_, err := j.WriteGroup()
 	must(t, err)
 	if !acked {
@@ -116,7 +119,8 @@ func TestStaleBytesInRecycledFilesAreNotReplayed(t *testing.T) {
 	must(t, j.Close())
 }
 
-// The caller may reuse its buffer immediately, and later writes do not change a group that the consumer holds.
+// The caller may reuse its buffer immediately, and later writes do not change a group that the
+// consumer holds.
 func TestAppendCopiesData(t *testing.T) {
 	m := memfs.New(memfs.Options{Direct: true})
 	j, _ := openJournal(t, m)
@@ -185,7 +189,8 @@ func TestFilesAreRecycledOnlyAfterDurableCheckpoint(t *testing.T) {
 	must(t, j.Close())
 }
 
-// TestSpaceCheckCountsInFlightWrite appends from inside the write of a group: the blocks of that group are taken already.
+// TestSpaceCheckCountsInFlightWrite appends from inside the write of a group: the blocks of that
+// group are taken already.
 func TestSpaceCheckCountsInFlightWrite(t *testing.T) {
 	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
 	j, _ := openJournal(t, fs)
@@ -227,7 +232,8 @@ func TestFailCompletesQueuedEntries(t *testing.T) {
 	var got error
 	must(t, j.Append(Entry{Kind: KindAppend, Segment: testSegment, Done: func(err error) { got = err }}))
 	j.Fail(errors.New("segment file"))
-	if err := j.Run(t.Context()); !errors.Is(err, storage.ErrStorageFailed) || !errors.Is(got, storage.ErrStorageFailed) {
+	if err := j.Run(t.Context()); !errors.Is(err, storage.ErrStorageFailed) ||
+		!errors.Is(got, storage.ErrStorageFailed) {
 		t.Errorf("run %v, entry %v", err, got)
 	}
 	if err := j.Append(Entry{Kind: KindFence}); !errors.Is(err, storage.ErrStorageFailed) {
@@ -253,7 +259,8 @@ func TestRunReturnsOnStorageFailure(t *testing.T) {
 	must(t, j.Close())
 }
 
-// TestInspectChangesNothing reads a journal without one mutating operation, also when it is damaged.
+// TestInspectChangesNothing reads a journal without one mutating operation, also when it is
+// damaged.
 func TestInspectChangesNothing(t *testing.T) {
 	inv.Covers(t, "INV-R6")
 	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
@@ -317,8 +324,10 @@ func sampleJournal(t testing.TB) []byte {
 	cfg := Config{FileBytes: 16 << 10, MaxBytes: 64 << 10, GroupBytes: 8 << 10}
 	j, _, err := Open(m, "journal", cfg, ID{0xab, 0xcd}, false)
 	must(t, err)
-	for _, e := range []Entry{{Kind: KindOpen, Data: []byte("header")}, {Kind: KindAppend, Data: []byte("batch")}, {Kind: KindFence},
-		{Kind: KindRecovered, Data: []byte("more")}, {Kind: KindCut, Data: EncodeCut(7)}} {
+	for _, e := range []Entry{
+		{Kind: KindOpen, Data: []byte("header")}, {Kind: KindAppend, Data: []byte("batch")}, {Kind: KindFence},
+		{Kind: KindRecovered, Data: []byte("more")}, {Kind: KindCut, Data: EncodeCut(7)},
+	} {
 		e.Segment = testSegment
 		must(t, j.Append(e))
 	}
@@ -374,8 +383,10 @@ func TestFrozenFile(t *testing.T) {
 			switch k {
 			case KindCheckpoint:
 				note, err := parseCheckpoint(data)
-				if err != nil || note.From != 2 || len(note.Segments) != 2 || !note.Segments[0].Fenced || note.Segments[0].Damaged ||
-					note.Segments[1].Fenced || !note.Segments[1].Damaged || note.Segments[1].Digest != 0x5678 || note.Segments[0].Pos != 600 {
+				if err != nil || note.From != 2 || len(note.Segments) != 2 || !note.Segments[0].Fenced ||
+					note.Segments[0].Damaged ||
+					note.Segments[1].Fenced || !note.Segments[1].Damaged || note.Segments[1].Digest != 0x5678 ||
+					note.Segments[0].Pos != 600 {
 					t.Errorf("note %+v, %v", note, err)
 				}
 			case KindSealed:
@@ -427,7 +438,10 @@ func FuzzGroup(f *testing.F) {
 			return
 		}
 		seen := 0
-		err := g.forEachEntry(func(_ Kind, _ storage.SegmentID, data []byte) error { seen += entryHeaderSize + len(data); return nil })
+		err := g.forEachEntry(func(_ Kind, _ storage.SegmentID, data []byte) error {
+			seen += entryHeaderSize + len(data)
+			return nil
+		})
 		if seen > len(b) || err != nil && !errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("%d bytes of entries, %v", seen, err)
 		}
@@ -436,7 +450,10 @@ func FuzzGroup(f *testing.F) {
 
 func FuzzNote(f *testing.F) {
 	f.Add(Checkpoint{From: 1}.Encode())
-	f.Add(Checkpoint{From: 9, Segments: []SegmentCheckpoint{{ID: testSegment, End: 4, Pos: 5, Digest: 6, Fenced: true, Damaged: true}}}.Encode())
+	f.Add(Checkpoint{
+		From:     9,
+		Segments: []SegmentCheckpoint{{ID: testSegment, End: 4, Pos: 5, Digest: 6, Fenced: true, Damaged: true}},
+	}.Encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if n, err := parseCheckpoint(b); err == nil && !bytes.Equal(n.Encode(), b) {
 			t.Error("a note encodes to other bytes")
@@ -455,7 +472,8 @@ func FuzzFileHeader(f *testing.F) {
 			return
 		}
 		again := make([]byte, blockSize)
-		if encodeFileHeader(again, id, size); !validFileBytes(size) || !bytes.Equal(again[:fileHeaderSize], b[:fileHeaderSize]) {
+		if encodeFileHeader(again, id, size); !validFileBytes(size) ||
+			!bytes.Equal(again[:fileHeaderSize], b[:fileHeaderSize]) {
 			t.Errorf("header of %d bytes encodes to other bytes", size)
 		}
 	})

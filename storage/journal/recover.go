@@ -17,24 +17,28 @@ import (
 const (
 	fileSuffix = ".wal"
 	tempSuffix = ".tmp"
-	// aheadFiles is the number of free files to keep, within the cap: the spare and two for upcoming writes.
+	// aheadFiles is the number of free files to keep, within the cap: the spare and two for
+	// upcoming writes.
 	aheadFiles = 3
 )
 
-// DamageError reports an invalid commit group that is followed by a valid one, which means that acknowledged data is corrupt. Nothing was changed. It matches storage.ErrCorrupt.
+// DamageError reports an invalid commit group that is followed by a valid one, which means that
+// acknowledged data is corrupt. Nothing was changed. It matches storage.ErrCorrupt.
 type DamageError struct {
 	Missing uint64 // the first group that does not verify
 	Newest  uint64 // the newest group that does
 }
 
 func (e *DamageError) Error() string {
-	return fmt.Sprintf("journal group %d does not verify, but group %d does: acknowledged data is damaged", e.Missing, e.Newest)
+	return fmt.Sprintf("journal group %d does not verify, but group %d does: acknowledged data is damaged",
+		e.Missing, e.Newest)
 }
 
 // Unwrap makes it a storage.ErrCorrupt.
 func (e *DamageError) Unwrap() error { return storage.ErrCorrupt }
 
-// Recovered is what Open found. Replay may be called any number of times until the first WriteGroup.
+// Recovered is what Open found. Replay may be called any number of times until the first
+// WriteGroup.
 type Recovered struct {
 	Checkpoint Checkpoint // the latest; in a new journal it is empty and From is 1
 	First      uint64     // first group to replay
@@ -51,8 +55,9 @@ type groupLocation struct {
 	size int
 }
 
-// Open reads the journal in dir, or makes a new one if dir has no journal file; mustExist refuses the latter. It starts nothing.
-// newID is used for a new journal. Errors: storage.ErrNewerFormat (nothing changed), *DamageError, storage.ErrCorrupt.
+// Open reads the journal in dir, or makes a new one if dir has no journal file; mustExist refuses
+// the latter. It starts nothing. newID is used for a new journal. Errors: storage.ErrNewerFormat
+// (nothing changed), *DamageError, storage.ErrCorrupt.
 func Open(fsys vfs.FS, dir string, cfg Config, newID ID, mustExist bool) (*Journal, *Recovered, error) {
 	cfg.setDefaults()
 	if err := cfg.Validate(); err != nil {
@@ -75,7 +80,8 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 		return nil, err
 	}
 	if len(names) == 0 && mustExist {
-		return nil, fmt.Errorf("journal %s is missing from an initialized data directory: %w", j.dir, storage.ErrCorrupt)
+		return nil, fmt.Errorf("journal %s is missing from an initialized data directory: %w",
+			j.dir, storage.ErrCorrupt)
 	}
 	// Steps 1 to 4 come before anything is changed.
 	r, err := j.readFiles(names, func(name string) (vfs.File, bool, error) { return j.fs.OpenDirect(name) })
@@ -111,7 +117,9 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 
 // readFiles opens the named files and carries out steps 1 to 4 of recovery. It changes no byte.
 func (j *Journal) readFiles(names []string, open func(name string) (vfs.File, bool, error)) (*Recovered, error) {
-	r := &Recovered{Checkpoint: Checkpoint{From: 1}, locations: map[uint64]groupLocation{}, id: j.id, fileBytes: j.cfg.FileBytes}
+	r := &Recovered{
+		Checkpoint: Checkpoint{From: 1}, locations: map[uint64]groupLocation{}, id: j.id, fileBytes: j.cfg.FileBytes,
+	}
 	files, err := j.openFiles(r, names, open)
 	if err != nil {
 		return nil, err
@@ -139,7 +147,8 @@ func (j *Journal) listFiles() (names, temps []string, err error) {
 			}
 			// Files are numbered consecutively and never removed, so a gap means external deletion.
 			if n != uint64(j.fileSeq)+1 {
-				return nil, nil, fmt.Errorf("journal file %08d%s is missing: %w", j.fileSeq+1, fileSuffix, storage.ErrCorrupt)
+				return nil, nil, fmt.Errorf("journal file %08d%s is missing: %w",
+					j.fileSeq+1, fileSuffix, storage.ErrCorrupt)
 			}
 			names = append(names, e.Name)
 			j.fileSeq = int(n)
@@ -150,7 +159,9 @@ func (j *Journal) listFiles() (names, temps []string, err error) {
 	return names, temps, nil
 }
 
-func (j *Journal) openFiles(r *Recovered, names []string, open func(name string) (vfs.File, bool, error)) ([]*file, error) {
+func (j *Journal) openFiles(
+	r *Recovered, names []string, open func(name string) (vfs.File, bool, error),
+) ([]*file, error) {
 	var files []*file
 	for i, name := range names {
 		f, direct, err := open(path.Join(j.dir, name))
@@ -176,13 +187,15 @@ func (j *Journal) openFiles(r *Recovered, names []string, open func(name string)
 			return nil, fmt.Errorf("%s and %s belong to different journals: %w", name, names[0], storage.ErrCorrupt)
 		}
 		if got, err := f.Size(); err != nil || got != size {
-			return nil, fmt.Errorf("%s has %d bytes, its header says %d: %w", name, got, size, errors.Join(err, storage.ErrCorrupt))
+			return nil, fmt.Errorf("%s has %d bytes, its header says %d: %w",
+				name, got, size, errors.Join(err, storage.ErrCorrupt))
 		}
 	}
 	return files, nil
 }
 
-// scanGroups finds every group that verifies, the newest checkpoint among them, and what is to be replayed (steps 2 to 4).
+// scanGroups finds every group that verifies, the newest checkpoint among them, and what is to be
+// replayed (steps 2 to 4).
 func (r *Recovered) scanGroups(files []*file) error {
 	var noteAt, newest uint64
 	win := window{buf: vfs.AlignedBuffer(int(min(r.fileBytes, maxGroupBytes)))}
@@ -232,7 +245,8 @@ type window struct {
 	n   int
 }
 
-// readGroup returns the bytes at pos, including the whole group that starts there if the file is long enough.
+// readGroup returns the bytes at pos, including the whole group that starts there if the file is
+// long enough.
 func (w *window) readGroup(pos int64) ([]byte, error) {
 	b, err := w.readAt(pos, blockSize)
 	if err != nil {
@@ -265,7 +279,8 @@ func (r *Recovered) loadCheckpoint(g parsedGroup, noteAt *uint64) error {
 		}
 		n, err := parseCheckpoint(data)
 		if err == nil && n.From > g.number {
-			err = fmt.Errorf("checkpoint in group %d says that replay begins at %d: %w", g.number, n.From, storage.ErrCorrupt)
+			err = fmt.Errorf("checkpoint in group %d says that replay begins at %d: %w",
+				g.number, n.From, storage.ErrCorrupt)
 		}
 		if err != nil {
 			return err
@@ -275,9 +290,12 @@ func (r *Recovered) loadCheckpoint(g parsedGroup, noteAt *uint64) error {
 	})
 }
 
-// classifyFiles separates files with groups to replay from free files, and positions the writer after the last group.
+// classifyFiles separates files with groups to replay from free files, and positions the writer
+// after the last group.
 func (j *Journal) classifyFiles(r *Recovered, files []*file) {
-	j.inUse, j.free, j.current = nil, nil, nil
+	j.inUse = nil
+	j.free = nil
+	j.current = nil
 	for n := r.First; n <= r.Last; n++ {
 		p := r.locations[n]
 		f := p.file
@@ -303,8 +321,9 @@ type Inspection struct {
 	j     *Journal
 }
 
-// Inspect reads the journal in dir as Open does, steps 1 to 4 of recovery, but opens nothing for writing and changes nothing. The journal
-// should not be in use meanwhile: what is being written looks torn. Errors: as Open; fs.ErrNotExist if there is no journal.
+// Inspect reads the journal in dir as Open does, steps 1 to 4 of recovery, but opens nothing for
+// writing and changes nothing. The journal should not be in use meanwhile: what is being written
+// looks torn. Errors: as Open; fs.ErrNotExist if there is no journal.
 func Inspect(fsys vfs.FS, dir string) (*Inspection, error) {
 	j := &Journal{fs: fsys, dir: dir}
 	j.cfg.setDefaults()
@@ -328,8 +347,8 @@ func Inspect(fsys vfs.FS, dir string) (*Inspection, error) {
 // Close closes the files.
 func (i *Inspection) Close() error { return i.j.Close() }
 
-// Replay calls fn for every entry of the groups First..Last, in order. data is fn's only until it returns. A group that verified
-// at Open and does not now is damage.
+// Replay calls fn for every entry of the groups First..Last, in order. data is fn's only until it
+// returns. A group that verified at Open and does not now is damage.
 func (r *Recovered) Replay(fn func(group uint64, k Kind, id storage.SegmentID, data []byte) error) error {
 	largest := 0
 	for _, p := range r.locations {
@@ -369,7 +388,8 @@ func (j *Journal) prepareLoop(ctx context.Context) {
 	}
 }
 
-// Prepare makes one more free file if there should be one, and reports whether it did and more may be needed.
+// Prepare makes one more free file if there should be one, and reports whether it did and more may
+// be needed.
 func (j *Journal) Prepare() bool {
 	j.mu.Lock()
 	total := int64(len(j.inUse) + len(j.free))
@@ -405,7 +425,8 @@ func (j *Journal) Prepare() bool {
 	return err == nil
 }
 
-// leavesReserve reports whether one more file leaves the reserve free. It returns true if free space is unknown.
+// leavesReserve reports whether one more file leaves the reserve free. It returns true if free
+// space is unknown.
 func (j *Journal) leavesReserve() bool {
 	if j.cfg.Reserve == 0 {
 		return true
@@ -414,10 +435,13 @@ func (j *Journal) leavesReserve() bool {
 	return err != nil || free >= j.cfg.Reserve+uint64(j.cfg.FileBytes)
 }
 
-// addFile writes a new file in full, makes it and its name durable, and adds it to the free ones. A failure leaves nothing that
-// recovery could take for a journal file. A full disk is not final: no entry was in it.
+// addFile writes a new file in full, makes it and its name durable, and adds it to the free ones. A
+// failure leaves nothing that recovery could take for a journal file. A full disk is not final: no
+// entry was in it.
 func (j *Journal) addFile() (err error) {
-	// Calls are sequential: first Open, then prepareLoop. The rename consumes the file number, so an earlier failure leaves no gap. After a transient later failure, such as EMFILE, the next call finishes the job.
+	// Calls are sequential: first Open, then prepareLoop. The rename consumes the file number, so
+	// an earlier failure leaves no gap. After a transient later failure, such as EMFILE, the next
+	// call finishes the job.
 	name := j.unopenedFile
 	if name == "" {
 		name = fmt.Sprintf("%08d%s", j.fileSeq+1, fileSuffix)
@@ -488,5 +512,6 @@ func (j *Journal) writeBlankFile(name string) (err error) {
 	return f.Sync()
 }
 
-// fillStep is the fsync interval, in bytes, while filling a new file. It bounds the delay for concurrent group commits.
+// fillStep is the fsync interval, in bytes, while filling a new file. It bounds the delay for
+// concurrent group commits.
 const fillStep = 4 << 20

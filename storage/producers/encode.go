@@ -17,7 +17,8 @@ const (
 	fence     = 1 << 7 // in the byte of the slice's depth
 )
 
-// Encode returns the control batch that holds the table, for a range of this slice. It is not stamped yet.
+// Encode returns the control batch that holds the table, for a range of this slice. It is not
+// stamped yet.
 func (t *Table) Encode(of storage.Slice) ([]byte, error) {
 	value := append(make([]byte, 0, len(magic)+1+t.marks*markBytes), magic...)
 	value = append(value, version)
@@ -50,7 +51,9 @@ func (t *Table) Encode(of storage.Slice) ([]byte, error) {
 	return out, nil
 }
 
-// Read updates the table from a stored batch. A data batch updates its producer's marks. A table snapshot replaces the table and sets whole. Other control batches are ignored. Errors: storage.ErrNewerFormat, storage.ErrInvalid, and batch decoding errors.
+// Read updates the table from a stored batch. A data batch updates its producer's marks. A table
+// snapshot replaces the table and sets whole. Other control batches are ignored. Errors:
+// storage.ErrNewerFormat, storage.ErrInvalid, and batch decoding errors.
 func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole bool, err error) {
 	if h.Kind != batch.KindControl {
 		t.Record(of, h)
@@ -68,18 +71,28 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 	switch {
 	case !ok:
 		return false, nil
-	case len(value) == 0 || value[0] == 0 || value[0] == version && len(value)%markBytes != 1 || len(value) > 1+Max*markBytes:
+	case len(value) == 0 || value[0] == 0 || value[0] == version && len(value)%markBytes != 1 ||
+		len(value) > 1+Max*markBytes:
 		return false, fmt.Errorf("producer table of %d bytes: %w", len(value), storage.ErrInvalid)
 	case value[0] > version:
-		return false, fmt.Errorf("producer table version %d, this build supports %d: %w", value[0], version, storage.ErrNewerFormat)
+		return false, fmt.Errorf("producer table version %d, this build supports %d: %w",
+			value[0], version, storage.ErrNewerFormat)
 	}
 	next := NewTable()
 	for b := value[1:]; len(b) > 0; b = b[markBytes:] {
 		le := binary.LittleEndian
-		m := Mark{Fence: b[28]&fence != 0, Epoch: le.Uint32(b[16:]), Sequence: le.Uint64(b[20:]), Slice: storage.Slice{Depth: b[28] &^ fence, Prefix: le.Uint32(b[29:])}, Location: Location{
-			Range: storage.RangeID{Topic: of.Topic, Timeline: storage.Timeline(le.Uint64(b[33:])), Seq: le.Uint32(b[41:])},
-			Last:  storage.Offset(le.Uint64(b[45:])), AppendTime: storage.Time(le.Uint64(b[53:])),
-		}}
+		m := Mark{
+			Fence:    b[28]&fence != 0,
+			Epoch:    le.Uint32(b[16:]),
+			Sequence: le.Uint64(b[20:]),
+			Slice:    storage.Slice{Depth: b[28] &^ fence, Prefix: le.Uint32(b[29:])},
+			Location: Location{
+				Range: storage.RangeID{
+					Topic: of.Topic, Timeline: storage.Timeline(le.Uint64(b[33:])), Seq: le.Uint32(b[41:]),
+				},
+				Last: storage.Offset(le.Uint64(b[45:])), AppendTime: storage.Time(le.Uint64(b[53:])),
+			},
+		}
 		id := storage.ProducerID(b[:16])
 		if !m.Slice.Valid() || id.IsZero() || m.Last > storage.MaxOffset {
 			return false, fmt.Errorf("producer table: mark %+v of %s: %w", m, id, storage.ErrInvalid)

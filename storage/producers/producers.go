@@ -1,6 +1,10 @@
-// Package producers deduplicates batches from idempotent producers. A Table records each producer's latest batch in a range, per keyspace slice. It depends only on the batches, so replaying the same log yields the same table.
+// Package producers deduplicates batches from idempotent producers. A Table records each producer's
+// latest batch in a range, per keyspace slice. It depends only on the batches, so replaying the
+// same log yields the same table.
 //
-// A primary writes a snapshot of its table as a control batch before a segment's first data (Encode), so that the next primary need not read further back. The layout is in package batch's FORMAT.md.
+// A primary writes a snapshot of its table as a control batch before a segment's first data
+// (Encode), so that the next primary need not read further back. The layout is in package batch's
+// FORMAT.md.
 //
 // The package does no I/O. A Table is not safe for concurrent use.
 package producers
@@ -12,13 +16,16 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// Max is the capacity of a table, in marks. A producer has one mark, or several if its latest batch was split. The least recently active producer is evicted first.
+// Max is the capacity of a table, in marks. A producer has one mark, or several if its latest batch
+// was split. The least recently active producer is evicted first.
 const Max = 16384
 
-// maxMarksPerProducer is enough for a batch that spans all ranges of a topic. The oldest marks are evicted first.
+// maxMarksPerProducer is enough for a batch that spans all ranges of a topic. The oldest marks are
+// evicted first.
 const maxMarksPerProducer = 4096
 
-// Join drops producers that were idle for an hour; otherwise snapshots would outweigh the data of a quiet topic. The newest marks are always kept, because clocks can jump.
+// Join drops producers that were idle for an hour; otherwise snapshots would outweigh the data of a
+// quiet topic. The newest marks are always kept, because clocks can jump.
 const (
 	idleExpiry        = storage.Time(3600e9)
 	minInheritedMarks = 1024
@@ -34,7 +41,8 @@ type Location struct {
 
 // Mark records that all of a batch's records in one slice are in the log.
 type Mark struct {
-	// Fence is set if only Epoch is meaningful: the producer wrote to an ancestor range in that epoch, but not to these keys.
+	// Fence is set if only Epoch is meaningful: the producer wrote to an ancestor range in that
+	// epoch, but not to these keys.
 	Fence    bool
 	Slice    storage.Slice
 	Epoch    uint32
@@ -54,7 +62,8 @@ const (
 	Stale
 	// Fenced means that the producer has written in a newer epoch.
 	Fenced
-	// PartialDuplicate means that part of the batch may be in the log while the rest is missing or elsewhere. Split it with Halves and classify each part.
+	// PartialDuplicate means that part of the batch may be in the log while the rest is missing or
+	// elsewhere. Split it with Halves and classify each part.
 	PartialDuplicate
 )
 
@@ -78,7 +87,8 @@ func NewTable() *Table { return &Table{byProducer: map[storage.ProducerID]*strea
 // Len is the number of marks.
 func (t *Table) Len() int { return t.marks }
 
-// Classify checks a batch for the table's range against its producer's marks. For a Duplicate, at is the original's location. A batch without a producer ID is New.
+// Classify checks a batch for the table's range against its producer's marks. For a Duplicate, at
+// is the original's location. A batch without a producer ID is New.
 func (t *Table) Classify(h *batch.Header) (v Verdict, at Location) {
 	s := t.byProducer[h.Producer]
 	if s == nil || h.Producer.IsZero() || s.marks[0].Epoch < h.Epoch {
@@ -105,7 +115,8 @@ func (t *Table) Classify(h *batch.Header) (v Verdict, at Location) {
 	return v, at
 }
 
-// Record adds the stamped header of an appended batch. The mark covers only the slice that the batch was split for, because other parts may be missing from the range.
+// Record adds the stamped header of an appended batch. The mark covers only the slice that the
+// batch was split for, because other parts may be missing from the range.
 func (t *Table) Record(of storage.RangeID, h *batch.Header) {
 	if h.Kind != batch.KindData || h.Producer.IsZero() {
 		return
@@ -167,7 +178,8 @@ func (t *Table) unlink(s *stream) {
 	}
 }
 
-// Join builds the initial table for a range with the given slice, from the tables of its parents or previous segment. The inputs are unchanged.
+// Join builds the initial table for a range with the given slice, from the tables of its parents or
+// previous segment. The inputs are unchanged.
 func Join(of storage.Slice, tables ...*Table) *Table {
 	type entry struct {
 		id storage.ProducerID
@@ -204,7 +216,8 @@ func Join(of storage.Slice, tables ...*Table) *Table {
 	return out
 }
 
-// Halves returns the two slices into which to split a PartialDuplicate batch. Each contains some of its records.
+// Halves returns the two slices into which to split a PartialDuplicate batch. Each contains some of
+// its records.
 func Halves(h *batch.Header) (low, high storage.Slice) {
 	s := storage.Slice{}
 	for s.Depth < storage.MaxDepth-1 {

@@ -18,11 +18,15 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// freeze writes the fixture if there is none. One that exists is never written again: it is what some disk holds.
+// freeze writes the fixture if there is none. One that exists is never written again: it is what
+// some disk holds.
 var freeze = flag.Bool("freeze", false, "write a missing fixture")
 
 func header(producer uint64, epoch uint32, seq uint64, base storage.Offset) *batch.Header {
-	h := &batch.Header{Kind: batch.KindData, Epoch: epoch, Sequence: seq, Base: base, Records: 2, AppendTime: storage.Time(base), Highest: 1<<64 - 1}
+	h := &batch.Header{
+		Kind: batch.KindData, Epoch: epoch, Sequence: seq, Base: base, Records: 2, AppendTime: storage.Time(base),
+		Highest: 1<<64 - 1,
+	}
 	binary.BigEndian.PutUint64(h.Producer[:], producer)
 	return h
 }

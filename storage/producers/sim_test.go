@@ -12,9 +12,10 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// The simulation has producers that write to a topic whose ranges are closed, split and merged, over a network that loses answers and delivers requests late. It
-// carries out what a primary does by the verdicts, and keeps a ledger: what was acknowledged is in the log once, everything else at most once, and the records of
-// a key are in the order in which their producer wrote them.
+// The simulation has producers that write to a topic whose ranges are closed, split and merged,
+// over a network that loses answers and delivers requests late. It carries out what a primary does
+// by the verdicts, and keeps a ledger: what was acknowledged is in the log once, everything else at
+// most once, and the records of a key are in the order in which their producer wrote them.
 
 // off is a rule that the simulation does not keep: it must find out.
 type off int
@@ -191,7 +192,8 @@ func (m message) cut(s storage.Slice) (message, bool) {
 func (w *world) take(r *simRange, m message) {
 	v, at := r.table.Classify(&m.h)
 	switch {
-	case v == Fenced && w.off == anyEpoch, v == Stale && w.off == lateIsNew, v == PartialDuplicate && w.off == partlyIsNew:
+	case v == Fenced && w.off == anyEpoch, v == Stale && w.off == lateIsNew,
+		v == PartialDuplicate && w.off == partlyIsNew:
 		v = New
 	case v == PartialDuplicate && w.off == partlyIsDone:
 		w.ack(m)
@@ -298,7 +300,8 @@ func (w *world) send(p *simProducer) {
 	}
 	p.tries++
 	m := message{keys: slices.Clone(p.left), h: batch.Header{
-		Producer: p.id, Epoch: p.epoch, Sequence: p.seq, Lowest: keyAt(p.left[0]), Highest: keyAt(p.left[len(p.left)-1]),
+		Producer: p.id, Epoch: p.epoch, Sequence: p.seq, Lowest: keyAt(p.left[0]),
+		Highest: keyAt(p.left[len(p.left)-1]),
 	}}
 	if w.IntN(6) == 0 {
 		w.late = append(w.late, m)
@@ -424,7 +427,8 @@ func simulate(seed uint64, without off) error {
 	return w.check()
 }
 
-// TestEveryRecordOnce: with all rules kept nothing is lost, repeated or out of order; without any one of them something is.
+// TestEveryRecordOnce: with all rules kept nothing is lost, repeated or out of order; without any
+// one of them something is.
 func TestEveryRecordOnce(t *testing.T) {
 	inv.Covers(t, "INV-P1", "INV-P2", "INV-P3", "INV-P4", "INV-P6", "INV-P7", "INV-P8")
 	for seed := range uint64(400) {

@@ -26,12 +26,17 @@ const (
 // ErrNoRoom is returned by AppendInRoom when the caller must call MakeRoom first.
 var ErrNoRoom = errors.New("no space is reserved for the batch")
 
-// Create opens a replica from the coordinator's encoded header. done is called when the open entry is durable. Create is idempotent for the same header; a different header fails with storage.ErrConflict. Other errors: storage.ErrDiskFull, ErrStorageFailed, ErrSealed, ErrDamaged (an unexpected file exists), ErrUnavailable (concurrent create or drop), ErrOverloaded, ErrCorrupt (header). On error, recovery will not see the replica.
+// Create opens a replica from the coordinator's encoded header. done is called when the open entry
+// is durable. Create is idempotent for the same header; a different header fails with
+// storage.ErrConflict. Other errors: storage.ErrDiskFull, ErrStorageFailed, ErrSealed, ErrDamaged
+// (an unexpected file exists), ErrUnavailable (concurrent create or drop), ErrOverloaded,
+// ErrCorrupt (header). On error, recovery will not see the replica.
 func (s *Store) Create(header []byte, done func(error)) error {
 	if s.diskFull.Load() {
 		return fmt.Errorf("open replica: %w", storage.ErrDiskFull)
 	}
-	if most := s.j.MaxCheckpointSegments(); s.liveCount() >= most-most/16 { // leave room for the stubs that Fence creates
+	if most := s.j.MaxCheckpointSegments(); s.liveCount() >= most-most/16 {
+		// Leave room for the stubs that Fence creates.
 		return fmt.Errorf("open replica: %w", s.tooManySegmentsError())
 	}
 	return s.create(header, firstReserve, done)
@@ -75,10 +80,12 @@ func (s *Store) create(header []byte, reserve int64, done func(error)) error {
 
 // tooManySegmentsError reports that another segment would not fit in a checkpoint.
 func (s *Store) tooManySegmentsError() error {
-	return fmt.Errorf("this broker has reached its limit of %d open segments: use fewer topics or ranges, or add brokers: %w", s.liveCount(), storage.ErrOverloaded)
+	return fmt.Errorf("this broker has reached its limit of %d open segments: use fewer topics or ranges, "+
+		"or add brokers: %w", s.liveCount(), storage.ErrOverloaded)
 }
 
-// queueOpen registers the replica and queues its open entry atomically, so that no append can precede it.
+// queueOpen registers the replica and queues its open entry atomically, so that no append can
+// precede it.
 func (s *Store) queueOpen(r *replica, done func(error)) error {
 	s.mu.Lock()
 	if len(s.replicas) >= s.j.MaxCheckpointSegments() {
@@ -99,7 +106,8 @@ func (s *Store) queueOpen(r *replica, done func(error)) error {
 	return err
 }
 
-// discardUnopened removes a replica whose open entry was rejected. This is safe because no entry refers to it and the caller created its file.
+// discardUnopened removes a replica whose open entry was rejected. This is safe because no entry
+// refers to it and the caller created its file.
 func (s *Store) discardUnopened(r *replica) error {
 	return errors.Join(s.closeReplica(r), ignoreMissing(s.fs.Remove(r.name)))
 }
@@ -176,7 +184,9 @@ func (s *Store) newFile(r *replica) (vfs.File, error) {
 	return f, s.handleIOError(err)
 }
 
-// reuseFile opens an existing file that the journal does not know. It reuses the file only if it holds at most a header, as left by a failed open. Any other file is preserved: it is a sealed segment, possibly with a corrupt footer, or a dropped one awaiting removal.
+// reuseFile opens an existing file that the journal does not know. It reuses the file only if it
+// holds at most a header, as left by a failed open. Any other file is preserved: it is a sealed
+// segment, possibly with a corrupt footer, or a dropped one awaiting removal.
 func (s *Store) reuseFile(r *replica) (vfs.File, error) {
 	f, err := s.files.Open(s.fs.OpenWrite, r.name)
 	if err != nil {
@@ -206,19 +216,28 @@ func (s *Store) checkSealedFile(id storage.SegmentID) error {
 	return f.File.Close()
 }
 
-// Append queues a stamped batch. done is called once the batch is durable, or with storage.ErrStorageFailed if the outcome is unknown. A batch entirely below the replica's end is a retry, and is acknowledged when its end is durable. b is copied. Both CRCs are always checked, so that the digest covers only verified bytes (INV-S14). done must not block and may be called before Append returns.
+// Append queues a stamped batch. done is called once the batch is durable, or with
+// storage.ErrStorageFailed if the outcome is unknown. A batch entirely below the replica's end is a
+// retry, and is acknowledged when its end is durable. b is copied. Both CRCs are always checked, so
+// that the digest covers only verified bytes (INV-S14). done must not block and may be called
+// before Append returns.
 //
-// A returned error means that nothing was queued: storage.ErrGap, ErrFenced, ErrSealed, ErrUnknownSegment, ErrStaleBoot (opened before a restart), ErrDamaged, ErrDiskFull, ErrOverloaded, ErrUnavailable (being opened or sealed), ErrStorageFailed, ErrCorrupt, ErrInvalid.
+// A returned error means that nothing was queued: storage.ErrGap, ErrFenced, ErrSealed,
+// ErrUnknownSegment, ErrStaleBoot (opened before a restart), ErrDamaged, ErrDiskFull,
+// ErrOverloaded, ErrUnavailable (being opened or sealed), ErrStorageFailed, ErrCorrupt, ErrInvalid.
 func (s *Store) Append(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
 	return s.appendBatch(id, replication.FromPrimary, h, b, done, s.awaitReservation)
 }
 
-// AppendInRoom is Append for callers that hold a lock: it does no I/O, and returns ErrNoRoom where the segment's file has no room for the batch.
+// AppendInRoom is Append for callers that hold a lock: it does no I/O, and returns ErrNoRoom where
+// the segment's file has no room for the batch.
 func (s *Store) AppendInRoom(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
 	return s.appendBatch(id, replication.FromPrimary, h, b, done, func(*replica, int64) error { return ErrNoRoom })
 }
 
-// MakeRoom preallocates n bytes after the queued data. A concurrent append may use them first. Errors: storage.ErrDiskFull, ErrOverloaded (slow or hung disk), ErrStorageFailed, and those for a segment that is not live.
+// MakeRoom preallocates n bytes after the queued data. A concurrent append may use them first.
+// Errors: storage.ErrDiskFull, ErrOverloaded (slow or hung disk), ErrStorageFailed, and those for a
+// segment that is not live.
 func (s *Store) MakeRoom(id storage.SegmentID, n int) error {
 	r, err := s.lookupLive(id)
 	if err != nil {
@@ -241,7 +260,10 @@ func (s *Store) AppendRecovered(id storage.SegmentID, h *batch.Header, b []byte,
 	return s.appendBatch(id, replication.FromSealer, h, b, done, s.awaitReservation)
 }
 
-func (s *Store) appendBatch(id storage.SegmentID, from replication.Origin, h *batch.Header, b []byte, done func(error), grow func(*replica, int64) error) error {
+func (s *Store) appendBatch(
+	id storage.SegmentID, from replication.Origin, h *batch.Header, b []byte, done func(error),
+	grow func(*replica, int64) error,
+) error {
 	if err := verifyBatch(h, b); err != nil {
 		return fmt.Errorf("append to %s: %w", id, err)
 	}
@@ -277,7 +299,9 @@ func verifyBatch(h *batch.Header, b []byte) error {
 }
 
 // tryAppendBatch queues the batch, or returns the file size that must be preallocated first.
-func (s *Store) tryAppendBatch(r *replica, from replication.Origin, h *batch.Header, b []byte, done func(error)) (need int64, err error) {
+func (s *Store) tryAppendBatch(
+	r *replica, from replication.Origin, h *batch.Header, b []byte, done func(error),
+) (need int64, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	end := h.End()
@@ -320,7 +344,8 @@ func (r *replica) whenDurable(end storage.End, done func(error)) {
 	r.mu.Lock()
 }
 
-// markDurable advances the durable end and completes the waiters it covers, or fails them all if err is set. The journal's writer calls it in order.
+// markDurable advances the durable end and completes the waiters it covers, or fails them all if
+// err is set. The journal's writer calls it in order.
 func (r *replica) markDurable(end storage.End, err error) {
 	r.mu.Lock()
 	if err == nil {
@@ -349,7 +374,8 @@ type reservation struct {
 	err   error // once done is closed
 }
 
-// awaitReservation preallocates up to need, or waits for the preallocation in progress. It returns storage.ErrOverloaded once that has taken ReserveTimeout.
+// awaitReservation preallocates up to need, or waits for the preallocation in progress. It returns
+// storage.ErrOverloaded once that has taken ReserveTimeout.
 func (s *Store) awaitReservation(r *replica, need int64) error {
 	r.mu.Lock()
 	g := r.reservation
@@ -376,7 +402,8 @@ func (s *Store) awaitReservation(r *replica, need int64) error {
 	}
 }
 
-// reserveUpTo preallocates at least need bytes, in doubling steps, so that a full disk fails here and never in a write. Calls must not overlap.
+// reserveUpTo preallocates at least need bytes, in doubling steps, so that a full disk fails here
+// and never in a write. Calls must not overlap.
 func (s *Store) reserveUpTo(r *replica, need int64) error {
 	r.ioMu.RLock()
 	defer r.ioMu.RUnlock()
@@ -401,7 +428,9 @@ func (s *Store) reserveUpTo(r *replica, need int64) error {
 	return s.handleIOError(err)
 }
 
-// allocate preallocates the file from have to want. Only the seal protocol, which recovers acknowledged data, may use the disk reserve. Free space is checked on every call, because a fast disk can fill gigabytes between periodic checks.
+// allocate preallocates the file from have to want. Only the seal protocol, which recovers
+// acknowledged data, may use the disk reserve. Free space is checked on every call, because a fast
+// disk can fill gigabytes between periodic checks.
 func (s *Store) allocate(r *replica, have, want int64) error {
 	r.mu.Lock()
 	client := r.m.State() == replication.StateOpen

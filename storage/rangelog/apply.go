@@ -22,7 +22,9 @@ const (
 	joinBytes = 256 << 10
 )
 
-// Run applies durable commit groups to the segment files and takes checkpoints until ctx is done. It then flushes the queue and waits for its goroutines. It returns the storage failure, if any; reads remain possible afterwards.
+// Run applies durable commit groups to the segment files and takes checkpoints until ctx is done.
+// It then flushes the queue and waits for its goroutines. It returns the storage failure, if any;
+// reads remain possible afterwards.
 func (s *Store) Run(ctx context.Context) error {
 	var wg sync.WaitGroup
 	defer wg.Wait()
@@ -78,7 +80,8 @@ func (s *Store) applyAll() error {
 	}
 }
 
-// ApplyGroup applies the next durable commit group and reports whether there was one. Only Run, or a test in its place, may call it.
+// ApplyGroup applies the next durable commit group and reports whether there was one. Only Run, or
+// a test in its place, may call it.
 func (s *Store) ApplyGroup() (bool, error) {
 	g, ok, err := s.j.TryNext()
 	if err != nil || !ok {
@@ -136,7 +139,8 @@ func (s *Store) applyEntries(g journal.Group) error {
 	return nil
 }
 
-// applyBatches writes consecutive batches of one replica and makes them readable. Small batches are coalesced; large ones are not copied.
+// applyBatches writes consecutive batches of one replica and makes them readable. Small batches are
+// coalesced; large ones are not copied.
 func (s *Store) applyBatches(r *replica, entries []journal.Entry) error {
 	for len(entries) > 0 {
 		n, size := 1, len(entries[0].Data)
@@ -221,7 +225,8 @@ func (s *Store) applyControlEntry(r *replica, e journal.Entry) error {
 	return nil
 }
 
-// applyCut truncates the file at end. Corruption below end marks only this replica as damaged and leaves the file unchanged.
+// applyCut truncates the file at end. Corruption below end marks only this replica as damaged and
+// leaves the file unchanged.
 func (s *Store) applyCut(r *replica, end storage.End) error {
 	r.mu.Lock()
 	t := r.cutTo
@@ -261,8 +266,8 @@ func (s *Store) markDamaged(r *replica, err error) {
 	r.notifyWatchers()
 }
 
-// tallyAt reads the file from the front and gives the tally of the batches below end, all verified. storage.ErrCorrupt if one does not
-// verify, or if end lies inside a batch or not in the file.
+// tallyAt reads the file from the front and gives the tally of the batches below end, all verified.
+// storage.ErrCorrupt if one does not verify, or if end lies inside a batch or not in the file.
 func (r *replica) tallyAt(end storage.End) (segment.Tally, error) {
 	r.mu.Lock()
 	limit := r.tally.Pos
@@ -336,7 +341,10 @@ func (s *Store) checkpointLoop(ctx context.Context, due <-chan struct{}) {
 	}
 }
 
-// Checkpoint fsyncs the applied data and queues a checkpoint, without blocking appends. done is called when it is durable. It returns false, without calling done, if nothing changed or another checkpoint is in progress. Errors: storage.ErrStorageFailed; ErrDiskFull and ErrOverloaded if the journal is full, which are retryable.
+// Checkpoint fsyncs the applied data and queues a checkpoint, without blocking appends. done is
+// called when it is durable. It returns false, without calling done, if nothing changed or another
+// checkpoint is in progress. Errors: storage.ErrStorageFailed; ErrDiskFull and ErrOverloaded if the
+// journal is full, which are retryable.
 func (s *Store) Checkpoint(done func(error)) (bool, error) {
 	if err := s.Failed(); err != nil { // an fsync after a failed one cannot be trusted (INV-D8)
 		return false, err
@@ -391,7 +399,8 @@ type unsynced struct {
 	dirs  []string
 }
 
-// captureCheckpoint snapshots all live segments as of commit group s.applied. The second result is nil if nothing changed.
+// captureCheckpoint snapshots all live segments as of commit group s.applied. The second result is
+// nil if nothing changed.
 func (s *Store) captureCheckpoint() (journal.Checkpoint, *unsynced) {
 	s.applyMu.Lock()
 	defer s.applyMu.Unlock()
@@ -447,7 +456,8 @@ func (r *replica) checkpointState() journal.SegmentCheckpoint {
 		Fenced: r.fenceApplied, Damaged: r.m.Damaged() != nil}
 }
 
-// syncWork fsyncs the files and directories in w. A failed fsync is permanent: nothing written since the last successful one can be trusted.
+// syncWork fsyncs the files and directories in w. A failed fsync is permanent: nothing written
+// since the last successful one can be trusted.
 func (s *Store) syncWork(w *unsynced) error {
 	if len(w.files)+len(w.dirs) > openfiles.SyncEach {
 		changes := make([]uint64, len(w.files))

@@ -24,7 +24,9 @@ func benchAppend(b *testing.B, size int) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	s, err := Open(Config{Journal: journal.Config{MaxBytes: 512 << 20}, DiskReserve: 1}, Deps{FS: fs, Logger: discard, NewJournalID: journal.ID{1}})
+	s, err := Open(Config{Journal: journal.Config{MaxBytes: 512 << 20}, DiskReserve: 1}, Deps{
+		FS: fs, Logger: discard, NewJournalID: journal.ID{1},
+	})
 	if err != nil {
 		b.Fatal(err)
 	}

@@ -35,7 +35,8 @@ const (
 	phaseDropped phase = "dropped"
 )
 
-// segState is a segment as the entries queued so far make it. The batches are the model's own copies.
+// segState is a segment as the entries queued so far make it. The batches are the model's own
+// copies.
 type segState struct {
 	phase  phase
 	header []byte
@@ -45,8 +46,8 @@ type segState struct {
 	ends   []segState // states after each batch, to cut back to
 }
 
-// world is what was queued and what was acknowledged, in the journal's order: recovery must find exactly the world after some entry, at or
-// behind the last acknowledged one.
+// world is what was queued and what was acknowledged, in the journal's order: recovery must find
+// exactly the world after some entry, at or behind the last acknowledged one.
 type world struct {
 	states []map[storage.SegmentID]segState // after entry i; 0 is the empty world
 	acked  int
@@ -100,7 +101,9 @@ func (c *script) check(err error) bool {
 func (c *script) over() bool { return c.forgiving && (c.s == nil || c.s.Failed() != nil) }
 
 func crashConfig() Config {
-	return Config{Journal: journal.Config{FileBytes: 64 << 10, MaxBytes: 256 << 10, GroupBytes: 16 << 10}, DiskReserve: 1}
+	return Config{
+		Journal: journal.Config{FileBytes: 64 << 10, MaxBytes: 256 << 10, GroupBytes: 16 << 10}, DiskReserve: 1,
+	}
 }
 
 func openOn(fsys vfs.FS) (*Store, error) { return openWith(fsys, crashConfig()) }
@@ -243,7 +246,8 @@ func (c *script) fence(id storage.SegmentID, header []byte) Vote {
 	if c.check(err) {
 		c.w.ack(n)
 		if v.End != st.end || v.Digest != st.digest || v.Pos != int64(len(st.bytes)) {
-			c.t.Errorf("vote of %s: end %d pos %d digest %x, want %d, %d, %x", id, v.End, v.Pos, v.Digest, st.end, len(st.bytes), st.digest)
+			c.t.Errorf("vote of %s: end %d pos %d digest %x, want %d, %d, %x",
+				id, v.End, v.Pos, v.Digest, st.end, len(st.bytes), st.digest)
 		}
 	}
 	return v
@@ -303,7 +307,8 @@ func (c *script) busyCheckpoint(ids ...storage.SegmentID) {
 	}
 	syncs := 0
 	c.fs.Inject(func(op faultfs.Op) error {
-		if op.Kind != faultfs.Sync && op.Kind != faultfs.SyncDir || !bytes.HasPrefix([]byte(op.Name), []byte(layout.SegmentsDir)) {
+		if op.Kind != faultfs.Sync && op.Kind != faultfs.SyncDir ||
+			!bytes.HasPrefix([]byte(op.Name), []byte(layout.SegmentsDir)) {
 			return nil
 		}
 		if syncs++; syncs == 2 { // the first file is synced, the rest is not
@@ -330,7 +335,8 @@ var (
 	segA2, segA3     = testID(0, 1), testID(0, 2)
 )
 
-// part1 runs before the first restart: opens, appends, checkpoints under load, a fence, recovered appends, a truncation, seals, drops and a roll.
+// part1 runs before the first restart: opens, appends, checkpoints under load, a fence, recovered
+// appends, a truncation, seals, drops and a roll.
 func (c *script) part1() {
 	c.create(segA, 0)
 	c.write()
@@ -449,7 +455,9 @@ func (k *crasher) hook(op memfs.Op) {
 		}
 	}
 	for seed := range uint64(32) {
-		k.crash(op, "subset", m.CrashClone(func(u memfs.Unit) bool { return coin(uint64(k.ops)*64+seed, uint64(at[u])) }))
+		k.crash(op, "subset", m.CrashClone(func(u memfs.Unit) bool {
+			return coin(uint64(k.ops)*64+seed, uint64(at[u]))
+		}))
 	}
 }
 
@@ -461,7 +469,8 @@ func coin(seed, n uint64) bool {
 	return (x^x>>29)&(1<<17) != 0
 }
 
-// crash recovers one clone and judges it; of some it also judges crashes inside that recovery and after it.
+// crash recovers one clone and judges it; of some it also judges crashes inside that recovery and
+// after it.
 func (k *crasher) crash(op memfs.Op, class string, clone *memfs.FS) {
 	if k.failed > 0 {
 		return
@@ -533,7 +542,8 @@ func recoverWorld(fsys vfs.FS, w *world) (n int, err error) {
 	return w.find(s)
 }
 
-// find returns the number of the world that the store holds, which must be an acknowledged or later one.
+// find returns the number of the world that the store holds, which must be an acknowledged or later
+// one.
 func (w *world) find(s *Store) (int, error) {
 	var why error
 	for n := w.acked; n < len(w.states); n++ {
@@ -632,7 +642,8 @@ func fileBytes(fsys vfs.FS, name string) ([]byte, error) {
 }
 
 func TestCrash(t *testing.T) {
-	inv.Covers(t, "INV-D2", "INV-D3", "INV-D4", "INV-D12", "INV-D13", "INV-D14", "INV-S5", "INV-S13", "INV-R2", "INV-R10")
+	inv.Covers(t, "INV-D2", "INV-D3", "INV-D4", "INV-D12", "INV-D13", "INV-D14", "INV-S5", "INV-S13", "INV-R2",
+		"INV-R10")
 	total := 0
 	for _, direct := range []bool{true, false} {
 		t.Run(fmt.Sprintf("direct=%v", direct), func(t *testing.T) {
@@ -651,7 +662,8 @@ func TestCrash(t *testing.T) {
 				if n, err := recoverWorld(c.m.CrashClone(nil), c.w); err != nil || n != len(c.w.states)-1 {
 					t.Errorf("at the end: world %d of %d, %v", n, len(c.w.states)-1, err)
 				}
-				t.Logf("%d operations, %d states (%d inside recovery), by kind %v", k.ops, k.states, k.inside, k.classes)
+				t.Logf("%d operations, %d states (%d inside recovery), by kind %v",
+					k.ops, k.states, k.inside, k.classes)
 				total += k.states
 			})
 		})

@@ -19,7 +19,8 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// faultRun runs the whole script with mutating operation n failing, and judges what is left. It reports whether the fault happened.
+// faultRun runs the whole script with mutating operation n failing, and judges what is left. It
+// reports whether the fault happened.
 func faultRun(t *testing.T, direct bool, n int, effect faultfs.Effect) (fired bool) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newScript(t, direct)
@@ -79,9 +80,10 @@ func faultRun(t *testing.T, direct bool, n int, effect faultfs.Effect) (fired bo
 	return fired
 }
 
-// powerCutsInStart recovers what a killed process left in the page cache, and cuts the power at every third operation of that: what the start
-// has read may be lost then, and what it has cut may not come back. Behind a sync that gave up pages no cut is survived: what it gave up can be
-// read, and no later sync proves it.
+// powerCutsInStart recovers what a killed process left in the page cache, and cuts the power at
+// every third operation of that: what the start has read may be lost then, and what it has cut may
+// not come back. Behind a sync that gave up pages no cut is survived: what it gave up can be read,
+// and no later sync proves it.
 func (c *script) powerCutsInStart(seed uint64, cuts bool) (err error) {
 	ops := seed
 	c.m.OnOp(func(op memfs.Op) {
@@ -103,7 +105,8 @@ func (c *script) powerCutsInStart(seed uint64, cuts bool) (err error) {
 	return errors.Join(err, start)
 }
 
-// failedStore checks that a failed store rejects appends, fences, seals and opens, but serves reads.
+// failedStore checks that a failed store rejects appends, fences, seals and opens, but serves
+// reads.
 func (c *script) failedStore() {
 	c.t.Helper()
 	for id, r := range c.s.replicas {
@@ -112,14 +115,18 @@ func (c *script) failedStore() {
 		if err == nil {
 			c.t.Errorf("append to %s after the failure was taken", id)
 		}
-		if err := c.call(func(ctx context.Context) error { _, err := c.s.Fence(ctx, id, r.raw); return err }); err == nil {
+		if err := c.call(func(ctx context.Context) error {
+			_, err := c.s.Fence(ctx, id, r.raw)
+			return err
+		}); err == nil {
 			c.t.Errorf("%s voted after the failure", id)
 		}
 		if r.m.Unverified() || r.m.State() == replication.StateDropped || r.m.Cutting() {
 			continue
 		}
 		got, err := c.s.Read(id, r.header.Base, r.tally.End, 8<<20, nil)
-		if end := storage.EndBefore(r.header.Base); err != nil || r.tally.End > end && (len(got) == 0 || got[len(got)-1].Header.End() != r.tally.End) {
+		if end := storage.EndBefore(r.header.Base); err != nil ||
+			r.tally.End > end && (len(got) == 0 || got[len(got)-1].Header.End() != r.tally.End) {
 			c.t.Errorf("read of %s after the failure: %d batches, %v", id, len(got), err)
 		}
 	}
@@ -135,7 +142,9 @@ func (c *script) failedStore() {
 func TestFailEachOperation(t *testing.T) {
 	inv.Covers(t, "INV-D8", "INV-D3", "INV-D6", "INV-R7")
 	for _, direct := range []bool{true, false} {
-		for name, effect := range map[string]faultfs.Effect{"nothing": faultfs.Nothing, "half": faultfs.Half, "drop": faultfs.Drop, "whole": faultfs.Whole} {
+		for name, effect := range map[string]faultfs.Effect{
+			"nothing": faultfs.Nothing, "half": faultfs.Half, "drop": faultfs.Drop, "whole": faultfs.Whole,
+		} {
 			t.Run(fmt.Sprintf("direct=%v/%s", direct, name), func(t *testing.T) {
 				step := 1
 				if testing.Short() || raceEnabled {
@@ -154,8 +163,9 @@ func TestFailEachOperation(t *testing.T) {
 	}
 }
 
-// TestFullDisk fills the disk in the middle: appends and opens are refused with a clear error, nothing is lost, and fences, stubs, seals,
-// checkpoints, drops, reads and a restart work from the reserve.
+// TestFullDisk fills the disk in the middle: appends and opens are refused with a clear error,
+// nothing is lost, and fences, stubs, seals, checkpoints, drops, reads and a restart work from the
+// reserve.
 func TestFullDisk(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	synctest.Test(t, func(t *testing.T) {
@@ -190,7 +200,8 @@ func TestFullDisk(t *testing.T) {
 		if err := c.recoverNow(); err != nil {
 			t.Error(err)
 		}
-		// Not a byte is left any more: it still starts, seals what it has room for, and says so otherwise.
+		// Not a byte is left any more: it still starts, seals what it has room for, and says so
+		// otherwise.
 		c.closeStore()
 		c.fs.SetFull(true)
 		c.open()
@@ -218,7 +229,8 @@ func TestFullDisk(t *testing.T) {
 	})
 }
 
-// Between free space checks, neither segment nor journal preallocation uses the reserve. The seal protocol may.
+// Between free space checks, neither segment nor journal preallocation uses the reserve. The seal
+// protocol may.
 func TestClientsLeaveTheReserve(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	synctest.Test(t, func(t *testing.T) {
@@ -306,7 +318,8 @@ func TestAllocationHitsFullDisk(t *testing.T) {
 	})
 }
 
-// TestJournalCap runs into the cap again and again: client appends are overloaded, everything else goes through, and a checkpoint makes room.
+// TestJournalCap runs into the cap again and again: client appends are overloaded, everything else
+// goes through, and a checkpoint makes room.
 func TestJournalCap(t *testing.T) {
 	scripted(t, func(c *script) {
 		c.create(segA, 0)
@@ -339,7 +352,8 @@ func TestJournalCap(t *testing.T) {
 			h, b := testBatch(t, c.w.now(segA).end.Next(), 1, 2500)
 			wantErr(t, "append at the cap", c.s.Append(segA, h, b, never(t, "append")), storage.ErrOverloaded)
 			if round%4 == 3 {
-				// Entries that need no checkpoint stop in the end too, and still leave room for one.
+				// Entries that need no checkpoint stop in the end too, and still leave room for
+				// one.
 				st := c.w.now(segB)
 				if st.phase != phaseFenced {
 					c.fence(segB, nil)
@@ -368,7 +382,8 @@ func TestJournalCap(t *testing.T) {
 	})
 }
 
-// TestAppendsContinueDuringCheckpoint blocks a checkpoint in its sync: appends are made durable, applied and read meanwhile.
+// TestAppendsContinueDuringCheckpoint blocks a checkpoint in its sync: appends are made durable,
+// applied and read meanwhile.
 func TestAppendsContinueDuringCheckpoint(t *testing.T) {
 	inv.Covers(t, "INV-D14")
 	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
@@ -469,7 +484,8 @@ func TestSegmentWriteFailureStopsAppends(t *testing.T) {
 	})
 	h, b := testBatch(t, 0, 1, 10)
 	if err := s.await(t.Context(), func(done func(error)) error { return s.Append(segA, h, b, done) }); err != nil {
-		wantErr(t, "append", err, storage.ErrStorageFailed) // durable in the journal, but the failure may have come first
+		// Durable in the journal, but the failure may have come first.
+		wantErr(t, "append", err, storage.ErrStorageFailed)
 	}
 	if err := <-failed; !errors.Is(err, syscall.EIO) {
 		t.Errorf("OnFailed: %v", err)

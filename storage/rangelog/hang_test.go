@@ -15,7 +15,8 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// A hung preallocation delays the first append until its timeout and blocks no other call. Appends resume when it returns.
+// A hung preallocation delays the first append until its timeout and blocks no other call. Appends
+// resume when it returns.
 func TestHangingReservation(t *testing.T) {
 	inv.Covers(t, "INV-S16")
 	synctest.Test(t, func(t *testing.T) {
@@ -34,7 +35,9 @@ func TestHangingReservation(t *testing.T) {
 		create(t, s, segB, 0)
 		for _, id := range []storage.SegmentID{segA, segB} {
 			h, b := testBatch(t, 0, 1, firstReserve/2)
-			if err := s.await(t.Context(), func(done func(error)) error { return s.Append(id, h, b, done) }); err != nil {
+			if err := s.await(t.Context(), func(done func(error)) error {
+				return s.Append(id, h, b, done)
+			}); err != nil {
 				t.Fatal(err)
 			}
 			synctest.Wait() // the small journal of the test has room again

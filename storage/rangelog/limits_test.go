@@ -20,8 +20,9 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/openfiles"
 )
 
-// starved is a life of a store during which the process is out of descriptors from the nth operation on that needs one, for a few of them. Whoever is
-// refused tries again. It reports whether that happened.
+// starved is a life of a store during which the process is out of descriptors from the nth
+// operation on that needs one, for a few of them. Whoever is refused tries again. It reports
+// whether that happened.
 func starved(t *testing.T, n int) (fired bool) {
 	synctest.Test(t, func(t *testing.T) {
 		m := memfs.New(memfs.Options{})
@@ -29,7 +30,8 @@ func starved(t *testing.T, n int) (fired bool) {
 		seen := 0
 		fs.Inject(func(op faultfs.Op) error {
 			switch op.Kind {
-			case faultfs.Write, faultfs.Truncate, faultfs.Allocate, faultfs.Sync, faultfs.SyncFS, faultfs.Read, faultfs.Size, faultfs.Close:
+			case faultfs.Write, faultfs.Truncate, faultfs.Allocate, faultfs.Sync, faultfs.SyncFS, faultfs.Read,
+				faultfs.Size, faultfs.Close:
 				return nil // on what is open
 			}
 			if seen++; seen > n && seen <= n+4 {
@@ -58,7 +60,8 @@ func starved(t *testing.T, n int) (fired bool) {
 			s, err = openWith(fs, cfg)
 			return err
 		})
-		// Alternate writing and applying with the waiting calls, so that none blocks on a lock held during a backoff.
+		// Alternate writing and applying with the waiting calls, so that none blocks on a lock held
+		// during a backoff.
 		waiting := func(what string, do func(ctx context.Context) error) {
 			t.Helper()
 			again(what, func() error {
@@ -125,8 +128,10 @@ func starved(t *testing.T, n int) (fired bool) {
 		}
 		a, aerr := s.Info(segA)
 		last, cerr := s.Info(segC)
-		if _, berr := s.Info(segB); a.State != "sealed" || a.End != ends[segA] || last.End != ends[segC] || last.Damaged != nil || !errors.Is(berr, storage.ErrUnknownSegment) {
-			t.Errorf("from operation %d on: %+v %v, %+v %v, %v; want ends %d and %d", n, a, aerr, last, cerr, berr, ends[segA], ends[segC])
+		if _, berr := s.Info(segB); a.State != "sealed" || a.End != ends[segA] || last.End != ends[segC] ||
+			last.Damaged != nil || !errors.Is(berr, storage.ErrUnknownSegment) {
+			t.Errorf("from operation %d on: %+v %v, %+v %v, %v; want ends %d and %d",
+				n, a, aerr, last, cerr, berr, ends[segA], ends[segC])
 		}
 		if err := s.Close(); err != nil {
 			t.Error(err)
@@ -146,7 +151,8 @@ func TestOutOfDescriptors(t *testing.T) {
 	}
 }
 
-// TestFewFilesForManySegments: the files of live segments that are open at a time are bounded, and all segments work.
+// TestFewFilesForManySegments: the files of live segments that are open at a time are bounded, and
+// all segments work.
 func TestFewFilesForManySegments(t *testing.T) {
 	inv.Covers(t, "INV-R15")
 	for _, limit := range []int{10, openfiles.SyncEach + 10} { // one by one, and with a sync for all
@@ -239,7 +245,8 @@ func fewFiles(t *testing.T, limit int) {
 	}
 }
 
-// A directory from an earlier build that exceeds the limit still opens, and recovers as segments are sealed.
+// A directory from an earlier build that exceeds the limit still opens, and recovers as segments
+// are sealed.
 func TestOpenSegmentsAreLimitedByCheckpointSize(t *testing.T) {
 	inv.Covers(t, "INV-R15")
 	synctest.Test(t, func(t *testing.T) {
@@ -292,7 +299,9 @@ func TestOpenSegmentsAreLimitedByCheckpointSize(t *testing.T) {
 			}
 		}
 		for ; n > most; n-- {
-			if err := c.call(func(ctx context.Context) error { return c.s.Drop(ctx, testID(uint32(n), 0)) }); err != nil {
+			if err := c.call(func(ctx context.Context) error {
+				return c.s.Drop(ctx, testID(uint32(n), 0))
+			}); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -13,8 +13,9 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// TestLostJournalTailIsDamage wipes the newest acknowledged groups, and whole journal files, of a killed process (its page cache lives): the start
-// is refused, and what lies in the segment file is not cut.
+// TestLostJournalTailIsDamage wipes the newest acknowledged groups, and whole journal files, of a
+// killed process (its page cache lives): the start is refused, and what lies in the segment file is
+// not cut.
 func TestLostJournalTailIsDamage(t *testing.T) {
 	inv.Covers(t, "INV-R2")
 	live := memfs.New(memfs.Options{Direct: true})
@@ -47,7 +48,9 @@ func TestLostJournalTailIsDamage(t *testing.T) {
 	}
 	files := s.Stats().FilesInUse + s.Stats().FilesFree
 	everything := func(memfs.Unit) bool { return true }
-	if _, err := Open(testConfig(), Deps{FS: live.CrashClone(everything), Logger: slog.New(slog.DiscardHandler)}); err != nil {
+	if _, err := Open(testConfig(), Deps{
+		FS: live.CrashClone(everything), Logger: slog.New(slog.DiscardHandler),
+	}); err != nil {
 		t.Fatalf("nothing is lost, and still: %v", err)
 	}
 	entries, err := live.List("journal")
@@ -89,7 +92,8 @@ func TestLostJournalTailIsDamage(t *testing.T) {
 				t.Errorf("%s %s: %v", e.Name, name, err)
 			}
 			if after, err := fileBytes(clone, layout.FileName(id)); err != nil || len(after) < len(before) {
-				t.Errorf("%s %s: the segment file was cut from %d to %d bytes, %v", e.Name, name, len(before), len(after), err)
+				t.Errorf("%s %s: the segment file was cut from %d to %d bytes, %v",
+					e.Name, name, len(before), len(after), err)
 			}
 		}
 	}

@@ -12,7 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// offlineFolder builds a directory with a sealed segment (A), a checkpointed live one with more data in the journal (B), and one opened later (C).
+// offlineFolder builds a directory with a sealed segment (A), a checkpointed live one with more
+// data in the journal (B), and one opened later (C).
 func offlineFolder(c *script) {
 	c.create(segA, 0)
 	c.create(segB, 0)
@@ -97,7 +98,8 @@ func TestVerifySeesEveryByte(t *testing.T) {
 	})
 }
 
-// A corrupt footer is rebuilt exactly, a corrupt record prevents any write, and a crash leaves the old or the new file.
+// A corrupt footer is rebuilt exactly, a corrupt record prevents any write, and a crash leaves the
+// old or the new file.
 func TestRebuildIndexIsByteEqual(t *testing.T) {
 	inv.Covers(t, "INV-R3")
 	scripted(t, func(c *script) {
@@ -139,7 +141,9 @@ func TestRebuildIndexIsByteEqual(t *testing.T) {
 				t.Fatalf("record byte %d: %v", at, err)
 			}
 		}
-		for id, wanted := range map[storage.SegmentID]error{segB: storage.ErrConflict, segC: storage.ErrConflict, testID(9, 9): storage.ErrUnknownSegment} {
+		for id, wanted := range map[storage.SegmentID]error{
+			segB: storage.ErrConflict, segC: storage.ErrConflict, testID(9, 9): storage.ErrUnknownSegment,
+		} {
 			_, err := layout.RebuildIndex(image, id)
 			wantErr(t, id.String(), err, wanted)
 		}

@@ -3,10 +3,13 @@ package rangelog
 import "github.com/malachilog/malachi/storage/vfs"
 
 const (
-	// writebackStep is how much is written to a file before the system is asked to start writing it out, so that a checkpoint's sync finds
-	// little left to do.
+	// writebackStep is how much is written to a file before the system is asked to start writing it
+	// out, so that a checkpoint's sync finds little left to do.
 	writebackStep = 4 << 20
-	// hotBytes bounds the recently written data that stays in the page cache for tailing consumers, per broker. A log is mostly read once, soon after the write. Without a bound it would evict everything else and keep touching new pages, which costs several times the copy on VMs that back memory lazily.
+	// hotBytes bounds the recently written data that stays in the page cache for tailing consumers,
+	// per broker. A log is mostly read once, soon after the write. Without a bound it would evict
+	// everything else and keep touching new pages, which costs several times the copy on VMs that
+	// back memory lazily.
 	hotBytes = 256 << 20
 )
 
@@ -18,7 +21,8 @@ type hotStep struct {
 	at   int64
 }
 
-// trackWriteback starts writeback for each chunk that the write to [pos, end) completed, and evicts the oldest chunks from the page cache. Those are long since on disk, so it does not block.
+// trackWriteback starts writeback for each chunk that the write to [pos, end) completed, and evicts
+// the oldest chunks from the page cache. Those are long since on disk, so it does not block.
 func (s *Store) trackWriteback(r *replica, pos, end int64) {
 	first, last := pos/writebackStep, end/writebackStep
 	if first == last {

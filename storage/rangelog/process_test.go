@@ -21,7 +21,8 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// TestConcurrentOperationsSurviveRestart: many goroutines append to many segments while checkpoints, seals, drops and reads run; then a restart finds all of it.
+// TestConcurrentOperationsSurviveRestart: many goroutines append to many segments while
+// checkpoints, seals, drops and reads run; then a restart finds all of it.
 func TestConcurrentOperationsSurviveRestart(t *testing.T) {
 	inv.Covers(t, "INV-D2", "INV-D4", "INV-D14", "INV-S13")
 	const workers, rolls, batches = 12, 3, 40
@@ -72,7 +73,9 @@ func TestConcurrentOperationsSurviveRestart(t *testing.T) {
 				for b := range batches {
 					n := b%5 + 1
 					h, data := testBatch(t, base, n, 50)
-					err := untilTaken(func() error { return s.await(ctx, func(done func(error)) error { return s.Append(id, h, data, done) }) })
+					err := untilTaken(func() error {
+						return s.await(ctx, func(done func(error)) error { return s.Append(id, h, data, done) })
+					})
 					if err != nil {
 						t.Errorf("append: %v", err)
 						return
@@ -147,7 +150,10 @@ func TestMain(m *testing.M) {
 }
 
 func killConfig() Config {
-	return Config{Journal: journal.Config{FileBytes: 1 << 20, MaxBytes: 8 << 20}, DiskReserve: 1, CheckpointEvery: 20 * time.Millisecond}
+	return Config{
+		Journal: journal.Config{FileBytes: 1 << 20, MaxBytes: 8 << 20}, DiskReserve: 1,
+		CheckpointEvery: 20 * time.Millisecond,
+	}
 }
 
 // appendForEver opens a new segment in dir, appends, and prints every end that was acknowledged.
@@ -167,7 +173,9 @@ func appendForEver(dir string) error {
 		return err
 	}
 	id, t := testID(0, uint32(seq)), &testing.T{}
-	if err := s.await(context.Background(), func(done func(error)) error { return s.Create(testHeader(t, id, 0), done) }); err != nil {
+	if err := s.await(context.Background(), func(done func(error)) error {
+		return s.Create(testHeader(t, id, 0), done)
+	}); err != nil {
 		return err
 	}
 	fmt.Println("end 0")
@@ -186,7 +194,8 @@ func appendForEver(dir string) error {
 	}
 }
 
-// TestKill9 kills a process that appends to a real disk, at random moments, and reads back everything that it said was acknowledged.
+// TestKill9 kills a process that appends to a real disk, at random moments, and reads back
+// everything that it said was acknowledged.
 func TestKill9(t *testing.T) {
 	inv.Covers(t, "INV-D3", "INV-D12")
 	if testing.Short() {

@@ -8,13 +8,17 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// Read returns whole batches that hold the records from offset on, verified, of at most maxBytes and never at or beyond limit. The
-// first batch may begin below from. At least one batch comes if there is one below limit, whatever its size. No batch and no error: nothing
-// is readable below limit yet. The batches share memory from alloc, whose content need not be zero; nil is make.
+// Read returns whole batches that hold the records from offset on, verified, of at most maxBytes
+// and never at or beyond limit. The first batch may begin below from. At least one batch comes if
+// there is one below limit, whatever its size. No batch and no error: nothing is readable below
+// limit yet. The batches share memory from alloc, whose content need not be zero; nil is make.
 //
-// Errors: storage.ErrUnknownSegment, ErrBeyondEnd (from lies beyond the end), ErrStaleBoot (an open segment of an earlier boot),
-// ErrDamaged, ErrCorrupt (what is read does not verify: nothing of it is returned).
-func (s *Store) Read(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error) {
+// Errors: storage.ErrUnknownSegment, ErrBeyondEnd (from lies beyond the end), ErrStaleBoot (an open
+// segment of an earlier boot), ErrDamaged, ErrCorrupt (what is read does not verify: nothing of it
+// is returned).
+func (s *Store) Read(
+	id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
+) ([]reader.Batch, error) {
 	r := s.lookup(id)
 	if r == nil {
 		return s.readSealed(id, from, limit, maxBytes, alloc)
@@ -22,7 +26,10 @@ func (s *Store) Read(id storage.SegmentID, from storage.Offset, limit storage.En
 	r.ioMu.RLock()
 	defer r.ioMu.RUnlock()
 	r.mu.Lock()
-	src, damaged, stale, dropped := reader.Source{File: r.file, Tally: r.tally}, r.m.Damaged(), r.m.Unverified(), r.m.State() == replication.StateDropped
+	src := reader.Source{File: r.file, Tally: r.tally}
+	damaged := r.m.Damaged()
+	stale := r.m.Unverified()
+	dropped := r.m.State() == replication.StateDropped
 	r.mu.Unlock()
 	switch {
 	case dropped:
@@ -37,7 +44,9 @@ func (s *Store) Read(id storage.SegmentID, from storage.Offset, limit storage.En
 	return r.hints.Read(id, src, from, limit, maxBytes, alloc)
 }
 
-func (s *Store) readSealed(id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error) {
+func (s *Store) readSealed(
+	id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
+) ([]reader.Batch, error) {
 	f, err := s.sealed.Get(s.fs, id)
 	if err != nil {
 		return nil, fmt.Errorf("read: %w", err)
@@ -46,7 +55,8 @@ func (s *Store) readSealed(id storage.SegmentID, from storage.Offset, limit stor
 	return f.Read(from, limit, maxBytes, alloc)
 }
 
-// OffsetAt returns the first offset of the segment whose batch was appended at or after at, or the segment's end. It reads headers only.
+// OffsetAt returns the first offset of the segment whose batch was appended at or after at, or the
+// segment's end. It reads headers only.
 func (s *Store) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offset, error) {
 	r := s.lookup(id)
 	if r == nil {
@@ -68,8 +78,9 @@ func (s *Store) OffsetAt(id storage.SegmentID, at storage.Time) (storage.Offset,
 	return src.OffsetAt(at)
 }
 
-// Watch sends on c, without blocking, whenever more of the segment becomes readable or its state changes, until the returned function is
-// called. A sealed segment never changes: watching it does nothing.
+// Watch sends on c, without blocking, whenever more of the segment becomes readable or its state
+// changes, until the returned function is called. A sealed segment never changes: watching it does
+// nothing.
 func (s *Store) Watch(id storage.SegmentID, c chan<- struct{}) (cancel func()) {
 	r := s.lookup(id)
 	if r == nil {

@@ -21,7 +21,10 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/openfiles"
 )
 
-// Open recovers the store in deps.FS. Replayed data is rewritten, fsynced and checkpointed before it returns, so everything the store reports survives the next crash (INV-D12). It starts no goroutines. On storage.ErrNewerFormat, storage.ErrCorrupt or *journal.DamageError, existing data is unchanged.
+// Open recovers the store in deps.FS. Replayed data is rewritten, fsynced and checkpointed before
+// it returns, so everything the store reports survives the next crash (INV-D12). It starts no
+// goroutines. On storage.ErrNewerFormat, storage.ErrCorrupt or *journal.DamageError, existing data
+// is unchanged.
 func Open(cfg Config, deps Deps) (*Store, error) {
 	if cfg.CheckpointEvery == 0 {
 		cfg.CheckpointEvery = defaultCheckpointEvery
@@ -47,7 +50,9 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 			return nil, errors.Join(fmt.Errorf("recover: %w", err), s.Close())
 		}
 	}
-	// A killed process may have left the last commit groups only in the page cache. If a power loss discarded them but kept the changes made by replay, the segment files would disagree with the journal.
+	// A killed process may have left the last commit groups only in the page cache. If a power loss
+	// discarded them but kept the changes made by replay, the segment files would disagree with the
+	// journal.
 	if err := j.SyncRecovered(); err != nil {
 		return nil, errors.Join(fmt.Errorf("recover: %w", err), s.Close())
 	}
@@ -60,7 +65,8 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 	return s, nil
 }
 
-// findTerminalEntries returns the 1-based index of each segment's last sealed or dropped entry. Replay skips the segment's entries up to that index; later ones belong to a recreated replica.
+// findTerminalEntries returns the 1-based index of each segment's last sealed or dropped entry.
+// Replay skips the segment's entries up to that index; later ones belong to a recreated replica.
 func findTerminalEntries(found *journal.Recovered) (map[storage.SegmentID]uint64, error) {
 	ends, n := map[storage.SegmentID]uint64{}, uint64(0)
 	err := found.Replay(func(_ uint64, k journal.Kind, id storage.SegmentID, _ []byte) error {
@@ -73,15 +79,20 @@ func findTerminalEntries(found *journal.Recovered) (map[storage.SegmentID]uint64
 	return ends, err
 }
 
-// replay rebuilds the live replicas from the latest checkpoint and the commit groups after it. It reads the headers of all checkpointed files before changing any.
+// replay rebuilds the live replicas from the latest checkpoint and the commit groups after it. It
+// reads the headers of all checkpointed files before changing any.
 func (s *Store) replay(found *journal.Recovered) error {
 	ends, err := findTerminalEntries(found)
 	if err != nil {
 		return err
 	}
-	noted := slices.DeleteFunc(slices.Clone(found.Checkpoint.Segments), func(n journal.SegmentCheckpoint) bool { return ends[n.ID] > 0 })
+	noted := slices.DeleteFunc(slices.Clone(found.Checkpoint.Segments), func(n journal.SegmentCheckpoint) bool {
+		return ends[n.ID] > 0
+	})
 	for _, n := range noted {
-		s.replicas[n.ID] = &replica{admin: make(chan struct{}, 1), id: n.ID, name: layout.FileName(n.ID), live: true, fenceApplied: n.Fenced}
+		s.replicas[n.ID] = &replica{
+			admin: make(chan struct{}, 1), id: n.ID, name: layout.FileName(n.ID), live: true, fenceApplied: n.Fenced,
+		}
 	}
 	err = forEachParallel(len(noted), func(i int) error { return s.recoverReplica(s.replicas[noted[i].ID], noted[i]) })
 	if err != nil {
@@ -114,7 +125,8 @@ func (s *Store) replay(found *journal.Recovered) error {
 	return err
 }
 
-// forEachParallel calls fn for 0 to n-1, concurrently if n is large, because a cold start mostly waits for the disk.
+// forEachParallel calls fn for 0 to n-1, concurrently if n is large, because a cold start mostly
+// waits for the disk.
 func forEachParallel(n int, fn func(i int) error) error {
 	const few, atOnce = 64, 16
 	workers := atOnce
@@ -135,7 +147,9 @@ func forEachParallel(n int, fn func(i int) error) error {
 	return errors.Join(errs...)
 }
 
-// recoverReplica opens the file of a checkpointed segment. Bytes past the checkpoint are ignored, because replay rewrites those that were acknowledged. If the file contradicts the checkpoint, it is preserved and the replica is marked as damaged.
+// recoverReplica opens the file of a checkpointed segment. Bytes past the checkpoint are ignored,
+// because replay rewrites those that were acknowledged. If the file contradicts the checkpoint, it
+// is preserved and the replica is marked as damaged.
 func (s *Store) recoverReplica(r *replica, n journal.SegmentCheckpoint) error {
 	if err := r.openCheckpointedFile(s.fs, s.files, n); err != nil {
 		if !errors.Is(err, storage.ErrCorrupt) && !vfs.IsNotExist(err) {
@@ -146,7 +160,9 @@ func (s *Store) recoverReplica(r *replica, n journal.SegmentCheckpoint) error {
 	if n.Damaged && r.m.Damaged() == nil {
 		s.markDamaged(r, layout.ErrKnownDamage)
 	}
-	r.tally.End, r.tally.Pos, r.tally.Digest = n.End, n.Pos, n.Digest
+	r.tally.End = n.End
+	r.tally.Pos = n.Pos
+	r.tally.Digest = n.Digest
 	return nil
 }
 
@@ -165,12 +181,14 @@ func (r *replica) openCheckpointedFile(fsys vfs.FS, files *openfiles.Pool, n jou
 		return fmt.Errorf("file %s holds segment %s: %w", r.name, r.header.ID, storage.ErrCorrupt)
 	}
 	if r.size, err = r.file.Size(); err == nil && r.size < n.Pos {
-		r.missing = fmt.Errorf("file %s has %d bytes, but the checkpoint has %d: %w", r.name, r.size, n.Pos, storage.ErrCorrupt)
+		r.missing = fmt.Errorf("file %s has %d bytes, but the checkpoint has %d: %w",
+			r.name, r.size, n.Pos, storage.ErrCorrupt)
 	}
 	return err
 }
 
-// matchesCheckpoint reports whether a recovered file is unmodified and has no data past the checkpoint, so recovery can skip it.
+// matchesCheckpoint reports whether a recovered file is unmodified and has no data past the
+// checkpoint, so recovery can skip it.
 func (r *replica) matchesCheckpoint() bool {
 	return r.size <= r.tally.Pos && r.liveFile().Changes() == 0
 }
@@ -205,7 +223,8 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 	return s.replayBatch(r, k, data)
 }
 
-// replayOpen creates the file of a segment opened after the checkpoint. An existing file can hold only data that replay rewrites.
+// replayOpen creates the file of a segment opened after the checkpoint. An existing file can hold
+// only data that replay rewrites.
 func (s *Store) replayOpen(header []byte) error {
 	raw := append([]byte(nil), header...)
 	h, _, err := segment.ParseHeader(raw)
@@ -230,7 +249,8 @@ func (s *Store) replayOpen(header []byte) error {
 	return err
 }
 
-// replayBatch rewrites a journaled batch. A checkpoint reflects exactly the commit groups before it, so the batch must start at the replica's end.
+// replayBatch rewrites a journaled batch. A checkpoint reflects exactly the commit groups before
+// it, so the batch must start at the replica's end.
 func (s *Store) replayBatch(r *replica, k journal.Kind, data []byte) error {
 	h, err := batch.ParseHeader(data)
 	if err != nil {
@@ -251,7 +271,9 @@ func (s *Store) replayBatch(r *replica, k journal.Kind, data []byte) error {
 	return nil
 }
 
-// checkLostJournalTail detects acknowledged commit groups missing from the end of the journal, which the journal cannot distinguish from a torn write. Only durable entries reach a segment file, so a valid batch that continues past the recovered end proves such a loss.
+// checkLostJournalTail detects acknowledged commit groups missing from the end of the journal,
+// which the journal cannot distinguish from a torn write. Only durable entries reach a segment
+// file, so a valid batch that continues past the recovered end proves such a loss.
 func (r *replica) checkLostJournalTail() error {
 	if r.file == nil || r.m.Damaged() != nil || r.matchesCheckpoint() {
 		return nil
@@ -269,7 +291,8 @@ func (r *replica) checkLostJournalTail() error {
 		return nil
 	}
 	if _, err := batch.Verify(b); err == nil {
-		return fmt.Errorf("segment %s: its file continues at offset %d, where the journal ends: acknowledged commit groups are missing from the journal: %w",
+		return fmt.Errorf("segment %s: its file continues at offset %d, where the journal ends: "+
+			"acknowledged commit groups are missing from the journal: %w",
 			r.id, h.Base, storage.ErrCorrupt)
 	}
 	return nil
@@ -284,13 +307,17 @@ func readAt(f vfs.File, b []byte, pos int64) (int, error) {
 	return n, err
 }
 
-// recoveryCheckpoint truncates each file to its end, fsyncs the files that replay wrote, and writes a checkpoint. Rewritten data is synced even if it was already readable, because it may have been only in the page cache. Untouched files were synced before the previous checkpoint.
+// recoveryCheckpoint truncates each file to its end, fsyncs the files that replay wrote, and writes
+// a checkpoint. Rewritten data is synced even if it was already readable, because it may have been
+// only in the page cache. Untouched files were synced before the previous checkpoint.
 func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
-	// The checkpoint's commit group directly follows the replayed ones, so the next replay starts there.
+	// The checkpoint's commit group directly follows the replayed ones, so the next replay starts
+	// there.
 	note, work := journal.Checkpoint{From: found.Last + 1}, &unsynced{}
 	dirs := map[string]struct{}{".": {}}
 	all := slices.Collect(maps.Values(s.replicas))
-	for _, step := range []func(*replica) error{(*replica).checkLostJournalTail, (*replica).truncateToEnd} { // check all files before truncating any
+	for _, step := range []func(*replica) error{(*replica).checkLostJournalTail, (*replica).truncateToEnd} {
+		// Check all files before truncating any.
 		if err := forEachParallel(len(all), func(i int) error { return step(all[i]) }); err != nil {
 			return err
 		}
@@ -333,14 +360,17 @@ func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
 	return nil
 }
 
-// finishWithoutCheckpoint completes recovery when an earlier build opened more segments than fit in a checkpoint. The journal holds the same information, and grows until enough segments are sealed.
+// finishWithoutCheckpoint completes recovery when an earlier build opened more segments than fit in
+// a checkpoint. The journal holds the same information, and grows until enough segments are sealed.
 func (s *Store) finishWithoutCheckpoint(live int) {
-	s.log.Warn("too many segments are open for a checkpoint; the journal grows until some are sealed", "segments", live, "limit", s.j.MaxCheckpointSegments())
+	s.log.Warn("too many segments are open for a checkpoint; the journal grows until some are sealed",
+		"segments", live, "limit", s.j.MaxCheckpointSegments())
 	s.changedSinceCheckpoint = true
 	s.markCheckpointed()
 }
 
-// markCheckpointed lets the recovered replicas serve requests, now that the replayed data is durable (INV-D12).
+// markCheckpointed lets the recovered replicas serve requests, now that the replayed data is
+// durable (INV-D12).
 func (s *Store) markCheckpointed() {
 	for _, r := range s.replicas {
 		r.mu.Lock()

@@ -7,7 +7,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Rejoin verifies a follower's file after a restart and lets it accept appends again from its durable end. It is idempotent. It must not be used on the primary, which never resumes a segment after a restart. Errors: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged, ErrStorageFailed, or ctx's error.
+// Rejoin verifies a follower's file after a restart and lets it accept appends again from its
+// durable end. It is idempotent. It must not be used on the primary, which never resumes a segment
+// after a restart. Errors: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged,
+// ErrStorageFailed, or ctx's error.
 func (s *Store) Rejoin(ctx context.Context, id storage.SegmentID) error {
 	if err := s.Failed(); err != nil {
 		return fmt.Errorf("rejoin %s: %w", id, err)

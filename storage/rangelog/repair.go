@@ -21,7 +21,10 @@ type Recorded struct {
 	Digest storage.Digest
 }
 
-// VerifyReplica reads the whole local replica of a sealed segment and compares it with want. pace, if not nil, is called for each batch and can abort with an error. Errors: storage.ErrUnknownSegment (no local replica), *layout.FileDamage (corrupt, truncated or different from want), or pace's error.
+// VerifyReplica reads the whole local replica of a sealed segment and compares it with want. pace,
+// if not nil, is called for each batch and can abort with an error. Errors:
+// storage.ErrUnknownSegment (no local replica), *layout.FileDamage (corrupt, truncated or different
+// from want), or pace's error.
 func (s *Store) VerifyReplica(id storage.SegmentID, want Recorded, pace func(n int) error) error {
 	name := layout.FileName(id)
 	f, err := s.fs.Open(name)
@@ -49,13 +52,20 @@ func (s *Store) VerifyReplica(id storage.SegmentID, want Recorded, pace func(n i
 	case err != nil:
 		return layout.AsFileDamage(name, err)
 	case h.ID != id || t.End != want.End || t.Pos != want.Bytes || t.Digest != want.Digest:
-		return &layout.FileDamage{Path: name, Pos: 0, Reason: fmt.Errorf("file holds %s with end %d and digest %016x, but the metadata has %s, %d and %016x", h.ID, t.End,
-			uint64(t.Digest), id, want.End, uint64(want.Digest))}
+		return &layout.FileDamage{
+			Path: name,
+			Pos:  0,
+			Reason: fmt.Errorf("file holds %s with end %d and digest %016x, but the metadata has %s, %d and %016x",
+				h.ID, t.End,
+				uint64(t.Digest), id, want.End, uint64(want.Digest)),
+		}
 	}
 	return nil
 }
 
-// ReadRaw returns up to n bytes of a sealed segment's file starting at pos, and the file's size. It verifies nothing, so that local corruption does not block the rest. The receiver must verify the bytes.
+// ReadRaw returns up to n bytes of a sealed segment's file starting at pos, and the file's size. It
+// verifies nothing, so that local corruption does not block the rest. The receiver must verify the
+// bytes.
 func (s *Store) ReadRaw(id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error) {
 	f, err := s.fs.Open(layout.FileName(id))
 	if vfs.IsNotExist(err) {
@@ -78,10 +88,13 @@ func (s *Store) ReadRaw(id storage.SegmentID, pos int64, n int) (data []byte, to
 	return data, total, nil
 }
 
-// OpenSealed opens the local file of a sealed segment until done is called. size includes the footer. The file stays readable if the replica is dropped. Only the header and footer are verified. Errors: storage.ErrUnknownSegment, ErrUnavailable (not yet sealed locally), ErrCorrupt.
+// OpenSealed opens the local file of a sealed segment until done is called. size includes the
+// footer. The file stays readable if the replica is dropped. Only the header and footer are
+// verified. Errors: storage.ErrUnknownSegment, ErrUnavailable (not yet sealed locally), ErrCorrupt.
 func (s *Store) OpenSealed(id storage.SegmentID) (file io.ReaderAt, size int64, done func(), err error) {
 	if s.lookup(id) != nil {
-		return nil, 0, nil, fmt.Errorf("open replica of %s: its footer is not written yet: %w", id, storage.ErrUnavailable)
+		return nil, 0, nil, fmt.Errorf("open replica of %s: its footer is not written yet: %w",
+			id, storage.ErrUnavailable)
 	}
 	f, err := s.sealed.Get(s.fs, id)
 	if err != nil {
@@ -94,7 +107,12 @@ func (s *Store) OpenSealed(id storage.SegmentID) (file io.ReaderAt, size int64, 
 	return f.File, size, f.Release, nil
 }
 
-// Install stores a replica of a sealed segment. fill writes the header and batches to a temporary file, which is fsynced, read back, compared with want, given a footer, and only then durably renamed (INV-R12). An intact local replica is kept (INV-R13); any other is replaced, even a live one. On error nothing has changed. Errors: storage.ErrDiskFull, ErrStorageFailed, ErrUnavailable (concurrent operation on the segment), *layout.FileDamage (the data does not match want), or fill's error.
+// Install stores a replica of a sealed segment. fill writes the header and batches to a temporary
+// file, which is fsynced, read back, compared with want, given a footer, and only then durably
+// renamed (INV-R12). An intact local replica is kept (INV-R13); any other is replaced, even a live
+// one. On error nothing has changed. Errors: storage.ErrDiskFull, ErrStorageFailed, ErrUnavailable
+// (concurrent operation on the segment), *layout.FileDamage (the data does not match want), or
+// fill's error.
 func (s *Store) Install(ctx context.Context, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error) error {
 	if err := s.Failed(); err != nil {
 		return err
@@ -107,7 +125,8 @@ func (s *Store) Install(ctx context.Context, id storage.SegmentID, want Recorded
 	}
 	defer s.unlockName(id)
 	if s.VerifyReplica(id, want, nil) == nil {
-		return s.handleIOError(s.syncParentDirs(layout.FileName(id))) // an earlier call may have failed before this step
+		// An earlier call may have failed before this step.
+		return s.handleIOError(s.syncParentDirs(layout.FileName(id)))
 	}
 	if err := s.install(ctx, id, want, fill); err != nil {
 		return fmt.Errorf("install %s: %w", id, err)
@@ -115,7 +134,9 @@ func (s *Store) Install(ctx context.Context, id storage.SegmentID, want Recorded
 	return nil
 }
 
-func (s *Store) install(ctx context.Context, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error) (err error) {
+func (s *Store) install(
+	ctx context.Context, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error,
+) (err error) {
 	name := layout.FileName(id)
 	temp := name + layout.HealSuffix
 	s.dirMu.Lock()
@@ -145,7 +166,9 @@ func (s *Store) install(ctx context.Context, id storage.SegmentID, want Recorded
 }
 
 // writeVerifiedFile fills temp, verifies its content against want, and appends the footer.
-func (s *Store) writeVerifiedFile(temp string, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error) (err error) {
+func (s *Store) writeVerifiedFile(
+	temp string, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error,
+) (err error) {
 	f, err := s.fs.Create(temp)
 	if err != nil {
 		return s.handleIOError(err)
@@ -169,7 +192,12 @@ func (s *Store) writeVerifiedFile(temp string, id storage.SegmentID, want Record
 		return layout.AsFileDamage(temp, err)
 	}
 	if h.ID != id || t.End != want.End || t.Pos != want.Bytes || t.Digest != want.Digest {
-		return &layout.FileDamage{Path: temp, Pos: 0, Reason: fmt.Errorf("file has end %d and digest %016x, but the metadata has %d and %016x", t.End, uint64(t.Digest), want.End, uint64(want.Digest))}
+		return &layout.FileDamage{
+			Path: temp,
+			Pos:  0,
+			Reason: fmt.Errorf("file has end %d and digest %016x, but the metadata has %d and %016x",
+				t.End, uint64(t.Digest), want.End, uint64(want.Digest)),
+		}
 	}
 	footer := t.Footer()
 	if _, err := f.WriteAt(footer, want.Bytes); err != nil {
@@ -181,7 +209,10 @@ func (s *Store) writeVerifiedFile(temp string, id storage.SegmentID, want Record
 	return s.handleIOError(f.Sync())
 }
 
-// ValidPrefix returns the longest valid prefix of the local replica that ends at or before limit. fault explains a shorter prefix. It writes nothing and does not exclude concurrent changes. Errors: storage.ErrUnknownSegment if no file has a valid header for the segment; any other error is a failed read and implies nothing about the content.
+// ValidPrefix returns the longest valid prefix of the local replica that ends at or before limit.
+// fault explains a shorter prefix. It writes nothing and does not exclude concurrent changes.
+// Errors: storage.ErrUnknownSegment if no file has a valid header for the segment; any other error
+// is a failed read and implies nothing about the content.
 func (s *Store) ValidPrefix(id storage.SegmentID, limit storage.End) (have Recorded, fault error, err error) {
 	name := layout.FileName(id)
 	f, err := s.fs.Open(name)
@@ -228,7 +259,8 @@ func (s *Store) ValidPrefix(id storage.SegmentID, limit storage.End) (have Recor
 	return have, &layout.FileDamage{Path: name, Pos: size, Reason: fmt.Errorf("the file ends at %d", have.End)}, nil
 }
 
-// InstallOwn replaces a sealed segment's file with its own prefix, if that matches want. It is used after the remainder was declared lost. Errors are those of Install.
+// InstallOwn replaces a sealed segment's file with its own prefix, if that matches want. It is used
+// after the remainder was declared lost. Errors are those of Install.
 func (s *Store) InstallOwn(ctx context.Context, id storage.SegmentID, want Recorded) error {
 	return s.Install(ctx, id, want, func(w io.WriterAt) error {
 		f, err := s.fs.Open(layout.FileName(id))

@@ -101,7 +101,10 @@ func TestBadCopyIsNotInstalled(t *testing.T) {
 			_, err := w.WriteAt([]byte{0xff}, want.Bytes-3)
 			return err
 		}},
-		"short":               {want, func(w io.WriterAt) error { _, err := w.WriteAt([]byte{0}, want.Bytes-1); return err }},
+		"short": {want, func(w io.WriterAt) error {
+			_, err := w.WriteAt([]byte{0}, want.Bytes-1)
+			return err
+		}},
 		"another record":      {Recorded{want.End, want.Bytes, want.Digest + 1}, good},
 		"shorter than record": {Recorded{want.End + 10, want.Bytes, want.Digest}, good},
 		"a source that fails": {want, func(io.WriterAt) error { return storage.ErrUnavailable }},
@@ -150,7 +153,9 @@ func TestDamagedCopyIsReplaced(t *testing.T) {
 	if _, err := s.Fence(t.Context(), other, nil); err != nil {
 		t.Fatal(err)
 	}
-	if err := s.Install(t.Context(), other, want2, func(io.WriterAt) error { return fmt.Errorf("away: %w", storage.ErrUnavailable) }); err == nil {
+	if err := s.Install(t.Context(), other, want2, func(io.WriterAt) error {
+		return fmt.Errorf("away: %w", storage.ErrUnavailable)
+	}); err == nil {
 		t.Fatal("installed from nothing")
 	}
 	if info, err := s.Info(other); err != nil || info.State != "fenced" || info.End != 10 {

@@ -98,7 +98,8 @@ func TestFencedReplicaRejectsAppends(t *testing.T) {
 			wantErr(t, when+", replay", c.s.Append(segA, h, b, never(t, when)), storage.ErrFenced)
 		}
 		h, b := testBatch(t, 2, 1, 10)
-		wantErr(t, "recovered before the fence", c.s.AppendRecovered(segA, h, b, never(t, "recovered")), storage.ErrConflict)
+		wantErr(t, "recovered before the fence",
+			c.s.AppendRecovered(segA, h, b, never(t, "recovered")), storage.ErrConflict)
 		c.check(c.s.queueFence(c.s.lookup(segA), func(error) {}))
 		refused("fence queued")
 		c.fence(segA, nil)
@@ -125,7 +126,9 @@ func TestRestartedReplicaRejectsAppends(t *testing.T) {
 		_, err := c.s.Read(segA, 0, 2, 1<<20, nil)
 		wantErr(t, "read", err, storage.ErrStaleBoot)
 		// A seal verifies the file and then finds that there is no fence: that must not reopen it.
-		wantErr(t, "seal", c.call(func(ctx context.Context) error { return c.s.Seal(ctx, segA, 2, 1) }), storage.ErrConflict)
+		wantErr(t, "seal", c.call(func(ctx context.Context) error {
+			return c.s.Seal(ctx, segA, 2, 1)
+		}), storage.ErrConflict)
 		wantErr(t, "append", c.s.Append(segA, h, b, never(t, "append")), storage.ErrStaleBoot)
 	})
 }
@@ -149,7 +152,9 @@ func TestOnlyVerifiedBytesAreCounted(t *testing.T) {
 		h, _ := testBatch(t, 0, 3, 100)
 		refused("append", func(t *testing.T, b []byte) error { return c.s.Append(segA, h, b, never(t, "append")) })
 		c.fence(segA, nil)
-		refused("recovered", func(t *testing.T, b []byte) error { return c.s.AppendRecovered(segA, h, b, never(t, "recovered")) })
+		refused("recovered", func(t *testing.T, b []byte) error {
+			return c.s.AppendRecovered(segA, h, b, never(t, "recovered"))
+		})
 		c.flush()
 		if i, _ := c.s.Info(segA); i.End != 0 {
 			t.Errorf("end %d", i.End)
@@ -177,7 +182,8 @@ func rot(t testing.TB, m *memfs.FS, name string, at int64) {
 	}
 }
 
-// TestCorruptionBelowCheckpointFailsFence flips each of many bytes of an open segment's file below the checkpointed end.
+// TestCorruptionBelowCheckpointFailsFence flips each of many bytes of an open segment's file below
+// the checkpointed end.
 func TestCorruptionBelowCheckpointFailsFence(t *testing.T) {
 	inv.Covers(t, "INV-R2", "INV-S17", "INV-H1")
 	scripted(t, func(c *script) {
@@ -219,8 +225,8 @@ func TestCorruptionBelowCheckpointFailsFence(t *testing.T) {
 	})
 }
 
-// TestJournalCorruptionFailsRecovery flips bytes of acknowledged groups: recovery says so and changes nothing. The last group counts from its
-// closing on.
+// TestJournalCorruptionFailsRecovery flips bytes of acknowledged groups: recovery says so and
+// changes nothing. The last group counts from its closing on.
 func TestJournalCorruptionFailsRecovery(t *testing.T) {
 	inv.Covers(t, "INV-R2", "INV-H1")
 	scripted(t, func(c *script) {
@@ -267,7 +273,8 @@ func TestJournalCorruptionFailsRecovery(t *testing.T) {
 	})
 }
 
-// A commit group is recovered from the page cache after a kill, and then power fails. The reported end must survive.
+// A commit group is recovered from the page cache after a kill, and then power fails. The reported
+// end must survive.
 func TestFenceResponseSurvivesPowerLoss(t *testing.T) {
 	inv.Covers(t, "INV-D12", "INV-R12")
 	synctest.Test(t, func(t *testing.T) {
@@ -297,7 +304,8 @@ func TestFenceResponseSurvivesPowerLoss(t *testing.T) {
 	})
 }
 
-// TestFailedSyncIsFinal: the kernel reports a failed sync once and forgets the dirty pages; the next one would succeed and prove nothing.
+// TestFailedSyncIsFinal: the kernel reports a failed sync once and forgets the dirty pages; the
+// next one would succeed and prove nothing.
 func TestFailedSyncIsFinal(t *testing.T) {
 	inv.Covers(t, "INV-D8")
 	synctest.Test(t, func(t *testing.T) {
@@ -395,7 +403,8 @@ func TestSealNeedsTheRightBytes(t *testing.T) {
 	})
 }
 
-// A sealed file with a corrupt footer, or an unexpected file, is never mistaken for the leftover of a failed open.
+// A sealed file with a corrupt footer, or an unexpected file, is never mistaken for the leftover of
+// a failed open.
 func TestNothingOverwritesAFile(t *testing.T) {
 	inv.Covers(t, "INV-R13", "INV-R8")
 	scripted(t, func(c *script) {
@@ -443,7 +452,8 @@ func (c *script) recoverNow() error {
 	return err
 }
 
-// TestOpenThatFailsLeavesNothing: no segment and no offset comes of an open that was refused or torn.
+// TestOpenThatFailsLeavesNothing: no segment and no offset comes of an open that was refused or
+// torn.
 func TestOpenThatFailsLeavesNothing(t *testing.T) {
 	inv.Covers(t, "INV-D6")
 	for n := 0; ; n++ {

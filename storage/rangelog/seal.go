@@ -27,7 +27,11 @@ type Vote struct {
 	LastAppend storage.Time
 }
 
-// Fence makes the replica permanently reject appends, and returns its state once the fence and all earlier appends are durable. It is idempotent. If header is set, a missing replica is created as a durable empty stub, even on a full disk. After a restart, the file is verified first. Errors: storage.ErrUnknownSegment, ErrSealed, ErrDamaged (fenced, but its state is unusable), ErrUnavailable, ErrOverloaded, ErrDiskFull, ErrStorageFailed.
+// Fence makes the replica permanently reject appends, and returns its state once the fence and all
+// earlier appends are durable. It is idempotent. If header is set, a missing replica is created as
+// a durable empty stub, even on a full disk. After a restart, the file is verified first. Errors:
+// storage.ErrUnknownSegment, ErrSealed, ErrDamaged (fenced, but its state is unusable),
+// ErrUnavailable, ErrOverloaded, ErrDiskFull, ErrStorageFailed.
 func (s *Store) Fence(ctx context.Context, id storage.SegmentID, header []byte) (Vote, error) {
 	if s.lookup(id) == nil && header != nil {
 		if err := s.await(ctx, func(done func(error)) error { return s.create(header, 0, done) }); err != nil {
@@ -57,7 +61,8 @@ func (s *Store) fence(ctx context.Context, r *replica) (Vote, error) {
 	if err != nil {
 		return Vote{}, err
 	}
-	// A concurrent seal may be extending or truncating the replica. Wait, so that the response is durable and matches the file.
+	// A concurrent seal may be extending or truncating the replica. Wait, so that the response is
+	// durable and matches the file.
 	if err := s.waitFor(ctx, r, func() bool { return !r.m.Cutting() }); err != nil {
 		return Vote{}, err
 	}
@@ -76,7 +81,9 @@ func (s *Store) fenceResponse(r *replica) (Vote, error) {
 	if err := r.m.Vote(); err != nil {
 		return Vote{}, err
 	}
-	return Vote{End: r.m.Queued(), Pos: r.queuedPos, Digest: r.queuedDigest, Header: r.raw, LastAppend: r.queuedTime}, nil
+	return Vote{
+		End: r.m.Queued(), Pos: r.queuedPos, Digest: r.queuedDigest, Header: r.raw, LastAppend: r.queuedTime,
+	}, nil
 }
 
 func (s *Store) queueFence(r *replica, done func(error)) error {
@@ -126,7 +133,8 @@ func (s *Store) await(ctx context.Context, queue func(done func(error)) error) e
 	}
 }
 
-// waitFor waits until cond, which is asked with r.mu held whenever the replica changes. It ends early when the storage fails.
+// waitFor waits until cond, which is asked with r.mu held whenever the replica changes. It ends
+// early when the storage fails.
 func (s *Store) waitFor(ctx context.Context, r *replica, cond func() bool) error {
 	wake := make(chan struct{}, 1)
 	defer s.watch(r, wake)()
@@ -159,7 +167,9 @@ func (r *replica) lockAdmin(ctx context.Context) error {
 
 func (r *replica) unlockAdmin() { <-r.admin }
 
-// verifyRestarted verifies a replica's file once after a restart and rebuilds its index. Corruption marks the replica as damaged. Called with admin locked; the file is stable because unverified replicas reject changes.
+// verifyRestarted verifies a replica's file once after a restart and rebuilds its index. Corruption
+// marks the replica as damaged. Called with admin locked; the file is stable because unverified
+// replicas reject changes.
 func (s *Store) verifyRestarted(r *replica) error {
 	r.mu.Lock()
 	skip, want := !r.m.Unverified() || r.m.Damaged() != nil || r.m.State() == replication.StateDropped, r.tally
@@ -187,7 +197,12 @@ func (s *Store) verifyRestarted(r *replica) error {
 	return nil
 }
 
-// Seal finalizes a fenced replica at end: it truncates the file, writes the footer, fsyncs the file and its directories, and journals the seal. The replica must hold all data below end with the given digest. Seal is idempotent. Errors: storage.ErrGap (shorter than end), ErrCorrupt (digest mismatch, or end is not a batch boundary; nothing was changed), ErrConflict (not fenced, or sealed with other values), ErrDamaged, ErrUnknownSegment, ErrUnavailable, ErrDiskFull and ErrOverloaded (retryable), ErrStorageFailed.
+// Seal finalizes a fenced replica at end: it truncates the file, writes the footer, fsyncs the file
+// and its directories, and journals the seal. The replica must hold all data below end with the
+// given digest. Seal is idempotent. Errors: storage.ErrGap (shorter than end), ErrCorrupt (digest
+// mismatch, or end is not a batch boundary; nothing was changed), ErrConflict (not fenced, or
+// sealed with other values), ErrDamaged, ErrUnknownSegment, ErrUnavailable, ErrDiskFull and
+// ErrOverloaded (retryable), ErrStorageFailed.
 func (s *Store) Seal(ctx context.Context, id storage.SegmentID, end storage.End, digest storage.Digest) error {
 	r := s.lookup(id)
 	if r == nil {
@@ -244,30 +259,37 @@ func (s *Store) seal(ctx context.Context, r *replica, end storage.End, digest st
 }
 
 func (s *Store) queueSealed(r *replica, end storage.End, digest storage.Digest, done func(error)) error {
-	return s.j.Append(journal.Entry{Kind: journal.KindSealed, Segment: r.id, Data: journal.EncodeSealed(end, digest), Done: func(err error) {
-		if err == nil {
-			r.mu.Lock()
-			r.m.EndSeal()
-			r.notifyWatchers()
-			r.mu.Unlock()
-		}
-		done(err)
-	}})
+	return s.j.Append(journal.Entry{
+		Kind: journal.KindSealed, Segment: r.id, Data: journal.EncodeSealed(end, digest), Done: func(err error) {
+			if err == nil {
+				r.mu.Lock()
+				r.m.EndSeal()
+				r.notifyWatchers()
+				r.mu.Unlock()
+			}
+			done(err)
+		},
+	})
 }
 
-// beginSeal checks that the replica can be sealed at end and blocks further recovered batches. again reports that it is already sealed with these values.
+// beginSeal checks that the replica can be sealed at end and blocks further recovered batches.
+// again reports that it is already sealed with these values.
 func (r *replica) beginSeal(end storage.End, digest storage.Digest) (again bool, err error) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	again, err = r.m.BeginSeal(end)
 	if again && (r.m.Queued() != end || r.queuedDigest != digest) {
-		return false, fmt.Errorf("it is sealed at %d with %016x: %w", r.m.Queued(), uint64(r.queuedDigest), storage.ErrConflict)
+		return false, fmt.Errorf("it is sealed at %d with %016x: %w",
+			r.m.Queued(), uint64(r.queuedDigest), storage.ErrConflict)
 	}
 	return again, err
 }
 
-// truncateForSeal waits until all entries are applied, checks the digest at end, and truncates the file there. It returns the tally at end.
-func (s *Store) truncateForSeal(ctx context.Context, r *replica, end storage.End, digest storage.Digest) (segment.Tally, error) {
+// truncateForSeal waits until all entries are applied, checks the digest at end, and truncates the
+// file there. It returns the tally at end.
+func (s *Store) truncateForSeal(
+	ctx context.Context, r *replica, end storage.End, digest storage.Digest,
+) (segment.Tally, error) {
 	done := func() bool { return r.m.Damaged() != nil || !r.m.Cutting() && r.tally.End == r.m.Queued() }
 	if err := s.waitFor(ctx, r, done); err != nil {
 		return segment.Tally{}, err
@@ -301,18 +323,22 @@ func (s *Store) truncateForSeal(ctx context.Context, r *replica, end storage.End
 func (s *Store) queueCut(r *replica, t segment.Tally, done func(error)) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	err := s.j.Append(journal.Entry{Kind: journal.KindCut, Segment: r.id, Data: journal.EncodeCut(t.End), Done: func(err error) {
-		if err == nil {
-			r.mu.Lock()
-			r.m.CutBarrier(t.End)
-			r.mu.Unlock()
-		}
-		done(err)
-	}})
+	err := s.j.Append(journal.Entry{
+		Kind: journal.KindCut, Segment: r.id, Data: journal.EncodeCut(t.End), Done: func(err error) {
+			if err == nil {
+				r.mu.Lock()
+				r.m.CutBarrier(t.End)
+				r.mu.Unlock()
+			}
+			done(err)
+		},
+	})
 	if err == nil {
 		r.m.CutQueued(t.End)
 		r.cutTo = &t
-		r.queuedPos, r.queuedDigest, r.queuedTime = t.Pos, t.Digest, t.LastAppend
+		r.queuedPos = t.Pos
+		r.queuedDigest = t.Digest
+		r.queuedTime = t.LastAppend
 	}
 	return err
 }
@@ -325,7 +351,8 @@ func (s *Store) closeWhenApplied(ctx context.Context, r *replica) error {
 	return s.closeReplica(r)
 }
 
-// closeReplica closes the file of a replica that is sealed or dropped and forgets the replica: a sealed file is served by its own footer.
+// closeReplica closes the file of a replica that is sealed or dropped and forgets the replica: a
+// sealed file is served by its own footer.
 func (s *Store) closeReplica(r *replica) error {
 	s.mu.Lock()
 	if s.replicas[r.id] == r {
@@ -359,7 +386,9 @@ func (s *Store) checkSealedAt(id storage.SegmentID, end storage.End, digest stor
 	return nil
 }
 
-// writeFooter completes the file and makes it durable. A crash leaves either an unsealed file that the journal can recover, or a complete sealed file. Space is preallocated, so a full disk is not a write failure.
+// writeFooter completes the file and makes it durable. A crash leaves either an unsealed file that
+// the journal can recover, or a complete sealed file. Space is preallocated, so a full disk is not
+// a write failure.
 func (s *Store) writeFooter(r *replica, t *segment.Tally) error {
 	footer := t.Footer()
 	size := t.Pos + int64(len(footer))
@@ -383,7 +412,10 @@ func (s *Store) writeFooter(r *replica, t *segment.Tally) error {
 	return nil
 }
 
-// Drop permanently removes a replica: it journals the drop, then removes the file and any empty directories. The caller must act on explicit metadata (a deleted topic or abandoned segment), never on its absence. Drop is idempotent. Errors: storage.ErrUnavailable (concurrent operation), ErrOverloaded, ErrDiskFull, ErrStorageFailed; it is safe to retry after each.
+// Drop permanently removes a replica: it journals the drop, then removes the file and any empty
+// directories. The caller must act on explicit metadata (a deleted topic or abandoned segment),
+// never on its absence. Drop is idempotent. Errors: storage.ErrUnavailable (concurrent operation),
+// ErrOverloaded, ErrDiskFull, ErrStorageFailed; it is safe to retry after each.
 func (s *Store) Drop(ctx context.Context, id storage.SegmentID) error {
 	if err := s.tryLockName(id); err != nil {
 		return fmt.Errorf("drop %s: %w", id, err)
@@ -421,7 +453,8 @@ func (s *Store) drop(ctx context.Context, id storage.SegmentID) error {
 	return s.removeFile(id)
 }
 
-// dropLive journals the drop of a live replica, waits until it is applied, and closes the replica. The caller holds admin and removes or replaces the file.
+// dropLive journals the drop of a live replica, waits until it is applied, and closes the replica.
+// The caller holds admin and removes or replaces the file.
 func (s *Store) dropLive(ctx context.Context, r *replica) error {
 	if err := s.await(ctx, func(done func(error)) error { return s.queueDrop(r, done) }); err != nil {
 		return err

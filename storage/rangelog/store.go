@@ -1,10 +1,18 @@
-// Package rangelog stores the segment replicas of one broker. It combines the shared journal with the segment files, recovers them after a crash, and provides the replica operations: open, append, fence, seal, drop, read, verify and rebuild index.
+// Package rangelog stores the segment replicas of one broker. It combines the shared journal with
+// the segment files, recovers them after a crash, and provides the replica operations: open,
+// append, fence, seal, drop, read, verify and rebuild index.
 //
-// An append is acknowledged once it is durable in the journal. The applier goroutine then writes it to the segment file without fsync, which makes it readable. A checkpoint fsyncs the segment files and lets the journal recycle its own.
+// An append is acknowledged once it is durable in the journal. The applier goroutine then writes it
+// to the segment file without fsync, which makes it readable. A checkpoint fsyncs the segment files
+// and lets the journal recycle its own.
 //
-// Run owns the journal's writer, the applier and the checkpointer. All methods are safe for concurrent use. The lock order is replica.admin, Store.applyMu, Store.mu, replica.mu, then the journal's lock. Only admin (one verification, seal or drop per replica), applyMu (one commit group), dirMu and ioMu are held during I/O.
+// Run owns the journal's writer, the applier and the checkpointer. All methods are safe for
+// concurrent use. The lock order is replica.admin, Store.applyMu, Store.mu, replica.mu, then the
+// journal's lock. Only admin (one verification, seal or drop per replica), applyMu (one commit
+// group), dirMu and ioMu are held during I/O.
 //
-// After a crash, an open segment holds exactly its checkpointed data plus the journal's entries. Acknowledged fences, truncations, seals and drops persist. Sealed files are immutable.
+// After a crash, an open segment holds exactly its checkpointed data plus the journal's entries.
+// Acknowledged fences, truncations, seals and drops persist. Sealed files are immutable.
 package rangelog
 
 import (
@@ -29,14 +37,17 @@ import (
 // Config of a Store.
 type Config struct {
 	Journal journal.Config
-	// DiskReserve is the free space in bytes below which client appends and new segments are refused with storage.ErrDiskFull.
-	// 0: the smaller of 5 % of the file system and 2 GiB.
+	// DiskReserve is the free space in bytes below which client appends and new segments are
+	// refused with storage.ErrDiskFull. 0: the smaller of 5 % of the file system and 2 GiB.
 	DiskReserve uint64
-	// CheckpointEvery is the maximum interval between checkpoints while there are changes. Default 30 s.
+	// CheckpointEvery is the maximum interval between checkpoints while there are changes. Default
+	// 30 s.
 	CheckpointEvery time.Duration
-	// ReserveTimeout limits how long an append waits for preallocation, so that a hung disk does not block all callers. Default 2 s.
+	// ReserveTimeout limits how long an append waits for preallocation, so that a hung disk does
+	// not block all callers. Default 2 s.
 	ReserveTimeout time.Duration
-	// OpenFiles bounds the files of live segments that are open at a time. Default (0): a quarter of what the process may open, and at most 4,096.
+	// OpenFiles bounds the files of live segments that are open at a time. Default (0): a quarter
+	// of what the process may open, and at most 4,096.
 	OpenFiles int
 	// MustExist makes Open fail if the journal is missing.
 	MustExist bool
@@ -48,7 +59,8 @@ type Deps struct {
 	Logger *slog.Logger
 	// NewJournalID is used if the directory has no journal yet.
 	NewJournalID journal.ID
-	// OnFound, if not nil, receives the journal's last commit group number before recovery writes anything, for detecting a rolled-back disk. An error aborts Open.
+	// OnFound, if not nil, receives the journal's last commit group number before recovery writes
+	// anything, for detecting a rolled-back disk. An error aborts Open.
 	OnFound func(last uint64) error
 	// OnFailed, if not nil, is called once when the first write or sync fails.
 	OnFailed func(error)
@@ -70,7 +82,8 @@ type Store struct {
 	busy         map[storage.SegmentID]struct{} // name locks of files being created, removed or repaired
 	unsyncedDirs map[string]struct{}            // directories with entries that no SyncDir has made durable yet
 
-	// applyMu is held while a commit group is applied and while a checkpoint is captured, so a checkpoint never reflects part of a group.
+	// applyMu is held while a commit group is applied and while a checkpoint is captured, so a
+	// checkpoint never reflects part of a group.
 	applyMu                sync.Mutex
 	joined                 []byte // small batches copied together for one write; guarded by applyMu
 	applied                uint64 // newest group that was applied
@@ -187,7 +200,8 @@ func (s *Store) unlockName(id storage.SegmentID) {
 	s.mu.Unlock()
 }
 
-// handleIOError classifies a failed file system change. A full disk and descriptor exhaustion are transient; any other error permanently fails the store.
+// handleIOError classifies a failed file system change. A full disk and descriptor exhaustion are
+// transient; any other error permanently fails the store.
 func (s *Store) handleIOError(err error) error {
 	if err == nil {
 		return nil
@@ -202,7 +216,8 @@ func (s *Store) handleIOError(err error) error {
 	return fmt.Errorf("%w: %w", storage.ErrStorageFailed, err)
 }
 
-// isOutOfDescriptors reports whether err is descriptor exhaustion, which has no side effects and is retryable.
+// isOutOfDescriptors reports whether err is descriptor exhaustion, which has no side effects and is
+// retryable.
 func isOutOfDescriptors(err error) bool {
 	return errors.Is(err, vfs.ErrExhausted)
 }
@@ -247,10 +262,12 @@ func (s *Store) Recovery() RecoveryReport { return s.recovered }
 // Stats returns the journal's counters.
 func (s *Store) Stats() journal.Stats { return s.j.Stats() }
 
-// DiskFull reports whether, at the last check, free space was below the reserve plus the last refused allocation.
+// DiskFull reports whether, at the last check, free space was below the reserve plus the last
+// refused allocation.
 func (s *Store) DiskFull() bool { return s.diskFull.Load() }
 
-// CheckSpace updates DiskFull and returns the reserve, or 0 if free space is unknown. Run calls it every second.
+// CheckSpace updates DiskFull and returns the reserve, or 0 if free space is unknown. Run calls it
+// every second.
 func (s *Store) CheckSpace() (reserve uint64) {
 	free, total, err := s.fs.Space(".")
 	if err != nil {
@@ -271,7 +288,8 @@ func (s *Store) CheckSpace() (reserve uint64) {
 // leavesReserve reports whether the reserve stays free after the preallocations in progress.
 func (s *Store) leavesReserve() bool {
 	free, total, err := s.fs.Space(".")
-	return err != nil || free >= s.reserve(total)+uint64(s.reserving.Load()) // if unknown, the allocation itself reports a full disk
+	// If unknown, the allocation itself reports a full disk.
+	return err != nil || free >= s.reserve(total)+uint64(s.reserving.Load())
 }
 
 // Reserve is the free space below which appends are refused, on a disk of total bytes.
@@ -279,7 +297,8 @@ func (c Config) Reserve(total uint64) uint64 { return cmp.Or(c.DiskReserve, min(
 
 func (s *Store) reserve(total uint64) uint64 { return s.cfg.Reserve(total) }
 
-// SpaceShortfall returns the bytes to free for free space to reach the given multiple of the reserve, or 0 if unknown.
+// SpaceShortfall returns the bytes to free for free space to reach the given multiple of the
+// reserve, or 0 if unknown.
 func (s *Store) SpaceShortfall(times uint64) uint64 {
 	free, total, err := s.fs.Space(".")
 	if err != nil {
@@ -318,7 +337,9 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 	}
 	defer sf.Release()
 	t := sf.Tally
-	return Info{ID: id, State: "sealed", Base: t.Base, End: t.End, Written: t.End, Bytes: t.Pos, First: t.FirstAppend}, nil
+	return Info{
+		ID: id, State: "sealed", Base: t.Base, End: t.End, Written: t.End, Bytes: t.Pos, First: t.FirstAppend,
+	}, nil
 }
 
 // Live returns the ids of the replicas that are neither sealed nor dropped, in no order.
@@ -336,7 +357,8 @@ func (s *Store) Live() []storage.SegmentID {
 	return out
 }
 
-// List returns the segment ids that this directory holds a file of, in no order. It reads names only.
+// List returns the segment ids that this directory holds a file of, in no order. It reads names
+// only.
 func (s *Store) List() ([]storage.SegmentID, error) {
 	var out []storage.SegmentID
 	err := layout.Walk(s.fs, func(id storage.SegmentID) { out = append(out, id) })

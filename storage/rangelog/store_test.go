@@ -57,7 +57,9 @@ func testBatch(t testing.TB, base storage.Offset, n, valueBytes int) (*batch.Hea
 }
 
 func testConfig() Config {
-	return Config{Journal: journal.Config{FileBytes: 64 << 10, MaxBytes: 512 << 10, GroupBytes: 16 << 10}, DiskReserve: 1}
+	return Config{
+		Journal: journal.Config{FileBytes: 64 << 10, MaxBytes: 512 << 10, GroupBytes: 16 << 10}, DiskReserve: 1,
+	}
 }
 
 func openStore(t testing.TB, fs vfs.FS) *Store {
@@ -86,7 +88,8 @@ func run(t testing.TB, s *Store) (stop func()) {
 	}
 }
 
-// untilTaken repeats what a full journal refuses, as brokers do: a test may outrun the preparer and the checkpointer.
+// untilTaken repeats what a full journal refuses, as brokers do: a test may outrun the preparer and
+// the checkpointer.
 func untilTaken(f func() error) error {
 	for {
 		if err := f(); !errors.Is(err, storage.ErrOverloaded) {

@@ -10,25 +10,30 @@ import (
 // AnswerKind classifies a replica's response to an append.
 type AnswerKind uint8
 
-// Response kinds. Gap and Busy come from a lagging replica. AnswerFenced and later kinds are permanent: the replica accepts no further appends.
+// Response kinds. Gap and Busy come from a lagging replica. AnswerFenced and later kinds are
+// permanent: the replica accepts no further appends.
 const (
-	AnswerOK      AnswerKind = iota + 1 // everything below End is durable on it
-	AnswerGap                           // the append began beyond End, its own end
-	AnswerBusy                          // not now: overloaded, no space, or not verified since its restart; its own end is End
-	AnswerUnknown                       // it never opened the segment, or has dropped it
+	AnswerOK  AnswerKind = iota + 1 // everything below End is durable on it
+	AnswerGap                       // the append began beyond End, its own end
+	// Not now: overloaded, no space, or not verified since its restart; its own end is End.
+	AnswerBusy
+	AnswerUnknown // it never opened the segment, or has dropped it
 	AnswerFenced
 	AnswerSealed
 	AnswerFailed  // its storage has failed
 	AnswerDamaged // it is corrupt
 )
 
-// Answer is a replica's response to an append. End is set only for OK, Gap and Busy: a fenced or sealed replica never reports its end to a primary (INV-D10).
+// Answer is a replica's response to an append. End is set only for OK, Gap and Busy: a fenced or
+// sealed replica never reports its end to a primary (INV-D10).
 type Answer struct {
 	Kind AnswerKind
 	End  storage.End
 }
 
-// AnswerTo maps the result of a local append to a response. If err is nil, end is durable; otherwise it is the replica's queued end. ok is false for errors unrelated to the replica's state, such as a corrupt or canceled request, which the primary treats as a lost call.
+// AnswerTo maps the result of a local append to a response. If err is nil, end is durable;
+// otherwise it is the replica's queued end. ok is false for errors unrelated to the replica's
+// state, such as a corrupt or canceled request, which the primary treats as a lost call.
 func AnswerTo(err error, end storage.End) (a Answer, ok bool) {
 	switch {
 	case err == nil:
@@ -45,7 +50,8 @@ func AnswerTo(err error, end storage.End) (a Answer, ok bool) {
 		return Answer{Kind: AnswerUnknown}, true
 	case errors.Is(err, storage.ErrGap):
 		return Answer{AnswerGap, end}, true
-	case errors.Is(err, storage.ErrOverloaded), errors.Is(err, storage.ErrDiskFull), errors.Is(err, storage.ErrUnavailable),
+	case errors.Is(err, storage.ErrOverloaded), errors.Is(err, storage.ErrDiskFull),
+		errors.Is(err, storage.ErrUnavailable),
 		errors.Is(err, storage.ErrStaleBoot):
 		return Answer{AnswerBusy, end}, true
 	}
@@ -80,14 +86,16 @@ const (
 
 // Limits of one follower of one segment.
 type Limits struct {
-	// Live is how many bytes may be appended and not yet confirmed before the follower leaves the live path: the primary then keeps no
-	// bytes in memory for it, and what it lacks is read from the primary's own log. 0: 8 MiB.
+	// Live is how many bytes may be appended and not yet confirmed before the follower leaves the
+	// live path: the primary then keeps no bytes in memory for it, and what it lacks is read from
+	// the primary's own log. 0: 8 MiB.
 	Live int64
 	// Calls is the maximum number of calls in flight. Default 2.
 	Calls int
 }
 
-// followerMarks is how finely a Follower knows which bytes are confirmed: to 1/followerMarks of Limits.Live.
+// followerMarks is how finely a Follower knows which bytes are confirmed: to 1/followerMarks of
+// Limits.Live.
 const followerMarks = 32
 
 // mark maps an end offset to the number of bytes below it.
@@ -96,9 +104,13 @@ type mark struct {
 	pos int64
 }
 
-// Follower tracks, on the primary, the replication progress of one other replica and decides what to send next. It holds no data: the caller reads batches from memory (see RetainFrom) or from its log. Followers never block each other.
+// Follower tracks, on the primary, the replication progress of one other replica and decides what
+// to send next. It holds no data: the caller reads batches from memory (see RetainFrom) or from its
+// log. Followers never block each other.
 //
-// A follower is live, behind (more than Limits.Live is unconfirmed; it catches up from the log until half of that remains), paused (busy, unreachable or not yet opened; until Resume), or gone (permanently failed).
+// A follower is live, behind (more than Limits.Live is unconfirmed; it catches up from the log
+// until half of that remains), paused (busy, unreachable or not yet opened; until Resume), or gone
+// (permanently failed).
 type Follower struct {
 	limits         Limits
 	next           storage.End // everything appended lies below
@@ -135,7 +147,8 @@ func NewFollower(base storage.Offset, limits Limits) *Follower {
 	return &Follower{limits: limits, next: b, confirmed: b, cursor: b}
 }
 
-// Appended records that the primary accepted a batch of the given size, ending at end. It uses constant memory even if the follower is slow or down.
+// Appended records that the primary accepted a batch of the given size, ending at end. It uses
+// constant memory even if the follower is slow or down.
 func (f *Follower) Appended(end storage.End, bytes int64) {
 	if end <= f.next {
 		return
@@ -153,7 +166,9 @@ func (f *Follower) Appended(end storage.End, bytes int64) {
 
 func (f *Follower) newestMark() mark { return f.marks[(f.head+f.n+followerMarks-1)%followerMarks] }
 
-// Send returns the offsets to replicate next. ok is false if there are none, too many calls are in flight, or the follower is paused or gone. It changes no state; the caller reports what it sent with Sent.
+// Send returns the offsets to replicate next. ok is false if there are none, too many calls are in
+// flight, or the follower is paused or gone. It changes no state; the caller reports what it sent
+// with Sent.
 func (f *Follower) Send() (from storage.Offset, to storage.End, ok bool) {
 	if f.gone != nil || f.paused || f.calls >= f.limits.Calls || f.cursor >= f.next {
 		return 0, 0, false
@@ -161,7 +176,8 @@ func (f *Follower) Send() (from storage.Offset, to storage.End, ok bool) {
 	return f.cursor.Next(), f.next, true
 }
 
-// Sent records that the batches in [from, end) are in flight. Exactly one Answer or Lost must follow.
+// Sent records that the batches in [from, end) are in flight. Exactly one Answer or Lost must
+// follow.
 func (f *Follower) Sent(from storage.Offset, end storage.End) Call {
 	f.calls++
 	if f.cursor == storage.EndBefore(from) {
@@ -170,7 +186,8 @@ func (f *Follower) Sent(from storage.Offset, end storage.End) Call {
 	return Call{from: storage.EndBefore(from), end: end, confirmed: f.confirmed, attempt: f.attempt}
 }
 
-// Answer handles the replica's response to a call. On VerdictCount, a.End is durable on the replica and counts toward the quorum.
+// Answer handles the replica's response to a call. On VerdictCount, a.End is durable on the replica
+// and counts toward the quorum.
 func (f *Follower) Answer(c Call, a Answer) Verdict {
 	f.calls--
 	if f.gone != nil {
@@ -182,7 +199,8 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 		f.opened = true
 		f.confirmed = max(f.confirmed, a.End)
 		if f.cursor < f.confirmed {
-			f.cursor = min(f.confirmed, f.next) // an end beyond next stops the primary; there is nothing to ship in any case
+			// An end beyond next stops the primary; there is nothing to ship in any case.
+			f.cursor = min(f.confirmed, f.next)
 		}
 		if current && a.End < c.end {
 			f.rewind(a.End)
@@ -192,7 +210,8 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 	case AnswerGap:
 		f.opened = true
 		if a.End < c.confirmed { // the replica has lost data that it confirmed before this call
-			return f.failPermanently(fmt.Errorf("replica is at %d and had confirmed %d: %w", a.End, c.confirmed, storage.ErrConflict))
+			return f.failPermanently(fmt.Errorf("replica is at %d and had confirmed %d: %w",
+				a.End, c.confirmed, storage.ErrConflict))
 		}
 		if current {
 			f.rewind(a.End)
@@ -217,7 +236,8 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 	return f.handleLostCall(current)
 }
 
-// Lost records that a call got no response, so its outcome is unknown. After Resume, replication restarts from the confirmed end.
+// Lost records that a call got no response, so its outcome is unknown. After Resume, replication
+// restarts from the confirmed end.
 func (f *Follower) Lost(c Call) Verdict {
 	f.calls--
 	if f.gone != nil {
@@ -237,7 +257,8 @@ func (f *Follower) handleLostCall(current bool) Verdict {
 	return VerdictShip
 }
 
-// rewind moves the send cursor back to end, but not below the confirmed end, because responses can be reordered.
+// rewind moves the send cursor back to end, but not below the confirmed end, because responses can
+// be reordered.
 func (f *Follower) rewind(end storage.End) {
 	f.cursor = min(max(end, f.confirmed), f.next)
 	f.attempt++
@@ -274,7 +295,8 @@ func (f *Follower) updateLag() {
 	}
 }
 
-// RetainFrom returns the first offset that the primary must keep in memory for this follower, or false if it is behind or gone.
+// RetainFrom returns the first offset that the primary must keep in memory for this follower, or
+// false if it is behind or gone.
 func (f *Follower) RetainFrom() (storage.Offset, bool) {
 	return f.confirmed.Next(), f.gone == nil && !f.behind
 }

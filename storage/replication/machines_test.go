@@ -92,7 +92,8 @@ func TestConfirmDoesNotAllocate(t *testing.T) {
 	}
 }
 
-// Memory retained for an unresponsive follower is bounded, and it returns to the live path automatically.
+// Memory retained for an unresponsive follower is bounded, and it returns to the live path
+// automatically.
 func TestSlowFollowerIsBounded(t *testing.T) {
 	f := NewFollower(100, Limits{Live: 1000, Calls: 2})
 	end := storage.End(100)

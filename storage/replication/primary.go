@@ -1,8 +1,13 @@
-// Package replication implements quorum replication and the seal protocol as state machines without I/O, clocks, randomness or goroutines. Events go in and actions come out; services/replica and services/coordinator perform the actions.
+// Package replication implements quorum replication and the seal protocol as state machines without
+// I/O, clocks, randomness or goroutines. Events go in and actions come out; services/replica and
+// services/coordinator perform the actions.
 //
-// Primary assigns offsets and advances the committed end. Follower decides what to send to one other replica. Replica is the protocol state of a local replica. Sealer seals a segment. The tests simulate all four on brokers that crash and lose or corrupt their disks.
+// Primary assigns offsets and advances the committed end. Follower decides what to send to one
+// other replica. Replica is the protocol state of a local replica. Sealer seals a segment. The
+// tests simulate all four on brokers that crash and lose or corrupt their disks.
 //
-// None is safe for concurrent use. Only Replica reflects durable state: a Primary and its Followers end with the process, and any broker may start a new Sealer at any time.
+// None is safe for concurrent use. Only Replica reflects durable state: a Primary and its Followers
+// end with the process, and any broker may start a new Sealer at any time.
 package replication
 
 import (
@@ -13,8 +18,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Primary assigns offsets to one open segment and decides what is committed. It serves only under the boot that was recorded when the
-// segment was opened (INV-D5): make one with NewPrimary for an open that this process carried out, and never for one found after a restart.
+// Primary assigns offsets to one open segment and decides what is committed. It serves only under
+// the boot that was recorded when the segment was opened (INV-D5): make one with NewPrimary for an
+// open that this process carried out, and never for one found after a restart.
 type Primary struct {
 	set       []storage.BrokerID
 	q         int
@@ -28,12 +34,16 @@ type Primary struct {
 	rules     rules
 }
 
-// NewPrimary returns the primary of a segment that starts at base. It fails with storage.ErrStaleBoot if this process's boot differs from the one recorded in the segment's metadata.
+// NewPrimary returns the primary of a segment that starts at base. It fails with
+// storage.ErrStaleBoot if this process's boot differs from the one recorded in the segment's
+// metadata.
 func NewPrimary(set []storage.BrokerID, q int, base storage.Offset, boot, recorded storage.Boot) (*Primary, error) {
 	return newPrimary(set, q, base, boot, recorded, 0)
 }
 
-func newPrimary(set []storage.BrokerID, q int, base storage.Offset, boot, recorded storage.Boot, r rules) (*Primary, error) {
+func newPrimary(
+	set []storage.BrokerID, q int, base storage.Offset, boot, recorded storage.Boot, r rules,
+) (*Primary, error) {
 	if boot != recorded && !r.off(ruleRecordedBoot) {
 		return nil, fmt.Errorf("opened under boot %d, this is %d: %w", recorded, boot, storage.ErrStaleBoot)
 	}
@@ -54,7 +64,8 @@ func (p *Primary) Next() storage.Offset { return p.next }
 // Committed is the end that a quorum has confirmed. It never falls.
 func (p *Primary) Committed() storage.End { return p.committed }
 
-// AssignOffsets assigns the next n offsets, at least one (INV-D16). It fails with the reason once the primary has stopped.
+// AssignOffsets assigns the next n offsets, at least one (INV-D16). It fails with the reason once
+// the primary has stopped.
 func (p *Primary) AssignOffsets(n uint32) (storage.Offset, error) {
 	if p.stopped != nil {
 		return 0, p.stopped
@@ -73,14 +84,16 @@ func (p *Primary) AssignOffsets(n uint32) (storage.Offset, error) {
 // ReleaseOffsets undoes the last AssignOffsets, after its append was rejected without being queued.
 func (p *Primary) ReleaseOffsets(base storage.Offset) { p.next = base }
 
-// Confirm records a member's acknowledged end and returns the committed end. An end past the assigned offsets implies another writer, so the primary stops and the segment must be sealed.
+// Confirm records a member's acknowledged end and returns the committed end. An end past the
+// assigned offsets implies another writer, so the primary stops and the segment must be sealed.
 func (p *Primary) Confirm(member storage.BrokerID, end storage.End) storage.End {
 	i := slices.Index(p.set, member)
 	if i < 0 {
 		return p.committed
 	}
 	if end > storage.EndBefore(p.next) {
-		p.Stop(fmt.Errorf("replica %s is at %d, beyond everything assigned (%d): %w", member, end, p.next, storage.ErrConflict))
+		p.Stop(fmt.Errorf("replica %s is at %d, beyond everything assigned (%d): %w",
+			member, end, p.next, storage.ErrConflict))
 		return p.committed
 	}
 	p.ends[i] = max(p.ends[i], end)
@@ -96,21 +109,25 @@ func (p *Primary) Confirm(member storage.BrokerID, end storage.End) storage.End 
 	return p.committed
 }
 
-// Gone records that a member, possibly this broker, has permanently failed. Its earlier acknowledgements still count. The first error is kept.
+// Gone records that a member, possibly this broker, has permanently failed. Its earlier
+// acknowledgements still count. The first error is kept.
 func (p *Primary) Gone(member storage.BrokerID, why error) {
 	if i := slices.Index(p.set, member); i >= 0 && p.gone[i] == nil {
 		p.gone[i] = why
 	}
 }
 
-// Late records that an uncommitted append has exceeded the produce deadline. A network partition may affect only this broker, so it requests the seal itself. Commit progress clears the condition.
+// Late records that an uncommitted append has exceeded the produce deadline. A network partition
+// may affect only this broker, so it requests the seal itself. Commit progress clears the
+// condition.
 func (p *Primary) Late() {
 	if p.committed < storage.EndBefore(p.next) {
 		p.late = true
 	}
 }
 
-// Due reports whether and why the segment should be sealed. If urgent, no append can commit; otherwise the quorum is intact and the segment can be rolled later.
+// Due reports whether and why the segment should be sealed. If urgent, no append can commit;
+// otherwise the quorum is intact and the segment can be rolled later.
 func (p *Primary) Due() (why Reason, urgent, due bool) {
 	left := 0
 	for _, g := range p.gone {

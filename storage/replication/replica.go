@@ -42,7 +42,9 @@ const (
 	StepNow                   // a retry that is already durable; acknowledge immediately
 )
 
-// Replica is the protocol state of one local segment replica. It decides which appends, fences and seals to accept, and holds no data. It tracks two ends: Queued was passed to the journal, and Durable was fsynced. Only durable data is acknowledged.
+// Replica is the protocol state of one local segment replica. It decides which appends, fences and
+// seals to accept, and holds no data. It tracks two ends: Queued was passed to the journal, and
+// Durable was fsynced. Only durable data is acknowledged.
 //
 // After a crash, RecoverReplica rebuilds it from the journal and the latest checkpoint.
 type Replica struct {
@@ -65,23 +67,37 @@ func NewReplica(base storage.Offset) Replica {
 	return Replica{state: StateOpen, queued: storage.EndBefore(base), durable: storage.EndBefore(base)}
 }
 
-// RecoverReplica returns an unsealed replica after recovery, where end includes the replayed journal entries. It serves nothing until Checkpointed, takes part in sealing only after Verified, and accepts appends only after Rejoin.
+// RecoverReplica returns an unsealed replica after recovery, where end includes the replayed
+// journal entries. It serves nothing until Checkpointed, takes part in sealing only after Verified,
+// and accepts appends only after Rejoin.
 func RecoverReplica(end storage.End, fenced bool, damaged error) Replica {
-	r := Replica{state: StateOpen, queued: end, durable: end, openDurable: true, recovering: true, unverified: true, restarted: true,
-		damaged: damaged}
+	r := Replica{
+		state:       StateOpen,
+		queued:      end,
+		durable:     end,
+		openDurable: true,
+		recovering:  true,
+		unverified:  true,
+		restarted:   true,
+		damaged:     damaged,
+	}
 	if fenced {
 		r.state, r.fenceDurable = StateFenced, true
 	}
 	return r
 }
 
-// Checkpointed records that the recovery checkpoint is durable, so the replayed data survives a power loss (INV-D12).
+// Checkpointed records that the recovery checkpoint is durable, so the replayed data survives a
+// power loss (INV-D12).
 func (r *Replica) Checkpointed() { r.recovering = false }
 
 // Verified records that a restarted replica's data was verified up to its end.
 func (r *Replica) Verified() { r.unverified = false }
 
-// Rejoin lets a restarted, verified follower accept appends again from its durable end. It must not be used on the primary, which never resumes a segment after a restart. Errors: storage.ErrUnknownSegment, ErrSealed, ErrDamaged, ErrFenced, ErrStaleBoot (not verified), ErrUnavailable (recovering).
+// Rejoin lets a restarted, verified follower accept appends again from its durable end. It must not
+// be used on the primary, which never resumes a segment after a restart. Errors:
+// storage.ErrUnknownSegment, ErrSealed, ErrDamaged, ErrFenced, ErrStaleBoot (not verified),
+// ErrUnavailable (recovering).
 func (r *Replica) Rejoin() error {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
@@ -101,7 +117,8 @@ func (r *Replica) Rejoin() error {
 	return nil
 }
 
-// Damage permanently marks the replica as corrupt, which excludes it from appends, seal quorums and repair. The first error is kept.
+// Damage permanently marks the replica as corrupt, which excludes it from appends, seal quorums and
+// repair. The first error is kept.
 func (r *Replica) Damage(why error) {
 	if r.damaged == nil {
 		r.damaged = why
@@ -129,10 +146,15 @@ func (r *Replica) OpenDurable() bool { return r.openDurable }
 // Cutting reports whether a truncation is queued but not yet applied.
 func (r *Replica) Cutting() bool { return r.cutting }
 
-// CheckAppend decides how to handle the batches in [first, end). Errors leave the state unchanged, and AnswerTo maps them to responses: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged, ErrGap (not at the replica's end), ErrStaleBoot (restarted), ErrConflict (recovered batches on an unfenced replica), ErrUnavailable (recovering or being sealed).
+// CheckAppend decides how to handle the batches in [first, end). Errors leave the state unchanged,
+// and AnswerTo maps them to responses: storage.ErrUnknownSegment, ErrFenced, ErrSealed, ErrDamaged,
+// ErrGap (not at the replica's end), ErrStaleBoot (restarted), ErrConflict (recovered batches on an
+// unfenced replica), ErrUnavailable (recovering or being sealed).
 func (r *Replica) CheckAppend(from Origin, first storage.Offset, end storage.End) (Step, error) {
 	if r.state == StateAbsent && from == FromPrimary && r.rules.off(ruleNoCreate) {
-		*r = Replica{state: StateOpen, queued: storage.EndBefore(first), durable: storage.EndBefore(first), rules: r.rules}
+		*r = Replica{
+			state: StateOpen, queued: storage.EndBefore(first), durable: storage.EndBefore(first), rules: r.rules,
+		}
 	}
 	if err := r.checkWritable(from); err != nil {
 		return 0, err
@@ -190,7 +212,9 @@ func (r *Replica) Barrier(end storage.End) {
 	r.openDurable = true
 }
 
-// Fence reports whether the caller must journal a fence entry, after all earlier appends, and then call FenceQueued. It returns false if the replica is already durably fenced. Errors: storage.ErrUnknownSegment, ErrSealed, ErrUnavailable (recovering).
+// Fence reports whether the caller must journal a fence entry, after all earlier appends, and then
+// call FenceQueued. It returns false if the replica is already durably fenced. Errors:
+// storage.ErrUnknownSegment, ErrSealed, ErrUnavailable (recovering).
 func (r *Replica) Fence() (queue bool, err error) {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
@@ -209,7 +233,9 @@ func (r *Replica) FenceQueued() { r.state = max(r.state, StateFenced) }
 // FenceBarrier records that the fence is durable.
 func (r *Replica) FenceBarrier() { r.fenceDurable = true }
 
-// Vote returns nil if the replica may report its queued end in a fence response; that end is then durable. Errors: storage.ErrDamaged, ErrUnknownSegment, ErrSealed, ErrConflict (not durably fenced), ErrStaleBoot (not verified), ErrUnavailable (a change is in progress).
+// Vote returns nil if the replica may report its queued end in a fence response; that end is then
+// durable. Errors: storage.ErrDamaged, ErrUnknownSegment, ErrSealed, ErrConflict (not durably
+// fenced), ErrStaleBoot (not verified), ErrUnavailable (a change is in progress).
 func (r *Replica) Vote() error {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
@@ -230,7 +256,10 @@ func (r *Replica) Vote() error {
 	return nil
 }
 
-// BeginSeal blocks recovered batches in preparation for sealing at end. EndSeal or AbortSeal must follow. If again is true, the replica is already sealed and the caller compares the values. Errors: storage.ErrUnknownSegment, ErrDamaged, ErrConflict (not durably fenced), ErrUnavailable (concurrent seal, or recovering), ErrGap (shorter than end).
+// BeginSeal blocks recovered batches in preparation for sealing at end. EndSeal or AbortSeal must
+// follow. If again is true, the replica is already sealed and the caller compares the values.
+// Errors: storage.ErrUnknownSegment, ErrDamaged, ErrConflict (not durably fenced), ErrUnavailable
+// (concurrent seal, or recovering), ErrGap (shorter than end).
 func (r *Replica) BeginSeal(end storage.End) (again bool, err error) {
 	switch {
 	case r.state == StateAbsent, r.state == StateDropped:
@@ -258,7 +287,8 @@ func (r *Replica) AbortSeal() { r.sealing = false }
 // CutQueued records that a truncation to end was queued.
 func (r *Replica) CutQueued(end storage.End) { r.queued, r.cutting = end, true }
 
-// CutBarrier records that the truncation is durable. This is the only way the durable end decreases, and only on a fenced replica.
+// CutBarrier records that the truncation is durable. This is the only way the durable end
+// decreases, and only on a fenced replica.
 func (r *Replica) CutBarrier(end storage.End) { r.durable = end }
 
 // CutDone records that the file was truncated.

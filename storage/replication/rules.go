@@ -1,7 +1,7 @@
 package replication
 
-// rules is a set of safety rules that are switched off, for the negative controls: the simulator must then find a loss. It is empty outside
-// of this package's tests.
+// rules is a set of safety rules that are switched off, for the negative controls: the simulator
+// must then find a loss. It is empty outside of this package's tests.
 type rules uint32
 
 // Rules that a machine of this package decides.

@@ -16,7 +16,8 @@ import (
 
 var rewrite = flag.Bool("rewrite", false, "write what the machines say now into testdata/*.txt; read the difference")
 
-// TestScripts runs the interaction scripts. Each block has commands, a line of dashes and the expected output. Lines starting with # are comments.
+// TestScripts runs the interaction scripts. Each block has commands, a line of dashes and the
+// expected output. Lines starting with # are comments.
 func TestScripts(t *testing.T) {
 	files, err := filepath.Glob("testdata/*.txt")
 	if err != nil || len(files) == 0 {
@@ -95,11 +96,15 @@ func (a args) end(i int) storage.End         { return storage.End(a.n(i)) }
 func (a args) broker(i int) storage.BrokerID { return storage.BrokerID(a.n(i)) }
 func (a args) has(s string) bool             { return slices.Contains(a, s) }
 
-var scriptErrors = map[string]error{"fenced": storage.ErrFenced, "sealed": storage.ErrSealed, "failed": storage.ErrStorageFailed,
-	"damaged": storage.ErrDamaged, "unknown": storage.ErrUnknownSegment}
+var scriptErrors = map[string]error{
+	"fenced": storage.ErrFenced, "sealed": storage.ErrSealed, "failed": storage.ErrStorageFailed,
+	"damaged": storage.ErrDamaged, "unknown": storage.ErrUnknownSegment,
+}
 
-var scriptAnswers = map[string]AnswerKind{"ok": AnswerOK, "gap": AnswerGap, "busy": AnswerBusy, "unknown": AnswerUnknown, "fenced": AnswerFenced,
-	"sealed": AnswerSealed, "failed": AnswerFailed, "damaged": AnswerDamaged}
+var scriptAnswers = map[string]AnswerKind{
+	"ok": AnswerOK, "gap": AnswerGap, "busy": AnswerBusy, "unknown": AnswerUnknown, "fenced": AnswerFenced,
+	"sealed": AnswerSealed, "failed": AnswerFailed, "damaged": AnswerDamaged,
+}
 
 func (s *script) do(line []string) (string, error) {
 	kind, a := line[0], args(line[1:])
@@ -132,7 +137,8 @@ func (s *script) doPrimary(what string, a args) (string, error) {
 	p := s.primary
 	switch what {
 	case "new": // n q base boot recorded
-		made, err := NewPrimary(set(a.n(0)), int(a.n(1)), storage.Offset(a.n(2)), storage.Boot(a.n(3)), storage.Boot(a.n(4)))
+		made, err := NewPrimary(set(a.n(0)), int(a.n(1)), storage.Offset(a.n(2)), storage.Boot(a.n(3)),
+			storage.Boot(a.n(4)))
 		if err != nil {
 			return "refused: " + err.Error(), nil
 		}
@@ -189,7 +195,9 @@ func (s *script) doFollower(what string, a args) (string, error) {
 	return verdict + describe(f), nil
 }
 
-var verdictNames = map[Verdict]string{VerdictCount: "counts; ", VerdictShip: "again; ", VerdictPause: "pause; ", VerdictGone: "gone; "}
+var verdictNames = map[Verdict]string{
+	VerdictCount: "counts; ", VerdictShip: "again; ", VerdictPause: "pause; ", VerdictGone: "gone; ",
+}
 
 func describe(f *Follower) string {
 	out := fmt.Sprintf("confirmed %d", f.confirmed)
@@ -342,12 +350,14 @@ func describeOrders(orders []Order) string {
 	for _, o := range orders {
 		switch o.Kind {
 		case OrderAsk, OrderDrain, OrderFence:
-			out = append(out, fmt.Sprintf("%s %d", map[OrderKind]string{OrderAsk: "ask", OrderDrain: "drain", OrderFence: "fence"}[o.Kind], o.Broker))
+			out = append(out, fmt.Sprintf("%s %d",
+				map[OrderKind]string{OrderAsk: "ask", OrderDrain: "drain", OrderFence: "fence"}[o.Kind], o.Broker))
 		case OrderExtend:
 			out = append(out, fmt.Sprintf("extend %d from %d to %d", o.Broker, o.Holder, o.Outcome.End))
 		case OrderSeal:
 			x := o.Outcome
-			out = append(out, fmt.Sprintf("seal at %d, %d bytes, digest %d, of %d votes, from %d, held by %d", x.End, x.Bytes, x.Digest, x.Votes,
+			out = append(out, fmt.Sprintf("seal at %d, %d bytes, digest %d, of %d votes, from %d, held by %d",
+				x.End, x.Bytes, x.Digest, x.Votes,
 				x.Holder, x.Holders))
 		case OrderWait:
 			out = append(out, "wait: "+o.Blocked)

@@ -9,7 +9,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// doCluster drives the simulator's world by hand: nothing happens in it but what the script says, and no message is lost but by a cut.
+// doCluster drives the simulator's world by hand: nothing happens in it but what the script says,
+// and no message is lost but by a cut.
 func (s *script) doCluster(what string, a args) (string, error) {
 	w := s.world
 	if what == "new" { // rf

@@ -12,13 +12,14 @@ type Reason string
 
 // Reasons.
 const (
-	ReasonSize            Reason = "size"             // the policy's segment_max_bytes
-	ReasonAge             Reason = "age"              // the policy's segment_max_age
-	ReasonRestart         Reason = "restart"          // the primary restarted
-	ReasonPrimaryGone     Reason = "primary-gone"     // the primary was reported unreachable
-	ReasonFenced          Reason = "fenced"           // a replica is fenced while the metadata says open
-	ReasonFailed          Reason = "failed"           // a replica's storage failed
-	ReasonNoQuorum        Reason = "no-quorum"        // the primary has an append that is older than the produce deadline
+	ReasonSize        Reason = "size"         // the policy's segment_max_bytes
+	ReasonAge         Reason = "age"          // the policy's segment_max_age
+	ReasonRestart     Reason = "restart"      // the primary restarted
+	ReasonPrimaryGone Reason = "primary-gone" // the primary was reported unreachable
+	ReasonFenced      Reason = "fenced"       // a replica is fenced while the metadata says open
+	ReasonFailed      Reason = "failed"       // a replica's storage failed
+	// The primary has an append that is older than the produce deadline.
+	ReasonNoQuorum        Reason = "no-quorum"
 	ReasonUnconfirmed     Reason = "unconfirmed"      // the open was not confirmed in time
 	ReasonDelete          Reason = "delete"           // the topic is being deleted
 	ReasonDrain           Reason = "drain"            // a replica's broker is draining
@@ -32,7 +33,8 @@ const (
 // planned reports whether the seal proceeds even if the primary is still serving.
 func (r Reason) planned() bool { return r != ReasonPrimaryGone }
 
-// Vote is the fence response of an undamaged replica: its durable end, data size in bytes and running digest.
+// Vote is the fence response of an undamaged replica: its durable end, data size in bytes and
+// running digest.
 type Vote struct {
 	End    storage.End
 	Bytes  int64
@@ -50,16 +52,18 @@ type Outcome struct {
 // OrderKind is an action that a Sealer requests.
 type OrderKind uint8
 
-// Actions may run concurrently. The caller reports each result by calling exactly one of the methods listed.
+// Actions may run concurrently. The caller reports each result by calling exactly one of the
+// methods listed.
 const (
-	OrderAsk    OrderKind = iota + 1 // probe whether the broker is up and serves the segment -> Answered or Unreachable
-	OrderDrain                       // best effort: stop the primary and finish its appends -> Drained
-	OrderFence                       // fence durably and report the end -> Voted, NoVote or Unreachable
-	OrderExtend                      // copy batches from Holder up to End onto Broker (recovered)  -> Extended or NotExtended
-	OrderSeal                        // record Outcome by compare-and-set                           -> Finish
-	OrderWait                        // report why sealing is blocked, and back off -> Retry
-	OrderStop                        // the primary is serving; sealing is canceled
-	OrderMore                        // wait briefly for more replicas (see WaitForMore) -> More
+	OrderAsk   OrderKind = iota + 1 // probe whether the broker is up and serves the segment -> Answered or Unreachable
+	OrderDrain                      // best effort: stop the primary and finish its appends -> Drained
+	OrderFence                      // fence durably and report the end -> Voted, NoVote or Unreachable
+	// Copy batches from Holder up to End onto Broker (recovered)  -> Extended or NotExtended.
+	OrderExtend
+	OrderSeal // record Outcome by compare-and-set                           -> Finish
+	OrderWait // report why sealing is blocked, and back off -> Retry
+	OrderStop // the primary is serving; sealing is canceled
+	OrderMore // wait briefly for more replicas (see WaitForMore) -> More
 )
 
 // Order is an action for the caller to perform.
@@ -85,7 +89,10 @@ const (
 	phaseOver
 )
 
-// Sealer runs the seal protocol, the only way to seal a segment. With n replicas and a write quorum of q, it probes and fences the replicas, picks the highest end among at least n-q+1 fence responses, replicates it to min(q, responses) replicas, and records it in the metadata. Concurrent or later runs do not depend on its state.
+// Sealer runs the seal protocol, the only way to seal a segment. With n replicas and a write quorum
+// of q, it probes and fences the replicas, picks the highest end among at least n-q+1 fence
+// responses, replicates it to min(q, responses) replicas, and records it in the metadata.
+// Concurrent or later runs do not depend on its state.
 type Sealer struct {
 	set    []storage.BrokerID // n = len(set)
 	q      int
@@ -108,7 +115,8 @@ type Sealer struct {
 	rules         rules
 }
 
-// NewSealer returns a Sealer. set and q must come from the segment's metadata, never from the current policy (INV-D11).
+// NewSealer returns a Sealer. set and q must come from the segment's metadata, never from the
+// current policy (INV-D11).
 func NewSealer(set []storage.BrokerID, q int, reason Reason) *Sealer {
 	return &Sealer{set: set, q: q, reason: reason}
 }
@@ -121,10 +129,14 @@ func (p *Sealer) sealQuorum() int {
 	return len(p.set) - p.q + 1
 }
 
-// WaitForMore makes each attempt wait once (OrderMore) if enough replicas respond to seal but fewer than q. Replicas that return meanwhile make the sealed end more durable. Call it before Begin.
+// WaitForMore makes each attempt wait once (OrderMore) if enough replicas respond to seal but fewer
+// than q. Replicas that return meanwhile make the sealed end more durable. Call it before Begin.
 func (p *Sealer) WaitForMore() { p.waitForMore = true }
 
-// DeclareLost treats replicas that an operator declared permanently lost as empty, and does not contact them. Data that only they held is lost. The outcome is the highest end among the others, or base if there are none. All others must respond, because an offline replica may hold acknowledged data. Call it before Begin.
+// DeclareLost treats replicas that an operator declared permanently lost as empty, and does not
+// contact them. Data that only they held is lost. The outcome is the highest end among the others,
+// or base if there are none. All others must respond, because an offline replica may hold
+// acknowledged data. Call it before Begin.
 func (p *Sealer) DeclareLost(gone []storage.BrokerID, base storage.Offset) {
 	p.declaredLost, p.base = gone, Vote{End: storage.EndBefore(base)}
 }
@@ -139,7 +151,9 @@ func (p *Sealer) requiredResponses() int {
 
 // survivors returns the replicas that were not declared lost.
 func (p *Sealer) survivors() []storage.BrokerID {
-	return slices.DeleteFunc(slices.Clone(p.set), func(b storage.BrokerID) bool { return slices.Contains(p.declaredLost, b) })
+	return slices.DeleteFunc(slices.Clone(p.set), func(b storage.BrokerID) bool {
+		return slices.Contains(p.declaredLost, b)
+	})
 }
 
 // Begin starts an attempt and returns its first actions.
@@ -170,7 +184,8 @@ func (p *Sealer) broadcast(k OrderKind, to []storage.BrokerID) []Order {
 	return out
 }
 
-// Answered handles a probe response. serving is true if b is the segment's primary, has not restarted, and has a quorum.
+// Answered handles a probe response. serving is true if b is the segment's primary, has not
+// restarted, and has a quorum.
 func (p *Sealer) Answered(b storage.BrokerID, serving bool) []Order {
 	if p.phase != phaseAsk || !p.waiting[b] {
 		return nil
@@ -189,7 +204,8 @@ func (p *Sealer) maybeFinishProbe() []Order {
 		return nil
 	}
 	if len(p.answered) < p.requiredResponses() { // fence only if a seal quorum is reachable (INV-S6)
-		return p.block(fmt.Sprintf("%d of %d replicas are reachable, %d are needed", len(p.answered), len(p.set), p.requiredResponses()))
+		return p.block(fmt.Sprintf("%d of %d replicas are reachable, %d are needed",
+			len(p.answered), len(p.set), p.requiredResponses()))
 	}
 	if p.waitForMore && !p.waited && len(p.answered) < min(p.q, len(p.survivors())) {
 		p.phase, p.waited = phaseMore, true
@@ -198,13 +214,15 @@ func (p *Sealer) maybeFinishProbe() []Order {
 	return p.startDrain()
 }
 
-// More ends the wait for OrderMore. It probes the missing replicas once more before sealing continues.
+// More ends the wait for OrderMore. It probes the missing replicas once more before sealing
+// continues.
 func (p *Sealer) More() []Order {
 	if p.phase != phaseMore {
 		return nil
 	}
 	p.phase = phaseAsk
-	return p.broadcast(OrderAsk, slices.DeleteFunc(p.survivors(), func(b storage.BrokerID) bool { return p.answered[b] }))
+	return p.broadcast(OrderAsk,
+		slices.DeleteFunc(p.survivors(), func(b storage.BrokerID) bool { return p.answered[b] }))
 }
 
 func (p *Sealer) startDrain() []Order {
@@ -224,7 +242,9 @@ func (p *Sealer) Drained(b storage.BrokerID) []Order {
 }
 
 func (p *Sealer) startFence() []Order {
-	p.phase, p.overdue, p.late = phaseFence, false, nil
+	p.phase = phaseFence
+	p.overdue = false
+	p.late = nil
 	var to []storage.BrokerID
 	for _, b := range p.set {
 		if p.answered[b] {
@@ -256,7 +276,8 @@ func (p *Sealer) Voted(b storage.BrokerID, v Vote) []Order {
 	return p.maybeChooseEnd()
 }
 
-// NoVote handles a fence response from a damaged or failed replica, which does not count toward the quorum (INV-S17).
+// NoVote handles a fence response from a damaged or failed replica, which does not count toward the
+// quorum (INV-S17).
 func (p *Sealer) NoVote(b storage.BrokerID, why error) []Order {
 	if p.phase != phaseFence || !p.waiting[b] {
 		return nil
@@ -293,7 +314,8 @@ func (p *Sealer) maybeChooseEnd() []Order {
 	return p.chooseEnd()
 }
 
-// addLateResponse handles a fence response that arrives after the end was chosen. The end does not change, but the replica can substitute for one that cannot be extended.
+// addLateResponse handles a fence response that arrives after the end was chosen. The end does not
+// change, but the replica can substitute for one that cannot be extended.
 func (p *Sealer) addLateResponse(b storage.BrokerID, v Vote) []Order {
 	delete(p.late, b)
 	p.votes[b] = v
@@ -308,7 +330,9 @@ func (p *Sealer) addLateResponse(b storage.BrokerID, v Vote) []Order {
 	return nil // the replica is truncated when it is sealed locally
 }
 
-// Overdue ends the grace period for fence responses. Sealing then continues as soon as the responders can store the end as durably as the full set could. Late responses are still used. It may be called at any time.
+// Overdue ends the grace period for fence responses. Sealing then continues as soon as the
+// responders can store the end as durably as the full set could. Late responses are still used. It
+// may be called at any time.
 func (p *Sealer) Overdue() []Order {
 	if p.phase != phaseFence || p.overdue {
 		return nil
@@ -317,12 +341,14 @@ func (p *Sealer) Overdue() []Order {
 	return p.maybeChooseEnd()
 }
 
-// canSkipStragglers reports whether the grace period is over and the responders both intersect every write quorum and can hold q replicas.
+// canSkipStragglers reports whether the grace period is over and the responders both intersect
+// every write quorum and can hold q replicas.
 func (p *Sealer) canSkipStragglers() bool {
 	return p.overdue && len(p.votes) >= max(p.requiredResponses(), min(p.q, len(p.survivors())))
 }
 
-// chooseEnd takes end, size and digest from the fence response with the highest end (INV-S3), and requests that shorter replicas be extended.
+// chooseEnd takes end, size and digest from the fence response with the highest end (INV-S3), and
+// requests that shorter replicas be extended.
 func (p *Sealer) chooseEnd() []Order {
 	votes := 0
 	p.outcome = Outcome{}
@@ -337,7 +363,8 @@ func (p *Sealer) chooseEnd() []Order {
 	}
 	p.outcome.Votes = votes
 	if votes < p.requiredResponses() {
-		return p.block(fmt.Sprintf("%d of %d replicas confirmed the fence, %d are needed %v", votes, len(p.set), p.requiredResponses(), p.faults))
+		return p.block(fmt.Sprintf("%d of %d replicas confirmed the fence, %d are needed %v",
+			votes, len(p.set), p.requiredResponses(), p.faults))
 	}
 	if votes == 0 {
 		p.outcome.Vote = p.base
@@ -372,12 +399,15 @@ func (p *Sealer) Extended(b storage.BrokerID, end storage.End, digest storage.Di
 	if end == p.outcome.End && digest == p.outcome.Digest {
 		p.holders[b] = true
 	} else {
-		p.faults = append(p.faults, fmt.Sprintf("the data of %s below %d differs from that of %s", b, end, p.outcome.Holder))
+		p.faults = append(p.faults, fmt.Sprintf("the data of %s below %d differs from that of %s",
+			b, end, p.outcome.Holder))
 	}
 	return p.maybeSeal()
 }
 
-// NotExtended handles a failed copy from holder to b. If holderFailed, the holder could not supply valid batches, so its response is discarded and the end is chosen again. Results for a previous holder are ignored.
+// NotExtended handles a failed copy from holder to b. If holderFailed, the holder could not supply
+// valid batches, so its response is discarded and the end is chosen again. Results for a previous
+// holder are ignored.
 func (p *Sealer) NotExtended(b, holder storage.BrokerID, holderFailed bool) []Order {
 	if p.phase != phaseExtend || !p.waiting[b] || holder != p.outcome.Holder {
 		return nil

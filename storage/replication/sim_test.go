@@ -12,7 +12,8 @@ import (
 )
 
 var (
-	simSeed  = flag.Uint64("sim.seed", 0, "run this one seed in every shape and print its trace; 0: fixed and fresh seeds")
+	simSeed = flag.Uint64("sim.seed", 0,
+		"run this one seed in every shape and print its trace; 0: fixed and fresh seeds")
 	simSteps = flag.Int("sim.steps", 500, "random steps of a history, before everything heals")
 	simCount = flag.Uint64("sim.count", 1200, "fixed seeds per shape; as many fresh ones are run too")
 )
@@ -22,18 +23,30 @@ var shapes = []simConfig{
 	{rf: 1}, {rf: 2}, {rf: 3}, {rf: 5}, {rf: 3, all: true}, {rf: 3, policies: true}, {rf: 5, policies: true},
 }
 
-// branches are what the histories must have reached, all together: a simulation that never meets a fault proves nothing about it.
+// branches are what the histories must have reached, all together: a simulation that never meets a
+// fault proves nothing about it.
 var branches = []string{
-	"abandoned", "acked", "acked by the recorded end", "sealed by fewer than q: outcome unknown", "went on without an outstanding vote", "a late vote joins", "answer BUSY", "answer DAMAGED", "answer FENCED", "answer GAP", "answer SEALED", "answer STORAGE_FAILED",
-	"answer UNKNOWN", "a racer had sealed", "a readable group is lost", "a readable group was kept", "barrier failed", "blocked",
-	"call given up", "catch-up from the primary's log", "checkpoint", "clone refused beside the original", "copy extended", "copy sealed",
-	"corrupt message refused", "crash in the recovery checkpoint", "cut", "disk full", "disk refused", "disk rolled back", "disk wiped",
-	"dropped", "fenced after the seal", "fenced as a stub", "fewer than q answer", "follower gone", "follower paused", "late open refused", "late or double answer", "message doubled",
-	"message lost", "message lost in a partition", "message overtook another", "no vote: replica is damaged", "no vote: segment is sealed",
-	"no vote: storage has failed", "not extended, holder failed true", "open under another boot", "page cache is lost", "partition",
-	"pass interrupted", "passes race", "paused", "policy", "power cut of all", "primary asks: failed", "primary asks: fenced",
-	"primary asks: no-quorum", "refused before append", "replay answered at once", "restarted copy verified", "restarted follower goes on",
-	"restarted primary does not serve", "rot", "rot found at a restart", "rot found by a read", "set smaller than rf", "the primary serves",
+	"abandoned", "acked", "acked by the recorded end", "sealed by fewer than q: outcome unknown",
+	"went on without an outstanding vote", "a late vote joins", "answer BUSY", "answer DAMAGED", "answer FENCED",
+	"answer GAP", "answer SEALED", "answer STORAGE_FAILED",
+	"answer UNKNOWN", "a racer had sealed", "a readable group is lost", "a readable group was kept", "barrier failed",
+	"blocked",
+	"call given up", "catch-up from the primary's log", "checkpoint", "clone refused beside the original",
+	"copy extended", "copy sealed",
+	"corrupt message refused", "crash in the recovery checkpoint", "cut", "disk full", "disk refused",
+	"disk rolled back", "disk wiped",
+	"dropped", "fenced after the seal", "fenced as a stub", "fewer than q answer", "follower gone", "follower paused",
+	"late open refused", "late or double answer", "message doubled",
+	"message lost", "message lost in a partition", "message overtook another", "no vote: replica is damaged",
+	"no vote: segment is sealed",
+	"no vote: storage has failed", "not extended, holder failed true", "open under another boot", "page cache is lost",
+	"partition",
+	"pass interrupted", "passes race", "paused", "policy", "power cut of all", "primary asks: failed",
+	"primary asks: fenced",
+	"primary asks: no-quorum", "refused before append", "replay answered at once", "restarted copy verified",
+	"restarted follower goes on",
+	"restarted primary does not serve", "rot", "rot found at a restart", "rot found by a read", "set smaller than rf",
+	"the primary serves",
 	"too few brokers for a segment", "writable again", "zombie primary",
 }
 
@@ -41,7 +54,8 @@ func replay(t *testing.T, cfg simConfig, seed uint64) {
 	t.Helper()
 	cfg.verbose = true
 	w := history(cfg, seed)
-	t.Logf("rf %d, acks all %v, policies %v, seed %d:\n%s", cfg.rf, cfg.all, cfg.policies, seed, strings.Join(w.trace, "\n"))
+	t.Logf("rf %d, acks all %v, policies %v, seed %d:\n%s",
+		cfg.rf, cfg.all, cfg.policies, seed, strings.Join(w.trace, "\n"))
 	if w.broken != "" {
 		t.Errorf("make sim SEED=%d STEPS=%d: %s", seed, cfg.steps, w.broken)
 	}
@@ -49,8 +63,10 @@ func replay(t *testing.T, cfg simConfig, seed uint64) {
 
 // TestSimulation runs thousands of seeded histories and checks the invariants after each step.
 func TestSimulation(t *testing.T) {
-	inv.Covers(t, "INV-D1", "INV-D2", "INV-D3", "INV-D4", "INV-D5", "INV-D7", "INV-D9", "INV-D10", "INV-D11", "INV-D12", "INV-D15",
-		"INV-S1", "INV-S3", "INV-S5", "INV-S6", "INV-S7", "INV-S8", "INV-S9", "INV-S10", "INV-S11", "INV-S12", "INV-S13", "INV-S14",
+	inv.Covers(t, "INV-D1", "INV-D2", "INV-D3", "INV-D4", "INV-D5", "INV-D7", "INV-D9", "INV-D10", "INV-D11", "INV-D12",
+		"INV-D15",
+		"INV-S1", "INV-S3", "INV-S5", "INV-S6", "INV-S7", "INV-S8", "INV-S9", "INV-S10", "INV-S11", "INV-S12",
+		"INV-S13", "INV-S14",
 		"INV-S15", "INV-S16", "INV-S17")
 	if *simSeed != 0 {
 		for _, cfg := range shapes {
@@ -141,7 +157,8 @@ const (
 )
 
 func TestNegativeControls(t *testing.T) {
-	inv.Covers(t, "INV-H1", "INV-D1", "INV-D5", "INV-D9", "INV-D10", "INV-D11", "INV-D12", "INV-D15", "INV-S1", "INV-S2", "INV-S14", "INV-S15", "INV-S17")
+	inv.Covers(t, "INV-H1", "INV-D1", "INV-D5", "INV-D9", "INV-D10", "INV-D11", "INV-D12", "INV-D15", "INV-S1",
+		"INV-S2", "INV-S14", "INV-S15", "INV-S17")
 	for _, c := range controls {
 		t.Run(c.name, func(t *testing.T) {
 			cfg := c.cfg
@@ -162,7 +179,8 @@ func TestNegativeControls(t *testing.T) {
 	}
 }
 
-// Dropping an abandoned segment removes its fence. A delayed OpenReplica must check the metadata, so that it does not recreate the replica while the old primary is alive.
+// Dropping an abandoned segment removes its fence. A delayed OpenReplica must check the metadata,
+// so that it does not recreate the replica while the old primary is alive.
 func TestDroppedReplicaIsNotOpenedAgain(t *testing.T) {
 	inv.Covers(t, "INV-S8", "INV-D6")
 	for _, lax := range []outside{0, laxLateOpen} {

@@ -286,7 +286,9 @@ func (b *simBroker) takeUp(seg int, r *recovered) {
 	if r == nil {
 		switch {
 		case f != nil && f.sealed:
-			c := &simCopy{base: f.base, m: Replica{state: StateSealed, queued: f.end(), durable: f.end(), rules: w.cfg.rules}}
+			c := &simCopy{
+				base: f.base, m: Replica{state: StateSealed, queued: f.end(), durable: f.end(), rules: w.cfg.rules},
+			}
 			for _, s := range f.batches {
 				c.push(s.b)
 			}
@@ -304,7 +306,8 @@ func (b *simBroker) takeUp(seg int, r *recovered) {
 		want = min(want, s.End)
 	}
 	if !faulted && (r.end < want || t.fenced && !r.fenced) {
-		w.violates("INV-S13", "broker %d recovers segment %d at %d fenced %v, durable was %d fenced %v", b.index, seg, r.end, r.fenced,
+		w.violates("INV-S13", "broker %d recovers segment %d at %d fenced %v, durable was %d fenced %v",
+			b.index, seg, r.end, r.fenced,
 			t.end, t.fenced)
 	}
 	c := &simCopy{base: r.base, live: true, givenFile: true, fencedRun: r.fenced}
@@ -575,7 +578,8 @@ func (b *simBroker) onAppend(seg int, batches []simBatch, reply func(Answer)) {
 	end := c.m.Queued()
 	ok := func() {
 		if end > b.disk.truth[seg].end {
-			b.w.violates("INV-D3", "broker %d answers %d for segment %d, durable is %d", b.index, end, seg, b.disk.truth[seg].end)
+			b.w.violates("INV-D3", "broker %d answers %d for segment %d, durable is %d",
+				b.index, end, seg, b.disk.truth[seg].end)
 		}
 		if fenced {
 			b.w.violates("INV-D10", "fenced broker %d answers %d for segment %d", b.index, end, seg)
@@ -590,8 +594,11 @@ func (b *simBroker) onAppend(seg int, batches []simBatch, reply func(Answer)) {
 	c.waiters = append(c.waiters, simWaiter{end, ok})
 }
 
-var answerNames = map[AnswerKind]string{AnswerGap: "answer GAP", AnswerBusy: "answer BUSY", AnswerUnknown: "answer UNKNOWN",
-	AnswerFenced: "answer FENCED", AnswerSealed: "answer SEALED", AnswerFailed: "answer STORAGE_FAILED", AnswerDamaged: "answer DAMAGED"}
+var answerNames = map[AnswerKind]string{
+	AnswerGap: "answer GAP", AnswerBusy: "answer BUSY", AnswerUnknown: "answer UNKNOWN",
+	AnswerFenced: "answer FENCED", AnswerSealed: "answer SEALED", AnswerFailed: "answer STORAGE_FAILED",
+	AnswerDamaged: "answer DAMAGED",
+}
 
 // onFence fences durably, then votes.
 func (b *simBroker) onFence(m *simSegment, voted func(Vote), noVote func(error)) {
@@ -646,7 +653,8 @@ func (b *simBroker) vote(m *simSegment, c *simCopy, voted func(Vote), noVote fun
 	}
 	v := Vote{End: c.m.Queued(), Digest: c.digest(), Bytes: int64(len(c.log))}
 	if t := b.disk.truth[seg]; v.End > t.end || !t.fenced {
-		b.w.violates("INV-D12", "broker %d votes %d for segment %d, durable is %d fenced %v", b.index, v.End, seg, t.end, t.fenced)
+		b.w.violates("INV-D12", "broker %d votes %d for segment %d, durable is %d fenced %v",
+			b.index, v.End, seg, t.end, t.fenced)
 	}
 	if asked := b.asked[seg]; asked != nil && b.w.cfg.lax&laxFenceOrder != 0 {
 		v = *asked
@@ -723,7 +731,8 @@ func (b *simBroker) onSeal(m *simSegment, done func()) {
 			if !failed {
 				c.m.EndSeal()
 				if at := b.disk.truth[m.seq].end; at != end {
-					b.w.violates("INV-S9", "broker %d seals segment %d with %d, recorded is %d", b.index, m.seq, at, end)
+					b.w.violates("INV-S9", "broker %d seals segment %d with %d, recorded is %d",
+						b.index, m.seq, at, end)
 				}
 				b.w.note("copy sealed", b.index, m.seq)
 				done()

@@ -8,7 +8,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// The cluster side of the simulator: primaries, coordinators with their passes, the metadata's record of segments, and faults.
+// The cluster side of the simulator: primaries, coordinators with their passes, the metadata's
+// record of segments, and faults.
 
 // session is a primary that serves a segment.
 type session struct {
@@ -68,7 +69,8 @@ func (s *session) produce() bool {
 	}
 	m := s.segment()
 	if x.base != m.end().Next() {
-		w.violates("INV-D2", "broker %d writes offset %d of segment %d, which ends at %d", s.b.index, x.base, s.seg, m.end())
+		w.violates("INV-D2", "broker %d writes offset %d of segment %d, which ends at %d",
+			s.b.index, x.base, s.seg, m.end())
 		return true
 	}
 	if s.b.boot != m.boot {
@@ -115,7 +117,8 @@ func (s *session) confirm(member storage.BrokerID, end storage.End) {
 	}
 }
 
-// learn: the primary hears of the recorded end. What still waits for its quorum is in below it, and is acknowledged if a quorum held that end.
+// learn: the primary hears of the recorded end. What still waits for its quorum is in below it, and
+// is acknowledged if a quorum held that end.
 func (s *session) learn() {
 	w, m := s.b.w, s.segment()
 	if m.sealed.End <= m.acked {
@@ -287,7 +290,8 @@ func (w *world) order(p *simPass, o Order) {
 			b.measure(seg)
 			reply(func() {
 				next := p.Answered(o.Broker, serving)
-				if serving && p.why == ReasonPrimaryGone && (len(next) != 1 || next[0].Kind != OrderStop) && !p.Over() && p.phase == phaseAsk {
+				if serving && p.why == ReasonPrimaryGone && (len(next) != 1 || next[0].Kind != OrderStop) &&
+					!p.Over() && p.phase == phaseAsk {
 					w.violates("INV-S7", "segment %d: the primary serves, the pass goes on with %v", seg, next)
 				}
 				w.carry(p, next)
@@ -322,7 +326,10 @@ func (w *world) order(p *simPass, o Order) {
 }
 
 func cause(err error) string {
-	for _, e := range []error{storage.ErrDamaged, storage.ErrStorageFailed, storage.ErrSealed, storage.ErrUnavailable, storage.ErrUnknownSegment} {
+	for _, e := range []error{
+		storage.ErrDamaged, storage.ErrStorageFailed, storage.ErrSealed, storage.ErrUnavailable,
+		storage.ErrUnknownSegment,
+	} {
 		if errors.Is(err, e) {
 			return e.Error()
 		}
@@ -456,7 +463,10 @@ func (w *world) openNext() bool {
 	if n < w.policy.rf {
 		w.branch("set smaller than rf")
 	}
-	m := &simSegment{seq: len(w.segs), q: q, base: base, acked: base, confirmed: map[storage.BrokerID]bool{}, faulted: map[int]bool{}}
+	m := &simSegment{
+		seq: len(w.segs), q: q, base: base, acked: base, confirmed: map[storage.BrokerID]bool{},
+		faulted: map[int]bool{},
+	}
 	for _, i := range up[:n] {
 		m.set = append(m.set, brokerID(i))
 	}
@@ -490,7 +500,8 @@ func (w *world) openReplicas(m *simSegment) bool {
 				w.branch("open under another boot")
 			case c == nil:
 				b.open(m.seq, m.base, func(failed bool) {
-					if p, err := newPrimary(m.set, m.q, m.base.Next(), b.boot, m.boot, w.cfg.rules); i == 0 && !failed && err == nil &&
+					if p, err := newPrimary(m.set, m.q, m.base.Next(), b.boot, m.boot, w.cfg.rules); i == 0 &&
+						!failed && err == nil &&
 						b.copies[m.seq].m.state == StateOpen {
 						b.sessions[m.seq] = newSession(b, m.seq, p)
 					}

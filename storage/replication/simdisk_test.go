@@ -6,13 +6,15 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// The disks of the simulator. Bytes are batches, each with a random content; a digest chain runs over them. A journal of groups decides
-// what is durable; the files behind it live in a page cache that a power cut takes or leaves, batch by batch. What a process can read back
-// after a kill may be lost by the next power cut: a page cache that lies.
+// The disks of the simulator. Bytes are batches, each with a random content; a digest chain runs
+// over them. A journal of groups decides what is durable; the files behind it live in a page cache
+// that a power cut takes or leaves, batch by batch. What a process can read back after a kill may
+// be lost by the next power cut: a page cache that lies.
 
 const maxSegs = 10
 
-// simBatch is n records that begin at base. content stands for its bytes; bad means that its checksum does not verify.
+// simBatch is n records that begin at base. content stands for its bytes; bad means that its
+// checksum does not verify.
 type simBatch struct {
 	base    storage.Offset
 	n       uint32
@@ -105,7 +107,8 @@ func (f *simFile) sync() {
 	}
 }
 
-// onDisk is what no crash may take from a copy: the simulator's own knowledge, which no broker sees.
+// onDisk is what no crash may take from a copy: the simulator's own knowledge, which no broker
+// sees.
 type onDisk struct {
 	opened, fenced, sealed, dropped bool
 	end                             storage.End
@@ -119,8 +122,9 @@ type simDisk struct {
 	files  [maxSegs]*simFile
 	truth  [maxSegs]onDisk
 	last   uint64 // newest durable group
-	// proof is the newest group that root judges this disk by: found by the first start since it was last registered. Groups that the disk
-	// writes while it is not registered prove nothing: else a rolled-back disk grows into its own past by being started again and again.
+	// proof is the newest group that root judges this disk by: found by the first start since it
+	// was last registered. Groups that the disk writes while it is not registered prove nothing:
+	// else a rolled-back disk grows into its own past by being started again and again.
 	proof      uint64
 	registered bool
 }
@@ -204,7 +208,8 @@ func (w *world) learn(b *simBroker, e *simEntry) {
 			w.violates("INV-S5", "broker %d journals an append of segment %d behind its fence", b.index, e.seg)
 		}
 		if storage.EndBefore(e.b.base) != t.end {
-			w.violates("INV-D7", "broker %d takes a batch at %d of segment %d, its end is %d", b.index, e.b.base, e.seg, t.end)
+			w.violates("INV-D7", "broker %d takes a batch at %d of segment %d, its end is %d",
+				b.index, e.b.base, e.seg, t.end)
 		}
 		t.end = e.b.end()
 		if t.bad = t.bad || e.b.bad || !m.wrote(e.b); !t.bad {
@@ -314,7 +319,8 @@ func (r *recovered) replay(e *simEntry) *recovered {
 		for len(r.log) > 0 && r.log[len(r.log)-1].b.end() > e.end {
 			r.log = r.log[:len(r.log)-1]
 		}
-		r.missing = r.missing && (len(r.log) == 0 && r.end > r.base || len(r.log) > 0 && r.log[len(r.log)-1].b.end() < r.end)
+		r.missing = r.missing &&
+			(len(r.log) == 0 && r.end > r.base || len(r.log) > 0 && r.log[len(r.log)-1].b.end() < r.end)
 	}
 	return r
 }

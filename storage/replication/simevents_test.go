@@ -37,9 +37,17 @@ func init() {
 		{"deliver", 1300, (*world).deliver},
 		{"journal", 700, func(w *world) bool { b := w.anyBroker(); return b != nil && b.running() && b.journal() }},
 		{"give", 160, func(w *world) bool { b := w.anyBroker(); return b != nil && b.running() && b.give() }},
-		{"checkpoint", 25, func(w *world) bool { b := w.anyBroker(); return b != nil && b.running() && b.checkpoint() }},
-		{"recovery checkpoint", 150, func(w *world) bool { b := w.anyBroker(); return b != nil && b.running() && b.recoveryCheckpoint() }},
-		{"rejoin", 40, func(w *world) bool { return w.onCopy(func(b *simBroker, seg int) bool { b.rejoin(seg); return true }) }},
+		{"checkpoint", 25, func(w *world) bool {
+			b := w.anyBroker()
+			return b != nil && b.running() && b.checkpoint()
+		}},
+		{"recovery checkpoint", 150, func(w *world) bool {
+			b := w.anyBroker()
+			return b != nil && b.running() && b.recoveryCheckpoint()
+		}},
+		{"rejoin", 40, func(w *world) bool {
+			return w.onCopy(func(b *simBroker, seg int) bool { b.rejoin(seg); return true })
+		}},
 		{"refresh", 30, (*world).refresh},
 		{"open next", 80, (*world).openNext},
 		{"open replicas", 250, func(w *world) bool { m := w.tail(); return m != nil && w.openReplicas(m) }},
@@ -116,7 +124,8 @@ func (s *session) lapse() bool {
 	return was
 }
 
-// refresh reports a broker's last durable commit group to the root. A broker with a superseded boot exits.
+// refresh reports a broker's last durable commit group to the root. A broker with a superseded boot
+// exits.
 func (w *world) refresh() bool {
 	b := w.anyBroker()
 	if !b.running() || !b.registered {
@@ -250,7 +259,9 @@ func (w *world) finish() bool {
 		return false
 	}
 	member := m.set[w.r.IntN(len(m.set))]
-	w.call(coordA, indexOf(member), func(b *simBroker, reply func(func())) { b.onSeal(m, func() { reply(func() {}) }) }, func() {})
+	w.call(coordA, indexOf(member), func(b *simBroker, reply func(func())) {
+		b.onSeal(m, func() { reply(func() {}) })
+	}, func() {})
 	return true
 }
 
@@ -319,7 +330,8 @@ func (w *world) fillDisk() bool {
 	return true
 }
 
-// mayLose reports whether one more copy of segment m may be lost or damaged: at most q-1 are tolerated.
+// mayLose reports whether one more copy of segment m may be lost or damaged: at most q-1 are
+// tolerated.
 func mayLose(m *simSegment, b int) bool { return !m.has(b) || m.abandoned() || m.faults(b)+1 <= m.q-1 }
 
 func (w *world) rot() bool {
@@ -379,9 +391,9 @@ func (w *world) takeImage() bool {
 	return true
 }
 
-// startImage starts a copy of a disk that was taken earlier: a clone beside the original, or a rollback of it. Root must know a later
-// group of the original, which it does some 30 seconds after the copy: before that a copy cannot be told from the original, which is a
-// stated limit.
+// startImage starts a copy of a disk that was taken earlier: a clone beside the original, or a
+// rollback of it. Root must know a later group of the original, which it does some 30 seconds after
+// the copy: before that a copy cannot be told from the original, which is a stated limit.
 func (w *world) startImage() bool {
 	if len(w.images) == 0 {
 		return false
@@ -453,7 +465,8 @@ func (w *world) checkAcked(m *simSegment) {
 		}
 	}
 	if holders < max(1, m.q-len(m.faulted)) {
-		w.violates("INV-D1", "segment %d is acknowledged up to %d, which %d disks hold; q is %d, %d are faulty", m.seq, m.acked, holders, m.q,
+		w.violates("INV-D1", "segment %d is acknowledged up to %d, which %d disks hold; q is %d, %d are faulty",
+			m.seq, m.acked, holders, m.q,
 			len(m.faulted))
 	}
 }
@@ -479,11 +492,13 @@ func (w *world) checkSeal(m *simSegment) {
 		}
 	}
 	if want := min(m.q, o.Votes); holders+faulty < want {
-		w.violates("INV-S12", "segment %d is sealed at %d, which %d disks hold of %v; %d must", m.seq, o.End, holders, o.Holders, want)
+		w.violates("INV-S12", "segment %d is sealed at %d, which %d disks hold of %v; %d must",
+			m.seq, o.End, holders, o.Holders, want)
 	}
 }
 
-// settle heals everything. Then every segment but the last must be sealed, and an append must be acknowledged.
+// settle heals everything. Then every segment but the last must be sealed, and an append must be
+// acknowledged.
 func (w *world) settle() {
 	w.settling = true
 	w.side = [maxNodes]uint8{}
@@ -528,7 +543,8 @@ func (w *world) settle() {
 		}
 	}
 	m := w.tail()
-	w.violates("INV-S10", "nothing is broken, and segment %d (set %v, q %d) neither takes an append nor is it sealed", m.seq, m.set, m.q)
+	w.violates("INV-S10", "nothing is broken, and segment %d (set %v, q %d) neither takes an append nor is it sealed",
+		m.seq, m.set, m.q)
 }
 
 // settleBrokers completes all work in flight.

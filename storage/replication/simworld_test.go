@@ -9,8 +9,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// The simulator's world: brokers with disks, two coordinators that race, metadata that is linearizable, and a network that loses, delays,
-// doubles and reorders. One random number decides every step, so a seed is a history.
+// The simulator's world: brokers with disks, two coordinators that race, metadata that is
+// linearizable, and a network that loses, delays, doubles and reorders. One random number decides
+// every step, so a seed is a history.
 
 const (
 	maxBrokers  = 12
@@ -33,7 +34,9 @@ const (
 	laxIdentity                       // root registers any disk that names the broker
 	laxProof                          // root judges a disk by groups that it wrote since it was refused
 	laxLateOpen                       // a replica is opened without asking whether the record still says open
-	laxThinSeal                       // an append is acknowledged by the recorded end although fewer than q copies held it at the seal
+	// An append is acknowledged by the recorded end although fewer than q copies held it at the
+	// seal.
+	laxThinSeal
 )
 
 // simConfig is a kind of history.
@@ -72,7 +75,8 @@ type simCall struct {
 	timeout func()
 }
 
-// segment is one segment's record in the metadata, and what the simulator alone knows: what the primary wrote and what was acknowledged.
+// segment is one segment's record in the metadata, and what the simulator alone knows: what the
+// primary wrote and what was acknowledged.
 type simSegment struct {
 	seq       int
 	set       []storage.BrokerID
@@ -164,7 +168,9 @@ type image struct {
 }
 
 func newWorld(cfg simConfig, seed uint64) *world {
-	w := &world{cfg: cfg, r: rand.New(rand.NewPCG(seed, 0x6d616c61)), policy: policy{cfg.rf, cfg.all}, counts: map[string]int{}}
+	w := &world{
+		cfg: cfg, r: rand.New(rand.NewPCG(seed, 0x6d616c61)), policy: policy{cfg.rf, cfg.all}, counts: map[string]int{},
+	}
 	for range cfg.rf + 1 {
 		w.newBroker()
 	}
@@ -202,8 +208,10 @@ func (w *world) violates(inv, format string, args ...any) {
 }
 
 // losses are the lines that are a loss in themselves.
-var losses = map[string]bool{"INV-D1": true, "INV-D2": true, "INV-D4": true, "INV-S1": true, "INV-S3": true, "INV-S8": true, "INV-S12": true,
-	"INV-S14": true}
+var losses = map[string]bool{
+	"INV-D1": true, "INV-D2": true, "INV-D4": true, "INV-S1": true, "INV-S3": true, "INV-S8": true, "INV-S12": true,
+	"INV-S14": true,
+}
 
 func (w *world) alive(n nodeID) *simBroker {
 	if n >= maxBrokers {
@@ -215,8 +223,8 @@ func (w *world) alive(n nodeID) *simBroker {
 // send puts a message onto the network.
 func (w *world) send(from, to nodeID, f func()) { w.net = append(w.net, message{from, to, f}) }
 
-// call sends a request to a broker. serve runs there and calls reply at most once, whenever it likes; what it is given runs at the caller.
-// Exactly one of that and timeout runs.
+// call sends a request to a broker. serve runs there and calls reply at most once, whenever it
+// likes; what it is given runs at the caller. Exactly one of that and timeout runs.
 func (w *world) call(from nodeID, to int, serve func(b *simBroker, reply func(func())), timeout func()) {
 	c := &simCall{timeout: timeout}
 	w.calls = append(w.calls, c)
@@ -305,7 +313,8 @@ func (w *world) step() {
 	}
 }
 
-// history runs one seed to its end: random steps, then everything heals and the range must be writable again.
+// history runs one seed to its end: random steps, then everything heals and the range must be
+// writable again.
 func history(cfg simConfig, seed uint64) *world {
 	w := newWorld(cfg, seed)
 	for range cfg.steps {

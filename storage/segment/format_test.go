@@ -25,12 +25,16 @@ var rewrite = flag.Bool("rewrite", false, "write testdata anew: only before a fo
 func sampleHeader() Header {
 	topic := storage.TopicUID{0xaa, 1, 2, 3}
 	parent := func(seq, prefix uint32, end storage.End) Parent {
-		return Parent{Range: storage.RangeID{Topic: topic, Timeline: 9, Seq: seq}, Slice: storage.Slice{Prefix: prefix, Depth: 4}, End: end}
+		return Parent{
+			Range: storage.RangeID{Topic: topic, Timeline: 9, Seq: seq}, Slice: storage.Slice{Prefix: prefix, Depth: 4},
+			End: end,
+		}
 	}
 	return Header{
 		ID:    storage.SegmentID{Range: storage.RangeID{Topic: topic, Timeline: 9, Seq: 7}, Seq: 3},
-		Topic: "orders.v2", Slice: storage.Slice{Prefix: 2, Depth: 3}, Base: 1000, CreateTime: 1_700_000_000_000_000_000,
-		Lineage: []Parent{parent(4, 4, 50), parent(5, 5, 1<<40)}, Table: []byte("a table of producers"),
+		Topic: "orders.v2", Slice: storage.Slice{Prefix: 2, Depth: 3}, Base: 1000,
+		CreateTime: 1_700_000_000_000_000_000, Lineage: []Parent{parent(4, 4, 50), parent(5, 5, 1<<40)},
+		Table: []byte("a table of producers"),
 	}
 }
 
@@ -52,7 +56,9 @@ func sampleFile(t testing.TB, h Header, n, size int) ([]byte, Tally) {
 		var b batch.Builder
 		for k := range 2 {
 			v := bytes.Repeat([]byte{byte('a' + i%26)}, size/2)
-			if err := b.Add(&batch.Record{Key: []byte{byte(i), byte(k)}, Value: v, Time: storage.Time(100*i + k)}, 0); err != nil {
+			if err := b.Add(&batch.Record{
+				Key: []byte{byte(i), byte(k)}, Value: v, Time: storage.Time(100*i + k),
+			}, 0); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -112,7 +118,8 @@ func TestFrozenFile(t *testing.T) {
 	}
 }
 
-// TestNewerVersionsAreRefused: as newer, where the CRC is right; a flipped bit in the version is damage and not a newer format.
+// TestNewerVersionsAreRefused: as newer, where the CRC is right; a flipped bit in the version is
+// damage and not a newer format.
 func TestNewerVersionsAreRefused(t *testing.T) {
 	inv.Covers(t, "INV-R11")
 	b := encode(t, sampleHeader())
@@ -141,7 +148,8 @@ func TestVerifyDetectsEveryBitFlip(t *testing.T) {
 		}
 	}
 	for cut := 1; cut < len(file); cut += 7 {
-		if _, _, err := Verify(bytes.NewReader(file[:len(file)-cut]), int64(len(file)-cut), nil); !errors.Is(err, storage.ErrCorrupt) {
+		if _, _, err := Verify(bytes.NewReader(file[:len(file)-cut]), int64(len(file)-cut), nil); !errors.Is(err,
+			storage.ErrCorrupt) {
 			t.Fatalf("%d bytes cut off: %v", cut, err)
 		}
 	}
@@ -186,7 +194,8 @@ func TestRebuildFooter(t *testing.T) {
 	}
 	for size := int(tally.Pos); size < len(file); size++ { // cut off: what is left must prove that no batch is missing
 		pos, footer, err := RebuildFooter(bytes.NewReader(file), int64(size), nil)
-		if proof := size-int(tally.Pos) >= 40; proof != (err == nil) || proof && (pos != tally.Pos || !bytes.Equal(footer, file[pos:])) {
+		if proof := size-int(tally.Pos) >= 40; proof != (err == nil) ||
+			proof && (pos != tally.Pos || !bytes.Equal(footer, file[pos:])) {
 			t.Fatalf("%d bytes of the footer: rebuilt at %d, %v", size-int(tally.Pos), pos, err)
 		}
 	}
@@ -197,7 +206,8 @@ func TestRebuildFooter(t *testing.T) {
 	}
 	other := tally
 	other.Digest++
-	if _, _, err := RebuildFooter(bytes.NewReader(file), int64(len(file)), &other); !errors.Is(err, storage.ErrCorrupt) {
+	if _, _, err := RebuildFooter(bytes.NewReader(file), int64(len(file)), &other); !errors.Is(err,
+		storage.ErrCorrupt) {
 		t.Errorf("another digest is recorded: %v", err)
 	}
 }
@@ -217,7 +227,10 @@ func TestIndexFindsEveryBatch(t *testing.T) {
 		for range rapid.IntRange(0, 60).Draw(t, "batches") {
 			at += storage.Time(rapid.IntRange(0, 2).Draw(t, "dt"))
 			n := rapid.SampledFrom([]uint32{10, 5000, 40_000, 70_000, 200_000}).Draw(t, "bytes")
-			bh := batch.Header{Kind: batch.KindData, Records: uint32(rapid.IntRange(1, 9).Draw(t, "n")), PayloadBytes: n, Base: tally.End.Next(), AppendTime: at}
+			bh := batch.Header{
+				Kind: batch.KindData, Records: uint32(rapid.IntRange(1, 9).Draw(t, "n")), PayloadBytes: n,
+				Base: tally.End.Next(), AppendTime: at,
+			}
 			places = append(places, place{tally.Pos, bh.Base, at})
 			if err := tally.Add(&bh, make([]byte, batch.HeaderSize)); err != nil {
 				t.Fatal(err)
@@ -295,7 +308,8 @@ func FuzzVerify(f *testing.F) {
 	f.Add(file)
 	f.Add(file[:len(file)-1])
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if _, tally, err := Verify(bytes.NewReader(b), int64(len(b)), nil); err == nil && tally.Batches > uint64(len(b)) {
+		if _, tally, err := Verify(bytes.NewReader(b), int64(len(b)), nil); err == nil &&
+			tally.Batches > uint64(len(b)) {
 			t.Fatalf("%d batches in %d bytes", tally.Batches, len(b))
 		}
 		_, _, _ = RebuildFooter(bytes.NewReader(b), int64(len(b)), nil) // must only not panic

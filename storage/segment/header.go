@@ -1,6 +1,9 @@
-// Package segment implements the segment file format: a header from the coordinator, consecutive batches and, once sealed, a footer derived from both. A sealed file is therefore self-describing and byte-identical on every replica and in the bucket.
+// Package segment implements the segment file format: a header from the coordinator, consecutive
+// batches and, once sealed, a footer derived from both. A sealed file is therefore self-describing
+// and byte-identical on every replica and in the bucket.
 //
-// The package encodes and reads; it writes no files and starts no goroutines. Values are not safe for concurrent use unless noted. FORMAT.md specifies the layout.
+// The package encodes and reads; it writes no files and starts no goroutines. Values are not safe
+// for concurrent use unless noted. FORMAT.md specifies the layout.
 package segment
 
 import (
@@ -36,7 +39,8 @@ type Parent struct {
 	End   storage.End
 }
 
-// Header describes a segment. The coordinator creates it, and its encoding is identical on all replicas.
+// Header describes a segment. The coordinator creates it, and its encoding is identical on all
+// replicas.
 type Header struct {
 	ID         storage.SegmentID
 	Topic      string
@@ -48,7 +52,8 @@ type Header struct {
 	Table []byte
 }
 
-// Encode returns the complete header bytes. It fails with storage.ErrTooLarge or storage.ErrInvalid.
+// Encode returns the complete header bytes. It fails with storage.ErrTooLarge or
+// storage.ErrInvalid.
 func (h Header) Encode() ([]byte, error) {
 	switch {
 	case len(h.Topic) == 0 || len(h.Topic) > storage.MaxTopicName:
@@ -56,7 +61,8 @@ func (h Header) Encode() ([]byte, error) {
 	case len(h.Lineage) > maxLineage:
 		return nil, fmt.Errorf("segment header: %d parents: %w", len(h.Lineage), storage.ErrInvalid)
 	case len(h.Table) > maxTableBytes:
-		return nil, fmt.Errorf("segment header: producer table of %d bytes, limit %d: %w", len(h.Table), maxTableBytes, storage.ErrTooLarge)
+		return nil, fmt.Errorf("segment header: producer table of %d bytes, limit %d: %w",
+			len(h.Table), maxTableBytes, storage.ErrTooLarge)
 	case !h.Slice.Valid() || h.Base > storage.MaxOffset:
 		return nil, fmt.Errorf("segment header: slice %s, base %d: %w", h.Slice, h.Base, storage.ErrInvalid)
 	}
@@ -97,8 +103,9 @@ func putRange(b []byte, r storage.RangeID) {
 	binary.LittleEndian.PutUint32(b[24:], r.Seq)
 }
 
-// HeaderLength reads the length of the complete header from its first 16 bytes, bounded by MaxHeaderBytes. Nothing is verified yet. Every
-// later version keeps magic, version, length and the CRC at the end where they are, within this bound.
+// HeaderLength reads the length of the complete header from its first 16 bytes, bounded by
+// MaxHeaderBytes. Nothing is verified yet. Every later version keeps magic, version, length and the
+// CRC at the end where they are, within this bound.
 func HeaderLength(b []byte) (int, error) {
 	if len(b) < 16 || binary.LittleEndian.Uint64(b) != headerMagic {
 		return 0, fmt.Errorf("not a segment file: %w", storage.ErrCorrupt)
@@ -110,8 +117,8 @@ func HeaderLength(b []byte) (int, error) {
 	return n, nil
 }
 
-// ParseHeader reads the complete header at the front of b and returns its length. Slices of the result alias b. Errors:
-// storage.ErrCorrupt, storage.ErrNewerFormat.
+// ParseHeader reads the complete header at the front of b and returns its length. Slices of the
+// result alias b. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
 func ParseHeader(b []byte) (Header, int, error) {
 	n, err := HeaderLength(b)
 	if err != nil {
@@ -121,9 +128,11 @@ func ParseHeader(b []byte) (Header, int, error) {
 	if len(b) < n || le.Uint32(b[n-4:n]) != crc32.Checksum(b[:n-4], castagnoli) {
 		return Header{}, 0, fmt.Errorf("segment header: CRC: %w", storage.ErrCorrupt)
 	}
-	// Checked after the CRC, so that a bit flip is reported as corruption and not as a newer format.
+	// Checked after the CRC, so that a bit flip is reported as corruption and not as a newer
+	// format.
 	if v := le.Uint16(b[8:]); v > formatVersion {
-		return Header{}, 0, fmt.Errorf("segment format %d, this build supports %d: %w", v, formatVersion, storage.ErrNewerFormat)
+		return Header{}, 0, fmt.Errorf("segment format %d, this build supports %d: %w",
+			v, formatVersion, storage.ErrNewerFormat)
 	}
 	b = b[:n-4]
 	h := Header{
@@ -132,8 +141,11 @@ func ParseHeader(b []byte) (Header, int, error) {
 		CreateTime: storage.Time(le.Uint64(b[56:])),
 		Slice:      storage.Slice{Prefix: le.Uint32(b[64:]), Depth: b[68]},
 	}
-	name, parents, table := int(le.Uint16(b[72:])), int(le.Uint16(b[74:])), int(le.Uint32(b[76:]))
-	bad := le.Uint16(b[8:]) == 0 || name == 0 || name > storage.MaxTopicName || parents > maxLineage || len(b) != headerFixed+name+parents*lineageEntry+table
+	name := int(le.Uint16(b[72:]))
+	parents := int(le.Uint16(b[74:]))
+	table := int(le.Uint32(b[76:]))
+	bad := le.Uint16(b[8:]) == 0 || name == 0 || name > storage.MaxTopicName || parents > maxLineage ||
+		len(b) != headerFixed+name+parents*lineageEntry+table
 	if bad || !h.Slice.Valid() || h.Base > storage.MaxOffset || le.Uint16(b[10:]) != 0 || b[69]|b[70]|b[71] != 0 {
 		return Header{}, 0, fmt.Errorf("segment header: inconsistent fields: %w", storage.ErrCorrupt)
 	}
@@ -141,7 +153,9 @@ func ParseHeader(b []byte) (Header, int, error) {
 	rest := b[headerFixed+name:]
 	for range parents {
 		p := Parent{
-			Range: storage.RangeID{Topic: h.ID.Range.Topic, Timeline: storage.Timeline(le.Uint64(rest)), Seq: le.Uint32(rest[8:])},
+			Range: storage.RangeID{
+				Topic: h.ID.Range.Topic, Timeline: storage.Timeline(le.Uint64(rest)), Seq: le.Uint32(rest[8:]),
+			},
 			Slice: storage.Slice{Prefix: le.Uint32(rest[12:]), Depth: rest[16]},
 			End:   storage.End(le.Uint64(rest[24:])),
 		}

@@ -11,7 +11,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// indexStep is the distance in bytes between sparse index entries: the first batch at or after each multiple is noted.
+// indexStep is the distance in bytes between sparse index entries: the first batch at or after each
+// multiple is noted.
 const indexStep = 64 << 10
 
 const (
@@ -30,8 +31,8 @@ type IndexEntry struct {
 	Time   storage.Time // append time
 }
 
-// Chain continues a data digest by one batch: xxhash64 over the digest so far and the batch's header, which holds the payload's
-// CRC. The digest of no batch is 0.
+// Chain continues a data digest by one batch: xxhash64 over the digest so far and the batch's
+// header, which holds the payload's CRC. The digest of no batch is 0.
 func Chain(d storage.Digest, header []byte) storage.Digest {
 	var b [8 + batch.HeaderSize]byte
 	binary.LittleEndian.PutUint64(b[:], uint64(d))
@@ -39,7 +40,8 @@ func Chain(d storage.Digest, header []byte) storage.Digest {
 	return storage.Digest(xxhash.Sum64(b[:]))
 }
 
-// Tally accumulates a segment's footer as batches are added. It depends only on the header and the batches. Index is append-only, so a copy stays valid while the original grows.
+// Tally accumulates a segment's footer as batches are added. It depends only on the header and the
+// batches. Index is append-only, so a copy stays valid while the original grows.
 type Tally struct {
 	Base        storage.Offset
 	End         storage.End
@@ -60,8 +62,8 @@ func NewTally(h Header, headerBytes int) Tally {
 	return Tally{Base: h.Base, End: storage.EndBefore(h.Base), Pos: int64(headerBytes), HeaderBytes: int64(headerBytes)}
 }
 
-// Add counts the batch whose decoded header is h and whose encoded header begins raw. It fails with storage.ErrGap if the batch does
-// not begin at the end.
+// Add counts the batch whose decoded header is h and whose encoded header begins raw. It fails with
+// storage.ErrGap if the batch does not begin at the end.
 func (t *Tally) Add(h *batch.Header, raw []byte) error {
 	if h.Base != t.End.Next() {
 		return fmt.Errorf("batch at offset %d, end is %d: %w", h.Base, t.End, storage.ErrGap)
@@ -70,7 +72,9 @@ func (t *Tally) Add(h *batch.Header, raw []byte) error {
 		t.Index = append(t.Index, IndexEntry{Pos: t.Pos, Offset: h.Base, Time: h.AppendTime})
 	}
 	if t.Batches == 0 {
-		t.FirstAppend, t.MinTime, t.MaxTime = h.AppendTime, h.FirstTime, h.MaxTime
+		t.FirstAppend = h.AppendTime
+		t.MinTime = h.FirstTime
+		t.MaxTime = h.MaxTime
 	}
 	t.LastAppend = h.AppendTime
 	t.MinTime, t.MaxTime = min(t.MinTime, h.FirstTime), max(t.MaxTime, h.MaxTime)
@@ -142,7 +146,8 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 		return bad("CRC")
 	}
 	if v := le.Uint16(b[8:]); v > formatVersion {
-		return Tally{}, fmt.Errorf("segment footer format %d, this build supports %d: %w", v, formatVersion, storage.ErrNewerFormat)
+		return Tally{}, fmt.Errorf("segment footer format %d, this build supports %d: %w",
+			v, formatVersion, storage.ErrNewerFormat)
 	}
 	count := int(le.Uint32(b[12:]))
 	if le.Uint16(b[8:]) == 0 || b[10]|b[11] != 0 {
@@ -162,7 +167,8 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 	for i := range t.Index {
 		e := b[footerFixed+i*indexEntry:]
 		t.Index[i] = IndexEntry{int64(le.Uint64(e)), storage.Offset(le.Uint64(e[8:])), storage.Time(le.Uint64(e[16:]))}
-		if p := t.Index[i]; p.Pos < headerBytes || p.Pos >= t.Pos || i > 0 && (p.Pos <= t.Index[i-1].Pos || p.Offset <= t.Index[i-1].Offset) {
+		if p := t.Index[i]; p.Pos < headerBytes || p.Pos >= t.Pos ||
+			i > 0 && (p.Pos <= t.Index[i-1].Pos || p.Offset <= t.Index[i-1].Offset) {
 			return bad("index order")
 		}
 	}
@@ -172,7 +178,8 @@ func ParseFooter(b []byte, headerBytes int64) (Tally, error) {
 	return t, nil
 }
 
-// Seek returns where to begin reading for the record at o: the last indexed batch that begins at or before it, or the first batch.
+// Seek returns where to begin reading for the record at o: the last indexed batch that begins at or
+// before it, or the first batch.
 func (t *Tally) Seek(o storage.Offset) IndexEntry {
 	lo, hi := 0, len(t.Index)
 	for lo < hi {
@@ -188,7 +195,8 @@ func (t *Tally) Seek(o storage.Offset) IndexEntry {
 	return t.Index[lo-1]
 }
 
-// SeekTime returns where to begin reading for the first batch appended at or after at: append times never fall within a range.
+// SeekTime returns where to begin reading for the first batch appended at or after at: append times
+// never fall within a range.
 func (t *Tally) SeekTime(at storage.Time) IndexEntry {
 	lo, hi := 0, len(t.Index)
 	for lo < hi {

@@ -46,7 +46,9 @@ func ReadHeader(f io.ReaderAt) (Header, []byte, error) {
 	return h, b, err
 }
 
-// Scan reads the batches in [t.Pos, limit), verifies their CRCs and offset continuity, and adds them to t. fn, if not nil, is called for each batch and must not retain it. On corruption it returns a *Damage, and t covers the valid prefix.
+// Scan reads the batches in [t.Pos, limit), verifies their CRCs and offset continuity, and adds
+// them to t. fn, if not nil, is called for each batch and must not retain it. On corruption it
+// returns a *Damage, and t covers the valid prefix.
 func Scan(f io.ReaderAt, t *Tally, limit int64, fn func(h *batch.Header, raw []byte) error) error {
 	var buf []byte
 	at := t.Pos // position of buf[0]
@@ -81,7 +83,9 @@ func Scan(f io.ReaderAt, t *Tally, limit int64, fn func(h *batch.Header, raw []b
 			return fmt.Errorf("read at byte %d: %w", t.Pos, err)
 		}
 		if n < need {
-			return &Damage{t.Pos, fmt.Errorf("file ends at byte %d, before the end of its data at %d", t.Pos+int64(n), limit)}
+			return &Damage{
+				t.Pos, fmt.Errorf("file ends at byte %d, before the end of its data at %d", t.Pos+int64(n), limit),
+			}
 		}
 		buf, at = buf[:n], t.Pos
 	}
@@ -125,12 +129,14 @@ func ReadFooter(f io.ReaderAt, size, headerBytes int64) (Tally, error) {
 	}
 	t, err := ParseFooter(b, headerBytes)
 	if err == nil && t.Pos+int64(n) != size {
-		return Tally{}, fmt.Errorf("segment footer at byte %d says that data end at %d: %w", size-int64(n), t.Pos, storage.ErrCorrupt)
+		return Tally{}, fmt.Errorf("segment footer at byte %d says that data end at %d: %w",
+			size-int64(n), t.Pos, storage.ErrCorrupt)
 	}
 	return t, err
 }
 
-// Verify checks a sealed file's header and batches, and that the footer matches them. It returns the verified part even on error. fn is as in Scan.
+// Verify checks a sealed file's header and batches, and that the footer matches them. It returns
+// the verified part even on error. fn is as in Scan.
 func Verify(f io.ReaderAt, size int64, fn func(h *batch.Header, raw []byte) error) (Header, Tally, error) {
 	h, raw, err := ReadHeader(f)
 	if err != nil {
@@ -167,7 +173,10 @@ func checkFooter(f io.ReaderAt, t *Tally, size int64) error {
 	return nil
 }
 
-// RebuildFooter computes a sealed file's footer and its position from the verified batches. The result is byte-identical to the original, or an error. If want is set, the batches must match its end and digest. Otherwise they must be followed by exactly a footer's length, or by a prefix of the computed footer that includes the end and digest. It writes nothing.
+// RebuildFooter computes a sealed file's footer and its position from the verified batches. The
+// result is byte-identical to the original, or an error. If want is set, the batches must match its
+// end and digest. Otherwise they must be followed by exactly a footer's length, or by a prefix of
+// the computed footer that includes the end and digest. It writes nothing.
 func RebuildFooter(f io.ReaderAt, size int64, want *Tally) (pos int64, footer []byte, err error) {
 	h, raw, err := ReadHeader(f)
 	if err != nil {
@@ -179,7 +188,10 @@ func RebuildFooter(f io.ReaderAt, size int64, want *Tally) (pos int64, footer []
 			return 0, nil, err
 		}
 		if t.End != want.End || t.Digest != want.Digest {
-			return 0, nil, &Damage{t.Pos, fmt.Errorf("batches end at %d with digest %016x, but the metadata has %d and %016x", t.End, uint64(t.Digest), want.End, uint64(want.Digest))}
+			return 0, nil, &Damage{
+				t.Pos, fmt.Errorf("batches end at %d with digest %016x, but the metadata has %d and %016x",
+					t.End, uint64(t.Digest), want.End, uint64(want.Digest)),
+			}
 		}
 		return t.Pos, t.Footer(), nil
 	}
@@ -190,12 +202,16 @@ func RebuildFooter(f io.ReaderAt, size int64, want *Tally) (pos int64, footer []
 	}
 	footer = t.Footer()
 	if t.Pos+int64(len(footer)) != size && !isTruncatedFooter(f, t.Pos, size, footer) {
-		return 0, nil, &Damage{t.Pos, fmt.Errorf("%d bytes follow the last batch that verifies, its footer would be %d: %w", size-t.Pos, len(footer), storage.ErrCorrupt)}
+		return 0, nil, &Damage{
+			t.Pos, fmt.Errorf("%d bytes follow the last batch that verifies, its footer would be %d: %w",
+				size-t.Pos, len(footer), storage.ErrCorrupt),
+		}
 	}
 	return t.Pos, footer, nil
 }
 
-// isTruncatedFooter reports whether the bytes from pos are a prefix of footer that is long enough to prove that no batch is missing.
+// isTruncatedFooter reports whether the bytes from pos are a prefix of footer that is long enough
+// to prove that no batch is missing.
 func isTruncatedFooter(f io.ReaderAt, pos, size int64, footer []byte) bool {
 	if size < pos+footerProof || size > pos+int64(len(footer)) {
 		return false
@@ -205,7 +221,9 @@ func isTruncatedFooter(f io.ReaderAt, pos, size int64, footer []byte) bool {
 	return n == len(left) && bytes.HasPrefix(footer, left)
 }
 
-// FirstBatch locates the first batch of a segment with an unreadable header. It returns the index of the first valid batch header in b with the given base, or -1. The caller must confirm the match with the segment's digest.
+// FirstBatch locates the first batch of a segment with an unreadable header. It returns the index
+// of the first valid batch header in b with the given base, or -1. The caller must confirm the
+// match with the segment's digest.
 func FirstBatch(b []byte, base storage.Offset) int {
 	magic := binary.LittleEndian.AppendUint32(nil, batch.Magic)
 	for at := 0; ; at++ {

@@ -26,12 +26,14 @@ const (
 	probeName = ".direct-probe"
 )
 
-// OS is the file system of the operating system below a root directory. Symbolic links that lead out of the root are refused,
-// also when they are put there while it runs. There are no goroutines; the one lock guards what is known about direct writes.
-// Locks are flocks: they end with the process.
+// OS is the file system of the operating system below a root directory. Symbolic links that lead
+// out of the root are refused, also when they are put there while it runs. There are no goroutines;
+// the one lock guards what is known about direct writes. Locks are flocks: they end with the
+// process.
 type OS struct {
 	root *os.Root
-	// top stays open, because the kernel reports to each descriptor the write errors since it was opened. A new descriptor would miss errors already reported to another process.
+	// top stays open, because the kernel reports to each descriptor the write errors since it was
+	// opened. A new descriptor would miss errors already reported to another process.
 	top *os.File
 
 	mu     sync.Mutex
@@ -106,8 +108,9 @@ func (o *OS) OpenWrite(name string) (File, error) {
 	return &osFile{f: f, name: name}, nil
 }
 
-// OpenDirect implements FS. Whether direct writes work is tried once per directory, with a file of one block that is written and
-// read back. On a full disk it can't be tried, and the file is buffered.
+// OpenDirect implements FS. Whether direct writes work is tried once per directory, with a file of
+// one block that is written and read back. On a full disk it can't be tried, and the file is
+// buffered.
 func (o *OS) OpenDirect(name string) (File, bool, error) {
 	clean, err := CleanName(name)
 	if err != nil {
@@ -454,7 +457,8 @@ func (h *osFile) Allocate(off, n int64) error {
 
 // StartWriteback implements File.
 func (h *osFile) StartWriteback(off, n int64) {
-	_ = onFile(h, "writeback", func(fd int) error { startWriteback(fd, off, n); return nil }) // a hint; a closed file needs none
+	// A hint; a closed file needs none.
+	_ = onFile(h, "writeback", func(fd int) error { startWriteback(fd, off, n); return nil })
 }
 
 // DropCached implements File.
@@ -495,7 +499,8 @@ func retry(call func() error) error {
 	}
 }
 
-// Descriptors is how many files, connections included, this process may have open at a time. The Go runtime has raised it as far as the system lets it.
+// Descriptors is how many files, connections included, this process may have open at a time. The Go
+// runtime has raised it as far as the system lets it.
 func Descriptors() int {
 	var l unix.Rlimit
 	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &l); err != nil {

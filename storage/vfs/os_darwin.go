@@ -6,8 +6,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// Systems other than Linux are for development: no direct writes, no reservations, and a sync of a whole file system that the
-// system only promises to begin.
+// Systems other than Linux are for development: no direct writes, no reservations, and a sync of a
+// whole file system that the system only promises to begin.
 
 const directFlags = 0
 

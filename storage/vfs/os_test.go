@@ -71,7 +71,9 @@ func TestOSLinksStayInside(t *testing.T) {
 	if err := os.WriteFile(secret, []byte("secret"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	for name, target := range map[string]string{"file": secret, "dir": outside, "up": "../" + filepath.Base(outside), "dangling": outside + "/new"} {
+	for name, target := range map[string]string{
+		"file": secret, "dir": outside, "up": "../" + filepath.Base(outside), "dangling": outside + "/new",
+	} {
 		if err := os.Symlink(target, filepath.Join(dir, name)); err != nil {
 			t.Fatal(err)
 		}
@@ -158,7 +160,8 @@ func TestOSDirectIsDirect(t *testing.T) {
 	}
 }
 
-// TestOSProbeLeftBehind: a crash inside the probe leaves its file; the next one is not misled by it.
+// TestOSProbeLeftBehind: a crash inside the probe leaves its file; the next one is not misled by
+// it.
 func TestOSProbeLeftBehind(t *testing.T) {
 	dir := t.TempDir()
 	f := openOS(t, dir)
@@ -243,7 +246,8 @@ func TestOSLockExcludesOtherProcesses(t *testing.T) {
 	}
 }
 
-// TestOSFullDisk needs root to mount a small file system; elsewhere the mapping is tested by the suite of faultfs only.
+// TestOSFullDisk needs root to mount a small file system; elsewhere the mapping is tested by the
+// suite of faultfs only.
 func TestOSFullDisk(t *testing.T) {
 	dir := t.TempDir()
 	if err := unix.Mount("vfs-test", dir, "tmpfs", 0, "size=1m"); err != nil {
@@ -325,7 +329,10 @@ func TestAlignedBuffer(t *testing.T) {
 }
 
 func TestCleanName(t *testing.T) {
-	for name, want := range map[string]string{"a": "a", ".": ".", "./a//b/": "a/b", "a/.": "a", strings.Repeat("a/", 100) + "b": strings.Repeat("a/", 100) + "b"} {
+	for name, want := range map[string]string{
+		"a": "a", ".": ".", "./a//b/": "a/b", "a/.": "a",
+		strings.Repeat("a/", 100) + "b": strings.Repeat("a/", 100) + "b",
+	} {
 		if got, err := vfs.CleanName(name); got != want || err != nil {
 			t.Errorf("%q: %q, %v", name, got, err)
 		}
@@ -334,7 +341,8 @@ func TestCleanName(t *testing.T) {
 
 const fewHelper = "VFS_TEST_FEW_DIR"
 
-// TestOSOutOfDescriptors starts this test binary again as a process that has none left: every call that needs one says so, and works again later.
+// TestOSOutOfDescriptors starts this test binary again as a process that has none left: every call
+// that needs one says so, and works again later.
 func TestOSOutOfDescriptors(t *testing.T) {
 	if dir := os.Getenv(fewHelper); dir != "" {
 		few(t, dir)

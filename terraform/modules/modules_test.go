@@ -22,7 +22,8 @@ const program = "terraform-provider-aws_v6.0.0"
 func TestMain(m *testing.M) {
 	if filepath.Base(os.Args[0]) == program {
 		options := providerserver.ServeOpts{Address: "registry.terraform.io/hashicorp/aws", ProtocolVersion: 6}
-		if err := providerserver.Serve(context.Background(), func() provider.Provider { return stub{} }, options); err != nil {
+		if err := providerserver.Serve(context.Background(), func() provider.Provider { return stub{} },
+			options); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			os.Exit(1)
 		}
@@ -60,7 +61,9 @@ func TestAWS(t *testing.T) {
 	if err := os.CopyFS(copied, os.DirFS("..")); err != nil {
 		t.Fatal(err)
 	}
-	env := []string{"TF_CLI_CONFIG_FILE=" + rc, "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "AWS_EC2_METADATA_DISABLED=true"}
+	env := []string{
+		"TF_CLI_CONFIG_FILE=" + rc, "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "AWS_EC2_METADATA_DISABLED=true",
+	}
 	for _, v := range os.Environ() {
 		if !strings.HasPrefix(v, "TF_") {
 			env = append(env, v)
@@ -77,7 +80,9 @@ func TestAWS(t *testing.T) {
 		return string(out)
 	}
 	run(t, ".", "fmt", "-check", "-recursive", "-diff")
-	for _, folder := range []string{"modules/aws/bucket", "modules/aws/iam", "modules/aws/brokers", "modules/aws/nlb", "examples/aws"} {
+	for _, folder := range []string{
+		"modules/aws/bucket", "modules/aws/iam", "modules/aws/brokers", "modules/aws/nlb", "examples/aws",
+	} {
 		t.Run(folder, func(t *testing.T) {
 			run(t, folder, "init", "-plugin-dir="+plugins)
 			run(t, folder, "validate")
@@ -88,7 +93,8 @@ func TestAWS(t *testing.T) {
 	}
 	graph := run(t, "examples/aws", "graph")
 	for machines, need := range map[string]string{
-		"module.brokers.aws_autoscaling_group.this": "module.brokers.aws_vpc_security_group_egress_rule.all", "module.brokers.aws_launch_template.this": "module.iam.aws_iam_role_policy.this",
+		"module.brokers.aws_autoscaling_group.this": "module.brokers.aws_vpc_security_group_egress_rule.all",
+		"module.brokers.aws_launch_template.this":   "module.iam.aws_iam_role_policy.this",
 	} {
 		if !strings.Contains(graph, fmt.Sprintf("%q -> %q", machines, need)) {
 			t.Errorf("a destroy takes %s from machines that have not ended:\n%s", need, graph)
@@ -96,7 +102,8 @@ func TestAWS(t *testing.T) {
 	}
 }
 
-// commands are stubs that record their calls in the file "log". curl, apt-get and aws fail the first time.
+// commands are stubs that record their calls in the file "log". curl, apt-get and aws fail the
+// first time.
 const commands = `#!/bin/bash
 name=${0##*/}
 echo "$name $*" >>"$ROOT/log"
@@ -123,8 +130,15 @@ func programs(t *testing.T) string {
 			t.Fatal(err)
 		}
 	}
-	for _, name := range []string{"curl", "apt-get", "sleep", "systemctl", "aws", "chown", "lsblk", "blkid", "mkfs.ext4", "mount", "mountpoint", "getent"} {
-		if err := os.WriteFile(filepath.Join(bin, name), []byte(commands), 0o700); err != nil { //nolint:gosec // it is a program
+	for _, name := range []string{
+		"curl", "apt-get", "sleep", "systemctl", "aws", "chown", "lsblk", "blkid", "mkfs.ext4", "mount", "mountpoint",
+		"getent",
+	} {
+		if err := os.WriteFile(
+			filepath.Join(bin, name),
+			[]byte(commands),
+			0o700,
+		); err != nil { //nolint:gosec // it is a program
 			t.Fatal(err)
 		}
 	}
@@ -144,12 +158,16 @@ func TestBoot(t *testing.T) {
 	}
 	_, setup, _ := strings.Cut(string(example), "<<-END\n")
 	setup, _, _ = strings.Cut(setup, "END\n")
-	script, setup := string(boot), strings.NewReplacer("${local.region}", "eu-central-1", "${var.certificates}", "malachi").Replace(setup)
-	for _, folder := range []string{"/usr/local/sbin", "/etc/systemd/system", "/etc/malachi", "/run", "/var/lib", "/secret"} {
+	script, setup := string(boot),
+		strings.NewReplacer("${local.region}", "eu-central-1", "${var.certificates}", "malachi").Replace(setup)
+	for _, folder := range []string{
+		"/usr/local/sbin", "/etc/systemd/system", "/etc/malachi", "/run", "/var/lib", "/secret",
+	} {
 		if err := os.MkdirAll(root+folder, 0o750); err != nil {
 			t.Fatal(err)
 		}
-		script, setup = strings.ReplaceAll(script, folder+"/", root+folder+"/"), strings.ReplaceAll(setup, folder, root+folder)
+		script, setup = strings.ReplaceAll(script, folder+"/", root+folder+"/"),
+			strings.ReplaceAll(setup, folder, root+folder)
 	}
 	for _, name := range []string{"broker.pem", "broker.key", "ca.pem", "gossip.keys"} {
 		if err := os.WriteFile(filepath.Join(root, "secret", name), []byte(name), 0o600); err != nil {
@@ -171,7 +189,8 @@ func TestBoot(t *testing.T) {
 		return string(log)
 	}
 	encoded := base64.StdEncoding.EncodeToString
-	log := run("", fmt.Sprintf("package=https://example.net/malachi.deb\nsetup=%s\nsettings=%s\n%s", encoded([]byte(setup)), encoded([]byte("api: x")), script))
+	log := run("", fmt.Sprintf("package=https://example.net/malachi.deb\nsetup=%s\nsettings=%s\n%s",
+		encoded([]byte(setup)), encoded([]byte("api: x")), script))
 	if settings, err := os.ReadFile(root + "/etc/malachi/server.yaml"); err != nil || string(settings) != "api: x" {
 		t.Errorf("settings: %q, %v", settings, err)
 	}

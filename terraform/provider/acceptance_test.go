@@ -72,7 +72,8 @@ resource "malachi_topic" "orders" {
 }`
 	w.wants(w.apply(changed), "0 added, 1 changed, 0 destroyed")
 	got := describe()
-	if got.GetUid() != first.GetUid() || got.GetDeletionProtection() || got.GetPolicy() != "week" || got.GetActiveRanges() != 4 || !maps.Equal(got.GetLabels(), map[string]string{"team": "shop"}) {
+	if got.GetUid() != first.GetUid() || got.GetDeletionProtection() || got.GetPolicy() != "week" ||
+		got.GetActiveRanges() != 4 || !maps.Equal(got.GetLabels(), map[string]string{"team": "shop"}) {
 		t.Errorf("changed: %v", got)
 	}
 
@@ -81,7 +82,9 @@ resource "malachi_topic" "orders" {
 		t.Fatal(err)
 	}
 	w.plan(nothing) // its load may have done that
-	if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "orders", Ranges: &less, Labels: &v1.LabelSet{}}); err != nil {
+	if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{
+		Name: "orders", Ranges: &less, Labels: &v1.LabelSet{},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	w.wants(w.plan(changes), "~ ranges = 2 -> 4", `+ "team" = "shop"`, "0 to add, 1 to change, 0 to destroy")
@@ -97,10 +100,14 @@ resource "malachi_topic" "orders" {
 func TestPolicySettingsUpdateInPlace(t *testing.T) {
 	w, c := start(t)
 	values := map[string][2]string{
-		"replication_factor": {"1", "1"}, "min_replicas": {"1", "1"}, "acks": {"all", "quorum"}, "spread_by": {"off", "zone"}, "min_domains": {"1", "1"}, "placement": {"soft", "soft"},
-		"segment_max_bytes": {"1GiB", "64 MB"}, "segment_max_age": {"90m", "2 hours"}, "retention_max_age": {"7 days", "off"}, "retention_max_bytes": {"off", "5000000000"},
-		"tiering": {"false", "true"}, "tiering_bucket": {"own", "own"}, "tiering_storage_class": {"STANDARD_IA", "own"}, "tiering_delay": {"0", "1h"},
-		"local_retention_max_age": {"1d", "off"}, "local_retention_max_bytes": {"2 GiB", "1000 MB"}, "split_bytes_per_second": {"off", "1MiB"}, "split_records_per_second": {"1000", "off"},
+		"replication_factor": {"1", "1"}, "min_replicas": {"1", "1"}, "acks": {"all", "quorum"},
+		"spread_by": {"off", "zone"}, "min_domains": {"1", "1"}, "placement": {"soft", "soft"},
+		"segment_max_bytes": {"1GiB", "64 MB"}, "segment_max_age": {"90m", "2 hours"},
+		"retention_max_age": {"7 days", "off"}, "retention_max_bytes": {"off", "5000000000"},
+		"tiering": {"false", "true"}, "tiering_bucket": {"own", "own"}, "tiering_storage_class": {"STANDARD_IA", "own"},
+		"tiering_delay":           {"0", "1h"},
+		"local_retention_max_age": {"1d", "off"}, "local_retention_max_bytes": {"2 GiB", "1000 MB"},
+		"split_bytes_per_second": {"off", "1MiB"}, "split_records_per_second": {"1000", "off"},
 		"max_ranges": {"16", "1"}, "group_max_idle": {"7d", "off"},
 	}
 	if names := slices.Sorted(maps.Keys(values)); len(names) != len(settings.All) {
@@ -133,7 +140,9 @@ resource "malachi_storage_policy" "p" {
   split_bytes_per_second    = "1024KiB"
 }`)
 	out := w.plan(changes)
-	for _, f := range []string{"segment_max_bytes", "segment_max_age", "retention_max_bytes", "split_bytes_per_second"} {
+	for _, f := range []string{
+		"segment_max_bytes", "segment_max_age", "retention_max_bytes", "split_bytes_per_second",
+	} {
 		if strings.Contains(out, "~ "+f) || strings.Contains(out, "- "+f) {
 			t.Errorf("%s is the same in other words, and planned to change:\n%s", f, out)
 		}
@@ -165,11 +174,14 @@ resource "malachi_topic" "orders" {
 }`
 	w.apply(fmt.Sprintf(hcl, "week", ""))
 	w.configure(fmt.Sprintf(hcl, "month", ""))
-	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "topics are bound to it: orders", "first apply lifecycle { create_before_destroy = true }")
+	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "topics are bound to it: orders",
+		"first apply lifecycle { create_before_destroy = true }")
 	const without = "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n}\n"
 	w.configure(without)
-	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "bind them to another policy and apply that first")
-	w.wants(w.apply(fmt.Sprintf(hcl, "month", "lifecycle {\n    create_before_destroy = true\n  }")), "1 added, 1 changed, 1 destroyed")
+	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"),
+		"bind them to another policy and apply that first")
+	w.wants(w.apply(fmt.Sprintf(hcl, "month", "lifecycle {\n    create_before_destroy = true\n  }")),
+		"1 added, 1 changed, 1 destroyed")
 	w.wants(w.apply(without), "0 added, 1 changed, 1 destroyed")
 }
 
@@ -192,33 +204,42 @@ resource "malachi_topic" "orders" {
 		}
 	}
 	two := int32(2)
-	if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "orders", Ranges: &two}); err != nil { // which closes the segment
+	if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "orders", Ranges: &two}); err != nil {
+		// Which closes the segment.
 		t.Fatal(err)
 	}
 
-	protected := "topic orders with 3 records is protected: to delete it, set deletion_protection = false and run terraform apply first"
+	protected := "topic orders with 3 records is protected: to delete it, " +
+		"set deletion_protection = false and run terraform apply first"
 	w.wants(w.terraform(failed, "destroy", "-no-color", "-auto-approve"), protected)
 	w.wants(w.terraform(failed, "plan", "-no-color", "-replace=malachi_topic.orders"), protected)
 	w.configure(fmt.Sprintf(hcl, "", "others", `"default"`, false))
 	w.wants(w.plan(failed), protected)
 
 	w.configure(fmt.Sprintf(hcl, "retention_max_age = 0", "orders", `malachi_storage_policy.week.name`, true))
-	w.wants(w.plan(changes), "0 to add, 2 to change", `policy "week" immediately deletes`) // which has not that retention yet
+	// Which has not that retention yet.
+	w.wants(w.plan(changes), "0 to add, 2 to change", `policy "week" immediately deletes`)
 	w.apply(fmt.Sprintf(hcl, "", "orders", `"week"`, true))
 	w.configure(fmt.Sprintf(hcl, "retention_max_age = 0", "orders", `"week"`, true))
-	w.wants(w.plan(changes), `the change of policy "week" immediately deletes`, "of records; this cannot be undone", "Topics: orders (")
+	w.wants(w.plan(changes), `the change of policy "week" immediately deletes`, "of records; this cannot be undone",
+		"Topics: orders (")
 	keepNothing := "nothing"
-	if _, err := c.Admin().CreatePolicy(t.Context(), &v1.CreatePolicyRequest{Name: keepNothing, Settings: &v1.PolicySettings{RetentionMaxBytes: &v1.MaxBytes{Bound: &v1.MaxBytes_Max{}}}}); err != nil {
+	if _, err := c.Admin().CreatePolicy(t.Context(), &v1.CreatePolicyRequest{
+		Name: keepNothing, Settings: &v1.PolicySettings{RetentionMaxBytes: &v1.MaxBytes{Bound: &v1.MaxBytes_Max{}}},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	w.configure(fmt.Sprintf(hcl, "", "orders", `"nothing"`, true))
 	w.wants(w.plan(changes), `policy "nothing" immediately deletes`)
-	w.configure(fmt.Sprintf(hcl, "", "orders", `terraform_data.p.output`, true) + "\nresource \"terraform_data\" \"p\" {\n  input = \"nothing\"\n}\n")
+	w.configure(fmt.Sprintf(hcl, "", "orders", `terraform_data.p.output`, true) +
+		"\nresource \"terraform_data\" \"p\" {\n  input = \"nothing\"\n}\n")
 	w.wants(w.plan(changes), "the policy of topic orders is known after the apply: data loss was not checked")
 
 	w.apply(fmt.Sprintf(hcl, "", "orders", "malachi_storage_policy.week.name", false))
-	w.wants(w.terraform(0, "plan", "-no-color", "-destroy"), "topic orders with 3 records will be deleted; this cannot be undone")
-	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve", "-replace=malachi_topic.orders"), "1 added, 0 changed, 1 destroyed")
+	w.wants(w.terraform(0, "plan", "-no-color", "-destroy"),
+		"topic orders with 3 records will be deleted; this cannot be undone")
+	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve", "-replace=malachi_topic.orders"),
+		"1 added, 0 changed, 1 destroyed")
 	w.wants(w.terraform(0, "destroy", "-no-color", "-auto-approve"), "2 destroyed")
 }
 
@@ -241,9 +262,11 @@ resource "malachi_group" "g" {
   }
 }`
 	w.apply(hcl)
-	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve", "-replace=malachi_topic.orders"), "2 added, 0 changed, 2 destroyed")
+	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve", "-replace=malachi_topic.orders"),
+		"2 added, 0 changed, 2 destroyed")
 	w.plan(nothing)
-	w.wants(w.terraform(0, "plan", "-no-color", "-refresh=false", "-replace=malachi_storage_policy.p", "-replace=malachi_topic.orders", "-replace=malachi_group.g"), "3 to add, 0 to change, 3 to destroy")
+	w.wants(w.terraform(0, "plan", "-no-color", "-refresh=false", "-replace=malachi_storage_policy.p",
+		"-replace=malachi_topic.orders", "-replace=malachi_group.g"), "3 to add, 0 to change, 3 to destroy")
 	w.configure(hcl + `
 resource "malachi_topic" "b" {
   name = "b"
@@ -260,10 +283,15 @@ resource "malachi_topic" "b" {
 func TestImportCausesNoChanges(t *testing.T) {
 	w, c := start(t, "other")
 	hour, off, copies := durationpb.New(time.Hour), &v1.MaxBytes{Bound: &v1.MaxBytes_Off{Off: true}}, int32(1)
-	if _, err := c.Admin().CreatePolicy(t.Context(), &v1.CreatePolicyRequest{Name: "day", Settings: &v1.PolicySettings{ReplicationFactor: &copies, TieringDelay: hour, RetentionMaxBytes: off}}); err != nil {
+	if _, err := c.Admin().CreatePolicy(t.Context(), &v1.CreatePolicyRequest{
+		Name:     "day",
+		Settings: &v1.PolicySettings{ReplicationFactor: &copies, TieringDelay: hour, RetentionMaxBytes: off},
+	}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "orders", InitialRanges: 4, Policy: "day", Labels: map[string]string{"a": "b"}}); err != nil {
+	if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{
+		Name: "orders", InitialRanges: 4, Policy: "day", Labels: map[string]string{"a": "b"},
+	}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := c.ResetGroup(t.Context(), "orders", "billing", client.GroupReset{}); err != nil {
@@ -302,7 +330,8 @@ resource "malachi_group" "billing" {
   topic = "orders"
   group = "billing"
 }`)
-	w.wants(w.plan(failed), `topic "orders" already exists: import it`, `policy "day" already exists: import it`, "import it as orders/billing")
+	w.wants(w.plan(failed), `topic "orders" already exists: import it`, `policy "day" already exists: import it`,
+		"import it as orders/billing")
 	w.configure(hcl)
 	for _, kind := range []string{"malachi_topic.orders", "malachi_storage_policy.day"} {
 		w.wants(w.terraform(failed, "import", "-no-color", kind, ""), `Error: import "": want a name`)
@@ -325,7 +354,8 @@ import {
   id = "orders/billing"
 }`)
 	w.configure("")
-	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve"), "4 destroyed", `policy "default" always exists: it is removed from the state`)
+	w.wants(w.terraform(0, "apply", "-no-color", "-auto-approve"), "4 destroyed",
+		`policy "default" always exists: it is removed from the state`)
 	if _, err := c.Admin().DescribePolicy(t.Context(), &v1.DescribePolicyRequest{}); err != nil {
 		t.Error(err)
 	}
@@ -339,15 +369,19 @@ func TestGroupIsCreatedResetAndRecreated(t *testing.T) {
 	hcl := "resource \"malachi_group\" \"g\" {\n  topic = \"orders\"\n  group = \"billing\"\n  start = %q\n}\n"
 	lag := func(want uint64) {
 		t.Helper()
-		if g, err := c.Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{Topic: "orders", Group: "billing"}); err != nil || g.GetLag() != want {
+		if g, err := c.Groups().DescribeGroup(t.Context(),
+			&v1.DescribeGroupRequest{Topic: "orders", Group: "billing"}); err != nil || g.GetLag() != want {
 			t.Errorf("it has %d records to read, %v; want %d", g.GetLag(), err, want)
 		}
 	}
 	w.apply(fmt.Sprintf(hcl, "latest"))
 	lag(0)
-	w.wants(w.apply(fmt.Sprintf(hcl, "earliest")), "group billing of topic orders will be reset to earliest, with a lag of 1 records", "0 added, 1 changed")
+	w.wants(w.apply(fmt.Sprintf(hcl, "earliest")),
+		"group billing of topic orders will be reset to earliest, with a lag of 1 records", "0 added, 1 changed")
 	lag(1)
-	if _, err := c.Groups().DeleteGroup(t.Context(), &v1.DeleteGroupRequest{Topic: "orders", Group: "billing"}); err != nil {
+	if _, err := c.Groups().DeleteGroup(t.Context(), &v1.DeleteGroupRequest{
+		Topic: "orders", Group: "billing",
+	}); err != nil {
 		t.Fatal(err)
 	}
 	w.wants(w.apply(fmt.Sprintf(hcl, "earliest")), "1 added")
@@ -356,8 +390,12 @@ func TestGroupIsCreatedResetAndRecreated(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "the group has members: stop them first, or force it: malachi group reset and group delete have --force for that")
-	if _, err := c.Groups().Leave(t.Context(), &v1.LeaveRequest{Topic: "orders", Group: "billing", Member: joined.GetMember()}); err != nil {
+	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"),
+		"the group has members: stop them first, or force it: malachi group reset and group delete have "+
+			"--force for that")
+	if _, err := c.Groups().Leave(t.Context(), &v1.LeaveRequest{
+		Topic: "orders", Group: "billing", Member: joined.GetMember(),
+	}); err != nil {
 		t.Fatal(err)
 	}
 	w.wants(w.terraform(0, "destroy", "-no-color", "-auto-approve"), "1 destroyed")
@@ -387,8 +425,11 @@ resource "malachi_storage_policy" "a" {
   replication_factor = -1
 }`)
 	w.wants(w.plan(failed),
-		`Error: topic name "a b", character 2: a topic name has 1 to 249 characters`, `Error: labels: "x" is null: remove it`, "Error: 3 ranges: want a power of two, 1 to 2048", "Error: the policy name is empty", `Error: group name "a/b", character 2`,
-		`Error: start "yesteday": want a time`, `Error: retention_max_age "7": want a duration with its unit`, `Error: segment_max_bytes "1,5GB": want a size`,
+		`Error: topic name "a b", character 2: a topic name has 1 to 249 characters`,
+		`Error: labels: "x" is null: remove it`, "Error: 3 ranges: want a power of two, 1 to 2048",
+		"Error: the policy name is empty", `Error: group name "a/b", character 2`,
+		`Error: start "yesteday": want a time`, `Error: retention_max_age "7": want a duration with its unit`,
+		`Error: segment_max_bytes "1,5GB": want a size`,
 		`Error: replication_factor "-1": want a non-negative number`)
 	w.configure(`
 resource "malachi_topic" "a" {
@@ -407,7 +448,9 @@ resource "malachi_storage_policy" "b" {
   replication_factor = 3
 }`)
 	w.wants(w.plan(failed),
-		"Error: ranges 512: want a power of two, 1 to 256", "Error: retention_max_age 7m0s: shorter than segment_max_age 1h0m0s", "Error: replication_factor 9: want 1 to 7",
+		"Error: ranges 512: want a power of two, 1 to 256",
+		"Error: retention_max_age 7m0s: shorter than segment_max_age 1h0m0s",
+		"Error: replication_factor 9: want 1 to 7",
 		"Error: min_domains 2: spread_by names no attribute", "the policy needs 2 active brokers")
 	w.configure("resource \"malachi_topic\" \"a\" {\n  name   = \"a\"\n  policy = \"nope\"\n}")
 	w.wants(w.plan(changes), `Warning: policy "nope" does not exist yet: create it, or reference it`)
@@ -453,13 +496,17 @@ resource "malachi_group" "billing" {
 	w.wants(w.terraform(failed, "apply", "-no-color", "-auto-approve"), "Error: "+none)
 	w.configure("data \"malachi_cluster\" \"c\" {}\n")
 	w.wants(w.plan(failed), "Error: "+none)
-	page := httptest.NewServer(http.HandlerFunc(func(out http.ResponseWriter, _ *http.Request) { out.Header().Set("Content-Type", "text/html") }))
+	page := httptest.NewServer(http.HandlerFunc(func(out http.ResponseWriter, _ *http.Request) {
+		out.Header().Set("Content-Type", "text/html")
+	}))
 	defer page.Close()
 	w.configure("provider \"malachi\" {\n  server = \"" + page.URL + "\"\n}\ndata \"malachi_cluster\" \"c\" {}\n")
-	if out := w.plan(failed); !strings.Contains(out, "is there a Malachi broker at "+page.URL) || strings.Contains(out, "outcome is unknown") {
+	if out := w.plan(failed); !strings.Contains(out, "is there a Malachi broker at "+page.URL) ||
+		strings.Contains(out, "outcome is unknown") {
 		t.Errorf("of a page that is no broker:\n%s", out)
 	}
-	w.configure("provider \"malachi\" {\n  server = \"ftp://x\"\n  tls_ca = \"/nowhere.pem\"\n}\ndata \"malachi_cluster\" \"c\" {}\n")
+	w.configure("provider \"malachi\" {\n  server = \"ftp://x\"\n  tls_ca = \"/nowhere.pem\"\n}\n" +
+		"data \"malachi_cluster\" \"c\" {}\n")
 	w.wants(w.plan(failed), "CA file /nowhere.pem")
 	w.configure("provider \"malachi\" {\n  server = \"ftp://x\"\n}\ndata \"malachi_cluster\" \"c\" {}\n")
 	w.wants(w.plan(failed), `Error: server "ftp://x": want http://host:port`)
@@ -483,12 +530,16 @@ func (older) DescribePolicy(_ context.Context, req *v1.DescribePolicyRequest) (*
 		return nil, rpc.Fail(v1.Reason_POLICY_NOT_FOUND, nil, "policy %s: not found", req.GetName())
 	}
 	copies := int32(3)
-	return &v1.DescribePolicyResponse{Policy: &v1.Policy{Effective: &v1.PolicySettings{ReplicationFactor: &copies}}}, nil
+	return &v1.DescribePolicyResponse{
+		Policy: &v1.Policy{Effective: &v1.PolicySettings{ReplicationFactor: &copies}},
+	}, nil
 }
 
 // An old broker would silently ignore the unknown fields.
 func TestPlanRejectsFeaturesOfNewerBrokers(t *testing.T) {
-	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: older{}, Group: noGroups{}}, rpc.Deps{Logger: slog.New(slog.DiscardHandler)}))
+	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: older{}, Group: noGroups{}}, rpc.Deps{
+		Logger: slog.New(slog.DiscardHandler),
+	}))
 	defer web.Close()
 	w := newWorkspace(t, web.URL)
 	w.configure(`
@@ -504,7 +555,8 @@ resource "malachi_group" "billing" {
 	w.wants(w.plan(failed), `Error: max_ranges "4": the broker at `+web.URL+` is too old for this setting`,
 		"Error: list groups: the server at "+web.URL+" does not implement this call")
 
-	hcl := "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n  ranges = %d\n  deletion_protection = false\n}\n"
+	hcl := "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n  ranges = %d\n" +
+		"  deletion_protection = false\n}\n"
 	w.apply(fmt.Sprintf(hcl, 4) + "import {\n  to = malachi_topic.orders\n  id = \"orders\"\n}\n")
 	w.configure(fmt.Sprintf(hcl, 8))
 	w.wants(w.plan(failed), "Error: ranges 8: the broker at "+web.URL+" is too old to resize a topic")
@@ -518,7 +570,9 @@ type empty struct {
 }
 
 func (lower) DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error) {
-	return &v1.DescribeTopicResponse{Topic: &v1.Topic{Name: "orders", InitialRanges: 4, ActiveRanges: 4, Policy: "default"}}, nil
+	return &v1.DescribeTopicResponse{
+		Topic: &v1.Topic{Name: "orders", InitialRanges: 4, ActiveRanges: 4, Policy: "default"},
+	}, nil
 }
 
 func (lower) GetClusterStatus(context.Context, *v1.GetClusterStatusRequest) (*v1.GetClusterStatusResponse, error) {
@@ -530,15 +584,20 @@ func (empty) ListGroups(context.Context, *v1.ListGroupsRequest) (*v1.ListGroupsR
 }
 
 func TestPlanRequiresFeatureLevel(t *testing.T) {
-	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: lower{}, Group: empty{}}, rpc.Deps{Logger: slog.New(slog.DiscardHandler)}))
+	web := httptest.NewServer(rpc.Handler(rpc.Services{Admin: lower{}, Group: empty{}}, rpc.Deps{
+		Logger: slog.New(slog.DiscardHandler),
+	}))
 	defer web.Close()
 	w := newWorkspace(t, web.URL)
-	hcl := "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n  ranges = %d\n  deletion_protection = false\n}\n"
+	hcl := "resource \"malachi_topic\" \"orders\" {\n  name = \"orders\"\n  ranges = %d\n" +
+		"  deletion_protection = false\n}\n"
 	w.apply(fmt.Sprintf(hcl, 4) + "import {\n  to = malachi_topic.orders\n  id = \"orders\"\n}\n")
-	const raise = "Error: this needs feature level 3, but the cluster is at level 1: upgrade all brokers, then run `malachi cluster level 3`"
+	const raise = "Error: this needs feature level 3, but the cluster is at level 1: upgrade all brokers, " +
+		"then run `malachi cluster level 3`"
 	w.configure(fmt.Sprintf(hcl, 8))
 	w.wants(w.plan(failed), raise)
-	w.configure(fmt.Sprintf(hcl, 4) + "resource \"malachi_group\" \"billing\" {\n  topic = \"orders\"\n  group = \"billing\"\n}\n")
+	w.configure(fmt.Sprintf(hcl,
+		4) + "resource \"malachi_group\" \"billing\" {\n  topic = \"orders\"\n  group = \"billing\"\n}\n")
 	w.wants(w.plan(failed), raise)
 }
 
@@ -567,5 +626,6 @@ output "broker" {
 output "cluster" {
   value = "${length(data.malachi_cluster.this.cluster_id)}-${data.malachi_cluster.this.vnodes}"
 }`)
-	w.wants(out, `topics = [ "orders-default-1", "other-default-1", ]`, `some = tolist([ "orders", ])`, `"default" = [ 1, tostring(null), "1h", "built in", ]`, `broker = [ "serving-true", ]`, `-4"`)
+	w.wants(out, `topics = [ "orders-default-1", "other-default-1", ]`, `some = tolist([ "orders", ])`,
+		`"default" = [ 1, tostring(null), "1h", "built in", ]`, `broker = [ "serving-true", ]`, `-4"`)
 }

@@ -37,7 +37,8 @@ const (
 	planTimeout = 5 * time.Second
 )
 
-// cluster is the provider's client and the state shared between resources. It is safe for concurrent use.
+// cluster is the provider's client and the state shared between resources. It is safe for
+// concurrent use.
 type cluster struct {
 	*client.Client
 	servers string // for messages
@@ -45,7 +46,8 @@ type cluster struct {
 	mu            sync.Mutex
 	offlineReason string // if set, the plan runs without a broker
 	warnedOffline bool
-	// changes holds the planned policy changes by name, because a topic may be bound to one in the same apply.
+	// changes holds the planned policy changes by name, because a topic may be bound to one in the
+	// same apply.
 	changes map[string]*v1.PreviewPolicyRequest
 	// level caches the cluster's feature level, which never decreases.
 	level storage.Level
@@ -69,7 +71,8 @@ func (c *cluster) isManaged(parts ...string) bool {
 	return c.managed[strings.Join(parts, "/")]
 }
 
-// plannedChange returns a copy of a policy's planned change. Terraform plans the policy first if the topic references it.
+// plannedChange returns a copy of a policy's planned change. Terraform plans the policy first if
+// the topic references it.
 func (c *cluster) plannedChange(policy string) *v1.PreviewPolicyRequest {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -79,7 +82,8 @@ func (c *cluster) plannedChange(policy string) *v1.PreviewPolicyRequest {
 	return &v1.PreviewPolicyRequest{Name: policy}
 }
 
-// clearPlannedChange forgets an applied change, because Terraform plans dependent resources again during the apply.
+// clearPlannedChange forgets an applied change, because Terraform plans dependent resources again
+// during the apply.
 func (c *cluster) clearPlannedChange(policy string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -95,15 +99,17 @@ func (c *cluster) recordPlannedChange(r *v1.PreviewPolicyRequest) {
 	c.changes[r.GetName()] = r
 }
 
-// requireLevel fails the plan if the cluster's feature level is too low. If the level is unknown, the apply checks it.
+// requireLevel fails the plan if the cluster's feature level is too low. If the level is unknown,
+// the apply checks it.
 func (c *cluster) requireLevel(ctx context.Context, level storage.Level, diags *diag.Diagnostics) {
 	c.mu.Lock()
 	has := c.level
 	c.mu.Unlock()
 	if has < level {
-		resp, _ := callWithRetry(ctx, c, planTimeout, "read the cluster's level", func(ctx context.Context) (*v1.GetClusterStatusResponse, error) {
-			return c.Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{Page: &v1.PageRequest{PageSize: 1}})
-		})
+		resp, _ := callWithRetry(ctx, c, planTimeout, "read the cluster's level",
+			func(ctx context.Context) (*v1.GetClusterStatusResponse, error) {
+				return c.Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{Page: &v1.PageRequest{PageSize: 1}})
+			})
 		has = storage.Level(resp.GetLevel())
 		c.mu.Lock()
 		c.level = max(c.level, has)
@@ -115,9 +121,12 @@ func (c *cluster) requireLevel(ctx context.Context, level storage.Level, diags *
 	}
 }
 
-// open creates the client. Its only I/O is reading the CA file. On an error it returns the offending attribute.
+// open creates the client. Its only I/O is reading the CA file. On an error it returns the
+// offending attribute.
 func (c *cluster) open(server, ca types.String) (attribute string, err error) {
-	file, scheme, cfg := cmp.Or(ca.ValueString(), os.Getenv("MALACHI_TLS_CA")), "http", client.Config{}
+	file := cmp.Or(ca.ValueString(), os.Getenv("MALACHI_TLS_CA"))
+	scheme := "http"
+	cfg := client.Config{}
 	if file != "" {
 		roots, err := transport.LoadCAs(file)
 		if err != nil {
@@ -147,8 +156,11 @@ func (c *cluster) open(server, ca types.String) (attribute string, err error) {
 var errUnknown = errors.New("the provider's server or tls_ca is known only after the apply: " +
 	"apply its dependencies first, with -target")
 
-// callWithRetry makes an idempotent call. It retries temporary errors until retryTimeout, and connection failures once per broker.
-func callWithRetry[Resp any](ctx context.Context, c *cluster, most time.Duration, op string, call func(context.Context) (Resp, error)) (Resp, error) {
+// callWithRetry makes an idempotent call. It retries temporary errors until retryTimeout, and
+// connection failures once per broker.
+func callWithRetry[Resp any](
+	ctx context.Context, c *cluster, most time.Duration, op string, call func(context.Context) (Resp, error),
+) (Resp, error) {
 	var none Resp
 	if c.Client == nil {
 		return none, errUnknown
@@ -170,7 +182,8 @@ func callWithRetry[Resp any](ctx context.Context, c *cluster, most time.Duration
 		if f.isUnreachable() {
 			silent++
 		}
-		if !f.call.Temporary() || silent > strings.Count(c.servers, ",") || time.Now().Add(pausing).After(deadline) || pause.For(ctx, pausing) != nil {
+		if !f.call.Temporary() || silent > strings.Count(c.servers, ",") || time.Now().Add(pausing).After(deadline) ||
+			pause.For(ctx, pausing) != nil {
 			return none, f
 		}
 	}
@@ -196,13 +209,16 @@ func (f *failure) Unwrap() error { return f.call }
 
 // isUnreachable reports whether the call failed without a response from a broker.
 func (f *failure) isUnreachable() bool {
-	return f.call.Reason == v1.Reason_REASON_UNSPECIFIED && slices.Contains([]connect.Code{connect.CodeUnavailable, connect.CodeDeadlineExceeded, connect.CodeUnknown}, f.call.Code)
+	return f.call.Reason == v1.Reason_REASON_UNSPECIFIED && slices.Contains([]connect.Code{
+		connect.CodeUnavailable, connect.CodeDeadlineExceeded, connect.CodeUnknown,
+	}, f.call.Code)
 }
 
 // Error returns one line with the cause and the remedy.
 func (f *failure) Error() string {
 	if op, ok := errors.AsType[*net.OpError](f.call); ok && op.Op == "dial" {
-		return fmt.Sprintf("no broker responds at %s (%v): start it, or set server in the provider block or MALACHI_SERVER", f.servers, op.Err)
+		return fmt.Sprintf("no broker responds at %s (%v): start it, "+
+			"or set server in the provider block or MALACHI_SERVER", f.servers, op.Err)
 	}
 	for _, security := range []struct {
 		err  error
@@ -210,14 +226,18 @@ func (f *failure) Error() string {
 	}{
 		{client.ErrWantsTLS, "the broker at %s requires TLS: use https:// in server, and tls_ca for a private CA"},
 		{client.ErrSpeaksNoTLS, "the broker at %s does not use TLS: use http:// in server, without tls_ca"},
-		{client.ErrOtherName, "the certificate of the broker at %s is not valid for that name: use one of its names in server"},
+		{
+			client.ErrOtherName,
+			"the certificate of the broker at %s is not valid for that name: use one of its names in server",
+		},
 		{client.ErrUntrusted, "the certificate of the broker at %s is not trusted: set tls_ca to its CA"},
 	} {
 		if errors.Is(f.call, security.err) {
 			return fmt.Sprintf(security.text, f.servers)
 		}
 	}
-	s := strings.ReplaceAll(storage.Text(errors.New(cmp.Or(f.call.Message, f.call.Op+": "+f.call.Code.String()))), "\n", "; ")
+	s := strings.ReplaceAll(storage.Text(errors.New(cmp.Or(f.call.Message, f.call.Op+": "+f.call.Code.String()))),
+		"\n", "; ")
 	switch {
 	case f.call.Code == connect.CodeUnimplemented:
 		return fmt.Sprintf("%s: the server at %s does not implement this call: "+
@@ -254,8 +274,11 @@ func reasonOf(err error) v1.Reason {
 	return v1.Reason_REASON_UNSPECIFIED
 }
 
-// callIfReachable makes an optional call during a plan. If no broker is reachable, it warns once and returns false.
-func callIfReachable[Resp any](ctx context.Context, c *cluster, diags *diag.Diagnostics, op string, call func(context.Context) (Resp, error)) (resp Resp, answered bool, err error) {
+// callIfReachable makes an optional call during a plan. If no broker is reachable, it warns once
+// and returns false.
+func callIfReachable[Resp any](
+	ctx context.Context, c *cluster, diags *diag.Diagnostics, op string, call func(context.Context) (Resp, error),
+) (resp Resp, answered bool, err error) {
 	c.mu.Lock()
 	silent := c.offlineReason
 	c.mu.Unlock()

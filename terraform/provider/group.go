@@ -48,12 +48,28 @@ func (*group) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 			"To recreate it when its topic is replaced, " +
 			"set `lifecycle { replace_triggered_by = [malachi_topic.orders.uid] }`.",
 		Attributes: map[string]schema.Attribute{
-			"topic": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidTopicName)}, PlanModifiers: another, Description: "Topic name."},
-			"group": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidGroupName)}, PlanModifiers: another, Description: "Group name. It follows the rules for topic names."},
-			"start": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.String{stringplanmodifier.UseStateForUnknown()}, Validators: []validator.String{rule(func(s string) error { _, err := parseStart(s); return err })},
-				Description: "Start position: `earliest` (the default), `latest`, or a time such as `2026-01-31T12:00:00Z`. " +
+			"topic": schema.StringAttribute{
+				Required:      true,
+				Validators:    []validator.String{rule(metadata.ValidTopicName)},
+				PlanModifiers: another,
+				Description:   "Topic name.",
+			},
+			"group": schema.StringAttribute{
+				Required:      true,
+				Validators:    []validator.String{rule(metadata.ValidGroupName)},
+				PlanModifiers: another,
+				Description:   "Group name. It follows the rules for topic names.",
+			},
+			"start": schema.StringAttribute{
+				Optional:      true,
+				Computed:      true,
+				PlanModifiers: []planmodifier.String{stringplanmodifier.UseStateForUnknown()},
+				Validators:    []validator.String{rule(func(s string) error { _, err := parseStart(s); return err })},
+				Description: "Start position: `earliest` (the default), `latest`, " +
+					"or a time such as `2026-01-31T12:00:00Z`. " +
 					"A change resets the group, and requires stopped consumers. " +
-					"The first value after an import resets nothing."},
+					"The first value after an import resets nothing.",
+			},
 		},
 	}
 }
@@ -96,7 +112,8 @@ func (g *group) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		return
 	}
 	if moved := g.reset(ctx, next, true, &resp.Diagnostics); moved != nil {
-		resp.Diagnostics.AddWarning(fmt.Sprintf("group %s will be reset to %s, with a lag of %d records", next, next.Start.ValueString(), moved.GetLag()), "")
+		resp.Diagnostics.AddWarning(fmt.Sprintf("group %s will be reset to %s, with a lag of %d records",
+			next, next.Start.ValueString(), moved.GetLag()), "")
 	}
 }
 
@@ -104,7 +121,8 @@ func (g *group) planCreate(ctx context.Context, m groupModel, diags *diag.Diagno
 	if g.cluster.isManaged("group", m.Topic.ValueString(), m.Group.ValueString()) {
 		return
 	}
-	resp, answered, err := callIfReachable(ctx, g.cluster, diags, "list groups", func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
+	resp, answered, err := callIfReachable(ctx, g.cluster, diags, "list groups",
+		func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
 	switch {
 	case !answered:
 	case err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND:
@@ -118,12 +136,16 @@ func (g *group) planCreate(ctx context.Context, m groupModel, diags *diag.Diagno
 
 func (m groupModel) reportNameTaken(diags *diag.Diagnostics) {
 	topic, name := m.Topic.ValueString(), m.Group.ValueString()
-	diags.AddAttributeError(path.Root("group"), fmt.Sprintf("group %q already exists in topic %s: import it as %[2]s/%[1]s, or choose another name", name, topic), "")
+	diags.AddAttributeError(path.Root("group"),
+		fmt.Sprintf("group %q already exists in topic %s: import it as %[2]s/%[1]s, or choose another name",
+			name, topic), "")
 }
 
 // list returns the first group with the name as a prefix, which is the group itself if it exists.
 func (g *group) list(ctx context.Context, m groupModel) (*v1.ListGroupsResponse, error) {
-	return g.cluster.Groups().ListGroups(ctx, &v1.ListGroupsRequest{Topic: m.Topic.ValueString(), Prefix: m.Group.ValueString(), Page: &v1.PageRequest{PageSize: 1}})
+	return g.cluster.Groups().ListGroups(ctx, &v1.ListGroupsRequest{
+		Topic: m.Topic.ValueString(), Prefix: m.Group.ValueString(), Page: &v1.PageRequest{PageSize: 1},
+	})
 }
 
 func (m groupModel) isListedIn(r *v1.ListGroupsResponse) bool {
@@ -140,9 +162,11 @@ func (g *group) reset(ctx context.Context, m groupModel, dryRun bool, diags *dia
 	to, err := parseStart(m.Start.ValueString())
 	if err == nil {
 		var resp *v1.ResetGroupResponse
-		resp, err = callWithRetry(ctx, g.cluster, callTimeout, "reset group", func(ctx context.Context) (*v1.ResetGroupResponse, error) {
-			return g.cluster.ResetGroup(ctx, m.Topic.ValueString(), m.Group.ValueString(), client.GroupReset{To: to, DryRun: dryRun})
-		})
+		resp, err = callWithRetry(ctx, g.cluster, callTimeout, "reset group",
+			func(ctx context.Context) (*v1.ResetGroupResponse, error) {
+				return g.cluster.ResetGroup(ctx, m.Topic.ValueString(), m.Group.ValueString(),
+					client.GroupReset{To: to, DryRun: dryRun})
+			})
 		if err == nil {
 			return resp
 		}
@@ -153,7 +177,8 @@ func (g *group) reset(ctx context.Context, m groupModel, dryRun bool, diags *dia
 
 // exists reports whether the group and its topic exist.
 func (g *group) exists(ctx context.Context, m groupModel, diags *diag.Diagnostics) bool {
-	resp, err := callWithRetry(ctx, g.cluster, callTimeout, "list groups", func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
+	resp, err := callWithRetry(ctx, g.cluster, callTimeout, "list groups",
+		func(ctx context.Context) (*v1.ListGroupsResponse, error) { return g.list(ctx, m) })
 	if err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND {
 		diags.AddError(errorText(err), "")
 	}
@@ -207,9 +232,12 @@ func (g *group) Delete(ctx context.Context, req resource.DeleteRequest, resp *re
 	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
 		return
 	}
-	_, err := callWithRetry(ctx, g.cluster, callTimeout, "delete group", func(ctx context.Context) (*v1.DeleteGroupResponse, error) {
-		return g.cluster.Groups().DeleteGroup(ctx, &v1.DeleteGroupRequest{Topic: m.Topic.ValueString(), Group: m.Group.ValueString()})
-	})
+	_, err := callWithRetry(ctx, g.cluster, callTimeout, "delete group",
+		func(ctx context.Context) (*v1.DeleteGroupResponse, error) {
+			return g.cluster.Groups().DeleteGroup(ctx, &v1.DeleteGroupRequest{
+				Topic: m.Topic.ValueString(), Group: m.Group.ValueString(),
+			})
+		})
 	if r := reasonOf(err); err != nil && r != v1.Reason_GROUP_NOT_FOUND && r != v1.Reason_TOPIC_NOT_FOUND {
 		resp.Diagnostics.AddError(errorText(err), "")
 	}

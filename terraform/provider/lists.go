@@ -37,9 +37,15 @@ var lists = []list{
 	{
 		name: "malachi_topics", about: "The topics, sorted by name.", field: "topics", of: &v1.Topic{}, prefix: true,
 		fields: map[string]string{
-			"name": "Topic name.", "uid": "Unique ID, which changes if the topic is recreated.", "create_time": "Creation time.", "meta_version": "Increases with every change.",
-			"labels": "User-defined labels.", "deletion_protection": "Whether deletion is refused.", "initial_ranges": "Number of ranges at creation.",
-			"policy": "Name of the topic's policy.", "active_ranges": "Number of ranges that accept writes.",
+			"name":                "Topic name.",
+			"uid":                 "Unique ID, which changes if the topic is recreated.",
+			"create_time":         "Creation time.",
+			"meta_version":        "Increases with every change.",
+			"labels":              "User-defined labels.",
+			"deletion_protection": "Whether deletion is refused.",
+			"initial_ranges":      "Number of ranges at creation.",
+			"policy":              "Name of the topic's policy.",
+			"active_ranges":       "Number of ranges that accept writes.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, prefix string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListTopics(ctx, &v1.ListTopicsRequest{Prefix: prefix, Page: page})
@@ -48,8 +54,12 @@ var lists = []list{
 	{
 		name: "malachi_storage_policies", about: "The policies, sorted by name.", field: "policies", of: &v1.Policy{},
 		fields: map[string]string{
-			"name": "Policy name.", "version": "Increases with every change.", "settings": "Explicit settings; null means inherited.", "effective": "All settings after inheritance.",
-			"origins": "Source of each setting: `policy`, `default` or `built in`.", "quorum": "Number of replicas that must fsync a write.",
+			"name":      "Policy name.",
+			"version":   "Increases with every change.",
+			"settings":  "Explicit settings; null means inherited.",
+			"effective": "All settings after inheritance.",
+			"origins":   "Source of each setting: `policy`, `default` or `built in`.",
+			"quorum":    "Number of replicas that must fsync a write.",
 		},
 		fetchPage: func(ctx context.Context, c *cluster, _ string, page *v1.PageRequest) (proto.Message, error) {
 			return c.Admin().ListPolicies(ctx, &v1.ListPoliciesRequest{Page: page})
@@ -58,17 +68,30 @@ var lists = []list{
 	{
 		name: "malachi_brokers", about: "Brokers of the cluster.", field: "brokers", of: &v1.Broker{},
 		fields: map[string]string{
-			"id": "Broker ID.", "boot": "Number of times the broker has started.", "state": "`serving`, `degraded`, `storage_failed`, `disk_full` or `disk_hung`; empty if unreachable.", "disk_free_bytes": "Free space on the data disk.",
-			"disk_total_bytes": "Size of the data disk.", "administrative_state": "`active`, `draining` or `decommissioning`.", "alive": "Whether the responding broker considers this broker alive.",
-			"absent": "How long the broker has been offline.", "addresses": "`api`, `ops`, `rpc`, `raft` and `gossip`, as host:port.", "attributes": "Attributes such as `zone`.",
-			"version": "Software version.", "level": "Highest supported feature level.", "waits": "Blockers of a drain or decommission.",
+			"id":   "Broker ID.",
+			"boot": "Number of times the broker has started.",
+			"state": "`serving`, `degraded`, `storage_failed`, `disk_full` or `disk_hung`; " +
+				"empty if unreachable.",
+			"disk_free_bytes":      "Free space on the data disk.",
+			"disk_total_bytes":     "Size of the data disk.",
+			"administrative_state": "`active`, `draining` or `decommissioning`.",
+			"alive":                "Whether the responding broker considers this broker alive.",
+			"absent":               "How long the broker has been offline.",
+			"addresses":            "`api`, `ops`, `rpc`, `raft` and `gossip`, as host:port.",
+			"attributes":           "Attributes such as `zone`.",
+			"version":              "Software version.",
+			"level":                "Highest supported feature level.",
+			"waits":                "Blockers of a drain or decommission.",
 		},
 		fetchPage: fetchClusterStatus,
 	},
 	{
 		name: "malachi_cluster", about: "Cluster-wide properties.", of: &v1.GetClusterStatusResponse{},
 		fields: map[string]string{
-			"cluster_id": "Cluster ID.", "level": "Feature level.", "vnodes": "Number of metadata shards.", "version": "Software version of the responding broker.",
+			"cluster_id": "Cluster ID.",
+			"level":      "Feature level.",
+			"vnodes":     "Number of metadata shards.",
+			"version":    "Software version of the responding broker.",
 		},
 		fetchPage: fetchClusterStatus,
 	},
@@ -98,16 +121,23 @@ func (s *source) Configure(_ context.Context, req datasource.ConfigureRequest, _
 func (s *source) Schema(_ context.Context, _ datasource.SchemaRequest, resp *datasource.SchemaResponse) {
 	fields := map[string]schema.Attribute{}
 	for name, about := range s.fields {
-		fields[name] = computedAttribute(typeOf(s.of.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(name))), about)
+		fields[name] = computedAttribute(
+			typeOf(s.of.ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(name))), about)
 	}
 	resp.Schema = schema.Schema{Description: s.about, Attributes: fields}
 	if s.field != "" {
 		resp.Schema.Attributes = map[string]schema.Attribute{
-			s.field: schema.ListNestedAttribute{Computed: true, NestedObject: schema.NestedAttributeObject{Attributes: fields}, Description: "The matching entries."},
+			s.field: schema.ListNestedAttribute{
+				Computed:     true,
+				NestedObject: schema.NestedAttributeObject{Attributes: fields},
+				Description:  "The matching entries.",
+			},
 		}
 	}
 	if s.prefix {
-		resp.Schema.Attributes["prefix"] = schema.StringAttribute{Optional: true, Description: "List only names with this prefix."}
+		resp.Schema.Attributes["prefix"] = schema.StringAttribute{
+			Optional: true, Description: "List only names with this prefix.",
+		}
 	}
 }
 
@@ -121,9 +151,10 @@ func (s *source) Read(ctx context.Context, req datasource.ReadRequest, resp *dat
 	}
 	entries := []attr.Value{}
 	for page := (&v1.PageRequest{PageSize: 1000}); ; {
-		answer, err := callWithRetry(ctx, s.cluster, callTimeout, "read "+s.name, func(ctx context.Context) (proto.Message, error) {
-			return s.fetchPage(ctx, s.cluster, prefix.ValueString(), page)
-		})
+		answer, err := callWithRetry(ctx, s.cluster, callTimeout, "read "+s.name,
+			func(ctx context.Context) (proto.Message, error) {
+				return s.fetchPage(ctx, s.cluster, prefix.ValueString(), page)
+			})
 		if err != nil {
 			resp.Diagnostics.AddError(errorText(err), "")
 			return
@@ -143,7 +174,8 @@ func (s *source) Read(ctx context.Context, req datasource.ReadRequest, resp *dat
 			break
 		}
 	}
-	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(s.field), types.ListValueMust(types.ObjectType{AttrTypes: s.types()}, entries))...)
+	resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(s.field),
+		types.ListValueMust(types.ObjectType{AttrTypes: s.types()}, entries))...)
 }
 
 func (l list) types() map[string]attr.Type {

@@ -13,19 +13,22 @@ import (
 	"github.com/malachilog/malachi/internal/testport"
 )
 
-// TestLocalModule: one apply starts a broker and an S3 server, and creates a topic there; one destroy ends all that.
+// TestLocalModule: one apply starts a broker and an S3 server, and creates a topic there; one
+// destroy ends all that.
 func TestLocalModule(t *testing.T) {
 	if testing.Short() {
 		t.Skip("it takes seconds")
 	}
 	module := t.TempDir()
-	if err := os.CopyFS(module, os.DirFS("../modules/local")); err != nil { // read by the test itself, so a change runs it again
+	if err := os.CopyFS(module, os.DirFS("../modules/local")); err != nil {
+		// Read by the test itself, so a change runs it again.
 		t.Fatal(err)
 	}
 	port := netip.MustParseAddrPort(testport.Reserve(t, 6)[0]).Port()
 	w := newWorkspace(t, fmt.Sprintf("http://127.0.0.1:%d", port))
 	malachi, folder := filepath.Join(w.folder, "malachi"), filepath.Join(w.folder, "run")
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", malachi, "github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", malachi,
+		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	gateway, err := filepath.Abs("../../.tools/versitygw")
@@ -34,7 +37,8 @@ func TestLocalModule(t *testing.T) {
 		gateway = ""
 	}
 	t.Cleanup(func() { // if the test has failed
-		stop := exec.CommandContext(context.WithoutCancel(t.Context()), "sh", filepath.Join(module, "processes.sh"), "stop")
+		stop := exec.CommandContext(context.WithoutCancel(t.Context()), "sh", filepath.Join(module, "processes.sh"),
+			"stop")
 		stop.Env = append(os.Environ(), "FOLDER="+folder)
 		if out, err := stop.CombinedOutput(); err != nil {
 			t.Errorf("stop: %v: %s", err, out)

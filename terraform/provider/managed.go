@@ -66,5 +66,6 @@ func warnOfDataLoss(diags *diag.Diagnostics, what string, topics []*v1.PolicyEff
 	if n := len(of); n > 10 {
 		of = append(of[:10], fmt.Sprintf("%d more", n-10))
 	}
-	diags.AddWarning(fmt.Sprintf("%s immediately deletes %s of records; this cannot be undone", what, values.RoughSize(bytes)), "Topics: "+strings.Join(of, ", ")+".")
+	diags.AddWarning(fmt.Sprintf("%s immediately deletes %s of records; this cannot be undone",
+		what, values.RoughSize(bytes)), "Topics: "+strings.Join(of, ", ")+".")
 }

@@ -27,7 +27,8 @@ import (
 // defaultPolicy always exists.
 const defaultPolicy = "default"
 
-// policy is the malachi_storage_policy resource. Each setting is an attribute, and null means inherited.
+// policy is the malachi_storage_policy resource. Each setting is an attribute, and null means
+// inherited.
 type policy struct{ managed }
 
 // Metadata implements resource.Resource.
@@ -38,8 +39,12 @@ func (*policy) Metadata(_ context.Context, _ resource.MetadataRequest, resp *res
 // Schema implements resource.Resource.
 func (*policy) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.SchemaResponse) {
 	attributes := map[string]schema.Attribute{
-		"name": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidPolicyName)}, PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()},
-			Description: "Policy name. It follows the rules for topic names. A change replaces the policy."},
+		"name": schema.StringAttribute{
+			Required:      true,
+			Validators:    []validator.String{rule(metadata.ValidPolicyName)},
+			PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()},
+			Description:   "Policy name. It follows the rules for topic names. A change replaces the policy.",
+		},
 	}
 	for _, f := range settings.All {
 		about := strings.ToUpper(f.Usage[:1]) + f.Usage[1:] + "."
@@ -47,9 +52,13 @@ func (*policy) Schema(_ context.Context, _ resource.SchemaRequest, resp *resourc
 		case protoreflect.Int32Kind:
 			attributes[f.Name] = schema.Int64Attribute{Optional: true, Description: about}
 		case protoreflect.BoolKind:
-			attributes[f.Name] = schema.BoolAttribute{Optional: true, Description: strings.Replace(about, ": on or off", "", 1)}
+			attributes[f.Name] = schema.BoolAttribute{
+				Optional: true, Description: strings.Replace(about, ": on or off", "", 1),
+			}
 		default:
-			attributes[f.Name] = schema.StringAttribute{Optional: true, Description: about, PlanModifiers: []planmodifier.String{sameMeaning(f)}}
+			attributes[f.Name] = schema.StringAttribute{
+				Optional: true, Description: about, PlanModifiers: []planmodifier.String{sameMeaning(f)},
+			}
 		}
 	}
 	resp.Schema = schema.Schema{
@@ -112,8 +121,11 @@ func (sameMeaning) Description(context.Context) string { return "equivalent valu
 func (m sameMeaning) MarkdownDescription(ctx context.Context) string { return m.Description(ctx) }
 
 // PlanModifyString implements planmodifier.String.
-func (m sameMeaning) PlanModifyString(_ context.Context, req planmodifier.StringRequest, resp *planmodifier.StringResponse) {
-	if !req.StateValue.IsNull() && !req.PlanValue.IsNull() && !req.PlanValue.IsUnknown() && isEquivalent(settings.Setting(m), req.StateValue.ValueString(), req.PlanValue.ValueString()) {
+func (m sameMeaning) PlanModifyString(
+	_ context.Context, req planmodifier.StringRequest, resp *planmodifier.StringResponse,
+) {
+	if !req.StateValue.IsNull() && !req.PlanValue.IsNull() && !req.PlanValue.IsUnknown() &&
+		isEquivalent(settings.Setting(m), req.StateValue.ValueString(), req.PlanValue.ValueString()) {
 		resp.PlanValue = req.StateValue
 	}
 }
@@ -160,11 +172,14 @@ func removedSettings(now, next *v1.PolicySettings) (unset []string) {
 }
 
 // ValidateConfig implements resource.ResourceWithValidateConfig.
-func (*policy) ValidateConfig(ctx context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse) {
+func (*policy) ValidateConfig(
+	ctx context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse,
+) {
 	readPolicyModel(ctx, req.Config, &resp.Diagnostics)
 }
 
-// ModifyPlan implements resource.ResourceWithModifyPlan. It validates the change and warns of data loss.
+// ModifyPlan implements resource.ResourceWithModifyPlan. It validates the change and warns of data
+// loss.
 func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	diags := &resp.Diagnostics
 	if p.cluster == nil {
@@ -207,14 +222,16 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 	call := &v1.PreviewPolicyRequest{Name: next.name.ValueString(), Create: !next.name.Equal(now.name)}
 	if next.unknown {
 		p.cluster.recordPlannedChange(call)
-		diags.AddWarning(fmt.Sprintf("policy %s has settings that are known after the apply: validity and data loss were not checked", next.name), "")
+		diags.AddWarning(fmt.Sprintf("policy %s has settings that are known after the apply: "+
+			"validity and data loss were not checked", next.name), "")
 		return
 	}
 	call.Settings, call.Unset = next.set, removedSettings(now.set, next.set)
 	p.cluster.recordPlannedChange(call)
-	effect, err := callWithRetry(ctx, p.cluster, callTimeout, "preview policy", func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
-		return p.cluster.Admin().PreviewPolicy(ctx, call)
-	})
+	effect, err := callWithRetry(ctx, p.cluster, callTimeout, "preview policy",
+		func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
+			return p.cluster.Admin().PreviewPolicy(ctx, call)
+		})
 	switch {
 	case call.Create && reasonOf(err) == v1.Reason_POLICY_NOT_FOUND: // older brokers ignore Create
 	case err != nil:
@@ -226,7 +243,8 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 
 // planCreate reports whether a broker confirms that the name is unused.
 func (p *policy) planCreate(ctx context.Context, name string, diags *diag.Diagnostics) bool {
-	_, answered, err := callIfReachable(ctx, p.cluster, diags, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, name) })
+	_, answered, err := callIfReachable(ctx, p.cluster, diags, "describe policy",
+		func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, name) })
 	switch {
 	case !answered:
 		return false
@@ -235,7 +253,8 @@ func (p *policy) planCreate(ctx context.Context, name string, diags *diag.Diagno
 	case err != nil:
 		diags.AddError(errorText(err), "")
 	default:
-		diags.AddAttributeError(path.Root("name"), fmt.Sprintf("policy %q already exists: import it, or choose another name", name), "")
+		diags.AddAttributeError(path.Root("name"),
+			fmt.Sprintf("policy %q already exists: import it, or choose another name", name), "")
 	}
 	return false
 }
@@ -248,15 +267,17 @@ func (p *policy) describe(ctx context.Context, name string) (*v1.Policy, error) 
 
 // rejectUnsupportedSettings fails on settings that an older broker would silently ignore.
 func (p *policy) rejectUnsupportedSettings(ctx context.Context, set *v1.PolicySettings, diags *diag.Diagnostics) {
-	known, err := callWithRetry(ctx, p.cluster, callTimeout, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, defaultPolicy) })
+	known, err := callWithRetry(ctx, p.cluster, callTimeout, "describe policy",
+		func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, defaultPolicy) })
 	if err != nil {
 		diags.AddError(errorText(err), "")
 		return
 	}
 	for _, f := range settings.All {
 		if f.IsSet(set) && !f.IsSet(known.GetEffective()) {
-			diags.AddAttributeError(path.Root(f.Name), fmt.Sprintf("%s %q: the broker at %s is too old for this setting: upgrade it, or remove the setting",
-				f.Name, f.Text(set), p.cluster.servers), "")
+			diags.AddAttributeError(path.Root(f.Name),
+				fmt.Sprintf("%s %q: the broker at %s is too old for this setting: upgrade it, or remove the setting",
+					f.Name, f.Text(set), p.cluster.servers), "")
 		}
 	}
 }
@@ -288,9 +309,10 @@ func (p *policy) Create(ctx context.Context, req resource.CreateRequest, resp *r
 		return
 	}
 	call := &v1.CreatePolicyRequest{Name: next.name.ValueString(), Settings: next.set, Nonce: rand.Text()}
-	_, err := callWithRetry(ctx, p.cluster, callTimeout, "create policy", func(ctx context.Context) (*v1.CreatePolicyResponse, error) {
-		return p.cluster.Admin().CreatePolicy(ctx, call)
-	})
+	_, err := callWithRetry(ctx, p.cluster, callTimeout, "create policy",
+		func(ctx context.Context) (*v1.CreatePolicyResponse, error) {
+			return p.cluster.Admin().CreatePolicy(ctx, call)
+		})
 	if err != nil {
 		addSettingErrors(err, &resp.Diagnostics)
 		return
@@ -305,7 +327,8 @@ func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resou
 	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...); resp.Diagnostics.HasError() {
 		return
 	}
-	found, err := callWithRetry(ctx, p.cluster, callTimeout, "describe policy", func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, name.ValueString()) })
+	found, err := callWithRetry(ctx, p.cluster, callTimeout, "describe policy",
+		func(ctx context.Context) (*v1.Policy, error) { return p.describe(ctx, name.ValueString()) })
 	if reasonOf(err) == v1.Reason_POLICY_NOT_FOUND {
 		resp.State.RemoveResource(ctx)
 		return
@@ -318,8 +341,10 @@ func (p *policy) Read(ctx context.Context, req resource.ReadRequest, resp *resou
 	for _, f := range settings.All {
 		var v attr.Value
 		resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root(f.Name), &v)...)
-		if set := f.IsSet(found.GetSettings()); v == nil || v.IsNull() == set || set && !isEquivalent(f, attributeText(v), f.Text(found.GetSettings())) {
-			resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(f.Name), settingValue(f, found.GetSettings()))...)
+		if set := f.IsSet(found.GetSettings()); v == nil || v.IsNull() == set ||
+			set && !isEquivalent(f, attributeText(v), f.Text(found.GetSettings())) {
+			resp.Diagnostics.Append(resp.State.SetAttribute(ctx, path.Root(f.Name),
+				settingValue(f, found.GetSettings()))...)
 		}
 	}
 }
@@ -330,10 +355,13 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 	if p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics); resp.Diagnostics.HasError() {
 		return
 	}
-	call := &v1.UpdatePolicyRequest{Name: next.name.ValueString(), Settings: next.set, Unset: removedSettings(now.set, next.set)}
-	_, err := callWithRetry(ctx, p.cluster, callTimeout, "update policy", func(ctx context.Context) (*v1.UpdatePolicyResponse, error) {
-		return p.cluster.Admin().UpdatePolicy(ctx, call)
-	})
+	call := &v1.UpdatePolicyRequest{
+		Name: next.name.ValueString(), Settings: next.set, Unset: removedSettings(now.set, next.set),
+	}
+	_, err := callWithRetry(ctx, p.cluster, callTimeout, "update policy",
+		func(ctx context.Context) (*v1.UpdatePolicyResponse, error) {
+			return p.cluster.Admin().UpdatePolicy(ctx, call)
+		})
 	if err != nil {
 		addSettingErrors(err, &resp.Diagnostics)
 		return
@@ -345,12 +373,14 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 // Delete implements resource.Resource.
 func (p *policy) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var name types.String
-	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...); resp.Diagnostics.HasError() || name.ValueString() == defaultPolicy {
+	if resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &name)...); resp.Diagnostics.HasError() ||
+		name.ValueString() == defaultPolicy {
 		return
 	}
-	_, err := callWithRetry(ctx, p.cluster, callTimeout, "delete policy", func(ctx context.Context) (*v1.DeletePolicyResponse, error) {
-		return p.cluster.Admin().DeletePolicy(ctx, &v1.DeletePolicyRequest{Name: name.ValueString()})
-	})
+	_, err := callWithRetry(ctx, p.cluster, callTimeout, "delete policy",
+		func(ctx context.Context) (*v1.DeletePolicyResponse, error) {
+			return p.cluster.Admin().DeletePolicy(ctx, &v1.DeletePolicyRequest{Name: name.ValueString()})
+		})
 	switch reasonOf(err) {
 	case v1.Reason_POLICY_NOT_FOUND:
 	case v1.Reason_CONFLICT:

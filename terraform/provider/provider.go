@@ -1,6 +1,8 @@
-// Package provider is Malachi's Terraform provider. It uses the public API, and leaves validation to the broker and the broker's validation functions.
+// Package provider is Malachi's Terraform provider. It uses the public API, and leaves validation
+// to the broker and the broker's validation functions.
 //
-// Terraform starts it for each plan and apply, and calls it concurrently. It stores nothing on disk.
+// Terraform starts it for each plan and apply, and calls it concurrently. It stores nothing on
+// disk.
 package provider
 
 import (
@@ -20,7 +22,9 @@ const Address = "registry.terraform.io/malachilog/malachi"
 
 // Serve runs the provider until Terraform stops the process.
 func Serve(ctx context.Context, version string) error {
-	return providerserver.Serve(ctx, func() provider.Provider { return malachi{version} }, providerserver.ServeOpts{Address: Address})
+	return providerserver.Serve(ctx, func() provider.Provider {
+		return malachi{version}
+	}, providerserver.ServeOpts{Address: Address})
 }
 
 type malachi struct{ version string }
@@ -35,8 +39,10 @@ func (malachi) Schema(_ context.Context, _ provider.SchemaRequest, resp *provide
 	resp.Schema = schema.Schema{
 		Description: "Connection settings.",
 		Attributes: map[string]schema.Attribute{
-			"server": schema.StringAttribute{Optional: true, Description: "Comma-separated broker addresses, such as `http://10.0.0.1:4040`. " +
-				"Defaults to `MALACHI_SERVER`, or `127.0.0.1:4040`."},
+			"server": schema.StringAttribute{
+				Optional: true, Description: "Comma-separated broker addresses, such as `http://10.0.0.1:4040`. " +
+					"Defaults to `MALACHI_SERVER`, or `127.0.0.1:4040`.",
+			},
 			"tls_ca": schema.StringAttribute{Optional: true, Description: "PEM file with the CAs to trust. " +
 				"Defaults to `MALACHI_TLS_CA`, or the system's CAs."},
 		},
@@ -63,7 +69,8 @@ func (malachi) Configure(ctx context.Context, req provider.ConfigureRequest, res
 // Resources implements provider.Provider.
 func (malachi) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
-		func() resource.Resource { return &topic{} }, func() resource.Resource { return &policy{} }, func() resource.Resource { return &group{} },
+		func() resource.Resource { return &topic{} }, func() resource.Resource { return &policy{} },
+		func() resource.Resource { return &group{} },
 	}
 }
 

@@ -35,7 +35,8 @@ type described interface {
 func TestReference(t *testing.T) {
 	const path = "../../docs/reference/terraform.md"
 	var out strings.Builder
-	out.WriteString("# Terraform provider\n\nAttributes of the [provider](../terraform.md). Sizes, durations and times are strings in the CLI's\n" + "syntax, and `off` means unlimited.\n")
+	out.WriteString("# Terraform provider\n\nAttributes of the [provider](../terraform.md). Sizes, " +
+		"durations and times are strings in the CLI's\n" + "syntax, and `off` means unlimited.\n")
 	ctx, p := context.Background(), malachi{}
 
 	var configuration provider.SchemaResponse
@@ -90,12 +91,15 @@ func section[A described](t *testing.T, out *strings.Builder, title, about strin
 	place := func(name string) int { // policy settings keep their display order
 		return slices.IndexFunc(settings.All, func(f settings.Setting) bool { return f.Name == name })
 	}
-	for _, name := range slices.SortedFunc(maps.Keys(attributes), func(a, b string) int { return cmp.Or(kind(a)-kind(b), place(a)-place(b), strings.Compare(a, b)) }) {
+	for _, name := range slices.SortedFunc(maps.Keys(attributes), func(a, b string) int {
+		return cmp.Or(kind(a)-kind(b), place(a)-place(b), strings.Compare(a, b))
+	}) {
 		a := attributes[name]
 		if a.GetDescription() == "" {
 			t.Errorf("%s: %s has no description", title, name)
 		}
-		fmt.Fprintf(out, "| `%s` | %s | %s | %s |\n", name, typeText(a.GetType()), []string{"required", "optional", "read only"}[kind(name)], a.GetDescription())
+		fmt.Fprintf(out, "| `%s` | %s | %s | %s |\n",
+			name, typeText(a.GetType()), []string{"required", "optional", "read only"}[kind(name)], a.GetDescription())
 	}
 }
 
@@ -125,7 +129,8 @@ func TestDataSourcesExposeEveryField(t *testing.T) {
 		fields := l.of.ProtoReflect().Descriptor().Fields()
 		for i := range fields.Len() {
 			name := string(fields.Get(i).Name())
-			if _, ok := l.fields[name]; !ok && (l.name != "malachi_cluster" || !slices.Contains([]string{"brokers", "groups", "copies", "next_page_token"}, name)) {
+			if _, ok := l.fields[name]; !ok && (l.name != "malachi_cluster" ||
+				!slices.Contains([]string{"brokers", "groups", "copies", "next_page_token"}, name)) {
 				t.Errorf("%s lacks %s", l.name, name)
 			}
 		}

@@ -21,7 +21,8 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 )
 
-// program is the provider's file name. The test binary is installed under it, so that Terraform runs the code under test.
+// program is the provider's file name. The test binary is installed under it, so that Terraform
+// runs the code under test.
 const program = "terraform-provider-malachi"
 
 func TestMain(m *testing.M) {
@@ -43,7 +44,8 @@ type workspace struct {
 	server      string
 }
 
-// newWorkspace has Terraform call the provider in this process, which saves the start of one for each command.
+// newWorkspace has Terraform call the provider in this process, which saves the start of one for
+// each command.
 func newWorkspace(t *testing.T, server string) *workspace {
 	t.Helper()
 	cli, err := exec.LookPath("terraform")
@@ -60,7 +62,8 @@ func newWorkspace(t *testing.T, server string) *workspace {
 		}
 	}
 	w.file("terraform.rc", "")
-	w.env = append(w.env, "TF_CLI_CONFIG_FILE="+filepath.Join(w.folder, "terraform.rc"), "CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_REATTACH_PROVIDERS="+serve(t))
+	w.env = append(w.env, "TF_CLI_CONFIG_FILE="+filepath.Join(w.folder, "terraform.rc"),
+		"CHECKPOINT_DISABLE=1", "TF_IN_AUTOMATION=1", "TF_REATTACH_PROVIDERS="+serve(t))
 	return w
 }
 
@@ -70,7 +73,8 @@ func serve(t *testing.T) string {
 	ctx, cancel := context.WithCancel(context.Background())
 	at, closed := make(chan *plugin.ReattachConfig), make(chan struct{})
 	go func() {
-		if err := tf6server.Serve(Address, providerserver.NewProtocol6(malachi{"test"}), tf6server.WithDebug(ctx, at, closed), tf6server.WithGoPluginLogger(hclog.NewNullLogger())); err != nil {
+		if err := tf6server.Serve(Address, providerserver.NewProtocol6(malachi{"test"}),
+			tf6server.WithDebug(ctx, at, closed), tf6server.WithGoPluginLogger(hclog.NewNullLogger())); err != nil {
 			t.Errorf("serve: %v", err)
 		}
 	}()
@@ -79,8 +83,12 @@ func serve(t *testing.T) string {
 		<-closed
 	})
 	c := <-at
-	b, err := json.Marshal(map[string]any{Address: map[string]any{"Protocol": c.Protocol, "ProtocolVersion": c.ProtocolVersion, "Pid": c.Pid, "Test": true,
-		"Addr": map[string]string{"Network": c.Addr.Network(), "String": c.Addr.String()}}})
+	b, err := json.Marshal(map[string]any{
+		Address: map[string]any{
+			"Protocol": c.Protocol, "ProtocolVersion": c.ProtocolVersion, "Pid": c.Pid, "Test": true,
+			"Addr": map[string]string{"Network": c.Addr.Network(), "String": c.Addr.String()},
+		},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -98,7 +106,8 @@ func (w *workspace) ownProcess() {
 	if err != nil {
 		w.Fatal(err)
 	}
-	w.file("terraform.rc", fmt.Sprintf("provider_installation {\n  dev_overrides {\n    %q = %q\n  }\n}\n", Address, plugins))
+	w.file("terraform.rc", fmt.Sprintf("provider_installation {\n  dev_overrides {\n    %q = %q\n  }\n}\n",
+		Address, plugins))
 	w.env = append(w.env, "TF_REATTACH_PROVIDERS=", "GORACE=atexit_sleep_ms=0")
 }
 
@@ -111,7 +120,8 @@ func (w *workspace) file(name, text string) {
 
 var wrapped = regexp.MustCompile(`\s+`)
 
-// terraform runs a command and checks its exit code. It returns the output without Terraform's line wrapping.
+// terraform runs a command and checks its exit code. It returns the output without Terraform's line
+// wrapping.
 func (w *workspace) terraform(code int, args ...string) string {
 	w.Helper()
 	cmd := exec.CommandContext(w.Context(), w.cli, args...)
@@ -119,7 +129,8 @@ func (w *workspace) terraform(code int, args ...string) string {
 	out, err := cmd.CombinedOutput()
 	exit, failed := errors.AsType[*exec.ExitError](err)
 	if err != nil && !failed || cmd.ProcessState.ExitCode() != code {
-		w.Fatalf("terraform %s: exit code %d (%v, %v), want %d:\n%s", strings.Join(args, " "), cmd.ProcessState.ExitCode(), err, exit, code, out)
+		w.Fatalf("terraform %s: exit code %d (%v, %v), want %d:\n%s",
+			strings.Join(args, " "), cmd.ProcessState.ExitCode(), err, exit, code, out)
 	}
 	return wrapped.ReplaceAllString(string(out), " ")
 }

@@ -50,26 +50,52 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 	resp.Schema = schema.Schema{
 		Description: "A topic. Import it by its name.",
 		Attributes: map[string]schema.Attribute{
-			"name": schema.StringAttribute{Required: true, Validators: []validator.String{rule(metadata.ValidTopicName)}, PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()},
+			"name": schema.StringAttribute{
+				Required:      true,
+				Validators:    []validator.String{rule(metadata.ValidTopicName)},
+				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()},
 				Description: "1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or digit. " +
-					"A change replaces the topic and deletes its records."},
-			"ranges": schema.Int64Attribute{Optional: true, Computed: true, PlanModifiers: []planmodifier.Int64{int64planmodifier.UseStateForUnknown()},
-				Description: "Minimum number of ranges: a power of two, up to 256 at creation and 2048 later. Defaults to 1. " +
-					"A change splits or merges ranges online. Automatic splits are not drift."},
-			"labels": schema.MapAttribute{Optional: true, Computed: true, ElementType: types.StringType, Default: mapdefault.StaticValue(types.MapValueMust(types.StringType, nil)),
-				Description: "User-defined labels."},
-			"deletion_protection": schema.BoolAttribute{Optional: true, Computed: true, Default: booldefault.StaticBool(true),
-				Description: "Refuse deletion by any client. Defaults to true; apply false before you delete the topic."},
-			"policy": schema.StringAttribute{Optional: true, Computed: true, Default: stringdefault.StaticString(defaultPolicy), Validators: []validator.String{rule(metadata.ValidPolicyName)},
-				Description: "Name of the topic's policy. Defaults to `default`."},
-			"uid":         schema.StringAttribute{Computed: true, PlanModifiers: kept, Description: "Unique ID, which changes if the topic is recreated."},
+					"A change replaces the topic and deletes its records.",
+			},
+			"ranges": schema.Int64Attribute{
+				Optional:      true,
+				Computed:      true,
+				PlanModifiers: []planmodifier.Int64{int64planmodifier.UseStateForUnknown()},
+				Description: "Minimum number of ranges: a power of two, up to 256 at creation and 2048 later. " +
+					"Defaults to 1. " +
+					"A change splits or merges ranges online. Automatic splits are not drift.",
+			},
+			"labels": schema.MapAttribute{
+				Optional:    true,
+				Computed:    true,
+				ElementType: types.StringType,
+				Default:     mapdefault.StaticValue(types.MapValueMust(types.StringType, nil)),
+				Description: "User-defined labels.",
+			},
+			"deletion_protection": schema.BoolAttribute{
+				Optional: true, Computed: true, Default: booldefault.StaticBool(true),
+				Description: "Refuse deletion by any client. Defaults to true; " +
+					"apply false before you delete the topic.",
+			},
+			"policy": schema.StringAttribute{
+				Optional:    true,
+				Computed:    true,
+				Default:     stringdefault.StaticString(defaultPolicy),
+				Validators:  []validator.String{rule(metadata.ValidPolicyName)},
+				Description: "Name of the topic's policy. Defaults to `default`.",
+			},
+			"uid": schema.StringAttribute{
+				Computed: true, PlanModifiers: kept, Description: "Unique ID, which changes if the topic is recreated.",
+			},
 			"create_time": schema.StringAttribute{Computed: true, PlanModifiers: kept, Description: "Creation time."},
 		},
 	}
 }
 
 // ValidateConfig implements resource.ResourceWithValidateConfig.
-func (*topic) ValidateConfig(ctx context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse) {
+func (*topic) ValidateConfig(
+	ctx context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse,
+) {
 	var labels types.Map
 	var ranges types.Int64
 	resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root("labels"), &labels)...)
@@ -82,7 +108,8 @@ func (*topic) ValidateConfig(ctx context.Context, req resource.ValidateConfigReq
 	known := map[string]string{}
 	for key, v := range labels.Elements() {
 		if v.IsNull() {
-			resp.Diagnostics.AddAttributeError(path.Root("labels"), fmt.Sprintf("labels: %q is null: remove it, or give it a value", key), "")
+			resp.Diagnostics.AddAttributeError(path.Root("labels"),
+				fmt.Sprintf("labels: %q is null: remove it, or give it a value", key), "")
 		} else if s, ok := v.(types.String); ok {
 			known[key] = s.ValueString()
 		}
@@ -92,7 +119,8 @@ func (*topic) ValidateConfig(ctx context.Context, req resource.ValidateConfigReq
 	}
 }
 
-// ModifyPlan implements resource.ResourceWithModifyPlan. It validates the change and warns of data loss.
+// ModifyPlan implements resource.ResourceWithModifyPlan. It validates the change and warns of data
+// loss.
 func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, resp *resource.ModifyPlanResponse) {
 	var now, next topicModel
 	create, destroy := req.State.Raw.IsNull(), req.Plan.Raw.IsNull()
@@ -115,7 +143,9 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		t.planDelete(ctx, now.Name.ValueString(), "", &resp.Diagnostics)
 	default:
 		if next.Policy.IsUnknown() {
-			resp.Diagnostics.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("the policy of topic %s is known after the apply: data loss was not checked", now.Name.ValueString()), "")
+			resp.Diagnostics.AddAttributeWarning(path.Root("policy"),
+				fmt.Sprintf("the policy of topic %s is known after the apply: data loss was not checked",
+					now.Name.ValueString()), "")
 		} else if !next.Policy.Equal(now.Policy) {
 			t.planBind(ctx, now.Name.ValueString(), next.Policy.ValueString(), &resp.Diagnostics)
 		}
@@ -125,14 +155,17 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 	}
 }
 
-// planRanges rejects a resize that an old broker would silently ignore, or that the feature level does not allow.
+// planRanges rejects a resize that an old broker would silently ignore, or that the feature level
+// does not allow.
 func (t *topic) planRanges(ctx context.Context, name string, ranges types.Int64, diags *diag.Diagnostics) {
-	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
+	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic",
+		func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
 	if err != nil {
 		diags.AddError(errorText(err), "")
 	} else if found.GetTopic().GetActiveRanges() == 0 {
-		diags.AddAttributeError(path.Root("ranges"), fmt.Sprintf("ranges %s: the broker at %s is too old to resize a topic: upgrade it, or keep %d",
-			ranges, t.cluster.servers, found.GetTopic().GetInitialRanges()), "")
+		diags.AddAttributeError(path.Root("ranges"),
+			fmt.Sprintf("ranges %s: the broker at %s is too old to resize a topic: upgrade it, or keep %d",
+				ranges, t.cluster.servers, found.GetTopic().GetInitialRanges()), "")
 	} else {
 		t.cluster.requireLevel(ctx, metadata.LevelReplace, diags)
 	}
@@ -149,10 +182,12 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 	}
 	name := next.Name.ValueString()
 	if t.cluster.isManaged("topic", name) {
-		t.planDelete(ctx, name, "; if it is tainted, run terraform untaint instead; if two resources have this name, rename one", diags)
+		t.planDelete(ctx, name,
+			"; if it is tainted, run terraform untaint instead; if two resources have this name, rename one", diags)
 		return
 	}
-	_, answered, err := callIfReachable(ctx, t.cluster, diags, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
+	_, answered, err := callIfReachable(ctx, t.cluster, diags, "describe topic",
+		func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
 	switch {
 	case !answered:
 	case reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND:
@@ -160,26 +195,33 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 	case err != nil:
 		diags.AddError(errorText(err), "")
 	default:
-		diags.AddAttributeError(path.Root("name"), fmt.Sprintf("topic %q already exists: import it, or choose another name", name), "")
+		diags.AddAttributeError(path.Root("name"),
+			fmt.Sprintf("topic %q already exists: import it, or choose another name", name), "")
 	}
 }
 
-// planPolicy warns of a policy that neither exists nor is planned. It is not an error, because the apply may still create the policy first.
+// planPolicy warns of a policy that neither exists nor is planned. It is not an error, because the
+// apply may still create the policy first.
 func (t *topic) planPolicy(ctx context.Context, name types.String, diags *diag.Diagnostics) {
-	if name.IsUnknown() || name.ValueString() == defaultPolicy || t.cluster.plannedChange(name.ValueString()).GetCreate() {
+	if name.IsUnknown() || name.ValueString() == defaultPolicy ||
+		t.cluster.plannedChange(name.ValueString()).GetCreate() {
 		return
 	}
-	_, _, err := callIfReachable(ctx, t.cluster, diags, "describe policy", func(ctx context.Context) (*v1.DescribePolicyResponse, error) {
-		return t.cluster.Admin().DescribePolicy(ctx, &v1.DescribePolicyRequest{Name: name.ValueString()})
-	})
+	_, _, err := callIfReachable(ctx, t.cluster, diags, "describe policy",
+		func(ctx context.Context) (*v1.DescribePolicyResponse, error) {
+			return t.cluster.Admin().DescribePolicy(ctx, &v1.DescribePolicyRequest{Name: name.ValueString()})
+		})
 	if reasonOf(err) == v1.Reason_POLICY_NOT_FOUND {
-		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %s does not exist yet: %s", name, hints[v1.Reason_POLICY_NOT_FOUND]), "")
+		diags.AddAttributeWarning(path.Root("policy"),
+			fmt.Sprintf("policy %s does not exist yet: %s", name, hints[v1.Reason_POLICY_NOT_FOUND]), "")
 	}
 }
 
-// planDelete rejects the deletion of a protected topic, appending otherwise to the error, and warns if records would be lost.
+// planDelete rejects the deletion of a protected topic, appending otherwise to the error, and warns
+// if records would be lost.
 func (t *topic) planDelete(ctx context.Context, name, otherwise string, diags *diag.Diagnostics) {
-	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
+	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic",
+		func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
 	if reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND {
 		return
 	}
@@ -210,13 +252,16 @@ func countRecords(d *v1.DescribeTopicResponse) (n uint64) {
 func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.Diagnostics) {
 	call := t.cluster.plannedChange(policy)
 	call.Topic = name
-	resp, err := callWithRetry(ctx, t.cluster, callTimeout, "preview policy", func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
-		return t.cluster.Admin().PreviewPolicy(ctx, call)
-	})
+	resp, err := callWithRetry(ctx, t.cluster, callTimeout, "preview policy",
+		func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
+			return t.cluster.Admin().PreviewPolicy(ctx, call)
+		})
 	switch {
 	case reasonOf(err) == v1.Reason_POLICY_NOT_FOUND:
-		diags.AddAttributeWarning(path.Root("policy"), fmt.Sprintf("policy %q does not exist yet, so data loss in topic %s was not checked. "+
-			"If Terraform creates it, reference it as in policy = malachi_storage_policy.week.name", policy, name), "")
+		diags.AddAttributeWarning(path.Root("policy"),
+			fmt.Sprintf("policy %q does not exist yet, so data loss in topic %s was not checked. "+
+				"If Terraform creates it, reference it as in policy = malachi_storage_policy.week.name", policy, name),
+			"")
 	case err != nil:
 		diags.AddAttributeError(path.Root("policy"), errorText(err), "")
 	default:
@@ -238,11 +283,14 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	call := &v1.CreateTopicRequest{Name: m.Name.ValueString(), InitialRanges: int32(m.Ranges.ValueInt64()), Labels: labels,
-		DeletionProtection: m.DeletionProtection.ValueBool(), Policy: m.Policy.ValueString(), Nonce: rand.Text()}
-	made, err := callWithRetry(ctx, t.cluster, callTimeout, "create topic", func(ctx context.Context) (*v1.CreateTopicResponse, error) {
-		return t.cluster.Admin().CreateTopic(ctx, call)
-	})
+	call := &v1.CreateTopicRequest{
+		Name: m.Name.ValueString(), InitialRanges: int32(m.Ranges.ValueInt64()), Labels: labels,
+		DeletionProtection: m.DeletionProtection.ValueBool(), Policy: m.Policy.ValueString(), Nonce: rand.Text(),
+	}
+	made, err := callWithRetry(ctx, t.cluster, callTimeout, "create topic",
+		func(ctx context.Context) (*v1.CreateTopicResponse, error) {
+			return t.cluster.Admin().CreateTopic(ctx, call)
+		})
 	if err != nil {
 		resp.Diagnostics.AddError(errorText(err), "")
 		return
@@ -259,15 +307,18 @@ func (m *topicModel) setFromTopic(t *v1.Topic) {
 	}
 	m.Name, m.Labels = types.StringValue(t.GetName()), types.MapValueMust(types.StringType, labels)
 	m.DeletionProtection, m.Policy = types.BoolValue(t.GetDeletionProtection()), types.StringValue(t.GetPolicy())
-	m.UID, m.CreateTime = types.StringValue(t.GetUid()), types.StringValue(t.GetCreateTime().AsTime().Format(time.RFC3339Nano))
+	m.UID, m.CreateTime = types.StringValue(t.GetUid()),
+		types.StringValue(t.GetCreateTime().AsTime().Format(time.RFC3339Nano))
 	if m.Ranges.IsNull() || m.Ranges.IsUnknown() {
 		m.Ranges = rangesOf(t)
 	}
 }
 
-// rangesOf returns the number of active ranges, rounded down to a power of two. Old brokers report only the initial number.
+// rangesOf returns the number of active ranges, rounded down to a power of two. Old brokers report
+// only the initial number.
 func rangesOf(t *v1.Topic) types.Int64 {
-	return types.Int64Value(int64(1) << (bits.Len32(uint32(max(cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), 1))) - 1))
+	return types.Int64Value(
+		int64(1) << (bits.Len32(uint32(max(cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), 1))) - 1))
 }
 
 // Read implements resource.Resource.
@@ -277,9 +328,12 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 		return
 	}
 	// One range is enough: the page bounds what a topic with thousands of them costs.
-	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic", func(ctx context.Context) (*v1.DescribeTopicResponse, error) {
-		return t.cluster.Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: m.Name.ValueString(), Page: &v1.PageRequest{PageSize: 1}})
-	})
+	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic",
+		func(ctx context.Context) (*v1.DescribeTopicResponse, error) {
+			return t.cluster.Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{
+				Name: m.Name.ValueString(), Page: &v1.PageRequest{PageSize: 1},
+			})
+		})
 	switch {
 	case reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND:
 		resp.State.RemoveResource(ctx)
@@ -288,7 +342,8 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 	default:
 		t.cluster.markManaged("topic", m.Name.ValueString())
 		m.setFromTopic(found.GetTopic())
-		if has := rangesOf(found.GetTopic()); has.ValueInt64() < m.Ranges.ValueInt64() { // more ranges come from automatic splits and are not drift
+		if has := rangesOf(found.GetTopic()); has.ValueInt64() < m.Ranges.ValueInt64() {
+			// More ranges come from automatic splits and are not drift.
 			m.Ranges = has
 		}
 		resp.Diagnostics.Append(resp.State.Set(ctx, m)...)
@@ -319,9 +374,10 @@ func (t *topic) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 		n := int32(next.Ranges.ValueInt64())
 		call.Ranges, most = &n, longCall
 	}
-	done, err := callWithRetry(ctx, t.cluster, most, "update topic", func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
-		return t.cluster.Admin().UpdateTopic(ctx, call)
-	})
+	done, err := callWithRetry(ctx, t.cluster, most, "update topic",
+		func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
+			return t.cluster.Admin().UpdateTopic(ctx, call)
+		})
 	if err != nil {
 		resp.Diagnostics.AddError(errorText(err), "")
 		return
@@ -330,15 +386,19 @@ func (t *topic) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 	resp.Diagnostics.Append(resp.State.Set(ctx, next)...)
 }
 
-// Delete implements resource.Resource. It deletes by UID, which protects a topic recreated since the plan.
+// Delete implements resource.Resource. It deletes by UID, which protects a topic recreated since
+// the plan.
 func (t *topic) Delete(ctx context.Context, req resource.DeleteRequest, resp *resource.DeleteResponse) {
 	var m topicModel
 	if resp.Diagnostics.Append(req.State.Get(ctx, &m)...); resp.Diagnostics.HasError() {
 		return
 	}
-	_, err := callWithRetry(ctx, t.cluster, callTimeout, "delete topic", func(ctx context.Context) (*v1.DeleteTopicResponse, error) {
-		return t.cluster.Admin().DeleteTopic(ctx, &v1.DeleteTopicRequest{Name: m.Name.ValueString(), Uid: m.UID.ValueString()})
-	})
+	_, err := callWithRetry(ctx, t.cluster, callTimeout, "delete topic",
+		func(ctx context.Context) (*v1.DeleteTopicResponse, error) {
+			return t.cluster.Admin().DeleteTopic(ctx, &v1.DeleteTopicRequest{
+				Name: m.Name.ValueString(), Uid: m.UID.ValueString(),
+			})
+		})
 	if err != nil && reasonOf(err) != v1.Reason_TOPIC_NOT_FOUND {
 		resp.Diagnostics.AddError(errorText(err), "")
 	}

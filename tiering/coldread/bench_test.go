@@ -13,8 +13,9 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )
 
-// The two benchmarks read the same eight segments of 64 MiB: their ratio is what a sequential reader gets of the bucket's own speed. In memory there is a store that
-// takes 20 ms to answer and then copies; over S3 there is a server of its own.
+// The two benchmarks read the same eight segments of 64 MiB: their ratio is what a sequential
+// reader gets of the bucket's own speed. In memory there is a store that takes 20 ms to answer and
+// then copies; over S3 there is a server of its own.
 
 func benchSegments(b *testing.B, name string) (objectstore.Bucket, []*made) {
 	b.Helper()
@@ -23,7 +24,8 @@ func benchSegments(b *testing.B, name string) (objectstore.Bucket, []*made) {
 		g := objecttest.StartGateway(b)
 		b.Setenv("AWS_ACCESS_KEY_ID", g.Access)
 		b.Setenv("AWS_SECRET_ACCESS_KEY", g.Secret)
-		o, err := bucketurl.Open(b.Context(), fmt.Sprintf("s3://%s?region=%s&path_style=true&endpoint=%s", g.Bucket(b), g.Region, g.URL))
+		o, err := bucketurl.Open(b.Context(),
+			fmt.Sprintf("s3://%s?region=%s&path_style=true&endpoint=%s", g.Bucket(b), g.Region, g.URL))
 		if err != nil {
 			b.Fatal(err)
 		}

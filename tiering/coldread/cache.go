@@ -7,7 +7,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// chunkID identifies a chunk of an object. footerChunk denotes its footer, and scanChunk a footer rebuilt from its batches.
+// chunkID identifies a chunk of an object. footerChunk denotes its footer, and scanChunk a footer
+// rebuilt from its batches.
 type chunkID struct {
 	reader *Reader // Readers that share a cache may have equal keys
 	key    string

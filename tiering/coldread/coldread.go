@@ -1,18 +1,34 @@
-// Package coldread reads sealed segments from object storage when they have no local replica. Read and OffsetAt behave like rangelog's, but take the segment's metadata instead of its ID.
+// Package coldread reads sealed segments from object storage when they have no local replica. Read
+// and OffsetAt behave like rangelog's, but take the segment's metadata instead of its ID.
 //
 // # Fetching
 //
-// One GET fetches the footer, which is used only if its CRC is valid and its base, end, length and digest match the metadata. The header is not needed. Data is fetched in aligned chunks of Config.ChunkBytes. Sequential readers get adaptive read-ahead, with GETs from one chunk up to Config.GetBytes. Other reads fetch only the chunks of their batch. A read that has data to return never waits for another chunk.
+// One GET fetches the footer, which is used only if its CRC is valid and its base, end, length and
+// digest match the metadata. The header is not needed. Data is fetched in aligned chunks of
+// Config.ChunkBytes. Sequential readers get adaptive read-ahead, with GETs from one chunk up to
+// Config.GetBytes. Other reads fetch only the chunks of their batch. A read that has data to return
+// never waits for another chunk.
 //
-// Concurrent requests for a chunk share one GET, which is canceled when its last waiter leaves. A prefetch without waiters continues.
+// Concurrent requests for a chunk share one GET, which is canceled when its last waiter leaves. A
+// prefetch without waiters continues.
 //
 // # Verification
 //
-// Returned batches have valid CRCs, are contiguous, and match the segment's offsets and index. Each chunk is checked against the index's offsets and append times, which detects valid batches of another object (INV-T10). Invalid data is fetched once more, in case it was corrupted in transit, and then reported as *Damage. A corrupt footer is rebuilt with one GET of the whole object, which outlives its callers, and must match the metadata. A missing object is ErrGone. Neither error ever appears as an empty result (INV-C3).
+// Returned batches have valid CRCs, are contiguous, and match the segment's offsets and index. Each
+// chunk is checked against the index's offsets and append times, which detects valid batches of
+// another object (INV-T10). Invalid data is fetched once more, in case it was corrupted in transit,
+// and then reported as *Damage. A corrupt footer is rebuilt with one GET of the whole object, which
+// outlives its callers, and must match the metadata. A missing object is ErrGone. Neither error
+// ever appears as an empty result (INV-C3).
 //
 // # Memory and goroutines
 //
-// The LRU cache evicts before it inserts; available libraries evict afterwards and cannot guarantee a bound. Data that does not fit is served uncached, so a small or empty cache costs GETs but never blocks progress (INV-T11). GETs reserve their bytes from a shared budget, for which read-ahead never waits. A call holds one page and one chunk. Each GET has a goroutine, and Run waits for them. One mutex guards all Readers that share a Memory, and is never held during I/O or copying. There is no persistent state.
+// The LRU cache evicts before it inserts; available libraries evict afterwards and cannot guarantee
+// a bound. Data that does not fit is served uncached, so a small or empty cache costs GETs but
+// never blocks progress (INV-T11). GETs reserve their bytes from a shared budget, for which
+// read-ahead never waits. A call holds one page and one chunk. Each GET has a goroutine, and Run
+// waits for them. One mutex guards all Readers that share a Memory, and is never held during I/O or
+// copying. There is no persistent state.
 package coldread
 
 import (
@@ -35,13 +51,18 @@ type Config struct {
 	ChunkBytes int64
 	// GetBytes is the maximum GET size, a multiple of ChunkBytes. Default 16 MiB.
 	GetBytes int64
-	// CacheBytes bounds the cache, indexes and bookkeeping included. Default 256 MiB; negative: nothing is kept.
+	// CacheBytes bounds the cache, indexes and bookkeeping included. Default 256 MiB; negative:
+	// nothing is kept.
 	CacheBytes int64
-	// InFlightBytes bounds the GETs that run at a time, together; at least GetBytes. Default 128 MiB.
+	// InFlightBytes bounds the GETs that run at a time, together; at least GetBytes. Default
+	// 128 MiB.
 	InFlightBytes int64
-	// ReaderAheadBytes limits read-ahead per reader. AheadBytes limits all unread prefetched data, including GETs in flight, and is capped at half the cache so that it is not evicted before use. Defaults 64 MiB and 128 MiB; negative disables read-ahead.
+	// ReaderAheadBytes limits read-ahead per reader. AheadBytes limits all unread prefetched data,
+	// including GETs in flight, and is capped at half the cache so that it is not evicted before
+	// use. Defaults 64 MiB and 128 MiB; negative disables read-ahead.
 	ReaderAheadBytes, AheadBytes int64
-	// StallTimeout limits the wait for each chunk, including retries, and for the in-flight budget. Default 30 s.
+	// StallTimeout limits the wait for each chunk, including retries, and for the in-flight budget.
+	// Default 30 s.
 	StallTimeout time.Duration
 }
 
@@ -66,7 +87,8 @@ func (c Config) Validate() error {
 		}
 	}
 	fault(c.ChunkBytes < minChunk, "chunks of %d bytes, at least %d", c.ChunkBytes, minChunk)
-	fault(c.ChunkBytes > 0 && (c.GetBytes < c.ChunkBytes || c.GetBytes%c.ChunkBytes != 0), "GET size %d is not a multiple of chunk size %d", c.GetBytes, c.ChunkBytes)
+	fault(c.ChunkBytes > 0 && (c.GetBytes < c.ChunkBytes || c.GetBytes%c.ChunkBytes != 0),
+		"GET size %d is not a multiple of chunk size %d", c.GetBytes, c.ChunkBytes)
 	fault(c.InFlightBytes < c.GetBytes, "%d bytes in flight are less than one GET of %d", c.InFlightBytes, c.GetBytes)
 	fault(c.StallTimeout < 0, "negative stall timeout %v", c.StallTimeout)
 	return errors.Join(errs...)
@@ -82,11 +104,14 @@ const (
 
 // Deps is a Reader's collaborators.
 type Deps struct {
-	// Bucket is used only for Get. It handles retries and concurrency limits itself (package retry).
+	// Bucket is used only for Get. It handles retries and concurrency limits itself (package
+	// retry).
 	Bucket objectstore.Bucket
-	// Rebuilt, if not nil, is called when a corrupt footer was rebuilt, so that the object can be rewritten. It must not block.
+	// Rebuilt, if not nil, is called when a corrupt footer was rebuilt, so that the object can be
+	// rewritten. It must not block.
 	Rebuilt func(Object)
-	// Memory is shared with the Readers of other buckets, of the same Config. Nil: the Reader has its own.
+	// Memory is shared with the Readers of other buckets, of the same Config. Nil: the Reader has
+	// its own.
 	Memory *Memory
 }
 
@@ -106,7 +131,8 @@ func newMemory(cfg Config) *Memory {
 	return &Memory{budget: semaphore.NewWeighted(cfg.InFlightBytes), cache: newCache(cfg.CacheBytes)}
 }
 
-// Object is what the metadata recorded of a sealed segment and its object. It is trusted; the object is not.
+// Object is what the metadata recorded of a sealed segment and its object. It is trusted; the
+// object is not.
 type Object struct {
 	Key    string
 	Bytes  int64 // of the object, footer included
@@ -120,8 +146,10 @@ type Object struct {
 // check bounds what is fetched for a footer: an index has at most one entry for each 64 KiB.
 func (o *Object) check() error {
 	footer := o.Bytes - o.Data
-	if o.Key == "" || o.Data <= 0 || footer <= 0 || footer > footerFixed+footerEntry*(o.Data/footerStep+1) || !o.End.Holds(o.Base) {
-		return fmt.Errorf("segment %s with offsets %d to %d in object %q of %d bytes, %d of data: %w", o.ID, o.Base, o.End, o.Key, o.Bytes, o.Data, storage.ErrInvalid)
+	if o.Key == "" || o.Data <= 0 || footer <= 0 || footer > footerFixed+footerEntry*(o.Data/footerStep+1) ||
+		!o.End.Holds(o.Base) {
+		return fmt.Errorf("segment %s with offsets %d to %d in object %q of %d bytes, %d of data: %w",
+			o.ID, o.Base, o.End, o.Key, o.Bytes, o.Data, storage.ErrInvalid)
 	}
 	return nil
 }
@@ -171,7 +199,8 @@ func New(cfg Config, deps Deps) (*Reader, error) {
 	return r, nil
 }
 
-// Run blocks until ctx is done, then cancels all GETs and waits for them. Later calls fail with storage.ErrClosed. The Reader is usable before Run.
+// Run blocks until ctx is done, then cancels all GETs and waits for them. Later calls fail with
+// storage.ErrClosed. The Reader is usable before Run.
 func (r *Reader) Run(ctx context.Context) error {
 	<-ctx.Done()
 	r.mu.Lock()
@@ -187,7 +216,8 @@ func (r *Reader) Run(ctx context.Context) error {
 	return nil
 }
 
-// Stats is a snapshot for telemetry. Counters only rise. Evicted, Unread, CacheBytes, Entries and AheadBytes are of all Readers that share a Memory.
+// Stats is a snapshot for telemetry. Counters only rise. Evicted, Unread, CacheBytes, Entries and
+// AheadBytes are of all Readers that share a Memory.
 type Stats struct {
 	Gets, Fetched       int64 // GETs started; bytes received, including footers
 	Delivered           int64 // bytes of batches that were handed out

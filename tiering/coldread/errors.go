@@ -8,7 +8,9 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// ErrGone means that the object does not exist. It may be deleted, replaced or not yet visible, so the caller should reread the metadata. It never means end of data. It wraps storage.ErrStaleRoute.
+// ErrGone means that the object does not exist. It may be deleted, replaced or not yet visible, so
+// the caller should reread the metadata. It never means end of data. It wraps
+// storage.ErrStaleRoute.
 var ErrGone = fmt.Errorf("the segment's object was not found: %w", storage.ErrStaleRoute)
 
 // Missing is ErrGone with the object's key and the store's error.
@@ -35,7 +37,9 @@ func (a *UnreachableError) Unwrap() error { return a.Why }
 
 var errStalled = errors.New("timed out waiting for data from the store")
 
-// Damage reports object data that is corrupt or belongs to another segment. None of it was served. It matches only storage.ErrCorrupt; Reason is not unwrapped, because it could be mistaken for a caller error.
+// Damage reports object data that is corrupt or belongs to another segment. None of it was served.
+// It matches only storage.ErrCorrupt; Reason is not unwrapped, because it could be mistaken for a
+// caller error.
 type Damage struct {
 	Key    string
 	Pos    int64 // in the object
@@ -69,7 +73,8 @@ func mapStoreError(o *Object, pos int64, err error) error {
 	case errors.Is(err, objectstore.ErrRange), errors.Is(err, storage.ErrCorrupt): // truncated, or a different object
 		return &Damage{Key: o.Key, Pos: pos, Reason: err}
 	case errors.Is(err, storage.ErrInvalid): // the store request was invalid, not the caller's
-		return fmt.Errorf("read segment %s: %w: %s", o.ID, storage.ErrUnavailable, err.Error()) // not wrapped: it would read as the caller's fault
+		// Not wrapped: it would read as the caller's fault.
+		return fmt.Errorf("read segment %s: %w: %s", o.ID, storage.ErrUnavailable, err.Error())
 	}
 	return fmt.Errorf("read segment %s: %w: %w", o.ID, storage.ErrUnavailable, err)
 }

@@ -23,15 +23,20 @@ import (
 // typed reports whether an error is one that Read promises for a store that misbehaves.
 func typed(err error) bool {
 	var d *Damage
-	return errors.Is(err, storage.ErrUnavailable) || errors.Is(err, ErrGone) || errors.As(err, &d) && errors.Is(err, storage.ErrCorrupt)
+	return errors.Is(err, storage.ErrUnavailable) || errors.Is(err, ErrGone) ||
+		errors.As(err, &d) && errors.Is(err, storage.ErrCorrupt)
 }
 
-// With or without retries, a read returns correct data or a typed error in bounded time, and recovers with the store.
+// With or without retries, a read returns correct data or a typed error in bounded time, and
+// recovers with the store.
 func TestStoreFaultsYieldTypedErrors(t *testing.T) {
 	inv.Covers(t, "INV-T10", "INV-C3", "INV-C10")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(4, 4)), 60, 3000), base: 5})
-	kinds := []memstore.FaultKind{memstore.Throttle503, memstore.Internal500, memstore.Denied403, memstore.Expired403, memstore.Conflict409,
-		memstore.HangBefore, memstore.HangAfterHeaders, memstore.LostReply, memstore.ShortBody, memstore.WrongBody, memstore.Delayed}
+	kinds := []memstore.FaultKind{
+		memstore.Throttle503, memstore.Internal500, memstore.Denied403, memstore.Expired403, memstore.Conflict409,
+		memstore.HangBefore, memstore.HangAfterHeaders, memstore.LostReply, memstore.ShortBody, memstore.WrongBody,
+		memstore.Delayed,
+	}
 	for _, kind := range kinds {
 		for _, times := range []int{1, 2, 4, 0} {
 			for skip := range 3 {
@@ -69,7 +74,8 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 			if failed++; len(got) > 0 || !typed(err) {
 				t.Fatalf("%s: %d batches, %v", what, len(got), err)
 			}
-			if kind != memstore.WrongBody && errors.Is(err, storage.ErrCorrupt) || (kind == memstore.Delayed) != errors.Is(err, ErrGone) {
+			if kind != memstore.WrongBody && errors.Is(err, storage.ErrCorrupt) ||
+				(kind == memstore.Delayed) != errors.Is(err, ErrGone) {
 				t.Fatalf("%s: %v", what, err)
 			}
 			continue
@@ -83,7 +89,8 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 	if times > 0 && failed > times && kind != memstore.Delayed {
 		t.Errorf("%s: %d reads failed", what, failed)
 	}
-	if (kind == memstore.WrongBody || repeat && kind != memstore.Denied403 && kind != memstore.Delayed) && times == 1 && failed > 0 {
+	if (kind == memstore.WrongBody || repeat && kind != memstore.Denied403 && kind != memstore.Delayed) && times == 1 &&
+		failed > 0 {
 		t.Errorf("%s: one more attempt would have helped", what)
 	}
 	s.Reveal()
@@ -96,7 +103,8 @@ func oneFault(t *testing.T, m *made, kind memstore.FaultKind, skip, times int, r
 	sound(t, r)
 }
 
-// With any one byte changed, each read is correct or returns a *Damage that locates it. Earlier batches are still served.
+// With any one byte changed, each read is correct or returns a *Damage that locates it. Earlier
+// batches are still served.
 func TestDamagedObject(t *testing.T) {
 	inv.Covers(t, "INV-T10")
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(6, 4)), 20, 300), base: 5})
@@ -153,9 +161,10 @@ func TestForeignObjectIsRejected(t *testing.T) {
 		object []byte
 		reads  bool // what lies before may be read
 	}{
-		"another segment": {twin.file, false}, "cut short": {m.file[:m.Data-1], false}, "longer": {append(bytes.Clone(m.file), 0), false},
-		"no segment": {bytes.Repeat([]byte("x"), len(m.file)), false}, "zeros": {make([]byte, len(m.file)), false}, "one chunk": {mixed, true},
-		"two batches in each other's place": {swapped, true},
+		"another segment": {twin.file, false}, "cut short": {m.file[:m.Data-1], false},
+		"longer":     {append(bytes.Clone(m.file), 0), false},
+		"no segment": {bytes.Repeat([]byte("x"), len(m.file)), false}, "zeros": {make([]byte, len(m.file)), false},
+		"one chunk": {mixed, true}, "two batches in each other's place": {swapped, true},
 	} {
 		s := memstore.New(memstore.Config{})
 		put(t, s, &made{Object: m.Object, file: c.object})
@@ -172,7 +181,8 @@ func TestForeignObjectIsRejected(t *testing.T) {
 			if !errors.As(err, &d) || d.Key != m.Key || !strings.Contains(err.Error(), m.Key) {
 				t.Fatalf("%s, batch %d: %v", what, i, err)
 			}
-			if _, err := r.OffsetAt(t.Context(), m.Object, h.AppendTime); !c.reads && !errors.Is(err, storage.ErrCorrupt) {
+			if _, err := r.OffsetAt(t.Context(), m.Object, h.AppendTime); !c.reads &&
+				!errors.Is(err, storage.ErrCorrupt) {
 				t.Fatalf("%s: time of batch %d: %v", what, i, err)
 			}
 		}
@@ -203,7 +213,8 @@ func TestRefetchedForeignChunkIsRejected(t *testing.T) {
 	mixed := bytes.Clone(m.file)
 	copy(mixed[64<<10:128<<10], twin.file[64<<10:])
 	put(t, s, &made{Object: m.Object, file: mixed})
-	if got, err := r.Read(t.Context(), m.Object, m.batches[16].Base, m.End, 1, nil); !errors.Is(err, storage.ErrCorrupt) || len(got) > 0 {
+	if got, err := r.Read(t.Context(), m.Object, m.batches[16].Base, m.End, 1, nil); !errors.Is(err,
+		storage.ErrCorrupt) || len(got) > 0 {
 		t.Errorf("%d batches, %v", len(got), err)
 	}
 }
@@ -231,7 +242,8 @@ func TestMissingObjectReturnsErrGone(t *testing.T) {
 	gone := func(when string, from storage.Offset) {
 		t.Helper()
 		got, err := r.Read(t.Context(), m.Object, from, m.End, 1<<20, nil)
-		if !errors.Is(err, ErrGone) || !errors.Is(err, storage.ErrStaleRoute) || !errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) || got != nil {
+		if !errors.Is(err, ErrGone) || !errors.Is(err, storage.ErrStaleRoute) ||
+			!errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) || got != nil {
 			t.Fatalf("%s: %d batches, %v", when, len(got), err)
 		}
 	}
@@ -250,7 +262,8 @@ func TestMissingObjectReturnsErrGone(t *testing.T) {
 	}
 	gone("deleted under a reader", got[len(got)-1].Header.End().Next())
 	s.Vanish()
-	if got, err := r.Read(t.Context(), m.Object, m.batches[50].Base, m.End, 1, nil); !errors.Is(err, storage.ErrUnavailable) || errors.Is(err, ErrGone) || got != nil {
+	if got, err := r.Read(t.Context(), m.Object, m.batches[50].Base, m.End, 1, nil); !errors.Is(err,
+		storage.ErrUnavailable) || errors.Is(err, ErrGone) || got != nil {
 		t.Errorf("without a bucket: %d batches, %v", len(got), err)
 	}
 }

@@ -37,7 +37,8 @@ type flight struct {
 	waiters int // under mu
 }
 
-// getChunk returns chunk n, or the footer for footerChunk and scanChunk (t is then nil). A fetch may include the chunks before upto; those after last count as read-ahead.
+// getChunk returns chunk n, or the footer for footerChunk and scanChunk (t is then nil). A fetch
+// may include the chunks before upto; those after last count as read-ahead.
 func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Tally, n, last, upto int64) (*block, error) {
 	id := chunkID{r, o.Key, n}
 	r.mu.Lock()
@@ -83,7 +84,8 @@ func (r *Reader) markRequested(s *slot) {
 	}
 }
 
-// cancelFlight cancels a GET that has no waiters, and prevents others from joining it. Called with mu held.
+// cancelFlight cancels a GET that has no waiters, and prevents others from joining it. Called with
+// mu held.
 func (r *Reader) cancelFlight(f *flight) {
 	for _, s := range f.slots {
 		r.removeInFlight(s)
@@ -99,7 +101,8 @@ func (r *Reader) removeInFlight(s *slot) {
 	r.markRequested(s)
 }
 
-// startFlight starts a GET for chunk n; see getChunk. If last < n it is pure read-ahead and starts only if the budget allows. It returns n's slot, or nil if nothing started. Called with mu held.
+// startFlight starts a GET for chunk n; see getChunk. If last < n it is pure read-ahead and starts
+// only if the budget allows. It returns n's slot, or nil if nothing started. Called with mu held.
 func (r *Reader) startFlight(o *Object, t *segment.Tally, n, last, upto int64) *slot {
 	if r.closed {
 		return nil
@@ -190,18 +193,22 @@ func (r *Reader) completeSlot(s *slot, b *block, err error) {
 	if err == nil {
 		r.cache.add(s.id, b, ahead, time.Now())
 	}
-	s.b, s.err, s.completed = b, err, true
+	s.b = b
+	s.err = err
+	s.completed = true
 	close(s.done)
 }
 
-// fetchSlots reserves the budget, issues the GET and completes slots as they arrive. Its error applies to the remaining slots.
+// fetchSlots reserves the budget, issues the GET and completes slots as they arrive. Its error
+// applies to the remaining slots.
 func (r *Reader) fetchSlots(f *flight, held bool) error {
 	first := f.slots[0]
 	patience := time.AfterFunc(r.cfg.StallTimeout, func() { f.cancel(errStalled) })
 	defer patience.Stop()
 	if !held {
 		if err := r.budget.Acquire(f.ctx, f.weight); err != nil {
-			return fmt.Errorf("read segment %s: too many bytes in flight: %w: %w", f.o.ID, storage.ErrUnavailable, context.Cause(f.ctx))
+			return fmt.Errorf("read segment %s: too many bytes in flight: %w: %w",
+				f.o.ID, storage.ErrUnavailable, context.Cause(f.ctx))
 		}
 		patience.Reset(r.cfg.StallTimeout)
 	}
@@ -220,7 +227,8 @@ func (r *Reader) fetchSlots(f *flight, held bool) error {
 
 func (r *Reader) readSlots(f *flight, body io.Reader, info objectstore.Info, patience *time.Timer) error {
 	if info.Size > f.o.Bytes || info.Size < f.o.Data { // without its footer, or part of it, it still has all records
-		return damagef(f.o.Key, min(info.Size, f.o.Bytes), "the object has %d bytes, but the metadata has %d", info.Size, f.o.Bytes)
+		return damagef(f.o.Key, min(info.Size, f.o.Bytes), "the object has %d bytes, but the metadata has %d",
+			info.Size, f.o.Bytes)
 	}
 	if f.slots[0].id.n == scanChunk {
 		return r.rebuildFooter(f, body, func() { patience.Reset(r.cfg.StallTimeout) })
@@ -260,7 +268,8 @@ func validateChunk(f *flight, s *slot, buf []byte) (*block, error) {
 			return nil, damageError(f.o.Key, e.Pos, err)
 		}
 		if h.Base != e.Offset || h.AppendTime != e.Time {
-			return nil, damagef(f.o.Key, e.Pos, "batch at offset %d does not match the offset (%d) or append time in the index", h.Base, e.Offset)
+			return nil, damagef(f.o.Key, e.Pos,
+				"batch at offset %d does not match the offset (%d) or append time in the index", h.Base, e.Offset)
 		}
 	}
 	return &block{data: buf}, nil
@@ -286,7 +295,8 @@ func parseFooter(o *Object, buf []byte) (*segment.Tally, error) {
 // checkFooter returns a *Damage if the footer does not match the metadata.
 func checkFooter(o *Object, t *segment.Tally) error {
 	if t.Base != o.Base || t.End != o.End || t.Pos != o.Data || t.Digest != o.Digest {
-		return damagef(o.Key, o.Data, "the footer has offsets %d to %d in %d bytes with digest %016x, but the metadata has %d to %d in %d with %016x",
+		return damagef(o.Key, o.Data, "the footer has offsets %d to %d in %d bytes with digest %016x, "+
+			"but the metadata has %d to %d in %d with %016x",
 			t.Base, t.End, t.Pos, uint64(t.Digest), o.Base, o.End, o.Data, uint64(o.Digest))
 	}
 	return nil

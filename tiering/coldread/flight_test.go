@@ -22,7 +22,10 @@ func TestConcurrentReadsShareOneGet(t *testing.T) {
 	m := build(t, spec{sizes: []int{3000, 3000}})
 	for _, stay := range []int{1000, 1, 0} {
 		synctest.Test(t, func(t *testing.T) {
-			w := &watching{Store: memstore.New(memstore.Config{}), opened: make(chan objectstore.Range, 10), cancelled: make(chan objectstore.Range, 10)}
+			w := &watching{
+				Store: memstore.New(memstore.Config{}), opened: make(chan objectstore.Range, 10),
+				cancelled: make(chan objectstore.Range, 10),
+			}
 			put(t, w, m)
 			r, stop := start(t, Config{}, w)
 			defer stop()
@@ -56,7 +59,8 @@ func TestConcurrentReadsShareOneGet(t *testing.T) {
 			close(w.gate)
 			all.Wait()
 			st := r.Stats()
-			if int(read.Load()) != stay || int(left.Load()) != 1000-stay || len(w.opened) != 2 || st.Joined != 999 || (st.Cancelled == 1) != (stay == 0) {
+			if int(read.Load()) != stay || int(left.Load()) != 1000-stay || len(w.opened) != 2 || st.Joined != 999 ||
+				(st.Cancelled == 1) != (stay == 0) {
 				t.Errorf("%d stay, %d read, %d left: %+v", stay, read.Load(), left.Load(), st)
 			}
 			m.all(t, r, 1, nil) // a canceled GET must not be joined
@@ -95,7 +99,8 @@ func TestPrefetchCrossesSegments(t *testing.T) {
 			stop()
 			sound(t, r)
 			st := r.Stats()
-			if over := st.Fetched - st.Delivered; st.Unread > 0 || st.AheadBytes > 0 || over > one.Bytes-one.Data+two.Bytes-two.Data+int64(len(got))*20_000 {
+			if over := st.Fetched - st.Delivered; st.Unread > 0 || st.AheadBytes > 0 ||
+				over > one.Bytes-one.Data+two.Bytes-two.Data+int64(len(got))*20_000 {
 				t.Errorf("%+v", st)
 			}
 		})
@@ -130,7 +135,10 @@ func TestPrefetchIsBounded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := memstore.New(memstore.Config{})
 		put(t, s, segs...)
-		cfg := Config{ChunkBytes: 64 << 10, GetBytes: 128 << 10, ReaderAheadBytes: 256 << 10, AheadBytes: 600 << 10, CacheBytes: 8 << 20}
+		cfg := Config{
+			ChunkBytes: 64 << 10, GetBytes: 128 << 10, ReaderAheadBytes: 256 << 10, AheadBytes: 600 << 10,
+			CacheBytes: 8 << 20,
+		}
 		r, stop := start(t, cfg, s)
 		defer stop()
 		for _, m := range segs {
@@ -214,7 +222,9 @@ func TestQueuedReadsTimeOutOnHungStore(t *testing.T) {
 		s := memstore.New(memstore.Config{})
 		put(t, s, segs...)
 		s.Inject(memstore.Fault{Kind: memstore.HangBefore, Op: memstore.Get})
-		r, stop := start(t, Config{ChunkBytes: 256, GetBytes: 256, InFlightBytes: 256, StallTimeout: 10 * time.Second}, s)
+		r, stop := start(t, Config{
+			ChunkBytes: 256, GetBytes: 256, InFlightBytes: 256, StallTimeout: 10 * time.Second,
+		}, s)
 		defer stop()
 		var all sync.WaitGroup
 		for _, m := range segs {
@@ -230,11 +240,15 @@ func TestQueuedReadsTimeOutOnHungStore(t *testing.T) {
 	})
 }
 
-// TestRunEndsEverything: when Run has returned nothing runs any more, waiting calls included, and later calls are refused.
+// TestRunEndsEverything: when Run has returned nothing runs any more, waiting calls included, and
+// later calls are refused.
 func TestRunEndsEverything(t *testing.T) {
 	m := build(t, spec{sizes: []int{1000, 1000}})
 	synctest.Test(t, func(t *testing.T) {
-		w := &watching{Store: memstore.New(memstore.Config{}), gate: make(chan struct{}), cancelled: make(chan objectstore.Range, 10)}
+		w := &watching{
+			Store: memstore.New(memstore.Config{}), gate: make(chan struct{}),
+			cancelled: make(chan objectstore.Range, 10),
+		}
 		put(t, w, m)
 		r, stop := start(t, Config{}, w)
 		var all sync.WaitGroup
@@ -267,7 +281,9 @@ func TestManyReaders(t *testing.T) {
 		segs = append(segs, build(t, spec{seq: uint32(i), sizes: sizes(rng, 100, 9000), control: 5}))
 	}
 	put(t, s, segs...)
-	r, stop := start(t, Config{ChunkBytes: 16 << 10, GetBytes: 64 << 10, CacheBytes: 300 << 10, InFlightBytes: 128 << 10}, s)
+	r, stop := start(t, Config{
+		ChunkBytes: 16 << 10, GetBytes: 64 << 10, CacheBytes: 300 << 10, InFlightBytes: 128 << 10,
+	}, s)
 	for skip := range 40 {
 		kind := []memstore.FaultKind{memstore.WrongBody, memstore.ShortBody, memstore.Throttle503}[skip%3]
 		s.Inject(memstore.Fault{Kind: kind, Op: memstore.Get, Skip: 10 * skip, Times: 1})

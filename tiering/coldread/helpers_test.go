@@ -67,7 +67,8 @@ func build(t testing.TB, s spec) *made {
 		if raw, err = b.Build(raw[:0], opts); err != nil {
 			t.Fatal(err)
 		}
-		batch.Stamp(raw, tally.End.Next(), s.first+storage.Time(10*(i/3)), storage.Slice{}) // several batches have the same time
+		// Several batches have the same time.
+		batch.Stamp(raw, tally.End.Next(), s.first+storage.Time(10*(i/3)), storage.Slice{})
 		bh, err := batch.ParseHeader(raw)
 		if err == nil {
 			m.at, m.batches = append(m.at, tally.Pos), append(m.batches, bh)
@@ -142,7 +143,8 @@ func (m *made) check(t failer, got []reader.Batch, from storage.Offset, limit st
 	}
 }
 
-// wrong is what an answer has against it, byte for byte: it must be whole batches of the file, the first holding from, none beyond limit.
+// wrong is what an answer has against it, byte for byte: it must be whole batches of the file, the
+// first holding from, none beyond limit.
 func (m *made) wrong(got []reader.Batch, from storage.Offset, limit storage.End, maxBytes int) error {
 	if len(got) == 0 {
 		return errors.New("nothing")
@@ -172,7 +174,8 @@ func (m *made) wrong(got []reader.Batch, from storage.Offset, limit storage.End,
 // fast is the pace of a reader that is as fast as can be.
 const fast Pace = 1 << 40
 
-// all reads a whole segment in pages and prefetches next, if set, when due. Any error but fail's is fatal.
+// all reads a whole segment in pages and prefetches next, if set, when due. Any error but fail's is
+// fatal.
 func (m *made) all(t testing.TB, r *Reader, page int, next *made) {
 	t.Helper()
 	for from := m.Base; m.End.Holds(from); {
@@ -207,14 +210,16 @@ func sound(t failer, r *Reader) {
 	s := r.Stats()
 	bytes, unread := counted(r)
 	if s.CacheBytes != bytes || s.CacheBytes > max(0, r.cfg.CacheBytes) || r.cache.recent.Len() != int(s.Entries) {
-		t.Fatalf("the cache says that it holds %d bytes, it holds %d of %d, in %d entries", s.CacheBytes, bytes, r.cfg.CacheBytes, s.Entries)
+		t.Fatalf("the cache says that it holds %d bytes, it holds %d of %d, in %d entries",
+			s.CacheBytes, bytes, r.cfg.CacheBytes, s.Entries)
 	}
 	if s.AheadBytes < unread || s.AheadBytes > r.cfg.AheadBytes+int64(r.cache.unread.Len())*(entryCost+100) {
 		t.Fatalf("%d bytes of read-ahead, %d of them here, %d allowed", s.AheadBytes, unread, r.cfg.AheadBytes)
 	}
 }
 
-// watching is a bucket that notes how many GETs run and of how many bytes, and which of them were cancelled.
+// watching is a bucket that notes how many GETs run and of how many bytes, and which of them were
+// cancelled.
 type watching struct {
 	*memstore.Store
 	gate              chan struct{} // if not nil, a body's first byte waits for it, or for its context
@@ -230,7 +235,9 @@ type watched struct {
 	begun bool
 }
 
-func (w *watching) Get(ctx context.Context, key string, rng objectstore.Range) (io.ReadCloser, objectstore.Info, error) {
+func (w *watching) Get(
+	ctx context.Context, key string, rng objectstore.Range,
+) (io.ReadCloser, objectstore.Info, error) {
 	if w.moved != nil {
 		w.moved(rng.Length)
 	}

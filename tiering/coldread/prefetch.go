@@ -7,12 +7,15 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// hints remembers recent reads to detect sequential access: a read that starts at the end of an earlier one, or within it. Two generations of at most maxHints entries bound the memory. Guarded by mu.
+// hints remembers recent reads to detect sequential access: a read that starts at the end of an
+// earlier one, or within it. Two generations of at most maxHints entries bound the memory. Guarded
+// by mu.
 type hints struct {
 	young, old map[hint]lastRead
 }
 
-// hint is keyed by a read's end offset (chunk is -1) or by the chunk where it began or ended (end is 0; the latest read wins).
+// hint is keyed by a read's end offset (chunk is -1) or by the chunk where it began or ended (end
+// is 0; the latest read wins).
 type hint struct {
 	key   string
 	end   storage.Offset
@@ -25,7 +28,8 @@ type lastRead struct {
 	prefetch   prefetchState
 }
 
-// prefetchState is a sequential reader's adaptive read-ahead window. It starts at one chunk and doubles only while the reader keeps up, so slow readers do not fill the cache.
+// prefetchState is a sequential reader's adaptive read-ahead window. It starts at one chunk and
+// doubles only while the reader keeps up, so slow readers do not fill the cache.
 type prefetchState struct {
 	ahead Pace      // window size
 	until int64     // chunk at which the window is used up
@@ -86,8 +90,11 @@ func (r *Reader) recordRead(key string, from storage.Offset, begin, end batchPos
 	}
 }
 
-// detectSequential reports whether a read continues an earlier one, and returns its start position and prefetch state. at is the position from the index.
-func (r *Reader) detectSequential(key string, from storage.Offset, at batchPosition) (batchPosition, prefetchState, bool) {
+// detectSequential reports whether a read continues an earlier one, and returns its start position
+// and prefetch state. at is the position from the index.
+func (r *Reader) detectSequential(
+	key string, from storage.Offset, at batchPosition,
+) (batchPosition, prefetchState, bool) {
 	if l, ok := r.hints.find(hint{key, from, -1}); ok {
 		return batchPosition{l.pos, from}, l.prefetch, true
 	}
@@ -119,7 +126,8 @@ func (r *Reader) prefetchSequential(o *Object, t *segment.Tally, n int64, ahead 
 	r.readAhead(o, t, n+1, ahead)
 }
 
-// readAhead starts the aligned GETs that fit in the window from chunk n and in the budget. Called with mu held.
+// readAhead starts the aligned GETs that fit in the window from chunk n and in the budget. Called
+// with mu held.
 func (r *Reader) readAhead(o *Object, t *segment.Tally, n int64, ahead Pace) {
 	count := r.chunkCount(t)
 	for c := n; c < count; c++ {
@@ -130,7 +138,8 @@ func (r *Reader) readAhead(o *Object, t *segment.Tally, n int64, ahead Pace) {
 	}
 }
 
-// NearEnd reports whether a reader at from should prefetch the next segment, and with which window. It does no I/O and returns false for unknown objects or readers.
+// NearEnd reports whether a reader at from should prefetch the next segment, and with which window.
+// It does no I/O and returns false for unknown objects or readers.
 func (r *Reader) NearEnd(o Object, from storage.Offset) (Pace, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -143,7 +152,9 @@ func (r *Reader) NearEnd(o Object, from storage.Offset) (Pace, bool) {
 	return pace, e.b.tally.Pos-e.b.tally.Seek(from).Pos <= int64(pace)*r.cfg.ChunkBytes
 }
 
-// Prefetch fetches an object's footer and first chunks in the background, so that a sequential reader does not stall between segments. pace comes from NearEnd. It is idempotent and ignores errors, which a later read reports.
+// Prefetch fetches an object's footer and first chunks in the background, so that a sequential
+// reader does not stall between segments. pace comes from NearEnd. It is idempotent and ignores
+// errors, which a later read reports.
 func (r *Reader) Prefetch(o Object, pace Pace) {
 	pace = min(max(pace, 1), Pace(r.window))
 	r.mu.Lock()
@@ -170,12 +181,15 @@ func (r *Reader) Prefetch(o Object, pace Pace) {
 	})
 }
 
-// prefetchFromStart reads ahead from the first batch and marks a read there as sequential. Called with mu held.
+// prefetchFromStart reads ahead from the first batch and marks a read there as sequential. Called
+// with mu held.
 func (r *Reader) prefetchFromStart(o *Object, t *segment.Tally, pace Pace) {
 	if checkFooter(o, t) != nil {
 		return
 	}
 	first := t.HeaderBytes / r.cfg.ChunkBytes
-	r.hints.put(hint{o.Key, t.Base, -1}, lastRead{pos: t.HeaderBytes, prefetch: prefetchState{pace, first + int64(pace), time.Now()}})
+	r.hints.put(hint{o.Key, t.Base, -1}, lastRead{
+		pos: t.HeaderBytes, prefetch: prefetchState{pace, first + int64(pace), time.Now()},
+	})
 	r.readAhead(o, t, first, pace)
 }

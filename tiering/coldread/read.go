@@ -13,15 +13,25 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// Read returns verified whole batches from the one containing from, below limit and up to maxBytes. It returns at least one batch of any size, or none, without I/O, if from is at or past limit. A page ends at a chunk boundary, and a batch that spans chunks is returned alone. Batches alias the cache or memory from alloc and must not be modified. alloc (nil means make) need not zero its result. It is called for every page and every retry, so that it can bound memory in flight.
+// Read returns verified whole batches from the one containing from, below limit and up to maxBytes.
+// It returns at least one batch of any size, or none, without I/O, if from is at or past limit. A
+// page ends at a chunk boundary, and a batch that spans chunks is returned alone. Batches alias the
+// cache or memory from alloc and must not be modified. alloc (nil means make) need not zero its
+// result. It is called for every page and every retry, so that it can bound memory in flight.
 //
-// Errors: ErrGone (reread the metadata), *Damage (storage.ErrCorrupt), storage.ErrNewerFormat, ErrUnavailable (store failure or timeout), ErrBeyondEnd (from is outside the segment), ErrInvalid (inconsistent metadata, or limit inside the first batch), ErrOverloaded (alloc returned nil), ErrClosed, or ctx's cause.
-func (r *Reader) Read(ctx context.Context, o Object, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error) {
+// Errors: ErrGone (reread the metadata), *Damage (storage.ErrCorrupt), storage.ErrNewerFormat,
+// ErrUnavailable (store failure or timeout), ErrBeyondEnd (from is outside the segment), ErrInvalid
+// (inconsistent metadata, or limit inside the first batch), ErrOverloaded (alloc returned nil),
+// ErrClosed, or ctx's cause.
+func (r *Reader) Read(
+	ctx context.Context, o Object, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
+) ([]reader.Batch, error) {
 	if err := o.check(); err != nil {
 		return nil, fmt.Errorf("cold read: %w", err)
 	}
 	if from < o.Base || storage.EndBefore(from) > o.End {
-		return nil, fmt.Errorf("read segment %s at %d: it holds %d to %d: %w", o.ID, from, o.Base, o.End, storage.ErrBeyondEnd)
+		return nil, fmt.Errorf("read segment %s at %d: it holds %d to %d: %w",
+			o.ID, from, o.Base, o.End, storage.ErrBeyondEnd)
 	}
 	if limit = min(limit, o.End); !limit.Holds(from) {
 		return nil, nil
@@ -37,8 +47,8 @@ func (r *Reader) Read(ctx context.Context, o Object, from storage.Offset, limit 
 	return out, err
 }
 
-// OffsetAt returns the first offset of the segment whose batch was appended at or after at, or the segment's end. It reads headers only, and none if the
-// footer answers. Errors as Read's.
+// OffsetAt returns the first offset of the segment whose batch was appended at or after at, or the
+// segment's end. It reads headers only, and none if the footer answers. Errors as Read's.
 func (r *Reader) OffsetAt(ctx context.Context, o Object, at storage.Time) (storage.Offset, error) {
 	if err := o.check(); err != nil {
 		return 0, fmt.Errorf("cold read: %w", err)
@@ -51,7 +61,8 @@ func (r *Reader) OffsetAt(ctx context.Context, o Object, at storage.Time) (stora
 	return found, err
 }
 
-// withRetryOnDamage runs f on the object. On damage it evicts the blocks used and retries once, because they may have been corrupted in transit or in memory.
+// withRetryOnDamage runs f on the object. On damage it evicts the blocks used and retries once,
+// because they may have been corrupted in transit or in memory.
 func (r *Reader) withRetryOnDamage(ctx context.Context, o *Object, f func(v *view) error) error {
 	for again := false; ; again = true {
 		v := &view{r: r, o: o, isRetry: again, at: -1}
@@ -149,14 +160,16 @@ type batchPosition struct {
 	offset storage.Offset
 }
 
-// checkPosition checks that a batch continues the previous one, is within the segment, and matches the index.
+// checkPosition checks that a batch continues the previous one, is within the segment, and matches
+// the index.
 func (v *view) checkPosition(h *batch.Header, at batchPosition) error {
 	next := batchPosition{at.pos + int64(h.Size()), h.End().Next()}
 	if h.Base != at.offset {
 		return damagef(v.o.Key, at.pos, "the batch there begins at offset %d and not at %d", h.Base, at.offset)
 	}
 	if next.pos > v.t.Pos || h.End() > v.t.End || (next.pos == v.t.Pos) != (h.End() == v.t.End) {
-		return damagef(v.o.Key, at.pos, "the batch there ends at byte %d with offset %d, the data at %d with %d", next.pos, h.End(), v.t.Pos, v.t.End)
+		return damagef(v.o.Key, at.pos, "the batch there ends at byte %d with offset %d, the data at %d with %d",
+			next.pos, h.End(), v.t.Pos, v.t.End)
 	}
 	i := entryAt(v.t, at.pos)
 	if i < len(v.t.Index) && v.t.Index[i].Pos == at.pos {
@@ -165,8 +178,10 @@ func (v *view) checkPosition(h *batch.Header, at batchPosition) error {
 		}
 		i++
 	}
-	if i < len(v.t.Index) && (v.t.Index[i].Pos < next.pos || v.t.Index[i].Pos == next.pos && v.t.Index[i].Offset != next.offset) {
-		return damagef(v.o.Key, at.pos, "the batch there of %d bytes to offset %d does not fit the index", h.Size(), h.End())
+	if i < len(v.t.Index) &&
+		(v.t.Index[i].Pos < next.pos || v.t.Index[i].Pos == next.pos && v.t.Index[i].Offset != next.offset) {
+		return damagef(v.o.Key, at.pos, "the batch there of %d bytes to offset %d does not fit the index",
+			h.Size(), h.End())
 	}
 	return nil
 }
@@ -187,7 +202,9 @@ func (v *view) readHeader(ctx context.Context, at batchPosition) (batch.Header, 
 	return h, v.checkPosition(&h, at)
 }
 
-func (v *view) readPage(ctx context.Context, from storage.Offset, limit storage.End, maxBytes int64, alloc func(n int) []byte) ([]reader.Batch, error) {
+func (v *view) readPage(
+	ctx context.Context, from storage.Offset, limit storage.End, maxBytes int64, alloc func(n int) []byte,
+) ([]reader.Batch, error) {
 	at := v.seek(from)
 	h, err := v.readHeader(ctx, at)
 	for err == nil && h.End() <= storage.EndBefore(from) {
@@ -198,7 +215,8 @@ func (v *view) readPage(ctx context.Context, from storage.Offset, limit storage.
 		return nil, err
 	}
 	if h.End() > limit {
-		return nil, fmt.Errorf("read segment %s: the limit %d lies inside the batch of %d to %d: %w", v.o.ID, limit, h.Base, h.End(), storage.ErrInvalid)
+		return nil, fmt.Errorf("read segment %s: the limit %d lies inside the batch of %d to %d: %w",
+			v.o.ID, limit, h.Base, h.End(), storage.ErrInvalid)
 	}
 	page := alloc(int(v.pageSize(at.pos, int64(h.Size()), maxBytes, limit)))
 	if page == nil {
@@ -235,16 +253,20 @@ func (v *view) seek(from storage.Offset) batchPosition {
 	return at
 }
 
-// pageSize returns how many bytes to read at pos: the rest of the chunk, capped by maxBytes and limit, but at least the first batch's size.
+// pageSize returns how many bytes to read at pos: the rest of the chunk, capped by maxBytes and
+// limit, but at least the first batch's size.
 func (v *view) pageSize(pos, size, maxBytes int64, limit storage.End) int64 {
 	end := (pos/v.r.cfg.ChunkBytes + 1) * v.r.cfg.ChunkBytes
-	if i := sort.Search(len(v.t.Index), func(i int) bool { return v.t.Index[i].Offset >= limit.Next() }); i < len(v.t.Index) {
+	if i := sort.Search(len(v.t.Index), func(i int) bool {
+		return v.t.Index[i].Offset >= limit.Next()
+	}); i < len(v.t.Index) {
 		end = min(end, v.t.Index[i].Pos)
 	}
 	return max(size, min(end, v.t.Pos, pos+maxBytes)-pos)
 }
 
-// sliceOfChunk returns n bytes at pos from the current chunk without copying, or nil if they are not all in it.
+// sliceOfChunk returns n bytes at pos from the current chunk without copying, or nil if they are
+// not all in it.
 func (v *view) sliceOfChunk(pos, n int64) []byte {
 	if v.at != pos/v.r.cfg.ChunkBytes || pos-v.start+n > int64(len(v.data)) {
 		return nil
@@ -252,8 +274,11 @@ func (v *view) sliceOfChunk(pos, n int64) []byte {
 	return v.data[pos-v.start:][:n:n]
 }
 
-// splitPage parses and verifies a page's complete batches below limit. Damage after the first batch ends the page, and the next read reports it.
-func (v *view) splitPage(page []byte, at batchPosition, limit storage.End) (out []reader.Batch, _ batchPosition, _ error) {
+// splitPage parses and verifies a page's complete batches below limit. Damage after the first batch
+// ends the page, and the next read reports it.
+func (v *view) splitPage(
+	page []byte, at batchPosition, limit storage.End,
+) (out []reader.Batch, _ batchPosition, _ error) {
 	for len(page) >= batch.HeaderSize {
 		h, err := batch.ParseHeader(page)
 		if err == nil && h.Size() > len(page) {

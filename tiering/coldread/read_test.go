@@ -18,7 +18,8 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// Segments, chunk sizes, cache sizes and read order are random. OffsetAt is compared with a linear scan.
+// Segments, chunk sizes, cache sizes and read order are random. OffsetAt is compared with a linear
+// scan.
 func TestReadsMatchSegmentFile(t *testing.T) {
 	inv.Covers(t, "INV-T10", "INV-T11")
 	rapid.Check(t, func(rt *rapid.T) {
@@ -28,7 +29,8 @@ func TestReadsMatchSegmentFile(t *testing.T) {
 		for i := range rapid.IntRange(1, 3).Draw(rt, "segments") {
 			mean := rapid.SampledFrom([]int{8, 400, 9000, 90_000}).Draw(rt, "mean")
 			segs = append(segs, build(t, spec{
-				seq: uint32(i), base: storage.Offset(rng.IntN(1000)), table: rapid.SampledFrom([]int{0, 5000, 70_000}).Draw(rt, "table"),
+				seq: uint32(i), base: storage.Offset(rng.IntN(1000)),
+				table: rapid.SampledFrom([]int{0, 5000, 70_000}).Draw(rt, "table"),
 				sizes: sizes(rng, 1+rng.IntN(60), mean), control: rng.IntN(4), first: 100,
 			}))
 		}
@@ -88,7 +90,8 @@ func (m *made) offsetAt(at storage.Time) storage.Offset {
 }
 
 func TestReadBoundaryCases(t *testing.T) {
-	m := build(t, spec{base: 100, sizes: []int{1 << 20, 3 << 19, 1 << 20, 8}, control: 3}) // of 2, 1 (control), 2 and 1 records
+	// Of 2, 1 (control), 2 and 1 records.
+	m := build(t, spec{base: 100, sizes: []int{1 << 20, 3 << 19, 1 << 20, 8}, control: 3})
 	s := memstore.New(memstore.Config{})
 	put(t, s, m)
 	r, _ := start(t, Config{}, s)
@@ -108,25 +111,38 @@ func TestReadBoundaryCases(t *testing.T) {
 		some  bool
 		err   error
 	}{
-		{100, 106, true, nil}, {101, 106, true, nil}, {102, 103, true, nil}, {105, 106, true, nil}, {105, 1 << 40, true, nil},
-		{106, 106, false, nil}, {106, 1 << 40, false, nil}, {103, 103, false, nil}, {104, 102, false, nil},
-		{100, 101, false, storage.ErrInvalid}, {103, 104, false, storage.ErrInvalid}, {100, 104, true, nil},
-		{99, 106, false, storage.ErrBeyondEnd}, {107, 1 << 40, false, storage.ErrBeyondEnd},
+		{100, 106, true, nil},
+		{101, 106, true, nil},
+		{102, 103, true, nil},
+		{105, 106, true, nil},
+		{105, 1 << 40, true, nil},
+		{106, 106, false, nil},
+		{106, 1 << 40, false, nil},
+		{103, 103, false, nil},
+		{104, 102, false, nil},
+		{100, 101, false, storage.ErrInvalid},
+		{103, 104, false, storage.ErrInvalid},
+		{100, 104, true, nil},
+		{99, 106, false, storage.ErrBeyondEnd},
+		{107, 1 << 40, false, storage.ErrBeyondEnd},
 	} {
 		if n, err := read(c.from, c.limit); (n > 0) != c.some || !errors.Is(err, c.err) {
 			t.Errorf("from %d below %d: %d batches, %v", c.from, c.limit, n, err)
 		}
 	}
-	if got, err := r.Read(t.Context(), m.Object, 100, m.End, 10, func(int) []byte { return nil }); !errors.Is(err, storage.ErrOverloaded) || got != nil {
+	if got, err := r.Read(t.Context(), m.Object, 100, m.End, 10, func(int) []byte { return nil }); !errors.Is(err,
+		storage.ErrOverloaded) || got != nil {
 		t.Errorf("without memory: %d batches, %v", len(got), err)
 	}
 	for what, change := range map[string]func(*Object){
-		"no key": func(o *Object) { o.Key = "" }, "no data": func(o *Object) { o.Data = 0 }, "no footer": func(o *Object) { o.Bytes = o.Data },
-		"a huge footer": func(o *Object) { o.Bytes += 1 << 20 }, "no offsets": func(o *Object) { o.End = 100 },
+		"no key": func(o *Object) { o.Key = "" }, "no data": func(o *Object) { o.Data = 0 },
+		"no footer": func(o *Object) { o.Bytes = o.Data }, "a huge footer": func(o *Object) { o.Bytes += 1 << 20 },
+		"no offsets": func(o *Object) { o.End = 100 },
 	} {
 		o, calls := m.Object, s.Calls(memstore.Any)
 		change(&o)
-		if got, err := r.Read(t.Context(), o, 100, 106, 1, nil); !errors.Is(err, storage.ErrInvalid) || got != nil || s.Calls(memstore.Any) != calls {
+		if got, err := r.Read(t.Context(), o, 100, 106, 1, nil); !errors.Is(err, storage.ErrInvalid) || got != nil ||
+			s.Calls(memstore.Any) != calls {
 			t.Errorf("%s: %d batches, %v", what, len(got), err)
 		}
 		if _, err := r.OffsetAt(t.Context(), o, 1); !errors.Is(err, storage.ErrInvalid) {
@@ -169,22 +185,29 @@ func TestPointReadFetchesOneChunk(t *testing.T) {
 		m.check(t, got, h.Base, m.End, 1)
 		stop()
 		st := r.Stats()
-		if gets := int64(s.Calls(memstore.Get) - before); gets != st.Gets || gets != 2 || st.Fetched > 1<<20+m.Bytes-m.Data {
+		if gets := int64(s.Calls(memstore.Get) - before); gets != st.Gets || gets != 2 ||
+			st.Fetched > 1<<20+m.Bytes-m.Data {
 			t.Fatalf("batch %d at %d: %d GETs, %+v", i, m.at[i], gets, st)
 		}
 	}
 }
 
-// scaled is the default configuration with everything a sixteenth of its size, so that a segment of 16 MiB stands for one of 256.
-var scaled = Config{ChunkBytes: 64 << 10, GetBytes: 512 << 10, CacheBytes: 16 << 20, InFlightBytes: 4 << 20, ReaderAheadBytes: 1 << 20, AheadBytes: 8 << 20}
+// scaled is the default configuration with everything a sixteenth of its size, so that a segment of
+// 16 MiB stands for one of 256.
+var scaled = Config{
+	ChunkBytes: 64 << 10, GetBytes: 512 << 10, CacheBytes: 16 << 20, InFlightBytes: 4 << 20, ReaderAheadBytes: 1 << 20,
+	AheadBytes: 8 << 20,
+}
 
-// TestSequentialCost: four full segments, one GiB at the scale of this test, are read with at most 150 GETs and 1.05 bytes for each byte delivered,
-// whatever the size of a page.
+// TestSequentialCost: four full segments, one GiB at the scale of this test, are read with at most
+// 150 GETs and 1.05 bytes for each byte delivered, whatever the size of a page.
 func TestSequentialCost(t *testing.T) {
 	s := memstore.New(memstore.Config{})
 	var segs []*made
 	for i := range 4 {
-		segs = append(segs, build(t, spec{seq: uint32(i), sizes: sizes(rand.New(rand.NewPCG(uint64(i), 3)), 1024, 16_384)}))
+		segs = append(segs, build(t, spec{
+			seq: uint32(i), sizes: sizes(rand.New(rand.NewPCG(uint64(i), 3)), 1024, 16_384),
+		}))
 	}
 	put(t, s, segs...)
 	for _, page := range []int{8 << 10, 256 << 10, 1 << 20} {
@@ -236,7 +259,8 @@ func TestPartialPageReadsStaySequential(t *testing.T) {
 	}
 }
 
-// TestRandomReadsAreNotSequential: reads here and there fetch no more than their chunks, however many there are.
+// TestRandomReadsAreNotSequential: reads here and there fetch no more than their chunks, however
+// many there are.
 func TestRandomReadsAreNotSequential(t *testing.T) {
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(4, 4)), 1024, 8192)})
 	s := memstore.New(memstore.Config{})
@@ -261,7 +285,8 @@ func TestRandomReadsAreNotSequential(t *testing.T) {
 	}
 }
 
-// TestSizesOfGets: as shipped, the GETs of a fast sequential reader begin with a chunk of 1 MiB and double up to 16 MiB, aligned.
+// TestSizesOfGets: as shipped, the GETs of a fast sequential reader begin with a chunk of 1 MiB and
+// double up to 16 MiB, aligned.
 func TestSizesOfGets(t *testing.T) {
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(5, 5)), 200, 128<<10)})
 	w := &watching{Store: memstore.New(memstore.Config{}), opened: make(chan objectstore.Range, 100)}

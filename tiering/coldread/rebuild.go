@@ -19,7 +19,9 @@ const (
 	rescanInterval = time.Minute
 )
 
-// Check fetches an object's footer from the store, which confirms its existence and size. A corrupt footer is rebuilt if possible; see Deps.Rebuilt. An intact footer stays cached only if it was cached before. Errors are those of Read.
+// Check fetches an object's footer from the store, which confirms its existence and size. A corrupt
+// footer is rebuilt if possible; see Deps.Rebuilt. An intact footer stays cached only if it was
+// cached before. Errors are those of Read.
 func (r *Reader) Check(ctx context.Context, o Object) error {
 	if err := o.check(); err != nil {
 		return fmt.Errorf("cold read: %w", err)
@@ -43,7 +45,8 @@ func (r *Reader) Check(ctx context.Context, o Object) error {
 	})
 }
 
-// lookupCached returns a cached block, or nil. For scanChunk it prefers a cached footer and expires old failures. Called with mu held.
+// lookupCached returns a cached block, or nil. For scanChunk it prefers a cached footer and expires
+// old failures. Called with mu held.
 func (r *Reader) lookupCached(id chunkID) *block {
 	if id.n != scanChunk {
 		return r.cache.get(id)
@@ -57,7 +60,8 @@ func (r *Reader) lookupCached(id chunkID) *block {
 	return r.cache.get(id)
 }
 
-// completeScan publishes the result of a footer rebuild. Damage is cached too, because a scan reads the whole object. Called with mu held.
+// completeScan publishes the result of a footer rebuild. Damage is cached too, because a scan reads
+// the whole object. Called with mu held.
 func (r *Reader) completeScan(s *slot, t *segment.Tally, err error) {
 	b := &block{tally: t, err: err, rebuilt: true}
 	var d *Damage
@@ -68,11 +72,15 @@ func (r *Reader) completeScan(s *slot, t *segment.Tally, err error) {
 		r.cache.add(s.id, b, false, time.Now())
 	}
 	r.removeInFlight(s)
-	s.b, s.err, s.completed = b, err, true
+	s.b = b
+	s.err = err
+	s.completed = true
 	close(s.done)
 }
 
-// rebuildFooter recomputes the footer from all batch headers. The result must match the metadata, so it is as trustworthy as the original. Payloads are verified later, when read, so a corrupt one affects only its batch.
+// rebuildFooter recomputes the footer from all batch headers. The result must match the metadata,
+// so it is as trustworthy as the original. Payloads are verified later, when read, so a corrupt one
+// affects only its batch.
 func (r *Reader) rebuildFooter(f *flight, body io.Reader, progress func()) error {
 	o, s := &f.o, f.slots[0]
 	in := &countingReader{r: body, onRead: func(n int) {
@@ -122,7 +130,8 @@ func tallyBatches(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 		at := t.Pos
 		b, err := in.Peek(batch.HeaderSize)
 		if err != nil {
-			return nil, damagef(o.Key, at, "the footer is corrupt, and the last %d data bytes are too short for a batch", o.Data-at)
+			return nil, damagef(o.Key, at,
+				"the footer is corrupt, and the last %d data bytes are too short for a batch", o.Data-at)
 		}
 		h, err := batch.ParseHeader(b)
 		if err == nil {
@@ -132,7 +141,8 @@ func tallyBatches(o *Object, in *bufio.Reader) (*segment.Tally, error) {
 			return nil, damageError(o.Key, at, err)
 		}
 		if n, err := in.Discard(h.Size()); err != nil {
-			return nil, damagef(o.Key, at, "the footer is corrupt, and a batch of %d bytes is truncated to %d", h.Size(), n)
+			return nil, damagef(o.Key, at, "the footer is corrupt, and a batch of %d bytes is truncated to %d",
+				h.Size(), n)
 		}
 	}
 	return &t, nil

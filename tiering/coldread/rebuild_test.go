@@ -147,12 +147,16 @@ func TestCorruptFooterAndBatchLoseOneBatch(t *testing.T) {
 	}
 }
 
-// A reader that timed out finds the footer rebuilt on retry. A store failure during the scan is not damage.
+// A reader that timed out finds the footer rebuilt on retry. A store failure during the scan is not
+// damage.
 func TestScanOutlivesItsReader(t *testing.T) {
 	m := build(t, spec{sizes: []int{1000, 1000}})
 	s := memstore.New(memstore.Config{})
 	rotted(t, s, m, m.file)
-	w := &watching{Store: s, opened: make(chan objectstore.Range, 10), cancelled: make(chan objectstore.Range, 10), gate: make(chan struct{}, 10)}
+	w := &watching{
+		Store: s, opened: make(chan objectstore.Range, 10), cancelled: make(chan objectstore.Range, 10),
+		gate: make(chan struct{}, 10),
+	}
 	r, _ := start(t, Config{}, w)
 	ctx, cancel := context.WithCancel(t.Context())
 	left := make(chan error)
@@ -181,7 +185,8 @@ func TestScanOutlivesItsReader(t *testing.T) {
 	rotted(t, s, m, m.file)
 	fresh, _ := start(t, Config{}, s)
 	s.Inject(memstore.Fault{Kind: memstore.ShortBody, Op: memstore.Get, Skip: 2, Times: 1})
-	if _, err := fresh.Read(t.Context(), m.Object, 0, m.End, 1, nil); !errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrCorrupt) {
+	if _, err := fresh.Read(t.Context(), m.Object, 0, m.End, 1, nil); !errors.Is(err, storage.ErrUnavailable) ||
+		errors.Is(err, storage.ErrCorrupt) {
 		t.Errorf("a body that broke off: %v", err)
 	}
 	m.all(t, fresh, 1, nil)

@@ -33,7 +33,8 @@ func (p *checker) checkPut(ctx context.Context) (string, error) {
 	case errors.Is(err, objectstore.ErrCorrupt):
 		return "", fault("an object was read back with different content: do not use this store (%s)", rootCause(err))
 	case errors.Is(err, objectstore.ErrNotFound):
-		return "", fault("an object was not found right after its upload: use a store with read-after-write consistency")
+		return "",
+			fault("an object was not found right after its upload: use a store with read-after-write consistency")
 	}
 	return "an object was stored and read back", err
 }
@@ -61,30 +62,40 @@ func (p *checker) checkList(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	if !slices.ContainsFunc(page.Objects, func(i objectstore.Info) bool { return i.Key == p.key("object") && i.Size == objectSize }) {
-		return "", warn("a listing omits a new object: wait a few minutes before restoring from this bucket, or the last uploads may be missed")
+	if !slices.ContainsFunc(page.Objects, func(i objectstore.Info) bool {
+		return i.Key == p.key("object") && i.Size == objectSize
+	}) {
+		return "", warn("a listing omits a new object: wait a few minutes before restoring from this bucket, " +
+			"or the last uploads may be missed")
 	}
 	return "listings include new objects", nil
 }
 
-// checkConditionalPut creates an object twice: the second time must be refused, and leave the first one.
+// checkConditionalPut creates an object twice: the second time must be refused, and leave the first
+// one.
 func (p *checker) checkConditionalPut(ctx context.Context) (string, error) {
 	create := objectstore.PutOptions{IfAbsent: true}
 	first, second := objectstore.ContentOf([]byte("the first")), objectstore.ContentOf([]byte("the second"))
 	switch err := p.putTracked(ctx, "once", first, create); {
 	case errors.Is(err, objectstore.ErrExists):
-		return "", fault("the store rejects a conditional put of a new object: segments cannot be uploaded (%s)", rootCause(err))
+		return "", fault("the store rejects a conditional put of a new object: segments cannot be uploaded (%s)",
+			rootCause(err))
 	case err != nil:
 		return "", err
 	}
 	_, err := p.b.Put(ctx, p.key("once"), second, create)
-	return "an object that exists is not replaced", p.expectOverwriteRejected(ctx, "once", objectstore.WantContent(first), err,
-		"the store overwrites objects on conditional puts (it ignores If-None-Match: *): two brokers could overwrite each other's work; "+
-			"use a store, or a version of it, that honours them")
+	return "an object that exists is not replaced",
+		p.expectOverwriteRejected(ctx, "once", objectstore.WantContent(first), err,
+			"the store overwrites objects on conditional puts (it ignores If-None-Match: *): "+
+				"two brokers could overwrite each other's work; "+
+				"use a store, or a version of it, that honours them")
 }
 
-// expectOverwriteRejected checks that a second conditional create failed and left the object unchanged.
-func (p *checker) expectOverwriteRejected(ctx context.Context, name string, first objectstore.Want, err error, lie string) error {
+// expectOverwriteRejected checks that a second conditional create failed and left the object
+// unchanged.
+func (p *checker) expectOverwriteRejected(
+	ctx context.Context, name string, first objectstore.Want, err error, lie string,
+) error {
 	switch {
 	case err == nil:
 		return fault("%s", lie)
@@ -97,24 +108,28 @@ func (p *checker) expectOverwriteRejected(ctx context.Context, name string, firs
 	return err
 }
 
-// checkMultipart uploads an object in two parts, checks that a second upload is rejected, and aborts it.
+// checkMultipart uploads an object in two parts, checks that a second upload is rejected, and
+// aborts it.
 func (p *checker) checkMultipart(ctx context.Context) (string, error) {
 	data, create := testData(objectstore.MinPart+1000), objectstore.PutOptions{IfAbsent: true}
 	want := objectstore.WantContent(objectstore.ContentOf(data))
 	p.keys = append(p.keys, p.key("parts"))
 	_, err := p.uploadParts(ctx, "parts", create, data[:objectstore.MinPart], data[objectstore.MinPart:])
-	if err != nil && !errors.Is(err, objectstore.ErrNoUpload) && !objectstore.Unknown(err) { // else it may have been done
+	if err != nil && !errors.Is(err, objectstore.ErrNoUpload) && !objectstore.Unknown(err) {
+		// Else it may have been done.
 		return "", err
 	}
 	if back := objectstore.ReadBack(ctx, p.b, p.key("parts"), want); back != nil {
 		if err != nil {
 			return "", err
 		}
-		return "", fault("a multipart upload was read back with different content: do not use this store (%s)", rootCause(back))
+		return "", fault("a multipart upload was read back with different content: do not use this store (%s)",
+			rootCause(back))
 	}
 	up, err := p.uploadParts(ctx, "parts", create, []byte("the second"))
-	err = p.expectOverwriteRejected(ctx, "parts", want, err, "the store ignores conditions when completing a multipart upload (If-None-Match: *): two brokers could "+
-		"overwrite each other's segments above 256 MiB; use a store, or a version of it, that honours them")
+	err = p.expectOverwriteRejected(ctx, "parts", want, err,
+		"the store ignores conditions when completing a multipart upload (If-None-Match: *): two brokers could "+
+			"overwrite each other's segments above 256 MiB; use a store, or a version of it, that honours them")
 	if err != nil {
 		return "", err
 	}
@@ -125,13 +140,16 @@ func (p *checker) checkMultipart(ctx context.Context) (string, error) {
 		return "", err
 	}
 	if _, err := up.Parts(ctx); !errors.Is(err, objectstore.ErrNoUpload) {
-		return "", warn("an aborted multipart upload still exists and may incur charges: add a lifecycle rule that aborts incomplete uploads")
+		return "", warn("an aborted multipart upload still exists and may incur charges: " +
+			"add a lifecycle rule that aborts incomplete uploads")
 	}
 	return "multipart uploads can be completed and aborted", nil
 }
 
 // uploadParts performs a multipart upload.
-func (p *checker) uploadParts(ctx context.Context, name string, opts objectstore.PutOptions, parts ...[]byte) (objectstore.Upload, error) {
+func (p *checker) uploadParts(
+	ctx context.Context, name string, opts objectstore.PutOptions, parts ...[]byte,
+) (objectstore.Upload, error) {
 	up, err := p.b.StartUpload(ctx, p.key(name), opts)
 	if err != nil {
 		return nil, err
@@ -158,7 +176,8 @@ func (p *checker) checkChecksums(ctx context.Context) (string, error) {
 	err := objectstore.PutDamaged(ctx, p.b, key)
 	switch {
 	case err == nil:
-		return "", fault("the store accepts data with a wrong checksum, so corruption in transit goes undetected; add checksums=none to the URL " +
+		return "", fault("the store accepts data with a wrong checksum, so corruption in transit goes undetected; " +
+			"add checksums=none to the URL " +
 			"to verify uploads by reading them back")
 	case errors.Is(err, objectstore.ErrCorrupt), errors.Is(err, objectstore.ErrInvalid):
 		return "data with a wrong checksum is rejected", nil
@@ -180,7 +199,8 @@ func (p *checker) checkClock(ctx context.Context) {
 			skew, way = ahead, "ahead of"
 		}
 		if err == nil && skew > MaxSkew {
-			err = fault("the store's clock is %v %s this machine's: synchronize both with NTP; stores reject all requests beyond 15 minutes",
+			err = fault("the store's clock is %v %s this machine's: synchronize both with NTP; "+
+				"stores reject all requests beyond 15 minutes",
 				skew.Round(time.Second), way)
 		}
 		return "the store's clock agrees with this machine's", err
@@ -198,12 +218,15 @@ func (p *checker) checkLifecycle(ctx context.Context) {
 	p.runCheck(ctx, "lifecycle", func(context.Context) (string, error) {
 		switch {
 		case err != nil:
-			return "", warn("the bucket's rules cannot be read: allow s3:GetLifecycleConfiguration and s3:GetBucketVersioning, or check manually that no "+
+			return "", warn("the bucket's rules cannot be read: "+
+				"allow s3:GetLifecycleConfiguration and s3:GetBucketVersioning, or check manually that no "+
 				"rule deletes objects (%s)", rootCause(err))
 		case len(r.Expire) > 0:
-			return "", fault("a lifecycle rule deletes objects that Malachi still needs: remove it, or exclude this prefix (%s)", strings.Join(r.Expire, ", "))
+			return "", fault("a lifecycle rule deletes objects that Malachi still needs: remove it, "+
+				"or exclude this prefix (%s)", strings.Join(r.Expire, ", "))
 		case len(r.Archive) > 0:
-			return "", fault("a lifecycle rule archives objects, which makes them unreadable: remove it, or exclude this prefix (%s)", strings.Join(r.Archive, ", "))
+			return "", fault("a lifecycle rule archives objects, which makes them unreadable: remove it, "+
+				"or exclude this prefix (%s)", strings.Join(r.Archive, ", "))
 		}
 		return "no rule deletes or archives objects", nil
 	})
@@ -212,7 +235,8 @@ func (p *checker) checkLifecycle(ctx context.Context) {
 	}
 	p.runCheck(ctx, "versioning", func(context.Context) (string, error) {
 		if r.KeepsDeleted {
-			return "", warn("the bucket keeps deleted objects as noncurrent versions, which incur charges: add a lifecycle rule that removes noncurrent versions after a few days")
+			return "", warn("the bucket keeps deleted objects as noncurrent versions, which incur charges: " +
+				"add a lifecycle rule that removes noncurrent versions after a few days")
 		}
 		return "deleted objects are not kept indefinitely as noncurrent versions", nil
 	})
@@ -221,7 +245,8 @@ func (p *checker) checkLifecycle(ctx context.Context) {
 // cleanUp deletes all test objects and uploads, and verifies the deletions.
 func (p *checker) cleanUp(ctx context.Context) (string, error) {
 	var all error
-	if left, err := p.b.ListUploads(ctx, p.prefix, "", 0); err == nil { // finds uploads whose StartUpload response was lost
+	if left, err := p.b.ListUploads(ctx, p.prefix, "", 0); err == nil {
+		// Finds uploads whose StartUpload response was lost.
 		for _, u := range left.Uploads {
 			p.uploads = append(p.uploads, p.b.ResumeUpload(u.Key, u.ID))
 		}
@@ -231,7 +256,8 @@ func (p *checker) cleanUp(ctx context.Context) (string, error) {
 	}
 	for _, err := range objectstore.DeleteAndVerify(ctx, p.b, p.keys) {
 		if errors.Is(err, objectstore.ErrStillThere) {
-			return "", fault("the store acknowledges deletes but keeps the objects, so expired data would incur charges; remove %s manually", p.prefix)
+			return "", fault("the store acknowledges deletes but keeps the objects, "+
+				"so expired data would incur charges; remove %s manually", p.prefix)
 		}
 		all = errors.Join(all, err)
 	}

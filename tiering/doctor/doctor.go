@@ -1,6 +1,8 @@
 // Package doctor checks that a bucket meets Malachi's requirements, and suggests fixes.
 //
-// It writes under one random prefix and cleans up afterwards, even if the context is canceled. It starts no goroutines. If the bucket is wrapped by package retry, transient errors are not reported as faults.
+// It writes under one random prefix and cleans up afterwards, even if the context is canceled. It
+// starts no goroutines. If the bucket is wrapped by package retry, transient errors are not
+// reported as faults.
 package doctor
 
 import (
@@ -24,7 +26,8 @@ const (
 	Fault   Level = "fault"   // records may be lost, or cannot be stored, found or removed
 )
 
-// Finding is the outcome of one check, on one line: what was seen and, if it is not fine, what to do.
+// Finding is the outcome of one check, on one line: what was seen and, if it is not fine, what to
+// do.
 type Finding struct {
 	Check string `json:"check"`
 	Level Level  `json:"level"`
@@ -56,7 +59,8 @@ func Examine(ctx context.Context, b objectstore.Bucket) []Finding {
 	return p.found
 }
 
-// Brief runs a broker's startup checks: reachability, conditional puts and clock skew. It returns only faults.
+// Brief runs a broker's startup checks: reachability, conditional puts and clock skew. It returns
+// only faults.
 func Brief(ctx context.Context, b objectstore.Bucket) []Finding {
 	p := newChecker(b)
 	if p.runCheck(ctx, "conditional put", p.checkConditionalPut) {
@@ -83,11 +87,13 @@ type checker struct {
 
 func newChecker(b objectstore.Bucket) *checker {
 	var id [8]byte
-	_, _ = rand.Read(id[:])                                                    // never fails
-	return &checker{b: b, prefix: "doctor-" + hex.EncodeToString(id[:]) + "-"} // no slash, which would leave a subdirectory in a directory bucket
+	_, _ = rand.Read(id[:]) // never fails
+	// No slash, which would leave a subdirectory in a directory bucket.
+	return &checker{b: b, prefix: "doctor-" + hex.EncodeToString(id[:]) + "-"}
 }
 
-// findingError carries a warning or fault from a check. Any other error is a store failure and counts as a fault.
+// findingError carries a warning or fault from a check. Any other error is a store failure and
+// counts as a fault.
 type findingError struct {
 	level Level
 	text  string
@@ -133,12 +139,16 @@ func (p *checker) faults() (out []Finding) {
 func (p *checker) key(name string) string { return p.prefix + name }
 
 // putTracked puts an object and remembers to remove it, also if the outcome is not known.
-func (p *checker) putTracked(ctx context.Context, name string, c objectstore.Content, opts objectstore.PutOptions) error {
+func (p *checker) putTracked(
+	ctx context.Context, name string, c objectstore.Content, opts objectstore.PutOptions,
+) error {
 	key, from := p.key(name), time.Now()
 	p.keys = append(p.keys, key)
 	_, err := objectstore.Send(ctx, p.b, key, c, objectstore.SendOptions{PutOptions: opts})
 	if err == nil && p.first == "" {
-		p.first, p.from, p.to = key, from, time.Now()
+		p.first = key
+		p.from = from
+		p.to = time.Now()
 	}
 	return err
 }

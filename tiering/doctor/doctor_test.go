@@ -61,34 +61,105 @@ func TestPersistentFaultsAreReported(t *testing.T) {
 		says  string
 		brief []string
 	}{
-		"throttled":    {fault: memstore.Fault{Kind: memstore.Throttle503}, want: []string{"put: fault"}, says: "SlowDown", brief: []string{"conditional put: fault"}},
-		"broken":       {fault: memstore.Fault{Kind: memstore.Internal500}, want: []string{"put: fault"}, says: "InternalError", brief: []string{"conditional put: fault"}},
-		"silent":       {fault: memstore.Fault{Kind: memstore.HangBefore}, want: []string{"put: fault"}, says: "is unreachable", brief: []string{"conditional put: fault"}},
-		"denied":       {fault: memstore.Fault{Kind: memstore.Denied403}, want: []string{"put: fault"}, says: "credentials", brief: []string{"conditional put: fault"}},
-		"expired":      {fault: memstore.Fault{Kind: memstore.Expired403}, want: []string{"put: fault"}, says: "expired", brief: []string{"conditional put: fault"}},
-		"damages puts": {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Put}, want: []string{"put: fault"}, brief: []string{"conditional put: fault"}},
-		"damages gets": {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Get}, want: []string{"put: fault"}, says: "different content", brief: []string{"conditional put: fault"}},
-		"hides":        {fault: memstore.Fault{Kind: memstore.Delayed, Op: memstore.Put}, want: []string{"put: fault"}, brief: []string{"conditional put: fault"}},
-		"wrong range":  {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Get, Skip: 1, Times: 1}, want: []string{"range: fault"}, says: "wrong data"},
-		"no lists":     {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.List}, want: []string{"list: fault"}, says: "list is denied"},
-		"stale lists":  {fault: memstore.Fault{Kind: memstore.StaleList, Op: memstore.List}, want: []string{"list: warning"}},
-		"unconditional": {fault: memstore.Fault{Kind: memstore.Unconditional, Op: memstore.Put}, want: []string{"conditional put: fault"}, says: "If-None-Match",
-			brief: []string{"conditional put: fault"}},
-		"never creates":       {fault: memstore.Fault{Kind: memstore.Precondition412, Op: memstore.Put, Skip: 1, Times: 1}, want: []string{"conditional put: fault"}, says: "rejects a conditional put"},
-		"unconditional parts": {fault: memstore.Fault{Kind: memstore.Unconditional, Op: memstore.Complete}, want: []string{"multipart: fault"}, says: "256 MiB"},
-		"damages parts":       {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Complete}, want: []string{"multipart: fault"}},
-		"no parts":            {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.PutPart}, want: []string{"multipart: fault"}, says: "put part is denied"},
-		"no abort":            {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Abort, Times: 1}, want: []string{"multipart: fault"}, says: "abort is denied"},
-		"no checksums":        {fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Put, Skip: 3}, want: []string{"checksum: fault"}, says: "checksums=none"},
-		"ahead":               {skew: 3 * time.Minute, want: []string{"clock: fault"}, says: "3m0s ahead", brief: []string{"clock: fault"}},
-		"behind":              {skew: -3 * time.Minute, want: []string{"clock: fault"}, says: "3m0s behind", brief: []string{"clock: fault"}},
-		"far away":            {skew: time.Hour, want: []string{"put: fault"}, says: "clock", brief: []string{"conditional put: fault"}},
-		"expires":             {rules: objectstore.Rules{Expire: []string{"tidy"}}, want: []string{"lifecycle: fault"}, says: "tidy"},
-		"archives":            {rules: objectstore.Rules{Archive: []string{"cold"}}, want: []string{"lifecycle: fault"}, says: "cold"},
-		"versions":            {rules: objectstore.Rules{KeepsDeleted: true}, want: []string{"versioning: warning"}},
-		"rules denied":        {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Rules}, want: []string{"lifecycle: warning"}, says: "s3:GetLifecycleConfiguration"},
-		"keeps":               {fault: memstore.Fault{Kind: memstore.DeleteNothing}, want: []string{"delete: fault"}, says: "keeps the objects", brief: []string{"delete: fault"}},
-		"no deletes":          {fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Delete}, want: []string{"delete: fault"}, says: "delete is denied", brief: []string{"delete: fault"}},
+		"throttled": {
+			fault: memstore.Fault{Kind: memstore.Throttle503}, want: []string{"put: fault"}, says: "SlowDown",
+			brief: []string{"conditional put: fault"},
+		},
+		"broken": {
+			fault: memstore.Fault{Kind: memstore.Internal500}, want: []string{"put: fault"}, says: "InternalError",
+			brief: []string{"conditional put: fault"},
+		},
+		"silent": {
+			fault: memstore.Fault{Kind: memstore.HangBefore}, want: []string{"put: fault"}, says: "is unreachable",
+			brief: []string{"conditional put: fault"},
+		},
+		"denied": {
+			fault: memstore.Fault{Kind: memstore.Denied403}, want: []string{"put: fault"}, says: "credentials",
+			brief: []string{"conditional put: fault"},
+		},
+		"expired": {
+			fault: memstore.Fault{Kind: memstore.Expired403}, want: []string{"put: fault"}, says: "expired",
+			brief: []string{"conditional put: fault"},
+		},
+		"damages puts": {
+			fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Put}, want: []string{"put: fault"},
+			brief: []string{"conditional put: fault"},
+		},
+		"damages gets": {
+			fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Get}, want: []string{"put: fault"},
+			says: "different content", brief: []string{"conditional put: fault"},
+		},
+		"hides": {
+			fault: memstore.Fault{Kind: memstore.Delayed, Op: memstore.Put}, want: []string{"put: fault"},
+			brief: []string{"conditional put: fault"},
+		},
+		"wrong range": {
+			fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Get, Skip: 1, Times: 1},
+			want:  []string{"range: fault"}, says: "wrong data",
+		},
+		"no lists": {
+			fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.List}, want: []string{"list: fault"},
+			says: "list is denied",
+		},
+		"stale lists": {
+			fault: memstore.Fault{Kind: memstore.StaleList, Op: memstore.List}, want: []string{"list: warning"},
+		},
+		"unconditional": {
+			fault: memstore.Fault{Kind: memstore.Unconditional, Op: memstore.Put},
+			want:  []string{"conditional put: fault"}, says: "If-None-Match", brief: []string{"conditional put: fault"},
+		},
+		"never creates": {
+			fault: memstore.Fault{Kind: memstore.Precondition412, Op: memstore.Put, Skip: 1, Times: 1},
+			want:  []string{"conditional put: fault"}, says: "rejects a conditional put",
+		},
+		"unconditional parts": {
+			fault: memstore.Fault{Kind: memstore.Unconditional, Op: memstore.Complete},
+			want:  []string{"multipart: fault"}, says: "256 MiB",
+		},
+		"damages parts": {
+			fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Complete}, want: []string{"multipart: fault"},
+		},
+		"no parts": {
+			fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.PutPart}, want: []string{"multipart: fault"},
+			says: "put part is denied",
+		},
+		"no abort": {
+			fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Abort, Times: 1},
+			want:  []string{"multipart: fault"}, says: "abort is denied",
+		},
+		"no checksums": {
+			fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Put, Skip: 3},
+			want:  []string{"checksum: fault"}, says: "checksums=none",
+		},
+		"ahead": {
+			skew: 3 * time.Minute, want: []string{"clock: fault"}, says: "3m0s ahead", brief: []string{"clock: fault"},
+		},
+		"behind": {
+			skew: -3 * time.Minute, want: []string{"clock: fault"}, says: "3m0s behind",
+			brief: []string{"clock: fault"},
+		},
+		"far away": {
+			skew: time.Hour, want: []string{"put: fault"}, says: "clock", brief: []string{"conditional put: fault"},
+		},
+		"expires": {
+			rules: objectstore.Rules{Expire: []string{"tidy"}}, want: []string{"lifecycle: fault"}, says: "tidy",
+		},
+		"archives": {
+			rules: objectstore.Rules{Archive: []string{"cold"}}, want: []string{"lifecycle: fault"}, says: "cold",
+		},
+		"versions": {rules: objectstore.Rules{KeepsDeleted: true}, want: []string{"versioning: warning"}},
+		"rules denied": {
+			fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Rules}, want: []string{"lifecycle: warning"},
+			says: "s3:GetLifecycleConfiguration",
+		},
+		"keeps": {
+			fault: memstore.Fault{Kind: memstore.DeleteNothing}, want: []string{"delete: fault"},
+			says: "keeps the objects", brief: []string{"delete: fault"},
+		},
+		"no deletes": {
+			fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Delete}, want: []string{"delete: fault"},
+			says: "delete is denied", brief: []string{"delete: fault"},
+		},
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -112,7 +183,8 @@ func TestPersistentFaultsAreReported(t *testing.T) {
 						text += f.Text
 					}
 				}
-				if got := not(found); !slices.Equal(got, c.want) || !strings.Contains(text, c.says) || strings.Contains(text, "\n") {
+				if got := not(found); !slices.Equal(got, c.want) || !strings.Contains(text, c.says) ||
+					strings.Contains(text, "\n") {
 					t.Errorf("got %v, want %v: %s", got, c.want, text)
 				}
 				if c.fault.Times == 0 && c.fault.Skip == 0 {
@@ -135,8 +207,13 @@ func TestTransientFaultsAreIgnored(t *testing.T) {
 		op    memstore.Op
 		least int
 	}{
-		{memstore.Internal500, memstore.Any, 20}, {memstore.Expired403, memstore.Any, 20}, {memstore.LostReply, memstore.Any, 20},
-		{memstore.Conflict409, memstore.Put, 4}, {memstore.ShortBody, memstore.Get, 4}, {memstore.Twice, memstore.Complete, 2}, {memstore.DeleteSome, memstore.Delete, 1},
+		{memstore.Internal500, memstore.Any, 20},
+		{memstore.Expired403, memstore.Any, 20},
+		{memstore.LostReply, memstore.Any, 20},
+		{memstore.Conflict409, memstore.Put, 4},
+		{memstore.ShortBody, memstore.Get, 4},
+		{memstore.Twice, memstore.Complete, 2},
+		{memstore.DeleteSome, memstore.Delete, 1},
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			mem, met := memstore.New(memstore.Config{}), 0
@@ -174,7 +251,8 @@ func TestCanceledRunCleansUp(t *testing.T) {
 	})
 }
 
-// A real S3 server passes with both drivers, and common misconfigurations get one-line explanations.
+// A real S3 server passes with both drivers, and common misconfigurations get one-line
+// explanations.
 func TestDiagnosesRealS3Server(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	t.Setenv("AWS_ACCESS_KEY_ID", g.Access)
@@ -190,16 +268,19 @@ func TestDiagnosesRealS3Server(t *testing.T) {
 		"minio://" + host + "/not-there?tls=false":                        "there is no such bucket",
 		"s3://" + bucket + "?path_style=true&endpoint=http://127.0.0.1:1": "is unreachable",
 	} {
-		if found := examine(t, url); len(not(found)) > 0 && want == "" || want != "" && (len(found) != 1 || !strings.Contains(found[0].Text, want)) {
+		if found := examine(t, url); len(not(found)) > 0 && want == "" ||
+			want != "" && (len(found) != 1 || !strings.Contains(found[0].Text, want)) {
 			t.Errorf("%s: %+v", url, found)
 		}
 	}
 	t.Setenv("AWS_SECRET_ACCESS_KEY", "another")
-	if found := examine(t, "s3://"+bucket+s3); len(found) != 1 || !strings.Contains(found[0].Text, "does not accept the credentials") {
+	if found := examine(t, "s3://"+bucket+s3); len(found) != 1 ||
+		!strings.Contains(found[0].Text, "does not accept the credentials") {
 		t.Errorf("%+v", found)
 	}
 	t.Setenv("AWS_ACCESS_KEY_ID", "nobody")
-	if found := examine(t, "s3://"+bucket+s3); len(found) != 1 || !strings.Contains(found[0].Text, "does not accept the credentials") {
+	if found := examine(t, "s3://"+bucket+s3); len(found) != 1 ||
+		!strings.Contains(found[0].Text, "does not accept the credentials") {
 		t.Errorf("%+v", found)
 	}
 }

@@ -13,7 +13,8 @@ import (
 
 // Explain formats a bucket error as one line with a suggested fix.
 func Explain(err error) string {
-	const none = "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or give this machine a role"
+	const none = "there are no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, " +
+		"or give this machine a role"
 	e, ok := errors.AsType[*objectstore.Error](err)
 	switch {
 	case !ok && errors.Is(err, objectstore.ErrDenied):
@@ -23,18 +24,21 @@ func Explain(err error) string {
 	}
 	switch {
 	case e.Code == objectstore.CodeClockSkew:
-		return "the store rejects requests because this machine's clock is more than 15 minutes from its own: synchronize it with NTP"
+		return "the store rejects requests because this machine's clock is more than 15 minutes from its own: " +
+			"synchronize it with NTP"
 	case e.Code == objectstore.CodeExpiredToken:
 		return "the credentials have expired: get new ones"
 	case errors.Is(err, objectstore.ErrNoBucket):
 		return "there is no such bucket: create it, or correct its name in the URL"
 	case e.Code == "InvalidAccessKeyId", e.Code == "SignatureDoesNotMatch", e.Code == "XAdminUserNotFound":
-		return "the store does not accept the credentials: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (" + rootCause(err) + ")"
+		return "the store does not accept the credentials: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (" +
+			rootCause(err) + ")"
 	case e.Code == objectstore.CodeArchived:
 		return rootCause(err)
 	case errors.Is(err, objectstore.ErrDenied):
 		return e.Op + " is denied: check the credentials and their permissions (" + rootCause(err) + ")"
-	case strings.Contains(err.Error(), "get credentials") && strings.Contains(err.Error(), "StatusCode: "): // the credential provider responded with an error
+	case strings.Contains(err.Error(), "get credentials") && strings.Contains(err.Error(), "StatusCode: "):
+		// The credential provider responded with an error.
 		return "the credential provider returned an error (" + rootCause(err) + ")"
 	case strings.Contains(err.Error(), "get credentials"): // the SDK has no error of its own for it
 		return none

@@ -13,7 +13,10 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// The object <cluster>/BROKERS lists the brokers' addresses, so that a broker that lost its disk contacts its peers before it bootstraps a new cluster. It is the only object that is overwritten. Its lines are "malachi-brokers 1 <cluster>", one host:port per broker, and the hex CRC32C of the preceding text.
+// The object <cluster>/BROKERS lists the brokers' addresses, so that a broker that lost its disk
+// contacts its peers before it bootstraps a new cluster. It is the only object that is overwritten.
+// Its lines are "malachi-brokers 1 <cluster>", one host:port per broker, and the hex CRC32C of the
+// preceding text.
 const (
 	brokersFormat = "malachi-brokers "
 	maxAddress    = 256
@@ -56,13 +59,15 @@ func decodeBrokers(c storage.ClusterID, file []byte) (addresses []string, err er
 
 // WriteBrokers overwrites a cluster's list of RPC addresses. Errors are those of objectstore.
 func WriteBrokers(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, addresses []string) error {
-	if _, err := b.Put(ctx, BrokersKey(c), objectstore.ContentOf(encodeBrokers(c, addresses)), objectstore.PutOptions{}); err != nil {
+	if _, err := b.Put(ctx, BrokersKey(c), objectstore.ContentOf(encodeBrokers(c, addresses)),
+		objectstore.PutOptions{}); err != nil {
 		return fmt.Errorf("write broker list: %w", err)
 	}
 	return nil
 }
 
-// ReadBrokers returns what WriteBrokers recorded last. Errors: objectstore.ErrNotFound (nothing), storage.ErrCorrupt, storage.ErrNewerFormat, or those of objectstore.
+// ReadBrokers returns what WriteBrokers recorded last. Errors: objectstore.ErrNotFound (nothing),
+// storage.ErrCorrupt, storage.ErrNewerFormat, or those of objectstore.
 func ReadBrokers(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (_ []string, err error) {
 	body, _, err := b.Get(ctx, BrokersKey(c), objectstore.Whole)
 	if err != nil {

@@ -34,20 +34,23 @@ func TestBrokerListRoundTrips(t *testing.T) {
 	if got := string(encodeBrokers(cluster, []string{"broker1:4042", "10.0.0.2:4042"})); got != file {
 		t.Errorf("it is written as %q", got)
 	}
-	if got, err := decodeBrokers(cluster, []byte(file)); err != nil || !slices.Equal(got, []string{"broker1:4042", "10.0.0.2:4042"}) {
+	if got, err := decodeBrokers(cluster, []byte(file)); err != nil ||
+		!slices.Equal(got, []string{"broker1:4042", "10.0.0.2:4042"}) {
 		t.Errorf("read %q, %v", got, err)
 	}
 	for i := range file {
 		spoilt := []byte(file)
 		spoilt[i] ^= 1
-		if got, err := decodeBrokers(cluster, spoilt); !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrNewerFormat) {
+		if got, err := decodeBrokers(cluster, spoilt); !errors.Is(err, storage.ErrCorrupt) &&
+			!errors.Is(err, storage.ErrNewerFormat) {
 			t.Errorf("byte %d is wrong: %q, %v", i, got, err)
 		}
 	}
 	if _, err := decodeBrokers(theCluster, []byte(file)); !errors.Is(err, storage.ErrCorrupt) {
 		t.Errorf("another cluster's: %v", err)
 	}
-	if _, err := decodeBrokers(cluster, []byte(strings.Replace(file, "brokers 1", "brokers 2", 1))); !errors.Is(err, storage.ErrNewerFormat) {
+	if _, err := decodeBrokers(cluster, []byte(strings.Replace(file, "brokers 1", "brokers 2", 1))); !errors.Is(err,
+		storage.ErrNewerFormat) {
 		t.Errorf("a newer format: %v", err)
 	}
 	for _, text := range []string{"", "\n", "\n\n", file[:20]} {

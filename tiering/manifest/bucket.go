@@ -34,7 +34,8 @@ const (
 	groupsSuffix = ".groups"
 )
 
-// probes is how many versions above the highest listed one are checked with HEAD. Listings can be stale, and consecutive manifests usually have nearby versions.
+// probes is how many versions above the highest listed one are checked with HEAD. Listings can be
+// stale, and consecutive manifests usually have nearby versions.
 const probes = 16
 
 // Prefix returns the key prefix of a cluster's manifests.
@@ -95,7 +96,10 @@ func (t *Topic) Ref() Ref { return Ref{Cluster: t.Cluster, Topic: t.UID, Version
 // Ref identifies this manifest in a bucket.
 func (c *Cluster) Ref() Ref { return Ref{Cluster: c.Cluster, Version: c.Version} }
 
-// Write durably stores m and never overwrites. An existing manifest with the same version and content counts as success. Errors: storage.ErrConflict (the version has different content, which needs an operator), storage.ErrCorrupt or ErrNewerFormat (the existing object is unreadable), those of Encode, or objectstore's. Write is safe to retry after an unknown outcome.
+// Write durably stores m and never overwrites. An existing manifest with the same version and
+// content counts as success. Errors: storage.ErrConflict (the version has different content, which
+// needs an operator), storage.ErrCorrupt or ErrNewerFormat (the existing object is unreadable),
+// those of Encode, or objectstore's. Write is safe to retry after an unknown outcome.
 func Write(ctx context.Context, b objectstore.Bucket, m Manifest) error {
 	file, err := m.Encode()
 	if err != nil {
@@ -127,7 +131,8 @@ func Write(ctx context.Context, b objectstore.Bucket, m Manifest) error {
 	return nil
 }
 
-// sameContent compares after re-encoding, because another build may encode the same content differently.
+// sameContent compares after re-encoding, because another build may encode the same content
+// differently.
 func sameContent(there []byte, m Manifest, file []byte) (bool, error) {
 	var again Manifest
 	var err error
@@ -146,7 +151,10 @@ func sameContent(there []byte, m Manifest, file []byte) (bool, error) {
 	return err == nil && bytes.Equal(b, file), err
 }
 
-// Newest reads a topic's manifest with the highest version, probing past a possibly stale listing. It never falls back to an older version; use NewestReadable or ReadTopic for that. Errors: objectstore.ErrNotFound (no manifest), storage.ErrCorrupt, storage.ErrNewerFormat, or objectstore's.
+// Newest reads a topic's manifest with the highest version, probing past a possibly stale listing.
+// It never falls back to an older version; use NewestReadable or ReadTopic for that. Errors:
+// objectstore.ErrNotFound (no manifest), storage.ErrCorrupt, storage.ErrNewerFormat, or
+// objectstore's.
 func Newest(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID) (*Topic, error) {
 	return readNewest(ctx, b, Ref{Cluster: c, Topic: topic}, ReadTopic)
 }
@@ -156,7 +164,9 @@ func NewestCluster(ctx context.Context, b objectstore.Bucket, c storage.ClusterI
 	return readNewest(ctx, b, Ref{Cluster: c}, ReadCluster)
 }
 
-func readNewest[T any](ctx context.Context, b objectstore.Bucket, r Ref, readAt func(context.Context, objectstore.Bucket, Ref) (T, error)) (T, error) {
+func readNewest[T any](
+	ctx context.Context, b objectstore.Bucket, r Ref, readAt func(context.Context, objectstore.Bucket, Ref) (T, error),
+) (T, error) {
 	var none T
 	seen, err := Versions(ctx, b, r)
 	if err != nil {
@@ -173,7 +183,8 @@ func readNewest[T any](ctx context.Context, b objectstore.Bucket, r Ref, readAt 
 	}
 	m, err := readAt(ctx, b, r)
 	if errors.Is(err, objectstore.ErrNotFound) { // it was listed, so this does not mean that the topic has no manifest
-		return none, objectstore.Fail("read manifest", r.Key(), objectstore.ErrUnavailable, errors.New("the object is listed but was not found"))
+		return none, objectstore.Fail("read manifest",
+			r.Key(), objectstore.ErrUnavailable, errors.New("the object is listed but was not found"))
 	}
 	return m, err
 }
@@ -194,7 +205,8 @@ func probeNewerVersions(ctx context.Context, b objectstore.Bucket, r Ref) (uint6
 	return best, nil
 }
 
-// Versions lists the versions of r's manifest in ascending order, ignoring r.Version and unparsable keys.
+// Versions lists the versions of r's manifest in ascending order, ignoring r.Version and unparsable
+// keys.
 func Versions(ctx context.Context, b objectstore.Bucket, r Ref) ([]uint64, error) {
 	var out []uint64
 	err := listKeys(ctx, b, r.prefix(), func(key string) {
@@ -221,7 +233,9 @@ func HighestAbove(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, err
 }
 
 // Topics lists the topics that have a manifest, in UID order, and any unparsable keys.
-func Topics(ctx context.Context, b objectstore.Bucket, c storage.ClusterID) (topics []storage.TopicUID, strange []string, err error) {
+func Topics(
+	ctx context.Context, b objectstore.Bucket, c storage.ClusterID,
+) (topics []storage.TopicUID, strange []string, err error) {
 	err = listKeys(ctx, b, Prefix(c), func(key string) {
 		r, err := ParseKey(c, key)
 		switch {
@@ -256,7 +270,9 @@ func CheckReadable(ctx context.Context, b objectstore.Bucket, r Ref) (err error)
 	return err
 }
 
-// ReadTopic reads one topic manifest. Errors include the key: objectstore.ErrNotFound, storage.ErrCorrupt (also if the content does not match the key), storage.ErrNewerFormat, or objectstore's.
+// ReadTopic reads one topic manifest. Errors include the key: objectstore.ErrNotFound,
+// storage.ErrCorrupt (also if the content does not match the key), storage.ErrNewerFormat, or
+// objectstore's.
 func ReadTopic(ctx context.Context, b objectstore.Bucket, r Ref) (*Topic, error) {
 	return readAs(ctx, b, r, DecodeTopic)
 }
@@ -266,7 +282,9 @@ func ReadCluster(ctx context.Context, b objectstore.Bucket, r Ref) (*Cluster, er
 	return readAs(ctx, b, r, DecodeCluster)
 }
 
-func readAs[T Manifest](ctx context.Context, b objectstore.Bucket, r Ref, decode func([]byte) (T, error)) (none T, err error) {
+func readAs[T Manifest](
+	ctx context.Context, b objectstore.Bucket, r Ref, decode func([]byte) (T, error),
+) (none T, err error) {
 	file, err := readFile(ctx, b, r.Key())
 	if err != nil {
 		return none, fmt.Errorf("read manifest: %w", err)
@@ -293,13 +311,17 @@ func readFile(ctx context.Context, b objectstore.Bucket, key string) (_ []byte, 
 		limit = maxChunkedBytes
 	}
 	if info.Size > limit {
-		return nil, fmt.Errorf("object %q has %d bytes, a manifest at most %d: %w", key, info.Size, limit, storage.ErrCorrupt)
+		return nil, fmt.Errorf("object %q has %d bytes, a manifest at most %d: %w",
+			key, info.Size, limit, storage.ErrCorrupt)
 	}
 	return io.ReadAll(io.LimitReader(body, limit+1)) // grows with what arrives, not with what was announced
 }
 
-// NewestReadable is like Newest, but falls back to older versions on corruption and returns a warning for the operator. A newer format does not cause a fallback.
-func NewestReadable(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, uid storage.TopicUID) (m *Topic, note string, err error) {
+// NewestReadable is like Newest, but falls back to older versions on corruption and returns a
+// warning for the operator. A newer format does not cause a fallback.
+func NewestReadable(
+	ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, uid storage.TopicUID,
+) (m *Topic, note string, err error) {
 	m, err = Newest(ctx, b, cluster, uid)
 	if !errors.Is(err, storage.ErrCorrupt) {
 		return m, "", err
@@ -315,7 +337,8 @@ func NewestReadable(ctx context.Context, b objectstore.Bucket, cluster storage.C
 		if errors.Is(oerr, storage.ErrCorrupt) {
 			continue
 		}
-		return older, fmt.Sprintf("its newest manifest is damaged, so version %d is used: data deleted since then may reappear", v), oerr
+		return older, fmt.Sprintf(
+			"its newest manifest is damaged, so version %d is used: data deleted since then may reappear", v), oerr
 	}
 	return nil, "", err
 }

@@ -56,8 +56,11 @@ func TestKeysRoundTripAndSortByVersion(t *testing.T) {
 	if r, err := ParseKey(theCluster, good); err != nil || !r.Topic.IsZero() {
 		t.Error(r, err)
 	}
-	for _, bad := range []string{"", good + "x", strings.TrimSuffix(good, suffix), strings.Replace(good, "00005", "5", 1), strings.Replace(good, "00005", "00000", 1),
-		strings.Replace(good, "cluster", "klaster", 1), strings.Replace(good, "/m1/", "/m2/", 1), "x/" + good} {
+	for _, bad := range []string{
+		"", good + "x", strings.TrimSuffix(good, suffix), strings.Replace(good, "00005", "5", 1),
+		strings.Replace(good, "00005", "00000", 1),
+		strings.Replace(good, "cluster", "klaster", 1), strings.Replace(good, "/m1/", "/m2/", 1), "x/" + good,
+	} {
 		if r, err := ParseKey(theCluster, bad); err == nil {
 			t.Errorf("%q reads as %+v", bad, r)
 		}
@@ -67,7 +70,8 @@ func TestKeysRoundTripAndSortByVersion(t *testing.T) {
 	}
 }
 
-// TestWriteOnce: a version has one content. The same again is success; another is a conflict, and changes nothing.
+// TestWriteOnce: a version has one content. The same again is success; another is a conflict, and
+// changes nothing.
 func TestWriteOnce(t *testing.T) {
 	inv.Covers(t, "INV-T3")
 	s := memstore.New(memstore.Config{})
@@ -75,7 +79,8 @@ func TestWriteOnce(t *testing.T) {
 	mustWrite(t, s, m, m, sampleCluster(), sampleCluster())
 	other := sampleAt(7)
 	other.Name = "another"
-	if err := Write(t.Context(), s, other); !errors.Is(err, storage.ErrConflict) || !strings.Contains(err.Error(), m.Ref().Key()) {
+	if err := Write(t.Context(), s, other); !errors.Is(err, storage.ErrConflict) ||
+		!strings.Contains(err.Error(), m.Ref().Key()) {
 		t.Errorf("another content: %v", err)
 	}
 	if got, err := Newest(t.Context(), s, theCluster, theTopic); err != nil || got.Name != m.Name {
@@ -88,7 +93,8 @@ func TestWriteOnce(t *testing.T) {
 	// What the name holds is damaged: said, and not overwritten.
 	file[20] ^= 1
 	put(t, s, sampleAt(9).Ref().Key(), file)
-	if err := Write(t.Context(), s, sampleAt(9)); !errors.Is(err, storage.ErrCorrupt) || !strings.Contains(err.Error(), sampleAt(9).Ref().Key()) {
+	if err := Write(t.Context(), s, sampleAt(9)); !errors.Is(err, storage.ErrCorrupt) ||
+		!strings.Contains(err.Error(), sampleAt(9).Ref().Key()) {
 		t.Errorf("over a damaged one: %v", err)
 	}
 }
@@ -120,23 +126,28 @@ func TestNewestToleratesStaleListing(t *testing.T) {
 	file := encode(t, newest)
 	file[len(file)/2] ^= 4
 	put(t, s, newest.Ref().Key(), file)
-	if got, err := Newest(ctx, s, theCluster, theTopic); !errors.Is(err, storage.ErrCorrupt) || !strings.Contains(err.Error(), newest.Ref().Key()) {
+	if got, err := Newest(ctx, s, theCluster, theTopic); !errors.Is(err, storage.ErrCorrupt) ||
+		!strings.Contains(err.Error(), newest.Ref().Key()) {
 		t.Errorf("the newest is damaged: %v, %v", got, err)
 	}
-	if got, err := ReadTopic(ctx, s, Ref{Cluster: theCluster, Topic: theTopic, Version: 921}); err != nil || got.MetaVersion != 921 {
+	if got, err := ReadTopic(ctx, s, Ref{Cluster: theCluster, Topic: theTopic, Version: 921}); err != nil ||
+		got.MetaVersion != 921 {
 		t.Errorf("the one before, asked for: %v, %v", got, err)
 	}
-	if vs, err := Versions(ctx, s, Ref{Cluster: theCluster, Topic: theTopic}); err != nil || len(vs) != 6 || vs[5] != 930 || vs[0] != 2 {
+	if vs, err := Versions(ctx, s, Ref{Cluster: theCluster, Topic: theTopic}); err != nil || len(vs) != 6 ||
+		vs[5] != 930 || vs[0] != 2 {
 		t.Errorf("versions %v, %v", vs, err)
 	}
 	// One that is another than its name says.
 	put(t, s, sampleAt(931).Ref().Key(), encode(t, sampleAt(2)))
-	if _, err := Newest(ctx, s, theCluster, theTopic); !errors.Is(err, storage.ErrCorrupt) || !strings.Contains(err.Error(), sampleAt(931).Ref().Key()) {
+	if _, err := Newest(ctx, s, theCluster, theTopic); !errors.Is(err, storage.ErrCorrupt) ||
+		!strings.Contains(err.Error(), sampleAt(931).Ref().Key()) {
 		t.Errorf("under another's name: %v", err)
 	}
 	// One that is too large to be one is not fetched.
 	put(t, s, sampleAt(932).Ref().Key(), make([]byte, MaxBytes+1))
-	if _, err := Newest(ctx, s, theCluster, theTopic); !errors.Is(err, storage.ErrCorrupt) || !strings.Contains(err.Error(), sampleAt(932).Ref().Key()) {
+	if _, err := Newest(ctx, s, theCluster, theTopic); !errors.Is(err, storage.ErrCorrupt) ||
+		!strings.Contains(err.Error(), sampleAt(932).Ref().Key()) {
 		t.Errorf("too large: %v", err)
 	}
 }
@@ -144,7 +155,9 @@ func TestNewestToleratesStaleListing(t *testing.T) {
 // A store failure is an error, never an older manifest or "not found".
 func TestUnknownIsNotAbsent(t *testing.T) {
 	for _, op := range []memstore.Op{memstore.List, memstore.Head, memstore.Get} {
-		for _, kind := range []memstore.FaultKind{memstore.Internal500, memstore.Denied403, memstore.Throttle503, memstore.Expired403} {
+		for _, kind := range []memstore.FaultKind{
+			memstore.Internal500, memstore.Denied403, memstore.Throttle503, memstore.Expired403,
+		} {
 			s := memstore.New(memstore.Config{})
 			mustWrite(t, s, sampleAt(3), sampleAt(4))
 			s.Inject(memstore.Fault{Kind: kind, Op: op})
@@ -172,7 +185,8 @@ func TestUnknownIsNotAbsent(t *testing.T) {
 	mustWrite(t, s, sampleAt(3))
 	s.Inject(memstore.Fault{Kind: memstore.StaleList, Op: memstore.List})
 	s.Delete(t.Context(), []string{sampleAt(3).Ref().Key()})
-	if _, err := Newest(t.Context(), s, theCluster, theTopic); !errors.Is(err, objectstore.ErrUnavailable) || errors.Is(err, objectstore.ErrNotFound) {
+	if _, err := Newest(t.Context(), s, theCluster, theTopic); !errors.Is(err, objectstore.ErrUnavailable) ||
+		errors.Is(err, objectstore.ErrNotFound) {
 		t.Errorf("listed and gone: %v", err)
 	}
 }
@@ -181,8 +195,11 @@ func TestWriteIsExactUnderStoreFaults(t *testing.T) {
 	inv.Covers(t, "INV-T9")
 	m := sampleAt(5)
 	file := encode(t, m)
-	for _, kind := range []memstore.FaultKind{memstore.Throttle503, memstore.Internal500, memstore.Denied403, memstore.Conflict409, memstore.Precondition412, memstore.HangBefore,
-		memstore.HangAfterHeaders, memstore.LostReply, memstore.WrongBody, memstore.Delayed} {
+	for _, kind := range []memstore.FaultKind{
+		memstore.Throttle503, memstore.Internal500, memstore.Denied403, memstore.Conflict409, memstore.Precondition412,
+		memstore.HangBefore,
+		memstore.HangAfterHeaders, memstore.LostReply, memstore.WrongBody, memstore.Delayed,
+	} {
 		for _, times := range []int{1, 3, 0} {
 			for _, before := range []bool{false, true} {
 				synctest.Test(t, func(t *testing.T) {
@@ -207,7 +224,8 @@ func TestWriteIsExactUnderStoreFaults(t *testing.T) {
 						body.Close()
 					}
 					if err == nil && !bytes.Equal(got, file) || before && !bytes.Equal(got, file) {
-						t.Errorf("fault %d, %d times, there before %v: error %v, %d bytes of %d are there", kind, times, before, err, len(got), len(file))
+						t.Errorf("fault %d, %d times, there before %v: error %v, %d bytes of %d are there",
+							kind, times, before, err, len(got), len(file))
 					}
 					if err == nil && kind == memstore.Denied403 && times == 0 {
 						t.Error("written without access")
@@ -226,7 +244,8 @@ func TestTopics(t *testing.T) {
 	s := memstore.New(memstore.Config{})
 	for i := range 3 {
 		for v := range 700 {
-			put(t, s, Ref{Cluster: theCluster, Topic: storage.TopicUID{byte(i + 1)}, Version: uint64(v + 1)}.Key(), []byte("x"))
+			put(t, s, Ref{Cluster: theCluster, Topic: storage.TopicUID{byte(i + 1)}, Version: uint64(v + 1)}.Key(),
+				[]byte("x"))
 		}
 	}
 	mustWrite(t, s, sampleCluster())
@@ -234,7 +253,8 @@ func TestTopics(t *testing.T) {
 	put(t, s, stray, []byte("x"))
 	put(t, s, Ref{Cluster: storage.ClusterID{0xff}, Topic: storage.TopicUID{9}, Version: 1}.Key(), []byte("x"))
 	topics, strange, err := Topics(t.Context(), s, theCluster)
-	if err != nil || len(topics) != 3 || topics[0] != (storage.TopicUID{1}) || topics[2] != (storage.TopicUID{3}) || len(strange) != 1 || strange[0] != stray {
+	if err != nil || len(topics) != 3 || topics[0] != (storage.TopicUID{1}) || topics[2] != (storage.TopicUID{3}) ||
+		len(strange) != 1 || strange[0] != stray {
 		t.Errorf("%v, %v, %v", topics, strange, err)
 	}
 	if c, err := NewestCluster(t.Context(), s, theCluster); err != nil || c.Version != sampleCluster().Version {

@@ -8,7 +8,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Check returns storage.ErrInvalid if t is inconsistent. In a valid topic the initial ranges cover the keyspace. In an active one, children also cover each sealed range, and every position has exactly one owner.
+// Check returns storage.ErrInvalid if t is inconsistent. In a valid topic the initial ranges cover
+// the keyspace. In an active one, children also cover each sealed range, and every position has
+// exactly one owner.
 func (t *Topic) Check() error {
 	switch {
 	case t.Cluster.IsZero() || t.UID.IsZero() || t.MetaVersion == 0:
@@ -100,11 +102,13 @@ func (r *Range) check() error {
 func (s *Segment) check() error {
 	end, dataBytes, _ := s.Remaining()
 	switch {
-	case s.Base > storage.MaxOffset || s.End > storage.EndAfter(storage.MaxOffset, 1) || s.End < storage.EndBefore(s.Base):
+	case s.Base > storage.MaxOffset || s.End > storage.EndAfter(storage.MaxOffset, 1) ||
+		s.End < storage.EndBefore(s.Base):
 		return invalid("from %d to %d", s.Base, s.End)
 	case s.State < SegmentOpen || s.State > SegmentAbandoned:
 		return invalid("state %d", s.State)
-	case s.State != SegmentSealed && (s.End != storage.EndBefore(s.Base) || s.Bytes != 0 || s.Digest != 0 || s.Loss != nil || s.Object != nil):
+	case s.State != SegmentSealed && (s.End != storage.EndBefore(s.Base) || s.Bytes != 0 || s.Digest != 0 ||
+		s.Loss != nil || s.Object != nil):
 		return invalid("unsealed segment has seal fields")
 	case s.State == SegmentSealed && s.End == storage.EndBefore(s.Base):
 		return invalid("sealed and empty")
@@ -130,7 +134,8 @@ func (s *Segment) check() error {
 	return nil
 }
 
-// hasCredentials reports whether s is a URL with credentials, which must not be written to a bucket.
+// hasCredentials reports whether s is a URL with credentials, which must not be written to a
+// bucket.
 func hasCredentials(s string) bool {
 	u, err := url.Parse(s)
 	return err == nil && u.User != nil
@@ -155,9 +160,11 @@ func (t *Topic) checkLineage() error {
 		for k, p := range r.Parents {
 			parent := byID[p.Range]
 			if parent == nil || !parent.State.Closed() || p.Slice != parent.Slice || p.End != parent.SealedEnd {
-				return invalid("range %s: parent %s is not a sealed range of the topic with this slice and end", r.ID, p.Range)
+				return invalid("range %s: parent %s is not a sealed range of the topic with this slice and end",
+					r.ID, p.Range)
 			}
-			if len(r.Parents) == 2 && (!r.Slice.Covers(p.Slice) || r.Parents[1-k].Range == p.Range) || !parent.Slice.Overlaps(r.Slice) {
+			if len(r.Parents) == 2 && (!r.Slice.Covers(p.Slice) || r.Parents[1-k].Range == p.Range) ||
+				!parent.Slice.Overlaps(r.Slice) {
 				return invalid("range %s: slice %s is not that of parent %s", r.ID, r.Slice, p.Range)
 			}
 			if len(r.Parents) == 1 && !p.Slice.Covers(r.Slice) {
@@ -272,15 +279,18 @@ func (c *Cluster) Check() error {
 	}
 	for i := range c.Policies {
 		p := &c.Policies[i]
-		if !isValidText(p.Name, 1, MaxName) || i > 0 && c.Policies[i-1].Name >= p.Name || len(p.Settings) > MaxSettings {
-			return invalid("policy %.40q has no name, is out of order, or has more than %d settings", p.Name, MaxSettings)
+		if !isValidText(p.Name, 1, MaxName) || i > 0 && c.Policies[i-1].Name >= p.Name ||
+			len(p.Settings) > MaxSettings {
+			return invalid("policy %.40q has no name, is out of order, or has more than %d settings",
+				p.Name, MaxSettings)
 		}
 		for k, s := range p.Settings {
 			switch {
 			case !isValidText(s.Key, 1, MaxSettingKey) || k > 0 && p.Settings[k-1].Key >= s.Key:
 				return invalid("policy %.40q: setting %.40q has no key or is out of order", p.Name, s.Key)
 			case !isValidText(s.Text, 0, MaxSettingText) || s.Off && s.Text != "" || hasCredentials(s.Text):
-				return invalid("policy %.40q: setting %s is too long, off and set at once, or holds credentials", p.Name, s.Key)
+				return invalid("policy %.40q: setting %s is too long, off and set at once, or holds credentials",
+					p.Name, s.Key)
 			}
 		}
 	}

@@ -24,7 +24,8 @@ const (
 	kindGroups    = 3
 	headBytes     = 16
 	groupsVersion = 1
-	// maxMessages bounds what a body may hold: an empty message takes two bytes there and a hundred in memory.
+	// maxMessages bounds what a body may hold: an empty message takes two bytes there and a hundred
+	// in memory.
 	maxMessages = 1 << 20
 )
 
@@ -69,7 +70,8 @@ func DecodeTopic(b []byte) (*Topic, error) {
 	return t, nil
 }
 
-// DecodeCluster reads what Cluster.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
+// DecodeCluster reads what Cluster.Encode wrote. Errors: storage.ErrCorrupt,
+// storage.ErrNewerFormat.
 func DecodeCluster(b []byte) (*Cluster, error) {
 	var p intrav1.ClusterManifest
 	if err := decodeFile(b, kindCluster, &p); err != nil {
@@ -93,7 +95,8 @@ func encodeFile(kind uint16, body proto.Message) ([]byte, error) {
 		return nil, fmt.Errorf("manifest: %w", err)
 	}
 	if err := checkBounds(body.ProtoReflect().Descriptor(), b[headBytes:]); err != nil || len(b)+4 > MaxBytes {
-		return nil, fmt.Errorf("manifest of %d bytes: at most %d, and %d parts: %w", len(b)+4, MaxBytes, maxMessages, storage.ErrTooLarge)
+		return nil, fmt.Errorf("manifest of %d bytes: at most %d, and %d parts: %w",
+			len(b)+4, MaxBytes, maxMessages, storage.ErrTooLarge)
 	}
 	return finishFile(b, formatVersion, kind), nil
 }
@@ -108,7 +111,8 @@ func finishFile(b []byte, version, kind uint16) []byte {
 	return le.AppendUint32(b, crc32.Checksum(b, castagnoli))
 }
 
-// decodeFile verifies a file and unmarshals its body. The CRC is checked first, so that a bit flip is reported as corruption and not as a newer format.
+// decodeFile verifies a file and unmarshals its body. The CRC is checked first, so that a bit flip
+// is reported as corruption and not as a newer format.
 func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n := len(b)
@@ -118,7 +122,8 @@ func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	case le.Uint32(b[n-4:]) != crc32.Checksum(b[:n-4], castagnoli):
 		return corrupt("CRC")
 	case le.Uint16(b[8:]) > formatVersion:
-		return fmt.Errorf("manifest format %d, this build supports %d: %w", le.Uint16(b[8:]), formatVersion, storage.ErrNewerFormat)
+		return fmt.Errorf("manifest format %d, this build supports %d: %w",
+			le.Uint16(b[8:]), formatVersion, storage.ErrNewerFormat)
 	case le.Uint16(b[8:]) != formatVersion || le.Uint16(b[10:]) != kind:
 		return corrupt("version %d, kind %d", le.Uint16(b[8:]), le.Uint16(b[10:]))
 	}
@@ -135,7 +140,8 @@ func unmarshal(b []byte, body proto.Message) error {
 	return nil
 }
 
-// checkBounds scans a body without allocating. It rejects more than maxMessages messages and list elements, and unknown fields, which could change the meaning.
+// checkBounds scans a body without allocating. It rejects more than maxMessages messages and list
+// elements, and unknown fields, which could change the meaning.
 func checkBounds(d protoreflect.MessageDescriptor, b []byte) error {
 	left := maxMessages
 	return countMessages(d, b, &left, 0)
@@ -195,8 +201,9 @@ func (t *interner[T]) intern(v T) uint32 {
 
 func topicToProto(t *Topic) (*intrav1.TopicManifest, error) {
 	p := &intrav1.TopicManifest{ClusterId: t.Cluster[:], Uid: t.UID[:], Name: t.Name, MetaVersion: t.MetaVersion,
-		State: intrav1.ManifestTopicState(t.State), CreateTime: int64(t.CreateTime), DeletionProtection: t.DeletionProtection,
-		InitialRanges: uint32(t.InitialRanges), Policy: t.Policy}
+		State: intrav1.ManifestTopicState(t.State), CreateTime: int64(t.CreateTime),
+		DeletionProtection: t.DeletionProtection,
+		InitialRanges:      uint32(t.InitialRanges), Policy: t.Policy}
 	for _, k := range slices.Sorted(maps.Keys(t.Labels)) {
 		p.Labels = append(p.Labels, &intrav1.Label{Key: k, Value: t.Labels[k]})
 	}
@@ -225,22 +232,31 @@ func topicToProto(t *Topic) (*intrav1.TopicManifest, error) {
 }
 
 func rangeToProto(r *Range, buckets *interner[string], origins *interner[Origin]) *intrav1.ManifestRange {
-	p := &intrav1.ManifestRange{Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix, SliceDepth: uint32(r.Slice.Depth),
-		State: intrav1.ManifestRangeState(r.State), Start: uint64(r.Start), SealedEnd: uint64(r.SealedEnd), NextSegment: r.NextSegment, Restored: r.Restored}
+	p := &intrav1.ManifestRange{
+		Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix, SliceDepth: uint32(r.Slice.Depth),
+		State: intrav1.ManifestRangeState(r.State), Start: uint64(r.Start), SealedEnd: uint64(r.SealedEnd),
+		NextSegment: r.NextSegment, Restored: r.Restored,
+	}
 	for _, pa := range r.Parents {
 		p.Parents = append(p.Parents, &intrav1.ManifestParent{Timeline: uint64(pa.Range.Timeline), Seq: pa.Range.Seq,
 			SlicePrefix: pa.Slice.Prefix, SliceDepth: uint32(pa.Slice.Depth), End: uint64(pa.End)})
 	}
 	for i := range r.Segments {
 		s := &r.Segments[i]
-		sp := &intrav1.ManifestSegment{Seq: s.Seq, State: intrav1.ManifestSegmentState(s.State), Base: uint64(s.Base), End: uint64(s.End),
-			DataBytes: s.Bytes, Digest: uint64(s.Digest), SealTime: int64(s.SealTime), Attempt: s.Attempt}
+		sp := &intrav1.ManifestSegment{
+			Seq: s.Seq, State: intrav1.ManifestSegmentState(s.State), Base: uint64(s.Base), End: uint64(s.End),
+			DataBytes: s.Bytes, Digest: uint64(s.Digest), SealTime: int64(s.SealTime), Attempt: s.Attempt,
+		}
 		if l := s.Loss; l != nil {
-			sp.Loss = &intrav1.ManifestLoss{LostFrom: uint64(l.From), DataBytes: l.Bytes, Digest: uint64(l.Digest), Time: int64(l.Time),
-				CountUnknown: l.CountUnknown}
+			sp.Loss = &intrav1.ManifestLoss{
+				LostFrom: uint64(l.From), DataBytes: l.Bytes, Digest: uint64(l.Digest), Time: int64(l.Time),
+				CountUnknown: l.CountUnknown,
+			}
 		}
 		if o := s.Object; o != nil {
-			sp.Object = &intrav1.ManifestObject{Attempt: o.Attempt, Bytes: o.Bytes, Bucket: buckets.intern(o.Bucket), Time: int64(o.Time)}
+			sp.Object = &intrav1.ManifestObject{
+				Attempt: o.Attempt, Bytes: o.Bytes, Bucket: buckets.intern(o.Bucket), Time: int64(o.Time),
+			}
 			if !o.Origin.IsZero() {
 				sp.Object.Origin = origins.intern(o.Origin)
 			}
@@ -254,7 +270,9 @@ func groupsToProto(groups []Group) *intrav1.GroupFrontiers {
 	p := &intrav1.GroupFrontiers{}
 	for i := range groups {
 		g := &groups[i]
-		p.Groups = append(p.Groups, &intrav1.GroupFrontier{Name: g.Name, Generation: g.Generation, Frontier: cursorToProto(&g.Frontier)})
+		p.Groups = append(p.Groups, &intrav1.GroupFrontier{
+			Name: g.Name, Generation: g.Generation, Frontier: cursorToProto(&g.Frontier),
+		})
 	}
 	return p
 }
@@ -287,8 +305,17 @@ func lookupInterned[T any](d *decoder, list []T, number uint32) (v T) {
 
 func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
 	d := &decoder{}
-	t := &Topic{Cluster: d.id(p.ClusterId), UID: d.id(p.Uid), Name: p.Name, MetaVersion: p.MetaVersion, State: TopicState(min(uint32(p.State), 255)),
-		CreateTime: storage.Time(p.CreateTime), DeletionProtection: p.DeletionProtection, InitialRanges: int(min(p.InitialRanges, 1<<20)), Policy: p.Policy}
+	t := &Topic{
+		Cluster:            d.id(p.ClusterId),
+		UID:                d.id(p.Uid),
+		Name:               p.Name,
+		MetaVersion:        p.MetaVersion,
+		State:              TopicState(min(uint32(p.State), 255)),
+		CreateTime:         storage.Time(p.CreateTime),
+		DeletionProtection: p.DeletionProtection,
+		InitialRanges:      int(min(p.InitialRanges, 1<<20)),
+		Policy:             p.Policy,
+	}
 	for i, l := range p.Labels {
 		if t.Labels == nil {
 			t.Labels = make(map[string]string, len(p.Labels))
@@ -317,7 +344,8 @@ func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
 		return t, nil
 	}
 	if p.Groups.Version > groupsVersion {
-		return nil, fmt.Errorf("manifest: groups in format %d, this build supports %d: %w", p.Groups.Version, groupsVersion, storage.ErrNewerFormat)
+		return nil, fmt.Errorf("manifest: groups in format %d, this build supports %d: %w",
+			p.Groups.Version, groupsVersion, storage.ErrNewerFormat)
 	}
 	var groups intrav1.GroupFrontiers
 	if err := unmarshal(p.Groups.Body, &groups); err != nil {
@@ -336,23 +364,50 @@ func (d *decoder) rangeOf(p *intrav1.ManifestRange, topic storage.TopicUID) Rang
 	id := func(timeline uint64, seq uint32) storage.RangeID {
 		return storage.RangeID{Topic: topic, Timeline: storage.Timeline(timeline), Seq: seq}
 	}
-	r := Range{ID: id(p.Timeline, p.Seq), Slice: d.slice(p.SlicePrefix, p.SliceDepth), State: RangeState(min(uint32(p.State), 255)),
-		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment, Restored: p.Restored}
+	r := Range{
+		ID:          id(p.Timeline, p.Seq),
+		Slice:       d.slice(p.SlicePrefix, p.SliceDepth),
+		State:       RangeState(min(uint32(p.State), 255)),
+		Start:       storage.Offset(p.Start),
+		SealedEnd:   storage.End(p.SealedEnd),
+		NextSegment: p.NextSegment,
+		Restored:    p.Restored,
+	}
 	for _, pa := range p.Parents {
-		r.Parents = append(r.Parents, Parent{Range: id(pa.Timeline, pa.Seq), Slice: d.slice(pa.SlicePrefix, pa.SliceDepth), End: storage.End(pa.End)})
+		r.Parents = append(r.Parents, Parent{
+			Range: id(pa.Timeline, pa.Seq), Slice: d.slice(pa.SlicePrefix, pa.SliceDepth), End: storage.End(pa.End),
+		})
 	}
 	return r
 }
 
 func (d *decoder) segment(p *intrav1.ManifestSegment, buckets []string, origins []Origin) Segment {
-	s := Segment{Seq: p.Seq, State: SegmentState(min(uint32(p.State), 255)), Base: storage.Offset(p.Base), End: storage.End(p.End), Bytes: p.DataBytes,
-		Digest: storage.Digest(p.Digest), SealTime: storage.Time(p.SealTime), Attempt: p.Attempt}
+	s := Segment{
+		Seq:      p.Seq,
+		State:    SegmentState(min(uint32(p.State), 255)),
+		Base:     storage.Offset(p.Base),
+		End:      storage.End(p.End),
+		Bytes:    p.DataBytes,
+		Digest:   storage.Digest(p.Digest),
+		SealTime: storage.Time(p.SealTime),
+		Attempt:  p.Attempt,
+	}
 	if l := p.Loss; l != nil {
-		s.Loss = &Loss{From: storage.Offset(l.LostFrom), Bytes: l.DataBytes, Digest: storage.Digest(l.Digest), Time: storage.Time(l.Time),
-			CountUnknown: l.CountUnknown}
+		s.Loss = &Loss{
+			From:         storage.Offset(l.LostFrom),
+			Bytes:        l.DataBytes,
+			Digest:       storage.Digest(l.Digest),
+			Time:         storage.Time(l.Time),
+			CountUnknown: l.CountUnknown,
+		}
 	}
 	if o := p.Object; o != nil {
-		s.Object = &Object{Attempt: o.Attempt, Bytes: o.Bytes, Bucket: lookupInterned(d, buckets, o.Bucket), Time: storage.Time(o.Time)}
+		s.Object = &Object{
+			Attempt: o.Attempt,
+			Bytes:   o.Bytes,
+			Bucket:  lookupInterned(d, buckets, o.Bucket),
+			Time:    storage.Time(o.Time),
+		}
 		if o.Origin != 0 {
 			s.Object.Origin = lookupInterned(d, origins, o.Origin)
 			d.bad = d.bad || s.Object.Origin.IsZero()
@@ -362,11 +417,17 @@ func (d *decoder) segment(p *intrav1.ManifestSegment, buckets []string, origins 
 }
 
 func (d *decoder) group(p *intrav1.GroupFrontier, topic storage.TopicUID) Group {
-	g := Group{Name: p.Name, Generation: p.Generation, Frontier: frontier.Frontier{Topic: topic, Rotation: p.Frontier.GetRotation()}}
+	g := Group{
+		Name:       p.Name,
+		Generation: p.Generation,
+		Frontier:   frontier.Frontier{Topic: topic, Rotation: p.Frontier.GetRotation()},
+	}
 	d.bad = d.bad || len(p.Frontier.GetTopicUid()) != 0
 	for _, pos := range p.Frontier.GetPositions() {
-		g.Frontier.Positions = append(g.Frontier.Positions, frontier.Position{Slice: d.slice(pos.Prefix, pos.Depth), Offset: storage.Offset(pos.Offset),
-			Range: storage.RangeID{Topic: topic, Timeline: storage.Timeline(pos.Timeline), Seq: pos.RangeSeq}})
+		g.Frontier.Positions = append(g.Frontier.Positions, frontier.Position{
+			Slice: d.slice(pos.Prefix, pos.Depth), Offset: storage.Offset(pos.Offset),
+			Range: storage.RangeID{Topic: topic, Timeline: storage.Timeline(pos.Timeline), Seq: pos.RangeSeq},
+		})
 	}
 	return g
 }

@@ -12,7 +12,9 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Groups is a backup of a topic's consumer group positions. It is versioned separately, because commits do not change the topic's metadata. A higher version never has older state; see WriteGroups.
+// Groups is a backup of a topic's consumer group positions. It is versioned separately, because
+// commits do not change the topic's metadata. A higher version never has older state; see
+// WriteGroups.
 type Groups struct {
 	Cluster storage.ClusterID
 	Topic   storage.TopicUID
@@ -20,7 +22,8 @@ type Groups struct {
 	Groups  []GroupPosition // by name
 }
 
-// GroupPosition is a consumer group's committed position. It may refer to ranges that are newer than the topic's manifest.
+// GroupPosition is a consumer group's committed position. It may refer to ranges that are newer
+// than the topic's manifest.
 type GroupPosition struct {
 	Group
 	Committed storage.Time // time of the last commit
@@ -64,7 +67,12 @@ func (g *Groups) encodeChunk(groups []GroupPosition) ([]byte, error) {
 	p := &intrav1.GroupsManifest{ClusterId: g.Cluster[:], TopicUid: g.Topic[:], Version: g.Version}
 	for i := range groups {
 		at := &groups[i]
-		p.Groups = append(p.Groups, &intrav1.GroupPlace{Name: at.Name, Generation: at.Generation, Frontier: cursorToProto(&at.Frontier), CommitTime: int64(at.Committed)})
+		p.Groups = append(p.Groups, &intrav1.GroupPlace{
+			Name:       at.Name,
+			Generation: at.Generation,
+			Frontier:   cursorToProto(&at.Frontier),
+			CommitTime: int64(at.Committed),
+		})
 	}
 	return encodeFile(kindGroups, p)
 }
@@ -94,7 +102,9 @@ func decodeChunk(b []byte) (*Groups, error) {
 	d := &decoder{}
 	g := &Groups{Cluster: d.id(p.ClusterId), Topic: d.id(p.TopicUid), Version: p.Version}
 	for _, at := range p.Groups {
-		place := d.group(&intrav1.GroupFrontier{Name: at.GetName(), Generation: at.GetGeneration(), Frontier: at.GetFrontier()}, g.Topic)
+		place := d.group(&intrav1.GroupFrontier{
+			Name: at.GetName(), Generation: at.GetGeneration(), Frontier: at.GetFrontier(),
+		}, g.Topic)
 		g.Groups = append(g.Groups, GroupPosition{Group: place, Committed: storage.Time(at.GetCommitTime())})
 	}
 	if d.bad {
@@ -103,10 +113,17 @@ func decodeChunk(b []byte) (*Groups, error) {
 	return g, nil
 }
 
-// WriteGroups backs up the positions returned by read, which must be linearizable. last is the version that the caller wrote before, or 0. It returns the new version, or 0 if there are no groups and no earlier backup.
+// WriteGroups backs up the positions returned by read, which must be linearizable. last is the
+// version that the caller wrote before, or 0. It returns the new version, or 0 if there are no
+// groups and no earlier backup.
 //
-// A delayed writer must not replace newer positions. So it finds the highest version first, then reads the groups, and then creates the next version, which only one writer can do. Errors are those of read and Write. After storage.ErrConflict, retry with last set to 0.
-func WriteGroups(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID, last uint64, read func() ([]GroupPosition, error)) (version uint64, err error) {
+// A delayed writer must not replace newer positions. So it finds the highest version first, then
+// reads the groups, and then creates the next version, which only one writer can do. Errors are
+// those of read and Write. After storage.ErrConflict, retry with last set to 0.
+func WriteGroups(
+	ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID, last uint64,
+	read func() ([]GroupPosition, error),
+) (version uint64, err error) {
 	ref := Ref{Cluster: c, Topic: topic, Version: last, Groups: true}
 	if last == 0 {
 		seen, err := Versions(ctx, b, ref)
@@ -129,8 +146,13 @@ func ReadGroups(ctx context.Context, b objectstore.Bucket, r Ref) (*Groups, erro
 	return readAs(ctx, b, r, DecodeGroups)
 }
 
-// NewestGroups reads the latest listed backup of a topic's consumer groups. On corruption it falls back to an older one and returns a warning; older positions only cause redelivery. Errors: objectstore.ErrNotFound (no backup), storage.ErrCorrupt, storage.ErrNewerFormat, or objectstore's.
-func NewestGroups(ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID) (g *Groups, note string, err error) {
+// NewestGroups reads the latest listed backup of a topic's consumer groups. On corruption it falls
+// back to an older one and returns a warning; older positions only cause redelivery. Errors:
+// objectstore.ErrNotFound (no backup), storage.ErrCorrupt, storage.ErrNewerFormat, or
+// objectstore's.
+func NewestGroups(
+	ctx context.Context, b objectstore.Bucket, c storage.ClusterID, topic storage.TopicUID,
+) (g *Groups, note string, err error) {
 	ref := Ref{Cluster: c, Topic: topic, Groups: true}
 	versions, err := Versions(ctx, b, ref)
 	if err != nil {
@@ -146,7 +168,9 @@ func NewestGroups(ctx context.Context, b objectstore.Bucket, c storage.ClusterID
 			return nil, "", rerr
 		}
 		if note == "" {
-			note, err = "its newest consumer group backup is damaged, so records consumed since the previous one are redelivered", rerr
+			note = "its newest consumer group backup is damaged, so records consumed since the previous one are " +
+				"redelivered"
+			err = rerr
 		}
 	}
 	return nil, "", err

@@ -22,7 +22,10 @@ func placeAt(name string, o storage.Offset) GroupPosition {
 }
 
 func sampleGroups(version uint64) *Groups {
-	return &Groups{Cluster: theCluster, Topic: theTopic, Version: version, Groups: []GroupPosition{placeAt("a", 5), placeAt("b", 6)}}
+	return &Groups{
+		Cluster: theCluster, Topic: theTopic, Version: version,
+		Groups: []GroupPosition{placeAt("a", 5), placeAt("b", 6)},
+	}
 }
 
 // Released backups must stay readable, and corruption must be detected.
@@ -85,14 +88,15 @@ func TestDelayedWriterCannotRegressGroups(t *testing.T) {
 		var write func(depth int)
 		write = func(depth int) {
 			who, mine := rapid.IntRange(0, 1).Draw(t, "who"), storage.Offset(0)
-			version, err := WriteGroups(t.Context(), b, theCluster, theTopic, last[who], func() ([]GroupPosition, error) {
-				now++
-				mine = now
-				for range rapid.IntRange(0, 3-depth).Draw(t, "meanwhile") {
-					write(depth + 1)
-				}
-				return []GroupPosition{placeAt("a", mine)}, nil
-			})
+			version, err := WriteGroups(t.Context(), b, theCluster, theTopic, last[who],
+				func() ([]GroupPosition, error) {
+					now++
+					mine = now
+					for range rapid.IntRange(0, 3-depth).Draw(t, "meanwhile") {
+						write(depth + 1)
+					}
+					return []GroupPosition{placeAt("a", mine)}, nil
+				})
 			if last[who] = version; errors.Is(err, storage.ErrConflict) {
 				last[who] = 0
 				return

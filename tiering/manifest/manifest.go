@@ -1,6 +1,10 @@
-// Package manifest encodes the metadata snapshots that make a bucket restorable on its own: topic manifests, cluster manifests and consumer group backups. It has its own types because it is layered below the metadata packages.
+// Package manifest encodes the metadata snapshots that make a bucket restorable on its own: topic
+// manifests, cluster manifests and consumer group backups. It has its own types because it is
+// layered below the metadata packages.
 //
-// A snapshot depends only on the state at its version, so every writer produces the same content. Its key includes the version and is written once; the highest version applies. FORMAT.md specifies the layout. The package has no goroutines or state.
+// A snapshot depends only on the state at its version, so every writer produces the same content.
+// Its key includes the version and is written once; the highest version applies. FORMAT.md
+// specifies the layout. The package has no goroutines or state.
 package manifest
 
 import (
@@ -11,7 +15,8 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Limits of a manifest, checked on write and before allocation on read. They exceed the metadata's limits, so those can grow without a format change.
+// Limits of a manifest, checked on write and before allocation on read. They exceed the metadata's
+// limits, so those can grow without a format change.
 const (
 	MaxBytes       = 64 << 20 // the whole file
 	MaxRanges      = 1 << 16  // of a topic, stubs included
@@ -82,7 +87,8 @@ func (s RangeState) String() string {
 // Closed reports whether the range is sealed or a stub, so that its end is final.
 func (s RangeState) Closed() bool { return s == RangeSealed || s == RangeStub }
 
-// Parent is a range that another one came from, with the slice it owned and the end at which it was sealed.
+// Parent is a range that another one came from, with the slice it owned and the end at which it was
+// sealed.
 type Parent struct {
 	Range storage.RangeID
 	Slice storage.Slice
@@ -99,7 +105,8 @@ type Range struct {
 	SealedEnd   storage.End    // end of the sealed segments
 	NextSegment uint32
 	Restored    bool // sealed by a restore; data past SealedEnd is lost
-	// Segments is ordered by seq. Those entirely below Start are deleted. Only the last can be open.
+	// Segments is ordered by seq. Those entirely below Start are deleted. Only the last can be
+	// open.
 	Segments []Segment
 }
 
@@ -118,7 +125,8 @@ type Segment struct {
 	Seq   uint32
 	State SegmentState
 	Base  storage.Offset
-	// End, Bytes (header and batches, no footer) and Digest are the recorded seal. The End of an open one is its Base.
+	// End, Bytes (header and batches, no footer) and Digest are the recorded seal. The End of an
+	// open one is its Base.
 	End      storage.End
 	Bytes    uint64
 	Digest   storage.Digest
@@ -128,7 +136,8 @@ type Segment struct {
 	Object   *Object // nil: none is recorded
 }
 
-// Loss records that a segment's data starting at From is lost. Bytes and Digest describe the remaining data.
+// Loss records that a segment's data starting at From is lost. Bytes and Digest describe the
+// remaining data.
 type Loss struct {
 	From   storage.Offset
 	Bytes  uint64
@@ -164,7 +173,8 @@ type Group struct {
 	Frontier   frontier.Frontier
 }
 
-// Remaining returns the end, size and digest that a replica or object must have, excluding lost data.
+// Remaining returns the end, size and digest that a replica or object must have, excluding lost
+// data.
 func (s *Segment) Remaining() (end storage.End, dataBytes uint64, digest storage.Digest) {
 	if s.Loss != nil {
 		return storage.EndBefore(s.Loss.From), s.Loss.Bytes, s.Loss.Digest
@@ -212,7 +222,8 @@ type Policy struct {
 	Settings []Setting // by key
 }
 
-// Setting is a field of a policy that is set: off, or a value as the command line writes it. Zero is a value.
+// Setting is a field of a policy that is set: off, or a value as the command line writes it. Zero
+// is a value.
 type Setting struct {
 	Key  string
 	Text string

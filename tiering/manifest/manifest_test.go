@@ -22,7 +22,8 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// freeze writes fixtures that do not exist yet. One that exists is never written again: it is what some bucket holds.
+// freeze writes fixtures that do not exist yet. One that exists is never written again: it is what
+// some bucket holds.
 var freeze = flag.Bool("freeze", false, "write missing fixtures")
 
 var (
@@ -34,53 +35,101 @@ func rid(timeline storage.Timeline, seq uint32) storage.RangeID {
 	return storage.RangeID{Topic: theTopic, Timeline: timeline, Seq: seq}
 }
 
-// sampleTopic has everything that a manifest can have: a stub that was split, a merge, a range on a later timeline, a loss, an abandoned and an open
-// segment, one that is deleted and not forgotten, objects of its own and of another cluster, labels, and two groups.
+// sampleTopic has everything that a manifest can have: a stub that was split, a merge, a range on a
+// later timeline, a loss, an abandoned and an open segment, one that is deleted and not forgotten,
+// objects of its own and of another cluster, labels, and two groups.
 func sampleTopic() *Topic {
 	low, high := storage.Slice{}.Halves()
 	const later = storage.Timeline(0xfeedbeef)
 	own := func(bytes uint64) *Object {
-		return &Object{Attempt: 2, Bytes: bytes, Bucket: "s3://logs/prod?region=eu-central-1", Time: 1_700_000_000_000_000_500}
+		return &Object{
+			Attempt: 2, Bytes: bytes, Bucket: "s3://logs/prod?region=eu-central-1", Time: 1_700_000_000_000_000_500,
+		}
 	}
-	foreign := &Object{Attempt: 9, Bytes: 600, Bucket: "dir:/old", Time: 5, Origin: Origin{storage.ClusterID{0xee}, storage.TopicUID{0xdd}}}
+	foreign := &Object{
+		Attempt: 9, Bytes: 600, Bucket: "dir:/old", Time: 5,
+		Origin: Origin{storage.ClusterID{0xee}, storage.TopicUID{0xdd}},
+	}
 	const ms = storage.Time(1_000_000)
 	return &Topic{
-		Cluster: theCluster, UID: theTopic, Name: "orders.v2", MetaVersion: 4711, State: TopicActive, CreateTime: 1_700_000_000_000_000_000,
-		Labels: map[string]string{"team": "payments", "env": "prod", "empty": ""}, DeletionProtection: true, InitialRanges: 1, Policy: "cheap",
+		Cluster: theCluster, UID: theTopic, Name: "orders.v2", MetaVersion: 4711, State: TopicActive,
+		CreateTime: 1_700_000_000_000_000_000,
+		Labels:     map[string]string{"team": "payments", "env": "prod", "empty": ""}, DeletionProtection: true,
+		InitialRanges: 1, Policy: "cheap",
 		Ranges: []Range{
 			{ID: rid(0, 0), State: RangeStub, Start: 40, SealedEnd: 40, NextSegment: 3},
-			{ID: rid(0, 1), Slice: low, State: RangeSealed, Parents: []Parent{{rid(0, 0), storage.Slice{}, 40}}, Start: 10, SealedEnd: 30, NextSegment: 5, Segments: []Segment{
-				{Seq: 0, State: SegmentSealed, Base: 0, End: 10, Bytes: 500, Digest: 0x1111, SealTime: 6 * ms, Attempt: 2, Object: own(700)},
-				{Seq: 1, State: SegmentSealed, Base: 10, End: 20, Bytes: 500, Digest: 0x2222, SealTime: 7 * ms, Attempt: 3, Object: own(701)},
-				{Seq: 3, State: SegmentAbandoned, Base: 20, End: 20, SealTime: 8 * ms},
-				{Seq: 4, State: SegmentSealed, Base: 20, End: 30, Bytes: 800, Digest: 0x3333, SealTime: 9 * ms, Attempt: 2, Object: own(400),
-					Loss: &Loss{From: 23, Bytes: 300, Digest: 0x3334, Time: 10 * ms}},
-			}},
-			{ID: rid(0, 2), Slice: high, State: RangeSealed, Parents: []Parent{{rid(0, 0), storage.Slice{}, 40}}, Start: 0, SealedEnd: 1<<40 + 5, NextSegment: 1, Segments: []Segment{
-				{Seq: 0, State: SegmentSealed, Base: 0, End: 1<<40 + 5, Bytes: 500, Digest: 0x4444, SealTime: 11 * ms, Object: foreign,
-					Loss: &Loss{From: 5, Bytes: 500, Digest: 0x4444, Time: 11 * ms, CountUnknown: true}},
-			}},
-			{ID: rid(0, 3), State: RangeSealed, Parents: []Parent{{rid(0, 1), low, 30}, {rid(0, 2), high, 1<<40 + 5}}, SealedEnd: 7, NextSegment: 1, Segments: []Segment{
-				{Seq: 0, State: SegmentSealed, Base: 0, End: 7, Bytes: 90, Digest: 0x5555, SealTime: 12 * ms, Attempt: 1},
-			}},
-			{ID: rid(later, 0), Slice: low, State: RangeActive, Parents: []Parent{{rid(0, 3), storage.Slice{}, 7}}, SealedEnd: 3, NextSegment: 2, Segments: []Segment{
-				{Seq: 0, State: SegmentSealed, Base: 0, End: 3, Bytes: 91, Digest: 0x6666, SealTime: 13 * ms},
-				{Seq: 1, State: SegmentOpen, Base: 3, End: 3},
-			}},
+			{
+				ID: rid(0, 1), Slice: low, State: RangeSealed, Parents: []Parent{{rid(0, 0), storage.Slice{}, 40}},
+				Start: 10, SealedEnd: 30, NextSegment: 5, Segments: []Segment{
+					{
+						Seq: 0, State: SegmentSealed, Base: 0, End: 10, Bytes: 500, Digest: 0x1111, SealTime: 6 * ms,
+						Attempt: 2, Object: own(700),
+					},
+					{
+						Seq: 1, State: SegmentSealed, Base: 10, End: 20, Bytes: 500, Digest: 0x2222, SealTime: 7 * ms,
+						Attempt: 3, Object: own(701),
+					},
+					{Seq: 3, State: SegmentAbandoned, Base: 20, End: 20, SealTime: 8 * ms},
+					{
+						Seq: 4, State: SegmentSealed, Base: 20, End: 30, Bytes: 800, Digest: 0x3333, SealTime: 9 * ms,
+						Attempt: 2, Object: own(400), Loss: &Loss{From: 23, Bytes: 300, Digest: 0x3334, Time: 10 * ms},
+					},
+				},
+			},
+			{
+				ID: rid(0, 2), Slice: high, State: RangeSealed, Parents: []Parent{{rid(0, 0), storage.Slice{}, 40}},
+				Start: 0, SealedEnd: 1<<40 + 5, NextSegment: 1, Segments: []Segment{
+					{
+						Seq: 0, State: SegmentSealed, Base: 0, End: 1<<40 + 5, Bytes: 500, Digest: 0x4444,
+						SealTime: 11 * ms, Object: foreign,
+						Loss: &Loss{From: 5, Bytes: 500, Digest: 0x4444, Time: 11 * ms, CountUnknown: true},
+					},
+				},
+			},
+			{
+				ID: rid(0, 3), State: RangeSealed,
+				Parents: []Parent{{rid(0, 1), low, 30}, {rid(0, 2), high, 1<<40 + 5}}, SealedEnd: 7, NextSegment: 1,
+				Segments: []Segment{
+					{
+						Seq: 0, State: SegmentSealed, Base: 0, End: 7, Bytes: 90, Digest: 0x5555, SealTime: 12 * ms,
+						Attempt: 1,
+					},
+				},
+			},
+			{
+				ID: rid(later, 0), Slice: low, State: RangeActive, Parents: []Parent{{rid(0, 3), storage.Slice{}, 7}},
+				SealedEnd: 3, NextSegment: 2, Segments: []Segment{
+					{Seq: 0, State: SegmentSealed, Base: 0, End: 3, Bytes: 91, Digest: 0x6666, SealTime: 13 * ms},
+					{Seq: 1, State: SegmentOpen, Base: 3, End: 3},
+				},
+			},
 			{ID: rid(later, 1), Slice: high, State: RangeSealing, Parents: []Parent{{rid(0, 3), storage.Slice{}, 7}}},
 		},
 		Groups: []Group{
-			{Name: "audit", Generation: 3, Frontier: frontier.Frontier{Topic: theTopic, Positions: []frontier.Position{{Range: rid(0, 0), Offset: 12}}}},
-			{Name: "billing", Generation: 1 << 33, Frontier: frontier.Frontier{Topic: theTopic, Rotation: 1, Positions: []frontier.Position{
-				{Range: rid(later, 0), Slice: low, Offset: 9}, {Range: rid(0, 3), Slice: high, Offset: 7}}}},
+			{
+				Name: "audit", Generation: 3, Frontier: frontier.Frontier{
+					Topic: theTopic, Positions: []frontier.Position{{Range: rid(0, 0), Offset: 12}},
+				},
+			},
+			{
+				Name: "billing", Generation: 1 << 33,
+				Frontier: frontier.Frontier{Topic: theTopic, Rotation: 1, Positions: []frontier.Position{
+					{Range: rid(later, 0), Slice: low, Offset: 9}, {Range: rid(0, 3), Slice: high, Offset: 7}}},
+			},
 		},
 	}
 }
 
 func sampleCluster() *Cluster {
 	return &Cluster{Cluster: theCluster, Version: 12, Level: 1, Policies: []Policy{
-		{Name: "cheap", Version: 4, Settings: []Setting{{Key: "bucket", Text: "s3://logs/prod?region=eu-central-1"}, {Key: "local_retention_max_bytes", Text: "0"},
-			{Key: "retention_max_age", Off: true}, {Key: "spread_by", Text: ""}}},
+		{
+			Name: "cheap", Version: 4, Settings: []Setting{
+				{Key: "bucket", Text: "s3://logs/prod?region=eu-central-1"},
+				{Key: "local_retention_max_bytes", Text: "0"},
+				{Key: "retention_max_age", Off: true},
+				{Key: "spread_by", Text: ""},
+			},
+		},
 		{Name: "default", Version: 1},
 	}}
 }
@@ -166,7 +215,8 @@ func TestDecodeDetectsEveryBitFlip(t *testing.T) {
 		for bit := range 8 {
 			bad := bytes.Clone(file)
 			bad[i] ^= 1 << bit
-			if _, err := DecodeTopic(bad); !errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrNewerFormat) {
+			if _, err := DecodeTopic(bad); !errors.Is(err, storage.ErrCorrupt) ||
+				errors.Is(err, storage.ErrNewerFormat) {
 				t.Fatalf("byte %d bit %d: %v", i, bit, err)
 			}
 		}
@@ -193,7 +243,8 @@ func resealed(version uint16, body []byte) []byte {
 	return binary.LittleEndian.AppendUint32(b, crc32.Checksum(b, castagnoli))
 }
 
-// TestNewerIsRefused: a newer file, a newer section of groups, and a field that this build does not know.
+// TestNewerIsRefused: a newer file, a newer section of groups, and a field that this build does not
+// know.
 func TestNewerIsRefused(t *testing.T) {
 	file := encode(t, sampleTopic())
 	body := file[headBytes : len(file)-4]
@@ -220,7 +271,8 @@ func TestNewerIsRefused(t *testing.T) {
 	}
 }
 
-// TestManySmallPartsTakeNoMemory: a body of millions of empty messages is refused before any of them is made.
+// TestManySmallPartsTakeNoMemory: a body of millions of empty messages is refused before any of
+// them is made.
 func TestManySmallPartsTakeNoMemory(t *testing.T) {
 	inner := bytes.Repeat([]byte{10<<3 | 2, 0}, 3<<20) // segments of nothing
 	body := protowire.AppendTag(nil, 13, protowire.BytesType)
@@ -238,17 +290,19 @@ func TestCheckRejectsInconsistentTopics(t *testing.T) {
 	inv.Covers(t, "INV-C6")
 	low, high := storage.Slice{}.Halves()
 	for what, change := range map[string]func(*Topic){
-		"no version":                  func(m *Topic) { m.MetaVersion = 0 },
-		"no name":                     func(m *Topic) { m.Name = "" },
-		"no ranges":                   func(m *Topic) { m.Ranges, m.Groups = nil, nil },
-		"a position without owner":    func(m *Topic) { m.Ranges[5].State = RangeStub },
-		"a position with two owners":  func(m *Topic) { m.Ranges[3].State = RangeActive },
-		"two first ranges":            func(m *Topic) { m.Ranges[5].Parents = nil },
-		"children with a hole":        func(m *Topic) { m.Ranges[2].Slice, m.Ranges[3].Parents[1].Slice = low, low },
-		"a parent that is not there":  func(m *Topic) { m.Ranges[4].Parents[0].Range.Seq = 77 },
-		"a parent's other end":        func(m *Topic) { m.Ranges[4].Parents[0].End = 6 },
-		"a parent's other slice":      func(m *Topic) { m.Ranges[4].Parents[0].Slice = low },
-		"its own ancestor":            func(m *Topic) { m.Ranges[0].Parents = []Parent{{rid(0, 3), storage.Slice{}, 7}} },
+		"no version":                 func(m *Topic) { m.MetaVersion = 0 },
+		"no name":                    func(m *Topic) { m.Name = "" },
+		"no ranges":                  func(m *Topic) { m.Ranges, m.Groups = nil, nil },
+		"a position without owner":   func(m *Topic) { m.Ranges[5].State = RangeStub },
+		"a position with two owners": func(m *Topic) { m.Ranges[3].State = RangeActive },
+		"two first ranges":           func(m *Topic) { m.Ranges[5].Parents = nil },
+		"children with a hole":       func(m *Topic) { m.Ranges[2].Slice, m.Ranges[3].Parents[1].Slice = low, low },
+		"a parent that is not there": func(m *Topic) { m.Ranges[4].Parents[0].Range.Seq = 77 },
+		"a parent's other end":       func(m *Topic) { m.Ranges[4].Parents[0].End = 6 },
+		"a parent's other slice":     func(m *Topic) { m.Ranges[4].Parents[0].Slice = low },
+		"its own ancestor": func(m *Topic) {
+			m.Ranges[0].Parents = []Parent{{rid(0, 3), storage.Slice{}, 7}}
+		},
 		"the parent twice":            func(m *Topic) { m.Ranges[3].Parents[1] = m.Ranges[3].Parents[0] },
 		"ranges out of order":         func(m *Topic) { m.Ranges[1], m.Ranges[2] = m.Ranges[2], m.Ranges[1] },
 		"a range of another topic":    func(m *Topic) { m.Ranges[1].ID.Topic[0]++ },
@@ -266,16 +320,20 @@ func TestCheckRejectsInconsistentTopics(t *testing.T) {
 		"an object of no attempt":     func(m *Topic) { m.Ranges[1].Segments[1].Object.Attempt = 0 },
 		"an object of a later upload": func(m *Topic) { m.Ranges[1].Segments[1].Object.Attempt = 4 },
 		"an object nowhere":           func(m *Topic) { m.Ranges[1].Segments[1].Object.Bucket = "" },
-		"credentials":                 func(m *Topic) { m.Ranges[1].Segments[1].Object.Bucket = "minio://me:secret@host/b" },
-		"half an origin":              func(m *Topic) { m.Ranges[2].Segments[0].Object.Origin.Topic = storage.TopicUID{} },
-		"a loss beyond the end":       func(m *Topic) { m.Ranges[1].Segments[3].Loss.From = 31 },
-		"a loss before the base":      func(m *Topic) { m.Ranges[1].Segments[3].Loss.From = 19 },
-		"an object of nothing":        func(m *Topic) { m.Ranges[1].Segments[3].Loss.From = 20 },
-		"a group without a name":      func(m *Topic) { m.Groups[0].Name = "" },
-		"a group twice":               func(m *Topic) { m.Groups[1].Name = "audit" },
-		"a group beyond an end":       func(m *Topic) { m.Groups[0].Frontier.Positions[0].Offset = 41 },
-		"a group of half a keyspace":  func(m *Topic) { m.Groups[0].Frontier.Positions[0].Slice = high },
-		"a group in no range":         func(m *Topic) { m.Groups[0].Frontier.Positions[0].Range.Seq = 9 },
+		"credentials": func(m *Topic) {
+			m.Ranges[1].Segments[1].Object.Bucket = "minio://me:secret@host/b"
+		},
+		"half an origin": func(m *Topic) {
+			m.Ranges[2].Segments[0].Object.Origin.Topic = storage.TopicUID{}
+		},
+		"a loss beyond the end":      func(m *Topic) { m.Ranges[1].Segments[3].Loss.From = 31 },
+		"a loss before the base":     func(m *Topic) { m.Ranges[1].Segments[3].Loss.From = 19 },
+		"an object of nothing":       func(m *Topic) { m.Ranges[1].Segments[3].Loss.From = 20 },
+		"a group without a name":     func(m *Topic) { m.Groups[0].Name = "" },
+		"a group twice":              func(m *Topic) { m.Groups[1].Name = "audit" },
+		"a group beyond an end":      func(m *Topic) { m.Groups[0].Frontier.Positions[0].Offset = 41 },
+		"a group of half a keyspace": func(m *Topic) { m.Groups[0].Frontier.Positions[0].Slice = high },
+		"a group in no range":        func(m *Topic) { m.Groups[0].Frontier.Positions[0].Range.Seq = 9 },
 	} {
 		m := sampleTopic()
 		change(m)
@@ -310,7 +368,9 @@ func TestUnsetOffAndZeroStayApart(t *testing.T) {
 		got[s.Key] = s
 	}
 	_, unset := got["retention_max_bytes"]
-	if unset || !got["retention_max_age"].Off || got["local_retention_max_bytes"] != (Setting{Key: "local_retention_max_bytes", Text: "0"}) || got["spread_by"].Off {
+	if unset || !got["retention_max_age"].Off || got["local_retention_max_bytes"] != (Setting{
+		Key: "local_retention_max_bytes", Text: "0",
+	}) || got["spread_by"].Off {
 		t.Errorf("%+v", got)
 	}
 }
@@ -321,9 +381,15 @@ func TestSegmentEntrySizeIsBounded(t *testing.T) {
 	m := &Topic{Cluster: theCluster, UID: theTopic, Name: "t", MetaVersion: 1, State: TopicActive, InitialRanges: 1}
 	r := Range{ID: rid(0, 0), State: RangeActive, SealedEnd: n * 1000, NextSegment: n}
 	for i := range uint64(n) {
-		r.Segments = append(r.Segments, Segment{Seq: uint32(i), State: SegmentSealed, Base: storage.Offset(i * 1000), End: storage.End((i + 1) * 1000), Bytes: 256 << 20,
-			Digest: storage.Digest(i * 0x9e3779b97f4a7c15), SealTime: storage.Time(1_700_000_000_000_000_000 + i), Attempt: 1,
-			Object: &Object{Attempt: 1, Bytes: 257 << 20, Bucket: "s3://a-bucket-with-a-name/and/a/prefix?region=eu-central-1", Time: 1_700_000_000_000_000_000}})
+		r.Segments = append(r.Segments, Segment{
+			Seq: uint32(i), State: SegmentSealed, Base: storage.Offset(i * 1000), End: storage.End((i + 1) * 1000),
+			Bytes: 256 << 20, Digest: storage.Digest(i * 0x9e3779b97f4a7c15),
+			SealTime: storage.Time(1_700_000_000_000_000_000 + i), Attempt: 1,
+			Object: &Object{
+				Attempt: 1, Bytes: 257 << 20, Bucket: "s3://a-bucket-with-a-name/and/a/prefix?region=eu-central-1",
+				Time: 1_700_000_000_000_000_000,
+			},
+		})
 	}
 	m.Ranges = []Range{r}
 	file := encode(t, m)

@@ -6,7 +6,8 @@ import (
 	"io"
 )
 
-// body enforces Get's length and checksum guarantees on a response stream. It is not safe for concurrent use.
+// body enforces Get's length and checksum guarantees on a response stream. It is not safe for
+// concurrent use.
 type body struct {
 	rc   io.ReadCloser
 	key  string
@@ -16,7 +17,8 @@ type body struct {
 	err  error    // sticky
 }
 
-// NewBody wraps a driver's n-byte response for range r to enforce Get's guarantees. It takes ownership of rc.
+// NewBody wraps a driver's n-byte response for range r to enforce Get's guarantees. It takes
+// ownership of rc.
 func NewBody(rc io.ReadCloser, r Range, n int64, info Info) io.ReadCloser {
 	b := &body{rc: rc, key: info.Key, left: n}
 	if r.Offset == 0 && n == info.Size && info.Sum.Kind == Full {

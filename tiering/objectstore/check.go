@@ -2,7 +2,10 @@ package objectstore
 
 import "strings"
 
-// CheckKey rejects keys that are not portable across stores and file systems. A key has 1 to MaxKey bytes of letters, digits and "-_.=/". No path element may be empty, longer than MaxElement, or start with a dot. Callers must also avoid using both "a" and "a/b", which a directory bucket rejects.
+// CheckKey rejects keys that are not portable across stores and file systems. A key has 1 to MaxKey
+// bytes of letters, digits and "-_.=/". No path element may be empty, longer than MaxElement, or
+// start with a dot. Callers must also avoid using both "a" and "a/b", which a directory bucket
+// rejects.
 func CheckKey(op, key string) error {
 	switch {
 	case key == "":
@@ -16,7 +19,8 @@ func CheckKey(op, key string) error {
 	for el := range strings.SplitSeq(key, "/") {
 		switch {
 		case el == "":
-			return failf(op, key, ErrInvalid, "empty element: a key neither begins nor ends with a slash, nor has two in a row")
+			return failf(op, key, ErrInvalid,
+				"empty element: a key neither begins nor ends with a slash, nor has two in a row")
 		case el[0] == '.':
 			return failf(op, key, ErrInvalid, "element %q begins with a dot", el)
 		case len(el) > MaxElement:
@@ -42,7 +46,8 @@ func CheckPut(key string, c Content) error {
 		return err
 	}
 	if c.Size < 0 || c.Size > MaxPut || c.Bytes == nil && c.Size > 0 {
-		return failf("put", key, ErrInvalid, "%d bytes: one put takes 0 to %d, larger objects are uploaded in parts", c.Size, MaxPut)
+		return failf("put", key, ErrInvalid, "%d bytes: one put takes 0 to %d, larger objects are uploaded in parts",
+			c.Size, MaxPut)
 	}
 	return nil
 }
@@ -65,7 +70,8 @@ func CheckComplete(key string, parts []Part) error {
 	}
 	for i, p := range parts {
 		if i > 0 && p.Number <= parts[i-1].Number {
-			return failf("complete", key, ErrInvalid, "part %d after part %d: numbers must rise", p.Number, parts[i-1].Number)
+			return failf("complete", key, ErrInvalid, "part %d after part %d: numbers must rise",
+				p.Number, parts[i-1].Number)
 		}
 	}
 	return nil
@@ -82,7 +88,8 @@ func CheckRange(key string, r Range) error {
 	return nil
 }
 
-// Within returns the length of r in an object of size bytes, or ErrRange if it does not fit. An open-ended range may be empty only for an empty object, so that Whole is always valid.
+// Within returns the length of r in an object of size bytes, or ErrRange if it does not fit. An
+// open-ended range may be empty only for an empty object, so that Whole is always valid.
 func (r Range) Within(key string, size int64) (int64, error) {
 	n := r.Length
 	if n < 0 {
@@ -97,7 +104,8 @@ func (r Range) Within(key string, size int64) (int64, error) {
 // CheckList validates a listing's arguments and returns the effective limit.
 func CheckList(op, prefix, after string, limit int) (int, error) {
 	if len(prefix) > MaxKey || len(after) > MaxKey {
-		return 0, failf(op, "", ErrInvalid, "prefix of %d bytes, after of %d: at most %d are allowed", len(prefix), len(after), MaxKey)
+		return 0, failf(op, "", ErrInvalid, "prefix of %d bytes, after of %d: at most %d are allowed",
+			len(prefix), len(after), MaxKey)
 	}
 	if c, bad := findInvalidChar(prefix + after); bad {
 		return 0, failf(op, prefix, ErrInvalid, "%q is not allowed in a key", c)
@@ -133,13 +141,16 @@ func CheckDelete(keys []string) (errs []error, ok bool) {
 	return errs, false
 }
 
-// CheckUpload rejects invalid keys, and implausible upload IDs with ErrNoUpload. IDs are opaque, but some servers use them as paths.
+// CheckUpload rejects invalid keys, and implausible upload IDs with ErrNoUpload. IDs are opaque,
+// but some servers use them as paths.
 func CheckUpload(op, key, id string) error {
 	if err := CheckKey(op, key); err != nil {
 		return err
 	}
 	for el := range strings.SplitSeq(id, "/") {
-		if len(id) > 1024 || el == "" || el == "." || el == ".." || strings.ContainsFunc(el, func(c rune) bool { return c <= ' ' || c > '~' || c == '\\' }) {
+		if len(id) > 1024 || el == "" || el == "." || el == ".." || strings.ContainsFunc(el, func(c rune) bool {
+			return c <= ' ' || c > '~' || c == '\\'
+		}) {
 			return failf(op, key, ErrNoUpload, "%.40q can't be the id of an upload", id)
 		}
 	}

@@ -18,7 +18,8 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 // sumBuffer is the buffer size for computing checksums.
 const sumBuffer = 1 << 20
 
-// Content is the body of a put: the first Size bytes of Bytes, with their precomputed CRC32C. The caller owns Bytes. Each attempt rereads it, so nothing is buffered.
+// Content is the body of a put: the first Size bytes of Bytes, with their precomputed CRC32C. The
+// caller owns Bytes. Each attempt rereads it, so nothing is buffered.
 type Content struct {
 	Bytes  io.ReaderAt
 	Size   int64
@@ -30,7 +31,8 @@ func ContentOf(b []byte) Content {
 	return Content{Bytes: bytes.NewReader(b), Size: int64(len(b)), CRC32C: crc32.Checksum(b, castagnoli)}
 }
 
-// SumContent reads size bytes from off of r once and returns them as a content. An error is r's, or io.ErrUnexpectedEOF.
+// SumContent reads size bytes from off of r once and returns them as a content. An error is r's, or
+// io.ErrUnexpectedEOF.
 func SumContent(ctx context.Context, r io.ReaderAt, off, size int64) (Content, error) {
 	c := Content{Bytes: io.NewSectionReader(r, off, size), Size: size}
 	err := c.forEachChunk(ctx, func(p []byte) { c.CRC32C = crc32.Update(c.CRC32C, castagnoli, p) })
@@ -45,7 +47,8 @@ func (c Content) Reader() *io.SectionReader {
 	return io.NewSectionReader(c.Bytes, 0, c.Size)
 }
 
-// Check reads the content and returns ErrCorrupt if it does not match Size and CRC32C. also, if not nil, receives the bytes in order and must not retain them.
+// Check reads the content and returns ErrCorrupt if it does not match Size and CRC32C. also, if not
+// nil, receives the bytes in order and must not retain them.
 func (c Content) Check(ctx context.Context, also func(p []byte)) error {
 	var sum uint32
 	err := c.forEachChunk(ctx, func(p []byte) {
@@ -119,7 +122,8 @@ func (s Checksum) String() string {
 	return text
 }
 
-// ParseChecksum reads what String wrote. Anything else, and "", is None: a checksum that can't be read proves nothing.
+// ParseChecksum reads what String wrote. Anything else, and "", is None: a checksum that can't be
+// read proves nothing.
 func ParseChecksum(text string) Checksum {
 	digits, parts, composite := strings.Cut(text, "-")
 	b, err := base64.StdEncoding.DecodeString(digits)
@@ -147,7 +151,8 @@ type Want struct {
 // WantContent returns the expected result of putting c.
 func WantContent(c Content) Want { return Want{Size: c.Size, CRC32C: c.CRC32C} }
 
-// WantParts returns the expected result of completing a multipart upload. Every part needs a Full checksum, or it returns ErrInvalid.
+// WantParts returns the expected result of completing a multipart upload. Every part needs a Full
+// checksum, or it returns ErrInvalid.
 func WantParts(parts []Part) (Want, error) {
 	w := Want{Parts: parts}
 	for _, p := range parts {
@@ -187,7 +192,8 @@ func (w Want) compare(size int64, sum Checksum) verdict {
 	return inconclusive
 }
 
-// Confirms reports whether the store's size and checksum prove that the object matches w. It returns ErrCorrupt on a mismatch, and false with no error if the object must be read back.
+// Confirms reports whether the store's size and checksum prove that the object matches w. It
+// returns ErrCorrupt on a mismatch, and false with no error if the object must be read back.
 func (w Want) Confirms(op, key string, size int64, sum Checksum) (bool, error) {
 	switch w.compare(size, sum) {
 	case match:
@@ -195,7 +201,8 @@ func (w Want) Confirms(op, key string, size int64, sum Checksum) (bool, error) {
 	case inconclusive:
 		return false, nil
 	}
-	return false, failf(op, key, ErrCorrupt, "the store has %d bytes with checksum %q, expected %d with %q", size, sum, w.Size, FullSum(w.CRC32C))
+	return false, failf(op, key, ErrCorrupt, "the store has %d bytes with checksum %q, expected %d with %q",
+		size, sum, w.Size, FullSum(w.CRC32C))
 }
 
 // compositeSum computes the checksum of a multipart object.
@@ -209,7 +216,8 @@ func compositeSum(parts []Part) Checksum {
 
 // Combine returns the CRC32C of a followed by b, from the CRC of each and b's length.
 func Combine(a, b uint32, bytes int64) uint32 {
-	// Appending a zero byte is a linear map of the CRC's 32 bits. It is applied as often as there are bytes, by squaring.
+	// Appending a zero byte is a linear map of the CRC's 32 bits. It is applied as often as there
+	// are bytes, by squaring.
 	var odd, even [32]uint32
 	odd[0] = crc32.Castagnoli // one zero bit
 	for i := 1; i < 32; i++ {

@@ -8,7 +8,8 @@ import (
 // errPaginationStuck means that a truncated listing offers no way to get the next page.
 var errPaginationStuck = errors.New("the listing is truncated but does not advance")
 
-// Each calls fn for every object with the prefix, in key order, until fn fails. Like List, it may be stale.
+// Each calls fn for every object with the prefix, in key order, until fn fails. Like List, it may
+// be stale.
 func Each(ctx context.Context, b Bucket, prefix string, fn func(Info) error) error {
 	return EachAfter(ctx, b, prefix, "", fn)
 }
@@ -36,7 +37,8 @@ func EachAfter(ctx context.Context, b Bucket, prefix, after string, fn func(Info
 	}
 }
 
-// EachUpload calls fn for every unfinished upload whose key begins with prefix, as Each does for objects.
+// EachUpload calls fn for every unfinished upload whose key begins with prefix, as Each does for
+// objects.
 func EachUpload(ctx context.Context, b Bucket, prefix string, fn func(UploadInfo) error) error {
 	for after := ""; ; {
 		page, err := b.ListUploads(ctx, prefix, after, 0)

@@ -9,37 +9,45 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Error kinds, for use with errors.Is. A driver returns an *Error whose Kind is exactly one of them.
+// Error kinds, for use with errors.Is. A driver returns an *Error whose Kind is exactly one of
+// them.
 var (
-	// ErrNotFound means that the store confirmed that the key does not exist. It never results from a failure.
+	// ErrNotFound means that the store confirmed that the key does not exist. It never results from
+	// a failure.
 	ErrNotFound = errors.New("no such object")
 	// ErrExists means that a put with IfAbsent found an object. Nothing was stored.
 	ErrExists = errors.New("object exists already")
 	// ErrNoUpload means that the multipart upload does not exist: it was aborted or completed.
 	ErrNoUpload = errors.New("no such upload")
-	// ErrNoBucket means that the bucket or directory does not exist. It implies nothing about objects.
+	// ErrNoBucket means that the bucket or directory does not exist. It implies nothing about
+	// objects.
 	ErrNoBucket = errors.New("no such bucket")
 	// ErrThrottled means that the store rate-limited the request, which had no effect. Retryable.
 	ErrThrottled = errors.New("throttled")
-	// ErrUnavailable means that the outcome is unknown: the request may have taken effect, or may do so later. Idempotent requests can be retried.
+	// ErrUnavailable means that the outcome is unknown: the request may have taken effect, or may
+	// do so later. Idempotent requests can be retried.
 	ErrUnavailable = errors.New("store unavailable")
-	// ErrDenied means that credentials are invalid, expired or insufficient, or that the clock is skewed. The request had no effect.
+	// ErrDenied means that credentials are invalid, expired or insufficient, or that the clock is
+	// skewed. The request had no effect.
 	ErrDenied = errors.New("access denied")
 	// ErrCorrupt means a checksum or size mismatch. It wraps storage.ErrCorrupt.
 	ErrCorrupt = fmt.Errorf("object: %w", storage.ErrCorrupt)
 	// ErrRange means that the requested range extends past the object.
 	ErrRange = errors.New("range is not in the object")
-	// ErrInvalid means that the request is invalid or unsupported and had no effect. It is not retryable, and wraps storage.ErrInvalid.
+	// ErrInvalid means that the request is invalid or unsupported and had no effect. It is not
+	// retryable, and wraps storage.ErrInvalid.
 	ErrInvalid = fmt.Errorf("object store: %w", storage.ErrInvalid)
-	// ErrStillThere means that an object still exists after an acknowledged delete. The caller retries later.
+	// ErrStillThere means that an object still exists after an acknowledged delete. The caller
+	// retries later.
 	ErrStillThere = errors.New("object still exists after deletion")
 )
 
 // Store error codes that callers act on. Other codes are only displayed.
 const (
-	CodeClockSkew    = "RequestTimeTooSkewed" // kind ErrDenied
-	CodeExpiredToken = "ExpiredToken"         // kind ErrDenied; the driver refreshes its credentials, so one retry may succeed
-	CodeArchived     = "InvalidObjectState"   // kind ErrDenied; HEAD succeeds but GET fails
+	CodeClockSkew = "RequestTimeTooSkewed" // kind ErrDenied
+	// Kind ErrDenied; the driver refreshes its credentials, so one retry may succeed.
+	CodeExpiredToken = "ExpiredToken"
+	CodeArchived     = "InvalidObjectState" // kind ErrDenied; HEAD succeeds but GET fails
 )
 
 // Error is the error type of all driver methods.
@@ -110,7 +118,9 @@ func Unknown(err error) bool {
 	if err == nil {
 		return false
 	}
-	for _, definite := range []error{ErrNotFound, ErrExists, ErrNoUpload, ErrNoBucket, ErrThrottled, ErrDenied, ErrCorrupt, ErrRange, ErrInvalid} {
+	for _, definite := range []error{
+		ErrNotFound, ErrExists, ErrNoUpload, ErrNoBucket, ErrThrottled, ErrDenied, ErrCorrupt, ErrRange, ErrInvalid,
+	} {
 		if errors.Is(err, definite) {
 			return false
 		}
@@ -127,8 +137,15 @@ func Outcome(err error) string {
 		kind error
 		word string
 	}{
-		{ErrNotFound, "not_found"}, {ErrExists, "exists"}, {ErrNoUpload, "no_upload"}, {ErrNoBucket, "no_bucket"}, {ErrThrottled, "throttled"}, {ErrDenied, "denied"},
-		{ErrCorrupt, "corrupt"}, {ErrRange, "range"}, {ErrInvalid, "invalid"},
+		{ErrNotFound, "not_found"},
+		{ErrExists, "exists"},
+		{ErrNoUpload, "no_upload"},
+		{ErrNoBucket, "no_bucket"},
+		{ErrThrottled, "throttled"},
+		{ErrDenied, "denied"},
+		{ErrCorrupt, "corrupt"},
+		{ErrRange, "range"},
+		{ErrInvalid, "invalid"},
 	} {
 		if errors.Is(err, k.kind) {
 			return k.word

@@ -22,7 +22,8 @@ func crcOf(b []byte) uint32 { return crc32.Checksum(b, crc32.MakeTable(crc32.Cas
 func TestCombine(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		a, b := rapid.SliceOfN(rapid.Byte(), 0, 5000).Draw(t, "a"), rapid.SliceOfN(rapid.Byte(), 0, 5000).Draw(t, "b")
-		if got, want := objectstore.Combine(crcOf(a), crcOf(b), int64(len(b))), crcOf(slices.Concat(a, b)); got != want {
+		if got, want := objectstore.Combine(crcOf(a), crcOf(b), int64(len(b))),
+			crcOf(slices.Concat(a, b)); got != want {
 			t.Fatalf("%d and %d bytes: %08x, want %08x", len(a), len(b), got, want)
 		}
 	})
@@ -58,7 +59,8 @@ func TestChecksumText(t *testing.T) {
 func FuzzParseChecksum(f *testing.F) {
 	f.Add("4waSgw==-3")
 	f.Fuzz(func(t *testing.T, text string) {
-		if s := objectstore.ParseChecksum(text); s.Kind != objectstore.None && objectstore.ParseChecksum(s.String()) != s {
+		if s := objectstore.ParseChecksum(text); s.Kind != objectstore.None &&
+			objectstore.ParseChecksum(s.String()) != s {
 			t.Errorf("%q is %+v, which is written as %q", text, s, s)
 		}
 	})
@@ -82,15 +84,24 @@ func TestConfirms(t *testing.T) {
 		proves bool
 		err    error
 	}{
-		"full":                    {size, objectstore.FullSum(crcOf(all)), true, nil},
-		"composite":               {size, objectstore.Checksum{Kind: objectstore.Composite, CRC32C: crcOf(sums), Parts: 2}, true, nil},
-		"composite without count": {size, objectstore.Checksum{Kind: objectstore.Composite, CRC32C: crcOf(sums)}, true, nil},
-		"nothing":                 {size, objectstore.Checksum{}, false, nil},
-		"other size":              {size + 1, objectstore.FullSum(crcOf(all)), false, objectstore.ErrCorrupt},
-		"other size, nothing":     {size - 1, objectstore.Checksum{}, false, objectstore.ErrCorrupt},
-		"other bytes":             {size, objectstore.FullSum(1), false, objectstore.ErrCorrupt},
-		"other parts":             {size, objectstore.Checksum{Kind: objectstore.Composite, CRC32C: crcOf(sums), Parts: 3}, false, objectstore.ErrCorrupt},
-		"other composite":         {size, objectstore.Checksum{Kind: objectstore.Composite, CRC32C: 5, Parts: 2}, false, objectstore.ErrCorrupt},
+		"full": {size, objectstore.FullSum(crcOf(all)), true, nil},
+		"composite": {
+			size, objectstore.Checksum{Kind: objectstore.Composite, CRC32C: crcOf(sums), Parts: 2}, true, nil,
+		},
+		"composite without count": {
+			size, objectstore.Checksum{Kind: objectstore.Composite, CRC32C: crcOf(sums)}, true, nil,
+		},
+		"nothing":             {size, objectstore.Checksum{}, false, nil},
+		"other size":          {size + 1, objectstore.FullSum(crcOf(all)), false, objectstore.ErrCorrupt},
+		"other size, nothing": {size - 1, objectstore.Checksum{}, false, objectstore.ErrCorrupt},
+		"other bytes":         {size, objectstore.FullSum(1), false, objectstore.ErrCorrupt},
+		"other parts": {
+			size, objectstore.Checksum{Kind: objectstore.Composite, CRC32C: crcOf(sums), Parts: 3}, false,
+			objectstore.ErrCorrupt,
+		},
+		"other composite": {
+			size, objectstore.Checksum{Kind: objectstore.Composite, CRC32C: 5, Parts: 2}, false, objectstore.ErrCorrupt,
+		},
 	} {
 		got, err := want.Confirms("head", "o", c.size, c.sum)
 		if got != c.proves || !errors.Is(err, c.err) {
@@ -99,10 +110,13 @@ func TestConfirms(t *testing.T) {
 	}
 	// An object of parts, looked at by someone who knows only the whole: the bytes must be read.
 	whole := objectstore.WantContent(objectstore.ContentOf(all))
-	if got, err := whole.Confirms("head", "o", size, objectstore.Checksum{Kind: objectstore.Composite, CRC32C: 5, Parts: 2}); got || err != nil {
+	if got, err := whole.Confirms("head", "o", size, objectstore.Checksum{
+		Kind: objectstore.Composite, CRC32C: 5, Parts: 2,
+	}); got || err != nil {
 		t.Errorf("composite against a whole: %t, %v", got, err)
 	}
-	if _, err := objectstore.WantParts([]objectstore.Part{{Number: 1, Size: 5}}); !errors.Is(err, objectstore.ErrInvalid) {
+	if _, err := objectstore.WantParts([]objectstore.Part{{Number: 1, Size: 5}}); !errors.Is(err,
+		objectstore.ErrInvalid) {
 		t.Errorf("parts without checksums: %v", err)
 	}
 }
@@ -112,7 +126,9 @@ func be(v uint32) []byte { return []byte{byte(v >> 24), byte(v >> 16), byte(v >>
 func TestWithin(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		size := rapid.Int64Range(0, 50).Draw(t, "size")
-		r := objectstore.Range{Offset: rapid.Int64Range(0, 60).Draw(t, "offset"), Length: rapid.Int64Range(-1, 60).Draw(t, "length")}
+		r := objectstore.Range{
+			Offset: rapid.Int64Range(0, 60).Draw(t, "offset"), Length: rapid.Int64Range(-1, 60).Draw(t, "length"),
+		}
 		if objectstore.CheckRange("o", r) != nil {
 			return
 		}
@@ -121,11 +137,13 @@ func TestWithin(t *testing.T) {
 		if fits != (err == nil) || err != nil && !errors.Is(err, objectstore.ErrRange) {
 			t.Fatalf("%v of %d: %d, %v", r, size, n, err)
 		}
-		if fits && (n < 0 || r.Offset+n > size || r.Length >= 0 && n != r.Length || r.Length < 0 && r.Offset+n != size) {
+		if fits && (n < 0 || r.Offset+n > size || r.Length >= 0 && n != r.Length ||
+			r.Length < 0 && r.Offset+n != size) {
 			t.Fatalf("%v of %d: %d", r, size, n)
 		}
 	})
-	if _, err := (objectstore.Range{Offset: 1 << 62, Length: 1 << 62}).Within("o", 1<<62); !errors.Is(err, objectstore.ErrRange) {
+	if _, err := (objectstore.Range{Offset: 1 << 62, Length: 1 << 62}).Within("o", 1<<62); !errors.Is(err,
+		objectstore.ErrRange) {
 		t.Errorf("overflow: %v", err)
 	}
 }
@@ -198,20 +216,23 @@ func TestSenderWithholdsCorruptTail(t *testing.T) {
 		}
 		s = objectstore.NewSender(c)
 		got, err := io.ReadAll(iotest.OneByteReader(s))
-		if good && (err != nil || !bytes.Equal(got, data)) || !good && (!errors.Is(err, storage.ErrCorrupt) || len(got) >= len(data)) {
+		if good && (err != nil || !bytes.Equal(got, data)) ||
+			!good && (!errors.Is(err, storage.ErrCorrupt) || len(got) >= len(data)) {
 			t.Fatalf("%d of %d bytes, %v", len(got), len(data), err)
 		}
 	})
 	short := objectstore.ContentOf([]byte("short"))
 	short.Size = 6
 	s := objectstore.NewSender(short)
-	if _, err := io.ReadAll(s); !errors.Is(err, objectstore.ErrCorrupt) || !errors.Is(s.AttributeError("put", "o", err), objectstore.ErrCorrupt) {
+	if _, err := io.ReadAll(s); !errors.Is(err, objectstore.ErrCorrupt) ||
+		!errors.Is(s.AttributeError("put", "o", err), objectstore.ErrCorrupt) {
 		t.Errorf("short content: %v", err)
 	}
 	broken := errors.New("disk")
 	s = objectstore.NewSender(objectstore.Content{Bytes: iotestReaderAt{broken}, Size: 5})
 	_, _ = io.ReadAll(s)
-	if err := s.AttributeError("put", "o", io.ErrClosedPipe); !errors.Is(err, broken) || !errors.Is(err, objectstore.ErrInvalid) {
+	if err := s.AttributeError("put", "o", io.ErrClosedPipe); !errors.Is(err, broken) ||
+		!errors.Is(err, objectstore.ErrInvalid) {
 		t.Errorf("unreadable content: %v", err)
 	}
 }
@@ -236,11 +257,16 @@ func TestBodyDetectsTruncationAndCorruption(t *testing.T) {
 		"more than promised":  {io.MultiReader(bytes.NewReader(data), strings.NewReader("more")), nil},
 		"short":               {bytes.NewReader(data[:5]), objectstore.ErrUnavailable},
 		"empty":               {bytes.NewReader(nil), objectstore.ErrUnavailable},
-		"cut":                 {io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(io.ErrUnexpectedEOF)), objectstore.ErrUnavailable},
-		"dies":                {io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(dead)), dead},
-		"dies, kind":          {io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(dead)), objectstore.ErrUnavailable},
-		"dies after the end":  {io.MultiReader(bytes.NewReader(data), iotest.ErrReader(dead)), nil},
-		"wrong":               {bytes.NewReader(wrong), objectstore.ErrCorrupt},
+		"cut": {
+			io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(io.ErrUnexpectedEOF)),
+			objectstore.ErrUnavailable,
+		},
+		"dies": {io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(dead)), dead},
+		"dies, kind": {
+			io.MultiReader(bytes.NewReader(data[:5]), iotest.ErrReader(dead)), objectstore.ErrUnavailable,
+		},
+		"dies after the end": {io.MultiReader(bytes.NewReader(data), iotest.ErrReader(dead)), nil},
+		"wrong":              {bytes.NewReader(wrong), objectstore.ErrCorrupt},
 	} {
 		b := objectstore.NewBody(io.NopCloser(c.r), objectstore.Whole, n, info)
 		got, err := io.ReadAll(iotest.HalfReader(b))
@@ -251,7 +277,8 @@ func TestBodyDetectsTruncationAndCorruption(t *testing.T) {
 			t.Errorf("%s: the error does not stick: %v", name, again)
 		}
 	}
-	b := objectstore.NewBody(io.NopCloser(bytes.NewReader(wrong[1:])), objectstore.Range{Offset: 1, Length: n - 1}, n-1, info)
+	b := objectstore.NewBody(io.NopCloser(bytes.NewReader(wrong[1:])), objectstore.Range{Offset: 1, Length: n - 1}, n-1,
+		info)
 	if _, err := io.ReadAll(b); err != nil {
 		t.Errorf("a part is not compared: %v", err)
 	}
@@ -259,7 +286,10 @@ func TestBodyDetectsTruncationAndCorruption(t *testing.T) {
 
 func TestErrorHasKindCauseAndResponse(t *testing.T) {
 	cause := errors.New("cause")
-	err := error(&objectstore.Error{Op: "put", Key: "k", Kind: objectstore.ErrThrottled, Status: 503, Code: "SlowDown", RequestID: "R", Attempts: 5, Err: cause})
+	err := error(&objectstore.Error{
+		Op: "put", Key: "k", Kind: objectstore.ErrThrottled, Status: 503, Code: "SlowDown", RequestID: "R", Attempts: 5,
+		Err: cause,
+	})
 	if !errors.Is(err, objectstore.ErrThrottled) || !errors.Is(err, cause) || errors.Is(err, objectstore.ErrNotFound) {
 		t.Errorf("%v is not what it is", err)
 	}
@@ -269,8 +299,9 @@ func TestErrorHasKindCauseAndResponse(t *testing.T) {
 	for err, unknown := range map[error]bool{
 		objectstore.Fail("put", "k", objectstore.ErrUnavailable, nil): true,
 		context.Canceled: true, io.ErrUnexpectedEOF: true,
-		objectstore.Fail("put", "k", objectstore.ErrExists, nil): false, objectstore.Fail("put", "k", objectstore.ErrThrottled, nil): false,
-		objectstore.Fail("put", "k", objectstore.ErrNotFound, nil): false,
+		objectstore.Fail("put", "k", objectstore.ErrExists, nil):    false,
+		objectstore.Fail("put", "k", objectstore.ErrThrottled, nil): false,
+		objectstore.Fail("put", "k", objectstore.ErrNotFound, nil):  false,
 	} {
 		if objectstore.Unknown(err) != unknown {
 			t.Errorf("%v: unknown is %t", err, !unknown)
@@ -279,7 +310,8 @@ func TestErrorHasKindCauseAndResponse(t *testing.T) {
 	if objectstore.Unknown(nil) {
 		t.Error("success is unknown")
 	}
-	if !errors.Is(objectstore.ErrCorrupt, storage.ErrCorrupt) || !errors.Is(objectstore.ErrInvalid, storage.ErrInvalid) {
+	if !errors.Is(objectstore.ErrCorrupt, storage.ErrCorrupt) ||
+		!errors.Is(objectstore.ErrInvalid, storage.ErrInvalid) {
 		t.Error("the vocabulary of storage is not kept")
 	}
 }
@@ -318,9 +350,13 @@ func (u *partedUpload) PutPart(_ context.Context, n int, c objectstore.Content) 
 	return objectstore.Part{Number: n, Size: c.Size, Sum: objectstore.FullSum(c.CRC32C)}, nil
 }
 
-func (u *partedUpload) Complete(_ context.Context, parts []objectstore.Part, _ objectstore.PutOptions) (objectstore.Info, error) {
+func (u *partedUpload) Complete(
+	_ context.Context, parts []objectstore.Part, _ objectstore.PutOptions,
+) (objectstore.Info, error) {
 	if u.b.conflicts--; u.b.conflicts >= 0 {
-		return objectstore.Info{}, &objectstore.Error{Op: "complete", Key: "o", Kind: objectstore.ErrUnavailable, Status: u.b.status}
+		return objectstore.Info{}, &objectstore.Error{
+			Op: "complete", Key: "o", Kind: objectstore.ErrUnavailable, Status: u.b.status,
+		}
 	}
 	want, err := objectstore.WantParts(parts)
 	u.b.left--
@@ -344,7 +380,8 @@ func TestSendRestartsAfterConflict(t *testing.T) {
 	for _, want := range []struct{ conflicts, status, begun int }{{0, 409, 1}, {1, 409, 2}, {9, 409, 4}, {1, 500, 1}} {
 		b := &parted{conflicts: want.conflicts, status: want.status}
 		_, err := objectstore.Send(t.Context(), b, "o", c, objectstore.SendOptions{})
-		if fails := want.conflicts == 9 || want.status == 500; (err != nil) != fails || b.begun != want.begun || b.left != 0 {
+		if fails := want.conflicts == 9 || want.status == 500; (err != nil) != fails || b.begun != want.begun ||
+			b.left != 0 {
 			t.Errorf("%+v: %d uploads begun, %d left, %v", want, b.begun, b.left, err)
 		}
 	}

@@ -6,8 +6,8 @@ import (
 	"strings"
 )
 
-// WithPrefix returns the part of b whose keys begin with prefix and a slash; callers see keys without it. "" is b itself. Prefix must
-// be a valid key (CheckKey), or ErrInvalid.
+// WithPrefix returns the part of b whose keys begin with prefix and a slash; callers see keys
+// without it. "" is b itself. Prefix must be a valid key (CheckKey), or ErrInvalid.
 func WithPrefix(b Bucket, prefix string) (Bucket, error) {
 	if prefix == "" {
 		return b, nil
@@ -38,7 +38,8 @@ func (u *prefixBucket) trimError(err error) error {
 	return err
 }
 
-// fullKey makes the store's key. An empty key stays empty, so that it is refused and not taken for the prefix.
+// fullKey makes the store's key. An empty key stays empty, so that it is refused and not taken for
+// the prefix.
 func (u *prefixBucket) fullKey(key string) string {
 	if key == "" {
 		return ""

@@ -7,7 +7,8 @@ import (
 
 // Rules summarizes a bucket's lifecycle and versioning configuration.
 type Rules struct {
-	// Expire lists the rules that delete objects, and Archive those that move them to an archive storage class.
+	// Expire lists the rules that delete objects, and Archive those that move them to an archive
+	// storage class.
 	Expire, Archive []string
 	// KeepsDeleted is set if deleted objects remain as noncurrent versions indefinitely.
 	KeepsDeleted bool
@@ -18,7 +19,8 @@ type Prober interface {
 	// Rules returns the rules that apply to the prefix, or ErrInvalid if unsupported.
 	Rules(ctx context.Context, prefix string) (Rules, error)
 
-	// PutDamaged sends data with a wrong checksum, bypassing the driver's checks. It returns ErrCorrupt or ErrInvalid if the store rejects it, and nil if the store accepts it.
+	// PutDamaged sends data with a wrong checksum, bypassing the driver's checks. It returns
+	// ErrCorrupt or ErrInvalid if the store rejects it, and nil if the store accepts it.
 	PutDamaged(ctx context.Context, key string) error
 }
 

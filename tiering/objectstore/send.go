@@ -15,9 +15,14 @@ type SendOptions struct {
 	PartSize int64
 }
 
-// Send stores an object of any size, using a sequential multipart upload above MaxPut. Each part is read twice, to checksum and to send, so nothing is buffered. On success the object is durable and was verified against c. After an unknown outcome, an identical object in the store counts as success, even with IfAbsent.
+// Send stores an object of any size, using a sequential multipart upload above MaxPut. Each part is
+// read twice, to checksum and to send, so nothing is buffered. On success the object is durable and
+// was verified against c. After an unknown outcome, an identical object in the store counts as
+// success, even with IfAbsent.
 //
-// A multipart upload is completed only if the bytes sent match c's CRC32C; otherwise it fails with ErrCorrupt. Failed uploads are aborted, because some stores do not list them. An upload that conflicts with another request at completion is restarted.
+// A multipart upload is completed only if the bytes sent match c's CRC32C; otherwise it fails with
+// ErrCorrupt. Failed uploads are aborted, because some stores do not list them. An upload that
+// conflicts with another request at completion is restarted.
 func Send(ctx context.Context, b Bucket, key string, c Content, opts SendOptions) (Info, error) {
 	if c.Size <= MaxPut {
 		_, err := b.Put(ctx, key, c, opts.PutOptions)
@@ -57,7 +62,8 @@ func sendUpload(ctx context.Context, b Bucket, key string, c Content, opts SendO
 	}
 	want, err := WantParts(parts)
 	if err == nil && (want.CRC32C != c.CRC32C || want.Size != c.Size) {
-		err = failf("complete", key, ErrCorrupt, "the uploaded parts have CRC32C %08x, expected %08x", want.CRC32C, c.CRC32C)
+		err = failf("complete", key, ErrCorrupt, "the uploaded parts have CRC32C %08x, expected %08x",
+			want.CRC32C, c.CRC32C)
 		return Info{}, nil, errors.Join(err, up.Abort(ctx))
 	}
 	if err != nil {
@@ -80,7 +86,8 @@ func resolvePut(ctx context.Context, b Bucket, key string, want Want, put error)
 	return info, err
 }
 
-// verifyAcknowledged is Verify after a put. It maps ErrNotFound to ErrUnavailable, because the object may not be visible yet.
+// verifyAcknowledged is Verify after a put. It maps ErrNotFound to ErrUnavailable, because the
+// object may not be visible yet.
 func verifyAcknowledged(ctx context.Context, b Bucket, key string, want Want) (Info, error) {
 	info, err := Verify(ctx, b, key, want)
 	if errors.Is(err, ErrNotFound) {
@@ -89,7 +96,8 @@ func verifyAcknowledged(ctx context.Context, b Bucket, key string, want Want) (I
 	return info, err
 }
 
-// Confirm lets a driver verify a put, using the response (info) if conclusive, then HEAD, then a full read.
+// Confirm lets a driver verify a put, using the response (info) if conclusive, then HEAD, then a
+// full read.
 func Confirm(ctx context.Context, b Bucket, op string, want Want, info Info) (Info, error) {
 	ok, err := want.Confirms(op, info.Key, info.Size, info.Sum)
 	if err != nil || ok {
@@ -125,7 +133,8 @@ func sendParts(ctx context.Context, up Upload, c Content, size int64) ([]Part, e
 	return parts, nil
 }
 
-// Verify returns nil if the object at key matches want, using HEAD or, without a checksum, a full read. ErrNotFound and ErrCorrupt are definite; other errors are inconclusive.
+// Verify returns nil if the object at key matches want, using HEAD or, without a checksum, a full
+// read. ErrNotFound and ErrCorrupt are definite; other errors are inconclusive.
 func Verify(ctx context.Context, b Bucket, key string, want Want) (Info, error) {
 	info, err := b.Head(ctx, key)
 	if err != nil {
@@ -160,7 +169,8 @@ func ReadBack(ctx context.Context, b Bucket, key string, want Want) (err error) 
 
 type onlyWriter struct{ io.Writer }
 
-// DeleteAndVerify deletes keys and confirms each deletion with a HEAD request. The result for a key that still exists is ErrStillThere.
+// DeleteAndVerify deletes keys and confirms each deletion with a HEAD request. The result for a key
+// that still exists is ErrStillThere.
 func DeleteAndVerify(ctx context.Context, b Bucket, keys []string) []error {
 	errs := b.Delete(ctx, keys)
 	for i, key := range keys {

@@ -7,7 +7,9 @@ import (
 	"io"
 )
 
-// Sender is a request body that verifies its content's CRC32C while streaming. On a mismatch it fails instead of returning the last bytes, so the store never receives a complete corrupt body. It supports seeking and is not safe for concurrent use.
+// Sender is a request body that verifies its content's CRC32C while streaming. On a mismatch it
+// fails instead of returning the last bytes, so the store never receives a complete corrupt body.
+// It supports seeking and is not safe for concurrent use.
 type Sender struct {
 	c    Content
 	pos  int64

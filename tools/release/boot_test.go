@@ -8,15 +8,18 @@ import (
 	"testing"
 )
 
-// checkService installs the packages under a running systemd, and uses them as testdata/service.sh says.
+// checkService installs the packages under a running systemd, and uses them as testdata/service.sh
+// says.
 func checkService(t *testing.T, deb, rpm string) {
 	t.Helper()
 	if _, err := exec.LookPath("systemd-nspawn"); err != nil || os.Getuid() != 0 {
-		t.Log("THE PACKAGE IS NOT INSTALLED: that needs root and systemd-nspawn, which Debian's package systemd-container has")
+		t.Log("THE PACKAGE IS NOT INSTALLED: that needs root and systemd-nspawn, " +
+			"which Debian's package systemd-container has")
 		return
 	}
 	out := t.TempDir()
-	text, err := exec.CommandContext(t.Context(), "unshare", "--mount", "bash", "testdata/boot.sh", deb, rpm, out).CombinedOutput()
+	text, err := exec.CommandContext(t.Context(), "unshare", "--mount", "bash", "testdata/boot.sh", deb, rpm,
+		out).CombinedOutput()
 	read := func(name string) string {
 		b, _ := os.ReadFile(filepath.Join(out, name)) // it may not have come so far
 		return string(b)

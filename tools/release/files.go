@@ -16,7 +16,8 @@ import (
 	"time"
 )
 
-// item is a file of an archive: its content is in source, or is text. A name that ends in / is a folder.
+// item is a file of an archive: its content is in source, or is text. A name that ends in / is a
+// folder.
 type item struct {
 	name, source, text string
 	mode               int64
@@ -34,7 +35,16 @@ func writeTar(w io.Writer, items []item, at time.Time) error {
 				return err
 			}
 		}
-		h := &tar.Header{Name: i.name, Mode: i.mode, Uid: i.owner, Gid: i.owner, Size: int64(len(content)), ModTime: at, Typeflag: tar.TypeReg, Format: tar.FormatPAX}
+		h := &tar.Header{
+			Name:     i.name,
+			Mode:     i.mode,
+			Uid:      i.owner,
+			Gid:      i.owner,
+			Size:     int64(len(content)),
+			ModTime:  at,
+			Typeflag: tar.TypeReg,
+			Format:   tar.FormatPAX,
+		}
 		if strings.HasSuffix(i.name, "/") {
 			h.Typeflag = tar.TypeDir
 		}
@@ -76,7 +86,8 @@ func (r *release) archives(context.Context) error {
 		for _, name := range slices.Concat(pages, shells) {
 			items = append(items, item{name: name, source: filepath.Join(r.work, name), mode: 0o644})
 		}
-		if err := writeTarball(r.file(t, ".tar.gz"), fmt.Sprintf("malachi_%s_%s_%s", r.version, t.os, t.arch), items, r.made); err != nil {
+		if err := writeTarball(r.file(t, ".tar.gz"), fmt.Sprintf("malachi_%s_%s_%s", r.version, t.os, t.arch), items,
+			r.made); err != nil {
 			return err
 		}
 	}
@@ -102,7 +113,8 @@ func (r *release) chart(context.Context) error {
 	}
 	// Helm reads Chart.yaml first.
 	slices.SortFunc(items, func(a, b item) int {
-		return cmp.Or(strings.Compare(fmt.Sprint(a.name != "Chart.yaml"), fmt.Sprint(b.name != "Chart.yaml")), strings.Compare(a.name, b.name))
+		return cmp.Or(strings.Compare(fmt.Sprint(a.name != "Chart.yaml"), fmt.Sprint(b.name != "Chart.yaml")),
+			strings.Compare(a.name, b.name))
 	})
 	about, err := os.ReadFile(items[0].source)
 	if err != nil {

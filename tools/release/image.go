@@ -22,7 +22,8 @@ const imageUser = 10001
 // imageTag is the version as a tag can be.
 func (r *release) imageTag() string { return strings.ReplaceAll(r.version, "+", "-") }
 
-// images are files that `docker load` reads. They have nothing in them but the program and the certificates by which it knows buckets.
+// images are files that `docker load` reads. They have nothing in them but the program and the
+// certificates by which it knows buckets.
 func (r *release) images(context.Context) error {
 	for _, t := range r.targets {
 		if t.os != "linux" {
@@ -58,7 +59,11 @@ func (r *release) image(t target) (v1.Image, error) {
 		{name: "data/", mode: 0o750, owner: imageUser},
 		{name: "tmp/", mode: 0o1777},
 		{name: "etc/", mode: 0o755},
-		{name: "etc/passwd", text: "root:x:0:0:root:/:/sbin/nologin\nmalachi:x:10001:10001::/data:/sbin/nologin\n", mode: 0o644},
+		{
+			name: "etc/passwd",
+			text: "root:x:0:0:root:/:/sbin/nologin\nmalachi:x:10001:10001::/data:/sbin/nologin\n",
+			mode: 0o644,
+		},
 		{name: "etc/group", text: "root:x:0:\nmalachi:x:10001:\n", mode: 0o644},
 		{name: "etc/ssl/certs/ca-certificates.crt", text: roots.String(), mode: 0o644},
 		{name: "usr/share/doc/malachi/copyright", source: filepath.Join(r.root, "LICENSE"), mode: 0o644},
@@ -70,7 +75,9 @@ func (r *release) image(t target) (v1.Image, error) {
 		if err := writeTar(&content, items, r.made); err != nil {
 			return nil, err
 		}
-		layer, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content.Bytes())), nil }, tarball.WithCompressedCaching)
+		layer, err := tarball.LayerFromOpener(func() (io.ReadCloser, error) {
+			return io.NopCloser(bytes.NewReader(content.Bytes())), nil
+		}, tarball.WithCompressedCaching)
 		if err != nil {
 			return nil, err
 		}
@@ -83,13 +90,21 @@ func (r *release) image(t target) (v1.Image, error) {
 		return nil, err
 	}
 	cfg = cfg.DeepCopy()
-	cfg.OS, cfg.Architecture, cfg.Created = t.os, t.arch, v1.Time{Time: r.made}
+	cfg.OS = t.os
+	cfg.Architecture = t.arch
+	cfg.Created = v1.Time{Time: r.made}
 	cfg.Config = v1.Config{
-		User: "10001:10001", Entrypoint: []string{"/usr/bin/malachi"}, Env: []string{"PATH=/usr/bin"}, WorkingDir: "/data",
-		Volumes: map[string]struct{}{"/data": {}}, ExposedPorts: map[string]struct{}{"4040/tcp": {}, "4041/tcp": {}},
+		User:         "10001:10001",
+		Entrypoint:   []string{"/usr/bin/malachi"},
+		Env:          []string{"PATH=/usr/bin"},
+		WorkingDir:   "/data",
+		Volumes:      map[string]struct{}{"/data": {}},
+		ExposedPorts: map[string]struct{}{"4040/tcp": {}, "4041/tcp": {}},
 		Labels: map[string]string{
-			"org.opencontainers.image.title": "malachi", "org.opencontainers.image.version": r.version, "org.opencontainers.image.licenses": "Apache-2.0",
-			"org.opencontainers.image.source": "https://github.com/malachilog/malachi",
+			"org.opencontainers.image.title":    "malachi",
+			"org.opencontainers.image.version":  r.version,
+			"org.opencontainers.image.licenses": "Apache-2.0",
+			"org.opencontainers.image.source":   "https://github.com/malachilog/malachi",
 		},
 	}
 	return mutate.ConfigFile(image, cfg)

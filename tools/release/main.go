@@ -1,7 +1,9 @@
-// Command release makes what is published: archives, .deb and .rpm packages, container images, the Helm chart, a bill of materials and checksums.
+// Command release makes what is published: archives, .deb and .rpm packages, container images, the
+// Helm chart, a bill of materials and checksums.
 //
-// Nothing is pushed anywhere. The same commit gives the same files: all times in them are those of the commit. What the binaries link is looked at first: a licence
-// that is not allowed, or a known vulnerability in code that is called, ends the release.
+// Nothing is pushed anywhere. The same commit gives the same files: all times in them are those of
+// the commit. What the binaries link is looked at first: a licence that is not allowed, or a known
+// vulnerability in code that is called, ends the release.
 package main
 
 import (
@@ -29,7 +31,8 @@ type release struct {
 	root string // of the repository
 	out  string // the folder of what is made; what is in it is deleted first, and a release that fails leaves none
 	work string // a folder for what only this run needs
-	// described is the version as git describes it, which the binaries tell; version is the same for packages, which compare it.
+	// described is the version as git describes it, which the binaries tell; version is the same
+	// for packages, which compare it.
 	described, version string
 	made               time.Time // of the commit
 	targets            []target
@@ -63,7 +66,8 @@ func main() {
 func (r *release) run(ctx context.Context, targets string) (err error) {
 	for word := range strings.SplitSeq(targets, ",") {
 		system, arch, ok := strings.Cut(word, "/")
-		if !ok || !slices.Contains([]string{"linux", "darwin"}, system) || !slices.Contains([]string{"amd64", "arm64"}, arch) {
+		if !ok || !slices.Contains([]string{"linux", "darwin"}, system) ||
+			!slices.Contains([]string{"amd64", "arm64"}, arch) {
 			return fmt.Errorf("target %q: want linux or darwin, a slash, and amd64 or arm64", word)
 		}
 		r.targets = append(r.targets, target{system, arch})
@@ -87,8 +91,15 @@ func (r *release) run(ctx context.Context, targets string) (err error) {
 		name string
 		do   func(context.Context) error
 	}{
-		{"binaries", r.binaries}, {"licences and bill of materials", r.materials}, {"vulnerabilities", r.vulnerabilities}, {"manual and completions", r.manual},
-		{"archives", r.archives}, {"packages", r.packages}, {"images", r.images}, {"chart", r.chart}, {"checksums", r.checksums},
+		{"binaries", r.binaries},
+		{"licences and bill of materials", r.materials},
+		{"vulnerabilities", r.vulnerabilities},
+		{"manual and completions", r.manual},
+		{"archives", r.archives},
+		{"packages", r.packages},
+		{"images", r.images},
+		{"chart", r.chart},
+		{"checksums", r.checksums},
 	} {
 		began := time.Now()
 		if err := step.do(ctx); err != nil {
@@ -123,7 +134,8 @@ var (
 	after  = regexp.MustCompile(`^v(\d+\.\d+\.\d+(?:-[0-9A-Za-z.]+)?)-(\d+)-g([0-9a-f]+)(-dirty)?$`)
 )
 
-// packageVersion makes a semantic version of what git describes: later commits have higher ones. Without a tag the commit's time orders them.
+// packageVersion makes a semantic version of what git describes: later commits have higher ones.
+// Without a tag the commit's time orders them.
 func packageVersion(described string, made time.Time) string {
 	if m := tagged.FindStringSubmatch(described); m != nil {
 		return m[1]
@@ -142,14 +154,16 @@ func (r *release) file(t target, end string) string {
 	return filepath.Join(r.out, fmt.Sprintf("malachi_%s_%s_%s%s", r.version, t.os, t.arch, end))
 }
 
-// binaries are static: no C in them, so that they run wherever the kernel does. They keep their symbols, by which vulnerable functions are found.
+// binaries are static: no C in them, so that they run wherever the kernel does. They keep their
+// symbols, by which vulnerable functions are found.
 func (r *release) binaries(ctx context.Context) error {
 	targets := r.targets
 	if !slices.Contains(targets, host) { // completions are asked of it
 		targets = append(slices.Clone(targets), host)
 	}
 	for _, t := range targets {
-		cmd := r.command(ctx, "go", "build", "-buildvcs=false", "-trimpath", "-ldflags", "-w -X main.version="+r.described, "-o", r.binary(t), "./cmd/malachi")
+		cmd := r.command(ctx, "go", "build", "-buildvcs=false", "-trimpath", "-ldflags",
+			"-w -X main.version="+r.described, "-o", r.binary(t), "./cmd/malachi")
 		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("%s: %w: %s", t, err, out)

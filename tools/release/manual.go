@@ -14,7 +14,8 @@ var (
 	shells = []string{"malachi.bash", "malachi.zsh", "malachi.fish"}
 )
 
-// manual makes the pages of `man` from those of the repository, and the completions of shells from the program.
+// manual makes the pages of `man` from those of the repository, and the completions of shells from
+// the program.
 func (r *release) manual(ctx context.Context) error {
 	commands, err := os.ReadFile(filepath.Join(r.root, "docs", "reference", "commands.md"))
 	if err != nil {
@@ -27,7 +28,8 @@ func (r *release) manual(ctx context.Context) error {
 	date := r.made.Format("2006-01-02")
 	for name, text := range map[string]string{
 		pages[0]: commandsPage(string(commands), date, r.version),
-		pages[1]: header("MALACHI-SERVER.YAML", 5, date, r.version) + ".SH NAME\nmalachi\\-server.yaml \\- configuration of a Malachi broker\n" +
+		pages[1]: header("MALACHI-SERVER.YAML", 5, date,
+			r.version) + ".SH NAME\nmalachi\\-server.yaml \\- configuration of a Malachi broker\n" +
 			".SH SETTINGS\n" + literal(string(settings)) + ".SH SEE ALSO\n.BR malachi (1)\n",
 	} {
 		if err := os.WriteFile(filepath.Join(r.work, name), []byte(text), 0o644); err != nil {
@@ -57,7 +59,8 @@ func header(title string, section int, date, version string) string {
 // commandsPage makes a page of the reference of commands: a heading and a block of text for each.
 func commandsPage(markdown, date, version string) string {
 	var out strings.Builder
-	out.WriteString(header("MALACHI", 1, date, version) + ".SH NAME\nmalachi \\- a log service: topics of ordered records, durable when acknowledged\n.SH SYNOPSIS\n" +
+	out.WriteString(header("MALACHI", 1, date, version) +
+		".SH NAME\nmalachi \\- a log service: topics of ordered records, durable when acknowledged\n.SH SYNOPSIS\n" +
 		".B malachi\n.I COMMAND\n.RI [ FLAGS ]\n.SH FLAGS OF ALL COMMANDS\n")
 	for n, part := range strings.Split(markdown, "```") {
 		text := strings.Trim(strings.TrimPrefix(part, "text\n"), "\n")

@@ -18,13 +18,18 @@ import (
 	"golang.org/x/vuln/scan"
 )
 
-// allowed are the licences of code that may be linked in: none of them reaches beyond its own files.
-var allowed = []string{"Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "MPL-2.0", "0BSD", "CC0-1.0", "Unlicense", "Zlib"}
+// allowed are the licences of code that may be linked in: none of them reaches beyond its own
+// files.
+var allowed = []string{
+	"Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "MPL-2.0", "0BSD", "CC0-1.0", "Unlicense", "Zlib",
+}
 
-// recognized is how much of a licence file must be the text of licences, in percent: the rest are names and years.
+// recognized is how much of a licence file must be the text of licences, in percent: the rest are
+// names and years.
 const recognized = 75
 
-// licenceFile matches the names of files with licences, and of notices that have to go along with them.
+// licenceFile matches the names of files with licences, and of notices that have to go along with
+// them.
 var licenceFile = regexp.MustCompile(`(?i)^(licen[cs]es?|copying|notice)([._-].*)?$`)
 
 // module is one that is linked in, with the texts that go along with it.
@@ -38,7 +43,8 @@ type module struct {
 // licencesPath is where the texts of all licences are, for the archives, packages and images.
 func (r *release) licencesPath() string { return filepath.Join(r.work, "THIRD-PARTY-LICENSES") }
 
-// materials looks at the licences of all that is linked in, and writes them down, with the bill of materials.
+// materials looks at the licences of all that is linked in, and writes them down, with the bill of
+// materials.
 func (r *release) materials(ctx context.Context) error {
 	modules, err := r.modules(ctx)
 	if err != nil {
@@ -50,7 +56,8 @@ func (r *release) materials(ctx context.Context) error {
 		if err := m.check(); err != nil {
 			faults = append(faults, err)
 		}
-		fmt.Fprintf(&texts, "==== %s %s: %s\n\n%s\n", m.path, m.version, strings.Join(m.licences, ", "), strings.Join(m.texts, "\n"))
+		fmt.Fprintf(&texts, "==== %s %s: %s\n\n%s\n",
+			m.path, m.version, strings.Join(m.licences, ", "), strings.Join(m.texts, "\n"))
 	}
 	if err := errors.Join(faults...); err != nil {
 		return err
@@ -65,7 +72,9 @@ func (r *release) materials(ctx context.Context) error {
 func (r *release) modules(ctx context.Context) ([]*module, error) {
 	found := map[string]*module{}
 	for _, t := range r.targets {
-		cmd := r.command(ctx, "go", "list", "-deps", "-f", "{{with .Module}}{{if not .Main}}{{.Path}}\t{{.Version}}\t{{.Dir}}\t{{$.Dir}}{{end}}{{end}}", "./cmd/malachi")
+		cmd := r.command(ctx, "go", "list", "-deps", "-f",
+			"{{with .Module}}{{if not .Main}}{{.Path}}\t{{.Version}}\t{{.Dir}}\t{{$.Dir}}{{end}}{{end}}",
+			"./cmd/malachi")
 		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
 		out, err := cmd.Output()
 		if err != nil {
@@ -81,7 +90,8 @@ func (r *release) modules(ctx context.Context) ([]*module, error) {
 				m = &module{path: words[0], version: words[1]}
 				found[m.path] = m
 			}
-			for dir := words[3]; len(dir) >= len(words[2]); dir = filepath.Dir(dir) { // a package may have a licence of its own
+			for dir := words[3]; len(dir) >= len(words[2]); dir = filepath.Dir(dir) {
+				// A package may have a licence of its own.
 				if err := m.read(dir); err != nil {
 					return nil, err
 				}
@@ -155,7 +165,8 @@ func (m *module) check() error {
 	}
 	for _, l := range m.licences {
 		if !slices.Contains(allowed, l) {
-			return fmt.Errorf("%s %s has the licence %s; allowed are %s", m.path, m.version, l, strings.Join(allowed, ", "))
+			return fmt.Errorf("%s %s has the licence %s; allowed are %s",
+				m.path, m.version, l, strings.Join(allowed, ", "))
 		}
 	}
 	return nil
@@ -175,7 +186,14 @@ func (r *release) bill(modules []*module) error {
 			licences = append(licences, cyclonedx.LicenseChoice{License: &cyclonedx.License{ID: l}})
 		}
 		purl := "pkg:golang/" + m.path + "@" + m.version
-		all = append(all, cyclonedx.Component{BOMRef: purl, Type: cyclonedx.ComponentTypeLibrary, Name: m.path, Version: m.version, PackageURL: purl, Licenses: &licences})
+		all = append(all, cyclonedx.Component{
+			BOMRef:     purl,
+			Type:       cyclonedx.ComponentTypeLibrary,
+			Name:       m.path,
+			Version:    m.version,
+			PackageURL: purl,
+			Licenses:   &licences,
+		})
 	}
 	bom.Components = &all
 	f, err := os.Create(filepath.Join(r.out, "malachi_"+r.version+".cdx.json"))
@@ -210,8 +228,8 @@ func scanBinary(ctx context.Context, db, path string) error {
 	return nil
 }
 
-// database makes the vulnerability database, as https://go.dev/doc/security/vuln/database has it, of the module that it is published in: so it comes from where all other
-// modules come from.
+// database makes the vulnerability database, as https://go.dev/doc/security/vuln/database has it,
+// of the module that it is published in: so it comes from where all other modules come from.
 func (r *release) database(ctx context.Context) (string, error) {
 	out, err := r.output(ctx, "go", "mod", "download", "-json", "golang.org/x/vulndb@"+r.vulndb)
 	if err != nil {
@@ -257,7 +275,8 @@ func (r *release) database(ctx context.Context) (string, error) {
 		}
 	}
 	if len(byPath) < 500 {
-		return "", fmt.Errorf("the database knows only %d modules: it has another form than this program expects", len(byPath))
+		return "", fmt.Errorf("the database knows only %d modules: it has another form than this program expects",
+			len(byPath))
 	}
 	list := []*indexed{}
 	for _, m := range byPath {

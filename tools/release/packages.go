@@ -12,7 +12,8 @@ import (
 	_ "github.com/goreleaser/nfpm/v2/rpm" // registers itself
 )
 
-// buildHost stands in an .rpm in place of this machine's name, with which the same commit would give another file elsewhere.
+// buildHost stands in an .rpm in place of this machine's name, with which the same commit would
+// give another file elsewhere.
 const buildHost = "localhost"
 
 // packages are for Debian's and Red Hat's kinds of Linux.
@@ -36,9 +37,18 @@ func (r *release) pack(t target, format string) error {
 	contents := files.Contents{
 		{Source: r.binary(t), Destination: "/usr/bin/malachi", FileInfo: &files.ContentFileInfo{Mode: 0o755}},
 		{Source: r.unit(), Destination: "/usr/lib/systemd/system/malachi.service"},
-		{Source: filepath.Join(r.root, "deploy", "server.example.yaml"), Destination: "/etc/malachi/server.yaml", Type: files.TypeConfigNoReplace},
+		{
+			Source:      filepath.Join(r.root, "deploy", "server.example.yaml"),
+			Destination: "/etc/malachi/server.yaml",
+			Type:        files.TypeConfigNoReplace,
+		},
 		{Source: made(shells[0]), Destination: "/usr/share/bash-completion/completions/malachi"},
-		{Source: made(shells[1]), Destination: map[string]string{"deb": "/usr/share/zsh/vendor-completions/_malachi", "rpm": "/usr/share/zsh/site-functions/_malachi"}[format]},
+		{
+			Source: made(shells[1]),
+			Destination: map[string]string{
+				"deb": "/usr/share/zsh/vendor-completions/_malachi", "rpm": "/usr/share/zsh/site-functions/_malachi",
+			}[format],
+		},
 		{Source: made(shells[2]), Destination: "/usr/share/fish/vendor_completions.d/malachi.fish"},
 		{Source: made(pages[0]), Destination: "/usr/share/man/man1/" + pages[0]},
 		{Source: made(pages[1]), Destination: "/usr/share/man/man5/" + pages[1]},
@@ -52,13 +62,27 @@ func (r *release) pack(t target, format string) error {
 		c.FileInfo.MTime = r.made
 	}
 	info := nfpm.WithDefaults(&nfpm.Info{
-		Name: "malachi", Arch: t.arch, Platform: t.os, Version: r.version, Release: "1", Section: "net", Priority: "optional", License: "Apache-2.0", MTime: r.made,
-		Maintainer: "The Malachi authors <malachi@localhost>", Homepage: "https://github.com/malachilog/malachi", DisableGlobbing: true,
-		Description: "log service: topics of ordered records, durable when acknowledged",
+		Name:            "malachi",
+		Arch:            t.arch,
+		Platform:        t.os,
+		Version:         r.version,
+		Release:         "1",
+		Section:         "net",
+		Priority:        "optional",
+		License:         "Apache-2.0",
+		MTime:           r.made,
+		Maintainer:      "The Malachi authors <malachi@localhost>",
+		Homepage:        "https://github.com/malachilog/malachi",
+		DisableGlobbing: true,
+		Description:     "log service: topics of ordered records, durable when acknowledged",
 		Overridables: nfpm.Overridables{
 			Depends: map[string][]string{"deb": {"passwd"}, "rpm": {"shadow-utils"}}[format], Contents: contents,
-			RPM:     nfpm.RPM{BuildHost: buildHost},
-			Scripts: nfpm.Scripts{PostInstall: filepath.Join(scripts, "postinstall.sh"), PreRemove: filepath.Join(scripts, "preremove.sh"), PostRemove: filepath.Join(scripts, "postremove.sh")},
+			RPM: nfpm.RPM{BuildHost: buildHost},
+			Scripts: nfpm.Scripts{
+				PostInstall: filepath.Join(scripts, "postinstall.sh"),
+				PreRemove:   filepath.Join(scripts, "preremove.sh"),
+				PostRemove:  filepath.Join(scripts, "postremove.sh"),
+			},
 		},
 	})
 	packager, err := nfpm.Get(format)

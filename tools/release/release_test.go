@@ -23,14 +23,16 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/tarball"
 )
 
-// vulndb is pinned here, so that what is published elsewhere turns no test red; a release takes the newest.
+// vulndb is pinned here, so that what is published elsewhere turns no test red; a release takes the
+// newest.
 const vulndb = "v0.0.0-20261105234957-e22db6528018"
 
 func TestPackageVersion(t *testing.T) {
 	at := time.Date(2026, 12, 24, 18, 0, 0, 0, time.UTC)
 	for described, want := range map[string]string{
-		"v1.2.3": "1.2.3", "v1.2.3-rc.1": "1.2.3-rc.1", "v1.2.3-14-gabc1234": "1.2.3+14.gabc1234", "v1.2.3-rc.1-2-gabc1234-dirty": "1.2.3-rc.1+2.gabc1234.dirty",
-		"abc1234": "0.0.0+20261224180000.abc1234", "abc1234-dirty": "0.0.0+20261224180000.abc1234.dirty",
+		"v1.2.3": "1.2.3", "v1.2.3-rc.1": "1.2.3-rc.1", "v1.2.3-14-gabc1234": "1.2.3+14.gabc1234",
+		"v1.2.3-rc.1-2-gabc1234-dirty": "1.2.3-rc.1+2.gabc1234.dirty", "abc1234": "0.0.0+20261224180000.abc1234",
+		"abc1234-dirty": "0.0.0+20261224180000.abc1234.dirty",
 	} {
 		if got := packageVersion(described, at); got != want {
 			t.Errorf("%s: %s, want %s", described, got, want)
@@ -72,7 +74,8 @@ func TestRelease(t *testing.T) {
 	}
 	if rpm, err := exec.LookPath("rpm"); err != nil {
 		t.Log("the .rpm is not looked into: there is no rpm")
-	} else if out, err := exec.CommandContext(t.Context(), rpm, "--query", "--queryformat", "%{BUILDHOST}", "--package", r.file(r.targets[0], ".rpm")).Output(); err != nil || string(out) != buildHost {
+	} else if out, err := exec.CommandContext(t.Context(), rpm, "--query", "--queryformat", "%{BUILDHOST}", "--package",
+		r.file(r.targets[0], ".rpm")).Output(); err != nil || string(out) != buildHost {
 		t.Errorf("%v: the .rpm was made on %q, want %s", err, out, buildHost)
 	}
 	checkArchive(t, files[".tar.gz"])
@@ -81,22 +84,30 @@ func TestRelease(t *testing.T) {
 	checkService(t, r.file(r.targets[0], ".deb"), r.file(r.targets[0], ".rpm"))
 }
 
-// TestFailedRelease leaves nothing: files that no check has passed would look like those of a release.
+// TestFailedRelease leaves nothing: files that no check has passed would look like those of a
+// release.
 func TestFailedRelease(t *testing.T) {
 	root, out := t.TempDir(), filepath.Join(t.TempDir(), "dist")
-	for name, text := range map[string]string{"go.mod": "module example.net/a\n\ngo 1.21\n", "cmd/malachi/main.go": "package main\n\nfunc main() {}\n"} {
+	for name, text := range map[string]string{
+		"go.mod": "module example.net/a\n\ngo 1.21\n", "cmd/malachi/main.go": "package main\n\nfunc main() {}\n",
+	} {
 		path := filepath.Join(root, name)
-		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, []byte(text), 0o600)); err != nil {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700),
+			os.WriteFile(path, []byte(text), 0o600)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	for _, args := range [][]string{{"init", "-q"}, {"add", "."}, {"-c", "user.name=a", "-c", "user.email=a@example.net", "commit", "-qm", "a"}} {
-		if out, err := exec.CommandContext(t.Context(), "git", append([]string{"-C", root}, args...)...).CombinedOutput(); err != nil {
+	for _, args := range [][]string{
+		{"init", "-q"}, {"add", "."}, {"-c", "user.name=a", "-c", "user.email=a@example.net", "commit", "-qm", "a"},
+	} {
+		if out, err := exec.CommandContext(t.Context(),
+			"git", append([]string{"-C", root}, args...)...).CombinedOutput(); err != nil {
 			t.Fatalf("%v: %s", err, out)
 		}
 	}
 	r := release{root: root, out: out, vulndb: "none"} // so it fails once there is a bill of materials
-	if err := r.run(t.Context(), runtime.GOOS+"/"+runtime.GOARCH); err == nil || !strings.Contains(err.Error(), "vulnerabilities") {
+	if err := r.run(t.Context(), runtime.GOOS+"/"+runtime.GOARCH); err == nil ||
+		!strings.Contains(err.Error(), "vulnerabilities") {
 		t.Fatalf("%v", err)
 	}
 	if _, err := os.Stat(out); !errors.Is(err, os.ErrNotExist) {
@@ -147,11 +158,13 @@ func checkImage(t *testing.T, path string) {
 	files := mutate.Extract(image)
 	defer files.Close()
 	unpack(t, files, root, func(string) {})
-	out, err := exec.CommandContext(t.Context(), filepath.Join(root, cfg.Config.Entrypoint[0]), "version").CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), filepath.Join(root, cfg.Config.Entrypoint[0]),
+		"version").CombinedOutput()
 	if err != nil || !strings.HasPrefix(string(out), "malachi ") {
 		t.Errorf("%v: %s", err, out)
 	}
-	if roots, err := os.ReadFile(filepath.Join(root, "etc/ssl/certs/ca-certificates.crt")); err != nil || bytes.Count(roots, []byte("BEGIN CERTIFICATE")) < 50 {
+	if roots, err := os.ReadFile(filepath.Join(root, "etc/ssl/certs/ca-certificates.crt")); err != nil ||
+		bytes.Count(roots, []byte("BEGIN CERTIFICATE")) < 50 {
 		t.Errorf("certificates: %v, %d bytes", err, len(roots))
 	}
 }
@@ -168,7 +181,10 @@ func checkDebian(t *testing.T, path string) {
 		t.Errorf("%v: configuration files %q", err, out)
 	}
 	list, err := exec.CommandContext(t.Context(), "dpkg-deb", "--contents", path).Output()
-	for _, name := range []string{"/usr/bin/malachi", "/usr/lib/systemd/system/malachi.service", "/man1/malachi.1", "/man5/malachi-server.yaml.5", "/completions/malachi", "/THIRD-PARTY-LICENSES"} {
+	for _, name := range []string{
+		"/usr/bin/malachi", "/usr/lib/systemd/system/malachi.service", "/man1/malachi.1", "/man5/malachi-server.yaml.5",
+		"/completions/malachi", "/THIRD-PARTY-LICENSES",
+	} {
 		if err != nil || !strings.Contains(string(list), name+"\n") {
 			t.Errorf("%v: the package lacks %s", err, name)
 		}
@@ -190,7 +206,8 @@ func unpack(t *testing.T, from io.Reader, folder string, each func(path string))
 		}
 		b, err := io.ReadAll(in)
 		path := filepath.Join(folder, filepath.Clean("/"+h.Name))
-		if err := errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, b, h.FileInfo().Mode().Perm())); err != nil {
+		if err := errors.Join(err, os.MkdirAll(filepath.Dir(path), 0o700),
+			os.WriteFile(path, b, h.FileInfo().Mode().Perm())); err != nil {
 			t.Fatal(err)
 		}
 		names = append(names, h.Name)
@@ -204,7 +221,8 @@ func TestLicenceGate(t *testing.T) {
 	if err := m.check(); err == nil {
 		t.Error("a module without a licence is taken")
 	}
-	m.add("LICENSE", "This program is free software: you can redistribute it and/or modify it under the terms of the GNU Affero General Public License as published by "+
+	m.add("LICENSE", "This program is free software: you can redistribute it and/or modify it under the terms of the "+
+		"GNU Affero General Public License as published by "+
 		"the Free Software Foundation, either version 3 of the License, or (at your option) any later version.")
 	if err := m.check(); err == nil || !strings.Contains(err.Error(), "AGPL") {
 		t.Errorf("%v", err)
@@ -215,8 +233,9 @@ func TestLicenceGate(t *testing.T) {
 func TestVulnerabilityGate(t *testing.T) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{
-		"go.mod":  "module example.net/a\n\ngo 1.21\n\nrequire golang.org/x/text v0.3.5\n",
-		"main.go": "package main\n\nimport \"golang.org/x/text/language\"\n\nfunc main() { println(language.MustParse(\"de\").String()) }\n",
+		"go.mod": "module example.net/a\n\ngo 1.21\n\nrequire golang.org/x/text v0.3.5\n",
+		"main.go": "package main\n\nimport \"golang.org/x/text/language\"\n\n" +
+			"func main() { println(language.MustParse(\"de\").String()) }\n",
 	} {
 		if err := os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600); err != nil {
 			t.Fatal(err)
@@ -232,7 +251,8 @@ func TestVulnerabilityGate(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := scanBinary(t.Context(), db, filepath.Join(dir, "a")); err == nil || !strings.Contains(err.Error(), "GO-2021-0113") {
+	if err := scanBinary(t.Context(), db, filepath.Join(dir, "a")); err == nil ||
+		!strings.Contains(err.Error(), "GO-2021-0113") {
 		t.Errorf("%v", err)
 	}
 }
@@ -257,7 +277,8 @@ func TestGoInstall(t *testing.T) {
 	run(nil, "git", "push", "-q", repository, "HEAD:refs/heads/main")
 	run([]string{
 		"GOBIN=" + dir, "GOFLAGS=-trimpath", "CGO_ENABLED=0", "GOPRIVATE=" + module, "GOWORK=off",
-		"GIT_CONFIG_COUNT=1", "GIT_CONFIG_KEY_0=url.file://" + repository + ".insteadOf", "GIT_CONFIG_VALUE_0=https://" + module, "GIT_ALLOW_PROTOCOL=file",
+		"GIT_CONFIG_COUNT=1", "GIT_CONFIG_KEY_0=url.file://" + repository + ".insteadOf",
+		"GIT_CONFIG_VALUE_0=https://" + module, "GIT_ALLOW_PROTOCOL=file",
 	}, "go", "install", module+"/cmd/malachi@main")
 	out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "malachi"), "version").Output()
 	if err != nil || !strings.HasPrefix(string(out), "malachi v") {

@@ -1,4 +1,5 @@
-// Command invcheck verifies that every invariant in docs/invariants.md has a test. It then disables each safety rule of e2e/inv/mutations.txt in turn, and requires the named test to fail.
+// Command invcheck verifies that every invariant in docs/invariants.md has a test. It then disables
+// each safety rule of e2e/inv/mutations.txt in turn, and requires the named test to fail.
 //
 //	go run ./e2e/inv/invcheck              check, then mutate
 //	go run ./e2e/inv/invcheck -write       update the test column of docs/invariants.md
@@ -127,7 +128,8 @@ func collectCovers(out map[string][]string, dir string, fn *ast.FuncDecl) {
 
 var row = regexp.MustCompile(`^\| (INV-[A-Z]\d+) \| (.*) \| ([^|]*)\|$`)
 
-// fillTestColumn writes the test column and returns the IDs that have no test. A test that names an id which the page lacks is an error.
+// fillTestColumn writes the test column and returns the IDs that have no test. A test that names an
+// id which the page lacks is an error.
 func fillTestColumn(text string, tests map[string][]string) (filled string, missing []string, err error) {
 	known := map[string]bool{}
 	lines := strings.Split(text, "\n")

@@ -113,7 +113,8 @@ func (r *runner) runOnce(key string, do func() error) error {
 	return err
 }
 
-// maxAttempts is how many runs a test gets to detect a mutation, because some faults depend on scheduling.
+// maxAttempts is how many runs a test gets to detect a mutation, because some faults depend on
+// scheduling.
 const maxAttempts = 3
 
 // checkMutation returns why the test does not detect m, or "" if it does.

@@ -26,7 +26,8 @@ var (
 // findFiles returns the hand-written files under root whose path ends in suffix.
 func findFiles(root, suffix string) (paths []string, err error) {
 	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
-		if err == nil && d.IsDir() && path != root && (d.Name() == "node_modules" || d.Name() == "gen" || d.Name()[0] == '.') {
+		if err == nil && d.IsDir() && path != root && (d.Name() == "node_modules" || d.Name() == "gen" ||
+			d.Name()[0] == '.') {
 			return filepath.SkipDir
 		}
 		if err == nil && strings.HasSuffix(filepath.ToSlash(path), suffix) {
@@ -53,7 +54,8 @@ func checkSwitchesListed(root string) error {
 		if err != nil {
 			return err
 		}
-		for _, m := range append(switches.FindAllStringSubmatch(string(text), -1), named.FindAllStringSubmatch(string(text), -1)...) {
+		for _, m := range append(switches.FindAllStringSubmatch(string(text), -1),
+			named.FindAllStringSubmatch(string(text), -1)...) {
 			known[m[1]] = true
 		}
 	}
@@ -75,7 +77,8 @@ func checkSwitchesListed(root string) error {
 // named matches the switches of package replication, which are in a table.
 var named = regexp.MustCompile(`(?m)^\+\t+rule\w+: +"([^"]+)",$`)
 
-// applyPatches applies the patches of the tree at root to copies in dir. It returns the patched sources by relative path.
+// applyPatches applies the patches of the tree at root to copies in dir. It returns the patched
+// sources by relative path.
 func applyPatches(root, dir string) (map[string]string, error) {
 	patches, err := findFiles(root, patchName)
 	if err != nil {
@@ -110,7 +113,8 @@ func applyPatches(root, dir string) (map[string]string, error) {
 	return sources, nil
 }
 
-// writeOverlay writes the code with all switches into dir, and returns the file for `go build -overlay`.
+// writeOverlay writes the code with all switches into dir, and returns the file for `go build
+// -overlay`.
 func writeOverlay(dir string) (string, error) {
 	root, err := os.Getwd()
 	if err != nil {

@@ -29,7 +29,8 @@ func splitDeclarations(path, source string) []declaration {
 
 func (d declaration) text() string { return d.source[d.tokens[0].start:d.tokens[len(d.tokens)-1].end] }
 
-// findSuccessor returns the candidate that is most similar to old, preferring old's own file. It fails if about half of the tokens differ.
+// findSuccessor returns the candidate that is most similar to old, preferring old's own file. It
+// fails if about half of the tokens differ.
 func findSuccessor(old declaration, candidates []declaration) (best declaration, found bool) {
 	limit := len(old.tokens) / 2
 	for _, sameFile := range []bool{true, false} {
@@ -62,7 +63,8 @@ func applyEdits(source string, edits []textEdit) string {
 	return source
 }
 
-// portSwitches is a three-way merge of tokens. It returns the edits that change current in the way that mutated changed old, and fails if the code at a switch was restructured.
+// portSwitches is a three-way merge of tokens. It returns the edits that change current in the way
+// that mutated changed old, and fails if the code at a switch was restructured.
 func portSwitches(old, mutated, current declaration) (edits []textEdit, ok bool) {
 	inMutated, _ := alignTokens(old.tokens, mutated.tokens, false)
 	inMutated[len(old.tokens)-1] = len(mutated.tokens) - 1 // the closing brace, not an inserted one
@@ -95,7 +97,8 @@ func portSwitches(old, mutated, current declaration) (edits []textEdit, ok bool)
 
 var comments = regexp.MustCompile(`\s*//.*`)
 
-// renderBetween returns the source between two tokens, with identifiers renamed and without comments.
+// renderBetween returns the source between two tokens, with identifiers renamed and without
+// comments.
 func (d declaration) renderBetween(left, right int, renames map[string]string) string {
 	var out strings.Builder
 	for i := left + 1; i <= right; i++ {

@@ -11,7 +11,8 @@ import (
 	"strings"
 )
 
-// regeneratePatches ports all switches to the working tree. Its base is the last commit that changed a patch. A switch that cannot be ported is left out and reported.
+// regeneratePatches ports all switches to the working tree. Its base is the last commit that
+// changed a patch. A switch that cannot be ported is left out and reported.
 func regeneratePatches(scratch string) error {
 	if _, err := runIn(".", "git", "diff", "--quiet", "HEAD", "--", "*"+patchName); err != nil {
 		return fmt.Errorf("commit or revert your changes to %s first: %w", patchName, err)
@@ -21,7 +22,8 @@ func regeneratePatches(scratch string) error {
 		return err
 	}
 	oldTree := filepath.Join(scratch, "old")
-	if _, err := runIn(".", "sh", "-c", `mkdir "$1" && git archive "$0" | tar -xC "$1"`, strings.TrimSpace(base), oldTree); err != nil {
+	if _, err := runIn(".", "sh", "-c", `mkdir "$1" && git archive "$0" | tar -xC "$1"`,
+		strings.TrimSpace(base), oldTree); err != nil {
 		return err
 	}
 	mutatedFiles, err := applyPatches(oldTree, filepath.Join(scratch, "mutated"))
@@ -53,7 +55,8 @@ func regeneratePatches(scratch string) error {
 			if ported, ok := portSwitches(old, mutated[i], current); found && ok {
 				edits[current.path] = append(edits[current.path], ported...)
 			} else {
-				failures = append(failures, fmt.Errorf("%s: add these switches again by hand:\n%s", path, mutated[i].text()))
+				failures = append(failures, fmt.Errorf("%s: add these switches again by hand:\n%s",
+					path, mutated[i].text()))
 			}
 		}
 	}

@@ -13,7 +13,8 @@ type lexeme struct {
 	start, end int
 }
 
-// tokenize returns the tokens of src that do not depend on formatting: it omits comments, implicit semicolons and trailing commas.
+// tokenize returns the tokens of src that do not depend on formatting: it omits comments, implicit
+// semicolons and trailing commas.
 func tokenize(src string) []lexeme {
 	var s scanner.Scanner
 	file := token.NewFileSet().AddFile("", -1, len(src))
@@ -37,7 +38,8 @@ func tokenize(src string) []lexeme {
 	}
 }
 
-// alignTokens returns the edit distance from a to b and, for each token of a, its index in b or -1. With allowRenames, two identifiers or two literals may correspond although their text differs.
+// alignTokens returns the edit distance from a to b and, for each token of a, its index in b or -1.
+// With allowRenames, two identifiers or two literals may correspond although their text differs.
 func alignTokens(a, b []lexeme, allowRenames bool) (index []int, distance int) {
 	substitution := func(i, j int) int {
 		switch {

@@ -1,5 +1,6 @@
-// Package mutate turns single safety rules off, to prove that a test notices. No product code imports it: the testdata/switches.patch of a package puts its
-// switches in, and only `make invariants` applies these.
+// Package mutate turns single safety rules off, to prove that a test notices. No product code
+// imports it: the testdata/switches.patch of a package puts its switches in, and only `make
+// invariants` applies these.
 package mutate
 
 import "os"

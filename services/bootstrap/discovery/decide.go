@@ -40,7 +40,8 @@ type LocalState struct {
 type Response struct {
 	// Asked is the address that was called.
 	Asked string
-	// Of is the cluster for which the bucket lists the address, or zero if the address is configured.
+	// Of is the cluster for which the bucket lists the address, or zero if the address is
+	// configured.
 	Of storage.ClusterID
 	// Shared is set if the name resolves to several hosts, so one response does not cover them all.
 	Shared bool
@@ -57,7 +58,9 @@ type Response struct {
 
 // ResponseOf returns the response of a broker in state s.
 func ResponseOf(asked string, s LocalState) Response {
-	a := Response{Asked: asked, Reached: true, Broker: s.Broker, Address: s.Address, Cluster: s.Cluster, Joining: s.Joining}
+	a := Response{
+		Asked: asked, Reached: true, Broker: s.Broker, Address: s.Address, Cluster: s.Cluster, Joining: s.Joining,
+	}
 	if s.Cluster.IsZero() {
 		a.Wants = s.Intent.wantsBootstrap()
 		if !s.Intent.Alone {
@@ -74,7 +77,8 @@ type Action uint8
 const (
 	// Wait means to retry later.
 	Wait Action = iota
-	// Confirm means that nothing prevents a bootstrap. Read the bucket, and query all brokers again, including those that it lists.
+	// Confirm means that nothing prevents a bootstrap. Read the bucket, and query all brokers
+	// again, including those that it lists.
 	Confirm
 	// Bootstrap means to create a cluster now.
 	Bootstrap
@@ -89,7 +93,8 @@ type Decision struct {
 	At      []string
 	// Why is the reason for waiting.
 	Why string
-	// InitAt is the broker on which an operator who knows that there is no cluster may run `cluster init`. It is empty if that would be wrong.
+	// InitAt is the broker on which an operator who knows that there is no cluster may run `cluster
+	// init`. It is empty if that would be wrong.
 	InitAt string
 	// Unreachable is set if that command needs --ignore-unreachable.
 	Unreachable bool
@@ -99,15 +104,26 @@ func waitBecause(format string, args ...any) Decision {
 	return Decision{Why: fmt.Sprintf(format, args...)}
 }
 
-// Decide is the pure bootstrap rule. self has no cluster, and published its intent before this round began. answers holds this round's response for each founder, seed and address from the bucket. before holds the previous round's responses if that ended in Confirm, and is nil otherwise.
+// Decide is the pure bootstrap rule. self has no cluster, and published its intent before this
+// round began. answers holds this round's response for each founder, seed and address from the
+// bucket. before holds the previous round's responses if that ended in Confirm, and is nil
+// otherwise.
 //
-// With a founders list, the lowest address bootstraps, after every address on the list has responded in one round as a distinct broker that has the same list, has no cluster and is not joining one. A single broker bootstraps after all that it queried have neither a cluster nor an intent to bootstrap. A broker that finds a cluster always joins it.
+// With a founders list, the lowest address bootstraps, after every address on the list has
+// responded in one round as a distinct broker that has the same list, has no cluster and is not
+// joining one. A single broker bootstraps after all that it queried have neither a cluster nor an
+// intent to bootstrap. A broker that finds a cluster always joins it.
 //
-// Two brokers never both bootstrap. Within one list, only one may. Two with different intents query each other, and each published its intent first, so at least one sees the other's. A joining broker reports that, so one peer cannot count it as free while another admits it.
+// Two brokers never both bootstrap. Within one list, only one may. Two with different intents query
+// each other, and each published its intent first, so at least one sees the other's. A joining
+// broker reports that, so one peer cannot count it as free while another admits it.
 //
-// A lost disk does not cause a second cluster. The same brokers must respond in two rounds, and a broker with a new disk has a new id. So there was an instant between the rounds at which none had a cluster, and the bucket is read then.
+// A lost disk does not cause a second cluster. The same brokers must respond in two rounds, and a
+// broker with a new disk has a new id. So there was an instant between the rounds at which none had
+// a cluster, and the bucket is read then.
 //
-// A cluster is not detected if neither the configuration nor the bucket names any of its surviving brokers.
+// A cluster is not detected if neither the configuration nor the bucket names any of its surviving
+// brokers.
 func Decide(self LocalState, before, answers []Response) Decision {
 	for _, recorded := range []bool{false, true} { // configured addresses take precedence over those from the bucket
 		if v, ok := findCluster(answers, recorded); ok {
@@ -127,7 +143,8 @@ func Decide(self LocalState, before, answers []Response) Decision {
 		return Decision{Do: Confirm}
 	}
 	if v.Do == Bootstrap && self.BucketFault != "" && !self.Intent.Manual {
-		v = waitBecause("the bucket cannot be read, so it is unknown whether a cluster already uses it (%s)", self.BucketFault)
+		v = waitBecause("the bucket cannot be read, so it is unknown whether a cluster already uses it (%s)",
+			self.BucketFault)
 		v.InitAt = self.Address
 	}
 	return v
@@ -145,7 +162,8 @@ func sameResponders(before, answers []Response) bool {
 	})
 }
 
-// findCluster looks for an existing cluster among the configured addresses, or with recorded among those from the bucket.
+// findCluster looks for an existing cluster among the configured addresses, or with recorded among
+// those from the bucket.
 func findCluster(answers []Response, recorded bool) (Decision, bool) {
 	v := Decision{Do: Join}
 	for _, a := range answers {
@@ -153,7 +171,8 @@ func findCluster(answers []Response, recorded bool) (Decision, bool) {
 			continue
 		}
 		if !v.Cluster.IsZero() && v.Cluster != a.Cluster {
-			return waitBecause("%s belongs to cluster %s and %s to cluster %s: name brokers of one cluster in join", v.At[0], v.Cluster, a.Asked, a.Cluster), true
+			return waitBecause("%s belongs to cluster %s and %s to cluster %s: name brokers of one cluster in join",
+				v.At[0], v.Cluster, a.Asked, a.Cluster), true
 		}
 		v.Cluster = a.Cluster
 		v.At = append(v.At, a.Asked)
@@ -192,7 +211,8 @@ func decideList(self LocalState, answers []Response) Decision {
 		a := answers[i]
 		switch other, twice := owner[a.Broker]; {
 		case twice:
-			return waitBecause("%s and %s in founders are the same broker, %s: check for a cloned data directory or two names for one address", other, address, a.Broker)
+			return waitBecause("%s and %s in founders are the same broker, %s: "+
+				"check for a cloned data directory or two names for one address", other, address, a.Broker)
 		case address == self.Address && a.Broker != self.Broker:
 			return waitBecause("another broker, %s, responds at this broker's address %s", a.Broker, address)
 		case a.Joining:
@@ -202,7 +222,9 @@ func decideList(self LocalState, answers []Response) Decision {
 		}
 		owner[a.Broker] = address
 	}
-	if v, ok := findObstacle(self, answers, func(a Response) bool { return slices.Contains(list, a.Asked) || slices.Equal(a.List, list) }); ok {
+	if v, ok := findObstacle(self, answers, func(a Response) bool {
+		return slices.Contains(list, a.Asked) || slices.Equal(a.List, list)
+	}); ok {
 		return v
 	}
 	if list[0] != self.Address {
@@ -211,7 +233,8 @@ func decideList(self LocalState, answers []Response) Decision {
 	return Decision{Do: Bootstrap}
 }
 
-// decideAlone is the rule for a single-broker bootstrap. Of the peers with the same founders list, only the lowest is a rival.
+// decideAlone is the rule for a single-broker bootstrap. Of the peers with the same founders list,
+// only the lowest is a rival.
 func decideAlone(self LocalState, answers []Response) Decision {
 	list := self.Intent.List
 	v, ok := findObstacle(self, answers, func(a Response) bool {
@@ -223,7 +246,8 @@ func decideAlone(self LocalState, answers []Response) Decision {
 	return Decision{Do: Bootstrap}
 }
 
-// findObstacle looks for a reason not to bootstrap. It ignores the intent of the peers for which pass returns true.
+// findObstacle looks for a reason not to bootstrap. It ignores the intent of the peers for which
+// pass returns true.
 func findObstacle(self LocalState, answers []Response, pass func(Response) bool) (Decision, bool) {
 	var silent []Response
 	for _, a := range answers {
@@ -235,9 +259,11 @@ func findObstacle(self LocalState, answers []Response, pass func(Response) bool)
 			return waitBecause("%s is about to join a cluster", a.Asked), true
 		case a.Wants && !pass(a):
 			if len(a.List) > 0 && slices.Equal(a.List, self.Intent.List) {
-				return waitBecause("%s, the lowest address in founders, must bootstrap the cluster: run the command there", a.Asked), true
+				return waitBecause("%s, the lowest address in founders, must bootstrap the cluster: "+
+					"run the command there", a.Asked), true
 			}
-			return waitBecause("%s is also set to bootstrap a cluster: bootstrap on one broker only, or use bootstrap_expect and founders", a.Asked), true
+			return waitBecause("%s is also set to bootstrap a cluster: bootstrap on one broker only, "+
+				"or use bootstrap_expect and founders", a.Asked), true
 		}
 	}
 	if len(silent) == 0 || self.Intent.IgnoreUnreachable {
@@ -245,7 +271,9 @@ func findObstacle(self LocalState, answers []Response, pass func(Response) bool)
 	}
 	v := waitBecause("no response from %s, so it is unknown whether a cluster exists", formatUnreachable(silent))
 	v.Unreachable, v.InitAt = true, self.Address
-	if list := self.Intent.List; slices.ContainsFunc(answers, func(a Response) bool { return len(list) > 0 && a.Reached && a.Address == list[0] }) {
+	if list := self.Intent.List; slices.ContainsFunc(answers, func(a Response) bool {
+		return len(list) > 0 && a.Reached && a.Address == list[0]
+	}) {
 		v.InitAt = list[0]
 	}
 	return v, true

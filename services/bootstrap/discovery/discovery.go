@@ -1,6 +1,10 @@
-// Package discovery lets an uninitialized broker join an existing cluster, or bootstrap one if it is configured to and that is safe.
+// Package discovery lets an uninitialized broker join an existing cluster, or bootstrap one if it
+// is configured to and that is safe.
 //
-// A cluster is bootstrapped only once. Decide is the pure rule, Discover queries the peers and applies it, and the same Service responds to those queries. The only durable state is the marker of the data directory, so discovery starts over after a crash. Discover owns its goroutines. A Service is safe for concurrent use and holds no lock during I/O.
+// A cluster is bootstrapped only once. Decide is the pure rule, Discover queries the peers and
+// applies it, and the same Service responds to those queries. The only durable state is the marker
+// of the data directory, so discovery starts over after a crash. Discover owns its goroutines. A
+// Service is safe for concurrent use and holds no lock during I/O.
 package discovery
 
 import (
@@ -26,9 +30,11 @@ const (
 	// helloTimeout bounds one round. Later responses are ignored.
 	helloTimeout = 2 * time.Second
 	joinTimeout  = 10 * time.Second
-	// bucketInterval is how often the bucket is reread while waiting for the brokers that it lists, which may have moved.
+	// bucketInterval is how often the bucket is reread while waiting for the brokers that it lists,
+	// which may have moved.
 	bucketInterval = 30 * time.Second
-	// maxConfirmRounds limits the repeated queries of a round. Normally one confirms, and one covers the brokers from the bucket.
+	// maxConfirmRounds limits the repeated queries of a round. Normally one confirms, and one
+	// covers the brokers from the bucket.
 	maxConfirmRounds = 4
 	// Limits on untrusted input.
 	maxList       = 64
@@ -44,12 +50,15 @@ type Config struct {
 	// RPC, Raft, API and Gossip are host:port under which others call this broker. RPC is required.
 	RPC, Raft, API, Gossip string
 	Attributes             map[string]string
-	// Expect and List request a joint bootstrap. List has Expect RPC addresses, including this broker's, and must be the same on all of them, in any order.
+	// Expect and List request a joint bootstrap. List has Expect RPC addresses, including this
+	// broker's, and must be the same on all of them, in any order.
 	Expect int
 	List   []string
-	// Alone requests a single-broker bootstrap, once the seeds and the brokers listed in the bucket have reported no cluster.
+	// Alone requests a single-broker bootstrap, once the seeds and the brokers listed in the bucket
+	// have reported no cluster.
 	Alone bool
-	// Member is set if the data directory already belongs to a cluster. The bootstrap settings may then be outdated.
+	// Member is set if the data directory already belongs to a cluster. The bootstrap settings may
+	// then be outdated.
 	Member bool
 	// Seeds are the RPC addresses of some brokers of the existing or future cluster.
 	Seeds []string
@@ -66,7 +75,8 @@ func (c Config) Validate() error {
 		faults = append(faults, fmt.Errorf("%s: %w", fmt.Sprintf(format, args...), storage.ErrInvalid))
 	}
 	for _, a := range slices.Concat([]string{c.RPC}, c.List, c.Seeds) {
-		if host, port, err := net.SplitHostPort(a); err != nil || host == "" || port == "" || port == "0" || len(a) > maxAddress {
+		if host, port, err := net.SplitHostPort(a); err != nil || host == "" || port == "" || port == "0" ||
+			len(a) > maxAddress {
 			fault("rpc address %.80q: want host:port", a)
 		}
 	}
@@ -83,7 +93,8 @@ func (c Config) Validate() error {
 		fault("more than %d addresses in founders or join", maxList)
 	}
 	if len(c.List) > 0 && !slices.Contains(c.List, c.RPC) && !c.Member {
-		fault("founders does not include this broker's own address %s: add it, or set advertise to the listed host", c.RPC)
+		fault("founders does not include this broker's own address %s: add it, or set advertise to the listed host",
+			c.RPC)
 	}
 	if sorted := slices.Sorted(slices.Values(c.List)); len(slices.Compact(sorted)) != len(c.List) {
 		fault("founders lists an address twice")
@@ -126,7 +137,8 @@ type Start struct {
 // Admission is the response to an admitted broker.
 type Admission struct {
 	Known []Known
-	// Generation counts how often its metadata replicas were replaced because it was offline for too long.
+	// Generation counts how often its metadata replicas were replaced because it was offline for
+	// too long.
 	Generation uint32
 	// Boot and JournalGroup are the registered values, or 0 if it never registered.
 	Boot         storage.Boot
@@ -139,8 +151,9 @@ type Known struct {
 	RPC, Raft, Gossip string
 }
 
-// Admitter records brokers in the cluster. Admitting one again changes nothing. An error that wraps storage.ErrDataDirRefused,
-// storage.ErrNewerFormat or storage.ErrInvalid is final; any other is temporary.
+// Admitter records brokers in the cluster. Admitting one again changes nothing. An error that wraps
+// storage.ErrDataDirRefused, storage.ErrNewerFormat or storage.ErrInvalid is final; any other is
+// temporary.
 type Admitter interface {
 	Admit(ctx context.Context, n Applicant) (Admission, error)
 }
@@ -160,7 +173,8 @@ type Deps struct {
 	Dial func(address string) *connect.Client
 	// Lookup returns the IP addresses of a host. Nil: the system's.
 	Lookup func(ctx context.Context, host string) ([]net.IPAddr, error)
-	// ListBucketClusters reads the clusters from the bucket, with a timeout. It is nil without a bucket.
+	// ListBucketClusters reads the clusters from the bucket, with a timeout. It is nil without a
+	// bucket.
 	ListBucketClusters func(context.Context) ([]BucketCluster, error)
 	// Command returns the command line that bootstraps a cluster on the broker at an RPC address.
 	Command func(address string, ignoreUnreachable bool) string
@@ -219,8 +233,15 @@ func New(cfg Config, deps Deps) (*Service, error) {
 	if deps.Lookup == nil {
 		deps.Lookup = net.DefaultResolver.LookupIPAddr
 	}
-	cfg.Seeds = slices.DeleteFunc(slices.Clone(cfg.Seeds), func(a string) bool { return a == cfg.RPC }) // no need to query itself
-	return &Service{cfg: cfg, deps: deps, log: deps.Logger, list: slices.Sorted(slices.Values(cfg.List)), ask: make(chan initRequest)}, nil
+	// No need to query itself.
+	cfg.Seeds = slices.DeleteFunc(slices.Clone(cfg.Seeds), func(a string) bool { return a == cfg.RPC })
+	return &Service{
+		cfg:  cfg,
+		deps: deps,
+		log:  deps.Logger,
+		list: slices.Sorted(slices.Values(cfg.List)),
+		ask:  make(chan initRequest),
+	}, nil
 }
 
 // localState returns a snapshot of this broker's membership and intent.
@@ -233,7 +254,9 @@ func (s *Service) localState() LocalState {
 	}
 	s.mu.Unlock()
 	// Read the marker last: a concurrent join then shows either in joining or in the marker.
-	return LocalState{Broker: s.cfg.Self, Address: s.cfg.RPC, Cluster: s.deps.Marker.Cluster(), Intent: order, Joining: joining}
+	return LocalState{
+		Broker: s.cfg.Self, Address: s.cfg.RPC, Cluster: s.deps.Marker.Cluster(), Intent: order, Joining: joining,
+	}
 }
 
 // Outcome describes how a broker got its cluster.
@@ -249,7 +272,10 @@ type Outcome struct {
 	OtherClusters []BucketCluster
 }
 
-// Discover returns this broker's cluster. Unless the marker has one, it retries until a cluster is bootstrapped or joined, or ctx is done. It must not be called concurrently. Errors: storage.ErrDataDirRefused (the cluster permanently rejects this broker), and those of ctx and the marker.
+// Discover returns this broker's cluster. Unless the marker has one, it retries until a cluster is
+// bootstrapped or joined, or ctx is done. It must not be called concurrently. Errors:
+// storage.ErrDataDirRefused (the cluster permanently rejects this broker), and those of ctx and the
+// marker.
 func (s *Service) Discover(ctx context.Context) (Outcome, error) {
 	if c := s.deps.Marker.Cluster(); !c.IsZero() {
 		return Outcome{Cluster: c}, nil
@@ -285,7 +311,8 @@ func (s *Service) Discover(ctx context.Context) (Outcome, error) {
 func (s *Service) explainWait(v Decision) string {
 	switch {
 	case v.Unreachable:
-		return v.Why + "; if they and all other brokers of their cluster are permanently lost, run `" + s.deps.Command(v.InitAt, true) + "`"
+		return v.Why + "; if they and all other brokers of their cluster are permanently lost, run `" +
+			s.deps.Command(v.InitAt, true) + "`"
 	case v.InitAt != "":
 		return v.Why + "; if there is no cluster to join, bootstrap one with `" + s.deps.Command(s.cfg.RPC, false) + "`"
 	}
@@ -311,7 +338,8 @@ func (s *Service) setDiscovering(on bool) {
 	s.discovering = on
 }
 
-// runRound queries the peers, repeats that before a bootstrap, and acts on the decision. An init request applies to one round.
+// runRound queries the peers, repeats that before a bootstrap, and acts on the decision. An init
+// request applies to one round.
 func (s *Service) runRound(ctx context.Context, order *initRequest) (out Outcome, v Decision, err error) {
 	if order != nil {
 		s.setInit(order) // publish the intent before querying
@@ -334,7 +362,8 @@ func (s *Service) runRound(ctx context.Context, order *initRequest) (out Outcome
 			break
 		}
 		if n == maxConfirmRounds {
-			v = waitBecause("different brokers keep responding at the same addresses: list each broker separately in join")
+			v = waitBecause(
+				"different brokers keep responding at the same addresses: list each broker separately in join")
 			break
 		}
 		if order == nil || s.bucketFault == "" { // an operator does not wait for another timeout
@@ -389,9 +418,11 @@ func initResult(out Outcome, v Decision, err error) initResponse {
 	case out.Bootstrapped:
 		return initResponse{cluster: out.Cluster}
 	case v.Do == Join:
-		err = fmt.Errorf("cluster %s already exists at %s, and this broker will join it: %w", v.Cluster, v.At[0], storage.ErrConflict)
+		err = fmt.Errorf("cluster %s already exists at %s, and this broker will join it: %w",
+			v.Cluster, v.At[0], storage.ErrConflict)
 	case v.Unreachable:
-		err = fmt.Errorf("cannot bootstrap: %s; if they and all other brokers of their cluster are permanently lost, use --ignore-unreachable: %w",
+		err = fmt.Errorf("cannot bootstrap: %s; if they and all other brokers of their cluster are permanently lost, "+
+			"use --ignore-unreachable: %w",
 			v.Why, storage.ErrConflict)
 	default:
 		err = fmt.Errorf("cannot bootstrap: %s: %w", v.Why, storage.ErrConflict)
@@ -405,7 +436,8 @@ func (s *Service) setInit(o *initRequest) {
 	s.init = o
 }
 
-// queryPeers concurrently queries the founders, the seeds and the brokers from the bucket, for up to helloTimeout.
+// queryPeers concurrently queries the founders, the seeds and the brokers from the bucket, for up
+// to helloTimeout.
 func (s *Service) queryPeers(ctx context.Context) []Response {
 	answers := []Response{} // nil would mean that there was no round
 	ask := func(address string, of storage.ClusterID) {
@@ -443,7 +475,8 @@ func (s *Service) queryPeers(ctx context.Context) []Response {
 	return answers
 }
 
-// resolvesToMany reports whether a host name has several IPv4 or several IPv6 addresses, as a service name may.
+// resolvesToMany reports whether a host name has several IPv4 or several IPv6 addresses, as a
+// service name may.
 func (s *Service) resolvesToMany(ctx context.Context, address string) bool {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil || net.ParseIP(host) != nil {
@@ -471,7 +504,12 @@ func (s *Service) queryPeer(ctx context.Context, address string) Response {
 		return Response{Asked: address}
 	}
 	a := Response{
-		Asked: address, Reached: true, Broker: storage.BrokerID(res.GetBroker()), Address: res.GetRpcAddress(), Wants: res.GetWantsFounding(), List: res.GetFoundingList(),
+		Asked:   address,
+		Reached: true,
+		Broker:  storage.BrokerID(res.GetBroker()),
+		Address: res.GetRpcAddress(),
+		Wants:   res.GetWantsFounding(),
+		List:    res.GetFoundingList(),
 		Joining: res.GetJoining(),
 	}
 	var ok bool
@@ -498,11 +536,13 @@ func (s *Service) joinCluster(ctx context.Context, v Decision) (out Outcome, why
 	for _, address := range v.At {
 		res, err := s.callJoin(ctx, address)
 		if err != nil {
-			why = fmt.Sprintf("%s does not admit this broker to cluster %s: %.200s", address, v.Cluster, storage.Text(err))
+			why = fmt.Sprintf("%s does not admit this broker to cluster %s: %.200s",
+				address, v.Cluster, storage.Text(err))
 			continue
 		}
 		if res.GetRefused() != "" {
-			return out, "", fmt.Errorf("cluster %s refuses this broker: %.300s: %w", v.Cluster, res.GetRefused(), storage.ErrDataDirRefused)
+			return out, "", fmt.Errorf("cluster %s refuses this broker: %.300s: %w",
+				v.Cluster, res.GetRefused(), storage.ErrDataDirRefused)
 		}
 		if c, ok := clusterOf(res.GetClusterId()); !ok || c != v.Cluster {
 			why = fmt.Sprintf("%s no longer belongs to cluster %s", address, v.Cluster)
@@ -527,14 +567,24 @@ func (s *Service) callJoin(ctx context.Context, address string) (*intrav1.JoinRe
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
 	return intrav1connect.NewClusterServiceClient(s.deps.Dial(address)).Join(ctx, &intrav1.JoinRequest{
-		Broker: uint64(s.cfg.Self), RpcAddress: s.cfg.RPC, RaftAddress: s.cfg.Raft, ApiAddress: s.cfg.API, GossipAddress: s.cfg.Gossip,
-		Level: uint32(s.cfg.Level), Attributes: s.cfg.Attributes,
+		Broker:        uint64(s.cfg.Self),
+		RpcAddress:    s.cfg.RPC,
+		RaftAddress:   s.cfg.Raft,
+		ApiAddress:    s.cfg.API,
+		GossipAddress: s.cfg.Gossip,
+		Level:         uint32(s.cfg.Level),
+		Attributes:    s.cfg.Attributes,
 	})
 }
 
 func knownOf(in []*intrav1.KnownBroker) (out []Known) {
 	for _, k := range in[:min(len(in), maxKnown)] {
-		out = append(out, Known{Broker: storage.BrokerID(k.GetBroker()), RPC: k.GetRpcAddress(), Raft: k.GetRaftAddress(), Gossip: k.GetGossipAddress()})
+		out = append(out, Known{
+			Broker: storage.BrokerID(k.GetBroker()),
+			RPC:    k.GetRpcAddress(),
+			Raft:   k.GetRaftAddress(),
+			Gossip: k.GetGossipAddress(),
+		})
 	}
 	return out
 }

@@ -153,7 +153,8 @@ func TestThreeBrokersBootstrapOneCluster(t *testing.T) {
 	var ends []<-chan settled
 	for i := 2; i >= 0; i-- { // the lowest last: the others have to wait for it
 		p := newPeer(t, storage.BrokerID(i+1), Config{
-			RPC: list[i], Raft: "raft", Gossip: fmt.Sprint("gossip-", i), Attributes: map[string]string{"zone": "a"}, List: []string{list[2], list[0], list[1]},
+			RPC: list[i], Raft: "raft", Gossip: fmt.Sprint("gossip-", i), Attributes: map[string]string{"zone": "a"},
+			List: []string{list[2], list[0], list[1]},
 		}, &memMarker{next: byte(i + 1)})
 		p.SetAdmitter(admitted)
 		peers = append(peers, p)
@@ -168,7 +169,8 @@ func TestThreeBrokersBootstrapOneCluster(t *testing.T) {
 			t.Fatalf("known: %+v", got.out.Known)
 		}
 	}
-	if n := admitted.came[3]; len(admitted.came) != 2 || n.RPC != list[2] || n.Raft != "raft" || n.Gossip != "gossip-2" || n.Attributes["zone"] != "a" || n.Level != storage.CurrentLevel {
+	if n := admitted.came[3]; len(admitted.came) != 2 || n.RPC != list[2] || n.Raft != "raft" ||
+		n.Gossip != "gossip-2" || n.Attributes["zone"] != "a" || n.Level != storage.CurrentLevel {
 		t.Fatalf("admitted %+v", admitted.came)
 	}
 	if got := peers[0].GossipAddresses(ctx); !slices.Equal(got, []string{"gossip-0", "gossip-1"}) {
@@ -193,7 +195,8 @@ func TestBootstrapWaitsForEveryListedBroker(t *testing.T) {
 	a := newPeer(t, 1, Config{RPC: list[0], List: list}, &memMarker{next: 1})
 	b := newPeer(t, 2, Config{RPC: list[1], List: list}, &memMarker{next: 2})
 	for _, end := range []<-chan settled{a.settle(ctx), b.settle(ctx)} {
-		if got := <-end; !errors.Is(got.err, context.DeadlineExceeded) || !strings.Contains(got.err.Error(), "no response from "+list[2]+", so it is unknown") {
+		if got := <-end; !errors.Is(got.err, context.DeadlineExceeded) ||
+			!strings.Contains(got.err.Error(), "no response from "+list[2]+", so it is unknown") {
 			t.Fatalf("without the third: %+v", got)
 		}
 	}
@@ -254,7 +257,8 @@ func TestPermanentRejectionEndsDiscovery(t *testing.T) {
 		seed.SetAdmitter(&members{fail: fmt.Errorf("broker 2 was removed: %w", cause)})
 		p := newPeer(t, 2, Config{RPC: at[1], Seeds: at[:1]}, &memMarker{})
 		got := <-p.settle(within(t, 10*time.Second))
-		if !errors.Is(got.err, storage.ErrDataDirRefused) || !strings.Contains(got.err.Error(), "broker 2 was removed") || !p.marker.Cluster().IsZero() {
+		if !errors.Is(got.err, storage.ErrDataDirRefused) ||
+			!strings.Contains(got.err.Error(), "broker 2 was removed") || !p.marker.Cluster().IsZero() {
 			t.Fatalf("%v: %+v", cause, got)
 		}
 		p.stop()
@@ -271,7 +275,8 @@ func TestInitBootstrapsCluster(t *testing.T) {
 	at := testport.Reserve(t, 4)
 	ctx := within(t, 20*time.Second)
 	order := func(p *peer, ignore bool) (*intrav1.InitResponse, error) {
-		return intrav1connect.NewClusterServiceClient(p.deps.Dial(p.cfg.RPC)).Init(ctx, &intrav1.InitRequest{IgnoreUnreachable: ignore})
+		return intrav1connect.NewClusterServiceClient(p.deps.Dial(p.cfg.RPC)).Init(ctx,
+			&intrav1.InitRequest{IgnoreUnreachable: ignore})
 	}
 	p := newPeer(t, 1, Config{RPC: at[0], Seeds: []string{at[0], at[1]}}, &memMarker{next: 1})
 	if _, err := order(p, false); !errors.Is(rpc.PeerCallError(ctx, 1, err), storage.ErrUnavailable) {
@@ -357,7 +362,8 @@ func TestOperatorCanBootstrapWithoutDeadBroker(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i, end := range ends {
-		if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{1}) || got.out.Bootstrapped != (i == 0) {
+		if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{1}) ||
+			got.out.Bootstrapped != (i == 0) {
 			t.Fatalf("broker %d: %+v", i+1, got)
 		}
 	}
@@ -375,7 +381,8 @@ func TestWipedBootstrapBrokerWaitsAndRejoins(t *testing.T) {
 		p.until(ctx, t, "no response from "+at[2])
 	}
 	newPeer(t, 3, Config{RPC: at[2]}, &memMarker{cluster: storage.ClusterID{7}}).SetAdmitter(&members{})
-	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Bootstrapped || got.out.At != at[2] {
+	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Bootstrapped ||
+		got.out.At != at[2] {
 		t.Fatalf("%+v", got)
 	}
 }
@@ -472,7 +479,8 @@ func TestInitDetectsExistingCluster(t *testing.T) {
 	p := newPeer(t, 2, Config{RPC: at[1], Seeds: at[:1]}, &memMarker{next: 2})
 	o := &initRequest{done: make(chan initResponse, 1)}
 	out, _, err := p.runRound(within(t, 10*time.Second), o)
-	if end := <-o.done; err != nil || !out.Cluster.IsZero() || !errors.Is(end.err, storage.ErrConflict) || !strings.Contains(end.err.Error(), "already exists at "+at[0]) {
+	if end := <-o.done; err != nil || !out.Cluster.IsZero() || !errors.Is(end.err, storage.ErrConflict) ||
+		!strings.Contains(end.err.Error(), "already exists at "+at[0]) {
 		t.Fatalf("%+v, %v, %+v", out, err, end)
 	}
 	if st := p.localState(); st.Intent.wantsBootstrap() {
@@ -483,7 +491,8 @@ func TestInitDetectsExistingCluster(t *testing.T) {
 func TestSeedsOfTwoClusters(t *testing.T) {
 	self := LocalState{Broker: 1, Address: "a:1", Intent: Intent{Alone: true}}
 	v := Decide(self, nil, []Response{
-		{Asked: "b:1", Reached: true, Broker: 2, Cluster: storage.ClusterID{1}}, {Asked: "c:1", Reached: true, Broker: 3, Cluster: storage.ClusterID{2}},
+		{Asked: "b:1", Reached: true, Broker: 2, Cluster: storage.ClusterID{1}},
+		{Asked: "c:1", Reached: true, Broker: 3, Cluster: storage.ClusterID{2}},
 	})
 	if v.Do != Wait || !strings.Contains(v.Why, "name brokers of one cluster") {
 		t.Fatalf("%+v", v)
@@ -530,7 +539,10 @@ func TestInvalidListsBlockBootstrap(t *testing.T) {
 
 func TestAllConfigErrorsAreReported(t *testing.T) {
 	err := Config{RPC: "nowhere", Expect: 3, List: []string{"a:1", "a:1"}, Seeds: []string{"b:0"}, Every: -1}.Validate()
-	for _, part := range []string{`"nowhere"`, `"b:0"`, "needs a broker id", "bootstrap-expect is 3 and its list has 2", "not include this broker's own", "twice", "negative"} {
+	for _, part := range []string{
+		`"nowhere"`, `"b:0"`, "needs a broker id", "bootstrap-expect is 3 and its list has 2",
+		"not include this broker's own", "twice", "negative",
+	} {
 		if !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), part) {
 			t.Errorf("%q is not told: %v", part, err)
 		}
@@ -547,9 +559,11 @@ func TestNewcomersAreBounded(t *testing.T) {
 		many[fmt.Sprint(i)] = "x"
 	}
 	for name, req := range map[string]*intrav1.JoinRequest{
-		"no id": {}, "attributes": {Broker: 1, Attributes: many}, "address": {Broker: 1, RpcAddress: strings.Repeat("x", maxAddress+1)},
+		"no id": {}, "attributes": {Broker: 1, Attributes: many},
+		"address": {Broker: 1, RpcAddress: strings.Repeat("x", maxAddress+1)},
 	} {
-		if _, err := p.Join(t.Context(), req); !errors.Is(err, storage.ErrInvalid) && !errors.Is(err, storage.ErrTooLarge) {
+		if _, err := p.Join(t.Context(), req); !errors.Is(err, storage.ErrInvalid) &&
+			!errors.Is(err, storage.ErrTooLarge) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}

@@ -29,10 +29,16 @@ func (s *Service) getAdmitter() Admitter {
 // Hello returns this broker's identity and cluster membership.
 func (s *Service) Hello(ctx context.Context, req *intrav1.HelloRequest) (*intrav1.HelloResponse, error) {
 	a := ResponseOf("", s.localState())
-	s.log.DebugContext(ctx, "received hello", "broker", storage.BrokerID(req.GetBroker()).String(), "rpc", req.GetRpcAddress()[:min(len(req.GetRpcAddress()), maxAddress)])
+	s.log.DebugContext(ctx, "received hello", "broker", storage.BrokerID(req.GetBroker()).String(),
+		"rpc", req.GetRpcAddress()[:min(len(req.GetRpcAddress()), maxAddress)])
 	res := &intrav1.HelloResponse{
-		Broker: uint64(a.Broker), RpcAddress: s.cfg.RPC, GossipAddress: s.cfg.Gossip, WantsFounding: a.Wants, FoundingList: a.List,
-		Joining: a.Joining, Level: uint32(s.cfg.Level),
+		Broker:        uint64(a.Broker),
+		RpcAddress:    s.cfg.RPC,
+		GossipAddress: s.cfg.Gossip,
+		WantsFounding: a.Wants,
+		FoundingList:  a.List,
+		Joining:       a.Joining,
+		Level:         uint32(s.cfg.Level),
 	}
 	if !a.Cluster.IsZero() {
 		res.ClusterId = a.Cluster[:]
@@ -46,33 +52,45 @@ func (s *Service) Hello(ctx context.Context, req *intrav1.HelloRequest) (*intrav
 	return res, nil
 }
 
-// Join admits a new broker. Errors: storage.ErrUnavailable, storage.ErrInvalid, those of the Admitter that are temporary.
+// Join admits a new broker. Errors: storage.ErrUnavailable, storage.ErrInvalid, those of the
+// Admitter that are temporary.
 func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.JoinResponse, error) {
 	cluster, admitter := s.deps.Marker.Cluster(), s.getAdmitter()
 	if cluster.IsZero() || admitter == nil {
 		return nil, fmt.Errorf("broker %s is not ready to admit brokers: %w", s.cfg.Self, storage.ErrUnavailable)
 	}
 	if req.GetBroker() == 0 || len(req.GetAttributes()) > maxAttributes {
-		return nil, fmt.Errorf("the join request has no broker id or more than %d attributes: %w", maxAttributes, storage.ErrInvalid)
+		return nil, fmt.Errorf("the join request has no broker id or more than %d attributes: %w",
+			maxAttributes, storage.ErrInvalid)
 	}
-	for _, a := range []string{req.GetRpcAddress(), req.GetRaftAddress(), req.GetApiAddress(), req.GetGossipAddress(), req.GetOpsAddress()} {
+	for _, a := range []string{
+		req.GetRpcAddress(), req.GetRaftAddress(), req.GetApiAddress(), req.GetGossipAddress(), req.GetOpsAddress(),
+	} {
 		if len(a) > maxAddress {
 			return nil, fmt.Errorf("an address is longer than %d bytes: %w", maxAddress, storage.ErrTooLarge)
 		}
 	}
 	n := Applicant{
-		Broker: storage.BrokerID(req.GetBroker()), Level: storage.Level(req.GetLevel()), RPC: req.GetRpcAddress(), Raft: req.GetRaftAddress(),
-		API: req.GetApiAddress(), Gossip: req.GetGossipAddress(), Attributes: req.GetAttributes(),
+		Broker:     storage.BrokerID(req.GetBroker()),
+		Level:      storage.Level(req.GetLevel()),
+		RPC:        req.GetRpcAddress(),
+		Raft:       req.GetRaftAddress(),
+		API:        req.GetApiAddress(),
+		Gossip:     req.GetGossipAddress(),
+		Attributes: req.GetAttributes(),
 	}
 	if req.GetBoot() > 0 {
-		n.Start = Start{Boot: storage.Boot(req.GetBoot()), JournalGroup: req.GetJournalGroup(), Ops: req.GetOpsAddress()}
+		n.Start = Start{
+			Boot: storage.Boot(req.GetBoot()), JournalGroup: req.GetJournalGroup(), Ops: req.GetOpsAddress(),
+		}
 		if copy(n.Start.Nonce[:], req.GetStart()) < len(n.Start.Nonce) {
 			return nil, fmt.Errorf("the start nonce must have 16 bytes: %w", storage.ErrInvalid)
 		}
 	}
 	admitted, err := admitter.Admit(ctx, n)
 	switch {
-	case errors.Is(err, storage.ErrDataDirRefused), errors.Is(err, storage.ErrNewerFormat), errors.Is(err, storage.ErrInvalid):
+	case errors.Is(err, storage.ErrDataDirRefused), errors.Is(err, storage.ErrNewerFormat),
+		errors.Is(err, storage.ErrInvalid):
 		s.log.WarnContext(ctx, "broker rejected", "broker", n.Broker.String(), "rpc", n.RPC, "error", err)
 		return &intrav1.JoinResponse{Refused: err.Error()}, nil
 	case err != nil:
@@ -89,7 +107,9 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 	return res, nil
 }
 
-// Init bootstraps a single-broker cluster, overriding the configuration. Errors: storage.ErrConflict (the broker has a cluster, or a peer prevents it), storage.ErrUnavailable (Discover is not running).
+// Init bootstraps a single-broker cluster, overriding the configuration. Errors:
+// storage.ErrConflict (the broker has a cluster, or a peer prevents it), storage.ErrUnavailable
+// (Discover is not running).
 func (s *Service) Init(ctx context.Context, req *intrav1.InitRequest) (*intrav1.InitResponse, error) {
 	if c := s.deps.Marker.Cluster(); !c.IsZero() {
 		return nil, fmt.Errorf("this broker belongs to cluster %s: %w", c, storage.ErrConflict)
@@ -113,7 +133,8 @@ func (s *Service) Init(ctx context.Context, req *intrav1.InitRequest) (*intrav1.
 		}
 		return &intrav1.InitResponse{ClusterId: end.cluster[:]}, nil
 	case <-ctx.Done():
-		return nil, fmt.Errorf("the init request was started, but its outcome is unknown: %w: %w", storage.ErrUnavailable, ctx.Err())
+		return nil, fmt.Errorf("the init request was started, but its outcome is unknown: %w: %w",
+			storage.ErrUnavailable, ctx.Err())
 	}
 }
 

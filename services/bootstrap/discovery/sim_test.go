@@ -13,7 +13,10 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// The simulation runs the real Decide and ResponseOf on up to five brokers. Requests and responses are delayed or lost, and processes crash at any point. Only the cluster ID is durable. Disks are also wiped in configurations that query every broker. The invariant is that the disks never hold two clusters.
+// The simulation runs the real Decide and ResponseOf on up to five brokers. Requests and responses
+// are delayed or lost, and processes crash at any point. Only the cluster ID is durable. Disks are
+// also wiped in configurations that query every broker. The invariant is that the disks never hold
+// two clusters.
 
 const simMax = 4
 
@@ -93,8 +96,9 @@ func simCluster(c uint8) (id storage.ClusterID) {
 func (s *setting) standing(w *world, i int) LocalState {
 	b := &w.brokers[i]
 	return LocalState{
-		Broker: storage.BrokerID(b.id), Address: simAddress(i), Cluster: simCluster(b.disk), Joining: b.joinStage != idle,
-		Intent: Intent{List: s.list(i), Alone: b.order || s.alone[i], IgnoreUnreachable: b.order && s.gone},
+		Broker: storage.BrokerID(b.id), Address: simAddress(i), Cluster: simCluster(b.disk),
+		Joining: b.joinStage != idle,
+		Intent:  Intent{List: s.list(i), Alone: b.order || s.alone[i], IgnoreUnreachable: b.order && s.gone},
 	}
 }
 
@@ -235,7 +239,8 @@ func (s *setting) answers(w *world, i int) (answers []Response) {
 	for _, j := range s.whom(w, i) {
 		a := Response{Asked: simAddress(j)}
 		if q := w.brokers[i].asks[j]; q.stage == answered {
-			a.Reached, a.Address, a.Broker, a.Cluster = true, simAddress(j), storage.BrokerID(q.broker), simCluster(q.cluster)
+			a.Reached, a.Address, a.Broker, a.Cluster = true, simAddress(j), storage.BrokerID(q.broker),
+				simCluster(q.cluster)
 			a.Wants, a.Joining = q.flags&1 != 0, q.flags&2 != 0
 			if q.flags&4 != 0 {
 				a.List = s.list(j)
@@ -367,7 +372,8 @@ func (s *setting) start(crashes, wipes, orders uint8) (w world) {
 	return w
 }
 
-// explore visits reachable states up to a limit, and returns the first trace that leads to two clusters.
+// explore visits reachable states up to a limit, and returns the first trace that leads to two
+// clusters.
 func (s *setting) explore(from world, limit int) (states int, whole bool, clusters map[string]int, bad string) {
 	type step struct {
 		before world
@@ -421,16 +427,32 @@ var interleavings = []struct {
 	{"three, two told to found", setting{n: 3}, 1, 0, 2, true},
 	{"a list, and one told to found", setting{n: 3, lists: [simMax][]int{every2(), every2()}}, 2, 0, 2, true},
 	{"one founds alone, disks are lost", setting{n: 2, alone: [simMax]bool{true}}, 4, 4, 1, true},
-	{"the founder's disk was lost, and others are lost while it asks", setting{n: 3, alone: [simMax]bool{true}, members: []int{2}}, 2, 2, 0, false},
-	{"two may found alone, and one is of a cluster", setting{n: 3, alone: [simMax]bool{true, true}, members: []int{1}}, 1, 1, 0, true},
+	{
+		"the founder's disk was lost, and others are lost while it asks",
+		setting{n: 3, alone: [simMax]bool{true}, members: []int{2}}, 2, 2, 0, false,
+	},
+	{
+		"two may found alone, and one is of a cluster",
+		setting{n: 3, alone: [simMax]bool{true, true}, members: []int{1}}, 1, 1, 0, true,
+	},
 	{"two found alone", setting{n: 2, alone: [simMax]bool{true, true}}, 3, 3, 1, true},
 	{"a list that is told to go on", setting{n: 2, lists: [simMax][]int{every2(), every2()}}, 3, 3, 3, true},
-	{"a list of which one is gone", setting{n: 3, lists: [simMax][]int{{0, 1, 2}, {0, 1, 2}, {0, 1, 2}}, gone: true}, 2, 2, 2, true},
-	{"only the bucket knows", setting{n: 2, alone: [simMax]bool{true}, seeds: &[simMax][]int{nil, {0}}, bucket: true}, 4, 4, 0, true},
-	{"only the bucket knows of three", setting{n: 3, alone: [simMax]bool{true}, seeds: &[simMax][]int{nil, {0}, {0}}, bucket: true}, 2, 2, 0, true},
+	{
+		"a list of which one is gone", setting{n: 3, lists: [simMax][]int{{0, 1, 2}, {0, 1, 2}, {0, 1, 2}}, gone: true},
+		2, 2, 2, true,
+	},
+	{
+		"only the bucket knows",
+		setting{n: 2, alone: [simMax]bool{true}, seeds: &[simMax][]int{nil, {0}}, bucket: true}, 4, 4, 0, true,
+	},
+	{
+		"only the bucket knows of three",
+		setting{n: 3, alone: [simMax]bool{true}, seeds: &[simMax][]int{nil, {0}, {0}}, bucket: true}, 2, 2, 0, true,
+	},
 }
 
-// Explores every interleaving of requests, responses, stops, restarts and wipes in small configurations.
+// Explores every interleaving of requests, responses, stops, restarts and wipes in small
+// configurations.
 func TestNeverTwoClusters(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	limit := 400_000
@@ -450,7 +472,8 @@ func TestNeverTwoClusters(t *testing.T) {
 				if c.set.members == nil && clusters["0 members"] != states {
 					t.Errorf("one of two that are told the same has founded: %v", clusters)
 				}
-			} else if all := c.set.living(); whole && clusters[fmt.Sprint(all, " members")] == 0 || whole && c.wipes > 0 && clusters["founded again"] == 0 {
+			} else if all := c.set.living(); whole && clusters[fmt.Sprint(all, " members")] == 0 ||
+				whole && c.wipes > 0 && clusters["founded again"] == 0 {
 				t.Errorf("the brokers never came together, or a wiped one never founded again: %v", clusters)
 			}
 			t.Logf("%d states (all: %v): %v", states, whole, clusters)
@@ -537,7 +560,8 @@ func randomSetting(r *rand.Rand) setting {
 
 // whole reports whether a bootstrap queries every broker.
 func (s *setting) whole() bool {
-	return slices.Contains(s.alone[:], true) || !slices.ContainsFunc(s.lists[:s.n], func(l []int) bool { return len(l) != s.n })
+	return slices.Contains(s.alone[:], true) ||
+		!slices.ContainsFunc(s.lists[:s.n], func(l []int) bool { return len(l) != s.n })
 }
 
 func (s *setting) walk(r *rand.Rand, w world, steps int) (events []event, _ world) {

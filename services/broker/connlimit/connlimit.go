@@ -1,4 +1,5 @@
-// Package connlimit limits the connections of a listener, so that clients cannot exhaust the file descriptors.
+// Package connlimit limits the connections of a listener, so that clients cannot exhaust the file
+// descriptors.
 package connlimit
 
 import (
@@ -12,10 +13,12 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// MaxClients returns the client connection limit: half of the file descriptor limit. The rest is for files and peers.
+// MaxClients returns the client connection limit: half of the file descriptor limit. The rest is
+// for files and peers.
 func MaxClients() int64 { return int64(vfs.Descriptors() / 2) }
 
-// Listener closes connections above its limit immediately, so that clients try another broker instead of waiting.
+// Listener closes connections above its limit immediately, so that clients try another broker
+// instead of waiting.
 type Listener struct {
 	net.Listener
 	Limit int64
@@ -40,7 +43,8 @@ func (l *Listener) Accept() (net.Conn, error) {
 		_ = c.Close() // nothing was sent
 		if now := time.Now().UnixNano(); now-l.warnedAt.Load() > int64(time.Minute) {
 			l.warnedAt.Store(now)
-			l.Log.Warn("too many connections; new ones are closed: raise the limit of open files, see `malachi doctor limits`", "connections", l.Limit)
+			l.Log.Warn("too many connections; new ones are closed: raise the limit of open files, "+
+				"see `malachi doctor limits`", "connections", l.Limit)
 		}
 	}
 }

@@ -1,8 +1,12 @@
-// Package diskreserve keeps the process alive when the Raft log runs out of disk space or file descriptors. Dragonboat crashes on storage errors, which would also stop reads.
+// Package diskreserve keeps the process alive when the Raft log runs out of disk space or file
+// descriptors. Dragonboat crashes on storage errors, which would also stop reads.
 //
-// A reserve file holds space in the Raft directory. When a write fails for lack of space, the file shrinks and the write is retried. Once the reserve is exhausted, writes block until space is freed. Other write errors and failed syncs are never retried.
+// A reserve file holds space in the Raft directory. When a write fails for lack of space, the file
+// shrinks and the write is retried. Once the reserve is exhausted, writes block until space is
+// freed. Other write errors and failed syncs are never retried.
 //
-// A Reserve is safe for concurrent use. The file holds no data, so its state after a crash does not matter.
+// A Reserve is safe for concurrent use. The file holds no data, so its state after a crash does not
+// matter.
 package diskreserve
 
 import (
@@ -43,13 +47,16 @@ type Reserve struct {
 	stuck   chan struct{} // closed if a blocked write holds up shutdown
 }
 
-// Open protects dragonboat's writes under path until Close, reusing any existing reserve file. On a full disk it releases some space immediately, because startup writes are not retried.
+// Open protects dragonboat's writes under path until Close, reusing any existing reserve file. On a
+// full disk it releases some space immediately, because startup writes are not retried.
 func Open(path string, dir vfs.FS, log *slog.Logger) (*Reserve, error) {
 	path, err := filepath.Abs(path)
 	if err != nil {
 		return nil, fmt.Errorf("stat the reserve file: %w", err)
 	}
-	r := &Reserve{path: path, spare: datadir.Spare{FS: dir, Name: "SPARE", Bytes: Bytes}, log: log, stuck: make(chan struct{})}
+	r := &Reserve{
+		path: path, spare: datadir.Spare{FS: dir, Name: "SPARE", Bytes: Bytes}, log: log, stuck: make(chan struct{}),
+	}
 	if r.left, err = r.spare.Remaining(); err != nil {
 		return nil, err
 	}
@@ -110,7 +117,8 @@ func (r *Reserve) release() {
 	r.mu.Lock()
 	if !r.short {
 		r.short = true
-		r.log.Error("the disk of the Raft log is full: free some space; existing data is still readable", "kept_bytes", r.left)
+		r.log.Error("the disk of the Raft log is full: free some space; existing data is still readable",
+			"kept_bytes", r.left)
 	}
 	if r.left > 0 {
 		defer r.mu.Unlock()
@@ -157,7 +165,8 @@ func (r *Reserve) signalIfStuck() {
 // Stuck returns a channel that is closed if a write blocks after BeginShutdown.
 func (r *Reserve) Stuck() <-chan struct{} { return r.stuck }
 
-// retryWrite retries a call while disk space or file descriptors are exhausted. The call must be safe to repeat.
+// retryWrite retries a call while disk space or file descriptors are exhausted. The call must be
+// safe to repeat.
 func (r *Reserve) retryWrite(call func() error) error {
 	for {
 		err := call()

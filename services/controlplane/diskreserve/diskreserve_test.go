@@ -32,7 +32,8 @@ func TestWriteUsesReserveThenWaitsForSpace(t *testing.T) {
 			}
 			return nil
 		})
-		if spare, serr := folder.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*releaseBytes || !r.IsLow() {
+		if spare, serr := folder.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*releaseBytes ||
+			!r.IsLow() {
 			t.Fatalf("%v; the spare file has %d bytes, %v", err, spare.Size, serr)
 		}
 		if err := r.retryWrite(func() error { calls++; return unix.EIO }); err == nil || calls != 5 {

@@ -11,7 +11,9 @@ import (
 	raftfs "github.com/lni/vfs"
 )
 
-// Dragonboat rejects custom file systems with "invalid fs", so its default file system and that of its log store are replaced process-wide. Both library versions are pinned, and the full-disk test verifies the hook.
+// Dragonboat rejects custom file systems with "invalid fs", so its default file system and that of
+// its log store are replaced process-wide. Both library versions are pinned, and the full-disk test
+// verifies the hook.
 var (
 	reserves    sync.Map // path -> *Reserve
 	installOnce sync.Once

@@ -26,7 +26,9 @@ func TestCatalogCoversTheRing(t *testing.T) {
 		}
 		return m.View()
 	}
-	for i, views := range [][]*View{nil, {view(0, 9)}, {view(1, math.MaxUint64)}, {view(0, 9), view(11, math.MaxUint64)}} {
+	for i, views := range [][]*View{
+		nil, {view(0, 9)}, {view(1, math.MaxUint64)}, {view(0, 9), view(11, math.MaxUint64)},
+	} {
 		if _, err := NewCatalog(views...); !errors.Is(err, storage.ErrUnavailable) {
 			t.Errorf("case %d: %v", i, err)
 		}
@@ -34,7 +36,8 @@ func TestCatalogCoversTheRing(t *testing.T) {
 	create := func(uid byte) Command {
 		return &CreateTopic{Nonce: Nonce{1}, UID: storage.TopicUID{uid}, Name: "t", InitialRanges: 1, Time: 1}
 	}
-	all, err := NewCatalog(view(10, math.MaxUint64, create(1)), view(0, 9), view(HashName("t"), HashName("t"), create(2)))
+	all, err := NewCatalog(view(10, math.MaxUint64, create(1)), view(0, 9),
+		view(HashName("t"), HashName("t"), create(2)))
 	if err != nil {
 		t.Fatal(err)
 	}

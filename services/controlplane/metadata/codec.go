@@ -22,8 +22,14 @@ func Encode(cmd Command) ([]byte, error) {
 			Vnode: c.Vnode, RingVersion: c.RingVersion, Arcs: arcsToProto(c.Arcs), ClusterId: c.Cluster[:]}}
 	case *CreateTopic:
 		p.Body = &intrav1.MetadataCommand_CreateTopic{CreateTopic: &intrav1.CreateTopic{
-			Nonce: c.Nonce[:], Uid: c.UID[:], Name: c.Name, InitialRanges: uint32(c.InitialRanges),
-			Labels: labelsToProto(c.Labels), DeletionProtection: c.DeletionProtection, Time: int64(c.Time), Policy: c.Policy}}
+			Nonce:              c.Nonce[:],
+			Uid:                c.UID[:],
+			Name:               c.Name,
+			InitialRanges:      uint32(c.InitialRanges),
+			Labels:             labelsToProto(c.Labels),
+			DeletionProtection: c.DeletionProtection,
+			Time:               int64(c.Time),
+			Policy:             c.Policy}}
 	case *UpdateTopic:
 		u := &intrav1.UpdateTopic{Name: c.Name, Uid: c.UID[:], Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion,
 			DeletionProtection: c.DeletionProtection, Policy: c.Policy}
@@ -32,8 +38,10 @@ func Encode(cmd Command) ([]byte, error) {
 		}
 		p.Body = &intrav1.MetadataCommand_UpdateTopic{UpdateTopic: u}
 	case *DeleteTopic:
-		p.Body = &intrav1.MetadataCommand_DeleteTopic{DeleteTopic: &intrav1.DeleteTopic{Name: c.Name, Uid: optionalUID(c.UID),
-			Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion, Time: int64(c.Time)}}
+		p.Body = &intrav1.MetadataCommand_DeleteTopic{
+			DeleteTopic: &intrav1.DeleteTopic{Name: c.Name, Uid: optionalUID(c.UID),
+				Nonce: c.Nonce[:], ExpectVersion: c.ExpectVersion, Time: int64(c.Time)},
+		}
 	case *ForgetTopic:
 		p.Body = &intrav1.MetadataCommand_ForgetTopic{ForgetTopic: &intrav1.ForgetTopic{Name: c.Name, Uid: c.UID[:]}}
 	case *OpenSegment:
@@ -43,7 +51,8 @@ func Encode(cmd Command) ([]byte, error) {
 	case *UpdateReplicas:
 		p.Body = &intrav1.MetadataCommand_UpdateReplicas{UpdateReplicas: &intrav1.UpdateReplicas{TopicName: c.TopicName,
 			TopicUid: c.Topic[:], Segment: &intrav1.SegmentKey{Range: rangeKey(c.Segment.Range), Seq: c.Segment.Seq},
-			ExpectVersion: c.ExpectVersion, Change: intrav1.ReplicaChange(c.Change), Broker: uint64(c.Broker), Boot: uint64(c.Boot),
+			ExpectVersion: c.ExpectVersion, Change: intrav1.ReplicaChange(c.Change), Broker: uint64(c.Broker),
+			Boot: uint64(c.Boot),
 			Gone: c.Gone, Wanted: uint32(c.Wanted)}}
 	case *ResolveSegment:
 		p.Body = &intrav1.MetadataCommand_ResolveSegment{ResolveSegment: &intrav1.ResolveSegment{TopicName: c.TopicName,
@@ -80,12 +89,14 @@ func Encode(cmd Command) ([]byte, error) {
 func openToProto(c *OpenSegment) *intrav1.OpenSegment {
 	return &intrav1.OpenSegment{TopicName: c.TopicName, TopicUid: c.Topic[:], Range: rangeKey(c.Range), Seq: c.Seq,
 		Base: uint64(c.Base), Nonce: c.Nonce[:], Replicas: brokersToProto(c.Replicas), Quorum: uint32(c.Quorum),
-		ReplicationFactor: uint32(c.ReplicationFactor), PrimaryBoot: uint64(c.PrimaryBoot), Header: c.Header, Time: int64(c.Time)}
+		ReplicationFactor: uint32(c.ReplicationFactor), PrimaryBoot: uint64(c.PrimaryBoot), Header: c.Header,
+		Time: int64(c.Time)}
 }
 
 func sealToProto(c *SealSegment) *intrav1.SealSegment {
 	p := &intrav1.SealSegment{TopicName: c.TopicName, TopicUid: c.Topic[:],
-		Segment: &intrav1.SegmentKey{Range: rangeKey(c.Segment.Range), Seq: c.Segment.Seq}, Nonce: c.Nonce[:], End: uint64(c.End),
+		Segment: &intrav1.SegmentKey{Range: rangeKey(c.Segment.Range), Seq: c.Segment.Seq}, Nonce: c.Nonce[:],
+		End:       uint64(c.End),
 		DataBytes: c.DataBytes, Digest: uint64(c.Digest), ProducerTableDigest: uint64(c.ProducerTableDigest),
 		ProducerTableBytes: c.ProducerTableBytes, Votes: brokersToProto(c.Votes), Time: int64(c.Time),
 		Reason: intrav1.SealReason(c.Reason), Gone: brokersToProto(c.Gone)}
@@ -95,7 +106,9 @@ func sealToProto(c *SealSegment) *intrav1.SealSegment {
 	return p
 }
 
-// decode parses a log entry. It returns storage.ErrNewerFormat for an unsupported level or command, and storage.ErrCorrupt for unparsable bytes. A known command with malformed IDs decodes to nil, which every replica rejects identically.
+// decode parses a log entry. It returns storage.ErrNewerFormat for an unsupported level or command,
+// and storage.ErrCorrupt for unparsable bytes. A known command with malformed IDs decodes to nil,
+// which every replica rejects identically.
 func decode(entry []byte, understood storage.Level, st *state) (Command, storage.Level, error) {
 	var p intrav1.MetadataCommand
 	if err := proto.Unmarshal(entry, &p); err != nil {
@@ -103,7 +116,8 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 	}
 	level := storage.Level(p.Level)
 	if level > understood {
-		return nil, level, fmt.Errorf("metadata command requires feature level %d, but this version supports %d: %w", level, understood,
+		return nil, level, fmt.Errorf("metadata command requires feature level %d, but this version supports %d: %w",
+			level, understood,
 			storage.ErrNewerFormat)
 	}
 	d := decoder{interner: st.interner, allowed: allowedAt(st.level)}
@@ -116,12 +130,19 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 	case *intrav1.MetadataCommand_CreateTopic:
 		c := b.CreateTopic
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
-			InitialRanges: int(c.InitialRanges), Labels: d.decodeLabels(c.Labels), DeletionProtection: c.DeletionProtection,
-			Time: storage.Time(c.Time), Policy: c.Policy}
+			InitialRanges: int(c.InitialRanges), Labels: d.decodeLabels(c.Labels),
+			DeletionProtection: c.DeletionProtection,
+			Time:               storage.Time(c.Time), Policy: c.Policy}
 	case *intrav1.MetadataCommand_UpdateTopic:
 		c := b.UpdateTopic
-		u := &UpdateTopic{Name: c.Name, UID: storage.TopicUID(d.id(c.Uid)), Nonce: Nonce(d.id(c.Nonce)), ExpectVersion: c.ExpectVersion,
-			DeletionProtection: c.DeletionProtection, Policy: c.Policy}
+		u := &UpdateTopic{
+			Name:               c.Name,
+			UID:                storage.TopicUID(d.id(c.Uid)),
+			Nonce:              Nonce(d.id(c.Nonce)),
+			ExpectVersion:      c.ExpectVersion,
+			DeletionProtection: c.DeletionProtection,
+			Policy:             c.Policy,
+		}
 		if c.SetLabels {
 			labels := d.decodeLabels(c.Labels)
 			u.Labels = &labels
@@ -129,8 +150,10 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		cmd = u
 	case *intrav1.MetadataCommand_DeleteTopic:
 		c := b.DeleteTopic
-		cmd = &DeleteTopic{Name: c.Name, UID: d.optionalUID(c.Uid), Nonce: Nonce(d.id(c.Nonce)), ExpectVersion: c.ExpectVersion,
-			Time: storage.Time(c.Time)}
+		cmd = &DeleteTopic{
+			Name: c.Name, UID: d.optionalUID(c.Uid), Nonce: Nonce(d.id(c.Nonce)), ExpectVersion: c.ExpectVersion,
+			Time: storage.Time(c.Time),
+		}
 	case *intrav1.MetadataCommand_ForgetTopic:
 		cmd = &ForgetTopic{Name: b.ForgetTopic.Name, UID: storage.TopicUID(d.id(b.ForgetTopic.Uid))}
 	case *intrav1.MetadataCommand_OpenSegment:
@@ -141,9 +164,12 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		cmd = d.decodeUpdateReplicas(b.UpdateReplicas)
 	case *intrav1.MetadataCommand_ResolveSegment:
 		c := b.ResolveSegment
-		cmd = &ResolveSegment{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment),
-			ExpectVersion: c.ExpectVersion, Nonce: Nonce(d.id(c.Nonce)), LostFrom: storage.Offset(c.LostFrom), DataBytes: c.DataBytes,
-			Digest: storage.Digest(c.Digest), Time: storage.Time(c.Time), Places: placesFromProto(c.Places)}
+		cmd = &ResolveSegment{
+			TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment),
+			ExpectVersion: c.ExpectVersion, Nonce: Nonce(d.id(c.Nonce)), LostFrom: storage.Offset(c.LostFrom),
+			DataBytes: c.DataBytes,
+			Digest:    storage.Digest(c.Digest), Time: storage.Time(c.Time), Places: placesFromProto(c.Places),
+		}
 	case *intrav1.MetadataCommand_ReplaceRanges:
 		cmd = d.decodeReplace(b.ReplaceRanges)
 	case *intrav1.MetadataCommand_AdoptLevel:
@@ -209,10 +235,13 @@ func (d *decoder) decodeLabels(ls []*intrav1.Label) map[string]string {
 }
 
 func (d *decoder) decodeOpen(c *intrav1.OpenSegment) *OpenSegment {
-	return &OpenSegment{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Range: d.rangeID(c.Range), Seq: c.Seq,
-		Base: storage.Offset(c.Base), Nonce: Nonce(d.id(c.Nonce)), Replicas: brokersFromProto(c.Replicas), Quorum: int(c.Quorum),
+	return &OpenSegment{
+		TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Range: d.rangeID(c.Range), Seq: c.Seq,
+		Base: storage.Offset(c.Base), Nonce: Nonce(d.id(c.Nonce)), Replicas: brokersFromProto(c.Replicas),
+		Quorum:            int(c.Quorum),
 		ReplicationFactor: int(c.ReplicationFactor), PrimaryBoot: storage.Boot(c.PrimaryBoot), Header: c.Header,
-		Time: storage.Time(c.Time)}
+		Time: storage.Time(c.Time),
+	}
 }
 
 func (d *decoder) segmentID(k *intrav1.SegmentKey) storage.SegmentID {
@@ -223,15 +252,19 @@ func (d *decoder) decodeUpdateReplicas(c *intrav1.UpdateReplicas) *UpdateReplica
 	if c.Change < 0 || c.Change > 255 {
 		d.bad = true
 	}
-	return &UpdateReplicas{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment),
-		ExpectVersion: c.ExpectVersion, Change: ReplicaChange(c.Change), Broker: storage.BrokerID(c.Broker), Boot: storage.Boot(c.Boot),
-		Gone: c.Gone, Wanted: int(c.Wanted)}
+	return &UpdateReplicas{
+		TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment),
+		ExpectVersion: c.ExpectVersion, Change: ReplicaChange(c.Change), Broker: storage.BrokerID(c.Broker),
+		Boot: storage.Boot(c.Boot),
+		Gone: c.Gone, Wanted: int(c.Wanted),
+	}
 }
 
 func (d *decoder) decodeSeal(c *intrav1.SealSegment) *SealSegment {
 	s := &SealSegment{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)),
-		Segment: storage.SegmentID{Range: d.rangeID(c.Segment.GetRange()), Seq: c.Segment.GetSeq()}, Nonce: Nonce(d.id(c.Nonce)),
-		End: storage.End(c.End), DataBytes: c.DataBytes, Digest: storage.Digest(c.Digest),
+		Segment: storage.SegmentID{Range: d.rangeID(c.Segment.GetRange()), Seq: c.Segment.GetSeq()},
+		Nonce:   Nonce(d.id(c.Nonce)),
+		End:     storage.End(c.End), DataBytes: c.DataBytes, Digest: storage.Digest(c.Digest),
 		ProducerTableDigest: storage.Digest(c.ProducerTableDigest), ProducerTableBytes: c.ProducerTableBytes,
 		Votes: brokersFromProto(c.Votes), Time: storage.Time(c.Time), Reason: SealReason(c.Reason)}
 	if len(c.Gone) > 0 {
@@ -249,7 +282,8 @@ func (d *decoder) decodeSeal(c *intrav1.SealSegment) *SealSegment {
 // encode serializes a Raft result.
 func (r Result) encode() []byte {
 	p := &intrav1.MetadataResult{Outcome: intrav1.Outcome(r.Outcome), Already: r.Already,
-		Uid: optionalUID(r.UID), MetaVersion: r.MetaVersion, Segment: segmentToProto(r.Segment), Next: segmentToProto(r.Next),
+		Uid: optionalUID(r.UID), MetaVersion: r.MetaVersion, Segment: segmentToProto(r.Segment),
+		Next:   segmentToProto(r.Next),
 		Detail: r.Detail, RingVersion: r.RingVersion}
 	for _, g := range r.Groups {
 		p.Groups = append(p.Groups, &intrav1.GroupResult{Outcome: intrav1.Outcome(g.Outcome), Detail: g.Detail})
@@ -264,7 +298,8 @@ func (r Result) encode() []byte {
 // Encode serializes the result.
 func (r Result) Encode() []byte { return r.encode() }
 
-// DecodeResult parses the output of Result.Encode. rng is the command's range, or zero if it has none.
+// DecodeResult parses the output of Result.Encode. rng is the command's range, or zero if it has
+// none.
 func DecodeResult(b []byte, rng storage.RangeID) (Result, error) {
 	var p intrav1.MetadataResult
 	if err := proto.Unmarshal(b, &p); err != nil {
@@ -272,7 +307,8 @@ func DecodeResult(b []byte, rng storage.RangeID) (Result, error) {
 	}
 	d := decoder{}
 	r := Result{Outcome: Outcome(p.Outcome), Already: p.Already, UID: d.optionalUID(p.Uid), MetaVersion: p.MetaVersion,
-		Segment: d.decodeSegment(p.Segment, rng), Next: d.decodeSegment(p.Next, rng), Detail: p.Detail, RingVersion: p.RingVersion}
+		Segment: d.decodeSegment(p.Segment, rng), Next: d.decodeSegment(p.Next, rng), Detail: p.Detail,
+		RingVersion: p.RingVersion}
 	for _, g := range p.Groups {
 		r.Groups = append(r.Groups, GroupResult{Outcome: Outcome(g.GetOutcome()), Detail: g.GetDetail()})
 	}
@@ -289,19 +325,27 @@ func segmentToProto(s *Segment) *intrav1.SegmentRecord {
 	d := s.sharedDetails()
 	p := &intrav1.SegmentRecord{Seq: s.ID.Seq, State: intrav1.SegmentState(s.State), Base: uint64(s.Base),
 		Replicas: brokersToProto(s.Replicas), Quorum: uint32(s.Quorum), ReplicationFactor: uint32(s.ReplicationFactor),
-		PrimaryBoot: uint64(d.PrimaryBoot), OpenNonce: d.OpenNonce[:], Header: d.Header, CreateTime: int64(s.CreateTime)}
+		PrimaryBoot: uint64(d.PrimaryBoot), OpenNonce: d.OpenNonce[:], Header: d.Header,
+		CreateTime: int64(s.CreateTime)}
 	if s.State != SegmentOpen {
-		p.End, p.DataBytes, p.Digest, p.SealTime = uint64(s.End), s.DataBytes, uint64(s.Digest), int64(s.SealTime)
+		p.End = uint64(s.End)
+		p.DataBytes = s.DataBytes
+		p.Digest = uint64(s.Digest)
+		p.SealTime = int64(s.SealTime)
 		p.SealReason = intrav1.SealReason(s.SealReason)
 		p.ProducerTableDigest, p.ProducerTableBytes = uint64(d.ProducerTableDigest), d.ProducerTableBytes
 		p.SealNonce, p.Thin = d.SealNonce[:], s.Thin
 		p.Incoming, p.ReplicaVersion = brokersToProto(d.Incoming), uint64(s.ReplicaVersion)
 		if l := d.Loss; l != nil {
-			p.Loss = &intrav1.LossRecord{LostFrom: uint64(l.From), DataBytes: l.DataBytes, Digest: uint64(l.Digest), Time: int64(l.Time),
+			p.Loss = &intrav1.LossRecord{
+				LostFrom: uint64(l.From), DataBytes: l.DataBytes, Digest: uint64(l.Digest), Time: int64(l.Time),
 				Nonce: l.Nonce[:], Places: placesToProto(l.Places),
-				ObjectEnd: uint64(l.Held.End), ObjectDataBytes: l.Held.DataBytes, ObjectDigest: uint64(l.Held.Digest)}
+				ObjectEnd: uint64(l.Held.End), ObjectDataBytes: l.Held.DataBytes, ObjectDigest: uint64(l.Held.Digest),
+			}
 		}
-		p.Attempt, p.Uploading, p.DeleteTime = s.Attempt, s.Uploading, int64(d.DeleteTime)
+		p.Attempt = s.Attempt
+		p.Uploading = s.Uploading
+		p.DeleteTime = int64(d.DeleteTime)
 		if s.LocalWanted != MaxReplicas {
 			p.LocalWantedPlusOne = uint32(s.LocalWanted) + 1
 		}
@@ -319,11 +363,16 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 	if p == nil {
 		return nil
 	}
-	s := Segment{ID: storage.SegmentID{Range: rng, Seq: p.Seq}, State: SegmentState(p.State), Base: storage.Offset(p.Base),
-		Replicas: internReplicas(d.interner, p.Replicas), Quorum: uint8(p.Quorum), ReplicationFactor: uint8(p.ReplicationFactor), CreateTime: storage.Time(p.CreateTime)}
+	s := Segment{
+		ID: storage.SegmentID{Range: rng, Seq: p.Seq}, State: SegmentState(p.State), Base: storage.Offset(p.Base),
+		Replicas: internReplicas(d.interner, p.Replicas), Quorum: uint8(p.Quorum),
+		ReplicationFactor: uint8(p.ReplicationFactor), CreateTime: storage.Time(p.CreateTime),
+	}
 	more := Details{PrimaryBoot: storage.Boot(p.PrimaryBoot), OpenNonce: Nonce(d.id(p.OpenNonce))}
-	if s.State < SegmentOpen || s.State > SegmentAbandoned || len(s.Replicas) == 0 && p.Object == nil && p.DeleteTime == 0 && p.GetLoss().GetLostFrom() != p.Base ||
-		len(s.Replicas)+len(p.Incoming) > MaxReplicas || max(p.Quorum, p.ReplicationFactor, p.LocalWantedPlusOne) > MaxReplicas+1 ||
+	if s.State < SegmentOpen || s.State > SegmentAbandoned ||
+		len(s.Replicas) == 0 && p.Object == nil && p.DeleteTime == 0 && p.GetLoss().GetLostFrom() != p.Base ||
+		len(s.Replicas)+len(p.Incoming) > MaxReplicas ||
+		max(p.Quorum, p.ReplicationFactor, p.LocalWantedPlusOne) > MaxReplicas+1 ||
 		p.ReplicaVersion > math.MaxUint32 {
 		d.bad = true
 	}
@@ -331,8 +380,11 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 		more.Header = p.Header
 		return s.With(more)
 	}
-	s.End, s.DataBytes, s.Digest, s.SealTime = storage.End(p.End), p.DataBytes, storage.Digest(p.Digest), storage.Time(p.SealTime)
-	s.SealReason, s.Thin, s.ReplicaVersion = SealReason(p.SealReason), p.Thin, uint32(p.ReplicaVersion)
+	s.End, s.DataBytes, s.Digest, s.SealTime = storage.End(p.End), p.DataBytes, storage.Digest(p.Digest),
+		storage.Time(p.SealTime)
+	s.SealReason = SealReason(p.SealReason)
+	s.Thin = p.Thin
+	s.ReplicaVersion = uint32(p.ReplicaVersion)
 	more.ProducerTableDigest, more.ProducerTableBytes = storage.Digest(p.ProducerTableDigest), p.ProducerTableBytes
 	more.SealNonce, more.DeleteTime = Nonce(d.id(p.SealNonce)), storage.Time(p.DeleteTime)
 	if len(p.Incoming) > 0 {
@@ -342,11 +394,14 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 		more.Loss = &Loss{From: storage.Offset(l.LostFrom), DataBytes: l.DataBytes, Digest: storage.Digest(l.Digest),
 			Time: storage.Time(l.Time), Nonce: Nonce(d.id(l.Nonce)), Places: placesFromProto(l.Places),
 			Held: Held{storage.End(l.ObjectEnd), l.ObjectDataBytes, storage.Digest(l.ObjectDigest)}}
-		if !validPlaces(more.Loss.Places, s.Base, storage.EndBefore(more.Loss.From), l.DataBytes) || !d.allowed.accepts(func(r *rules) bool { return len(l.Places) <= r.maxLostPlaces }) {
+		if !validPlaces(more.Loss.Places, s.Base, storage.EndBefore(more.Loss.From), l.DataBytes) ||
+			!d.allowed.accepts(func(r *rules) bool { return len(l.Places) <= r.maxLostPlaces }) {
 			d.bad = true
 		}
 	}
-	s.Attempt, s.Uploading, s.LocalWanted = p.Attempt, p.Uploading, MaxReplicas
+	s.Attempt = p.Attempt
+	s.Uploading = p.Uploading
+	s.LocalWanted = MaxReplicas
 	if p.LocalWantedPlusOne > 0 {
 		s.LocalWanted = uint8(p.LocalWantedPlusOne - 1)
 	}
@@ -361,7 +416,9 @@ func (d *decoder) decodeObject(p *intrav1.SegmentRecord) *Object {
 	if len(o.OriginCluster) > 0 {
 		at.origin = Origin{storage.ClusterID(d.id(o.OriginCluster)), storage.TopicUID(d.id(o.OriginTopic))}
 	}
-	if o.Attempt == 0 || o.Attempt > p.Attempt && at.origin == (Origin{}) || !d.allowed.accepts(func(r *rules) bool { return len(o.Bucket) <= r.maxBucketURL }) {
+	if o.Attempt == 0 || o.Attempt > p.Attempt && at.origin == (Origin{}) || !d.allowed.accepts(func(r *rules) bool {
+		return len(o.Bucket) <= r.maxBucketURL
+	}) {
 		d.bad = true
 	}
 	return &Object{Attempt: o.Attempt, Bytes: o.Bytes, Time: storage.Time(o.Time), Place: d.interner.internPlace(at)}
@@ -369,14 +426,26 @@ func (d *decoder) decodeObject(p *intrav1.SegmentRecord) *Object {
 
 func placesToProto(places []LostPlace) (out []*intrav1.LostPlace) {
 	for _, p := range places {
-		out = append(out, &intrav1.LostPlace{Position: uint64(p.Pos), Bytes: p.Bytes, Base: uint64(p.Base), Records: p.Records, AppendTime: int64(p.Appended)})
+		out = append(out, &intrav1.LostPlace{
+			Position:   uint64(p.Pos),
+			Bytes:      p.Bytes,
+			Base:       uint64(p.Base),
+			Records:    p.Records,
+			AppendTime: int64(p.Appended),
+		})
 	}
 	return out
 }
 
 func placesFromProto(places []*intrav1.LostPlace) (out []LostPlace) {
 	for _, p := range places {
-		out = append(out, LostPlace{Pos: int64(p.GetPosition()), Bytes: p.GetBytes(), Base: storage.Offset(p.GetBase()), Records: p.GetRecords(), Appended: storage.Time(p.GetAppendTime())})
+		out = append(out, LostPlace{
+			Pos:      int64(p.GetPosition()),
+			Bytes:    p.GetBytes(),
+			Base:     storage.Offset(p.GetBase()),
+			Records:  p.GetRecords(),
+			Appended: storage.Time(p.GetAppendTime()),
+		})
 	}
 	return out
 }

@@ -17,7 +17,8 @@ type Arc struct{ First, Last uint64 }
 // Holds reports whether h is in the arc.
 func (a Arc) Holds(h uint64) bool { return a.First <= h && h <= a.Last }
 
-// InitVnode is the first command of a vnode and assigns its arcs. It is idempotent, and conflicts if the values differ. Until it is applied, all commands and queries return OutcomeStaleRoute.
+// InitVnode is the first command of a vnode and assigns its arcs. It is idempotent, and conflicts
+// if the values differ. Until it is applied, all commands and queries return OutcomeStaleRoute.
 type InitVnode struct {
 	Cluster     storage.ClusterID
 	Vnode       uint32
@@ -25,7 +26,9 @@ type InitVnode struct {
 	Arcs        []Arc
 }
 
-// CreateTopic creates a topic with InitialRanges equal slices. A retry with the same nonce and settings returns the original result, or OutcomeNotFound if the topic has since been deleted. Otherwise a name in use returns OutcomeExists.
+// CreateTopic creates a topic with InitialRanges equal slices. A retry with the same nonce and
+// settings returns the original result, or OutcomeNotFound if the topic has since been deleted.
+// Otherwise a name in use returns OutcomeExists.
 type CreateTopic struct {
 	Nonce              Nonce
 	UID                storage.TopicUID
@@ -37,7 +40,9 @@ type CreateTopic struct {
 	Time               storage.Time
 }
 
-// UpdateTopic applies the fields that are set, if the topic has this UID and ExpectVersion. The UID is required because versions restart when a name is reused. A retry with the same nonce returns the original version.
+// UpdateTopic applies the fields that are set, if the topic has this UID and ExpectVersion. The UID
+// is required because versions restart when a name is reused. A retry with the same nonce returns
+// the original version.
 type UpdateTopic struct {
 	Name               string
 	UID                storage.TopicUID
@@ -48,7 +53,8 @@ type UpdateTopic struct {
 	Policy             *string
 }
 
-// DeleteTopic frees the name and marks the topic as deleting. A zero UID or ExpectVersion matches any.
+// DeleteTopic frees the name and marks the topic as deleting. A zero UID or ExpectVersion matches
+// any.
 type DeleteTopic struct {
 	Name          string
 	UID           storage.TopicUID
@@ -57,13 +63,16 @@ type DeleteTopic struct {
 	Time          storage.Time
 }
 
-// ForgetTopic replaces a deleting topic with a tombstone once all its replicas are deleted. From level 2 it also compacts old tombstones. It is idempotent.
+// ForgetTopic replaces a deleting topic with a tombstone once all its replicas are deleted. From
+// level 2 it also compacts old tombstones. It is idempotent.
 type ForgetTopic struct {
 	Name string
 	UID  storage.TopicUID
 }
 
-// OpenSegment opens the next segment of a range. It is rejected if a segment is open, Seq is not the next one, or Base is not the sealed end. A retry with the same nonce returns the segment, even if it has since been sealed.
+// OpenSegment opens the next segment of a range. It is rejected if a segment is open, Seq is not
+// the next one, or Base is not the sealed end. A retry with the same nonce returns the segment,
+// even if it has since been sealed.
 type OpenSegment struct {
 	TopicName         string
 	Topic             storage.TopicUID
@@ -79,7 +88,9 @@ type OpenSegment struct {
 	Time              storage.Time
 }
 
-// SealSegment permanently records the end of an open segment; an empty segment becomes abandoned. Only the seal protocol proposes it. Next atomically opens the following segment. If the segment is already sealed, the result carries it, with OutcomeConflict unless the nonce matches.
+// SealSegment permanently records the end of an open segment; an empty segment becomes abandoned.
+// Only the seal protocol proposes it. Next atomically opens the following segment. If the segment
+// is already sealed, the result carries it, with OutcomeConflict unless the nonce matches.
 type SealSegment struct {
 	TopicName           string
 	Topic               storage.TopicUID
@@ -94,21 +105,25 @@ type SealSegment struct {
 	Time                storage.Time
 	Reason              SealReason
 	Next                *OpenSegment
-	// Gone lists replicas that an operator declared lost (SealOperator only). Each counts as a vote for the base, and a possible loss after the end is recorded.
+	// Gone lists replicas that an operator declared lost (SealOperator only). Each counts as a vote
+	// for the base, and a possible loss after the end is recorded.
 	Gone []storage.BrokerID
 }
 
 // ReplicaChange is a step in the lifecycle of a sealed segment's replica.
 type ReplicaChange uint8
 
-// Replica changes. Incoming records the target before any data is sent. Confirm turns a verified target into a replica. Drop removes either, after which its files may be deleted.
+// Replica changes. Incoming records the target before any data is sent. Confirm turns a verified
+// target into a replica. Drop removes either, after which its files may be deleted.
 const (
 	ReplicaIncoming ReplicaChange = 1
 	ReplicaConfirm  ReplicaChange = 2
 	ReplicaDrop     ReplicaChange = 3
 )
 
-// UpdateReplicas applies one ReplicaChange to a sealed segment whose replica version is ExpectVersion. A replica is dropped only if Wanted replicas remain (fewer after eviction). With Gone, set for a decommissioned or removed broker, one is enough. An immediate retry succeeds.
+// UpdateReplicas applies one ReplicaChange to a sealed segment whose replica version is
+// ExpectVersion. A replica is dropped only if Wanted replicas remain (fewer after eviction). With
+// Gone, set for a decommissioned or removed broker, one is enough. An immediate retry succeeds.
 type UpdateReplicas struct {
 	TopicName     string
 	Topic         storage.TopicUID
@@ -121,7 +136,9 @@ type UpdateReplicas struct {
 	Wanted        int // for Drop: the policy's current replication factor, or 0 for the segment's own
 }
 
-// ResolveSegment records an operator's decision that a sealed segment has lost Places and everything from LostFrom, with the length and digest of the remainder. A loss can only grow. LostFrom is past the end if only Places are lost.
+// ResolveSegment records an operator's decision that a sealed segment has lost Places and
+// everything from LostFrom, with the length and digest of the remainder. A loss can only grow.
+// LostFrom is past the end if only Places are lost.
 type ResolveSegment struct {
 	TopicName     string
 	Topic         storage.TopicUID
@@ -135,17 +152,21 @@ type ResolveSegment struct {
 	Places        []LostPlace // including those already recorded
 }
 
-// RaiseAttempt reserves object name Expect+1 for a sealed segment, if Expect is the latest attempt. Each name belongs to one upload, so after an unknown outcome the caller must re-read and raise again.
+// RaiseAttempt reserves object name Expect+1 for a sealed segment, if Expect is the latest attempt.
+// Each name belongs to one upload, so after an unknown outcome the caller must re-read and raise
+// again.
 type RaiseAttempt struct {
 	TopicName string
 	Topic     storage.TopicUID
 	Segment   storage.SegmentID
 	Expect    uint32
-	// Renew allows replacing an object whose corruption affects no record. The old object stays valid until the new one is marked.
+	// Renew allows replacing an object whose corruption affects no record. The old object stays
+	// valid until the new one is marked.
 	Renew bool
 }
 
-// MarkTiered records a sealed segment's object, if Attempt is current and the uploaded data matches the metadata. It always rejects an obsolete name. It is idempotent.
+// MarkTiered records a sealed segment's object, if Attempt is current and the uploaded data matches
+// the metadata. It always rejects an obsolete name. It is idempotent.
 type MarkTiered struct {
 	TopicName   string
 	Topic       storage.TopicUID
@@ -166,7 +187,8 @@ type ForgetObject struct {
 	Attempt   uint32
 }
 
-// DropLocal lowers the target number of local replicas of a tiered segment whose replica version is ExpectVersion.
+// DropLocal lowers the target number of local replicas of a tiered segment whose replica version is
+// ExpectVersion.
 type DropLocal struct {
 	TopicName     string
 	Topic         storage.TopicUID
@@ -184,7 +206,9 @@ type AdvanceStart struct {
 	Time      storage.Time
 }
 
-// CorrectTimes adjusts the timestamps of sealed segments after a clock jump. After a backward jump, times later than Beyond become Now. After a forward jump, By is added to times up to Until, once per Until. ExpectVersion keeps a delayed duplicate from affecting newer segments.
+// CorrectTimes adjusts the timestamps of sealed segments after a clock jump. After a backward jump,
+// times later than Beyond become Now. After a forward jump, By is added to times up to Until, once
+// per Until. ExpectVersion keeps a delayed duplicate from affecting newer segments.
 type CorrectTimes struct {
 	TopicName     string
 	Topic         storage.TopicUID
@@ -194,7 +218,8 @@ type CorrectTimes struct {
 	By            storage.Time
 }
 
-// ForgetSegments removes the segments below BeforeSeq, which must all precede the range's start offset. It is idempotent.
+// ForgetSegments removes the segments below BeforeSeq, which must all precede the range's start
+// offset. It is idempotent.
 type ForgetSegments struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -290,7 +315,8 @@ const (
 	MaxSegmentHeader = 64 << 10
 	MaxReplicas      = 16
 	MaxGroups        = 100_000 // per vnode
-	// MaxCommandBytes limits an encoded command, except ImportTopic, which carries all ranges of a topic.
+	// MaxCommandBytes limits an encoded command, except ImportTopic, which carries all ranges of a
+	// topic.
 	MaxCommandBytes = 512 << 10
 	maxImportBytes  = 16 << 20
 )

@@ -6,11 +6,13 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Details holds the fields that few segments need. They are stored separately because every broker keeps all segments in memory.
+// Details holds the fields that few segments need. They are stored separately because every broker
+// keeps all segments in memory.
 type Details struct {
 	PrimaryBoot storage.Boot // only this boot of the primary may serve the segment
 	Header      []byte       // file header without the producer table; nil once sealed
-	// OpenNonce and SealNonce make retries idempotent. withSealed clears them, and PrimaryBoot, on older segments. A zero nonce matches nothing.
+	// OpenNonce and SealNonce make retries idempotent. withSealed clears them, and PrimaryBoot, on
+	// older segments. A zero nonce matches nothing.
 	OpenNonce, SealNonce Nonce
 
 	ProducerTableDigest storage.Digest
@@ -23,7 +25,8 @@ type Details struct {
 
 // isMinimal reports whether all fields other than DeleteTime are empty.
 func (d *Details) isMinimal() bool {
-	return d.PrimaryBoot == 0 && d.Header == nil && d.OpenNonce.IsZero() && d.SealNonce.IsZero() && d.ProducerTableDigest == 0 && d.ProducerTableBytes == 0 &&
+	return d.PrimaryBoot == 0 && d.Header == nil && d.OpenNonce.IsZero() && d.SealNonce.IsZero() &&
+		d.ProducerTableDigest == 0 && d.ProducerTableBytes == 0 &&
 		d.Incoming == nil && d.Loss == nil
 }
 
@@ -69,7 +72,10 @@ func (s *Segment) DeleteTime() storage.Time { return s.sharedDetails().DeleteTim
 func (s *Segment) openedBy(n Nonce) bool { return !n.IsZero() && s.sharedDetails().OpenNonce == n }
 func (s *Segment) sealedBy(n Nonce) bool { return !n.IsZero() && s.sharedDetails().SealNonce == n }
 
-// withSealed appends a sealed segment. Older versions of the range can share the array because there is one writer. It periodically copies the array and clears old nonces, keeping between remembered and twice that many. A duplicate command that arrives later gets OutcomeConflict and changes nothing.
+// withSealed appends a sealed segment. Older versions of the range can share the array because
+// there is one writer. It periodically copies the array and clears old nonces, keeping between
+// remembered and twice that many. A duplicate command that arrives later gets OutcomeConflict and
+// changes nothing.
 func withSealed(closed []*Segment, sealed *Segment, remembered int) []*Segment {
 	closed = append(closed, sealed)
 	old := len(closed) - remembered
@@ -82,7 +88,9 @@ func withSealed(closed []*Segment, sealed *Segment, remembered int) []*Segment {
 		if d.OpenNonce.IsZero() {
 			break // earlier segments are already cleared
 		}
-		d.OpenNonce, d.SealNonce, d.PrimaryBoot = Nonce{}, Nonce{}, 0
+		d.OpenNonce = Nonce{}
+		d.SealNonce = Nonce{}
+		d.PrimaryBoot = 0
 		closed[i] = closed[i].With(d)
 	}
 	return closed
@@ -91,7 +99,8 @@ func withSealed(closed []*Segment, sealed *Segment, remembered int) []*Segment {
 // maxInterned is the size at which an interner table is reset.
 const maxInterned = 4096
 
-// interner deduplicates values that many segments share. Only the state's writer uses it, and it affects nothing but memory use. A nil interner is a no-op.
+// interner deduplicates values that many segments share. Only the state's writer uses it, and it
+// affects nothing but memory use. A nil interner is a no-op.
 type interner struct {
 	sets    map[setKey][]storage.BrokerID
 	places  map[placeKey]*Place

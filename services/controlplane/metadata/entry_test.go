@@ -35,7 +35,8 @@ func TestDelayedDuplicatesHaveNoEffect(t *testing.T) {
 				t.Fatalf("after %d more the nonce of segment %d is still there", age, late)
 			}
 			r := refused(t, m, sealing(late), want)
-			if r.Already != (want == OutcomeOK) || r.Segment == nil || r.Segment.End != storage.End(late+1) || (r.Next != nil) != r.Already {
+			if r.Already != (want == OutcomeOK) || r.Segment == nil || r.Segment.End != storage.End(late+1) ||
+				(r.Next != nil) != r.Already {
 				t.Fatalf("after %d more, the seal of %d again: %+v", age, late, r)
 			}
 			if r := refused(t, m, next(late), want); r.Already != (want == OutcomeOK) {
@@ -55,9 +56,14 @@ func TestSegmentUpdatesDoNotModifyOldViews(t *testing.T) {
 	m := sealedTopic(t, 2)
 	id := segmentOf(m, 0).ID
 	for _, cmd := range []Command{
-		change(id, 0, ReplicaIncoming, brokerB), change(id, 1, ReplicaIncoming, brokerC), change(id, 2, ReplicaConfirm, brokerB),
-		&ResolveSegment{TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: 3, Nonce: nonce(90), LostFrom: 5, DataBytes: 5, Digest: 6, Time: 7},
-		raise(0, 0), raise(1, 0), mark(segmentOf(m, 1), 1), &AdvanceStart{TopicName: "orders", Topic: uid(1), Range: id.Range, Start: 10, Time: 9},
+		change(id, 0, ReplicaIncoming, brokerB), change(id, 1, ReplicaIncoming, brokerC),
+		change(id, 2, ReplicaConfirm, brokerB),
+		&ResolveSegment{
+			TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: 3, Nonce: nonce(90), LostFrom: 5,
+			DataBytes: 5, Digest: 6, Time: 7,
+		},
+		raise(0, 0), raise(1, 0), mark(segmentOf(m, 1), 1),
+		&AdvanceStart{TopicName: "orders", Topic: uid(1), Range: id.Range, Start: 10, Time: 9},
 	} {
 		view, was := m.View(), snapshot(t, m)
 		must(t, m, cmd)
@@ -86,7 +92,8 @@ func TestInternerIsBounded(t *testing.T) {
 			t.Fatalf("set %d: %v of %d", i, set, len(c.sets))
 		}
 	}
-	if a, b := internReplicas(c, []uint64{1, 2}), internReplicas(c, []uint64{2, 1}); a[0] != 1 || b[0] != 2 || &internReplicas(c, []uint64{1, 2})[0] != &a[0] {
+	if a, b := internReplicas(c, []uint64{1, 2}),
+		internReplicas(c, []uint64{2, 1}); a[0] != 1 || b[0] != 2 || &internReplicas(c, []uint64{1, 2})[0] != &a[0] {
 		t.Error("a set was taken for another, or is not shared")
 	}
 }

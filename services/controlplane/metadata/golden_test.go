@@ -32,10 +32,13 @@ func goldenCommands() []Command {
 		create("early", 9), // before the vnode has arcs
 		initCommand(everything), initCommand(everything),
 		orders, orders, create("orders", 8), create("../x", 7), create("bills", 2), create("gone", 3),
-		&UpdateTopic{Name: "orders", UID: uid(1), Nonce: nonce(20), ExpectVersion: 1, Labels: &labels, DeletionProtection: &yes},
+		&UpdateTopic{
+			Name: "orders", UID: uid(1), Nonce: nonce(20), ExpectVersion: 1, Labels: &labels, DeletionProtection: &yes,
+		},
 		&UpdateTopic{Name: "orders", UID: uid(1), Nonce: nonce(21), ExpectVersion: 1, Labels: &labels},
 		three, sealThree, sealThree,
-		open("bills", 2, 0, 0, 12), open("bills", 2, 1, 0, 15), roll, seal("bills", 2, 1, 42, 16), open("bills", 2, 2, 42, 17),
+		open("bills", 2, 0, 0, 12), open("bills", 2, 1, 0, 15), roll, seal("bills", 2, 1, 42, 16),
+		open("bills", 2, 2, 42, 17),
 		seal("bills", 2, 0, 50, 18), seal("orders", 2, 2, 50, 18),
 		&DeleteTopic{Name: "orders", Nonce: nonce(22), Time: 900},
 		&DeleteTopic{Name: "gone", Nonce: nonce(23), Time: 901}, create("gone", 3), create("gone", 4),
@@ -52,7 +55,10 @@ func goldenReplicaCommands() []Command {
 	sealThree.Votes = []storage.BrokerID{brokerB, brokerC}
 	id := sealThree.Segment
 	step := func(version uint64, kind ReplicaChange, b storage.BrokerID, gone bool) *UpdateReplicas {
-		return &UpdateReplicas{TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: version, Change: kind, Broker: b, Boot: 8, Gone: gone}
+		return &UpdateReplicas{
+			TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: version, Change: kind, Broker: b, Boot: 8,
+			Gone: gone,
+		}
 	}
 	next := open("bills", 1, 1, 500, 12)
 	next.Replicas, next.Quorum, next.ReplicationFactor = []storage.BrokerID{brokerB, brokerC}, 2, 3
@@ -60,11 +66,18 @@ func goldenReplicaCommands() []Command {
 	given.Votes, given.Gone, given.Reason = []storage.BrokerID{brokerB}, []storage.BrokerID{brokerC}, SealOperator
 	return []Command{
 		initCommand(everything), create("bills", 1), three, step(0, ReplicaIncoming, 0xdd, false), sealThree,
-		step(0, ReplicaIncoming, 0xdd, false), step(0, ReplicaIncoming, 0xdd, false), step(1, ReplicaConfirm, 0xdd, false),
+		step(0, ReplicaIncoming, 0xdd, false), step(0, ReplicaIncoming, 0xdd, false),
+		step(1, ReplicaConfirm, 0xdd, false),
 		step(2, ReplicaDrop, brokerA, false), step(3, ReplicaDrop, brokerB, false), step(3, ReplicaDrop, brokerB, true),
 		step(4, ReplicaIncoming, 0xee, false), step(0, ReplicaIncoming, 0xdd, false), next, given,
-		&ResolveSegment{TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: 5, Nonce: nonce(20), LostFrom: 300, DataBytes: 900, Digest: 9, Time: 950},
-		&ResolveSegment{TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: 5, Nonce: nonce(21), LostFrom: 200, DataBytes: 900, Digest: 9, Time: 950},
+		&ResolveSegment{
+			TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: 5, Nonce: nonce(20), LostFrom: 300,
+			DataBytes: 900, Digest: 9, Time: 950,
+		},
+		&ResolveSegment{
+			TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: 5, Nonce: nonce(21), LostFrom: 200,
+			DataBytes: 900, Digest: 9, Time: 950,
+		},
 		step(6, ReplicaConfirm, 0xbad, false),
 		&UpdateReplicas{TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: 6, Change: 9, Broker: 1},
 	}
@@ -83,7 +96,10 @@ func goldenPolicyCommands() []Command {
 	}
 	orders := create("orders", 3)
 	orders.Policy = "cheap"
-	return []Command{initCommand(everything), bound, bound, other, wrong, orders, bind(1, 20, "dear"), bind(1, 20, "dear"), bind(2, 21, "../x"), bind(2, 22, "")}
+	return []Command{
+		initCommand(everything), bound, bound, other, wrong, orders, bind(1, 20, "dear"), bind(1, 20, "dear"),
+		bind(2, 21, "../x"), bind(2, 22, ""),
+	}
 }
 
 // goldenWantedCommands covers policy-driven replica counts and eviction.
@@ -94,14 +110,21 @@ func goldenWantedCommands() []Command {
 	sealThree.Votes = []storage.BrokerID{brokerB, brokerC}
 	id := sealThree.Segment
 	drop := func(version uint64, b storage.BrokerID, wanted int) *UpdateReplicas {
-		return &UpdateReplicas{TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: version, Change: ReplicaDrop, Broker: b, Wanted: wanted}
+		return &UpdateReplicas{
+			TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: version, Change: ReplicaDrop, Broker: b,
+			Wanted: wanted,
+		}
 	}
 	return []Command{
-		initCommand(everything), create("bills", 1), three, sealThree, drop(0, brokerA, 3), drop(0, brokerA, 17), drop(0, brokerA, 2), drop(1, brokerB, 0),
+		initCommand(everything), create("bills", 1), three, sealThree, drop(0, brokerA, 3), drop(0, brokerA, 17),
+		drop(0, brokerA, 2), drop(1, brokerB, 0),
 		&RaiseAttempt{TopicName: "bills", Topic: uid(1), Segment: id},
-		&MarkTiered{TopicName: "bills", Topic: uid(1), Segment: id, Attempt: 1, DataBytes: sealThree.DataBytes, Digest: sealThree.Digest,
-			ObjectBytes: sealThree.DataBytes + 99, Bucket: "dir:/b", Time: 950},
-		&DropLocal{TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: 1, Wanted: 1}, drop(2, brokerB, 3), drop(3, brokerC, 3),
+		&MarkTiered{
+			TopicName: "bills", Topic: uid(1), Segment: id, Attempt: 1, DataBytes: sealThree.DataBytes,
+			Digest: sealThree.Digest, ObjectBytes: sealThree.DataBytes + 99, Bucket: "dir:/b", Time: 950,
+		},
+		&DropLocal{TopicName: "bills", Topic: uid(1), Segment: id, ExpectVersion: 1, Wanted: 1}, drop(2, brokerB, 3),
+		drop(3, brokerC, 3),
 	}
 }
 
@@ -112,38 +135,54 @@ func goldenRenewCommands() []Command {
 		return &RaiseAttempt{TopicName: "bills", Topic: uid(1), Segment: sealed.Segment, Expect: expect, Renew: renew}
 	}
 	mark := func(attempt uint32) *MarkTiered {
-		return &MarkTiered{TopicName: "bills", Topic: uid(1), Segment: sealed.Segment, Attempt: attempt, DataBytes: sealed.DataBytes, Digest: sealed.Digest,
-			ObjectBytes: sealed.DataBytes + 99, Bucket: "dir:/b", Time: 950}
+		return &MarkTiered{
+			TopicName: "bills", Topic: uid(1), Segment: sealed.Segment, Attempt: attempt, DataBytes: sealed.DataBytes,
+			Digest: sealed.Digest, ObjectBytes: sealed.DataBytes + 99, Bucket: "dir:/b", Time: 950,
+		}
 	}
 	return []Command{initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), sealed,
-		raise(0, false), mark(1), raise(1, false), raise(1, true), mark(1), mark(2), mark(2), raise(2, false), raise(2, true)}
+		raise(0, false), mark(1), raise(1, false), raise(1, true), mark(1), mark(2), mark(2), raise(2, false),
+		raise(2, true)}
 }
 
 // goldenPlacesCommands covers losses followed by intact batches.
 func goldenPlacesCommands() []Command {
 	sealed := seal("bills", 1, 0, 500, 11)
 	lose := func(version uint64, n byte, from storage.Offset, places ...LostPlace) *ResolveSegment {
-		return &ResolveSegment{TopicName: "bills", Topic: uid(1), Segment: sealed.Segment, ExpectVersion: version, Nonce: nonce(n), LostFrom: from, DataBytes: 900, Digest: 9, Time: 950, Places: places}
+		return &ResolveSegment{
+			TopicName: "bills", Topic: uid(1), Segment: sealed.Segment, ExpectVersion: version, Nonce: nonce(n),
+			LostFrom: from, DataBytes: 900, Digest: 9, Time: 950, Places: places,
+		}
 	}
-	a, b := LostPlace{Pos: 200, Bytes: 150, Base: 20, Records: 30, Appended: 900}, LostPlace{Pos: 600, Bytes: 200, Base: 300, Records: 7, Appended: 901}
+	a := LostPlace{Pos: 200, Bytes: 150, Base: 20, Records: 30, Appended: 900}
+	b := LostPlace{Pos: 600, Bytes: 200, Base: 300, Records: 7, Appended: 901}
 	return []Command{initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), sealed,
-		lose(0, 20, 500), lose(0, 20, 500, b), lose(0, 20, 500, b), lose(1, 21, 500, a), lose(1, 21, 500, a, b), lose(2, 22, 250, a)}
+		lose(0, 20, 500), lose(0, 20, 500, b), lose(0, 20, 500, b), lose(1, 21, 500, a), lose(1, 21, 500, a, b),
+		lose(2, 22, 250, a)}
 }
 
 // goldenRestoredCommands covers an import with a restore time.
 func goldenRestoredCommands() []Command {
 	c := importTopic(10)
 	c.Topic.RestoreTime = 960
-	return []Command{initCommand(everything), c, importSegments(0, importedSegment(1, 0, 10), lostSegment(2, 10, 30)), finishImport(10, false)}
+	return []Command{
+		initCommand(everything), c, importSegments(0, importedSegment(1, 0, 10), lostSegment(2, 10, 30)),
+		finishImport(10, false),
+	}
 }
 
 // goldenTimesCommands covers clock corrections.
 func goldenTimesCommands() []Command {
 	correct := func(version uint64, beyond, now, until, by storage.Time) *CorrectTimes {
-		return &CorrectTimes{TopicName: "bills", Topic: uid(1), Beyond: beyond, Now: now, ExpectVersion: version, Until: until, By: by}
+		return &CorrectTimes{
+			TopicName: "bills", Topic: uid(1), Beyond: beyond, Now: now, ExpectVersion: version, Until: until, By: by,
+		}
 	}
-	return []Command{initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), seal("bills", 1, 0, 500, 11),
-		correct(3, 1e6, 900, 0, 0), correct(3, 250, 900, 0, 0), correct(3, 250, 240, 0, 0), correct(3, 230, 220, 0, 0), correct(4, 0, 0, 1e6, 1e9), correct(5, 0, 0, 1e6, 1e9), correct(5, 0, 0, 1e6, 1e9)}
+	return []Command{
+		initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), seal("bills", 1, 0, 500, 11),
+		correct(3, 1e6, 900, 0, 0), correct(3, 250, 900, 0, 0), correct(3, 250, 240, 0, 0), correct(3, 230, 220, 0, 0),
+		correct(4, 0, 0, 1e6, 1e9), correct(5, 0, 0, 1e6, 1e9), correct(5, 0, 0, 1e6, 1e9),
+	}
 }
 
 // goldenRangesCommands is a log of ranges that are split and merged.
@@ -156,21 +195,28 @@ func goldenRangesCommands() []Command {
 		return c
 	}
 	split := replace([]*SealSegment{seal("bills", 1, 0, 500, 11)}, 0)
-	return []Command{initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), replace(nil, 0), split, split, replace(nil, 0, 1), open("bills", 1, 0, 0, 12).in(rangeID(1, 1)),
-		replace(nil, 2), replace(nil, 3, 4), replace([]*SealSegment{seal("bills", 1, 0, 9, 13)}, 1, 5), open("bills", 1, 1, 500, 14), replace(nil, 9), replace(nil)}
+	return []Command{
+		initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), replace(nil, 0), split, split,
+		replace(nil, 0, 1), open("bills", 1, 0, 0, 12).in(rangeID(1, 1)),
+		replace(nil, 2), replace(nil, 3, 4), replace([]*SealSegment{seal("bills", 1, 0, 9, 13)}, 1, 5),
+		open("bills", 1, 1, 500, 14), replace(nil, 9), replace(nil),
+	}
 }
 
 // goldenLogs are the logs of the released levels, by file.
 func goldenLogs() map[string][]Command {
 	return map[string][]Command{
-		"level1": goldenCommands(), "level1-replicas": goldenReplicaCommands(), "level1-policies": goldenPolicyCommands(), "level1-wanted": goldenWantedCommands(),
-		"level1-import": goldenImportCommands(), "level1-renew": goldenRenewCommands(), "level1-restored": goldenRestoredCommands(), "level1-times": goldenTimesCommands(),
-		"level1-places": goldenPlacesCommands(), "level3-ranges": goldenRangesCommands(), "level3-groups": goldenGroupsCommands(),
-		"level4-expiry": goldenExpiryCommands(),
+		"level1": goldenCommands(), "level1-replicas": goldenReplicaCommands(),
+		"level1-policies": goldenPolicyCommands(), "level1-wanted": goldenWantedCommands(),
+		"level1-import": goldenImportCommands(), "level1-renew": goldenRenewCommands(),
+		"level1-restored": goldenRestoredCommands(), "level1-times": goldenTimesCommands(),
+		"level1-places": goldenPlacesCommands(), "level3-ranges": goldenRangesCommands(),
+		"level3-groups": goldenGroupsCommands(), "level4-expiry": goldenExpiryCommands(),
 	}
 }
 
-// The log of each released level must produce the same results and snapshot, or mixed versions would diverge.
+// The log of each released level must produce the same results and snapshot, or mixed versions
+// would diverge.
 func TestGoldenLog(t *testing.T) {
 	inv.Covers(t, "INV-M1")
 	for name, commands := range goldenLogs() {
@@ -182,7 +228,8 @@ func golden(t *testing.T, path string, commands []Command) {
 	t.Helper()
 	m := New(storage.CurrentLevel)
 	var b strings.Builder
-	fmt.Fprintf(&b, "# level %.1s: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n", strings.TrimPrefix(filepath.Base(path), "level"))
+	fmt.Fprintf(&b, "# level %.1s: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n",
+		strings.TrimPrefix(filepath.Base(path), "level"))
 	for _, c := range commands {
 		entry, err := Encode(c)
 		if err != nil {

@@ -15,9 +15,11 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// Consumer groups are versioned separately from their topic, so a commit does not wake the topic's watchers.
+// Consumer groups are versioned separately from their topic, so a commit does not wake the topic's
+// watchers.
 
-// ChangeGroups applies consumer group changes in order. Each succeeds or fails independently; see Result.Groups.
+// ChangeGroups applies consumer group changes in order. Each succeeds or fails independently; see
+// Result.Groups.
 type ChangeGroups struct{ Changes []GroupChange }
 
 // GroupChange is a change of one group.
@@ -100,12 +102,17 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 		return GroupResult{Outcome: OutcomeConflict, Detail: "the import is over"}
 	}
 	if old.group == nil && s.groups.Len() >= rules.maxGroups {
-		return GroupResult{Outcome: OutcomeLimit, Detail: fmt.Sprintf("there are %d consumer groups already: delete some", s.groups.Len())}
+		return GroupResult{
+			Outcome: OutcomeLimit,
+			Detail:  fmt.Sprintf("there are %d consumer groups already: delete some", s.groups.Len()),
+		}
 	}
 	now, err := group.Apply(old.group, &c.Change, Lineage{t})
 	if err != nil {
 		out := GroupResult{Outcome: groupOutcome(err)}
-		switch out.Outcome { // result texts are frozen per level, so the caller supplies the text where the outcome is enough
+		switch out.Outcome {
+		// Result texts are frozen per level, so the caller supplies the text where the outcome
+		// is enough.
 		case OutcomeInvalid, OutcomeLimit, OutcomeNotOwner:
 			out.Detail = err.Error()
 		}
@@ -124,8 +131,12 @@ func groupOutcome(err error) Outcome {
 		err error
 		is  Outcome
 	}{
-		{group.ErrNoGroup, OutcomeNoGroup}, {group.ErrNoMember, OutcomeNoMember}, {group.ErrNotOwner, OutcomeNotOwner}, {group.ErrMembers, OutcomeHasMembers},
-		{group.ErrMemberAlive, OutcomeConflict}, {storage.ErrTooLarge, OutcomeLimit},
+		{group.ErrNoGroup, OutcomeNoGroup},
+		{group.ErrNoMember, OutcomeNoMember},
+		{group.ErrNotOwner, OutcomeNotOwner},
+		{group.ErrMembers, OutcomeHasMembers},
+		{group.ErrMemberAlive, OutcomeConflict},
+		{storage.ErrTooLarge, OutcomeLimit},
 	} {
 		if errors.Is(err, o.err) {
 			return o.is
@@ -147,7 +158,9 @@ func (s *state) forgetGroups(topic storage.TopicUID) {
 }
 
 func (s *state) eachGroup(topic storage.TopicUID, from string, yield func(groupEntry) bool) {
-	s.groups.AscendGreaterOrEqual(groupEntry{GroupID: GroupID{topic, from}}, func(e groupEntry) bool { return e.Topic == topic && yield(e) })
+	s.groups.AscendGreaterOrEqual(groupEntry{GroupID: GroupID{topic, from}}, func(e groupEntry) bool {
+		return e.Topic == topic && yield(e)
+	})
 }
 
 // Group finds a group of a topic, or nil.
@@ -161,7 +174,8 @@ func (v *View) Groups(yield func(GroupID, *group.Group) bool) {
 	v.st.groups.Ascend(func(e groupEntry) bool { return yield(e.GroupID, e.group) })
 }
 
-// GroupsOf yields, in name order, the topic's groups that have the prefix and sort after the given name.
+// GroupsOf yields, in name order, the topic's groups that have the prefix and sort after the given
+// name.
 func (v *View) GroupsOf(topic storage.TopicUID, prefix, after string, yield func(string, *group.Group) bool) {
 	v.st.eachGroup(topic, max(prefix, after), func(e groupEntry) bool {
 		return after != "" && e.Name == after || strings.HasPrefix(e.Name, prefix) && yield(e.Name, e.group)
@@ -172,8 +186,18 @@ func groupsToProto(c *ChangeGroups) *intrav1.ChangeGroups {
 	p := &intrav1.ChangeGroups{}
 	for i := range c.Changes {
 		g := &c.Changes[i]
-		out := &intrav1.GroupChange{TopicName: g.TopicName, TopicUid: optionalUID(g.Topic), Group: g.Group, Kind: intrav1.GroupChangeKind(g.Kind), Time: int64(g.Time),
-			Name: g.Name, SessionMs: g.SessionMS, Generation: g.Generation, Beats: g.Beats, Force: g.Force}
+		out := &intrav1.GroupChange{
+			TopicName:  g.TopicName,
+			TopicUid:   optionalUID(g.Topic),
+			Group:      g.Group,
+			Kind:       intrav1.GroupChangeKind(g.Kind),
+			Time:       int64(g.Time),
+			Name:       g.Name,
+			SessionMs:  g.SessionMS,
+			Generation: g.Generation,
+			Beats:      g.Beats,
+			Force:      g.Force,
+		}
 		if !g.Member.IsZero() {
 			out.Member = g.Member[:]
 		}
@@ -181,7 +205,9 @@ func groupsToProto(c *ChangeGroups) *intrav1.ChangeGroups {
 			out.Start = append(out.Start, frontier.PositionToProto(at))
 		}
 		for _, w := range g.Worked {
-			out.Worked = append(out.Worked, &intrav1.WorkedPosition{At: frontier.PositionToProto(w.Position), Idle: w.Idle})
+			out.Worked = append(out.Worked, &intrav1.WorkedPosition{
+				At: frontier.PositionToProto(w.Position), Idle: w.Idle,
+			})
 		}
 		p.Changes = append(p.Changes, out)
 	}
@@ -192,8 +218,14 @@ func (d *decoder) decodeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 	c := &ChangeGroups{}
 	for _, g := range p.Changes {
 		topic := d.optionalUID(g.GetTopicUid())
-		out := GroupChange{TopicName: g.GetTopicName(), Topic: topic, Group: g.GetGroup(), Change: group.Change{Kind: group.Kind(min(max(g.GetKind(), 0), 255)),
-			Time: storage.Time(g.GetTime()), Name: g.GetName(), SessionMS: g.GetSessionMs(), Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce()}}
+		out := GroupChange{
+			TopicName: g.GetTopicName(),
+			Topic:     topic,
+			Group:     g.GetGroup(),
+			Change: group.Change{Kind: group.Kind(min(max(g.GetKind(), 0), 255)),
+				Time: storage.Time(g.GetTime()), Name: g.GetName(), SessionMS: g.GetSessionMs(),
+				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce()},
+		}
 		if len(g.GetMember()) > 0 {
 			out.Member = group.MemberID(d.id(g.GetMember()))
 		}
@@ -201,7 +233,9 @@ func (d *decoder) decodeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 			out.Start = append(out.Start, d.decodePosition(at, topic))
 		}
 		for _, w := range g.GetWorked() {
-			out.Worked = append(out.Worked, group.Worked{Position: d.decodePosition(w.GetAt(), topic), Idle: w.GetIdle()})
+			out.Worked = append(out.Worked, group.Worked{
+				Position: d.decodePosition(w.GetAt(), topic), Idle: w.GetIdle(),
+			})
 		}
 		c.Changes = append(c.Changes, out)
 	}
@@ -223,15 +257,21 @@ func (w *frameWriter) writeGroups(st *state) {
 
 func groupToProto(e groupEntry) *intrav1.GroupRecord {
 	g := e.group
-	p := &intrav1.GroupRecord{TopicUid: e.Topic[:], Name: e.Name, Version: g.Version, Generation: g.Generation, Committed: int64(g.Committed)}
+	p := &intrav1.GroupRecord{
+		TopicUid: e.Topic[:], Name: e.Name, Version: g.Version, Generation: g.Generation, Committed: int64(g.Committed),
+	}
 	p.IdleSince = int64(e.idleSince)
 	place := map[group.MemberID]uint32{}
 	for i, m := range g.Members {
 		place[m.ID] = uint32(i) + 1
-		p.Members = append(p.Members, &intrav1.GroupMember{Id: m.ID[:], Name: m.Name, Beats: m.Beats, SessionMs: m.SessionMS})
+		p.Members = append(p.Members, &intrav1.GroupMember{
+			Id: m.ID[:], Name: m.Name, Beats: m.Beats, SessionMs: m.SessionMS,
+		})
 	}
 	for _, at := range g.Positions {
-		p.Positions = append(p.Positions, &intrav1.GroupPosition{At: frontier.PositionToProto(at.Position), Owner: place[at.Owner], Next: place[at.Next], Since: at.Since})
+		p.Positions = append(p.Positions, &intrav1.GroupPosition{
+			At: frontier.PositionToProto(at.Position), Owner: place[at.Owner], Next: place[at.Next], Since: at.Since,
+		})
 	}
 	return p
 }
@@ -246,7 +286,12 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 		id := GroupID{storage.TopicUID(d.id(p.TopicUid)), p.Name}
 		g := &group.Group{Version: p.Version, Generation: p.Generation, Committed: storage.Time(p.Committed)}
 		for _, m := range p.Members {
-			g.Members = append(g.Members, group.Member{ID: group.MemberID(d.id(m.GetId())), Name: m.GetName(), Beats: m.GetBeats(), SessionMS: m.GetSessionMs()})
+			g.Members = append(g.Members, group.Member{
+				ID:        group.MemberID(d.id(m.GetId())),
+				Name:      m.GetName(),
+				Beats:     m.GetBeats(),
+				SessionMS: m.GetSessionMs(),
+			})
 		}
 		member := func(place uint32) (m group.MemberID) {
 			if place == 0 {
@@ -258,7 +303,12 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 			return g.Members[place-1].ID
 		}
 		for _, at := range p.Positions {
-			g.Positions = append(g.Positions, group.Position{Position: d.decodePosition(at.GetAt(), id.Topic), Owner: member(at.GetOwner()), Next: member(at.GetNext()), Since: at.GetSince()})
+			g.Positions = append(g.Positions, group.Position{
+				Position: d.decodePosition(at.GetAt(), id.Topic),
+				Owner:    member(at.GetOwner()),
+				Next:     member(at.GetNext()),
+				Since:    at.GetSince(),
+			})
 		}
 		e := groupEntry{id, g, storage.Time(p.IdleSince)}
 		if _, twice := st.groups.ReplaceOrInsert(e); twice || d.bad || st.topic(id.Topic) == nil {

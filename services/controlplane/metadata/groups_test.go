@@ -24,7 +24,10 @@ func at(seq uint32, prefix uint32, depth uint8, o storage.Offset) frontier.Posit
 }
 
 func joining(n byte) *ChangeGroups {
-	return inGroup(group.Change{Kind: group.Join, Member: member(n), Name: "reader", SessionMS: 30_000, Start: []frontier.Position{at(0, 0, 0, 0)}})
+	return inGroup(group.Change{
+		Kind: group.Join, Member: member(n), Name: "reader", SessionMS: 30_000,
+		Start: []frontier.Position{at(0, 0, 0, 0)},
+	})
 }
 
 func acting(n byte, generation uint64, ps ...frontier.Position) *ChangeGroups {
@@ -38,7 +41,10 @@ func acting(n byte, generation uint64, ps ...frontier.Position) *ChangeGroups {
 func goldenGroupsCommands() []Command {
 	other := joining(2)
 	other.Changes[0].Name = "other"
-	split := &ReplaceRanges{TopicName: "bills", Topic: uid(1), Ranges: []storage.RangeID{rangeID(1, 0)}, Seals: []*SealSegment{seal("bills", 1, 0, 500, 11)}}
+	split := &ReplaceRanges{
+		TopicName: "bills", Topic: uid(1), Ranges: []storage.RangeID{rangeID(1, 0)},
+		Seals: []*SealSegment{seal("bills", 1, 0, 500, 11)},
+	}
 	reset := group.Change{Kind: group.Reset, Start: []frontier.Position{at(1, 0, 1, 7), at(2, 1, 1, 8)}}
 	forced := reset
 	forced.Force = true
@@ -47,15 +53,22 @@ func goldenGroupsCommands() []Command {
 	unnamed := joining(5)
 	unnamed.Changes[0].Group = "../x"
 	both := &ChangeGroups{Changes: slices.Concat(acting(1, 1, at(0, 0, 0, 30)).Changes, acting(2, 9).Changes)}
-	return []Command{initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), acting(1, 1), joining(1), joining(1), other, nowhere, unnamed, both,
-		split, acting(1, 2, at(0, 0, 0, 500)), acting(2, 9, at(1, 0, 1, 1)), acting(2, 9, at(2, 1, 1, 1)), inGroup(group.Change{Kind: group.Evict, Member: member(2), Beats: 1}),
-		inGroup(reset), inGroup(group.Change{Kind: group.Leave, Member: member(1), Generation: 9}), inGroup(forced), joining(3), inGroup(group.Change{Kind: group.Delete}),
-		inGroup(group.Change{Kind: group.Arrange}), inGroup(group.Change{Kind: 99, Member: member(3)})}
+	return []Command{
+		initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), acting(1, 1), joining(1), joining(1),
+		other, nowhere, unnamed, both,
+		split, acting(1, 2, at(0, 0, 0, 500)), acting(2, 9, at(1, 0, 1, 1)), acting(2, 9, at(2, 1, 1, 1)),
+		inGroup(group.Change{Kind: group.Evict, Member: member(2), Beats: 1}),
+		inGroup(reset), inGroup(group.Change{Kind: group.Leave, Member: member(1), Generation: 9}), inGroup(forced),
+		joining(3), inGroup(group.Change{Kind: group.Delete}),
+		inGroup(group.Change{Kind: group.Arrange}), inGroup(group.Change{Kind: 99, Member: member(3)}),
+	}
 }
 
 func TestGroupsAreDeletedWithTheirTopic(t *testing.T) {
 	m := New(storage.CurrentLevel)
-	for _, c := range []Command{initCommand(everything), create("bills", 1), joining(1), acting(1, 1, at(0, 0, 0, 30))} {
+	for _, c := range []Command{
+		initCommand(everything), create("bills", 1), joining(1), acting(1, 1, at(0, 0, 0, 30)),
+	} {
 		if r := apply(t, m, c); r.Outcome != OutcomeOK {
 			t.Fatalf("%+v: %+v", c, r)
 		}
@@ -66,7 +79,8 @@ func TestGroupsAreDeletedWithTheirTopic(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, v := range []*View{m.View(), back.View()} {
-		if g := v.Group(id); g == nil || g.Positions[0].Offset != 30 || g.Positions[0].Owner != member(1) || g.Members[0].Beats != 1 {
+		if g := v.Group(id); g == nil || g.Positions[0].Offset != 30 || g.Positions[0].Owner != member(1) ||
+			g.Members[0].Beats != 1 {
 			t.Fatalf("%+v", g)
 		}
 	}
@@ -109,7 +123,8 @@ func TestGroupsAreImportedWithTheirTopic(t *testing.T) {
 	if r := must(t, back, restoring(3)); r.Groups[0].Outcome != OutcomeOK {
 		t.Errorf("the same import again: %+v", r)
 	}
-	if g := back.View().Group(id); g == nil || g.Positions[0].Position != at(0, 0, 0, 31) || g.Generation != 7 || g.Committed != 100 || len(g.Members) > 0 {
+	if g := back.View().Group(id); g == nil || g.Positions[0].Position != at(0, 0, 0, 31) || g.Generation != 7 ||
+		g.Committed != 100 || len(g.Members) > 0 {
 		t.Errorf("%+v", g)
 	}
 	late := restoring(3)

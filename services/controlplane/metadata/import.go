@@ -7,13 +7,18 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ImportTopic starts restoring a topic from a bucket, with its ranges but no segments. The topic is not visible by name until FinishImport. A retry with the same nonce is a no-op; a different nonce restarts the import. A UID of an existing or deleted topic is rejected.
+// ImportTopic starts restoring a topic from a bucket, with its ranges but no segments. The topic is
+// not visible by name until FinishImport. A retry with the same nonce is a no-op; a different nonce
+// restarts the import. A UID of an existing or deleted topic is rejected.
 type ImportTopic struct {
-	Topic  *Topic // only UID, Name, Nonce, CreateTime, Labels, DeletionProtection, InitialRanges, Policy and RestoreTime are used
+	// Only UID, Name, Nonce, CreateTime, Labels, DeletionProtection, InitialRanges, Policy and
+	// RestoreTime are used.
+	Topic  *Topic
 	Ranges []*Range
 }
 
-// ImportSegments appends sealed segments to a range that currently has Have segments. It is idempotent.
+// ImportSegments appends sealed segments to a range that currently has Have segments. It is
+// idempotent.
 type ImportSegments struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -22,7 +27,8 @@ type ImportSegments struct {
 	Segments  []*Segment
 }
 
-// FinishImport activates an imported topic if its ranges are complete and its name is free. Abort discards it instead. Nonce identifies the import.
+// FinishImport activates an imported topic if its ranges are complete and its name is free. Abort
+// discards it instead. Nonce identifies the import.
 type FinishImport struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -39,8 +45,11 @@ func (s *state) importTopic(c *ImportTopic) Result {
 	if t.Nonce.IsZero() || t.UID.IsZero() {
 		return reject(OutcomeInvalid, "no nonce or uid")
 	}
-	for _, err := range []error{s.rules().validName("topic", t.Name), s.rules().validInitialRanges(t.InitialRanges), s.rules().validLabels(t.Labels),
-		s.rules().validBinding(t.Policy)} {
+	for _, err := range []error{
+		s.rules().validName("topic", t.Name), s.rules().validInitialRanges(t.InitialRanges),
+		s.rules().validLabels(t.Labels),
+		s.rules().validBinding(t.Policy),
+	} {
 		if err != nil {
 			return reject(OutcomeInvalid, err.Error())
 		}
@@ -61,23 +70,41 @@ func (s *state) importTopic(c *ImportTopic) Result {
 		return reject(OutcomeLimit, "this vnode holds as many topics as it can")
 	}
 	if e, taken := s.byName.Get(nameEntry{name: t.Name}); taken {
-		return Result{Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken"}
+		return Result{
+			Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken",
+		}
 	}
 	s.forgetGroups(t.UID) // left by an earlier import
 	withChildren(c.Ranges)
-	next := &Topic{UID: t.UID, Name: t.Name, Nonce: t.Nonce, CreateTime: t.CreateTime, RestoreTime: t.RestoreTime, Labels: t.Labels, DeletionProtection: t.DeletionProtection,
-		InitialRanges: t.InitialRanges, Policy: t.Policy, MetaVersion: 1, State: TopicImporting, ranges: c.Ranges, owners: ownersOf(c.Ranges)}
+	next := &Topic{
+		UID:                t.UID,
+		Name:               t.Name,
+		Nonce:              t.Nonce,
+		CreateTime:         t.CreateTime,
+		RestoreTime:        t.RestoreTime,
+		Labels:             t.Labels,
+		DeletionProtection: t.DeletionProtection,
+		InitialRanges:      t.InitialRanges,
+		Policy:             t.Policy,
+		MetaVersion:        1,
+		State:              TopicImporting,
+		ranges:             c.Ranges,
+		owners:             ownersOf(c.Ranges),
+	}
 	s.put(next)
 	return topicResult(next, false)
 }
 
-// validImport returns why the ranges are invalid, or "". Each position must have one owner, and parents must match sealed ranges.
+// validImport returns why the ranges are invalid, or "". Each position must have one owner, and
+// parents must match sealed ranges.
 func (r *rules) validImport(uid storage.TopicUID, ranges []*Range) string {
 	if len(ranges) == 0 || len(ranges) > r.maxRanges {
 		return "no ranges, or too many"
 	}
 	find := func(id storage.RangeID) *Range {
-		i, ok := slices.BinarySearchFunc(ranges, id, func(r *Range, id storage.RangeID) int { return compareRangeIDs(r.ID, id) })
+		i, ok := slices.BinarySearchFunc(ranges, id, func(r *Range, id storage.RangeID) int {
+			return compareRangeIDs(r.ID, id)
+		})
 		if !ok {
 			return nil
 		}
@@ -93,7 +120,8 @@ func (r *rules) validImport(uid storage.TopicUID, ranges []*Range) string {
 			return "a restored range goes on"
 		}
 		for _, p := range r.Parents {
-			if from := find(p.Range); from == nil || from.State != RangeSealed || from.Slice != p.Slice || from.SealedEnd != p.End {
+			if from := find(p.Range); from == nil || from.State != RangeSealed || from.Slice != p.Slice ||
+				from.SealedEnd != p.End {
 				return "a parent that is no closed range with this slice and end"
 			}
 		}
@@ -169,7 +197,8 @@ func checkImportedSegment(r *Range, seg *Segment) string {
 		at, first = last.End.Next(), false
 	}
 	switch {
-	case seg.State == SegmentOpen || seg.ID.Seq >= r.NextSegment || seg.End > r.SealedEnd || seg.End < storage.EndBefore(seg.Base):
+	case seg.State == SegmentOpen || seg.ID.Seq >= r.NextSegment || seg.End > r.SealedEnd ||
+		seg.End < storage.EndBefore(seg.Base):
 		return "a segment that is open, or lies beyond its range"
 	case first && seg.Base > at || !first && seg.Base != at:
 		return "a hole between segments"
@@ -205,7 +234,9 @@ func (s *state) finishImport(c *FinishImport) Result {
 		return topicResult(t, false)
 	}
 	if e, taken := s.byName.Get(nameEntry{name: t.Name}); taken {
-		return Result{Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken"}
+		return Result{
+			Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken",
+		}
 	}
 	for _, r := range t.ranges {
 		end := storage.EndBefore(r.Start)
@@ -237,13 +268,19 @@ func importToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 		}
 		p.Body = &intrav1.MetadataCommand_ImportTopic{ImportTopic: b}
 	case *ImportSegments:
-		b := &intrav1.ImportSegments{TopicName: c.TopicName, TopicUid: c.Topic[:], Range: rangeKey(c.Range), Have: uint32(c.Have)}
+		b := &intrav1.ImportSegments{
+			TopicName: c.TopicName, TopicUid: c.Topic[:], Range: rangeKey(c.Range), Have: uint32(c.Have),
+		}
 		for _, seg := range c.Segments {
 			b.Segments = append(b.Segments, segmentToProto(seg))
 		}
 		p.Body = &intrav1.MetadataCommand_ImportSegments{ImportSegments: b}
 	case *FinishImport:
-		p.Body = &intrav1.MetadataCommand_FinishImport{FinishImport: &intrav1.FinishImport{TopicName: c.TopicName, TopicUid: c.Topic[:], Nonce: c.Nonce[:], Abort: c.Abort}}
+		p.Body = &intrav1.MetadataCommand_FinishImport{
+			FinishImport: &intrav1.FinishImport{
+				TopicName: c.TopicName, TopicUid: c.Topic[:], Nonce: c.Nonce[:], Abort: c.Abort,
+			},
+		}
 	default:
 		return false
 	}
@@ -269,7 +306,12 @@ func (d *decoder) decodeImport(body any) Command {
 		return c
 	case *intrav1.MetadataCommand_ImportSegments:
 		c := b.ImportSegments
-		out := &ImportSegments{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Range: d.rangeID(c.Range), Have: int(c.Have)}
+		out := &ImportSegments{
+			TopicName: c.TopicName,
+			Topic:     storage.TopicUID(d.id(c.TopicUid)),
+			Range:     d.rangeID(c.Range),
+			Have:      int(c.Have),
+		}
 		for _, p := range c.Segments {
 			if p == nil {
 				d.bad = true
@@ -280,7 +322,12 @@ func (d *decoder) decodeImport(body any) Command {
 		return out
 	case *intrav1.MetadataCommand_FinishImport:
 		c := b.FinishImport
-		return &FinishImport{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Nonce: Nonce(d.id(c.Nonce)), Abort: c.Abort}
+		return &FinishImport{
+			TopicName: c.TopicName,
+			Topic:     storage.TopicUID(d.id(c.TopicUid)),
+			Nonce:     Nonce(d.id(c.Nonce)),
+			Abort:     c.Abort,
+		}
 	}
 	return nil
 }

@@ -17,14 +17,24 @@ func importRanges() []*Range {
 }
 
 func importTopic(n byte) *ImportTopic {
-	return &ImportTopic{Topic: &Topic{UID: uid(1), Name: "orders", Nonce: nonce(n), CreateTime: 5, Labels: map[string]string{"team": "a"}, InitialRanges: 1, Policy: "week"},
-		Ranges: importRanges()}
+	return &ImportTopic{
+		Topic: &Topic{
+			UID: uid(1), Name: "orders", Nonce: nonce(n), CreateTime: 5, Labels: map[string]string{"team": "a"},
+			InitialRanges: 1, Policy: "week",
+		},
+		Ranges: importRanges(),
+	}
 }
 
 func importedSegment(seq uint32, base, end storage.End) *Segment {
-	return &Segment{ID: storage.SegmentID{Range: rangeID(1, 0), Seq: seq}, State: SegmentSealed, Base: base.Next(), End: end, DataBytes: 900, Digest: 7, SealTime: 8,
-		SealReason: SealSize, Quorum: 1, ReplicationFactor: 1,
-		Object: &Object{Attempt: 3, Bytes: 999, Time: 9, Place: &Place{Bucket: "dir:/old", Origin: &Origin{Cluster: storage.ClusterID{4}, Topic: uid(2)}}}}
+	return &Segment{
+		ID: storage.SegmentID{Range: rangeID(1, 0), Seq: seq}, State: SegmentSealed, Base: base.Next(), End: end,
+		DataBytes: 900, Digest: 7, SealTime: 8, SealReason: SealSize, Quorum: 1, ReplicationFactor: 1,
+		Object: &Object{
+			Attempt: 3, Bytes: 999, Time: 9,
+			Place: &Place{Bucket: "dir:/old", Origin: &Origin{Cluster: storage.ClusterID{4}, Topic: uid(2)}},
+		},
+	}
 }
 
 // lostSegment is a hole: it was sealed and is in no bucket.
@@ -44,8 +54,10 @@ func finishImport(n byte, abort bool) *FinishImport {
 
 func goldenImportCommands() []Command {
 	return []Command{
-		initCommand(everything), importTopic(10), importTopic(10), importSegments(0, importedSegment(1, 0, 10)), importSegments(0, importedSegment(1, 0, 10)),
-		importSegments(1, importedSegment(2, 11, 20)), finishImport(10, false), importSegments(1, lostSegment(2, 10, 20), importedSegment(4, 20, 30)), finishImport(11, false),
+		initCommand(everything), importTopic(10), importTopic(10), importSegments(0, importedSegment(1, 0, 10)),
+		importSegments(0, importedSegment(1, 0, 10)),
+		importSegments(1, importedSegment(2, 11, 20)), finishImport(10, false),
+		importSegments(1, lostSegment(2, 10, 20), importedSegment(4, 20, 30)), finishImport(11, false),
 		finishImport(10, false), finishImport(10, false), finishImport(10, true),
 		&RaiseAttempt{TopicName: "orders", Topic: uid(1), Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 1}},
 	}
@@ -84,13 +96,15 @@ func TestImportIsAtomic(t *testing.T) {
 	refused(t, m, finishImport(11, false), OutcomeConflict)
 	must(t, m, finishImport(10, false))
 	top, o := m.View().Topic("orders")
-	if o != OutcomeOK || top.Policy != "week" || top.RestoreTime != 960 || len(top.Owners()) != 1 || top.Owners()[0].ID.Timeline != 77 || top.Segments() != 3 {
+	if o != OutcomeOK || top.Policy != "week" || top.RestoreTime != 960 || len(top.Owners()) != 1 ||
+		top.Owners()[0].ID.Timeline != 77 || top.Segments() != 3 {
 		t.Fatalf("%+v", top)
 	}
 	refused(t, m, finishImport(10, true), OutcomeConflict)
 	refused(t, m, importTopic(12), OutcomeExists)
 	seg := top.Ranges()[0].Closed[0]
-	if !seg.HasData() || seg.Object.Origin == nil || seg.Object.Origin.Topic != uid(2) || top.Ranges()[0].Closed[1].HasData() {
+	if !seg.HasData() || seg.Object.Origin == nil || seg.Object.Origin.Topic != uid(2) ||
+		top.Ranges()[0].Closed[1].HasData() {
 		t.Errorf("%+v", seg)
 	}
 	// A foreign object is replaced by an own copy, once.
@@ -110,12 +124,15 @@ func TestRestoreTimeIsCorrectedAfterClockJump(t *testing.T) {
 	must(t, m, c)
 	must(t, m, importSegments(0, importedSegment(1, 0, 10), lostSegment(2, 10, 30)))
 	must(t, m, finishImport(10, false))
-	correct := &CorrectTimes{TopicName: "orders", Topic: uid(1), Until: 6000, By: 2000, ExpectVersion: topicOf(t, m, 1).MetaVersion}
+	correct := &CorrectTimes{
+		TopicName: "orders", Topic: uid(1), Until: 6000, By: 2000, ExpectVersion: topicOf(t, m, 1).MetaVersion,
+	}
 	must(t, m, correct)
 	if r := must(t, m, correct); !r.Already {
 		t.Error("corrected twice")
 	}
-	if top := topicOf(t, m, 1); top.RestoreTime != 7000 || top.Ranges()[0].Closed[0].SealTime != 2008 || top.Ranges()[0].Closed[0].CreateTime != 0 {
+	if top := topicOf(t, m, 1); top.RestoreTime != 7000 || top.Ranges()[0].Closed[0].SealTime != 2008 ||
+		top.Ranges()[0].Closed[0].CreateTime != 0 {
 		t.Errorf("%+v", top)
 	}
 }

@@ -6,7 +6,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// AdoptLevel switches a vnode to the rules of the cluster's feature level, which the root group stores. The log entry carries that level, so an older version stops at it. It is idempotent.
+// AdoptLevel switches a vnode to the rules of the cluster's feature level, which the root group
+// stores. The log entry carries that level, so an older version stops at it. It is idempotent.
 type AdoptLevel struct{ Level storage.Level }
 
 func (*AdoptLevel) isCommand() {}
@@ -14,11 +15,15 @@ func (*AdoptLevel) isCommand() {}
 // LevelAdopt is the feature level that introduced AdoptLevel.
 const LevelAdopt storage.Level = 2
 
-// LevelOf returns the feature level that a command requires, which is stored in its log entry. Fields and values added later require their own level, because an older version would ignore or reject them.
+// LevelOf returns the feature level that a command requires, which is stored in its log entry.
+// Fields and values added later require their own level, because an older version would ignore or
+// reject them.
 func LevelOf(cmd Command) storage.Level {
 	switch c := cmd.(type) {
-	case *InitVnode, *CreateTopic, *UpdateTopic, *DeleteTopic, *ForgetTopic, *OpenSegment, *SealSegment, *UpdateReplicas, *ResolveSegment, *RaiseAttempt, *MarkTiered,
-		*ForgetObject, *DropLocal, *AdvanceStart, *ForgetSegments, *CorrectTimes, *ImportTopic, *ImportSegments, *FinishImport:
+	case *InitVnode, *CreateTopic, *UpdateTopic, *DeleteTopic, *ForgetTopic, *OpenSegment, *SealSegment,
+		*UpdateReplicas, *ResolveSegment, *RaiseAttempt, *MarkTiered,
+		*ForgetObject, *DropLocal, *AdvanceStart, *ForgetSegments, *CorrectTimes, *ImportTopic, *ImportSegments,
+		*FinishImport:
 		return storage.FirstLevel
 	case *ReplaceRanges:
 		return LevelReplace

@@ -15,9 +15,18 @@ func (l Lineage) Range(id storage.RangeID) (frontier.Range, bool) {
 	r := l.Topic.Range(id)
 	if r == nil {
 		cut := l.sealedByRestore(id)
-		return frontier.Range{ID: id, Closed: true, Lossy: true, Gone: true, Cut: cut, End: storage.EndAfter(storage.MaxOffset, 1)}, len(cut) > 0
+		return frontier.Range{
+			ID: id, Closed: true, Lossy: true, Gone: true, Cut: cut, End: storage.EndAfter(storage.MaxOffset, 1),
+		}, len(cut) > 0
 	}
-	out := frontier.Range{ID: r.ID, Slice: r.Slice, Closed: r.State == RangeSealed, Start: r.Start, End: r.SealedEnd, Children: r.Children}
+	out := frontier.Range{
+		ID:       r.ID,
+		Slice:    r.Slice,
+		Closed:   r.State == RangeSealed,
+		Start:    r.Start,
+		End:      r.SealedEnd,
+		Children: r.Children,
+	}
 	out.Lossy = r.Restored && out.Closed
 	for _, p := range r.Parents {
 		out.Parents = append(out.Parents, p.Range)
@@ -61,7 +70,9 @@ func (l Lineage) Successors() (out []*Range) {
 	return out
 }
 
-// sealedByRestore returns the ranges that a restore sealed in the timeline of an unknown range. An empty result means that the range never existed. An unknown timeline is attributed to the first restore.
+// sealedByRestore returns the ranges that a restore sealed in the timeline of an unknown range. An
+// empty result means that the range never existed. An unknown timeline is attributed to the first
+// restore.
 func (l Lineage) sealedByRestore(id storage.RangeID) (out []storage.RangeID) {
 	if id.Topic != l.UID {
 		return nil

@@ -134,7 +134,9 @@ type Machine struct {
 // New returns an empty machine that supports feature levels up to the given one.
 func New(understood storage.Level) *Machine { return &Machine{understood: understood, st: newState()} }
 
-// Apply applies one log entry. Rejections are reported in the Result. An error (storage.ErrNewerFormat or storage.ErrCorrupt) means that the machine has stopped before this entry and must not be snapshotted.
+// Apply applies one log entry. Rejections are reported in the Result. An error
+// (storage.ErrNewerFormat or storage.ErrCorrupt) means that the machine has stopped before this
+// entry and must not be snapshotted.
 func (m *Machine) Apply(entry []byte) (Result, error) {
 	if m.stopped != nil {
 		return Result{}, m.stopped
@@ -264,7 +266,8 @@ func topicName(cmd Command) string {
 
 func (s *state) initVnode(c *InitVnode) Result {
 	if len(s.arcs) > 0 {
-		if s.vnode == c.Vnode && s.cluster == c.Cluster && s.ringVersion == c.RingVersion && slices.Equal(s.arcs, c.Arcs) {
+		if s.vnode == c.Vnode && s.cluster == c.Cluster && s.ringVersion == c.RingVersion &&
+			slices.Equal(s.arcs, c.Arcs) {
 			return Result{Outcome: OutcomeOK, Already: true}
 		}
 		return Result{Outcome: OutcomeConflict, Detail: "the vnode was initialised with other values"}
@@ -309,7 +312,8 @@ func (v *View) Level() storage.Level { return v.st.level }
 // Arcs returns the parts of the ring that the vnode owns. The slice must not be modified.
 func (v *View) Arcs() []Arc { return v.st.arcs }
 
-// Topic looks up an active topic by name. It returns OutcomeOK, OutcomeNotFound, or OutcomeStaleRoute if another vnode owns the name.
+// Topic looks up an active topic by name. It returns OutcomeOK, OutcomeNotFound, or
+// OutcomeStaleRoute if another vnode owns the name.
 func (v *View) Topic(name string) (*Topic, Outcome) {
 	if e, ok := v.st.byName.Get(nameEntry{name: name}); ok {
 		return e.topic, OutcomeOK

@@ -88,20 +88,28 @@ func uid(n byte) storage.TopicUID { return storage.TopicUID{0xee, n} }
 func nonce(n byte) Nonce          { return Nonce{0x11, n} }
 
 func create(name string, n byte) *CreateTopic {
-	return &CreateTopic{Nonce: nonce(n), UID: uid(n), Name: name, InitialRanges: 1, Labels: map[string]string{"team": "a"}, Time: 100}
+	return &CreateTopic{
+		Nonce: nonce(n), UID: uid(n), Name: name, InitialRanges: 1, Labels: map[string]string{"team": "a"}, Time: 100,
+	}
 }
 
 func rangeID(n byte, seq uint32) storage.RangeID { return storage.RangeID{Topic: uid(n), Seq: seq} }
 
 func open(name string, n byte, seq uint32, base storage.Offset, nonceByte byte) *OpenSegment {
-	return &OpenSegment{TopicName: name, Topic: uid(n), Range: rangeID(n, 0), Seq: seq, Base: base, Nonce: nonce(nonceByte),
-		Replicas: []storage.BrokerID{brokerA}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 5, Header: []byte("header"), Time: 200}
+	return &OpenSegment{
+		TopicName: name, Topic: uid(n), Range: rangeID(n, 0), Seq: seq, Base: base, Nonce: nonce(nonceByte),
+		Replicas: []storage.BrokerID{brokerA}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 5,
+		Header: []byte("header"), Time: 200,
+	}
 }
 
 func seal(name string, n byte, seq uint32, end storage.End, nonceByte byte) *SealSegment {
-	return &SealSegment{TopicName: name, Topic: uid(n), Segment: storage.SegmentID{Range: rangeID(n, 0), Seq: seq}, Nonce: nonce(nonceByte),
-		End: end, DataBytes: 1000 + uint64(end), Digest: storage.Digest(end) * 3, ProducerTableDigest: 4, ProducerTableBytes: 8,
-		Votes: []storage.BrokerID{brokerA}, Time: 300, Reason: SealSize}
+	return &SealSegment{
+		TopicName: name, Topic: uid(n), Segment: storage.SegmentID{Range: rangeID(n, 0), Seq: seq},
+		Nonce: nonce(nonceByte), End: end, DataBytes: 1000 + uint64(end), Digest: storage.Digest(end) * 3,
+		ProducerTableDigest: 4, ProducerTableBytes: 8,
+		Votes: []storage.BrokerID{brokerA}, Time: 300, Reason: SealSize,
+	}
 }
 
 func topicOf(t testing.TB, m *Machine, n byte) *Topic {
@@ -143,12 +151,18 @@ func TestTopicLifecycle(t *testing.T) {
 
 	labels := map[string]string{"team": "b"}
 	yes, no := true, false
-	update := &UpdateTopic{Name: "orders", UID: uid(1), Nonce: nonce(4), ExpectVersion: 1, Labels: &labels, DeletionProtection: &yes}
+	update := &UpdateTopic{
+		Name: "orders", UID: uid(1), Nonce: nonce(4), ExpectVersion: 1, Labels: &labels, DeletionProtection: &yes,
+	}
 	if r := must(t, m, update); r.MetaVersion != 2 {
 		t.Fatalf("updated %+v", r)
 	}
-	refused(t, m, &UpdateTopic{Name: "orders", UID: uid(1), Nonce: nonce(5), ExpectVersion: 1, Labels: &labels}, OutcomeConflict)
-	refused(t, m, &UpdateTopic{Name: "nobody", UID: uid(1), Nonce: nonce(5), ExpectVersion: 1, Labels: &labels}, OutcomeNotFound)
+	refused(t, m, &UpdateTopic{
+		Name: "orders", UID: uid(1), Nonce: nonce(5), ExpectVersion: 1, Labels: &labels,
+	}, OutcomeConflict)
+	refused(t, m, &UpdateTopic{
+		Name: "nobody", UID: uid(1), Nonce: nonce(5), ExpectVersion: 1, Labels: &labels,
+	}, OutcomeNotFound)
 	refused(t, m, &DeleteTopic{Name: "orders", Nonce: nonce(6)}, OutcomeProtected)
 	must(t, m, &UpdateTopic{Name: "orders", UID: uid(1), Nonce: nonce(5), ExpectVersion: 2, DeletionProtection: &no})
 	if got := topicOf(t, m, 1); got.Labels["team"] != "b" || got.DeletionProtection || got.MetaVersion != 3 {
@@ -182,7 +196,8 @@ func TestSegmentLifecycle(t *testing.T) {
 	refused(t, m, open("orders", 1, 1, 0, 10), OutcomeConflict) // not the tail
 	refused(t, m, open("orders", 1, 0, 5, 10), OutcomeConflict) // not the end of the one before
 	must(t, m, open("orders", 1, 0, 0, 10))
-	if r := refused(t, m, open("orders", 1, 1, 0, 11), OutcomeConflict); r.Segment == nil || r.Segment.Details().OpenNonce != nonce(10) {
+	if r := refused(t, m, open("orders", 1, 1, 0, 11), OutcomeConflict); r.Segment == nil ||
+		r.Segment.Details().OpenNonce != nonce(10) {
 		t.Fatalf("a racer must be told what is open: %+v", r)
 	}
 	refused(t, m, seal("orders", 1, 3, 10, 12), OutcomeNotFound)
@@ -215,7 +230,8 @@ func TestSegmentLifecycle(t *testing.T) {
 			t.Errorf("segment at %d: %+v, want seq %d", o, s, want)
 		}
 	}
-	if topic.Segments() != 4 || rng.Len() != 4 || rng.Last().ID.Seq != 3 || topic.Head(rng.ID) != rng.Open || rng.Segment(1).ID.Seq != 1 {
+	if topic.Segments() != 4 || rng.Len() != 4 || rng.Last().ID.Seq != 3 || topic.Head(rng.ID) != rng.Open ||
+		rng.Segment(1).ID.Seq != 1 {
 		t.Errorf("counts: %d %d", topic.Segments(), rng.Len())
 	}
 	// A deleting topic still takes seals, and the next segment is left out.
@@ -231,9 +247,11 @@ func TestMalformedSegmentsAreRefused(t *testing.T) {
 	m := newMachine(t)
 	must(t, m, create("orders", 1))
 	for name, spoil := range map[string]func(*OpenSegment){
-		"no nonce":          func(c *OpenSegment) { c.Nonce = Nonce{} },
-		"no replicas":       func(c *OpenSegment) { c.Replicas = nil },
-		"a replica twice":   func(c *OpenSegment) { c.Replicas, c.ReplicationFactor, c.Quorum = []storage.BrokerID{1, 1}, 2, 2 },
+		"no nonce":    func(c *OpenSegment) { c.Nonce = Nonce{} },
+		"no replicas": func(c *OpenSegment) { c.Replicas = nil },
+		"a replica twice": func(c *OpenSegment) {
+			c.Replicas, c.ReplicationFactor, c.Quorum = []storage.BrokerID{1, 1}, 2, 2
+		},
 		"no broker":         func(c *OpenSegment) { c.Replicas = []storage.BrokerID{0} },
 		"quorum too small":  func(c *OpenSegment) { c.Replicas, c.ReplicationFactor = []storage.BrokerID{1, 2, 3}, 3 },
 		"set below quorum":  func(c *OpenSegment) { c.ReplicationFactor, c.Quorum = 3, 2 },
@@ -331,8 +349,11 @@ func TestOutsideTheArcsIsNeverNotFound(t *testing.T) {
 	inv.Covers(t, "INV-M9")
 	m := New(storage.CurrentLevel)
 	commands := func(name string) []Command {
-		return []Command{create(name, 1), open(name, 1, 0, 0, 2), seal(name, 1, 0, 5, 3), &ForgetTopic{Name: name, UID: uid(1)},
-			&UpdateTopic{Name: name, UID: uid(1), Nonce: nonce(4), ExpectVersion: 1}, &DeleteTopic{Name: name, Nonce: nonce(5)}}
+		return []Command{
+			create(name, 1), open(name, 1, 0, 0, 2), seal(name, 1, 0, 5, 3), &ForgetTopic{Name: name, UID: uid(1)},
+			&UpdateTopic{Name: name, UID: uid(1), Nonce: nonce(4), ExpectVersion: 1},
+			&DeleteTopic{Name: name, Nonce: nonce(5)},
+		}
 	}
 	for _, c := range commands("orders") { // a vnode that does not know its arcs owns nothing
 		refused(t, m, c, OutcomeStaleRoute)
@@ -385,11 +406,14 @@ func TestHigherLevelStopsTheMachine(t *testing.T) {
 		}
 		return b
 	}
-	unknown, err := proto.Marshal(&intrav1.MetadataCommand{Level: 1}) // a command that this build has no field for looks like none
+	// A command that this build has no field for looks like none.
+	unknown, err := proto.Marshal(&intrav1.MetadataCommand{Level: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
-	for name, entry := range map[string][]byte{"level": level(create("new", 9), storage.CurrentLevel+1), "unknown command": unknown} {
+	for name, entry := range map[string][]byte{
+		"level": level(create("new", 9), storage.CurrentLevel+1), "unknown command": unknown,
+	} {
 		m := newMachine(t)
 		must(t, m, create("orders", 1))
 		before := snapshot(t, m)
@@ -401,7 +425,8 @@ func TestHigherLevelStopsTheMachine(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := m.Apply(b); !errors.Is(err, storage.ErrNewerFormat) || !errors.Is(m.Stopped(), storage.ErrNewerFormat) {
+		if _, err := m.Apply(b); !errors.Is(err, storage.ErrNewerFormat) ||
+			!errors.Is(m.Stopped(), storage.ErrNewerFormat) {
 			t.Fatalf("%s: a command after the stop: %v", name, err)
 		}
 		if !bytes.Equal(before, snapshot(t, m)) {
@@ -570,7 +595,15 @@ func TestList(t *testing.T) {
 		prefix, after string
 		limit         int
 		want          string
-	}{{"", "", 10, "a1 a2 a3 b c"}, {"", "a2", 2, "a3 b"}, {"a", "", 2, "a1 a2"}, {"a", "a2", 9, "a3"}, {"a", "b", 9, ""}, {"b", "a", 9, "b"}, {"", "", 0, ""}} {
+	}{
+		{"", "", 10, "a1 a2 a3 b c"},
+		{"", "a2", 2, "a3 b"},
+		{"a", "", 2, "a1 a2"},
+		{"a", "a2", 9, "a3"},
+		{"a", "b", 9, ""},
+		{"b", "a", 9, "b"},
+		{"", "", 0, ""},
+	} {
 		if got := names((&Catalog{[]*View{v}}).List(c.prefix, c.after, c.limit)); got != c.want {
 			t.Errorf("list prefix %q after %q limit %d: %q, want %q", c.prefix, c.after, c.limit, got, c.want)
 		}

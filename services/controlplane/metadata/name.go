@@ -34,13 +34,15 @@ func (r *rules) validName(of, name string) error {
 	case name == "":
 		return fmt.Errorf("the %s name is empty: a %s %s: %w", of, of, allowed, storage.ErrInvalid)
 	case len(name) > r.maxName:
-		return fmt.Errorf("the %s name %.20q... has %d characters: a %s %s: %w", of, name, len(name), of, allowed, storage.ErrInvalid)
+		return fmt.Errorf("the %s name %.20q... has %d characters: a %s %s: %w",
+			of, name, len(name), of, allowed, storage.ErrInvalid)
 	}
 	for i := range len(name) {
 		c := name[i]
 		alnum := c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9'
 		if !alnum && (i == 0 || c != '.' && c != '_' && c != '-') {
-			return fmt.Errorf("%s name %.40q, character %d: a %s %s: %w", of, name, i+1, of, allowed, storage.ErrInvalid)
+			return fmt.Errorf("%s name %.40q, character %d: a %s %s: %w",
+				of, name, i+1, of, allowed, storage.ErrInvalid)
 		}
 	}
 	return nil
@@ -57,7 +59,9 @@ const (
 var (
 	LimitLabels     = storage.Limit{Name: "labels", Subject: "label set", Unit: "labels", Max: MaxLabels}
 	LimitLabelKey   = storage.Limit{Name: "label_key_bytes", Subject: "label key", Unit: "bytes", Max: MaxLabelKey}
-	LimitLabelValue = storage.Limit{Name: "label_value_bytes", Subject: "label value", Unit: "bytes", Max: MaxLabelValue}
+	LimitLabelValue = storage.Limit{
+		Name: "label_value_bytes", Subject: "label value", Unit: "bytes", Max: MaxLabelValue,
+	}
 )
 
 // exceeded reports a limit with the bound that it has at the machine's feature level.
@@ -104,7 +108,8 @@ func ValidRanges(n int64) error {
 
 func (r *rules) validInitialRanges(n int) error {
 	if n < 1 || n > r.maxInitialRanges || n&(n-1) != 0 {
-		return fmt.Errorf("initial_ranges %d: want a power of two, 1 to %d: %w", n, r.maxInitialRanges, storage.ErrInvalid)
+		return fmt.Errorf("initial_ranges %d: want a power of two, 1 to %d: %w",
+			n, r.maxInitialRanges, storage.ErrInvalid)
 	}
 	return nil
 }

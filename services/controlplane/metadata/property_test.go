@@ -64,7 +64,9 @@ func (w *world) command() Command {
 	case 2:
 		t := w.topic()
 		labels := map[string]string{"n": fmt.Sprint(w.next)}
-		return &UpdateTopic{Name: t.Name, UID: t.UID, Nonce: w.nonce(), ExpectVersion: w.off("version", t.MetaVersion), Labels: &labels}
+		return &UpdateTopic{
+			Name: t.Name, UID: t.UID, Nonce: w.nonce(), ExpectVersion: w.off("version", t.MetaVersion), Labels: &labels,
+		}
 	case 3:
 		d := &DeleteTopic{Name: w.name(), Nonce: w.nonce(), Time: time}
 		if rapid.Bool().Draw(w.t, "by uid") {
@@ -110,8 +112,11 @@ func (w *world) replace(time storage.Time) *ReplaceRanges {
 	for _, r := range old {
 		c.Ranges = append(c.Ranges, r.ID)
 		if r.Open != nil && rapid.IntRange(0, 7).Draw(w.t, "unsealed") > 0 {
-			c.Seals = append(c.Seals, &SealSegment{TopicName: t.Name, Topic: t.UID, Segment: r.Open.ID, Nonce: w.nonce(), Reason: SealSplit, Time: time, DataBytes: 77, Votes: []storage.BrokerID{1, 2},
-				End: storage.EndAfter(r.Open.Base, uint64(rapid.IntRange(0, 3).Draw(w.t, "count")))})
+			c.Seals = append(c.Seals, &SealSegment{
+				TopicName: t.Name, Topic: t.UID, Segment: r.Open.ID, Nonce: w.nonce(), Reason: SealSplit, Time: time,
+				DataBytes: 77, Votes: []storage.BrokerID{1, 2},
+				End: storage.EndAfter(r.Open.Base, uint64(rapid.IntRange(0, 3).Draw(w.t, "count"))),
+			})
 		}
 	}
 	return c
@@ -133,7 +138,8 @@ func (w *world) rangeOf(t *Topic) *Range {
 func (w *world) open(t *Topic, r *Range, time storage.Time) *OpenSegment {
 	rf := 1 + 2*rapid.IntRange(0, 1).Draw(w.t, "rf")
 	o := &OpenSegment{TopicName: t.Name, Topic: t.UID, Range: r.ID, Seq: uint32(w.off("seq", uint64(r.NextSegment))),
-		Base: storage.Offset(w.off("base", uint64(r.SealedEnd))), Nonce: w.nonce(), ReplicationFactor: rf, Quorum: rf/2 + 1,
+		Base: storage.Offset(w.off("base", uint64(r.SealedEnd))), Nonce: w.nonce(), ReplicationFactor: rf,
+		Quorum:      rf/2 + 1,
 		PrimaryBoot: 1, Header: []byte{1, 2}, Time: time}
 	for i := range rf {
 		o.Replicas = append(o.Replicas, storage.BrokerID(i+1))
@@ -170,9 +176,12 @@ func (w *world) seal(time storage.Time) *SealSegment {
 	if last := r.Last(); last != nil {
 		seq, base = last.ID.Seq, last.Base
 	}
-	s := &SealSegment{TopicName: t.Name, Topic: t.UID, Segment: storage.SegmentID{Range: r.ID, Seq: uint32(w.off("seq", uint64(seq)))},
-		Nonce: w.nonce(), End: storage.EndAfter(base, uint64(rapid.IntRange(0, 3).Draw(w.t, "count"))), Time: time, Reason: SealAge,
-		Digest: storage.Digest(time), DataBytes: 77, Votes: []storage.BrokerID{1, 2}}
+	s := &SealSegment{
+		TopicName: t.Name, Topic: t.UID,
+		Segment: storage.SegmentID{Range: r.ID, Seq: uint32(w.off("seq", uint64(seq)))}, Nonce: w.nonce(),
+		End: storage.EndAfter(base, uint64(rapid.IntRange(0, 3).Draw(w.t, "count"))), Time: time, Reason: SealAge,
+		Digest: storage.Digest(time), DataBytes: 77, Votes: []storage.BrokerID{1, 2},
+	}
 	if rapid.Bool().Draw(w.t, "roll") {
 		after := *r
 		after.NextSegment, after.SealedEnd = seq+1, s.End
@@ -192,9 +201,12 @@ func (w *world) closed() (*Topic, *Segment) {
 
 func (w *world) replicas() *UpdateReplicas {
 	t, s := w.closed()
-	c := &UpdateReplicas{TopicName: t.Name, Topic: t.UID, Segment: s.ID, ExpectVersion: w.off("version", uint64(s.ReplicaVersion)),
-		Change: ReplicaChange(rapid.IntRange(1, 3).Draw(w.t, "change")), Broker: storage.BrokerID(rapid.IntRange(1, 6).Draw(w.t, "broker")),
-		Boot: 1, Gone: rapid.IntRange(0, 3).Draw(w.t, "gone") == 0, Wanted: rapid.IntRange(0, 3).Draw(w.t, "wanted")}
+	c := &UpdateReplicas{
+		TopicName: t.Name, Topic: t.UID, Segment: s.ID, ExpectVersion: w.off("version", uint64(s.ReplicaVersion)),
+		Change: ReplicaChange(rapid.IntRange(1, 3).Draw(w.t, "change")),
+		Broker: storage.BrokerID(rapid.IntRange(1, 6).Draw(w.t, "broker")),
+		Boot:   1, Gone: rapid.IntRange(0, 3).Draw(w.t, "gone") == 0, Wanted: rapid.IntRange(0, 3).Draw(w.t, "wanted"),
+	}
 	if c.Change == ReplicaConfirm && len(s.Incoming()) > 0 {
 		c.Broker = s.Incoming()[0]
 	}
@@ -208,8 +220,10 @@ func (w *world) resolve(time storage.Time) *ResolveSegment {
 	if end > storage.EndBefore(s.Base) {
 		from = uint64(rapid.IntRange(int(s.Base), int(end)-1).Draw(w.t, "from"))
 	}
-	return &ResolveSegment{TopicName: t.Name, Topic: t.UID, Segment: s.ID, ExpectVersion: w.off("version", uint64(s.ReplicaVersion)), Nonce: w.nonce(),
-		LostFrom: storage.Offset(w.off("lost", from)), DataBytes: 5, Digest: 6, Time: time}
+	return &ResolveSegment{
+		TopicName: t.Name, Topic: t.UID, Segment: s.ID, ExpectVersion: w.off("version", uint64(s.ReplicaVersion)),
+		Nonce: w.nonce(), LostFrom: storage.Offset(w.off("lost", from)), DataBytes: 5, Digest: 6, Time: time,
+	}
 }
 
 // tier draws a command about objects or the start of a range.
@@ -229,26 +243,41 @@ func (w *world) tier(time storage.Time) Command {
 	}
 	switch kind {
 	case 0, 1, 2:
-		return &RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: s.ID, Expect: attempt, Renew: rapid.Bool().Draw(w.t, "renew")}
+		return &RaiseAttempt{
+			TopicName: t.Name, Topic: t.UID, Segment: s.ID, Expect: attempt, Renew: rapid.Bool().Draw(w.t, "renew"),
+		}
 	case 3, 4, 5:
 		_, bytes, digest := s.Remaining()
-		return &MarkTiered{TopicName: t.Name, Topic: t.UID, Segment: s.ID, Attempt: attempt, DataBytes: w.off("bytes", bytes), Digest: digest,
-			ObjectBytes: bytes + 100, Bucket: "dir:/b", Time: time}
+		return &MarkTiered{
+			TopicName: t.Name, Topic: t.UID, Segment: s.ID, Attempt: attempt, DataBytes: w.off("bytes", bytes),
+			Digest: digest, ObjectBytes: bytes + 100, Bucket: "dir:/b", Time: time,
+		}
 	case 6:
 		return &ForgetObject{TopicName: t.Name, Topic: t.UID, Segment: s.ID, Attempt: attempt}
 	case 7:
-		return &DropLocal{TopicName: t.Name, Topic: t.UID, Segment: s.ID, ExpectVersion: w.off("version", uint64(s.ReplicaVersion)),
-			Wanted: rapid.IntRange(0, 3).Draw(w.t, "wanted")}
+		return &DropLocal{
+			TopicName: t.Name, Topic: t.UID, Segment: s.ID, ExpectVersion: w.off("version", uint64(s.ReplicaVersion)),
+			Wanted: rapid.IntRange(0, 3).Draw(w.t, "wanted"),
+		}
 	case 8:
-		return &AdvanceStart{TopicName: t.Name, Topic: t.UID, Range: s.ID.Range, Start: s.End.Next() + storage.Offset(max(rapid.IntRange(-2, 2).Draw(w.t, "start"), 0)), Time: time}
+		return &AdvanceStart{
+			TopicName: t.Name, Topic: t.UID, Range: s.ID.Range,
+			Start: s.End.Next() + storage.Offset(max(rapid.IntRange(-2, 2).Draw(w.t, "start"), 0)), Time: time,
+		}
 	case 9:
-		c := &CorrectTimes{TopicName: t.Name, Topic: t.UID, Beyond: time + 1, Now: time, ExpectVersion: w.off("version", t.MetaVersion)}
+		c := &CorrectTimes{
+			TopicName: t.Name, Topic: t.UID, Beyond: time + 1, Now: time,
+			ExpectVersion: w.off("version", t.MetaVersion),
+		}
 		if rapid.Bool().Draw(w.t, "ahead") {
 			c.Until, c.By = time, 1000
 		}
 		return c
 	}
-	return &ForgetSegments{TopicName: t.Name, Topic: t.UID, Range: s.ID.Range, BeforeSeq: s.ID.Seq + uint32(rapid.IntRange(0, 1).Draw(w.t, "before"))}
+	return &ForgetSegments{
+		TopicName: t.Name, Topic: t.UID, Range: s.ID.Range,
+		BeforeSeq: s.ID.Seq + uint32(rapid.IntRange(0, 1).Draw(w.t, "before")),
+	}
 }
 
 // restored is a machine made from m's snapshot.
@@ -314,20 +343,29 @@ func rangeOfCommand(cmd Command) storage.RangeID {
 	return storage.RangeID{}
 }
 
-// Applies one log to four machines: two plain, one restored from random snapshots, and one with duplicated commands. Their states must match at every index.
+// Applies one log to four machines: two plain, one restored from random snapshots, and one with
+// duplicated commands. Their states must match at every index.
 func TestReplicasAgree(t *testing.T) {
 	inv.Covers(t, "INV-M1", "INV-M12", "INV-D4", "INV-S4", "INV-C6")
 	tally := map[string]int{}
-	branches := []string{"*metadata.CreateTopic 1", "*metadata.CreateTopic 3", "*metadata.UpdateTopic 1", "*metadata.UpdateTopic 4",
+	branches := []string{
+		"*metadata.CreateTopic 1", "*metadata.CreateTopic 3", "*metadata.UpdateTopic 1", "*metadata.UpdateTopic 4",
 		"*metadata.DeleteTopic 1", "*metadata.ForgetTopic 1", "*metadata.OpenSegment 1", "*metadata.OpenSegment 4",
-		"*metadata.OpenSegment 7", "*metadata.SealSegment 1 sealed", "*metadata.SealSegment 1 abandoned", "*metadata.SealSegment 1 rolled",
-		"*metadata.SealSegment 4", "*metadata.UpdateReplicas 1", "*metadata.UpdateReplicas 4", "*metadata.ResolveSegment 1",
-		"*metadata.ResolveSegment 4", "*metadata.ResolveSegment 5", "*metadata.RaiseAttempt 1", "*metadata.RaiseAttempt 4", "*metadata.MarkTiered 1",
-		"*metadata.MarkTiered 4", "*metadata.ForgetObject 1", "*metadata.ForgetObject 4", "*metadata.DropLocal 1", "*metadata.DropLocal 4",
-		"*metadata.AdvanceStart 1", "*metadata.AdvanceStart 4", "*metadata.ForgetSegments 1", "*metadata.ForgetSegments 4", "*metadata.CorrectTimes 1", "*metadata.ReplaceRanges 1 split",
-		"*metadata.ReplaceRanges 1 merge", "*metadata.ReplaceRanges 4", "*metadata.ReplaceRanges 5"}
+		"*metadata.OpenSegment 7", "*metadata.SealSegment 1 sealed", "*metadata.SealSegment 1 abandoned",
+		"*metadata.SealSegment 1 rolled",
+		"*metadata.SealSegment 4", "*metadata.UpdateReplicas 1", "*metadata.UpdateReplicas 4",
+		"*metadata.ResolveSegment 1",
+		"*metadata.ResolveSegment 4", "*metadata.ResolveSegment 5", "*metadata.RaiseAttempt 1",
+		"*metadata.RaiseAttempt 4", "*metadata.MarkTiered 1",
+		"*metadata.MarkTiered 4", "*metadata.ForgetObject 1", "*metadata.ForgetObject 4", "*metadata.DropLocal 1",
+		"*metadata.DropLocal 4",
+		"*metadata.AdvanceStart 1", "*metadata.AdvanceStart 4", "*metadata.ForgetSegments 1",
+		"*metadata.ForgetSegments 4", "*metadata.CorrectTimes 1", "*metadata.ReplaceRanges 1 split",
+		"*metadata.ReplaceRanges 1 merge", "*metadata.ReplaceRanges 4", "*metadata.ReplaceRanges 5",
+	}
 	missing := func(branch string) bool { return tally[branch] == 0 }
-	for round := 0; round < 6 || round < 60 && slices.ContainsFunc(branches, missing); round++ { // some branches are rare
+	for round := 0; round < 6 || round < 60 && slices.ContainsFunc(branches, missing); round++ {
+		// Some branches are rare.
 		rapid.Check(t, func(t *rapid.T) { replicasAgree(t, tally) })
 	}
 	t.Logf("branches: %v", tally)
@@ -339,7 +377,10 @@ func TestReplicasAgree(t *testing.T) {
 }
 
 func replicasAgree(t *rapid.T, tally map[string]int) {
-	a, b, c, twice := New(storage.CurrentLevel), New(storage.CurrentLevel), New(storage.CurrentLevel), New(storage.CurrentLevel)
+	a := New(storage.CurrentLevel)
+	b := New(storage.CurrentLevel)
+	c := New(storage.CurrentLevel)
+	twice := New(storage.CurrentLevel)
 	for _, m := range []*Machine{a, b, c, twice} {
 		applyTo(t, m, initCommand(everything))
 	}
@@ -369,7 +410,8 @@ func replicasAgree(t *rapid.T, tally map[string]int) {
 		if _, raised := cmd.(*RaiseAttempt); raised && first.Outcome == OutcomeOK && second.Outcome == OutcomeConflict {
 			first.Outcome = OutcomeConflict // each name belongs to one upload, so a retry must raise again
 		}
-		if first.Outcome == OutcomeOK && (second.Outcome != OutcomeOK || !second.Already || !reflect.DeepEqual(first.Segment, second.Segment)) {
+		if first.Outcome == OutcomeOK && (second.Outcome != OutcomeOK || !second.Already ||
+			!reflect.DeepEqual(first.Segment, second.Segment)) {
 			t.Fatalf("%T: the first copy answers %+v, the second %+v", cmd, first, second)
 		}
 		if ra.Outcome == OutcomeOK {
@@ -422,7 +464,8 @@ func (h *history) check(t *rapid.T, v *View) {
 	v.st.byUID.Ascend(func(e uidEntry) bool {
 		topic := e.topic
 		if old := h.versions[topic.UID]; old != nil {
-			if topic.MetaVersion < old.MetaVersion || topic.MetaVersion == old.MetaVersion && !reflect.DeepEqual(topic, old) {
+			if topic.MetaVersion < old.MetaVersion ||
+				topic.MetaVersion == old.MetaVersion && !reflect.DeepEqual(topic, old) {
 				t.Fatalf("topic %s changed from version %d to %d", topic.Name, old.MetaVersion, topic.MetaVersion)
 			}
 		}
@@ -441,7 +484,8 @@ func (h *history) check(t *rapid.T, v *View) {
 				t.Fatalf("topic %s: position %x has no owner, or two", topic.Name, next)
 			}
 			next = r.Slice.Last() + 1
-			if topic.RangeAt(r.Slice.First()) != r || topic.RangeAt(r.Slice.Last()) != r || i == len(topic.owners)-1 && next != 0 {
+			if topic.RangeAt(r.Slice.First()) != r || topic.RangeAt(r.Slice.Last()) != r ||
+				i == len(topic.owners)-1 && next != 0 {
 				t.Fatalf("topic %s: owner %s is not found at its ends", topic.Name, r.ID)
 			}
 		}
@@ -449,7 +493,8 @@ func (h *history) check(t *rapid.T, v *View) {
 	})
 }
 
-// checkClosed verifies that a seal never changes, replicas change one at a time, and the remaining data only shrinks.
+// checkClosed verifies that a seal never changes, replicas change one at a time, and the remaining
+// data only shrinks.
 func checkClosed(t *rapid.T, old, now *Segment) {
 	times, d := *now, now.Details() // CorrectTimes may change them: see its own test
 	times.CreateTime, times.SealTime = old.CreateTime, old.SealTime
@@ -478,10 +523,12 @@ func checkClosed(t *rapid.T, old, now *Segment) {
 	if old.Object == nil && old.LocalWanted > 0 {
 		untiered.LocalWanted = old.LocalWanted
 	}
-	if deleted != 0 && now.DeleteTime() != deleted || old.LocalWanted < now.LocalWanted && (old.Object == nil || now.Object != nil && !now.Outdated()) {
+	if deleted != 0 && now.DeleteTime() != deleted ||
+		old.LocalWanted < now.LocalWanted && (old.Object == nil || now.Object != nil && !now.Outdated()) {
 		t.Fatalf("%s was deleted and is not, or more copies are wanted: %+v, then %+v", now.ID, old, now)
 	}
-	if now.ReplicaVersion == old.ReplicaVersion && !reflect.DeepEqual(was, untiered) && now.LocalWanted == old.LocalWanted || now.ReplicaVersion < old.ReplicaVersion ||
+	if now.ReplicaVersion == old.ReplicaVersion && !reflect.DeepEqual(was, untiered) &&
+		now.LocalWanted == old.LocalWanted || now.ReplicaVersion < old.ReplicaVersion ||
 		now.ReplicaVersion > old.ReplicaVersion+1 {
 		t.Fatalf("the copies of %s changed from %+v to %+v", now.ID, old, now)
 	}
@@ -503,12 +550,14 @@ func checkClosed(t *rapid.T, old, now *Segment) {
 	}
 	wasEnd, _, _ := old.Remaining()
 	isEnd, _, _ := now.Remaining()
-	if added+dropped > 1 || len(now.Replicas) == 0 && now.Object == nil && now.DeleteTime() == 0 && now.HasData() || isEnd > wasEnd || now.Attempt < old.Attempt {
+	if added+dropped > 1 || len(now.Replicas) == 0 && now.Object == nil && now.DeleteTime() == 0 && now.HasData() ||
+		isEnd > wasEnd || now.Attempt < old.Attempt {
 		t.Fatalf("the copies of %s changed from %+v to %+v", now.ID, old, now)
 	}
 }
 
-// checkRange: bases chain without a hole, seqs count up, at most the last segment is open, and what is sealed stays as recorded.
+// checkRange: bases chain without a hole, seqs count up, at most the last segment is open, and what
+// is sealed stays as recorded.
 func (h *history) checkRange(t *rapid.T, r *Range) {
 	// Entries before the start may have been forgotten, from the front.
 	first, end := r.NextSegment-uint32(r.Len()), r.SealedEnd
@@ -536,7 +585,8 @@ func (h *history) checkRange(t *rapid.T, r *Range) {
 	if r.SealedEnd != end {
 		t.Fatalf("range %s: sealed end %d of %d, next %d of %d", r.ID, r.SealedEnd, end, r.NextSegment, r.Len())
 	}
-	if o := r.Open; o != nil && (o.State != SegmentOpen || storage.EndBefore(o.Base) != end || o.ID.Seq != r.NextSegment-1) {
+	if o := r.Open; o != nil && (o.State != SegmentOpen || storage.EndBefore(o.Base) != end ||
+		o.ID.Seq != r.NextSegment-1) {
 		t.Fatalf("open segment %+v does not follow %d", o, end)
 	}
 }

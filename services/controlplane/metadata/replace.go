@@ -7,7 +7,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ReplaceRanges splits one range or merges two, atomically sealing their open segments. A retry succeeds; a different replacement of the same range conflicts.
+// ReplaceRanges splits one range or merges two, atomically sealing their open segments. A retry
+// succeeds; a different replacement of the same range conflicts.
 type ReplaceRanges struct {
 	TopicName string
 	Topic     storage.TopicUID
@@ -50,11 +51,13 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	case t.State != TopicActive:
 		return no(OutcomeConflict, "the topic is being deleted")
 	case len(t.owners)+len(into)-len(old) > rules.maxActiveRanges:
-		return no(OutcomeLimit, "the topic has as many ranges as one can have at a time: malachi topic update "+t.Name+" --ranges 1024 merges some")
+		return no(OutcomeLimit, "the topic has as many ranges as one can have at a time: malachi topic update "+t.Name+
+			" --ranges 1024 merges some")
 	case c.AtMost > 0 && len(t.owners)+len(into)-len(old) > int(c.AtMost):
 		return no(OutcomeLimit, "the topic has as many ranges as were to be")
 	case len(t.ranges)+len(into) > rules.maxRanges:
-		return no(OutcomeLimit, "the topic has had as many ranges as one can have in its life: malachi copy takes its records to another one")
+		return no(OutcomeLimit, "the topic has had as many ranges as one can have in its life: "+
+			"malachi copy takes its records to another one")
 	}
 	next := *t
 	next.MetaVersion++
@@ -68,7 +71,9 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 		}
 		parents[i] = Parent{Range: r.ID, Slice: r.Slice, End: ended.SealedEnd}
 		for k := range into {
-			ended.Children = append(ended.Children, storage.RangeID{Topic: t.UID, Timeline: r.ID.Timeline, Seq: seq + 1 + uint32(k)})
+			ended.Children = append(ended.Children, storage.RangeID{
+				Topic: t.UID, Timeline: r.ID.Timeline, Seq: seq + 1 + uint32(k),
+			})
 		}
 		at, _ := t.rangeIndex(r.ID)
 		next.ranges[at] = ended
@@ -161,7 +166,9 @@ func withChildren(ranges []*Range) {
 		}
 	}
 	for _, r := range ranges {
-		slices.SortFunc(r.Children, func(a, b storage.RangeID) int { return comparePositions(at[a].Slice.First(), at[b].Slice.First()) })
+		slices.SortFunc(r.Children, func(a, b storage.RangeID) int {
+			return comparePositions(at[a].Slice.First(), at[b].Slice.First())
+		})
 	}
 }
 

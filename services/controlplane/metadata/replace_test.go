@@ -28,10 +28,12 @@ func TestSplitAndMerge(t *testing.T) {
 	bounded.AtMost = 2
 	must(t, m, &bounded)
 	topic := topicOf(t, m, 1)
-	if old := topic.Range(whole); old.State != RangeSealed || old.SealedEnd != 42 || old.Open != nil || !reflect.DeepEqual(old.Children, []storage.RangeID{low, high}) {
+	if old := topic.Range(whole); old.State != RangeSealed || old.SealedEnd != 42 || old.Open != nil ||
+		!reflect.DeepEqual(old.Children, []storage.RangeID{low, high}) {
 		t.Fatalf("the old range: %+v", old)
 	}
-	if owners := topic.Owners(); len(owners) != 2 || owners[0].ID != low || owners[1].ID != high || !reflect.DeepEqual(owners[0].Parents, []Parent{{Range: whole, End: 42}}) ||
+	if owners := topic.Owners(); len(owners) != 2 || owners[0].ID != low || owners[1].ID != high ||
+		!reflect.DeepEqual(owners[0].Parents, []Parent{{Range: whole, End: 42}}) ||
 		topic.RangeAt(0) != owners[0] || topic.RangeAt(^storage.Position(0)) != owners[1] {
 		t.Fatalf("its halves: %+v", owners)
 	}
@@ -55,7 +57,8 @@ func TestSplitAndMerge(t *testing.T) {
 	}
 	must(t, m, replace([]*SealSegment{sealed(high, 7, 16), sealed(low, 5, 15)}, low, high))
 	topic = topicOf(t, m, 1)
-	if owners := topic.Owners(); len(owners) != 1 || owners[0].ID != again || len(owners[0].Parents) != 2 || owners[0].Parents[1].End != 7 {
+	if owners := topic.Owners(); len(owners) != 1 || owners[0].ID != again || len(owners[0].Parents) != 2 ||
+		owners[0].Parents[1].End != 7 {
 		t.Fatalf("after the merge: %+v", owners)
 	}
 	refused(t, m, replace(nil, low), OutcomeConflict) // it was merged, not split
@@ -63,7 +66,8 @@ func TestSplitAndMerge(t *testing.T) {
 		t.Error("a late copy of the split is another one")
 	}
 	back := New(storage.CurrentLevel)
-	if err := back.Restore(bytes.NewReader(snapshot(t, m))); err != nil || !reflect.DeepEqual(topicOf(t, back, 1).Ranges(), topic.Ranges()) {
+	if err := back.Restore(bytes.NewReader(snapshot(t, m))); err != nil ||
+		!reflect.DeepEqual(topicOf(t, back, 1).Ranges(), topic.Ranges()) {
 		t.Errorf("the snapshot holds other ranges (%v)", err)
 	}
 }

@@ -8,7 +8,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// decodeUpdateReplicas changes the replica set of a sealed segment. A broker that is neither a replica nor incoming may delete its files.
+// decodeUpdateReplicas changes the replica set of a sealed segment. A broker that is neither a
+// replica nor incoming may delete its files.
 func (s *state) updateReplicas(c *UpdateReplicas) Result {
 	t, r, seg, refused := s.findSealedSegment(c.TopicName, c.Topic, c.Segment)
 	if seg == nil {
@@ -19,13 +20,15 @@ func (s *state) updateReplicas(c *UpdateReplicas) Result {
 		res.Outcome, res.Detail = o, detail
 		return res
 	}
-	if c.Broker == 0 || c.Change < ReplicaIncoming || c.Change > ReplicaDrop || c.Change == ReplicaConfirm && c.Boot == 0 ||
+	if c.Broker == 0 || c.Change < ReplicaIncoming || c.Change > ReplicaDrop ||
+		c.Change == ReplicaConfirm && c.Boot == 0 ||
 		c.Wanted < 0 || c.Wanted > MaxReplicas {
 		return no(OutcomeInvalid, "malformed change of replicas")
 	}
 	holds, comes := slices.Contains(seg.Replicas, c.Broker), slices.Contains(seg.Incoming(), c.Broker)
-	if uint64(seg.ReplicaVersion) == c.ExpectVersion+1 && (c.Change == ReplicaIncoming && comes || c.Change == ReplicaConfirm && holds ||
-		c.Change == ReplicaDrop && !holds && !comes) {
+	if uint64(seg.ReplicaVersion) == c.ExpectVersion+1 &&
+		(c.Change == ReplicaIncoming && comes || c.Change == ReplicaConfirm && holds ||
+			c.Change == ReplicaDrop && !holds && !comes) {
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	}
@@ -102,7 +105,9 @@ func (s *state) resolveSegment(c *ResolveSegment) Result {
 	case from > storage.EndBefore(seg.Base) && c.DataBytes == 0:
 		return no(OutcomeInvalid, "records without bytes")
 	}
-	d.Loss = &Loss{From: c.LostFrom, DataBytes: c.DataBytes, Digest: c.Digest, Time: c.Time, Nonce: c.Nonce, Places: c.Places}
+	d.Loss = &Loss{
+		From: c.LostFrom, DataBytes: c.DataBytes, Digest: c.Digest, Time: c.Time, Nonce: c.Nonce, Places: c.Places,
+	}
 	if seg.Object != nil { // the remainder is downloaded and then uploaded as a new object
 		d.Loss.Time = max(c.Time, seg.Object.Time)
 		if held := seg.Stored(); held != (Held{seg.End, seg.DataBytes, seg.Digest}) {
@@ -131,7 +136,9 @@ func extendsLoss(was *Loss, places []LostPlace) bool {
 }
 
 // findSealedSegment finds a sealed segment, or returns nil and the rejection.
-func (s *state) findSealedSegment(name string, uid storage.TopicUID, id storage.SegmentID) (*Topic, *Range, *Segment, Result) {
+func (s *state) findSealedSegment(
+	name string, uid storage.TopicUID, id storage.SegmentID,
+) (*Topic, *Range, *Segment, Result) {
 	t, r, refused := s.findRange(name, uid, id.Range)
 	if t == nil {
 		return nil, nil, nil, refused
@@ -139,12 +146,20 @@ func (s *state) findSealedSegment(name string, uid storage.TopicUID, id storage.
 	seg := r.Segment(id.Seq)
 	switch {
 	case seg == nil:
-		return nil, nil, nil, Result{Outcome: OutcomeNotFound, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "no such segment"}
+		return nil, nil, nil, Result{
+			Outcome: OutcomeNotFound, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "no such segment",
+		}
 	case seg.State != SegmentSealed:
 		return nil, nil, nil, Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg,
 			Detail: "the segment is " + seg.State.String() + ", not sealed"}
 	case seg.ReplicaVersion == math.MaxUint32: // the version would wrap around
-		return nil, nil, nil, Result{Outcome: OutcomeLimit, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg, Detail: "the replicas have changed too often"}
+		return nil, nil, nil, Result{
+			Outcome:     OutcomeLimit,
+			UID:         t.UID,
+			MetaVersion: t.MetaVersion,
+			Segment:     seg,
+			Detail:      "the replicas have changed too often",
+		}
 	}
 	return t, r, seg, Result{}
 }
@@ -153,7 +168,9 @@ func (s *state) findSealedSegment(name string, uid storage.TopicUID, id storage.
 func (s *state) replaceSealed(t *Topic, r *Range, seg *Segment) Result {
 	next := *r
 	next.Closed = slices.Clone(r.Closed) // older versions of the range keep theirs
-	i, _ := slices.BinarySearchFunc(next.Closed, seg.ID.Seq, func(s *Segment, seq uint32) int { return cmpUint32(s.ID.Seq, seq) })
+	i, _ := slices.BinarySearchFunc(next.Closed, seg.ID.Seq, func(s *Segment, seq uint32) int {
+		return cmpUint32(s.ID.Seq, seq)
+	})
 	next.Closed[i] = seg
 	t = t.withRange(&next)
 	s.put(t)

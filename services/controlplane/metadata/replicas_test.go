@@ -11,7 +11,8 @@ import (
 
 const brokerD storage.BrokerID = 0xdd
 
-// sealedOnThree has one sealed segment of ten records on brokers A, B, C (rf 3), and returns its id.
+// sealedOnThree has one sealed segment of ten records on brokers A, B, C (rf 3), and returns its
+// id.
 func sealedOnThree(t *testing.T) (*Machine, storage.SegmentID) {
 	t.Helper()
 	m := newMachine(t)
@@ -26,7 +27,9 @@ func sealedOnThree(t *testing.T) (*Machine, storage.SegmentID) {
 }
 
 func change(id storage.SegmentID, version uint64, kind ReplicaChange, b storage.BrokerID) *UpdateReplicas {
-	return &UpdateReplicas{TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: version, Change: kind, Broker: b, Boot: 3}
+	return &UpdateReplicas{
+		TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: version, Change: kind, Broker: b, Boot: 3,
+	}
 }
 
 func TestReplicasMoveBetweenBrokers(t *testing.T) {
@@ -37,7 +40,8 @@ func TestReplicasMoveBetweenBrokers(t *testing.T) {
 	refused(t, m, change(id, 0, ReplicaConfirm, brokerD), OutcomeConflict) // never incoming
 	refused(t, m, change(id, 0, ReplicaIncoming, brokerA), OutcomeConflict)
 	must(t, m, change(id, 0, ReplicaIncoming, brokerD))
-	if s := seg(); len(s.Replicas) != 3 || !slices.Equal(s.Incoming(), []storage.BrokerID{brokerD}) || s.ReplicaVersion != 1 {
+	if s := seg(); len(s.Replicas) != 3 || !slices.Equal(s.Incoming(), []storage.BrokerID{brokerD}) ||
+		s.ReplicaVersion != 1 {
 		t.Fatalf("%+v", s)
 	}
 	if r := must(t, m, change(id, 0, ReplicaIncoming, brokerD)); !r.Already {
@@ -50,11 +54,14 @@ func TestReplicasMoveBetweenBrokers(t *testing.T) {
 	must(t, m, change(id, 1, ReplicaConfirm, brokerD))
 	must(t, m, change(id, 2, ReplicaDrop, brokerA))
 	s := seg()
-	if !slices.Equal(s.Replicas, []storage.BrokerID{brokerB, brokerC, brokerD}) || s.Incoming() != nil || s.ReplicaVersion != 3 || s.Digest != 30 {
+	if !slices.Equal(s.Replicas, []storage.BrokerID{brokerB, brokerC, brokerD}) || s.Incoming() != nil ||
+		s.ReplicaVersion != 3 || s.Digest != 30 {
 		t.Fatalf("%+v", s)
 	}
 	// Delayed duplicates.
-	for _, late := range []*UpdateReplicas{change(id, 0, ReplicaIncoming, brokerD), change(id, 1, ReplicaConfirm, brokerD)} {
+	for _, late := range []*UpdateReplicas{
+		change(id, 0, ReplicaIncoming, brokerD), change(id, 1, ReplicaConfirm, brokerD),
+	} {
 		refused(t, m, late, OutcomeConflict)
 	}
 	if r := must(t, m, change(id, 2, ReplicaDrop, brokerA)); !r.Already {
@@ -75,7 +82,8 @@ func TestReplicasMoveBetweenBrokers(t *testing.T) {
 		must(t, m, c)
 	}
 	must(t, m, open("orders", 1, 1, 10, 12))
-	refused(t, m, change(storage.SegmentID{Range: id.Range, Seq: 1}, 0, ReplicaIncoming, brokerD), OutcomeConflict) // it is open
+	// It is open.
+	refused(t, m, change(storage.SegmentID{Range: id.Range, Seq: 1}, 0, ReplicaIncoming, brokerD), OutcomeConflict)
 	refused(t, m, change(storage.SegmentID{Range: id.Range, Seq: 7}, 0, ReplicaIncoming, brokerD), OutcomeNotFound)
 	other := change(storage.SegmentID{Range: rangeID(2, 0)}, 0, ReplicaIncoming, brokerD)
 	refused(t, m, other, OutcomeTopicMismatch)
@@ -100,7 +108,9 @@ func TestWantedReplicasFollowCurrentPolicy(t *testing.T) {
 	}
 	must(t, m, &RaiseAttempt{TopicName: "orders", Topic: uid(1), Segment: id})
 	must(t, m, mark(seg(), 1))
-	must(t, m, &DropLocal{TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: uint64(seg().ReplicaVersion), Wanted: 1})
+	must(t, m, &DropLocal{
+		TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: uint64(seg().ReplicaVersion), Wanted: 1,
+	})
 	if n := seg().WantedReplicas(3); n != 1 {
 		t.Errorf("evicted to one copy, it wants %d", n)
 	}
@@ -124,8 +134,10 @@ func TestResolveRecordsALoss(t *testing.T) {
 	inv.Covers(t, "INV-S4")
 	m, id := sealedOnThree(t)
 	resolve := func(version uint64, n byte, from storage.Offset) *ResolveSegment {
-		return &ResolveSegment{TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: version, Nonce: nonce(n), LostFrom: from,
-			DataBytes: 700, Digest: 77, Time: 400}
+		return &ResolveSegment{
+			TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: version, Nonce: nonce(n), LostFrom: from,
+			DataBytes: 700, Digest: 77, Time: 400,
+		}
 	}
 	refused(t, m, resolve(0, 20, 10), OutcomeInvalid) // nothing of the segment
 	refused(t, m, resolve(1, 20, 6), OutcomeConflict)
@@ -149,17 +161,23 @@ func TestLostRegionsAreValidatedAndOnlyGrow(t *testing.T) {
 		return LostPlace{Pos: pos, Bytes: 120, Base: base, Records: 2, Appended: 9}
 	}
 	resolve := func(version uint64, n byte, from storage.Offset, places ...LostPlace) *ResolveSegment {
-		return &ResolveSegment{TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: version, Nonce: nonce(n), LostFrom: from,
-			DataBytes: 900, Digest: 77, Time: 400, Places: places}
+		return &ResolveSegment{
+			TopicName: "orders", Topic: uid(1), Segment: id, ExpectVersion: version, Nonce: nonce(n), LostFrom: from,
+			DataBytes: 900, Digest: 77, Time: 400, Places: places,
+		}
 	}
 	a, b, c := place(100, 1), place(300, 4), place(500, 8)
 	long, outside := place(850, 8), place(500, 9)
-	for _, bad := range []*ResolveSegment{resolve(0, 20, 10), resolve(0, 20, 10, b, a), resolve(0, 20, 10, long), resolve(0, 20, 10, outside), resolve(0, 20, 10, a, a), resolve(0, 20, 10, LostPlace{}),
-		resolve(0, 20, 11, a)} {
+	for _, bad := range []*ResolveSegment{
+		resolve(0, 20, 10), resolve(0, 20, 10, b, a), resolve(0, 20, 10, long), resolve(0, 20, 10, outside),
+		resolve(0, 20, 10, a, a), resolve(0, 20, 10, LostPlace{}),
+		resolve(0, 20, 11, a),
+	} {
 		refused(t, m, bad, OutcomeInvalid)
 	}
 	must(t, m, resolve(0, 20, 10, b))
-	if s := topicOf(t, m, 1).Segment(id); s.Loss().From != 10 || len(s.Loss().Places) != 1 || !s.HasData() || s.LocalWanted != MaxReplicas {
+	if s := topicOf(t, m, 1).Segment(id); s.Loss().From != 10 || len(s.Loss().Places) != 1 || !s.HasData() ||
+		s.LocalWanted != MaxReplicas {
 		t.Fatalf("%+v, %+v", s, s.Loss())
 	}
 	refused(t, m, resolve(1, 21, 10, b), OutcomeInvalid)    // nothing new
@@ -167,7 +185,8 @@ func TestLostRegionsAreValidatedAndOnlyGrow(t *testing.T) {
 	must(t, m, resolve(1, 21, 10, a, b))
 	must(t, m, resolve(2, 22, 6, a, b))
 	again := New(storage.CurrentLevel)
-	if err := again.Restore(bytes.NewReader(snapshot(t, m))); err != nil || len(topicOf(t, again, 1).Segment(id).Loss().Places) != 2 {
+	if err := again.Restore(bytes.NewReader(snapshot(t, m))); err != nil ||
+		len(topicOf(t, again, 1).Segment(id).Loss().Places) != 2 {
 		t.Errorf("a snapshot does not bring them back: %v", err)
 	}
 }

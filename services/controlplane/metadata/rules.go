@@ -4,7 +4,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// rules holds the limits that commands are checked against. They depend on the feature level, not on the binary, so that replicas on different versions cannot diverge.
+// rules holds the limits that commands are checked against. They depend on the feature level, not
+// on the binary, so that replicas on different versions cannot diverge.
 type rules struct {
 	maxName          int // of topics and policies
 	maxInitialRanges int
@@ -25,32 +26,49 @@ type rules struct {
 	rememberedUpdates int // nonces of a topic's newest updates: see appliedUpdate
 	rememberedSeals   int // see withSealed
 
-	// Tombstone compaction: how many of the newest are kept, for how long, and how many one command compacts (0 disables it).
+	// Tombstone compaction: how many of the newest are kept, for how long, and how many one command
+	// compacts (0 disables it).
 	wholeTombstones int
 	tombstoneAge    storage.Time
 	buriedAtOnce    int
 }
 
-// byLevel holds the rules of each feature level. Released levels must never change. The package's constants match the newest level.
+// byLevel holds the rules of each feature level. Released levels must never change. The package's
+// constants match the newest level.
 var byLevel = []rules{levelOne(), levelTwo(), levelThree(), levelThree()}
 
 func levelOne() rules {
 	return rules{
-		maxName: storage.MaxTopicName, maxInitialRanges: storage.MaxInitialRanges, maxLabels: MaxLabels, maxLabelKey: MaxLabelKey, maxLabelValue: MaxLabelValue,
-		maxTopics: MaxTopics, maxRanges: 2048, maxSegments: MaxSegments, maxSegmentHeader: MaxSegmentHeader, maxBucketURL: MaxBucketURL, maxLostPlaces: MaxLostPlaces, lastSealReason: SealFlush,
-		rememberedUpdates: 16, rememberedSeals: 8,
+		maxName:           storage.MaxTopicName,
+		maxInitialRanges:  storage.MaxInitialRanges,
+		maxLabels:         MaxLabels,
+		maxLabelKey:       MaxLabelKey,
+		maxLabelValue:     MaxLabelValue,
+		maxTopics:         MaxTopics,
+		maxRanges:         2048,
+		maxSegments:       MaxSegments,
+		maxSegmentHeader:  MaxSegmentHeader,
+		maxBucketURL:      MaxBucketURL,
+		maxLostPlaces:     MaxLostPlaces,
+		lastSealReason:    SealFlush,
+		rememberedUpdates: 16,
+		rememberedSeals:   8,
 	}
 }
 
 func levelTwo() rules {
 	r := levelOne()
-	r.wholeTombstones, r.tombstoneAge, r.buriedAtOnce = 1000, 30*24*60*60*1e9, 100
+	r.wholeTombstones = 1000
+	r.tombstoneAge = 30 * 24 * 60 * 60 * 1e9
+	r.buriedAtOnce = 100
 	return r
 }
 
 func levelThree() rules {
 	r := levelTwo()
-	r.maxActiveRanges, r.maxRanges, r.maxGroups = MaxActiveRanges, MaxRanges, MaxGroups
+	r.maxActiveRanges = MaxActiveRanges
+	r.maxRanges = MaxRanges
+	r.maxGroups = MaxGroups
 	return r
 }
 
@@ -61,10 +79,12 @@ func rulesOf(level storage.Level) *rules {
 
 func (s *state) rules() *rules { return rulesOf(s.level) }
 
-// MaxSegmentsAt returns the per-topic segment limit at a feature level. Expired segments count until they are removed from the metadata.
+// MaxSegmentsAt returns the per-topic segment limit at a feature level. Expired segments count
+// until they are removed from the metadata.
 func MaxSegmentsAt(level storage.Level) int { return rulesOf(level).maxSegments }
 
-// ruleSets lists rule sets, one of which must accept a decoded value: the current one for a command, and also earlier ones for a snapshot. An empty list accepts everything.
+// ruleSets lists rule sets, one of which must accept a decoded value: the current one for a
+// command, and also earlier ones for a snapshot. An empty list accepts everything.
 type ruleSets []rules
 
 func allowedAt(level storage.Level) ruleSets {

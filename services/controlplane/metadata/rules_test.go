@@ -18,9 +18,12 @@ func TestReleasedRulesAreUnchanged(t *testing.T) {
 		t.Fatalf("%d levels have rules, the newest is %d", len(byLevel), storage.CurrentLevel)
 	}
 	var b strings.Builder
-	fmt.Fprintf(&b, "# The bounds of each level. Those of a released one never change: other values belong to a new level.\nevery level\n"+
-		"  MaxReplicas %d\n  goneSpan %d\n  maxArcs %d\n  MaxDepth %d\n  MaxOffset %d\n  MaxBatchBytes %d\n  MaxBatchRecords %d\n  BatchHeaderBytes %d\n",
-		MaxReplicas, uint64(lostOffsetGap), maxArcs, storage.MaxDepth, uint64(storage.MaxOffset), storage.MaxBatchBytes, storage.MaxBatchRecords, storage.BatchHeaderBytes)
+	fmt.Fprintf(&b, "# The bounds of each level. Those of a released one never change: "+
+		"other values belong to a new level.\nevery level\n"+
+		"  MaxReplicas %d\n  goneSpan %d\n  maxArcs %d\n  MaxDepth %d\n  MaxOffset %d\n  MaxBatchBytes %d\n"+
+		"  MaxBatchRecords %d\n  BatchHeaderBytes %d\n",
+		MaxReplicas, uint64(lostOffsetGap), maxArcs, storage.MaxDepth, uint64(storage.MaxOffset), storage.MaxBatchBytes,
+		storage.MaxBatchRecords, storage.BatchHeaderBytes)
 	for i, r := range byLevel {
 		fmt.Fprintf(&b, "level %d\n", i+1)
 		for at, v := 0, reflect.ValueOf(r); at < v.NumField(); at++ {
@@ -40,7 +43,8 @@ func TestReleasedRulesAreUnchanged(t *testing.T) {
 		t.Fatal(err)
 	}
 	if b.String() != string(want) {
-		t.Fatalf("the rules of a level have changed: give other values a level of their own in byLevel.\n got\n%s\nwant\n%s", b.String(), want)
+		t.Fatalf("the rules of a level have changed: give other values a level of their own in byLevel.\n got\n"+
+			"%s\nwant\n%s", b.String(), want)
 	}
 }
 
@@ -49,8 +53,17 @@ func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 	released := byLevel
 	t.Cleanup(func() { byLevel = released })
 	other := released[len(released)-1]
-	other.maxName, other.maxInitialRanges, other.maxLabels, other.maxTopics, other.maxRanges, other.maxSegments = 5, 1, 1, 1, 1, 1
-	other.maxSegmentHeader, other.maxBucketURL, other.maxLostPlaces, other.rememberedUpdates, other.rememberedSeals = 1, 1, 0, 1, 1
+	other.maxName = 5
+	other.maxInitialRanges = 1
+	other.maxLabels = 1
+	other.maxTopics = 1
+	other.maxRanges = 1
+	other.maxSegments = 1
+	other.maxSegmentHeader = 1
+	other.maxBucketURL = 1
+	other.maxLostPlaces = 0
+	other.rememberedUpdates = 1
+	other.rememberedSeals = 1
 	newest := storage.Level(len(released) + 1)
 
 	for name, log := range goldenLogs() {
@@ -60,7 +73,8 @@ func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 			want := apply(t, older, cmd)
 			byLevel = append(released[:len(released):len(released)], other)
 			if got := apply(t, newer, cmd); !reflect.DeepEqual(got, want) {
-				t.Fatalf("log %s, entry %d, %T: the newer build answers %+v, the older one %+v", name, i, cmd, got, want)
+				t.Fatalf("log %s, entry %d, %T: the newer build answers %+v, the older one %+v",
+					name, i, cmd, got, want)
 			}
 		}
 		snap := snapshot(t, newer)
@@ -83,7 +97,8 @@ func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 	refused(t, m, create("another-long-name", 4), OutcomeInvalid)
 	refused(t, m, open("orders", 1, 0, 0, 10), OutcomeInvalid) // its header is longer than one byte
 	again := New(newest)
-	if err := again.Restore(bytes.NewReader(snapshot(t, m))); err != nil || !bytes.Equal(snapshot(t, again), snapshot(t, m)) {
+	if err := again.Restore(bytes.NewReader(snapshot(t, m))); err != nil ||
+		!bytes.Equal(snapshot(t, again), snapshot(t, m)) {
 		t.Fatalf("with more topics than there may be now, it does not restore: %v", err)
 	}
 }

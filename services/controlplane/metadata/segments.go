@@ -7,7 +7,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// findRange finds the topic and range of a segment command. It rejects a range of a different topic, whose lock the proposer did not hold.
+// findRange finds the topic and range of a segment command. It rejects a range of a different
+// topic, whose lock the proposer did not hold.
 func (s *state) findRange(name string, uid storage.TopicUID, id storage.RangeID) (*Topic, *Range, Result) {
 	t := s.topic(uid)
 	switch {
@@ -20,7 +21,9 @@ func (s *state) findRange(name string, uid storage.TopicUID, id storage.RangeID)
 	}
 	r := t.Range(id)
 	if r == nil {
-		return nil, nil, Result{Outcome: OutcomeNotFound, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "no such range"}
+		return nil, nil, Result{
+			Outcome: OutcomeNotFound, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "no such range",
+		}
 	}
 	return t, r, Result{}
 }
@@ -45,7 +48,9 @@ func (s *state) openSegment(c *OpenSegment) Result {
 // withOpenSegment returns r with the segment that c opens, or why it may not be opened.
 func (s *state) withOpenSegment(t *Topic, r *Range, c *OpenSegment) (*Range, Result) {
 	conflict := func(detail string) (*Range, Result) {
-		return nil, Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: r.Open, Detail: detail}
+		return nil, Result{
+			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: r.Open, Detail: detail,
+		}
 	}
 	if detail := s.rules().malformedOpen(c); detail != "" {
 		return nil, Result{Outcome: OutcomeInvalid, UID: t.UID, MetaVersion: t.MetaVersion, Detail: detail}
@@ -62,19 +67,23 @@ func (s *state) withOpenSegment(t *Topic, r *Range, c *OpenSegment) (*Range, Res
 	case storage.End(c.Base) != r.SealedEnd:
 		return conflict("the base is not the end of the segment before")
 	case t.segments >= s.rules().maxSegments || r.NextSegment == ^uint32(0):
-		return nil, Result{Outcome: OutcomeLimit, UID: t.UID, MetaVersion: t.MetaVersion, Detail: s.rules().tooManySegments()}
+		return nil, Result{
+			Outcome: OutcomeLimit, UID: t.UID, MetaVersion: t.MetaVersion, Detail: s.rules().tooManySegments(),
+		}
 	}
 	next := *r
 	next.NextSegment++
 	next.Open = Segment{ID: storage.SegmentID{Range: r.ID, Seq: c.Seq}, State: SegmentOpen, Base: c.Base,
-		Replicas: internReplicas(s.interner, c.Replicas), Quorum: uint8(c.Quorum), ReplicationFactor: uint8(c.ReplicationFactor), CreateTime: c.Time,
+		Replicas: internReplicas(s.interner, c.Replicas), Quorum: uint8(c.Quorum),
+		ReplicationFactor: uint8(c.ReplicationFactor), CreateTime: c.Time,
 	}.With(Details{PrimaryBoot: c.PrimaryBoot, OpenNonce: c.Nonce, Header: slices.Clone(c.Header)})
 	return &next, Result{}
 }
 
 // tooManySegments includes a remedy, because this limit blocks writes to the topic.
 func (r *rules) tooManySegments() string {
-	return fmt.Sprintf("the topic has %d segments, as many as one can: shorten its retention, and let its policy make larger segments (segment_max_bytes, segment_max_age)", r.maxSegments)
+	return fmt.Sprintf("the topic has %d segments, as many as one can: shorten its retention, "+
+		"and let its policy make larger segments (segment_max_bytes, segment_max_age)", r.maxSegments)
 }
 
 func (r *rules) malformedOpen(c *OpenSegment) string {
@@ -127,7 +136,8 @@ func (s *state) sealSegment(c *SealSegment) Result {
 	res := Result{Outcome: OutcomeOK, UID: t.UID, Segment: sealed}
 	rng := &next
 	if c.Next != nil {
-		// The seal applies even if the next segment cannot be opened, for example because the topic is being deleted.
+		// The seal applies even if the next segment cannot be opened, for example because the topic
+		// is being deleted.
 		withNext, why := s.withOpenSegment(t, rng, c.Next)
 		if withNext != nil {
 			rng, res.Next = withNext, withNext.Open
@@ -148,16 +158,29 @@ func (s *state) sealSegment(c *SealSegment) Result {
 // applySeal returns the open segment of r as sealed by c.
 func applySeal(r *Range, seg *Segment, c *SealSegment) *Segment {
 	sealed, d := *seg, seg.Details()
-	sealed.State, sealed.End, sealed.SealTime, sealed.SealReason = SegmentSealed, c.End, c.Time, c.Reason
-	sealed.DataBytes, sealed.Digest, sealed.LocalWanted = c.DataBytes, c.Digest, MaxReplicas
-	sealed.Thin = len(c.Gone) == 0 && countVotes(seg, c.Votes, nil) < int(seg.Quorum) // with lost replicas, the operator has accepted the risk
-	d.SealNonce, d.ProducerTableDigest, d.ProducerTableBytes = c.Nonce, c.ProducerTableDigest, c.ProducerTableBytes
+	sealed.State = SegmentSealed
+	sealed.End = c.End
+	sealed.SealTime = c.Time
+	sealed.SealReason = c.Reason
+	sealed.DataBytes = c.DataBytes
+	sealed.Digest = c.Digest
+	sealed.LocalWanted = MaxReplicas
+	// With lost replicas, the operator has accepted the risk.
+	sealed.Thin = len(c.Gone) == 0 && countVotes(seg, c.Votes, nil) < int(seg.Quorum)
+	d.SealNonce = c.Nonce
+	d.ProducerTableDigest = c.ProducerTableDigest
+	d.ProducerTableBytes = c.ProducerTableBytes
 	d.Header = nil // every replica file has it, and repair copies whole files
 	if c.End == storage.EndBefore(seg.Base) {
 		// An empty segment has no file to verify.
-		sealed.State, sealed.DataBytes, sealed.Digest, sealed.Thin = SegmentAbandoned, 0, 0, false
+		sealed.State = SegmentAbandoned
+		sealed.DataBytes = 0
+		sealed.Digest = 0
+		sealed.Thin = false
 		if seg.Base == r.Start && len(c.Gone) == 0 {
-			d.DeleteTime = max(c.Time, 1) // otherwise an idle range would keep this entry forever, as no earlier segment is left to expire with it
+			// Otherwise an idle range would keep this entry forever, as no earlier segment is left
+			// to expire with it.
+			d.DeleteTime = max(c.Time, 1)
 		}
 	}
 	if len(c.Gone) > 0 {
@@ -168,9 +191,13 @@ func applySeal(r *Range, seg *Segment, c *SealSegment) *Segment {
 
 // recordedSeal returns the stored result for a segment that is already sealed.
 func recordedSeal(t *Topic, r *Range, seg *Segment, c *SealSegment) Result {
-	res := Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg, Detail: "the segment is sealed"}
+	res := Result{
+		Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: seg, Detail: "the segment is sealed",
+	}
 	if seg.sealedBy(c.Nonce) {
-		res.Outcome, res.Already, res.Detail = OutcomeOK, true, ""
+		res.Outcome = OutcomeOK
+		res.Already = true
+		res.Detail = ""
 		if c.Next != nil {
 			if n := r.Segment(seg.ID.Seq + 1); n != nil && n.openedBy(c.Next.Nonce) {
 				res.Next = n
@@ -190,12 +217,17 @@ func countVotes(seg *Segment, brokers, except []storage.BrokerID) (n int) {
 	return n
 }
 
-// lostOffsetGap is the offset gap added after a segment whose replicas were declared lost. Consumers may have read lost records, so their offsets must not be reused. It exceeds the capacity of any segment.
+// lostOffsetGap is the offset gap added after a segment whose replicas were declared lost.
+// Consumers may have read lost records, so their offsets must not be reused. It exceeds the
+// capacity of any segment.
 const lostOffsetGap = 1 << 40
 
-// markTailLost marks a seal as having lost an unknown number of trailing records, and returns the loss.
+// markTailLost marks a seal as having lost an unknown number of trailing records, and returns the
+// loss.
 func markTailLost(sealed *Segment, c *SealSegment) *Loss {
-	sealed.State, sealed.DataBytes, sealed.Digest = SegmentSealed, c.DataBytes, c.Digest
+	sealed.State = SegmentSealed
+	sealed.DataBytes = c.DataBytes
+	sealed.Digest = c.Digest
 	sealed.End = storage.EndBefore(min(c.End.Next(), storage.MaxOffset-lostOffsetGap) + lostOffsetGap)
 	return &Loss{From: c.End.Next(), DataBytes: c.DataBytes, Digest: c.Digest, Time: c.Time, Nonce: c.Nonce}
 }

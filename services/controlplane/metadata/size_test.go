@@ -50,7 +50,8 @@ func TestSegmentMetadataStaysSmall(t *testing.T) {
 func imported(t testing.TB, n int) *Machine {
 	m := newMachine(t)
 	topic := importTopic(10)
-	topic.Ranges[0].NextSegment, topic.Ranges[0].SealedEnd, topic.Ranges[1].Parents[0].End = uint32(n), storage.End(n), storage.End(n)
+	topic.Ranges[0].NextSegment, topic.Ranges[0].SealedEnd, topic.Ranges[1].Parents[0].End = uint32(n), storage.End(n),
+		storage.End(n)
 	must(t, m, topic)
 	for have := 0; have < n; have += 1000 {
 		var segs []*Segment
@@ -65,7 +66,8 @@ func imported(t testing.TB, n int) *Machine {
 	return m
 }
 
-// rolled has a topic whose one range had n segments, each of one record, on three brokers and tiered.
+// rolled has a topic whose one range had n segments, each of one record, on three brokers and
+// tiered.
 func rolled(t testing.TB, n int) *Machine {
 	m := newMachine(t)
 	must(t, m, create("orders", 1))
@@ -78,7 +80,8 @@ func rolled(t testing.TB, n int) *Machine {
 	must(t, m, next(0))
 	for seq := range uint32(n) {
 		c := seal("orders", 1, seq, storage.End(seq+1), 0)
-		c.Nonce, c.Votes, c.ProducerTableDigest, c.ProducerTableBytes, c.Next = numbered(2, seq), sets[0], 0, 0, next(seq+1)
+		c.Nonce, c.Votes, c.ProducerTableDigest, c.ProducerTableBytes, c.Next = numbered(2, seq), sets[0], 0, 0,
+			next(seq+1)
 		must(t, m, c)
 		must(t, m, raise(seq, 0))
 		must(t, m, mark(segmentOf(m, seq), 1))

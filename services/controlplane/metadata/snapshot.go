@@ -16,7 +16,11 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the payload. The order is: header; topics by UID, each followed by its ranges and their segments; tombstones; compacted tombstones; consumer groups; and an end frame with the CRC32C of all preceding bytes. The encoding is deterministic. The header carries the feature level, so an older version stops before it can misread anything.
+// A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
+// payload. The order is: header; topics by UID, each followed by its ranges and their segments;
+// tombstones; compacted tombstones; consumer groups; and an end frame with the CRC32C of all
+// preceding bytes. The encoding is deterministic. The header carries the feature level, so an older
+// version stops before it can misread anything.
 const (
 	frameHeader    = 1
 	frameTopic     = 2
@@ -72,7 +76,8 @@ func (v *View) WriteSnapshot(out io.Writer) error {
 	st := &v.st
 	w := &frameWriter{w: bufio.NewWriterSize(out, 64<<10), sum: crc32.New(castagnoli)}
 	h := &intrav1.MetadataSnapshotHeader{Level: uint32(st.level), Vnode: st.vnode, RingVersion: st.ringVersion,
-		Arcs: arcsToProto(st.arcs), Topics: uint64(st.byUID.Len()), Tombstones: uint64(st.tombs.Len()), Buried: uint64(st.compacted.Len()),
+		Arcs: arcsToProto(st.arcs), Topics: uint64(st.byUID.Len()), Tombstones: uint64(st.tombs.Len()),
+		Buried: uint64(st.compacted.Len()),
 		Groups: uint64(st.groups.Len())}
 	if !st.cluster.IsZero() {
 		h.ClusterId = st.cluster[:]
@@ -84,8 +89,10 @@ func (v *View) WriteSnapshot(out io.Writer) error {
 	})
 	st.tombs.Ascend(func(e tombEntry) bool {
 		t := e.tomb
-		w.writeFrame(frameTombstone, &intrav1.TombstoneRecord{Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], DeleteNonce: t.DeleteNonce[:],
-			DeleteTime: int64(t.DeleteTime), MetaVersion: t.MetaVersion})
+		w.writeFrame(frameTombstone, &intrav1.TombstoneRecord{
+			Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], DeleteNonce: t.DeleteNonce[:],
+			DeleteTime: int64(t.DeleteTime), MetaVersion: t.MetaVersion,
+		})
 		return w.err == nil
 	})
 	w.writeCompacted(st)
@@ -110,9 +117,11 @@ func (w *frameWriter) writeTopic(t *Topic) {
 
 func topicToProto(t *Topic) *intrav1.TopicRecord {
 	p := &intrav1.TopicRecord{Uid: t.UID[:], Name: t.Name, Nonce: t.Nonce[:], CreateTime: int64(t.CreateTime),
-		Labels: labelsToProto(t.Labels), DeletionProtection: t.DeletionProtection, InitialRanges: uint32(t.InitialRanges),
-		MetaVersion: t.MetaVersion, State: intrav1.TopicState(t.State), DeleteTime: int64(t.DeleteTime),
-		Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith, Policy: t.Policy, RestoreTime: int64(t.RestoreTime), CorrectedUntil: int64(t.CorrectedUntil)}
+		Labels: labelsToProto(t.Labels), DeletionProtection: t.DeletionProtection,
+		InitialRanges: uint32(t.InitialRanges),
+		MetaVersion:   t.MetaVersion, State: intrav1.TopicState(t.State), DeleteTime: int64(t.DeleteTime),
+		Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith, Policy: t.Policy, RestoreTime: int64(t.RestoreTime),
+		CorrectedUntil: int64(t.CorrectedUntil)}
 	if !t.DeleteNonce.IsZero() {
 		p.DeleteNonce = t.DeleteNonce[:]
 	}
@@ -124,7 +133,8 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 
 func rangeToProto(r *Range) *intrav1.RangeRecord {
 	p := &intrav1.RangeRecord{Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix,
-		SliceDepth: uint32(r.Slice.Depth), State: intrav1.RangeState(r.State), NextSegment: r.NextSegment, Start: uint64(r.Start),
+		SliceDepth: uint32(r.Slice.Depth), State: intrav1.RangeState(r.State), NextSegment: r.NextSegment,
+		Start:     uint64(r.Start),
 		SealedEnd: uint64(r.SealedEnd), Segments: uint32(r.Len()), Restored: r.Restored,
 		NextTimeline: uint64(r.NextTimeline)}
 	for _, pa := range r.Parents {
@@ -158,7 +168,8 @@ func (w *frameWriter) writeSegments(r *Range) {
 	flush()
 }
 
-// Restore loads a snapshot. On error the state is unchanged and the machine stops. It returns storage.ErrNewerFormat, storage.ErrCorrupt or the reader's error.
+// Restore loads a snapshot. On error the state is unchanged and the machine stops. It returns
+// storage.ErrNewerFormat, storage.ErrCorrupt or the reader's error.
 func (m *Machine) Restore(in io.Reader) error {
 	if m.stopped != nil {
 		return m.stopped
@@ -242,7 +253,8 @@ func (r *frameReader) readState(understood storage.Level) (state, error) {
 		return state{}, err
 	}
 	if l := storage.Level(h.Level); l > understood {
-		return state{}, fmt.Errorf("requires feature level %d, but this version supports %d: %w", l, understood, storage.ErrNewerFormat)
+		return state{}, fmt.Errorf("requires feature level %d, but this version supports %d: %w",
+			l, understood, storage.ErrNewerFormat)
 	}
 	st := newState()
 	r.interner, r.allowed = st.interner, allowedUpTo(storage.Level(h.Level))
@@ -378,10 +390,22 @@ func (r *frameReader) readRange(t *Topic) (*Range, error) {
 
 // decodeTopic decodes a topic without its ranges.
 func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
-	t := &Topic{UID: storage.TopicUID(d.id(p.Uid)), Name: p.Name, Nonce: Nonce(d.id(p.Nonce)), CreateTime: storage.Time(p.CreateTime),
-		Labels: d.decodeLabels(p.Labels), DeletionProtection: p.DeletionProtection, InitialRanges: int(p.InitialRanges),
-		MetaVersion: p.MetaVersion, State: TopicState(p.State), DeleteTime: storage.Time(p.DeleteTime), createdWith: p.CreatedWith, Policy: p.Policy,
-		RestoreTime: storage.Time(p.RestoreTime), CorrectedUntil: storage.Time(p.CorrectedUntil)}
+	t := &Topic{
+		UID:                storage.TopicUID(d.id(p.Uid)),
+		Name:               p.Name,
+		Nonce:              Nonce(d.id(p.Nonce)),
+		CreateTime:         storage.Time(p.CreateTime),
+		Labels:             d.decodeLabels(p.Labels),
+		DeletionProtection: p.DeletionProtection,
+		InitialRanges:      int(p.InitialRanges),
+		MetaVersion:        p.MetaVersion,
+		State:              TopicState(p.State),
+		DeleteTime:         storage.Time(p.DeleteTime),
+		createdWith:        p.CreatedWith,
+		Policy:             p.Policy,
+		RestoreTime:        storage.Time(p.RestoreTime),
+		CorrectedUntil:     storage.Time(p.CorrectedUntil),
+	}
 	if len(p.DeleteNonce) > 0 {
 		t.DeleteNonce = Nonce(d.id(p.DeleteNonce))
 	}
@@ -398,7 +422,8 @@ func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 func (d *decoder) decodeRange(p *intrav1.RangeRecord, topic storage.TopicUID) *Range {
 	r := &Range{ID: storage.RangeID{Topic: topic, Timeline: storage.Timeline(p.Timeline), Seq: p.Seq},
 		Slice: storage.Slice{Prefix: p.SlicePrefix, Depth: uint8(min(p.SliceDepth, 255))}, State: RangeState(p.State),
-		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment, Restored: p.Restored,
+		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment,
+		Restored:     p.Restored,
 		NextTimeline: storage.Timeline(p.NextTimeline)}
 	for _, pa := range p.Parents {
 		r.Parents = append(r.Parents, Parent{Range: d.rangeID(pa.Range), End: storage.End(pa.End),

@@ -11,7 +11,9 @@ import (
 const MaxBucketURL = 1024
 
 // findTierableSegment finds a sealed segment that tier commands may change.
-func (s *state) findTierableSegment(name string, uid storage.TopicUID, id storage.SegmentID) (*Topic, *Range, *Segment, Result) {
+func (s *state) findTierableSegment(
+	name string, uid storage.TopicUID, id storage.SegmentID,
+) (*Topic, *Range, *Segment, Result) {
 	t, r, seg, refused := s.findSealedSegment(name, uid, id)
 	if seg == nil {
 		return nil, nil, nil, refused
@@ -62,7 +64,8 @@ func (s *state) markTiered(c *MarkTiered) Result {
 	case c.Attempt == 0 || c.Bucket == "" || len(c.Bucket) > s.rules().maxBucketURL || c.ObjectBytes <= c.DataBytes:
 		res.Outcome, res.Detail = OutcomeInvalid, "no attempt or bucket, or an object without a footer"
 		return res
-	case seg.hasCurrentObject() && seg.Object.Attempt == c.Attempt && seg.Object.Bytes == c.ObjectBytes && seg.Object.Bucket == c.Bucket:
+	case seg.hasCurrentObject() && seg.Object.Attempt == c.Attempt && seg.Object.Bytes == c.ObjectBytes &&
+		seg.Object.Bucket == c.Bucket:
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	case seg.hasCurrentObject() && !seg.Uploading: // otherwise it is being replaced
@@ -81,11 +84,14 @@ func (s *state) markTiered(c *MarkTiered) Result {
 	if l := seg.Loss(); l != nil {
 		at = max(at, l.Time+1) // the object must postdate the loss despite clock skew
 	}
-	next.Object = &Object{Attempt: c.Attempt, Bytes: c.ObjectBytes, Time: at, Place: s.interner.internPlace(placeKey{bucket: c.Bucket})}
+	next.Object = &Object{
+		Attempt: c.Attempt, Bytes: c.ObjectBytes, Time: at, Place: s.interner.internPlace(placeKey{bucket: c.Bucket}),
+	}
 	return s.replaceSealed(t, r, &next)
 }
 
-// hasCurrentObject reports whether the segment has an up-to-date object of its own, as opposed to a restored or outdated one.
+// hasCurrentObject reports whether the segment has an up-to-date object of its own, as opposed to a
+// restored or outdated one.
 func (s *Segment) hasCurrentObject() bool {
 	return s.Object != nil && s.Object.Origin == nil && !s.Outdated()
 }
@@ -204,7 +210,8 @@ func (s *state) correctTimes(c *CorrectTimes) Result {
 		changed = changed || next.CorrectedUntil != t.CorrectedUntil
 	}
 	switch {
-	case c.By < 0 || ahead && c.Until <= 0 || !ahead && (c.Now <= 0 || c.Now > c.Beyond) || c.ExpectVersion > t.MetaVersion:
+	case c.By < 0 || ahead && c.Until <= 0 || !ahead && (c.Now <= 0 || c.Now > c.Beyond) ||
+		c.ExpectVersion > t.MetaVersion:
 		res.Outcome, res.Detail = OutcomeInvalid, "malformed correction of times"
 	case ahead && c.Until <= t.CorrectedUntil, !ahead && !changed:
 		res.Already = true
@@ -247,7 +254,12 @@ func (s *state) forgetSegments(c *ForgetSegments) Result {
 		return refused
 	}
 	if c.BeforeSeq > r.NextSegment || r.Open != nil && r.Open.ID.Seq < c.BeforeSeq {
-		return Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "a segment below is not closed yet"}
+		return Result{
+			Outcome:     OutcomeConflict,
+			UID:         t.UID,
+			MetaVersion: t.MetaVersion,
+			Detail:      "a segment below is not closed yet",
+		}
 	}
 	n := 0
 	for n < len(r.Closed) && r.Closed[n].ID.Seq < c.BeforeSeq {
@@ -271,11 +283,14 @@ func (s *state) forgetSegments(c *ForgetSegments) Result {
 type Name struct {
 	Segment storage.SegmentID
 	Attempt uint32
-	// OfTopic marks a topic-level object, such as a manifest. Only the topic of Segment is then used.
+	// OfTopic marks a topic-level object, such as a manifest. Only the topic of Segment is then
+	// used.
 	OfTopic bool
 }
 
-// ObsoleteReason returns why a name is permanently obsolete, or "" if it must be kept. MarkTiered always rejects an obsolete name, so deleting it is safe regardless of clocks. Names of unknown topics are not obsolete. since is when the name became obsolete, or 0 if unknown.
+// ObsoleteReason returns why a name is permanently obsolete, or "" if it must be kept. MarkTiered
+// always rejects an obsolete name, so deleting it is safe regardless of clocks. Names of unknown
+// topics are not obsolete. since is when the name became obsolete, or 0 if unknown.
 func (v *View) ObsoleteReason(n Name) (why string, since storage.Time) {
 	if e, ok := v.st.tombs.Get(tombEntry{uid: n.Segment.Range.Topic}); ok && e.tomb != nil {
 		return "its topic was deleted", e.tomb.DeleteTime
@@ -324,27 +339,42 @@ func tierToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 	}
 	switch c := cmd.(type) {
 	case *RaiseAttempt:
-		p.Body = &intrav1.MetadataCommand_RaiseAttempt{RaiseAttempt: &intrav1.RaiseAttempt{TopicName: c.TopicName, TopicUid: c.Topic[:],
-			Segment: key(c.Segment), ExpectAttempt: c.Expect, Renew: c.Renew}}
+		p.Body = &intrav1.MetadataCommand_RaiseAttempt{
+			RaiseAttempt: &intrav1.RaiseAttempt{TopicName: c.TopicName, TopicUid: c.Topic[:],
+				Segment: key(c.Segment), ExpectAttempt: c.Expect, Renew: c.Renew},
+		}
 	case *MarkTiered:
-		p.Body = &intrav1.MetadataCommand_MarkTiered{MarkTiered: &intrav1.MarkTiered{TopicName: c.TopicName, TopicUid: c.Topic[:],
-			Segment: key(c.Segment), Attempt: c.Attempt, DataBytes: c.DataBytes, Digest: uint64(c.Digest), ObjectBytes: c.ObjectBytes,
-			Bucket: c.Bucket, Time: int64(c.Time)}}
+		p.Body = &intrav1.MetadataCommand_MarkTiered{
+			MarkTiered: &intrav1.MarkTiered{TopicName: c.TopicName, TopicUid: c.Topic[:],
+				Segment: key(c.Segment), Attempt: c.Attempt, DataBytes: c.DataBytes, Digest: uint64(c.Digest),
+				ObjectBytes: c.ObjectBytes,
+				Bucket:      c.Bucket, Time: int64(c.Time)},
+		}
 	case *ForgetObject:
-		p.Body = &intrav1.MetadataCommand_ForgetObject{ForgetObject: &intrav1.ForgetObject{TopicName: c.TopicName, TopicUid: c.Topic[:],
-			Segment: key(c.Segment), Attempt: c.Attempt}}
+		p.Body = &intrav1.MetadataCommand_ForgetObject{
+			ForgetObject: &intrav1.ForgetObject{TopicName: c.TopicName, TopicUid: c.Topic[:],
+				Segment: key(c.Segment), Attempt: c.Attempt},
+		}
 	case *DropLocal:
-		p.Body = &intrav1.MetadataCommand_DropLocal{DropLocal: &intrav1.DropLocal{TopicName: c.TopicName, TopicUid: c.Topic[:],
-			Segment: key(c.Segment), ExpectVersion: c.ExpectVersion, Wanted: uint32(c.Wanted)}}
+		p.Body = &intrav1.MetadataCommand_DropLocal{
+			DropLocal: &intrav1.DropLocal{TopicName: c.TopicName, TopicUid: c.Topic[:],
+				Segment: key(c.Segment), ExpectVersion: c.ExpectVersion, Wanted: uint32(c.Wanted)},
+		}
 	case *AdvanceStart:
-		p.Body = &intrav1.MetadataCommand_AdvanceStart{AdvanceStart: &intrav1.AdvanceStart{TopicName: c.TopicName, TopicUid: c.Topic[:],
-			Range: rangeKey(c.Range), Start: uint64(c.Start), Time: int64(c.Time)}}
+		p.Body = &intrav1.MetadataCommand_AdvanceStart{
+			AdvanceStart: &intrav1.AdvanceStart{TopicName: c.TopicName, TopicUid: c.Topic[:],
+				Range: rangeKey(c.Range), Start: uint64(c.Start), Time: int64(c.Time)},
+		}
 	case *ForgetSegments:
-		p.Body = &intrav1.MetadataCommand_ForgetSegments{ForgetSegments: &intrav1.ForgetSegments{TopicName: c.TopicName, TopicUid: c.Topic[:],
-			Range: rangeKey(c.Range), BeforeSeq: c.BeforeSeq}}
+		p.Body = &intrav1.MetadataCommand_ForgetSegments{
+			ForgetSegments: &intrav1.ForgetSegments{TopicName: c.TopicName, TopicUid: c.Topic[:],
+				Range: rangeKey(c.Range), BeforeSeq: c.BeforeSeq},
+		}
 	case *CorrectTimes:
-		p.Body = &intrav1.MetadataCommand_CorrectTimes{CorrectTimes: &intrav1.CorrectTimes{TopicName: c.TopicName, TopicUid: c.Topic[:], Beyond: int64(c.Beyond),
-			Now: int64(c.Now), ExpectVersion: c.ExpectVersion, Until: int64(c.Until), By: int64(c.By)}}
+		p.Body = &intrav1.MetadataCommand_CorrectTimes{
+			CorrectTimes: &intrav1.CorrectTimes{TopicName: c.TopicName, TopicUid: c.Topic[:], Beyond: int64(c.Beyond),
+				Now: int64(c.Now), ExpectVersion: c.ExpectVersion, Until: int64(c.Until), By: int64(c.By)},
+		}
 	default:
 		return false
 	}
@@ -356,29 +386,68 @@ func (d *decoder) decodeTierCommand(body any) Command {
 	switch b := body.(type) {
 	case *intrav1.MetadataCommand_RaiseAttempt:
 		c := b.RaiseAttempt
-		return &RaiseAttempt{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment), Expect: c.ExpectAttempt, Renew: c.Renew}
+		return &RaiseAttempt{
+			TopicName: c.TopicName,
+			Topic:     storage.TopicUID(d.id(c.TopicUid)),
+			Segment:   d.segmentID(c.Segment),
+			Expect:    c.ExpectAttempt,
+			Renew:     c.Renew,
+		}
 	case *intrav1.MetadataCommand_MarkTiered:
 		c := b.MarkTiered
-		return &MarkTiered{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment), Attempt: c.Attempt,
-			DataBytes: c.DataBytes, Digest: storage.Digest(c.Digest), ObjectBytes: c.ObjectBytes, Bucket: c.Bucket, Time: storage.Time(c.Time)}
+		return &MarkTiered{
+			TopicName:   c.TopicName,
+			Topic:       storage.TopicUID(d.id(c.TopicUid)),
+			Segment:     d.segmentID(c.Segment),
+			Attempt:     c.Attempt,
+			DataBytes:   c.DataBytes,
+			Digest:      storage.Digest(c.Digest),
+			ObjectBytes: c.ObjectBytes,
+			Bucket:      c.Bucket,
+			Time:        storage.Time(c.Time),
+		}
 	case *intrav1.MetadataCommand_ForgetObject:
 		c := b.ForgetObject
-		return &ForgetObject{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment), Attempt: c.Attempt}
+		return &ForgetObject{
+			TopicName: c.TopicName,
+			Topic:     storage.TopicUID(d.id(c.TopicUid)),
+			Segment:   d.segmentID(c.Segment),
+			Attempt:   c.Attempt,
+		}
 	case *intrav1.MetadataCommand_DropLocal:
 		c := b.DropLocal
-		return &DropLocal{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment),
-			ExpectVersion: c.ExpectVersion, Wanted: int(min(c.Wanted, MaxReplicas+1))}
+		return &DropLocal{
+			TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Segment: d.segmentID(c.Segment),
+			ExpectVersion: c.ExpectVersion, Wanted: int(min(c.Wanted, MaxReplicas+1)),
+		}
 	case *intrav1.MetadataCommand_AdvanceStart:
 		c := b.AdvanceStart
-		return &AdvanceStart{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Range: d.rangeID(c.Range), Start: storage.Offset(c.Start),
-			Time: storage.Time(c.Time)}
+		return &AdvanceStart{
+			TopicName: c.TopicName,
+			Topic:     storage.TopicUID(d.id(c.TopicUid)),
+			Range:     d.rangeID(c.Range),
+			Start:     storage.Offset(c.Start),
+			Time:      storage.Time(c.Time),
+		}
 	case *intrav1.MetadataCommand_ForgetSegments:
 		c := b.ForgetSegments
-		return &ForgetSegments{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Range: d.rangeID(c.Range), BeforeSeq: c.BeforeSeq}
+		return &ForgetSegments{
+			TopicName: c.TopicName,
+			Topic:     storage.TopicUID(d.id(c.TopicUid)),
+			Range:     d.rangeID(c.Range),
+			BeforeSeq: c.BeforeSeq,
+		}
 	case *intrav1.MetadataCommand_CorrectTimes:
 		c := b.CorrectTimes
-		return &CorrectTimes{TopicName: c.TopicName, Topic: storage.TopicUID(d.id(c.TopicUid)), Beyond: storage.Time(c.Beyond), Now: storage.Time(c.Now),
-			ExpectVersion: c.ExpectVersion, Until: storage.Time(c.Until), By: storage.Time(c.By)}
+		return &CorrectTimes{
+			TopicName:     c.TopicName,
+			Topic:         storage.TopicUID(d.id(c.TopicUid)),
+			Beyond:        storage.Time(c.Beyond),
+			Now:           storage.Time(c.Now),
+			ExpectVersion: c.ExpectVersion,
+			Until:         storage.Time(c.Until),
+			By:            storage.Time(c.By),
+		}
 	}
 	return nil
 }

@@ -27,13 +27,17 @@ func segmentOf(m *Machine, seq uint32) *Segment {
 }
 
 func raise(seq, expect uint32) *RaiseAttempt {
-	return &RaiseAttempt{TopicName: "orders", Topic: uid(1), Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: seq}, Expect: expect}
+	return &RaiseAttempt{
+		TopicName: "orders", Topic: uid(1), Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: seq}, Expect: expect,
+	}
 }
 
 func mark(s *Segment, attempt uint32) *MarkTiered {
 	_, bytes, digest := s.Remaining()
-	return &MarkTiered{TopicName: "orders", Topic: uid(1), Segment: s.ID, Attempt: attempt, DataBytes: bytes, Digest: digest, ObjectBytes: bytes + 99,
-		Bucket: "dir:/b", Time: 500}
+	return &MarkTiered{
+		TopicName: "orders", Topic: uid(1), Segment: s.ID, Attempt: attempt, DataBytes: bytes, Digest: digest,
+		ObjectBytes: bytes + 99, Bucket: "dir:/b", Time: 500,
+	}
 }
 
 // Only the latest attempt can be marked, and only with matching data.
@@ -68,11 +72,17 @@ func TestEvictionRequiresObject(t *testing.T) {
 	inv.Covers(t, "INV-T2")
 	m := sealedTopic(t, 1)
 	drop := func(wanted int) *DropLocal {
-		return &DropLocal{TopicName: "orders", Topic: uid(1), Segment: segmentOf(m, 0).ID, ExpectVersion: uint64(segmentOf(m, 0).ReplicaVersion), Wanted: wanted}
+		return &DropLocal{
+			TopicName: "orders", Topic: uid(1), Segment: segmentOf(m, 0).ID,
+			ExpectVersion: uint64(segmentOf(m, 0).ReplicaVersion), Wanted: wanted,
+		}
 	}
 	gone := func(b storage.BrokerID) *UpdateReplicas {
 		s := segmentOf(m, 0)
-		return &UpdateReplicas{TopicName: "orders", Topic: uid(1), Segment: s.ID, ExpectVersion: uint64(s.ReplicaVersion), Change: ReplicaDrop, Broker: b}
+		return &UpdateReplicas{
+			TopicName: "orders", Topic: uid(1), Segment: s.ID, ExpectVersion: uint64(s.ReplicaVersion),
+			Change: ReplicaDrop, Broker: b,
+		}
 	}
 	forget := &ForgetObject{TopicName: "orders", Topic: uid(1), Segment: segmentOf(m, 0).ID, Attempt: 1}
 	refused(t, m, drop(0), OutcomeConflict)
@@ -113,10 +123,16 @@ func TestRenewedObjectStaysValidUntilReplaced(t *testing.T) {
 	m := sealedTopic(t, 1)
 	must(t, m, raise(0, 0))
 	must(t, m, mark(segmentOf(m, 0), 1))
-	must(t, m, &DropLocal{TopicName: "orders", Topic: uid(1), Segment: segmentOf(m, 0).ID, ExpectVersion: uint64(segmentOf(m, 0).ReplicaVersion), Wanted: 0})
+	must(t, m, &DropLocal{
+		TopicName: "orders", Topic: uid(1), Segment: segmentOf(m, 0).ID,
+		ExpectVersion: uint64(segmentOf(m, 0).ReplicaVersion), Wanted: 0,
+	})
 	for _, b := range segmentOf(m, 0).Replicas {
 		s := segmentOf(m, 0)
-		must(t, m, &UpdateReplicas{TopicName: "orders", Topic: uid(1), Segment: s.ID, ExpectVersion: uint64(s.ReplicaVersion), Change: ReplicaDrop, Broker: b})
+		must(t, m, &UpdateReplicas{
+			TopicName: "orders", Topic: uid(1), Segment: s.ID, ExpectVersion: uint64(s.ReplicaVersion),
+			Change: ReplicaDrop, Broker: b,
+		})
 	}
 	renew := func(expect uint32) *RaiseAttempt {
 		c := raise(0, expect)
@@ -171,10 +187,16 @@ func TestStartAdvancesOnlyToSealedSegmentEnds(t *testing.T) {
 	if r.Start != 20 || len(r.Closed) != 1 || r.Closed[0].ID.Seq != 2 || r.NextSegment != 4 || topic.segments != 2 {
 		t.Errorf("%+v", r)
 	}
-	if why, _ := m.View().ObsoleteReason(Name{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 0}, Attempt: 1}); why == "" {
+	if why, _ := m.View().ObsoleteReason(Name{
+		Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 0}, Attempt: 1,
+	}); why == "" {
 		t.Error("an object of a forgotten segment is not condemned")
 	}
-	for _, alive := range []Name{{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 2}}, {Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 9}, Attempt: 1}, {Segment: storage.SegmentID{Range: rangeID(7, 0), Seq: 0}, Attempt: 1}} {
+	for _, alive := range []Name{
+		{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 2}},
+		{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 9}, Attempt: 1},
+		{Segment: storage.SegmentID{Range: rangeID(7, 0), Seq: 0}, Attempt: 1},
+	} {
 		if why, _ := m.View().ObsoleteReason(alive); why != "" {
 			t.Errorf("%v is condemned: %s", alive, why)
 		}
@@ -200,7 +222,9 @@ func TestCorrectTimesChangesOnlySkewedTimestamps(t *testing.T) {
 		}
 	}
 	back := func(beyond, now storage.Time) *CorrectTimes {
-		return &CorrectTimes{TopicName: "orders", Topic: uid(1), Beyond: beyond, Now: now, ExpectVersion: topicOf(t, m, 1).MetaVersion}
+		return &CorrectTimes{
+			TopicName: "orders", Topic: uid(1), Beyond: beyond, Now: now, ExpectVersion: topicOf(t, m, 1).MetaVersion,
+		}
 	}
 	refused(t, m, back(1000, 2000), OutcomeInvalid)
 	late := back(2500, 2400)
@@ -212,7 +236,9 @@ func TestCorrectTimesChangesOnlySkewedTimestamps(t *testing.T) {
 	late.Beyond, late.Now = 1500, 1400
 	refused(t, m, late, OutcomeConflict)
 
-	ahead := &CorrectTimes{TopicName: "orders", Topic: uid(1), Until: 2000, By: 5000, ExpectVersion: topicOf(t, m, 1).MetaVersion}
+	ahead := &CorrectTimes{
+		TopicName: "orders", Topic: uid(1), Until: 2000, By: 5000, ExpectVersion: topicOf(t, m, 1).MetaVersion,
+	}
 	must(t, m, ahead)
 	times(6000, 7000, 2400)
 	ahead.Until, ahead.By = 1900, 7000 // an earlier jump, reported late
@@ -226,7 +252,8 @@ func TestCorrectTimesChangesOnlySkewedTimestamps(t *testing.T) {
 	refused(t, m, ahead, OutcomeInvalid)
 }
 
-// In random histories, an obsolete name is never marked, no two uploads share a name, and no live object is obsolete (INV-T7).
+// In random histories, an obsolete name is never marked, no two uploads share a name, and no live
+// object is obsolete (INV-T7).
 func TestObsoleteNameStaysObsolete(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T7")
 	marks, condemnedOnes := 0, 0
@@ -262,7 +289,8 @@ func TestObsoleteNameStaysObsolete(t *testing.T) {
 					rt.Fatalf("%v is condemned no more after %T", n, cmd)
 				}
 				if topic := v.st.topic(n.Segment.Range.Topic); topic != nil && topic.State == TopicActive {
-					if s := topic.Segment(n.Segment); s != nil && s.Object != nil && s.Object.Attempt == n.Attempt && s.DeleteTime() == 0 && why != "" {
+					if s := topic.Segment(n.Segment); s != nil && s.Object != nil && s.Object.Attempt == n.Attempt &&
+						s.DeleteTime() == 0 && why != "" {
 						rt.Fatalf("the living object %v is condemned: %s", n, why)
 					}
 				}
@@ -286,11 +314,15 @@ func TestLossOutdatesTheObject(t *testing.T) {
 	must(t, m, mark(segmentOf(m, 0), 1))
 	s := segmentOf(m, 0)
 	drop := func() *DropLocal {
-		return &DropLocal{TopicName: "orders", Topic: uid(1), Segment: s.ID, ExpectVersion: uint64(segmentOf(m, 0).ReplicaVersion)}
+		return &DropLocal{
+			TopicName: "orders", Topic: uid(1), Segment: s.ID, ExpectVersion: uint64(segmentOf(m, 0).ReplicaVersion),
+		}
 	}
 	must(t, m, drop())
-	lose := &ResolveSegment{TopicName: "orders", Topic: uid(1), Segment: s.ID, ExpectVersion: uint64(segmentOf(m, 0).ReplicaVersion), Nonce: nonce(90), LostFrom: s.Base + 1, DataBytes: 50,
-		Digest: 5, Time: 3} // by a clock that is behind
+	lose := &ResolveSegment{
+		TopicName: "orders", Topic: uid(1), Segment: s.ID, ExpectVersion: uint64(segmentOf(m, 0).ReplicaVersion),
+		Nonce: nonce(90), LostFrom: s.Base + 1, DataBytes: 50, Digest: 5, Time: 3,
+	} // by a clock that is behind
 	must(t, m, lose)
 	old := Name{Segment: s.ID, Attempt: 1}
 	if now := segmentOf(m, 0); !now.Outdated() || now.WantedReplicas(3) != 3 {
@@ -311,7 +343,8 @@ func TestLossOutdatesTheObject(t *testing.T) {
 		t.Error("the outdated object stays for ever")
 	}
 	must(t, m, drop())
-	lose.ExpectVersion, lose.Nonce, lose.LostFrom, lose.DataBytes = uint64(segmentOf(m, 0).ReplicaVersion), nonce(91), s.Base, 0
+	lose.ExpectVersion, lose.Nonce, lose.LostFrom, lose.DataBytes = uint64(segmentOf(m, 0).ReplicaVersion), nonce(91),
+		s.Base, 0
 	must(t, m, lose)
 	if now := segmentOf(m, 0); now.Object != nil {
 		t.Errorf("nothing is left, and there is an object: %+v", now.Object)

@@ -7,7 +7,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Tombstone identifies delayed commands for a deleted topic. It is eventually compacted to just the UID, which is kept forever so that stray objects and replicas can be deleted and no import revives the topic.
+// Tombstone identifies delayed commands for a deleted topic. It is eventually compacted to just the
+// UID, which is kept forever so that stray objects and replicas can be deleted and no import
+// revives the topic.
 type Tombstone struct {
 	UID         storage.TopicUID
 	Name        string
@@ -58,7 +60,9 @@ func (s *state) forgetTopic(c *ForgetTopic) Result {
 	case t.Name != c.Name:
 		return reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
 	case t.State != TopicDeleting:
-		return Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is not deleted"}
+		return Result{
+			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is not deleted",
+		}
 	}
 	tomb := &Tombstone{UID: t.UID, Name: t.Name, Nonce: t.Nonce, DeleteNonce: t.DeleteNonce, DeleteTime: t.DeleteTime,
 		MetaVersion: t.MetaVersion + 1}
@@ -74,13 +78,17 @@ func (s *state) compactTombstones(now storage.Time) {
 	r := s.rules()
 	for range r.buriedAtOnce {
 		oldest, ok := s.tombstonesByAge.Min()
-		// Nonces identify delayed duplicates. Without them, a delete that names no UID would hit a new topic of the same name. No duplicate is delayed for a month, but clocks can jump, so the newest tombstones are always kept.
+		// Nonces identify delayed duplicates. Without them, a delete that names no UID would hit a
+		// new topic of the same name. No duplicate is delayed for a month, but clocks can jump, so
+		// the newest tombstones are always kept.
 		if !ok || s.tombstonesByAge.Len() <= r.wholeTombstones || oldest.DeleteTime > now-r.tombstoneAge {
 			return
 		}
 		s.tombstonesByAge.DeleteMin()
 		s.tombs.Delete(tombEntry{uid: oldest.UID})
-		for _, n := range []nonceEntry{{name: oldest.Name, nonce: oldest.Nonce}, {name: oldest.Name, nonce: oldest.DeleteNonce, delete: true}} {
+		for _, n := range []nonceEntry{
+			{name: oldest.Name, nonce: oldest.Nonce}, {name: oldest.Name, nonce: oldest.DeleteNonce, delete: true},
+		} {
 			if e, ok := s.nonces.Get(n); ok && e.uid == oldest.UID {
 				s.nonces.Delete(n)
 			}
@@ -124,7 +132,8 @@ func (r *frameReader) readCompacted(st *state, n uint64) error {
 			}
 			st.compacted.ReplaceOrInsert(uid)
 		}
-		if have := st.compacted.Len(); have == before || (have-before)*len(storage.TopicUID{}) != len(p.Uids) || uint64(have) > n {
+		if have := st.compacted.Len(); have == before || (have-before)*len(storage.TopicUID{}) != len(p.Uids) ||
+			uint64(have) > n {
 			return corrupt("malformed frame of compacted tombstones")
 		}
 	}

@@ -51,7 +51,8 @@ func TestOldTombstonesAreCompacted(t *testing.T) {
 	}
 	must(t, m, &AdoptLevel{Level: 2})
 
-	// Tombstones younger than a month are never compacted, so a delayed delete cannot hit a new topic of the same name.
+	// Tombstones younger than a month are never compacted, so a delayed delete cannot hit a new
+	// topic of the same name.
 	(whole + 1).die(t, m, day+29*day)
 	again := job(-1).creation()
 	again.UID, again.Nonce = job(-2).uid(), job(-2).id(2)
@@ -74,7 +75,9 @@ func TestOldTombstonesAreCompacted(t *testing.T) {
 	if v.Tombstone(old.uid()) != nil || v.st.compacted.Len() != 1 {
 		t.Fatalf("%d are buried after 31 days", v.st.compacted.Len())
 	}
-	if why, _ := v.ObsoleteReason(Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: old.uid()}}, Attempt: 1}); why == "" {
+	if why, _ := v.ObsoleteReason(Name{
+		Segment: storage.SegmentID{Range: storage.RangeID{Topic: old.uid()}}, Attempt: 1,
+	}); why == "" {
 		t.Error("its late objects and copies are unknown")
 	}
 	refused(t, m, &CreateTopic{Name: "other", UID: old.uid(), Nonce: nonce(99), InitialRanges: 1}, OutcomeConflict)

@@ -25,7 +25,8 @@ const (
 // RangeState is the lifecycle state of a range.
 type RangeState uint8
 
-// The states of a range. A sealing range opens no new segment and still owns its slice; a sealed one has an end and children.
+// The states of a range. A sealing range opens no new segment and still owns its slice; a sealed
+// one has an end and children.
 const (
 	RangeActive RangeState = iota + 1
 	RangeSealing
@@ -92,9 +93,21 @@ const (
 
 // The names match replication.Reason.
 var sealReasons = [...]string{
-	SealSize: "size", SealAge: "age", SealPrimaryRestarted: "restart", SealTopicDeleted: "delete", SealDrain: "drain",
-	SealUnderReplicated: "under-replicated", SealFailedCopy: "failed", SealSplit: "split", SealMerge: "merge", SealOperator: "operator",
-	SealNotConfirmed: "unconfirmed", SealPrimaryGone: "primary-gone", SealFenced: "fenced", SealNoQuorum: "no-quorum", SealFlush: "flush",
+	SealSize:             "size",
+	SealAge:              "age",
+	SealPrimaryRestarted: "restart",
+	SealTopicDeleted:     "delete",
+	SealDrain:            "drain",
+	SealUnderReplicated:  "under-replicated",
+	SealFailedCopy:       "failed",
+	SealSplit:            "split",
+	SealMerge:            "merge",
+	SealOperator:         "operator",
+	SealNotConfirmed:     "unconfirmed",
+	SealPrimaryGone:      "primary-gone",
+	SealFenced:           "fenced",
+	SealNoQuorum:         "no-quorum",
+	SealFlush:            "flush",
 }
 
 // String returns the reason's name, or "" for none.
@@ -105,7 +118,8 @@ func (r SealReason) String() string {
 	return "unknown"
 }
 
-// Segment is the metadata of a segment. It is deeply immutable. A broker holds millions, so rarely used fields belong in Details.
+// Segment is the metadata of a segment. It is deeply immutable. A broker holds millions, so rarely
+// used fields belong in Details.
 type Segment struct {
 	ID   storage.SegmentID
 	Base storage.Offset // offset of its first record
@@ -117,7 +131,8 @@ type Segment struct {
 	SealTime  storage.Time
 
 	CreateTime storage.Time // 0 if restored from a bucket
-	// Replicas lists the primary first. After the seal it lists the confirmed replicas, and changes through UpdateReplicas and ResolveSegment.
+	// Replicas lists the primary first. After the seal it lists the confirmed replicas, and changes
+	// through UpdateReplicas and ResolveSegment.
 	Replicas []storage.BrokerID
 	Object   *Object  // nil unless tiered
 	details  *Details // shared and read-only; may be nil
@@ -131,7 +146,8 @@ type Segment struct {
 	SealReason        SealReason
 	LocalWanted       uint8 // MaxReplicas unless lowered by DropLocal; see WantedReplicas
 	Uploading         bool  // the upload of Attempt may still be marked
-	// Thin means that fewer than Quorum replicas had all the data at the seal. Acknowledged records are unaffected, but pending ones must not be acknowledged based on End.
+	// Thin means that fewer than Quorum replicas had all the data at the seal. Acknowledged records
+	// are unaffected, but pending ones must not be acknowledged based on End.
 	Thin bool
 }
 
@@ -146,7 +162,8 @@ type Object struct {
 // Place is the location of objects. It is shared and read-only.
 type Place struct {
 	Bucket string // URL
-	// Origin is set for restored objects that still belong to another topic. This cluster never deletes them.
+	// Origin is set for restored objects that still belong to another topic. This cluster never
+	// deletes them.
 	Origin *Origin
 }
 
@@ -156,7 +173,9 @@ type Origin struct {
 	Topic   storage.TopicUID
 }
 
-// Loss is the part of a segment that an operator declared lost: Places, and everything starting at From. From is past the end if only Places are lost. The segment's End is unchanged, so readers can be told the size of the gap.
+// Loss is the part of a segment that an operator declared lost: Places, and everything starting at
+// From. From is past the end if only Places are lost. The segment's End is unchanged, so readers
+// can be told the size of the gap.
 type Loss struct {
 	From      storage.Offset
 	DataBytes uint64 // of what remains: header and batches, those in Places included
@@ -164,7 +183,8 @@ type Loss struct {
 	Time      storage.Time
 	Nonce     Nonce
 	Places    []LostPlace
-	// Held describes the object that existed at the time of the loss. Zero means that it matches the seal.
+	// Held describes the object that existed at the time of the loss. Zero means that it matches
+	// the seal.
 	Held Held
 }
 
@@ -185,7 +205,8 @@ func (l *Loss) At(o storage.Offset) (LostPlace, bool) {
 	return LostPlace{}, false
 }
 
-// Begin adjusts o, the result of a timestamp lookup on a replica that predates the loss, to match the other replicas. They return the first lost region that may contain the timestamp.
+// Begin adjusts o, the result of a timestamp lookup on a replica that predates the loss, to match
+// the other replicas. They return the first lost region that may contain the timestamp.
 func (l *Loss) Begin(at storage.Time, o storage.Offset) storage.Offset {
 	o = min(o, l.From)
 	for _, p := range l.Places {
@@ -196,7 +217,8 @@ func (l *Loss) Begin(at storage.Time, o storage.Offset) storage.Offset {
 	return o
 }
 
-// LostPlace is a region of lost batches. Every replica holds a placeholder batch of the same length there, so later positions do not move.
+// LostPlace is a region of lost batches. Every replica holds a placeholder batch of the same length
+// there, so later positions do not move.
 type LostPlace struct {
 	Pos      int64 // in the segment's file
 	Bytes    uint32
@@ -209,7 +231,8 @@ type LostPlace struct {
 const MaxLostPlaces = 1000
 
 func (p LostPlace) valid() bool {
-	return p.Pos > 0 && p.Bytes > storage.BatchHeaderBytes && p.Bytes <= storage.MaxBatchBytes && p.Records > 0 && p.Records <= storage.MaxBatchRecords &&
+	return p.Pos > 0 && p.Bytes > storage.BatchHeaderBytes && p.Bytes <= storage.MaxBatchBytes && p.Records > 0 &&
+		p.Records <= storage.MaxBatchRecords &&
 		p.Base <= storage.MaxOffset-storage.Offset(p.Records)
 }
 
@@ -217,7 +240,8 @@ func (p LostPlace) valid() bool {
 func validPlaces(places []LostPlace, base storage.Offset, end storage.End, bytes uint64) bool {
 	pos := int64(0)
 	for _, p := range places {
-		if !p.valid() || p.Pos < pos || p.Base < base || storage.EndAfter(p.Base, uint64(p.Records)) > end || uint64(p.Pos)+uint64(p.Bytes) > bytes {
+		if !p.valid() || p.Pos < pos || p.Base < base || storage.EndAfter(p.Base, uint64(p.Records)) > end ||
+			uint64(p.Pos)+uint64(p.Bytes) > bytes {
 			return false
 		}
 		pos, base = p.Pos+int64(p.Bytes), p.Base+storage.Offset(p.Records)
@@ -225,7 +249,8 @@ func validPlaces(places []LostPlace, base storage.Offset, end storage.End, bytes
 	return true
 }
 
-// Remaining returns the end, length and digest that every replica must have: the sealed data minus any loss.
+// Remaining returns the end, length and digest that every replica must have: the sealed data minus
+// any loss.
 func (s *Segment) Remaining() (end storage.End, dataBytes uint64, digest storage.Digest) {
 	if l := s.Loss(); l != nil {
 		return storage.EndBefore(l.From), l.DataBytes, l.Digest
@@ -251,12 +276,14 @@ func (s *Segment) HasData() bool {
 	return s.State == SegmentSealed && end > storage.EndBefore(s.Base)
 }
 
-// WantedReplicas returns the target replica count of a sealed segment: the policy's current factor, or fewer after eviction.
+// WantedReplicas returns the target replica count of a sealed segment: the policy's current factor,
+// or fewer after eviction.
 func (s *Segment) WantedReplicas(policy int) int {
 	return min(int(s.LocalWanted), policy)
 }
 
-// LossKnown reports whether the number of lost records is known. It is not if replicas of an open segment were lost.
+// LossKnown reports whether the number of lost records is known. It is not if replicas of an open
+// segment were lost.
 func (s *Segment) LossKnown() bool { return s.SealReason != SealOperator }
 
 // Primary returns the first replica, which handles appends.
@@ -265,7 +292,8 @@ func (s *Segment) Primary() storage.BrokerID { return s.Replicas[0] }
 // N is the size of the replica set.
 func (s *Segment) N() int { return len(s.Replicas) }
 
-// Parent is a range that this one came from: the parent's slice, and the end at which it was sealed.
+// Parent is a range that this one came from: the parent's slice, and the end at which it was
+// sealed.
 type Parent struct {
 	Range storage.RangeID
 	Slice storage.Slice
@@ -310,7 +338,9 @@ func (r *Range) Segment(seq uint32) *Segment {
 	if r.Open != nil && r.Open.ID.Seq == seq {
 		return r.Open
 	}
-	i, ok := slices.BinarySearchFunc(r.Closed, seq, func(s *Segment, seq uint32) int { return cmpUint32(s.ID.Seq, seq) })
+	i, ok := slices.BinarySearchFunc(r.Closed, seq, func(s *Segment, seq uint32) int {
+		return cmpUint32(s.ID.Seq, seq)
+	})
 	if !ok {
 		return nil
 	}
@@ -328,7 +358,8 @@ func (r *Range) Last() *Segment {
 	return r.Closed[len(r.Closed)-1]
 }
 
-// SegmentAt returns the segment that contains offset o, or nil. The open segment matches any offset from its base, since only its primary knows its end. It does not allocate.
+// SegmentAt returns the segment that contains offset o, or nil. The open segment matches any offset
+// from its base, since only its primary knows its end. It does not allocate.
 func (r *Range) SegmentAt(o storage.Offset) *Segment {
 	if o < r.Start {
 		return nil
@@ -349,7 +380,8 @@ func (r *Range) SegmentAt(o storage.Offset) *Segment {
 	return r.Closed[i]
 }
 
-// Topic is the metadata of a topic at MetaVersion. It is deeply immutable. Its methods do not allocate unless noted.
+// Topic is the metadata of a topic at MetaVersion. It is deeply immutable. Its methods do not
+// allocate unless noted.
 type Topic struct {
 	UID                storage.TopicUID
 	Name               string
@@ -373,13 +405,15 @@ type Topic struct {
 	updates     []appliedUpdate // the newest, oldest first
 }
 
-// appliedUpdate records the version that an UpdateTopic produced. After it is evicted, a duplicate fails the version check instead.
+// appliedUpdate records the version that an UpdateTopic produced. After it is evicted, a duplicate
+// fails the version check instead.
 type appliedUpdate struct {
 	nonce   Nonce
 	version uint64
 }
 
-// Ranges returns all ranges, including sealed ones, by (timeline, seq). The slice must not be modified.
+// Ranges returns all ranges, including sealed ones, by (timeline, seq). The slice must not be
+// modified.
 func (t *Topic) Ranges() []*Range { return t.ranges }
 
 // Owners returns the active and sealing ranges by position. The slice must not be modified.
@@ -401,10 +435,13 @@ func (t *Topic) rangeIndex(id storage.RangeID) (int, bool) {
 	if id.Topic != t.UID {
 		return 0, false
 	}
-	return slices.BinarySearchFunc(t.ranges, id, func(r *Range, id storage.RangeID) int { return compareRangeIDs(r.ID, id) })
+	return slices.BinarySearchFunc(t.ranges, id, func(r *Range, id storage.RangeID) int {
+		return compareRangeIDs(r.ID, id)
+	})
 }
 
-// RangeAt returns the one range that owns position p. Every position has one; nil only for a topic that is no longer active.
+// RangeAt returns the one range that owns position p. Every position has one; nil only for a topic
+// that is no longer active.
 func (t *Topic) RangeAt(p storage.Position) *Range {
 	i, ok := slices.BinarySearchFunc(t.owners, p, func(r *Range, p storage.Position) int {
 		switch {

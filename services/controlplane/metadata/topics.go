@@ -37,14 +37,18 @@ func (s *state) createTopic(c *CreateTopic) Result {
 		t := s.topic(e.uid)
 		switch {
 		case t == nil || t.State != TopicActive:
-			return Result{Outcome: OutcomeNotFound, UID: e.uid, Detail: "the topic that this request created was deleted since"}
+			return Result{
+				Outcome: OutcomeNotFound, UID: e.uid, Detail: "the topic that this request created was deleted since",
+			}
 		case t.createdWith != settingsHash(c):
 			return Result{Outcome: OutcomeExists, UID: e.uid, Detail: "created under this nonce with other settings"}
 		}
 		return topicResult(t, true)
 	}
 	if e, ok := s.byName.Get(nameEntry{name: c.Name}); ok {
-		return Result{Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken"}
+		return Result{
+			Outcome: OutcomeExists, UID: e.topic.UID, MetaVersion: e.topic.MetaVersion, Detail: "the name is taken",
+		}
 	}
 	if s.hasTombstone(c.UID) || s.topic(c.UID) != nil {
 		return reject(OutcomeConflict, "the uid was used before")
@@ -67,7 +71,8 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	return topicResult(t, false)
 }
 
-// settingsHash hashes the settings that a retried create must repeat. It is stored, so it must never change.
+// settingsHash hashes the settings that a retried create must repeat. It is stored, so it must
+// never change.
 func settingsHash(c *CreateTopic) uint64 {
 	h := xxhash.New()
 	num := func(n int) {
@@ -126,7 +131,9 @@ func (s *state) updateTopic(c *UpdateTopic) Result {
 		}
 	}
 	if c.ExpectVersion != t.MetaVersion {
-		return Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is at another version"}
+		return Result{
+			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is at another version",
+		}
 	}
 	next := *t
 	next.MetaVersion++
@@ -160,13 +167,19 @@ func (s *state) deleteTopic(c *DeleteTopic) Result {
 	case t == nil:
 		return refused
 	case c.ExpectVersion != 0 && c.ExpectVersion != t.MetaVersion:
-		return Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is at another version"}
+		return Result{
+			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is at another version",
+		}
 	case t.DeletionProtection:
-		return Result{Outcome: OutcomeProtected, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "deletion_protection is set"}
+		return Result{
+			Outcome: OutcomeProtected, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "deletion_protection is set",
+		}
 	}
 	next := *t
 	next.MetaVersion++
-	next.State, next.DeleteNonce, next.DeleteTime = TopicDeleting, c.Nonce, c.Time
+	next.State = TopicDeleting
+	next.DeleteNonce = c.Nonce
+	next.DeleteTime = c.Time
 	s.byName.Delete(nameEntry{name: t.Name})
 	s.put(&next)
 	s.forgetGroups(t.UID)

@@ -20,7 +20,8 @@ type Config struct {
 	ElectionTimeout time.Duration
 	// SnapshotEntries is the number of applied commands between snapshots.
 	SnapshotEntries int
-	// CommandTimeout bounds one proposal or linearizable read if the caller's ctx has no nearer deadline.
+	// CommandTimeout bounds one proposal or linearizable read if the caller's ctx has no nearer
+	// deadline.
 	CommandTimeout time.Duration
 }
 
@@ -38,7 +39,8 @@ type Identity struct {
 type Addresses interface {
 	// RaftAddress returns host:port of a broker, if known. It must not block.
 	RaftAddress(storage.BrokerID) (string, bool)
-	// Returns counts how often a broker has come back online. Older connections are discarded. It must not block.
+	// Returns counts how often a broker has come back online. Older connections are discarded. It
+	// must not block.
 	Returns(storage.BrokerID) uint64
 }
 

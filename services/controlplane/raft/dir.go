@@ -40,14 +40,17 @@ const (
 // sumBytes is the length of the checksum at the start of statusFile and hostIDFile.
 const sumBytes = 8
 
-// InspectDir reports whether the directory is unused, without writing to it. It returns storage.ErrNewerFormat for an unsupported feature level, and storage.ErrDataDirRefused if another broker or cluster owns it.
+// InspectDir reports whether the directory is unused, without writing to it. It returns
+// storage.ErrNewerFormat for an unsupported feature level, and storage.ErrDataDirRefused if another
+// broker or cluster owns it.
 func InspectDir(dir string, id Identity, understood storage.Level) (fresh bool, err error) {
 	level, err := readLevel(dir)
 	if err != nil {
 		return false, err
 	}
 	if level > understood {
-		return false, fmt.Errorf("%s was written at feature level %d, but this version supports %d: %w", dir, level, understood,
+		return false, fmt.Errorf("%s was written at feature level %d, but this version supports %d: %w",
+			dir, level, understood,
 			storage.ErrNewerFormat)
 	}
 	b, err := os.ReadFile(filepath.Join(dir, IdentityFile))
@@ -58,7 +61,8 @@ func InspectDir(dir string, id Identity, understood storage.Level) (fresh bool, 
 		return false, fmt.Errorf("inspect the Raft directory: %w", err)
 	}
 	if got := string(b); got != id.line() {
-		return false, fmt.Errorf("%s belongs to %.80q, this is %q: %w", dir, strings.TrimSpace(got), strings.TrimSpace(id.line()),
+		return false, fmt.Errorf("%s belongs to %.80q, this is %q: %w",
+			dir, strings.TrimSpace(got), strings.TrimSpace(id.line()),
 			storage.ErrDataDirRefused)
 	}
 	return false, nil
@@ -68,7 +72,9 @@ func (id Identity) line() string {
 	return fmt.Sprintf("cluster %s broker %s\n", id.Cluster, id.Broker)
 }
 
-// LockDir creates the directory if needed and locks it. Dragonboat's own lock is taken too late and does not exclude the same process. It returns storage.ErrDataDirRefused if the directory is in use.
+// LockDir creates the directory if needed and locks it. Dragonboat's own lock is taken too late and
+// does not exclude the same process. It returns storage.ErrDataDirRefused if the directory is in
+// use.
 func LockDir(dir string) (io.Closer, error) {
 	if err := os.MkdirAll(dir, 0o750); err != nil {
 		return nil, fmt.Errorf("create the Raft directory: %w", err)
@@ -107,7 +113,8 @@ func readLevel(dir string) (storage.Level, error) {
 	text, ok := strings.CutPrefix(strings.TrimSuffix(string(b), "\n"), "level ")
 	n, err := strconv.ParseUint(text, 10, 32)
 	if !ok || err != nil {
-		return 0, fmt.Errorf("%s holds %.40q, want \"level N\": %w", filepath.Join(dir, LevelFile), b, storage.ErrCorrupt)
+		return 0, fmt.Errorf("%s holds %.40q, want \"level N\": %w",
+			filepath.Join(dir, LevelFile), b, storage.ErrCorrupt)
 	}
 	return storage.Level(n), nil
 }
@@ -121,7 +128,9 @@ func WriteLevel(dir string, level storage.Level) error {
 	return replaceFile(filepath.Join(dir, LevelFile), fmt.Appendf(nil, "level %d\n", level))
 }
 
-// openGeneration returns the replica generation, first raising it if id has a higher one. joined means that the replicas joined existing groups. joining means that this is incomplete, so missing replicas may be created.
+// openGeneration returns the replica generation, first raising it if id has a higher one. joined
+// means that the replicas joined existing groups. joining means that this is incomplete, so missing
+// replicas may be created.
 func openGeneration(dir string, id Identity) (generation uint32, joined, joining bool, err error) {
 	path := filepath.Join(dir, JoinedFile)
 	b, err := os.ReadFile(path)
@@ -151,7 +160,8 @@ func openGeneration(dir string, id Identity) (generation uint32, joined, joining
 	return id.Generation, true, true, nil
 }
 
-// completeGeneration records that all replicas exist. It must precede their first vote: recreating a replica after that could lose the vote.
+// completeGeneration records that all replicas exist. It must precede their first vote: recreating
+// a replica after that could lose the vote.
 func completeGeneration(dir string, generation uint32) error {
 	return replaceFile(filepath.Join(dir, JoinedFile), fmt.Appendf(nil, "generation %d\n", generation))
 }
@@ -195,7 +205,11 @@ func syncDir(dir string) error {
 	return err
 }
 
-// adoptHostname migrates a directory that was written under another hostname, as is common in containers. It renames dragonboat's per-host subdirectory and removes the hostname from its status file. Both steps resume after a crash. The subdirectory is recognized by its deployment ID; unrelated ones are left alone, and are an error if they have the required name. The caller must hold the directory lock.
+// adoptHostname migrates a directory that was written under another hostname, as is common in
+// containers. It renames dragonboat's per-host subdirectory and removes the hostname from its
+// status file. Both steps resume after a crash. The subdirectory is recognized by its deployment
+// ID; unrelated ones are left alone, and are an error if they have the required name. The caller
+// must hold the directory lock.
 func adoptHostname(dir string, id Identity) error {
 	entries, err := os.ReadDir(dir)
 	if err != nil {
@@ -219,7 +233,9 @@ func adoptHostname(dir string, id Identity) error {
 			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}
 		switch {
-		case slices.ContainsFunc(inside, func(i fs.DirEntry) bool { return i.IsDir() && i.Name() == id.deploymentDir() }):
+		case slices.ContainsFunc(inside, func(i fs.DirEntry) bool {
+			return i.IsDir() && i.Name() == id.deploymentDir()
+		}):
 			old = append(old, e.Name())
 		case e.Name() == hostname:
 			taken = len(inside) > 0
@@ -227,7 +243,8 @@ func adoptHostname(dir string, id Identity) error {
 	}
 	switch {
 	case taken:
-		return fmt.Errorf("%s contains an unrelated directory %q whose name the broker needs: move it, or change raft_dir: %w", dir, hostname,
+		return fmt.Errorf("%s contains an unrelated directory %q whose name the broker needs: move it, "+
+			"or change raft_dir: %w", dir, hostname,
 			storage.ErrDataDirRefused)
 	case len(old) > 1:
 		return fmt.Errorf("%s contains multiple host directories %v: %w", dir, old, storage.ErrDataDirRefused)
@@ -242,7 +259,9 @@ func adoptHostname(dir string, id Identity) error {
 	return dropHostname(filepath.Join(dir, statusFile))
 }
 
-// removeTruncatedHostID deletes dragonboat's host ID file if a crash interrupted its creation. Dragonboat writes the checksum and then the ID in place, and panics if either is missing. IdentityFile has already established who owns the directory.
+// removeTruncatedHostID deletes dragonboat's host ID file if a crash interrupted its creation.
+// Dragonboat writes the checksum and then the ID in place, and panics if either is missing.
+// IdentityFile has already established who owns the directory.
 func removeTruncatedHostID(dir string) error {
 	path := filepath.Join(dir, hostIDFile)
 	info, err := os.Stat(path)
@@ -261,7 +280,8 @@ func (id Identity) deployment() uint64 { return max(1, binary.LittleEndian.Uint6
 // deploymentDir returns the name of dragonboat's directory for the cluster.
 func (id Identity) deploymentDir() string { return fmt.Sprintf("%020d", id.deployment()) }
 
-// dropHostname removes the hostname from the status file, which holds eight bytes of an MD5 sum and a protobuf message.
+// dropHostname removes the hostname from the status file, which holds eight bytes of an MD5 sum and
+// a protobuf message.
 func dropHostname(path string) error {
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -271,8 +291,10 @@ func dropHostname(path string) error {
 		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}
 	var status raftpb.RaftDataStatus
-	if len(b) < sumBytes || !bytes.Equal(b[:sumBytes], statusSum(b[sumBytes:])) || status.Unmarshal(b[sumBytes:]) != nil {
-		// A crash during the first start can truncate the file. Dragonboat recreates it if it is missing.
+	if len(b) < sumBytes || !bytes.Equal(b[:sumBytes], statusSum(b[sumBytes:])) ||
+		status.Unmarshal(b[sumBytes:]) != nil {
+		// A crash during the first start can truncate the file. Dragonboat recreates it if it is
+		// missing.
 		if err := os.Remove(path); err != nil {
 			return fmt.Errorf("adopt the Raft directory: %w", err)
 		}

@@ -19,7 +19,8 @@ const (
 	backupSuffix     = ".before-recover"
 )
 
-// CopyDir copies an idle Raft directory to a sibling for recovery. It returns storage.ErrConflict or storage.ErrDiskFull, before writing anything, if the copy could not replace the original.
+// CopyDir copies an idle Raft directory to a sibling for recovery. It returns storage.ErrConflict
+// or storage.ErrDiskFull, before writing anything, if the copy could not replace the original.
 func CopyDir(dir string) (copied string, err error) {
 	if err := checkExchangeable(dir); err != nil {
 		return "", err
@@ -48,7 +49,8 @@ func checkExchangeable(dir string) error {
 		return err
 	}
 	if own.Dev != parent.Dev {
-		return fmt.Errorf("%s is a mount point and cannot be replaced atomically: move its contents to a subdirectory and set raft_dir to that: %w", dir,
+		return fmt.Errorf("%s is a mount point and cannot be replaced atomically: "+
+			"move its contents to a subdirectory and set raft_dir to that: %w", dir,
 			storage.ErrConflict)
 	}
 	return nil
@@ -75,7 +77,8 @@ func checkFreeSpace(dir string) error {
 		return err
 	}
 	if free := st.Bavail * uint64(st.Bsize); free < uint64(need) {
-		return fmt.Errorf("%w: a recovery needs %d MiB beside %s, and %d are free", storage.ErrDiskFull, need>>20, dir, free>>20)
+		return fmt.Errorf("%w: a recovery needs %d MiB beside %s, and %d are free",
+			storage.ErrDiskFull, need>>20, dir, free>>20)
 	}
 	return nil
 }
@@ -97,7 +100,8 @@ func chownAll(dir, copied string) error {
 	})
 }
 
-// ExchangeDir atomically replaces a directory with the copy made by CopyDir, and keeps the original as a sibling.
+// ExchangeDir atomically replaces a directory with the copy made by CopyDir, and keeps the original
+// as a sibling.
 func ExchangeDir(dir, copied string) (backup string, err error) {
 	if err := chownAll(dir, copied); err != nil {
 		return "", fmt.Errorf("chown the recovered copy to the owner of %s: %w", dir, err)

@@ -22,7 +22,8 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Attempt timeouts. Requests to a dead or unconnected leader are dropped silently, so they must be retried. Proposals wait longer each time, because a retry costs a log entry.
+// Attempt timeouts. Requests to a dead or unconnected leader are dropped silently, so they must be
+// retried. Proposals wait longer each time, because a retry costs a log entry.
 const (
 	ReadAttempt    = 300 * time.Millisecond
 	proposeAttempt = 400 * time.Millisecond // the first
@@ -55,7 +56,8 @@ type Events struct {
 	Owner    func(replica uint64) (storage.BrokerID, bool)
 }
 
-// Open locks and opens the directory and starts listening. It returns storage.ErrDataDirRefused if the directory is in use or has another owner.
+// Open locks and opens the directory and starts listening. It returns storage.ErrDataDirRefused if
+// the directory is in use or has another owner.
 func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h *Host, err error) {
 	lock, err := LockDir(cfg.Dir)
 	if err != nil {
@@ -180,10 +182,14 @@ func (h *Host) nodeHostConfig(port *rafttransport.Port, deps Deps, ev Events) co
 		Expert: config.ExpertConfig{
 			TransportFactory: port,
 			// One shard, so that all groups share an fsync. This is part of the on-disk format.
-			Engine: config.EngineConfig{ExecShards: 1, CommitShards: 1, ApplyShards: 4, SnapshotShards: 2, CloseShards: 2},
-			LogDB:  logDBConfig(),
-			NodeRegistryFactory: &registryFactory{self: h.id.Broker, address: h.Address, others: deps.Addresses, owner: ev.Owner,
-				recorded: ev.Recorded},
+			Engine: config.EngineConfig{
+				ExecShards: 1, CommitShards: 1, ApplyShards: 4, SnapshotShards: 2, CloseShards: 2,
+			},
+			LogDB: logDBConfig(),
+			NodeRegistryFactory: &registryFactory{
+				self: h.id.Broker, address: h.Address, others: deps.Addresses, owner: ev.Owner,
+				recorded: ev.Recorded,
+			},
 		},
 		RaftEventListener:   listener{ev: ev},
 		SystemEventListener: listener{ev: ev},
@@ -202,7 +208,8 @@ func logDBConfig() config.LogDBConfig {
 	return c
 }
 
-// Ticks returns the tick length and the ticks per election timeout. Dragonboat rejects timeouts below one tick, so a tick never exceeds the shortest attempt.
+// Ticks returns the tick length and the ticks per election timeout. Dragonboat rejects timeouts
+// below one tick, so a tick never exceeds the shortest attempt.
 func Ticks(election time.Duration) (tick time.Duration, n uint64) {
 	const least = 10
 	tick = max(10*time.Millisecond, election/least)
@@ -226,13 +233,16 @@ func (h *Host) shardConfig(shard uint64, alone, nonVoting bool) config.Config {
 		IsNonVoting:         nonVoting,
 	}
 	if alone {
-		// A sole voter can elect itself immediately. If the group grows, it gets the full timeout at the next start.
+		// A sole voter can elect itself immediately. If the group grows, it gets the full timeout
+		// at the next start.
 		c.ElectionRTT, c.HeartbeatRTT = 5, 1
 	}
 	return c
 }
 
-// Start starts the local replica of a group. A missing replica is created only if mayFound is set or it is still joining. Otherwise Start returns storage.ErrDataDirRefused, because an empty replica would forget its vote and state.
+// Start starts the local replica of a group. A missing replica is created only if mayFound is set
+// or it is still joining. Otherwise Start returns storage.ErrDataDirRefused, because an empty
+// replica would forget its vote and state.
 func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcurrentStateMachineFunc) error {
 	var members map[uint64]dragonboat.Target
 	replica := h.Numbers.Replica(shard).ID()
@@ -248,7 +258,8 @@ func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcur
 			return fmt.Errorf("%s has lost this broker's replica: %w", h.cfg.Dir, storage.ErrDataDirRefused)
 		}
 	}
-	// A replica that joined always starts as a non-voter, and learns of its promotion from its log. An initial member must not.
+	// A replica that joined always starts as a non-voter, and learns of its promotion from its log.
+	// An initial member must not.
 	err := h.nh.StartConcurrentReplica(members, join, machine, h.shardConfig(shard, alone && !joined, joined))
 	if err != nil && !errors.Is(err, dragonboat.ErrShardAlreadyExist) {
 		return fmt.Errorf("start raft replica: %w", err)
@@ -258,7 +269,8 @@ func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcur
 
 // Restart restarts a replica that is the only voter of its group.
 func (h *Host) Restart(ctx context.Context, shard uint64, machine sm.CreateConcurrentStateMachineFunc) error {
-	if err := h.nh.StopReplica(shard, h.Numbers.Replica(shard).ID()); err != nil && !errors.Is(err, dragonboat.ErrShardNotFound) {
+	if err := h.nh.StopReplica(shard, h.Numbers.Replica(shard).ID()); err != nil &&
+		!errors.Is(err, dragonboat.ErrShardNotFound) {
 		return fmt.Errorf("stop raft replica: %w", err)
 	}
 	joined, _ := h.Numbers.JoinState(shard)
@@ -279,7 +291,8 @@ func (h *Host) Running(shard uint64) bool {
 	return !errors.Is(err, dragonboat.ErrShardNotFound)
 }
 
-// Leave stops a removed replica and deletes its data. It waits until a new one can start, because dragonboat crashes on two replicas of one group.
+// Leave stops a removed replica and deletes its data. It waits until a new one can start, because
+// dragonboat crashes on two replicas of one group.
 func (h *Host) Leave(ctx context.Context, shard uint64, old voters.Replica) error {
 	if err := h.nh.StopReplica(shard, old.ID()); err != nil && !errors.Is(err, dragonboat.ErrShardNotFound) {
 		return fmt.Errorf("stop raft replica: %w", err)
@@ -303,7 +316,9 @@ func (h *Host) DeleteRemovedReplicas() error {
 		if !own || joining || r.Number >= h.Numbers.Number(n.ShardID) {
 			continue
 		}
-		if err := h.nh.RemoveData(n.ShardID, n.ReplicaID); err != nil && !errors.Is(err, dragonboat.ErrShardNotStopped) { // retried on the next call
+		if err := h.nh.RemoveData(n.ShardID, n.ReplicaID); err != nil &&
+			!errors.Is(err, dragonboat.ErrShardNotStopped) {
+			// Retried on the next call.
 			return fmt.Errorf("delete a removed Raft replica: %w", err)
 		}
 	}
@@ -328,7 +343,8 @@ func (h *Host) ChangeMembers(ctx context.Context, shard, version uint64, ch vote
 	return nil
 }
 
-// Close stops dragonboat. If that blocks on a full disk, it returns anyway, and the directory stays locked until the process exits.
+// Close stops dragonboat. If that blocks on a full disk, it returns anyway, and the directory stays
+// locked until the process exits.
 func (h *Host) Close() {
 	closed := make(chan struct{})
 	go func() {
@@ -350,13 +366,16 @@ func (h *Host) WithCommandTimeout(ctx context.Context) (context.Context, context
 	return context.WithTimeout(ctx, h.cfg.CommandTimeout)
 }
 
-// Propose retries cmd, which must be idempotent, until it is applied or ctx ends. storage.ErrUnavailable means that it was not accepted; storage.ErrOutcomeUnknown means that it may still be applied.
+// Propose retries cmd, which must be idempotent, until it is applied or ctx ends.
+// storage.ErrUnavailable means that it was not accepted; storage.ErrOutcomeUnknown means that it
+// may still be applied.
 func (h *Host) Propose(ctx context.Context, shard uint64, cmd []byte) ([]byte, error) {
 	ctx, cancel := h.WithCommandTimeout(ctx)
 	defer cancel()
 	session := h.nh.GetNoOPSession(shard)
 	taken := false
-	for wait := proposeAttempt; ; wait = wait * 3 / 2 { // uncapped, because a large command can take seconds and each retry adds load
+	for wait := proposeAttempt; ; wait = wait * 3 / 2 {
+		// Uncapped, because a large command can take seconds and each retry adds load.
 		attempt, stop := context.WithTimeout(ctx, wait)
 		res, err := h.nh.SyncPropose(attempt, session, cmd)
 		stop()
@@ -421,7 +440,8 @@ func Pause(ctx context.Context, err error) bool {
 	}
 }
 
-// Read retries a linearizable read until it succeeds or ctx ends. It returns storage.ErrUnavailable without a quorum.
+// Read retries a linearizable read until it succeeds or ctx ends. It returns storage.ErrUnavailable
+// without a quorum.
 func (h *Host) Read(ctx context.Context, shard uint64) (any, error) {
 	ctx, cancel := h.WithCommandTimeout(ctx)
 	defer cancel()
@@ -435,7 +455,8 @@ func (h *Host) Read(ctx context.Context, shard uint64) (any, error) {
 		if errors.Is(err, dragonboat.ErrClosed) {
 			return nil, storage.ErrClosed
 		}
-		if errors.Is(err, storage.ErrNewerFormat) || errors.Is(err, storage.ErrClosed) || errors.Is(err, storage.ErrCorrupt) {
+		if errors.Is(err, storage.ErrNewerFormat) || errors.Is(err, storage.ErrClosed) ||
+			errors.Is(err, storage.ErrCorrupt) {
 			return nil, err // the state machine has stopped
 		}
 		if !Pause(ctx, err) {

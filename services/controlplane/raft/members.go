@@ -17,10 +17,13 @@ func (h *Host) Membership(ctx context.Context, shard uint64) (voters.Members, er
 	if err != nil {
 		return voters.Members{}, err
 	}
-	return voters.Members{Version: m.ConfigChangeID, Voters: h.replicasOf(m.Nodes), Followers: h.replicasOf(m.NonVotings), Out: m.Removed}, nil
+	return voters.Members{
+		Version: m.ConfigChangeID, Voters: h.replicasOf(m.Nodes), Followers: h.replicasOf(m.NonVotings), Out: m.Removed,
+	}, nil
 }
 
-// replicasOf parses a membership map of replica IDs to broker names. After a recovery from a follower, an entry may hold an address instead.
+// replicasOf parses a membership map of replica IDs to broker names. After a recovery from a
+// follower, an entry may hold an address instead.
 func (h *Host) replicasOf(recorded map[uint64]string) (out []voters.Replica) {
 	for _, id := range slices.Sorted(maps.Keys(recorded)) {
 		b, named := brokerOf(recorded[id])

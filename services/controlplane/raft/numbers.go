@@ -16,7 +16,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// replicaNumbers stores this broker's replica number for each group: a common generation, which is the first release's format, plus per-group overrides. It allows concurrent readers and one writer.
+// replicaNumbers stores this broker's replica number for each group: a common generation, which is
+// the first release's format, plus per-group overrides. It allows concurrent readers and one
+// writer.
 type replicaNumbers struct {
 	dir    string
 	broker storage.BrokerID
@@ -83,7 +85,8 @@ func (n *replicaNumbers) Replica(shard uint64) voters.Replica {
 	return voters.Replica{Broker: n.broker, Number: n.Number(shard)}
 }
 
-// JoinState reports whether the replica joined an existing group, and whether it may still be created.
+// JoinState reports whether the replica joined an existing group, and whether it may still be
+// created.
 func (n *replicaNumbers) JoinState(shard uint64) (joined, joining bool) {
 	if own, ok := (*n.own.Load())[shard]; ok {
 		return true, own.Joining
@@ -91,7 +94,8 @@ func (n *replicaNumbers) JoinState(shard uint64) (joined, joining bool) {
 	return n.joined, n.joining.Load()
 }
 
-// Put persists replica numbers. Call it before starting a replica, and again before the replica may vote, after which it must never be recreated.
+// Put persists replica numbers. Call it before starting a replica, and again before the replica may
+// vote, after which it must never be recreated.
 func (n *replicaNumbers) Put(changed map[uint64]Numbered) error {
 	own := maps.Clone(*n.own.Load())
 	maps.Copy(own, changed)

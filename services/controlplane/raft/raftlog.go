@@ -17,7 +17,8 @@ import (
 	"github.com/lni/dragonboat/v4/logger"
 )
 
-// Dragonboat's logger is global and can be set only once. It forwards to the logger of the most recently opened Host.
+// Dragonboat's logger is global and can be set only once. It forwards to the logger of the most
+// recently opened Host.
 var (
 	raftLogOnce sync.Once
 	raftLog     atomic.Pointer[slog.Logger]
@@ -31,12 +32,14 @@ func routeRaftLog(l *slog.Logger) {
 	})
 }
 
-// raftLines allows each format string once per repeatAfter. A peer with a replaced disk can otherwise cause hundreds of lines per second.
+// raftLines allows each format string once per repeatAfter. A peer with a replaced disk can
+// otherwise cause hundreds of lines per second.
 var raftLines limiter
 
 const repeatAfter = 30 * time.Second
 
-// startupGrace is how long after startup unreachable peers are expected, since brokers start at different times.
+// startupGrace is how long after startup unreachable peers are expected, since brokers start at
+// different times.
 const startupGrace = 10 * time.Second
 
 // raftSince is when a control plane was opened last, in Unix nanoseconds.
@@ -60,14 +63,16 @@ func (l *limiter) allow(form string, now time.Time) bool {
 	return true
 }
 
-// raftLogger is the logger of one dragonboat package. Repeated warnings and errors are demoted to Debug, except for disk errors and panics.
+// raftLogger is the logger of one dragonboat package. Repeated warnings and errors are demoted to
+// Debug, except for disk errors and panics.
 type raftLogger string
 
 func (l raftLogger) write(level slog.Level, format string, args []any) {
 	now := time.Now()
 	switch {
 	case slices.ContainsFunc(args, isDiskError): // always needs an operator
-	case l == "transport" && now.Sub(time.Unix(0, raftSince.Load())) < startupGrace, level == slog.LevelWarn && l.isRoutine(format), !raftLines.allow(format, now):
+	case l == "transport" && now.Sub(time.Unix(0, raftSince.Load())) < startupGrace,
+		level == slog.LevelWarn && l.isRoutine(format), !raftLines.allow(format, now):
 		level = slog.LevelDebug
 	case l == "transport": // every failed dial to a restarting peer is logged
 		level = slog.LevelWarn
@@ -86,19 +91,23 @@ func (l raftLogger) log(level slog.Level, format string, args []any) {
 // isDiskError reports whether a log argument is a file system error.
 func isDiskError(arg any) bool {
 	err, ok := arg.(error)
-	if !ok || errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrExist) { // a snapshot that is sent may be removed meanwhile
+	if !ok || errors.Is(err, fs.ErrNotExist) || errors.Is(err, fs.ErrExist) {
+		// A snapshot that is sent may be removed meanwhile.
 		return false
 	}
 	var file *fs.PathError
 	var names *os.LinkError
-	return errors.As(err, &file) || errors.As(err, &names) || slices.ContainsFunc([]error{syscall.EIO, syscall.ENOSPC, syscall.EROFS, syscall.EDQUOT}, func(of error) bool {
-		return errors.Is(err, of)
-	})
+	return errors.As(err, &file) || errors.As(err, &names) ||
+		slices.ContainsFunc([]error{syscall.EIO, syscall.ENOSPC, syscall.EROFS, syscall.EDQUOT}, func(of error) bool {
+			return errors.Is(err, of)
+		})
 }
 
-// isRoutine reports whether a warning is routine: deliberate configuration, election progress, a late tick, or an overlapping snapshot request.
+// isRoutine reports whether a warning is routine: deliberate configuration, election progress, a
+// late tick, or an overlapping snapshot request.
 func (l raftLogger) isRoutine(format string) bool {
-	return l == "config" || l == "raft" || strings.Contains(format, "LocalTick") || strings.Contains(format, "ignored new snapshot req")
+	return l == "config" || l == "raft" || strings.Contains(format, "LocalTick") ||
+		strings.Contains(format, "ignored new snapshot req")
 }
 
 // SetLevel does nothing, because the slog level applies.

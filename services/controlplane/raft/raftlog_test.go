@@ -58,7 +58,9 @@ func TestRepeatedLogLinesAreRateLimited(t *testing.T) {
 					t.Errorf("%s, %s: %d lines after %v", pkg, level, n, repeatAfter)
 				}
 			}
-			for _, err := range []error{&fs.PathError{Op: "write", Path: "f", Err: syscall.EBADF}, fmt.Errorf("sync: %w", syscall.EIO)} {
+			for _, err := range []error{
+				&fs.PathError{Op: "write", Path: "f", Err: syscall.EBADF}, fmt.Errorf("sync: %w", syscall.EIO),
+			} {
 				pkg.Errorf("not saved: %v", err)
 				pkg.Errorf("not saved: %v", err)
 				if n := told("level=ERROR"); n != 2 {

@@ -13,7 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// nodeHostID formats a broker ID as the UUID that dragonboat requires. Memberships store it instead of an address.
+// nodeHostID formats a broker ID as the UUID that dragonboat requires. Memberships store it instead
+// of an address.
 func nodeHostID(b storage.BrokerID) string {
 	return fmt.Sprintf("6d616c61-6368-8000-%04x-%012x", uint64(b)>>48, uint64(b)&(1<<48-1))
 }
@@ -40,7 +41,9 @@ type registryFactory struct {
 
 // Create makes the registry of one host.
 func (f *registryFactory) Create(string, uint64, config.TargetValidator) (raftio.INodeRegistry, error) {
-	return &registry{registryFactory: *f, brokers: map[raftio.NodeInfo]storage.BrokerID{}, sourceAddrs: map[uint64]string{}}, nil
+	return &registry{
+		registryFactory: *f, brokers: map[raftio.NodeInfo]storage.BrokerID{}, sourceAddrs: map[uint64]string{},
+	}, nil
 }
 
 // registry resolves replicas to addresses. It does not cache, so addresses may change at any time.
@@ -97,7 +100,8 @@ func (r *registry) RemoveShard(shard uint64) {
 	}
 }
 
-// Resolve returns a replica's address and connection key. A replica that is not in any known membership yet is resolved by its ID.
+// Resolve returns a replica's address and connection key. A replica that is not in any known
+// membership yet is resolved by its ID.
 func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 	r.mu.RLock()
 	b, ok := r.brokers[raftio.GetNodeInfo(shard, replica)]
@@ -126,10 +130,12 @@ func (r *registry) Resolve(shard, replica uint64) (string, string, error) {
 			return address, address, nil
 		}
 	}
-	return "", "", fmt.Errorf("no address of replica %016x of raft group %d is known: %w", replica, shard, storage.ErrUnavailable)
+	return "", "", fmt.Errorf("no address of replica %016x of raft group %d is known: %w",
+		replica, shard, storage.ErrUnavailable)
 }
 
-// connectionKey returns a connection key that changes whenever the broker comes back online. After a partition, the old connection would stall in TCP retransmission backoff.
+// connectionKey returns a connection key that changes whenever the broker comes back online. After
+// a partition, the old connection would stall in TCP retransmission backoff.
 func (r *registry) connectionKey(b storage.BrokerID, address string) string {
 	if n := r.others.Returns(b); n > 0 {
 		return address + "#" + strconv.FormatUint(n, 10)

@@ -81,15 +81,18 @@ func TestRegistryFollowsAddresses(t *testing.T) {
 		}
 	}
 	for replica, want := range map[uint64]string{uint64(self): "a:1", uint64(other): "b:1", replicaOf(other, 3): "b:1",
-		replicaOf(other, 2): "b:1", uint64(silent): "", uint64(recorded): "d:1", 0x500000: ""} { // number 2 is not in any membership yet
+		replicaOf(other, 2): "b:1", uint64(silent): "", uint64(recorded): "d:1", 0x500000: ""} {
+		// Number 2 is not in any membership yet.
 		resolve(replica, want)
 	}
 	made.Add(RootShard, uint64(silent), "127.0.0.1:7") // a source address
 	made.Add(RootShard, 0x500000, "127.0.0.1:8")
 	made.Add(RootShard, uint64(recorded), "d:2")
 	made.Add(RootShard, uint64(other), "127.0.0.1:9") // the address book takes precedence
-	for replica, want := range map[uint64]string{uint64(silent): "127.0.0.1:7", 0x500000: "127.0.0.1:8", uint64(recorded): "d:2",
-		uint64(other): "b:1"} {
+	for replica, want := range map[uint64]string{
+		uint64(silent): "127.0.0.1:7", 0x500000: "127.0.0.1:8", uint64(recorded): "d:2",
+		uint64(other): "b:1",
+	} {
 		resolve(replica, want)
 	}
 	book[other] = "c:9"

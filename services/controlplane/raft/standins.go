@@ -15,7 +15,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// StandIns runs temporary in-process replicas for lost brokers during a recovery. Each starts empty, replicates the survivor's log and votes for it. An empty replica knows no members, so it never campaigns.
+// StandIns runs temporary in-process replicas for lost brokers during a recovery. Each starts
+// empty, replicates the survivor's log and votes for it. An empty replica knows no members, so it
+// never campaigns.
 type StandIns struct {
 	cfg     Config
 	cluster storage.ClusterID
@@ -24,7 +26,8 @@ type StandIns struct {
 	hosts   map[storage.BrokerID]*Host
 }
 
-// NewStandIns returns stand-ins that store their files in cfg.Dir and publish their addresses to book. It does no I/O.
+// NewStandIns returns stand-ins that store their files in cfg.Dir and publish their addresses to
+// book. It does no I/O.
 func NewStandIns(cfg Config, cluster storage.ClusterID, deps Deps, book *LocalAddresses) *StandIns {
 	return &StandIns{cfg: cfg, cluster: cluster, deps: deps, book: book, hosts: map[storage.BrokerID]*Host{}}
 }
@@ -37,7 +40,9 @@ func (d *StandIns) Start(ctx context.Context, shard uint64, r voters.Replica) er
 		cfg.Dir = filepath.Join(d.cfg.Dir, "doubles", r.Broker.String())
 		none := func(uint64, uint64) {}
 		var err error
-		h, err = Open(ctx, cfg, Identity{Cluster: d.cluster, Broker: r.Broker, Joining: true}, d.deps, Events{Leader: none, Deleted: none, Members: func(uint64) {}})
+		h, err = Open(ctx, cfg, Identity{Cluster: d.cluster, Broker: r.Broker, Joining: true}, d.deps, Events{
+			Leader: none, Deleted: none, Members: func(uint64) {},
+		})
 		if err != nil {
 			return fmt.Errorf("stand in for broker %s: %w", r.Broker, err)
 		}

@@ -18,11 +18,13 @@ type Machine[S any] interface {
 	State() *S
 	Restore(io.Reader) error
 	Stopped() error
-	// Capture returns a function that writes a snapshot of override, or of the current state if override is nil. That function may run concurrently with Apply.
+	// Capture returns a function that writes a snapshot of override, or of the current state if
+	// override is nil. That function may run concurrently with Apply.
 	Capture(override *S) func(io.Writer) error
 	// Publish makes a state visible to cached reads.
 	Publish(*S)
-	// NotifyApplied wakes the watchers of what has changed since its last call. NotifyAll wakes all of them.
+	// NotifyApplied wakes the watchers of what has changed since its last call. NotifyAll wakes all
+	// of them.
 	NotifyApplied()
 	NotifyAll()
 }
@@ -31,7 +33,8 @@ type Machine[S any] interface {
 type Slot[S any] struct {
 	// Applied is the index of the last applied entry.
 	Applied atomic.Uint64
-	// Override, if set, is written to snapshots in place of the machine's state. Only recovery sets it.
+	// Override, if set, is written to snapshots in place of the machine's state. Only recovery sets
+	// it.
 	Override atomic.Pointer[S]
 
 	used atomic.Bool
@@ -39,9 +42,12 @@ type Slot[S any] struct {
 
 // Adapt wraps the machine of a new replica for the Raft library.
 //
-// If the machine stops at a higher feature level, the adapter calls stop, applies nothing more and writes no snapshot, so the entry stays in the log for a version that understands it. Returning the error to the library would crash the process. Reads fail once failed returns an error.
+// If the machine stops at a higher feature level, the adapter calls stop, applies nothing more and
+// writes no snapshot, so the entry stays in the log for a version that understands it. Returning
+// the error to the library would crash the process. Reads fail once failed returns an error.
 //
-// A replica that replaces an earlier one starts empty. Its states are not published until a linearizable read proves that it has caught up, so cached reads never go back in time.
+// A replica that replaces an earlier one starts empty. Its states are not published until a
+// linearizable read proves that it has caught up, so cached reads never go back in time.
 func (s *Slot[S]) Adapt(m Machine[S], stop func(error), failed func() error) sm.IConcurrentStateMachine {
 	return &adapter[S]{slot: s, machine: m, stop: stop, failed: failed, state: m.State(), visible: !s.used.Swap(true)}
 }
@@ -114,7 +120,8 @@ func (a *adapter[S]) SaveSnapshot(prepared any, w io.Writer, _ sm.ISnapshotFileC
 	return save(w)
 }
 
-// RecoverFromSnapshot replaces the state. If the snapshot is corrupt, the library terminates the process.
+// RecoverFromSnapshot replaces the state. If the snapshot is corrupt, the library terminates the
+// process.
 func (a *adapter[S]) RecoverFromSnapshot(in io.Reader, _ []sm.SnapshotFile, _ <-chan struct{}) error {
 	switch err := a.machine.Restore(in); {
 	case errors.Is(err, storage.ErrNewerFormat):

@@ -1,6 +1,11 @@
-// Package rafttransport carries Raft messages and snapshots between brokers. It is wire-compatible with dragonboat's transport, but survives connection and accept errors and picks up rotated certificates.
+// Package rafttransport carries Raft messages and snapshots between brokers. It is wire-compatible
+// with dragonboat's transport, but survives connection and accept errors and picks up rotated
+// certificates.
 //
-// A frame is the bytes AE 7D, an 18-byte big-endian header, and the payload. The header holds the kind (2 bytes: 100 for messages, 200 for a snapshot chunk), the payload length (8), the IEEE CRC32 of the header with this field zeroed (4), and the CRC32 of the payload (4, zero over TLS). After a snapshot, the sender writes the close marker 00 00 and waits for it to be echoed.
+// A frame is the bytes AE 7D, an 18-byte big-endian header, and the payload. The header holds the
+// kind (2 bytes: 100 for messages, 200 for a snapshot chunk), the payload length (8), the IEEE
+// CRC32 of the header with this field zeroed (4), and the CRC32 of the payload (4, zero over TLS).
+// After a snapshot, the sender writes the close marker 00 00 and waits for it to be echoed.
 //
 // Dragonboat starts and closes the transport. All goroutines have exited when Close returns.
 package rafttransport
@@ -36,12 +41,15 @@ const (
 	kindMessages = 100
 	kindSnapshot = 200
 
-	// maxPayload limits a frame. Dragonboat batches up to 64 MiB, and the last message may add as much again.
+	// maxPayload limits a frame. Dragonboat batches up to 64 MiB, and the last message may add as
+	// much again.
 	maxPayload = 192 << 20
-	// chunkBytes is the amount transferred per chunkTimeout. Frame memory is allocated as data arrives.
+	// chunkBytes is the amount transferred per chunkTimeout. Frame memory is allocated as data
+	// arrives.
 	chunkBytes   = 1 << 20
 	chunkTimeout = 10 * time.Second
-	// idleTimeout closes idle connections; dragonboat closes its own after a minute. The first frame must arrive within firstFrameTimeout.
+	// idleTimeout closes idle connections; dragonboat closes its own after a minute. The first
+	// frame must arrive within firstFrameTimeout.
 	idleTimeout       = 3 * time.Minute
 	firstFrameTimeout = 30 * time.Second
 	// dialTimeout limits a plaintext dial, and handshakeTimeout an inbound TLS handshake.
@@ -70,7 +78,8 @@ type Port struct {
 
 var _ config.TransportFactory = (*Port)(nil)
 
-// listenWithRetry briefly retries a port in use, since another program's outbound connection may hold it.
+// listenWithRetry briefly retries a port in use, since another program's outbound connection may
+// hold it.
 func listenWithRetry(ctx context.Context, addr string) (net.Listener, error) {
 	for tries := 0; ; tries++ {
 		l, err := (&net.ListenConfig{}).Listen(ctx, "tcp", addr)
@@ -85,7 +94,8 @@ func listenWithRetry(ctx context.Context, addr string) (net.Listener, error) {
 	}
 }
 
-// Listen binds host:port on every address of the host. Port 0 picks a free one. It returns storage.ErrInvalid or an error of package net.
+// Listen binds host:port on every address of the host. Port 0 picks a free one. It returns
+// storage.ErrInvalid or an error of package net.
 func Listen(ctx context.Context, addr string, security Security, log *slog.Logger) (*Port, error) {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
@@ -163,9 +173,13 @@ func (p *Port) Release() error {
 func (p *Port) Validate(string) bool { return true }
 
 // Create implements config.TransportFactory.
-func (p *Port) Create(_ config.NodeHostConfig, messages raftio.MessageHandler, chunks raftio.ChunkHandler) raftio.ITransport {
+func (p *Port) Create(
+	_ config.NodeHostConfig, messages raftio.MessageHandler, chunks raftio.ChunkHandler,
+) raftio.ITransport {
 	ctx, stop := context.WithCancel(context.Background())
-	return &tcpTransport{port: p, messages: messages, chunks: chunks, ctx: ctx, stop: stop, open: map[net.Conn]struct{}{}}
+	return &tcpTransport{
+		port: p, messages: messages, chunks: chunks, ctx: ctx, stop: stop, open: map[net.Conn]struct{}{},
+	}
 }
 
 // tcpTransport accepts and dials connections for dragonboat.
@@ -208,7 +222,8 @@ func (t *tcpTransport) Close() error {
 	return err
 }
 
-// accept accepts connections until the listener is closed. All other errors are treated as transient.
+// accept accepts connections until the listener is closed. All other errors are treated as
+// transient.
 func (t *tcpTransport) accept(l net.Listener) {
 	backoff := pause.Backoff{First: 5 * time.Millisecond, Most: time.Second}
 	for wait := backoff.First; ; {
@@ -232,7 +247,8 @@ func (t *tcpTransport) accept(l net.Listener) {
 	}
 }
 
-// trackConn registers a connection for Close until forget is called. It returns false after Close or at the connection limit.
+// trackConn registers a connection for Close until forget is called. It returns false after Close
+// or at the connection limit.
 func (t *tcpTransport) trackConn(c net.Conn) (forget func(), ok bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -262,7 +278,8 @@ func (t *tcpTransport) serve(c net.Conn) {
 		err := s.HandshakeContext(ctx)
 		cancel()
 		if err != nil {
-			t.port.log.Debug("handshake with another broker failed", "port", "raft", "peer", c.RemoteAddr().String(), "error", err)
+			t.port.log.Debug("handshake with another broker failed",
+				"port", "raft", "peer", c.RemoteAddr().String(), "error", err)
 			return
 		}
 		c = s
@@ -272,7 +289,8 @@ func (t *tcpTransport) serve(c net.Conn) {
 		kind, payload, err := readFrame(c, buf, plain, patience)
 		if err != nil {
 			if !errors.Is(err, io.EOF) && t.ctx.Err() == nil {
-				t.port.log.Debug("connection of another broker ended", "port", "raft", "peer", c.RemoteAddr().String(), "error", err)
+				t.port.log.Debug("connection of another broker ended",
+					"port", "raft", "peer", c.RemoteAddr().String(), "error", err)
 			}
 			return
 		}

@@ -80,12 +80,17 @@ func TestMessagesAndSnapshots(t *testing.T) {
 			defer c.Close()
 			for _, size := range []int{0, 1, 5 << 20, 100} {
 				cmd := bytes.Repeat([]byte{7}, size)
-				sent := pb.MessageBatch{DeploymentId: 3, Requests: []pb.Message{{Type: pb.Replicate, ShardID: 5, Entries: []pb.Entry{{Index: 9, Cmd: cmd}}}}}
+				sent := pb.MessageBatch{
+					DeploymentId: 3, Requests: []pb.Message{
+						{Type: pb.Replicate, ShardID: 5, Entries: []pb.Entry{{Index: 9, Cmd: cmd}}},
+					},
+				}
 				if err := c.SendMessageBatch(sent); err != nil {
 					t.Fatal(err)
 				}
 				got := <-messages
-				if got.DeploymentId != 3 || len(got.Requests) != 1 || got.Requests[0].ShardID != 5 || !bytes.Equal(got.Requests[0].Entries[0].Cmd, cmd) {
+				if got.DeploymentId != 3 || len(got.Requests) != 1 || got.Requests[0].ShardID != 5 ||
+					!bytes.Equal(got.Requests[0].Entries[0].Cmd, cmd) {
 					t.Fatalf("%d bytes: got %.200v", size, got)
 				}
 			}
@@ -136,8 +141,10 @@ func TestInteroperatesWithDragonboatTransport(t *testing.T) {
 	tr, messages, _ := serve(t, p)
 	there := testport.Reserve(t, 1)[0]
 	book := &peers{address: p.address(), heard: make(chan string, 1000)}
-	nh, err := dragonboat.NewNodeHost(config.NodeHostConfig{NodeHostDir: t.TempDir(), RTTMillisecond: 10, RaftAddress: there, DeploymentID: 4,
-		Expert: config.ExpertConfig{NodeRegistryFactory: book, LogDB: config.GetTinyMemLogDBConfig()}})
+	nh, err := dragonboat.NewNodeHost(config.NodeHostConfig{
+		NodeHostDir: t.TempDir(), RTTMillisecond: 10, RaftAddress: there, DeploymentID: 4,
+		Expert: config.ExpertConfig{NodeRegistryFactory: book, LogDB: config.GetTinyMemLogDBConfig()},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -156,8 +163,10 @@ func TestInteroperatesWithDragonboatTransport(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer c.Close()
-	err = c.SendMessageBatch(pb.MessageBatch{DeploymentId: 4, BinVer: raftio.TransportBinVersion, SourceAddress: "a test",
-		Requests: []pb.Message{{Type: pb.RequestPreVoteResp, ShardID: 8, From: 2, To: 1}}})
+	err = c.SendMessageBatch(pb.MessageBatch{
+		DeploymentId: 4, BinVer: raftio.TransportBinVersion, SourceAddress: "a test",
+		Requests: []pb.Message{{Type: pb.RequestPreVoteResp, ShardID: 8, From: 2, To: 1}},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -214,9 +223,16 @@ type authority struct {
 func newAuthority(t *testing.T) *authority {
 	t.Helper()
 	dir := t.TempDir()
-	a := &authority{t: t, files: transport.Files{CA: filepath.Join(dir, "ca"), Cert: filepath.Join(dir, "cert"), Key: filepath.Join(dir, "key")},
-		cert: &x509.Certificate{SerialNumber: big.NewInt(100), Subject: pkix.Name{CommonName: "authority"}, NotAfter: time.Now().Add(time.Hour),
-			IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}}
+	a := &authority{
+		t: t, files: transport.Files{
+			CA: filepath.Join(dir, "ca"), Cert: filepath.Join(dir, "cert"), Key: filepath.Join(dir, "key"),
+		},
+		cert: &x509.Certificate{
+			SerialNumber: big.NewInt(100), Subject: pkix.Name{CommonName: "authority"},
+			NotAfter: time.Now().Add(time.Hour), IsCA: true, BasicConstraintsValid: true,
+			KeyUsage: x509.KeyUsageCertSign,
+		},
+	}
 	var err error
 	if a.key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
 		t.Fatal(err)
@@ -248,9 +264,11 @@ func (a *authority) issue(serial int64) {
 	if err != nil {
 		a.t.Fatal(err)
 	}
-	a.sign(a.files.Cert, &x509.Certificate{SerialNumber: big.NewInt(serial), Subject: pkix.Name{CommonName: strings.Repeat("b", int(serial))},
+	a.sign(a.files.Cert, &x509.Certificate{
+		SerialNumber: big.NewInt(serial), Subject: pkix.Name{CommonName: strings.Repeat("b", int(serial))},
 		NotAfter: time.Now().Add(time.Hour), IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
-		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}}, key)
+		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+	}, key)
 	der, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		a.t.Fatal(err)

@@ -65,7 +65,8 @@ func (g *groups) getView(shard uint64) (groupView, bool) {
 	return *v, !v.dirty
 }
 
-// clearDirty is called before reading the members, so that a concurrent change marks them dirty again.
+// clearDirty is called before reading the members, so that a concurrent change marks them dirty
+// again.
 func (g *groups) clearDirty(shard uint64) {
 	g.mu.Lock()
 	defer g.mu.Unlock()

@@ -12,7 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// HandOver transfers all of this broker's leaderships to other live voters, and waits for that or for ctx. Before a shutdown, it saves an election. It skips groups without another voter.
+// HandOver transfers all of this broker's leaderships to other live voters, and waits for that or
+// for ctx. Before a shutdown, it saves an election. It skips groups without another voter.
 func (rc *Reconciler) HandOver(ctx context.Context) error {
 	ctx, cancel := rc.node.Host().WithCommandTimeout(ctx)
 	defer cancel()
@@ -56,14 +57,17 @@ func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool
 	st := rc.node.CachedState()
 	for _, r := range v.members.Voters {
 		b, known := st.Broker(r.Broker)
-		if known && r.Broker != rc.cfg.Self && rc.isAlive(r.Broker) && b.State != root.BrokerDraining && (to.Broker == 0 || b.RegisterTime < since) {
+		if known && r.Broker != rc.cfg.Self && rc.isAlive(r.Broker) && b.State != root.BrokerDraining &&
+			(to.Broker == 0 || b.RegisterTime < since) {
 			to, since = r, b.RegisterTime
 		}
 	}
 	if to.Broker == 0 {
 		return false
 	}
-	if err := rc.node.Host().ChangeMembers(ctx, shard, 0, voters.Change{Kind: voters.Transfer, Replica: to}); err != nil {
+	if err := rc.node.Host().ChangeMembers(ctx, shard, 0, voters.Change{
+		Kind: voters.Transfer, Replica: to,
+	}); err != nil {
 		rc.log.DebugContext(ctx, "failed to transfer Raft leadership", "group", raft.GroupName(shard), "err", err)
 	}
 	return true
@@ -94,7 +98,9 @@ func (rc *Reconciler) canLead(b storage.BrokerID) bool {
 	return rc.isAlive(b) && (rc.deps.Impaired == nil || !rc.deps.Impaired(b))
 }
 
-// planLeaderBalance moves the leadership of a stable group to its preferred voter. If this leader sees less than a majority of the voters, its RPCs must be broken, so it offers the leadership to the other voters in turn.
+// planLeaderBalance moves the leadership of a stable group to its preferred voter. If this leader
+// sees less than a majority of the voters, its RPCs must be broken, so it offers the leadership to
+// the other voters in turn.
 func (rc *Reconciler) planLeaderBalance(shard uint64, v groupView, waits string) voters.Change {
 	seen := 0
 	for _, r := range v.members.Voters {
@@ -108,7 +114,9 @@ func (rc *Reconciler) planLeaderBalance(shard uint64, v groupView, waits string)
 	}
 	to, ok := PreferredLeader(shard, v.members, rc.node.CachedState(), rc.canLead)
 	if deaf {
-		others := slices.DeleteFunc(slices.Clone(v.members.Voters), func(r voters.Replica) bool { return r.Broker == rc.cfg.Self })
+		others := slices.DeleteFunc(slices.Clone(v.members.Voters), func(r voters.Replica) bool {
+			return r.Broker == rc.cfg.Self
+		})
 		if ok = len(others) > 0; ok {
 			to = others[int(time.Since(rc.opened)/rc.cfg.BalanceAfter)%len(others)]
 		}
@@ -120,11 +128,15 @@ func (rc *Reconciler) planLeaderBalance(shard uint64, v groupView, waits string)
 	return voters.Change{Kind: voters.Transfer, Replica: to}
 }
 
-// PreferredLeader returns the live, active voter that should lead a group. All brokers compute the same result, which spreads leadership over the voters.
-func PreferredLeader(group uint64, ms voters.Members, st *root.State, alive func(storage.BrokerID) bool) (best voters.Replica, ok bool) {
+// PreferredLeader returns the live, active voter that should lead a group. All brokers compute the
+// same result, which spreads leadership over the voters.
+func PreferredLeader(
+	group uint64, ms voters.Members, st *root.State, alive func(storage.BrokerID) bool,
+) (best voters.Replica, ok bool) {
 	for _, r := range ms.Voters {
 		b, known := st.Broker(r.Broker)
-		if known && b.State == root.BrokerActive && b.Ready() && alive(r.Broker) && (!ok || voters.Weight(group, r.Broker) > voters.Weight(group, best.Broker)) {
+		if known && b.State == root.BrokerActive && b.Ready() && alive(r.Broker) &&
+			(!ok || voters.Weight(group, r.Broker) > voters.Weight(group, best.Broker)) {
 			best, ok = r, true
 		}
 	}

@@ -25,7 +25,8 @@ const (
 	reconcileInterval = time.Second
 	// maxProbeDelay is the longest backoff between probes for a blocked change.
 	maxProbeDelay = 5 * time.Second
-	// readEvery is how often a broker makes sure that it is still a member of a group that another one leads.
+	// readEvery is how often a broker makes sure that it is still a member of a group that another
+	// one leads.
 	readEvery = 30 * time.Second
 	// thirdVoterTimeout is how long two voters wait for a third before one of them is demoted.
 	thirdVoterTimeout = 30 * time.Second
@@ -83,7 +84,8 @@ func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
 	return again
 }
 
-// syncLeaders refreshes the cached leaders from the Raft library. Its events are late, are not repeated, and can be reordered when a replica restarts.
+// syncLeaders refreshes the cached leaders from the Raft library. Its events are late, are not
+// repeated, and can be reordered when a replica restarts.
 func (rc *Reconciler) syncLeaders() {
 	for _, r := range rc.node.Replicas() {
 		if leader, known := rc.node.Host().Leader(r.Shard); known && leader != r.Leader {
@@ -92,7 +94,8 @@ func (rc *Reconciler) syncLeaders() {
 	}
 }
 
-// reconcileGroup refreshes the view of a group and, on its leader, applies changes until none is left. It returns false if it must be retried.
+// reconcileGroup refreshes the view of a group and, on its leader, applies changes until none is
+// left. It returns false if it must be retried.
 func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) bool {
 	for ctx.Err() == nil {
 		v, fresh := rc.groups.getView(r.Shard)
@@ -122,14 +125,16 @@ func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) b
 			}
 		}
 		if err := rc.node.Host().ChangeMembers(ctx, r.Shard, v.members.Version, ch); err != nil {
-			rc.log.DebugContext(ctx, "a change of raft members failed", "group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker, "err", err)
+			rc.log.DebugContext(ctx, "a change of raft members failed",
+				"group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker, "err", err)
 			rc.groups.updateView(r.Shard, func(v *groupView) {
 				v.dirty = true
 				v.waits = fmt.Sprintf("a response: %s broker %s", ch.Kind, ch.Broker)
 			})
 			return false
 		}
-		rc.log.InfoContext(ctx, "raft members changed", "group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker)
+		rc.log.InfoContext(ctx, "raft members changed",
+			"group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker)
 		if ch.Kind == voters.Transfer {
 			return true // the new leader continues
 		}
@@ -157,7 +162,9 @@ func (rc *Reconciler) readMembers(ctx context.Context, r raft.LocalReplica) (gro
 			if v.changed.IsZero() || members.Version != v.members.Version {
 				v.changed = time.Now()
 			}
-			v.members, v.read, v.unreadableSince = members, time.Now(), time.Time{}
+			v.members = members
+			v.read = time.Now()
+			v.unreadableSince = time.Time{}
 			v.hadOtherVoters = v.hadOtherVoters || len(v.members.Voters) > 1
 		}
 		out = *v
@@ -165,8 +172,11 @@ func (rc *Reconciler) readMembers(ctx context.Context, r raft.LocalReplica) (gro
 	return out, err == nil
 }
 
-// planChange returns the next membership change of a group led here, or what it is waiting for. Gossip is only a hint, so the members are probed before a voter changes.
-func (rc *Reconciler) planChange(ctx context.Context, r raft.LocalReplica, self voters.Replica, v groupView) (voters.Change, string) {
+// planChange returns the next membership change of a group led here, or what it is waiting for.
+// Gossip is only a hint, so the members are probed before a voter changes.
+func (rc *Reconciler) planChange(
+	ctx context.Context, r raft.LocalReplica, self voters.Replica, v groupView,
+) (voters.Change, string) {
 	st := rc.node.CachedState()
 	s := rc.buildPlanInput(r, self, st)
 	s.AwaitThird = time.Since(v.changed) < min(thirdVoterTimeout, rc.cfg.ReplaceAfter)
@@ -202,7 +212,9 @@ func (rc *Reconciler) planChange(ctx context.Context, r raft.LocalReplica, self 
 }
 
 // probeMembers probes the other members concurrently, and returns those that are running.
-func (rc *Reconciler) probeMembers(ctx context.Context, shard uint64, ms voters.Members, st *root.State) map[voters.Replica]bool {
+func (rc *Reconciler) probeMembers(
+	ctx context.Context, shard uint64, ms voters.Members, st *root.State,
+) map[voters.Replica]bool {
 	ctx, cancel := context.WithTimeout(ctx, raft.MemberAttempt)
 	defer cancel()
 	var mu sync.Mutex
@@ -225,7 +237,8 @@ func (rc *Reconciler) probeMembers(ctx context.Context, shard uint64, ms voters.
 	return running
 }
 
-// probeReplica reports whether a replica is running. It must respond with the registered boot, because a clone would respond too.
+// probeReplica reports whether a replica is running. It must respond with the registered boot,
+// because a clone would respond too.
 func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.Replica, st *root.State) bool {
 	b, known := st.Broker(r.Broker)
 	if rc.deps.Probe == nil {
@@ -233,7 +246,8 @@ func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.R
 	}
 	boot, err := rc.deps.Probe(ctx, r.Broker, shard, r.Number)
 	if err != nil {
-		rc.log.DebugContext(ctx, "Raft replica probe failed", "group", raft.GroupName(shard), "broker", r.Broker, "err", err)
+		rc.log.DebugContext(ctx, "Raft replica probe failed",
+			"group", raft.GroupName(shard), "broker", r.Broker, "err", err)
 		return false
 	}
 	if boot == 0 { // an older version reports only its identity
@@ -255,14 +269,21 @@ func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, s
 	for _, b := range st.Brokers {
 		leaving := b.State == root.BrokerDecommissioning
 		s.Brokers = append(s.Brokers, voters.Broker{
-			ID: b.ID, Since: b.AdmitTime, Leaving: leaving, Free: leaving && rc.canLeaveGroup(r, b.ID), Expected: b.Boot == 0,
-			MinNumber: b.Generation, Fixed: b.AdvertisedLevel < root.LevelNumbers, Attributes: b.Attributes,
+			ID:         b.ID,
+			Since:      b.AdmitTime,
+			Leaving:    leaving,
+			Free:       leaving && rc.canLeaveGroup(r, b.ID),
+			Expected:   b.Boot == 0,
+			MinNumber:  b.Generation,
+			Fixed:      b.AdvertisedLevel < root.LevelNumbers,
+			Attributes: b.Attributes,
 		})
 	}
 	return s
 }
 
-// canLeaveGroup reports whether a decommissioning broker can leave a group. It leaves a shard once that lists no replica on it, and the root group last.
+// canLeaveGroup reports whether a decommissioning broker can leave a group. It leaves a shard once
+// that lists no replica on it, and the root group last.
 func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) bool {
 	if r.Vnode >= 0 {
 		view := rc.node.CachedVnode(uint32(r.Vnode))
@@ -289,7 +310,8 @@ func hasReplicaOn(topics iter.Seq[*metadata.Topic], b storage.BrokerID) bool {
 	return false
 }
 
-// offlineFor returns how long a broker has been offline, capped at this process's uptime, so that a full cluster restart replaces no broker.
+// offlineFor returns how long a broker has been offline, capped at this process's uptime, so that a
+// full cluster restart replaces no broker.
 func (rc *Reconciler) offlineFor(b storage.BrokerID) time.Duration {
 	if b == rc.cfg.Self {
 		return 0

@@ -1,10 +1,12 @@
 // Package reconciler maintains the membership and leadership of the metadata Raft groups.
 //
-//   - members.go applies the changes that package voters plans, in the groups that this broker leads.
+//   - members.go applies the changes that package voters plans, in the groups that this broker
+//     leads.
 //   - leaders.go balances leadership, and moves it off an impaired or stopping broker.
 //   - rejoin.go replaces a local replica that its group has removed.
 //
-// The loops are level-triggered, so they resume after a crash from the Raft state and the durable replica numbers. No lock is held during I/O.
+// The loops are level-triggered, so they resume after a crash from the Raft state and the durable
+// replica numbers. No lock is held during I/O.
 package reconciler
 
 import (
@@ -91,7 +93,8 @@ func (rc *Reconciler) Run(ctx context.Context) error { return rc.WithRejoin(ctx,
 // Invalidate notes that the members or the leader of a group may have changed. It does not block.
 func (rc *Reconciler) Invalidate(shard uint64) { rc.groups.markDirty(shard) }
 
-// CachedMembers returns the last known members of a group, and what its next membership change is waiting for.
+// CachedMembers returns the last known members of a group, and what its next membership change is
+// waiting for.
 func (rc *Reconciler) CachedMembers(shard uint64) (members voters.Members, waitsFor string) {
 	v, _ := rc.groups.getView(shard)
 	return v.members, v.waits

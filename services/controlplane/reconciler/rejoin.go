@@ -67,13 +67,17 @@ func (rc *Reconciler) ReadAllMembers(ctx context.Context) map[uint64]voters.Memb
 	return out
 }
 
-// Replica handles a leader's probe. It returns this broker's boot once the local replica has applied everything committed before the call. Errors: storage.ErrConflict (the replica number differs), storage.ErrUnavailable.
+// Replica handles a leader's probe. It returns this broker's boot once the local replica has
+// applied everything committed before the call. Errors: storage.ErrConflict (the replica number
+// differs), storage.ErrUnavailable.
 func (rc *Reconciler) Replica(ctx context.Context, group uint64, number uint32) (storage.Boot, error) {
 	if have := rc.node.Host().Numbers.Number(group); have != number {
-		return 0, fmt.Errorf("expected replica %d of group %s, but replica %d is running here: %w", number, raft.GroupName(group), have, storage.ErrConflict)
+		return 0, fmt.Errorf("expected replica %d of group %s, but replica %d is running here: %w",
+			number, raft.GroupName(group), have, storage.ErrConflict)
 	}
 	if _, joining := rc.node.Host().Numbers.JoinState(group); joining {
-		return 0, fmt.Errorf("replica %d of group %s has not caught up yet: %w", number, raft.GroupName(group), storage.ErrUnavailable)
+		return 0, fmt.Errorf("replica %d of group %s has not caught up yet: %w",
+			number, raft.GroupName(group), storage.ErrUnavailable)
 	}
 	if _, err := rc.node.Read(ctx, group); err != nil {
 		return 0, fmt.Errorf("read group %s: %w", raft.GroupName(group), err)
@@ -81,7 +85,8 @@ func (rc *Reconciler) Replica(ctx context.Context, group uint64, number uint32) 
 	return rc.node.Boot(), nil
 }
 
-// WithRejoin runs the rejoin loop while f runs. Otherwise f could wait forever for a replica that was removed while this broker was offline.
+// WithRejoin runs the rejoin loop while f runs. Otherwise f could wait forever for a replica that
+// was removed while this broker was offline.
 func (rc *Reconciler) WithRejoin(ctx context.Context, f func(ctx context.Context) error) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -92,7 +97,8 @@ func (rc *Reconciler) WithRejoin(ctx context.Context, f func(ctx context.Context
 	return f(ctx)
 }
 
-// rejoinLoop replaces local replicas that their groups have removed, until ctx is done. That happens after a long outage, and when a voter is demoted.
+// rejoinLoop replaces local replicas that their groups have removed, until ctx is done. That
+// happens after a long outage, and when a voter is demoted.
 func (rc *Reconciler) rejoinLoop(ctx context.Context) {
 	woken, done := rc.groups.wake.Wait()
 	defer done()
@@ -118,24 +124,28 @@ func (rc *Reconciler) rejoinLoop(ctx context.Context) {
 }
 
 func (rc *Reconciler) stopAsRemoved() {
-	rc.node.Stop(fmt.Errorf("broker %s: %w: %w", rc.cfg.Self, ErrRemoved, storage.ErrUnavailable)) // makes clients retry elsewhere
+	// Makes clients retry elsewhere.
+	rc.node.Stop(fmt.Errorf("broker %s: %w: %w", rc.cfg.Self, ErrRemoved, storage.ErrUnavailable))
 }
 
-// listDetachedGroups returns the groups whose local replica was removed, has not caught up, or has long had no leader.
+// listDetachedGroups returns the groups whose local replica was removed, has not caught up, or has
+// long had no leader.
 func (rc *Reconciler) listDetachedGroups() (out []uint64) {
 	patience := 3 * rc.cfg.ElectionTimeout
 	for _, r := range rc.node.Replicas() {
 		v, _ := rc.groups.getView(r.Shard)
 		_, joining := rc.node.Host().Numbers.JoinState(r.Shard)
 		silent := !v.unreadableSince.IsZero() && time.Since(v.unreadableSince) > patience
-		if v.removed || joining || silent || r.Leader == 0 && time.Since(rc.opened) > patience && time.Since(v.since) > patience {
+		if v.removed || joining || silent ||
+			r.Leader == 0 && time.Since(rc.opened) > patience && time.Since(v.since) > patience {
 			out = append(out, r.Shard)
 		}
 	}
 	return out
 }
 
-// rejoinGroups asks the peers for this broker's replica numbers, and replaces outdated replicas. A concurrent call does nothing.
+// rejoinGroups asks the peers for this broker's replica numbers, and replaces outdated replicas. A
+// concurrent call does nothing.
 func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 	if !rc.seeking.CompareAndSwap(false, true) {
 		return
@@ -182,7 +192,8 @@ func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.
 	for shard := range next {
 		old[shard] = rc.node.Host().Numbers.Replica(shard)
 	}
-	if err := rc.node.Host().Numbers.Put(next); err != nil { // first, so that a start after a crash may create the new replicas
+	if err := rc.node.Host().Numbers.Put(next); err != nil {
+		// First, so that a start after a crash may create the new replicas.
 		return err
 	}
 	rc.askWait = 0
@@ -197,7 +208,8 @@ func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.
 			if err := rc.node.Host().Leave(ctx, shard, was); err != nil {
 				return err
 			}
-			rc.log.InfoContext(ctx, "rejoining a metadata group with a new replica", "group", raft.GroupName(shard), "number", next[shard].Number)
+			rc.log.InfoContext(ctx, "rejoining a metadata group with a new replica",
+				"group", raft.GroupName(shard), "number", next[shard].Number)
 			return rc.startReplica(shard)
 		})
 	}
@@ -209,13 +221,18 @@ func (rc *Reconciler) startReplica(shard uint64) error {
 	return rc.node.Host().Start(shard, false, false, rc.node.MachineOf(shard))
 }
 
-// restartSoleVoter restarts the local replica once it has become the only voter. A linearizable read that was pending when the last other voter left never completes, and meanwhile the library sends heartbeats only to voters, so new followers would never hear from the leader. A restart drops that read. Cached reads keep the old state until the replica has caught up. This need not wait for rejoinGroups, which touches only removed replicas.
+// restartSoleVoter restarts the local replica once it has become the only voter. A linearizable
+// read that was pending when the last other voter left never completes, and meanwhile the library
+// sends heartbeats only to voters, so new followers would never hear from the leader. A restart
+// drops that read. Cached reads keep the old state until the replica has caught up. This need not
+// wait for rejoinGroups, which touches only removed replicas.
 func (rc *Reconciler) restartSoleVoter(ctx context.Context, shard uint64) bool {
 	rc.rejoining.Store(shard, true)
 	rc.node.SetLeader(shard, 0)
 	if err := rc.node.Host().Restart(ctx, shard, rc.node.MachineOf(shard)); err != nil {
 		if ctx.Err() == nil {
-			rc.node.Stop(fmt.Errorf("group %s: %w", raft.GroupName(shard), err)) // only a process restart can bring the group back
+			// Only a process restart can bring the group back.
+			rc.node.Stop(fmt.Errorf("group %s: %w", raft.GroupName(shard), err))
 		}
 		return false
 	}
@@ -234,7 +251,8 @@ func (rc *Reconciler) restartSoleVoter(ctx context.Context, shard uint64) bool {
 	return true
 }
 
-// markCaughtUp durably marks the new replicas that have caught up. They may then vote, and are never recreated empty.
+// markCaughtUp durably marks the new replicas that have caught up. They may then vote, and are
+// never recreated empty.
 func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	var mu sync.Mutex
 	var group sync.WaitGroup
@@ -274,7 +292,8 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	return nil
 }
 
-// RefreshSnapshots tries to replace the snapshots that were taken before the Raft directory was moved.
+// RefreshSnapshots tries to replace the snapshots that were taken before the Raft directory was
+// moved.
 func (rc *Reconciler) RefreshSnapshots(ctx context.Context) {
 	for _, r := range rc.node.Replicas() {
 		if rc.node.Host().MovedSnapshotPath(r.Shard) == "" {

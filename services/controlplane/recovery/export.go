@@ -12,22 +12,29 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// A recovered group is exported and then imported under this broker's next replica number, as its only member. If lost brokers return with their old directories, they address the old replica, so the two histories never mix.
+// A recovered group is exported and then imported under this broker's next replica number, as its
+// only member. If lost brokers return with their old directories, they address the old replica, so
+// the two histories never mix.
 //
-// A group that has lost all voters goes through this step first, from the state applied here as a follower. Otherwise an empty stand-in could win the election, in which a non-voting replica cannot run.
+// A group that has lost all voters goes through this step first, from the state applied here as a
+// follower. Otherwise an empty stand-in could win the election, in which a non-voting replica
+// cannot run.
 
 func (s *survivor) exportDir(group string) string {
 	return filepath.Join(s.cfg.Dir, "exported", group)
 }
 
-// mustRecoverAsFollower reports whether no voter of a group is left, and this broker is to recover it.
+// mustRecoverAsFollower reports whether no voter of a group is left, and this broker is to recover
+// it.
 func (s *survivor) mustRecoverAsFollower(shard uint64) (bool, error) {
 	votes, left, err := s.listVoters(shard)
 	return left == 0 && s.chooseRecoverer(votes) == s.cfg.ID.Broker, err
 }
 
 // exportGroups exports the selected groups and returns their names.
-func (s *survivor) exportGroups(ctx context.Context, toBe func(shard uint64) (bool, error)) (names []string, err error) {
+func (s *survivor) exportGroups(
+	ctx context.Context, toBe func(shard uint64) (bool, error),
+) (names []string, err error) {
 	for _, r := range s.node.Replicas() {
 		if is, err := toBe(r.Shard); err != nil {
 			return nil, err
@@ -46,7 +53,8 @@ func (s *survivor) exportGroups(ctx context.Context, toBe func(shard uint64) (bo
 	return names, nil
 }
 
-// exportGroup writes the state of a group, once this broker has applied all that it knows to be committed.
+// exportGroup writes the state of a group, once this broker has applied all that it knows to be
+// committed.
 func (s *survivor) exportGroup(ctx context.Context, shard uint64, to string) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()

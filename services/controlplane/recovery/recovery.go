@@ -1,6 +1,10 @@
-// Package recovery restores the quorum of the metadata Raft groups after a majority of their voters is permanently lost.
+// Package recovery restores the quorum of the metadata Raft groups after a majority of their voters
+// is permanently lost.
 //
-// It runs offline, on a copy of one surviving broker's Raft directory. In-process stand-ins for the other voters let that broker win an election and remove them. The copy replaces the directory atomically, so after a crash the metadata is either unchanged or fully recovered. No goroutine outlives Run.
+// It runs offline, on a copy of one surviving broker's Raft directory. In-process stand-ins for the
+// other voters let that broker win an election and remove them. The copy replaces the directory
+// atomically, so after a crash the metadata is either unchanged or fully recovered. No goroutine
+// outlives Run.
 package recovery
 
 import (
@@ -51,7 +55,8 @@ type Node interface {
 	// Apply proposes a command to the root group, and returns a rejection as an error.
 	Apply(context.Context, root.Command) error
 	RaiseLevel(context.Context, storage.Level) error
-	// OverrideSnapshots makes later snapshots contain the non-nil parts of m instead of the applied state.
+	// OverrideSnapshots makes later snapshots contain the non-nil parts of m instead of the applied
+	// state.
 	OverrideSnapshots(m Metadata)
 	Close() error
 }
@@ -69,9 +74,11 @@ type Request struct {
 	Rebuild func(Report) (Metadata, error)
 }
 
-// Run makes a stopped broker the only voter of the groups that have permanently lost their quorum. It keeps every entry of this broker's Raft logs.
+// Run makes a stopped broker the only voter of the groups that have permanently lost their quorum.
+// It keeps every entry of this broker's Raft logs.
 //
-// Errors: storage.ErrDataDirRefused (the directory is in use, foreign or empty), storage.ErrConflict with the obstacle, storage.ErrUnavailable, and disk errors.
+// Errors: storage.ErrDataDirRefused (the directory is in use, foreign or empty),
+// storage.ErrConflict with the obstacle, storage.ErrUnavailable, and disk errors.
 func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
 	lock, err := raft.LockDir(cfg.Dir)
 	if err != nil {
@@ -79,7 +86,8 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	}
 	defer func() { err = errors.Join(err, lock.Close()) }()
 	if fresh, err := raft.InspectDir(cfg.Dir, cfg.ID, deps.Level); err != nil || fresh {
-		return out, fmt.Errorf("recover: %s holds no metadata of this broker: %w", cfg.Dir, errors.Join(err, storage.ErrDataDirRefused))
+		return out, fmt.Errorf("recover: %s holds no metadata of this broker: %w",
+			cfg.Dir, errors.Join(err, storage.ErrDataDirRefused))
 	}
 	dir, err := filepath.Abs(cfg.Dir)
 	if err != nil {
@@ -90,7 +98,10 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 		return out, fmt.Errorf("recover: %w", err)
 	}
 	defer func() { err = errors.Join(err, os.RemoveAll(copied)) }()
-	cfg.Dir, cfg.Address, cfg.Advertise, cfg.ElectionTimeout = copied, "127.0.0.1:0", "", recoverElection
+	cfg.Dir = copied
+	cfg.Address = "127.0.0.1:0"
+	cfg.Advertise = ""
+	cfg.ElectionTimeout = recoverElection
 	cfg.SnapshotEntries = math.MaxInt32 // a snapshot would record the path of the copy
 	out, err = recoverCopy(ctx, cfg, deps, order)
 	if errors.Is(err, errDeclined) {
@@ -132,7 +143,9 @@ func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s 
 		return nil, err
 	}
 	book.Set(cfg.ID.Broker, node.Host().Address)
-	s = &survivor{node: node, cfg: cfg, boot: order.Boot, doubles: raft.NewStandIns(cfg.Config, cfg.ID.Cluster, deps.Deps, book)}
+	s = &survivor{
+		node: node, cfg: cfg, boot: order.Boot, doubles: raft.NewStandIns(cfg.Config, cfg.ID.Cluster, deps.Deps, book),
+	}
 	s.lost = func(b storage.BrokerID) bool {
 		return b != cfg.ID.Broker && (order.Lost == nil || slices.Contains(order.Lost, b))
 	}
@@ -151,7 +164,8 @@ func (s *survivor) close() error {
 	return err
 }
 
-// linkMovedSnapshot temporarily links the Raft directory's former location to the copy, so that an old snapshot path resolves.
+// linkMovedSnapshot temporarily links the Raft directory's former location to the copy, so that an
+// old snapshot path resolves.
 func (s *survivor) linkMovedSnapshot(snapshot string) error {
 	was := snapshot
 	for range 5 { // number of the cluster, part, replica, snapshot, file
@@ -165,17 +179,20 @@ func (s *survivor) linkMovedSnapshot(snapshot string) error {
 	}
 	slices.Reverse(s.tempPaths)
 	if len(s.tempPaths) == 0 {
-		return fmt.Errorf("the Raft directory was moved from %s, which is now in use: free that path for the recovery: %w", was, storage.ErrConflict)
+		return fmt.Errorf("the Raft directory was moved from %s, which is now in use: "+
+			"free that path for the recovery: %w", was, storage.ErrConflict)
 	}
 	if err := os.MkdirAll(filepath.Dir(was), 0o750); err != nil {
-		return fmt.Errorf("the Raft directory was moved from %s, and the recovery cannot create a link there: %w", was, err)
+		return fmt.Errorf("the Raft directory was moved from %s, and the recovery cannot create a link there: %w",
+			was, err)
 	}
 	return os.Symlink(filepath.Join(s.cfg.Dir, s.node.Host().Hostname), was)
 }
 
 func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
 	if slices.Contains(order.Lost, cfg.ID.Broker) {
-		return out, fmt.Errorf("broker %s is this broker: list only brokers whose disks are lost: %w", cfg.ID.Broker, storage.ErrInvalid)
+		return out, fmt.Errorf("broker %s is this broker: list only brokers whose disks are lost: %w",
+			cfg.ID.Broker, storage.ErrInvalid)
 	}
 	s, err := openSurvivor(ctx, cfg, deps, order)
 	if err != nil {
@@ -208,7 +225,8 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 		return out, err
 	}
 	if order.Lost == nil && len(s.out.Elsewhere) > 0 {
-		return out, fmt.Errorf("some metadata groups have voters only on other brokers, which may have survived: list the brokers whose disks are lost: %w", storage.ErrInvalid)
+		return out, fmt.Errorf("some metadata groups have voters only on other brokers, which may have survived: "+
+			"list the brokers whose disks are lost: %w", storage.ErrInvalid)
 	}
 	if err := s.declareBrokersLost(ctx); err != nil {
 		return out, err
@@ -219,7 +237,9 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 	if err := s.rebuildState(order); err != nil {
 		return s.out, err
 	}
-	names, err := s.exportGroups(ctx, func(shard uint64) (bool, error) { return slices.Contains(s.recovered, shard), nil })
+	names, err := s.exportGroups(ctx, func(shard uint64) (bool, error) {
+		return slices.Contains(s.recovered, shard), nil
+	})
 	if err == nil {
 		err = s.close()
 	}
@@ -278,7 +298,8 @@ func (s *survivor) startAll(ctx context.Context) error {
 	return nil
 }
 
-// isRootReplayed reports whether the shards are known. They are published shortly after the root state.
+// isRootReplayed reports whether the shards are known. They are published shortly after the root
+// state.
 func (s *survivor) isRootReplayed() bool { return len(s.node.Vnodes()) > 0 }
 
 // listVoters returns the voters of a group and the number that survived.
@@ -295,7 +316,8 @@ func (s *survivor) listVoters(shard uint64) (all []voters.Replica, left int, err
 	return log.Voters, left, nil
 }
 
-// chooseRecoverer returns the broker that recovers a group: its first surviving voter, or else the first surviving broker. All brokers agree on it, given the same list of losses.
+// chooseRecoverer returns the broker that recovers a group: its first surviving voter, or else the
+// first surviving broker. All brokers agree on it, given the same list of losses.
 func (s *survivor) chooseRecoverer(votes []voters.Replica) storage.BrokerID {
 	for _, v := range votes {
 		if !s.lost(v.Broker) {
@@ -351,7 +373,8 @@ func (s *survivor) recoverGroups(ctx context.Context) error {
 		return err
 	}
 	if s.out.Recovered == 0 {
-		return fmt.Errorf("no metadata group can be recovered here: %d still have a quorum, and %d must be recovered on another broker: %w", len(s.out.Quorum),
+		return fmt.Errorf("no metadata group can be recovered here: %d still have a quorum, "+
+			"and %d must be recovered on another broker: %w", len(s.out.Quorum),
 			len(s.out.Elsewhere), storage.ErrConflict)
 	}
 	return nil
@@ -373,7 +396,9 @@ func (s *survivor) takeOver(ctx context.Context, shard uint64) error {
 			if _, own := voters.Of(s.cfg.ID.Broker, leader); known && !own {
 				err = s.node.Host().ChangeMembers(ctx, shard, 0, voters.Change{Kind: voters.Transfer, Replica: self})
 			} else {
-				err = s.node.Host().ChangeMembers(ctx, shard, ms.Version, voters.Change{Kind: voters.Remove, Replica: ms.Voters[i]})
+				err = s.node.Host().ChangeMembers(ctx, shard, ms.Version, voters.Change{
+					Kind: voters.Remove, Replica: ms.Voters[i],
+				})
 			}
 		}
 		if !raft.Pause(ctx, err) {
@@ -382,7 +407,8 @@ func (s *survivor) takeOver(ctx context.Context, shard uint64) error {
 	}
 }
 
-// declareBrokersLost marks the lost brokers in the root group, so that their data directories are refused from now on.
+// declareBrokersLost marks the lost brokers in the root group, so that their data directories are
+// refused from now on.
 func (s *survivor) declareBrokersLost(ctx context.Context) error {
 	if !s.root {
 		return nil
@@ -409,14 +435,16 @@ func (s *survivor) declareBrokersLost(ctx context.Context) error {
 	return s.node.Apply(ctx, give)
 }
 
-// raiseFeatureLevel raises the feature level even though the lost brokers are registered with an older version.
+// raiseFeatureLevel raises the feature level even though the lost brokers are registered with an
+// older version.
 func (s *survivor) raiseFeatureLevel(ctx context.Context, st *root.State, to storage.Level) error {
 	for _, b := range st.Brokers {
 		if b.AdvertisedLevel >= to {
 			continue
 		}
 		if !s.lost(b.ID) && b.ID != s.cfg.ID.Broker {
-			return fmt.Errorf("the cluster is at feature level %d, and surviving broker %s has not run a version with level %d: start it with this version first: %w", st.Level, b.ID,
+			return fmt.Errorf("the cluster is at feature level %d, and surviving broker %s has not run a version "+
+				"with level %d: start it with this version first: %w", st.Level, b.ID,
 				to, storage.ErrConflict)
 		}
 		nonce, err := s.node.NewNonce()
@@ -427,8 +455,16 @@ func (s *survivor) raiseFeatureLevel(ctx context.Context, st *root.State, to sto
 		if b.ID == s.cfg.ID.Broker {
 			boot = s.boot // so that its next start is accepted
 		}
-		err = s.node.Apply(ctx, &root.RegisterBroker{ID: b.ID, Boot: boot, JournalGroup: b.JournalGroup, Nonce: nonce, Addresses: b.Addresses, Attributes: b.Attributes,
-			AdvertisedLevel: to, Time: b.RegisterTime})
+		err = s.node.Apply(ctx, &root.RegisterBroker{
+			ID:              b.ID,
+			Boot:            boot,
+			JournalGroup:    b.JournalGroup,
+			Nonce:           nonce,
+			Addresses:       b.Addresses,
+			Attributes:      b.Attributes,
+			AdvertisedLevel: to,
+			Time:            b.RegisterTime,
+		})
 		if err != nil {
 			return fmt.Errorf("raise the feature level: %w", err)
 		}

@@ -16,14 +16,19 @@ type Report struct {
 	Broker  storage.BrokerID
 	// GivenUp are the brokers whose disks are lost; Left are the others, this one included.
 	GivenUp, Left []root.Broker
-	// Term and Entry are the end of this broker's root log. The survivor with the highest term, and then entry, is the most current.
+	// Term and Entry are the end of this broker's root log. The survivor with the highest term, and
+	// then entry, is the most current.
 	Term, Entry uint64
-	// Recovered counts the groups in which this broker becomes the only voter. Quorum lists those that need no recovery, and Elsewhere those that another broker must recover. Followed lists those that lost all voters: they continue from this broker's non-voting replica, and may lack the last acknowledged commands. The names are those of the cluster status.
+	// Recovered counts the groups in which this broker becomes the only voter. Quorum lists those
+	// that need no recovery, and Elsewhere those that another broker must recover. Followed lists
+	// those that lost all voters: they continue from this broker's non-voting replica, and may lack
+	// the last acknowledged commands. The names are those of the cluster status.
 	Recovered                   int
 	Quorum, Elsewhere, Followed []string
 	// Topics counts those that this broker knows.
 	Topics int
-	// Short lists the open segments with too few surviving replicas to determine their end. Lost lists the sealed segments with no surviving replica or object.
+	// Short lists the open segments with too few surviving replicas to determine their end. Lost
+	// lists the sealed segments with no surviving replica or object.
 	Short, Lost []Affected
 	// Backup is the path of the original Raft directory.
 	Backup string

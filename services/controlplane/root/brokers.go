@@ -10,7 +10,10 @@ import (
 )
 
 func removedResult(id storage.BrokerID) Result {
-	return Result{Outcome: OutcomeRemoved, Detail: fmt.Sprintf("broker %s was removed from the cluster; an empty disk may join under a new id", id)}
+	return Result{
+		Outcome: OutcomeRemoved,
+		Detail:  fmt.Sprintf("broker %s was removed from the cluster; an empty disk may join under a new id", id),
+	}
 }
 
 func (s *State) admitBroker(c *AdmitBroker) (*State, Result) {
@@ -49,16 +52,23 @@ func (s *State) setBrokerState(c *SetBrokerState) (*State, Result) {
 	case b.stateNonce == c.Nonce && b.State == c.To && b.StateVersion == c.ExpectVersion+1:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case b.StateVersion != c.ExpectVersion:
-		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("the broker is %s at state version %d", b.State, b.StateVersion)}
+		return s, Result{
+			Outcome: OutcomeConflict,
+			Detail:  fmt.Sprintf("the broker is %s at state version %d", b.State, b.StateVersion),
+		}
 	case b.State != BrokerActive && c.To != BrokerActive && b.State != c.To:
-		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("the broker is %s; make it active first", b.State)}
+		return s, Result{
+			Outcome: OutcomeConflict, Detail: fmt.Sprintf("the broker is %s; make it active first", b.State),
+		}
 	}
 	if b.State == BrokerActive && c.To != BrokerActive {
 		if why := s.checkPoliciesWithout(c.ID); why != "" {
 			return s, Result{Outcome: OutcomeConflict, Detail: why}
 		}
 	}
-	b.State, b.StateVersion, b.stateNonce = c.To, b.StateVersion+1, c.Nonce
+	b.State = c.To
+	b.StateVersion = b.StateVersion + 1
+	b.stateNonce = c.Nonce
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
 }
 
@@ -70,7 +80,9 @@ func (s *State) removeBroker(c *RemoveBroker) (*State, Result) {
 	case !known:
 		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker of this id"}
 	case b.State != BrokerDecommissioning:
-		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("the broker is %s; it must be decommissioning", b.State)}
+		return s, Result{
+			Outcome: OutcomeConflict, Detail: fmt.Sprintf("the broker is %s; it must be decommissioning", b.State),
+		}
 	case len(s.Brokers) == 1:
 		return s, Result{Outcome: OutcomeConflict, Detail: "it is the last broker"}
 	case len(s.Removed) >= s.rules().maxRemoved:
@@ -127,7 +139,9 @@ func (s *State) brokerReady(c *BrokerReady) (*State, Result) {
 		return s, Result{Outcome: OutcomeStaleBoot, Detail: fmt.Sprintf(
 			"clone_or_rollback: this process runs boot %d, but boot %d is registered", c.Boot, b.Boot)}
 	case c.Generation != b.Generation:
-		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("its replicas are of generation %d", b.Generation)}
+		return s, Result{
+			Outcome: OutcomeConflict, Detail: fmt.Sprintf("its replicas are of generation %d", b.Generation),
+		}
 	case b.ReadyBoot == c.Boot:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	}
@@ -145,9 +159,13 @@ func (s *State) retireReplicas(c *RetireReplicas) (*State, Result) {
 	case b.Generation == c.ExpectGeneration+1:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case b.Generation != c.ExpectGeneration:
-		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("its replicas are of generation %d", b.Generation)}
+		return s, Result{
+			Outcome: OutcomeConflict, Detail: fmt.Sprintf("its replicas are of generation %d", b.Generation),
+		}
 	case b.Generation >= s.rules().maxGeneration:
-		return s, Result{Outcome: OutcomeLimit, Detail: "its replicas were retired too often; an empty disk may join under a new id"}
+		return s, Result{
+			Outcome: OutcomeLimit, Detail: "its replicas were retired too often; an empty disk may join under a new id",
+		}
 	}
 	b.Generation, b.ReadyBoot = b.Generation+1, 0
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
@@ -172,11 +190,16 @@ func (s *State) registerBroker(c *RegisterBroker) (*State, Result) {
 			"clone_or_rollback: the disk says boot %d, but boot %d is registered", c.Boot, b.Boot)}
 	case known && c.JournalGroup < b.JournalGroup:
 		return s, Result{Outcome: OutcomeCloneOrRollback, Detail: fmt.Sprintf(
-			"clone_or_rollback: the disk's journal ends at group %d, but group %d was durable", c.JournalGroup, b.JournalGroup)}
+			"clone_or_rollback: the disk's journal ends at group %d, but group %d was durable",
+			c.JournalGroup, b.JournalGroup)}
 	case !known && len(s.Brokers) >= s.rules().maxBrokers:
 		return s, Result{Outcome: OutcomeLimit, Detail: "too many brokers"}
 	}
-	b.ID, b.Boot, b.JournalGroup, b.Nonce, b.RegisterTime = c.ID, c.Boot, c.JournalGroup, c.Nonce, c.Time
+	b.ID = c.ID
+	b.Boot = c.Boot
+	b.JournalGroup = c.JournalGroup
+	b.Nonce = c.Nonce
+	b.RegisterTime = c.Time
 	b.Addresses, b.Attributes, b.AdvertisedLevel = maps.Clone(c.Addresses), maps.Clone(c.Attributes), c.AdvertisedLevel
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
 }

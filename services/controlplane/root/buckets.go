@@ -40,7 +40,9 @@ func (s *State) sameBucket(c *ClaimBucket) (*State, Result) {
 	case b.SameAs == of:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case b.SameAs != "" || b.MovedTo != "" || b.Claim.Epoch > 0 || s.bucket(of).Claim.Epoch == 0:
-		return s, Result{Outcome: OutcomeConflict, Detail: "one of the buckets has a claim on record, or the other has none"}
+		return s, Result{
+			Outcome: OutcomeConflict, Detail: "one of the buckets has a claim on record, or the other has none",
+		}
 	case len(s.Buckets) >= s.rules().maxBuckets:
 		return s, Result{Outcome: OutcomeLimit, Detail: "the cluster has written to too many buckets"}
 	}
@@ -71,7 +73,9 @@ func (d *decoder) decodeClaim(p *intrav1.BucketClaim) (c tiering.Claim) {
 func (d *decoder) decodeBuckets(all []*intrav1.BucketRecord) (out []Bucket) {
 	for i, b := range all {
 		d.bad = d.bad || i > 0 && all[i-1].Url >= b.Url || b.Claim != nil && b.MovedTo != ""
-		out = append(out, Bucket{URL: b.Url, Claim: d.decodeClaim(b.Claim), MovedTo: b.MovedTo, Moves: b.Moves, SameAs: b.SameAs})
+		out = append(out, Bucket{
+			URL: b.Url, Claim: d.decodeClaim(b.Claim), MovedTo: b.MovedTo, Moves: b.Moves, SameAs: b.SameAs,
+		})
 	}
 	return out
 }

@@ -12,8 +12,10 @@ import (
 )
 
 func admit(id storage.BrokerID, n byte) *AdmitBroker {
-	return &AdmitBroker{ID: id, Nonce: nonce(n), Addresses: map[string]string{"raft": "c:1"}, Attributes: map[string]string{"zone": "b"},
-		AdvertisedLevel: 1, Time: 500}
+	return &AdmitBroker{
+		ID: id, Nonce: nonce(n), Addresses: map[string]string{"raft": "c:1"},
+		Attributes: map[string]string{"zone": "b"}, AdvertisedLevel: 1, Time: 500,
+	}
 }
 
 func joined(id storage.BrokerID, boot storage.Boot, n byte) *RegisterBroker {
@@ -35,7 +37,8 @@ func TestRemovedBrokerNeverReturns(t *testing.T) {
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)
 	want(t, m, admit(0x88, 2), OutcomeOK)
-	if b, ok := m.State().Broker(0x88); !ok || b.Boot != 0 || b.Ready() || b.Attributes["zone"] != "b" || b.AdmitTime != 500 {
+	if b, ok := m.State().Broker(0x88); !ok || b.Boot != 0 || b.Ready() || b.Attributes["zone"] != "b" ||
+		b.AdmitTime != 500 {
 		t.Fatalf("admitted %+v", b)
 	}
 	if r := want(t, m, admit(0x88, 3), OutcomeOK); !r.Already { // it asks again on each start
@@ -58,8 +61,10 @@ func TestRemovedBrokerNeverReturns(t *testing.T) {
 	if r := want(t, m, &RemoveBroker{ID: 0x88}, OutcomeOK); !r.Already {
 		t.Fatal("removed twice")
 	}
-	for _, c := range []Command{admit(0x88, 7), joined(0x88, 3, 8), &RefreshBroker{ID: 0x88, Boot: 2}, &BrokerReady{ID: 0x88, Boot: 2},
-		&SetBrokerState{ID: 0x88, ExpectVersion: 1, Nonce: nonce(9)}, &RetireReplicas{ID: 0x88}} {
+	for _, c := range []Command{
+		admit(0x88, 7), joined(0x88, 3, 8), &RefreshBroker{ID: 0x88, Boot: 2}, &BrokerReady{ID: 0x88, Boot: 2},
+		&SetBrokerState{ID: 0x88, ExpectVersion: 1, Nonce: nonce(9)}, &RetireReplicas{ID: 0x88},
+	} {
 		want(t, m, c, OutcomeRemoved)
 	}
 	want(t, m, &SetBrokerState{ID: broker, To: BrokerDecommissioning, Nonce: nonce(6)}, OutcomeConflict) // the last one
@@ -86,7 +91,8 @@ func TestChangesMustLeaveEnoughBrokersForPolicies(t *testing.T) {
 	want(t, m, set(broker, 1, BrokerActive, 17), OutcomeOK)
 	want(t, m, set(0xa0, 0, BrokerDecommissioning, 18), OutcomeOK)
 	age := 2 * time.Hour
-	want(t, m, &UpdatePolicy{Nonce: nonce(19), ExpectVersion: 2, Change: Settings{SegmentMaxAge: &age}}, OutcomeOK) // an unrelated change
+	// An unrelated change.
+	want(t, m, &UpdatePolicy{Nonce: nonce(19), ExpectVersion: 2, Change: Settings{SegmentMaxAge: &age}}, OutcomeOK)
 }
 
 func TestDrainAndDecommissionExcludeEachOther(t *testing.T) {
@@ -159,7 +165,8 @@ func TestPolicy(t *testing.T) {
 		f := founding(1)
 		f.Brokers = n
 		apply(t, one, f)
-		if p := one.State().Policy; p.ReplicationFactor != rf || p.Version != 1 || p.EffectiveMinReplicas() != rf/2+1 || len(one.State().rules().validatePolicy(p)) != 0 {
+		if p := one.State().Policy; p.ReplicationFactor != rf || p.Version != 1 || p.EffectiveMinReplicas() != rf/2+1 ||
+			len(one.State().rules().validatePolicy(p)) != 0 {
 			t.Fatalf("founded by %d: %+v", n, p)
 		}
 	}
@@ -174,7 +181,8 @@ func TestPolicy(t *testing.T) {
 		return &UpdatePolicy{Nonce: nonce(n), ExpectVersion: version, Change: c}
 	}
 	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeOK)
-	if p := m.State().Policy; p.ReplicationFactor != 3 || p.Quorum() != 2 || p.EffectiveMinReplicas() != 2 || p.Version != 2 {
+	if p := m.State().Policy; p.ReplicationFactor != 3 || p.Quorum() != 2 || p.EffectiveMinReplicas() != 2 ||
+		p.Version != 2 {
 		t.Fatalf("%+v", p)
 	}
 	if r := want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeOK); !r.Already {
@@ -182,9 +190,11 @@ func TestPolicy(t *testing.T) {
 	}
 	want(t, m, update(1, 2, Settings{ReplicationFactor: ptr(5)}), OutcomeConflict)
 	want(t, m, update(2, 3, Settings{Acks: ptr(AcksAll), MinReplicas: ptr(3), SpreadBy: ptr("rack"), MinDomains: ptr(2),
-		Placement: ptr(PlacementHard), SegmentMaxBytes: ptr(uint64(1 << 20)), SegmentMaxAge: ptr(time.Minute)}), OutcomeOK)
+		Placement: ptr(PlacementHard), SegmentMaxBytes: ptr(uint64(1 << 20)), SegmentMaxAge: ptr(time.Minute)}),
+		OutcomeOK)
 	p := m.State().Policy
-	if p.Quorum() != 3 || p.SpreadBy != "rack" || p.MinDomains != 2 || p.Placement != PlacementHard || p.SegmentMaxBytes != 1<<20 ||
+	if p.Quorum() != 3 || p.SpreadBy != "rack" || p.MinDomains != 2 || p.Placement != PlacementHard ||
+		p.SegmentMaxBytes != 1<<20 ||
 		p.SegmentMaxAge != time.Minute || p.MinReplicas != 3 {
 		t.Fatalf("%+v", p)
 	}
@@ -193,9 +203,13 @@ func TestPolicy(t *testing.T) {
 		t.Fatal("a late copy changed the policy")
 	}
 	// All errors are reported together.
-	r := want(t, m, update(3, 4, Settings{ReplicationFactor: ptr(8), MinReplicas: ptr(-1), MinDomains: ptr(0), SpreadBy: ptr(strings.Repeat("x", 200)),
-		SegmentMaxBytes: ptr(uint64(1)), SegmentMaxAge: ptr(time.Nanosecond)}), OutcomeInvalid)
-	for _, field := range []string{"replication_factor", "min_replicas", "min_domains", "spread_by", "segment_max_bytes", "segment_max_age"} {
+	r := want(t, m, update(3, 4, Settings{
+		ReplicationFactor: ptr(8), MinReplicas: ptr(-1), MinDomains: ptr(0), SpreadBy: ptr(strings.Repeat("x", 200)),
+		SegmentMaxBytes: ptr(uint64(1)), SegmentMaxAge: ptr(time.Nanosecond),
+	}), OutcomeInvalid)
+	for _, field := range []string{
+		"replication_factor", "min_replicas", "min_domains", "spread_by", "segment_max_bytes", "segment_max_age",
+	} {
 		if !strings.Contains(r.Detail, field) {
 			t.Errorf("nothing is said of %s: %s", field, r.Detail)
 		}
@@ -206,11 +220,13 @@ func TestPolicy(t *testing.T) {
 	}
 	want(t, m, &UpdatePolicy{ExpectVersion: 3}, OutcomeInvalid)
 	want(t, m, update(3, 6, Settings{MinReplicas: ptr(0)}), OutcomeInvalid)
-	want(t, m, &UpdatePolicy{Nonce: nonce(7), ExpectVersion: 3, Unset: []string{"min_replicas"}}, OutcomeOK) // it follows the quorum again
+	// It follows the quorum again.
+	want(t, m, &UpdatePolicy{Nonce: nonce(7), ExpectVersion: 3, Unset: []string{"min_replicas"}}, OutcomeOK)
 	for i := range m.State().rules().rememberedChanges + 2 {
 		want(t, m, update(uint64(4+i), byte(100+i), Settings{SegmentMaxAge: ptr(time.Hour)}), OutcomeOK)
 	}
-	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeConflict) // the nonce was evicted, but the version check holds
+	// The nonce was evicted, but the version check holds.
+	want(t, m, update(1, 1, Settings{ReplicationFactor: ptr(3)}), OutcomeConflict)
 }
 
 // It may not require more brokers than the default policy.
@@ -221,6 +237,8 @@ func TestPolicyCanBeCreatedBeforeInitialBrokersJoin(t *testing.T) {
 	apply(t, m, found)
 	want(t, m, register(1, 0, 1), OutcomeOK)
 	all := 3
-	want(t, m, &UpdatePolicy{Name: "all", Create: true, Nonce: nonce(2), ExpectVersion: 1, Change: Settings{MinReplicas: &all}}, OutcomeConflict)
+	want(t, m, &UpdatePolicy{
+		Name: "all", Create: true, Nonce: nonce(2), ExpectVersion: 1, Change: Settings{MinReplicas: &all},
+	}, OutcomeConflict)
 	want(t, m, &UpdatePolicy{Name: "week", Create: true, Nonce: nonce(3), ExpectVersion: 1}, OutcomeOK)
 }

@@ -39,14 +39,31 @@ func nonceToProto(n metadata.Nonce, always bool) []byte {
 
 func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
 	ch := c.Change
-	p := &intrav1.UpdatePolicy{Nonce: nonceToProto(c.Nonce, false), ExpectVersion: c.ExpectVersion, Name: c.Name, Create: c.Create, Unset: c.Unset,
-		ReplicationFactor: optionalUint32(ch.ReplicationFactor), MinReplicas: optionalUint32(ch.MinReplicas), SpreadBy: ch.SpreadBy,
-		MinDomains: optionalUint32(ch.MinDomains), SegmentMaxBytes: ch.SegmentMaxBytes, SegmentMaxAge: (*int64)(ch.SegmentMaxAge),
-		RetentionMaxAge: boundToProto(ch.RetentionMaxAge), RetentionMaxBytes: boundToProto(ch.RetentionMaxBytes),
-		Tiering: ch.Tiering, TieringBucket: ch.TieringBucket, TieringStorageClass: ch.TieringStorageClass, TieringDelay: (*int64)(ch.TieringDelay),
-		LocalRetentionMaxAge: boundToProto(ch.LocalRetentionMaxAge), LocalRetentionMaxBytes: boundToProto(ch.LocalRetentionMaxBytes),
-		SplitBytesPerSecond: boundToProto(ch.SplitBytesPerSecond), SplitRecordsPerSecond: boundToProto(ch.SplitRecordsPerSecond), MaxRanges: optionalUint32(ch.MaxRanges),
-		GroupMaxIdle: boundToProto(ch.GroupMaxIdle)}
+	p := &intrav1.UpdatePolicy{
+		Nonce:                  nonceToProto(c.Nonce, false),
+		ExpectVersion:          c.ExpectVersion,
+		Name:                   c.Name,
+		Create:                 c.Create,
+		Unset:                  c.Unset,
+		ReplicationFactor:      optionalUint32(ch.ReplicationFactor),
+		MinReplicas:            optionalUint32(ch.MinReplicas),
+		SpreadBy:               ch.SpreadBy,
+		MinDomains:             optionalUint32(ch.MinDomains),
+		SegmentMaxBytes:        ch.SegmentMaxBytes,
+		SegmentMaxAge:          (*int64)(ch.SegmentMaxAge),
+		RetentionMaxAge:        boundToProto(ch.RetentionMaxAge),
+		RetentionMaxBytes:      boundToProto(ch.RetentionMaxBytes),
+		Tiering:                ch.Tiering,
+		TieringBucket:          ch.TieringBucket,
+		TieringStorageClass:    ch.TieringStorageClass,
+		TieringDelay:           (*int64)(ch.TieringDelay),
+		LocalRetentionMaxAge:   boundToProto(ch.LocalRetentionMaxAge),
+		LocalRetentionMaxBytes: boundToProto(ch.LocalRetentionMaxBytes),
+		SplitBytesPerSecond:    boundToProto(ch.SplitBytesPerSecond),
+		SplitRecordsPerSecond:  boundToProto(ch.SplitRecordsPerSecond),
+		MaxRanges:              optionalUint32(ch.MaxRanges),
+		GroupMaxIdle:           boundToProto(ch.GroupMaxIdle),
+	}
 	if ch.Acks != nil {
 		p.Acks = intrav1.PolicyAcks(*ch.Acks)
 	}
@@ -160,11 +177,22 @@ func (d *decoder) attributes(as []*intrav1.Label) map[string]string {
 }
 
 func (d *decoder) decodeBroker(b *intrav1.BrokerRecord) Broker {
-	out := Broker{ID: storage.BrokerID(b.Id), Boot: storage.Boot(b.Boot), JournalGroup: b.JournalGroup, Addresses: d.addresses(b.Addresses),
-		Attributes: d.attributes(b.Attributes), AdvertisedLevel: storage.Level(b.AdvertisedLevel), State: d.brokerState(b.State),
-		StateVersion: b.StateVersion, AdmitTime: storage.Time(b.AdmitTime), RegisterTime: storage.Time(b.RegisterTime),
-		Generation: b.Generation, ReadyBoot: storage.Boot(b.ReadyBoot), stateNonce: d.optionalNonce(b.StateNonce),
-		admitNonce: d.optionalNonce(b.AdmitNonce)}
+	out := Broker{
+		ID:              storage.BrokerID(b.Id),
+		Boot:            storage.Boot(b.Boot),
+		JournalGroup:    b.JournalGroup,
+		Addresses:       d.addresses(b.Addresses),
+		Attributes:      d.attributes(b.Attributes),
+		AdvertisedLevel: storage.Level(b.AdvertisedLevel),
+		State:           d.brokerState(b.State),
+		StateVersion:    b.StateVersion,
+		AdmitTime:       storage.Time(b.AdmitTime),
+		RegisterTime:    storage.Time(b.RegisterTime),
+		Generation:      b.Generation,
+		ReadyBoot:       storage.Boot(b.ReadyBoot),
+		stateNonce:      d.optionalNonce(b.StateNonce),
+		admitNonce:      d.optionalNonce(b.AdmitNonce),
+	}
 	if b.Boot != 0 || len(b.Nonce) > 0 {
 		out.Nonce = metadata.Nonce(d.id(b.Nonce))
 	}
@@ -178,21 +206,28 @@ func (d *decoder) decodeBroker(b *intrav1.BrokerRecord) Broker {
 func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 	var all []NamedPolicy
 	for i, r := range p.Policies {
-		if i > 0 && p.Policies[i-1].GetName() >= r.GetName() || r.GetSettings() == nil || r.Version == 0 || r.Version > p.PolicyVersion {
+		if i > 0 && p.Policies[i-1].GetName() >= r.GetName() || r.GetSettings() == nil || r.Version == 0 ||
+			r.Version > p.PolicyVersion {
 			d.bad = true
 			return st
 		}
-		all = append(all, NamedPolicy{Name: r.Name, Settings: d.policyUpdate(r.Settings).Change, Policy: Policy{Version: r.Version}})
+		all = append(all, NamedPolicy{
+			Name: r.Name, Settings: d.policyUpdate(r.Settings).Change, Policy: Policy{Version: r.Version},
+		})
 	}
 	next := st.withPolicies(all, p.PolicyVersion)
 	for _, n := range p.PolicyNonces {
 		next.policyNonces = append(next.policyNonces, metadata.Nonce(d.id(n)))
 	}
 	_, there := next.policyIndex(DefaultPolicy)
-	d.bad = d.bad || !there || !st.everAllowed(func(l storage.Level) bool { return len(all) <= rulesOf(l).maxPolicies }) ||
+	d.bad = d.bad || !there || !st.everAllowed(func(l storage.Level) bool {
+		return len(all) <= rulesOf(l).maxPolicies
+	}) ||
 		!st.everAllowed(func(l storage.Level) bool { return len(next.policyNonces) <= rulesOf(l).rememberedChanges })
 	for _, p := range all {
-		d.bad = d.bad || !st.everAllowed(func(l storage.Level) bool { return len(rulesOf(l).validateNamedPolicy(p)) == 0 }) || !st.everAllowed(func(l storage.Level) bool { return metadata.ValidPolicyNameAt(l, p.Name) == nil })
+		d.bad = d.bad || !st.everAllowed(func(l storage.Level) bool {
+			return len(rulesOf(l).validateNamedPolicy(p)) == 0
+		}) || !st.everAllowed(func(l storage.Level) bool { return metadata.ValidPolicyNameAt(l, p.Name) == nil })
 	}
 	return next
 }
@@ -214,14 +249,32 @@ func (d *decoder) placement(p intrav1.PolicyPlacement) Placement {
 }
 
 func (d *decoder) policyUpdate(p *intrav1.UpdatePolicy) *UpdatePolicy {
-	c := &UpdatePolicy{Nonce: d.optionalNonce(p.Nonce), ExpectVersion: p.ExpectVersion, Name: p.Name, Create: p.Create, Unset: p.Unset, Change: Settings{
-		ReplicationFactor: optionalInt(p.ReplicationFactor), MinReplicas: optionalInt(p.MinReplicas), SpreadBy: p.SpreadBy,
-		MinDomains: optionalInt(p.MinDomains), SegmentMaxBytes: p.SegmentMaxBytes, SegmentMaxAge: (*time.Duration)(p.SegmentMaxAge),
-		RetentionMaxAge: boundFromProto[time.Duration](p.RetentionMaxAge), RetentionMaxBytes: boundFromProto[uint64](p.RetentionMaxBytes),
-		Tiering: p.Tiering, TieringBucket: p.TieringBucket, TieringStorageClass: p.TieringStorageClass, TieringDelay: (*time.Duration)(p.TieringDelay),
-		LocalRetentionMaxAge: boundFromProto[time.Duration](p.LocalRetentionMaxAge), LocalRetentionMaxBytes: boundFromProto[uint64](p.LocalRetentionMaxBytes),
-		SplitBytesPerSecond: boundFromProto[uint64](p.SplitBytesPerSecond), SplitRecordsPerSecond: boundFromProto[uint64](p.SplitRecordsPerSecond), MaxRanges: optionalInt(p.MaxRanges),
-		GroupMaxIdle: boundFromProto[time.Duration](p.GroupMaxIdle)}}
+	c := &UpdatePolicy{
+		Nonce:         d.optionalNonce(p.Nonce),
+		ExpectVersion: p.ExpectVersion,
+		Name:          p.Name,
+		Create:        p.Create,
+		Unset:         p.Unset,
+		Change: Settings{
+			ReplicationFactor:      optionalInt(p.ReplicationFactor),
+			MinReplicas:            optionalInt(p.MinReplicas),
+			SpreadBy:               p.SpreadBy,
+			MinDomains:             optionalInt(p.MinDomains),
+			SegmentMaxBytes:        p.SegmentMaxBytes,
+			SegmentMaxAge:          (*time.Duration)(p.SegmentMaxAge),
+			RetentionMaxAge:        boundFromProto[time.Duration](p.RetentionMaxAge),
+			RetentionMaxBytes:      boundFromProto[uint64](p.RetentionMaxBytes),
+			Tiering:                p.Tiering,
+			TieringBucket:          p.TieringBucket,
+			TieringStorageClass:    p.TieringStorageClass,
+			TieringDelay:           (*time.Duration)(p.TieringDelay),
+			LocalRetentionMaxAge:   boundFromProto[time.Duration](p.LocalRetentionMaxAge),
+			LocalRetentionMaxBytes: boundFromProto[uint64](p.LocalRetentionMaxBytes),
+			SplitBytesPerSecond:    boundFromProto[uint64](p.SplitBytesPerSecond),
+			SplitRecordsPerSecond:  boundFromProto[uint64](p.SplitRecordsPerSecond),
+			MaxRanges:              optionalInt(p.MaxRanges),
+			GroupMaxIdle:           boundFromProto[time.Duration](p.GroupMaxIdle)},
+	}
 	if a := d.acks(p.Acks); a != 0 {
 		c.Change.Acks = &a
 	}

@@ -20,10 +20,13 @@ var rewrite = flag.Bool("rewrite", false, "write the golden files anew; never fo
 func goldenCommands() []Command {
 	other := register(1, 0, 9)
 	other.ID = 0x78
-	return []Command{register(1, 0, 2), founding(4), founding(4), founding(0), register(1, 0, 2), register(1, 0, 2), register(1, 0, 3),
+	return []Command{
+		register(1, 0, 2), founding(4), founding(4), founding(0), register(1, 0, 2), register(1, 0, 2),
+		register(1, 0, 3),
 		other, &ConfirmVnode{Vnode: 0}, &ConfirmVnode{Vnode: 3}, &ConfirmVnode{Vnode: 4},
 		&RefreshBroker{ID: broker, Boot: 1, JournalGroup: 77}, &RefreshBroker{ID: broker, Boot: 2, JournalGroup: 78},
-		register(2, 76, 4), register(2, 77, 5), &SetLevel{Expect: 1, To: 2}, &SetLevel{Expect: 1, To: 1}}
+		register(2, 76, 4), register(2, 77, 5), &SetLevel{Expect: 1, To: 2}, &SetLevel{Expect: 1, To: 1},
+	}
 }
 
 // goldenClusterCommands is a log of the commands that came with clusters of several brokers.
@@ -34,14 +37,25 @@ func goldenClusterCommands() []Command {
 	named.Attributes, named.Time = map[string]string{"zone": "a", "rack": "7"}, 1000
 	rf, bad, acks, bytes := 5, 9, AcksAll, uint64(1<<20)
 	return []Command{
-		admit(0x88, 10), found, named, joined(0xa1, 1, 41), joined(0xa2, 1, 42), joined(0xa3, 1, 43), joined(0xa4, 1, 44), joined(0xa5, 1, 45), admit(0x88, 10), admit(0x88, 11), admit(0, 12), &BrokerReady{ID: broker, Boot: 1},
+		admit(0x88, 10), found, named, joined(0xa1, 1, 41), joined(0xa2, 1, 42), joined(0xa3, 1, 43),
+		joined(0xa4, 1, 44), joined(0xa5, 1, 45), admit(0x88, 10), admit(0x88, 11), admit(0, 12),
+		&BrokerReady{ID: broker, Boot: 1},
 		&BrokerReady{ID: broker, Boot: 2}, admit(0x99, 13), joined(0x88, 1, 14), &BrokerReady{ID: 0x88, Boot: 1},
 		&SetBrokerState{ID: 0x88, To: BrokerDraining, Nonce: nonce(20)},
-		&SetBrokerState{ID: 0x88, ExpectVersion: 1, To: BrokerDecommissioning, Nonce: nonce(21)}, &RemoveBroker{ID: 0x88},
-		&SetBrokerState{ID: 0x99, To: BrokerDecommissioning, Nonce: nonce(22)}, &RemoveBroker{ID: 0x99}, &RemoveBroker{ID: 0x99}, admit(0x99, 13),
-		joined(0x99, 1, 15), &RetireReplicas{ID: 0x88}, &RetireReplicas{ID: 0x88}, &RetireReplicas{ID: 0x88, ExpectGeneration: 4},
-		&UpdatePolicy{Nonce: nonce(30), ExpectVersion: 1, Change: Settings{ReplicationFactor: &rf, Acks: &acks, SegmentMaxBytes: &bytes}},
-		&UpdatePolicy{Nonce: nonce(30), ExpectVersion: 1, Change: Settings{ReplicationFactor: &rf, Acks: &acks, SegmentMaxBytes: &bytes}},
+		&SetBrokerState{ID: 0x88, ExpectVersion: 1, To: BrokerDecommissioning, Nonce: nonce(21)},
+		&RemoveBroker{ID: 0x88},
+		&SetBrokerState{ID: 0x99, To: BrokerDecommissioning, Nonce: nonce(22)}, &RemoveBroker{ID: 0x99},
+		&RemoveBroker{ID: 0x99}, admit(0x99, 13),
+		joined(0x99, 1, 15), &RetireReplicas{ID: 0x88}, &RetireReplicas{ID: 0x88},
+		&RetireReplicas{ID: 0x88, ExpectGeneration: 4},
+		&UpdatePolicy{
+			Nonce: nonce(30), ExpectVersion: 1,
+			Change: Settings{ReplicationFactor: &rf, Acks: &acks, SegmentMaxBytes: &bytes},
+		},
+		&UpdatePolicy{
+			Nonce: nonce(30), ExpectVersion: 1,
+			Change: Settings{ReplicationFactor: &rf, Acks: &acks, SegmentMaxBytes: &bytes},
+		},
 		&UpdatePolicy{Nonce: nonce(31), ExpectVersion: 1, Change: Settings{ReplicationFactor: &rf}},
 		&UpdatePolicy{Nonce: nonce(32), ExpectVersion: 2, Change: Settings{ReplicationFactor: &bad, MinReplicas: &bad}},
 	}
@@ -53,15 +67,22 @@ func goldenPolicyCommands() []Command {
 	off := Settings{RetentionMaxAge: &tiering.Limit[time.Duration]{}, RetentionMaxBytes: &tiering.Limit[uint64]{},
 		LocalRetentionMaxAge: &tiering.Limit[time.Duration]{}, LocalRetentionMaxBytes: &tiering.Limit[uint64]{}}
 	update := func(version uint64, n byte, name string, create bool, c Settings, unset ...string) *UpdatePolicy {
-		return &UpdatePolicy{Name: name, Create: create, Nonce: nonce(n), ExpectVersion: version, Change: c, Unset: unset}
+		return &UpdatePolicy{
+			Name: name, Create: create, Nonce: nonce(n), ExpectVersion: version, Change: c, Unset: unset,
+		}
 	}
 	return []Command{founding(2), joined(0xa1, 1, 41), joined(0xa2, 1, 42),
-		update(1, 1, "cheap", true, every), update(1, 1, "cheap", true, every), update(2, 2, "cheap", true, every), update(2, 3, "none", false, every),
+		update(1, 1, "cheap", true, every), update(1, 1, "cheap", true, every), update(2, 2, "cheap", true, every),
+		update(2, 3, "none", false, every),
 		update(2, 4, "forever", true, off), update(3, 5, "", false, Settings{ReplicationFactor: ptr(2)}),
-		update(4, 6, "forever", false, Settings{}, "retention_max_age", "acks"), update(4, 7, "cheap", false, off), update(5, 8, "cheap", false, off, "colour"),
-		update(5, 9, "../x", true, off), update(5, 10, "gone", true, Settings{}), &DeletePolicy{Name: "gone", Nonce: nonce(11), ExpectVersion: 5},
-		&DeletePolicy{Name: "gone", Nonce: nonce(12), ExpectVersion: 6}, &DeletePolicy{Name: "gone", Nonce: nonce(12), ExpectVersion: 6},
-		&DeletePolicy{Name: "gone", Nonce: nonce(13), ExpectVersion: 7}, &DeletePolicy{Name: "default", Nonce: nonce(14), ExpectVersion: 7},
+		update(4, 6, "forever", false, Settings{}, "retention_max_age", "acks"), update(4, 7, "cheap", false, off),
+		update(5, 8, "cheap", false, off, "colour"),
+		update(5, 9, "../x", true, off), update(5, 10, "gone", true, Settings{}),
+		&DeletePolicy{Name: "gone", Nonce: nonce(11), ExpectVersion: 5},
+		&DeletePolicy{Name: "gone", Nonce: nonce(12), ExpectVersion: 6},
+		&DeletePolicy{Name: "gone", Nonce: nonce(12), ExpectVersion: 6},
+		&DeletePolicy{Name: "gone", Nonce: nonce(13), ExpectVersion: 7},
+		&DeletePolicy{Name: "default", Nonce: nonce(14), ExpectVersion: 7},
 	}
 }
 
@@ -70,8 +91,12 @@ func goldenTieringCommands() []Command {
 	claim := func(url string, last, next uint64, token byte) *ClaimBucket {
 		return &ClaimBucket{URL: url, Last: claimed(last, 0), Next: claimed(next, token)}
 	}
-	return []Command{claim("s3://b", 0, 1, 0), founding(2), &PauseTiering{Paused: true}, &PauseTiering{Paused: true}, &PauseTiering{}, &PauseTiering{ExpectVersion: 1},
-		claim("s3://b", 0, 1, 0), claim("s3://b", 0, 1, 0), claim("s3://b", 0, 1, 1), claim("dir:/a", 0, 1, 0), claim("s3://b", 1, 4, 0), claim("s3://b", 4, 4, 1), claim("", 0, 1, 0)}
+	return []Command{
+		claim("s3://b", 0, 1, 0), founding(2), &PauseTiering{Paused: true}, &PauseTiering{Paused: true},
+		&PauseTiering{}, &PauseTiering{ExpectVersion: 1},
+		claim("s3://b", 0, 1, 0), claim("s3://b", 0, 1, 0), claim("s3://b", 0, 1, 1), claim("dir:/a", 0, 1, 0),
+		claim("s3://b", 1, 4, 0), claim("s3://b", 4, 4, 1), claim("", 0, 1, 0),
+	}
 }
 
 // The log of each released level must produce the same results and snapshot.

@@ -10,7 +10,9 @@ import (
 // LevelNumbers is the feature level from which replica numbers are per Raft group.
 const LevelNumbers storage.Level = 2
 
-// LevelOf returns the feature level that a command requires, which is stored in its log entry. Fields, values and settings added later require their own level, because an older version would ignore or reject them.
+// LevelOf returns the feature level that a command requires, which is stored in its log entry.
+// Fields, values and settings added later require their own level, because an older version would
+// ignore or reject them.
 func LevelOf(cmd Command) storage.Level {
 	switch c := cmd.(type) {
 	case *UpdatePolicy:
@@ -23,7 +25,8 @@ func LevelOf(cmd Command) storage.Level {
 		return level
 	case *GiveUpBrokers:
 		return 2
-	case *Found, *ConfirmVnode, *RegisterBroker, *RefreshBroker, *SetLevel, *AdmitBroker, *SetBrokerState, *RemoveBroker, *BrokerReady, *RetireReplicas,
+	case *Found, *ConfirmVnode, *RegisterBroker, *RefreshBroker, *SetLevel, *AdmitBroker, *SetBrokerState,
+		*RemoveBroker, *BrokerReady, *RetireReplicas,
 		*DeletePolicy, *PauseTiering, *ClaimBucket, *MoveBucket:
 		return storage.FirstLevel
 	}

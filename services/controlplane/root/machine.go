@@ -9,7 +9,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Machine is the state machine of the root group. It is not safe for concurrent use, but its States are.
+// Machine is the state machine of the root group. It is not safe for concurrent use, but its States
+// are.
 type Machine struct {
 	understood storage.Level
 	st         *State
@@ -28,7 +29,9 @@ func (m *Machine) State() *State { return m.st }
 // Stopped returns why the machine has stopped, or nil.
 func (m *Machine) Stopped() error { return m.stopped }
 
-// Apply applies one log entry. Rejections are reported in the Result. An error means that the machine has stopped before this entry and must not be snapshotted. It is storage.ErrCorrupt, or storage.ErrNewerFormat if the entry requires or sets an unsupported feature level.
+// Apply applies one log entry. Rejections are reported in the Result. An error means that the
+// machine has stopped before this entry and must not be snapshotted. It is storage.ErrCorrupt, or
+// storage.ErrNewerFormat if the entry requires or sets an unsupported feature level.
 func (m *Machine) Apply(entry []byte) (Result, error) {
 	if m.stopped != nil {
 		return Result{}, m.stopped
@@ -37,7 +40,8 @@ func (m *Machine) Apply(entry []byte) (Result, error) {
 	cmd, level, err := decode(entry, understood)
 	if err == nil {
 		if to := m.st.levelAfter(cmd); to > understood {
-			err = fmt.Errorf("the cluster is moving to feature level %d, but this version supports %d: %w", to, understood, storage.ErrNewerFormat)
+			err = fmt.Errorf("the cluster is moving to feature level %d, but this version supports %d: %w",
+				to, understood, storage.ErrNewerFormat)
 		}
 	}
 	if err != nil {
@@ -104,7 +108,8 @@ func (s *State) bootstrap(c *Found) (*State, Result) {
 		}
 		return s, Result{Outcome: OutcomeAlreadyBootstrapped, Detail: "the cluster was founded before"}
 	}
-	if r := rulesOf(c.Level); c.Cluster.IsZero() || c.Nonce.IsZero() || c.Broker == 0 || c.Vnodes < 1 || c.Vnodes > r.maxVnodes || c.Level < 1 ||
+	if r := rulesOf(c.Level); c.Cluster.IsZero() || c.Nonce.IsZero() || c.Broker == 0 || c.Vnodes < 1 ||
+		c.Vnodes > r.maxVnodes || c.Level < 1 ||
 		c.Brokers < 0 || c.Brokers > r.maxBrokers {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed founding"}
 	}
@@ -195,11 +200,14 @@ func (s *State) setLevel(c *SetLevel) (*State, Result) {
 	case c.To < c.Expect:
 		return s, Result{Outcome: OutcomeInvalid, Detail: "a level never falls"}
 	case !s.raisesLevel(c):
-		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("not every registered broker has advertised level %d", c.To)}
+		return s, Result{
+			Outcome: OutcomeConflict, Detail: fmt.Sprintf("not every registered broker has advertised level %d", c.To),
+		}
 	}
 	raised := *s
 	raised.Level = c.To
-	next := raised.withPolicies(slices.Clone(s.Policies), s.PolicyVersion+1) // the version names the cluster's manifest, which has the level
+	// The version names the cluster's manifest, which has the level.
+	next := raised.withPolicies(slices.Clone(s.Policies), s.PolicyVersion+1)
 	if o, detail := s.validateChangedPolicies(next, ""); o != OutcomeOK {
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("at level %d %s", c.To, detail)}
 	}

@@ -79,8 +79,10 @@ func founded(t tester) *Machine {
 }
 
 func register(boot storage.Boot, group uint64, n byte) *RegisterBroker {
-	return &RegisterBroker{ID: broker, Boot: boot, JournalGroup: group, Nonce: nonce(n), Addresses: map[string]string{"raft": "a:1"},
-		AdvertisedLevel: 1}
+	return &RegisterBroker{
+		ID: broker, Boot: boot, JournalGroup: group, Nonce: nonce(n), Addresses: map[string]string{"raft": "a:1"},
+		AdvertisedLevel: 1,
+	}
 }
 
 func TestClusterBootstrapsOnce(t *testing.T) {
@@ -91,7 +93,8 @@ func TestClusterBootstrapsOnce(t *testing.T) {
 	want(t, m, founding(MaxVnodes+1), OutcomeInvalid)
 	want(t, m, founding(4), OutcomeOK)
 	st := m.State()
-	if !st.Bootstrapped() || st.Level != 1 || st.Ring.Version != 1 || len(st.Ring.Vnodes) != 4 || st.Ring.Vnodes[3].Members[0] != broker {
+	if !st.Bootstrapped() || st.Level != 1 || st.Ring.Version != 1 || len(st.Ring.Vnodes) != 4 ||
+		st.Ring.Vnodes[3].Members[0] != broker {
 		t.Fatalf("founded: %+v", st)
 	}
 	if r := want(t, m, founding(4), OutcomeOK); !r.Already {
@@ -138,10 +141,13 @@ func TestCloneOrRolledBackDiskIsRefused(t *testing.T) {
 	want(t, m, &RefreshBroker{ID: broker, Boot: 5, JournalGroup: 150}, OutcomeOK)
 	want(t, m, &RefreshBroker{ID: broker, Boot: 5, JournalGroup: 120}, OutcomeOK) // late: lowers nothing
 	want(t, m, register(6, 149, 5), OutcomeCloneOrRollback)
-	want(t, m, register(6, 150, 6), OutcomeOK) // the clone was faster; the original, never restarted, finds out when it refreshes
+	// The clone was faster; the original, never restarted, finds out when it refreshes.
+	want(t, m, register(6, 150, 6), OutcomeOK)
 	want(t, m, &RefreshBroker{ID: broker, Boot: 5, JournalGroup: 151}, OutcomeStaleBoot)
 	want(t, m, &RefreshBroker{ID: 0x99, Boot: 5, JournalGroup: 151}, OutcomeUnknownBroker)
-	for _, c := range []*RegisterBroker{register(0, 1, 1), {ID: broker, Boot: 9, Nonce: nonce(1)}, {Boot: 9, Nonce: nonce(1), AdvertisedLevel: 1}} {
+	for _, c := range []*RegisterBroker{
+		register(0, 1, 1), {ID: broker, Boot: 9, Nonce: nonce(1)}, {Boot: 9, Nonce: nonce(1), AdvertisedLevel: 1},
+	} {
 		want(t, m, c, OutcomeInvalid)
 	}
 	many := register(7, 200, 7)
@@ -183,7 +189,8 @@ func TestLevelRisesWhenAllHaveAdvertisedIt(t *testing.T) {
 	want(t, m, upgraded, OutcomeOK)
 	want(t, m, &SetLevel{Expect: 2, To: 3}, OutcomeConflict)
 
-	// A replica that does not understand 2 stops at the very entry that raises the cluster, and stays there.
+	// A replica that does not understand 2 stops at the very entry that raises the cluster, and
+	// stays there.
 	older := New(1)
 	if err := older.Restore(bytes.NewReader(snapshot(t, m))); err != nil {
 		t.Fatal(err)
@@ -194,7 +201,8 @@ func TestLevelRisesWhenAllHaveAdvertisedIt(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := older.Apply(entry); !errors.Is(err, storage.ErrNewerFormat) || !bytes.Equal(before, snapshot(t, older)) {
+		if _, err := older.Apply(entry); !errors.Is(err, storage.ErrNewerFormat) ||
+			!bytes.Equal(before, snapshot(t, older)) {
 			t.Fatalf("entry %d: an older replica went on: %v", i, err)
 		}
 	}
@@ -206,7 +214,8 @@ func TestLevelRisesWhenAllHaveAdvertisedIt(t *testing.T) {
 	want(t, m, &SetLevel{Expect: 1, To: 1}, OutcomeConflict)
 	want(t, m, &SetLevel{Expect: 2, To: 1}, OutcomeInvalid)
 	fresh := New(1)
-	if err := fresh.Restore(bytes.NewReader(snapshot(t, m))); !errors.Is(err, storage.ErrNewerFormat) || fresh.State().Bootstrapped() {
+	if err := fresh.Restore(bytes.NewReader(snapshot(t, m))); !errors.Is(err, storage.ErrNewerFormat) ||
+		fresh.State().Bootstrapped() {
 		t.Fatalf("an older replica took the snapshot: %v", err)
 	}
 }
@@ -214,7 +223,10 @@ func TestLevelRisesWhenAllHaveAdvertisedIt(t *testing.T) {
 func TestHigherLevelStopsTheMachine(t *testing.T) {
 	inv.Covers(t, "INV-M10")
 	for name, p := range map[string]*intrav1.RootCommand{
-		"level":           {Level: uint32(storage.CurrentLevel) + 1, Body: &intrav1.RootCommand_ConfirmVnode{ConfirmVnode: &intrav1.ConfirmVnode{}}},
+		"level": {
+			Level: uint32(storage.CurrentLevel) + 1,
+			Body:  &intrav1.RootCommand_ConfirmVnode{ConfirmVnode: &intrav1.ConfirmVnode{}},
+		},
 		"unknown command": {Level: 1},
 	} {
 		entry, err := proto.Marshal(p)
@@ -223,7 +235,8 @@ func TestHigherLevelStopsTheMachine(t *testing.T) {
 		}
 		m := founded(t)
 		before := snapshot(t, m)
-		if _, err := m.Apply(entry); !errors.Is(err, storage.ErrNewerFormat) || !errors.Is(m.Stopped(), storage.ErrNewerFormat) ||
+		if _, err := m.Apply(entry); !errors.Is(err, storage.ErrNewerFormat) ||
+			!errors.Is(m.Stopped(), storage.ErrNewerFormat) ||
 			!bytes.Equal(before, snapshot(t, m)) {
 			t.Fatalf("%s: %v", name, err)
 		}
@@ -246,23 +259,41 @@ func drawCommand(t *rapid.T) Command {
 	switch rapid.IntRange(0, 24).Draw(t, "kind") {
 	case 23:
 		url := rapid.SampledFrom([]string{"a", "b", "c"})
-		return &MoveBucket{From: url.Draw(t, "from"), To: url.Draw(t, "to"), ExpectVersion: group, KeepClaim: rapid.Bool().Draw(t, "keep")}
+		return &MoveBucket{
+			From: url.Draw(t, "from"), To: url.Draw(t, "to"), ExpectVersion: group,
+			KeepClaim: rapid.Bool().Draw(t, "keep"),
+		}
 	case 20:
 		return &PauseTiering{ExpectVersion: group, Paused: rapid.Bool().Draw(t, "paused")}
 	case 21, 22:
 		last := claimed(uint64(rapid.IntRange(0, 2).Draw(t, "epoch")), 0)
-		return &ClaimBucket{URL: rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "url"), Last: last, Next: claimed(last.Epoch+1, byte(rapid.IntRange(0, 1).Draw(t, "token")))}
+		return &ClaimBucket{
+			URL: rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "url"), Last: last,
+			Next: claimed(last.Epoch+1, byte(rapid.IntRange(0, 1).Draw(t, "token"))),
+		}
 	case 24:
-		return &ClaimBucket{URL: rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "url"), SameAs: rapid.SampledFrom([]string{"a", "b"}).Draw(t, "same")}
+		return &ClaimBucket{
+			URL:    rapid.SampledFrom([]string{"a", "b", "c"}).Draw(t, "url"),
+			SameAs: rapid.SampledFrom([]string{"a", "b"}).Draw(t, "same"),
+		}
 	case 17, 18:
 		rf, least := rapid.IntRange(1, 2).Draw(t, "rf"), rapid.IntRange(1, 2).Draw(t, "least")
-		return &UpdatePolicy{Name: rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "policy"), Create: rapid.Bool().Draw(t, "create"), Nonce: n,
-			ExpectVersion: uint64(rapid.IntRange(1, 4).Draw(t, "version")), Change: Settings{ReplicationFactor: &rf, MinReplicas: &least},
-			Unset: rapid.SampledFrom([][]string{nil, {"replication_factor"}, {"min_replicas"}}).Draw(t, "unset")}
+		return &UpdatePolicy{
+			Name: rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "policy"), Create: rapid.Bool().Draw(t, "create"),
+			Nonce: n, ExpectVersion: uint64(rapid.IntRange(1, 4).Draw(t, "version")),
+			Change: Settings{ReplicationFactor: &rf, MinReplicas: &least},
+			Unset: rapid.SampledFrom([][]string{nil, {"replication_factor"}, {"min_replicas"}}).Draw(t,
+				"unset"),
+		}
 	case 19:
-		return &DeletePolicy{Name: rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "policy"), Nonce: n, ExpectVersion: uint64(rapid.IntRange(1, 4).Draw(t, "version"))}
+		return &DeletePolicy{
+			Name: rapid.SampledFrom([]string{"", "a", "b"}).Draw(t, "policy"), Nonce: n,
+			ExpectVersion: uint64(rapid.IntRange(1, 4).Draw(t, "version")),
+		}
 	case 7:
-		return &AdmitBroker{ID: id, Nonce: n, AdvertisedLevel: storage.Level(boot), Addresses: map[string]string{"raft": "y:1"}}
+		return &AdmitBroker{
+			ID: id, Nonce: n, AdvertisedLevel: storage.Level(boot), Addresses: map[string]string{"raft": "y:1"},
+		}
 	case 8, 9, 10:
 		return &SetBrokerState{ID: id, ExpectVersion: uint64(rapid.IntRange(0, 3).Draw(t, "version")), Nonce: n,
 			To: BrokerState(rapid.IntRange(0, 2).Draw(t, "to"))}
@@ -277,12 +308,18 @@ func drawCommand(t *rapid.T) Command {
 		return &UpdatePolicy{Nonce: n, ExpectVersion: uint64(rapid.IntRange(0, 3).Draw(t, "version")),
 			Change: Settings{ReplicationFactor: &rf, MinReplicas: &least}}
 	case 0:
-		return &Found{Cluster: storage.ClusterID{byte(rapid.IntRange(1, 2).Draw(t, "cluster"))}, Vnodes: 1 + int(group), Broker: id, Level: 1, Nonce: n}
+		return &Found{
+			Cluster: storage.ClusterID{byte(rapid.IntRange(1, 2).Draw(t, "cluster"))}, Vnodes: 1 + int(group),
+			Broker: id, Level: 1, Nonce: n,
+		}
 	case 1:
 		return &ConfirmVnode{Vnode: uint32(group)}
 	case 2, 3:
-		return &RegisterBroker{ID: id, Boot: boot, JournalGroup: group, Nonce: n, AdvertisedLevel: storage.Level(rapid.IntRange(1, 3).Draw(t, "level")),
-			Addresses: map[string]string{"raft": "x:1", "api": fmt.Sprint(boot)}}
+		return &RegisterBroker{
+			ID: id, Boot: boot, JournalGroup: group, Nonce: n,
+			AdvertisedLevel: storage.Level(rapid.IntRange(1, 3).Draw(t, "level")),
+			Addresses:       map[string]string{"raft": "x:1", "api": fmt.Sprint(boot)},
+		}
 	case 4, 5:
 		return &RefreshBroker{ID: id, Boot: boot, JournalGroup: group}
 	}
@@ -290,18 +327,23 @@ func drawCommand(t *rapid.T) Command {
 	return &SetLevel{Expect: level, To: level + 1}
 }
 
-// TestReplicasAgree runs one log on two machines, on one that is restored from its snapshot at random, and on one that gets every
-// command twice and old ones again.
+// TestReplicasAgree runs one log on two machines, on one that is restored from its snapshot at
+// random, and on one that gets every command twice and old ones again.
 func TestReplicasAgree(t *testing.T) {
 	inv.Covers(t, "INV-M1", "INV-M12", "INV-D9")
 	tally := map[string]int{}
-	branches := []string{"*root.Found 1", "*root.Found 3", "*root.ConfirmVnode 1", "*root.RegisterBroker 1", "*root.RegisterBroker 4",
+	branches := []string{
+		"*root.Found 1", "*root.Found 3", "*root.ConfirmVnode 1", "*root.RegisterBroker 1", "*root.RegisterBroker 4",
 		"*root.RefreshBroker 1", "*root.RefreshBroker 6", "*root.SetLevel 1", "*root.SetLevel 7", "*root.AdmitBroker 1",
-		"*root.SetBrokerState 1", "*root.SetBrokerState 7", "*root.RemoveBroker 1", "*root.RemoveBroker 7", "*root.BrokerReady 1",
-		"*root.RetireReplicas 1", "*root.UpdatePolicy 1", "*root.UpdatePolicy 7", "*root.UpdatePolicy 8", "*root.UpdatePolicy 11", "*root.DeletePolicy 1", "*root.PauseTiering 1",
-		"*root.ClaimBucket 1", "*root.ClaimBucket 7", "*root.ClaimBucket 8", "*root.MoveBucket 1", "*root.MoveBucket 7"}
+		"*root.SetBrokerState 1", "*root.SetBrokerState 7", "*root.RemoveBroker 1", "*root.RemoveBroker 7",
+		"*root.BrokerReady 1",
+		"*root.RetireReplicas 1", "*root.UpdatePolicy 1", "*root.UpdatePolicy 7", "*root.UpdatePolicy 8",
+		"*root.UpdatePolicy 11", "*root.DeletePolicy 1", "*root.PauseTiering 1",
+		"*root.ClaimBucket 1", "*root.ClaimBucket 7", "*root.ClaimBucket 8", "*root.MoveBucket 1", "*root.MoveBucket 7",
+	}
 	missing := func(branch string) bool { return tally[branch] == 0 }
-	for round := 0; round < 15 || round < 200 && slices.ContainsFunc(branches, missing); round++ { // some branches are rare
+	for round := 0; round < 15 || round < 200 && slices.ContainsFunc(branches, missing); round++ {
+		// Some branches are rare.
 		rapid.Check(t, func(t *rapid.T) { replicasAgree(t, tally) })
 	}
 	t.Logf("branches: %v", tally)
@@ -363,9 +405,11 @@ func replicasAgree(t *rapid.T, tally map[string]int) {
 	}
 }
 
-// neverFalls checks that the cluster ID is fixed and that boots, journal groups and the level never decrease.
+// neverFalls checks that the cluster ID is fixed and that boots, journal groups and the level never
+// decrease.
 func neverFalls(t *rapid.T, before, after *State) {
-	if before.Bootstrapped() && (after.Cluster != before.Cluster || len(after.Ring.Vnodes) != len(before.Ring.Vnodes) || after.Level < before.Level) {
+	if before.Bootstrapped() && (after.Cluster != before.Cluster || len(after.Ring.Vnodes) != len(before.Ring.Vnodes) ||
+		after.Level < before.Level) {
 		t.Fatalf("the cluster changed from %+v to %+v", before, after)
 	}
 	for _, id := range before.Removed {
@@ -373,7 +417,8 @@ func neverFalls(t *rapid.T, before, after *State) {
 			t.Fatalf("broker %s came back", id)
 		}
 	}
-	if len(after.rules().validatePolicy(after.Policy)) > 0 && after.Bootstrapped() || after.PolicyVersion < before.PolicyVersion {
+	if len(after.rules().validatePolicy(after.Policy)) > 0 && after.Bootstrapped() ||
+		after.PolicyVersion < before.PolicyVersion {
 		t.Fatalf("the policy became %+v", after.Policy)
 	}
 	for _, p := range after.Policies {
@@ -386,8 +431,9 @@ func neverFalls(t *rapid.T, before, after *State) {
 		if after.WasRemoved(b.ID) {
 			continue
 		}
-		if now.Generation < b.Generation || now.StateVersion < b.StateVersion || b.State+now.State == BrokerDraining+BrokerDecommissioning &&
-			b.State != now.State && b.State != BrokerActive && now.State != BrokerActive {
+		if now.Generation < b.Generation || now.StateVersion < b.StateVersion ||
+			b.State+now.State == BrokerDraining+BrokerDecommissioning &&
+				b.State != now.State && b.State != BrokerActive && now.State != BrokerActive {
 			t.Fatalf("broker %+v became %+v", b, now)
 		}
 		if !ok || now.Boot < b.Boot || now.JournalGroup < b.JournalGroup {
@@ -398,7 +444,8 @@ func neverFalls(t *rapid.T, before, after *State) {
 
 // FuzzApply checks that arbitrary input never panics and that rejected commands change nothing.
 func FuzzApply(f *testing.F) {
-	for _, c := range append(goldenClusterCommands(), founding(4), register(2, 3, 4), &RefreshBroker{ID: broker, Boot: 1}, &ConfirmVnode{},
+	for _, c := range append(goldenClusterCommands(), founding(4), register(2, 3, 4),
+		&RefreshBroker{ID: broker, Boot: 1}, &ConfirmVnode{},
 		&SetLevel{Expect: 1, To: 2}) {
 		b, err := Encode(c)
 		if err != nil {

@@ -7,7 +7,8 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Place is the current location of a bucket. Moves counts the moves to it, each of which changes its content.
+// Place is the current location of a bucket. Moves counts the moves to it, each of which changes
+// its content.
 type Place struct {
 	URL   string
 	Moves uint32
@@ -26,18 +27,22 @@ func (s *State) Place(url string) Place {
 	return Place{url, s.Buckets[i].Moves}
 }
 
-// moveBucket redirects From, and every URL that resolves to it, to To. To may itself be redirected only to the bucket being moved, which undoes a move. This rules out chains and cycles.
+// moveBucket redirects From, and every URL that resolves to it, to To. To may itself be redirected
+// only to the bucket being moved, which undoes a move. This rules out chains and cycles.
 func (s *State) moveBucket(c *MoveBucket) (*State, Result) {
 	from, to := s.Place(c.From).URL, s.Place(c.To).URL
 	switch {
-	case c.From == "" || c.To == "" || len(c.From) > s.rules().maxURL || len(c.To) > s.rules().maxMoveURL || c.From == c.To:
+	case c.From == "" || c.To == "" || len(c.From) > s.rules().maxURL || len(c.To) > s.rules().maxMoveURL ||
+		c.From == c.To:
 		return s, Result{Outcome: OutcomeInvalid, Detail: "want the URLs of two places"}
 	case from == c.To:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case to != c.To && to != from:
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("%s means %s: its records are there", c.To, to)}
 	case s.TieringVersion != c.ExpectVersion:
-		return s, Result{Outcome: OutcomeConflict, Detail: "tiering was paused or resumed since, or another bucket moved"}
+		return s, Result{
+			Outcome: OutcomeConflict, Detail: "tiering was paused or resumed since, or another bucket moved",
+		}
 	case !s.TieringPaused:
 		return s, Result{Outcome: OutcomeConflict, Detail: "tiering is not paused"}
 	case len(s.Buckets) > s.rules().maxBuckets-2:

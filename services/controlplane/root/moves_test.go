@@ -20,9 +20,12 @@ func goldenMoveCommands() []Command {
 		return &MoveBucket{From: from, To: to, ExpectVersion: version, KeepClaim: keep}
 	}
 	return []Command{
-		founding(2), &ClaimBucket{URL: "dir:/a", Next: claimOf(1)}, move("dir:/a", "dir:/b", 0, false), &PauseTiering{Paused: true}, move("dir:/a", "dir:/b", 0, false),
-		move("dir:/a", "dir:/b", 1, false), move("dir:/a", "dir:/b", 1, false), &ClaimBucket{URL: "dir:/a", Next: claimOf(1)}, &ClaimBucket{URL: "dir:/b", Last: claimOf(1), Next: claimOf(2)},
-		move("dir:/a", "dir:/c", 2, false), move("dir:/x", "dir:/a", 3, false), move("dir:/c", "dir:/a", 3, true), move("dir:/a", "dir:/a", 4, true), move("", "dir:/a", 4, true),
+		founding(2), &ClaimBucket{URL: "dir:/a", Next: claimOf(1)}, move("dir:/a", "dir:/b", 0, false),
+		&PauseTiering{Paused: true}, move("dir:/a", "dir:/b", 0, false),
+		move("dir:/a", "dir:/b", 1, false), move("dir:/a", "dir:/b", 1, false),
+		&ClaimBucket{URL: "dir:/a", Next: claimOf(1)}, &ClaimBucket{URL: "dir:/b", Last: claimOf(1), Next: claimOf(2)},
+		move("dir:/a", "dir:/c", 2, false), move("dir:/x", "dir:/a", 3, false), move("dir:/c", "dir:/a", 3, true),
+		move("dir:/a", "dir:/a", 4, true), move("", "dir:/a", 4, true),
 	}
 }
 
@@ -37,7 +40,8 @@ func TestBucketMoveCarriesClaimAndIsReversible(t *testing.T) {
 	if r := want(t, m, &MoveBucket{From: "a", To: "b", ExpectVersion: 1}, OutcomeOK); !r.Already {
 		t.Error("it moved twice")
 	}
-	if st := m.State(); st.Claim("b") != claimOf(1) || st.Claim("a").Epoch != 0 || st.Place("a") != (Place{"b", 1}) || st.Place("b") != st.Place("a") {
+	if st := m.State(); st.Claim("b") != claimOf(1) || st.Claim("a").Epoch != 0 || st.Place("a") != (Place{"b", 1}) ||
+		st.Place("b") != st.Place("a") {
 		t.Errorf("%+v", st.Buckets)
 	}
 	want(t, m, &ClaimBucket{URL: "a", Next: claimOf(1)}, OutcomeConflict)
@@ -49,7 +53,8 @@ func TestBucketMoveCarriesClaimAndIsReversible(t *testing.T) {
 		t.Errorf("%+v", st.Buckets)
 	}
 	want(t, m, &MoveBucket{From: "a2", To: "a", ExpectVersion: 4}, OutcomeOK) // moves it back
-	if st := m.State(); st.Place("a") != (Place{"a", 1}) || st.Place("c") != st.Place("a") || st.Place("a2") != st.Place("a") {
+	if st := m.State(); st.Place("a") != (Place{"a", 1}) || st.Place("c") != st.Place("a") ||
+		st.Place("a2") != st.Place("a") {
 		t.Errorf("%+v", st.Buckets)
 	}
 }
@@ -63,7 +68,10 @@ func TestBucketRedirectsNeverChain(t *testing.T) {
 		urls := []string{"a", "b", "c", "d"}
 		for range 12 {
 			before := m.State()
-			c := &MoveBucket{From: rapid.SampledFrom(urls).Draw(t, "from"), To: rapid.SampledFrom(urls).Draw(t, "to"), ExpectVersion: before.TieringVersion}
+			c := &MoveBucket{
+				From: rapid.SampledFrom(urls).Draw(t, "from"), To: rapid.SampledFrom(urls).Draw(t, "to"),
+				ExpectVersion: before.TieringVersion,
+			}
 			r := apply(t, m, c)
 			now := m.State()
 			for _, u := range urls {
@@ -82,7 +90,8 @@ func TestBucketRedirectsNeverChain(t *testing.T) {
 				moved++
 			}
 			again := New(storage.CurrentLevel)
-			if err := again.Restore(bytes.NewReader(snapshot(t, m))); err != nil || !bytes.Equal(snapshot(t, again), snapshot(t, m)) {
+			if err := again.Restore(bytes.NewReader(snapshot(t, m))); err != nil ||
+				!bytes.Equal(snapshot(t, again), snapshot(t, m)) {
 				t.Fatalf("the snapshot reads back as another: %v", err)
 			}
 		}

@@ -14,7 +14,8 @@ import (
 // MaxPolicies bounds the policies of a cluster.
 const MaxPolicies = 10_000
 
-// Settings holds a policy's explicit values. Nil fields inherit from "default", which inherits the built-in values. In an update, nil means unchanged. Off, zero and nil are distinct for a limit.
+// Settings holds a policy's explicit values. Nil fields inherit from "default", which inherits the
+// built-in values. In an update, nil means unchanged. Off, zero and nil are distinct for a limit.
 type Settings struct {
 	ReplicationFactor      *int
 	MinReplicas            *int
@@ -48,7 +49,10 @@ type setting struct {
 }
 
 func settingAt[T any](since storage.Level, name string, at func(*Settings) **T) setting {
-	return setting{since, name, func(s *Settings) bool { return *at(s) != nil }, func(to, from *Settings) { *at(to) = *at(from) }, func(s *Settings) any { return at(s) }}
+	return setting{
+		since, name, func(s *Settings) bool { return *at(s) != nil }, func(to, from *Settings) { *at(to) = *at(from) },
+		func(s *Settings) any { return at(s) },
+	}
 }
 
 // settings lists all settings in display order.
@@ -67,10 +71,16 @@ var settings = []setting{
 	settingAt(1, "tiering_bucket", func(s *Settings) **string { return &s.TieringBucket }),
 	settingAt(1, "tiering_storage_class", func(s *Settings) **string { return &s.TieringStorageClass }),
 	settingAt(1, "tiering_delay", func(s *Settings) **time.Duration { return &s.TieringDelay }),
-	settingAt(1, "local_retention_max_age", func(s *Settings) **tiering.Limit[time.Duration] { return &s.LocalRetentionMaxAge }),
-	settingAt(1, "local_retention_max_bytes", func(s *Settings) **tiering.Limit[uint64] { return &s.LocalRetentionMaxBytes }),
+	settingAt(1, "local_retention_max_age", func(s *Settings) **tiering.Limit[time.Duration] {
+		return &s.LocalRetentionMaxAge
+	}),
+	settingAt(1, "local_retention_max_bytes", func(s *Settings) **tiering.Limit[uint64] {
+		return &s.LocalRetentionMaxBytes
+	}),
 	settingAt(3, "split_bytes_per_second", func(s *Settings) **tiering.Limit[uint64] { return &s.SplitBytesPerSecond }),
-	settingAt(3, "split_records_per_second", func(s *Settings) **tiering.Limit[uint64] { return &s.SplitRecordsPerSecond }),
+	settingAt(3, "split_records_per_second", func(s *Settings) **tiering.Limit[uint64] {
+		return &s.SplitRecordsPerSecond
+	}),
 	settingAt(3, "max_ranges", func(s *Settings) **int { return &s.MaxRanges }),
 	settingAt(4, "group_max_idle", func(s *Settings) **tiering.Limit[time.Duration] { return &s.GroupMaxIdle }),
 }
@@ -140,12 +150,28 @@ func set[T any](to *T, from *T) {
 // Values returns the effective value of every setting.
 func (p Policy) Values() Settings {
 	least := p.EffectiveMinReplicas()
-	return Settings{ReplicationFactor: &p.ReplicationFactor, MinReplicas: &least, Acks: &p.Acks, SpreadBy: &p.SpreadBy, MinDomains: &p.MinDomains,
-		Placement: &p.Placement, SegmentMaxBytes: &p.SegmentMaxBytes, SegmentMaxAge: &p.SegmentMaxAge, RetentionMaxAge: &p.RetentionMaxAge,
-		RetentionMaxBytes: &p.RetentionMaxBytes, Tiering: &p.Tiering, TieringBucket: &p.TieringBucket, TieringStorageClass: &p.TieringStorageClass,
-		TieringDelay: &p.TieringDelay, LocalRetentionMaxAge: &p.LocalRetentionMaxAge, LocalRetentionMaxBytes: &p.LocalRetentionMaxBytes,
-		SplitBytesPerSecond: &p.SplitBytesPerSecond, SplitRecordsPerSecond: &p.SplitRecordsPerSecond, MaxRanges: &p.MaxRanges,
-		GroupMaxIdle: &p.GroupMaxIdle}
+	return Settings{
+		ReplicationFactor:      &p.ReplicationFactor,
+		MinReplicas:            &least,
+		Acks:                   &p.Acks,
+		SpreadBy:               &p.SpreadBy,
+		MinDomains:             &p.MinDomains,
+		Placement:              &p.Placement,
+		SegmentMaxBytes:        &p.SegmentMaxBytes,
+		SegmentMaxAge:          &p.SegmentMaxAge,
+		RetentionMaxAge:        &p.RetentionMaxAge,
+		RetentionMaxBytes:      &p.RetentionMaxBytes,
+		Tiering:                &p.Tiering,
+		TieringBucket:          &p.TieringBucket,
+		TieringStorageClass:    &p.TieringStorageClass,
+		TieringDelay:           &p.TieringDelay,
+		LocalRetentionMaxAge:   &p.LocalRetentionMaxAge,
+		LocalRetentionMaxBytes: &p.LocalRetentionMaxBytes,
+		SplitBytesPerSecond:    &p.SplitBytesPerSecond,
+		SplitRecordsPerSecond:  &p.SplitRecordsPerSecond,
+		MaxRanges:              &p.MaxRanges,
+		GroupMaxIdle:           &p.GroupMaxIdle,
+	}
 }
 
 // NamedPolicy holds a policy's explicit and effective values.
@@ -164,7 +190,8 @@ func (r *rules) validateNamedPolicy(p NamedPolicy) []string {
 	return out
 }
 
-// PolicyOf returns the named effective policy; "" means "default". For an unknown name it returns false and a safe fallback that has the default segment sizes and never expires or moves data.
+// PolicyOf returns the named effective policy; "" means "default". For an unknown name it returns
+// false and a safe fallback that has the default segment sizes and never expires or moves data.
 func (s *State) PolicyOf(name string) (Policy, bool) {
 	if i, ok := s.policyIndex(name); ok {
 		return s.Policies[i].Policy, true
@@ -172,9 +199,13 @@ func (s *State) PolicyOf(name string) (Policy, bool) {
 	p := s.Policy
 	off := Policy{unresolved: true}
 	p.GroupMaxIdle = off.GroupMaxIdle
-	p.RetentionMaxAge, p.RetentionMaxBytes, p.Tiering = off.RetentionMaxAge, off.RetentionMaxBytes, false
+	p.RetentionMaxAge = off.RetentionMaxAge
+	p.RetentionMaxBytes = off.RetentionMaxBytes
+	p.Tiering = false
 	p.SplitBytesPerSecond, p.SplitRecordsPerSecond = off.SplitBytesPerSecond, off.SplitRecordsPerSecond
-	p.LocalRetentionMaxAge, p.LocalRetentionMaxBytes, p.unresolved = off.LocalRetentionMaxAge, off.LocalRetentionMaxBytes, true
+	p.LocalRetentionMaxAge = off.LocalRetentionMaxAge
+	p.LocalRetentionMaxBytes = off.LocalRetentionMaxBytes
+	p.unresolved = true
 	return p, false
 }
 
@@ -203,7 +234,9 @@ func (s *State) policyIndex(name string) (int, bool) {
 	if name == "" {
 		name = DefaultPolicy
 	}
-	return slices.BinarySearchFunc(s.Policies, name, func(p NamedPolicy, name string) int { return strings.Compare(p.Name, name) })
+	return slices.BinarySearchFunc(s.Policies, name, func(p NamedPolicy, name string) int {
+		return strings.Compare(p.Name, name)
+	})
 }
 
 // withPolicies returns the state with these policies and recomputes their effective values.
@@ -228,7 +261,9 @@ func (s *State) withPolicies(all []NamedPolicy, version uint64) *State {
 // withInitialPolicy returns the state with the default policy for a cluster of n initial brokers.
 func (s *State) withInitialPolicy(n int) *State {
 	rf := min(s.rules().foundingFactor, max(1, n))
-	return s.withPolicies([]NamedPolicy{{Name: DefaultPolicy, Settings: Settings{ReplicationFactor: &rf}, Policy: Policy{Version: 1}}}, 1)
+	return s.withPolicies([]NamedPolicy{
+		{Name: DefaultPolicy, Settings: Settings{ReplicationFactor: &rf}, Policy: Policy{Version: 1}},
+	}, 1)
 }
 
 // requirements describes the brokers that a policy requires to open a segment.
@@ -247,7 +282,9 @@ func (p Policy) requirements() requirements {
 
 // checkEnoughBrokers returns why the active brokers, excluding one, cannot satisfy a policy, or "".
 func (s *State) checkEnoughBrokers(p Policy, but storage.BrokerID) string {
-	need, n, domains := p.requirements(), 0, map[string]bool{}
+	need := p.requirements()
+	n := 0
+	domains := map[string]bool{}
 	for _, b := range s.Brokers {
 		if b.State == BrokerActive && b.Boot > 0 && b.ID != but {
 			n++
@@ -258,10 +295,12 @@ func (s *State) checkEnoughBrokers(p Policy, but storage.BrokerID) string {
 	}
 	switch {
 	case n < need.brokers:
-		return fmt.Sprintf("no segment could be opened: the policy needs %d active brokers (replication_factor %d, quorum %d, min_replicas %d), there would be %d",
+		return fmt.Sprintf("no segment could be opened: the policy needs %d active brokers (replication_factor %d, "+
+			"quorum %d, min_replicas %d), there would be %d",
 			need.brokers, p.ReplicationFactor, p.Quorum(), need.brokers, n)
 	case len(domains) < need.domains:
-		return fmt.Sprintf("no segment could be opened: placement hard needs active brokers with %d values of attribute %q, there would be %d",
+		return fmt.Sprintf("no segment could be opened: placement hard needs active brokers with %d values of "+
+			"attribute %q, there would be %d",
 			need.domains, need.attribute, len(domains))
 	}
 	return ""
@@ -286,7 +325,8 @@ func (s *State) checkPoliciesWithout(id storage.BrokerID) string {
 	return strings.Join(out, "; ")
 }
 
-// validateChangedPolicies validates every policy whose effective values differ in next. A new policy may require as many brokers as "default", even before all initial brokers have joined.
+// validateChangedPolicies validates every policy whose effective values differ in next. A new
+// policy may require as many brokers as "default", even before all initial brokers have joined.
 func (s *State) validateChangedPolicies(next *State, changed string) (Outcome, string) {
 	var faults, few []string
 	for _, p := range next.Policies {
@@ -315,7 +355,8 @@ func (s *State) validateChangedPolicies(next *State, changed string) (Outcome, s
 	return OutcomeOK, ""
 }
 
-// checkPolicyChange runs the checks shared by UpdatePolicy and DeletePolicy. It returns false if the command should be applied.
+// checkPolicyChange runs the checks shared by UpdatePolicy and DeletePolicy. It returns false if
+// the command should be applied.
 func (s *State) checkPolicyChange(n metadata.Nonce, expect uint64) (Result, bool) {
 	switch {
 	case n.IsZero():
@@ -323,7 +364,9 @@ func (s *State) checkPolicyChange(n metadata.Nonce, expect uint64) (Result, bool
 	case slices.Contains(s.policyNonces, n):
 		return Result{Outcome: OutcomeOK, Already: true}, true
 	case s.PolicyVersion != expect:
-		return Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("the policy is at version %d", s.PolicyVersion)}, true
+		return Result{
+			Outcome: OutcomeConflict, Detail: fmt.Sprintf("the policy is at version %d", s.PolicyVersion),
+		}, true
 	}
 	return Result{}, false
 }
@@ -363,7 +406,9 @@ func (s *State) updatePolicy(c *UpdatePolicy) (*State, Result) {
 	case !there && !c.Create:
 		return s, Result{Outcome: OutcomeUnknownPolicy, Detail: "there is no policy " + name}
 	case len(all) >= s.rules().maxPolicies && c.Create:
-		return s, Result{Outcome: OutcomeLimit, Detail: fmt.Sprintf("there are %d policies, as many as there may be", len(all))}
+		return s, Result{
+			Outcome: OutcomeLimit, Detail: fmt.Sprintf("there are %d policies, as many as there may be", len(all)),
+		}
 	case !there:
 		all = slices.Insert(all, i, NamedPolicy{Name: name})
 	}

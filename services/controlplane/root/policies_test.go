@@ -17,11 +17,16 @@ func size(n uint64) *tiering.Limit[uint64]              { return ptr(tiering.Max
 
 // everySetting sets every one, to something else than what is built in.
 func everySetting() Settings {
-	return Settings{ReplicationFactor: ptr(1), MinReplicas: ptr(1), Acks: ptr(AcksAll), SpreadBy: ptr(""), MinDomains: ptr(1), Placement: ptr(PlacementSoft),
-		SegmentMaxBytes: ptr(uint64(64 << 10)), SegmentMaxAge: ptr(time.Minute), RetentionMaxAge: age(0), RetentionMaxBytes: size(1 << 30),
-		Tiering: ptr(false), TieringBucket: ptr("s3://b/p"), TieringStorageClass: ptr("STANDARD_IA"), TieringDelay: ptr(time.Second),
-		LocalRetentionMaxAge: age(0), LocalRetentionMaxBytes: size(0), SplitBytesPerSecond: size(1 << 20), SplitRecordsPerSecond: size(1000), MaxRanges: ptr(8),
-		GroupMaxIdle: age(time.Hour)}
+	return Settings{
+		ReplicationFactor: ptr(1), MinReplicas: ptr(1), Acks: ptr(AcksAll), SpreadBy: ptr(""), MinDomains: ptr(1),
+		Placement: ptr(PlacementSoft), SegmentMaxBytes: ptr(uint64(64 << 10)), SegmentMaxAge: ptr(time.Minute),
+		RetentionMaxAge: age(0), RetentionMaxBytes: size(1 << 30),
+		Tiering: ptr(false), TieringBucket: ptr("s3://b/p"), TieringStorageClass: ptr("STANDARD_IA"),
+		TieringDelay:         ptr(time.Second),
+		LocalRetentionMaxAge: age(0), LocalRetentionMaxBytes: size(0), SplitBytesPerSecond: size(1 << 20),
+		SplitRecordsPerSecond: size(1000), MaxRanges: ptr(8),
+		GroupMaxIdle: age(time.Hour),
+	}
 }
 
 // firstSettings are those of everySetting that the first level has.
@@ -65,7 +70,9 @@ func TestSettingsAreInheritedIndependently(t *testing.T) {
 			if f.name == "acks" || f.name == "replication_factor" || f.name == "min_replicas" {
 				s.ReplicationFactor = ptr(1)
 			}
-			want(t, m, &UpdatePolicy{Name: "p", Create: true, Nonce: nonce(2), ExpectVersion: m.State().PolicyVersion, Change: s}, OutcomeOK)
+			want(t, m, &UpdatePolicy{
+				Name: "p", Create: true, Nonce: nonce(2), ExpectVersion: m.State().PolicyVersion, Change: s,
+			}, OutcomeOK)
 			again := New(storage.CurrentLevel)
 			if err := again.Restore(strings.NewReader(string(snapshot(t, m)))); err != nil {
 				t.Fatal(err)
@@ -82,7 +89,9 @@ func TestSettingsAreInheritedIndependently(t *testing.T) {
 				t.Errorf("%s: %s is the same as %s", f.name, name, other)
 			}
 			effects[effect] = name
-			want(t, m, &UpdatePolicy{Name: "p", Nonce: nonce(3), ExpectVersion: m.State().PolicyVersion, Unset: []string{f.name}}, OutcomeOK)
+			want(t, m, &UpdatePolicy{
+				Name: "p", Nonce: nonce(3), ExpectVersion: m.State().PolicyVersion, Unset: []string{f.name},
+			}, OutcomeOK)
 			if p := m.State().Policies[1]; p.Settings.Sets(f.name) {
 				t.Errorf("%s is still set: %+v", f.name, p.Settings)
 			}
@@ -97,21 +106,26 @@ func TestPoliciesInheritFromDefault(t *testing.T) {
 	change := func(name string, create bool, c Settings, outcome Outcome) Result {
 		t.Helper()
 		v := m.State().PolicyVersion
-		return want(t, m, &UpdatePolicy{Name: name, Create: create, Nonce: nonce(byte(10 + v)), ExpectVersion: v, Change: c}, outcome)
+		return want(t, m, &UpdatePolicy{
+			Name: name, Create: create, Nonce: nonce(byte(10 + v)), ExpectVersion: v, Change: c,
+		}, outcome)
 	}
 	change("week", true, Settings{RetentionMaxAge: age(7 * 24 * time.Hour)}, OutcomeOK)
 	change("", false, Settings{RetentionMaxAge: age(30 * 24 * time.Hour), SegmentMaxAge: ptr(2 * time.Hour)}, OutcomeOK)
 	change("plain", true, Settings{}, OutcomeOK)
 	week, _ := m.State().PolicyOf("week")
 	plain, _ := m.State().PolicyOf("plain")
-	if week.RetentionMaxAge.Value != 7*24*time.Hour || week.SegmentMaxAge != 2*time.Hour || plain.RetentionMaxAge.Value != 30*24*time.Hour {
+	if week.RetentionMaxAge.Value != 7*24*time.Hour || week.SegmentMaxAge != 2*time.Hour ||
+		plain.RetentionMaxAge.Value != 30*24*time.Hour {
 		t.Fatalf("week %+v\nplain %+v", week, plain)
 	}
-	if r := change("", false, Settings{LocalRetentionMaxAge: age(8 * 24 * time.Hour)}, OutcomeInvalid); !strings.Contains(r.Detail, "policy week: local_retention_max_age") ||
+	if r := change("", false, Settings{LocalRetentionMaxAge: age(8 * 24 * time.Hour)},
+		OutcomeInvalid); !strings.Contains(r.Detail, "policy week: local_retention_max_age") ||
 		strings.Contains(r.Detail, "plain") {
 		t.Errorf("refused with %q", r.Detail)
 	}
-	if r := change("", false, Settings{ReplicationFactor: ptr(3)}, OutcomeConflict); !strings.Contains(r.Detail, "policy week: no segment") {
+	if r := change("", false, Settings{ReplicationFactor: ptr(3)}, OutcomeConflict); !strings.Contains(r.Detail,
+		"policy week: no segment") {
 		t.Errorf("refused with %q", r.Detail)
 	}
 	if p, ok := m.State().PolicyOf("default"); !ok || p != m.State().Policy {
@@ -123,21 +137,31 @@ func TestAllPolicyConflictsAreReported(t *testing.T) {
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)
 	r := want(t, m, &UpdatePolicy{Name: "p", Create: true, Nonce: nonce(2), ExpectVersion: 1, Change: Settings{
-		SpreadBy: ptr(""), Placement: ptr(PlacementHard), MinDomains: ptr(2), SegmentMaxBytes: ptr(uint64(0)), MinReplicas: ptr(0), TieringDelay: ptr(-time.Second),
-		RetentionMaxAge: age(time.Minute), LocalRetentionMaxAge: age(time.Hour), RetentionMaxBytes: size(1 << 20), LocalRetentionMaxBytes: size(1 << 21),
+		SpreadBy: ptr(""), Placement: ptr(PlacementHard), MinDomains: ptr(2), SegmentMaxBytes: ptr(uint64(0)),
+		MinReplicas: ptr(0), TieringDelay: ptr(-time.Second),
+		RetentionMaxAge: age(time.Minute), LocalRetentionMaxAge: age(time.Hour), RetentionMaxBytes: size(1 << 20),
+		LocalRetentionMaxBytes: size(1 << 21),
 	}}, OutcomeInvalid)
-	for _, text := range []string{"placement hard: spread_by", "min_domains 2: spread_by", "segment_max_bytes 0", "min_replicas 0", "tiering_delay -1s",
-		"local_retention_max_age 1h0m0s: longer", "local_retention_max_bytes 2097152: more", "retention_max_age 1m0s: shorter than segment_max_age"} {
+	for _, text := range []string{
+		"placement hard: spread_by", "min_domains 2: spread_by", "segment_max_bytes 0", "min_replicas 0",
+		"tiering_delay -1s",
+		"local_retention_max_age 1h0m0s: longer", "local_retention_max_bytes 2097152: more",
+		"retention_max_age 1m0s: shorter than segment_max_age",
+	} {
 		if !strings.Contains(r.Detail, text) {
 			t.Errorf("nothing is said of %q: %s", text, r.Detail)
 		}
 	}
-	r = want(t, m, &UpdatePolicy{Name: "p", Create: true, Nonce: nonce(3), ExpectVersion: 1, Change: Settings{RetentionMaxBytes: size(1 << 20)}}, OutcomeInvalid)
+	r = want(t, m, &UpdatePolicy{
+		Name: "p", Create: true, Nonce: nonce(3), ExpectVersion: 1, Change: Settings{RetentionMaxBytes: size(1 << 20)},
+	}, OutcomeInvalid)
 	if !strings.Contains(r.Detail, "less than one segment") {
 		t.Errorf("every segment would go at once: %s", r.Detail)
 	}
-	r = want(t, m, &UpdatePolicy{Name: "p", Create: true, Nonce: nonce(4), ExpectVersion: 1, Change: Settings{ReplicationFactor: ptr(1),
-		Placement: ptr(PlacementHard)}}, OutcomeConflict)
+	r = want(t, m, &UpdatePolicy{
+		Name: "p", Create: true, Nonce: nonce(4), ExpectVersion: 1, Change: Settings{ReplicationFactor: ptr(1),
+			Placement: ptr(PlacementHard)},
+	}, OutcomeConflict)
 	if !strings.Contains(r.Detail, `1 values of attribute "zone", there would be 0`) {
 		t.Errorf("no broker has a zone: %s", r.Detail)
 	}
@@ -147,8 +171,10 @@ func TestMissingPolicyRetainsAllData(t *testing.T) {
 	inv.Covers(t, "INV-O2")
 	m := founded(t)
 	want(t, m, register(1, 0, 1), OutcomeOK)
-	want(t, m, &UpdatePolicy{Nonce: nonce(2), ExpectVersion: 1, Change: Settings{RetentionMaxAge: age(0), RetentionMaxBytes: size(0),
-		LocalRetentionMaxAge: age(0), LocalRetentionMaxBytes: size(0)}}, OutcomeOK)
+	want(t, m, &UpdatePolicy{
+		Nonce: nonce(2), ExpectVersion: 1, Change: Settings{RetentionMaxAge: age(0), RetentionMaxBytes: size(0),
+			LocalRetentionMaxAge: age(0), LocalRetentionMaxBytes: size(0)},
+	}, OutcomeOK)
 	want(t, m, &UpdatePolicy{Name: "p", Create: true, Nonce: nonce(3), ExpectVersion: 2}, OutcomeOK)
 	if p, ok := m.State().PolicyOf("p"); !ok || !p.Tiers().Resolved || !p.Tiers().RetentionAge.On {
 		t.Fatalf("%+v", p)
@@ -169,7 +195,8 @@ func TestWithReplicationMatchesLastSegment(t *testing.T) {
 	p := Policy{MinReplicas: 3, Placement: PlacementHard, MinDomains: 3, SpreadBy: "zone"}
 	for rf := 1; rf <= MaxReplicationFactor; rf++ {
 		for _, q := range []int{rf/2 + 1, rf} {
-			if l := p.WithReplication(rf, q); l.Quorum() != q || l.ReplicationFactor != rf || l.EffectiveMinReplicas() != q || l.requirements().domains != 0 {
+			if l := p.WithReplication(rf, q); l.Quorum() != q || l.ReplicationFactor != rf ||
+				l.EffectiveMinReplicas() != q || l.requirements().domains != 0 {
 				t.Errorf("like %d of %d: %+v", q, rf, l)
 			}
 		}

@@ -35,7 +35,8 @@ const (
 	DefaultSegmentMaxAge   = time.Hour
 )
 
-// DefaultPolicy is the policy of topics that name none. It always exists, and other policies inherit from it.
+// DefaultPolicy is the policy of topics that name none. It always exists, and other policies
+// inherit from it.
 const DefaultPolicy = "default"
 
 // Policy holds the effective storage settings of a topic. Only MinReplicas may be unset.
@@ -50,11 +51,12 @@ type Policy struct {
 	SegmentMaxBytes   uint64
 	SegmentMaxAge     time.Duration
 
-	// Retention limits a topic's sealed segments, local or tiered, by age since the seal and by total size.
+	// Retention limits a topic's sealed segments, local or tiered, by age since the seal and by
+	// total size.
 	RetentionMaxAge   tiering.Limit[time.Duration]
 	RetentionMaxBytes tiering.Limit[uint64]
-	// Tiering uploads sealed segments, TieringDelay after the seal, to TieringBucket (empty: the broker's own) in TieringStorageClass (empty:
-	// the bucket's).
+	// Tiering uploads sealed segments, TieringDelay after the seal, to TieringBucket (empty: the
+	// broker's own) in TieringStorageClass (empty: the bucket's).
 	Tiering             bool
 	TieringBucket       string
 	TieringStorageClass string
@@ -63,7 +65,8 @@ type Policy struct {
 	LocalRetentionMaxAge   tiering.Limit[time.Duration]
 	LocalRetentionMaxBytes tiering.Limit[uint64]
 
-	// A range that exceeds either rate is split automatically while the topic has fewer than MaxRanges.
+	// A range that exceeds either rate is split automatically while the topic has fewer than
+	// MaxRanges.
 	SplitBytesPerSecond   tiering.Limit[uint64]
 	SplitRecordsPerSecond tiering.Limit[uint64]
 	MaxRanges             int
@@ -76,20 +79,27 @@ type Policy struct {
 
 // Tiers returns the settings for the tiering planner. The caller sets ProducerExpiry.
 func (p Policy) Tiers() tiering.Policy {
-	return tiering.Policy{Resolved: !p.unresolved, Tiering: p.Tiering, Delay: p.TieringDelay, RetentionAge: p.RetentionMaxAge,
-		RetentionBytes: p.RetentionMaxBytes, LocalAge: p.LocalRetentionMaxAge, LocalBytes: p.LocalRetentionMaxBytes}
+	return tiering.Policy{
+		Resolved: !p.unresolved, Tiering: p.Tiering, Delay: p.TieringDelay, RetentionAge: p.RetentionMaxAge,
+		RetentionBytes: p.RetentionMaxBytes, LocalAge: p.LocalRetentionMaxAge, LocalBytes: p.LocalRetentionMaxBytes,
+	}
 }
 
 // WithReplication returns the policy with the replication factor and quorum of an existing segment.
 func (p Policy) WithReplication(replicationFactor, quorum int) Policy {
-	p.ReplicationFactor, p.MinReplicas, p.MinDomains, p.Acks, p.Placement = replicationFactor, 0, 1, AcksQuorum, PlacementSoft
+	p.ReplicationFactor = replicationFactor
+	p.MinReplicas = 0
+	p.MinDomains = 1
+	p.Acks = AcksQuorum
+	p.Placement = PlacementSoft
 	if quorum > p.Quorum() {
 		p.Acks = AcksAll
 	}
 	return p
 }
 
-// Quorum is how many replicas of a segment opened under this policy must have a record before it is acknowledged.
+// Quorum is how many replicas of a segment opened under this policy must have a record before it is
+// acknowledged.
 func (p Policy) Quorum() int {
 	if p.Acks == AcksAll {
 		return p.ReplicationFactor
@@ -113,24 +123,32 @@ func (r *rules) validatePolicy(p Policy) []string {
 			out = append(out, fmt.Sprintf(format, args...))
 		}
 	}
-	fault(p.ReplicationFactor < 1 || p.ReplicationFactor > r.maxReplicationFactor, "replication_factor %d: want 1 to %d",
+	fault(p.ReplicationFactor < 1 ||
+		p.ReplicationFactor > r.maxReplicationFactor, "replication_factor %d: want 1 to %d",
 		p.ReplicationFactor, r.maxReplicationFactor)
 	fault(p.Acks != AcksQuorum && p.Acks != AcksAll, "acks: want quorum or all")
 	if m := p.EffectiveMinReplicas(); len(out) == 0 {
-		fault(m < p.Quorum() || m > p.ReplicationFactor, "min_replicas %d: want %d (the quorum) to %d (the replication factor)",
+		fault(m < p.Quorum() ||
+			m > p.ReplicationFactor, "min_replicas %d: want %d (the quorum) to %d (the replication factor)",
 			m, p.Quorum(), p.ReplicationFactor)
 	} else {
-		fault(p.MinReplicas < 0 || p.MinReplicas > r.maxReplicationFactor, "min_replicas %d: want 1 to %d", p.MinReplicas, r.maxReplicationFactor)
+		fault(p.MinReplicas < 0 || p.MinReplicas > r.maxReplicationFactor, "min_replicas %d: want 1 to %d",
+			p.MinReplicas, r.maxReplicationFactor)
 	}
-	fault(len(p.SpreadBy) > r.maxAttribute || !utf8.ValidString(p.SpreadBy), "spread_by: want at most %d bytes of UTF-8", r.maxAttribute)
-	fault(p.SpreadBy == "off" || p.SpreadBy == "inherit", "spread_by %q: no attribute may be called so: the word has another meaning", p.SpreadBy)
-	fault(p.MinDomains < 1 || p.MinDomains > r.maxReplicationFactor, "min_domains %d: want 1 to %d", p.MinDomains, r.maxReplicationFactor)
-	fault(p.MinDomains > p.ReplicationFactor && p.MinDomains <= r.maxReplicationFactor, "min_domains %d: more than the replication factor %d",
+	fault(len(p.SpreadBy) > r.maxAttribute ||
+		!utf8.ValidString(p.SpreadBy), "spread_by: want at most %d bytes of UTF-8", r.maxAttribute)
+	fault(p.SpreadBy == "off" || p.SpreadBy == "inherit",
+		"spread_by %q: no attribute may be called so: the word has another meaning", p.SpreadBy)
+	fault(p.MinDomains < 1 || p.MinDomains > r.maxReplicationFactor, "min_domains %d: want 1 to %d",
+		p.MinDomains, r.maxReplicationFactor)
+	fault(p.MinDomains > p.ReplicationFactor && p.MinDomains <= r.maxReplicationFactor,
+		"min_domains %d: more than the replication factor %d",
 		p.MinDomains, p.ReplicationFactor)
 	fault(p.MinDomains > 1 && p.SpreadBy == "", "min_domains %d: spread_by names no attribute", p.MinDomains)
 	fault(p.Placement != PlacementSoft && p.Placement != PlacementHard, "placement: want soft or hard")
 	fault(p.Placement == PlacementHard && p.SpreadBy == "", "placement hard: spread_by names no attribute")
-	fault(r.maxRanges > 0 && (p.MaxRanges < 1 || p.MaxRanges > r.maxRanges), "max_ranges %d: want 1 to %d", p.MaxRanges, r.maxRanges)
+	fault(r.maxRanges > 0 && (p.MaxRanges < 1 || p.MaxRanges > r.maxRanges), "max_ranges %d: want 1 to %d",
+		p.MaxRanges, r.maxRanges)
 	fault(p.GroupMaxIdle.On && p.GroupMaxIdle.Value < time.Second, "group_max_idle %v: want 1s or more, or off",
 		p.GroupMaxIdle.Value)
 	return slices.Concat(out, r.validateSegmentLimits(p.SegmentMaxBytes, p.SegmentMaxAge), r.validateTiering(p))
@@ -143,34 +161,47 @@ func ValidateSegmentLimits(maxBytes uint64, maxAge time.Duration) []string {
 
 func (r *rules) validateSegmentLimits(maxBytes uint64, maxAge time.Duration) (out []string) {
 	if maxBytes < r.minSegmentMaxBytes || maxBytes > r.maxSegmentMaxBytes {
-		out = append(out, fmt.Sprintf("segment_max_bytes %d: want %d (64 KiB) to %d (1 TiB)", maxBytes, r.minSegmentMaxBytes, r.maxSegmentMaxBytes))
+		out = append(out, fmt.Sprintf("segment_max_bytes %d: want %d (64 KiB) to %d (1 TiB)",
+			maxBytes, r.minSegmentMaxBytes, r.maxSegmentMaxBytes))
 	}
 	if maxAge < r.minSegmentMaxAge || maxAge > r.maxSegmentMaxAge {
-		out = append(out, fmt.Sprintf("segment_max_age %v: want %v to %v", maxAge, r.minSegmentMaxAge, r.maxSegmentMaxAge))
+		out = append(out,
+			fmt.Sprintf("segment_max_age %v: want %v to %v", maxAge, r.minSegmentMaxAge, r.maxSegmentMaxAge))
 	}
 	return out
 }
 
-// validateTiering validates the retention and tiering settings. Segments expire whole, so a nonzero limit must allow at least one segment.
+// validateTiering validates the retention and tiering settings. Segments expire whole, so a nonzero
+// limit must allow at least one segment.
 func (r *rules) validateTiering(p Policy) (out []string) {
 	fault := func(bad bool, format string, args ...any) {
 		if bad {
 			out = append(out, fmt.Sprintf(format, args...))
 		}
 	}
-	age, bytes, localAge, localBytes := p.RetentionMaxAge, p.RetentionMaxBytes, p.LocalRetentionMaxAge, p.LocalRetentionMaxBytes
+	age := p.RetentionMaxAge
+	bytes := p.RetentionMaxBytes
+	localAge := p.LocalRetentionMaxAge
+	localBytes := p.LocalRetentionMaxBytes
 	fault(age.On && age.Value < 0, "retention_max_age %v: want 0 or more", age.Value)
-	fault(age.On && age.Value > 0 && age.Value < p.SegmentMaxAge, "retention_max_age %v: shorter than segment_max_age %v, for which a record may stay in the open segment",
+	fault(age.On && age.Value > 0 && age.Value < p.SegmentMaxAge,
+		"retention_max_age %v: shorter than segment_max_age %v, for which a record may stay in the open segment",
 		age.Value, p.SegmentMaxAge)
-	fault(bytes.On && bytes.Value > 0 && bytes.Value < p.SegmentMaxBytes, "retention_max_bytes %d: less than one segment of segment_max_bytes %d: every one would go at once",
+	fault(bytes.On && bytes.Value > 0 && bytes.Value < p.SegmentMaxBytes,
+		"retention_max_bytes %d: less than one segment of segment_max_bytes %d: every one would go at once",
 		bytes.Value, p.SegmentMaxBytes)
 	fault(localAge.On && localAge.Value < 0, "local_retention_max_age %v: want 0 or more", localAge.Value)
-	fault(age.On && localAge.On && localAge.Value > age.Value, "local_retention_max_age %v: longer than retention_max_age %v", localAge.Value, age.Value)
-	fault(bytes.On && localBytes.On && localBytes.Value > bytes.Value, "local_retention_max_bytes %d: more than retention_max_bytes %d",
+	fault(age.On && localAge.On && localAge.Value > age.Value,
+		"local_retention_max_age %v: longer than retention_max_age %v", localAge.Value, age.Value)
+	fault(bytes.On && localBytes.On && localBytes.Value > bytes.Value,
+		"local_retention_max_bytes %d: more than retention_max_bytes %d",
 		localBytes.Value, bytes.Value)
-	fault(p.TieringDelay < 0 || p.TieringDelay > r.maxSegmentMaxAge, "tiering_delay %v: want 0 to %v", p.TieringDelay, r.maxSegmentMaxAge)
-	fault(len(p.TieringBucket) > r.maxAddress || !utf8.ValidString(p.TieringBucket), "tiering_bucket: want at most %d bytes of UTF-8", r.maxAddress)
-	fault(len(p.TieringStorageClass) > r.maxAttribute || !utf8.ValidString(p.TieringStorageClass), "tiering_storage_class: want at most %d bytes of UTF-8",
+	fault(p.TieringDelay < 0 || p.TieringDelay > r.maxSegmentMaxAge, "tiering_delay %v: want 0 to %v",
+		p.TieringDelay, r.maxSegmentMaxAge)
+	fault(len(p.TieringBucket) > r.maxAddress ||
+		!utf8.ValidString(p.TieringBucket), "tiering_bucket: want at most %d bytes of UTF-8", r.maxAddress)
+	fault(len(p.TieringStorageClass) > r.maxAttribute ||
+		!utf8.ValidString(p.TieringStorageClass), "tiering_storage_class: want at most %d bytes of UTF-8",
 		r.maxAttribute)
 	return out
 }

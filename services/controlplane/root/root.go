@@ -26,12 +26,14 @@ const (
 	MaxURL     = 2048
 )
 
-// Vnode describes a metadata shard. Every broker runs a replica of it. Its current membership is stored in its own Raft group.
+// Vnode describes a metadata shard. Every broker runs a replica of it. Its current membership is
+// stored in its own Raft group.
 type Vnode struct {
 	ID      uint32
 	Arcs    []metadata.Arc
 	Members []storage.BrokerID // initial members
-	// Confirmed means that the group has applied its first command and must never be bootstrapped again.
+	// Confirmed means that the group has applied its first command and must never be bootstrapped
+	// again.
 	Confirmed bool
 }
 
@@ -44,7 +46,8 @@ type Ring struct {
 // BrokerState is the administrative state of a broker.
 type BrokerState uint8
 
-// Broker states. A draining broker is about to restart and takes no new work. A decommissioning broker hands off its data and is then removed.
+// Broker states. A draining broker is about to restart and takes no new work. A decommissioning
+// broker hands off its data and is then removed.
 const (
 	BrokerActive BrokerState = iota
 	BrokerDraining
@@ -80,7 +83,8 @@ type Broker struct {
 	RegisterTime storage.Time // of this boot
 	// Generation counts how often its Raft replicas were retired after a long outage.
 	Generation uint32
-	// ReadyBoot is the last boot in which all its Raft replicas caught up. It may vote while this equals Boot.
+	// ReadyBoot is the last boot in which all its Raft replicas caught up. It may vote while this
+	// equals Boot.
 	ReadyBoot storage.Boot
 
 	stateNonce, admitNonce metadata.Nonce
@@ -102,7 +106,8 @@ type State struct {
 	Policies   []NamedPolicy      // by name, "default" among them
 	// PolicyVersion is incremented when any policy changes.
 	PolicyVersion uint64
-	// TieringPaused stops uploads, eviction and expiry. TieringVersion counts pauses, resumes and bucket moves.
+	// TieringPaused stops uploads, eviction and expiry. TieringVersion counts pauses, resumes and
+	// bucket moves.
 	TieringPaused  bool
 	TieringVersion uint64
 	// Buckets are those that this cluster has written to, by URL.
@@ -149,7 +154,9 @@ func (s *State) claimURL(url string) string {
 }
 
 func (s *State) bucketIndex(url string) (int, bool) {
-	return slices.BinarySearchFunc(s.Buckets, url, func(b Bucket, url string) int { return strings.Compare(b.URL, url) })
+	return slices.BinarySearchFunc(s.Buckets, url, func(b Bucket, url string) int {
+		return strings.Compare(b.URL, url)
+	})
 }
 
 // Bootstrapped reports whether the cluster exists.
@@ -179,21 +186,24 @@ func (s *State) brokerIndex(id storage.BrokerID) (int, bool) {
 // Command is an input of the state machine. Encode serializes it as a log entry.
 type Command interface{ isCommand() }
 
-// Found bootstraps the cluster with an ID, a feature level, and Vnodes equal arcs on Broker. A retry with the same nonce is a no-op; any other returns OutcomeAlreadyBootstrapped.
+// Found bootstraps the cluster with an ID, a feature level, and Vnodes equal arcs on Broker. A
+// retry with the same nonce is a no-op; any other returns OutcomeAlreadyBootstrapped.
 type Found struct {
 	Cluster storage.ClusterID
 	Vnodes  int
 	Broker  storage.BrokerID
 	Level   storage.Level
 	Nonce   metadata.Nonce
-	// Brokers is the number of initial brokers; 0 means one. It sets the default replication factor, up to 3.
+	// Brokers is the number of initial brokers; 0 means one. It sets the default replication
+	// factor, up to 3.
 	Brokers int
 }
 
 // ConfirmVnode records that the vnode's group has applied its first command.
 type ConfirmVnode struct{ Vnode uint32 }
 
-// RegisterBroker records a broker start. It returns OutcomeCloneOrRollback unless the boot number has increased and the journal reaches the recorded group. A retry with the same nonce succeeds.
+// RegisterBroker records a broker start. It returns OutcomeCloneOrRollback unless the boot number
+// has increased and the journal reaches the recorded group. A retry with the same nonce succeeds.
 type RegisterBroker struct {
 	ID              storage.BrokerID
 	Boot            storage.Boot
@@ -205,17 +215,21 @@ type RegisterBroker struct {
 	Time            storage.Time
 }
 
-// RefreshBroker advances the journal group of a running broker. It returns OutcomeStaleBoot if another process has registered with the same identity.
+// RefreshBroker advances the journal group of a running broker. It returns OutcomeStaleBoot if
+// another process has registered with the same identity.
 type RefreshBroker struct {
 	ID           storage.BrokerID
 	Boot         storage.Boot
 	JournalGroup uint64
 }
 
-// SetLevel raises the cluster's level, if it is Expect and every registered broker has advertised To.
+// SetLevel raises the cluster's level, if it is Expect and every registered broker has advertised
+// To.
 type SetLevel struct{ Expect, To storage.Level }
 
-// AdmitBroker adds a broker so that its Raft replicas can join. It is a no-op for a known broker, returns OutcomeRemoved for a removed one, and conflicts if the broker does not support the cluster's feature level.
+// AdmitBroker adds a broker so that its Raft replicas can join. It is a no-op for a known broker,
+// returns OutcomeRemoved for a removed one, and conflicts if the broker does not support the
+// cluster's feature level.
 type AdmitBroker struct {
 	ID              storage.BrokerID
 	Nonce           metadata.Nonce
@@ -225,7 +239,9 @@ type AdmitBroker struct {
 	Time            storage.Time
 }
 
-// SetBrokerState changes a broker's state if its state version is ExpectVersion. A retry with the same nonce succeeds until the next change. A broker must become active between draining and decommissioning.
+// SetBrokerState changes a broker's state if its state version is ExpectVersion. A retry with the
+// same nonce succeeds until the next change. A broker must become active between draining and
+// decommissioning.
 type SetBrokerState struct {
 	ID            storage.BrokerID
 	ExpectVersion uint64
@@ -236,23 +252,27 @@ type SetBrokerState struct {
 // RemoveBroker permanently removes a decommissioning broker, unless it is the last one.
 type RemoveBroker struct{ ID storage.BrokerID }
 
-// GiveUpBrokers permanently removes brokers that an operator declared lost, even if they still hold replicas. At least one broker must remain. It is idempotent.
+// GiveUpBrokers permanently removes brokers that an operator declared lost, even if they still hold
+// replicas. At least one broker must remain. It is idempotent.
 type GiveUpBrokers struct{ IDs []storage.BrokerID }
 
-// BrokerReady records that all of a broker's Raft replicas have caught up. It has no effect for a stale boot or generation.
+// BrokerReady records that all of a broker's Raft replicas have caught up. It has no effect for a
+// stale boot or generation.
 type BrokerReady struct {
 	ID         storage.BrokerID
 	Boot       storage.Boot
 	Generation uint32
 }
 
-// RetireReplicas starts a new generation of Raft replicas for a broker at ExpectGeneration after a long outage. Its old replicas are removed from their groups, and it rejoins when it returns.
+// RetireReplicas starts a new generation of Raft replicas for a broker at ExpectGeneration after a
+// long outage. Its old replicas are removed from their groups, and it rejoins when it returns.
 type RetireReplicas struct {
 	ID               storage.BrokerID
 	ExpectGeneration uint32
 }
 
-// UpdatePolicy creates or updates a policy if PolicyVersion is ExpectVersion. A retry with the same nonce succeeds. It is rejected if any policy would become invalid or unsatisfiable.
+// UpdatePolicy creates or updates a policy if PolicyVersion is ExpectVersion. A retry with the same
+// nonce succeeds. It is rejected if any policy would become invalid or unsatisfiable.
 type UpdatePolicy struct {
 	Name          string // empty: "default"
 	Create        bool   // if set, the policy must not exist; otherwise it must
@@ -262,27 +282,31 @@ type UpdatePolicy struct {
 	Unset         []string // settings that revert to their inherited values
 }
 
-// PauseTiering pauses or resumes uploads, eviction and retention if TieringVersion is ExpectVersion. It is idempotent.
+// PauseTiering pauses or resumes uploads, eviction and retention if TieringVersion is
+// ExpectVersion. It is idempotent.
 type PauseTiering struct {
 	ExpectVersion uint64
 	Paused        bool
 }
 
-// ClaimBucket replaces a bucket's claim if the current one is Last. With SameAs, it instead makes an unclaimed URL an alias that shares another's claim. It is idempotent.
+// ClaimBucket replaces a bucket's claim if the current one is Last. With SameAs, it instead makes
+// an unclaimed URL an alias that shares another's claim. It is idempotent.
 type ClaimBucket struct {
 	URL        string
 	Last, Next tiering.Claim
 	SameAs     string
 }
 
-// MoveBucket redirects From to To. Tiering must be paused and TieringVersion must match. KeepClaim keeps the claim of To instead of carrying over that of From. It is idempotent.
+// MoveBucket redirects From to To. Tiering must be paused and TieringVersion must match. KeepClaim
+// keeps the claim of To instead of carrying over that of From. It is idempotent.
 type MoveBucket struct {
 	From, To      string
 	ExpectVersion uint64
 	KeepClaim     bool
 }
 
-// DeletePolicy deletes a policy if PolicyVersion is ExpectVersion. A retry with the same nonce succeeds. It does not check whether topics use the policy.
+// DeletePolicy deletes a policy if PolicyVersion is ExpectVersion. A retry with the same nonce
+// succeeds. It does not check whether topics use the policy.
 type DeletePolicy struct {
 	Name          string
 	Nonce         metadata.Nonce

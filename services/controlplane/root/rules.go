@@ -8,7 +8,8 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// rules holds the defaults and limits that commands are checked against. They depend on the feature level, not on the binary, so that replicas on different versions cannot diverge.
+// rules holds the defaults and limits that commands are checked against. They depend on the feature
+// level, not on the binary, so that replicas on different versions cannot diverge.
 type rules struct {
 	maxVnodes, maxBrokers, maxRemoved int
 	maxAddresses, maxAddress          int
@@ -29,26 +30,43 @@ type rules struct {
 	builtIn        Policy // what "default" inherits
 }
 
-// byLevel holds the rules of each feature level. Released levels must never change. The package's constants match the newest level.
+// byLevel holds the rules of each feature level. Released levels must never change. The package's
+// constants match the newest level.
 var byLevel = []rules{levelOne(), levelOne(), levelThree(), levelThree()}
 
 func levelOne() rules {
 	return rules{
-		maxVnodes: MaxVnodes, maxBrokers: MaxBrokers, maxRemoved: MaxRemoved, maxAddresses: MaxAddresses, maxAddress: MaxAddress,
-		maxAttributes: MaxAttributes, maxAttribute: MaxAttribute, maxGeneration: MaxGeneration, maxBuckets: MaxBuckets, maxURL: MaxURL,
-		maxMoveURL:  metadata.MaxBucketURL,
-		maxPolicies: MaxPolicies, rememberedChanges: 16, maxReplicationFactor: MaxReplicationFactor,
-		minSegmentMaxBytes: 64 << 10, maxSegmentMaxBytes: 1 << 40, minSegmentMaxAge: time.Second, maxSegmentMaxAge: 366 * 24 * time.Hour,
-		foundingFactor: 3,
-		builtIn: Policy{ReplicationFactor: 3, Acks: AcksQuorum, SpreadBy: "zone", MinDomains: 1, Placement: PlacementSoft,
-			SegmentMaxBytes: DefaultSegmentMaxBytes, SegmentMaxAge: DefaultSegmentMaxAge, Tiering: true},
+		maxVnodes:            MaxVnodes,
+		maxBrokers:           MaxBrokers,
+		maxRemoved:           MaxRemoved,
+		maxAddresses:         MaxAddresses,
+		maxAddress:           MaxAddress,
+		maxAttributes:        MaxAttributes,
+		maxAttribute:         MaxAttribute,
+		maxGeneration:        MaxGeneration,
+		maxBuckets:           MaxBuckets,
+		maxURL:               MaxURL,
+		maxMoveURL:           metadata.MaxBucketURL,
+		maxPolicies:          MaxPolicies,
+		rememberedChanges:    16,
+		maxReplicationFactor: MaxReplicationFactor,
+		minSegmentMaxBytes:   64 << 10,
+		maxSegmentMaxBytes:   1 << 40,
+		minSegmentMaxAge:     time.Second,
+		maxSegmentMaxAge:     366 * 24 * time.Hour,
+		foundingFactor:       3,
+		builtIn: Policy{
+			ReplicationFactor: 3, Acks: AcksQuorum, SpreadBy: "zone", MinDomains: 1, Placement: PlacementSoft,
+			SegmentMaxBytes: DefaultSegmentMaxBytes, SegmentMaxAge: DefaultSegmentMaxAge, Tiering: true,
+		},
 	}
 }
 
 func levelThree() rules {
 	r := levelOne()
 	r.maxRanges = metadata.MaxActiveRanges
-	r.builtIn.SplitBytesPerSecond, r.builtIn.SplitRecordsPerSecond, r.builtIn.MaxRanges = tiering.Max[uint64](32<<20), tiering.Max[uint64](100_000), 256
+	r.builtIn.SplitBytesPerSecond, r.builtIn.SplitRecordsPerSecond, r.builtIn.MaxRanges = tiering.Max[uint64](32<<20),
+		tiering.Max[uint64](100_000), 256
 	return r
 }
 

@@ -19,7 +19,8 @@ func TestReleasedRulesAreUnchanged(t *testing.T) {
 		t.Fatalf("%d levels have rules, the newest is %d", len(byLevel), storage.CurrentLevel)
 	}
 	var b strings.Builder
-	b.WriteString("# The defaults and bounds of each level. Those of a released one never change: other values belong to a new level.\n")
+	b.WriteString("# The defaults and bounds of each level. Those of a released one never change: " +
+		"other values belong to a new level.\n")
 	for i, r := range byLevel {
 		fmt.Fprintf(&b, "level %d\n", i+1)
 		printFields(&b, "  ", reflect.ValueOf(r))
@@ -35,7 +36,8 @@ func TestReleasedRulesAreUnchanged(t *testing.T) {
 		t.Fatal(err)
 	}
 	if b.String() != string(want) {
-		t.Fatalf("the rules of a level have changed: give other values a level of their own in byLevel.\n got\n%s\nwant\n%s", b.String(), want)
+		t.Fatalf("the rules of a level have changed: give other values a level of their own in byLevel.\n got\n"+
+			"%s\nwant\n%s", b.String(), want)
 	}
 }
 
@@ -58,20 +60,28 @@ func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 	released := byLevel
 	t.Cleanup(func() { byLevel = released })
 	other := released[len(released)-1]
-	other.maxVnodes, other.maxBrokers, other.maxAddresses, other.maxAttributes, other.maxPolicies, other.rememberedChanges = 2, 3, 0, 0, 2, 1
+	other.maxVnodes = 2
+	other.maxBrokers = 3
+	other.maxAddresses = 0
+	other.maxAttributes = 0
+	other.maxPolicies = 2
+	other.rememberedChanges = 1
 	other.maxGeneration, other.maxBuckets, other.foundingFactor, other.maxURL = 0, 0, 1, 1
 	other.builtIn.SegmentMaxBytes, other.builtIn.Acks = 1<<20, AcksAll
 	newest := storage.Level(len(released) + 1)
 
-	for name, log := range map[string][]Command{"first": goldenCommands(), "cluster": goldenClusterCommands(), "policies": goldenPolicyCommands(),
-		"tiering": goldenTieringCommands(), "moves": goldenMoveCommands()} {
+	for name, log := range map[string][]Command{
+		"first": goldenCommands(), "cluster": goldenClusterCommands(), "policies": goldenPolicyCommands(),
+		"tiering": goldenTieringCommands(), "moves": goldenMoveCommands(),
+	} {
 		older, newer := New(storage.CurrentLevel), New(newest)
 		for i, cmd := range log {
 			byLevel = released
 			want := apply(t, older, cmd)
 			byLevel = append(released[:len(released):len(released)], other)
 			if got := apply(t, newer, cmd); got != want {
-				t.Fatalf("log %s, entry %d, %T: the newer build answers %+v, the older one %+v", name, i, cmd, got, want)
+				t.Fatalf("log %s, entry %d, %T: the newer build answers %+v, the older one %+v",
+					name, i, cmd, got, want)
 			}
 		}
 		snap := snapshot(t, newer)
@@ -103,7 +113,8 @@ func TestStoredFeatureLevelSelectsRules(t *testing.T) {
 	late.AdvertisedLevel, late.Addresses = newest, nil
 	want(t, m, late, OutcomeLimit)
 	again := New(newest)
-	if err := again.Restore(bytes.NewReader(snapshot(t, m))); err != nil || !bytes.Equal(snapshot(t, again), snapshot(t, m)) {
+	if err := again.Restore(bytes.NewReader(snapshot(t, m))); err != nil ||
+		!bytes.Equal(snapshot(t, again), snapshot(t, m)) {
 		t.Fatalf("with more brokers than there may be now, it does not restore: %v", err)
 	}
 }
@@ -120,7 +131,9 @@ func TestNewSettingRequiresItsFeatureLevel(t *testing.T) {
 	if l := LevelOf(&UpdatePolicy{Change: Settings{TieringDelay: ptr(time.Second)}}); l != newest {
 		t.Errorf("a command that sets it is of level %d", l)
 	}
-	if l := LevelOf(&UpdatePolicy{Change: firstSettings().Change(Settings{}, []string{"tiering_delay"})}); l != storage.FirstLevel {
+	if l := LevelOf(&UpdatePolicy{
+		Change: firstSettings().Change(Settings{}, []string{"tiering_delay"}),
+	}); l != storage.FirstLevel {
 		t.Errorf("a command that has nothing to do with it is of level %d", l)
 	}
 	// An older frontend passes on a name that it does not know.

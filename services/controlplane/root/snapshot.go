@@ -41,15 +41,22 @@ func (s *Snapshot) Write(w io.Writer) error {
 		p.Vnodes = append(p.Vnodes, r)
 	}
 	for _, b := range s.st.Brokers {
-		p.Brokers = append(p.Brokers, &intrav1.BrokerRecord{Id: uint64(b.ID), Boot: uint64(b.Boot), JournalGroup: b.JournalGroup,
-			Nonce: nonceToProto(b.Nonce, b.Boot != 0), Addresses: addressesToProto(b.Addresses), AdvertisedLevel: uint32(b.AdvertisedLevel),
-			State: intrav1.BrokerState(b.State), StateVersion: b.StateVersion, StateNonce: nonceToProto(b.stateNonce, false),
-			Attributes: attributesToProto(b.Attributes), AdmitNonce: nonceToProto(b.admitNonce, false), AdmitTime: int64(b.AdmitTime),
-			RegisterTime: int64(b.RegisterTime), Generation: b.Generation, ReadyBoot: uint64(b.ReadyBoot)})
+		p.Brokers = append(p.Brokers, &intrav1.BrokerRecord{
+			Id: uint64(b.ID), Boot: uint64(b.Boot), JournalGroup: b.JournalGroup,
+			Nonce: nonceToProto(b.Nonce, b.Boot != 0), Addresses: addressesToProto(b.Addresses),
+			AdvertisedLevel: uint32(b.AdvertisedLevel),
+			State:           intrav1.BrokerState(b.State), StateVersion: b.StateVersion,
+			StateNonce: nonceToProto(b.stateNonce, false),
+			Attributes: attributesToProto(b.Attributes), AdmitNonce: nonceToProto(b.admitNonce, false),
+			AdmitTime:    int64(b.AdmitTime),
+			RegisterTime: int64(b.RegisterTime), Generation: b.Generation, ReadyBoot: uint64(b.ReadyBoot),
+		})
 	}
 	p.Removed, p.GivenUp = idsToProto(s.st.Removed), idsToProto(s.st.GivenUp)
 	for _, b := range s.st.Buckets {
-		p.Buckets = append(p.Buckets, &intrav1.BucketRecord{Url: b.URL, Claim: claimToProto(b.Claim), MovedTo: b.MovedTo, SameAs: b.SameAs, Moves: b.Moves})
+		p.Buckets = append(p.Buckets, &intrav1.BucketRecord{
+			Url: b.URL, Claim: claimToProto(b.Claim), MovedTo: b.MovedTo, SameAs: b.SameAs, Moves: b.Moves,
+		})
 	}
 	if s.st.PolicyVersion > 1 || s.st.Policy.ReplicationFactor > 1 {
 		p.PolicyVersion = s.st.PolicyVersion
@@ -71,7 +78,8 @@ func (s *Snapshot) Write(w io.Writer) error {
 	return nil
 }
 
-// Restore loads a snapshot. On error the state is unchanged and the machine stops. It returns storage.ErrNewerFormat, storage.ErrCorrupt or the reader's error.
+// Restore loads a snapshot. On error the state is unchanged and the machine stops. It returns
+// storage.ErrNewerFormat, storage.ErrCorrupt or the reader's error.
 func (m *Machine) Restore(in io.Reader) error {
 	if m.stopped != nil {
 		return m.stopped
@@ -99,11 +107,17 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 	}
 	level := storage.Level(p.Level)
 	if level > understood {
-		return nil, 0, fmt.Errorf("requires feature level %d, but this version supports %d: %w", level, understood, storage.ErrNewerFormat)
+		return nil, 0, fmt.Errorf("requires feature level %d, but this version supports %d: %w",
+			level, understood, storage.ErrNewerFormat)
 	}
 	// Unknown fields would be silently dropped.
 	d := decoder{bad: len(p.ProtoReflect().GetUnknown()) > 0 || level == 0 || p.ClusterLevel > p.Level}
-	st := &State{Level: storage.Level(p.ClusterLevel), Ring: Ring{Version: p.RingVersion}, TieringPaused: p.TieringPaused, TieringVersion: p.TieringVersion}
+	st := &State{
+		Level:          storage.Level(p.ClusterLevel),
+		Ring:           Ring{Version: p.RingVersion},
+		TieringPaused:  p.TieringPaused,
+		TieringVersion: p.TieringVersion,
+	}
 	if len(p.ClusterId) == 16 && len(p.FoundNonce) == 16 {
 		st.Cluster, st.FoundNonce = storage.ClusterID(p.ClusterId), metadata.Nonce(p.FoundNonce)
 	} else if len(p.ClusterId) != 0 {
@@ -128,8 +142,12 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 	}
 	st.Removed, st.GivenUp = d.ids(p.Removed), d.ids(p.GivenUp)
 	st.Buckets = d.decodeBuckets(p.Buckets)
-	d.bad = d.bad || !st.everAllowed(func(l storage.Level) bool { return len(p.Vnodes) <= rulesOf(l).maxVnodes }) || !st.everAllowed(func(l storage.Level) bool { return len(p.Brokers) <= rulesOf(l).maxBrokers }) ||
-		!st.everAllowed(func(l storage.Level) bool { return len(p.Removed) <= rulesOf(l).maxRemoved }) || !st.everAllowed(func(l storage.Level) bool { return len(p.Buckets) <= rulesOf(l).maxBuckets })
+	d.bad = d.bad || !st.everAllowed(func(l storage.Level) bool {
+		return len(p.Vnodes) <= rulesOf(l).maxVnodes
+	}) || !st.everAllowed(func(l storage.Level) bool { return len(p.Brokers) <= rulesOf(l).maxBrokers }) ||
+		!st.everAllowed(func(l storage.Level) bool {
+			return len(p.Removed) <= rulesOf(l).maxRemoved
+		}) || !st.everAllowed(func(l storage.Level) bool { return len(p.Buckets) <= rulesOf(l).maxBuckets })
 	switch {
 	case p.PolicyVersion != 0:
 		st = d.decodePolicies(&p, st)

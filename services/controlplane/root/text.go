@@ -9,7 +9,8 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Text is the text form of a setting: off, or a value. Durations use time.Duration syntax, and sizes are plain numbers.
+// Text is the text form of a setting: off, or a value. Durations use time.Duration syntax, and
+// sizes are plain numbers.
 type Text struct {
 	Name string
 	Text string
@@ -55,7 +56,8 @@ func (s Settings) Texts() []Text {
 	return out
 }
 
-// ParseSettings parses the output of Texts. It returns storage.ErrInvalid for the first malformed or unknown setting.
+// ParseSettings parses the output of Texts. It returns storage.ErrInvalid for the first malformed
+// or unknown setting.
 func ParseSettings(texts []Text) (s Settings, err error) {
 	for _, t := range texts {
 		i := settingIndex(t.Name)

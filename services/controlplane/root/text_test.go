@@ -20,7 +20,9 @@ func TestSettingsRoundTripAsText(t *testing.T) {
 		at.Set(reflect.New(at.Type().Elem()))
 	}
 	none := tiering.Max[uint64](0)
-	for name, s := range map[string]Settings{"full": full, "zero": zero, "nothing kept": {RetentionMaxBytes: &none}, "unset": {}} {
+	for name, s := range map[string]Settings{
+		"full": full, "zero": zero, "nothing kept": {RetentionMaxBytes: &none}, "unset": {},
+	} {
 		texts := s.Texts()
 		got, err := ParseSettings(texts)
 		if err != nil || !reflect.DeepEqual(got, s) {
@@ -30,7 +32,9 @@ func TestSettingsRoundTripAsText(t *testing.T) {
 	if len(zero.Texts()) != len(SettingNames()) {
 		t.Error("a setting has no text")
 	}
-	for _, bad := range []Text{{Name: "colour", Text: "red"}, {Name: "min_replicas", Text: "two"}, {Name: "retention_max_age", Text: "long"}} {
+	for _, bad := range []Text{
+		{Name: "colour", Text: "red"}, {Name: "min_replicas", Text: "two"}, {Name: "retention_max_age", Text: "long"},
+	} {
 		if _, err := ParseSettings([]Text{bad}); err == nil {
 			t.Errorf("%+v was taken", bad)
 		}

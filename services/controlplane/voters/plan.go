@@ -30,7 +30,9 @@ type planner struct {
 	enoughBrokers  bool      // enough brokers remain for Wanted voters
 }
 
-// Plan returns the next membership change of a group, or what it is waiting for. No change loses a live quorum, and a group of three voters keeps tolerating any single failure that it tolerated before.
+// Plan returns the next membership change of a group, or what it is waiting for. No change loses a
+// live quorum, and a group of three voters keeps tolerating any single failure that it tolerated
+// before.
 func Plan(m Members, s Observation) (Change, string) {
 	l := newPlanner(m, s)
 	if ch, ok := l.planNonVoters(); ok {
@@ -150,7 +152,8 @@ func (l *planner) removeVoter(r Replica, heirs []Replica) (Change, string) {
 
 // planVoters plans promotions and voter removals.
 func (l *planner) planVoters() (Change, string) {
-	// Remove a dead voter before adding its replacement, so that the quorum never depends on the new one.
+	// Remove a dead voter before adding its replacement, so that the quorum never depends on the
+	// new one.
 	for _, r := range l.remove {
 		if !l.IsRunning(r) && len(l.Voters) > 2 && (len(l.promotable) > 0 || !l.enoughBrokers) {
 			return l.removeVoter(r, l.liveKeep)
@@ -164,7 +167,8 @@ func (l *planner) planVoters() (Change, string) {
 	return l.planSingleVoter()
 }
 
-// planThreeVoters moves a group toward three voters. It reports not done if there are two and no third, so the group should shrink to one.
+// planThreeVoters moves a group toward three voters. It reports not done if there are two and no
+// third, so the group should shrink to one.
 func (l *planner) planThreeVoters() (ch Change, waits string, done bool) {
 	bears := 1 // additional failures to tolerate after each step
 	if !l.enoughBrokers {
@@ -217,14 +221,17 @@ func (l *planner) pickPromotion() (Replica, bool) {
 			all = append(all, Candidate{ID: r.Broker, Attributes: l.brokers[r.Broker].Attributes})
 		}
 		chosen := l.Choose(all, Wanted)
-		if i := slices.IndexFunc(l.promotable, func(r Replica) bool { return slices.Contains(chosen, r.Broker) }); i >= 0 {
+		if i := slices.IndexFunc(l.promotable, func(r Replica) bool {
+			return slices.Contains(chosen, r.Broker)
+		}); i >= 0 {
 			return l.promotable[i], true
 		}
 	}
 	return l.promotable[0], true
 }
 
-// planSingleVoter makes the oldest live broker the only voter. All groups pick the same one, so any other broker can fail.
+// planSingleVoter makes the oldest live broker the only voter. All groups pick the same one, so any
+// other broker can fail.
 func (l *planner) planSingleVoter() (Change, string) {
 	if len(l.promotable) > 0 {
 		first := l.promotable[0]

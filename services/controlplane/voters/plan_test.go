@@ -25,19 +25,42 @@ func TestNoDemotionBelowRequiredFeatureLevel(t *testing.T) {
 		want    Change
 		waits   string
 	}{
-		"three go to two":        {m: three, leaving: c, waits: waitsLevel},
-		"a replacement first":    {m: with(Replica{d, 0}), leaving: c, others: []storage.BrokerID{d}, want: Change{Promote, Replica{d, 0}}},
-		"then the one it is for": {m: Members{Voters: append(with().Voters[:3:3], Replica{d, 0})}, leaving: c, others: []storage.BrokerID{d}, want: Change{Remove, Replica{c, 0}}},
-		"which must bear it":     {m: Members{Voters: append(with().Voters[:3:3], Replica{d, 0})}, leaving: c, fixed: true, others: []storage.BrokerID{d}, waits: waitsLevel},
-		"its segments first":     {m: Members{Voters: append(with().Voters[:3:3], Replica{d, 0})}, leaving: c, busy: true, others: []storage.BrokerID{d}, waits: waitsFree},
-		"a dead one goes":        {m: with(Replica{d, 0}), leaving: c, dead: c, others: []storage.BrokerID{d}, want: Change{Remove, Replica{c, 0}}},
-		"one that is back waits": {m: Members{Voters: three.Voters, Out: map[uint64]struct{}{uint64(d): {}}}, others: []storage.BrokerID{d}, waits: waitsLevel},
-		"a late one stays":       {m: with(Replica{d, 0}), dead: c, others: []storage.BrokerID{d}, waits: waitsLevel},
+		"three go to two": {m: three, leaving: c, waits: waitsLevel},
+		"a replacement first": {
+			m: with(Replica{d, 0}), leaving: c, others: []storage.BrokerID{d}, want: Change{Promote, Replica{d, 0}},
+		},
+		"then the one it is for": {
+			m: Members{Voters: append(with().Voters[:3:3], Replica{d, 0})}, leaving: c, others: []storage.BrokerID{d},
+			want: Change{Remove, Replica{c, 0}},
+		},
+		"which must bear it": {
+			m: Members{Voters: append(with().Voters[:3:3], Replica{d, 0})}, leaving: c, fixed: true,
+			others: []storage.BrokerID{d}, waits: waitsLevel,
+		},
+		"its segments first": {
+			m: Members{Voters: append(with().Voters[:3:3], Replica{d, 0})}, leaving: c, busy: true,
+			others: []storage.BrokerID{d}, waits: waitsFree,
+		},
+		"a dead one goes": {
+			m: with(Replica{d, 0}), leaving: c, dead: c, others: []storage.BrokerID{d},
+			want: Change{Remove, Replica{c, 0}},
+		},
+		"one that is back waits": {
+			m: Members{Voters: three.Voters, Out: map[uint64]struct{}{uint64(d): {}}}, others: []storage.BrokerID{d},
+			waits: waitsLevel,
+		},
+		"a late one stays": {m: with(Replica{d, 0}), dead: c, others: []storage.BrokerID{d}, waits: waitsLevel},
 	} {
-		s := Observation{Leader: Replica{a, 0}, Removed: func(storage.BrokerID) bool { return false }, IsRunning: func(r Replica) bool { return r.Broker != tc.dead },
-			IsOverdue: func(id storage.BrokerID) bool { return id == tc.dead }}
+		s := Observation{
+			Leader: Replica{a, 0}, Removed: func(storage.BrokerID) bool { return false },
+			IsRunning: func(r Replica) bool { return r.Broker != tc.dead },
+			IsOverdue: func(id storage.BrokerID) bool { return id == tc.dead },
+		}
 		for _, id := range append([]storage.BrokerID{a, b, c}, tc.others...) {
-			s.Brokers = append(s.Brokers, Broker{ID: id, Leaving: id == tc.leaving, Free: id == tc.leaving && !tc.busy, Fixed: tc.fixed && id == tc.leaving})
+			s.Brokers = append(s.Brokers, Broker{
+				ID: id, Leaving: id == tc.leaving, Free: id == tc.leaving && !tc.busy,
+				Fixed: tc.fixed && id == tc.leaving,
+			})
 		}
 		if ch, waits := Plan(tc.m, s); ch != tc.want || waits != tc.waits {
 			t.Errorf("%s: %v, waits for %q, want %v, %q", name, ch, waits, tc.want, tc.waits)

@@ -12,7 +12,12 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// The simulation runs the real Plan, MayRemove and Number on a few groups; group 0 is root. A history moves between quiescent states. In between, operators take up to three actions, steps interleave freely, membership changes are lost or delayed, and at most one tolerable broker failure occurs. In each quiescent state, every group must have a quorum and all committed commands, no group may have two voters, and every decommission must be finished or report a blocker.
+// The simulation runs the real Plan, MayRemove and Number on a few groups; group 0 is root. A
+// history moves between quiescent states. In between, operators take up to three actions, steps
+// interleave freely, membership changes are lost or delayed, and at most one tolerable broker
+// failure occurs. In each quiescent state, every group must have a quorum and all committed
+// commands, no group may have two voters, and every decommission must be finished or report a
+// blocker.
 
 const simGroups = 3
 
@@ -96,8 +101,10 @@ func newSimWorld(seed uint64, off simRule) *simWorld {
 	b := w.join(-1)
 	first := Replica{b.id, 0}
 	for i := range simGroups {
-		w.groups = append(w.groups, &simGroup{i: i, m: Members{Voters: []Replica{first}, Out: map[uint64]struct{}{}}, leader: &first,
-			committed: 1, log: map[Replica]int{first: 1}, applied: map[Replica]int{first: 1}, passing: true})
+		w.groups = append(w.groups, &simGroup{
+			i: i, m: Members{Voters: []Replica{first}, Out: map[uint64]struct{}{}}, leader: &first,
+			committed: 1, log: map[Replica]int{first: 1}, applied: map[Replica]int{first: 1}, passing: true,
+		})
 	}
 	return w
 }
@@ -123,7 +130,9 @@ func (w *simWorld) asked(g *simGroup, r Replica) bool {
 	b := w.broker(r.Broker)
 	answers := w.runs(g, r)
 	if w.off == anyAnswers {
-		answers = slices.ContainsFunc(w.brokers, func(o *simBroker) bool { return o.address == b.address && o.up && o.disk })
+		answers = slices.ContainsFunc(w.brokers, func(o *simBroker) bool {
+			return o.address == b.address && o.up && o.disk
+		})
 	}
 	_, joined := g.log[r]
 	if !answers || !joined {
@@ -135,7 +144,8 @@ func (w *simWorld) asked(g *simGroup, r Replica) bool {
 	return true
 }
 
-// lead is the group's leader. It has one only while a quorum of its voters run; the one with the longest log of them is elected.
+// lead is the group's leader. It has one only while a quorum of its voters run; the one with the
+// longest log of them is elected.
 func (w *simWorld) lead(g *simGroup) *Replica {
 	var live []Replica
 	for _, r := range g.m.Voters {
@@ -191,7 +201,8 @@ func (w *simWorld) sight(g *simGroup) Observation {
 	}
 }
 
-// step has the leader of a group make one change, which may get lost, or come late. False: there is none to make.
+// step has the leader of a group make one change, which may get lost, or come late. False: there is
+// none to make.
 func (w *simWorld) step(g *simGroup) bool {
 	if w.lead(g) == nil {
 		return false
@@ -289,14 +300,17 @@ func (w *simWorld) keepRoot() bool {
 	return false
 }
 
-// keepBroker runs one broker step: refresh the root state, replace removed replicas, catch up, and exit if removed.
+// keepBroker runs one broker step: refresh the root state, replace removed replicas, catch up, and
+// exit if removed.
 func (w *simWorld) keepBroker(b *simBroker) (news bool) {
 	if !b.up || !b.disk {
 		return false
 	}
 	before := b.view
 	b.view = w.look()
-	news = before.newest != b.view.newest || !slices.EqualFunc(before.brokers, b.view.brokers, func(x, y Broker) bool { return x.ID == y.ID && x.Leaving == y.Leaving })
+	news = before.newest != b.view.newest || !slices.EqualFunc(before.brokers, b.view.brokers, func(x, y Broker) bool {
+		return x.ID == y.ID && x.Leaving == y.Leaving
+	})
 	if _, there := b.view.find(b.id); !there {
 		b.up = false
 		w.note("process ends: %s", b)
@@ -430,7 +444,8 @@ func (w *simWorld) fail() {
 	}
 }
 
-// recover is `malachi cluster recover` on a survivor: it becomes the only voter of the groups that have no quorum.
+// recover is `malachi cluster recover` on a survivor: it becomes the only voter of the groups that
+// have no quorum.
 func (w *simWorld) recover(id storage.BrokerID) {
 	w.counts["recovered"]++
 	w.note("recover on %s", w.broker(id))
@@ -452,7 +467,8 @@ func (w *simWorld) recover(id storage.BrokerID) {
 	}
 }
 
-// afterFailure handles the latest failure. It returns false if the only voter lost its disk, which ends the history.
+// afterFailure handles the latest failure. It returns false if the only voter lost its disk, which
+// ends the history.
 func (w *simWorld) afterFailure() bool {
 	f := w.failed
 	if f == nil {
@@ -466,7 +482,8 @@ func (w *simWorld) afterFailure() bool {
 		}
 		short = true
 		if len(others) > 1 || !g.passing {
-			panic(broken(fmt.Sprintf("group %d does not bear the failure of %s: voters %s", g.i, f, w.names(g.m.Voters))))
+			panic(broken(fmt.Sprintf("group %d does not bear the failure of %s: voters %s",
+				g.i, f, w.names(g.m.Voters))))
 		}
 		w.counts[fmt.Sprintf("failure of one of %d voters", len(others)+1)]++
 		switch {
@@ -599,7 +616,10 @@ func TestMembershipHistoriesKeepInvariants(t *testing.T) {
 		}
 	}
 	t.Log(total)
-	for _, k := range []string{"rests", "changes of voters", "late changes", "recovered", "failure of one of 1 voters", "failure of one of 2 voters"} {
+	for _, k := range []string{
+		"rests", "changes of voters", "late changes", "recovered", "failure of one of 1 voters",
+		"failure of one of 2 voters",
+	} {
 		if total[k] == 0 && *simHistories >= 4000 {
 			t.Errorf("no history had %s", k)
 		}

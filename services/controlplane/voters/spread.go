@@ -18,7 +18,8 @@ func Weight(group uint64, b storage.BrokerID) uint64 {
 	return xxhash.Sum64(key[:])
 }
 
-// Spread returns an Observation.Choose function that keeps current voters and adds others by rendezvous hashing, preferring zones without a voter.
+// Spread returns an Observation.Choose function that keeps current voters and adds others by
+// rendezvous hashing, preferring zones without a voter.
 func Spread(group uint64, candidates []Candidate, n int) []storage.BrokerID {
 	list := slices.Clone(candidates)
 	slices.SortFunc(list, func(a, b Candidate) int {

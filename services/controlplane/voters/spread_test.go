@@ -10,7 +10,9 @@ import (
 func TestSpread(t *testing.T) {
 	var list []Candidate
 	for i := range 9 {
-		list = append(list, Candidate{ID: storage.BrokerID(i + 1), Attributes: map[string]string{"zone": string(rune('a' + i/3))}})
+		list = append(list, Candidate{
+			ID: storage.BrokerID(i + 1), Attributes: map[string]string{"zone": string(rune('a' + i/3))},
+		})
 	}
 	used := map[storage.BrokerID]int{}
 	for group := range uint64(64) {

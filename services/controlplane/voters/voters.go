@@ -1,6 +1,9 @@
-// Package voters plans the membership of the cluster's Raft groups. It does no I/O: package reconciler supplies the observations and applies the changes.
+// Package voters plans the membership of the cluster's Raft groups. It does no I/O: package
+// reconciler supplies the observations and applies the changes.
 //
-// Every broker runs a replica of every group. Three of them vote. With fewer than three brokers only the oldest votes, since two voters tolerate no failure either. A replica cannot be demoted, so it is replaced by one with the next replica number. Numbers are counted per group.
+// Every broker runs a replica of every group. Three of them vote. With fewer than three brokers
+// only the oldest votes, since two voters tolerate no failure either. A replica cannot be demoted,
+// so it is replaced by one with the next replica number. Numbers are counted per group.
 package voters
 
 import (
@@ -13,7 +16,8 @@ import (
 // Wanted is the target number of voters per group.
 const Wanted = 3
 
-// MaxNumber limits how often a broker's replica in one group can be replaced. Broker IDs are random 64-bit values, so replica IDs do not collide in practice.
+// MaxNumber limits how often a broker's replica in one group can be replaced. Broker IDs are random
+// 64-bit values, so replica IDs do not collide in practice.
 const MaxNumber = 1<<16 - 1
 
 // Replica identifies a group member by broker and replica number.
@@ -52,7 +56,8 @@ func (m Members) Find(b storage.BrokerID) (Replica, bool) {
 	return Replica{}, false
 }
 
-// Number returns a broker's current replica number, or else its next one, which is no lower than least.
+// Number returns a broker's current replica number, or else its next one, which is no lower than
+// least.
 func (m Members) Number(b storage.BrokerID, least uint32) uint32 {
 	if r, ok := m.Find(b); ok {
 		return r.Number
@@ -72,7 +77,8 @@ type Broker struct {
 	Since storage.Time
 	// Leaving means that it is decommissioning. Free means that it no longer needs this group.
 	Leaving, Free bool
-	// Expected means that it was admitted but has never started. It gets a non-voting replica and is not counted.
+	// Expected means that it was admitted but has never started. It gets a non-voting replica and
+	// is not counted.
 	Expected bool
 	// MinNumber is its lowest valid replica number.
 	MinNumber uint32
@@ -93,17 +99,20 @@ type Candidate struct {
 // Observation is the leader's view of its group, and the input of Plan.
 type Observation struct {
 	Leader Replica
-	// Brokers may be stale. A broker that is neither here nor in Removed is newer and is left alone.
+	// Brokers may be stale. A broker that is neither here nor in Removed is newer and is left
+	// alone.
 	Brokers []Broker
 	Removed func(storage.BrokerID) bool
-	// IsRunning reports whether a replica responded to this round's probe with the expected identity and was caught up.
+	// IsRunning reports whether a replica responded to this round's probe with the expected
+	// identity and was caught up.
 	IsRunning func(Replica) bool
 	// IsOverdue reports whether a broker has been offline long enough to be replaced as a voter.
 	IsOverdue func(storage.BrokerID) bool
 	// AwaitThird is set for a while after the members changed. Two voters then wait
 	// for a third, so that one late answer does not leave the group on one disk.
 	AwaitThird bool
-	// Numbered means that the feature level supports per-group replica numbers, which demotion requires.
+	// Numbered means that the feature level supports per-group replica numbers, which demotion
+	// requires.
 	Numbered bool
 	// Choose picks n voters of the candidates; nil: the oldest ones.
 	Choose func(candidates []Candidate, n int) []storage.BrokerID
@@ -132,7 +141,8 @@ type Change struct {
 	Replica
 }
 
-// MayRemove reports whether a broker is absent from all groups, given fresh memberships. A delayed change cannot promote it afterwards, because removed replicas never return.
+// MayRemove reports whether a broker is absent from all groups, given fresh memberships. A delayed
+// change cannot promote it afterwards, because removed replicas never return.
 func MayRemove(b storage.BrokerID, groups []Members) bool {
 	return !slices.ContainsFunc(groups, func(m Members) bool { _, there := m.Find(b); return there })
 }

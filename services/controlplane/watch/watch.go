@@ -1,4 +1,5 @@
-// Package watch delivers topic change notifications. It starts no goroutines and holds no lock during I/O or callbacks.
+// Package watch delivers topic change notifications. It starts no goroutines and holds no lock
+// during I/O or callbacks.
 package watch
 
 import (
@@ -15,12 +16,14 @@ const maxPending = 4096
 
 // Changes is what changed since the last Take.
 type Changes struct {
-	// All means that any topic may have changed: on the first Take, or after an overflow, snapshot or leader change.
+	// All means that any topic may have changed: on the first Take, or after an overflow, snapshot
+	// or leader change.
 	All    bool
 	Topics []storage.TopicUID // unordered and distinct; unused if All is set
 }
 
-// Watcher coalesces topic changes, so a slow consumer misses none. Only one goroutine may call Take.
+// Watcher coalesces topic changes, so a slow consumer misses none. Only one goroutine may call
+// Take.
 type Watcher struct {
 	of *Hub
 	ch chan struct{}

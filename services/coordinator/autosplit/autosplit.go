@@ -1,6 +1,8 @@
-// Package autosplit detects ranges whose write rate exceeds their policy's threshold and that would benefit from a split.
+// Package autosplit detects ranges whose write rate exceeds their policy's threshold and that would
+// benefit from a split.
 //
-// Run owns the only goroutine. The observation period starts over after a restart or a change of primary.
+// Run owns the only goroutine. The observation period starts over after a restart or a change of
+// primary.
 package autosplit
 
 import (

@@ -13,9 +13,11 @@ type Rates struct {
 }
 
 const (
-	// windows is the number of windows per observation period. A range must be busy in all of them, so that a burst causes no split.
+	// windows is the number of windows per observation period. A range must be busy in all of them,
+	// so that a burst causes no split.
 	windows = 6
-	// maxSkewRatio requires the colder half to get at least 1/maxSkewRatio of the traffic. A range with one hot key would otherwise be split repeatedly without effect.
+	// maxSkewRatio requires the colder half to get at least 1/maxSkewRatio of the traffic. A range
+	// with one hot key would otherwise be split repeatedly without effect.
 	maxSkewRatio = 5
 )
 
@@ -35,7 +37,8 @@ func (p sample) plus(t replica.Traffic, took time.Duration) sample {
 	return sample{p.Plus(t), p.took + took}
 }
 
-// addSample adds traffic to the history. over means that the observation has ended. split means that the range was busy throughout and its halves would share the load.
+// addSample adds traffic to the history. over means that the observation has ended. split means
+// that the range was busy throughout and its halves would share the load.
 func (h *history) addSample(t replica.Traffic, took, after time.Duration, r Rates) (split, over bool) {
 	h.last = h.last.plus(t, took)
 	if h.last.took < after/windows {
@@ -49,7 +52,8 @@ func (h *history) addSample(t replica.Traffic, took, after time.Duration, r Rate
 		return false, false
 	}
 	w := h.whole
-	return exceedsRate(r.Bytes, w.Bytes, w.took) && isBalanced(w.Bytes) || exceedsRate(r.Records, w.Records, w.took) && isBalanced(w.Records), true
+	return exceedsRate(r.Bytes, w.Bytes, w.took) && isBalanced(w.Bytes) ||
+		exceedsRate(r.Records, w.Records, w.took) && isBalanced(w.Records), true
 }
 
 // exceededBy reports whether the traffic is above either threshold.

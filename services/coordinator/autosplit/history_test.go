@@ -27,7 +27,10 @@ func TestSplitDecisionsFollowTrafficHistory(t *testing.T) {
 		{"each minute above it", tiering.Max[uint64](30), []phase{{185, 20, 20}}, 3},
 		{"as much as it may have", tiering.Max[uint64](40), []phase{{600, 20, 20}}, 0},
 		{"a burst", tiering.Max[uint64](30), []phase{{50, 200, 200}, {600, 10, 10}}, 0},
-		{"bursts with pauses", tiering.Max[uint64](30), []phase{{50, 200, 200}, {15, 0, 0}, {50, 200, 200}, {15, 0, 0}}, 0},
+		{
+			"bursts with pauses",
+			tiering.Max[uint64](30), []phase{{50, 200, 200}, {15, 0, 0}, {50, 200, 200}, {15, 0, 0}}, 0,
+		},
 		{"a second without any", tiering.Max[uint64](30), []phase{{25, 20, 20}, {1, 0, 0}, {35, 20, 20}}, 1},
 		{"one key", tiering.Max[uint64](30), []phase{{600, 0, 100}}, 0},
 		{"one key has most", tiering.Max[uint64](30), []phase{{600, 81, 19}}, 0},

@@ -1,4 +1,6 @@
-// Package sealqueue limits the number of concurrent seals. Ranges with waiting clients go first. Retries of blocked seals go last, because they may block again. A seal releases its slot while it waits for a broker.
+// Package sealqueue limits the number of concurrent seals. Ranges with waiting clients go first.
+// Retries of blocked seals go last, because they may block again. A seal releases its slot while it
+// waits for a broker.
 //
 // The package starts no goroutines and holds no lock while waiting.
 package sealqueue

@@ -19,7 +19,9 @@ func (s *Service) Join(ctx context.Context, req *v1.JoinRequest) (*v1.JoinRespon
 	if err != nil {
 		return nil, err
 	}
-	return &v1.JoinResponse{Member: m.id.String(), Cursor: cursor, Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
+	return &v1.JoinResponse{
+		Member: m.id.String(), Cursor: cursor, Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds()),
+	}, nil
 }
 
 // Heartbeat keeps a member's session alive.
@@ -34,7 +36,8 @@ func (s *Service) Heartbeat(ctx context.Context, req *v1.HeartbeatRequest) (*v1.
 	return &v1.HeartbeatResponse{Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
 }
 
-// Commit records a member's processed position. It releases no range, because the member may hold more fetched records.
+// Commit records a member's processed position. It releases no range, because the member may hold
+// more fetched records.
 func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.CommitResponse, error) {
 	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
@@ -87,7 +90,9 @@ func (s *Service) Reconcile(ctx context.Context, req *v1.ReconcileRequest) (*v1.
 		err = groupNotFoundError(req.GetTopic(), req.GetGroup())
 	}
 	if err == nil {
-		g, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: group.Change{Kind: group.Arrange}})
+		g, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
+			TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: group.Change{Kind: group.Arrange},
+		})
 	}
 	if err != nil {
 		return nil, err

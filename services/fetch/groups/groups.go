@@ -1,6 +1,8 @@
 // Package groups implements the public GroupService for consumer groups.
 //
-// All group state is in the metadata, so any broker can serve any member. Each call starts with a linearizable read, so a lagging broker never serves a range that was reassigned. Package storage/group holds the rules.
+// All group state is in the metadata, so any broker can serve any member. Each call starts with a
+// linearizable read, so a lagging broker never serves a range that was reassigned. Package
+// storage/group holds the rules.
 package groups
 
 import (
@@ -62,7 +64,9 @@ func New(deps Deps) *Service {
 	if deps.Now == nil {
 		deps.Now = time.Now
 	}
-	return &Service{deps: deps, lags: lagCache{wake: make(chan struct{}, 1)}, progress: progress{seed: maphash.MakeSeed()}}
+	return &Service{
+		deps: deps, lags: lagCache{wake: make(chan struct{}, 1)}, progress: progress{seed: maphash.MakeSeed()},
+	}
 }
 
 // member is a consumer group member's state during one call.
@@ -100,7 +104,12 @@ func (m *member) setGroup(g *group.Group) error {
 }
 
 func (m *member) goneError() error {
-	return &rpc.Error{Reason: v1.Reason_MEMBER_GONE, Text: fmt.Sprintf("member %s of group %s has left, its session timed out, or another consumer took its name: join again to resume from the committed position", m.id, m.name), Cause: group.ErrNoMember}
+	return &rpc.Error{
+		Reason: v1.Reason_MEMBER_GONE,
+		Text: fmt.Sprintf("member %s of group %s has left, its session timed out, "+
+			"or another consumer took its name: join again to resume from the committed position", m.id, m.name),
+		Cause: group.ErrNoMember,
+	}
 }
 
 // findMember parses a member ID and loads its state.
@@ -127,7 +136,11 @@ func (s *Service) refreshMember(ctx context.Context, topic string, m *member) er
 }
 
 func groupNotFoundError(topic, name string) error {
-	return &rpc.Error{Reason: v1.Reason_GROUP_NOT_FOUND, Text: fmt.Sprintf("group %.250q of topic %s", name, topic), Cause: group.ErrNoGroup}
+	return &rpc.Error{
+		Reason: v1.Reason_GROUP_NOT_FOUND,
+		Text:   fmt.Sprintf("group %.250q of topic %s", name, topic),
+		Cause:  group.ErrNoGroup,
+	}
 }
 
 // join adds a member, creating the group if needed.
@@ -137,10 +150,12 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 		session = int32(defaultSession / time.Millisecond)
 	}
 	if session < group.MinSessionMS || session > group.MaxSessionMS {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "session_ms %d: want %d to %d, or 0 for %d", session, group.MinSessionMS, group.MaxSessionMS, defaultSession/time.Millisecond)
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "session_ms %d: want %d to %d, or 0 for %d",
+			session, group.MinSessionMS, group.MaxSessionMS, defaultSession/time.Millisecond)
 	}
 	if len(req.GetName()) > MaxMemberName {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "name of %d bytes: want at most %d", len(req.GetName()), MaxMemberName)
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "name of %d bytes: want at most %d",
+			len(req.GetName()), MaxMemberName)
 	}
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
 	if err != nil {
@@ -177,7 +192,8 @@ func (s *Service) join(ctx context.Context, req *v1.JoinRequest) (*member, error
 // MaxMemberName bounds the name of a member, in bytes.
 const MaxMemberName = 250
 
-// commitWithRetry runs commitAndHeartbeat, reloading the group and retrying on ErrNotOwner. A command can be applied twice, and the second time its range may already be reassigned.
+// commitWithRetry runs commitAndHeartbeat, reloading the group and retrying on ErrNotOwner. A
+// command can be applied twice, and the second time its range may already be reassigned.
 func (s *Service) commitWithRetry(ctx context.Context, m *member, kind group.Kind, worked func() []group.Worked) error {
 	for tries := 1; ; tries++ {
 		err := s.commitAndHeartbeat(ctx, m, kind, worked())
@@ -190,14 +206,17 @@ func (s *Service) commitWithRetry(ctx context.Context, m *member, kind group.Kin
 	}
 }
 
-// commitAndHeartbeat writes a member's commits and heartbeat to the metadata. It skips the write if there is nothing to commit and no heartbeat is due.
+// commitAndHeartbeat writes a member's commits and heartbeat to the metadata. It skips the write if
+// there is nothing to commit and no heartbeat is due.
 func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.Kind, worked []group.Worked) error {
 	arrived := s.deps.Now()
 	var due bool
 	if m.alive, due = s.heartbeats.remainingSession(m, arrived); len(worked) == 0 && !due && kind == group.Act {
 		return nil
 	}
-	g, err := s.deps.Records.ChangeGroup(ctx, m.newChange(group.Change{Kind: kind, Worked: worked, Generation: m.group.Generation}))
+	g, err := s.deps.Records.ChangeGroup(ctx, m.newChange(group.Change{
+		Kind: kind, Worked: worked, Generation: m.group.Generation,
+	}))
 	if err != nil {
 		return fmt.Errorf("member %s of group %s: %w", m.id, m.name, err)
 	}
@@ -212,7 +231,8 @@ func (s *Service) commitAndHeartbeat(ctx context.Context, m *member, kind group.
 	return m.setGroup(g)
 }
 
-// parseMemberCursor decodes and validates a member's cursor. An empty cursor means the committed position.
+// parseMemberCursor decodes and validates a member's cursor. An empty cursor means the committed
+// position.
 func (s *Service) parseMemberCursor(m *member, cursor string) (group.Place, error) {
 	if cursor == "" {
 		return group.Place{Member: m.id}, nil
@@ -255,10 +275,17 @@ func (s *Service) parseCommit(ctx context.Context, m *member, cursor string, req
 }
 
 func encodeAssignment(m *member) *v1.Assignment {
-	out := &v1.Assignment{Generation: m.group.Generation, Version: m.group.Version, Members: int32(len(m.group.Members)), CommitWanted: group.IsCommitAwaited(m.group, m.id, m.lineage())}
+	out := &v1.Assignment{
+		Generation:   m.group.Generation,
+		Version:      m.group.Version,
+		Members:      int32(len(m.group.Members)),
+		CommitWanted: group.IsCommitAwaited(m.group, m.id, m.lineage()),
+	}
 	for _, p := range m.group.Positions {
 		if p.Owner == m.id {
-			out.Ranges = append(out.Ranges, &v1.AssignedRange{Range: p.Range.String(), Slice: keySlice(p.Slice), Leaving: !p.Next.IsZero()})
+			out.Ranges = append(out.Ranges, &v1.AssignedRange{
+				Range: p.Range.String(), Slice: keySlice(p.Slice), Leaving: !p.Next.IsZero(),
+			})
 		} else if p.Next == m.id {
 			out.Coming++
 		}

@@ -17,7 +17,8 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// cluster has the metadata of one topic without records, and changes groups in it as Raft does: a command may be applied twice before it is answered.
+// cluster has the metadata of one topic without records, and changes groups in it as Raft does: a
+// command may be applied twice before it is answered.
 type cluster struct {
 	t       testing.TB
 	machine *metadata.Machine
@@ -31,9 +32,14 @@ var topic = storage.TopicUID{1}
 
 func newCluster(t testing.TB, ranges int) (*cluster, *Service) {
 	c := &cluster{t: t, machine: metadata.New(storage.CurrentLevel), now: time.Now()}
-	c.apply(&metadata.InitVnode{Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}}})
+	c.apply(&metadata.InitVnode{
+		Cluster: storage.ClusterID{1}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
+	})
 	c.apply(&metadata.CreateTopic{Nonce: metadata.Nonce{1}, UID: topic, Name: "orders", InitialRanges: ranges, Time: 1})
-	return c, New(Deps{Records: c, Fetch: fetch.New(fetch.Deps{Topics: c}), Logger: slog.New(slog.DiscardHandler), Now: func() time.Time { return c.now }})
+	return c, New(Deps{
+		Records: c, Fetch: fetch.New(fetch.Deps{Topics: c}), Logger: slog.New(slog.DiscardHandler),
+		Now: func() time.Time { return c.now },
+	})
 }
 
 func (c *cluster) apply(cmd metadata.Command) metadata.Result {
@@ -128,7 +134,9 @@ type reader struct {
 
 func (r *reader) poll() *v1.PollResponse {
 	r.c.t.Helper()
-	out, err := r.s.Poll(r.c.t.Context(), &v1.PollRequest{Topic: "orders", Group: "bills", Member: r.member, Cursor: r.cursor})
+	out, err := r.s.Poll(r.c.t.Context(), &v1.PollRequest{
+		Topic: "orders", Group: "bills", Member: r.member, Cursor: r.cursor,
+	})
 	if err != nil {
 		r.c.t.Fatalf("poll: %v", err)
 	}
@@ -183,16 +191,22 @@ func TestSplitTriggersOneRebalance(t *testing.T) {
 	c, s := newCluster(t, 1)
 	(&reader{c: c, s: s}).poll()
 	first := storage.RangeID{Topic: topic}
-	c.apply(&metadata.OpenSegment{TopicName: "orders", Topic: topic, Range: first, Nonce: metadata.Nonce{2}, Replicas: []storage.BrokerID{1}, Quorum: 1, ReplicationFactor: 1,
-		PrimaryBoot: 1, Header: []byte("h"), Time: 1})
+	c.apply(&metadata.OpenSegment{
+		TopicName: "orders", Topic: topic, Range: first, Nonce: metadata.Nonce{2}, Replicas: []storage.BrokerID{1},
+		Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 1,
+	})
 	var seen coordinatorState
 	for range 2 {
 		if due := s.dueChanges(&seen, 1); len(due) != 0 {
 			t.Fatalf("before the split: %+v", due)
 		}
 	}
-	c.apply(&metadata.ReplaceRanges{TopicName: "orders", Topic: topic, Ranges: []storage.RangeID{first}, Seals: []*metadata.SealSegment{{TopicName: "orders", Topic: topic,
-		Segment: storage.SegmentID{Range: first}, Nonce: metadata.Nonce{2}, End: storage.EndBefore(0), Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize}}})
+	c.apply(&metadata.ReplaceRanges{
+		TopicName: "orders", Topic: topic, Ranges: []storage.RangeID{first},
+		Seals: []*metadata.SealSegment{{TopicName: "orders", Topic: topic,
+			Segment: storage.SegmentID{Range: first}, Nonce: metadata.Nonce{2}, End: storage.EndBefore(0),
+			Votes: []storage.BrokerID{1}, Time: 2, Reason: metadata.SealSize}},
+	})
 	for range 2 { // the first command was lost
 		if due := s.dueChanges(&seen, 2); len(due) != 1 || due[0].Kind != group.Arrange {
 			t.Fatalf("after the split: %+v", due)
@@ -223,7 +237,9 @@ func TestPendingRevocationShortensPoll(t *testing.T) {
 			t.Fatal(err)
 		}
 		began := time.Now()
-		out, err := s.Poll(t.Context(), &v1.PollRequest{Topic: "orders", Group: "bills", Member: a.member, Cursor: read, Worked: a.cursor, WaitMs: 10_000})
+		out, err := s.Poll(t.Context(), &v1.PollRequest{
+			Topic: "orders", Group: "bills", Member: a.member, Cursor: read, Worked: a.cursor, WaitMs: 10_000,
+		})
 		if err != nil || !out.GetAssignment().GetRanges()[1].GetLeaving() {
 			t.Fatalf("%v, %v", out, err)
 		}
@@ -243,15 +259,19 @@ func (stuck) Committed(ctx context.Context, _ *metadata.Segment) (storage.End, e
 	return 0, storage.ErrUnavailable
 }
 
-// TestStuckBrokerIsAskedOnce: a broker hangs that is the primary of many ranges. A group is described all the same, without its lag.
+// TestStuckBrokerIsAskedOnce: a broker hangs that is the primary of many ranges. A group is
+// described all the same, without its lag.
 func TestStuckBrokerIsAskedOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c, s := newCluster(t, 64)
 		s.deps.Fetch = fetch.New(fetch.Deps{Topics: c, Replicas: stuck{}})
 		(&reader{c: c, s: s}).poll()
 		for i := range uint32(64) {
-			c.apply(&metadata.OpenSegment{TopicName: "orders", Topic: topic, Range: storage.RangeID{Topic: topic, Seq: i}, Nonce: metadata.Nonce{2, byte(i)},
-				Replicas: []storage.BrokerID{1}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 1})
+			c.apply(&metadata.OpenSegment{
+				TopicName: "orders", Topic: topic, Range: storage.RangeID{Topic: topic, Seq: i},
+				Nonce: metadata.Nonce{2, byte(i)}, Replicas: []storage.BrokerID{1}, Quorum: 1, ReplicationFactor: 1,
+				PrimaryBoot: 1, Header: []byte("h"), Time: 1,
+			})
 		}
 		began := time.Now()
 		out, err := s.DescribeGroup(t.Context(), &v1.DescribeGroupRequest{Topic: "orders", Group: "bills"})

@@ -10,13 +10,15 @@ import (
 // heartbeatGenerationSize is the capacity of each of the cache's two generations.
 const heartbeatGenerationSize = 1 << 15
 
-// heartbeatCache remembers each member's last recorded heartbeat, so that frequent polls do not each write to the metadata. It is only an optimization: a miss records a heartbeat.
+// heartbeatCache remembers each member's last recorded heartbeat, so that frequent polls do not
+// each write to the metadata. It is only an optimization: a miss records a heartbeat.
 type heartbeatCache struct {
 	mu         sync.Mutex
 	young, old map[group.MemberID]heartbeatTime
 }
 
-// heartbeatTime is a heartbeat's arrival time on both clocks, because the monotonic clock stops during suspend.
+// heartbeatTime is a heartbeat's arrival time on both clocks, because the monotonic clock stops
+// during suspend.
 type heartbeatTime struct{ monotonic, wall time.Time }
 
 // remainingSession returns the session time left at arrived, and whether a heartbeat is due.

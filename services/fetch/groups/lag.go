@@ -10,7 +10,8 @@ import (
 )
 
 const (
-	// Lag is measured every lagInterval, or after lagIdleFactor times the last round's duration if that is longer.
+	// Lag is measured every lagInterval, or after lagIdleFactor times the last round's duration if
+	// that is longer.
 	lagInterval   = 10 * time.Second
 	lagIdleFactor = 10
 	// lagIdleTimeout is how long measuring continues after the last call to Lags.
@@ -27,14 +28,16 @@ type Lag struct {
 	Expired uint64
 }
 
-// lagCache holds lags that are measured in the background, because that needs calls to other brokers.
+// lagCache holds lags that are measured in the background, because that needs calls to other
+// brokers.
 type lagCache struct {
 	lastRequested atomic.Int64 // in Unix nanoseconds
 	latest        atomic.Pointer[[]Lag]
 	wake          chan struct{} // signaled on a cache miss
 }
 
-// Lags returns recently measured lags for the groups that this broker coordinates. The first call after an idle period returns none. Groups with an unavailable range are omitted.
+// Lags returns recently measured lags for the groups that this broker coordinates. The first call
+// after an idle period returns none. Groups with an unavailable range are omitted.
 func (s *Service) Lags() []Lag {
 	s.lags.lastRequested.Store(s.deps.Now().UnixNano())
 	if now := s.lags.latest.Load(); now != nil {
@@ -70,8 +73,11 @@ func (s *Service) RunLagLoop(ctx context.Context) {
 	}
 }
 
-// measureAllLags measures each group once. It reads the oldest record only if that may have changed, because it may be in a bucket.
-func (s *Service) measureAllLags(ctx context.Context, before map[metadata.GroupID]*lagReport) map[metadata.GroupID]*lagReport {
+// measureAllLags measures each group once. It reads the oldest record only if that may have
+// changed, because it may be in a bucket.
+func (s *Service) measureAllLags(
+	ctx context.Context, before map[metadata.GroupID]*lagReport,
+) map[metadata.GroupID]*lagReport {
 	var all []controlplane.NamedGroup
 	for _, v := range s.deps.Records.Vnodes() {
 		if s.deps.Records.Leader(v) {

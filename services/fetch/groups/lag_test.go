@@ -50,7 +50,9 @@ func (w *written) Committed(context.Context, *metadata.Segment) (storage.End, er
 	return storage.EndBefore(storage.Offset(len(w.batches))), nil
 }
 
-func (w *written) Read(_ context.Context, _ *metadata.Segment, from storage.Offset, _ int, _ func(int) []byte) ([]rangereader.Batch, storage.End, error) {
+func (w *written) Read(
+	_ context.Context, _ *metadata.Segment, from storage.Offset, _ int, _ func(int) []byte,
+) ([]rangereader.Batch, storage.End, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.reads++
@@ -70,8 +72,11 @@ func TestLagsAreCounted(t *testing.T) {
 		w := &written{t: t}
 		s.deps.Fetch, s.deps.Now = fetch.New(fetch.Deps{Topics: c, Replicas: w}), time.Now
 		(&reader{c: c, s: s}).poll()
-		c.apply(&metadata.OpenSegment{TopicName: "orders", Topic: topic, Range: storage.RangeID{Topic: topic}, Nonce: metadata.Nonce{2}, Replicas: []storage.BrokerID{1}, Quorum: 1,
-			ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"), Time: 1})
+		c.apply(&metadata.OpenSegment{
+			TopicName: "orders", Topic: topic, Range: storage.RangeID{Topic: topic}, Nonce: metadata.Nonce{2},
+			Replicas: []storage.BrokerID{1}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Header: []byte("h"),
+			Time: 1,
+		})
 		ctx, stop := context.WithCancel(t.Context())
 		defer stop()
 		go s.RunLagLoop(ctx)

@@ -40,7 +40,13 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 		return nil, err
 	}
 	f := committedFrontier(t, g)
-	out := &v1.DescribeGroupResponse{Topic: t.Name, Group: req.GetGroup(), Generation: g.Generation, Version: g.Version, CommitTime: encodeTime(g.Committed)}
+	out := &v1.DescribeGroupResponse{
+		Topic:      t.Name,
+		Group:      req.GetGroup(),
+		Generation: g.Generation,
+		Version:    g.Version,
+		CommitTime: encodeTime(g.Committed),
+	}
 	if out.Cursor, err = f.Token(); err != nil {
 		return nil, err
 	}
@@ -55,7 +61,13 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 	stalls := s.measureStalls(g, lag)
 	has := map[group.MemberID]int32{}
 	for _, p := range g.Positions {
-		info := &v1.GroupPositionInfo{Range: p.Range.String(), Slice: keySlice(p.Slice), Offset: uint64(p.Offset), Member: p.Owner.String(), NextMember: p.Next.String()}
+		info := &v1.GroupPositionInfo{
+			Range:      p.Range.String(),
+			Slice:      keySlice(p.Slice),
+			Offset:     uint64(p.Offset),
+			Member:     p.Owner.String(),
+			NextMember: p.Next.String(),
+		}
 		info.Lag = encodeLag(lag.ranges[p.Range])
 		info.Expired = lag.ranges[p.Range].Expired
 		if to := p.Next; !to.IsZero() {
@@ -86,7 +98,9 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 	}
 	out := &v1.ListGroupsResponse{}
 	for _, g := range groups {
-		out.Groups = append(out.Groups, &v1.GroupSummary{Name: g.Name, Members: int32(len(g.Members)), CommitTime: encodeTime(g.Committed)})
+		out.Groups = append(out.Groups, &v1.GroupSummary{
+			Name: g.Name, Members: int32(len(g.Members)), CommitTime: encodeTime(g.Committed),
+		})
 	}
 	if more {
 		out.NextPageToken = rpc.PageToken("g/", groups[len(groups)-1].Name)
@@ -97,7 +111,8 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 // ResetGroup sets a group's position, creating the group if needed.
 func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v1.ResetGroupResponse, error) {
 	if req.GetStart() == nil && req.GetCursor() == "" {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "no position to reset the group to: send `start` or `cursor`")
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"no position to reset the group to: send `start` or `cursor`")
 	}
 	// ResolveStart accepts a cursor on cached metadata. This read refreshes the cache.
 	if metadata.ValidTopicName(req.GetTopic()) == nil {
@@ -123,8 +138,10 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	if req.GetDryRun() {
 		return out, nil
 	}
-	_, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(),
-		Change: group.Change{Kind: group.Reset, Start: f.Positions, Force: req.GetForce()}})
+	_, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
+		TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(),
+		Change: group.Change{Kind: group.Reset, Start: f.Positions, Force: req.GetForce()},
+	})
 	if err != nil {
 		return nil, fmt.Errorf("reset group %.250q: %w", req.GetGroup(), err)
 	}
@@ -137,8 +154,14 @@ func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (
 	if err != nil {
 		return nil, err
 	}
-	_, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: group.Change{Kind: group.Delete, Force: req.GetForce()}})
-	if err != nil && (g == nil || !errors.Is(err, group.ErrNoGroup)) { // a command that is applied twice finds no group the second time
+	_, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
+		TopicName: t.Name,
+		Topic:     t.UID,
+		Group:     req.GetGroup(),
+		Change:    group.Change{Kind: group.Delete, Force: req.GetForce()},
+	})
+	if err != nil && (g == nil || !errors.Is(err, group.ErrNoGroup)) {
+		// A command that is applied twice finds no group the second time.
 		return nil, fmt.Errorf("delete group %.250q: %w", req.GetGroup(), err)
 	}
 	return &v1.DeleteGroupResponse{}, nil

@@ -71,7 +71,9 @@ func (s *Service) measureAge(ctx context.Context, t *metadata.Topic, lag, earlie
 func (s *Service) readNextTimes(ctx context.Context, t *metadata.Topic, lag *lagReport) (err error) {
 	lag.next = map[frontier.Position]time.Time{}
 	for _, p := range lag.at.Positions {
-		at, err := s.deps.Fetch.NextAppendTime(ctx, t, frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{p}})
+		at, err := s.deps.Fetch.NextAppendTime(ctx, t, frontier.Frontier{
+			Topic: t.UID, Positions: []frontier.Position{p},
+		})
 		if err != nil {
 			return err
 		}

@@ -19,8 +19,15 @@ const revokingWaitMS = 1000
 
 // Poll joins the group if needed, commits the processed records, and returns a page.
 func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollResponse, error) {
-	page := &v1.FetchRequest{Topic: req.GetTopic(), MaxRecords: req.GetMaxRecords(), MaxBytes: req.GetMaxBytes(), WaitMs: req.GetWaitMs(), Encoding: req.GetEncoding(),
-		FailOnGap: req.GetFailOnGap(), WantAtTail: req.GetWantAtTail()}
+	page := &v1.FetchRequest{
+		Topic:      req.GetTopic(),
+		MaxRecords: req.GetMaxRecords(),
+		MaxBytes:   req.GetMaxBytes(),
+		WaitMs:     req.GetWaitMs(),
+		Encoding:   req.GetEncoding(),
+		FailOnGap:  req.GetFailOnGap(),
+		WantAtTail: req.GetWantAtTail(),
+	}
 	if most := int32(maxWait / time.Millisecond); page.WaitMs < 0 || page.WaitMs > most {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "wait_ms %d: want 0 to %d", page.WaitMs, most)
 	}
@@ -43,13 +50,22 @@ func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollRespon
 func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.FetchRequest) (*v1.PollResponse, error) {
 	if req.GetMember() == "" {
 		if req.GetCursor() != "" || req.GetWorked() != "" || len(req.GetDelivered()) > 0 {
-			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "a cursor requires its member: send both from the same response, or neither to join")
+			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+				"a cursor requires its member: send both from the same response, or neither to join")
 		}
-		m, err := s.join(ctx, &v1.JoinRequest{Topic: req.GetTopic(), Group: req.GetGroup(), Start: req.GetStart(), Name: req.GetName(), SessionMs: req.GetSessionMs()})
+		m, err := s.join(ctx, &v1.JoinRequest{
+			Topic:     req.GetTopic(),
+			Group:     req.GetGroup(),
+			Start:     req.GetStart(),
+			Name:      req.GetName(),
+			SessionMs: req.GetSessionMs(),
+		})
 		if err != nil {
 			return nil, err
 		}
-		return s.emptyPollResponse(m, &group.PollPlan{Read: group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage()).Read})
+		return s.emptyPollResponse(m, &group.PollPlan{
+			Read: group.PlanPoll(m.group, group.Place{Member: m.id}, group.Place{Member: m.id}, m.lineage()).Read,
+		})
 	}
 	m, err := s.findMember(ctx, req.GetTopic(), req.GetGroup(), req.GetMember())
 	if err != nil {
@@ -72,7 +88,9 @@ func (s *Service) servePoll(ctx context.Context, req *v1.PollRequest, page *v1.F
 			return nil, err
 		}
 	}
-	err = s.commitWithRetry(ctx, m, group.Act, func() []group.Worked { return group.PlanPoll(m.group, read, worked, m.lineage()).Worked })
+	err = s.commitWithRetry(ctx, m, group.Act, func() []group.Worked {
+		return group.PlanPoll(m.group, read, worked, m.lineage()).Worked
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -99,7 +117,9 @@ func encodeMemberCursor(m *member, plan *group.PollPlan, f frontier.Frontier) (s
 }
 
 func newPollResponse(m *member, page *v1.FetchResponse) *v1.PollResponse {
-	return &v1.PollResponse{Member: m.id.String(), Page: page, Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds())}
+	return &v1.PollResponse{
+		Member: m.id.String(), Page: page, Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds()),
+	}
 }
 
 // readPage returns the next page. The long poll ends early if the assignment changes.

@@ -13,11 +13,13 @@ import (
 
 const (
 	sessionCheckInterval = 200 * time.Millisecond
-	// clockDriftMargin extends the session on the coordinator's side, because clocks run at different rates.
+	// clockDriftMargin extends the session on the coordinator's side, because clocks run at
+	// different rates.
 	clockDriftMargin = 300 * time.Millisecond
 )
 
-// Run expires sessions and rebalances after splits and merges, for the groups that this broker coordinates, until ctx is done.
+// Run expires sessions and rebalances after splits and merges, for the groups that this broker
+// coordinates, until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	var seen coordinatorState
 	began := time.Now()
@@ -37,10 +39,13 @@ func (s *Service) Run(ctx context.Context) {
 			_, err := s.deps.Records.ChangeGroup(ctx, c)
 			switch {
 			case err == nil && c.Kind == group.Evict:
-				s.deps.Logger.InfoContext(ctx, "consumer group member removed after its session timed out", "topic", c.TopicName, "group", c.Group, "member", c.Member)
-			case err == nil, errors.Is(err, storage.ErrConflict), errors.Is(err, group.ErrNoMember), errors.Is(err, group.ErrNoGroup), ctx.Err() != nil:
+				s.deps.Logger.InfoContext(ctx, "consumer group member removed after its session timed out",
+					"topic", c.TopicName, "group", c.Group, "member", c.Member)
+			case err == nil, errors.Is(err, storage.ErrConflict), errors.Is(err, group.ErrNoMember),
+				errors.Is(err, group.ErrNoGroup), ctx.Err() != nil:
 			default:
-				s.deps.Logger.WarnContext(ctx, "a consumer group could not be changed", "topic", c.TopicName, "group", c.Group, "error", err)
+				s.deps.Logger.WarnContext(ctx, "a consumer group could not be changed",
+					"topic", c.TopicName, "group", c.Group, "error", err)
 			}
 		}
 	}
@@ -54,7 +59,8 @@ type coordinatorState struct {
 
 // dueChanges returns the evictions and rebalances that this broker's groups need.
 func (s *Service) dueChanges(seen *coordinatorState, now storage.Time) (out []metadata.GroupChange) {
-	of, arranged := make(map[*group.Group]controlplane.NamedGroup, len(seen.arranged)), make(map[*group.Group]*metadata.Topic, len(seen.arranged))
+	of := make(map[*group.Group]controlplane.NamedGroup, len(seen.arranged))
+	arranged := make(map[*group.Group]*metadata.Topic, len(seen.arranged))
 	add := func(g controlplane.NamedGroup, c group.Change) {
 		out = append(out, metadata.GroupChange{TopicName: g.Topic.Name, Topic: g.Topic.UID, Group: g.Name, Change: c})
 	}
@@ -67,7 +73,8 @@ func (s *Service) dueChanges(seen *coordinatorState, now storage.Time) (out []me
 				if len(g.Members) == 0 {
 					return true
 				}
-				if seen.arranged[g.Group] != g.Topic && group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
+				if seen.arranged[g.Group] != g.Topic &&
+					group.HasFinishedRange(g.Group, metadata.Lineage{Topic: g.Topic}) {
 					add(g, group.Change{Kind: group.Arrange})
 				} else {
 					arranged[g.Group] = g.Topic

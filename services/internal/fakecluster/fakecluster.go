@@ -1,4 +1,5 @@
-// Package fakecluster is a test double for the coordinator and repair services: a real metadata state machine and scripted brokers, without disk or network.
+// Package fakecluster is a test double for the coordinator and repair services: a real metadata
+// state machine and scripted brokers, without disk or network.
 package fakecluster
 
 import (
@@ -103,7 +104,9 @@ func New(t testing.TB, ids ...storage.BrokerID) *Cluster {
 		w.Brokers[id] = &Broker{w: w, ID: id, Vote: rangelog.Vote{End: 10, Pos: 1000, Digest: 77}}
 		w.State.Brokers = append(w.State.Brokers, root.Broker{ID: id, Boot: 1, ReadyBoot: 1})
 	}
-	w.MustApply(&metadata.InitVnode{Cluster: storage.ClusterID{7}, Vnode: 0, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}}})
+	w.MustApply(&metadata.InitVnode{
+		Cluster: storage.ClusterID{7}, Vnode: 0, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
+	})
 	return w
 }
 
@@ -173,8 +176,18 @@ func (w *Cluster) AddOpen(t *metadata.Topic, q int, set ...storage.BrokerID) *me
 	r := w.Topic(t.UID).Owners()[0]
 	nonce, _ := w.NewNonce()
 	return w.MustApply(&metadata.OpenSegment{
-		TopicName: t.Name, Topic: t.UID, Range: r.ID, Seq: r.NextSegment, Base: r.SealedEnd.Next(), Nonce: nonce, Replicas: set, Quorum: q,
-		ReplicationFactor: w.CachedPolicy().ReplicationFactor, PrimaryBoot: 1, Header: []byte("header"), Time: 2,
+		TopicName:         t.Name,
+		Topic:             t.UID,
+		Range:             r.ID,
+		Seq:               r.NextSegment,
+		Base:              r.SealedEnd.Next(),
+		Nonce:             nonce,
+		Replicas:          set,
+		Quorum:            q,
+		ReplicationFactor: w.CachedPolicy().ReplicationFactor,
+		PrimaryBoot:       1,
+		Header:            []byte("header"),
+		Time:              2,
 	}).Segment
 }
 
@@ -204,8 +217,16 @@ func (w *Cluster) AddSealed(t *metadata.Topic, set ...storage.BrokerID) *metadat
 	seg := w.AddOpen(t, 2, set...)
 	nonce, _ := w.NewNonce()
 	return w.MustApply(&metadata.SealSegment{
-		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: nonce, End: storage.EndAfter(seg.Base, 10), DataBytes: 1000, Digest: 77,
-		Votes: set, Time: 3, Reason: metadata.SealSize,
+		TopicName: t.Name,
+		Topic:     t.UID,
+		Segment:   seg.ID,
+		Nonce:     nonce,
+		End:       storage.EndAfter(seg.Base, 10),
+		DataBytes: 1000,
+		Digest:    77,
+		Votes:     set,
+		Time:      3,
+		Reason:    metadata.SealSize,
 	}).Segment
 }
 
@@ -213,8 +234,24 @@ func (w *Cluster) AddSealed(t *metadata.Topic, set ...storage.BrokerID) *metadat
 func (w *Cluster) Evict(t *metadata.Topic, seg *metadata.Segment) {
 	w.T.Helper()
 	w.MustApply(&metadata.RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: seg.ID})
-	w.MustApply(&metadata.MarkTiered{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Attempt: 1, DataBytes: 1000, Digest: 77, ObjectBytes: 1099, Bucket: "dir:/b", Time: 9})
-	w.MustApply(&metadata.DropLocal{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(w.Segment(seg.ID).ReplicaVersion), Wanted: 0})
+	w.MustApply(&metadata.MarkTiered{
+		TopicName:   t.Name,
+		Topic:       t.UID,
+		Segment:     seg.ID,
+		Attempt:     1,
+		DataBytes:   1000,
+		Digest:      77,
+		ObjectBytes: 1099,
+		Bucket:      "dir:/b",
+		Time:        9,
+	})
+	w.MustApply(&metadata.DropLocal{
+		TopicName:     t.Name,
+		Topic:         t.UID,
+		Segment:       seg.ID,
+		ExpectVersion: uint64(w.Segment(seg.ID).ReplicaVersion),
+		Wanted:        0,
+	})
 }
 
 // Segment returns a segment's current metadata.
@@ -242,8 +279,13 @@ func (w *Cluster) Candidates() (out []placement.Broker) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
 	for _, b := range w.State.Brokers {
-		out = append(out, placement.Broker{ID: b.ID, Absent: w.Absent[b.ID] > 0, Draining: b.State != root.BrokerActive, Failed: w.Brokers[b.ID] != nil && w.Brokers[b.ID].Failed,
-			Full: w.Brokers[b.ID] != nil && w.Brokers[b.ID].Full})
+		out = append(out, placement.Broker{
+			ID:       b.ID,
+			Absent:   w.Absent[b.ID] > 0,
+			Draining: b.State != root.BrokerActive,
+			Failed:   w.Brokers[b.ID] != nil && w.Brokers[b.ID].Failed,
+			Full:     w.Brokers[b.ID] != nil && w.Brokers[b.ID].Full,
+		})
 	}
 	return out
 }
@@ -294,7 +336,9 @@ func (w *Cluster) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
 }
 
 // Await fakes the control plane method.
-func (w *Cluster) Await(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error) {
+func (w *Cluster) Await(
+	ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool,
+) (*metadata.Topic, error) {
 	for {
 		w.Mu.Lock()
 		changed := w.changed
@@ -386,7 +430,10 @@ func (w *Cluster) SealSegment(ctx context.Context, c metadata.SealSegment) (cont
 // UpdateReplicas fakes the control plane method.
 func (w *Cluster) UpdateReplicas(_ context.Context, c metadata.UpdateReplicas) (*metadata.Segment, error) {
 	w.Do(func() {
-		w.Commands = append(w.Commands, fmt.Sprintf("%s %x", [...]string{metadata.ReplicaIncoming: "incoming", metadata.ReplicaConfirm: "confirm", metadata.ReplicaDrop: "drop"}[c.Change], uint64(c.Broker)))
+		w.Commands = append(w.Commands, fmt.Sprintf("%s %x",
+			[...]string{
+				metadata.ReplicaIncoming: "incoming", metadata.ReplicaConfirm: "confirm", metadata.ReplicaDrop: "drop",
+			}[c.Change], uint64(c.Broker)))
 	})
 	r, err := w.Apply(&c)
 	return r.Segment, err
@@ -579,7 +626,9 @@ func (b *Broker) Fence(ctx context.Context, id storage.SegmentID, _ []byte) (ran
 }
 
 // Extend fakes the replica RPC.
-func (b *Broker) Extend(_ context.Context, _ storage.SegmentID, from storage.BrokerID, end storage.End) (storage.End, storage.Digest, error) {
+func (b *Broker) Extend(
+	_ context.Context, _ storage.SegmentID, from storage.BrokerID, end storage.End,
+) (storage.End, storage.Digest, error) {
 	b.w.Mu.Lock()
 	defer b.w.Mu.Unlock()
 	var n int

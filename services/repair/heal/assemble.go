@@ -18,7 +18,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// Assembled is the data that can be recovered by combining all replicas of a sealed segment and its object.
+// Assembled is the data that can be recovered by combining all replicas of a sealed segment and its
+// object.
 type Assembled struct {
 	// Recorded is the extent of that data, including the placeholders for Lost.
 	rangelog.Recorded
@@ -28,19 +29,23 @@ type Assembled struct {
 	Unreachable []storage.BrokerID
 }
 
-// Assemble reads each batch of a sealed segment from any source in which it is valid, up to the end in the metadata. Replicas are usually corrupt in different places, so together they may be complete. It returns storage.ErrUnavailable if the object is needed but unreadable.
+// Assemble reads each batch of a sealed segment from any source in which it is valid, up to the end
+// in the metadata. Replicas are usually corrupt in different places, so together they may be
+// complete. It returns storage.ErrUnavailable if the object is needed but unreadable.
 func (c *Copies) Assemble(ctx context.Context, seg *metadata.Segment) (Assembled, error) {
 	return c.assemble(ctx, seg, nil)
 }
 
-// assemble implements Assemble. If w is not nil, it also writes the data there, and stops at the first gap that is not in the metadata.
+// assemble implements Assemble. If w is not nil, it also writes the data there, and stops at the
+// first gap that is not in the metadata.
 func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.WriterAt) (have Assembled, err error) {
 	limit, size, _ := seg.Remaining()
 	have.End = storage.EndBefore(seg.Base)
 	from := c.openSources(ctx, seg)
 	defer func() { have.Unreachable = from.unreachable }()
 	h, raw, err := from.readHeader()
-	if at := 0; w == nil && errors.Is(err, storage.ErrCorrupt) { // the records are readable from the object without the header
+	if at := 0; w == nil && errors.Is(err, storage.ErrCorrupt) {
+		// The records are readable from the object without the header.
 		if at, err = from.findFirstBatch(err); err == nil {
 			h, raw = segment.Header{Base: seg.Base}, make([]byte, at)
 		}
@@ -63,7 +68,8 @@ func (c *Copies) assemble(ctx context.Context, seg *metadata.Segment, w io.Write
 			err = tallyBatches(&t, batches, w)
 		}
 		if err != nil || len(batches) == 0 {
-			have.Recorded, have.Lost = rangelog.Recorded{End: t.End, Bytes: t.Pos, Digest: t.Digest}, from.lostBefore(t.Pos)
+			have.Recorded, have.Lost = rangelog.Recorded{End: t.End, Bytes: t.Pos, Digest: t.Digest},
+				from.lostBefore(t.Pos)
 			return have, err
 		}
 	}
@@ -89,7 +95,8 @@ func tallyBatches(t *segment.Tally, batches []reader.Batch, w io.WriterAt) error
 	return nil
 }
 
-// sources reads a segment file from its replicas, and then from its object. All are identical up to the footer.
+// sources reads a segment file from its replicas, and then from its object. All are identical up to
+// the footer.
 type sources struct {
 	ctx         context.Context //nolint:containedctx // lives for one call of assemble
 	seg         *metadata.Segment
@@ -102,7 +109,8 @@ type sources struct {
 type source struct {
 	name string
 	raw  func(pos int64, n int) ([]byte, error)
-	// object sources fail the whole read when unavailable. Unreachable brokers are reported in Assembled.Unreachable instead.
+	// object sources fail the whole read when unavailable. Unreachable brokers are reported in
+	// Assembled.Unreachable instead.
 	object bool
 	broker storage.BrokerID
 }
@@ -122,22 +130,28 @@ func (c *Copies) openSources(ctx context.Context, seg *metadata.Segment) *source
 		out.lost = slices.Clone(l.Places)
 	}
 	for _, b := range seg.Replicas {
-		out.copies = append(out.copies, source{name: "broker " + b.String(), broker: b, raw: func(pos int64, n int) ([]byte, error) { return c.readRaw(ctx, b, seg.ID, pos, n) }})
+		out.copies = append(out.copies, source{
+			name:   "broker " + b.String(),
+			broker: b,
+			raw:    func(pos int64, n int) ([]byte, error) { return c.readRaw(ctx, b, seg.ID, pos, n) },
+		})
 	}
 	if seg.Object != nil && c.deps.Objects != nil {
 		open := sync.OnceValues(func() (io.ReaderAt, error) { return c.deps.Objects.Open(ctx, seg) })
-		out.copies = append(out.copies, source{name: "its object", object: true, raw: func(pos int64, n int) ([]byte, error) {
-			f, err := open()
-			if err != nil {
-				return nil, err
-			}
-			data := make([]byte, n)
-			got, err := f.ReadAt(data, pos)
-			if errors.Is(err, io.EOF) {
-				err = nil
-			}
-			return data[:got], err
-		}})
+		out.copies = append(out.copies, source{
+			name: "its object", object: true, raw: func(pos int64, n int) ([]byte, error) {
+				f, err := open()
+				if err != nil {
+					return nil, err
+				}
+				data := make([]byte, n)
+				got, err := f.ReadAt(data, pos)
+				if errors.Is(err, io.EOF) {
+					err = nil
+				}
+				return data[:got], err
+			},
+		})
 	}
 	return out
 }
@@ -159,7 +173,8 @@ func (f *sources) readHeader() (segment.Header, []byte, error) {
 		}
 		errs = append(errs, fmt.Errorf("%s: %w", c.name, err))
 	}
-	return segment.Header{}, nil, fmt.Errorf("no source has a valid header of %s: %w: %s", f.seg.ID, storage.ErrCorrupt, errors.Join(errs...).Error())
+	return segment.Header{}, nil, fmt.Errorf("no source has a valid header of %s: %w: %s",
+		f.seg.ID, storage.ErrCorrupt, errors.Join(errs...).Error())
 }
 
 // findFirstBatch returns the position of the first batch in any source, or the error why.
@@ -174,7 +189,9 @@ func (f *sources) findFirstBatch(why error) (int, error) {
 }
 
 // readRaw reads unverified bytes of a broker's replica.
-func (c *Copies) readRaw(ctx context.Context, b storage.BrokerID, id storage.SegmentID, pos int64, n int) (data []byte, err error) {
+func (c *Copies) readRaw(
+	ctx context.Context, b storage.BrokerID, id storage.SegmentID, pos int64, n int,
+) (data []byte, err error) {
 	if b == c.deps.Self {
 		data, _, err = c.deps.Store.ReadRaw(id, pos, n)
 		return data, err
@@ -186,9 +203,12 @@ func (c *Copies) readRaw(ctx context.Context, b storage.BrokerID, id storage.Seg
 	return data, err
 }
 
-// readBatchesAt returns the verified batches at a file position from the first source that has them. It reads nothing before pos, so earlier corruption does not matter.
+// readBatchesAt returns the verified batches at a file position from the first source that has
+// them. It reads nothing before pos, so earlier corruption does not matter.
 func (f *sources) readBatchesAt(pos int64, end, limit storage.End) (out []reader.Batch, err error) {
-	next, known := slices.BinarySearchFunc(f.lost, pos, func(p metadata.LostPlace, pos int64) int { return cmp.Compare(p.Pos, pos) })
+	next, known := slices.BinarySearchFunc(f.lost, pos, func(p metadata.LostPlace, pos int64) int {
+		return cmp.Compare(p.Pos, pos)
+	})
 	if known { // an accepted loss is final, even if the data has reappeared
 		return makePlaceholder(f.lost[next])
 	}
@@ -198,7 +218,8 @@ func (f *sources) readBatchesAt(pos int64, end, limit storage.End) (out []reader
 	}
 	for _, c := range f.copies {
 		data, err := f.readSource(c, pos, pageBytes)
-		if h, perr := batch.ParseHeader(data); err == nil && perr == nil && h.Size() > len(data) { // a single batch that is larger than a page
+		if h, perr := batch.ParseHeader(data); err == nil && perr == nil && h.Size() > len(data) {
+			// A single batch that is larger than a page.
 			data, err = f.readSource(c, pos, h.Size())
 		}
 		if err != nil {

@@ -44,7 +44,10 @@ func (discard) WriteAt(p []byte, _ int64) (int, error) { return len(p), nil }
 func TestObjectIsUsedAsRepairSource(t *testing.T) {
 	inv.Covers(t, "INV-R5", "INV-R13")
 	made := segmenttest.Build(t, id, 0, 5)
-	seg := &metadata.Segment{ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Object: &metadata.Object{Attempt: 1}}
+	seg := &metadata.Segment{
+		ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest,
+		Object: &metadata.Object{Attempt: 1},
+	}
 	whole := rangelog.Recorded{End: made.End, Bytes: made.Bytes, Digest: made.Digest}
 	b := brokers(t, 1)[0]
 	b.deps.Objects = inBucket{data: made.File}

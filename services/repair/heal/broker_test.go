@@ -39,7 +39,9 @@ func brokers(t *testing.T, n int) []*broker {
 	for i := range all {
 		b := &broker{id: storage.BrokerID(i + 1), fs: memfs.New(memfs.Options{Direct: true})}
 		var err error
-		b.store, err = rangelog.Open(rangelog.Config{Journal: journal.Config{FileBytes: 256 << 10, MaxBytes: 4 << 20}, DiskReserve: 1},
+		b.store, err = rangelog.Open(rangelog.Config{
+			Journal: journal.Config{FileBytes: 256 << 10, MaxBytes: 4 << 20}, DiskReserve: 1,
+		},
 			rangelog.Deps{FS: b.fs, Logger: slog.New(slog.DiscardHandler), NewJournalID: journal.ID{byte(b.id)}})
 		if err != nil {
 			t.Fatal(err)
@@ -53,12 +55,15 @@ func brokers(t *testing.T, n int) []*broker {
 				t.Error(err)
 			}
 		})
-		b.Copies = New(Deps{Self: b.id, Store: b.store, Logger: slog.New(slog.DiscardHandler), Peer: func(id storage.BrokerID) (Peer, error) {
-			if int(id) > n {
-				return nil, fmt.Errorf("broker %s is away: %w", id, storage.ErrUnavailable)
-			}
-			return all[id-1], nil
-		}})
+		b.Copies = New(Deps{
+			Self: b.id, Store: b.store, Logger: slog.New(slog.DiscardHandler),
+			Peer: func(id storage.BrokerID) (Peer, error) {
+				if int(id) > n {
+					return nil, fmt.Errorf("broker %s is away: %w", id, storage.ErrUnavailable)
+				}
+				return all[id-1], nil
+			},
+		})
 		all[i] = b
 	}
 	return all
@@ -77,7 +82,10 @@ func (b inBucket) Open(context.Context, *metadata.Segment) (io.ReaderAt, error) 
 // sealedOn stores a sealed segment on brokers and returns its metadata.
 func sealedOn(t *testing.T, made segmenttest.Sealed, on ...*broker) *metadata.Segment {
 	t.Helper()
-	seg := &metadata.Segment{ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Object: &metadata.Object{Attempt: 1}}
+	seg := &metadata.Segment{
+		ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest,
+		Object: &metadata.Object{Attempt: 1},
+	}
 	for _, b := range on {
 		b.deps.Objects = inBucket{data: made.File}
 		if err := b.Heal(t.Context(), seg); err != nil {

@@ -1,8 +1,10 @@
 // Package heal rebuilds corrupt, truncated or missing replicas of sealed segments.
 //
-// Heal restores the local replica from another broker, from the segment's object, or from parts of all of them. Assemble reports how much is recoverable, for an operator who must accept a loss.
+// Heal restores the local replica from another broker, from the segment's object, or from parts of
+// all of them. Assemble reports how much is recoverable, for an operator who must accept a loss.
 //
-// The package has no goroutines and no state. A new replica is verified against the metadata before it is installed, so a crash leaves either the old or the new one.
+// The package has no goroutines and no state. A new replica is verified against the metadata before
+// it is installed, so a crash leaves either the old or the new one.
 package heal
 
 import (
@@ -31,7 +33,8 @@ type Peer interface {
 
 // Objects opens the objects of segments.
 type Objects interface {
-	// Open returns an unverified reader of the object, valid for one goroutine until ctx is done. From Open and ReadAt, storage.ErrCorrupt is final and storage.ErrUnavailable is temporary.
+	// Open returns an unverified reader of the object, valid for one goroutine until ctx is done.
+	// From Open and ReadAt, storage.ErrCorrupt is final and storage.ErrUnavailable is temporary.
 	Open(ctx context.Context, seg *metadata.Segment) (io.ReaderAt, error)
 }
 
@@ -46,19 +49,22 @@ type Deps struct {
 	Logger  *slog.Logger
 }
 
-// Copies verifies and rebuilds one broker's replicas of sealed segments. It is safe for concurrent use.
+// Copies verifies and rebuilds one broker's replicas of sealed segments. It is safe for concurrent
+// use.
 type Copies struct{ deps Deps }
 
 // New returns a Copies. It does no I/O.
 func New(deps Deps) *Copies { return &Copies{deps} }
 
-// Recorded returns the end, size and digest that a replica of a sealed segment must have, after any accepted loss.
+// Recorded returns the end, size and digest that a replica of a sealed segment must have, after any
+// accepted loss.
 func Recorded(seg *metadata.Segment) rangelog.Recorded {
 	end, bytes, digest := seg.Remaining()
 	return rangelog.Recorded{End: end, Bytes: int64(bytes), Digest: digest}
 }
 
-// CheckCopy reads the whole local replica and compares it with the metadata. See rangelog.Store.CheckCopy.
+// CheckCopy reads the whole local replica and compares it with the metadata. See
+// rangelog.Store.CheckCopy.
 func (c *Copies) CheckCopy(seg *metadata.Segment, pace func(n int) error) error {
 	return c.deps.Store.VerifyReplica(seg.ID, Recorded(seg), pace)
 }
@@ -70,14 +76,18 @@ const (
 	minObjectRate = 512 << 10
 )
 
-// Heal ensures that this broker has a verified replica of a sealed segment. It tries, in order, to rebuild the index, to copy another replica, to copy the object, and to combine them. An unreachable broker does not prove a loss (INV-R5), so if all fail, Heal changes nothing and returns storage.ErrUnavailable.
+// Heal ensures that this broker has a verified replica of a sealed segment. It tries, in order, to
+// rebuild the index, to copy another replica, to copy the object, and to combine them. An
+// unreachable broker does not prove a loss (INV-R5), so if all fail, Heal changes nothing and
+// returns storage.ErrUnavailable.
 func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 	want := Recorded(seg)
 	if _, err := c.deps.Store.RebuildIndex(seg.ID); err == nil && c.deps.Store.VerifyReplica(seg.ID, want, nil) == nil {
 		return nil
 	}
 	if seg.Loss() != nil && c.deps.Store.InstallOwn(ctx, seg.ID, want) == nil {
-		c.deps.Logger.InfoContext(ctx, "replica truncated after an accepted loss", "segment", seg.ID.String(), "bytes", want.Bytes)
+		c.deps.Logger.InfoContext(ctx, "replica truncated after an accepted loss",
+			"segment", seg.ID.String(), "bytes", want.Bytes)
 		return nil
 	}
 	var errs []error
@@ -87,10 +97,13 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 		}
 		there, err := c.deps.Peer(b)
 		if err == nil {
-			err = c.deps.Store.Install(ctx, seg.ID, want, func(w io.WriterAt) error { return copyFrom(ctx, there, seg.ID, want.Bytes, w) })
+			err = c.deps.Store.Install(ctx, seg.ID, want, func(w io.WriterAt) error {
+				return copyFrom(ctx, there, seg.ID, want.Bytes, w)
+			})
 		}
 		if err == nil {
-			c.deps.Logger.InfoContext(ctx, "replica repaired", "segment", seg.ID.String(), "from", b.String(), "bytes", want.Bytes)
+			c.deps.Logger.InfoContext(ctx, "replica repaired",
+				"segment", seg.ID.String(), "from", b.String(), "bytes", want.Bytes)
 			return nil
 		}
 		if errors.Is(err, storage.ErrDiskFull) || errors.Is(err, storage.ErrStorageFailed) || ctx.Err() != nil {
@@ -111,7 +124,8 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 			return err
 		})
 		if err == nil {
-			c.deps.Logger.InfoContext(ctx, "replica repaired from its object", "segment", seg.ID.String(), "bytes", want.Bytes)
+			c.deps.Logger.InfoContext(ctx, "replica repaired from its object",
+				"segment", seg.ID.String(), "bytes", want.Bytes)
 			return nil
 		}
 		errs = append(errs, fmt.Errorf("from its object: %w", err))
@@ -121,11 +135,13 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 		return err
 	})
 	if err == nil {
-		c.deps.Logger.InfoContext(ctx, "replica repaired from several partial replicas", "segment", seg.ID.String(), "bytes", want.Bytes)
+		c.deps.Logger.InfoContext(ctx, "replica repaired from several partial replicas",
+			"segment", seg.ID.String(), "bytes", want.Bytes)
 		return nil
 	}
 	errs = append(errs, fmt.Errorf("from all sources combined: %w", err))
-	return fmt.Errorf("repair %s: no intact source is available: %w: %w", seg.ID, storage.ErrUnavailable, errors.Join(errs...))
+	return fmt.Errorf("repair %s: no intact source is available: %w: %w",
+		seg.ID, storage.ErrUnavailable, errors.Join(errs...))
 }
 
 // copyFrom copies the header and batches of another broker's replica.
@@ -147,7 +163,9 @@ func copyFrom(ctx context.Context, there Peer, id storage.SegmentID, bytes int64
 	return nil
 }
 
-func readRemote(ctx context.Context, there Peer, id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error) {
+func readRemote(
+	ctx context.Context, there Peer, id storage.SegmentID, pos int64, n int,
+) (data []byte, total int64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, readTimeout)
 	defer cancel()
 	return there.ReadRaw(ctx, id, pos, n)

@@ -20,7 +20,8 @@ type boundary struct {
 }
 
 const (
-	// searchStep is how many bytes are searched for a valid batch at a time. searchAhead is the lookahead needed to confirm a match.
+	// searchStep is how many bytes are searched for a valid batch at a time. searchAhead is the
+	// lookahead needed to confirm a match.
 	searchStep  = 1 << 20
 	searchAhead = storage.MaxRecordBytes + storage.MaxBatchBytes + 2*batch.HeaderSize
 )
@@ -37,7 +38,8 @@ func (f *sources) lostBefore(pos int64) []metadata.LostPlace {
 	return slices.DeleteFunc(slices.Clone(f.lost), func(p metadata.LostPlace) bool { return p.Pos >= pos })
 }
 
-// markLost records a gap at the tally's position and returns its placeholders. It returns none if no valid batch follows before last, in which case the whole tail is lost.
+// markLost records a gap at the tally's position and returns its placeholders. It returns none if
+// no valid batch follows before last, in which case the whole tail is lost.
 func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, error) {
 	at := boundary{t.Pos, t.End}
 	next, err := f.findResumePoint(at, last)
@@ -49,11 +51,19 @@ func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, err
 		return nil, err
 	}
 	size, records := next.pos-at.pos, uint64(next.end-at.end)
-	// Use as many placeholders as the batch limits require. The lost batches obeyed those limits, so each gets at least one byte and one record.
-	n := max((size+storage.MaxBatchBytes-1)/storage.MaxBatchBytes, int64((records+storage.MaxBatchRecords-1)/storage.MaxBatchRecords))
+	// Use as many placeholders as the batch limits require. The lost batches obeyed those limits,
+	// so each gets at least one byte and one record.
+	n := max((size+storage.MaxBatchBytes-1)/storage.MaxBatchBytes,
+		int64((records+storage.MaxBatchRecords-1)/storage.MaxBatchRecords))
 	var out []reader.Batch
 	for ; n > 0; n-- {
-		p := metadata.LostPlace{Pos: at.pos, Bytes: uint32(size / n), Base: at.end.Next(), Records: uint32(records / uint64(n)), Appended: max(appended, t.LastAppend)}
+		p := metadata.LostPlace{
+			Pos:      at.pos,
+			Bytes:    uint32(size / n),
+			Base:     at.end.Next(),
+			Records:  uint32(records / uint64(n)),
+			Appended: max(appended, t.LastAppend),
+		}
 		b, err := makePlaceholder(p)
 		if err != nil {
 			return nil, err
@@ -61,12 +71,15 @@ func (f *sources) markLost(t *segment.Tally, last boundary) ([]reader.Batch, err
 		i, _ := slices.BinarySearchFunc(f.lost, p, func(a, b metadata.LostPlace) int { return int(a.Pos - b.Pos) })
 		f.lost = slices.Insert(f.lost, i, p)
 		out = append(out, b...)
-		at, size, records = boundary{at.pos + int64(p.Bytes), storage.EndAfter(p.Base, uint64(p.Records))}, size-int64(p.Bytes), records-uint64(p.Records)
+		at = boundary{at.pos + int64(p.Bytes), storage.EndAfter(p.Base, uint64(p.Records))}
+		size = size - int64(p.Bytes)
+		records = records - uint64(p.Records)
 	}
 	return out, nil
 }
 
-// findNextIntactTime returns the append time of the first valid batch at or after a boundary, or 0. A gap takes that time, so that a consumer that seeks to a time within it is notified of the loss.
+// findNextIntactTime returns the append time of the first valid batch at or after a boundary, or 0.
+// A gap takes that time, so that a consumer that seeks to a time within it is notified of the loss.
 func (f *sources) findNextIntactTime(at, last boundary) (storage.Time, error) {
 	if at.pos <= f.next.pos { // already found for the previous gap
 		return f.next.appended, nil
@@ -135,10 +148,13 @@ func (f *sources) readFull(c source, pos, n int64) (out []byte, err error) {
 func nextBoundary(data []byte, at, last boundary) (boundary, bool) {
 	h, err := batch.ParseHeader(data)
 	next := boundary{at.pos + int64(h.Size()), h.End()}
-	return next, err == nil && storage.EndBefore(h.Base) == at.end && next.pos <= last.pos && next.end <= last.end && (next.pos == last.pos) == (next.end == last.end)
+	return next, err == nil && storage.EndBefore(h.Base) == at.end && next.pos <= last.pos && next.end <= last.end &&
+		(next.pos == last.pos) == (next.end == last.end)
 }
 
-// searchBoundary finds the first batch boundary within searchStep bytes of data, which starts at file position from. A record's value can itself contain batches, so a match counts only if its chain of headers reaches the end of the data or is longer than any record.
+// searchBoundary finds the first batch boundary within searchStep bytes of data, which starts at
+// file position from. A record's value can itself contain batches, so a match counts only if its
+// chain of headers reaches the end of the data or is longer than any record.
 func searchBoundary(data []byte, from int64, at, last boundary) (boundary, bool) {
 	magic := binary.LittleEndian.AppendUint32(nil, batch.Magic)
 	for i := 0; i < min(len(data), searchStep); i++ {

@@ -13,7 +13,8 @@ import (
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
 )
 
-// buildNestedSegment builds a sealed segment whose records embed segment files, and returns its batch positions and end.
+// buildNestedSegment builds a sealed segment whose records embed segment files, and returns its
+// batch positions and end.
 func buildNestedSegment(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
 	t.Helper()
 	h := segment.Header{ID: id, Topic: "t", CreateTime: 1}
@@ -48,7 +49,9 @@ func buildNestedSegment(t *testing.T, n int) (segmenttest.Sealed, []boundary) {
 		}
 		file, at = append(file, raw...), append(at, boundary{tally.Pos, tally.End})
 	}
-	return segmenttest.Sealed{File: append(file, tally.Footer()...), End: tally.End, Bytes: tally.Pos, Digest: tally.Digest}, at
+	return segmenttest.Sealed{
+		File: append(file, tally.Footer()...), End: tally.End, Bytes: tally.Pos, Digest: tally.Digest,
+	}, at
 }
 
 // Its placeholder batch is identical on every broker.
@@ -77,17 +80,25 @@ func TestOnlyCorruptBatchIsLost(t *testing.T) {
 				file[at[k+1].pos-1] ^= 1
 			}
 			b.deps.Objects = inBucket{data: file}
-			seg := metadata.Segment{ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Object: &metadata.Object{Attempt: 1}}
+			seg := metadata.Segment{
+				ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes),
+				Digest: made.Digest, Object: &metadata.Object{Attempt: 1},
+			}
 			got, err := b.Assemble(t.Context(), &seg)
 			if err != nil || got.End != made.End || got.Bytes != made.Bytes || len(got.Lost) != len(rotten.lost) {
 				t.Fatalf("%+v, %v", got, err)
 			}
 			for i, k := range rotten.lost {
-				if p := got.Lost[i]; p.Pos != at[k].pos || int64(p.Bytes) != at[k+1].pos-at[k].pos || p.Base != at[k].end.Next() || p.Records != 3 {
+				if p := got.Lost[i]; p.Pos != at[k].pos || int64(p.Bytes) != at[k+1].pos-at[k].pos ||
+					p.Base != at[k].end.Next() || p.Records != 3 {
 					t.Errorf("lost is %+v, rotten is batch %d at %+v", p, k, at[k])
 				}
 			}
-			resolved := seg.With(metadata.Details{Loss: &metadata.Loss{From: got.End.Next(), DataBytes: uint64(got.Bytes), Digest: got.Digest, Places: got.Lost}})
+			resolved := seg.With(metadata.Details{
+				Loss: &metadata.Loss{
+					From: got.End.Next(), DataBytes: uint64(got.Bytes), Digest: got.Digest, Places: got.Lost,
+				},
+			})
 			if err := b.Heal(t.Context(), resolved); err != nil {
 				t.Fatal(err)
 			}
@@ -97,11 +108,14 @@ func TestOnlyCorruptBatchIsLost(t *testing.T) {
 			}
 			for k, r := range read {
 				lost := slices.Contains(rotten.lost, k)
-				if lost != (r.Header.Kind == batch.KindLost) || !lost && !bytes.Equal(r.Data, made.File[at[k].pos:at[k+1].pos]) {
+				if lost != (r.Header.Kind == batch.KindLost) ||
+					!lost && !bytes.Equal(r.Data, made.File[at[k].pos:at[k+1].pos]) {
 					t.Errorf("batch %d is of kind %s", k, r.Header.Kind)
 				}
 			}
-			for _, k := range rotten.lost { // a lookup of its timestamp, or of the next intact batch's, starts at the lost batch
+			for _, k := range rotten.lost {
+				// A lookup of its timestamp, or of the next intact batch's, starts at the lost
+				// batch.
 				first, behind := k, k
 				for slices.Contains(rotten.lost, first-1) {
 					first--
@@ -131,8 +145,10 @@ func TestUnreachableBrokerIsReportedInsteadOfLoss(t *testing.T) {
 	b := brokers(t, 1)[0]
 	made.File[at[2].pos+200] ^= 1
 	b.deps.Objects = inBucket{data: made.File}
-	seg := &metadata.Segment{ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, Object: &metadata.Object{Attempt: 1},
-		Replicas: []storage.BrokerID{2}}
+	seg := &metadata.Segment{
+		ID: id, State: metadata.SegmentSealed, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest,
+		Object: &metadata.Object{Attempt: 1}, Replicas: []storage.BrokerID{2},
+	}
 	got, err := b.Assemble(t.Context(), seg)
 	if err != nil || len(got.Lost) != 1 || !slices.Equal(got.Unreachable, []storage.BrokerID{2}) {
 		t.Errorf("%+v, %v", got, err)
@@ -140,16 +156,19 @@ func TestUnreachableBrokerIsReportedInsteadOfLoss(t *testing.T) {
 }
 
 func TestLargeLossUsesMultiplePlaceholders(t *testing.T) {
-	f := &sources{ctx: t.Context(), seg: &metadata.Segment{}, copies: []source{{object: true, raw: func(pos int64, n int) ([]byte, error) {
-		data := make([]byte, n)
-		if k := int64(30<<20) - pos; k >= 0 && k < int64(n) {
-			copy(data[k:], batch.Lost(500_000, 65_000, 1, 200))
-		}
-		if k := int64(30<<20) + 200 - pos; k >= 0 && k < int64(n) { // the rest in one
-			copy(data[k:], batch.Lost(565_000, 60_000, 1, 200))
-		}
-		return data, nil
-	}}}}
+	f := &sources{
+		ctx: t.Context(), seg: &metadata.Segment{},
+		copies: []source{{object: true, raw: func(pos int64, n int) ([]byte, error) {
+			data := make([]byte, n)
+			if k := int64(30<<20) - pos; k >= 0 && k < int64(n) {
+				copy(data[k:], batch.Lost(500_000, 65_000, 1, 200))
+			}
+			if k := int64(30<<20) + 200 - pos; k >= 0 && k < int64(n) { // the rest in one
+				copy(data[k:], batch.Lost(565_000, 60_000, 1, 200))
+			}
+			return data, nil
+		}}},
+	}
 	tally := segment.NewTally(segment.Header{}, 100)
 	got, err := f.markLost(&tally, boundary{30<<20 + 400, 625_000})
 	if err != nil || len(got) != 8 || got[0].Header.Base != 0 || got[7].Header.End() != 500_000 {

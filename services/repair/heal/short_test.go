@@ -53,11 +53,14 @@ func TestOnlyTruncatedRecordsAreLost(t *testing.T) {
 	if err != nil || got.End != at[9].end || got.Bytes != at[9].pos || len(got.Lost) != 0 {
 		t.Fatalf("%+v, %v; nine batches are whole, to %+v", got, err, at[9])
 	}
-	left := seg.With(metadata.Details{Loss: &metadata.Loss{From: got.End.Next(), DataBytes: uint64(got.Bytes), Digest: got.Digest}})
+	left := seg.With(metadata.Details{
+		Loss: &metadata.Loss{From: got.End.Next(), DataBytes: uint64(got.Bytes), Digest: got.Digest},
+	})
 	if err := b.Heal(t.Context(), left); err != nil {
 		t.Fatal(err)
 	}
-	if read, err := b.store.Read(id, 0, storage.End(1<<40), 1<<30, nil); err != nil || len(read) != 9 || b.CheckCopy(left, nil) != nil {
+	if read, err := b.store.Read(id, 0, storage.End(1<<40), 1<<30, nil); err != nil || len(read) != 9 ||
+		b.CheckCopy(left, nil) != nil {
 		t.Errorf("%d batches, %v", len(read), err)
 	}
 }

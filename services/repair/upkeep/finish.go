@@ -40,10 +40,13 @@ func (u *Upkeep) FinishLoop(ctx context.Context) {
 	}
 }
 
-// Settled reports whether all replicas found at startup have been checked, so that followers have resumed.
+// Settled reports whether all replicas found at startup have been checked, so that followers have
+// resumed.
 func (u *Upkeep) Settled() bool { return u.settled.Load() }
 
-// Finish applies the metadata to the local unsealed replicas. It completes and seals those of sealed segments, and drops those of abandoned ones. It never touches a replica that the metadata does not mention.
+// Finish applies the metadata to the local unsealed replicas. It completes and seals those of
+// sealed segments, and drops those of abandoned ones. It never touches a replica that the metadata
+// does not mention.
 func (u *Upkeep) Finish(ctx context.Context) {
 	var g errgroup.Group
 	g.SetLimit(finishConcurrency)
@@ -78,10 +81,14 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) {
 		}
 	}
 	switch {
-	case err == nil, ctx.Err() != nil, errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrFenced), errors.Is(err, storage.ErrSealed):
-	case errors.Is(err, storage.ErrUnavailable), errors.Is(err, storage.ErrOverloaded), errors.Is(err, storage.ErrDiskFull):
-		u.deps.Logger.DebugContext(ctx, "cannot finalize the replica yet; will retry", "segment", id.String(), "error", err)
-	case seg.State == metadata.SegmentSealed && (errors.Is(err, storage.ErrDamaged) || errors.Is(err, storage.ErrCorrupt)):
+	case err == nil, ctx.Err() != nil, errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrFenced),
+		errors.Is(err, storage.ErrSealed):
+	case errors.Is(err, storage.ErrUnavailable), errors.Is(err, storage.ErrOverloaded),
+		errors.Is(err, storage.ErrDiskFull):
+		u.deps.Logger.DebugContext(ctx, "cannot finalize the replica yet; will retry",
+			"segment", id.String(), "error", err)
+	case seg.State == metadata.SegmentSealed &&
+		(errors.Is(err, storage.ErrDamaged) || errors.Is(err, storage.ErrCorrupt)):
 		u.deps.Logger.WarnContext(ctx, "local replica is damaged; repairing it", "segment", id.String(), "error", err)
 		u.Damaged(id)
 	default:
@@ -89,7 +96,8 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) {
 	}
 }
 
-// sealReplica seals the local replica at the end in the metadata. If necessary, it first fences the replica and fetches missing data from another one.
+// sealReplica seals the local replica at the end in the metadata. If necessary, it first fences the
+// replica and fetches missing data from another one.
 func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 	end, _, digest := seg.Remaining()
 	if !seg.HasData() { // all of it was declared lost
@@ -108,7 +116,8 @@ func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 	if !errors.Is(err, storage.ErrGap) {
 		return err
 	}
-	if _, ferr := u.deps.Own.Fence(ctx, seg.ID, nil); ferr != nil { // it verifies a restarted replica before it is extended
+	if _, ferr := u.deps.Own.Fence(ctx, seg.ID, nil); ferr != nil {
+		// It verifies a restarted replica before it is extended.
 		return ferr
 	}
 	for _, b := range seg.Replicas {
@@ -122,7 +131,9 @@ func (u *Upkeep) sealReplica(ctx context.Context, seg *metadata.Segment) error {
 		if !errors.Is(xerr, rpc.ErrHolderFailed) {
 			return xerr
 		}
-		u.deps.Logger.DebugContext(ctx, "failed to fetch missing data from a replica", "segment", seg.ID.String(), "broker", b.String(), "error", xerr)
+		u.deps.Logger.DebugContext(ctx, "failed to fetch missing data from a replica",
+			"segment", seg.ID.String(), "broker", b.String(), "error", xerr)
 	}
-	return fmt.Errorf("the replica of %s is incomplete, and no other replica is readable: %w", seg.ID, storage.ErrUnavailable)
+	return fmt.Errorf("the replica of %s is incomplete, and no other replica is readable: %w",
+		seg.ID, storage.ErrUnavailable)
 }

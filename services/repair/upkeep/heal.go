@@ -64,7 +64,8 @@ func (s *suspects) takeAll() map[storage.SegmentID]bool {
 	return out
 }
 
-// healLoop runs Heal when the metadata changes or a replica is reported damaged, and at least every maxHealInterval.
+// healLoop runs Heal when the metadata changes or a replica is reported damaged, and at least every
+// maxHealInterval.
 func (u *Upkeep) healLoop(ctx context.Context) {
 	next := time.NewTimer(healEvery)
 	defer next.Stop()
@@ -101,7 +102,8 @@ func (u *Upkeep) hashTopicVersions() (sum uint64) {
 	return sum
 }
 
-// Heal scans the local replicas once. It rebuilds missing or damaged ones and deletes those that were reassigned. It reports whether it rebuilt any.
+// Heal scans the local replicas once. It rebuilds missing or damaged ones and deletes those that
+// were reassigned. It reports whether it rebuilt any.
 func (u *Upkeep) Heal(ctx context.Context) (came bool) {
 	damaged := u.suspects.takeAll()
 	u.healed = false
@@ -132,7 +134,8 @@ func (u *Upkeep) Heal(ctx context.Context) (came bool) {
 		case !mine && !comes && held[seg.ID] && u.confirmReassigned(ctx, t, seg.ID):
 			found = true
 			if err := u.deps.Own.Drop(ctx, seg.ID); err != nil && ctx.Err() == nil {
-				u.deps.Logger.WarnContext(ctx, "failed to delete a reassigned replica", "segment", seg.ID.String(), "error", err)
+				u.deps.Logger.WarnContext(ctx, "failed to delete a reassigned replica",
+					"segment", seg.ID.String(), "error", err)
 			}
 		}
 		if ctx.Err() != nil {
@@ -173,23 +176,27 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair) (came bool) {
 	return came
 }
 
-// confirmReassigned checks with a linearizable read that a sealed segment has no replica on this broker. After a restart, the cache can be older than the assignment that created the replica.
+// confirmReassigned checks with a linearizable read that a sealed segment has no replica on this
+// broker. After a restart, the cache can be older than the assignment that created the replica.
 func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id storage.SegmentID) bool {
 	now, err := u.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err != nil || now.UID != t.UID {
 		return false
 	}
 	seg := now.Segment(id)
-	return seg != nil && seg.State == metadata.SegmentSealed && !slices.Contains(seg.Replicas, u.deps.Self) && !slices.Contains(seg.Incoming(), u.deps.Self)
+	return seg != nil && seg.State == metadata.SegmentSealed && !slices.Contains(seg.Replicas, u.deps.Self) &&
+		!slices.Contains(seg.Incoming(), u.deps.Self)
 }
 
-// healReplica rebuilds one replica, and confirms it in the metadata if it is incoming. It reports success.
+// healReplica rebuilds one replica, and confirms it in the metadata if it is incoming. It reports
+// success.
 func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, comes bool) bool {
 	work, cancel := context.WithTimeout(ctx, healTimeout)
 	defer cancel()
 	if err := u.deps.Copies.Heal(work, seg); err != nil {
 		if ctx.Err() == nil {
-			u.deps.Logger.WarnContext(ctx, "failed to repair the replica; will retry", "topic", t.Name, "segment", seg.ID.String(), "error", err)
+			u.deps.Logger.WarnContext(ctx, "failed to repair the replica; will retry",
+				"topic", t.Name, "segment", seg.ID.String(), "error", err)
 		}
 		u.suspects.retryLater(seg.ID)
 		return false
@@ -198,10 +205,17 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 		return true
 	}
 	_, err := u.deps.ControlPlane.UpdateReplicas(ctx, metadata.UpdateReplicas{
-		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Change: metadata.ReplicaConfirm, Broker: u.deps.Self, Boot: u.deps.Boot,
+		TopicName:     t.Name,
+		Topic:         t.UID,
+		Segment:       seg.ID,
+		ExpectVersion: uint64(seg.ReplicaVersion),
+		Change:        metadata.ReplicaConfirm,
+		Broker:        u.deps.Self,
+		Boot:          u.deps.Boot,
 	})
 	if err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
-		u.deps.Logger.WarnContext(ctx, "failed to confirm the new replica; will retry", "segment", seg.ID.String(), "error", err)
+		u.deps.Logger.WarnContext(ctx, "failed to confirm the new replica; will retry",
+			"segment", seg.ID.String(), "error", err)
 	}
 	return err == nil
 }
@@ -229,7 +243,8 @@ func (u *Upkeep) scrubReplica(ctx context.Context, seg *metadata.Segment) {
 	switch {
 	case err == nil, ctx.Err() != nil, errors.Is(err, storage.ErrUnknownSegment):
 	case errors.Is(err, storage.ErrCorrupt):
-		u.deps.Logger.WarnContext(ctx, "local replica is corrupt; repairing it", "segment", seg.ID.String(), "error", err)
+		u.deps.Logger.WarnContext(ctx, "local replica is corrupt; repairing it",
+			"segment", seg.ID.String(), "error", err)
 		u.Damaged(seg.ID)
 	default:
 		u.deps.Logger.WarnContext(ctx, "failed to scrub the local replica", "segment", seg.ID.String(), "error", err)

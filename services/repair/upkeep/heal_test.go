@@ -24,7 +24,10 @@ func TestIdleBrokerListsReplicasOncePerMinute(t *testing.T) {
 		var topic atomic.Pointer[metadata.Topic]
 		topic.Store(&metadata.Topic{MetaVersion: 1})
 		d := &disk{}
-		u := New(Deps{Store: d, Logger: slog.New(slog.DiscardHandler), Topics: func(yield func(*metadata.Topic) bool) { yield(topic.Load()) }})
+		u := New(Deps{
+			Store: d, Logger: slog.New(slog.DiscardHandler),
+			Topics: func(yield func(*metadata.Topic) bool) { yield(topic.Load()) },
+		})
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go u.healLoop(ctx)

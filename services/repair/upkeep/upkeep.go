@@ -1,9 +1,11 @@
-// Package upkeep keeps a broker's local replicas consistent with the metadata. It runs on every broker.
+// Package upkeep keeps a broker's local replicas consistent with the metadata. It runs on every
+// broker.
 //
 //   - finish.go finalizes the replicas of sealed segments and drops those of abandoned ones.
 //   - heal.go scrubs replicas, rebuilds missing or corrupt ones, and deletes reassigned ones.
 //
-// Run owns all goroutines. Each loop compares the disk with the metadata, so it resumes after a crash. A replica that the metadata does not mention is never deleted.
+// Run owns all goroutines. Each loop compares the disk with the metadata, so it resumes after a
+// crash. A replica that the metadata does not mention is never deleted.
 package upkeep
 
 import (
@@ -33,7 +35,9 @@ type ControlPlane interface {
 // Replicas holds the operations of the seal protocol.
 type Replicas interface {
 	Fence(ctx context.Context, id storage.SegmentID, header []byte) (rangelog.Vote, error)
-	Extend(ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End) (storage.End, storage.Digest, error)
+	Extend(
+		ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
+	) (storage.End, storage.Digest, error)
 	Seal(context.Context, storage.SegmentID, storage.End, storage.Digest) error
 	Drop(context.Context, storage.SegmentID) error
 }
@@ -44,7 +48,8 @@ type Local interface {
 	Rejoin(context.Context, storage.SegmentID) error
 	// Fenced reports whether a replica is fenced and neither sealed nor dropped.
 	Fenced(storage.SegmentID) bool
-	// ResolveAsUnknown completes the waiting appends without acknowledging any, because too few replicas held the sealed end.
+	// ResolveAsUnknown completes the waiting appends without acknowledging any, because too few
+	// replicas held the sealed end.
 	ResolveAsUnknown(storage.SegmentID, storage.End)
 }
 

@@ -1,4 +1,5 @@
-// Package wire holds the inter-broker replica protocol: the client for replica.Server, the shared message types, and the ordering of pipelined requests.
+// Package wire holds the inter-broker replica protocol: the client for replica.Server, the shared
+// message types, and the ordering of pipelined requests.
 //
 // It starts no goroutines and keeps no durable state.
 package wire
@@ -41,7 +42,8 @@ type Prefix struct {
 	Fault string
 }
 
-// Remote is a client for the replicas of another broker. A call without a response fails with storage.ErrUnavailable.
+// Remote is a client for the replicas of another broker. A call without a response fails with
+// storage.ErrUnavailable.
 type Remote struct {
 	broker storage.BrokerID
 	client intrav1connect.ReplicaServiceClient
@@ -93,14 +95,20 @@ func (r *Remote) Fence(ctx context.Context, id storage.SegmentID, header []byte)
 }
 
 // Extend calls replica.Service.Extend.
-func (r *Remote) Extend(ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End) (storage.End, storage.Digest, error) {
-	res, err := r.client.Extend(ctx, &intrav1.ExtendRequest{Segment: rpc.SegmentKey(id), Holder: uint64(holder), End: uint64(end)})
+func (r *Remote) Extend(
+	ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
+) (storage.End, storage.Digest, error) {
+	res, err := r.client.Extend(ctx, &intrav1.ExtendRequest{
+		Segment: rpc.SegmentKey(id), Holder: uint64(holder), End: uint64(end),
+	})
 	return storage.End(res.GetEnd()), storage.Digest(res.GetDigest()), r.wrapError(ctx, err)
 }
 
 // Seal calls replica.Service.Seal.
 func (r *Remote) Seal(ctx context.Context, id storage.SegmentID, end storage.End, digest storage.Digest) error {
-	_, err := r.client.Seal(ctx, &intrav1.SealRequest{Segment: rpc.SegmentKey(id), End: uint64(end), Digest: uint64(digest)})
+	_, err := r.client.Seal(ctx, &intrav1.SealRequest{
+		Segment: rpc.SegmentKey(id), End: uint64(end), Digest: uint64(digest),
+	})
 	return r.wrapError(ctx, err)
 }
 
@@ -119,8 +127,11 @@ func (r *Remote) Drop(ctx context.Context, id storage.SegmentID) error {
 	return r.wrapError(ctx, err)
 }
 
-// Read returns verified batches of the remote replica. For an open segment, end is the committed end.
-func (r *Remote) Read(ctx context.Context, req *intrav1.ReadRequest) (batches []reader.Batch, end storage.End, err error) {
+// Read returns verified batches of the remote replica. For an open segment, end is the committed
+// end.
+func (r *Remote) Read(
+	ctx context.Context, req *intrav1.ReadRequest,
+) (batches []reader.Batch, end storage.End, err error) {
 	res, err := r.client.Read(ctx, req)
 	if err != nil {
 		return nil, 0, r.wrapError(ctx, err)
@@ -148,8 +159,12 @@ func (r *Remote) OffsetAt(ctx context.Context, id storage.SegmentID, at storage.
 }
 
 // ReadRaw returns up to n unverified bytes at pos of a sealed replica, and its total size.
-func (r *Remote) ReadRaw(ctx context.Context, id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error) {
-	res, err := r.client.ReadRaw(ctx, &intrav1.ReadRawRequest{Segment: rpc.SegmentKey(id), Position: pos, MaxBytes: uint32(n)})
+func (r *Remote) ReadRaw(
+	ctx context.Context, id storage.SegmentID, pos int64, n int,
+) (data []byte, total int64, err error) {
+	res, err := r.client.ReadRaw(ctx, &intrav1.ReadRawRequest{
+		Segment: rpc.SegmentKey(id), Position: pos, MaxBytes: uint32(n),
+	})
 	return res.GetData(), res.GetTotal(), r.wrapError(ctx, err)
 }
 
@@ -161,7 +176,9 @@ func (r *Remote) Prefix(ctx context.Context, id storage.SegmentID, limit storage
 	}
 	return Prefix{
 		Found: res.GetFound(), Fault: res.GetFault(),
-		Recorded: rangelog.Recorded{End: storage.End(res.GetEnd()), Bytes: int64(res.GetBytes()), Digest: storage.Digest(res.GetDigest())},
+		Recorded: rangelog.Recorded{
+			End: storage.End(res.GetEnd()), Bytes: int64(res.GetBytes()), Digest: storage.Digest(res.GetDigest()),
+		},
 	}, nil
 }
 
@@ -171,9 +188,12 @@ func (r *Remote) ClearFailed(ctx context.Context) error {
 	return r.wrapError(ctx, err)
 }
 
-// SeeObject reports whether the broker finds a segment's object in its bucket. If not, replace makes it upload its replica again.
+// SeeObject reports whether the broker finds a segment's object in its bucket. If not, replace
+// makes it upload its replica again.
 func (r *Remote) SeeObject(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error) {
-	res, err := r.client.SeeObject(ctx, &intrav1.SeeObjectRequest{Segment: rpc.SegmentKey(id), Attempt: attempt, Replace: replace})
+	res, err := r.client.SeeObject(ctx, &intrav1.SeeObjectRequest{
+		Segment: rpc.SegmentKey(id), Attempt: attempt, Replace: replace,
+	})
 	return res.GetSeen(), r.wrapError(ctx, err)
 }
 

@@ -11,10 +11,13 @@ import (
 // ReorderWait is how long a request waits for the one before it.
 const ReorderWait = 100 * time.Millisecond
 
-// maxSenders bounds memory, because sender ids come from requests. It exceeds the size of any cluster.
+// maxSenders bounds memory, because sender ids come from requests. It exceeds the size of any
+// cluster.
 const maxSenders = 256
 
-// Sequencer orders the pipelined requests of each sender by their numbers. It is only an optimization: offsets decide what may be appended, so a missing number or a restarted sender just causes a short wait.
+// Sequencer orders the pipelined requests of each sender by their numbers. It is only an
+// optimization: offsets decide what may be appended, so a missing number or a restarted sender just
+// causes a short wait.
 type Sequencer struct {
 	mu      sync.Mutex
 	senders map[storage.BrokerID]*sender
@@ -29,7 +32,8 @@ type sender struct {
 	waiting map[uint64]chan struct{}
 }
 
-// Enter waits up to ReorderWait for the preceding request. Call leave exactly once to admit the next one.
+// Enter waits up to ReorderWait for the preceding request. Call leave exactly once to admit the
+// next one.
 func (t *Sequencer) Enter(ctx context.Context, from storage.BrokerID, boot storage.Boot, number uint64) (leave func()) {
 	if number == 0 {
 		return func() {}
@@ -71,7 +75,8 @@ func (t *Sequencer) enqueueRequest(from storage.BrokerID, boot storage.Boot, num
 	return l, turn
 }
 
-// evictOldest forgets the least recently used sender, without affecting its in-flight requests. The caller must hold mu.
+// evictOldest forgets the least recently used sender, without affecting its in-flight requests. The
+// caller must hold mu.
 func (t *Sequencer) evictOldest() {
 	var oldest storage.BrokerID
 	for id, l := range t.senders {

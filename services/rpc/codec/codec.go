@@ -1,6 +1,11 @@
-// Package codec is the binary protobuf codec that brokers and the SDK use with Connect. It avoids copying each `bytes` field out of a received message, for any message type. Encoding, and messages without bytes fields, use the protobuf library.
+// Package codec is the binary protobuf codec that brokers and the SDK use with Connect. It avoids
+// copying each `bytes` field out of a received message, for any message type. Encoding, and
+// messages without bytes fields, use the protobuf library.
 //
-// Connect reclaims its receive buffer as soon as the codec returns. By default the codec copies the message once, and the bytes fields alias that copy. If the HTTP handler is wrapped in Lending, the codec instead keeps the buffer and gives Connect a spare. If the RPC handler then calls Recycle, the payload is neither copied nor allocated.
+// Connect reclaims its receive buffer as soon as the codec returns. By default the codec copies the
+// message once, and the bytes fields alias that copy. If the HTTP handler is wrapped in Lending,
+// the codec instead keeps the buffer and gives Connect a spare. If the RPC handler then calls
+// Recycle, the payload is neither copied nor allocated.
 //
 // The package imports no other Malachi package, so both the services and the SDK can use it.
 package codec
@@ -18,9 +23,11 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// Codec is a connect.StableCodec named "proto". It is safe for concurrent use. Pass it to connecthttp.WithCodecs before the JSON codec.
+// Codec is a connect.StableCodec named "proto". It is safe for concurrent use. Pass it to
+// connecthttp.WithCodecs before the JSON codec.
 //
-// Decoded bytes fields share one backing array and have no spare capacity. Retaining one field retains the whole message.
+// Decoded bytes fields share one backing array and have no spare capacity. Retaining one field
+// retains the whole message.
 type Codec struct {
 	*connectproto.BinaryCodec
 	plans sync.Map // protoreflect.FullName -> plan
@@ -29,8 +36,8 @@ type Codec struct {
 // New returns a codec.
 func New() *Codec { return &Codec{BinaryCodec: connectproto.NewBinaryCodec()} }
 
-// UnmarshalRead decodes one message. src is what Connect passes: the received bytes in a *bytes.Buffer; any other reader is read
-// to its end.
+// UnmarshalRead decodes one message. src is what Connect passes: the received bytes in a
+// *bytes.Buffer; any other reader is read to its end.
 func (c *Codec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error {
 	m, ok := msg.(proto.Message)
 	if !ok {
@@ -61,7 +68,8 @@ func (c *Codec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error
 	return p.decode(data, m)
 }
 
-// plan lists, by number, the fields that are decoded without copying: bytes fields, and messages that contain some. Oneofs and maps are left to the protobuf library.
+// plan lists, by number, the fields that are decoded without copying: bytes fields, and messages
+// that contain some. Oneofs and maps are left to the protobuf library.
 type plan map[protowire.Number]step
 
 type step struct {
@@ -121,7 +129,8 @@ func consumeField(data []byte) (num protowire.Number, field, value, rest []byte,
 	return num, data[:n+m], nil, data[n+m:], nil
 }
 
-// hasBytesField reports whether data has a bytes field in the plan. It returns false for malformed data, so that the library reports the error.
+// hasBytesField reports whether data has a bytes field in the plan. It returns false for malformed
+// data, so that the library reports the error.
 func (p plan) hasBytesField(data []byte) bool {
 	for len(data) > 0 {
 		num, _, value, rest, err := consumeField(data)

@@ -29,17 +29,22 @@ func messages() map[string]proto.Message {
 		Headers: []*malachiv1.Header{{Key: "h", Value: &malachiv1.Payload{Form: &malachiv1.Payload_Text{Text: "v"}}}}}
 	page := &malachiv1.FetchResponse{
 		Batches: []*malachiv1.RawBatch{{Data: []byte("one"), SkipRecords: 3}, {}, {Data: big}}, Cursor: "c",
-		Gaps: []*malachiv1.Gap{{Kind: malachiv1.Gap_LOST, Offsets: proto.Uint64(4), Range: "r"}}, AtTail: proto.Bool(false),
+		Gaps:   []*malachiv1.Gap{{Kind: malachiv1.Gap_LOST, Offsets: proto.Uint64(4), Range: "r"}},
+		AtTail: proto.Bool(false),
 	}
 	return map[string]proto.Message{
-		"empty":         &malachiv1.ProduceRequest{},
-		"batches":       &malachiv1.ProduceRequest{Topic: "t", Batches: [][]byte{[]byte("one"), {}, big}},
-		"records":       &malachiv1.ProduceRequest{Topic: "t", Records: []*malachiv1.Record{rec, rec}},
-		"both":          &malachiv1.ProduceRequest{Topic: "t", Records: []*malachiv1.Record{rec}, Batches: [][]byte{[]byte("x")}},
-		"page":          page,
-		"subscribe":     &malachiv1.SubscribeResponse{Page: page, Heartbeat: true},
-		"empty page":    &malachiv1.FetchResponse{Cursor: "c"},
-		"no bytes":      &malachiv1.GetRoutesResponse{TopicUid: "u", Routes: []*malachiv1.Route{{Slice: &malachiv1.KeySlice{Depth: 1}}}},
+		"empty":   &malachiv1.ProduceRequest{},
+		"batches": &malachiv1.ProduceRequest{Topic: "t", Batches: [][]byte{[]byte("one"), {}, big}},
+		"records": &malachiv1.ProduceRequest{Topic: "t", Records: []*malachiv1.Record{rec, rec}},
+		"both": &malachiv1.ProduceRequest{
+			Topic: "t", Records: []*malachiv1.Record{rec}, Batches: [][]byte{[]byte("x")},
+		},
+		"page":       page,
+		"subscribe":  &malachiv1.SubscribeResponse{Page: page, Heartbeat: true},
+		"empty page": &malachiv1.FetchResponse{Cursor: "c"},
+		"no bytes": &malachiv1.GetRoutesResponse{
+			TopicUid: "u", Routes: []*malachiv1.Route{{Slice: &malachiv1.KeySlice{Depth: 1}}},
+		},
 		"single bytes":  wrapperspb.Bytes([]byte("v")),
 		"string, bytes": &anypb.Any{TypeUrl: "type", Value: []byte("value")},
 	}
@@ -56,7 +61,9 @@ func TestDecodesLikeTheLibrary(t *testing.T) {
 		unknown = protowire.AppendBytes(unknown, []byte("from a later version"))
 		unknown = protowire.AppendTag(unknown, 3, protowire.VarintType) // a number that is known with another type
 		unknown = protowire.AppendVarint(unknown, 7)
-		for what, data := range map[string][]byte{"": wire, " with unknown fields": unknown, " twice": append(bytes.Clone(wire), wire...)} {
+		for what, data := range map[string][]byte{
+			"": wire, " with unknown fields": unknown, " twice": append(bytes.Clone(wire), wire...),
+		} {
 			want, got := m.ProtoReflect().New().Interface(), m.ProtoReflect().New().Interface()
 			if err := proto.Unmarshal(data, want); err != nil {
 				t.Fatal(err)
@@ -123,7 +130,8 @@ func TestErrors(t *testing.T) {
 		}
 	}
 	cause := errors.New("read limit")
-	if err := c.UnmarshalRead(t.Context(), iotest.ErrReader(cause), &malachiv1.ProduceRequest{}); !errors.Is(err, cause) {
+	if err := c.UnmarshalRead(t.Context(), iotest.ErrReader(cause), &malachiv1.ProduceRequest{}); !errors.Is(err,
+		cause) {
 		t.Errorf("read error comes back as %v", err)
 	}
 	if err := c.UnmarshalRead(t.Context(), strings.NewReader(""), "no message"); err == nil {
@@ -171,13 +179,16 @@ func (s sink) Produce(ctx context.Context, r *malachiv1.ProduceRequest) (*malach
 }
 
 // serve runs s over HTTP/1.1 on loopback; wrap may be nil.
-func serve(t testing.TB, s sink, c connect.Codec, wrap func(http.Handler) http.Handler) malachiv1connect.ProduceServiceClient {
+func serve(
+	t testing.TB, s sink, c connect.Codec, wrap func(http.Handler) http.Handler,
+) malachiv1connect.ProduceServiceClient {
 	t.Helper()
 	server := connect.NewServer()
 	malachiv1connect.RegisterProduceServiceHandler(server, s)
 	mux := http.NewServeMux()
 	options := []connecthttp.Option{
-		connecthttp.WithCodecs(c, connectproto.NewJSONCodec()), connecthttp.WithCompressors(), connecthttp.WithReadMaxBytes(9 << 20),
+		connecthttp.WithCodecs(c, connectproto.NewJSONCodec()), connecthttp.WithCompressors(),
+		connecthttp.WithReadMaxBytes(9 << 20),
 	}
 	connecthttp.Mount(mux, server, options...)
 	var h http.Handler = mux
@@ -186,7 +197,8 @@ func serve(t testing.TB, s sink, c connect.Codec, wrap func(http.Handler) http.H
 	}
 	web := httptest.NewServer(h)
 	t.Cleanup(web.Close)
-	return malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(web.Client(), web.URL, options...)))
+	return malachiv1connect.NewProduceServiceClient(connect.NewClient(connecthttp.NewTransport(web.Client(), web.URL,
+		options...)))
 }
 
 // With Lending and Recycle the same memory comes round, and every request still sees its own bytes.
@@ -204,7 +216,9 @@ func TestRecycledOverHTTP(t *testing.T) {
 	}}, New(), Lending)
 	for i := range 50 {
 		want = bytes.Repeat([]byte{byte(i)}, minLendBytes*(1+i%3))
-		if _, err := client.Produce(t.Context(), &malachiv1.ProduceRequest{Topic: "t", Batches: [][]byte{want}}); err != nil {
+		if _, err := client.Produce(t.Context(), &malachiv1.ProduceRequest{
+			Topic: "t", Batches: [][]byte{want},
+		}); err != nil {
 			t.Fatal(err)
 		}
 	}

@@ -23,15 +23,19 @@ type lease struct {
 	buf *bytes.Buffer // nil: nothing kept, or recycled
 }
 
-// Lending wraps the HTTP handler that connecthttp.Mount filled. The first large message of a request is then decoded without
-// copying its bytes fields, and the RPC handler may call Recycle. One that never does loses nothing but the reuse of the buffer.
+// Lending wraps the HTTP handler that connecthttp.Mount filled. The first large message of a
+// request is then decoded without copying its bytes fields, and the RPC handler may call Recycle.
+// One that never does loses nothing but the reuse of the buffer.
 func Lending(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h.ServeHTTP(w, r.WithContext(context.WithValue(r.Context(), leaseKey{}, new(lease))))
 	})
 }
 
-// Recycle releases the buffer behind the request's bytes fields for reuse. ctx is the RPC handler's. The caller guarantees that no queue, cache or goroutine still refers to them, so it must not call Recycle after a canceled or timed-out append. Without Lending, or when repeated, it does nothing.
+// Recycle releases the buffer behind the request's bytes fields for reuse. ctx is the RPC
+// handler's. The caller guarantees that no queue, cache or goroutine still refers to them, so it
+// must not call Recycle after a canceled or timed-out append. Without Lending, or when repeated, it
+// does nothing.
 func Recycle(ctx context.Context) {
 	l, ok := ctx.Value(leaseKey{}).(*lease)
 	if !ok {
@@ -47,7 +51,8 @@ func Recycle(ctx context.Context) {
 	}
 }
 
-// takeBuffer takes buf's memory away from Connect for the request's lease and puts a spare one in its place.
+// takeBuffer takes buf's memory away from Connect for the request's lease and puts a spare one in
+// its place.
 func takeBuffer(ctx context.Context, buf *bytes.Buffer) bool {
 	l, ok := ctx.Value(leaseKey{}).(*lease)
 	if !ok || buf.Len() < minLendBytes {

@@ -10,7 +10,8 @@ import (
 // smallBody is the largest request body that is copied to be sent with its header.
 const smallBody = 32 << 10
 
-// CoalesceWrites sends each small request in one write. net/http flushes the header separately unless it recognizes an in-memory body, which wakes the server twice.
+// CoalesceWrites sends each small request in one write. net/http flushes the header separately
+// unless it recognizes an in-memory body, which wakes the server twice.
 func CoalesceWrites(next http.RoundTripper) http.RoundTripper { return coalescingTransport{next} }
 
 type coalescingTransport struct{ next http.RoundTripper }

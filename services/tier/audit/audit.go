@@ -1,8 +1,13 @@
 // Package audit checks that uploaded objects exist and are intact, and repairs those that are not.
 //
-// Each object is scrubbed daily, and periodically read in full if the store has no checksums. A broker also verifies an object before it evicts its replica (VerifyObject). A broker with a valid replica removes a bad object from the metadata, which triggers a new upload. Without such a replica the object is kept, because it may be the only data left. A corrupt footer is rebuilt from the object's own batches.
+// Each object is scrubbed daily, and periodically read in full if the store has no checksums. A
+// broker also verifies an object before it evicts its replica (VerifyObject). A broker with a valid
+// replica removes a bad object from the metadata, which triggers a new upload. Without such a
+// replica the object is kept, because it may be the only data left. A corrupt footer is rebuilt
+// from the object's own batches.
 //
-// Run owns the goroutines. No mutex is held during I/O. Findings are kept in memory and rediscovered after a restart.
+// Run owns the goroutines. No mutex is held during I/O. Findings are kept in memory and
+// rediscovered after a restart.
 package audit
 
 import (
@@ -35,8 +40,10 @@ type Deps struct {
 	// Check verifies the local replica of a sealed segment against the metadata.
 	Check func(*metadata.Segment) error
 	// SeeObject asks another broker: see Service.SeeObject.
-	SeeObject func(ctx context.Context, b storage.BrokerID, id storage.SegmentID, attempt uint32, replace bool) (bool, error)
-	Logger    *slog.Logger
+	SeeObject func(
+		ctx context.Context, b storage.BrokerID, id storage.SegmentID, attempt uint32, replace bool,
+	) (bool, error)
+	Logger *slog.Logger
 }
 
 // Service audits the objects assigned to this broker.
@@ -54,9 +61,20 @@ type Service struct {
 // New returns a service that scrubs at the given interval. It does no I/O.
 func New(every time.Duration, deps Deps) *Service {
 	return &Service{
-		every: every, deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets, rewrites: make(chan storage.SegmentID, rewriteQueueSize),
-		findings: findings{recent: map[string]verifyResult{}, corrupt: map[storage.SegmentID]uint32{}, missing: map[storage.SegmentID]uint32{}},
-		missing:  missingQueue{ids: make(chan storage.SegmentID, missingQueueSize), tried: map[storage.SegmentID]time.Time{}},
+		every:    every,
+		deps:     deps,
+		log:      deps.Logger,
+		topics:   deps.Topics,
+		buckets:  deps.Buckets,
+		rewrites: make(chan storage.SegmentID, rewriteQueueSize),
+		findings: findings{
+			recent:  map[string]verifyResult{},
+			corrupt: map[storage.SegmentID]uint32{},
+			missing: map[storage.SegmentID]uint32{},
+		},
+		missing: missingQueue{
+			ids: make(chan storage.SegmentID, missingQueueSize), tried: map[storage.SegmentID]time.Time{},
+		},
 	}
 }
 

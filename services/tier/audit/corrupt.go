@@ -14,7 +14,8 @@ import (
 // rewriteQueueSize bounds the rewrite queue. The next scrub finds any overflow.
 const rewriteQueueSize = 256
 
-// ScheduleRewrite queues an object whose batches are intact but whose header or footer is corrupt. It does not block.
+// ScheduleRewrite queues an object whose batches are intact but whose header or footer is corrupt.
+// It does not block.
 func (s *Service) ScheduleRewrite(o coldread.Object) {
 	select {
 	case s.rewrites <- o.ID:
@@ -22,7 +23,9 @@ func (s *Service) ScheduleRewrite(o coldread.Object) {
 	}
 }
 
-// rewriteLoop rewrites queued objects from their own batches under a new key. It needs no local replica, and the old object serves reads until the new one is recorded. The next scrub retries failures.
+// rewriteLoop rewrites queued objects from their own batches under a new key. It needs no local
+// replica, and the old object serves reads until the new one is recorded. The next scrub retries
+// failures.
 func (s *Service) rewriteLoop(ctx context.Context) {
 	for {
 		select {
@@ -30,7 +33,8 @@ func (s *Service) rewriteLoop(ctx context.Context) {
 			return
 		case id := <-s.rewrites:
 			if err := s.rewriteObject(ctx, id); err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
-				s.log.WarnContext(ctx, "failed to rewrite an object with a corrupt footer; its records are still readable", "segment", id.String(), "error", err)
+				s.log.WarnContext(ctx, "failed to rewrite an object with a corrupt footer; "+
+					"its records are still readable", "segment", id.String(), "error", err)
 			}
 		}
 	}
@@ -63,19 +67,25 @@ func (s *Service) HandleReadError(ctx context.Context, seg *metadata.Segment, er
 	var damage *coldread.Damage
 	if errors.As(err, &damage) {
 		s.findings.setCorrupt(seg, true)
-		s.log.ErrorContext(ctx, "an object is damaged", "segment", seg.ID.String(), "object", damage.Key, "position", damage.Pos, "copies", len(seg.Replicas), "error", damage.Reason)
+		s.log.ErrorContext(ctx, "an object is damaged", "segment", seg.ID.String(), "object", damage.Key,
+			"position", damage.Pos, "copies", len(seg.Replicas), "error", damage.Reason)
 		s.requestReupload(ctx, seg)
 	}
 }
 
-// requestReupload removes a segment's object from the metadata, so that it is uploaded under a new key. It does so only if the local replica is valid; otherwise the bad object may be the only data left.
+// requestReupload removes a segment's object from the metadata, so that it is uploaded under a new
+// key. It does so only if the local replica is valid; otherwise the bad object may be the only data
+// left.
 func (s *Service) requestReupload(ctx context.Context, seg *metadata.Segment) {
 	t, ok := s.topics.CachedTopicByUID(seg.ID.Range.Topic)
 	if !ok || !slices.Contains(seg.Replicas, s.topics.Self) || s.deps.Check(seg) != nil {
 		return
 	}
-	_, err := s.deps.ControlPlane.Tier(ctx, &metadata.ForgetObject{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Attempt: seg.Object.Attempt})
+	_, err := s.deps.ControlPlane.Tier(ctx, &metadata.ForgetObject{
+		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Attempt: seg.Object.Attempt,
+	})
 	if err != nil && !errors.Is(err, storage.ErrConflict) {
-		s.log.WarnContext(ctx, "failed to remove a bad object from the metadata", "segment", seg.ID.String(), "error", err)
+		s.log.WarnContext(ctx, "failed to remove a bad object from the metadata",
+			"segment", seg.ID.String(), "error", err)
 	}
 }

@@ -29,7 +29,8 @@ type missingQueue struct {
 	tried map[storage.SegmentID]time.Time
 }
 
-// ReportMissing schedules a recheck of a segment's object, and a re-upload if it is missing. It does not block.
+// ReportMissing schedules a recheck of a segment's object, and a re-upload if it is missing. It
+// does not block.
 func (s *Service) ReportMissing(id storage.SegmentID) {
 	m, now := &s.missing, time.Now()
 	m.mu.Lock()
@@ -63,7 +64,8 @@ func (s *Service) repairMissingLoop(ctx context.Context) {
 	}
 }
 
-// objectExists reports whether the segment's object exists with the recorded size. On error the result is unknown.
+// objectExists reports whether the segment's object exists with the recorded size. On error the
+// result is unknown.
 func (s *Service) objectExists(ctx context.Context, seg *metadata.Segment) (bool, error) {
 	b, err := s.buckets.ForSegment(ctx, seg)
 	if err != nil {
@@ -76,11 +78,14 @@ func (s *Service) objectExists(ctx context.Context, seg *metadata.Segment) (bool
 	return err == nil && info.Size == int64(seg.Object.Bytes), buckets.ToStorageError(err)
 }
 
-// SeeObject reports whether this broker can see a segment's object. If not, and replace is set, it schedules a repair. Errors: storage.ErrConflict (this broker's metadata has a different object or none), storage.ErrUnavailable.
+// SeeObject reports whether this broker can see a segment's object. If not, and replace is set, it
+// schedules a repair. Errors: storage.ErrConflict (this broker's metadata has a different object or
+// none), storage.ErrUnavailable.
 func (s *Service) SeeObject(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error) {
 	seg := s.lookupTiered(id)
 	if seg == nil || seg.Object.Attempt != attempt {
-		return false, fmt.Errorf("object %d of segment %s does not match this broker's metadata: %w", attempt, id, storage.ErrConflict)
+		return false, fmt.Errorf("object %d of segment %s does not match this broker's metadata: %w",
+			attempt, id, storage.ErrConflict)
 	}
 	seen, err := s.objectExists(ctx, seg)
 	if err == nil && !seen && replace {
@@ -125,7 +130,8 @@ func (s *Service) repairMissing(ctx context.Context, id storage.SegmentID) error
 	if len(seg.Replicas) > 0 {
 		level = slog.LevelWarn // it will be re-uploaded
 	}
-	s.log.Log(ctx, level, "an object is missing from its bucket", "segment", id.String(), "bucket", s.topics.Place(seg.Object.Bucket).URL, "object", s.buckets.Key(seg), "copies", len(seg.Replicas))
+	s.log.Log(ctx, level, "an object is missing from its bucket", "segment", id.String(),
+		"bucket", s.topics.Place(seg.Object.Bucket).URL, "object", s.buckets.Key(seg), "copies", len(seg.Replicas))
 	if b, err := s.buckets.ForSegment(ctx, seg); err == nil {
 		b.ManifestRanges.Clear() // manifests may be missing too
 	}
@@ -133,7 +139,9 @@ func (s *Service) repairMissing(ctx context.Context, id storage.SegmentID) error
 	return nil
 }
 
-// ConfirmMissingOnPeers returns nil if no other live broker sees the object. If one does, the URL resolves differently on this broker, for example to an unshared directory. Errors: storage.ErrConflict, storage.ErrUnavailable (a live broker did not respond).
+// ConfirmMissingOnPeers returns nil if no other live broker sees the object. If one does, the URL
+// resolves differently on this broker, for example to an unshared directory. Errors:
+// storage.ErrConflict, storage.ErrUnavailable (a live broker did not respond).
 func (s *Service) ConfirmMissingOnPeers(ctx context.Context, seg *metadata.Segment) error {
 	for _, b := range s.topics.CachedState().Brokers {
 		if b.ID == s.topics.Self || s.topics.IsDown(b.ID) {
@@ -144,15 +152,20 @@ func (s *Service) ConfirmMissingOnPeers(ctx context.Context, seg *metadata.Segme
 			return fmt.Errorf("ask broker %s for object %s: %w", b.ID, s.buckets.Key(seg), err)
 		}
 		if seen {
-			return fmt.Errorf("broker %s sees object %s in %s, but broker %s does not: check that both use the same bucket: %w",
+			return fmt.Errorf(
+				"broker %s sees object %s in %s, but broker %s does not: check that both use the same bucket: %w",
 				b.ID, s.buckets.Key(seg), seg.Object.Bucket, s.topics.Self, storage.ErrConflict)
 		}
 	}
 	return nil
 }
 
-// FindMissing returns the topic's segments below until whose objects are missing, stopping once the repair queue would be full. It lists the bucket, which is cheap, and confirms each miss with a HEAD request.
-func (s *Service) FindMissing(ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End) (out []*metadata.Segment, err error) {
+// FindMissing returns the topic's segments below until whose objects are missing, stopping once the
+// repair queue would be full. It lists the bucket, which is cheap, and confirms each miss with a
+// HEAD request.
+func (s *Service) FindMissing(
+	ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End,
+) (out []*metadata.Segment, err error) {
 	type folder struct {
 		b      *buckets.Bucket
 		prefix string

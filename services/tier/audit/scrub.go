@@ -18,11 +18,13 @@ import (
 const (
 	// scrubPause is the delay between objects.
 	scrubPause = 100 * time.Millisecond
-	// firstScrubDivisor shortens the interval before the first scrub, because a broker may restart daily.
+	// firstScrubDivisor shortens the interval before the first scrub, because a broker may restart
+	// daily.
 	firstScrubDivisor = 24 * 12
 )
 
-// scrubLoop periodically reads every object's footer. That one request also checks existence and size, which detects manual deletions and lifecycle rules.
+// scrubLoop periodically reads every object's footer. That one request also checks existence and
+// size, which detects manual deletions and lifecycle rules.
 func (s *Service) scrubLoop(ctx context.Context) {
 	for next := s.every / firstScrubDivisor; ; next = s.every {
 		if pause.For(ctx, next) != nil {
@@ -42,7 +44,8 @@ func (s *Service) Scrub(ctx context.Context) {
 	}
 }
 
-// assignedSegments returns the segments that this broker audits. The list starts at a random index, so that interrupted rounds do not always skip the same objects.
+// assignedSegments returns the segments that this broker audits. The list starts at a random index,
+// so that interrupted rounds do not always skip the same objects.
 func (s *Service) assignedSegments() (out []*metadata.Segment) {
 	for t := range s.topics.All() {
 		for seg := range topics.SealedSegments(t) {
@@ -58,7 +61,8 @@ func (s *Service) assignedSegments() (out []*metadata.Segment) {
 	return slices.Concat(out[first:], out[:first])
 }
 
-// auditorOf returns the broker that audits an object: its first live replica or, without replicas, the topic's coordinator. It returns 0 if that broker is down.
+// auditorOf returns the broker that audits an object: its first live replica or, without replicas,
+// the topic's coordinator. It returns 0 if that broker is down.
 func (s *Service) auditorOf(seg *metadata.Segment) storage.BrokerID {
 	if len(seg.Replicas) > 0 {
 		return s.topics.FirstLiveReplica(seg)
@@ -67,7 +71,8 @@ func (s *Service) auditorOf(seg *metadata.Segment) storage.BrokerID {
 	return b
 }
 
-// scrubObject checks one object, and repairs or reports it if it is missing or corrupt. It ignores an unreachable store.
+// scrubObject checks one object, and repairs or reports it if it is missing or corrupt. It ignores
+// an unreachable store.
 func (s *Service) scrubObject(ctx context.Context, seg *metadata.Segment) {
 	b, err := s.buckets.ForSegment(ctx, seg)
 	if err == nil {
@@ -87,7 +92,8 @@ func (s *Service) scrubObject(ctx context.Context, seg *metadata.Segment) {
 		}
 	case errors.Is(err, storage.ErrCorrupt):
 		s.findings.setMissing(seg, true)
-		s.log.ErrorContext(ctx, "an object does not match the metadata", "segment", seg.ID.String(), "bucket", seg.Object.Bucket, "object", s.buckets.Key(seg), "copies", len(seg.Replicas), "error", err)
+		s.log.ErrorContext(ctx, "an object does not match the metadata", "segment", seg.ID.String(),
+			"bucket", seg.Object.Bucket, "object", s.buckets.Key(seg), "copies", len(seg.Replicas), "error", err)
 		s.requestReupload(ctx, seg)
 	}
 }
@@ -98,7 +104,9 @@ const (
 	deepScrubRate      = 16 << 20
 )
 
-// deepScrubLoop slowly reads whole objects in stores without checksums, such as a plain disk, where nothing else detects bit rot. The first round starts early, because a broker may restart more often than the interval.
+// deepScrubLoop slowly reads whole objects in stores without checksums, such as a plain disk, where
+// nothing else detects bit rot. The first round starts early, because a broker may restart more
+// often than the interval.
 func (s *Service) deepScrubLoop(ctx context.Context) {
 	for next := s.every / 24; ; next = scrubsPerDeepScrub * s.every {
 		if pause.For(ctx, next) != nil {

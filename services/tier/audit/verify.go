@@ -19,7 +19,8 @@ import (
 )
 
 const (
-	// verifyResultTTL is how long the result of a full read is cached, because callers repeat the check.
+	// verifyResultTTL is how long the result of a full read is cached, because callers repeat the
+	// check.
 	verifyResultTTL = 10 * time.Minute
 	// maxTrackedBadObjects bounds each map of bad objects.
 	maxTrackedBadObjects = 10_000
@@ -80,7 +81,10 @@ func (s *Service) BadObjects() map[storage.SegmentID]uint32 {
 	return out
 }
 
-// CheckEvictable returns nil if the local replica may be evicted: VerifyObject succeeds and tiering is not paused. A bucket move relies on local replicas for missing objects, so the pause flag is reread after the possibly slow verification. Errors: those of VerifyObject, storage.ErrConflict (paused).
+// CheckEvictable returns nil if the local replica may be evicted: VerifyObject succeeds and tiering
+// is not paused. A bucket move relies on local replicas for missing objects, so the pause flag is
+// reread after the possibly slow verification. Errors: those of VerifyObject, storage.ErrConflict
+// (paused).
 func (s *Service) CheckEvictable(ctx context.Context, seg *metadata.Segment) error {
 	if s.topics.Paused() {
 		return errPaused
@@ -97,7 +101,10 @@ func (s *Service) CheckEvictable(ctx context.Context, seg *metadata.Segment) err
 
 var errPaused = fmt.Errorf("local copies stay while tiering is paused: %w", storage.ErrConflict)
 
-// VerifyObject returns nil if this broker can read the segment's object and it matches the metadata. It reads the footer if the store has checksums, and the whole object otherwise. A corrupt object is re-uploaded if the local replica is valid. Errors: storage.ErrCorrupt (missing or different), storage.ErrConflict (being rewritten), storage.ErrUnavailable.
+// VerifyObject returns nil if this broker can read the segment's object and it matches the
+// metadata. It reads the footer if the store has checksums, and the whole object otherwise. A
+// corrupt object is re-uploaded if the local replica is valid. Errors: storage.ErrCorrupt (missing
+// or different), storage.ErrConflict (being rewritten), storage.ErrUnavailable.
 func (s *Service) VerifyObject(ctx context.Context, seg *metadata.Segment) error {
 	b, err := s.buckets.ForSegment(ctx, seg)
 	if err != nil {
@@ -138,7 +145,8 @@ func isNoResponse(err error) bool {
 	return ok && e.Status == 0 && errors.Is(err, objectstore.ErrUnavailable)
 }
 
-// checkReadable reads the object's footer. HEAD is not enough, because it also succeeds for archived objects.
+// checkReadable reads the object's footer. HEAD is not enough, because it also succeeds for
+// archived objects.
 func (s *Service) checkReadable(ctx context.Context, b *buckets.Bucket, seg *metadata.Segment) error {
 	err := b.Cold.Check(ctx, s.buckets.Object(seg))
 	if err == nil {
@@ -175,7 +183,9 @@ func (s *Service) verifyFullyCached(ctx context.Context, b *buckets.Bucket, seg 
 	return err
 }
 
-// verifyFully streams an object at the upload rate, checking the batches against the metadata and the footer against the batches. A corrupt header or footer schedules a rewrite. Errors: *coldread.Damage, storage.ErrConflict (being rewritten), storage.ErrUnavailable.
+// verifyFully streams an object at the upload rate, checking the batches against the metadata and
+// the footer against the batches. A corrupt header or footer schedules a rewrite. Errors:
+// *coldread.Damage, storage.ErrConflict (being rewritten), storage.ErrUnavailable.
 func (s *Service) verifyFully(ctx context.Context, b *buckets.Bucket, seg *metadata.Segment) error {
 	o := s.buckets.Object(seg)
 	file, err := s.buckets.Open(ctx, seg)
@@ -192,7 +202,12 @@ func (s *Service) verifyFully(ctx context.Context, b *buckets.Bucket, seg *metad
 		return asDamage(o.Key, t.Pos, err)
 	}
 	if t.End != o.End || t.Digest != o.Digest {
-		return &coldread.Damage{Key: o.Key, Pos: t.Pos, Reason: fmt.Errorf("data ends at offset %d with digest %016x, but the metadata has %d and %016x", t.End, uint64(t.Digest), o.End, uint64(o.Digest))}
+		return &coldread.Damage{
+			Key: o.Key,
+			Pos: t.Pos,
+			Reason: fmt.Errorf("data ends at offset %d with digest %016x, but the metadata has %d and %016x",
+				t.End, uint64(t.Digest), o.End, uint64(o.Digest)),
+		}
 	}
 	footer := make([]byte, o.Bytes-o.Data)
 	if _, err := in.ReadAt(footer, o.Data); err != nil && !errors.Is(err, io.EOF) {
@@ -204,12 +219,14 @@ func (s *Service) verifyFully(ctx context.Context, b *buckets.Bucket, seg *metad
 	}
 	if _, _, err := segment.ParseHeader(front); err != nil || !bytes.Equal(footer, t.Footer()) {
 		s.ScheduleRewrite(o)
-		return fmt.Errorf("object %s has a corrupt header or footer and is being rewritten: %w", o.Key, storage.ErrConflict)
+		return fmt.Errorf("object %s has a corrupt header or footer and is being rewritten: %w",
+			o.Key, storage.ErrConflict)
 	}
 	return nil
 }
 
-// readRawPrefix reads an object's first n bytes directly, because Buckets.Open masks a corrupt header.
+// readRawPrefix reads an object's first n bytes directly, because Buckets.Open masks a corrupt
+// header.
 func readRawPrefix(ctx context.Context, b objectstore.Bucket, key string, n int) ([]byte, error) {
 	body, _, err := b.Get(ctx, key, objectstore.Range{Length: int64(n)})
 	if err != nil {

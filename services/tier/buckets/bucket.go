@@ -21,7 +21,8 @@ type Bucket struct {
 	*claim.Bucket
 	URL  string // current location
 	Cold *coldread.Reader
-	// Separate backoffs for uploads and cluster manifests, for verification before eviction, and for manifests of topics that moved to another bucket.
+	// Separate backoffs for uploads and cluster manifests, for verification before eviction, and
+	// for manifests of topics that moved to another bucket.
 	Writes, Verifies, FormerTopics pause.Breaker
 	// Reads holds the last read error. Reads never back off.
 	Reads pause.Breaker
@@ -49,7 +50,8 @@ func (b *Bucket) IsHung(now time.Time) bool {
 	return at != 0 && now.Sub(time.Unix(0, at)) >= hangTimeout
 }
 
-// directoryMoved reports whether the bucket's directory was moved or mounted over. Only one check runs at a time, because each hung call pins a thread.
+// directoryMoved reports whether the bucket's directory was moved or mounted over. Only one check
+// runs at a time, because each hung call pins a thread.
 func (b *Bucket) directoryMoved(now time.Time) bool {
 	m, ok := b.opened.(interface{ Moved() bool })
 	if !ok || !b.probeStarted.CompareAndSwap(0, now.UnixNano()) {
@@ -59,7 +61,8 @@ func (b *Bucket) directoryMoved(now time.Time) bool {
 	return m.Moved()
 }
 
-// RangeSet caches the ranges that a bucket's manifests include. Ranges are never removed from a topic, so later manifests include them too.
+// RangeSet caches the ranges that a bucket's manifests include. Ranges are never removed from a
+// topic, so later manifests include them too.
 type RangeSet struct {
 	mu     sync.Mutex
 	ranges map[storage.RangeID]struct{}
@@ -98,7 +101,8 @@ func (e *RangeSet) Has(r storage.RangeID) bool {
 // failFastTimeout is short because the bucket's server may no longer exist.
 const failFastTimeout = 10 * time.Second
 
-// FailFast wraps a bucket with a short HEAD timeout and backs off after a failure, so that an outage does not cost one timeout per object.
+// FailFast wraps a bucket with a short HEAD timeout and backs off after a failure, so that an
+// outage does not cost one timeout per object.
 type FailFast struct{ *Bucket }
 
 // Head implements objectstore.Bucket.

@@ -83,7 +83,8 @@ func TestOpenErrorIsClearedOnSuccess(t *testing.T) {
 						return store, first()
 					},
 				})
-				if _, err := bs.Get(t.Context(), "mem:/"); err == nil || len(bs.Status()) != 1 || bs.Status()[0].Fault == "" {
+				if _, err := bs.Get(t.Context(), "mem:/"); err == nil || len(bs.Status()) != 1 ||
+					bs.Status()[0].Fault == "" {
 					t.Fatalf("%v, %+v", err, bs.Status())
 				}
 				<-time.After(openRetryInterval + time.Second)

@@ -1,8 +1,11 @@
-// Package buckets manages a broker's open buckets, each with its location, claim, cold reader and backoff state.
+// Package buckets manages a broker's open buckets, each with its location, claim, cold reader and
+// backoff state.
 //
-// Buckets are opened on demand. A missing bucket that should hold data is never recreated. Calls on a hung network mount can block indefinitely, so Get fails after ten seconds.
+// Buckets are opened on demand. A missing bucket that should hold data is never recreated. Calls on
+// a hung network mount can block indefinitely, so Get fails after ten seconds.
 //
-// Run owns the goroutines, except for opens in progress, which may outlive it. No mutex is held during I/O. No state needs to survive a crash.
+// Run owns the goroutines, except for opens in progress, which may outlive it. No mutex is held
+// during I/O. No state needs to survive a crash.
 package buckets
 
 import (
@@ -51,15 +54,18 @@ type ControlPlane interface {
 type Deps struct {
 	Topics       *topics.View
 	ControlPlane ControlPlane
-	// Open opens a bucket, returning objectstore.ErrNoBucket if it is missing and create is false. The default uses package bucketurl.
+	// Open opens a bucket, returning objectstore.ErrNoBucket if it is missing and create is false.
+	// The default uses package bucketurl.
 	Open func(ctx context.Context, url string, create bool) (Opened, error)
 	// Examine, if not nil, checks a bucket and returns a one-line description of any problem.
 	Examine func(ctx context.Context, b objectstore.Bucket) string
-	// OnCorruptFooter is called for an object with intact batches and a corrupt footer. It must not block.
+	// OnCorruptFooter is called for an object with intact batches and a corrupt footer. It must not
+	// block.
 	OnCorruptFooter func(coldread.Object)
 	// OnReadError is called for each failed read of a segment's object.
 	OnReadError func(context.Context, *metadata.Segment, error)
-	// Observe, if not nil, is called for each request to a bucket that supports it; see retry.Bucket.Watch.
+	// Observe, if not nil, is called for each request to a bucket that supports it; see
+	// retry.Bucket.Watch.
 	Observe func(op string, err error, took time.Duration)
 	Logger  *slog.Logger
 }
@@ -88,12 +94,19 @@ func New(cluster storage.ClusterID, deps Deps) *Buckets {
 		deps.Open = openURL
 	}
 	return &Buckets{
-		Cluster: cluster, deps: deps, topics: deps.Topics, log: deps.Logger, memory: coldread.NewMemory(coldread.Config{}),
-		byPlace: map[root.Place]*Bucket{}, began: map[root.Place]time.Time{}, failed: map[root.Place]openFailure{},
+		Cluster: cluster,
+		deps:    deps,
+		topics:  deps.Topics,
+		log:     deps.Logger,
+		memory:  coldread.NewMemory(coldread.Config{}),
+		byPlace: map[root.Place]*Bucket{},
+		began:   map[root.Place]time.Time{},
+		failed:  map[root.Place]openFailure{},
 	}
 }
 
-// OpenExisting opens url directly, bypassing the cache and recorded moves. The caller closes the bucket. Errors: objectstore.ErrNoBucket, or the driver's error.
+// OpenExisting opens url directly, bypassing the cache and recorded moves. The caller closes the
+// bucket. Errors: objectstore.ErrNoBucket, or the driver's error.
 func (bs *Buckets) OpenExisting(ctx context.Context, url string) (Opened, error) {
 	return bs.deps.Open(ctx, url, false)
 }
@@ -107,20 +120,27 @@ type openFailure struct {
 var errMetadataUnavailable = errors.New("the metadata is unavailable")
 
 const (
-	// A failed open is retried after openRetryInterval, or after metadataRetryInterval if only the metadata was unavailable.
+	// A failed open is retried after openRetryInterval, or after metadataRetryInterval if only the
+	// metadata was unavailable.
 	openRetryInterval     = 10 * time.Second
 	metadataRetryInterval = time.Second
-	// hangTimeout limits the wait for opening or checking a directory. On a hung mount these calls cannot be canceled.
+	// hangTimeout limits the wait for opening or checking a directory. On a hung mount these calls
+	// cannot be canceled.
 	hangTimeout = 10 * time.Second
 )
 
-var errHung = fmt.Errorf("%w: the bucket is not responding: if it is a directory, check its mount", storage.ErrUnavailable)
+var errHung = fmt.Errorf("%w: the bucket is not responding: if it is a directory, check its mount",
+	storage.ErrUnavailable)
 
-// Get returns the bucket for url, following moves and opening it if needed. It fails fast on a hung directory. Errors: storage.ErrUnavailable with the cause, storage.ErrClosed.
+// Get returns the bucket for url, following moves and opening it if needed. It fails fast on a hung
+// directory. Errors: storage.ErrUnavailable with the cause, storage.ErrClosed.
 func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 	at := bs.topics.Place(url)
 	bs.mu.Lock()
-	b, bad, began, closed := bs.byPlace[at], bs.failed[at], bs.began[at], bs.closed
+	b := bs.byPlace[at]
+	bad := bs.failed[at]
+	began := bs.began[at]
+	closed := bs.closed
 	bs.mu.Unlock()
 	now := time.Now()
 	switch {
@@ -133,7 +153,9 @@ func (bs *Buckets) Get(ctx context.Context, url string) (*Bucket, error) {
 	case now.Before(bad.until):
 		return nil, bad.err
 	}
-	made := bs.opening.DoChan(fmt.Sprint(at), func() (any, error) { return bs.openAndCache(context.WithoutCancel(ctx), at) })
+	made := bs.opening.DoChan(fmt.Sprint(at), func() (any, error) {
+		return bs.openAndCache(context.WithoutCancel(ctx), at)
+	})
 	select {
 	case r := <-made:
 		if r.Err != nil {
@@ -188,12 +210,20 @@ func (bs *Buckets) openAndCache(ctx context.Context, at root.Place) (*Bucket, er
 	}); ok && bs.deps.Observe != nil {
 		w.Watch(bs.deps.Observe)
 	}
-	r, err := coldread.New(coldread.Config{}, coldread.Deps{Bucket: o, Rebuilt: bs.deps.OnCorruptFooter, Memory: bs.memory})
+	r, err := coldread.New(coldread.Config{}, coldread.Deps{
+		Bucket: o, Rebuilt: bs.deps.OnCorruptFooter, Memory: bs.memory,
+	})
 	if err != nil {
 		return nil, errors.Join(err, o.Close())
 	}
 	held := claim.Hold(o, bs.Cluster, claim.NewRegister(bs.deps.ControlPlane, url), claim.ObjectionPeriod, time.Now)
-	b := &Bucket{Bucket: held, URL: url, Cold: r, opened: o, failFastBackoff: pause.Breaker{First: openRetryInterval, Last: openRetryInterval}}
+	b := &Bucket{
+		Bucket:          held,
+		URL:             url,
+		Cold:            r,
+		opened:          o,
+		failFastBackoff: pause.Breaker{First: openRetryInterval, Last: openRetryInterval},
+	}
 	bs.mu.Lock()
 	closed := bs.closed
 	if !closed {
@@ -211,12 +241,15 @@ func (bs *Buckets) openAndCache(ctx context.Context, at root.Place) (*Bucket, er
 func (bs *Buckets) checkUnused(ctx context.Context, url string) error {
 	all, err := bs.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
-		return fmt.Errorf("bucket %s does not exist and cannot be created while %w: %w", url, errMetadataUnavailable, err)
+		return fmt.Errorf("bucket %s does not exist and cannot be created while %w: %w",
+			url, errMetadataUnavailable, err)
 	}
 	for t := range all.Topics() {
 		for seg := range topics.SealedSegments(t) {
 			if seg.Object != nil && bs.topics.Place(seg.Object.Bucket).URL == url {
-				return fmt.Errorf("bucket %s does not exist, but topic %s has records in it: check that its volume is mounted and shared by all brokers; if it has moved, run `malachi tiering move`: %w", url, t.Name, objectstore.ErrNoBucket)
+				return fmt.Errorf("bucket %s does not exist, but topic %s has records in it: "+
+					"check that its volume is mounted and shared by all brokers; if it has moved, "+
+					"run `malachi tiering move`: %w", url, t.Name, objectstore.ErrNoBucket)
 			}
 		}
 	}
@@ -234,7 +267,8 @@ func (bs *Buckets) Close() {
 	}
 }
 
-// closeIfMoved closes a bucket whose directory has moved, so that Get reopens it. It reports whether it had moved.
+// closeIfMoved closes a bucket whose directory has moved, so that Get reopens it. It reports
+// whether it had moved.
 func (bs *Buckets) closeIfMoved(b *Bucket) bool {
 	if !b.directoryMoved(time.Now()) {
 		return false

@@ -16,8 +16,13 @@ import (
 // aheadBytes is the GET size for sequential reads.
 const aheadBytes = 8 << 20
 
-// OpenAs opens a segment's object as a file, rewriting the topic UID in its header to that of known, the header according to the metadata. A corrupt header is replaced by known. The result is optimized for sequential reads and is not safe for concurrent use. Errors: storage.ErrCorrupt, or objectstore's.
-func OpenAs(ctx context.Context, b objectstore.Bucket, key string, size int64, known segment.Header) (io.ReaderAt, error) {
+// OpenAs opens a segment's object as a file, rewriting the topic UID in its header to that of
+// known, the header according to the metadata. A corrupt header is replaced by known. The result is
+// optimized for sequential reads and is not safe for concurrent use. Errors: storage.ErrCorrupt, or
+// objectstore's.
+func OpenAs(
+	ctx context.Context, b objectstore.Bucket, key string, size int64, known segment.Header,
+) (io.ReaderAt, error) {
 	f, uid := NewFile(ctx, b, key, size), known.ID.Range.Topic
 	f.ReadAhead()
 	h, raw, err := segment.ReadHeader(f)
@@ -48,7 +53,8 @@ func OpenAs(ctx context.Context, b objectstore.Bucket, key string, size int64, k
 	return f, nil
 }
 
-// substituteHeader encodes known as a replacement for a corrupt header. It returns why unless the result ends exactly at the first batch.
+// substituteHeader encodes known as a replacement for a corrupt header. It returns why unless the
+// result ends exactly at the first batch.
 func (o *File) substituteHeader(known segment.Header, why error) ([]byte, error) {
 	front, err := known.Encode()
 	if err != nil {
@@ -97,7 +103,8 @@ func (o *File) ReadAt(p []byte, off int64) (int, error) {
 		n := min(max(want, readAtLeast, o.ahead), o.size-off)
 		data, err := o.fetchRange(off, n)
 		if errors.Is(err, storage.ErrCorrupt) && n == o.size && n > 1 {
-			// Stores verify checksums only on whole-object reads, so partial reads can still return the intact data.
+			// Stores verify checksums only on whole-object reads, so partial reads can still return
+			// the intact data.
 			var rest []byte
 			data, err = o.fetchRange(0, n/2)
 			if err == nil {

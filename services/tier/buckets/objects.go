@@ -36,10 +36,19 @@ func (bs *Buckets) Key(seg *metadata.Segment) string {
 // Object describes a segment's object for the cold reader.
 func (bs *Buckets) Object(seg *metadata.Segment) coldread.Object {
 	held := seg.Stored()
-	return coldread.Object{Key: bs.Key(seg), Bytes: int64(seg.Object.Bytes), ID: seg.ID, Base: seg.Base, End: held.End, Data: int64(held.DataBytes), Digest: held.Digest}
+	return coldread.Object{
+		Key:    bs.Key(seg),
+		Bytes:  int64(seg.Object.Bytes),
+		ID:     seg.ID,
+		Base:   seg.Base,
+		End:    held.End,
+		Data:   int64(held.DataBytes),
+		Digest: held.Digest,
+	}
 }
 
-// ForSegment returns the bucket that holds a segment's object. Errors: storage.ErrUnavailable (no object), *coldread.UnreachableError.
+// ForSegment returns the bucket that holds a segment's object. Errors: storage.ErrUnavailable (no
+// object), *coldread.UnreachableError.
 func (bs *Buckets) ForSegment(ctx context.Context, seg *metadata.Segment) (*Bucket, error) {
 	if seg.Object == nil {
 		return nil, fmt.Errorf("segment %s has no object: %w", seg.ID, storage.ErrUnavailable)
@@ -51,7 +60,9 @@ func (bs *Buckets) ForSegment(ctx context.Context, seg *metadata.Segment) (*Buck
 	return b, nil
 }
 
-// Open opens a segment's object as if it were a local replica, without verifying it; see OpenAs. Open and ReadAt return storage.ErrCorrupt for missing data and storage.ErrUnavailable for an unreachable bucket.
+// Open opens a segment's object as if it were a local replica, without verifying it; see OpenAs.
+// Open and ReadAt return storage.ErrCorrupt for missing data and storage.ErrUnavailable for an
+// unreachable bucket.
 func (bs *Buckets) Open(ctx context.Context, seg *metadata.Segment) (io.ReaderAt, error) {
 	b, err := bs.ForSegment(ctx, seg)
 	if err != nil {
@@ -90,7 +101,8 @@ func (f file) ReadAt(p []byte, off int64) (int, error) {
 	return n, ToStorageError(err)
 }
 
-// ToStorageError maps a missing or truncated object to storage.ErrCorrupt, and other bucket errors to storage.ErrUnavailable.
+// ToStorageError maps a missing or truncated object to storage.ErrCorrupt, and other bucket errors
+// to storage.ErrUnavailable.
 func ToStorageError(err error) error {
 	switch {
 	case err == nil, errors.Is(err, io.EOF), errors.Is(err, storage.ErrCorrupt), errors.Is(err, storage.ErrNewerFormat):
@@ -101,8 +113,12 @@ func ToStorageError(err error) error {
 	return fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
 }
 
-// Read returns batches of a sealed segment from its object: see coldread.Reader.Read. Errors beside those: storage.ErrUnavailable (it has no object).
-func (bs *Buckets) Read(ctx context.Context, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]reader.Batch, error) {
+// Read returns batches of a sealed segment from its object: see coldread.Reader.Read. Errors beside
+// those: storage.ErrUnavailable (it has no object).
+func (bs *Buckets) Read(
+	ctx context.Context, seg *metadata.Segment, from storage.Offset, limit storage.End, maxBytes int,
+	alloc func(n int) []byte,
+) ([]reader.Batch, error) {
 	b, err := bs.ForSegment(ctx, seg)
 	if err != nil {
 		return nil, err
@@ -145,7 +161,8 @@ func (bs *Buckets) readAhead(ctx context.Context, seg *metadata.Segment, pace co
 	}
 }
 
-// OffsetAt is the first offset of a sealed segment that was appended at or after a time, from its object.
+// OffsetAt is the first offset of a sealed segment that was appended at or after a time, from its
+// object.
 func (bs *Buckets) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
 	b, err := bs.ForSegment(ctx, seg)
 	if err != nil {

@@ -12,7 +12,8 @@ import (
 	"github.com/malachilog/malachi/services/tier/topics"
 )
 
-// Run renews the claims on all of the cluster's buckets and health-checks the default bucket, until ctx is done. Call Close after Run and all users have finished.
+// Run renews the claims on all of the cluster's buckets and health-checks the default bucket, until
+// ctx is done. Call Close after Run and all users have finished.
 func (bs *Buckets) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -44,11 +45,13 @@ func (bs *Buckets) renewClaim(ctx context.Context, b *Bucket) {
 		b.ManifestRanges.Clear()
 	}
 	if b.Taken() && !before {
-		bs.log.ErrorContext(ctx, "stopped writing to the bucket", "bucket", b.URL, "reason", claim.ErrTaken, "what_to_do", claim.Help)
+		bs.log.ErrorContext(ctx, "stopped writing to the bucket",
+			"bucket", b.URL, "reason", claim.ErrTaken, "what_to_do", claim.Help)
 	}
 }
 
-// Claimed returns the URLs of the buckets that this cluster writes or has written to: the default bucket, those in topic policies, and those with a recorded claim.
+// Claimed returns the URLs of the buckets that this cluster writes or has written to: the default
+// bucket, those in topic policies, and those with a recorded claim.
 func (bs *Buckets) Claimed() (out []string) {
 	add := func(url string) {
 		if url != "" && !slices.Contains(out, url) {
@@ -76,7 +79,8 @@ func (bs *Buckets) ClaimLost(url string) bool {
 	return b != nil && b.Taken()
 }
 
-// CloseSource closes a restore's source bucket to bound memory use, unless the cluster may still need it. The caller ensures that no other restore is reading it.
+// CloseSource closes a restore's source bucket to bound memory use, unless the cluster may still
+// need it. The caller ensures that no other restore is reading it.
 func (bs *Buckets) CloseSource(ctx context.Context, url string) error {
 	at := bs.topics.Place(url)
 	if slices.ContainsFunc(bs.Claimed(), func(other string) bool { return bs.topics.Place(other) == at }) {

@@ -20,7 +20,8 @@ type Status struct {
 	Failing string
 	// ReadFault is the last cold read error, cleared on success.
 	ReadFault string
-	// Fault describes why the bucket is unusable or, for the default bucket, why it failed its health check.
+	// Fault describes why the bucket is unusable or, for the default bucket, why it failed its
+	// health check.
 	Fault string
 	// Cold holds the cold read statistics.
 	Cold coldread.Stats
@@ -30,7 +31,9 @@ type Status struct {
 func (bs *Buckets) Status() []Status {
 	bs.mu.Lock()
 	defer bs.mu.Unlock()
-	all, fault, at := bs.statusLocked(), bs.fault, bs.faultAt
+	all := bs.statusLocked()
+	fault := bs.fault
+	at := bs.faultAt
 	if fault == "" || at != bs.topics.Place(bs.topics.Bucket) {
 		return all
 	}
@@ -54,7 +57,12 @@ func (bs *Buckets) statusLocked() (out []Status) {
 		if bs.topics.Place(at.URL) != at {
 			continue // it has moved since
 		}
-		st := Status{URL: at.URL, Cold: b.Cold.Stats(), Failing: errorText(b.Writes.LastError()), ReadFault: errorText(b.Reads.LastError())}
+		st := Status{
+			URL:       at.URL,
+			Cold:      b.Cold.Stats(),
+			Failing:   errorText(b.Writes.LastError()),
+			ReadFault: errorText(b.Reads.LastError()),
+		}
 		if b.Taken() {
 			st.Fault = claim.ErrTaken.Error() + ": " + claim.Help
 		} else if b.IsHung(time.Now()) {
@@ -79,7 +87,8 @@ func errorText(err error) string {
 // healthCheckInterval is the delay before an unhealthy bucket is checked again.
 const healthCheckInterval = time.Minute
 
-// LogLevel returns the level for logging bucket errors. It is Debug once a health check failure has been logged, to avoid repetition.
+// LogLevel returns the level for logging bucket errors. It is Debug once a health check failure has
+// been logged, to avoid repetition.
 func (bs *Buckets) LogLevel() slog.Level {
 	bs.mu.Lock()
 	defer bs.mu.Unlock()
@@ -89,7 +98,8 @@ func (bs *Buckets) LogLevel() slog.Level {
 	return slog.LevelWarn
 }
 
-// checkUntilHealthy checks the default bucket until it passes, logging each distinct problem once. Nothing waits for it.
+// checkUntilHealthy checks the default bucket until it passes, logging each distinct problem once.
+// Nothing waits for it.
 func (bs *Buckets) checkUntilHealthy(ctx context.Context) {
 	own := bs.topics.Bucket
 	if own == "" || bs.deps.Examine == nil {
@@ -116,7 +126,8 @@ func (bs *Buckets) checkUntilHealthy(ctx context.Context) {
 			return
 		}
 		if fault != before {
-			bs.log.WarnContext(ctx, "bucket health check failed; writes and local reads continue", "bucket", own, "fault", fault,
+			bs.log.WarnContext(ctx, "bucket health check failed; writes and local reads continue",
+				"bucket", own, "fault", fault,
 				"more", fmt.Sprintf("malachi doctor bucket '%s'", own))
 		}
 		if pause.For(ctx, healthCheckInterval) != nil {

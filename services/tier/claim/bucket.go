@@ -16,7 +16,8 @@ import (
 // maxClaim bounds the size of a claim object in bytes.
 const maxClaim = 256
 
-// Bucket wraps a bucket so that mutations wait for this process's claim. Reads do not wait. It is safe for concurrent use.
+// Bucket wraps a bucket so that mutations wait for this process's claim. Reads do not wait. It is
+// safe for concurrent use.
 type Bucket struct {
 	objectstore.Bucket
 	holder *Holder
@@ -30,9 +31,18 @@ type Bucket struct {
 	changed  chan struct{} // closed after each renewal
 }
 
-// Hold guards b with a claim for the cluster. Writes are possible only while the caller calls Renew frequently. wait is as in New.
-func Hold(b objectstore.Bucket, cluster storage.ClusterID, r Register, wait time.Duration, now func() time.Time) *Bucket {
-	return &Bucket{Bucket: b, holder: New(r, bucketStore{b, cluster}, wait, now), every: wait / 4, now: now, changed: make(chan struct{})}
+// Hold guards b with a claim for the cluster. Writes are possible only while the caller calls Renew
+// frequently. wait is as in New.
+func Hold(
+	b objectstore.Bucket, cluster storage.ClusterID, r Register, wait time.Duration, now func() time.Time,
+) *Bucket {
+	return &Bucket{
+		Bucket:  b,
+		holder:  New(r, bucketStore{b, cluster}, wait, now),
+		every:   wait / 4,
+		now:     now,
+		changed: make(chan struct{}),
+	}
 }
 
 // Renew renews the lease if that is due and no renewal is in progress.
@@ -62,7 +72,8 @@ func (b *Bucket) startRenewalIfDue() bool {
 	return true
 }
 
-// CheckWritable returns nil if this process may write now. Errors: storage.ErrUnavailable (no lease yet, or the bucket is unreachable), ErrTaken.
+// CheckWritable returns nil if this process may write now. Errors: storage.ErrUnavailable (no lease
+// yet, or the bucket is unreachable), ErrTaken.
 func (b *Bucket) CheckWritable() error {
 	err := b.holder.CheckWritable()
 	if !errors.Is(err, ErrWaiting) {
@@ -107,7 +118,9 @@ func (b *Bucket) awaitWritable(ctx context.Context, op, key string) error {
 }
 
 // Put implements objectstore.Bucket.
-func (b *Bucket) Put(ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions) (objectstore.Info, error) {
+func (b *Bucket) Put(
+	ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions,
+) (objectstore.Info, error) {
 	if err := b.awaitWritable(ctx, "put", key); err != nil {
 		return objectstore.Info{}, err
 	}
@@ -134,15 +147,19 @@ func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 	return b.Bucket.Delete(ctx, keys)
 }
 
-// Relinquish stops writes until the bucket is reclaimed or the process restarts. Call it on evidence that a clone of this cluster has written to the bucket.
+// Relinquish stops writes until the bucket is reclaimed or the process restarts. Call it on
+// evidence that a clone of this cluster has written to the bucket.
 func (b *Bucket) Relinquish() { b.holder.relinquish() }
 
-// Reclaim takes the bucket back at an operator's request. It waits out the objection period, and returns ErrTaken if a clone objects. Cached knowledge of the bucket's content is stale afterwards.
+// Reclaim takes the bucket back at an operator's request. It waits out the objection period, and
+// returns ErrTaken if a clone objects. Cached knowledge of the bucket's content is stale
+// afterwards.
 func (b *Bucket) Reclaim(ctx context.Context) error {
 	if err := b.holder.Reclaim(ctx); err != nil {
 		return err
 	}
-	for given := b.holder.CheckWritable(); errors.Is(given, ErrTaken) && b.holder.CheckWritable() == given; { // until the holder has reset
+	for given := b.holder.CheckWritable(); errors.Is(given, ErrTaken) && b.holder.CheckWritable() == given; {
+		// Until the holder has reset.
 		b.mu.Lock()
 		changed := b.changed
 		b.mu.Unlock()
@@ -173,7 +190,8 @@ type bucketStore struct {
 
 // Write implements claim.Store.
 func (c bucketStore) Write(ctx context.Context, next tiering.Claim) (tiering.Claim, error) {
-	_, err := c.b.Put(ctx, next.Key(c.cluster), objectstore.ContentOf(next.Encode()), objectstore.PutOptions{IfAbsent: true})
+	_, err := c.b.Put(ctx, next.Key(c.cluster), objectstore.ContentOf(next.Encode()),
+		objectstore.PutOptions{IfAbsent: true})
 	if !errors.Is(err, objectstore.ErrExists) {
 		return next, err
 	}
@@ -219,8 +237,11 @@ func corruptClaim(epoch uint64) tiering.Claim {
 	return tiering.Claim{Epoch: epoch, Token: CorruptToken}
 }
 
-// ReadAt returns the claim stored for an epoch (Epoch 0 if none), and whether the next epoch is free.
-func ReadAt(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, epoch uint64) (at tiering.Claim, last bool, err error) {
+// ReadAt returns the claim stored for an epoch (Epoch 0 if none), and whether the next epoch is
+// free.
+func ReadAt(
+	ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, epoch uint64,
+) (at tiering.Claim, last bool, err error) {
 	c := bucketStore{b, cluster}
 	if at, err = c.Read(ctx, epoch); err != nil {
 		return at, false, err
@@ -232,7 +253,9 @@ func ReadAt(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID
 // Latest returns the last claim in a bucket, given the last one in a cluster's
 // possibly outdated metadata. Errors: ErrTaken (the bucket has another claim in
 // that epoch), objectstore.ErrNoBucket (it has none at all), or objectstore's.
-func Latest(ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, known tiering.Claim) (tiering.Claim, error) {
+func Latest(
+	ctx context.Context, b objectstore.Bucket, cluster storage.ClusterID, known tiering.Claim,
+) (tiering.Claim, error) {
 	c := bucketStore{b, cluster}
 	last, err := c.Read(ctx, max(known.Epoch, 1))
 	if err != nil {

@@ -41,7 +41,9 @@ func TestWritesRequireClaim(t *testing.T) {
 			defer cancel()
 			_, put := b.Put(ctx, "new", there, objectstore.PutOptions{})
 			_, begun := b.StartUpload(ctx, "new", objectstore.PutOptions{})
-			for what, err := range map[string]error{"put": put, "upload": begun, "delete": b.Delete(ctx, []string{"old"})[0]} {
+			for what, err := range map[string]error{
+				"put": put, "upload": begun, "delete": b.Delete(ctx, []string{"old"})[0],
+			} {
 				if !errors.Is(err, kind) {
 					t.Errorf("%s: %v, want %v", what, err, kind)
 				}

@@ -1,12 +1,23 @@
-// Package claim prevents clones of a cluster from writing to the same bucket. A copied data directory or a rolled-back machine has the original's cluster ID. It would reuse the original's object keys, override its manifests, and delete objects that it still reads.
+// Package claim prevents clones of a cluster from writing to the same bucket. A copied data
+// directory or a rolled-back machine has the original's cluster ID. It would reuse the original's
+// object keys, override its manifests, and delete objects that it still reads.
 //
 // # Protocol
 //
-// A claim is an immutable object with an epoch and a random token. It is recorded in the metadata before it is written, so diverged clones claim the same epoch with different tokens and only one succeeds. Each process makes a new claim at startup and waits for the objection period. After that, each renewal that finds no later claim grants a write lease, which lasts one period from the start of that renewal.
+// A claim is an immutable object with an epoch and a random token. It is recorded in the metadata
+// before it is written, so diverged clones claim the same epoch with different tokens and only one
+// succeeds. Each process makes a new claim at startup and waits for the objection period. After
+// that, each renewal that finds no later claim grants a write lease, which lasts one period from
+// the start of that renewal.
 //
-// If a process with a lease finds a foreign claim, the clone cannot have a lease yet. The process objects by writing a further claim, which the clone sees before it can get one. A process without a lease must assume that the clone has written. It relinquishes the bucket, unless another process of its cluster objects within one period.
+// If a process with a lease finds a foreign claim, the clone cannot have a lease yet. The process
+// objects by writing a further claim, which the clone sees before it can get one. A process without
+// a lease must assume that the clone has written. It relinquishes the bucket, unless another
+// process of its cluster objects within one period.
 //
-// So at most one clone writes at a time, and none overwrites data it does not know about. A cluster that was cut off while a clone took over stays fenced until an operator calls Reclaim. Clocks need similar rates but no synchronization.
+// So at most one clone writes at a time, and none overwrites data it does not know about. A cluster
+// that was cut off while a clone took over stays fenced until an operator calls Reclaim. Clocks
+// need similar rates but no synchronization.
 //
 // A crash can leave a claim recorded but not written. The next renewal writes it first.
 package claim
@@ -31,7 +42,8 @@ type Register interface {
 	Read(context.Context) (tiering.Claim, error)
 	// Record replaces last with next, or returns storage.ErrConflict if last is not current.
 	Record(ctx context.Context, last, next tiering.Claim) error
-	// Recognise is called for a bucket that has claims but none in the metadata. It reports whether this cluster made them under another URL, and if so records the alias.
+	// Recognise is called for a bucket that has claims but none in the metadata. It reports whether
+	// this cluster made them under another URL, and if so records the alias.
 	Recognise(context.Context, Store) (bool, error)
 }
 
@@ -39,7 +51,8 @@ type Register interface {
 type Store interface {
 	// Write writes c if its epoch is free, and returns what is there then.
 	Write(ctx context.Context, c tiering.Claim) (tiering.Claim, error)
-	// Read returns the claim of an epoch. Its Epoch is 0 if there is none, and its Token is CorruptToken if it is unreadable.
+	// Read returns the claim of an epoch. Its Epoch is 0 if there is none, and its Token is
+	// CorruptToken if it is unreadable.
 	Read(ctx context.Context, epoch uint64) (tiering.Claim, error)
 }
 
@@ -48,13 +61,15 @@ var CorruptToken [16]byte
 
 // Errors of CheckWritable.
 var (
-	// ErrTaken means that a clone uses the bucket, or used it after the state that this cluster was rolled back to. It persists until a reclaim or restart.
+	// ErrTaken means that a clone uses the bucket, or used it after the state that this cluster was
+	// rolled back to. It persists until a reclaim or restart.
 	ErrTaken = errors.New("a clone of this cluster has written to the bucket, or this cluster was rolled back")
 	// ErrWaiting means that this process has no lease yet.
 	ErrWaiting = errors.New("waiting to confirm that no clone of this cluster uses the bucket")
 )
 
-// Holder is one process's claim on one bucket. It is safe for concurrent use, but only one goroutine may call Renew.
+// Holder is one process's claim on one bucket. It is safe for concurrent use, but only one
+// goroutine may call Renew.
 type Holder struct {
 	register Register
 	store    Store
@@ -73,7 +88,8 @@ type Holder struct {
 	takenAt  tiering.Claim // the recorded claim at that time; a change indicates a Reclaim
 }
 
-// New returns a Holder without a lease. wait is the objection period; call Renew several times per period.
+// New returns a Holder without a lease. wait is the objection period; call Renew several times per
+// period.
 func New(r Register, s Store, wait time.Duration, now func() time.Time) *Holder {
 	return &Holder{register: r, store: s, wait: wait, now: now}
 }
@@ -91,13 +107,15 @@ func (h *Holder) CheckWritable() error {
 	return nil
 }
 
-// Renew makes the initial claim, extends the lease, or objects to a foreign claim. Errors come from the register or the store and leave the lease unchanged.
+// Renew makes the initial claim, extends the lease, or objects to a foreign claim. Errors come from
+// the register or the store and leave the lease unchanged.
 func (h *Holder) Renew(ctx context.Context) error {
 	if errors.Is(h.CheckWritable(), ErrTaken) && !h.resetIfReclaimed() {
 		return nil
 	}
 	err := h.tryRenew(ctx)
-	if errors.Is(err, storage.ErrConflict) { // another broker of this cluster claimed concurrently; the next renewal sees it
+	if errors.Is(err, storage.ErrConflict) {
+		// Another broker of this cluster claimed concurrently; the next renewal sees it.
 		return nil
 	}
 	return err
@@ -194,7 +212,8 @@ func (h *Holder) claimEpoch(ctx context.Context, last, c tiering.Claim) error {
 	return err
 }
 
-// handleForeignClaim objects to an unrecorded claim if this process has a lease, and backs down otherwise. If the claim is this cluster's after all, both paths detect that last is stale.
+// handleForeignClaim objects to an unrecorded claim if this process has a lease, and backs down
+// otherwise. If the claim is this cluster's after all, both paths detect that last is stale.
 func (h *Holder) handleForeignClaim(ctx context.Context, last, other tiering.Claim) error {
 	if h.CheckWritable() != nil {
 		return h.relinquishAfterWait(ctx, last)
@@ -209,7 +228,9 @@ func (h *Holder) handleForeignClaim(ctx context.Context, last, other tiering.Cla
 	return h.claimEpoch(ctx, last, tiering.Claim{Epoch: other.Epoch + 1, Objection: true})
 }
 
-// relinquishAfterWait relinquishes the bucket once no broker of this cluster has objected for a full period. It returns storage.ErrConflict if last is stale, because the other claim may then be this cluster's.
+// relinquishAfterWait relinquishes the bucket once no broker of this cluster has objected for a
+// full period. It returns storage.ErrConflict if last is stale, because the other claim may then be
+// this cluster's.
 func (h *Holder) relinquishAfterWait(ctx context.Context, last tiering.Claim) error {
 	now, err := h.register.Read(ctx)
 	if err != nil {
@@ -232,10 +253,13 @@ func (h *Holder) relinquish() {
 	at := h.register.Last()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.taken, h.takenAt, h.leaseEnd = true, at, time.Time{}
+	h.taken = true
+	h.takenAt = at
+	h.leaseEnd = time.Time{}
 }
 
-// resetIfReclaimed restarts the protocol if the recorded claim has changed since the bucket was relinquished.
+// resetIfReclaimed restarts the protocol if the recorded claim has changed since the bucket was
+// relinquished.
 func (h *Holder) resetIfReclaimed() bool {
 	now := h.register.Last()
 	h.mu.Lock()
@@ -243,11 +267,14 @@ func (h *Holder) resetIfReclaimed() bool {
 	if now == h.takenAt {
 		return false
 	}
-	h.taken, h.begun, h.written = false, false, 0
+	h.taken = false
+	h.begun = false
+	h.written = 0
 	return true
 }
 
-// Reclaim records a claim after all stored ones, on behalf of all brokers of this cluster. A running clone will object.
+// Reclaim records a claim after all stored ones, on behalf of all brokers of this cluster. A
+// running clone will object.
 func (h *Holder) Reclaim(ctx context.Context) error {
 	last, err := h.register.Read(ctx)
 	if err != nil {
@@ -266,7 +293,8 @@ func (h *Holder) Reclaim(ctx context.Context) error {
 	}
 }
 
-// extendLease sets the lease to end one period after began, unless began is within the objection period.
+// extendLease sets the lease to end one period after began, unless began is within the objection
+// period.
 func (h *Holder) extendLease(began time.Time) {
 	if began.Before(h.notBefore) {
 		return

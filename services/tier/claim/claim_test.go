@@ -18,7 +18,8 @@ const (
 	every = 3 * time.Second
 )
 
-// world is a bucket, and copies of a cluster that use it. Processes take turns: before each call of a register or the store, the world decides whose is next.
+// world is a bucket, and copies of a cluster that use it. Processes take turns: before each call of
+// a register or the store, the world decides whose is next.
 type world struct {
 	rng    *rand.Rand
 	now    time.Time
@@ -177,7 +178,8 @@ func (p *process) kill() {
 	}
 }
 
-// knows reports whether a line knows another one's claims: it is the same one, or its copy. What else was written since the copy was made shows in the bucket's manifests.
+// knows reports whether a line knows another one's claims: it is the same one, or its copy. What
+// else was written since the copy was made shows in the bucket's manifests.
 func (l *line) knows(other *line) bool {
 	for ; l != nil; l = l.of {
 		if l == other {
@@ -240,7 +242,8 @@ func (w *world) want(t *testing.T, writers string) {
 	}
 }
 
-// Clones are started, rolled back, killed and partitioned at random. None may overwrite data it does not know about.
+// Clones are started, rolled back, killed and partitioned at random. None may overwrite data it
+// does not know about.
 func TestAtMostOneCloneWrites(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T7", "INV-D9")
 	wrote := map[string]int{}

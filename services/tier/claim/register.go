@@ -14,7 +14,8 @@ import (
 const ObjectionPeriod = 10 * time.Second
 
 // Help explains how to resolve ErrTaken.
-const Help = "if the clone is permanently stopped, run `malachi tiering reclaim`; otherwise give this cluster another bucket or prefix (existing objects stay readable); " +
+const Help = "if the clone is permanently stopped, run `malachi tiering reclaim`; " +
+	"otherwise give this cluster another bucket or prefix (existing objects stay readable); " +
 	"if the bucket was moved here, run `malachi tiering move`"
 
 // TakenError returns ErrTaken with Help, as a storage.ErrConflict.

@@ -17,12 +17,14 @@ import (
 )
 
 // ownerNote is the content of the OWNER object, a notice for people who browse the bucket.
-const ownerNote = "Malachi, cluster %s. What lies in this folder is its records: nothing here may be changed or removed by hand, or by a lifecycle rule.\n"
+const ownerNote = "Malachi, cluster %s. What lies in this folder is its records: " +
+	"nothing here may be changed or removed by hand, or by a lifecycle rule.\n"
 
 // brokerAddresses returns the brokers' RPC addresses, omitting this broker's if it is ephemeral.
 func (s *Service) brokerAddresses(st *root.State) (out []string) {
 	for _, b := range st.Brokers {
-		if a := b.Addresses["rpc"]; a != "" && (b.ID != s.topics.Self || !s.cfg.EphemeralAddress) && !slices.Contains(out, a) {
+		if a := b.Addresses["rpc"]; a != "" && (b.ID != s.topics.Self || !s.cfg.EphemeralAddress) &&
+			!slices.Contains(out, a) {
 			out = append(out, a)
 		}
 	}
@@ -32,10 +34,12 @@ func (s *Service) brokerAddresses(st *root.State) (out []string) {
 
 func (s *Service) leadsCluster() bool { return s.topics.Bucket != "" && s.topics.LeadsCluster() }
 
-// syncCluster writes the cluster manifest and broker list to the default bucket if they changed. Only the leader of the first metadata shard does so.
+// syncCluster writes the cluster manifest and broker list to the default bucket if they changed.
+// Only the leader of the first metadata shard does so.
 func (s *Service) syncCluster(ctx context.Context) error {
 	st := s.topics.CachedState()
-	last, done := s.syncer.cluster, manifestState{version: st.PolicyVersion, to: st.Place(s.topics.Bucket), at: time.Now()}
+	last := s.syncer.cluster
+	done := manifestState{version: st.PolicyVersion, to: st.Place(s.topics.Bucket), at: time.Now()}
 	if !s.leadsCluster() {
 		return nil
 	}
@@ -64,7 +68,8 @@ func (s *Service) syncCluster(ctx context.Context) error {
 
 // writeBrokers writes the brokers' addresses to a bucket and returns them.
 func (s *Service) writeBrokers(ctx context.Context, b *buckets.Bucket) ([]string, error) {
-	st, err := s.deps.ControlPlane.ReadState(ctx) // the object is overwritten, so a deposed leader must not use cached state
+	// The object is overwritten, so a deposed leader must not use cached state.
+	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -73,7 +78,8 @@ func (s *Service) writeBrokers(ctx context.Context, b *buckets.Bucket) ([]string
 }
 
 func (s *Service) putCluster(ctx context.Context, b *buckets.Bucket, st *root.State) error {
-	_, err := b.Put(ctx, tiering.OwnerKey(s.buckets.Cluster), objectstore.ContentOf(fmt.Appendf(nil, ownerNote, s.buckets.Cluster)), objectstore.PutOptions{IfAbsent: true})
+	_, err := b.Put(ctx, tiering.OwnerKey(s.buckets.Cluster),
+		objectstore.ContentOf(fmt.Appendf(nil, ownerNote, s.buckets.Cluster)), objectstore.PutOptions{IfAbsent: true})
 	if err != nil && !errors.Is(err, objectstore.ErrExists) {
 		return err
 	}

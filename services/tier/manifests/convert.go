@@ -9,8 +9,16 @@ import (
 // FromTopic converts a topic's metadata to its manifest form.
 func FromTopic(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
 	m := &manifest.Topic{
-		Cluster: cluster, UID: t.UID, Name: t.Name, MetaVersion: t.MetaVersion, State: manifest.TopicActive, CreateTime: t.CreateTime, Labels: t.Labels,
-		DeletionProtection: t.DeletionProtection, InitialRanges: t.InitialRanges, Policy: t.Policy,
+		Cluster:            cluster,
+		UID:                t.UID,
+		Name:               t.Name,
+		MetaVersion:        t.MetaVersion,
+		State:              manifest.TopicActive,
+		CreateTime:         t.CreateTime,
+		Labels:             t.Labels,
+		DeletionProtection: t.DeletionProtection,
+		InitialRanges:      t.InitialRanges,
+		Policy:             t.Policy,
 	}
 	if t.State == metadata.TopicDeleting {
 		m.State = manifest.TopicDeleting
@@ -22,7 +30,14 @@ func FromTopic(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
 }
 
 func rangeOf(r *metadata.Range) manifest.Range {
-	out := manifest.Range{ID: r.ID, Slice: r.Slice, Start: r.Start, SealedEnd: r.SealedEnd, NextSegment: r.NextSegment, Restored: r.Restored}
+	out := manifest.Range{
+		ID:          r.ID,
+		Slice:       r.Slice,
+		Start:       r.Start,
+		SealedEnd:   r.SealedEnd,
+		NextSegment: r.NextSegment,
+		Restored:    r.Restored,
+	}
 	switch r.State {
 	case metadata.RangeActive:
 		out.State = manifest.RangeActive
@@ -41,19 +56,33 @@ func rangeOf(r *metadata.Range) manifest.Range {
 		out.Segments = append(out.Segments, segmentOf(seg))
 	}
 	if r.Open != nil {
-		out.Segments = append(out.Segments, manifest.Segment{Seq: r.Open.ID.Seq, State: manifest.SegmentOpen, Base: r.Open.Base, End: storage.EndBefore(r.Open.Base)})
+		out.Segments = append(out.Segments, manifest.Segment{
+			Seq: r.Open.ID.Seq, State: manifest.SegmentOpen, Base: r.Open.Base, End: storage.EndBefore(r.Open.Base),
+		})
 	}
 	return out
 }
 
 func segmentOf(seg *metadata.Segment) manifest.Segment {
-	out := manifest.Segment{Seq: seg.ID.Seq, State: manifest.SegmentSealed, Base: seg.Base, End: seg.End, Bytes: seg.DataBytes, Digest: seg.Digest,
-		SealTime: seg.SealTime, Attempt: seg.Attempt}
+	out := manifest.Segment{
+		Seq:      seg.ID.Seq,
+		State:    manifest.SegmentSealed,
+		Base:     seg.Base,
+		End:      seg.End,
+		Bytes:    seg.DataBytes,
+		Digest:   seg.Digest,
+		SealTime: seg.SealTime,
+		Attempt:  seg.Attempt,
+	}
 	if seg.State == metadata.SegmentAbandoned {
-		return manifest.Segment{Seq: seg.ID.Seq, State: manifest.SegmentAbandoned, Base: seg.Base, End: seg.End, SealTime: seg.SealTime}
+		return manifest.Segment{
+			Seq: seg.ID.Seq, State: manifest.SegmentAbandoned, Base: seg.Base, End: seg.End, SealTime: seg.SealTime,
+		}
 	}
 	if l := seg.Loss(); l != nil {
-		out.Loss = &manifest.Loss{From: l.From, Bytes: l.DataBytes, Digest: l.Digest, Time: l.Time, CountUnknown: !seg.LossKnown()}
+		out.Loss = &manifest.Loss{
+			From: l.From, Bytes: l.DataBytes, Digest: l.Digest, Time: l.Time, CountUnknown: !seg.LossKnown(),
+		}
 		if !seg.HasData() { // the seal of an empty replica counts its header, which manifests refuse
 			out.Loss.Bytes = 0
 		}

@@ -19,13 +19,15 @@ import (
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// groupBackupInterval is the minimum time between backups of a topic's consumer groups. Each backup costs a request per consumed topic.
+// groupBackupInterval is the minimum time between backups of a topic's consumer groups. Each backup
+// costs a request per consumed topic.
 const groupBackupInterval = 30 * time.Second
 
 // groupPollInterval is how often consumer groups are checked for changes.
 const groupPollInterval = 5 * time.Second
 
-// keepGroups is the number of backups kept, for concurrent readers and in case the latest is corrupt.
+// keepGroups is the number of backups kept, for concurrent readers and in case the latest is
+// corrupt.
 const keepGroups = 2
 
 // groupBackup is the latest known backup of a topic's consumer groups.
@@ -39,7 +41,9 @@ type groupBackup struct {
 
 // isCurrent reports whether the backup has g's current position.
 func (p *groupBackup) isCurrent(g controlplane.NamedGroup) bool {
-	i, there := slices.BinarySearchFunc(p.groups, g.Name, func(old controlplane.NamedGroup, name string) int { return strings.Compare(old.Name, name) })
+	i, there := slices.BinarySearchFunc(p.groups, g.Name, func(old controlplane.NamedGroup, name string) int {
+		return strings.Compare(old.Name, name)
+	})
 	if !there {
 		return false
 	}
@@ -87,13 +91,16 @@ func (s *Service) enqueueChangedGroups(ctx context.Context, running *sync.WaitGr
 	}
 }
 
-// syncGroups backs up a topic's consumer groups to its policy's bucket, if they changed and a backup is due.
+// syncGroups backs up a topic's consumer groups to its policy's bucket, if they changed and a
+// backup is due.
 func (s *Service) syncGroups(ctx context.Context, t *metadata.Topic) error {
 	p := s.topics.Policy(t)
 	if !p.Tiering || s.buckets.ClaimLost(p.Bucket) {
 		return nil
 	}
-	now, to, last := time.Now(), s.topics.Place(p.Bucket), uint64(0)
+	now := time.Now()
+	to := s.topics.Place(p.Bucket)
+	last := uint64(0)
 	u := &s.syncer
 	u.mu.Lock()
 	if known := u.groups[t.UID]; known != nil && known.to == to {
@@ -114,8 +121,11 @@ func (s *Service) syncGroups(ctx context.Context, t *metadata.Topic) error {
 	return err
 }
 
-// putGroups backs up a topic's consumer groups from a linearizable read. last is the version that this broker wrote before, or 0.
-func (s *Service) putGroups(ctx context.Context, to root.Place, t *metadata.Topic, last uint64) (version uint64, groups []controlplane.NamedGroup, err error) {
+// putGroups backs up a topic's consumer groups from a linearizable read. last is the version that
+// this broker wrote before, or 0.
+func (s *Service) putGroups(
+	ctx context.Context, to root.Place, t *metadata.Topic, last uint64,
+) (version uint64, groups []controlplane.NamedGroup, err error) {
 	b, err := s.buckets.Get(ctx, to.URL)
 	if err != nil {
 		return 0, nil, err
@@ -137,7 +147,8 @@ func (s *Service) putGroups(ctx context.Context, to root.Place, t *metadata.Topi
 	return version, groups, nil
 }
 
-// deleteOldGroupBackup deletes the backup keepGroups versions back. The sweep removes any leftovers.
+// deleteOldGroupBackup deletes the backup keepGroups versions back. The sweep removes any
+// leftovers.
 func (s *Service) deleteOldGroupBackup(ctx context.Context, b *buckets.Bucket, topic storage.TopicUID, version uint64) {
 	if version <= keepGroups || s.topics.ClockFault() != "" {
 		return
@@ -149,7 +160,9 @@ func (s *Service) deleteOldGroupBackup(ctx context.Context, b *buckets.Bucket, t
 }
 
 // readGroupPositions reads a topic's consumer groups and converts them to manifest form.
-func (s *Service) readGroupPositions(ctx context.Context, t *metadata.Topic) (groups []controlplane.NamedGroup, out []manifest.GroupPosition, err error) {
+func (s *Service) readGroupPositions(
+	ctx context.Context, t *metadata.Topic,
+) (groups []controlplane.NamedGroup, out []manifest.GroupPosition, err error) {
 	groups, _, err = s.deps.ControlPlane.ReadGroups(ctx, t.Name, "", "", math.MaxInt)
 	if err != nil {
 		return nil, nil, err

@@ -1,8 +1,13 @@
-// Package manifests backs up a cluster's metadata to its buckets, so that a restore can interpret the objects there. A topic's coordinator writes its manifest after changes. An uploader also writes one unless it knows of one with the segment's range, so no object precedes its manifest.
+// Package manifests backs up a cluster's metadata to its buckets, so that a restore can interpret
+// the objects there. A topic's coordinator writes its manifest after changes. An uploader also
+// writes one unless it knows of one with the segment's range, so no object precedes its manifest.
 //
-// Consumer group positions are backed up only to the bucket of the topic's policy. A restore from another bucket yields older positions.
+// Consumer group positions are backed up only to the bucket of the topic's policy. A restore from
+// another bucket yields older positions.
 //
-// Buckets that a topic used before also receive its manifests, because a restore may start from them. A manifest that is newer than the topic's metadata means that the cluster was rolled back, and the bucket is relinquished.
+// Buckets that a topic used before also receive its manifests, because a restore may start from
+// them. A manifest that is newer than the topic's metadata means that the cluster was rolled back,
+// and the bucket is relinquished.
 //
 // Run owns the goroutines. No mutex is held during I/O. After a crash, manifests are written again.
 package manifests
@@ -22,17 +27,22 @@ import (
 
 // Config of a Service.
 type Config struct {
-	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be published.
+	// EphemeralAddress is set if the broker's RPC address changes on restart and must not be
+	// published.
 	EphemeralAddress bool
-	// RewriteEvery is the interval for rewriting unchanged manifests, in case the store has lost them.
+	// RewriteEvery is the interval for rewriting unchanged manifests, in case the store has lost
+	// them.
 	RewriteEvery time.Duration
 }
 
-// ControlPlane provides linearizable reads, so that a deposed leader cannot write different content under the same version.
+// ControlPlane provides linearizable reads, so that a deposed leader cannot write different content
+// under the same version.
 type ControlPlane interface {
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	ReadState(context.Context) (*root.State, error)
-	ReadGroups(ctx context.Context, topic, prefix, after string, limit int) (groups []controlplane.NamedGroup, more bool, err error)
+	ReadGroups(
+		ctx context.Context, topic, prefix, after string, limit int,
+	) (groups []controlplane.NamedGroup, more bool, err error)
 	// CachedGroups iterates over a metadata shard's consumer groups, which may be stale.
 	CachedGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
 }
@@ -42,9 +52,12 @@ type Deps struct {
 	Topics       *topics.View
 	Buckets      *buckets.Buckets
 	ControlPlane ControlPlane
-	// OnSynced is called after a topic's manifests are synced. start returns a range's start offset according to a bucket's manifest, or 0 if unknown.
-	OnSynced func(ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset) error
-	Logger   *slog.Logger
+	// OnSynced is called after a topic's manifests are synced. start returns a range's start offset
+	// according to a bucket's manifest, or 0 if unknown.
+	OnSynced func(
+		ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset,
+	) error
+	Logger *slog.Logger
 }
 
 // Service writes the manifests that this broker is responsible for.
@@ -61,6 +74,11 @@ type Service struct {
 func New(cfg Config, deps Deps) *Service {
 	return &Service{
 		cfg: cfg, deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets,
-		syncer: syncer{queues: map[root.Place]*queue{}, topics: map[storage.TopicUID]*syncState{}, written: map[storage.TopicUID]map[root.Place]manifestState{}, groups: map[storage.TopicUID]*groupBackup{}},
+		syncer: syncer{
+			queues:  map[root.Place]*queue{},
+			topics:  map[storage.TopicUID]*syncState{},
+			written: map[storage.TopicUID]map[root.Place]manifestState{},
+			groups:  map[storage.TopicUID]*groupBackup{},
+		},
 	}
 }

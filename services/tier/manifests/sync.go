@@ -15,13 +15,15 @@ import (
 // workersPerBucket is the number of topics synced concurrently per bucket.
 const workersPerBucket = 8
 
-// syncer schedules manifest writes and the deletions that follow them. Each bucket has its own queue, so an outage blocks neither other buckets nor retention.
+// syncer schedules manifest writes and the deletions that follow them. Each bucket has its own
+// queue, so an outage blocks neither other buckets nor retention.
 type syncer struct {
-	mu         sync.Mutex
-	queues     map[root.Place]*queue
-	topics     map[storage.TopicUID]*syncState                   // queued or running
-	written    map[storage.TopicUID]map[root.Place]manifestState // latest manifests; the topic's worker owns the inner map
-	groups     map[storage.TopicUID]*groupBackup                 // of the topics that this broker leads
+	mu     sync.Mutex
+	queues map[root.Place]*queue
+	topics map[storage.TopicUID]*syncState // queued or running
+	// Latest manifests; the topic's worker owns the inner map.
+	written    map[storage.TopicUID]map[root.Place]manifestState
+	groups     map[storage.TopicUID]*groupBackup // of the topics that this broker leads
 	lastWarned time.Time
 
 	lastGroupPoll time.Time // owned by Run
@@ -133,7 +135,9 @@ func (s *Service) syncEntry(ctx context.Context, uid storage.TopicUID) (name str
 		return t.Name, err
 	}
 	err = s.syncGroups(ctx, t)
-	return t.Name, errors.Join(err, s.deps.OnSynced(ctx, t, func(bucket string, r storage.RangeID) storage.Offset { return known[s.topics.Place(bucket)].starts[r] }))
+	return t.Name, errors.Join(err, s.deps.OnSynced(ctx, t, func(bucket string, r storage.RangeID) storage.Offset {
+		return known[s.topics.Place(bucket)].starts[r]
+	}))
 }
 
 // knownManifests returns the latest known manifest of a topic in each bucket.

@@ -25,7 +25,9 @@ type manifestState struct {
 	none    bool                               // the bucket was asked and has none
 }
 
-// syncTopic writes a topic's manifest to each current and former bucket where it is due. A restore may start from any of them and must see later deletions. The content comes from a linearizable read. Only a failure of the policy's bucket is returned; the next scan retries the others.
+// syncTopic writes a topic's manifest to each current and former bucket where it is due. A restore
+// may start from any of them and must see later deletions. The content comes from a linearizable
+// read. Only a failure of the policy's bucket is returned; the next scan retries the others.
 func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[root.Place]manifestState) error {
 	now, own := time.Now(), s.topics.Place(s.topics.Policy(t).Bucket)
 	first := ""
@@ -75,12 +77,14 @@ func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[ro
 	hasty, cancel = context.WithTimeout(ctx, formerBucketTimeout)
 	defer cancel()
 	if lerr := note(due, s.writeToAll(hasty, due, latest)); lerr != nil {
-		s.log.DebugContext(ctx, "failed to update a topic's manifest in a former bucket", "topic", t.Name, "error", lerr)
+		s.log.DebugContext(ctx, "failed to update a topic's manifest in a former bucket",
+			"topic", t.Name, "error", lerr)
 	}
 	return err
 }
 
-// formerBucketTimeout limits the wait for a bucket that the topic no longer uses. Failures trigger a backoff.
+// formerBucketTimeout limits the wait for a bucket that the topic no longer uses. Failures trigger
+// a backoff.
 const formerBucketTimeout = 30 * time.Second
 
 var errBackingOff = fmt.Errorf("the bucket was recently unreachable: %w", storage.ErrUnavailable)
@@ -88,13 +92,15 @@ var errBackingOff = fmt.Errorf("the bucket was recently unreachable: %w", storag
 // manifestEvery is the least time between two manifests of a topic.
 const manifestEvery = time.Minute
 
-// isFresh reports whether writing the manifest can be skipped for now. Unchanged manifests are rewritten periodically, which is idempotent, in case the store has lost them.
+// isFresh reports whether writing the manifest can be skipped for now. Unchanged manifests are
+// rewritten periodically, which is idempotent, in case the store has lost them.
 func (w manifestState) isFresh(version uint64, now time.Time, again time.Duration) bool {
 	since := now.Sub(w.at)
 	return w.version > 0 && since >= 0 && (version == w.version && since < again || since < manifestEvery)
 }
 
-// currentBuckets returns the locations of first, if set, and of the buckets that hold the topic's objects.
+// currentBuckets returns the locations of first, if set, and of the buckets that hold the topic's
+// objects.
 func (s *Service) currentBuckets(t *metadata.Topic, first string) (out []root.Place) {
 	last := ""
 	add := func(url string) {
@@ -114,8 +120,11 @@ func (s *Service) currentBuckets(t *metadata.Topic, first string) (out []root.Pl
 	return out
 }
 
-// formerBuckets returns the cluster's other buckets that still have manifests of the topic, caching the results in known. The error covers the buckets that could not be checked.
-func (s *Service) formerBuckets(ctx context.Context, t *metadata.Topic, homes []root.Place, known map[root.Place]manifestState) (out []root.Place, err error) {
+// formerBuckets returns the cluster's other buckets that still have manifests of the topic, caching
+// the results in known. The error covers the buckets that could not be checked.
+func (s *Service) formerBuckets(
+	ctx context.Context, t *metadata.Topic, homes []root.Place, known map[root.Place]manifestState,
+) (out []root.Place, err error) {
 	for _, c := range s.topics.CachedState().Buckets {
 		at := s.topics.Place(c.URL)
 		if c.MovedTo != "" || slices.Contains(homes, at) {
@@ -177,12 +186,14 @@ func (s *Service) readTopic(ctx context.Context, name string, uid storage.TopicU
 		return nil, err
 	}
 	if t.UID != uid {
-		return nil, fmt.Errorf("manifest of topic %s: the topic was deleted and recreated: %w", name, storage.ErrTopicNotFound)
+		return nil, fmt.Errorf("manifest of topic %s: the topic was deleted and recreated: %w",
+			name, storage.ErrTopicNotFound)
 	}
 	return t, nil
 }
 
-// writeToAll writes a topic's manifest to the buckets concurrently and returns one error for each. It skips buckets that a clone owns.
+// writeToAll writes a topic's manifest to the buckets concurrently and returns one error for each.
+// It skips buckets that a clone owns.
 func (s *Service) writeToAll(ctx context.Context, all []root.Place, t *metadata.Topic) []error {
 	errs := make([]error, len(all))
 	var running sync.WaitGroup
@@ -203,7 +214,9 @@ func (s *Service) openAndWrite(ctx context.Context, at root.Place, t *metadata.T
 	return s.writeManifest(ctx, b, t)
 }
 
-// WriteTopic writes a topic's manifest and consumer group backup to its bucket, and returns the manifest's version. Errors: storage.ErrTopicNotFound, storage.ErrUnavailable, or those of manifest.Write.
+// WriteTopic writes a topic's manifest and consumer group backup to its bucket, and returns the
+// manifest's version. Errors: storage.ErrTopicNotFound, storage.ErrUnavailable, or those of
+// manifest.Write.
 func (s *Service) WriteTopic(ctx context.Context, name string, uid storage.TopicUID) (uint64, error) {
 	t, err := s.readTopic(ctx, name, uid)
 	if err != nil {
@@ -217,10 +230,12 @@ func (s *Service) WriteTopic(ctx context.Context, name string, uid storage.Topic
 	return t.MetaVersion, err
 }
 
-// TombstoneTimeout is how long a topic's removal waits for an unreachable bucket. After that, the sweep writes the tombstone.
+// TombstoneTimeout is how long a topic's removal waits for an unreachable bucket. After that, the
+// sweep writes the tombstone.
 const TombstoneTimeout = 10 * time.Minute
 
-// WriteTombstone writes a deleted topic's final manifest to every bucket that has its objects or manifests, so that a restore does not revive it.
+// WriteTombstone writes a deleted topic's final manifest to every bucket that has its objects or
+// manifests, so that a restore does not revive it.
 func (s *Service) WriteTombstone(ctx context.Context, t *metadata.Topic) error {
 	all := s.currentBuckets(t, "") // the policy's bucket may never have held the topic
 	errs := s.writeToAll(ctx, all, t)
@@ -230,6 +245,7 @@ func (s *Service) WriteTombstone(ctx context.Context, t *metadata.Topic) error {
 	if err == nil || ctx.Err() != nil || since >= 0 && since < TombstoneTimeout {
 		return err
 	}
-	s.log.WarnContext(ctx, "failed to record a topic's deletion in a bucket; a restore from that bucket would revive the topic", "topic", t.Name, "uid", t.UID.String(), "error", err)
+	s.log.WarnContext(ctx, "failed to record a topic's deletion in a bucket; "+
+		"a restore from that bucket would revive the topic", "topic", t.Name, "uid", t.UID.String(), "error", err)
 	return nil
 }

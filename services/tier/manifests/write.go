@@ -14,8 +14,13 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// EnsureManifest makes sure that b has a manifest with seg's range, and with its loss if it has one. A restore needs it to interpret the object, so it must precede the upload. The topic's coordinator has usually written it already; the uploader calls this to avoid depending on another broker.
-func (s *Service) EnsureManifest(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment) error {
+// EnsureManifest makes sure that b has a manifest with seg's range, and with its loss if it has
+// one. A restore needs it to interpret the object, so it must precede the upload. The topic's
+// coordinator has usually written it already; the uploader calls this to avoid depending on another
+// broker.
+func (s *Service) EnsureManifest(
+	ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment,
+) error {
 	if seg.Loss() == nil && b.ManifestRanges.Has(seg.ID.Range) {
 		return nil
 	}
@@ -24,7 +29,8 @@ func (s *Service) EnsureManifest(ctx context.Context, b *buckets.Bucket, t *meta
 		return err
 	}
 	if now.Range(seg.ID.Range) == nil {
-		return fmt.Errorf("manifest of topic %s: the topic was deleted and recreated: %w", t.Name, storage.ErrTopicNotFound)
+		return fmt.Errorf("manifest of topic %s: the topic was deleted and recreated: %w",
+			t.Name, storage.ErrTopicNotFound)
 	}
 	err = s.writeManifest(ctx, b, now)
 	if errors.Is(err, storage.ErrNewerFormat) {
@@ -58,8 +64,12 @@ func (s *Service) writeManifest(ctx context.Context, b *buckets.Bucket, t *metad
 	return err
 }
 
-// relinquishIfRolledBack relinquishes a bucket whose manifest version is ahead of the topic's, which means that the cluster was rolled back. Restores use the highest version, so they would ignore new manifests. Claims miss this case if no broker restarted after the snapshot.
-func (s *Service) relinquishIfRolledBack(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, version uint64) error {
+// relinquishIfRolledBack relinquishes a bucket whose manifest version is ahead of the topic's,
+// which means that the cluster was rolled back. Restores use the highest version, so they would
+// ignore new manifests. Claims miss this case if no broker restarted after the snapshot.
+func (s *Service) relinquishIfRolledBack(
+	ctx context.Context, b *buckets.Bucket, t *metadata.Topic, version uint64,
+) error {
 	if version <= t.MetaVersion {
 		return nil
 	}
@@ -68,11 +78,14 @@ func (s *Service) relinquishIfRolledBack(ctx context.Context, b *buckets.Bucket,
 		return err
 	}
 	b.Relinquish()
-	s.log.ErrorContext(ctx, "stopped writing to the bucket", "bucket", b.URL, "topic", t.Name, "version", now.MetaVersion, "there", version, "reason", claim.ErrTaken, "what_to_do", claim.Help)
+	s.log.ErrorContext(ctx, "stopped writing to the bucket", "bucket", b.URL, "topic", t.Name,
+		"version", now.MetaVersion, "there", version, "reason", claim.ErrTaken, "what_to_do", claim.Help)
 	return claim.TakenError(b.URL)
 }
 
-// CheckRollback relinquishes a bucket if any topic has a newer manifest there than in this cluster. It lets a reclaim fail immediately instead of at the next manifest write. Errors: storage.ErrConflict, storage.ErrUnavailable.
+// CheckRollback relinquishes a bucket if any topic has a newer manifest there than in this cluster.
+// It lets a reclaim fail immediately instead of at the next manifest write. Errors:
+// storage.ErrConflict, storage.ErrUnavailable.
 func (s *Service) CheckRollback(ctx context.Context, b *buckets.Bucket) error {
 	there := map[storage.TopicUID]uint64{}
 	err := objectstore.Each(ctx, b, manifest.Prefix(s.buckets.Cluster), func(o objectstore.Info) error {
@@ -90,7 +103,8 @@ func (s *Service) CheckRollback(ctx context.Context, b *buckets.Bucket) error {
 			continue
 		}
 		if err := s.relinquishIfRolledBack(ctx, b, t, version); errors.Is(err, claim.ErrTaken) {
-			return fmt.Errorf("topic %s has newer metadata in %s than in this cluster, so the bucket cannot be reclaimed: %w", t.Name, b.URL, err)
+			return fmt.Errorf("topic %s has newer metadata in %s than in this cluster, "+
+				"so the bucket cannot be reclaimed: %w", t.Name, b.URL, err)
 		} else if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
 			return err
 		}

@@ -16,9 +16,11 @@ type Adopted struct {
 	Bytes          uint64
 }
 
-var errPaused = fmt.Errorf("cannot copy objects while tiering is paused: run `malachi tiering resume`: %w", storage.ErrConflict)
+var errPaused = fmt.Errorf("cannot copy objects while tiering is paused: run `malachi tiering resume`: %w",
+	storage.ErrConflict)
 
-// needsSource reports whether a segment still depends on its restore source. It must not be reported as copied then, or the operator might delete the source.
+// needsSource reports whether a segment still depends on its restore source. It must not be
+// reported as copied then, or the operator might delete the source.
 func (s *Service) needsSource(was *metadata.Segment) bool {
 	t := s.topics.Active(was.ID.Range.Topic)
 	if t == nil {
@@ -28,7 +30,10 @@ func (s *Service) needsSource(was *metadata.Segment) bool {
 	return seg != nil && seg.Object != nil && seg.Object.Origin != nil && seg.DeleteTime() == 0
 }
 
-// Adopt copies a restored topic's objects into this cluster's bucket, so that the topic no longer depends on its source. It can be resumed, and skips corrupt or missing objects. Errors: storage.ErrTopicNotFound, ErrInvalid (no destination bucket), ErrConflict (tiering is paused, or a concurrent adoption), ErrCorrupt (objects were skipped), ErrUnavailable.
+// Adopt copies a restored topic's objects into this cluster's bucket, so that the topic no longer
+// depends on its source. It can be resumed, and skips corrupt or missing objects. Errors:
+// storage.ErrTopicNotFound, ErrInvalid (no destination bucket), ErrConflict (tiering is paused, or
+// a concurrent adoption), ErrCorrupt (objects were skipped), ErrUnavailable.
 func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)) error {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
@@ -62,12 +67,14 @@ func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)
 	for _, seg := range foreign {
 		err := s.deps.Upload.Copy(ctx, b, t, seg, p)
 		if errors.Is(err, storage.ErrCorrupt) {
-			s.log.ErrorContext(ctx, "an object of a restored topic cannot be copied", "segment", seg.ID.String(), "bucket", seg.Object.Bucket, "error", err)
+			s.log.ErrorContext(ctx, "an object of a restored topic cannot be copied",
+				"segment", seg.ID.String(), "bucket", seg.Object.Bucket, "error", err)
 			bad = append(bad, err)
 			continue
 		}
 		if err != nil && (!errors.Is(err, storage.ErrConflict) || s.needsSource(seg)) {
-			return fmt.Errorf("adopt topic %s: %d of %d segments are copied: %w", name, done.Segments, len(foreign), err)
+			return fmt.Errorf("adopt topic %s: %d of %d segments are copied: %w",
+				name, done.Segments, len(foreign), err)
 		}
 		done.Segments++
 		done.Left--
@@ -77,7 +84,8 @@ func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)
 		}
 	}
 	if len(bad) > 0 {
-		return fmt.Errorf("adopt topic %s: %d of %d segments were not copied because their objects are corrupt or missing; the first: %w", name, len(bad), len(foreign), bad[0])
+		return fmt.Errorf("adopt topic %s: %d of %d segments were not copied because their objects are corrupt or "+
+			"missing; the first: %w", name, len(bad), len(foreign), bad[0])
 	}
 	return nil
 }

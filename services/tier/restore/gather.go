@@ -51,7 +51,8 @@ func Clusters(ctx context.Context, b objectstore.Bucket) (out []storage.ClusterI
 			return nil, fmt.Errorf("list clusters: %w", err)
 		}
 		if len(page.Objects) == 0 && page.More {
-			return nil, objectstore.Fail("list clusters", "", objectstore.ErrUnavailable, errors.New("the store returned an empty, truncated listing"))
+			return nil, objectstore.Fail("list clusters",
+				"", objectstore.ErrUnavailable, errors.New("the store returned an empty, truncated listing"))
 		}
 		if len(page.Objects) == 0 {
 			return out, nil
@@ -64,7 +65,8 @@ func Clusters(ctx context.Context, b objectstore.Bucket) (out []storage.ClusterI
 	}
 }
 
-// Gather reads a topic's input for Plan. A failed read is an error, not a hole, unless src.WithoutUnreachable is set. Errors: manifest.Newest's, objectstore's, or *Unreachable.
+// Gather reads a topic's input for Plan. A failed read is an error, not a hole, unless
+// src.WithoutUnreachable is set. Errors: manifest.Newest's, objectstore's, or *Unreachable.
 func Gather(ctx context.Context, src Source, m *manifest.Topic) (Input, error) {
 	in := Input{Manifest: m, UID: m.UID, Name: m.Name, Unreachable: map[string]bool{}}
 	here, more, err := listObjects(ctx, src, m)
@@ -130,7 +132,8 @@ func listObjects(ctx context.Context, src Source, m *manifest.Topic) (here map[s
 	return here, more, nil
 }
 
-// hasAllRecords reports whether an object of this size can hold all of a segment's records. A truncated footer can be rebuilt.
+// hasAllRecords reports whether an object of this size can hold all of a segment's records. A
+// truncated footer can be rebuilt.
 func hasAllRecords(size int64, s *manifest.Segment) bool {
 	return size == int64(s.Object.Bytes) || size < int64(s.Object.Bytes) && size >= int64(s.Bytes)
 }
@@ -141,8 +144,11 @@ func isDeletedSegment(m *manifest.Topic, n tiering.Name, known map[storage.Segme
 	return r != nil && !known[n.Segment] && n.Segment.Seq < r.NextSegment
 }
 
-// locateObject looks for an unlisted object with HEAD, first in the source and then in its recorded bucket. It returns the bucket's URL, or "" if not found.
-func locateObject(ctx context.Context, src Source, away map[string]bool, key string, s *manifest.Segment) (string, error) {
+// locateObject looks for an unlisted object with HEAD, first in the source and then in its recorded
+// bucket. It returns the bucket's URL, or "" if not found.
+func locateObject(
+	ctx context.Context, src Source, away map[string]bool, key string, s *manifest.Segment,
+) (string, error) {
 	o := s.Object
 	info, err := src.Bucket.Head(ctx, key)
 	if err == nil && hasAllRecords(info.Size, s) {
@@ -162,7 +168,8 @@ func locateObject(ctx context.Context, src Source, away map[string]bool, key str
 	case errors.Is(err, errRefused):
 	case err == nil && hasAllRecords(info.Size, s):
 		return url, nil
-	case err == nil, errors.Is(err, objectstore.ErrNotFound), errors.Is(err, objectstore.ErrNoBucket), errors.Is(err, storage.ErrInvalid):
+	case err == nil, errors.Is(err, objectstore.ErrNotFound), errors.Is(err, objectstore.ErrNoBucket),
+		errors.Is(err, storage.ErrInvalid):
 		return "", nil // the URL may be obsolete
 	}
 	err = &Unreachable{o.Bucket, err}
@@ -173,7 +180,8 @@ func locateObject(ctx context.Context, src Source, away map[string]bool, key str
 	return "", nil
 }
 
-// readObjectInfo reads an object's header and footer. It returns storage.ErrCorrupt unless the object is the complete segment n.
+// readObjectInfo reads an object's header and footer. It returns storage.ErrCorrupt unless the
+// object is the complete segment n.
 func readObjectInfo(ctx context.Context, b objectstore.Bucket, o objectstore.Info, n tiering.Name) (Object, error) {
 	f := buckets.NewFile(ctx, b, o.Key, o.Size)
 	h, raw, err := segment.ReadHeader(f)

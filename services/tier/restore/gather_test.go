@@ -17,7 +17,8 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
-// An object reads like its replica, also under another UID or with a corrupt header. A mismatched substitute header is rejected, and an outage is not corruption.
+// An object reads like its replica, also under another UID or with a corrupt header. A mismatched
+// substitute header is rejected, and an outage is not corruption.
 func TestOpenAs(t *testing.T) {
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{7}}, Seq: 3}
 	made := segmenttest.Build(t, id, 50, 4)
@@ -38,7 +39,10 @@ func TestOpenAs(t *testing.T) {
 		rot   int64
 		known segment.Header
 		front []byte
-	}{"whole": {-1, known, raw}, "another uid": {-1, other, renamed}, "rotten": {20, known, raw}, "rotten, another uid": {20, other, renamed}, "does not fit": {20, longer, nil}} {
+	}{
+		"whole": {-1, known, raw}, "another uid": {-1, other, renamed}, "rotten": {20, known, raw},
+		"rotten, another uid": {20, other, renamed}, "does not fit": {20, longer, nil},
+	} {
 		s := memstore.New(memstore.Config{})
 		if _, err := s.Put(t.Context(), "k", objectstore.ContentOf(made.File), objectstore.PutOptions{}); err != nil {
 			t.Fatal(err)
@@ -62,7 +66,8 @@ func TestOpenAs(t *testing.T) {
 			t.Errorf("%s: %d bytes, %v", what, len(got), err)
 		}
 		s.Inject(memstore.Fault{Kind: memstore.Internal500, Op: memstore.Get})
-		if _, err := buckets.OpenAs(t.Context(), s, "k", size, c.known); err == nil || errors.Is(err, storage.ErrCorrupt) {
+		if _, err := buckets.OpenAs(t.Context(), s, "k", size, c.known); err == nil ||
+			errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("%s, and the store does not answer: %v", what, err)
 		}
 	}
@@ -78,7 +83,8 @@ func TestTruncatedObjectIsReadable(t *testing.T) {
 	size := int64(len(made.File))
 	for _, left := range []int64{size - 1, made.Bytes, size / 2, 300} {
 		s := memstore.New(memstore.Config{})
-		if _, err := s.Put(t.Context(), "k", objectstore.ContentOf(made.File[:left]), objectstore.PutOptions{}); err != nil {
+		if _, err := s.Put(t.Context(), "k", objectstore.ContentOf(made.File[:left]),
+			objectstore.PutOptions{}); err != nil {
 			t.Fatal(err)
 		}
 		f, err := buckets.OpenAs(t.Context(), s, "k", size, known)
@@ -103,11 +109,18 @@ func TestObjectWithTruncatedFooterIsRestored(t *testing.T) {
 	for left, found := range map[int64]bool{size: true, size - 1: true, made.Bytes: true, made.Bytes - 1: false} {
 		s := memstore.New(memstore.Config{})
 		key := tiering.Name{Segment: id, Base: 50, Attempt: 1}.Key(cluster)
-		if _, err := s.Put(t.Context(), key, objectstore.ContentOf(made.File[:left]), objectstore.PutOptions{}); err != nil {
+		if _, err := s.Put(t.Context(), key, objectstore.ContentOf(made.File[:left]),
+			objectstore.PutOptions{}); err != nil {
 			t.Fatal(err)
 		}
-		seg := manifest.Segment{Seq: 3, Base: 50, End: made.End, Bytes: uint64(made.Bytes), Digest: made.Digest, Attempt: 1, Object: &manifest.Object{Attempt: 1, Bytes: uint64(size), Bucket: "here"}}
-		m := &manifest.Topic{Cluster: cluster, UID: id.Range.Topic, Name: "t", Ranges: []manifest.Range{{ID: id.Range, NextSegment: 4, Segments: []manifest.Segment{seg}}}}
+		seg := manifest.Segment{
+			Seq: 3, Base: 50, End: made.End, Bytes: uint64(made.Bytes), Digest: made.Digest, Attempt: 1,
+			Object: &manifest.Object{Attempt: 1, Bytes: uint64(size), Bucket: "here"},
+		}
+		m := &manifest.Topic{
+			Cluster: cluster, UID: id.Range.Topic, Name: "t",
+			Ranges: []manifest.Range{{ID: id.Range, NextSegment: 4, Segments: []manifest.Segment{seg}}},
+		}
 		in, err := Gather(t.Context(), Source{Bucket: s, URL: "here"}, m)
 		if err != nil {
 			t.Fatal(err)
@@ -115,7 +128,10 @@ func TestObjectWithTruncatedFooterIsRestored(t *testing.T) {
 		if at := in.Locate(id.Range, &seg); (at == "here") != found {
 			t.Errorf("%d of %d bytes: found at %q", left, size, at)
 		}
-		elsewhere := Source{Bucket: memstore.New(memstore.Config{}), URL: "new", Open: func(context.Context, string) (objectstore.Bucket, string, error) { return s, "old", nil }}
+		elsewhere := Source{
+			Bucket: memstore.New(memstore.Config{}), URL: "new",
+			Open: func(context.Context, string) (objectstore.Bucket, string, error) { return s, "old", nil },
+		}
 		if in, err = Gather(t.Context(), elsewhere, m); err != nil {
 			t.Fatal(err)
 		}
@@ -127,7 +143,8 @@ func TestObjectWithTruncatedFooterIsRestored(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if named := left-made.Bytes >= 40; named != (len(in.Unlisted) == 1) || named && (in.Unlisted[0].Size != size || in.Unlisted[0].Digest != made.Digest) {
+		if named := left-made.Bytes >= 40; named != (len(in.Unlisted) == 1) ||
+			named && (in.Unlisted[0].Size != size || in.Unlisted[0].Digest != made.Digest) {
 			t.Errorf("%d of %d bytes, in no manifest: %+v", left, size, in.Unlisted)
 		}
 	}

@@ -240,7 +240,9 @@ func (m *merger) renameTopic(v *metadata.View, b *metadata.Rebuild, t metadata.T
 
 // mergeGroups gives each group its latest commit, and counts those that come from
 // a bucket. Members are removed: their assignments may be lost.
-func (m *merger) mergeGroups(v *metadata.View, b *metadata.Rebuild, t *metadata.Topic, saved []manifest.GroupPosition) int {
+func (m *merger) mergeGroups(
+	v *metadata.View, b *metadata.Rebuild, t *metadata.Topic, saved []manifest.GroupPosition,
+) int {
 	latest, added := map[string]manifest.GroupPosition{}, map[string]bool{}
 	put := func(g manifest.GroupPosition) bool {
 		change := restoreGroup(g)

@@ -41,11 +41,13 @@ func indexObjects(all []Object) map[storage.SegmentID]Object {
 // Input is what a plan is made from.
 type Input struct {
 	Manifest *manifest.Topic
-	// Locate returns the URL of the bucket that now holds a manifest segment's object, or "" if it is missing.
+	// Locate returns the URL of the bucket that now holds a manifest segment's object, or "" if it
+	// is missing.
 	Locate func(r storage.RangeID, s *manifest.Segment) (bucket string)
 	// Unreachable holds the URLs of the buckets that could not be accessed.
 	Unreachable map[string]bool
-	// Unlisted holds objects that the manifest does not mention, usually uploaded after it was written.
+	// Unlisted holds objects that the manifest does not mention, usually uploaded after it was
+	// written.
 	Unlisted []Object
 	// Timeline is a new random timeline for the successor ranges.
 	Timeline storage.Timeline
@@ -66,13 +68,15 @@ type Hole struct {
 
 // Topic is the restore plan for one topic.
 type Topic struct {
-	// State has ranges, segments and objects as they are to be recorded. It passes manifest.Topic's Check.
+	// State has ranges, segments and objects as they are to be recorded. It passes manifest.Topic's
+	// Check.
 	State    *manifest.Topic
 	Holes    []Hole
 	Segments int
 	Offsets  uint64 // that can be read
 	Bytes    uint64 // of their objects
-	// Groups holds the consumer group positions, mapped to the restored topic. They may point past the restored data or into lost ranges.
+	// Groups holds the consumer group positions, mapped to the restored topic. They may point past
+	// the restored data or into lost ranges.
 	Groups []manifest.GroupPosition
 }
 
@@ -83,18 +87,25 @@ type planner struct {
 	more map[storage.SegmentID]Object
 }
 
-// Plan computes a topic's restore plan. It returns storage.ErrInvalid if the topic was deleted or the result would be inconsistent.
+// Plan computes a topic's restore plan. It returns storage.ErrInvalid if the topic was deleted or
+// the result would be inconsistent.
 func Plan(in Input) (*Topic, error) {
 	m := in.Manifest
 	if m.State == manifest.TopicDeleting {
 		return nil, fmt.Errorf("topic %s was deleted and cannot be restored: %w", m.Name, storage.ErrInvalid)
 	}
 	state := *m
-	state.UID, state.Name, state.State, state.MetaVersion, state.Ranges = in.UID, in.Name, manifest.TopicActive, 1, nil
+	state.UID = in.UID
+	state.Name = in.Name
+	state.State = manifest.TopicActive
+	state.MetaVersion = 1
+	state.Ranges = nil
 	p := planner{in: in, out: &Topic{State: &state}, more: indexObjects(in.Unlisted)}
 	for _, o := range in.Unlisted {
 		if m.Range(o.Name.Segment.Range) == nil {
-			p.out.Holes = append(p.out.Holes, Hole{Range: o.Name.Segment.Range, From: o.Name.Base, To: o.End, Why: "its range is newer than the manifest"})
+			p.out.Holes = append(p.out.Holes, Hole{
+				Range: o.Name.Segment.Range, From: o.Name.Base, To: o.End, Why: "its range is newer than the manifest",
+			})
 		}
 	}
 	var next []manifest.Range
@@ -126,7 +137,9 @@ func Plan(in Input) (*Topic, error) {
 // successor returns the new active range that follows the restored range r.
 func (p *planner) successor(r *manifest.Range, seq int) manifest.Range {
 	return manifest.Range{
-		ID: storage.RangeID{Topic: p.in.UID, Timeline: p.in.Timeline, Seq: uint32(seq)}, Slice: r.Slice, State: manifest.RangeActive,
+		ID:      storage.RangeID{Topic: p.in.UID, Timeline: p.in.Timeline, Seq: uint32(seq)},
+		Slice:   r.Slice,
+		State:   manifest.RangeActive,
 		Parents: []manifest.Parent{{Range: r.ID, Slice: r.Slice, End: r.SealedEnd}},
 	}
 }
@@ -191,7 +204,8 @@ func (p *planner) planSegment(s *manifest.Segment) {
 	case s.Object != nil && p.in.Unreachable[s.Object.Bucket]:
 		why = "its object is in bucket " + s.Object.Bucket + ", which is not accessible"
 	case s.Object != nil:
-		why = "its object is not in the bucket: " + p.in.Manifest.ObjectKey(p.from.ID, s, s.Object.Attempt, s.Object.Origin)
+		why = "its object is not in the bucket: " + p.in.Manifest.ObjectKey(p.from.ID, s, s.Object.Attempt,
+			s.Object.Origin)
 	case found:
 		why = "its object does not match the manifest"
 	}
@@ -199,8 +213,11 @@ func (p *planner) planSegment(s *manifest.Segment) {
 	s.Object, s.Loss = nil, &manifest.Loss{From: s.Base, CountUnknown: s.Loss != nil && s.Loss.CountUnknown}
 }
 
-// attachObject sets a segment's object, which keeps the key of the cluster that wrote it, and updates the totals.
-func (p *planner) attachObject(s *manifest.Segment, bucket string, attempt uint32, bytes uint64, at storage.Time, origin manifest.Origin) {
+// attachObject sets a segment's object, which keeps the key of the cluster that wrote it, and
+// updates the totals.
+func (p *planner) attachObject(
+	s *manifest.Segment, bucket string, attempt uint32, bytes uint64, at storage.Time, origin manifest.Origin,
+) {
 	if origin.IsZero() {
 		origin = manifest.Origin{Cluster: p.in.Manifest.Cluster, Topic: p.in.Manifest.UID}
 	}
@@ -215,7 +232,8 @@ func (p *planner) addHole(from storage.Offset, to storage.End, why string) {
 	p.out.Holes = append(p.out.Holes, Hole{Range: p.from.ID, From: from, To: to, Why: why})
 }
 
-// appendUnlisted extends an unsealed range with the objects uploaded after the manifest, and returns its new end. Gaps between them become holes.
+// appendUnlisted extends an unsealed range with the objects uploaded after the manifest, and
+// returns its new end. Gaps between them become holes.
 func (p *planner) appendUnlisted(r *manifest.Range, end storage.End) storage.End {
 	var more []Object
 	for id, o := range p.more {
@@ -231,15 +249,27 @@ func (p *planner) appendUnlisted(r *manifest.Range, end storage.End) storage.End
 		}
 		missing := storage.EndBefore(o.Name.Base) > end
 		if int64(seq) <= last || storage.EndBefore(o.Name.Base) < end || missing && int64(seq) < last+2 {
-			p.addHole(o.Name.Base, o.End, "object does not continue the manifest's segments: "+o.Name.Key(p.in.Manifest.Cluster))
+			p.addHole(o.Name.Base, o.End,
+				"object does not continue the manifest's segments: "+o.Name.Key(p.in.Manifest.Cluster))
 			continue
 		}
 		if missing {
 			p.addHole(end.Next(), storage.EndBefore(o.Name.Base), "segments between were not uploaded")
-			r.Segments = append(r.Segments, manifest.Segment{Seq: seq - 1, State: manifest.SegmentSealed, Base: end.Next(), End: storage.EndBefore(o.Name.Base),
-				SealTime: o.Sealed, Loss: &manifest.Loss{From: end.Next()}})
+			r.Segments = append(r.Segments, manifest.Segment{
+				Seq: seq - 1, State: manifest.SegmentSealed, Base: end.Next(), End: storage.EndBefore(o.Name.Base),
+				SealTime: o.Sealed, Loss: &manifest.Loss{From: end.Next()},
+			})
 		}
-		s := manifest.Segment{Seq: seq, State: manifest.SegmentSealed, Base: o.Name.Base, End: o.End, Bytes: o.Bytes, Digest: o.Digest, SealTime: o.Sealed, Attempt: o.Name.Attempt}
+		s := manifest.Segment{
+			Seq:      seq,
+			State:    manifest.SegmentSealed,
+			Base:     o.Name.Base,
+			End:      o.End,
+			Bytes:    o.Bytes,
+			Digest:   o.Digest,
+			SealTime: o.Sealed,
+			Attempt:  o.Name.Attempt,
+		}
 		p.attachObject(&s, o.Bucket, o.Name.Attempt, uint64(o.Size), o.Sealed, manifest.Origin{})
 		r.Segments = append(r.Segments, s)
 		end = o.End

@@ -27,7 +27,10 @@ func rangeID(timeline storage.Timeline, seq uint32) storage.RangeID {
 
 // sealed is a segment of ten offsets from base, with an object unless attempt is 0.
 func sealed(seq uint32, base storage.Offset, attempt uint32) manifest.Segment {
-	s := manifest.Segment{Seq: seq, State: manifest.SegmentSealed, Base: base, End: storage.EndAfter(base, 10), Bytes: 1000, Digest: storage.Digest(seq) + 7, SealTime: 50, Attempt: attempt}
+	s := manifest.Segment{
+		Seq: seq, State: manifest.SegmentSealed, Base: base, End: storage.EndAfter(base, 10), Bytes: 1000,
+		Digest: storage.Digest(seq) + 7, SealTime: 50, Attempt: attempt,
+	}
 	if attempt > 0 {
 		s.Object = &manifest.Object{Attempt: attempt, Bytes: 1100, Bucket: "s3://old", Time: 60}
 	}
@@ -39,7 +42,10 @@ func open(seq uint32, base storage.Offset) manifest.Segment {
 }
 
 func topic(ranges ...manifest.Range) *manifest.Topic {
-	return &manifest.Topic{Cluster: cluster, UID: orders, Name: "orders", MetaVersion: 9, State: manifest.TopicActive, InitialRanges: 1, Ranges: ranges}
+	return &manifest.Topic{
+		Cluster: cluster, UID: orders, Name: "orders", MetaVersion: 9, State: manifest.TopicActive, InitialRanges: 1,
+		Ranges: ranges,
+	}
 }
 
 // active is a range that takes appends, with these segments.
@@ -57,8 +63,11 @@ func input(m *manifest.Topic, more ...Object) Input {
 }
 
 func uploaded(seq uint32, base storage.Offset, attempt uint32) Object {
-	return Object{Name: tiering.Name{Segment: storage.SegmentID{Range: rangeID(0, 0), Seq: seq}, Base: base, Attempt: attempt}, Bucket: bucket, Size: 1100, End: storage.EndAfter(base, 10),
-		Bytes: 1000, Digest: storage.Digest(seq) + 7, Sealed: 55}
+	return Object{
+		Name:   tiering.Name{Segment: storage.SegmentID{Range: rangeID(0, 0), Seq: seq}, Base: base, Attempt: attempt},
+		Bucket: bucket, Size: 1100, End: storage.EndAfter(base, 10), Bytes: 1000, Digest: storage.Digest(seq) + 7,
+		Sealed: 55,
+	}
 }
 
 func plan(t *testing.T, in Input) *Topic {
@@ -92,14 +101,37 @@ func TestPlan(t *testing.T) {
 		want  []string
 		holes int
 	}{
-		"all of it":                   {topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), sealed(1, 10, 2), open(2, 20))), nil, []string{"sealed 20: 0-10=a1 10-20=a2", "active 0:"}, 0},
-		"nothing":                     {topic(active(rangeID(0, 0), whole)), nil, []string{"stub 0:", "active 0:"}, 0},
-		"a tail that was not sent":    {topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), sealed(1, 10, 0), open(2, 20))), nil, []string{"sealed 20: 0-10=a1 10-20=lost", "active 0:"}, 1},
-		"sent after the manifest":     {topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), sealed(1, 10, 0), open(2, 20))), []Object{uploaded(1, 10, 3), uploaded(2, 20, 1), uploaded(3, 30, 1)}, []string{"sealed 40: 0-10=a1 10-20=a3 20-30=a1 30-40=a1", "active 0:"}, 0},
-		"one between is missing":      {topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), open(1, 10))), []Object{uploaded(2, 20, 1)}, []string{"sealed 30: 0-10=a1 10-20=lost 20-30=a1", "active 0:"}, 1},
-		"one that follows nothing":    {topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), open(1, 10))), []Object{uploaded(1, 20, 1)}, []string{"sealed 10: 0-10=a1", "active 0:"}, 1},
-		"one that never was anything": {topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), manifest.Segment{Seq: 1, State: manifest.SegmentAbandoned, Base: 10, End: 10}, sealed(2, 10, 1))), nil, []string{"sealed 20: 0-10=a1 10-20=a1", "active 0:"}, 0},
-		"a newer attempt of a known":  {topic(active(rangeID(0, 0), whole, sealed(0, 0, 0))), []Object{uploaded(0, 0, 1), uploaded(0, 0, 4)}, []string{"sealed 10: 0-10=a4", "active 0:"}, 0},
+		"all of it": {
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), sealed(1, 10, 2), open(2, 20))), nil,
+			[]string{"sealed 20: 0-10=a1 10-20=a2", "active 0:"}, 0,
+		},
+		"nothing": {topic(active(rangeID(0, 0), whole)), nil, []string{"stub 0:", "active 0:"}, 0},
+		"a tail that was not sent": {
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), sealed(1, 10, 0), open(2, 20))), nil,
+			[]string{"sealed 20: 0-10=a1 10-20=lost", "active 0:"}, 1,
+		},
+		"sent after the manifest": {
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), sealed(1, 10, 0), open(2, 20))),
+			[]Object{uploaded(1, 10, 3), uploaded(2, 20, 1), uploaded(3, 30, 1)},
+			[]string{"sealed 40: 0-10=a1 10-20=a3 20-30=a1 30-40=a1", "active 0:"}, 0,
+		},
+		"one between is missing": {
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), open(1, 10))), []Object{uploaded(2, 20, 1)},
+			[]string{"sealed 30: 0-10=a1 10-20=lost 20-30=a1", "active 0:"}, 1,
+		},
+		"one that follows nothing": {
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), open(1, 10))), []Object{uploaded(1, 20, 1)},
+			[]string{"sealed 10: 0-10=a1", "active 0:"}, 1,
+		},
+		"one that never was anything": {
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1),
+				manifest.Segment{Seq: 1, State: manifest.SegmentAbandoned, Base: 10, End: 10}, sealed(2, 10, 1))), nil,
+			[]string{"sealed 20: 0-10=a1 10-20=a1", "active 0:"}, 0,
+		},
+		"a newer attempt of a known": {
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 0))), []Object{uploaded(0, 0, 1), uploaded(0, 0, 4)},
+			[]string{"sealed 10: 0-10=a4", "active 0:"}, 0,
+		},
 	} {
 		out := plan(t, input(c.m, c.more...))
 		var got []string
@@ -115,7 +147,10 @@ func TestPlan(t *testing.T) {
 // Lineage is preserved, and only unsealed ranges get successors.
 func TestSplitAndMergedRangesAreRestored(t *testing.T) {
 	inv.Covers(t, "INV-C5", "INV-C11")
-	root := manifest.Range{ID: rangeID(0, 0), State: manifest.RangeSealed, SealedEnd: 10, NextSegment: 1, Segments: []manifest.Segment{sealed(0, 0, 1)}}
+	root := manifest.Range{
+		ID: rangeID(0, 0), State: manifest.RangeSealed, SealedEnd: 10, NextSegment: 1,
+		Segments: []manifest.Segment{sealed(0, 0, 1)},
+	}
 	child := func(seq uint32, slice storage.Slice) manifest.Range {
 		r := active(rangeID(0, seq), slice, sealed(0, 0, 1))
 		r.Parents = []manifest.Parent{{Range: root.ID, End: 10}}
@@ -133,7 +168,9 @@ func TestSplitAndMergedRangesAreRestored(t *testing.T) {
 	}
 	low.State, high.State = manifest.RangeSealed, manifest.RangeSealed
 	merged := active(rangeID(0, 3), storage.Slice{}, sealed(0, 0, 1))
-	merged.Parents = []manifest.Parent{{Range: low.ID, Slice: low.Slice, End: 10}, {Range: high.ID, Slice: high.Slice, End: 10}}
+	merged.Parents = []manifest.Parent{
+		{Range: low.ID, Slice: low.Slice, End: 10}, {Range: high.ID, Slice: high.Slice, End: 10},
+	}
 	out = plan(t, input(topic(root, low, high, merged)))
 	if len(out.State.Ranges) != 5 || !slices.Equal(ended(out), []storage.RangeID{merged.ID}) {
 		t.Errorf("%+v", out)
@@ -141,12 +178,16 @@ func TestSplitAndMergedRangesAreRestored(t *testing.T) {
 	// What was restored once, and not copied, is restored again from where it lies.
 	again := *out.State
 	again.Cluster = storage.ClusterID{9}
-	out = plan(t, Input{Manifest: &again, Timeline: 78, UID: storage.TopicUID{5}, Name: "new", Locate: func(storage.RangeID, *manifest.Segment) string { return "dir:/there" }})
+	out = plan(t, Input{
+		Manifest: &again, Timeline: 78, UID: storage.TopicUID{5}, Name: "new",
+		Locate: func(storage.RangeID, *manifest.Segment) string { return "dir:/there" },
+	})
 	if len(ended(out)) != 2 {
 		t.Errorf("what the first restore has ended is not told any more: %v", ended(out))
 	}
 	first := out.State.Ranges[0].Segments[0].Object
-	if first.Origin != (manifest.Origin{Cluster: cluster, Topic: orders}) || first.Bucket != "dir:/there" || out.State.Ranges[0].ID.Topic != (storage.TopicUID{5}) {
+	if first.Origin != (manifest.Origin{Cluster: cluster, Topic: orders}) || first.Bucket != "dir:/there" ||
+		out.State.Ranges[0].ID.Topic != (storage.TopicUID{5}) {
 		t.Errorf("%+v", first)
 	}
 }

@@ -48,8 +48,11 @@ type RestoredPolicies struct {
 	Failed  map[string]error // by name; invalid for this cluster
 }
 
-// Policies restores a cluster's policies, skipping names that exist. An unmodified "default" policy takes the backed-up settings, except placementSettings.
-func (s *Service) Policies(ctx context.Context, url string, cluster storage.ClusterID) (out RestoredPolicies, err error) {
+// Policies restores a cluster's policies, skipping names that exist. An unmodified "default" policy
+// takes the backed-up settings, except placementSettings.
+func (s *Service) Policies(
+	ctx context.Context, url string, cluster storage.ClusterID,
+) (out RestoredPolicies, err error) {
 	all, err := s.policiesInOrder(ctx, url, cluster)
 	if err != nil {
 		return out, err
@@ -57,8 +60,11 @@ func (s *Service) Policies(ctx context.Context, url string, cluster storage.Clus
 	return s.createPolicies(ctx, all)
 }
 
-// restorePolicyOf restores a topic's policy if it does not exist. A policy that is invalid for this cluster adds a note. One with a disallowed bucket fails with want.Allow's error.
-func (s *Service) restorePolicyOf(ctx context.Context, url string, cluster storage.ClusterID, r *Restorable, want Options) error {
+// restorePolicyOf restores a topic's policy if it does not exist. A policy that is invalid for this
+// cluster adds a note. One with a disallowed bucket fails with want.Allow's error.
+func (s *Service) restorePolicyOf(
+	ctx context.Context, url string, cluster storage.ClusterID, r *Restorable, want Options,
+) error {
 	name := r.Plan.State.Policy
 	if _, here := s.topics.CachedState().PolicyOf(name); here {
 		return nil
@@ -73,14 +79,16 @@ func (s *Service) restorePolicyOf(ctx context.Context, url string, cluster stora
 			break
 		}
 		if err := want.Allow(BucketOf(p)); err != nil {
-			return fmt.Errorf("its policy %s does not exist and cannot be restored; create a policy of that name, then retry: %w", name, err)
+			return fmt.Errorf("its policy %s does not exist and cannot be restored; create a policy of that name, "+
+				"then retry: %w", name, err)
 		}
 	}
 	did, err := s.createPolicies(ctx, missing)
 	if why := did.Failed[name]; why != nil {
 		r.addNote(fmt.Sprintf("its policy %s is not valid for this cluster: %v", name, why))
 	} else if err == nil && len(did.Created) == 0 {
-		r.addNote(fmt.Sprintf("its policy %s is neither in this cluster nor in the bucket: run `malachi policy create`, or bind the topic to another policy", name))
+		r.addNote(fmt.Sprintf("its policy %s is neither in this cluster nor in the bucket: "+
+			"run `malachi policy create`, or bind the topic to another policy", name))
 	}
 	return err
 }
@@ -120,8 +128,11 @@ func (s *Service) createPolicies(ctx context.Context, all []manifest.Policy) (ou
 	return out, nil
 }
 
-// policiesInOrder are the policies that a cluster has in a bucket, "default" first: the others inherit from it.
-func (s *Service) policiesInOrder(ctx context.Context, url string, cluster storage.ClusterID) ([]manifest.Policy, error) {
+// policiesInOrder are the policies that a cluster has in a bucket, "default" first: the others
+// inherit from it.
+func (s *Service) policiesInOrder(
+	ctx context.Context, url string, cluster storage.ClusterID,
+) ([]manifest.Policy, error) {
 	all, err := s.PoliciesIn(ctx, url, cluster)
 	if i := slices.IndexFunc(all, func(p manifest.Policy) bool { return p.Name == root.DefaultPolicy }); i > 0 {
 		all[0], all[i] = all[i], all[0]
@@ -132,7 +143,9 @@ func (s *Service) policiesInOrder(ctx context.Context, url string, cluster stora
 // policyUpdateFor returns the update that restores p, unless its name is taken.
 func policyUpdateFor(st *root.State, p manifest.Policy) (u controlplane.PolicyUpdate, taken bool, err error) {
 	here, there := st.NamedPolicy(p.Name)
-	untouched := p.Name == root.DefaultPolicy && !slices.ContainsFunc(here.Settings.Texts(), func(t root.Text) bool { return !slices.Contains(placementSettings, t.Name) })
+	untouched := p.Name == root.DefaultPolicy && !slices.ContainsFunc(here.Settings.Texts(), func(t root.Text) bool {
+		return !slices.Contains(placementSettings, t.Name)
+	})
 	if there && !untouched {
 		return u, true, nil
 	}
@@ -161,7 +174,9 @@ func withPolicies(st *root.State, all []manifest.Policy) *root.State {
 	for i, p := range all {
 		if u, taken, err := policyUpdateFor(st, p); err == nil && !taken {
 			n := metadata.Nonce{1, byte(i >> 8), byte(i)}
-			st, _ = st.DryRun(&root.UpdatePolicy{Name: u.Name, Create: u.Create, Nonce: n, ExpectVersion: st.PolicyVersion, Change: u.Settings})
+			st, _ = st.DryRun(&root.UpdatePolicy{
+				Name: u.Name, Create: u.Create, Nonce: n, ExpectVersion: st.PolicyVersion, Change: u.Settings,
+			})
 		}
 	}
 	return st
@@ -180,11 +195,14 @@ func describeRetention(st *root.State, t *Topic) string {
 	case age.On:
 		out = fmt.Sprintf("for %v after the restore", age.Value)
 	}
-	if most := p.RetentionMaxBytes; most.On && t.Bytes > most.Value && (!p.RetentionMaxAge.On || p.RetentionMaxAge.Value > tiering.RestoreGrace) {
+	if most := p.RetentionMaxBytes; most.On && t.Bytes > most.Value &&
+		(!p.RetentionMaxAge.On || p.RetentionMaxAge.Value > tiering.RestoreGrace) {
 		out += fmt.Sprintf(", data over %d bytes for %v", most.Value, tiering.RestoreGrace)
 	}
 	return out
 }
 
 // placementSettings are specific to a cluster's brokers and buckets.
-var placementSettings = []string{"replication_factor", "acks", "spread_by", "min_domains", "placement", "tiering_bucket"}
+var placementSettings = []string{
+	"replication_factor", "acks", "spread_by", "min_domains", "placement", "tiering_bucket",
+}

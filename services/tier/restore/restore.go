@@ -1,8 +1,14 @@
-// Package restore recovers topics and policies from a bucket. Gather reads a topic's objects without writing. Plan, a pure function, combines them with the latest manifest and lists every hole. Service records the result in the metadata. Objects are read from the source until they are adopted.
+// Package restore recovers topics and policies from a bucket. Gather reads a topic's objects
+// without writing. Plan, a pure function, combines them with the latest manifest and lists every
+// hole. Service records the result in the metadata. Objects are read from the source until they are
+// adopted.
 //
-// A restored range is never appended to, because consumers may have read past the uploaded data. It is sealed, and a successor on a new timeline takes its writes. Consumers past its end are notified of the loss. Deleted data stays deleted.
+// A restored range is never appended to, because consumers may have read past the uploaded data. It
+// is sealed, and a successor on a new timeline takes its writes. Consumers past its end are
+// notified of the loss. Deleted data stays deleted.
 //
-// Cluster recovery uses the same plan: SurveyBuckets reads the cluster's own buckets, and Survey.Merge combines them with a surviving broker's state.
+// Cluster recovery uses the same plan: SurveyBuckets reads the cluster's own buckets, and
+// Survey.Merge combines them with a surviving broker's state.
 //
 // The package has no goroutines or persistent state. Each topic is restored atomically.
 package restore
@@ -37,7 +43,10 @@ type ControlPlane interface {
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
 	NewNonce() (metadata.Nonce, error)
 	UpdatePolicy(context.Context, controlplane.PolicyUpdate) (root.Policy, error)
-	ImportTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange, refused func(group string, why error)) (*metadata.Topic, error)
+	ImportTopic(
+		ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, groups []metadata.GroupChange,
+		refused func(group string, why error),
+	) (*metadata.Topic, error)
 }
 
 // Deps are a Service's collaborators.
@@ -84,18 +93,22 @@ type Options struct {
 	Topic           string // only the one of this name; empty: all
 	As              string // another name for it
 	WithoutPolicies bool
-	// WithoutUnreachable turns objects in other, unreachable buckets into holes. By default such topics are not restored.
+	// WithoutUnreachable turns objects in other, unreachable buckets into holes. By default such
+	// topics are not restored.
 	WithoutUnreachable bool
-	// Allow, if not nil, rejects buckets that the caller may not use, including through manifests or restored policies.
+	// Allow, if not nil, rejects buckets that the caller may not use, including through manifests
+	// or restored policies.
 	Allow func(url string) error
-	// OnOpen, if not nil, is called before another bucket is opened, and can prevent that with an error. The caller closes the bucket with CloseSource.
+	// OnOpen, if not nil, is called before another bucket is opened, and can prevent that with an
+	// error. The caller closes the bucket with CloseSource.
 	OnOpen func(ctx context.Context, url string) error
 	// After and Limit paginate Plans in UID order. A zero Limit means no limit.
 	After storage.TopicUID
 	Limit int
 }
 
-// Source selects the cluster to restore from a bucket: the named one, or else the only other cluster. Errors: storage.ErrInvalid (none or several), storage.ErrUnavailable.
+// Source selects the cluster to restore from a bucket: the named one, or else the only other
+// cluster. Errors: storage.ErrInvalid (none or several), storage.ErrUnavailable.
 func (s *Service) Source(ctx context.Context, url string, named storage.ClusterID) (storage.ClusterID, error) {
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
@@ -116,20 +129,26 @@ func (s *Service) Source(ctx context.Context, url string, named storage.ClusterI
 	}
 	switch {
 	case !named.IsZero():
-		return named, fmt.Errorf("cluster %s has no data in %s; found clusters %v: %w", named, url, found, storage.ErrInvalid)
+		return named, fmt.Errorf("cluster %s has no data in %s; found clusters %v: %w",
+			named, url, found, storage.ErrInvalid)
 	case len(others) == 0 && len(found) > 0:
-		return named, fmt.Errorf("%s holds only this cluster's data: to restore it, add --cluster %s, and for a deleted topic also --topic and --as: %w",
+		return named, fmt.Errorf("%s holds only this cluster's data: to restore it, add --cluster %s, "+
+			"and for a deleted topic also --topic and --as: %w",
 			url, s.buckets.Cluster, storage.ErrInvalid)
 	case len(others) == 0:
 		return named, fmt.Errorf("no other cluster has data in %s: %w", url, storage.ErrInvalid)
 	case len(others) > 1:
-		return named, fmt.Errorf("several clusters have data in %s, select one of %v: %w", url, others, storage.ErrInvalid)
+		return named, fmt.Errorf("several clusters have data in %s, select one of %v: %w",
+			url, others, storage.ErrInvalid)
 	}
 	return others[0], nil
 }
 
-// Plans previews the restore of each of a cluster's topics, including its retention under the policies that would apply. It writes nothing.
-func (s *Service) Plans(ctx context.Context, url string, cluster storage.ClusterID, want Options) ([]Restorable, error) {
+// Plans previews the restore of each of a cluster's topics, including its retention under the
+// policies that would apply. It writes nothing.
+func (s *Service) Plans(
+	ctx context.Context, url string, cluster storage.ClusterID, want Options,
+) ([]Restorable, error) {
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
 		return nil, err
@@ -170,7 +189,9 @@ func (s *Service) Plans(ctx context.Context, url string, cluster storage.Cluster
 }
 
 // planTopic plans one topic's restore. For a topic that is filtered out, it only reads the name.
-func (s *Service) planTopic(ctx context.Context, url string, cluster storage.ClusterID, uid, newUID storage.TopicUID, want Options) (Restorable, error) {
+func (s *Service) planTopic(
+	ctx context.Context, url string, cluster storage.ClusterID, uid, newUID storage.TopicUID, want Options,
+) (Restorable, error) {
 	out := Restorable{UID: uid}
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
@@ -184,13 +205,18 @@ func (s *Service) planTopic(ctx context.Context, url string, cluster storage.Clu
 	if err != nil {
 		return out, err
 	}
-	out.Name, out.Deleted, out.Note = m.Name, m.State == manifest.TopicDeleting, note
+	out.Name = m.Name
+	out.Deleted = m.State == manifest.TopicDeleting
+	out.Note = note
 	if want.Topic != "" && m.Name != want.Topic {
 		return out, nil
 	}
-	in, err := Gather(ctx, Source{Bucket: b, URL: url, Open: s.secondaryOpener(want), WithoutUnreachable: want.WithoutUnreachable}, m)
+	in, err := Gather(ctx, Source{
+		Bucket: b, URL: url, Open: s.secondaryOpener(want), WithoutUnreachable: want.WithoutUnreachable,
+	}, m)
 	if silent := (*Unreachable)(nil); errors.As(err, &silent) && ctx.Err() == nil {
-		s.log.WarnContext(ctx, "a bucket with segments of a topic is not accessible", "topic", m.Name, "bucket", silent.Bucket, "error", silent.Err)
+		s.log.WarnContext(ctx, "a bucket with segments of a topic is not accessible",
+			"topic", m.Name, "bucket", silent.Bucket, "error", silent.Err)
 		out.unreachable = !errors.Is(err, errRefused)
 		what := "retry when it is available"
 		if !out.unreachable {
@@ -222,7 +248,9 @@ func (s *Service) planTopic(ctx context.Context, url string, cluster storage.Clu
 }
 
 // readGroups reads a topic's consumer group backup. An unreadable backup only adds a note.
-func readGroups(ctx context.Context, b objectstore.Bucket, m *manifest.Topic, r *Restorable) ([]manifest.GroupPosition, error) {
+func readGroups(
+	ctx context.Context, b objectstore.Bucket, m *manifest.Topic, r *Restorable,
+) ([]manifest.GroupPosition, error) {
 	g, note, err := manifest.NewestGroups(ctx, b, m.Cluster, m.UID)
 	switch {
 	case err == nil:
@@ -245,7 +273,8 @@ func (r *Restorable) addNote(note string) {
 	r.Note += note
 }
 
-// importTopic writes a topic and its consumer groups to the metadata. Rejected groups are removed from the plan and noted.
+// importTopic writes a topic and its consumer groups to the metadata. Rejected groups are removed
+// from the plan and noted.
 func (s *Service) importTopic(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range, r *Restorable) error {
 	groups := make([]metadata.GroupChange, len(r.Plan.Groups))
 	for i, g := range r.Plan.Groups {
@@ -272,7 +301,9 @@ func restoreGroup(g manifest.GroupPosition) group.Change {
 // errRefused marks a bucket that the caller may not use.
 var errRefused = errors.New("refused")
 
-// secondaryOpener returns a function that opens other buckets named in a manifest. Anyone with write access to the source can forge a manifest, so each bucket must be allowed for the caller or already used by this cluster.
+// secondaryOpener returns a function that opens other buckets named in a manifest. Anyone with
+// write access to the source can forge a manifest, so each bucket must be allowed for the caller or
+// already used by this cluster.
 func (s *Service) secondaryOpener(want Options) func(context.Context, string) (objectstore.Bucket, string, error) {
 	return func(ctx context.Context, named string) (objectstore.Bucket, string, error) {
 		url, err := bucketurl.ReadOnly(named) // it belongs to the other cluster
@@ -302,8 +333,13 @@ func (s *Service) usesBucket(url string) bool {
 	})
 }
 
-// Topic restores one topic. With want.As, it gets a new name and UID, and its objects are copied before Topic returns. A topic of this same cluster also gets a new UID, so that it cannot overwrite the objects it reads. Errors: storage.ErrTopicExists, ErrConflict, ErrInvalid (not restorable), ErrUnavailable.
-func (s *Service) Topic(ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want Options) (Restorable, error) {
+// Topic restores one topic. With want.As, it gets a new name and UID, and its objects are copied
+// before Topic returns. A topic of this same cluster also gets a new UID, so that it cannot
+// overwrite the objects it reads. Errors: storage.ErrTopicExists, ErrConflict, ErrInvalid (not
+// restorable), ErrUnavailable.
+func (s *Service) Topic(
+	ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want Options,
+) (Restorable, error) {
 	if _, err := s.deps.ControlPlane.ReadState(ctx); err != nil { // policies and the pause flag decide below
 		return Restorable{}, err
 	}
@@ -328,7 +364,8 @@ func (s *Service) Topic(ctx context.Context, url string, cluster storage.Cluster
 		return r, fmt.Errorf("%s: %w", r.Why, storage.ErrInvalid)
 	}
 	if why := s.topics.ClockFault(); why != "" { // retention starts at the restore time
-		return r, fmt.Errorf("cannot restore while this broker's clock is untrusted, because retention starts at the restore time: %s: %w", why, storage.ErrUnavailable)
+		return r, fmt.Errorf("cannot restore while this broker's clock is untrusted, "+
+			"because retention starts at the restore time: %s: %w", why, storage.ErrUnavailable)
 	}
 	if want.As == "" {
 		if err := s.checkRestorable(ctx, r.Name, uid, newUID != uid); err != nil {
@@ -347,16 +384,19 @@ func (s *Service) Topic(ctx context.Context, url string, cluster storage.Cluster
 		return r, err
 	}
 	r.Kept = describeRetention(s.topics.CachedState(), r.Plan)
-	s.log.InfoContext(ctx, "topic restored", "topic", t.Name, "uid", t.UID.String(), "from", url, "segments", r.Plan.Segments, "holes", len(r.Plan.Holes), "groups", len(r.Plan.Groups), "kept", r.Kept)
+	s.log.InfoContext(ctx, "topic restored", "topic", t.Name, "uid", t.UID.String(), "from", url,
+		"segments", r.Plan.Segments, "holes", len(r.Plan.Holes), "groups", len(r.Plan.Groups), "kept", r.Kept)
 	if want.As != "" {
 		if err = s.Adopt(ctx, t.Name, nil); err != nil {
-			err = fmt.Errorf("%s is readable but still depends on its source; finish with malachi restore adopt: %w", t.Name, err)
+			err = fmt.Errorf("%s is readable but still depends on its source; finish with malachi restore adopt: %w",
+				t.Name, err)
 		}
 	}
 	return r, err
 }
 
-// checkRestorable rejects a topic that was deleted in this cluster (storage.ErrConflict) or, if own is set, that still exists (storage.ErrTopicExists).
+// checkRestorable rejects a topic that was deleted in this cluster (storage.ErrConflict) or, if own
+// is set, that still exists (storage.ErrTopicExists).
 func (s *Service) checkRestorable(ctx context.Context, name string, uid storage.TopicUID, own bool) error {
 	if own {
 		_, err := s.deps.ControlPlane.ReadTopic(ctx, name)
@@ -367,8 +407,11 @@ func (s *Service) checkRestorable(ctx context.Context, name string, uid storage.
 			return err
 		}
 	}
-	if why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true}); why != "" {
-		return fmt.Errorf("restore topic %s: it was deleted in this cluster and can only be restored as a new topic: add --topic %[1]s --as %[1]s, or a new name: %[2]w", name, storage.ErrConflict)
+	if why, _ := s.topics.ObsoleteReason(metadata.Name{
+		Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true,
+	}); why != "" {
+		return fmt.Errorf("restore topic %s: it was deleted in this cluster and can only be restored as a new topic: "+
+			"add --topic %[1]s --as %[1]s, or a new name: %[2]w", name, storage.ErrConflict)
 	}
 	return nil
 }
@@ -381,11 +424,27 @@ func (s *Service) CloseSource(ctx context.Context, url string) error {
 // toMetadata converts a plan to metadata types.
 func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 	m := p.State
-	t := &metadata.Topic{UID: m.UID, Name: m.Name, CreateTime: m.CreateTime, Labels: m.Labels, DeletionProtection: m.DeletionProtection, InitialRanges: m.InitialRanges, Policy: m.Policy}
+	t := &metadata.Topic{
+		UID:                m.UID,
+		Name:               m.Name,
+		CreateTime:         m.CreateTime,
+		Labels:             m.Labels,
+		DeletionProtection: m.DeletionProtection,
+		InitialRanges:      m.InitialRanges,
+		Policy:             m.Policy,
+	}
 	var ranges []*metadata.Range
 	for i := range m.Ranges {
 		r := &m.Ranges[i]
-		out := &metadata.Range{ID: r.ID, Slice: r.Slice, State: metadata.RangeActive, Start: r.Start, SealedEnd: r.SealedEnd, NextSegment: r.NextSegment, Restored: r.Restored}
+		out := &metadata.Range{
+			ID:          r.ID,
+			Slice:       r.Slice,
+			State:       metadata.RangeActive,
+			Start:       r.Start,
+			SealedEnd:   r.SealedEnd,
+			NextSegment: r.NextSegment,
+			Restored:    r.Restored,
+		}
 		if r.State.Closed() {
 			out.State = metadata.RangeSealed
 		}
@@ -401,8 +460,18 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 }
 
 func restoredSegment(r *manifest.Range, s *manifest.Segment) *metadata.Segment {
-	out, more := metadata.Segment{ID: storage.SegmentID{Range: r.ID, Seq: s.Seq}, State: metadata.SegmentSealed, Base: s.Base, Quorum: 1, ReplicationFactor: 1, End: s.End,
-		DataBytes: s.Bytes, Digest: s.Digest, SealTime: s.SealTime, SealReason: metadata.SealSize}, metadata.Details{}
+	out, more := metadata.Segment{
+		ID:                storage.SegmentID{Range: r.ID, Seq: s.Seq},
+		State:             metadata.SegmentSealed,
+		Base:              s.Base,
+		Quorum:            1,
+		ReplicationFactor: 1,
+		End:               s.End,
+		DataBytes:         s.Bytes,
+		Digest:            s.Digest,
+		SealTime:          s.SealTime,
+		SealReason:        metadata.SealSize,
+	}, metadata.Details{}
 	if l := s.Loss; l != nil {
 		more.Loss = &metadata.Loss{From: l.From, DataBytes: l.Bytes, Digest: l.Digest, Time: l.Time}
 		if l.CountUnknown {
@@ -411,7 +480,9 @@ func restoredSegment(r *manifest.Range, s *manifest.Segment) *metadata.Segment {
 	}
 	if o := s.Object; o != nil {
 		out.Object = &metadata.Object{Attempt: o.Attempt, Bytes: o.Bytes, Time: o.Time,
-			Place: &metadata.Place{Bucket: o.Bucket, Origin: &metadata.Origin{Cluster: o.Origin.Cluster, Topic: o.Origin.Topic}}}
+			Place: &metadata.Place{
+				Bucket: o.Bucket, Origin: &metadata.Origin{Cluster: o.Origin.Cluster, Topic: o.Origin.Topic},
+			}}
 	}
 	return out.With(more)
 }

@@ -12,20 +12,27 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// clampFutureTimes resets a topic's future timestamps to now, because they would delay retention. It reports whether there were any. The current clock must be trusted.
+// clampFutureTimes resets a topic's future timestamps to now, because they would delay retention.
+// It reports whether there were any. The current clock must be trusted.
 func (s *Service) clampFutureTimes(ctx context.Context, t *metadata.Topic) (bool, error) {
 	beyond := s.topics.Now() + storage.Time(tiering.MaxSkew)
 	wrong := max(t.RestoreTime, t.CorrectedUntil) > beyond
 	for _, r := range t.Ranges() {
-		wrong = wrong || slices.ContainsFunc(r.Closed, func(seg *metadata.Segment) bool { return max(seg.SealTime, seg.DeleteTime()) > beyond })
+		wrong = wrong || slices.ContainsFunc(r.Closed, func(seg *metadata.Segment) bool {
+			return max(seg.SealTime, seg.DeleteTime()) > beyond
+		})
 	}
 	if !wrong {
 		return false, nil
 	}
-	return true, s.propose(ctx, &metadata.CorrectTimes{TopicName: t.Name, Topic: t.UID, Beyond: beyond, Now: s.topics.Now(), ExpectVersion: t.MetaVersion})
+	return true, s.propose(ctx, &metadata.CorrectTimes{
+		TopicName: t.Name, Topic: t.UID, Beyond: beyond, Now: s.topics.Now(), ExpectVersion: t.MetaVersion,
+	})
 }
 
-// CorrectClockJump shifts timestamps up to until forward by the length of a clock jump, so that the jump expires nothing. Downtime of a single-broker cluster looks the same and is treated alike. It is idempotent. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+// CorrectClockJump shifts timestamps up to until forward by the length of a clock jump, so that the
+// jump expires nothing. Downtime of a single-broker cluster looks the same and is treated alike. It
+// is idempotent. Errors: storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (s *Service) CorrectClockJump(ctx context.Context, until storage.Time, by time.Duration) error {
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
@@ -41,7 +48,9 @@ func (s *Service) CorrectClockJump(ctx context.Context, until storage.Time, by t
 
 func (s *Service) shiftTimes(ctx context.Context, t *metadata.Topic, until storage.Time, by time.Duration) error {
 	for {
-		_, err := s.deps.ControlPlane.Tier(ctx, &metadata.CorrectTimes{TopicName: t.Name, Topic: t.UID, ExpectVersion: t.MetaVersion, Until: until, By: storage.Time(by)})
+		_, err := s.deps.ControlPlane.Tier(ctx, &metadata.CorrectTimes{
+			TopicName: t.Name, Topic: t.UID, ExpectVersion: t.MetaVersion, Until: until, By: storage.Time(by),
+		})
 		if !errors.Is(err, storage.ErrConflict) || ctx.Err() != nil {
 			return err
 		}

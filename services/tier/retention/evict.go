@@ -16,27 +16,33 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// evictLoop removes this broker from the replica sets of evicted segments. Each broker first verifies the object itself, because the uploader may have seen a different bucket, such as an unshared directory.
+// evictLoop removes this broker from the replica sets of evicted segments. Each broker first
+// verifies the object itself, because the uploader may have seen a different bucket, such as an
+// unshared directory.
 func (s *Service) evictLoop(ctx context.Context) {
 	var told time.Time
 	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
 		for seg := range topics.SealedSegments(t) {
-			if i := slices.Index(seg.Replicas, s.topics.Self); i < int(seg.LocalWanted) || seg.Object == nil || seg.Outdated() || seg.DeleteTime() != 0 {
+			if i := slices.Index(seg.Replicas, s.topics.Self); i < int(seg.LocalWanted) || seg.Object == nil ||
+				seg.Outdated() || seg.DeleteTime() != 0 {
 				continue
 			}
 			err := s.evictIfSafe(ctx, t, seg)
 			if ctx.Err() != nil {
 				return
 			}
-			if now := time.Now(); err != nil && !errors.Is(err, storage.ErrConflict) && !errors.Is(err, claim.ErrWaiting) && now.Sub(told) > pause.WarnInterval {
+			if now := time.Now(); err != nil && !errors.Is(err, storage.ErrConflict) &&
+				!errors.Is(err, claim.ErrWaiting) && now.Sub(told) > pause.WarnInterval {
 				told = now
-				s.log.WarnContext(ctx, "failed to evict a local replica", "topic", t.Name, "segment", seg.ID.String(), "error", err)
+				s.log.WarnContext(ctx, "failed to evict a local replica",
+					"topic", t.Name, "segment", seg.ID.String(), "error", err)
 			}
 		}
 	}, nil, nil)
 }
 
-// evictIfSafe verifies the object and removes this broker from the replica set. The repair loop then deletes the file.
+// evictIfSafe verifies the object and removes this broker from the replica set. The repair loop
+// then deletes the file.
 func (s *Service) evictIfSafe(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
 	if err := s.deps.CheckEvictable(ctx, seg); err != nil {
 		return err
@@ -45,15 +51,18 @@ func (s *Service) evictIfSafe(ctx context.Context, t *metadata.Topic, seg *metad
 }
 
 func (s *Service) dropLocalReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
-	_, err := s.deps.ControlPlane.UpdateReplicas(ctx, metadata.UpdateReplicas{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion),
-		Change: metadata.ReplicaDrop, Broker: s.topics.Self, Wanted: metadata.MaxReplicas})
+	_, err := s.deps.ControlPlane.UpdateReplicas(ctx, metadata.UpdateReplicas{
+		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion),
+		Change: metadata.ReplicaDrop, Broker: s.topics.Self, Wanted: metadata.MaxReplicas,
+	})
 	return err
 }
 
 // diskCheckInterval is how often free space is checked.
 const diskCheckInterval = 5 * time.Second
 
-// diskPressureLoop evicts uploaded segments, oldest first, when the disk is low on space. It overrides local retention and does not need a trusted clock.
+// diskPressureLoop evicts uploaded segments, oldest first, when the disk is low on space. It
+// overrides local retention and does not need a trusted clock.
 func (s *Service) diskPressureLoop(ctx context.Context) {
 	tick := time.NewTicker(diskCheckInterval)
 	defer tick.Stop()
@@ -69,12 +78,14 @@ func (s *Service) diskPressureLoop(ctx context.Context) {
 	}
 }
 
-// MakeRoom evicts local replicas totaling room bytes; the repair loop then deletes the files. While tiering is paused it only logs a warning.
+// MakeRoom evicts local replicas totaling room bytes; the repair loop then deletes the files. While
+// tiering is paused it only logs a warning.
 func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 	if s.topics.Paused() {
 		if now := time.Now(); now.Sub(s.lastFullWarning) > pause.WarnInterval {
 			s.lastFullWarning = now
-			s.log.WarnContext(ctx, "disk space is low, but local replicas cannot be evicted while tiering is paused", "needed", room, "what_to_do", "malachi tiering resume")
+			s.log.WarnContext(ctx, "disk space is low, but local replicas cannot be evicted while tiering is paused",
+				"needed", room, "what_to_do", "malachi tiering resume")
 		}
 		return
 	}
@@ -106,14 +117,17 @@ func (s *Service) MakeRoom(ctx context.Context, room uint64) {
 			bytes += j.seg.Object.Bytes
 		case !errors.Is(err, storage.ErrConflict):
 			why = err
-			failed[j.seg.Object.Bucket] = !errors.Is(err, storage.ErrCorrupt) // one bad object does not affect the others
+			// One bad object does not affect the others.
+			failed[j.seg.Object.Bucket] = !errors.Is(err, storage.ErrCorrupt)
 		}
 	}
 	if why != nil && bytes < room {
-		s.log.WarnContext(ctx, "disk space is low, and some local replicas could not be evicted", "needed", room, "made", bytes, "error", why)
+		s.log.WarnContext(ctx, "disk space is low, and some local replicas could not be evicted",
+			"needed", room, "made", bytes, "error", why)
 	}
 	if count > 0 {
-		s.log.InfoContext(ctx, "evicted local replicas of uploaded segments to free disk space", "copies", count, "bytes", bytes, "needed", room)
+		s.log.InfoContext(ctx, "evicted local replicas of uploaded segments to free disk space",
+			"copies", count, "bytes", bytes, "needed", room)
 	}
 }
 
@@ -125,7 +139,13 @@ func (s *Service) evictionCandidates(t *metadata.Topic) (out []tiering.Action) {
 		}
 		return 0
 	}
-	plan := tiering.Make(tiering.Input{Now: s.topics.Now(), Policy: s.topics.Policy(t), Room: math.MaxUint64, Ranges: topics.Ranges(t, here), Terse: true})
+	plan := tiering.Make(tiering.Input{
+		Now:    s.topics.Now(),
+		Policy: s.topics.Policy(t),
+		Room:   math.MaxUint64,
+		Ranges: topics.Ranges(t, here),
+		Terse:  true,
+	})
 	for _, a := range plan.Actions {
 		if a.Kind == tiering.Evict {
 			out = append(out, a)
@@ -134,12 +154,19 @@ func (s *Service) evictionCandidates(t *metadata.Topic) (out []tiering.Action) {
 	return out
 }
 
-// evictForSpace lowers an uploaded segment's target replica count and removes this broker's replica.
+// evictForSpace lowers an uploaded segment's target replica count and removes this broker's
+// replica.
 func (s *Service) evictForSpace(ctx context.Context, t *metadata.Topic, seg *metadata.Segment) error {
 	if err := s.deps.CheckEvictable(ctx, seg); err != nil {
 		return err
 	}
-	now, err := s.deps.ControlPlane.Tier(ctx, &metadata.DropLocal{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion), Wanted: len(seg.Replicas) - 1})
+	now, err := s.deps.ControlPlane.Tier(ctx, &metadata.DropLocal{
+		TopicName:     t.Name,
+		Topic:         t.UID,
+		Segment:       seg.ID,
+		ExpectVersion: uint64(seg.ReplicaVersion),
+		Wanted:        len(seg.Replicas) - 1,
+	})
 	if err != nil {
 		return err
 	}

@@ -1,8 +1,12 @@
-// Package retention enforces retention policies: it evicts local replicas of uploaded segments and advances range start offsets. Package sweep deletes the expired data.
+// Package retention enforces retention policies: it evicts local replicas of uploaded segments and
+// advances range start offsets. Package sweep deletes the expired data.
 //
-// A topic's coordinator decides from the metadata alone. Each broker drops its own replica after verifying the object. Disk pressure overrides local retention. Nothing expires while the clock is untrusted, and nothing expires or is evicted while tiering is paused.
+// A topic's coordinator decides from the metadata alone. Each broker drops its own replica after
+// verifying the object. Disk pressure overrides local retention. Nothing expires while the clock is
+// untrusted, and nothing expires or is evicted while tiering is paused.
 //
-// Run owns the goroutines. Buckets are contacted only before an eviction, so an outage does not block expiry.
+// Run owns the goroutines. Buckets are contacted only before an eviction, so an outage does not
+// block expiry.
 package retention
 
 import (
@@ -34,7 +38,8 @@ type ControlPlane interface {
 type Deps struct {
 	Topics       *topics.View
 	ControlPlane ControlPlane
-	// CheckEvictable returns nil if this broker can read the segment's object and tiering is not paused.
+	// CheckEvictable returns nil if this broker can read the segment's object and tiering is not
+	// paused.
 	CheckEvictable func(context.Context, *metadata.Segment) error
 	// BytesToFree returns how much disk space must be freed.
 	BytesToFree func() uint64
@@ -56,7 +61,9 @@ type Service struct {
 
 // New returns the service. It does no I/O.
 func New(deps Deps) *Service {
-	return &Service{deps: deps, log: deps.Logger, topics: deps.Topics, lastLimitWarning: map[storage.TopicUID]time.Time{}}
+	return &Service{
+		deps: deps, log: deps.Logger, topics: deps.Topics, lastLimitWarning: map[storage.TopicUID]time.Time{},
+	}
 }
 
 // Run enforces retention until ctx is done.
@@ -68,20 +75,23 @@ func (s *Service) Run(ctx context.Context) {
 	loops.Wait()
 }
 
-// retentionLoop enforces retention for the topics that this broker coordinates. It contacts no bucket, so an outage cannot block it.
+// retentionLoop enforces retention for the topics that this broker coordinates. It contacts no
+// bucket, so an outage cannot block it.
 func (s *Service) retentionLoop(ctx context.Context) {
 	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
 		if !s.topics.Leads(t.UID) {
 			return
 		}
-		if err := s.enforceRetention(ctx, t); err != nil && ctx.Err() == nil && time.Since(s.lastWarning) > pause.WarnInterval {
+		if err := s.enforceRetention(ctx, t); err != nil && ctx.Err() == nil &&
+			time.Since(s.lastWarning) > pause.WarnInterval {
 			s.lastWarning = time.Now()
 			s.log.WarnContext(ctx, "failed to enforce a topic's retention policy", "topic", t.Name, "error", err)
 		}
 	}, nil, nil)
 }
 
-// enforceRetention proposes a topic's due evictions and expiries. It stops at the first error; a later scan retries.
+// enforceRetention proposes a topic's due evictions and expiries. It stops at the first error; a
+// later scan retries.
 func (s *Service) enforceRetention(ctx context.Context, t *metadata.Topic) error {
 	if s.topics.Paused() {
 		return nil
@@ -102,10 +112,19 @@ func (s *Service) enforceRetention(ctx context.Context, t *metadata.Topic) error
 		var cmd metadata.TierCommand
 		switch a.Kind {
 		case tiering.Evict:
-			cmd = &metadata.DropLocal{TopicName: t.Name, Topic: t.UID, Segment: a.Segment, ExpectVersion: uint64(t.Segment(a.Segment).ReplicaVersion), Wanted: a.Local}
+			cmd = &metadata.DropLocal{
+				TopicName:     t.Name,
+				Topic:         t.UID,
+				Segment:       a.Segment,
+				ExpectVersion: uint64(t.Segment(a.Segment).ReplicaVersion),
+				Wanted:        a.Local,
+			}
 		case tiering.Advance:
-			cmd = &metadata.AdvanceStart{TopicName: t.Name, Topic: t.UID, Range: a.Range, Start: a.Start, Time: s.topics.Now()}
-			s.log.InfoContext(ctx, "retention is advancing the start offset of a range", "topic", t.Name, "range", a.Range.String(), "start", uint64(a.Start))
+			cmd = &metadata.AdvanceStart{
+				TopicName: t.Name, Topic: t.UID, Range: a.Range, Start: a.Start, Time: s.topics.Now(),
+			}
+			s.log.InfoContext(ctx, "retention is advancing the start offset of a range",
+				"topic", t.Name, "range", a.Range.String(), "start", uint64(a.Start))
 		default:
 			continue // replicas handle uploads
 		}
@@ -145,7 +164,8 @@ func (s *Service) propose(ctx context.Context, cmd metadata.TierCommand) error {
 // limitWarningInterval rate-limits the warning about the segment limit.
 const limitWarningInterval = time.Hour
 
-// warnIfNearSegmentLimit reports, and periodically warns, if a topic has reached 80% of the segment limit, at which it rejects writes.
+// warnIfNearSegmentLimit reports, and periodically warns, if a topic has reached 80% of the segment
+// limit, at which it rejects writes.
 func (s *Service) warnIfNearSegmentLimit(t *metadata.Topic) bool {
 	most := metadata.MaxSegmentsAt(s.topics.CachedState().Level)
 	if t.Segments() < most/5*4 {
@@ -154,13 +174,15 @@ func (s *Service) warnIfNearSegmentLimit(t *metadata.Topic) bool {
 	}
 	if now := time.Now(); now.Sub(s.lastLimitWarning[t.UID]) >= limitWarningInterval {
 		s.lastLimitWarning[t.UID] = now
-		s.log.Warn("a topic is approaching the segment limit, at which it rejects writes", "topic", t.Name, "segments", t.Segments(), "most", most,
+		s.log.Warn("a topic is approaching the segment limit, at which it rejects writes",
+			"topic", t.Name, "segments", t.Segments(), "most", most,
 			"what_to_do", "shorten its retention, or raise segment_max_bytes or segment_max_age in its policy")
 	}
 	return true
 }
 
-// pruneIfNearSegmentLimit removes expired segments from the metadata without the grace period, and leaves their objects to the sweep. Neither expired segments nor a bucket outage may block writes.
+// pruneIfNearSegmentLimit removes expired segments from the metadata without the grace period, and
+// leaves their objects to the sweep. Neither expired segments nor a bucket outage may block writes.
 func (s *Service) pruneIfNearSegmentLimit(ctx context.Context, t *metadata.Topic) error {
 	if !s.warnIfNearSegmentLimit(t) || s.topics.ClockFault() != "" {
 		return nil
@@ -176,7 +198,9 @@ func (s *Service) pruneIfNearSegmentLimit(ctx context.Context, t *metadata.Topic
 		if n == 0 {
 			continue
 		}
-		if err := s.propose(ctx, &metadata.ForgetSegments{TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: r.Closed[n-1].ID.Seq + 1}); err != nil {
+		if err := s.propose(ctx, &metadata.ForgetSegments{
+			TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: r.Closed[n-1].ID.Seq + 1,
+		}); err != nil {
 			return err
 		}
 	}

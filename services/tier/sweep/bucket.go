@@ -15,22 +15,26 @@ import (
 
 // verdict classifies an object key according to the metadata.
 type verdict struct {
-	// DeleteReason explains why the object is permanently obsolete. It is empty if that is not known.
+	// DeleteReason explains why the object is permanently obsolete. It is empty if that is not
+	// known.
 	DeleteReason string
-	// TopicRemoved is set if the topic is no longer in the metadata, so only the sweep can write its tombstone.
+	// TopicRemoved is set if the topic is no longer in the metadata, so only the sweep can write
+	// its tombstone.
 	TopicRemoved bool
 	// Held is set if RemoveDeleted is responsible for the deletion.
 	Held bool
 	// Since is when the object became obsolete, or zero if unknown.
 	Since time.Time
-	// Live is set if the object is referenced or its upload may still be recorded. An object that is neither live nor obsolete is unknown.
+	// Live is set if the object is referenced or its upload may still be recorded. An object that
+	// is neither live nor obsolete is unknown.
 	Live bool
 }
 
 // options of a sweep.
 type options struct {
 	Cluster storage.ClusterID
-	// Classify classifies a segment's object, and ClassifyTopic a topic's manifests. They may return a DeleteReason only if it can never be undone.
+	// Classify classifies a segment's object, and ClassifyTopic a topic's manifests. They may
+	// return a DeleteReason only if it can never be undone.
 	Classify      func(tiering.Name) verdict
 	ClassifyTopic func(storage.TopicUID) verdict
 	// Grace is how long an obsolete object is kept after both its creation and Since.
@@ -71,7 +75,8 @@ type Report struct {
 	Live    Sum // counted, not named
 	Removed Sum // or what would be, in a dry run
 	Waiting Sum // obsolete, but held or within the grace period
-	// Unknown are segment keys that the metadata does not mention, and Strange are keys that cannot be parsed. Both are left for an operator to review.
+	// Unknown are segment keys that the metadata does not mention, and Strange are keys that cannot
+	// be parsed. Both are left for an operator to review.
 	Unknown, Strange Sum
 	Failed           Sum // could not be deleted
 }
@@ -161,7 +166,8 @@ func (s *sweeper) sweepUploads(ctx context.Context) error {
 // keepManifests is the number of manifests kept per topic.
 const keepManifests = 2
 
-// manifestGrace is the minimum age for deleting a superseded manifest, to protect concurrent readers.
+// manifestGrace is the minimum age for deleting a superseded manifest, to protect concurrent
+// readers.
 const manifestGrace = time.Hour
 
 // sweepManifests deletes superseded manifests after verifying the latest one.
@@ -181,7 +187,8 @@ func (s *sweeper) sweepManifests(ctx context.Context) error {
 				s.out.Failed.Add(Item{Key: last.Key, Why: rerr.Error()})
 				return nil
 			}
-			// The tombstone is deleted last, in a later sweep, because any older manifest could revive the topic.
+			// The tombstone is deleted last, in a later sweep, because any older manifest could
+			// revive the topic.
 			if keep = 1; len(old) == 1 && !s.withinGrace(v.Since) && !s.withinGrace(last.Modified) {
 				return s.queueDelete(ctx, Item{Key: last.Key, Bytes: last.Size, Why: v.DeleteReason})
 			}
@@ -255,7 +262,8 @@ func (s *sweeper) sweepGroupBackups(ctx context.Context) error {
 	})
 }
 
-// ensureTombstone writes a removed topic's tombstone manifest if the bucket missed it during an outage.
+// ensureTombstone writes a removed topic's tombstone manifest if the bucket missed it during an
+// outage.
 func (s *sweeper) ensureTombstone(ctx context.Context, r manifest.Ref, v verdict) error {
 	if !v.TopicRemoved || s.o.DryRun {
 		return nil

@@ -13,8 +13,12 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// RemoveDeleted deletes the objects of expired segments and then their metadata. It waits for the grace period and for the bucket's manifest to record the expiry. sweepLocal deletes local replicas without waiting.
-func (s *Service) RemoveDeleted(ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset) error {
+// RemoveDeleted deletes the objects of expired segments and then their metadata. It waits for the
+// grace period and for the bucket's manifest to record the expiry. sweepLocal deletes local
+// replicas without waiting.
+func (s *Service) RemoveDeleted(
+	ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset,
+) error {
 	if s.topics.ClockFault() != "" {
 		return nil
 	}
@@ -22,10 +26,12 @@ func (s *Service) RemoveDeleted(ctx context.Context, t *metadata.Topic, start fu
 	for _, r := range t.Ranges() {
 		before := uint32(0) // segments below this seq can be removed from the metadata
 		for _, seg := range r.Closed {
-			if seg.DeleteTime() == 0 || seg.DeleteTime() > s.topics.Now()-storage.Time(s.cfg.Grace) || s.topics.Paused() {
+			if seg.DeleteTime() == 0 || seg.DeleteTime() > s.topics.Now()-storage.Time(s.cfg.Grace) ||
+				s.topics.Paused() {
 				break
 			}
-			if seg.Object != nil && seg.Object.Origin == nil && !s.buckets.ClaimLost(seg.Object.Bucket) { // others are not ours to delete
+			if seg.Object != nil && seg.Object.Origin == nil && !s.buckets.ClaimLost(seg.Object.Bucket) {
+				// Others are not ours to delete.
 				if start(seg.Object.Bucket, r.ID) < seg.End.Next() {
 					break // the manifest must record the expiry first, or a restore would report a hole
 				}
@@ -47,7 +53,9 @@ func (s *Service) RemoveDeleted(ctx context.Context, t *metadata.Topic, start fu
 		if before == 0 {
 			continue
 		}
-		_, err := s.deps.ControlPlane.Tier(ctx, &metadata.ForgetSegments{TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: before})
+		_, err := s.deps.ControlPlane.Tier(ctx, &metadata.ForgetSegments{
+			TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: before,
+		})
 		if err != nil && !errors.Is(err, storage.ErrConflict) { // the next scan sees the change
 			return err
 		}
@@ -85,7 +93,8 @@ func (s *Service) readBorrowed(ctx context.Context) (map[tiering.Name]bool, erro
 			continue
 		}
 		for seg := range topics.SealedSegments(t) {
-			if o := seg.Object; o != nil && o.Origin != nil && o.Origin.Cluster == s.buckets.Cluster && seg.DeleteTime() == 0 {
+			if o := seg.Object; o != nil && o.Origin != nil && o.Origin.Cluster == s.buckets.Cluster &&
+				seg.DeleteTime() == 0 {
 				out[buckets.Name(seg)] = true
 			}
 		}

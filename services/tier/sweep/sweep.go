@@ -1,6 +1,12 @@
-// Package sweep garbage-collects a cluster's buckets and this broker's disk. It deletes only what the metadata marks as obsolete: superseded uploads and manifests, deleted segments and topics, and abandoned multipart uploads. Objects that the metadata does not mention are reported and never deleted. Listings may be incomplete; a later sweep finds the rest.
+// Package sweep garbage-collects a cluster's buckets and this broker's disk. It deletes only what
+// the metadata marks as obsolete: superseded uploads and manifests, deleted segments and topics,
+// and abandoned multipart uploads. Objects that the metadata does not mention are reported and
+// never deleted. Listings may be incomplete; a later sweep finds the rest.
 //
-// Once an object is obsolete, the metadata permanently rejects any command that would refer to it, so safety does not depend on clocks. The grace period protects in-flight reads and gives operators time to notice mistakes. Nothing is deleted from a bucket while the clock is untrusted or tiering is paused.
+// Once an object is obsolete, the metadata permanently rejects any command that would refer to it,
+// so safety does not depend on clocks. The grace period protects in-flight reads and gives
+// operators time to notice mistakes. Nothing is deleted from a bucket while the clock is untrusted
+// or tiering is paused.
 //
 // Run owns the goroutines. Interrupted and concurrent sweeps are safe.
 package sweep
@@ -93,8 +99,10 @@ func (s *Service) sweepLoop(ctx context.Context) {
 			if r.Fault != "" {
 				continue
 			}
-			s.log.InfoContext(ctx, "bucket swept", "bucket", r.Bucket, "live", r.Live.Count, "removed", r.Removed.Count, "removed_bytes", r.Removed.Bytes,
-				"waiting", r.Waiting.Count, "unknown", r.Unknown.Count, "strange", r.Strange.Count, "failed", r.Failed.Count)
+			s.log.InfoContext(ctx, "bucket swept",
+				"bucket", r.Bucket, "live", r.Live.Count, "removed", r.Removed.Count, "removed_bytes", r.Removed.Bytes,
+				"waiting", r.Waiting.Count, "unknown", r.Unknown.Count, "strange", r.Strange.Count,
+				"failed", r.Failed.Count)
 		}
 	}
 }
@@ -107,7 +115,10 @@ type Swept struct {
 	Fault string
 }
 
-// SweepBuckets deletes obsolete objects from all of the cluster's buckets; a dry run only reports them. A failing bucket does not stop the others, and results are returned along with the error. Errors: storage.ErrUnavailable (a bucket is unreachable, or none is configured), storage.ErrConflict (a clone owns the bucket, the clock is untrusted, or tiering is paused).
+// SweepBuckets deletes obsolete objects from all of the cluster's buckets; a dry run only reports
+// them. A failing bucket does not stop the others, and results are returned along with the error.
+// Errors: storage.ErrUnavailable (a bucket is unreachable, or none is configured),
+// storage.ErrConflict (a clone owns the bucket, the clock is untrusted, or tiering is paused).
 func (s *Service) SweepBuckets(ctx context.Context, dryRun bool) (out []Swept, err error) {
 	if err := s.checkDeleteAllowed(); err != nil && !dryRun {
 		return nil, err
@@ -152,10 +163,18 @@ func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool) (none R
 		}
 		return s.classifyObject(n)
 	}
-	return sweepBucket(ctx, b, options{Cluster: s.buckets.Cluster, Classify: judge, ClassifyTopic: s.classifyTopic, Grace: s.cfg.Grace, Now: time.Now(), DryRun: dryRun})
+	return sweepBucket(ctx, b, options{
+		Cluster:       s.buckets.Cluster,
+		Classify:      judge,
+		ClassifyTopic: s.classifyTopic,
+		Grace:         s.cfg.Grace,
+		Now:           time.Now(),
+		DryRun:        dryRun,
+	})
 }
 
-// classifyObject classifies an object from cached metadata. Staleness is safe because deletion marks are permanent.
+// classifyObject classifies an object from cached metadata. Staleness is safe because deletion
+// marks are permanent.
 func (s *Service) classifyObject(n tiering.Name) verdict {
 	if v := s.deletionVerdict(metadata.Name{Segment: n.Segment, Attempt: n.Attempt}); v.DeleteReason != "" {
 		v.Held = s.isExpiredObject(n)
@@ -169,7 +188,8 @@ func (s *Service) classifyObject(n tiering.Name) verdict {
 	return verdict{Live: seg != nil && seg.Base == n.Base && seg.Attempt >= n.Attempt}
 }
 
-// isExpiredObject reports whether the obsolete key n is still a segment's current object. RemoveDeleted deletes those, after the manifest is updated.
+// isExpiredObject reports whether the obsolete key n is still a segment's current object.
+// RemoveDeleted deletes those, after the manifest is updated.
 func (s *Service) isExpiredObject(n tiering.Name) bool {
 	t := s.topics.Active(n.Segment.Range.Topic)
 	if t == nil {
@@ -181,7 +201,9 @@ func (s *Service) isExpiredObject(n tiering.Name) bool {
 
 // classifyTopic is classifyObject for a whole topic.
 func (s *Service) classifyTopic(uid storage.TopicUID) verdict {
-	return s.deletionVerdict(metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true})
+	return s.deletionVerdict(metadata.Name{
+		Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true,
+	})
 }
 
 func (s *Service) deletionVerdict(n metadata.Name) (v verdict) {
@@ -197,10 +219,12 @@ func (s *Service) deletionVerdict(n metadata.Name) (v verdict) {
 	return v
 }
 
-// checkDeleteAllowed returns storage.ErrConflict if the clock is untrusted or tiering is paused, when an operator may be copying the bucket.
+// checkDeleteAllowed returns storage.ErrConflict if the clock is untrusted or tiering is paused,
+// when an operator may be copying the bucket.
 func (s *Service) checkDeleteAllowed() error {
 	if s.topics.Paused() {
-		return fmt.Errorf("cannot delete from buckets while tiering is paused: run `malachi tiering resume`: %w", storage.ErrConflict)
+		return fmt.Errorf("cannot delete from buckets while tiering is paused: run `malachi tiering resume`: %w",
+			storage.ErrConflict)
 	}
 	if why := s.topics.ClockFault(); why != "" {
 		return fmt.Errorf("clock_skew: %s: nothing is expired or deleted: %w", why, storage.ErrConflict)
@@ -237,7 +261,8 @@ func (s *Service) sweepLocal(ctx context.Context) {
 		}
 		if err := s.deps.Disk.Drop(ctx, id); err != nil {
 			if ctx.Err() == nil {
-				s.log.WarnContext(ctx, "failed to remove an obsolete replica", "segment", id.String(), "why", why, "error", err)
+				s.log.WarnContext(ctx, "failed to remove an obsolete replica",
+					"segment", id.String(), "why", why, "error", err)
 			}
 			continue
 		}
@@ -245,7 +270,8 @@ func (s *Service) sweepLocal(ctx context.Context) {
 	}
 }
 
-// isTopicDeleting reports whether a segment's topic is being deleted, in which case its coordinator removes the replicas.
+// isTopicDeleting reports whether a segment's topic is being deleted, in which case its coordinator
+// removes the replicas.
 func (s *Service) isTopicDeleting(id storage.SegmentID) bool {
 	t, ok := s.topics.CachedTopicByUID(id.Range.Topic)
 	return ok && t.State == metadata.TopicDeleting

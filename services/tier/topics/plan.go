@@ -8,10 +8,13 @@ import (
 
 // Plan returns the tiering actions that are due for a topic. terse omits the explanations.
 func (v *View) Plan(t *metadata.Topic, terse bool) tiering.Plan {
-	return tiering.Make(tiering.Input{Now: v.Now(), ClockTrusted: v.ClockFault() == "", Policy: v.Policy(t), Ranges: Ranges(t, nil), Terse: terse})
+	return tiering.Make(tiering.Input{
+		Now: v.Now(), ClockTrusted: v.ClockFault() == "", Policy: v.Policy(t), Ranges: Ranges(t, nil), Terse: terse,
+	})
 }
 
-// Preview returns the actions that policy p would cause, including evictions after the uploads. It assumes a trusted clock, because an untrusted one only delays deletions.
+// Preview returns the actions that policy p would cause, including evictions after the uploads. It
+// assumes a trusted clock, because an untrusted one only delays deletions.
 func (v *View) Preview(t *metadata.Topic, p tiering.Policy) tiering.Plan {
 	in := tiering.Input{Now: v.Now(), ClockTrusted: true, Policy: v.WithDefaults(p), Ranges: Ranges(t, nil)}
 	var uploads []tiering.Action
@@ -32,7 +35,8 @@ func (v *View) Preview(t *metadata.Topic, p tiering.Policy) tiering.Plan {
 	return then
 }
 
-// Ranges converts a topic's ranges to planner input. local returns a sealed segment's replica count; nil uses the target count.
+// Ranges converts a topic's ranges to planner input. local returns a sealed segment's replica
+// count; nil uses the target count.
 func Ranges(t *metadata.Topic, local func(*metadata.Segment) int) []tiering.Range {
 	if local == nil {
 		local = func(seg *metadata.Segment) int { return int(seg.LocalWanted) }

@@ -1,4 +1,5 @@
-// Package topics gives the tiered storage jobs a read-only view of the cached metadata: topics, their resolved policies, and which work belongs to this broker.
+// Package topics gives the tiered storage jobs a read-only view of the cached metadata: topics,
+// their resolved policies, and which work belongs to this broker.
 package topics
 
 import (
@@ -23,17 +24,20 @@ type ControlPlane interface {
 	CachedTopics(vnode uint32) []*metadata.Topic
 	CachedTopicByUID(storage.TopicUID) (*metadata.Topic, bool)
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
-	// ObsoleteReason returns why and since when a name is permanently obsolete, or "" if that is not known.
+	// ObsoleteReason returns why and since when a name is permanently obsolete, or "" if that is
+	// not known.
 	ObsoleteReason(metadata.Name) (why string, since storage.Time)
 	CachedState() *root.State
 	Watch() *watch.Watcher
 }
 
-// View is one broker's view of the topics. Its fields are set before it is used. It is safe for concurrent use.
+// View is one broker's view of the topics. Its fields are set before it is used. It is safe for
+// concurrent use.
 type View struct {
 	ControlPlane
 	Self storage.BrokerID
-	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket are tiered.
+	// Bucket is the URL of the default bucket. If empty, only topics whose policy names a bucket
+	// are tiered.
 	Bucket string
 	// ProducerExpiry is how long a range's latest sealed segment stays local.
 	ProducerExpiry time.Duration
@@ -48,7 +52,8 @@ type View struct {
 // Now returns the current time as a metadata timestamp.
 func (v *View) Now() storage.Time { return storage.Time(time.Now().UnixNano()) }
 
-// Paused reports whether an operator has paused uploads, eviction and retention. Reads are unaffected.
+// Paused reports whether an operator has paused uploads, eviction and retention. Reads are
+// unaffected.
 func (v *View) Paused() bool { return v.CachedState().TieringPaused }
 
 // Place resolves a bucket URL to its current location.
@@ -105,7 +110,8 @@ func (v *View) Leads(uid storage.TopicUID) bool {
 	return ok && b == v.Self
 }
 
-// LeadsCluster reports whether this broker leads the first metadata shard, and so runs cluster-wide jobs.
+// LeadsCluster reports whether this broker leads the first metadata shard, and so runs cluster-wide
+// jobs.
 func (v *View) LeadsCluster() bool {
 	vs := v.Vnodes()
 	return len(vs) > 0 && v.Leader(slices.Min(vs))
@@ -127,8 +133,12 @@ const PollInterval = time.Second
 // FullScanInterval is how often all topics are scanned, for time-based actions.
 const FullScanInterval = 30 * time.Second
 
-// ScanLoop calls fn for changed topics every PollInterval, which coalesces changes, and for all topics every FullScanInterval, until ctx is done. also, if not nil, is called after each scan and on each wake.
-func (v *View) ScanLoop(ctx context.Context, fn func(context.Context, *metadata.Topic), also func(context.Context), wake <-chan struct{}) {
+// ScanLoop calls fn for changed topics every PollInterval, which coalesces changes, and for all
+// topics every FullScanInterval, until ctx is done. also, if not nil, is called after each scan and
+// on each wake.
+func (v *View) ScanLoop(
+	ctx context.Context, fn func(context.Context, *metadata.Topic), also func(context.Context), wake <-chan struct{},
+) {
 	w := v.Watch()
 	defer w.Close()
 	tick := time.NewTicker(PollInterval)
@@ -146,7 +156,8 @@ func (v *View) ScanLoop(ctx context.Context, fn func(context.Context, *metadata.
 		}
 		st := v.CachedState()
 		now, version := time.Now(), st.PolicyVersion+st.TieringVersion
-		if changes := w.Take(); changes.All || version != policies || now.Sub(last) >= FullScanInterval || now.Before(last) {
+		if changes := w.Take(); changes.All || version != policies || now.Sub(last) >= FullScanInterval ||
+			now.Before(last) {
 			last, policies = now, version
 			for t := range v.All() {
 				if fn(ctx, t); ctx.Err() != nil {

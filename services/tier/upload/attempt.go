@@ -14,9 +14,15 @@ import (
 )
 
 // uploadAndRecord uploads a segment under a new key and records the object in the metadata.
-func (s *Service) uploadAndRecord(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy, file io.ReaderAt, size int64) error {
-	// Only a successful command reserves the key. After an unknown outcome, the retry raises the attempt again.
-	claimed, err := s.deps.ControlPlane.Tier(ctx, &metadata.RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Expect: seg.Attempt, Renew: seg.Object != nil})
+func (s *Service) uploadAndRecord(
+	ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy,
+	file io.ReaderAt, size int64,
+) error {
+	// Only a successful command reserves the key. After an unknown outcome, the retry raises the
+	// attempt again.
+	claimed, err := s.deps.ControlPlane.Tier(ctx, &metadata.RaiseAttempt{
+		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Expect: seg.Attempt, Renew: seg.Object != nil,
+	})
 	if err != nil {
 		return err
 	}
@@ -40,7 +46,8 @@ func (s *Service) uploadAndRecord(ctx context.Context, b *buckets.Bucket, t *met
 	})
 }
 
-// checkTargetUnchanged returns storage.ErrConflict if tiering was paused or the bucket moved during the upload, because a move may have missed the new object.
+// checkTargetUnchanged returns storage.ErrConflict if tiering was paused or the bucket moved during
+// the upload, because a move may have missed the new object.
 func (s *Service) checkTargetUnchanged(ctx context.Context, b *buckets.Bucket, url string) error {
 	st, err := s.deps.ControlPlane.ReadState(ctx)
 	if err != nil {
@@ -67,7 +74,9 @@ func (s *Service) recordObject(ctx context.Context, cmd *metadata.MarkTiered) er
 }
 
 // Copy uploads a segment to b from its existing object, in any bucket.
-func (s *Service) Copy(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy) error {
+func (s *Service) Copy(
+	ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy,
+) error {
 	file, err := s.buckets.Open(ctx, seg)
 	if err != nil {
 		return err

@@ -32,7 +32,12 @@ type Result struct {
 
 var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 
-// Send uploads a segment file of size bytes, including its footer, without buffering it. It first verifies every batch and the digest, and recomputes the footer. The store must confirm the checksum of these verified bytes, so later corruption of the file fails the upload (INV-T13). On success the object is durable. Errors: storage.ErrCorrupt (the file does not match the metadata), or objectstore's. After an objectstore.Unknown error the object may exist, and ErrExists means that another upload used the key. A key must not be reused.
+// Send uploads a segment file of size bytes, including its footer, without buffering it. It first
+// verifies every batch and the digest, and recomputes the footer. The store must confirm the
+// checksum of these verified bytes, so later corruption of the file fails the upload (INV-T13). On
+// success the object is durable. Errors: storage.ErrCorrupt (the file does not match the metadata),
+// or objectstore's. After an objectstore.Unknown error the object may exist, and ErrExists means
+// that another upload used the key. A key must not be reused.
 func Send(ctx context.Context, b objectstore.Bucket, file io.ReaderAt, size int64, job Job) (Result, error) {
 	key := job.Name.Key(job.Cluster)
 	content, err := verifyContent(ctx, file, size, job)
@@ -48,14 +53,16 @@ func Send(ctx context.Context, b objectstore.Bucket, file io.ReaderAt, size int6
 	return Result{Key: key, Bytes: size}, nil
 }
 
-// verifyContent verifies the file against job and returns its content with the checksum of the verified bytes.
+// verifyContent verifies the file against job and returns its content with the checksum of the
+// verified bytes.
 func verifyContent(ctx context.Context, file io.ReaderAt, size int64, job Job) (objectstore.Content, error) {
 	h, raw, err := segment.ReadHeader(file)
 	if err != nil {
 		return objectstore.Content{}, err
 	}
 	if h.ID != job.Name.Segment || h.Base != job.Name.Base {
-		return objectstore.Content{}, fmt.Errorf("the file holds segment %s from %d: %w", h.ID, h.Base, storage.ErrCorrupt)
+		return objectstore.Content{}, fmt.Errorf("the file holds segment %s from %d: %w",
+			h.ID, h.Base, storage.ErrCorrupt)
 	}
 	t := segment.NewTally(h, len(raw))
 	sum := crc32.Checksum(raw, castagnoli)
@@ -67,12 +74,14 @@ func verifyContent(ctx context.Context, file io.ReaderAt, size int64, job Job) (
 		return objectstore.Content{}, err
 	}
 	if t.End != job.End || t.Pos != job.Bytes || t.Digest != job.Digest {
-		return objectstore.Content{}, fmt.Errorf("the file ends at offset %d with %d bytes and digest %016x, but the metadata has %d, %d and %016x: %w",
+		return objectstore.Content{}, fmt.Errorf(
+			"the file ends at offset %d with %d bytes and digest %016x, but the metadata has %d, %d and %016x: %w",
 			t.End, t.Pos, uint64(t.Digest), job.End, job.Bytes, uint64(job.Digest), storage.ErrCorrupt)
 	}
 	footer := t.Footer()
 	if t.Pos+int64(len(footer)) != size {
-		return objectstore.Content{}, fmt.Errorf("the file has %d bytes, with its footer it should have %d: %w", size, t.Pos+int64(len(footer)), storage.ErrCorrupt)
+		return objectstore.Content{}, fmt.Errorf("the file has %d bytes, with its footer it should have %d: %w",
+			size, t.Pos+int64(len(footer)), storage.ErrCorrupt)
 	}
 	sum = crc32.Update(sum, castagnoli, footer)
 	return objectstore.Content{Bytes: &footerOverlay{file, t.Pos, footer}, Size: size, CRC32C: sum}, nil

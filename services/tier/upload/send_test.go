@@ -27,7 +27,10 @@ func sealed(t *testing.T, n int) ([]byte, Job) {
 	t.Helper()
 	id := storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{9}}, Seq: 2}
 	s := segmenttest.Build(t, id, 100, n)
-	return s.File, Job{Cluster: cluster, Name: tiering.Name{Segment: id, Base: 100, Attempt: 1}, End: s.End, Bytes: s.Bytes, Digest: s.Digest}
+	return s.File, Job{
+		Cluster: cluster, Name: tiering.Name{Segment: id, Base: 100, Attempt: 1}, End: s.End, Bytes: s.Bytes,
+		Digest: s.Digest,
+	}
 }
 
 func run(ctx context.Context, b objectstore.Bucket, file []byte, job Job) (Result, error) {
@@ -116,7 +119,8 @@ func TestCorruptionAfterVerifyFailsUpload(t *testing.T) {
 			continue
 		}
 		s := memstore.New(memstore.Config{})
-		if _, err := Send(t.Context(), s, &rotting{file: file, at: at}, int64(len(file)), job); err == nil || stored(t, s, job) != nil {
+		if _, err := Send(t.Context(), s, &rotting{file: file, at: at}, int64(len(file)), job); err == nil ||
+			stored(t, s, job) != nil {
 			t.Fatalf("byte %d rotted: %v", at, err)
 		}
 	}
@@ -127,7 +131,8 @@ func TestKeyIsNeverOverwritten(t *testing.T) {
 	inv.Covers(t, "INV-T3")
 	file, job := sealed(t, 3)
 	s := memstore.New(memstore.Config{})
-	if _, err := s.Put(t.Context(), job.Name.Key(cluster), objectstore.ContentOf([]byte("another's")), objectstore.PutOptions{}); err != nil {
+	if _, err := s.Put(t.Context(), job.Name.Key(cluster), objectstore.ContentOf([]byte("another's")),
+		objectstore.PutOptions{}); err != nil {
 		t.Fatal(err)
 	}
 	if _, err := run(t.Context(), s, file, job); !errors.Is(err, objectstore.ErrExists) {
@@ -142,8 +147,11 @@ func TestKeyIsNeverOverwritten(t *testing.T) {
 func TestUploadIsAtomicUnderStoreFaults(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T9")
 	file, job := sealed(t, 3)
-	kinds := []memstore.FaultKind{memstore.Throttle503, memstore.Internal500, memstore.Denied403, memstore.Expired403, memstore.Conflict409, memstore.Precondition412,
-		memstore.HangBefore, memstore.HangAfterHeaders, memstore.LostReply, memstore.WrongBody, memstore.Delayed}
+	kinds := []memstore.FaultKind{
+		memstore.Throttle503, memstore.Internal500, memstore.Denied403, memstore.Expired403, memstore.Conflict409,
+		memstore.Precondition412,
+		memstore.HangBefore, memstore.HangAfterHeaders, memstore.LostReply, memstore.WrongBody, memstore.Delayed,
+	}
 	for _, kind := range kinds {
 		for _, times := range []int{1, 3, 0} {
 			for _, bare := range []bool{false, true} {
@@ -159,8 +167,10 @@ func TestUploadIsAtomicUnderStoreFaults(t *testing.T) {
 					}
 					s.Reveal()
 					got := stored(t, s, job)
-					if err == nil && !bytes.Equal(got, file) || got != nil && !bytes.Equal(got, file) && kind != memstore.WrongBody {
-						t.Errorf("fault %d, %d times, without checksums %v: error %v, %d bytes of %d are there", kind, times, bare, err, len(got), len(file))
+					if err == nil && !bytes.Equal(got, file) ||
+						got != nil && !bytes.Equal(got, file) && kind != memstore.WrongBody {
+						t.Errorf("fault %d, %d times, without checksums %v: error %v, %d bytes of %d are there",
+							kind, times, bare, err, len(got), len(file))
 					}
 					if err := b.Close(); err != nil {
 						t.Error(err)
@@ -173,7 +183,9 @@ func TestUploadIsAtomicUnderStoreFaults(t *testing.T) {
 
 func TestFooterOverlayReadsAnyRange(t *testing.T) {
 	whole := []byte("header and batches, then a footer")
-	r := &footerOverlay{file: bytes.NewReader(append(bytes.Clone(whole[:20]), "rotten       "...)), data: 20, footer: whole[20:]}
+	r := &footerOverlay{
+		file: bytes.NewReader(append(bytes.Clone(whole[:20]), "rotten       "...)), data: 20, footer: whole[20:],
+	}
 	if err := iotest.TestReader(io.NewSectionReader(r, 0, int64(len(whole))), whole); err != nil {
 		t.Error(err)
 	}

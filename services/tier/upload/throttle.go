@@ -10,9 +10,11 @@ import (
 )
 
 const (
-	// minReadRate is the minimum read rate in bytes per second. Each byte is read twice, to verify and to send, so upload throughput is half of it.
+	// minReadRate is the minimum read rate in bytes per second. Each byte is read twice, to verify
+	// and to send, so upload throughput is half of it.
 	minReadRate = 32 << 20
-	// catchUpFactor is the read rate as a multiple of the produce rate. Uploads run at twice the produce rate, so a backlog shrinks under any load.
+	// catchUpFactor is the read rate as a multiple of the produce rate. Uploads run at twice the
+	// produce rate, so a backlog shrinks under any load.
 	catchUpFactor = 4
 	// The limit is recomputed every rateUpdateInterval, and lifted after idleAfter without appends.
 	rateUpdateInterval = time.Second
@@ -21,7 +23,9 @@ const (
 	minDelay = 4 * time.Millisecond
 )
 
-// throttle rate-limits uploads, which compete with producers for CPU and disk. It allows enough to keep up, and lifts the limit when the broker is idle or low on disk space. It ignores produce latency, which mostly reflects the disk and would starve uploads on a slow one.
+// throttle rate-limits uploads, which compete with producers for CPU and disk. It allows enough to
+// keep up, and lifts the limit when the broker is idle or low on disk space. It ignores produce
+// latency, which mostly reflects the disk and would starve uploads on a slow one.
 type throttle struct {
 	appended func() uint64 // bytes of records written here so far
 	room     func() uint64 // disk space to free, in bytes

@@ -19,7 +19,10 @@ func TestThrottleFollowsWriteRate(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			now, written := time.Unix(1, 0), uint64(5<<30) // long ago
-			p := throttle{appended: func() uint64 { return written }, room: func() uint64 { return c.room }, now: func() time.Time { return now }}
+			p := throttle{
+				appended: func() uint64 { return written }, room: func() uint64 { return c.room },
+				now: func() time.Time { return now },
+			}
 			p.reserve(0)
 			now = now.Add(2 * idleAfter)
 			const step = 1 << 20
@@ -43,7 +46,10 @@ func TestThrottleFollowsWriteRate(t *testing.T) {
 
 func TestThrottleIsShared(t *testing.T) {
 	now, written := time.Unix(1, 0), uint64(1)
-	p := throttle{appended: func() uint64 { written++; return written }, room: func() uint64 { return 0 }, now: func() time.Time { return now }}
+	p := throttle{appended: func() uint64 {
+		written++
+		return written
+	}, room: func() uint64 { return 0 }, now: func() time.Time { return now }}
 	var wait time.Duration
 	for range 64 {
 		wait = max(p.reserve(1<<20), p.reserve(1<<20))

@@ -1,6 +1,9 @@
-// Package upload copies sealed segments to object storage. A broker with a replica acts on its own: it reserves the next attempt number in the metadata, uploads under that key, and records the object. The last step fails if a later attempt exists, which fences a superseded uploader.
+// Package upload copies sealed segments to object storage. A broker with a replica acts on its own:
+// it reserves the next attempt number in the metadata, uploads under that key, and records the
+// object. The last step fails if a later attempt exists, which fences a superseded uploader.
 //
-// After a successful Send, the object is complete, durable and matches the metadata. An unrecorded upload is superseded by the next attempt and garbage-collected, so a crash needs no recovery.
+// After a successful Send, the object is complete, durable and matches the metadata. An unrecorded
+// upload is superseded by the next attempt and garbage-collected, so a crash needs no recovery.
 //
 // Run owns the goroutines. No mutex is held during I/O.
 package upload
@@ -51,7 +54,8 @@ type Deps struct {
 	Buckets      *buckets.Buckets
 	ControlPlane ControlPlane
 	Disk         Disk
-	// EnsureManifest makes sure that the bucket has a manifest for the segment. It must succeed before the upload.
+	// EnsureManifest makes sure that the bucket has a manifest for the segment. It must succeed
+	// before the upload.
 	EnsureManifest func(context.Context, *buckets.Bucket, *metadata.Topic, *metadata.Segment) error
 	Logger         *slog.Logger
 }
@@ -69,10 +73,18 @@ type Service struct {
 // New returns the service. It does no I/O.
 func New(deps Deps) *Service {
 	return &Service{
-		deps: deps, log: deps.Logger, topics: deps.Topics, buckets: deps.Buckets, throttle: throttle{appended: deps.Disk.Appended, room: deps.Disk.Room, now: time.Now},
+		deps:     deps,
+		log:      deps.Logger,
+		topics:   deps.Topics,
+		buckets:  deps.Buckets,
+		throttle: throttle{appended: deps.Disk.Appended, room: deps.Disk.Room, now: time.Now},
 		queue: queue{
-			wanted: map[storage.TopicUID][]job{}, since: map[storage.SegmentID]time.Time{}, busy: map[storage.SegmentID]*buckets.Bucket{}, refused: map[storage.TopicUID]time.Time{},
-			corrupt: map[storage.SegmentID]*pause.Breaker{}, freed: make(chan struct{}, 1),
+			wanted:  map[storage.TopicUID][]job{},
+			since:   map[storage.SegmentID]time.Time{},
+			busy:    map[storage.SegmentID]*buckets.Bucket{},
+			refused: map[storage.TopicUID]time.Time{},
+			corrupt: map[storage.SegmentID]*pause.Breaker{},
+			freed:   make(chan struct{}, 1),
 		},
 	}
 }
@@ -80,7 +92,8 @@ func New(deps Deps) *Service {
 const (
 	// maxConcurrent is how many uploads run at a time on this broker.
 	maxConcurrent = 2
-	// takeoverDelay, plus one second per MiB, is how long each replica waits for the previous one to upload.
+	// takeoverDelay, plus one second per MiB, is how long each replica waits for the previous one
+	// to upload.
 	takeoverDelay = 15 * time.Minute
 	// Timeout limits one upload attempt.
 	Timeout = 6 * time.Hour
@@ -102,7 +115,9 @@ type job struct {
 func (s *Service) Run(ctx context.Context) {
 	var running sync.WaitGroup
 	defer running.Wait()
-	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) { s.refreshQueue(t) }, func(ctx context.Context) { s.startUploads(ctx, &running) }, s.queue.freed)
+	s.topics.ScanLoop(ctx, func(_ context.Context, t *metadata.Topic) { s.refreshQueue(t) }, func(ctx context.Context) {
+		s.startUploads(ctx, &running)
+	}, s.queue.freed)
 }
 
 // refreshQueue recomputes which of a topic's local segments need uploading.
@@ -112,7 +127,9 @@ func (s *Service) refreshQueue(t *metadata.Topic) {
 	delete(u.wanted, t.UID)
 	var jobs []job
 	wanted := map[storage.SegmentID]bool{}
-	if !s.topics.Paused() && slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool { return len(r.Closed) > 0 }) {
+	if !s.topics.Paused() && slices.ContainsFunc(t.Ranges(), func(r *metadata.Range) bool {
+		return len(r.Closed) > 0
+	}) {
 		for _, a := range s.topics.Plan(t, true).Actions {
 			if a.Kind != tiering.Upload {
 				continue
@@ -150,7 +167,8 @@ func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
 		if err != nil {
 			if now.Sub(u.lastWarned) > pause.WarnInterval {
 				u.lastWarned = now
-				s.log.WarnContext(ctx, "bucket cannot be used: segments stay local until it can", "bucket", p.Bucket, "error", err)
+				s.log.WarnContext(ctx, "bucket cannot be used: segments stay local until it can",
+					"bucket", p.Bucket, "error", err)
 			}
 			continue
 		}
@@ -163,7 +181,8 @@ func (s *Service) startUploads(ctx context.Context, running *sync.WaitGroup) {
 	}
 }
 
-// dueUploads returns the uploads that can start, oldest first, with at most maxConcurrent per topic.
+// dueUploads returns the uploads that can start, oldest first, with at most maxConcurrent per
+// topic.
 func (s *Service) dueUploads(now time.Time) (due []job) {
 	u := &s.queue
 	u.mu.Lock()
@@ -189,7 +208,8 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 			if taken == maxConcurrent {
 				break
 			}
-			if j.seg = record.Segment(j.seg.ID); j.seg == nil || j.seg.Object != nil && !j.seg.Outdated() || j.seg.DeleteTime() != 0 {
+			if j.seg = record.Segment(j.seg.ID); j.seg == nil || j.seg.Object != nil && !j.seg.Outdated() ||
+				j.seg.DeleteTime() != 0 {
 				continue
 			}
 			if u.busy[j.seg.ID] == nil && !u.corrupt[j.seg.ID].IsOpen(now) && s.isUploader(j.seg, now) {
@@ -202,7 +222,8 @@ func (s *Service) dueUploads(now time.Time) (due []job) {
 	return due
 }
 
-// isUploader reports whether this broker should upload a segment: it is the first live replica, or the earlier ones have timed out. Concurrent uploaders are safe, because the later attempt wins.
+// isUploader reports whether this broker should upload a segment: it is the first live replica, or
+// the earlier ones have timed out. Concurrent uploaders are safe, because the later attempt wins.
 func (s *Service) isUploader(seg *metadata.Segment, now time.Time) bool {
 	before := 0
 	for _, b := range seg.Replicas {
@@ -218,7 +239,9 @@ func (s *Service) isUploader(seg *metadata.Segment, now time.Time) bool {
 }
 
 // uploadOne uploads a segment, records its object, and reports whether it succeeded.
-func (s *Service) uploadOne(ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy) bool {
+func (s *Service) uploadOne(
+	ctx context.Context, b *buckets.Bucket, t *metadata.Topic, seg *metadata.Segment, p tiering.Policy,
+) bool {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
 	file, size, done, err := s.deps.Disk.OpenSealed(seg.ID)
@@ -234,19 +257,25 @@ func (s *Service) uploadOne(ctx context.Context, b *buckets.Bucket, t *metadata.
 	case err == nil:
 		b.Writes.Reset()
 	case ctx.Err() != nil:
-	case errors.Is(err, storage.ErrConflict), errors.Is(err, storage.ErrUnknownSegment), errors.Is(err, storage.ErrTopicNotFound):
+	case errors.Is(err, storage.ErrConflict), errors.Is(err, storage.ErrUnknownSegment),
+		errors.Is(err, storage.ErrTopicNotFound):
 		s.log.DebugContext(ctx, "upload was superseded", "segment", seg.ID.String(), "error", err)
-	case errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, objectstore.ErrUnavailable) && s.deps.Disk.Check(seg) != nil: // otherwise the store corrupted it
-		s.log.WarnContext(ctx, "local replica is corrupt; it will be repaired before upload", "segment", seg.ID.String(), "error", err)
+	case errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, objectstore.ErrUnavailable) &&
+		s.deps.Disk.Check(seg) != nil:
+		// Otherwise the store corrupted it.
+		s.log.WarnContext(ctx, "local replica is corrupt; it will be repaired before upload",
+			"segment", seg.ID.String(), "error", err)
 		s.deps.Disk.Damaged(seg.ID)
 		s.queue.backOffCorrupt(seg.ID, time.Now(), err)
 	case errors.Is(err, objectstore.ErrInvalid): // such as an unknown storage class; other topics continue
 		s.queue.deferTopic(t.UID, time.Now().Add(refusedPause))
 		b.Writes.SetError(err)
-		s.log.WarnContext(ctx, "the store rejected an upload; check the topic's policy", "topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
+		s.log.WarnContext(ctx, "the store rejected an upload; check the topic's policy",
+			"topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
 	default:
 		b.Writes.Trip(time.Now(), err)
-		s.log.WarnContext(ctx, "segment upload failed", "topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
+		s.log.WarnContext(ctx, "segment upload failed",
+			"topic", t.Name, "segment", seg.ID.String(), "bucket", b.URL, "error", err)
 	}
 	return err == nil
 }
@@ -275,7 +304,8 @@ func (u *queue) acquireSlot(id storage.SegmentID, b *buckets.Bucket, now time.Ti
 	return true
 }
 
-// countRunning counts running uploads, excluding those on hung mounts so that they do not occupy slots. Called with mu held.
+// countRunning counts running uploads, excluding those on hung mounts so that they do not occupy
+// slots. Called with mu held.
 func (u *queue) countRunning(now time.Time) (n int) {
 	for _, b := range u.busy {
 		if !b.IsHung(now) {
@@ -285,7 +315,8 @@ func (u *queue) countRunning(now time.Time) (n int) {
 	return n
 }
 
-// releaseSlot marks an upload as finished. It wakes the loop on success; failures wait for the next scan.
+// releaseSlot marks an upload as finished. It wakes the loop on success; failures wait for the next
+// scan.
 func (u *queue) releaseSlot(id storage.SegmentID, worked bool) {
 	u.mu.Lock()
 	delete(u.busy, id)

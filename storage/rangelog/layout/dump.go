@@ -18,7 +18,8 @@ type Piece struct {
 	Footer *segment.Tally
 }
 
-// Dump calls fn with a segment file's header, each valid batch, and the footer if present. It writes nothing. Errors: storage.ErrUnknownSegment, or *FileDamage after the last valid piece.
+// Dump calls fn with a segment file's header, each valid batch, and the footer if present. It
+// writes nothing. Errors: storage.ErrUnknownSegment, or *FileDamage after the last valid piece.
 func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 	name := FileName(id)
 	f, err := fsys.Open(name)

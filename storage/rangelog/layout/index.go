@@ -11,7 +11,11 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// RebuildIndex rebuilds a sealed segment's footer from its verified batches, byte-identical to the original or not at all (INV-R3). It returns false if the file was intact. The new file is fsynced, verified and renamed into place, so a crash leaves the old or the new file. The data directory must not be in use. Errors: storage.ErrUnknownSegment, ErrConflict (the segment is live), *FileDamage (corrupt records; nothing was written).
+// RebuildIndex rebuilds a sealed segment's footer from its verified batches, byte-identical to the
+// original or not at all (INV-R3). It returns false if the file was intact. The new file is
+// fsynced, verified and renamed into place, so a crash leaves the old or the new file. The data
+// directory must not be in use. Errors: storage.ErrUnknownSegment, ErrConflict (the segment is
+// live), *FileDamage (corrupt records; nothing was written).
 func RebuildIndex(fsys vfs.FS, id storage.SegmentID) (bool, error) {
 	v := &verifier{fs: fsys, want: map[storage.SegmentID]*expected{}}
 	if _, err := v.readJournal(); err != nil {
@@ -23,7 +27,8 @@ func RebuildIndex(fsys vfs.FS, id storage.SegmentID) (bool, error) {
 	return RebuildSealedIndex(fsys, id)
 }
 
-// RebuildSealedIndex is RebuildIndex without the journal check. The caller guarantees that the segment is sealed and that it has exclusive access to the file name.
+// RebuildSealedIndex is RebuildIndex without the journal check. The caller guarantees that the
+// segment is sealed and that it has exclusive access to the file name.
 func RebuildSealedIndex(fsys vfs.FS, id storage.SegmentID) (done bool, err error) {
 	name := FileName(id)
 	f, err := fsys.Open(name)
@@ -55,7 +60,8 @@ func RebuildSealedIndex(fsys vfs.FS, id storage.SegmentID) (done bool, err error
 	return true, nil
 }
 
-// replaceFooter makes a file of the first pos bytes of f and footer, and puts it in the place of name once it verifies.
+// replaceFooter makes a file of the first pos bytes of f and footer, and puts it in the place of
+// name once it verifies.
 func replaceFooter(fsys vfs.FS, name string, f vfs.File, pos int64, footer []byte) (err error) {
 	temp := name + tempSuffix
 	if err := fsys.Remove(temp); err != nil && !vfs.IsNotExist(err) {

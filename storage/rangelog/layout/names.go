@@ -1,4 +1,6 @@
-// Package layout defines the file layout of a range log and the offline operations on it: verifying a data directory, dumping a segment and rebuilding an index. It has no state or goroutines. Only RebuildIndex and RebuildSealedIndex write, and they replace files atomically.
+// Package layout defines the file layout of a range log and the offline operations on it: verifying
+// a data directory, dumping a segment and rebuilding an index. It has no state or goroutines. Only
+// RebuildIndex and RebuildSealedIndex write, and they replace files atomically.
 package layout
 
 import (
@@ -20,7 +22,8 @@ const (
 	fileSuffix  = ".seg"
 )
 
-// FileName returns the path of a segment's file. It is built from numbers only, which rules out path traversal (INV-R9).
+// FileName returns the path of a segment's file. It is built from numbers only, which rules out
+// path traversal (INV-R9).
 func FileName(id storage.SegmentID) string { return path.Join(rangeDir(id.Range), segmentFile(id.Seq)) }
 
 func rangeDir(r storage.RangeID) string { return path.Join(SegmentsDir, r.String()) }
@@ -41,7 +44,8 @@ func Walk(fsys vfs.FS, fn func(storage.SegmentID)) error {
 	return nil
 }
 
-// WalkTopic is Walk for the segments of one topic. It looks at no other directory than that topic's.
+// WalkTopic is Walk for the segments of one topic. It looks at no other directory than that
+// topic's.
 func WalkTopic(fsys vfs.FS, topic storage.TopicUID, fn func(storage.SegmentID)) error {
 	return walkTopicDir(fsys, topic.String(), fn)
 }

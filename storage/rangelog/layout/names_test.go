@@ -15,9 +15,13 @@ func TestSegmentFileNamesAreNumeric(t *testing.T) {
 			t.Errorf("%s: %v, %v", FileName(id), got, ok)
 		}
 	}
-	for _, name := range []string{"segments/../../etc/0000000000.seg", "segments/0000000000.seg", "0000000000.seg", "segments/x/y/0000000000.seg",
-		FileName(known) + "x", "segments/" + known.Range.String() + "/0.seg", "segments/" + known.Range.String() + "/00000000001.seg",
-		"segments/" + known.Range.String() + "/-000000001.seg", "segments/" + known.Range.String() + "/../0000000000.seg", ""} {
+	for _, name := range []string{
+		"segments/../../etc/0000000000.seg", "segments/0000000000.seg", "0000000000.seg", "segments/x/y/0000000000.seg",
+		FileName(known) + "x", "segments/" + known.Range.String() + "/0.seg",
+		"segments/" + known.Range.String() + "/00000000001.seg",
+		"segments/" + known.Range.String() + "/-000000001.seg",
+		"segments/" + known.Range.String() + "/../0000000000.seg", "",
+	} {
 		if id, ok := parseSegmentPath(name); ok && FileName(id) != name {
 			t.Errorf("%q is taken for %s", name, id)
 		}

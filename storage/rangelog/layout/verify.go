@@ -40,7 +40,8 @@ func (d *FileDamage) Error() string {
 // Unwrap returns storage.ErrCorrupt and the reason.
 func (d *FileDamage) Unwrap() []error { return []error{storage.ErrCorrupt, d.Reason} }
 
-// AsFileDamage converts a corruption error to a *FileDamage. It wraps other errors, such as failed reads.
+// AsFileDamage converts a corruption error to a *FileDamage. It wraps other errors, such as failed
+// reads.
 func AsFileDamage(name string, err error) error {
 	var d *segment.Damage
 	switch {
@@ -54,7 +55,8 @@ func AsFileDamage(name string, err error) error {
 	return fmt.Errorf("verify %s: %w", name, err)
 }
 
-// ErrKnownDamage marks a live segment that was found corrupt before a restart. It persists even if the file is now readable.
+// ErrKnownDamage marks a live segment that was found corrupt before a restart. It persists even if
+// the file is now readable.
 var ErrKnownDamage = fmt.Errorf("detected before the last restart: %w", storage.ErrCorrupt)
 
 // expected is the state of a segment's file according to the journal.
@@ -77,7 +79,11 @@ type verifier struct {
 	r    Report
 }
 
-// Verify checks every batch under segments/ and every commit group that recovery would replay. It is read-only (INV-R6) and does not trust file names. The directory must not be in use. A live segment must match the latest checkpoint; later bytes are ignored. fn, if not nil, is called after each file. The report is valid even on error and lists the damage of each file. Errors: the first *FileDamage, read errors, storage.ErrNewerFormat.
+// Verify checks every batch under segments/ and every commit group that recovery would replay. It
+// is read-only (INV-R6) and does not trust file names. The directory must not be in use. A live
+// segment must match the latest checkpoint; later bytes are ignored. fn, if not nil, is called
+// after each file. The report is valid even on error and lists the damage of each file. Errors: the
+// first *FileDamage, read errors, storage.ErrNewerFormat.
 func Verify(fsys vfs.FS, fn func(name string, so Report)) (Report, error) {
 	v := &verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}
 	here, err := v.readJournal()
@@ -176,7 +182,8 @@ func (v *verifier) verifyDir(dir string) error {
 	return nil
 }
 
-// collectDamage adds a *FileDamage to the report, so that verification continues. It returns any other error.
+// collectDamage adds a *FileDamage to the report, so that verification continues. It returns any
+// other error.
 func (v *verifier) collectDamage(err error) error {
 	if d, damaged := errors.AsType[*FileDamage](err); damaged {
 		v.r.Damage = append(v.r.Damage, d)
@@ -199,7 +206,8 @@ func (v *verifier) verifyFile(name string) (err error) {
 	w := v.want[id]
 	if named && w != nil {
 		w.seen = true
-		if w.dropped || !w.sealed && !w.checkpointed { // dropped, or opened after the checkpoint and fully in the journal
+		if w.dropped || !w.sealed && !w.checkpointed {
+			// Dropped, or opened after the checkpoint and fully in the journal.
 			return nil
 		}
 	}
@@ -256,8 +264,10 @@ func (v *verifier) verifyLive(name string, f vfs.File, t segment.Tally, w *expec
 		return AsFileDamage(name, err)
 	}
 	if t.End != w.keep || w.keep == w.checkpoint.End && (t.Digest != w.checkpoint.Digest || t.Pos != w.checkpoint.Pos) {
-		return &FileDamage{name, t.Pos, fmt.Errorf("batches end at %d with digest %016x, but the checkpoint has %d and %016x",
-			t.End, uint64(t.Digest), w.keep, uint64(w.checkpoint.Digest))}
+		return &FileDamage{
+			name, t.Pos, fmt.Errorf("batches end at %d with digest %016x, but the checkpoint has %d and %016x",
+				t.End, uint64(t.Digest), w.keep, uint64(w.checkpoint.Digest)),
+		}
 	}
 	return nil
 }
@@ -269,8 +279,10 @@ func (v *verifier) verifySealed(name string, f vfs.File, size int64, w *expected
 	}
 	v.r.Bytes += size - t.Pos
 	if w != nil && (t.End != w.end || t.Digest != w.digest) {
-		return &FileDamage{name, t.Pos, fmt.Errorf("file ends at %d with digest %016x, but was sealed with %d and %016x",
-			t.End, uint64(t.Digest), w.end, uint64(w.digest))}
+		return &FileDamage{
+			name, t.Pos, fmt.Errorf("file ends at %d with digest %016x, but was sealed with %d and %016x",
+				t.End, uint64(t.Digest), w.end, uint64(w.digest)),
+		}
 	}
 	return nil
 }

@@ -1,4 +1,5 @@
-// Package reader reads and verifies batches from segment files, and caches open sealed files. It starts no goroutines and writes nothing.
+// Package reader reads and verifies batches from segment files, and caches open sealed files. It
+// starts no goroutines and writes nothing.
 package reader
 
 import (
@@ -63,7 +64,9 @@ func (h *Hints) Reset() {
 }
 
 // Read returns batches of src, the file of segment id, as rangelog.Store.Read does.
-func (h *Hints) Read(id storage.SegmentID, src Source, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte) ([]Batch, error) {
+func (h *Hints) Read(
+	id storage.SegmentID, src Source, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
+) ([]Batch, error) {
 	t := &src.Tally
 	limit = min(limit, t.End)
 	switch {
@@ -104,8 +107,12 @@ func (h *Hints) Read(id storage.SegmentID, src Source, from storage.Offset, limi
 	}
 }
 
-// readBatches reads into buf at pos and returns the batches that end after from and at or before limit. next is the position after the last batch consumed. need is the size of the batch at next if it did not fit.
-func readBatches(f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit storage.End, buf []byte, out []Batch) (_ []Batch, next int64, need int, err error) {
+// readBatches reads into buf at pos and returns the batches that end after from and at or before
+// limit. next is the position after the last batch consumed. need is the size of the batch at next
+// if it did not fit.
+func readBatches(
+	f vfs.File, t *segment.Tally, pos int64, from storage.Offset, limit storage.End, buf []byte, out []Batch,
+) (_ []Batch, next int64, need int, err error) {
 	n, err := f.ReadAt(buf[:min(int64(len(buf)), t.Pos-pos)], pos)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return out, pos, 0, fmt.Errorf("at byte %d: %w", pos, err)
@@ -139,7 +146,8 @@ func readBatches(f vfs.File, t *segment.Tally, pos int64, from storage.Offset, l
 	}
 }
 
-// stopAtDamage returns the batches read before a corrupt one, or the error if there are none. The next read then reports it.
+// stopAtDamage returns the batches read before a corrupt one, or the error if there are none. The
+// next read then reports it.
 func stopAtDamage(out []Batch, pos int64, why error) ([]Batch, int64, int, error) {
 	if len(out) > 0 {
 		return out, pos, 0, nil
@@ -147,7 +155,8 @@ func stopAtDamage(out []Batch, pos int64, why error) ([]Batch, int64, int, error
 	return nil, pos, 0, &segment.Damage{Pos: pos, Reason: why}
 }
 
-// OffsetAt returns the first offset whose batch was appended at or after at, or the end. It reads headers only.
+// OffsetAt returns the first offset whose batch was appended at or after at, or the end. It reads
+// headers only.
 func (src Source) OffsetAt(at storage.Time) (storage.Offset, error) {
 	pos := src.Tally.SeekTime(at).Pos
 	var b [batch.HeaderSize]byte

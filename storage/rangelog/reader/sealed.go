@@ -12,7 +12,8 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// maxOpen bounds the sealed files that are held open with their index in memory (some 100 kB for 256 MiB).
+// maxOpen bounds the sealed files that are held open with their index in memory (some 100 kB for
+// 256 MiB).
 const maxOpen = 128
 
 // Sealed is the open file of a sealed segment. Its Source is valid until Release.
@@ -109,7 +110,9 @@ func (c *Cache) Close() error {
 	return nil
 }
 
-// Open opens the file of a segment that is not live. The footer must be intact; see layout.RebuildIndex. A header-only file is left by a failed open and yields storage.ErrUnknownSegment. The caller closes File.
+// Open opens the file of a segment that is not live. The footer must be intact; see
+// layout.RebuildIndex. A header-only file is left by a failed open and yields
+// storage.ErrUnknownSegment. The caller closes File.
 func Open(fsys vfs.FS, id storage.SegmentID) (*Sealed, error) {
 	name := layout.FileName(id)
 	f, err := fsys.Open(name)

@@ -1,8 +1,13 @@
-// Package faultfs wraps a vfs.FS to inject faults: in the nth operation, in those that match a rule, or in all that need space. It counts and can trace every operation.
+// Package faultfs wraps a vfs.FS to inject faults: in the nth operation, in those that match a
+// rule, or in all that need space. It counts and can trace every operation.
 //
-// Mutations (create, mkdir, rename, remove, write, truncate, allocate, sync, syncdir, syncfs, lock) and reads (open, openwrite, opendirect, list, stat, space, read, size) are numbered separately from 0, so a test can fail each in turn. Close, StartWriteback and DropCached are not numbered. A rule can fail Close, which still closes the file.
+// Mutations (create, mkdir, rename, remove, write, truncate, allocate, sync, syncdir, syncfs, lock)
+// and reads (open, openwrite, opendirect, list, stat, space, read, size) are numbered separately
+// from 0, so a test can fail each in turn. Close, StartWriteback and DropCached are not numbered. A
+// rule can fail Close, which still closes the file.
 //
-// One lock guards the counters and is not held during the wrapped call. Concurrent operations are numbered in arrival order. There are no goroutines.
+// One lock guards the counters and is not held during the wrapped call. Concurrent operations are
+// numbered in arrival order. There are no goroutines.
 package faultfs
 
 import (
@@ -88,11 +93,13 @@ type Effect uint8
 const (
 	// Nothing: the operation is not carried out.
 	Nothing Effect = iota
-	// Half: a write reaches the file up to half of its sectors, rounded down (none, if it lies in a single one). Others: Nothing.
+	// Half: a write reaches the file up to half of its sectors, rounded down (none, if it lies in a
+	// single one). Others: Nothing.
 	Half
 	// Whole: the operation is carried out, and reported as failed.
 	Whole
-	// Drop makes a failed sync discard the dirty state, as Linux does, so a later sync succeeds without persisting it. It needs memfs, and otherwise acts like Nothing.
+	// Drop makes a failed sync discard the dirty state, as Linux does, so a later sync succeeds
+	// without persisting it. It needs memfs, and otherwise acts like Nothing.
 	Drop
 )
 
@@ -133,10 +140,18 @@ var _ vfs.FS = (*FS)(nil)
 
 // New wraps inner and lets everything pass.
 func New(inner vfs.FS) *FS {
-	return &FS{inner: inner, failWrite: map[int]Fault{}, failRead: map[int]Fault{}, budget: Unlimited, reserved: map[string]int64{}, tracing: map[bool]bool{}}
+	return &FS{
+		inner:     inner,
+		failWrite: map[int]Fault{},
+		failRead:  map[int]Fault{},
+		budget:    Unlimited,
+		reserved:  map[string]int64{},
+		tracing:   map[bool]bool{},
+	}
 }
 
-// FailAt makes mutating operation n (from 0, counted since New or Reset) fail with err and without effect. Nil is ErrInjected.
+// FailAt makes mutating operation n (from 0, counted since New or Reset) fail with err and without
+// effect. Nil is ErrInjected.
 func (f *FS) FailAt(n int, err error) { f.FailAtWith(n, Fault{Err: err}) }
 
 // FailAtWith makes mutating operation n fail with an effect.
@@ -153,8 +168,9 @@ func (f *FS) FailReadAt(n int, err error) {
 	f.failRead[n] = Fault{Err: err}
 }
 
-// Inject adds a rule: an operation for which it returns an error fails with it and without effect. Rules are asked in the order
-// in which they were added, from the goroutine of the operation, without a lock held.
+// Inject adds a rule: an operation for which it returns an error fails with it and without effect.
+// Rules are asked in the order in which they were added, from the goroutine of the operation,
+// without a lock held.
 func (f *FS) Inject(rule func(Op) error) {
 	f.InjectWith(func(op Op) *Fault {
 		if err := rule(op); err != nil {
@@ -177,12 +193,17 @@ func (f *FS) Reset() {
 	defer f.mu.Unlock()
 	clear(f.failWrite)
 	clear(f.failRead)
-	f.mutations, f.reads, f.fired, f.rules, f.budget = 0, 0, 0, nil, Unlimited
+	f.mutations = 0
+	f.reads = 0
+	f.fired = 0
+	f.rules = nil
+	f.budget = Unlimited
 }
 
-// NoSpaceAfter lets files grow by n more bytes; after that Create, MkdirAll, Allocate, and writes that grow a file beyond its size
-// and beyond what was allocated fail with vfs.ErrNoSpace and without effect, while all else works. 0 is a disk that is full now,
-// Unlimited one that never is. Removing gives nothing back (memfs with a capacity does).
+// NoSpaceAfter lets files grow by n more bytes; after that Create, MkdirAll, Allocate, and writes
+// that grow a file beyond its size and beyond what was allocated fail with vfs.ErrNoSpace and
+// without effect, while all else works. 0 is a disk that is full now, Unlimited one that never is.
+// Removing gives nothing back (memfs with a capacity does).
 func (f *FS) NoSpaceAfter(n int64) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -212,8 +233,8 @@ func (f *FS) Reads() int {
 	return f.reads
 }
 
-// Fired is the number of operations that were made to fail. A test that injects checks it: a fault that never happened proves
-// nothing.
+// Fired is the number of operations that were made to fail. A test that injects checks it: a fault
+// that never happened proves nothing.
 func (f *FS) Fired() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -228,8 +249,8 @@ func (f *FS) StartTrace(reads bool) {
 	f.tracing = map[bool]bool{false: true, true: reads}
 }
 
-// TakeTrace returns the lines since StartTrace or the last TakeTrace, in the order in which operations ended: the operation, and
-// " : " with the error if there was one.
+// TakeTrace returns the lines since StartTrace or the last TakeTrace, in the order in which
+// operations ended: the operation, and " : " with the error if there was one.
 func (f *FS) TakeTrace() []string {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -294,7 +315,8 @@ func causeText(err error) string {
 	return err.Error()
 }
 
-// runOp runs one operation. call performs it, and part, if not nil, implements the Half and Drop effects.
+// runOp runs one operation. call performs it, and part, if not nil, implements the Half and Drop
+// effects.
 func (f *FS) runOp(op Op, call func() error, part func(Effect) error) error {
 	fault := f.beginOp(&op)
 	err := f.applyFault(op, fault, call, part)

@@ -87,11 +87,13 @@ func script(f vfs.FS) error {
 	return nil
 }
 
-var scriptOps = []string{"mkdir d", "create d/a", "lock lock", "allocate d/a off=0 len=8192", "write d/a off=0 len=1024", "sync d/a",
-	"truncate d/a len=512", "syncdir d", "rename d/a -> d/b", "syncfs .", "remove d/b"}
+var scriptOps = []string{
+	"mkdir d", "create d/a", "lock lock", "allocate d/a off=0 len=8192", "write d/a off=0 len=1024", "sync d/a",
+	"truncate d/a len=512", "syncdir d", "rename d/a -> d/b", "syncfs .", "remove d/b",
+}
 
-// TestFailEach fails operation 0, 1, 2, … of the script until none is left: each run does the operations before the failing one
-// and nothing after it, and the failing one has no effect.
+// TestFailEach fails operation 0, 1, 2, … of the script until none is left: each run does the
+// operations before the failing one and nothing after it, and the failing one has no effect.
 func TestFailEach(t *testing.T) {
 	boom := errors.New("boom")
 	var before string
@@ -122,7 +124,8 @@ func TestFailEach(t *testing.T) {
 		if f.Ops() != n+1 {
 			t.Errorf("operation %d: %d operations", n, f.Ops())
 		}
-		// The state after failing operation n is the state that operation n-1 left: compare with a run that stops before n.
+		// The state after failing operation n is the state that operation n-1 left: compare with a
+		// run that stops before n.
 		if n > 0 && m.Dump() == before && !strings.HasPrefix(scriptOps[n-1], "allocate") {
 			t.Errorf("operation %d changed nothing", n-1)
 		}
@@ -178,7 +181,14 @@ func TestHalfWrite(t *testing.T) {
 		direct     bool
 		off        int64
 		n, reaches int // bytes
-	}{{false, 0, 2048, 1024}, {false, 512, 1536, 512}, {false, 0, 512, 0}, {false, 100, 1000, 412}, {true, 4096, 4096, 2048}, {true, 0, 12288, 6144}} {
+	}{
+		{false, 0, 2048, 1024},
+		{false, 512, 1536, 512},
+		{false, 0, 512, 0},
+		{false, 100, 1000, 412},
+		{true, 4096, 4096, 2048},
+		{true, 0, 12288, 6144},
+	} {
 		m := memfs.New(memfs.Options{Direct: c.direct})
 		f := faultfs.New(m)
 		h, err := f.Create("a")
@@ -199,7 +209,8 @@ func TestHalfWrite(t *testing.T) {
 		if n, err := w.WriteAt(p, c.off); n != 0 || !errors.Is(err, syscall.EIO) {
 			t.Errorf("%+v: %d, %v", c, n, err)
 		}
-		want := strings.Repeat("o", int(c.off)) + strings.Repeat("n", c.reaches) + strings.Repeat("o", 16384-int(c.off)-c.reaches)
+		want := strings.Repeat("o", int(c.off)) + strings.Repeat("n", c.reaches) +
+			strings.Repeat("o", 16384-int(c.off)-c.reaches)
 		if got := content(t, m, "a"); got != want {
 			t.Errorf("%+v: %d new bytes", c, strings.Count(got, "n"))
 		}
@@ -228,7 +239,8 @@ func TestWholeEffect(t *testing.T) {
 	}
 }
 
-// TestDroppedSync is what Linux does: the sync fails once, the next succeeds, and the bytes are not there after the power cut.
+// TestDroppedSync is what Linux does: the sync fails once, the next succeeds, and the bytes are not
+// there after the power cut.
 func TestDroppedSync(t *testing.T) {
 	m := memfs.New(memfs.Options{})
 	f := faultfs.New(m)
@@ -338,8 +350,11 @@ func TestTraceOfReadsAndRules(t *testing.T) {
 	is(t, "read at the end", err, io.EOF)
 	_, err = f.Open("no")
 	is(t, "open", err, fs.ErrNotExist)
-	want := []string{"create a", "close a : input/output error", "size a : file already closed", "opendirect a", "write a off=4096 len=4096 direct",
-		"read a off=8192 len=4096 direct", "open no : file does not exist"}
+	want := []string{
+		"create a", "close a : input/output error", "size a : file already closed", "opendirect a",
+		"write a off=4096 len=4096 direct",
+		"read a off=8192 len=4096 direct", "open no : file does not exist",
+	}
 	if got := f.TakeTrace(); !slices.Equal(got, want) {
 		t.Errorf("trace:\n%s\nwant\n%s", strings.Join(got, "\n"), strings.Join(want, "\n"))
 	}

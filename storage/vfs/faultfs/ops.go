@@ -22,7 +22,8 @@ func (f *FS) wrapFile(h vfs.File, name string, direct bool) *file {
 	return &file{fs: f, inner: h, name: name, direct: direct}
 }
 
-// runOpen runs an operation that returns a file, and closes the file if the operation is made to fail.
+// runOpen runs an operation that returns a file, and closes the file if the operation is made to
+// fail.
 func (f *FS) runOpen(op Op, call func() (vfs.File, bool, error)) (vfs.File, bool, error) {
 	var h vfs.File
 	var direct bool
@@ -79,7 +80,9 @@ func (f *FS) OpenWrite(name string) (vfs.File, error) {
 
 // OpenDirect implements vfs.FS.
 func (f *FS) OpenDirect(name string) (vfs.File, bool, error) {
-	return f.runOpen(Op{Kind: OpenDirect, Name: name}, func() (vfs.File, bool, error) { return f.inner.OpenDirect(name) })
+	return f.runOpen(Op{Kind: OpenDirect, Name: name}, func() (vfs.File, bool, error) {
+		return f.inner.OpenDirect(name)
+	})
 }
 
 // Rename implements vfs.FS.
@@ -179,7 +182,10 @@ func (f *FS) Lock(name string) (io.Closer, error) {
 
 // Space implements vfs.FS. Free space is at most what NoSpaceAfter left.
 func (f *FS) Space(name string) (free, total uint64, err error) {
-	err = f.runOp(Op{Kind: Space, Name: name}, func() (err error) { free, total, err = f.inner.Space(name); return err }, nil)
+	err = f.runOp(Op{Kind: Space, Name: name}, func() (err error) {
+		free, total, err = f.inner.Space(name)
+		return err
+	}, nil)
 	if err != nil {
 		return 0, 0, err
 	}
@@ -256,8 +262,8 @@ func (h *file) chargeGrowth(off, n int64) error {
 	return nil
 }
 
-// writeTorn writes the first half of the sectors that p touches. A direct file gets whole blocks, in which the other sectors stay as
-// they were.
+// writeTorn writes the first half of the sectors that p touches. A direct file gets whole blocks,
+// in which the other sectors stay as they were.
 func (h *file) writeTorn(p []byte, off int64) error {
 	first := off / vfs.SectorSize
 	sectors := (off+int64(len(p))+vfs.SectorSize-1)/vfs.SectorSize - first

@@ -8,8 +8,9 @@ const (
 	pageSectors = pageSize / sectorSize // one bit each in a uint8
 )
 
-// page is 4 KiB of a file. It may be changed in place only by the content whose owner it carries; everyone else copies. A page
-// with a nil owner is frozen. That makes sharing between volatile, durable and cloned contents O(1) without reference counts.
+// page is 4 KiB of a file. It may be changed in place only by the content whose owner it carries;
+// everyone else copies. A page with a nil owner is frozen. That makes sharing between volatile,
+// durable and cloned contents O(1) without reference counts.
 type page struct {
 	owner *owner
 	data  [pageSize]byte
@@ -18,7 +19,8 @@ type page struct {
 // owner is an identity; it must not be of size zero, or two of them could be equal.
 type owner struct{ _ byte }
 
-// content is the bytes of a file. Pages that are nil or beyond the slice are zeros, and so is every byte at or past size.
+// content is the bytes of a file. Pages that are nil or beyond the slice are zeros, and so is every
+// byte at or past size.
 type content struct {
 	size     int64
 	pages    []*page
@@ -26,7 +28,8 @@ type content struct {
 	owner    *owner // pages that carry it are ours alone
 }
 
-// share returns a copy that holds the same pages. From here on both sides copy before they change anything.
+// share returns a copy that holds the same pages. From here on both sides copy before they change
+// anything.
 func (c *content) share() content {
 	c.ownSlice, c.owner = false, nil
 	return *c
@@ -71,7 +74,8 @@ func (c *content) writablePage(i int64) *page {
 	return q
 }
 
-// copySectors sets the sectors of mask in page i to those of src, which lives under the same lock. Whole pages are shared.
+// copySectors sets the sectors of mask in page i to those of src, which lives under the same lock.
+// Whole pages are shared.
 func (c *content) copySectors(i int64, src *content, mask uint8) {
 	p := src.page(i)
 	if p == nil && c.page(i) == nil {

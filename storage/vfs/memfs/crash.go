@@ -19,16 +19,21 @@ const (
 	UnitSector                     // 512 bytes of a file
 )
 
-// Unit is an unsynced change that a power loss keeps or discards atomically, independently of all others. Units are comparable and unique within one state, and Unsynced and CrashClone report the same ones.
+// Unit is an unsynced change that a power loss keeps or discards atomically, independently of all
+// others. Units are comparable and unique within one state, and Unsynced and CrashClone report the
+// same ones.
 type Unit struct {
 	Kind UnitKind
 	// Name is the file, or for entries the name the operation is about (the old one of a rename).
 	Name string
-	// Index is the sector's number in the file, the length that the file would get, or the operation's number.
+	// Index is the sector's number in the file, the length that the file would get, or the
+	// operation's number.
 	Index int64
-	// Entry is "create", "remove", "rename NEW", "rename-in" or "rename-out" (a rename between directories is one unit in each).
+	// Entry is "create", "remove", "rename NEW", "rename-in" or "rename-out" (a rename between
+	// directories is one unit in each).
 	Entry string
-	// Dropped units were discarded by a failed sync. No later sync makes them durable, but they may still survive a power loss.
+	// Dropped units were discarded by a failed sync. No later sync makes them durable, but they may
+	// still survive a power loss.
 	Dropped bool
 
 	ino, seq uint64
@@ -54,7 +59,15 @@ func (n *inode) entryUnit(e entryOp) Unit {
 	if e.kind == entryRename {
 		what += " " + path.Join(n.path, e.to)
 	}
-	return Unit{Kind: UnitEntry, Name: path.Join(n.path, e.name), Index: int64(e.seq), Entry: what, Dropped: e.dropped, ino: n.id, seq: e.seq}
+	return Unit{
+		Kind:    UnitEntry,
+		Name:    path.Join(n.path, e.name),
+		Index:   int64(e.seq),
+		Entry:   what,
+		Dropped: e.dropped,
+		ino:     n.id,
+		seq:     e.seq,
+	}
 }
 
 func (n *inode) sizeUnit(s sizeChange) Unit {
@@ -63,11 +76,13 @@ func (n *inode) sizeUnit(s sizeChange) Unit {
 
 func (n *inode) sectorUnit(page, sector int) Unit {
 	dropped := n.marks[page].dropped>>sector&1 == 1
-	return Unit{Kind: UnitSector, Name: n.path, Index: int64(page)*pageSectors + int64(sector), Dropped: dropped, ino: n.id}
+	return Unit{
+		Kind: UnitSector, Name: n.path, Index: int64(page)*pageSectors + int64(sector), Dropped: dropped, ino: n.id,
+	}
 }
 
-// Unsynced lists what a power cut now could lose, in an order that is the same for the same history. It includes the units of
-// files whose removal is not durable.
+// Unsynced lists what a power cut now could lose, in an order that is the same for the same
+// history. It includes the units of files whose removal is not durable.
 func (f *FS) Unsynced() []Unit {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -78,7 +93,10 @@ func (f *FS) Unsynced() []Unit {
 	return out
 }
 
-// CrashClone returns the file system after a power loss in which exactly the units accepted by keep reached the device. keep is called once per unit, in the order of Unsynced, and must not use f; nil keeps none. The clone is fully durable and has f's options, but no locks, reservations or hook. Data is copy-on-write, so cloning takes about a microsecond per file.
+// CrashClone returns the file system after a power loss in which exactly the units accepted by keep
+// reached the device. keep is called once per unit, in the order of Unsynced, and must not use f;
+// nil keeps none. The clone is fully durable and has f's options, but no locks, reservations or
+// hook. Data is copy-on-write, so cloning takes about a microsecond per file.
 //
 // A directory left with two names by a half-persisted rename keeps only the first, as after fsck.
 func (f *FS) CrashClone(keep func(Unit) bool) *FS {
@@ -100,7 +118,8 @@ func (f *FS) CrashClone(keep func(Unit) bool) *FS {
 	return c
 }
 
-// linkClones replaces the original inodes in a cloned tree with their crash images and counts links.
+// linkClones replaces the original inodes in a cloned tree with their crash images and counts
+// links.
 func (n *inode) linkClones(images map[*inode]*inode, at string) {
 	n.durable = make(map[string]*inode, len(n.entries))
 	for _, name := range sortedNames(n.entries) {
@@ -121,7 +140,8 @@ func (n *inode) linkClones(images map[*inode]*inode, at string) {
 	}
 }
 
-// reachableInodes lists every inode that a name leads to or, after a power cut, may lead to, by id. It refreshes their paths.
+// reachableInodes lists every inode that a name leads to or, after a power cut, may lead to, by id.
+// It refreshes their paths.
 func (f *FS) reachableInodes() []*inode {
 	f.root.refreshPaths(map[*inode]bool{})
 	seen := map[*inode]bool{}
@@ -173,8 +193,8 @@ func sortedNames(m map[string]*inode) []string {
 	return names
 }
 
-// Dump prints the tree (volatile size and checksum, durable size and checksum) and then the unsynced units: two file systems
-// with equal dumps hold equal bytes, apart from chance.
+// Dump prints the tree (volatile size and checksum, durable size and checksum) and then the
+// unsynced units: two file systems with equal dumps hold equal bytes, apart from chance.
 func (f *FS) Dump() string {
 	units := f.Unsynced()
 	f.mu.Lock()

@@ -166,8 +166,9 @@ func (h *file) Sync() error {
 	})
 }
 
-// DropUnsynced makes the file system forget that bytes of the file are not durable, as after a failed sync: a later Sync succeeds
-// and makes only what was written again durable. For fault injection.
+// DropUnsynced makes the file system forget that bytes of the file are not durable, as after a
+// failed sync: a later Sync succeeds and makes only what was written again durable. For fault
+// injection.
 func (h *file) DropUnsynced() {
 	h.fs.mu.Lock()
 	defer h.fs.mu.Unlock()
@@ -250,7 +251,8 @@ func (h *file) Allocate(off, n int64) error {
 	return pathError("allocate", h.name, err)
 }
 
-// StartWriteback implements vfs.File. A crash clone may keep any sector at any time, so there is nothing to do.
+// StartWriteback implements vfs.File. A crash clone may keep any sector at any time, so there is
+// nothing to do.
 func (h *file) StartWriteback(int64, int64) {}
 
 // DropCached implements vfs.File. It does nothing.

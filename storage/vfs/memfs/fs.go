@@ -1,8 +1,13 @@
-// Package memfs is an in-memory file system that simulates power loss. It tracks the visible state, the durable state, and the unsynced units between them: 512-byte sectors, file sizes and directory operations. CrashClone combines the durable state with any subset of those units, so tests can explore every outcome that vfs allows, including torn writes.
+// Package memfs is an in-memory file system that simulates power loss. It tracks the visible state,
+// the durable state, and the unsynced units between them: 512-byte sectors, file sizes and
+// directory operations. CrashClone combines the durable state with any subset of those units, so
+// tests can explore every outcome that vfs allows, including torn writes.
 //
-// A hook (OnOp) runs after each operation and before it becomes durable, so a clone made in the hook sees an unfinished sync or direct write.
+// A hook (OnOp) runs after each operation and before it becomes durable, so a clone made in the
+// hook sees an unfinished sync or direct write.
 //
-// One lock guards the state, and another serializes mutations and their hooks. There are no goroutines.
+// One lock guards the state, and another serializes mutations and their hooks. There are no
+// goroutines.
 package memfs
 
 import (
@@ -17,11 +22,14 @@ import (
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
-// Options are fixed when a file system is made. The zero value is an endless disk without direct writes.
+// Options are fixed when a file system is made. The zero value is an endless disk without direct
+// writes.
 type Options struct {
-	// Direct lets OpenDirect open files whose writes are durable when they return. Otherwise they are buffered.
+	// Direct lets OpenDirect open files whose writes are durable when they return. Otherwise they
+	// are buffered.
 	Direct bool
-	// Capacity in bytes; 0 is no limit. Files take whole blocks of vfs.BlockSize; names and holes take nothing.
+	// Capacity in bytes; 0 is no limit. Files take whole blocks of vfs.BlockSize; names and holes
+	// take nothing.
 	Capacity uint64
 
 	// For negative controls: these operations report success without making anything durable.
@@ -48,7 +56,9 @@ const (
 )
 
 func (k OpKind) String() string {
-	return [...]string{"?", "create", "mkdir", "rename", "remove", "write", "truncate", "allocate", "sync", "syncdir", "syncfs"}[k]
+	return [...]string{
+		"?", "create", "mkdir", "rename", "remove", "write", "truncate", "allocate", "sync", "syncdir", "syncfs",
+	}[k]
 }
 
 // Op is an operation that took effect.
@@ -60,8 +70,8 @@ type Op struct {
 	Off, Len int64
 	// Direct writes are durable when they return.
 	Direct bool
-	// Done is true in the second call for an operation that makes something durable: it is durable now. In the first call it is
-	// not yet.
+	// Done is true in the second call for an operation that makes something durable: it is durable
+	// now. In the first call it is not yet.
 	Done bool
 }
 
@@ -110,14 +120,18 @@ func newDir(id uint64) *inode {
 	return &inode{id: id, dir: true, entries: map[string]*inode{}, durable: map[string]*inode{}}
 }
 
-// OnOp sets the hook, or clears it if nil. The hook runs on the caller's goroutine after each mutation takes effect, and again with Done set if the mutation makes data durable. Calls are serialized. The hook may read, list units and clone, but a mutation from it deadlocks. Operations that fail without effect are not reported.
+// OnOp sets the hook, or clears it if nil. The hook runs on the caller's goroutine after each
+// mutation takes effect, and again with Done set if the mutation makes data durable. Calls are
+// serialized. The hook may read, list units and clone, but a mutation from it deadlocks. Operations
+// that fail without effect are not reported.
 func (f *FS) OnOp(hook func(Op)) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.hook = hook
 }
 
-// runMutation calls apply, which changes the volatile state and may adjust op; then the hook; then settle, if not nil, which makes the change durable. apply and settle run under mu.
+// runMutation calls apply, which changes the volatile state and may adjust op; then the hook; then
+// settle, if not nil, which makes the change durable. apply and settle run under mu.
 func (f *FS) runMutation(op *Op, apply func() (changed bool, err error), settle func()) error {
 	f.ops.Lock()
 	defer f.ops.Unlock()
@@ -363,7 +377,8 @@ func (f *FS) Remove(name string) error {
 	return pathError("remove", name, err)
 }
 
-// Rename implements vfs.FS. Inside one directory it is one unit; between two, each directory has its own.
+// Rename implements vfs.FS. Inside one directory it is one unit; between two, each directory has
+// its own.
 func (f *FS) Rename(oldName, newName string) error {
 	from, err := vfs.CleanName(oldName)
 	if err != nil {
@@ -373,7 +388,9 @@ func (f *FS) Rename(oldName, newName string) error {
 	if err != nil {
 		return err
 	}
-	err = f.runMutation(&Op{Kind: OpRename, Name: from, To: to}, func() (bool, error) { return f.rename(from, to) }, nil)
+	err = f.runMutation(&Op{Kind: OpRename, Name: from, To: to}, func() (bool, error) {
+		return f.rename(from, to)
+	}, nil)
 	return pathError("rename", oldName+" -> "+newName, err)
 }
 
@@ -409,7 +426,9 @@ func (f *FS) rename(from, to string) (bool, error) {
 		delete(oldDir.entries, oldBase)
 		oldDir.entries[newBase] = n
 		n.path = path.Join(oldDir.path, newBase)
-		oldDir.pending = append(oldDir.pending, entryOp{seq: f.newSeq(), kind: entryRename, name: oldBase, to: newBase, ino: n})
+		oldDir.pending = append(oldDir.pending, entryOp{
+			seq: f.newSeq(), kind: entryRename, name: oldBase, to: newBase, ino: n,
+		})
 	} else {
 		f.link(newDir, entryRenameIn, newBase, n)
 		f.unlink(oldDir, entryRenameOut, oldBase)
@@ -495,7 +514,8 @@ func (f *FS) SyncFS(name string) error {
 	return pathError("syncfs", name, err)
 }
 
-// Lock implements vfs.FS. The lock belongs to the file, not to its name, and is not in a crash clone.
+// Lock implements vfs.FS. The lock belongs to the file, not to its name, and is not in a crash
+// clone.
 func (f *FS) Lock(name string) (io.Closer, error) {
 	h, err := f.create(name, true)
 	if err != nil {
@@ -530,8 +550,9 @@ func (f *FS) Space(name string) (free, total uint64, err error) {
 	return f.opts.Capacity - min(f.used, f.opts.Capacity), f.opts.Capacity, nil
 }
 
-// DropDir makes the file system forget that the entries of a directory are not durable, as after a failed sync: a later SyncDir
-// succeeds and makes only later operations durable. For fault injection.
+// DropDir makes the file system forget that the entries of a directory are not durable, as after a
+// failed sync: a later SyncDir succeeds and makes only later operations durable. For fault
+// injection.
 func (f *FS) DropDir(name string) error {
 	clean, err := vfs.CleanName(name)
 	if err != nil {

@@ -26,13 +26,15 @@ type inode struct {
 	pending []entryOp         // what separates them, oldest first
 }
 
-// mark tracks a page's unsynced sectors. Dropped sectors also differ from the durable state, but no sync writes them.
+// mark tracks a page's unsynced sectors. Dropped sectors also differ from the durable state, but no
+// sync writes them.
 type mark struct {
 	dirty, dropped uint8
 	reserved       bool // Allocate took space for this page
 }
 
-// sizeChange is an unsynced size. Consecutive extensions merge. Each truncation is separate, so that truncated data cannot reappear if it persists.
+// sizeChange is an unsynced size. Consecutive extensions merge. Each truncation is separate, so
+// that truncated data cannot reappear if it persists.
 type sizeChange struct {
 	seq     uint64
 	size    int64
@@ -104,7 +106,9 @@ func (n *inode) markClean(i int64, mask uint8) {
 // resize sets the volatile length and notes the change as a unit.
 func (n *inode) resize(size int64, seq uint64) {
 	growth := size > n.vol.size
-	if !growth { // sectors past the new end are no longer dirty, and the one containing it is, because its tail is zeroed
+	if !growth {
+		// Sectors past the new end are no longer dirty, and the one containing it is, because its
+		// tail is zeroed.
 		first := (size + sectorSize - 1) / sectorSize
 		for i := first / pageSectors; i < int64(len(n.marks)); i++ {
 			mask := uint8(0xff)
@@ -172,7 +176,8 @@ func (n *inode) syncPages(first, end int64) {
 	n.dur.zeroPastEnd()
 }
 
-// dropUnsynced marks unsynced data as clean without persisting it, as a kernel does after a failed writeback. Truncations are metadata and are kept.
+// dropUnsynced marks unsynced data as clean without persisting it, as a kernel does after a failed
+// writeback. Truncations are metadata and are kept.
 func (n *inode) dropUnsynced() {
 	for i := range n.marks {
 		n.marks[i].dropped |= n.marks[i].dirty
@@ -199,7 +204,8 @@ func (n *inode) syncEntries() {
 	n.pending = append([]entryOp(nil), n.pending[fold:]...)
 }
 
-// crashImage returns n after a power loss that preserves the units accepted by keep. Directories still refer to the original inodes.
+// crashImage returns n after a power loss that preserves the units accepted by keep. Directories
+// still refer to the original inodes.
 func (n *inode) crashImage(keep func(Unit) bool) *inode {
 	c := &inode{id: n.id, path: n.path, dir: n.dir}
 	if n.dir {

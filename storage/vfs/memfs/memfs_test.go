@@ -205,7 +205,11 @@ func TestDirectWrites(t *testing.T) {
 	for _, bad := range []struct {
 		p   []byte
 		off int64
-	}{{alignedCopy(fill(1, 4096)), 512}, {alignedCopy(fill(1, 4096))[:512], 0}, {alignedCopy(fill(1, 8192))[512 : 512+4096], 0}} {
+	}{
+		{alignedCopy(fill(1, 4096)), 512},
+		{alignedCopy(fill(1, 4096))[:512], 0},
+		{alignedCopy(fill(1, 8192))[512 : 512+4096], 0},
+	} {
 		if _, err := h.WriteAt(bad.p, bad.off); !errors.Is(err, vfs.ErrMisaligned) {
 			t.Errorf("misaligned write: %v", err)
 		}
@@ -232,8 +236,11 @@ func TestHookSeesBothSidesOfSync(t *testing.T) {
 	if _, err := f.Create("no/such"); !vfs.IsNotExist(err) {
 		t.Errorf("create without a directory: %v", err)
 	}
-	want := []string{"sync a: 3", "sync a done: 1", "syncdir .: 1", "syncdir . done: 0", "syncfs .: 0", "syncfs . done: 0",
-		"mkdir d: 1", "mkdir d/e: 2", "rename a -> b: 3", "truncate a len=100: 5", "allocate a off=0 len=4096: 5", "remove b: 6"}
+	want := []string{
+		"sync a: 3", "sync a done: 1", "syncdir .: 1", "syncdir . done: 0", "syncfs .: 0", "syncfs . done: 0",
+		"mkdir d: 1", "mkdir d/e: 2", "rename a -> b: 3", "truncate a len=100: 5", "allocate a off=0 len=4096: 5",
+		"remove b: 6",
+	}
 	if !slices.Equal(trace, want) {
 		t.Errorf("trace:\n%s\nwant\n%s", strings.Join(trace, "\n"), strings.Join(want, "\n"))
 	}
@@ -261,7 +268,8 @@ func TestFakeSyncMakesNothingDurable(t *testing.T) {
 	}
 }
 
-// TestNothingHidesBeyondTheEnd: bytes that a crash or a drop left beyond the durable length don't come back when the file grows.
+// TestNothingHidesBeyondTheEnd: bytes that a crash or a drop left beyond the durable length don't
+// come back when the file grows.
 func TestNothingHidesBeyondTheEnd(t *testing.T) {
 	f := New(Options{})
 	h := create(t, f, "a", fill(1, 100))
@@ -392,7 +400,8 @@ func TestCloneHasNoLocksAndNoHook(t *testing.T) {
 	}
 }
 
-// TestClonesInParallel lets clones and the original change shared pages at once; the race detector judges.
+// TestClonesInParallel lets clones and the original change shared pages at once; the race detector
+// judges.
 func TestClonesInParallel(t *testing.T) {
 	f := New(Options{Direct: true})
 	h := create(t, f, "a", fill(1, 64<<10))
@@ -412,7 +421,8 @@ func TestClonesInParallel(t *testing.T) {
 			d, e := c.CrashClone(nil), ""
 			if err != nil {
 				e = err.Error()
-			} else if got := contentOf(t, d, "a"); !bytes.Equal(got[1000:9192], fill(100+byte(i), 8192)) || got[0] != 0 {
+			} else if got := contentOf(t, d, "a"); !bytes.Equal(got[1000:9192], fill(100+byte(i), 8192)) ||
+				got[0] != 0 {
 				e = "wrong bytes: " + runs(got)
 			}
 			done <- e
@@ -443,7 +453,9 @@ func BenchmarkCrashClone(b *testing.B) {
 }
 
 func TestSuite(t *testing.T) {
-	for name, opts := range map[string]Options{"buffered": {}, "direct": {Direct: true}, "bounded": {Direct: true, Capacity: 64 << 20}} {
+	for name, opts := range map[string]Options{
+		"buffered": {}, "direct": {Direct: true}, "bounded": {Direct: true, Capacity: 64 << 20},
+	} {
 		t.Run(name, func(t *testing.T) {
 			vfstest.Run(t, func(*testing.T) vfs.FS { return New(opts) })
 		})

@@ -179,8 +179,10 @@ func must(t interface{ Fatalf(string, ...any) }, err error) {
 }
 
 func (s *machine) step() {
-	switch rapid.SampledFrom([]string{"create", "write", "write", "write", "direct", "truncate", "sync", "syncdir", "syncfs",
-		"rename", "remove", "crash", "reopen"}).Draw(s.t, "op") {
+	switch rapid.SampledFrom([]string{
+		"create", "write", "write", "write", "direct", "truncate", "sync", "syncdir", "syncfs",
+		"rename", "remove", "crash", "reopen",
+	}).Draw(s.t, "op") {
 	case "create":
 		dir, base, _, exists := s.names(false)
 		h, err := s.fs.Create(path.Join(dir, base))
@@ -343,7 +345,8 @@ func (s *machine) crash(seed uint64, move bool) {
 	}
 }
 
-// modelCrash applies the kept units. Units are matched to the model's by the order inside each file and directory.
+// modelCrash applies the kept units. Units are matched to the model's by the order inside each file
+// and directory.
 func (s *machine) modelCrash(units []Unit, keep map[Unit]bool) *model {
 	byIno := map[uint64]int{} // inode -> model file, through any state of any directory
 	note := func(n *inode, file int) { byIno[n.id] = file }
@@ -382,8 +385,10 @@ func (s *machine) modelCrash(units []Unit, keep map[Unit]bool) *model {
 	}
 	img := newModel(testDirs...)
 	for i, f := range s.m.files {
-		if slices.Contains(slices.Collect(maps.Values(byIno)), i) && (len(sectors[i]) != len(f.dirty) || len(sizes[i]) != len(f.sizes)) {
-			s.t.Fatalf("file %d: %d sectors and %d lengths are units, want %d and %d", i, len(sectors[i]), len(sizes[i]), len(f.dirty), len(f.sizes))
+		if slices.Contains(slices.Collect(maps.Values(byIno)), i) &&
+			(len(sectors[i]) != len(f.dirty) || len(sizes[i]) != len(f.sizes)) {
+			s.t.Fatalf("file %d: %d sectors and %d lengths are units, want %d and %d",
+				i, len(sectors[i]), len(sizes[i]), len(f.dirty), len(f.sizes))
 		}
 		b := f.crashed(
 			func(_ int64, nth int) bool { return nth < len(sizes[i]) && sizes[i][nth] },
@@ -428,7 +433,8 @@ func compare(t *rapid.T, f *FS, m *model) {
 			got := make([]byte, len(want)+1)
 			n, err := h.ReadAt(got, 0)
 			if err != io.EOF || n != len(want) || !bytes.Equal(got[:n], want) {
-				t.Fatalf("%s/%s: %d bytes (%v), want %d; first difference at %d", d, b, n, err, len(want), firstDiff(got[:n], want))
+				t.Fatalf("%s/%s: %d bytes (%v), want %d; first difference at %d",
+					d, b, n, err, len(want), firstDiff(got[:n], want))
 			}
 			must(t, h.Close())
 		}

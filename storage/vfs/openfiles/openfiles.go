@@ -1,6 +1,8 @@
-// Package openfiles lets a program use more files than its descriptor limit allows. A Pool fsyncs and closes idle files, and reopens them on demand.
+// Package openfiles lets a program use more files than its descriptor limit allows. A Pool fsyncs
+// and closes idle files, and reopens them on demand.
 //
-// It starts no goroutines and is safe for concurrent use. The only lock held during I/O is a per-file lock for reopening.
+// It starts no goroutines and is safe for concurrent use. The only lock held during I/O is a
+// per-file lock for reopening.
 package openfiles
 
 import (
@@ -18,13 +20,15 @@ const (
 	maxDefaultLimit = 4096
 	// minDefaultLimit is the minimum needed to make progress.
 	minDefaultLimit = 16
-	// SyncEach is up to how many dirty files are synced one by one; above it one call syncs the whole file system.
+	// SyncEach is up to how many dirty files are synced one by one; above it one call syncs the
+	// whole file system.
 	SyncEach = 64
 	// cleanSearch is how many least recently used files are searched for one that needs no fsync.
 	cleanSearch = 64
 )
 
-// Pool limits the number of open files. It closes only synced files, because the kernel may discard a write error on close.
+// Pool limits the number of open files. It closes only synced files, because the kernel may discard
+// a write error on close.
 type Pool struct {
 	fs     vfs.FS
 	limit  int
@@ -34,9 +38,12 @@ type Pool struct {
 	used list.List // of *File that are open, newest use first
 }
 
-// New returns an empty pool of at most limit open files; 0 derives the limit from that of the process. failed is called if an fsync for eviction fails, which is permanent.
+// New returns an empty pool of at most limit open files; 0 derives the limit from that of the
+// process. failed is called if an fsync for eviction fails, which is permanent.
 func New(fs vfs.FS, limit int, failed func(error)) *Pool {
-	return &Pool{fs: fs, limit: cmp.Or(limit, max(minDefaultLimit, min(maxDefaultLimit, vfs.Descriptors()/4))), failed: failed}
+	return &Pool{
+		fs: fs, limit: cmp.Or(limit, max(minDefaultLimit, min(maxDefaultLimit, vfs.Descriptors()/4))), failed: failed,
+	}
 }
 
 // File is a vfs.File that the pool may close while idle and reopen with OpenWrite.
@@ -69,7 +76,8 @@ func (o *Pool) Add(name string, f vfs.File, changed bool) *File {
 	return s
 }
 
-// Open makes room in the pool and opens a file with call. If descriptors are exhausted, it evicts one more file and retries. The caller passes the result to Add.
+// Open makes room in the pool and opens a file with call. If descriptors are exhausted, it evicts
+// one more file and retries. The caller passes the result to Add.
 func (o *Pool) Open(call func(name string) (vfs.File, error), name string) (vfs.File, error) {
 	if err := o.evictDownTo(o.limit - 1); err != nil {
 		return nil, err
@@ -116,7 +124,8 @@ func (o *Pool) evictDownTo(most int) error {
 	}
 }
 
-// syncBeforeEvict fsyncs s. If many files are open it syncs them all, which makes later evictions free.
+// syncBeforeEvict fsyncs s. If many files are open it syncs them all, which makes later evictions
+// free.
 func (o *Pool) syncBeforeEvict(s *File) error {
 	all := map[*File]uint64{s: 0}
 	o.mu.Lock()
@@ -145,7 +154,8 @@ func (o *Pool) syncBeforeEvict(s *File) error {
 	return nil
 }
 
-// pickVictim returns a least recently used idle file, preferring a synced one, or nil if no more than most are open. Called with mu held.
+// pickVictim returns a least recently used idle file, preferring a synced one, or nil if no more
+// than most are open. Called with mu held.
 func (o *Pool) pickVictim(most int) (first *File) {
 	if o.used.Len() <= most {
 		return nil
@@ -259,7 +269,8 @@ func (s *File) Size() (size int64, err error) {
 	return size, err
 }
 
-// Sync implements vfs.File. An evicted file is already durable. An error after a concurrent Close is ignored, because the owner has synced or removed the file.
+// Sync implements vfs.File. An evicted file is already durable. An error after a concurrent Close
+// is ignored, because the owner has synced or removed the file.
 func (s *File) Sync() error {
 	f := s.acquireIfOpen()
 	if f == nil {

@@ -1,4 +1,5 @@
-// Package vfstest is the conformance suite for vfs.FS implementations. Durability after a power loss is tested separately, with memfs.
+// Package vfstest is the conformance suite for vfs.FS implementations. Durability after a power
+// loss is tested separately, with memfs.
 package vfstest
 
 import (
@@ -535,7 +536,8 @@ func testClosed(t *testing.T, f vfs.FS) {
 	requireFileContent(t, f, "a", "abc")
 }
 
-// testParallel has one writer per block, readers, and names that come and go; blocks must be whole at the end.
+// testParallel has one writer per block, readers, and names that come and go; blocks must be whole
+// at the end.
 func testParallel(t *testing.T, f vfs.FS) {
 	const writers, rounds = 4, 25
 	h := create(t, f, "a", "")

@@ -4,7 +4,9 @@
 //	s3://bucket/prefix?…                Amazon S3, or a compatible store at endpoint=
 //	minio://host:9000/bucket/prefix?…   MinIO
 //
-// All keys are placed under the optional prefix. URLs are logged, so they must not contain credentials. Those come from the environment (AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY), shared files or, for s3, the SDK's default chain.
+// All keys are placed under the optional prefix. URLs are logged, so they must not contain
+// credentials. Those come from the environment (AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY),
+// shared files or, for s3, the SDK's default chain.
 package bucketurl
 
 import (
@@ -55,14 +57,18 @@ func Parse(raw string) (Target, error) {
 	u, err := url.Parse(raw)
 	if err != nil {
 		// url.Parse quotes its input in the error, which may include a secret key.
-		return t, fmt.Errorf("bucket url: %w: it can't be read as a URL; if there are credentials in it, set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead", objectstore.ErrInvalid)
+		return t, fmt.Errorf("bucket url: %w: it can't be read as a URL; if there are credentials in it, "+
+			"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead", objectstore.ErrInvalid)
 	}
-	if u.User != nil || u.Scheme == "s3" && u.Port() != "" && strings.Contains(u.Path, "@") { // a / in the secret makes the user info parse as host and port
-		return t, fmt.Errorf("bucket url: %w: credentials in the URL: it is logged and shown; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead", objectstore.ErrInvalid)
+	if u.User != nil || u.Scheme == "s3" && u.Port() != "" && strings.Contains(u.Path, "@") {
+		// A / in the secret makes the user info parse as host and port.
+		return t, fmt.Errorf("bucket url: %w: credentials in the URL: it is logged and shown; "+
+			"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY instead", objectstore.ErrInvalid)
 	}
 	q, err := url.ParseQuery(u.RawQuery)
 	if strings.Contains(u.RawQuery, ";") {
-		return t, fmt.Errorf("bucket url %q: %w: write & between options, not ; or &amp;", redactURL(u), objectstore.ErrInvalid)
+		return t, fmt.Errorf("bucket url %q: %w: write & between options, not ; or &amp;",
+			redactURL(u), objectstore.ErrInvalid)
 	}
 	if err != nil {
 		return t, fmt.Errorf("bucket url %q: %w: its options can't be read", redactURL(u), objectstore.ErrInvalid)
@@ -76,9 +82,11 @@ func Parse(raw string) (Target, error) {
 	case "minio":
 		t.parseMinio(u, o)
 	case "http", "https":
-		return t, fmt.Errorf("bucket url %q: %w: this is the address of a server: %s", redactURL(u), objectstore.ErrInvalid, endpointHint(u.Scheme, u))
+		return t, fmt.Errorf("bucket url %q: %w: this is the address of a server: %s",
+			redactURL(u), objectstore.ErrInvalid, endpointHint(u.Scheme, u))
 	default:
-		return t, fmt.Errorf("bucket url %q: %w: scheme %q: want dir:/path, s3://bucket/prefix or minio://host:9000/bucket/prefix", redactURL(u), objectstore.ErrInvalid, u.Scheme)
+		return t, fmt.Errorf("bucket url %q: %w: scheme %q: want dir:/path, "+
+			"s3://bucket/prefix or minio://host:9000/bucket/prefix", redactURL(u), objectstore.ErrInvalid, u.Scheme)
 	}
 	if u.Fragment != "" {
 		o.addErrorf("a # has no meaning here")
@@ -103,7 +111,8 @@ func redactURL(u *url.URL) string {
 	return out.String()
 }
 
-// ReadOnly returns the read-only form of a URL. Only directories have one; the other drivers write nothing on open.
+// ReadOnly returns the read-only form of a URL. Only directories have one; the other drivers write
+// nothing on open.
 func ReadOnly(raw string) (string, error) {
 	t, err := Parse(raw)
 	if err != nil || t.Dir == nil || t.Dir.ReadOnly {
@@ -159,8 +168,14 @@ func (t *Target) parseDir(u *url.URL, o *options) {
 func (t *Target) parseS3(u *url.URL, o *options) {
 	t.Prefix = strings.Trim(u.Path, "/")
 	t.S3 = &s3store.Config{
-		Bucket: u.Host, Region: o.getString("region"), Endpoint: o.getString("endpoint"), PathStyle: o.getBool("path_style"),
-		Checksums: s3store.Checksums(o.getString("checksums")), SSE: o.getString("sse"), KMSKey: o.getString("kms_key"), StorageClass: o.getString("storage_class"),
+		Bucket:       u.Host,
+		Region:       o.getString("region"),
+		Endpoint:     o.getString("endpoint"),
+		PathStyle:    o.getBool("path_style"),
+		Checksums:    s3store.Checksums(o.getString("checksums")),
+		SSE:          o.getString("sse"),
+		KMSKey:       o.getString("kms_key"),
+		StorageClass: o.getString("storage_class"),
 	}
 	if err := t.S3.Validate(); err != nil {
 		o.faults = append(o.faults, err)
@@ -169,13 +184,15 @@ func (t *Target) parseS3(u *url.URL, o *options) {
 		o.addErrorf("%s is a server, not a bucket: %s", u.Host, endpointHint("https", u))
 	}
 	if e, err := url.Parse(t.S3.Endpoint); err == nil && u.Host != "" &&
-		(strings.Trim(e.Path, "/") == u.Host || strings.HasPrefix(e.Host, u.Host+".") && strings.HasSuffix(e.Host, ".amazonaws.com")) {
+		(strings.Trim(e.Path, "/") == u.Host ||
+			strings.HasPrefix(e.Host, u.Host+".") && strings.HasSuffix(e.Host, ".amazonaws.com")) {
 		o.addErrorf("endpoint: remove the bucket name %s from it", u.Host)
 	}
 	o.checkBucketName(u.Host)
 }
 
-// endpointHint suggests the correct form of a URL that has a server in place of the bucket. AWS needs only a region.
+// endpointHint suggests the correct form of a URL that has a server in place of the bucket. AWS
+// needs only a region.
 func endpointHint(scheme string, u *url.URL) string {
 	bucket, _, _ := strings.Cut(strings.Trim(u.Path, "/"), "/")
 	bucket = cmp.Or(bucket, "BUCKET")
@@ -189,7 +206,11 @@ func (t *Target) parseMinio(u *url.URL, o *options) {
 	bucket, prefix, _ := strings.Cut(strings.TrimPrefix(u.Path, "/"), "/")
 	t.Prefix = strings.Trim(prefix, "/")
 	t.Minio = &miniostore.Config{
-		Endpoint: u.Host, Bucket: bucket, Plain: o.getString("tls") != "" && !o.getBool("tls"), Region: o.getString("region"), StorageClass: o.getString("storage_class"),
+		Endpoint:     u.Host,
+		Bucket:       bucket,
+		Plain:        o.getString("tls") != "" && !o.getBool("tls"),
+		Region:       o.getString("region"),
+		StorageClass: o.getString("storage_class"),
 	}
 	if u.Host == "" || bucket == "" {
 		o.addErrorf("want minio://host:9000/bucket")
@@ -288,7 +309,8 @@ func (b *Bucket) Close() error {
 	return err
 }
 
-// OpenExisting is like Open, but returns objectstore.ErrNoBucket instead of initializing a directory.
+// OpenExisting is like Open, but returns objectstore.ErrNoBucket instead of initializing a
+// directory.
 func OpenExisting(ctx context.Context, raw string) (*Bucket, error) {
 	t, err := Parse(raw)
 	if err != nil {
@@ -300,7 +322,8 @@ func OpenExisting(ctx context.Context, raw string) (*Bucket, error) {
 	return t.openWithPrefix(ctx)
 }
 
-// Open opens a bucket with retries, deadlines and a concurrency limit. For s3 and minio it sends no request. Errors are Parse's or objectstore's.
+// Open opens a bucket with retries, deadlines and a concurrency limit. For s3 and minio it sends no
+// request. Errors are Parse's or objectstore's.
 func Open(ctx context.Context, raw string) (*Bucket, error) {
 	t, err := Parse(raw)
 	if err != nil {
@@ -360,7 +383,8 @@ func (d *Dir) open(ctx context.Context) (*Bucket, error) {
 	return &Bucket{Retry: retry.Wrap(s, retry.Config{}), closers: []io.Closer{f}, moved: cfg.Moved}, nil
 }
 
-// newMoveDetector returns a function that reports whether path no longer refers to the same directory. An open handle would otherwise follow the directory when it moves.
+// newMoveDetector returns a function that reports whether path no longer refers to the same
+// directory. An open handle would otherwise follow the directory when it moves.
 func newMoveDetector(path string) func() bool {
 	path, aerr := filepath.Abs(path)
 	first, err := os.Stat(path)

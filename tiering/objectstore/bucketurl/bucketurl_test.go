@@ -22,18 +22,33 @@ import (
 
 func TestParse(t *testing.T) {
 	for raw, want := range map[string]bucketurl.Target{
-		"dir:/var/lib/bucket":                                        {Dir: &bucketurl.Dir{Path: "/var/lib/bucket"}},
-		"dir:bucket?read_only=true":                                  {Dir: &bucketurl.Dir{Path: "bucket", Config: dirstore.Config{ReadOnly: true}}},
-		"dir:///var/lib/bucket":                                      {Dir: &bucketurl.Dir{Path: "/var/lib/bucket"}},
-		"s3://bkt?region=eu-central-1":                               {S3: &s3store.Config{Bucket: "bkt", Region: "eu-central-1"}},
-		"s3://my.logs?endpoint=https://my.example.net/storage/v1/s3": {S3: &s3store.Config{Bucket: "my.logs", Endpoint: "https://my.example.net/storage/v1/s3"}},
+		"dir:/var/lib/bucket": {Dir: &bucketurl.Dir{Path: "/var/lib/bucket"}},
+		"dir:bucket?read_only=true": {
+			Dir: &bucketurl.Dir{Path: "bucket", Config: dirstore.Config{ReadOnly: true}},
+		},
+		"dir:///var/lib/bucket": {Dir: &bucketurl.Dir{Path: "/var/lib/bucket"}},
+		"s3://bkt?region=eu-central-1": {
+			S3: &s3store.Config{Bucket: "bkt", Region: "eu-central-1"},
+		},
+		"s3://my.logs?endpoint=https://my.example.net/storage/v1/s3": {
+			S3: &s3store.Config{Bucket: "my.logs", Endpoint: "https://my.example.net/storage/v1/s3"},
+		},
 		"s3://bkt/": {S3: &s3store.Config{Bucket: "bkt"}},
-		"s3://bkt/a/c/?sse=aws:kms&kms_key=arn:aws:kms:x:1:key/2&storage_class=STANDARD_IA&checksums=md5": {Prefix: "a/c", S3: &s3store.Config{
-			Bucket: "bkt", SSE: "aws:kms", KMSKey: "arn:aws:kms:x:1:key/2", StorageClass: "STANDARD_IA", Checksums: s3store.MD5}},
-		"s3://bkt?endpoint=http://127.0.0.1:9000&path_style=true": {S3: &s3store.Config{Bucket: "bkt", Endpoint: "http://127.0.0.1:9000", PathStyle: true}},
-		"minio://host:9000/bkt/p?tls=false&region=r":              {Prefix: "p", Minio: &miniostore.Config{Endpoint: "host:9000", Bucket: "bkt", Plain: true, Region: "r"}},
-		"minio://host/bkt":                          {Minio: &miniostore.Config{Endpoint: "host", Bucket: "bkt"}},
-		"minio://host/bkt?tls=true&storage_class=C": {Minio: &miniostore.Config{Endpoint: "host", Bucket: "bkt", StorageClass: "C"}},
+		"s3://bkt/a/c/?sse=aws:kms&kms_key=arn:aws:kms:x:1:key/2&storage_class=STANDARD_IA&checksums=md5": {
+			Prefix: "a/c", S3: &s3store.Config{
+				Bucket: "bkt", SSE: "aws:kms", KMSKey: "arn:aws:kms:x:1:key/2", StorageClass: "STANDARD_IA",
+				Checksums: s3store.MD5},
+		},
+		"s3://bkt?endpoint=http://127.0.0.1:9000&path_style=true": {
+			S3: &s3store.Config{Bucket: "bkt", Endpoint: "http://127.0.0.1:9000", PathStyle: true},
+		},
+		"minio://host:9000/bkt/p?tls=false&region=r": {
+			Prefix: "p", Minio: &miniostore.Config{Endpoint: "host:9000", Bucket: "bkt", Plain: true, Region: "r"},
+		},
+		"minio://host/bkt": {Minio: &miniostore.Config{Endpoint: "host", Bucket: "bkt"}},
+		"minio://host/bkt?tls=true&storage_class=C": {
+			Minio: &miniostore.Config{Endpoint: "host", Bucket: "bkt", StorageClass: "C"},
+		},
 	} {
 		got, err := bucketurl.Parse(raw)
 		if err != nil {
@@ -51,7 +66,8 @@ func TestParse(t *testing.T) {
 
 func TestReadOnly(t *testing.T) {
 	for in, want := range map[string]string{
-		"dir:/a": "dir:/a?read_only=true", "dir:/a?read_only=true": "dir:/a?read_only=true", "dir:/a?read_only=false": "dir:/a?read_only=true", "s3://bkt/p?region=x": "s3://bkt/p?region=x",
+		"dir:/a": "dir:/a?read_only=true", "dir:/a?read_only=true": "dir:/a?read_only=true",
+		"dir:/a?read_only=false": "dir:/a?read_only=true", "s3://bkt/p?region=x": "s3://bkt/p?region=x",
 	} {
 		got, err := bucketurl.ReadOnly(in)
 		if got != want || err != nil {
@@ -67,7 +83,8 @@ func TestAbsoluteResolvesRelativePaths(t *testing.T) {
 		t.Fatal(err)
 	}
 	for in, want := range map[string]string{
-		"dir:a": "dir:" + wd + "/a", "dir:./a/../b/?read_only=true": "dir:" + wd + "/b?read_only=true", "dir:/a?read_only=true": "dir:/a?read_only=true", "dir:a b%": "dir:" + wd + "/a%20b%25",
+		"dir:a": "dir:" + wd + "/a", "dir:./a/../b/?read_only=true": "dir:" + wd + "/b?read_only=true",
+		"dir:/a?read_only=true": "dir:/a?read_only=true", "dir:a b%": "dir:" + wd + "/a%20b%25",
 		"s3://bkt/p?region=x": "s3://bkt/p?region=x", "dir:": "dir:", "dir:a?what=1": "dir:a?what=1", "a": "a",
 	} {
 		if got := bucketurl.Absolute(in); got != want {
@@ -87,32 +104,40 @@ func TestParseRejectsInvalidURLs(t *testing.T) {
 		"s3://ab?region=x":      {"3 characters"},
 		"minio://h:9000/b/long": {"3 characters"},
 		"s3://":                 {"bucket"},
-		"s3://bkt?regoin=x":     {`unknown option "regoin"`, "checksums, endpoint, kms_key, path_style, region, sse, storage_class"},
-		"s3://bkt?path_style=maybe&what=1&sse=ROT":             {"path_style=maybe", `unknown option "what"`, `sse "ROT"`},
-		"s3://bkt?region=a&region=b":                           {"2 times"},
-		"s3://bkt?region=":                                     {"no value"},
-		"s3://bkt?endpoint=host:9000":                          {"http://host:port"},
-		"s3://bkt?endpoint=http://me:pw@host":                  {"without credentials"},
-		"s3://bkt?checksums=sha":                               {"crc32c, md5 or none"},
-		"s3://bkt?kms_key=x":                                   {"needs sse"},
-		"s3://bkt/a//c":                                        {"empty element"},
-		"s3://bkt/.hidden":                                     {"dot"},
-		"s3://bkt/p#x":                                         {"#"},
-		"minio://host:9000":                                    {"minio://host:9000/bucket"},
-		"minio:///b":                                           {"minio://host:9000/bucket"},
-		"minio://host/bkt?tls=no":                              {"tls=no"},
-		"s3://key:secret@bkt/p":                                {"credentials in the URL", "AWS_ACCESS_KEY_ID"},
-		"minio://key:s%zz@host/b":                              {"can't be read"},
-		"s3://key:se/secret@bkt/p":                             {"can't be read"},
-		"s3://key:12/secret@bkt/p":                             {"credentials in the URL"},
-		"s3://bkt?secret_key=my%2fsecret":                      {`unknown option "secret_key"`},
-		"s3://bkt?key=secret%zz":                               {"options"},
-		"s3://bkt?endpoint=http://me:secret@host":              {"without credentials"},
-		"s3://bkt?region=x;endpoint=http://h:9000":             {"write & between options"},
-		"s3://bkt?region=x&amp;path_style=true":                {"write & between options"},
-		"s3://minio:9000/logs/p":                               {"minio:9000 is a server", "want s3://logs?endpoint=https://minio:9000"},
-		"s3://10.0.0.1/logs":                                   {"10.0.0.1 is a server", "s3://logs?endpoint="},
-		"http://minio:9000/logs":                               {"address of a server", "want s3://logs?endpoint=http://minio:9000"},
+		"s3://bkt?regoin=x": {
+			`unknown option "regoin"`, "checksums, endpoint, kms_key, path_style, region, sse, storage_class",
+		},
+		"s3://bkt?path_style=maybe&what=1&sse=ROT": {
+			"path_style=maybe", `unknown option "what"`, `sse "ROT"`,
+		},
+		"s3://bkt?region=a&region=b":               {"2 times"},
+		"s3://bkt?region=":                         {"no value"},
+		"s3://bkt?endpoint=host:9000":              {"http://host:port"},
+		"s3://bkt?endpoint=http://me:pw@host":      {"without credentials"},
+		"s3://bkt?checksums=sha":                   {"crc32c, md5 or none"},
+		"s3://bkt?kms_key=x":                       {"needs sse"},
+		"s3://bkt/a//c":                            {"empty element"},
+		"s3://bkt/.hidden":                         {"dot"},
+		"s3://bkt/p#x":                             {"#"},
+		"minio://host:9000":                        {"minio://host:9000/bucket"},
+		"minio:///b":                               {"minio://host:9000/bucket"},
+		"minio://host/bkt?tls=no":                  {"tls=no"},
+		"s3://key:secret@bkt/p":                    {"credentials in the URL", "AWS_ACCESS_KEY_ID"},
+		"minio://key:s%zz@host/b":                  {"can't be read"},
+		"s3://key:se/secret@bkt/p":                 {"can't be read"},
+		"s3://key:12/secret@bkt/p":                 {"credentials in the URL"},
+		"s3://bkt?secret_key=my%2fsecret":          {`unknown option "secret_key"`},
+		"s3://bkt?key=secret%zz":                   {"options"},
+		"s3://bkt?endpoint=http://me:secret@host":  {"without credentials"},
+		"s3://bkt?region=x;endpoint=http://h:9000": {"write & between options"},
+		"s3://bkt?region=x&amp;path_style=true":    {"write & between options"},
+		"s3://minio:9000/logs/p": {
+			"minio:9000 is a server", "want s3://logs?endpoint=https://minio:9000",
+		},
+		"s3://10.0.0.1/logs": {"10.0.0.1 is a server", "s3://logs?endpoint="},
+		"http://minio:9000/logs": {
+			"address of a server", "want s3://logs?endpoint=http://minio:9000",
+		},
 		"https://s3.eu-central-1.amazonaws.com/b":              {"want s3://BUCKET/PREFIX?region=REGION"},
 		"s3://bkt.s3.amazonaws.com":                            {"want s3://BUCKET/PREFIX?region=REGION"},
 		"s3://logs?endpoint=http://minio:9000/logs":            {"endpoint: remove the bucket name logs"},
@@ -128,7 +153,8 @@ func TestParseRejectsInvalidURLs(t *testing.T) {
 				t.Errorf("%q: %v does not say %q", raw, err, part)
 			}
 		}
-		if strings.Contains(strings.ReplaceAll(err.Error(), "secret_key", ""), "secret") || strings.Contains(err.Error(), "s%zz@") {
+		if strings.Contains(strings.ReplaceAll(err.Error(), "secret_key", ""), "secret") ||
+			strings.Contains(err.Error(), "s%zz@") {
 			t.Errorf("the error shows a secret: %v", err)
 		}
 	}

@@ -31,7 +31,8 @@ type history struct {
 	s    *dirstore.Store
 }
 
-// change runs an operation that makes key hold value: until it is acknowledged it may hold that or what it held.
+// change runs an operation that makes key hold value: until it is acknowledged it may hold that or
+// what it held.
 func (h *history) change(key, value string, do func() error) error {
 	before := h.may[key]
 	if before == nil {
@@ -156,7 +157,8 @@ func (h *history) check(ctx context.Context, f vfs.FS) error {
 	if _, err := up.Complete(ctx, parts[:1], objectstore.PutOptions{}); err != nil {
 		return fmt.Errorf("complete after the power cut: %w", err)
 	}
-	return objectstore.ReadBack(ctx, s, "u/big", objectstore.WantContent(objectstore.ContentOf(objecttest.Bytes(firstPart))))
+	return objectstore.ReadBack(ctx,
+		s, "u/big", objectstore.WantContent(objectstore.ContentOf(objecttest.Bytes(firstPart))))
 }
 
 func read(ctx context.Context, b objectstore.Bucket, key string) (string, error) {
@@ -168,8 +170,9 @@ func read(ctx context.Context, b objectstore.Bucket, key string) (string, error)
 	return string(got), errors.Join(err, rc.Close())
 }
 
-// crashes runs the script on a file system and cuts the power at every operation: nothing of what is not durable is kept, all of
-// it, and some. It returns how many states were looked at and the first loss.
+// crashes runs the script on a file system and cuts the power at every operation: nothing of what
+// is not durable is kept, all of it, and some. It returns how many states were looked at and the
+// first loss.
 func crashes(ctx context.Context, opts memfs.Options, seed uint64) (states int, loss error) {
 	f := memfs.New(opts)
 	s, err := dirstore.Open(ctx, f, dirstore.Config{})
@@ -179,7 +182,8 @@ func crashes(ctx context.Context, opts memfs.Options, seed uint64) (states int, 
 	h := &history{may: state{}, s: s}
 	rng := rand.New(rand.NewPCG(seed, 1))
 	f.OnOp(func(op memfs.Op) {
-		if op.Kind == memfs.OpWrite && op.Off%(4<<20) != 0 { // the large part is thousands of sectors; its seams are enough
+		if op.Kind == memfs.OpWrite && op.Off%(4<<20) != 0 {
+			// The large part is thousands of sectors; its seams are enough.
 			return
 		}
 		for name, keep := range map[string]func(memfs.Unit) bool{
@@ -225,7 +229,8 @@ func TestCrashTestDetectsIgnoredSync(t *testing.T) {
 	}
 }
 
-// killed runs an operation and kills the process before its nth directory fsync, without a power loss.
+// killed runs an operation and kills the process before its nth directory fsync, without a power
+// loss.
 func killed(t *testing.T, f *memfs.FS, nth int, do func(s *dirstore.Store)) {
 	t.Helper()
 	ff := faultfs.New(f)
@@ -248,7 +253,8 @@ func killed(t *testing.T, f *memfs.FS, nth int, do func(s *dirstore.Store)) {
 	}
 }
 
-// The process is killed between a change and its fsync. The next process's responses must survive a power loss.
+// The process is killed between a change and its fsync. The next process's responses must survive a
+// power loss.
 func TestResponsesAfterKillAreDurable(t *testing.T) {
 	c := objectstore.ContentOf(objecttest.Bytes(sizeA))
 	ctx := t.Context()
@@ -312,7 +318,8 @@ func TestIOFaultsLeaveNoTornObjects(t *testing.T) {
 				break
 			}
 			var typed *objectstore.Error
-			if err != nil && (!errors.As(err, &typed) || !errors.Is(err, faultfs.ErrInjected) && !errors.Is(err, objectstore.ErrUnavailable)) {
+			if err != nil && (!errors.As(err, &typed) ||
+				!errors.Is(err, faultfs.ErrInjected) && !errors.Is(err, objectstore.ErrUnavailable)) {
 				t.Fatalf("effect %d of operation %d: %v", effect, n, err)
 			}
 			for _, f := range []vfs.FS{mem, mem.CrashClone(nil)} {
@@ -381,7 +388,8 @@ func TestTwoProcesses(t *testing.T) {
 	for i, s := range []*dirstore.Store{one, two} {
 		go func() {
 			for n := range 20 {
-				_, err := s.Put(t.Context(), fmt.Sprintf("k/%d", n), objectstore.ContentOf(fmt.Append(nil, i)), objectstore.PutOptions{IfAbsent: true})
+				_, err := s.Put(t.Context(), fmt.Sprintf("k/%d", n), objectstore.ContentOf(fmt.Append(nil, i)),
+					objectstore.PutOptions{IfAbsent: true})
 				if err == nil {
 					winners <- n
 				} else if !errors.Is(err, objectstore.ErrExists) {
@@ -448,7 +456,9 @@ func TestReadOnly(t *testing.T) {
 	}
 	_, perr := s.Put(t.Context(), "b", objectstore.ContentOf(nil), objectstore.PutOptions{})
 	_, uerr := s.StartUpload(t.Context(), "b", objectstore.PutOptions{})
-	for what, err := range map[string]error{"put": perr, "upload": uerr, "delete": s.Delete(t.Context(), []string{"a/o"})[0]} {
+	for what, err := range map[string]error{
+		"put": perr, "upload": uerr, "delete": s.Delete(t.Context(), []string{"a/o"})[0],
+	} {
 		if !errors.Is(err, objectstore.ErrDenied) {
 			t.Errorf("%s: %v", what, err)
 		}
@@ -463,7 +473,10 @@ func TestReadOnly(t *testing.T) {
 
 // Writes report the cause, and succeed once it is fixed.
 func TestUnwritableBucketIsReadable(t *testing.T) {
-	for why, kind := range map[error]error{syscall.EROFS: objectstore.ErrDenied, syscall.EACCES: objectstore.ErrDenied, syscall.ENOSPC: objectstore.ErrUnavailable} {
+	for why, kind := range map[error]error{
+		syscall.EROFS: objectstore.ErrDenied, syscall.EACCES: objectstore.ErrDenied,
+		syscall.ENOSPC: objectstore.ErrUnavailable,
+	} {
 		f := memfs.New(memfs.Options{})
 		first := open(t, f)
 		c := objectstore.ContentOf([]byte("bytes"))
@@ -476,7 +489,8 @@ func TestUnwritableBucketIsReadable(t *testing.T) {
 		ff := faultfs.New(f)
 		refuses := true
 		refuse := func(op faultfs.Op) *faultfs.Fault {
-			if !refuses || op.Kind.Reads() || op.Kind == faultfs.Close || op.Kind == faultfs.SyncDir || op.Kind == faultfs.Mkdir && !strings.HasPrefix(op.Name, ".malachi/tmp/") {
+			if !refuses || op.Kind.Reads() || op.Kind == faultfs.Close || op.Kind == faultfs.SyncDir ||
+				op.Kind == faultfs.Mkdir && !strings.HasPrefix(op.Name, ".malachi/tmp/") {
 				return nil // what is there may be made again, and synced
 			}
 			return &faultfs.Fault{Err: why}
@@ -495,7 +509,9 @@ func TestUnwritableBucketIsReadable(t *testing.T) {
 		}
 		_, perr := s.Put(t.Context(), "b", c, objectstore.PutOptions{})
 		_, uerr := s.StartUpload(t.Context(), "b", objectstore.PutOptions{})
-		for what, err := range map[string]error{"put": perr, "upload": uerr, "delete": s.Delete(t.Context(), []string{"a/o"})[0]} {
+		for what, err := range map[string]error{
+			"put": perr, "upload": uerr, "delete": s.Delete(t.Context(), []string{"a/o"})[0],
+		} {
 			if !errors.Is(err, kind) || !errors.Is(err, why) {
 				t.Errorf("%s, %v: %v", what, why, err)
 			}

@@ -1,13 +1,18 @@
-// Package dirstore implements a bucket in a directory. Each object is a plain file named by its key, so a copy of another store's objects is a valid bucket. Internal state is under .malachi:
+// Package dirstore implements a bucket in a directory. Each object is a plain file named by its
+// key, so a copy of another store's objects is a valid bucket. Internal state is under .malachi:
 //
 //	.malachi/bucket        marker; without it, missing files are ErrNoBucket
 //	.malachi/locks/NN      flocked while a key that hashes to NN is created or removed
 //	.malachi/tmp/ID/       temporary files of one open store, which holds ID/lock
 //	.malachi/uploads/ID/   the key, and parts named NUMBER-SIZE-CRC32C; renamed from and to tmp
 //
-// An object is written under tmp, fsynced and renamed, and its directories are fsynced, so a power loss leaves a complete object or none. Head and a conflicting conditional put also fsync the directory, because the writer may have been killed before it did. After a failed directory fsync, writes and Head return ErrUnavailable, while reads continue.
+// An object is written under tmp, fsynced and renamed, and its directories are fsynced, so a power
+// loss leaves a complete object or none. Head and a conflicting conditional put also fsync the
+// directory, because the writer may have been killed before it did. After a failed directory fsync,
+// writes and Head return ErrUnavailable, while reads continue.
 //
-// Several processes may share the directory. Subdirectories are never removed, so they cannot vanish under a put. No checksums are stored, so verification reads the file.
+// Several processes may share the directory. Subdirectories are never removed, so they cannot
+// vanish under a put. No checksums are stored, so verification reads the file.
 //
 // There are no goroutines. Lock waits poll every few milliseconds.
 package dirstore
@@ -45,19 +50,24 @@ const (
 )
 
 var (
-	errSyncFailed = errors.New("an earlier fsync of the directory failed, so its content is uncertain; check the disk, then restart")
-	errNoMarker   = errors.New("the directory does not have " + marker + ": is its volume mounted?")
-	errMoved      = fmt.Errorf("the directory was moved or mounted over: %w", errNoMarker)
-	errDirectory  = fmt.Errorf("%w: the key is a directory of other keys, or has an object as its parent", objectstore.ErrInvalid)
+	errSyncFailed = errors.New(
+		"an earlier fsync of the directory failed, so its content is uncertain; check the disk, then restart")
+	errNoMarker  = errors.New("the directory does not have " + marker + ": is its volume mounted?")
+	errMoved     = fmt.Errorf("the directory was moved or mounted over: %w", errNoMarker)
+	errDirectory = fmt.Errorf("%w: the key is a directory of other keys, or has an object as its parent",
+		objectstore.ErrInvalid)
 )
 
 // Config configures a Store.
 type Config struct {
-	// ReadOnly opens a directory without writing to it, for example for a restore. No marker is needed, and writes return ErrDenied.
+	// ReadOnly opens a directory without writing to it, for example for a restore. No marker is
+	// needed, and writes return ErrDenied.
 	ReadOnly bool
-	// Existing returns ErrNoBucket instead of initializing the directory, which may be an unmounted mount point.
+	// Existing returns ErrNoBucket instead of initializing the directory, which may be an unmounted
+	// mount point.
 	Existing bool
-	// Moved, if not nil, reports whether the directory has moved since it was opened. Writes and missing objects then return ErrNoBucket.
+	// Moved, if not nil, reports whether the directory has moved since it was opened. Writes and
+	// missing objects then return ErrNoBucket.
 	Moved func() bool
 }
 
@@ -80,7 +90,9 @@ type Store struct {
 
 var _ objectstore.Bucket = (*Store)(nil)
 
-// Open opens the root of f as a bucket, initializing it if needed and removing stale temporary files. An existing bucket on a full or read-only file system opens for reading, and each write retries the setup. The caller keeps ownership of f and must close the store.
+// Open opens the root of f as a bucket, initializing it if needed and removing stale temporary
+// files. An existing bucket on a full or read-only file system opens for reading, and each write
+// retries the setup. The caller keeps ownership of f and must close the store.
 func Open(ctx context.Context, f vfs.FS, cfg Config) (*Store, error) {
 	s := &Store{fs: f, cfg: cfg, syncedDirs: map[string]bool{".": true}, prepareLock: make(chan struct{}, 1)}
 	for i := range s.stripes {
@@ -175,7 +187,8 @@ func (s *Store) claimTmp() error {
 	return err
 }
 
-// sweepTmp removes unlocked temporary directories. Called with openLock held, so none is being created.
+// sweepTmp removes unlocked temporary directories. Called with openLock held, so none is being
+// created.
 func (s *Store) sweepTmp() error {
 	dirs, err := s.fs.List(tmpDir)
 	if err != nil {
@@ -223,7 +236,8 @@ func (s *Store) removeAll(dir string) error {
 // tmpName returns a unique temporary path.
 func (s *Store) tmpName() string { return path.Join(s.tmp, fmt.Sprint(s.seq.Add(1))) }
 
-// Close removes the temporary files and releases the lock on them. Calls that still run fail. It does not close the file system.
+// Close removes the temporary files and releases the lock on them. Calls that still run fail. It
+// does not close the file system.
 func (s *Store) Close() error {
 	s.prepareLock <- struct{}{}
 	defer func() { <-s.prepareLock }()
@@ -233,7 +247,8 @@ func (s *Store) Close() error {
 	return errors.Join(s.removeAll(s.tmp), s.tmpLock.Close())
 }
 
-// mapError converts a file system error to an *objectstore.Error. It never returns ErrNotFound; see notFoundError.
+// mapError converts a file system error to an *objectstore.Error. It never returns ErrNotFound; see
+// notFoundError.
 func (s *Store) mapError(op, key string, err error) error {
 	if err == nil {
 		return nil
@@ -312,7 +327,8 @@ func (s *Store) syncDir(dir string) error {
 	return err
 }
 
-// makeDir creates a directory and its parents durably. It syncs existing ones once too, because their creator may have crashed before syncing.
+// makeDir creates a directory and its parents durably. It syncs existing ones once too, because
+// their creator may have crashed before syncing.
 func (s *Store) makeDir(dir string) error {
 	s.mu.Lock()
 	done := s.syncedDirs[dir]

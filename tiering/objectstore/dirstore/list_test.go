@@ -27,7 +27,8 @@ func TestListReadsOnlyThePrefix(t *testing.T) {
 	s := open(t, f)
 	for i := range topics {
 		for v := range versions {
-			if _, err := s.Put(t.Context(), fmt.Sprintf("c/m1/t%03d/%d", i, v), objectstore.ContentOf(nil), objectstore.PutOptions{}); err != nil {
+			if _, err := s.Put(t.Context(), fmt.Sprintf("c/m1/t%03d/%d", i, v), objectstore.ContentOf(nil),
+				objectstore.PutOptions{}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -57,7 +58,8 @@ func TestListReadsOnlyThePrefix(t *testing.T) {
 			t.Errorf("%q behind %q: %d found, want %d; %v", c.prefix, c.after, len(page.Objects), c.found, err)
 		}
 		if f.folders != c.folders || f.entries != c.entries {
-			t.Errorf("%q behind %q: %d folders with %d entries were read, want %d with %d", c.prefix, c.after, f.folders, f.entries, c.folders, c.entries)
+			t.Errorf("%q behind %q: %d folders with %d entries were read, want %d with %d",
+				c.prefix, c.after, f.folders, f.entries, c.folders, c.entries)
 		}
 	}
 }

@@ -14,7 +14,9 @@ import (
 )
 
 // Put implements objectstore.Bucket.
-func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions) (objectstore.Info, error) {
+func (s *Store) Put(
+	ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions,
+) (objectstore.Info, error) {
 	if err := objectstore.CheckPut(key, c); err != nil {
 		return objectstore.Info{}, err
 	}
@@ -71,7 +73,8 @@ func copyTo(ctx context.Context, f vfs.File, off int64, c objectstore.Content) (
 	return off, err
 }
 
-// renameIntoPlace publishes a synced temporary file under key, or removes it on error. The outcome is unknown unless the error is an *objectstore.Error.
+// renameIntoPlace publishes a synced temporary file under key, or removes it on error. The outcome
+// is unknown unless the error is an *objectstore.Error.
 func (s *Store) renameIntoPlace(ctx context.Context, tmp, key string, ifAbsent bool) (err error) {
 	defer func() {
 		if err != nil {
@@ -94,7 +97,8 @@ func (s *Store) renameIntoPlace(ctx context.Context, tmp, key string, ifAbsent b
 	case err == nil && st.Dir:
 		return errDirectory
 	case err == nil && ifAbsent:
-		// ErrExists implies durability, and the object's writer may have crashed before syncing the directory.
+		// ErrExists implies durability, and the object's writer may have crashed before syncing the
+		// directory.
 		if err := s.syncDir(dir); err != nil {
 			return err
 		}
@@ -141,7 +145,9 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 		return nil, objectstore.Info{}, errors.Join(err, f.Close())
 	}
 	info := objectstore.Info{Key: key, Size: size}
-	return objectstore.NewBody(&reader{ctx: ctx, Reader: io.NewSectionReader(f, r.Offset, n), Closer: f}, r, n, info), info, nil
+	return objectstore.NewBody(&reader{
+		ctx: ctx, Reader: io.NewSectionReader(f, r.Offset, n), Closer: f,
+	}, r, n, info), info, nil
 }
 
 // reader fails once its context is done. It holds the context because it lives for one Get.
@@ -224,7 +230,8 @@ func (s *Store) deleteObject(ctx context.Context, key string) (err error) {
 	return s.mapError("delete", key, err)
 }
 
-// List implements objectstore.Bucket. It reads only the directories that can contribute to the page, in key order. Modified is not set.
+// List implements objectstore.Bucket. It reads only the directories that can contribute to the
+// page, in key order. Modified is not set.
 func (s *Store) List(ctx context.Context, prefix, after string, limit int) (objectstore.Page, error) {
 	limit, err := objectstore.CheckList("list", prefix, after, limit)
 	if err != nil {

@@ -75,7 +75,8 @@ func (s *Store) createUploadDir(ctx context.Context, u *upload) error {
 	if err := s.syncDir(uploadDir); err != nil {
 		return err
 	}
-	// Make the old name's removal durable too, or after a power loss the parts could be swept as temporary files.
+	// Make the old name's removal durable too, or after a power loss the parts could be swept as
+	// temporary files.
 	return s.syncDir(s.tmp)
 }
 
@@ -159,7 +160,8 @@ func (u *upload) checkExists(op string) error {
 	return u.s.mapError(op, u.key, err)
 }
 
-// partName includes the size and CRC, so that replacing a part never changes one that Parts has returned.
+// partName includes the size and CRC, so that replacing a part never changes one that Parts has
+// returned.
 func partName(p objectstore.Part) string {
 	return fmt.Sprintf("%05d-%d-%s", p.Number, p.Size, formatCRC(p.Sum.CRC32C))
 }
@@ -254,12 +256,15 @@ func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
 	if err != nil {
 		return nil, u.s.mapError("list parts", u.key, err)
 	}
-	// A crash can leave two complete parts with one number. Return one; the caller can upload the other again.
+	// A crash can leave two complete parts with one number. Return one; the caller can upload the
+	// other again.
 	return slices.CompactFunc(parts, func(a, b objectstore.Part) bool { return a.Number == b.Number }), nil
 }
 
 // Complete implements objectstore.Upload. The parts are copied, verified on the way.
-func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts objectstore.PutOptions) (objectstore.Info, error) {
+func (u *upload) Complete(
+	ctx context.Context, parts []objectstore.Part, opts objectstore.PutOptions,
+) (objectstore.Info, error) {
 	if err := objectstore.CheckComplete(u.key, parts); err != nil {
 		return objectstore.Info{}, err
 	}
@@ -290,7 +295,8 @@ func (u *upload) concatParts(ctx context.Context, parts []objectstore.Part) (tmp
 	for i, p := range parts {
 		known, ok := parsePart(p.Tag)
 		if !ok || known.Number != p.Number || i < len(parts)-1 && known.Size < objectstore.MinPart {
-			return "", 0, fmt.Errorf("%w: part %d is not as PutPart returned it, or smaller than %d bytes and not the last", objectstore.ErrInvalid, p.Number, objectstore.MinPart)
+			return "", 0, fmt.Errorf("%w: part %d is not as PutPart returned it, "+
+				"or smaller than %d bytes and not the last", objectstore.ErrInvalid, p.Number, objectstore.MinPart)
 		}
 		f := &lazyFile{fs: u.s.fs, name: path.Join(u.dir(), p.Tag)}
 		files = append(files, f)
@@ -307,8 +313,8 @@ func (u *upload) concatParts(ctx context.Context, parts []objectstore.Part) (tmp
 	return tmp, size, err
 }
 
-// lazyFile is opened with the first read, and closed when it was read to its end: an upload may have more parts than a process
-// has files. It is used by one goroutine.
+// lazyFile is opened with the first read, and closed when it was read to its end: an upload may
+// have more parts than a process has files. It is used by one goroutine.
 type lazyFile struct {
 	fs   vfs.FS
 	name string

@@ -62,7 +62,8 @@ const (
 	DeleteNothing
 	// DeleteSome fails every second key of a delete, within a 200 response.
 	DeleteSome
-	// Twice completes a multipart upload twice, like a retrying proxy, and returns the second response.
+	// Twice completes a multipart upload twice, like a retrying proxy, and returns the second
+	// response.
 	Twice
 	// Unconditional: IfAbsent is ignored, and what is there replaced.
 	Unconditional
@@ -102,7 +103,8 @@ func (s *Store) Inject(f Fault) {
 	s.faults = append(s.faults, a)
 }
 
-// Heal removes all faults and returns how many requests they affected, so that tests can check that a fault fired.
+// Heal removes all faults and returns how many requests they affected, so that tests can check that
+// a fault fired.
 func (s *Store) Heal() (met int) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,6 +1,9 @@
-// Package memstore is an in-memory bucket for tests, with injectable latency and the faults observed in real stores. Like other drivers, it makes one attempt, validates requests and responses, and passes the objecttest suite.
+// Package memstore is an in-memory bucket for tests, with injectable latency and the faults
+// observed in real stores. Like other drivers, it makes one attempt, validates requests and
+// responses, and passes the objecttest suite.
 //
-// One lock guards the state, and there are no goroutines. Delays and hangs end with the caller's context and work under testing/synctest.
+// One lock guards the state, and there are no goroutines. Delays and hangs end with the caller's
+// context and work under testing/synctest.
 package memstore
 
 import (
@@ -27,9 +30,11 @@ const maxSkew = 15 * time.Minute
 type Config struct {
 	// Latency of every request before its first byte. 0 is none.
 	Latency time.Duration
-	// MinPart is the smallest part that is not the last; 0 is objectstore.MinPart. Tests make it small.
+	// MinPart is the smallest part that is not the last; 0 is objectstore.MinPart. Tests make it
+	// small.
 	MinPart int64
-	// MaxBytes is what objects and parts may take together; beyond it puts are refused (ErrUnavailable). 0 is 1 GiB.
+	// MaxBytes is what objects and parts may take together; beyond it puts are refused
+	// (ErrUnavailable). 0 is 1 GiB.
 	MaxBytes int64
 	// NoChecksums keeps none, like a store that knows no CRC32C: every put is read back.
 	NoChecksums bool
@@ -87,7 +92,8 @@ func (s *Store) Vanish() {
 	s.gone = true
 }
 
-// SetSkew sets how far the store's clock is ahead of the caller's. Beyond 15 minutes requests are refused.
+// SetSkew sets how far the store's clock is ahead of the caller's. Beyond 15 minutes requests are
+// refused.
 func (s *Store) SetSkew(d time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -133,7 +139,8 @@ func (s *Store) PutDamaged(ctx context.Context, key string) error {
 	return err
 }
 
-// Damage changes one byte of a stored object, as a disk may; the store does not notice. False if there is no such byte.
+// Damage changes one byte of a stored object, as a disk may; the store does not notice. False if
+// there is no such byte.
 func (s *Store) Damage(key string, off int64) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -205,7 +212,9 @@ func readContent(ctx context.Context, op Op, key string, c objectstore.Content) 
 }
 
 // storeObject makes an object visible. Under mu.
-func (s *Store) storeObject(op Op, key string, data []byte, sum objectstore.Checksum, opts objectstore.PutOptions, fault *activeFault) (objectstore.Info, error) {
+func (s *Store) storeObject(
+	op Op, key string, data []byte, sum objectstore.Checksum, opts objectstore.PutOptions, fault *activeFault,
+) (objectstore.Info, error) {
 	if _, there := s.objects[key]; there && opts.IfAbsent && fault.kind() != Unconditional {
 		return objectstore.Info{}, responseError(op, key, objectstore.ErrExists, 412, "PreconditionFailed")
 	}
@@ -223,21 +232,26 @@ func (s *Store) storeObject(op Op, key string, data []byte, sum objectstore.Chec
 		}
 	}
 	s.etag++
-	info := objectstore.Info{Key: key, Size: int64(len(data)), ETag: fmt.Sprintf("%d", s.etag), Sum: sum, Modified: time.Now().Add(s.skew)}
+	info := objectstore.Info{
+		Key: key, Size: int64(len(data)), ETag: fmt.Sprintf("%d", s.etag), Sum: sum, Modified: time.Now().Add(s.skew),
+	}
 	s.objects[key] = object{data: data, info: info, hidden: fault.kind() == Delayed}
 	return info, nil
 }
 
 func (s *Store) charge(op Op, key string, n int64) error {
 	if s.bytes+n > s.cfg.MaxBytes {
-		return objectstore.Fail(string(op), key, objectstore.ErrUnavailable, fmt.Errorf("the store is full: %d bytes are allowed", s.cfg.MaxBytes))
+		return objectstore.Fail(string(op), key, objectstore.ErrUnavailable,
+			fmt.Errorf("the store is full: %d bytes are allowed", s.cfg.MaxBytes))
 	}
 	s.bytes += n
 	return nil
 }
 
 // Put implements objectstore.Bucket.
-func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions) (objectstore.Info, error) {
+func (s *Store) Put(
+	ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions,
+) (objectstore.Info, error) {
 	if err := objectstore.CheckPut(key, c); err != nil {
 		return objectstore.Info{}, err
 	}
@@ -307,7 +321,8 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 	return objectstore.NewBody(st, r, n, o.info), o.info, nil
 }
 
-// stream is a response body. It ends with the context of the call that it belongs to, hence the field.
+// stream is a response body. It ends with the context of the call that it belongs to, hence the
+// field.
 type stream struct {
 	ctx  context.Context
 	data []byte

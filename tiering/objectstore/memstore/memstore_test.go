@@ -11,11 +11,13 @@ import (
 func TestSuite(t *testing.T) {
 	for name, cfg := range map[string]memstore.Config{"Checksums": {}, "NoChecksums": {NoChecksums: true}} {
 		t.Run(name, func(t *testing.T) {
-			objecttest.Run(t, objecttest.Driver{Small: true, Open: func(*testing.T) (there, missing objectstore.Bucket) {
-				gone := memstore.New(cfg)
-				gone.Vanish()
-				return memstore.New(cfg), gone
-			}})
+			objecttest.Run(t, objecttest.Driver{
+				Small: true, Open: func(*testing.T) (there, missing objectstore.Bucket) {
+					gone := memstore.New(cfg)
+					gone.Vanish()
+					return memstore.New(cfg), gone
+				},
+			})
 		})
 	}
 }

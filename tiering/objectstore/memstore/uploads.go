@@ -138,7 +138,9 @@ func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
 }
 
 // Complete implements objectstore.Upload.
-func (u *upload) Complete(ctx context.Context, list []objectstore.Part, opts objectstore.PutOptions) (objectstore.Info, error) {
+func (u *upload) Complete(
+	ctx context.Context, list []objectstore.Part, opts objectstore.PutOptions,
+) (objectstore.Info, error) {
 	if err := objectstore.CheckComplete(u.key, list); err != nil {
 		return objectstore.Info{}, err
 	}
@@ -166,7 +168,9 @@ func (u *upload) Complete(ctx context.Context, list []objectstore.Part, opts obj
 }
 
 // complete makes the object. Under mu.
-func (u *upload) complete(list []objectstore.Part, opts objectstore.PutOptions, fault *activeFault) (objectstore.Info, error) {
+func (u *upload) complete(
+	list []objectstore.Part, opts objectstore.PutOptions, fault *activeFault,
+) (objectstore.Info, error) {
 	up, err := u.findParts(Complete)
 	if err != nil {
 		return objectstore.Info{}, err
@@ -183,7 +187,9 @@ func (u *upload) complete(list []objectstore.Part, opts objectstore.PutOptions, 
 		data = append(data, have.data...)
 		sums = binary.BigEndian.AppendUint32(sums, crc32.Checksum(have.data, crc32.MakeTable(crc32.Castagnoli)))
 	}
-	sum := objectstore.Checksum{Kind: objectstore.Composite, CRC32C: crc32.Checksum(sums, crc32.MakeTable(crc32.Castagnoli)), Parts: len(list)}
+	sum := objectstore.Checksum{
+		Kind: objectstore.Composite, CRC32C: crc32.Checksum(sums, crc32.MakeTable(crc32.Castagnoli)), Parts: len(list),
+	}
 	info, err := u.s.storeObject(Complete, u.key, data, sum, opts, fault)
 	if err == nil {
 		u.drop(up)

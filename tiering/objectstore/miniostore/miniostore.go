@@ -1,6 +1,10 @@
-// Package miniostore is the driver for MinIO and compatible stores, built on minio-go. Client retries are disabled in favor of package retry. A call makes one request, except that Head sends a second to distinguish a missing object from a missing bucket, and puts verify an inconclusive response.
+// Package miniostore is the driver for MinIO and compatible stores, built on minio-go. Client
+// retries are disabled in favor of package retry. A call makes one request, except that Head sends
+// a second to distinguish a missing object from a missing bucket, and puts verify an inconclusive
+// response.
 //
-// Every put and part has its CRC32C in a signed header, so the payload is not hashed again for the signature. The package starts no goroutines; the HTTP client keeps connections until Close.
+// Every put and part has its CRC32C in a signed header, so the payload is not hashed again for the
+// signature. The package starts no goroutines; the HTTP client keeps connections until Close.
 package miniostore
 
 import (
@@ -38,7 +42,8 @@ type Config struct {
 
 // Deps are collaborators; the zero value is fine.
 type Deps struct {
-	// Credentials; nil takes those of the environment (AWS_ACCESS_KEY_ID…, MINIO_ACCESS_KEY…) or of the shared AWS file.
+	// Credentials; nil takes those of the environment (AWS_ACCESS_KEY_ID…, MINIO_ACCESS_KEY…) or of
+	// the shared AWS file.
 	Credentials *credentials.Credentials
 }
 
@@ -53,16 +58,20 @@ type Store struct {
 
 var _ objectstore.Bucket = (*Store)(nil)
 
-// Open creates a client without sending a request, so a wrong bucket or wrong credentials fail on first use. Errors: ErrInvalid for a bad configuration, ErrDenied if there are no credentials.
+// Open creates a client without sending a request, so a wrong bucket or wrong credentials fail on
+// first use. Errors: ErrInvalid for a bad configuration, ErrDenied if there are no credentials.
 func Open(cfg Config, deps Deps) (*Store, error) {
 	if cfg.Region == "" {
 		cfg.Region = "us-east-1"
 	}
 	creds := deps.Credentials
 	if creds == nil {
-		creds = credentials.NewChainCredentials([]credentials.Provider{&credentials.EnvAWS{}, &credentials.EnvMinio{}, &credentials.FileAWSCredentials{}})
+		creds = credentials.NewChainCredentials([]credentials.Provider{
+			&credentials.EnvAWS{}, &credentials.EnvMinio{}, &credentials.FileAWSCredentials{},
+		})
 		if v, err := creds.GetWithContext(nil); err != nil || v.AccessKeyID == "" {
-			return nil, fmt.Errorf("open bucket %s at %s: %w: no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", cfg.Bucket, cfg.Endpoint, objectstore.ErrDenied)
+			return nil, fmt.Errorf("open bucket %s at %s: %w: no credentials: "+
+				"set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY", cfg.Bucket, cfg.Endpoint, objectstore.ErrDenied)
 		}
 	}
 	tr := &http.Transport{
@@ -75,7 +84,12 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 		DisableCompression: true, // objects must not be transformed
 	}
 	core, err := minio.NewCore(cfg.Endpoint, &minio.Options{
-		Creds: creds, Secure: !cfg.Plain, Transport: strictTransport{tr}, Region: cfg.Region, BucketLookup: minio.BucketLookupPath, MaxRetries: 1,
+		Creds:        creds,
+		Secure:       !cfg.Plain,
+		Transport:    strictTransport{tr},
+		Region:       cfg.Region,
+		BucketLookup: minio.BucketLookupPath,
+		MaxRetries:   1,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("open bucket %s at %s: %w: %w", cfg.Bucket, cfg.Endpoint, objectstore.ErrInvalid, err)
@@ -91,7 +105,8 @@ func (s *Store) Close() error {
 	return nil
 }
 
-// strictTransport fails a 404 that has no S3 error body, so that minio-go does not mistake a proxy's response for a missing object. It also limits buffered responses.
+// strictTransport fails a 404 that has no S3 error body, so that minio-go does not mistake a
+// proxy's response for a missing object. It also limits buffered responses.
 type strictTransport struct{ http.RoundTripper }
 
 func (d strictTransport) RoundTrip(req *http.Request) (*http.Response, error) {
@@ -146,7 +161,12 @@ func parseChecksum(crc, mode string) objectstore.Checksum {
 }
 
 func (s *Store) putOptions(opts objectstore.PutOptions, headers map[string]string) minio.PutObjectOptions {
-	o := minio.PutObjectOptions{ContentType: "application/octet-stream", DisableContentSha256: true, UserMetadata: headers, StorageClass: s.cfg.StorageClass}
+	o := minio.PutObjectOptions{
+		ContentType:          "application/octet-stream",
+		DisableContentSha256: true,
+		UserMetadata:         headers,
+		StorageClass:         s.cfg.StorageClass,
+	}
 	if opts.StorageClass != "" {
 		o.StorageClass = opts.StorageClass
 	}

@@ -13,16 +13,21 @@ import (
 )
 
 // Put implements objectstore.Bucket.
-func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions) (objectstore.Info, error) {
+func (s *Store) Put(
+	ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions,
+) (objectstore.Info, error) {
 	if err := objectstore.CheckPut(key, c); err != nil {
 		return objectstore.Info{}, err
 	}
 	body := objectstore.NewSender(c)
-	out, err := s.core.PutObject(ctx, s.cfg.Bucket, key, body, c.Size, "", "", s.putOptions(opts, map[string]string{crcHeader: objectstore.FullSum(c.CRC32C).String()}))
+	out, err := s.core.PutObject(ctx, s.cfg.Bucket, key, body, c.Size,
+		"", "", s.putOptions(opts, map[string]string{crcHeader: objectstore.FullSum(c.CRC32C).String()}))
 	if err != nil {
 		return objectstore.Info{}, body.AttributeError("put", key, s.mapError(ctx, "put", key, err))
 	}
-	info := objectstore.Info{Key: key, Size: c.Size, ETag: out.ETag, Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumMode)}
+	info := objectstore.Info{
+		Key: key, Size: c.Size, ETag: out.ETag, Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumMode),
+	}
 	return objectstore.Confirm(ctx, s, "put", objectstore.WantContent(c), info)
 }
 
@@ -49,7 +54,8 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 	if r == objectstore.Whole {
 		info.Sum = parseChecksum(o.ChecksumCRC32C, o.ChecksumMode)
 		if n < 0 {
-			err = objectstore.Fail("get", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
+			err = objectstore.Fail("get", key, objectstore.ErrUnavailable,
+				errors.New("the response has no content length"))
 		}
 	} else {
 		info.Size, n, err = s3code.ContentRange(key, r, header.Get("Content-Range"))
@@ -67,17 +73,25 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 	}
 	o, err := s.core.StatObject(ctx, s.cfg.Bucket, key, minio.StatObjectOptions{Checksum: true})
 	if err != nil {
-		return objectstore.Info{}, s3code.ExplainHeadError(key, s.mapError(ctx, "head", key, err), func() (io.Closer, error) {
-			opts := minio.GetObjectOptions{}
-			opts.Set("Range", "bytes=0-0")
-			body, _, _, err := s.core.GetObject(ctx, s.cfg.Bucket, key, opts)
-			return body, s.mapError(ctx, "head", key, err)
-		})
+		return objectstore.Info{}, s3code.ExplainHeadError(key, s.mapError(ctx, "head", key, err),
+			func() (io.Closer, error) {
+				opts := minio.GetObjectOptions{}
+				opts.Set("Range", "bytes=0-0")
+				body, _, _, err := s.core.GetObject(ctx, s.cfg.Bucket, key, opts)
+				return body, s.mapError(ctx, "head", key, err)
+			})
 	}
 	if o.Size < 0 {
-		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
+		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable,
+			errors.New("the response has no content length"))
 	}
-	return objectstore.Info{Key: key, Size: o.Size, ETag: o.ETag, Sum: parseChecksum(o.ChecksumCRC32C, o.ChecksumMode), Modified: o.LastModified}, nil
+	return objectstore.Info{
+		Key:      key,
+		Size:     o.Size,
+		ETag:     o.ETag,
+		Sum:      parseChecksum(o.ChecksumCRC32C, o.ChecksumMode),
+		Modified: o.LastModified,
+	}, nil
 }
 
 // List implements objectstore.Bucket. It reads one extra object to determine More.
@@ -142,7 +156,8 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 		if answer, ok := said[key]; ok {
 			errs[i] = answer
 		} else if errs[i] = s.mapError(ctx, "delete", key, context.Cause(ctx)); errs[i] == nil {
-			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable, errors.New("the response omits the key"))
+			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable,
+				errors.New("the response omits the key"))
 		}
 	}
 	return errs

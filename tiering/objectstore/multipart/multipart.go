@@ -1,4 +1,6 @@
-// Package multipart implements objectstore.Upload on S3 multipart requests. It holds the validation, verification and pagination that the S3 drivers share; each driver sends the requests with its own library.
+// Package multipart implements objectstore.Upload on S3 multipart requests. It holds the
+// validation, verification and pagination that the S3 drivers share; each driver sends the requests
+// with its own library.
 //
 // It keeps no state and is safe for concurrent use.
 package multipart
@@ -10,18 +12,23 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// Client sends one request per call. Arguments are already validated. Errors must be *objectstore.Error.
+// Client sends one request per call. Arguments are already validated. Errors must be
+// *objectstore.Error.
 type Client interface {
 	Start(ctx context.Context, key string, opts objectstore.PutOptions) (id string, err error)
 	// PutPart sends body, which reads c, and returns the response's tag and checksum.
-	PutPart(ctx context.Context, key, id string, number int, body *objectstore.Sender, c objectstore.Content) (objectstore.Part, error)
+	PutPart(
+		ctx context.Context, key, id string, number int, body *objectstore.Sender, c objectstore.Content,
+	) (objectstore.Part, error)
 	// Parts returns one page of the parts after the given number.
 	Parts(ctx context.Context, key, id string, after int) (parts []objectstore.Part, more bool, err error)
 	// Complete returns the object's ETag and checksum.
 	Complete(ctx context.Context, key, id string, parts []objectstore.Part, ifAbsent bool) (objectstore.Info, error)
 	Abort(ctx context.Context, key, id string) error
 	// List returns one page of uploads after a marker, and the next marker if there are more.
-	List(ctx context.Context, prefix string, after Marker, limit int) (page objectstore.UploadPage, next Marker, err error)
+	List(
+		ctx context.Context, prefix string, after Marker, limit int,
+	) (page objectstore.UploadPage, next Marker, err error)
 	// Confirm verifies that the store has what was sent.
 	Confirm(ctx context.Context, op string, want objectstore.Want, info objectstore.Info) (objectstore.Info, error)
 }
@@ -42,7 +49,8 @@ func (u Uploads) StartUpload(ctx context.Context, key string, opts objectstore.P
 		return nil, err
 	}
 	if id == "" {
-		return nil, objectstore.Fail("start upload", key, objectstore.ErrUnavailable, errors.New("the response has no upload id"))
+		return nil, objectstore.Fail("start upload",
+			key, objectstore.ErrUnavailable, errors.New("the response has no upload id"))
 	}
 	return u.ResumeUpload(key, id), nil
 }
@@ -65,7 +73,8 @@ func (u Uploads) ListUploads(ctx context.Context, prefix, after string, limit in
 			return page.WholeKeys(), nil
 		}
 		if next.Key <= at.Key {
-			return objectstore.UploadPage{}, objectstore.Fail("list uploads", prefix, objectstore.ErrUnavailable, errors.New("the listing is truncated but does not advance"))
+			return objectstore.UploadPage{}, objectstore.Fail("list uploads",
+				prefix, objectstore.ErrUnavailable, errors.New("the listing is truncated but does not advance"))
 		}
 		at = next
 	}
@@ -85,7 +94,8 @@ func (u *upload) ID() string { return u.id }
 
 // PutPart implements objectstore.Upload.
 func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content) (objectstore.Part, error) {
-	if err := errors.Join(objectstore.CheckUpload("put part", u.key, u.id), objectstore.CheckPart(u.key, number, c)); err != nil {
+	if err := errors.Join(objectstore.CheckUpload("put part", u.key, u.id),
+		objectstore.CheckPart(u.key, number, c)); err != nil {
 		return objectstore.Part{}, err
 	}
 	body := objectstore.NewSender(c)
@@ -114,14 +124,18 @@ func (u *upload) Parts(ctx context.Context) ([]objectstore.Part, error) {
 			return parts, nil
 		}
 		if len(page) == 0 || len(parts) > objectstore.MaxParts {
-			return nil, objectstore.Fail("list parts", u.key, objectstore.ErrUnavailable, errors.New("the part listing does not terminate"))
+			return nil, objectstore.Fail("list parts",
+				u.key, objectstore.ErrUnavailable, errors.New("the part listing does not terminate"))
 		}
 	}
 }
 
 // Complete implements objectstore.Upload.
-func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts objectstore.PutOptions) (objectstore.Info, error) {
-	if err := errors.Join(objectstore.CheckUpload("complete", u.key, u.id), objectstore.CheckComplete(u.key, parts)); err != nil {
+func (u *upload) Complete(
+	ctx context.Context, parts []objectstore.Part, opts objectstore.PutOptions,
+) (objectstore.Info, error) {
+	if err := errors.Join(objectstore.CheckUpload("complete", u.key, u.id),
+		objectstore.CheckComplete(u.key, parts)); err != nil {
 		return objectstore.Info{}, err
 	}
 	info, err := u.client.Complete(ctx, u.key, u.id, parts, opts.IfAbsent)

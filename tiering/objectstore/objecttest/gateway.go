@@ -25,7 +25,8 @@ type Gateway struct {
 	process        *os.Process
 }
 
-// findServerBinary locates a server through the environment variable or the repository's .tools directory.
+// findServerBinary locates a server through the environment variable or the repository's .tools
+// directory.
 func findServerBinary(t testing.TB, name, variable string) (path string, found bool) {
 	t.Helper()
 	if path = os.Getenv(variable); path == "" {
@@ -42,12 +43,14 @@ func findServerBinary(t testing.TB, name, variable string) (path string, found b
 	return path, err == nil
 }
 
-// StartGateway starts a server for the duration of the test. The temporary directory must support extended attributes.
+// StartGateway starts a server for the duration of the test. The temporary directory must support
+// extended attributes.
 func StartGateway(t testing.TB) *Gateway {
 	t.Helper()
 	path, found := findServerBinary(t, "versitygw", "MALACHI_TEST_VERSITYGW")
 	if !found {
-		text := fmt.Sprintf("no S3 server at %s: `make .tools/versitygw` installs it (about two minutes), or MALACHI_TEST_VERSITYGW names one", path)
+		text := fmt.Sprintf("no S3 server at %s: `make .tools/versitygw` installs it (about two minutes), "+
+			"or MALACHI_TEST_VERSITYGW names one", path)
 		if os.Getenv("CI") == "true" && !testing.Short() { // CI must not skip these tests
 			t.Fatal(text)
 		}
@@ -65,11 +68,13 @@ func StartMinIO(t testing.TB) *Gateway {
 	t.Helper()
 	path, found := findServerBinary(t, "minio", "MALACHI_TEST_MINIO")
 	if !found {
-		t.Skipf("NO MINIO IS TRIED: there is none at %s; `make .tools/minio` installs it, or MALACHI_TEST_MINIO names one", path)
+		t.Skipf("NO MINIO IS TRIED: there is none at %s; `make .tools/minio` installs it, "+
+			"or MALACHI_TEST_MINIO names one", path)
 	}
 	return startWithRetry(t, func(g *Gateway, addr string) *exec.Cmd {
 		cmd := exec.Command(path, "server", g.dir, "--address", addr, "--quiet")
-		cmd.Env = append(os.Environ(), "MINIO_ROOT_USER="+g.Access, "MINIO_ROOT_PASSWORD="+g.Secret, "MINIO_REGION="+g.Region, "MINIO_UPDATE=off", "MINIO_BROWSER=off")
+		cmd.Env = append(os.Environ(), "MINIO_ROOT_USER="+g.Access, "MINIO_ROOT_PASSWORD="+g.Secret,
+			"MINIO_REGION="+g.Region, "MINIO_UPDATE=off", "MINIO_BROWSER=off")
 		return cmd
 	})
 }
@@ -141,14 +146,16 @@ func (g *Gateway) Bucket(t testing.TB) string {
 	return name
 }
 
-// Pause stops the server in the middle of whatever it does, until the returned function is called: an outage in which connections hang.
+// Pause stops the server in the middle of whatever it does, until the returned function is called:
+// an outage in which connections hang.
 func (g *Gateway) Pause(t testing.TB) (resume func()) {
 	t.Helper()
 	requireOK(t, g.process.Signal(syscall.SIGSTOP))
 	return func() { requireOK(t, g.process.Signal(syscall.SIGCONT)) }
 }
 
-// BucketURL makes an empty bucket and returns its URL, for programs that have the keys in their environment (Environment).
+// BucketURL makes an empty bucket and returns its URL, for programs that have the keys in their
+// environment (Environment).
 func (g *Gateway) BucketURL(t testing.TB) string {
 	t.Helper()
 	return fmt.Sprintf("s3://%s/logs?region=%s&endpoint=%s&path_style=true", g.Bucket(t), g.Region, g.URL)

@@ -1,4 +1,5 @@
-// Package objecttest is the conformance suite for objectstore.Bucket drivers. Misbehaving stores are tested with memstore's faults, and with a Proxy between a driver and a real server (Gateway).
+// Package objecttest is the conformance suite for objectstore.Bucket drivers. Misbehaving stores
+// are tested with memstore's faults, and with a Proxy between a driver and a real server (Gateway).
 package objecttest
 
 import (
@@ -21,11 +22,14 @@ import (
 
 // Driver describes the driver under test.
 type Driver struct {
-	// Open returns an empty bucket for the exclusive use of one test, and one like it that does not exist.
+	// Open returns an empty bucket for the exclusive use of one test, and one like it that does not
+	// exist.
 	Open func(t *testing.T) (there, missing objectstore.Bucket)
-	// Small leaves out the object of more than MaxPut bytes: for stores in memory, and where another run of the suite has it.
+	// Small leaves out the object of more than MaxPut bytes: for stores in memory, and where
+	// another run of the suite has it.
 	Small bool
-	// NoUploadLists is set if the store lists incomplete uploads only by exact key and expires them automatically, as MinIO does.
+	// NoUploadLists is set if the store lists incomplete uploads only by exact key and expires them
+	// automatically, as MinIO does.
 	NoUploadLists bool
 }
 
@@ -181,7 +185,8 @@ func testRoundTrip(t *testing.T, b objectstore.Bucket) {
 	requireEqual(t, "get", get(t, b, info.Key, objectstore.Whole), data)
 	_, err = objectstore.Verify(testContext(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(data)))
 	requireOK(t, err)
-	_, err = objectstore.Verify(testContext(t), b, info.Key, objectstore.WantContent(objectstore.ContentOf(Bytes(300_001)[:300_000])))
+	_, err = objectstore.Verify(testContext(t), b, info.Key,
+		objectstore.WantContent(objectstore.ContentOf(Bytes(300_001)[:300_000])))
 	requireErrorIs(t, "settle with other bytes", err, objectstore.ErrCorrupt)
 }
 
@@ -200,7 +205,9 @@ func testEmpty(t *testing.T, b objectstore.Bucket) {
 func testRanges(t *testing.T, b objectstore.Bucket) {
 	data := Bytes(100_000)
 	put(t, b, "o", data)
-	for _, r := range []objectstore.Range{span(0, 1), span(99_999, 1), span(0, 100_000), span(500, 70_000), span(500, -1), span(99_999, -1), span(0, -1)} {
+	for _, r := range []objectstore.Range{
+		span(0, 1), span(99_999, 1), span(0, 100_000), span(500, 70_000), span(500, -1), span(99_999, -1), span(0, -1),
+	} {
 		end := int64(len(data))
 		if r.Length >= 0 {
 			end = r.Offset + r.Length
@@ -218,7 +225,9 @@ func testRanges(t *testing.T, b objectstore.Bucket) {
 			t.Errorf("range %v: read after close gave %d bytes, %v", r, n, err)
 		}
 	}
-	for _, r := range []objectstore.Range{span(100_000, 1), span(99_999, 2), span(200_000, 5), span(100_000, -1), span(300_000, -1)} {
+	for _, r := range []objectstore.Range{
+		span(100_000, 1), span(99_999, 2), span(200_000, 5), span(100_000, -1), span(300_000, -1),
+	} {
 		_, _, err := b.Get(testContext(t), "o", r)
 		requireErrorIs(t, fmt.Sprint(r), err, objectstore.ErrRange)
 	}
@@ -268,7 +277,8 @@ func testIfAbsentRace(t *testing.T, b objectstore.Bucket) {
 			wg.Go(func() {
 				for {
 					_, errs[i] = b.Put(testContext(t), key, objectstore.ContentOf([]byte(fmt.Sprint(i))), create)
-					if isConflict(errs[i]) || errors.Is(errs[i], objectstore.ErrUnavailable) { // retry after a conflicting request or a closed idle connection
+					if isConflict(errs[i]) || errors.Is(errs[i], objectstore.ErrUnavailable) {
+						// Retry after a conflicting request or a closed idle connection.
 						continue
 					}
 					return
@@ -316,7 +326,9 @@ func testPutMismatch(t *testing.T, b objectstore.Bucket) {
 
 func testSourceFails(t *testing.T, b objectstore.Bucket) {
 	broken := errors.New("the disk of the source")
-	_, err := b.Put(testContext(t), "o", objectstore.Content{Bytes: failing{broken}, Size: 10_000, CRC32C: 1}, objectstore.PutOptions{})
+	_, err := b.Put(testContext(t), "o", objectstore.Content{
+		Bytes: failing{broken}, Size: 10_000, CRC32C: 1,
+	}, objectstore.PutOptions{})
 	if !errors.Is(err, broken) {
 		t.Errorf("got %v, want the source's error", err)
 	}
@@ -344,8 +356,10 @@ func testNotFound(t *testing.T, b objectstore.Bucket) {
 }
 
 func testInvalid(t *testing.T, b objectstore.Bucket) {
-	for _, key := range []string{"", "/a", "a/", "a//b", "..", "a/../b", ".hidden", "a/.b", "ä", "a b", "a\x00", "a%2fb", "a\\b",
-		strings.Repeat("x", objectstore.MaxElement+1), strings.Repeat("abcdefgh/", 120) + "x"} {
+	for _, key := range []string{
+		"", "/a", "a/", "a//b", "..", "a/../b", ".hidden", "a/.b", "ä", "a b", "a\x00", "a%2fb", "a\\b",
+		strings.Repeat("x", objectstore.MaxElement+1), strings.Repeat("abcdefgh/", 120) + "x",
+	} {
 		_, err := b.Put(testContext(t), key, objectstore.ContentOf(nil), objectstore.PutOptions{})
 		requireErrorIs(t, fmt.Sprintf("put %.20q", key), err, objectstore.ErrInvalid)
 		_, _, err = b.Get(testContext(t), key, objectstore.Whole)
@@ -354,11 +368,15 @@ func testInvalid(t *testing.T, b objectstore.Bucket) {
 		requireErrorIs(t, fmt.Sprintf("head %.20q", key), err, objectstore.ErrInvalid)
 		_, err = b.StartUpload(testContext(t), key, objectstore.PutOptions{})
 		requireErrorIs(t, fmt.Sprintf("upload %.20q", key), err, objectstore.ErrInvalid)
-		requireErrorIs(t, fmt.Sprintf("delete %.20q", key), b.Delete(testContext(t), []string{key})[0], objectstore.ErrInvalid)
+		requireErrorIs(t, fmt.Sprintf("delete %.20q", key), b.Delete(testContext(t), []string{key})[0],
+			objectstore.ErrInvalid)
 	}
-	_, err := b.Put(testContext(t), "o", objectstore.Content{Bytes: failing{}, Size: objectstore.MaxPut + 1}, objectstore.PutOptions{})
+	_, err := b.Put(testContext(t), "o", objectstore.Content{
+		Bytes: failing{}, Size: objectstore.MaxPut + 1,
+	}, objectstore.PutOptions{})
 	requireErrorIs(t, "put of too much", err, objectstore.ErrInvalid)
-	requireErrorIs(t, "delete of too many", b.Delete(testContext(t), make([]string, objectstore.MaxDelete+1))[0], objectstore.ErrInvalid)
+	requireErrorIs(t, "delete of too many",
+		b.Delete(testContext(t), make([]string, objectstore.MaxDelete+1))[0], objectstore.ErrInvalid)
 	_, err = b.List(testContext(t), "", "", objectstore.MaxList+1)
 	requireErrorIs(t, "list of too many", err, objectstore.ErrInvalid)
 	if errs := b.Delete(testContext(t), nil); len(errs) != 0 {

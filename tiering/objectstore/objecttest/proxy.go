@@ -16,7 +16,8 @@ import (
 	"testing"
 )
 
-// Proxy injects faults between a driver and a real server, which exercises the driver's HTTP client, signing and parsing.
+// Proxy injects faults between a driver and a real server, which exercises the driver's HTTP
+// client, signing and parsing.
 type Proxy struct {
 	URL    string
 	target *url.URL
@@ -104,7 +105,9 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	out := r.Clone(context.WithoutCancel(r.Context()))
-	out.URL.Scheme, out.URL.Host, out.RequestURI = p.target.Scheme, p.target.Host, ""
+	out.URL.Scheme = p.target.Scheme
+	out.URL.Host = p.target.Host
+	out.RequestURI = ""
 	resp, err := http.DefaultTransport.RoundTrip(out)
 	if err != nil {
 		panic(http.ErrAbortHandler)
@@ -116,7 +119,8 @@ func (p *Proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 // Method matches requests with one method and, if with is not "", with that in their query or path.
 func Method(method, with string) func(*http.Request) bool {
 	return func(r *http.Request) bool {
-		return r.Method == method && (with == "" || strings.Contains(r.URL.RawQuery, with) || strings.Contains(r.URL.Path, with))
+		return r.Method == method && (with == "" || strings.Contains(r.URL.RawQuery, with) ||
+			strings.Contains(r.URL.Path, with))
 	}
 }
 
@@ -128,7 +132,11 @@ func S3Error(status int, code string) func(http.ResponseWriter, *http.Request) {
 		w.Header().Set("X-Amz-Request-Id", "PROXY")
 		w.WriteHeader(status)
 		if r.Method != http.MethodHead {
-			fmt.Fprintf(w, `<?xml version="1.0" encoding="UTF-8"?><Error><Code>%s</Code><Message>injected</Message><RequestId>PROXY</RequestId></Error>`, code)
+			fmt.Fprintf(
+				w,
+				`<?xml version="1.0" encoding="UTF-8"?><Error><Code>%s</Code><Message>injected</Message><RequestId>PROXY</RequestId></Error>`,
+				code,
+			)
 		}
 	}
 }
@@ -146,7 +154,8 @@ func Page(status int) func(http.ResponseWriter, *http.Request) {
 // Cut breaks the connection, after the server did its work if it is a Reply.
 func Cut(http.ResponseWriter, *http.Request, *http.Response) { panic(http.ErrAbortHandler) }
 
-// Body sends the headers and the modified body, then aborts or, if hang is set, stalls until the client disconnects.
+// Body sends the headers and the modified body, then aborts or, if hang is set, stalls until the
+// client disconnects.
 func Body(spoil func([]byte) []byte, hang bool) Reply {
 	return func(w http.ResponseWriter, r *http.Request, resp *http.Response) {
 		data, err := io.ReadAll(resp.Body)

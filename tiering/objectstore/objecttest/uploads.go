@@ -12,7 +12,8 @@ import (
 
 const partSize = objectstore.MinPart
 
-// uploadParts starts an upload and puts parts of data, from the given number on, all but the last of partSize.
+// uploadParts starts an upload and puts parts of data, from the given number on, all but the last
+// of partSize.
 func uploadParts(t testing.TB, b objectstore.Bucket, key string, data []byte) (objectstore.Upload, []objectstore.Part) {
 	t.Helper()
 	up, err := b.StartUpload(testContext(t), key, objectstore.PutOptions{})
@@ -55,7 +56,8 @@ func testUpload(t *testing.T, b objectstore.Bucket) {
 	_, err = objectstore.Verify(testContext(t), b, "u/big", want)
 	requireOK(t, err)
 	requireOK(t, objectstore.ReadBack(testContext(t), b, "u/big", want))
-	requireEqual(t, "range over a seam", get(t, b, "u/big", objectstore.Range{Offset: partSize - 10, Length: 20}), data[partSize-10:partSize+10])
+	requireEqual(t, "range over a seam",
+		get(t, b, "u/big", objectstore.Range{Offset: partSize - 10, Length: 20}), data[partSize-10:partSize+10])
 	// A second completion may fail or succeed, depending on the store. The object must remain.
 	if _, err := up.Complete(testContext(t), parts, objectstore.PutOptions{}); err != nil {
 		requireErrorIs(t, "second complete", err, objectstore.ErrNoUpload)
@@ -76,7 +78,8 @@ func testUploadResume(t *testing.T, b objectstore.Bucket) {
 	if len(parts) != 1 || parts[0].Number != 1 || parts[0].Size != partSize {
 		t.Fatalf("parts that are there: %+v", parts)
 	}
-	if c := objectstore.ContentOf(data[:partSize]); parts[0].Sum.Kind == objectstore.Full && parts[0].Sum.CRC32C != c.CRC32C {
+	if c := objectstore.ContentOf(data[:partSize]); parts[0].Sum.Kind == objectstore.Full &&
+		parts[0].Sum.CRC32C != c.CRC32C {
 		t.Errorf("the store has %08x of part 1, put was %08x", parts[0].Sum.CRC32C, c.CRC32C)
 	}
 	parts[0] = withChecksum(parts[0], data[:partSize])
@@ -290,7 +293,8 @@ func testSendLarge(t *testing.T, b objectstore.Bucket) {
 	requireNoUploads(t, b)
 }
 
-// Bounded tests that a put and a get of many bytes take little memory. For drivers whose store is not in this process.
+// Bounded tests that a put and a get of many bytes take little memory. For drivers whose store is
+// not in this process.
 func Bounded(t *testing.T, b objectstore.Bucket) {
 	v := patternReader{size: 100 << 20}
 	c, err := objectstore.SumContent(testContext(t), v, 0, v.size)

@@ -18,7 +18,8 @@ import (
 
 // Wire describes an HTTP driver for RunWire.
 type Wire struct {
-	// Open returns a bucket at a URL, which may be a proxy's, with the gateway's credentials or, if wrong is set, with others.
+	// Open returns a bucket at a URL, which may be a proxy's, with the gateway's credentials or, if
+	// wrong is set, with others.
 	Open func(t *testing.T, g *Gateway, url, bucket string, wrong bool) objectstore.Bucket
 }
 
@@ -56,7 +57,15 @@ func RunWire(t *testing.T, d Wire) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			p, bucket := StartProxy(t, g.URL), g.Bucket(t)
-			c.test(wire{T: t, g: g, p: p, d: d, bucket: bucket, b: d.Open(t, g, p.URL, bucket, false), direct: d.Open(t, g, g.URL, bucket, false)})
+			c.test(wire{
+				T:      t,
+				g:      g,
+				p:      p,
+				d:      d,
+				bucket: bucket,
+				b:      d.Open(t, g, p.URL, bucket, false),
+				direct: d.Open(t, g, g.URL, bucket, false),
+			})
 		})
 	}
 }
@@ -90,16 +99,24 @@ func (w wire) calls() map[string]func() error {
 			_, err := w.b.Put(testContext(w), "new", objectstore.ContentOf(Bytes(100)), create)
 			return err
 		},
-		"get":      func() error { _, _, err := w.b.Get(testContext(w), "o", objectstore.Whole); return err },
-		"head":     func() error { _, err := w.b.Head(testContext(w), "o"); return err },
-		"list":     func() error { _, err := w.b.List(testContext(w), "", "", 0); return err },
-		"delete":   func() error { return w.b.Delete(testContext(w), []string{"o"})[0] },
-		"start":    func() error { _, err := w.b.StartUpload(testContext(w), "u", objectstore.PutOptions{}); return err },
-		"uploads":  func() error { _, err := w.b.ListUploads(testContext(w), "", "", 0); return err },
-		"put part": func() error { _, err := up.PutPart(testContext(w), 2, objectstore.ContentOf(Bytes(100))); return err },
-		"parts":    func() error { _, err := up.Parts(testContext(w)); return err },
+		"get":    func() error { _, _, err := w.b.Get(testContext(w), "o", objectstore.Whole); return err },
+		"head":   func() error { _, err := w.b.Head(testContext(w), "o"); return err },
+		"list":   func() error { _, err := w.b.List(testContext(w), "", "", 0); return err },
+		"delete": func() error { return w.b.Delete(testContext(w), []string{"o"})[0] },
+		"start": func() error {
+			_, err := w.b.StartUpload(testContext(w), "u", objectstore.PutOptions{})
+			return err
+		},
+		"uploads": func() error { _, err := w.b.ListUploads(testContext(w), "", "", 0); return err },
+		"put part": func() error {
+			_, err := up.PutPart(testContext(w), 2, objectstore.ContentOf(Bytes(100)))
+			return err
+		},
+		"parts": func() error { _, err := up.Parts(testContext(w)); return err },
 		"complete": func() error {
-			_, err := up.Complete(testContext(w), []objectstore.Part{withChecksum(part, Bytes(100))}, objectstore.PutOptions{})
+			_, err := up.Complete(testContext(w), []objectstore.Part{
+				withChecksum(part, Bytes(100)),
+			}, objectstore.PutOptions{})
 			return err
 		},
 		"abort": func() error { return up.Abort(testContext(w)) },
@@ -230,7 +247,8 @@ func wireHang(w wire) {
 	_ = rc.Close()
 	w.healAndRequireFired(1)
 	w.p.Add(Fault{Match: Method(http.MethodGet, ""), Reply: Body(Half, true), Times: 1})
-	got, err := w.read(retry.Wrap(w.b, retry.Config{IdleTimeout: 300 * time.Millisecond, FirstPause: time.Millisecond}), "o", objectstore.Whole)
+	got, err := w.read(retry.Wrap(w.b, retry.Config{IdleTimeout: 300 * time.Millisecond, FirstPause: time.Millisecond}),
+		"o", objectstore.Whole)
 	requireOK(w, err)
 	requireEqual(w, "resumed", got, data)
 	w.healAndRequireFired(1)
@@ -275,7 +293,8 @@ func wireStoredCorruption(w wire) {
 	w.g.Damage(w, w.bucket, "dir/o", 25_000)
 	_, err := w.read(w.b, "dir/o", objectstore.Whole)
 	requireErrorIs(w, "get", err, objectstore.ErrCorrupt)
-	requireErrorIs(w, "read back", objectstore.ReadBack(testContext(w), w.b, "dir/o", objectstore.WantContent(objectstore.ContentOf(Bytes(50_000)))), objectstore.ErrCorrupt)
+	requireErrorIs(w, "read back", objectstore.ReadBack(testContext(w), w.b,
+		"dir/o", objectstore.WantContent(objectstore.ContentOf(Bytes(50_000)))), objectstore.ErrCorrupt)
 }
 
 func wireDeleteLies(w wire) {
@@ -285,11 +304,16 @@ func wireDeleteLies(w wire) {
 		return func(rw http.ResponseWriter, r *http.Request) {
 			_, _ = io.Copy(io.Discard, r.Body)
 			rw.Header().Set("Content-Type", "application/xml")
-			_, _ = io.WriteString(rw, `<?xml version="1.0" encoding="UTF-8"?><DeleteResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">`+body+`</DeleteResult>`)
+			_, _ = io.WriteString(rw,
+				`<?xml version="1.0" encoding="UTF-8"?><DeleteResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/">`+
+					body+`</DeleteResult>`)
 		}
 	}
 	keys := []string{"a", "b"}
-	w.p.Add(Fault{Match: Method(http.MethodPost, ""), Answer: answer("<Deleted><Key>a</Key></Deleted><Deleted><Key>b</Key></Deleted>")})
+	w.p.Add(Fault{
+		Match:  Method(http.MethodPost, ""),
+		Answer: answer("<Deleted><Key>a</Key></Deleted><Deleted><Key>b</Key></Deleted>"),
+	})
 	requireOK(w, errors.Join(w.b.Delete(testContext(w), keys)...))
 	for i, err := range objectstore.DeleteAndVerify(testContext(w), w.b, keys) {
 		requireErrorIs(w, keys[i], err, objectstore.ErrStillThere)
@@ -300,7 +324,11 @@ func wireDeleteLies(w wire) {
 	requireOK(w, errs[0])
 	requireErrorIs(w, "key that is not named", errs[1], objectstore.ErrUnavailable)
 	w.healAndRequireFired(1)
-	w.p.Add(Fault{Match: Method(http.MethodPost, ""), Answer: answer("<Error><Key>a</Key><Code>AccessDenied</Code></Error><Error><Key>b</Key><Code>SlowDown</Code></Error>")})
+	w.p.Add(Fault{
+		Match: Method(http.MethodPost, ""),
+		Answer: answer(
+			"<Error><Key>a</Key><Code>AccessDenied</Code></Error><Error><Key>b</Key><Code>SlowDown</Code></Error>"),
+	})
 	errs = w.b.Delete(testContext(w), keys)
 	requireErrorIs(w, "key with an error", errs[0], objectstore.ErrDenied)
 	requireErrorIs(w, "key with an error", errs[1], objectstore.ErrThrottled)
@@ -310,7 +338,9 @@ func wireDeleteLies(w wire) {
 // wireCompleteFails covers a 200 response with an error in its body.
 func wireCompleteFails(w wire) {
 	up, parts := uploadParts(w, w.b, "u", Bytes(1000))
-	for code, want := range map[string]error{"InternalError": objectstore.ErrUnavailable, "SlowDown": objectstore.ErrThrottled} {
+	for code, want := range map[string]error{
+		"InternalError": objectstore.ErrUnavailable, "SlowDown": objectstore.ErrThrottled,
+	} {
 		w.p.Add(Fault{Match: Method(http.MethodPost, "uploadId"), Answer: S3Error(200, code)})
 		_, err := up.Complete(testContext(w), parts, objectstore.PutOptions{})
 		requireErrorIs(w, "complete, 200 "+code, err, want)
@@ -362,8 +392,13 @@ func wireEmptyPages(w wire) {
 	more := func(next string) string {
 		return `<ListBucketResult><IsTruncated>true</IsTruncated>` + next + `</ListBucketResult>`
 	}
-	second := page(`<ListBucketResult><IsTruncated>false</IsTruncated><Contents><Key>b</Key><Size>0</Size></Contents></ListBucketResult>`)
-	w.p.Add(Fault{Match: first("list-type=2", "continuation-token"), Answer: page(more(`<NextContinuationToken>on</NextContinuationToken>`))})
+	second := page(
+		`<ListBucketResult><IsTruncated>false</IsTruncated><Contents><Key>b</Key><Size>0</Size></Contents></ListBucketResult>`,
+	)
+	w.p.Add(Fault{
+		Match:  first("list-type=2", "continuation-token"),
+		Answer: page(more(`<NextContinuationToken>on</NextContinuationToken>`)),
+	})
 	w.p.Add(Fault{Match: Method(http.MethodGet, "continuation-token=on"), Answer: second})
 	got, err := w.b.List(testContext(w), "", "a", 0)
 	requireOK(w, err)
@@ -377,7 +412,9 @@ func wireEmptyPages(w wire) {
 	w.healAndRequireFired(1)
 
 	w.p.Add(Fault{Match: Method(http.MethodGet, "uploads"), Times: 1,
-		Answer: page(`<ListMultipartUploadsResult><IsTruncated>true</IsTruncated><NextKeyMarker>t</NextKeyMarker></ListMultipartUploadsResult>`)})
+		Answer: page(
+			`<ListMultipartUploadsResult><IsTruncated>true</IsTruncated><NextKeyMarker>t</NextKeyMarker></ListMultipartUploadsResult>`,
+		)})
 	up, err := w.b.ListUploads(testContext(w), "", "", 0)
 	requireOK(w, err)
 	if len(up.Uploads) != 1 || up.Uploads[0].Key != "u" {

@@ -24,7 +24,16 @@ func (b *Bucket) Get(ctx context.Context, key string, r objectstore.Range) (io.R
 	if err != nil {
 		return nil, objectstore.Info{}, errors.Join(err, s.close())
 	}
-	o := &body{b: b, pauses: b.pauses(), ctx: ctx, info: info, next: r.Offset, end: r.Offset + n, stream: s, left: b.cfg.IdleTimeout + b.transferTimeout(n)}
+	o := &body{
+		b:      b,
+		pauses: b.pauses(),
+		ctx:    ctx,
+		info:   info,
+		next:   r.Offset,
+		end:    r.Offset + n,
+		stream: s,
+		left:   b.cfg.IdleTimeout + b.transferTimeout(n),
+	}
 	o.whole = r.Offset == 0 && n == info.Size && info.Sum.Kind == objectstore.Full
 	return o, info, nil
 }
@@ -45,25 +54,28 @@ func (s *stream) close() error {
 func (b *Bucket) openStream(ctx context.Context, key string, r objectstore.Range) (*stream, objectstore.Info, error) {
 	var s *stream
 	var info objectstore.Info
-	err := b.doWithRetry(ctx, call{op: "get", key: key, idleTimeout: b.cfg.IdleTimeout}, func(attempt context.Context, _ func()) error {
-		// The attempt's context ends with the attempt, the body's must not.
-		bctx, cancel := context.WithCancelCause(ctx)
-		stop := context.AfterFunc(attempt, func() { cancel(context.Cause(attempt)) })
-		rc, i, err := b.inner.Get(bctx, key, r)
-		if !stop() && err == nil { // stalled in the same moment
-			err = errors.Join(objectstore.Fail("get", key, objectstore.ErrUnavailable, context.Cause(attempt)), rc.Close())
-		}
-		if err != nil {
-			cancel(nil)
-			return err
-		}
-		s, info = &stream{ReadCloser: rc, cancel: cancel}, i
-		return nil
-	})
+	err := b.doWithRetry(ctx, call{op: "get", key: key, idleTimeout: b.cfg.IdleTimeout},
+		func(attempt context.Context, _ func()) error {
+			// The attempt's context ends with the attempt, the body's must not.
+			bctx, cancel := context.WithCancelCause(ctx)
+			stop := context.AfterFunc(attempt, func() { cancel(context.Cause(attempt)) })
+			rc, i, err := b.inner.Get(bctx, key, r)
+			if !stop() && err == nil { // stalled in the same moment
+				err = errors.Join(objectstore.Fail("get", key, objectstore.ErrUnavailable, context.Cause(attempt)),
+					rc.Close())
+			}
+			if err != nil {
+				cancel(nil)
+				return err
+			}
+			s, info = &stream{ReadCloser: rc, cancel: cancel}, i
+			return nil
+		})
 	return s, info, err
 }
 
-// body reads a range, resuming with a new GET when a stream fails. It lives for one Get and is not safe for concurrent use.
+// body reads a range, resuming with a new GET when a stream fails. It lives for one Get and is not
+// safe for concurrent use.
 type body struct {
 	b         *Bucket
 	ctx       context.Context
@@ -112,7 +124,8 @@ func (o *body) readWithDeadline(p []byte) (int, error) {
 
 func (o *body) verifyAtEOF() error {
 	if o.whole && o.crc != o.info.Sum.CRC32C {
-		return objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt, fmt.Errorf("CRC32C is %08x, but the store reports %08x", o.crc, o.info.Sum.CRC32C))
+		return objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt,
+			fmt.Errorf("CRC32C is %08x, but the store reports %08x", o.crc, o.info.Sum.CRC32C))
 	}
 	return io.EOF
 }
@@ -121,19 +134,22 @@ func (o *body) verifyAtEOF() error {
 func (o *body) resume(err error) error {
 	o.b.limit.recordStreamError(err)
 	o.failed++
-	if !errors.Is(err, objectstore.ErrUnavailable) || o.ctx.Err() != nil || o.failed >= o.b.cfg.Attempts || o.next == o.end {
+	if !errors.Is(err, objectstore.ErrUnavailable) || o.ctx.Err() != nil || o.failed >= o.b.cfg.Attempts ||
+		o.next == o.end {
 		return withAttempts(err, o.failed)
 	}
 	_ = o.stream.close() // dead, and there is nothing to lose
 	if cause := pause.For(o.ctx, o.pauses.Next()); cause != nil {
-		return withAttempts(objectstore.Fail("get", o.info.Key, objectstore.ErrUnavailable, errors.Join(err, cause)), o.failed)
+		return withAttempts(objectstore.Fail("get", o.info.Key, objectstore.ErrUnavailable, errors.Join(err, cause)),
+			o.failed)
 	}
 	s, info, err := o.b.openStream(o.ctx, o.info.Key, objectstore.Range{Offset: o.next, Length: o.end - o.next})
 	if err != nil {
 		return err
 	}
 	if info.Size != o.info.Size || info.ETag != o.info.ETag {
-		err := objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt, errors.New("the object was replaced during the read"))
+		err := objectstore.Fail("get", o.info.Key, objectstore.ErrCorrupt,
+			errors.New("the object was replaced during the read"))
 		return errors.Join(err, s.close())
 	}
 	o.stream, o.left = s, o.b.cfg.IdleTimeout+o.b.transferTimeout(o.end-o.next)

@@ -40,7 +40,8 @@ var (
 	create = objectstore.PutOptions{IfAbsent: true}
 )
 
-// in runs a test in a bubble of its own: time is virtual, and a call that never ends is found as a deadlock.
+// in runs a test in a bubble of its own: time is virtual, and a call that never ends is found as a
+// deadlock.
 func in(t *testing.T, cfg memstore.Config, test func(w world)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
@@ -119,7 +120,8 @@ func (w world) attempts(err error, want int) {
 	}
 }
 
-// every runs each call of the contract once against key "o", which exists, and an upload that has one part.
+// every runs each call of the contract once against key "o", which exists, and an upload that has
+// one part.
 func (w world) every(do func(op string, call func(ctx context.Context) error)) {
 	w.seed("o")
 	up, err := w.mem.StartUpload(w.Context(), "u", objectstore.PutOptions{})
@@ -152,7 +154,9 @@ func (w world) every(do func(op string, call func(ctx context.Context) error)) {
 
 // Persistent throttling is returned as ErrThrottled.
 func TestThrottlingBurstIsRetried(t *testing.T) {
-	for fault, want := range map[memstore.FaultKind]error{memstore.Throttle503: objectstore.ErrThrottled, memstore.Internal500: objectstore.ErrUnavailable} {
+	for fault, want := range map[memstore.FaultKind]error{
+		memstore.Throttle503: objectstore.ErrThrottled, memstore.Internal500: objectstore.ErrUnavailable,
+	} {
 		in(t, memstore.Config{}, func(w world) {
 			w.every(func(op string, call func(context.Context) error) {
 				w.mem.Inject(memstore.Fault{Kind: fault, Times: 4})
@@ -208,7 +212,9 @@ func (w world) every2(do func(op string, call func(ctx context.Context) error)) 
 }
 
 func (w world) completeOne(ctx context.Context) error {
-	_, err := w.b.ResumeUpload("u", "1").Complete(ctx, []objectstore.Part{{Number: 1, Size: size, Sum: objectstore.FullSum(whole.CRC32C), Tag: "1"}}, objectstore.PutOptions{})
+	_, err := w.b.ResumeUpload("u", "1").Complete(ctx, []objectstore.Part{
+		{Number: 1, Size: size, Sum: objectstore.FullSum(whole.CRC32C), Tag: "1"},
+	}, objectstore.PutOptions{})
 	return err
 }
 
@@ -312,13 +318,15 @@ func TestPutMustKeepMinimumRate(t *testing.T) {
 		c := objectstore.ContentOf(objecttest.Bytes(100 << 20)) // 400 s at the lowest rate, and a minute
 		b := retry.Wrap(slow{step: 10 << 20, every: 40 * time.Second}, retry.Config{})
 		began := time.Now()
-		if _, err := b.Put(t.Context(), "o", c, objectstore.PutOptions{}); err != nil || time.Since(began) != 400*time.Second {
+		if _, err := b.Put(t.Context(), "o", c, objectstore.PutOptions{}); err != nil ||
+			time.Since(began) != 400*time.Second {
 			t.Errorf("a put that moved all the time ended after %v: %v", time.Since(began), err)
 		}
 		b = retry.Wrap(slow{step: 1, every: 30 * time.Second}, retry.Config{Attempts: 2})
 		began = time.Now()
 		_, err := b.Put(t.Context(), "o", c, objectstore.PutOptions{})
-		if took := time.Since(began); !errors.Is(err, retry.ErrStalled) || took < 15*time.Minute || took > 16*time.Minute {
+		if took := time.Since(began); !errors.Is(err, retry.ErrStalled) || took < 15*time.Minute ||
+			took > 16*time.Minute {
 			t.Errorf("a put that trickles ended after %v: %v", took, err)
 		}
 	})
@@ -331,7 +339,9 @@ type slow struct {
 	every time.Duration
 }
 
-func (s slow) Put(ctx context.Context, key string, c objectstore.Content, _ objectstore.PutOptions) (objectstore.Info, error) {
+func (s slow) Put(
+	ctx context.Context, key string, c objectstore.Content, _ objectstore.PutOptions,
+) (objectstore.Info, error) {
 	p := make([]byte, 1)
 	for off := int64(0); off < c.Size; off += s.step {
 		if _, err := c.Bytes.ReadAt(p, off); err != nil {
@@ -354,7 +364,8 @@ func TestLostReply(t *testing.T) {
 		w.healed(1)
 		w.settles("o")
 
-		// The second attempt meets the object of the first: whose it is is not for this layer to say.
+		// The second attempt meets the object of the first: whose it is is not for this layer to
+		// say.
 		w.mem.Inject(memstore.Fault{Kind: memstore.LostReply, Times: 1})
 		err := w.put("owner", create)
 		w.is("create", err, objectstore.ErrUnavailable)
@@ -416,7 +427,8 @@ func TestDuplicateCompleteSucceeds(t *testing.T) {
 				_, err = up.Complete(w.Context(), []objectstore.Part{p}, objectstore.PutOptions{})
 				w.is("driver", err, objectstore.ErrNoUpload)
 			} else {
-				_, err = w.b.ResumeUpload(key, up.ID()).Complete(w.Context(), []objectstore.Part{p}, objectstore.PutOptions{})
+				_, err = w.b.ResumeUpload(key, up.ID()).Complete(w.Context(), []objectstore.Part{p},
+					objectstore.PutOptions{})
 				w.ok(err)
 			}
 			w.healed(1)
@@ -486,7 +498,8 @@ func TestCorruptBodyIsDetected(t *testing.T) {
 		if bytes.Equal(got, data[:1000]) {
 			w.Error("the fault did nothing")
 		}
-		w.is("read back", objectstore.ReadBack(w.Context(), w.b, "o", objectstore.WantContent(whole)), objectstore.ErrCorrupt)
+		w.is("read back", objectstore.ReadBack(w.Context(), w.b, "o", objectstore.WantContent(whole)),
+			objectstore.ErrCorrupt)
 		w.healed(4)
 
 		// Resumed in the middle of a damaged stream: the whole is still compared.
@@ -585,7 +598,8 @@ func TestRetries409ButNot412(t *testing.T) {
 		w.ok(w.put("o", create))
 		w.healed(2)
 		w.mem.Inject(memstore.Fault{Kind: memstore.Conflict409, Op: memstore.Put, Times: 1})
-		w.is("create after a conflict", w.put("o", create), objectstore.ErrExists) // the one that it conflicted with was another's
+		// The one that it conflicted with was another's.
+		w.is("create after a conflict", w.put("o", create), objectstore.ErrExists)
 		w.healed(1)
 		up, err := w.b.StartUpload(w.Context(), "u", create)
 		w.ok(err)
@@ -684,7 +698,9 @@ func TestExpiredCredentialsAreRetriedOnce(t *testing.T) {
 
 // This covers attempts, backoff, the queue and bodies.
 func TestCancellationEndsCalls(t *testing.T) {
-	for name, fault := range map[string]memstore.Fault{"attempt": {Kind: memstore.HangBefore}, "pause": {Kind: memstore.Throttle503}} {
+	for name, fault := range map[string]memstore.Fault{
+		"attempt": {Kind: memstore.HangBefore}, "pause": {Kind: memstore.Throttle503},
+	} {
 		in(t, memstore.Config{}, func(w world) {
 			w.mem.Inject(fault)
 			ctx, cancel := context.WithTimeout(w.Context(), 350*time.Millisecond)

@@ -84,7 +84,8 @@ func (l *limiter) adjustLimit(err error) {
 	if objectstore.Unknown(err) || errors.Is(err, objectstore.ErrThrottled) {
 		l.stats.Failed++
 	}
-	// A bare 503 is not ErrThrottled, because the request may have taken effect, but it still lowers the limit.
+	// A bare 503 is not ErrThrottled, because the request may have taken effect, but it still
+	// lowers the limit.
 	if errors.Is(err, objectstore.ErrThrottled) || statusOf(err) == 503 {
 		l.stats.Throttled++
 		if now := time.Now(); now.Sub(l.lastDecrease) >= minDecreaseInterval {

@@ -1,12 +1,21 @@
 // Package retry wraps a bucket with deadlines, retries and an adaptive concurrency limit.
 //
-// An attempt fails with ErrStalled, an ErrUnavailable, if it makes no progress for Config.IdleTimeout or averages less than Config.MinRate. Time between a caller's reads does not count. Canceling the caller's context ends a call immediately.
+// An attempt fails with ErrStalled, an ErrUnavailable, if it makes no progress for
+// Config.IdleTimeout or averages less than Config.MinRate. Time between a caller's reads does not
+// count. Canceling the caller's context ends a call immediately.
 //
-// ErrThrottled and ErrUnavailable are retried, up to Config.Attempts attempts, with jittered exponential backoff. A delete retries only the failed keys. Expired credentials and corruption in transit are retried once. Other errors are final. A broken body resumes where it stopped, if the object is unchanged.
+// ErrThrottled and ErrUnavailable are retried, up to Config.Attempts attempts, with jittered
+// exponential backoff. A delete retries only the failed keys. Expired credentials and corruption in
+// transit are retried once. Other errors are final. A broken body resumes where it stopped, if the
+// object is unchanged.
 //
-// If a conditional put finds an object after an attempt with an unknown outcome, it returns ErrUnavailable instead of ErrExists, because the object may be its own. If a multipart upload no longer exists at completion, a matching object counts as success.
+// If a conditional put finds an object after an attempt with an unknown outcome, it returns
+// ErrUnavailable instead of ErrExists, because the object may be its own. If a multipart upload no
+// longer exists at completion, a matching object counts as success.
 //
-// The concurrency limit halves on throttling, at most once per second, and grows by one per limit's worth of good responses. Waiters are served in order. There are no goroutines, and the lock is never held during a call.
+// The concurrency limit halves on throttling, at most once per second, and grows by one per limit's
+// worth of good responses. Waiters are served in order. There are no goroutines, and the lock is
+// never held during a call.
 package retry
 
 import (
@@ -21,16 +30,19 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// ErrStalled means that an attempt made too little progress. It is always wrapped in an ErrUnavailable.
+// ErrStalled means that an attempt made too little progress. It is always wrapped in an
+// ErrUnavailable.
 var ErrStalled = errors.New("the store stalled")
 
 // Config configures a Bucket. Zero values use the defaults.
 type Config struct {
 	// Attempts in all, first one included. Default 5.
 	Attempts int
-	// FirstPause and MaxPause bound the exponential backoff. Each delay is jittered to 50-100%. Defaults 100 ms and 10 s.
+	// FirstPause and MaxPause bound the exponential backoff. Each delay is jittered to 50-100%.
+	// Defaults 100 ms and 10 s.
 	FirstPause, MaxPause time.Duration
-	// IdleTimeout limits the time without progress. Default 60 s. Completing an upload may take five times as long.
+	// IdleTimeout limits the time without progress. Default 60 s. Completing an upload may take
+	// five times as long.
 	IdleTimeout time.Duration
 	// MinRate is the minimum transfer rate in bytes per second. Default 256 KiB/s.
 	MinRate int64
@@ -74,7 +86,8 @@ func (b *Bucket) Close() error {
 	return nil
 }
 
-// Watch registers a callback that runs after each request, or at the first byte of a GET. Call it before using the bucket. The callback must not block.
+// Watch registers a callback that runs after each request, or at the first byte of a GET. Call it
+// before using the bucket. The callback must not block.
 func (b *Bucket) Watch(seen func(op string, err error, took time.Duration)) { b.observe = seen }
 
 // Stats is a snapshot for telemetry.
@@ -110,13 +123,15 @@ func (b *Bucket) doWithRetry(ctx context.Context, c call, attempt func(ctx conte
 		}
 		c.failed++
 		if errors.Is(err, objectstore.ErrExists) && c.unknown {
-			err = objectstore.Fail(c.op, c.key, objectstore.ErrUnavailable, fmt.Errorf("an earlier attempt may have created the existing object: %w", withoutKind(err)))
+			err = objectstore.Fail(c.op, c.key, objectstore.ErrUnavailable,
+				fmt.Errorf("an earlier attempt may have created the existing object: %w", withoutKind(err)))
 			return withAttempts(err, c.failed)
 		}
 		if ctx.Err() != nil || c.failed == b.cfg.Attempts || !c.shouldRetry(err) {
 			return withAttempts(err, c.failed)
 		}
-		c.unknown = c.unknown || objectstore.Unknown(err) && statusOf(err) != 409 // a 409 says that another request is being carried out, not this one
+		// A 409 says that another request is being carried out, not this one.
+		c.unknown = c.unknown || objectstore.Unknown(err) && statusOf(err) != 409
 		if cause := pause.For(ctx, pauses.Next()); cause != nil {
 			return withAttempts(objectstore.Fail(c.op, c.key, kindOf(err), errors.Join(err, cause)), c.failed)
 		}
@@ -196,29 +211,34 @@ func withAttempts(err error, attempts int) error {
 }
 
 // Put implements objectstore.Bucket.
-func (b *Bucket) Put(ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions) (info objectstore.Info, err error) {
-	err = b.doWithRetry(ctx, call{op: "put", key: key, idleTimeout: b.cfg.IdleTimeout, size: c.Size}, func(ctx context.Context, moved func()) (err error) {
-		info, err = b.inner.Put(ctx, key, withProgress(c, moved), opts)
-		return err
-	})
+func (b *Bucket) Put(
+	ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions,
+) (info objectstore.Info, err error) {
+	err = b.doWithRetry(ctx, call{op: "put", key: key, idleTimeout: b.cfg.IdleTimeout, size: c.Size},
+		func(ctx context.Context, moved func()) (err error) {
+			info, err = b.inner.Put(ctx, key, withProgress(c, moved), opts)
+			return err
+		})
 	return info, err
 }
 
 // Head implements objectstore.Bucket.
 func (b *Bucket) Head(ctx context.Context, key string) (info objectstore.Info, err error) {
-	err = b.doWithRetry(ctx, call{op: "head", key: key, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
-		info, err = b.inner.Head(ctx, key)
-		return err
-	})
+	err = b.doWithRetry(ctx, call{op: "head", key: key, idleTimeout: b.cfg.IdleTimeout},
+		func(ctx context.Context, _ func()) (err error) {
+			info, err = b.inner.Head(ctx, key)
+			return err
+		})
 	return info, err
 }
 
 // List implements objectstore.Bucket.
 func (b *Bucket) List(ctx context.Context, prefix, after string, limit int) (page objectstore.Page, err error) {
-	err = b.doWithRetry(ctx, call{op: "list", key: prefix, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
-		page, err = b.inner.List(ctx, prefix, after, limit)
-		return err
-	})
+	err = b.doWithRetry(ctx, call{op: "list", key: prefix, idleTimeout: b.cfg.IdleTimeout},
+		func(ctx context.Context, _ func()) (err error) {
+			page, err = b.inner.List(ctx, prefix, after, limit)
+			return err
+		})
 	return page, err
 }
 
@@ -260,32 +280,37 @@ func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
 }
 
 // ListUploads implements objectstore.Bucket.
-func (b *Bucket) ListUploads(ctx context.Context, prefix, after string, limit int) (page objectstore.UploadPage, err error) {
-	err = b.doWithRetry(ctx, call{op: "list uploads", key: prefix, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
-		page, err = b.inner.ListUploads(ctx, prefix, after, limit)
-		return err
-	})
+func (b *Bucket) ListUploads(
+	ctx context.Context, prefix, after string, limit int,
+) (page objectstore.UploadPage, err error) {
+	err = b.doWithRetry(ctx, call{op: "list uploads", key: prefix, idleTimeout: b.cfg.IdleTimeout},
+		func(ctx context.Context, _ func()) (err error) {
+			page, err = b.inner.ListUploads(ctx, prefix, after, limit)
+			return err
+		})
 	return page, err
 }
 
 // Rules implements objectstore.Prober.
 func (b *Bucket) Rules(ctx context.Context, prefix string) (r objectstore.Rules, err error) {
-	err = b.doWithRetry(ctx, call{op: "rules", key: prefix, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
-		r, err = objectstore.RulesOf(ctx, b.inner, prefix)
-		return err
-	})
+	err = b.doWithRetry(ctx, call{op: "rules", key: prefix, idleTimeout: b.cfg.IdleTimeout},
+		func(ctx context.Context, _ func()) (err error) {
+			r, err = objectstore.RulesOf(ctx, b.inner, prefix)
+			return err
+		})
 	return r, err
 }
 
 // PutDamaged implements objectstore.Prober.
 func (b *Bucket) PutDamaged(ctx context.Context, key string) error {
 	var refused error
-	err := b.doWithRetry(ctx, call{op: "put", key: key, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) error {
-		err := objectstore.PutDamaged(ctx, b.inner, key)
-		if errors.Is(err, objectstore.ErrCorrupt) { // the expected result, so do not retry
-			refused, err = err, nil
-		}
-		return err
-	})
+	err := b.doWithRetry(ctx, call{op: "put", key: key, idleTimeout: b.cfg.IdleTimeout},
+		func(ctx context.Context, _ func()) error {
+			err := objectstore.PutDamaged(ctx, b.inner, key)
+			if errors.Is(err, objectstore.ErrCorrupt) { // the expected result, so do not retry
+				refused, err = err, nil
+			}
+			return err
+		})
 	return cmp.Or(err, refused)
 }

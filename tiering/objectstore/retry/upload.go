@@ -10,10 +10,11 @@ import (
 // StartUpload implements objectstore.Bucket. Each lost response may leave an orphaned upload.
 func (b *Bucket) StartUpload(ctx context.Context, key string, opts objectstore.PutOptions) (objectstore.Upload, error) {
 	var up objectstore.Upload
-	err := b.doWithRetry(ctx, call{op: "start upload", key: key, idleTimeout: b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
-		up, err = b.inner.StartUpload(ctx, key, opts)
-		return err
-	})
+	err := b.doWithRetry(ctx, call{op: "start upload", key: key, idleTimeout: b.cfg.IdleTimeout},
+		func(ctx context.Context, _ func()) (err error) {
+			up, err = b.inner.StartUpload(ctx, key, opts)
+			return err
+		})
 	if err != nil {
 		return nil, err
 	}
@@ -38,29 +39,40 @@ func (u *upload) ID() string { return u.inner.ID() }
 
 // PutPart implements objectstore.Upload.
 func (u *upload) PutPart(ctx context.Context, number int, c objectstore.Content) (part objectstore.Part, err error) {
-	err = u.b.doWithRetry(ctx, call{op: "put part", key: u.Key(), idleTimeout: u.b.cfg.IdleTimeout, size: c.Size}, func(ctx context.Context, moved func()) (err error) {
-		part, err = u.inner.PutPart(ctx, number, withProgress(c, moved))
-		return err
-	})
+	err = u.b.doWithRetry(ctx, call{op: "put part", key: u.Key(), idleTimeout: u.b.cfg.IdleTimeout, size: c.Size},
+		func(ctx context.Context, moved func()) (err error) {
+			part, err = u.inner.PutPart(ctx, number, withProgress(c, moved))
+			return err
+		})
 	return part, err
 }
 
 // Parts implements objectstore.Upload.
 func (u *upload) Parts(ctx context.Context) (parts []objectstore.Part, err error) {
-	err = u.b.doWithRetry(ctx, call{op: "list parts", key: u.Key(), idleTimeout: u.b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) (err error) {
-		parts, err = u.inner.Parts(ctx)
-		return err
-	})
+	err = u.b.doWithRetry(ctx, call{op: "list parts", key: u.Key(), idleTimeout: u.b.cfg.IdleTimeout},
+		func(ctx context.Context, _ func()) (err error) {
+			parts, err = u.inner.Parts(ctx)
+			return err
+		})
 	return parts, err
 }
 
-// Complete implements objectstore.Upload. If the upload no longer exists, a matching object counts as success.
-func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts objectstore.PutOptions) (info objectstore.Info, err error) {
+// Complete implements objectstore.Upload. If the upload no longer exists, a matching object counts
+// as success.
+func (u *upload) Complete(
+	ctx context.Context, parts []objectstore.Part, opts objectstore.PutOptions,
+) (info objectstore.Info, err error) {
 	var size int64
 	for _, p := range parts {
 		size += p.Size
 	}
-	err = u.b.doWithRetry(ctx, call{op: "complete", key: u.Key(), idleTimeout: completeFactor * u.b.cfg.IdleTimeout, size: size, failOnConflict: true}, func(ctx context.Context, _ func()) (err error) {
+	err = u.b.doWithRetry(ctx, call{
+		op:             "complete",
+		key:            u.Key(),
+		idleTimeout:    completeFactor * u.b.cfg.IdleTimeout,
+		size:           size,
+		failOnConflict: true,
+	}, func(ctx context.Context, _ func()) (err error) {
 		info, err = u.inner.Complete(ctx, parts, opts)
 		return err
 	})
@@ -82,7 +94,8 @@ func (u *upload) Complete(ctx context.Context, parts []objectstore.Part, opts ob
 
 // Abort implements objectstore.Upload.
 func (u *upload) Abort(ctx context.Context) error {
-	return u.b.doWithRetry(ctx, call{op: "abort", key: u.Key(), idleTimeout: u.b.cfg.IdleTimeout}, func(ctx context.Context, _ func()) error {
-		return u.inner.Abort(ctx)
-	})
+	return u.b.doWithRetry(ctx, call{op: "abort", key: u.Key(), idleTimeout: u.b.cfg.IdleTimeout},
+		func(ctx context.Context, _ func()) error {
+			return u.inner.Abort(ctx)
+		})
 }

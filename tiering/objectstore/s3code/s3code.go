@@ -58,7 +58,8 @@ var kinds = map[string]error{
 	objectstore.CodeClockSkew:    objectstore.ErrDenied,
 }
 
-// Kind maps a response to an objectstore error kind. Status 0 and code "" mean unknown. A 404 without a known code is inconclusive, because proxies and load balancers return it too.
+// Kind maps a response to an objectstore error kind. Status 0 and code "" mean unknown. A 404
+// without a known code is inconclusive, because proxies and load balancers return it too.
 func Kind(status int, code string) error {
 	if kind, ok := kinds[code]; ok {
 		return kind
@@ -82,7 +83,8 @@ func Kind(status int, code string) error {
 	return objectstore.ErrUnavailable
 }
 
-// Code maps the names that stores have for expired credentials and skewed clocks to objectstore's, and leaves all others.
+// Code maps the names that stores have for expired credentials and skewed clocks to objectstore's,
+// and leaves all others.
 func Code(code string) string {
 	switch code {
 	case "ExpiredTokenException", "TokenRefreshRequired", "ExpiredToken":
@@ -99,7 +101,8 @@ type Response struct {
 	Code, Message, RequestID string
 }
 
-// Fail converts a client library's error to an *objectstore.Error, using read to extract the response.
+// Fail converts a client library's error to an *objectstore.Error, using read to extract the
+// response.
 func Fail(ctx context.Context, op, key string, err error, read func(error) Response) error {
 	if err == nil {
 		return nil
@@ -115,10 +118,14 @@ func Fail(ctx context.Context, op, key string, err error, read func(error) Respo
 	if a.Status != 0 || code != "" {
 		err = MessageError(code, a.Message)
 	}
-	return &objectstore.Error{Op: op, Key: key, Kind: Kind(a.Status, code), Status: a.Status, Code: code, RequestID: a.RequestID, Err: err}
+	return &objectstore.Error{
+		Op: op, Key: key, Kind: Kind(a.Status, code), Status: a.Status, Code: code, RequestID: a.RequestID, Err: err,
+	}
 }
 
-// ExplainHeadError determines why a HEAD failed by repeating it as a one-byte GET. HEAD responses have no error body, so a 404 could mean the object, the bucket or a proxy, and a 403 the credentials or the clock. Codes that a library infers are ignored.
+// ExplainHeadError determines why a HEAD failed by repeating it as a one-byte GET. HEAD responses
+// have no error body, so a 404 could mean the object, the bucket or a proxy, and a 403 the
+// credentials or the clock. Codes that a library infers are ignored.
 func ExplainHeadError(key string, err error, get func() (io.Closer, error)) error {
 	if e, ok := errors.AsType[*objectstore.Error](err); !ok || e.Status < 400 || e.Status >= 500 {
 		return err
@@ -129,16 +136,19 @@ func ExplainHeadError(key string, err error, get func() (io.Closer, error)) erro
 		return errors.Join(err, body.Close())
 	}
 	if errors.Is(err, objectstore.ErrRange) {
-		return objectstore.Fail("head", key, objectstore.ErrUnavailable, errors.New("HEAD is refused and GET has an empty object"))
+		return objectstore.Fail("head", key, objectstore.ErrUnavailable,
+			errors.New("HEAD is refused and GET has an empty object"))
 	}
 	return err
 }
 
-// MessageError returns the store's message as an error, with advice for archived objects, or nil if there is none.
+// MessageError returns the store's message as an error, with advice for archived objects, or nil if
+// there is none.
 func MessageError(code, message string) error {
 	switch {
 	case code == objectstore.CodeArchived:
-		return fmt.Errorf("the object is archived: restore it (S3: RestoreObject), copy it over itself with an instant-retrieval storage class, "+
+		return fmt.Errorf("the object is archived: restore it (S3: RestoreObject), "+
+			"copy it over itself with an instant-retrieval storage class, "+
 			"and remove the lifecycle rule or storage class that archived it: %s", message)
 	case message == "":
 		return nil
@@ -146,15 +156,20 @@ func MessageError(code, message string) error {
 	return errors.New(message)
 }
 
-// CheckClass refuses, with ErrInvalid, the storage classes of Amazon S3 whose objects have to be restored for hours before they can be read.
+// CheckClass refuses, with ErrInvalid, the storage classes of Amazon S3 whose objects have to be
+// restored for hours before they can be read.
 func CheckClass(op, key, class string) error {
 	if class == "GLACIER" || class == "DEEP_ARCHIVE" {
-		return objectstore.Fail(op, key, objectstore.ErrInvalid, fmt.Errorf("storage class %s is an archive and cannot be read directly: use GLACIER_IR, STANDARD_IA or none", class))
+		return objectstore.Fail(op, key, objectstore.ErrInvalid,
+			fmt.Errorf("storage class %s is an archive and cannot be read directly: use GLACIER_IR, "+
+				"STANDARD_IA or none", class))
 	}
 	return nil
 }
 
-// ContentRange parses a Content-Range header ("bytes 0-9/100") for request r, and returns the object's size and the body's length. Errors: ErrRange if r does not fit, ErrInvalid if the store does not support ranges.
+// ContentRange parses a Content-Range header ("bytes 0-9/100") for request r, and returns the
+// object's size and the body's length. Errors: ErrRange if r does not fit, ErrInvalid if the store
+// does not support ranges.
 func ContentRange(key string, r objectstore.Range, said string) (size, n int64, err error) {
 	span, total, ok := strings.Cut(strings.TrimPrefix(said, "bytes "), "/")
 	first, last, dash := strings.Cut(span, "-")
@@ -162,18 +177,21 @@ func ContentRange(key string, r objectstore.Range, said string) (size, n int64, 
 	from, err2 := strconv.ParseInt(first, 10, 64)
 	to, err3 := strconv.ParseInt(last, 10, 64)
 	if !ok || !dash || errors.Join(err1, err2, err3) != nil {
-		return 0, 0, objectstore.Fail("get", key, objectstore.ErrInvalid, fmt.Errorf("the store does not support range requests: it returned content range %q", said))
+		return 0, 0, objectstore.Fail("get", key, objectstore.ErrInvalid,
+			fmt.Errorf("the store does not support range requests: it returned content range %q", said))
 	}
 	if n, err = r.Within(key, size); err != nil {
 		return 0, 0, err
 	}
 	if from != r.Offset || to-from+1 != n {
-		return 0, 0, objectstore.Fail("get", key, objectstore.ErrUnavailable, fmt.Errorf("requested %d bytes at %d, but the store returned %q", n, r.Offset, said))
+		return 0, 0, objectstore.Fail("get", key, objectstore.ErrUnavailable,
+			fmt.Errorf("requested %d bytes at %d, but the store returned %q", n, r.Offset, said))
 	}
 	return size, n, nil
 }
 
-// maxResponseBytes limits responses other than objects. A page of 1,000 maximum-length keys is about 2 MiB.
+// maxResponseBytes limits responses other than objects. A page of 1,000 maximum-length keys is
+// about 2 MiB.
 const maxResponseBytes = 16 << 20
 
 // LimitBody caps the body of a response that the client buffers.

@@ -39,7 +39,8 @@ func (s *Store) checksumHeaders(ctx context.Context, c objectstore.Content) (crc
 	return nil, nil, nil
 }
 
-// storageClass returns a put's storage class. It is validated only for AWS, because other stores may use the names differently.
+// storageClass returns a put's storage class. It is validated only for AWS, because other stores
+// may use the names differently.
 func (s *Store) storageClass(op, key string, opts objectstore.PutOptions) (types.StorageClass, error) {
 	class := cmp.Or(opts.StorageClass, s.cfg.StorageClass)
 	if s.cfg.Endpoint != "" {
@@ -63,7 +64,9 @@ func optional(v string) *string {
 }
 
 // Put implements objectstore.Bucket.
-func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions) (objectstore.Info, error) {
+func (s *Store) Put(
+	ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions,
+) (objectstore.Info, error) {
 	if err := objectstore.CheckPut(key, c); err != nil {
 		return objectstore.Info{}, err
 	}
@@ -77,14 +80,24 @@ func (s *Store) Put(ctx context.Context, key string, c objectstore.Content, opts
 		return objectstore.Info{}, contentError(ctx, "put", key, err)
 	}
 	out, err := s.client.PutObject(ctx, &s3.PutObjectInput{
-		Bucket: &s.cfg.Bucket, Key: &key, Body: body, ContentLength: &c.Size, ContentType: aws.String("application/octet-stream"),
-		ChecksumCRC32C: crc, ContentMD5: md5sum, IfNoneMatch: ifNoneMatch(opts.IfAbsent), StorageClass: class,
-		ServerSideEncryption: types.ServerSideEncryption(s.cfg.SSE), SSEKMSKeyId: optional(s.cfg.KMSKey),
+		Bucket:               &s.cfg.Bucket,
+		Key:                  &key,
+		Body:                 body,
+		ContentLength:        &c.Size,
+		ContentType:          aws.String("application/octet-stream"),
+		ChecksumCRC32C:       crc,
+		ContentMD5:           md5sum,
+		IfNoneMatch:          ifNoneMatch(opts.IfAbsent),
+		StorageClass:         class,
+		ServerSideEncryption: types.ServerSideEncryption(s.cfg.SSE),
+		SSEKMSKeyId:          optional(s.cfg.KMSKey),
 	}, s.unsigned...)
 	if err != nil {
 		return objectstore.Info{}, body.AttributeError("put", key, s.mapError(ctx, "put", key, err))
 	}
-	info := objectstore.Info{Key: key, Size: c.Size, ETag: aws.ToString(out.ETag), Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumType)}
+	info := objectstore.Info{
+		Key: key, Size: c.Size, ETag: aws.ToString(out.ETag), Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumType),
+	}
 	return s.confirm(ctx, "put", objectstore.WantContent(c), info)
 }
 
@@ -101,7 +114,9 @@ func contentError(ctx context.Context, op, key string, err error) error {
 }
 
 // confirm verifies that the store has what was sent.
-func (s *Store) confirm(ctx context.Context, op string, want objectstore.Want, info objectstore.Info) (objectstore.Info, error) {
+func (s *Store) confirm(
+	ctx context.Context, op string, want objectstore.Want, info objectstore.Info,
+) (objectstore.Info, error) {
 	if s.cfg.Checksums == MD5 { // a wrong one would have been refused
 		return info, nil
 	}
@@ -132,7 +147,8 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 		n = aws.ToInt64(out.ContentLength)
 		info.Size, info.Sum = n, parseChecksum(out.ChecksumCRC32C, out.ChecksumType)
 		if out.ContentLength == nil {
-			err = objectstore.Fail("get", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
+			err = objectstore.Fail("get", key, objectstore.ErrUnavailable,
+				errors.New("the response has no content length"))
 		}
 	} else {
 		info.Size, n, err = s3code.ContentRange(key, r, aws.ToString(out.ContentRange))
@@ -148,21 +164,32 @@ func (s *Store) Head(ctx context.Context, key string) (objectstore.Info, error) 
 	if err := objectstore.CheckKey("head", key); err != nil {
 		return objectstore.Info{}, err
 	}
-	out, err := s.client.HeadObject(ctx, &s3.HeadObjectInput{Bucket: &s.cfg.Bucket, Key: &key, ChecksumMode: types.ChecksumModeEnabled})
+	out, err := s.client.HeadObject(ctx, &s3.HeadObjectInput{
+		Bucket: &s.cfg.Bucket, Key: &key, ChecksumMode: types.ChecksumModeEnabled,
+	})
 	if err != nil {
-		return objectstore.Info{}, s3code.ExplainHeadError(key, s.mapError(ctx, "head", key, err), func() (io.Closer, error) {
-			out, err := s.client.GetObject(ctx, &s3.GetObjectInput{Bucket: &s.cfg.Bucket, Key: &key, Range: aws.String("bytes=0-0")})
-			if err != nil {
-				return nil, s.mapError(ctx, "head", key, err)
-			}
-			return out.Body, nil
-		})
+		return objectstore.Info{}, s3code.ExplainHeadError(key, s.mapError(ctx, "head", key, err),
+			func() (io.Closer, error) {
+				out, err := s.client.GetObject(ctx, &s3.GetObjectInput{
+					Bucket: &s.cfg.Bucket, Key: &key, Range: aws.String("bytes=0-0"),
+				})
+				if err != nil {
+					return nil, s.mapError(ctx, "head", key, err)
+				}
+				return out.Body, nil
+			})
 	}
 	if out.ContentLength == nil {
-		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable, errors.New("the response has no content length"))
+		return objectstore.Info{}, objectstore.Fail("head", key, objectstore.ErrUnavailable,
+			errors.New("the response has no content length"))
 	}
-	return objectstore.Info{Key: key, Size: *out.ContentLength, ETag: aws.ToString(out.ETag), Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumType),
-		Modified: aws.ToTime(out.LastModified)}, nil
+	return objectstore.Info{
+		Key:      key,
+		Size:     *out.ContentLength,
+		ETag:     aws.ToString(out.ETag),
+		Sum:      parseChecksum(out.ChecksumCRC32C, out.ChecksumType),
+		Modified: aws.ToTime(out.LastModified),
+	}, nil
 }
 
 // List implements objectstore.Bucket.
@@ -171,7 +198,9 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 	if err != nil {
 		return objectstore.Page{}, err
 	}
-	in := &s3.ListObjectsV2Input{Bucket: &s.cfg.Bucket, Prefix: optional(prefix), StartAfter: optional(after), MaxKeys: aws.Int32(int32(limit))}
+	in := &s3.ListObjectsV2Input{
+		Bucket: &s.cfg.Bucket, Prefix: optional(prefix), StartAfter: optional(after), MaxKeys: aws.Int32(int32(limit)),
+	}
 	for {
 		out, err := s.client.ListObjectsV2(ctx, in)
 		if err != nil {
@@ -179,7 +208,9 @@ func (s *Store) List(ctx context.Context, prefix, after string, limit int) (obje
 		}
 		page := objectstore.Page{More: aws.ToBool(out.IsTruncated)}
 		for _, o := range out.Contents {
-			page.Objects = append(page.Objects, objectstore.Info{Key: aws.ToString(o.Key), Size: aws.ToInt64(o.Size), Modified: aws.ToTime(o.LastModified)})
+			page.Objects = append(page.Objects, objectstore.Info{
+				Key: aws.ToString(o.Key), Size: aws.ToInt64(o.Size), Modified: aws.ToTime(o.LastModified),
+			})
 		}
 		if len(page.Objects) > 0 || !page.More {
 			return page, nil
@@ -219,7 +250,8 @@ func (s *Store) Delete(ctx context.Context, keys []string) []error {
 	return errs
 }
 
-// deleteMany fills errs from one batch delete. A key that the response omits has an unknown outcome.
+// deleteMany fills errs from one batch delete. A key that the response omits has an unknown
+// outcome.
 func (s *Store) deleteMany(ctx context.Context, keys []string, errs []error) {
 	ids := make([]types.ObjectIdentifier, len(keys))
 	for i := range keys {
@@ -237,7 +269,14 @@ func (s *Store) deleteMany(ctx context.Context, keys []string, errs []error) {
 			key, code := aws.ToString(d.Key), s3code.Code(aws.ToString(d.Code))
 			said[key] = nil
 			if kind := s3code.Kind(0, code); !errors.Is(kind, objectstore.ErrNotFound) {
-				said[key] = &objectstore.Error{Op: "delete", Key: key, Kind: kind, Status: 200, Code: code, Err: errors.New(aws.ToString(d.Message))}
+				said[key] = &objectstore.Error{
+					Op:     "delete",
+					Key:    key,
+					Kind:   kind,
+					Status: 200,
+					Code:   code,
+					Err:    errors.New(aws.ToString(d.Message)),
+				}
 			}
 		}
 	}
@@ -247,7 +286,8 @@ func (s *Store) deleteMany(ctx context.Context, keys []string, errs []error) {
 		case err != nil:
 			errs[i] = s.mapError(ctx, "delete", key, err)
 		case !ok:
-			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable, errors.New("the response omits the key"))
+			errs[i] = objectstore.Fail("delete", key, objectstore.ErrUnavailable,
+				errors.New("the response omits the key"))
 		default:
 			errs[i] = answer
 		}

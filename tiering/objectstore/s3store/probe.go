@@ -15,10 +15,12 @@ import (
 
 var _ objectstore.Prober = (*Store)(nil)
 
-// Rules implements objectstore.Prober from the bucket's lifecycle configuration and versioning. Stores that know neither give ErrInvalid.
+// Rules implements objectstore.Prober from the bucket's lifecycle configuration and versioning.
+// Stores that know neither give ErrInvalid.
 func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, error) {
 	var rules objectstore.Rules
-	life, err := s.client.GetBucketLifecycleConfiguration(ctx, &s3.GetBucketLifecycleConfigurationInput{Bucket: &s.cfg.Bucket})
+	life, err := s.client.GetBucketLifecycleConfiguration(ctx,
+		&s3.GetBucketLifecycleConfigurationInput{Bucket: &s.cfg.Bucket})
 	if err = s.mapError(ctx, "lifecycle", "", err); err != nil && errorCode(err) != "NoSuchLifecycleConfiguration" {
 		return rules, err
 	}
@@ -46,7 +48,8 @@ func errorCode(err error) string {
 	return ""
 }
 
-// ruleAppliesTo reports whether a rule can match keys with the prefix. Tag filters never match, because Malachi sets no tags.
+// ruleAppliesTo reports whether a rule can match keys with the prefix. Tag filters never match,
+// because Malachi sets no tags.
 func ruleAppliesTo(r types.LifecycleRule, prefix string) bool {
 	of := aws.ToString(r.Prefix) //nolint:staticcheck // old rules have it there
 	if f := r.Filter; f != nil {
@@ -71,7 +74,8 @@ func addRule(rules *objectstore.Rules, r types.LifecycleRule) (cleans bool) {
 		rules.Expire = append(rules.Expire, name)
 	}
 	for _, t := range r.Transitions {
-		if t.StorageClass == types.TransitionStorageClassGlacier || t.StorageClass == types.TransitionStorageClassDeepArchive {
+		if t.StorageClass == types.TransitionStorageClassGlacier ||
+			t.StorageClass == types.TransitionStorageClassDeepArchive {
 			rules.Archive = append(rules.Archive, name)
 			break
 		}
@@ -93,7 +97,12 @@ func (s *Store) PutDamaged(ctx context.Context, key string) error {
 		return contentError(ctx, "put", key, err)
 	}
 	_, err = s.client.PutObject(ctx, &s3.PutObjectInput{
-		Bucket: &s.cfg.Bucket, Key: &key, Body: bytes.NewReader(sent), ContentLength: aws.Int64(int64(len(sent))), ChecksumCRC32C: crc, ContentMD5: md5sum,
+		Bucket:         &s.cfg.Bucket,
+		Key:            &key,
+		Body:           bytes.NewReader(sent),
+		ContentLength:  aws.Int64(int64(len(sent))),
+		ChecksumCRC32C: crc,
+		ContentMD5:     md5sum,
 	}, s.unsigned...)
 	return s.mapError(ctx, "put", key, err)
 }

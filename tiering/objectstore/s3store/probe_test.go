@@ -13,7 +13,8 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/s3store"
 )
 
-// TestRules: which lifecycle rules are about our objects, and what versioning means together with them.
+// TestRules: which lifecycle rules are about our objects, and what versioning means together with
+// them.
 func TestRules(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	p := objecttest.StartProxy(t, g.URL)
@@ -27,17 +28,38 @@ func TestRules(t *testing.T) {
 		rules, versioning string
 		want              objectstore.Rules
 	}{
-		"none":             {"", "", objectstore.Rules{}},
-		"all":              {rule("r", "Enabled", all, expire), "", objectstore.Rules{Expire: []string{"r"}}},
-		"above":            {rule("r", "Enabled", "<Filter><Prefix>mala</Prefix></Filter>", expire), "", objectstore.Rules{Expire: []string{"r"}}},
-		"below, old style": {rule("r", "Enabled", "<Prefix>malachi/logs</Prefix>", expire), "", objectstore.Rules{Expire: []string{"r"}}},
-		"beside":           {rule("r", "Enabled", "<Filter><Prefix>other/</Prefix></Filter>", expire), "", objectstore.Rules{}},
-		"off":              {rule("r", "Disabled", all, expire), "", objectstore.Rules{}},
-		"tagged":           {rule("r", "Enabled", "<Filter><Tag><Key>k</Key><Value>v</Value></Tag></Filter>", expire), "", objectstore.Rules{}},
-		"markers":          {rule("r", "Enabled", all, "<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>"), "", objectstore.Rules{}},
-		"archive": {rule("r", "Enabled", all, "<Transition><Days>1</Days><StorageClass>DEEP_ARCHIVE</StorageClass></Transition>"), "",
-			objectstore.Rules{Archive: []string{"r"}}},
-		"cheaper":      {rule("r", "Enabled", all, "<Transition><Days>1</Days><StorageClass>STANDARD_IA</StorageClass></Transition>"), "", objectstore.Rules{}},
+		"none": {"", "", objectstore.Rules{}},
+		"all":  {rule("r", "Enabled", all, expire), "", objectstore.Rules{Expire: []string{"r"}}},
+		"above": {
+			rule("r", "Enabled", "<Filter><Prefix>mala</Prefix></Filter>", expire),
+			"", objectstore.Rules{Expire: []string{"r"}},
+		},
+		"below, old style": {
+			rule("r", "Enabled", "<Prefix>malachi/logs</Prefix>", expire), "", objectstore.Rules{Expire: []string{"r"}},
+		},
+		"beside": {
+			rule("r", "Enabled", "<Filter><Prefix>other/</Prefix></Filter>", expire), "", objectstore.Rules{},
+		},
+		"off": {rule("r", "Disabled", all, expire), "", objectstore.Rules{}},
+		"tagged": {
+			rule("r", "Enabled", "<Filter><Tag><Key>k</Key><Value>v</Value></Tag></Filter>", expire),
+			"", objectstore.Rules{},
+		},
+		"markers": {
+			rule("r", "Enabled", all,
+				"<Expiration><ExpiredObjectDeleteMarker>true</ExpiredObjectDeleteMarker></Expiration>"),
+			"", objectstore.Rules{},
+		},
+		"archive": {
+			rule("r", "Enabled", all,
+				"<Transition><Days>1</Days><StorageClass>DEEP_ARCHIVE</StorageClass></Transition>"), "",
+			objectstore.Rules{Archive: []string{"r"}},
+		},
+		"cheaper": {
+			rule("r", "Enabled", all,
+				"<Transition><Days>1</Days><StorageClass>STANDARD_IA</StorageClass></Transition>"),
+			"", objectstore.Rules{},
+		},
 		"versions":     {"", "<Status>Enabled</Status>", objectstore.Rules{KeepsDeleted: true}},
 		"for a while":  {noncurrent, "<Status>Enabled</Status>", objectstore.Rules{}},
 		"no more ones": {"", "<Status>Suspended</Status>", objectstore.Rules{}},
@@ -50,9 +72,12 @@ func TestRules(t *testing.T) {
 				}
 			}
 			p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodGet, "lifecycle"), Answer: answer})
-			p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodGet, "versioning"), Answer: func(w http.ResponseWriter, _ *http.Request) {
-				fmt.Fprintf(w, "<VersioningConfiguration>%s</VersioningConfiguration>", c.versioning)
-			}})
+			p.Add(objecttest.Fault{
+				Match: objecttest.Method(http.MethodGet, "versioning"),
+				Answer: func(w http.ResponseWriter, _ *http.Request) {
+					fmt.Fprintf(w, "<VersioningConfiguration>%s</VersioningConfiguration>", c.versioning)
+				},
+			})
 			got, err := b.Rules(t.Context(), "malachi/")
 			if d := cmp.Diff(c.want, got); d != "" || err != nil {
 				t.Errorf("%v %s", err, d)
@@ -64,7 +89,8 @@ func TestRules(t *testing.T) {
 	}
 }
 
-// TestPutDamaged: the bytes reach the store, which refuses them; one that does not compare is found out.
+// TestPutDamaged: the bytes reach the store, which refuses them; one that does not compare is found
+// out.
 func TestPutDamaged(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	p := objecttest.StartProxy(t, g.URL)
@@ -81,7 +107,9 @@ func TestPutDamaged(t *testing.T) {
 		if sums == s3store.NoChecksums {
 			continue
 		}
-		p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPut, ""), Answer: func(http.ResponseWriter, *http.Request) {}})
+		p.Add(objecttest.Fault{
+			Match: objecttest.Method(http.MethodPut, ""), Answer: func(http.ResponseWriter, *http.Request) {},
+		})
 		if err := b.PutDamaged(t.Context(), "o"); err != nil || p.Heal() != 1 {
 			t.Errorf("%s: a store that takes everything: %v", sums, err)
 		}

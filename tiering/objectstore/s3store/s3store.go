@@ -1,6 +1,11 @@
-// Package s3store is the driver for Amazon S3 and compatible stores, built on aws-sdk-go-v2. SDK retries are disabled in favor of package retry. A call makes one request, except that Head sends a second to distinguish a missing object from a missing bucket, and puts verify an inconclusive response.
+// Package s3store is the driver for Amazon S3 and compatible stores, built on aws-sdk-go-v2. SDK
+// retries are disabled in favor of package retry. A call makes one request, except that Head sends
+// a second to distinguish a missing object from a missing bucket, and puts verify an inconclusive
+// response.
 //
-// Bodies stream from the caller's io.ReaderAt, with their CRC32C in a signed header, so the payload is not hashed again for the signature. No goroutines outlive a call; the HTTP client keeps connections until Close.
+// Bodies stream from the caller's io.ReaderAt, with their CRC32C in a signed header, so the payload
+// is not hashed again for the signature. No goroutines outlive a call; the HTTP client keeps
+// connections until Close.
 package s3store
 
 import (
@@ -32,7 +37,8 @@ type Checksums string
 const (
 	// CRC32C in a header of each put and part, kept by the store. The default.
 	CRC32C Checksums = "crc32c"
-	// MD5 in Content-MD5, for stores that know nothing newer. Costs a pass over the bytes. Deletes go one by one.
+	// MD5 in Content-MD5, for stores that know nothing newer. Costs a pass over the bytes. Deletes
+	// go one by one.
 	MD5 Checksums = "md5"
 	// NoChecksums sends none: everything is read back. Deletes go one by one.
 	NoChecksums Checksums = "none"
@@ -49,7 +55,8 @@ type Config struct {
 	PathStyle bool
 	// Checksums; "" is CRC32C.
 	Checksums Checksums
-	// SSE is "AES256", "aws:kms" or "aws:kms:dsse"; "" leaves it to the bucket. KMSKey is the key's id for the latter two, "" the default one.
+	// SSE is "AES256", "aws:kms" or "aws:kms:dsse"; "" leaves it to the bucket. KMSKey is the key's
+	// id for the latter two, "" the default one.
 	SSE, KMSKey string
 	// StorageClass is the default for puts; "" uses the store's default.
 	StorageClass string
@@ -89,7 +96,8 @@ func (c Config) Validate() error {
 
 // Deps are collaborators; the zero value is fine.
 type Deps struct {
-	// Credentials; nil is the SDK's chain: environment, shared files, web identity, container, instance.
+	// Credentials; nil is the SDK's chain: environment, shared files, web identity, container,
+	// instance.
 	Credentials aws.CredentialsProvider
 }
 
@@ -105,7 +113,8 @@ type Store struct {
 
 var _ objectstore.Bucket = (*Store)(nil)
 
-// Open creates a client from cfg, the environment and shared files. It sends no request, so a wrong bucket or wrong credentials fail on first use. A bad configuration is ErrInvalid.
+// Open creates a client from cfg, the environment and shared files. It sends no request, so a wrong
+// bucket or wrong credentials fail on first use. A bad configuration is ErrInvalid.
 func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 	if err := cfg.Validate(); err != nil {
 		return nil, fmt.Errorf("open s3 bucket: %w", err)
@@ -114,7 +123,9 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 		cfg.Checksums = CRC32C
 	}
 	client, closeIdle := newHTTPClient()
-	opts := []func(*config.LoadOptions) error{config.WithHTTPClient(client), config.WithRetryer(func() aws.Retryer { return aws.NopRetryer{} })}
+	opts := []func(*config.LoadOptions) error{
+		config.WithHTTPClient(client), config.WithRetryer(func() aws.Retryer { return aws.NopRetryer{} }),
+	}
 	if cfg.Region != "" {
 		opts = append(opts, config.WithRegion(cfg.Region))
 	}
@@ -129,7 +140,8 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 		ac.Region = "us-east-1"
 	}
 	if ac.Region == "" {
-		return nil, fmt.Errorf("open s3 bucket %s: %w: no region: name one, or set AWS_REGION", cfg.Bucket, objectstore.ErrInvalid)
+		return nil, fmt.Errorf("open s3 bucket %s: %w: no region: name one, or set AWS_REGION",
+			cfg.Bucket, objectstore.ErrInvalid)
 	}
 	s := &Store{cfg: cfg, creds: ac.Credentials, closeIdle: closeIdle}
 	s.client = s3.NewFromConfig(ac, func(o *s3.Options) {
@@ -151,7 +163,8 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 	return s, nil
 }
 
-// newHTTPClient is an HTTP client for few hosts and large bodies. Connecting has deadlines of its own; the rest is the caller's context.
+// newHTTPClient is an HTTP client for few hosts and large bodies. Connecting has deadlines of its
+// own; the rest is the caller's context.
 func newHTTPClient() (client *awshttp.BuildableClient, closeIdle func()) {
 	var mu sync.Mutex
 	var made []*http.Transport
@@ -174,7 +187,8 @@ func newHTTPClient() (client *awshttp.BuildableClient, closeIdle func()) {
 	}
 }
 
-// taggingProvider tags credential provider errors, so that they are not mistaken for store responses.
+// taggingProvider tags credential provider errors, so that they are not mistaken for store
+// responses.
 type taggingProvider struct{ aws.CredentialsProvider }
 
 type credentialsError struct{ error }

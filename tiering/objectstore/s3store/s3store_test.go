@@ -34,25 +34,33 @@ func TestSuite(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	for _, sums := range []s3store.Checksums{s3store.CRC32C, s3store.MD5, s3store.NoChecksums} {
 		t.Run(string(sums), func(t *testing.T) {
-			objecttest.Run(t, objecttest.Driver{Small: sums != s3store.CRC32C, Open: func(t *testing.T) (there, missing objectstore.Bucket) {
-				return open(t, g, s3store.Config{Bucket: g.Bucket(t), Checksums: sums}), open(t, g, s3store.Config{Bucket: "not-there", Checksums: sums})
-			}})
+			objecttest.Run(t, objecttest.Driver{
+				Small: sums != s3store.CRC32C, Open: func(t *testing.T) (there, missing objectstore.Bucket) {
+					return open(t, g, s3store.Config{Bucket: g.Bucket(t), Checksums: sums}), open(t, g, s3store.Config{
+						Bucket: "not-there", Checksums: sums,
+					})
+				},
+			})
 		})
 	}
 }
 
 func TestMinIO(t *testing.T) {
 	g := objecttest.StartMinIO(t)
-	objecttest.Run(t, objecttest.Driver{NoUploadLists: true, Open: func(t *testing.T) (there, missing objectstore.Bucket) {
-		return open(t, g, s3store.Config{Bucket: g.Bucket(t)}), open(t, g, s3store.Config{Bucket: "not-there"})
-	}})
+	objecttest.Run(t, objecttest.Driver{
+		NoUploadLists: true, Open: func(t *testing.T) (there, missing objectstore.Bucket) {
+			return open(t, g, s3store.Config{Bucket: g.Bucket(t)}), open(t, g, s3store.Config{Bucket: "not-there"})
+		},
+	})
 }
 
 func TestWire(t *testing.T) {
-	objecttest.RunWire(t, objecttest.Wire{Open: func(t *testing.T, g *objecttest.Gateway, url, bucket string, wrong bool) objectstore.Bucket {
-		if wrong {
-			g = &objecttest.Gateway{URL: g.URL, Access: g.Access, Secret: "another", Region: g.Region}
-		}
-		return open(t, g, s3store.Config{Bucket: bucket, Endpoint: url})
-	}})
+	objecttest.RunWire(t, objecttest.Wire{
+		Open: func(t *testing.T, g *objecttest.Gateway, url, bucket string, wrong bool) objectstore.Bucket {
+			if wrong {
+				g = &objecttest.Gateway{URL: g.URL, Access: g.Access, Secret: "another", Region: g.Region}
+			}
+			return open(t, g, s3store.Config{Bucket: bucket, Endpoint: url})
+		},
+	})
 }

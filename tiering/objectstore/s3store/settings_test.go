@@ -37,13 +37,17 @@ func TestCorruptionIsDetectedWithoutCRC32C(t *testing.T) {
 		var shown atomic.Value
 		p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPut, ""), Request: func(r *http.Request) {
 			shown.Store(r.Header.Clone())
-			if sums == s3store.NoChecksums { // the signature covers the payload, so corrupt it in a way that goes unnoticed in transit
+			if sums == s3store.NoChecksums {
+				// The signature covers the payload, so corrupt it in a way that goes unnoticed in
+				// transit.
 				return
 			}
 			objecttest.FlipRequest(r)
 		}})
 		if sums == s3store.NoChecksums {
-			p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodGet, ""), Reply: objecttest.Whole(objecttest.Flip)})
+			p.Add(objecttest.Fault{
+				Match: objecttest.Method(http.MethodGet, ""), Reply: objecttest.Whole(objecttest.Flip),
+			})
 		}
 		_, err := b.Put(t.Context(), "o", c, objectstore.PutOptions{})
 		if !errors.Is(err, objectstore.ErrCorrupt) {
@@ -53,7 +57,8 @@ func TestCorruptionIsDetectedWithoutCRC32C(t *testing.T) {
 			t.Errorf("%s: the fault met nothing", sums)
 		}
 		h, _ := shown.Load().(http.Header)
-		if h.Get("X-Amz-Checksum-Crc32c") != "" || h.Get("X-Amz-Trailer") != "" || (h.Get("Content-Md5") != "") != (sums == s3store.MD5) {
+		if h.Get("X-Amz-Checksum-Crc32c") != "" || h.Get("X-Amz-Trailer") != "" ||
+			(h.Get("Content-Md5") != "") != (sums == s3store.MD5) {
 			t.Errorf("%s: sent %v", sums, h)
 		}
 	}
@@ -64,16 +69,22 @@ func TestHeaders(t *testing.T) {
 	g := objecttest.StartGateway(t)
 	p := objecttest.StartProxy(t, g.URL)
 	var put, start atomic.Value
-	p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPut, ""), Answer: func(w http.ResponseWriter, r *http.Request) {
-		_, _ = io.Copy(io.Discard, r.Body)
-		put.Store(r.Header.Clone())
-		w.Header().Set("X-Amz-Checksum-Crc32c", r.Header.Get("X-Amz-Checksum-Crc32c"))
-	}})
-	p.Add(objecttest.Fault{Match: objecttest.Method(http.MethodPost, "uploads"), Answer: func(w http.ResponseWriter, r *http.Request) {
-		start.Store(r.Header.Clone())
-		fmt.Fprint(w, `<InitiateMultipartUploadResult><UploadId>id</UploadId></InitiateMultipartUploadResult>`)
-	}})
-	b := open(t, g, s3store.Config{Bucket: "b", Endpoint: p.URL, SSE: "aws:kms", KMSKey: "key", StorageClass: "STANDARD_IA"})
+	p.Add(objecttest.Fault{
+		Match: objecttest.Method(http.MethodPut, ""), Answer: func(w http.ResponseWriter, r *http.Request) {
+			_, _ = io.Copy(io.Discard, r.Body)
+			put.Store(r.Header.Clone())
+			w.Header().Set("X-Amz-Checksum-Crc32c", r.Header.Get("X-Amz-Checksum-Crc32c"))
+		},
+	})
+	p.Add(objecttest.Fault{
+		Match: objecttest.Method(http.MethodPost, "uploads"), Answer: func(w http.ResponseWriter, r *http.Request) {
+			start.Store(r.Header.Clone())
+			fmt.Fprint(w, `<InitiateMultipartUploadResult><UploadId>id</UploadId></InitiateMultipartUploadResult>`)
+		},
+	})
+	b := open(t, g, s3store.Config{
+		Bucket: "b", Endpoint: p.URL, SSE: "aws:kms", KMSKey: "key", StorageClass: "STANDARD_IA",
+	})
 	c := objectstore.ContentOf([]byte("x"))
 	if _, err := b.Put(t.Context(), "o", c, objectstore.PutOptions{IfAbsent: true}); err != nil {
 		t.Fatal(err)
@@ -110,9 +121,13 @@ func TestExpiredCredentialsAreRefreshed(t *testing.T) {
 	var asked atomic.Int64
 	creds := aws.NewCredentialsCache(aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
 		asked.Add(1)
-		return aws.Credentials{AccessKeyID: g.Access, SecretAccessKey: g.Secret, CanExpire: true, Expires: time.Now().Add(time.Hour)}, nil
+		return aws.Credentials{
+			AccessKeyID: g.Access, SecretAccessKey: g.Secret, CanExpire: true, Expires: time.Now().Add(time.Hour),
+		}, nil
 	}))
-	b := retry.Wrap(openWith(t, s3store.Config{Bucket: g.Bucket(t), Endpoint: p.URL}, g, creds), retry.Config{FirstPause: time.Millisecond})
+	b := retry.Wrap(openWith(t, s3store.Config{Bucket: g.Bucket(t), Endpoint: p.URL}, g, creds), retry.Config{
+		FirstPause: time.Millisecond,
+	})
 	p.Add(objecttest.Fault{Answer: objecttest.S3Error(400, "ExpiredToken"), Times: 1})
 	if _, err := b.Put(t.Context(), "o", objectstore.ContentOf(nil), objectstore.PutOptions{}); err != nil {
 		t.Error(err)
@@ -120,9 +135,11 @@ func TestExpiredCredentialsAreRefreshed(t *testing.T) {
 	if n := asked.Load(); n != 2 || p.Heal() != 1 {
 		t.Errorf("credentials were asked for %d times", n)
 	}
-	p.Add(objecttest.Fault{Answer: objecttest.S3Error(400, "ExpiredToken")}) // permanent; a HEAD response has no error body
+	// permanent; a HEAD response has no error body.
+	p.Add(objecttest.Fault{Answer: objecttest.S3Error(400, "ExpiredToken")})
 	_, err := b.Head(t.Context(), "o")
-	if !errors.Is(err, objectstore.ErrDenied) || errors.Is(err, objectstore.ErrNotFound) || !strings.Contains(err.Error(), "ExpiredToken") {
+	if !errors.Is(err, objectstore.ErrDenied) || errors.Is(err, objectstore.ErrNotFound) ||
+		!strings.Contains(err.Error(), "ExpiredToken") {
 		t.Errorf("head: %v", err)
 	}
 }
@@ -140,7 +157,8 @@ func TestConfig(t *testing.T) {
 	t.Setenv("AWS_REGION", "")
 	t.Setenv("AWS_DEFAULT_REGION", "")
 	t.Setenv("AWS_CONFIG_FILE", t.TempDir()+"/none")
-	if _, err := s3store.Open(t.Context(), s3store.Config{Bucket: "b"}, s3store.Deps{}); !errors.Is(err, objectstore.ErrInvalid) || !strings.Contains(err.Error(), "AWS_REGION") {
+	if _, err := s3store.Open(t.Context(), s3store.Config{Bucket: "b"}, s3store.Deps{}); !errors.Is(err,
+		objectstore.ErrInvalid) || !strings.Contains(err.Error(), "AWS_REGION") {
 		t.Errorf("no region: %v", err)
 	}
 }
@@ -148,9 +166,15 @@ func TestConfig(t *testing.T) {
 // No request is sent, so no credentials are needed.
 func TestArchiveClassesAreRejected(t *testing.T) {
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
-	none := aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) { return aws.Credentials{}, errors.New("none") })
-	for class, want := range map[string]error{"GLACIER": objectstore.ErrInvalid, "DEEP_ARCHIVE": objectstore.ErrInvalid, "GLACIER_IR": objectstore.ErrUnavailable, "": objectstore.ErrUnavailable} {
-		b, err := s3store.Open(t.Context(), s3store.Config{Bucket: "b", Region: "us-east-1", StorageClass: class}, s3store.Deps{Credentials: none})
+	none := aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
+		return aws.Credentials{}, errors.New("none")
+	})
+	for class, want := range map[string]error{
+		"GLACIER": objectstore.ErrInvalid, "DEEP_ARCHIVE": objectstore.ErrInvalid,
+		"GLACIER_IR": objectstore.ErrUnavailable, "": objectstore.ErrUnavailable,
+	} {
+		b, err := s3store.Open(t.Context(), s3store.Config{Bucket: "b", Region: "us-east-1", StorageClass: class},
+			s3store.Deps{Credentials: none})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -168,17 +192,27 @@ func TestArchiveClassesAreRejected(t *testing.T) {
 // A credential provider's error is not treated as a store response, and is retryable.
 func TestCredentialServiceFails(t *testing.T) {
 	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
-	refused := &smithy.OperationError{ServiceID: "STS", OperationName: "AssumeRole", Err: &awshttp.ResponseError{ResponseError: &smithyhttp.ResponseError{
-		Response: &smithyhttp.Response{Response: &http.Response{StatusCode: http.StatusNotFound}}, Err: &smithy.GenericAPIError{Code: "NoSuchKey", Message: "no"}}}}
-	creds := aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) { return aws.Credentials{}, refused })
-	b, err := s3store.Open(t.Context(), s3store.Config{Bucket: "b", Region: "us-east-1", Endpoint: objecttest.Refused(t)}, s3store.Deps{Credentials: creds})
+	refused := &smithy.OperationError{
+		ServiceID: "STS", OperationName: "AssumeRole",
+		Err: &awshttp.ResponseError{ResponseError: &smithyhttp.ResponseError{
+			Response: &smithyhttp.Response{Response: &http.Response{StatusCode: http.StatusNotFound}},
+			Err:      &smithy.GenericAPIError{Code: "NoSuchKey", Message: "no"}}},
+	}
+	creds := aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
+		return aws.Credentials{}, refused
+	})
+	b, err := s3store.Open(t.Context(),
+		s3store.Config{Bucket: "b", Region: "us-east-1", Endpoint: objecttest.Refused(t)},
+		s3store.Deps{Credentials: creds})
 	if err != nil {
 		t.Fatal(err)
 	}
 	_, _, get := b.Get(t.Context(), "o", objectstore.Whole)
 	_, head := b.Head(t.Context(), "o")
 	_, put := b.Put(t.Context(), "o", objectstore.ContentOf(nil), objectstore.PutOptions{})
-	for what, err := range map[string]error{"get": get, "head": head, "put": put, "delete": b.Delete(t.Context(), []string{"o"})[0]} {
+	for what, err := range map[string]error{
+		"get": get, "head": head, "put": put, "delete": b.Delete(t.Context(), []string{"o"})[0],
+	} {
 		if !errors.Is(err, objectstore.ErrUnavailable) || errors.Is(err, objectstore.ErrNotFound) {
 			t.Errorf("%s: %v", what, err)
 		}

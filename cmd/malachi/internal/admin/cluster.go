@@ -32,7 +32,8 @@ import (
 const initTimeout = time.Minute
 
 func newCluster(std terminal.Streams) *cobra.Command {
-	return flags.Group("cluster", "Bootstrap, inspect, upgrade and recover a cluster", newClusterInit(std), newClusterStatus(std), newClusterLevel(std), offline.NewClusterRecover(std))
+	return flags.Group("cluster", "Bootstrap, inspect, upgrade and recover a cluster",
+		newClusterInit(std), newClusterStatus(std), newClusterLevel(std), offline.NewClusterRecover(std))
 }
 
 func newClusterInit(std terminal.Streams) *cobra.Command {
@@ -50,7 +51,8 @@ refuses if one of them already belongs to a cluster or is unreachable.`,
 	}
 	cmd.Flags().StringVar(&files.Cert, "tls-cert", "", "PEM `FILE` with a broker certificate, for mTLS")
 	cmd.Flags().StringVar(&files.Key, "tls-key", "", "PEM `FILE` with the private key of --tls-cert")
-	cmd.Flags().BoolVar(&ignore, "ignore-unreachable", false, "bootstrap despite unreachable brokers; use only if their cluster will never return")
+	cmd.Flags().BoolVar(&ignore, "ignore-unreachable", false,
+		"bootstrap despite unreachable brokers; use only if their cluster will never return")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		secure := files.Cert != "" || files.Key != ""
 		if !secure && cmd.Flags().Changed("tls-ca") {
@@ -71,17 +73,20 @@ refuses if one of them already belongs to a cluster or is unreachable.`,
 		defer peers.Close()
 		ctx, cancel := context.WithTimeout(cmd.Context(), initTimeout)
 		defer cancel()
-		res, err := intrav1connect.NewClusterServiceClient(peers.At(args[0])).Init(ctx, &intrav1.InitRequest{IgnoreUnreachable: ignore})
+		res, err := intrav1connect.NewClusterServiceClient(peers.At(args[0])).Init(ctx,
+			&intrav1.InitRequest{IgnoreUnreachable: ignore})
 		var ce *connect.Error
 		switch {
 		case err == nil:
 		case errors.As(err, &ce) && ce.IsRemote():
 			return fmt.Errorf("bootstrap a cluster at %s: %w: %s", args[0], storage.ErrConflict, ce.Message())
-		case !secure && ce != nil && ce.Code() == connect.CodeInternal: // the response is not that of a plaintext broker
+		case !secure && ce != nil && ce.Code() == connect.CodeInternal:
+			// The response is not that of a plaintext broker.
 			return fmt.Errorf("bootstrap a cluster at %s: %w: the broker seems to require TLS: "+
 				"pass --tls-cert, --tls-key and --tls-ca: %s", args[0], storage.ErrUnavailable, ce.Message())
 		default:
-			return fmt.Errorf("bootstrap a cluster at %s: no broker responds: %w: %w", args[0], storage.ErrUnavailable, err)
+			return fmt.Errorf("bootstrap a cluster at %s: no broker responds: %w: %w",
+				args[0], storage.ErrUnavailable, err)
 		}
 		terminal.Say(std.Out, "%s", hex.EncodeToString(res.GetClusterId()))
 		return nil
@@ -120,7 +125,8 @@ UNDER-REPLICATED OPEN counts open segments with too few replicas.`,
 				if g.GetVnode() >= 0 {
 					name = strconv.Itoa(int(g.GetVnode()))
 				}
-				row(name, g.GetLeader(), strings.Join(g.GetVoters(), ","), strings.Join(g.GetNonVoting(), ","), g.GetApplied(), g.GetWaits())
+				row(name, g.GetLeader(), strings.Join(g.GetVoters(), ","), strings.Join(g.GetNonVoting(), ","),
+					g.GetApplied(), g.GetWaits())
 			}
 		})
 	}
@@ -141,7 +147,8 @@ func brokerTable(brokers []*v1.Broker) func(row func(...any)) {
 			} else if b.GetState() == "degraded" {
 				there = "DEGRADED"
 			}
-			row(b.GetId(), b.GetBoot(), b.GetAdministrativeState(), there, storageText(b), b.GetAddresses()["api"], b.GetAttributes(), b.GetVersion(), strings.Join(b.GetWaits(), "; "))
+			row(b.GetId(), b.GetBoot(), b.GetAdministrativeState(), there, storageText(b), b.GetAddresses()["api"],
+				b.GetAttributes(), b.GetVersion(), strings.Join(b.GetWaits(), "; "))
 		}
 	}
 }
@@ -189,7 +196,8 @@ func newBroker(std terminal.Streams) *cobra.Command {
 		cmd := &cobra.Command{Use: use + " BROKER", Short: short, Long: long, Args: flags.OneArg("broker")}
 		out := flags.MessageOutput(cmd)
 		cmd.RunE = func(cmd *cobra.Command, args []string) error {
-			resp, err := session.Call(cmd, use+" broker", api.SetBrokerState, &v1.SetBrokerStateRequest{Broker: args[0], State: to})
+			resp, err := session.Call(cmd, use+" broker", api.SetBrokerState,
+				&v1.SetBrokerStateRequest{Broker: args[0], State: to})
 			if err != nil {
 				return err
 			}
@@ -206,7 +214,8 @@ activated. "malachi broker list" shows the progress.`, "draining"),
 "malachi broker list" shows the progress.
 
 If the broker is draining, run "malachi broker activate" first.`, "decommissioning")),
-		state("activate", "Cancel a drain or decommission", "End a drain, or cancel an unfinished decommission.", "active"),
+		state("activate", "Cancel a drain or decommission", "End a drain, or cancel an unfinished decommission.",
+			"active"),
 		newClearFailed(std))
 }
 
@@ -215,7 +224,8 @@ const decommissionPollInterval = 500 * time.Millisecond
 // newDecommission adds --wait to the decommission command.
 func newDecommission(std terminal.Streams, cmd *cobra.Command) *cobra.Command {
 	decommission := cmd.RunE
-	waits := cmd.Flags().Bool("wait", false, "report progress until the broker has left; --server must be another broker")
+	waits := cmd.Flags().Bool("wait", false,
+		"report progress until the broker has left; --server must be another broker")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if err := decommission(cmd, args); err != nil || !*waits {
 			return err
@@ -225,14 +235,17 @@ func newDecommission(std terminal.Streams, cmd *cobra.Command) *cobra.Command {
 			if err != nil {
 				return err
 			}
-			i := slices.IndexFunc(resp.GetBrokers(), func(b *v1.Broker) bool { return strings.EqualFold(b.GetId(), args[0]) })
+			i := slices.IndexFunc(resp.GetBrokers(), func(b *v1.Broker) bool {
+				return strings.EqualFold(b.GetId(), args[0])
+			})
 			if i < 0 {
 				terminal.Say(std.Err, "broker %s has left the cluster", args[0])
 				return nil
 			}
 			b := resp.GetBrokers()[i]
 			if b.GetAdministrativeState() != "decommissioning" {
-				return fmt.Errorf("broker %s is %s again: the decommission was cancelled: %w", args[0], b.GetAdministrativeState(), storage.ErrConflict)
+				return fmt.Errorf("broker %s is %s again: the decommission was cancelled: %w",
+					args[0], b.GetAdministrativeState(), storage.ErrConflict)
 			}
 			if text := strings.Join(b.GetWaits(), "; "); text != reported && text != "" {
 				reported = text
@@ -269,7 +282,8 @@ func newBrokerList(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return terminal.Show(std.Out, out.Value, &v1.GetClusterStatusResponse{Brokers: resp.GetBrokers()}, brokerTable(resp.GetBrokers()))
+		return terminal.Show(std.Out, out.Value, &v1.GetClusterStatusResponse{Brokers: resp.GetBrokers()},
+			brokerTable(resp.GetBrokers()))
 	}
 	return cmd
 }

@@ -19,7 +19,8 @@ import (
 
 func newPolicy(std terminal.Streams) *cobra.Command {
 	return flags.Group("policy", "Manage replication, retention and tiering policies",
-		newPolicyCreate(std), newPolicyList(std), newPolicyDescribe(std), newPolicyUpdate(std), newPolicyPreview(std), newPolicyDelete(std))
+		newPolicyCreate(std), newPolicyList(std), newPolicyDescribe(std), newPolicyUpdate(std), newPolicyPreview(std),
+		newPolicyDelete(std))
 }
 
 // requireSettingFlag returns a usage error unless a policy setting was given.
@@ -56,12 +57,15 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		resp, err := session.Call(cmd, "create policy", api.CreatePolicy, &v1.CreatePolicyRequest{Name: args[0], Settings: set})
+		resp, err := session.Call(cmd, "create policy", api.CreatePolicy, &v1.CreatePolicyRequest{
+			Name: args[0], Settings: set,
+		})
 		if err != nil {
 			return err
 		}
 		if settings.KeepNothing(resp.GetPolicy().GetEffective()) {
-			terminal.Say(std.Err, "malachi: policy %s has a retention of 0: records are deleted as soon as their segment is sealed", args[0])
+			terminal.Say(std.Err, "malachi: policy %s has a retention of 0: "+
+				"records are deleted as soon as their segment is sealed", args[0])
 		}
 		return terminal.Show(std.Out, out.Value, resp, policyTable(resp.GetPolicy()))
 	}
@@ -84,7 +88,9 @@ func listPolicies(ctx context.Context, s *session.Session) (*v1.ListPoliciesResp
 }
 
 func newPolicyList(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "list", Aliases: []string{"ls"}, Short: "List policies and their explicit settings", Args: flags.NoArgs}
+	cmd := &cobra.Command{
+		Use: "list", Aliases: []string{"ls"}, Short: "List policies and their explicit settings", Args: flags.NoArgs,
+	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		s, err := session.Open(cmd, client.Config{})
@@ -163,7 +169,9 @@ A retention of 0 deletes all records, and needs confirmation or --yes.`,
 		if err := confirmUpdate(cmd, std, yes, args[0], set, unset); err != nil {
 			return err
 		}
-		resp, err := session.Call(cmd, "update policy", api.UpdatePolicy, &v1.UpdatePolicyRequest{Name: args[0], ExpectVersion: version, Settings: set, Unset: unset})
+		resp, err := session.Call(cmd, "update policy", api.UpdatePolicy, &v1.UpdatePolicyRequest{
+			Name: args[0], ExpectVersion: version, Settings: set, Unset: unset,
+		})
 		if err != nil {
 			return err
 		}
@@ -172,9 +180,14 @@ A retention of 0 deletes all records, and needs confirmation or --yes.`,
 	return cmd
 }
 
-// confirmUpdate asks before an update that leaves a policy with a retention of 0, set by it or inherited from "default".
-func confirmUpdate(cmd *cobra.Command, std terminal.Streams, yes bool, name string, set *v1.PolicySettings, unset []string) error {
-	after := &v1.PolicySettings{RetentionMaxAge: set.GetRetentionMaxAge(), RetentionMaxBytes: set.GetRetentionMaxBytes()}
+// confirmUpdate asks before an update that leaves a policy with a retention of 0, set by it or
+// inherited from "default".
+func confirmUpdate(
+	cmd *cobra.Command, std terminal.Streams, yes bool, name string, set *v1.PolicySettings, unset []string,
+) error {
+	after := &v1.PolicySettings{
+		RetentionMaxAge: set.GetRetentionMaxAge(), RetentionMaxBytes: set.GetRetentionMaxBytes(),
+	}
 	age, bytes := slices.Contains(unset, "retention_max_age"), slices.Contains(unset, "retention_max_bytes")
 	if name == "default" {
 		return confirmZeroRetention(cmd.Context(), std, yes, after, "all topics that inherit it")
@@ -215,7 +228,9 @@ these settings, or if --topic were bound to it. Nothing is changed.`,
 		if err != nil {
 			return err
 		}
-		resp, err := session.Call(cmd, "preview policy", api.PreviewPolicy, &v1.PreviewPolicyRequest{Name: args[0], Settings: set, Unset: unset, Topic: *topic})
+		resp, err := session.Call(cmd, "preview policy", api.PreviewPolicy, &v1.PreviewPolicyRequest{
+			Name: args[0], Settings: set, Unset: unset, Topic: *topic,
+		})
 		if err != nil {
 			return err
 		}
@@ -250,7 +265,9 @@ refuse writes.`,
 	var expect uint64
 	cmd.Flags().Var(flags.Count(&expect, 0), "expect-version", "fail unless the policy has this version; 0 for any")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		_, err := session.Call(cmd, "delete policy", api.DeletePolicy, &v1.DeletePolicyRequest{Name: args[0], ExpectVersion: expect, Force: *force})
+		_, err := session.Call(cmd, "delete policy", api.DeletePolicy, &v1.DeletePolicyRequest{
+			Name: args[0], ExpectVersion: expect, Force: *force,
+		})
 		if err == nil {
 			terminal.Say(std.Err, "deleted policy %s", args[0])
 		}

@@ -16,7 +16,8 @@ import (
 // wordInherit is the flag value that unsets a setting.
 const wordInherit = "inherit"
 
-// confirmZeroRetention asks for confirmation if s has a retention of 0. The argument of describes the affected topics.
+// confirmZeroRetention asks for confirmation if s has a retention of 0. The argument of describes
+// the affected topics.
 func confirmZeroRetention(ctx context.Context, std terminal.Streams, yes bool, s *v1.PolicySettings, of string) error {
 	if !settings.KeepNothing(s) {
 		return nil
@@ -26,7 +27,8 @@ func confirmZeroRetention(ctx context.Context, std terminal.Streams, yes bool, s
 	return flags.Confirm(ctx, std, yes, "Delete them? This cannot be undone.")
 }
 
-// policyFlags adds a flag for each setting. The returned function parses them into the settings to set and the names to unset.
+// policyFlags adds a flag for each setting. The returned function parses them into the settings to
+// set and the names to unset.
 func policyFlags(f *pflag.FlagSet) func() (*v1.PolicySettings, []string, error) {
 	words := map[string]*string{}
 	for _, p := range settings.All {

@@ -17,12 +17,16 @@ import (
 func TestPolicyFlagsRoundTrip(t *testing.T) {
 	inv.Covers(t, "INV-O1")
 	words := map[string][]string{
-		"replication_factor": {"3"}, "min_replicas": {"2", "0"}, "acks": {"all"}, "spread_by": {"zone", "off"}, "min_domains": {"2"}, "placement": {"hard"},
-		"segment_max_bytes": {"64KiB", "0B"}, "segment_max_age": {"1h30m", "0s"}, "retention_max_age": {"7d", "0s", "off"},
-		"retention_max_bytes": {"3GiB", "0B", "off"}, "tiering": {"on", "off"}, "tiering_bucket": {"s3://b", "own"}, "tiering_storage_class": {"GLACIER", "own"},
-		"tiering_delay": {"1d2h", "0s"}, "local_retention_max_age": {"200ms", "0s", "off"}, "local_retention_max_bytes": {"64MB", "0B", "off"},
-		"split_bytes_per_second": {"64MiB", "0B", "off"}, "split_records_per_second": {"5000", "0", "off"}, "max_ranges": {"16", "0"},
-		"group_max_idle": {"7d", "0s", "off"},
+		"replication_factor": {"3"}, "min_replicas": {"2", "0"}, "acks": {"all"}, "spread_by": {"zone", "off"},
+		"min_domains": {"2"}, "placement": {"hard"},
+		"segment_max_bytes": {"64KiB", "0B"}, "segment_max_age": {"1h30m", "0s"},
+		"retention_max_age":   {"7d", "0s", "off"},
+		"retention_max_bytes": {"3GiB", "0B", "off"}, "tiering": {"on", "off"}, "tiering_bucket": {"s3://b", "own"},
+		"tiering_storage_class": {"GLACIER", "own"},
+		"tiering_delay":         {"1d2h", "0s"}, "local_retention_max_age": {"200ms", "0s", "off"},
+		"local_retention_max_bytes": {"64MB", "0B", "off"},
+		"split_bytes_per_second":    {"64MiB", "0B", "off"}, "split_records_per_second": {"5000", "0", "off"},
+		"max_ranges": {"16", "0"}, "group_max_idle": {"7d", "0s", "off"},
 	}
 	var names []string
 	for _, f := range settings.All {
@@ -53,8 +57,9 @@ func TestPolicyFlagsRoundTrip(t *testing.T) {
 
 func TestOnlyZeroRetentionKeepsNothing(t *testing.T) {
 	for args, want := range map[string]bool{
-		"": false, "--retention-max-age=off": false, "--retention-max-age=7d": false, "--retention-max-age=0": true, "--retention-max-bytes=off": false,
-		"--retention-max-bytes=1G": false, "--retention-max-bytes=0": true, "--local-retention-max-age=0": false,
+		"": false, "--retention-max-age=off": false, "--retention-max-age=7d": false, "--retention-max-age=0": true,
+		"--retention-max-bytes=off": false, "--retention-max-bytes=1G": false, "--retention-max-bytes=0": true,
+		"--local-retention-max-age=0": false,
 	} {
 		flags := pflag.NewFlagSet("x", pflag.ContinueOnError)
 		read := policyFlags(flags)

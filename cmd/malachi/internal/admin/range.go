@@ -16,7 +16,8 @@ import (
 )
 
 func newRange(std terminal.Streams) *cobra.Command {
-	return flags.Group("range", "List, split and merge the ranges of a topic", newRangeList(std), newRangeSplit(std), newRangeMerge(std))
+	return flags.Group("range", "List, split and merge the ranges of a topic",
+		newRangeList(std), newRangeSplit(std), newRangeMerge(std))
 }
 
 // rangeTable renders one row per range.
@@ -24,7 +25,8 @@ func rangeTable(ranges ...*v1.Range) func(row func(...any)) {
 	return func(row func(...any)) {
 		row("RANGE", "SEQ", "SLICE", "STATE", "START", "COMMITTED", "SEGMENTS", "SEALED SIZE", "BLOCKED BY")
 		for _, r := range ranges {
-			row(r.GetId(), r.GetSeq(), sliceText(r.GetSlice()), r.GetState(), r.GetStart(), r.CommittedEnd, r.GetSegments(), terminal.Size(r.GetClosedBytes()), r.GetBlockedBy())
+			row(r.GetId(), r.GetSeq(), sliceText(r.GetSlice()), r.GetState(), r.GetStart(), r.CommittedEnd,
+				r.GetSegments(), terminal.Size(r.GetClosedBytes()), r.GetBlockedBy())
 		}
 	}
 }
@@ -46,7 +48,8 @@ list may be incomplete.`,
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		switch {
 		case len(args) == 0 && !*blocked:
-			return exit.Usage("malachi range list: name the topic, or pass --blocked for the blocked ranges of all topics")
+			return exit.Usage(
+				"malachi range list: name the topic, or pass --blocked for the blocked ranges of all topics")
 		case len(args) == 0:
 			return listBlocked(cmd, std, out.Value)
 		}
@@ -72,7 +75,8 @@ list may be incomplete.`,
 	return cmd
 }
 
-// markBlocked fills in BlockedBy from all coordinators. DescribeTopic has only the responding broker's view.
+// markBlocked fills in BlockedBy from all coordinators. DescribeTopic has only the responding
+// broker's view.
 func markBlocked(cmd *cobra.Command, ranges []*v1.Range) error {
 	resp, err := session.Call(cmd, "list blocked ranges", api.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
 	for _, b := range resp.GetRanges() {
@@ -94,7 +98,8 @@ func listBlocked(cmd *cobra.Command, std terminal.Streams, format string) error 
 			row(r.GetTopic(), r.GetRange(), r.GetBy())
 		}
 	})
-	if silent := resp.GetUnansweredVnodes(); err == nil && len(silent) > 0 { // an incomplete list must not look complete
+	if silent := resp.GetUnansweredVnodes(); err == nil && len(silent) > 0 {
+		// An incomplete list must not look complete.
 		err = fmt.Errorf("%d metadata shards did not respond (%s), "+
 			"so the list may be incomplete; see malachi cluster status: %w",
 			len(silent), joinNumbers(silent), storage.ErrUnavailable)
@@ -104,16 +109,21 @@ func listBlocked(cmd *cobra.Command, std terminal.Streams, format string) error 
 
 func newRangeSplit(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "split TOPIC SEQ", Short: "Split a range in half",
+		Use:   "split TOPIC SEQ",
+		Short: "Split a range in half",
 		Long: `Split a range in half, so that two brokers can share its load. Producers and
 consumers keep running, and per-key order is preserved.
 
 SEQ is the number from "malachi range list". The command is idempotent.`,
-		Example: "  malachi range split orders 0", Args: flags.TopicAnd("number of the range", 1), ValidArgsFunction: session.CompleteTopic,
+		Example:           "  malachi range split orders 0",
+		Args:              flags.TopicAnd("number of the range", 1),
+		ValidArgsFunction: session.CompleteTopic,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		resp, err := session.Call(cmd, "split range", api.SplitRange, &v1.SplitRangeRequest{Topic: args[0], Range: args[1]})
+		resp, err := session.Call(cmd, "split range", api.SplitRange, &v1.SplitRangeRequest{
+			Topic: args[0], Range: args[1],
+		})
 		if err != nil {
 			return err
 		}
@@ -124,17 +134,22 @@ SEQ is the number from "malachi range list". The command is idempotent.`,
 
 func newRangeMerge(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "merge TOPIC SEQ SEQ", Short: "Merge two sibling ranges",
+		Use:   "merge TOPIC SEQ SEQ",
+		Short: "Merge two sibling ranges",
 		Long: `Merge two sibling ranges. Producers and consumers keep running, and per-key
 order is preserved.
 
 Ranges are siblings if their slices differ only in the last bit, such as 10/2
 and 11/2.`,
-		Example: "  malachi range merge orders 1 2", Args: flags.TopicAnd("numbers of the two ranges", 2), ValidArgsFunction: session.CompleteTopic,
+		Example:           "  malachi range merge orders 1 2",
+		Args:              flags.TopicAnd("numbers of the two ranges", 2),
+		ValidArgsFunction: session.CompleteTopic,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		resp, err := session.Call(cmd, "merge ranges", api.MergeRanges, &v1.MergeRangesRequest{Topic: args[0], Ranges: args[1:]})
+		resp, err := session.Call(cmd, "merge ranges", api.MergeRanges, &v1.MergeRangesRequest{
+			Topic: args[0], Ranges: args[1:],
+		})
 		if err != nil {
 			return err
 		}

@@ -18,7 +18,8 @@ import (
 
 func newSegment(std terminal.Streams) *cobra.Command {
 	return flags.Group("segment", "List, inspect and repair segments",
-		newSegmentList(std), newSegmentResolve(std), offline.NewSegmentDump(std), offline.NewSegmentVerify(std), offline.NewSegmentRebuild(std))
+		newSegmentList(std), newSegmentResolve(std), offline.NewSegmentDump(std), offline.NewSegmentVerify(std),
+		offline.NewSegmentRebuild(std))
 }
 
 // sliceText formats a slice as bits and depth, such as 10/2.
@@ -62,10 +63,13 @@ optional. A file without a valid footer is shown as open, without an end.`,
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, all, func(row func(...any)) {
-			row("SEGMENT", "STATE", "BASE", "END", "BYTES", "CREATED", "SEALED", "REASON", "REPLICAS", "INCOMING", "TARGET", "DIGEST", "LOST FROM")
+			row("SEGMENT", "STATE", "BASE", "END", "BYTES", "CREATED", "SEALED", "REASON", "REPLICAS", "INCOMING",
+				"TARGET", "DIGEST", "LOST FROM")
 			for _, g := range all.GetSegments() {
-				row(g.GetId(), g.GetState(), g.GetBase(), g.End, g.Bytes, g.GetCreateTime(), g.GetSealTime(), g.GetSealReason(),
-					strings.Join(g.GetReplicas(), ","), strings.Join(g.GetIncoming(), ","), targetReplicasText(g), g.GetDigest(), g.LostFrom)
+				row(g.GetId(), g.GetState(), g.GetBase(), g.End, g.Bytes, g.GetCreateTime(), g.GetSealTime(),
+					g.GetSealReason(),
+					strings.Join(g.GetReplicas(), ","), strings.Join(g.GetIncoming(), ","), targetReplicasText(g),
+					g.GetDigest(), g.LostFrom)
 			}
 		})
 	}
@@ -88,7 +92,8 @@ func listClusterSegments(cmd *cobra.Command, topic string) (*v1.ListSegmentsResp
 	defer s.Quit()
 	all, page := &v1.ListSegmentsResponse{}, &v1.PageRequest{PageSize: listPage}
 	for {
-		resp, err := session.Ask(cmd.Context(), s, "list segments", api.ListSegments, &v1.ListSegmentsRequest{Topic: topic, Page: page})
+		resp, err := session.Ask(cmd.Context(), s, "list segments",
+			api.ListSegments, &v1.ListSegmentsRequest{Topic: topic, Page: page})
 		if err != nil {
 			return nil, err
 		}
@@ -123,7 +128,8 @@ broker, or decommission it if its disk is permanently lost.`,
 		Args: cobra.ExactArgs(2),
 	}
 	cmd.Flags().Var(flags.Count(&lostFrom, 0), "lost-from", "first lost `OFFSET` of a sealed segment")
-	cmd.Flags().BoolVar(&giveUp, "give-up", false, "seal an open segment without the replicas of decommissioned brokers")
+	cmd.Flags().BoolVar(&giveUp, "give-up", false,
+		"seal an open segment without the replicas of decommissioned brokers")
 	cmd.MarkFlagsMutuallyExclusive("lost-from", "give-up")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

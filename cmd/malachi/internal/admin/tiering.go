@@ -23,7 +23,8 @@ import (
 
 func newTiering(std terminal.Streams) *cobra.Command {
 	return flags.Group("tiering", "Manage tiered storage",
-		newTieringStatus(std), newTieringFlush(std), newTieringMove(std), newTieringReclaim(std), newTieringPause(std, true), newTieringPause(std, false))
+		newTieringStatus(std), newTieringFlush(std), newTieringMove(std), newTieringReclaim(std),
+		newTieringPause(std, true), newTieringPause(std, false))
 }
 
 func newTieringStatus(std terminal.Streams) *cobra.Command {
@@ -36,8 +37,10 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 		}
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
 			row("paused", resp.GetPaused())
-			row("stored", terminal.Count(resp.GetStoredSegments(), "segment")+", "+terminal.Count(resp.GetStoredBytes(), "byte"))
-			row("waiting", terminal.Count(resp.GetWaitingSegments(), "segment")+", "+terminal.Count(resp.GetWaitingBytes(), "byte"))
+			row("stored", terminal.Count(resp.GetStoredSegments(), "segment")+", "+terminal.Count(resp.GetStoredBytes(),
+				"byte"))
+			row("waiting", terminal.Count(resp.GetWaitingSegments(),
+				"segment")+", "+terminal.Count(resp.GetWaitingBytes(), "byte"))
 			row("upload lag", resp.GetOldestWaiting().AsDuration().Round(time.Second))
 			if resp.GetMissingObjects() > 0 {
 				row("missing objects", resp.GetMissingObjects())
@@ -54,7 +57,8 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 					state = "FAULT: " + b.GetFault() + "; run malachi doctor bucket for details"
 				}
 				if b.GetReadFault() != "" {
-					state += "; the last read failed: " + b.GetReadFault() + "; if the bucket has moved, run malachi tiering move"
+					state += "; the last read failed: " + b.GetReadFault() +
+						"; if the bucket has moved, run malachi tiering move"
 				}
 				row("bucket "+b.GetUrl(), state)
 			}
@@ -74,7 +78,8 @@ Exit code 6 means that --timeout expired, or that a topic made no progress for
 30 minutes.`,
 		Args: cobra.MaximumNArgs(1),
 	}
-	cmd.Flags().Var(flags.Duration(&most, 0), "timeout", "total `TIME` limit, such as 10m; 0 waits while there is progress")
+	cmd.Flags().Var(flags.Duration(&most, 0),
+		"timeout", "total `TIME` limit, such as 10m; 0 waits while there is progress")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		ctx := cmd.Context()
 		if most > 0 {
@@ -113,7 +118,8 @@ Exit code 6 means that --timeout expired, or that a topic made no progress for
 	return cmd
 }
 
-// flushTopic repeats FlushTopic, which returns periodically with the remaining work, until it succeeds or stalls.
+// flushTopic repeats FlushTopic, which returns periodically with the remaining work, until it
+// succeeds or stalls.
 func flushTopic(ctx context.Context, s *session.Session, std terminal.Streams, topic string) error {
 	req := &v1.FlushTopicRequest{Topic: topic}
 	for p := (progress{at: time.Now()}); ; {
@@ -144,7 +150,8 @@ type progress struct {
 	at   time.Time
 }
 
-// isStalled reports whether the remaining work has been unchanged for stallTimeout. It compares only the message before the first semicolon, because the cause after it varies.
+// isStalled reports whether the remaining work has been unchanged for stallTimeout. It compares
+// only the message before the first semicolon, because the cause after it varies.
 func (p *progress) isStalled(said string, now time.Time) bool {
 	if left, _, _ := strings.Cut(said, ";"); left != p.left {
 		p.left, p.at = left, now
@@ -166,7 +173,8 @@ func listTopics(ctx context.Context, s *session.Session) (all []*v1.Topic, err e
 	}
 }
 
-// tieredTopics returns the topics with tiering enabled. The error left names those whose policy is missing.
+// tieredTopics returns the topics with tiering enabled. The error left names those whose policy is
+// missing.
 func tieredTopics(ctx context.Context, s *session.Session) (names []string, left, err error) {
 	all, err := listTopics(ctx, s)
 	if err != nil {
@@ -176,7 +184,8 @@ func tieredTopics(ctx context.Context, s *session.Session) (names []string, left
 	for _, t := range all {
 		name := t.GetPolicy()
 		if _, known := tiered[name]; !known {
-			p, err := session.Ask(ctx, s, "describe policy "+name, api.DescribePolicy, &v1.DescribePolicyRequest{Name: name})
+			p, err := session.Ask(ctx, s, "describe policy "+name, api.DescribePolicy,
+				&v1.DescribePolicyRequest{Name: name})
 			tiered[name] = p.GetPolicy().GetEffective().GetTiering()
 			if missing[name] = exit.Code(err) == exit.NotFound; err != nil && !missing[name] {
 				return nil, nil, err
@@ -186,7 +195,8 @@ func tieredTopics(ctx context.Context, s *session.Session) (names []string, left
 			names = append(names, t.GetName())
 		}
 		if missing[name] {
-			left = errors.Join(left, fmt.Errorf("%w: topic %s was not flushed: its policy %s does not exist", exit.ErrPartly, t.GetName(), name))
+			left = errors.Join(left, fmt.Errorf("%w: topic %s was not flushed: its policy %s does not exist",
+				exit.ErrPartly, t.GetName(), name))
 		}
 	}
 	return names, left, nil
@@ -194,7 +204,9 @@ func tieredTopics(ctx context.Context, s *session.Session) (names []string, left
 
 func newTieringReclaim(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "reclaim [BUCKET-URL]", Short: "Take a bucket back from a clone of this cluster", Args: cobra.MaximumNArgs(1),
+		Use:   "reclaim [BUCKET-URL]",
+		Short: "Take a bucket back from a clone of this cluster",
+		Args:  cobra.MaximumNArgs(1),
 		Long: `Resume writing to a bucket that a clone of this cluster has claimed, for example
 during a test of disk snapshots.
 
@@ -230,7 +242,8 @@ undo the move, swap the URLs.`,
   malachi tiering resume`,
 	}
 	cmd.Flags().BoolVar(&req.DryRun, "dry-run", false, "check the objects without recording the move")
-	cmd.Flags().BoolVar(&req.WithoutMissing, "without-missing", false, "accept missing objects; those without a local copy become unreadable")
+	cmd.Flags().BoolVar(&req.WithoutMissing, "without-missing", false,
+		"accept missing objects; those without a local copy become unreadable")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		req.From, req.To = args[0], bucketurl.Absolute(args[1])
@@ -253,7 +266,8 @@ undo the move, swap the URLs.`,
 		case resp.GetMoved():
 			terminal.Say(std.Err, "%s now refers to %s; run malachi tiering resume", req.GetFrom(), req.GetTo())
 		case missing.GetCount() > 0:
-			return fmt.Errorf("%w: %s missing in %s: copy the listed objects, or see --without-missing", exit.ErrPartly, terminal.Count(missing.GetCount(), "object"), req.GetTo())
+			return fmt.Errorf("%w: %s missing in %s: copy the listed objects, or see --without-missing",
+				exit.ErrPartly, terminal.Count(missing.GetCount(), "object"), req.GetTo())
 		}
 		return nil
 	}
@@ -266,7 +280,8 @@ func newTieringPause(std terminal.Streams, pause bool) *cobra.Command {
 		cmd.Use, cmd.Short = "pause", "Pause uploads, evictions and retention in the whole cluster"
 	}
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		_, err := session.Call(cmd, cmd.Use+" tiering", api.SetTieringPaused, &v1.SetTieringPausedRequest{Paused: pause})
+		_, err := session.Call(cmd, cmd.Use+" tiering", api.SetTieringPaused,
+			&v1.SetTieringPausedRequest{Paused: pause})
 		switch {
 		case err != nil:
 		case pause:
@@ -281,7 +296,10 @@ func newTieringPause(std terminal.Streams, pause bool) *cobra.Command {
 
 func newTopicStorage(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "storage TOPIC", Short: "Show the replicas and upload state of a topic's segments", Args: flags.OneArg("topic"), ValidArgsFunction: session.CompleteTopic,
+		Use:               "storage TOPIC",
+		Short:             "Show the replicas and upload state of a topic's segments",
+		Args:              flags.OneArg("topic"),
+		ValidArgsFunction: session.CompleteTopic,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -296,7 +314,8 @@ func newTopicStorage(std terminal.Streams) *cobra.Command {
 				if g.GetObject().GetForeign() {
 					object += " (restored, not adopted)"
 				}
-				row(g.GetId(), g.GetState(), g.Bytes, fmt.Sprintf("%d of %d", len(g.GetReplicas()), g.GetCopiesWanted()), object, g.GetSealTime(), g.GetDigest(), g.GetWaitsFor())
+				row(g.GetId(), g.GetState(), g.Bytes, fmt.Sprintf("%d of %d",
+					len(g.GetReplicas()), g.GetCopiesWanted()), object, g.GetSealTime(), g.GetDigest(), g.GetWaitsFor())
 			}
 		})
 	}
@@ -314,7 +333,8 @@ Objects that the metadata does not mention are listed but never deleted.`,
 	cmd.Flags().BoolVar(&dry, "dry-run", false, "list objects without deleting them")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		resp, err := session.CallFor(cmd, session.LongCall, "sweep", api.SweepBuckets, &v1.SweepBucketsRequest{DryRun: dry})
+		resp, err := session.CallFor(cmd, session.LongCall, "sweep", api.SweepBuckets,
+			&v1.SweepBucketsRequest{DryRun: dry})
 		if err != nil {
 			return err
 		}
@@ -328,7 +348,14 @@ Objects that the metadata does not mention are listed but never deleted.`,
 				for _, s := range []struct {
 					what string
 					sum  *v1.ObjectSum
-				}{{"live", b.GetLive()}, {removed, b.GetRemoved()}, {"in grace period", b.GetWaiting()}, {"unknown", b.GetUnknown()}, {"unrecognized key", b.GetStrange()}, {"failed", b.GetFailed()}} {
+				}{
+					{"live", b.GetLive()},
+					{removed, b.GetRemoved()},
+					{"in grace period", b.GetWaiting()},
+					{"unknown", b.GetUnknown()},
+					{"unrecognized key", b.GetStrange()},
+					{"failed", b.GetFailed()},
+				} {
 					row(b.GetBucket(), s.what, s.sum.GetCount(), s.sum.GetBytes(), "", "")
 					for _, o := range s.sum.GetObjects() {
 						row("", "", "", o.GetBytes(), o.GetKey(), o.GetWhy())
@@ -371,7 +398,8 @@ copied them.`,
 	fl.StringVar(&f.topic, "topic", "", "restore only this `TOPIC`")
 	fl.StringVar(&f.as, "as", "", "restore --topic under this `NAME`, copying its objects immediately")
 	fl.BoolVar(&f.plan, "plan", false, "show the plan and stop")
-	fl.BoolVar(&f.withoutUnreachable, "without-unreachable", false, "permanently omit segments that are in other, unreachable buckets")
+	fl.BoolVar(&f.withoutUnreachable, "without-unreachable", false,
+		"permanently omit segments that are in other, unreachable buckets")
 	fl.BoolVarP(&f.yes, "yes", "y", false, "skip the confirmation")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
@@ -379,7 +407,8 @@ copied them.`,
 			return flags.Subcommand(cmd, args)
 		}
 		if f.from == "" {
-			return exit.Usage("--from is missing: name the bucket, such as dir:/backup or s3://my-logs/malachi?region=eu-central-1")
+			return exit.Usage(
+				"--from is missing: name the bucket, such as dir:/backup or s3://my-logs/malachi?region=eu-central-1")
 		}
 		if f.as != "" && f.topic == "" {
 			return exit.Usage("--as renames one topic: name it with --topic")
@@ -392,8 +421,10 @@ copied them.`,
 }
 
 func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.Streams) error {
-	plan, err := session.CallFor(cmd, session.LongCall, "plan restore", api.PlanRestore, &v1.PlanRestoreRequest{From: f.from, Cluster: f.cluster, WithoutPolicies: f.topic != "", Topic: f.topic,
-		WithoutUnreachable: f.withoutUnreachable})
+	plan, err := session.CallFor(cmd, session.LongCall, "plan restore", api.PlanRestore, &v1.PlanRestoreRequest{
+		From: f.from, Cluster: f.cluster, WithoutPolicies: f.topic != "", Topic: f.topic,
+		WithoutUnreachable: f.withoutUnreachable,
+	})
 	if err != nil {
 		return err
 	}
@@ -403,15 +434,20 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 	case len(plan.GetTopics())+len(plan.GetPolicies()) == 0:
 		return fmt.Errorf("the bucket has no manifests of cluster %s: %w", plan.GetCluster(), storage.ErrTopicNotFound)
 	}
-	if err := terminal.Show(std.Out, format, plan, func(row func(...any)) { restoreTable(plan, row) }); err != nil || f.plan {
+	if err := terminal.Show(std.Out, format, plan, func(row func(...any)) {
+		restoreTable(plan, row)
+	}); err != nil || f.plan {
 		return err
 	}
-	if err := flags.Confirm(cmd.Context(), std, f.yes, fmt.Sprintf("Restore this from cluster %s?", plan.GetCluster())); err != nil {
+	if err := flags.Confirm(cmd.Context(), std, f.yes,
+		fmt.Sprintf("Restore this from cluster %s?", plan.GetCluster())); err != nil {
 		return err
 	}
 	var faults []error
 	if f.topic == "" {
-		resp, err := session.Call(cmd, "restore policies", api.RestorePolicies, &v1.RestorePoliciesRequest{From: f.from, Cluster: plan.GetCluster()})
+		resp, err := session.Call(cmd, "restore policies", api.RestorePolicies, &v1.RestorePoliciesRequest{
+			From: f.from, Cluster: plan.GetCluster(),
+		})
 		if err != nil {
 			return err
 		}
@@ -434,31 +470,43 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 	row("TOPIC", "RECORDS", "BYTES", "SEGMENTS", "HOLES", "KEPT", "NOTE")
 	for _, t := range plan.GetTopics() {
-		row(cmp.Or(t.GetName(), t.GetUid()), t.GetRecords(), t.GetBytes(), t.GetSegments(), len(t.GetHoles()), t.GetKept(), cmp.Or(t.GetNotRestorable(), t.GetNote()))
+		row(cmp.Or(t.GetName(), t.GetUid()), t.GetRecords(), t.GetBytes(), t.GetSegments(), len(t.GetHoles()),
+			t.GetKept(), cmp.Or(t.GetNotRestorable(), t.GetNote()))
 		if n := t.GetGroups(); n > 0 {
 			row("", "", "", "", "", "", "with "+terminal.Count(n, "consumer group"))
 		}
 		for _, h := range t.GetHoles() {
-			row("", "", "", "", "", "", fmt.Sprintf("lost: %d to %d of range %s: %s", h.GetFrom(), h.GetTo(), h.GetRange(), h.GetWhy()))
+			row("", "", "", "", "", "", fmt.Sprintf("lost: %d to %d of range %s: %s",
+				h.GetFrom(), h.GetTo(), h.GetRange(), h.GetWhy()))
 		}
 	}
 }
 
-// restoreTopics restores the topics of the plan in turn. It returns an error for each that is missing or incomplete.
-func restoreTopics(cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams) (faults []error) {
+// restoreTopics restores the topics of the plan in turn. It returns an error for each that is
+// missing or incomplete.
+func restoreTopics(
+	cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams,
+) (faults []error) {
 	done := 0
 	for _, t := range plan.GetTopics() {
 		if t.GetNotRestorable() != "" {
 			if !t.GetDeleted() {
-				faults = append(faults, fmt.Errorf("topic %s cannot be restored: %s", cmp.Or(t.GetName(), t.GetUid()), t.GetNotRestorable()))
+				faults = append(faults, fmt.Errorf("topic %s cannot be restored: %s",
+					cmp.Or(t.GetName(), t.GetUid()), t.GetNotRestorable()))
 			}
 			continue
 		}
-		resp, err := session.CallFor(cmd, session.LongCall, "restore topic "+t.GetName(), api.RestoreTopic, &v1.RestoreTopicRequest{
-			From: f.from, Cluster: plan.GetCluster(), Uid: t.GetUid(), As: f.as, WithoutUnreachable: f.withoutUnreachable,
-		})
+		resp, err := session.CallFor(cmd, session.LongCall, "restore topic "+t.GetName(), api.RestoreTopic,
+			&v1.RestoreTopicRequest{
+				From:               f.from,
+				Cluster:            plan.GetCluster(),
+				Uid:                t.GetUid(),
+				As:                 f.as,
+				WithoutUnreachable: f.withoutUnreachable,
+			})
 		if err != nil {
-			faults = append(faults, fmt.Errorf("topic %s was not restored: %s", t.GetName(), explainRestoreError(err, f.as)))
+			faults = append(faults,
+				fmt.Errorf("topic %s was not restored: %s", t.GetName(), explainRestoreError(err, f.as)))
 			continue
 		}
 		done++
@@ -473,10 +521,12 @@ func restoreTopics(cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreRespo
 		if n := came.GetGroups(); n > 0 {
 			groups = terminal.Count(n, "consumer group") + ", "
 		}
-		terminal.Say(std.Err, "restored %s: up to %s, %s, %skept %s", t.GetName(), terminal.Count(came.GetRecords(), "record"), terminal.Count(came.GetBytes(), "byte"), groups, came.GetKept())
+		terminal.Say(std.Err, "restored %s: up to %s, %s, %skept %s", t.GetName(), terminal.Count(came.GetRecords(),
+			"record"), terminal.Count(came.GetBytes(), "byte"), groups, came.GetKept())
 	}
 	if f.topic != "" && done == 0 && len(faults) == 0 {
-		faults = append(faults, fmt.Errorf("topic %s cannot be restored because it was deleted; use an older copy of the bucket", f.topic))
+		faults = append(faults,
+			fmt.Errorf("topic %s cannot be restored because it was deleted; use an older copy of the bucket", f.topic))
 	}
 	terminal.Say(std.Err, "%s restored", terminal.Count(done, "topic"))
 	if done > 0 && f.as == "" {
@@ -498,7 +548,10 @@ func explainRestoreError(err error, as string) string {
 
 func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "adopt [TOPIC]", Short: "Copy restored topics into this cluster's own bucket", Args: cobra.MaximumNArgs(1), ValidArgsFunction: session.CompleteTopic,
+		Use:               "adopt [TOPIC]",
+		Short:             "Copy restored topics into this cluster's own bucket",
+		Args:              cobra.MaximumNArgs(1),
+		ValidArgsFunction: session.CompleteTopic,
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		s, err := session.Open(cmd, client.Config{})
@@ -518,9 +571,11 @@ func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 		var faults []error
 		var copied uint64
 		for _, name := range args {
-			resp, err := session.AskFor(cmd.Context(), s, session.LongCall, "adopt topic "+name, api.AdoptTopic, &v1.AdoptTopicRequest{Topic: name})
+			resp, err := session.AskFor(cmd.Context(), s, session.LongCall, "adopt topic "+name, api.AdoptTopic,
+				&v1.AdoptTopicRequest{Topic: name})
 			if err == nil && resp.GetSegments() > 0 {
-				terminal.Say(std.Err, "%s: copied %s, %s", name, terminal.Count(resp.GetSegments(), "segment"), terminal.Count(resp.GetBytes(), "byte"))
+				terminal.Say(std.Err, "%s: copied %s, %s",
+					name, terminal.Count(resp.GetSegments(), "segment"), terminal.Count(resp.GetBytes(), "byte"))
 			}
 			copied += resp.GetSegments()
 			faults = append(faults, err)

@@ -26,9 +26,12 @@ func TestRestoreConflictAdviceDependsOnRename(t *testing.T) {
 
 // A deleted topic is an error only if --topic names it.
 func TestDeletedIsNotRestored(t *testing.T) {
-	plan := &v1.PlanRestoreResponse{Topics: []*v1.RestorableTopic{{Name: "logs", Deleted: true, NotRestorable: "topic logs was deleted"}}}
+	plan := &v1.PlanRestoreResponse{
+		Topics: []*v1.RestorableTopic{{Name: "logs", Deleted: true, NotRestorable: "topic logs was deleted"}},
+	}
 	for topic, want := range map[string]int{"logs": 1, "": 0} {
-		if got := restoreTopics(nil, restoreFlags{topic: topic}, plan, terminal.Streams{Err: io.Discard}); len(got) != want {
+		if got := restoreTopics(nil, restoreFlags{topic: topic}, plan,
+			terminal.Streams{Err: io.Discard}); len(got) != want {
 			t.Errorf("topic %q: %v", topic, got)
 		}
 	}

@@ -1,4 +1,5 @@
-// Package admin implements the commands that manage topics, policies, segments, brokers and tiered storage. Each calls AdminService and prints the response. The package has no goroutines or state.
+// Package admin implements the commands that manage topics, policies, segments, brokers and tiered
+// storage. Each calls AdminService and prints the response. The package has no goroutines or state.
 package admin
 
 import (
@@ -29,12 +30,16 @@ const listPage = 1000
 
 // Commands returns the administrative commands.
 func Commands(std terminal.Streams) []*cobra.Command {
-	return []*cobra.Command{newTopic(std), newSegment(std), newPolicy(std), newTiering(std), newSweep(std), newRestore(std), newCluster(std), newBroker(std), newRange(std)}
+	return []*cobra.Command{
+		newTopic(std), newSegment(std), newPolicy(std), newTiering(std), newSweep(std), newRestore(std),
+		newCluster(std), newBroker(std), newRange(std),
+	}
 }
 
 func newTopic(std terminal.Streams) *cobra.Command {
 	return flags.Group("topic", "Create, list, describe, update and delete topics",
-		newTopicCreate(std), newTopicList(std), newTopicDescribe(std), newTopicUpdate(std), newTopicBind(std), newTopicStorage(std), newTopicDelete(std))
+		newTopicCreate(std), newTopicList(std), newTopicDescribe(std), newTopicUpdate(std), newTopicBind(std),
+		newTopicStorage(std), newTopicDelete(std))
 }
 
 func parseLabels(words []string) (map[string]string, error) {
@@ -78,7 +83,14 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		if ranges == 0 { // the API would treat 0 as unset
 			return exit.Usage("--ranges 0: want a power of two, 1 to 256")
 		}
-		req := &v1.CreateTopicRequest{Name: args[0], InitialRanges: ranges, Labels: l, DeletionProtection: protect, Policy: policy, Nonce: rand.Text()}
+		req := &v1.CreateTopicRequest{
+			Name:               args[0],
+			InitialRanges:      ranges,
+			Labels:             l,
+			DeletionProtection: protect,
+			Policy:             policy,
+			Nonce:              rand.Text(),
+		}
 		resp, err := session.Call(cmd, "create topic", api.CreateTopic, req)
 		if err != nil {
 			return err
@@ -93,14 +105,21 @@ func topicTable(topics ...*v1.Topic) func(row func(...any)) {
 	return func(row func(...any)) {
 		row("NAME", "RANGES", "CREATED", "PROTECTED", "POLICY", "VERSION", "LABELS", "UID")
 		for _, t := range topics {
-			row(t.GetName(), cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), t.GetCreateTime(), t.GetDeletionProtection(), t.GetPolicy(), t.GetMetaVersion(), t.GetLabels(), t.GetUid())
+			row(t.GetName(), cmp.Or(t.GetActiveRanges(), t.GetInitialRanges()), t.GetCreateTime(),
+				t.GetDeletionProtection(), t.GetPolicy(), t.GetMetaVersion(), t.GetLabels(), t.GetUid())
 		}
 	}
 }
 
 func newTopicList(std terminal.Streams) *cobra.Command {
 	var prefix string
-	cmd := &cobra.Command{Use: "list", Aliases: []string{"ls"}, SuggestFor: []string{"list", "ls", "topics"}, Short: "List topics by name", Args: flags.NoArgs}
+	cmd := &cobra.Command{
+		Use:        "list",
+		Aliases:    []string{"ls"},
+		SuggestFor: []string{"list", "ls", "topics"},
+		Short:      "List topics by name",
+		Args:       flags.NoArgs,
+	}
 	cmd.Flags().StringVar(&prefix, "prefix", "", "list only topics with this name prefix")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -111,7 +130,8 @@ func newTopicList(std terminal.Streams) *cobra.Command {
 		defer s.Quit()
 		all, page := &v1.ListTopicsResponse{}, &v1.PageRequest{PageSize: listPage}
 		for {
-			resp, err := session.Ask(cmd.Context(), s, "list topics", api.ListTopics, &v1.ListTopicsRequest{Page: page, Prefix: prefix})
+			resp, err := session.Ask(cmd.Context(), s, "list topics",
+				api.ListTopics, &v1.ListTopicsRequest{Page: page, Prefix: prefix})
 			if err != nil {
 				return err
 			}
@@ -129,7 +149,14 @@ func describeTopic(ctx context.Context, s *session.Session, name string) (*v1.De
 }
 
 func newTopicDescribe(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "describe TOPIC", Aliases: []string{"show"}, SuggestFor: []string{"describe", "show", "info"}, Short: "Show a topic and its ranges", Args: flags.OneArg("topic"), ValidArgsFunction: session.CompleteTopic}
+	cmd := &cobra.Command{
+		Use:               "describe TOPIC",
+		Aliases:           []string{"show"},
+		SuggestFor:        []string{"describe", "show", "info"},
+		Short:             "Show a topic and its ranges",
+		Args:              flags.OneArg("topic"),
+		ValidArgsFunction: session.CompleteTopic,
+	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		s, err := session.Open(cmd, client.Config{})
@@ -257,7 +284,9 @@ A policy with a retention of 0 needs confirmation or --yes.`,
 			}
 			return nil
 		},
-		ValidArgsFunction: func(cmd *cobra.Command, args []string, word string) ([]cobra.Completion, cobra.ShellCompDirective) {
+		ValidArgsFunction: func(
+			cmd *cobra.Command, args []string, word string,
+		) ([]cobra.Completion, cobra.ShellCompDirective) {
 			if len(args) == 1 {
 				return completePolicy(cmd, nil, word)
 			}
@@ -272,10 +301,13 @@ A policy with a retention of 0 needs confirmation or --yes.`,
 		if err != nil {
 			return err
 		}
-		if err := confirmZeroRetention(cmd.Context(), std, yes, policy.GetPolicy().GetEffective(), "topic "+args[0]); err != nil {
+		if err := confirmZeroRetention(cmd.Context(), std, yes, policy.GetPolicy().GetEffective(),
+			"topic "+args[0]); err != nil {
 			return err
 		}
-		resp, err := session.Call(cmd, "bind topic", api.UpdateTopic, &v1.UpdateTopicRequest{Name: args[0], Policy: &args[1]})
+		resp, err := session.Call(cmd, "bind topic", api.UpdateTopic, &v1.UpdateTopicRequest{
+			Name: args[0], Policy: &args[1],
+		})
 		if err != nil {
 			return err
 		}
@@ -284,8 +316,11 @@ A policy with a retention of 0 needs confirmation or --yes.`,
 	return cmd
 }
 
-// mergeLabels applies the changes to the topic's current labels, because the API replaces the whole set. It makes req conditional on the version that it read.
-func mergeLabels(ctx context.Context, s *session.Session, req *v1.UpdateTopicRequest, set map[string]string, unset []string) error {
+// mergeLabels applies the changes to the topic's current labels, because the API replaces the whole
+// set. It makes req conditional on the version that it read.
+func mergeLabels(
+	ctx context.Context, s *session.Session, req *v1.UpdateTopicRequest, set map[string]string, unset []string,
+) error {
 	cur, err := describeTopic(ctx, s, req.GetName())
 	if err != nil {
 		return err
@@ -340,7 +375,8 @@ confirmation or --yes.`,
 			return fmt.Errorf("topic %s is protected: to delete it, "+
 				"run malachi topic update %s --deletion-protection=false first: %w", name, name, storage.ErrConflict)
 		}
-		if err := flags.Confirm(cmd.Context(), std, yes, "Delete topic "+name+" and all its records? This cannot be undone."); err != nil {
+		if err := flags.Confirm(cmd.Context(), std, yes,
+			"Delete topic "+name+" and all its records? This cannot be undone."); err != nil {
 			return err
 		}
 		// The UID protects a topic that was created with this name after the confirmation prompt.

@@ -34,7 +34,8 @@ type Bench struct {
 	refused atomic.Int64
 	// open returns a consumer. Tests of the verifier substitute a faulty one.
 	open func(topic string, cfg client.ConsumeConfig) (reader, error)
-	// onAck, if not nil, receives the scheduled and acknowledgement time of each record sent through the SDK. It is called concurrently.
+	// onAck, if not nil, receives the scheduled and acknowledgement time of each record sent
+	// through the SDK. It is called concurrently.
 	onAck func(due, at time.Time)
 }
 
@@ -48,7 +49,9 @@ func New(cfg Config) (*Bench, error) {
 	if b.codec, err = batch.ParseCodec(b.cfg.Compression); err != nil {
 		return nil, err
 	}
-	if b.client, err = client.New(client.Config{Servers: []string{b.cfg.Server}, Compression: b.cfg.Compression}); err != nil {
+	if b.client, err = client.New(client.Config{
+		Servers: []string{b.cfg.Server}, Compression: b.cfg.Compression,
+	}); err != nil {
 		return nil, err
 	}
 	b.raw, b.release = rawClient(b.cfg.Server, b.cfg.Producers)
@@ -64,7 +67,8 @@ func New(cfg Config) (*Bench, error) {
 	return b, nil
 }
 
-// Run creates the topics, produces, verifies, and deletes the topics. A failed run returns a report with its failures and no figures (INV-H3). Errors are for setup, cleanup and cancellation.
+// Run creates the topics, produces, verifies, and deletes the topics. A failed run returns a report
+// with its failures and no figures (INV-H3). Errors are for setup, cleanup and cancellation.
 func (b *Bench) Run(ctx context.Context) (_ *Report, err error) {
 	defer b.release()
 	defer func() { err = errors.Join(err, b.client.Close(context.WithoutCancel(ctx))) }()
@@ -125,7 +129,8 @@ func (b *Bench) measure(ctx context.Context, r *Report) error {
 	return nil
 }
 
-// warmUp writes one record to every topic, so that segments and connections exist before timing starts. These records are verified too.
+// warmUp writes one record to every topic, so that segments and connections exist before timing
+// starts. These records are verified too.
 func (b *Bench) warmUp(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.SetLimit(adminCalls)
@@ -151,7 +156,9 @@ func (b *Bench) totalSent() (t tally) {
 
 func (b *Bench) makeTopics(ctx context.Context) error {
 	return b.eachTopic(ctx, func(ctx context.Context, name string) error {
-		_, err := b.client.Admin().CreateTopic(ctx, &malachiv1.CreateTopicRequest{Name: name, InitialRanges: int32(b.cfg.Ranges), Nonce: name})
+		_, err := b.client.Admin().CreateTopic(ctx, &malachiv1.CreateTopicRequest{
+			Name: name, InitialRanges: int32(b.cfg.Ranges), Nonce: name,
+		})
 		if err != nil {
 			return fmt.Errorf("topic %s: %w", name, client.AsError("create topic", err))
 		}

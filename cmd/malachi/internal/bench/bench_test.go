@@ -57,7 +57,8 @@ func TestRunsVerifyWhatTheyWrote(t *testing.T) {
 			}
 			warm := int64(max(c.Topics, 1))
 			if r.Written.Records != c.Records || r.Verified != c.Records+warm || r.Read.Records != r.Verified {
-				t.Errorf("written %d, verified %d, read %d; want %d and %d for the warm-up", r.Written.Records, r.Verified, r.Read.Records, c.Records, warm)
+				t.Errorf("written %d, verified %d, read %d; want %d and %d for the warm-up",
+					r.Written.Records, r.Verified, r.Read.Records, c.Records, warm)
 			}
 			if n := r.Latency.Count; n != c.Records/int64(max(c.Batch, 1)) {
 				t.Errorf("%d latencies", n)
@@ -73,7 +74,8 @@ func TestRunsVerifyWhatTheyWrote(t *testing.T) {
 	}
 }
 
-// figures holds that a report has rates, or, if it is of a failed run, nothing that could be taken for one.
+// figures holds that a report has rates, or, if it is of a failed run, nothing that could be taken
+// for one.
 func figures(t *testing.T, r *Report, want bool) {
 	t.Helper()
 	var table bytes.Buffer
@@ -85,7 +87,8 @@ func figures(t *testing.T, r *Report, want bool) {
 		t.Fatal(err)
 	}
 	for _, text := range []string{table.String(), string(raw)} {
-		if got := strings.Contains(text, "records/s, ") || strings.Contains(text, "recordsPerSecond") || strings.Contains(text, "p50"); got != want {
+		if got := strings.Contains(text, "records/s, ") || strings.Contains(text, "recordsPerSecond") ||
+			strings.Contains(text, "p50"); got != want {
 			t.Errorf("figures shown: %t, want %t:\n%s", got, want, text)
 		}
 		if strings.Contains(text, "FAILED") == want {
@@ -140,7 +143,9 @@ func TestCorruptReadFailsTheRun(t *testing.T) {
 	} {
 		for _, consumers := range []int{0, 1} {
 			t.Run(name, func(t *testing.T) {
-				r := bench(t, Config{Server: broker.URL(), Records: records, Batch: 10, Consumers: consumers}, func(b *Bench) {
+				r := bench(t, Config{
+					Server: broker.URL(), Records: records, Batch: 10, Consumers: consumers,
+				}, func(b *Bench) {
 					open, spoil := b.open, spoil()
 					b.open = func(topic string, c client.ConsumeConfig) (reader, error) {
 						r, err := open(topic, c)
@@ -165,7 +170,8 @@ func TestFailedCallFailsTheRun(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, c := range map[string]Config{
-		"one at a time": {InFlight: 1}, "pipelined": {Records: 1000, InFlight: 1000}, "batches": {Batch: 10, Producers: 2},
+		"one at a time": {InFlight: 1}, "pipelined": {Records: 1000, InFlight: 1000},
+		"batches": {Batch: 10, Producers: 2},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var calls atomic.Int64
@@ -193,7 +199,8 @@ func TestFailedCallFailsTheRun(t *testing.T) {
 
 func TestSuiteRowsSayWhatWasMet(t *testing.T) {
 	r := &SuiteReport{Rows: []Row{
-		newRow("a", 90, "MB/s", 100, 0.6, false), newRow("b", 90, "us", 30, 2, true), {Name: "c", Failure: "FAILED: broken"},
+		newRow("a", 90, "MB/s", 100, 0.6, false), newRow("b", 90, "us", 30, 2, true),
+		{Name: "c", Failure: "FAILED: broken"},
 	}}
 	if !r.Rows[0].Met || r.Rows[1].Met || r.OK() {
 		t.Errorf("rows %+v, ok %t", r.Rows, r.OK())

@@ -1,6 +1,8 @@
-// Package bench is the load generator. It reports throughput and latency only if every acknowledged record is read back exactly once, unchanged and in order per key.
+// Package bench is the load generator. It reports throughput and latency only if every acknowledged
+// record is read back exactly once, unchanged and in order per key.
 //
-// A Bench is used once, by one goroutine, and Run owns all goroutines that it starts. Suite measures the project's performance targets, each against fresh broker processes.
+// A Bench is used once, by one goroutine, and Run owns all goroutines that it starts. Suite
+// measures the project's performance targets, each against fresh broker processes.
 package bench
 
 import (
@@ -16,13 +18,17 @@ import (
 type Config struct {
 	// Server is the base URL of the broker's API. Required.
 	Server string
-	// Ops is the base URL of its operations port, for the broker's own counters. Empty: the report has none.
+	// Ops is the base URL of its operations port, for the broker's own counters. Empty: the report
+	// has none.
 	Ops string
-	// RecordBytes is the size of a record's key and value together; at least MinRecordBytes; 0 means 1024.
+	// RecordBytes is the size of a record's key and value together; at least MinRecordBytes; 0
+	// means 1024.
 	RecordBytes int
-	// Batch is the number of records per request, with one request in flight per producer. 0 lets the SDK batch.
+	// Batch is the number of records per request, with one request in flight per producer. 0 lets
+	// the SDK batch.
 	Batch int
-	// InFlight limits each producer's unacknowledged records with SDK batching. 0 leaves only the SDK's buffer limit.
+	// InFlight limits each producer's unacknowledged records with SDK batching. 0 leaves only the
+	// SDK's buffer limit.
 	InFlight int
 	// Producers is the number of record streams, each with its own keys; 0 means 1.
 	Producers int
@@ -38,9 +44,11 @@ type Config struct {
 	Duration time.Duration
 	// Records limits the number of records, rounded up to whole batches; 0 means no limit.
 	Records int64
-	// Rate is the total records per second of an open loop, where latency counts from the scheduled time. 0 selects a closed loop.
+	// Rate is the total records per second of an open loop, where latency counts from the scheduled
+	// time. 0 selects a closed loop.
 	Rate float64
-	// Compression is none, s2 or zstd; empty means none. With none the values are random bytes, else words that shrink about threefold.
+	// Compression is none, s2 or zstd; empty means none. With none the values are random bytes,
+	// else words that shrink about threefold.
 	Compression string
 	// ReadPass measures read throughput in an extra pass without verification.
 	ReadPass bool
@@ -116,7 +124,8 @@ func (c Config) Validate() error {
 		fault("in-flight applies only to SDK batching and cannot be combined with batch")
 	}
 	if n := c.Batch * (c.RecordBytes + 64); n > storage.MaxBatchBytes {
-		fault("a batch of %d records of %d bytes is above the limit of %d bytes", c.Batch, c.RecordBytes, storage.MaxBatchBytes)
+		fault("a batch of %d records of %d bytes is above the limit of %d bytes",
+			c.Batch, c.RecordBytes, storage.MaxBatchBytes)
 	}
 	if n := c.Producers * c.Topics * c.Keys; n > 1<<26 {
 		fault("producers x topics x keys is %d, want at most %d", n, 1<<26)

@@ -35,10 +35,14 @@ func groupsTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			return err
 		}
 		defer func() { _ = c.Close(ctx) }()
-		if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: groupsTopic, InitialRanges: 1}); err != nil {
+		if _, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{
+			Name: groupsTopic, InitialRanges: 1,
+		}); err != nil {
 			return err
 		}
-		for _, measure := range []func(context.Context, *client.Client) (Row, error){tailRow, leaveRow, deathRow, commitRow} {
+		for _, measure := range []func(context.Context, *client.Client) (Row, error){
+			tailRow, leaveRow, deathRow, commitRow,
+		} {
 			r, err := measure(ctx, c)
 			if err != nil {
 				return err
@@ -85,7 +89,8 @@ func tailRow(ctx context.Context, c *client.Client) (Row, error) {
 		defer tick.Stop()
 		for i := range tailRecords {
 			<-tick.C
-			err := c.ProduceAsync(ctx, groupsTopic, client.Record{Key: []byte("k"), Value: []byte(strconv.Itoa(i))}, func(client.Result) { acked[i] = time.Now() })
+			err := c.ProduceAsync(ctx, groupsTopic, client.Record{Key: []byte("k"), Value: []byte(strconv.Itoa(i))},
+				func(client.Result) { acked[i] = time.Now() })
 			if err != nil {
 				return err
 			}
@@ -134,8 +139,11 @@ func startMember(ctx context.Context, c *client.Client, got chan<- time.Time) (*
 	return out, nil
 }
 
-// measureRebalances returns the sorted times from the end of a member to its successor's first record.
-func measureRebalances(ctx context.Context, c *client.Client, times int, end func(*member) error) (took []time.Duration, err error) {
+// measureRebalances returns the sorted times from the end of a member to its successor's first
+// record.
+func measureRebalances(
+	ctx context.Context, c *client.Client, times int, end func(*member) error,
+) (took []time.Duration, err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	var writing sync.WaitGroup
 	defer writing.Wait()
@@ -188,7 +196,8 @@ func deathRow(ctx context.Context, c *client.Client) (Row, error) {
 	if err != nil {
 		return Row{}, err
 	}
-	r := newRow("rebalance after a member dies, max", quantile(took, 99), "ms", float64((groupSession + time.Second).Milliseconds()), 1, true)
+	r := newRow("rebalance after a member dies, max",
+		quantile(took, 99), "ms", float64((groupSession + time.Second).Milliseconds()), 1, true)
 	r.Note = fmt.Sprintf("session timeout %s", groupSession)
 	return r, nil
 }
@@ -210,7 +219,9 @@ func commitRow(ctx context.Context, c *client.Client) (Row, error) {
 		if err != nil {
 			return err
 		}
-		members[i], err = c.Groups().Poll(ctx, &v1.PollRequest{Topic: groupsTopic, Group: name(i), Member: m.GetMember(), Cursor: m.GetCursor(), MaxRecords: 1})
+		members[i], err = c.Groups().Poll(ctx, &v1.PollRequest{
+			Topic: groupsTopic, Group: name(i), Member: m.GetMember(), Cursor: m.GetCursor(), MaxRecords: 1,
+		})
 		return err
 	})
 	if err != nil {
@@ -219,7 +230,12 @@ func commitRow(ctx context.Context, c *client.Client) (Row, error) {
 	took := make([]time.Duration, manyGroups)
 	err = each(commitsAtATime, func(ctx context.Context, i int) error {
 		began := time.Now()
-		_, err := c.Groups().Commit(ctx, &v1.CommitRequest{Topic: groupsTopic, Group: name(i), Member: members[i].GetMember(), Cursor: members[i].GetPage().GetCursor()})
+		_, err := c.Groups().Commit(ctx, &v1.CommitRequest{
+			Topic:  groupsTopic,
+			Group:  name(i),
+			Member: members[i].GetMember(),
+			Cursor: members[i].GetPage().GetCursor(),
+		})
 		took[i] = time.Since(began)
 		return err
 	})

@@ -37,13 +37,15 @@ const (
 	Three
 )
 
-// StartNode runs `exe dev` in a new directory under parent, or under the temporary directory if that is empty, and waits until it is ready.
+// StartNode runs `exe dev` in a new directory under parent, or under the temporary directory if
+// that is empty, and waits until it is ready.
 func StartNode(ctx context.Context, exe, parent string, kind Kind) (_ *Node, err error) {
 	n := &Node{}
 	if n.dir, err = os.MkdirTemp(parent, "malachi-bench-"); err != nil {
 		return nil, fmt.Errorf("start broker: %w", err)
 	}
-	cmd := exec.Command(exe, "dev", "--data", filepath.Join(n.dir, "data"), "--api", "127.0.0.1:0", "--ops", "127.0.0.1:0", "--log-level", "warn")
+	cmd := exec.Command(exe, "dev", "--data", filepath.Join(n.dir, "data"),
+		"--api", "127.0.0.1:0", "--ops", "127.0.0.1:0", "--log-level", "warn")
 	if kind != Tiered {
 		cmd.Args = append(cmd.Args, "--bucket", "none")
 	}

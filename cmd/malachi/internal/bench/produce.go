@@ -26,7 +26,13 @@ const requestTimeout = 30 * time.Second
 
 // produce runs all producers and waits for the result of every record.
 func (b *Bench) produce(ctx context.Context) (*load.Latency, error) {
-	l := load.Load{Duration: b.cfg.Duration, Records: b.cfg.Records, Batch: b.cfg.Batch, InFlight: b.cfg.InFlight, Rate: b.cfg.Rate}
+	l := load.Load{
+		Duration: b.cfg.Duration,
+		Records:  b.cfg.Records,
+		Batch:    b.cfg.Batch,
+		InFlight: b.cfg.InFlight,
+		Rate:     b.cfg.Rate,
+	}
 	if l.Batch > 0 {
 		l.InFlight = 1
 	}
@@ -105,7 +111,9 @@ func (o *batchSender) send(ctx context.Context, topic, records int, at time.Time
 	o.builder.Reset()
 	for range records {
 		key, value := o.stream.nextRecord(topic, at)
-		if err := o.builder.Add(&batch.Record{Key: key, Value: value, Time: storage.Time(at.UnixNano())}, 0); err != nil {
+		if err := o.builder.Add(&batch.Record{
+			Key: key, Value: value, Time: storage.Time(at.UnixNano()),
+		}, 0); err != nil {
 			return err
 		}
 	}
@@ -141,7 +149,8 @@ func (o *batchSender) attempt(ctx context.Context, records int) error {
 	return nil
 }
 
-// rawClient returns a ProduceService client with one connection per producer, and a function that closes them.
+// rawClient returns a ProduceService client with one connection per producer, and a function that
+// closes them.
 func rawClient(server string, producers int) (malachiv1connect.ProduceServiceClient, func()) {
 	t := http.DefaultTransport.(*http.Transport).Clone()
 	t.Protocols = new(http.Protocols)

@@ -59,7 +59,8 @@ func splitTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return rows, err
 }
 
-// longestWrites returns, sorted, the longest write that overlaps each change, and the longest unaffected write between each pair of changes.
+// longestWrites returns, sorted, the longest write that overlaps each change, and the longest
+// unaffected write between each pair of changes.
 func longestWrites(changes, writes []span) (during, between []time.Duration) {
 	during, between = make([]time.Duration, len(changes)), make([]time.Duration, max(len(changes)-1, 0))
 	for _, w := range writes {
@@ -130,7 +131,8 @@ func splitAndMerge(ctx context.Context, server, topic string, during time.Durati
 	return changes, nil
 }
 
-// rangesTarget compares the throughput of many and few ranges. The runs alternate, so that background noise affects both.
+// rangesTarget compares the throughput of many and few ranges. The runs alternate, so that
+// background noise affects both.
 func rangesTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	const few, many, settle = 8, 64, 3 * time.Second // settle lets the previous topic's deletion finish
 	rates := map[int][]float64{}
@@ -154,7 +156,8 @@ func rangesTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	if err != nil {
 		return nil, err
 	}
-	r := newRow(fmt.Sprintf("1 KiB to a topic of %d ranges", many), median(rates[many]), "MB/s", median(rates[few]), 1, false)
+	r := newRow(fmt.Sprintf("1 KiB to a topic of %d ranges", many), median(rates[many]), "MB/s", median(rates[few]),
+		1, false)
 	r.Runs, r.Note = repeats, fmt.Sprintf("three brokers, 1 producer with the SDK; against %d ranges", few)
 	return []Row{r}, nil
 }

@@ -13,7 +13,9 @@ func TestLongestWrites(t *testing.T) {
 		return span{began.Add(time.Duration(from) * time.Millisecond), began.Add(time.Duration(to) * time.Millisecond)}
 	}
 	changes := []span{of(100, 120), of(200, 220), of(300, 320)}
-	during, between := longestWrites(changes, []span{of(0, 90), of(95, 110), of(119, 150), of(130, 133), of(140, 141), of(190, 310), of(230, 235)})
+	during, between := longestWrites(changes, []span{
+		of(0, 90), of(95, 110), of(119, 150), of(130, 133), of(140, 141), of(190, 310), of(230, 235),
+	})
 	ms := func(n ...time.Duration) []time.Duration {
 		for i := range n {
 			n[i] *= time.Millisecond

@@ -11,7 +11,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// A value starts with a stamp (checksum, producer, key, per-key sequence and time), followed by filler.
+// A value starts with a stamp (checksum, producer, key, per-key sequence and time), followed by
+// filler.
 const (
 	keyBytes    = 12
 	stampBytes  = 8 + 4 + 4 + 8 + 8
@@ -80,7 +81,8 @@ func newStream(id int, c Config, filler []byte) *stream {
 	return s
 }
 
-// nextRecord makes the stream's next record for a topic. The value is overwritten by the following call.
+// nextRecord makes the stream's next record for a topic. The value is overwritten by the following
+// call.
 func (s *stream) nextRecord(topic int, at time.Time) (key, value []byte) {
 	k := s.turn % len(s.keys)
 	s.turn++
@@ -128,9 +130,12 @@ func (v *verifier) checkRecord(key, value []byte, at time.Time) error {
 	if le.Uint64(value) != sum {
 		return fmt.Errorf("record %d of the reader, key %.40q: content does not match its checksum", v.got.records, key)
 	}
-	p, k, seq := int(le.Uint32(value[8:])), int(le.Uint32(value[12:])), le.Uint64(value[16:])
+	p := int(le.Uint32(value[8:]))
+	k := int(le.Uint32(value[12:]))
+	seq := le.Uint64(value[16:])
 	if p >= len(v.next) || k >= len(v.next[p]) || string(key) != string(v.streams[p].keys[k]) {
-		return fmt.Errorf("record %d of the reader: key %.40q is not that of producer %d, key %d", v.got.records, key, p, k)
+		return fmt.Errorf("record %d of the reader: key %.40q is not that of producer %d, key %d",
+			v.got.records, key, p, k)
 	}
 	if at.UnixNano() != int64(le.Uint64(value[24:])) {
 		return fmt.Errorf("key %s, sequence %d: time %d is not the one written", key, seq, at.UnixNano())
@@ -155,13 +160,15 @@ func (v *verifier) checkComplete() error {
 		sent = tally{sent.records + t.records, sent.bytes + t.bytes, sent.sum + t.sum}
 		for k, want := range s.sequences[v.topic] {
 			if got := v.next[p][k]; got != want && len(faults) < 3 {
-				faults = append(faults, fmt.Errorf("key %s: %d records were acknowledged, %d read", s.keys[k], want, got))
+				faults = append(faults, fmt.Errorf("key %s: %d records were acknowledged, %d read",
+					s.keys[k], want, got))
 			}
 		}
 	}
 	if v.got != sent && len(faults) == 0 {
-		faults = append(faults, fmt.Errorf("%d records of %d bytes with content hash %016x were acknowledged, %d of %d with %016x read",
-			sent.records, sent.bytes, sent.sum, v.got.records, v.got.bytes, v.got.sum))
+		faults = append(faults,
+			fmt.Errorf("%d records of %d bytes with content hash %016x were acknowledged, %d of %d with %016x read",
+				sent.records, sent.bytes, sent.sum, v.got.records, v.got.bytes, v.got.sum))
 	}
 	return errors.Join(faults...)
 }

@@ -91,7 +91,8 @@ func TestVerifierSeesEveryFault(t *testing.T) {
 }
 
 func TestParseMetricsSumsLabels(t *testing.T) {
-	got, err := parseMetrics(strings.NewReader("# HELP a b\n# TYPE a counter\na{x=\"1 }\"} 2\na{x=\"2\"} 3.5\nb 1e3\n\n"))
+	got, err := parseMetrics(
+		strings.NewReader("# HELP a b\n# TYPE a counter\na{x=\"1 }\"} 2\na{x=\"2\"} 3.5\nb 1e3\n\n"))
 	if err != nil || got["a"] != 5.5 || got["b"] != 1000 || len(got) != 2 {
 		t.Errorf("got %v, %v", got, err)
 	}

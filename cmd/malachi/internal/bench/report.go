@@ -19,10 +19,12 @@ type Report struct {
 	Failures []string  `json:"failures,omitempty"`
 	// Verified is the number of records that were acknowledged and read back, warm-up included.
 	Verified int64 `json:"verified,omitempty"`
-	// Written is what the producers wrote, from the first record's start to the last acknowledgement.
+	// Written is what the producers wrote, from the first record's start to the last
+	// acknowledgement.
 	Written *Rate         `json:"written,omitempty"`
 	Latency *load.Latency `json:"latency,omitempty"`
-	// EndToEnd is the latency from a record's scheduled time to its delivery to a concurrent consumer.
+	// EndToEnd is the latency from a record's scheduled time to its delivery to a concurrent
+	// consumer.
 	EndToEnd *load.Latency `json:"endToEnd,omitempty"`
 	Read     *Rate         `json:"read,omitempty"`
 	// Refused counts explicit batches that were retried because of backpressure.
@@ -42,7 +44,13 @@ type Rate struct {
 
 func newRate(t tally, took time.Duration) *Rate {
 	s := took.Seconds()
-	return &Rate{Records: t.records, Bytes: t.bytes, Seconds: s, RecordsPerSecond: float64(t.records) / s, MBps: float64(t.bytes) / s / 1e6}
+	return &Rate{
+		Records:          t.records,
+		Bytes:            t.bytes,
+		Seconds:          s,
+		RecordsPerSecond: float64(t.records) / s,
+		MBps:             float64(t.bytes) / s / 1e6,
+	}
 }
 
 // Usage is what broker and load generator used while the producers wrote.
@@ -59,7 +67,12 @@ type Usage struct {
 
 func (r *Report) fail(err error) {
 	r.Outcome, r.Failures = "FAILED", strings.Split(err.Error(), "\n")
-	r.Verified, r.Written, r.Latency, r.EndToEnd, r.Read, r.Usage = 0, nil, nil, nil, nil, nil
+	r.Verified = 0
+	r.Written = nil
+	r.Latency = nil
+	r.EndToEnd = nil
+	r.Read = nil
+	r.Usage = nil
 }
 
 // OK reports whether nothing failed.
@@ -103,7 +116,8 @@ func (r *Report) Table(to io.Writer) error {
 		line("floor: disk", "%.0f MB/s in direct 1 MiB writes", f.DirectMBps)
 		line("floor: loopback", "%.0f MB/s", f.LoopbackMBps)
 		if r.OK() && r.Latency != nil && f.Barrier > 0 {
-			line("p50 / floor", "%.2f of barrier + round trip", float64(r.Latency.P50)*1e3/float64(f.Barrier+f.RoundTrip))
+			line("p50 / floor", "%.2f of barrier + round trip",
+				float64(r.Latency.P50)*1e3/float64(f.Barrier+f.RoundTrip))
 		}
 	}
 	return w.Flush()
@@ -121,9 +135,11 @@ func (r *Report) printFigures(line func(name, format string, args ...any)) {
 	if c.Rate > 0 {
 		loop = fmt.Sprintf("open loop, %.0f records/s asked", c.Rate)
 	}
-	line("load", "%d B records, %s, %d producers, %d topics of %d ranges, %s, compression %s", c.RecordBytes, how, c.Producers, c.Topics, c.Ranges,
+	line("load", "%d B records, %s, %d producers, %d topics of %d ranges, %s, compression %s",
+		c.RecordBytes, how, c.Producers, c.Topics, c.Ranges,
 		loop, c.Compression)
-	line("written", "%d records in %.2f s: %.0f records/s, %.1f MB/s", r.Written.Records, r.Written.Seconds, r.Written.RecordsPerSecond, r.Written.MBps)
+	line("written", "%d records in %.2f s: %.0f records/s, %.1f MB/s",
+		r.Written.Records, r.Written.Seconds, r.Written.RecordsPerSecond, r.Written.MBps)
 	row := func(name string, l *load.Latency) {
 		if l != nil {
 			line(name, "p50 %d us, p90 %d, p99 %d, p99.9 %d, max %d", l.P50, l.P90, l.P99, l.P999, l.Max)
@@ -141,7 +157,8 @@ func (r *Report) printFigures(line func(name, format string, args ...any)) {
 	if u := r.Usage; u != nil {
 		line("client", "%.2f s of CPU", u.ClientCPUSeconds)
 		if u.Batches > 0 {
-			line("broker", "%.2f s of CPU, %.0f barriers/s, %d batches, %.1f allocations and %.0f bytes per batch", u.ServerCPUSeconds,
+			line("broker", "%.2f s of CPU, %.0f barriers/s, %d batches, %.1f allocations and %.0f bytes per batch",
+				u.ServerCPUSeconds,
 				u.GroupsPerSecond, u.Batches, u.AllocationsPerBatch, u.AllocatedPerBatch)
 		}
 	}

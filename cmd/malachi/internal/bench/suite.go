@@ -14,7 +14,8 @@ import (
 
 // Suite measures the project's performance targets, each against fresh broker processes.
 type Suite struct {
-	// Exe is the malachi binary. Dir is the parent of the data directories; empty means the temporary directory.
+	// Exe is the malachi binary. Dir is the parent of the data directories; empty means the
+	// temporary directory.
 	Exe, Dir string
 	// Only names the targets to run; empty: all.
 	Only []string
@@ -80,7 +81,8 @@ func Targets() (names []string) {
 	return names
 }
 
-// Run measures the targets in turn, and reports a failed run in its row. It returns an error if the baseline cannot be measured or ctx is cancelled.
+// Run measures the targets in turn, and reports a failed run in its row. It returns an error if the
+// baseline cannot be measured or ctx is cancelled.
 func (s *Suite) Run(ctx context.Context) (*SuiteReport, error) {
 	out := &SuiteReport{Began: time.Now().UTC().Truncate(time.Second)}
 	err := s.withNode(ctx, func(n *Node) (err error) {
@@ -116,7 +118,8 @@ func (r *SuiteReport) OK() bool {
 func (r *SuiteReport) Table(to io.Writer) error {
 	w := tabwriter.NewWriter(to, 0, 0, 2, ' ', 0)
 	f := r.Floor
-	fmt.Fprintf(w, "floor: barrier %s, round trip %s, direct writes %.0f MB/s, loopback %.0f MB/s\n\n", f.Barrier.Round(time.Microsecond),
+	fmt.Fprintf(w, "floor: barrier %s, round trip %s, direct writes %.0f MB/s, loopback %.0f MB/s\n\n",
+		f.Barrier.Round(time.Microsecond),
 		f.RoundTrip.Round(time.Microsecond), f.DirectMBps, f.LoopbackMBps)
 	fmt.Fprintln(w, "TARGET\tMEASURED\tFLOOR OR PEER\tRATIO\tWANTED\t\tRUNS\tNOTE")
 	for _, x := range r.Rows {
@@ -131,7 +134,8 @@ func (r *SuiteReport) Table(to io.Writer) error {
 		if !x.Met {
 			met = "MISSED"
 		}
-		fmt.Fprintf(w, "%s\t%s %s\t%s\t%.2f\t%s %.2f\t%s\t%d\t%s\n", x.Name, formatFigure(x.Measured), x.Unit, formatFigure(x.Reference), x.Ratio, want, x.Target, met,
+		fmt.Fprintf(w, "%s\t%s %s\t%s\t%.2f\t%s %.2f\t%s\t%d\t%s\n",
+			x.Name, formatFigure(x.Measured), x.Unit, formatFigure(x.Reference), x.Ratio, want, x.Target, met,
 			x.Runs, x.Note)
 	}
 	return w.Flush()
@@ -146,7 +150,16 @@ func formatFigure(v float64) string {
 
 // newRow compares a measurement with its reference and target.
 func newRow(name string, measured float64, unit string, reference, target float64, atMost bool) Row {
-	r := Row{Name: name, Measured: measured, Unit: unit, Reference: reference, Ratio: measured / reference, Target: target, AtMost: atMost, Runs: 1}
+	r := Row{
+		Name:      name,
+		Measured:  measured,
+		Unit:      unit,
+		Reference: reference,
+		Ratio:     measured / reference,
+		Target:    target,
+		AtMost:    atMost,
+		Runs:      1,
+	}
 	r.Met = r.Ratio >= target
 	if atMost {
 		r.Met = r.Ratio <= target

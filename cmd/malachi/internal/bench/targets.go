@@ -14,7 +14,8 @@ const (
 	batchesInFlight = 32
 )
 
-// latencyTarget measures one record at a time. Baseline and run alternate, so that background noise affects both.
+// latencyTarget measures one record at a time. Baseline and run alternate, so that background noise
+// affects both.
 func latencyTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	var p50, floors, ratios []float64
 	err = s.withNode(ctx, func(n *Node) error {
@@ -28,7 +29,8 @@ func latencyTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 				return err
 			}
 			low := float64((f.Barrier + f.RoundTrip).Microseconds())
-			p50, floors, ratios = append(p50, float64(r.Latency.P50)), append(floors, low), append(ratios, float64(r.Latency.P50)/low)
+			p50, floors, ratios = append(p50, float64(r.Latency.P50)), append(floors, low),
+				append(ratios, float64(r.Latency.P50)/low)
 		}
 		return nil
 	})
@@ -42,7 +44,8 @@ func latencyTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	return []Row{r}, nil
 }
 
-// runAfterWarmUp discards one run, which preallocates the journal, and returns the reports of the following ones.
+// runAfterWarmUp discards one run, which preallocates the journal, and returns the reports of the
+// following ones.
 func (s *Suite) runAfterWarmUp(ctx context.Context, n *Node, first, c Config) (out []*Report, err error) {
 	for i := range repeats + 1 {
 		use := c
@@ -80,10 +83,14 @@ func pipelinedTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		if err != nil {
 			return err
 		}
-		write := newRow("1 KiB pipelined by the SDK", medianOf(runs, func(r *Report) float64 { return r.Written.MBps }), "MB/s", min(f.DirectMBps, 200), 0.6, false)
+		write := newRow("1 KiB pipelined by the SDK", medianOf(runs, func(r *Report) float64 {
+			return r.Written.MBps
+		}), "MB/s", min(f.DirectMBps, 200), 0.6, false)
 		write.Note = "1 producer, no compression; against the smaller of direct 1 MiB writes and 200 MB/s"
-		read := newRow("cached raw read", medianOf(runs, func(r *Report) float64 { return r.Read.MBps }), "MB/s", 600, 1, false)
-		read.Note = fmt.Sprintf("1 SDK consumer, all records of the run just written; loopback streams %.0f MB/s", f.LoopbackMBps)
+		read := newRow("cached raw read", medianOf(runs, func(r *Report) float64 { return r.Read.MBps }), "MB/s", 600,
+			1, false)
+		read.Note = fmt.Sprintf("1 SDK consumer, all records of the run just written; loopback streams %.0f MB/s",
+			f.LoopbackMBps)
 		write.Runs, read.Runs = repeats, repeats
 		rows = []Row{write, read}
 		return nil
@@ -100,7 +107,9 @@ func batchTarget(records int, wanted float64) func(context.Context, *Suite) ([]R
 			if err != nil {
 				return err
 			}
-			r := newRow(fmt.Sprintf("256 B in batches of %d", records), medianOf(runs, func(r *Report) float64 { return r.Written.RecordsPerSecond }),
+			r := newRow(fmt.Sprintf("256 B in batches of %d", records), medianOf(runs, func(r *Report) float64 {
+				return r.Written.RecordsPerSecond
+			}),
 				"records/s", wanted, 1, false)
 			r.Runs = repeats
 			r.Note = fmt.Sprintf("%d requests of one batch in flight", batchesInFlight)
@@ -111,12 +120,15 @@ func batchTarget(records int, wanted float64) func(context.Context, *Suite) ([]R
 	}
 }
 
-// quietTarget compares the fsync rate of 1,000 topics at 10 records/s with one topic at 10,000 records/s.
+// quietTarget compares the fsync rate of 1,000 topics at 10 records/s with one topic at 10,000
+// records/s.
 func quietTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	const wanted = 10_000
 	measure := func(topics int) (r *Report, err error) {
 		err = s.withNode(ctx, func(n *Node) (err error) {
-			r, err = s.runBench(ctx, n, Config{RecordBytes: 256, Topics: topics, Keys: 1, Producers: 4, Rate: wanted, Duration: 6 * time.Second})
+			r, err = s.runBench(ctx, n, Config{
+				RecordBytes: 256, Topics: topics, Keys: 1, Producers: 4, Rate: wanted, Duration: 6 * time.Second,
+			})
 			return err
 		})
 		return r, err
@@ -130,7 +142,8 @@ func quietTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		return nil, err
 	}
 	r := newRow("1,000 topics x 10/s", many.Usage.GroupsPerSecond, "barriers/s", one.Usage.GroupsPerSecond, 1.2, true)
-	r.Note = fmt.Sprintf("against one topic at 10,000/s; reached %.0f and %.0f records/s", many.Written.RecordsPerSecond, one.Written.RecordsPerSecond)
+	r.Note = fmt.Sprintf("against one topic at 10,000/s; reached %.0f and %.0f records/s",
+		many.Written.RecordsPerSecond, one.Written.RecordsPerSecond)
 	if min(many.Written.RecordsPerSecond, one.Written.RecordsPerSecond) < 0.9*wanted {
 		r.Met = false // fewer barriers for less work prove nothing
 		r.Note += ": not the load that was asked for"
@@ -164,7 +177,9 @@ func idleTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 func allocationTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	err = s.withNode(ctx, func(n *Node) error {
 		run := func(records int) (*Report, error) {
-			return s.runBench(ctx, n, Config{RecordBytes: 100, Batch: records, Producers: 8, Records: int64(records) * 10_000, Duration: time.Minute})
+			return s.runBench(ctx, n, Config{
+				RecordBytes: 100, Batch: records, Producers: 8, Records: int64(records) * 10_000, Duration: time.Minute,
+			})
 		}
 		if _, err := run(10); err != nil {
 			return err
@@ -177,8 +192,10 @@ func allocationTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		if err != nil {
 			return err
 		}
-		r := newRow("allocations per batch", many.Usage.AllocationsPerBatch, "allocations", few.Usage.AllocationsPerBatch, 1.1, true)
-		r.Note = fmt.Sprintf("batches of 500 against batches of 10; %.0f and %.0f bytes a batch", many.Usage.AllocatedPerBatch, few.Usage.AllocatedPerBatch)
+		r := newRow("allocations per batch",
+			many.Usage.AllocationsPerBatch, "allocations", few.Usage.AllocationsPerBatch, 1.1, true)
+		r.Note = fmt.Sprintf("batches of 500 against batches of 10; %.0f and %.0f bytes a batch",
+			many.Usage.AllocatedPerBatch, few.Usage.AllocatedPerBatch)
 		rows = []Row{r}
 		return nil
 	})

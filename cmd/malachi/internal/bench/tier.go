@@ -42,7 +42,8 @@ func fillTopic(ctx context.Context, n *Node, bytes int64) (string, error) {
 	return b.topics[0], err
 }
 
-// awaitEviction waits until all but the newest sealed segment are evicted, and returns the topic's objects.
+// awaitEviction waits until all but the newest sealed segment are evicted, and returns the topic's
+// objects.
 func awaitEviction(ctx context.Context, c *client.Client, topic string) (out []*v1.StoredObject, err error) {
 	ctx, cancel := context.WithTimeout(ctx, settleWithin)
 	defer cancel()
@@ -52,7 +53,9 @@ func awaitEviction(ctx context.Context, c *client.Client, topic string) (out []*
 	tick := time.NewTicker(200 * time.Millisecond)
 	defer tick.Stop()
 	for {
-		all, err := c.Admin().ListSegments(ctx, &v1.ListSegmentsRequest{Topic: topic, Page: &v1.PageRequest{PageSize: 1000}})
+		all, err := c.Admin().ListSegments(ctx, &v1.ListSegmentsRequest{
+			Topic: topic, Page: &v1.PageRequest{PageSize: 1000},
+		})
 		if err != nil {
 			return nil, err
 		}
@@ -191,7 +194,8 @@ func uploadTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			if err := pause(false); err != nil {
 				return err
 			}
-			u, err := s.runBench(ctx, n, Config{Rate: 1000, Duration: 12 * time.Second}) // long enough for whole segments
+			// Long enough for whole segments.
+			u, err := s.runBench(ctx, n, Config{Rate: 1000, Duration: 12 * time.Second})
 			if err != nil {
 				return err
 			}
@@ -206,7 +210,8 @@ func uploadTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		}
 		r := newRow("produce p99 during uploads", median(busy), "us", median(quiet), 1.3, true)
 		r.Runs = repeats
-		r.Note = fmt.Sprintf("1,000 records/s; %d MB were uploaded meanwhile, %d MB were left", st.GetStoredBytes()/1e6, st.GetWaitingBytes()/1e6)
+		r.Note = fmt.Sprintf("1,000 records/s; %d MB were uploaded meanwhile, %d MB were left",
+			st.GetStoredBytes()/1e6, st.GetWaitingBytes()/1e6)
 		rows = []Row{r}
 		return nil
 	})

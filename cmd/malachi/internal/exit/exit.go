@@ -41,8 +41,16 @@ type Meaning struct {
 
 // Meanings lists all exit codes.
 var Meanings = []Meaning{
-	{OK, "ok"}, {Other, "other"}, {WrongUsage, "usage"}, {NotFound, "not found"}, {Denied, "denied"}, {Conflict, "conflict"},
-	{Unavailable, "unavailable"}, {Partly, "partly done"}, {Check, "check failed"}, {Folder, "data directory refused"},
+	{OK, "ok"},
+	{Other, "other"},
+	{WrongUsage, "usage"},
+	{NotFound, "not found"},
+	{Denied, "denied"},
+	{Conflict, "conflict"},
+	{Unavailable, "unavailable"},
+	{Partly, "partly done"},
+	{Check, "check failed"},
+	{Folder, "data directory refused"},
 }
 
 // UsageError is an invalid command line or configuration.
@@ -98,7 +106,8 @@ func Code(err error) int {
 	switch {
 	case errors.Is(err, storage.ErrNewerFormat):
 		return Folder
-	case errors.Is(err, fs.ErrNotExist), errors.Is(err, storage.ErrTopicNotFound), errors.Is(err, storage.ErrPolicyNotFound):
+	case errors.Is(err, fs.ErrNotExist), errors.Is(err, storage.ErrTopicNotFound),
+		errors.Is(err, storage.ErrPolicyNotFound):
 		return NotFound
 	case errors.Is(err, storage.ErrConflict), errors.Is(err, storage.ErrTopicExists):
 		return Conflict
@@ -199,7 +208,8 @@ func (e *callError) Error() string {
 	}
 	if errors.Is(e.err, client.ErrUntrusted) {
 		why := strings.TrimPrefix(e.err.Message, client.ErrUntrusted.Error()+": ")
-		return fmt.Sprintf("the certificate of the broker at %s is not trusted: pass its CA with --tls-ca (%s)", e.server, why)
+		return fmt.Sprintf("the certificate of the broker at %s is not trusted: pass its CA with --tls-ca (%s)",
+			e.server, why)
 	}
 	s := e.err.Message
 	if s == "" {
@@ -225,7 +235,8 @@ func (e *callError) Error() string {
 	return s
 }
 
-// Failed converts the error of an API call into a user-facing error. It returns ErrInterrupted if ctx was cancelled, and nil for nil.
+// Failed converts the error of an API call into a user-facing error. It returns ErrInterrupted if
+// ctx was cancelled, and nil for nil.
 func Failed(ctx context.Context, server, op string, err error) error {
 	switch {
 	case err == nil:

@@ -30,7 +30,8 @@ func Subcommand(cmd *cobra.Command, args []string) error {
 		return exit.Usage("%s has no command %q; did you mean %s?", cmd.CommandPath(), args[0], c.CommandPath())
 	}
 	names := commandNames(cmd)
-	return exit.Usage("%s has no command %q%s", cmd.CommandPath(), args[0], DidYouMean(args[0], names, "it has "+strings.Join(names, ", ")))
+	return exit.Usage("%s has no command %q%s",
+		cmd.CommandPath(), args[0], DidYouMean(args[0], names, "it has "+strings.Join(names, ", ")))
 }
 
 // findRpkEquivalent returns the command that users of rpk mean by a word after cmd, or nil.

@@ -11,7 +11,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 )
 
-// Confirm prompts before an irreversible action, unless yes is set. If ctx is cancelled, the goroutine that reads stdin remains until the process exits.
+// Confirm prompts before an irreversible action, unless yes is set. If ctx is cancelled, the
+// goroutine that reads stdin remains until the process exits.
 func Confirm(ctx context.Context, std terminal.Streams, yes bool, question string) error {
 	if yes {
 		return nil

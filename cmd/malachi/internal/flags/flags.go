@@ -1,4 +1,5 @@
-// Package flags provides typed flags, argument validation, confirmation prompts and spelling suggestions for the CLI.
+// Package flags provides typed flags, argument validation, confirmation prompts and spelling
+// suggestions for the CLI.
 package flags
 
 import (
@@ -51,7 +52,8 @@ func Count[N int | int32 | int64 | uint64](to *N, byDefault N) pflag.Value {
 	return valueFlag[N]{to, "int", values.Count[N], func(n N) string { return fmt.Sprint(n) }}
 }
 
-// Path returns a path flag that stores its value in to. It expands ~, which shells leave unchanged in --data=~/x.
+// Path returns a path flag that stores its value in to. It expands ~, which shells leave unchanged
+// in --data=~/x.
 func Path(to *string, byDefault string) pflag.Value {
 	*to = byDefault
 	return valueFlag[string]{to, "string", files.Home, func(s string) string { return s }}

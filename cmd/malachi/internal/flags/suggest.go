@@ -21,19 +21,23 @@ func findSuggestedCommand(cmd *cobra.Command, word string) *cobra.Command {
 	return nil
 }
 
-// Nearest returns the candidate with the smallest edit distance to word, if it is a plausible typo. Ties go to the longer candidate, because omitted letters are more common than extra ones.
+// Nearest returns the candidate with the smallest edit distance to word, if it is a plausible typo.
+// Ties go to the longer candidate, because omitted letters are more common than extra ones.
 func Nearest(word string, candidates []string) (best string, found bool) {
 	limit := max(2, len(word)/3)
 	for _, c := range candidates {
 		d := editDistance(strings.ToLower(word), strings.ToLower(c))
 		if d < max(len(word), len(c)) && (d < limit || d == limit && (!found || len(c) > len(best))) {
-			best, found, limit = c, true, d
+			best = c
+			found = true
+			limit = d
 		}
 	}
 	return best, found
 }
 
-// DidYouMean returns an error suffix that suggests the nearest candidate, or gives the fallback advice.
+// DidYouMean returns an error suffix that suggests the nearest candidate, or gives the fallback
+// advice.
 func DidYouMean(word string, candidates []string, otherwise string) string {
 	if best, ok := Nearest(word, candidates); ok {
 		return fmt.Sprintf("; did you mean %s?", best)
@@ -41,10 +45,13 @@ func DidYouMean(word string, candidates []string, otherwise string) string {
 	return "; " + otherwise
 }
 
-// editDistance counts the insertions, deletions, substitutions and transpositions between a and b. It considers only the first 64 bytes, to bound the work.
+// editDistance counts the insertions, deletions, substitutions and transpositions between a and b.
+// It considers only the first 64 bytes, to bound the work.
 func editDistance(a, b string) int {
 	a, b = a[:min(len(a), 64)], b[:min(len(b), 64)]
-	before, prev, row := make([]int, len(b)+1), make([]int, len(b)+1), make([]int, len(b)+1)
+	before := make([]int, len(b)+1)
+	prev := make([]int, len(b)+1)
+	row := make([]int, len(b)+1)
 	for j := range row {
 		row[j] = j
 	}

@@ -7,7 +7,10 @@ func TestNearest(t *testing.T) {
 		t.Errorf("topc is taken for %s", got)
 	}
 	words := []string{"produce", "consume", "topic", "segment", "dev", "server"}
-	for in, want := range map[string]string{"prodcue": "produce", "topics": "topic", "SERVER": "server", "serve": "server", "consmue": "consume", "zzz": "", "": "", "x": ""} {
+	for in, want := range map[string]string{
+		"prodcue": "produce", "topics": "topic", "SERVER": "server", "serve": "server", "consmue": "consume", "zzz": "",
+		"": "", "x": "",
+	} {
 		if got, _ := Nearest(in, words); got != want {
 			t.Errorf("%q: got %q, want %q", in, got, want)
 		}

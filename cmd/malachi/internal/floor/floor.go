@@ -1,4 +1,5 @@
-// Package floor measures a machine's raw fsync latency, disk throughput, and loopback latency and throughput. It is the baseline of `malachi bench`, so it imports no Malachi code.
+// Package floor measures a machine's raw fsync latency, disk throughput, and loopback latency and
+// throughput. It is the baseline of `malachi bench`, so it imports no Malachi code.
 package floor
 
 import (
@@ -34,7 +35,8 @@ const (
 	files     = 3
 )
 
-// Measure takes all four measurements within about budget, at least 200 ms, using temporary files in the existing directory dir. The machine should be idle.
+// Measure takes all four measurements within about budget, at least 200 ms, using temporary files
+// in the existing directory dir. The machine should be idle.
 func Measure(ctx context.Context, dir string, budget time.Duration) (_ Floor, err error) {
 	part := max(budget, 200*time.Millisecond) / 4
 	temp, err := os.MkdirTemp(dir, "floor-")

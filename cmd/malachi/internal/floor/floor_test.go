@@ -44,7 +44,8 @@ func TestImportsNoMalachiPackage(t *testing.T) {
 		t.Fatal(err)
 	}
 	for pkg := range strings.FieldsSeq(string(out)) {
-		if first, _, _ := strings.Cut(pkg, "/"); strings.Contains(first, ".") && !strings.HasPrefix(pkg, "golang.org/x/sys/") &&
+		if first, _, _ := strings.Cut(pkg, "/"); strings.Contains(first, ".") &&
+			!strings.HasPrefix(pkg, "golang.org/x/sys/") &&
 			!strings.HasSuffix(pkg, "/internal/floor") {
 			t.Errorf("depends on %s", pkg)
 		}

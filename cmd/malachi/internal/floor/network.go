@@ -22,7 +22,8 @@ func (f *Floor) measureNetwork(ctx context.Context, part time.Duration) (err err
 	return err
 }
 
-// withLoopbackPair connects two ends over loopback, runs server on one and client on the other, and returns when both have ended.
+// withLoopbackPair connects two ends over loopback, runs server on one and client on the other, and
+// returns when both have ended.
 func withLoopbackPair(ctx context.Context, server, client func(net.Conn) error) error {
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", "127.0.0.1:0")
 	if err != nil {

@@ -108,7 +108,11 @@ their own limits: LimitNOFILE in systemd, --ulimit nofile in Docker.`,
 // checkOpenFiles reports the file descriptor limit and how a broker divides it.
 func checkOpenFiles() doctor.Finding {
 	n := vfs.Descriptors()
-	f := doctor.Finding{Check: "open files", Level: doctor.OK, Text: fmt.Sprintf("%d: up to %d clients and %d open segment files", n, n/2, min(n/4, 4096))}
+	f := doctor.Finding{
+		Check: "open files",
+		Level: doctor.OK,
+		Text:  fmt.Sprintf("%d: up to %d clients and %d open segment files", n, n/2, min(n/4, 4096)),
+	}
 	if n < recommendedOpenFiles {
 		f.Level = doctor.Warning
 		f.Text += fmt.Sprintf("; raise the hard limit to %d or more", recommendedOpenFiles)

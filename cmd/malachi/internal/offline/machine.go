@@ -45,10 +45,12 @@ type machine struct {
 	findings []doctor.Finding
 }
 
-// examineMachine runs all checks for a broker with this configuration. It checks readiness only if whole is set, meaning that cfg has the broker's real addresses.
+// examineMachine runs all checks for a broker with this configuration. It checks readiness only if
+// whole is set, meaning that cfg has the broker's real addresses.
 func examineMachine(ctx context.Context, cfg broker.Config, whole bool) []doctor.Finding {
 	m := machine{cfg: cfg.WithDefaults(), timeout: seedTimeout}
-	m.addFinding("build", doctor.OK, "%s/%s, data format %d, level %d", runtime.GOOS, runtime.GOARCH, datadir.Format, storage.CurrentLevel)
+	m.addFinding("build", doctor.OK, "%s/%s, data format %d, level %d",
+		runtime.GOOS, runtime.GOARCH, datadir.Format, storage.CurrentLevel)
 	if m.checkDataDir() {
 		m.checkDisk(ctx)
 	}
@@ -83,7 +85,8 @@ func (m *machine) checkDataDir() bool {
 	st, err := os.Stat(m.cfg.Data)
 	switch {
 	case errors.Is(err, os.ErrNotExist):
-		m.addFinding(check, doctor.OK, "%s does not exist yet: the broker will create it. Create it now to measure its disk", m.cfg.Data)
+		m.addFinding(check, doctor.OK,
+			"%s does not exist yet: the broker will create it. Create it now to measure its disk", m.cfg.Data)
 		return false
 	case errors.Is(err, os.ErrPermission):
 		return m.reportPermissionError(check, err)
@@ -130,14 +133,16 @@ func (m *machine) checkDataDir() bool {
 		state = "the broker is running"
 	}
 	if d.StorageFailed != "" {
-		m.addFinding(check, doctor.Fault, "broker %s of cluster %s: its storage has failed: %s. See `malachi broker clear-failed`", d.Broker, d.Cluster, d.StorageFailed)
+		m.addFinding(check, doctor.Fault, "broker %s of cluster %s: its storage has failed: %s. "+
+			"See `malachi broker clear-failed`", d.Broker, d.Cluster, d.StorageFailed)
 		return true
 	}
 	of := "cluster " + d.Cluster
 	if d.Cluster == "" {
 		of = "which belongs to no cluster yet"
 	}
-	m.addFinding(check, doctor.OK, "%s belongs to broker %s, %s, level %d; %s", m.cfg.Data, d.Broker, of, d.Level, state)
+	m.addFinding(check, doctor.OK, "%s belongs to broker %s, %s, level %d; %s",
+		m.cfg.Data, d.Broker, of, d.Level, state)
 	return true
 }
 
@@ -169,7 +174,8 @@ func (m *machine) checkDisk(ctx context.Context) {
 	}
 	switch {
 	case f.Barrier > verySlowBarrier:
-		m.addFinding("disk speed", doctor.Warning, "%s: every acknowledgement takes at least that long. Use a local SSD", text)
+		m.addFinding("disk speed",
+			doctor.Warning, "%s: every acknowledgement takes at least that long. Use a local SSD", text)
 	case f.Barrier > slowBarrier:
 		m.addFinding("disk speed", doctor.Warning, "%s: slow. Local NVMe disks take less than 1ms", text)
 	default:
@@ -183,9 +189,12 @@ func (m *machine) checkFreeSpace(free, total uint64) {
 	level, text := doctor.OK, ""
 	switch {
 	case free < reserve:
-		level, text = doctor.Fault, fmt.Sprintf(": below `disk_reserve` (%s), so the broker refuses writes. Free some space", terminal.Size(reserve))
+		level, text = doctor.Fault,
+			fmt.Sprintf(": below `disk_reserve` (%s), so the broker refuses writes. Free some space",
+				terminal.Size(reserve))
 	case free < max(total/20, 2*reserve):
-		level, text = doctor.Warning, fmt.Sprintf(": the broker refuses writes below `disk_reserve` (%s)", terminal.Size(reserve))
+		level, text = doctor.Warning,
+			fmt.Sprintf(": the broker refuses writes below `disk_reserve` (%s)", terminal.Size(reserve))
 	}
 	m.addFinding("disk space", level, "%s of %s are free%s", terminal.Size(free), terminal.Size(total), text)
 }
@@ -193,7 +202,9 @@ func (m *machine) checkFreeSpace(free, total uint64) {
 // checkPorts tries to bind each listen address.
 func (m *machine) checkPorts() {
 	taken := 0
-	for _, l := range []struct{ key, address string }{{"api", m.cfg.API}, {"ops", m.cfg.Ops}, {"rpc", m.cfg.RPC}, {"raft", m.cfg.Raft}, {"gossip", m.cfg.Gossip}} {
+	for _, l := range []struct{ key, address string }{
+		{"api", m.cfg.API}, {"ops", m.cfg.Ops}, {"rpc", m.cfg.RPC}, {"raft", m.cfg.Raft}, {"gossip", m.cfg.Gossip},
+	} {
 		on, err := net.Listen("tcp", l.address)
 		if err == nil {
 			err = on.Close()
@@ -203,7 +214,8 @@ func (m *machine) checkPorts() {
 			if m.unknown {
 				continue
 			}
-			m.addFinding("port "+l.key, doctor.Fault, "%v: stop the process that uses it, or set `%s` to another address", err, l.key)
+			m.addFinding("port "+l.key, doctor.Fault,
+				"%v: stop the process that uses it, or set `%s` to another address", err, l.key)
 		}
 	}
 	switch {
@@ -222,7 +234,8 @@ func (m *machine) checkReadiness(ctx context.Context) {
 	if err != nil || port == "0" {
 		return
 	}
-	status, text, err := m.httpGet(ctx, m.cfg.TLS.Cert != "", net.JoinHostPort(cmp.Or(m.cfg.Advertise, host), port), "/readyz")
+	status, text, err := m.httpGet(ctx, m.cfg.TLS.Cert != "", net.JoinHostPort(cmp.Or(m.cfg.Advertise, host), port),
+		"/readyz")
 	first, more, _ := strings.Cut(strings.TrimSpace(text), "\n")
 	switch {
 	case err != nil:
@@ -239,7 +252,8 @@ func (m *machine) checkReadiness(ctx context.Context) {
 
 const maxResponseBytes = 4 << 10
 
-// httpGet requests a path with the broker's TLS identity. A dial would not be enough, because a hung process still accepts connections.
+// httpGet requests a path with the broker's TLS identity. A dial would not be enough, because a
+// hung process still accepts connections.
 func (m *machine) httpGet(ctx context.Context, secure bool, address, path string) (status int, text string, err error) {
 	ctx, cancel := context.WithTimeout(ctx, m.timeout)
 	defer cancel()

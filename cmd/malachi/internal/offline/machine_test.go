@@ -19,8 +19,12 @@ func TestFreeSpaceIsComparedWithReserve(t *testing.T) {
 		reserve, free, total uint64
 		want                 doctor.Level
 	}{
-		{0, 1 * gib, 100 * gib, doctor.Fault}, {0, 3 * gib, 100 * gib, doctor.Warning}, {0, 50 * gib, 100 * gib, doctor.OK},
-		{60 * gib, 50 * gib, 100 * gib, doctor.Fault}, {60 * gib, 70 * gib, 100 * gib, doctor.Warning}, {1 << 20, 10 * gib, 100 * gib, doctor.OK},
+		{0, 1 * gib, 100 * gib, doctor.Fault},
+		{0, 3 * gib, 100 * gib, doctor.Warning},
+		{0, 50 * gib, 100 * gib, doctor.OK},
+		{60 * gib, 50 * gib, 100 * gib, doctor.Fault},
+		{60 * gib, 70 * gib, 100 * gib, doctor.Warning},
+		{1 << 20, 10 * gib, 100 * gib, doctor.OK},
 	} {
 		m := machine{cfg: broker.Config{DiskReserve: c.reserve}}
 		if m.checkFreeSpace(c.free, c.total); m.findings[0].Level != c.want {
@@ -42,7 +46,8 @@ func TestUnreadableDataDirCausesNoPortFaults(t *testing.T) {
 		t.Error("the disk of a folder that may not be used is measured")
 	}
 	m.checkPorts()
-	if len(m.findings) != 2 || m.findings[0].Level != doctor.Fault || m.findings[1].Level != doctor.Warning || strings.Contains(m.findings[1].Text, "end what") {
+	if len(m.findings) != 2 || m.findings[0].Level != doctor.Fault || m.findings[1].Level != doctor.Warning ||
+		strings.Contains(m.findings[1].Text, "end what") {
 		t.Errorf("%+v", m.findings)
 	}
 }
@@ -66,11 +71,15 @@ func TestHungBrokerIsDetected(t *testing.T) {
 		patience    time.Duration
 		ready, seed doctor.Level
 		text        string
-	}{{hangs, time.Millisecond, doctor.Fault, doctor.Warning, "no response"}, {answers, time.Minute, doctor.Warning, doctor.OK, "no leader"}} {
+	}{
+		{hangs, time.Millisecond, doctor.Fault, doctor.Warning, "no response"},
+		{answers, time.Minute, doctor.Warning, doctor.OK, "no leader"},
+	} {
 		m := machine{cfg: broker.Config{Ops: c.at, Join: []string{c.at}}, timeout: c.patience}
 		m.checkReadiness(t.Context())
 		m.checkSeeds(t.Context())
-		if len(m.findings) != 2 || m.findings[0].Level != c.ready || !strings.Contains(m.findings[0].Text, c.text) || m.findings[1].Level != c.seed {
+		if len(m.findings) != 2 || m.findings[0].Level != c.ready || !strings.Contains(m.findings[0].Text, c.text) ||
+			m.findings[1].Level != c.seed {
 			t.Errorf("%+v", m.findings)
 		}
 	}

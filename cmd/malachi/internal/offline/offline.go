@@ -1,4 +1,5 @@
-// Package offline implements the commands that need no running broker: inspecting and repairing segment files, recovering from a lost quorum, and checking a machine or bucket.
+// Package offline implements the commands that need no running broker: inspecting and repairing
+// segment files, recovering from a lost quorum, and checking a machine or bucket.
 //
 // Commands lock the data directory, so that no broker starts while they use it.
 package offline
@@ -36,7 +37,9 @@ type lockedDataDir struct {
 	lock io.Closer
 }
 
-// openDataDir opens and locks an existing data directory. It returns exit.ErrNothingHere if the path is not one, and storage.ErrFolderRefused if it is in use, has a newer format or has a corrupt marker.
+// openDataDir opens and locks an existing data directory. It returns exit.ErrNothingHere if the
+// path is not one, and storage.ErrFolderRefused if it is in use, has a newer format or has a
+// corrupt marker.
 func openDataDir(dir string) (_ *lockedDataDir, err error) {
 	if dir == "" {
 		return nil, exit.Usage("--data is required")
@@ -91,7 +94,8 @@ func ListDataDir(dir, topic string) (_ *v1.ListSegmentsResponse, err error) {
 		return nil, err
 	}
 	if len(all.GetSegments()) == 0 {
-		return nil, fmt.Errorf("%s has no segment file%s: %w", dir, map[bool]string{true: " of topic " + topic}[topic != ""], exit.ErrNothingHere)
+		return nil, fmt.Errorf("%s has no segment file%s: %w",
+			dir, map[bool]string{true: " of topic " + topic}[topic != ""], exit.ErrNothingHere)
 	}
 	return all, nil
 }
@@ -132,7 +136,11 @@ func (f *lockedDataDir) appendSegment(name, topic string, all *v1.ListSegmentsRe
 		return nil
 	}
 	s := &v1.Segment{
-		Id: h.ID.String(), Range: h.ID.Range.String(), State: v1.Segment_OPEN, Base: uint64(h.Base), CreateTime: timestamppb.New(toTime(h.CreateTime)),
+		Id:         h.ID.String(),
+		Range:      h.ID.Range.String(),
+		State:      v1.Segment_OPEN,
+		Base:       uint64(h.Base),
+		CreateTime: timestamppb.New(toTime(h.CreateTime)),
 	}
 	size, err := file.Size()
 	if err != nil {
@@ -197,7 +205,8 @@ Exit code 8 means that files are damaged, and 3 that there is nothing to verify.
 // verifyError adds exit.ErrCheck and the full file path to a corruption error.
 func verifyError(data string, err error) error {
 	if d, ok := errors.AsType[*layout.FileDamage](err); ok {
-		return fmt.Errorf("%s is damaged at byte %d: %w: %w", filepath.Join(data, filepath.FromSlash(d.Path)), d.Pos, exit.ErrCheck, d.Reason)
+		return fmt.Errorf("%s is damaged at byte %d: %w: %w",
+			filepath.Join(data, filepath.FromSlash(d.Path)), d.Pos, exit.ErrCheck, d.Reason)
 	}
 	return err
 }
@@ -210,7 +219,12 @@ func showReport(std terminal.Streams, format string, r layout.Report) error {
 		})
 	}
 	b, err := json.Marshal(map[string]any{
-		"files": r.Files, "open": r.Live, "sealed": r.Sealed, "batches": r.Batches, "offsets": r.Records, "bytes": r.Bytes,
+		"files":          r.Files,
+		"open":           r.Live,
+		"sealed":         r.Sealed,
+		"batches":        r.Batches,
+		"offsets":        r.Records,
+		"bytes":          r.Bytes,
 		"journalEntries": r.JournalEntries,
 	})
 	if err != nil {
@@ -339,21 +353,39 @@ func pieceFields(p layout.Piece) (kind string, fields []field) {
 			parents = append(parents, fmt.Sprintf("%s@%d", l.Range, l.End))
 		}
 		return "header", []field{
-			{"segment", h.ID.String()}, {"topic", h.Topic}, {"slice", h.Slice.String()}, {"base", h.Base}, {"created", stamp(h.CreateTime)},
-			{"parents", strings.Join(parents, ",")}, {"producerTableBytes", len(h.Table)},
+			{"segment", h.ID.String()},
+			{"topic", h.Topic},
+			{"slice", h.Slice.String()},
+			{"base", h.Base},
+			{"created", stamp(h.CreateTime)},
+			{"parents", strings.Join(parents, ",")},
+			{"producerTableBytes", len(h.Table)},
 		}
 	case p.Batch != nil:
 		b := p.Batch
 		return "batch", []field{
-			{"base", b.Base}, {"end", b.End()}, {"kind", b.Kind.String()}, {"codec", b.Codec.String()}, {"bytes", b.Size()}, {"plainBytes", b.PlainBytes},
-			{"slice", b.Slice.String()}, {"appended", stamp(b.AppendTime)}, {"producer", b.Producer.String()}, {"epoch", b.Epoch},
+			{"base", b.Base},
+			{"end", b.End()},
+			{"kind", b.Kind.String()},
+			{"codec", b.Codec.String()},
+			{"bytes", b.Size()},
+			{"plainBytes", b.PlainBytes},
+			{"slice", b.Slice.String()},
+			{"appended", stamp(b.AppendTime)},
+			{"producer", b.Producer.String()},
+			{"epoch", b.Epoch},
 			{"sequence", b.Sequence},
 		}
 	}
 	t := p.Footer
 	return "footer", []field{
-		{"end", t.End}, {"batches", t.Batches}, {"records", t.DataRecords}, {"digest", fmt.Sprintf("%016x", uint64(t.Digest))},
-		{"firstAppend", stamp(t.FirstAppend)}, {"lastAppend", stamp(t.LastAppend)}, {"indexEntries", len(t.Index)},
+		{"end", t.End},
+		{"batches", t.Batches},
+		{"records", t.DataRecords},
+		{"digest", fmt.Sprintf("%016x", uint64(t.Digest))},
+		{"firstAppend", stamp(t.FirstAppend)},
+		{"lastAppend", stamp(t.LastAppend)},
+		{"indexEntries", len(t.Index)},
 	}
 }
 

@@ -85,7 +85,8 @@ Empty the data directories of the lost brokers before you start them again.`,
 		if err != nil || refused != nil || plan {
 			return cmp.Or(refused, err)
 		}
-		terminal.Say(std.Err, "recovered. The previous Raft directory is in %s: delete it once the cluster is healthy.", done.Backup)
+		terminal.Say(std.Err, "recovered. The previous Raft directory is in %s: delete it once the cluster is healthy.",
+			done.Backup)
 		terminal.Say(std.Err, "Next, start this broker. Then start the others with empty data directories.")
 		terminal.Say(std.Err, "Writes resume when there are enough brokers. To write sooner, "+
 			"run malachi policy update default --replication-factor 1")
@@ -94,7 +95,8 @@ Empty the data directories of the lost brokers before you start them again.`,
 	return cmd
 }
 
-// recoverConfig builds the broker configuration from --config or --data, and checks the data directory.
+// recoverConfig builds the broker configuration from --config or --data, and checks the data
+// directory.
 func recoverConfig(config, data string) (broker.Config, error) {
 	switch {
 	case config == "" && data == "":
@@ -133,7 +135,8 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 		terminal.Say(out, "Raft groups that still have a quorum and are not changed: %s", strings.Join(r.Quorum, ", "))
 	}
 	if len(r.Elsewhere) > 0 {
-		terminal.Say(out, "Raft groups whose only voters are other survivors: %s. Run this command on those brokers too", strings.Join(r.Elsewhere, ", "))
+		terminal.Say(out, "Raft groups whose only voters are other survivors: %s. "+
+			"Run this command on those brokers too", strings.Join(r.Elsewhere, ", "))
 	}
 	if len(r.Followed) > 0 {
 		terminal.Say(out, "Raft groups whose voters are all lost: %s. "+
@@ -189,5 +192,6 @@ func printMerged(out io.Writer, m *restore.Merged) {
 	for _, err := range m.Skipped {
 		terminal.Say(out, "NOT MERGED: %v", err)
 	}
-	terminal.Say(out, "recovered topics continue in new ranges; consumers get one LOST gap at the end of each old range")
+	terminal.Say(out,
+		"recovered topics continue in new ranges; consumers get one LOST gap at the end of each old range")
 }

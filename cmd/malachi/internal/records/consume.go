@@ -36,8 +36,10 @@ func newConsume(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:               "consume TOPIC...",
 		ValidArgsFunction: completeTopics,
-		SuggestFor:        []string{"tail", "cat", "read", "get", "fetch", "subscribe", "sub", "follow", "watch", "export"},
-		Short:             "Read records",
+		SuggestFor: []string{
+			"tail", "cat", "read", "get", "fetch", "subscribe", "sub", "follow", "watch", "export",
+		},
+		Short: "Read records",
 		Long: `Print the records of topics, and wait for new ones until Ctrl-C. Use
 --exit-at-end, --until or -n to stop earlier.
 
@@ -71,13 +73,16 @@ batches were skipped.`,
 	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`; a future time means now")
 	fl.VarP(flags.Count(&f.count, 0), "count", "n", "stop after `N` records of each topic")
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "stop at the current end of the topic")
-	fl.BoolVar(&f.follow, "follow", false, "wait for new records until Ctrl-C (the default without -n, --until and --exit-at-end)")
+	fl.BoolVar(&f.follow, "follow", false,
+		"wait for new records until Ctrl-C (the default without -n, --until and --exit-at-end)")
 	fl.BoolVar(&f.failOnGap, "fail-on-gap", false, "fail if records have expired or were lost, instead of warning")
 	fl.StringVar(&f.key, "key", "", "only records with this key")
 	fl.StringVar(&f.grep, "grep", "", "only records whose value matches this regular `EXPRESSION`")
-	fl.StringVar(&f.cursorFile, "cursor-file", "", "resume from, and save the position to, this `FILE`; a saved position overrides --from")
+	fl.StringVar(&f.cursorFile,
+		"cursor-file", "", "resume from, and save the position to, this `FILE`; a saved position overrides --from")
 	fl.StringVar(&f.group, "group", "", "join this consumer `GROUP`; --from applies only if it is new")
-	fl.StringVar(&f.member, "member", "", "static member `NAME`, to reclaim the same ranges immediately after a restart")
+	fl.StringVar(&f.member,
+		"member", "", "static member `NAME`, to reclaim the same ranges immediately after a restart")
 	fl.Var(flags.Duration(&f.session, 0), "session", "session timeout of the group member (default: 30s)")
 	fl.Var(flags.Duration(&f.workTimeout, 0), "work-timeout",
 		"leave the group when the output blocks for this long, and rejoin when it drains; 0 means no limit")
@@ -108,7 +113,12 @@ batches were skipped.`,
 		}
 		reportParsedTime(std.Err, "--from", f.from, now)
 		reportParsedTime(std.Err, "--until", f.until, now)
-		r := reader{keep: keep, format: format, count: f.count, config: client.ConsumeConfig{From: start, Until: until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap}}
+		r := reader{
+			keep:   keep,
+			format: format,
+			count:  f.count,
+			config: client.ConsumeConfig{From: start, Until: until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap},
+		}
 		return runConsume(cmd, std, args, f, r)
 	}
 	return cmd
@@ -191,7 +201,9 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	}
 	defer s.Quit()
 	out := newRecordWriter(std.Out, chooseBufferSize(std.Out, f.group != ""))
-	as.session, as.std, as.cursors = s, std, cursors
+	as.session = s
+	as.std = std
+	as.cursors = cursors
 	as.write = func(_ *client.Record, line []byte) error { return out.write(line) }
 	as.flush = out.flushNow
 	sorted := merger{memory: mergeMemory}

@@ -69,12 +69,16 @@ only some records were copied.`,
 		}
 		reportParsedTime(std.Err, "--from", f.from, now)
 		reportParsedTime(std.Err, "--until", f.until, now)
-		return copyTopic(cmd, std, args[0], args[1], f, client.ConsumeConfig{From: start, Until: until, ExitAtEnd: !f.follow})
+		return copyTopic(cmd, std, args[0], args[1], f, client.ConsumeConfig{
+			From: start, Until: until, ExitAtEnd: !f.follow,
+		})
 	}
 	return cmd
 }
 
-func copyTopic(cmd *cobra.Command, std terminal.Streams, from, to string, f copyFlags, config client.ConsumeConfig) error {
+func copyTopic(
+	cmd *cobra.Command, std terminal.Streams, from, to string, f copyFlags, config client.ConsumeConfig,
+) error {
 	ctx := cmd.Context()
 	cursors, err := openCursorFile(f.cursorFile)
 	if err != nil {
@@ -150,13 +154,16 @@ func openTarget(cmd *cobra.Command, f copyFlags) (*session.Session, error) {
 }
 
 // checkCopyTarget fails if the destination does not exist or is the source itself.
-func checkCopyTarget(ctx context.Context, source *session.Session, from string, target *session.Session, to string) error {
+func checkCopyTarget(
+	ctx context.Context, source *session.Session, from string, target *session.Session, to string,
+) error {
 	var uids [2]string
 	for i, t := range []struct {
 		s    *session.Session
 		name string
 	}{{target, to}, {source, from}} {
-		r, err := session.Ask(ctx, t.s, "find topic", malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.name})
+		r, err := session.Ask(ctx, t.s, "find topic",
+			malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.name})
 		uids[i] = r.GetTopic().GetUid()
 		if err != nil && i == 0 && exit.Code(err) != exit.Denied {
 			return err

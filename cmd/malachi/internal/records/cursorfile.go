@@ -33,7 +33,8 @@ type cursorFile struct {
 	at map[string]string
 }
 
-// openCursorFile reads or creates the file. An empty path returns nil, on which all methods are no-ops.
+// openCursorFile reads or creates the file. An empty path returns nil, on which all methods are
+// no-ops.
 func openCursorFile(path string) (*cursorFile, error) {
 	if path == "" {
 		return nil, nil
@@ -74,7 +75,8 @@ func readCursors(path string) (map[string]string, error) {
 			continue
 		}
 		if len(words) != 2 || len(words[1]) < shortestCursor { // do not overwrite an unrelated file
-			return nil, exit.Usage("--cursor-file %s holds %.40q: want a topic, a space and a cursor, as this option writes them", path, line)
+			return nil, exit.Usage("--cursor-file %s holds %.40q: want a topic, a space and a cursor, "+
+				"as this option writes them", path, line)
 		}
 		at[words[0]] = words[1]
 	}
@@ -89,15 +91,18 @@ func (c *cursorFile) startPosition(topic string, otherwise client.Start) client.
 	return client.Cursor(c.at[topic])
 }
 
-// explainBadCursor adds advice if the broker refused a cursor from the file, which --from cannot override.
+// explainBadCursor adds advice if the broker refused a cursor from the file, which --from cannot
+// override.
 func (c *cursorFile) explainBadCursor(topic string, err error) error {
 	if c == nil || c.at[topic] == "" {
 		return err
 	}
-	if e, ok := errors.AsType[*client.Error](err); !ok || e.Reason != v1.Reason_INVALID_CURSOR && e.Reason != v1.Reason_BEYOND_END {
+	if e, ok := errors.AsType[*client.Error](err); !ok ||
+		e.Reason != v1.Reason_INVALID_CURSOR && e.Reason != v1.Reason_BEYOND_END {
 		return err
 	}
-	return exit.Advise(err, fmt.Sprintf("the cursor is from %s: to start over, remove the line for %s, or the file", c.path, topic))
+	return exit.Advise(err, fmt.Sprintf("the cursor is from %s: to start over, remove the line for %s, or the file",
+		c.path, topic))
 }
 
 // save atomically updates a topic's cursor.
@@ -115,7 +120,8 @@ func (c *cursorFile) save(topic, cursor string) error {
 	return writeCursors(c.path, all)
 }
 
-// serverCursor converts a consumer's position inside a page, which only the SDK understands, to a cursor that the API accepts. If the broker is unreachable it returns the SDK's form.
+// serverCursor converts a consumer's position inside a page, which only the SDK understands, to a
+// cursor that the API accepts. If the broker is unreachable it returns the SDK's form.
 func serverCursor(ctx context.Context, c *client.Client, topic string, of *client.Consumer) string {
 	at := of.Cursor()
 	if at == of.CursorAtPage() {

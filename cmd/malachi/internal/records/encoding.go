@@ -20,7 +20,8 @@ type encodingError struct{ error }
 // Unwrap returns the cause.
 func (e encodingError) Unwrap() error { return e.error }
 
-// detectUTF16 switches to decoding UTF-16 if the input starts with a byte order mark. It peeks at a second byte only if the first matches, so that interactive input does not block.
+// detectUTF16 switches to decoding UTF-16 if the input starts with a byte order mark. It peeks at a
+// second byte only if the first matches, so that interactive input does not block.
 func (l *lines) detectUTF16() {
 	if first, _ := l.r.Peek(1); len(first) == 0 || first[0] != 0xff && first[0] != 0xfe {
 		return
@@ -39,7 +40,8 @@ func (l *lines) detectUTF16() {
 	l.r, l.wide = bufio.NewReaderSize(transform.NewReader(l.r, utf16Decoder{order: order}), lineBuffer), true
 }
 
-// utf16Decoder converts UTF-16 to UTF-8. An incomplete character becomes the invalid byte 0xff, so that the line can be rejected; the usual U+FFFD could be legitimate content.
+// utf16Decoder converts UTF-16 to UTF-8. An incomplete character becomes the invalid byte 0xff, so
+// that the line can be rejected; the usual U+FFFD could be legitimate content.
 type utf16Decoder struct {
 	transform.NopResetter
 	order binary.ByteOrder
@@ -81,7 +83,8 @@ func (w utf16Decoder) decodeRune(b []byte) (r rune, size int) {
 	return -1, 2
 }
 
-// unsupportedEncoding returns the name of the first line's encoding if it cannot be converted, or "".
+// unsupportedEncoding returns the name of the first line's encoding if it cannot be converted, or
+// "".
 func (l *lines) unsupportedEncoding(line []byte) string {
 	switch {
 	case l.wide && bytes.HasPrefix(line, []byte{0}): // the mark of UTF-32 begins with that of UTF-16
@@ -102,7 +105,9 @@ func guessWideEncoding(line []byte) string {
 			zeros[i%4]++
 		}
 	}
-	even, odd, pairs := zeros[0]+zeros[2], zeros[1]+zeros[3], len(line)/2
+	even := zeros[0] + zeros[2]
+	odd := zeros[1] + zeros[3]
+	pairs := len(line) / 2
 	fours := func(letter int, around ...int) bool {
 		n := len(line) / 4
 		return n >= 2 && zeros[letter] == 0 && !slices.ContainsFunc(around, func(i int) bool { return zeros[i] < n }) &&

@@ -44,10 +44,12 @@ var recordFields = map[byte]recordField{
 
 // templateHelp describes the template syntax in two lines.
 var templateHelp = [2]string{
-	`%v value, %k key, %t time, %a arrival, %h headers,`, `%T topic, %% for %; \t, \0 and the like; \c at the end for no newline.`,
+	`%v value, %k key, %t time, %a arrival, %h headers,`,
+	`%T topic, %% for %; \t, \0 and the like; \c at the end for no newline.`,
 }
 
-// textFormat compiles a template. Each record ends with a newline, unless the template ends with \c. The function show escapes field values.
+// textFormat compiles a template. Each record ends with a newline, unless the template ends with
+// \c. The function show escapes field values.
 func textFormat(template string, show func([]byte) []byte) (recordFormat, error) {
 	bad := exit.Usage("--format %q: want %s", template, strings.Join(templateHelp[:], " "))
 	rest, open := strings.CutSuffix(template, `\c`)
@@ -59,7 +61,9 @@ func textFormat(template string, show func([]byte) []byte) (recordFormat, error)
 			if len(rest) < 2 || recordFields[rest[1]] == nil {
 				return nil, bad
 			}
-			literals, fields, text = append(literals, string(text)), append(fields, recordFields[rest[1]]), nil
+			literals = append(literals, string(text))
+			fields = append(fields, recordFields[rest[1]])
+			text = nil
 			rest = rest[2:]
 			continue
 		}

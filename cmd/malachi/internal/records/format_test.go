@@ -19,8 +19,10 @@ import (
 
 func TestTextFormat(t *testing.T) {
 	r := client.Record{
-		Key: []byte("k\x1b"), Value: []byte("ü%v\n"), Headers: []client.Header{{Key: "a", Value: []byte("1")}, {Key: "b", Value: []byte{0xff}}},
-		Time: time.Date(2026, 1, 2, 3, 4, 5, 6, time.UTC), AppendTime: time.Date(2026, 1, 2, 4, 4, 5, 0, time.FixedZone("", 3600)),
+		Key: []byte("k\x1b"), Value: []byte("ü%v\n"),
+		Headers:    []client.Header{{Key: "a", Value: []byte("1")}, {Key: "b", Value: []byte{0xff}}},
+		Time:       time.Date(2026, 1, 2, 3, 4, 5, 6, time.UTC),
+		AppendTime: time.Date(2026, 1, 2, 4, 4, 5, 0, time.FixedZone("", 3600)),
 	}
 	for template, want := range map[string]string{
 		"%v":              "ü%v\n\n",
@@ -59,7 +61,8 @@ func TestMergeSortsStablyInBoundedMemory(t *testing.T) {
 	t.Logf("seed %d", seed)
 	rng := rand.New(rand.NewPCG(seed, 0))
 	type given struct{ at, n int64 }
-	for _, memory := range []int{1, 100, 1000, 1 << 20} { // from a file for each record, which takes several rounds, to none
+	for _, memory := range []int{1, 100, 1000, 1 << 20} {
+		// From a file for each record, which takes several rounds, to none.
 		m := merger{memory: memory}
 		var want []given
 		for n := range int64(300) {
@@ -110,7 +113,8 @@ func TestCursorFile(t *testing.T) {
 	if text, err := os.ReadFile(path); err != nil || string(text) != "a "+a+"\nb "+b+"\n" {
 		t.Errorf("it holds %q, %v", text, err)
 	}
-	if c, err = openCursorFile(path); err != nil || c.startPosition("a", client.Earliest()) != client.Cursor(a) || c.startPosition("c", client.Earliest()) != client.Earliest() {
+	if c, err = openCursorFile(path); err != nil || c.startPosition("a", client.Earliest()) != client.Cursor(a) ||
+		c.startPosition("c", client.Earliest()) != client.Earliest() {
 		t.Errorf("read again: %+v, %v", c, err)
 	}
 	if err := os.WriteFile(path, []byte("some notes\n"), 0o600); err != nil {
@@ -119,7 +123,8 @@ func TestCursorFile(t *testing.T) {
 	if _, err := openCursorFile(path); exit.Code(err) != exit.WrongUsage { // it must not be overwritten
 		t.Errorf("another file: %v", err)
 	}
-	if c, err = openCursorFile(""); err != nil || c.save("a", a) != nil || c.startPosition("a", client.Earliest()) != client.Earliest() {
+	if c, err = openCursorFile(""); err != nil || c.save("a", a) != nil ||
+		c.startPosition("a", client.Earliest()) != client.Earliest() {
 		t.Errorf("no file: %v", err)
 	}
 }
@@ -129,17 +134,26 @@ var sampleRecords = []client.Record{
 	{Key: []byte{}, Value: []byte{}, Time: time.Date(1969, 12, 31, 23, 59, 59, 999_999_999, time.UTC)},
 	{Key: []byte{0xff}, Value: []byte("a\r\n\x00\u2028"), Time: time.Unix(0, 0).UTC()},
 	{Key: []byte("k"), Value: []byte(`{"b" : 1.0, "a":12345678901234567890}`), Time: time.Unix(0, 1<<63-1).UTC(),
-		Headers: []client.Header{{Key: "h", Value: []byte{0x80}}, {Key: "h", Value: []byte{}}, {Key: "", Value: []byte("2")}}},
+		Headers: []client.Header{
+			{Key: "h", Value: []byte{0x80}}, {Key: "h", Value: []byte{}}, {Key: "", Value: []byte("2")},
+		}},
 }
 
 func TestRecordJSON(t *testing.T) {
 	at := time.Date(2026, 1, 2, 3, 4, 5, 6, time.UTC)
 	for want, r := range map[string]client.Record{
-		`{"value":{"text":"v"},"time":"2026-01-02T03:04:05.000000006Z"}`:                         {Value: []byte("v"), Time: at},
-		`{"key":{"text":""},"value":{"text":""},"time":"2026-01-02T03:04:05.000000006Z"}`:        {Key: []byte{}, Time: at},
-		`{"key":{"data":"/w=="},"value":{"text":"a b"},"time":"2026-01-02T03:04:05.000000006Z"}`: {Key: []byte{0xff}, Value: []byte("a b"), Time: at},
+		`{"value":{"text":"v"},"time":"2026-01-02T03:04:05.000000006Z"}`: {
+			Value: []byte("v"), Time: at,
+		},
+		`{"key":{"text":""},"value":{"text":""},"time":"2026-01-02T03:04:05.000000006Z"}`: {
+			Key: []byte{}, Time: at,
+		},
+		`{"key":{"data":"/w=="},"value":{"text":"a b"},"time":"2026-01-02T03:04:05.000000006Z"}`: {
+			Key: []byte{0xff}, Value: []byte("a b"), Time: at,
+		},
 		`{"value":{"text":"v"},"headers":[{"key":"h","value":{"data":"gA=="}},{"key":"h","value":{"text":"2"}}],"time":"2026-01-02T03:04:05.000000006Z"}`: {
-			Value: []byte("v"), Time: at, Headers: []client.Header{{Key: "h", Value: []byte{0x80}}, {Key: "h", Value: []byte("2")}}},
+			Value: []byte("v"), Time: at,
+			Headers: []client.Header{{Key: "h", Value: []byte{0x80}}, {Key: "h", Value: []byte("2")}}},
 	} {
 		got, err := recordJSON("", &r)
 		if err != nil || string(got) != want {

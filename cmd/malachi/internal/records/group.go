@@ -32,12 +32,14 @@ func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
 	case f.group == "":
 		return nil
 	case f.cursorFile != "":
-		return exit.Usage("--cursor-file and --group are mutually exclusive: the group stores its position in the cluster")
+		return exit.Usage(
+			"--cursor-file and --group are mutually exclusive: the group stores its position in the cluster")
 	}
 	return nil
 }
 
-// readGroup joins the group in each topic, and consumes until all members finish or one fails. A record counts as processed once it is written.
+// readGroup joins the group in each topic, and consumes until all members finish or one fails. A
+// record counts as processed once it is written.
 func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) ([]*reader, error) {
 	// A closed pipe must not end the process before its members have left.
 	closed := make(chan os.Signal, 1)
@@ -79,7 +81,8 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 			OnAssign: func(a client.Assigned) {
 				if a.Members > 1 && members <= 1 && f.merge.Value != "" {
 					allowOutput() // two processes could otherwise wait for each other's ranges
-					terminal.Say(r.std.Err, "malachi: group %s has other members: --merge sorts only the records between two commits", f.group)
+					terminal.Say(r.std.Err, "malachi: group %s has other members: "+
+						"--merge sorts only the records between two commits", f.group)
 				}
 				members = a.Members
 				r.reportAssignment(f.group, a)
@@ -95,7 +98,8 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 			defer allowOutput()
 			err := r.readMember(some, m)
 			if err == nil && members > 1 {
-				terminal.Say(r.std.Err, "malachi: the ranges of other members may have unread records: see malachi group describe %s %s",
+				terminal.Say(r.std.Err,
+					"malachi: the ranges of other members may have unread records: see malachi group describe %s %s",
 					topic, f.group)
 			}
 			return err
@@ -111,7 +115,9 @@ func (r *reader) warnIfFromIgnored(ctx context.Context, f consumeFlags) {
 	if !f.fromGiven {
 		return
 	}
-	if _, err := r.session.Groups().DescribeGroup(ctx, &malachiv1.DescribeGroupRequest{Topic: r.topic, Group: f.group}); err == nil {
+	if _, err := r.session.Groups().DescribeGroup(ctx, &malachiv1.DescribeGroupRequest{
+		Topic: r.topic, Group: f.group,
+	}); err == nil {
 		terminal.Say(r.std.Err, "malachi: --from is ignored because the group exists. "+
 			"To move it, run malachi group reset %s %s --to %s", r.topic, f.group, f.from)
 	}
@@ -155,13 +161,16 @@ func (r *reader) reportAssignment(group string, a client.Assigned) {
 		terminal.Say(r.std.Err, "malachi: group %s has more members than %s has ranges, "+
 			"so this one is idle; see malachi topic update %s --ranges N", group, r.topic, r.topic)
 	case a.Ranges == 0:
-		terminal.Say(r.std.Err, "malachi: group %s: waiting for other members to release %s of %s", group, terminal.Count(int64(a.Coming), "range"), r.topic)
+		terminal.Say(r.std.Err, "malachi: group %s: waiting for other members to release %s of %s",
+			group, terminal.Count(int64(a.Coming), "range"), r.topic)
 	default:
-		terminal.Say(r.std.Err, "malachi: group %s: reading %s of %s as one of %s", group, terminal.Count(int64(a.Ranges), "range"), r.topic, terminal.Count(int64(a.Members), "member"))
+		terminal.Say(r.std.Err, "malachi: group %s: reading %s of %s as one of %s",
+			group, terminal.Count(int64(a.Ranges), "range"), r.topic, terminal.Count(int64(a.Members), "member"))
 	}
 }
 
 // reportGroupProgress prints the number of records consumed.
 func (r *reader) reportGroupProgress(group string) {
-	terminal.Say(r.std.Err, "malachi: read %s of %s; group %s resumes after them", terminal.Count(r.n, "record"), r.topic, group)
+	terminal.Say(r.std.Err, "malachi: read %s of %s; group %s resumes after them",
+		terminal.Count(r.n, "record"), r.topic, group)
 }

@@ -20,18 +20,27 @@ import (
 type groupAPI = malachiv1connect.GroupServiceClient
 
 func newGroup(std terminal.Streams) *cobra.Command {
-	return flags.Group("group", "Manage consumer groups", newGroupList(std), newGroupDescribe(std), newGroupReset(std), newGroupDelete(std))
+	return flags.Group("group", "Manage consumer groups",
+		newGroupList(std), newGroupDescribe(std), newGroupReset(std), newGroupDelete(std))
 }
 
 func newGroupList(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "list TOPIC", Aliases: []string{"ls"}, Short: "List the consumer groups of a topic", Example: "  malachi group list orders",
-		Args: flags.OneArg("topic"), ValidArgsFunction: session.CompleteTopic}
+	cmd := &cobra.Command{
+		Use:               "list TOPIC",
+		Aliases:           []string{"ls"},
+		Short:             "List the consumer groups of a topic",
+		Example:           "  malachi group list orders",
+		Args:              flags.OneArg("topic"),
+		ValidArgsFunction: session.CompleteTopic,
+	}
 	prefix := cmd.Flags().String("prefix", "", "list only groups with this name prefix")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		all := &v1.ListGroupsResponse{}
 		for token := ""; ; {
-			resp, err := session.CallGroups(cmd, "list groups", groupAPI.ListGroups, &v1.ListGroupsRequest{Topic: args[0], Prefix: *prefix, Page: &v1.PageRequest{PageSize: 1000, PageToken: token}})
+			resp, err := session.CallGroups(cmd, "list groups", groupAPI.ListGroups, &v1.ListGroupsRequest{
+				Topic: args[0], Prefix: *prefix, Page: &v1.PageRequest{PageSize: 1000, PageToken: token},
+			})
 			if err != nil {
 				return err
 			}
@@ -51,24 +60,33 @@ func newGroupList(std terminal.Streams) *cobra.Command {
 }
 
 func newGroupDescribe(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "describe TOPIC GROUP", SuggestFor: []string{"describe", "lag", "show"}, Short: "Show a group's members, positions and lag",
+	cmd := &cobra.Command{
+		Use:        "describe TOPIC GROUP",
+		SuggestFor: []string{"describe", "lag", "show"},
+		Short:      "Show a group's members, positions and lag",
 		Long: `Show the committed offset, lag and owner of each range, and the next owner
 during a rebalance.
 
 The summary gives the total lag, including ranges that the group has not
 reached, and the age of the oldest uncommitted record. It warns of stalled
 members, and of records that expired before the group committed them.`,
-		Example: "  malachi group describe orders billing", Args: flags.TopicAnd("group", 1), ValidArgsFunction: completeGroup}
+		Example:           "  malachi group describe orders billing",
+		Args:              flags.TopicAnd("group", 1),
+		ValidArgsFunction: completeGroup,
+	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		resp, err := session.CallGroups(cmd, "describe group", groupAPI.DescribeGroup, &v1.DescribeGroupRequest{Topic: args[0], Group: args[1]})
+		resp, err := session.CallGroups(cmd, "describe group", groupAPI.DescribeGroup, &v1.DescribeGroupRequest{
+			Topic: args[0], Group: args[1],
+		})
 		if err != nil {
 			return err
 		}
 		err = terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
 			row("RANGE", "OFFSET", "LAG", "MEMBER", "NEXT")
 			for _, p := range resp.GetPositions() {
-				row(p.GetRange(), p.GetOffset(), p.Lag, memberText(resp, p.GetMember()), memberText(resp, p.GetNextMember()))
+				row(p.GetRange(), p.GetOffset(), p.Lag, memberText(resp, p.GetMember()),
+					memberText(resp, p.GetNextMember()))
 			}
 		})
 		if err != nil || out.Value != "table" {
@@ -115,7 +133,8 @@ func listWarnings(g *v1.DescribeGroupResponse) (out []string) {
 	for _, m := range g.GetMembers() {
 		if stall := time.Duration(m.GetStalledMs()) * time.Millisecond; stall >= stallWarning {
 			out = append(out, fmt.Sprintf("member %s is stalled: it has committed nothing for %s while records wait; "+
-				"if it is stuck, restart it or set a work timeout", memberText(g, m.GetMember()), stall.Round(time.Second)))
+				"if it is stuck, restart it or set a work timeout", memberText(g, m.GetMember()),
+				stall.Round(time.Second)))
 		}
 	}
 	return out
@@ -126,7 +145,9 @@ func completeGroup(cmd *cobra.Command, args []string, word string) ([]cobra.Comp
 	if len(args) != 1 {
 		return session.CompleteTopic(cmd, args, word)
 	}
-	resp, err := session.CallGroups(cmd, "list groups", groupAPI.ListGroups, &v1.ListGroupsRequest{Topic: args[0], Prefix: word})
+	resp, err := session.CallGroups(cmd, "list groups", groupAPI.ListGroups, &v1.ListGroupsRequest{
+		Topic: args[0], Prefix: word,
+	})
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveNoFileComp
 	}
@@ -148,8 +169,10 @@ func newGroupReset(std terminal.Streams) *cobra.Command {
 Stop the members first, or pass --force. Running consumers then rejoin
 automatically and continue from the new position.`,
 		Example: "  malachi group reset orders billing --to earliest --dry-run\n" +
-			"  malachi group reset orders billing --to -2h", Args: flags.TopicAnd("group", 1), ValidArgsFunction: completeGroup}
-	cmd.Flags().StringVar(&to, "to", "", "new `POSITION`: earliest, latest, a cursor, or an append time such as 2026-01-31 or -15m")
+			"  malachi group reset orders billing --to -2h", Args: flags.TopicAnd("group", 1),
+		ValidArgsFunction: completeGroup}
+	cmd.Flags().StringVar(&to,
+		"to", "", "new `POSITION`: earliest, latest, a cursor, or an append time such as 2026-01-31 or -15m")
 	cmd.Flags().BoolVar(&force, "force", false, "reset the group even if it has members")
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "show the result without changing the group")
 	out := flags.MessageOutput(cmd)
@@ -168,7 +191,9 @@ automatically and continue from the new position.`,
 			return err
 		}
 		defer s.Quit()
-		resp, err := s.ResetGroup(cmd.Context(), args[0], args[1], client.GroupReset{To: at, Force: force, DryRun: dryRun})
+		resp, err := s.ResetGroup(cmd.Context(), args[0], args[1], client.GroupReset{
+			To: at, Force: force, DryRun: dryRun,
+		})
 		if err != nil {
 			return exit.Failed(cmd.Context(), s.Server, "reset group", err)
 		}
@@ -181,13 +206,21 @@ automatically and continue from the new position.`,
 }
 
 func newGroupDelete(std terminal.Streams) *cobra.Command {
-	cmd := &cobra.Command{Use: "delete TOPIC GROUP", SuggestFor: []string{"delete", "rm", "remove", "drop"}, Short: "Delete a consumer group",
+	cmd := &cobra.Command{
+		Use:        "delete TOPIC GROUP",
+		SuggestFor: []string{"delete", "rm", "remove", "drop"},
+		Short:      "Delete a consumer group",
 		Long: `Delete a consumer group and its committed position. The topic's records stay.
 Stop the members first, or pass --force.`,
-		Example: "  malachi group delete orders billing", Args: flags.TopicAnd("group", 1), ValidArgsFunction: completeGroup}
+		Example:           "  malachi group delete orders billing",
+		Args:              flags.TopicAnd("group", 1),
+		ValidArgsFunction: completeGroup,
+	}
 	force := cmd.Flags().Bool("force", false, "delete the group even if it has members")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if _, err := session.CallGroups(cmd, "delete group", groupAPI.DeleteGroup, &v1.DeleteGroupRequest{Topic: args[0], Group: args[1], Force: *force}); err != nil {
+		if _, err := session.CallGroups(cmd, "delete group", groupAPI.DeleteGroup, &v1.DeleteGroupRequest{
+			Topic: args[0], Group: args[1], Force: *force,
+		}); err != nil {
 			return err
 		}
 		terminal.Say(std.Err, "deleted group %s of %s", args[1], args[0])

@@ -36,7 +36,8 @@ func (in *input) maxLineBytes() int {
 	return storage.MaxRecordBytes + len(in.keySep)
 }
 
-// parseLine converts a line to a record that shares its memory. It returns errBlank for a line to ignore.
+// parseLine converts a line to a record that shares its memory. It returns errBlank for a line to
+// ignore.
 func (in *input) parseLine(line []byte) (client.Record, error) {
 	r := in.template
 	r.Value = line
@@ -73,14 +74,17 @@ func (in *input) parseJSONRecord(line []byte) (client.Record, error) {
 	if err != nil {
 		return client.Record{}, exit.Usage("it is not a JSON record in the format of consume -o json: %w", err)
 	}
-	r := client.Record{Key: b.Key, Value: b.Value, Headers: slices.Clone(in.template.Headers), Time: time.Unix(0, int64(b.Time))}
+	r := client.Record{
+		Key: b.Key, Value: b.Value, Headers: slices.Clone(in.template.Headers), Time: time.Unix(0, int64(b.Time)),
+	}
 	for _, h := range b.Headers {
 		r.Headers = append(r.Headers, client.Header{Key: string(h.Key), Value: h.Value})
 	}
 	return r, nil
 }
 
-// jsonField returns the string, number or boolean at a dotted path, for use as a key. Integers below 2^53 are normalized, so that 5, 5.0 and 5e0 are the same key.
+// jsonField returns the string, number or boolean at a dotted path, for use as a key. Integers
+// below 2^53 are normalized, so that 5, 5.0 and 5e0 are the same key.
 func jsonField(object []byte, path string) ([]byte, error) {
 	if !bytes.HasPrefix(bytes.TrimSpace(object), []byte("{")) || !json.Valid(object) {
 		const advice = "it is not a complete JSON object: write one per line (jq -c '.[]' converts an array)"

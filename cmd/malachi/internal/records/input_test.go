@@ -48,7 +48,8 @@ func TestCarriageReturnsEndLines(t *testing.T) {
 }
 
 func TestGzipIsRefused(t *testing.T) {
-	if _, err := newLines(strings.NewReader("\x1f\x8b\x08\x00\n"), 100, false).next(); err == nil || !strings.Contains(err.Error(), "zcat") {
+	if _, err := newLines(strings.NewReader("\x1f\x8b\x08\x00\n"), 100, false).next(); err == nil ||
+		!strings.Contains(err.Error(), "zcat") {
 		t.Error(err)
 	}
 }

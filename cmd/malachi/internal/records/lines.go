@@ -19,7 +19,8 @@ const (
 	lineSlack = len("\ufeff\r\n")
 )
 
-// lines splits a stream into lines. Unless raw is set, it converts them to UTF-8 and strips byte order marks and carriage returns.
+// lines splits a stream into lines. Unless raw is set, it converts them to UTF-8 and strips byte
+// order marks and carriage returns.
 type lines struct {
 	r          *bufio.Reader
 	raw        bool
@@ -34,7 +35,8 @@ func newLines(r io.Reader, most int, raw bool) *lines {
 	return &lines{r: bufio.NewReaderSize(&stickyErrorReader{r: r}, lineBuffer), raw: raw, maxBytes: most + lineSlack}
 }
 
-// stickyErrorReader stops reading after the first error, because a terminal would wait for another EOF.
+// stickyErrorReader stops reading after the first error, because a terminal would wait for another
+// EOF.
 type stickyErrorReader struct {
 	r     io.Reader
 	ended error
@@ -47,7 +49,9 @@ func (u *stickyErrorReader) Read(b []byte) (n int, err error) {
 	return n, u.ended
 }
 
-// next returns the next line without its ending, valid until the following call. Reading can continue after storage.ErrTooLarge or an exit.UsageError, but not after io.EOF, an encodingError or a read error.
+// next returns the next line without its ending, valid until the following call. Reading can
+// continue after storage.ErrTooLarge or an exit.UsageError, but not after io.EOF, an encodingError
+// or a read error.
 func (l *lines) next() ([]byte, error) {
 	if l.n == 0 && !l.raw {
 		l.detectUTF16()
@@ -58,10 +62,15 @@ func (l *lines) next() ([]byte, error) {
 	}
 	if l.n == 1 {
 		if bytes.HasPrefix(line, []byte("\x1f\x8b\x08")) {
-			return nil, encodingError{exit.Usage("it is compressed with gzip: pipe the file through zcat; --raw stores it as it is")}
+			return nil, encodingError{
+				exit.Usage("it is compressed with gzip: pipe the file through zcat; --raw stores it as it is"),
+			}
 		}
 		if name := l.unsupportedEncoding(line); name != "" {
-			return nil, encodingError{exit.Usage("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8; --raw stores it as it is", name, name)}
+			return nil, encodingError{
+				exit.Usage("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8; "+
+					"--raw stores it as it is", name, name),
+			}
 		}
 	}
 	if l.wide && !utf8.Valid(line) {
@@ -135,7 +144,8 @@ func (c *crLines) Read(p []byte) (int, error) {
 	return len(out), err
 }
 
-// trimLine strips the newline and, from text, a preceding CR and a byte order mark. Concatenated files can have a mark on any line.
+// trimLine strips the newline and, from text, a preceding CR and a byte order mark. Concatenated
+// files can have a mark on any line.
 func (l *lines) trimLine(line []byte) []byte {
 	line, ended := bytes.CutSuffix(line, []byte("\n"))
 	if l.raw {
@@ -151,7 +161,8 @@ func (l *lines) trimLine(line []byte) []byte {
 	return text
 }
 
-// isBinary reports whether b has control characters that do not occur in text, in which case a CR may be data.
+// isBinary reports whether b has control characters that do not occur in text, in which case a CR
+// may be data.
 func isBinary(b []byte) bool {
 	return bytes.ContainsFunc(b, func(r rune) bool {
 		return r < ' ' && r != '\t' && r != '\r' && r != '\v' && r != '\f' && r != '\b' && r != '\a' && r != '\x1b'

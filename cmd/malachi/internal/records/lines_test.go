@@ -65,8 +65,10 @@ func TestLinesNormalizeEncodingAndLineEnds(t *testing.T) {
 		"\xff\xfb\n":            {"\xff\xfb"},
 		long + "\r\ny\n" + long: {long, "y", long},
 	} {
-		for name, r := range map[string]io.Reader{"whole": strings.NewReader(in), "half": iotest.HalfReader(strings.NewReader(in)),
-			"bytes": iotest.OneByteReader(strings.NewReader(in))} {
+		for name, r := range map[string]io.Reader{
+			"whole": strings.NewReader(in), "half": iotest.HalfReader(strings.NewReader(in)),
+			"bytes": iotest.OneByteReader(strings.NewReader(in)),
+		} {
 			if got := readLines(t, r, storage.MaxRecordBytes, false); !reflect.DeepEqual(got, want) {
 				t.Errorf("%.40q, %s: got %.40q, want %.40q", in, name, got, want)
 			}
@@ -106,7 +108,8 @@ func TestUnsupportedEncodingsAreRefused(t *testing.T) {
 func TestOverlongLineIsSkippedInBoundedMemory(t *testing.T) {
 	full := strings.Repeat("x", storage.MaxRecordBytes)
 	in := "a\n" + full + "\r\n" + full + full + "\nb\n" + strings.Repeat(full, 2)
-	if got := readLines(t, strings.NewReader(in), storage.MaxRecordBytes, false); !reflect.DeepEqual(got, []string{"a", full, "!", "b", "!"}) {
+	if got := readLines(t, strings.NewReader(in), storage.MaxRecordBytes, false); !reflect.DeepEqual(got,
+		[]string{"a", full, "!", "b", "!"}) {
 		t.Errorf("got %.10q", got)
 	}
 	endless := newLines(bufio.NewReader(endless{}), storage.MaxRecordBytes, false)
@@ -206,7 +209,10 @@ func TestJSONRecordsRoundTrip(t *testing.T) {
 	if got := readLines(t, strings.NewReader(string(line)+"\n"), in.maxLineBytes(), false); got[0] != string(line) {
 		t.Error("the largest record does not fit a line")
 	}
-	for _, line := range []string{`{`, `[]`, `1`, `{"valu":{}}`, `{"value":{"text":"a"}} x`, `{"value":{"json":1e400}}`, `{"value":"a"}`, `{"time":"1500-01-01T00:00:00Z"}`} {
+	for _, line := range []string{
+		`{`, `[]`, `1`, `{"valu":{}}`, `{"value":{"text":"a"}} x`,
+		`{"value":{"json":1e400}}`, `{"value":"a"}`, `{"time":"1500-01-01T00:00:00Z"}`,
+	} {
 		if _, err := in.parseLine([]byte(line)); err == nil || !isLineError(err) {
 			t.Errorf("%s: %v", line, err)
 		}

@@ -111,7 +111,9 @@ func closeAll(files []*os.File) {
 // sources returns the sorted runs of files, followed by the in-memory records.
 func (m *merger) sources(files []*os.File) (out []source) {
 	for _, f := range files {
-		r, head, buf := bufio.NewReaderSize(io.NewSectionReader(f, 0, 1<<62), 64<<10), make([]byte, 12), []byte(nil)
+		r := bufio.NewReaderSize(io.NewSectionReader(f, 0, 1<<62), 64<<10)
+		head := make([]byte, 12)
+		buf := []byte(nil)
 		out = append(out, func() (timed, error) {
 			if _, err := io.ReadFull(r, head); err != nil {
 				return timed{}, err

@@ -1,6 +1,8 @@
 // Package records implements the produce, consume, copy and group commands.
 //
-// Each command owns its goroutines, except that a blocked read of stdin remains until the process exits. A cursor file is replaced atomically, after the records before the cursor are written, so a crash can repeat records but never skip them.
+// Each command owns its goroutines, except that a blocked read of stdin remains until the process
+// exits. A cursor file is replaced atomically, after the records before the cursor are written, so
+// a crash can repeat records but never skip them.
 package records
 
 import (
@@ -73,13 +75,15 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 	fl := cmd.Flags()
 	fl.StringVarP(&f.file, "file", "f", "-", "read `FILE`; - is stdin")
 	fl.StringVarP(&f.key, "key", "k", "", "key of every record (default: no key)")
-	fl.StringVar(&f.keySep, "key-sep", "", "split each line into key and value at the first occurrence of this, such as : or \\t")
+	fl.StringVar(&f.keySep,
+		"key-sep", "", "split each line into key and value at the first occurrence of this, such as : or \\t")
 	fl.StringVar(&f.keyField, "key-field", "", "take the key from this JSON `FIELD`, such as id or user.id")
 	fl.Var(&f.format, "input", "text for values, or json for records from consume -o json")
 	fl.BoolVar(&f.raw, "raw", false, "store every byte between newlines")
 	fl.Var(&f.onError, "on-error", "action for an invalid line")
 	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
-	fl.StringArrayVar(&f.headers, "header", nil, "a header of every record, `key=value`; order is kept; may be repeated")
+	fl.StringArrayVar(&f.headers, "header", nil,
+		"a header of every record, `key=value`; order is kept; may be repeated")
 	fl.StringVar(&f.compression, "compression", client.CompressionS2, "none, s2 or zstd")
 	fl.Var(flags.Duration(&f.linger, 0), "linger", "time to wait for more records before sending a batch")
 	fl.Var(flags.Duration(&f.timeout, 2*time.Minute), "timeout", "delivery timeout per record, including retries")
@@ -156,7 +160,15 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 	} else if err != nil {
 		return err
 	}
-	j := &job{session: s, topic: topic, input: in, lines: newLines(from, in.maxLineBytes(), f.raw), skip: f.onError.Value == "skip", stderr: std.Err, interactive: terminal.Is(from)}
+	j := &job{
+		session:     s,
+		topic:       topic,
+		input:       in,
+		lines:       newLines(from, in.maxLineBytes(), f.raw),
+		skip:        f.onError.Value == "skip",
+		stderr:      std.Err,
+		interactive: terminal.Is(from),
+	}
 	work, stop := context.WithCancelCause(ctx) // ends at the first failure or an interruption
 	defer stop(nil)
 	j.stop = stop
@@ -164,16 +176,19 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 	return j.reportOutcome(ctx, std)
 }
 
-// isRetriableRefusal reports whether a broker returned a temporary error. Producing is still worth trying then: the client retries, and writes can succeed without a metadata quorum.
+// isRetriableRefusal reports whether a broker returned a temporary error. Producing is still worth
+// trying then: the client retries, and writes can succeed without a metadata quorum.
 func isRetriableRefusal(err error) bool {
 	e, ok := errors.AsType[*client.Error](err)
 	return ok && e.Reason != v1.Reason_REASON_UNSPECIFIED && e.Temporary()
 }
 
-// preserveInputOrder makes the client keep the input order within each range, and send all keyless records to one range.
+// preserveInputOrder makes the client keep the input order within each range, and send all keyless
+// records to one range.
 func preserveInputOrder(cfg *client.Config) { cfg.KeylessInOrder, cfg.Lanes = true, 1 }
 
-// job is the state of one produce command. Its input goroutine may stay blocked in a read until the process exits, but sends nothing after the context is cancelled.
+// job is the state of one produce command. Its input goroutine may stay blocked in a read until the
+// process exits, but sends nothing after the context is cancelled.
 type job struct {
 	session     *session.Session
 	topic       string
@@ -384,7 +399,8 @@ func (j *job) reportOutcome(ctx context.Context, std terminal.Streams) error {
 	return incompleteError(j.stored, text, cause)
 }
 
-// incompleteError describes a command that stopped early. It wraps exit.ErrPartly if n, the number of stored records, is positive.
+// incompleteError describes a command that stopped early. It wraps exit.ErrPartly if n, the number
+// of stored records, is positive.
 func incompleteError(n int, text string, cause error) error {
 	if n > 0 {
 		return fmt.Errorf("%s: %w: %w", text, exit.ErrPartly, cause)

@@ -38,7 +38,8 @@ type reader struct {
 	line     []byte
 }
 
-// openReading opens a session and checks that the topics exist. Without a metadata quorum, it warns and continues with a short timeout.
+// openReading opens a session and checks that the topics exist. Without a metadata quorum, it warns
+// and continues with a short timeout.
 func openReading(cmd *cobra.Command, std terminal.Streams, topics []string) (*session.Session, error) {
 	s, err := session.Open(cmd, client.Config{})
 	if err != nil {
@@ -48,7 +49,8 @@ func openReading(cmd *cobra.Command, std terminal.Streams, topics []string) (*se
 		err = s.Check(cmd.Context(), topic, session.CallTimeout)
 		if e, ok := errors.AsType[*client.Error](err); ok && e.Reason == v1.Reason_UNAVAILABLE {
 			// The fetch will show whether the broker has the topic in its cache.
-			terminal.Say(std.Err, "malachi: the metadata is unavailable, so the newest records may be missing (%s)", e.Message)
+			terminal.Say(std.Err, "malachi: the metadata is unavailable, so the newest records may be missing (%s)",
+				e.Message)
 			s.Quit()
 			return session.Open(cmd, client.Config{DeliveryTimeout: degradedReadTimeout})
 		}
@@ -60,7 +62,8 @@ func openReading(cmd *cobra.Command, std terminal.Streams, topics []string) (*se
 	return s, nil
 }
 
-// readTopics consumes the topics concurrently, each with a copy of as, until all finish or one fails.
+// readTopics consumes the topics concurrently, each with a copy of as, until all finish or one
+// fails.
 func readTopics(ctx context.Context, topics []string, as reader, from *cursorFile) ([]*reader, error) {
 	var readers []*reader
 	for _, topic := range topics {
@@ -84,7 +87,8 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 // errQuiet interrupts an idle iteration, so that the cursor can be saved.
 var errQuiet = errors.New("nothing new for a while")
 
-// read writes records until the iteration ends or -n is reached. It updates the cursor file within two seconds of a record, even if no other follows.
+// read writes records until the iteration ends or -n is reached. It updates the cursor file within
+// two seconds of a record, even if no other follows.
 func (r *reader) read(ctx context.Context) error {
 	for {
 		some, cancel := context.WithCancelCause(ctx)
@@ -102,7 +106,8 @@ func (r *reader) read(ctx context.Context) error {
 	}
 }
 
-// readUntilIdle runs one iteration. It arms quiet, which cancels ctx, while there is unsaved progress.
+// readUntilIdle runs one iteration. It arms quiet, which cancels ctx, while there is unsaved
+// progress.
 func (r *reader) readUntilIdle(ctx context.Context, quiet *time.Timer) error {
 	noted, since := true, time.Time{}
 	for next, err := range r.consumer.Records(ctx) {
@@ -172,6 +177,7 @@ func (r *reader) reportCursor(ctx context.Context, cursors *cursorFile, several 
 	if several {
 		of = " of " + r.topic
 	}
-	terminal.Say(r.std.Err, "malachi: read %s%s; resume with --from %s", terminal.Count(r.n, "record"), of, terminal.Quote(at))
+	terminal.Say(r.std.Err, "malachi: read %s%s; resume with --from %s",
+		terminal.Count(r.n, "record"), of, terminal.Quote(at))
 	return cursors.save(r.topic, at)
 }

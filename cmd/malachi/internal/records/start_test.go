@@ -32,7 +32,8 @@ func TestParseStart(t *testing.T) {
 		}
 	}
 	for in, want := range map[string]string{
-		"": "or earliest, latest or a cursor", "earlist": "did you mean earliest?", "-15": "with its unit", "@2099": "2099-01-01", "2026-01-31T25:00:00Z": "such as",
+		"": "or earliest, latest or a cursor", "earlist": "did you mean earliest?", "-15": "with its unit",
+		"@2099": "2099-01-01", "2026-01-31T25:00:00Z": "such as",
 	} {
 		if _, err := parseStart(in, now); exit.Code(err) != exit.WrongUsage || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v, want %q", in, err, want)
@@ -43,7 +44,8 @@ func TestParseStart(t *testing.T) {
 func TestParsedTimeIsReported(t *testing.T) {
 	now := time.Date(2026, 2, 3, 4, 5, 6, 0, time.FixedZone("CET", 3600))
 	for in, want := range map[string]string{
-		"2026-01-31":           "malachi: --from 2026-01-31: using append time 2026-01-31T00:00:00+01:00 (local time)\n",
+		"2026-01-31": "malachi: --from 2026-01-31: using append time 2026-01-31T00:00:00+01:00 " +
+			"(local time)\n",
 		"2026-01-31T12:00:00Z": "malachi: --from 2026-01-31T12:00:00Z: using append time 2026-01-31T12:00:00Z\n",
 		"earliest":             "",
 	} {

@@ -36,7 +36,8 @@ type serverConfig struct {
 	broker.Config
 	logLevel slog.Level
 	otel     map[string]string // defaults for OTEL_ environment variables
-	// environ holds the settings from the environment, so that errors can point there instead of at the file.
+	// environ holds the settings from the environment, so that errors can point there instead of at
+	// the file.
 	environ map[string]string
 	given   []Setting
 }
@@ -47,13 +48,16 @@ type Setting struct {
 	Origin     string // the file or environment variable
 }
 
-// environmentHint returns an error suffix with the environment variables whose key or value occurs in fault, or "".
+// environmentHint returns an error suffix with the environment variables whose key or value occurs
+// in fault, or "".
 func (c serverConfig) environmentHint(fault string) string {
 	var names []string
 	for _, key := range slices.Sorted(maps.Keys(c.environ)) {
 		value := c.environ[key]
 		byValue := strings.ContainsAny(value, "/.:") && strings.Contains(fault, value)
-		if byValue || slices.Contains(strings.FieldsFunc(fault, func(r rune) bool { return r != '_' && !unicode.IsLetter(r) }), key) {
+		if byValue || slices.Contains(strings.FieldsFunc(fault, func(r rune) bool {
+			return r != '_' && !unicode.IsLetter(r)
+		}), key) {
 			names = append(names, envPrefix+strings.ToUpper(key))
 		}
 	}
@@ -79,7 +83,8 @@ type setting struct {
 	set func(*serverConfig, string) error
 }
 
-// settings lists all keys. Document new ones in deploy/server.example.yaml, the source of the configuration reference.
+// settings lists all keys. Document new ones in deploy/server.example.yaml, the source of the
+// configuration reference.
 var settings = []setting{
 	{"data", pathSetter(func(c *serverConfig) *string { return &c.Data })},
 	{"raft_dir", pathSetter(func(c *serverConfig) *string { return &c.RaftDir })},
@@ -141,7 +146,9 @@ var settings = []setting{
 }
 
 // listKeys are the keys that take several values.
-var listKeys = []string{"founders", "join", "attributes", "allowed_buckets", "broker_names", "allowed_origins", "allowed_hosts"}
+var listKeys = []string{
+	"founders", "join", "attributes", "allowed_buckets", "broker_names", "allowed_origins", "allowed_hosts",
+}
 
 func stringSetter(field func(*serverConfig) *string) func(*serverConfig, string) error {
 	return func(c *serverConfig, s string) error {
@@ -249,9 +256,12 @@ func sizeSetter(set func(*serverConfig, uint64)) func(*serverConfig, string) err
 	}
 }
 
-// loadConfig reads an optional YAML file and applies MALACHI_<KEY> overrides. It reports all unknown keys and invalid values together, as exit.Faults in an exit.UsageError.
+// loadConfig reads an optional YAML file and applies MALACHI_<KEY> overrides. It reports all
+// unknown keys and invalid values together, as exit.Faults in an exit.UsageError.
 func loadConfig(path string, environ []string) (serverConfig, error) {
-	cfg := serverConfig{Config: broker.Config{EagerHeads: true}, environ: map[string]string{}, otel: map[string]string{}}
+	cfg := serverConfig{
+		Config: broker.Config{EagerHeads: true}, environ: map[string]string{}, otel: map[string]string{},
+	}
 	k := koanf.New("\x00") // keys are flat, so use a delimiter that none contains
 	if path != "" {
 		if err := checkFile(path); err != nil {
@@ -265,7 +275,8 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 	names := keyNames()
 	for _, key := range k.Keys() {
 		if !slices.Contains(names, key) {
-			bad.Add("%s: no such key%s", strings.ReplaceAll(key, "\x00", "."), flags.DidYouMean(key, names, "the keys are "+strings.Join(names, ", ")))
+			bad.Add("%s: no such key%s", strings.ReplaceAll(key, "\x00", "."),
+				flags.DidYouMean(key, names, "the keys are "+strings.Join(names, ", ")))
 		}
 	}
 	fromEnv, err := readEnv(environ, names, &bad)
@@ -344,33 +355,42 @@ func checkFile(path string) error {
 	return nil
 }
 
-// foreignEnv matches MALACHI_ variables that are not broker settings: those of the CLI and tests, and those that Kubernetes and Docker set for a service named malachi.
-var foreignEnv = regexp.MustCompile(`^(SERVER|PROFILE|MUTATE|(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?))$`)
+// foreignEnv matches MALACHI_ variables that are not broker settings: those of the CLI and tests,
+// and those that Kubernetes and Docker set for a service named malachi.
+var foreignEnv = regexp.MustCompile(
+	`^(SERVER|PROFILE|MUTATE|(.*_)?(SERVICE_HOST|SERVICE_PORT(_.*)?|PORT(_[0-9]+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?))$`,
+)
 
-// readEnv returns the settings in the environment. Unknown MALACHI_ variables are errors, so that a typo does not silently select the default.
+// readEnv returns the settings in the environment. Unknown MALACHI_ variables are errors, so that a
+// typo does not silently select the default.
 func readEnv(environ []string, names []string, bad *exit.Faults) (map[string]any, error) {
-	m, err := env.Provider("", env.Opt{Prefix: envPrefix, EnvironFunc: func() []string { return environ }, TransformFunc: func(k, v string) (string, any) {
-		word := strings.TrimPrefix(k, envPrefix)
-		key := strings.ToLower(word)
-		switch {
-		case slices.Contains(names, key) && word == strings.ToUpper(word):
-			return key, v
-		case !foreignEnv.MatchString(word):
-			upper := make([]string, len(names))
-			for i, n := range names {
-				upper[i] = envPrefix + strings.ToUpper(n)
+	m, err := env.Provider("", env.Opt{
+		Prefix:      envPrefix,
+		EnvironFunc: func() []string { return environ },
+		TransformFunc: func(k, v string) (string, any) {
+			word := strings.TrimPrefix(k, envPrefix)
+			key := strings.ToLower(word)
+			switch {
+			case slices.Contains(names, key) && word == strings.ToUpper(word):
+				return key, v
+			case !foreignEnv.MatchString(word):
+				upper := make([]string, len(names))
+				for i, n := range names {
+					upper[i] = envPrefix + strings.ToUpper(n)
+				}
+				bad.Add("%s: no such setting%s", k, flags.DidYouMean(k, upper, "unset it"))
 			}
-			bad.Add("%s: no such setting%s", k, flags.DidYouMean(k, upper, "unset it"))
-		}
-		return "", nil
-	}}).Read()
+			return "", nil
+		},
+	}).Read()
 	if err != nil {
 		return nil, fmt.Errorf("read the environment: %w", err)
 	}
 	return m, nil
 }
 
-// flattenValue converts a string or list to comma-separated text. It returns false for other values.
+// flattenValue converts a string or list to comma-separated text. It returns false for other
+// values.
 func flattenValue(v any) (string, bool) {
 	switch v := v.(type) {
 	case string:

@@ -15,7 +15,8 @@ import (
 	"golang.org/x/text/transform"
 )
 
-// yamlText is a koanf.Parser that keeps scalars as written, so that 010 is not 8 and 1.10 is not 1.1.
+// yamlText is a koanf.Parser that keeps scalars as written, so that 010 is not 8 and 1.10 is not
+// 1.1.
 type yamlText struct{}
 
 var _ koanf.Parser = yamlText{}
@@ -64,7 +65,9 @@ func (yamlText) Unmarshal(b []byte) (map[string]any, error) {
 func mapToPairList(words []*yaml.Node) yaml.Node {
 	list := yaml.Node{Kind: yaml.SequenceNode}
 	for i := 0; i+1 < len(words); i += 2 {
-		list.Content = append(list.Content, &yaml.Node{Kind: yaml.ScalarNode, Value: words[i].Value + "=" + words[i+1].Value})
+		list.Content = append(list.Content, &yaml.Node{
+			Kind: yaml.ScalarNode, Value: words[i].Value + "=" + words[i+1].Value,
+		})
 	}
 	return list
 }

@@ -60,12 +60,14 @@ and a cluster also uses 5002 to 5004.`,
 		},
 	}
 	fl := cmd.Flags()
-	fl.Var(flags.Path(&f.data, "malachi-data"), "data", "data directory, created if missing; --nodes changes the default to "+devNodesDir)
+	fl.Var(flags.Path(&f.data, "malachi-data"),
+		"data", "data directory, created if missing; --nodes changes the default to "+devNodesDir)
 	fl.StringVar(&f.api, "api", "127.0.0.1:4040", "API address; port 0 picks a free port")
 	fl.StringVar(&f.ops, "ops", "", "operations address (default: the API port plus 1)")
 	fl.Var(flags.Path(&f.readyFile, ""), "ready-file", "write the broker's addresses to this `FILE` when it is ready")
 	fl.StringVar(&f.bucket, "bucket", "", "bucket `URL` for tiered storage, or none (default: \"bucket\" in --data)")
-	fl.StringSliceVar(&f.hosts, "allowed-hosts", nil, "host names to accept in addition to localhost, such as a proxy's")
+	fl.StringSliceVar(&f.hosts, "allowed-hosts", nil,
+		"host names to accept in addition to localhost, such as a proxy's")
 	fl.Var(flags.Count(&f.nodes, 1), "nodes", "broker processes to run: 1, or 3 to 9 for a cluster")
 	fl.StringVar(&f.logLevel, "log-level", "info", "debug, info, warn or error")
 	return cmd
@@ -118,8 +120,19 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 	}
 	return launch{
 		cfg: broker.Config{
-			Data: f.data, API: defaultToLoopback(f.api), Ops: defaultToLoopback(f.ops), RPC: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0", Bootstrap: true, Vnodes: 4,
-			ElectionTimeout: 200 * time.Millisecond, DiskReserve: 64 << 20, Version: f.version, Bucket: f.bucketURL(), AllowedHosts: f.hosts,
+			Data:            f.data,
+			API:             defaultToLoopback(f.api),
+			Ops:             defaultToLoopback(f.ops),
+			RPC:             "127.0.0.1:0",
+			Raft:            "127.0.0.1:0",
+			Gossip:          "127.0.0.1:0",
+			Bootstrap:       true,
+			Vnodes:          4,
+			ElectionTimeout: 200 * time.Millisecond,
+			DiskReserve:     64 << 20,
+			Version:         f.version,
+			Bucket:          f.bucketURL(),
+			AllowedHosts:    f.hosts,
 		},
 		level: level, readyFile: f.readyFile,
 		restart: func(b *broker.Broker) string { return f.restartCommand(b) },
@@ -143,7 +156,9 @@ func (f devFlags) bucketURL() string {
 
 // restartCommand returns a shell command that restarts the broker with the same data and ports.
 func (f devFlags) restartCommand(b *broker.Broker) string {
-	words := []string{files.Program(), "dev", "--data", files.Absolute(f.data), "--api", b.APIAddr(), "--ops", b.OpsAddr()}
+	words := []string{
+		files.Program(), "dev", "--data", files.Absolute(f.data), "--api", b.APIAddr(), "--ops", b.OpsAddr(),
+	}
 	if f.bucket != "" {
 		words = append(words, "--bucket", f.bucket)
 	}
@@ -159,7 +174,8 @@ func (f devFlags) restartCommand(b *broker.Broker) string {
 	return terminal.Quote(words...)
 }
 
-// shellCommandName returns "malachi" if the PATH resolves that to this executable, and otherwise its path.
+// shellCommandName returns "malachi" if the PATH resolves that to this executable, and otherwise
+// its path.
 func shellCommandName() string {
 	path := files.Program()
 	found, err := exec.LookPath("malachi")
@@ -188,7 +204,8 @@ func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
 	terminal.Say(std.Err, "\nMalachi %s is ready. Data is in %s.", f.version, files.Absolute(f.data))
 	topics := b.TopicNames()
 	if n := len(topics); n > 0 {
-		terminal.Say(std.Err, "It has %s%s.", strings.Join(topics[:min(n, namedTopics)], ", "), map[bool]string{true: fmt.Sprintf(" and %d more topics", n-namedTopics)}[n > namedTopics])
+		terminal.Say(std.Err, "It has %s%s.", strings.Join(topics[:min(n, namedTopics)], ", "),
+			map[bool]string{true: fmt.Sprintf(" and %d more topics", n-namedTopics)}[n > namedTopics])
 	}
 	terminal.Say(std.Err, "")
 	lines := []string{

@@ -14,7 +14,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// devLock ties manually restarted nodes to `malachi dev --nodes`, which holds it exclusively. The nodes wait for a shared lock, shut down when they get it, and hold it until they exit.
+// devLock ties manually restarted nodes to `malachi dev --nodes`, which holds it exclusively. The
+// nodes wait for a shared lock, shut down when they get it, and hold it until they exit.
 type devLock struct{ file *os.File }
 
 func devLockPath(folder string) string { return filepath.Join(files.Absolute(folder), "DEV") }
@@ -50,7 +51,8 @@ func lockDev(folder string) (*devLock, error) {
 		return nil, fmt.Errorf("lock the nodes' directory: %w", err)
 	}
 	if err := l.flock(syscall.LOCK_EX | syscall.LOCK_NB); err != nil {
-		return nil, errors.Join(fmt.Errorf("%w: nodes are already running in %s", storage.ErrDataDirRefused, files.Absolute(folder)), l.file.Close())
+		return nil, errors.Join(fmt.Errorf("%w: nodes are already running in %s",
+			storage.ErrDataDirRefused, files.Absolute(folder)), l.file.Close())
 	}
 	return l, nil
 }
@@ -75,7 +77,8 @@ func (l *devLock) awaitOthers(std terminal.Streams) {
 	}
 }
 
-// cancelOnUnlock returns a context that is cancelled when the holder of the lock releases it or exits.
+// cancelOnUnlock returns a context that is cancelled when the holder of the lock releases it or
+// exits.
 func cancelOnUnlock(ctx context.Context, path string, std terminal.Streams) (context.Context, error) {
 	l, err := openDevLock(path)
 	if err != nil {

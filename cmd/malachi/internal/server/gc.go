@@ -15,7 +15,9 @@ const heapGrowth = 300
 // heapLimit is the broker's default GOMEMLIMIT.
 const heapLimit = 1 << 30
 
-// tuneGC makes garbage collection less frequent, unless GOGC and GOMEMLIMIT are set. The live heap is only tens of megabytes while requests are megabytes each, so the default would collect hundreds of times per second and empty the buffer pools each time.
+// tuneGC makes garbage collection less frequent, unless GOGC and GOMEMLIMIT are set. The live heap
+// is only tens of megabytes while requests are megabytes each, so the default would collect
+// hundreds of times per second and empty the buffer pools each time.
 func tuneGC() {
 	if os.Getenv("GOGC") == "" {
 		debug.SetGCPercent(heapGrowth)
@@ -25,7 +27,8 @@ func tuneGC() {
 	}
 }
 
-// memoryLimit returns the lower of heapLimit and three quarters of the cgroup (v1 or v2) memory limit found under root, so that garbage does not cause an OOM kill.
+// memoryLimit returns the lower of heapLimit and three quarters of the cgroup (v1 or v2) memory
+// limit found under root, so that garbage does not cause an OOM kill.
 func memoryLimit(root fs.FS) int64 {
 	own := ""
 	groups, _ := fs.ReadFile(root, "proc/self/cgroup") // on an error, use the container's root cgroup
@@ -35,12 +38,16 @@ func memoryLimit(root fs.FS) int64 {
 		}
 	}
 	limit := int64(heapLimit)
-	for _, name := range []string{path.Join("sys/fs/cgroup", own, "memory.max"), "sys/fs/cgroup/memory.max", "sys/fs/cgroup/memory/memory.limit_in_bytes"} {
+	for _, name := range []string{
+		path.Join("sys/fs/cgroup", own, "memory.max"),
+		"sys/fs/cgroup/memory.max", "sys/fs/cgroup/memory/memory.limit_in_bytes",
+	} {
 		text, err := fs.ReadFile(root, name)
 		if err != nil {
 			continue
 		}
-		if most, err := strconv.ParseInt(strings.TrimSpace(string(text)), 10, 64); err == nil && most > 0 { // "max" is no limit
+		if most, err := strconv.ParseInt(strings.TrimSpace(string(text)), 10, 64); err == nil && most > 0 {
+			// "max" is no limit.
 			limit = min(limit, most/4*3)
 		}
 	}

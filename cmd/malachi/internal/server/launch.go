@@ -34,19 +34,23 @@ type launch struct {
 // restartDelay is the pause before an in-process restart.
 const restartDelay = time.Second
 
-// run serves until ctx is cancelled or the broker fails. If the broker requests a restart, run reopens it on the same addresses.
+// run serves until ctx is cancelled or the broker fails. If the broker requests a restart, run
+// reopens it on the same addresses.
 func (l launch) run(ctx context.Context, std terminal.Streams) error {
 	tuneGC()
-	log := slog.New(slog.NewTextHandler(std.Err, &slog.HandlerOptions{Level: l.level, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
-		if err, ok := a.Value.Any().(error); ok {
-			a.Value = slog.StringValue(storage.Text(err))
-		}
-		return a
-	}}))
+	log := slog.New(slog.NewTextHandler(std.Err, &slog.HandlerOptions{
+		Level: l.level, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
+			if err, ok := a.Value.Any().(error); ok {
+				a.Value = slog.StringValue(storage.Text(err))
+			}
+			return a
+		},
+	}))
 	for {
 		b, err := l.runOnce(ctx, log)
 		if b != nil && errors.Is(err, broker.ErrRemoved) { // exit with 0, so that a service manager does not restart it
-			terminal.Say(std.Err, "broker %s was decommissioned and has stopped. To rejoin, empty its data directory %s first.", b.ID(), files.Absolute(l.cfg.Data))
+			terminal.Say(std.Err, "broker %s was decommissioned and has stopped. To rejoin, "+
+				"empty its data directory %s first.", b.ID(), files.Absolute(l.cfg.Data))
 			return nil
 		}
 		if !errors.Is(err, broker.ErrRestart) || ctx.Err() != nil {
@@ -97,11 +101,13 @@ func (l launch) runOnce(ctx context.Context, log *slog.Logger) (*broker.Broker, 
 	}
 }
 
-// announceReady waits until the broker is ready, then writes the ready file and notifies systemd. It leaves any result in done for the caller.
+// announceReady waits until the broker is ready, then writes the ready file and notifies systemd.
+// It leaves any result in done for the caller.
 func (l launch) announceReady(ctx context.Context, b *broker.Broker, done chan error) error {
 	tick := time.NewTicker(readyPollInterval)
 	defer tick.Stop()
-	for err := b.Ready(); err != nil && !errors.Is(err, storage.ErrDiskFull); err = b.Ready() { // a full disk still serves reads
+	for err := b.Ready(); err != nil && !errors.Is(err, storage.ErrDiskFull); err = b.Ready() {
+		// A full disk still serves reads.
 		select {
 		case <-ctx.Done():
 			return nil
@@ -132,7 +138,9 @@ func (l launch) writeReady(b *broker.Broker) error {
 		return err
 	}
 	api, ops := b.URLs()
-	return process.WriteReady(l.readyFile, process.Node{ID: b.ID().String(), PID: os.Getpid(), Data: data, API: api, Ops: ops, Restart: l.restart(b)})
+	return process.WriteReady(l.readyFile, process.Node{
+		ID: b.ID().String(), PID: os.Getpid(), Data: data, API: api, Ops: ops, Restart: l.restart(b),
+	})
 }
 
 // parseLevel reads --log-level.

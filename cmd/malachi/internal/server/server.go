@@ -1,6 +1,7 @@
 // Package server implements the server and dev commands, which run brokers.
 //
-// A command owns the broker's goroutines and any child processes, and returns after all have exited.
+// A command owns the broker's goroutines and any child processes, and returns after all have
+// exited.
 package server
 
 import (
@@ -38,8 +39,10 @@ are errors.`,
 		Args: flags.NoArgs,
 	}
 	cmd.Flags().VarP(flags.Path(&config, ""), "config", "c", "configuration `FILE` (default: use only the environment)")
-	cmd.Flags().Var(flags.Path(&readyFile, ""), "ready-file", "write the broker's addresses to this `FILE` when it is ready")
-	cmd.Flags().StringVar(&end, "end-with", "", "shut down when the lock on this `FILE` is released; used by malachi dev --nodes")
+	cmd.Flags().Var(flags.Path(&readyFile, ""),
+		"ready-file", "write the broker's addresses to this `FILE` when it is ready")
+	cmd.Flags().StringVar(&end,
+		"end-with", "", "shut down when the lock on this `FILE` is released; used by malachi dev --nodes")
 	cmd.Flags().BoolVar(&check, "check", false, "check the configuration and exit")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if cmd.Flags().Changed("config") && config == "" {
@@ -75,14 +78,16 @@ are errors.`,
 			restart: func(b *broker.Broker) string { return serverRestartCommand(config, readyFile, b) },
 			greet: func(b *broker.Broker) {
 				api, ops := b.URLs()
-				terminal.Say(std.Err, "malachi %s serves %s on %s, operations on %s, in cluster %s", version, files.Absolute(cfg.Data), api, ops, b.Cluster())
+				terminal.Say(std.Err, "malachi %s serves %s on %s, operations on %s, in cluster %s",
+					version, files.Absolute(cfg.Data), api, ops, b.Cluster())
 			},
 		}.run(ctx, std))
 	}
 	return cmd
 }
 
-// serverRestartCommand returns a shell command that restarts the broker with the same data, ports and environment.
+// serverRestartCommand returns a shell command that restarts the broker with the same data, ports
+// and environment.
 func serverRestartCommand(config, readyFile string, b *broker.Broker) string {
 	words := []string{"env"}
 	for _, v := range os.Environ() {

@@ -64,7 +64,8 @@ func (p profiles) find(name string) (clusterProfile, error) {
 		return found, nil
 	}
 	names := slices.Sorted(maps.Keys(p.Profiles))
-	return clusterProfile{}, fmt.Errorf("there is no profile %q%s: %w", name, flags.DidYouMean(name, names, "create it with malachi profile set"), exit.ErrNothingHere)
+	return clusterProfile{}, fmt.Errorf("there is no profile %q%s: %w",
+		name, flags.DidYouMean(name, names, "create it with malachi profile set"), exit.ErrNothingHere)
 }
 
 // NewProfile returns the profile command.
@@ -73,7 +74,9 @@ func NewProfile(std terminal.Streams) *cobra.Command {
 		Use: "set NAME", Short: "Save --server and --tls-ca as a profile", Args: flags.OneArg("profile"),
 		Example: "  malachi profile set production --server broker1,broker2 --tls-ca ca.pem",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			at := target{cmd.Flags().Lookup("server").Value.String(), cmd.Flags().Lookup("tls-ca").Value.String(), "--server"}
+			at := target{
+				cmd.Flags().Lookup("server").Value.String(), cmd.Flags().Lookup("tls-ca").Value.String(), "--server",
+			}
 			if !cmd.Flags().Changed("server") {
 				return exit.Usage("name the brokers with --server")
 			}
@@ -116,22 +119,27 @@ func NewProfile(std terminal.Streams) *cobra.Command {
 			})
 		},
 	}
-	list := &cobra.Command{Use: "list", Short: "List profiles; * marks the one in use", Args: flags.NoArgs, RunE: func(*cobra.Command, []string) error {
-		all, err := readProfiles()
-		if err != nil {
-			return err
-		}
-		return terminal.ShowTable(std.Out, func(row func(...any)) {
-			row("NAME", "IN USE", "SERVER", "TLS CA")
-			for _, name := range slices.Sorted(maps.Keys(all.Profiles)) {
-				mark := ""
-				if name == all.Current {
-					mark = "*"
-				}
-				row(name, mark, all.Profiles[name].Server, all.Profiles[name].CA)
+	list := &cobra.Command{
+		Use:   "list",
+		Short: "List profiles; * marks the one in use",
+		Args:  flags.NoArgs,
+		RunE: func(*cobra.Command, []string) error {
+			all, err := readProfiles()
+			if err != nil {
+				return err
 			}
-		})
-	}}
+			return terminal.ShowTable(std.Out, func(row func(...any)) {
+				row("NAME", "IN USE", "SERVER", "TLS CA")
+				for _, name := range slices.Sorted(maps.Keys(all.Profiles)) {
+					mark := ""
+					if name == all.Current {
+						mark = "*"
+					}
+					row(name, mark, all.Profiles[name].Server, all.Profiles[name].CA)
+				}
+			})
+		},
+	}
 	return flags.Group("profile", "Manage connection profiles", set, use, list, remove)
 }
 

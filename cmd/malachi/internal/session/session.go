@@ -1,4 +1,5 @@
-// Package session connects a command to the cluster selected by flags, the environment or a profile. Its calls fail over between brokers, and wait for a broker that is starting.
+// Package session connects a command to the cluster selected by flags, the environment or a
+// profile. Its calls fail over between brokers, and wait for a broker that is starting.
 //
 // The profiles file is replaced atomically.
 package session
@@ -43,7 +44,8 @@ const (
 	LongCall = 12 * time.Hour
 )
 
-// FlagOrEnv returns the value of a flag if it was set, or else of the environment variable, and the name of the source.
+// FlagOrEnv returns the value of a flag if it was set, or else of the environment variable, and the
+// name of the source.
 func FlagOrEnv(cmd *cobra.Command, flag, variable string) (value, source string) {
 	if f := cmd.Flags().Lookup(flag); f != nil && f.Changed {
 		return f.Value.String(), "--" + flag
@@ -57,7 +59,8 @@ type target struct {
 	source      string // the flag, variable or profile, for error messages
 }
 
-// resolveTarget uses the first of --profile, --server, MALACHI_SERVER, MALACHI_PROFILE and the current profile. --tls-ca always applies; MALACHI_TLS_CA does not apply to profiles.
+// resolveTarget uses the first of --profile, --server, MALACHI_SERVER, MALACHI_PROFILE and the
+// current profile. --tls-ca always applies; MALACHI_TLS_CA does not apply to profiles.
 func resolveTarget(cmd *cobra.Command) (target, error) {
 	flag := func(name string) string {
 		value, _ := FlagOrEnv(cmd, name, "")
@@ -86,7 +89,9 @@ func resolveTarget(cmd *cobra.Command) (target, error) {
 
 // urls returns the distinct base URLs of the brokers.
 func (at target) urls() ([]string, error) {
-	scheme, list, source := "http", at.servers, at.source
+	scheme := "http"
+	list := at.servers
+	source := at.source
 	if at.ca != "" {
 		scheme = "https"
 	}
@@ -103,7 +108,8 @@ func (at target) urls() ([]string, error) {
 	return servers, nil
 }
 
-// CAVariable names the CA file. The broker reads the same variable, so commands in its environment need no flag.
+// CAVariable names the CA file. The broker reads the same variable, so commands in its environment
+// need no flag.
 const CAVariable = "MALACHI_TLS_CA"
 
 // tlsConfig returns the client TLS configuration, or nil to use the system's CAs.
@@ -133,11 +139,13 @@ type Session struct {
 	servers []string
 	secure  *tls.Config
 	Server  string // all servers, for messages
-	// Tell receives messages about waits and failovers. If it is nil, calls do not wait for a starting broker.
+	// Tell receives messages about waits and failovers. If it is nil, calls do not wait for a
+	// starting broker.
 	Tell io.Writer
 }
 
-// Open creates a session, and sets cfg.Servers and cfg.TLS from the command line. The caller must close it.
+// Open creates a session, and sets cfg.Servers and cfg.TLS from the command line. The caller must
+// close it.
 func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 	at, err := resolveTarget(cmd)
 	if err != nil {
@@ -163,14 +171,17 @@ func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 // probeTimeout bounds the search for a reachable broker.
 const probeTimeout = time.Second
 
-// sortReachableFirst moves the first broker that responds to the front, because a call to a hung broker cannot safely be retried elsewhere.
+// sortReachableFirst moves the first broker that responds to the front, because a call to a hung
+// broker cannot safely be retried elsewhere.
 func sortReachableFirst(ctx context.Context, servers []string, secure *tls.Config) []string {
 	if len(servers) < 2 {
 		return servers
 	}
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	transport := &http.Transport{TLSClientConfig: secure.Clone(), DisableKeepAlives: true, Proxy: http.ProxyFromEnvironment}
+	transport := &http.Transport{
+		TLSClientConfig: secure.Clone(), DisableKeepAlives: true, Proxy: http.ProxyFromEnvironment,
+	}
 	answers := make(chan string, len(servers))
 	for _, server := range servers {
 		go func() { // exits with ctx
@@ -203,14 +214,17 @@ func (s *Session) GetOpsPage(ctx context.Context, address, path string, most int
 	if err != nil {
 		return nil, err
 	}
-	transport := &http.Transport{TLSClientConfig: s.secure.Clone(), DisableKeepAlives: true, Proxy: http.ProxyFromEnvironment}
+	transport := &http.Transport{
+		TLSClientConfig: s.secure.Clone(), DisableKeepAlives: true, Proxy: http.ProxyFromEnvironment,
+	}
 	res, err := transport.RoundTrip(req)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, res.Body.Close()) }()
 	text, err := io.ReadAll(io.LimitReader(res.Body, most))
-	if res.StatusCode != http.StatusOK && res.StatusCode != http.StatusServiceUnavailable { // a 503 has the reason in its body
+	if res.StatusCode != http.StatusOK && res.StatusCode != http.StatusServiceUnavailable {
+		// A 503 has the reason in its body.
 		return nil, fmt.Errorf("%s: %s", res.Status, bytes.TrimSpace(text[:min(len(text), 200)]))
 	}
 	return text, err
@@ -225,14 +239,16 @@ func (s *Session) reportServerChange(c client.ServerChange) {
 		terminal.Say(s.Tell, "malachi: the broker at %s is reachable again", c.Server)
 		return
 	}
-	terminal.Say(s.Tell, "malachi: the broker at %s is not responding, continuing with %s (%s)", c.Server, c.Next, summarizeConnectError(c.Err))
+	terminal.Say(s.Tell, "malachi: the broker at %s is not responding, continuing with %s (%s)",
+		c.Server, c.Next, summarizeConnectError(c.Err))
 }
 
 // summarizeConnectError returns a short cause for a call without a response.
 func summarizeConnectError(err error) string {
 	op, ok := errors.AsType[*net.OpError](err)
 	switch {
-	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, syscall.ECONNRESET), errors.Is(err, syscall.EPIPE):
+	case errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF), errors.Is(err, syscall.ECONNRESET),
+		errors.Is(err, syscall.EPIPE):
 		return "connection lost"
 	case ok:
 		return op.Err.Error()
@@ -249,7 +265,9 @@ func Call[Req, Resp any](cmd *cobra.Command, op string, method Method[Req, Resp]
 }
 
 // CallFor is Call with a custom timeout.
-func CallFor[Req, Resp any](cmd *cobra.Command, most time.Duration, op string, method Method[Req, Resp], req *Req) (*Resp, error) {
+func CallFor[Req, Resp any](
+	cmd *cobra.Command, most time.Duration, op string, method Method[Req, Resp], req *Req,
+) (*Resp, error) {
 	s, err := Open(cmd, client.Config{})
 	if err != nil {
 		return nil, err
@@ -267,7 +285,9 @@ func Ask[Req, Resp any](ctx context.Context, s *Session, op string, method Metho
 type GroupMethod[Req, Resp any] func(malachiv1connect.GroupServiceClient, context.Context, *Req) (*Resp, error)
 
 // CallGroups makes one GroupService call in a temporary session.
-func CallGroups[Req, Resp any](cmd *cobra.Command, op string, method GroupMethod[Req, Resp], req *Req) (resp *Resp, err error) {
+func CallGroups[Req, Resp any](
+	cmd *cobra.Command, op string, method GroupMethod[Req, Resp], req *Req,
+) (resp *Resp, err error) {
 	s, err := Open(cmd, client.Config{})
 	if err != nil {
 		return nil, err
@@ -281,7 +301,9 @@ func CallGroups[Req, Resp any](cmd *cobra.Command, op string, method GroupMethod
 }
 
 // AskFor is Ask with a custom timeout.
-func AskFor[Req, Resp any](ctx context.Context, s *Session, most time.Duration, op string, method Method[Req, Resp], req *Req) (resp *Resp, err error) {
+func AskFor[Req, Resp any](
+	ctx context.Context, s *Session, most time.Duration, op string, method Method[Req, Resp], req *Req,
+) (resp *Resp, err error) {
 	err = s.callWithRetry(ctx, most, op, func(ctx context.Context) (err error) {
 		resp, err = method(s.Admin(), ctx, req)
 		return err
@@ -289,8 +311,11 @@ func AskFor[Req, Resp any](ctx context.Context, s *Session, most time.Duration, 
 	return resp, err
 }
 
-// callWithRetry tries each broker in turn while the call has had no effect, and waits for brokers that are starting.
-func (s *Session) callWithRetry(ctx context.Context, most time.Duration, op string, call func(context.Context) error) error {
+// callWithRetry tries each broker in turn while the call has had no effect, and waits for brokers
+// that are starting.
+func (s *Session) callWithRetry(
+	ctx context.Context, most time.Duration, op string, call func(context.Context) error,
+) error {
 	began, told := time.Now(), false
 	var before error
 	for tries := 1; ; tries++ {
@@ -357,9 +382,11 @@ func (s *Session) Quit() {
 	_ = s.Close(context.Background()) // Close only returns the context's error
 }
 
-// Check fails fast if no broker responds or the topic does not exist; the client would retry for minutes. It leaves permission errors to the actual call.
+// Check fails fast if no broker responds or the topic does not exist; the client would retry for
+// minutes. It leaves permission errors to the actual call.
 func (s *Session) Check(ctx context.Context, topic string, patience time.Duration) error {
-	_, err := AskFor(ctx, s, min(patience, CallTimeout), "find topic", malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
+	_, err := AskFor(ctx, s, min(patience, CallTimeout), "find topic",
+		malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
 	if exit.Code(err) == exit.Denied {
 		return nil
 	}
@@ -378,7 +405,8 @@ func CompleteTopic(cmd *cobra.Command, args []string, word string) ([]cobra.Comp
 	}
 	defer s.Quit()
 	s.Tell = nil // completion must not wait for a starting broker
-	resp, err := Ask(cmd.Context(), s, "list topics", malachiv1connect.AdminServiceClient.ListTopics, &v1.ListTopicsRequest{Prefix: word})
+	resp, err := Ask(cmd.Context(), s, "list topics",
+		malachiv1connect.AdminServiceClient.ListTopics, &v1.ListTopicsRequest{Prefix: word})
 	if err != nil {
 		return nil, cobra.ShellCompDirectiveError
 	}

@@ -18,10 +18,14 @@ const secretKeyPattern = `(?:secret|passw(?:or)?d|passphrase|token|signature|cre
 
 var (
 	secretName = regexp.MustCompile(`(?i)SECRET|PASSW|PASSPHRASE|TOKEN|CREDENTIAL|_KEY|APIKEY|_HEADERS`)
-	// patterns match likely secrets, and err on the side of redacting. The first capture group is kept.
+	// patterns match likely secrets, and err on the side of redacting. The first capture group is
+	// kept.
 	patterns = []*regexp.Regexp{
-		regexp.MustCompile(`(?s)(-----BEGIN [A-Z ]*PRIVATE KEY(?: BLOCK)?-----)(?:.*?-----END [A-Z ]*PRIVATE KEY(?: BLOCK)?-----|[A-Za-z0-9+/=\\\s]*)`),
-		regexp.MustCompile(`\A()[A-Za-z0-9+/=\\\s]*-----END [A-Z ]*PRIVATE KEY(?: BLOCK)?-----`), // a key whose start was truncated
+		regexp.MustCompile(
+			`(?s)(-----BEGIN [A-Z ]*PRIVATE KEY(?: BLOCK)?-----)(?:.*?-----END [A-Z ]*PRIVATE KEY(?: BLOCK)?-----|[A-Za-z0-9+/=\\\s]*)`,
+		),
+		// A key whose start was truncated.
+		regexp.MustCompile(`\A()[A-Za-z0-9+/=\\\s]*-----END [A-Z ]*PRIVATE KEY(?: BLOCK)?-----`),
 		regexp.MustCompile(`(://)[^/\s:@"]*:[^\s"]+@`),
 		regexp.MustCompile(`(://)[^/\s@"?#]+@`),
 		regexp.MustCompile(`(?i)((?:authorization|cookie)["']?\s*[:=]\s*["']?(?:(?:bearer|basic)\s+)?)[^\r\n"']+`),
@@ -39,7 +43,8 @@ var (
 // secrets lists the values to redact, longest first because one can be a prefix of another.
 type secrets [][]byte
 
-// collectSecrets returns the values of environment variables with secret-like names, and the values of NAME=VALUE lists within them.
+// collectSecrets returns the values of environment variables with secret-like names, and the values
+// of NAME=VALUE lists within them.
 func collectSecrets(environ []string) (out secrets) {
 	for _, pair := range environ {
 		name, value, _ := strings.Cut(pair, "=")

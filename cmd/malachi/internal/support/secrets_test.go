@@ -6,7 +6,9 @@ import (
 )
 
 func TestSecretsAreRedacted(t *testing.T) {
-	s := collectSecrets([]string{"AWS_SECRET_ACCESS_KEY=wJalrXUtnFEMI/K7MDENG", "GITHUB_TOKEN=ghp_planted", "HOME=/home/planted", "SHORT_KEY=on"})
+	s := collectSecrets([]string{
+		"AWS_SECRET_ACCESS_KEY=wJalrXUtnFEMI/K7MDENG", "GITHUB_TOKEN=ghp_planted", "HOME=/home/planted", "SHORT_KEY=on",
+	})
 	for text, want := range map[string]string{
 		"signed with wJalrXUtnFEMI/K7MDENG, twice": "signed with [removed], twice",
 		"ghp_planted":                                                     "[removed]",
@@ -24,12 +26,18 @@ func TestSecretsAreRedacted(t *testing.T) {
 		}
 	}
 	for _, text := range []string{
-		"secret=planted;access_key=planted", "api-key: planted", "x-api-key=planted", "https://h/c?sv=2020&sig=planted&se=1", `password="planted, planted"`, `password='planted planted'`,
-		"passphrase: planted", "AccountKey=planted;EndpointSuffix=core", "https://planted@host/x", "https://user:pl@planted@host", "redis://:planted@h:1/0", "Cookie: a=planted; b=planted",
-		"Authorization: ApiKey planted", "login --password planted", "client_secret%3Dplanted", `msg="{\"token\":\"planted\"}"`, "eyJhbGciOiJIUzI1NiJ9.planted.planted",
-		"-----BEGIN EC PRIVATE KEY-----\nplanted", "planted\n-----END EC PRIVATE KEY-----\n", "signed with longplanted", "sent api_planted",
+		"secret=planted;access_key=planted", "api-key: planted", "x-api-key=planted",
+		"https://h/c?sv=2020&sig=planted&se=1", `password="planted, planted"`, `password='planted planted'`,
+		"passphrase: planted", "AccountKey=planted;EndpointSuffix=core", "https://planted@host/x",
+		"https://user:pl@planted@host", "redis://:planted@h:1/0", "Cookie: a=planted; b=planted",
+		"Authorization: ApiKey planted", "login --password planted",
+		"client_secret%3Dplanted", `msg="{\"token\":\"planted\"}"`, "eyJhbGciOiJIUzI1NiJ9.planted.planted",
+		"-----BEGIN EC PRIVATE KEY-----\nplanted", "planted\n-----END EC PRIVATE KEY-----\n", "signed with longplanted",
+		"sent api_planted",
 	} {
-		known := collectSecrets([]string{"A_TOKEN=signed", "B_TOKEN=signed with longplanted", "OTEL_EXPORTER_OTLP_HEADERS=a=b, key=api_planted"})
+		known := collectSecrets([]string{
+			"A_TOKEN=signed", "B_TOKEN=signed with longplanted", "OTEL_EXPORTER_OTLP_HEADERS=a=b, key=api_planted",
+		})
 		if got := string(known.redact([]byte(text))); strings.Contains(got, "planted") {
 			t.Errorf("%q became %q", text, got)
 		}

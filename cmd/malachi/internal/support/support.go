@@ -1,4 +1,5 @@
-// Package support implements the debug bundle command, which collects diagnostics and redacts secrets.
+// Package support implements the debug bundle command, which collects diagnostics and redacts
+// secrets.
 package support
 
 import (
@@ -217,14 +218,16 @@ func readTail(path string, most int64) (_ []byte, err error) {
 	return text, err
 }
 
-// addCluster adds the cluster's state. If the API is unreachable, it falls back to the operations port in config.
+// addCluster adds the cluster's state. If the API is unreachable, it falls back to the operations
+// port in config.
 func (b *archive) addCluster(ctx context.Context, s *session.Session, config string) {
 	read := func(address, path string) ([]byte, error) {
 		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 		defer cancel()
 		return s.GetOpsPage(ctx, address, path, maxPart)
 	}
-	status := addResponse(ctx, b, s, "cluster.json", malachiv1connect.AdminServiceClient.GetClusterStatus, &v1.GetClusterStatusRequest{})
+	status := addResponse(ctx, b, s, "cluster.json", malachiv1connect.AdminServiceClient.GetClusterStatus,
+		&v1.GetClusterStatusRequest{})
 	if status == nil {
 		b.clusterError = b.missing[len(b.missing)-1]
 		if cfg, err := server.ReadConfig(config); config != "" && err == nil {
@@ -232,9 +235,11 @@ func (b *archive) addCluster(ctx context.Context, s *session.Session, config str
 		}
 		return
 	}
-	addResponse(ctx, b, s, "blocked-ranges.json", malachiv1connect.AdminServiceClient.ListBlockedRanges, &v1.ListBlockedRangesRequest{})
+	addResponse(ctx, b, s, "blocked-ranges.json", malachiv1connect.AdminServiceClient.ListBlockedRanges,
+		&v1.ListBlockedRangesRequest{})
 	addResponse(ctx, b, s, "policies.json", malachiv1connect.AdminServiceClient.ListPolicies, &v1.ListPoliciesRequest{})
-	addResponse(ctx, b, s, "tiering.json", malachiv1connect.AdminServiceClient.GetTieringStatus, &v1.GetTieringStatusRequest{})
+	addResponse(ctx, b, s, "tiering.json", malachiv1connect.AdminServiceClient.GetTieringStatus,
+		&v1.GetTieringStatusRequest{})
 	b.addTopics(ctx, s)
 	addresses := map[string]string{}
 	for _, broker := range status.GetBrokers() {
@@ -243,13 +248,18 @@ func (b *archive) addCluster(ctx context.Context, s *session.Session, config str
 	b.addBrokers(addresses, read)
 }
 
-// addBrokers fetches the brokers' operations pages concurrently, so that a hung page does not block one that explains it.
+// addBrokers fetches the brokers' operations pages concurrently, so that a hung page does not block
+// one that explains it.
 func (b *archive) addBrokers(addresses map[string]string, read func(address, path string) ([]byte, error)) {
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentRequests)
 	var mu sync.Mutex
 	for name, address := range addresses {
-		for _, part := range [][2]string{{"metrics.txt", "/metrics"}, {"readyz.txt", "/readyz"}, {"goroutines.txt", "/debug/pprof/goroutine?debug=1"}} {
+		for _, part := range [][2]string{
+			{"metrics.txt", "/metrics"},
+			{"readyz.txt", "/readyz"},
+			{"goroutines.txt", "/debug/pprof/goroutine?debug=1"},
+		} {
 			group.Go(func() error {
 				text, err := read(address, part[1])
 				mu.Lock()
@@ -266,13 +276,16 @@ func (b *archive) addBrokers(addresses map[string]string, read func(address, pat
 func (b *archive) addTopics(ctx context.Context, s *session.Session) {
 	req, began := &v1.ListTopicsRequest{}, time.Now()
 	for page := 1; ; page++ {
-		got := addResponse(ctx, b, s, fmt.Sprintf("topics-%d.json", page), malachiv1connect.AdminServiceClient.ListTopics, req)
+		got := addResponse(ctx, b, s, fmt.Sprintf("topics-%d.json", page),
+			malachiv1connect.AdminServiceClient.ListTopics, req)
 		for _, t := range got.GetTopics() {
 			if time.Since(began) > topicsTimeout {
-				b.addResult("ranges/"+t.GetName()+".json and all after it", nil, fmt.Errorf("skipped: earlier topics took more than %v", topicsTimeout))
+				b.addResult("ranges/"+t.GetName()+".json and all after it", nil,
+					fmt.Errorf("skipped: earlier topics took more than %v", topicsTimeout))
 				return
 			}
-			addResponse(ctx, b, s, "ranges/"+t.GetName()+".json", malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.GetName()})
+			addResponse(ctx, b, s, "ranges/"+t.GetName()+".json", malachiv1connect.AdminServiceClient.DescribeTopic,
+				&v1.DescribeTopicRequest{Name: t.GetName()})
 		}
 		if got.GetNextPageToken() == "" {
 			return

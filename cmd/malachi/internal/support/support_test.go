@@ -16,13 +16,14 @@ func TestHungBrokerDoesNotBlockBundle(t *testing.T) {
 			t.Fatal(err)
 		}
 		b, began := newArchive(f, nil), time.Now()
-		b.addBrokers(map[string]string{"x": "hangs", "y": "works", "z": "hangs"}, func(address, path string) ([]byte, error) {
-			if address == "hangs" && path == "/metrics" {
-				<-time.After(requestTimeout)
-				return nil, context.DeadlineExceeded
-			}
-			return []byte(path), nil
-		})
+		b.addBrokers(map[string]string{"x": "hangs", "y": "works", "z": "hangs"},
+			func(address, path string) ([]byte, error) {
+				if address == "hangs" && path == "/metrics" {
+					<-time.After(requestTimeout)
+					return nil, context.DeadlineExceeded
+				}
+				return []byte(path), nil
+			})
 		if took := time.Since(began); took != requestTimeout || len(b.missing) != 2 {
 			t.Errorf("it took %v, and %q is missing", took, b.missing)
 		}

@@ -8,7 +8,8 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// OnUnread calls f when the read end of the pipe w is closed, which an idle writer would not otherwise notice. It does nothing if w is not a pipe.
+// OnUnread calls f when the read end of the pipe w is closed, which an idle writer would not
+// otherwise notice. It does nothing if w is not a pipe.
 func OnUnread(w io.Writer, f func()) {
 	file, ok := w.(*os.File)
 	if !ok {

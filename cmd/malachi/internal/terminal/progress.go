@@ -15,7 +15,8 @@ const (
 	ClearLine = "\r\x1b[K"
 )
 
-// ShowProgress displays text periodically until stop is called. It does nothing if w is not a terminal.
+// ShowProgress displays text periodically until stop is called. It does nothing if w is not a
+// terminal.
 func ShowProgress(w io.Writer, text func() string) (stop func()) {
 	if !Is(w) {
 		return func() {}

@@ -14,7 +14,8 @@ func TestQuoteArgSurvivesAShell(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := strings.Split(strings.TrimSuffix(string(out), "\x00"), "\x00"); fmt.Sprint(got) != fmt.Sprint(words) || len(got) != len(words) {
+	if got := strings.Split(strings.TrimSuffix(string(out), "\x00"), "\x00"); fmt.Sprint(got) != fmt.Sprint(words) ||
+		len(got) != len(words) {
 		t.Errorf("got %q, want %q", got, words)
 	}
 }

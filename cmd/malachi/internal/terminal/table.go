@@ -37,8 +37,10 @@ func Show(w io.Writer, format string, m proto.Message, table func(row func(cells
 func ShowJSON(w io.Writer, format string, b []byte) (err error) {
 	var out bytes.Buffer
 	if format == "yaml" {
-		// The JSON is parsed as YAML, which refuses or folds these characters unless they are escaped.
-		escaped := strings.NewReplacer("\ufeff", `\ufeff`, "\ufffe", `\ufffe`, "\uffff", `\uffff`).Replace(string(Visible(b)))
+		// The JSON is parsed as YAML, which refuses or folds these characters unless they are
+		// escaped.
+		escaped := strings.NewReplacer("\ufeff", `\ufeff`, "\ufffe", `\ufffe`, "\uffff", `\uffff`).Replace(
+			string(Visible(b)))
 		if b, err = yaml.JSONToYAML([]byte(escaped)); err == nil {
 			out.Write(b)
 		}
@@ -124,12 +126,14 @@ func Count[N int | int32 | int64 | uint32 | uint64](n N, thing string) string {
 	return fmt.Sprintf("%d %ss", n, thing)
 }
 
-// isControl reports whether r is a control character, a bidirectional control or a Unicode line separator.
+// isControl reports whether r is a control character, a bidirectional control or a Unicode line
+// separator.
 func isControl(r rune) bool {
 	return unicode.IsControl(r) || unicode.Is(unicode.Bidi_Control, r) || r == '\u2028' || r == '\u2029'
 }
 
-// Visible escapes invalid UTF-8, and control characters other than tab and newline. JSON input keeps its meaning.
+// Visible escapes invalid UTF-8, and control characters other than tab and newline. JSON input
+// keeps its meaning.
 func Visible(b []byte) []byte {
 	if utf8.Valid(b) && !bytes.ContainsFunc(b, isControl) {
 		return b

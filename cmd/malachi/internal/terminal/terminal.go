@@ -1,4 +1,5 @@
-// Package terminal formats messages, tables, progress and shell commands. It escapes control characters in untrusted text.
+// Package terminal formats messages, tables, progress and shell commands. It escapes control
+// characters in untrusted text.
 //
 // Only ShowProgress and OnUnread start goroutines.
 package terminal

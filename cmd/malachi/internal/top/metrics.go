@@ -40,7 +40,11 @@ func parseMetrics(r io.Reader) (series, error) {
 	out := series{}
 	for name, family := range families {
 		for _, m := range family.GetMetric() {
-			e := metric{name: name, labels: map[string]string{}, value: m.GetCounter().GetValue() + m.GetGauge().GetValue() + m.GetUntyped().GetValue()}
+			e := metric{
+				name:   name,
+				labels: map[string]string{},
+				value:  m.GetCounter().GetValue() + m.GetGauge().GetValue() + m.GetUntyped().GetValue(),
+			}
 			for _, l := range m.GetLabel() {
 				e.labels[l.GetName()] = l.GetValue()
 			}

@@ -1,4 +1,5 @@
-// Package top implements the top command. It derives throughput, consumer lag and the upload backlog from successive scrapes of all brokers.
+// Package top implements the top command. It derives throughput, consumer lag and the upload
+// backlog from successive scrapes of all brokers.
 package top
 
 import (
@@ -28,7 +29,9 @@ const clearScreen = "\x1b[H\x1b[2J"
 
 // New returns the top command.
 func New(std terminal.Streams) *cobra.Command {
-	every, rounds, rows := time.Duration(0), 0, 0
+	every := time.Duration(0)
+	rounds := 0
+	rows := 0
 	cmd := &cobra.Command{
 		Use: "top", Short: "Show live throughput and consumer lag",
 		Long: `Show the throughput of brokers and topics, consumer lag, and the upload backlog.
@@ -37,7 +40,8 @@ The command needs access to the brokers' operations ports.`,
 		Args:    flags.NoArgs,
 	}
 	cmd.Flags().Var(flags.Duration(&every, 2*time.Second), "interval", "time between samples")
-	cmd.Flags().VarP(flags.Count(&rounds, 0), "count", "n", "number of samples (default: until Ctrl-C on a terminal, otherwise 1)")
+	cmd.Flags().VarP(flags.Count(&rounds, 0),
+		"count", "n", "number of samples (default: until Ctrl-C on a terminal, otherwise 1)")
 	cmd.Flags().Var(flags.Count(&rows, 15), "rows", "maximum number of topics and groups to show")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -68,7 +72,8 @@ The command needs access to the brokers' operations ports.`,
 			case n+1 == rounds || cmd.Context().Err() != nil:
 				err = failure
 			default:
-				terminal.Say(std.Err, "malachi: no sample at %s: %s", time.Now().Format(time.TimeOnly), exit.Message(failure))
+				terminal.Say(std.Err, "malachi: no sample at %s: %s",
+					time.Now().Format(time.TimeOnly), exit.Message(failure))
 			}
 		}
 		if cmd.Context().Err() != nil {
@@ -138,7 +143,8 @@ type sample struct {
 	replicas *v1.Copies
 }
 
-// scrape holds one broker's metrics. Each has its own timestamp, so that a slow broker does not skew the rates of the others.
+// scrape holds one broker's metrics. Each has its own timestamp, so that a slow broker does not
+// skew the rates of the others.
 type scrape struct {
 	at time.Time
 	series
@@ -151,7 +157,8 @@ const (
 
 func takeSample(ctx context.Context, s *session.Session, retries int) (*sample, error) {
 	readStatus := func() (*v1.GetClusterStatusResponse, error) {
-		return session.Ask(ctx, s, "top", malachiv1connect.AdminServiceClient.GetClusterStatus, &v1.GetClusterStatusRequest{})
+		return session.Ask(ctx, s, "top", malachiv1connect.AdminServiceClient.GetClusterStatus,
+			&v1.GetClusterStatusRequest{})
 	}
 	st, err := readStatus()
 	for ; err != nil && retries > 0 && ctx.Err() == nil; retries-- { // the client moves on to the next broker
@@ -168,7 +175,9 @@ func takeSample(ctx context.Context, s *session.Session, retries int) (*sample, 
 }
 
 // scrapeBrokers reads the metrics of all live brokers concurrently.
-func scrapeBrokers(ctx context.Context, brokers []*v1.Broker, metrics func(context.Context, *v1.Broker) ([]byte, error)) *sample {
+func scrapeBrokers(
+	ctx context.Context, brokers []*v1.Broker, metrics func(context.Context, *v1.Broker) ([]byte, error),
+) *sample {
 	now := &sample{brokers: brokers, byBroker: map[string]scrape{}, missing: map[string]string{}}
 	var group errgroup.Group
 	group.SetLimit(maxConcurrentScrapes)
@@ -220,10 +229,16 @@ func (s *sample) ratesSince(before *sample, rows int) View {
 			return Flow{rate(what+"_records_total", labels...), rate(what+"_bytes_total", labels...)}
 		}
 		out.Brokers = append(out.Brokers, Broker{
-			ID: b.GetId(), State: s.stateOf(b), DiskFree: now[seriesID("malachi_disk_free_bytes")].value, Written: flow("malachi_produce", "outcome", "ok"), Read: flow("malachi_fetch"),
-			Primaries: now[seriesID("malachi_segments_serving")].value, Missing: s.missing[b.GetId()],
+			ID:        b.GetId(),
+			State:     s.stateOf(b),
+			DiskFree:  now[seriesID("malachi_disk_free_bytes")].value,
+			Written:   flow("malachi_produce", "outcome", "ok"),
+			Read:      flow("malachi_fetch"),
+			Primaries: now[seriesID("malachi_segments_serving")].value,
+			Missing:   s.missing[b.GetId()],
 		})
-		out.ToBucketBytes = max(out.ToBucketBytes, now[seriesID("malachi_tier_waiting_bytes")].value) // each broker reports the cluster's total
+		// Each broker reports the cluster's total.
+		out.ToBucketBytes = max(out.ToBucketBytes, now[seriesID("malachi_tier_waiting_bytes")].value)
 		out.ToBucketSeconds = max(out.ToBucketSeconds, now[seriesID("malachi_tier_oldest_waiting_seconds")].value)
 		for _, m := range now {
 			switch m.name {
@@ -240,7 +255,8 @@ func (s *sample) ratesSince(before *sample, rows int) View {
 					groups[key] = &Group{Topic: key[0], Name: key[1]}
 				}
 				groups[key].Records += m.value
-				groups[key].Seconds = max(groups[key].Seconds, now[seriesID("malachi_group_lag_seconds", "topic", key[0], "group", key[1])].value)
+				groups[key].Seconds = max(groups[key].Seconds,
+					now[seriesID("malachi_group_lag_seconds", "topic", key[0], "group", key[1])].value)
 			}
 		}
 	}
@@ -306,7 +322,8 @@ func printView(std terminal.Streams, format string, live bool, v View) error {
 		}
 		if v.ToBucketBytes > 0 {
 			row(" ")
-			row("UPLOAD BACKLOG", terminal.Size(uint64(v.ToBucketBytes)), "oldest", (time.Duration(v.ToBucketSeconds) * time.Second).String())
+			row("UPLOAD BACKLOG", terminal.Size(uint64(v.ToBucketBytes)),
+				"oldest", (time.Duration(v.ToBucketSeconds) * time.Second).String())
 		}
 	})
 }

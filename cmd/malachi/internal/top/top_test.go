@@ -30,14 +30,21 @@ func sampled(t *testing.T, at time.Time, texts map[string]string) *sample {
 func TestRatesSumBrokersAndSurviveRestarts(t *testing.T) {
 	began := time.Now()
 	before := sampled(t, began, map[string]string{
-		"a": "malachi_produce_records_total{outcome=\"ok\"} 100\nmalachi_topic_produce_records_total{topic=\"orders\"} 100\nmalachi_topic_produce_bytes_total{topic=\"orders\"} 0\n",
+		"a": "malachi_produce_records_total{outcome=\"ok\"} 100\n" +
+			"malachi_topic_produce_records_total{topic=\"orders\"} 100\n" +
+			"malachi_topic_produce_bytes_total{topic=\"orders\"} 0\n",
 		"b": "malachi_produce_records_total{outcome=\"ok\"} 900\n",
 	})
 	now := sampled(t, began.Add(2*time.Second), map[string]string{
-		"a": "malachi_produce_records_total{outcome=\"ok\"} 300\nmalachi_tier_waiting_bytes 12\nmalachi_topic_produce_records_total{topic=\"orders\"} 300\nmalachi_topic_produce_bytes_total{topic=\"orders\"} 4000\n" +
+		"a": "malachi_produce_records_total{outcome=\"ok\"} 300\nmalachi_tier_waiting_bytes 12\n" +
+			"malachi_topic_produce_records_total{topic=\"orders\"} 300\n" +
+			"malachi_topic_produce_bytes_total{topic=\"orders\"} 4000\n" +
 			"malachi_topic_produce_records_total{topic=\"quiet\"} 7\n" +
-			"malachi_group_lag_records{group=\"bills\",topic=\"orders\"} 5\nmalachi_group_lag_seconds{group=\"bills\",topic=\"orders\"} 9\nmalachi_group_lag_records{group=\"done\",topic=\"orders\"} 0\n",
-		"b": "malachi_produce_records_total{outcome=\"ok\"} 10\nmalachi_tier_waiting_bytes 12\nmalachi_tier_oldest_waiting_seconds 3\n",
+			"malachi_group_lag_records{group=\"bills\",topic=\"orders\"} 5\n" +
+			"malachi_group_lag_seconds{group=\"bills\",topic=\"orders\"} 9\n" +
+			"malachi_group_lag_records{group=\"done\",topic=\"orders\"} 0\n",
+		"b": "malachi_produce_records_total{outcome=\"ok\"} 10\nmalachi_tier_waiting_bytes 12\n" +
+			"malachi_tier_oldest_waiting_seconds 3\n",
 	})
 	got := now.ratesSince(before, 10)
 	want := View{
@@ -64,7 +71,8 @@ func TestHungBrokerDoesNotSkewRates(t *testing.T) {
 					<-ctx.Done()
 					return nil, ctx.Err()
 				}
-				return fmt.Appendf(nil, "malachi_produce_records_total{outcome=\"ok\"} %f\n", 100*time.Since(began).Seconds()), nil
+				return fmt.Appendf(nil, "malachi_produce_records_total{outcome=\"ok\"} %f\n",
+					100*time.Since(began).Seconds()), nil
 			})
 		}
 		before := look()
@@ -75,7 +83,8 @@ func TestHungBrokerDoesNotSkewRates(t *testing.T) {
 			t.Errorf("two looks took %v", took)
 		}
 		got := now.ratesSince(before, 1).Brokers
-		if got[1].Written.Records != 100 || got[0].Missing == "" || got[2].Missing == "" || before.missing["hangs"] == "" {
+		if got[1].Written.Records != 100 || got[0].Missing == "" || got[2].Missing == "" ||
+			before.missing["hangs"] == "" {
 			t.Errorf("%+v", got)
 		}
 	})
@@ -91,7 +100,9 @@ func TestProblemsAreShown(t *testing.T) {
 	if err := printView(terminal.Streams{Out: &out}, "table", false, s.ratesSince(s, 10)); err != nil {
 		t.Fatal(err)
 	}
-	for _, want := range []string{"not_ready", "4 metadata shards", "2 ranges blocked", "14 sealed and 32 open", "b: offline", "unknown"} {
+	for _, want := range []string{
+		"not_ready", "4 metadata shards", "2 ranges blocked", "14 sealed and 32 open", "b: offline", "unknown",
+	} {
 		if !strings.Contains(out.String(), want) {
 			t.Errorf("no %q in:\n%s", want, &out)
 		}

@@ -1,4 +1,5 @@
-// Terraform-provider-malachi is the program that Terraform starts to manage a Malachi cluster: see docs/terraform.md.
+// Terraform-provider-malachi is the program that Terraform starts to manage a Malachi cluster: see
+// docs/terraform.md.
 package main
 
 import (
