@@ -29,11 +29,11 @@ run: build ## run a broker on this machine: data in ./malachi-data, API on 127.0
 	./bin/malachi dev --data malachi-data
 
 .PHONY: run-s3
-run-s3: build bin/demo .tools/versitygw ## run a broker that tiers into an S3 server beside it, data in ./malachi-s3
+run-s3: build bin/demo .tools/versitygw ## run a broker that uploads to a local S3 server, data in ./malachi-s3
 	./bin/demo s3 -malachi ./bin/malachi
 
 .PHONY: stack
-stack: build bin/collector .tools/minio ## run three brokers, MinIO, Prometheus and a collector as processes, data in ./malachi-stack; SMOKE=1 tries them out and ends
+stack: build bin/collector .tools/minio ## run three brokers, MinIO, Prometheus and a collector as processes, data in ./malachi-stack; SMOKE=1 tests them and exits
 	./deploy/stack.sh
 
 .PHONY: bin/collector
@@ -72,10 +72,10 @@ test: $(if $(ALL),.tools/versitygw) ## run the tests; ALL=1 adds the long ones a
 	$(if $(RACE),$(GO_TEST_RACE),$(GO_TEST)) $(if $(ALL),,-short) $(PKGS)
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
-WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|floor|records)|e2e/(clients|drill|kill|linear|ops|upgrade)|services/(broker|controlplane|founding|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
+WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|floor|records)|e2e/(clients|drill|kill|linear|ops|sdk|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
 
 .PHONY: check
-check: ## vet, and the tests that take seconds; what has not changed since is not run again
+check: ## vet, and the tests that take seconds; unchanged packages are cached
 	go vet ./...
 	go test -short $$(go list ./... | grep -vE 'malachi/($(WAITING))')
 
@@ -99,25 +99,25 @@ lint: .tools/golangci-lint ## check format, vet and lint rules
 	GOBIN=$(CURDIR)/.tools go install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(LINT_VERSION)
 	@touch $@
 
-# The S3 server of the tests: a process of its own, never linked in. The first install takes about two minutes.
+# The S3 server of the tests. It runs as a separate process and is never linked in.
 .tools/versitygw: Makefile
 	@mkdir -p .tools
 	GOBIN=$(CURDIR)/.tools go install github.com/versity/versitygw/cmd/versitygw@$(VERSITYGW_VERSION)
 	@touch $@
 
-# Real MinIO, from conda-forge, where there is micromamba.
+# MinIO from conda-forge. Needs micromamba.
 .tools/minio: Makefile
 	@mkdir -p .tools
 	micromamba create -y -q -p .tools/conda -c conda-forge --override-channels minio-server=$(MINIO_VERSION)
 	ln -f .tools/conda/bin/minio $@
 
-# Helm, which the tests of the chart need, from conda-forge as well. Where it is installed already, that one will do.
+# Helm for the chart tests. A helm on PATH works too.
 .tools/helm: Makefile
 	@mkdir -p .tools
 	micromamba create -y -q -p .tools/conda-helm -c conda-forge --override-channels kubernetes-helm=$(HELM_VERSION)
 	ln -f .tools/conda-helm/bin/helm $@
 
-# The API server of Kubernetes, which the chart is installed in, and what it keeps its objects in.
+# The Kubernetes API server and etcd, to install the chart into.
 .tools/kube: Makefile
 	@mkdir -p .tools
 	micromamba create -y -q -p $@ -c conda-forge --override-channels kubernetes-server=1.34.3 etcd=3.4.16
@@ -141,7 +141,7 @@ generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go tools/node_modules/.
 	tools/node_modules/.bin/buf generate
 
 .PHONY: checkgenerate
-checkgenerate: generate ## fail if gen/ is not what proto/ gives
+checkgenerate: generate ## fail if gen/ does not match proto/
 	@git diff --exit-code --stat -- gen proto && test -z "$$(git status --porcelain -- gen)" || { echo "gen/ is stale: run make generate"; exit 1; }
 
 .PHONY: bench
@@ -149,7 +149,7 @@ bench: build ## measure against this machine's limits (minutes; figures go to do
 	./bin/malachi bench suite
 
 .PHONY: e2e
-e2e: build ## run the tests with whole processes
+e2e: build ## run the tests with broker processes
 	go test -count=1 -timeout 15m ./e2e/...
 
 .PHONY: quickstarts
@@ -202,7 +202,7 @@ fuzz: ## run every fuzz target for FUZZTIME
 	  echo "$$p $$f"; go test -run='^$$' -fuzz="^$$f\$$" -fuzztime=$(FUZZTIME) $$p; done; done
 
 .PHONY: invariants
-invariants: ## list invariants without a test, and turn every safety rule off to see its test go red
+invariants: ## list invariants without a test, and check that disabling each safety rule fails its test
 	go run ./e2e/inv/invcheck
 
 .PHONY: mutation-patches

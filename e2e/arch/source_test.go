@@ -23,7 +23,8 @@ func TestSDKDoesNotPullInTheBroker(t *testing.T) {
 	own := list("-f", "{{if and .Module .Module.Main}}{{.ImportPath}}{{end}}", module+"/client")
 	got := list(append([]string{"-test", "-f", "{{with .Module}}{{.Path}}{{end}}"}, own...)...)
 	want := []string{
-		"connectrpc.com/connect/v2", "github.com/google/go-cmp", "github.com/klauspost/compress", module,
+		"connectrpc.com/connect/v2", "github.com/cespare/xxhash/v2",
+		"github.com/google/go-cmp", "github.com/klauspost/compress", module,
 		"go.uber.org/goleak", "golang.org/x/sync", "google.golang.org/protobuf", "pgregory.net/rapid",
 	}
 	if !slices.Equal(got, want) {

@@ -80,6 +80,9 @@ func TestFlushVerifiesObjectsExist(t *testing.T) {
 
 // Scrubs run even if brokers restart more often than the scrub interval.
 func TestMissingObjectsAreFoundByRestartedBrokers(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-T1")
 	bubble(t, func(t *testing.T, w *world) {
 		w.scrubs = time.Hour

@@ -16,6 +16,9 @@ import (
 
 // This covers recorded evictions, disk pressure (which is logged) and deletions in the bucket.
 func TestNothingIsDeletedWhilePaused(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
 		log := w.listen()

@@ -256,6 +256,9 @@ func TestRestoreToleratesCorruptFooters(t *testing.T) {
 
 // Long-expired data gets a full retention period, also on a second restore.
 func TestRestoreRestartsRetention(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-T5")
 	bubble(t, func(t *testing.T, w *world) {
 		hour := tiering.Max(time.Hour)

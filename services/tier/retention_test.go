@@ -17,6 +17,9 @@ import (
 
 // Retention continues for all topics, and topics in other buckets are unaffected.
 func TestUnresponsiveBucketDoesNotBlockOthers(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
 		silent, well := memstore.New(memstore.Config{}), memstore.New(memstore.Config{})
@@ -71,6 +74,9 @@ func TestUnresponsiveBucketDoesNotBlockOthers(t *testing.T) {
 // TestManifestWritesAreRateLimited: however many segments a topic gets and loses, its manifest is
 // written once a minute at most.
 func TestManifestWritesAreRateLimited(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	bubble(t, func(t *testing.T, w *world) {
 		w.policy.RetentionAge = tiering.Max(15 * time.Minute)
 		topic := w.topic("orders", 1)

@@ -88,6 +88,9 @@ func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 // Objects that a restored topic reads are kept until copied, even if they expire in the original
 // topic.
 func TestBorrowedObjectsStay(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-T3")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)

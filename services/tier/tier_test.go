@@ -426,6 +426,9 @@ func TestDiskPressureEvictsOldestFirst(t *testing.T) {
 
 // The unreachable bucket is contacted only once.
 func TestUnreachableBucketDoesNotBlockEviction(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
 		for range 3 {
@@ -453,6 +456,9 @@ func TestUnreachableBucketDoesNotBlockEviction(t *testing.T) {
 }
 
 func TestSweepReportsAndKeepsUnknownObjects(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-R8", "INV-T3")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -565,6 +571,9 @@ func TestPauseAndResume(t *testing.T) {
 
 // The old object serves the records before the loss until the repaired replica is uploaded.
 func TestPartlyLostSegmentIsServed(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-R13", "INV-T9")
 	bubble(t, func(t *testing.T, w *world) {
 		topic := w.topic("orders", 1)
@@ -618,6 +627,9 @@ func TestPartlyLostSegmentIsServed(t *testing.T) {
 
 // A broker that sees a different bucket under the same URL keeps its replicas.
 func TestEvictionRequiresVisibleObject(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-T2")
 	bubble(t, func(t *testing.T, w *world) {
 		w.scrubs = time.Hour

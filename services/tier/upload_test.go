@@ -36,6 +36,9 @@ func TestDeletedTopicDoesNotBlockUploads(t *testing.T) {
 
 // Corrupt replicas are not blamed on the bucket, are logged rarely, and are uploaded once repaired.
 func TestCorruptReplicasDoNotBlockUploads(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	bubble(t, func(t *testing.T, w *world) {
 		log, a := w.listen(), w.brokers[brokerA]
 		bad, other := w.topic("bad", 1), w.topic("other", 1)

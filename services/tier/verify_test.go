@@ -93,6 +93,9 @@ func TestDeepScrubRepairsCorruptObject(t *testing.T) {
 // HEAD succeeds for an archived object but GET fails. The status explains this, and eviction
 // resumes once it is readable.
 func TestArchivedObjectPreventsEviction(t *testing.T) {
+	if testing.Short() {
+		t.Skip("long simulation; make test ALL=1 runs it")
+	}
 	inv.Covers(t, "INV-T16")
 	bubble(t, func(t *testing.T, w *world) {
 		w.scrubs = 10_000 * time.Hour

@@ -75,14 +75,18 @@ func TestSimulation(t *testing.T) {
 		}
 		return
 	}
+	seeds := *simCount
+	if testing.Short() {
+		seeds /= 10
+	}
 	fresh := rand.Uint64()
-	t.Logf("fixed seeds 1 to %d, fresh ones from %d", *simCount, fresh)
+	t.Logf("fixed seeds 1 to %d, fresh ones from %d", seeds, fresh)
 	counts, histories := map[string]int{}, 0
 	for _, cfg := range shapes {
 		cfg.steps = *simSteps
-		for i := range 2 * *simCount {
+		for i := range 2 * seeds {
 			seed := i + 1
-			if i >= *simCount {
+			if i >= seeds {
 				seed = fresh + i
 			}
 			w := history(cfg, seed)

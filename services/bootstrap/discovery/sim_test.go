@@ -456,7 +456,7 @@ var interleavings = []struct {
 func TestNeverTwoClusters(t *testing.T) {
 	inv.Covers(t, "INV-M11")
 	limit := 400_000
-	if raceDetector { // which finds nothing in one goroutine, and takes ten times as long
+	if testing.Short() {
 		limit = 5_000
 	}
 	for _, c := range interleavings {
@@ -465,7 +465,7 @@ func TestNeverTwoClusters(t *testing.T) {
 			if bad != "" {
 				t.Fatalf("two clusters:\n%s", bad)
 			}
-			if c.whole && !whole && !raceDetector {
+			if c.whole && !whole && !testing.Short() {
 				t.Errorf("not all states were met: %d", states)
 			}
 			if c.set.alone[1] { // each waits for the other, until a person decides
@@ -494,7 +494,7 @@ func TestNeverTwoClustersAtRandom(t *testing.T) {
 	r := rand.New(rand.NewPCG(seed, 1))
 	came := map[string]int{}
 	walks := 3_000
-	if raceDetector {
+	if testing.Short() {
 		walks = 300
 	}
 	for range walks {
@@ -586,7 +586,10 @@ func (s *setting) walk(r *rand.Rand, w world, steps int) (events []event, _ worl
 
 // Counting responses from an earlier round must produce two clusters.
 func TestExplorationDetectsStaleResponseBug(t *testing.T) {
-	if raceDetector {
+	if testing.Short() {
+		t.Skip("exhaustive search; make test ALL=1 runs it")
+	}
+	if testing.Short() {
 		t.Skip("one goroutine, and millions of states")
 	}
 	s := setting{n: 3, lateAnswers: true, lists: [simMax][]int{{0, 1, 2}, {0, 1, 2}, {0, 1, 2}}}
