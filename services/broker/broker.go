@@ -20,7 +20,6 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/clock"
@@ -28,11 +27,9 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/coordinator"
 	"github.com/malachilog/malachi/services/decommission"
-	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/fetch/groups"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/ops"
-	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/repair/heal"
 	"github.com/malachilog/malachi/services/replica"
@@ -45,8 +42,6 @@ import (
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/rangelog"
-	"github.com/malachilog/malachi/storage/rangelog/reader"
-	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
@@ -256,140 +251,6 @@ var ErrRestart = errors.New("the broker is restarting")
 
 // requestRestart makes Run end with ErrRestart.
 func (b *Broker) requestRestart() { b.restartOnce.Do(func() { close(b.restart) }) }
-
-// wireServices creates the services and connects them.
-func (b *Broker) wireServices(context.Context) error {
-	b.tier = b.newTier()
-	b.replicas = replica.New(replica.Config{
-		Self: b.self, Boot: b.boot, ProducerExpiry: b.cfg.ProducerExpiry,
-	}, replica.Deps{
-		Store: b.store, Logger: b.log, Peers: b.net.peers, StillOpen: b.stillOpen,
-		RequestSeal:     func(id storage.SegmentID, why replication.Reason) { b.coord.RequestSeal(id, why) },
-		Restart:         b.requestRestart,
-		Committed:       b.telemetry.Committed,
-		SegmentMaxBytes: b.segmentMaxBytes,
-		Topic:           b.cp.Await,
-		ReadClosed: func(
-			ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
-		) ([]reader.Batch, storage.End, error) {
-			return b.router.Read(ctx, seg, from, maxBytes, alloc)
-		},
-	})
-	b.copies = heal.New(heal.Deps{
-		Self:    b.self,
-		Store:   b.store,
-		Objects: b.tier.Buckets,
-		Logger:  b.log,
-		Peer:    func(id storage.BrokerID) (heal.Peer, error) { return wire.NewRemote(b.net.peers, id) },
-	})
-	b.coord = coordinator.New(coordinator.Config{
-		Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter,
-	}, coordinator.Deps{
-		ControlPlane:       b.cp,
-		Brokers:            b.listPlacementBrokers,
-		Peers:              b.net.peers,
-		Local:              b.replicas,
-		Store:              b.store,
-		Logger:             b.log,
-		Replicas:           func(id storage.BrokerID) coordinator.Replicas { return b.replicaClientOf(id) },
-		BeforeTopicRemoval: b.tier.Manifests.WriteTombstone,
-	})
-	b.repair = repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
-		ControlPlane: b.cp,
-		Coordinator:  b.coord,
-		Brokers:      b.listPlacementBrokers,
-		Absent:       b.offlineFor,
-		Peers:        b.net.peers,
-		Copies:       b.copies,
-		Local:        b.replicas,
-		Store:        b.store,
-		Logger:       b.log,
-		CheckObject:  b.tier.Audit.CheckEvictable,
-		Replicas:     func(id storage.BrokerID) repair.Replicas { return b.replicaClientOf(id) },
-	})
-	b.router = router.New(router.Config{Self: b.self, Boot: b.boot}, router.Deps{
-		Local:       b.replicas,
-		Store:       b.store,
-		Peers:       b.net.peers,
-		Cold:        b.tier.Buckets,
-		Impaired:    b.isImpaired,
-		Damaged:     b.repair.Upkeep.Damaged,
-		RequestSeal: b.coord.RequestSeal,
-	})
-	traceWrite, traceRead := b.telemetry.Traces()
-	pages := fetch.New(fetch.Deps{
-		Self:     b.self,
-		Topics:   b.cp,
-		Replicas: b.router,
-		API:      b.apiURLOf,
-		Servers:  b.listAPIURLs,
-		Blocked:  b.coord.Blocked,
-		Closing:  b.closing,
-		Observe:  b.telemetry.Fetched,
-		Trace:    traceRead,
-	})
-	b.groups = groups.New(groups.Deps{Records: b.cp, Fetch: pages, Logger: b.log})
-	b.decommission = decommission.New(decommission.Deps{
-		Self: b.self, ControlPlane: b.cp, Brokers: b.listPlacementBrokers, Forget: b.members.Forget, Logger: b.log,
-	})
-	view := b.newClusterView()
-	b.services = rpc.Services{
-		Produce: produce.New(produce.Deps{
-			Self:    b.self,
-			Topics:  b.cp,
-			Heads:   b.coord,
-			Router:  b.router,
-			API:     b.apiURLOf,
-			Servers: b.listAPIURLs,
-			Observe: b.telemetry.Produced,
-			Trace:   traceWrite,
-		}),
-		Fetch: pages,
-		Group: b.groups,
-		Admin: admin.New(admin.Deps{
-			ControlPlane: b.cp,
-			Cluster:      b.cp,
-			Peers:        view,
-			Local:        view,
-			Tier:         b.tier,
-			Restore:      b.tier.Restore,
-			Sweep:        b.tier.Sweep.SweepBuckets,
-			Plan:         b.previewTiering,
-			Version:      b.cfg.Version,
-			Buckets:      b.cfg.allowedBuckets(),
-		}),
-	}
-	b.services = b.health.Gate(b.services, b.checkQuorum)
-	return b.telemetry.Observe(telemetry.Gauges{
-		Journal:       b.store.Stats,
-		StorageFailed: func() bool { return b.store.Failed() != nil },
-		DiskFull:      b.isAnyDiskFull,
-		Disk:          b.readDiskSpace,
-		DiskReserve:   b.store.CheckSpace,
-		Serving:       func() int { return len(b.replicas.Serving()) },
-		Topics:        func() int { return countCoordinatedTopics(b.cp.Status().Vnodes) },
-		Leaderless:    func() int { return b.cp.Status().Leaderless },
-		Tier: func() telemetry.Tier {
-			st := b.tier.Status()
-			return telemetry.Tier{
-				WaitingBytes: st.Bytes,
-				StoredBytes:  st.TieredBytes,
-				Oldest:       st.Oldest,
-				Missing:      st.Missing,
-				Trusted:      st.Clock == "",
-			}
-		},
-		Short: func() (int, int64) {
-			s := b.repair.CountUnderReplicated(true)
-			return s.Segments + s.Open, s.Missing
-		},
-		Blocked:         func() int { return len(b.coord.AllBlocked()) },
-		Lags:            b.replicas.Lags,
-		Groups:          b.groupLags,
-		TopicName:       b.topicName,
-		CertificateEnds: b.net.certificateExpiry(),
-	})
-}
 
 // apiURLOf returns the base URL of a broker's API, or "" if it is unknown.
 func (b *Broker) apiURLOf(id storage.BrokerID) string {

@@ -31,16 +31,7 @@ type consumeFlags struct {
 	session, workTimeout              time.Duration
 }
 
-func newConsume(std terminal.Streams) *cobra.Command {
-	f := consumeFlags{merge: flags.NewChoice("", "time", "arrival")}
-	cmd := &cobra.Command{
-		Use:               "consume TOPIC...",
-		ValidArgsFunction: completeTopics,
-		SuggestFor: []string{
-			"tail", "cat", "read", "get", "fetch", "subscribe", "sub", "follow", "watch", "export",
-		},
-		Short: "Read records",
-		Long: `Print the records of topics, and wait for new ones until Ctrl-C. Use
+var consumeHelp = `Print the records of topics, and wait for new ones until Ctrl-C. Use
 --exit-at-end, --until or -n to stop earlier.
 
 -o text prints one value per line. -o json prints one malachi.v1.Record per
@@ -58,7 +49,18 @@ after they are printed, so a crash can repeat the last ones. Without a group,
 the last line on stderr has the cursor from which to resume.
 
 Exit code 7 means an interrupt before the requested end, and 8 that damaged
-batches were skipped.`,
+batches were skipped.`
+
+func newConsume(std terminal.Streams) *cobra.Command {
+	f := consumeFlags{merge: flags.NewChoice("", "time", "arrival")}
+	cmd := &cobra.Command{
+		Use:               "consume TOPIC...",
+		ValidArgsFunction: completeTopics,
+		SuggestFor: []string{
+			"tail", "cat", "read", "get", "fetch", "subscribe", "sub", "follow", "watch", "export",
+		},
+		Short: "Read records",
+		Long:  consumeHelp,
 		Example: "  malachi consume orders --exit-at-end\n" +
 			"  malachi consume orders --from -15m -o json\n" +
 			"  malachi consume orders --from 2026-01-31T12:00:00Z -n 10\n" +
@@ -209,21 +211,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	sorted := merger{memory: mergeMemory}
 	defer sorted.close()
 	if f.merge.Value != "" {
-		as.write = func(r *client.Record, line []byte) error {
-			if f.merge.Value == "arrival" {
-				return sorted.add(r.AppendTime, line)
-			}
-			return sorted.add(r.Time, line)
-		}
-		as.cursors = nil   // save cursors only after the sorted output is written
-		if f.group != "" { // only written records may be committed
-			as.flush = func() error {
-				if err := sorted.writeTo(out.write); err != nil {
-					return err
-				}
-				return out.flushNow()
-			}
-		}
+		sortOutput(&as, f, &sorted, out)
 	}
 	var readers []*reader
 	if f.group != "" {
@@ -275,6 +263,25 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 		return fmt.Errorf("damaged batches were skipped: %d: %w", damaged, exit.ErrCheck)
 	}
 	return nil
+}
+
+// sortOutput redirects the records of a reader into sorted, for --merge.
+func sortOutput(as *reader, f consumeFlags, sorted *merger, out *recordWriter) {
+	as.write = func(r *client.Record, line []byte) error {
+		if f.merge.Value == "arrival" {
+			return sorted.add(r.AppendTime, line)
+		}
+		return sorted.add(r.Time, line)
+	}
+	as.cursors = nil   // save cursors only after the sorted output is written
+	if f.group != "" { // only written records may be committed
+		as.flush = func() error {
+			if err := sorted.writeTo(out.write); err != nil {
+				return err
+			}
+			return out.flushNow()
+		}
+	}
 }
 
 func gapText(g client.Gap) string {
