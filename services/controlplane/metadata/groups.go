@@ -79,7 +79,7 @@ func (s *state) changeGroups(c *ChangeGroups) Result {
 
 func (s *state) changeGroup(c *GroupChange) GroupResult {
 	if !s.owns(c.TopicName) {
-		return GroupResult{Outcome: OutcomeStaleRoute, Detail: "the topic's name lies outside this vnode's arcs"}
+		return GroupResult{Outcome: OutcomeStaleRoute, Detail: "the topic name belongs to another metadata shard"}
 	}
 	find := s.findActiveTopic
 	if c.Kind == group.Restore { // no member can have joined yet
@@ -99,7 +99,7 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 		if old.group != nil {
 			return GroupResult{Outcome: OutcomeOK, Changed: id} // a retry of the import
 		}
-		return GroupResult{Outcome: OutcomeConflict, Detail: "the import is over"}
+		return GroupResult{Outcome: OutcomeConflict, Detail: "the import has finished"}
 	}
 	if old.group == nil && s.groups.Len() >= rules.maxGroups {
 		return GroupResult{

@@ -58,16 +58,18 @@ func (s *state) importTopic(c *ImportTopic) Result {
 		return reject(OutcomeInvalid, why)
 	}
 	if s.hasTombstone(t.UID) {
-		return reject(OutcomeConflict, "the topic was deleted here: it can come back under a new name only")
+		return reject(OutcomeConflict, "the topic was deleted in this cluster: restore it under a new name")
 	}
 	old := s.topic(t.UID)
 	switch {
 	case old != nil && old.Nonce == t.Nonce:
 		return topicResult(old, true)
 	case old != nil && old.State != TopicImporting:
-		return Result{Outcome: OutcomeExists, UID: t.UID, MetaVersion: old.MetaVersion, Detail: "the topic is here"}
+		return Result{
+			Outcome: OutcomeExists, UID: t.UID, MetaVersion: old.MetaVersion, Detail: "the topic already exists",
+		}
 	case old == nil && s.byUID.Len() >= s.rules().maxTopics:
-		return reject(OutcomeLimit, "this vnode holds as many topics as it can")
+		return reject(OutcomeLimit, "the metadata shard has reached its topic limit")
 	}
 	if e, taken := s.byName.Get(nameEntry{name: t.Name}); taken {
 		return Result{
@@ -117,12 +119,12 @@ func (r *rules) validImport(uid storage.TopicUID, ranges []*Range) string {
 		case r.Len() > 0 || r.State == RangeSealing || storage.EndBefore(r.Start) > r.SealedEnd:
 			return "a range with segments, without a decision, or with its start beyond its end"
 		case r.State == RangeActive && (r.NextSegment > 0 || r.SealedEnd > 0):
-			return "a restored range goes on"
+			return "a restored range is not sealed"
 		}
 		for _, p := range r.Parents {
 			if from := find(p.Range); from == nil || from.State != RangeSealed || from.Slice != p.Slice ||
 				from.SealedEnd != p.End {
-				return "a parent that is no closed range with this slice and end"
+				return "a parent that is not a sealed range with this slice and end"
 			}
 		}
 	}
@@ -145,9 +147,9 @@ func (s *state) findImport(name string, uid storage.TopicUID) (*Topic, Result) {
 	t := s.topic(uid)
 	switch {
 	case t == nil:
-		return nil, reject(OutcomeNotFound, "no import of this uid")
+		return nil, reject(OutcomeNotFound, "no import has this uid")
 	case t.Name != name:
-		return nil, reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+		return nil, reject(OutcomeTopicMismatch, "the uid belongs to a topic with a different name")
 	}
 	return t, Result{UID: t.UID, MetaVersion: t.MetaVersion}
 }
@@ -169,7 +171,7 @@ func (s *state) importSegments(c *ImportSegments) Result {
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	case t.State != TopicImporting || len(r.Closed) != c.Have:
-		return no(OutcomeConflict, "the range has another number of segments, or the import is over")
+		return no(OutcomeConflict, "the range has another number of segments, or the import has finished")
 	case t.segments+len(c.Segments) > s.rules().maxSegments:
 		return no(OutcomeLimit, "the topic would have too many segments")
 	}
@@ -199,11 +201,11 @@ func checkImportedSegment(r *Range, seg *Segment) string {
 	switch {
 	case seg.State == SegmentOpen || seg.ID.Seq >= r.NextSegment || seg.End > r.SealedEnd ||
 		seg.End < storage.EndBefore(seg.Base):
-		return "a segment that is open, or lies beyond its range"
+		return "a segment that is open, or past the end of its range"
 	case first && seg.Base > at || !first && seg.Base != at:
 		return "a hole between segments"
 	case seg.HasData() && seg.Object == nil:
-		return "a segment with data that lies nowhere"
+		return "a segment with data but no object"
 	}
 	return ""
 }
@@ -222,11 +224,11 @@ func (s *state) finishImport(c *FinishImport) Result {
 	}
 	switch {
 	case t.Nonce != c.Nonce:
-		return no(OutcomeConflict, "another import was begun since")
+		return no(OutcomeConflict, "a newer import has started")
 	case t.State != TopicImporting && !c.Abort:
 		return topicResult(t, true)
 	case t.State != TopicImporting:
-		return no(OutcomeConflict, "the topic lives")
+		return no(OutcomeConflict, "the topic is active")
 	case c.Abort:
 		s.forgetGroups(t.UID)
 		s.importing.Delete(uidEntry{uid: t.UID})

@@ -171,7 +171,7 @@ func (s *state) apply(cmd Command) Result {
 		return s.changeGroups(c)
 	}
 	if !s.owns(topicName(cmd)) {
-		return Result{Outcome: OutcomeStaleRoute, Detail: "the topic's name lies outside this vnode's arcs"}
+		return Result{Outcome: OutcomeStaleRoute, Detail: "the topic name belongs to another metadata shard"}
 	}
 	switch c := cmd.(type) {
 	case *CreateTopic:
@@ -270,7 +270,7 @@ func (s *state) initVnode(c *InitVnode) Result {
 			slices.Equal(s.arcs, c.Arcs) {
 			return Result{Outcome: OutcomeOK, Already: true}
 		}
-		return Result{Outcome: OutcomeConflict, Detail: "the vnode was initialised with other values"}
+		return Result{Outcome: OutcomeConflict, Detail: "the shard was initialized with different values"}
 	}
 	if err := validArcs(c.Arcs); err != "" || c.Cluster.IsZero() || c.RingVersion == 0 {
 		return Result{Outcome: OutcomeInvalid, Detail: "malformed arcs, cluster or ring version: " + err}

@@ -24,7 +24,7 @@ func (*ReplaceRanges) isCommand() {}
 
 func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	if len(c.Ranges) < 1 || len(c.Ranges) > 2 {
-		return reject(OutcomeInvalid, "neither one range nor two")
+		return reject(OutcomeInvalid, "want one or two ranges")
 	}
 	var t *Topic
 	old := make([]*Range, len(c.Ranges))
@@ -45,19 +45,19 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	case ended && t.replacedBy(old, into):
 		return topicResult(t, true)
 	case ended:
-		return no(OutcomeConflict, "the range has ended, and others are in its place: see malachi range list "+t.Name)
+		return no(OutcomeConflict, "the range was already split or merged: see malachi range list "+t.Name)
 	case slices.ContainsFunc(old, func(r *Range) bool { return r.State == RangeSealing }):
 		return no(OutcomeConflict, "the range is being sealed after a cluster recovery: retry with its successor")
 	case t.State != TopicActive:
 		return no(OutcomeConflict, "the topic is being deleted")
 	case len(t.owners)+len(into)-len(old) > rules.maxActiveRanges:
-		return no(OutcomeLimit, "the topic has as many ranges as one can have at a time: malachi topic update "+t.Name+
+		return no(OutcomeLimit, "the topic has reached the limit of active ranges: malachi topic update "+t.Name+
 			" --ranges 1024 merges some")
 	case c.AtMost > 0 && len(t.owners)+len(into)-len(old) > int(c.AtMost):
-		return no(OutcomeLimit, "the topic has as many ranges as were to be")
+		return no(OutcomeLimit, "the topic already has the requested number of ranges")
 	case len(t.ranges)+len(into) > rules.maxRanges:
-		return no(OutcomeLimit, "the topic has had as many ranges as one can have in its life: "+
-			"malachi copy takes its records to another one")
+		return no(OutcomeLimit, "the topic has reached its lifetime limit of ranges: "+
+			"move its records to a new topic with malachi copy")
 	}
 	next := *t
 	next.MetaVersion++
@@ -92,14 +92,14 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 func successorSlices(old []*Range) (into []storage.Slice, detail string) {
 	if len(old) == 1 {
 		if old[0].Slice.Depth >= storage.MaxDepth {
-			return nil, "the range is as narrow as one can be: split another one"
+			return nil, "the range has the minimum width: split another one"
 		}
 		low, high := old[0].Slice.Halves()
 		return []storage.Slice{low, high}, ""
 	}
 	whole, halves := old[0].Slice.MergeWith(old[1].Slice)
 	if !halves || old[0].Slice.First() > old[1].Slice.First() || old[0].ID.Timeline != old[1].ID.Timeline {
-		return nil, "the ranges are not the two halves of one, in their order"
+		return nil, "only the two halves of one range can be merged, lower half first"
 	}
 	return []storage.Slice{whole}, ""
 }
@@ -141,7 +141,7 @@ func (r *rules) sealRange(old *Range, seals []*SealSegment) (ended *Range, why O
 	}
 	c := seals[i]
 	if c.Next != nil || len(c.Gone) > 0 {
-		return nil, OutcomeInvalid, "an ended range has no next segment, and gives no copies up"
+		return nil, OutcomeInvalid, "a split or merge cannot open a segment or declare replicas lost"
 	}
 	if detail := r.malformedSeal(old.Open, c); detail != "" {
 		return nil, OutcomeInvalid, detail

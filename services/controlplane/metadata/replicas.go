@@ -33,7 +33,7 @@ func (s *state) updateReplicas(c *UpdateReplicas) Result {
 		return res
 	}
 	if uint64(seg.ReplicaVersion) != c.ExpectVersion {
-		return no(OutcomeConflict, "the replicas have changed since")
+		return no(OutcomeConflict, "the replica set has changed")
 	}
 	next, d := *seg, seg.Details()
 	without := func(list []storage.BrokerID) []storage.BrokerID {
@@ -42,20 +42,20 @@ func (s *state) updateReplicas(c *UpdateReplicas) Result {
 	switch c.Change {
 	case ReplicaIncoming:
 		if holds || comes {
-			return no(OutcomeConflict, "the broker holds a copy, or is to get one")
+			return no(OutcomeConflict, "the broker already has or is receiving a replica")
 		}
 		if len(seg.Replicas)+len(d.Incoming) >= MaxReplicas {
-			return no(OutcomeLimit, "a segment has at most 16 copies, incoming ones included")
+			return no(OutcomeLimit, "a segment has at most 16 replicas, incoming ones included")
 		}
 		d.Incoming = append(slices.Clone(d.Incoming), c.Broker)
 	case ReplicaConfirm:
 		if !comes {
-			return no(OutcomeConflict, "no copy is to come to the broker")
+			return no(OutcomeConflict, "the broker is not receiving a replica")
 		}
 		d.Incoming, next.Replicas = without(d.Incoming), append(slices.Clone(seg.Replicas), c.Broker)
 	case ReplicaDrop:
 		if !holds && !comes {
-			return no(OutcomeConflict, "the broker holds no copy")
+			return no(OutcomeConflict, "the broker has no replica")
 		}
 		stay := seg.WantedReplicas(cmp.Or(c.Wanted, int(seg.ReplicationFactor)))
 		switch {
@@ -65,7 +65,7 @@ func (s *state) updateReplicas(c *UpdateReplicas) Result {
 			stay = min(stay, 1)
 		}
 		if holds && len(seg.Replicas)-1 < stay {
-			return no(OutcomeConflict, "too few copies would stay")
+			return no(OutcomeConflict, "too few replicas would remain")
 		}
 		d.Incoming, next.Replicas = without(d.Incoming), without(seg.Replicas)
 	}
@@ -101,7 +101,7 @@ func (s *state) resolveSegment(c *ResolveSegment) Result {
 	case c.LostFrom < seg.Base || from > end || from == end && !extendsLoss(d.Loss, c.Places):
 		return no(OutcomeInvalid, "the loss must begin in the segment, before what is lost already")
 	case !validPlaces(c.Places, seg.Base, from, c.DataBytes) || len(c.Places) > s.rules().maxLostPlaces:
-		return no(OutcomeInvalid, "malformed places of what is lost")
+		return no(OutcomeInvalid, "malformed lost intervals")
 	case from > storage.EndBefore(seg.Base) && c.DataBytes == 0:
 		return no(OutcomeInvalid, "records without bytes")
 	}

@@ -13,9 +13,9 @@ func (s *state) findRange(name string, uid storage.TopicUID, id storage.RangeID)
 	t := s.topic(uid)
 	switch {
 	case t == nil:
-		return nil, nil, reject(OutcomeNotFound, "no topic of this uid")
+		return nil, nil, reject(OutcomeNotFound, "no topic has this uid")
 	case t.Name != name:
-		return nil, nil, reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+		return nil, nil, reject(OutcomeTopicMismatch, "the uid belongs to a topic with a different name")
 	case id.Topic != uid:
 		return nil, nil, reject(OutcomeTopicMismatch, "the range belongs to another topic")
 	}
@@ -63,7 +63,7 @@ func (s *state) withOpenSegment(t *Topic, r *Range, c *OpenSegment) (*Range, Res
 	case r.Open != nil:
 		return conflict("the range has an open segment")
 	case c.Seq != r.NextSegment:
-		return conflict("the range's tail is another one than expected")
+		return conflict("the range's last segment has changed")
 	case storage.End(c.Base) != r.SealedEnd:
 		return conflict("the base is not the end of the segment before")
 	case t.segments >= s.rules().maxSegments || r.NextSegment == ^uint32(0):
@@ -82,7 +82,7 @@ func (s *state) withOpenSegment(t *Topic, r *Range, c *OpenSegment) (*Range, Res
 
 // tooManySegments includes a remedy, because this limit blocks writes to the topic.
 func (r *rules) tooManySegments() string {
-	return fmt.Sprintf("the topic has %d segments, as many as one can: shorten its retention, "+
+	return fmt.Sprintf("the topic has %d segments, which is the limit: shorten its retention, "+
 		"and let its policy make larger segments (segment_max_bytes, segment_max_age)", r.maxSegments)
 }
 
@@ -108,7 +108,7 @@ func (r *rules) malformedOpen(c *OpenSegment) string {
 	}
 	for i, b := range c.Replicas {
 		if b == 0 || slices.Contains(c.Replicas[:i], b) {
-			return "a replica is named twice or is no broker"
+			return "a replica is duplicated or has no broker id"
 		}
 	}
 	return ""
@@ -237,7 +237,7 @@ func (r *rules) malformedSeal(seg *Segment, c *SealSegment) string {
 	case c.Nonce.IsZero():
 		return "no nonce"
 	case c.End < storage.EndBefore(seg.Base):
-		return "the end lies before the base"
+		return "the end is before the base"
 	case c.End > storage.EndAfter(storage.MaxOffset, 1):
 		return "the end is beyond the largest offset"
 	case c.End > storage.EndBefore(seg.Base) && c.DataBytes == 0:
@@ -247,19 +247,19 @@ func (r *rules) malformedSeal(seg *Segment, c *SealSegment) string {
 	}
 	// n-q+1 votes intersect every quorum of q, so some voter has each acknowledged record.
 	if len(c.Gone) > 0 && c.Reason != SealOperator {
-		return "only an operator gives replicas up"
+		return "only an operator can declare replicas lost"
 	}
 	votes := countVotes(seg, c.Votes, c.Gone)
 	if votes == 0 && c.End > storage.EndBefore(seg.Base) {
-		return "an end without a vote"
+		return "an end without a fence response"
 	}
 	votes += countVotes(seg, c.Gone, nil)
 	if votes < seg.N()-int(seg.Quorum)+1 {
-		return "fewer votes than the seal quorum"
+		return "fewer fence responses than the seal quorum"
 	}
 	if n := c.Next; n != nil {
 		if len(c.Gone) > 0 {
-			return "the segment after one with a loss is opened by itself"
+			return "the segment after one with a loss must be opened separately"
 		}
 		if n.Topic != c.Topic || n.TopicName != c.TopicName || n.Range != c.Segment.Range || n.Seq != c.Segment.Seq+1 ||
 			storage.EndBefore(n.Base) != c.End {

@@ -23,7 +23,7 @@ func (s *state) findTierableSegment(
 	case t.State != TopicActive:
 		res.Detail = "the topic is being deleted"
 	case seg.DeleteTime() != 0:
-		res.Detail = "the segment lies before the start of its range"
+		res.Detail = "the segment precedes the start of its range"
 	default:
 		return t, r, seg, res
 	}
@@ -42,7 +42,7 @@ func (s *state) raiseAttempt(c *RaiseAttempt) Result {
 		res.Detail = "nothing is left of the segment"
 		return res
 	case seg.Attempt != c.Expect:
-		res.Detail = "another upload was begun since"
+		res.Detail = "a newer upload has started"
 		return res
 	case seg.Attempt == ^uint32(0):
 		res.Outcome, res.Detail = OutcomeLimit, "no attempt is left"
@@ -72,10 +72,10 @@ func (s *state) markTiered(c *MarkTiered) Result {
 		res.Detail = "the segment has an object"
 		return res
 	case seg.Attempt != c.Attempt || !seg.Uploading:
-		res.Detail = "another upload was begun since, or none"
+		res.Detail = "this is not the current upload attempt"
 		return res
 	case c.DataBytes != bytes || c.Digest != digest:
-		res.Detail = "the bytes that were sent are not what is recorded"
+		res.Detail = "the uploaded bytes do not match the metadata"
 		return res
 	}
 	next := *seg
@@ -114,7 +114,7 @@ func (s *state) forgetObject(c *ForgetObject) Result {
 		res.Detail = "the segment has another object, or none"
 		return res
 	case len(seg.Replicas) == 0:
-		res.Detail = "no local copy is on record"
+		res.Detail = "the metadata lists no local replica"
 		return res
 	}
 	next := *seg
@@ -129,16 +129,16 @@ func (s *state) dropLocal(c *DropLocal) Result {
 	case seg == nil:
 		return res
 	case c.Wanted < 0 || c.Wanted > MaxReplicas:
-		res.Outcome, res.Detail = OutcomeInvalid, "malformed number of copies"
+		res.Outcome, res.Detail = OutcomeInvalid, "invalid replica count"
 		return res
 	case int(seg.LocalWanted) <= c.Wanted:
 		res.Outcome, res.Already = OutcomeOK, true
 		return res
 	case seg.Object == nil || seg.Outdated():
-		res.Detail = "the segment has no object of what is left of it"
+		res.Detail = "the segment has no up-to-date object"
 		return res
 	case uint64(seg.ReplicaVersion) != c.ExpectVersion:
-		res.Detail = "the replicas have changed since"
+		res.Detail = "the replica set has changed"
 		return res
 	}
 	next := *seg
@@ -171,7 +171,7 @@ func (s *state) advanceStart(c *AdvanceStart) Result {
 		}
 	}
 	if !reached {
-		res.Outcome, res.Detail = OutcomeConflict, "no closed segment of the range ends there"
+		res.Outcome, res.Detail = OutcomeConflict, "no sealed segment of the range ends there"
 		return res
 	}
 	next.Start = c.Start
@@ -184,9 +184,9 @@ func (s *state) correctTimes(c *CorrectTimes) Result {
 	t := s.topic(c.Topic)
 	switch {
 	case t == nil:
-		return reject(OutcomeNotFound, "no topic of this uid")
+		return reject(OutcomeNotFound, "no topic has this uid")
 	case t.Name != c.TopicName:
-		return reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+		return reject(OutcomeTopicMismatch, "the uid belongs to a topic with a different name")
 	}
 	res := Result{Outcome: OutcomeOK, UID: t.UID, MetaVersion: t.MetaVersion}
 	right := func(at storage.Time) storage.Time {
@@ -258,14 +258,14 @@ func (s *state) forgetSegments(c *ForgetSegments) Result {
 			Outcome:     OutcomeConflict,
 			UID:         t.UID,
 			MetaVersion: t.MetaVersion,
-			Detail:      "a segment below is not closed yet",
+			Detail:      "an earlier segment is not sealed yet",
 		}
 	}
 	n := 0
 	for n < len(r.Closed) && r.Closed[n].ID.Seq < c.BeforeSeq {
 		if r.Closed[n].DeleteTime() == 0 {
 			return Result{Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Segment: r.Closed[n],
-				Detail: "a segment does not lie before the start"}
+				Detail: "a segment does not precede the start"}
 		}
 		n++
 	}

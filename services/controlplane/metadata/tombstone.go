@@ -50,15 +50,15 @@ func (s *state) forgetTopic(c *ForgetTopic) Result {
 		e, ok := s.tombs.Get(tombEntry{uid: c.UID})
 		switch {
 		case !ok:
-			return reject(OutcomeNotFound, "no topic of this uid")
+			return reject(OutcomeNotFound, "no topic has this uid")
 		case e.tomb.Name != c.Name:
-			return reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+			return reject(OutcomeTopicMismatch, "the uid belongs to a topic with a different name")
 		}
 		return Result{Outcome: OutcomeOK, Already: true, UID: c.UID, MetaVersion: e.tomb.MetaVersion}
 	}
 	switch {
 	case t.Name != c.Name:
-		return reject(OutcomeTopicMismatch, "the uid belongs to a topic of another name")
+		return reject(OutcomeTopicMismatch, "the uid belongs to a topic with a different name")
 	case t.State != TopicDeleting:
 		return Result{
 			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the topic is not deleted",

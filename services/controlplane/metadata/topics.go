@@ -54,7 +54,7 @@ func (s *state) createTopic(c *CreateTopic) Result {
 		return reject(OutcomeConflict, "the uid was used before")
 	}
 	if s.byUID.Len() >= s.rules().maxTopics {
-		return reject(OutcomeLimit, "this vnode holds as many topics as it can")
+		return reject(OutcomeLimit, "the metadata shard has reached its topic limit")
 	}
 	t := &Topic{UID: c.UID, Name: c.Name, Nonce: c.Nonce, CreateTime: c.Time, Labels: maps.Clone(c.Labels),
 		DeletionProtection: c.DeletionProtection, InitialRanges: c.InitialRanges, MetaVersion: 1, State: TopicActive,
@@ -98,7 +98,7 @@ func settingsHash(c *CreateTopic) uint64 {
 func (s *state) findActiveTopic(name string, uid storage.TopicUID) (*Topic, Result) {
 	e, ok := s.byName.Get(nameEntry{name: name})
 	if !ok {
-		return nil, reject(OutcomeNotFound, "no topic of this name")
+		return nil, reject(OutcomeNotFound, "no topic has this name")
 	}
 	if !uid.IsZero() && e.topic.UID != uid {
 		return nil, reject(OutcomeNotFound, "the topic of this name has another uid")

@@ -31,7 +31,7 @@ func (s *State) admitBroker(c *AdmitBroker) (*State, Result) {
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case c.AdvertisedLevel < s.Level:
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf(
-			"the cluster is at level %d, the broker understands %d", s.Level, c.AdvertisedLevel)}
+			"the cluster is at feature level %d, but the broker supports only %d", s.Level, c.AdvertisedLevel)}
 	case len(s.Brokers) >= s.rules().maxBrokers:
 		return s, Result{Outcome: OutcomeLimit, Detail: "too many brokers"}
 	}
@@ -48,7 +48,7 @@ func (s *State) setBrokerState(c *SetBrokerState) (*State, Result) {
 	case s.WasRemoved(c.ID):
 		return s, removedResult(c.ID)
 	case !known:
-		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker of this id"}
+		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker has this id"}
 	case b.stateNonce == c.Nonce && b.State == c.To && b.StateVersion == c.ExpectVersion+1:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case b.StateVersion != c.ExpectVersion:
@@ -78,7 +78,7 @@ func (s *State) removeBroker(c *RemoveBroker) (*State, Result) {
 	case s.WasRemoved(c.ID):
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case !known:
-		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker of this id"}
+		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker has this id"}
 	case b.State != BrokerDecommissioning:
 		return s, Result{
 			Outcome: OutcomeConflict, Detail: fmt.Sprintf("the broker is %s; it must be decommissioning", b.State),
@@ -118,7 +118,7 @@ func (s *State) declareLost(c *GiveUpBrokers) (*State, Result) {
 		case !known:
 			return s, Result{Outcome: OutcomeUnknownBroker, Detail: fmt.Sprintf("no broker %s", id)}
 		case len(next.Brokers) == 1:
-			return s, Result{Outcome: OutcomeConflict, Detail: "one broker has to stay"}
+			return s, Result{Outcome: OutcomeConflict, Detail: "at least one broker must remain"}
 		case len(next.Removed) >= s.rules().maxRemoved:
 			return s, Result{Outcome: OutcomeLimit, Detail: "too many brokers were removed"}
 		}
@@ -134,7 +134,7 @@ func (s *State) brokerReady(c *BrokerReady) (*State, Result) {
 	case s.WasRemoved(c.ID):
 		return s, removedResult(c.ID)
 	case !known || c.Boot == 0:
-		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker of this id"}
+		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker has this id"}
 	case c.Boot != b.Boot:
 		return s, Result{Outcome: OutcomeStaleBoot, Detail: fmt.Sprintf(
 			"clone_or_rollback: this process runs boot %d, but boot %d is registered", c.Boot, b.Boot)}
@@ -155,7 +155,7 @@ func (s *State) retireReplicas(c *RetireReplicas) (*State, Result) {
 	case s.WasRemoved(c.ID):
 		return s, removedResult(c.ID)
 	case !known:
-		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker of this id"}
+		return s, Result{Outcome: OutcomeUnknownBroker, Detail: "no broker has this id"}
 	case b.Generation == c.ExpectGeneration+1:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case b.Generation != c.ExpectGeneration:

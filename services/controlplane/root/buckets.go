@@ -16,7 +16,7 @@ func (s *State) claimBucket(c *ClaimBucket) (*State, Result) {
 	case c.URL == "" || len(c.URL) > s.rules().maxURL || c.Next.Epoch <= c.Last.Epoch && c.Next != c.Last.Confirmed():
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed claim"}
 	case there && s.Buckets[i].MovedTo != "":
-		return s, Result{Outcome: OutcomeConflict, Detail: "the bucket lies elsewhere now"}
+		return s, Result{Outcome: OutcomeConflict, Detail: "the bucket has moved"}
 	case last == c.Next:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case last != c.Last:
@@ -41,7 +41,7 @@ func (s *State) sameBucket(c *ClaimBucket) (*State, Result) {
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case b.SameAs != "" || b.MovedTo != "" || b.Claim.Epoch > 0 || s.bucket(of).Claim.Epoch == 0:
 		return s, Result{
-			Outcome: OutcomeConflict, Detail: "one of the buckets has a claim on record, or the other has none",
+			Outcome: OutcomeConflict, Detail: "one bucket is already claimed, or the other is not",
 		}
 	case len(s.Buckets) >= s.rules().maxBuckets:
 		return s, Result{Outcome: OutcomeLimit, Detail: "the cluster has written to too many buckets"}

@@ -106,7 +106,7 @@ func (s *State) bootstrap(c *Found) (*State, Result) {
 		if s.FoundNonce == c.Nonce && s.Cluster == c.Cluster {
 			return s, Result{Outcome: OutcomeOK, Already: true}
 		}
-		return s, Result{Outcome: OutcomeAlreadyBootstrapped, Detail: "the cluster was founded before"}
+		return s, Result{Outcome: OutcomeAlreadyBootstrapped, Detail: "the cluster is already bootstrapped"}
 	}
 	if r := rulesOf(c.Level); c.Cluster.IsZero() || c.Nonce.IsZero() || c.Broker == 0 || c.Vnodes < 1 ||
 		c.Vnodes > r.maxVnodes || c.Level < 1 ||
@@ -152,11 +152,11 @@ func (s *State) confirmVnode(c *ConfirmVnode) (*State, Result) {
 func (s *State) pauseTiering(c *PauseTiering) (*State, Result) {
 	switch {
 	case c.ExpectVersion > s.TieringVersion:
-		return s, Result{Outcome: OutcomeInvalid, Detail: "nobody can have seen that version"}
+		return s, Result{Outcome: OutcomeInvalid, Detail: "that version does not exist yet"}
 	case s.TieringPaused == c.Paused:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case s.TieringVersion != c.ExpectVersion:
-		return s, Result{Outcome: OutcomeConflict, Detail: "somebody has changed it since"}
+		return s, Result{Outcome: OutcomeConflict, Detail: "it was modified concurrently"}
 	}
 	next := *s
 	next.TieringPaused, next.TieringVersion = c.Paused, s.TieringVersion+1
@@ -198,7 +198,7 @@ func (s *State) setLevel(c *SetLevel) (*State, Result) {
 	case s.Level != c.Expect:
 		return s, Result{Outcome: OutcomeConflict, Detail: fmt.Sprintf("the cluster is at level %d", s.Level)}
 	case c.To < c.Expect:
-		return s, Result{Outcome: OutcomeInvalid, Detail: "a level never falls"}
+		return s, Result{Outcome: OutcomeInvalid, Detail: "the feature level cannot be lowered"}
 	case !s.raisesLevel(c):
 		return s, Result{
 			Outcome: OutcomeConflict, Detail: fmt.Sprintf("not every registered broker has advertised level %d", c.To),

@@ -34,7 +34,7 @@ func (s *State) moveBucket(c *MoveBucket) (*State, Result) {
 	switch {
 	case c.From == "" || c.To == "" || len(c.From) > s.rules().maxURL || len(c.To) > s.rules().maxMoveURL ||
 		c.From == c.To:
-		return s, Result{Outcome: OutcomeInvalid, Detail: "want the URLs of two places"}
+		return s, Result{Outcome: OutcomeInvalid, Detail: "want two different bucket URLs"}
 	case from == c.To:
 		return s, Result{Outcome: OutcomeOK, Already: true}
 	case to != c.To && to != from:

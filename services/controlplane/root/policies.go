@@ -395,19 +395,19 @@ func (s *State) updatePolicy(c *UpdatePolicy) (*State, Result) {
 	}
 	for _, u := range c.Unset {
 		if i := settingIndex(u); i < 0 || settings[i].since > max(s.Level, storage.FirstLevel) {
-			return s, Result{Outcome: OutcomeInvalid, Detail: fmt.Sprintf("no setting is called %.40q", u)}
+			return s, Result{Outcome: OutcomeInvalid, Detail: fmt.Sprintf("unknown setting %.40q", u)}
 		}
 	}
 	all := slices.Clone(s.Policies)
 	i, there := s.policyIndex(name)
 	switch {
 	case there && c.Create:
-		return s, Result{Outcome: OutcomeConflict, Detail: "there is a policy " + name + " already"}
+		return s, Result{Outcome: OutcomeConflict, Detail: "policy " + name + " already exists"}
 	case !there && !c.Create:
 		return s, Result{Outcome: OutcomeUnknownPolicy, Detail: "there is no policy " + name}
 	case len(all) >= s.rules().maxPolicies && c.Create:
 		return s, Result{
-			Outcome: OutcomeLimit, Detail: fmt.Sprintf("there are %d policies, as many as there may be", len(all)),
+			Outcome: OutcomeLimit, Detail: fmt.Sprintf("there are %d policies, which is the limit", len(all)),
 		}
 	case !there:
 		all = slices.Insert(all, i, NamedPolicy{Name: name})

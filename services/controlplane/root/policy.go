@@ -138,7 +138,7 @@ func (r *rules) validatePolicy(p Policy) []string {
 	fault(len(p.SpreadBy) > r.maxAttribute ||
 		!utf8.ValidString(p.SpreadBy), "spread_by: want at most %d bytes of UTF-8", r.maxAttribute)
 	fault(p.SpreadBy == "off" || p.SpreadBy == "inherit",
-		"spread_by %q: no attribute may be called so: the word has another meaning", p.SpreadBy)
+		"spread_by %q: this attribute name is reserved", p.SpreadBy)
 	fault(p.MinDomains < 1 || p.MinDomains > r.maxReplicationFactor, "min_domains %d: want 1 to %d",
 		p.MinDomains, r.maxReplicationFactor)
 	fault(p.MinDomains > p.ReplicationFactor && p.MinDomains <= r.maxReplicationFactor,
@@ -188,7 +188,7 @@ func (r *rules) validateTiering(p Policy) (out []string) {
 		"retention_max_age %v: shorter than segment_max_age %v, for which a record may stay in the open segment",
 		age.Value, p.SegmentMaxAge)
 	fault(bytes.On && bytes.Value > 0 && bytes.Value < p.SegmentMaxBytes,
-		"retention_max_bytes %d: less than one segment of segment_max_bytes %d: every one would go at once",
+		"retention_max_bytes %d: less than one segment of segment_max_bytes %d: each would expire when it is sealed",
 		bytes.Value, p.SegmentMaxBytes)
 	fault(localAge.On && localAge.Value < 0, "local_retention_max_age %v: want 0 or more", localAge.Value)
 	fault(age.On && localAge.On && localAge.Value > age.Value,
