@@ -25,15 +25,14 @@ func ports(t *testing.T, n int) (out []string) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer func() { _ = l.Close() }() // together, so that each is another one
+		defer func() { _ = l.Close() }() // keep all open so that the ports are distinct
 		_, port, _ := net.SplitHostPort(l.Addr().String())
 		out = append(out, port)
 	}
 	return out
 }
 
-// cluster is the API server of Kubernetes. Nothing runs there: it checks objects, fills in defaults
-// and keeps them.
+// cluster is a Kubernetes API server without nodes. It validates, defaults and stores objects.
 type cluster struct {
 	url, home string
 	client    http.Client
@@ -126,7 +125,7 @@ func kubernetes(t *testing.T) *cluster {
 		})
 	}
 	c := &cluster{url: api, home: dir, client: http.Client{Timeout: 10 * time.Second, Transport: &http.Transport{
-		// It has made its certificate itself.
+		// The certificate is self-signed.
 		TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, DisableKeepAlives: true,
 	}}}
 	tick := time.NewTicker(100 * time.Millisecond)

@@ -179,8 +179,8 @@ func readFrame(r *bufio.Reader) ([]byte, error) {
 	return b, nil
 }
 
-// serveCeiling is one node, by its number, the number of nodes, the mode and the folder. Node 0 is
-// the primary.
+// serveCeiling runs one node, given its index, the node count, the mode and the data directory.
+// Node 0 is the primary.
 func serveCeiling(a []string) {
 	me, _ := strconv.Atoi(a[0])
 	n, _ := strconv.Atoi(a[1])

@@ -66,10 +66,9 @@ func kill9(t Peer, topic string) (result, error) {
 	return r, countAcked(t, topic, acked, r)
 }
 
-// countAcked reads until the last acknowledged record, and notes how many are not there, and how
-// many more than once.
+// countAcked reads up to the last acknowledged record and counts missing and duplicate records.
 func countAcked(t Peer, topic string, acked []uint64, r result) error {
-	var mu sync.Mutex // a reader that is given up goes on
+	var mu sync.Mutex // the consumer keeps running after a timeout
 	seen := map[uint64]int{}
 	last := acked[len(acked)-1]
 	done := make(chan error, 1)

@@ -38,12 +38,12 @@ var (
 	qmax    = flag.Float64("quiet", 0.4, "wait until the machine is less busy than this before a run")
 	qlim    = flag.Duration("quietwait", 10*time.Second, "but at most this long")
 	reuse   = flag.Bool("reuse", false,
-		"start each target once, not anew for every run (for servers slow to start; not with w5)")
+		"start each target once instead of once per run (for servers that start slowly; not with w5)")
 	wrap = flag.String("wrap", "", "command put before each server's, e.g. a tracer that delays fsync")
 	out  = flag.String("json", "", "append one JSON line per run to this file")
 )
 
-// newPeer gives a peer by its name; nil: there is none of that name.
+// newPeer returns the named peer, or nil if the name is unknown.
 func newPeer(name, dir string) Peer {
 	w := strings.Fields(*wrap)
 	switch name {
@@ -103,7 +103,7 @@ func show(r result) string {
 
 func peerDir(name string) string { return filepath.Join(*dir, fmt.Sprintf("%s.%d", name, os.Getpid())) }
 
-// begin gives the peer that is up, or starts one on an empty folder.
+// begin returns the running peer, or starts one on an empty directory.
 func begin(name string) (Peer, error) {
 	curMu.Lock()
 	p := current
@@ -174,7 +174,7 @@ func one(name string, run int, w string) {
 	record(name, w, r, err)
 }
 
-// median is the middle of each number over all runs, with the range of the main ones.
+// median reports the median of each metric across runs, and the range of the main ones.
 func median(rs []result) result {
 	med := result{}
 	for n := range rs[0] {
@@ -218,7 +218,7 @@ func main() {
 			end(t)
 		}
 	} else {
-		// Peers take turns, so that a neighbour's noise falls on all of them.
+		// Interleave the peers so that background noise affects them equally.
 		for r := range *runs {
 			for _, w := range ws {
 				for _, t := range ts {

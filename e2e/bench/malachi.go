@@ -29,7 +29,7 @@ const malachiPort = 15040
 // Nodes are the broker processes.
 func (t *malachiPeer) Nodes() []*Node { return t.nodes }
 
-// Start founds a cluster of n brokers, with the settings that a person gets who sets none.
+// Start bootstraps a cluster of n brokers with default settings.
 func (t *malachiPeer) Start(n int) error {
 	bin := os.Getenv("MALACHI_BIN")
 	if bin == "" {
@@ -106,7 +106,7 @@ func (t *malachiPeer) CreateTopics(prefix string, n int) error {
 
 type malachiProducer struct{ c *client.Client }
 
-// NewProducer is a client of its own, as the other peers' producers have a connection of their own.
+// NewProducer uses a separate client, because the other peers use one connection per producer.
 func (t *malachiPeer) NewProducer(string) (Producer, error) {
 	c, err := t.client()
 	if err != nil {

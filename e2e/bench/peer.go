@@ -32,7 +32,7 @@ type Producer interface {
 	Close()
 }
 
-// eachTopic calls f with the names of n topics, of some at once. One topic has the prefix alone.
+// eachTopic calls f concurrently for n topic names. A single topic is named by the prefix alone.
 func eachTopic(prefix string, n int, f func(name string) error) error {
 	if n == 1 {
 		return f(prefix)
@@ -66,8 +66,7 @@ func (n *Node) Start() error {
 	n.cmd = exec.Command(n.Args[0], n.Args[1:]...)
 	n.cmd.Stdout, n.cmd.Stderr = out, out
 	for _, v := range os.Environ() {
-		// The bench's own settings are none of a broker's, which refuses names that it does not
-		// know.
+		// Omit the benchmark's variables, because a broker rejects unknown settings.
 		if !strings.HasPrefix(v, "MALACHI_") {
 			n.cmd.Env = append(n.cmd.Env, v)
 		}

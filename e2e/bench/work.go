@@ -15,8 +15,7 @@ import (
 	"github.com/malachilog/malachi/internal/load"
 )
 
-// patience is how long a peer may be silent. The goroutines of a run that is given up end with this
-// process.
+// patience is the timeout for an unresponsive peer. A run that times out leaks its goroutines.
 const patience = 20 * time.Second
 
 func us(d time.Duration) float64 { return float64(d.Nanoseconds()) / 1e3 }
@@ -27,7 +26,7 @@ func payload(n int) []byte {
 	return b
 }
 
-// latencies adds them to a result. nil: there were none.
+// latencies adds a latency summary, if not nil, to a result.
 func latencies(r result, pre string, l *load.Latency) {
 	if l == nil {
 		l = &load.Latency{}
@@ -54,8 +53,8 @@ type sender struct {
 	topics []string // in turn
 	turn   int
 	value  []byte
-	late   *load.Recorder // from a record's time to its sending; nil: not wanted
-	fails  *atomic.Int64  // counts failures, and the run goes on; nil: the first one ends it
+	late   *load.Recorder // optional; delay from scheduled to actual send time
+	fails  *atomic.Int64  // counts failures; if nil, the first failure stops the run
 }
 
 // Send implements load.Producer.
@@ -82,7 +81,7 @@ func (s *sender) Send(_ context.Context, n int, due time.Time, done func(error))
 	}
 }
 
-// afterAll calls done with the last of n answers, and with a failure if there was one.
+// afterAll calls done after n responses, with an error if any failed.
 func afterAll(n int, done func(error)) func(error) {
 	var mu sync.Mutex
 	var failure error
@@ -116,8 +115,7 @@ func run(l load.Load, producers ...load.Producer) (took *load.Latency, err error
 	return took, err
 }
 
-// closedLoop measures producers that send when they may. Before that, so many records are sent to
-// warm up.
+// closedLoop sends warm-up records and then measures a closed-loop workload.
 func closedLoop(t Peer, topic string, producers, size int, warm int64, l load.Load) (result, error) {
 	var ps []load.Producer
 	for range producers {
@@ -239,7 +237,7 @@ func readAll(t Peer, topic string, records int64) (result, error) {
 	return r, nil
 }
 
-// manyTopics is w7: what the servers need at rest, and then a rate over all topics.
+// manyTopics is w7: it measures idle resource usage, then a fixed rate across all topics.
 func manyTopics(t Peer, prefix string) (result, error) {
 	var names []string
 	for i := range *topics {
@@ -300,8 +298,7 @@ func openLoop(t Peer, names []string, consume bool) (result, error) {
 	return r, nil
 }
 
-// follow starts a consumer of so many records, and returns when it has been seen to read. The end
-// of reading comes on a channel.
+// follow starts a consumer and waits until it is reading. The returned channel reports completion.
 func follow(t Peer, p Producer, topic string, total int, took *load.Recorder, read chan error) error {
 	ready := make(chan struct{})
 	go func() {
@@ -337,8 +334,8 @@ func follow(t Peer, p Producer, topic string, total int, took *load.Recorder, re
 	return nil
 }
 
-// sleep does so in the kernel, with the least slack: Go's timers are good for about a millisecond
-// only.
+// sleep uses a system call with minimal timer slack, because Go timers are accurate to only about a
+// millisecond.
 func sleep(d time.Duration) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()

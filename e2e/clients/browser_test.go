@@ -17,14 +17,11 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// page is what the browser opens: beside the program of docs/clients.md it tells the test what
-// stands on the page.
+// page runs the example from docs/clients.md and reports the displayed text to the test.
 const page = `<body><script>
 new MutationObserver(() => fetch("/seen", { method: "POST", body: document.body.textContent })).observe(document.body, { childList: true });
 </script><script type="module" src="page.js"></script></body>`
 
-// TestWebPage: a page in a real browser, of another site than the broker, gets records as they
-// come.
 func TestWebPage(t *testing.T) {
 	if os.Getenv("QUICKSTARTS") == "" {
 		t.Skip("make quickstarts runs it")
@@ -67,7 +64,7 @@ func TestWebPage(t *testing.T) {
 		"--user-data-dir=" + filepath.Join(folder, "profile"), server.URL + "/page.html",
 	}
 	if os.Geteuid() == 0 {
-		args = append([]string{"--no-sandbox"}, args...) // root's browser does not start with one
+		args = append([]string{"--no-sandbox"}, args...) // the sandbox does not work as root
 	}
 	browsing, stop := context.WithCancel(ctx)
 	browser := exec.CommandContext(browsing, chromium, args...)

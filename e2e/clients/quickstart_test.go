@@ -1,4 +1,4 @@
-// Package clients runs the quick starts of docs/clients.md as they stand there.
+// Package clients runs the quick starts in docs/clients.md verbatim.
 package clients
 
 import (
@@ -14,8 +14,7 @@ import (
 
 const root = "../.."
 
-// TestQuickStarts needs python3, node with npm, and grpcurl: `make quickstarts` fetches what is not
-// there.
+// TestQuickStarts needs python3, node, npm and grpcurl. `make quickstarts` fetches missing tools.
 func TestQuickStarts(t *testing.T) {
 	if os.Getenv("QUICKSTARTS") == "" {
 		t.Skip("make quickstarts runs it")
@@ -37,8 +36,8 @@ func TestQuickStarts(t *testing.T) {
 	}
 }
 
-// quickStart writes the programs of a section of docs/clients.md to a folder, and returns its
-// commands.
+// quickStart writes the programs in a section of docs/clients.md to a directory and returns the
+// section's commands.
 func quickStart(t *testing.T, folder, section, address string) string {
 	t.Helper()
 	page, err := os.ReadFile(filepath.Join(root, "docs/clients.md"))

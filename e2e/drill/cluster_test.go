@@ -1,6 +1,5 @@
-// Package drill runs three real brokers as processes of their own, does to them what happens to
-// machines, and holds what three readers get against a ledger of what was acknowledged. A drill
-// whose fault did not happen fails.
+// Package drill runs brokers as separate processes, injects faults, and compares what consumers
+// read with a ledger of acknowledged records. A drill fails if its fault did not take effect.
 package drill
 
 import (
@@ -25,7 +24,7 @@ import (
 	"github.com/malachilog/malachi/internal/testport"
 )
 
-// patience is how long anything may take that a healthy cluster does at once.
+// patience is the timeout for operations that a healthy cluster completes immediately.
 const patience = 40 * time.Second
 
 // node is one broker process.
@@ -47,14 +46,14 @@ type cluster struct {
 	t      *testing.T
 	binary string
 	nodes  []*node
-	// explained are ERROR lines that the drill's fault explains, by a part of their text.
+	// explained lists substrings of the ERROR lines that the fault is expected to cause.
 	explained []string
 }
 
-// binaries is where the tests build.
+// binaries is the build output directory.
 var binaries string
 
-// TestMain removes what they have built.
+// TestMain removes the built binaries.
 func TestMain(m *testing.M) {
 	var err error
 	if binaries, err = os.MkdirTemp("", "malachi-drill"); err != nil {
@@ -79,7 +78,7 @@ var binary = sync.OnceValues(func() (string, error) {
 	return out, nil
 })
 
-// newCluster plans n brokers that found a cluster together, without starting them.
+// newCluster configures n brokers that bootstrap a cluster, without starting them.
 func newCluster(t *testing.T, n int) *cluster {
 	t.Helper()
 	if testing.Short() && t.Name() != "TestKillAll" {
@@ -98,7 +97,7 @@ func newCluster(t *testing.T, n int) *cluster {
 	return c
 }
 
-// found has the planned brokers found a cluster together.
+// found makes the configured brokers the founders of a cluster.
 func (c *cluster) found() {
 	var founders []string
 	for _, b := range c.nodes {
@@ -110,7 +109,7 @@ func (c *cluster) found() {
 	}
 }
 
-// add plans one more broker.
+// add configures one more broker.
 func (c *cluster) add(extra string) *node {
 	c.t.Helper()
 	b := &node{t: c.t, number: len(c.nodes) + 1, dir: c.t.TempDir(), extra: extra}
@@ -120,7 +119,7 @@ func (c *cluster) add(extra string) *node {
 	return b
 }
 
-// end kills what runs, and looks for what no fault explains.
+// end kills the brokers and checks their logs for unexpected errors.
 func (c *cluster) end() {
 	for _, b := range c.nodes {
 		if b.Running() {
@@ -138,7 +137,7 @@ func (c *cluster) end() {
 				c.t.Errorf("node %d says what no fault explains: %s", b.number, line)
 			}
 		}
-		if dir := os.Getenv("DRILL_LOGS"); dir != "" { // a folder for the whole logs
+		if dir := os.Getenv("DRILL_LOGS"); dir != "" { // a directory for the full logs
 			name := fmt.Sprintf("%s-%d.log", strings.ReplaceAll(c.t.Name(), "/", "-"), b.number)
 			if err := os.WriteFile(filepath.Join(dir, name), []byte(b.id+"\n"+b.log.String()), 0o600); err != nil {
 				c.t.Error(err)
@@ -207,7 +206,7 @@ func (b *node) ready() bool {
 	return res.StatusCode == http.StatusOK
 }
 
-// kill ends the process without warning, and makes sure of it.
+// kill sends SIGKILL and verifies that the process exited.
 func (b *node) kill() {
 	b.t.Helper()
 	b.signal(syscall.SIGKILL)
@@ -217,7 +216,7 @@ func (b *node) kill() {
 	}
 }
 
-// stop ends the process in an orderly way.
+// stop shuts the broker down gracefully.
 func (b *node) stop() {
 	b.t.Helper()
 	b.signal(syscall.SIGTERM)
@@ -245,7 +244,7 @@ func (c *cluster) start() {
 	}
 }
 
-// threeVote waits until each metadata group has three voters, as a node says.
+// threeVote waits until a node reports three voters in every Raft group.
 func (c *cluster) threeVote(b *node) {
 	c.t.Helper()
 	until(c.t, "the metadata has three voters", func() bool {
@@ -286,7 +285,7 @@ func (c *cluster) openClient(cfg client.Config) *client.Client {
 	if err != nil {
 		c.t.Fatal(err)
 	}
-	c.t.Cleanup(func() { // its brokers are gone, and what is under way with them
+	c.t.Cleanup(func() { // the brokers have exited, so in-flight requests cannot finish
 		ctx, cancel := context.WithCancel(context.Background())
 		cancel()
 		_ = s.Close(ctx)
@@ -304,7 +303,7 @@ func (c *cluster) byID(id string) *node {
 	return c.nodes[i]
 }
 
-// segments of a topic, asked of a node that runs.
+// segments fetches a topic's segments from a running node.
 func (c *cluster) segments(topic string) []*v1.Segment {
 	for _, b := range c.nodes {
 		if !b.Running() {
@@ -317,7 +316,7 @@ func (c *cluster) segments(topic string) []*v1.Segment {
 	return nil
 }
 
-// segmentsAt is what one node says of the segments of a topic; nil if it does not answer.
+// segmentsAt fetches a topic's segments from one node, or returns nil if it does not respond.
 func (c *cluster) segmentsAt(b *node, topic string) []*v1.Segment {
 	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 	defer cancel()
@@ -330,7 +329,7 @@ func (c *cluster) segmentsAt(b *node, topic string) []*v1.Segment {
 	return res.GetSegments()
 }
 
-// primary is the node that heads some open segment of a topic.
+// primary returns the primary of one of the topic's open segments.
 func (c *cluster) primary(topic string) *node {
 	c.t.Helper()
 	var found *node
@@ -346,7 +345,7 @@ func (c *cluster) primary(topic string) *node {
 	return found
 }
 
-// status of the cluster, asked of one node.
+// status fetches the cluster status from one node.
 func (c *cluster) status(b *node) *v1.GetClusterStatusResponse {
 	ctx, cancel := context.WithTimeout(c.t.Context(), 5*time.Second)
 	defer cancel()
@@ -377,7 +376,7 @@ func (c *cluster) leader() *node {
 	return c.byID(id)
 }
 
-// until waits for a condition that others bring about.
+// until polls until a condition holds.
 func until(t *testing.T, what string, cond func() bool) {
 	t.Helper()
 	within(t, patience, what, cond)

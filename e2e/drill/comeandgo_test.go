@@ -14,8 +14,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestComeAndGo grows a cluster of one broker and shrinks it again to one, which is not the
-// founder. Several join at a time, and several leave.
+// Several brokers join and leave concurrently. The last remaining broker is not the founder.
 func TestComeAndGo(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1")
@@ -49,8 +48,8 @@ func TestComeAndGo(t *testing.T) {
 	u.end()
 }
 
-// TestReplaceEach replaces each of three brokers by a new one with other ports and another folder,
-// and moves one with its folder to other ports.
+// Each replacement has new ports and a new data directory. One broker also moves to new ports with
+// its existing directory.
 func TestReplaceEach(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-S18", "INV-D1")
@@ -120,9 +119,8 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 	u.end()
 }
 
-// TestLostMajority loses two of three disks at once. The third broker is made to go on alone: it
-// serves what it has, says what is lost, and takes in two new ones. The lost folders turn up again
-// and are refused.
+// Two of three disks are lost. The recovered survivor serves its data, reports the losses and
+// accepts two new brokers. The lost directories are rejected when they reappear.
 func TestLostMajority(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M14", "INV-M15", "INV-S18", "INV-D9", "INV-H2")
@@ -187,9 +185,8 @@ func TestLostMajority(t *testing.T) {
 	c.check(u.ledger)
 }
 
-// TestComeBackLate has a broker away for so long that its votes are given to others. It joins again
-// by itself, although its configuration names only one other broker, which is dead: while the
-// others run, and when all start after a power cut, whoever is first.
+// A broker is offline until it has been replaced as a voter, and its only configured peer is dead.
+// It must rejoin both a running cluster and one that restarts in any order after a power failure.
 func TestComeBackLate(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1", "INV-H2")

@@ -15,15 +15,15 @@ import (
 	"github.com/malachilog/malachi/internal/process"
 )
 
-// TestCommandsOutliveTheirBroker: a produce and a consume that were given one broker go on when
-// that one is killed, and say who is asked instead.
+// The produce and consume commands continue when their only configured broker is killed, and report
+// which broker they use instead.
 func TestCommandsOutliveTheirBroker(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C14")
 	c := newCluster(t, 3)
 	c.start()
 	c.create(8)
-	given := c.primary(topic) // the commands call it for records of its range, whoever else they know
+	given := c.primary(topic) // the commands call the primary even if they know other brokers
 	var said process.Log
 	command := func(words ...string) *exec.Cmd {
 		cmd := exec.Command(c.binary, append([]string{"--server", given.ports[0]}, words...)...)
@@ -43,7 +43,7 @@ func TestCommandsOutliveTheirBroker(t *testing.T) {
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}
-		defer func() { _ = cmd.Process.Kill() }() // where the test ends early
+		defer func() { _ = cmd.Process.Kill() }() // in case the test ends early
 	}
 	lines := make(chan string)
 	go func() {
@@ -52,7 +52,7 @@ func TestCommandsOutliveTheirBroker(t *testing.T) {
 			lines <- s.Text()
 		}
 	}()
-	pass := func(from, to int) { // records of many keys, so of all ranges
+	pass := func(from, to int) { // enough keys to cover all ranges
 		t.Helper()
 		missing := map[string]bool{}
 		for i := from; i < to; i++ {
@@ -84,7 +84,7 @@ func TestCommandsOutliveTheirBroker(t *testing.T) {
 	if err := consume.Process.Signal(syscall.SIGINT); err != nil {
 		t.Error(err)
 	}
-	for range lines { // what comes twice
+	for range lines { // duplicates
 	}
 	if err := consume.Wait(); err != nil {
 		t.Errorf("consume: %v", err)
@@ -113,7 +113,7 @@ func TestFileThroughKills(t *testing.T) {
 	if err := produce.Start(); err != nil {
 		t.Fatal(err)
 	}
-	defer func() { _ = produce.Process.Kill() }() // where the test ends early
+	defer func() { _ = produce.Process.Kill() }() // in case the test ends early
 	stop, lines := make(chan struct{}), make(chan int, 1)
 	go func() {
 		n := 0

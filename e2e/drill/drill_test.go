@@ -72,8 +72,7 @@ func TestKillAll(t *testing.T) {
 	})
 }
 
-// TestWipedDisk loses a broker's folder: an empty one is a new broker, which joins beside the
-// memory of the old, and never votes in its name.
+// A broker with an empty data directory joins under a new ID and never votes under the old one.
 func TestWipedDisk(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
@@ -101,8 +100,7 @@ func TestWipedDisk(t *testing.T) {
 	})
 }
 
-// TestClonedAndRolledBackDisks: a copy of a broker's folder beside the original, and a folder that
-// was set back, are refused with exit code 78, and disturb nobody.
+// Both brokers exit with code 78 without disrupting the cluster.
 func TestClonedAndRolledBackDisks(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
@@ -132,7 +130,7 @@ func TestClonedAndRolledBackDisks(t *testing.T) {
 	c.check(l)
 }
 
-// copyOf plans a broker on a copy of another one's folder. It is no member.
+// copyOf configures a broker on a clone of another's data directory. It is not a cluster member.
 func (c *cluster) copyOf(b *node) *node {
 	c.t.Helper()
 	members := c.nodes
@@ -149,8 +147,7 @@ func copyDir(t *testing.T, to, from string) {
 	}
 }
 
-// TestCopyWaitsToBeJudged: a copy that starts while no other broker answers waits for one, and
-// takes no part in the metadata in the original's name.
+// A clone that cannot reach a peer must not join Raft groups under the original's ID.
 func TestCopyWaitsToBeJudged(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
@@ -180,8 +177,7 @@ func TestCopyWaitsToBeJudged(t *testing.T) {
 	c.check(l)
 }
 
-// TestPausedOriginalYieldsToItsCopy: a broker that was paused for so long that a copy of its folder
-// was let in ends by itself, and says why.
+// The original is paused until its clone has been admitted. It must then exit and log the reason.
 func TestPausedOriginalYieldsToItsCopy(t *testing.T) {
 	long(t)
 	inv.Covers(t, "INV-D9")
@@ -209,8 +205,7 @@ func refused(t *testing.T, b *node, what, why string) {
 	b.endsRefused(from, what, why)
 }
 
-// endsRefused waits for the end of a node that must not start; its log is looked at from a position
-// on.
+// endsRefused waits for a rejected node to exit, and checks its log from the given offset.
 func (b *node) endsRefused(from int, what, why string) {
 	t := b.t
 	t.Helper()
@@ -228,8 +223,8 @@ func (b *node) endsRefused(from int, what, why string) {
 	}
 }
 
-// TestRotIsHealed flips a byte in one sealed copy of a stopped broker, cuts another short and
-// removes a third: all are whole again soon after the start, byte by byte as on the other brokers.
+// One sealed replica has a flipped byte, one is truncated and one is deleted. Soon after startup,
+// all must be identical to the other brokers' replicas.
 func TestRotIsHealed(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R1", "INV-S3", "INV-H2")
@@ -279,7 +274,7 @@ func sealed(all []*v1.Segment) (out []*v1.Segment) {
 	return out
 }
 
-// segmentFile is the path of a segment's copy, by its id <topic>/<range>/<seq>.
+// segmentFile returns the path of a replica, given the segment ID <topic>/<range>/<seq>.
 func segmentFile(t *testing.T, b *node, id string) string {
 	t.Helper()
 	at := strings.LastIndexByte(id, '/')
@@ -325,8 +320,8 @@ func same(c *cluster, segs []*v1.Segment, file func(*node, *v1.Segment) string) 
 	return true
 }
 
-// TestGrowth grows a cluster of one to three, raises the replication factor, sees the heads roll
-// onto three brokers, and kills one.
+// The test grows a cluster from one broker to three, raises the replication factor, waits for the
+// open segments to roll onto three brokers, and kills one.
 func TestGrowth(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M6")
@@ -368,14 +363,14 @@ func TestGrowth(t *testing.T) {
 		}
 		return heads == 2
 	})
-	copies(3) // of what was written to one broker, too
+	copies(3) // including segments written before the cluster grew
 	until(t, "the status says that no copy is missing", func() bool {
 		n := c.status(first).GetCopies()
 		return n != nil && n.GetShortSegments() == 0 && n.GetComing() == 0 && n.GetShortOpen() == 0
 	})
 	c.threeVote(first)
 	l.grow(t, 200)
-	first.kill() // which had all that was written before the others came
+	first.kill() // it held the only replica of the early records
 	l.grow(t, 300)
 	acknowledged := l.count() // more is written while they are read
 	if got, err := c.read(c.nodes[1], 500); err != nil || len(got) < acknowledged {
@@ -391,8 +386,8 @@ func TestGrowth(t *testing.T) {
 	c.check(l)
 }
 
-// TestActivate drains a broker and activates it again: the ranges are back on three replicas at
-// once, and when the primary is killed then, nobody waits for it.
+// After a drained broker is reactivated, ranges return to three replicas immediately, so killing
+// the primary does not block them.
 func TestActivate(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-S16")

@@ -12,10 +12,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// longDrills reports whether the long form was asked for: make drill does.
+// longDrills reports whether long drills are enabled, as they are by `make drill`.
 func longDrills() bool { return os.Getenv("LONG_DRILLS") != "" }
 
-// long skips a drill that takes a minute and more, unless it was asked for: make drill does.
+// long skips a drill of a minute or more unless long drills are enabled.
 func long(t *testing.T) {
 	t.Helper()
 	if !longDrills() {
@@ -23,8 +23,7 @@ func long(t *testing.T) {
 	}
 }
 
-// cannot ends a drill whose fault can't be injected on this machine. Under CI=true that is a
-// failure.
+// cannot skips a drill whose fault cannot be injected on this machine. With CI=true it fails.
 func cannot(t *testing.T, what string, err error) {
 	t.Helper()
 	if os.Getenv("CI") == "true" {
@@ -42,10 +41,10 @@ type network struct {
 	cuts   int
 }
 
-// subnet is of the namespaces: 10.<x>.<y>.0/24, by this process, so that two runs do not meet.
+// subnet is 10.<x>.<y>.0/24, chosen per process so that concurrent runs do not collide.
 func subnet() string { return fmt.Sprintf("10.%d.%d", 64+os.Getpid()>>8&63, os.Getpid()&255) }
 
-// newNetwork plans n brokers that found a cluster together, each in a namespace of its own.
+// newNetwork configures a cluster of n brokers, each in its own network namespace.
 func newNetwork(t *testing.T, n int) *network {
 	t.Helper()
 	bin, err := binary()
@@ -140,7 +139,7 @@ func (w *network) dropPackets(routes ...route) (heal func()) {
 	}
 }
 
-// smallDisk is a file system of so many bytes for a broker's folder.
+// smallDisk puts a broker's data directory on a file system of the given size.
 func smallDisk(t *testing.T, b *node, size string) {
 	t.Helper()
 	if err := os.MkdirAll(b.data, 0o700); err != nil {
@@ -156,7 +155,7 @@ func smallDisk(t *testing.T, b *node, size string) {
 	})
 }
 
-// fill leaves only so many bytes free on a broker's disk; the returned function frees them again.
+// fill fills a broker's disk except for the given number of bytes. The returned function undoes it.
 func fill(t *testing.T, b *node, leave uint64) (free func()) {
 	t.Helper()
 	var st unix.Statfs_t
@@ -189,10 +188,10 @@ func fill(t *testing.T, b *node, leave uint64) (free func()) {
 	}
 }
 
-// writes are the calls by which a broker changes its disk, but for those that reserve room.
+// writes lists the system calls that modify a disk, excluding preallocation.
 const writes = "pwrite64,fdatasync,fsync,sync_file_range"
 
-// slow delays each of some system calls of a broker, until the returned function is called.
+// slow delays the given system calls of a broker until the returned function is called.
 func slow(t *testing.T, b *node, calls string, micros int) (stop func()) {
 	t.Helper()
 	inject := fmt.Sprintf("inject=%s:delay_enter=%d", calls, micros)

@@ -12,20 +12,19 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// waitsFor is what a node says that it waits for.
+// waitsFor returns the reason why a node is not ready.
 func (b *node) waitsFor() string {
 	res, err := http.Get("http://" + b.ports[1] + "/readyz")
 	if err != nil {
 		return ""
 	}
 	defer func() { _ = res.Body.Close() }()
-	text, _ := io.ReadAll(res.Body) // a part of it is as good
+	text, _ := io.ReadAll(res.Body) // a partial body is sufficient
 	return string(text)
 }
 
-// TestFounderLosesItsDisk: the broker that founded the cluster alone starts with an empty disk and
-// the same configuration. It joins the others under another id, also if these are stopped and come
-// later.
+// The sole founder restarts with an empty disk and the same configuration. It must join under a new
+// ID, even if the other brokers start later.
 func TestFounderLosesItsDisk(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M11", "INV-M15", "INV-H2")

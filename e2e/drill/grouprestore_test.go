@@ -19,15 +19,14 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// worked is what a group has worked off, and the ranges of which it was told that something is
-// lost.
+// worked holds the records that a group has processed and the ranges with reported gaps.
 type worked struct {
 	mu   sync.Mutex
 	got  map[entry]int
 	lost map[string]int
 }
 
-// work has a member of a group read until it has so many records more, 0: all.
+// work processes the given number of records as a group member; 0 means all.
 func (w *worked) work(c *cluster, group string, most int) {
 	m, err := c.client().ConsumeGroup(topic, group, client.GroupConfig{
 		ExitAtEnd: true, MaxRecords: 7, OnGap: func(g client.Gap) {
@@ -51,7 +50,7 @@ func (w *worked) work(c *cluster, group string, most int) {
 			c.t.Errorf("group %s: %v", group, err)
 			return
 		}
-		if n++; most > 0 && n > most { // this one is not worked off
+		if n++; most > 0 && n > most { // this record stays unprocessed
 			break
 		}
 		value, err := strconv.Atoi(string(r.Value))
@@ -68,7 +67,7 @@ func (w *worked) work(c *cluster, group string, most int) {
 	}
 }
 
-// recorded reports whether a bucket says where a group is.
+// recorded reports whether the bucket holds a group's position.
 func (c *cluster) recorded(url, group string) bool {
 	c.t.Helper()
 	now, err := c.client().Groups().DescribeGroup(c.t.Context(), &v1.DescribeGroupRequest{Topic: topic, Group: group})
@@ -106,10 +105,9 @@ func (c *cluster) recorded(url, group string) bool {
 	return said
 }
 
-// TestGroupsOutliveTheirCluster splits a topic, has one group read half of it and another one all,
-// and loses the cluster with what was not in the bucket yet. Restored elsewhere, both go on:
-// nothing that was worked off comes again, nothing that came back is left out, and who had read
-// what is lost is told, once for each range.
+// One group reads half of a split topic and another all of it. The cluster is then lost, with
+// records not yet uploaded. After a restore, no processed record is redelivered and no restored
+// record is skipped. The group that had read lost records gets one gap per range.
 func TestGroupsOutliveTheirCluster(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-G5", "INV-G10", "INV-C12")
@@ -144,7 +142,7 @@ func TestGroupsOutliveTheirCluster(t *testing.T) {
 	half.work(c, "half", 40)
 	c.flush()
 	write(c, 10, 12)
-	c.replace(c.ranges()[0]) // the other one stays open, with records that are nowhere else
+	c.replace(c.ranges()[0]) // the other range stays open, with records that are not uploaded
 	write(c, 12, 13)
 	all.work(c, "all", 0)
 	if len(half.got) != 40 || len(all.got) != 8*13 || len(half.lost)+len(all.lost) > 0 {
@@ -183,7 +181,7 @@ func TestGroupsOutliveTheirCluster(t *testing.T) {
 		members.Go(func() { all.work(n, "all", 0) })
 	}
 	members.Wait()
-	all.work(n, "all", 0) // what a member left to another one that had gone already
+	all.work(n, "all", 0) // records released to a member that had already left
 	for k := range 8 {
 		for v := 100; v < 103; v++ {
 			e := entry{fmt.Sprintf("key-%d", k), v}

@@ -17,10 +17,10 @@ import (
 
 const topic = "drill"
 
-// ledger is what was sent and acknowledged, per key: the n-th record of a key has the value n.
+// ledger tracks sent and acknowledged records per key. A key's n-th record has the value n.
 type ledger struct {
 	mu    sync.Mutex
-	acked map[string]int // records of the key that were acknowledged, in order: all below
+	acked map[string]int // length of each key's acknowledged prefix
 	times []time.Time    // of acknowledgements
 	fails []error
 }
@@ -50,8 +50,7 @@ func (l *ledger) write(ctx context.Context, s *client.Client, key string) {
 	l.mu.Lock()
 	n := l.acked[key]
 	l.mu.Unlock()
-	// The record is written to its end whatever happens to ctx: one that is half sent is in no
-	// ledger.
+	// Finish the write even if ctx is cancelled: the ledger cannot represent an unknown outcome.
 	err := s.Produce(context.WithoutCancel(ctx), topic, client.Record{Key: []byte(key), Value: []byte(strconv.Itoa(n))})
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -95,9 +94,8 @@ type entry struct {
 	n   int
 }
 
-// judge holds what a reader got against the ledger: every acknowledged record is there, first
-// copies of each key's records are in order and without a hole, and nothing is there that was never
-// sent.
+// judge compares consumed records with the ledger. Every acknowledged record must be present, each
+// key's first occurrences must be consecutive, and every record must have been sent.
 func (l *ledger) judge(got []entry) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -152,7 +150,7 @@ func consume(ctx context.Context, s *client.Client, topic string, cfg client.Con
 	return nil
 }
 
-// check has every broker that runs read everything.
+// check reads and verifies the topic through every running broker.
 func (c *cluster) check(l *ledger) {
 	c.t.Helper()
 	for _, err := range l.fails {
@@ -192,7 +190,6 @@ func (c *cluster) create(ranges int32) {
 	}
 }
 
-// TestJudgeSees gives the checker one of each fault.
 func TestJudgeSees(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-H1")
@@ -229,8 +226,7 @@ func TestJudgeSees(t *testing.T) {
 
 var errNoFault = errors.New("the fault did not happen")
 
-// underLoad starts three brokers, and workers who write to a topic, and returns once so many
-// records are acknowledged.
+// underLoad starts three brokers and producers, and waits for the given number of acknowledgements.
 func underLoad(t *testing.T, ranges int32, workers, records int) (c *cluster, l *ledger, stop func()) {
 	t.Helper()
 	c = newCluster(t, 3)

@@ -13,14 +13,14 @@ import (
 )
 
 const (
-	// changing bounds a change of who is in the cluster: copies are made, and one vote after the
-	// other moves.
+	// changing is the timeout for a membership change, which copies replicas and moves voters one
+	// at a time.
 	changing = 3 * patience
 	// readableIn and writableIn bound what an idle range takes to serve again after a fault ended.
 	readableIn, writableIn = 15 * time.Second, 5 * time.Second
 )
 
-// joining plans brokers that join those which are planned so far.
+// joining configures brokers that join the existing ones.
 func (c *cluster) joining(n int, extra string) (out []*node) {
 	var at []string
 	for _, b := range c.nodes {
@@ -32,7 +32,7 @@ func (c *cluster) joining(n int, extra string) (out []*node) {
 	return out
 }
 
-// begin starts some brokers at once and waits until they serve.
+// begin starts brokers concurrently and waits until they are ready.
 func begin(nodes ...*node) {
 	for _, b := range nodes {
 		b.launch()
@@ -42,7 +42,7 @@ func begin(nodes ...*node) {
 	}
 }
 
-// replicas has the policy of all topics ask for so many copies, as told to one broker.
+// replicas sets the replication factor of all topics through one broker.
 func (c *cluster) replicas(told *node, n int32) {
 	c.t.Helper()
 	if _, err := c.client(told).Admin().UpdatePolicy(c.t.Context(), &v1.UpdatePolicyRequest{
@@ -52,7 +52,7 @@ func (c *cluster) replicas(told *node, n int32) {
 	}
 }
 
-// decommission takes brokers out of the cluster, all at once, as told to one that stays.
+// decommission removes brokers concurrently, through a broker that remains.
 func (c *cluster) decommission(told *node, ids ...string) {
 	c.t.Helper()
 	for _, id := range ids {
@@ -64,8 +64,7 @@ func (c *cluster) decommission(told *node, ids ...string) {
 	}
 }
 
-// leave decommissions brokers that run. Their processes end by themselves, and have nothing to
-// complain about.
+// leave decommissions running brokers, which must then exit without errors.
 func (c *cluster) leave(told *node, nodes ...*node) {
 	c.t.Helper()
 	for _, b := range nodes {
@@ -88,8 +87,7 @@ func (c *cluster) leave(told *node, nodes ...*node) {
 	}
 }
 
-// settled waits until the cluster says that it consists of these brokers, and that nothing is left
-// to do.
+// settled waits until the cluster consists of these brokers and has no pending work.
 func (c *cluster) settled(members ...*node) {
 	c.t.Helper()
 	var why string
@@ -104,7 +102,7 @@ func (c *cluster) settled(members ...*node) {
 	})
 }
 
-// unsettled is something that is not yet as it is to be with these members; empty: nothing.
+// unsettled describes why the cluster has not converged on these members, or returns "".
 func (c *cluster) unsettled(members []*node) string {
 	var ids []string
 	for _, b := range members {
@@ -146,7 +144,7 @@ func (c *cluster) unsettled(members []*node) string {
 	if len(groups) != 5 {
 		return fmt.Sprintf("only the groups %v are led", groups)
 	}
-	// This question is answered by a quorum of every group.
+	// This request needs a quorum of every Raft group.
 	res, err := c.client(members[0]).Admin().ListBlockedRanges(c.t.Context(), &v1.ListBlockedRangesRequest{})
 	if err != nil || len(res.GetRanges())+len(res.GetUnansweredVnodes()) > 0 {
 		return fmt.Sprintf("ranges are blocked: %v, %v", res, err)
@@ -154,7 +152,7 @@ func (c *cluster) unsettled(members []*node) string {
 	return ""
 }
 
-// idle are topics that nobody writes to but works.
+// idle is a set of topics without background writes.
 type idle struct {
 	c       *cluster
 	s       *client.Client
@@ -162,7 +160,7 @@ type idle struct {
 	written map[string]*ledger
 }
 
-// idlers makes topics of one range, so many that each metadata group has some, and writes to them.
+// idlers creates and writes to enough single-range topics to cover every metadata shard.
 func (c *cluster) idlers() *idle { return c.quiet(8, 1) }
 
 // quiet makes topics and writes to all of their ranges.
@@ -219,7 +217,7 @@ func (i *idle) each(limit time.Duration, what string, f func(ctx context.Context
 	i.c.t.Logf("all idle ranges are %s after %v", what, time.Since(began).Round(time.Millisecond))
 }
 
-// worksWithout is works while a broker is away, of which the clients know.
+// worksWithout checks availability while a broker known to the clients is offline.
 func (i *idle) worksWithout(victim *node) {
 	i.c.t.Helper()
 	var servers []string
@@ -234,8 +232,7 @@ func (i *idle) worksWithout(victim *node) {
 	i.works()
 }
 
-// works is called when a fault has ended: every idle range can be read before anybody writes to it,
-// and then written.
+// works checks after a fault that every idle range is readable before any write, and then writable.
 func (i *idle) works() {
 	i.c.t.Helper()
 	began := time.Now()
@@ -243,7 +240,7 @@ func (i *idle) works() {
 	i.write(readableIn + writableIn - time.Since(began))
 }
 
-// read holds what is read of all idle ranges against what was written.
+// read verifies the contents of all idle ranges.
 func (i *idle) read() {
 	i.c.t.Helper()
 	i.each(readableIn, "read", func(ctx context.Context, name string, l *ledger) error {
@@ -256,13 +253,13 @@ func (i *idle) read() {
 	})
 }
 
-// follow reads all the time. The returned function is called once nobody writes any more, and waits
-// until everything acknowledged was read.
+// follow consumes continuously. Call the returned function after writes have stopped; it waits
+// until every acknowledged record has been read.
 func (c *cluster) follow(l *ledger) (finish func()) {
 	c.t.Helper()
 	ctx, cancel := context.WithCancel(context.WithoutCancel(c.t.Context()))
 	s := c.client()
-	var mu sync.Mutex // of got
+	var mu sync.Mutex // guards got
 	var got []entry
 	ended := make(chan error, 1)
 	go func() {
@@ -319,8 +316,8 @@ func (c *cluster) use() *busy {
 	return u
 }
 
-// votes counts the metadata groups in which a broker votes, as their leaders among the others say;
-// -1 if one has no leader.
+// votes counts the Raft groups in which a broker is a voter, according to their leaders among the
+// other brokers. It returns -1 if a group has no leader.
 func (c *cluster) votes(others []*node, of *node) (n int) {
 	led := 0
 	for _, b := range others {
@@ -350,7 +347,7 @@ func (c *cluster) voter(members []*node) *node {
 	return best
 }
 
-// singles makes topics of which each has one copy, with a record in it.
+// singles creates topics with one replica and one record each.
 func (c *cluster) singles() (names []string) {
 	c.t.Helper()
 	s, one := c.client(), int32(1)
@@ -375,8 +372,8 @@ func (c *cluster) singles() (names []string) {
 	return names
 }
 
-// only are those of these topics whose only copy is on some of the brokers, with the words in which
-// a recovery names their segments.
+// only returns the topics whose sole replica is on one of the brokers, and their segments as the
+// recovery output names them.
 func (c *cluster) only(topics []string, nodes []*node) map[string]string {
 	out := map[string]string{}
 	for _, name := range topics {
@@ -391,7 +388,7 @@ func (c *cluster) only(topics []string, nodes []*node) map[string]string {
 	return out
 }
 
-// told has topics read of which everything is lost: readers are told so, and come to the end.
+// told checks that consumers of entirely lost topics get a gap and reach the end.
 func (c *cluster) told(lost map[string]string) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), readableIn)

@@ -25,8 +25,7 @@ func (c *cluster) recovers() {
 	})
 }
 
-// TestSlowDisk makes each write of a follower take 50 ms longer: the quorum of the others goes on
-// without waiting for it.
+// Each disk write of one follower is delayed by 50 ms. The quorum must not wait for it.
 func TestSlowDisk(t *testing.T) {
 	long(t)
 	inv.Covers(t, "INV-D1")

@@ -7,9 +7,9 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// TestQuietRangesComeBack kills, stops, pauses and fills a broker, with nobody writing: a write
-// would cure what stays stuck without one. Every range can be read again soon, then written, while
-// the broker is away and when it is back.
+// A broker is killed, stopped, paused and run out of disk space. There is no load, because a write
+// could hide a stuck range. Every range must become readable and then writable, during and after
+// the fault.
 func TestQuietRangesComeBack(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-S18", "INV-S19", "INV-S11")

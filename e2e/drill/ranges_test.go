@@ -28,8 +28,8 @@ func (c *cluster) ranges() (out []*v1.Range) {
 	return out
 }
 
-// replace splits a range, or merges two halves, and asks again until it is done: the same order
-// twice is carried out once.
+// replace splits a range or merges two siblings. The request is idempotent, and is retried until it
+// succeeds.
 func (c *cluster) replace(ranges ...*v1.Range) {
 	c.t.Helper()
 	var last error

@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage/segment"
 )
 
-// batchOver is the batch that lies over a part of a segment's file.
+// batchOver returns the batch that covers a position in a segment file.
 func batchOver(t *testing.T, path string, num, den int) (found batch.Header) {
 	t.Helper()
 	file, err := os.ReadFile(path)
@@ -41,10 +41,9 @@ func batchOver(t *testing.T, path string, num, den int) (found batch.Header) {
 	return found
 }
 
-// TestEveryCopyRots: a segment whose three copies are all damaged is a typed error at its place,
-// until an operator gives up what nobody holds; then readers get all else, are told of the one lost
-// batch with its count, and go on behind it, and the copies are identical again. One whose copies
-// are damaged in different places is healed without a word.
+// A batch that is corrupt in all replicas causes a typed error until an operator declares it lost.
+// Consumers then get a gap with its record count, and the replicas converge. Replicas that are
+// corrupt at different positions are repaired automatically.
 func TestEveryCopyRots(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R5", "INV-C4")
@@ -72,7 +71,7 @@ func TestEveryCopyRots(t *testing.T) {
 		b.stop()
 	}
 	missing := batchOver(t, file(c.nodes[0], seg), 4, 5)
-	for i, b := range c.nodes { // one place in all of them, and one more in each, where the others are well
+	for i, b := range c.nodes { // corrupt one shared position, and one distinct position per replica
 		spoil(t, file(b, seg), func(b []byte) []byte { b[len(b)*4/5] ^= 0x40; b[len(b)*(i+1)/5] ^= 0x40; return b })
 		spoil(t, file(b, other), func(b []byte) []byte { b[len(b)*(i+1)/5] ^= 0x40; return b })
 	}
@@ -131,12 +130,11 @@ func TestEveryCopyRots(t *testing.T) {
 		t.Errorf("%d records and %d lost of %d acknowledged; rotten is the batch of %d at %d",
 			records, lost, l.count(), missing.Records, missing.Base)
 	}
-	// What rotted in other places in each copy needs nobody: together they held it all.
+	// Corruption at distinct positions needs no operator: every batch has an intact replica.
 	until(t, "the copies are identical again", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
 }
 
-// TestNewestRecordsRot: the copy of an open segment that readers are served from does not verify
-// any more. The others do: everything is read, by who waits a moment.
+// Only the replica that serves reads is corrupt. All records must be readable after a short delay.
 func TestNewestRecordsRot(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C14")

@@ -18,7 +18,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )
 
-// tiered plans a cluster that brings small segments into a bucket at once and keeps none of them.
+// tiered configures a cluster that uploads and evicts small segments immediately.
 func tiered(t *testing.T, bucket string) *cluster {
 	t.Helper()
 	c := newCluster(t, 3)
@@ -52,8 +52,8 @@ func (c *cluster) flush() {
 	})
 }
 
-// audit compares record and bucket: every closed segment has its object, with its length, and
-// nothing else is there that a fact does not explain.
+// audit compares the metadata with the bucket: every sealed segment has an object of the right
+// size, and there are no unexpected objects.
 func (c *cluster) audit(url string) {
 	c.t.Helper()
 	b, err := bucketurl.Open(c.t.Context(), url)
@@ -68,7 +68,7 @@ func (c *cluster) audit(url string) {
 			c.t.Logf("%d objects are recorded; a sweep says %v", objects, found)
 		}
 	}()
-	until(c.t, "record and bucket agree", func() bool { // what was open a moment ago may be on its way
+	until(c.t, "record and bucket agree", func() bool { // recently sealed segments may still be uploading
 		objects = 0
 		for _, s := range c.segments(topic) {
 			if s.GetState() != v1.Segment_SEALED {
@@ -92,9 +92,8 @@ func (c *cluster) audit(url string) {
 	c.t.Logf("%d objects, %d left by uploads that were overtaken", objects, found.GetWaiting().GetCount())
 }
 
-// TestTierUnderFire kills brokers and stops the bucket while segments go there as fast as they are
-// closed: nothing is lost, readers cross bucket and disks without noticing, and in the end the
-// bucket holds what the record says. Then all disks are lost, and an empty cluster restores
+// Brokers are killed and the bucket is stopped during uploads. No record may be lost, reads must
+// span both tiers, and the bucket must match the metadata. An empty cluster then restores
 // everything.
 func TestTierUnderFire(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T2", "INV-T9", "INV-T14", "INV-D1", "INV-H2")
@@ -165,9 +164,8 @@ func TestTierUnderFire(t *testing.T) {
 	n.check(l)
 }
 
-// TestRottedFooters: of evicted segments nothing but the records is left in the bucket's folder,
-// headers and footers have rotted. They are read, no operator can give them up, and they get new
-// objects without a copy on any disk.
+// The objects of evicted segments have corrupt headers and footers. They must stay readable, cannot
+// be declared lost, and are rebuilt without a local copy.
 func TestRottedFooters(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R3", "INV-R5")

@@ -1,5 +1,5 @@
-// Package kill runs the real binary as a process of its own, kills it without warning while it is
-// written to, and holds what several readers get against a ledger of what was acknowledged.
+// Package kill sends SIGKILL to a broker under load, and compares what consumers read with a ledger
+// of acknowledged records.
 package kill
 
 import (
@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/internal/process"
 )
 
-// dev is `malachi dev` on one folder.
+// dev runs `malachi dev` on one data directory.
 type dev struct {
 	*process.Broker
 	t        *testing.T

@@ -21,7 +21,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// logState is one range: how many records it has, and what they are, in their order.
+// logState is the record count and ordered contents of one range.
 type logState struct {
 	tail int
 	hash uint64
@@ -29,30 +29,27 @@ type logState struct {
 
 var table = crc64.MakeTable(crc64.ECMA)
 
-// with is the range with one more record.
+// with returns the state after appending a record.
 func (s logState) with(value string) logState {
 	var b [8]byte
 	binary.LittleEndian.PutUint64(b[:], s.hash)
 	return logState{s.tail + 1, crc64.Update(crc64.Checksum(b[:], table), table, []byte(value))}
 }
 
-// logCall is an append of one record (of a value that no other has), or, without a value, a read of
-// everything.
+// logCall is an append of one unique value or, without a value, a read of the whole range.
 type logCall struct{ value string }
 
-// logAnswer is what came of it.
+// logAnswer is the result of a logCall.
 type logAnswer struct {
 	outcome outcome
-	// at is the place of the appended record among all that were read at the end; -1: it is not
-	// there.
+	// at is the record's index in the final log, or -1 if it is absent.
 	at int
-	// read is what a read has seen: the whole range as it was then, or, if more, not necessarily
-	// all of it.
+	// read is the observed state: the whole range, or a prefix if more is set.
 	read logState
 	more bool
 }
 
-// logModel says what appends to, and reads of, one range may answer, one after the other.
+// logModel is the sequential specification of one range.
 var logModel = porcupine.Model{
 	Init:  func() any { return logState{} },
 	Equal: func(a, b any) bool { return a.(logState) == b.(logState) },
@@ -60,7 +57,7 @@ var logModel = porcupine.Model{
 		s, c, a := state.(logState), input.(logCall), output.(logAnswer)
 		switch {
 		case c.value != "":
-		case a.more: // that it is the beginning of the log, the test has compared
+		case a.more: // the test checks separately that it is a prefix
 			return a.read.tail <= s.tail, s
 		default:
 			return a.read == s, s
@@ -73,8 +70,8 @@ var logModel = porcupine.Model{
 	DescribeOperation: func(input, output any) string { return fmt.Sprintf("%+v -> %+v", input, output) },
 }
 
-// placed makes a history of calls whose appends know their place, which all brokers agreed on in
-// the end. What is not there and was not acknowledged has no part in it: nobody can have seen it.
+// placed annotates each append with its index in the final log. It drops unacknowledged appends
+// that are absent, since no read can have observed them.
 func placed(ops []porcupine.Operation, final []string) []porcupine.Operation {
 	at := map[string]int{}
 	for i, v := range final {
@@ -111,10 +108,10 @@ type logHistory struct {
 	seen     map[string][]string // what each reader has read
 }
 
-// append appends one record by way of a broker.
+// append appends one record through a broker.
 func (h *logHistory) append(ctx context.Context, n *node, r *rand.Rand, value string) bool {
 	wait := 4 * time.Second
-	if r.IntN(40) == 0 { // the caller gives up, perhaps in the middle
+	if r.IntN(40) == 0 { // cancel the call, possibly in flight
 		wait = time.Duration(r.IntN(3000)) * time.Microsecond
 	}
 	ctx, cancel := context.WithTimeout(ctx, wait)
@@ -155,7 +152,7 @@ func (h *logHistory) append(ctx context.Context, n *node, r *rand.Rand, value st
 	return out == okay
 }
 
-// reader reads on from where it was, by way of one broker.
+// reader reads sequentially through one broker.
 type reader struct {
 	h      *logHistory
 	n      *node
@@ -198,7 +195,7 @@ func (r *reader) step(ctx context.Context) (atTail bool, err error) {
 	return atTail, nil
 }
 
-// whole reads everything, by way of one broker.
+// whole reads the entire range through one broker.
 func (h *logHistory) whole(n *node, name string) []string {
 	h.c.t.Helper()
 	r := &reader{h: h, n: n, name: name}
@@ -236,10 +233,9 @@ func (h *logHistory) primary() (n *node, segments int) {
 	return nil, segments
 }
 
-// TestAppendsAreLinearizable: every acknowledged record is in the range, in an order that calls
-// which did not overlap were made in; readers of all brokers who are told that they are at the tail
-// have seen every record that was acknowledged before they asked; what was refused is not there.
-// All that while segments roll each second, and the broker that serves the range is stopped, twice.
+// Acknowledged records must appear in real-time order, and rejected records must not appear. A
+// reader that reaches the tail must have seen every record acknowledged before its request.
+// Segments roll every second, and the primary is stopped twice.
 func TestAppendsAreLinearizable(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C13", "INV-H1")
@@ -270,7 +266,7 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	for i, n := range c.nodes {
 		r := &reader{h: h, n: n, name: fmt.Sprintf("reader %d", i)}
 		w.every(20*time.Millisecond, func() {
-			_, _ = r.step(w.ctx) // a reader that gets no answer asks again
+			_, _ = r.step(w.ctx) // the next step retries
 		})
 	}
 	for range 2 {
@@ -286,8 +282,7 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	if _, segments := h.primary(); segments < 4 {
 		t.Errorf("%d segments: they did not roll", segments)
 	}
-	// Of the last one: the others must have the beginning of it, and what they said of the tail is
-	// in the history.
+	// Every reader must have seen a prefix of the final log. Tail reads are checked by the model.
 	var final []string
 	for i, n := range c.nodes {
 		final = h.whole(n, fmt.Sprintf("last %d", i))
@@ -311,7 +306,7 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	h.controls(t, history, final)
 }
 
-// controls spoil the history: each time the checker must see it.
+// controls corrupts the history in ways that the checker must detect.
 func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final []string) {
 	acked := map[string]porcupine.Operation{}
 	for _, op := range history {
@@ -384,15 +379,13 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 	})
 }
 
-// appends are the history's appends alone: what a checker sees where nobody reads before the end.
+// appends returns the history without its reads.
 func (h *logHistory) appends() []porcupine.Operation {
 	return slices.DeleteFunc(slices.Clone(h.ops), func(op porcupine.Operation) bool {
 		return op.Input.(logCall).value == ""
 	})
 }
 
-// TestLogModelSees gives the model short histories by hand, of which it must take the good and
-// refuse the bad ones.
 func TestLogModelSees(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-H1")

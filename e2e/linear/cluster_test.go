@@ -1,6 +1,5 @@
-// Package linear records what clients of a running cluster see, and has porcupine decide whether
-// one order of all calls explains it: for commands on topics, and for the records of one range. The
-// cluster is three real brokers in this process, which are stopped and started under the load.
+// Package linear uses porcupine to check that topic operations, and appends and reads of one range,
+// are linearizable. Three in-process brokers are stopped and restarted under load.
 package linear
 
 import (
@@ -34,7 +33,7 @@ import (
 
 const brokers = 3
 
-// node is one broker. Its fields but the clients belong to the test's own goroutine.
+// node is one broker. Except for the clients, only the test goroutine may use its fields.
 type node struct {
 	cfg    broker.Config
 	id     storage.BrokerID
@@ -46,8 +45,7 @@ type node struct {
 	fetch   malachiv1connect.FetchServiceClient
 }
 
-// cluster is three brokers that have founded a cluster together. The clients make one attempt per
-// call: a retry would hide what came of it.
+// cluster is a three-broker cluster. Its clients do not retry, because that would hide outcomes.
 type cluster struct {
 	all    context.Context // of all brokers
 	giveUp context.CancelFunc
@@ -138,7 +136,7 @@ func newCluster(t *testing.T) *cluster {
 	return c
 }
 
-// run starts a broker on its folder.
+// run starts a broker on its data directory.
 func (c *cluster) run(n *node) {
 	ctx, cancel := context.WithCancel(c.all)
 	b, err := broker.Open(ctx, n.cfg, c.log)
@@ -167,7 +165,7 @@ func (c *cluster) stop(n *node) {
 // now is the time of an event of a history.
 func (c *cluster) now() int64 { return int64(time.Since(c.start)) }
 
-// eventually waits until f says yes.
+// eventually waits until f returns true.
 func (c *cluster) eventually(what string, within time.Duration, f func() bool) {
 	c.t.Helper()
 	deadline := time.NewTimer(within)
@@ -194,13 +192,12 @@ func (c *cluster) create(name string) {
 	})
 }
 
-// workers run until stop is called. Each pauses between its calls, so that a history stays short,
-// and makes as many as it likes.
+// workers run until stop is called. They pause between calls to keep the history short.
 type workers struct {
 	ctx    context.Context
 	cancel context.CancelFunc
 	group  sync.WaitGroup
-	done   atomic.Int64 // calls that were answered as asked
+	done   atomic.Int64 // successful calls
 }
 
 func (c *cluster) workers() *workers {
@@ -231,7 +228,7 @@ func (w *workers) every(pause time.Duration, f func()) {
 	})
 }
 
-// more waits until n more calls were answered as asked.
+// more waits for n more successful calls.
 func (c *cluster) more(w *workers, n int64) {
 	c.t.Helper()
 	until := w.done.Load() + n
@@ -242,15 +239,15 @@ func (c *cluster) more(w *workers, n int64) {
 type outcome uint8
 
 const (
-	okay     outcome = iota // it was done
-	refused                 // it was not done, for sure
-	unknown                 // it may have been done, or may yet be
+	okay     outcome = iota // applied
+	refused                 // definitely not applied
+	unknown                 // possibly applied, now or later
 	notFound                // metadata: there is no such topic
 	exists                  // metadata: there is one already
 	conflict                // metadata: it is at another version
 )
 
-// outcomeOf reads an error as a caller has to.
+// outcomeOf classifies an error as a client must.
 func outcomeOf(err error) outcome {
 	e := client.AsError("call", err)
 	switch {

@@ -16,13 +16,13 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// topicState is what one name stands for.
+// topicState is the state of one topic name.
 type topicState struct {
 	exists  bool
-	uid     string // empty while nobody was told of it
+	uid     string // empty until a client has observed it
 	label   string // unique to the call that set it
 	version uint64
-	over    bool // the history has ended: what is not done by now never is
+	over    bool // the history has ended, so pending calls never apply
 }
 
 type topicKind uint8
@@ -43,8 +43,7 @@ type topicCall struct {
 	expect uint64
 }
 
-// topicAnswer is what came of it. uid, label and version are those of a read, uid is also that of a
-// creation.
+// topicAnswer is the result of a topicCall. A read sets uid, label and version; a create sets uid.
 type topicAnswer struct {
 	outcome outcome
 	uid     string
@@ -52,7 +51,7 @@ type topicAnswer struct {
 	version uint64
 }
 
-// topicModel says what the calls on one name may answer, one after the other.
+// topicModel is the sequential specification of one topic name.
 var topicModel = porcupine.Model{
 	Init:  func() any { return topicState{} },
 	Equal: func(a, b any) bool { return a.(topicState) == b.(topicState) },
@@ -83,7 +82,7 @@ var topicModel = porcupine.Model{
 }
 
 func topicStep(s topicState, c topicCall, a topicAnswer) (bool, topicState) {
-	if s.over { // only what nobody has an answer to is left
+	if s.over { // only calls with an unknown outcome remain
 		return a.outcome == unknown, s
 	}
 	switch c.kind {
@@ -128,7 +127,7 @@ type topicHistory struct {
 	c   *cluster
 	mu  sync.Mutex
 	ops []porcupine.Operation
-	// last are the newest versions that anybody was told of, by name.
+	// last holds the newest observed version of each topic.
 	last     map[string]uint64
 	outcomes map[topicKind]map[outcome]int
 }
@@ -142,7 +141,7 @@ func (h *topicHistory) add(c topicCall, a topicAnswer, from, to int64) {
 	h.outcomes[c.kind][a.outcome]++
 	switch {
 	case a.outcome == refused, c.kind == topicRead && a.outcome == unknown:
-		return // it has done nothing: a trace of it in what others saw is a fault
+		return // it had no effect, so observing one is a violation
 	case a.outcome == unknown:
 		to = math.MaxInt64
 	case c.kind == topicRead && a.outcome == okay:
@@ -153,19 +152,19 @@ func (h *topicHistory) add(c topicCall, a topicAnswer, from, to int64) {
 	h.ops = append(h.ops, porcupine.Operation{Input: c, Output: a, Call: from, Return: to})
 }
 
-// observed adds the topic that a call has answered with: it is as at some time between call and
-// answer, when others may have changed it again.
+// observed records a returned topic as a read between request and response, since other calls may
+// have changed it in that time.
 func (h *topicHistory) observed(t *v1.Topic, from, to int64) {
 	h.add(topicCall{kind: topicRead, name: t.GetName()}, topicAnswer{
 		uid: t.GetUid(), label: t.GetLabels()["by"], version: t.GetMetaVersion(),
 	}, from, to)
 }
 
-// call makes one random call on a random name by way of one broker.
+// call makes a random call on a random topic through one broker.
 func (h *topicHistory) call(ctx context.Context, n *node, r *rand.Rand, id string) bool {
 	call := topicCall{name: fmt.Sprintf("t%d", r.IntN(3)), label: id}
 	wait := 3 * time.Second
-	if r.IntN(30) == 0 { // the caller gives up, perhaps in the middle
+	if r.IntN(30) == 0 { // cancel the call, possibly in flight
 		wait = time.Duration(r.IntN(4000)) * time.Microsecond
 	}
 	ctx, cancel := context.WithTimeout(ctx, wait)
@@ -210,8 +209,7 @@ func (h *topicHistory) call(ctx context.Context, n *node, r *rand.Rand, id strin
 	return err == nil
 }
 
-// TestTopicsAreLinearizable: what callers of all brokers see of topics is explained by one order of
-// their calls, while a broker stops and comes back, and callers give up in the middle.
+// A broker restarts during the run, and some calls are cancelled in flight.
 func TestTopicsAreLinearizable(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M12", "INV-H1")
@@ -261,7 +259,7 @@ func (h *topicHistory) counts(o outcome) (n int) {
 	return n
 }
 
-// decide has porcupine judge a history.
+// decide checks a history with porcupine.
 func decide(t *testing.T, m porcupine.Model, history []porcupine.Operation, want porcupine.CheckResult) {
 	t.Helper()
 	got, info := porcupine.CheckOperationsVerbose(m, history, 20*time.Second)
@@ -288,7 +286,7 @@ func decide(t *testing.T, m porcupine.Model, history []porcupine.Operation, want
 	}
 }
 
-// topicFaults spoil a good history, each in a way that must be seen.
+// topicFaults corrupt a valid history in ways that the checker must detect.
 var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine.Operation{
 	"an acknowledged update is lost": func(t *testing.T, ops []porcupine.Operation) []porcupine.Operation {
 		seen := map[string]bool{}
@@ -322,7 +320,7 @@ var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine
 				c.label, twin.Output = "twin", topicAnswer{uid: "twin"}
 				twin.Input, twin.Call, twin.Return = c, op.Return+1, op.Return+1
 				next := int64(math.MaxInt64)
-				for _, other := range ops { // where nothing but the creation is under way
+				for _, other := range ops { // require that no other call overlaps the create
 					if o := other.Input.(topicCall); o.name == c.name && o.kind != topicRead &&
 						other.Return > op.Return && other.Input != op.Input {
 						next = min(next, other.Call)
@@ -349,8 +347,6 @@ func without(t *testing.T, ops []porcupine.Operation, which func(topicCall, topi
 	return nil
 }
 
-// TestTopicModelSees gives the model short histories by hand, of which it must take the good and
-// refuse the bad ones.
 func TestTopicModelSees(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-H1")

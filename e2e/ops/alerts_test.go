@@ -55,7 +55,7 @@ func panels(t *testing.T) (out []asked) {
 		if err := json.Unmarshal(raw, &board); err != nil {
 			t.Fatalf("%s: %v", f, err)
 		}
-		var typed []string // by whoever looks, or what stands there at first
+		var typed []string // user input or the default value
 		for _, v := range board.Templating.List {
 			if v.Type == "textbox" {
 				typed = append(typed, "$"+v.Name, fmt.Sprint(v.Query))
@@ -111,8 +111,8 @@ var (
 	groupedIn = regexp.MustCompile(`\b(?:by|without|on|ignoring)\s*\(([^)]*)\)`)
 )
 
-// unknown is what an expression names and no broker has, given the labels of each metric.
-// Prometheus adds labels of its own.
+// unknown returns the metrics and labels in an expression that no broker exports, apart from labels
+// that Prometheus adds.
 func unknown(expr string, has map[string][]string) (out []string) {
 	any := []string{"instance", "job"}
 	for _, m := range metricIn.FindAllStringSubmatch(expr, -1) {
@@ -151,8 +151,7 @@ func TestUnknownIsFound(t *testing.T) {
 	}
 }
 
-// three are the addresses of the API and operations ports of three brokers that have founded a
-// cluster with a bucket.
+// three starts three brokers with a bucket and returns their API and operations addresses.
 func three(t *testing.T) (apis, ops []string) {
 	t.Helper()
 	ports := testport.Reserve(t, 15)
@@ -196,7 +195,7 @@ func scrape(t *testing.T, ops string, has map[string][]string) {
 	t.Helper()
 	res, err := http.Get(ops + "/metrics")
 	if err != nil {
-		t.Log(err) // it starts
+		t.Log(err) // still starting
 		return
 	}
 	defer func() { _ = res.Body.Close() }()
@@ -216,8 +215,7 @@ func scrape(t *testing.T, ops string, has map[string][]string) {
 	}
 }
 
-// TestPanelsAndAlertsHaveTheirMetrics: three brokers are written to and read from, by a consumer
-// group, too. Then they have every metric and label that a panel or an alert names.
+// The test produces and consumes first, also with a group, so that all series exist.
 func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	t.Parallel()
 	all := append(panels(t), alerts(t)...)
@@ -277,8 +275,7 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	})
 }
 
-// TestPromtool: Prometheus reads the alerts and the expressions of the panels, and each alert fires
-// when it should and not when all is well.
+// Prometheus must parse all expressions, and each alert must fire only on its condition.
 func TestPromtool(t *testing.T) {
 	t.Parallel()
 	tool, err := exec.LookPath("promtool")

@@ -17,11 +17,10 @@ import (
 	"time"
 )
 
-// patience is for the whole page on a machine that is busy with other things; alone it takes a
-// minute or less.
+// patience is the timeout for the whole page on a busy machine. It normally takes under a minute.
 const patience = 8 * time.Minute
 
-// block is one fenced block of shell commands, and the section that it stands in.
+// block is a fenced block of shell commands and its section.
 type block struct{ section, commands string }
 
 func blocksOf(page string) (out []block) {
@@ -105,14 +104,14 @@ func TestPage(t *testing.T) {
 	}
 	page := string(raw)
 	if runtime.GOOS == "linux" {
-		// All of 127/8 is loopback there: two runs on one machine take no port from each other, nor
-		// from `make run`.
+		// All of 127/8 is loopback there, which avoids port conflicts with other runs and `make
+		// run`.
 		page = strings.ReplaceAll(page,
 			"127.0.0.1", fmt.Sprintf("127.%d.%d.1", 1+os.Getpid()>>8&0x7f, os.Getpid()&0xff))
 	}
 	blocks := procedureBlocks(t, page)
 	var script strings.Builder
-	for i, b := range blocks { // one shell for all: what a block defines is there in the next
+	for i, b := range blocks { // one shell, so that definitions carry over between blocks
 		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, b.commands)
 	}
 	run(t, dir, script.String())
@@ -134,14 +133,12 @@ func TestPage(t *testing.T) {
 	}
 }
 
-// variable is what the page writes for a part of a message that is another each time.
+// variable matches a placeholder in a documented message.
 var variable = regexp.MustCompile(`…|\[…\]|\b[NMQAB]\b|\bID\b|"zone"`)
 
 // wrappedString matches the line break inside a long string.
 var wrappedString = regexp.MustCompile(`" ?\+\n\s*"`)
 
-// TestMessages looks up every message that the tables explain in the source: who changes one is
-// sent to the page.
 func TestMessages(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile("../../docs/troubleshooting.md")
@@ -182,7 +179,7 @@ func TestMessages(t *testing.T) {
 	}
 }
 
-// run has one bash carry out the script in a folder of its own, and ends all that it has started.
+// run executes the script in a temporary directory, then stops all processes that it started.
 func run(t *testing.T, dir, script string) {
 	t.Helper()
 	work := filepath.Join(dir, "work")

@@ -11,8 +11,7 @@ import (
 	"github.com/malachilog/malachi/internal/testport"
 )
 
-// TestPages runs the commands of pages that speak of one broker on this machine: those of each
-// block in which a word is found, with what a reader has done before and does next.
+// Each case selects a page's shell blocks by keyword, and adds setup and follow-up commands.
 func TestPages(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {

@@ -16,9 +16,8 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestRetryAfterLostResponseIsDeduplicated: a record is written and its answer is lost; the range
-// is split, and the broker restarts, before the client sends it again. It is there once, with or
-// without a key, and the client is told.
+// The range splits and the broker restarts before the retry. The record must be stored once, with
+// or without a key, and reported as a duplicate.
 func TestRetryAfterLostResponseIsDeduplicated(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-P1", "INV-P5")

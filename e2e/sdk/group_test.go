@@ -12,7 +12,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// shared is what the members of a group have had, by value.
+// shared tracks the values that a group's members have received.
 type shared struct {
 	mu  sync.Mutex
 	got map[string]int
@@ -76,8 +76,8 @@ func until(t *testing.T, what string, ok func() bool) {
 	}
 }
 
-// TestMembersShareATopic: one reads all, three read a part each, and after two have left the last
-// one has all again. No record comes twice, as nobody dies.
+// The group grows from one member to three and shrinks again. No member crashes, so no record may
+// be redelivered.
 func TestMembersShareATopic(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -150,8 +150,7 @@ func TestMembersShareATopic(t *testing.T) {
 	all.once(t, 3000)
 }
 
-// TestMemberResumesAfterProcessedRecords: a loop that breaks within a record gets that one again,
-// here or at the next member, and nothing before.
+// Breaking out of the loop redelivers the current record, but no earlier one.
 func TestMemberResumesAfterProcessedRecords(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -216,8 +215,8 @@ func TestMemberResumesAfterProcessedRecords(t *testing.T) {
 	}
 }
 
-// TestStaticMemberReplacesPredecessor: a reader that is started again under its name has its ranges
-// at once, and the one before ends instead of taking them back.
+// A restarted static member gets its ranges immediately. Its predecessor stops instead of
+// reclaiming them.
 func TestStaticMemberReplacesPredecessor(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -255,9 +254,9 @@ func TestStaticMemberReplacesPredecessor(t *testing.T) {
 	}
 }
 
-// TestManualCommitsDoNotBlockMerge: two members commit every 50th record, not counting what comes
-// again, and their ranges are merged when neither has reached it. The rest comes all the same: at
-// once where the program says how to finish, else when one has left its half to the other.
+// Two members commit every 50th new record, and their ranges merge between commits. Delivery
+// continues immediately if the application can flush, and otherwise once one member has released
+// its range to the other.
 func TestManualCommitsDoNotBlockMerge(t *testing.T) {
 	t.Parallel()
 	for _, told := range []bool{true, false} {

@@ -15,8 +15,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestRecordIDs: readers of the SDK and of the API know a record by one name, also those who begin
-// within a page.
+// The SDK and the API return the same record IDs, even when a read starts within a page.
 func TestRecordIDs(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -37,7 +36,7 @@ func TestRecordIDs(t *testing.T) {
 	}
 	var got []string
 	from := client.Earliest()
-	for len(got) < len(want) { // one record at a time, each from the place behind the one before
+	for len(got) < len(want) { // one record at a time, resuming after the previous one
 		k, err := c.Consume("t", client.ConsumeConfig{From: from, IDs: true})
 		if err != nil {
 			t.Fatal(err)

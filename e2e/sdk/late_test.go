@@ -20,8 +20,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
 
-// TestDelayedAttemptIsNotStored: the first attempt of a record is held up on its way and arrives
-// when the client has sent it again, and a newer one of its key after it.
+// A record's first attempt arrives after both its retry and a newer record with the same key.
 func TestDelayedAttemptIsNotStored(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C5")

@@ -16,8 +16,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// TestCommitFlushesFirst: a program that gathers what it writes has written the record in hand,
-// too, when the group is told of it.
+// An application that buffers output must flush the current record before it is committed.
 func TestCommitFlushesFirst(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -75,7 +74,6 @@ func TestCloseEndsMembers(t *testing.T) {
 	}
 }
 
-// TestMemberRejoinsAfterLeave: a member that has left may read again, as another one.
 func TestMemberRejoinsAfterLeave(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -105,8 +103,7 @@ func TestMemberRejoinsAfterLeave(t *testing.T) {
 	}
 }
 
-// TestForcedResetStopsThePage: who hears that the group was put elsewhere goes on there at once,
-// and not behind the page in hand.
+// After a forced reset, a member discards its current page and resumes at the new position.
 func TestForcedResetStopsThePage(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -158,8 +155,8 @@ func (d *twoDoors) RoundTrip(r *http.Request) (*http.Response, error) {
 	return resp, err
 }
 
-// TestMemberSurvivesHungBroker: the broker hangs that a member calls while its program works on a
-// record. Another one hears of it within the session.
+// The member's broker hangs while a record is being processed. A heartbeat must reach another
+// broker within the session timeout.
 func TestMemberSurvivesHungBroker(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -193,8 +190,8 @@ func TestMemberSurvivesHungBroker(t *testing.T) {
 	}
 }
 
-// TestManualCommitsUnderLoad: a program that commits seldom never comes to the end of the topic,
-// and is asked all the same to finish when another member is to get a range.
+// An application that rarely commits and never reaches the end of the topic must still be asked to
+// flush for a rebalance.
 func TestManualCommitsUnderLoad(t *testing.T) {
 	t.Parallel()
 	for _, told := range []bool{true, false} {
@@ -259,8 +256,7 @@ func (p *polls) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// TestExitAtEndDoesNotBusyPoll: a member that is to exit at the end has to wait for another one,
-// which has the other half of what was merged. It does not ask without a pause.
+// The member has to wait for the owner of the other parent of a merged range.
 func TestExitAtEndDoesNotBusyPoll(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -328,8 +324,7 @@ func TestExitAtEndDoesNotBusyPoll(t *testing.T) {
 	t.Error("it has ended before the merged range had a reader")
 }
 
-// TestCommitsAreBatched: records come one by one. The group is told of them once a second, and not
-// with each call.
+// Records arrive one at a time, but are committed only once per second.
 func TestCommitsAreBatched(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
@@ -359,7 +354,6 @@ func TestCommitsAreBatched(t *testing.T) {
 	}
 }
 
-// TestCommitAfterLeave says that it came too late.
 func TestCommitAfterLeave(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)

@@ -15,10 +15,10 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
-// left out of an archive: room that a broker makes anew, and what belongs to a process.
+// Archives omit reserved space, which a broker recreates, and per-process files.
 var leftOut = []string{"SPARE", "ready.json", "broker.yaml"}
 
-// pack writes a folder into one compressed file.
+// pack writes a directory to a compressed archive.
 func pack(t *testing.T, path, dir string) {
 	t.Helper()
 	f, err := os.Create(path)
@@ -62,7 +62,7 @@ func pack(t *testing.T, path, dir string) {
 	}
 }
 
-// unpack makes a copy of a folder from its archive. Journals are mostly zeros: these become holes.
+// unpack extracts an archive. Journals are mostly zeros, so it writes sparse files.
 func unpack(t *testing.T, path string) (dir string) {
 	t.Helper()
 	f, err := os.Open(path)

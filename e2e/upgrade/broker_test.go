@@ -1,5 +1,5 @@
-// Package upgrade holds this build against what released ones have left: their data folders and
-// buckets, and brokers of theirs that run beside it.
+// Package upgrade tests this build against the data directories, buckets and running brokers of
+// earlier releases.
 package upgrade
 
 import (
@@ -20,31 +20,31 @@ import (
 	"github.com/malachilog/malachi/internal/process"
 )
 
-// patience is how long anything may take that a healthy broker does at once.
+// patience is the timeout for operations that a healthy broker completes immediately.
 const patience = 40 * time.Second
 
-// exitFolder is the exit code of a broker that refuses its folder.
+// exitFolder is the exit code for a rejected data directory.
 const exitFolder = 78
 
-// bucket lies in the folder that a broker runs in. A URL is recorded whole, and this one means the
-// same in every copy of the folder.
+// bucket is inside the broker's working directory. URLs are stored verbatim, and this one stays
+// valid when the directory is copied.
 const bucket = "dir:/proc/self/cwd/bucket"
 
-// single is the configuration of a broker alone.
+// single configures a single-broker cluster.
 const single = "bootstrap: true\napi: 127.0.0.1:0\nops: 127.0.0.1:0\nrpc: 127.0.0.1:0\nraft: 127.0.0.1:0\ngossip: " +
 	"127.0.0.1:0\nbucket: " + bucket + "\n"
 
-// broker is a process of whichever build, in a folder of its own.
+// broker is a process of any version, with its own working directory.
 type broker struct {
 	t        *testing.T
-	dir      string // working directory, with the configuration and the folder data
+	dir      string // holds the configuration and the data directory
 	extra    string // configuration lines
 	api, ops string
 	*process.Broker
 	log process.Log // of all processes
 }
 
-// newBroker plans a broker. At the end of the test it is killed, and has said nothing of an error.
+// newBroker configures a broker. Cleanup kills it and checks that it logged no errors.
 func newBroker(t *testing.T, dir, extra string) *broker {
 	t.Helper()
 	b := &broker{t: t, dir: dir, extra: extra}
@@ -75,7 +75,7 @@ func (b *broker) signal(s syscall.Signal) {
 
 func (b *broker) ready() string { return filepath.Join(b.dir, "ready.json") }
 
-// launch starts a process of this build on the folder.
+// launch starts the given binary.
 func (b *broker) launch(binary string) {
 	b.t.Helper()
 	text := "data: data\nvnodes: 2\nelection_timeout: 200ms\ndisk_reserve: 64MiB\njournal_file_bytes: 16MiB\n" +
@@ -131,7 +131,7 @@ func (b *broker) exit() int {
 	return b.Cmd.ProcessState.ExitCode()
 }
 
-// stop ends the process in an orderly way.
+// stop shuts the broker down gracefully.
 func (b *broker) stop() {
 	b.t.Helper()
 	b.signal(syscall.SIGTERM)
@@ -183,10 +183,10 @@ func until(t *testing.T, what string, ok func() bool) {
 	}
 }
 
-// binaries is where the tests build.
+// binaries is the build output directory.
 var binaries string
 
-// TestMain removes what they have built.
+// TestMain removes the built binaries.
 func TestMain(m *testing.M) {
 	var err error
 	if binaries, err = os.MkdirTemp("", "malachi-upgrade"); err != nil {
@@ -200,7 +200,7 @@ func TestMain(m *testing.M) {
 // current is the binary of this build.
 var current = sync.OnceValues(func() (string, error) { return compile("malachi", ".") })
 
-// compile builds the binary of the module around a folder.
+// compile builds the broker from the module that contains a directory.
 func compile(name, dir string) (string, error) {
 	out := filepath.Join(binaries, name)
 	cmd := exec.Command("go", "build", "-trimpath", "-buildvcs=false", "-o", out,

@@ -38,10 +38,10 @@ func record(topic string, n int) client.Record {
 	}
 }
 
-// said is what the release said of its cluster when it had written all.
+// said is the cluster state that the release reported after its last write.
 type said struct {
 	Topics, Policies []json.RawMessage
-	// Cursor has a third of "orders" behind it, Read.
+	// Cursor points past the first third of "orders", which Read describes.
 	Cursor string
 	Read   int
 	// Level is the feature level; absent means 1. From level 3 on, see elastic_test.go.
@@ -66,7 +66,7 @@ func ask(t *testing.T, c *client.Client) (s said) {
 		return b
 	}
 	for _, p := range topics.GetTopics() {
-		p.MetaVersion = 0 // rises by itself
+		p.MetaVersion = 0 // increases in the background
 		s.Topics = append(s.Topics, text(p))
 	}
 	for _, p := range policies.GetPolicies() {
@@ -75,7 +75,7 @@ func ask(t *testing.T, c *client.Client) (s said) {
 	return s
 }
 
-// TestFreeze makes the frozen folders.
+// TestFreeze generates the archives in testdata.
 func TestFreeze(t *testing.T) {
 	if *freeze == "" {
 		t.Skip("makes the frozen folders of a release: see testdata/README.md")
@@ -157,7 +157,7 @@ func TestFreeze(t *testing.T) {
 	}
 }
 
-// frozen copies a frozen folder, with what was said of it.
+// frozen extracts an archived data directory and loads its expected state.
 func frozen(t *testing.T, name string) (dir string, s said) {
 	t.Helper()
 	dir = unpack(t, filepath.Join("testdata", name+".tar.zst"))
@@ -171,7 +171,7 @@ func frozen(t *testing.T, name string) (dir string, s said) {
 	return dir, s
 }
 
-// has fails unless got has all that want has, at whatever depth: a later build may say more.
+// has checks recursively that got contains want. A later version may add fields.
 func has(t *testing.T, what string, got, want []json.RawMessage) {
 	t.Helper()
 	if len(got) != len(want) {
@@ -233,7 +233,7 @@ func read(t *testing.T, c *client.Client, topic string, from client.Start) (coun
 	return count, first
 }
 
-// TestFrozenFolders opens what releases have left, stopped and killed, and goes on with it.
+// The archives cover both graceful shutdowns and crashes.
 func TestFrozenFolders(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	binary := present(t)
@@ -305,7 +305,7 @@ func restoreFrozenBucket(t *testing.T, commit string) {
 	}
 }
 
-// settingsOf are the names of policies and what these set themselves.
+// settingsOf returns each policy's name and explicit settings.
 func settingsOf(t *testing.T, policies []json.RawMessage) (out []json.RawMessage) {
 	t.Helper()
 	for _, p := range policies {

@@ -21,7 +21,7 @@ import (
 	"github.com/malachilog/malachi/internal/testport"
 )
 
-// releases are the commits from which a rolling restart leads to this build, and back.
+// releases lists the commits that support a rolling upgrade to this build, and a downgrade.
 var releases = []struct {
 	commit string
 	level  int32 // the highest that it supports
@@ -46,7 +46,7 @@ func buildRelease(release string) (string, error) {
 	return compile("malachi-"+release, dir)
 }
 
-// trio plans three brokers that found a cluster.
+// trio configures a three-broker cluster.
 func trio(t *testing.T) (all []*broker) {
 	t.Helper()
 	ports := testport.Reserve(t, 15)
@@ -88,8 +88,8 @@ func load(t *testing.T, c *client.Client, topic string) (acked *atomic.Int64, st
 	}
 }
 
-// holds reads a topic: all that was acknowledged, in order. What was under way when a broker
-// stopped may be there twice.
+// holds checks that a topic has all acknowledged records in order. Records in flight during a
+// shutdown may be duplicated.
 func holds(t *testing.T, c *client.Client, topic string, counts []int) {
 	t.Helper()
 	reader, err := c.Consume(topic, client.ConsumeConfig{ExitAtEnd: true, FailOnGap: true})
@@ -114,7 +114,7 @@ func holds(t *testing.T, c *client.Client, topic string, counts []int) {
 	}
 }
 
-// tree is every file below a folder with its size, time and content.
+// tree returns the size, time and content of every file under a directory.
 func tree(t *testing.T, dir string) string {
 	t.Helper()
 	var b strings.Builder
@@ -136,8 +136,8 @@ func tree(t *testing.T, dir string) string {
 	return b.String()
 }
 
-// TestThereAndBack takes a cluster of the release over by a rolling restart under load, back again,
-// and over once more; then it raises the level, which ends the way back.
+// The test upgrades, downgrades and upgrades again under load. It then raises the feature level,
+// which prevents further downgrades.
 func TestThereAndBack(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")

@@ -15,10 +15,10 @@ type Recorder struct {
 	h  *hdrhistogram.Histogram
 }
 
-// NewRecorder gives an empty one.
+// NewRecorder returns an empty Recorder.
 func NewRecorder() *Recorder { return &Recorder{h: hdrhistogram.New(1, slowest.Microseconds(), 3)} }
 
-// Record adds one latency. One of more than five minutes counts as five minutes.
+// Record adds a latency, capped at five minutes.
 func (r *Recorder) Record(d time.Duration) {
 	us := min(max(d.Microseconds(), 1), slowest.Microseconds())
 	r.mu.Lock()
@@ -26,7 +26,7 @@ func (r *Recorder) Record(d time.Duration) {
 	_ = r.h.RecordValue(us) // it is within the bounds
 }
 
-// Latency sums up, in microseconds.
+// Latency summarizes a distribution, in microseconds.
 type Latency struct {
 	Count int64   `json:"count"`
 	Mean  float64 `json:"meanUs"`
@@ -37,7 +37,7 @@ type Latency struct {
 	Max   int64   `json:"maxUs"`
 }
 
-// Summary merges recorders that nobody writes to any more. It is nil if they are empty.
+// Summary merges recorders, which must no longer be in use. It returns nil if they are empty.
 func Summary(of ...*Recorder) *Latency {
 	h := hdrhistogram.New(1, slowest.Microseconds(), 3)
 	for _, r := range of {

@@ -1,9 +1,7 @@
-// Package load is the load generator of `malachi bench` and of the comparison with other products
-// in e2e/bench. It has producers send records at a pace, and measures how long each answer takes.
-// It knows no product: what a producer sends, and where to, is the caller's.
+// Package load is the load generator for `malachi bench` and e2e/bench. It paces producers and
+// measures acknowledgement latency. The caller supplies the payloads and the transport.
 //
-// Run owns one goroutine for each producer, and returns after the last answer has come. Nothing is
-// kept on disk.
+// Run starts one goroutine per producer and returns after the last response.
 package load
 
 import (
@@ -21,33 +19,30 @@ type Producer interface {
 	// with an error. It may block, and it may call done before it returns. The records were due at
 	// the given time.
 	Send(ctx context.Context, n int, due time.Time, done func(error))
-	// Flush sends what the producer holds back. It is called before the generator waits.
+	// Flush sends buffered records. It is called before the generator waits.
 	Flush()
 }
 
-// Load says how much is sent, and when.
+// Load describes a workload.
 type Load struct {
-	// Duration ends the sending.
+	// Duration limits how long records are sent.
 	Duration time.Duration
-	// Records ends the sending after so many records of all producers, rounded up to whole batches.
-	// 0: only Duration does.
+	// Records limits the total record count, rounded up to whole batches; 0 means no limit.
 	Records int64
-	// Batch is the number of records that a producer is told to send at once; 0 means 1.
+	// Batch is the number of records per Send; 0 means 1.
 	Batch int
-	// InFlight bounds the batches that one producer has under way. 0: only the producer bounds
-	// them.
+	// InFlight limits the unacknowledged batches per producer; 0 leaves that to the producer.
 	InFlight int
-	// Rate is records a second over all producers, sent on time whatever the answers do (open
-	// loop): a latency begins when its record was due. 0: each producer sends the next when it may
-	// (closed loop).
+	// Rate is the total records per second in an open loop, where latency is measured from the
+	// scheduled send time. 0 selects a closed loop.
 	Rate float64
-	// Sleep waits for the time of the next record in an open loop. nil: a timer does, to about a
+	// Sleep waits for the next send in an open loop. The default is accurate to about a
 	// millisecond.
 	Sleep func(time.Duration)
 }
 
-// Run sends until the load's end, and until every batch has its answer. It returns the latencies of
-// all batches. The first failure ends the run, and is its error.
+// Run sends the workload, waits for all responses and returns the batch latencies. It stops at the
+// first error.
 func (l Load) Run(ctx context.Context, producers ...Producer) (*Latency, error) {
 	l.Batch = max(l.Batch, 1)
 	g, ctx := errgroup.WithContext(ctx)
@@ -63,7 +58,7 @@ func (l Load) Run(ctx context.Context, producers ...Producer) (*Latency, error) 
 	return Summary(took...), nil
 }
 
-// drive has one producer send.
+// drive runs one producer.
 func (l Load) drive(ctx context.Context, producer Producer, p *pace, took *Recorder) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
@@ -98,7 +93,7 @@ func (l Load) drive(ctx context.Context, producer Producer, p *pace, took *Recor
 	return context.Cause(ctx)
 }
 
-// room waits until a window has a place for one more, and takes it; false if ctx ends before.
+// room acquires a slot in the window. It returns false if ctx is done first.
 func room(ctx context.Context, window chan struct{}, producer Producer) bool {
 	if window == nil {
 		return true
@@ -117,7 +112,7 @@ func room(ctx context.Context, window chan struct{}, producer Producer) bool {
 	}
 }
 
-// pace says when a producer's next batch is due, and when it is to stop.
+// pace is a producer's send schedule.
 type pace struct {
 	ends  time.Time
 	left  *atomic.Int64 // records, over all producers; nil: without bound
@@ -127,7 +122,7 @@ type pace struct {
 	timer *time.Timer
 }
 
-// paces gives each of n producers its part of the rate, evenly shifted.
+// paces divides the rate among n producers and staggers their start times.
 func (l Load) paces(began time.Time, n int) []*pace {
 	out := make([]*pace, n)
 	var left *atomic.Int64

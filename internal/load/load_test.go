@@ -32,7 +32,7 @@ func TestPaceGivesTheIntendedStart(t *testing.T) {
 	}
 }
 
-// slow answers after a second, and holds everything back until it is told to flush.
+// slow buffers records until Flush and acknowledges them after a second.
 type slow struct {
 	held    []func(error)
 	most    int

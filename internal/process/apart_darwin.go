@@ -2,6 +2,6 @@ package process
 
 import "syscall"
 
-// Apart has a child process run in a group of its own, out of reach of Ctrl-C. This system tells no
-// child that its parent has ended.
+// Apart puts a child in its own process group, so that Ctrl-C does not reach it. macOS has no
+// parent-death signal.
 func Apart(syscall.Signal) *syscall.SysProcAttr { return &syscall.SysProcAttr{Setpgid: true} }

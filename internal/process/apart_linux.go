@@ -2,8 +2,8 @@ package process
 
 import "syscall"
 
-// Apart has a child process run in a group of its own, out of reach of Ctrl-C, and get a signal
-// when the thread that has started it ends.
+// Apart puts a child in its own process group, so that Ctrl-C does not reach it, and signals it
+// when the parent thread exits.
 func Apart(last syscall.Signal) *syscall.SysProcAttr {
 	return &syscall.SysProcAttr{Setpgid: true, Pdeathsig: last}
 }

@@ -1,7 +1,7 @@
-// Package process runs a broker as a process of its own, for measurements, demonstrations and
-// tests, and has the ready file by which a broker tells that it serves.
+// Package process runs a broker as a child process for benchmarks, demos and tests. It also defines
+// the ready file that a broker writes once it serves requests.
 //
-// Start owns one goroutine, which ends with the process. The caller ends the process.
+// Start runs one goroutine until the process exits. The caller must stop the process.
 package process
 
 import (
@@ -18,19 +18,18 @@ import (
 	"time"
 )
 
-// ErrEnded: the process has ended before it served.
+// ErrEnded means that the process exited before it became ready.
 var ErrEnded = errors.New("the broker ended before it was ready")
 
 // Broker is a process of malachi dev or malachi server, running or ended. Safe for concurrent use.
 type Broker struct {
-	// Cmd is what runs. Its ProcessState is there once Exited is closed.
+	// Cmd.ProcessState is valid once Exited is closed.
 	Cmd    *exec.Cmd
 	Exited chan struct{}
 	ready  string
 }
 
-// Start starts a command, which gets the flag --ready-file. An old file of that name is removed
-// first: it tells of another process.
+// Start runs a command with --ready-file, after removing any stale ready file.
 func Start(cmd *exec.Cmd, ready string) (*Broker, error) {
 	if err := os.Remove(ready); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("start broker: %w", err)
@@ -39,10 +38,10 @@ func Start(cmd *exec.Cmd, ready string) (*Broker, error) {
 	b := &Broker{Cmd: cmd, Exited: make(chan struct{}), ready: ready}
 	started := make(chan error)
 	go func() {
-		runtime.LockOSThread() // with Pdeathsig a process ends with the thread that has started it
+		runtime.LockOSThread() // Pdeathsig fires when the parent thread exits
 		err := cmd.Start()
 		if started <- err; err == nil {
-			_ = cmd.Wait() // how it ended is in cmd.ProcessState
+			_ = cmd.Wait() // the exit status is in cmd.ProcessState
 			close(b.Exited)
 		}
 	}()
@@ -65,8 +64,8 @@ func (b *Broker) Running() bool {
 	}
 }
 
-// Await waits until the broker serves, and returns what it says of itself. ErrEnded, or the cause
-// of ctx.
+// Await waits for the ready file and returns the broker's entry. It fails with ErrEnded or the
+// cause of ctx.
 func (b *Broker) Await(ctx context.Context) (Node, error) {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
@@ -85,9 +84,9 @@ func (b *Broker) Await(ctx context.Context) (Node, error) {
 	}
 }
 
-// Kill ends the process without warning, and waits for its end. One that has ended stays as it is.
+// Kill sends SIGKILL and waits for the process to exit. It is idempotent.
 func (b *Broker) Kill() {
-	_ = b.Cmd.Process.Kill() // an error says that it has ended
+	_ = b.Cmd.Process.Kill() // fails if it has already exited
 	<-b.Exited
 }
 
@@ -106,7 +105,7 @@ type readyFile struct {
 	Nodes []Node `json:"nodes"`
 }
 
-// ReadNode reads the first broker of a ready file. fs.ErrNotExist: it does not serve yet.
+// ReadNode returns the first broker in a ready file, or fs.ErrNotExist if it is not ready yet.
 func ReadNode(path string) (Node, error) {
 	b, err := os.ReadFile(path)
 	if err != nil {
@@ -119,7 +118,7 @@ func ReadNode(path string) (Node, error) {
 	return f.Nodes[0], nil
 }
 
-// WriteReady writes a ready file by rename: who sees it sees all of it.
+// WriteReady writes a ready file atomically.
 func WriteReady(path string, nodes ...Node) error {
 	body, err := json.Marshal(readyFile{nodes})
 	if err != nil {
@@ -132,7 +131,7 @@ func WriteReady(path string, nodes ...Node) error {
 	return os.Rename(temp, path)
 }
 
-// Log collects what processes say. Safe for concurrent use.
+// Log collects process output. Safe for concurrent use.
 type Log struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
@@ -145,7 +144,7 @@ func (l *Log) Write(b []byte) (int, error) {
 	return l.buf.Write(b)
 }
 
-// String is everything so far.
+// String returns the output so far.
 func (l *Log) String() string {
 	l.mu.Lock()
 	defer l.mu.Unlock()

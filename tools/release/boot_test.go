@@ -21,7 +21,7 @@ func checkService(t *testing.T, deb, rpm string) {
 	text, err := exec.CommandContext(t.Context(), "unshare", "--mount", "bash", "testdata/boot.sh", deb, rpm,
 		out).CombinedOutput()
 	read := func(name string) string {
-		b, _ := os.ReadFile(filepath.Join(out, name)) // it may not have come so far
+		b, _ := os.ReadFile(filepath.Join(out, name)) // it may not have been written
 		return string(b)
 	}
 	switch printed := read("printed"); {

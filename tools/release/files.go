@@ -16,15 +16,14 @@ import (
 	"time"
 )
 
-// item is a file of an archive: its content is in source, or is text. A name that ends in / is a
-// folder.
+// item is an archive entry whose content comes from source or text. Directory names end in "/".
 type item struct {
 	name, source, text string
 	mode               int64
 	owner              int
 }
 
-// writeTar writes items, with their folders as they are listed.
+// writeTar writes items in order. Directories must be listed explicitly.
 func writeTar(w io.Writer, items []item, at time.Time) error {
 	out := tar.NewWriter(w)
 	for _, i := range items {
@@ -58,7 +57,7 @@ func writeTar(w io.Writer, items []item, at time.Time) error {
 	return out.Close()
 }
 
-// writeTarball writes items to a .tar.gz file, below one folder.
+// writeTarball writes items to a .tar.gz file under one top-level directory.
 func writeTarball(path, folder string, items []item, at time.Time) error {
 	f, err := os.Create(path)
 	if err != nil {
@@ -71,7 +70,7 @@ func writeTarball(path, folder string, items []item, at time.Time) error {
 	return errors.Join(writeTar(z, items, at), z.Close(), f.Close())
 }
 
-// archives are for whoever wants no package: the program and what comes with it, in one folder.
+// archives builds the tarballs with the binary and its supporting files.
 func (r *release) archives(context.Context) error {
 	for _, t := range r.targets {
 		items := []item{

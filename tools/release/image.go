@@ -16,14 +16,13 @@ import (
 	"golang.org/x/crypto/x509roots/fallback/bundle"
 )
 
-// imageUser runs the broker in a container. It is the one of deploy/compose and of the chart, too.
+// imageUser is the container's user. It must match deploy/compose and the Helm chart.
 const imageUser = 10001
 
-// imageTag is the version as a tag can be.
+// imageTag converts the version to a valid image tag.
 func (r *release) imageTag() string { return strings.ReplaceAll(r.version, "+", "-") }
 
-// images are files that `docker load` reads. They have nothing in them but the program and the
-// certificates by which it knows buckets.
+// images builds archives for `docker load` that contain only the binary and CA certificates.
 func (r *release) images(context.Context) error {
 	for _, t := range r.targets {
 		if t.os != "linux" {

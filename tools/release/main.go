@@ -1,9 +1,8 @@
-// Command release makes what is published: archives, .deb and .rpm packages, container images, the
-// Helm chart, a bill of materials and checksums.
+// Command release builds the release artifacts: archives, .deb and .rpm packages, container images,
+// the Helm chart, an SBOM and checksums.
 //
-// Nothing is pushed anywhere. The same commit gives the same files: all times in them are those of
-// the commit. What the binaries link is looked at first: a licence that is not allowed, or a known
-// vulnerability in code that is called, ends the release.
+// It publishes nothing. Builds are reproducible, since all timestamps come from the commit. A
+// disallowed licence or a known vulnerability in called code fails the release.
 package main
 
 import (
@@ -29,17 +28,17 @@ import (
 // release is one run.
 type release struct {
 	root string // of the repository
-	out  string // the folder of what is made; what is in it is deleted first, and a release that fails leaves none
-	work string // a folder for what only this run needs
-	// described is the version as git describes it, which the binaries tell; version is the same
-	// for packages, which compare it.
+	out  string // output directory; emptied first, and removed on failure
+	work string // temporary directory
+	// described is the output of git describe, which the binaries report. version is its sortable
+	// form for packages.
 	described, version string
 	made               time.Time // of the commit
 	targets            []target
 	vulndb             string // version of the module golang.org/x/vulndb
 }
 
-// target is an operating system and an architecture, in Go's words.
+// target is a GOOS and GOARCH pair.
 type target struct{ os, arch string }
 
 // host is this machine.
@@ -50,8 +49,8 @@ func (t target) String() string { return t.os + "/" + t.arch }
 func main() {
 	r := release{}
 	var targets string
-	flag.StringVar(&r.root, "root", "..", "`FOLDER` of the repository")
-	flag.StringVar(&r.out, "out", "../dist", "`FOLDER` that is emptied and gets the files")
+	flag.StringVar(&r.root, "root", "..", "root `DIR` of the repository")
+	flag.StringVar(&r.out, "out", "../dist", "output `DIR`; its contents are deleted first")
 	flag.StringVar(&targets, "targets", "linux/amd64,linux/arm64,darwin/amd64,darwin/arm64", "what to build for")
 	flag.StringVar(&r.vulndb, "vulndb", "latest", "`VERSION` of the vulnerability database")
 	flag.Parse()
@@ -83,7 +82,7 @@ func (r *release) run(ctx context.Context, targets string) (err error) {
 		return err
 	}
 	defer func() {
-		if err != nil { // a part of a release looks like a whole one
+		if err != nil { // a partial release could be mistaken for a complete one
 			err = errors.Join(err, os.RemoveAll(r.out))
 		}
 	}()
@@ -134,8 +133,8 @@ var (
 	after  = regexp.MustCompile(`^v(\d+\.\d+\.\d+(?:-[0-9A-Za-z.]+)?)-(\d+)-g([0-9a-f]+)(-dirty)?$`)
 )
 
-// packageVersion makes a semantic version of what git describes: later commits have higher ones.
-// Without a tag the commit's time orders them.
+// packageVersion converts git describe output to a semantic version that increases with each
+// commit. Without a tag it uses the commit time.
 func packageVersion(described string, made time.Time) string {
 	if m := tagged.FindStringSubmatch(described); m != nil {
 		return m[1]
@@ -146,7 +145,7 @@ func packageVersion(described string, made time.Time) string {
 	return "0.0.0+" + made.Format("20060102150405") + "." + strings.ReplaceAll(described, "-", ".")
 }
 
-// binary is where that of a target lies.
+// binary returns the path of a target's binary.
 func (r *release) binary(t target) string { return filepath.Join(r.work, t.os+"_"+t.arch, "malachi") }
 
 // file is the path of a file of the release.
@@ -154,11 +153,10 @@ func (r *release) file(t target, end string) string {
 	return filepath.Join(r.out, fmt.Sprintf("malachi_%s_%s_%s%s", r.version, t.os, t.arch, end))
 }
 
-// binaries are static: no C in them, so that they run wherever the kernel does. They keep their
-// symbols, by which vulnerable functions are found.
+// binaries builds static binaries without cgo. They keep their symbols for the vulnerability scan.
 func (r *release) binaries(ctx context.Context) error {
 	targets := r.targets
-	if !slices.Contains(targets, host) { // completions are asked of it
+	if !slices.Contains(targets, host) { // needed to generate shell completions
 		targets = append(slices.Clone(targets), host)
 	}
 	for _, t := range targets {
@@ -178,7 +176,7 @@ func (r *release) command(ctx context.Context, name string, args ...string) *exe
 	return cmd
 }
 
-// output is what a program prints in the repository.
+// output runs a command in the repository and returns its output.
 func (r *release) output(ctx context.Context, name string, args ...string) (string, error) {
 	cmd := r.command(ctx, name, args...)
 	var said bytes.Buffer

@@ -8,14 +8,13 @@ import (
 	"strings"
 )
 
-// pages are the manual's, and shells the files with completions; all lie in the work folder.
+// pages and shells list the man pages and completion scripts in the work directory.
 var (
 	pages  = []string{"malachi.1", "malachi-server.yaml.5"}
 	shells = []string{"malachi.bash", "malachi.zsh", "malachi.fish"}
 )
 
-// manual makes the pages of `man` from those of the repository, and the completions of shells from
-// the program.
+// manual generates man pages from the docs, and shell completions from the binary.
 func (r *release) manual(ctx context.Context) error {
 	commands, err := os.ReadFile(filepath.Join(r.root, "docs", "reference", "commands.md"))
 	if err != nil {
@@ -56,7 +55,7 @@ func header(title string, section int, date, version string) string {
 	return fmt.Sprintf(".TH %s %d %s \"Malachi %s\"\n", title, section, date, version)
 }
 
-// commandsPage makes a page of the reference of commands: a heading and a block of text for each.
+// commandsPage converts the CLI reference to a man page with one section per command.
 func commandsPage(markdown, date, version string) string {
 	var out strings.Builder
 	out.WriteString(header("MALACHI", 1, date, version) +
@@ -74,7 +73,7 @@ func commandsPage(markdown, date, version string) string {
 	return out.String()
 }
 
-// literal is text whose lines stay as they are.
+// literal renders preformatted text.
 func literal(text string) string {
 	var out strings.Builder
 	out.WriteString(".nf\n")

@@ -18,21 +18,19 @@ import (
 	"golang.org/x/vuln/scan"
 )
 
-// allowed are the licences of code that may be linked in: none of them reaches beyond its own
-// files.
+// allowed lists the permitted dependency licences. None has copyleft beyond the file level.
 var allowed = []string{
 	"Apache-2.0", "BSD-2-Clause", "BSD-3-Clause", "ISC", "MIT", "MPL-2.0", "0BSD", "CC0-1.0", "Unlicense", "Zlib",
 }
 
-// recognized is how much of a licence file must be the text of licences, in percent: the rest are
-// names and years.
+// recognized is the percentage of a licence file that must match known licences. The remainder
+// allows for names and years.
 const recognized = 75
 
-// licenceFile matches the names of files with licences, and of notices that have to go along with
-// them.
+// licenceFile matches the names of licence and notice files.
 var licenceFile = regexp.MustCompile(`(?i)^(licen[cs]es?|copying|notice)([._-].*)?$`)
 
-// module is one that is linked in, with the texts that go along with it.
+// module is a linked module with its licence texts.
 type module struct {
 	path, version string
 	licences      []string // by their SPDX names
@@ -43,8 +41,7 @@ type module struct {
 // licencesPath is where the texts of all licences are, for the archives, packages and images.
 func (r *release) licencesPath() string { return filepath.Join(r.work, "THIRD-PARTY-LICENSES") }
 
-// materials looks at the licences of all that is linked in, and writes them down, with the bill of
-// materials.
+// materials checks the dependencies' licences, and writes their texts and the SBOM.
 func (r *release) materials(ctx context.Context) error {
 	modules, err := r.modules(ctx)
 	if err != nil {
@@ -68,7 +65,7 @@ func (r *release) materials(ctx context.Context) error {
 	return r.bill(modules)
 }
 
-// modules are those of all packages that the binaries have, and Go's own library.
+// modules lists the linked modules, including the standard library.
 func (r *release) modules(ctx context.Context) ([]*module, error) {
 	found := map[string]*module{}
 	for _, t := range r.targets {
@@ -116,7 +113,7 @@ func (r *release) modules(ctx context.Context) ([]*module, error) {
 	return all, nil
 }
 
-// read takes in the licences of a folder, once.
+// read loads the licence files in a directory, skipping those already seen.
 func (m *module) read(dir string) error {
 	if slices.Contains(m.seen, dir) {
 		return nil
@@ -158,7 +155,7 @@ func (m *module) add(name, text string) {
 	}
 }
 
-// check is an error if the module may not be linked in.
+// check returns an error if the module's licence is not allowed.
 func (m *module) check() error {
 	if len(m.licences) == 0 {
 		return fmt.Errorf("%s %s has no licence file", m.path, m.version)
@@ -217,7 +214,7 @@ func (r *release) vulnerabilities(ctx context.Context) error {
 	return nil
 }
 
-// scanBinary says in its error which vulnerable functions a binary has.
+// scanBinary returns an error that lists a binary's vulnerable functions.
 func scanBinary(ctx context.Context, db, path string) error {
 	var said strings.Builder
 	cmd := scan.Command(ctx, "-db", "file://"+db, "-mode", "binary", path)
@@ -228,8 +225,8 @@ func scanBinary(ctx context.Context, db, path string) error {
 	return nil
 }
 
-// database makes the vulnerability database, as https://go.dev/doc/security/vuln/database has it,
-// of the module that it is published in: so it comes from where all other modules come from.
+// database builds the vulnerability database (https://go.dev/doc/security/vuln/database) from its
+// Go module, so that a release needs only the module proxy.
 func (r *release) database(ctx context.Context) (string, error) {
 	out, err := r.output(ctx, "go", "mod", "download", "-json", "golang.org/x/vulndb@"+r.vulndb)
 	if err != nil {

@@ -12,11 +12,10 @@ import (
 	_ "github.com/goreleaser/nfpm/v2/rpm" // registers itself
 )
 
-// buildHost stands in an .rpm in place of this machine's name, with which the same commit would
-// give another file elsewhere.
+// buildHost replaces the host name in .rpm files to keep them reproducible.
 const buildHost = "localhost"
 
-// packages are for Debian's and Red Hat's kinds of Linux.
+// packages builds the .deb and .rpm packages.
 func (r *release) packages(context.Context) error {
 	for _, t := range r.targets {
 		if t.os != "linux" {

@@ -23,8 +23,8 @@ import (
 	"github.com/google/go-containerregistry/pkg/v1/tarball"
 )
 
-// vulndb is pinned here, so that what is published elsewhere turns no test red; a release takes the
-// newest.
+// vulndb is pinned so that new advisories do not break the tests. A release uses the latest
+// version.
 const vulndb = "v0.0.0-20261105234957-e22db6528018"
 
 func TestPackageVersion(t *testing.T) {
@@ -40,7 +40,7 @@ func TestPackageVersion(t *testing.T) {
 	}
 }
 
-// TestRelease makes one for this machine's architecture, and looks at each file as its users do.
+// TestRelease builds a release for the host architecture and checks each artifact.
 func TestRelease(t *testing.T) {
 	if runtime.GOOS != "linux" {
 		t.Skip("packages and images are of Linux")
@@ -84,8 +84,7 @@ func TestRelease(t *testing.T) {
 	checkService(t, r.file(r.targets[0], ".deb"), r.file(r.targets[0], ".rpm"))
 }
 
-// TestFailedRelease leaves nothing: files that no check has passed would look like those of a
-// release.
+// Unchecked artifacts could be mistaken for a release.
 func TestFailedRelease(t *testing.T) {
 	root, out := t.TempDir(), filepath.Join(t.TempDir(), "dist")
 	for name, text := range map[string]string{
@@ -115,7 +114,7 @@ func TestFailedRelease(t *testing.T) {
 	}
 }
 
-// checkArchive: its program is static.
+// checkArchive checks that the binary is statically linked.
 func checkArchive(t *testing.T, archive []byte) {
 	t.Helper()
 	z, err := gzip.NewReader(bytes.NewReader(archive))
@@ -140,7 +139,7 @@ func checkArchive(t *testing.T, archive []byte) {
 	}
 }
 
-// checkImage: it runs as nobody special, with nothing but itself and certificates.
+// checkImage checks that the image is unprivileged and has only the binary and certificates.
 func checkImage(t *testing.T, path string) {
 	t.Helper()
 	image, err := tarball.ImageFromPath(path, nil)
@@ -169,7 +168,7 @@ func checkImage(t *testing.T, path string) {
 	}
 }
 
-// checkDebian: dpkg knows the configuration as one, so it keeps what people write into it.
+// checkDebian checks that the configuration is a conffile, so that dpkg preserves edits.
 func checkDebian(t *testing.T, path string) {
 	t.Helper()
 	if _, err := exec.LookPath("dpkg-deb"); err != nil {
@@ -191,7 +190,7 @@ func checkDebian(t *testing.T, path string) {
 	}
 }
 
-// unpack writes the files of a tar archive to a folder, and gives their names.
+// unpack extracts a tar archive and returns the file names.
 func unpack(t *testing.T, from io.Reader, folder string, each func(path string)) (names []string) {
 	t.Helper()
 	for in := tar.NewReader(from); ; {
@@ -215,7 +214,6 @@ func unpack(t *testing.T, from io.Reader, folder string, each func(path string))
 	}
 }
 
-// TestLicenceGate: code whose licence reaches beyond its own files is not linked in.
 func TestLicenceGate(t *testing.T) {
 	m := module{path: "example.net/a", version: "v1.0.0"}
 	if err := m.check(); err == nil {
@@ -229,7 +227,6 @@ func TestLicenceGate(t *testing.T) {
 	}
 }
 
-// TestVulnerabilityGate: a program that calls a vulnerable function is found.
 func TestVulnerabilityGate(t *testing.T) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{
@@ -257,7 +254,7 @@ func TestVulnerabilityGate(t *testing.T) {
 	}
 }
 
-// TestGoInstall: the module can be installed from wherever its history lies.
+// TestGoInstall checks that the module can be installed with `go install`.
 func TestGoInstall(t *testing.T) {
 	const module = "github.com/malachilog/malachi"
 	dir := t.TempDir()
