@@ -22,7 +22,7 @@ const page = `<body><script>
 new MutationObserver(() => fetch("/seen", { method: "POST", body: document.body.textContent })).observe(document.body, { childList: true });
 </script><script type="module" src="page.js"></script></body>`
 
-func TestWebPage(t *testing.T) {
+func TestBrowserStreamsCrossOrigin(t *testing.T) {
 	if os.Getenv("QUICKSTARTS") == "" {
 		t.Skip("make quickstarts runs it")
 	}

@@ -79,7 +79,7 @@ func (x *chaos) killBroker(at target) func() {
 
 func (x *chaos) pauseBroker(at target) func() {
 	at.victim.signal(syscall.SIGSTOP)
-	until(x.t, "the broker is paused", func() bool {
+	waitUntil(x.t, "the broker is paused", func() bool {
 		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", at.victim.Cmd.Process.Pid))
 		return err == nil && strings.Contains(string(stat), ") T ")
 	})
@@ -116,7 +116,7 @@ func (x *chaos) hangDisk(at target) func() {
 
 func (x *chaos) fillDisk(at target) func() {
 	free := fill(x.t, at.victim, 16<<20)
-	until(x.t, "the broker reports a full disk", func() bool {
+	waitUntil(x.t, "the broker reports a full disk", func() bool {
 		return slices.ContainsFunc(x.c.status(at.victim).GetBrokers(), func(b *v1.Broker) bool {
 			return b.GetId() == at.victim.id && b.GetState() == "disk_full"
 		})
@@ -193,6 +193,6 @@ func (x *chaos) stopBucket(target) func() {
 	return func() {
 		defer close(outage)
 		defer x.bucket.outage.Store(nil)
-		until(x.t, "a broker runs into the bucket outage", func() bool { return x.bucket.refused.Load() > before })
+		waitUntil(x.t, "a broker runs into the bucket outage", func() bool { return x.bucket.refused.Load() > before })
 	}
 }

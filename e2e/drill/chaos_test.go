@@ -189,7 +189,7 @@ func (x *chaos) runRound(rng *rand.Rand, faults []fault, duration time.Duration,
 	for _, b := range x.c.nodes {
 		b.await() // fails if it has crashed
 	}
-	x.c.recovers()
+	x.c.awaitRecovery()
 	x.t.Logf("    during: %v; after: %.1fs", during, slices.Max(slices.Collect(maps.Values(after))).Seconds())
 	return during
 }
@@ -248,7 +248,7 @@ func (x *chaos) logBlockedRanges() {
 // awaitDiagnosis requires that an operator can see a half-working broker. If
 // only the link between victim and peer is cut, it may be either of them.
 func (x *chaos) awaitDiagnosis(victim, peer, witness *node) {
-	until(x.t, "/readyz and the cluster status show the fault", func() bool {
+	waitUntil(x.t, "/readyz and the cluster status show the fault", func() bool {
 		return slices.ContainsFunc(x.c.status(witness).GetBrokers(), func(s *v1.Broker) bool {
 			b := x.c.byID(s.GetId())
 			return (b == victim || b == peer) && (!s.GetAlive() || len(s.GetWaits()) > 0) && !b.ready() &&

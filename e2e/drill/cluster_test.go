@@ -24,8 +24,8 @@ import (
 	"github.com/malachilog/malachi/internal/testport"
 )
 
-// patience is the timeout for operations that a healthy cluster completes immediately.
-const patience = 40 * time.Second
+// waitTimeout is the timeout for operations that a healthy cluster completes immediately.
+const waitTimeout = 40 * time.Second
 
 // node is one broker process.
 type node struct {
@@ -93,12 +93,12 @@ func newCluster(t *testing.T, n int) *cluster {
 		c.add("")
 	}
 	t.Cleanup(c.end)
-	c.found()
+	c.setFounders()
 	return c
 }
 
-// found makes the configured brokers the founders of a cluster.
-func (c *cluster) found() {
+// setFounders makes the configured brokers the founders of a cluster.
+func (c *cluster) setFounders() {
 	var founders []string
 	for _, b := range c.nodes {
 		founders = append(founders, b.ports[2])
@@ -183,7 +183,7 @@ func (b *node) readyFile() string { return filepath.Join(b.dir, "ready.json") }
 // await waits until the broker serves.
 func (b *node) await() {
 	b.t.Helper()
-	until(b.t, fmt.Sprintf("node %d serves", b.number), func() bool {
+	waitUntil(b.t, fmt.Sprintf("node %d serves", b.number), func() bool {
 		if !b.Running() {
 			b.t.Fatalf("node %d has ended: %v\n%s", b.number, b.Cmd.ProcessState, b.log.String())
 		}
@@ -222,7 +222,7 @@ func (b *node) stop() {
 	b.signal(syscall.SIGTERM)
 	select {
 	case <-b.Exited:
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		b.t.Fatalf("node %d does not stop", b.number)
 	}
 	if code := b.Cmd.ProcessState.ExitCode(); code != 0 {
@@ -240,14 +240,14 @@ func (c *cluster) start() {
 		b.await()
 	}
 	if len(c.nodes) > 2 {
-		c.threeVote(c.nodes[0]) // from here on one of them may be lost
+		c.awaitThreeVoters(c.nodes[0]) // from here on one of them may be lost
 	}
 }
 
-// threeVote waits until a node reports three voters in every Raft group.
-func (c *cluster) threeVote(b *node) {
+// awaitThreeVoters waits until a node reports three voters in every Raft group.
+func (c *cluster) awaitThreeVoters(b *node) {
 	c.t.Helper()
-	until(c.t, "the metadata has three voters", func() bool {
+	waitUntil(c.t, "the metadata has three voters", func() bool {
 		for _, g := range c.status(b).GetGroups() {
 			if len(g.GetVoters()) != 3 {
 				return false
@@ -333,7 +333,7 @@ func (c *cluster) segmentsAt(b *node, topic string) []*v1.Segment {
 func (c *cluster) primary(topic string) *node {
 	c.t.Helper()
 	var found *node
-	until(c.t, "the topic has a head", func() bool {
+	waitUntil(c.t, "the topic has a head", func() bool {
 		for _, s := range c.segments(topic) {
 			if s.GetState() == v1.Segment_OPEN {
 				found = c.byID(s.GetReplicas()[0])
@@ -360,7 +360,7 @@ func (c *cluster) status(b *node) *v1.GetClusterStatusResponse {
 func (c *cluster) leader() *node {
 	c.t.Helper()
 	var id string
-	until(c.t, "the metadata has leaders", func() bool {
+	waitUntil(c.t, "the metadata has leaders", func() bool {
 		count := map[string]int{}
 		for _, g := range c.status(c.nodes[0]).GetGroups() {
 			count[g.GetLeader()]++
@@ -376,10 +376,10 @@ func (c *cluster) leader() *node {
 	return c.byID(id)
 }
 
-// until polls until a condition holds.
-func until(t *testing.T, what string, cond func() bool) {
+// waitUntil polls until a condition holds.
+func waitUntil(t *testing.T, what string, cond func() bool) {
 	t.Helper()
-	within(t, patience, what, cond)
+	within(t, waitTimeout, what, cond)
 }
 
 func within(t *testing.T, limit time.Duration, what string, cond func() bool) {

@@ -17,7 +17,7 @@ import (
 
 // The produce and consume commands continue when their only configured broker is killed, and report
 // which broker they use instead.
-func TestCommandsOutliveTheirBroker(t *testing.T) {
+func TestCLIFailsOver(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C14")
 	c := newCluster(t, 3)
@@ -95,9 +95,9 @@ func TestCommandsOutliveTheirBroker(t *testing.T) {
 	}
 }
 
-// TestFileThroughKills: a file is written while one broker after the other is killed and started
-// again. The topic has its lines, each once and in order.
-func TestFileThroughKills(t *testing.T) {
+// TestFileIsProducedOnceDespiteCrashes: a file is written while one broker after the other is
+// killed and started again. The topic has its lines, each once and in order.
+func TestFileIsProducedOnceDespiteCrashes(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-P1", "INV-H2")
 	c := newCluster(t, 3)
@@ -142,7 +142,7 @@ func TestFileThroughKills(t *testing.T) {
 	for range 4 {
 		victim, before := c.primary(topic), segments()
 		victim.kill()
-		until(t, "another broker goes on", func() bool { return segments() > before })
+		waitUntil(t, "another broker goes on", func() bool { return segments() > before })
 		victim.launch()
 		victim.await()
 	}

@@ -66,14 +66,14 @@ func TestKillAll(t *testing.T) {
 	l.grow(t, 300)
 	stop()
 	c.check(l)
-	until(t, "no range is blocked", func() bool {
+	waitUntil(t, "no range is blocked", func() bool {
 		res, err := c.client(c.nodes[0]).Admin().ListBlockedRanges(t.Context(), &v1.ListBlockedRangesRequest{})
 		return err == nil && len(res.GetRanges()) == 0
 	})
 }
 
 // A broker with an empty data directory joins under a new ID and never votes under the old one.
-func TestWipedDisk(t *testing.T) {
+func TestWipedBrokerJoinsWithNewID(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
 	c, l, stop := underLoad(t, 2, 4, 300)
@@ -91,7 +91,7 @@ func TestWipedDisk(t *testing.T) {
 	l.grow(t, 300)
 	stop()
 	c.check(l)
-	until(t, "the cluster knows the new broker, and that the old one is gone", func() bool {
+	waitUntil(t, "the cluster knows the new broker, and that the old one is gone", func() bool {
 		ids := map[string]bool{}
 		for _, b := range c.status(c.nodes[0]).GetBrokers() {
 			ids[b.GetId()] = b.GetAlive()
@@ -101,18 +101,20 @@ func TestWipedDisk(t *testing.T) {
 }
 
 // Both brokers exit with code 78 without disrupting the cluster.
-func TestClonedAndRolledBackDisks(t *testing.T) {
+func TestClonedAndRolledBackDisksAreRejected(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
 	c, l, stop := underLoad(t, 2, 4, 200)
 	c.explained = []string{"two processes run with one broker id"}
 	victim := c.nodes[1]
 	victim.stop()
-	clone := c.copyOf(victim)
+	clone := c.cloneBroker(victim)
 	victim.launch()
 	victim.await()
 	since := time.Now()
-	until(t, "the cluster has heard how far the original is", func() bool { return time.Since(since) > 4*time.Second })
+	waitUntil(t, "the cluster has heard how far the original is", func() bool {
+		return time.Since(since) > 4*time.Second
+	})
 	for _, what := range []string{"a clone", "the clone, once more"} {
 		refused(t, clone, what, "clone_or_rollback")
 	}
@@ -130,8 +132,9 @@ func TestClonedAndRolledBackDisks(t *testing.T) {
 	c.check(l)
 }
 
-// copyOf configures a broker on a clone of another's data directory. It is not a cluster member.
-func (c *cluster) copyOf(b *node) *node {
+// cloneBroker configures a broker on a clone of another's data directory. It is not a cluster
+// member.
+func (c *cluster) cloneBroker(b *node) *node {
 	c.t.Helper()
 	members := c.nodes
 	clone := c.add("join: [" + c.nodes[0].ports[2] + "]\n")
@@ -148,14 +151,14 @@ func copyDir(t *testing.T, to, from string) {
 }
 
 // A clone that cannot reach a peer must not join Raft groups under the original's ID.
-func TestCopyWaitsToBeJudged(t *testing.T) {
+func TestCloneWaitsForPeerVerification(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
 	c, l, stop := underLoad(t, 2, 4, 200)
 	c.explained = []string{"two processes run with one broker id"}
 	original, others := c.nodes[1], []*node{c.nodes[0], c.nodes[2]}
 	original.stop()
-	clone := c.copyOf(original)
+	clone := c.cloneBroker(original)
 	original.launch()
 	original.await()
 	l.grow(t, 100)
@@ -164,11 +167,11 @@ func TestCopyWaitsToBeJudged(t *testing.T) {
 	}
 	clone.launch()
 	since := time.Now()
-	until(t, "the copy has asked in vain", func() bool { return time.Since(since) > 4*time.Second })
+	waitUntil(t, "the copy has asked in vain", func() bool { return time.Since(since) > 4*time.Second })
 	for _, b := range others {
 		b.signal(syscall.SIGCONT)
 	}
-	clone.endsRefused(0, "a copy", "clone_or_rollback")
+	clone.awaitRejection(0, "a copy", "clone_or_rollback")
 	if !original.Running() {
 		t.Fatalf("the copy has ended its original:\n%s", original.log.String())
 	}
@@ -178,8 +181,8 @@ func TestCopyWaitsToBeJudged(t *testing.T) {
 }
 
 // The original is paused until its clone has been admitted. It must then exit and log the reason.
-func TestPausedOriginalYieldsToItsCopy(t *testing.T) {
-	long(t)
+func TestPausedBrokerYieldsToClone(t *testing.T) {
+	skipUnlessLong(t)
 	inv.Covers(t, "INV-D9")
 	c, l, stop := underLoad(t, 2, 4, 200)
 	c.explained = []string{"two processes run with one broker id", "clone_or_rollback"}
@@ -191,7 +194,7 @@ func TestPausedOriginalYieldsToItsCopy(t *testing.T) {
 	clone.await()
 	from := len(original.log.String())
 	original.signal(syscall.SIGCONT)
-	original.endsRefused(from, "the original", "clone_or_rollback")
+	original.awaitRejection(from, "the original", "clone_or_rollback")
 	l.grow(t, 200)
 	stop()
 	c.check(l)
@@ -202,16 +205,16 @@ func refused(t *testing.T, b *node, what, why string) {
 	t.Helper()
 	from := len(b.log.String())
 	b.launch()
-	b.endsRefused(from, what, why)
+	b.awaitRejection(from, what, why)
 }
 
-// endsRefused waits for a rejected node to exit, and checks its log from the given offset.
-func (b *node) endsRefused(from int, what, why string) {
+// awaitRejection waits for a rejected node to exit, and checks its log from the given offset.
+func (b *node) awaitRejection(from int, what, why string) {
 	t := b.t
 	t.Helper()
 	select {
 	case <-b.Exited:
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		b.signal(syscall.SIGKILL)
 		t.Fatalf("%s is not refused:\n%s", what, b.log.String()[from:])
 	}
@@ -225,7 +228,7 @@ func (b *node) endsRefused(from int, what, why string) {
 
 // One sealed replica has a flipped byte, one is truncated and one is deleted. Soon after startup,
 // all must be identical to the other brokers' replicas.
-func TestRotIsHealed(t *testing.T) {
+func TestCorruptReplicasAreRepaired(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R1", "INV-S3", "INV-H2")
 	c := newCluster(t, 3)
@@ -242,13 +245,13 @@ func TestRotIsHealed(t *testing.T) {
 	age(time.Second)
 	l := newLedger()
 	stop := c.load(l, 4)
-	until(t, "three segments are sealed", func() bool { return len(sealed(c.segments(topic))) >= 3 })
+	waitUntil(t, "three segments are sealed", func() bool { return len(sealed(c.segments(topic))) >= 3 })
 	age(time.Hour)
 	stop()
 	victim := c.nodes[1]
 	segs := sealed(c.segments(topic))[:3]
 	file := func(b *node, s *v1.Segment) string { return segmentFile(t, b, s.GetId()) }
-	until(t, "all copies are finished", func() bool { return same(c, segs, file) })
+	waitUntil(t, "all copies are finished", func() bool { return same(c, segs, file) })
 	victim.stop()
 	spoil(t, file(victim, segs[0]), func(b []byte) []byte { b[len(b)/2] ^= 0x40; return b })
 	spoil(t, file(victim, segs[1]), func(b []byte) []byte { return b[:len(b)/3] })
@@ -260,7 +263,7 @@ func TestRotIsHealed(t *testing.T) {
 	}
 	victim.launch()
 	victim.await()
-	until(t, "the copies are byte-identical again", func() bool { return same(c, segs, file) })
+	waitUntil(t, "the copies are byte-identical again", func() bool { return same(c, segs, file) })
 	c.check(l)
 }
 
@@ -322,7 +325,7 @@ func same(c *cluster, segs []*v1.Segment, file func(*node, *v1.Segment) string) 
 
 // The test grows a cluster from one broker to three, raises the replication factor, waits for the
 // open segments to roll onto three brokers, and kills one.
-func TestGrowth(t *testing.T) {
+func TestGrowthReplicatesExistingData(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M6")
 	c := newCluster(t, 1)
@@ -343,7 +346,7 @@ func TestGrowth(t *testing.T) {
 	}
 	copies := func(n int) {
 		t.Helper()
-		until(t, fmt.Sprintf("what is sealed has %d copies", n), func() bool {
+		waitUntil(t, fmt.Sprintf("what is sealed has %d copies", n), func() bool {
 			closed := sealed(c.segments(topic))
 			return len(closed) >= 2 && !slices.ContainsFunc(closed, func(s *v1.Segment) bool {
 				return len(s.GetReplicas()) != n
@@ -351,7 +354,7 @@ func TestGrowth(t *testing.T) {
 		})
 	}
 	c.replicas(first, 3)
-	until(t, "every head has three replicas", func() bool {
+	waitUntil(t, "every head has three replicas", func() bool {
 		heads := 0
 		for _, s := range c.segments(topic) {
 			if s.GetState() == v1.Segment_OPEN {
@@ -364,11 +367,11 @@ func TestGrowth(t *testing.T) {
 		return heads == 2
 	})
 	copies(3) // including segments written before the cluster grew
-	until(t, "the status says that no copy is missing", func() bool {
+	waitUntil(t, "the status says that no copy is missing", func() bool {
 		n := c.status(first).GetCopies()
 		return n != nil && n.GetShortSegments() == 0 && n.GetComing() == 0 && n.GetShortOpen() == 0
 	})
-	c.threeVote(first)
+	c.awaitThreeVoters(first)
 	l.grow(t, 200)
 	first.kill() // it held the only replica of the early records
 	l.grow(t, 300)
@@ -388,7 +391,7 @@ func TestGrowth(t *testing.T) {
 
 // After a drained broker is reactivated, ranges return to three replicas immediately, so killing
 // the primary does not block them.
-func TestActivate(t *testing.T) {
+func TestActivationRestoresReplication(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-S16")
 	c, l, stop := underLoad(t, 4, 6, 300)
@@ -401,7 +404,7 @@ func TestActivate(t *testing.T) {
 		}); err != nil {
 			t.Fatal(err)
 		}
-		until(t, fmt.Sprintf("%s: each range has %d replicas", to, replicas), func() bool {
+		waitUntil(t, fmt.Sprintf("%s: each range has %d replicas", to, replicas), func() bool {
 			open := 0
 			for _, s := range c.segmentsAt(other, topic) {
 				if s.GetState() == v1.Segment_OPEN && len(s.GetReplicas()) == replicas {

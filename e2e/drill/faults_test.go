@@ -15,16 +15,17 @@ import (
 // longDrills reports whether long drills are enabled, as they are by `make drill`.
 func longDrills() bool { return os.Getenv("LONG_DRILLS") != "" }
 
-// long skips a drill of a minute or more unless long drills are enabled.
-func long(t *testing.T) {
+// skipUnlessLong skips a drill of a minute or more unless long drills are enabled.
+func skipUnlessLong(t *testing.T) {
 	t.Helper()
 	if !longDrills() {
 		t.Skip("a long drill: make drill NAME=" + strings.TrimPrefix(t.Name(), "Test"))
 	}
 }
 
-// cannot skips a drill whose fault cannot be injected on this machine. With CI=true it fails.
-func cannot(t *testing.T, what string, err error) {
+// skipUnsupported skips a drill whose fault cannot be injected on this machine. With CI=true it
+// fails.
+func skipUnsupported(t *testing.T, what string, err error) {
 	t.Helper()
 	if os.Getenv("CI") == "true" {
 		t.Fatalf("the fault cannot be injected: %s: %v", what, err)
@@ -55,7 +56,7 @@ func newNetwork(t *testing.T, n int) *network {
 	ip := func(args ...string) {
 		t.Helper()
 		if out, err := exec.Command("ip", args...).CombinedOutput(); err != nil {
-			cannot(t, "ip "+strings.Join(args, " "), fmt.Errorf("%w: %s", err, out))
+			skipUnsupported(t, "ip "+strings.Join(args, " "), fmt.Errorf("%w: %s", err, out))
 		}
 	}
 	t.Cleanup(func() {
@@ -85,7 +86,7 @@ func newNetwork(t *testing.T, n int) *network {
 		}
 	}
 	t.Cleanup(w.c.end)
-	w.c.found()
+	w.c.setFounders()
 	return w
 }
 
@@ -146,7 +147,7 @@ func smallDisk(t *testing.T, b *node, size string) {
 		t.Fatal(err)
 	}
 	if err := unix.Mount("tmpfs", b.data, "tmpfs", 0, "size="+size); err != nil {
-		cannot(t, "mount a small disk", err)
+		skipUnsupported(t, "mount a small disk", err)
 	}
 	t.Cleanup(func() {
 		if err := unix.Unmount(b.data, unix.MNT_DETACH); err != nil {
@@ -198,9 +199,9 @@ func slow(t *testing.T, b *node, calls string, micros int) (stop func()) {
 	cmd := exec.Command("strace", "-f", "-q", "-o", "/dev/null", "-e", "trace="+calls, "-e", inject,
 		"-p", fmt.Sprint(b.Cmd.Process.Pid))
 	if err := cmd.Start(); err != nil {
-		cannot(t, "strace", err)
+		skipUnsupported(t, "strace", err)
 	}
-	until(t, "the tracer is attached", func() bool {
+	waitUntil(t, "the tracer is attached", func() bool {
 		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", b.Cmd.Process.Pid))
 		return err == nil && !strings.Contains(string(status), "TracerPid:\t0\n")
 	})

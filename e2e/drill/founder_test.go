@@ -12,8 +12,8 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 )
 
-// waitsFor returns the reason why a node is not ready.
-func (b *node) waitsFor() string {
+// notReadyReason returns the reason why a node is not ready.
+func (b *node) notReadyReason() string {
 	res, err := http.Get("http://" + b.ports[1] + "/readyz")
 	if err != nil {
 		return ""
@@ -53,7 +53,7 @@ func founderLosesItsDisk(t *testing.T, stopped, bucket bool) {
 		first.extra += list
 	}
 	c.start()
-	until(t, "three vote everywhere", func() bool {
+	waitUntil(t, "three vote everywhere", func() bool {
 		groups := c.status(others[0]).GetGroups()
 		for _, g := range groups {
 			if len(g.GetVoters()) < 3 {
@@ -65,7 +65,7 @@ func founderLosesItsDisk(t *testing.T, stopped, bucket bool) {
 	c.create(1)
 	cluster, old := c.status(others[0]).GetClusterId(), first.id
 	if bucket {
-		until(t, "the bucket knows three brokers", func() bool {
+		waitUntil(t, "the bucket knows three brokers", func() bool {
 			record, err := os.ReadFile(filepath.Join(folder, cluster, "BROKERS"))
 			return err == nil && strings.Count(string(record), "127.0.0.1:") == 3
 		})
@@ -82,8 +82,8 @@ func founderLosesItsDisk(t *testing.T, stopped, bucket bool) {
 	}
 	first.launch()
 	if stopped {
-		until(t, "the founder says for whom it waits", func() bool {
-			text := first.waitsFor()
+		waitUntil(t, "the founder says for whom it waits", func() bool {
+			text := first.notReadyReason()
 			return strings.Contains(text, others[0].ports[2]) && strings.Contains(text, others[1].ports[2]) &&
 				strings.Contains(text, "malachi cluster init --ignore-unreachable "+first.ports[2])
 		})

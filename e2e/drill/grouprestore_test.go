@@ -19,15 +19,15 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// worked holds the records that a group has processed and the ranges with reported gaps.
-type worked struct {
+// groupProgress holds the records that a group has processed and the ranges with reported gaps.
+type groupProgress struct {
 	mu   sync.Mutex
 	got  map[entry]int
 	lost map[string]int
 }
 
 // work processes the given number of records as a group member; 0 means all.
-func (w *worked) work(c *cluster, group string, most int) {
+func (w *groupProgress) work(c *cluster, group string, most int) {
 	m, err := c.client().ConsumeGroup(topic, group, client.GroupConfig{
 		ExitAtEnd: true, MaxRecords: 7, OnGap: func(g client.Gap) {
 			w.mu.Lock()
@@ -42,7 +42,7 @@ func (w *worked) work(c *cluster, group string, most int) {
 		c.t.Error(err)
 		return
 	}
-	ctx, cancel := context.WithTimeout(c.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(c.t.Context(), waitTimeout)
 	defer cancel()
 	n := 0
 	for r, err := range m.Records(ctx) {
@@ -108,7 +108,7 @@ func (c *cluster) recorded(url, group string) bool {
 // One group reads half of a split topic and another all of it. The cluster is then lost, with
 // records not yet uploaded. After a restore, no processed record is redelivered and no restored
 // record is skipped. The group that had read lost records gets one gap per range.
-func TestGroupsOutliveTheirCluster(t *testing.T) {
+func TestGroupsResumeAfterRestore(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-G5", "INV-G10", "INV-C12")
 	place := func() string { return "dir:" + t.TempDir() }
@@ -130,8 +130,8 @@ func TestGroupsOutliveTheirCluster(t *testing.T) {
 			}
 		}
 	}
-	half := &worked{got: map[entry]int{}, lost: map[string]int{}}
-	all := &worked{got: map[entry]int{}, lost: map[string]int{}}
+	half := &groupProgress{got: map[entry]int{}, lost: map[string]int{}}
+	all := &groupProgress{got: map[entry]int{}, lost: map[string]int{}}
 
 	url := place()
 	c := one(url)
@@ -148,7 +148,7 @@ func TestGroupsOutliveTheirCluster(t *testing.T) {
 	if len(half.got) != 40 || len(all.got) != 8*13 || len(half.lost)+len(all.lost) > 0 {
 		t.Fatalf("%d and %d records, %v, %v", len(half.got), len(all.got), half.lost, all.lost)
 	}
-	until(t, "the bucket knows where the groups are", func() bool {
+	waitUntil(t, "the bucket knows where the groups are", func() bool {
 		return c.recorded(url, "all") && c.recorded(url, "half")
 	})
 	c.nodes[0].kill()

@@ -74,7 +74,7 @@ func (l *ledger) count() int {
 func (l *ledger) grow(t *testing.T, n int) {
 	t.Helper()
 	from := l.count()
-	until(t, fmt.Sprintf("%d more records are acknowledged", n), func() bool { return l.count() >= from+n })
+	waitUntil(t, fmt.Sprintf("%d more records are acknowledged", n), func() bool { return l.count() >= from+n })
 }
 
 // gap is the longest time without an acknowledgement.
@@ -94,9 +94,9 @@ type entry struct {
 	n   int
 }
 
-// judge compares consumed records with the ledger. Every acknowledged record must be present, each
-// key's first occurrences must be consecutive, and every record must have been sent.
-func (l *ledger) judge(got []entry) error {
+// verifyRecords compares consumed records with the ledger. Every acknowledged record must be
+// present, each key's first occurrences must be consecutive, and every record must have been sent.
+func (l *ledger) verifyRecords(got []entry) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	next := map[string]int{}
@@ -124,7 +124,7 @@ func (l *ledger) judge(got []entry) error {
 
 // read reads everything through one broker.
 func (c *cluster) read(b *node, page int) (got []entry, err error) {
-	ctx, cancel := context.WithTimeout(c.t.Context(), patience)
+	ctx, cancel := context.WithTimeout(c.t.Context(), waitTimeout)
 	defer cancel()
 	err = consume(ctx, c.client(b), topic, client.ConsumeConfig{ExitAtEnd: true, MaxRecords: page},
 		func(e entry) { got = append(got, e) })
@@ -165,7 +165,7 @@ func (c *cluster) check(l *ledger) {
 			c.t.Errorf("reader at node %d: %v", b.number, err)
 			continue
 		}
-		if err := l.judge(got); err != nil {
+		if err := l.verifyRecords(got); err != nil {
 			c.t.Errorf("reader at node %d: %v", b.number, err)
 		}
 		twice := map[entry]int{}
@@ -190,7 +190,7 @@ func (c *cluster) create(ranges int32) {
 	}
 }
 
-func TestJudgeSees(t *testing.T) {
+func TestLedgerDetectsViolations(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-H1")
 	good := func() []entry {
@@ -202,10 +202,10 @@ func TestJudgeSees(t *testing.T) {
 	}
 	l := newLedger()
 	l.acked["a"], l.acked["b"] = 5, 5
-	if err := l.judge(good()); err != nil {
+	if err := l.verifyRecords(good()); err != nil {
 		t.Fatalf("a whole log: %v", err)
 	}
-	if err := l.judge(slices.Insert(good(), 6, entry{"a", 1})); err != nil {
+	if err := l.verifyRecords(slices.Insert(good(), 6, entry{"a", 1})); err != nil {
 		t.Errorf("a record that was sent again: %v", err)
 	}
 	swapped := good()
@@ -218,7 +218,7 @@ func TestJudgeSees(t *testing.T) {
 		"another value":              append(good()[:8], entry{"a", 7}, entry{"b", 4}),
 		"more than was sent":         append(good(), entry{"a", 5}, entry{"a", 6}),
 	} {
-		if l.judge(got) == nil {
+		if l.verifyRecords(got) == nil {
 			t.Errorf("%s: not noticed", name)
 		}
 	}

@@ -15,7 +15,7 @@ import (
 // TestGroupsAtTheLimitAreRestored backs up as many groups as a metadata shard accepts, and restores
 // them in a new cluster.
 func TestGroupsAtTheLimitAreRestored(t *testing.T) {
-	long(t)
+	skipUnlessLong(t)
 	const groups = 100_000
 	start := func(brokers int, bucket string) *cluster {
 		c := newCluster(t, brokers)

@@ -13,15 +13,15 @@ import (
 )
 
 const (
-	// changing is the timeout for a membership change, which copies replicas and moves voters one
-	// at a time.
-	changing = 3 * patience
+	// membershipTimeout is the timeout for a membership change, which copies replicas and moves
+	// voters one at a time.
+	membershipTimeout = 3 * waitTimeout
 	// readableIn and writableIn bound what an idle range takes to serve again after a fault ended.
 	readableIn, writableIn = 15 * time.Second, 5 * time.Second
 )
 
-// joining configures brokers that join the existing ones.
-func (c *cluster) joining(n int, extra string) (out []*node) {
+// addJoiners configures brokers that join the existing ones.
+func (c *cluster) addJoiners(n int, extra string) (out []*node) {
 	var at []string
 	for _, b := range c.nodes {
 		at = append(at, b.ports[2])
@@ -76,7 +76,7 @@ func (c *cluster) leave(told *node, nodes ...*node) {
 			c.t.Logf("the decommission waits for: %s", waits)
 		}
 	}()
-	within(c.t, changing, "the decommissioned brokers end", func() bool {
+	within(c.t, membershipTimeout, "the decommissioned brokers end", func() bool {
 		waits = fmt.Sprint(c.status(told).GetBrokers())
 		return !slices.ContainsFunc(nodes, (*node).Running)
 	})
@@ -87,8 +87,8 @@ func (c *cluster) leave(told *node, nodes ...*node) {
 	}
 }
 
-// settled waits until the cluster consists of these brokers and has no pending work.
-func (c *cluster) settled(members ...*node) {
+// awaitConvergence waits until the cluster consists of these brokers and has no pending work.
+func (c *cluster) awaitConvergence(members ...*node) {
 	c.t.Helper()
 	var why string
 	defer func() {
@@ -96,14 +96,14 @@ func (c *cluster) settled(members ...*node) {
 			c.t.Logf("the cluster is not settled: %s", why)
 		}
 	}()
-	within(c.t, changing, fmt.Sprintf("a cluster of %d with nothing left to do", len(members)), func() bool {
-		why = c.unsettled(members)
+	within(c.t, membershipTimeout, fmt.Sprintf("a cluster of %d with nothing left to do", len(members)), func() bool {
+		why = c.pendingChange(members)
 		return why == ""
 	})
 }
 
-// unsettled describes why the cluster has not converged on these members, or returns "".
-func (c *cluster) unsettled(members []*node) string {
+// pendingChange describes why the cluster has not converged on these members, or returns "".
+func (c *cluster) pendingChange(members []*node) string {
 	var ids []string
 	for _, b := range members {
 		ids = append(ids, b.id)
@@ -160,8 +160,8 @@ type idle struct {
 	written map[string]*ledger
 }
 
-// idlers creates and writes to enough single-range topics to cover every metadata shard.
-func (c *cluster) idlers() *idle { return c.quiet(8, 1) }
+// createIdleTopics creates and writes to enough single-range topics to cover every metadata shard.
+func (c *cluster) createIdleTopics() *idle { return c.quiet(8, 1) }
 
 // quiet makes topics and writes to all of their ranges.
 func (c *cluster) quiet(topics int, ranges int32) *idle {
@@ -176,7 +176,7 @@ func (c *cluster) quiet(topics int, ranges int32) *idle {
 		}
 		i.written[name] = newLedger()
 	}
-	i.write(patience)
+	i.write(waitTimeout)
 	return i
 }
 
@@ -217,8 +217,8 @@ func (i *idle) each(limit time.Duration, what string, f func(ctx context.Context
 	i.c.t.Logf("all idle ranges are %s after %v", what, time.Since(began).Round(time.Millisecond))
 }
 
-// worksWithout checks availability while a broker known to the clients is offline.
-func (i *idle) worksWithout(victim *node) {
+// checkAvailableWithout checks availability while a broker known to the clients is offline.
+func (i *idle) checkAvailableWithout(victim *node) {
 	i.c.t.Helper()
 	var servers []string
 	for _, b := range i.c.nodes {
@@ -229,11 +229,12 @@ func (i *idle) worksWithout(victim *node) {
 	all := i.s
 	defer func() { i.s = all }()
 	i.s = i.c.clientOf(servers)
-	i.works()
+	i.checkAvailable()
 }
 
-// works checks after a fault that every idle range is readable before any write, and then writable.
-func (i *idle) works() {
+// checkAvailable checks after a fault that every idle range is readable before any write, and then
+// writable.
+func (i *idle) checkAvailable() {
 	i.c.t.Helper()
 	began := time.Now()
 	i.read()
@@ -249,7 +250,7 @@ func (i *idle) read() {
 			func(e entry) { got = append(got, e) }); err != nil {
 			return err
 		}
-		return l.judge(got)
+		return l.verifyRecords(got)
 	})
 }
 
@@ -279,7 +280,7 @@ func (c *cluster) follow(l *ledger) (finish func()) {
 				c.t.Errorf("the reader that was there all the time: %v", fault)
 			}
 		}()
-		until(c.t, "all is read by who read all the time", func() bool {
+		waitUntil(c.t, "all is read by who read all the time", func() bool {
 			select {
 			case err := <-ended:
 				c.t.Fatalf("the reader that was there all the time has ended: %v", err)
@@ -287,7 +288,7 @@ func (c *cluster) follow(l *ledger) (finish func()) {
 			}
 			mu.Lock()
 			defer mu.Unlock()
-			fault = l.judge(got)
+			fault = l.verifyRecords(got)
 			return fault == nil
 		})
 	}
@@ -304,7 +305,7 @@ type busy struct {
 func (c *cluster) use() *busy {
 	c.t.Helper()
 	c.create(4)
-	u := &busy{ledger: newLedger(), idle: c.idlers()}
+	u := &busy{ledger: newLedger(), idle: c.createIdleTopics()}
 	stop, finish := c.load(u.ledger, 3), c.follow(u.ledger)
 	u.end = func() {
 		c.t.Helper()
@@ -347,8 +348,8 @@ func (c *cluster) voter(members []*node) *node {
 	return best
 }
 
-// singles creates topics with one replica and one record each.
-func (c *cluster) singles() (names []string) {
+// createUnreplicatedTopics creates topics with one replica and one record each.
+func (c *cluster) createUnreplicatedTopics() (names []string) {
 	c.t.Helper()
 	s, one := c.client(), int32(1)
 	if _, err := s.Admin().CreatePolicy(c.t.Context(), &v1.CreatePolicyRequest{
@@ -372,9 +373,9 @@ func (c *cluster) singles() (names []string) {
 	return names
 }
 
-// only returns the topics whose sole replica is on one of the brokers, and their segments as the
-// recovery output names them.
-func (c *cluster) only(topics []string, nodes []*node) map[string]string {
+// topicsOnlyOn returns the topics whose sole replica is on one of the brokers, and their segments
+// as the recovery output names them.
+func (c *cluster) topicsOnlyOn(topics []string, nodes []*node) map[string]string {
 	out := map[string]string{}
 	for _, name := range topics {
 		for _, seg := range c.segments(name) {
@@ -388,8 +389,8 @@ func (c *cluster) only(topics []string, nodes []*node) map[string]string {
 	return out
 }
 
-// told checks that consumers of entirely lost topics get a gap and reach the end.
-func (c *cluster) told(lost map[string]string) {
+// expectGaps checks that consumers of entirely lost topics get a gap and reach the end.
+func (c *cluster) expectGaps(lost map[string]string) {
 	c.t.Helper()
 	ctx, cancel := context.WithTimeout(c.t.Context(), readableIn)
 	defer cancel()

@@ -11,7 +11,7 @@ import (
 // ranges are the active ranges of the topic, the oldest first.
 func (c *cluster) ranges() (out []*v1.Range) {
 	c.t.Helper()
-	until(c.t, "somebody describes the topic", func() bool {
+	waitUntil(c.t, "somebody describes the topic", func() bool {
 		for _, b := range c.nodes {
 			ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Second)
 			res, err := c.client(b).Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: topic})
@@ -38,7 +38,7 @@ func (c *cluster) replace(ranges ...*v1.Range) {
 			c.t.Logf("the last answer: %v", last)
 		}
 	}()
-	until(c.t, "the ranges are replaced", func() bool {
+	waitUntil(c.t, "the ranges are replaced", func() bool {
 		for _, b := range c.nodes {
 			ctx, cancel := context.WithTimeout(c.t.Context(), 12*time.Second)
 			if admin := c.client(b).Admin(); len(ranges) == 1 {

@@ -26,7 +26,7 @@ func TestRecoverOnALaggingSurvivor(t *testing.T) {
 		b.extra += fmt.Sprintf("bucket: %q\n", "dir:"+bucket)
 	}
 	c.start()
-	c.settled(c.nodes...)
+	c.awaitConvergence(c.nodes...)
 	survivor := c.nodes[2]
 	run := func(at *node, args ...string) {
 		t.Helper()

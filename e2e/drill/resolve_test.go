@@ -44,7 +44,7 @@ func batchOver(t *testing.T, path string, num, den int) (found batch.Header) {
 // A batch that is corrupt in all replicas causes a typed error until an operator declares it lost.
 // Consumers then get a gap with its record count, and the replicas converge. Replicas that are
 // corrupt at different positions are repaired automatically.
-func TestEveryCopyRots(t *testing.T) {
+func TestCorruptionOfAllReplicasIsResolved(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R5", "INV-C4")
 	c := newCluster(t, 3)
@@ -61,12 +61,12 @@ func TestEveryCopyRots(t *testing.T) {
 	age(time.Second)
 	l := newLedger()
 	stop := c.load(l, 4)
-	until(t, "two segments are sealed", func() bool { return len(sealed(c.segments(topic))) >= 2 })
+	waitUntil(t, "two segments are sealed", func() bool { return len(sealed(c.segments(topic))) >= 2 })
 	age(time.Hour)
 	stop()
 	other, seg := sealed(c.segments(topic))[0], sealed(c.segments(topic))[1]
 	file := func(b *node, s *v1.Segment) string { return segmentFile(t, b, s.GetId()) }
-	until(t, "all copies are finished", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
+	waitUntil(t, "all copies are finished", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
 	for _, b := range c.nodes {
 		b.stop()
 	}
@@ -121,7 +121,7 @@ func TestEveryCopyRots(t *testing.T) {
 		t.Fatal(err)
 	}
 	var records, lost uint64
-	until(t, "readers pass the loss", func() bool {
+	waitUntil(t, "readers pass the loss", func() bool {
 		records, lost, err = read()
 		return err == nil
 	})
@@ -131,11 +131,11 @@ func TestEveryCopyRots(t *testing.T) {
 			records, lost, l.count(), missing.Records, missing.Base)
 	}
 	// Corruption at distinct positions needs no operator: every batch has an intact replica.
-	until(t, "the copies are identical again", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
+	waitUntil(t, "the copies are identical again", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
 }
 
 // Only the replica that serves reads is corrupt. All records must be readable after a short delay.
-func TestNewestRecordsRot(t *testing.T) {
+func TestCorruptOpenSegmentStaysReadable(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C14")
 	c := newCluster(t, 3)
@@ -147,7 +147,7 @@ func TestNewestRecordsRot(t *testing.T) {
 	stop()
 	name := segmentFile(t, c.primary(topic), c.segments(topic)[0].GetId())
 	var first int64
-	until(t, "the first batch is in the file", func() bool {
+	waitUntil(t, "the first batch is in the file", func() bool {
 		b, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)

@@ -46,7 +46,7 @@ func (c *cluster) evictAll() {
 // flush returns once everything acknowledged is in the bucket.
 func (c *cluster) flush() {
 	c.t.Helper()
-	until(c.t, "all is in the bucket", func() bool {
+	waitUntil(c.t, "all is in the bucket", func() bool {
 		_, err := c.client().Admin().FlushTopic(c.t.Context(), &v1.FlushTopicRequest{Topic: topic})
 		return err == nil
 	})
@@ -68,7 +68,7 @@ func (c *cluster) audit(url string) {
 			c.t.Logf("%d objects are recorded; a sweep says %v", objects, found)
 		}
 	}()
-	until(c.t, "record and bucket agree", func() bool { // recently sealed segments may still be uploading
+	waitUntil(c.t, "record and bucket agree", func() bool { // recently sealed segments may still be uploading
 		objects = 0
 		for _, s := range c.segments(topic) {
 			if s.GetState() != v1.Segment_SEALED {
@@ -95,7 +95,7 @@ func (c *cluster) audit(url string) {
 // Brokers are killed and the bucket is stopped during uploads. No record may be lost, reads must
 // span both tiers, and the bucket must match the metadata. An empty cluster then restores
 // everything.
-func TestTierUnderFire(t *testing.T) {
+func TestTieringSurvivesCrashesAndOutages(t *testing.T) {
 	inv.Covers(t, "INV-T1", "INV-T2", "INV-T9", "INV-T14", "INV-D1", "INV-H2")
 	server := objecttest.StartGateway(t)
 	server.Environment(t)
@@ -118,7 +118,7 @@ func TestTierUnderFire(t *testing.T) {
 	}
 	stop()
 	c.flush()
-	until(t, "no copy is left on the brokers", func() bool {
+	waitUntil(t, "no copy is left on the brokers", func() bool {
 		for _, s := range c.segments(topic) {
 			if s.GetState() == v1.Segment_SEALED && len(s.GetReplicas()) > 0 {
 				return false
@@ -166,7 +166,7 @@ func TestTierUnderFire(t *testing.T) {
 
 // The objects of evicted segments have corrupt headers and footers. They must stay readable, cannot
 // be declared lost, and are rebuilt without a local copy.
-func TestRottedFooters(t *testing.T) {
+func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R3", "INV-R5")
 	folder := t.TempDir()
@@ -179,7 +179,7 @@ func TestRottedFooters(t *testing.T) {
 	stop()
 	c.flush()
 	closed := func() []*v1.Segment { return sealed(c.segments(topic)) }
-	until(t, "no copy is left on the brokers", func() bool {
+	waitUntil(t, "no copy is left on the brokers", func() bool {
 		return !slices.ContainsFunc(closed(), func(s *v1.Segment) bool { return len(s.GetReplicas()) > 0 })
 	})
 	rotted, was := map[string]bool{}, map[string][]byte{}
@@ -212,7 +212,7 @@ func TestRottedFooters(t *testing.T) {
 		t.Error("records that can be read were given up")
 	}
 	c.check(l)
-	until(t, "all objects are made anew", func() bool {
+	waitUntil(t, "all objects are made anew", func() bool {
 		return !slices.ContainsFunc(closed(), func(s *v1.Segment) bool { return rotted[s.GetObject().GetKey()] })
 	})
 	for _, s := range closed() {

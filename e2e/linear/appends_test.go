@@ -39,8 +39,8 @@ func (s logState) with(value string) logState {
 // logCall is an append of one unique value or, without a value, a read of the whole range.
 type logCall struct{ value string }
 
-// logAnswer is the result of a logCall.
-type logAnswer struct {
+// logResult is the result of a logCall.
+type logResult struct {
 	outcome outcome
 	// at is the record's index in the final log, or -1 if it is absent.
 	at int
@@ -54,7 +54,7 @@ var logModel = porcupine.Model{
 	Init:  func() any { return logState{} },
 	Equal: func(a, b any) bool { return a.(logState) == b.(logState) },
 	Step: func(state, input, output any) (bool, any) {
-		s, c, a := state.(logState), input.(logCall), output.(logAnswer)
+		s, c, a := state.(logState), input.(logCall), output.(logResult)
 		switch {
 		case c.value != "":
 		case a.more: // the test checks separately that it is a prefix
@@ -80,7 +80,7 @@ func placed(ops []porcupine.Operation, final []string) []porcupine.Operation {
 	var out []porcupine.Operation
 	for _, op := range ops {
 		if c := op.Input.(logCall); c.value != "" {
-			a := op.Output.(logAnswer)
+			a := op.Output.(logResult)
 			var ok bool
 			if a.at, ok = at[c.value]; !ok {
 				a.at = -1
@@ -147,7 +147,7 @@ func (h *logHistory) append(ctx context.Context, n *node, r *rand.Rand, value st
 	}
 	h.whys[why]++
 	h.ops = append(h.ops, porcupine.Operation{
-		Input: logCall{value}, Output: logAnswer{outcome: out}, Call: from, Return: to,
+		Input: logCall{value}, Output: logResult{outcome: out}, Call: from, Return: to,
 	})
 	return out == okay
 }
@@ -190,13 +190,13 @@ func (r *reader) step(ctx context.Context) (atTail bool, err error) {
 		r.h.reads++
 	}
 	r.h.ops = append(r.h.ops, porcupine.Operation{
-		Input: logCall{}, Output: logAnswer{read: r.state, more: !atTail}, Call: from, Return: to,
+		Input: logCall{}, Output: logResult{read: r.state, more: !atTail}, Call: from, Return: to,
 	})
 	return atTail, nil
 }
 
-// whole reads the entire range through one broker.
-func (h *logHistory) whole(n *node, name string) []string {
+// readAll reads the entire range through one broker.
+func (h *logHistory) readAll(n *node, name string) []string {
 	h.c.t.Helper()
 	r := &reader{h: h, n: n, name: name}
 	var last error
@@ -285,7 +285,7 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	// Every reader must have seen a prefix of the final log. Tail reads are checked by the model.
 	var final []string
 	for i, n := range c.nodes {
-		final = h.whole(n, fmt.Sprintf("last %d", i))
+		final = h.readAll(n, fmt.Sprintf("last %d", i))
 	}
 	t.Logf("%d records, %d reads at the tail, per outcome %v: %v", len(final), h.reads, h.outcomes, h.whys)
 	if h.reads < 10 || h.outcomes[okay] < 400 || h.outcomes[refused] == 0 {
@@ -302,7 +302,7 @@ func TestAppendsAreLinearizable(t *testing.T) {
 		}
 	}
 	history := placed(h.ops, final)
-	decide(t, logModel, history, porcupine.Ok)
+	checkHistory(t, logModel, history, porcupine.Ok)
 	h.controls(t, history, final)
 }
 
@@ -310,7 +310,7 @@ func TestAppendsAreLinearizable(t *testing.T) {
 func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final []string) {
 	acked := map[string]porcupine.Operation{}
 	for _, op := range history {
-		if c := op.Input.(logCall); c.value != "" && op.Output.(logAnswer).outcome == okay {
+		if c := op.Input.(logCall); c.value != "" && op.Output.(logResult).outcome == okay {
 			acked[c.value] = op
 		}
 	}
@@ -319,7 +319,7 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 		middle++
 	}
 	t.Run("an acknowledged record is lost", func(t *testing.T) {
-		decide(t, logModel, placed(h.appends(), slices.Delete(slices.Clone(final), middle, middle+1)),
+		checkHistory(t, logModel, placed(h.appends(), slices.Delete(slices.Clone(final), middle, middle+1)),
 			porcupine.Illegal)
 	})
 	t.Run("two records are swapped", func(t *testing.T) {
@@ -331,7 +331,7 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 				}
 				swapped := slices.Clone(final)
 				swapped[i], swapped[j] = swapped[j], swapped[i]
-				decide(t, logModel, placed(h.appends(), swapped), porcupine.Illegal)
+				checkHistory(t, logModel, placed(h.appends(), swapped), porcupine.Illegal)
 				return
 			}
 		}
@@ -340,10 +340,10 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 	t.Run("a byte is flipped", func(t *testing.T) {
 		spoiled := slices.Clone(history)
 		for i, op := range spoiled {
-			if a := op.Output.(logAnswer); a.read.tail > 0 && !a.more {
+			if a := op.Output.(logResult); a.read.tail > 0 && !a.more {
 				a.read.hash ^= 1
 				spoiled[i].Output = a
-				decide(t, logModel, spoiled, porcupine.Illegal)
+				checkHistory(t, logModel, spoiled, porcupine.Illegal)
 				return
 			}
 		}
@@ -356,14 +356,14 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 		}
 		spoiled := slices.Clone(history)
 		for i, op := range slices.Backward(spoiled) {
-			a := op.Output.(logAnswer)
+			a := op.Output.(logResult)
 			if a.read.tail == 0 || a.more || acked[final[a.read.tail-1]].Return == 0 ||
 				acked[final[a.read.tail-1]].Return >= op.Call {
 				continue
 			}
 			a.read = states[a.read.tail-1]
 			spoiled[i].Output = a
-			decide(t, logModel, spoiled, porcupine.Illegal)
+			checkHistory(t, logModel, spoiled, porcupine.Illegal)
 			return
 		}
 		t.Fatal("no reader was told of a tail")
@@ -372,10 +372,10 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 		spoiled := slices.Clone(history)
 		for i, op := range spoiled {
 			if op.Input.(logCall).value == final[middle] {
-				spoiled[i].Output = logAnswer{outcome: refused, at: middle}
+				spoiled[i].Output = logResult{outcome: refused, at: middle}
 			}
 		}
-		decide(t, logModel, spoiled, porcupine.Illegal)
+		checkHistory(t, logModel, spoiled, porcupine.Illegal)
 	})
 }
 
@@ -386,22 +386,22 @@ func (h *logHistory) appends() []porcupine.Operation {
 	})
 }
 
-func TestLogModelSees(t *testing.T) {
+func TestLogModelDetectsViolations(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-H1")
 	add := func(from, to int64, value string, o outcome) porcupine.Operation {
-		return porcupine.Operation{Input: logCall{value}, Output: logAnswer{outcome: o}, Call: from, Return: to}
+		return porcupine.Operation{Input: logCall{value}, Output: logResult{outcome: o}, Call: from, Return: to}
 	}
 	read := func(from, to int64, values ...string) porcupine.Operation {
 		var s logState
 		for _, v := range values {
 			s = s.with(v)
 		}
-		return porcupine.Operation{Input: logCall{}, Output: logAnswer{read: s}, Call: from, Return: to}
+		return porcupine.Operation{Input: logCall{}, Output: logResult{read: s}, Call: from, Return: to}
 	}
 	page := func(from, to int64, values ...string) porcupine.Operation {
 		op := read(from, to, values...)
-		a := op.Output.(logAnswer)
+		a := op.Output.(logResult)
 		a.more = true
 		op.Output = a
 		return op
@@ -456,6 +456,6 @@ func TestLogModelSees(t *testing.T) {
 			porcupine.Illegal, []string{"a"}, []porcupine.Operation{read(1, 2, "a"), add(3, 4, "a", okay)},
 		},
 	} {
-		t.Run(c.name, func(t *testing.T) { decide(t, logModel, placed(c.ops, c.final), c.want) })
+		t.Run(c.name, func(t *testing.T) { checkHistory(t, logModel, placed(c.ops, c.final), c.want) })
 	}
 }

@@ -56,20 +56,20 @@ type cluster struct {
 	start  time.Time
 }
 
-// said keeps what brokers log, to be shown if the test fails.
-type said struct {
+// logBuffer keeps what brokers log, to be shown if the test fails.
+type logBuffer struct {
 	mu  sync.Mutex
 	buf bytes.Buffer
 }
 
 // Write implements io.Writer.
-func (s *said) Write(b []byte) (int, error) {
+func (s *logBuffer) Write(b []byte) (int, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.buf.Write(b)
 }
 
-func (s *said) last(n int) string {
+func (s *logBuffer) last(n int) string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	lines := strings.Split(s.buf.String(), "\n")
@@ -86,7 +86,7 @@ func newCluster(t *testing.T) *cluster {
 		}
 	}
 	t.Logf("SEED=%d", seed)
-	log := &said{}
+	log := &logBuffer{}
 	t.Cleanup(func() {
 		if t.Failed() {
 			t.Logf("the brokers said last:\n%s", log.last(120))

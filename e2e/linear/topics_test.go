@@ -43,8 +43,8 @@ type topicCall struct {
 	expect uint64
 }
 
-// topicAnswer is the result of a topicCall. A read sets uid, label and version; a create sets uid.
-type topicAnswer struct {
+// topicResult is the result of a topicCall. A read sets uid, label and version; a create sets uid.
+type topicResult struct {
 	outcome outcome
 	uid     string
 	label   string
@@ -70,18 +70,18 @@ var topicModel = porcupine.Model{
 				}
 			}
 			out = append(out, append(ops, porcupine.Operation{
-				Input: topicCall{kind: topicEnd, name: name}, Output: topicAnswer{}, Call: last + 1, Return: last + 2,
+				Input: topicCall{kind: topicEnd, name: name}, Output: topicResult{}, Call: last + 1, Return: last + 2,
 			}))
 		}
 		return out
 	},
 	Step: func(state, input, output any) (bool, any) {
-		return topicStep(state.(topicState), input.(topicCall), output.(topicAnswer))
+		return topicStep(state.(topicState), input.(topicCall), output.(topicResult))
 	},
 	DescribeOperation: func(input, output any) string { return fmt.Sprintf("%+v -> %+v", input, output) },
 }
 
-func topicStep(s topicState, c topicCall, a topicAnswer) (bool, topicState) {
+func topicStep(s topicState, c topicCall, a topicResult) (bool, topicState) {
 	if s.over { // only calls with an unknown outcome remain
 		return a.outcome == unknown, s
 	}
@@ -132,7 +132,7 @@ type topicHistory struct {
 	outcomes map[topicKind]map[outcome]int
 }
 
-func (h *topicHistory) add(c topicCall, a topicAnswer, from, to int64) {
+func (h *topicHistory) add(c topicCall, a topicResult, from, to int64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.outcomes[c.kind] == nil {
@@ -155,7 +155,7 @@ func (h *topicHistory) add(c topicCall, a topicAnswer, from, to int64) {
 // observed records a returned topic as a read between request and response, since other calls may
 // have changed it in that time.
 func (h *topicHistory) observed(t *v1.Topic, from, to int64) {
-	h.add(topicCall{kind: topicRead, name: t.GetName()}, topicAnswer{
+	h.add(topicCall{kind: topicRead, name: t.GetName()}, topicResult{
 		uid: t.GetUid(), label: t.GetLabels()["by"], version: t.GetMetaVersion(),
 	}, from, to)
 }
@@ -199,7 +199,7 @@ func (h *topicHistory) call(ctx context.Context, n *node, r *rand.Rand, id strin
 		topic = res.GetTopic()
 	}
 	to := h.c.now()
-	answer := topicAnswer{outcome: outcomeOf(err), uid: topic.GetUid()}
+	answer := topicResult{outcome: outcomeOf(err), uid: topic.GetUid()}
 	if err == nil && topic != nil {
 		h.observed(topic, from, to)
 	}
@@ -244,9 +244,9 @@ func TestTopicsAreLinearizable(t *testing.T) {
 			t.Errorf("no call of kind %d succeeded", k)
 		}
 	}
-	decide(t, topicModel, h.ops, porcupine.Ok)
+	checkHistory(t, topicModel, h.ops, porcupine.Ok)
 	for name, spoil := range topicFaults {
-		t.Run(name, func(t *testing.T) { decide(t, topicModel, spoil(t, h.ops), porcupine.Illegal) })
+		t.Run(name, func(t *testing.T) { checkHistory(t, topicModel, spoil(t, h.ops), porcupine.Illegal) })
 	}
 }
 
@@ -259,8 +259,8 @@ func (h *topicHistory) counts(o outcome) (n int) {
 	return n
 }
 
-// decide checks a history with porcupine.
-func decide(t *testing.T, m porcupine.Model, history []porcupine.Operation, want porcupine.CheckResult) {
+// checkHistory checks a history with porcupine.
+func checkHistory(t *testing.T, m porcupine.Model, history []porcupine.Operation, want porcupine.CheckResult) {
 	t.Helper()
 	got, info := porcupine.CheckOperationsVerbose(m, history, 20*time.Second)
 	if got == want {
@@ -292,10 +292,10 @@ var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine
 		seen := map[string]bool{}
 		for _, op := range ops {
 			if c := op.Input.(topicCall); c.kind == topicRead {
-				seen[op.Output.(topicAnswer).label] = true
+				seen[op.Output.(topicResult).label] = true
 			}
 		}
-		return without(t, ops, func(c topicCall, a topicAnswer) bool {
+		return without(t, ops, func(c topicCall, a topicResult) bool {
 			return c.kind == topicUpdate && a.outcome == okay && seen[c.label]
 		})
 	},
@@ -303,7 +303,7 @@ var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine
 		ops = slices.Clone(ops)
 		slices.SortFunc(ops, func(a, b porcupine.Operation) int { return int(a.Call - b.Call) })
 		for i, op := range ops {
-			c, a := op.Input.(topicCall), op.Output.(topicAnswer)
+			c, a := op.Input.(topicCall), op.Output.(topicResult)
 			if c.kind == topicRead && a.outcome == okay && i > len(ops)/2 {
 				a.version++
 				ops[i].Output = a
@@ -315,9 +315,9 @@ var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine
 	},
 	"a name has two topics": func(t *testing.T, ops []porcupine.Operation) []porcupine.Operation {
 		for _, op := range ops {
-			if c := op.Input.(topicCall); c.kind == topicCreate && op.Output.(topicAnswer).outcome == okay {
+			if c := op.Input.(topicCall); c.kind == topicCreate && op.Output.(topicResult).outcome == okay {
 				twin := op
-				c.label, twin.Output = "twin", topicAnswer{uid: "twin"}
+				c.label, twin.Output = "twin", topicResult{uid: "twin"}
 				twin.Input, twin.Call, twin.Return = c, op.Return+1, op.Return+1
 				next := int64(math.MaxInt64)
 				for _, other := range ops { // require that no other call overlaps the create
@@ -336,10 +336,10 @@ var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine
 	},
 }
 
-func without(t *testing.T, ops []porcupine.Operation, which func(topicCall, topicAnswer) bool) []porcupine.Operation {
+func without(t *testing.T, ops []porcupine.Operation, which func(topicCall, topicResult) bool) []porcupine.Operation {
 	t.Helper()
 	for i, op := range ops {
-		if which(op.Input.(topicCall), op.Output.(topicAnswer)) {
+		if which(op.Input.(topicCall), op.Output.(topicResult)) {
 			return slices.Delete(slices.Clone(ops), i, i+1)
 		}
 	}
@@ -347,21 +347,21 @@ func without(t *testing.T, ops []porcupine.Operation, which func(topicCall, topi
 	return nil
 }
 
-func TestTopicModelSees(t *testing.T) {
+func TestTopicModelDetectsViolations(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-H1")
-	op := func(from, to int64, c topicCall, a topicAnswer) porcupine.Operation {
+	op := func(from, to int64, c topicCall, a topicResult) porcupine.Operation {
 		c.name = "t"
 		return porcupine.Operation{Input: c, Output: a, Call: from, Return: to}
 	}
 	create := func(from, to int64, label string, o outcome) porcupine.Operation {
-		return op(from, to, topicCall{kind: topicCreate, label: label}, topicAnswer{outcome: o})
+		return op(from, to, topicCall{kind: topicCreate, label: label}, topicResult{outcome: o})
 	}
 	read := func(from, to int64, label string, version uint64) porcupine.Operation {
-		return op(from, to, topicCall{kind: topicRead}, topicAnswer{label: label, version: version, uid: "u"})
+		return op(from, to, topicCall{kind: topicRead}, topicResult{label: label, version: version, uid: "u"})
 	}
 	update := func(from, to int64, label string, expect uint64, o outcome) porcupine.Operation {
-		return op(from, to, topicCall{kind: topicUpdate, label: label, expect: expect}, topicAnswer{outcome: o})
+		return op(from, to, topicCall{kind: topicUpdate, label: label, expect: expect}, topicResult{outcome: o})
 	}
 	const never = math.MaxInt64
 	for _, c := range []struct {
@@ -402,6 +402,6 @@ func TestTopicModelSees(t *testing.T) {
 			},
 		},
 	} {
-		t.Run(c.name, func(t *testing.T) { decide(t, topicModel, c.ops, c.want) })
+		t.Run(c.name, func(t *testing.T) { checkHistory(t, topicModel, c.ops, c.want) })
 	}
 }

@@ -138,7 +138,7 @@ func unknown(expr string, has map[string][]string) (out []string) {
 	return out
 }
 
-func TestUnknownIsFound(t *testing.T) {
+func TestUnknownMetricsAreDetected(t *testing.T) {
 	t.Parallel()
 	has := map[string][]string{"malachi_a": {"topic"}}
 	for expr, want := range map[string]string{
@@ -151,8 +151,8 @@ func TestUnknownIsFound(t *testing.T) {
 	}
 }
 
-// three starts three brokers with a bucket and returns their API and operations addresses.
-func three(t *testing.T) (apis, ops []string) {
+// startCluster starts three brokers with a bucket and returns their API and operations addresses.
+func startCluster(t *testing.T) (apis, ops []string) {
 	t.Helper()
 	ports := testport.Reserve(t, 15)
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
@@ -219,7 +219,7 @@ func scrape(t *testing.T, ops string, has map[string][]string) {
 func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	t.Parallel()
 	all := append(panels(t), alerts(t)...)
-	apis, ops := three(t)
+	apis, ops := startCluster(t)
 	c, err := client.New(client.Config{Servers: apis})
 	if err != nil {
 		t.Fatal(err)

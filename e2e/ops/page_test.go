@@ -17,8 +17,9 @@ import (
 	"time"
 )
 
-// patience is the timeout for the whole page on a busy machine. It normally takes under a minute.
-const patience = 8 * time.Minute
+// pageTimeout is the timeout for the whole page on a busy machine. It normally takes under a
+// minute.
+const pageTimeout = 8 * time.Minute
 
 // block is a fenced block of shell commands and its section.
 type block struct{ section, commands string }
@@ -84,7 +85,7 @@ func procedureBlocks(t *testing.T, page string) (blocks []block) {
 	return blocks
 }
 
-func TestPage(t *testing.T) {
+func TestDocumentedProceduresWork(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
@@ -139,7 +140,7 @@ var variable = regexp.MustCompile(`…|\[…\]|\b[NMQAB]\b|\bID\b|"zone"`)
 // wrappedString matches the line break inside a long string.
 var wrappedString = regexp.MustCompile(`" ?\+\n\s*"`)
 
-func TestMessages(t *testing.T) {
+func TestDocumentedMessagesExistInSource(t *testing.T) {
 	t.Parallel()
 	page, err := os.ReadFile("../../docs/troubleshooting.md")
 	if err != nil {
@@ -186,7 +187,7 @@ func run(t *testing.T, dir, script string) {
 	if err := os.Mkdir(work, 0o755); err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), pageTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "bash", "-c", "set -eo pipefail\n"+script)
 	cmd.Dir = work

@@ -12,7 +12,7 @@ import (
 )
 
 // Each case selects a page's shell blocks by keyword, and adds setup and follow-up commands.
-func TestPages(t *testing.T) {
+func TestSingleBrokerExamplesWork(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")

@@ -133,14 +133,14 @@ func TestForcedResetStopsThePage(t *testing.T) {
 	}
 }
 
-// twoDoors reaches one broker by two names, of which the first can stop answering.
-type twoDoors struct {
+// dualAddressTransport reaches one broker by two names, of which the first can stop answering.
+type dualAddressTransport struct {
 	broker *url.URL
 	stuck  atomic.Bool
 	beats  chan int // gets the status of each heartbeat by the second name
 }
 
-func (d *twoDoors) RoundTrip(r *http.Request) (*http.Response, error) {
+func (d *dualAddressTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 	if r.URL.Host == "first" && d.stuck.Load() {
 		<-r.Context().Done()
 		return nil, r.Context().Err()
@@ -166,7 +166,7 @@ func TestMemberSurvivesHungBroker(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	doors := &twoDoors{broker: broker, beats: make(chan int, 100)}
+	doors := &dualAddressTransport{broker: broker, beats: make(chan int, 100)}
 	c, err := client.New(client.Config{
 		Servers: []string{"http://first", "http://second"}, HTTPClient: &http.Client{Transport: doors},
 	})
@@ -354,7 +354,7 @@ func TestCommitsAreBatched(t *testing.T) {
 	}
 }
 
-func TestCommitAfterLeave(t *testing.T) {
+func TestCommitAfterLeaveFails(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
 	c := s.Client(t)

@@ -20,11 +20,11 @@ import (
 	"github.com/malachilog/malachi/internal/process"
 )
 
-// patience is the timeout for operations that a healthy broker completes immediately.
-const patience = 40 * time.Second
+// waitTimeout is the timeout for operations that a healthy broker completes immediately.
+const waitTimeout = 40 * time.Second
 
-// exitFolder is the exit code for a rejected data directory.
-const exitFolder = 78
+// exitDataDir is the exit code for a rejected data directory.
+const exitDataDir = 78
 
 // bucket is inside the broker's working directory. URLs are stored verbatim, and this one stays
 // valid when the directory is copied.
@@ -125,7 +125,7 @@ func (b *broker) exit() int {
 	b.t.Helper()
 	select {
 	case <-b.Exited:
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		b.t.Fatal("the broker does not end")
 	}
 	return b.Cmd.ProcessState.ExitCode()
@@ -170,7 +170,7 @@ func connect(t *testing.T, compression string, brokers ...*broker) *client.Clien
 
 func until(t *testing.T, what string, ok func() bool) {
 	t.Helper()
-	deadline := time.NewTimer(patience)
+	deadline := time.NewTimer(waitTimeout)
 	defer deadline.Stop()
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
@@ -178,7 +178,7 @@ func until(t *testing.T, what string, ok func() bool) {
 		select {
 		case <-tick.C:
 		case <-deadline.C:
-			t.Fatalf("not within %v: %s", patience, what)
+			t.Fatalf("not within %v: %s", waitTimeout, what)
 		}
 	}
 }

@@ -38,8 +38,8 @@ func record(topic string, n int) client.Record {
 	}
 }
 
-// said is the cluster state that the release reported after its last write.
-type said struct {
+// releasedState is the cluster state that the release reported after its last write.
+type releasedState struct {
 	Topics, Policies []json.RawMessage
 	// Cursor points past the first third of "orders", which Read describes.
 	Cursor string
@@ -48,7 +48,7 @@ type said struct {
 	Level int32
 }
 
-func ask(t *testing.T, c *client.Client) (s said) {
+func ask(t *testing.T, c *client.Client) (s releasedState) {
 	t.Helper()
 	topics, err := c.Admin().ListTopics(t.Context(), &v1.ListTopicsRequest{})
 	if err != nil {
@@ -158,7 +158,7 @@ func TestFreeze(t *testing.T) {
 }
 
 // frozen extracts an archived data directory and loads its expected state.
-func frozen(t *testing.T, name string) (dir string, s said) {
+func frozen(t *testing.T, name string) (dir string, s releasedState) {
 	t.Helper()
 	dir = unpack(t, filepath.Join("testdata", name+".tar.zst"))
 	body, err := os.ReadFile(filepath.Join(dir, "said.json"))
@@ -171,8 +171,8 @@ func frozen(t *testing.T, name string) (dir string, s said) {
 	return dir, s
 }
 
-// has checks recursively that got contains want. A later version may add fields.
-func has(t *testing.T, what string, got, want []json.RawMessage) {
+// checkContains checks recursively that got contains want. A later version may add fields.
+func checkContains(t *testing.T, what string, got, want []json.RawMessage) {
 	t.Helper()
 	if len(got) != len(want) {
 		t.Errorf("%d %s, there were %d", len(got), what, len(want))
@@ -234,7 +234,7 @@ func read(t *testing.T, c *client.Client, topic string, from client.Start) (coun
 }
 
 // The archives cover both graceful shutdowns and crashes.
-func TestFrozenFolders(t *testing.T) {
+func TestOpensReleasedDataDirs(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	binary := present(t)
 	for _, name := range []string{"f04c156-stopped", "f04c156-killed", "c209524-stopped", "c209524-killed"} {
@@ -245,8 +245,8 @@ func TestFrozenFolders(t *testing.T) {
 			b.start(binary)
 			c := connect(t, "s2", b)
 			now := ask(t, c)
-			has(t, "topics", now.Topics, before.Topics)
-			has(t, "policies", now.Policies, before.Policies)
+			checkContains(t, "topics", now.Topics, before.Topics)
+			checkContains(t, "policies", now.Policies, before.Policies)
 			for topic, n := range written {
 				if got, first := read(t, c, topic, client.Earliest()); got != n || first != 0 {
 					t.Errorf("%s holds %d records from %d on, %d were written", topic, got, first, n)
@@ -275,8 +275,8 @@ func TestFrozenFolders(t *testing.T) {
 	}
 }
 
-// TestFrozenBucket restores the bucket of a release onto an empty broker.
-func TestFrozenBucket(t *testing.T) {
+// TestRestoresReleasedBucket restores the bucket of a release onto an empty broker.
+func TestRestoresReleasedBucket(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	for _, r := range releases {
 		t.Run(r.commit, func(t *testing.T) { restoreFrozenBucket(t, r.commit) })
@@ -294,7 +294,7 @@ func restoreFrozenBucket(t *testing.T, commit string) {
 	if len(now.Topics) != len(before.Topics) {
 		t.Errorf("%d topics of %d: %s", len(now.Topics), len(before.Topics), now.Topics)
 	}
-	has(t, "policies", settingsOf(t, now.Policies), settingsOf(t, before.Policies))
+	checkContains(t, "policies", settingsOf(t, now.Policies), settingsOf(t, before.Policies))
 	for topic, n := range written {
 		if got, first := read(t, c, topic, client.Earliest()); got != n*2/3 || first != 0 {
 			t.Errorf("%s comes back with %d records from %d on, %d were in the bucket", topic, got, first, n*2/3)

@@ -46,8 +46,8 @@ func buildRelease(release string) (string, error) {
 	return compile("malachi-"+release, dir)
 }
 
-// trio configures a three-broker cluster.
-func trio(t *testing.T) (all []*broker) {
+// newCluster configures a three-broker cluster.
+func newCluster(t *testing.T) (all []*broker) {
 	t.Helper()
 	ports := testport.Reserve(t, 15)
 	list := "[" + strings.Join([]string{ports[2], ports[7], ports[12]}, ", ") + "]"
@@ -88,9 +88,9 @@ func load(t *testing.T, c *client.Client, topic string) (acked *atomic.Int64, st
 	}
 }
 
-// holds checks that a topic has all acknowledged records in order. Records in flight during a
+// checkTopic checks that a topic has all acknowledged records in order. Records in flight during a
 // shutdown may be duplicated.
-func holds(t *testing.T, c *client.Client, topic string, counts []int) {
+func checkTopic(t *testing.T, c *client.Client, topic string, counts []int) {
 	t.Helper()
 	reader, err := c.Consume(topic, client.ConsumeConfig{ExitAtEnd: true, FailOnGap: true})
 	if err != nil {
@@ -138,7 +138,7 @@ func tree(t *testing.T, dir string) string {
 
 // The test upgrades, downgrades and upgrades again under load. It then raises the feature level,
 // which prevents further downgrades.
-func TestThereAndBack(t *testing.T) {
+func TestRollingUpgradeAndDowngrade(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
@@ -161,7 +161,7 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 			"--unshallow brings it)", release)
 	}
 	newer := present(t)
-	all := trio(t)
+	all := newCluster(t)
 	for _, b := range all {
 		b.launch(older)
 	}
@@ -213,8 +213,8 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 	late.stop()
 	before := tree(t, filepath.Join(late.dir, "data"))
 	late.launch(older)
-	if code := late.exit(); code != exitFolder {
-		t.Errorf("the release ends with exit code %d on a directory of a higher level, not %d", code, exitFolder)
+	if code := late.exit(); code != exitDataDir {
+		t.Errorf("the release ends with exit code %d on a directory of a higher level, not %d", code, exitDataDir)
 	}
 	if tree(t, filepath.Join(late.dir, "data")) != before {
 		t.Error("the release has changed a directory of a higher level")
@@ -223,7 +223,7 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 	counts := stop()
 	for _, b := range all {
 		one := connect(t, "s2", b)
-		holds(t, one, "roll", counts)
+		checkTopic(t, one, "roll", counts)
 		if res, err := one.Admin().ListTopics(t.Context(), &v1.ListTopicsRequest{}); err != nil ||
 			len(res.GetTopics()) != 4 {
 			t.Errorf("%d topics, %v", len(res.GetTopics()), err)

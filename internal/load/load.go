@@ -67,7 +67,7 @@ func (l Load) drive(ctx context.Context, producer Producer, p *pace, took *Recor
 		window = make(chan struct{}, l.InFlight)
 	}
 	var answers sync.WaitGroup
-	for room(ctx, window, producer) {
+	for acquireSlot(ctx, window, producer) {
 		due, ok := p.wait(ctx, l.Batch)
 		if !ok {
 			break
@@ -93,8 +93,8 @@ func (l Load) drive(ctx context.Context, producer Producer, p *pace, took *Recor
 	return context.Cause(ctx)
 }
 
-// room acquires a slot in the window. It returns false if ctx is done first.
-func room(ctx context.Context, window chan struct{}, producer Producer) bool {
+// acquireSlot acquires a slot in the window. It returns false if ctx is done first.
+func acquireSlot(ctx context.Context, window chan struct{}, producer Producer) bool {
 	if window == nil {
 		return true
 	}

@@ -57,7 +57,7 @@ func (s *slow) Flush() {
 	s.held = nil
 }
 
-func TestRunKeepsToItsWindow(t *testing.T) {
+func TestRunRespectsInFlightLimit(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := &slow{}
 		began := time.Now()

@@ -58,13 +58,13 @@ func writeTar(w io.Writer, items []item, at time.Time) error {
 }
 
 // writeTarball writes items to a .tar.gz file under one top-level directory.
-func writeTarball(path, folder string, items []item, at time.Time) error {
+func writeTarball(path, dir string, items []item, at time.Time) error {
 	f, err := os.Create(path)
 	if err != nil {
 		return err
 	}
 	for n := range items {
-		items[n].name = folder + "/" + items[n].name
+		items[n].name = dir + "/" + items[n].name
 	}
 	z := gzip.NewWriter(f)
 	return errors.Join(writeTar(z, items, at), z.Close(), f.Close())

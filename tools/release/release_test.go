@@ -85,7 +85,7 @@ func TestRelease(t *testing.T) {
 }
 
 // Unchecked artifacts could be mistaken for a release.
-func TestFailedRelease(t *testing.T) {
+func TestFailedReleaseLeavesNoArtifacts(t *testing.T) {
 	root, out := t.TempDir(), filepath.Join(t.TempDir(), "dist")
 	for name, text := range map[string]string{
 		"go.mod": "module example.net/a\n\ngo 1.21\n", "cmd/malachi/main.go": "package main\n\nfunc main() {}\n",
@@ -214,7 +214,7 @@ func unpack(t *testing.T, from io.Reader, folder string, each func(path string))
 	}
 }
 
-func TestLicenceGate(t *testing.T) {
+func TestCopyleftLicenceIsRejected(t *testing.T) {
 	m := module{path: "example.net/a", version: "v1.0.0"}
 	if err := m.check(); err == nil {
 		t.Error("a module without a licence is taken")
@@ -227,7 +227,7 @@ func TestLicenceGate(t *testing.T) {
 	}
 }
 
-func TestVulnerabilityGate(t *testing.T) {
+func TestVulnerableCallIsDetected(t *testing.T) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{
 		"go.mod": "module example.net/a\n\ngo 1.21\n\nrequire golang.org/x/text v0.3.5\n",

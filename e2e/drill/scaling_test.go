@@ -15,13 +15,13 @@ import (
 )
 
 // Several brokers join and leave concurrently. The last remaining broker is not the founder.
-func TestComeAndGo(t *testing.T) {
+func TestClusterGrowsAndShrinks(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1")
 	c := newCluster(t, 1)
-	c.joining(2, "")
+	c.addJoiners(2, "")
 	if longDrills() {
-		c.joining(4, "")
+		c.addJoiners(4, "")
 	}
 	all, last, began := c.nodes, c.nodes[len(c.nodes)-1], time.Now()
 	begin(all[0])
@@ -29,9 +29,9 @@ func TestComeAndGo(t *testing.T) {
 	stage := func(members ...*node) {
 		t.Helper()
 		t.Logf("%d brokers after %v", len(members), time.Since(began).Round(time.Second))
-		u.works()
+		u.checkAvailable()
 		u.grow(t, 100)
-		c.settled(members...)
+		c.awaitConvergence(members...)
 	}
 	begin(all[1:3]...)
 	c.replicas(all[0], 3)
@@ -50,16 +50,16 @@ func TestComeAndGo(t *testing.T) {
 
 // Each replacement has new ports and a new data directory. One broker also moves to new ports with
 // its existing directory.
-func TestReplaceEach(t *testing.T) {
+func TestEveryBrokerCanBeReplaced(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-S18", "INV-D1")
 	c := newCluster(t, 3)
 	members := c.nodes[:3:3]
-	newcomers := c.joining(3, "")
-	moved := c.joining(1, "")[0]
+	newcomers := c.addJoiners(3, "")
+	moved := c.addJoiners(1, "")[0]
 	begin(members...)
 	u := c.use()
-	c.settled(members...)
+	c.awaitConvergence(members...)
 	if !longDrills() {
 		newcomers = newcomers[:1]
 	}
@@ -67,9 +67,9 @@ func TestReplaceEach(t *testing.T) {
 		begin(b)
 		c.leave(b, members[0])
 		members = append(members[1:], b)
-		u.works()
+		u.checkAvailable()
 		u.grow(t, 100)
-		c.settled(members...)
+		c.awaitConvergence(members...)
 	}
 	old := members[0]
 	old.stop()
@@ -81,9 +81,9 @@ func TestReplaceEach(t *testing.T) {
 		t.Errorf("broker %s was moved and is broker %s", old.id, moved.id)
 	}
 	members[0] = moved
-	u.works()
+	u.checkAvailable()
 	u.grow(t, 100)
-	c.settled(members...)
+	c.awaitConvergence(members...)
 	u.end()
 }
 
@@ -95,7 +95,7 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 	c := newCluster(t, 3)
 	c.start()
 	u := c.use()
-	c.settled(c.nodes...)
+	c.awaitConvergence(c.nodes...)
 	victims := c.nodes
 	if !longDrills() {
 		victims = victims[:1]
@@ -111,36 +111,36 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 		if b.id == old {
 			t.Fatalf("the empty folder is broker %s again", old)
 		}
-		u.works()
+		u.checkAvailable()
 		c.decommission(b, old)
 		u.grow(t, 100)
-		c.settled(c.nodes...)
+		c.awaitConvergence(c.nodes...)
 	}
 	u.end()
 }
 
 // Two of three disks are lost. The recovered survivor serves its data, reports the losses and
 // accepts two new brokers. The lost directories are rejected when they reappear.
-func TestLostMajority(t *testing.T) {
+func TestRecoveryAfterQuorumLoss(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M14", "INV-M15", "INV-S18", "INV-D9", "INV-H2")
 	c := newCluster(t, 3)
 	lost, left := c.nodes[:2], c.nodes[2]
-	instead := c.joining(2, "")
+	instead := c.addJoiners(2, "")
 	begin(c.nodes[:3]...)
 	u := c.use()
-	single := c.singles()
-	c.settled(c.nodes[:3]...)
+	single := c.createUnreplicatedTopics()
+	c.awaitConvergence(c.nodes[:3]...)
 	u.end()
-	u.works()
+	u.checkAvailable()
 	three := cluster{t: t, nodes: c.nodes[:3]}
-	until(t, "all copies hold the same", func() bool {
+	waitUntil(t, "all copies hold the same", func() bool {
 		return same(&three, c.segments(topic), func(b *node, s *v1.Segment) string {
 			return segmentFile(t, b, s.GetId())
 		})
 	})
 
-	gone := c.only(single, lost)
+	gone := c.topicsOnlyOn(single, lost)
 	if len(gone) == 0 {
 		t.Fatal(errNoFault)
 	}
@@ -163,11 +163,11 @@ func TestLostMajority(t *testing.T) {
 	}
 	begin(left)
 	u.read()
-	c.told(gone)
+	c.expectGaps(gone)
 	begin(instead...)
-	u.works()
+	u.checkAvailable()
 	members := []*node{left, instead[0], instead[1]}
-	c.settled(members...)
+	c.awaitConvergence(members...)
 	stop := c.load(u.ledger, 3)
 	u.grow(t, 200)
 	for _, b := range lost { // together they were a quorum
@@ -177,17 +177,17 @@ func TestLostMajority(t *testing.T) {
 		b.launch()
 	}
 	for _, b := range lost {
-		b.endsRefused(0, "recovery declared it lost", "was removed from the cluster")
+		b.awaitRejection(0, "recovery declared it lost", "was removed from the cluster")
 	}
 	u.grow(t, 200)
 	stop()
-	c.settled(members...)
+	c.awaitConvergence(members...)
 	c.check(u.ledger)
 }
 
 // A broker is offline until it has been replaced as a voter, and its only configured peer is dead.
 // It must rejoin both a running cluster and one that restarts in any order after a power failure.
-func TestComeBackLate(t *testing.T) {
+func TestBrokerRejoinsAfterLongOutage(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1", "INV-H2")
 	c := newCluster(t, 4)
@@ -198,7 +198,7 @@ func TestComeBackLate(t *testing.T) {
 	}
 	begin(members...)
 	u := c.use()
-	c.settled(members...)
+	c.awaitConvergence(members...)
 	cases := []string{"it starts first"}
 	if longDrills() {
 		cases = append(cases, "the others run", "it starts last", "all start at once")
@@ -209,7 +209,7 @@ func TestComeBackLate(t *testing.T) {
 		t.Logf("%s: node %d", how, late.number)
 		late.kill()
 		late.extra = "replace_after: 3s\njoin: [" + dead.ports[2] + "]\n"
-		within(t, changing, "its votes are given to others", func() bool { return c.votes(others, late) == 0 })
+		within(t, membershipTimeout, "its votes are given to others", func() bool { return c.votes(others, late) == 0 })
 		u.grow(t, 100)
 		if how != "the others run" {
 			for _, b := range others {
@@ -222,7 +222,7 @@ func TestComeBackLate(t *testing.T) {
 		switch how {
 		case "it starts first":
 			late.launch()
-			until(t, "it says that it waits", func() bool { return late.waitsFor() != "" })
+			waitUntil(t, "it says that it waits", func() bool { return late.notReadyReason() != "" })
 			begin(others...)
 		case "it starts last":
 			begin(others...)
@@ -237,9 +237,9 @@ func TestComeBackLate(t *testing.T) {
 		for _, b := range members {
 			b.await()
 		}
-		u.works()
+		u.checkAvailable()
 		u.grow(t, 100)
-		c.settled(members...)
+		c.awaitConvergence(members...)
 	}
 	u.end()
 }

@@ -11,23 +11,23 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
-// recovers waits until every broker that runs serves and no range is blocked.
-func (c *cluster) recovers() {
+// awaitRecovery waits until every broker that runs serves and no range is blocked.
+func (c *cluster) awaitRecovery() {
 	c.t.Helper()
 	for _, b := range c.nodes {
 		if b.Running() {
-			until(c.t, fmt.Sprintf("node %d is ready again", b.number), b.ready)
+			waitUntil(c.t, fmt.Sprintf("node %d is ready again", b.number), b.ready)
 		}
 	}
-	until(c.t, "no range is blocked", func() bool {
+	waitUntil(c.t, "no range is blocked", func() bool {
 		res, err := c.client(c.nodes[0]).Admin().ListBlockedRanges(c.t.Context(), &v1.ListBlockedRangesRequest{})
 		return err == nil && len(res.GetRanges()) == 0
 	})
 }
 
 // Each disk write of one follower is delayed by 50 ms. The quorum must not wait for it.
-func TestSlowDisk(t *testing.T) {
-	long(t)
+func TestSlowFollowerDoesNotDelayWrites(t *testing.T) {
+	skipUnlessLong(t)
 	inv.Covers(t, "INV-D1")
 	c, l, stop := underLoad(t, 1, 6, 300)
 	victim := c.nodes[c.primary(topic).number%3]
@@ -57,7 +57,7 @@ func TestSlowDisk(t *testing.T) {
 	t.Logf("with a slow follower, node %d: %.0f records acknowledged a second",
 		victim.number, float64(l.count()-from)/took)
 	fast()
-	c.recovers()
+	c.awaitRecovery()
 	l.grow(t, 300)
 	stop()
 	c.check(l)

@@ -10,7 +10,7 @@ import (
 // A broker is killed, stopped, paused and run out of disk space. There is no load, because a write
 // could hide a stuck range. Every range must become readable and then writable, during and after
 // the fault.
-func TestQuietRangesComeBack(t *testing.T) {
+func TestIdleRangesRecoverWithoutWrites(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-S18", "INV-S19", "INV-S11")
 	c := newCluster(t, 3)
@@ -33,10 +33,10 @@ func TestQuietRangesComeBack(t *testing.T) {
 			victim := c.nodes[(i+round)%3]
 			t.Logf("node %d is %s", victim.number, fault.what)
 			end := fault.do(victim)
-			q.worksWithout(victim)
+			q.checkAvailableWithout(victim)
 			t.Logf("node %d is back", victim.number)
 			end()
-			q.works()
+			q.checkAvailable()
 		}
 		if !longDrills() {
 			break
