@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// instant is a network and a server that take everything at once.
+// instant is a transport that acknowledges every request immediately.
 type instant struct {
 	requests, records atomic.Int64
 }
@@ -49,8 +49,7 @@ func (i *instant) RoundTrip(r *http.Request) (*http.Response, error) {
 	}, nil
 }
 
-// Allocations are per batch, not per record: with 2,000 records in a batch some hundreds of
-// allocations for the call vanish.
+// Allocations are per batch. With 2,000 records per batch, a call's few hundred are negligible.
 func TestProduceAllocatesPerBatch(t *testing.T) {
 	net := &instant{}
 	c := open(t, "http://instant", func(cfg *Config) { cfg.HTTPClient, cfg.Lanes = &http.Client{Transport: net}, 1 })
@@ -130,7 +129,7 @@ func BenchmarkProduceAsync(b *testing.B) {
 	}
 }
 
-// One record at a time: what the SDK, HTTP and the handler add to a barrier.
+// Sending one record at a time measures the overhead of the SDK, HTTP and the handler.
 func BenchmarkProduceOne(b *testing.B) {
 	f := newFake(0)
 	f.forget = true

@@ -28,8 +28,7 @@ func (a *away) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// TestFailoverToDiscoveredBroker: a client that was given one broker writes and reads on when that
-// one dies, and says who is asked. When it is back, that is said too.
+// The only configured broker dies. The client must continue, and log both failover and recovery.
 func TestFailoverToDiscoveredBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f, a := newFake(0), &away{}
@@ -69,8 +68,7 @@ func TestFailoverToDiscoveredBroker(t *testing.T) {
 	}
 }
 
-// TestConsumerDiscoversBrokers: a reader that begins at a cursor asks a broker nothing before it
-// reads, but for who else is there.
+// A consumer that starts at a cursor makes no call before reading, except to discover brokers.
 func TestConsumerDiscoversBrokers(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f, a := newFake(0), &away{}
@@ -102,8 +100,7 @@ func TestConsumerDiscoversBrokers(t *testing.T) {
 	}
 }
 
-// TestNoBrokerWithoutTLS: whoever was given https:// sends nothing in the clear because a broker
-// names such an address.
+// A client configured with https:// must ignore advertised plaintext addresses.
 func TestNoBrokerWithoutTLS(t *testing.T) {
 	c, err := New(Config{Servers: []string{"HTTPS://a:1"}})
 	if err != nil {
@@ -119,8 +116,8 @@ func TestNoBrokerWithoutTLS(t *testing.T) {
 	}
 }
 
-// TestUnresolvedLatestResumesAtStartTime: a consumer of what is new that ended before a broker
-// answered goes on at the time when it began, not at the oldest record.
+// A consumer of new records that stops before its first response must resume at its start time, not
+// at the oldest record.
 func TestUnresolvedLatestResumesAtStartTime(t *testing.T) {
 	f := newFake(0)
 	a := &away{}
@@ -160,7 +157,7 @@ func TestUnresolvedLatestResumesAtStartTime(t *testing.T) {
 	}
 }
 
-// TestDataLossIsLoggedByDefault: who does not ask for gaps still learns that data was lost.
+// Data loss is logged even if the application does not handle gaps.
 func TestDataLossIsLoggedByDefault(t *testing.T) {
 	var log bytes.Buffer
 	before := slog.Default()
@@ -177,8 +174,8 @@ func TestDataLossIsLoggedByDefault(t *testing.T) {
 	}
 }
 
-// TestFailoverFromUnavailableBroker: a client that was given one broker, which is cut off from the
-// others and refuses, goes to those that it has named.
+// The only configured broker is partitioned and rejects requests. The client must use the peers
+// that it advertised.
 func TestFailoverFromUnavailableBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	alone, f := newFake(0), newFake(0)
@@ -220,11 +217,10 @@ func TestReadDoesNotFailOverToAPausedBroker(t *testing.T) {
 	}
 }
 
-// TestAdminCallsAvoidHungBroker: a broker that takes connections and never answers costs an
-// administrative call its time once, and not each of them.
+// A broker that accepts connections but never responds may delay only one administrative call.
 func TestAdminCallsAvoidHungBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
-	l, err := net.Listen("tcp", "127.0.0.1:0") // the system accepts, nobody answers
+	l, err := net.Listen("tcp", "127.0.0.1:0") // the kernel accepts connections, but nothing responds
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -247,8 +243,7 @@ func TestAdminCallsAvoidHungBroker(t *testing.T) {
 	}
 }
 
-// TestConsumerIsUsedAgain: each iteration to the end has an end of its own, and Close ends one that
-// waits.
+// Each iteration determines its own end position, and Close interrupts a waiting one.
 func TestConsumerIsUsedAgain(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), nil)

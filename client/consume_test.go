@@ -33,8 +33,8 @@ func fillTopic(t testing.TB, c *Client, from, n int) {
 	}
 }
 
-// Stop anywhere, go on from the token with another consumer, while records come in and pages are
-// cut otherwise: none is lost, none comes twice, and the order of each key holds.
+// A new consumer can resume from any token, even if records arrive and page boundaries change. No
+// record is lost or duplicated, and per-key order holds.
 func TestResumeIsExact(t *testing.T) {
 	inv.Covers(t, "INV-C9")
 	for _, depth := range []uint8{0, 3} {
@@ -94,7 +94,7 @@ func TestResumeIsExact(t *testing.T) {
 	}
 }
 
-// The same consumer goes on where its loop was left, and CursorAtPage repeats the page.
+// A consumer resumes where its loop stopped, and CursorAtPage repeats the page.
 func TestConsumerResumesAfterBreak(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), func(cfg *Config) { cfg.Lanes = 1 })
@@ -137,8 +137,8 @@ func TestConsumerResumesAfterBreak(t *testing.T) {
 	}
 }
 
-// What was trimmed between stop and resume must not make the resume skip what is still there, and
-// it is told only of what it has not had.
+// If records are trimmed before a consumer resumes, it must not skip retained records, and the gap
+// must cover only unread ones.
 func TestResumeAfterTrim(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), func(cfg *Config) { cfg.Lanes = 1 })
@@ -217,7 +217,7 @@ func TestStartPositionsSelectRecords(t *testing.T) {
 	}
 }
 
-// A consumer at the end waits, gets what comes at once, and ends with its context.
+// A consumer at the tail receives new records immediately, and stops when its context is done.
 func TestConsumerWaitsForNewRecords(t *testing.T) {
 	f := newFake(0)
 	f.fetchErr = func(n int) error {
@@ -295,7 +295,7 @@ func TestConsumeFails(t *testing.T) {
 	}
 }
 
-// A batch that rotted is told, and the loop may go on after it.
+// A corrupt batch is reported, and iteration can continue after it.
 func TestCorruptBatchIsReportedAndSkipped(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), nil)

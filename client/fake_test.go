@@ -35,10 +35,10 @@ const (
 	refuse               // unavailable, nothing done
 	refuseInResult       // the same, said of the batch and not of the request
 	loseReply            // apply, then break the connection
-	cutReply             // apply, then break the connection in the middle of the answer
+	cutReply             // apply, then break the connection mid-response
 	lieCount             // apply, then speak of another number of records
 	noResult             // apply, then answer without a result
-	invalid              // refuse for good
+	invalid              // reject permanently
 )
 
 // fakeRange is one range's batches, stamped.
@@ -49,9 +49,8 @@ type fakeRange struct {
 	start   uint64 // below it all is trimmed
 }
 
-// fake is a broker that stores in memory, with one topic "t". It knows a (producer, sequence)
-// again, as a later Malachi does: so a record stored twice means that the client changed its
-// content or its name.
+// fake is an in-memory broker with one topic, "t". It deduplicates by (producer, sequence), so a
+// duplicate record means that the client changed a batch's content or identity.
 type fake struct {
 	malachiv1connect.UnimplementedProduceServiceHandler
 	malachiv1connect.UnimplementedFetchServiceHandler
@@ -74,7 +73,7 @@ type fake struct {
 	atTail   func(n int) *bool
 	servers  []string // what it says which brokers there are
 	forget   bool     // store nothing: for measuring
-	before   int      // how many ranges it tells of: there were no more when it was asked; 0: those that there are
+	before   int      // stale range count to report; 0 reports the actual count
 	cuts     int      // batches that lay in several ranges
 }
 
@@ -94,7 +93,7 @@ func (f *fake) set(change func()) {
 	change()
 }
 
-// sent gives the records of the batches that came since the last call.
+// sent returns the records received since the last call.
 func (f *fake) sent() []int {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -135,7 +134,7 @@ func (f *fake) serveAs(t testing.TB, produce malachiv1connect.ProduceServiceHand
 
 type cutKey struct{}
 
-// cutter writes half of the body and breaks the connection, if told to.
+// cutter can break the connection after writing half of the body.
 type cutter struct {
 	http.ResponseWriter
 	cut  *bool
@@ -280,8 +279,7 @@ func (f *fake) GetRoutes(_ context.Context, r *malachiv1.GetRoutesRequest) (*mal
 	return resp, nil
 }
 
-// place is what the fake's cursors hold: the next offset of each range, and which range comes
-// first.
+// place is the fake's cursor: the next offset of each range, and the range to read first.
 type place struct {
 	Next []uint64
 	Turn int

@@ -10,9 +10,8 @@ import (
 	"testing"
 )
 
-// TestHalfReadRequestIsRetried: a server that was stopped for longer than a header may take gives
-// up each connection that was made before, with an answer that is none: it has read the beginning
-// of the request only.
+// A server that was paused beyond its header timeout rejects existing connections after reading
+// only part of the request. That response says nothing about the request itself.
 func TestHalfReadRequestIsRetried(t *testing.T) {
 	var asked atomic.Int32
 	front, err := net.Listen("tcp", "127.0.0.1:0")
@@ -47,7 +46,7 @@ func TestHalfReadRequestIsRetried(t *testing.T) {
 	}
 }
 
-// givesUp answers the first connection as Go's server does whose time for a header is over.
+// givesUp responds to the first connection as net/http does after a header timeout.
 type givesUp struct {
 	net.Listener
 	asked *atomic.Int32

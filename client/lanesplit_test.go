@@ -19,8 +19,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// cuttingServer has one range when it is asked, and cuts each batch over several. It answers when
-// it is told to.
+// cuttingServer reports one range but splits each batch across several. The test releases its
+// responses.
 type cuttingServer struct {
 	malachiv1connect.ProduceServiceClient
 	answer chan error
@@ -53,9 +53,8 @@ func (s *cuttingServer) Produce(_ context.Context, r *malachiv1.ProduceRequest) 
 	}, nil
 }
 
-// cut has a client with one lane write records of one key to a server that cuts batches: one, three
-// that wait behind it, and two more after its answer. Nothing else is answered before all that may
-// come has come.
+// cut writes six records of one key through one lane: one, three queued after it, and two after its
+// response. Other responses are held until all possible requests have arrived.
 func cut(t *testing.T, first error) *cuttingServer {
 	s := &cuttingServer{answer: make(chan error), lanes: map[storage.ProducerID]bool{}}
 	c, err := New(Config{Servers: []string{"http://cuts"}, Lanes: 1, MaxBatchRecords: 1})
@@ -92,8 +91,7 @@ func cut(t *testing.T, first error) *cuttingServer {
 	return s
 }
 
-// TestKeyHasOneLaneAtATime: when a lane gives its keys to others, nothing of these is sent before
-// all that it has is written.
+// When a lane hands over its keys, the new lanes wait until its pending records are written.
 func TestKeyHasOneLaneAtATime(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	synctest.Test(t, func(t *testing.T) {
@@ -107,8 +105,7 @@ func TestKeyHasOneLaneAtATime(t *testing.T) {
 	})
 }
 
-// TestLaneDoesNotSplitAfterUnknownOutcome: an attempt that may still be on its way is known to be
-// late by newer batches of its own lane only.
+// A broker can detect a delayed attempt only through newer batches of the same lane.
 func TestLaneDoesNotSplitAfterUnknownOutcome(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	synctest.Test(t, func(t *testing.T) {
@@ -118,9 +115,8 @@ func TestLaneDoesNotSplitAfterUnknownOutcome(t *testing.T) {
 	})
 }
 
-// TestLanesFollowRanges: lanes that are wider than the ranges become narrower while records of many
-// keys come, and no batch is cut any more. Each key's records, and those without one, keep their
-// order.
+// Lanes that span several ranges split under load until no batch spans ranges. Order is preserved
+// per key and among keyless records.
 func TestLanesFollowRanges(t *testing.T) {
 	inv.Covers(t, "INV-C5")
 	seed := rand.Uint64()

@@ -6,8 +6,7 @@ import (
 	"testing"
 )
 
-// Records without a key keep their order over any number of ranges and retries, if that is asked
-// for.
+// If configured, keyless records keep their order across ranges and retries.
 func TestKeylessInOrder(t *testing.T) {
 	f := newFake(5)
 	f.faults = func(n int) fault { return []fault{fine, refuse, loseReply, refuseInResult}[n%4] }

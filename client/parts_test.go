@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// cutting is a broker whose topic has more ranges than an SDK has lanes, and of which some refuse.
+// cutting is a broker with more ranges than the SDK has lanes. Some ranges reject writes.
 type cutting struct {
 	*fake
 	refuses func(attempt int, key string) *malachiv1.ProduceError // of the range of that key
@@ -84,8 +84,7 @@ func keysOf(b []byte) (out []string) {
 	return out
 }
 
-// TestOnlyFailedPartsAreRetried: of a batch over several ranges only what was not written is sent
-// again, and each record gets the outcome of its own range.
+// Each record of a multi-range batch gets the outcome of its own range.
 func TestOnlyFailedPartsAreRetried(t *testing.T) {
 	inv.Covers(t, "INV-M12")
 	f := newFake(7)
@@ -168,8 +167,7 @@ func (beforeTheSplit) GetRoutes(context.Context, *malachiv1.GetRoutesRequest) (*
 	return &malachiv1.GetRoutesResponse{}, nil
 }
 
-// TestLaneSplitsAroundBlockedRange: after a split one range refuses for long. The lane that has its
-// keys and those of others becomes narrower all the same, so that it holds up these no longer.
+// One range stays blocked after a split. Its lane must still split, so that other keys progress.
 func TestLaneSplitsAroundBlockedRange(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	f := newFake(1)
@@ -203,7 +201,7 @@ func TestLaneSplitsAroundBlockedRange(t *testing.T) {
 	}
 }
 
-// TestIncompletePartResultsFailTheBatch: an answer that leaves out a record is no answer for any.
+// A response that omits one record is invalid for all of them.
 func TestIncompletePartResultsFailTheBatch(t *testing.T) {
 	broker := &cutting{fake: newFake(7), attempts: map[storage.ProducerID]int{}, took: map[string]int{}, lie: true,
 		refuses: func(int, string) *malachiv1.ProduceError { return refused(malachiv1.Reason_DISK_FULL, false) }}

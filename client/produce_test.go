@@ -49,7 +49,7 @@ func open(t testing.TB, url string, edit func(*Config)) *Client {
 	return c
 }
 
-// readAll reads the topic to its end and gives, per key, the values in order.
+// readAll reads the whole topic and returns each key's values in order.
 func readAll(t testing.TB, c *Client) map[string][]string {
 	t.Helper()
 	con, err := c.Consume("t", ConsumeConfig{ExitAtEnd: true})
@@ -66,8 +66,8 @@ func readAll(t testing.TB, c *Client) map[string][]string {
 	return out
 }
 
-// Faults of every retryable kind, several producers at once, a topic with more ranges than lanes
-// and one with fewer: each key's records are there once and in order.
+// Each key's records are stored once and in order, with concurrent producers, every retryable
+// fault, and both more and fewer ranges than lanes.
 func TestOrderPerKeyAcrossRetries(t *testing.T) {
 	for _, depth := range []uint8{0, 3, 7} {
 		for _, compression := range []string{CompressionNone, CompressionS2, CompressionZstd} {
@@ -242,7 +242,7 @@ func TestBackPressureBlocksAndReleases(t *testing.T) {
 	}
 }
 
-// A function that produces anew when the buffer is full must not wait for its own record.
+// A callback that produces while the buffer is full must not wait for its own record.
 func TestResultMayProduce(t *testing.T) {
 	f := newFake(0)
 	c := open(t, f.serve(t), func(cfg *Config) { cfg.MaxBufferedRecords = 1 })
@@ -369,7 +369,7 @@ func TestPermanentErrorsAreNotRetried(t *testing.T) {
 			t.Errorf("fault %d: %v", what, err)
 		}
 	}
-	// Once it may have been written, a later refusal does not make it certain.
+	// An unknown outcome stays unknown even if a retry is rejected.
 	f.set(func() {
 		first := f.calls
 		f.faults = func(n int) fault {
@@ -407,8 +407,8 @@ func TestRequestTimeoutIsRetried(t *testing.T) {
 	}
 }
 
-// The time of a record begins when the client takes it in: what waits behind a batch that is not
-// taken fails with it, and not after a time of its own.
+// A record's timeout starts when the client accepts it, so records queued after a stuck batch fail
+// together with it.
 func TestDeliveryTimeoutIncludesQueueing(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const timeout, batches = 5 * time.Second, 20
@@ -480,7 +480,7 @@ func TestFailoverFromDeadBroker(t *testing.T) {
 	}
 }
 
-// TestCancellationAffectsOnlyItsCaller: that ends no other's call, whatever it says as its cause.
+// This holds for any cancellation cause.
 func TestCancellationAffectsOnlyItsCaller(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f := newFake(0)
@@ -502,7 +502,7 @@ func TestCancellationAffectsOnlyItsCaller(t *testing.T) {
 	}
 }
 
-// held lets no call through until on is closed, and tells of the first.
+// held blocks calls until on is closed, and signals the first one.
 type held struct {
 	came, on chan struct{}
 	once     sync.Once
@@ -529,7 +529,7 @@ func TestReplacedDefaultTransport(t *testing.T) {
 	}
 }
 
-// naming is a broker whose answers name another one as the nearer.
+// naming is a broker whose responses point to another broker as the primary.
 type naming struct {
 	*fake
 	near string
@@ -559,8 +559,7 @@ func (g *gone) RoundTrip(r *http.Request) (*http.Response, error) {
 	return http.DefaultTransport.RoundTrip(r)
 }
 
-// TestUnreachablePrimaryIsTriedOnce: a broker that others name, and that this client does not
-// reach, costs it one attempt and not one for each batch.
+// An unreachable primary costs one attempt in total, not one per batch.
 func TestUnreachablePrimaryIsTriedOnce(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	f, g := newFake(0), &gone{host: "broker2.invalid:4040"}
@@ -577,7 +576,7 @@ func TestUnreachablePrimaryIsTriedOnce(t *testing.T) {
 	}
 }
 
-// A broker that is cut off from the others answers, and refuses: the client goes to another one.
+// The client fails over from a partitioned broker that rejects requests.
 func TestFailoverFromBrokerWithoutQuorum(t *testing.T) {
 	inv.Covers(t, "INV-C14")
 	alone, f := newFake(0), newFake(0)
@@ -650,7 +649,7 @@ func TestLingerCollects(t *testing.T) {
 	}
 	c = open(t, f.serve(t), func(cfg *Config) { cfg.Linger = time.Millisecond })
 	add()
-	done.Wait() // the time ran out, nobody flushed
+	done.Wait() // sent by the timer, without a flush
 }
 
 func TestRecordLimits(t *testing.T) {

@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// A reader ends where he began to want to, though something new comes with every record that he
-// reads; and goes on behind that.
+// A consumer stops at the end position fixed at its start, even if records keep arriving, and can
+// resume from there.
 func TestExitAtEndStopsOnBusyTopic(t *testing.T) {
 	for name, until := range map[string]func(between time.Time) ConsumeConfig{
 		"at the end":     func(time.Time) ConsumeConfig { return ConsumeConfig{ExitAtEnd: true} },

@@ -10,7 +10,7 @@ import (
 	"github.com/malachilog/malachi/storage/group"
 )
 
-// Below the required feature level, the topic is imported without them and the caller is told.
+// Below the required feature level, the topic is imported without them and the result reports it.
 func TestImportIncludesConsumerGroups(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)

@@ -32,7 +32,7 @@ type Report struct {
 // rest have working disks and all reach each other. reports has an entry for
 // each live broker, empty if it could not be asked.
 //
-// Unless the rest is a majority, nobody is degraded: there would be no better
+// Unless the rest is a majority, no broker is degraded: there would be no better
 // place for the work.
 func diagnose(reports map[storage.BrokerID]Report, readOnly func(storage.BrokerID) bool) map[storage.BrokerID]string {
 	degraded := map[storage.BrokerID]string{}

@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// service runs replicas on a memory file system; clock is what they are told.
+// service runs replicas on an in-memory file system with a test-controlled clock.
 func service(t *testing.T, boot storage.Boot, clock *time.Time) *Service {
 	t.Helper()
 	store, err := rangelog.Open(rangelog.Config{

@@ -77,7 +77,7 @@ type Dir struct {
 }
 
 // Open locks the directory and reads its marker. An empty directory gets one, with a broker id from
-// rand. Errors wrap storage.ErrFolderRefused: in use, not empty and without a marker, of a newer
+// rand. Errors wrap storage.ErrDataDirRefused: in use, not empty and without a marker, of a newer
 // format or level (also storage.ErrNewerFormat), or a marker that does not verify. On error nothing
 // but the lock file was changed.
 func Open(fs vfs.FS, rand io.Reader) (*Dir, error) {

@@ -78,7 +78,7 @@ func TestMarkerUpdateIsAtomicOnPowerLoss(t *testing.T) {
 				ok = ok || found && m == w
 			}
 			if !ok && len(want) == 0 && found && m.Boot == 0 {
-				ok = true // the founding was complete
+				ok = true // bootstrap had completed
 			}
 			if !ok {
 				t.Fatalf("found %+v (%v), may be %+v", m, found, want)

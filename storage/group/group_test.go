@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// joined is a group on a topic of two ranges that member 1 has, and that member 2 has just joined.
+// joined returns a group in which member 1 owns both ranges and member 2 has just joined.
 func joined(t *testing.T) (*Group, *log) {
 	t.Helper()
 	l := &log{given: map[storage.Position]int{}}
@@ -43,7 +43,6 @@ func twoMembers(t *testing.T) (*Group, *log) {
 	return g, l
 }
 
-// TestInvalidChangeLeavesStateUnchanged: what a member may not do changes nothing.
 func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 	inv.Covers(t, "INV-G2", "INV-G3", "INV-G8")
 	g, l := twoMembers(t)
@@ -99,8 +98,7 @@ func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 	}
 }
 
-// TestLeaveKeepsOtherAssignments: who stays keeps what it has, and the generation says when hands
-// change.
+// Remaining members keep their ranges, and the generation reflects each reassignment.
 func TestLeaveKeepsOtherAssignments(t *testing.T) {
 	inv.Covers(t, "INV-G4")
 	g, l := twoMembers(t)
@@ -136,7 +134,7 @@ func TestLeaveKeepsOtherAssignments(t *testing.T) {
 	}
 }
 
-// TestSameAssignmentIgnoresOtherMembers: a waiting member hears of what is its own, and of its end.
+// A waiting member is woken only by changes to its own assignment or by its removal.
 func TestSameAssignmentIgnoresOtherMembers(t *testing.T) {
 	g, l := twoMembers(t)
 	after := func(g *Group, c Change) *Group {
@@ -166,8 +164,7 @@ func TestSameAssignmentIgnoresOtherMembers(t *testing.T) {
 	}
 }
 
-// TestRangeWithUnprocessedRecordsIsNotReleased: a member that is to give a range up keeps it until
-// it has worked off all that it has had of it.
+// A member keeps a revoked range until it has processed all records fetched from it.
 func TestRangeWithUnprocessedRecordsIsNotReleased(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, l := twoMembers(t)
@@ -201,8 +198,8 @@ func TestRangeWithUnprocessedRecordsIsNotReleased(t *testing.T) {
 	}
 }
 
-// TestDelayedCommandReleasesNothing: a member's call was lost, its command was not. Meanwhile the
-// member has called again and has more in hand, and another one waits for its range.
+// A member's call fails, but its command is applied later. By then the member has fetched more
+// records, and another member is waiting for the range.
 func TestDelayedCommandReleasesNothing(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, l := twoMembers(t)
@@ -233,8 +230,6 @@ func TestDelayedCommandReleasesNothing(t *testing.T) {
 	}
 }
 
-// TestRangeIsAssignedOnlyAfterRelease: a member that joins gets a range when its owner has given it
-// up, not before.
 func TestRangeIsAssignedOnlyAfterRelease(t *testing.T) {
 	inv.Covers(t, "INV-G1")
 	g, _ := joined(t)

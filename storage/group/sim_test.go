@@ -18,10 +18,9 @@ import (
 	"github.com/malachilog/malachi/storage/group/member"
 )
 
-// The simulation runs the group's record, the places of its members and what finds the silent ones,
-// as brokers do, among members that stall, die, return and answer late, under brokers that are
-// behind and of which two believe that they lead, while the topic's ranges split and merge. Now and
-// then all is lost but what a bucket has.
+// The simulation runs the group state machine, member cursors and session expiry as brokers do.
+// Members stall, crash, return and respond late. Brokers have stale state, and two act as leader.
+// Ranges split and merge, and occasionally the cluster is restored from a bucket.
 
 const (
 	second  = storage.Time(1e9)
@@ -61,9 +60,9 @@ func (l *log) add(s storage.Slice, parents ...storage.RangeID) storage.RangeID {
 	return id
 }
 
-// restore leaves what a bucket has: of the ranges that its manifest, which has the first ones and
-// knows that some of them had ended, each that had not ended with a part of its records. On a new
-// timeline others follow these. It returns how many records of each key came back.
+// restore reduces the log to the ranges in a manifest. Those still open in the manifest keep only a
+// prefix of their records and get successors on a new timeline. It returns the number of restored
+// records per key.
 func (l *log) restore(closed []bool, part func(records int) int) map[storage.Position]int {
 	l.line++
 	var cut []storage.RangeID
@@ -95,7 +94,7 @@ func (l *log) restore(closed []bool, part func(records int) int) map[storage.Pos
 	return maps.Clone(l.given)
 }
 
-// ended says of each range whether it has: what a manifest knows.
+// ended reports which ranges have ended, as a manifest would record it.
 func (l *log) ended() (out []bool) {
 	for _, r := range l.ranges {
 		out = append(out, r.Closed)
@@ -134,7 +133,7 @@ func (l *log) merge(r *logRange) {
 	}
 }
 
-// before is how many records of a key lie before a group's positions.
+// before counts a key's records before the group's positions.
 func (l *log) before(g *Group, key storage.Position) (n int) {
 	i := slices.IndexFunc(g.Positions, func(p Position) bool { return p.Slice.Holds(key) })
 	at := g.Positions[i]
@@ -166,7 +165,7 @@ type world struct {
 	// What a bucket has, each as it was when it was written.
 	manifest []bool
 	saved    *Group
-	owed     map[storage.Position]bool // keys of which the group had read what did not come back; until it was told
+	owed     map[storage.Position]bool // keys with consumed records that were not restored, until the gap is reported
 }
 
 func newWorld(t *rapid.T) *world {
@@ -201,7 +200,7 @@ func (w *world) apply(c Change) error {
 // assigned checks that a generation says who has what.
 func (w *world) assigned(g *Group) {
 	var who string
-	for i, p := range g.Positions { // slices are cut by splits, which changes nobody's part
+	for i, p := range g.Positions { // splits divide slices without changing ownership
 		if i == 0 || p.Owner != g.Positions[i-1].Owner || p.Next != g.Positions[i-1].Next {
 			who += fmt.Sprintf("%x:%x>%x ", p.Slice.First(), p.Owner[0], p.Next[0])
 		}
@@ -241,13 +240,13 @@ func (w *world) join(name string) {
 	m.request = m.StartPoll()
 	m.response = w.servePoll(m.id, m.request, 0)
 	m.Join(m.id.String(), m.response.Cursor, w.readClock())
-	for _, o := range w.members { // a name is taken again by who was started anew
+	for _, o := range w.members { // a restarted member reuses its name
 		o.dead = o.dead || name != "" && o.name == name
 	}
 	w.members = append(w.members, m)
 }
 
-// restore loses the cluster and everybody who reads there, and brings back what the bucket has.
+// restore discards the cluster and its consumers, and restores from the bucket.
 func (w *world) restore() {
 	if w.saved == nil {
 		return
@@ -271,8 +270,8 @@ func (w *world) restore() {
 	w.manifest, w.saved = w.log.ended(), w.record
 }
 
-// tell moves a reader over what a restore has not brought back, and returns of which part of the
-// keyspace he is to be told so.
+// tell advances a consumer past records that were not restored, and returns the part of the
+// keyspace for which it gets a gap.
 func (w *world) tell(f *frontier.Frontier) (told []storage.Slice) {
 	for i := range f.Positions {
 		p := &f.Positions[i]
@@ -284,7 +283,7 @@ func (w *world) tell(f *frontier.Frontier) (told []storage.Slice) {
 	return told
 }
 
-// evict lets one of the leaders look, which may believe in an old record.
+// evict runs session expiry on one of the leaders, whose state may be stale.
 func (w *world) evict(leader, behind int) {
 	if len(w.past) == 0 {
 		return
@@ -298,7 +297,7 @@ func (w *world) evict(leader, behind int) {
 	}
 }
 
-// all lets everybody but one go on.
+// all advances every member except one.
 func (w *world) all(but *consumer, steps int) {
 	for _, m := range w.members {
 		if m != but {
@@ -351,7 +350,7 @@ func (w *world) step(keys []storage.Position) {
 		w.now += session + moment + second
 		w.sendHeartbeat(m)
 		w.evict(leader, 1)
-	case what == 11: // all others go on at once
+	case what == 11: // all other members continue immediately
 		w.all(m, 10)
 	case what == 12:
 		w.sendHeartbeat(m)
@@ -367,8 +366,8 @@ func (w *world) step(keys []storage.Position) {
 	w.members = slices.DeleteFunc(w.members, func(m *consumer) bool { return m.dead })
 }
 
-// TestSimulatedGroupHasOneOwnerPerRange: no range has two readers, each key comes in order, nothing
-// is skipped, what was worked off never comes again, and whoever is left gets all.
+// The simulation also checks per-key order, that no record is skipped, that committed records are
+// not redelivered, and that the remaining members read everything.
 func TestSimulatedGroupHasOneOwnerPerRange(t *testing.T) {
 	inv.Covers(t, "INV-G1", "INV-G3", "INV-G4", "INV-G5", "INV-G8", "INV-G9", "INV-G11", "INV-G12")
 	rounds := 20 // of 100 histories each: some faults need many

@@ -391,9 +391,9 @@ func (w *world) takeImage() bool {
 	return true
 }
 
-// startImage starts a copy of a disk that was taken earlier: a clone beside the original, or a
-// rollback of it. Root must know a later group of the original, which it does some 30 seconds after
-// the copy: before that a copy cannot be told from the original, which is a stated limit.
+// startImage starts an earlier image of a disk, as a clone or a rollback. Root must know a later
+// journal group of the original, which takes about 30 seconds. Until then the two are
+// indistinguishable, which is a documented limit.
 func (w *world) startImage() bool {
 	if len(w.images) == 0 {
 		return false

@@ -57,7 +57,7 @@ func TestAWS(t *testing.T) {
 	if err := os.WriteFile(rc, nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	copied := t.TempDir() // init writes into the folders
+	copied := t.TempDir() // init writes to the module directories
 	if err := os.CopyFS(copied, os.DirFS("..")); err != nil {
 		t.Fatal(err)
 	}

@@ -40,7 +40,7 @@ func serve(t *testing.T, p *Port) (raftio.ITransport, <-chan pb.MessageBatch, <-
 	tr := p.Create(config.NodeHostConfig{}, func(b pb.MessageBatch) {
 		select {
 		case messages <- b:
-		default: // a peer that goes on
+		default: // a peer that continues
 		}
 	}, func(c pb.Chunk) bool { chunks <- c; return true })
 	if err := tr.Start(); err != nil {

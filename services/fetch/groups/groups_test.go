@@ -165,7 +165,7 @@ func TestJoinDuringHeartbeatEndsPoll(t *testing.T) {
 	a, b := &reader{c: c, s: s}, &reader{c: c, s: s}
 	a.poll()
 	a.poll()
-	c.now = c.now.Add(10 * time.Second) // a sign of life is due
+	c.now = c.now.Add(10 * time.Second) // a heartbeat is due
 	c.before = func() { b.poll() }
 	a.poll()
 	if got := a.poll().GetAssignment(); len(got.GetRanges()) != 1 || got.GetRanges()[0].GetLeaving() {

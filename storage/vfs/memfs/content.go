@@ -82,7 +82,7 @@ func (c *content) copySectors(i int64, src *content, mask uint8) {
 		return
 	}
 	if mask == 0xff {
-		if p != nil && src.owner != nil && p.owner == src.owner { // src alone holds it, so this write races with nobody
+		if p != nil && src.owner != nil && p.owner == src.owner { // src alone holds it, so this write cannot race
 			p.owner = nil
 		}
 		c.ensureSlot(i)

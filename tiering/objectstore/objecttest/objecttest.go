@@ -298,7 +298,7 @@ func testIfAbsentRace(t *testing.T, b objectstore.Bucket) {
 			requireErrorIs(t, fmt.Sprintf("creator %d", i), err, objectstore.ErrExists)
 		}
 		if winner < 0 {
-			t.Fatalf("nobody created %s: %v", key, errs)
+			t.Fatalf("no writer created %s: %v", key, errs)
 		}
 		requireEqual(t, key, get(t, b, key, objectstore.Whole), []byte(fmt.Sprint(winner)))
 	}

@@ -53,7 +53,7 @@ func RunWire(t *testing.T, d Wire) {
 		{"EndlessAnswer", wireEndless},
 		{"EmptyPages", wireEmptyPages},
 		{"Credentials", wireCredentials},
-		{"NobodyThere", wireConnectionRefused},
+		{"ConnectionRefused", wireConnectionRefused},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			p, bucket := StartProxy(t, g.URL), g.Bucket(t)

@@ -1,6 +1,6 @@
 #!/bin/bash
-# Boots the Debian of this machine with its own systemd, on a copy that is gone afterwards, and has it carry out service.sh. Wants root, a mount namespace of its own, a .deb,
-# an .rpm and an empty folder, where it leaves what was printed.
+# Boots a temporary copy of this Debian host under systemd and runs service.sh in it. Requires root,
+# a private mount namespace, a .deb, an .rpm and an empty directory for the output.
 set -eu
 here=$(dirname "$(realpath "$0")") deb=$(realpath "$1") rpm=$(realpath "$2") folder=$(realpath "$3")
 layers=$(mktemp -d)

@@ -1,8 +1,8 @@
-# What an operator does with the package: install, start, lose the process, restart, err in the configuration, remove.
+# Tests the package life cycle: install, start, crash, restart, invalid configuration and removal.
 set -ex
 export DEBIAN_FRONTEND=noninteractive
 dpkg -i /malachi.deb
-systemctl enable --now malachi # ends when the broker serves
+systemctl enable --now malachi # returns once the broker is ready
 malachi topic create orders
 echo hello | malachi produce orders
 kill -9 "$(systemctl show -p MainPID --value malachi)"
@@ -16,12 +16,12 @@ if systemctl start malachi; then exit 1; fi
 journalctl -u malachi | grep 'no_such_key: no such key'
 sed -i '$d' /etc/malachi/server.yaml
 systemctl start malachi
-dpkg -i /malachi.deb # again, as an upgrade: the broker goes on
+dpkg -i /malachi.deb # again, as an upgrade: the broker keeps running
 systemctl is-active malachi
 dpkg -r malachi
 if systemctl is-active malachi; then exit 1; fi
 test -e /var/lib/malachi/LOCK
-if command -v rpm; then # on the folder that is left
+if command -v rpm; then # reuses the data directory
 	rpm -i --nodeps /malachi.rpm
 	systemctl enable --now malachi
 	malachi consume orders --exit-at-end | grep hello

@@ -38,7 +38,7 @@ type lockedDataDir struct {
 }
 
 // openDataDir opens and locks an existing data directory. It returns exit.ErrNothingHere if the
-// path is not one, and storage.ErrFolderRefused if it is in use, has a newer format or has a
+// path is not one, and storage.ErrDataDirRefused if it is in use, has a newer format or has a
 // corrupt marker.
 func openDataDir(dir string) (_ *lockedDataDir, err error) {
 	if dir == "" {
