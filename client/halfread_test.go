@@ -24,7 +24,7 @@ func TestHalfReadRequestIsRetried(t *testing.T) {
 	}
 	s := httptest.NewUnstartedServer(httputil.NewSingleHostReverseProxy(back))
 	_ = s.Listener.Close()
-	s.Listener = givesUp{front, &asked}
+	s.Listener = headerTimeoutListener{front, &asked}
 	s.Start()
 	defer s.Close()
 	c, err := New(Config{Servers: []string{s.URL}})
@@ -46,13 +46,13 @@ func TestHalfReadRequestIsRetried(t *testing.T) {
 	}
 }
 
-// givesUp responds to the first connection as net/http does after a header timeout.
-type givesUp struct {
+// headerTimeoutListener responds to the first connection as net/http does after a header timeout.
+type headerTimeoutListener struct {
 	net.Listener
 	asked *atomic.Int32
 }
 
-func (l givesUp) Accept() (net.Conn, error) {
+func (l headerTimeoutListener) Accept() (net.Conn, error) {
 	c, err := l.Listener.Accept()
 	if err != nil || l.asked.Add(1) > 1 {
 		return c, err

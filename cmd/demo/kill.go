@@ -21,15 +21,15 @@ func killDemo(ctx context.Context, o options) (err error) {
 	if err != nil {
 		return err
 	}
-	folder, err := os.MkdirTemp("", "malachi-demo")
+	dir, err := os.MkdirTemp("", "malachi-demo")
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, os.RemoveAll(folder)) }()
-	b := &brokerProcess{malachi: o.malachi, ready: filepath.Join(folder, "ready.json")}
+	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	b := &brokerProcess{malachi: o.malachi, ready: filepath.Join(dir, "ready.json")}
 	dev := func(api, ops string) []string {
 		return []string{
-			"dev", "--data", filepath.Join(folder, "data"), "--api", api, "--ops", ops, "--log-level", "warn",
+			"dev", "--data", filepath.Join(dir, "data"), "--api", api, "--ops", ops, "--log-level", "warn",
 		}
 	}
 	if err := b.start(ctx, dev("127.0.0.1:0", "127.0.0.1:0")...); err != nil {

@@ -20,7 +20,7 @@ import (
 // site is the tier demo's directory, with successive brokers and their shared bucket.
 type site struct {
 	options
-	folder string
+	dir    string
 	broker *brokerProcess
 	began  time.Time
 }
@@ -32,12 +32,12 @@ func tierDemo(ctx context.Context, o options) (err error) {
 	if err != nil {
 		return err
 	}
-	folder, err := os.MkdirTemp("", "malachi-demo")
+	dir, err := os.MkdirTemp("", "malachi-demo")
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, os.RemoveAll(folder)) }()
-	s := &site{options: o, folder: folder, began: time.Now()}
+	defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+	s := &site{options: o, dir: dir, began: time.Now()}
 	if err := s.startBroker(ctx, "first"); err != nil {
 		return err
 	}
@@ -51,7 +51,7 @@ func tierDemo(ctx context.Context, o options) (err error) {
 	}
 
 	s.broker.Kill()
-	if err := os.RemoveAll(filepath.Join(folder, "first")); err != nil {
+	if err := os.RemoveAll(filepath.Join(dir, "first")); err != nil {
 		return err
 	}
 	s.logStep("killed the broker (kill -9) and deleted its disk: %s of objects are all there is",
@@ -75,13 +75,13 @@ func (s *site) logStep(format string, args ...any) {
 	fmt.Printf("%5.1f s  %s\n", time.Since(s.began).Seconds(), fmt.Sprintf(format, args...))
 }
 
-func (s *site) bucket() string { return filepath.Join(s.folder, "bucket") }
+func (s *site) bucket() string { return filepath.Join(s.dir, "bucket") }
 
 // startBroker starts a broker on an empty disk of that name.
 func (s *site) startBroker(ctx context.Context, disk string) error {
-	config := filepath.Join(s.folder, disk+".yaml")
+	config := filepath.Join(s.dir, disk+".yaml")
 	text := strings.Join([]string{
-		"data: " + strconv.Quote(filepath.Join(s.folder, disk)), "bucket: " + strconv.Quote("dir:"+s.bucket()),
+		"data: " + strconv.Quote(filepath.Join(s.dir, disk)), "bucket: " + strconv.Quote("dir:"+s.bucket()),
 		"bootstrap: true", "vnodes: 4", "election_timeout: 200ms",
 		"api: 127.0.0.1:0", "ops: 127.0.0.1:0", "rpc: 127.0.0.1:0", "raft: 127.0.0.1:0", "gossip: 127.0.0.1:0",
 		"log_level: warn", "disk_reserve: 64MiB",
@@ -90,7 +90,7 @@ func (s *site) startBroker(ctx context.Context, disk string) error {
 	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
 		return err
 	}
-	s.broker = &brokerProcess{malachi: s.options.malachi, ready: filepath.Join(s.folder, disk+".json")}
+	s.broker = &brokerProcess{malachi: s.options.malachi, ready: filepath.Join(s.dir, disk+".json")}
 	return s.broker.start(ctx, "server", "--config", config)
 }
 
@@ -156,7 +156,7 @@ func (s *site) flushAndEvict(ctx context.Context) error {
 				return err
 			}
 			// Only the empty open segments remain.
-			if left := dirSize(filepath.Join(s.folder, "first", "segments")); copies == 0 && left < 4096 {
+			if left := dirSize(filepath.Join(s.dir, "first", "segments")); copies == 0 && left < 4096 {
 				s.logStep("%d segments are in the bucket, "+
 					"and no record is left on the broker's disk (%d bytes of segment files)", segments, left)
 				if segments < s.mib/4 {
@@ -193,8 +193,8 @@ func countTiered(ctx context.Context, c *client.Client) (segments, copies int, e
 }
 
 // dirSize sums the file sizes in a directory, ignoring files that are being deleted.
-func dirSize(folder string) (n int64) {
-	_ = filepath.WalkDir(folder, func(_ string, d fs.DirEntry, err error) error {
+func dirSize(dir string) (n int64) {
+	_ = filepath.WalkDir(dir, func(_ string, d fs.DirEntry, err error) error {
 		if err == nil && d.Type().IsRegular() {
 			if info, err := d.Info(); err == nil {
 				n += info.Size()

@@ -251,7 +251,7 @@ func TestNewerDataDirIsRefusedUnchanged(t *testing.T) {
 	} {
 		var errOut bytes.Buffer
 		code := run(t.Context(), args, terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: &errOut})
-		if code != exit.Folder || strings.Count(errOut.String(), "\n") != 1 ||
+		if code != exit.DataDir || strings.Count(errOut.String(), "\n") != 1 ||
 			!strings.Contains(errOut.String(), "newer version") {
 			t.Errorf("%s: exit %d: %s", args[0], code, errOut.String())
 		}

@@ -213,7 +213,7 @@ func (s *Service) rangeOf(r *metadata.Range, committed map[storage.SegmentID]sto
 		return out
 	}
 	out.OpenSegment = r.Open.ID.String()
-	if end, told := committed[r.Open.ID]; told {
+	if end, reported := committed[r.Open.ID]; reported {
 		e := uint64(end)
 		out.CommittedEnd = &e
 	}
@@ -331,7 +331,7 @@ func (s *Service) segmentOf(
 	out.Replicas, out.Incoming, out.CopiesWanted = formatBrokerIDs(seg.Replicas), formatBrokerIDs(seg.Incoming()),
 		int32(wanted)
 	if seg.State == metadata.SegmentOpen {
-		if end, told := committed[seg.ID]; told {
+		if end, reported := committed[seg.ID]; reported {
 			e := uint64(end)
 			out.End = &e
 		}

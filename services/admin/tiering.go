@@ -25,7 +25,7 @@ type Tier interface {
 	Status() tier.Status
 	Paused() bool
 	Locations(*metadata.Topic) map[storage.SegmentID]tier.Location
-	FlushTo(ctx context.Context, topic, cursor string, told func(tier.FlushProgress)) error
+	FlushTo(ctx context.Context, topic, cursor string, onProgress func(tier.FlushProgress)) error
 	MoveBucket(context.Context, tier.Move) (tier.Moved, error)
 	Reclaim(ctx context.Context, url string) error
 }
@@ -43,7 +43,7 @@ type Restore interface {
 	Topic(
 		ctx context.Context, url string, cluster storage.ClusterID, uid storage.TopicUID, want restore.Options,
 	) (restore.Restorable, error)
-	Adopt(ctx context.Context, topic string, told func(restore.Adopted)) error
+	Adopt(ctx context.Context, topic string, onProgress func(restore.Adopted)) error
 }
 
 // GetTieringStatus reports the stored data, the upload backlog and the health of the buckets.

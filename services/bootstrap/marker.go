@@ -43,11 +43,11 @@ func (m marker) Bootstrap() (storage.ClusterID, error) {
 // Join makes the cluster durable.
 func (m marker) Join(id storage.ClusterID) error { return m.setCluster(id, false) }
 
-func (m marker) setCluster(id storage.ClusterID, founding bool) error {
+func (m marker) setCluster(id storage.ClusterID, bootstrapping bool) error {
 	_, err := m.dir.Update(func(m *datadir.Marker) {
 		m.Cluster = id.String()
-		m.Founding = founding
-		m.Joining = !founding
+		m.Founding = bootstrapping
+		m.Joining = !bootstrapping
 	})
 	return err
 }

@@ -42,11 +42,11 @@ func (s RaftGroupServer) Replica(ctx context.Context, req *intrav1.ReplicaReques
 
 // Numbers returns the caller's replica numbers.
 func (s RaftGroupServer) Numbers(ctx context.Context, req *intrav1.NumbersRequest) (*intrav1.NumbersResponse, error) {
-	told, err := s.Replicas.Numbers(ctx, storage.BrokerID(req.GetBroker()))
+	assignment, err := s.Replicas.Numbers(ctx, storage.BrokerID(req.GetBroker()))
 	if err != nil {
 		return nil, err
 	}
-	return &intrav1.NumbersResponse{Removed: told.Removed, Numbers: told.Numbers}, nil
+	return &intrav1.NumbersResponse{Removed: assignment.Removed, Numbers: assignment.Numbers}, nil
 }
 
 // ProbeRaftReplica checks a broker's replica of a Raft group and returns the broker's boot. It
@@ -117,7 +117,7 @@ func (n *Node) identifyPeer(ctx context.Context, c *connect.Client) *intrav1.Hel
 // never decrease, so the highest wins.
 func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Assignment, error) {
 	var mu sync.Mutex // guards the next two variables
-	told, answers := reconciler.Assignment{Numbers: map[uint64]uint32{}}, 0
+	assignment, answers := reconciler.Assignment{Numbers: map[uint64]uint32{}}, 0
 	n.callAllPeers(ctx, peerTimeout, func(ctx context.Context, _ string, c *connect.Client) {
 		if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
 			return
@@ -130,15 +130,15 @@ func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Assignment, 
 		mu.Lock()
 		defer mu.Unlock()
 		answers++
-		told.Removed = told.Removed || res.GetRemoved()
+		assignment.Removed = assignment.Removed || res.GetRemoved()
 		for group, number := range res.GetNumbers() {
-			told.Numbers[group] = max(told.Numbers[group], number)
+			assignment.Numbers[group] = max(assignment.Numbers[group], number)
 		}
 	})
 	if answers == 0 {
-		return told, fmt.Errorf("no other broker responded: %w", storage.ErrUnavailable)
+		return assignment, fmt.Errorf("no other broker responded: %w", storage.ErrUnavailable)
 	}
-	return told, nil
+	return assignment, nil
 }
 
 // ProbeBroker checks by RPC that a broker is running. It fails if a different broker, such as one

@@ -153,7 +153,7 @@ func (n *Node) ExplainRejection(ctx context.Context, refusal error) error {
 	if refusal == nil {
 		return nil
 	}
-	if told, err := n.FetchReplicaNumbers(ctx); err == nil && told.Removed {
+	if assignment, err := n.FetchReplicaNumbers(ctx); err == nil && assignment.Removed {
 		return reconciler.ErrRemoved
 	}
 	return refusal

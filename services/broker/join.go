@@ -139,14 +139,14 @@ const dnsRetryInterval = time.Second
 func (b *Broker) openGossip(ctx context.Context, cfg membership.Config) (*membership.Membership, error) {
 	again := time.NewTicker(dnsRetryInterval)
 	defer again.Stop()
-	for told := false; ; told = true {
+	for logged := false; ; logged = true {
 		m, err := membership.Open(ctx, cfg, b.meta, membership.Deps{
 			Logger: b.log, FS: b.fs, Discover: b.node.Discovery.GossipAddresses,
 		})
 		if _, unknown := errors.AsType[*net.DNSError](err); !unknown {
 			return m, err
 		}
-		if !told {
+		if !logged {
 			b.setStartupStep("the advertised name does not resolve yet: " + cfg.Advertise)
 			b.log.WarnContext(ctx, "the advertised name does not resolve yet; if it is wrong, correct advertise",
 				"error", err)

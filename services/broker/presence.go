@@ -76,9 +76,9 @@ func (b *Broker) gossipFault() string {
 
 // listPlacementBrokers returns the registered brokers with their current health.
 func (b *Broker) listPlacementBrokers() []placement.Broker {
-	skewed, told := b.members.Skewed(maxSkew), map[storage.BrokerID]string{}
+	skewed, states := b.members.Skewed(maxSkew), map[storage.BrokerID]string{}
 	for _, m := range b.members.Members() {
-		told[m.ID] = m.State
+		states[m.ID] = m.State
 	}
 	var out []placement.Broker
 	for _, r := range b.cp.CachedState().Brokers {
@@ -91,8 +91,8 @@ func (b *Broker) listPlacementBrokers() []placement.Broker {
 			Absent:     b.offlineFor(r.ID) > 0,
 			Draining:   r.State != root.BrokerActive,
 			Skewed:     skewed[r.ID],
-			Failed:     told[r.ID] == stateFailed || r.ID == b.self && b.store.Failed() != nil,
-			Full:       told[r.ID] == stateFull || r.ID == b.self && b.isAnyDiskFull(),
+			Failed:     states[r.ID] == stateFailed || r.ID == b.self && b.store.Failed() != nil,
+			Full:       states[r.ID] == stateFull || r.ID == b.self && b.isAnyDiskFull(),
 			Degraded:   b.health.Reason(r.ID) != "",
 		})
 	}

@@ -191,10 +191,10 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 			return "", storage.ErrClosed
 		}
 	}
-	have, told := 1, 0
+	have, responded := 1, 0
 	var late []storage.BrokerID
 	var faults []error
-	for ; told < len(seg.Replicas)-1 && have < int(seg.Quorum); told++ {
+	for ; responded < len(seg.Replicas)-1 && have < int(seg.Quorum); responded++ {
 		a := <-answers
 		switch {
 		case a.err == nil:
@@ -219,7 +219,7 @@ func (c *Coordinator) openSet(ctx context.Context, seg *metadata.Segment) (why r
 	err = c.openReplica(ctx, seg.Primary(), o)
 	switch {
 	case err == nil:
-		c.retryLateFollowers(seg, o, late, answers, len(seg.Replicas)-1-told)
+		c.retryLateFollowers(seg, o, late, answers, len(seg.Replicas)-1-responded)
 		return "", nil
 	case isFencedOrSealed(err):
 		return replication.ReasonFenced, err

@@ -361,10 +361,10 @@ func (p *primary) takeWaiters(n int) (taken []waiter) {
 func (p *primary) unlockAndNotify(ready []waiter) {
 	watched := len(p.watchers) > 0
 	p.mu.Unlock()
-	if told := p.s.deps.Committed; told != nil && len(ready) > 0 {
+	if observe := p.s.deps.Committed; observe != nil && len(ready) > 0 {
 		now := p.s.deps.Now()
 		for i := range ready {
-			told(now.Sub(ready[i].since))
+			observe(now.Sub(ready[i].since))
 		}
 	}
 	for i := range ready {

@@ -230,10 +230,10 @@ func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []fo
 		err = fmt.Errorf("got %d results for %d batches", len(res.GetAnswers()), len(batches))
 	}
 	if err != nil {
-		told := f.classifySendError(ctx, err)
+		sendErr := f.classifySendError(ctx, err)
 		for _, b := range batches {
 			f.router.reportPrimaryFailure(b.id, storage.ErrUnavailable)
-			b.done(wire.Appended{}, told)
+			b.done(wire.Appended{}, sendErr)
 		}
 		return
 	}

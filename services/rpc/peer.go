@@ -125,8 +125,8 @@ func PeerCallError(ctx context.Context, broker storage.BrokerID, err error) erro
 	if errors.As(err, &ce) {
 		for _, d := range ce.Details() {
 			if m, derr := connectproto.UnmarshalErrorDetail(d); derr == nil {
-				if told, ok := m.(*intrav1.PeerError); ok {
-					return FromPeer(broker, told)
+				if peerErr, ok := m.(*intrav1.PeerError); ok {
+					return FromPeer(broker, peerErr)
 				}
 			}
 		}

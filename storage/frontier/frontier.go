@@ -351,7 +351,7 @@ func HasUnreportedLoss(p Position, r Range) bool {
 // validated again.
 func (f *Frontier) Recover(v View) {
 	var out []Position
-	told := map[storage.RangeID]bool{}
+	reported := map[storage.RangeID]bool{}
 	for _, p := range f.Positions {
 		r, ok := v.Range(p.Range)
 		if !ok || !HasUnreportedLoss(p, r) {
@@ -363,8 +363,8 @@ func (f *Frontier) Recover(v View) {
 			cut = r.Cut
 		}
 		for _, id := range cut {
-			if c, ok := v.Range(id); ok && c.Slice.Overlaps(p.Slice) && !told[id] {
-				told[id] = true
+			if c, ok := v.Range(id); ok && c.Slice.Overlaps(p.Slice) && !reported[id] {
+				reported[id] = true
 				out = append(out, Position{Range: id, Slice: c.Slice, Offset: c.End.Next() + 1})
 			}
 		}

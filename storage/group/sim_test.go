@@ -270,9 +270,9 @@ func (w *world) restore() {
 	w.manifest, w.saved = w.log.ended(), w.record
 }
 
-// tell advances a consumer past records that were not restored, and returns the part of the
+// skipLost advances a consumer past records that were not restored, and returns the part of the
 // keyspace for which it gets a gap.
-func (w *world) tell(f *frontier.Frontier) (told []storage.Slice) {
+func (w *world) skipLost(f *frontier.Frontier) (told []storage.Slice) {
 	for i := range f.Positions {
 		p := &f.Positions[i]
 		if r, _ := w.log.Range(p.Range); frontier.HasUnreportedLoss(*p, r) {

@@ -92,7 +92,7 @@ func (w *world) servePoll(id MemberID, req member.Request, budget int) *response
 	f, out := stand.Read, &response{}
 	if stand.NeedsNewCursor(read) {
 		budget = 0
-	} else if out.gaps = w.tell(&f); len(out.gaps) > 0 {
+	} else if out.gaps = w.skipLost(&f); len(out.gaps) > 0 {
 		budget = 0
 	}
 	for i := range f.Positions {

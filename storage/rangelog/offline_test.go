@@ -12,9 +12,9 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// offlineFolder builds a directory with a sealed segment (A), a checkpointed live one with more
+// offlineDataDir builds a directory with a sealed segment (A), a checkpointed live one with more
 // data in the journal (B), and one opened later (C).
-func offlineFolder(c *script) {
+func offlineDataDir(c *script) {
 	c.create(segA, 0)
 	c.create(segB, 0)
 	for range 4 {
@@ -39,7 +39,7 @@ func TestVerifyChangesNothing(t *testing.T) {
 		if r, err := layout.Verify(empty, nil); err != nil || !r.Nothing || empty.Ops() != 0 {
 			t.Errorf("empty folder: %+v, %v", r, err)
 		}
-		offlineFolder(c)
+		offlineDataDir(c)
 		m := c.m.CrashClone(func(memfs.Unit) bool { return true })
 		f := faultfs.New(m)
 		before := m.Dump()
@@ -67,7 +67,7 @@ func TestVerifyChangesNothing(t *testing.T) {
 func TestVerifySeesEveryByte(t *testing.T) {
 	inv.Covers(t, "INV-H1", "INV-R2")
 	scripted(t, func(c *script) {
-		offlineFolder(c)
+		offlineDataDir(c)
 		image := c.m.CrashClone(nil)
 		noted := int64(len(c.w.now(segB).ends[4].bytes))
 		sealed, err := image.Stat(layout.FileName(segA))
@@ -103,7 +103,7 @@ func TestVerifySeesEveryByte(t *testing.T) {
 func TestRebuildIndexIsByteEqual(t *testing.T) {
 	inv.Covers(t, "INV-R3")
 	scripted(t, func(c *script) {
-		offlineFolder(c)
+		offlineDataDir(c)
 		image := c.m.CrashClone(nil)
 		want, err := fileBytes(image, layout.FileName(segA))
 		c.check(err)
@@ -165,7 +165,7 @@ func TestRebuildIndexIsByteEqual(t *testing.T) {
 
 func TestDumpShowsAll(t *testing.T) {
 	scripted(t, func(c *script) {
-		offlineFolder(c)
+		offlineDataDir(c)
 		m := faultfs.New(c.m.CrashClone(nil))
 		headers, batches, footers := 0, 0, 0
 		c.check(layout.Dump(m, segA, func(p layout.Piece) error {

@@ -225,12 +225,12 @@ func isOutOfDescriptors(err error) bool {
 // retryWhileOutOfDescriptors retries do until it gets its file descriptors or the store fails.
 func (s *Store) retryWhileOutOfDescriptors(do func() error) error {
 	const pause = 100 * time.Millisecond
-	for told := false; ; told = true {
+	for notified := false; ; notified = true {
 		err := do()
 		if !isOutOfDescriptors(err) {
 			return err
 		}
-		if !told {
+		if !notified {
 			s.log.Warn("out of file descriptors; retrying", "error", err)
 		}
 		select {

@@ -74,16 +74,16 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 	if err != nil {
 		return nil, err
 	}
-	folder, err := vfs.NewOS(cfg.Dir)
+	dirFS, err := vfs.NewOS(cfg.Dir)
 	if err != nil {
 		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
 	defer func() {
 		if err != nil {
-			_ = folder.Close()
+			_ = dirFS.Close()
 		}
 	}()
-	space, err := diskreserve.Open(cfg.Dir, folder, deps.Logger)
+	space, err := diskreserve.Open(cfg.Dir, dirFS, deps.Logger)
 	if err != nil {
 		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
@@ -92,7 +92,7 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 			space.Close()
 		}
 	}()
-	h.dir, h.Reserve = folder, space
+	h.dir, h.Reserve = dirFS, space
 	if fresh {
 		if err := claimDir(cfg.Dir, id); err != nil {
 			return nil, err

@@ -158,16 +158,16 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		}
 	}
 	if rc.deps.Ask != nil && time.Since(rc.askedAt) > rc.askWait {
-		told, err := rc.deps.Ask(ctx)
+		assignment, err := rc.deps.Ask(ctx)
 		if err != nil {
 			rc.log.DebugContext(ctx, "failed to fetch this broker's Raft replica numbers", "err", err)
 		}
-		if told.Removed {
+		if assignment.Removed {
 			rc.stopAsRemoved()
 			return
 		}
 		for _, shard := range groups {
-			if n := told.Numbers[shard]; n > rc.node.Host().Numbers.Number(shard) {
+			if n := assignment.Numbers[shard]; n > rc.node.Host().Numbers.Number(shard) {
 				next[shard] = raft.Numbered{Number: n, Joining: true}
 			}
 		}

@@ -166,11 +166,11 @@ func (s *Service) ConfirmMissingOnPeers(ctx context.Context, seg *metadata.Segme
 func (s *Service) FindMissing(
 	ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End,
 ) (out []*metadata.Segment, err error) {
-	type folder struct {
+	type location struct {
 		b      *buckets.Bucket
 		prefix string
 	}
-	wanted := map[folder]map[string]*metadata.Segment{}
+	wanted := map[location]map[string]*metadata.Segment{}
 	for _, r := range t.Ranges() {
 		for _, seg := range r.Closed {
 			if seg.Object == nil || !seg.HasData() || seg.DeleteTime() != 0 || !until[r.ID].Holds(seg.Base) {
@@ -180,7 +180,7 @@ func (s *Service) FindMissing(
 			if err != nil {
 				return nil, err
 			}
-			f := folder{b, tiering.TopicPrefix(s.buckets.Cluster, t.UID)}
+			f := location{b, tiering.TopicPrefix(s.buckets.Cluster, t.UID)}
 			if o := seg.Object.Origin; o != nil {
 				f.prefix = tiering.TopicPrefix(o.Cluster, o.Topic)
 			}

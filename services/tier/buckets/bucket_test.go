@@ -54,15 +54,15 @@ func TestFailFastBacksOffAfterTimeout(t *testing.T) {
 	})
 }
 
-// folder is a bucket that can be moved away.
-type folder struct {
+// movableBucket is a bucket that can be moved away.
+type movableBucket struct {
 	Opened
 	moved bool
 }
 
-func (f *folder) Moved() bool { return f.moved }
+func (f *movableBucket) Moved() bool { return f.moved }
 
-func (*folder) Close() error { return nil }
+func (*movableBucket) Close() error { return nil }
 
 // The error must not reappear when the directory moves later.
 func TestOpenErrorIsClearedOnSuccess(t *testing.T) {
@@ -72,7 +72,7 @@ func TestOpenErrorIsClearedOnSuccess(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
-				store, again := &folder{}, false
+				store, again := &movableBucket{}, false
 				bs := New(storage.ClusterID{1}, Deps{
 					Topics: &topics.View{ControlPlane: plane{}}, Logger: slog.New(slog.DiscardHandler),
 					Open: func(context.Context, string, bool) (Opened, error) {

@@ -20,7 +20,7 @@ import (
 // verifies the object itself, because the uploader may have seen a different bucket, such as an
 // unshared directory.
 func (s *Service) evictLoop(ctx context.Context) {
-	var told time.Time
+	var lastWarning time.Time
 	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
 		for seg := range topics.SealedSegments(t) {
 			if i := slices.Index(seg.Replicas, s.topics.Self); i < int(seg.LocalWanted) || seg.Object == nil ||
@@ -32,8 +32,8 @@ func (s *Service) evictLoop(ctx context.Context) {
 				return
 			}
 			if now := time.Now(); err != nil && !errors.Is(err, storage.ErrConflict) &&
-				!errors.Is(err, claim.ErrWaiting) && now.Sub(told) > pause.WarnInterval {
-				told = now
+				!errors.Is(err, claim.ErrWaiting) && now.Sub(lastWarning) > pause.WarnInterval {
+				lastWarning = now
 				s.log.WarnContext(ctx, "failed to evict a local replica",
 					"topic", t.Name, "segment", seg.ID.String(), "error", err)
 			}

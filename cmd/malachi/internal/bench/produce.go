@@ -63,9 +63,9 @@ func (o *recordSender) Send(ctx context.Context, _ int, due time.Time, done func
 	o.turn++
 	key, value := o.stream.nextRecord(topic, due)
 	name, record := o.bench.topics[topic], client.Record{Key: key, Value: value, Time: due}
-	if told, then := o.bench.onAck, done; told != nil {
+	if notify, then := o.bench.onAck, done; notify != nil {
 		done = func(err error) {
-			told(due, time.Now())
+			notify(due, time.Now())
 			then(err)
 		}
 	}

@@ -30,7 +30,7 @@ const (
 	Unavailable = 6
 	Partly      = 7
 	Check       = 8
-	Folder      = 78
+	DataDir     = 78
 )
 
 // Meaning describes an exit code.
@@ -50,7 +50,7 @@ var Meanings = []Meaning{
 	{Unavailable, "unavailable"},
 	{Partly, "partly done"},
 	{Check, "check failed"},
-	{Folder, "data directory refused"},
+	{DataDir, "data directory refused"},
 }
 
 // UsageError is an invalid command line or configuration.
@@ -85,7 +85,7 @@ func Code(err error) int {
 	}{
 		{ErrPartly, Partly},
 		{ErrCheck, Check},
-		{storage.ErrDataDirRefused, Folder},
+		{storage.ErrDataDirRefused, DataDir},
 		{broker.ErrPortInUse, Other},
 		{ErrInterrupted, Other},
 		{ErrNothingHere, NotFound},
@@ -105,7 +105,7 @@ func Code(err error) int {
 	}
 	switch {
 	case errors.Is(err, storage.ErrNewerFormat):
-		return Folder
+		return DataDir
 	case errors.Is(err, fs.ErrNotExist), errors.Is(err, storage.ErrTopicNotFound),
 		errors.Is(err, storage.ErrPolicyNotFound):
 		return NotFound

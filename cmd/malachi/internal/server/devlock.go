@@ -18,7 +18,7 @@ import (
 // nodes wait for a shared lock, shut down when they get it, and hold it until they exit.
 type devLock struct{ file *os.File }
 
-func devLockPath(folder string) string { return filepath.Join(files.Absolute(folder), "DEV") }
+func devLockPath(dataDir string) string { return filepath.Join(files.Absolute(dataDir), "DEV") }
 
 var errHeld = errors.New("held by another process")
 
@@ -45,14 +45,14 @@ func (l *devLock) flock(how int) error {
 }
 
 // lockDev takes the exclusive lock on the directory of a development cluster.
-func lockDev(folder string) (*devLock, error) {
-	l, err := openDevLock(devLockPath(folder))
+func lockDev(dataDir string) (*devLock, error) {
+	l, err := openDevLock(devLockPath(dataDir))
 	if err != nil {
 		return nil, fmt.Errorf("lock the nodes' directory: %w", err)
 	}
 	if err := l.flock(syscall.LOCK_EX | syscall.LOCK_NB); err != nil {
 		return nil, errors.Join(fmt.Errorf("%w: nodes are already running in %s",
-			storage.ErrDataDirRefused, files.Absolute(folder)), l.file.Close())
+			storage.ErrDataDirRefused, files.Absolute(dataDir)), l.file.Close())
 	}
 	return l, nil
 }

@@ -31,11 +31,11 @@ type profiles struct {
 }
 
 func profilesPath() (string, error) {
-	folder, err := os.UserConfigDir()
+	configDir, err := os.UserConfigDir()
 	if err != nil {
 		return "", fmt.Errorf("profiles: %w", err)
 	}
-	return filepath.Join(folder, "malachi", "profiles.yaml"), nil
+	return filepath.Join(configDir, "malachi", "profiles.yaml"), nil
 }
 
 // readProfiles loads the profiles. A missing file or configuration directory is not an error.

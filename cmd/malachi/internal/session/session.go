@@ -316,7 +316,7 @@ func AskFor[Req, Resp any](
 func (s *Session) callWithRetry(
 	ctx context.Context, most time.Duration, op string, call func(context.Context) error,
 ) error {
-	began, told := time.Now(), false
+	began, notified := time.Now(), false
 	var before error
 	for tries := 1; ; tries++ {
 		bounded, cancel := context.WithTimeout(ctx, most)
@@ -330,8 +330,8 @@ func (s *Session) callWithRetry(
 		}
 		if waited := time.Since(began); waited >= min(s.startupWait(err), most) {
 			return err
-		} else if waited > time.Second && !told {
-			told = true
+		} else if waited > time.Second && !notified {
+			notified = true
 			terminal.Say(s.Tell, "waiting for the broker at %s: %s", s.Server, exit.Message(err))
 		}
 		_ = pause.For(ctx, startupPollInterval) // the next call reports a cancellation
