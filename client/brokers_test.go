@@ -50,7 +50,7 @@ func TestFailoverToDiscoveredBroker(t *testing.T) {
 	a.host.Store(strings.TrimPrefix(given, "http://"))
 	write("2")
 	if s := <-changes; s.Server != given || s.Next != other || s.Err == nil {
-		t.Errorf("told: %+v", s)
+		t.Errorf("reported: %+v", s)
 	}
 	if got := readAll(t, c); len(got["k"]) != 2 {
 		t.Errorf("read: %v", got)
@@ -61,7 +61,7 @@ func TestFailoverToDiscoveredBroker(t *testing.T) {
 		select {
 		case s := <-changes:
 			if back = s.Err == nil; s.Server != given {
-				t.Errorf("told: %+v", s)
+				t.Errorf("reported: %+v", s)
 			}
 		default:
 		}
@@ -166,11 +166,11 @@ func TestDataLossIsLoggedByDefault(t *testing.T) {
 	c := &Consumer{topic: "orders"}
 	c.reportGap(&malachiv1.Gap{Kind: malachiv1.Gap_TRIMMED})
 	if log.Len() > 0 {
-		t.Errorf("told of retention: %s", &log)
+		t.Errorf("reported retention: %s", &log)
 	}
 	c.reportGap(&malachiv1.Gap{Kind: malachiv1.Gap_LOST, Range: "3"})
 	if !strings.Contains(log.String(), "topic=orders range=3") {
-		t.Errorf("told: %q", &log)
+		t.Errorf("reported: %q", &log)
 	}
 }
 

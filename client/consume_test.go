@@ -325,7 +325,7 @@ func TestCorruptBatchIsReportedAndSkipped(t *testing.T) {
 		n++
 	}
 	if n != 8 || told == nil {
-		t.Errorf("%d records, told: %v", n, told)
+		t.Errorf("%d records, reported: %v", n, told)
 	}
 	con, err = c.Consume("t", ConsumeConfig{From: Cursor(after), ExitAtEnd: true})
 	if err != nil {
@@ -360,7 +360,7 @@ func TestCursorTokensAreValidated(t *testing.T) {
 	_, err = c.Consume("t", ConsumeConfig{MaxRecords: -1, MaxBytes: 1 << 30, Wait: time.Hour})
 	for _, part := range []string{"MaxRecords", "MaxBytes", "Wait"} {
 		if err == nil || !strings.Contains(err.Error(), part) {
-			t.Errorf("not told: %s in %v", part, err)
+			t.Errorf("not reported: %s in %v", part, err)
 		}
 	}
 }

@@ -476,7 +476,7 @@ func TestFailoverFromDeadBroker(t *testing.T) {
 	}
 	alone := open(t, dead, func(cfg *Config) { cfg.DeliveryTimeout = 20 * time.Millisecond })
 	if err := alone.Produce(t.Context(), "t", Record{}); err == nil || errors.Is(err, ErrOutcomeUnknown) {
-		t.Errorf("nobody there: %v", err)
+		t.Errorf("unreachable peer: %v", err)
 	}
 }
 
@@ -700,7 +700,7 @@ func TestValidateReportsAllProblems(t *testing.T) {
 		"MaxBufferedRecords", "Linger", "RequestTimeout", "DeliveryTimeout", "MinBackoff",
 	} {
 		if !strings.Contains(err.Error(), part) {
-			t.Errorf("not told: %s in\n%v", part, err)
+			t.Errorf("not reported: %s in\n%v", part, err)
 		}
 	}
 	if _, err := New(Config{}); !errors.Is(err, storage.ErrInvalid) {

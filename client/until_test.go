@@ -48,7 +48,7 @@ func TestExitAtEndStopsOnBusyTopic(t *testing.T) {
 			}
 			write(100 + len(got))
 			if got = append(got, string(r.Value)); len(got) > 20 {
-				t.Fatalf("%s: it goes on", name)
+				t.Fatalf("%s: did not stop", name)
 			}
 		}
 		slices.Sort(got)

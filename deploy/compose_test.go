@@ -84,7 +84,7 @@ func TestComposeScrapesEveryBroker(t *testing.T) {
 		}
 	}
 	if mounted != 6 {
-		t.Errorf("%d files and folders are mounted, want 6", mounted)
+		t.Errorf("%d files and directories are mounted, want 6", mounted)
 	}
 	scraped, err := os.ReadFile("compose/observe/prometheus.yaml")
 	if err != nil {
@@ -92,7 +92,7 @@ func TestComposeScrapesEveryBroker(t *testing.T) {
 	}
 	for name, s := range p.Services {
 		if s.Build != nil && !strings.Contains(string(scraped), `"`+name+`:4041"`) {
-			t.Errorf("Prometheus does not ask %s", name)
+			t.Errorf("Prometheus does not scrape %s", name)
 		}
 	}
 }

@@ -47,13 +47,13 @@ func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {
 			t.Fatal(err)
 		}
 		if got := told(); got != "READY=1" {
-			t.Errorf("told %q once it serves", got)
+			t.Errorf("reported %q once it serves", got)
 		}
 		if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
 			t.Error(err)
 		}
 		if got := told(); got != "STOPPING=1" {
-			t.Errorf("told %q when it drains", got)
+			t.Errorf("reported %q when it drains", got)
 		}
 		if err := cmd.Wait(); err != nil || !strings.Contains(said.String(), "serves") {
 			t.Errorf("%v: %s", err, said.String())

@@ -257,7 +257,7 @@ func TestNewerDataDirIsRefusedUnchanged(t *testing.T) {
 		}
 	}
 	if hashTree(t, folder) != before {
-		t.Error("the folder was changed")
+		t.Error("the directory was changed")
 	}
 }
 

@@ -105,7 +105,7 @@ func (s *screen) ended(t *testing.T, code <-chan int) int {
 	case got := <-code:
 		return got
 	case <-time.After(startLimit):
-		t.Fatalf("it goes on; it has shown:\n%s", s.text())
+		t.Fatalf("still running; output:\n%s", s.text())
 		return 0
 	}
 }

@@ -28,7 +28,7 @@ func TestBrowserStreamsCrossOrigin(t *testing.T) {
 	}
 	chromium, err := exec.LookPath("chromium")
 	if err != nil {
-		t.Skip("NO BROWSER IS TRIED: there is no chromium on the PATH")
+		t.Skip("BROWSER NOT TESTED: chromium is not on the PATH")
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()

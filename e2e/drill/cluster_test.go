@@ -134,7 +134,7 @@ func (c *cluster) end() {
 			}
 			if strings.Contains(line, "level=ERROR") || strings.Contains(line, "panic:") ||
 				strings.Contains(line, "DATA RACE") {
-				c.t.Errorf("node %d says what no fault explains: %s", b.number, line)
+				c.t.Errorf("node %d logged an unexpected error: %s", b.number, line)
 			}
 		}
 		if dir := os.Getenv("DRILL_LOGS"); dir != "" { // a directory for the full logs
@@ -212,7 +212,7 @@ func (b *node) kill() {
 	b.signal(syscall.SIGKILL)
 	<-b.Exited
 	if b.Cmd.ProcessState.Success() {
-		b.t.Errorf("the fault did not happen: node %d ended by itself", b.number)
+		b.t.Errorf("the fault did not happen: node %d had already exited", b.number)
 	}
 }
 

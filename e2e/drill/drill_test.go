@@ -86,7 +86,7 @@ func TestWipedBrokerJoinsWithNewID(t *testing.T) {
 	victim.launch()
 	victim.await()
 	if victim.id == old {
-		t.Fatalf("the empty folder is broker %s again", old)
+		t.Fatalf("the empty directory is broker %s again", old)
 	}
 	l.grow(t, 300)
 	stop()
@@ -173,7 +173,7 @@ func TestCloneWaitsForPeerVerification(t *testing.T) {
 	}
 	clone.awaitRejection(0, "a copy", "clone_or_rollback")
 	if !original.Running() {
-		t.Fatalf("the copy has ended its original:\n%s", original.log.String())
+		t.Fatalf("the clone caused the original to exit:\n%s", original.log.String())
 	}
 	l.grow(t, 200)
 	stop()
@@ -222,7 +222,7 @@ func (b *node) awaitRejection(from int, what, why string) {
 		t.Errorf("%s ends with exit code %d:\n%s", what, code, b.log.String()[from:])
 	}
 	if said := b.log.String()[from:]; !strings.Contains(said, why) {
-		t.Errorf("%s is not told why: %s", what, said)
+		t.Errorf("%s was given no reason: %s", what, said)
 	}
 }
 

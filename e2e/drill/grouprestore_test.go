@@ -167,7 +167,7 @@ func TestGroupsResumeAfterRestore(t *testing.T) {
 	}
 	came, err := n.read(n.nodes[0], 100)
 	if err != nil || len(came) < 80 || len(came) >= 8*13 {
-		t.Fatalf("%d records came back, %v", len(came), err)
+		t.Fatalf("restored %d records, %v", len(came), err)
 	}
 	write(n, 100, 103)
 	want := maps.Clone(all.got)
@@ -193,17 +193,17 @@ func TestGroupsResumeAfterRestore(t *testing.T) {
 		back[e] = 1
 	}
 	if !maps.Equal(half.got, back) {
-		t.Errorf("half: worked off are %v, and there are %v", half.got, back)
+		t.Errorf("half: processed %v of %v", half.got, back)
 	}
 	if !maps.Equal(all.got, want) {
-		t.Errorf("all: worked off are %v, want %v", all.got, want)
+		t.Errorf("all: processed %v, want %v", all.got, want)
 	}
 	if len(half.lost) > 0 || len(all.lost) == 0 {
-		t.Errorf("told were %v and %v", half.lost, all.lost)
+		t.Errorf("reported %v and %v", half.lost, all.lost)
 	}
 	for r, times := range all.lost {
 		if times > 1 {
-			t.Errorf("the loss in range %s was told %d times", r, times)
+			t.Errorf("the loss in range %s was reported %d times", r, times)
 		}
 	}
 }

@@ -154,7 +154,7 @@ func consume(ctx context.Context, s *client.Client, topic string, cfg client.Con
 func (c *cluster) check(l *ledger) {
 	c.t.Helper()
 	for _, err := range l.fails {
-		c.t.Errorf("a call failed although the SDK tries again: %v", err)
+		c.t.Errorf("a call failed despite SDK retries: %v", err)
 	}
 	for i, b := range c.nodes {
 		if !b.Running() {

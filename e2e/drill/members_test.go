@@ -277,13 +277,13 @@ func (c *cluster) follow(l *ledger) (finish func()) {
 		var fault error
 		defer func() {
 			if fault != nil {
-				c.t.Errorf("the reader that was there all the time: %v", fault)
+				c.t.Errorf("continuous consumer: %v", fault)
 			}
 		}()
 		waitUntil(c.t, "all is read by who read all the time", func() bool {
 			select {
 			case err := <-ended:
-				c.t.Fatalf("the reader that was there all the time has ended: %v", err)
+				c.t.Fatalf("the continuous consumer stopped: %v", err)
 			default:
 			}
 			mu.Lock()

@@ -114,7 +114,7 @@ func TestCorruptionOfAllReplicasIsResolved(t *testing.T) {
 	low := plan.GetCanLoseFrom() - 1
 	order.LostFrom = &low
 	if _, err := admin.ResolveSegment(t.Context(), order); err == nil {
-		t.Fatal("more was given up than is lost")
+		t.Fatal("intact records were declared lost")
 	}
 	order.LostFrom = plan.CanLoseFrom
 	if _, err := admin.ResolveSegment(t.Context(), order); err != nil {
@@ -127,7 +127,7 @@ func TestCorruptionOfAllReplicasIsResolved(t *testing.T) {
 	})
 	if lost != uint64(missing.Records) || plan.GetCanLoseFrom() != uint64(missing.Base) ||
 		records+lost != uint64(l.count()) {
-		t.Errorf("%d records and %d lost of %d acknowledged; rotten is the batch of %d at %d",
+		t.Errorf("read %d and lost %d of %d acknowledged records; the corrupt batch has %d at %d",
 			records, lost, l.count(), missing.Records, missing.Base)
 	}
 	// Corruption at distinct positions needs no operator: every batch has an intact replica.

@@ -109,7 +109,7 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 		u.grow(t, 100)
 		begin(b)
 		if b.id == old {
-			t.Fatalf("the empty folder is broker %s again", old)
+			t.Fatalf("the empty directory is broker %s again", old)
 		}
 		u.checkAvailable()
 		c.decommission(b, old)

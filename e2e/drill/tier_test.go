@@ -209,7 +209,7 @@ func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 	}
 	order.LostFrom = &segs[0].Base
 	if _, err := c.client().Admin().ResolveSegment(t.Context(), order); err == nil {
-		t.Error("records that can be read were given up")
+		t.Error("readable records were declared lost")
 	}
 	c.check(l)
 	waitUntil(t, "all objects are made anew", func() bool {

@@ -61,7 +61,7 @@ func (p *dev) start() {
 
 func (p *dev) kill() {
 	if !p.Running() {
-		p.t.Error("the fault did not happen: the broker has ended by itself")
+		p.t.Error("the fault did not happen: the broker had already exited")
 	}
 	p.Kill()
 }
@@ -113,7 +113,7 @@ func TestKillUnderLoad(t *testing.T) {
 	p.kill()
 	for _, line := range strings.Split(p.log.String(), "\n") {
 		if strings.Contains(line, "level=ERROR") {
-			t.Errorf("the broker reports what a kill does not explain: %s", line)
+			t.Errorf("unexpected error in the broker log: %s", line)
 		}
 	}
 }

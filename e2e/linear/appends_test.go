@@ -289,11 +289,11 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	}
 	t.Logf("%d records, %d reads at the tail, per outcome %v: %v", len(final), h.reads, h.outcomes, h.whys)
 	if h.reads < 10 || h.outcomes[okay] < 400 || h.outcomes[refused] == 0 {
-		t.Error("too few calls of some kind: the history says little")
+		t.Error("insufficient coverage: too few calls of some kind")
 	}
 	for name, read := range h.seen {
 		if len(read) > len(final) || !slices.Equal(read, final[:len(read)]) {
-			t.Errorf("%s has read something else than the beginning of the log", name)
+			t.Errorf("%s did not read a prefix of the log", name)
 		}
 	}
 	for i, v := range slices.Sorted(slices.Values(final)) {
@@ -335,7 +335,7 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 				return
 			}
 		}
-		t.Fatal("no two calls of this history were one after the other")
+		t.Fatal("this history has no two sequential calls")
 	})
 	t.Run("a byte is flipped", func(t *testing.T) {
 		spoiled := slices.Clone(history)
@@ -366,7 +366,7 @@ func (h *logHistory) controls(t *testing.T, history []porcupine.Operation, final
 			checkHistory(t, logModel, spoiled, porcupine.Illegal)
 			return
 		}
-		t.Fatal("no reader was told of a tail")
+		t.Fatal("no reader reached the tail")
 	})
 	t.Run("a refused record is there", func(t *testing.T) {
 		spoiled := slices.Clone(history)

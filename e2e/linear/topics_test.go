@@ -331,7 +331,7 @@ var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine
 				}
 			}
 		}
-		t.Skip("every creation of this history has others beside it")
+		t.Skip("every create in this history overlaps another call")
 		return nil
 	},
 }

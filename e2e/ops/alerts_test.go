@@ -280,7 +280,7 @@ func TestPromtool(t *testing.T) {
 	t.Parallel()
 	tool, err := exec.LookPath("promtool")
 	if err != nil {
-		t.Skip("NO ALERT IS TRIED: there is no promtool here, which Debian's package prometheus has")
+		t.Skip("ALERTS NOT TESTED: promtool is missing; install Debian's prometheus package")
 	}
 	run := func(args ...string) {
 		t.Helper()

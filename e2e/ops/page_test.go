@@ -170,13 +170,13 @@ func TestDocumentedMessagesExistInSource(t *testing.T) {
 		for _, m := range regexp.MustCompile("`([^`]+)`").FindAllStringSubmatch(messages, -1) {
 			for _, part := range variable.Split(m[1], -1) {
 				if looked++; !strings.Contains(source.String(), strings.TrimSpace(part)) {
-					t.Errorf("no message has the words %q of the page", part)
+					t.Errorf("the documented message %q is not in the source", part)
 				}
 			}
 		}
 	}
 	if looked < 40 {
-		t.Errorf("the tables have %d parts of messages: they are not found", looked)
+		t.Errorf("found only %d message fragments in the tables", looked)
 	}
 }
 

@@ -33,7 +33,7 @@ func (s *shared) len() int {
 func (s *shared) once(t *testing.T, n int) {
 	t.Helper()
 	if len(s.got) != n {
-		t.Errorf("%d of %d records came", len(s.got), n)
+		t.Errorf("received %d of %d records", len(s.got), n)
 	}
 	for v, times := range s.got {
 		if times != 1 {
@@ -211,7 +211,7 @@ func TestMemberResumesAfterProcessedRecords(t *testing.T) {
 		t.Errorf("%s to %s", first, last)
 	}
 	if first, _ := read(rest, -1); first != "" {
-		t.Errorf("%s after everything was worked off", first)
+		t.Errorf("%s after all records were processed", first)
 	}
 }
 
@@ -245,12 +245,12 @@ func TestStaticMemberReplacesPredecessor(t *testing.T) {
 	until(t, "the first one has not had all", func() bool { return first.len() == 100 })
 	second, _ := begin()
 	if err := <-ended; client.AsError("", err).Reason != v1.Reason_MEMBER_GONE {
-		t.Errorf("whose place was taken: %v", err)
+		t.Errorf("replaced member: %v", err)
 	}
 	write(t, c, 7, 100, 200)
 	until(t, "the second one does not have all ranges", func() bool { return second.len() >= 100 })
 	if first.len() != 100 {
-		t.Errorf("the first one goes on: %d", first.len())
+		t.Errorf("the first one continues: %d", first.len())
 	}
 }
 

@@ -51,7 +51,7 @@ func TestRecordIDs(t *testing.T) {
 		from = client.Cursor(k.Cursor())
 	}
 	if slices.Sort(got); len(slices.Compact(slices.Clone(got))) != 3 {
-		t.Errorf("ids are not one for each record: %q", got)
+		t.Errorf("record IDs are not unique: %q", got)
 	}
 	if slices.Sort(want); !slices.Equal(got, want) {
 		t.Errorf("the SDK says %q, the API %q", got, want)

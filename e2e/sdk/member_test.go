@@ -40,7 +40,7 @@ func TestCommitFlushesFirst(t *testing.T) {
 			t.Fatal(err)
 		}
 		if written != gathered {
-			t.Fatalf("the group was told of %d records, and %d are written", gathered, written)
+			t.Fatalf("%d records were committed, but %d were written", gathered, written)
 		}
 		if gathered == 3 {
 			break
@@ -184,7 +184,7 @@ func TestMemberSurvivesHungBroker(t *testing.T) {
 		}
 		doors.stuck.Store(true)
 		if status := <-doors.beats; status != http.StatusOK {
-			t.Errorf("the other broker was told too late: %d", status)
+			t.Errorf("the heartbeat reached the other broker too late: %d", status)
 		}
 		break
 	}

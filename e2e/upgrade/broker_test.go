@@ -56,7 +56,7 @@ func newBroker(t *testing.T, dir, extra string) *broker {
 		text := b.log.String()
 		for line := range strings.Lines(text) {
 			if strings.Contains(line, "level=ERROR") || strings.Contains(line, "panic:") {
-				t.Errorf("a broker says what nothing here explains: %s", line)
+				t.Errorf("unexpected error in the broker log: %s", line)
 			}
 		}
 		if t.Failed() {

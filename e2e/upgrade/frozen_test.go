@@ -78,7 +78,7 @@ func ask(t *testing.T, c *client.Client) (s releasedState) {
 // TestFreeze generates the archives in testdata.
 func TestFreeze(t *testing.T) {
 	if *freeze == "" {
-		t.Skip("makes the frozen folders of a release: see testdata/README.md")
+		t.Skip("makes the frozen directories of a release: see testdata/README.md")
 	}
 	for _, end := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
 		b := newBroker(t, t.TempDir(), single)
@@ -253,7 +253,7 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 				}
 			}
 			if got, _ := read(t, c, "orders", client.Cursor(before.Cursor)); got != written["orders"]-before.Read {
-				t.Errorf("behind a cursor of the release are %d records, not %d", got, written["orders"]-before.Read)
+				t.Errorf("read %d records after the release's cursor, want %d", got, written["orders"]-before.Read)
 			}
 			if err := c.Produce(t.Context(), "bills", record("bills", written["bills"])); err != nil {
 				t.Fatal(err)
@@ -297,7 +297,7 @@ func restoreFrozenBucket(t *testing.T, commit string) {
 	checkContains(t, "policies", settingsOf(t, now.Policies), settingsOf(t, before.Policies))
 	for topic, n := range written {
 		if got, first := read(t, c, topic, client.Earliest()); got != n*2/3 || first != 0 {
-			t.Errorf("%s comes back with %d records from %d on, %d were in the bucket", topic, got, first, n*2/3)
+			t.Errorf("%s was restored with %d records from %d, but the bucket had %d", topic, got, first, n*2/3)
 		}
 	}
 	if before.Level >= 3 {

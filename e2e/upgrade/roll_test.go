@@ -109,7 +109,7 @@ func checkTopic(t *testing.T, c *client.Client, topic string, counts []int) {
 	}
 	for w, n := range counts {
 		if got := next[fmt.Sprintf("writer-%d", w)]; got != n {
-			t.Errorf("of writer %d, %d records are there and %d were acknowledged", w, got, n)
+			t.Errorf("writer %d: %d records stored, %d acknowledged", w, got, n)
 		}
 	}
 }

@@ -80,7 +80,7 @@ func TestCheckMatchesStartupValidation(t *testing.T) {
 			t.Errorf("%s: %v, want %q", name, err, c.says)
 		}
 		if _, err := os.Stat(filepath.Dir(cfg.Data)); name == "good" && !errors.Is(err, os.ErrNotExist) {
-			t.Errorf("it has made the folder: %v", err)
+			t.Errorf("it has made the directory: %v", err)
 		}
 	}
 }

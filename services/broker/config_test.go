@@ -44,7 +44,7 @@ func TestValidateReportsEveryError(t *testing.T) {
 			found = found || strings.HasPrefix(l, key+" ") || strings.HasPrefix(l, key+":")
 		}
 		if !found {
-			t.Errorf("%s is not told in:\n%v", key, err)
+			t.Errorf("%s is not reported in:\n%v", key, err)
 		}
 	}
 	// One port for two listeners would let the first of them win.

@@ -78,7 +78,7 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 	_, err = c.Admin().ListTopics(t.Context(), &v1.ListTopicsRequest{})
 	if e := client.AsError("list", err); e == nil || e.Reason != v1.Reason_UNAVAILABLE ||
 		!strings.Contains(e.Message, "no seed responds") {
-		t.Errorf("a client is told: %v", err)
+		t.Errorf("the client got: %v", err)
 	}
 	cancel()
 	if err := <-ended; !errors.Is(err, context.Canceled) {

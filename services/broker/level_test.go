@@ -21,6 +21,6 @@ func TestDataDirRecordsFeatureLevelBeforeServing(t *testing.T) {
 		t.Fatal(err)
 	}
 	if m, err := datadir.Parse(b); err != nil || m.Level != storage.CurrentLevel {
-		t.Errorf("a new cluster is at level %d, and the folder says %d (%v)", storage.CurrentLevel, m.Level, err)
+		t.Errorf("a new cluster is at level %d, and the directory says %d (%v)", storage.CurrentLevel, m.Level, err)
 	}
 }

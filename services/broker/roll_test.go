@@ -170,7 +170,7 @@ func TestUnusableDataDirsAreRejected(t *testing.T) {
 	_, stop := serve(t, cfg)
 	if _, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler)); !errors.Is(err,
 		storage.ErrDataDirRefused) {
-		t.Errorf("a folder in use: %v", err)
+		t.Errorf("a directory in use: %v", err)
 	}
 	stop()
 	strange := t.TempDir()
@@ -179,16 +179,16 @@ func TestUnusableDataDirsAreRejected(t *testing.T) {
 	}
 	if _, err := broker.Open(t.Context(), config(strange), slog.New(slog.DiscardHandler)); !errors.Is(err,
 		storage.ErrDataDirRefused) {
-		t.Errorf("somebody's folder: %v", err)
+		t.Errorf("foreign directory: %v", err)
 	}
 	if entries, err := os.ReadDir(strange); err != nil || len(entries) != 1 {
-		t.Errorf("the refused folder was changed: %v, %v", entries, err)
+		t.Errorf("the refused directory was changed: %v, %v", entries, err)
 	}
 	cfg = config(t.TempDir())
 	cfg.Bootstrap = false
 	ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
 	defer cancel()
 	if _, err := broker.Open(ctx, cfg, slog.New(slog.DiscardHandler)); !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("an empty folder without the order to found a cluster: %v", err)
+		t.Errorf("an empty directory without the order to found a cluster: %v", err)
 	}
 }

@@ -42,7 +42,7 @@ func TestRolledBackDiskStaysRefused(t *testing.T) {
 	for i := range 14 {
 		b, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
 		if !errors.Is(err, storage.ErrDataDirRefused) {
-			t.Fatalf("start %d on the old folder: %v, %v", i+1, b, err)
+			t.Fatalf("start %d on the old directory: %v, %v", i+1, b, err)
 		}
 	}
 }

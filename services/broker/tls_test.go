@@ -227,7 +227,7 @@ func TestClusterOverTLS(t *testing.T) {
 		}
 	}
 	if !said.has("without TLS") && !said.has("plaintext") && !said.has("no TLS") {
-		t.Error("nobody is told of a plaintext client")
+		t.Error("the plaintext client was not reported")
 	}
 	// A client without a certificate at a port for brokers.
 	conn, err := tls.Dial("tcp", rpc[0], &tls.Config{RootCAs: pool})

@@ -617,7 +617,7 @@ func TestWipedBrokerJoinsWithNewID(t *testing.T) {
 	wiped.kill()
 	wiped.cfg.Dir = filepath.Join(t.TempDir(), "raft")
 	if err := wiped.start(); !errors.Is(err, storage.ErrDataDirRefused) {
-		t.Fatalf("an empty folder with the old id: %v", err)
+		t.Fatalf("an empty directory with the old id: %v", err)
 	}
 	cl.start(cl.add())
 	cl.settled(3, 1)
@@ -644,7 +644,7 @@ func TestLostReplicaIsRefused(t *testing.T) {
 		}
 	}
 	if cp, err := partly.openAlone(t); !errors.Is(err, storage.ErrDataDirRefused) {
-		t.Fatalf("a folder that has lost its replicas: %v, %v", cp, err)
+		t.Fatalf("a directory that has lost its replicas: %v, %v", cp, err)
 	}
 	cl.nodes[0].create("after")
 }
@@ -866,7 +866,7 @@ func TestFollowerCanChangePolicyAndFeatureLevel(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := c.RaiseLevel(ctx, storage.CurrentLevel+1); !errors.Is(err, storage.ErrConflict) {
-		t.Fatalf("a level that nobody advertises: %v", err)
+		t.Fatalf("a feature level that no broker advertises: %v", err)
 	}
 }
 
@@ -942,7 +942,7 @@ func TestRemovedBrokerStops(t *testing.T) {
 	cl.settled(3, 0)
 	if _, err := out.openAlone(t); !errors.Is(err, storage.ErrDataDirRefused) &&
 		!errors.Is(err, storage.ErrUnavailable) {
-		t.Fatalf("a removed broker that asks nobody: %v", err)
+		t.Fatalf("a removed broker that queries no peer: %v", err)
 	}
 	cl.nodes[1].create("after")
 }

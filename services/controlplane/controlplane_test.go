@@ -78,7 +78,7 @@ func (n *node) refusedUnchanged(want error) {
 		n.t.Fatalf("open: %v, %v, want %v", c, err, want)
 	}
 	if after := tree(n.t, n.cfg.Dir); before != after {
-		n.t.Fatalf("a refused start changed the folder:\nbefore %s\nafter %s", before, after)
+		n.t.Fatalf("a refused start changed the directory:\nbefore %s\nafter %s", before, after)
 	}
 }
 
@@ -121,7 +121,7 @@ func TestTopicsSurviveARestart(t *testing.T) {
 	n := newNode(t)
 	begin := time.Now()
 	c := n.start()
-	t.Logf("start on an empty folder (root and 4 vnodes): %v", time.Since(begin))
+	t.Logf("start on an empty directory (root and 4 vnodes): %v", time.Since(begin))
 	ctx := t.Context()
 	made, err := c.CreateTopic(ctx, NewTopic{Name: "orders", InitialRanges: 4, Labels: map[string]string{"team": "a"}})
 	if err != nil {

@@ -80,7 +80,7 @@ func TestRestartWithNewAddressAndHostname(t *testing.T) {
 			t.Fatalf("the address did not change: %s", second)
 		}
 		if _, err := os.Stat(filepath.Join(n.cfg.Dir, hostname)); err != nil {
-			t.Fatalf("the folder was not opened under another host name: %v", err)
+			t.Fatalf("the directory was not opened under another host name: %v", err)
 		}
 	}
 	c = n.start() // back on the original host
@@ -162,7 +162,7 @@ func TestRolledBackOrClonedDiskIsRefused(t *testing.T) {
 	c = n.start()
 	c.boot.Store(1) // as if the clone had registered boot 2
 	if err := c.Refresh(t.Context(), 70); !errors.Is(err, storage.ErrDataDirRefused) {
-		t.Fatalf("the original goes on beside its clone: %v", err)
+		t.Fatalf("the original kept running alongside its clone: %v", err)
 	}
 }
 
@@ -289,7 +289,7 @@ func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
 		t.Fatalf("Run: %v", err)
 	}
 	if told != storage.CurrentLevel+1 {
-		t.Errorf("told of level %d", told)
+		t.Errorf("reported level %d", told)
 	}
 	if _, err := c.ReadTopic(t.Context(), "orders"); !errors.Is(err, storage.ErrNewerFormat) {
 		t.Fatalf("a stopped control plane answers: %v", err)

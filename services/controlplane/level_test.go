@@ -47,14 +47,14 @@ func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
 		_ = c.Close()
 	}
 	if !slices.Equal(told, []storage.Level{1, 1, 1, 1}) {
-		t.Fatalf("told of the levels %v", told)
+		t.Fatalf("reported the levels %v", told)
 	}
 	c := n.start()
 	if err := c.RaiseLevel(t.Context(), storage.CurrentLevel); err != nil {
 		t.Fatal(err)
 	}
 	if !slices.Equal(told[4:], []storage.Level{1, storage.CurrentLevel}) {
-		t.Fatalf("when the command that raises the level is answered, told of %v", told[4:])
+		t.Fatalf("levels reported when the raise command returned: %v", told[4:])
 	}
 	made := n.create(c, "later")
 	r, err := c.findShard("later")

@@ -183,7 +183,7 @@ func TestRecoverNothing(t *testing.T) {
 	}
 	only.cfg.Dir = filepath.Join(t.TempDir(), "none")
 	if _, err := only.recovered(nil, true); !errors.Is(err, storage.ErrDataDirRefused) {
-		t.Fatalf("no folder: %v", err)
+		t.Fatalf("no directory: %v", err)
 	}
 	if left, err := filepath.Glob(filepath.Dir(only.cfg.Dir) + "/*"); err != nil ||
 		slices.ContainsFunc(left, func(p string) bool { return filepath.Ext(p) == ".recovering" }) {

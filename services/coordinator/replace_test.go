@@ -162,7 +162,7 @@ func TestFailedMergeReopensHealthyRange(t *testing.T) {
 			r := t.Range(stays.ID)
 			return r.State == metadata.RangeActive && r.Open != nil && r.Open.ID != stays.Open.ID
 		}); err != nil {
-			t.Errorf("the other half does not go on: %v", err)
+			t.Errorf("the other half made no progress: %v", err)
 		}
 	})
 }

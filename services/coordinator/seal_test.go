@@ -44,7 +44,7 @@ func requireSealed(t *testing.T, done <-chan error) {
 			t.Fatal(err)
 		}
 	default:
-		t.Fatal("the pass goes on")
+		t.Fatal("the pass did not stop")
 	}
 }
 
@@ -102,7 +102,7 @@ func TestHealthyPrimaryIsNotFenced(t *testing.T) {
 			t.Fatal(err)
 		}
 		if w.Segment(seg.ID).State != metadata.SegmentSealed {
-			t.Fatal("a segment that nobody serves stays open")
+			t.Fatal("a segment without a primary stayed open")
 		}
 	})
 }
@@ -154,7 +154,7 @@ func TestBlockedRangeReportsReasonAndRecovers(t *testing.T) {
 		}
 		told, err := NewServer(c).Blocked(t.Context(), nil)
 		if err != nil || len(told.GetRanges()) != 1 || told.GetRanges()[0].GetBy() != by[seg.ID.Range] {
-			t.Errorf("told %v, %v", told, err)
+			t.Errorf("reported %v, %v", told, err)
 		}
 		if w.CountFences() > 0 {
 			t.Error("a replica was fenced although the answers were not together")
@@ -217,7 +217,7 @@ func TestProduceToBlockedRangeReturnsReason(t *testing.T) {
 		_, err := c.EnsureHead(ctx, seg.ID.Range.Topic, seg.ID.Range)
 		if !errors.Is(err, storage.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "1 of 3 replicas are reachable, 2 are needed") {
-			t.Fatalf("the caller is told %v", err)
+			t.Fatalf("the caller got %v", err)
 		}
 		after(ensureOpenTimeout) // let the abandoned call finish
 		w.Do(func() { w.Brokers[brokerB].Unreachable, w.Brokers[brokerC].Unreachable = false, false })
@@ -468,7 +468,7 @@ func TestPlacementAvoidsRecentlyFailedBrokers(t *testing.T) {
 					}
 					after(avoidFor + time.Second)
 					if len(c.listAvoided(seg.ID.Range)) > 0 {
-						t.Error("it is avoided for ever")
+						t.Error("it is avoided permanently")
 					}
 				})
 			})
@@ -624,7 +624,7 @@ func TestForcedSealRequiresDecommissionedBrokers(t *testing.T) {
 			t.Errorf("the pass that waited for votes: %v", err)
 		}
 		if r := w.Topic(topic.UID).Owners()[0]; r.SealedEnd <= 10+1<<32 {
-			t.Errorf("the range goes on at %d: a reader of what was lost would skip what gets those offsets",
+			t.Errorf("the range resumes at %d: a consumer of the lost records would skip the reused offsets",
 				r.SealedEnd)
 		}
 	})

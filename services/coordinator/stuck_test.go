@@ -243,7 +243,7 @@ func TestDeletionWaitsQuietlyForOfflineBroker(t *testing.T) {
 		after(5*time.Minute - time.Second)
 		synctest.Wait()
 		if n := strings.Count(log.String(), "failed to remove the data"); n != 5 {
-			t.Errorf("told %d times in five minutes", n)
+			t.Errorf("reported %d times in five minutes", n)
 		}
 		w.Do(func() { w.Brokers[brokerC].Unreachable = false })
 		after(removeRetryDelay)

@@ -131,7 +131,7 @@ func TestFlappingBrokerMovesNothing(t *testing.T) {
 			after(time.Second)
 			c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
 			if time.Since(rolled) > 20*time.Minute {
-				t.Fatal("the set stays too small although the broker is back for good")
+				t.Fatal("the replica set stayed too small after the broker recovered")
 			}
 		}
 	})
@@ -224,7 +224,7 @@ func TestRunDetectsRestartedPrimaryAndBlockedRange(t *testing.T) {
 				t.Error(err)
 			}
 		default:
-			t.Error("Run goes on")
+			t.Error("Run did not return")
 		}
 	})
 }

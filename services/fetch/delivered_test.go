@@ -56,7 +56,7 @@ func TestResumeWithinPage(t *testing.T) {
 			told += g.GetOffsets()
 		}
 		if told != lost || told+uint64(len(page.GetRecords())) != 10-offset {
-			t.Errorf("from %d: told %d, %d records", offset, told, len(page.GetRecords()))
+			t.Errorf("from %d: reported %d, %d records", offset, told, len(page.GetRecords()))
 		}
 		if _, err := s.Fetch(t.Context(), &v1.FetchRequest{
 			Topic: "t", Cursor: at, FailOnGap: true, MaxRecords: 1,

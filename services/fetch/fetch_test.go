@@ -350,7 +350,7 @@ func TestTailIsClaimedOnlyWhenKnown(t *testing.T) {
 			t.Errorf("an empty topic: %v, %v", page, err)
 		}
 		if page, err = s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t"}); err != nil || page.AtTail != nil {
-			t.Errorf("told unasked: %v, %v", page, err)
+			t.Errorf("reported without a request: %v, %v", page, err)
 		}
 		f.add(t, 1)
 		f.committed, f.written = 1, 1
@@ -599,7 +599,7 @@ func TestPageEndsInTime(t *testing.T) {
 			b.records++
 		}
 		if !b.full() {
-			t.Error("the page goes on")
+			t.Error("the page did not stop")
 		}
 	})
 }

@@ -88,7 +88,7 @@ func TestLostBatchesAreOneGap(t *testing.T) {
 		}
 		again, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", Cursor: page.GetCursor()})
 		if err != nil || len(again.GetGaps())+len(again.GetRecords()) != 0 {
-			t.Errorf("told again: %v, %v", again, err)
+			t.Errorf("reported again: %v, %v", again, err)
 		}
 	}
 	first, err := s.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", FailOnGap: true})

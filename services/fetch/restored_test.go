@@ -93,11 +93,11 @@ func TestConsumerResumesAfterRestore(t *testing.T) {
 		}
 		for _, p := range next.Positions {
 			if p.Range.Timeline != 77 || p.Offset != 0 {
-				t.Errorf("%s: it goes on at %+v", name, p)
+				t.Errorf("%s: resumed at %+v", name, p)
 			}
 		}
 		if again, err := read(page.GetCursor(), true); err != nil || len(again.GetGaps()) != 0 {
-			t.Errorf("%s: told twice: %v, %v", name, again, err)
+			t.Errorf("%s: reported twice: %v, %v", name, again, err)
 		}
 	}
 	never := frontier.Frontier{
@@ -150,7 +150,7 @@ func TestConsumerResumesAfterSecondRestore(t *testing.T) {
 		next, err := frontier.Parse(page.GetCursor(), uid)
 		if err != nil || len(next.Positions) != 1 || next.Positions[0].Range != want || next.Positions[0].Offset != 0 ||
 			len(page.GetGaps()) != 2 {
-			t.Errorf("timeline %d: it goes on at %+v, told %v, %v", line, next.Positions, page.GetGaps(), err)
+			t.Errorf("timeline %d: resumed at %+v, reported %v, %v", line, next.Positions, page.GetGaps(), err)
 		}
 	}
 }
@@ -240,6 +240,6 @@ func TestSuccessorsOfManySplits(t *testing.T) {
 	f.apply(t, &metadata.FinishImport{TopicName: "r", Topic: uid, Nonce: metadata.Nonce{1}})
 	topic, _ := f.machine.View().Topic("r")
 	if got := (metadata.Lineage{Topic: topic}).Successors(); len(got) != 1 || got[0].ID != next {
-		t.Errorf("%d ranges go on", len(got))
+		t.Errorf("%d ranges continue", len(got))
 	}
 }

@@ -206,7 +206,7 @@ func TestMembersFindEachOther(t *testing.T) {
 		t.Fatalf("raft address %q %v", got, ok)
 	}
 	if _, ok := a.RPCAddress(9); ok {
-		t.Fatal("an address of nobody")
+		t.Fatal("got an address for an unknown broker")
 	}
 	a.until("the clock of 2 is known", func() bool { return a.find(2).SkewKnown })
 	if s := a.find(2).Skew; s > time.Second || s < -time.Second {
@@ -334,7 +334,7 @@ func TestAnotherClusterIsRefused(t *testing.T) {
 	for _, m := range []*member{a, b} {
 		m.sees(1, 2)
 		if n := m.logs.count(line); n > 1 || m == a && n == 0 {
-			t.Fatalf("told %d times", n)
+			t.Fatalf("reported %d times", n)
 		}
 		if _, ok := m.RaftAddress(9); ok {
 			t.Fatal("a foreign broker is in the book")
@@ -570,7 +570,7 @@ func TestInvalidPeersFileIsIgnored(t *testing.T) {
 	} {
 		m := open(t, start{id: 1, fs: fs})
 		if m.logs.count("known brokers is unusable") != 1 {
-			t.Errorf("%s: it is not told", name)
+			t.Errorf("%s: it is not reported", name)
 		}
 		m.Learn(4, 0, "a:1", "b:1", "c:1")
 		m.until("it is written anew", func() bool {
@@ -593,7 +593,7 @@ func TestConfigAndMetaAreChecked(t *testing.T) {
 		"key 1 has 5 bytes", "negative",
 	} {
 		if !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), part) {
-			t.Errorf("%q is not told: %v", part, err)
+			t.Errorf("%q is not reported: %v", part, err)
 		}
 	}
 	good := Config{Bind: "127.0.0.1:0", Cluster: storage.ClusterID{1}, Self: 1}

@@ -122,7 +122,7 @@ func TestGossipAloneDoesNotMarkBrokerDown(t *testing.T) {
 			t.Errorf("%d questions in a minute to a broker that answers", n)
 		}
 		if n := o.logs.count("gossip does not see a broker that responds"); n != 1 {
-			t.Errorf("told %d times", n)
+			t.Errorf("reported %d times", n)
 		}
 		if p.Blind() {
 			t.Error("blind, though all are there")

@@ -230,7 +230,7 @@ func TestHardPlacementRequiresEnoughDomains(t *testing.T) {
 	brokers := zoned("a", "a", "b", "c")
 	brokers[3].Draining = true
 	if _, err := Choose(1, brokers, 3, hard); err == nil || !strings.HasSuffix(err.Error(), ", 1 draining") {
-		t.Fatalf("what is missing is not told: %v", err)
+		t.Fatalf("the missing item was not reported: %v", err)
 	}
 	// A broker without the attribute does not count as a zone.
 	if got, err := Choose(1, zoned("a", "b", ""), 3, hard); err == nil || !strings.Contains(err.Error(), "finds 2") {

@@ -656,7 +656,7 @@ func TestPartIsResplitAfterRangeSplit(t *testing.T) {
 	}
 	if n := res.GetResults()[0].GetRanges(); !slices.EqualFunc(told, [][]int32{{0, 2}, {1}, {3}}, slices.Equal) ||
 		n != 3 {
-		t.Errorf("told of %v in %d ranges", told, n)
+		t.Errorf("reported %v in %d ranges", told, n)
 	}
 }
 

@@ -161,7 +161,7 @@ func TestEvictedSegmentIsNotReplicatedAgain(t *testing.T) {
 	w.ObjectErr = storage.ErrCorrupt
 	w.Absent[brokerC] = time.Hour
 	if cmd := w.step(w.service(), seg.ID); len(w.Segment(seg.ID).Replicas) != 3 {
-		t.Fatalf("nobody has seen the object, and it does %+v", cmd)
+		t.Fatalf("the object is unverified, but got %+v", cmd)
 	}
 	w.ObjectErr = nil
 	if on := w.steps(seg.ID); len(on) != 2 {

@@ -159,7 +159,7 @@ func TestOnlyUnrecoverableBatchesAreDeclaredLost(t *testing.T) {
 		w.Do(func() { w.Lost = places })
 		if plan, err = c.Resolve(t.Context(), seg.ID, nil, false); err != nil || plan.CanLoseFrom == nil ||
 			*plan.CanLoseFrom != 3 {
-			t.Errorf("what nobody holds is told as there: %+v, %v", plan, err)
+			t.Errorf("data that no broker holds was reported as present: %+v, %v", plan, err)
 		}
 		w.Do(func() { w.Assembled.Digest = 6 })
 		if _, err := c.Resolve(t.Context(), seg.ID, offset(3), false); err != nil ||

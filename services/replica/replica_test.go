@@ -141,7 +141,7 @@ func TestFullAndDrainedSegments(t *testing.T) {
 	select {
 	case <-s.Full():
 	default:
-		t.Error("nobody is told that it is full")
+		t.Error("the full state was not reported")
 	}
 	v, err := s.Fence(t.Context(), id, nil)
 	if err != nil || v.End == 0 {

@@ -58,6 +58,6 @@ func TestWaitingReaderWakesWhenSegmentOpens(t *testing.T) {
 	c.must(c.brokers[0], seg, "0")
 	<-wake
 	if len(c.brokers[0].expected) != 0 {
-		t.Error("somebody still waits")
+		t.Error("a waiter remains")
 	}
 }

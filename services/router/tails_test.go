@@ -111,19 +111,19 @@ func TestReadersShareOneTailRequest(t *testing.T) {
 			look()
 			time.AfterFunc(time.Millisecond, func() { f.set(7, c.err) })
 			if n := look(); n != c.hear {
-				t.Errorf("%v: %d readers were told to look, want %d", c.err, n, c.hear)
+				t.Errorf("%v: %d readers were notified, want %d", c.err, n, c.hear)
 			}
 			if n := look(); errors.Is(c.err, storage.ErrUnavailable) && n > 0 {
-				t.Errorf("%v: %d readers were told again", c.err, n)
+				t.Errorf("%v: %d readers were notified again", c.err, n)
 			}
 			if !s.mayHaveOffset(id, 7) {
-				t.Errorf("%v: whoever looks is told that there is nothing", c.err)
+				t.Errorf("%v: the lookup reports no data", c.err)
 			}
 			f.set(7, errors.New("over"))
 			<-time.After(time.Minute)
 			s.mu.Lock()
 			if len(s.bySegment) != 0 {
-				t.Error("a segment is asked for though nobody waits")
+				t.Error("a segment was requested without a waiting caller")
 			}
 			s.mu.Unlock()
 		}

@@ -74,7 +74,7 @@ func TestRequestBodiesHaveABudget(t *testing.T) {
 		!strings.Contains(err.Error(), "retry") {
 		t.Errorf("beyond the budget: %v", err)
 	} else if d := detailOf(t, err); d.GetReason() != v1.Reason_OVERLOADED || d.GetRetryDelay() == nil {
-		t.Errorf("beyond the budget, told as %v", d)
+		t.Errorf("beyond the budget, reported as %v", d)
 	}
 	_ = more.Close()
 	if err := <-done; err != nil {

@@ -49,7 +49,7 @@ func TestEverySentinelHasAReason(t *testing.T) {
 		}
 		found++
 		if name := spec.Names[0].Name; !strings.Contains(string(catalogue), "{storage."+name+",") {
-			t.Errorf("storage.%s has no entry: clients would be told an internal error", name)
+			t.Errorf("storage.%s has no entry: clients would get an internal error", name)
 		}
 		return true
 	})
@@ -104,7 +104,7 @@ func TestDescribe(t *testing.T) {
 	}
 	code, text, _, known := Describe(errors.New("the password is 1234"))
 	if known || code != connect.CodeInternal || strings.Contains(text, "1234") {
-		t.Errorf("an error that nobody worded reaches the client: %s %q", code, text)
+		t.Errorf("an unmapped error reached the client: %s %q", code, text)
 	}
 }
 

@@ -41,7 +41,7 @@ func TestStalledPeersTimeOut(t *testing.T) {
 		near, far := net.Pipe()
 		defer far.Close()
 		if _, err := (timeoutConn{near, nil}).Write(make([]byte, 1<<20)); !errors.Is(err, os.ErrDeadlineExceeded) {
-			t.Errorf("nobody reads, and the write says %v", err)
+			t.Errorf("without a reader, the write returned %v", err)
 		}
 	})
 	read := make(chan error, 1)

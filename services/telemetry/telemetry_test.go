@@ -166,7 +166,7 @@ func TestTimeToFullUsesLastHour(t *testing.T) {
 		p.timeToFull(now, free, 40e9)
 	}
 	if left := p.timeToFull(now, free, 40e9); left < 895*time.Minute || left > 905*time.Minute {
-		t.Errorf("900 minutes are told as %v", left)
+		t.Errorf("900 minutes are reported as %v", left)
 	}
 	if left := p.timeToFull(now, 40e9, 40e9); left != 0 {
 		t.Errorf("a full disk has %v left", left)
@@ -179,7 +179,7 @@ func TestTimeToFullUsesLastHour(t *testing.T) {
 		t.Errorf("ten hours after the last growth %v are left", left)
 	}
 	if left := (&fillEstimator{}).timeToFull(now, free, 40e9); left != maxTimeToFull {
-		t.Errorf("of a disk that nobody has watched %v are left", left)
+		t.Errorf("an unmonitored disk has %v left", left)
 	}
 }
 

@@ -16,7 +16,7 @@ func TestRateTracksTraffic(t *testing.T) {
 		r.add(now, 5, 500)
 	}
 	if f := r.add(now, 0, 0); math.Abs(f.Records-50) > 1 || math.Abs(f.Bytes-5000) > 100 {
-		t.Errorf("a steady flow is told as %+v", f)
+		t.Errorf("a steady flow is reported as %+v", f)
 	}
 	if f := r.add(now.Add(2*time.Minute), 0, 0); f.Records > 0.01 {
 		t.Errorf("two minutes after its end: %+v", f)

@@ -94,6 +94,6 @@ func TestTraceInspectionIsRateLimited(t *testing.T) {
 
 func TestTracingIsOffByDefault(t *testing.T) {
 	if written, read := opened(t, 0).Traces(); written != nil || read != nil {
-		t.Error("traces are made and nobody asked for them")
+		t.Error("traces were recorded although tracing is off")
 	}
 }

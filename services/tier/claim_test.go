@@ -72,7 +72,7 @@ func TestClonedClusterDoesNotModifyBucket(t *testing.T) {
 		pass(3 * time.Hour)
 		w.audit(true)
 		if now := names(t, w.store, ""); len(now) <= len(before) {
-			t.Errorf("the original does not go on: %v", now)
+			t.Errorf("the original stopped: %v", now)
 		}
 
 		w.killAll()
@@ -108,7 +108,7 @@ func TestReclaim(t *testing.T) {
 		backup.killAll()
 		pass(time.Minute)
 		if w.tiered() {
-			t.Fatal("nobody has said that the copy is gone")
+			t.Fatal("the missing replica was not reported")
 		}
 		if err := s.Reclaim(t.Context(), ""); err != nil {
 			t.Fatal(err)
@@ -206,7 +206,7 @@ func TestUploadsWaitForObjections(t *testing.T) {
 		b.start()
 		pass(claim.ObjectionPeriod - time.Second)
 		if w.tiered() {
-			t.Fatal("nobody could object")
+			t.Fatal("no peer could object")
 		}
 		if _, err := b.service.Manifests.WriteTopic(t.Context(), topic.Name, topic.UID); err != nil { // it waits
 			t.Error(err)

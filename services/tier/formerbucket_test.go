@@ -107,13 +107,13 @@ func TestTombstoneIsWrittenAfterBucketRecovers(t *testing.T) {
 			t.Error("it does not wait at all")
 		}
 		if pass(manifests.TombstoneTimeout); farewell() != nil {
-			t.Error("it waits for ever")
+			t.Error("the wait never ended")
 		}
 		w.must(&metadata.ForgetTopic{Name: "orders", UID: topic.UID})
 		pass(3 * time.Hour)
 		w.store.Heal()
 		if m := newest(t, w.store, topic.UID); m.State != manifest.TopicActive {
-			t.Fatalf("who has told it: %+v", m)
+			t.Fatalf("reported by: %+v", m)
 		}
 		if pass(15 * time.Minute); newest(t, w.store, topic.UID).State != manifest.TopicDeleting {
 			t.Error("a restore from there would bring a deleted topic back")

@@ -54,7 +54,7 @@ func TestBrokenConditionalPutIsReported(t *testing.T) {
 			t.Errorf("%+v", st)
 		}
 		if w.store.Heal() == 0 {
-			t.Error("nobody looked")
+			t.Error("no check ran")
 		}
 		pass(2 * time.Minute)
 		if st := b.service.Status().Buckets; len(st) != 1 || st[0].Fault != "" {

@@ -132,7 +132,7 @@ func TestRemountedDirectoryIsReopened(t *testing.T) {
 		seg := w.seal(topic, 0, 2, brokerA)
 		w.await("all in the bucket", w.tiered)
 		if _, err := over.Head(t.Context(), w.keyOf(w.record(topic.UID).Segment(seg.ID))); err != nil {
-			t.Errorf("it went where the old folder is: %v", err)
+			t.Errorf("it went where the old directory is: %v", err)
 		}
 	})
 }

@@ -72,7 +72,7 @@ func TestMovedBucketIsReadAndWritten(t *testing.T) {
 		w.startAll()
 		s, move := w.brokers[brokerB].service, Move{From: "mem:/", To: "mem:/new"}
 		if _, err := s.MoveBucket(t.Context(), move); !errors.Is(err, storage.ErrConflict) {
-			t.Errorf("moved while uploads go on: %v", err)
+			t.Errorf("moved during uploads: %v", err)
 		}
 		w.do(func() { w.root.TieringPaused, w.root.TieringVersion = true, w.root.TieringVersion+1 })
 		if got, err := s.MoveBucket(t.Context(), move); err != nil || got.Done || got.Segments != 5 ||

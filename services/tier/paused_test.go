@@ -63,7 +63,7 @@ func TestNothingIsDeletedWhilePaused(t *testing.T) {
 		}
 		w.killAll()
 		if n := strings.Count(log.String(), "malachi tiering resume"); n != 3 {
-			t.Errorf("that a disk stays full was told %d times", n)
+			t.Errorf("the full disk was reported %d times", n)
 		}
 	})
 }

@@ -198,7 +198,7 @@ func TestRestoreOfADamagedBucket(t *testing.T) {
 			t.Fatalf("%+v, %v", r, err)
 		}
 		if err := s.Restore.Adopt(t.Context(), "orders", nil); !errors.Is(err, storage.ErrCorrupt) {
-			t.Errorf("nobody is told that an object could not be copied: %v", err)
+			t.Errorf("the failed object copy was not reported: %v", err)
 		}
 		back := n.record(topic.UID)
 		if back.Segment(bad.ID).Object.Origin == nil || back.Segment(good.ID).Object.Origin != nil {
@@ -314,7 +314,7 @@ func TestRestoreRestartsRetention(t *testing.T) {
 				})
 				pass(2 * time.Hour)
 				if n.record(topic.UID).Ranges()[0].Start == 0 {
-					t.Error("they stay for ever")
+					t.Error("they are never removed")
 				}
 			}
 			n.killAll()

@@ -59,7 +59,7 @@ func TestUnresponsiveBucketDoesNotBlockOthers(t *testing.T) {
 				t.Errorf("%s: not uploaded", topic.Name)
 			}
 			if m := newest(t, well, topic.UID); m.Ranges[0].Start != r.Start {
-				t.Errorf("%s: its bucket has not been told", topic.Name)
+				t.Errorf("%s: its bucket was not notified", topic.Name)
 			}
 		}
 		pass(2 * time.Hour)

@@ -125,7 +125,7 @@ func TestBorrowedObjectsStay(t *testing.T) {
 		}
 		pass(3 * time.Hour)
 		if n := len(w.record(topic.UID).Ranges()[0].Closed); n != 0 {
-			t.Errorf("%d condemned segments are still on record", n)
+			t.Errorf("%d segments marked for deletion are still in the metadata", n)
 		}
 		if got := w.brokers[brokerA].batches(w.record(r.Plan.State.UID)); !bytes.Equal(got, was) {
 			t.Errorf("%d of %d bytes are left", len(got), len(was))

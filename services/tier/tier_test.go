@@ -182,7 +182,7 @@ func TestRetentionDeletesInOrder(t *testing.T) {
 			t.Error("object or copy are still there")
 		}
 		if w.brokers[brokerA].disk[stranger] == nil {
-			t.Error("a copy went because nobody knows it")
+			t.Error("a replica was deleted because it is unknown")
 		}
 		if young.DeleteTime() != 0 {
 			t.Error("it was young")
@@ -257,11 +257,11 @@ func TestFlush(t *testing.T) {
 		err := w.brokers[brokerB].service.Flush(ctx, "orders", func(l FlushProgress) { told = l })
 		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 sealed segments") ||
 			told.Segments != 1 {
-			t.Errorf("%v, told %+v", err, told)
+			t.Errorf("%v, reported %+v", err, told)
 		}
 		early, ok := errors.AsType[*UnfinishedError](err)
 		if !ok {
-			t.Fatalf("%v does not say where to go on", err)
+			t.Fatalf("%v has no resume position", err)
 		}
 		w.seal(topic, 0, 2, brokerA) // meanwhile
 		for cursor, want := range map[string]int{early.Cursor: 1, "": 2} {
@@ -269,7 +269,7 @@ func TestFlush(t *testing.T) {
 			err := w.brokers[brokerB].service.FlushTo(short, "orders", cursor, func(l FlushProgress) { told = l })
 			cancel()
 			if !errors.Is(err, storage.ErrUnavailable) || told.Segments != want {
-				t.Errorf("to %q: %v, told %+v, want %d segments", cursor, err, told, want)
+				t.Errorf("to %q: %v, reported %+v, want %d segments", cursor, err, told, want)
 			}
 		}
 		if err := w.brokers[brokerB].service.FlushTo(t.Context(), "orders", "xyz", nil); !errors.Is(err,
@@ -376,7 +376,7 @@ func TestCorruptFooterIsRewritten(t *testing.T) {
 				})
 				for _, b := range w.brokers {
 					if b.service.Audit.Scrub(t.Context()); b.service.Status().Missing != 0 {
-						t.Error("an object that can be read is told as missing")
+						t.Error("an object that can be read is reported as missing")
 					}
 				}
 				now := w.record(topic.UID).Segment(bad.ID)

@@ -85,7 +85,7 @@ func TestDeepScrubRepairsCorruptObject(t *testing.T) {
 			told[id] = b.service.Status().Missing
 		}
 		if told[brokerA] != 1 || told[brokerB]+told[brokerC] != 0 {
-			t.Errorf("one damaged object without a copy is told as %v", told)
+			t.Errorf("one damaged object without a copy is reported as %v", told)
 		}
 	})
 }
@@ -122,7 +122,7 @@ func TestArchivedObjectPreventsEviction(t *testing.T) {
 			t.Errorf("the status says %q", why)
 		}
 		if w.store.Heal() == 0 {
-			t.Error("nobody asked for the bytes")
+			t.Error("the bytes were never requested")
 		}
 		w.await("all evicted", func() bool { return w.evicted(topic) })
 	})

@@ -73,11 +73,11 @@ func TestKeyFile(t *testing.T) {
 			t.Errorf("want %q: %v", fault, err)
 		}
 		if strings.Contains(err.Error()+log.text(), "secret") || strings.Contains(err.Error()+log.text(), secret) {
-			t.Errorf("a key is told: %v", err)
+			t.Errorf("a key was disclosed: %v", err)
 		}
 	}
 	if n := log.count("keeping the previous ones"); n != 5 || len(k.Keys()) != 2 {
-		t.Fatalf("told %d times of 5 faults, %d keys", n, len(k.Keys()))
+		t.Fatalf("reported %d times of 5 faults, %d keys", n, len(k.Keys()))
 	}
 	fail = refuse
 	put(t, path, keyLines(3))
@@ -128,7 +128,7 @@ func TestTLSMismatchIsLogged(t *testing.T) {
 		}
 		send(c.good)
 		if log.text() != "" {
-			t.Fatalf("a good peer is told of: %s", log.text())
+			t.Fatalf("a good peer is reported: %s", log.text())
 		}
 		send(c.bad)
 		send(c.bad)

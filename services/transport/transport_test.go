@@ -278,7 +278,7 @@ func TestOnlyBrokersAreServed(t *testing.T) {
 		t.Fatalf("%q, %v", who, err)
 	}
 	if api.Mutual() || !a.Mutual() {
-		t.Fatal("mutual is told wrongly")
+		t.Fatal("mutual TLS is reported incorrectly")
 	}
 	for name, use := range map[string]func(){
 		"server": func() { api.MutualServer() }, "client": func() { api.Client("x") },
@@ -337,7 +337,7 @@ func TestWorldReadableKeyIsLogged(t *testing.T) {
 			t.Fatal(err)
 		}
 		if n := log.count("chmod o-r"); n != told {
-			t.Errorf("%o: told %d times: %s", mode, n, log.text())
+			t.Errorf("%o: reported %d times: %s", mode, n, log.text())
 		}
 	}
 }
@@ -406,7 +406,7 @@ func TestChangedFilesAreReloaded(t *testing.T) {
 	put(t, files.Cert, cert)
 	reload(a, true, "")
 	if n := log.count("keeping the previous ones"); n != 3 {
-		t.Fatalf("told %d times of 3 faults: %s", n, log.text())
+		t.Fatalf("reported %d times of 3 faults: %s", n, log.text())
 	}
 	conn, err := b.Dial(t.Context(), "tcp", addr)
 	if err != nil {
@@ -514,7 +514,7 @@ func TestCertificateExpiryIsLogged(t *testing.T) {
 			}
 		}
 		if n := log.count("expires soon"); n != told {
-			t.Fatalf("on %v it was told %d times, want %d", now, n, told)
+			t.Fatalf("on %v it was reported %d times, want %d", now, n, told)
 		}
 		if !s.NotAfter().Equal(time.Date(2026, 11, 11, 0, 0, 0, 0, time.UTC)) {
 			t.Fatalf("it ends on %v", s.NotAfter())

@@ -42,7 +42,7 @@ func TestMarkerSurvivesReopen(t *testing.T) {
 		t.Fatal(m, err)
 	}
 	if _, err := Open(fs, source()); !errors.Is(err, storage.ErrDataDirRefused) {
-		t.Errorf("two processes on one folder: %v", err)
+		t.Errorf("two processes on one directory: %v", err)
 	}
 	if err := d.Close(); err != nil {
 		t.Fatal(err)
@@ -85,7 +85,7 @@ func TestMarkerUpdateIsAtomicOnPowerLoss(t *testing.T) {
 			}
 			d, err := Open(clone, source())
 			if err != nil {
-				t.Fatalf("after a power cut the folder is refused: %v\n%s", err, clone.Dump())
+				t.Fatalf("after a power cut the directory is refused: %v\n%s", err, clone.Dump())
 			}
 			if found && d.Marker() != m {
 				t.Fatalf("opening changed the marker from %+v to %+v", m, d.Marker())
@@ -183,7 +183,7 @@ func TestRefusalsChangeNothing(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 		if after := snapshot(t, fs); after != before {
-			t.Errorf("%s: the refused folder was changed from\n%s to\n%s", name, before, after)
+			t.Errorf("%s: the refused directory was changed from\n%s to\n%s", name, before, after)
 		}
 	}
 	fs := memfs.New(memfs.Options{})

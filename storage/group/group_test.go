@@ -121,7 +121,7 @@ func TestLeaveKeepsOtherAssignments(t *testing.T) {
 	generation := g.Generation
 	step(Change{Kind: Act, Member: MemberID{1}})
 	if g.Generation != generation {
-		t.Errorf("a sign of life has made generation %d of %d", g.Generation, generation)
+		t.Errorf("a heartbeat changed the generation to %d from %d", g.Generation, generation)
 	}
 	step(Change{Kind: Leave, Member: MemberID{3}})
 	if g.Generation == generation {
@@ -193,7 +193,7 @@ func TestRangeWithUnprocessedRecordsIsNotReleased(t *testing.T) {
 	for worked, gives := range map[storage.Offset]bool{3: false, 5: true} {
 		if got := PlanPoll(g, to(5), to(worked), l).Worked; len(got) != 1 || got[0].Offset != worked ||
 			got[0].Idle != gives {
-			t.Errorf("read to 5 and worked off to %d: %+v", worked, got)
+			t.Errorf("read to 5 and processed to %d: %+v", worked, got)
 		}
 	}
 }

@@ -442,7 +442,7 @@ func TestEveryRecordOnce(t *testing.T) {
 			found = simulate(seed, rule)
 		}
 		if found == nil {
-			t.Errorf("nobody notices that rule %d is not kept", rule)
+			t.Errorf("the violation of rule %d was not detected", rule)
 		}
 		t.Logf("without rule %d: %v", rule, found)
 	}

@@ -51,7 +51,7 @@ func starved(t *testing.T, n int) (fired bool) {
 				}
 				<-time.After(time.Second) // the bubble's
 			}
-			t.Fatalf("from operation %d on: %s fails for good", n, what)
+			t.Fatalf("from operation %d: %s fails permanently", n, what)
 		}
 		var s *Store
 		again("start", func() (err error) {

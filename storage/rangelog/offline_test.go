@@ -37,7 +37,7 @@ func TestVerifyChangesNothing(t *testing.T) {
 	scripted(t, func(c *script) {
 		empty := faultfs.New(memfs.New(memfs.Options{}))
 		if r, err := layout.Verify(empty, nil); err != nil || !r.Nothing || empty.Ops() != 0 {
-			t.Errorf("empty folder: %+v, %v", r, err)
+			t.Errorf("empty directory: %+v, %v", r, err)
 		}
 		offlineDataDir(c)
 		m := c.m.CrashClone(func(memfs.Unit) bool { return true })
@@ -55,7 +55,7 @@ func TestVerifyChangesNothing(t *testing.T) {
 		rot(t, m, layout.FileName(segA), 200)
 		damaged := m.Dump()
 		if r, err := layout.Verify(f, nil); err == nil || len(r.Damage) != 2 || r.Damage[0].Path == r.Damage[1].Path {
-			t.Errorf("of two damaged files %v are told, %v", r.Damage, err)
+			t.Errorf("reported %v for two damaged files: %v", r.Damage, err)
 		}
 		if f.Ops() != 0 || m.Dump() != damaged || damaged == before {
 			t.Errorf("%d mutating operations", f.Ops())

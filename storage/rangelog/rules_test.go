@@ -332,7 +332,7 @@ func TestFailedSyncIsFinal(t *testing.T) {
 		_, err := c.s.Checkpoint(nil)
 		wantErr(t, "second checkpoint", err, storage.ErrStorageFailed)
 		if got, err := c.s.Read(segA, 0, 3, 1<<20, nil); err != nil || len(got) != 1 {
-			t.Errorf("reads must go on: %d batches, %v", len(got), err)
+			t.Errorf("reads must continue: %d batches, %v", len(got), err)
 		}
 		if _, err := recoverWorld(c.m.CrashClone(nil), c.w); err != nil {
 			t.Error(err)

@@ -226,7 +226,7 @@ func TestFencedReplicaReportsNoEnd(t *testing.T) {
 	}
 	back.Checkpointed()
 	if err := back.Vote(); !errors.Is(err, storage.ErrStaleBoot) {
-		t.Errorf("a vote of bytes that nobody has read: %v", err)
+		t.Errorf("a fence response covers unverified bytes: %v", err)
 	}
 	back.Verified()
 	if err := back.Vote(); err != nil {

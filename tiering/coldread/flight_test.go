@@ -80,7 +80,7 @@ func TestPrefetchCrossesSegments(t *testing.T) {
 			r, stop := start(t, scaled, s)
 			defer stop()
 			if _, near := r.NearEnd(one.Object, 0); near {
-				t.Error("near the end of what nobody knows")
+				t.Error("an unknown end was reported as near")
 			}
 			one.all(t, r, 8000, two)
 			synctest.Wait()

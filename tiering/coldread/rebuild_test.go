@@ -38,7 +38,7 @@ func TestCorruptFooterIsRebuiltOnce(t *testing.T) {
 	r, stop := start(t, Config{ChunkBytes: 64 << 10}, s)
 	r.deps.Rebuilt = func(o Object) {
 		if told++; o != m.Object {
-			t.Errorf("told of %+v", o)
+			t.Errorf("reported %+v", o)
 		}
 	}
 	m.all(t, r, 50_000, nil)
@@ -52,7 +52,7 @@ func TestCorruptFooterIsRebuiltOnce(t *testing.T) {
 		}
 	}
 	if st := r.Stats(); told != 1 || st.Fetched > 3*m.Bytes || st.Damaged != 0 {
-		t.Errorf("told %d times, %+v", told, st)
+		t.Errorf("reported %d times, %+v", told, st)
 	}
 	stop()
 	sound(t, r)
@@ -69,7 +69,7 @@ func TestTruncatedFooterIsRebuilt(t *testing.T) {
 		r.deps.Rebuilt = func(Object) { told++ }
 		m.all(t, r, 50_000, nil)
 		if told != 1 {
-			t.Errorf("%d bytes of its footer are left: told %d times", left-m.Data, told)
+			t.Errorf("%d bytes of its footer are left: reported %d times", left-m.Data, told)
 		}
 		stop()
 	}

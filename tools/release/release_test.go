@@ -43,7 +43,7 @@ func TestPackageVersion(t *testing.T) {
 // TestRelease builds a release for the host architecture and checks each artifact.
 func TestRelease(t *testing.T) {
 	if runtime.GOOS != "linux" {
-		t.Skip("packages and images are of Linux")
+		t.Skip("packages and images require Linux")
 	}
 	out := t.TempDir()
 	r := release{root: "../..", out: out, vulndb: vulndb}
@@ -73,7 +73,7 @@ func TestRelease(t *testing.T) {
 		t.Error("the bill of materials lacks a library")
 	}
 	if rpm, err := exec.LookPath("rpm"); err != nil {
-		t.Log("the .rpm is not looked into: there is no rpm")
+		t.Log("skipping the .rpm check: rpm is missing")
 	} else if out, err := exec.CommandContext(t.Context(), rpm, "--query", "--queryformat", "%{BUILDHOST}", "--package",
 		r.file(r.targets[0], ".rpm")).Output(); err != nil || string(out) != buildHost {
 		t.Errorf("%v: the .rpm was made on %q, want %s", err, out, buildHost)
@@ -172,7 +172,7 @@ func checkImage(t *testing.T, path string) {
 func checkDebian(t *testing.T, path string) {
 	t.Helper()
 	if _, err := exec.LookPath("dpkg-deb"); err != nil {
-		t.Log("the .deb is not looked into: there is no dpkg-deb")
+		t.Log("skipping the .deb check: dpkg-deb is missing")
 		return
 	}
 	out, err := exec.CommandContext(t.Context(), "dpkg-deb", "--info", path, "conffiles").Output()
@@ -217,7 +217,7 @@ func unpack(t *testing.T, from io.Reader, folder string, each func(path string))
 func TestCopyleftLicenceIsRejected(t *testing.T) {
 	m := module{path: "example.net/a", version: "v1.0.0"}
 	if err := m.check(); err == nil {
-		t.Error("a module without a licence is taken")
+		t.Error("a module without a licence was accepted")
 	}
 	m.add("LICENSE", "This program is free software: you can redistribute it and/or modify it under the terms of the "+
 		"GNU Affero General Public License as published by "+

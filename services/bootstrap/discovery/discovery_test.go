@@ -280,7 +280,7 @@ func TestInitBootstrapsCluster(t *testing.T) {
 	}
 	p := newPeer(t, 1, Config{RPC: at[0], Seeds: []string{at[0], at[1]}}, &memMarker{next: 1})
 	if _, err := order(p, false); !errors.Is(rpc.PeerCallError(ctx, 1, err), storage.ErrUnavailable) {
-		t.Fatalf("told before it looks: %v", err)
+		t.Fatalf("reported before the first check: %v", err)
 	}
 	end := p.settle(ctx)
 	refused := func(p *peer, ignore bool, why string) {
@@ -544,7 +544,7 @@ func TestAllConfigErrorsAreReported(t *testing.T) {
 		"not include this broker's own", "twice", "negative",
 	} {
 		if !errors.Is(err, storage.ErrInvalid) || !strings.Contains(err.Error(), part) {
-			t.Errorf("%q is not told: %v", part, err)
+			t.Errorf("%q is not reported: %v", part, err)
 		}
 	}
 }

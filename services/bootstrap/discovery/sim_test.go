@@ -470,7 +470,7 @@ func TestNeverTwoClusters(t *testing.T) {
 			}
 			if c.set.alone[1] { // each waits for the other, until a person decides
 				if c.set.members == nil && clusters["0 members"] != states {
-					t.Errorf("one of two that are told the same has founded: %v", clusters)
+					t.Errorf("one of two identically configured brokers bootstrapped: %v", clusters)
 				}
 			} else if all := c.set.living(); whole && clusters[fmt.Sprint(all, " members")] == 0 ||
 				whole && c.wipes > 0 && clusters["founded again"] == 0 {

@@ -114,7 +114,7 @@ func TestAbandonedSegmentsDoNotAccumulate(t *testing.T) {
 	}
 	refused(t, m, open("orders", 1, 1, 0, 12), OutcomeConflict) // its number is not used again
 	if why, _ := m.View().ObsoleteReason(Name{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 1}}); why == "" {
-		t.Error("a copy of it would stay for ever")
+		t.Error("a replica would never be deleted")
 	}
 	must(t, m, open("orders", 1, 3, 0, 20))
 	must(t, m, seal("orders", 1, 3, 10, 21))

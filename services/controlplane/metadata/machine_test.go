@@ -198,7 +198,7 @@ func TestSegmentLifecycle(t *testing.T) {
 	must(t, m, open("orders", 1, 0, 0, 10))
 	if r := refused(t, m, open("orders", 1, 1, 0, 11), OutcomeConflict); r.Segment == nil ||
 		r.Segment.Details().OpenNonce != nonce(10) {
-		t.Fatalf("a racer must be told what is open: %+v", r)
+		t.Fatalf("a concurrent caller must get the open segment: %+v", r)
 	}
 	refused(t, m, seal("orders", 1, 3, 10, 12), OutcomeNotFound)
 	first := must(t, m, seal("orders", 1, 0, 10, 12))

@@ -123,7 +123,7 @@ func TestVnodeAdoptsTheLevel(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := older.Apply(entry); err == nil || older.View().Level() != storage.FirstLevel {
-		t.Fatal("a build of the first level goes on")
+		t.Fatal("a build limited to feature level 1 kept running")
 	}
 	if err := New(storage.FirstLevel).Restore(bytes.NewReader(snapshot(t, m))); err == nil {
 		t.Fatal("a build of the first level takes a snapshot of the second")

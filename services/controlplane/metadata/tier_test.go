@@ -111,7 +111,7 @@ func TestBadObjectIsReplaced(t *testing.T) {
 	must(t, m, &ForgetObject{TopicName: "orders", Topic: uid(1), Segment: segmentOf(m, 0).ID, Attempt: 1})
 	refused(t, m, mark(segmentOf(m, 0), 1), OutcomeConflict)
 	if why, _ := m.View().ObsoleteReason(Name{Segment: segmentOf(m, 0).ID, Attempt: 1}); why == "" {
-		t.Error("the bad object's name is not condemned")
+		t.Error("the bad object's name is not marked for deletion")
 	}
 	next := segmentOf(m, 0).Attempt
 	must(t, m, raise(0, next))
@@ -152,7 +152,7 @@ func TestRenewedObjectStaysValidUntilReplaced(t *testing.T) {
 	}
 	refused(t, m, mark(segmentOf(m, 0), 2), OutcomeConflict)
 	if r := must(t, m, mark(segmentOf(m, 0), 1)); !r.Already { // a late copy of the first mark
-		t.Error("the old object was recorded anew")
+		t.Error("the old object was recorded again")
 	}
 	must(t, m, mark(segmentOf(m, 0), 3))
 	if s := segmentOf(m, 0); s.Object.Attempt != 3 || alive(1) || !alive(3) {
@@ -190,7 +190,7 @@ func TestStartAdvancesOnlyToSealedSegmentEnds(t *testing.T) {
 	if why, _ := m.View().ObsoleteReason(Name{
 		Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 0}, Attempt: 1,
 	}); why == "" {
-		t.Error("an object of a forgotten segment is not condemned")
+		t.Error("the object of a removed segment is not marked for deletion")
 	}
 	for _, alive := range []Name{
 		{Segment: storage.SegmentID{Range: rangeID(1, 0), Seq: 2}},
@@ -198,7 +198,7 @@ func TestStartAdvancesOnlyToSealedSegmentEnds(t *testing.T) {
 		{Segment: storage.SegmentID{Range: rangeID(7, 0), Seq: 0}, Attempt: 1},
 	} {
 		if why, _ := m.View().ObsoleteReason(alive); why != "" {
-			t.Errorf("%v is condemned: %s", alive, why)
+			t.Errorf("%v is marked for deletion: %s", alive, why)
 		}
 	}
 }
@@ -302,7 +302,7 @@ func TestObsoleteNameStaysObsolete(t *testing.T) {
 		}
 	})
 	if !testing.Short() && (marks == 0 || condemnedOnes == 0) { // a short run has a fifth of the histories
-		t.Errorf("%d marks and %d condemned names: the histories prove nothing", marks, condemnedOnes)
+		t.Errorf("insufficient coverage: %d marks and %d names marked for deletion", marks, condemnedOnes)
 	}
 }
 
@@ -331,7 +331,7 @@ func TestLossOutdatesTheObject(t *testing.T) {
 	refused(t, m, drop(), OutcomeConflict)
 	must(t, m, raise(0, 1))
 	if why, _ := m.View().ObsoleteReason(old); why != "" {
-		t.Errorf("the only object is condemned: %s", why)
+		t.Errorf("the only object is marked for deletion: %s", why)
 	}
 	anew := mark(segmentOf(m, 0), 2)
 	anew.Time = 1
@@ -340,7 +340,7 @@ func TestLossOutdatesTheObject(t *testing.T) {
 		t.Errorf("%+v", now.Object)
 	}
 	if why, _ := m.View().ObsoleteReason(old); why == "" {
-		t.Error("the outdated object stays for ever")
+		t.Error("the outdated object is never deleted")
 	}
 	must(t, m, drop())
 	lose.ExpectVersion, lose.Nonce, lose.LostFrom, lose.DataBytes = uint64(segmentOf(m, 0).ReplicaVersion), nonce(91),

@@ -20,12 +20,12 @@ func TestUnreachablePeersAreNotLoggedDuringStartup(t *testing.T) {
 		routeRaftLog(slog.New(slog.NewTextHandler(&out, nil)))
 		raftLogger("transport").Warningf("no connection to %s for this test", "b")
 		if out.Len() > 0 {
-			t.Errorf("told at once: %s", out.String())
+			t.Errorf("reported immediately: %s", out.String())
 		}
 		<-time.After(startupGrace)
 		raftLogger("transport").Warningf("no connection to %s for this test", "b")
 		if !strings.Contains(out.String(), "no connection to b") {
-			t.Error("never told")
+			t.Error("never reported")
 		}
 	})
 }
@@ -50,7 +50,7 @@ func TestRepeatedLogLinesAreRateLimited(t *testing.T) {
 					<-time.After(repeatAfter / 100)
 				}
 				if n := told("ignored a message to 0"); n != 1 {
-					t.Errorf("%s, %s: the first is told %d times", pkg, level, n)
+					t.Errorf("%s, %s: the first is reported %d times", pkg, level, n)
 				}
 				f(pkg, form, 100)
 				f(pkg, form, 101)
@@ -64,14 +64,14 @@ func TestRepeatedLogLinesAreRateLimited(t *testing.T) {
 				pkg.Errorf("not saved: %v", err)
 				pkg.Errorf("not saved: %v", err)
 				if n := told("level=ERROR"); n != 2 {
-					t.Errorf("%s: %v is told %d times of 2", pkg, err, n)
+					t.Errorf("%s: %v is reported %d times of 2", pkg, err, n)
 				}
 			}
 			gone := &fs.PathError{Op: "open", Path: "snapshot", Err: syscall.ENOENT}
 			pkg.Errorf(string(pkg)+" not sent: %v", gone)
 			pkg.Errorf(string(pkg)+" not sent: %v", gone)
 			if n := told("not sent"); n != 1 {
-				t.Errorf("%s: a file that is gone is told %d times", pkg, n)
+				t.Errorf("%s: a file that is gone is reported %d times", pkg, n)
 			}
 			for range 2 {
 				func() {
@@ -80,7 +80,7 @@ func TestRepeatedLogLinesAreRateLimited(t *testing.T) {
 				}()
 			}
 			if n := told("a hole at 7"); n != 2 {
-				t.Errorf("%s: %d panics of 2 are told", pkg, n)
+				t.Errorf("%s: %d panics of 2 are reported", pkg, n)
 			}
 		}
 	})

@@ -368,7 +368,7 @@ func TestMalformedFramesAreRejectedBeforeAllocation(t *testing.T) {
 		bad := bytes.Clone(frame)
 		bad[i] ^= 1
 		if _, _, err := readFrame(replayConn{r: bytes.NewReader(bad)}, nil, true, 0); err == nil {
-			t.Errorf("byte %d flipped, and nobody sees it", i)
+			t.Errorf("flipping byte %d was not detected", i)
 		}
 	}
 }

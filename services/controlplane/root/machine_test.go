@@ -98,7 +98,7 @@ func TestClusterBootstrapsOnce(t *testing.T) {
 		t.Fatalf("founded: %+v", st)
 	}
 	if r := want(t, m, founding(4), OutcomeOK); !r.Already {
-		t.Fatal("the founding was applied twice")
+		t.Fatal("the bootstrap command was applied twice")
 	}
 	other := founding(8)
 	other.Nonce, other.Cluster = nonce(2), storage.ClusterID{2}

@@ -17,6 +17,6 @@ func TestEphemeralAddressIsNotPublished(t *testing.T) {
 		},
 	}
 	if got := s.brokerAddresses(st); !slices.Equal(got, []string{"10.0.0.1:4042"}) {
-		t.Errorf("told are %v", got)
+		t.Errorf("reported %v", got)
 	}
 }

@@ -183,7 +183,7 @@ func TestSplitAndMergedRangesAreRestored(t *testing.T) {
 		Locate: func(storage.RangeID, *manifest.Segment) string { return "dir:/there" },
 	})
 	if len(ended(out)) != 2 {
-		t.Errorf("what the first restore has ended is not told any more: %v", ended(out))
+		t.Errorf("the end set by the first restore is no longer reported: %v", ended(out))
 	}
 	first := out.State.Ranges[0].Segments[0].Object
 	if first.Origin != (manifest.Origin{Cluster: cluster, Topic: orders}) || first.Bucket != "dir:/there" ||
@@ -253,7 +253,7 @@ func TestEveryOffsetIsRestoredOrReported(t *testing.T) {
 		for o := storage.Offset(0); r.SealedEnd.Holds(o); o++ {
 			i := slices.IndexFunc(r.Segments, func(s manifest.Segment) bool { return s.Base <= o && s.End.Holds(o) })
 			if i < 0 || (r.Segments[i].Object == nil) != told[o] || told[o] == there[o/10*10] {
-				t.Fatalf("seed %d: offset %d of %s, told %v, there %v", seed, o, text(r), told[o], there[o/10*10])
+				t.Fatalf("seed %d: offset %d of %s, reported %v, there %v", seed, o, text(r), told[o], there[o/10*10])
 			}
 		}
 		for base, has := range there {

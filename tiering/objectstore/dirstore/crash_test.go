@@ -365,7 +365,7 @@ func TestFailedDirSyncStopsWrites(t *testing.T) {
 	})
 	_, err := s.Put(ctx, "b", c, objectstore.PutOptions{})
 	if !errors.Is(err, objectstore.ErrUnavailable) || !objectstore.Unknown(err) {
-		t.Errorf("put whose folder did not sync: %v", err)
+		t.Errorf("put whose directory did not sync: %v", err)
 	}
 	_, perr := s.Put(ctx, "c", c, objectstore.PutOptions{})
 	_, herr := s.Head(ctx, "b")
@@ -417,7 +417,7 @@ func TestTwoProcesses(t *testing.T) {
 	}
 	three := open(t, osFS(t, dir)) // sweeps what is left of the dead, not of two
 	if _, err := two.Put(t.Context(), "still", objectstore.ContentOf(nil), objectstore.PutOptions{}); err != nil {
-		t.Errorf("a store lost its temporary folder to another: %v", err)
+		t.Errorf("a store lost its temporary directory to another: %v", err)
 	}
 	if err := errors.Join(two.Close(), three.Close()); err != nil {
 		t.Error(err)
@@ -530,7 +530,7 @@ func TestUnwritableBucketIsReadable(t *testing.T) {
 		none := faultfs.New(memfs.New(memfs.Options{}))
 		none.InjectWith(refuse)
 		if _, err := dirstore.Open(t.Context(), none, dirstore.Config{}); !errors.Is(err, kind) {
-			t.Errorf("a folder that is no bucket and cannot become one: %v", err)
+			t.Errorf("a directory that is no bucket and cannot become one: %v", err)
 		}
 	}
 }

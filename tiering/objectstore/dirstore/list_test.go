@@ -58,7 +58,7 @@ func TestListReadsOnlyThePrefix(t *testing.T) {
 			t.Errorf("%q behind %q: %d found, want %d; %v", c.prefix, c.after, len(page.Objects), c.found, err)
 		}
 		if f.folders != c.folders || f.entries != c.entries {
-			t.Errorf("%q behind %q: %d folders with %d entries were read, want %d with %d",
+			t.Errorf("%q behind %q: %d directories with %d entries were read, want %d with %d",
 				c.prefix, c.after, f.folders, f.entries, c.folders, c.entries)
 		}
 	}

@@ -43,7 +43,7 @@ func TestUnreadableDataDirCausesNoPortFaults(t *testing.T) {
 	at := l.Addr().String()
 	m := machine{cfg: broker.Config{API: at, Ops: at, RPC: at, Raft: at, Gossip: at}}
 	if m.reportPermissionError("data folder", os.ErrPermission) {
-		t.Error("the disk of a folder that may not be used is measured")
+		t.Error("the disk of a directory that may not be used is measured")
 	}
 	m.checkPorts()
 	if len(m.findings) != 2 || m.findings[0].Level != doctor.Fault || m.findings[1].Level != doctor.Warning ||

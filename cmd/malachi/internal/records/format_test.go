@@ -94,7 +94,7 @@ func TestMergeSortsStablyInBoundedMemory(t *testing.T) {
 	m := merger{memory: 1 << 20}
 	full := errors.New("full")
 	if err := m.add(time.Now(), nil); err != nil || m.writeTo(func([]byte) error { return full }) != full {
-		t.Error("a failure to write is not told")
+		t.Error("a failure to write is not reported")
 	}
 }
 

@@ -73,7 +73,7 @@ func TestExampleConfiguration(t *testing.T) {
 		t.Fatal(err)
 	}
 	if cfg.RaftDir != "" || cfg.DiskReserve != 0 {
-		t.Errorf("with another data folder the example keeps raft_dir %q and disk_reserve %d",
+		t.Errorf("with another data directory the example keeps raft_dir %q and disk_reserve %d",
 			cfg.RaftDir, cfg.DiskReserve)
 	}
 	b, err := os.ReadFile(path)
