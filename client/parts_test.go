@@ -112,7 +112,7 @@ func TestOnlyFailedPartsAreRetried(t *testing.T) {
 			}
 			return nil
 		}},
-		{name: "one range refuses for good", refuses: func(_ int, key string) *malachiv1.ProduceError {
+		{name: "one range rejects permanently", refuses: func(_ int, key string) *malachiv1.ProduceError {
 			if slices.Contains(bad, key) {
 				return refused(malachiv1.Reason_INVALID_BATCH, false)
 			}

@@ -246,7 +246,7 @@ func planIsSafe(rt *rapid.T, kinds map[Kind]int) {
 	}
 	for _, a := range Make(in).Actions {
 		if a.Kind == Advance || a.Kind == Upload {
-			rt.Fatalf("carried out, the plan goes on: %+v", a)
+			rt.Fatalf("actions remain after executing the plan: %+v", a)
 		}
 	}
 }

@@ -142,7 +142,7 @@ func TestFileIsProducedOnceDespiteCrashes(t *testing.T) {
 	for range 4 {
 		victim, before := c.primary(topic), segments()
 		victim.kill()
-		waitUntil(t, "another broker goes on", func() bool { return segments() > before })
+		waitUntil(t, "another broker takes over", func() bool { return segments() > before })
 		victim.launch()
 		victim.await()
 	}

@@ -11,7 +11,7 @@ import (
 // ranges are the active ranges of the topic, the oldest first.
 func (c *cluster) ranges() (out []*v1.Range) {
 	c.t.Helper()
-	waitUntil(c.t, "somebody describes the topic", func() bool {
+	waitUntil(c.t, "a broker describes the topic", func() bool {
 		for _, b := range c.nodes {
 			ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Second)
 			res, err := c.client(b).Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: topic})

@@ -212,7 +212,7 @@ func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 		t.Error("readable records were declared lost")
 	}
 	c.check(l)
-	waitUntil(t, "all objects are made anew", func() bool {
+	waitUntil(t, "all objects are rebuilt", func() bool {
 		return !slices.ContainsFunc(closed(), func(s *v1.Segment) bool { return rotted[s.GetObject().GetKey()] })
 	})
 	for _, s := range closed() {

@@ -173,7 +173,7 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 	acked, stop := load(t, c, "roll")
 	grow := func() {
 		t.Helper()
-		until(t, "writes go on", func(from int64) func() bool {
+		until(t, "writes continue", func(from int64) func() bool {
 			return func() bool { return acked.Load() >= from+50 }
 		}(acked.Load()))
 	}

@@ -20,7 +20,7 @@ func TestPortConflictIsRetriedOnlyForAutomaticPorts(t *testing.T) {
 	}{
 		"free at once":        {free, []error{nil}, nil},
 		"taken twice":         {free, []error{taken, taken, nil}, nil},
-		"taken for ever":      {free, []error{taken, taken, taken}, taken},
+		"always in use":       {free, []error{taken, taken, taken}, taken},
 		"gossip chooses":      {Config{Raft: "127.0.0.1:4043", Gossip: "127.0.0.1:0"}, []error{taken, nil}, nil},
 		"no choice":           {fixed, []error{taken}, taken},
 		"another cause":       {free, []error{storage.ErrDiskFull}, storage.ErrDiskFull},

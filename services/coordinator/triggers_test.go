@@ -68,7 +68,7 @@ func TestSealTriggers(t *testing.T) {
 			"a follower drains", []placement.Broker{a, b, with(c, drains), d}, 0, false,
 			[]storage.BrokerID{brokerA, brokerB, brokerD}, replication.ReasonDrain,
 		},
-		{"one drains, and nobody takes its place", []placement.Broker{a, b, with(c, drains)}, 0, false, nil, ""},
+		{"one drains without a replacement", []placement.Broker{a, b, with(c, drains)}, 0, false, nil, ""},
 		{
 			"the policy wants more", []placement.Broker{a, b, c, d}, 0, true,
 			[]storage.BrokerID{brokerA, brokerB, brokerC, brokerD}, replication.ReasonUnderReplicated,

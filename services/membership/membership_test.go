@@ -573,7 +573,7 @@ func TestInvalidPeersFileIsIgnored(t *testing.T) {
 			t.Errorf("%s: it is not reported", name)
 		}
 		m.Learn(4, 0, "a:1", "b:1", "c:1")
-		m.until("it is written anew", func() bool {
+		m.until("it is rewritten", func() bool {
 			b, err := readPeersFile(fs, "peers")
 			return err == nil && b.Peers[storage.BrokerID(4).String()] != nil
 		})

@@ -507,7 +507,7 @@ func TestBlockedRangeReturnsReasonNotStaleRoute(t *testing.T) {
 			later(time.Millisecond, func() { a.done(full) })
 			return nil
 		}, storage.ErrUnavailable},
-		{"nobody knows whether there is a next segment", "no leader", func(a appending) error {
+		{"next segment is unknown", "no leader", func(a appending) error {
 			later(time.Millisecond, func() { a.done(full) })
 			return nil
 		}, storage.ErrOutcomeUnknown},

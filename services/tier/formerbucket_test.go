@@ -113,7 +113,7 @@ func TestTombstoneIsWrittenAfterBucketRecovers(t *testing.T) {
 		pass(3 * time.Hour)
 		w.store.Heal()
 		if m := newest(t, w.store, topic.UID); m.State != manifest.TopicActive {
-			t.Fatalf("reported by: %+v", m)
+			t.Fatalf("the manifest is no longer active: %+v", m)
 		}
 		if pass(15 * time.Minute); newest(t, w.store, topic.UID).State != manifest.TopicDeleting {
 			t.Error("a restore from there would bring a deleted topic back")

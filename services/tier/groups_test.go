@@ -75,7 +75,7 @@ func TestConsumerGroupsAreBackedUp(t *testing.T) {
 		}
 		w.do(func() { w.leader = brokerB })
 		w.reset(topic, "readers", 100)
-		w.await("the next leader goes on", func() bool { return at(1, 100) })
+		w.await("the next leader resumes", func() bool { return at(1, 100) })
 		w.must(&metadata.ChangeGroups{
 			Changes: []metadata.GroupChange{
 				{TopicName: "orders", Topic: topic.UID, Group: "idle", Change: group.Change{Kind: group.Delete}},

@@ -371,7 +371,7 @@ func TestCorruptFooterIsRewritten(t *testing.T) {
 				} else {
 					w.brokers[brokerA].service.Audit.Scrub(t.Context())
 				}
-				w.await("the object made anew", func() bool {
+				w.await("the rebuilt object", func() bool {
 					return w.record(topic.UID).Segment(seg.ID).Object.Attempt > 1
 				})
 				for _, b := range w.brokers {

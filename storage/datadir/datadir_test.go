@@ -172,7 +172,7 @@ func TestRefusalsChangeNothing(t *testing.T) {
 		"zeros":              {markerName, strings.Repeat("\x00", 200), false},
 		"no broker":          {markerName, sealed(`{"format":1,"broker_id":"","level":1}`), false},
 		"no JSON":            {markerName, sealed(`format 1`), false},
-		"somebody's folder":  {"thesis.txt", "chapter one", false},
+		"foreign directory":  {"thesis.txt", "chapter one", false},
 		"journal, no marker": {"journal", "x", false},
 	} {
 		fs := memfs.New(memfs.Options{})

@@ -59,13 +59,13 @@ func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 		Change
 		want error
 	}{
-		"somebody else's range": {
+		"another member's range": {
 			Change{Kind: Act, Member: MemberID{1}, Generation: 9, Worked: at(1, 3)}, ErrNotOwner,
 		},
 		"a range that it had before": {
 			Change{Kind: Act, Member: MemberID{2}, Generation: 2, Worked: at(1, 3)}, ErrNotOwner,
 		},
-		"nobody's member":            {Change{Kind: Act, Member: MemberID{3}}, ErrNoMember},
+		"unknown member":             {Change{Kind: Act, Member: MemberID{3}}, ErrNoMember},
 		"a member that shows itself": {Change{Kind: Evict, Member: MemberID{1}, Beats: 0}, ErrMemberAlive},
 		"a reset under members": {
 			Change{Kind: Reset, Start: []frontier.Position{g.Positions[0].Position, g.Positions[1].Position}},
@@ -80,7 +80,7 @@ func TestInvalidChangeLeavesStateUnchanged(t *testing.T) {
 			},
 			frontier.ErrUnknownRange,
 		},
-		"a change that nobody has made": {Change{Kind: 99, Member: MemberID{1}}, storage.ErrInvalid},
+		"unknown change kind": {Change{Kind: 99, Member: MemberID{1}}, storage.ErrInvalid},
 	} {
 		if now, err := Apply(g, &c.Change, l); !errors.Is(err, c.want) || now != nil {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
@@ -152,7 +152,7 @@ func TestSameAssignmentIgnoresOtherMembers(t *testing.T) {
 		same bool
 	}{
 		"nothing":                 {g, g, MemberID{1}, true},
-		"a sign of life":          {g, after(g, Change{Kind: Act, Member: MemberID{2}}), MemberID{1}, true},
+		"a heartbeat":             {g, after(g, Change{Kind: Act, Member: MemberID{2}}), MemberID{1}, true},
 		"another one without any": {g, third, MemberID{1}, true},
 		"its own end":             {third, after(third, Change{Kind: Leave, Member: MemberID{3}}), MemberID{3}, false},
 		"what another one leaves": {g, after(g, Change{Kind: Leave, Member: MemberID{2}}), MemberID{1}, false},

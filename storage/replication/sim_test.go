@@ -44,7 +44,7 @@ var branches = []string{
 	"pass interrupted", "passes race", "paused", "policy", "power cut of all", "primary asks: failed",
 	"primary asks: fenced",
 	"primary asks: no-quorum", "refused before append", "replay answered at once", "restarted copy verified",
-	"restarted follower goes on",
+	"restarted follower resumes",
 	"restarted primary does not serve", "rot", "rot found at a restart", "rot found by a read", "set smaller than rf",
 	"the primary serves",
 	"too few brokers for a segment", "writable again", "zombie primary",

@@ -457,7 +457,7 @@ func (b *simBroker) verify(seg int) {
 func (b *simBroker) rejoin(seg int) {
 	b.verify(seg)
 	if c := b.copies[seg]; c != nil && c.m.restarted && b.w.segs[seg].primary() != b.index && c.m.Rejoin() == nil {
-		b.w.branch("restarted follower goes on")
+		b.w.branch("restarted follower resumes")
 	}
 }
 

@@ -20,7 +20,7 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write testdata anew: only before a format's first release")
+var rewrite = flag.Bool("rewrite", false, "regenerate testdata: only before a format's first release")
 
 func sampleHeader() Header {
 	topic := storage.TopicUID{0xaa, 1, 2, 3}

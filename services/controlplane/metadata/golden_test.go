@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the golden files anew; never for a level that was released")
+var rewrite = flag.Bool("rewrite", false, "regenerate the golden files; never for a level that was released")
 
 // goldenCommands is a log that uses every command and most refusals.
 func goldenCommands() []Command {

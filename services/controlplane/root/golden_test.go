@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the golden files anew; never for a level that was released")
+var rewrite = flag.Bool("rewrite", false, "regenerate the golden files; never for a level that was released")
 
 func goldenCommands() []Command {
 	other := register(1, 0, 9)

@@ -14,7 +14,7 @@ func TestThrottleFollowsWriteRate(t *testing.T) {
 	}{
 		{"few records", 1 << 20, 0, 0.99 * minReadRate, 1.01 * minReadRate},
 		{"many records", 100 << 20, 0, 2.5 * (100 << 20), 1.01 * catchUpFactor * (100 << 20)},
-		{"nobody writes", 0, 0, 10 << 30, 0},
+		{"no writes", 0, 0, 10 << 30, 0},
 		{"no room", 100 << 20, 1, 10 << 30, 0},
 	} {
 		t.Run(c.name, func(t *testing.T) {
