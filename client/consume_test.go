@@ -312,11 +312,12 @@ func TestCorruptBatchIsReportedAndSkipped(t *testing.T) {
 		t.Fatal(err)
 	}
 	n := 0
-	var told *BatchError
+	var reported *BatchError
 	var after string
 	for _, err := range con.Records(t.Context()) {
 		if err != nil {
-			if !errors.As(err, &told) || !errors.Is(err, storage.ErrCorrupt) || told.Base != 4 || told.Records != 2 {
+			if !errors.As(err, &reported) || !errors.Is(err, storage.ErrCorrupt) || reported.Base != 4 ||
+				reported.Records != 2 {
 				t.Fatalf("%v", err)
 			}
 			after = con.Cursor()
@@ -324,8 +325,8 @@ func TestCorruptBatchIsReportedAndSkipped(t *testing.T) {
 		}
 		n++
 	}
-	if n != 8 || told == nil {
-		t.Errorf("%d records, reported: %v", n, told)
+	if n != 8 || reported == nil {
+		t.Errorf("%d records, reported: %v", n, reported)
 	}
 	con, err = c.Consume("t", ConsumeConfig{From: Cursor(after), ExitAtEnd: true})
 	if err != nil {

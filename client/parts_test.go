@@ -51,19 +51,19 @@ func (c *cutting) Produce(_ context.Context, r *malachiv1.ProduceRequest) (*mala
 	defer c.mu.Unlock()
 	out := &malachiv1.ProduceResult{RecordCount: int32(h.Records), AppendTime: timestamppb.Now()}
 	for _, p := range parts {
-		told := &malachiv1.ProducePart{AppendTime: timestamppb.Now()}
+		reported := &malachiv1.ProducePart{AppendTime: timestamppb.Now()}
 		for _, i := range p.Indexes {
-			told.RecordIndexes = append(told.RecordIndexes, int32(i))
+			reported.RecordIndexes = append(reported.RecordIndexes, int32(i))
 		}
 		keys := keysOf(p.Data)
-		if told.Error = c.refuses(c.attempts[h.Producer], keys[0]); told.Error != nil {
-			out.Error = told.Error
+		if reported.Error = c.refuses(c.attempts[h.Producer], keys[0]); reported.Error != nil {
+			out.Error = reported.Error
 		} else {
 			for _, k := range keys {
 				c.took[k]++
 			}
 		}
-		out.Parts = append(out.Parts, told)
+		out.Parts = append(out.Parts, reported)
 	}
 	if c.lie {
 		out.Parts[0].RecordIndexes[0]++

@@ -90,9 +90,9 @@ func (l *leaving) GetClusterStatus(context.Context, *v1.GetClusterStatusRequest)
 
 func TestDecommissionWaitsUntilRemovedOrCancelled(t *testing.T) {
 	for name, c := range map[string]struct {
-		states []string
-		code   int
-		told   string
+		states   []string
+		code     int
+		reported string
 	}{
 		"leaves":     {[]string{"decommissioning", "decommissioning", ""}, exit.OK, "has left the cluster"},
 		"taken back": {[]string{"decommissioning", "active"}, exit.Conflict, "is active again"},
@@ -108,7 +108,7 @@ func TestDecommissionWaitsUntilRemovedOrCancelled(t *testing.T) {
 			code := run(t.Context(), []string{"--server", server.URL, "broker", "decommission", "--wait", leaver},
 				terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: &errOut})
 			if code != c.code || admin.looks != len(c.states) || strings.Count(errOut.String(), "its last copy") != 1 ||
-				!strings.Contains(errOut.String(), c.told) {
+				!strings.Contains(errOut.String(), c.reported) {
 				t.Errorf("exit code %d after %d looks: %s", code, admin.looks, errOut.String())
 			}
 		})

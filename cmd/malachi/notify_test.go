@@ -27,7 +27,7 @@ func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {
 		if err := manager.SetReadDeadline(time.Now().Add(startLimit)); err != nil {
 			t.Fatal(err)
 		}
-		told := func() string {
+		reported := func() string {
 			b := make([]byte, 1<<10)
 			n, err := manager.Read(b)
 			if err != nil {
@@ -46,13 +46,13 @@ func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {
 		if err := cmd.Start(); err != nil {
 			t.Fatal(err)
 		}
-		if got := told(); got != "READY=1" {
+		if got := reported(); got != "READY=1" {
 			t.Errorf("reported %q once it serves", got)
 		}
 		if err := cmd.Process.Signal(syscall.SIGTERM); err != nil {
 			t.Error(err)
 		}
-		if got := told(); got != "STOPPING=1" {
+		if got := reported(); got != "STOPPING=1" {
 			t.Errorf("reported %q when it drains", got)
 		}
 		if err := cmd.Wait(); err != nil || !strings.Contains(said.String(), "serves") {

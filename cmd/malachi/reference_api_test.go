@@ -15,14 +15,14 @@ import (
 // apiPage describes the calls, messages and fields of the API with the comments of their
 // definition.
 func apiPage(t *testing.T) string {
-	const folder = "malachi/v1"
-	entries, err := os.ReadDir("../../proto/" + folder)
+	const dir = "malachi/v1"
+	entries, err := os.ReadDir("../../proto/" + dir)
 	if err != nil {
 		t.Fatal(err)
 	}
 	var names []string
 	for _, e := range entries {
-		names = append(names, path.Join(folder, e.Name()))
+		names = append(names, path.Join(dir, e.Name()))
 	}
 	files, err := (&protocompile.Compiler{
 		Resolver: protocompile.WithStandardImports(&protocompile.SourceResolver{

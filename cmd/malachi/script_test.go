@@ -145,8 +145,8 @@ func cmdNewer(ts *testscript.TestScript, _ bool, args []string) {
 	ts.Check(makeNewer(ts.MkAbs(args[0])))
 }
 
-func makeNewer(folder string) error {
-	path := filepath.Join(folder, "MALACHI")
+func makeNewer(dir string) error {
+	path := filepath.Join(dir, "MALACHI")
 	b, err := os.ReadFile(path)
 	if err != nil {
 		return err
@@ -204,10 +204,10 @@ func cmdBusy(ts *testscript.TestScript, _ bool, args []string) {
 }
 
 // hashTree returns a digest of all names and contents in a directory.
-func hashTree(t *testing.T, folder string) string {
+func hashTree(t *testing.T, dir string) string {
 	t.Helper()
 	h := sha256.New()
-	err := filepath.WalkDir(folder, func(path string, d fs.DirEntry, err error) error {
+	err := filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || !d.Type().IsRegular() {
 			return err
 		}
@@ -228,26 +228,26 @@ func hashTree(t *testing.T, folder string) string {
 
 // Every command that opens the directory exits with 78.
 func TestNewerDataDirIsRefusedUnchanged(t *testing.T) {
-	folder := t.TempDir()
-	s, err := clienttest.Open(folder, slog.New(slog.DiscardHandler))
+	dir := t.TempDir()
+	s, err := clienttest.Open(dir, slog.New(slog.DiscardHandler))
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := s.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if err := makeNewer(folder); err != nil {
+	if err := makeNewer(dir); err != nil {
 		t.Fatal(err)
 	}
-	before := hashTree(t, folder)
+	before := hashTree(t, dir)
 	config := filepath.Join(t.TempDir(), "server.yaml")
-	text := "data: " + folder + "\napi: 127.0.0.1:0\nops: 127.0.0.1:0\nrpc: 127.0.0.1:0\nraft: 127.0.0.1:0\ngossip: " +
+	text := "data: " + dir + "\napi: 127.0.0.1:0\nops: 127.0.0.1:0\nrpc: 127.0.0.1:0\nraft: 127.0.0.1:0\ngossip: " +
 		"127.0.0.1:0\nbootstrap: true\n"
 	if err := os.WriteFile(config, []byte(text), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	for _, args := range [][]string{
-		{"dev", "--data", folder, "--api", ":0", "--ops", ":0"}, {"server", "--config", config},
+		{"dev", "--data", dir, "--api", ":0", "--ops", ":0"}, {"server", "--config", config},
 	} {
 		var errOut bytes.Buffer
 		code := run(t.Context(), args, terminal.Streams{In: strings.NewReader(""), Out: io.Discard, Err: &errOut})
@@ -256,7 +256,7 @@ func TestNewerDataDirIsRefusedUnchanged(t *testing.T) {
 			t.Errorf("%s: exit %d: %s", args[0], code, errOut.String())
 		}
 	}
-	if hashTree(t, folder) != before {
+	if hashTree(t, dir) != before {
 		t.Error("the directory was changed")
 	}
 }

@@ -33,12 +33,12 @@ func TestBrowserStreamsCrossOrigin(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
 	defer cancel()
 	broker := clienttest.Start(t)
-	folder := t.TempDir()
-	bundle(ctx, t, folder, broker.URL())
-	write(t, filepath.Join(folder, "page.html"), page)
+	dir := t.TempDir()
+	bundle(ctx, t, dir, broker.URL())
+	write(t, filepath.Join(dir, "page.html"), page)
 	seen := make(chan string)
 	site := http.NewServeMux()
-	site.Handle("/", http.FileServer(http.Dir(folder)))
+	site.Handle("/", http.FileServer(http.Dir(dir)))
 	site.HandleFunc("POST /seen", func(_ http.ResponseWriter, r *http.Request) {
 		if text, err := io.ReadAll(r.Body); err == nil {
 			select {
@@ -61,7 +61,7 @@ func TestBrowserStreamsCrossOrigin(t *testing.T) {
 	args := []string{
 		"--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-background-networking",
 		"--disable-component-update", "--disable-sync",
-		"--user-data-dir=" + filepath.Join(folder, "profile"), server.URL + "/page.html",
+		"--user-data-dir=" + filepath.Join(dir, "profile"), server.URL + "/page.html",
 	}
 	if os.Geteuid() == 0 {
 		args = append([]string{"--no-sandbox"}, args...) // the sandbox does not work as root
@@ -93,11 +93,11 @@ func TestBrowserStreamsCrossOrigin(t *testing.T) {
 }
 
 // bundle builds the page's program with the commands of docs/clients.md.
-func bundle(ctx context.Context, t *testing.T, folder, address string) {
+func bundle(ctx context.Context, t *testing.T, dir, address string) {
 	t.Helper()
-	script := quickStart(t, folder, "Web page", strings.TrimPrefix(address, "http://"))
+	script := quickStart(t, dir, "Web page", strings.TrimPrefix(address, "http://"))
 	cmd := exec.CommandContext(ctx, "sh", "-c", script)
-	cmd.Dir = folder
+	cmd.Dir = dir
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%v:\n%s", err, out)
 	}

@@ -25,10 +25,10 @@ func TestQuickStarts(t *testing.T) {
 	} {
 		t.Run(language, func(t *testing.T) {
 			t.Parallel()
-			folder := t.TempDir()
+			dir := t.TempDir()
 			secondRun := map[string]string{"Python": "python3 orders.py", "TypeScript": "npx tsx orders.ts"}[language]
-			cmd := exec.CommandContext(t.Context(), "sh", "-c", quickStart(t, folder, language, address)+secondRun)
-			cmd.Dir = folder
+			cmd := exec.CommandContext(t.Context(), "sh", "-c", quickStart(t, dir, language, address)+secondRun)
+			cmd.Dir = dir
 			if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), want) {
 				t.Errorf("%v:\n%s", err, out)
 			}
@@ -38,13 +38,13 @@ func TestQuickStarts(t *testing.T) {
 
 // quickStart writes the programs in a section of docs/clients.md to a directory and returns the
 // section's commands.
-func quickStart(t *testing.T, folder, section, address string) string {
+func quickStart(t *testing.T, dir, section, address string) string {
 	t.Helper()
 	page, err := os.ReadFile(filepath.Join(root, "docs/clients.md"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.CopyFS(filepath.Join(folder, "gen"), os.DirFS(filepath.Join(root, "gen/ts"))); err != nil {
+	if err := os.CopyFS(filepath.Join(dir, "gen"), os.DirFS(filepath.Join(root, "gen/ts"))); err != nil {
 		t.Fatal(err)
 	}
 	_, text, found := strings.Cut(strings.ReplaceAll(string(page), "127.0.0.1:4040", address), "\n## "+section+"\n")
@@ -59,7 +59,7 @@ func quickStart(t *testing.T, folder, section, address string) string {
 		case "sh":
 			script += block[2]
 		default:
-			write(t, filepath.Join(folder, program), block[2])
+			write(t, filepath.Join(dir, program), block[2])
 		}
 	}
 	if section == "Python" {

@@ -44,10 +44,10 @@ func founderLosesItsDisk(t *testing.T, stopped, bucket bool) {
 	for _, b := range others {
 		b.extra = "join: [" + first.ports[2] + "]\n"
 	}
-	folder := t.TempDir()
+	dir := t.TempDir()
 	if bucket {
 		for _, b := range c.nodes {
-			b.extra += fmt.Sprintf("bucket: %q\n", "dir:"+folder)
+			b.extra += fmt.Sprintf("bucket: %q\n", "dir:"+dir)
 		}
 	} else {
 		first.extra += list
@@ -66,7 +66,7 @@ func founderLosesItsDisk(t *testing.T, stopped, bucket bool) {
 	cluster, old := c.status(others[0]).GetClusterId(), first.id
 	if bucket {
 		waitUntil(t, "the bucket knows three brokers", func() bool {
-			record, err := os.ReadFile(filepath.Join(folder, cluster, "BROKERS"))
+			record, err := os.ReadFile(filepath.Join(dir, cluster, "BROKERS"))
 			return err == nil && strings.Count(string(record), "127.0.0.1:") == 3
 		})
 	}

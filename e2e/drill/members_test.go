@@ -43,9 +43,9 @@ func begin(nodes ...*node) {
 }
 
 // replicas sets the replication factor of all topics through one broker.
-func (c *cluster) replicas(told *node, n int32) {
+func (c *cluster) replicas(reported *node, n int32) {
 	c.t.Helper()
-	if _, err := c.client(told).Admin().UpdatePolicy(c.t.Context(), &v1.UpdatePolicyRequest{
+	if _, err := c.client(reported).Admin().UpdatePolicy(c.t.Context(), &v1.UpdatePolicyRequest{
 		Settings: &v1.PolicySettings{ReplicationFactor: &n},
 	}); err != nil {
 		c.t.Fatal(err)
@@ -53,10 +53,10 @@ func (c *cluster) replicas(told *node, n int32) {
 }
 
 // decommission removes brokers concurrently, through a broker that remains.
-func (c *cluster) decommission(told *node, ids ...string) {
+func (c *cluster) decommission(reported *node, ids ...string) {
 	c.t.Helper()
 	for _, id := range ids {
-		if _, err := c.client(told).Admin().SetBrokerState(c.t.Context(), &v1.SetBrokerStateRequest{
+		if _, err := c.client(reported).Admin().SetBrokerState(c.t.Context(), &v1.SetBrokerStateRequest{
 			Broker: id, State: "decommissioning",
 		}); err != nil {
 			c.t.Fatalf("decommission %s: %v", id, err)
@@ -65,10 +65,10 @@ func (c *cluster) decommission(told *node, ids ...string) {
 }
 
 // leave decommissions running brokers, which must then exit without errors.
-func (c *cluster) leave(told *node, nodes ...*node) {
+func (c *cluster) leave(reported *node, nodes ...*node) {
 	c.t.Helper()
 	for _, b := range nodes {
-		c.decommission(told, b.id)
+		c.decommission(reported, b.id)
 	}
 	var waits string
 	defer func() {
@@ -77,7 +77,7 @@ func (c *cluster) leave(told *node, nodes ...*node) {
 		}
 	}()
 	within(c.t, membershipTimeout, "the decommissioned brokers end", func() bool {
-		waits = fmt.Sprint(c.status(told).GetBrokers())
+		waits = fmt.Sprint(c.status(reported).GetBrokers())
 		return !slices.ContainsFunc(nodes, (*node).Running)
 	})
 	for _, b := range nodes {

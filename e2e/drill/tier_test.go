@@ -169,8 +169,8 @@ func TestTieringSurvivesCrashesAndOutages(t *testing.T) {
 func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R3", "INV-R5")
-	folder := t.TempDir()
-	c := tiered(t, "dir:"+folder)
+	dir := t.TempDir()
+	c := tiered(t, "dir:"+dir)
 	c.evictAll()
 	c.create(1)
 	l := newLedger()
@@ -190,7 +190,7 @@ func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 	for _, s := range segs {
 		key := s.GetObject().GetKey()
 		rotted[key] = true
-		spoil(t, filepath.Join(folder, filepath.FromSlash(key)), func(b []byte) []byte {
+		spoil(t, filepath.Join(dir, filepath.FromSlash(key)), func(b []byte) []byte {
 			was[s.GetId()] = bytes.Clone(b)
 			b[30], b[len(b)-40] = b[30]^1, b[len(b)-40]^1
 			return b
@@ -216,12 +216,12 @@ func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 		return !slices.ContainsFunc(closed(), func(s *v1.Segment) bool { return rotted[s.GetObject().GetKey()] })
 	})
 	for _, s := range closed() {
-		now, err := os.ReadFile(filepath.Join(folder, filepath.FromSlash(s.GetObject().GetKey())))
+		now, err := os.ReadFile(filepath.Join(dir, filepath.FromSlash(s.GetObject().GetKey())))
 		if old := was[s.GetId()]; err != nil || old != nil && !bytes.Equal(now, old) {
 			t.Errorf("the new object of %s is not what the old one was: %v", s.GetId(), err)
 		}
 	}
-	c.audit("dir:" + folder)
+	c.audit("dir:" + dir)
 	c.check(l)
 	t.Logf("%d objects had rotted", len(rotted))
 }

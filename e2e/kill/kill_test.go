@@ -26,7 +26,7 @@ type dev struct {
 	*process.Broker
 	t        *testing.T
 	binary   string
-	folder   string
+	dir      string
 	api, ops string
 	log      process.Log
 }
@@ -43,10 +43,10 @@ func build(t *testing.T) string {
 
 func (p *dev) start() {
 	p.t.Helper()
-	cmd := exec.Command(p.binary, "dev", "--data", filepath.Join(p.folder, "data"), "--api", p.api, "--ops", p.ops)
+	cmd := exec.Command(p.binary, "dev", "--data", filepath.Join(p.dir, "data"), "--api", p.api, "--ops", p.ops)
 	cmd.Stderr = &p.log
 	var err error
-	if p.Broker, err = process.Start(cmd, filepath.Join(p.folder, "ready.json")); err != nil {
+	if p.Broker, err = process.Start(cmd, filepath.Join(p.dir, "ready.json")); err != nil {
 		p.t.Fatal(err)
 	}
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(p.t.Context()), 30*time.Second)
@@ -87,7 +87,7 @@ func TestKillUnderLoad(t *testing.T) {
 	if testing.Short() {
 		rounds = 2
 	}
-	p := &dev{t: t, binary: build(t), folder: t.TempDir(), api: "127.0.0.1:0", ops: "127.0.0.1:0"}
+	p := &dev{t: t, binary: build(t), dir: t.TempDir(), api: "127.0.0.1:0", ops: "127.0.0.1:0"}
 	p.start()
 	c, err := client.New(client.Config{Servers: []string{"http://" + p.api}, MaxBatchRecords: 20})
 	if err != nil {

@@ -100,7 +100,7 @@ func newCluster(t *testing.T) *cluster {
 	t.Cleanup(c.giveUp)
 	hc := &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 32}}
 	t.Cleanup(hc.CloseIdleConnections)
-	ports, folder := testport.Reserve(t, 5*brokers), t.TempDir()
+	ports, dir := testport.Reserve(t, 5*brokers), t.TempDir()
 	rpc := []string{ports[2], ports[7], ports[12]}
 	var opening sync.WaitGroup
 	for i := range c.nodes {
@@ -112,7 +112,7 @@ func newCluster(t *testing.T) *cluster {
 			produce: malachiv1connect.NewProduceServiceClient(conn),
 			fetch:   malachiv1connect.NewFetchServiceClient(conn),
 			cfg: broker.Config{
-				Data: filepath.Join(folder, fmt.Sprintf("node%d", i+1)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3],
+				Data: filepath.Join(dir, fmt.Sprintf("node%d", i+1)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3],
 				Gossip:          p[4],
 				BootstrapExpect: brokers, Founders: rpc, Join: rpc, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond,
 				DiskReserve: 64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20,

@@ -156,7 +156,7 @@ func startCluster(t *testing.T) (apis, ops []string) {
 	t.Helper()
 	ports := testport.Reserve(t, 15)
 	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
-	folder, founders := t.TempDir(), []string{ports[2], ports[7], ports[12]}
+	dir, founders := t.TempDir(), []string{ports[2], ports[7], ports[12]}
 	var running sync.WaitGroup
 	t.Cleanup(func() {
 		stop()
@@ -166,8 +166,8 @@ func startCluster(t *testing.T) (apis, ops []string) {
 		p := ports[5*i:]
 		apis, ops = append(apis, "http://"+p[0]), append(ops, "http://"+p[1])
 		cfg := broker.Config{
-			Data: filepath.Join(folder, fmt.Sprint("node", i)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3],
-			Gossip: p[4], Bucket: "dir:" + filepath.Join(folder, "bucket"),
+			Data: filepath.Join(dir, fmt.Sprint("node", i)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3],
+			Gossip: p[4], Bucket: "dir:" + filepath.Join(dir, "bucket"),
 			BootstrapExpect: 3, Founders: founders, Join: founders, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond,
 			DiskReserve: 64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20, DrainGrace: 2 * time.Second,
 		}

@@ -62,13 +62,13 @@ func TestRetryAfterLostResponseIsDeduplicated(t *testing.T) {
 				t.Fatal(err)
 			}
 			lose.Store(lost)
-			told := make(chan client.Result, 1)
+			reported := make(chan client.Result, 1)
 			if err := c.ProduceAsync(t.Context(), "t", client.Record{Key: key, Value: []byte("v")},
-				func(r client.Result) { told <- r }); err != nil {
+				func(r client.Result) { reported <- r }); err != nil {
 				t.Fatal(err)
 			}
 			select {
-			case r := <-told:
+			case r := <-reported:
 				if r.Err != nil || r.Duplicate != lost || r.AppendTime.IsZero() {
 					t.Errorf("key %q, answer lost %v: %+v", key, lost, r)
 				}

@@ -259,15 +259,15 @@ func TestStaticMemberReplacesPredecessor(t *testing.T) {
 // its range to the other.
 func TestManualCommitsDoNotBlockMerge(t *testing.T) {
 	t.Parallel()
-	for _, told := range []bool{true, false} {
-		t.Run(fmt.Sprint("BeforeCommit ", told), func(t *testing.T) {
+	for _, reported := range []bool{true, false} {
+		t.Run(fmt.Sprint("BeforeCommit ", reported), func(t *testing.T) {
 			s := clienttest.Start(t)
 			c := s.Client(t)
 			topicOf(t, c, 2)
 			all := &shared{got: map[string]int{}}
 			for range 2 {
 				cfg := client.GroupConfig{Commit: client.CommitManual, Session: time.Second}
-				if told {
+				if reported {
 					cfg.BeforeCommit = func() error { return nil }
 				}
 				m, err := c.ConsumeGroup("orders", "bills", cfg)

@@ -194,14 +194,14 @@ func TestMemberSurvivesHungBroker(t *testing.T) {
 // flush for a rebalance.
 func TestManualCommitsUnderLoad(t *testing.T) {
 	t.Parallel()
-	for _, told := range []bool{true, false} {
-		t.Run(fmt.Sprint("BeforeCommit ", told), func(t *testing.T) {
+	for _, reported := range []bool{true, false} {
+		t.Run(fmt.Sprint("BeforeCommit ", reported), func(t *testing.T) {
 			s := clienttest.Start(t)
 			c := s.Client(t)
 			topicOf(t, c, 2)
 			write(t, c, 97, 0, 100)
 			cfg := client.GroupConfig{Commit: client.CommitManual, Session: time.Second, MaxRecords: 10}
-			if told {
+			if reported {
 				cfg.BeforeCommit = func() error { return nil }
 			}
 			busy, err := c.ConsumeGroup("orders", "bills", cfg)

@@ -53,8 +53,8 @@ func bootstrapWithBucket(t *testing.T, url string) (cluster, said string) {
 
 func TestBootstrapWithMissingOrEmptyBucket(t *testing.T) {
 	t.Parallel()
-	for _, folder := range []string{t.TempDir(), filepath.Join(t.TempDir(), "not", "there")} {
-		if _, said := bootstrapWithBucket(t, "dir:"+folder); !strings.Contains(said, "bootstrapping a cluster") ||
+	for _, dir := range []string{t.TempDir(), filepath.Join(t.TempDir(), "not", "there")} {
+		if _, said := bootstrapWithBucket(t, "dir:"+dir); !strings.Contains(said, "bootstrapping a cluster") ||
 			strings.Contains(said, "level=WARN msg=\"the bucket") {
 			t.Errorf("%s", said)
 		}

@@ -20,9 +20,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-func config(folder string) broker.Config {
+func config(dir string) broker.Config {
 	return broker.Config{
-		Data: folder, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0",
+		Data: dir, API: "127.0.0.1:0", Ops: "127.0.0.1:0", RPC: "127.0.0.1:0", Raft: "127.0.0.1:0",
 		Gossip: "127.0.0.1:0", Bootstrap: true, Vnodes: 1,
 		ElectionTimeout: 200 * time.Millisecond, DiskReserve: 1 << 20, JournalFileBytes: 16 << 20,
 		JournalMaxBytes: 64 << 20,

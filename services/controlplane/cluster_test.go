@@ -104,7 +104,7 @@ func (cl *cluster) probe(ctx context.Context, b storage.BrokerID, group uint64, 
 }
 
 // tell asks all others what they know of a broker.
-func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (told reconciler.Assignment, err error) {
+func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (reported reconciler.Assignment, err error) {
 	var others []*ControlPlane
 	cl.set(func() {
 		for _, p := range cl.nodes {
@@ -113,18 +113,18 @@ func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (told reconcile
 			}
 		}
 	})
-	told.Numbers = map[uint64]uint32{}
+	reported.Numbers = map[uint64]uint32{}
 	for _, cp := range others {
 		t, err := cp.Reconciler.Numbers(ctx, b)
 		if err != nil {
-			return told, err
+			return reported, err
 		}
-		told.Removed = told.Removed || t.Removed
+		reported.Removed = reported.Removed || t.Removed
 		for g, n := range t.Numbers {
-			told.Numbers[g] = max(told.Numbers[g], n)
+			reported.Numbers[g] = max(reported.Numbers[g], n)
 		}
 	}
-	return told, nil
+	return reported, nil
 }
 
 func (cl *cluster) set(f func()) {

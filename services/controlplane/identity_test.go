@@ -255,9 +255,9 @@ func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
 	inv.Covers(t, "INV-M10")
 	n := newNode(t)
 	n.cfg.SnapshotEntries = 10
-	var told storage.Level
+	var reported storage.Level
 	n.deps.SaveLevel = func(l storage.Level) error {
-		told = l
+		reported = l
 		return nil
 	}
 	c := n.start()
@@ -288,8 +288,8 @@ func TestHigherLevelCommandStopsTheControlPlane(t *testing.T) {
 	if err := <-ran; !errors.Is(err, storage.ErrNewerFormat) {
 		t.Fatalf("Run: %v", err)
 	}
-	if told != storage.CurrentLevel+1 {
-		t.Errorf("reported level %d", told)
+	if reported != storage.CurrentLevel+1 {
+		t.Errorf("reported level %d", reported)
 	}
 	if _, err := c.ReadTopic(t.Context(), "orders"); !errors.Is(err, storage.ErrNewerFormat) {
 		t.Fatalf("a stopped control plane answers: %v", err)

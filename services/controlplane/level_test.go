@@ -18,9 +18,9 @@ func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
 	inv.Covers(t, "INV-M10", "INV-O8")
 	n := newNode(t)
 	n.cfg.SnapshotEntries = 10 // so that there are snapshots of each build
-	var told []storage.Level
+	var reported []storage.Level
 	n.deps.SaveLevel = func(l storage.Level) error {
-		told = append(told, l)
+		reported = append(reported, l)
 		return nil
 	}
 	adopt := &metadata.AdoptLevel{Level: storage.CurrentLevel}
@@ -46,15 +46,15 @@ func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
 		}
 		_ = c.Close()
 	}
-	if !slices.Equal(told, []storage.Level{1, 1, 1, 1}) {
-		t.Fatalf("reported the levels %v", told)
+	if !slices.Equal(reported, []storage.Level{1, 1, 1, 1}) {
+		t.Fatalf("reported the levels %v", reported)
 	}
 	c := n.start()
 	if err := c.RaiseLevel(t.Context(), storage.CurrentLevel); err != nil {
 		t.Fatal(err)
 	}
-	if !slices.Equal(told[4:], []storage.Level{1, storage.CurrentLevel}) {
-		t.Fatalf("levels reported when the raise command returned: %v", told[4:])
+	if !slices.Equal(reported[4:], []storage.Level{1, storage.CurrentLevel}) {
+		t.Fatalf("levels reported when the raise command returned: %v", reported[4:])
 	}
 	made := n.create(c, "later")
 	r, err := c.findShard("later")

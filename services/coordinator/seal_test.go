@@ -152,9 +152,9 @@ func TestBlockedRangeReportsReasonAndRecovers(t *testing.T) {
 		if len(by) != 1 || by[seg.ID.Range] != "1 of 3 replicas are reachable, 2 are needed" {
 			t.Fatalf("blocked: %v", by)
 		}
-		told, err := NewServer(c).Blocked(t.Context(), nil)
-		if err != nil || len(told.GetRanges()) != 1 || told.GetRanges()[0].GetBy() != by[seg.ID.Range] {
-			t.Errorf("reported %v, %v", told, err)
+		reported, err := NewServer(c).Blocked(t.Context(), nil)
+		if err != nil || len(reported.GetRanges()) != 1 || reported.GetRanges()[0].GetBy() != by[seg.ID.Range] {
+			t.Errorf("reported %v, %v", reported, err)
 		}
 		if w.CountFences() > 0 {
 			t.Error("a replica was fenced although the answers were not together")

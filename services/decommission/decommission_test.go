@@ -88,16 +88,16 @@ func TestUnplaceableReplicasAreReported(t *testing.T) {
 
 func TestBlockersAreReportedUntilRemoval(t *testing.T) {
 	for _, c := range []struct {
-		state root.BrokerState
-		waits blockers
-		told  int
+		state    root.BrokerState
+		waits    blockers
+		reported int
 	}{
 		{root.BrokerActive, blockers{}, 0},
 		{root.BrokerDraining, blockers{}, 0},
 		{root.BrokerDecommissioning, blockers{}, 1},
 		{root.BrokerDecommissioning, blockers{open: 1, raftGroups: 1}, 2},
 	} {
-		if got := c.waits.format(c.state); len(got) != c.told {
+		if got := c.waits.format(c.state); len(got) != c.reported {
 			t.Errorf("a broker that is %s and waits for %+v: %q", c.state, c.waits, got)
 		}
 	}

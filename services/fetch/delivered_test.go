@@ -51,12 +51,12 @@ func TestResumeWithinPage(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		told := uint64(0)
+		reported := uint64(0)
 		for _, g := range page.GetGaps() {
-			told += g.GetOffsets()
+			reported += g.GetOffsets()
 		}
-		if told != lost || told+uint64(len(page.GetRecords())) != 10-offset {
-			t.Errorf("from %d: reported %d, %d records", offset, told, len(page.GetRecords()))
+		if reported != lost || reported+uint64(len(page.GetRecords())) != 10-offset {
+			t.Errorf("from %d: reported %d, %d records", offset, reported, len(page.GetRecords()))
 		}
 		if _, err := s.Fetch(t.Context(), &v1.FetchRequest{
 			Topic: "t", Cursor: at, FailOnGap: true, MaxRecords: 1,

@@ -297,8 +297,8 @@ func TestMissingObjectIsFinalError(t *testing.T) {
 			if err == nil || reasonOf(err) != c.want {
 				t.Fatalf("%s: %v, want %v", name, err, c.want)
 			}
-			if told := strings.Contains(err.Error(), "the-key") &&
-				strings.Contains(err.Error(), "dir:/b"); c.want == v1.Reason_DATA_CORRUPT && !told {
+			if reported := strings.Contains(err.Error(), "the-key") &&
+				strings.Contains(err.Error(), "dir:/b"); c.want == v1.Reason_DATA_CORRUPT && !reported {
 				t.Errorf("%s: object and bucket are not named: %v", name, err)
 			}
 		})

@@ -650,13 +650,13 @@ func TestPartIsResplitAfterRangeSplit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	var told [][]int32
+	var reported [][]int32
 	for _, p := range res.GetResults()[0].GetParts() {
-		told = append(told, p.GetRecordIndexes())
+		reported = append(reported, p.GetRecordIndexes())
 	}
-	if n := res.GetResults()[0].GetRanges(); !slices.EqualFunc(told, [][]int32{{0, 2}, {1}, {3}}, slices.Equal) ||
+	if n := res.GetResults()[0].GetRanges(); !slices.EqualFunc(reported, [][]int32{{0, 2}, {1}, {3}}, slices.Equal) ||
 		n != 3 {
-		t.Errorf("reported %v in %d ranges", told, n)
+		t.Errorf("reported %v in %d ranges", reported, n)
 	}
 }
 

@@ -253,11 +253,11 @@ func TestFlush(t *testing.T) {
 		w.seal(topic, 0, 2, brokerA)
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		defer cancel()
-		var told FlushProgress
-		err := w.brokers[brokerB].service.Flush(ctx, "orders", func(l FlushProgress) { told = l })
+		var reported FlushProgress
+		err := w.brokers[brokerB].service.Flush(ctx, "orders", func(l FlushProgress) { reported = l })
 		if !errors.Is(err, storage.ErrUnavailable) || !strings.Contains(err.Error(), "1 sealed segments") ||
-			told.Segments != 1 {
-			t.Errorf("%v, reported %+v", err, told)
+			reported.Segments != 1 {
+			t.Errorf("%v, reported %+v", err, reported)
 		}
 		early, ok := errors.AsType[*UnfinishedError](err)
 		if !ok {
@@ -266,10 +266,10 @@ func TestFlush(t *testing.T) {
 		w.seal(topic, 0, 2, brokerA) // meanwhile
 		for cursor, want := range map[string]int{early.Cursor: 1, "": 2} {
 			short, cancel := context.WithTimeout(t.Context(), time.Minute)
-			err := w.brokers[brokerB].service.FlushTo(short, "orders", cursor, func(l FlushProgress) { told = l })
+			err := w.brokers[brokerB].service.FlushTo(short, "orders", cursor, func(l FlushProgress) { reported = l })
 			cancel()
-			if !errors.Is(err, storage.ErrUnavailable) || told.Segments != want {
-				t.Errorf("to %q: %v, reported %+v, want %d segments", cursor, err, told, want)
+			if !errors.Is(err, storage.ErrUnavailable) || reported.Segments != want {
+				t.Errorf("to %q: %v, reported %+v, want %d segments", cursor, err, reported, want)
 			}
 		}
 		if err := w.brokers[brokerB].service.FlushTo(t.Context(), "orders", "xyz", nil); !errors.Is(err,

@@ -80,12 +80,12 @@ func TestDeepScrubRepairsCorruptObject(t *testing.T) {
 		if seg := now(kept); seg.Object == nil || !bytes.Equal(w.object(w.keyOf(seg)), w.made[seg.ID].File) {
 			t.Errorf("the object whose segment has copies is not whole: %+v", seg.Object)
 		}
-		told := map[storage.BrokerID]int{}
+		reported := map[storage.BrokerID]int{}
 		for id, b := range w.brokers {
-			told[id] = b.service.Status().Missing
+			reported[id] = b.service.Status().Missing
 		}
-		if told[brokerA] != 1 || told[brokerB]+told[brokerC] != 0 {
-			t.Errorf("one damaged object without a copy is reported as %v", told)
+		if reported[brokerA] != 1 || reported[brokerB]+reported[brokerC] != 0 {
+			t.Errorf("one damaged object without a copy is reported as %v", reported)
 		}
 	})
 }

@@ -325,7 +325,7 @@ func TestWorldReadableKeyIsLogged(t *testing.T) {
 	files := issue(t, newAuthority(t), want{name: "a"})
 	gossip := filepath.Join(t.TempDir(), "gossip.keys")
 	put(t, gossip, []byte("AAAAAAAAAAAAAAAAAAAAAA==\n"))
-	for mode, told := range map[os.FileMode]int{0o600: 0, 0o640: 0, 0o644: 2} {
+	for mode, reported := range map[os.FileMode]int{0o600: 0, 0o640: 0, 0o644: 2} {
 		for _, f := range []string{files.Key, gossip} {
 			if err := os.Chmod(f, mode); err != nil {
 				t.Fatal(err)
@@ -336,7 +336,7 @@ func TestWorldReadableKeyIsLogged(t *testing.T) {
 		if _, err := OpenKeys(gossip, Deps{Logger: log.logger()}); err != nil {
 			t.Fatal(err)
 		}
-		if n := log.count("chmod o-r"); n != told {
+		if n := log.count("chmod o-r"); n != reported {
 			t.Errorf("%o: reported %d times: %s", mode, n, log.text())
 		}
 	}
@@ -507,14 +507,14 @@ func TestCertificateExpiryIsLogged(t *testing.T) {
 	s := mustOpen(t, issue(t, newAuthority(t), want{to: now.AddDate(0, 0, 10)}), Deps{
 		Logger: log.logger(), Now: func() time.Time { return now },
 	})
-	for _, told := range []int{0, 0, 0, 0, 1, 2} { // 10, 9, 8, 7 days before, then twice a day
+	for _, reported := range []int{0, 0, 0, 0, 1, 2} { // 10, 9, 8, 7 days before, then twice a day
 		for range 2 {
 			if _, err := s.Reload(); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if n := log.count("expires soon"); n != told {
-			t.Fatalf("on %v it was reported %d times, want %d", now, n, told)
+		if n := log.count("expires soon"); n != reported {
+			t.Fatalf("on %v it was reported %d times, want %d", now, n, reported)
 		}
 		if !s.NotAfter().Equal(time.Date(2026, 11, 11, 0, 0, 0, 0, time.UTC)) {
 			t.Fatalf("it ends on %v", s.NotAfter())

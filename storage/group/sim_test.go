@@ -272,15 +272,15 @@ func (w *world) restore() {
 
 // skipLost advances a consumer past records that were not restored, and returns the part of the
 // keyspace for which it gets a gap.
-func (w *world) skipLost(f *frontier.Frontier) (told []storage.Slice) {
+func (w *world) skipLost(f *frontier.Frontier) (reported []storage.Slice) {
 	for i := range f.Positions {
 		p := &f.Positions[i]
 		if r, _ := w.log.Range(p.Range); frontier.HasUnreportedLoss(*p, r) {
-			told = append(told, p.Slice)
+			reported = append(reported, p.Slice)
 			p.Offset = r.End.Next()
 		}
 	}
-	return told
+	return reported
 }
 
 // evict runs session expiry on one of the leaders, whose state may be stale.

@@ -34,10 +34,10 @@ func TestCorruptFooterIsRebuiltOnce(t *testing.T) {
 	m := build(t, spec{sizes: sizes(rand.New(rand.NewPCG(1, 8)), 90, 9000), table: 300_000, base: 77, control: 7})
 	s := memstore.New(memstore.Config{})
 	rotted(t, s, m, m.file)
-	told := 0
+	reported := 0
 	r, stop := start(t, Config{ChunkBytes: 64 << 10}, s)
 	r.deps.Rebuilt = func(o Object) {
-		if told++; o != m.Object {
+		if reported++; o != m.Object {
 			t.Errorf("reported %+v", o)
 		}
 	}
@@ -51,8 +51,8 @@ func TestCorruptFooterIsRebuiltOnce(t *testing.T) {
 			t.Fatalf("time of batch %d: %d, %v", i, at, err)
 		}
 	}
-	if st := r.Stats(); told != 1 || st.Fetched > 3*m.Bytes || st.Damaged != 0 {
-		t.Errorf("reported %d times, %+v", told, st)
+	if st := r.Stats(); reported != 1 || st.Fetched > 3*m.Bytes || st.Damaged != 0 {
+		t.Errorf("reported %d times, %+v", reported, st)
 	}
 	stop()
 	sound(t, r)
@@ -64,12 +64,12 @@ func TestTruncatedFooterIsRebuilt(t *testing.T) {
 	for _, left := range []int64{m.Bytes - 1, m.Data + 20, m.Data} {
 		s := memstore.New(memstore.Config{})
 		put(t, s, &made{Object: m.Object, file: m.file[:left]})
-		told := 0
+		reported := 0
 		r, stop := start(t, Config{ChunkBytes: 64 << 10}, s)
-		r.deps.Rebuilt = func(Object) { told++ }
+		r.deps.Rebuilt = func(Object) { reported++ }
 		m.all(t, r, 50_000, nil)
-		if told != 1 {
-			t.Errorf("%d bytes of its footer are left: reported %d times", left-m.Data, told)
+		if reported != 1 {
+			t.Errorf("%d bytes of its footer are left: reported %d times", left-m.Data, reported)
 		}
 		stop()
 	}

@@ -15,8 +15,8 @@ import (
 func TestWriteUsesReserveThenWaitsForSpace(t *testing.T) {
 	inv.Covers(t, "INV-R7")
 	synctest.Test(t, func(t *testing.T) {
-		folder := memfs.New(memfs.Options{})
-		r, err := Open(t.TempDir(), folder, slog.New(slog.DiscardHandler))
+		dir := memfs.New(memfs.Options{})
+		r, err := Open(t.TempDir(), dir, slog.New(slog.DiscardHandler))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -32,7 +32,7 @@ func TestWriteUsesReserveThenWaitsForSpace(t *testing.T) {
 			}
 			return nil
 		})
-		if spare, serr := folder.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*releaseBytes ||
+		if spare, serr := dir.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*releaseBytes ||
 			!r.IsLow() {
 			t.Fatalf("%v; the spare file has %d bytes, %v", err, spare.Size, serr)
 		}
@@ -46,7 +46,7 @@ func TestWriteUsesReserveThenWaitsForSpace(t *testing.T) {
 			}
 			return nil
 		})
-		if spare, serr := folder.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*releaseBytes {
+		if spare, serr := dir.Stat("SPARE"); err != nil || serr != nil || spare.Size != Bytes-3*releaseBytes {
 			t.Errorf("out of descriptors: %v; the spare file has %d bytes, %v", err, spare.Size, serr)
 		}
 		space, done := make(chan struct{}), make(chan error)

@@ -36,7 +36,7 @@ func TestRepeatedLogLinesAreRateLimited(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		routeRaftLog(slog.New(slog.NewTextHandler(&out, nil)))
-		told := func(text string) int {
+		reported := func(text string) int {
 			defer out.Reset()
 			return strings.Count(out.String(), text)
 		}
@@ -49,12 +49,12 @@ func TestRepeatedLogLinesAreRateLimited(t *testing.T) {
 					f(pkg, form, i)
 					<-time.After(repeatAfter / 100)
 				}
-				if n := told("ignored a message to 0"); n != 1 {
+				if n := reported("ignored a message to 0"); n != 1 {
 					t.Errorf("%s, %s: the first is reported %d times", pkg, level, n)
 				}
 				f(pkg, form, 100)
 				f(pkg, form, 101)
-				if n := told("ignored a message"); n != 1 {
+				if n := reported("ignored a message"); n != 1 {
 					t.Errorf("%s, %s: %d lines after %v", pkg, level, n, repeatAfter)
 				}
 			}
@@ -63,14 +63,14 @@ func TestRepeatedLogLinesAreRateLimited(t *testing.T) {
 			} {
 				pkg.Errorf("not saved: %v", err)
 				pkg.Errorf("not saved: %v", err)
-				if n := told("level=ERROR"); n != 2 {
+				if n := reported("level=ERROR"); n != 2 {
 					t.Errorf("%s: %v is reported %d times of 2", pkg, err, n)
 				}
 			}
 			gone := &fs.PathError{Op: "open", Path: "snapshot", Err: syscall.ENOENT}
 			pkg.Errorf(string(pkg)+" not sent: %v", gone)
 			pkg.Errorf(string(pkg)+" not sent: %v", gone)
-			if n := told("not sent"); n != 1 {
+			if n := reported("not sent"); n != 1 {
 				t.Errorf("%s: a file that is gone is reported %d times", pkg, n)
 			}
 			for range 2 {
@@ -79,7 +79,7 @@ func TestRepeatedLogLinesAreRateLimited(t *testing.T) {
 					pkg.Panicf("the log has a hole at %d", 7)
 				}()
 			}
-			if n := told("a hole at 7"); n != 2 {
+			if n := reported("a hole at 7"); n != 2 {
 				t.Errorf("%s: %d panics of 2 are reported", pkg, n)
 			}
 		}

@@ -244,16 +244,17 @@ func TestEveryOffsetIsRestoredOrReported(t *testing.T) {
 		rng.Shuffle(len(more), func(i, k int) { more[i], more[k] = more[k], more[i] })
 		out := plan(t, input(topic(active(rangeID(0, 0), storage.Slice{}, segs...)), more...))
 		r := out.State.Ranges[0]
-		told := map[storage.Offset]bool{}
+		reported := map[storage.Offset]bool{}
 		for _, h := range out.Holes {
 			for o := h.From; h.To.Holds(o); o++ {
-				told[o] = true
+				reported[o] = true
 			}
 		}
 		for o := storage.Offset(0); r.SealedEnd.Holds(o); o++ {
 			i := slices.IndexFunc(r.Segments, func(s manifest.Segment) bool { return s.Base <= o && s.End.Holds(o) })
-			if i < 0 || (r.Segments[i].Object == nil) != told[o] || told[o] == there[o/10*10] {
-				t.Fatalf("seed %d: offset %d of %s, reported %v, there %v", seed, o, text(r), told[o], there[o/10*10])
+			if i < 0 || (r.Segments[i].Object == nil) != reported[o] || reported[o] == there[o/10*10] {
+				t.Fatalf("seed %d: offset %d of %s, reported %v, there %v",
+					seed, o, text(r), reported[o], there[o/10*10])
 			}
 		}
 		for base, has := range there {

@@ -11,8 +11,8 @@ import (
 
 // This also holds through a symlink, and with a byte order mark.
 func TestCursorFileKeepsOtherTopics(t *testing.T) {
-	folder := t.TempDir()
-	file, link := filepath.Join(folder, "file"), filepath.Join(folder, "link")
+	dir := t.TempDir()
+	file, link := filepath.Join(dir, "file"), filepath.Join(dir, "link")
 	a, b := strings.Repeat("a", 30), strings.Repeat("b", 30)
 	if err := os.WriteFile(file, []byte("\ufeffone "+a+"\r\n\r\n"), 0o600); err != nil {
 		t.Fatal(err)
