@@ -31,6 +31,8 @@ func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
 		return exit.Usage("--member, --session and --work-timeout are for a consumer group: name it with --group")
 	case f.group == "":
 		return nil
+	case f.merge.Value != "" && f.workTimeout != 0:
+		return exit.Usage("--work-timeout and --merge are mutually exclusive: sorting would count as a stall")
 	case f.cursorFile != "":
 		return exit.Usage(
 			"--cursor-file and --group are mutually exclusive: the group stores its position in the cluster")
@@ -45,58 +47,47 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 	closed := make(chan os.Signal, 1)
 	signal.Notify(closed, syscall.SIGPIPE)
 	var readers []*reader
-	all, reading := errgroup.WithContext(ctx)
-	// With --merge, nothing is written or committed until every topic is read.
+	var all errgroup.Group
+	ctx, abort := context.WithCancelCause(ctx)
+	defer abort(nil)
 	var sorting sync.WaitGroup
 	sorting.Add(len(topics))
-	var commitEvery time.Duration
-	if f.merge.Value != "" {
-		commitEvery = math.MaxInt64
-	}
 	for _, topic := range topics {
 		r := as
 		r.topic = topic
 		r.warnIfFromIgnored(ctx, f)
-		some, stop := context.WithCancelCause(reading)
-		allowOutput := sync.OnceFunc(sorting.Done)
-		flush := func() error {
-			if f.merge.Value != "" {
-				allowOutput()
-				sorting.Wait()
-			}
-			err := r.flush()
-			if err != nil {
-				stop(err)
-			}
-			return err
-		}
 		members := 0
-		m, err := r.session.ConsumeGroup(topic, f.group, client.GroupConfig{
+		cfg := client.GroupConfig{
 			From: as.config.From, Until: as.config.Until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap,
-			Name: f.member, Session: f.session, WorkTimeout: f.workTimeout, CommitEvery: commitEvery,
+			Name: f.member, Session: f.session, WorkTimeout: f.workTimeout,
 			OnLost: func(cause error) {
 				terminal.Say(r.std.Err, "malachi: group %s: lost the ranges of %s: %v", f.group, topic, cause)
 			},
 			OnGap: func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", gapText(g)) },
 			OnAssign: func(a client.Assigned) {
-				if a.Members > 1 && members <= 1 && f.merge.Value != "" {
-					allowOutput() // two processes could otherwise wait for each other's ranges
-					terminal.Say(r.std.Err, "malachi: group %s has other members: "+
-						"--merge sorts only the records between two commits", f.group)
-				}
 				members = a.Members
 				r.reportAssignment(f.group, a)
 			},
-			BeforeCommit: flush,
-		})
+			BeforeCommit: func() error {
+				err := r.flush()
+				if err != nil {
+					abort(err)
+				}
+				return err
+			},
+		}
+		allowOutput := sync.OnceFunc(sorting.Done)
+		if f.merge.Value != "" {
+			cfg = r.commitAfterSorting(ctx, cfg, abort, allowOutput, sorting.Wait)
+		}
+		m, err := r.session.ConsumeGroup(topic, f.group, cfg)
 		if err != nil {
 			return nil, exit.AsUsage(err)
 		}
 		readers = append(readers, &r)
 		all.Go(func() error {
-			defer stop(nil)
 			defer allowOutput()
-			err := r.readMember(some, m)
+			err := r.readMember(ctx, m, abort)
 			if err == nil && members > 1 {
 				terminal.Say(r.std.Err,
 					"malachi: the ranges of other members may have unread records: see malachi group describe %s %s",
@@ -108,6 +99,32 @@ func readGroup(ctx context.Context, topics []string, f consumeFlags, as reader) 
 	err := all.Wait()
 	signal.Reset(syscall.SIGPIPE)
 	return readers, err
+}
+
+// commitAfterSorting adapts cfg to --merge: nothing is written or committed until the members of
+// all topics have called allowOutput, or at all after a failure.
+func (r *reader) commitAfterSorting(
+	ctx context.Context, cfg client.GroupConfig, abort func(error), allowOutput, awaitOthers func(),
+) client.GroupConfig {
+	sorted := cfg
+	sorted.CommitEvery = math.MaxInt64
+	sorted.OnLost = abort // rejoining would add every buffered record a second time
+	sorted.OnAssign = func(a client.Assigned) {
+		cfg.OnAssign(a)
+		if a.Members > 1 {
+			allowOutput() // two processes could otherwise wait for each other's ranges
+			terminal.Say(r.std.Err, "malachi: with other members, --merge sorts only the records between two commits")
+		}
+	}
+	sorted.BeforeCommit = func() error {
+		allowOutput()
+		awaitOthers()
+		if ctx.Err() != nil {
+			return context.Cause(ctx)
+		}
+		return cfg.BeforeCommit()
+	}
+	return sorted
 }
 
 // warnIfFromIgnored warns if --from was given for an existing group.
@@ -124,11 +141,16 @@ func (r *reader) warnIfFromIgnored(ctx context.Context, f consumeFlags) {
 }
 
 // readMember writes records until the iteration ends or -n is reached, then leaves the group.
-func (r *reader) readMember(ctx context.Context, m *client.Member) (err error) {
+func (r *reader) readMember(ctx context.Context, m *client.Member, abort func(error)) (err error) {
 	defer func() {
+		if err != nil {
+			abort(err) // before Leave, which would flush an incomplete --merge
+		}
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), leaveTimeout)
 		defer cancel()
-		err = errors.Join(err, m.Leave(ctx))
+		if leaveErr := m.Leave(ctx); !errors.Is(leaveErr, err) {
+			err = errors.Join(err, leaveErr)
+		}
 	}()
 	for record, failure := range m.Records(ctx) {
 		enough, err := r.writeItem(record, failure)
