@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"slices"
 	"sync"
 	"time"
 
@@ -137,11 +138,9 @@ func (b *Bucket) StartUpload(ctx context.Context, key string, opts objectstore.P
 
 // Delete implements objectstore.Bucket.
 func (b *Bucket) Delete(ctx context.Context, keys []string) []error {
-	errs := make([]error, len(keys))
-	for i, key := range keys {
-		errs[i] = b.awaitWritable(ctx, "delete", key)
-		if errs[i] != nil {
-			return errs
+	for _, key := range keys {
+		if err := b.awaitWritable(ctx, "delete", key); err != nil {
+			return slices.Repeat([]error{err}, len(keys)) // none was deleted
 		}
 	}
 	return b.Bucket.Delete(ctx, keys)

@@ -42,7 +42,7 @@ func TestWritesRequireClaim(t *testing.T) {
 			_, put := b.Put(ctx, "new", there, objectstore.PutOptions{})
 			_, begun := b.StartUpload(ctx, "new", objectstore.PutOptions{})
 			for what, err := range map[string]error{
-				"put": put, "upload": begun, "delete": b.Delete(ctx, []string{"old"})[0],
+				"put": put, "upload": begun, "delete": b.Delete(ctx, []string{"other", "old"})[1],
 			} {
 				if !errors.Is(err, kind) {
 					t.Errorf("%s: %v, want %v", what, err, kind)
