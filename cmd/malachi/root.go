@@ -115,7 +115,15 @@ func resolveFlagAlias(_ *pflag.FlagSet, name string) pflag.NormalizedName {
 // kafkaFlagAdvice names the equivalent of a Kafka flag that cmd lacks, or returns "".
 func kafkaFlagAdvice(cmd *cobra.Command, name string) string {
 	switch {
-	case name == "partitions":
+	case name == "max-messages":
+		return "use malachi consume -n"
+	case name == "to-earliest", name == "to-latest":
+		return "use malachi group reset --to " + strings.TrimPrefix(name, "to-")
+	case name == "acks":
+		return "set it with malachi policy update NAME --acks"
+	case name == "config" && strings.Contains(cmd.CommandPath(), "topic"):
+		return "topic settings are in policies: see malachi policy --help"
+	case name == "partitions", name == "partition":
 		return "topics have ranges instead: see malachi range --help"
 	case name == "from-beginning":
 		return "use malachi consume --from earliest, which is the default"

@@ -89,7 +89,7 @@ type tierDisk struct {
 	b *Broker
 }
 
-// Check implements tier.Disk.
+// Check verifies the local replica of a segment.
 func (c tierDisk) Check(seg *metadata.Segment) error { return c.b.copies.CheckCopy(seg, nil) }
 
 // Damaged implements tier.Disk.

@@ -196,9 +196,6 @@ func (c *Core) Run(ctx context.Context) error {
 	g.Go(func() error { return c.Reconciler.Run(ctx) })
 	g.Go(func() error { return c.awaitVnodesLoop(ctx) })
 	g.Go(func() error {
-		return nil
-	})
-	g.Go(func() error {
 		c.monitorContact(ctx)
 		return nil
 	})

@@ -95,7 +95,7 @@ func (c Topics) claimName(
 	}
 	// Decided here: a proposal could land right after the holder's deletion.
 	if holder != nil && holder.Nonce != nonce && !view.HasCreated(name, nonce) {
-		return nil, fmt.Errorf("the name is taken: %w", storage.ErrTopicExists)
+		return nil, storage.ErrTopicExists
 	}
 	fenced := map[storage.TopicUID]bool{}
 	fenceDeleted := func(view *metadata.View) (err error) {

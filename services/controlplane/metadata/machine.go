@@ -300,7 +300,7 @@ type View struct{ st state }
 // View returns the current state.
 func (m *Machine) View() *View { return &View{st: m.st.clone()} }
 
-// Initialized reports whether the vnode knows its arcs.
+// Initialized reports whether the shard has been assigned its part of the hash ring.
 func (v *View) Initialized() bool { return len(v.st.arcs) > 0 }
 
 // RingVersion returns the ring version of the vnode's arcs, or 0 before initialization.

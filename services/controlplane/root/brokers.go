@@ -171,6 +171,7 @@ func (s *State) retireReplicas(c *RetireReplicas) (*State, Result) {
 	return s.withBroker(b), Result{Outcome: OutcomeOK}
 }
 
+// registerBroker records a broker's start. It rejects removed, cloned and rolled-back brokers.
 func (s *State) registerBroker(c *RegisterBroker) (*State, Result) {
 	if c.ID == 0 || c.Boot == 0 || c.Nonce.IsZero() || c.AdvertisedLevel < 1 {
 		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed registration"}

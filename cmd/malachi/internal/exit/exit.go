@@ -211,7 +211,7 @@ func (e *callError) Error() string {
 		return fmt.Sprintf("the certificate of the broker at %s is not trusted: pass its CA with --tls-ca (%s)",
 			e.server, why)
 	}
-	s := e.err.Message
+	s := trimGenericSuffix(e.err.Message)
 	if s == "" {
 		s = e.err.Op + ": " + e.err.Code.String()
 	}
@@ -258,9 +258,17 @@ func Message(err error) string {
 	}
 	lines := strings.Split(strings.TrimSpace(storage.Text(err)), "\n")
 	for i, l := range lines {
-		lines[i] = strings.TrimSuffix(l, ": "+storage.ErrInvalid.Error()) // redundant after the specific message
+		lines[i] = trimGenericSuffix(l)
 	}
 	return string(terminal.Visible([]byte(strings.Join(lines, "; ")))) // the message may quote input
+}
+
+// trimGenericSuffix removes a trailing sentinel that adds nothing to the specific message.
+func trimGenericSuffix(message string) string {
+	for _, generic := range []error{storage.ErrInvalid, storage.ErrConflict, storage.ErrTooLarge} {
+		message = strings.TrimSuffix(message, ": "+generic.Error())
+	}
+	return message
 }
 
 // Faults collects all errors in a configuration.

@@ -31,6 +31,8 @@ func (f *consumeFlags) checkGroup(given func(flag string) bool) error {
 		return exit.Usage("--member, --session and --work-timeout are for a consumer group: name it with --group")
 	case f.group == "":
 		return nil
+	case f.session != 0 && (f.session < time.Second || f.session > 10*time.Minute):
+		return exit.Usage("--session %v: want 1s to 10m", f.session)
 	case f.merge.Value != "" && f.workTimeout != 0:
 		return exit.Usage("--work-timeout and --merge are mutually exclusive: sorting would count as a stall")
 	case f.cursorFile != "":

@@ -58,7 +58,7 @@ func (in *input) parseLine(line []byte) (client.Record, error) {
 			return r, errBlank
 		}
 		if !ok {
-			return r, exit.Usage("it has no %q between key and value", in.keySep)
+			return r, exit.Usage("no key separator %q: check --key-sep", in.keySep)
 		}
 		r.Key, r.Value = key[:len(key):len(key)], value
 	}

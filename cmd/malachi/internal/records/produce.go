@@ -25,6 +25,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
 )
 
 // stopGrace is how long an interrupted command waits for records in flight.
@@ -137,6 +138,9 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 	if f.timeout <= 0 {
 		return exit.Usage("--timeout %v: want more than 0", f.timeout)
 	}
+	if _, err := batch.ParseCodec(f.compression); err != nil && f.compression != "" {
+		return exit.Usage("--compression %q: want none, s2 or zstd", f.compression)
+	}
 	cfg := client.Config{Compression: f.compression, Linger: f.linger, DeliveryTimeout: f.timeout}
 	if !f.spread {
 		preserveInputOrder(&cfg)
@@ -150,7 +154,7 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 	if f.file != "-" {
 		file, err := os.Open(f.file)
 		if err != nil {
-			return fmt.Errorf("read lines: %w", err)
+			return fmt.Errorf("cannot read --file: %w", err)
 		}
 		defer func() { _ = file.Close() }() // it was only read
 		from = file
