@@ -1,14 +1,16 @@
 package objectstore
 
 import (
+	"context"
 	"errors"
 	"hash/crc32"
 	"io"
 )
 
-// body enforces Get's length and checksum guarantees on a response stream. It is not safe for
-// concurrent use.
+// body enforces Get's guarantees on a response stream. It holds a context because it lives for one
+// Get. It is not safe for concurrent use.
 type body struct {
+	ctx  context.Context
 	rc   io.ReadCloser
 	key  string
 	left int64
@@ -19,8 +21,8 @@ type body struct {
 
 // NewBody wraps a driver's n-byte response for range r to enforce Get's guarantees. It takes
 // ownership of rc.
-func NewBody(rc io.ReadCloser, r Range, n int64, info Info) io.ReadCloser {
-	b := &body{rc: rc, key: info.Key, left: n}
+func NewBody(ctx context.Context, rc io.ReadCloser, r Range, n int64, info Info) io.ReadCloser {
+	b := &body{ctx: ctx, rc: rc, key: info.Key, left: n}
 	if r.Offset == 0 && n == info.Size && info.Sum.Kind == Full {
 		b.want = info.Sum
 	}
@@ -36,6 +38,11 @@ func (b *body) Read(p []byte) (int, error) {
 		b.err = b.verifyAtEOF()
 		return 0, b.err
 	}
+	// net/http closes a canceled connection asynchronously, so its body may still yield any amount.
+	if b.ctx.Err() != nil {
+		b.err = Fail("get", b.key, ErrUnavailable, context.Cause(b.ctx))
+		return 0, b.err
+	}
 	n, err := b.rc.Read(p[:min(int64(len(p)), b.left)])
 	b.left -= int64(n)
 	if b.want.Kind == Full {
@@ -47,7 +54,9 @@ func (b *body) Read(p []byte) (int, error) {
 	if err == nil {
 		return n, nil
 	}
-	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+	if b.ctx.Err() != nil {
+		err = Fail("get", b.key, ErrUnavailable, context.Cause(b.ctx))
+	} else if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		err = failf("get", b.key, ErrUnavailable, "the stream ended %d bytes early", b.left)
 	} else if typed := (*Error)(nil); !errors.As(err, &typed) {
 		err = Fail("get", b.key, ErrUnavailable, err)

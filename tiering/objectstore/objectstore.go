@@ -71,8 +71,9 @@ type Bucket interface {
 
 	// Get opens a range of an object, or returns ErrRange if it does not fit. The caller closes the
 	// body. The body yields exactly the requested bytes or an error, never an early io.EOF; a
-	// broken stream is ErrUnavailable. A whole-object read ends in ErrCorrupt if it does not match
-	// the store's Full checksum. Callers must verify partial reads themselves.
+	// broken stream, or a read after ctx is done, is ErrUnavailable. A whole-object read ends in
+	// ErrCorrupt if it does not match the store's Full checksum. Callers must verify partial reads
+	// themselves.
 	Get(ctx context.Context, key string, r Range) (io.ReadCloser, Info, error)
 
 	// Head returns an object's metadata. Success implies that the object is durable.

@@ -268,7 +268,7 @@ func TestBodyDetectsTruncationAndCorruption(t *testing.T) {
 		"dies after the end": {io.MultiReader(bytes.NewReader(data), iotest.ErrReader(dead)), nil},
 		"wrong":              {bytes.NewReader(wrong), objectstore.ErrCorrupt},
 	} {
-		b := objectstore.NewBody(io.NopCloser(c.r), objectstore.Whole, n, info)
+		b := objectstore.NewBody(t.Context(), io.NopCloser(c.r), objectstore.Whole, n, info)
 		got, err := io.ReadAll(iotest.HalfReader(b))
 		if !errors.Is(err, c.want) || c.want == nil && !bytes.Equal(got, data) {
 			t.Errorf("%s: %q, %v", name, got, err)
@@ -277,10 +277,21 @@ func TestBodyDetectsTruncationAndCorruption(t *testing.T) {
 			t.Errorf("%s: the error does not stick: %v", name, again)
 		}
 	}
-	b := objectstore.NewBody(io.NopCloser(bytes.NewReader(wrong[1:])), objectstore.Range{Offset: 1, Length: n - 1}, n-1,
-		info)
+	b := objectstore.NewBody(t.Context(), io.NopCloser(bytes.NewReader(wrong[1:])),
+		objectstore.Range{Offset: 1, Length: n - 1}, n-1, info)
 	if _, err := io.ReadAll(b); err != nil {
 		t.Errorf("a part is not compared: %v", err)
+	}
+}
+
+// The stream ignores the context, like an HTTP body whose connection is not closed yet.
+func TestBodyFailsOnceCanceled(t *testing.T) {
+	ctx, cancel := context.WithCancel(t.Context())
+	b := objectstore.NewBody(ctx, io.NopCloser(strings.NewReader("data")), objectstore.Whole, 4, objectstore.Info{})
+	cancel()
+	got, err := io.ReadAll(b)
+	if len(got) > 0 || !errors.Is(err, context.Canceled) || !errors.Is(err, objectstore.ErrUnavailable) {
+		t.Errorf("read %q, %v", got, err)
 	}
 }
 

@@ -145,23 +145,10 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 		return nil, objectstore.Info{}, errors.Join(err, f.Close())
 	}
 	info := objectstore.Info{Key: key, Size: size}
-	return objectstore.NewBody(&reader{
-		ctx: ctx, Reader: io.NewSectionReader(f, r.Offset, n), Closer: f,
-	}, r, n, info), info, nil
-}
-
-// reader fails once its context is done. It holds the context because it lives for one Get.
-type reader struct {
-	ctx context.Context
-	io.Reader
-	io.Closer
-}
-
-func (r *reader) Read(p []byte) (int, error) {
-	if r.ctx.Err() != nil {
-		return 0, context.Cause(r.ctx)
-	}
-	return r.Reader.Read(p)
+	return objectstore.NewBody(ctx, struct {
+		io.Reader
+		io.Closer
+	}{io.NewSectionReader(f, r.Offset, n), f}, r, n, info), info, nil
 }
 
 // Head implements objectstore.Bucket. It fsyncs the object's directory.

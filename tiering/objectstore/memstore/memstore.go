@@ -318,7 +318,7 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 			st.data[n/2] ^= 1
 		}
 	}
-	return objectstore.NewBody(st, r, n, o.info), o.info, nil
+	return objectstore.NewBody(ctx, st, r, n, o.info), o.info, nil
 }
 
 // stream is a response body. It ends with the context of the call that it belongs to, hence the
@@ -330,13 +330,10 @@ type stream struct {
 }
 
 func (r *stream) Read(p []byte) (int, error) {
-	if r.ctx.Err() == nil && len(r.data) == 0 && r.hang {
-		<-r.ctx.Done()
-	}
-	switch {
-	case r.ctx.Err() != nil:
-		return 0, context.Cause(r.ctx)
-	case len(r.data) == 0:
+	if len(r.data) == 0 {
+		if r.hang {
+			<-r.ctx.Done()
+		}
 		return 0, io.EOF
 	}
 	n := copy(p, r.data)

@@ -63,7 +63,7 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 	if err != nil {
 		return nil, objectstore.Info{}, errors.Join(err, body.Close())
 	}
-	return objectstore.NewBody(s3code.Stream(ctx, body), r, n, info), info, nil
+	return objectstore.NewBody(ctx, body, r, n, info), info, nil
 }
 
 // Head implements objectstore.Bucket.

@@ -405,7 +405,7 @@ func testCancelledBody(t *testing.T, b objectstore.Bucket) {
 	_, err = io.ReadFull(rc, make([]byte, 100))
 	requireOK(t, err)
 	cancel()
-	_, err = io.Copy(io.Discard, rc)
+	_, err = rc.Read(make([]byte, 1)) // fails even though the byte is already buffered
 	requireErrorIs(t, "body of a cancelled get", err, context.Canceled)
 	requireOK(t, rc.Close())
 }

@@ -296,7 +296,7 @@ type trickle struct{ objectstore.Bucket }
 
 func (trickle) Get(ctx context.Context, key string, r objectstore.Range) (io.ReadCloser, objectstore.Info, error) {
 	info := objectstore.Info{Key: key, Size: 1 << 20}
-	return objectstore.NewBody(drop{ctx}, r, info.Size, info), info, nil
+	return objectstore.NewBody(ctx, drop{ctx}, r, info.Size, info), info, nil
 }
 
 type drop struct{ ctx context.Context }

@@ -198,22 +198,3 @@ const maxResponseBytes = 16 << 20
 func LimitBody(resp *http.Response) {
 	resp.Body = http.MaxBytesReader(nil, resp.Body, maxResponseBytes)
 }
-
-// Stream wraps an HTTP body to return the context's cause after cancellation.
-func Stream(ctx context.Context, body io.ReadCloser) io.ReadCloser {
-	return &stream{ReadCloser: body, ctx: ctx}
-}
-
-// stream holds a context because it lives for one Get.
-type stream struct {
-	io.ReadCloser
-	ctx context.Context
-}
-
-func (r *stream) Read(p []byte) (int, error) {
-	n, err := r.ReadCloser.Read(p)
-	if err != nil && !errors.Is(err, io.EOF) && r.ctx.Err() != nil {
-		err = context.Cause(r.ctx)
-	}
-	return n, err
-}

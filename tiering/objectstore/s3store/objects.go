@@ -156,7 +156,7 @@ func (s *Store) Get(ctx context.Context, key string, r objectstore.Range) (io.Re
 	if err != nil {
 		return nil, objectstore.Info{}, errors.Join(err, out.Body.Close())
 	}
-	return objectstore.NewBody(s3code.Stream(ctx, out.Body), r, n, info), info, nil
+	return objectstore.NewBody(ctx, out.Body, r, n, info), info, nil
 }
 
 // Head implements objectstore.Bucket.
