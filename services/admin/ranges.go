@@ -24,7 +24,7 @@ func (s *Service) SplitRange(ctx context.Context, req *v1.SplitRangeRequest) (*v
 // MergeRanges replaces two sibling ranges with their union.
 func (s *Service) MergeRanges(ctx context.Context, req *v1.MergeRangesRequest) (*v1.MergeRangesResponse, error) {
 	if len(req.GetRanges()) != 2 {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges to merge: want the two halves of one",
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges to merge: want two sibling ranges",
 			len(req.GetRanges()))
 	}
 	ranges, err := s.replaceRanges(ctx, req.GetTopic(), req.GetRanges()...)
@@ -52,7 +52,7 @@ func (s *Service) replaceRanges(ctx context.Context, name string, named ...strin
 	if len(old) == 2 {
 		if _, halves := old[0].Slice.MergeWith(old[1].Slice); !halves {
 			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
-				"ranges %d and %d are not the two halves of one: their slices are %s and %s",
+				"ranges %d and %d are not siblings: their slices are %s and %s",
 				old[0].ID.Seq, old[1].ID.Seq, old[0].Slice, old[1].Slice)
 		}
 	}
