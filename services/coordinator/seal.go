@@ -128,7 +128,7 @@ func (c *Coordinator) runSealProtocol(
 	orders := p.machine.Begin()
 	for {
 		if slices.ContainsFunc(orders, func(o replication.Order) bool { return o.Kind == replication.OrderFence }) {
-			p.scheduleEvent(ctx, p.chooseTimeout(stragglerWait, seg.Replicas...), p.machine.Overdue)
+			p.scheduleOverdue(ctx)
 		}
 		for _, o := range orders {
 			done, err := p.executeOrder(ctx, o)
@@ -152,18 +152,47 @@ func (c *Coordinator) runSealProtocol(
 	}
 }
 
-// chooseTimeout shortens a wait for brokers of which one is degraded, provided
-// that the others can seal the segment. Every range would pay it in turn.
-func (p *sealRun) chooseTimeout(usual time.Duration, waitsFor ...storage.BrokerID) time.Duration {
-	brokers := p.c.brokersByID()
-	_, writable := placement.CountAvailable(p.seg.Replicas, brokers)
-	needed := max(int(p.seg.Quorum), p.seg.N()-int(p.seg.Quorum)+1)
-	if writable >= needed && slices.ContainsFunc(waitsFor, func(b storage.BrokerID) bool {
-		return brokers[b].Degraded
-	}) {
-		return usual / 10
+// canSkipUnhealthy reports whether the seal loses nothing by not waiting for unhealthy replicas: the
+// healthy ones are enough to seal, and with spare brokers enough to hold the end on a write quorum.
+func (p *sealRun) canSkipUnhealthy(brokers map[storage.BrokerID]placement.Broker) bool {
+	_, healthy := placement.CountAvailable(p.seg.Replicas, brokers)
+	spare := 0
+	for id, b := range brokers {
+		if b.Fit() && b.Writable() && !slices.Contains(p.seg.Replicas, id) {
+			spare++
+		}
 	}
-	return usual
+	quorum := int(p.seg.Quorum)
+	return healthy >= p.seg.N()-quorum+1 && healthy+spare >= quorum
+}
+
+// awaitTimeout waits for the usual timeout of a call to brokers, or until ctx is done. If one of
+// them is or becomes degraded and can be skipped, it returns at the next tenth of the timeout,
+// because every range would pay the whole in turn.
+func (p *sealRun) awaitTimeout(ctx context.Context, usual time.Duration, called ...storage.BrokerID) {
+	const steps = 10
+	for range steps {
+		if pause.For(ctx, usual/steps) != nil {
+			return
+		}
+		brokers := p.c.brokersByID()
+		isDegraded := func(b storage.BrokerID) bool { return brokers[b].Degraded }
+		if slices.ContainsFunc(called, isDegraded) && p.canSkipUnhealthy(brokers) {
+			return
+		}
+	}
+}
+
+// withTimeout returns a context for a call to b that is cancelled when awaitTimeout returns.
+func (p *sealRun) withTimeout(
+	ctx context.Context, usual time.Duration, b storage.BrokerID,
+) (context.Context, context.CancelFunc) {
+	ctx, cancel := context.WithTimeout(ctx, usual)
+	p.c.spawn(func(context.Context) {
+		p.awaitTimeout(ctx, usual, b)
+		cancel()
+	})
+	return ctx, cancel
 }
 
 // acquireSlot waits for a slot in the seal queue, unless the run has one.
@@ -263,13 +292,19 @@ func (p *sealRun) executeOrder(ctx context.Context, o replication.Order) (done b
 	return false, nil
 }
 
-// awaitQuorum waits up to quorumWait for a write quorum of replicas to respond.
+// awaitQuorum waits up to quorumWait for a write quorum of replicas to respond, unless the missing
+// ones are known to be unhealthy and can be skipped.
 func (p *sealRun) awaitQuorum(ctx context.Context) {
 	p.c.setBlocked(p.seg.ID.Range, fmt.Sprintf("fewer than %d of its replicas respond: waiting up to %v for more",
 		p.seg.Quorum, quorumWait))
 	ctx, cancel := context.WithTimeout(ctx, quorumWait)
 	defer cancel()
 	for ctx.Err() == nil && !p.c.isSealed(p.seg.ID) {
+		brokers := p.c.brokersByID()
+		_, healthy := placement.CountAvailable(p.seg.Replicas, brokers)
+		if healthy < int(p.seg.Quorum) && p.canSkipUnhealthy(brokers) {
+			return
+		}
 		_ = pause.For(ctx, sealRetryDelay)
 		there := 0
 		for _, b := range p.seg.Replicas {
@@ -287,13 +322,13 @@ func (p *sealRun) awaitQuorum(ctx context.Context) {
 	}
 }
 
-// scheduleEvent posts an event after a delay.
-func (p *sealRun) scheduleEvent(ctx context.Context, d time.Duration, event func() []replication.Order) {
+// scheduleOverdue ends the grace period for fence responses after stragglerWait.
+func (p *sealRun) scheduleOverdue(ctx context.Context) {
 	p.pending++
 	p.c.spawn(func(context.Context) {
-		_ = pause.For(ctx, d)
+		p.awaitTimeout(ctx, stragglerWait, p.seg.Replicas...)
 		select {
-		case p.events <- event:
+		case p.events <- p.machine.Overdue:
 		case <-ctx.Done():
 		}
 	})
@@ -319,7 +354,7 @@ func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() [
 		if err != nil {
 			return unreachable
 		}
-		ctx, cancel := context.WithTimeout(ctx, p.chooseTimeout(pingTimeout, b))
+		ctx, cancel := p.withTimeout(ctx, pingTimeout, b)
 		defer cancel()
 		serving, err := w.Ask(ctx, id)
 		if err != nil {
@@ -327,7 +362,7 @@ func (p *sealRun) callReplica(ctx context.Context, o replication.Order) func() [
 		}
 		return func() []replication.Order { return m.Answered(b, serving) }
 	case replication.OrderDrain:
-		ctx, cancel := context.WithTimeout(ctx, p.chooseTimeout(drainTimeout, b))
+		ctx, cancel := p.withTimeout(ctx, drainTimeout, b)
 		defer cancel()
 		if err == nil {
 			err = w.Drain(ctx, id)
@@ -359,7 +394,7 @@ func (p *sealRun) fenceReplica(
 	m := p.machine
 	var v rangelog.Vote
 	if err == nil {
-		ctx, cancel := context.WithTimeout(ctx, fenceTimeout)
+		ctx, cancel := p.withTimeout(ctx, fenceTimeout, b)
 		defer cancel()
 		v, err = w.Fence(ctx, p.seg.ID, p.seg.Header())
 	}

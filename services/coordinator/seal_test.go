@@ -252,7 +252,7 @@ func TestSealWaitsBrieflyForWriteQuorum(t *testing.T) {
 				after(3 * sealRetryDelay)
 				requireSealed(t, done)
 				if w.Brokers[brokerC].Fenced != 1 {
-					t.Error("who came back was not asked")
+					t.Error("the replica that returned was not fenced")
 				}
 			} else {
 				after(quorumWait)
@@ -285,6 +285,39 @@ func TestHangingFenceIsNotWaitedFor(t *testing.T) {
 		}
 		after(fenceTimeout)
 	})
+}
+
+// A segment that was opened during an outage has two replicas, and then one of those fails.
+func TestUnhealthyReplicaIsSkippedIfSpareBrokerExists(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	for _, hangs := range []bool{false, true} {
+		for _, spare := range []bool{false, true} {
+			bubble(t, func(t *testing.T) {
+				w := newWorld(t, brokerA, brokerB, brokerC)
+				c := w.coordinator()
+				seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB)
+				w.Do(func() {
+					w.Brokers[brokerB].Hangs, w.Brokers[brokerB].Unreachable = hangs, !hangs
+					w.Brokers[brokerC].Full = !spare
+				})
+				done := sealInBackground(c, seg.ID, replication.ReasonNoQuorum)
+				after(quorumWait / 2)
+				if w.Segment(seg.ID).State != metadata.SegmentOpen {
+					t.Fatalf("hangs %v: sealed before the broker was known to be unhealthy", hangs)
+				}
+				w.Do(func() { w.Brokers[brokerB].Degraded = true })
+				after(fenceTimeout / 10)
+				if sealed := w.Segment(seg.ID).State == metadata.SegmentSealed; sealed != spare {
+					t.Errorf("hangs %v, spare broker %v: sealed %v", hangs, spare, sealed)
+				}
+				after(fenceTimeout)
+				requireSealed(t, done)
+				if s := w.Segment(seg.ID); s.End != 10 || !s.Thin {
+					t.Errorf("recorded %+v", s)
+				}
+			})
+		}
+	}
 }
 
 // Pending appends are acknowledged by a seal only if a write quorum holds the sealed end.

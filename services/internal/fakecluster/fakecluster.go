@@ -75,6 +75,7 @@ type Broker struct {
 	Serves      bool
 	Failed      bool // reports failed storage
 	Full        bool // reports a full disk
+	Degraded    bool
 	Vote        rangelog.Vote
 	FenceErr    error
 	ExtendErr   error
@@ -285,6 +286,7 @@ func (w *Cluster) Candidates() (out []placement.Broker) {
 			Draining: b.State != root.BrokerActive,
 			Failed:   w.Brokers[b.ID] != nil && w.Brokers[b.ID].Failed,
 			Full:     w.Brokers[b.ID] != nil && w.Brokers[b.ID].Full,
+			Degraded: w.Brokers[b.ID] != nil && w.Brokers[b.ID].Degraded,
 		})
 	}
 	return out
