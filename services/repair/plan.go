@@ -17,6 +17,9 @@ import (
 
 const (
 	planInterval = 5 * time.Second
+	// minPlanInterval applies to adding replicas while scans are cheap. A producer's retry waits for
+	// the repair of a thin segment.
+	minPlanInterval = time.Second
 	// busyPlanInterval applies after a scan that found work.
 	busyPlanInterval = 500 * time.Millisecond
 	// replaceAfter is how long a broker must be offline before its replicas are rebuilt elsewhere.
@@ -31,7 +34,7 @@ const (
 // addReplicasLoop assigns new replicas to under-replicated sealed segments, and cancels assignments
 // that will not complete.
 func (s *Service) addReplicasLoop(ctx context.Context) {
-	s.repeatScan(ctx, func() (busy bool) {
+	s.repeatScan(ctx, minPlanInterval, func() (busy bool) {
 		brokers, under := s.deps.Brokers(), 0
 		known := placement.ByID(s.deps.Brokers())
 		for t, seg := range upkeep.Sealed(s.listTopics(true)) {
@@ -58,7 +61,7 @@ func (s *Service) addReplicasLoop(ctx context.Context) {
 // evicted segments, or above the replication factor. It is a separate loop because it reads the
 // other replicas in full first.
 func (s *Service) dropReplicasLoop(ctx context.Context) {
-	s.repeatScan(ctx, func() (busy bool) {
+	s.repeatScan(ctx, planInterval, func() (busy bool) {
 		brokers := s.deps.Brokers()
 		for t, seg := range upkeep.Sealed(s.listTopics(true)) {
 			cmd := s.planReplicaChange(t, seg, brokers, 0)
@@ -72,15 +75,15 @@ func (s *Service) dropReplicasLoop(ctx context.Context) {
 	})
 }
 
-// repeatScan calls a scan periodically until ctx is done, and sooner after one that found work.
-func (s *Service) repeatScan(ctx context.Context, look func() (busy bool)) {
-	next := planInterval
-	for {
-		if pause.For(ctx, next) != nil {
-			return
-		}
-		if next = planInterval; look() {
+// repeatScan calls scan until ctx is done: every interval, up to planInterval if it is slow, and
+// sooner after it found work.
+func (s *Service) repeatScan(ctx context.Context, interval time.Duration, scan func() (busy bool)) {
+	for next := interval; pause.For(ctx, next) == nil; {
+		began := time.Now()
+		if scan() {
 			next = busyPlanInterval
+		} else {
+			next = pause.ScanInterval(time.Since(began), interval, planInterval)
 		}
 	}
 }

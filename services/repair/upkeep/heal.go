@@ -18,6 +18,9 @@ import (
 
 const (
 	healEvery = 5 * time.Second
+	// minHealInterval applies while scans are cheap and nothing has failed. A producer's retry waits
+	// for the repair of a thin segment.
+	minHealInterval = time.Second
 	// maxHealInterval is the longest time between scans, for a broker with very many replicas.
 	maxHealInterval = time.Minute
 	// busyHealInterval applies after a scan that repaired a replica.
@@ -67,7 +70,8 @@ func (s *suspects) takeAll() map[storage.SegmentID]bool {
 // healLoop runs Heal when the metadata changes or a replica is reported damaged, and at least every
 // maxHealInterval.
 func (u *Upkeep) healLoop(ctx context.Context) {
-	next := time.NewTimer(healEvery)
+	wait := healEvery
+	next := time.NewTimer(wait)
 	defer next.Stop()
 	var looked time.Time
 	var seen uint64
@@ -77,18 +81,18 @@ func (u *Upkeep) healLoop(ctx context.Context) {
 			return
 		case <-next.C:
 			if u.healed && u.hashTopicVersions() == seen && time.Since(looked) < maxHealInterval {
-				next.Reset(healEvery)
+				next.Reset(min(wait, healEvery))
 				continue
 			}
 		case <-u.suspects.wake:
 		}
 		began := time.Now()
 		looked, seen = began, u.hashTopicVersions()
-		wait := healEvery
+		wait = healEvery
 		if u.Heal(ctx) {
 			wait = busyHealInterval
 		} else if u.healed {
-			wait = pause.ScanInterval(time.Since(began), healEvery, maxHealInterval)
+			wait = pause.ScanInterval(time.Since(began), minHealInterval, maxHealInterval)
 		}
 		next.Reset(wait)
 	}
