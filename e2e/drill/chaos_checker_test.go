@@ -44,17 +44,26 @@ type view struct {
 	name       string
 	redelivers bool
 	next       map[string]int
-	maySkip    int // offsets of reported gaps, less the records skipped so far
+	maySkip    int            // offsets of reported gaps, less the records skipped so far
+	committed  map[string]int // of a group: records per key below an acknowledged commit
 }
 
 func newHistory(topic string, errorf func(string, ...any)) *history {
 	return &history{topic: topic, errorf: errorf, sent: map[string]int{}, acked: map[string]int{}}
 }
 
-func (h *history) newView(name string) *view { return &view{h: h, name: name, next: map[string]int{}} }
+func (h *history) newView(name string) *view {
+	return &view{h: h, name: name, next: map[string]int{}, committed: map[string]int{}}
+}
 
 func encodeValue(key string, n int) string {
 	return fmt.Sprintf("%d %08x", n, crc32.ChecksumIEEE(fmt.Append(nil, key, n)))
+}
+
+func decodeNumber(value string) int {
+	number, _, _ := strings.Cut(value, " ")
+	n, _ := strconv.Atoi(number)
+	return n
 }
 
 // recordSend returns the value of a key's first unacknowledged record.
@@ -136,8 +145,7 @@ func (v *view) reportViolation(format string, args ...any) {
 func (v *view) checkRecord(key, value string) {
 	v.h.mu.Lock()
 	defer v.h.mu.Unlock()
-	number, _, _ := strings.Cut(value, " ")
-	n, _ := strconv.Atoi(number)
+	n := decodeNumber(value)
 	switch skipped := n - v.next[key]; {
 	case value != encodeValue(key, n) || n >= v.h.sent[key]:
 		v.reportViolation("key %s: record %q was never sent", key, value)
@@ -150,6 +158,46 @@ func (v *view) checkRecord(key, value string) {
 		v.reportViolation("key %s: record %d is a duplicate", key, n)
 	}
 	v.next[key] = max(v.next[key], n+1)
+}
+
+// memberView is what one member of a group has processed.
+type memberView struct {
+	group       *view
+	atJoin      map[string]int // the group's commits before the member joined
+	uncommitted map[string]int
+}
+
+func (v *view) newMember() *memberView {
+	v.h.mu.Lock()
+	defer v.h.mu.Unlock()
+	return &memberView{group: v, atJoin: maps.Clone(v.committed), uncommitted: map[string]int{}}
+}
+
+// checkRecord also detects lost commits. Later commits do not count, because a member that has
+// lost its ranges can still hold older records.
+func (m *memberView) checkRecord(key, value string) {
+	m.group.checkRecord(key, value)
+	m.group.h.mu.Lock()
+	defer m.group.h.mu.Unlock()
+	n := decodeNumber(value)
+	if n < m.atJoin[key] && strings.HasPrefix(key, sdkWriter) { // the other writer stores duplicates
+		m.group.reportViolation("key %s: record %d is redelivered after a commit", key, n)
+	}
+	m.uncommitted[key] = n + 1
+}
+
+func (m *memberView) recordCommit() {
+	m.group.h.mu.Lock()
+	defer m.group.h.mu.Unlock()
+	for key, n := range m.uncommitted {
+		m.group.committed[key] = max(m.group.committed[key], n)
+	}
+}
+
+func (m *memberView) recordLoss(error) {
+	m.group.h.mu.Lock()
+	defer m.group.h.mu.Unlock()
+	clear(m.uncommitted)
 }
 
 func (v *view) checkGap(g client.Gap) {
@@ -235,6 +283,29 @@ func TestChaosCheckerFindsViolations(t *testing.T) {
 		}
 		if !strings.Contains(found, tc.want) || tc.want == "" && found != "" {
 			t.Errorf("%+v: found %q", tc, found)
+		}
+	}
+}
+
+func TestChaosCheckerFindsLostCommit(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-H1")
+	for _, lostRanges := range []bool{false, true} {
+		found := false
+		h := newHistory("t", func(string, ...any) { found = true })
+		group := h.newView("group")
+		group.redelivers = true
+		const key = sdkWriter + "/k"
+		value := h.recordSend(key)
+		first := group.newMember()
+		first.checkRecord(key, value)
+		if lostRanges {
+			first.recordLoss(nil)
+		}
+		first.recordCommit()
+		group.newMember().checkRecord(key, value)
+		if found == lostRanges {
+			t.Errorf("ranges lost before the commit: %v, violation: %v", lostRanges, found)
 		}
 	}
 }

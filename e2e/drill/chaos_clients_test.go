@@ -266,8 +266,9 @@ func (x *chaos) startGroup(h *history) {
 // runMember is the documented consumer loop. One member in five ends without
 // leaving, as if its machine had died.
 func (x *chaos) runMember(s *client.Client, group *view, handle behavior, rng *rand.Rand) {
+	member := group.newMember()
 	m, err := s.ConsumeGroup(group.h.topic, "chaos", client.GroupConfig{
-		Session: 4 * time.Second, OnGap: group.checkGap,
+		Session: 4 * time.Second, OnGap: group.checkGap, OnLost: member.recordLoss,
 	})
 	if err != nil {
 		x.reportFailure("join", err)
@@ -292,6 +293,9 @@ func (x *chaos) runMember(s *client.Client, group *view, handle behavior, rng *r
 			return
 		}
 		left--
-		handle(ctx, cancel, func() { group.checkRecord(string(r.Key), string(r.Value)) }, left == 0)
+		handle(ctx, cancel, func() { member.checkRecord(string(r.Key), string(r.Value)) }, left == 0)
+		if left%25 == 0 && ctx.Err() == nil && m.Commit(ctx) == nil {
+			member.recordCommit()
+		}
 	}
 }

@@ -4,10 +4,8 @@ import (
 	"context"
 	"flag"
 	"fmt"
-	"io"
 	"maps"
 	"math/rand/v2"
-	"net/http"
 	"slices"
 	"strings"
 	"sync"
@@ -243,29 +241,6 @@ func (x *chaos) logBlockedRanges() {
 		cancel()
 		x.t.Logf("blocked ranges according to node %d: %v, %v", i+1, res, err)
 	}
-}
-
-// awaitDiagnosis requires that an operator can see a half-working broker. If
-// only the link between victim and peer is cut, it may be either of them.
-func (x *chaos) awaitDiagnosis(victim, peer, witness *node) {
-	waitUntil(x.t, "/readyz and the cluster status show the fault", func() bool {
-		return slices.ContainsFunc(x.c.status(witness).GetBrokers(), func(s *v1.Broker) bool {
-			b := x.c.byID(s.GetId())
-			return (b == victim || b == peer) && (!s.GetAlive() || len(s.GetWaits()) > 0) && !b.ready() &&
-				failsGRPCHealth(b)
-		})
-	})
-}
-
-func failsGRPCHealth(b *node) bool {
-	url := "http://" + b.ports[0] + "/grpc.health.v1.Health/Check"
-	res, err := (&http.Client{Timeout: callTimeout}).Post(url, "application/json", strings.NewReader("{}"))
-	if err != nil {
-		return false
-	}
-	defer res.Body.Close()
-	text, _ := io.ReadAll(res.Body)
-	return strings.Contains(string(text), "NOT_SERVING")
 }
 
 // verifyTopics runs after the writers have stopped. The live readers must reach
