@@ -48,6 +48,9 @@ are errors.`,
 		if cmd.Flags().Changed("config") && config == "" {
 			return exit.Usage("--config is empty: name a file")
 		}
+		if err := abortOnCrash(); err != nil {
+			return err
+		}
 		cfg, err := loadConfig(config, os.Environ())
 		if err != nil {
 			return err
