@@ -17,6 +17,13 @@ func checkService(t *testing.T, deb, rpm string) {
 			"which Debian's package systemd-container has")
 		return
 	}
+	if _, err := exec.LookPath("needrestart"); err != nil {
+		report := t.Log
+		if os.Getenv("CI") == "true" {
+			report = t.Error
+		}
+		report("upgrades with needrestart are not tested: install Debian's needrestart package")
+	}
 	out := t.TempDir()
 	text, err := exec.CommandContext(t.Context(), "unshare", "--mount", "bash", "testdata/boot.sh", deb, rpm,
 		out).CombinedOutput()

@@ -7,6 +7,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -36,6 +37,7 @@ type release struct {
 	made               time.Time // of the commit
 	targets            []target
 	vulndb             string // version of the module golang.org/x/vulndb
+	maintainer         string // of the packages; empty selects defaultMaintainer
 }
 
 // target is a GOOS and GOARCH pair.
@@ -53,6 +55,8 @@ func main() {
 	flag.StringVar(&r.out, "out", "../dist", "output `DIR`; its contents are deleted first")
 	flag.StringVar(&targets, "targets", "linux/amd64,linux/arm64,darwin/amd64,darwin/arm64", "what to build for")
 	flag.StringVar(&r.vulndb, "vulndb", "latest", "`VERSION` of the vulnerability database")
+	flag.StringVar(&r.maintainer, "maintainer", os.Getenv("MAINTAINER"),
+		"the packages' maintainer, as `'NAME <EMAIL>'` (default: $MAINTAINER, or "+defaultMaintainer+")")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
 	defer stop()
@@ -70,6 +74,13 @@ func (r *release) run(ctx context.Context, targets string) (err error) {
 			return fmt.Errorf("target %q: want linux or darwin, a slash, and amd64 or arm64", word)
 		}
 		r.targets = append(r.targets, target{system, arch})
+	}
+	if r.maintainer = cmp.Or(r.maintainer, defaultMaintainer); !maintainerForm.MatchString(r.maintainer) {
+		return fmt.Errorf(
+			"MAINTAINER %q: want a name and an email address, such as %q",
+			r.maintainer,
+			defaultMaintainer,
+		)
 	}
 	if r.work, err = os.MkdirTemp("", "release-"); err != nil {
 		return err

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"os"
 	"path/filepath"
+	"regexp"
 
 	"github.com/goreleaser/nfpm/v2"
 	_ "github.com/goreleaser/nfpm/v2/deb" // registers itself
@@ -14,6 +15,12 @@ import (
 
 // buildHost replaces the host name in .rpm files to keep them reproducible.
 const buildHost = "localhost"
+
+// defaultMaintainer has an address in a reserved domain, so it reaches nobody.
+const defaultMaintainer = "Malachi maintainers <maintainers@malachi.invalid>"
+
+// maintainerForm is a name and an email address on one line.
+var maintainerForm = regexp.MustCompile(`^[^<>\s][^<>\pC]* <[^<>@\s]+@[^<>@\s]+>$`)
 
 // packages builds the .deb and .rpm packages.
 func (r *release) packages(context.Context) error {
@@ -39,6 +46,11 @@ func (r *release) pack(t target, format string) error {
 		{
 			Source:      filepath.Join(r.root, "deploy", "server.example.yaml"),
 			Destination: "/etc/malachi/server.yaml",
+			Type:        files.TypeConfigNoReplace,
+		},
+		{
+			Source:      filepath.Join(scripts, "needrestart.conf"),
+			Destination: "/etc/needrestart/conf.d/malachi.conf",
 			Type:        files.TypeConfigNoReplace,
 		},
 		{Source: made(shells[0]), Destination: "/usr/share/bash-completion/completions/malachi"},
@@ -70,13 +82,13 @@ func (r *release) pack(t target, format string) error {
 		Priority:        "optional",
 		License:         "Apache-2.0",
 		MTime:           r.made,
-		Maintainer:      "The Malachi authors <malachi@localhost>",
+		Maintainer:      r.maintainer,
 		Homepage:        "https://github.com/malachilog/malachi",
 		DisableGlobbing: true,
 		Description:     "log service: topics of ordered records, durable when acknowledged",
 		Overridables: nfpm.Overridables{
 			Depends: map[string][]string{"deb": {"passwd"}, "rpm": {"shadow-utils"}}[format], Contents: contents,
-			RPM: nfpm.RPM{BuildHost: buildHost},
+			RPM: nfpm.RPM{BuildHost: buildHost, Packager: r.maintainer},
 			Scripts: nfpm.Scripts{
 				PostInstall: filepath.Join(scripts, "postinstall.sh"),
 				PreRemove:   filepath.Join(scripts, "preremove.sh"),

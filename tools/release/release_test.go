@@ -27,6 +27,18 @@ import (
 // version.
 const vulndb = "v0.0.0-20261105234957-e22db6528018"
 
+const maintainer = "Zoë O'Neill <zoe@example.net>"
+
+func TestInvalidMaintainerIsRejected(t *testing.T) {
+	for _, value := range []string{"Zoe", "zoe@example.net", "<zoe@example.net>", "Zoe\nDepends: a <zoe@example.net>"} {
+		r := release{root: t.TempDir(), out: t.TempDir(), maintainer: value}
+		if err := r.run(t.Context(), "linux/amd64"); err == nil ||
+			!strings.HasPrefix(err.Error(), fmt.Sprintf("MAINTAINER %q: want", value)) {
+			t.Errorf("%q: %v", value, err)
+		}
+	}
+}
+
 func TestPackageVersion(t *testing.T) {
 	at := time.Date(2026, 12, 24, 18, 0, 0, 0, time.UTC)
 	for described, want := range map[string]string{
@@ -46,7 +58,7 @@ func TestRelease(t *testing.T) {
 		t.Skip("packages and images require Linux")
 	}
 	out := t.TempDir()
-	r := release{root: "../..", out: out, vulndb: vulndb}
+	r := release{root: "../..", out: out, vulndb: vulndb, maintainer: maintainer}
 	if err := r.run(t.Context(), "linux/"+runtime.GOARCH); err != nil {
 		t.Fatal(err)
 	}
@@ -74,9 +86,10 @@ func TestRelease(t *testing.T) {
 	}
 	if rpm, err := exec.LookPath("rpm"); err != nil {
 		t.Log("skipping the .rpm check: rpm is missing")
-	} else if out, err := exec.CommandContext(t.Context(), rpm, "--query", "--queryformat", "%{BUILDHOST}", "--package",
-		r.file(r.targets[0], ".rpm")).Output(); err != nil || string(out) != buildHost {
-		t.Errorf("%v: the .rpm was made on %q, want %s", err, out, buildHost)
+	} else if out, err := exec.CommandContext(t.Context(), rpm, "--query", "--queryformat",
+		"%{BUILDHOST} %{PACKAGER}", "--package", r.file(r.targets[0], ".rpm")).Output(); err != nil ||
+		string(out) != buildHost+" "+maintainer {
+		t.Errorf("%v: the .rpm has the build host and packager %q", err, out)
 	}
 	checkArchive(t, files[".tar.gz"])
 	checkImage(t, r.file(r.targets[0], ".image.tar"))
@@ -176,8 +189,12 @@ func checkDebian(t *testing.T, path string) {
 		return
 	}
 	out, err := exec.CommandContext(t.Context(), "dpkg-deb", "--info", path, "conffiles").Output()
-	if err != nil || string(out) != "/etc/malachi/server.yaml\n" {
+	if err != nil || string(out) != "/etc/malachi/server.yaml\n/etc/needrestart/conf.d/malachi.conf\n" {
 		t.Errorf("%v: configuration files %q", err, out)
+	}
+	out, err = exec.CommandContext(t.Context(), "dpkg-deb", "--field", path, "Maintainer").Output()
+	if err != nil || string(out) != maintainer+"\n" {
+		t.Errorf("%v: maintainer %q", err, out)
 	}
 	list, err := exec.CommandContext(t.Context(), "dpkg-deb", "--contents", path).Output()
 	for _, name := range []string{

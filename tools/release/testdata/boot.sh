@@ -23,4 +23,5 @@ TimeoutStartSec=2min
 ExecStart=/bin/bash -c "bash /service.sh >/printed 2>&1; journalctl -u malachi --no-pager >/journal; systemctl poweroff"
 END
 timeout 150 systemd-nspawn --directory . --private-network --register=no --keep-unit --boot --machine=malachi </dev/null >"$folder/boot" 2>&1 || true
-cp printed journal "$folder"
+cp printed "$folder"
+grep -v 0x journal >"$folder/journal" # without stack traces
