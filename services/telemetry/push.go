@@ -67,6 +67,7 @@ func newPush(ctx context.Context, log *slog.Logger) (*push, error) {
 	if err != nil || protocol == "" {
 		return nil, err
 	}
+	warnUnlessOneOf(ctx, log, "OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE", "cumulative", "delta", "lowmemory")
 	p := &push{guard: exportGuard{log: log, signal: "metrics"}}
 	if protocol == "grpc" {
 		p.Exporter, err = otlpmetricgrpc.New(ctx)
@@ -108,6 +109,14 @@ func otlpProtocol(env func(string) string, signal string) (protocol string, err 
 		return "grpc", nil
 	default:
 		return "", fmt.Errorf("%s %.40q: want http/protobuf or grpc", name, p)
+	}
+}
+
+// warnUnlessOneOf logs a variable whose value the SDK will ignore.
+func warnUnlessOneOf(ctx context.Context, log *slog.Logger, name string, valid ...string) {
+	if v := strings.TrimSpace(os.Getenv(name)); v != "" && !slices.Contains(valid, strings.ToLower(v)) {
+		log.WarnContext(ctx, "ignoring an OpenTelemetry variable",
+			"error", fmt.Errorf("%s %.40q: want one of %s", name, v, strings.Join(valid, ", ")))
 	}
 }
 

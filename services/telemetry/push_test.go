@@ -1,6 +1,7 @@
 package telemetry
 
 import (
+	"fmt"
 	"io"
 	"log/slog"
 	"net/http"
@@ -10,6 +11,7 @@ import (
 	"testing"
 
 	colpb "go.opentelemetry.io/proto/otlp/collector/metrics/v1"
+	metricspb "go.opentelemetry.io/proto/otlp/metrics/v1"
 	"google.golang.org/protobuf/proto"
 )
 
@@ -87,6 +89,51 @@ func TestMetricsAreExported(t *testing.T) {
 	}
 }
 
+// The per-topic counters must agree with the SDK's own, and leave Prometheus cumulative.
+func TestTemporalityFromEnvironment(t *testing.T) {
+	const own, sdks = "malachi.topic.produce.records", "malachi.produce.records"
+	for preference, want := range map[string]float64{"": 7, "cumulative": 7, "delta": 4, "lowmemory": 4} {
+		t.Run(preference, func(t *testing.T) {
+			exports := make(chan map[string]*metricspb.Sum, 10)
+			collector(t, func(_ http.ResponseWriter, m *colpb.ExportMetricsServiceRequest) {
+				sums := map[string]*metricspb.Sum{}
+				for _, s := range m.GetResourceMetrics()[0].GetScopeMetrics() {
+					for _, m := range s.GetMetrics() {
+						sums[m.GetName()] = m.GetSum()
+					}
+				}
+				exports <- sums
+			})
+			t.Setenv("OTEL_METRIC_EXPORT_INTERVAL", "3600000")
+			t.Setenv("OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE", preference)
+			m := opened(t, 0)
+			var points []*metricspb.NumberDataPoint
+			for i, records := range []int{3, 4} {
+				m.Produced(uid(1), records, 1, "ok", 0)
+				total := fmt.Sprintf(`malachi_topic_produce_records_total{topic="orders-of-shop-0001"} %d`, 3+4*i)
+				if !strings.Contains(scrape(t, m), total) {
+					t.Errorf("Prometheus does not get %s", total)
+				}
+				if err := m.provider.ForceFlush(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+				sums := <-exports
+				if sums[own].GetAggregationTemporality() != sums[sdks].GetAggregationTemporality() {
+					t.Fatalf("the temporalities differ:\n%v\n%v", sums[own], sums[sdks])
+				}
+				points = append(points, sums[own].GetDataPoints()[0])
+			}
+			start := points[0].GetStartTimeUnixNano()
+			if want == 4 {
+				start = points[0].GetTimeUnixNano()
+			}
+			if points[1].GetAsDouble() != want || points[1].GetStartTimeUnixNano() != start {
+				t.Errorf("%v, want %v since %d", points, want, start)
+			}
+		})
+	}
+}
+
 func TestDeadCollectorDoesNotDelayShutdown(t *testing.T) {
 	t.Run("refuses", func(t *testing.T) {
 		calls := make(chan struct{}, 10000)
@@ -120,14 +167,20 @@ func TestDeadCollectorDoesNotDelayShutdown(t *testing.T) {
 }
 
 func TestInvalidOTLPSettingsDoNotFailStartup(t *testing.T) {
-	t.Setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
-	t.Setenv("OTEL_EXPORTER_OTLP_PROTOCOL", "smoke")
-	var said strings.Builder
-	m, err := New(Config{}, slog.New(slog.NewTextHandler(&said, nil)))
-	if err != nil || !strings.Contains(said.String(), "smoke") {
-		t.Fatalf("%v %s", err, &said)
-	}
-	if err := m.Close(t.Context()); err != nil {
-		t.Error(err)
+	for _, name := range []string{
+		"OTEL_EXPORTER_OTLP_PROTOCOL", "OTEL_TRACES_SAMPLER", "OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")
+			t.Setenv(name, "smoke")
+			var said strings.Builder
+			m, err := New(Config{}, slog.New(slog.NewTextHandler(&said, nil)))
+			if err != nil || !strings.Contains(said.String(), name+` \"smoke\": want`) {
+				t.Fatalf("%v %s", err, &said)
+			}
+			if err := m.Close(t.Context()); err != nil {
+				t.Error(err)
+			}
+		})
 	}
 }

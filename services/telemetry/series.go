@@ -3,6 +3,7 @@ package telemetry
 import (
 	"context"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -18,8 +19,16 @@ import (
 // thousand topics, SDK instruments would double the scrape time.
 type topicCollector struct {
 	flows *flows
-	start time.Time
 	name  atomic.Pointer[func(storage.TopicUID) (string, bool)] // nil until the broker is open
+}
+
+// topicProducer exports the per-topic counters over OTLP.
+type topicProducer struct {
+	topics      *topicCollector
+	temporality metricdata.Temporality
+
+	mu    sync.Mutex
+	start time.Time // of the interval that the next export covers
 }
 
 // counter is one of a topic's counters.
@@ -122,12 +131,12 @@ var counters = func() []counter {
 
 // forEachTopic yields the counters of each existing topic that was used through this broker, and
 // then the overflow.
-func (s *topicCollector) forEachTopic(yield func(topic string, t *tallies)) {
+func (s *topicCollector) forEachTopic(read func(*series) tallies, yield func(topic string, t *tallies)) {
 	name := s.name.Load()
 	if name == nil {
 		return
 	}
-	of, rest := s.flows.totals()
+	of, rest := s.flows.totals(read)
 	for id, t := range of {
 		if topic, ok := (*name)(id); ok {
 			yield(topic, &t)
@@ -145,7 +154,7 @@ func (s *topicCollector) Describe(out chan<- *prometheus.Desc) {
 
 // Collect implements prometheus.Collector.
 func (s *topicCollector) Collect(out chan<- prometheus.Metric) {
-	s.forEachTopic(func(topic string, t *tallies) {
+	s.forEachTopic((*series).total, func(topic string, t *tallies) {
 		for i := range counters {
 			if c := &counters[i]; *c.of(t) != (tally{}) {
 				out <- prometheus.MustNewConstMetric(c.desc, prometheus.CounterValue, c.read(c.of(t)), topic)
@@ -155,14 +164,20 @@ func (s *topicCollector) Collect(out chan<- prometheus.Metric) {
 }
 
 // Produce implements sdk.Producer.
-func (s *topicCollector) Produce(context.Context) ([]metricdata.ScopeMetrics, error) {
-	now, points := time.Now(), make([][]metricdata.DataPoint[float64], len(counters))
-	s.forEachTopic(func(topic string, t *tallies) {
+func (s *topicProducer) Produce(context.Context) ([]metricdata.ScopeMetrics, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	start, now, read := s.start, time.Now(), (*series).total
+	if s.temporality == metricdata.DeltaTemporality {
+		s.start, read = now, (*series).takeDelta
+	}
+	points := make([][]metricdata.DataPoint[float64], len(counters))
+	s.topics.forEachTopic(read, func(topic string, t *tallies) {
 		of := attribute.NewSet(attribute.String("topic", topic))
 		for i := range counters {
 			if c := &counters[i]; *c.of(t) != (tally{}) {
 				points[i] = append(points[i], metricdata.DataPoint[float64]{
-					Attributes: of, StartTime: s.start, Time: now, Value: c.read(c.of(t)),
+					Attributes: of, StartTime: start, Time: now, Value: c.read(c.of(t)),
 				})
 			}
 		}
@@ -175,7 +190,7 @@ func (s *topicCollector) Produce(context.Context) ([]metricdata.ScopeMetrics, er
 				Description: c.about,
 				Unit:        c.unit,
 				Data: metricdata.Sum[float64]{
-					Temporality: metricdata.CumulativeTemporality, IsMonotonic: true, DataPoints: p,
+					Temporality: s.temporality, IsMonotonic: true, DataPoints: p,
 				},
 			})
 		}

@@ -76,14 +76,17 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	if err != nil {
 		return nil, fmt.Errorf("make prometheus exporter: %w", err)
 	}
-	t.topics = topicCollector{flows: &t.flows, start: time.Now()}
+	t.topics = topicCollector{flows: &t.flows}
 	t.registry.MustRegister(&t.topics)
 	// No measurement is made within a span.
 	options := []sdk.Option{sdk.WithReader(exporter), sdk.WithExemplarFilter(exemplar.AlwaysOffFilter)}
 	if t.push, err = newPush(context.Background(), log); err != nil {
 		log.Warn("metrics are not pushed to an OpenTelemetry collector", "error", err)
 	} else if t.push != nil {
-		options = append(options, sdk.WithReader(sdk.NewPeriodicReader(t.push, sdk.WithProducer(&t.topics))),
+		topics := &topicProducer{
+			topics: &t.topics, temporality: t.push.Temporality(sdk.InstrumentKindCounter), start: time.Now(),
+		}
+		options = append(options, sdk.WithReader(sdk.NewPeriodicReader(t.push, sdk.WithProducer(topics))),
 			sdk.WithResource(newResource(cfg)))
 	}
 	t.provider = sdk.NewMeterProvider(options...)

@@ -46,13 +46,39 @@ func (t *tally) add(records, bytes int, took time.Duration, ok bool) {
 	t.took += took
 }
 
+func (t tally) since(old tally) tally {
+	return tally{
+		t.calls - old.calls,
+		t.failed - old.failed,
+		t.records - old.records,
+		t.bytes - old.bytes,
+		t.took - old.took,
+	}
+}
+
 // tallies are the counters of one series.
 type tallies struct{ written, read tally }
+
+// series holds cumulative counters, and their values at the last delta export.
+type series struct {
+	tallies
+	exported tallies
+}
+
+// total returns the cumulative counters.
+func (s *series) total() tallies { return s.tallies }
+
+// takeDelta returns the increase since its previous call.
+func (s *series) takeDelta() tallies {
+	old := s.exported
+	s.exported = s.tallies
+	return tallies{s.written.since(old.written), s.read.since(old.read)}
+}
 
 // flow is a topic's produce and fetch traffic.
 type flow struct {
 	written, read rate
-	total         *tallies // its own counters, or the shared overflow
+	total         *series // its own counters, or the shared overflow
 }
 
 // flows tracks the traffic of active topics. The zero UID holds the total. It is safe for
@@ -65,7 +91,7 @@ type flows struct {
 	// namedSeries counts topics with their own series. Topics beyond maxSeries share one and stay
 	// there, because counters must not decrease.
 	namedSeries int
-	others      tallies
+	others      series
 }
 
 const (
@@ -105,25 +131,25 @@ func (f *flows) addTopic(id storage.TopicUID, now time.Time) {
 	e := &flow{total: &f.others}
 	switch {
 	case id.IsZero():
-		e.total = &tallies{} // totals are exported by other instruments
+		e.total = &series{} // totals are exported by other instruments
 	case f.namedSeries < maxSeries:
-		e.total = &tallies{}
+		e.total = &series{}
 		f.namedSeries++
 	}
 	f.byTopic[id] = e
 }
 
-// totals are the counters of each topic that has its own, and of all others together.
-func (f *flows) totals() (of map[storage.TopicUID]tallies, others tallies) {
+// totals reads the series of each topic that has its own, and that of all others together.
+func (f *flows) totals(read func(*series) tallies) (of map[storage.TopicUID]tallies, others tallies) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	of = make(map[storage.TopicUID]tallies, f.namedSeries)
 	for id, e := range f.byTopic {
 		if !id.IsZero() && e.total != &f.others {
-			of[id] = *e.total
+			of[id] = read(e.total)
 		}
 	}
-	return of, f.others
+	return of, read(&f.others)
 }
 
 // Flow returns a topic's produce and fetch rates on this broker over about ten seconds. The zero

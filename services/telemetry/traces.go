@@ -19,8 +19,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// traces creates spans for batches whose first record has a sampled W3C traceparent header. The
-// context travels in the record, so each broker reports independently.
+// traces creates spans for batches whose first record has a W3C traceparent header. The context
+// travels in the record, so each broker reports independently.
 type traces struct {
 	sdktrace.SpanExporter
 	guard    exportGuard
@@ -51,8 +51,10 @@ func newTraces(ctx context.Context, cfg Config, log *slog.Logger, names *topicCo
 	if t.SpanExporter, err = otlptrace.New(ctx, client); err != nil {
 		return nil, err
 	}
-	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t), sdktrace.WithResource(newResource(cfg)),
-		sdktrace.WithSampler(sdktrace.ParentBased(sdktrace.NeverSample())))
+	// The SDK reads the sampler from the environment. Its default follows the parent.
+	warnUnlessOneOf(ctx, log, "OTEL_TRACES_SAMPLER", "always_on", "always_off", "traceidratio",
+		"parentbased_always_on", "parentbased_always_off", "parentbased_traceidratio")
+	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t), sdktrace.WithResource(newResource(cfg)))
 	t.tracer = t.provider.Tracer(scope)
 	return t, nil
 }
@@ -77,8 +79,8 @@ func (t *traces) allowInspection(now time.Time, size int) bool {
 	return true
 }
 
-// sampledParent returns the trace context of a batch's first record, if it is sampled.
-func (t *traces) sampledParent(b []byte) (context.Context, bool) {
+// extractParent returns the trace context of a batch's first record, if it has one.
+func (t *traces) extractParent(b []byte) (context.Context, bool) {
 	h, err := batch.ParseHeader(b)
 	if err != nil || !t.allowInspection(time.Now(), int(h.PlainBytes)) {
 		return nil, false
@@ -88,15 +90,24 @@ func (t *traces) sampledParent(b []byte) (context.Context, bool) {
 	if _, err := d.Open(b); err != nil || !d.Next(&r) {
 		return nil, false
 	}
-	for _, h := range r.Headers {
-		if string(h.Key) == "traceparent" {
-			ctx := propagation.TraceContext{}.Extract(context.Background(), propagation.MapCarrier{
-				"traceparent": string(h.Value),
-			})
-			return ctx, trace.SpanContextFromContext(ctx).IsSampled()
+	ctx := propagation.TraceContext{}.Extract(context.Background(), headerCarrier(r.Headers))
+	return ctx, trace.SpanContextFromContext(ctx).IsValid()
+}
+
+// headerCarrier is a read-only propagation.TextMapCarrier of a record's headers.
+type headerCarrier []batch.RecordHeader
+
+func (headerCarrier) Set(_, _ string) {}
+func (headerCarrier) Keys() []string  { return nil }
+
+// Get returns the first header with this key.
+func (c headerCarrier) Get(key string) string {
+	for _, h := range c {
+		if string(h.Key) == key {
+			return string(h.Value)
 		}
 	}
-	return nil, false
+	return ""
 }
 
 // recordSpan records a completed span.
@@ -116,7 +127,7 @@ func (t *traces) recordSpan(
 
 // traceProduce records a committed batch's produce span, with a child span for the quorum wait.
 func (t *traces) traceProduce(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time) {
-	ctx, ok := t.sampledParent(b)
+	ctx, ok := t.extractParent(b)
 	if !ok {
 		return
 	}
@@ -130,7 +141,7 @@ func (t *traces) traceProduce(topic storage.TopicUID, b []byte, began time.Time,
 
 // traceFetch records a fetch span for the first batch of a page.
 func (t *traces) traceFetch(topic storage.TopicUID, b []byte, began time.Time) {
-	if ctx, ok := t.sampledParent(b); ok {
+	if ctx, ok := t.extractParent(b); ok {
 		t.recordSpan(ctx, "fetch", topic, trace.SpanKindServer, began, time.Now())
 	}
 }

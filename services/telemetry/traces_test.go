@@ -15,14 +15,19 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-const parent = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-"
+const (
+	parent     = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-"
+	traceState = "vendor=a,other=b"
+)
 
 func traced(t *testing.T, header string, codec batch.Codec) []byte {
 	t.Helper()
 	var b batch.Builder
 	r := &batch.Record{Value: make([]byte, 1000)}
 	if header != "" {
-		r.Headers = []batch.RecordHeader{{Key: []byte("traceparent"), Value: []byte(header)}}
+		r.Headers = []batch.RecordHeader{
+			{Key: []byte("traceparent"), Value: []byte(header)}, {Key: []byte("tracestate"), Value: []byte(traceState)},
+		}
 	}
 	if err := b.Add(r, 0); err != nil {
 		t.Fatal(err)
@@ -34,8 +39,9 @@ func traced(t *testing.T, header string, codec batch.Codec) []byte {
 	return raw
 }
 
-// A sampled record yields three spans, and other records none.
-func TestTraces(t *testing.T) {
+// collectSpans receives spans at an address that the environment names.
+func collectSpans(t *testing.T) <-chan *tracepb.Span {
+	t.Helper()
 	spans := make(chan *tracepb.Span, 100)
 	s := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		var m colpb.ExportTraceServiceRequest
@@ -50,8 +56,14 @@ func TestTraces(t *testing.T) {
 			}
 		}
 	}))
-	defer s.Close()
+	t.Cleanup(s.Close)
 	t.Setenv("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", s.URL+"/v1/traces")
+	return spans
+}
+
+// A sampled record yields three spans, and other records none.
+func TestTraces(t *testing.T) {
+	spans := collectSpans(t)
 	m := opened(t, 0)
 	written, read := m.Traces()
 	began := time.Now()
@@ -72,6 +84,9 @@ func TestTraces(t *testing.T) {
 		if string(s.GetTraceId()) != "\x0a\xf7\x65\x19\x16\xcd\x43\xdd\x84\x48\xeb\x21\x1c\x80\x31\x9c" {
 			t.Errorf("%s is in another trace", s.GetName())
 		}
+		if s.GetTraceState() != traceState {
+			t.Errorf("%s has the trace state %q", s.GetName(), s.GetTraceState())
+		}
 	}
 	produce := got["produce orders-of-shop-0001"]
 	quorum := got["quorum orders-of-shop-0001"]
@@ -79,6 +94,32 @@ func TestTraces(t *testing.T) {
 	if len(got) != 3 || produce == nil || quorum == nil || fetch == nil ||
 		string(quorum.GetParentSpanId()) != string(produce.GetSpanId()) {
 		t.Fatalf("%v", got)
+	}
+}
+
+func TestSamplerFromEnvironment(t *testing.T) {
+	for _, c := range []struct {
+		sampler, arg, header string
+		want                 int
+	}{
+		{"", "", parent + "00", 0},
+		{"always_off", "", parent + "01", 0},
+		{"always_on", "", parent + "00", 2},
+		{"always_on", "", "", 0},
+		{"traceidratio", "0", parent + "01", 0},
+		{"traceidratio", "1", parent + "00", 2},
+		{"parentbased_always_off", "", parent + "01", 2},
+	} {
+		t.Run(c.sampler, func(t *testing.T) {
+			t.Setenv("OTEL_TRACES_SAMPLER", c.sampler)
+			t.Setenv("OTEL_TRACES_SAMPLER_ARG", c.arg)
+			spans, m := collectSpans(t), opened(t, 0)
+			written, _ := m.Traces()
+			written(uid(1), traced(t, c.header, batch.CodecNone), time.Now(), 0)
+			if err := m.traces.provider.ForceFlush(t.Context()); err != nil || len(spans) != c.want {
+				t.Errorf("%+v: %d spans, %v", c, len(spans), err)
+			}
+		})
 	}
 }
 
