@@ -65,6 +65,33 @@ func TestCompose(t *testing.T) {
 	}
 }
 
+// MinIO's own repositories refuse anonymous pulls, and builds that share a tag can collide.
+func TestComposeImages(t *testing.T) {
+	p, err := load(t, key, "COMPOSE_PROFILES=minio,versitygw,obs")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for name, s := range p.Services {
+		repository, tag, _ := strings.Cut(s.Image, ":")
+		switch {
+		case s.Build != nil:
+			if s.Image != "" {
+				t.Errorf("%s: leave out the image name %s, so that each build has its own", name, s.Image)
+			}
+		case strings.Contains("/"+repository, "/minio/"):
+			t.Errorf("%s: %s was withdrawn", name, s.Image)
+		case tag == "" || tag == "latest":
+			t.Errorf("%s: %s is not pinned", name, s.Image)
+		}
+	}
+	example, err := os.ReadFile("compose/.env.example")
+	for _, name := range []string{"minio", "versitygw"} {
+		if image := p.Services[name].Image; err != nil || !strings.Contains(string(example), "="+image+"\n") {
+			t.Errorf(".env.example does not show %s: %v", image, err)
+		}
+	}
+}
+
 // All mounted files must exist too.
 func TestComposeScrapesEveryBroker(t *testing.T) {
 	p, err := load(t, key, "COMPOSE_PROFILES=minio,obs")

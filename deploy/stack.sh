@@ -26,7 +26,7 @@ soon() { # retry a command until it succeeds
 }
 
 mkdir -p "$data/buckets/malachi"
-MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY MINIO_UPDATE=off \
+MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY MINIO_UPDATE=off MINIO_BROWSER=off \
   .tools/minio server "$data/buckets" --address "127.0.0.1:$s3" --quiet >"$data/minio.log" 2>&1 &
 pids+=($!)
 soon curl -fs "http://127.0.0.1:$s3/minio/health/ready"

@@ -6,7 +6,7 @@
 name: malachi
 
 x-broker: &broker
-  image: malachi:local
+  # No shared image name: concurrent builds that export one tag can fail.
   build:
     context: ../..
     dockerfile: deploy/compose/Dockerfile
@@ -57,10 +57,10 @@ services:
     volumes: ["broker3:/data"]
 
   # The S3 server: MinIO, or versitygw with COMPOSE_PROFILES=versitygw. Both have the host name
-  # "s3", and neither is published.
+  # "s3", and neither is published. MinIO's own images were withdrawn, so this is Silo, a fork.
   minio:
     profiles: [minio]
-    image: ${MINIO_IMAGE:-minio/minio:RELEASE.2025-09-07T16-13-09Z}
+    image: &minio ${MINIO_IMAGE:-pgsty/silo:RELEASE.2026-11-12T00-00-00Z}
     command: [server, /buckets]
     restart: unless-stopped
     environment:
@@ -70,7 +70,7 @@ services:
     volumes: ["minio:/buckets"]
   minio-bucket: # creates the private bucket
     profiles: [minio]
-    image: ${MINIO_IMAGE:-minio/minio:RELEASE.2025-09-07T16-13-09Z}
+    image: *minio
     depends_on: [minio]
     entrypoint: [sh, -c, "until mc mb --ignore-existing s3/malachi; do sleep 1; done"]
     environment:
