@@ -19,10 +19,10 @@ const topic = "history"
 
 // options holds the flags of all demos.
 type options struct {
-	malachi, repo string
-	records       int
-	mib           int
-	gateway, data string
+	malachi, repo  string
+	records        int
+	mib            int
+	s3Server, data string
 }
 
 func main() {
@@ -31,7 +31,7 @@ func main() {
 	flag.StringVar(&o.repo, "repo", ".", "the git repository whose history is loaded")
 	flag.IntVar(&o.records, "records", 20_000, "kill: number of records in the second load")
 	flag.IntVar(&o.mib, "mib", 48, "tier: MiB to load")
-	flag.StringVar(&o.gateway, "versitygw", ".tools/versitygw", "s3: the S3 server's binary")
+	flag.StringVar(&o.s3Server, "s3-server", ".tools/versitygw", "s3: the `BINARY` of minio or versitygw")
 	flag.StringVar(&o.data, "data", "malachi-s3", "s3: directory for the broker's data and the buckets")
 	name := ""
 	if len(os.Args) > 1 {

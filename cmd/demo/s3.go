@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"net"
 	"net/http"
 	"os"
@@ -17,7 +16,10 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
 const (
@@ -39,6 +41,10 @@ func s3Demo(ctx context.Context, o options) error {
 	if err != nil {
 		return fmt.Errorf("the S3 server needs %s; is another make run-s3 running? %w", s3Address, err)
 	}
+	minio := strings.Contains(filepath.Base(o.s3Server), "minio")
+	if minio { // neither server can read the other's objects
+		o.data = filepath.Join(o.data, "minio")
+	}
 	buckets := filepath.Join(o.data, "buckets")
 	if err := free.Close(); err != nil {
 		return err
@@ -46,13 +52,21 @@ func s3Demo(ctx context.Context, o options) error {
 	if err := os.MkdirAll(filepath.Join(buckets, s3Bucket), 0o750); err != nil {
 		return err
 	}
-	keys := append(os.Environ(), "AWS_ACCESS_KEY_ID="+s3Access, "AWS_SECRET_ACCESS_KEY="+s3Secret)
+	if err := errors.Join(os.Setenv("AWS_ACCESS_KEY_ID", s3Access), os.Setenv("AWS_SECRET_ACCESS_KEY", s3Secret),
+		os.Unsetenv("AWS_SESSION_TOKEN")); err != nil {
+		return err
+	}
 
 	// The server must outlive the broker, which finishes its uploads during shutdown.
 	forServer, stopServer := context.WithCancel(context.WithoutCancel(ctx))
-	server := exec.CommandContext(forServer, o.gateway, "--port", s3Address,
+	server := exec.CommandContext(forServer, o.s3Server, "--port", s3Address,
 		"--quiet", "--keep-alive", "--region", "us-east-1", "posix", buckets)
 	server.Env = append(os.Environ(), "ROOT_ACCESS_KEY="+s3Access, "ROOT_SECRET_KEY="+s3Secret)
+	if minio { // its web console would listen on all interfaces
+		server = exec.CommandContext(forServer, o.s3Server, "server", "--address", s3Address, "--quiet", buckets)
+		server.Env = append(os.Environ(), "MINIO_ROOT_USER="+s3Access, "MINIO_ROOT_PASSWORD="+s3Secret,
+			"MINIO_BROWSER=off", "MINIO_UPDATE=off")
+	}
 	server.Stderr, server.SysProcAttr = os.Stderr, newProcessGroup()
 	if err := server.Start(); err != nil {
 		stopServer()
@@ -69,13 +83,13 @@ func s3Demo(ctx context.Context, o options) error {
 	}
 
 	b := &brokerProcess{malachi: o.malachi, ready: filepath.Join(o.data, "ready.json"), prepare: func(cmd *exec.Cmd) {
-		cmd.Env, cmd.Stderr, cmd.SysProcAttr = keys, os.Stderr, newProcessGroup()
+		cmd.Stderr, cmd.SysProcAttr = os.Stderr, newProcessGroup()
 		cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	}}
 	if err := b.start(ctx, "dev", "--data", filepath.Join(o.data, "broker"), "--bucket", s3URL); err != nil {
 		return err
 	}
-	err = loadAndWatch(ctx, o, b, filepath.Join(buckets, s3Bucket))
+	err = loadAndWatch(ctx, o, b)
 	_ = b.Cmd.Process.Signal(syscall.SIGTERM) // fails only if the broker has exited
 	<-b.Exited
 	if ctx.Err() != nil {
@@ -89,7 +103,7 @@ func newProcessGroup() *syscall.SysProcAttr {
 	return process.Apart(syscall.SIGKILL)
 }
 
-// awaitS3Server waits until the S3 server responds.
+// awaitS3Server waits until the S3 server has initialized.
 func awaitS3Server(ctx context.Context, ended <-chan struct{}) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
@@ -100,7 +114,9 @@ func awaitS3Server(ctx context.Context, ended <-chan struct{}) error {
 		}
 		resp, err := http.DefaultClient.Do(req)
 		if err == nil {
-			return resp.Body.Close()
+			if err := resp.Body.Close(); err != nil || resp.StatusCode != http.StatusServiceUnavailable {
+				return err
+			}
 		}
 		select {
 		case <-ctx.Done():
@@ -114,7 +130,7 @@ func awaitS3Server(ctx context.Context, ended <-chan struct{}) error {
 
 // loadAndWatch configures small segments, loads the history, prints example commands, and watches
 // the bucket.
-func loadAndWatch(ctx context.Context, o options, b *brokerProcess, bucket string) (err error) {
+func loadAndWatch(ctx context.Context, o options, b *brokerProcess) (err error) {
 	cmd := exec.CommandContext(ctx, o.malachi, "--server", b.node.API,
 		"policy", "update", "default", "--segment-max-bytes", "1MiB", "--segment-max-age", "20s")
 	if out, err := cmd.CombinedOutput(); err != nil {
@@ -136,53 +152,42 @@ func loadAndWatch(ctx context.Context, o options, b *brokerProcess, bucket strin
 		}
 	}
 	fmt.Printf(`
-Segments are sealed at 1 MiB or after 20 seconds, and uploaded to a local S3 server.
+Segments are sealed at 1 MiB or after 20 seconds, and uploaded to a local %[3]s.
 The topic %q holds this repository's history.
 
   %[2]s topic storage %[1]s      where each segment is, and what it waits for
   %[2]s tiering status
-  find %[3]s -name '*.seg'
   export AWS_ACCESS_KEY_ID=%[4]s AWS_SECRET_ACCESS_KEY=%[5]s
   %[2]s doctor bucket '%[6]s'
   aws --endpoint-url http://%[7]s s3 ls --recursive s3://%[8]s/
 
 Ctrl-C stops both. Objects as they appear:
 
-`, topic, o.malachi, bucket, s3Access, s3Secret, s3URL, s3Address, s3Bucket)
-	return watchBucket(ctx, bucket)
+`, topic, o.malachi, filepath.Base(o.s3Server), s3Access, s3Secret, s3URL, s3Address, s3Bucket)
+	return watchBucket(ctx)
 }
 
-// watchBucket prints each new object in the bucket's directory.
-func watchBucket(ctx context.Context, bucket string) error {
-	seen := map[string]bool{}
-	tick := time.NewTicker(time.Second)
-	defer tick.Stop()
-	for {
-		err := filepath.WalkDir(bucket, func(path string, d fs.DirEntry, err error) error {
-			switch {
-			case errors.Is(err, fs.ErrNotExist): // deleted meanwhile
-				return nil
-			case err != nil:
-				return err
-			case d.IsDir() && strings.HasPrefix(d.Name(), "."):
-				return fs.SkipDir // internal to the server
-			case d.IsDir() || seen[path]:
-				return nil
-			}
-			seen[path] = true
-			if info, err := d.Info(); err == nil {
-				fmt.Printf("  %s  %8.1f KiB  %s\n", info.ModTime().Format(time.TimeOnly), float64(info.Size())/1024,
-					strings.TrimPrefix(path, bucket+"/"))
-			}
-			return nil
-		})
-		if err != nil {
-			return err
-		}
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-tick.C:
-		}
+// watchBucket prints each new object in the bucket.
+func watchBucket(ctx context.Context) (err error) {
+	bucket, err := bucketurl.Open(ctx, s3URL)
+	if err != nil {
+		return err
 	}
+	defer func() { err = errors.Join(err, bucket.Close()) }()
+	seen := map[string]bool{}
+	for err == nil {
+		err = errors.Join(objectstore.Each(ctx, bucket, "", func(o objectstore.Info) error {
+			if !seen[o.Key] {
+				seen[o.Key] = true
+				fmt.Printf(
+					"  %s  %8.1f KiB  %s\n",
+					o.Modified.Local().Format(time.TimeOnly),
+					float64(o.Size)/1024,
+					o.Key,
+				)
+			}
+			return nil
+		}), pause.For(ctx, time.Second))
+	}
+	return err
 }

@@ -1,0 +1,53 @@
+package main
+
+import (
+	"bufio"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/malachilog/malachi/internal/process"
+)
+
+// The servers take turns with one data directory, as they do after a user installs MinIO.
+func TestS3DemoUploadsToEitherServer(t *testing.T) {
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
+	bin, data := t.TempDir(), t.TempDir()
+	if out, err := exec.CommandContext(t.Context(),
+		"go", "build", "-o", bin, ".", "../malachi").CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+	for _, name := range []string{"versitygw", "minio"} {
+		t.Run(name, func(t *testing.T) {
+			server := filepath.Join("../../.tools", name)
+			if _, err := os.Stat(server); err != nil && os.Getenv("CI") != "true" {
+				t.Skipf("run make .tools/%s first", name)
+			}
+			cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "demo"), "s3", "-repo", "../..",
+				"-malachi", filepath.Join(bin, "malachi"), "-s3-server", server, "-data", data)
+			log := &process.Log{}
+			cmd.Stderr = log
+			out, err := cmd.StdoutPipe()
+			if err != nil {
+				t.Fatal(err)
+			}
+			if err := cmd.Start(); err != nil {
+				t.Fatal(err)
+			}
+			uploaded := false
+			for lines := bufio.NewScanner(out); lines.Scan(); {
+				if !uploaded && strings.HasSuffix(lines.Text(), ".seg") {
+					uploaded = cmd.Process.Signal(syscall.SIGINT) == nil
+				}
+			}
+			if err := cmd.Wait(); err != nil || !uploaded {
+				t.Errorf("%v, uploaded %v:\n%s", err, uploaded, log)
+			}
+		})
+	}
+}
