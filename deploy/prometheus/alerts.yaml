@@ -3,6 +3,13 @@
 groups:
   - name: malachi
     rules:
+      - alert: MalachiClusterDown
+        expr: absent(malachi_ready_ratio == 1) # also if Prometheus has no targets
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "No broker is ready"
+          runbook: docs/alerts.md#malachiclusterdown
       - alert: MalachiBrokerDown
         expr: up{job="malachi"} == 0
         for: 2m

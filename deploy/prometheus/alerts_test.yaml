@@ -37,6 +37,7 @@ tests:
           - {labels: '{alertname="MalachiBucketFails"}', value: 1}
           - {labels: '{alertname="MalachiCertificateEnds"}', value: 1}
           - {labels: '{alertname="MalachiClockWrong"}', value: 1}
+          - {labels: '{alertname="MalachiClusterDown"}', value: 1}
           - {labels: '{alertname="MalachiCopiesMissing"}', value: 1}
           - {labels: '{alertname="MalachiDiskFillsSoon"}', value: 1}
           - {labels: '{alertname="MalachiDiskFull"}', value: 1}
@@ -79,6 +80,7 @@ tests:
   - name: writes fail for a minute, as a broker is killed, and a bucket for five, and no alert fires when that is over
     interval: 15s
     input_series:
+      - {series: 'malachi_ready_ratio{instance="a"}', values: '1x40 0x4 1x100'}
       - {series: 'malachi_produce_batches_total{outcome="ok"}', values: '0+1000x40 40000x4 40000+1000x100'}
       - {series: 'malachi_produce_batches_total{outcome="NO_QUORUM"}', values: '0x40 0+500x4 2000x100'}
       - {series: 'malachi_bucket_request_duration_seconds_count{operation="put", outcome="ok"}', values: '0+10x40 400x20 400+10x84'}

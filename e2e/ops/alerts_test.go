@@ -278,10 +278,7 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 // Prometheus must parse all expressions, and each alert must fire only on its condition.
 func TestPromtool(t *testing.T) {
 	t.Parallel()
-	tool, err := exec.LookPath("promtool")
-	if err != nil {
-		t.Skip("ALERTS NOT TESTED: promtool is missing; install Debian's prometheus package")
-	}
+	tool := prometheusTool(t, "promtool")
 	run := func(args ...string) {
 		t.Helper()
 		if out, err := exec.CommandContext(t.Context(), tool, args...).CombinedOutput(); err != nil {
