@@ -2,8 +2,11 @@ package deploy
 
 import (
 	"bytes"
+	"cmp"
+	"crypto/x509"
 	"encoding/json"
 	"maps"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -18,6 +21,7 @@ import (
 	core "k8s.io/api/core/v1"
 	networking "k8s.io/api/networking/v1"
 	policy "k8s.io/api/policy/v1"
+	"k8s.io/apimachinery/pkg/labels"
 	"sigs.k8s.io/yaml"
 )
 
@@ -58,6 +62,8 @@ type objects struct {
 	config   core.ConfigMap
 	services []core.Service
 	network  networking.NetworkPolicy
+	monitor  prometheus.ServiceMonitor
+	cert     certmanager.Certificate
 	kinds    []string
 }
 
@@ -77,8 +83,8 @@ func decode(t *testing.T, rendered string) (o objects) {
 		into := map[string]any{
 			"StatefulSet": &o.set, "ConfigMap": &o.config, "Service": &service,
 			"ServiceAccount": &core.ServiceAccount{}, "PodDisruptionBudget": &policy.PodDisruptionBudget{},
-			"NetworkPolicy": &o.network, "ServiceMonitor": &prometheus.ServiceMonitor{},
-			"Certificate": &certmanager.Certificate{},
+			"NetworkPolicy": &o.network, "ServiceMonitor": &o.monitor,
+			"Certificate": &o.cert,
 		}[head.Kind]
 		if into == nil {
 			t.Fatalf("an object of kind %s is not expected", head.Kind)
@@ -212,6 +218,56 @@ func TestChartNetwork(t *testing.T) {
 	}
 }
 
+// The Prometheus operator names a job after the service, unless jobLabel selects one of its labels.
+func TestChartJobMatchesAlerts(t *testing.T) {
+	out, err := render(t, "--values", "helm/examples/cert-manager.yaml")
+	if err != nil {
+		t.Fatal(out)
+	}
+	o := decode(t, out)
+	var jobs []string
+	for _, s := range o.services {
+		if labels.SelectorFromSet(o.monitor.Spec.Selector.MatchLabels).Matches(labels.Set(s.Labels)) {
+			jobs = append(jobs, cmp.Or(s.Labels[o.monitor.Spec.JobLabel], s.Name))
+		}
+	}
+	for _, file := range []string{"prometheus/alerts.yaml", "grafana/overview.json"} {
+		text, err := os.ReadFile(file)
+		matchers := regexp.MustCompile(`job=\\?"([\w-]+)`).FindAllStringSubmatch(string(text), -1)
+		if err != nil || matchers == nil {
+			t.Fatalf("%s selects no job: %v", file, err)
+		}
+		for _, m := range matchers {
+			if !slices.Equal(jobs, m[1:]) {
+				t.Errorf("%s selects the job %s, but the chart creates %v", file, m[1], jobs)
+			}
+		}
+	}
+}
+
+func TestChartCertificateCoversClientNames(t *testing.T) {
+	for values, names := range map[string][]string{
+		`{}`: {"localhost"},
+		`{"dnsNames": ["*.example.net"], "ipAddresses": ["192.0.2.1", "::1"]}`: {"logs.example.net", "192.0.2.1", "::1"},
+	} {
+		out, err := render(t, "--set-json", "certManager="+values, "--set", "certManager.issuer=a,secrets.gossip=b")
+		if err != nil {
+			t.Fatal(out)
+		}
+		spec := decode(t, out).cert.Spec
+		cert := x509.Certificate{DNSNames: spec.DNSNames}
+		for _, ip := range spec.IPAddresses {
+			cert.IPAddresses = append(cert.IPAddresses, net.ParseIP(ip))
+		}
+		for _, name := range append(names,
+			"logs", "logs.prod", "logs.prod.svc", "logs.prod.svc.cluster.local", "logs-2.logs-brokers.prod.svc") {
+			if err := cert.VerifyHostname(name); err != nil {
+				t.Errorf("%s: %s: %v", values, name, err)
+			}
+		}
+	}
+}
+
 // Extra environment variables reach the broker.
 func TestChartEnvironment(t *testing.T) {
 	out, err := render(t, "--set", "config.insecure=true", "--set-json",
@@ -307,6 +363,9 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 		"certManager.issuer b already provides the certificates":       {"secrets.tls=a", "certManager.issuer=b"},
 		"env.AWS_SECRET_ACCESS_KEY: the value would be visible":        {"env.AWS_SECRET_ACCESS_KEY=hidden"},
 		"at '': invalid propertyName 'MALACHI_DATA'":                   {"env.MALACHI_DATA=/srv"},
+		`certManager.dnsNames "logs:4040": want a host name`:           {"certManager.dnsNames={logs:4040}"},
+		`certManager.dnsNames "192.0.2.1": want a host name`:           {"certManager.dnsNames={192.0.2.1}"},
+		`certManager.ipAddresses "logs": want an IP address`:           {"certManager.ipAddresses={logs}"},
 		"config.broker_names: requires certificates":                   {"config.broker_names={a}"},
 	} {
 		words := []string{"--set", "config.insecure=true"}

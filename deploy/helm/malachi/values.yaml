@@ -34,6 +34,9 @@ secrets:
 certManager:
   issuer: ""
   kind: Issuer # or ClusterIssuer
+  # Names and addresses that clients use besides those of the service, such as a load balancer's.
+  dnsNames: [localhost] # for kubectl port-forward
+  ipAddresses: []
 
 # The data volume of each broker. Local NVMe disks are fastest.
 storage:

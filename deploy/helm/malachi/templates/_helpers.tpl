@@ -63,6 +63,16 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{- if and .Values.certManager.issuer .Values.secrets.tls }}
   {{- fail (printf "secrets.tls %s: certManager.issuer %s already provides the certificates: remove one of the two" .Values.secrets.tls .Values.certManager.issuer) }}
 {{- end }}
+{{- range .Values.certManager.dnsNames }}
+  {{- if or (not (regexMatch `^(\*\.)?[[:alnum:]]([-.[:alnum:]]*[[:alnum:]])?$` .)) (regexMatch `^[0-9.]+$` .) }}
+    {{- fail (printf "certManager.dnsNames %q: want a host name without a scheme or port; put IP addresses in certManager.ipAddresses" .) }}
+  {{- end }}
+{{- end }}
+{{- range .Values.certManager.ipAddresses }}
+  {{- if not (regexMatch `^([0-9]{1,3}(\.[0-9]{1,3}){3}|[[:xdigit:]]*(:[[:xdigit:]]*){2,7})$` .) }}
+    {{- fail (printf "certManager.ipAddresses %q: want an IP address without a port; put host names in certManager.dnsNames" .) }}
+  {{- end }}
+{{- end }}
 {{- if not .Values.config.insecure }}
   {{- if not (include "malachi.tls" .) }}
     {{- fail "secrets.tls: the brokers have no certificates: set this or certManager.issuer, or set config.insecure: true to run without TLS" }}

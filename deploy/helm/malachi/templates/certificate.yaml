@@ -15,7 +15,14 @@ spec:
   usages: [digital signature, server auth, client auth]
   dnsNames:
     - "*.{{ include "malachi.domain" . }}"
+    - {{ .Release.Name }}.{{ .Release.Namespace }}.svc.cluster.local
     - {{ .Release.Name }}.{{ .Release.Namespace }}.svc
     - {{ .Release.Name }}.{{ .Release.Namespace }}
     - {{ .Release.Name }}
+    {{- range .Values.certManager.dnsNames }}
+    - {{ quote . }}
+    {{- end }}
+  {{- with .Values.certManager.ipAddresses }}
+  ipAddresses: {{- toYaml . | nindent 4 }}
+  {{- end }}
 {{- end }}

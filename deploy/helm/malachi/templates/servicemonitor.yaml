@@ -9,6 +9,7 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
+  jobLabel: app.kubernetes.io/name # the alert rules expect job="malachi"
   selector:
     matchLabels:
       {{- include "malachi.selector" . | nindent 6 }}
