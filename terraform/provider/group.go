@@ -108,7 +108,12 @@ func (g *group) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 	case !next.Topic.Equal(now.Topic) || !next.Group.Equal(now.Group):
 		g.planCreate(ctx, next, &resp.Diagnostics)
 		return
-	case !next.needsReset(now) || next.Start.IsUnknown():
+	case !next.needsReset(now):
+		return
+	case next.Start.IsUnknown():
+		resp.Diagnostics.AddAttributeWarning(path.Root("start"),
+			fmt.Sprintf("the start of group %s is known after the apply: a value other than %s resets the group",
+				next, now.Start), "")
 		return
 	}
 	if moved := g.reset(ctx, next, true, &resp.Diagnostics); moved != nil {

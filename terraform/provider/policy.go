@@ -161,14 +161,20 @@ func readPolicyModel(ctx context.Context, from attributes, diags *diag.Diagnosti
 	return w
 }
 
-// removedSettings returns the names of the settings that are set in now but not in next.
-func removedSettings(now, next *v1.PolicySettings) (unset []string) {
+// diffSettings returns the settings that next changes, and the names of those that it removes.
+// Sending unchanged ones would revert changes that were made after the plan.
+func diffSettings(now, next *v1.PolicySettings) (changed *v1.PolicySettings, unset []string) {
+	changed = proto.CloneOf(next)
 	for _, f := range settings.All {
-		if f.IsSet(now) && !f.IsSet(next) {
+		switch {
+		case !f.IsSet(now):
+		case !f.IsSet(next):
 			unset = append(unset, f.Name)
+		case now.ProtoReflect().Get(f.Field()).Equal(next.ProtoReflect().Get(f.Field())):
+			changed.ProtoReflect().Clear(f.Field())
 		}
 	}
-	return unset
+	return changed, unset
 }
 
 // ValidateConfig implements resource.ResourceWithValidateConfig.
@@ -226,7 +232,7 @@ func (p *policy) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest,
 			"validity and data loss were not checked", next.name), "")
 		return
 	}
-	call.Settings, call.Unset = next.set, removedSettings(now.set, next.set)
+	call.Settings, call.Unset = diffSettings(now.set, next.set)
 	p.cluster.recordPlannedChange(call)
 	effect, err := callWithRetry(ctx, p.cluster, callTimeout, "preview policy",
 		func(ctx context.Context) (*v1.PreviewPolicyResponse, error) {
@@ -355,9 +361,8 @@ func (p *policy) Update(ctx context.Context, req resource.UpdateRequest, resp *r
 	if p.rejectUnsupportedSettings(ctx, next.set, &resp.Diagnostics); resp.Diagnostics.HasError() {
 		return
 	}
-	call := &v1.UpdatePolicyRequest{
-		Name: next.name.ValueString(), Settings: next.set, Unset: removedSettings(now.set, next.set),
-	}
+	call := &v1.UpdatePolicyRequest{Name: next.name.ValueString()}
+	call.Settings, call.Unset = diffSettings(now.set, next.set)
 	_, err := callWithRetry(ctx, p.cluster, callTimeout, "update policy",
 		func(ctx context.Context) (*v1.UpdatePolicyResponse, error) {
 			return p.cluster.Admin().UpdatePolicy(ctx, call)

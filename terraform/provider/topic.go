@@ -22,6 +22,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/resource/schema/stringplanmodifier"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
 	"github.com/hashicorp/terraform-plugin-framework/types"
+	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -63,7 +64,8 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 				PlanModifiers: []planmodifier.Int64{int64planmodifier.UseStateForUnknown()},
 				Description: "Minimum number of ranges: a power of two, up to 256 at creation and 2048 later. " +
 					"Defaults to 1. " +
-					"A change splits or merges ranges online. Automatic splits are not drift.",
+					"Raising it splits ranges if the topic has fewer. Lowering it merges the topic into that many. " +
+					"Automatic splits are not drift.",
 			},
 			"labels": schema.MapAttribute{
 				Optional:    true,
@@ -149,25 +151,9 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		} else if !next.Policy.Equal(now.Policy) {
 			t.planBind(ctx, now.Name.ValueString(), next.Policy.ValueString(), &resp.Diagnostics)
 		}
-		if !next.Ranges.Equal(now.Ranges) && !next.Ranges.IsUnknown() {
-			t.planRanges(ctx, now.Name.ValueString(), next.Ranges, &resp.Diagnostics)
+		if !next.Ranges.Equal(now.Ranges) {
+			t.planRanges(ctx, now, next, req.Private, &resp.Diagnostics)
 		}
-	}
-}
-
-// planRanges rejects a resize that an old broker would silently ignore, or that the feature level
-// does not allow.
-func (t *topic) planRanges(ctx context.Context, name string, ranges types.Int64, diags *diag.Diagnostics) {
-	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic",
-		func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
-	if err != nil {
-		diags.AddError(errorText(err), "")
-	} else if found.GetTopic().GetActiveRanges() == 0 {
-		diags.AddAttributeError(path.Root("ranges"),
-			fmt.Sprintf("ranges %s: the broker at %s is too old to resize a topic: upgrade it, or keep %d",
-				ranges, t.cluster.servers, found.GetTopic().GetInitialRanges()), "")
-	} else {
-		t.cluster.requireLevel(ctx, metadata.LevelReplace, diags)
 	}
 }
 
@@ -220,8 +206,7 @@ func (t *topic) planPolicy(ctx context.Context, name types.String, diags *diag.D
 // planDelete rejects the deletion of a protected topic, appending otherwise to the error, and warns
 // if records would be lost.
 func (t *topic) planDelete(ctx context.Context, name, otherwise string, diags *diag.Diagnostics) {
-	found, err := callWithRetry(ctx, t.cluster, callTimeout, "describe topic",
-		func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
+	found, err := t.describeWithRetry(ctx, name)
 	if reasonOf(err) == v1.Reason_TOPIC_NOT_FOUND {
 		return
 	}
@@ -272,6 +257,20 @@ func (t *topic) planBind(ctx context.Context, name, policy string, diags *diag.D
 // describe fetches a topic without retries.
 func (t *topic) describe(ctx context.Context, name string) (*v1.DescribeTopicResponse, error) {
 	return t.cluster.Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: name})
+}
+
+func (t *topic) describeWithRetry(ctx context.Context, name string) (*v1.DescribeTopicResponse, error) {
+	return callWithRetry(ctx, t.cluster, callTimeout, "describe topic",
+		func(ctx context.Context) (*v1.DescribeTopicResponse, error) { return t.describe(ctx, name) })
+}
+
+// describeSame fetches a topic, and fails if it is no longer the one that was planned.
+func (t *topic) describeSame(ctx context.Context, name, uid string) (*v1.DescribeTopicResponse, error) {
+	found, err := t.describeWithRetry(ctx, name)
+	if err == nil && found.GetTopic().GetUid() != uid {
+		return nil, fmt.Errorf("topic %s was deleted and created again since the plan: plan again", name)
+	}
+	return found, err
 }
 
 // Create implements resource.Resource.
@@ -341,6 +340,9 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 		resp.Diagnostics.AddError(errorText(err), "")
 	default:
 		t.cluster.markManaged("topic", m.Name.ValueString())
+		if m.Ranges.IsNull() {
+			resp.Diagnostics.Append(resp.Private.SetKey(ctx, importedRanges, []byte("true"))...)
+		}
 		m.setFromTopic(found.GetTopic())
 		if has := rangesOf(found.GetTopic()); has.ValueInt64() < m.Ranges.ValueInt64() {
 			// More ranges come from automatic splits and are not drift.
@@ -350,19 +352,33 @@ func (t *topic) Read(ctx context.Context, req resource.ReadRequest, resp *resour
 	}
 }
 
-// Update implements resource.Resource.
+// Update implements resource.Resource. It changes only what the plan showed, and stores the planned
+// values. The next refresh finds what others have changed since the plan.
 func (t *topic) Update(ctx context.Context, req resource.UpdateRequest, resp *resource.UpdateResponse) {
 	var now, next topicModel
-	labels := map[string]string{}
 	resp.Diagnostics.Append(req.State.Get(ctx, &now)...)
 	resp.Diagnostics.Append(req.Plan.Get(ctx, &next)...)
-	resp.Diagnostics.Append(next.Labels.ElementsAs(ctx, &labels, false)...)
 	if resp.Diagnostics.HasError() {
 		return
 	}
-	call, most := &v1.UpdateTopicRequest{Name: next.Name.ValueString()}, callTimeout
+	if err := t.update(ctx, now, next, mergesRanges(ctx, now.Ranges, next.Ranges, req.Private)); err != nil {
+		resp.Diagnostics.AddError(errorText(err), "")
+		return
+	}
+	if !next.Ranges.Equal(now.Ranges) {
+		resp.Diagnostics.Append(resp.Private.SetKey(ctx, importedRanges, nil)...)
+	}
+	resp.State.Raw = req.Plan.Raw
+}
+
+func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) error {
+	found, err := t.describeSame(ctx, now.Name.ValueString(), now.UID.ValueString())
+	if err != nil {
+		return err
+	}
+	call, most := &v1.UpdateTopicRequest{}, callTimeout
 	if !next.Labels.Equal(now.Labels) {
-		call.Labels = &v1.LabelSet{Labels: labels}
+		call.Labels = &v1.LabelSet{Labels: patchLabels(found.GetTopic().GetLabels(), now.Labels, next.Labels)}
 	}
 	if !next.DeletionProtection.Equal(now.DeletionProtection) {
 		call.DeletionProtection = next.DeletionProtection.ValueBoolPointer()
@@ -370,20 +386,36 @@ func (t *topic) Update(ctx context.Context, req resource.UpdateRequest, resp *re
 	if !next.Policy.Equal(now.Policy) {
 		call.Policy = next.Policy.ValueStringPointer()
 	}
-	if !next.Ranges.Equal(now.Ranges) {
-		n := int32(next.Ranges.ValueInt64())
-		call.Ranges, most = &n, longCall
+	if merge {
+		call.Ranges, most = new(int32(next.Ranges.ValueInt64())), longCall
 	}
-	done, err := callWithRetry(ctx, t.cluster, most, "update topic",
-		func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
-			return t.cluster.Admin().UpdateTopic(ctx, call)
-		})
-	if err != nil {
-		resp.Diagnostics.AddError(errorText(err), "")
-		return
+	if proto.Size(call) > 0 {
+		call.Name = now.Name.ValueString()
+		_, err = callWithRetry(ctx, t.cluster, most, "update topic",
+			func(ctx context.Context) (*v1.UpdateTopicResponse, error) {
+				return t.cluster.Admin().UpdateTopic(ctx, call)
+			})
 	}
-	next.setFromTopic(done.GetTopic())
-	resp.Diagnostics.Append(resp.State.Set(ctx, next)...)
+	if err != nil || merge || next.Ranges.Equal(now.Ranges) {
+		return err
+	}
+	return t.growTopic(ctx, found, int(next.Ranges.ValueInt64()))
+}
+
+// patchLabels returns the current labels with the difference between now and next applied.
+func patchLabels(current map[string]string, now, next types.Map) map[string]string {
+	labels, before, after := map[string]string{}, now.Elements(), next.Elements()
+	for key, value := range current {
+		if before[key] == nil || after[key] != nil {
+			labels[key] = value
+		}
+	}
+	for key, value := range after {
+		if !value.Equal(before[key]) {
+			labels[key] = attributeText(value)
+		}
+	}
+	return labels
 }
 
 // Delete implements resource.Resource. It deletes by UID, which protects a topic recreated since

@@ -1,0 +1,116 @@
+package provider
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/hashicorp/terraform-plugin-framework/diag"
+	"github.com/hashicorp/terraform-plugin-framework/path"
+	"github.com/hashicorp/terraform-plugin-framework/types"
+	"golang.org/x/sync/errgroup"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+)
+
+// importedRanges is a key of the private state. It is set while ranges holds the number that an
+// import found, instead of one from the configuration.
+const importedRanges = "imported_ranges"
+
+// privateState is the provider's own part of a resource's state.
+type privateState interface {
+	GetKey(ctx context.Context, key string) ([]byte, diag.Diagnostics)
+}
+
+// mergesRanges reports whether a change lowers a configured number of ranges. No other change
+// merges any.
+func mergesRanges(ctx context.Context, now, next types.Int64, private privateState) bool {
+	imported, _ := private.GetKey(ctx, importedRanges) // fails only for reserved keys
+	return next.ValueInt64() < now.ValueInt64() && len(imported) == 0
+}
+
+// planRanges warns of a merge. It rejects a resize that an old broker would silently ignore, or
+// that the feature level does not allow.
+func (t *topic) planRanges(ctx context.Context, now, next topicModel, private privateState, diags *diag.Diagnostics) {
+	name, at := now.Name.ValueString(), path.Root("ranges")
+	if next.Ranges.IsUnknown() {
+		diags.AddAttributeWarning(at, fmt.Sprintf("ranges of topic %s is known after the apply: "+
+			"a value below %s merges ranges", name, now.Ranges), "")
+		return
+	}
+	found, err := t.describeWithRetry(ctx, name)
+	if err != nil {
+		diags.AddError(errorText(err), "")
+		return
+	}
+	has := int64(found.GetTopic().GetActiveRanges())
+	switch {
+	case has == 0:
+		diags.AddAttributeError(at,
+			fmt.Sprintf("ranges %s: the broker at %s is too old to resize a topic: upgrade it, or keep %d",
+				next.Ranges, t.cluster.servers, found.GetTopic().GetInitialRanges()), "")
+		return
+	case mergesRanges(ctx, now.Ranges, next.Ranges, private):
+		diags.AddAttributeWarning(at,
+			fmt.Sprintf("the %d ranges of topic %s will be merged into %s", has, name, next.Ranges), "")
+	case next.Ranges.ValueInt64() < now.Ranges.ValueInt64():
+		diags.AddAttributeWarning(at, fmt.Sprintf("topic %s keeps its %d ranges, because the first change after an "+
+			"import merges none: to merge them, run malachi topic update %[1]s --ranges %[3]s", name, has, next.Ranges), "")
+		return
+	}
+	t.cluster.requireLevel(ctx, metadata.LevelReplace, diags)
+}
+
+// splitConcurrency limits the concurrent splits of a topic.
+const splitConcurrency = 4
+
+// growTopic splits the widest ranges of a topic until it has at least n. UpdateTopic cannot do
+// that: it makes all ranges equal, and so merges those that were split for their load.
+func (t *topic) growTopic(ctx context.Context, found *v1.DescribeTopicResponse, n int) error {
+	for {
+		before := found.GetTopic()
+		missing := n - int(before.GetActiveRanges())
+		if missing <= 0 {
+			return nil
+		}
+		var splits errgroup.Group
+		splits.SetLimit(splitConcurrency)
+		widest := widestRanges(found.GetRanges())
+		for _, r := range widest[:min(missing, len(widest))] {
+			splits.Go(func() error {
+				_, err := callWithRetry(ctx, t.cluster, longCall, "split range",
+					func(ctx context.Context) (*v1.SplitRangeResponse, error) {
+						return t.cluster.Admin().SplitRange(ctx,
+							&v1.SplitRangeRequest{Topic: before.GetName(), Range: r.GetId()})
+					})
+				return err
+			})
+		}
+		// A split also fails if a broker has just split that range, so only a lack of progress counts.
+		failed := splits.Wait()
+		var err error
+		if found, err = t.describeSame(ctx, before.GetName(), before.GetUid()); err != nil {
+			return err
+		}
+		if has := found.GetTopic().GetActiveRanges(); has <= before.GetActiveRanges() {
+			return cmp.Or(failed,
+				fmt.Errorf("topic %s stays at %d of %d ranges: apply again", before.GetName(), has, n))
+		}
+	}
+}
+
+// widestRanges returns the active ranges with the largest share of the keyspace.
+func widestRanges(all []*v1.Range) (widest []*v1.Range) {
+	for _, r := range all {
+		if r.GetState() != v1.Range_ACTIVE {
+			continue
+		}
+		if len(widest) == 0 || r.GetSlice().GetDepth() < widest[0].GetSlice().GetDepth() {
+			widest = []*v1.Range{r}
+		} else if r.GetSlice().GetDepth() == widest[0].GetSlice().GetDepth() {
+			widest = append(widest, r)
+		}
+	}
+	return widest
+}
