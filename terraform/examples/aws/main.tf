@@ -14,6 +14,31 @@ variable "network" {
   description = "CIDR block of the VPC."
 }
 
+variable "clients" {
+  type        = list(string)
+  default     = null
+  description = "CIDR blocks that may reach the API. Defaults to the whole VPC."
+}
+
+variable "administrators" {
+  type        = list(string)
+  default     = []
+  description = "CIDR blocks that may reach SSH."
+}
+
+variable "key_name" {
+  type        = string
+  default     = null
+  description = "Name of the EC2 key pair for SSH."
+}
+
+check "login" {
+  assert {
+    condition     = var.key_name != null && length(var.administrators) > 0
+    error_message = "Upgrades and recovery need SSH: set key_name and administrators before the instances are created."
+  }
+}
+
 variable "subnets" {
   type        = map(string)
   description = "Private subnet ID by availability zone."
@@ -77,14 +102,12 @@ module "brokers" {
   image            = var.image
   package          = var.package
   instance_profile = module.iam.instance_profile
-  clients          = [var.network]
+  clients          = coalesce(var.clients, [var.network])
   monitors         = [var.network]
-  setup            = <<-END
-    command -v aws >/dev/null || { apt-get update && apt-get install -y awscli; }
-    aws --region ${local.region} secretsmanager get-secret-value --secret-id '${var.certificates}' --query SecretBinary --output text | base64 -d | tar -xz -C /etc/malachi
-    chown malachi: /etc/malachi/broker.* /etc/malachi/ca.pem /etc/malachi/gossip.keys
-    chmod 400 /etc/malachi/broker.key /etc/malachi/gossip.keys
-  END
+  administrators   = var.administrators
+  key_name         = var.key_name
+  setup            = "command -v aws >/dev/null || { apt-get update && apt-get install -y awscli; }"
+  refresh          = "region='${local.region}' secret='${var.certificates}'\n${file("${path.module}/certificates.sh")}"
   settings = {
     bucket      = module.bucket.url
     tls_cert    = "/etc/malachi/broker.pem"
@@ -95,15 +118,21 @@ module "brokers" {
 }
 
 module "nlb" {
-  source    = "../../modules/aws/nlb"
-  name      = local.name
-  vpc       = var.vpc
-  subnets   = values(var.subnets)
-  addresses = module.brokers.addresses
+  source          = "../../modules/aws/nlb"
+  name            = local.name
+  vpc             = var.vpc
+  subnets         = values(var.subnets)
+  addresses       = module.brokers.addresses
+  security_groups = [module.brokers.load_balancer_security_group]
 }
 
 output "server" {
   value = module.nlb.server
+}
+
+output "addresses" {
+  description = "Address of each broker."
+  value       = module.brokers.addresses
 }
 
 output "subject_alt_name" {

@@ -1,4 +1,7 @@
+# shellcheck shell=bash
+# The first boot of an instance. main.tf prepends the variables, all but package in base64.
 set -euo pipefail
+: "${package:?}" "${settings:?}" "${setup?}" "${refresh?}"
 
 # Stopping an instance wipes its local disk, so check it at every boot, before the broker starts.
 cat >/usr/local/sbin/malachi-disk <<'END'
@@ -32,6 +35,41 @@ ExecStart=/usr/local/sbin/malachi-disk
 RequiredBy=malachi.service
 END
 
+# A running broker reloads its certificates. One that refused them (exit code 2 or 3) gets another
+# try. One that was stopped or decommissioned stays stopped.
+cat >/usr/local/sbin/malachi-refresh <<'END'
+#!/bin/bash
+set -euo pipefail
+bash -euo pipefail /etc/malachi/refresh.sh
+systemctl is-failed --quiet malachi.service || exit 0
+case $(systemctl show --value --property ExecMainStatus malachi.service) in
+2 | 3) systemctl start --no-block malachi.service ;;
+esac
+END
+chmod 755 /usr/local/sbin/malachi-refresh
+cat >/etc/systemd/system/malachi-refresh.service <<'END'
+[Unit]
+Description=Fetch Malachi's certificates
+Wants=network-online.target
+After=network-online.target
+
+[Service]
+Type=oneshot
+ExecStart=/usr/local/sbin/malachi-refresh
+# A command that hangs would block all later runs.
+TimeoutStartSec=4min
+END
+cat >/etc/systemd/system/malachi-refresh.timer <<'END'
+[Unit]
+Description=Fetch Malachi's certificates every five minutes
+
+[Timer]
+OnCalendar=*:0/5
+
+[Install]
+WantedBy=timers.target
+END
+
 # Retries a command. After boot, apt may be locked, and permissions and secrets may be pending.
 export DEBIAN_FRONTEND=noninteractive
 patiently() {
@@ -42,6 +80,8 @@ patiently apt-get install -y /run/malachi.deb
 base64 -d <<<"$settings" >/etc/malachi/server.yaml
 base64 -d <<<"$setup" >/run/malachi-setup
 patiently bash -euo pipefail /run/malachi-setup
+(umask 077 && base64 -d <<<"$refresh" >/etc/malachi/refresh.sh)
+patiently bash -euo pipefail /etc/malachi/refresh.sh
 systemctl daemon-reload
-systemctl enable --now malachi-disk.service
+systemctl enable --now malachi-disk.service malachi-refresh.timer
 systemctl enable --now --no-block malachi.service

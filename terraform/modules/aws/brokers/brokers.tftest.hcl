@@ -1,4 +1,9 @@
+# The runs only plan, because deletion protection would fail the cleanup after an apply.
 mock_provider "aws" {
+  override_during = plan
+  mock_resource "aws_launch_template" {
+    defaults = { id = "lt-1" }
+  }
   mock_resource "aws_network_interface" {
     defaults = { private_ip = "10.0.0.7" }
   }
@@ -22,6 +27,7 @@ variables {
 }
 
 run "one_group_a_zone" {
+  command = plan
   assert {
     condition     = length(aws_autoscaling_group.this) == 3 && alltrue([for key, g in aws_autoscaling_group.this : g.max_size == 1 && startswith(key, one(g.availability_zones))])
     error_message = "There is not one machine in each zone."
@@ -31,8 +37,8 @@ run "one_group_a_zone" {
     error_message = "IMDSv1 is enabled."
   }
   assert {
-    condition     = strcontains(base64decode(split("'", base64decode(aws_launch_template.this["eu-central-1b-0"].user_data))[5]), "\"attributes\": \"zone=eu-central-1b\"")
-    error_message = "The broker does not know its zone: ${base64decode(split("'", base64decode(aws_launch_template.this["eu-central-1b-0"].user_data))[5])}"
+    condition     = yamldecode(base64decode(regex("settings='(.*)'", base64decode(aws_launch_template.this["eu-central-1b-0"].user_data))[0])).attributes == "zone=eu-central-1b"
+    error_message = "The broker does not know its zone."
   }
   assert {
     condition = alltrue([for text in concat([aws_security_group.this.description], [for r in merge(aws_vpc_security_group_ingress_rule.clients, aws_vpc_security_group_ingress_rule.brokers) : r.description]) :
@@ -45,12 +51,47 @@ run "one_group_a_zone" {
   }
 }
 
-run "two_zones_are_refused" {
+run "own_attributes_are_kept" {
   command = plan
   variables {
-    subnets = { a = "subnet-a", b = "subnet-b" }
+    settings = { insecure = true, attributes = "rack=r7, zone=x,disk=nvme" }
+    refresh  = "fetch"
   }
-  expect_failures = [var.subnets]
+  assert {
+    condition     = yamldecode(base64decode(regex("settings='(.*)'", base64decode(aws_launch_template.this["eu-central-1b-0"].user_data))[0])).attributes == "zone=eu-central-1b,disk=nvme,rack=r7"
+    error_message = "The attributes are not merged."
+  }
+  assert {
+    condition     = strcontains(base64decode(aws_launch_template.this["eu-central-1b-0"].user_data), "\nrefresh='${base64encode("fetch")}'\n")
+    error_message = "The instances do not get the refresh commands."
+  }
+  expect_failures = [check.settings]
+}
+
+run "ignored_settings_are_reported" {
+  command = plan
+  variables {
+    settings = { insecure = true, data = "/srv" }
+  }
+  expect_failures = [check.settings]
+}
+
+run "fewer_than_three_brokers_are_refused" {
+  command = plan
+  variables {
+    subnets  = { a = "subnet-a" }
+    per_zone = 2
+  }
+  expect_failures = [aws_autoscaling_group.this]
+}
+
+run "two_zones_and_fractions_are_refused" {
+  command = plan
+  variables {
+    subnets  = { a = "subnet-a", b = "subnet-b" }
+    per_zone = 1.5
+  }
+  expect_failures = [var.subnets, var.per_zone]
 }
 
 run "without_certificates_it_must_be_said" {

@@ -1,7 +1,10 @@
 # Brokers on instances with local NVMe disks. Each has a persistent address, and an Auto Scaling
 # group that replaces a failed instance. The replacement joins with an empty disk.
+#
+# AWS cannot rename these resources, so they ignore a new name instead of being replaced.
 
 terraform {
+  required_version = ">= 1.5"
   required_providers {
     aws = {
       source  = "hashicorp/aws"
@@ -12,7 +15,7 @@ terraform {
 
 variable "name" {
   type        = string
-  description = "Prefix of all resource names."
+  description = "Prefix of resource names. Existing resources keep their names if it changes."
 }
 
 variable "vpc" {
@@ -32,7 +35,11 @@ variable "subnets" {
 variable "per_zone" {
   type        = number
   default     = 1
-  description = "Number of brokers per zone."
+  description = "Number of brokers per zone. The cluster needs at least three in total."
+  validation {
+    condition     = var.per_zone >= 1 && floor(var.per_zone) == var.per_zone
+    error_message = "per_zone ${var.per_zone}: want a whole number, 1 or more."
+  }
 }
 
 variable "image" {
@@ -63,7 +70,25 @@ variable "package" {
 variable "setup" {
   type        = string
   default     = ""
-  description = "Shell commands to run as root before the broker starts, for example to fetch certificates. They are retried until all succeed."
+  description = "Shell commands to run as root at the first boot, before the broker starts. They are retried until all succeed."
+}
+
+variable "refresh" {
+  type        = string
+  default     = ""
+  description = "Shell commands that fetch certificates. They run as root after setup, and then every five minutes."
+}
+
+variable "key_name" {
+  type        = string
+  default     = null
+  description = "Name of the EC2 key pair for SSH. A change applies only to new instances."
+}
+
+variable "administrators" {
+  type        = list(string)
+  default     = []
+  description = "CIDR blocks that may reach SSH."
 }
 
 variable "settings" {
@@ -71,19 +96,19 @@ variable "settings" {
   description = "Broker settings. Must include tls_cert, tls_key, tls_ca and gossip_keys, or insecure = true."
   validation {
     condition     = lookup(var.settings, "insecure", "false") == "true" || alltrue([for key in ["tls_cert", "tls_key", "tls_ca", "gossip_keys"] : contains(keys(var.settings), key)])
-    error_message = "Set tls_cert, tls_key, tls_ca and gossip_keys, and fetch the files in setup; or set insecure = true to run without TLS."
+    error_message = "Set tls_cert, tls_key, tls_ca and gossip_keys, and fetch the files in refresh; or set insecure = true to run without TLS."
   }
 }
 
 variable "clients" {
   type        = list(string)
-  description = "CIDR blocks that may reach the API, such as 10.0.0.0/16."
+  description = "CIDR blocks that may reach the API, directly or through the load balancer, such as 10.0.0.0/16."
 }
 
 variable "monitors" {
   type        = list(string)
   default     = []
-  description = "CIDR blocks that may reach the operations port: Prometheus and the load balancer's subnets."
+  description = "CIDR blocks that may reach the operations port, such as that of Prometheus."
 }
 
 variable "tags" {
@@ -94,49 +119,28 @@ variable "tags" {
 locals {
   brokers = merge([for zone, subnet in var.subnets : { for i in range(var.per_zone) : "${zone}-${i}" => { zone = zone, subnet = subnet } }]...)
   peers   = [for key in sort(keys(local.brokers)) : "${aws_network_interface.this[key].private_ip}:4042"]
+
+  fixed_settings = {
+    data   = "/var/lib/malachi/data"
+    api    = "0.0.0.0:4040"
+    ops    = "0.0.0.0:4041"
+    rpc    = "0.0.0.0:4042"
+    raft   = "0.0.0.0:4043"
+    gossip = "0.0.0.0:4044"
+  }
+  attributes = compact([for a in split(",", lookup(var.settings, "attributes", "")) : trimspace(a)])
+  zones      = [for a in local.attributes : a if startswith(a, "zone=")]
+  ignored_settings = concat(
+    [for key, value in var.settings : "${key} = ${value}" if contains(concat(keys(local.fixed_settings), ["advertise"]), key)],
+    [for a in local.zones : "attributes = ${a}"],
+  )
 }
 
-resource "aws_security_group" "this" {
-  name        = var.name
-  description = "Malachi brokers" # AWS does not allow apostrophes here
-  vpc_id      = var.vpc
-  tags        = var.tags
-}
-
-resource "aws_vpc_security_group_ingress_rule" "clients" {
-  for_each          = toset(var.clients)
-  security_group_id = aws_security_group.this.id
-  description       = "API"
-  cidr_ipv4         = each.value
-  ip_protocol       = "tcp"
-  from_port         = 4040
-  to_port           = 4040
-}
-
-resource "aws_vpc_security_group_ingress_rule" "monitors" {
-  for_each          = toset(var.monitors)
-  security_group_id = aws_security_group.this.id
-  description       = "Operations"
-  cidr_ipv4         = each.value
-  ip_protocol       = "tcp"
-  from_port         = 4041
-  to_port           = 4041
-}
-
-resource "aws_vpc_security_group_ingress_rule" "brokers" {
-  for_each                     = toset(["tcp", "udp"])
-  security_group_id            = aws_security_group.this.id
-  description                  = "Between brokers"
-  referenced_security_group_id = aws_security_group.this.id
-  ip_protocol                  = each.value
-  from_port                    = 4040
-  to_port                      = 4044
-}
-
-resource "aws_vpc_security_group_egress_rule" "all" {
-  security_group_id = aws_security_group.this.id
-  cidr_ipv4         = "0.0.0.0/0"
-  ip_protocol       = "-1"
+check "settings" {
+  assert {
+    condition     = length(local.ignored_settings) == 0
+    error_message = "settings: ${join(", ", local.ignored_settings)}: the module sets its own value: remove yours."
+  }
 }
 
 resource "aws_network_interface" "this" {
@@ -151,24 +155,20 @@ resource "aws_launch_template" "this" {
   name                   = "${var.name}-${each.key}"
   image_id               = var.image
   instance_type          = var.instance_type
+  key_name               = var.key_name
   update_default_version = true
   user_data = base64encode(join("\n", [
     "#!/bin/bash",
     "package='${var.package}'",
     "setup='${base64encode(var.setup)}'",
+    "refresh='${base64encode(var.refresh)}'",
     "settings='${base64encode(yamlencode(merge({
       bootstrap_expect = length(local.brokers)
       founders         = local.peers
       join             = local.peers
-      }, var.settings, {
-      data       = "/var/lib/malachi/data"
-      api        = "0.0.0.0:4040"
-      ops        = "0.0.0.0:4041"
-      rpc        = "0.0.0.0:4042"
-      raft       = "0.0.0.0:4043"
-      gossip     = "0.0.0.0:4044"
+      }, var.settings, local.fixed_settings, {
       advertise  = aws_network_interface.this[each.key].private_ip
-      attributes = "zone=${each.value.zone}"
+      attributes = join(",", concat(["zone=${each.value.zone}"], sort(setsubtract(local.attributes, local.zones))))
     })))}'",
     file("${path.module}/boot.sh"),
   ]))
@@ -190,10 +190,13 @@ resource "aws_launch_template" "this" {
     resource_type = "instance"
     tags          = merge(var.tags, { Name = "${var.name}-${each.key}" })
   }
+  lifecycle {
+    ignore_changes = [name]
+  }
 }
 
 # One instance per group, because a network interface attaches to only one. Template changes apply
-# only to new instances.
+# only to new instances: an instance refresh would wipe all disks at about the same time.
 resource "aws_autoscaling_group" "this" {
   for_each           = local.brokers
   name               = "${var.name}-${each.key}"
@@ -207,6 +210,36 @@ resource "aws_autoscaling_group" "this" {
   }
   # Keep the network rules until the instances have terminated.
   depends_on = [aws_vpc_security_group_ingress_rule.brokers, aws_vpc_security_group_egress_rule.all]
+  lifecycle {
+    ignore_changes = [name]
+    precondition {
+      condition     = length(local.brokers) >= 3
+      error_message = "per_zone ${var.per_zone} in one zone: local disks do not outlast their instances, so set per_zone = 3 or use three zones."
+    }
+  }
+}
+
+# A plan lists neither instances nor disks, so this fails every plan that would remove a broker or
+# cut it off. It is a separate resource because prevent_destroy cannot depend on a variable: to
+# allow a removal, take it out of the state. Terraform's error quotes the next line.
+resource "terraform_data" "deletion_protection" { # Decommission the broker first: see "Removing brokers" in docs/terraform.md.
+  for_each = local.brokers
+  triggers_replace = [
+    aws_autoscaling_group.this[each.key].id, aws_network_interface.this[each.key].id, aws_security_group.this.id,
+  ]
+  lifecycle {
+    prevent_destroy = true
+  }
+}
+
+output "security_group" {
+  description = "ID of the brokers' security group, for additional rules."
+  value       = aws_security_group.this.id
+}
+
+output "load_balancer_security_group" {
+  description = "ID of a security group that admits clients and may reach the brokers, for the nlb module."
+  value       = aws_security_group.load_balancer.id
 }
 
 output "addresses" {

@@ -1,4 +1,6 @@
+# The runs only plan, because deletion protection would fail the cleanup after an apply.
 mock_provider "aws" {
+  override_during = plan
   mock_resource "aws_s3_bucket" {
     defaults = { arn = "arn:aws:s3:::logs" }
   }
@@ -10,6 +12,7 @@ variables {
 }
 
 run "nothing_live_is_touched" {
+  command = plan
   assert {
     condition     = alltrue([for r in aws_s3_bucket_lifecycle_configuration.this.rule : length(r.expiration) + length(r.transition) + length(r.noncurrent_version_expiration) == 0])
     error_message = "A rule expires or moves objects."
@@ -29,6 +32,7 @@ run "nothing_live_is_touched" {
 }
 
 run "own_key" {
+  command = plan
   variables {
     kms_key = "arn:aws:kms:eu-central-1:1:key/k"
   }

@@ -1,6 +1,7 @@
 # A bucket for tiered storage. Only brokers delete from it, according to the cluster's policies.
 
 terraform {
+  required_version = ">= 1.5"
   required_providers {
     aws = {
       source  = "hashicorp/aws"
@@ -34,6 +35,15 @@ resource "aws_s3_bucket" "this" {
   bucket = var.name
   tags   = var.tags
   # force_destroy stays off: a bucket with records in it is not deleted.
+}
+
+# AWS refuses to delete a bucket with objects, but by then Terraform has removed its policy and its
+# public access block. This fails the plan instead. Terraform's error quotes the next line.
+resource "terraform_data" "deletion_protection" { # See "Destroying a deployment" in docs/terraform.md.
+  triggers_replace = aws_s3_bucket.this.id
+  lifecycle {
+    prevent_destroy = true
+  }
 }
 
 resource "aws_s3_bucket_public_access_block" "this" {

@@ -11,7 +11,7 @@ terraform {
 
 variable "name" {
   type        = string
-  description = "Name of the role and of the instance profile."
+  description = "Name of the role and of the instance profile. Existing ones keep their names, because running instances would lose their credentials."
 }
 
 variable "bucket_arn" {
@@ -71,6 +71,9 @@ resource "aws_iam_role" "this" {
     Version   = "2012-10-17"
     Statement = [{ Effect = "Allow", Action = "sts:AssumeRole", Principal = { Service = "ec2.amazonaws.com" } }]
   })
+  lifecycle {
+    ignore_changes = [name]
+  }
 }
 
 resource "aws_iam_role_policy" "this" {
@@ -82,6 +85,9 @@ resource "aws_iam_role_policy" "this" {
 resource "aws_iam_instance_profile" "this" {
   name = var.name
   role = aws_iam_role.this.name
+  lifecycle {
+    ignore_changes = [name]
+  }
 }
 
 output "instance_profile" {

@@ -2,6 +2,7 @@
 # with discovery, such as the Go client, also connect to brokers directly.
 
 terraform {
+  required_version = ">= 1.5"
   required_providers {
     aws = {
       source  = "hashicorp/aws"
@@ -11,7 +12,8 @@ terraform {
 }
 
 variable "name" {
-  type = string
+  type        = string
+  description = "Name of the load balancer. An existing one keeps its name, and so its address."
 }
 
 variable "vpc" {
@@ -28,6 +30,19 @@ variable "addresses" {
   description = "Broker addresses from the brokers module."
 }
 
+variable "security_groups" {
+  type        = list(string)
+  default     = []
+  description = "The brokers module's load_balancer_security_group. Adding the first group or removing the last replaces the load balancer."
+}
+
+check "security_groups" {
+  assert {
+    condition     = length(var.security_groups) > 0
+    error_message = "security_groups is empty, so clients does not restrict access through the load balancer: see \"Upgrading the modules\" in docs/terraform.md."
+  }
+}
+
 variable "tls" {
   type        = bool
   default     = true
@@ -39,13 +54,24 @@ variable "tags" {
   default = {}
 }
 
+locals {
+  # Adding the first security group replaces a load balancer, but the provider does not plan that
+  # while the group's ID is unknown. This is always true but unknown for just as long, which makes
+  # the plan show the replacement.
+  internal = substr(concat(var.security_groups, [""])[0], 0, 0) == ""
+}
+
 resource "aws_lb" "this" {
   name                             = var.name
-  internal                         = true
+  internal                         = local.internal
   load_balancer_type               = "network"
   subnets                          = var.subnets
+  security_groups                  = var.security_groups
   enable_cross_zone_load_balancing = true
   tags                             = var.tags
+  lifecycle {
+    ignore_changes = [name]
+  }
 }
 
 resource "aws_lb_target_group" "this" {
@@ -65,6 +91,9 @@ resource "aws_lb_target_group" "this" {
     timeout             = 5 # must be below the interval; the default is 10
     healthy_threshold   = 2
     unhealthy_threshold = 2
+  }
+  lifecycle {
+    ignore_changes = [name]
   }
 }
 

@@ -1,18 +1,23 @@
 mock_provider "aws" {
   mock_resource "aws_lb" {
-    defaults = { dns_name = "malachi.elb.amazonaws.com", arn = "arn:aws:elasticloadbalancing:eu-central-1:1:loadbalancer/net/m/1" }
+    defaults = { dns_name = "malachi.elb.amazonaws.com", arn = "arn:aws:elasticloadbalancing:eu-central-1:123456789012:loadbalancer/net/m/1" }
   }
   mock_resource "aws_lb_target_group" {
-    defaults = { arn = "arn:aws:elasticloadbalancing:eu-central-1:1:targetgroup/m/1" }
+    defaults = { arn = "arn:aws:elasticloadbalancing:eu-central-1:123456789012:targetgroup/m/1" }
   }
 }
 
 run "ready_brokers_only" {
   variables {
-    name      = "malachi"
-    vpc       = "vpc-1"
-    subnets   = ["subnet-a"]
-    addresses = { a-0 = "10.0.0.7", b-0 = "10.0.1.7" }
+    name            = "malachi"
+    vpc             = "vpc-1"
+    security_groups = ["sg-1"]
+    subnets         = ["subnet-a"]
+    addresses       = { a-0 = "10.0.0.7", b-0 = "10.0.1.7" }
+  }
+  assert {
+    condition     = aws_lb.this.internal
+    error_message = "The load balancer faces the internet."
   }
   assert {
     condition     = aws_lb_target_group.this.health_check[0].path == "/readyz" && tostring(aws_lb_target_group.this.health_check[0].port) == "4041"

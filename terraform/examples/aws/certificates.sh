@@ -1,0 +1,14 @@
+# shellcheck shell=bash
+# Installs the files of the secret. main.tf prepends region and secret, and the brokers module runs
+# it with -euo pipefail. An incomplete secret changes nothing, and each file is replaced atomically.
+new=$(mktemp -d /etc/malachi/.new.XXXXXX)
+trap 'rm -rf "$new"' EXIT
+aws --region "${region:?}" secretsmanager get-secret-value --secret-id "${secret:?}" \
+  --query SecretBinary --output text | base64 -d | tar -xz -C "$new"
+cd "$new" || exit
+files=(ca.pem broker.key broker.pem gossip.keys)
+chmod 400 "${files[@]}"
+chown malachi: "${files[@]}"
+for file in "${files[@]}"; do
+  cmp -s "$file" "../$file" || mv -f "$file" ..
+done
