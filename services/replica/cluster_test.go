@@ -40,6 +40,8 @@ type cluster struct {
 	log     *history // nil: no segment follows another one
 	mu      sync.Mutex
 	asked   map[replication.Reason]int
+
+	impaired atomic.Bool // the routers consider every broker impaired
 }
 
 // node is one broker. Calls to it fail while it is partitioned.
@@ -139,7 +141,7 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 	b.Service = New(cfg, deps)
 	b.router = router.New(router.Config{Self: b.id, Boot: boot, ProduceDeadline: cfg.ProduceDeadline}, router.Deps{
 		Local: b.Service, Store: store, Peers: peers, RequestSeal: deps.RequestSeal,
-		Impaired: func(storage.BrokerID) bool { return false }, Damaged: func(storage.SegmentID) {},
+		Impaired: func(storage.BrokerID) bool { return c.impaired.Load() }, Damaged: func(storage.SegmentID) {},
 	})
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

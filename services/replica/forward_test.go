@@ -2,6 +2,7 @@ package replica
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"time"
 
@@ -81,5 +82,25 @@ func TestForwardReturnsPartialResultsAtDeadline(t *testing.T) {
 	}
 	if a := res.GetAnswers(); !a[0].GetError().GetOutcomeUnknown() || a[1].GetError() != nil {
 		t.Errorf("%v", a)
+	}
+}
+
+func TestBatchIsNotSentToUnresponsivePrimary(t *testing.T) {
+	c := newCluster(t, 3, Config{})
+	primary, entry := c.brokers[0], c.brokers[1]
+	seg := c.open(2, 1, 2, 3)
+	c.impaired.Store(true)
+	primary.gate.Lock()
+	o := <-c.send(entry, seg, "paused")
+	primary.gate.Unlock()
+	if !errors.Is(o.err, storage.ErrStaleRoute) || errors.Is(o.err, storage.ErrOutcomeUnknown) {
+		t.Fatalf("got %v, want an error that allows a retry", o.err)
+	}
+	c.until("an impaired primary that responds is used", func() bool {
+		o = <-c.send(entry, seg, "resumed")
+		return o.err == nil
+	})
+	if o.a.Base != 0 {
+		t.Errorf("stored at offset %d, so the rejected batch was appended", o.a.Base)
 	}
 }

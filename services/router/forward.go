@@ -222,6 +222,9 @@ func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []fo
 	ctx, cancel := context.WithTimeout(ctx, f.router.cfg.ProduceDeadline+wire.ReorderWait)
 	defer cancel()
 	client, err := f.router.deps.Peers.Client(f.to)
+	if err == nil {
+		err = f.probeIfImpaired(ctx, client)
+	}
 	var res *intrav1.ForwardResponse
 	if err == nil {
 		res, err = intrav1connect.NewReplicaServiceClient(client).Forward(ctx, req)
@@ -247,6 +250,21 @@ func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []fo
 		},
 			rpc.FromPeer(f.to, a.GetError()))
 	}
+}
+
+// probeIfImpaired returns storage.ErrUnavailable if an impaired primary does not respond to an
+// empty request. Batches sent to a paused broker would wait out the deadline and have an unknown
+// outcome. Unsent, they can go to the next segment.
+func (f *forwarder) probeIfImpaired(ctx context.Context, client *connect.Client) error {
+	if !f.router.deps.Impaired(f.to) {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, f.router.chooseTimeout(f.to))
+	defer cancel()
+	if _, err := intrav1connect.NewReplicaServiceClient(client).Forward(ctx, &intrav1.ForwardRequest{}); err != nil {
+		return fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
+	}
+	return nil
 }
 
 // classifySendError returns storage.ErrStaleRoute if a failed request never reached the primary,
