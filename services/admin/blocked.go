@@ -58,8 +58,9 @@ func (cv *ClusterView) AllBlocked(
 	return blocked, listUnreportedShards(cv.deps.ControlPlane.Vnodes(), fresh, before, after, reports), nil
 }
 
-// isOutdatedReport reports whether fresh metadata shows that a broker is neither the coordinator nor
-// the primary of a range. A hung or partitioned broker keeps reporting ranges that have failed over.
+// isOutdatedReport reports whether fresh metadata shows that a broker is neither the coordinator
+// nor the primary of a range. A hung or partitioned broker keeps reporting ranges that have failed
+// over.
 func isOutdatedReport(
 	from storage.BrokerID, id storage.RangeID, fresh map[uint32]*metadata.View, leaders map[uint32]storage.BrokerID,
 ) bool {

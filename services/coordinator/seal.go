@@ -152,8 +152,8 @@ func (c *Coordinator) runSealProtocol(
 	}
 }
 
-// canSkipUnhealthy reports whether the seal loses nothing by not waiting for unhealthy replicas: the
-// healthy ones are enough to seal, and with spare brokers enough to hold the end on a write quorum.
+// canSkipUnhealthy reports whether the seal need not wait for unhealthy replicas: the healthy ones
+// are enough to seal, and with spare brokers enough to hold the end on a write quorum.
 func (p *sealRun) canSkipUnhealthy(brokers map[storage.BrokerID]placement.Broker) bool {
 	_, healthy := placement.CountAvailable(p.seg.Replicas, brokers)
 	spare := 0

@@ -17,8 +17,8 @@ import (
 
 const (
 	planInterval = 5 * time.Second
-	// minPlanInterval applies to adding replicas while scans are cheap. A producer's retry waits for
-	// the repair of a thin segment.
+	// minPlanInterval applies to adding replicas while scans are cheap. A producer's retry waits
+	// for the repair of a thin segment.
 	minPlanInterval = time.Second
 	// busyPlanInterval applies after a scan that found work.
 	busyPlanInterval = 500 * time.Millisecond

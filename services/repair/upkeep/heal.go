@@ -18,8 +18,8 @@ import (
 
 const (
 	healEvery = 5 * time.Second
-	// minHealInterval applies while scans are cheap and nothing has failed. A producer's retry waits
-	// for the repair of a thin segment.
+	// minHealInterval applies while scans are cheap and nothing has failed. A producer's retry
+	// waits for the repair of a thin segment.
 	minHealInterval = time.Second
 	// maxHealInterval is the longest time between scans, for a broker with very many replicas.
 	maxHealInterval = time.Minute
