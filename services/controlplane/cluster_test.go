@@ -6,6 +6,7 @@ import (
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
+	cryptorand "crypto/rand"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
@@ -140,8 +141,10 @@ func (cl *cluster) everywhere(f func(*Config)) *cluster {
 }
 
 func newCluster(t *testing.T) *cluster {
+	var id storage.ClusterID // unique, because a moved snapshot is looked up in all directories of the process
+	_, _ = cryptorand.Read(id[:])
 	return &cluster{
-		t: t, id: storage.ClusterID{7, 7, 7}, book: map[storage.BrokerID]string{}, dead: map[storage.BrokerID]bool{},
+		t: t, id: id, book: map[storage.BrokerID]string{}, dead: map[storage.BrokerID]bool{},
 		cut: map[storage.BrokerID]bool{}, away: map[storage.BrokerID]time.Duration{},
 	}
 }

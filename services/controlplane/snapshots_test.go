@@ -1,6 +1,7 @@
 package controlplane
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -10,7 +11,6 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -43,6 +43,39 @@ func TestMovedDirectorySendsSnapshots(t *testing.T) {
 	cl.agree(topics)
 }
 
+// Without a quorum, the moved broker cannot write an entry or take a new snapshot, however often it
+// starts. Its only peer needs the old one.
+func TestMovedLeaderSendsSnapshotsToRegainQuorum(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-M15")
+	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
+	for range 3 {
+		cl.start(cl.add())
+	}
+	cl.settledGroups(2, 3, 0)
+	ahead, late, topics := cl.nodes[1], cl.nodes[2], map[string]storage.TopicUID{}
+	late.kill()
+	for i := range 70 {
+		name := fmt.Sprintf("topic-%d", i)
+		topics[name] = ahead.create(name).UID
+		if err := ahead.cp.Refresh(t.Context(), uint64(100+i)); err != nil { // an entry in the root group
+			t.Fatal(err)
+		}
+	}
+	ahead.kill()
+	ahead.boot = 200 // the harness also reports it as the journal position
+	cl.nodes[0].kill()
+	ahead.moved()
+	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+	defer cancel()
+	if cp, err := Open(ctx, ahead.cfg, ahead.new, Deps{Addresses: cl}); err == nil {
+		t.Fatalf("opened without a quorum; closing: %v", cp.Close())
+	}
+	ahead.moved()
+	cl.start(ahead, late)
+	cl.agree(topics)
+}
+
 func TestRecoverMovedDirectory(t *testing.T) {
 	t.Parallel()
 	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
@@ -68,37 +101,6 @@ func TestRecoverMovedDirectory(t *testing.T) {
 	cl.start(cl.add())
 	cl.settledGroups(2, 1, 1)
 	cl.agree(topics)
-}
-
-func TestRecoverWithNoEntriesSinceSnapshot(t *testing.T) {
-	t.Parallel()
-	cl := newCluster(t).everywhere(func(c *Config) { c.SnapshotEntries, c.Vnodes = 30, 1 })
-	for range 3 {
-		cl.start(cl.add())
-	}
-	cl.settledGroups(2, 3, 0)
-	for i := range 40 {
-		cl.nodes[0].create(fmt.Sprintf("topic-%d", i))
-	}
-	left := cl.nodes[0]
-	for _, p := range cl.nodes {
-		if p.cp.RaftGroups()[1].Leader != p.id {
-			left = p
-		}
-	}
-	left.kill()
-	left.moved()
-	cl.start(left)
-	within(t, 20*time.Second, func() bool {
-		return left.cp.host.MovedSnapshotPath(raft.VnodeShard) == ""
-	}, func() string { return "cannot snapshot" })
-	left.kill() // before the others: no new leader, no new entry
-	for _, p := range cl.nodes {
-		p.kill()
-	}
-	if _, err := left.recovered(nil, true); err != nil {
-		t.Fatal(err)
-	}
 }
 
 func TestUnrelatedSubdirectoriesAreLeftAlone(t *testing.T) {

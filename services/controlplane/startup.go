@@ -21,7 +21,6 @@ func (c *Core) openRoot(ctx context.Context) error {
 		return fmt.Errorf("start root: %w", err)
 	}
 	c.root.started.Store(true)
-	c.Reconciler.RefreshSnapshots(ctx) // before this replica can lead
 	st, err := c.awaitRoot(ctx)
 	if err != nil {
 		return fmt.Errorf("read root: %w", err)
@@ -181,7 +180,6 @@ func (c *Core) startVnodes(ctx context.Context) error {
 		r.started.Store(true)
 		c.Reconciler.Invalidate(r.shard)
 	}
-	c.Reconciler.RefreshSnapshots(ctx)
 	err := c.Reconciler.WithRejoin(ctx, func(ctx context.Context) error {
 		patience, cancel := ctx, context.CancelFunc(func() {})
 		if !c.id.Bootstrapping { // a bootstrap must complete, or resume at the next start

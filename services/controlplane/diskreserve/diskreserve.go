@@ -5,6 +5,8 @@
 // shrinks and the write is retried. Once the reserve is exhausted, writes block until space is
 // freed. Other write errors and failed syncs are never retried.
 //
+// The file system hook that does this also finds snapshots after the directory has moved.
+//
 // A Reserve is safe for concurrent use. The file holds no data, so its state after a crash does not
 // matter.
 package diskreserve
@@ -70,7 +72,10 @@ func Open(path string, dir vfs.FS, log *slog.Logger) (*Reserve, error) {
 }
 
 // Close stops protecting writes. Dragonboat must already be closed.
-func (r *Reserve) Close() { reserves.CompareAndDelete(r.path, r) }
+func (r *Reserve) Close() {
+	reserves.CompareAndDelete(r.path, r)
+	snapshotDirs.Delete(r)
+}
 
 // IsLow reports whether only reserved space is left, so no new work should start.
 func (r *Reserve) IsLow() bool {

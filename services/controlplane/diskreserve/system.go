@@ -104,6 +104,7 @@ type raftFiles struct{ raftfs.FS }
 
 // Open implements raftfs.FS.
 func (s raftFiles) Open(name string, opts ...raftfs.OpenOption) (f raftfs.File, err error) {
+	name = locateSnapshot(name)
 	err = withReserve(name, func() (err error) {
 		f, err = s.FS.Open(name, opts...)
 		return err

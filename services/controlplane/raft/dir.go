@@ -210,12 +210,8 @@ func syncDir(dir string) error {
 // status file. Both steps resume after a crash. The subdirectory is recognized by its deployment
 // ID; unrelated ones are left alone, and are an error if they have the required name. The caller
 // must hold the directory lock.
-func adoptHostname(dir string, id Identity) error {
+func adoptHostname(dir, hostname string, id Identity) error {
 	entries, err := os.ReadDir(dir)
-	if err != nil {
-		return fmt.Errorf("adopt the Raft directory: %w", err)
-	}
-	hostname, err := os.Hostname()
 	if err != nil {
 		return fmt.Errorf("adopt the Raft directory: %w", err)
 	}

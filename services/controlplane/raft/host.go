@@ -32,11 +32,10 @@ const (
 
 // Host runs this broker's Raft replicas with one directory and one listener.
 type Host struct {
-	cfg      Config
-	id       Identity
-	owner    func(replica uint64) (storage.BrokerID, bool)
-	Address  string // advertised address
-	Hostname string // name of dragonboat's subdirectory
+	cfg     Config
+	id      Identity
+	owner   func(replica uint64) (storage.BrokerID, bool)
+	Address string // advertised address
 
 	Numbers *replicaNumbers
 
@@ -98,13 +97,15 @@ func Open(ctx context.Context, cfg Config, id Identity, deps Deps, ev Events) (h
 			return nil, err
 		}
 	}
-	if err := adoptHostname(cfg.Dir, id); err != nil {
-		return nil, err
-	}
-	if err := removeTruncatedHostID(cfg.Dir); err != nil {
+	hostname, err := os.Hostname()
+	if err != nil {
 		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
-	if h.Hostname, err = os.Hostname(); err != nil {
+	if err := adoptHostname(cfg.Dir, hostname, id); err != nil {
+		return nil, err
+	}
+	space.ServeSnapshotsFrom(hostname)
+	if err := removeTruncatedHostID(cfg.Dir); err != nil {
 		return nil, fmt.Errorf("open the Raft directory: %w", err)
 	}
 	if h.Numbers, err = openNumbers(cfg.Dir, id); err != nil {

@@ -65,7 +65,6 @@ func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
 		return false
 	}
 	rc.syncLeaders()
-	rc.RefreshSnapshots(ctx)
 	var retry sync.Map
 	var g errgroup.Group
 	g.SetLimit(4)

@@ -291,19 +291,3 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	}
 	return nil
 }
-
-// RefreshSnapshots tries to replace the snapshots that were taken before the Raft directory was
-// moved.
-func (rc *Reconciler) RefreshSnapshots(ctx context.Context) {
-	for _, r := range rc.node.Replicas() {
-		if rc.node.Host().MovedSnapshotPath(r.Shard) == "" {
-			continue
-		}
-		ctx, cancel := context.WithTimeout(ctx, raft.MemberAttempt)
-		err := rc.node.Host().RefreshMovedSnapshot(ctx, r.Shard)
-		cancel()
-		if err != nil {
-			rc.log.DebugContext(ctx, "failed to refresh a snapshot after the Raft directory was moved", "err", err)
-		}
-	}
-}

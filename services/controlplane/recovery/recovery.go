@@ -102,7 +102,7 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	cfg.Address = "127.0.0.1:0"
 	cfg.Advertise = ""
 	cfg.ElectionTimeout = recoverElection
-	cfg.SnapshotEntries = math.MaxInt32 // a snapshot would record the path of the copy
+	cfg.SnapshotEntries = math.MaxInt32 // only exports may see the overridden state
 	out, err = recoverCopy(ctx, cfg, deps, order)
 	if errors.Is(err, errDeclined) {
 		return out, nil
@@ -131,7 +131,6 @@ type survivor struct {
 	boot      storage.Boot
 	root      bool     // root's group is recovered here
 	recovered []uint64 // groups that are recovered here
-	tempPaths []string // to remove afterwards, in creation order
 }
 
 // openSurvivor opens the copied directory and starts its replicas.
@@ -155,39 +154,7 @@ func openSurvivor(ctx context.Context, cfg Config, deps Deps, order Request) (s 
 	return s, nil
 }
 
-func (s *survivor) close() error {
-	err := errors.Join(s.doubles.Close(), s.node.Close())
-	for _, made := range slices.Backward(s.tempPaths) {
-		err = errors.Join(err, os.Remove(made))
-	}
-	s.tempPaths = nil
-	return err
-}
-
-// linkMovedSnapshot temporarily links the Raft directory's former location to the copy, so that an
-// old snapshot path resolves.
-func (s *survivor) linkMovedSnapshot(snapshot string) error {
-	was := snapshot
-	for range 5 { // number of the cluster, part, replica, snapshot, file
-		was = filepath.Dir(was)
-	}
-	for dir := was; ; dir = filepath.Dir(dir) {
-		if _, err := os.Lstat(dir); err == nil {
-			break
-		}
-		s.tempPaths = append(s.tempPaths, dir)
-	}
-	slices.Reverse(s.tempPaths)
-	if len(s.tempPaths) == 0 {
-		return fmt.Errorf("the Raft directory was moved from %s, which is now in use: "+
-			"free that path for the recovery: %w", was, storage.ErrConflict)
-	}
-	if err := os.MkdirAll(filepath.Dir(was), 0o750); err != nil {
-		return fmt.Errorf("the Raft directory was moved from %s, and the recovery cannot create a link there: %w",
-			was, err)
-	}
-	return os.Symlink(filepath.Join(s.cfg.Dir, s.node.Host().Hostname), was)
-}
+func (s *survivor) close() error { return errors.Join(s.doubles.Close(), s.node.Close()) }
 
 func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
 	if slices.Contains(order.Lost, cfg.ID.Broker) {
@@ -281,18 +248,6 @@ func (s *survivor) startAll(ctx context.Context) error {
 	for _, vnode := range s.node.Vnodes() {
 		if err := s.node.Start(raft.VnodeShard + uint64(vnode)); err != nil {
 			return fmt.Errorf("start metadata shard %d: %w", vnode, err)
-		}
-	}
-	for _, r := range s.node.Replicas() { // stand-ins need the last snapshot, from the original directory or the copy
-		if _, err := os.Stat(s.node.Host().MovedSnapshotPath(r.Shard)); err == nil {
-			continue
-		}
-		err := s.node.Host().RefreshMovedSnapshot(ctx, r.Shard)
-		if errors.Is(err, storage.ErrConflict) {
-			err = s.linkMovedSnapshot(s.node.Host().MovedSnapshotPath(r.Shard))
-		}
-		if err != nil {
-			return err
 		}
 	}
 	return nil
