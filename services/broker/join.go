@@ -72,10 +72,9 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	}}
 	if n.usesMutualTLS() {
 		cfg.MutualTLS = &b.cfg.TLS
-		n.peers = rpc.NewPeers(b.rpcAddress, n.source.Transport())
-	} else {
-		n.peers = rpc.NewPeers(b.rpcAddress, nil)
 	}
+	n.peers = rpc.NewPeers(b.rpcAddress, n.peerTransport())
+	b.background.Go(func() error { return n.dialer.Run(b.backgroundCtx) })
 	b.node, err = bootstrap.New(cfg, bootstrap.Deps{
 		Dir: b.dir, Peers: n.peers, Logger: b.log, Addresses: b.advertisedAddresses,
 		KnownPeers: func() []string { return b.members.RPCAddresses() },
@@ -116,6 +115,7 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	if err != nil {
 		return portError("gossip", n.gossip, fmt.Errorf("gossip: %w", err))
 	}
+	n.members.Store(b.members)
 	b.presence = b.newPresence()
 	b.health = b.newMonitor()
 	for _, k := range met.Known {
@@ -180,6 +180,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 	deps := controlplane.Deps{
 		Logger:       b.log,
 		Addresses:    b.members,
+		Dial:         b.net.dialer.Dial,
 		Absent:       b.offlineFor,
 		Attributes:   b.cfg.Attributes,
 		Alive:        func(id storage.BrokerID) bool { return b.offlineFor(id) == 0 },
@@ -272,7 +273,7 @@ func (b *Broker) advertisedAddresses() map[string]string {
 		"ops":    n.advertisedAddress(n.ops.Addr().String()),
 		"rpc":    n.advertisedAddress(n.rpc.Addr().String()),
 		"raft":   n.advertisedAddress(n.raft),
-		"gossip": b.members.Gossip(),
+		"gossip": n.advertisedAddress(n.gossip),
 	}
 }
 

@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -16,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/broker/connlimit"
 	"github.com/malachilog/malachi/services/coordinator"
+	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/services/rpc"
@@ -34,7 +36,9 @@ type network struct {
 	keys   *transport.KeyFile
 	// Plain TCP listeners.
 	api, ops, rpc net.Listener
-	raft, gossip  string // addresses for libraries that listen for themselves
+	raft, gossip  string                                // addresses for libraries that listen for themselves
+	dialer        *transport.Dialer                     // for Raft and RPC
+	members       atomic.Pointer[membership.Membership] // for the dialer; nil until gossip starts
 	peers         *rpc.Peers
 	peerServer    *http.Server
 	peerHandler   atomic.Pointer[http.Handler]
@@ -42,6 +46,14 @@ type network struct {
 
 // open loads the TLS files and binds the ports.
 func (n *network) open(deps transport.Deps) (err error) {
+	n.dialer = &transport.Dialer{
+		Logger: deps.Logger, Lookup: net.DefaultResolver.LookupIP,
+		Confirmed: func(host string, ip net.IP) bool {
+			m := n.members.Load()
+			return m != nil && m.IsAt(host, ip)
+		},
+	}
+	deps.Dial = n.dialer.Dial
 	if n.cfg.Insecure {
 		deps.Logger.Warn("insecure: true: ports beyond loopback may be served without transport security")
 	}
@@ -111,6 +123,22 @@ func portError(name, addr string, err error) error {
 
 // usesMutualTLS reports whether brokers authenticate each other with certificates.
 func (n *network) usesMutualTLS() bool { return n.source != nil && n.source.Mutual() }
+
+// rpcDialTimeout limits a plaintext dial to another broker's RPC port.
+const rpcDialTimeout = time.Second
+
+// peerTransport returns the HTTP transport for calls to other brokers.
+func (n *network) peerTransport() *http.Transport {
+	if n.usesMutualTLS() {
+		return n.source.Transport()
+	}
+	// rpc.Peers takes connections only from this hook, and net/http adds no TLS to them.
+	return &http.Transport{DialTLSContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, rpcDialTimeout)
+		defer cancel()
+		return n.dialer.Dial(ctx, network, addr)
+	}}
+}
 
 // certificateExpiry returns a function for the expiry time of the current certificate, or nil
 // without TLS.

@@ -189,6 +189,8 @@ type Deps struct {
 	// TLS secures the Raft port. Each new connection uses the current certificates. Nil means
 	// plaintext.
 	TLS rafttransport.Security
+	// Dial opens plaintext Raft connections. Default: a net.Dialer.
+	Dial rafttransport.DialFunc
 	// Now is the clock that creation, deletion and seal times are read from. Default time.Now.
 	Now func() time.Time
 	// Rand is where uids and nonces come from. Default crypto/rand.
@@ -201,5 +203,5 @@ type Deps struct {
 }
 
 func (d Deps) raftDeps() raft.Deps {
-	return raft.Deps{Logger: d.Logger, Addresses: d.Addresses, TLS: d.TLS, Level: d.Level}
+	return raft.Deps{Logger: d.Logger, Addresses: d.Addresses, TLS: d.TLS, Dial: d.Dial, Level: d.Level}
 }

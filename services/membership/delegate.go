@@ -15,7 +15,11 @@ import (
 const duplicateAfter = time.Second
 
 // delegate implements memberlist's callbacks. Some run under its lock, so they must not call it.
-type delegate Membership
+type delegate struct {
+	*Membership
+	// retired is set under mu once its memberlist is replaced, whose timers can still fire.
+	retired bool
+}
 
 var (
 	_ memberlist.Delegate      = (*delegate)(nil)
@@ -90,17 +94,20 @@ func (d *delegate) NotifyJoin(n *memberlist.Node) {
 	if err != nil {
 		return
 	}
-	m := (*Membership)(d)
 	d.mu.Lock()
+	if d.retired {
+		d.mu.Unlock()
+		return
+	}
 	now := time.Now()
-	_, before := m.currentNode(id)
+	_, before := d.currentNode(id)
 	p := &node{id: id, boot: boot, meta: meta, gossip: n.Address(), since: now, seen: now}
 	d.nodes[n.Name] = p
-	m.recordAddresses(p)
+	d.recordAddresses(p)
 	if n.Name != d.name {
-		m.keyMismatch = "" // the keys evidently match now
+		d.keyMismatch = "" // the keys evidently match now
 	}
-	m.notifyChanged()
+	d.notifyChanged()
 	d.mu.Unlock()
 	switch {
 	case n.Name == d.name:
@@ -117,38 +124,36 @@ func (d *delegate) NotifyUpdate(n *memberlist.Node) {
 	if err != nil {
 		return
 	}
-	m := (*Membership)(d)
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	p := d.nodes[n.Name]
-	if p == nil || p.id != id || p.boot != boot { // a process's identity cannot change
+	if d.retired || p == nil || p.id != id || p.boot != boot { // a process's identity cannot change
 		return
 	}
 	p.meta, p.gossip, p.seen = meta, n.Address(), time.Now()
-	m.recordAddresses(p)
-	m.notifyChanged()
+	d.recordAddresses(p)
+	d.notifyChanged()
 }
 
 // NotifyLeave drops a process from the view.
 func (d *delegate) NotifyLeave(n *memberlist.Node) {
-	m := (*Membership)(d)
 	d.mu.Lock()
 	p := d.nodes[n.Name]
-	if p == nil {
+	if d.retired || p == nil {
 		d.mu.Unlock()
 		return
 	}
 	delete(d.nodes, n.Name)
-	_, left := m.currentNode(p.id)
+	_, left := d.currentNode(p.id)
 	switch e := d.addressBook[p.id]; {
 	case e == nil:
 	case left == nil:
 		e.gone = time.Now()
 	default: // use the remaining process's addresses, even if a rejected clone had a higher boot
 		e.Boot = 0
-		m.recordAddresses(left)
+		d.recordAddresses(left)
 	}
-	m.notifyChanged()
+	d.notifyChanged()
 	d.mu.Unlock()
 	if left == nil && n.Name != d.name {
 		d.log.Info("broker left gossip", "broker", p.id.String(), "boot", uint64(p.boot), "gossip", p.gossip)
@@ -162,11 +167,10 @@ func (d *delegate) AckPayload() []byte {
 
 // NotifyPingComplete records a probe response and the peer's clock skew.
 func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, payload []byte) {
-	m := (*Membership)(d)
 	now := time.Now()
 	d.mu.Lock()
 	p := d.nodes[n.Name]
-	if p == nil {
+	if d.retired || p == nil {
 		d.mu.Unlock()
 		return
 	}
@@ -175,7 +179,7 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 		theirs := time.Unix(0, int64(binary.LittleEndian.Uint64(payload)))
 		p.skew, p.skewKnown = theirs.Sub(now.Add(-rtt/2).Round(0)), true
 	}
-	name, h := m.currentNode(p.id)
+	name, h := d.currentNode(p.id)
 	rival := h != nil && name != n.Name && now.Sub(h.since) > duplicateAfter
 	var boot storage.Boot
 	var at string

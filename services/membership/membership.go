@@ -7,7 +7,8 @@
 // Each process gossips under a unique name (broker ID, boot and a random suffix), so a restart at a
 // new address causes no conflict. If two processes share a broker ID, the higher boot takes
 // precedence and an error is logged. Known addresses are saved to a file, so that brokers find each
-// other after a full restart.
+// other after a full restart. If the advertised name later resolves to another IP address, as it
+// does when DNS lags behind a restart, gossip restarts with that address.
 //
 // Open starts listening, on memberlist's goroutines. Run joins, rejoins and saves the file, and
 // leaves when its context is done. One mutex guards the view and is never held during I/O or calls
@@ -117,6 +118,8 @@ type Deps struct {
 	FS vfs.FS
 	// Discover, if not nil, returns more gossip addresses to try while this broker has no peers.
 	Discover func(ctx context.Context) []string
+	// Lookup resolves host names. Default: net.DefaultResolver.LookupIP.
+	Lookup func(ctx context.Context, network, host string) ([]net.IP, error)
 }
 
 // Meta is the metadata that a broker gossips. With its IDs, it must encode to at most 512 bytes.
@@ -155,8 +158,6 @@ type Membership struct {
 	cfg    Config
 	deps   Deps
 	log    *slog.Logger
-	gossip string // own address
-	list   *memberlist.Memberlist
 	ring   *memberlist.Keyring // nil: plain
 	name   string
 	opened time.Time
@@ -165,6 +166,7 @@ type Membership struct {
 	wakeup     chan struct{} // signals Run
 
 	mu          sync.Mutex
+	gossip      string // own address
 	meta        Meta
 	encoded     []byte
 	resend      bool // meta is to be sent
@@ -178,6 +180,10 @@ type Membership struct {
 
 	closeMu sync.Mutex // serializes Leave and Shutdown, as memberlist requires
 	closed  bool
+	// Run replaces these under closeMu, so it may read them without.
+	list             *memberlist.Memberlist
+	delegate         *delegate
+	bind, advertised *net.TCPAddr // advertised is nil without Config.Advertise
 }
 
 // Open starts listening for gossip. Errors: storage.ErrInvalid (bad settings), storage.ErrTooLarge
@@ -191,6 +197,9 @@ func Open(ctx context.Context, cfg Config, meta Meta, deps Deps) (*Membership, e
 	}
 	if deps.Logger == nil {
 		deps.Logger = slog.New(slog.DiscardHandler)
+	}
+	if deps.Lookup == nil {
+		deps.Lookup = net.DefaultResolver.LookupIP
 	}
 	m := &Membership{
 		cfg: cfg, deps: deps, log: deps.Logger, meta: meta, opened: time.Now(), wakeup: make(chan struct{}, 1),
@@ -206,19 +215,35 @@ func Open(ctx context.Context, cfg Config, meta Meta, deps Deps) (*Membership, e
 		return nil, err
 	}
 	m.loadPeersFile()
-	lib, err := m.memberlistConfig(ctx)
-	if err != nil {
-		return nil, err
-	}
-	m.list, err = memberlist.Create(lib)
-	if err == nil {
-		m.gossip = m.list.LocalNode().Address() // read once: the library writes to its node at every update
-	}
-	if err != nil {
-		return nil, listenError(cfg.Bind, err)
+	if len(cfg.Keys) > 0 {
+		if m.ring, err = memberlist.NewKeyring(cfg.Keys, cfg.Keys[0]); err != nil {
+			return nil, fmt.Errorf("gossip keys: %w: %w", storage.ErrInvalid, err)
+		}
 	}
 	m.cfg.Keys = nil
+	if m.bind, m.advertised, err = m.resolveOwnAddresses(ctx); err != nil {
+		return nil, err
+	}
+	if err := m.listen(); err != nil {
+		return nil, err
+	}
 	return m, nil
+}
+
+// listen starts a memberlist on m.bind that advertises m.advertised.
+func (m *Membership) listen() error {
+	d := &delegate{Membership: m}
+	c := m.memberlistConfig(d)
+	list, err := memberlist.Create(c)
+	if err != nil {
+		return listenError(m.cfg.Bind, err)
+	}
+	m.list, m.delegate, m.bind.Port = list, d, c.BindPort
+	own := list.LocalNode().Address() // read once: the library writes to its node at every update
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	m.gossip = own
+	return nil
 }
 
 // listenError recovers EADDRINUSE from memberlist's error text.
@@ -229,7 +254,7 @@ func listenError(bind string, err error) error {
 	return fmt.Errorf("listen for gossip on %s: %w", bind, err)
 }
 
-func (m *Membership) memberlistConfig(ctx context.Context) (*memberlist.Config, error) {
+func (m *Membership) memberlistConfig(d *delegate) *memberlist.Config {
 	c := memberlist.DefaultLANConfig()
 	c.Name = m.name
 	c.ProbeInterval, c.ProbeTimeout = probeInterval, probeTimeout
@@ -238,69 +263,28 @@ func (m *Membership) memberlistConfig(ctx context.Context) (*memberlist.Config, 
 	c.TCPTimeout = streamTimeout
 	c.SuspicionMult, c.SuspicionMaxTimeoutMult = 4, 2
 	c.GossipToTheDeadTime = 30 * time.Second
+	c.DeadNodeReclaimTime = 1 // names are unique, so a dead node at a new address is the same process
 	c.RequireNodeNames = false
 	c.Logger = m.memberlistLogger()
-	d := (*delegate)(m)
 	c.Delegate = d
 	c.Events = d
 	c.Alive = d
 	c.Merge = d
 	c.Ping = d
-	host, port, err := resolve(ctx, m.cfg.Bind)
-	if err != nil {
-		return nil, err
+	c.Keyring = m.ring
+	c.BindAddr, c.BindPort, c.AdvertisePort = m.bind.IP.String(), m.bind.Port, m.bind.Port
+	if m.advertised != nil {
+		c.AdvertiseAddr, c.AdvertisePort = m.advertised.IP.String(), m.advertised.Port
 	}
-	c.BindAddr = host.String()
-	c.BindPort = port
-	c.AdvertisePort = port
-	switch {
-	case m.cfg.Advertise != "":
-		ahost, aport, err := resolve(ctx, m.cfg.Advertise)
-		if err != nil {
-			return nil, err
-		}
-		c.AdvertiseAddr, c.AdvertisePort = ahost.String(), aport
-	case host.IsUnspecified():
-		return nil, fmt.Errorf("gossip listens on every interface (%s): set advertise to the address that other "+
-			"brokers use: %w", m.cfg.Bind, storage.ErrInvalid)
-	}
-	if len(m.cfg.Keys) > 0 {
-		if m.ring, err = memberlist.NewKeyring(m.cfg.Keys, m.cfg.Keys[0]); err != nil {
-			return nil, fmt.Errorf("gossip keys: %w: %w", storage.ErrInvalid, err)
-		}
-		c.Keyring = m.ring
-	}
-	return c, nil
+	return c
 }
 
-// resolve resolves host:port to an IP and port. memberlist would treat a host name as all
-// interfaces.
-func resolve(ctx context.Context, addr string) (net.IP, int, error) {
-	host, p, err := net.SplitHostPort(addr)
-	if err != nil {
-		return nil, 0, fmt.Errorf("gossip address %q: %w", addr, storage.ErrInvalid)
-	}
-	port, err := strconv.ParseUint(p, 10, 16)
-	if err != nil {
-		return nil, 0, fmt.Errorf("gossip address %q: %w", addr, storage.ErrInvalid)
-	}
-	if ip := net.ParseIP(host); ip != nil {
-		return ip, int(port), nil
-	}
-	ips, err := net.DefaultResolver.LookupIP(ctx, "ip", host)
-	if err != nil {
-		return nil, 0, fmt.Errorf("gossip address %q: %w", addr, err)
-	}
-	for _, ip := range ips {
-		if ip.To4() != nil {
-			return ip, int(port), nil
-		}
-	}
-	return ips[0], int(port), nil
+// Gossip returns the IP address and port that this member currently advertises.
+func (m *Membership) Gossip() string {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.gossip
 }
-
-// Gossip returns this member's advertised gossip address.
-func (m *Membership) Gossip() string { return m.gossip }
 
 // Update replaces this broker's Meta. While Run is active, peers see it within about a second. On
 // storage.ErrTooLarge nothing changes.

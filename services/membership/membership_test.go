@@ -56,16 +56,18 @@ type member struct {
 }
 
 type start struct {
-	id      storage.BrokerID
-	boot    storage.Boot
-	cluster byte
-	bind    string
-	seeds   []string
-	keys    [][]byte
-	fs      vfs.FS
-	zone    string
-	raft    string
-	find    func(context.Context) []string
+	id        storage.BrokerID
+	boot      storage.Boot
+	cluster   byte
+	bind      string
+	advertise string
+	lookup    func(context.Context, string, string) ([]net.IP, error)
+	seeds     []string
+	keys      [][]byte
+	fs        vfs.FS
+	zone      string
+	raft      string
+	find      func(context.Context) []string
 }
 
 func open(t *testing.T, s start) *member {
@@ -73,7 +75,7 @@ func open(t *testing.T, s start) *member {
 	l := &logs{}
 	cfg := Config{
 		Bind: s.bind, Seeds: s.seeds, Cluster: storage.ClusterID{s.cluster + 1}, Self: s.id, Boot: max(s.boot, 1),
-		Keys: s.keys, Rejoin: 200 * time.Millisecond,
+		Advertise: s.advertise, Keys: s.keys, Rejoin: 200 * time.Millisecond,
 	}
 	if cfg.Bind == "" {
 		cfg.Bind = "127.0.0.1:0"
@@ -90,7 +92,7 @@ func open(t *testing.T, s start) *member {
 	}
 	m, err := Open(t.Context(), cfg, meta, Deps{
 		Logger: slog.New(slog.NewTextHandler(l, &slog.HandlerOptions{Level: slog.LevelDebug})), FS: s.fs,
-		Discover: s.find,
+		Discover: s.find, Lookup: s.lookup,
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -29,7 +29,8 @@ type attempt struct {
 	delay time.Duration
 }
 
-// Run maintains membership until ctx is done, then leaves gracefully and closes.
+// Run maintains membership until ctx is done, then leaves gracefully and closes. It fails, and
+// closes, if gossip cannot listen again after its address has changed.
 func (m *Membership) Run(ctx context.Context) error {
 	tick := time.NewTicker(m.cfg.Rejoin)
 	defer tick.Stop()
@@ -37,6 +38,9 @@ func (m *Membership) Run(ctx context.Context) error {
 	var lastBook, lastSeeds time.Time
 	for round := true; ; {
 		if round {
+			if err := m.followOwnName(ctx); err != nil {
+				return err
+			}
 			m.rejoin(ctx, asked, &lastSeeds)
 		}
 		m.sendMeta()
@@ -121,28 +125,22 @@ func (m *Membership) missingBrokers() (addresses []string, alone bool, there map
 		}
 		if _, n := m.currentNode(id); n != nil {
 			alone = false
-		} else if e.Gossip != "" {
-			addresses = append(addresses, e.Gossip)
+		} else {
+			addresses = append(addresses, e.Gossip, e.registered)
 		}
 	}
 	slices.Sort(addresses)
-	return addresses, alone, there
+	return slices.DeleteFunc(slices.Compact(addresses), func(a string) bool { return a == "" }), alone, there
 }
 
 // join exchanges member lists with target, trying each address that it resolves to.
 func (m *Membership) join(ctx context.Context, target string, there map[string]bool) error {
-	host, port, err := net.SplitHostPort(target)
+	ips, port, err := m.lookUp(ctx, target)
 	if err != nil {
 		return err
 	}
-	ips := []string{host}
-	if net.ParseIP(host) == nil {
-		if ips, err = net.DefaultResolver.LookupHost(ctx, host); err != nil {
-			return err
-		}
-	}
 	for _, ip := range ips[:min(len(ips), maxJoinsPerRound)] {
-		a := net.JoinHostPort(ip, port)
+		a := (&net.TCPAddr{IP: ip, Port: port}).String()
 		if there[a] {
 			continue
 		}
@@ -177,6 +175,10 @@ func (m *Membership) sendMeta() {
 func (m *Membership) leave() error {
 	m.closeMu.Lock()
 	defer m.closeMu.Unlock()
+	return m.leaveLocked()
+}
+
+func (m *Membership) leaveLocked() error {
 	if m.closed {
 		return nil
 	}

@@ -38,6 +38,8 @@ type entry struct {
 	gone   time.Time // when it went down; zero while alive
 	// returns counts its recoveries after being down.
 	returns uint64
+	// registered is the gossip address given to Learn. Unlike a gossiped one, it can be a name.
+	registered string
 }
 
 func (m *Membership) encodeMeta(meta Meta) ([]byte, error) {
@@ -135,6 +137,7 @@ func (m *Membership) recordAddresses(n *node) {
 	}
 	now := entry{
 		Boot: n.boot, API: n.meta.API, RPC: n.meta.RPC, Raft: n.meta.Raft, Gossip: n.gossip, returns: e.returns,
+		registered: e.registered,
 	}
 	if now != *e {
 		*e = now
@@ -257,11 +260,14 @@ func (m *Membership) Learn(id storage.BrokerID, boot storage.Boot, rpc, raft, go
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	old := m.addressBook[id]
+	if old != nil {
+		old.registered = gossip
+	}
 	if id == 0 || id == m.cfg.Self || old == nil && len(m.addressBook) >= maxKnownBrokers ||
 		old != nil && boot <= old.Boot {
 		return
 	}
-	e := entry{Boot: boot, RPC: rpc, Raft: raft, Gossip: gossip}
+	e := entry{Boot: boot, RPC: rpc, Raft: raft, Gossip: gossip, registered: gossip}
 	if old != nil {
 		e.gone, e.returns = old.gone, old.returns
 	}

@@ -1,5 +1,5 @@
 // Package transport provides transport security: TLS for clients, mutual TLS (mTLS) between
-// brokers, and gossip encryption keys.
+// brokers, and gossip encryption keys. Its Dialer makes connections between brokers follow DNS.
 //
 // Run polls the files every few seconds. New connections use the changed files, and existing ones
 // continue. An invalid file is logged once, and the last valid one stays in use.
@@ -82,6 +82,8 @@ type Deps struct {
 	Logger *slog.Logger
 	// Now is the clock for certificate validity. Default time.Now.
 	Now func() time.Time
+	// Dial opens the TCP connections of Source.Dial. Default: a net.Dialer.
+	Dial func(ctx context.Context, network, addr string) (net.Conn, error)
 }
 
 func (d Deps) withDefaults() Deps {
@@ -90,6 +92,9 @@ func (d Deps) withDefaults() Deps {
 	}
 	if d.Now == nil {
 		d.Now = time.Now
+	}
+	if d.Dial == nil {
+		d.Dial = (&net.Dialer{}).DialContext
 	}
 	return d
 }
@@ -438,7 +443,7 @@ func (s *Source) Dial(ctx context.Context, network, addr string) (net.Conn, erro
 	}
 	ctx, cancel := context.WithTimeout(ctx, handshakeTimeout)
 	defer cancel()
-	raw, err := (&net.Dialer{KeepAlive: 5 * time.Second}).DialContext(ctx, network, addr)
+	raw, err := s.deps.Dial(ctx, network, addr)
 	if err != nil {
 		return nil, err
 	}

@@ -50,6 +50,8 @@ type Deps struct {
 	Addresses Addresses
 	// TLS secures the connections. Nil: plaintext.
 	TLS rafttransport.Security
+	// Dial opens plaintext connections. Nil: a net.Dialer.
+	Dial rafttransport.DialFunc
 	// Level is the highest supported feature level.
 	Level storage.Level
 }

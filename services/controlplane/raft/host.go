@@ -135,6 +135,7 @@ func (h *Host) listen(ctx context.Context, deps Deps, ev Events) error {
 	if err != nil { // not a problem with the directory
 		return fmt.Errorf("listen for raft on %s: %w", at, err)
 	}
+	port.Dial = deps.Dial
 	if h.Address = h.cfg.Advertise; h.Address == "" {
 		h.Address = net.JoinHostPort(wanted, port.Number())
 	}

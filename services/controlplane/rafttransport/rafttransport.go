@@ -69,8 +69,14 @@ type Security interface {
 	Dial(ctx context.Context, network, addr string) (net.Conn, error)
 }
 
+// DialFunc has the contract of net.Dialer.DialContext.
+type DialFunc func(ctx context.Context, network, addr string) (net.Conn, error)
+
 // Port is a broker's Raft listener. It implements config.TransportFactory.
 type Port struct {
+	// Dial opens plaintext connections. Nil: a net.Dialer. Set it before Create.
+	Dial DialFunc
+
 	listeners []net.Listener
 	tls       Security // nil: plaintext
 	log       *slog.Logger
@@ -415,7 +421,13 @@ func (t *tcpTransport) dial(ctx context.Context, target string) (*link, error) {
 		c, err := s.Dial(ctx, "tcp", target)
 		return &link{c: c}, err
 	}
-	c, err := (&net.Dialer{Timeout: dialTimeout, KeepAlive: dialTimeout}).DialContext(ctx, "tcp", target)
+	dial := t.port.Dial
+	if dial == nil {
+		dial = (&net.Dialer{}).DialContext
+	}
+	ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+	defer cancel()
+	c, err := dial(ctx, "tcp", target)
 	return &link{c: c, plain: true}, err
 }
 
