@@ -2,6 +2,7 @@ package drill
 
 import (
 	"fmt"
+	"io"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -9,6 +10,7 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync/atomic"
@@ -27,13 +29,14 @@ type fault struct {
 
 	halfWorking bool // the broker still answers clients, and must show as unhealthy
 	allBrokers  bool // it visits every broker, and is over when inject returns
+	moves       bool // brokers restart with a new address and hostname
 	noBroker    bool
 }
 
 // target is where a round's faults strike.
 type target struct {
-	victim, peer *node
-	waited       delays
+	victim, peer, witness *node
+	waited                delays
 }
 
 var (
@@ -42,7 +45,7 @@ var (
 	bucketOutage = fault{name: "bucket-outage", inject: (*chaos).stopBucket, noBroker: true}
 
 	faults = []fault{
-		{name: "kill", inject: (*chaos).killBroker},
+		{name: "kill", inject: (*chaos).killBroker, moves: true},
 		{name: "pause", inject: (*chaos).pauseBroker},
 		{name: "hung-disk", inject: (*chaos).hangDisk, halfWorking: true},
 		{name: "isolate", inject: partition(allPorts, allPorts), halfWorking: true},
@@ -50,7 +53,7 @@ var (
 		{name: "no-calls-in", inject: partition("", allPorts), halfWorking: true},
 		{name: "no-rpc-out", inject: partition(rpcPort, ""), halfWorking: true},
 		{name: "cut-raft-link", inject: cutPorts(raftPort), halfWorking: true},
-		{name: "rolling-restart", inject: (*chaos).restartBrokers, allBrokers: true},
+		{name: "rolling-restart", inject: (*chaos).restartBrokers, allBrokers: true, moves: true},
 		fullDisk,
 		cutLink,
 	}
@@ -74,7 +77,7 @@ func selectFaults(t *testing.T, names string) (selected []fault) {
 
 func (x *chaos) killBroker(at target) func() {
 	at.victim.kill()
-	return at.victim.launch
+	return func() { x.launchElsewhere(at.victim, at.witness) }
 }
 
 func (x *chaos) pauseBroker(at target) func() {
@@ -87,14 +90,35 @@ func (x *chaos) pauseBroker(at target) func() {
 }
 
 func (x *chaos) restartBrokers(at target) func() {
-	for _, b := range x.c.nodes {
+	for i, b := range x.c.nodes {
 		b.stop()
 		x.awaitProgress(fmt.Sprintf("while node %d is stopped", b.number), at.waited)
-		b.launch()
+		x.launchElsewhere(b, x.c.nodes[(i+1)%len(x.c.nodes)])
 		b.await()
 	}
 	return func() {}
 }
+
+// awaitMovedBrokers requires that brokers have settled at their new addresses. Writes continue
+// without gossip, but a broker that gossip cannot reach distrusts its clock and stops retention.
+func (x *chaos) awaitMovedBrokers() {
+	for _, b := range x.c.nodes {
+		if _, err := os.Stat(filepath.Join(b.data, "raft", b.hostname)); err != nil {
+			x.t.Errorf("%v: node %d has not adopted its hostname: %v", errNoFault, b.number, err)
+		}
+		waitUntil(x.t, fmt.Sprintf("node %d trusts its clock", b.number), func() bool {
+			res, err := (&http.Client{Timeout: callTimeout}).Get("http://" + b.ports[1] + "/metrics")
+			if err != nil {
+				return false
+			}
+			defer res.Body.Close()
+			text, _ := io.ReadAll(res.Body)
+			return trustedClock.Match(text)
+		})
+	}
+}
+
+var trustedClock = regexp.MustCompile(`(?m)^malachi_clock_trusted_ratio(\{.*\})? 1$`)
 
 // hangDisk blocks the system calls that change a disk. Unlike a frozen file
 // system, that cannot outlive the test.

@@ -149,7 +149,7 @@ func startChaos(t *testing.T) *chaos {
 // and heals them. The operations start just before, or some seconds later.
 func (x *chaos) runRound(rng *rand.Rand, faults []fault, duration time.Duration, ops ...operation) delays {
 	order := rng.Perm(len(x.c.nodes))
-	victim, peer := x.c.nodes[order[0]], x.c.nodes[order[1]]
+	victim, peer, witness := x.c.nodes[order[0]], x.c.nodes[order[1]], x.c.nodes[order[2]]
 	what := fmt.Sprintf("node %d (peer %d):", victim.number, peer.number)
 	for _, f := range faults {
 		what += " " + f.name
@@ -171,14 +171,14 @@ func (x *chaos) runRound(rng *rand.Rand, faults []fault, duration time.Duration,
 	during := delays{}
 	func() {
 		for _, f := range faults {
-			defer f.inject(x, target{victim, peer, during})()
+			defer f.inject(x, target{victim, peer, witness, during})()
 		}
 		last := faults[len(faults)-1]
 		for began := time.Now(); !last.allBrokers && time.Since(began) < duration; {
 			x.awaitProgress("during "+what, during)
 		}
 		if last.halfWorking {
-			x.awaitDiagnosis(victim, peer, x.c.nodes[order[2]])
+			x.awaitDiagnosis(victim, peer, witness)
 		}
 	}()
 	after := delays{}
@@ -188,6 +188,9 @@ func (x *chaos) runRound(rng *rand.Rand, faults []fault, duration time.Duration,
 		b.await() // fails if it has crashed
 	}
 	x.c.awaitRecovery()
+	if faults[len(faults)-1].moves {
+		x.awaitMovedBrokers()
+	}
 	x.t.Logf("    during: %v; after: %.1fs", during, slices.Max(slices.Collect(maps.Values(after))).Seconds())
 	return during
 }

@@ -3,6 +3,7 @@
 package drill
 
 import (
+	"cmp"
 	"context"
 	"flag"
 	"fmt"
@@ -29,14 +30,16 @@ const waitTimeout = 40 * time.Second
 
 // node is one broker process.
 type node struct {
-	t      *testing.T
-	number int
-	dir    string // configuration, data and ready file
-	data   string
-	ports  []string // api, ops, rpc, raft, gossip
-	extra  string   // configuration lines
-	wrap   []string // put before the command, such as one that enters a network namespace
-	id     string
+	t        *testing.T
+	number   int
+	dir      string // configuration, data and ready file
+	data     string
+	ports    []string // api, ops, rpc, raft, gossip
+	name     string   // if set, the broker advertises it and listens on every interface
+	extra    string   // configuration lines
+	wrap     []string // put before the command, such as one that enters a network namespace
+	hostname string   // set by wrap, if any
+	id       string
 	*process.Broker
 	log process.Log // of all processes
 }
@@ -101,12 +104,18 @@ func newCluster(t *testing.T, n int) *cluster {
 func (c *cluster) setFounders() {
 	var founders []string
 	for _, b := range c.nodes {
-		founders = append(founders, b.ports[2])
+		founders = append(founders, withHost(b.ports[2], b.name))
 	}
 	list := "[" + strings.Join(founders, ", ") + "]"
 	for _, b := range c.nodes {
 		b.extra += fmt.Sprintf("bootstrap_expect: %d\nfounders: %s\njoin: %s\n", len(c.nodes), list, list)
 	}
+}
+
+// withHost replaces the host of an address, unless host is empty.
+func withHost(address, host string) string {
+	old, port, _ := strings.Cut(address, ":")
+	return cmp.Or(host, old) + ":" + port
 }
 
 // add configures one more broker.
@@ -161,9 +170,16 @@ func (b *node) signal(s syscall.Signal) {
 func (b *node) launch() {
 	b.t.Helper()
 	bin, _ := binary()
-	text := fmt.Sprintf("data: %q\napi: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\nvnodes: 4\ndisk_reserve: 64MiB\n"+
-		"journal_file_bytes: 16MiB\njournal_max_bytes: 256MiB\n%s",
-		b.data, b.ports[0], b.ports[1], b.ports[2], b.ports[3], b.ports[4], b.extra)
+	text := fmt.Sprintf("data: %q\nvnodes: 4\ndisk_reserve: 64MiB\n"+
+		"journal_file_bytes: 16MiB\njournal_max_bytes: 256MiB\n%s", b.data, b.extra)
+	host := ""
+	if b.name != "" {
+		host = "0.0.0.0"
+		text += "advertise: " + b.name + "\n"
+	}
+	for i, key := range []string{"api", "ops", "rpc", "raft", "gossip"} {
+		text += key + ": " + withHost(b.ports[i], host) + "\n"
+	}
 	if err := os.WriteFile(b.config(), []byte(text), 0o600); err != nil {
 		b.t.Fatal(err)
 	}

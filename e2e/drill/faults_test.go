@@ -1,15 +1,22 @@
 package drill
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/malachilog/malachi/internal/pause"
 )
 
 // longDrills reports whether long drills are enabled, as they are by `make drill`.
@@ -34,12 +41,18 @@ func skipUnsupported(t *testing.T, what string, err error) {
 }
 
 // network puts each broker into a network namespace of its own, joined by a bridge, so that packets
-// between two of them can be dropped while clients in this process reach all.
+// between two of them can be dropped while clients in this process reach all. Clients use a
+// broker's fixed address. Brokers reach each other by name, at a second address that can move.
 type network struct {
 	t      *testing.T
 	c      *cluster
 	bridge string
 	cuts   int
+	dns    *nameServer
+	moving map[*node]string // each broker's second address
+	spare  string           // a second address that no broker's name leads to
+	holder *node            // the broker that has the spare address, if any
+	moves  int
 }
 
 // subnet is 10.<x>.<y>.0/24, chosen per process so that concurrent runs do not collide.
@@ -53,6 +66,7 @@ func newNetwork(t *testing.T, n int) *network {
 		t.Fatal(err)
 	}
 	w := &network{t: t, c: &cluster{t: t, binary: bin}, bridge: fmt.Sprintf("mb%d", os.Getpid())}
+	w.moving, w.spare = map[*node]string{}, w.address(100)
 	ip := func(args ...string) {
 		t.Helper()
 		if out, err := exec.Command("ip", args...).CombinedOutput(); err != nil {
@@ -68,6 +82,7 @@ func newNetwork(t *testing.T, n int) *network {
 	ip("link", "add", w.bridge, "type", "bridge")
 	ip("addr", "add", subnet()+".254/24", "dev", w.bridge)
 	ip("link", "set", w.bridge, "up")
+	w.dns = startNameServer(t)
 	for i := range n {
 		ns, here := w.namespace(i+1), fmt.Sprintf("mv%d-%d", os.Getpid(), i+1)
 		ip("netns", "add", ns)
@@ -80,7 +95,11 @@ func newNetwork(t *testing.T, n int) *network {
 		ip("-n", ns, "neigh", "add", subnet()+".253", "lladdr", "02:00:00:00:00:01", "dev", "eth0")
 		ip("-n", ns, "route", "add", "default", "via", subnet()+".253", "table", sinkTable)
 		b := w.c.add("insecure: true\n")
-		b.wrap = []string{"ip", "netns", "exec", ns}
+		b.name = fmt.Sprintf("node-%d.test", b.number)
+		w.moving[b] = w.address(100 + b.number)
+		ip("-n", ns, "addr", "add", w.moving[b]+"/32", "dev", "eth0")
+		w.dns.publish(b, w.address(b.number), w.moving[b])
+		w.setHostname(b)
 		for k := range b.ports {
 			b.ports[k] = fmt.Sprintf("%s:%d", w.address(i+1), 4040+k)
 		}
@@ -92,6 +111,137 @@ func newNetwork(t *testing.T, n int) *network {
 
 func (w *network) namespace(node int) string { return fmt.Sprintf("mn%d-%d", os.Getpid(), node) }
 func (w *network) address(node int) string   { return fmt.Sprintf("%s.%d", subnet(), node) }
+
+// ip runs the command of that name in a broker's namespace.
+func (w *network) ip(b *node, args ...string) string {
+	out, err := exec.Command("ip", append([]string{"-n", w.namespace(b.number)}, args...)...).CombinedOutput()
+	if err != nil {
+		w.t.Fatalf("%v: ip %v: %v: %s", errNoFault, args, err, out)
+	}
+	return string(out)
+}
+
+// setHostname gives a broker a new hostname from its next start on.
+func (w *network) setHostname(b *node) {
+	w.moves++
+	b.hostname = fmt.Sprintf("host-%d", w.moves)
+	b.wrap = []string{
+		"ip", "netns", "exec", w.namespace(b.number), "unshare", "--uts", "sh", "-ec",
+		`hostname "$0"; mount --bind "$1" /etc/resolv.conf; shift; exec "$@"`, b.hostname, w.dns.resolvConf,
+	}
+}
+
+// launchElsewhere starts a stopped broker with a new address and hostname, as an orchestrator does.
+// DNS lags, and meanwhile leads to heir, which has taken over the old address.
+func (w *network) launchElsewhere(b, heir *node) {
+	old := w.moving[b]
+	if w.holder != nil {
+		w.ip(w.holder, "addr", "del", w.spare+"/32", "dev", "eth0")
+	}
+	w.ip(b, "addr", "del", old+"/32", "dev", "eth0")
+	w.ip(b, "addr", "add", w.spare+"/32", "dev", "eth0")
+	w.ip(heir, "addr", "add", old+"/32", "dev", "eth0")
+	for _, o := range w.c.nodes {
+		w.ip(o, "neigh", "flush", "dev", "eth0")
+	}
+	w.moving[b], w.spare, w.holder = w.spare, old, heir
+	w.setHostname(b)
+	before := w.dns.countOwnLookups(b)
+	b.launch()
+	waitUntil(w.t, "the broker looks up its stale name", func() bool { return w.dns.countOwnLookups(b) > before })
+	_ = pause.For(w.t.Context(), dnsLag)
+	w.dns.publish(b, w.address(b.number), w.moving[b])
+}
+
+// dnsLag is how long a name stays stale after its broker has first looked it up.
+const dnsLag = time.Second
+
+// nameServer serves the brokers' names to the brokers and to this process.
+type nameServer struct {
+	resolvConf string // path
+
+	mu      sync.Mutex
+	records map[string]nameRecord // by name in wire format
+}
+
+type nameRecord struct {
+	fixed, moving net.IP
+	ownLookups    int
+}
+
+func startNameServer(t *testing.T) *nameServer {
+	host := subnet() + ".254"
+	conn, err := net.ListenPacket("udp", host+":53")
+	if err != nil {
+		skipUnsupported(t, "serve DNS", err)
+	}
+	s := &nameServer{resolvConf: filepath.Join(t.TempDir(), "resolv.conf"), records: map[string]nameRecord{}}
+	if err := os.WriteFile(s.resolvConf, []byte("nameserver "+host+"\n"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	system := net.DefaultResolver
+	net.DefaultResolver = &net.Resolver{PreferGo: true, Dial: func(context.Context, string, string) (net.Conn, error) {
+		return net.Dial("udp", host+":53")
+	}}
+	var serving sync.WaitGroup
+	t.Cleanup(func() {
+		_ = conn.Close()
+		serving.Wait()
+		net.DefaultResolver = system
+	})
+	serving.Go(func() {
+		for query := make([]byte, 1500); ; {
+			n, from, err := conn.ReadFrom(query)
+			if err != nil {
+				return
+			}
+			_, _ = conn.WriteTo(s.respond(query[:n], from.(*net.UDPAddr).IP), from)
+		}
+	})
+	return s
+}
+
+func wireName(b *node) (name string) {
+	for label := range strings.SplitSeq(b.name, ".") {
+		name += string(rune(len(label))) + label
+	}
+	return name
+}
+
+func (s *nameServer) publish(b *node, fixed, moving string) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.records[wireName(b)] = nameRecord{fixed: net.ParseIP(fixed).To4(), moving: net.ParseIP(moving).To4()}
+}
+
+// countOwnLookups returns how often a broker has looked up its name since it was published.
+func (s *nameServer) countOwnLookups(b *node) int {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.records[wireName(b)].ownLookups
+}
+
+// respond builds the response to a query (RFC 1035, section 4). It has only A records.
+func (s *nameServer) respond(query []byte, from net.IP) []byte {
+	const header, typeA = 12, "\x00\x01"
+	name, rest, _ := strings.Cut(string(query[header:]), "\x00")
+	out := append([]byte{query[0], query[1], 0x85, 0x80, 0, 1, 0, 0, 0, 0, 0, 0}, name+"\x00"+rest[:4]...)
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	r, known := s.records[name]
+	if !known || rest[:2] != typeA {
+		return out
+	}
+	ip := r.moving
+	if from.Equal(r.fixed) {
+		r.ownLookups++
+		s.records[name] = r
+	} else if from.String() == subnet()+".254" {
+		ip = r.fixed
+	}
+	out[7] = 1 // one answer, for the name in the question, with a TTL of 0
+	return append(append(out, 0xc0, header, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4), ip...)
+}
 
 // Ports of a broker in a namespace.
 const (
@@ -113,17 +263,11 @@ type route struct {
 // dropPackets cuts routes until heal is called. Clients still reach all brokers.
 func (w *network) dropPackets(routes ...route) (heal func()) {
 	w.cuts++
-	priority := fmt.Sprint(w.cuts) // cuts may overlap
-	ip := func(r route, args ...string) string {
-		out, err := exec.Command("ip", append([]string{"-n", w.namespace(r.from.number)}, args...)...).CombinedOutput()
-		if err != nil {
-			w.t.Fatalf("%v: ip %v: %v: %s", errNoFault, args, err, out)
-		}
-		return string(out)
-	}
+	priority := fmt.Sprint(w.cuts)    // cuts may overlap
+	addresses := maps.Clone(w.moving) // a broker may move before the cut heals
 	changeRules := func(verb string) {
 		for _, r := range routes {
-			ip(r, "rule", verb, "priority", priority, "to", w.address(r.to.number), "dport", r.ports,
+			w.ip(r.from, "rule", verb, "priority", priority, "to", addresses[r.to], "dport", r.ports,
 				"table", sinkTable)
 		}
 	}
@@ -131,7 +275,7 @@ func (w *network) dropPackets(routes ...route) (heal func()) {
 	return func() {
 		for _, r := range routes {
 			port, _, _ := strings.Cut(r.ports, "-")
-			got := ip(r, "route", "get", w.address(r.to.number), "ipproto", "tcp", "dport", port)
+			got := w.ip(r.from, "route", "get", addresses[r.to], "ipproto", "tcp", "dport", port)
 			if !strings.Contains(got, "table "+sinkTable) {
 				w.t.Errorf("%v: the route is %s", errNoFault, got)
 			}
