@@ -499,6 +499,15 @@ func retry(call func() error) error {
 	}
 }
 
+// syncWithFallback calls plain if the file system does not support full, as SMB on macOS does not
+// support F_FULLFSYNC. Any other failure is final, because a second sync could hide lost writes.
+func syncWithFallback(full, plain func() error) error {
+	if err := retry(full); !errors.Is(err, unix.ENOTSUP) {
+		return err
+	}
+	return retry(plain)
+}
+
 // Descriptors is how many files, connections included, this process may have open at a time. The Go
 // runtime has raised it as far as the system lets it.
 func Descriptors() int {

@@ -12,10 +12,10 @@ import (
 const directFlags = 0
 
 func dataSync(fd int) error {
-	return retry(func() error {
+	return syncWithFallback(func() error {
 		_, err := unix.FcntlInt(uintptr(fd), unix.F_FULLFSYNC, 0)
 		return err
-	})
+	}, func() error { return unix.Fsync(fd) })
 }
 
 func syncFS(int) error { return errors.Join(unix.Sync(), errors.ErrUnsupported) }
