@@ -203,7 +203,7 @@ func logDBConfig() config.LogDBConfig {
 	c := config.GetTinyMemLogDBConfig()
 	c.Shards = 1
 	c.KVWriteBufferSize = 2 << 20
-	c.KVMaxWriteBufferNumber = 2
+	c.KVMaxWriteBufferNumber = 4 // with two, dragonboat refuses proposals during every flush
 	c.KVMaxBytesForLevelBase = 16 << 20
 	c.KVTargetFileSizeBase = 2 << 20
 	c.KVLRUCacheSize = 1 << 20
