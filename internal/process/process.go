@@ -16,6 +16,8 @@ import (
 	"runtime"
 	"sync"
 	"time"
+
+	_ "github.com/malachilog/malachi/internal/testenv" // shared test set-up
 )
 
 // ErrEnded means that the process exited before it became ready.

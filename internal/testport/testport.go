@@ -11,6 +11,8 @@ import (
 	"net"
 	"strconv"
 	"testing"
+
+	_ "github.com/malachilog/malachi/internal/testenv" // shared test set-up
 )
 
 const (

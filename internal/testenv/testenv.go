@@ -1,0 +1,17 @@
+// Package testenv is the shared set-up of all test binaries, and does nothing in other programs. It
+// keeps tests, and the processes that they start, away from the cloud metadata service.
+//
+// Go has no hook for all test binaries, so this package is imported by the code that needs it: the
+// S3 driver, and the packages that tests use to start brokers.
+package testenv
+
+import (
+	"os"
+	"testing"
+)
+
+func init() {
+	if testing.Testing() {
+		_ = os.Setenv("AWS_EC2_METADATA_DISABLED", "true") // fails only for an invalid name
+	}
+}
