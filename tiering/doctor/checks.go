@@ -83,29 +83,45 @@ func (p *checker) checkConditionalPut(ctx context.Context) (string, error) {
 	case err != nil:
 		return "", err
 	}
-	_, err := p.b.Put(ctx, p.key("once"), second, create)
+	overwrite := func() error {
+		_, err := p.b.Put(ctx, p.key("once"), second, create)
+		return err
+	}
 	return "an object that exists is not replaced",
-		p.expectOverwriteRejected(ctx, "once", objectstore.WantContent(first), err,
+		p.expectOverwriteRejected(ctx, "once", objectstore.WantContent(first), overwrite,
 			"the store overwrites objects on conditional puts (it ignores If-None-Match: *): "+
 				"two brokers could overwrite each other's work; "+
 				"use a store, or a version of it, that honours them")
 }
 
-// expectOverwriteRejected checks that a second conditional create failed and left the object
+// overwriteAttempts limits the attempts to get a definite response to a second conditional create.
+const overwriteAttempts = 3
+
+// expectOverwriteRejected checks that a second conditional create fails and leaves the object
 // unchanged.
 func (p *checker) expectOverwriteRejected(
-	ctx context.Context, name string, first objectstore.Want, err error, lie string,
+	ctx context.Context, name string, first objectstore.Want, overwrite func() error, lie string,
 ) error {
+	inconclusive := func(err error) bool { return objectstore.Unknown(err) && !errors.Is(err, objectstore.ErrExists) }
+	err := overwrite()
+	for try := 1; try < overwriteAttempts && inconclusive(err); try++ {
+		err = overwrite()
+	}
 	switch {
 	case err == nil:
 		return fault("%s", lie)
-	case !errors.Is(err, objectstore.ErrExists) && !objectstore.Unknown(err):
+	case !errors.Is(err, objectstore.ErrExists) && !inconclusive(err):
 		return err
 	}
-	if err = objectstore.ReadBack(ctx, p.b, p.key(name), first); errors.Is(err, objectstore.ErrCorrupt) {
+	back := objectstore.ReadBack(ctx, p.b, p.key(name), first)
+	switch {
+	case errors.Is(back, objectstore.ErrCorrupt):
 		return fault("the store rejects a conditional put but still overwrites the object: do not use it")
+	case back == nil && inconclusive(err):
+		return warn("not checked, because the store gave no definite response to a conditional write: "+
+			"run this again (%s)", rootCause(err))
 	}
-	return err
+	return back
 }
 
 // checkMultipart uploads an object in two parts, checks that a second upload is rejected, and
@@ -126,24 +142,49 @@ func (p *checker) checkMultipart(ctx context.Context) (string, error) {
 		return "", fault("a multipart upload was read back with different content: do not use this store (%s)",
 			rootCause(back))
 	}
-	up, err := p.uploadParts(ctx, "parts", create, []byte("the second"))
-	err = p.expectOverwriteRejected(ctx, "parts", want, err,
+	var up objectstore.Upload
+	overwrite := func() (err error) {
+		up, err = p.uploadParts(ctx, "parts", create, []byte("the second"))
+		return err
+	}
+	err = p.expectOverwriteRejected(ctx, "parts", want, overwrite,
 		"the store ignores conditions when completing a multipart upload (If-None-Match: *): two brokers could "+
 			"overwrite each other's segments above 256 MiB; use a store, or a version of it, that honours them")
 	if err != nil {
 		return "", err
 	}
-	if up == nil { // StartUpload got no response
-		return "multipart uploads work", nil
+	if up == nil { // StartUpload already evaluated the condition
+		return "multipart uploads can be completed", nil
 	}
 	if err := up.Abort(ctx); err != nil {
 		return "", err
 	}
-	if _, err := up.Parts(ctx); !errors.Is(err, objectstore.ErrNoUpload) {
+	switch _, err := up.Parts(ctx); {
+	case err == nil:
 		return "", warn("an aborted multipart upload still exists and may incur charges: " +
 			"add a lifecycle rule that aborts incomplete uploads")
+	case !errors.Is(err, objectstore.ErrNoUpload):
+		return "", err
 	}
 	return "multipart uploads can be completed and aborted", nil
+}
+
+// checkUploadList looks for an incomplete upload by prefix, as a sweep does.
+func (p *checker) checkUploadList(ctx context.Context) (string, error) {
+	up, err := p.b.StartUpload(ctx, p.key("incomplete"), objectstore.PutOptions{})
+	if err != nil {
+		return "", err
+	}
+	p.uploads = append(p.uploads, up)
+	page, err := p.b.ListUploads(ctx, p.prefix, "", 0)
+	if err != nil {
+		return "", err
+	}
+	if !slices.ContainsFunc(page.Uploads, func(u objectstore.UploadInfo) bool { return u.Key == up.Key() }) {
+		return "", warn("a listing omits an incomplete upload, so sweeps cannot remove abandoned ones: " +
+			"add a lifecycle rule that aborts them, unless the store expires them itself, as MinIO does")
+	}
+	return "listings include incomplete uploads", nil
 }
 
 // uploadParts performs a multipart upload.
@@ -177,69 +218,60 @@ func (p *checker) checkChecksums(ctx context.Context) (string, error) {
 	switch {
 	case err == nil:
 		return "", fault("the store accepts data with a wrong checksum, so corruption in transit goes undetected; " +
-			"add checksums=none to the URL " +
-			"to verify uploads by reading them back")
+			"use an s3: URL with checksums=none to verify uploads by reading them back")
 	case errors.Is(err, objectstore.ErrCorrupt), errors.Is(err, objectstore.ErrInvalid):
 		return "data with a wrong checksum is rejected", nil
 	}
 	return "", err
 }
 
-// checkClock compares the store's clock with this machine's. Directory buckets are skipped.
-func (p *checker) checkClock(ctx context.Context) {
-	asked, cancel := withCheckTimeout(ctx)
-	info, err := p.b.Head(asked, p.first)
-	cancel()
-	if err == nil && info.Modified.IsZero() {
-		return
+// checkClock compares the store's clock with this machine's.
+func (p *checker) checkClock(ctx context.Context) (string, error) {
+	info, err := p.b.Head(ctx, p.first)
+	if err != nil {
+		return "", err
 	}
-	p.runCheck(ctx, "clock", func(context.Context) (string, error) {
-		skew, way := p.from.Sub(info.Modified), "behind"
-		if ahead := info.Modified.Sub(p.to); ahead > skew {
-			skew, way = ahead, "ahead of"
-		}
-		if err == nil && skew > MaxSkew {
-			err = fault("the store's clock is %v %s this machine's: synchronize both with NTP; "+
-				"stores reject all requests beyond 15 minutes",
-				skew.Round(time.Second), way)
-		}
-		return "the store's clock agrees with this machine's", err
-	})
+	if info.Modified.IsZero() {
+		return "", warn("not checked, because the store reports no modification times: compare the clocks manually")
+	}
+	skew, way := p.from.Sub(info.Modified), "behind"
+	if ahead := info.Modified.Sub(p.to); ahead > skew {
+		skew, way = ahead, "ahead of"
+	}
+	if skew > MaxSkew {
+		return "", fault("the store's clock is %v %s this machine's: synchronize both with NTP; "+
+			"stores reject all requests beyond 15 minutes", skew.Round(time.Second), way)
+	}
+	return "the store's clock agrees with this machine's", nil
 }
 
-// checkLifecycle checks the lifecycle rules and versioning, if the bucket supports them.
-func (p *checker) checkLifecycle(ctx context.Context) {
-	asked, cancel := withCheckTimeout(ctx)
-	r, err := objectstore.RulesOf(asked, p.b, "")
-	cancel()
-	if errors.Is(err, objectstore.ErrInvalid) {
-		return
+// checkLifecycle judges the result of objectstore.RulesOf.
+func checkLifecycle(r objectstore.Rules, err error) (string, error) {
+	switch {
+	case err != nil:
+		return "", warn("not checked, because the rules cannot be read: allow s3:GetLifecycleConfiguration, "+
+			"or check manually that no rule deletes or archives objects (%s)", rootCause(err))
+	case len(r.Expire) > 0:
+		return "", fault("a lifecycle rule deletes objects that Malachi still needs: remove it, "+
+			"or exclude this prefix (%s)", strings.Join(r.Expire, ", "))
+	case len(r.Archive) > 0:
+		return "", fault("a lifecycle rule archives objects, which makes them unreadable: remove it, "+
+			"or exclude this prefix (%s)", strings.Join(r.Archive, ", "))
 	}
-	p.runCheck(ctx, "lifecycle", func(context.Context) (string, error) {
-		switch {
-		case err != nil:
-			return "", warn("the bucket's rules cannot be read: "+
-				"allow s3:GetLifecycleConfiguration and s3:GetBucketVersioning, or check manually that no "+
-				"rule deletes objects (%s)", rootCause(err))
-		case len(r.Expire) > 0:
-			return "", fault("a lifecycle rule deletes objects that Malachi still needs: remove it, "+
-				"or exclude this prefix (%s)", strings.Join(r.Expire, ", "))
-		case len(r.Archive) > 0:
-			return "", fault("a lifecycle rule archives objects, which makes them unreadable: remove it, "+
-				"or exclude this prefix (%s)", strings.Join(r.Archive, ", "))
-		}
-		return "no rule deletes or archives objects", nil
-	})
-	if err != nil {
-		return
+	return "no rule deletes or archives objects", nil
+}
+
+// checkVersioning checks that deleted objects are eventually removed.
+func (p *checker) checkVersioning(ctx context.Context, r objectstore.Rules) (string, error) {
+	switch versioned, err := objectstore.IsVersioned(ctx, p.b); {
+	case err != nil:
+		return "", warn("not checked, because the setting cannot be read: allow s3:GetBucketVersioning, "+
+			"or check manually that deleted objects are not kept indefinitely (%s)", rootCause(err))
+	case versioned && !r.ExpiresNoncurrent:
+		return "", warn("the bucket keeps deleted objects as noncurrent versions, which incur charges: " +
+			"make sure that a lifecycle rule removes noncurrent versions after a few days")
 	}
-	p.runCheck(ctx, "versioning", func(context.Context) (string, error) {
-		if r.KeepsDeleted {
-			return "", warn("the bucket keeps deleted objects as noncurrent versions, which incur charges: " +
-				"add a lifecycle rule that removes noncurrent versions after a few days")
-		}
-		return "deleted objects are not kept indefinitely as noncurrent versions", nil
-	})
+	return "deleted objects are not kept indefinitely as noncurrent versions", nil
 }
 
 // cleanUp deletes all test objects and uploads, and verifies the deletions.

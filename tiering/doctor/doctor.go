@@ -40,7 +40,8 @@ const checkTimeout = time.Minute
 // MaxSkew is how far the store's clock may be from this machine's.
 const MaxSkew = time.Minute
 
-// Examine runs all checks. If the first put fails, it returns only that finding.
+// Examine runs all checks, and reports those that the store does not permit as warnings.
+// If the first put fails, it returns only that finding.
 func Examine(ctx context.Context, b objectstore.Bucket) []Finding {
 	p := newChecker(b)
 	if !p.runCheck(ctx, "put", p.checkPut) {
@@ -52,9 +53,18 @@ func Examine(ctx context.Context, b objectstore.Bucket) []Finding {
 	p.runCheck(ctx, "list", p.checkList)
 	p.runCheck(ctx, "conditional put", p.checkConditionalPut)
 	p.runCheck(ctx, "multipart", p.checkMultipart)
+	p.runCheck(ctx, "upload list", p.checkUploadList)
 	p.runCheck(ctx, "checksum", p.checkChecksums)
-	p.checkClock(ctx)
-	p.checkLifecycle(ctx)
+	asked, cancel := withCheckTimeout(ctx)
+	rules, err := objectstore.RulesOf(asked, b, "")
+	cancel()
+	if !errors.Is(err, objectstore.ErrNoProber) { // a directory has no clock, rules or versions
+		p.runCheck(ctx, "clock", p.checkClock)
+		p.runCheck(ctx, "lifecycle", func(context.Context) (string, error) { return checkLifecycle(rules, err) })
+		p.runCheck(ctx, "versioning", func(ctx context.Context) (string, error) {
+			return p.checkVersioning(ctx, rules)
+		})
+	}
 	p.runCheck(context.WithoutCancel(ctx), "delete", p.cleanUp)
 	return p.found
 }
@@ -64,7 +74,7 @@ func Examine(ctx context.Context, b objectstore.Bucket) []Finding {
 func Brief(ctx context.Context, b objectstore.Bucket) []Finding {
 	p := newChecker(b)
 	if p.runCheck(ctx, "conditional put", p.checkConditionalPut) {
-		p.checkClock(ctx)
+		p.runCheck(ctx, "clock", p.checkClock)
 	}
 	out := p.faults()
 	if p.runCheck(context.WithoutCancel(ctx), "delete", p.cleanUp); len(out) == 0 {

@@ -43,7 +43,7 @@ func clean(t *testing.T, mem *memstore.Store) {
 func TestHealthyBucketPasses(t *testing.T) {
 	mem := memstore.New(memstore.Config{})
 	found := doctor.Examine(t.Context(), mem)
-	if len(found) != 10 || len(not(found)) > 0 {
+	if len(found) != 11 || len(not(found)) > 0 {
 		t.Errorf("%+v", found)
 	}
 	if found := doctor.Brief(t.Context(), mem); len(found) > 0 {
@@ -54,12 +54,13 @@ func TestHealthyBucketPasses(t *testing.T) {
 
 func TestPersistentFaultsAreReported(t *testing.T) {
 	for name, c := range map[string]struct {
-		fault memstore.Fault
-		skew  time.Duration
-		rules objectstore.Rules
-		want  []string
-		says  string
-		brief []string
+		fault     memstore.Fault
+		skew      time.Duration
+		rules     objectstore.Rules
+		versioned bool
+		want      []string
+		says      string
+		brief     []string
 	}{
 		"throttled": {
 			fault: memstore.Fault{Kind: memstore.Throttle503}, want: []string{"put: fault"}, says: "SlowDown",
@@ -147,10 +148,15 @@ func TestPersistentFaultsAreReported(t *testing.T) {
 		"archives": {
 			rules: objectstore.Rules{Archive: []string{"cold"}}, want: []string{"lifecycle: fault"}, says: "cold",
 		},
-		"versions": {rules: objectstore.Rules{KeepsDeleted: true}, want: []string{"versioning: warning"}},
+		"versions":        {versioned: true, want: []string{"versioning: warning"}},
+		"versions expire": {versioned: true, rules: objectstore.Rules{ExpiresNoncurrent: true}},
+		"no verdict on overwrites": {
+			fault: memstore.Fault{Kind: memstore.Internal500, Op: memstore.Complete, Skip: 1},
+			want:  []string{"multipart: warning"}, says: "not checked",
+		},
 		"rules denied": {
-			fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Rules}, want: []string{"lifecycle: warning"},
-			says: "s3:GetLifecycleConfiguration",
+			fault: memstore.Fault{Kind: memstore.Denied403, Op: memstore.Rules},
+			want:  []string{"lifecycle: warning", "versioning: warning"}, says: "s3:GetLifecycleConfiguration",
 		},
 		"keeps": {
 			fault: memstore.Fault{Kind: memstore.DeleteNothing}, want: []string{"delete: fault"},
@@ -168,6 +174,7 @@ func TestPersistentFaultsAreReported(t *testing.T) {
 				arm := func() {
 					mem.SetSkew(c.skew)
 					mem.SetRules(c.rules)
+					mem.SetVersioned(c.versioned)
 					if c.fault.Kind != 0 {
 						mem.Inject(c.fault)
 					}
@@ -268,7 +275,8 @@ func TestDiagnosesRealS3Server(t *testing.T) {
 		"minio://" + host + "/not-there?tls=false":                        "there is no such bucket",
 		"s3://" + bucket + "?path_style=true&endpoint=http://127.0.0.1:1": "is unreachable",
 	} {
-		if found := examine(t, url); len(not(found)) > 0 && want == "" ||
+		// versitygw has no lifecycle API.
+		if found := examine(t, url); want == "" && !slices.Equal(not(found), []string{"lifecycle: warning"}) ||
 			want != "" && (len(found) != 1 || !strings.Contains(found[0].Text, want)) {
 			t.Errorf("%s: %+v", url, found)
 		}

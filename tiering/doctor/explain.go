@@ -30,7 +30,10 @@ func Explain(err error) string {
 		return "the credentials have expired: get new ones"
 	case errors.Is(err, objectstore.ErrNoBucket):
 		return "there is no such bucket: create it, or correct its name in the URL"
-	case e.Code == "InvalidAccessKeyId", e.Code == "SignatureDoesNotMatch", e.Code == "XAdminUserNotFound":
+	case e.Code == "SignatureDoesNotMatch":
+		return "the store does not accept the credentials: check AWS_SECRET_ACCESS_KEY, " +
+			"and that no proxy rewrites signed headers such as Host (" + rootCause(err) + ")"
+	case e.Code == "InvalidAccessKeyId", e.Code == "XAdminUserNotFound":
 		return "the store does not accept the credentials: check AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY (" +
 			rootCause(err) + ")"
 	case e.Code == objectstore.CodeArchived:

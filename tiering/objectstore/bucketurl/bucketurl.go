@@ -289,6 +289,11 @@ func (b *Bucket) Rules(ctx context.Context, prefix string) (objectstore.Rules, e
 	return objectstore.RulesOf(ctx, b.Bucket, prefix)
 }
 
+// Versioned implements objectstore.Prober.
+func (b *Bucket) Versioned(ctx context.Context) (bool, error) {
+	return objectstore.IsVersioned(ctx, b.Bucket)
+}
+
 // PutDamaged implements objectstore.Prober.
 func (b *Bucket) PutDamaged(ctx context.Context, key string) error {
 	return objectstore.PutDamaged(ctx, b.Bucket, key)

@@ -44,16 +44,17 @@ type Config struct {
 type Store struct {
 	cfg Config
 
-	mu      sync.Mutex
-	gone    bool
-	objects map[string]object
-	uploads map[string]*parts
-	bytes   int64
-	etag    int
-	faults  []*activeFault
-	skew    time.Duration
-	calls   map[Op]int
-	rules   objectstore.Rules
+	mu        sync.Mutex
+	gone      bool
+	objects   map[string]object
+	uploads   map[string]*parts
+	bytes     int64
+	etag      int
+	faults    []*activeFault
+	skew      time.Duration
+	calls     map[Op]int
+	rules     objectstore.Rules
+	versioned bool
 }
 
 var (
@@ -122,6 +123,23 @@ func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, er
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.rules, nil
+}
+
+// SetVersioned sets the result of Versioned. The store keeps no versions.
+func (s *Store) SetVersioned(on bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.versioned = on
+}
+
+// Versioned implements objectstore.Prober. It counts as a Rules request.
+func (s *Store) Versioned(ctx context.Context) (bool, error) {
+	if _, err := s.beginRequest(ctx, Rules, ""); err != nil {
+		return false, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.versioned, nil
 }
 
 // PutDamaged implements objectstore.Prober. Only a store with the fault WrongBody takes it.

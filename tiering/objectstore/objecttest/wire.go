@@ -52,6 +52,7 @@ func RunWire(t *testing.T, d Wire) {
 		{"CompleteFails", wireCompleteFails},
 		{"EndlessAnswer", wireEndless},
 		{"EmptyPages", wireEmptyPages},
+		{"Rules", wireRules},
 		{"Credentials", wireCredentials},
 		{"ConnectionRefused", wireConnectionRefused},
 	} {

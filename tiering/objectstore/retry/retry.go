@@ -301,6 +301,16 @@ func (b *Bucket) Rules(ctx context.Context, prefix string) (r objectstore.Rules,
 	return r, err
 }
 
+// Versioned implements objectstore.Prober.
+func (b *Bucket) Versioned(ctx context.Context) (on bool, err error) {
+	err = b.doWithRetry(ctx, call{op: "rules", idleTimeout: b.cfg.IdleTimeout},
+		func(ctx context.Context, _ func()) (err error) {
+			on, err = objectstore.IsVersioned(ctx, b.inner)
+			return err
+		})
+	return on, err
+}
+
 // PutDamaged implements objectstore.Prober.
 func (b *Bucket) PutDamaged(ctx context.Context, key string) error {
 	var refused error

@@ -1,4 +1,5 @@
-// Package s3code interprets S3 responses for the S3 drivers: error codes and content ranges.
+// Package s3code interprets S3 responses for the S3 drivers: error codes, content ranges and
+// lifecycle rules.
 package s3code
 
 import (
@@ -159,7 +160,7 @@ func MessageError(code, message string) error {
 // CheckClass refuses, with ErrInvalid, the storage classes of Amazon S3 whose objects have to be
 // restored for hours before they can be read.
 func CheckClass(op, key, class string) error {
-	if class == "GLACIER" || class == "DEEP_ARCHIVE" {
+	if isArchive(class) {
 		return objectstore.Fail(op, key, objectstore.ErrInvalid,
 			fmt.Errorf("storage class %s is an archive and cannot be read directly: use GLACIER_IR, "+
 				"STANDARD_IA or none", class))

@@ -70,19 +70,37 @@ func (s *Store) Put(
 	if err := objectstore.CheckPut(key, c); err != nil {
 		return objectstore.Info{}, err
 	}
-	class, err := s.storageClass("put", key, opts)
+	in, err := s.newPutInput(ctx, key, c, opts)
 	if err != nil {
 		return objectstore.Info{}, err
 	}
 	body := objectstore.NewSender(c)
+	in.Body = body
+	out, err := s.client.PutObject(ctx, in, s.unsigned...)
+	if err != nil {
+		return objectstore.Info{}, body.AttributeError("put", key, s.mapError(ctx, "put", key, err))
+	}
+	info := objectstore.Info{
+		Key: key, Size: c.Size, ETag: aws.ToString(out.ETag), Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumType),
+	}
+	return s.confirm(ctx, "put", objectstore.WantContent(c), info)
+}
+
+// newPutInput returns the request that puts c, without its body.
+func (s *Store) newPutInput(
+	ctx context.Context, key string, c objectstore.Content, opts objectstore.PutOptions,
+) (*s3.PutObjectInput, error) {
+	class, err := s.storageClass("put", key, opts)
+	if err != nil {
+		return nil, err
+	}
 	crc, md5sum, err := s.checksumHeaders(ctx, c)
 	if err != nil {
-		return objectstore.Info{}, contentError(ctx, "put", key, err)
+		return nil, contentError(ctx, "put", key, err)
 	}
-	out, err := s.client.PutObject(ctx, &s3.PutObjectInput{
+	return &s3.PutObjectInput{
 		Bucket:               &s.cfg.Bucket,
 		Key:                  &key,
-		Body:                 body,
 		ContentLength:        &c.Size,
 		ContentType:          aws.String("application/octet-stream"),
 		ChecksumCRC32C:       crc,
@@ -91,14 +109,7 @@ func (s *Store) Put(
 		StorageClass:         class,
 		ServerSideEncryption: types.ServerSideEncryption(s.cfg.SSE),
 		SSEKMSKeyId:          optional(s.cfg.KMSKey),
-	}, s.unsigned...)
-	if err != nil {
-		return objectstore.Info{}, body.AttributeError("put", key, s.mapError(ctx, "put", key, err))
-	}
-	info := objectstore.Info{
-		Key: key, Size: c.Size, ETag: aws.ToString(out.ETag), Sum: parseChecksum(out.ChecksumCRC32C, out.ChecksumType),
-	}
-	return s.confirm(ctx, "put", objectstore.WantContent(c), info)
+	}, nil
 }
 
 // contentError converts an error from reading the content to an *objectstore.Error.

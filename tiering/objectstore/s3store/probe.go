@@ -1,9 +1,7 @@
 package s3store
 
 import (
-	"bytes"
 	"context"
-	"errors"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -11,76 +9,55 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/objectstore/s3code"
 )
 
 var _ objectstore.Prober = (*Store)(nil)
 
-// Rules implements objectstore.Prober from the bucket's lifecycle configuration and versioning.
-// Stores that know neither give ErrInvalid.
+// Rules implements objectstore.Prober.
 func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, error) {
-	var rules objectstore.Rules
 	life, err := s.client.GetBucketLifecycleConfiguration(ctx,
 		&s3.GetBucketLifecycleConfigurationInput{Bucket: &s.cfg.Bucket})
-	if err = s.mapError(ctx, "lifecycle", "", err); err != nil && errorCode(err) != "NoSuchLifecycleConfiguration" {
-		return rules, err
+	if parseResponse(err).Code == s3code.NoLifecycle {
+		return objectstore.Rules{}, nil
 	}
-	cleans := false
-	if err == nil {
-		for _, r := range life.Rules {
-			if r.Status == types.ExpirationStatusEnabled && ruleAppliesTo(r, prefix) {
-				cleans = addRule(&rules, r) || cleans
-			}
-		}
-	}
-	v, err := s.client.GetBucketVersioning(ctx, &s3.GetBucketVersioningInput{Bucket: &s.cfg.Bucket})
 	if err != nil {
-		return rules, s.mapError(ctx, "versioning", "", err)
+		return objectstore.Rules{}, s.mapError(ctx, "lifecycle", "", err)
 	}
-	rules.KeepsDeleted = v.Status == types.BucketVersioningStatusEnabled && !cleans
-	return rules, nil
+	var rules []s3code.Rule
+	for _, r := range life.Rules {
+		rules = append(rules, convertRule(r))
+	}
+	return s3code.SummarizeRules(rules, prefix), nil
 }
 
-func errorCode(err error) string {
-	var e *objectstore.Error
-	if errors.As(err, &e) {
-		return e.Code
+func convertRule(r types.LifecycleRule) s3code.Rule {
+	out := s3code.Rule{
+		ID: aws.ToString(r.ID), Status: string(r.Status), ExpiresNoncurrent: r.NoncurrentVersionExpiration != nil,
+		Prefix:  aws.ToString(r.Prefix), //nolint:staticcheck // old rules have it there
+		Expires: r.Expiration != nil && (r.Expiration.Date != nil || aws.ToInt32(r.Expiration.Days) > 0),
 	}
-	return ""
-}
-
-// ruleAppliesTo reports whether a rule can match keys with the prefix. Tag filters never match,
-// because Malachi sets no tags.
-func ruleAppliesTo(r types.LifecycleRule, prefix string) bool {
-	of := aws.ToString(r.Prefix) //nolint:staticcheck // old rules have it there
 	if f := r.Filter; f != nil {
-		if f.Tag != nil || f.And != nil && len(f.And.Tags) > 0 {
-			return false
-		}
-		of += aws.ToString(f.Prefix)
+		out.Prefix += aws.ToString(f.Prefix)
+		out.Tagged = f.Tag != nil && aws.ToString(f.Tag.Key) != ""
 		if f.And != nil {
-			of += aws.ToString(f.And.Prefix)
+			out.Prefix += aws.ToString(f.And.Prefix)
+			out.Tagged = out.Tagged || len(f.And.Tags) > 0
 		}
-	}
-	return strings.HasPrefix(of, prefix) || strings.HasPrefix(prefix, of)
-}
-
-// addRule adds r's effects to rules, and reports whether it expires noncurrent versions.
-func addRule(rules *objectstore.Rules, r types.LifecycleRule) (cleans bool) {
-	name := aws.ToString(r.ID)
-	if name == "" {
-		name = "without a name"
-	}
-	if e := r.Expiration; e != nil && (e.Date != nil || aws.ToInt32(e.Days) > 0) {
-		rules.Expire = append(rules.Expire, name)
 	}
 	for _, t := range r.Transitions {
-		if t.StorageClass == types.TransitionStorageClassGlacier ||
-			t.StorageClass == types.TransitionStorageClassDeepArchive {
-			rules.Archive = append(rules.Archive, name)
-			break
-		}
+		out.Classes = append(out.Classes, string(t.StorageClass))
 	}
-	return r.NoncurrentVersionExpiration != nil
+	return out
+}
+
+// Versioned implements objectstore.Prober.
+func (s *Store) Versioned(ctx context.Context) (bool, error) {
+	v, err := s.client.GetBucketVersioning(ctx, &s3.GetBucketVersioningInput{Bucket: &s.cfg.Bucket})
+	if err != nil {
+		return false, s.mapError(ctx, "versioning", "", err)
+	}
+	return v.Status == types.BucketVersioningStatusEnabled, nil
 }
 
 // PutDamaged implements objectstore.Prober.
@@ -91,18 +68,11 @@ func (s *Store) PutDamaged(ctx context.Context, key string) error {
 		_, err := s.Put(ctx, key, c, objectstore.PutOptions{})
 		return err
 	}
-	sent, promised := []byte("what is sent"), []byte("what was meant")
-	crc, md5sum, err := s.checksumHeaders(ctx, objectstore.ContentOf(promised))
+	in, err := s.newPutInput(ctx, key, objectstore.ContentOf([]byte("what was meant")), objectstore.PutOptions{})
 	if err != nil {
-		return contentError(ctx, "put", key, err)
+		return err
 	}
-	_, err = s.client.PutObject(ctx, &s3.PutObjectInput{
-		Bucket:         &s.cfg.Bucket,
-		Key:            &key,
-		Body:           bytes.NewReader(sent),
-		ContentLength:  aws.Int64(int64(len(sent))),
-		ChecksumCRC32C: crc,
-		ContentMD5:     md5sum,
-	}, s.unsigned...)
+	in.Body = strings.NewReader("what is stored")
+	_, err = s.client.PutObject(ctx, in, s.unsigned...)
 	return s.mapError(ctx, "put", key, err)
 }

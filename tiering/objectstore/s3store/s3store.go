@@ -4,8 +4,8 @@
 // response.
 //
 // Bodies stream from the caller's io.ReaderAt, with their CRC32C in a signed header, so the payload
-// is not hashed again for the signature. No goroutines outlive a call; the HTTP client keeps
-// connections until Close.
+// is not hashed again for the signature. No goroutines outlive a call; the HTTP client closes
+// idle connections after a minute.
 package s3store
 
 import (
@@ -15,7 +15,6 @@ import (
 	"net/http"
 	"net/url"
 	"strings"
-	"sync"
 	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -24,7 +23,9 @@ import (
 	"github.com/aws/aws-sdk-go-v2/service/s3"
 	"github.com/aws/aws-sdk-go-v2/service/s3/types"
 	"github.com/aws/smithy-go"
+	"github.com/aws/smithy-go/middleware"
 
+	_ "github.com/malachilog/malachi/internal/testenv" // shared test set-up
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/multipart"
 	"github.com/malachilog/malachi/tiering/objectstore/s3code"
@@ -104,11 +105,10 @@ type Deps struct {
 // Store is a bucket.
 type Store struct {
 	multipart.Uploads
-	cfg       Config
-	client    *s3.Client
-	creds     aws.CredentialsProvider
-	unsigned  []func(*s3.Options)
-	closeIdle func()
+	cfg      Config
+	client   *s3.Client
+	creds    aws.CredentialsProvider
+	unsigned []func(*s3.Options)
 }
 
 var _ objectstore.Bucket = (*Store)(nil)
@@ -122,9 +122,8 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 	if cfg.Checksums == "" {
 		cfg.Checksums = CRC32C
 	}
-	client, closeIdle := newHTTPClient()
 	opts := []func(*config.LoadOptions) error{
-		config.WithHTTPClient(client), config.WithRetryer(func() aws.Retryer { return aws.NopRetryer{} }),
+		config.WithHTTPClient(newHTTPClient()), config.WithRetryer(func() aws.Retryer { return aws.NopRetryer{} }),
 	}
 	if cfg.Region != "" {
 		opts = append(opts, config.WithRegion(cfg.Region))
@@ -143,10 +142,11 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 		return nil, fmt.Errorf("open s3 bucket %s: %w: no region: name one, or set AWS_REGION",
 			cfg.Bucket, objectstore.ErrInvalid)
 	}
-	s := &Store{cfg: cfg, creds: ac.Credentials, closeIdle: closeIdle}
+	s := &Store{cfg: cfg, creds: ac.Credentials}
 	s.client = s3.NewFromConfig(ac, func(o *s3.Options) {
 		o.UsePathStyle = cfg.PathStyle
 		o.HTTPClient = limitingClient{o.HTTPClient}
+		o.APIOptions = append(o.APIOptions, unsignAcceptEncoding)
 		o.Credentials = taggingProvider{ac.Credentials}
 		if cfg.Endpoint != "" {
 			o.BaseEndpoint = aws.String(cfg.Endpoint)
@@ -165,26 +165,21 @@ func Open(ctx context.Context, cfg Config, deps Deps) (*Store, error) {
 
 // newHTTPClient is an HTTP client for few hosts and large bodies. Connecting has deadlines of its
 // own; the rest is the caller's context.
-func newHTTPClient() (client *awshttp.BuildableClient, closeIdle func()) {
-	var mu sync.Mutex
-	var made []*http.Transport
-	client = awshttp.NewBuildableClient().WithTransportOptions(func(tr *http.Transport) {
+func newHTTPClient() *awshttp.BuildableClient {
+	return awshttp.NewBuildableClient().WithTransportOptions(func(tr *http.Transport) {
 		tr.MaxIdleConns, tr.MaxIdleConnsPerHost = 128, 128
 		tr.IdleConnTimeout = 60 * time.Second
 		tr.TLSHandshakeTimeout = 10 * time.Second
 		tr.DisableCompression = true // objects must not be transformed
 		tr.ReadBufferSize, tr.WriteBufferSize = 128<<10, 128<<10
-		mu.Lock()
-		made = append(made, tr)
-		mu.Unlock()
 	})
-	return client, func() {
-		mu.Lock()
-		defer mu.Unlock()
-		for _, tr := range made {
-			tr.CloseIdleConnections()
-		}
-	}
+}
+
+// unsignAcceptEncoding keeps Accept-Encoding out of the signature, because proxies and Google Cloud
+// Storage rewrite it. limitingClient sets it after signing.
+func unsignAcceptEncoding(stack *middleware.Stack) error {
+	_, _ = stack.Finalize.Remove("DisableAcceptEncodingGzip") // fails only if it is absent
+	return nil
 }
 
 // taggingProvider tags credential provider errors, so that they are not mistaken for store
@@ -203,21 +198,16 @@ func (a taggingProvider) Retrieve(ctx context.Context) (aws.Credentials, error) 
 	return c, err
 }
 
-// limitingClient limits the size of buffered responses.
+// limitingClient limits the size of buffered responses, and asks for uncompressed ones.
 type limitingClient struct{ s3.HTTPClient }
 
 func (b limitingClient) Do(req *http.Request) (*http.Response, error) {
+	req.Header.Set("Accept-Encoding", "identity")
 	resp, err := b.HTTPClient.Do(req)
 	if err == nil && req.URL.Query().Get("x-id") != "GetObject" || err == nil && resp.StatusCode >= 300 {
 		s3code.LimitBody(resp)
 	}
 	return resp, err
-}
-
-// Close closes idle connections. Running calls continue.
-func (s *Store) Close() error {
-	s.closeIdle()
-	return nil
 }
 
 // mapError converts an SDK error to an *objectstore.Error.

@@ -26,7 +26,6 @@ func openWith(t testing.TB, cfg s3store.Config, g *objecttest.Gateway, creds aws
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = s.Close() })
 	return s
 }
 

@@ -165,7 +165,6 @@ func TestConfig(t *testing.T) {
 
 // No request is sent, so no credentials are needed.
 func TestArchiveClassesAreRejected(t *testing.T) {
-	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
 	none := aws.CredentialsProviderFunc(func(context.Context) (aws.Credentials, error) {
 		return aws.Credentials{}, errors.New("none")
 	})
@@ -183,15 +182,11 @@ func TestArchiveClassesAreRejected(t *testing.T) {
 		if !errors.Is(put, want) || !errors.Is(start, want) {
 			t.Errorf("%q: put says %v, an upload %v; want %v", class, put, start, want)
 		}
-		if err := b.Close(); err != nil {
-			t.Error(err)
-		}
 	}
 }
 
 // A credential provider's error is not treated as a store response, and is retryable.
 func TestCredentialServiceFails(t *testing.T) {
-	t.Setenv("AWS_EC2_METADATA_DISABLED", "true")
 	refused := &smithy.OperationError{
 		ServiceID: "STS", OperationName: "AssumeRole",
 		Err: &awshttp.ResponseError{ResponseError: &smithyhttp.ResponseError{
