@@ -52,6 +52,12 @@ func (n *network) open(deps transport.Deps) (err error) {
 			m := n.members.Load()
 			return m != nil && m.IsAt(host, ip)
 		},
+		Changed: func() <-chan struct{} {
+			if m := n.members.Load(); m != nil {
+				return m.Changed()
+			}
+			return nil
+		},
 	}
 	deps.Dial = n.dialer.Dial
 	if n.cfg.Insecure {

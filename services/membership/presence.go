@@ -193,7 +193,7 @@ func (p *Presence) probeBroker(ctx context.Context, id storage.BrokerID) {
 	err := p.deps.Probe(call, id)
 	cancel()
 	p.recordProbe(id, began, err)
-	if missed := p.deps.Missed(id); err == nil && missed > 0 &&
+	if missed := p.deps.Missed(id); err == nil && missed > responseValidFor && // not just rejoining
 		p.logLimiter.allow("unseen "+id.String(), gossipWarnInterval) {
 		p.deps.Logger.WarnContext(ctx, "gossip does not see a broker that responds to direct probes and counts as "+
 			"alive: check the gossip_keys and gossip ports of both",

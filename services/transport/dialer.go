@@ -25,6 +25,8 @@ type Dialer struct {
 	// Confirmed reports whether host is known to be at ip. Such connections are not looked up, so
 	// they cost no queries, and a stale DNS cache cannot break them.
 	Confirmed func(host string, ip net.IP) bool
+	// Changed returns a channel that is closed when the results of Confirmed change, or nil.
+	Changed func() <-chan struct{}
 	// Lookup has the contract of net.Resolver.LookupIP.
 	Lookup func(ctx context.Context, network, host string) ([]net.IP, error)
 
@@ -52,11 +54,13 @@ func (d *Dialer) Run(ctx context.Context) error {
 	tick := time.NewTicker(recheckInterval)
 	defer tick.Stop()
 	for {
+		changed := d.Changed()
+		d.closeStale(ctx)
 		select {
 		case <-ctx.Done():
 			return nil
 		case <-tick.C:
-			d.closeStale(ctx)
+		case <-changed:
 		}
 	}
 }
