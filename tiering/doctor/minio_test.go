@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )
 
-// Both drivers reach the same verdicts on MinIO, also behind a proxy that behaves like other stores.
+// Both drivers reach the same verdicts on MinIO, also behind a proxy that mimics other stores.
 func TestVerdictsOnMinIO(t *testing.T) {
 	if testing.Short() {
 		t.Skip("needs MinIO")

@@ -23,9 +23,12 @@ func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, er
 	for _, r := range life.Rules {
 		f, old := r.RuleFilter, r.NoncurrentVersionExpiration
 		rules = append(rules, s3code.Rule{
-			ID: r.ID, Status: r.Status, Prefix: r.Prefix + f.Prefix + f.And.Prefix,
-			Tagged:            !f.Tag.IsEmpty() || len(f.And.Tags) > 0,
-			Expires:           !r.Expiration.IsDaysNull() || !r.Expiration.IsDateNull() || r.AllVersionsExpiration.Days > 0,
+			ID:     r.ID,
+			Status: r.Status,
+			Prefix: r.Prefix + f.Prefix + f.And.Prefix,
+			Tagged: !f.Tag.IsEmpty() || len(f.And.Tags) > 0,
+			Expires: !r.Expiration.IsDaysNull() || !r.Expiration.IsDateNull() ||
+				r.AllVersionsExpiration.Days > 0,
 			ExpiresNoncurrent: old.NoncurrentDays > 0 || old.NewerNoncurrentVersions > 0,
 			Classes:           []string{r.Transition.StorageClass},
 		})
