@@ -101,7 +101,7 @@ func (i instance) wantSecret(version string) {
 	}
 }
 
-// boot runs the boot script with the example's refresh commands, and returns the calls of the stubs.
+// boot runs the boot script with the example's refresh commands, and returns the stubs' calls.
 func boot(t *testing.T) (instance, string) {
 	t.Helper()
 	i := instance{t, t.TempDir(), programs(t)}

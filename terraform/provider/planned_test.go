@@ -37,7 +37,7 @@ func updateOrders(t *testing.T, c *client.Client, call *v1.UpdateTopicRequest) {
 	}
 }
 
-// wantDepths checks the sorted depths of the active ranges: a range of depth d has 2^-d of the keys.
+// wantDepths checks the sorted depths of the active ranges. Depth d means 2^-d of the keys.
 func wantDepths(t *testing.T, c *client.Client, want ...uint32) {
 	t.Helper()
 	var got []uint32

@@ -87,7 +87,7 @@ func (t *topic) growTopic(ctx context.Context, found *v1.DescribeTopicResponse, 
 				return err
 			})
 		}
-		// A split also fails if a broker has just split that range, so only a lack of progress counts.
+		// A broker may just have split the same range, so only a lack of progress is a failure.
 		failed := splits.Wait()
 		var err error
 		if found, err = t.describeSame(ctx, before.GetName(), before.GetUid()); err != nil {

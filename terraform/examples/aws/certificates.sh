@@ -1,6 +1,6 @@
 # shellcheck shell=bash
 # Installs the files of the secret. main.tf prepends region and secret, and the brokers module runs
-# it with -euo pipefail. An incomplete secret changes nothing, and each file is replaced atomically.
+# it with -euo pipefail. An incomplete secret changes nothing. Each file is replaced atomically.
 new=$(mktemp -d /etc/malachi/.new.XXXXXX)
 trap 'rm -rf "$new"' EXIT
 aws --region "${region:?}" secretsmanager get-secret-value --secret-id "${secret:?}" \
