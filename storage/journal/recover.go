@@ -115,7 +115,8 @@ func (j *Journal) open(mustExist bool) (*Recovered, error) {
 	return r, nil
 }
 
-// readFiles opens the named files and carries out steps 1 to 4 of recovery. It changes no byte.
+// readFiles opens and scans the named journal files, and finds the latest checkpoint and the groups
+// to replay after it (recovery steps 1 to 4 in FORMAT.md). It writes nothing.
 func (j *Journal) readFiles(names []string, open func(name string) (vfs.File, bool, error)) (*Recovered, error) {
 	r := &Recovered{
 		Checkpoint: Checkpoint{From: 1}, locations: map[uint64]groupLocation{}, id: j.id, fileBytes: j.cfg.FileBytes,

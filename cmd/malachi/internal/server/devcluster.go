@@ -203,7 +203,8 @@ func (p *prefixWriter) Write(b []byte) (int, error) {
 	}
 }
 
-// awaitNodes waits until all nodes are ready. It returns nil if ctx is cancelled.
+// awaitNodes waits until all nodes are ready, and returns each with a restart command that ties the
+// node's lifetime to the lock file. It fails if a node exits, and returns nil if ctx is cancelled.
 func awaitNodes(ctx context.Context, nodes []*devNode, lock string) ([]process.Node, error) {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
