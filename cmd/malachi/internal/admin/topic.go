@@ -80,8 +80,8 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		if ranges == 0 { // the API would treat 0 as unset
-			return exit.Usage("--ranges 0: want a power of two, 1 to 256")
+		if ranges < 1 || ranges&(ranges-1) != 0 { // the API treats 0 as unset, and its error names no flag
+			return exit.Usage("--ranges %d: want a power of two, 1 to 256", ranges)
 		}
 		req := &v1.CreateTopicRequest{
 			Name:               args[0],

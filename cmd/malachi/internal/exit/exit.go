@@ -182,7 +182,7 @@ var hints = map[v1.Reason]string{
 	v1.Reason_INVALID_CURSOR:    "use --from with earliest, latest, a time, or a cursor of this topic",
 	v1.Reason_BEYOND_END:        "use --from with earliest, latest or a time",
 	v1.Reason_DISK_FULL:         "free or add disk space on the broker",
-	v1.Reason_STORAGE_FAILED:    "see the broker's log, repair its disk, then restart it",
+	v1.Reason_STORAGE_FAILED:    "see the broker's log, repair its disk, then run malachi broker clear-failed",
 }
 
 // Error returns one line with the cause and the remedy.
