@@ -6,7 +6,6 @@ import (
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
-	cryptorand "crypto/rand"
 	"crypto/x509"
 	"crypto/x509/pkix"
 	"encoding/pem"
@@ -142,7 +141,7 @@ func (cl *cluster) everywhere(f func(*Config)) *cluster {
 
 func newCluster(t *testing.T) *cluster {
 	var id storage.ClusterID // unique, because a moved snapshot is looked up in all directories of the process
-	_, _ = cryptorand.Read(id[:])
+	_, _ = rand.Read(id[:])
 	return &cluster{
 		t: t, id: id, book: map[storage.BrokerID]string{}, dead: map[storage.BrokerID]bool{},
 		cut: map[storage.BrokerID]bool{}, away: map[storage.BrokerID]time.Duration{},
