@@ -139,7 +139,7 @@ func metricsPage(t *testing.T) string {
 	}
 	if err := m.Observe(telemetry.Gauges{
 		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: zero, DiskFull: zero, Serving: none,
-		Topics: none, Leaderless: none,
+		Topics: none, Leaderless: none, Offline: none,
 		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },
 		Short: func() (int, int64) { return 0, 0 }, Blocked: none,
 		Lags:            func() map[storage.BrokerID]int64 { return map[storage.BrokerID]int64{0: 0} },

@@ -17,6 +17,13 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} is down"
           runbook: docs/alerts.md#malachibrokerdown
+      - alert: MalachiBrokerMissing
+        expr: max(malachi_brokers_offline) > (count(up{job="malachi"} == 0) or vector(0))
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} brokers are offline"
+          runbook: docs/alerts.md#malachibrokermissing
       - alert: MalachiBrokerNotReady
         expr: malachi_ready_ratio == 0
         for: 10m

@@ -7,6 +7,7 @@ tests:
     input_series:
       - {series: 'up{job="malachi", instance="a"}', values: '0x120'}
       - {series: 'malachi_ready_ratio{instance="a"}', values: '0x120'}
+      - {series: 'malachi_brokers_offline{instance="b"}', values: '2x120'}
       - {series: 'malachi_storage_failed_ratio{instance="a"}', values: '1x120'}
       - {series: 'malachi_ranges_blocked{instance="a"}', values: '1x120'}
       - {series: 'malachi_metadata_leaderless{instance="a"}', values: '1x120'}
@@ -32,6 +33,7 @@ tests:
         eval_time: 110m
         exp_samples:
           - {labels: '{alertname="MalachiBrokerDown"}', value: 1}
+          - {labels: '{alertname="MalachiBrokerMissing"}', value: 1}
           - {labels: '{alertname="MalachiBrokerNotReady"}', value: 1}
           - {labels: '{alertname="MalachiBucketBehind"}', value: 1}
           - {labels: '{alertname="MalachiBucketFails"}', value: 1}

@@ -282,13 +282,18 @@ func TestMonitoringShowsOutages(t *testing.T) {
 	await("one broker is dead", `\w+ \d+|red no data`, map[string]string{
 		"alerts": "MalachiBrokerDown", "Ready brokers": "green 2", "Unreachable brokers": "red 1", "Ready": "red 0",
 	})
+	p.setTargets(t, ops[1:]) // as with a pod that cannot be scheduled
+	await("the dead broker has no target", `\w+ \d+|red no data`, map[string]string{
+		"alerts": "MalachiBrokerMissing", "Unreachable brokers": "red 1",
+	})
+	p.setTargets(t, ops)
 	brokers[1].Kill()
 	brokers[2].Kill()
 	await("all brokers are dead", "red no data", map[string]string{
 		"alerts": "MalachiBrokerDown MalachiClusterDown", "Ready brokers": "red 0", "Unreachable brokers": "red 3",
 		"Ready": "red 0",
 	})
-	p.setTargets(t, []string{}) // as with pods that cannot be scheduled
+	p.setTargets(t, []string{})
 	await("there are no targets", "red no data", map[string]string{
 		"alerts": "MalachiClusterDown", "Ready brokers": "red 0", "Ready": "red 0",
 	})

@@ -148,6 +148,14 @@ func (b *Broker) registerGauges() error {
 		Serving:       func() int { return len(b.replicas.Serving()) },
 		Topics:        func() int { return countCoordinatedTopics(b.cp.Status().Vnodes) },
 		Leaderless:    func() int { return b.cp.Status().Leaderless },
+		Offline: func() (n int) {
+			for _, r := range b.cp.CachedState().Brokers {
+				if r.Boot > 0 && b.offlineFor(r.ID) > 0 {
+					n++
+				}
+			}
+			return n
+		},
 		Tier: func() telemetry.Tier {
 			st := b.tier.Status()
 			return telemetry.Tier{

@@ -23,6 +23,7 @@ type Gauges struct {
 	Serving       func() int    // open segments served here
 	Topics        func() int
 	Leaderless    func() int // metadata groups without a leader
+	Offline       func() int // registered brokers that are offline
 	// Short returns the under-replicated segments and missing bytes of the topics that this broker
 	// coordinates.
 	Short func() (segments int, missing int64)
@@ -66,7 +67,7 @@ type snapshot struct {
 	missing             int64
 	storageFailed, full bool
 	serving, topics     int
-	leaderless          int
+	leaderless, offline int
 	left                time.Duration
 }
 
@@ -81,6 +82,7 @@ func (t *Telemetry) takeSnapshot(g *Gauges) *snapshot {
 		serving:       g.Serving(),
 		topics:        g.Topics(),
 		leaderless:    g.Leaderless(),
+		offline:       g.Offline(),
 	}
 	l.free, _ = g.Disk()
 	l.short, l.missing = g.Short()
@@ -173,6 +175,8 @@ func (t *Telemetry) Observe(g Gauges) error {
 	s.addGauge("malachi.metadata.leaderless", "{group}",
 		"Metadata Raft groups for which this broker knows no leader. Their topics are unavailable.",
 		func(l *snapshot) int64 { return int64(l.leaderless) })
+	s.addGauge("malachi.brokers.offline", "{broker}", "Registered brokers that this broker considers offline.",
+		func(l *snapshot) int64 { return int64(l.offline) })
 	s.addGauge("malachi.segments.short", "{segment}",
 		"Under-replicated segments of the topics that this broker coordinates.", func(l *snapshot) int64 {
 			return int64(l.short)
