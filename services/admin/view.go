@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"maps"
 	"sync"
 	"time"
 
@@ -21,6 +22,9 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
+
+// blockedTimeout bounds the query for blocked ranges on all brokers.
+const blockedTimeout = 3 * time.Second
 
 // Shards reports on the metadata shards.
 type Shards interface {
@@ -130,6 +134,66 @@ func (cv *ClusterView) Copies() *v1.Copies {
 	}
 }
 
+// AllBlocked collects the blocked ranges from all online brokers. It also returns the shards
+// without a report, so that a shard without a quorum does not appear healthy.
+func (cv *ClusterView) AllBlocked(
+	ctx context.Context,
+) (blocked map[storage.RangeID]string, unanswered []int32, err error) {
+	ctx, cancel := context.WithTimeout(ctx, blockedTimeout)
+	defer cancel()
+	before := cv.vnodeLeaders()
+	blocked = cv.deps.Coordinator.AllBlocked()
+	answered := map[storage.BrokerID]bool{cv.deps.Self: true}
+	var mu sync.Mutex // guards blocked and answered
+	// Concurrently, because one silent broker uses up the whole timeout.
+	var led map[uint32]bool
+	var quorums sync.WaitGroup
+	quorums.Go(func() { led = cv.probeShardQuorums(ctx) })
+	cv.callLivePeers(func(id storage.BrokerID, c *connect.Client) {
+		part, err := fetchBlocked(ctx, c)
+		if err != nil {
+			cv.deps.Logger.DebugContext(ctx, "failed to fetch blocked ranges", "broker", id.String(), "error", err)
+			return
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		answered[id] = true
+		maps.Copy(blocked, part)
+	})
+	quorums.Wait()
+	return blocked, listUnreportedShards(cv.deps.ControlPlane.Vnodes(), led, before, cv.vnodeLeaders(), answered), nil
+}
+
+// listUnreportedShards returns the shards that have no quorum, or whose leader changed or did not
+// respond.
+func listUnreportedShards(
+	vnodes []uint32, led map[uint32]bool, before, after map[uint32]storage.BrokerID, answered map[storage.BrokerID]bool,
+) (out []int32) {
+	for _, v := range vnodes {
+		leader := before[v]
+		if !led[v] || leader == 0 || leader != after[v] || !answered[leader] {
+			out = append(out, int32(v))
+		}
+	}
+	return out
+}
+
+func fetchBlocked(ctx context.Context, c *connect.Client) (map[storage.RangeID]string, error) {
+	res, err := intrav1connect.NewCoordinatorServiceClient(c).Blocked(ctx, &intrav1.BlockedRequest{})
+	if err != nil {
+		return nil, err
+	}
+	out := map[storage.RangeID]string{}
+	for _, e := range res.GetRanges() {
+		id, err := rpc.ParseRangeKey(e.GetRange())
+		if err != nil {
+			return nil, err
+		}
+		out[id] = e.GetBy()
+	}
+	return out, nil
+}
+
 // callLivePeers calls f concurrently for every other online broker, and waits for all calls.
 func (cv *ClusterView) callLivePeers(f func(storage.BrokerID, *connect.Client)) {
 	var group sync.WaitGroup
@@ -139,6 +203,35 @@ func (cv *ClusterView) callLivePeers(f func(storage.BrokerID, *connect.Client)) 
 			group.Go(func() { f(id, c) })
 		}
 	}
+}
+
+// vnodeLeaders returns the last known leader of each metadata shard.
+func (cv *ClusterView) vnodeLeaders() map[uint32]storage.BrokerID {
+	out := map[uint32]storage.BrokerID{}
+	for _, g := range cv.deps.ControlPlane.RaftGroups() {
+		if g.Vnode >= 0 {
+			out[uint32(g.Vnode)] = g.Leader
+		}
+	}
+	return out
+}
+
+// probeShardQuorums returns the shards on which a linearizable read succeeds.
+func (cv *ClusterView) probeShardQuorums(ctx context.Context) map[uint32]bool {
+	var mu sync.Mutex
+	var group sync.WaitGroup
+	out := map[uint32]bool{}
+	for _, v := range cv.deps.ControlPlane.Vnodes() {
+		group.Go(func() {
+			if _, err := cv.deps.ControlPlane.ReadVnode(ctx, v); err == nil {
+				mu.Lock()
+				defer mu.Unlock()
+				out[v] = true
+			}
+		})
+	}
+	group.Wait()
+	return out
 }
 
 // stateTimeout bounds the query for the brokers' storage states.

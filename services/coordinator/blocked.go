@@ -17,7 +17,7 @@ func (c *Coordinator) Blocked(id storage.RangeID) string {
 	c.mu.Lock()
 	by := c.blocked[id]
 	c.mu.Unlock()
-	if by == "" || !c.isCoordinatorOf(id.Topic) {
+	if by == "" || !c.isCoordinatorOf(id.Topic) || c.isCacheStale(id.Topic) {
 		return ""
 	}
 	_, r, err := c.findActiveRange(id)
@@ -52,8 +52,15 @@ func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 	for _, l := range c.deps.Local.Serving() {
 		all[l.Segment.Range] = cmp.Or(all[l.Segment.Range], l.Blocked)
 	}
-	maps.DeleteFunc(all, func(_ storage.RangeID, by string) bool { return by == "" })
+	maps.DeleteFunc(all, func(id storage.RangeID, by string) bool { return by == "" || c.isCacheStale(id.Topic) })
 	return all
+}
+
+// isCacheStale reports whether this broker has lost contact with a topic's metadata leader. A hung
+// or partitioned broker would otherwise keep reporting ranges that have failed over.
+func (c *Coordinator) isCacheStale(uid storage.TopicUID) bool {
+	t, ok := c.deps.ControlPlane.CachedTopicByUID(uid)
+	return ok && c.deps.ControlPlane.CheckContact(t.Name) != nil
 }
 
 // explainOpenSegment returns why an open segment takes no records, or "".

@@ -80,6 +80,7 @@ type ControlPlane interface {
 	Watch() *watch.Watcher
 	CachedPolicyOf(*metadata.Topic) (p root.Policy, resolved bool)
 	CachedState() *root.State
+	CheckContact(topic string) error
 	ReadState(context.Context) (*root.State, error)
 }
 

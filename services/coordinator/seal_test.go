@@ -171,6 +171,19 @@ func TestBlockedRangeReportsReasonAndRecovers(t *testing.T) {
 	})
 }
 
+func TestBrokerWithoutMetadataContactReportsNoBlockedRange(t *testing.T) {
+	w := newWorld(t, brokerA, brokerB, brokerC)
+	c := w.coordinator()
+	id := w.AddOpen(w.AddTopic("t"), 2, brokerB, brokerA, brokerC).ID.Range
+	w.Brokers[brokerB].Degraded = true
+	c.setBlocked(id, "a cause")
+	for _, w.ReadErr = range []error{nil, storage.ErrUnavailable} {
+		if want := w.ReadErr == nil; (c.Blocked(id) != "") != want || (len(c.AllBlocked()) == 1) != want {
+			t.Errorf("contact error %v: blocked by %q, all: %v", w.ReadErr, c.Blocked(id), c.AllBlocked())
+		}
+	}
+}
+
 func TestSealEndsWhenAnotherCoordinatorSealsFirst(t *testing.T) {
 	inv.Covers(t, "INV-S11")
 	bubble(t, func(t *testing.T) {

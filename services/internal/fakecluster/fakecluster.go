@@ -53,7 +53,7 @@ type Cluster struct {
 	StaleView    *metadata.View // if set, CachedTopics returns this view's topics
 	ReplaceErr   error          // returned by ReplaceRanges
 	OnReplace    func()         // called before a ReplaceRanges with seals is applied
-	ReadErr      error          // returned by ReadTopic
+	ReadErr      error          // returned by ReadTopic and CheckContact
 	Assembled    rangelog.Recorded
 	Lost         []metadata.LostPlace
 	Silent       []storage.BrokerID
@@ -376,6 +376,13 @@ func (w *Cluster) ReadTopic(_ context.Context, name string) (*metadata.Topic, er
 		return t, nil
 	}
 	return nil, errors.Join(err, storage.ErrUnavailable)
+}
+
+// CheckContact fakes the control plane method.
+func (w *Cluster) CheckContact(string) error {
+	w.Mu.Lock()
+	defer w.Mu.Unlock()
+	return w.ReadErr
 }
 
 // CachedDeleting fakes the control plane method.
