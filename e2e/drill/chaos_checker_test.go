@@ -194,6 +194,12 @@ func (m *memberView) recordCommit() {
 	}
 }
 
+func (v *view) hasCommitted() bool {
+	v.h.mu.Lock()
+	defer v.h.mu.Unlock()
+	return len(v.committed) > 0
+}
+
 func (m *memberView) recordLoss(error) {
 	m.group.h.mu.Lock()
 	defer m.group.h.mu.Unlock()

@@ -251,6 +251,7 @@ var behaviors = []behavior{
 func (x *chaos) startGroup(h *history) {
 	group := h.newView("group")
 	group.redelivers = true
+	x.group = group
 	h.live = append(h.live, group)
 	for i, handle := range behaviors {
 		s := x.newSDK(i)

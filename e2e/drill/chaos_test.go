@@ -46,6 +46,7 @@ type chaos struct {
 	topics   []*history
 	expiring *history          // the one of topics that has retention
 	laggard  *cursorReader     // of expiring; reads only after retention has passed it
+	group    *view             // the consumer group on the first topic
 	admin    int               // index of the broker that last answered an administrative call
 	uids     map[string]string // of topics, by name
 
@@ -134,7 +135,13 @@ func startChaos(t *testing.T) *chaos {
 		})
 		return err
 	})
-	for i, policy := range []string{"", "", "", expiringPolicy} {
+	x.administer("create a policy", func(ctx context.Context, api adminAPI) error {
+		_, err := api.CreatePolicy(ctx, &v1.CreatePolicyRequest{
+			Name: "two-replicas", Nonce: "chaos-2", Settings: &v1.PolicySettings{ReplicationFactor: new(int32(2))},
+		})
+		return err
+	})
+	for i, policy := range []string{"", "", "two-replicas", expiringPolicy} {
 		h := newHistory(fmt.Sprintf("topic-%d", i), t.Errorf)
 		x.createTopic(&v1.CreateTopicRequest{Name: h.topic, InitialRanges: 4, Policy: policy, Nonce: h.topic})
 		x.topics = append(x.topics, h)
@@ -255,5 +262,8 @@ func (x *chaos) verifyTopics() {
 			x.readToEnd(x.newCursorReader(h, "final reader"))
 		}
 		x.t.Logf("%s: %d records acknowledged", h.topic, h.countAcked())
+	}
+	if !x.group.hasCommitted() {
+		x.t.Error("no commit of the consumer group succeeded")
 	}
 }

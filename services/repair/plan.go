@@ -134,6 +134,11 @@ func (s *Service) planReplicaChange(
 		return nil
 	}
 	wanted := seg.WantedReplicas(policy.ReplicationFactor)
+	// A producer's retry waits until a thin segment has an object or a quorum of healthy replicas.
+	urgent := seg.Thin && seg.Object == nil
+	if urgent {
+		wanted = max(wanted, min(wanted, int(seg.Quorum))+countUnhealthy(slices.Concat(stay, seg.Incoming()), brokers))
+	}
 	choose := func(n int) []storage.BrokerID {
 		set, err := placement.Choose(placement.KeyOfSegment(seg.ID), brokers, n, placement.Rules{
 			SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Keep: slices.Concat(stay, seg.Incoming()),
@@ -145,8 +150,7 @@ func (s *Service) planReplicaChange(
 	}
 	switch have := len(stay) + len(seg.Incoming()); {
 	case have < min(wanted, have+countSpareBrokers(seg, brokers)):
-		// A producer's retry waits until a thin segment has a quorum of replicas or an object.
-		if urgent := seg.Thin && seg.Object == nil; under >= maxIncoming && !urgent {
+		if under >= maxIncoming && !urgent {
 			return nil
 		}
 		for _, b := range choose(min(wanted, have+countSpareBrokers(seg, brokers))) {
@@ -160,7 +164,7 @@ func (s *Service) planReplicaChange(
 		return nil // an online broker evicts its own replica
 	case len(leave) > 0 && len(stay) >= wanted:
 		return step(metadata.ReplicaDrop, leave[0])
-	case len(stay) > policy.ReplicationFactor: // brokers handle a surplus from eviction themselves
+	case len(stay) > max(wanted, policy.ReplicationFactor): // brokers handle a surplus from eviction themselves
 		keep := choose(policy.ReplicationFactor)
 		for _, b := range slices.Backward(stay) {
 			if !slices.Contains(keep, b) {
@@ -223,6 +227,16 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 		return false
 	}
 	return true
+}
+
+// countUnhealthy counts the brokers of set that are offline, failed or degraded.
+func countUnhealthy(set []storage.BrokerID, brokers []placement.Broker) (n int) {
+	for _, b := range brokers {
+		if (b.Absent || b.Failed || b.Degraded) && slices.Contains(set, b.ID) {
+			n++
+		}
+	}
+	return n
 }
 
 // countSpareBrokers counts the eligible brokers that have no replica of the segment.

@@ -100,7 +100,7 @@ func (w *world) steps(id storage.SegmentID) []storage.BrokerID {
 			return w.Segment(id).Replicas
 		}
 	}
-	w.T.Fatal("its copies are changed again and again")
+	w.T.Fatal("the replica set never settles")
 	return nil
 }
 
@@ -363,6 +363,36 @@ func TestThinSegmentIsRepairedBeforeTheBacklog(t *testing.T) {
 	for _, seg.Thin = range []bool{false, true} {
 		if cmd := c.planReplicaChange(topic, &seg, w.Candidates(), maxIncoming); (cmd != nil) != seg.Thin {
 			t.Errorf("thin %v: %+v", seg.Thin, cmd)
+		}
+	}
+}
+
+// The replica set is complete, but too few of its brokers work to confirm a producer's retry.
+func TestThinSegmentGetsReplicaInPlaceOfUnhealthyOne(t *testing.T) {
+	inv.Covers(t, "INV-R17")
+	for _, offline := range []bool{false, true} {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		w.SetReplicationFactor(2)
+		c := w.service()
+		topic := w.AddTopic("t")
+		seg := w.AddOpen(topic, 2, brokerA, brokerB)
+		nonce, _ := w.NewNonce()
+		w.MustApply(&metadata.SealSegment{
+			TopicName: topic.Name, Topic: topic.UID, Segment: seg.ID, Nonce: nonce, End: storage.EndAfter(seg.Base, 10),
+			DataBytes: 1000, Digest: 77, Votes: []storage.BrokerID{brokerA}, Time: 3, Reason: metadata.SealNoQuorum,
+		})
+		if offline {
+			w.Absent[brokerB] = time.Minute
+		} else {
+			w.Brokers[brokerB].Degraded = true
+		}
+		if got := w.steps(seg.ID); len(got) != 3 {
+			t.Errorf("offline %v: replicas %v, want one on the spare broker too", offline, got)
+		}
+		w.Absent[brokerB], w.Brokers[brokerB].Degraded = 0, false
+		w.SetIntact(true)
+		if cmd := w.step(c, seg.ID); cmd == nil || cmd.Change != metadata.ReplicaDrop {
+			t.Errorf("offline %v: planned %+v after the recovery, want a drop", offline, cmd)
 		}
 	}
 }
