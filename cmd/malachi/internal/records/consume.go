@@ -225,18 +225,19 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 	if readers == nil {
 		return err
 	}
+	var n int64
 	if f.merge.Value != "" {
 		if err == nil {
 			err = sorted.writeTo(out.write)
 		}
 		if err != nil {
-			readers = nil // their cursors are past unwritten records
+			readers = nil      // their cursors are past unwritten records
+			n = sorted.written // a group writes before each commit
 		}
 	}
 	if werr := out.flush(); werr != nil {
 		return werr // do not report a cursor past unwritten records
 	}
-	var n int64
 	damaged := 0
 	for _, r := range readers {
 		n, damaged = n+r.n, damaged+r.damaged

@@ -161,3 +161,15 @@ func TestRecordJSON(t *testing.T) {
 		}
 	}
 }
+
+func TestFailedSpillFailsLaterWrite(t *testing.T) {
+	m := merger{memory: 1}
+	defer m.close()
+	t.Setenv("TMPDIR", t.TempDir()+"/missing")
+	if m.add(time.Unix(1, 0), []byte("lost")) == nil {
+		t.Fatal("the spill did not fail")
+	}
+	if m.writeTo(func([]byte) error { return nil }) == nil {
+		t.Error("writeTo succeeded, so a group would commit records that may be lost")
+	}
+}

@@ -37,12 +37,18 @@ type merger struct {
 	held  []timed
 	bytes int        // of held
 	files []*os.File // sorted runs, oldest first
+
+	err     error // of a failed spill, which loses records, so it fails every later call
+	written int64 // records passed on by writeTo
 }
 
 // add copies a record into the merger.
 func (m *merger) add(at time.Time, record []byte) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+	if m.err != nil {
+		return m.err
+	}
 	const header = 64 // of a record in memory
 	m.held = append(m.held, timed{at.UnixNano(), slices.Clone(record)})
 	if m.bytes += len(record) + header; m.bytes < m.memory {
@@ -53,9 +59,9 @@ func (m *merger) add(at time.Time, record []byte) error {
 		files = m.files
 	}
 	if err := m.spill(files); err != nil {
-		return fmt.Errorf("sort records: %w", err)
+		m.err = fmt.Errorf("sort records: %w", err)
 	}
-	return nil
+	return m.err
 }
 
 // spill merges the in-memory records and files into a new file, and closes files.
@@ -88,7 +94,13 @@ func (m *merger) spill(files []*os.File) error {
 func (m *merger) writeTo(write func(record []byte) error) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	if err := mergeSources(m.sources(m.files), func(t timed) error { return write(t.record) }); err != nil {
+	if m.err != nil {
+		return m.err
+	}
+	if err := mergeSources(m.sources(m.files), func(t timed) error {
+		m.written++
+		return write(t.record)
+	}); err != nil {
 		return err
 	}
 	m.close()
