@@ -101,6 +101,7 @@ func checkHelpTopic(cmd *cobra.Command, args []string) error {
 // flagAliases maps the flags of Kafka's tools, and earlier names of Malachi's, to current flags.
 var flagAliases = map[string]string{
 	"bootstrap-server": "server",
+	"broker-list":      "server",
 	"brokers":          "server",
 	"partitions":       "ranges",
 	"every":            "interval",
@@ -124,7 +125,7 @@ func kafkaFlagAdvice(cmd *cobra.Command, name string) string {
 	case name == "config" && strings.Contains(cmd.CommandPath(), "topic"):
 		return "topic settings are in policies: see malachi policy --help"
 	case name == "partitions", name == "partition":
-		return "topics have ranges instead: see malachi range --help"
+		return "topics have ranges instead: see malachi range --help, or malachi topic update TOPIC --ranges N"
 	case name == "from-beginning":
 		return "use malachi consume --from earliest, which is the default"
 	case name == "replication-factor":

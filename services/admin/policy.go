@@ -384,7 +384,8 @@ func (s *Service) DeletePolicy(ctx context.Context, req *v1.DeletePolicyRequest)
 			return nil, fmt.Errorf("delete policy %s: topics may be bound to it: %w", p.Name, err)
 		}
 		if n := len(bound); n > 0 {
-			return nil, rpc.Fail(v1.Reason_CONFLICT, nil, "delete policy %s: topics are bound to it: %s (%d in all)",
+			return nil, rpc.Fail(v1.Reason_CONFLICT, nil,
+				"delete policy %s: topics are bound to it: %s (%d in all); move them with malachi topic bind",
 				p.Name, strings.Join(bound[:min(n, 10)], ", "), n)
 		}
 	}

@@ -141,7 +141,7 @@ func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 // (unknown or removed broker), storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) SetBrokerState(ctx context.Context, id storage.BrokerID, state root.BrokerState) error {
 	if err := c.setBrokerState(ctx, id, state); err != nil {
-		return fmt.Errorf("make broker %s %s: %w", id, state, err)
+		return fmt.Errorf("set the state of broker %s to %s: %w", id, state, err)
 	}
 	return nil
 }

@@ -60,8 +60,7 @@ type View interface {
 }
 
 // Errors of a frontier that does not fit its topic. Each wraps storage.ErrInvalid or
-// storage.ErrBeyondEnd. The messages of Check and Fit are part of replicated consumer group results
-// and must not change.
+// storage.ErrBeyondEnd.
 var (
 	// ErrMalformed means that the frontier is invalid or belongs to another topic.
 	ErrMalformed = fmt.Errorf("not a valid cursor: %w", storage.ErrInvalid)

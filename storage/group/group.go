@@ -77,7 +77,7 @@ var (
 	// ErrMembers: the group has members, and Force is not set.
 	ErrMembers = errors.New("the group has members: stop them first, or force it")
 	// ErrMemberAlive: the member sent a heartbeat after its eviction was proposed.
-	ErrMemberAlive = errors.New("the member is there")
+	ErrMemberAlive = errors.New("the member is alive")
 	// ErrNoGroup: there is no group of that name.
 	ErrNoGroup = errors.New("no such group")
 )

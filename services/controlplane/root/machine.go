@@ -111,7 +111,7 @@ func (s *State) bootstrap(c *Found) (*State, Result) {
 	if r := rulesOf(c.Level); c.Cluster.IsZero() || c.Nonce.IsZero() || c.Broker == 0 || c.Vnodes < 1 ||
 		c.Vnodes > r.maxVnodes || c.Level < 1 ||
 		c.Brokers < 0 || c.Brokers > r.maxBrokers {
-		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed founding"}
+		return s, Result{Outcome: OutcomeInvalid, Detail: "malformed bootstrap command"}
 	}
 	empty := *s
 	empty.Level = c.Level

@@ -17,8 +17,8 @@ import (
 )
 
 // ownerNote is the content of the OWNER object, a notice for people who browse the bucket.
-const ownerNote = "Malachi, cluster %s. What lies in this folder is its records: " +
-	"nothing here may be changed or removed by hand, or by a lifecycle rule.\n"
+const ownerNote = "Malachi, cluster %s. This prefix holds its records. " +
+	"Do not change or delete objects here, manually or with a lifecycle rule.\n"
 
 // brokerAddresses returns the brokers' RPC addresses, omitting this broker's if it is ephemeral.
 func (s *Service) brokerAddresses(st *root.State) (out []string) {
