@@ -12,6 +12,8 @@ VERSITYGW_VERSION := v1.8.0
 GRPCURL_VERSION := v1.9.3
 MINIO_VERSION := 2025.01.20.14.49.07
 HELM_VERSION := 4.2.0
+AWS_PROVIDER_VERSION := 6.46.0
+MOTO_VERSION := 5.2.7
 PKGS := ./...
 RACE ?=
 
@@ -28,9 +30,10 @@ build: ## build bin/malachi
 run: build ## run a broker on this machine: data in ./malachi-data, API on 127.0.0.1:4040
 	./bin/malachi dev --data malachi-data
 
+S3_SERVER ?= $(or $(shell command -v minio),.tools/versitygw)
 .PHONY: run-s3
-run-s3: build bin/demo .tools/versitygw ## run a broker that uploads to a local S3 server, data in ./malachi-s3
-	./bin/demo s3 -malachi ./bin/malachi
+run-s3: build bin/demo $(S3_SERVER) ## run a broker that uploads to a local S3 server (minio if on PATH, else versitygw), data in ./malachi-s3
+	./bin/demo s3 -malachi ./bin/malachi -s3-server $(S3_SERVER)
 
 .PHONY: stack
 stack: build bin/collector .tools/minio ## run three brokers, MinIO, Prometheus and a collector as processes, data in ./malachi-stack; SMOKE=1 tests them and exits
@@ -94,6 +97,10 @@ lint: .tools/golangci-lint ## check format, vet and lint rules
 	.tools/golangci-lint run ./...
 	.tools/golangci-lint fmt --diff deploy tools/release e2e/bench
 
+.PHONY: shellcheck
+shellcheck: ## lint the shell scripts (needs shellcheck)
+	git ls-files '*.sh' .ci/run | xargs shellcheck
+
 .tools/golangci-lint: Makefile
 	@mkdir -p .tools
 	GOBIN=$(CURDIR)/.tools go install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(LINT_VERSION)
@@ -121,6 +128,18 @@ lint: .tools/golangci-lint ## check format, vet and lint rules
 .tools/kube: Makefile
 	@mkdir -p .tools
 	micromamba create -y -q -p $@ -c conda-forge --override-channels kubernetes-server=1.34.3 etcd=3.4.16
+	@touch $@
+
+# The AWS provider for the tests of the Terraform modules (1.3 GB). Needs micromamba.
+.tools/aws-provider: Makefile
+	@mkdir -p .tools
+	micromamba create -y -q -p $@ -c conda-forge --override-channels terraform-provider-aws=$(AWS_PROVIDER_VERSION)
+	@touch $@
+
+# The AWS emulator that those tests apply against. Needs python3.
+.tools/moto: Makefile
+	python3 -m venv $@
+	$@/bin/pip install -q 'moto[ec2,s3]==$(MOTO_VERSION)' flask==3.1.3 flask-cors==6.0.5
 	@touch $@
 
 .tools/protoc-gen-go: go.mod
@@ -169,7 +188,7 @@ modules: ## vet and test the modules that are not part of the root one
 
 TARGETS ?= linux/amd64,linux/arm64,darwin/amd64,darwin/arm64
 .PHONY: release
-release: ## archives, packages, images, chart and checksums in dist/; refuses licences and known vulnerabilities (TARGETS=linux/amd64 for fewer)
+release: ## archives, packages, images, chart and checksums in dist/; refuses licences and known vulnerabilities (TARGETS=linux/amd64 for fewer; MAINTAINER='Name <email>')
 	cd tools && go run ./release -targets $(TARGETS) -out ../dist
 
 PEERS ?= nats-always;nats-default;ceiling-direct;malachi

@@ -10,7 +10,7 @@ export AWS_ACCESS_KEY_ID=malachi-dev AWS_SECRET_ACCESS_KEY=malachi-dev-secret MA
 pids=()
 ended() { # stop the brokers first, so that they can finish their uploads
   for pid in $(printf '%s\n' "${pids[@]}" | tac); do
-    kill "$pid" 2>/dev/null && wait "$pid" || true
+    if kill "$pid" 2>/dev/null; then wait "$pid" || true; fi
   done
 }
 trap ended EXIT

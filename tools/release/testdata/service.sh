@@ -1,3 +1,4 @@
+# shellcheck shell=sh
 # Tests the package life cycle: install, start, crash, restart, invalid configuration, upgrade and
 # removal.
 set -ex
