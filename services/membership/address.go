@@ -11,6 +11,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+// ackValidFor exceeds the longest probe interval, which memberlist stretches up to eightfold.
+const ackValidFor = 10 * probeInterval
+
 // lookUp resolves host:port to at least one IP address, IPv4 first. memberlist would treat a host
 // name as all interfaces.
 func (m *Membership) lookUp(ctx context.Context, addr string) ([]net.IP, int, error) {
@@ -53,7 +56,7 @@ func (m *Membership) resolveOwnAddresses(ctx context.Context) (bind, advertised 
 // followOwnName restarts gossip if the advertised name has moved to another IP address, because
 // memberlist cannot change its address. The node keeps its name, so peers see no second process.
 func (m *Membership) followOwnName(ctx context.Context) error {
-	ip := m.findNewAddress(ctx)
+	ip := m.findNewAddress(ctx, time.Now())
 	m.closeMu.Lock()
 	defer m.closeMu.Unlock()
 	if ip == nil || m.closed {
@@ -74,21 +77,38 @@ func (m *Membership) followOwnName(ctx context.Context) error {
 }
 
 // findNewAddress returns the IP address to advertise from now on, or nil to keep the current one.
-func (m *Membership) findNewAddress(ctx context.Context) net.IP {
-	if m.advertised == nil {
+func (m *Membership) findNewAddress(ctx context.Context, now time.Time) net.IP {
+	// An address that works is kept, or a name with rotating answers would restart gossip endlessly.
+	if m.advertised == nil || m.isReachable(now) {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, streamTimeout)
 	defer cancel()
+	old := m.advertised.IP
 	ips, _, err := m.lookUp(ctx, m.cfg.Advertise)
-	if err != nil || slices.ContainsFunc(ips, m.advertised.IP.Equal) {
+	if err != nil || slices.ContainsFunc(ips, old.Equal) {
 		return nil
 	}
-	// DNS caches expire at different times, so the old address can come up again after the new one.
-	if isLocal(m.advertised.IP) && !slices.ContainsFunc(ips, isLocal) {
-		return nil
+	local := slices.IndexFunc(ips, isLocal)
+	if local >= 0 && !isLocal(old) {
+		return ips[local]
 	}
-	return ips[0]
+	// If only one of its A and AAAA queries fails, the resolver returns the other's answer without an
+	// error. And DNS caches expire at different times, so a former address can come up again.
+	for _, ip := range ips {
+		if len(ip.To4()) == len(old.To4()) && isLocal(ip) == isLocal(old) {
+			return ip
+		}
+	}
+	return nil
+}
+
+// isReachable reports whether a peer has recently responded to a probe. memberlist sends responses
+// to the advertised address, not to the source of the packet.
+func (m *Membership) isReachable(now time.Time) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return now.Sub(m.lastAck) < ackValidFor
 }
 
 // isLocal reports whether a network interface of this machine has the address.

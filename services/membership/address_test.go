@@ -6,6 +6,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/malachilog/malachi/internal/testport"
 )
@@ -45,11 +46,60 @@ func TestGossipFollowsLaggingName(t *testing.T) {
 		t.Errorf("%d errors were logged", n)
 	}
 
-	dns.ip.Store(stale) // from a cache that expires later
 	b.leave()
-	if ip := b.findNewAddress(t.Context()); ip != nil {
-		t.Errorf("it would return to %s", ip)
+	if !b.isReachable(b.lastAck) {
+		t.Error("the responses to its probes were not recorded")
 	}
+}
+
+func TestChoiceOfNewAddress(t *testing.T) {
+	const other, ipv6 = "127.0.0.3", "::1"
+	now := time.Now()
+	for name, c := range map[string]struct {
+		advertised, answer, want string
+		lastAck                  time.Time
+	}{
+		"moved behind NAT":        {advertised: stale, answer: other, want: other},
+		"peers stopped answering": {advertised: stale, answer: other, want: other, lastAck: now.Add(-time.Minute)},
+		"rotating answers":        {advertised: stale, answer: other, lastAck: now},
+		"one of several":          {advertised: stale, answer: other + " " + stale},
+		"cache that expires late": {advertised: current, answer: stale},
+		"failed A query":          {advertised: current, answer: ipv6},
+		"local one is preferred":  {advertised: stale, answer: other + " " + current, want: current},
+		"moved to other family":   {advertised: "fd00::1", answer: current, want: current},
+	} {
+		t.Run(name, func(t *testing.T) {
+			m := &Membership{
+				cfg: Config{Advertise: "broker.test:4044"}, lastAck: c.lastAck,
+				advertised: &net.TCPAddr{IP: net.ParseIP(c.advertised)},
+			}
+			m.deps.Lookup = func(context.Context, string, string) (ips []net.IP, _ error) {
+				for ip := range strings.FieldsSeq(c.answer) {
+					ips = append(ips, net.ParseIP(ip))
+				}
+				return ips, nil
+			}
+			if got := m.findNewAddress(t.Context(), now); !got.Equal(net.ParseIP(c.want)) {
+				t.Errorf("got %v, want %q", got, c.want)
+			}
+		})
+	}
+}
+
+func TestHungLookupDoesNotBlockRejoining(t *testing.T) {
+	hanging := make(chan struct{}, 1)
+	a := open(t, start{id: 1, lookup: func(ctx context.Context, _, _ string) ([]net.IP, error) {
+		select {
+		case hanging <- struct{}{}:
+		default:
+		}
+		<-ctx.Done()
+		return nil, ctx.Err()
+	}})
+	a.Learn(3, 1, "", "", "broker.test:4044")
+	<-hanging
+	a.Learn(2, 1, "", "", open(t, start{id: 2}).Gossip())
+	a.sees(1, 2)
 }
 
 // All brokers restarted at new addresses, so each knows only the old address of the others.

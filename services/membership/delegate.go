@@ -174,7 +174,7 @@ func (d *delegate) NotifyPingComplete(n *memberlist.Node, rtt time.Duration, pay
 		d.mu.Unlock()
 		return
 	}
-	p.seen = now
+	p.seen, d.lastAck = now, now
 	if len(payload) == 8 && rtt >= 0 {
 		theirs := time.Unix(0, int64(binary.LittleEndian.Uint64(payload)))
 		p.skew, p.skewKnown = theirs.Sub(now.Add(-rtt/2).Round(0)), true

@@ -166,7 +166,8 @@ type Membership struct {
 	wakeup     chan struct{} // signals Run
 
 	mu          sync.Mutex
-	gossip      string // own address
+	gossip      string    // own address
+	lastAck     time.Time // last response to a probe
 	meta        Meta
 	encoded     []byte
 	resend      bool // meta is to be sent

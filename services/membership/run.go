@@ -135,6 +135,8 @@ func (m *Membership) missingBrokers() (addresses []string, alone bool, there map
 
 // join exchanges member lists with target, trying each address that it resolves to.
 func (m *Membership) join(ctx context.Context, target string, there map[string]bool) error {
+	ctx, cancel := context.WithTimeout(ctx, streamTimeout)
+	defer cancel()
 	ips, port, err := m.lookUp(ctx, target)
 	if err != nil {
 		return err
