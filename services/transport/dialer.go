@@ -2,6 +2,7 @@ package transport
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"net"
 	"slices"
@@ -14,6 +15,8 @@ const (
 	lookupTimeout = 5 * time.Second
 	// recheckInterval is how often connections are compared with DNS.
 	recheckInterval = time.Second
+	// siblingRecheckInterval applies instead while another address of the same name is confirmed.
+	siblingRecheckInterval = 15 * time.Second
 )
 
 // Dialer opens connections to other brokers, and closes them when their host name moves to another
@@ -31,7 +34,16 @@ type Dialer struct {
 	Lookup func(ctx context.Context, network, host string) ([]net.IP, error)
 
 	mu    sync.Mutex
-	conns map[*net.TCPConn]string // with the host name that was dialed
+	conns map[string][]*namedConn // by the host name that was dialed
+}
+
+// namedConn is a connection that was dialed by name. Only closeStale changes it.
+type namedConn struct {
+	*net.TCPConn
+	ip net.IP
+	// siblings is the last DNS answer that included ip.
+	siblings []net.IP
+	lookedUp time.Time
 }
 
 // Dial has the contract of net.Dialer.DialContext.
@@ -42,9 +54,9 @@ func (d *Dialer) Dial(ctx context.Context, network, addr string) (net.Conn, erro
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		if d.conns == nil {
-			d.conns = map[*net.TCPConn]string{}
+			d.conns = map[string][]*namedConn{}
 		}
-		d.conns[tcp] = host
+		d.conns[host] = append(d.conns[host], &namedConn{TCPConn: tcp, ip: tcp.RemoteAddr().(*net.TCPAddr).IP})
 	}
 	return c, err
 }
@@ -55,7 +67,7 @@ func (d *Dialer) Run(ctx context.Context) error {
 	defer tick.Stop()
 	for {
 		changed := d.Changed()
-		d.closeStale(ctx)
+		d.closeStale(ctx, time.Now())
 		select {
 		case <-ctx.Done():
 			return nil
@@ -67,47 +79,82 @@ func (d *Dialer) Run(ctx context.Context) error {
 
 // closeStale closes the connections whose host name resolves to other addresses. A failed lookup
 // closes nothing, so a DNS outage does not interrupt the cluster.
-func (d *Dialer) closeStale(ctx context.Context) {
+func (d *Dialer) closeStale(ctx context.Context, now time.Time) {
 	ctx, cancel := context.WithTimeout(ctx, lookupTimeout)
 	defer cancel()
 	var lookups sync.WaitGroup
 	defer lookups.Wait()
 	for host, conns := range d.listOpen() {
-		conns = slices.DeleteFunc(conns, func(c *net.TCPConn) bool { return d.Confirmed(host, remoteIP(c)) })
+		confirmed := func(ip net.IP) bool { return d.Confirmed(host, ip) }
+		// A broker gossips from one address, but may be dialed at another, such as its IPv6 address.
+		conns = slices.DeleteFunc(conns, func(c *namedConn) bool {
+			return confirmed(c.ip) ||
+				now.Sub(c.lookedUp) < siblingRecheckInterval && slices.ContainsFunc(c.siblings, confirmed)
+		})
 		if len(conns) == 0 {
 			continue
 		}
 		lookups.Go(func() {
 			ips, err := d.Lookup(ctx, "ip", host)
-			conns = slices.DeleteFunc(conns, func(c *net.TCPConn) bool {
-				return slices.ContainsFunc(ips, remoteIP(c).Equal)
-			})
-			if err != nil || len(conns) == 0 {
+			if err != nil {
 				return
 			}
-			d.Logger.InfoContext(ctx, "a broker's name resolves to a new address; reconnecting",
-				"host", host, "old", remoteIP(conns[0]).String(), "new", ips[0].String())
+			var old net.IP
 			for _, c := range conns {
-				_ = c.Close() // its user gets an error and dials again
+				switch {
+				case slices.ContainsFunc(ips, c.ip.Equal):
+					c.siblings, c.lookedUp = ips, now
+				case d.hasMoved(ctx, host, c.ip, ips):
+					old = c.ip
+					_ = c.Close() // its user gets an error and dials again
+				}
+			}
+			if old != nil {
+				d.Logger.InfoContext(ctx, "a broker's name resolves to a new address; reconnecting",
+					"host", host, "old", old.String(), "new", ips[0].String())
 			}
 		})
 	}
 }
 
-// listOpen returns the open connections by host name, and forgets the closed ones. Connections are
-// not wrapped to observe Close, because that would hide their fast paths from net/http.
-func (d *Dialer) listOpen() map[string][]*net.TCPConn {
+// hasMoved reports whether an answer without ip proves that host has left it. If only one of its A
+// and AAAA queries fails, the resolver returns the other's answer without an error.
+func (d *Dialer) hasMoved(ctx context.Context, host string, ip net.IP, answer []net.IP) bool {
+	if slices.ContainsFunc(answer, func(a net.IP) bool { return family(a) == family(ip) }) {
+		return true
+	}
+	_, err := d.Lookup(ctx, family(ip), host)
+	if dns, ok := errors.AsType[*net.DNSError](err); ok {
+		return dns.IsNotFound
+	}
+	_, none := errors.AsType[*net.AddrError](err) // the hosts file has only the other family
+	return none
+}
+
+func family(ip net.IP) string {
+	if ip.To4() != nil {
+		return "ip4"
+	}
+	return "ip6"
+}
+
+// listOpen returns the open connections by host name, and forgets the closed ones. Dial does not
+// wrap connections to observe Close, because that would hide their fast paths from net/http.
+func (d *Dialer) listOpen() map[string][]*namedConn {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	open := map[string][]*net.TCPConn{}
-	for c, host := range d.conns {
-		if raw, err := c.SyscallConn(); err != nil || raw.Control(func(uintptr) {}) != nil {
-			delete(d.conns, c)
+	open := map[string][]*namedConn{}
+	for host, conns := range d.conns {
+		if d.conns[host] = slices.DeleteFunc(conns, isClosed); len(d.conns[host]) == 0 {
+			delete(d.conns, host)
 			continue
 		}
-		open[host] = append(open[host], c)
+		open[host] = slices.Clone(d.conns[host])
 	}
 	return open
 }
 
-func remoteIP(c *net.TCPConn) net.IP { return c.RemoteAddr().(*net.TCPAddr).IP }
+func isClosed(c *namedConn) bool {
+	raw, err := c.SyscallConn()
+	return err != nil || raw.Control(func(uintptr) {}) != nil
+}
