@@ -1,7 +1,6 @@
 package broker
 
 import (
-	"context"
 	"crypto/tls"
 	"errors"
 	"fmt"
@@ -130,20 +129,12 @@ func portError(name, addr string, err error) error {
 // usesMutualTLS reports whether brokers authenticate each other with certificates.
 func (n *network) usesMutualTLS() bool { return n.source != nil && n.source.Mutual() }
 
-// rpcDialTimeout limits a plaintext dial to another broker's RPC port.
-const rpcDialTimeout = time.Second
-
 // peerTransport returns the HTTP transport for calls to other brokers.
 func (n *network) peerTransport() *http.Transport {
 	if n.usesMutualTLS() {
 		return n.source.Transport()
 	}
-	// rpc.Peers takes connections only from this hook, and net/http adds no TLS to them.
-	return &http.Transport{DialTLSContext: func(ctx context.Context, network, addr string) (net.Conn, error) {
-		ctx, cancel := context.WithTimeout(ctx, rpcDialTimeout)
-		defer cancel()
-		return n.dialer.Dial(ctx, network, addr)
-	}}
+	return &http.Transport{DialContext: n.dialer.Dial}
 }
 
 // certificateExpiry returns a function for the expiry time of the current certificate, or nil

@@ -240,11 +240,21 @@ type peerTarget struct {
 	broker  storage.BrokerID
 }
 
-// NewPeers returns a dialer. secure nil: plaintext.
-func NewPeers(address func(storage.BrokerID) (string, bool), secure *http.Transport) *Peers {
-	scheme, t := "https", secure
+// dialTimeout limits a plaintext dial.
+const dialTimeout = time.Second
+
+// NewPeers returns a dialer that takes over t, which may be nil. Calls use TLS if t has any TLS
+// settings. Otherwise they use plaintext connections from t.DialContext, by default a net.Dialer.
+func NewPeers(address func(storage.BrokerID) (string, bool), t *http.Transport) *Peers {
 	if t == nil {
-		scheme, t = "http", &http.Transport{}
+		t = &http.Transport{}
+	}
+	scheme, dial := "http", t.DialContext
+	if t.DialTLSContext != nil || t.TLSClientConfig != nil {
+		scheme = "https"
+	}
+	if dial == nil {
+		dial = (&net.Dialer{KeepAlive: 5 * time.Second}).DialContext
 	}
 	t.Protocols = new(http.Protocols)
 	t.Protocols.SetHTTP1(true) // for unary calls with large bodies about twice as fast as HTTP/2
@@ -252,7 +262,11 @@ func NewPeers(address func(storage.BrokerID) (string, bool), secure *http.Transp
 	t.MaxIdleConnsPerHost = 64
 	t.IdleConnTimeout = time.Minute
 	t.ReadBufferSize, t.WriteBufferSize = 256<<10, 256<<10
-	t.DialContext = (&net.Dialer{Timeout: time.Second, KeepAlive: 5 * time.Second}).DialContext
+	t.DialContext = func(ctx context.Context, network, addr string) (net.Conn, error) {
+		ctx, cancel := context.WithTimeout(ctx, dialTimeout)
+		defer cancel()
+		return dial(ctx, network, addr)
+	}
 	return &Peers{
 		address: address,
 		scheme:  scheme,
