@@ -64,4 +64,13 @@ func wireRules(w wire) {
 			w.Errorf("%s: got %+v, %v; want %+v", name, got, err, c.want)
 		}
 	}
+	// A store or proxy that ignores the query responds with something else.
+	for _, body := range []string{"", "<ListBucketResult><Name>b</Name></ListBucketResult>", "<html></html>"} {
+		w.p.Add(Fault{Match: Method(http.MethodGet, "lifecycle"), Answer: func(w http.ResponseWriter, _ *http.Request) {
+			fmt.Fprint(w, body)
+		}})
+		if got, err := objectstore.RulesOf(w.Context(), w.b, "malachi/"); w.p.Heal() != 1 || err == nil {
+			w.Errorf("%q was taken for the rules %+v", body, got)
+		}
+	}
 }

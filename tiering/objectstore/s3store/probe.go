@@ -2,6 +2,7 @@ package s3store
 
 import (
 	"context"
+	"errors"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
@@ -23,6 +24,10 @@ func (s *Store) Rules(ctx context.Context, prefix string) (objectstore.Rules, er
 	}
 	if err != nil {
 		return objectstore.Rules{}, s.mapError(ctx, "lifecycle", "", err)
+	}
+	if len(life.Rules) == 0 { // the SDK decodes any other document as an empty configuration
+		return objectstore.Rules{}, objectstore.Fail("lifecycle", "", objectstore.ErrInvalid,
+			errors.New("the response has neither rules nor the error "+s3code.NoLifecycle))
 	}
 	var rules []s3code.Rule
 	for _, r := range life.Rules {
