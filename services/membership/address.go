@@ -78,7 +78,7 @@ func (m *Membership) followOwnName(ctx context.Context) error {
 
 // findNewAddress returns the IP address to advertise from now on, or nil to keep the current one.
 func (m *Membership) findNewAddress(ctx context.Context, now time.Time) net.IP {
-	// An address that works is kept, or a name with rotating answers would restart gossip endlessly.
+	// Keep an address that works, or rotating DNS answers would restart gossip endlessly.
 	if m.advertised == nil || m.isReachable(now) {
 		return nil
 	}
@@ -93,7 +93,7 @@ func (m *Membership) findNewAddress(ctx context.Context, now time.Time) net.IP {
 	if local >= 0 && !isLocal(old) {
 		return ips[local]
 	}
-	// If only one of its A and AAAA queries fails, the resolver returns the other's answer without an
+	// If only one of its A and AAAA queries fails, the resolver returns the other's answer with no
 	// error. And DNS caches expire at different times, so a former address can come up again.
 	for _, ip := range ips {
 		if len(ip.To4()) == len(old.To4()) && isLocal(ip) == isLocal(old) {

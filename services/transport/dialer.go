@@ -86,7 +86,7 @@ func (d *Dialer) closeStale(ctx context.Context, now time.Time) {
 	defer lookups.Wait()
 	for host, conns := range d.listOpen() {
 		confirmed := func(ip net.IP) bool { return d.Confirmed(host, ip) }
-		// A broker gossips from one address, but may be dialed at another, such as its IPv6 address.
+		// A broker may be dialed at an address that it does not gossip from, such as its IPv6 one.
 		conns = slices.DeleteFunc(conns, func(c *namedConn) bool {
 			return confirmed(c.ip) ||
 				now.Sub(c.lookedUp) < siblingRecheckInterval && slices.ContainsFunc(c.siblings, confirmed)
