@@ -231,6 +231,9 @@ func TestChartJobMatchesAlerts(t *testing.T) {
 			jobs = append(jobs, cmp.Or(s.Labels[o.monitor.Spec.JobLabel], s.Name))
 		}
 	}
+	if want := `targetLabel: malachi_cluster, replacement: "prod/logs"`; !strings.Contains(out, want) {
+		t.Errorf("the service monitor lacks %s", want)
+	}
 	for _, file := range []string{"prometheus/alerts.yaml", "grafana/overview.json"} {
 		text, err := os.ReadFile(file)
 		matchers := regexp.MustCompile(`job=\\?"([\w-]+)`).FindAllStringSubmatch(string(text), -1)

@@ -1,10 +1,15 @@
 # Prometheus alerts; docs/alerts.md has the runbooks. Each rate window is shorter than the alert's
 # `for` duration, so that a brief spike does not fire the alert after it has ended.
+# The optional target label malachi_cluster separates clusters that share a Prometheus.
 groups:
   - name: malachi
     rules:
       - alert: MalachiClusterDown
-        expr: absent(malachi_ready_ratio == 1) # also if Prometheus has no targets
+        # A cluster without targets is remembered for an hour, or for as long as no other is ready.
+        expr: >-
+          group by (malachi_cluster) (up{job="malachi"} or last_over_time(up{job="malachi", malachi_cluster!=""}[1h]))
+          unless on (malachi_cluster) malachi_ready_ratio == 1
+          or on () absent(malachi_ready_ratio == 1)
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -18,7 +23,9 @@ groups:
           summary: "{{ $labels.instance }} is down"
           runbook: docs/alerts.md#malachibrokerdown
       - alert: MalachiBrokerMissing
-        expr: max(malachi_brokers_offline) > (count(up{job="malachi"} == 0) or vector(0))
+        expr: >-
+          max by (malachi_cluster) (malachi_brokers_offline) > 0
+          unless max by (malachi_cluster) (malachi_brokers_offline) <= count by (malachi_cluster) (up{job="malachi"} == 0)
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -39,7 +46,7 @@ groups:
           summary: "The disk of {{ $labels.instance }} has failed"
           runbook: docs/alerts.md#malachistoragefailed
       - alert: MalachiRangesBlocked
-        expr: sum(malachi_ranges_blocked) > 0
+        expr: sum by (malachi_cluster) (malachi_ranges_blocked) > 0
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -53,21 +60,21 @@ groups:
           summary: "{{ $value }} metadata shards have no leader according to {{ $labels.instance }}"
           runbook: docs/alerts.md#malachinoleader
       - alert: MalachiWritesFail
-        expr: sum(rate(malachi_produce_batches_total{outcome=~"NO_QUORUM|RANGE_BLOCKED|OVERLOADED|DISK_FULL|STORAGE_FAILED|UNAVAILABLE|INTERNAL"}[3m])) / sum(rate(malachi_produce_batches_total[3m])) > 0.01
+        expr: sum by (malachi_cluster) (rate(malachi_produce_batches_total{outcome=~"NO_QUORUM|RANGE_BLOCKED|OVERLOADED|DISK_FULL|STORAGE_FAILED|UNAVAILABLE|INTERNAL"}[3m])) / sum by (malachi_cluster) (rate(malachi_produce_batches_total[3m])) > 0.01
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: "{{ $value | humanizePercentage }} of produced batches are failing"
           runbook: docs/alerts.md#malachiwritesfail
       - alert: MalachiCopiesMissing
-        expr: sum(malachi_segments_short) > 0
+        expr: sum by (malachi_cluster) (malachi_segments_short) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} segments are under-replicated"
           runbook: docs/alerts.md#malachicopiesmissing
       - alert: MalachiQuorumSlow
-        expr: histogram_quantile(0.99, sum by (le) (rate(malachi_quorum_wait_seconds_bucket[5m]))) > 1
+        expr: histogram_quantile(0.99, sum by (malachi_cluster, le) (rate(malachi_quorum_wait_seconds_bucket[5m]))) > 1
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -88,35 +95,35 @@ groups:
           summary: "The disk of {{ $labels.instance }} will be full in {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachidiskfillssoon
       - alert: MalachiBucketBehind
-        expr: max(malachi_tier_oldest_waiting_seconds) > 14400
+        expr: max by (malachi_cluster) (malachi_tier_oldest_waiting_seconds) > 14400
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "Uploads are {{ $value | humanizeDuration }} behind"
           runbook: docs/alerts.md#malachibucketbehind
       - alert: MalachiBucketFails
-        expr: sum by (outcome) (rate(malachi_bucket_request_duration_seconds_count{outcome=~"denied|no_bucket|throttled|unavailable|corrupt"}[5m])) / ignoring (outcome) group_left sum(rate(malachi_bucket_request_duration_seconds_count[5m])) > 0.1
+        expr: sum by (malachi_cluster, outcome) (rate(malachi_bucket_request_duration_seconds_count{outcome=~"denied|no_bucket|throttled|unavailable|corrupt"}[5m])) / ignoring (outcome) group_left sum by (malachi_cluster) (rate(malachi_bucket_request_duration_seconds_count[5m])) > 0.1
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of bucket requests fail with {{ $labels.outcome }}"
           runbook: docs/alerts.md#malachibucketfails
       - alert: MalachiObjectsMissing
-        expr: sum(malachi_tier_missing) > 0
+        expr: sum by (malachi_cluster) (malachi_tier_missing) > 0
         for: 1h
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} objects are missing from the bucket"
           runbook: docs/alerts.md#malachiobjectsmissing
       - alert: MalachiGroupBehind
-        expr: max by (topic, group) (last_over_time(malachi_group_lag_seconds[5m])) > 3600
+        expr: max by (malachi_cluster, topic, group) (last_over_time(malachi_group_lag_seconds[5m])) > 3600
         for: 15m
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}"
           runbook: docs/alerts.md#malachigroupbehind
       - alert: MalachiGroupRecordsExpired
-        expr: max by (topic, group) (max_over_time(malachi_group_expired_records[15m])) > 0
+        expr: max by (malachi_cluster, topic, group) (max_over_time(malachi_group_expired_records[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Retention deleted {{ $value }} records of {{ $labels.topic }} before group {{ $labels.group }} committed them"

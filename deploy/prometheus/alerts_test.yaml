@@ -91,3 +91,32 @@ tests:
       - expr: max_over_time(count(ALERTS{alertstate="firing"})[35m:15s])
         eval_time: 35m
         exp_samples: []
+  - name: a healthy cluster hides no fault of another
+    interval: 1m
+    input_series:
+      - {series: 'up{job="malachi", malachi_cluster="healthy"}', values: '1x30'}
+      - {series: 'malachi_ready_ratio{malachi_cluster="healthy"}', values: '1x30'}
+      - {series: 'malachi_brokers_offline{malachi_cluster="healthy"}', values: '0x30'}
+      - {series: 'malachi_produce_batches_total{malachi_cluster="healthy", outcome="ok"}', values: '0+100000x30'}
+      - {series: 'malachi_bucket_request_duration_seconds_count{malachi_cluster="healthy", outcome="ok"}', values: '0+1000x30'}
+      - {series: 'up{job="malachi", malachi_cluster="down"}', values: '0x30'}
+      - {series: 'up{job="malachi"}', values: '0x30'}
+      - {series: 'up{job="malachi", malachi_cluster="no targets"}', values: '1x5 stale'}
+      - {series: 'malachi_ready_ratio{malachi_cluster="no targets"}', values: '1x5 stale'}
+      - {series: 'up{job="malachi", malachi_cluster="degraded"}', values: '1x30'}
+      - {series: 'malachi_ready_ratio{malachi_cluster="degraded"}', values: '1x30'}
+      - {series: 'malachi_brokers_offline{malachi_cluster="degraded"}', values: '1x30'}
+      - {series: 'malachi_produce_batches_total{malachi_cluster="degraded", outcome="NO_QUORUM"}', values: '0+5x30'}
+      - {series: 'malachi_bucket_request_duration_seconds_count{malachi_cluster="degraded", outcome="denied"}', values: '0+5x30'}
+    promql_expr_test:
+      - expr: count by (alertname, malachi_cluster) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples:
+          - {labels: '{alertname="MalachiBrokerDown"}', value: 1}
+          - {labels: '{alertname="MalachiBrokerDown", malachi_cluster="down"}', value: 1}
+          - {labels: '{alertname="MalachiBrokerMissing", malachi_cluster="degraded"}', value: 1}
+          - {labels: '{alertname="MalachiBucketFails", malachi_cluster="degraded"}', value: 1}
+          - {labels: '{alertname="MalachiClusterDown"}', value: 1}
+          - {labels: '{alertname="MalachiClusterDown", malachi_cluster="down"}', value: 1}
+          - {labels: '{alertname="MalachiClusterDown", malachi_cluster="no targets"}', value: 1}
+          - {labels: '{alertname="MalachiWritesFail", malachi_cluster="degraded"}', value: 1}

@@ -114,16 +114,17 @@ var (
 // unknown returns the metrics and labels in an expression that no broker exports, apart from labels
 // that Prometheus adds.
 func unknown(expr string, has map[string][]string) (out []string) {
-	any := []string{"instance", "job"}
+	added := []string{"instance", "job", clusterLabel}
+	any := slices.Clone(added)
 	for _, m := range metricIn.FindAllStringSubmatch(expr, -1) {
 		labels, ok := has[m[1]]
-		if !ok {
+		if !ok && m[1] != clusterLabel {
 			out = append(out, m[1])
 			continue
 		}
 		any = append(any, labels...)
 		for _, l := range matcherIn.FindAllStringSubmatch(m[2], -1) {
-			if !slices.Contains(append([]string{"instance", "job"}, labels...), l[1]) {
+			if !slices.Contains(slices.Concat(added, labels), l[1]) {
 				out = append(out, m[1]+"{"+l[1]+"}")
 			}
 		}
@@ -136,6 +137,28 @@ func unknown(expr string, has map[string][]string) (out []string) {
 		}
 	}
 	return out
+}
+
+// clusterLabel is the optional target label that separates clusters.
+const clusterLabel = "malachi_cluster"
+
+func TestClustersAreNotMixed(t *testing.T) {
+	t.Parallel()
+	for _, a := range alerts(t) {
+		for _, m := range regexp.MustCompile(`\b(?:sum|min|max|avg|count|group)(?: by )?\([^)]*`).FindAllString(a.expr, -1) {
+			if !strings.Contains(m, " by ("+clusterLabel) {
+				t.Errorf("%s: %s) aggregates all clusters", a.where, m)
+			}
+		}
+	}
+	for _, p := range panels(t) {
+		for _, m := range metricIn.FindAllStringSubmatch(p.expr, -1) {
+			if m[1] != clusterLabel && !strings.Contains(m[2], clusterLabel+`="$cluster"`) &&
+				!strings.Contains(m[2], `instance="$instance"`) {
+				t.Errorf("%s: %s selects all clusters", p.where, m[0])
+			}
+		}
+	}
 }
 
 func TestUnknownMetricsAreDetected(t *testing.T) {

@@ -194,8 +194,9 @@ func (p prometheus) view(tiles []tile, instance string) (map[string]string, erro
 	}
 	slices.Sort(names)
 	view := map[string]string{"alerts": strings.Join(names, " ")}
+	variables := strings.NewReplacer("$instance", instance, "$cluster", "") // the targets have no cluster label
 	for _, tile := range tiles {
-		result, err := p.query(strings.ReplaceAll(tile.Targets[0].Expr, "$instance", instance))
+		result, err := p.query(variables.Replace(tile.Targets[0].Expr))
 		if err != nil {
 			return nil, err
 		}
@@ -218,6 +219,7 @@ func startBrokerProcesses(t *testing.T) (brokers []*process.Broker, ops []string
 		data, log := filepath.Join(dir, fmt.Sprint("node", len(brokers))), &process.Log{}
 		cmd := exec.Command(filepath.Join(dir, "malachi"), "server")
 		cmd.Stderr, cmd.SysProcAttr = log, process.Apart(syscall.SIGKILL)
+		cmd.Env = []string{"AWS_EC2_METADATA_DISABLED=true"}
 		for _, setting := range []string{
 			"DATA=" + data, "API=" + p[0], "OPS=" + p[1], "RPC=" + p[2], "RAFT=" + p[3], "GOSSIP=" + p[4],
 			"BOOTSTRAP_EXPECT=3", "FOUNDERS=" + founders, "JOIN=" + founders, "VNODES=2", "DISK_RESERVE=64MiB",

@@ -17,6 +17,8 @@ spec:
   endpoints:
     - port: ops
       interval: {{ .Values.serviceMonitor.interval }}
+      relabelings: # the alerts and dashboards separate clusters by this label
+        - {action: replace, targetLabel: malachi_cluster, replacement: "{{ .Release.Namespace }}/{{ .Release.Name }}"}
       {{- with include "malachi.tls" . }}
       scheme: https
       tlsConfig:
