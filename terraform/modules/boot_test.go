@@ -1,13 +1,20 @@
 package modules
 
 import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/x509"
 	"encoding/base64"
+	"encoding/pem"
+	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 )
 
 // commands are stubs that record their calls in the file "log". curl, apt-get and aws fail the
@@ -21,15 +28,20 @@ aws) tar -cz -C "$ROOT/secret" . | base64 ;;
 lsblk) printf '/dev/root Amazon Elastic Block Store\n%s Amazon EC2 NVMe Instance Storage\n%s Amazon EC2 NVMe Instance Storage\n' $DISKS ;;
 blkid) [ "$1" = --label ] && cat "$ROOT/labelled" 2>/dev/null ;;
 mkfs.ext4) echo "${!#}" >"$ROOT/labelled" ;;
+sleep) [ "$(awk '/^sleep/ {n++} END {print n}' "$ROOT/log")" -lt 10 ] ;; # ends endless retries
 mountpoint | getent) exit 1 ;;
 systemctl) case $1 in is-failed) [ -n "$STATUS" ] ;; show) echo "$STATUS" ;; esac ;;
 esac
 `
 
-// programs creates a PATH directory with harmless real tools and stubs for the rest.
+// programs creates a PATH directory with malachi, harmless real tools, and stubs for the rest.
 func programs(t *testing.T) string {
 	t.Helper()
 	bin := t.TempDir()
+	if out, err := exec.CommandContext(t.Context(),
+		"go", "build", "-o", bin, "../../cmd/malachi").CombinedOutput(); err != nil {
+		t.Fatalf("build: %v\n%s", err, out)
+	}
 	for _, name := range []string{
 		"bash", "cat", "chmod", "base64", "awk", "mkdir", "tar", "gzip", "mktemp", "rm", "mv", "cmp",
 	} {
@@ -56,8 +68,6 @@ func programs(t *testing.T) string {
 	return bin
 }
 
-var secretFiles = []string{"broker.pem", "broker.key", "ca.pem", "gossip.keys"}
-
 // instance is a directory that stands for the file system of an EC2 instance.
 type instance struct {
 	*testing.T
@@ -70,7 +80,7 @@ func (i instance) run(script string, env ...string) (string, error) {
 	log := filepath.Join(i.root, "log")
 	check(i.T, os.WriteFile(log, nil, 0o600))
 	cmd := exec.CommandContext(i.Context(), "bash", "-c", script)
-	cmd.Env = append(env, "PATH="+i.bin, "ROOT="+i.root)
+	cmd.Env = append(env, "PATH="+i.bin, "ROOT="+i.root, "AWS_EC2_METADATA_DISABLED=true")
 	out, err := cmd.CombinedOutput()
 	if err != nil {
 		err = fmt.Errorf("%w: %s", err, out)
@@ -85,29 +95,65 @@ func (i instance) read(name string) string {
 	return string(text)
 }
 
-func (i instance) putSecret(version string) {
-	i.Helper()
-	for _, name := range secretFiles {
-		check(i.T, os.WriteFile(filepath.Join(i.root, "secret", name), []byte(name+version), 0o600))
+// secret holds the contents of the secret's files by name.
+type secret map[string][]byte
+
+// newSecret returns a gossip key, and a self-signed certificate for a host name.
+func newSecret(t *testing.T, host string) secret {
+	t.Helper()
+	public, private, err := ed25519.GenerateKey(nil)
+	check(t, err)
+	template := &x509.Certificate{DNSNames: []string{host}, NotAfter: time.Now().AddDate(1, 0, 0)}
+	cert, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	check(t, err)
+	key, err := x509.MarshalPKCS8PrivateKey(private)
+	check(t, err)
+	cert = pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert})
+	return secret{
+		"ca.pem": cert, "broker.pem": cert,
+		"broker.key":  pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key}),
+		"gossip.keys": base64.StdEncoding.AppendEncode(nil, public),
 	}
 }
 
-func (i instance) wantSecret(version string) {
+func (i instance) putSecret(s secret) {
 	i.Helper()
-	for _, name := range secretFiles {
-		if got := i.read("etc/malachi/" + name); got != name+version {
-			i.Errorf("%s: %q, want version %s", name, got, version)
+	dir := filepath.Join(i.root, "secret")
+	check(i.T, errors.Join(os.RemoveAll(dir), os.Mkdir(dir, 0o700)))
+	for name, text := range s {
+		if text != nil {
+			check(i.T, os.WriteFile(filepath.Join(dir, name), text, 0o600))
 		}
 	}
 }
 
+func (i instance) wantSecret(s secret) {
+	i.Helper()
+	for name, want := range s {
+		if got := i.read("etc/malachi/" + name); got != string(want) {
+			i.Errorf("%s: %q, want %q", name, got, want)
+		}
+	}
+}
+
+// settings is the broker's configuration, with ROOT for the instance's directory.
+const settings = `
+data: ROOT/var/lib/malachi/data
+bootstrap: true
+advertise: localhost
+tls_cert: ROOT/etc/malachi/broker.pem
+tls_key: ROOT/etc/malachi/broker.key
+tls_ca: ROOT/etc/malachi/ca.pem
+gossip_keys: ROOT/etc/malachi/gossip.keys
+`
+
 // boot runs the boot script with the example's refresh commands, and returns the stubs' calls.
-func boot(t *testing.T) (instance, string) {
+func boot(t *testing.T, bin string) (instance, string) {
 	t.Helper()
-	i := instance{t, t.TempDir(), programs(t)}
+	i := instance{t, t.TempDir(), bin}
 	var moves []string
 	for _, dir := range []string{
-		"/usr/local/sbin/", "/etc/systemd/system/", "/etc/malachi/", "/run/", "/var/lib/", "/secret/",
+		"/usr/local/sbin/", "/etc/systemd/system/", "/etc/malachi/", "/run/", "/var/lib/",
 	} {
 		check(t, os.MkdirAll(i.root+dir, 0o750))
 		moves = append(moves, dir, i.root+dir)
@@ -118,20 +164,36 @@ func boot(t *testing.T) (instance, string) {
 		return strings.NewReplacer(moves...).Replace(string(text))
 	}
 	encode := func(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) }
-	i.putSecret("1")
+	first := newSecret(t, "localhost")
+	i.putSecret(first)
 	log, err := i.run(load("aws/brokers/boot.sh"), "package=https://example.net/malachi.deb",
-		"settings="+encode("api: x"), "setup="+encode(`echo once >>"$ROOT/setup"`),
+		"settings="+encode(strings.ReplaceAll(settings, "ROOT", i.root)),
+		"setup="+encode(`echo once >>"$ROOT/setup"`),
 		"refresh="+encode("region=eu-central-1 secret=malachi\n"+load("../examples/aws/certificates.sh")))
 	check(t, err)
+	i.wantSecret(first)
 	return i, log
 }
 
-func TestBootStartsBrokerDespiteEarlyFailures(t *testing.T) {
-	i, log := boot(t)
-	if got := i.read("etc/malachi/server.yaml"); got != "api: x" {
+func TestInstanceScripts(t *testing.T) {
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
+	bin := programs(t)
+	t.Run("the broker starts despite early failures", func(t *testing.T) { checkFirstBoot(t, bin) })
+	t.Run("the disk is found after devices are reordered", func(t *testing.T) { checkReorderedDisks(t, bin) })
+	t.Run("certificates are renewed", func(t *testing.T) { checkRenewal(t, bin) })
+	t.Run("an invalid secret changes nothing", func(t *testing.T) { checkInvalidSecrets(t, bin) })
+}
+
+func checkFirstBoot(t *testing.T, bin string) {
+	i, log := boot(t, bin)
+	if got := i.read("etc/malachi/server.yaml"); got != strings.ReplaceAll(settings, "ROOT", i.root) {
 		t.Errorf("settings: %q", got)
 	}
-	i.wantSecret("1")
+	if before, _, _ := strings.Cut(log, "\naws "); !strings.Contains(before, "--now malachi-disk.service") {
+		t.Errorf("the configuration is checked before the data disk is mounted:\n%s", log)
+	}
 	for _, call := range []string{
 		"chown malachi: ca.pem broker.key broker.pem gossip.keys\n", " malachi-refresh.timer\n",
 		"systemctl enable --now --no-block malachi.service\n",
@@ -142,8 +204,8 @@ func TestBootStartsBrokerDespiteEarlyFailures(t *testing.T) {
 	}
 }
 
-func TestDiskIsFoundAfterDevicesAreReordered(t *testing.T) {
-	i, _ := boot(t)
+func checkReorderedDisks(t *testing.T, bin string) {
+	i, _ := boot(t, bin)
 	var log string
 	for _, disks := range []string{"/dev/nvme1n1 /dev/nvme2n1", "/dev/nvme2n1 /dev/nvme1n1"} {
 		calls, err := i.run(i.root+"/usr/local/sbin/malachi-disk", "DISKS="+disks)
@@ -155,27 +217,49 @@ func TestDiskIsFoundAfterDevicesAreReordered(t *testing.T) {
 	}
 }
 
-func TestRefreshRenewsCertificates(t *testing.T) {
-	i, _ := boot(t)
+func checkRenewal(t *testing.T, bin string) {
+	i, _ := boot(t, bin)
 	_, refresh, _ := strings.Cut(i.read("etc/systemd/system/malachi-refresh.service"), "ExecStart=")
 	refresh, _, _ = strings.Cut(refresh, "\n")
 	for status, starts := range map[string]bool{"": false, "2": true, "3": true, "78": false} {
-		i.putSecret(status)
+		renewed := newSecret(t, "localhost")
+		i.putSecret(renewed)
 		log, err := i.run(refresh, "STATUS="+status)
 		check(t, err)
-		i.wantSecret(status)
+		i.wantSecret(renewed)
 		if strings.Contains(log, "systemctl start") != starts {
 			t.Errorf("after exit code %q, want a start: %v:\n%s", status, starts, log)
 		}
 	}
-	before := i.read("etc/malachi/ca.pem")
-	i.putSecret("incomplete")
-	check(t, os.Remove(filepath.Join(i.root, "secret/broker.key")))
-	if _, err := i.run(refresh); err == nil {
-		t.Error("an incomplete secret was accepted")
-	}
-	i.wantSecret(strings.TrimPrefix(before, "ca.pem"))
 	if got := i.read("setup"); got != "once\n" {
 		t.Errorf("setup ran again: %q", got)
+	}
+}
+
+// A running broker would ignore these files, but could not start again with them.
+func checkInvalidSecrets(t *testing.T, bin string) {
+	i, _ := boot(t, bin)
+	refresh, valid, other := i.root+"/usr/local/sbin/malachi-refresh", newSecret(t, "localhost"), newSecret(t, "other")
+	i.putSecret(valid)
+	_, err := i.run(refresh)
+	check(t, err)
+	for _, c := range []struct {
+		name, file string // the error must name the file
+		change     secret
+	}{
+		{"missing key", "broker.key", secret{"broker.key": nil}},
+		{"mismatched key", "broker.key", secret{"broker.key": other["broker.key"]}},
+		{"truncated certificate", "broker.pem", secret{"broker.pem": valid["broker.pem"][:100]}},
+		{"another CA", "ca.pem", secret{"ca.pem": other["ca.pem"]}},
+		{"another host", "broker.pem", other},
+		{"no gossip key", "gossip.keys", secret{"gossip.keys": {}}},
+	} {
+		invalid := maps.Clone(valid)
+		maps.Copy(invalid, c.change)
+		i.putSecret(invalid)
+		if _, err := i.run(refresh); err == nil || !strings.Contains(err.Error(), c.file) {
+			t.Errorf("%s: %v, want an error about %s", c.name, err, c.file)
+		}
+		i.wantSecret(valid)
 	}
 }

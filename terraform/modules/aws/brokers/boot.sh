@@ -36,7 +36,7 @@ RequiredBy=malachi.service
 END
 
 # A running broker reloads its certificates. One that refused them (exit code 2 or 3) gets another
-# try. One that was stopped or decommissioned stays stopped.
+# try. One that was stopped while it ran, or decommissioned, stays stopped.
 cat >/usr/local/sbin/malachi-refresh <<'END'
 #!/bin/bash
 set -euo pipefail
@@ -80,8 +80,9 @@ patiently apt-get install -y /run/malachi.deb
 base64 -d <<<"$settings" >/etc/malachi/server.yaml
 base64 -d <<<"$setup" >/run/malachi-setup
 patiently bash -euo pipefail /run/malachi-setup
+systemctl daemon-reload
+systemctl enable --now malachi-disk.service # refresh may check the data directory
 (umask 077 && base64 -d <<<"$refresh" >/etc/malachi/refresh.sh)
 patiently bash -euo pipefail /etc/malachi/refresh.sh
-systemctl daemon-reload
-systemctl enable --now malachi-disk.service malachi-refresh.timer
+systemctl enable --now malachi-refresh.timer
 systemctl enable --now --no-block malachi.service
