@@ -8,6 +8,7 @@ import (
 	"net/url"
 	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -115,9 +116,25 @@ func otlpProtocol(env func(string) string, signal string) (protocol string, err 
 // warnUnlessOneOf logs a variable whose value the SDK will ignore.
 func warnUnlessOneOf(ctx context.Context, log *slog.Logger, name string, valid ...string) {
 	if v := strings.TrimSpace(os.Getenv(name)); v != "" && !slices.Contains(valid, strings.ToLower(v)) {
-		log.WarnContext(ctx, "ignoring an OpenTelemetry variable",
-			"error", fmt.Errorf("%s %.40q: want one of %s", name, v, strings.Join(valid, ", ")))
+		warnIgnored(ctx, log, name, v, "one of "+strings.Join(valid, ", "))
 	}
+}
+
+// warnUnlessRatio logs a variable that is not a number from 0 to 1.
+func warnUnlessRatio(ctx context.Context, log *slog.Logger, name string) {
+	v := strings.TrimSpace(os.Getenv(name))
+	if ratio, err := strconv.ParseFloat(v, 64); v != "" && (err != nil || ratio < 0 || ratio > 1) {
+		warnIgnored(ctx, log, name, v, "a number from 0 to 1, such as 0.1")
+	}
+}
+
+func warnIgnored(ctx context.Context, log *slog.Logger, name, value, want string) {
+	log.WarnContext(
+		ctx,
+		"ignoring an OpenTelemetry variable",
+		"error",
+		fmt.Errorf("%s %.40q: want %s", name, value, want),
+	)
 }
 
 // CheckEndpoint validates a collector URL.

@@ -169,6 +169,7 @@ func TestDeadCollectorDoesNotDelayShutdown(t *testing.T) {
 func TestInvalidOTLPSettingsDoNotFailStartup(t *testing.T) {
 	for _, name := range []string{
 		"OTEL_EXPORTER_OTLP_PROTOCOL", "OTEL_TRACES_SAMPLER", "OTEL_EXPORTER_OTLP_METRICS_TEMPORALITY_PREFERENCE",
+		"OTEL_TRACES_SAMPLER_ARG",
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "http://127.0.0.1:1")

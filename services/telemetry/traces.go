@@ -54,6 +54,7 @@ func newTraces(ctx context.Context, cfg Config, log *slog.Logger, names *topicCo
 	// The SDK reads the sampler from the environment. Its default follows the parent.
 	warnUnlessOneOf(ctx, log, "OTEL_TRACES_SAMPLER", "always_on", "always_off", "traceidratio",
 		"parentbased_always_on", "parentbased_always_off", "parentbased_traceidratio")
+	warnUnlessRatio(ctx, log, "OTEL_TRACES_SAMPLER_ARG")
 	t.provider = sdktrace.NewTracerProvider(sdktrace.WithBatcher(t), sdktrace.WithResource(newResource(cfg)))
 	t.tracer = t.provider.Tracer(scope)
 	return t, nil
