@@ -129,6 +129,7 @@ func TestComposeScrapesEveryBroker(t *testing.T) {
 func checkBroker(t *testing.T, malachi string, s types.ServiceConfig) {
 	t.Helper()
 	cmd := exec.CommandContext(t.Context(), malachi, "server", "--check")
+	cmd.Env = []string{"AWS_EC2_METADATA_DISABLED=true"}
 	env := map[string]string{}
 	for k, v := range s.Environment {
 		env[k] = *v

@@ -34,10 +34,18 @@ func helm(t *testing.T) string {
 	}
 	if _, err := os.Stat(path); err != nil {
 		if path, err = exec.LookPath("helm"); err != nil {
-			t.Skip("the chart is not tried: there is no helm; `make .tools/helm` installs it where there is micromamba")
+			skipOutsideCI(t, "helm is missing: install it with make .tools/helm, which needs micromamba")
 		}
 	}
 	return path
+}
+
+func skipOutsideCI(t *testing.T, reason string) {
+	t.Helper()
+	if os.Getenv("CI") == "true" {
+		t.Fatal(reason)
+	}
+	t.Skip(reason)
 }
 
 // render returns the output of `helm template`, including errors.
@@ -112,7 +120,7 @@ func checkPod(t *testing.T, malachi string, o objects) {
 		t.Fatal(err)
 	}
 	cmd := exec.CommandContext(t.Context(), malachi, "server", "--check", "--config", path)
-	cmd.Env = []string{"MALACHI_INSECURE=true"}
+	cmd.Env = []string{"MALACHI_INSECURE=true", "AWS_EC2_METADATA_DISABLED=true"}
 	pod := strings.NewReplacer("$(POD_NAME)", o.set.Name+"-0", "$(ZONE)", "a", "/raft/", dir+"/")
 	for _, e := range o.set.Spec.Template.Spec.Containers[0].Env {
 		if e.Value != "" && e.Name != "MALACHI_TLS_CA" {

@@ -73,8 +73,7 @@ func kubernetes(t *testing.T) *cluster {
 		t.Fatal(err)
 	}
 	if _, err := os.Stat(programs); err != nil {
-		t.Skip("the chart is not installed: there is no Kubernetes; `make .tools/kube` installs it where there " +
-			"is micromamba")
+		skipOutsideCI(t, "Kubernetes is missing: install it with make .tools/kube, which needs micromamba")
 	}
 	dir, port := t.TempDir(), ports(t, 3)
 	key, err := rsa.GenerateKey(rand.Reader, 2048)

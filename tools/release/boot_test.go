@@ -8,22 +8,38 @@ import (
 	"testing"
 )
 
+// logOutsideCI reports a check that cannot run. That is a failure if CI=true.
+func logOutsideCI(t *testing.T, reason string) {
+	t.Helper()
+	if os.Getenv("CI") == "true" {
+		t.Error(reason)
+	} else {
+		t.Log(reason)
+	}
+}
+
+// hasTool reports whether a program is installed, and names its Debian package if it is not.
+func hasTool(t *testing.T, name, debianPackage string) bool {
+	t.Helper()
+	_, err := exec.LookPath(name)
+	if err != nil {
+		logOutsideCI(t, "NOT TESTED with "+name+": install Debian's "+debianPackage+" package")
+	}
+	return err == nil
+}
+
 // checkService installs the packages under a running systemd, and uses them as testdata/service.sh
 // says.
 func checkService(t *testing.T, deb, rpm string) {
 	t.Helper()
-	if _, err := exec.LookPath("systemd-nspawn"); err != nil || os.Getuid() != 0 {
-		t.Log("THE PACKAGE IS NOT INSTALLED: that needs root and systemd-nspawn, " +
-			"which Debian's package systemd-container has")
+	if os.Getuid() != 0 {
+		logOutsideCI(t, "THE PACKAGE IS NOT INSTALLED: that needs root")
 		return
 	}
-	if _, err := exec.LookPath("needrestart"); err != nil {
-		report := t.Log
-		if os.Getenv("CI") == "true" {
-			report = t.Error
-		}
-		report("upgrades with needrestart are not tested: install Debian's needrestart package")
+	if !hasTool(t, "systemd-nspawn", "systemd-container") {
+		return
 	}
+	hasTool(t, "needrestart", "needrestart") // the script runs without it too
 	out := t.TempDir()
 	text, err := exec.CommandContext(t.Context(), "unshare", "--mount", "bash", "testdata/boot.sh", deb, rpm,
 		out).CombinedOutput()

@@ -84,12 +84,12 @@ func TestRelease(t *testing.T) {
 	if !bytes.Contains(files[".cdx.json"], []byte("pkg:golang/connectrpc.com/connect/v2@")) {
 		t.Error("the bill of materials lacks a library")
 	}
-	if rpm, err := exec.LookPath("rpm"); err != nil {
-		t.Log("skipping the .rpm check: rpm is missing")
-	} else if out, err := exec.CommandContext(t.Context(), rpm, "--query", "--queryformat",
-		"%{BUILDHOST} %{PACKAGER}", "--package", r.file(r.targets[0], ".rpm")).Output(); err != nil ||
-		string(out) != buildHost+" "+maintainer {
-		t.Errorf("%v: the .rpm has the build host and packager %q", err, out)
+	if hasTool(t, "rpm", "rpm") {
+		out, err := exec.CommandContext(t.Context(), "rpm", "--query", "--queryformat",
+			"%{BUILDHOST} %{PACKAGER}", "--package", r.file(r.targets[0], ".rpm")).Output()
+		if err != nil || string(out) != buildHost+" "+maintainer {
+			t.Errorf("%v: the .rpm has the build host and packager %q", err, out)
+		}
 	}
 	checkArchive(t, files[".tar.gz"])
 	checkImage(t, r.file(r.targets[0], ".image.tar"))
@@ -184,8 +184,7 @@ func checkImage(t *testing.T, path string) {
 // checkDebian checks that the configuration is a conffile, so that dpkg preserves edits.
 func checkDebian(t *testing.T, path string) {
 	t.Helper()
-	if _, err := exec.LookPath("dpkg-deb"); err != nil {
-		t.Log("skipping the .deb check: dpkg-deb is missing")
+	if !hasTool(t, "dpkg-deb", "dpkg") {
 		return
 	}
 	out, err := exec.CommandContext(t.Context(), "dpkg-deb", "--info", path, "conffiles").Output()
