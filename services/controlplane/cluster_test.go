@@ -89,6 +89,13 @@ func (cl *cluster) absent(b storage.BrokerID) time.Duration {
 	return cl.away[b]
 }
 
+// isCut stands in for the health monitor. Raft traffic still flows, so a cut leader must step down.
+func (cl *cluster) isCut(b storage.BrokerID) bool {
+	cl.mu.Lock()
+	defer cl.mu.Unlock()
+	return cl.cut[b]
+}
+
 // probe simulates the probe RPC.
 func (cl *cluster) probe(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error) {
 	var cp *ControlPlane
@@ -156,7 +163,7 @@ func (cl *cluster) add() *peer {
 	p := &peer{
 		cl: cl, id: storage.BrokerID(0x1111_0000_0000_0000 * uint64(n+1)), zone: fmt.Sprintf("z%d", n%3), cfg: Config{
 			Dir: filepath.Join(cl.t.TempDir(), "raft"), RaftAddress: address, Vnodes: 4,
-			ElectionTimeout: 300 * time.Millisecond, CommandTimeout: 10 * time.Second, InitialBrokers: 3},
+			ElectionTimeout: clusterElectionTimeout, CommandTimeout: 10 * time.Second, InitialBrokers: 3},
 	}
 	p.new = Identity{Cluster: cl.id, Broker: p.id, Bootstrapping: n == 0, Joining: n > 0}
 	if cl.settings != nil {
@@ -197,7 +204,7 @@ func (p *peer) start() error {
 	cp, err := Open(ctx, p.cfg, id, Deps{
 		Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
 		Alive: p.cl.alive, Absent: p.cl.absent, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone},
-		Probe: p.cl.probe, Level: p.cl.level,
+		Probe: p.cl.probe, Impaired: p.cl.isCut, Level: p.cl.level,
 		Ask: func(ctx context.Context) (reconciler.Assignment, error) { return p.cl.tell(ctx, p.id) },
 	})
 	if err != nil {
