@@ -111,6 +111,16 @@ func TestSimulation(t *testing.T) {
 	}
 }
 
+// A late fence recreates a dropped replica as a stub, which must stay fenced through a restart.
+func TestStubOfDroppedReplicaSurvivesRestart(t *testing.T) {
+	for _, cfg := range shapes {
+		cfg.steps = 500
+		if w := history(cfg, 12364059780845418585); w.broken != "" {
+			t.Errorf("rf %d: %s", cfg.rf, w.broken)
+		}
+	}
+}
+
 func TestSameSeedSameTrace(t *testing.T) {
 	for _, cfg := range shapes {
 		cfg.steps, cfg.verbose = *simSteps, true

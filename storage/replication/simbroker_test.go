@@ -353,17 +353,18 @@ func (b *simBroker) recoveryCheckpoint() bool {
 	}
 	g.durable = true
 	b.disk.last, b.given = g.num, g.num
-	for seg, c := range b.copies { // what is in the page cache is on disk now
-		if c != nil && c.live {
-			b.relearn(seg, c)
-		}
-	}
 	for seg, kind := range b.ended {
 		if kind == entryDropped {
 			b.disk.truth[seg] = onDisk{dropped: true}
 			if b.copies[seg] == nil {
 				b.disk.files[seg] = nil
 			}
+		}
+	}
+	// After the drops, because a late fence can create a stub of a dropped replica.
+	for seg, c := range b.copies { // what is in the page cache is on disk now
+		if c != nil && c.live {
+			b.relearn(seg, c)
 		}
 	}
 	b.recycle(n.from)
