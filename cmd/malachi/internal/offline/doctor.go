@@ -55,8 +55,8 @@ func newDoctorBucket(std terminal.Streams) *cobra.Command {
 deletes, checksums, clock and lifecycle rules. Run it with the brokers'
 credentials; no broker is needed. It writes and removes about 5 MiB.
 
-Exit code 8 means that a check failed. If lifecycle rules or versioning cannot be
-read, that is reported as a warning.`,
+Exit code 8 means that a check failed. If lifecycle rules or versioning cannot
+be read, that is reported as a warning.`,
 		Example: "  malachi doctor bucket 's3://my-logs/malachi?region=eu-central-1'\n" +
 			"  malachi doctor bucket dir:/mnt/backup",
 		Args: flags.OneArg("bucket's URL"),
