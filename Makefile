@@ -84,7 +84,7 @@ check: ## vet, and the tests that take seconds; unchanged packages are cached
 
 .PHONY: precompile
 precompile: .tools/grpcurl
-	CGO_ENABLED=1 go build -race ./cmd/malachi ./terraform/provider
+	CGO_ENABLED=1 go build -race -o /dev/null ./cmd/malachi
 	cd deploy && go list -export -test -deps ./... >/dev/null
 	cd tools && go list -export -test -deps ./release >/dev/null
 
