@@ -48,11 +48,12 @@ func (b *Broker) wireDataPath() {
 		},
 	})
 	b.copies = heal.New(heal.Deps{
-		Self:    b.self,
-		Store:   b.store,
-		Objects: b.tier.Buckets,
-		Logger:  b.log,
-		Peer:    func(id storage.BrokerID) (heal.Peer, error) { return wire.NewRemote(b.net.peers, id) },
+		Self:     b.self,
+		Store:    b.store,
+		Objects:  b.tier.Buckets,
+		Impaired: b.isImpaired,
+		Logger:   b.log,
+		Peer:     func(id storage.BrokerID) (heal.Peer, error) { return wire.NewRemote(b.net.peers, id) },
 	})
 	b.coord = coordinator.New(coordinator.Config{
 		Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter,

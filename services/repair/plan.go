@@ -27,6 +27,8 @@ const (
 	// incomingTimeout is the same for a replica that is not built yet. It is shorter because there
 	// is no data to wait for.
 	incomingTimeout = 30 * time.Second
+	// retryWindow is how long after a seal producers may still wait for a thin segment.
+	retryWindow = time.Hour
 	// maxIncoming limits the replicas being built per coordinator.
 	maxIncoming = 16
 )
@@ -135,7 +137,7 @@ func (s *Service) planReplicaChange(
 	}
 	wanted := seg.WantedReplicas(policy.ReplicationFactor)
 	// A producer's retry waits until a thin segment has an object or a quorum of healthy replicas.
-	urgent := seg.Thin && seg.Object == nil
+	urgent := seg.Thin && seg.Object == nil && time.Since(time.Unix(0, int64(seg.SealTime))) < retryWindow
 	if urgent {
 		wanted = max(wanted, min(wanted, int(seg.Quorum))+countUnhealthy(slices.Concat(stay, seg.Incoming()), brokers))
 	}
@@ -229,10 +231,10 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 	return true
 }
 
-// countUnhealthy counts the brokers of set that are offline, failed or degraded.
+// countUnhealthy counts the brokers of set that are offline, failed, degraded or full.
 func countUnhealthy(set []storage.BrokerID, brokers []placement.Broker) (n int) {
 	for _, b := range brokers {
-		if (b.Absent || b.Failed || b.Degraded) && slices.Contains(set, b.ID) {
+		if !b.Writable() && slices.Contains(set, b.ID) {
 			n++
 		}
 	}

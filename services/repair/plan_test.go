@@ -360,9 +360,13 @@ func TestThinSegmentIsRepairedBeforeTheBacklog(t *testing.T) {
 	topic := w.AddTopic("t")
 	seg := *w.AddSealed(topic, brokerA, brokerB)
 	c := w.service()
-	for _, seg.Thin = range []bool{false, true} {
-		if cmd := c.planReplicaChange(topic, &seg, w.Candidates(), maxIncoming); (cmd != nil) != seg.Thin {
-			t.Errorf("thin %v: %+v", seg.Thin, cmd)
+	for _, age := range []time.Duration{0, 2 * retryWindow} {
+		seg.SealTime = storage.Time(time.Now().Add(-age).UnixNano())
+		for _, seg.Thin = range []bool{false, true} {
+			cmd := c.planReplicaChange(topic, &seg, w.Candidates(), maxIncoming)
+			if (cmd != nil) != (seg.Thin && age == 0) {
+				t.Errorf("thin %v, sealed %v ago: %+v", seg.Thin, age, cmd)
+			}
 		}
 	}
 }
@@ -379,7 +383,8 @@ func TestThinSegmentGetsReplicaInPlaceOfUnhealthyOne(t *testing.T) {
 		nonce, _ := w.NewNonce()
 		w.MustApply(&metadata.SealSegment{
 			TopicName: topic.Name, Topic: topic.UID, Segment: seg.ID, Nonce: nonce, End: storage.EndAfter(seg.Base, 10),
-			DataBytes: 1000, Digest: 77, Votes: []storage.BrokerID{brokerA}, Time: 3, Reason: metadata.SealNoQuorum,
+			DataBytes: 1000, Digest: 77, Votes: []storage.BrokerID{brokerA}, Reason: metadata.SealNoQuorum,
+			Time: storage.Time(time.Now().UnixNano()),
 		})
 		if offline {
 			w.Absent[brokerB] = time.Minute

@@ -77,3 +77,19 @@ func TestObjectIsUsedAsRepairSource(t *testing.T) {
 		t.Errorf("the bucket does not answer: %v", err)
 	}
 }
+
+func TestImpairedBrokerIsTheLastSource(t *testing.T) {
+	all := brokers(t, 3)
+	paused, spare := all[0], all[2]
+	seg := sealedOn(t, segmenttest.Build(t, id, 0, 5), paused, all[1])
+	spare.deps.Impaired = func(b storage.BrokerID) bool { return b == paused.id }
+	spare.deps.Peer = func(b storage.BrokerID) (Peer, error) {
+		if b == paused.id {
+			t.Error("the repair waits for the impaired broker")
+		}
+		return all[b-1], nil
+	}
+	if err := spare.Heal(t.Context(), seg); err != nil {
+		t.Fatal(err)
+	}
+}

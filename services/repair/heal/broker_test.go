@@ -57,6 +57,7 @@ func brokers(t *testing.T, n int) []*broker {
 		})
 		b.Copies = New(Deps{
 			Self: b.id, Store: b.store, Logger: slog.New(slog.DiscardHandler),
+			Impaired: func(storage.BrokerID) bool { return false },
 			Peer: func(id storage.BrokerID) (Peer, error) {
 				if int(id) > n {
 					return nil, fmt.Errorf("broker %s is away: %w", id, storage.ErrUnavailable)

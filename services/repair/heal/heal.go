@@ -44,6 +44,8 @@ type Deps struct {
 	Store *rangelog.Store
 	// Peer returns a client for another broker, or storage.ErrUnavailable.
 	Peer func(storage.BrokerID) (Peer, error)
+	// Impaired reports whether a call to a broker is likely to fail.
+	Impaired func(storage.BrokerID) bool
 	// Objects is nil without tiered storage.
 	Objects Objects
 	Logger  *slog.Logger
@@ -69,6 +71,22 @@ func (c *Copies) CheckCopy(seg *metadata.Segment, pace func(n int) error) error 
 	return c.deps.Store.VerifyReplica(seg.ID, Recorded(seg), pace)
 }
 
+// listSources returns the other brokers with a replica, impaired ones last. Repairs run one at a
+// time, so each timeout would delay all that follow.
+func (c *Copies) listSources(seg *metadata.Segment) []storage.BrokerID {
+	var healthy, impaired []storage.BrokerID
+	for _, b := range seg.Replicas {
+		switch {
+		case b == c.deps.Self:
+		case c.deps.Impaired(b):
+			impaired = append(impaired, b)
+		default:
+			healthy = append(healthy, b)
+		}
+	}
+	return append(healthy, impaired...)
+}
+
 // A repair that reads the bucket gets objectTimeout, plus the time that the
 // segment takes at minObjectRate bytes per second.
 const (
@@ -91,10 +109,7 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 		return nil
 	}
 	var errs []error
-	for _, b := range seg.Replicas {
-		if b == c.deps.Self {
-			continue
-		}
+	for _, b := range c.listSources(seg) {
 		there, err := c.deps.Peer(b)
 		if err == nil {
 			err = c.deps.Store.Install(ctx, seg.ID, want, func(w io.WriterAt) error {
