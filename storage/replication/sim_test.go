@@ -111,13 +111,21 @@ func TestSimulation(t *testing.T) {
 	}
 }
 
+const stubRecovered = "stub of a dropped replica recovered"
+
 // A late fence recreates a dropped replica as a stub, which must stay fenced through a restart.
 func TestStubOfDroppedReplicaSurvivesRestart(t *testing.T) {
+	reached := 0
 	for _, cfg := range shapes {
 		cfg.steps = 500
-		if w := history(cfg, 12364059780845418585); w.broken != "" {
+		w := history(cfg, 12364059780845418585)
+		if w.broken != "" {
 			t.Errorf("rf %d: %s", cfg.rf, w.broken)
 		}
+		reached += w.counts[stubRecovered]
+	}
+	if reached == 0 {
+		t.Error("the seed does not reach this case: find another")
 	}
 }
 

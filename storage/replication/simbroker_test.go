@@ -358,6 +358,8 @@ func (b *simBroker) recoveryCheckpoint() bool {
 			b.disk.truth[seg] = onDisk{dropped: true}
 			if b.copies[seg] == nil {
 				b.disk.files[seg] = nil
+			} else if b.copies[seg].live {
+				w.branch(stubRecovered)
 			}
 		}
 	}
