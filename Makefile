@@ -138,8 +138,8 @@ shellcheck: ## lint the shell scripts (needs shellcheck)
 
 # The AWS emulator that those tests apply against. Needs python3.
 .tools/moto: Makefile
-	python3 -m venv $@
-	$@/bin/pip install -q 'moto[ec2,s3]==$(MOTO_VERSION)' flask==3.1.3 flask-cors==6.0.5
+	python3 -m venv $@ && $@/bin/pip install -q 'moto[ec2,s3]==$(MOTO_VERSION)' flask==3.1.3 flask-cors==6.0.5 \
+	  || { rm -rf $@; exit 1; }
 	@touch $@
 
 .tools/protoc-gen-go: go.mod
