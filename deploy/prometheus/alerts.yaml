@@ -5,7 +5,8 @@ groups:
   - name: malachi
     rules:
       - alert: MalachiClusterDown
-        # A cluster without targets is remembered for an hour, or for as long as no other is ready.
+        # A cluster without targets is remembered for an hour. If no other cluster is ready, the
+        # alert then fires again without the label.
         expr: >-
           group by (malachi_cluster) (up{job="malachi"} or last_over_time(up{job="malachi", malachi_cluster!=""}[1h]))
           unless on (malachi_cluster) malachi_ready_ratio == 1
