@@ -17,10 +17,11 @@ import (
 
 // watchdog abandons an overdue call if its broker fails a health check that another broker passes.
 // A paused or degraded broker would otherwise cost the whole RequestTimeout. One watchdog serves
-// all attempts of an operation and fires at most once, so false alarms cannot starve a slow call.
+// all attempts of an operation. Its patience doubles whenever it fires, so false alarms cannot
+// starve a slow call.
 type watchdog struct {
 	brokers *brokers
-	fired   bool
+	firings int
 }
 
 // callWithin runs call with a timeout. wait is how long a healthy broker may hold the call, as in a
@@ -30,18 +31,17 @@ func (w *watchdog) callWithin(
 ) error {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	if w.fired {
-		return call(ctx, s)
-	}
+	fired := false
 	checked := make(chan struct{})
-	overdue := time.AfterFunc(wait+hungAfter, func() {
+	overdue := time.AfterFunc(wait+hungAfter<<w.firings, func() {
 		defer close(checked)
 		for !w.brokers.shouldFailOver(ctx, s) {
 			if pause.For(ctx, hungAfter) != nil {
 				return
 			}
 		}
-		w.fired = true
+		fired = true
+		w.firings++
 		cancel()
 	})
 	err := call(ctx, s)
@@ -49,7 +49,7 @@ func (w *watchdog) callWithin(
 		cancel()
 		<-checked
 	}
-	if ce, ok := errors.AsType[*connect.Error](err); w.fired && err != nil && !(ok && ce.IsRemote()) {
+	if ce, ok := errors.AsType[*connect.Error](err); fired && err != nil && !(ok && ce.IsRemote()) {
 		return connect.NewError(connect.CodeUnavailable, "the call is overdue and the broker fails its health check")
 	}
 	return err

@@ -50,8 +50,14 @@ func TestWatchdogFiresOnlyIfAnotherBrokerIsHealthier(t *testing.T) {
 			if (err != nil) != tc.fires || err != nil && !(err.Temporary() && err.OutcomeUnknown) {
 				t.Errorf("%s: got %v, want an abandoned call: %v", name, err, tc.fires)
 			}
-			if err := w.callWithin(t.Context(), c.brokers.all[0], tc.wait, time.Hour, slowCall); err != nil {
-				t.Errorf("%s: the retry was abandoned too: %v", name, err)
+			abandoned := 0
+			for w.callWithin(t.Context(), c.brokers.all[0], tc.wait, time.Hour, slowCall) != nil {
+				if abandoned++; abandoned > 10 {
+					t.Fatalf("%s: the call starves", name)
+				}
+			}
+			if (abandoned > 0) != tc.fires {
+				t.Errorf("%s: %d retries at the same broker were abandoned", name, abandoned)
 			}
 		})
 	}
