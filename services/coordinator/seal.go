@@ -167,8 +167,8 @@ func (p *sealRun) canSkipUnhealthy(brokers map[storage.BrokerID]placement.Broker
 }
 
 // awaitTimeout waits for the usual timeout of a call to brokers, or until ctx is done. If one of
-// them is or becomes degraded and can be skipped, it returns at the next tenth of the timeout,
-// because every range would pay the whole in turn.
+// them is or becomes degraded or offline and can be skipped, it returns at the next tenth of the
+// timeout, because every range would pay the whole in turn.
 func (p *sealRun) awaitTimeout(ctx context.Context, usual time.Duration, called ...storage.BrokerID) {
 	const steps = 10
 	for range steps {
@@ -176,8 +176,8 @@ func (p *sealRun) awaitTimeout(ctx context.Context, usual time.Duration, called 
 			return
 		}
 		brokers := p.c.brokersByID()
-		isDegraded := func(b storage.BrokerID) bool { return brokers[b].Degraded }
-		if slices.ContainsFunc(called, isDegraded) && p.canSkipUnhealthy(brokers) {
+		isUnhealthy := func(b storage.BrokerID) bool { return brokers[b].Degraded || brokers[b].Absent }
+		if slices.ContainsFunc(called, isUnhealthy) && p.canSkipUnhealthy(brokers) {
 			return
 		}
 	}

@@ -303,33 +303,38 @@ func TestHangingFenceIsNotWaitedFor(t *testing.T) {
 // A segment that was opened during an outage has two replicas, and then one of those fails.
 func TestUnhealthyReplicaIsSkippedIfSpareBrokerExists(t *testing.T) {
 	inv.Covers(t, "INV-R17")
-	for _, hangs := range []bool{false, true} {
-		for _, spare := range []bool{false, true} {
-			bubble(t, func(t *testing.T) {
-				w := newWorld(t, brokerA, brokerB, brokerC)
-				c := w.coordinator()
-				seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB)
-				w.Do(func() {
-					w.Brokers[brokerB].Hangs, w.Brokers[brokerB].Unreachable = hangs, !hangs
-					w.Brokers[brokerC].Full = !spare
-				})
-				done := sealInBackground(c, seg.ID, replication.ReasonNoQuorum)
-				after(quorumWait / 2)
-				if w.Segment(seg.ID).State != metadata.SegmentOpen {
-					t.Fatalf("hangs %v: sealed before the broker was known to be unhealthy", hangs)
-				}
-				w.Do(func() { w.Brokers[brokerB].Degraded = true })
-				after(fenceTimeout / 10)
-				if sealed := w.Segment(seg.ID).State == metadata.SegmentSealed; sealed != spare {
-					t.Errorf("hangs %v, spare broker %v: sealed %v", hangs, spare, sealed)
-				}
-				after(fenceTimeout)
-				requireSealed(t, done)
-				if s := w.Segment(seg.ID); s.End != 10 || !s.Thin {
-					t.Errorf("recorded %+v", s)
+	for _, tc := range []struct{ hangs, offline, spare bool }{
+		{hangs: true, spare: true}, {hangs: true, offline: true, spare: true}, {spare: true},
+		{offline: true, spare: true}, {hangs: true}, {offline: true},
+	} {
+		bubble(t, func(t *testing.T) {
+			w := newWorld(t, brokerA, brokerB, brokerC)
+			c := w.coordinator()
+			seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB)
+			w.Do(func() {
+				w.Brokers[brokerB].Hangs, w.Brokers[brokerB].Unreachable = tc.hangs, !tc.hangs
+				w.Brokers[brokerC].Full = !tc.spare
+			})
+			done := sealInBackground(c, seg.ID, replication.ReasonNoQuorum)
+			after(quorumWait / 2)
+			if w.Segment(seg.ID).State != metadata.SegmentOpen {
+				t.Fatalf("%+v: sealed before the broker was known to be unhealthy", tc)
+			}
+			w.Do(func() {
+				if w.Brokers[brokerB].Degraded = !tc.offline; tc.offline {
+					w.Absent[brokerB] = time.Second
 				}
 			})
-		}
+			after(fenceTimeout / 10)
+			if sealed := w.Segment(seg.ID).State == metadata.SegmentSealed; sealed != tc.spare {
+				t.Errorf("%+v: sealed %v", tc, sealed)
+			}
+			after(fenceTimeout)
+			requireSealed(t, done)
+			if s := w.Segment(seg.ID); s.End != 10 || !s.Thin {
+				t.Errorf("recorded %+v", s)
+			}
+		})
 	}
 }
 
