@@ -649,8 +649,12 @@ func TestCloseUnderLoad(t *testing.T) {
 }
 
 func TestImportAcceptsMaximumRangeHistory(t *testing.T) {
+	if testing.Short() {
+		t.Skip("imports 65,536 ranges")
+	}
 	t.Parallel()
 	n := newNode(t)
+	n.cfg.CommandTimeout = 5 * time.Minute // the import takes seconds of CPU time
 	c := n.start()
 	uid := storage.TopicUID{7}
 	low, high := storage.Slice{}.Halves()
