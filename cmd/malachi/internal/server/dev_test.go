@@ -36,3 +36,23 @@ func TestNodesOfTwoClustersHaveNoPortInCommon(t *testing.T) {
 		t.Errorf("beyond the last port: %v", err)
 	}
 }
+
+// If each port is released before the next is picked, about one plan in eight has a duplicate.
+func TestFreePortsAreDistinct(t *testing.T) {
+	dir := t.TempDir()
+	for range 50 {
+		nodes, err := planNodes(devFlags{data: dir, api: ":0", ops: ":0", nodes: 9})
+		if err != nil {
+			t.Fatal(err)
+		}
+		taken := map[string]bool{}
+		for _, n := range nodes {
+			for _, addr := range []string{n.api, n.ops, n.rpc, n.raft, n.gossip} {
+				if taken[addr] {
+					t.Fatalf("%s is assigned twice", addr)
+				}
+				taken[addr] = true
+			}
+		}
+	}
+}

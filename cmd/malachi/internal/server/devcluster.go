@@ -91,6 +91,8 @@ func runDevCluster(ctx context.Context, f devFlags, std terminal.Streams) error 
 func planNodes(f devFlags) ([]*devNode, error) {
 	var nodes []*devNode
 	var founders []string
+	var ports portPicker
+	defer ports.release()
 	first := []string{defaultToLoopback(f.api), defaultToLoopback(f.ops), "", "", ""} // of node 1
 	for i := 2; i < len(first); i++ {
 		var err error
@@ -106,7 +108,7 @@ func planNodes(f devFlags) ([]*devNode, error) {
 		n.log = n.dataDir + ".log"
 		for j, to := range []*string{&n.api, &n.ops, &n.rpc, &n.raft, &n.gossip} {
 			var err error
-			if *to, err = nodeAddress(first[j], 100*i); err != nil {
+			if *to, err = ports.pick(first[j], 100*i); err != nil {
 				return nil, err
 			}
 		}
@@ -134,8 +136,18 @@ func planNodes(f devFlags) ([]*devNode, error) {
 	return nodes, nil
 }
 
-// nodeAddress adds by to the port of addr, or picks a free port if it is 0.
-func nodeAddress(addr string, by int) (string, error) {
+// portPicker holds the free ports that it has picked, because the kernel may return a released
+// port again.
+type portPicker struct{ held []net.Listener }
+
+func (p *portPicker) release() {
+	for _, l := range p.held {
+		_ = l.Close() // a port that stays in use fails the node's start
+	}
+}
+
+// pick adds by to the port of addr, or picks a free port if it is 0.
+func (p *portPicker) pick(addr string, by int) (string, error) {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
 		return "", exit.Usage("address %q: want host:port", addr)
@@ -151,7 +163,8 @@ func nodeAddress(addr string, by int) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("find a free port: %w", err)
 	}
-	return l.Addr().String(), l.Close()
+	p.held = append(p.held, l)
+	return l.Addr().String(), nil
 }
 
 func (n *devNode) start(std terminal.Streams) error {
