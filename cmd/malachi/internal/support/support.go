@@ -300,6 +300,9 @@ func addResponse[Req any, Resp any, M interface {
 	proto.Message
 }](ctx context.Context, b *archive, s *session.Session, name string, method session.Method[Req, Resp], req *Req) *Resp {
 	got, err := session.AskFor(ctx, s, requestTimeout, name, method, req)
+	if errors.Is(err, client.ErrTopicNotFound) { // deleted since it was listed
+		return nil
+	}
 	if err != nil {
 		b.addResult(name, nil, err)
 		return nil
