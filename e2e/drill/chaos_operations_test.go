@@ -138,10 +138,14 @@ func (x *chaos) expireRecords(*rand.Rand) {
 		scout.view = x.expiring.newView("scout")
 		scout.keyPrefix = "none"
 		x.laggard.calls++
-		if len(scout.fetchPage(x.t.Context(), false).GetGaps()) == 0 {
-			return errors.New("no gap is reported")
+		page := scout.fetchPage(x.t.Context(), false)
+		if len(page.GetGaps()) > 0 {
+			return nil
 		}
-		return nil
+		if len(page.GetRecords()) == 0 { // a page that moves past a split or merge holds nothing else
+			x.laggard.cursor = scout.cursor
+		}
+		return fmt.Errorf("no gap is reported for cursor %s, only %d records", x.laggard.cursor, len(page.GetRecords()))
 	})
 	x.updatePolicy(&v1.UpdatePolicyRequest{Name: expiringPolicy, Unset: []string{"retention_max_age"}})
 	x.readToEnd(x.laggard)

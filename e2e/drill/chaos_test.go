@@ -91,10 +91,11 @@ func TestChaos(t *testing.T) {
 			worst[f.name].raise(kind, d)
 		}
 	}
-	t.Log("longest wait until every range had made progress, by fault and client:")
+	summary := "longest wait until every range had made progress, by fault and client:"
 	for _, name := range slices.Sorted(maps.Keys(worst)) {
-		t.Logf("  %-16s %v", name, worst[name])
+		summary += fmt.Sprintf("\n%-16s %v", name, worst[name])
 	}
+	t.Log(summary)
 	stopWriters()
 	x.verifyTopics()
 }
