@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
-	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -23,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -460,14 +460,7 @@ func (f *fullServer) Produce(context.Context, *malachiv1.ProduceRequest) (*malac
 
 func TestFailoverFromDeadBroker(t *testing.T) {
 	inv.Covers(t, "INV-C14")
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		t.Fatal(err)
-	}
-	dead := "http://" + l.Addr().String()
-	if err := l.Close(); err != nil {
-		t.Fatal(err)
-	}
+	dead := "http://" + testport.Reserve(t, 1)[0]
 	f := newFake(0)
 	c := open(t, f.serve(t), func(cfg *Config) { cfg.Servers = []string{dead, cfg.Servers[0]} })
 	if err := c.Produce(t.Context(), "t", Record{Key: []byte("a")}, Record{Key: []byte("b")},

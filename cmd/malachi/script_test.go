@@ -65,8 +65,19 @@ func TestScripts(t *testing.T) {
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
 			"code": cmdCode, "ready": cmdReady, "grab": cmdGrab, "newer": cmdNewer, "busy": cmdBusy, "cert": cmdCert,
+			"ports": func(ts *testscript.TestScript, _ bool, args []string) { cmdPorts(t, ts, args) },
 		},
 	})
+}
+
+// cmdPorts is `ports N`: reserve N consecutive ports, and set API_AT and OPS_AT to the first two
+// addresses. A broker that is restarted needs them, because other tests take released free ports.
+func cmdPorts(t *testing.T, ts *testscript.TestScript, args []string) {
+	n, err := strconv.Atoi(args[0])
+	ts.Check(err)
+	addresses := testport.Reserve(t, n)
+	ts.Setenv("API_AT", addresses[0])
+	ts.Setenv("OPS_AT", addresses[1])
 }
 
 // cmdCode is `code N word...`: run malachi with the words and demand exit code N.
@@ -194,12 +205,18 @@ func cmdCert(ts *testscript.TestScript, _ bool, _ []string) {
 	ts.Check(os.WriteFile(ts.MkAbs("tls.yaml"), []byte(text), 0o600))
 }
 
-// cmdBusy is `busy FILE`: wait until a file has something in it.
+// cmdBusy is `busy FILE [LINES]`: wait until a file is not empty, and has that many lines.
 func cmdBusy(ts *testscript.TestScript, _ bool, args []string) {
 	file := ts.MkAbs(args[0])
+	lines := 0
+	if len(args) > 1 {
+		var err error
+		lines, err = strconv.Atoi(args[1])
+		ts.Check(err)
+	}
 	await(ts, file, func() bool {
-		st, err := os.Stat(file)
-		return err == nil && st.Size() > 0
+		text, err := os.ReadFile(file)
+		return err == nil && len(text) > 0 && bytes.Count(text, []byte("\n")) >= lines
 	})
 }
 
@@ -283,8 +300,9 @@ func TestPrintedCommandsWork(t *testing.T) {
 		t.Fatal(err)
 	}
 	ready := filepath.Join(odd, "ready file.json")
+	at := testport.Reserve(t, 2)
 	dev := exec.CommandContext(t.Context(), program, "dev", "--data", "the data",
-		"--api", ":0", "--ops", ":0", "--ready-file", ready, "--allowed-hosts", "logs.example")
+		"--api", at[0], "--ops", at[1], "--ready-file", ready, "--allowed-hosts", "logs.example")
 	dev.Dir = odd
 	var errOut bytes.Buffer
 	dev.Stderr = &errOut

@@ -24,15 +24,16 @@ const (
 func Reserve(t testing.TB, n int) []string {
 	t.Helper()
 	var addresses []string
-	start := rand.IntN(portCount - 500)
-	for port := firstPort + start; port < firstPort+portCount; port++ {
-		if !lockPort(t, port) {
+	start := rand.IntN(portCount)
+	for i := range portCount {
+		// The first port is never used, which ends a run at the wraparound.
+		if port := firstPort + (start+i)%portCount; port == firstPort || !lockPort(t, port) {
 			addresses = nil
 		} else if addresses = append(addresses, loopbackAddress(port)); len(addresses) == n {
 			return addresses
 		}
 	}
-	t.Fatalf("no %d consecutive free ports from %d on", n, firstPort+start)
+	t.Fatalf("no %d consecutive free ports", n)
 	return nil
 }
 

@@ -3,10 +3,8 @@ package objecttest
 import (
 	"bytes"
 	"context"
-	"errors"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -14,6 +12,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
+
+	"github.com/malachilog/malachi/internal/testport"
 )
 
 // Proxy injects faults between a driver and a real server, which exercises the driver's HTTP
@@ -214,9 +214,5 @@ func FlipRequest(r *http.Request) {
 // Refused returns an address that refuses connections.
 func Refused(t testing.TB) string {
 	t.Helper()
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	requireOK(t, err)
-	addr := l.Addr().String()
-	requireOK(t, errors.Join(l.Close()))
-	return "http://" + addr
+	return "http://" + testport.Reserve(t, 1)[0]
 }
