@@ -9,6 +9,9 @@
 // Config.GetBytes. Other reads fetch only the chunks of their batch. A read that has data to return
 // never waits for another chunk.
 //
+// An object that fits one chunk is fetched with its footer, in one GET. Read-ahead continues across
+// up to MaxObjectsAhead such objects, within the same memory limits.
+//
 // Concurrent requests for a chunk share one GET, which is canceled when its last waiter leaves. A
 // prefetch without waiters continues.
 //

@@ -29,7 +29,7 @@ type slot struct {
 // flight is one GET for consecutive slots of an object.
 type flight struct {
 	o       Object
-	t       *segment.Tally // nil for a footer
+	t       *segment.Tally // nil until the footer is known
 	slots   []*slot
 	weight  int64
 	ctx     context.Context //nolint:containedctx // of the GET, which belongs to all who wait for it
@@ -38,7 +38,8 @@ type flight struct {
 }
 
 // getChunk returns chunk n, or the footer for footerChunk and scanChunk (t is then nil). A fetch
-// may include the chunks before upto; those after last count as read-ahead.
+// may include the chunks before upto; those after last count as read-ahead. For a footer, upto is 1
+// to fetch a small object whole, and otherwise 0.
 func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Tally, n, last, upto int64) (*block, error) {
 	id := chunkID{r, o.Key, n}
 	r.mu.Lock()
@@ -118,6 +119,8 @@ func (r *Reader) startFlight(o *Object, t *segment.Tally, n, last, upto int64) *
 		case c == scanChunk:
 			s.pos, s.n = 0, o.Data
 			f.waiters++ // a scan outlives its callers, so that a retry finds the result
+		case c != footerChunk && t == nil:
+			s.pos, s.n = 0, o.Data // only the footer shows where the batches begin
 		case c != footerChunk:
 			s.pos, s.n = r.chunkBounds(t, c)
 		}
@@ -202,7 +205,6 @@ func (r *Reader) completeSlot(s *slot, b *block, err error) {
 // fetchSlots reserves the budget, issues the GET and completes slots as they arrive. Its error
 // applies to the remaining slots.
 func (r *Reader) fetchSlots(f *flight, held bool) error {
-	first := f.slots[0]
 	patience := time.AfterFunc(r.cfg.StallTimeout, func() { f.cancel(errStalled) })
 	defer patience.Stop()
 	if !held {
@@ -213,13 +215,14 @@ func (r *Reader) fetchSlots(f *flight, held bool) error {
 		patience.Reset(r.cfg.StallTimeout)
 	}
 	defer r.budget.Release(f.weight)
-	total := int64(0)
+	from, total := f.o.Bytes, int64(0)
 	for _, s := range f.slots {
+		from = min(from, s.pos)
 		total += s.n
 	}
-	body, info, err := r.deps.Bucket.Get(f.ctx, f.o.Key, objectstore.Range{Offset: first.pos, Length: total})
+	body, info, err := r.deps.Bucket.Get(f.ctx, f.o.Key, objectstore.Range{Offset: from, Length: total})
 	if err != nil {
-		return mapStoreError(&f.o, first.pos, err)
+		return mapStoreError(&f.o, from, err)
 	}
 	defer func() { _ = body.Close() }() // a close error cannot affect data already read
 	return r.readSlots(f, body, info, patience)
@@ -233,14 +236,13 @@ func (r *Reader) readSlots(f *flight, body io.Reader, info objectstore.Info, pat
 	if f.slots[0].id.n == scanChunk {
 		return r.rebuildFooter(f, body, func() { patience.Reset(r.cfg.StallTimeout) })
 	}
+	if f.t == nil && len(f.slots) > 1 {
+		return r.readSmallObject(f, body)
+	}
 	for _, s := range f.slots {
-		buf := make([]byte, s.n)
-		n, err := io.ReadFull(body, buf)
-		r.mu.Lock()
-		r.stats.Fetched += int64(n)
-		r.mu.Unlock()
+		buf, err := r.readBytes(f, body, s.pos, s.n)
 		if err != nil {
-			return mapStoreError(&f.o, s.pos+int64(n), err)
+			return err
 		}
 		patience.Reset(r.cfg.StallTimeout)
 		b, err := validateChunk(f, s, buf)
@@ -248,6 +250,39 @@ func (r *Reader) readSlots(f *flight, body io.Reader, info objectstore.Info, pat
 		r.completeSlot(s, b, err) // a bad chunk does not affect later ones
 		r.mu.Unlock()
 	}
+	return nil
+}
+
+// readBytes reads the next size bytes of a body, which is at pos of its object.
+func (r *Reader) readBytes(f *flight, body io.Reader, pos, size int64) ([]byte, error) {
+	buf := make([]byte, size)
+	n, err := io.ReadFull(body, buf)
+	r.mu.Lock()
+	r.stats.Fetched += int64(n)
+	r.mu.Unlock()
+	if err != nil {
+		return nil, mapStoreError(&f.o, pos+int64(n), err)
+	}
+	return buf, nil
+}
+
+// readSmallObject completes the footer and the only chunk of an object from one body.
+func (r *Reader) readSmallObject(f *flight, body io.Reader) error {
+	buf, err := r.readBytes(f, body, 0, f.o.Bytes)
+	if err != nil {
+		return err
+	}
+	if f.t, err = parseFooter(&f.o, buf[f.o.Data:]); err != nil {
+		return err
+	}
+	pos, size := r.chunkBounds(f.t, 0)
+	data := make([]byte, size) // a copy, so that the cache holds no bytes that it does not count
+	copy(data, buf[pos:])
+	b, err := validateChunk(f, &slot{pos: pos, n: size}, data)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.completeSlot(f.slots[0], &block{tally: f.t}, nil)
+	r.completeSlot(f.slots[1], b, err)
 	return nil
 }
 

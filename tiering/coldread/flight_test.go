@@ -27,7 +27,7 @@ func TestConcurrentReadsShareOneGet(t *testing.T) {
 				cancelled: make(chan objectstore.Range, 10),
 			}
 			put(t, w, m)
-			r, stop := start(t, Config{}, w)
+			r, stop := start(t, Config{ChunkBytes: m.Data, GetBytes: m.Data}, w) // the footer has its own GET
 			defer stop()
 			if _, err := r.OffsetAt(t.Context(), m.Object, 0); err != nil { // has the footer
 				t.Fatal(err)

@@ -23,7 +23,7 @@ type hint struct {
 }
 
 type lastRead struct {
-	pos        int64 // of the batch at end
+	pos        int64 // of the batch at end; 0 for the first batch
 	begin, end storage.Offset
 	prefetch   prefetchState
 }
@@ -96,7 +96,7 @@ func (r *Reader) detectSequential(
 	key string, from storage.Offset, at batchPosition,
 ) (batchPosition, prefetchState, bool) {
 	if l, ok := r.hints.find(hint{key, from, -1}); ok {
-		return batchPosition{l.pos, from}, l.prefetch, true
+		return batchPosition{max(l.pos, at.pos), from}, l.prefetch, true
 	}
 	l, ok := r.hints.find(hint{key, 0, at.pos / r.cfg.ChunkBytes})
 	return at, l.prefetch, ok && l.begin < from && from < l.end
@@ -152,44 +152,54 @@ func (r *Reader) NearEnd(o Object, from storage.Offset) (Pace, bool) {
 	return pace, e.b.tally.Pos-e.b.tally.Seek(from).Pos <= int64(pace)*r.cfg.ChunkBytes
 }
 
+// MaxObjectsAhead is the most objects to prefetch for one reader. Each small object takes one chunk
+// of the reader's window.
+const MaxObjectsAhead = 32
+
 // Prefetch fetches an object's footer and first chunks in the background, so that a sequential
 // reader does not stall between segments. pace comes from NearEnd. It is idempotent and ignores
-// errors, which a later read reports.
-func (r *Reader) Prefetch(o Object, pace Pace) {
+// errors, which a later read reports. It reports whether the window extends to the next object,
+// which is then prefetched with pace-1.
+func (r *Reader) Prefetch(o Object, pace Pace) (more bool) {
 	pace = min(max(pace, 1), Pace(r.window))
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if o.check() != nil || r.closed || r.window == 0 {
-		return
+		return false
 	}
-	if e := r.cache.byID[chunkID{r, o.Key, footerChunk}]; e != nil {
+	small := r.isSmall(&o)
+	state := prefetchState{pace, int64(pace), time.Now()}
+	if small {
+		state.until = 0 // the window adapts at every object
+	}
+	r.hints.put(hint{o.Key, o.Base, -1}, lastRead{prefetch: state}) // a read there is sequential
+	switch e := r.cache.byID[chunkID{r, o.Key, footerChunk}]; {
+	case e != nil:
 		r.prefetchFromStart(&o, e.b.tally, pace)
-		return
+	case r.warming[o.Key]:
+	case len(r.warming) >= maxWarming, small && !r.canPrefetch(o.Data):
+		return false
+	default:
+		r.warming[o.Key] = true
+		r.work.Go(func() { r.warm(&o, pace) })
 	}
-	if r.warming[o.Key] || len(r.warming) >= maxWarming {
-		return
-	}
-	r.warming[o.Key] = true
-	r.work.Go(func() {
-		b, err := r.getChunk(r.ctx, &o, nil, footerChunk, footerChunk, 0)
-		r.mu.Lock()
-		defer r.mu.Unlock()
-		delete(r.warming, o.Key)
-		if err == nil {
-			r.prefetchFromStart(&o, b.tally, pace)
-		}
-	})
+	return small && pace > 1
 }
 
-// prefetchFromStart reads ahead from the first batch and marks a read there as sequential. Called
-// with mu held.
-func (r *Reader) prefetchFromStart(o *Object, t *segment.Tally, pace Pace) {
-	if checkFooter(o, t) != nil {
-		return
+// warm fetches an object's footer and then its first chunks.
+func (r *Reader) warm(o *Object, pace Pace) {
+	b, err := r.getChunk(r.ctx, o, nil, footerChunk, footerChunk, chunksWithFooter(r.isSmall(o)))
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.warming, o.Key)
+	if err == nil {
+		r.prefetchFromStart(o, b.tally, pace)
 	}
-	first := t.HeaderBytes / r.cfg.ChunkBytes
-	r.hints.put(hint{o.Key, t.Base, -1}, lastRead{
-		pos: t.HeaderBytes, prefetch: prefetchState{pace, first + int64(pace), time.Now()},
-	})
-	r.readAhead(o, t, first, pace)
+}
+
+// prefetchFromStart reads ahead from the first batch. Called with mu held.
+func (r *Reader) prefetchFromStart(o *Object, t *segment.Tally, pace Pace) {
+	if checkFooter(o, t) == nil {
+		r.readAhead(o, t, t.HeaderBytes/r.cfg.ChunkBytes, pace)
+	}
 }

@@ -40,7 +40,7 @@ func (r *Reader) Read(
 		alloc = func(n int) []byte { return make([]byte, n) }
 	}
 	var out []reader.Batch
-	err := r.withRetryOnDamage(ctx, &o, func(v *view) (err error) {
+	err := r.withRetryOnDamage(ctx, &o, r.isSmall(&o), func(v *view) (err error) {
 		out, err = v.readPage(ctx, from, limit, max(1, int64(maxBytes)), alloc)
 		return err
 	})
@@ -54,7 +54,7 @@ func (r *Reader) OffsetAt(ctx context.Context, o Object, at storage.Time) (stora
 		return 0, fmt.Errorf("cold read: %w", err)
 	}
 	var found storage.Offset
-	err := r.withRetryOnDamage(ctx, &o, func(v *view) (err error) {
+	err := r.withRetryOnDamage(ctx, &o, r.isSmall(&o), func(v *view) (err error) {
 		found, err = v.offsetAt(ctx, at)
 		return err
 	})
@@ -62,11 +62,12 @@ func (r *Reader) OffsetAt(ctx context.Context, o Object, at storage.Time) (stora
 }
 
 // withRetryOnDamage runs f on the object. On damage it evicts the blocks used and retries once,
-// because they may have been corrupted in transit or in memory.
-func (r *Reader) withRetryOnDamage(ctx context.Context, o *Object, f func(v *view) error) error {
+// because they may have been corrupted in transit or in memory. If whole is set, the first attempt
+// fetches the data with the footer.
+func (r *Reader) withRetryOnDamage(ctx context.Context, o *Object, whole bool, f func(v *view) error) error {
 	for again := false; ; again = true {
 		v := &view{r: r, o: o, isRetry: again, at: -1}
-		err := v.loadFooter(ctx)
+		err := v.loadFooter(ctx, whole && !again)
 		if err == nil {
 			err = f(v)
 		}
@@ -110,8 +111,8 @@ type used struct {
 }
 
 // loadFooter fetches the footer, and on a retry rebuilds it if it is corrupt.
-func (v *view) loadFooter(ctx context.Context) error {
-	b, err := v.r.getChunk(ctx, v.o, nil, footerChunk, footerChunk, 0)
+func (v *view) loadFooter(ctx context.Context, whole bool) error {
+	b, err := v.r.getChunk(ctx, v.o, nil, footerChunk, 0, chunksWithFooter(whole))
 	var d *Damage
 	if v.isRetry && errors.As(err, &d) {
 		b, err = v.r.getChunk(ctx, v.o, nil, scanChunk, scanChunk, scanChunk)
@@ -124,6 +125,17 @@ func (v *view) loadFooter(ctx context.Context) error {
 	}
 	v.t, v.rebuilt = b.tally, b.rebuilt
 	return checkFooter(v.o, v.t)
+}
+
+// isSmall reports whether an object fits a chunk, footer included, so that one GET fetches it.
+func (r *Reader) isSmall(o *Object) bool { return o.Bytes <= r.cfg.ChunkBytes }
+
+// chunksWithFooter returns the number of chunks that the GET of a footer includes.
+func chunksWithFooter(whole bool) int64 {
+	if whole {
+		return 1
+	}
+	return 0
 }
 
 // readAt fills p from pos, fetching chunks as needed.

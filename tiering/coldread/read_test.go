@@ -430,3 +430,36 @@ func TestSharedMemory(t *testing.T) {
 		t.Errorf("%+v", st)
 	}
 }
+
+func TestSmallObjectCostsOneGet(t *testing.T) {
+	m := build(t, spec{sizes: []int{3000, 3000, 3000}, table: 500})
+	s := memstore.New(memstore.Config{})
+	put(t, s, m)
+	r, _ := start(t, Config{}, s)
+	if err := r.Check(t.Context(), m.Object); err != nil || r.Stats().Fetched != m.Bytes-m.Data {
+		t.Errorf("a check must fetch only the footer: %v, %+v", err, r.Stats())
+	}
+	m.all(t, r, 1, nil)
+	if gets := s.Calls(memstore.Get); gets != 2 {
+		t.Errorf("%d GETs for a check and a read", gets)
+	}
+	sound(t, r)
+}
+
+func TestPrefetchOfSmallObjectsIsBounded(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := memstore.New(memstore.Config{})
+		r, stop := start(t, Config{ChunkBytes: 16 << 10, AheadBytes: 64 << 10}, s)
+		defer stop()
+		for seq := range uint32(MaxObjectsAhead) {
+			m := build(t, spec{seq: seq, sizes: []int{10_000}})
+			put(t, s, m)
+			r.Prefetch(m.Object, fast)
+			synctest.Wait()
+			sound(t, r)
+		}
+		if gets := s.Calls(memstore.Get); gets != 6 {
+			t.Errorf("%d objects of 10 kB were prefetched into 64 KiB", gets)
+		}
+	})
+}

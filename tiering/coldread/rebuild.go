@@ -37,7 +37,7 @@ func (r *Reader) Check(ctx context.Context, o Object) error {
 		return e != nil
 	}
 	known := drop()
-	return r.withRetryOnDamage(ctx, &o, func(v *view) error {
+	return r.withRetryOnDamage(ctx, &o, false, func(v *view) error {
 		if !known && !v.rebuilt {
 			drop()
 		}

@@ -101,7 +101,7 @@ func TestRebuiltForeignFooterIsRejected(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			s := memstore.New(memstore.Config{})
 			rotted(t, s, m, c.file)
-			r, stop := start(t, Config{}, s)
+			r, stop := start(t, Config{ChunkBytes: 16 << 10}, s) // the footer has its own GET
 			defer stop()
 			refused := func() {
 				t.Helper()
@@ -164,11 +164,11 @@ func TestScanOutlivesItsReader(t *testing.T) {
 		_, err := r.Read(ctx, m.Object, 0, m.End, 1, nil)
 		left <- err
 	}()
-	for _, want := range []int64{m.Data, m.Data, 0} { // the footer, once more, and all
+	for i, want := range []int64{0, m.Data, 0} { // the small object, its footer once more, and the scan
 		if rng := <-w.opened; rng.Offset != want {
 			t.Fatalf("GET from %d", rng.Offset)
 		}
-		if want > 0 {
+		if i < 2 {
 			w.gate <- struct{}{}
 		}
 	}

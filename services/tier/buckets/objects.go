@@ -142,7 +142,7 @@ func (bs *Buckets) Read(
 	return got, nil
 }
 
-// readAhead prefetches the segment after seg.
+// readAhead prefetches the segments after seg, as far as the window extends.
 func (bs *Buckets) readAhead(ctx context.Context, seg *metadata.Segment, pace coldread.Pace) {
 	t, ok := bs.topics.CachedTopicByUID(seg.ID.Range.Topic)
 	if !ok {
@@ -152,12 +152,14 @@ func (bs *Buckets) readAhead(ctx context.Context, seg *metadata.Segment, pace co
 	if r == nil {
 		return
 	}
-	next := r.SegmentAt(seg.End.Next())
-	if next == nil || next.Object == nil || len(next.Replicas) > 0 {
-		return
-	}
-	if b, err := bs.ForSegment(ctx, next); err == nil {
-		b.Cold.Prefetch(bs.Object(next), pace)
+	for n := range coldread.Pace(coldread.MaxObjectsAhead) {
+		seg = r.SegmentAt(seg.End.Next())
+		if seg == nil || seg.Object == nil || len(seg.Replicas) > 0 {
+			return
+		}
+		if b, err := bs.ForSegment(ctx, seg); err != nil || !b.Cold.Prefetch(bs.Object(seg), pace-n) {
+			return
+		}
 	}
 }
 
