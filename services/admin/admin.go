@@ -284,21 +284,11 @@ func (s *Service) ListSegments(ctx context.Context, req *v1.ListSegmentsRequest)
 	if err != nil {
 		return nil, err
 	}
-	var all []*metadata.Segment
-	for _, r := range t.Ranges() {
-		for seq := range r.NextSegment {
-			if seg := r.Segment(seq); seg != nil {
-				all = append(all, seg)
-			}
-		}
-	}
-	within := t.UID.String() + "/"
-	segments, next, err := selectPage(cmp.Or(req.GetPage(), &v1.PageRequest{}), "s:"+within, all,
-		func(seg *metadata.Segment) string { return strings.TrimPrefix(seg.ID.String(), within) }, compareNumericIDs)
+	segments, next, err := selectSegments(cmp.Or(req.GetPage(), &v1.PageRequest{}), t)
 	if err != nil {
 		return nil, err
 	}
-	out, places := &v1.ListSegmentsResponse{NextPageToken: next}, s.deps.Tier.Locations(t)
+	out, places := &v1.ListSegmentsResponse{NextPageToken: next}, s.deps.Tier.Locations(t, segments)
 	committed := s.deps.Local.Committed(ctx, slices.DeleteFunc(slices.Clone(segments),
 		func(seg *metadata.Segment) bool { return seg.State != metadata.SegmentOpen }))
 	for _, seg := range segments {

@@ -3,9 +3,11 @@ package admin
 import (
 	"cmp"
 	"slices"
+	"sort"
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 )
 
@@ -32,6 +34,28 @@ func selectPage[T any](
 		return all, "", nil
 	}
 	return all[:size], rpc.PageToken(kind, key(all[size-1])), nil
+}
+
+// selectSegments returns the requested page of a topic's segments. It visits none of other pages.
+func selectSegments(p *v1.PageRequest, t *metadata.Topic) (of []*metadata.Segment, next string, err error) {
+	within := t.UID.String() + "/"
+	key := func(seg *metadata.Segment) string { return strings.TrimPrefix(seg.ID.String(), within) }
+	size, after, err := rpc.Page(p, "s:"+within)
+	if err != nil {
+		return nil, "", err
+	}
+	follows := func(seg *metadata.Segment) bool { return compareNumericIDs(key(seg), after) > 0 }
+	for _, r := range t.Ranges() {
+		rest := r.Closed[sort.Search(len(r.Closed), func(i int) bool { return follows(r.Closed[i]) }):]
+		of = append(of, rest[:min(len(rest), size+1-len(of))]...)
+		if r.Open != nil && follows(r.Open) {
+			of = append(of, r.Open)
+		}
+		if len(of) > size {
+			return of[:size], rpc.PageToken("s:"+within, key(of[size-1])), nil
+		}
+	}
+	return of, "", nil
 }
 
 // compareNumericIDs orders range and segment ids of the form <timeline>-<range>/<segment>

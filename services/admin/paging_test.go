@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
@@ -85,6 +86,35 @@ func TestPlanRestoreIsPaginated(t *testing.T) {
 		if want := map[int32]int{0: 1, 2: 3, 5: 1}[size]; pages != want ||
 			!slices.Equal(got, []string{"01", "02", "03", "04", "05"}) {
 			t.Errorf("in pages of %d: %d pages with %q", size, pages, got)
+		}
+	}
+}
+
+// A range may have forgotten billions of segments, which paging must not count through.
+func TestSegmentPagesBeginAtTheToken(t *testing.T) {
+	topic := &metadata.Topic{UID: storage.TopicUID{1}}
+	var ranges []*metadata.Range
+	var all []*metadata.Segment
+	for seq := range uint32(3) {
+		r := &metadata.Range{ID: storage.RangeID{Topic: topic.UID, Seq: 9 + seq}, State: metadata.RangeSealed}
+		for r.NextSegment = 999_999_997; r.NextSegment < 1_000_000_002; r.NextSegment++ {
+			all = append(all, &metadata.Segment{ID: storage.SegmentID{Range: r.ID, Seq: r.NextSegment}})
+		}
+		r.Closed, r.Open = all[len(all)-5:len(all)-1], all[len(all)-1]
+		ranges = append(ranges, r)
+	}
+	topic = topic.WithRecoveredRanges(ranges, 1)
+	for size := 1; size <= len(all)+1; size++ {
+		var got []*metadata.Segment
+		for p, more := (&v1.PageRequest{PageSize: int32(size)}), true; more; more = p.GetPageToken() != "" {
+			page, next, err := selectSegments(p, topic)
+			if err != nil || len(page) != min(size, len(all)-len(got)) || len(page) == 0 {
+				t.Fatalf("pages of %d: %d segments after %d: %v", size, len(page), len(got), err)
+			}
+			got, p.PageToken = append(got, page...), next
+		}
+		if !slices.Equal(got, all) {
+			t.Errorf("pages of %d have %d of %d segments", size, len(got), len(all))
 		}
 	}
 }

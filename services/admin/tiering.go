@@ -24,7 +24,7 @@ import (
 type Tier interface {
 	Status() tier.Status
 	Paused() bool
-	Locations(*metadata.Topic) map[storage.SegmentID]tier.Location
+	Locations(*metadata.Topic, []*metadata.Segment) map[storage.SegmentID]tier.Location
 	FlushTo(ctx context.Context, topic, cursor string, onProgress func(tier.FlushProgress)) error
 	MoveBucket(context.Context, tier.Move) (tier.Moved, error)
 	Reclaim(ctx context.Context, url string) error

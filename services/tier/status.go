@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -79,29 +80,30 @@ type Location struct {
 	Key string
 }
 
-// Locations returns the tiering state of each segment of a topic.
-func (s *Service) Locations(t *metadata.Topic) map[storage.SegmentID]Location {
-	why, out := s.Topics.Plan(t, false).Why, make(map[storage.SegmentID]Location, t.Segments())
-	for _, r := range t.Ranges() {
-		for _, seg := range r.Closed {
-			p := Location{Why: why[seg.ID]}
-			if p.Why != "" && s.Topics.Paused() {
+// Locations returns the tiering state of some segments of a topic. It plans the topic only if one
+// of them can be waiting for its upload or eviction.
+func (s *Service) Locations(t *metadata.Topic, of []*metadata.Segment) map[storage.SegmentID]Location {
+	why := sync.OnceValue(func() map[storage.SegmentID]string { return s.Topics.Plan(t, false).Why })
+	out := make(map[storage.SegmentID]Location, len(of))
+	for _, seg := range of {
+		var p Location
+		if seg.Object != nil {
+			p.Key = s.Buckets.Key(seg)
+		}
+		switch {
+		case seg.State == metadata.SegmentOpen:
+			p.Why = "open: waiting to be sealed by size, age or a flush"
+		case seg.State != metadata.SegmentSealed:
+		case seg.DeleteTime() != 0 && seg.Object != nil:
+			p.Why = "deleted by retention: its object is removed after the grace period"
+		case seg.DeleteTime() != 0:
+			p.Why = "deleted by retention: its replicas are being removed"
+		case seg.Object == nil || seg.Outdated() || seg.LocalWanted > 0:
+			if p.Why = why()[seg.ID]; p.Why != "" && s.Topics.Paused() {
 				p.Why = "tiering is paused"
 			}
-			if seg.Object != nil {
-				p.Key = s.Buckets.Key(seg)
-			}
-			if seg.DeleteTime() != 0 && seg.State == metadata.SegmentSealed {
-				p.Why = "deleted by retention: its replicas are being removed"
-				if seg.Object != nil {
-					p.Why = "deleted by retention: its object is removed after the grace period"
-				}
-			}
-			out[seg.ID] = p
 		}
-		if r.Open != nil {
-			out[r.Open.ID] = Location{Why: "open: waiting to be sealed by size, age or a flush"}
-		}
+		out[seg.ID] = p
 	}
 	return out
 }
