@@ -357,6 +357,17 @@ func (s *Store) Live() []storage.SegmentID {
 	return out
 }
 
+// IsLive reports whether Live would include id.
+func (s *Store) IsLive(id storage.SegmentID) bool {
+	r := s.lookup(id)
+	if r == nil {
+		return false
+	}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.m.State() < replication.StateSealed
+}
+
 // List returns the segment ids that this directory holds a file of, in no order. It reads names
 // only.
 func (s *Store) List() ([]storage.SegmentID, error) {

@@ -545,6 +545,9 @@ func (w *Cluster) ResolveAsUnknown(id storage.SegmentID, _ storage.End) {
 // Live fakes the store method.
 func (w *Cluster) Live() []storage.SegmentID { return w.LiveSegments }
 
+// IsLive reports whether LiveSegments has id.
+func (w *Cluster) IsLive(id storage.SegmentID) bool { return slices.Contains(w.LiveSegments, id) }
+
 // List fakes the store method.
 func (w *Cluster) List() ([]storage.SegmentID, error) { return w.Listed, nil }
 

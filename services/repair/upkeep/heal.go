@@ -228,7 +228,7 @@ func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metada
 func (u *Upkeep) scrubLoop(ctx context.Context) {
 	for ctx.Err() == nil {
 		for _, seg := range Sealed(u.deps.Topics) {
-			if slices.Contains(seg.Replicas, u.deps.Self) && !slices.Contains(u.deps.Store.Live(), seg.ID) {
+			if slices.Contains(seg.Replicas, u.deps.Self) && !u.deps.Store.IsLive(seg.ID) {
 				u.scrubReplica(ctx, seg)
 			}
 			if ctx.Err() != nil {

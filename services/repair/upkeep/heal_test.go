@@ -17,6 +17,8 @@ type disk struct{ lists int }
 
 func (d *disk) Live() []storage.SegmentID { return nil }
 
+func (d *disk) IsLive(storage.SegmentID) bool { return false }
+
 func (d *disk) List() ([]storage.SegmentID, error) { d.lists++; return nil, nil }
 
 func TestIdleBrokerListsReplicasOncePerMinute(t *testing.T) {

@@ -64,6 +64,7 @@ type Copies interface {
 // Store lists the replicas on this broker's disk.
 type Store interface {
 	Live() []storage.SegmentID
+	IsLive(storage.SegmentID) bool
 	List() ([]storage.SegmentID, error)
 }
 
