@@ -146,23 +146,29 @@ func (s *sources) releaseSource(
 	return err
 }
 
-// sourceLeases holds the bucket references of one call. It is not safe for concurrent use.
+// sourceLeases holds the bucket references of one call.
 type sourceLeases struct {
 	all     *sources
 	closeIt func(context.Context, string) error
-	done    map[string]func() error // by URL
+
+	mu   sync.Mutex
+	done map[string]func() error // by URL
 }
 
-// acquireSource holds a reference to a bucket until releaseAll.
+// acquireSource holds a reference to a bucket until releaseAll. It is safe for concurrent use.
 func (r *sourceLeases) acquireSource(ctx context.Context, url string) error {
-	if r.done[url] != nil {
-		return nil
-	}
 	done, err := r.all.acquireSource(ctx, url, r.closeIt)
-	if err == nil {
-		r.done[url] = done
+	if err != nil {
+		return err
 	}
-	return err
+	r.mu.Lock()
+	earlier := r.done[url]
+	r.done[url] = done
+	r.mu.Unlock()
+	if earlier != nil {
+		return earlier() // one reference is enough
+	}
+	return nil
 }
 
 func (r *sourceLeases) releaseAll() error {

@@ -6,9 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"math"
 	"slices"
 	"strconv"
 	"strings"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -34,7 +37,7 @@ const (
 	groupsSuffix = ".groups"
 )
 
-// probes is how many versions above the highest listed one are checked with HEAD. Listings can be
+// probes is how many versions above the highest listed one are requested. Listings can be
 // stale, and consecutive manifests usually have nearby versions.
 const probes = 16
 
@@ -189,20 +192,46 @@ func readNewest[T any](
 	return m, err
 }
 
-// probeNewerVersions returns the highest version that HEAD requests find, starting from r's.
+// probeNewerVersions returns the highest version that exists, probing concurrently above r's until
+// it has seen a gap of probes versions.
 func probeNewerVersions(ctx context.Context, b objectstore.Bucket, r Ref) (uint64, error) {
 	best := r.Version
-	for v := best + 1; v != 0 && v <= best+probes; v++ {
-		r.Version = v
-		_, err := b.Head(ctx, r.Key())
-		switch {
-		case err == nil:
-			best = v
-		case !errors.Is(err, objectstore.ErrNotFound):
+	for probed := best; probed-best < probes && probed < math.MaxUint64; {
+		found := make([]bool, min(probes-(probed-best), math.MaxUint64-probed))
+		running, ctx := errgroup.WithContext(ctx)
+		for i := range found {
+			next := r
+			next.Version = probed + 1 + uint64(i)
+			running.Go(func() (err error) {
+				found[i], err = probeKey(ctx, b, next.Key())
+				return err
+			})
+		}
+		if err := running.Wait(); err != nil {
 			return 0, fmt.Errorf("look for newer manifests: %w", err)
+		}
+		for _, exists := range found {
+			if probed++; exists {
+				best = probed
+			}
 		}
 	}
 	return best, nil
+}
+
+// probeKey reports whether an object exists. It uses GET, because a failed HEAD has no error code
+// and costs the drivers a second request.
+func probeKey(ctx context.Context, b objectstore.Bucket, key string) (bool, error) {
+	body, _, err := b.Get(ctx, key, objectstore.Range{Length: 1})
+	switch {
+	case err == nil:
+		return true, body.Close()
+	case errors.Is(err, objectstore.ErrRange): // it is empty
+		return true, nil
+	case errors.Is(err, objectstore.ErrNotFound):
+		return false, nil
+	}
+	return false, err
 }
 
 // Versions lists the versions of r's manifest in ascending order, ignoring r.Version and unparsable
@@ -246,6 +275,33 @@ func Topics(
 		}
 	})
 	return topics, strange, err
+}
+
+// errPageFull ends a listing early.
+var errPageFull = errors.New("the page is full")
+
+// ListNewest returns the highest listed manifest of up to limit topics (0 means all) whose UIDs
+// follow after, in UID order.
+func ListNewest(
+	ctx context.Context, b objectstore.Bucket, c storage.ClusterID, after storage.TopicUID, limit int,
+) (out []Ref, err error) {
+	from := Prefix(c) + after.String() + "0" // "0" follows "/" in the order of bytes
+	err = objectstore.EachAfter(ctx, b, Prefix(c), from, func(o objectstore.Info) error {
+		switch r, err := ParseKey(c, o.Key); {
+		case err != nil || r.Topic.IsZero():
+		case len(out) > 0 && out[len(out)-1].Topic == r.Topic:
+			out[len(out)-1] = r
+		case limit > 0 && len(out) == limit:
+			return errPageFull
+		default:
+			out = append(out, r)
+		}
+		return nil
+	})
+	if err != nil && !errors.Is(err, errPageFull) {
+		return nil, fmt.Errorf("list manifests: %w", err)
+	}
+	return out, nil
 }
 
 // listKeys calls each for every key with the prefix.

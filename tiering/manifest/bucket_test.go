@@ -154,19 +154,22 @@ func TestNewestToleratesStaleListing(t *testing.T) {
 
 // A store failure is an error, never an older manifest or "not found".
 func TestUnknownIsNotAbsent(t *testing.T) {
-	for _, op := range []memstore.Op{memstore.List, memstore.Head, memstore.Get} {
+	for _, f := range []memstore.Fault{
+		{Op: memstore.List}, {Op: memstore.Get}, {Op: memstore.Get, Prefix: sampleAt(9).Ref().Key()},
+	} {
 		for _, kind := range []memstore.FaultKind{
 			memstore.Internal500, memstore.Denied403, memstore.Throttle503, memstore.Expired403,
 		} {
 			s := memstore.New(memstore.Config{})
 			mustWrite(t, s, sampleAt(3), sampleAt(4))
-			s.Inject(memstore.Fault{Kind: kind, Op: op})
+			f.Kind = kind
+			s.Inject(f)
 			got, err := Newest(t.Context(), s, theCluster, theTopic)
 			if s.Heal() == 0 {
 				t.Fatal("no fault")
 			}
 			if err == nil || errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) {
-				t.Errorf("%s, fault %d: %v, %v", op, kind, got, err)
+				t.Errorf("%+v: %v, %v", f, got, err)
 			}
 		}
 	}

@@ -10,11 +10,10 @@
 // Cluster recovery uses the same plan: SurveyBuckets reads the cluster's own buckets, and
 // Survey.Merge combines them with a surviving broker's state.
 //
-// The package has no goroutines or persistent state. Each topic is restored atomically.
+// No goroutine outlives a call, and there is no persistent state. Each topic is restored atomically.
 package restore
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
 	"encoding/binary"
@@ -22,6 +21,8 @@ import (
 	"fmt"
 	"log/slog"
 	"slices"
+
+	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -100,7 +101,7 @@ type Options struct {
 	// or restored policies.
 	Allow func(url string) error
 	// OnOpen, if not nil, is called before another bucket is opened, and can prevent that with an
-	// error. The caller closes the bucket with CloseSource.
+	// error. The caller closes the bucket with CloseSource. Allow and OnOpen may run concurrently.
 	OnOpen func(ctx context.Context, url string) error
 	// After and Limit paginate Plans in UID order. A zero Limit means no limit.
 	After storage.TopicUID
@@ -144,6 +145,9 @@ func (s *Service) Source(ctx context.Context, url string, named storage.ClusterI
 	return others[0], nil
 }
 
+// concurrentPlans is the number of topics that Plans reads at a time.
+const concurrentPlans = 16
+
 // Plans previews the restore of each of a cluster's topics, including its retention under the
 // policies that would apply. It writes nothing.
 func (s *Service) Plans(
@@ -153,7 +157,11 @@ func (s *Service) Plans(
 	if err != nil {
 		return nil, err
 	}
-	uids, _, err := manifest.Topics(ctx, b, cluster)
+	limit := want.Limit
+	if want.Topic != "" {
+		limit = 0 // any topic may have the name
+	}
+	listed, err := manifest.ListNewest(ctx, b, cluster, want.After, limit)
 	if err != nil {
 		return nil, err
 	}
@@ -165,30 +173,42 @@ func (s *Service) Plans(
 	if !want.WithoutPolicies {
 		st = withPolicies(st, there)
 	}
-	var out []Restorable
-	for _, uid := range uids {
-		if bytes.Compare(uid[:], want.After[:]) <= 0 {
-			continue
-		}
-		if want.Limit > 0 && len(out) == want.Limit {
-			break
-		}
-		r, err := s.planTopic(ctx, url, cluster, uid, uid, want)
-		if err != nil {
-			return nil, err
-		}
-		if want.Topic != "" && r.Name != want.Topic {
-			continue
-		}
-		if r.Plan != nil {
-			r.Kept = describeRetention(withPolicies(st, findMissingPolicy(st, there, r.Plan.State.Policy)), r.Plan)
-		}
-		out = append(out, r)
+	out := make([]Restorable, len(listed))
+	running, ctx := errgroup.WithContext(ctx)
+	running.SetLimit(concurrentPlans)
+	for i, ref := range listed {
+		running.Go(func() (err error) {
+			if err := ctx.Err(); err != nil || hasOtherName(ctx, b, ref, want.Topic) {
+				return err
+			}
+			r := &out[i]
+			if *r, err = s.planTopic(ctx, url, cluster, ref.Topic, ref.Topic, want); r.Plan != nil {
+				r.Kept = describeRetention(withPolicies(st, findMissingPolicy(st, there, r.Plan.State.Policy)), r.Plan)
+			}
+			return err
+		})
+	}
+	if err := running.Wait(); err != nil {
+		return nil, err
+	}
+	out = slices.DeleteFunc(out, func(r Restorable) bool { return want.Topic != "" && r.Name != want.Topic })
+	if want.Limit > 0 {
+		out = out[:min(len(out), want.Limit)]
 	}
 	return out, nil
 }
 
-// planTopic plans one topic's restore. For a topic that is filtered out, it only reads the name.
+// hasOtherName reports whether one manifest shows that its topic is not the one named, if any.
+// Errors are left to planTopic, which can fall back to another version.
+func hasOtherName(ctx context.Context, b objectstore.Bucket, ref manifest.Ref, name string) bool {
+	if name == "" {
+		return false
+	}
+	m, err := manifest.ReadTopic(ctx, b, ref)
+	return err == nil && m.Name != name
+}
+
+// planTopic plans one topic's restore.
 func (s *Service) planTopic(
 	ctx context.Context, url string, cluster storage.ClusterID, uid, newUID storage.TopicUID, want Options,
 ) (Restorable, error) {
@@ -208,9 +228,6 @@ func (s *Service) planTopic(
 	out.Name = m.Name
 	out.Deleted = m.State == manifest.TopicDeleting
 	out.Note = note
-	if want.Topic != "" && m.Name != want.Topic {
-		return out, nil
-	}
 	in, err := Gather(ctx, Source{
 		Bucket: b, URL: url, Open: s.secondaryOpener(want), WithoutUnreachable: want.WithoutUnreachable,
 	}, m)
@@ -344,7 +361,6 @@ func (s *Service) Topic(
 		return Restorable{}, err
 	}
 	newUID := uid
-	want.Topic = "" // uid selects the topic
 	if want.As != "" || cluster == s.buckets.Cluster {
 		if _, err := rand.Read(newUID[:]); err != nil {
 			return Restorable{}, fmt.Errorf("generate a uid: %w", err)

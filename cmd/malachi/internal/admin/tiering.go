@@ -421,10 +421,12 @@ copied them.`,
 }
 
 func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.Streams) error {
-	plan, err := session.CallFor(cmd, session.LongCall, "plan restore", api.PlanRestore, &v1.PlanRestoreRequest{
-		From: f.from, Cluster: f.cluster, WithoutPolicies: f.topic != "", Topic: f.topic,
-		WithoutUnreachable: f.withoutUnreachable,
-	})
+	s, err := session.Open(cmd, client.Config{})
+	if err != nil {
+		return err
+	}
+	defer s.Quit()
+	plan, err := planRestore(cmd.Context(), s, f, std)
 	if err != nil {
 		return err
 	}
@@ -445,7 +447,7 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 	}
 	var faults []error
 	if f.topic == "" {
-		resp, err := session.Call(cmd, "restore policies", api.RestorePolicies, &v1.RestorePoliciesRequest{
+		resp, err := session.Ask(cmd.Context(), s, "restore policies", api.RestorePolicies, &v1.RestorePoliciesRequest{
 			From: f.from, Cluster: plan.GetCluster(),
 		})
 		if err != nil {
@@ -458,7 +460,7 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 			faults = append(faults, fmt.Errorf("policy %s was not restored: %s", p.GetName(), p.GetWhy()))
 		}
 	}
-	if faults = append(faults, restoreTopics(cmd, f, plan, std)...); len(faults) > 0 {
+	if faults = append(faults, restoreTopics(cmd.Context(), s, f, plan, std)...); len(faults) > 0 {
 		for _, f := range faults {
 			terminal.Say(std.Err, "%s", exit.Message(f))
 		}
@@ -482,13 +484,15 @@ func restoreTable(plan *v1.PlanRestoreResponse, row func(...any)) {
 	}
 }
 
-// restoreTopics restores the topics of the plan in turn. It returns an error for each that is
-// missing or incomplete.
+// restoreTopics restores the topics of the plan and reports them in its order. It returns an error
+// for each that is missing or incomplete.
 func restoreTopics(
-	cmd *cobra.Command, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams,
+	ctx context.Context, s *session.Session, f restoreFlags, plan *v1.PlanRestoreResponse, std terminal.Streams,
 ) (faults []error) {
-	done := 0
-	for _, t := range plan.GetTopics() {
+	done, began := 0, time.Now()
+	results, wait := startRestores(ctx, s, f, plan)
+	defer wait()
+	for i, t := range plan.GetTopics() {
 		if t.GetNotRestorable() != "" {
 			if !t.GetDeleted() {
 				faults = append(faults, fmt.Errorf("topic %s cannot be restored: %s",
@@ -496,21 +500,18 @@ func restoreTopics(
 			}
 			continue
 		}
-		resp, err := session.CallFor(cmd, session.LongCall, "restore topic "+t.GetName(), api.RestoreTopic,
-			&v1.RestoreTopicRequest{
-				From:               f.from,
-				Cluster:            plan.GetCluster(),
-				Uid:                t.GetUid(),
-				As:                 f.as,
-				WithoutUnreachable: f.withoutUnreachable,
-			})
-		if err != nil {
+		stop := terminal.ShowProgress(std.Err, func() string {
+			return fmt.Sprintf("restoring topic %d of %d, %v", i+1, len(results), time.Since(began).Round(time.Second))
+		})
+		<-results[i].done
+		stop()
+		if err := results[i].err; err != nil {
 			faults = append(faults,
 				fmt.Errorf("topic %s was not restored: %s", t.GetName(), explainRestoreError(err, f.as)))
 			continue
 		}
 		done++
-		came := resp.GetTopic()
+		came := results[i].resp.GetTopic()
 		if n := len(came.GetHoles()); n > 0 {
 			faults = append(faults, fmt.Errorf("topic %s has %s: see the plan", t.GetName(), terminal.Count(n, "hole")))
 		}

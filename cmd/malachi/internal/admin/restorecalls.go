@@ -1,0 +1,95 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+const (
+	// planPage is the number of topics planned per call, and so the step of the progress report.
+	planPage = 100
+	// concurrentRestores is the number of topics restored at a time.
+	concurrentRestores = 8
+)
+
+// planRestore returns the plan of all pages, and reports its progress.
+func planRestore(
+	ctx context.Context, s *session.Session, f restoreFlags, std terminal.Streams,
+) (*v1.PlanRestoreResponse, error) {
+	req := &v1.PlanRestoreRequest{
+		From: f.from, Cluster: f.cluster, WithoutPolicies: f.topic != "", Topic: f.topic,
+		WithoutUnreachable: f.withoutUnreachable, Page: &v1.PageRequest{PageSize: planPage},
+	}
+	var planned []*v1.RestorableTopic
+	for began := time.Now(); ; {
+		stop := terminal.ShowProgress(std.Err, func() string {
+			return fmt.Sprintf("planning, %v", time.Since(began).Round(time.Second))
+		})
+		page, err := session.AskFor(ctx, s, session.LongCall, "plan restore", api.PlanRestore, req)
+		stop()
+		if err != nil {
+			return nil, err
+		}
+		planned = append(planned, page.GetTopics()...)
+		if page.GetNextPageToken() == "" {
+			page.Topics = planned
+			return page, nil
+		}
+		terminal.Say(std.Err, "planned %s so far", terminal.Count(len(planned), "topic"))
+		req.Cluster = page.GetCluster()
+		req.Page.PageToken = page.GetNextPageToken()
+	}
+}
+
+// restoreResult is the outcome of one topic's restore, valid once done is closed.
+type restoreResult struct {
+	done chan struct{}
+	resp *v1.RestoreTopicResponse
+	err  error
+}
+
+// startRestores restores the restorable topics of a plan in the background, and returns a result
+// for each topic. Topics of the same name take turns, so that the first one gets the name.
+func startRestores(
+	ctx context.Context, s *session.Session, f restoreFlags, plan *v1.PlanRestoreResponse,
+) (results []restoreResult, wait func()) {
+	results = make([]restoreResult, len(plan.GetTopics()))
+	for i := range results {
+		results[i].done = make(chan struct{})
+	}
+	var starting sync.WaitGroup
+	starting.Go(func() {
+		var running errgroup.Group
+		running.SetLimit(concurrentRestores)
+		latest := map[string]*restoreResult{}
+		for i, t := range plan.GetTopics() {
+			if t.GetNotRestorable() != "" {
+				continue
+			}
+			if earlier := latest[t.GetName()]; earlier != nil {
+				<-earlier.done
+			}
+			r := &results[i]
+			latest[t.GetName()] = r
+			running.Go(func() error {
+				defer close(r.done)
+				r.resp, r.err = session.AskFor(ctx, s, session.LongCall, "restore topic "+t.GetName(), api.RestoreTopic,
+					&v1.RestoreTopicRequest{
+						From: f.from, Cluster: plan.GetCluster(), Uid: t.GetUid(), As: f.as,
+						WithoutUnreachable: f.withoutUnreachable,
+					})
+				return nil
+			})
+		}
+		_ = running.Wait() // the errors are in the results
+	})
+	return results, starting.Wait
+}
