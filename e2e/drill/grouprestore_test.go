@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
@@ -67,7 +68,7 @@ func (w *groupProgress) work(c *cluster, group string, most int) {
 	}
 }
 
-// recorded reports whether the bucket holds a group's position.
+// recorded reports whether the bucket holds a group's position, as far as a restore can tell.
 func (c *cluster) recorded(url, group string) bool {
 	c.t.Helper()
 	now, err := c.client().Groups().DescribeGroup(c.t.Context(), &v1.DescribeGroupRequest{Topic: topic, Group: group})
@@ -79,6 +80,16 @@ func (c *cluster) recorded(url, group string) bool {
 		c.t.Fatal(err)
 	}
 	defer func() { _ = b.Close() }()
+	segments, err := c.client().Admin().ListSegments(c.t.Context(), &v1.ListSegmentsRequest{Topic: topic})
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	openBase := map[string]uint64{}
+	for _, seg := range segments.GetSegments() {
+		if seg.GetState() == v1.Segment_OPEN {
+			openBase[seg.GetRange()] = seg.GetBase()
+		}
+	}
 	said := false
 	err = objectstore.Each(c.t.Context(), b, "", func(o objectstore.Info) error {
 		id, err := storage.ParseClusterID(strings.Split(o.Key, "/")[0])
@@ -94,8 +105,12 @@ func (c *cluster) recorded(url, group string) bool {
 			return err
 		}
 		said = slices.ContainsFunc(g.Groups, func(p manifest.GroupPosition) bool {
-			return p.Name == group && int64(p.Committed) == now.GetCommitTime().AsTime().UnixNano() &&
-				len(p.Frontier.Positions) == len(now.GetPositions())
+			return p.Name == group && slices.EqualFunc(p.Frontier.Positions, now.GetPositions(),
+				func(saved frontier.Position, at *v1.GroupPositionInfo) bool {
+					base, open := openBase[at.GetRange()]
+					return saved.Range.String() == at.GetRange() && (uint64(saved.Offset) == at.GetOffset() ||
+						open && min(uint64(saved.Offset), at.GetOffset()) > base)
+				})
 		})
 		return nil
 	})

@@ -52,7 +52,7 @@ func (w *world) groups(t *metadata.Topic) (objects int, newest *manifest.Groups)
 func TestConsumerGroupsAreBackedUp(t *testing.T) {
 	bubble(t, func(t *testing.T, w *world) {
 		topic, quiet := w.topic("orders", 1), w.topic("quiet", 1)
-		w.seal(topic, 0, 5, brokerA)
+		w.seal(topic, 0, 100, brokerA)
 		w.startAll()
 		w.reset(topic, "idle", 1)
 		for o := range storage.Offset(60) {

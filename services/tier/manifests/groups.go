@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
@@ -39,7 +40,7 @@ type groupBackup struct {
 	changed bool                      // since the backup
 }
 
-// isCurrent reports whether the backup has g's current position.
+// isCurrent reports whether a restore from the backup would put g where a new backup would.
 func (p *groupBackup) isCurrent(g controlplane.NamedGroup) bool {
 	i, there := slices.BinarySearchFunc(p.groups, g.Name, func(old controlplane.NamedGroup, name string) int {
 		return strings.Compare(old.Name, name)
@@ -48,8 +49,20 @@ func (p *groupBackup) isCurrent(g controlplane.NamedGroup) bool {
 		return false
 	}
 	old := p.groups[i].Group
-	return old == g.Group || old.Generation == g.Generation && old.Committed == g.Committed &&
-		slices.EqualFunc(old.Positions, g.Positions, func(a, b group.Position) bool { return a.Position == b.Position })
+	return old == g.Group || old.Generation == g.Generation &&
+		slices.EqualFunc(old.Positions, g.Positions, func(a, b group.Position) bool {
+			return clampToSealed(g.Topic, a.Position) == clampToSealed(g.Topic, b.Position)
+		})
+}
+
+// clampToSealed maps all positions within a range's open segment to one, because no restore brings
+// that segment back. They stay distinct from the sealed end: a group that has read past it must be
+// notified of the loss.
+func clampToSealed(t *metadata.Topic, p frontier.Position) frontier.Position {
+	if r := t.Range(p.Range); r != nil {
+		p.Offset = min(p.Offset, r.SealedEnd.Next()+1)
+	}
+	return p
 }
 
 // enqueueChangedGroups queues the topics whose consumer groups differ from their backup.

@@ -20,6 +20,7 @@ import (
 type manifestState struct {
 	version uint64
 	at      time.Time
+	changed time.Time                          // when a newer version was first seen, or zero
 	starts  map[storage.RangeID]storage.Offset // range start offsets in the manifest
 	to      root.Place                         // of the cluster's manifest
 	none    bool                               // the bucket was asked and has none
@@ -43,7 +44,11 @@ func (s *Service) syncTopic(ctx context.Context, t *metadata.Topic, known map[ro
 	}
 	var due []root.Place // the policy's first
 	for _, at := range append(all, left...) {
-		if known[at].isFresh(t.MetaVersion, now, s.cfg.RewriteEvery) || s.buckets.ClaimLost(at.URL) {
+		if w := known[at]; w.version > 0 && t.MetaVersion > w.version && w.changed.IsZero() {
+			w.changed = now
+			known[at] = w
+		}
+		if known[at].isFresh(now, s.cfg.RewriteEvery) || s.buckets.ClaimLost(at.URL) {
 			continue
 		}
 		if at == own {
@@ -92,11 +97,21 @@ var errBackingOff = fmt.Errorf("the bucket was recently unreachable: %w", storag
 // manifestEvery is the least time between two manifests of a topic.
 const manifestEvery = time.Minute
 
+// manifestDelay is how long a change waits for those that follow it, so that a seal, the next
+// segment and the upload share one manifest.
+const manifestDelay = 15 * time.Second
+
 // isFresh reports whether writing the manifest can be skipped for now. Unchanged manifests are
 // rewritten periodically, which is idempotent, in case the store has lost them.
-func (w manifestState) isFresh(version uint64, now time.Time, again time.Duration) bool {
+func (w manifestState) isFresh(now time.Time, again time.Duration) bool {
 	since := now.Sub(w.at)
-	return w.version > 0 && since >= 0 && (version == w.version && since < again || since < manifestEvery)
+	switch {
+	case w.version == 0 || since < 0:
+		return false
+	case w.changed.IsZero():
+		return since < max(again, manifestEvery)
+	}
+	return since < manifestEvery || now.Sub(w.changed) < manifestDelay
 }
 
 // currentBuckets returns the locations of first, if set, and of the buckets that hold the topic's
