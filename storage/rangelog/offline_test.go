@@ -2,6 +2,7 @@ package rangelog
 
 import (
 	"errors"
+	"slices"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -160,6 +161,47 @@ func TestRebuildIndexIsByteEqual(t *testing.T) {
 		}
 		_, err = c.s.RebuildIndex(segB)
 		wantErr(t, "live", err, storage.ErrConflict)
+	})
+}
+
+// Damage that cannot be repaired is reported, and neither changes its file nor stops the others.
+func TestRebuildIndexesOfADirectory(t *testing.T) {
+	inv.Covers(t, "INV-R3")
+	scripted(t, func(c *script) {
+		sealed := []storage.SegmentID{testID(7, 0), testID(8, 0), testID(9, 0)}
+		for _, id := range sealed {
+			c.create(id, 0)
+			c.extend(id, 2, 200)
+			c.fence(id, nil)
+			c.seal(id, 0)
+		}
+		offlineDataDir(c)
+		m := c.m.CrashClone(nil)
+		content := func(id storage.SegmentID) []byte {
+			file, err := fileBytes(m, layout.FileName(id))
+			c.check(err)
+			return file
+		}
+		want := map[storage.SegmentID][]byte{}
+		for _, id := range append(sealed, segA) {
+			want[id] = content(id)
+		}
+		for _, id := range []storage.SegmentID{sealed[0], sealed[2]} {
+			rot(t, m, layout.FileName(id), int64(len(want[id]))-20)
+		}
+		for _, id := range []storage.SegmentID{sealed[1], segB} { // segB is open
+			rot(t, m, layout.FileName(id), int64(len(c.w.now(id).header))+100)
+			want[id] = content(id)
+		}
+		for _, repairs := range [][]storage.SegmentID{{sealed[0], sealed[2]}, nil} {
+			rebuilt, r, err := layout.RebuildIndexes(m, nil)
+			if err != nil || !slices.Equal(rebuilt, repairs) || len(r.Damage) != 2 {
+				t.Fatalf("rebuilt %v, left %v: %v", rebuilt, r.Damage, err)
+			}
+			for id, file := range want {
+				c.check(sameFile(m.CrashClone(nil), layout.FileName(id), file))
+			}
+		}
 	})
 }
 

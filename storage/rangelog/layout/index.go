@@ -27,6 +27,38 @@ func RebuildIndex(fsys vfs.FS, id storage.SegmentID) (bool, error) {
 	return RebuildSealedIndex(fsys, id)
 }
 
+// RebuildIndexes verifies a data directory as Verify does, and applies RebuildIndex to each damaged
+// sealed segment. It returns the segments that it repaired, also on error. The report's Damage lists
+// the files that are still damaged, which is not an error. If the journal is damaged, nothing is
+// written, because only the journal shows which segments are open.
+func RebuildIndexes(fsys vfs.FS, fn func(name string, so Report)) (rebuilt []storage.SegmentID, r Report, err error) {
+	v := &verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}
+	if r, err = v.run(); len(r.Damage) == 0 || !errors.Is(err, r.Damage[0]) {
+		return nil, r, err
+	}
+	v.r.Damage = nil
+	for _, d := range r.Damage {
+		done := false
+		id, named := parseSegmentPath(d.Path)
+		if w := v.want[id]; named && (w == nil || w.sealed) {
+			done, err = RebuildSealedIndex(fsys, id)
+			if err != nil && !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrUnknownSegment) {
+				return rebuilt, r, err
+			}
+		}
+		if !done {
+			v.r.Damage = append(v.r.Damage, d)
+			continue
+		}
+		rebuilt = append(rebuilt, id)
+		if err := v.collectDamage(v.verifyFile(d.Path)); err != nil { // now it can be compared with the journal
+			return rebuilt, r, err
+		}
+	}
+	r.Damage = v.r.Damage
+	return rebuilt, r, nil
+}
+
 // RebuildSealedIndex is RebuildIndex without the journal check. The caller guarantees that the
 // segment is sealed and that it has exclusive access to the file name.
 func RebuildSealedIndex(fsys vfs.FS, id storage.SegmentID) (done bool, err error) {

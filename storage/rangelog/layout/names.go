@@ -1,6 +1,6 @@
 // Package layout defines the file layout of a range log and the offline operations on it: verifying
 // a data directory, dumping a segment and rebuilding an index. It has no state or goroutines. Only
-// RebuildIndex and RebuildSealedIndex write, and they replace files atomically.
+// the Rebuild functions write, and they replace files atomically.
 package layout
 
 import (

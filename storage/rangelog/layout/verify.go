@@ -85,7 +85,10 @@ type verifier struct {
 // after each file. The report is valid even on error and lists the damage of each file. Errors: the
 // first *FileDamage, read errors, storage.ErrNewerFormat.
 func Verify(fsys vfs.FS, fn func(name string, so Report)) (Report, error) {
-	v := &verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}
+	return (&verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}).run()
+}
+
+func (v *verifier) run() (Report, error) {
 	here, err := v.readJournal()
 	if err == nil {
 		err = v.verifyDir(SegmentsDir)

@@ -177,29 +177,44 @@ Exit code 8 means that files are damaged, and 3 that there is nothing to verify.
 			return err
 		}
 		defer func() { err = f.release(err) }()
-		var each func(string, layout.Report)
-		if terminal.Is(std.Err) {
-			each = func(_ string, r layout.Report) {
-				fmt.Fprintf(std.Err, "\r\x1b[K%d files, %d bytes", r.Files, r.Bytes)
-			}
-			defer fmt.Fprint(std.Err, "\r\x1b[K")
-		}
+		each, done := showFileProgress(std)
 		r, err := layout.Verify(f, each)
-		if n := len(r.Damage); n > 1 {
-			for _, d := range r.Damage {
-				terminal.Say(std.Err, "%s", exit.Message(verifyError(data, d)))
-			}
-			return fmt.Errorf("%w: %s above", exit.ErrCheck, terminal.Count(n, "damaged file"))
+		if done(); len(r.Damage) > 1 {
+			return reportDamage(std, data, r.Damage)
 		}
 		if err != nil {
 			return verifyError(data, err)
 		}
 		if r.Nothing {
-			return fmt.Errorf("%s has neither a journal nor a segment file: %w", data, exit.ErrNothingHere)
+			return emptyError(data)
 		}
 		return showReport(std, out.Value, r)
 	}
 	return cmd
+}
+
+// showFileProgress returns a callback that shows a verification's progress on a terminal, and a
+// function that erases it.
+func showFileProgress(std terminal.Streams) (each func(string, layout.Report), done func()) {
+	if !terminal.Is(std.Err) {
+		return nil, func() {}
+	}
+	each = func(_ string, r layout.Report) {
+		fmt.Fprintf(std.Err, "%s%d files, %d bytes", terminal.ClearLine, r.Files, r.Bytes)
+	}
+	return each, func() { fmt.Fprint(std.Err, terminal.ClearLine) }
+}
+
+// reportDamage prints each damaged file, and returns an error that counts them.
+func reportDamage(std terminal.Streams, data string, all []*layout.FileDamage) error {
+	for _, d := range all {
+		terminal.Say(std.Err, "%s", exit.Message(verifyError(data, d)))
+	}
+	return fmt.Errorf("%w: %s above", exit.ErrCheck, terminal.Count(len(all), "damaged file"))
+}
+
+func emptyError(data string) error {
+	return fmt.Errorf("%s has neither a journal nor a segment file: %w", data, exit.ErrNothingHere)
 }
 
 // verifyError adds exit.ErrCheck and the full file path to a corruption error.
@@ -237,15 +252,22 @@ func showReport(std terminal.Streams, format string, r layout.Report) error {
 func NewSegmentRebuild(std terminal.Streams) *cobra.Command {
 	var data string
 	cmd := &cobra.Command{
-		Use:   "rebuild-index SEGMENT",
-		Short: "Rebuild the index of a sealed segment",
+		Use:   "rebuild-index [SEGMENT]",
+		Short: "Rebuild the indexes of sealed segments",
 		Long: `Rebuild the footer, which holds the index, of a sealed segment file from its
-batches. The result is identical to the original. If a batch is damaged, nothing
-is written and the exit code is 8.`,
-		Args: flags.OneArg("segment"),
+batches. The result is identical to the original. Without SEGMENT, verify the
+whole data directory and rebuild every damaged footer.
+
+Intact files, open segments and files with a damaged batch are not changed. Exit
+code 8 means that damage remains, and 78 that a broker is using the directory.`,
+		Example: "  malachi segment rebuild-index --data malachi-data",
+		Args:    cobra.MaximumNArgs(1),
 	}
 	dataFlag(cmd, &data)
 	cmd.RunE = func(_ *cobra.Command, args []string) (err error) {
+		if len(args) == 0 {
+			return rebuildDataDir(std, data)
+		}
 		id, err := ParseSegmentID(args[0])
 		if err != nil {
 			return err
@@ -267,6 +289,31 @@ is written and the exit code is 8.`,
 		return nil
 	}
 	return cmd
+}
+
+// rebuildDataDir rebuilds every damaged index in a data directory.
+func rebuildDataDir(std terminal.Streams, data string) (err error) {
+	f, err := openDataDir(data)
+	if err != nil {
+		return err
+	}
+	defer func() { err = f.release(err) }()
+	each, done := showFileProgress(std)
+	rebuilt, r, err := layout.RebuildIndexes(f, each)
+	done()
+	for _, id := range rebuilt {
+		terminal.Say(std.Err, "rebuilt the index of %s", id)
+	}
+	switch {
+	case err != nil:
+		return verifyError(data, err)
+	case len(r.Damage) > 0:
+		return reportDamage(std, data, r.Damage)
+	case r.Nothing:
+		return emptyError(data)
+	}
+	terminal.Say(std.Err, "checked %s, rebuilt %d", terminal.Count(r.Sealed, "sealed segment"), len(rebuilt))
+	return nil
 }
 
 func offlineError(data string, err error) error {
