@@ -46,6 +46,7 @@ type Segment struct {
 	Open      bool
 	Abandoned bool
 	Bytes     uint64 // data and footer
+	DataBytes uint64
 	SealTime  storage.Time
 	Restored  storage.Time // restore time, or 0
 	Tiered    bool         // its object is recorded
@@ -54,6 +55,7 @@ type Segment struct {
 	Pinned bool
 	// Deleted is set if the segment is before the range's start offset.
 	Deleted bool
+	Folded  Folded // zero for a single segment
 }
 
 // RestoreGrace exempts restored segments from size-based retention, so that the operator can
@@ -111,6 +113,15 @@ type Input struct {
 	// local retention and ClockTrusted.
 	Room   uint64
 	Ranges []Range
+	// ReadPage returns the segments of a folded entry, or nil if they are unavailable. It is called
+	// only if some, but not all, of them may expire. Without them, nothing that depends on them
+	// expires. It may be nil.
+	ReadPage func(storage.SegmentID) []Segment
+	// ExpireBefore, if not 0, also expires the segments that were sealed before it.
+	ExpireBefore storage.Time
+	// KeepSmall, if not 0, enables evictions for folding: of small segments behind this many newer
+	// ones in their range unless the policy has a local retention, and see EvictAbove.
+	KeepSmall int
 	// Terse omits Plan.Why, which dominates the cost for large topics.
 	Terse bool
 }
@@ -120,6 +131,14 @@ type Plan struct {
 	Actions []Action
 	// Why holds human-readable reasons for the segments that remain.
 	Why map[storage.SegmentID]string
+	// Expired totals the segments with data that each Advance action expires.
+	Expired map[storage.RangeID]Total
+}
+
+// Total is a number of segments and their data bytes.
+type Total struct {
+	Segments int
+	Bytes    uint64
 }
 
 // segmentRef is a segment in its range.
@@ -130,6 +149,7 @@ type segmentRef struct {
 
 // Make computes the plan deterministically.
 func Make(in Input) Plan {
+	in.Ranges = slices.Clone(in.Ranges) // for expandFront
 	p := planner{in: in, why: map[storage.SegmentID]string{}, last: make([]*Segment, len(in.Ranges))}
 	for i := range in.Ranges {
 		for k := range in.Ranges[i].Segments {
@@ -143,7 +163,7 @@ func Make(in Input) Plan {
 	p.planExpiry()
 	p.planUploads()
 	p.planEvictions()
-	return Plan{p.out, p.why}
+	return Plan{p.out, p.why, p.totals}
 }
 
 type planner struct {
@@ -151,6 +171,8 @@ type planner struct {
 	live    []segmentRef // sealed, oldest first
 	last    []*Segment   // the newest sealed one of each range
 	expired map[storage.SegmentID]bool
+	totals  map[storage.RangeID]Total
+	forFold map[*Segment]bool
 	out     []Action
 	why     map[storage.SegmentID]string
 }
@@ -203,7 +225,7 @@ func (p *planner) planExpiry() {
 	if !pol.Resolved || !p.in.ClockTrusted {
 		return
 	}
-	if !pol.RetentionAge.On && !pol.RetentionBytes.On {
+	if !pol.RetentionAge.On && !pol.RetentionBytes.On && p.in.ExpireBefore == 0 {
 		return
 	}
 	total := uint64(0)
@@ -218,22 +240,33 @@ func (p *planner) planExpiry() {
 		start[i] = p.in.Ranges[i].Start
 		p.skipEmpty(i, front)
 	}
+	p.totals = map[storage.RangeID]Total{}
+	bySize, cutoff, cutoffHolds := pol.RetentionBytes.On, p.findSizeCutoff(), true
 	for {
 		r, ok := p.oldestFront(front)
 		if !ok {
 			break
 		}
 		s := &p.in.Ranges[r].Segments[front[r]]
-		tooOld := pol.RetentionAge.On && p.hasElapsed(s.retentionStart(), pol.RetentionAge.Value)
+		tooOld := p.isTooOld(s)
 		if !tooOld && p.inRestoreGrace(s) {
 			front[r] = len(p.in.Ranges[r].Segments) // and with it all that follows in its range
 			continue
 		}
-		tooMuch := pol.RetentionBytes.On && total > pol.RetentionBytes.Value
+		tooMuch := bySize && total > pol.RetentionBytes.Value
 		if !tooOld && !tooMuch {
 			break // the rest is newer and within the size limit
 		}
+		cutoffWouldHold := cutoffHolds && (cutoff == nil || isOlder(s.newest(), cutoff))
+		if s.Folded.Segments > 0 && !p.isTooOld(s.newest()) && (!tooMuch || !cutoffWouldHold || p.inRestoreGrace(s)) {
+			// Without the page, the order of the remaining segments across ranges is unknown.
+			bySize = p.expandFront(r, front) && bySize
+			continue
+		}
+		cutoffHolds = cutoffWouldHold
 		p.expired[p.segmentID(segmentRef{r, s})] = true
+		sum := p.totals[p.in.Ranges[r].ID]
+		p.totals[p.in.Ranges[r].ID] = Total{sum.Segments + max(1, s.Folded.Segments), sum.Bytes + s.DataBytes}
 		if !p.inRestoreGrace(s) {
 			total -= s.Bytes
 		}
@@ -246,6 +279,11 @@ func (p *planner) planExpiry() {
 			p.out = append(p.out, Action{Kind: Advance, Range: p.in.Ranges[i].ID, Start: at})
 		}
 	}
+}
+
+func (p *planner) isTooOld(s *Segment) bool {
+	age := p.in.Policy.RetentionAge
+	return age.On && p.hasElapsed(s.retentionStart(), age.Value) || s.SealTime < p.in.ExpireBefore
 }
 
 // skipEmpty advances front[r] past empty and deleted segments.
@@ -294,6 +332,7 @@ func (p *planner) planUploads() {
 
 // planEvictions evicts uploaded segments that exceed local retention or whose space is needed.
 func (p *planner) planEvictions() {
+	p.forFold = p.findFoldCandidates()
 	local, room := uint64(0), p.in.Room
 	for _, l := range p.live {
 		if !p.expired[p.segmentID(l)] && l.s.Local > 0 {
@@ -333,6 +372,8 @@ func (p *planner) reasonToKeepLocal(l segmentRef, local, room uint64) string {
 		return "clock_skew: nothing is expired"
 	case pol.LocalAge.On && p.hasElapsed(l.s.SealTime, pol.LocalAge.Value),
 		pol.LocalBytes.On && local > pol.LocalBytes.Value:
+		return ""
+	case p.forFold[l.s]:
 		return ""
 	}
 	return "within local retention"

@@ -99,7 +99,7 @@ func violations(all []pkg) (out []string) {
 	pure := []string{
 		"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers",
 		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
-		"services/controlplane/voters", "services/placement", "tiering",
+		"services/controlplane/voters", "services/placement", "tiering", "tiering/page",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch pools encoders. root uses durations, and a separate test checks that it never reads the

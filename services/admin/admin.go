@@ -62,7 +62,7 @@ type Deps struct {
 	// Sweep garbage-collects the buckets. See sweep.Service.Buckets.
 	Sweep func(ctx context.Context, dryRun bool) ([]sweep.Swept, error)
 	// Plan returns the uploads, evictions and deletions that a policy would cause for a topic.
-	Plan    func(*metadata.Topic, root.Policy) tiering.Plan
+	Plan    func(context.Context, *metadata.Topic, root.Policy) (tiering.Plan, error)
 	Version string
 	// Buckets restricts the buckets that callers may use.
 	Buckets Buckets

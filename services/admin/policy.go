@@ -409,13 +409,18 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 		return nil, err
 	}
 	out := &v1.PreviewPolicyResponse{}
+	var planErr error
 	compare := func(t *metadata.Topic, policy string) {
 		before, _ := now.PolicyOf(t.Policy)
 		after, _ := next.PolicyOf(policy)
-		if before.Tiers() == after.Tiers() && before.TieringBucket == after.TieringBucket {
+		if planErr != nil || before.Tiers() == after.Tiers() && before.TieringBucket == after.TieringBucket {
 			return
 		}
-		if e := diffPlans(t, s.deps.Plan(t, before), s.deps.Plan(t, after)); e != nil {
+		was, wasErr := s.deps.Plan(ctx, t, before)
+		will, willErr := s.deps.Plan(ctx, t, after)
+		if planErr = cmp.Or(wasErr, willErr); planErr != nil {
+			planErr = fmt.Errorf("preview topic %s: %w", t.Name, planErr)
+		} else if e := diffPlans(t, was, will); e != nil {
 			out.Topics = append(out.Topics, e)
 		}
 	}
@@ -427,7 +432,7 @@ func (s *Service) PreviewPolicy(ctx context.Context, req *v1.PreviewPolicyReques
 			compare(t, req.GetName())
 		}
 	}
-	if err != nil {
+	if err = cmp.Or(err, planErr); err != nil {
 		return nil, err
 	}
 	out.Topics, out.NextPageToken, err = selectPage(req.GetPage(), "e:", out.Topics, (*v1.PolicyEffect).GetTopic,
@@ -446,12 +451,6 @@ func diffPlans(t *metadata.Topic, before, after tiering.Plan) *v1.PolicyEffect {
 		for _, a := range p.Actions {
 			if a.Kind != tiering.Advance {
 				out[step{a.Kind, a.Segment}] = true
-				continue
-			}
-			for _, seg := range t.Range(a.Range).Closed {
-				if seg.HasData() && seg.DeleteTime() == 0 && seg.End.Next() <= a.Start {
-					out[step{a.Kind, seg.ID}] = true
-				}
 			}
 		}
 		return out
@@ -460,10 +459,15 @@ func diffPlans(t *metadata.Topic, before, after tiering.Plan) *v1.PolicyEffect {
 	e := &v1.PolicyEffect{
 		Topic: t.Name, Deleted: &v1.SegmentSum{}, Uploaded: &v1.SegmentSum{}, Evicted: &v1.SegmentSum{},
 	}
-	sums := map[tiering.Kind]*v1.SegmentSum{
-		tiering.Advance: e.Deleted, tiering.Upload: e.Uploaded, tiering.Evict: e.Evicted,
-	}
+	sums := map[tiering.Kind]*v1.SegmentSum{tiering.Upload: e.Uploaded, tiering.Evict: e.Evicted}
 	any := false
+	for r, will := range after.Expired { // both are prefixes of the range
+		if was := before.Expired[r]; will.Segments > was.Segments {
+			e.Deleted.Segments += int64(will.Segments - was.Segments)
+			e.Deleted.Bytes += will.Bytes - was.Bytes
+			any = true
+		}
+	}
 	for st := range steps(after) {
 		if old[st] {
 			continue

@@ -165,6 +165,7 @@ func TestPreviewExcludesAlreadyPendingWork(t *testing.T) {
 				{Kind: tiering.Advance, Range: rid, Start: to},
 				{Kind: tiering.Upload, Segment: storage.SegmentID{Range: rid, Seq: 2}},
 			},
+			Expired: map[storage.RangeID]tiering.Total{rid: {Segments: int(to / 10), Bytes: 10 * uint64(to)}},
 		}
 	}
 	e := diffPlans(topic, advance(10), advance(20))

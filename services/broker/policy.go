@@ -1,6 +1,7 @@
 package broker
 
 import (
+	"context"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
@@ -18,6 +19,6 @@ func (b *Broker) segmentMaxBytes(topic storage.TopicUID) int64 {
 }
 
 // previewTiering returns what tiering would do with a topic under a policy.
-func (b *Broker) previewTiering(t *metadata.Topic, p root.Policy) tiering.Plan {
-	return b.tier.Topics.Preview(t, tiersOf(p))
+func (b *Broker) previewTiering(ctx context.Context, t *metadata.Topic, p root.Policy) (tiering.Plan, error) {
+	return b.tier.Retention.Preview(ctx, t, tiersOf(p))
 }

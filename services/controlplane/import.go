@@ -64,8 +64,8 @@ func (c Topics) importAll(ctx context.Context, t *metadata.Topic, ranges []*meta
 			n, size := 0, 0
 			for have+n < len(r.Closed) && (n == 0 || size < importBytes) {
 				size += segmentBytes
-				if o := r.Closed[have+n].Object; o != nil {
-					size += len(o.Bucket)
+				if at := r.Closed[have+n].Place(); at != nil {
+					size += len(at.Bucket)
 				}
 				n++
 			}

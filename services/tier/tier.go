@@ -6,6 +6,7 @@
 //   - upload copies sealed segments to buckets.
 //   - manifests backs up topic metadata before any of the topic's data is uploaded.
 //   - retention evicts local replicas and advances range start offsets.
+//   - fold moves the entries of old segments from the metadata into pages in the bucket.
 //   - sweep garbage-collects data that the metadata marks for deletion.
 //   - audit finds and repairs missing or corrupt objects.
 //   - restore recovers topics from a bucket.
@@ -32,6 +33,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/audit"
 	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/services/tier/retention"
@@ -65,6 +67,8 @@ type Config struct {
 	// ScrubEvery is the interval between checks of each object. Default 1 day. If the store has no
 	// checksums, objects are read in full every seventh interval.
 	ScrubEvery time.Duration
+	// Fold controls when segment entries move into pages.
+	Fold fold.Config
 }
 
 func (c Config) withDefaults() Config {
@@ -72,6 +76,7 @@ func (c Config) withDefaults() Config {
 	c.Grace = cmp.Or(c.Grace, 24*time.Hour)
 	c.SweepEvery = cmp.Or(c.SweepEvery, time.Hour)
 	c.ScrubEvery = cmp.Or(c.ScrubEvery, 24*time.Hour)
+	c.Fold = c.Fold.WithDefaults()
 	return c
 }
 
@@ -134,6 +139,7 @@ type Service struct {
 	Upload    *upload.Service    // uploads sealed segments
 	Audit     *audit.Service     // finds objects that are missing or damaged
 	Retention *retention.Service // evicts replicas and expires records
+	Fold      *fold.Service      // folds and unfolds segment entries
 	Sweep     *sweep.Service     // collects garbage
 	Restore   *restore.Service   // restores topics from a bucket
 }
@@ -148,6 +154,7 @@ func New(cfg Config, deps Deps) *Service {
 		Self:           cfg.Self,
 		Bucket:         cfg.Bucket,
 		ProducerExpiry: cfg.ProducerExpiry,
+		KeepSmall:      cfg.Fold.Segments,
 		PolicyOf:       deps.Policy,
 		ClockFault:     deps.Clock,
 		IsDown:         deps.Gone,
@@ -159,6 +166,7 @@ func New(cfg Config, deps Deps) *Service {
 			s.Audit.HandleReadError(ctx, seg, err)
 		},
 	})
+	s.Fold = fold.New(cfg.Fold, fold.Deps{Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Logger: log})
 	s.Sweep = sweep.New(sweep.Config{Every: cfg.SweepEvery, Grace: cfg.Grace}, sweep.Deps{
 		Topics: s.Topics, Buckets: s.Buckets, ControlPlane: cp, Disk: deps.Disk, Logger: log,
 	})
@@ -187,6 +195,8 @@ func New(cfg Config, deps Deps) *Service {
 	s.Retention = retention.New(retention.Deps{
 		Topics:         s.Topics,
 		ControlPlane:   cp,
+		Fold:           s.Fold,
+		ReadPage:       s.Buckets.Page,
 		CheckEvictable: s.Audit.CheckEvictable,
 		BytesToFree:    deps.Disk.Room,
 		Logger:         log,
@@ -206,7 +216,7 @@ const shutdownTimeout = 5 * time.Second
 func (s *Service) Run(ctx context.Context) {
 	var jobs sync.WaitGroup
 	for _, run := range []func(context.Context){
-		s.Buckets.Run, s.Manifests.Run, s.Upload.Run, s.Audit.Run, s.Retention.Run, s.Sweep.Run,
+		s.Buckets.Run, s.Manifests.Run, s.Upload.Run, s.Audit.Run, s.Retention.Run, s.Fold.Run, s.Sweep.Run,
 	} {
 		jobs.Go(func() { run(ctx) })
 	}

@@ -509,8 +509,15 @@ func TestPreviewIncludesEvictionsAfterUploads(t *testing.T) {
 		w.seal(topic, 0, 2, brokerA)
 		p := tiering.Policy{Resolved: true, Tiering: true, LocalAge: tiering.Max(time.Duration(0))}
 		count := func(bucket string, p tiering.Policy) map[tiering.Kind]int {
-			out, view := map[tiering.Kind]int{}, topics.View{Bucket: bucket, ProducerExpiry: time.Hour}
-			for _, a := range view.Preview(w.record(topic.UID), p).Actions {
+			out := map[tiering.Kind]int{}
+			s := New(Config{Bucket: bucket}, Deps{
+				ControlPlane: w.brokers[brokerA], Disk: w.brokers[brokerA], Clock: func() string { return "skewed" },
+			})
+			plan, err := s.Retention.Preview(t.Context(), w.record(topic.UID), p)
+			if err != nil {
+				t.Fatal(err)
+			}
+			for _, a := range plan.Actions {
 				out[a.Kind]++
 				if a.Kind == tiering.Evict && a.Segment != old.ID {
 					t.Errorf("the newest would be evicted")

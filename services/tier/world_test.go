@@ -24,6 +24,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/rangelog"
@@ -75,6 +76,7 @@ type world struct {
 	refused string               // name of a policy that does not fit
 	scrubs  time.Duration        // Config.ScrubEvery
 	grace   time.Duration        // Config.Grace
+	folds   fold.Config          // Config.Fold
 	hang    func(url, op string) // called by what does not end while a mount's server is away
 }
 
@@ -140,7 +142,7 @@ func (o opened) List(ctx context.Context, prefix, after string, limit int) (obje
 func (b *broker) start() {
 	service := New(Config{
 		Self: b.id, Cluster: b.cluster, Bucket: "mem:/", Grace: b.grace, SweepEvery: 10 * time.Minute,
-		ScrubEvery: b.scrubs,
+		ScrubEvery: b.scrubs, Fold: b.folds,
 	}, Deps{
 		ControlPlane: b, Disk: b, Policy: b.policyOf, Clock: func() string { return b.now().clock },
 		SeeObject: b.ask, Gone: b.gone,

@@ -81,7 +81,7 @@ func (r *Range) check() error {
 		s := &r.Segments[i]
 		boundary = boundary || s.Base == r.Start
 		switch {
-		case i > 0 && r.Segments[i-1].Seq >= s.Seq || s.Seq >= r.NextSegment:
+		case i > 0 && r.Segments[i-1].LastSeq() >= s.Seq || s.LastSeq() >= r.NextSegment:
 			return invalid("range %s: segment %d is out of order", r.ID, s.Seq)
 		case storage.EndBefore(s.Base) != at:
 			return invalid("range %s: segment %d begins at %d, the one before ends at %d", r.ID, s.Seq, s.Base, at)
@@ -105,8 +105,10 @@ func (s *Segment) check() error {
 	case s.Base > storage.MaxOffset || s.End > storage.EndAfter(storage.MaxOffset, 1) ||
 		s.End < storage.EndBefore(s.Base):
 		return invalid("from %d to %d", s.Base, s.End)
-	case s.State < SegmentOpen || s.State > SegmentAbandoned:
+	case s.State < SegmentOpen || s.State > SegmentFolded || (s.State == SegmentFolded) != (s.Folded != nil):
 		return invalid("state %d", s.State)
+	case s.State == SegmentFolded:
+		return s.checkFolded()
 	case s.State != SegmentSealed && (s.End != storage.EndBefore(s.Base) || s.Bytes != 0 || s.Digest != 0 ||
 		s.Loss != nil || s.Object != nil):
 		return invalid("unsealed segment has seal fields")
@@ -126,9 +128,23 @@ func (s *Segment) check() error {
 		return invalid("an object of %d bytes for %d bytes of data", o.Bytes, dataBytes)
 	case o.Attempt == 0 || o.Origin.IsZero() && o.Attempt > s.Attempt:
 		return invalid("an object under attempt %d of %d", o.Attempt, s.Attempt)
-	case !o.Origin.IsZero() && (o.Origin.Cluster.IsZero() || o.Origin.Topic.IsZero()):
+	}
+	return checkPlace(o.Bucket, o.Origin)
+}
+
+func (s *Segment) checkFolded() error {
+	if !s.Folded.Valid(s.Seq, s.End > storage.EndBefore(s.Base)) || s.Digest != 0 || s.Attempt != 0 ||
+		s.Loss != nil || s.Object != nil {
+		return invalid("malformed folded entry")
+	}
+	return checkPlace(s.Folded.Bucket, s.Folded.Origin)
+}
+
+func checkPlace(bucket string, o Origin) error {
+	switch {
+	case !o.IsZero() && (o.Cluster.IsZero() || o.Topic.IsZero()):
 		return invalid("object has an incomplete origin")
-	case !isValidText(o.Bucket, 1, MaxBucketURL) || hasCredentials(o.Bucket):
+	case !isValidText(bucket, 1, MaxBucketURL) || hasCredentials(bucket):
 		return invalid("the URL of its bucket is empty, too long or holds credentials")
 	}
 	return nil

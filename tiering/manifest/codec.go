@@ -14,11 +14,13 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/tiering/page"
 )
 
 const (
 	magic         = 0x31464e414d434c4d // "MLCMANF1"
 	formatVersion = 1
+	foldedVersion = 2 // of a topic with folded entries
 	kindTopic     = 1
 	kindCluster   = 2
 	kindGroups    = 3
@@ -43,7 +45,7 @@ func (t *Topic) Encode() ([]byte, error) {
 	if err != nil {
 		return nil, fmt.Errorf("manifest of topic %.40q: %w", t.Name, err)
 	}
-	return encodeFile(kindTopic, p)
+	return encodeFile(t.formatVersion(), kindTopic, p)
 }
 
 // Encode serializes c. Errors: storage.ErrInvalid (Check), storage.ErrTooLarge.
@@ -51,7 +53,7 @@ func (c *Cluster) Encode() ([]byte, error) {
 	if err := c.Check(); err != nil {
 		return nil, fmt.Errorf("manifest of cluster %s: %w", c.Cluster, err)
 	}
-	return encodeFile(kindCluster, clusterToProto(c))
+	return encodeFile(formatVersion, kindCluster, clusterToProto(c))
 }
 
 // DecodeTopic reads what Topic.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
@@ -66,6 +68,9 @@ func DecodeTopic(b []byte) (*Topic, error) {
 	}
 	if err := t.Check(); err != nil {
 		return nil, fmt.Errorf("manifest: %w: %w", storage.ErrCorrupt, err)
+	}
+	if v := binary.LittleEndian.Uint16(b[8:]); v != t.formatVersion() {
+		return nil, corrupt("version %d does not match the content", v)
 	}
 	return t, nil
 }
@@ -88,7 +93,7 @@ func DecodeCluster(b []byte) (*Cluster, error) {
 }
 
 // encodeFile serializes body with a header and CRC.
-func encodeFile(kind uint16, body proto.Message) ([]byte, error) {
+func encodeFile(version, kind uint16, body proto.Message) ([]byte, error) {
 	b := make([]byte, headBytes, headBytes+proto.Size(body)+4)
 	b, err := deterministic.MarshalAppend(b, body)
 	if err != nil {
@@ -98,7 +103,7 @@ func encodeFile(kind uint16, body proto.Message) ([]byte, error) {
 		return nil, fmt.Errorf("manifest of %d bytes: at most %d, and %d parts: %w",
 			len(b)+4, MaxBytes, maxMessages, storage.ErrTooLarge)
 	}
-	return finishFile(b, formatVersion, kind), nil
+	return finishFile(b, version, kind), nil
 }
 
 // finishFile fills in the head that b has room for, and appends the CRC.
@@ -115,16 +120,19 @@ func finishFile(b []byte, version, kind uint16) []byte {
 // is reported as corruption and not as a newer format.
 func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
-	n := len(b)
+	n, newest := len(b), uint16(formatVersion)
+	if kind == kindTopic {
+		newest = foldedVersion
+	}
 	switch {
 	case n < headBytes+4 || n > MaxBytes || le.Uint64(b) != magic || le.Uint32(b[12:]) != uint32(n):
 		return corrupt("magic or length")
 	case le.Uint32(b[n-4:]) != crc32.Checksum(b[:n-4], castagnoli):
 		return corrupt("CRC")
-	case le.Uint16(b[8:]) > formatVersion:
+	case le.Uint16(b[8:]) > newest:
 		return fmt.Errorf("manifest format %d, this build supports %d: %w",
-			le.Uint16(b[8:]), formatVersion, storage.ErrNewerFormat)
-	case le.Uint16(b[8:]) != formatVersion || le.Uint16(b[10:]) != kind:
+			le.Uint16(b[8:]), newest, storage.ErrNewerFormat)
+	case le.Uint16(b[8:]) == 0 || le.Uint16(b[10:]) != kind:
 		return corrupt("version %d, kind %d", le.Uint16(b[8:]), le.Uint16(b[10:]))
 	}
 	return unmarshal(b[headBytes:n-4], body)
@@ -259,6 +267,12 @@ func rangeToProto(r *Range, buckets *interner[string], origins *interner[Origin]
 			}
 			if !o.Origin.IsZero() {
 				sp.Object.Origin = origins.intern(o.Origin)
+			}
+		}
+		if f := s.Folded; f != nil {
+			sp.Folded = &intrav1.ManifestFolded{Span: f.ToProto(), Bucket: buckets.intern(f.Bucket)}
+			if !f.Origin.IsZero() {
+				sp.Folded.Origin = origins.intern(f.Origin)
 			}
 		}
 		p.Segments = append(p.Segments, sp)
@@ -407,13 +421,23 @@ func (d *decoder) segment(p *intrav1.ManifestSegment, buckets []string, origins 
 			Bytes:   o.Bytes,
 			Bucket:  lookupInterned(d, buckets, o.Bucket),
 			Time:    storage.Time(o.Time),
-		}
-		if o.Origin != 0 {
-			s.Object.Origin = lookupInterned(d, origins, o.Origin)
-			d.bad = d.bad || s.Object.Origin.IsZero()
+			Origin:  d.origin(origins, o.Origin),
 		}
 	}
+	if f := p.Folded; f != nil {
+		span, ok := page.SpanFromProto(f.Span)
+		s.Folded = &Folded{Span: span, Bucket: lookupInterned(d, buckets, f.Bucket), Origin: d.origin(origins, f.Origin)}
+		d.bad = d.bad || !ok
+	}
 	return s
+}
+
+func (d *decoder) origin(origins []Origin, number uint32) (o Origin) {
+	if number != 0 {
+		o = lookupInterned(d, origins, number)
+		d.bad = d.bad || o.IsZero()
+	}
+	return o
 }
 
 func (d *decoder) group(p *intrav1.GroupFrontier, topic storage.TopicUID) Group {

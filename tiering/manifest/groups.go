@@ -74,7 +74,7 @@ func (g *Groups) encodeChunk(groups []GroupPosition) ([]byte, error) {
 			CommitTime: int64(at.Committed),
 		})
 	}
-	return encodeFile(kindGroups, p)
+	return encodeFile(formatVersion, kindGroups, p)
 }
 
 // DecodeGroups reads what Groups.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.

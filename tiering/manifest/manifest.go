@@ -9,10 +9,12 @@ package manifest
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/page"
 )
 
 // Limits of a manifest, checked on write and before allocation on read. They exceed the metadata's
@@ -118,6 +120,7 @@ const (
 	SegmentOpen SegmentState = iota + 1
 	SegmentSealed
 	SegmentAbandoned
+	SegmentFolded // stands for several segments: see Folded
 )
 
 // Segment is a segment's metadata.
@@ -134,6 +137,25 @@ type Segment struct {
 	Loss     *Loss   // nil unless data was declared lost
 	Attempt  uint32  // latest upload attempt, or 0
 	Object   *Object // nil: none is recorded
+	Folded   *Folded // set only in state SegmentFolded
+}
+
+// Folded describes the page of a folded entry. The entry's Seq and Base are those of its first
+// segment, End is that of its last, Bytes is their sum and SealTime their maximum. HasData is false
+// for it.
+type Folded struct {
+	page.Span
+	// Bucket and Origin locate the page and the objects of its segments, as in Object.
+	Bucket string
+	Origin Origin
+}
+
+// LastSeq returns the seq of the last segment that the entry stands for.
+func (s *Segment) LastSeq() uint32 {
+	if s.Folded != nil {
+		return s.Folded.Last
+	}
+	return s.Seq
 }
 
 // Loss records that a segment's data starting at From is lost. Bytes and Digest describe the
@@ -195,6 +217,26 @@ func (t *Topic) ObjectKey(r storage.RangeID, s *Segment, attempt uint32, o Origi
 		cluster, r.Topic = o.Cluster, o.Topic
 	}
 	return tiering.Name{Segment: storage.SegmentID{Range: r, Seq: s.Seq}, Base: s.Base, Attempt: attempt}.Key(cluster)
+}
+
+// PageKey returns the key of the page of a folded entry of range r.
+func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
+	cluster := t.Cluster
+	if !f.Origin.IsZero() {
+		cluster, r.Topic = f.Origin.Cluster, f.Origin.Topic
+	}
+	return f.Page.Key(cluster, r)
+}
+
+// formatVersion returns the lowest file version that can hold t. It depends only on the content, so
+// that every writer of a snapshot produces the same file.
+func (t *Topic) formatVersion() uint16 {
+	for i := range t.Ranges {
+		if slices.ContainsFunc(t.Ranges[i].Segments, func(s Segment) bool { return s.Folded != nil }) {
+			return foldedVersion
+		}
+	}
+	return formatVersion
 }
 
 // Range returns the range of this id, or nil. It looks through all of them.

@@ -68,7 +68,7 @@ func Encode(cmd Command) ([]byte, error) {
 	case *AdoptLevel:
 		p.Body = &intrav1.MetadataCommand_AdoptLevel{AdoptLevel: &intrav1.AdoptLevel{}}
 	default:
-		if !tierToProto(cmd, p) && !importToProto(cmd, p) {
+		if !tierToProto(cmd, p) && !importToProto(cmd, p) && !foldToProto(cmd, p) {
 			panic(fmt.Sprintf("metadata: no encoding of %T", cmd))
 		}
 	}
@@ -170,6 +170,10 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 			DataBytes: c.DataBytes,
 			Digest:    storage.Digest(c.Digest), Time: storage.Time(c.Time), Places: placesFromProto(c.Places),
 		}
+	case *intrav1.MetadataCommand_Fold:
+		cmd = d.decodeFold(b.Fold)
+	case *intrav1.MetadataCommand_Unfold:
+		cmd = d.decodeUnfold(b.Unfold)
 	case *intrav1.MetadataCommand_ReplaceRanges:
 		cmd = d.decodeReplace(b.ReplaceRanges)
 	case *intrav1.MetadataCommand_AdoptLevel:
@@ -322,6 +326,9 @@ func segmentToProto(s *Segment) *intrav1.SegmentRecord {
 	if s == nil {
 		return nil
 	}
+	if s.State == SegmentFolded {
+		return foldedToProto(s)
+	}
 	d := s.sharedDetails()
 	p := &intrav1.SegmentRecord{Seq: s.ID.Seq, State: intrav1.SegmentState(s.State), Base: uint64(s.Base),
 		Replicas: brokersToProto(s.Replicas), Quorum: uint32(s.Quorum), ReplicationFactor: uint32(s.ReplicationFactor),
@@ -363,6 +370,9 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 	if p == nil {
 		return nil
 	}
+	if p.State == intrav1.SegmentState_SEGMENT_STATE_FOLDED {
+		return d.decodeFolded(p, rng)
+	}
 	s := Segment{
 		ID: storage.SegmentID{Range: rng, Seq: p.Seq}, State: SegmentState(p.State), Base: storage.Offset(p.Base),
 		Replicas: internReplicas(d.interner, p.Replicas), Quorum: uint8(p.Quorum),
@@ -370,7 +380,8 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 	}
 	more := Details{PrimaryBoot: storage.Boot(p.PrimaryBoot), OpenNonce: Nonce(d.id(p.OpenNonce))}
 	if s.State < SegmentOpen || s.State > SegmentAbandoned ||
-		len(s.Replicas) == 0 && p.Object == nil && p.DeleteTime == 0 && p.GetLoss().GetLostFrom() != p.Base ||
+		len(s.Replicas) == 0 && p.Object == nil && p.DeleteTime == 0 && p.GetLoss().GetLostFrom() != p.Base &&
+			s.State != SegmentAbandoned ||
 		len(s.Replicas)+len(p.Incoming) > MaxReplicas ||
 		max(p.Quorum, p.ReplicationFactor, p.LocalWantedPlusOne) > MaxReplicas+1 ||
 		p.ReplicaVersion > math.MaxUint32 {

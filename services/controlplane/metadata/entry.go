@@ -21,13 +21,14 @@ type Details struct {
 	Incoming   []storage.BrokerID // targets of unconfirmed replica transfers
 	Loss       *Loss              // data declared lost, or nil
 	DeleteTime storage.Time       // when the start offset passed the segment, or 0
+	Folded     *Folded            // set only in state SegmentFolded
 }
 
 // isMinimal reports whether all fields other than DeleteTime are empty.
 func (d *Details) isMinimal() bool {
 	return d.PrimaryBoot == 0 && d.Header == nil && d.OpenNonce.IsZero() && d.SealNonce.IsZero() &&
 		d.ProducerTableDigest == 0 && d.ProducerTableBytes == 0 &&
-		d.Incoming == nil && d.Loss == nil
+		d.Incoming == nil && d.Loss == nil && d.Folded == nil
 }
 
 // Details returns a copy of the segment's details. Use With to change them.

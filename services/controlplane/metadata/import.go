@@ -17,7 +17,7 @@ type ImportTopic struct {
 	Ranges []*Range
 }
 
-// ImportSegments appends sealed segments to a range that currently has Have segments. It is
+// ImportSegments appends sealed or folded entries to a range that currently has Have entries. It is
 // idempotent.
 type ImportSegments struct {
 	TopicName string
@@ -193,13 +193,13 @@ func checkImportedSegment(r *Range, seg *Segment) string {
 	at, first := r.Start, true
 	if n := len(r.Closed); n > 0 {
 		last := r.Closed[n-1]
-		if seg.ID.Seq <= last.ID.Seq {
+		if seg.ID.Seq <= last.LastSeq() {
 			return "segments out of order"
 		}
 		at, first = last.End.Next(), false
 	}
 	switch {
-	case seg.State == SegmentOpen || seg.ID.Seq >= r.NextSegment || seg.End > r.SealedEnd ||
+	case seg.State == SegmentOpen || seg.LastSeq() >= r.NextSegment || seg.End > r.SealedEnd ||
 		seg.End < storage.EndBefore(seg.Base):
 		return "a segment that is open, or past the end of its range"
 	case first && seg.Base > at || !first && seg.Base != at:

@@ -2,6 +2,7 @@ package metadata
 
 import (
 	"fmt"
+	"slices"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -22,9 +23,15 @@ func LevelOf(cmd Command) storage.Level {
 	switch c := cmd.(type) {
 	case *InitVnode, *CreateTopic, *UpdateTopic, *DeleteTopic, *ForgetTopic, *OpenSegment, *SealSegment,
 		*UpdateReplicas, *ResolveSegment, *RaiseAttempt, *MarkTiered,
-		*ForgetObject, *DropLocal, *AdvanceStart, *ForgetSegments, *CorrectTimes, *ImportTopic, *ImportSegments,
-		*FinishImport:
+		*ForgetObject, *DropLocal, *AdvanceStart, *ForgetSegments, *CorrectTimes, *ImportTopic, *FinishImport:
 		return storage.FirstLevel
+	case *ImportSegments:
+		if slices.ContainsFunc(c.Segments, (*Segment).needsPageLevel) {
+			return LevelFold
+		}
+		return storage.FirstLevel
+	case *Fold, *Unfold:
+		return LevelFold
 	case *ReplaceRanges:
 		return LevelReplace
 	case *ChangeGroups:

@@ -206,6 +206,10 @@ func (s *state) apply(cmd Command) Result {
 		return s.forgetSegments(c)
 	case *CorrectTimes:
 		return s.correctTimes(c)
+	case *Fold:
+		return s.fold(c)
+	case *Unfold:
+		return s.unfold(c)
 	case *ImportTopic:
 		return s.importTopic(c)
 	case *ImportSegments:
@@ -251,6 +255,10 @@ func topicName(cmd Command) string {
 	case *ForgetSegments:
 		return c.TopicName
 	case *CorrectTimes:
+		return c.TopicName
+	case *Fold:
+		return c.TopicName
+	case *Unfold:
 		return c.TopicName
 	case *ImportTopic:
 		return c.Topic.Name

@@ -45,6 +45,11 @@ func (b *Rebuild) Put(t *Topic) {
 	if slices.ContainsFunc(t.owners, func(r *Range) bool { return r.State == RangeSealing }) {
 		b.st.level = max(b.st.level, LevelSealing)
 	}
+	for _, r := range t.ranges {
+		if slices.ContainsFunc(r.Closed, func(s *Segment) bool { return s.State == SegmentFolded }) {
+			b.st.level = max(b.st.level, LevelFold)
+		}
+	}
 }
 
 // PutGroup replaces a consumer group by the result of a group.Restore.

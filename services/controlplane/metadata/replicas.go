@@ -145,6 +145,10 @@ func (s *state) findSealedSegment(
 	}
 	seg := r.Segment(id.Seq)
 	switch {
+	case seg == nil && r.FoldedAt(id.Seq) != nil:
+		return nil, nil, nil, Result{
+			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "the segment is folded",
+		}
 	case seg == nil:
 		return nil, nil, nil, Result{
 			Outcome: OutcomeNotFound, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "no such segment",

@@ -82,9 +82,12 @@ func (s *state) withOpenSegment(t *Topic, r *Range, c *OpenSegment) (*Range, Res
 
 // tooManySegments includes a remedy, because this limit blocks writes to the topic.
 func (r *rules) tooManySegments() string {
-	return fmt.Sprintf("the topic has %d segments, which is the limit: shorten its retention, "+
-		"and let its policy make larger segments (segment_max_bytes, segment_max_age)", r.maxSegments)
+	return fmt.Sprintf("the topic has %d segments, which is the limit: %s", r.maxSegments, SegmentLimitHelp)
 }
+
+// SegmentLimitHelp tells an operator how to stay below the segment limit.
+const SegmentLimitHelp = "tier it to a working bucket at feature level 5 or higher, which lifts the limit " +
+	"(see malachi tiering status), shorten its retention, or raise segment_max_bytes or segment_max_age in its policy"
 
 func (r *rules) malformedOpen(c *OpenSegment) string {
 	n := len(c.Replicas)

@@ -237,7 +237,11 @@ func (t *Topic) withTimes(right func(storage.Time) storage.Time, c *interner) (_
 		other.Closed = slices.Clone(r.Closed)
 		for k, seg := range r.Closed {
 			now, d := *seg, seg.Details()
-			now.CreateTime, now.SealTime, d.DeleteTime = right(now.CreateTime), right(now.SealTime), right(d.DeleteTime)
+			if d.DeleteTime = right(d.DeleteTime); d.Folded != nil {
+				d.Folded = correctFoldedTimes(&now, *d.Folded, right)
+			} else {
+				now.CreateTime, now.SealTime = right(now.CreateTime), right(now.SealTime)
+			}
 			if now.CreateTime != seg.CreateTime || now.SealTime != seg.SealTime || d.DeleteTime != seg.DeleteTime() {
 				other.Closed[k], changed = c.withDetails(now, d), true
 			}
@@ -286,6 +290,8 @@ type Name struct {
 	// OfTopic marks a topic-level object, such as a manifest. Only the topic of Segment is then
 	// used.
 	OfTopic bool
+	// OfPage marks a page. Segment is then its last entry.
+	OfPage bool
 }
 
 // ObsoleteReason returns why a name is permanently obsolete, or "" if it must be kept. MarkTiered
@@ -312,7 +318,20 @@ func (v *View) ObsoleteReason(n Name) (why string, since storage.Time) {
 	if r == nil || n.Segment.Seq >= r.NextSegment {
 		return "", 0
 	}
-	seg := r.Segment(n.Segment.Seq)
+	if n.OfPage {
+		return r.findObsoletePage(n.Segment.Seq), 0
+	}
+	if folded := r.FoldedAt(n.Segment.Seq); folded != nil && folded.DeleteTime() == 0 {
+		return "", 0 // only its page tells more: see Range.ObsoleteReason
+	} else if folded != nil {
+		return r.ObsoleteReason(folded, n)
+	}
+	return r.ObsoleteReason(r.Segment(n.Segment.Seq), n)
+}
+
+// ObsoleteReason is like View.ObsoleteReason, given the entry of n's segment, which may come from a
+// page. A nil entry means that the segment was removed from the metadata.
+func (r *Range) ObsoleteReason(seg *Segment, n Name) (why string, since storage.Time) {
 	switch {
 	case seg == nil:
 		return "its segment has expired", 0

@@ -50,10 +50,12 @@ func (s RangeState) String() string {
 type SegmentState uint8
 
 // Segment states. An abandoned segment was sealed empty, and its sequence number is never reused.
+// SegmentFolded marks an entry that stands for several segments: see Folded.
 const (
 	SegmentOpen SegmentState = iota + 1
 	SegmentSealed
 	SegmentAbandoned
+	SegmentFolded
 )
 
 // String is the state in lower case.
@@ -65,6 +67,8 @@ func (s SegmentState) String() string {
 		return "sealed"
 	case SegmentAbandoned:
 		return "abandoned"
+	case SegmentFolded:
+		return "folded"
 	}
 	return "unknown"
 }
@@ -318,13 +322,13 @@ type Range struct {
 	SealedEnd storage.End
 	// NextSegment is the sequence number of the next segment.
 	NextSegment uint32
-	// Closed are the sealed and abandoned segments, by seq, hence by base.
+	// Closed are the sealed, abandoned and folded entries, by seq, hence by base.
 	Closed []*Segment
 	// Open is the active segment, or nil.
 	Open *Segment
 }
 
-// Len returns the number of segments, including open and abandoned ones.
+// Len returns the number of entries, including open and abandoned segments.
 func (r *Range) Len() int {
 	n := len(r.Closed)
 	if r.Open != nil {
@@ -333,7 +337,7 @@ func (r *Range) Len() int {
 	return n
 }
 
-// Segment returns the segment of this seq, or nil.
+// Segment returns the segment of this seq, or nil if there is none or it is folded: see FoldedAt.
 func (r *Range) Segment(seq uint32) *Segment {
 	if r.Open != nil && r.Open.ID.Seq == seq {
 		return r.Open
@@ -341,7 +345,7 @@ func (r *Range) Segment(seq uint32) *Segment {
 	i, ok := slices.BinarySearchFunc(r.Closed, seq, func(s *Segment, seq uint32) int {
 		return cmpUint32(s.ID.Seq, seq)
 	})
-	if !ok {
+	if !ok || r.Closed[i].State == SegmentFolded {
 		return nil
 	}
 	return r.Closed[i]
@@ -358,8 +362,8 @@ func (r *Range) Last() *Segment {
 	return r.Closed[len(r.Closed)-1]
 }
 
-// SegmentAt returns the segment that contains offset o, or nil. The open segment matches any offset
-// from its base, since only its primary knows its end. It does not allocate.
+// SegmentAt returns the segment or folded entry that contains offset o, or nil. The open segment
+// matches any offset from its base, since only its primary knows its end. It does not allocate.
 func (r *Range) SegmentAt(o storage.Offset) *Segment {
 	if o < r.Start {
 		return nil
@@ -419,7 +423,7 @@ func (t *Topic) Ranges() []*Range { return t.ranges }
 // Owners returns the active and sealing ranges by position. The slice must not be modified.
 func (t *Topic) Owners() []*Range { return t.owners }
 
-// Segments returns the number of segments in all ranges.
+// Segments returns the number of entries in all ranges. A folded entry counts once.
 func (t *Topic) Segments() int { return t.segments }
 
 // Range returns the range of this id, or nil.

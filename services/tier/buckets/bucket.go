@@ -24,6 +24,8 @@ type Bucket struct {
 	// Separate backoffs for uploads and cluster manifests, for verification before eviction, and
 	// for manifests of topics that moved to another bucket.
 	Writes, Verifies, FormerTopics pause.Breaker
+	// Backoffs for writing pages, and for reading them in the background.
+	Folds, PageReads pause.Breaker
 	// Reads holds the last read error. Reads never back off.
 	Reads pause.Breaker
 	// ManifestRanges are the ranges known to be in a manifest in this bucket.

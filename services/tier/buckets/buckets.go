@@ -78,6 +78,7 @@ type Buckets struct {
 	log     *slog.Logger
 	opening singleflight.Group
 	memory  *coldread.Memory // shared by all cold readers
+	pages   pageCache
 
 	mu      sync.Mutex
 	byPlace map[root.Place]*Bucket
@@ -246,7 +247,7 @@ func (bs *Buckets) checkUnused(ctx context.Context, url string) error {
 	}
 	for t := range all.Topics() {
 		for seg := range topics.SealedSegments(t) {
-			if seg.Object != nil && bs.topics.Place(seg.Object.Bucket).URL == url {
+			if at := seg.Place(); at != nil && bs.topics.Place(at.Bucket).URL == url {
 				return fmt.Errorf("bucket %s does not exist, but topic %s has records in it: "+
 					"check that its volume is mounted and shared by all brokers; if it has moved, "+
 					"run `malachi tiering move`: %w", url, t.Name, objectstore.ErrNoBucket)

@@ -79,6 +79,12 @@ func segmentOf(seg *metadata.Segment) manifest.Segment {
 			Seq: seg.ID.Seq, State: manifest.SegmentAbandoned, Base: seg.Base, End: seg.End, SealTime: seg.SealTime,
 		}
 	}
+	if f := seg.Folded(); f != nil {
+		out.State, out.Folded = manifest.SegmentFolded, &manifest.Folded{Span: f.Span, Bucket: f.Bucket}
+		if f.Origin != nil {
+			out.Folded.Origin = manifest.Origin(*f.Origin)
+		}
+	}
 	if l := seg.Loss(); l != nil {
 		out.Loss = &manifest.Loss{
 			From: l.From, Bytes: l.DataBytes, Digest: l.Digest, Time: l.Time, CountUnknown: !seg.LossKnown(),

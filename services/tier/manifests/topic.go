@@ -128,8 +128,8 @@ func (s *Service) currentBuckets(t *metadata.Topic, first string) (out []root.Pl
 	}
 	add(first)
 	for seg := range topics.SealedSegments(t) {
-		if seg.Object != nil && seg.Object.Origin == nil { // restore sources are read-only
-			add(seg.Object.Bucket)
+		if at := seg.Place(); at != nil && at.Origin == nil { // restore sources are read-only
+			add(at.Bucket)
 		}
 	}
 	return out

@@ -51,16 +51,18 @@ func lacksObjects(t *metadata.Topic, m *manifest.Topic) bool {
 	for _, saved := range m.Ranges {
 		r := t.Range(saved.ID)
 		for _, s := range saved.Segments {
-			if s.Object == nil {
+			if s.Object == nil && s.Folded == nil {
 				continue
 			}
-			if r == nil || s.Seq >= r.NextSegment {
+			if r == nil || s.LastSeq() >= r.NextSegment {
 				return true
 			}
 			end, _, _ := s.Remaining()
-			if seg := r.Segment(s.Seq); seg != nil && seg.Loss() != nil && !seg.LossKnown() {
-				if kept, _, _ := seg.Remaining(); kept < end {
-					return true
+			for seq := uint64(s.Seq); seq <= uint64(s.LastSeq()); seq++ {
+				if seg := r.Segment(uint32(seq)); seg != nil && seg.Loss() != nil && !seg.LossKnown() {
+					if kept, _, _ := seg.Remaining(); kept < end {
+						return true
+					}
 				}
 			}
 		}

@@ -5,8 +5,8 @@
 // verifying the object. Disk pressure overrides local retention. Nothing expires while the clock is
 // untrusted, and nothing expires or is evicted while tiering is paused.
 //
-// Run owns the goroutines. Buckets are contacted only before an eviction, so an outage does not
-// block expiry.
+// Run owns the goroutines. Buckets are contacted only before an eviction, and to read a page of
+// which only some segments expire. An outage delays no other expiry.
 package retention
 
 import (
@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -38,6 +39,9 @@ type ControlPlane interface {
 type Deps struct {
 	Topics       *topics.View
 	ControlPlane ControlPlane
+	Fold         *fold.Service
+	// ReadPage returns the segments of a folded entry.
+	ReadPage func(context.Context, *metadata.Segment) (metadata.Page, error)
 	// CheckEvictable returns nil if this broker can read the segment's object and tiering is not
 	// paused.
 	CheckEvictable func(context.Context, *metadata.Segment) error
@@ -75,8 +79,7 @@ func (s *Service) Run(ctx context.Context) {
 	loops.Wait()
 }
 
-// retentionLoop enforces retention for the topics that this broker coordinates. It contacts no
-// bucket, so an outage cannot block it.
+// retentionLoop enforces retention for the topics that this broker coordinates.
 func (s *Service) retentionLoop(ctx context.Context) {
 	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
 		if !s.topics.Leads(t.UID) {
@@ -101,47 +104,51 @@ func (s *Service) enforceRetention(ctx context.Context, t *metadata.Topic) error
 			return err // the change triggers another scan
 		}
 	}
-	t, actions, err := s.planDeletions(ctx, t)
-	if err != nil {
-		return err
+	t, actions, planErr := s.planDeletions(ctx, t)
+	if t == nil {
+		return planErr
 	}
 	for _, a := range actions {
 		if s.topics.Paused() { // there may be many
 			return nil
 		}
-		var cmd metadata.TierCommand
+		var err error
 		switch a.Kind {
 		case tiering.Evict:
-			cmd = &metadata.DropLocal{
+			_, err = s.deps.ControlPlane.Tier(ctx, &metadata.DropLocal{
 				TopicName:     t.Name,
 				Topic:         t.UID,
 				Segment:       a.Segment,
 				ExpectVersion: uint64(t.Segment(a.Segment).ReplicaVersion),
 				Wanted:        a.Local,
-			}
+			})
 		case tiering.Advance:
-			cmd = &metadata.AdvanceStart{
-				TopicName: t.Name, Topic: t.UID, Range: a.Range, Start: a.Start, Time: s.topics.Now(),
-			}
 			s.log.InfoContext(ctx, "retention is advancing the start offset of a range",
 				"topic", t.Name, "range", a.Range.String(), "start", uint64(a.Start))
+			err = s.AdvanceStart(ctx, t, a.Range, a.Start)
 		default:
 			continue // replicas handle uploads
 		}
-		if err := s.propose(ctx, cmd); err != nil {
+		if err != nil && !errors.Is(err, storage.ErrConflict) { // the next scan sees the newer metadata
 			return err
 		}
 	}
-	return s.pruneIfNearSegmentLimit(ctx, t)
+	return errors.Join(planErr, s.pruneIfNearSegmentLimit(ctx, t))
 }
 
 // planDeletions returns the actions that are due and the topic that they refer
 // to. A plan that deletes anything is made again after linearizable reads: the
 // policy may have been relaxed, or the topic bound to another one (INV-C15).
+// After an unreadable page it returns both the error and the actions that do not depend on it.
 func (s *Service) planDeletions(ctx context.Context, t *metadata.Topic) (*metadata.Topic, []tiering.Action, error) {
 	deletes := func(a tiering.Action) bool { return a.Kind == tiering.Evict || a.Kind == tiering.Advance }
-	if !slices.ContainsFunc(s.topics.Plan(t, true).Actions, deletes) {
-		return t, nil, nil
+	plan := func(t *metadata.Topic) (tiering.Plan, error) {
+		in := s.topics.Input(t, s.topics.Policy(t))
+		in.Terse = true
+		return makePlan(ctx, t, in, s.deps.Fold.ReadPage)
+	}
+	if cached, err := plan(t); !slices.ContainsFunc(cached.Actions, deletes) {
+		return t, nil, err
 	}
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
 	if err == nil {
@@ -150,7 +157,8 @@ func (s *Service) planDeletions(ctx context.Context, t *metadata.Topic) (*metada
 	if err != nil {
 		return nil, nil, err
 	}
-	return t, s.topics.Plan(t, true).Actions, nil
+	fresh, err := plan(t)
+	return t, fresh.Actions, err
 }
 
 // propose submits cmd and ignores conflicts, because the next scan sees the newer metadata.
@@ -176,7 +184,7 @@ func (s *Service) warnIfNearSegmentLimit(t *metadata.Topic) bool {
 		s.lastLimitWarning[t.UID] = now
 		s.log.Warn("a topic is approaching the segment limit, at which it rejects writes",
 			"topic", t.Name, "segments", t.Segments(), "most", most,
-			"what_to_do", "shorten its retention, or raise segment_max_bytes or segment_max_age in its policy")
+			"what_to_do", metadata.SegmentLimitHelp)
 	}
 	return true
 }
@@ -199,7 +207,7 @@ func (s *Service) pruneIfNearSegmentLimit(ctx context.Context, t *metadata.Topic
 			continue
 		}
 		if err := s.propose(ctx, &metadata.ForgetSegments{
-			TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: r.Closed[n-1].ID.Seq + 1,
+			TopicName: t.Name, Topic: t.UID, Range: r.ID, BeforeSeq: r.Closed[n-1].LastSeq() + 1,
 		}); err != nil {
 			return err
 		}

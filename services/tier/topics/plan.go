@@ -6,33 +6,21 @@ import (
 	"github.com/malachilog/malachi/tiering"
 )
 
-// Plan returns the tiering actions that are due for a topic. terse omits the explanations.
+// Plan returns the tiering actions that are due for a topic, except for expiry within a folded
+// entry. terse omits the explanations.
 func (v *View) Plan(t *metadata.Topic, terse bool) tiering.Plan {
-	return tiering.Make(tiering.Input{
-		Now: v.Now(), ClockTrusted: v.ClockFault() == "", Policy: v.Policy(t), Ranges: Ranges(t, nil), Terse: terse,
-	})
+	in := v.Input(t, v.Policy(t))
+	in.Terse = terse
+	return tiering.Make(in)
 }
 
-// Preview returns the actions that policy p would cause, including evictions after the uploads. It
-// assumes a trusted clock, because an untrusted one only delays deletions.
-func (v *View) Preview(t *metadata.Topic, p tiering.Policy) tiering.Plan {
-	in := tiering.Input{Now: v.Now(), ClockTrusted: true, Policy: v.WithDefaults(p), Ranges: Ranges(t, nil)}
-	var uploads []tiering.Action
-	done := map[storage.SegmentID]bool{}
-	for _, a := range tiering.Make(in).Actions {
-		if a.Kind == tiering.Upload {
-			uploads, done[a.Segment] = append(uploads, a), true
-		}
+// Input returns the planner's input for a topic under policy p.
+func (v *View) Input(t *metadata.Topic, p tiering.Policy) tiering.Input {
+	in := tiering.Input{Now: v.Now(), ClockTrusted: v.ClockFault() == "", Policy: p, Ranges: Ranges(t, nil)}
+	if v.CachedState().Level >= metadata.LevelFold {
+		in.KeepSmall = v.KeepSmall
 	}
-	for _, r := range in.Ranges {
-		for i := range r.Segments {
-			s := &r.Segments[i]
-			s.Tiered = s.Tiered || done[storage.SegmentID{Range: r.ID, Seq: s.Seq}]
-		}
-	}
-	then := tiering.Make(in)
-	then.Actions = append(uploads, then.Actions...)
-	return then
+	return in
 }
 
 // Ranges converts a topic's ranges to planner input. local returns a sealed segment's replica
@@ -45,25 +33,32 @@ func Ranges(t *metadata.Topic, local func(*metadata.Segment) int) []tiering.Rang
 	for _, r := range t.Ranges() {
 		pr := tiering.Range{ID: r.ID, Start: r.Start, Segments: make([]tiering.Segment, 0, r.Len())}
 		for _, seg := range r.Closed {
-			end, bytes, _ := seg.Remaining()
-			stored := seg.Object != nil && !seg.Outdated()
-			if stored {
-				bytes = seg.Object.Bytes
-			}
-			var restored storage.Time
-			if seg.CreateTime == 0 {
-				restored = t.RestoreTime
-			}
-			pr.Segments = append(pr.Segments, tiering.Segment{
-				Seq: seg.ID.Seq, Base: seg.Base, End: seg.End, Bytes: bytes, SealTime: seg.SealTime, Restored: restored,
-				Abandoned: seg.State == metadata.SegmentAbandoned || end == storage.EndBefore(seg.Base),
-				Tiered:    stored, Local: local(seg), Deleted: seg.DeleteTime() != 0,
-			})
+			pr.Segments = append(pr.Segments, Segment(t, seg, local(seg)))
 		}
 		if r.Open != nil {
 			pr.Segments = append(pr.Segments, tiering.Segment{Seq: r.Open.ID.Seq, Base: r.Open.Base, Open: true})
 		}
 		out = append(out, pr)
+	}
+	return out
+}
+
+// Segment converts an entry of t with this many local replicas to planner input.
+func Segment(t *metadata.Topic, seg *metadata.Segment, local int) tiering.Segment {
+	end, bytes, _ := seg.Remaining()
+	out := tiering.Segment{
+		Seq: seg.ID.Seq, Base: seg.Base, End: seg.End, Bytes: bytes, DataBytes: bytes, SealTime: seg.SealTime,
+		Abandoned: seg.State == metadata.SegmentAbandoned || end == storage.EndBefore(seg.Base),
+		Local:     local, Deleted: seg.DeleteTime() != 0,
+	}
+	if seg.CreateTime == 0 {
+		out.Restored = t.RestoreTime
+	}
+	if f := seg.Folded(); f != nil {
+		out.Tiered, out.Bytes, out.SealTime = true, f.ObjectBytes, f.FirstSeal
+		out.Folded = tiering.Folded{Segments: int(f.Segments), NewestSeal: seg.SealTime}
+	} else if seg.Object != nil && !seg.Outdated() {
+		out.Tiered, out.Bytes = true, seg.Object.Bytes
 	}
 	return out
 }

@@ -41,6 +41,8 @@ type View struct {
 	Bucket string
 	// ProducerExpiry is how long a range's latest sealed segment stays local.
 	ProducerExpiry time.Duration
+	// KeepSmall is how many of a range's newest small segments stay local once folding is enabled.
+	KeepSmall int
 	// PolicyOf returns a topic's policy, without the broker's defaults.
 	PolicyOf func(*metadata.Topic) tiering.Policy
 	// ClockFault returns the reason to distrust this broker's clock, or "".
@@ -85,7 +87,7 @@ func (v *View) All() iter.Seq[*metadata.Topic] {
 	}
 }
 
-// SealedSegments iterates over a topic's sealed and abandoned segments, range by range.
+// SealedSegments iterates over a topic's sealed, abandoned and folded entries, range by range.
 func SealedSegments(t *metadata.Topic) iter.Seq[*metadata.Segment] {
 	return func(yield func(*metadata.Segment) bool) {
 		for _, r := range t.Ranges() {

@@ -134,6 +134,8 @@ const (
 	ManifestSegmentState_MANIFEST_SEGMENT_STATE_OPEN        ManifestSegmentState = 1
 	ManifestSegmentState_MANIFEST_SEGMENT_STATE_SEALED      ManifestSegmentState = 2
 	ManifestSegmentState_MANIFEST_SEGMENT_STATE_ABANDONED   ManifestSegmentState = 3
+	// Only in format version 2.
+	ManifestSegmentState_MANIFEST_SEGMENT_STATE_FOLDED ManifestSegmentState = 4
 )
 
 // Enum value maps for ManifestSegmentState.
@@ -143,12 +145,14 @@ var (
 		1: "MANIFEST_SEGMENT_STATE_OPEN",
 		2: "MANIFEST_SEGMENT_STATE_SEALED",
 		3: "MANIFEST_SEGMENT_STATE_ABANDONED",
+		4: "MANIFEST_SEGMENT_STATE_FOLDED",
 	}
 	ManifestSegmentState_value = map[string]int32{
 		"MANIFEST_SEGMENT_STATE_UNSPECIFIED": 0,
 		"MANIFEST_SEGMENT_STATE_OPEN":        1,
 		"MANIFEST_SEGMENT_STATE_SEALED":      2,
 		"MANIFEST_SEGMENT_STATE_ABANDONED":   3,
+		"MANIFEST_SEGMENT_STATE_FOLDED":      4,
 	}
 )
 
@@ -603,8 +607,10 @@ type ManifestSegment struct {
 	SealTime  int64         `protobuf:"fixed64,7,opt,name=seal_time,json=sealTime,proto3" json:"seal_time,omitempty"`
 	Loss      *ManifestLoss `protobuf:"bytes,8,opt,name=loss,proto3" json:"loss,omitempty"`
 	// Latest upload attempt; 0 if none.
-	Attempt       uint32          `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
-	Object        *ManifestObject `protobuf:"bytes,10,opt,name=object,proto3" json:"object,omitempty"`
+	Attempt uint32          `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Object  *ManifestObject `protobuf:"bytes,10,opt,name=object,proto3" json:"object,omitempty"`
+	// Set only in state FOLDED.
+	Folded        *ManifestFolded `protobuf:"bytes,11,opt,name=folded,proto3" json:"folded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -709,6 +715,76 @@ func (x *ManifestSegment) GetObject() *ManifestObject {
 	return nil
 }
 
+func (x *ManifestSegment) GetFolded() *ManifestFolded {
+	if x != nil {
+		return x.Folded
+	}
+	return nil
+}
+
+// The page of a folded entry, and the location that it shares with its segments' objects.
+type ManifestFolded struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Span  *PageSpan              `protobuf:"bytes,1,opt,name=span,proto3" json:"span,omitempty"`
+	// 1-based index into buckets.
+	Bucket uint32 `protobuf:"varint,2,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	// 1-based index into origins; 0 means this cluster and topic.
+	Origin        uint32 `protobuf:"varint,3,opt,name=origin,proto3" json:"origin,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ManifestFolded) Reset() {
+	*x = ManifestFolded{}
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ManifestFolded) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ManifestFolded) ProtoMessage() {}
+
+func (x *ManifestFolded) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ManifestFolded.ProtoReflect.Descriptor instead.
+func (*ManifestFolded) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ManifestFolded) GetSpan() *PageSpan {
+	if x != nil {
+		return x.Span
+	}
+	return nil
+}
+
+func (x *ManifestFolded) GetBucket() uint32 {
+	if x != nil {
+		return x.Bucket
+	}
+	return 0
+}
+
+func (x *ManifestFolded) GetOrigin() uint32 {
+	if x != nil {
+		return x.Origin
+	}
+	return 0
+}
+
 // The loss of a segment's records from an offset to its end.
 type ManifestLoss struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -725,7 +801,7 @@ type ManifestLoss struct {
 
 func (x *ManifestLoss) Reset() {
 	*x = ManifestLoss{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -737,7 +813,7 @@ func (x *ManifestLoss) String() string {
 func (*ManifestLoss) ProtoMessage() {}
 
 func (x *ManifestLoss) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +826,7 @@ func (x *ManifestLoss) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestLoss.ProtoReflect.Descriptor instead.
 func (*ManifestLoss) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{5}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ManifestLoss) GetLostFrom() uint64 {
@@ -805,7 +881,7 @@ type ManifestObject struct {
 
 func (x *ManifestObject) Reset() {
 	*x = ManifestObject{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -817,7 +893,7 @@ func (x *ManifestObject) String() string {
 func (*ManifestObject) ProtoMessage() {}
 
 func (x *ManifestObject) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -830,7 +906,7 @@ func (x *ManifestObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestObject.ProtoReflect.Descriptor instead.
 func (*ManifestObject) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{6}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ManifestObject) GetAttempt() uint32 {
@@ -879,7 +955,7 @@ type ManifestSection struct {
 
 func (x *ManifestSection) Reset() {
 	*x = ManifestSection{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +967,7 @@ func (x *ManifestSection) String() string {
 func (*ManifestSection) ProtoMessage() {}
 
 func (x *ManifestSection) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +980,7 @@ func (x *ManifestSection) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestSection.ProtoReflect.Descriptor instead.
 func (*ManifestSection) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{7}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ManifestSection) GetVersion() uint32 {
@@ -931,7 +1007,7 @@ type GroupFrontiers struct {
 
 func (x *GroupFrontiers) Reset() {
 	*x = GroupFrontiers{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -943,7 +1019,7 @@ func (x *GroupFrontiers) String() string {
 func (*GroupFrontiers) ProtoMessage() {}
 
 func (x *GroupFrontiers) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -956,7 +1032,7 @@ func (x *GroupFrontiers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupFrontiers.ProtoReflect.Descriptor instead.
 func (*GroupFrontiers) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{8}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GroupFrontiers) GetGroups() []*GroupFrontier {
@@ -978,7 +1054,7 @@ type GroupFrontier struct {
 
 func (x *GroupFrontier) Reset() {
 	*x = GroupFrontier{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -990,7 +1066,7 @@ func (x *GroupFrontier) String() string {
 func (*GroupFrontier) ProtoMessage() {}
 
 func (x *GroupFrontier) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1003,7 +1079,7 @@ func (x *GroupFrontier) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupFrontier.ProtoReflect.Descriptor instead.
 func (*GroupFrontier) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{9}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupFrontier) GetName() string {
@@ -1041,7 +1117,7 @@ type GroupsManifest struct {
 
 func (x *GroupsManifest) Reset() {
 	*x = GroupsManifest{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1053,7 +1129,7 @@ func (x *GroupsManifest) String() string {
 func (*GroupsManifest) ProtoMessage() {}
 
 func (x *GroupsManifest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1066,7 +1142,7 @@ func (x *GroupsManifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupsManifest.ProtoReflect.Descriptor instead.
 func (*GroupsManifest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{10}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GroupsManifest) GetClusterId() []byte {
@@ -1111,7 +1187,7 @@ type GroupPlace struct {
 
 func (x *GroupPlace) Reset() {
 	*x = GroupPlace{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1123,7 +1199,7 @@ func (x *GroupPlace) String() string {
 func (*GroupPlace) ProtoMessage() {}
 
 func (x *GroupPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1136,7 +1212,7 @@ func (x *GroupPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupPlace.ProtoReflect.Descriptor instead.
 func (*GroupPlace) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{11}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *GroupPlace) GetName() string {
@@ -1181,7 +1257,7 @@ type ClusterManifest struct {
 
 func (x *ClusterManifest) Reset() {
 	*x = ClusterManifest{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1193,7 +1269,7 @@ func (x *ClusterManifest) String() string {
 func (*ClusterManifest) ProtoMessage() {}
 
 func (x *ClusterManifest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1206,7 +1282,7 @@ func (x *ClusterManifest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClusterManifest.ProtoReflect.Descriptor instead.
 func (*ClusterManifest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{12}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ClusterManifest) GetClusterId() []byte {
@@ -1249,7 +1325,7 @@ type ManifestPolicy struct {
 
 func (x *ManifestPolicy) Reset() {
 	*x = ManifestPolicy{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1337,7 @@ func (x *ManifestPolicy) String() string {
 func (*ManifestPolicy) ProtoMessage() {}
 
 func (x *ManifestPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1350,7 @@ func (x *ManifestPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestPolicy.ProtoReflect.Descriptor instead.
 func (*ManifestPolicy) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{13}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ManifestPolicy) GetName() string {
@@ -1312,7 +1388,7 @@ type ManifestSetting struct {
 
 func (x *ManifestSetting) Reset() {
 	*x = ManifestSetting{}
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1324,7 +1400,7 @@ func (x *ManifestSetting) String() string {
 func (*ManifestSetting) ProtoMessage() {}
 
 func (x *ManifestSetting) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_manifest_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1337,7 +1413,7 @@ func (x *ManifestSetting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ManifestSetting.ProtoReflect.Descriptor instead.
 func (*ManifestSetting) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{14}
+	return file_malachi_internal_v1_manifest_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ManifestSetting) GetKey() string {
@@ -1438,7 +1514,7 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\fslice_prefix\x18\x03 \x01(\rR\vslicePrefix\x12\x1f\n" +
 	"\vslice_depth\x18\x04 \x01(\rR\n" +
 	"sliceDepth\x12\x10\n" +
-	"\x03end\x18\x05 \x01(\x04R\x03end\"\xec\x02\n" +
+	"\x03end\x18\x05 \x01(\x04R\x03end\"\xa9\x03\n" +
 	"\x0fManifestSegment\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\rR\x03seq\x12?\n" +
 	"\x05state\x18\x02 \x01(\x0e2).malachi.internal.v1.ManifestSegmentStateR\x05state\x12\x12\n" +
@@ -1451,7 +1527,12 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\x04loss\x18\b \x01(\v2!.malachi.internal.v1.ManifestLossR\x04loss\x12\x18\n" +
 	"\aattempt\x18\t \x01(\rR\aattempt\x12;\n" +
 	"\x06object\x18\n" +
-	" \x01(\v2#.malachi.internal.v1.ManifestObjectR\x06object\"\x9b\x01\n" +
+	" \x01(\v2#.malachi.internal.v1.ManifestObjectR\x06object\x12;\n" +
+	"\x06folded\x18\v \x01(\v2#.malachi.internal.v1.ManifestFoldedR\x06folded\"s\n" +
+	"\x0eManifestFolded\x121\n" +
+	"\x04span\x18\x01 \x01(\v2\x1d.malachi.internal.v1.PageSpanR\x04span\x12\x16\n" +
+	"\x06bucket\x18\x02 \x01(\rR\x06bucket\x12\x16\n" +
+	"\x06origin\x18\x03 \x01(\rR\x06origin\"\x9b\x01\n" +
 	"\fManifestLoss\x12\x1b\n" +
 	"\tlost_from\x18\x01 \x01(\x04R\blostFrom\x12\x1d\n" +
 	"\n" +
@@ -1515,12 +1596,13 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\x1bMANIFEST_RANGE_STATE_ACTIVE\x10\x01\x12 \n" +
 	"\x1cMANIFEST_RANGE_STATE_SEALING\x10\x02\x12\x1f\n" +
 	"\x1bMANIFEST_RANGE_STATE_SEALED\x10\x03\x12\x1d\n" +
-	"\x19MANIFEST_RANGE_STATE_STUB\x10\x04*\xa8\x01\n" +
+	"\x19MANIFEST_RANGE_STATE_STUB\x10\x04*\xcb\x01\n" +
 	"\x14ManifestSegmentState\x12&\n" +
 	"\"MANIFEST_SEGMENT_STATE_UNSPECIFIED\x10\x00\x12\x1f\n" +
 	"\x1bMANIFEST_SEGMENT_STATE_OPEN\x10\x01\x12!\n" +
 	"\x1dMANIFEST_SEGMENT_STATE_SEALED\x10\x02\x12$\n" +
-	" MANIFEST_SEGMENT_STATE_ABANDONED\x10\x03B?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
+	" MANIFEST_SEGMENT_STATE_ABANDONED\x10\x03\x12!\n" +
+	"\x1dMANIFEST_SEGMENT_STATE_FOLDED\x10\x04B?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
 var (
 	file_malachi_internal_v1_manifest_proto_rawDescOnce sync.Once
@@ -1535,7 +1617,7 @@ func file_malachi_internal_v1_manifest_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_manifest_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_malachi_internal_v1_manifest_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
+var file_malachi_internal_v1_manifest_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_malachi_internal_v1_manifest_proto_goTypes = []any{
 	(ManifestTopicState)(0),   // 0: malachi.internal.v1.ManifestTopicState
 	(ManifestRangeState)(0),   // 1: malachi.internal.v1.ManifestRangeState
@@ -1545,42 +1627,46 @@ var file_malachi_internal_v1_manifest_proto_goTypes = []any{
 	(*ManifestRange)(nil),     // 5: malachi.internal.v1.ManifestRange
 	(*ManifestParent)(nil),    // 6: malachi.internal.v1.ManifestParent
 	(*ManifestSegment)(nil),   // 7: malachi.internal.v1.ManifestSegment
-	(*ManifestLoss)(nil),      // 8: malachi.internal.v1.ManifestLoss
-	(*ManifestObject)(nil),    // 9: malachi.internal.v1.ManifestObject
-	(*ManifestSection)(nil),   // 10: malachi.internal.v1.ManifestSection
-	(*GroupFrontiers)(nil),    // 11: malachi.internal.v1.GroupFrontiers
-	(*GroupFrontier)(nil),     // 12: malachi.internal.v1.GroupFrontier
-	(*GroupsManifest)(nil),    // 13: malachi.internal.v1.GroupsManifest
-	(*GroupPlace)(nil),        // 14: malachi.internal.v1.GroupPlace
-	(*ClusterManifest)(nil),   // 15: malachi.internal.v1.ClusterManifest
-	(*ManifestPolicy)(nil),    // 16: malachi.internal.v1.ManifestPolicy
-	(*ManifestSetting)(nil),   // 17: malachi.internal.v1.ManifestSetting
-	(*Label)(nil),             // 18: malachi.internal.v1.Label
-	(*Cursor)(nil),            // 19: malachi.internal.v1.Cursor
+	(*ManifestFolded)(nil),    // 8: malachi.internal.v1.ManifestFolded
+	(*ManifestLoss)(nil),      // 9: malachi.internal.v1.ManifestLoss
+	(*ManifestObject)(nil),    // 10: malachi.internal.v1.ManifestObject
+	(*ManifestSection)(nil),   // 11: malachi.internal.v1.ManifestSection
+	(*GroupFrontiers)(nil),    // 12: malachi.internal.v1.GroupFrontiers
+	(*GroupFrontier)(nil),     // 13: malachi.internal.v1.GroupFrontier
+	(*GroupsManifest)(nil),    // 14: malachi.internal.v1.GroupsManifest
+	(*GroupPlace)(nil),        // 15: malachi.internal.v1.GroupPlace
+	(*ClusterManifest)(nil),   // 16: malachi.internal.v1.ClusterManifest
+	(*ManifestPolicy)(nil),    // 17: malachi.internal.v1.ManifestPolicy
+	(*ManifestSetting)(nil),   // 18: malachi.internal.v1.ManifestSetting
+	(*Label)(nil),             // 19: malachi.internal.v1.Label
+	(*PageSpan)(nil),          // 20: malachi.internal.v1.PageSpan
+	(*Cursor)(nil),            // 21: malachi.internal.v1.Cursor
 }
 var file_malachi_internal_v1_manifest_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.TopicManifest.state:type_name -> malachi.internal.v1.ManifestTopicState
-	18, // 1: malachi.internal.v1.TopicManifest.labels:type_name -> malachi.internal.v1.Label
+	19, // 1: malachi.internal.v1.TopicManifest.labels:type_name -> malachi.internal.v1.Label
 	4,  // 2: malachi.internal.v1.TopicManifest.origins:type_name -> malachi.internal.v1.ManifestOrigin
 	5,  // 3: malachi.internal.v1.TopicManifest.ranges:type_name -> malachi.internal.v1.ManifestRange
-	10, // 4: malachi.internal.v1.TopicManifest.groups:type_name -> malachi.internal.v1.ManifestSection
+	11, // 4: malachi.internal.v1.TopicManifest.groups:type_name -> malachi.internal.v1.ManifestSection
 	1,  // 5: malachi.internal.v1.ManifestRange.state:type_name -> malachi.internal.v1.ManifestRangeState
 	6,  // 6: malachi.internal.v1.ManifestRange.parents:type_name -> malachi.internal.v1.ManifestParent
 	7,  // 7: malachi.internal.v1.ManifestRange.segments:type_name -> malachi.internal.v1.ManifestSegment
 	2,  // 8: malachi.internal.v1.ManifestSegment.state:type_name -> malachi.internal.v1.ManifestSegmentState
-	8,  // 9: malachi.internal.v1.ManifestSegment.loss:type_name -> malachi.internal.v1.ManifestLoss
-	9,  // 10: malachi.internal.v1.ManifestSegment.object:type_name -> malachi.internal.v1.ManifestObject
-	12, // 11: malachi.internal.v1.GroupFrontiers.groups:type_name -> malachi.internal.v1.GroupFrontier
-	19, // 12: malachi.internal.v1.GroupFrontier.frontier:type_name -> malachi.internal.v1.Cursor
-	14, // 13: malachi.internal.v1.GroupsManifest.groups:type_name -> malachi.internal.v1.GroupPlace
-	19, // 14: malachi.internal.v1.GroupPlace.frontier:type_name -> malachi.internal.v1.Cursor
-	16, // 15: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
-	17, // 16: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
-	17, // [17:17] is the sub-list for method output_type
-	17, // [17:17] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	9,  // 9: malachi.internal.v1.ManifestSegment.loss:type_name -> malachi.internal.v1.ManifestLoss
+	10, // 10: malachi.internal.v1.ManifestSegment.object:type_name -> malachi.internal.v1.ManifestObject
+	8,  // 11: malachi.internal.v1.ManifestSegment.folded:type_name -> malachi.internal.v1.ManifestFolded
+	20, // 12: malachi.internal.v1.ManifestFolded.span:type_name -> malachi.internal.v1.PageSpan
+	13, // 13: malachi.internal.v1.GroupFrontiers.groups:type_name -> malachi.internal.v1.GroupFrontier
+	21, // 14: malachi.internal.v1.GroupFrontier.frontier:type_name -> malachi.internal.v1.Cursor
+	15, // 15: malachi.internal.v1.GroupsManifest.groups:type_name -> malachi.internal.v1.GroupPlace
+	21, // 16: malachi.internal.v1.GroupPlace.frontier:type_name -> malachi.internal.v1.Cursor
+	17, // 17: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
+	18, // 18: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
+	19, // [19:19] is the sub-list for method output_type
+	19, // [19:19] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_manifest_proto_init() }
@@ -1590,7 +1676,7 @@ func file_malachi_internal_v1_manifest_proto_init() {
 	}
 	file_malachi_internal_v1_cursor_proto_init()
 	file_malachi_internal_v1_metadata_proto_init()
-	file_malachi_internal_v1_manifest_proto_msgTypes[14].OneofWrappers = []any{
+	file_malachi_internal_v1_manifest_proto_msgTypes[15].OneofWrappers = []any{
 		(*ManifestSetting_Text)(nil),
 		(*ManifestSetting_Off)(nil),
 	}
@@ -1600,7 +1686,7 @@ func file_malachi_internal_v1_manifest_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_manifest_proto_rawDesc), len(file_malachi_internal_v1_manifest_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   15,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -320,6 +320,8 @@ const (
 	SegmentState_SEGMENT_STATE_OPEN        SegmentState = 1
 	SegmentState_SEGMENT_STATE_SEALED      SegmentState = 2
 	SegmentState_SEGMENT_STATE_ABANDONED   SegmentState = 3
+	// Stands for consecutive segments whose entries are in a page. Level 5.
+	SegmentState_SEGMENT_STATE_FOLDED SegmentState = 4
 )
 
 // Enum value maps for SegmentState.
@@ -329,12 +331,14 @@ var (
 		1: "SEGMENT_STATE_OPEN",
 		2: "SEGMENT_STATE_SEALED",
 		3: "SEGMENT_STATE_ABANDONED",
+		4: "SEGMENT_STATE_FOLDED",
 	}
 	SegmentState_value = map[string]int32{
 		"SEGMENT_STATE_UNSPECIFIED": 0,
 		"SEGMENT_STATE_OPEN":        1,
 		"SEGMENT_STATE_SEALED":      2,
 		"SEGMENT_STATE_ABANDONED":   3,
+		"SEGMENT_STATE_FOLDED":      4,
 	}
 )
 
@@ -498,6 +502,8 @@ type MetadataCommand struct {
 	//	*MetadataCommand_ReplaceRanges
 	//	*MetadataCommand_ChangeGroups
 	//	*MetadataCommand_ExpireGroups
+	//	*MetadataCommand_Fold
+	//	*MetadataCommand_Unfold
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -754,6 +760,24 @@ func (x *MetadataCommand) GetExpireGroups() *ExpireGroups {
 	return nil
 }
 
+func (x *MetadataCommand) GetFold() *Fold {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_Fold); ok {
+			return x.Fold
+		}
+	}
+	return nil
+}
+
+func (x *MetadataCommand) GetUnfold() *Unfold {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_Unfold); ok {
+			return x.Unfold
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -850,6 +874,14 @@ type MetadataCommand_ExpireGroups struct {
 	ExpireGroups *ExpireGroups `protobuf:"bytes,24,opt,name=expire_groups,json=expireGroups,proto3,oneof"`
 }
 
+type MetadataCommand_Fold struct {
+	Fold *Fold `protobuf:"bytes,25,opt,name=fold,proto3,oneof"`
+}
+
+type MetadataCommand_Unfold struct {
+	Unfold *Unfold `protobuf:"bytes,26,opt,name=unfold,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_CreateTopic) isMetadataCommand_Body() {}
@@ -895,6 +927,10 @@ func (*MetadataCommand_ReplaceRanges) isMetadataCommand_Body() {}
 func (*MetadataCommand_ChangeGroups) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_ExpireGroups) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_Fold) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_Unfold) isMetadataCommand_Body() {}
 
 // A sequence of consumer group changes. Each is applied or refused independently.
 type ChangeGroups struct {
@@ -3295,6 +3331,170 @@ func (x *ForgetSegments) GetBeforeSeq() uint32 {
 	return 0
 }
 
+// Replaces consecutive entries of a range by one folded entry. Level 5.
+type Fold struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
+	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
+	Range     *RangeKey              `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
+	// SHA-256 of the entries to replace, for compare-and-set.
+	Expect        []byte         `protobuf:"bytes,4,opt,name=expect,proto3" json:"expect,omitempty"`
+	Entry         *SegmentRecord `protobuf:"bytes,5,opt,name=entry,proto3" json:"entry,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Fold) Reset() {
+	*x = Fold{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Fold) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Fold) ProtoMessage() {}
+
+func (x *Fold) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Fold.ProtoReflect.Descriptor instead.
+func (*Fold) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *Fold) GetTopicName() string {
+	if x != nil {
+		return x.TopicName
+	}
+	return ""
+}
+
+func (x *Fold) GetTopicUid() []byte {
+	if x != nil {
+		return x.TopicUid
+	}
+	return nil
+}
+
+func (x *Fold) GetRange() *RangeKey {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *Fold) GetExpect() []byte {
+	if x != nil {
+		return x.Expect
+	}
+	return nil
+}
+
+func (x *Fold) GetEntry() *SegmentRecord {
+	if x != nil {
+		return x.Entry
+	}
+	return nil
+}
+
+// Replaces a folded entry by plain or folded entries that cover the same offsets. Level 5.
+type Unfold struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	TopicName string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
+	TopicUid  []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
+	Range     *RangeKey              `protobuf:"bytes,3,opt,name=range,proto3" json:"range,omitempty"`
+	Seq       uint32                 `protobuf:"varint,4,opt,name=seq,proto3" json:"seq,omitempty"`
+	// SHA-256 of the folded entry, for compare-and-set.
+	Expect        []byte           `protobuf:"bytes,5,opt,name=expect,proto3" json:"expect,omitempty"`
+	Entries       []*SegmentRecord `protobuf:"bytes,6,rep,name=entries,proto3" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Unfold) Reset() {
+	*x = Unfold{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Unfold) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Unfold) ProtoMessage() {}
+
+func (x *Unfold) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Unfold.ProtoReflect.Descriptor instead.
+func (*Unfold) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *Unfold) GetTopicName() string {
+	if x != nil {
+		return x.TopicName
+	}
+	return ""
+}
+
+func (x *Unfold) GetTopicUid() []byte {
+	if x != nil {
+		return x.TopicUid
+	}
+	return nil
+}
+
+func (x *Unfold) GetRange() *RangeKey {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *Unfold) GetSeq() uint32 {
+	if x != nil {
+		return x.Seq
+	}
+	return 0
+}
+
+func (x *Unfold) GetExpect() []byte {
+	if x != nil {
+		return x.Expect
+	}
+	return nil
+}
+
+func (x *Unfold) GetEntries() []*SegmentRecord {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
 // Starts restoring a topic. It is not visible by name until FinishImport.
 type ImportTopic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3308,7 +3508,7 @@ type ImportTopic struct {
 
 func (x *ImportTopic) Reset() {
 	*x = ImportTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3320,7 +3520,7 @@ func (x *ImportTopic) String() string {
 func (*ImportTopic) ProtoMessage() {}
 
 func (x *ImportTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3333,7 +3533,7 @@ func (x *ImportTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportTopic.ProtoReflect.Descriptor instead.
 func (*ImportTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ImportTopic) GetTopic() *TopicRecord {
@@ -3365,7 +3565,7 @@ type ImportSegments struct {
 
 func (x *ImportSegments) Reset() {
 	*x = ImportSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3377,7 +3577,7 @@ func (x *ImportSegments) String() string {
 func (*ImportSegments) ProtoMessage() {}
 
 func (x *ImportSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3390,7 +3590,7 @@ func (x *ImportSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSegments.ProtoReflect.Descriptor instead.
 func (*ImportSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *ImportSegments) GetTopicName() string {
@@ -3441,7 +3641,7 @@ type FinishImport struct {
 
 func (x *FinishImport) Reset() {
 	*x = FinishImport{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3453,7 +3653,7 @@ func (x *FinishImport) String() string {
 func (*FinishImport) ProtoMessage() {}
 
 func (x *FinishImport) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3466,7 +3666,7 @@ func (x *FinishImport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishImport.ProtoReflect.Descriptor instead.
 func (*FinishImport) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FinishImport) GetTopicName() string {
@@ -3520,7 +3720,7 @@ type MetadataResult struct {
 
 func (x *MetadataResult) Reset() {
 	*x = MetadataResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3532,7 +3732,7 @@ func (x *MetadataResult) String() string {
 func (*MetadataResult) ProtoMessage() {}
 
 func (x *MetadataResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3545,7 +3745,7 @@ func (x *MetadataResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResult.ProtoReflect.Descriptor instead.
 func (*MetadataResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MetadataResult) GetOutcome() Outcome {
@@ -3621,7 +3821,7 @@ type GroupResult struct {
 
 func (x *GroupResult) Reset() {
 	*x = GroupResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3633,7 +3833,7 @@ func (x *GroupResult) String() string {
 func (*GroupResult) ProtoMessage() {}
 
 func (x *GroupResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3646,7 +3846,7 @@ func (x *GroupResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupResult.ProtoReflect.Descriptor instead.
 func (*GroupResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *GroupResult) GetOutcome() Outcome {
@@ -3699,14 +3899,16 @@ type SegmentRecord struct {
 	// The latest attempt can still be recorded by MarkTiered.
 	Uploading bool `protobuf:"varint,26,opt,name=uploading,proto3" json:"uploading,omitempty"`
 	// Fewer replicas than the quorum were complete when the segment was sealed.
-	Thin          bool `protobuf:"varint,27,opt,name=thin,proto3" json:"thin,omitempty"`
+	Thin bool `protobuf:"varint,27,opt,name=thin,proto3" json:"thin,omitempty"`
+	// Set only in state FOLDED.
+	Folded        *FoldedRecord `protobuf:"bytes,28,opt,name=folded,proto3" json:"folded,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SegmentRecord) Reset() {
 	*x = SegmentRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3718,7 +3920,7 @@ func (x *SegmentRecord) String() string {
 func (*SegmentRecord) ProtoMessage() {}
 
 func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3731,7 +3933,7 @@ func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecord.ProtoReflect.Descriptor instead.
 func (*SegmentRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SegmentRecord) GetSeq() uint32 {
@@ -3923,6 +4125,197 @@ func (x *SegmentRecord) GetThin() bool {
 	return false
 }
 
+func (x *SegmentRecord) GetFolded() *FoldedRecord {
+	if x != nil {
+		return x.Folded
+	}
+	return nil
+}
+
+// The page of a folded entry, and the location that it shares with its segments' objects.
+type FoldedRecord struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Span   *PageSpan              `protobuf:"bytes,1,opt,name=span,proto3" json:"span,omitempty"`
+	Bucket string                 `protobuf:"bytes,2,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	// The cluster and topic in the keys, if they were restored and not yet adopted.
+	OriginCluster []byte `protobuf:"bytes,3,opt,name=origin_cluster,json=originCluster,proto3" json:"origin_cluster,omitempty"`
+	OriginTopic   []byte `protobuf:"bytes,4,opt,name=origin_topic,json=originTopic,proto3" json:"origin_topic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FoldedRecord) Reset() {
+	*x = FoldedRecord{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FoldedRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FoldedRecord) ProtoMessage() {}
+
+func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FoldedRecord.ProtoReflect.Descriptor instead.
+func (*FoldedRecord) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *FoldedRecord) GetSpan() *PageSpan {
+	if x != nil {
+		return x.Span
+	}
+	return nil
+}
+
+func (x *FoldedRecord) GetBucket() string {
+	if x != nil {
+		return x.Bucket
+	}
+	return ""
+}
+
+func (x *FoldedRecord) GetOriginCluster() []byte {
+	if x != nil {
+		return x.OriginCluster
+	}
+	return nil
+}
+
+func (x *FoldedRecord) GetOriginTopic() []byte {
+	if x != nil {
+		return x.OriginTopic
+	}
+	return nil
+}
+
+// Consecutive entries of a page. Manifests contain it, so its fields are frozen.
+type PageSpan struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The components of the page's key.
+	PageFirst uint32 `protobuf:"varint,1,opt,name=page_first,json=pageFirst,proto3" json:"page_first,omitempty"`
+	PageLast  uint32 `protobuf:"varint,2,opt,name=page_last,json=pageLast,proto3" json:"page_last,omitempty"`
+	PageHash  []byte `protobuf:"bytes,3,opt,name=page_hash,json=pageHash,proto3" json:"page_hash,omitempty"`
+	// Seq of the last entry of the span.
+	Last uint32 `protobuf:"varint,4,opt,name=last,proto3" json:"last,omitempty"`
+	// Number of entries, and of those with data.
+	Entries     uint32 `protobuf:"varint,5,opt,name=entries,proto3" json:"entries,omitempty"`
+	Segments    uint32 `protobuf:"varint,6,opt,name=segments,proto3" json:"segments,omitempty"`
+	ObjectBytes uint64 `protobuf:"varint,7,opt,name=object_bytes,json=objectBytes,proto3" json:"object_bytes,omitempty"`
+	// Seal time of the first segment with data.
+	FirstSealTime int64 `protobuf:"fixed64,8,opt,name=first_seal_time,json=firstSealTime,proto3" json:"first_seal_time,omitempty"`
+	// Nanoseconds to add to the times in the page.
+	Shift         int64 `protobuf:"varint,9,opt,name=shift,proto3" json:"shift,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PageSpan) Reset() {
+	*x = PageSpan{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PageSpan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PageSpan) ProtoMessage() {}
+
+func (x *PageSpan) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PageSpan.ProtoReflect.Descriptor instead.
+func (*PageSpan) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *PageSpan) GetPageFirst() uint32 {
+	if x != nil {
+		return x.PageFirst
+	}
+	return 0
+}
+
+func (x *PageSpan) GetPageLast() uint32 {
+	if x != nil {
+		return x.PageLast
+	}
+	return 0
+}
+
+func (x *PageSpan) GetPageHash() []byte {
+	if x != nil {
+		return x.PageHash
+	}
+	return nil
+}
+
+func (x *PageSpan) GetLast() uint32 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
+func (x *PageSpan) GetEntries() uint32 {
+	if x != nil {
+		return x.Entries
+	}
+	return 0
+}
+
+func (x *PageSpan) GetSegments() uint32 {
+	if x != nil {
+		return x.Segments
+	}
+	return 0
+}
+
+func (x *PageSpan) GetObjectBytes() uint64 {
+	if x != nil {
+		return x.ObjectBytes
+	}
+	return 0
+}
+
+func (x *PageSpan) GetFirstSealTime() int64 {
+	if x != nil {
+		return x.FirstSealTime
+	}
+	return 0
+}
+
+func (x *PageSpan) GetShift() int64 {
+	if x != nil {
+		return x.Shift
+	}
+	return 0
+}
+
 // The object that holds a segment: its data and footer.
 type ObjectRecord struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -3939,7 +4332,7 @@ type ObjectRecord struct {
 
 func (x *ObjectRecord) Reset() {
 	*x = ObjectRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3951,7 +4344,7 @@ func (x *ObjectRecord) String() string {
 func (*ObjectRecord) ProtoMessage() {}
 
 func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3964,7 +4357,7 @@ func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectRecord.ProtoReflect.Descriptor instead.
 func (*ObjectRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ObjectRecord) GetAttempt() uint32 {
@@ -4028,7 +4421,7 @@ type LossRecord struct {
 
 func (x *LossRecord) Reset() {
 	*x = LossRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4040,7 +4433,7 @@ func (x *LossRecord) String() string {
 func (*LossRecord) ProtoMessage() {}
 
 func (x *LossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4053,7 +4446,7 @@ func (x *LossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LossRecord.ProtoReflect.Descriptor instead.
 func (*LossRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LossRecord) GetLostFrom() uint64 {
@@ -4135,7 +4528,7 @@ type LostPlace struct {
 
 func (x *LostPlace) Reset() {
 	*x = LostPlace{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4147,7 +4540,7 @@ func (x *LostPlace) String() string {
 func (*LostPlace) ProtoMessage() {}
 
 func (x *LostPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4160,7 +4553,7 @@ func (x *LostPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostPlace.ProtoReflect.Descriptor instead.
 func (*LostPlace) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *LostPlace) GetPosition() uint64 {
@@ -4210,7 +4603,7 @@ type RangeParent struct {
 
 func (x *RangeParent) Reset() {
 	*x = RangeParent{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4222,7 +4615,7 @@ func (x *RangeParent) String() string {
 func (*RangeParent) ProtoMessage() {}
 
 func (x *RangeParent) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4235,7 +4628,7 @@ func (x *RangeParent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeParent.ProtoReflect.Descriptor instead.
 func (*RangeParent) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *RangeParent) GetRange() *RangeKey {
@@ -4289,7 +4682,7 @@ type RangeRecord struct {
 
 func (x *RangeRecord) Reset() {
 	*x = RangeRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4301,7 +4694,7 @@ func (x *RangeRecord) String() string {
 func (*RangeRecord) ProtoMessage() {}
 
 func (x *RangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4314,7 +4707,7 @@ func (x *RangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRecord.ProtoReflect.Descriptor instead.
 func (*RangeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *RangeRecord) GetTimeline() uint64 {
@@ -4412,7 +4805,7 @@ type SegmentRecords struct {
 
 func (x *SegmentRecords) Reset() {
 	*x = SegmentRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4424,7 +4817,7 @@ func (x *SegmentRecords) String() string {
 func (*SegmentRecords) ProtoMessage() {}
 
 func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4437,7 +4830,7 @@ func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecords.ProtoReflect.Descriptor instead.
 func (*SegmentRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *SegmentRecords) GetSegments() []*SegmentRecord {
@@ -4457,7 +4850,7 @@ type AppliedUpdate struct {
 
 func (x *AppliedUpdate) Reset() {
 	*x = AppliedUpdate{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4469,7 +4862,7 @@ func (x *AppliedUpdate) String() string {
 func (*AppliedUpdate) ProtoMessage() {}
 
 func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4482,7 +4875,7 @@ func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedUpdate.ProtoReflect.Descriptor instead.
 func (*AppliedUpdate) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *AppliedUpdate) GetNonce() []byte {
@@ -4531,7 +4924,7 @@ type TopicRecord struct {
 
 func (x *TopicRecord) Reset() {
 	*x = TopicRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4543,7 +4936,7 @@ func (x *TopicRecord) String() string {
 func (*TopicRecord) ProtoMessage() {}
 
 func (x *TopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4556,7 +4949,7 @@ func (x *TopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicRecord.ProtoReflect.Descriptor instead.
 func (*TopicRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *TopicRecord) GetUid() []byte {
@@ -4692,7 +5085,7 @@ type TombstoneRecord struct {
 
 func (x *TombstoneRecord) Reset() {
 	*x = TombstoneRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4704,7 +5097,7 @@ func (x *TombstoneRecord) String() string {
 func (*TombstoneRecord) ProtoMessage() {}
 
 func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4717,7 +5110,7 @@ func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TombstoneRecord.ProtoReflect.Descriptor instead.
 func (*TombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *TombstoneRecord) GetUid() []byte {
@@ -4783,7 +5176,7 @@ type MetadataSnapshotHeader struct {
 
 func (x *MetadataSnapshotHeader) Reset() {
 	*x = MetadataSnapshotHeader{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4795,7 +5188,7 @@ func (x *MetadataSnapshotHeader) String() string {
 func (*MetadataSnapshotHeader) ProtoMessage() {}
 
 func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4808,7 +5201,7 @@ func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataSnapshotHeader.ProtoReflect.Descriptor instead.
 func (*MetadataSnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *MetadataSnapshotHeader) GetLevel() uint32 {
@@ -4885,7 +5278,7 @@ type BuriedTopics struct {
 
 func (x *BuriedTopics) Reset() {
 	*x = BuriedTopics{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4897,7 +5290,7 @@ func (x *BuriedTopics) String() string {
 func (*BuriedTopics) ProtoMessage() {}
 
 func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4910,7 +5303,7 @@ func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuriedTopics.ProtoReflect.Descriptor instead.
 func (*BuriedTopics) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *BuriedTopics) GetUids() []byte {
@@ -4924,7 +5317,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/cursor.proto\"\xbd\r\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/cursor.proto\"\xa5\x0e\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -4954,7 +5347,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"adoptLevel\x12K\n" +
 	"\x0ereplace_ranges\x18\x16 \x01(\v2\".malachi.internal.v1.ReplaceRangesH\x00R\rreplaceRanges\x12H\n" +
 	"\rchange_groups\x18\x17 \x01(\v2!.malachi.internal.v1.ChangeGroupsH\x00R\fchangeGroups\x12H\n" +
-	"\rexpire_groups\x18\x18 \x01(\v2!.malachi.internal.v1.ExpireGroupsH\x00R\fexpireGroupsB\x06\n" +
+	"\rexpire_groups\x18\x18 \x01(\v2!.malachi.internal.v1.ExpireGroupsH\x00R\fexpireGroups\x12/\n" +
+	"\x04fold\x18\x19 \x01(\v2\x19.malachi.internal.v1.FoldH\x00R\x04fold\x125\n" +
+	"\x06unfold\x18\x1a \x01(\v2\x1b.malachi.internal.v1.UnfoldH\x00R\x06unfoldB\x06\n" +
 	"\x04body\"J\n" +
 	"\fChangeGroups\x12:\n" +
 	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\xbc\x03\n" +
@@ -5182,7 +5577,22 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\x123\n" +
 	"\x05range\x18\x03 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x1d\n" +
 	"\n" +
-	"before_seq\x18\x04 \x01(\rR\tbeforeSeq\"\x7f\n" +
+	"before_seq\x18\x04 \x01(\rR\tbeforeSeq\"\xc9\x01\n" +
+	"\x04Fold\x12\x1d\n" +
+	"\n" +
+	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
+	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\x123\n" +
+	"\x05range\x18\x03 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x16\n" +
+	"\x06expect\x18\x04 \x01(\fR\x06expect\x128\n" +
+	"\x05entry\x18\x05 \x01(\v2\".malachi.internal.v1.SegmentRecordR\x05entry\"\xe1\x01\n" +
+	"\x06Unfold\x12\x1d\n" +
+	"\n" +
+	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
+	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\x123\n" +
+	"\x05range\x18\x03 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x12\x10\n" +
+	"\x03seq\x18\x04 \x01(\rR\x03seq\x12\x16\n" +
+	"\x06expect\x18\x05 \x01(\fR\x06expect\x12<\n" +
+	"\aentries\x18\x06 \x03(\v2\".malachi.internal.v1.SegmentRecordR\aentries\"\x7f\n" +
 	"\vImportTopic\x126\n" +
 	"\x05topic\x18\x01 \x01(\v2 .malachi.internal.v1.TopicRecordR\x05topic\x128\n" +
 	"\x06ranges\x18\x02 \x03(\v2 .malachi.internal.v1.RangeRecordR\x06ranges\"\xd5\x01\n" +
@@ -5211,7 +5621,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06groups\x18\t \x03(\v2 .malachi.internal.v1.GroupResultR\x06groups\"]\n" +
 	"\vGroupResult\x126\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1c.malachi.internal.v1.OutcomeR\aoutcome\x12\x16\n" +
-	"\x06detail\x18\x02 \x01(\tR\x06detail\"\xce\a\n" +
+	"\x06detail\x18\x02 \x01(\tR\x06detail\"\x89\b\n" +
 	"\rSegmentRecord\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\rR\x03seq\x127\n" +
 	"\x05state\x18\x02 \x01(\x0e2!.malachi.internal.v1.SegmentStateR\x05state\x12\x12\n" +
@@ -5246,7 +5656,24 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\vdelete_time\x18\x19 \x01(\x10R\n" +
 	"deleteTime\x12\x1c\n" +
 	"\tuploading\x18\x1a \x01(\bR\tuploading\x12\x12\n" +
-	"\x04thin\x18\x1b \x01(\bR\x04thin\"\xb4\x01\n" +
+	"\x04thin\x18\x1b \x01(\bR\x04thin\x129\n" +
+	"\x06folded\x18\x1c \x01(\v2!.malachi.internal.v1.FoldedRecordR\x06folded\"\xa3\x01\n" +
+	"\fFoldedRecord\x121\n" +
+	"\x04span\x18\x01 \x01(\v2\x1d.malachi.internal.v1.PageSpanR\x04span\x12\x16\n" +
+	"\x06bucket\x18\x02 \x01(\tR\x06bucket\x12%\n" +
+	"\x0eorigin_cluster\x18\x03 \x01(\fR\roriginCluster\x12!\n" +
+	"\forigin_topic\x18\x04 \x01(\fR\voriginTopic\"\x8e\x02\n" +
+	"\bPageSpan\x12\x1d\n" +
+	"\n" +
+	"page_first\x18\x01 \x01(\rR\tpageFirst\x12\x1b\n" +
+	"\tpage_last\x18\x02 \x01(\rR\bpageLast\x12\x1b\n" +
+	"\tpage_hash\x18\x03 \x01(\fR\bpageHash\x12\x12\n" +
+	"\x04last\x18\x04 \x01(\rR\x04last\x12\x18\n" +
+	"\aentries\x18\x05 \x01(\rR\aentries\x12\x1a\n" +
+	"\bsegments\x18\x06 \x01(\rR\bsegments\x12!\n" +
+	"\fobject_bytes\x18\a \x01(\x04R\vobjectBytes\x12&\n" +
+	"\x0ffirst_seal_time\x18\b \x01(\x10R\rfirstSealTime\x12\x14\n" +
+	"\x05shift\x18\t \x01(\x03R\x05shift\"\xb4\x01\n" +
 	"\fObjectRecord\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\rR\aattempt\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x16\n" +
@@ -5395,12 +5822,13 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x12\x15\n" +
 	"\x11OUTCOME_NO_MEMBER\x10\v\x12\x15\n" +
 	"\x11OUTCOME_NOT_OWNER\x10\f\x12\x17\n" +
-	"\x13OUTCOME_HAS_MEMBERS\x10\r*|\n" +
+	"\x13OUTCOME_HAS_MEMBERS\x10\r*\x96\x01\n" +
 	"\fSegmentState\x12\x1d\n" +
 	"\x19SEGMENT_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
 	"\x12SEGMENT_STATE_OPEN\x10\x01\x12\x18\n" +
 	"\x14SEGMENT_STATE_SEALED\x10\x02\x12\x1b\n" +
-	"\x17SEGMENT_STATE_ABANDONED\x10\x03*r\n" +
+	"\x17SEGMENT_STATE_ABANDONED\x10\x03\x12\x18\n" +
+	"\x14SEGMENT_STATE_FOLDED\x10\x04*r\n" +
 	"\n" +
 	"RangeState\x12\x1b\n" +
 	"\x17RANGE_STATE_UNSPECIFIED\x10\x00\x12\x16\n" +
@@ -5427,7 +5855,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 47)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -5466,24 +5894,28 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*AdvanceStart)(nil),           // 34: malachi.internal.v1.AdvanceStart
 	(*CorrectTimes)(nil),           // 35: malachi.internal.v1.CorrectTimes
 	(*ForgetSegments)(nil),         // 36: malachi.internal.v1.ForgetSegments
-	(*ImportTopic)(nil),            // 37: malachi.internal.v1.ImportTopic
-	(*ImportSegments)(nil),         // 38: malachi.internal.v1.ImportSegments
-	(*FinishImport)(nil),           // 39: malachi.internal.v1.FinishImport
-	(*MetadataResult)(nil),         // 40: malachi.internal.v1.MetadataResult
-	(*GroupResult)(nil),            // 41: malachi.internal.v1.GroupResult
-	(*SegmentRecord)(nil),          // 42: malachi.internal.v1.SegmentRecord
-	(*ObjectRecord)(nil),           // 43: malachi.internal.v1.ObjectRecord
-	(*LossRecord)(nil),             // 44: malachi.internal.v1.LossRecord
-	(*LostPlace)(nil),              // 45: malachi.internal.v1.LostPlace
-	(*RangeParent)(nil),            // 46: malachi.internal.v1.RangeParent
-	(*RangeRecord)(nil),            // 47: malachi.internal.v1.RangeRecord
-	(*SegmentRecords)(nil),         // 48: malachi.internal.v1.SegmentRecords
-	(*AppliedUpdate)(nil),          // 49: malachi.internal.v1.AppliedUpdate
-	(*TopicRecord)(nil),            // 50: malachi.internal.v1.TopicRecord
-	(*TombstoneRecord)(nil),        // 51: malachi.internal.v1.TombstoneRecord
-	(*MetadataSnapshotHeader)(nil), // 52: malachi.internal.v1.MetadataSnapshotHeader
-	(*BuriedTopics)(nil),           // 53: malachi.internal.v1.BuriedTopics
-	(*CursorPosition)(nil),         // 54: malachi.internal.v1.CursorPosition
+	(*Fold)(nil),                   // 37: malachi.internal.v1.Fold
+	(*Unfold)(nil),                 // 38: malachi.internal.v1.Unfold
+	(*ImportTopic)(nil),            // 39: malachi.internal.v1.ImportTopic
+	(*ImportSegments)(nil),         // 40: malachi.internal.v1.ImportSegments
+	(*FinishImport)(nil),           // 41: malachi.internal.v1.FinishImport
+	(*MetadataResult)(nil),         // 42: malachi.internal.v1.MetadataResult
+	(*GroupResult)(nil),            // 43: malachi.internal.v1.GroupResult
+	(*SegmentRecord)(nil),          // 44: malachi.internal.v1.SegmentRecord
+	(*FoldedRecord)(nil),           // 45: malachi.internal.v1.FoldedRecord
+	(*PageSpan)(nil),               // 46: malachi.internal.v1.PageSpan
+	(*ObjectRecord)(nil),           // 47: malachi.internal.v1.ObjectRecord
+	(*LossRecord)(nil),             // 48: malachi.internal.v1.LossRecord
+	(*LostPlace)(nil),              // 49: malachi.internal.v1.LostPlace
+	(*RangeParent)(nil),            // 50: malachi.internal.v1.RangeParent
+	(*RangeRecord)(nil),            // 51: malachi.internal.v1.RangeRecord
+	(*SegmentRecords)(nil),         // 52: malachi.internal.v1.SegmentRecords
+	(*AppliedUpdate)(nil),          // 53: malachi.internal.v1.AppliedUpdate
+	(*TopicRecord)(nil),            // 54: malachi.internal.v1.TopicRecord
+	(*TombstoneRecord)(nil),        // 55: malachi.internal.v1.TombstoneRecord
+	(*MetadataSnapshotHeader)(nil), // 56: malachi.internal.v1.MetadataSnapshotHeader
+	(*BuriedTopics)(nil),           // 57: malachi.internal.v1.BuriedTopics
+	(*CursorPosition)(nil),         // 58: malachi.internal.v1.CursorPosition
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	16, // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
@@ -5501,69 +5933,77 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	33, // 12: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
 	34, // 13: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
 	36, // 14: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
-	37, // 15: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
-	38, // 16: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
-	39, // 17: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
+	39, // 15: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
+	40, // 16: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
+	41, // 17: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
 	35, // 18: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
 	15, // 19: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
 	27, // 20: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
 	8,  // 21: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
 	12, // 22: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
-	9,  // 23: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,  // 24: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	54, // 25: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	10, // 26: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	54, // 27: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	13, // 28: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	14, // 29: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	54, // 30: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	17, // 31: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	19, // 32: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	19, // 33: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	23, // 34: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	23, // 35: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	24, // 36: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,  // 37: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	25, // 38: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	23, // 39: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	26, // 40: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	24, // 41: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,  // 42: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	24, // 43: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	45, // 44: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	24, // 45: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	24, // 46: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	24, // 47: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	24, // 48: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	23, // 49: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	23, // 50: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	50, // 51: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	47, // 52: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	23, // 53: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	42, // 54: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,  // 55: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	42, // 56: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	42, // 57: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	41, // 58: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,  // 59: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,  // 60: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,  // 61: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	44, // 62: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	43, // 63: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	45, // 64: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	23, // 65: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,  // 66: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	46, // 67: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	42, // 68: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	19, // 69: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,  // 70: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	49, // 71: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	17, // 72: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	73, // [73:73] is the sub-list for method output_type
-	73, // [73:73] is the sub-list for method input_type
-	73, // [73:73] is the sub-list for extension type_name
-	73, // [73:73] is the sub-list for extension extendee
-	0,  // [0:73] is the sub-list for field type_name
+	37, // 23: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
+	38, // 24: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
+	9,  // 25: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,  // 26: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	58, // 27: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	10, // 28: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	58, // 29: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	13, // 30: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	14, // 31: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	58, // 32: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	17, // 33: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	19, // 34: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	19, // 35: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	23, // 36: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	23, // 37: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	24, // 38: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,  // 39: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	25, // 40: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	23, // 41: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	26, // 42: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	24, // 43: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,  // 44: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	24, // 45: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	49, // 46: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	24, // 47: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	24, // 48: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	24, // 49: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	24, // 50: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	23, // 51: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	23, // 52: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	23, // 53: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	44, // 54: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	23, // 55: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	44, // 56: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	54, // 57: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	51, // 58: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	23, // 59: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	44, // 60: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,  // 61: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	44, // 62: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	44, // 63: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	43, // 64: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,  // 65: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,  // 66: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,  // 67: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	48, // 68: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	47, // 69: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	45, // 70: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	46, // 71: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	49, // 72: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	23, // 73: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,  // 74: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	50, // 75: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	44, // 76: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	19, // 77: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,  // 78: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	53, // 79: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	17, // 80: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	81, // [81:81] is the sub-list for method output_type
+	81, // [81:81] is the sub-list for method input_type
+	81, // [81:81] is the sub-list for extension type_name
+	81, // [81:81] is the sub-list for extension extendee
+	0,  // [0:81] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -5596,6 +6036,8 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_ReplaceRanges)(nil),
 		(*MetadataCommand_ChangeGroups)(nil),
 		(*MetadataCommand_ExpireGroups)(nil),
+		(*MetadataCommand_Fold)(nil),
+		(*MetadataCommand_Unfold)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
@@ -5604,7 +6046,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   47,
+			NumMessages:   51,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -6,7 +6,7 @@ import type { GenEnum, GenFile, GenMessage } from "@bufbuild/protobuf/codegenv2"
 import { enumDesc, fileDesc, messageDesc } from "@bufbuild/protobuf/codegenv2";
 import type { Cursor } from "./cursor_pb";
 import { file_malachi_internal_v1_cursor } from "./cursor_pb";
-import type { Label } from "./metadata_pb";
+import type { Label, PageSpan } from "./metadata_pb";
 import { file_malachi_internal_v1_metadata } from "./metadata_pb";
 import type { Message } from "@bufbuild/protobuf";
 
@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/internal/v1/manifest.proto.
  */
 export const file_malachi_internal_v1_manifest: GenFile = /*@__PURE__*/
-  fileDesc("CiJtYWxhY2hpL2ludGVybmFsL3YxL21hbmlmZXN0LnByb3RvEhNtYWxhY2hpLmludGVybmFsLnYxIsMDCg1Ub3BpY01hbmlmZXN0EhIKCmNsdXN0ZXJfaWQYASABKAwSCwoDdWlkGAIgASgMEgwKBG5hbWUYAyABKAkSFAoMbWV0YV92ZXJzaW9uGAQgASgEEjYKBXN0YXRlGAUgASgOMicubWFsYWNoaS5pbnRlcm5hbC52MS5NYW5pZmVzdFRvcGljU3RhdGUSEwoLY3JlYXRlX3RpbWUYBiABKBASKgoGbGFiZWxzGAcgAygLMhoubWFsYWNoaS5pbnRlcm5hbC52MS5MYWJlbBIbChNkZWxldGlvbl9wcm90ZWN0aW9uGAggASgIEhYKDmluaXRpYWxfcmFuZ2VzGAkgASgNEg4KBnBvbGljeRgKIAEoCRIPCgdidWNrZXRzGAsgAygJEjQKB29yaWdpbnMYDCADKAsyIy5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0T3JpZ2luEjIKBnJhbmdlcxgNIAMoCzIiLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RSYW5nZRI0CgZncm91cHMYDiABKAsyJC5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0U2VjdGlvbiI3Cg5NYW5pZmVzdE9yaWdpbhISCgpjbHVzdGVyX2lkGAEgASgMEhEKCXRvcGljX3VpZBgCIAEoDCLKAgoNTWFuaWZlc3RSYW5nZRIQCgh0aW1lbGluZRgBIAEoBhILCgNzZXEYAiABKA0SFAoMc2xpY2VfcHJlZml4GAMgASgNEhMKC3NsaWNlX2RlcHRoGAQgASgNEjYKBXN0YXRlGAUgASgOMicubWFsYWNoaS5pbnRlcm5hbC52MS5NYW5pZmVzdFJhbmdlU3RhdGUSNAoHcGFyZW50cxgGIAMoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RQYXJlbnQSDQoFc3RhcnQYByABKAQSEgoKc2VhbGVkX2VuZBgIIAEoBBIUCgxuZXh0X3NlZ21lbnQYCSABKA0SNgoIc2VnbWVudHMYCiADKAsyJC5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0U2VnbWVudBIQCghyZXN0b3JlZBgLIAEoCCJnCg5NYW5pZmVzdFBhcmVudBIQCgh0aW1lbGluZRgBIAEoBhILCgNzZXEYAiABKA0SFAoMc2xpY2VfcHJlZml4GAMgASgNEhMKC3NsaWNlX2RlcHRoGAQgASgNEgsKA2VuZBgFIAEoBCKhAgoPTWFuaWZlc3RTZWdtZW50EgsKA3NlcRgBIAEoDRI4CgVzdGF0ZRgCIAEoDjIpLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RTZWdtZW50U3RhdGUSDAoEYmFzZRgDIAEoBBILCgNlbmQYBCABKAQSEgoKZGF0YV9ieXRlcxgFIAEoBBIOCgZkaWdlc3QYBiABKAYSEQoJc2VhbF90aW1lGAcgASgQEi8KBGxvc3MYCCABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0TG9zcxIPCgdhdHRlbXB0GAkgASgNEjMKBm9iamVjdBgKIAEoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RPYmplY3QiagoMTWFuaWZlc3RMb3NzEhEKCWxvc3RfZnJvbRgBIAEoBBISCgpkYXRhX2J5dGVzGAIgASgEEg4KBmRpZ2VzdBgDIAEoBhIMCgR0aW1lGAQgASgQEhUKDWNvdW50X3Vua25vd24YBSABKAgiXgoOTWFuaWZlc3RPYmplY3QSDwoHYXR0ZW1wdBgBIAEoDRINCgVieXRlcxgCIAEoBBIOCgZidWNrZXQYAyABKA0SDAoEdGltZRgEIAEoEBIOCgZvcmlnaW4YBSABKA0iMAoPTWFuaWZlc3RTZWN0aW9uEg8KB3ZlcnNpb24YASABKA0SDAoEYm9keRgCIAEoDCJECg5Hcm91cEZyb250aWVycxIyCgZncm91cHMYASADKAsyIi5tYWxhY2hpLmludGVybmFsLnYxLkdyb3VwRnJvbnRpZXIiYAoNR3JvdXBGcm9udGllchIMCgRuYW1lGAEgASgJEhIKCmdlbmVyYXRpb24YAiABKAQSLQoIZnJvbnRpZXIYAyABKAsyGy5tYWxhY2hpLmludGVybmFsLnYxLkN1cnNvciJ5Cg5Hcm91cHNNYW5pZmVzdBISCgpjbHVzdGVyX2lkGAEgASgMEhEKCXRvcGljX3VpZBgCIAEoDBIPCgd2ZXJzaW9uGAMgASgEEi8KBmdyb3VwcxgEIAMoCzIfLm1hbGFjaGkuaW50ZXJuYWwudjEuR3JvdXBQbGFjZSJyCgpHcm91cFBsYWNlEgwKBG5hbWUYASABKAkSEgoKZ2VuZXJhdGlvbhgCIAEoBBItCghmcm9udGllchgDIAEoCzIbLm1hbGFjaGkuaW50ZXJuYWwudjEuQ3Vyc29yEhMKC2NvbW1pdF90aW1lGAQgASgQInwKD0NsdXN0ZXJNYW5pZmVzdBISCgpjbHVzdGVyX2lkGAEgASgMEg8KB3ZlcnNpb24YAiABKAQSDQoFbGV2ZWwYAyABKA0SNQoIcG9saWNpZXMYBCADKAsyIy5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0UG9saWN5ImcKDk1hbmlmZXN0UG9saWN5EgwKBG5hbWUYASABKAkSDwoHdmVyc2lvbhgCIAEoBBI2CghzZXR0aW5ncxgDIAMoCzIkLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RTZXR0aW5nIkYKD01hbmlmZXN0U2V0dGluZxILCgNrZXkYASABKAkSDgoEdGV4dBgCIAEoCUgAEg0KA29mZhgDIAEoCEgAQgcKBXZhbHVlKn4KEk1hbmlmZXN0VG9waWNTdGF0ZRIkCiBNQU5JRkVTVF9UT1BJQ19TVEFURV9VTlNQRUNJRklFRBAAEh8KG01BTklGRVNUX1RPUElDX1NUQVRFX0FDVElWRRABEiEKHU1BTklGRVNUX1RPUElDX1NUQVRFX0RFTEVUSU5HEAIqvQEKEk1hbmlmZXN0UmFuZ2VTdGF0ZRIkCiBNQU5JRkVTVF9SQU5HRV9TVEFURV9VTlNQRUNJRklFRBAAEh8KG01BTklGRVNUX1JBTkdFX1NUQVRFX0FDVElWRRABEiAKHE1BTklGRVNUX1JBTkdFX1NUQVRFX1NFQUxJTkcQAhIfChtNQU5JRkVTVF9SQU5HRV9TVEFURV9TRUFMRUQQAxIdChlNQU5JRkVTVF9SQU5HRV9TVEFURV9TVFVCEAQqqAEKFE1hbmlmZXN0U2VnbWVudFN0YXRlEiYKIk1BTklGRVNUX1NFR01FTlRfU1RBVEVfVU5TUEVDSUZJRUQQABIfChtNQU5JRkVTVF9TRUdNRU5UX1NUQVRFX09QRU4QARIhCh1NQU5JRkVTVF9TRUdNRU5UX1NUQVRFX1NFQUxFRBACEiQKIE1BTklGRVNUX1NFR01FTlRfU1RBVEVfQUJBTkRPTkVEEANCP1o9Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvaW50cmEvdjE7aW50cmF2MWIGcHJvdG8z", [file_malachi_internal_v1_cursor, file_malachi_internal_v1_metadata]);
+  fileDesc("CiJtYWxhY2hpL2ludGVybmFsL3YxL21hbmlmZXN0LnByb3RvEhNtYWxhY2hpLmludGVybmFsLnYxIsMDCg1Ub3BpY01hbmlmZXN0EhIKCmNsdXN0ZXJfaWQYASABKAwSCwoDdWlkGAIgASgMEgwKBG5hbWUYAyABKAkSFAoMbWV0YV92ZXJzaW9uGAQgASgEEjYKBXN0YXRlGAUgASgOMicubWFsYWNoaS5pbnRlcm5hbC52MS5NYW5pZmVzdFRvcGljU3RhdGUSEwoLY3JlYXRlX3RpbWUYBiABKBASKgoGbGFiZWxzGAcgAygLMhoubWFsYWNoaS5pbnRlcm5hbC52MS5MYWJlbBIbChNkZWxldGlvbl9wcm90ZWN0aW9uGAggASgIEhYKDmluaXRpYWxfcmFuZ2VzGAkgASgNEg4KBnBvbGljeRgKIAEoCRIPCgdidWNrZXRzGAsgAygJEjQKB29yaWdpbnMYDCADKAsyIy5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0T3JpZ2luEjIKBnJhbmdlcxgNIAMoCzIiLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RSYW5nZRI0CgZncm91cHMYDiABKAsyJC5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0U2VjdGlvbiI3Cg5NYW5pZmVzdE9yaWdpbhISCgpjbHVzdGVyX2lkGAEgASgMEhEKCXRvcGljX3VpZBgCIAEoDCLKAgoNTWFuaWZlc3RSYW5nZRIQCgh0aW1lbGluZRgBIAEoBhILCgNzZXEYAiABKA0SFAoMc2xpY2VfcHJlZml4GAMgASgNEhMKC3NsaWNlX2RlcHRoGAQgASgNEjYKBXN0YXRlGAUgASgOMicubWFsYWNoaS5pbnRlcm5hbC52MS5NYW5pZmVzdFJhbmdlU3RhdGUSNAoHcGFyZW50cxgGIAMoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RQYXJlbnQSDQoFc3RhcnQYByABKAQSEgoKc2VhbGVkX2VuZBgIIAEoBBIUCgxuZXh0X3NlZ21lbnQYCSABKA0SNgoIc2VnbWVudHMYCiADKAsyJC5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0U2VnbWVudBIQCghyZXN0b3JlZBgLIAEoCCJnCg5NYW5pZmVzdFBhcmVudBIQCgh0aW1lbGluZRgBIAEoBhILCgNzZXEYAiABKA0SFAoMc2xpY2VfcHJlZml4GAMgASgNEhMKC3NsaWNlX2RlcHRoGAQgASgNEgsKA2VuZBgFIAEoBCLWAgoPTWFuaWZlc3RTZWdtZW50EgsKA3NlcRgBIAEoDRI4CgVzdGF0ZRgCIAEoDjIpLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RTZWdtZW50U3RhdGUSDAoEYmFzZRgDIAEoBBILCgNlbmQYBCABKAQSEgoKZGF0YV9ieXRlcxgFIAEoBBIOCgZkaWdlc3QYBiABKAYSEQoJc2VhbF90aW1lGAcgASgQEi8KBGxvc3MYCCABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0TG9zcxIPCgdhdHRlbXB0GAkgASgNEjMKBm9iamVjdBgKIAEoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuTWFuaWZlc3RPYmplY3QSMwoGZm9sZGVkGAsgASgLMiMubWFsYWNoaS5pbnRlcm5hbC52MS5NYW5pZmVzdEZvbGRlZCJdCg5NYW5pZmVzdEZvbGRlZBIrCgRzcGFuGAEgASgLMh0ubWFsYWNoaS5pbnRlcm5hbC52MS5QYWdlU3BhbhIOCgZidWNrZXQYAiABKA0SDgoGb3JpZ2luGAMgASgNImoKDE1hbmlmZXN0TG9zcxIRCglsb3N0X2Zyb20YASABKAQSEgoKZGF0YV9ieXRlcxgCIAEoBBIOCgZkaWdlc3QYAyABKAYSDAoEdGltZRgEIAEoEBIVCg1jb3VudF91bmtub3duGAUgASgIIl4KDk1hbmlmZXN0T2JqZWN0Eg8KB2F0dGVtcHQYASABKA0SDQoFYnl0ZXMYAiABKAQSDgoGYnVja2V0GAMgASgNEgwKBHRpbWUYBCABKBASDgoGb3JpZ2luGAUgASgNIjAKD01hbmlmZXN0U2VjdGlvbhIPCgd2ZXJzaW9uGAEgASgNEgwKBGJvZHkYAiABKAwiRAoOR3JvdXBGcm9udGllcnMSMgoGZ3JvdXBzGAEgAygLMiIubWFsYWNoaS5pbnRlcm5hbC52MS5Hcm91cEZyb250aWVyImAKDUdyb3VwRnJvbnRpZXISDAoEbmFtZRgBIAEoCRISCgpnZW5lcmF0aW9uGAIgASgEEi0KCGZyb250aWVyGAMgASgLMhsubWFsYWNoaS5pbnRlcm5hbC52MS5DdXJzb3IieQoOR3JvdXBzTWFuaWZlc3QSEgoKY2x1c3Rlcl9pZBgBIAEoDBIRCgl0b3BpY191aWQYAiABKAwSDwoHdmVyc2lvbhgDIAEoBBIvCgZncm91cHMYBCADKAsyHy5tYWxhY2hpLmludGVybmFsLnYxLkdyb3VwUGxhY2UicgoKR3JvdXBQbGFjZRIMCgRuYW1lGAEgASgJEhIKCmdlbmVyYXRpb24YAiABKAQSLQoIZnJvbnRpZXIYAyABKAsyGy5tYWxhY2hpLmludGVybmFsLnYxLkN1cnNvchITCgtjb21taXRfdGltZRgEIAEoECJ8Cg9DbHVzdGVyTWFuaWZlc3QSEgoKY2x1c3Rlcl9pZBgBIAEoDBIPCgd2ZXJzaW9uGAIgASgEEg0KBWxldmVsGAMgASgNEjUKCHBvbGljaWVzGAQgAygLMiMubWFsYWNoaS5pbnRlcm5hbC52MS5NYW5pZmVzdFBvbGljeSJnCg5NYW5pZmVzdFBvbGljeRIMCgRuYW1lGAEgASgJEg8KB3ZlcnNpb24YAiABKAQSNgoIc2V0dGluZ3MYAyADKAsyJC5tYWxhY2hpLmludGVybmFsLnYxLk1hbmlmZXN0U2V0dGluZyJGCg9NYW5pZmVzdFNldHRpbmcSCwoDa2V5GAEgASgJEg4KBHRleHQYAiABKAlIABINCgNvZmYYAyABKAhIAEIHCgV2YWx1ZSp+ChJNYW5pZmVzdFRvcGljU3RhdGUSJAogTUFOSUZFU1RfVE9QSUNfU1RBVEVfVU5TUEVDSUZJRUQQABIfChtNQU5JRkVTVF9UT1BJQ19TVEFURV9BQ1RJVkUQARIhCh1NQU5JRkVTVF9UT1BJQ19TVEFURV9ERUxFVElORxACKr0BChJNYW5pZmVzdFJhbmdlU3RhdGUSJAogTUFOSUZFU1RfUkFOR0VfU1RBVEVfVU5TUEVDSUZJRUQQABIfChtNQU5JRkVTVF9SQU5HRV9TVEFURV9BQ1RJVkUQARIgChxNQU5JRkVTVF9SQU5HRV9TVEFURV9TRUFMSU5HEAISHwobTUFOSUZFU1RfUkFOR0VfU1RBVEVfU0VBTEVEEAMSHQoZTUFOSUZFU1RfUkFOR0VfU1RBVEVfU1RVQhAEKssBChRNYW5pZmVzdFNlZ21lbnRTdGF0ZRImCiJNQU5JRkVTVF9TRUdNRU5UX1NUQVRFX1VOU1BFQ0lGSUVEEAASHwobTUFOSUZFU1RfU0VHTUVOVF9TVEFURV9PUEVOEAESIQodTUFOSUZFU1RfU0VHTUVOVF9TVEFURV9TRUFMRUQQAhIkCiBNQU5JRkVTVF9TRUdNRU5UX1NUQVRFX0FCQU5ET05FRBADEiEKHU1BTklGRVNUX1NFR01FTlRfU1RBVEVfRk9MREVEEARCP1o9Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvaW50cmEvdjE7aW50cmF2MWIGcHJvdG8z", [file_malachi_internal_v1_cursor, file_malachi_internal_v1_metadata]);
 
 /**
  * A snapshot of a topic's metadata.
@@ -305,6 +305,13 @@ export type ManifestSegment = Message<"malachi.internal.v1.ManifestSegment"> & {
    * @generated from field: malachi.internal.v1.ManifestObject object = 10;
    */
   object?: ManifestObject | undefined;
+
+  /**
+   * Set only in state FOLDED.
+   *
+   * @generated from field: malachi.internal.v1.ManifestFolded folded = 11;
+   */
+  folded?: ManifestFolded | undefined;
 };
 
 /**
@@ -313,6 +320,39 @@ export type ManifestSegment = Message<"malachi.internal.v1.ManifestSegment"> & {
  */
 export const ManifestSegmentSchema: GenMessage<ManifestSegment> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_manifest, 4);
+
+/**
+ * The page of a folded entry, and the location that it shares with its segments' objects.
+ *
+ * @generated from message malachi.internal.v1.ManifestFolded
+ */
+export type ManifestFolded = Message<"malachi.internal.v1.ManifestFolded"> & {
+  /**
+   * @generated from field: malachi.internal.v1.PageSpan span = 1;
+   */
+  span?: PageSpan | undefined;
+
+  /**
+   * 1-based index into buckets.
+   *
+   * @generated from field: uint32 bucket = 2;
+   */
+  bucket: number;
+
+  /**
+   * 1-based index into origins; 0 means this cluster and topic.
+   *
+   * @generated from field: uint32 origin = 3;
+   */
+  origin: number;
+};
+
+/**
+ * Describes the message malachi.internal.v1.ManifestFolded.
+ * Use `create(ManifestFoldedSchema)` to create a new message.
+ */
+export const ManifestFoldedSchema: GenMessage<ManifestFolded> = /*@__PURE__*/
+  messageDesc(file_malachi_internal_v1_manifest, 5);
 
 /**
  * The loss of a segment's records from an offset to its end.
@@ -355,7 +395,7 @@ export type ManifestLoss = Message<"malachi.internal.v1.ManifestLoss"> & {
  * Use `create(ManifestLossSchema)` to create a new message.
  */
 export const ManifestLossSchema: GenMessage<ManifestLoss> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 5);
+  messageDesc(file_malachi_internal_v1_manifest, 6);
 
 /**
  * The object that holds a segment: data and footer.
@@ -400,7 +440,7 @@ export type ManifestObject = Message<"malachi.internal.v1.ManifestObject"> & {
  * Use `create(ManifestObjectSchema)` to create a new message.
  */
 export const ManifestObjectSchema: GenMessage<ManifestObject> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 6);
+  messageDesc(file_malachi_internal_v1_manifest, 7);
 
 /**
  * A separately versioned part of a manifest, omitted if empty.
@@ -424,7 +464,7 @@ export type ManifestSection = Message<"malachi.internal.v1.ManifestSection"> & {
  * Use `create(ManifestSectionSchema)` to create a new message.
  */
 export const ManifestSectionSchema: GenMessage<ManifestSection> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 7);
+  messageDesc(file_malachi_internal_v1_manifest, 8);
 
 /**
  * Version 1 of the groups section, sorted by name.
@@ -443,7 +483,7 @@ export type GroupFrontiers = Message<"malachi.internal.v1.GroupFrontiers"> & {
  * Use `create(GroupFrontiersSchema)` to create a new message.
  */
 export const GroupFrontiersSchema: GenMessage<GroupFrontiers> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 8);
+  messageDesc(file_malachi_internal_v1_manifest, 9);
 
 /**
  * @generated from message malachi.internal.v1.GroupFrontier
@@ -472,7 +512,7 @@ export type GroupFrontier = Message<"malachi.internal.v1.GroupFrontier"> & {
  * Use `create(GroupFrontierSchema)` to create a new message.
  */
 export const GroupFrontierSchema: GenMessage<GroupFrontier> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 9);
+  messageDesc(file_malachi_internal_v1_manifest, 10);
 
 /**
  * A separately versioned backup of a topic's consumer group positions.
@@ -508,7 +548,7 @@ export type GroupsManifest = Message<"malachi.internal.v1.GroupsManifest"> & {
  * Use `create(GroupsManifestSchema)` to create a new message.
  */
 export const GroupsManifestSchema: GenMessage<GroupsManifest> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 10);
+  messageDesc(file_malachi_internal_v1_manifest, 11);
 
 /**
  * @generated from message malachi.internal.v1.GroupPlace
@@ -544,7 +584,7 @@ export type GroupPlace = Message<"malachi.internal.v1.GroupPlace"> & {
  * Use `create(GroupPlaceSchema)` to create a new message.
  */
 export const GroupPlaceSchema: GenMessage<GroupPlace> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 11);
+  messageDesc(file_malachi_internal_v1_manifest, 12);
 
 /**
  * A snapshot of the cluster-wide settings in the root group. It contains no secrets.
@@ -580,7 +620,7 @@ export type ClusterManifest = Message<"malachi.internal.v1.ClusterManifest"> & {
  * Use `create(ClusterManifestSchema)` to create a new message.
  */
 export const ClusterManifestSchema: GenMessage<ClusterManifest> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 12);
+  messageDesc(file_malachi_internal_v1_manifest, 13);
 
 /**
  * @generated from message malachi.internal.v1.ManifestPolicy
@@ -609,7 +649,7 @@ export type ManifestPolicy = Message<"malachi.internal.v1.ManifestPolicy"> & {
  * Use `create(ManifestPolicySchema)` to create a new message.
  */
 export const ManifestPolicySchema: GenMessage<ManifestPolicy> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 13);
+  messageDesc(file_malachi_internal_v1_manifest, 14);
 
 /**
  * @generated from message malachi.internal.v1.ManifestSetting
@@ -647,7 +687,7 @@ export type ManifestSetting = Message<"malachi.internal.v1.ManifestSetting"> & {
  * Use `create(ManifestSettingSchema)` to create a new message.
  */
 export const ManifestSettingSchema: GenMessage<ManifestSetting> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_manifest, 14);
+  messageDesc(file_malachi_internal_v1_manifest, 15);
 
 /**
  * @generated from enum malachi.internal.v1.ManifestTopicState
@@ -738,6 +778,13 @@ export enum ManifestSegmentState {
    * @generated from enum value: MANIFEST_SEGMENT_STATE_ABANDONED = 3;
    */
   ABANDONED = 3,
+
+  /**
+   * Only in format version 2.
+   *
+   * @generated from enum value: MANIFEST_SEGMENT_STATE_FOLDED = 4;
+   */
+  FOLDED = 4,
 }
 
 /**

@@ -1,0 +1,86 @@
+package fold
+
+import (
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// A topic with crowdedEntries folds runs of crowdedRun, because the remainders of many ranges
+	// could reach metadata.MaxSegments.
+	crowdedEntries = 20_000
+	crowdedRun     = 4
+)
+
+// planner selects the entries to fold. It does no I/O.
+type planner struct {
+	cfg     Config
+	now     storage.Time
+	crowded bool
+}
+
+// planRuns returns the runs of a range's entries that are due. Each becomes one page. The newest
+// entry with data and all after it stay, because a new segment takes its producers and times from
+// them.
+func (p planner) planRuns(closed []*metadata.Segment) [][]*metadata.Segment {
+	n := len(closed) - 1
+	for n > 0 && !hasData(closed[n]) {
+		n--
+	}
+	return p.groupRuns(closed[:max(n, 0)])
+}
+
+// groupRuns cuts entries into the longest runs that fit a page, and returns those worth folding. An
+// entry that cannot be folded ends a run and blocks nothing else.
+func (p planner) groupRuns(entries []*metadata.Segment) (out [][]*metadata.Segment) {
+	for len(entries) > 0 {
+		var like *metadata.Segment // the first with a place
+		n, size, plain := 0, 0, 0
+		for ; n < len(entries); n++ {
+			seg := entries[n]
+			if !p.isEligible(seg) || size+seg.Count() > p.cfg.PageEntries || !canShare(like, seg) {
+				break
+			}
+			if size += seg.Count(); seg.State != metadata.SegmentFolded {
+				plain++
+			}
+			if seg.Place() != nil && (like == nil || !hasData(like)) {
+				like = seg
+			}
+		}
+		full := plain > 0 && size == p.cfg.PageEntries
+		if like != nil && (plain >= p.cfg.Segments || full || p.crowded && n >= crowdedRun) {
+			out = append(out, entries[:n])
+		}
+		entries = entries[max(n, 1):]
+	}
+	return out
+}
+
+func (p planner) isEligible(seg *metadata.Segment) bool {
+	if f := seg.Folded(); f != nil {
+		return f.Origin == nil && seg.DeleteTime() == 0
+	}
+	return seg.Foldable() && p.now-seg.SealTime >= storage.Time(p.cfg.After)
+}
+
+// canShare reports whether two entries can be in one page: they have the same bucket, and retention
+// counts from the restore for both or neither.
+func canShare(a, b *metadata.Segment) bool {
+	return a == nil || b.Place() == nil || a.Place().Bucket == b.Place().Bucket &&
+		(!hasData(a) || !hasData(b) || (a.CreateTime == 0) == (b.CreateTime == 0))
+}
+
+func hasData(seg *metadata.Segment) bool {
+	return seg.HasData() || seg.Folded() != nil && seg.Folded().Segments > 0
+}
+
+// placeOf returns the location of a planned run's objects.
+func placeOf(run []*metadata.Segment) *metadata.Place {
+	for _, seg := range run {
+		if at := seg.Place(); at != nil {
+			return at
+		}
+	}
+	panic("fold: a run without a bucket")
+}

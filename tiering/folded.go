@@ -1,0 +1,104 @@
+package tiering
+
+import (
+	"slices"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// Folded describes a planner entry that stands for several uploaded segments without replicas. The
+// entry's SealTime is that of its first segment, and its sizes are their sums.
+type Folded struct {
+	Segments   int // with data
+	NewestSeal storage.Time
+}
+
+// newest returns s with the seal time of its newest segment.
+func (s *Segment) newest() *Segment {
+	if s.Folded.Segments == 0 {
+		return s
+	}
+	last := *s
+	last.SealTime = s.Folded.NewestSeal
+	return &last
+}
+
+func isOlder(a, b *Segment) bool {
+	return a.retentionStart() < b.retentionStart() ||
+		a.retentionStart() == b.retentionStart() && a.SealTime < b.SealTime
+}
+
+// findSizeCutoff returns the oldest of the newest entries that fill the size limit, or nil for a
+// limit of zero. While those remain, size-based retention expires every older segment, so a folded
+// entry that is older throughout needs no page.
+func (p *planner) findSizeCutoff() (oldest *Segment) {
+	kept := uint64(0)
+	for _, l := range slices.Backward(p.live) {
+		if kept >= p.in.Policy.RetentionBytes.Value {
+			break
+		}
+		if !p.inRestoreGrace(l.s) {
+			oldest, kept = l.s, kept+l.s.Bytes
+		}
+	}
+	return oldest
+}
+
+// expandFront replaces the folded entry at the front of range r by its segments. If they cannot be
+// read, it ends the range's expiry and reports false.
+func (p *planner) expandFront(r int, front []int) bool {
+	segs := p.in.Ranges[r].Segments
+	var parts []Segment
+	if p.in.ReadPage != nil {
+		parts = p.in.ReadPage(p.segmentID(segmentRef{r, &segs[front[r]]}))
+	}
+	if len(parts) == 0 {
+		front[r] = len(segs)
+		return false
+	}
+	p.in.Ranges[r].Segments, front[r] = slices.Concat(parts, segs[front[r]+1:]), 0
+	p.skipEmpty(r, front)
+	return true
+}
+
+const (
+	// SmallSegment is the size below which old segments are evicted by default, so that they can be
+	// folded. Larger ones fill the disk long before they reach the segment limit.
+	SmallSegment = 8 << 20
+	// EvictAbove is the number of entries beyond which a topic's oldest segments are evicted
+	// regardless of its policy.
+	EvictAbove = 50_000
+)
+
+// findFoldCandidates returns the uploaded segments that must give up their replicas so that they
+// can be folded.
+func (p *planner) findFoldCandidates() map[*Segment]bool {
+	if p.in.KeepSmall == 0 {
+		return nil
+	}
+	out, excess := map[*Segment]bool{}, -EvictAbove
+	for _, r := range p.in.Ranges {
+		excess += len(r.Segments)
+		if p.in.Policy.LocalAge.On || p.in.Policy.LocalBytes.On {
+			continue
+		}
+		newer := 0
+		for i := len(r.Segments) - 1; i >= 0; i-- {
+			if s := &r.Segments[i]; s.hasLiveData() {
+				if newer++; newer > p.in.KeepSmall && s.Local > 0 && s.Bytes < SmallSegment {
+					out[s] = true
+				}
+			}
+		}
+	}
+	for _, l := range p.live {
+		if excess <= 0 {
+			break
+		}
+		if l.s.Tiered && l.s.Folded.Segments == 0 { // evicted ones count, as they are about to be folded
+			out[l.s] = true
+			excess--
+		}
+	}
+	return out
+}
