@@ -264,18 +264,26 @@ func (s *Service) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (
 	if err := validName(req.GetName()); err != nil {
 		return nil, err
 	}
-	d := controlplane.TopicDelete{Name: req.GetName(), ExpectVersion: req.GetExpectMetaVersion()}
-	if req.GetUid() != "" {
-		uid, err := storage.ParseTopicUID(req.GetUid())
-		if err != nil {
-			return nil, &rpc.Error{Reason: v1.Reason_INVALID_ARGUMENT, Text: "uid", Cause: err}
-		}
-		d.UID = uid
+	uid, err := parseOptionalUID(req.GetUid())
+	if err != nil {
+		return nil, err
 	}
+	d := controlplane.TopicDelete{Name: req.GetName(), UID: uid, ExpectVersion: req.GetExpectMetaVersion()}
 	if err := s.deps.ControlPlane.DeleteTopic(ctx, d); err != nil {
 		return nil, err
 	}
 	return &v1.DeleteTopicResponse{}, nil
+}
+
+// parseOptionalUID returns the zero UID for an empty string.
+func parseOptionalUID(text string) (uid storage.TopicUID, err error) {
+	if text == "" {
+		return uid, nil
+	}
+	if uid, err = storage.ParseTopicUID(text); err != nil {
+		return uid, &rpc.Error{Reason: v1.Reason_INVALID_ARGUMENT, Text: "uid", Cause: err}
+	}
+	return uid, nil
 }
 
 // ListSegments lists a topic's segments by range and seq.

@@ -26,6 +26,8 @@ type Tier interface {
 	Paused() bool
 	Locations(*metadata.Topic, []*metadata.Segment) map[storage.SegmentID]tier.Location
 	FlushTo(ctx context.Context, topic, cursor string, onProgress func(tier.FlushProgress)) error
+	Roll(ctx context.Context, topic string) (sealed int, err error)
+	Trim(context.Context, tier.Trim) (tier.Trimmed, error)
 	MoveBucket(context.Context, tier.Move) (tier.Moved, error)
 	Reclaim(ctx context.Context, url string) error
 }

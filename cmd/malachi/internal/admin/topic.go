@@ -39,7 +39,7 @@ func Commands(std terminal.Streams) []*cobra.Command {
 func newTopic(std terminal.Streams) *cobra.Command {
 	return flags.Group("topic", "Create, list, describe, update and delete topics",
 		newTopicCreate(std), newTopicList(std), newTopicDescribe(std), newTopicUpdate(std), newTopicBind(std),
-		newTopicStorage(std), newTopicDelete(std))
+		newTopicStorage(std), newTopicRoll(std), newTopicTrim(std), newTopicDelete(std))
 }
 
 func parseLabels(words []string) (map[string]string, error) {

@@ -130,7 +130,7 @@ func (x Segment_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Segment_State.Descriptor instead.
 func (Segment_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23, 0}
 }
 
 type Topic struct {
@@ -1237,6 +1237,250 @@ func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
 	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
+type RollTopicRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic         string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RollTopicRequest) Reset() {
+	*x = RollTopicRequest{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RollTopicRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RollTopicRequest) ProtoMessage() {}
+
+func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RollTopicRequest.ProtoReflect.Descriptor instead.
+func (*RollTopicRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *RollTopicRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+type RollTopicResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Number of segments that were sealed.
+	Segments      int32 `protobuf:"varint,1,opt,name=segments,proto3" json:"segments,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RollTopicResponse) Reset() {
+	*x = RollTopicResponse{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RollTopicResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RollTopicResponse) ProtoMessage() {}
+
+func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RollTopicResponse.ProtoReflect.Descriptor instead.
+func (*RollTopicResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *RollTopicResponse) GetSegments() int32 {
+	if x != nil {
+		return x.Segments
+	}
+	return 0
+}
+
+type TrimTopicRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// If set, trim the topic only if it has this UID.
+	Uid string `protobuf:"bytes,2,opt,name=uid,proto3" json:"uid,omitempty"`
+	// Delete the segments that were sealed before this time, which must not be in the future. Set
+	// either this or `all`.
+	Before *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=before,proto3" json:"before,omitempty"`
+	// Seal the open segments, and delete all segments.
+	All bool `protobuf:"varint,4,opt,name=all,proto3" json:"all,omitempty"`
+	// Report without changing anything.
+	DryRun        bool `protobuf:"varint,5,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TrimTopicRequest) Reset() {
+	*x = TrimTopicRequest{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrimTopicRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrimTopicRequest) ProtoMessage() {}
+
+func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
+func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *TrimTopicRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *TrimTopicRequest) GetUid() string {
+	if x != nil {
+		return x.Uid
+	}
+	return ""
+}
+
+func (x *TrimTopicRequest) GetBefore() *timestamppb.Timestamp {
+	if x != nil {
+		return x.Before
+	}
+	return nil
+}
+
+func (x *TrimTopicRequest) GetAll() bool {
+	if x != nil {
+		return x.All
+	}
+	return false
+}
+
+func (x *TrimTopicRequest) GetDryRun() bool {
+	if x != nil {
+		return x.DryRun
+	}
+	return false
+}
+
+type TrimTopicResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The sealed segments that were deleted, or would be.
+	Deleted *SegmentSum `protobuf:"bytes,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// In a dry run with `all`, the number of open segments that would be deleted too.
+	OpenSegments int32 `protobuf:"varint,2,opt,name=open_segments,json=openSegments,proto3" json:"open_segments,omitempty"`
+	// Number of offsets in all of these segments. Each record takes one.
+	Offsets uint64 `protobuf:"varint,3,opt,name=offsets,proto3" json:"offsets,omitempty"`
+	// The topic's UID.
+	Uid           string `protobuf:"bytes,4,opt,name=uid,proto3" json:"uid,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TrimTopicResponse) Reset() {
+	*x = TrimTopicResponse{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TrimTopicResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TrimTopicResponse) ProtoMessage() {}
+
+func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
+func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
+}
+
+func (x *TrimTopicResponse) GetDeleted() *SegmentSum {
+	if x != nil {
+		return x.Deleted
+	}
+	return nil
+}
+
+func (x *TrimTopicResponse) GetOpenSegments() int32 {
+	if x != nil {
+		return x.OpenSegments
+	}
+	return 0
+}
+
+func (x *TrimTopicResponse) GetOffsets() uint64 {
+	if x != nil {
+		return x.Offsets
+	}
+	return 0
+}
+
+func (x *TrimTopicResponse) GetUid() string {
+	if x != nil {
+		return x.Uid
+	}
+	return ""
+}
+
 type ListSegmentsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
@@ -1249,7 +1493,7 @@ type ListSegmentsRequest struct {
 
 func (x *ListSegmentsRequest) Reset() {
 	*x = ListSegmentsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1505,7 @@ func (x *ListSegmentsRequest) String() string {
 func (*ListSegmentsRequest) ProtoMessage() {}
 
 func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1518,7 @@ func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListSegmentsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ListSegmentsRequest) GetTopic() string {
@@ -1302,7 +1546,7 @@ type ListSegmentsResponse struct {
 
 func (x *ListSegmentsResponse) Reset() {
 	*x = ListSegmentsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1314,7 +1558,7 @@ func (x *ListSegmentsResponse) String() string {
 func (*ListSegmentsResponse) ProtoMessage() {}
 
 func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1327,7 +1571,7 @@ func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListSegmentsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListSegmentsResponse) GetSegments() []*Segment {
@@ -1382,7 +1626,7 @@ type Segment struct {
 
 func (x *Segment) Reset() {
 	*x = Segment{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1394,7 +1638,7 @@ func (x *Segment) String() string {
 func (*Segment) ProtoMessage() {}
 
 func (x *Segment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1407,7 +1651,7 @@ func (x *Segment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Segment.ProtoReflect.Descriptor instead.
 func (*Segment) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Segment) GetId() string {
@@ -1533,7 +1777,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1545,7 +1789,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1558,7 +1802,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *GetClusterStatusRequest) GetPage() *PageRequest {
@@ -1590,7 +1834,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1602,7 +1846,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1615,7 +1859,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *GetClusterStatusResponse) GetClusterId() string {
@@ -1693,7 +1937,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1705,7 +1949,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1718,7 +1962,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -1788,7 +2032,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1800,7 +2044,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1813,7 +2057,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Broker) GetId() string {
@@ -1928,7 +2172,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1940,7 +2184,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1953,7 +2197,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -2012,7 +2256,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2024,7 +2268,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2037,7 +2281,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -2071,7 +2315,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2083,7 +2327,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2096,7 +2340,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -2119,7 +2363,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2131,7 +2375,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2144,7 +2388,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -2219,7 +2463,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2231,7 +2475,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2244,7 +2488,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -2401,7 +2645,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2413,7 +2657,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2426,7 +2670,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -2485,7 +2729,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2497,7 +2741,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2510,7 +2754,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -2569,7 +2813,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2581,7 +2825,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2594,7 +2838,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -2658,7 +2902,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2670,7 +2914,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2683,7 +2927,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Policy) GetName() string {
@@ -2738,7 +2982,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2750,7 +2994,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2763,7 +3007,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -2785,7 +3029,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2797,7 +3041,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2810,7 +3054,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -2841,7 +3085,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2853,7 +3097,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2866,7 +3110,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -2899,7 +3143,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2911,7 +3155,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2924,7 +3168,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -2944,7 +3188,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2956,7 +3200,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2969,7 +3213,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -2988,7 +3232,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3000,7 +3244,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3013,7 +3257,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -3039,7 +3283,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3051,7 +3295,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3064,7 +3308,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -3104,7 +3348,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3116,7 +3360,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3129,7 +3373,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -3152,7 +3396,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3164,7 +3408,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3177,7 +3421,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -3209,7 +3453,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3221,7 +3465,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3234,7 +3478,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -3258,7 +3502,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3270,7 +3514,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3283,7 +3527,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -3340,7 +3584,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3352,7 +3596,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3365,7 +3609,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -3398,7 +3642,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3410,7 +3654,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3423,7 +3667,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -3465,7 +3709,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3477,7 +3721,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3490,7 +3734,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -3519,7 +3763,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3531,7 +3775,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3544,7 +3788,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -3570,7 +3814,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3582,7 +3826,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3595,7 +3839,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -3615,7 +3859,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3627,7 +3871,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3640,7 +3884,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -3658,7 +3902,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3670,7 +3914,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3683,7 +3927,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 type ResolveSegmentRequest struct {
@@ -3703,7 +3947,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3715,7 +3959,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3728,7 +3972,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -3775,7 +4019,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3787,7 +4031,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3800,7 +4044,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -3850,7 +4094,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3862,7 +4106,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3875,7 +4119,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -3923,7 +4167,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3935,7 +4179,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3948,7 +4192,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -3968,7 +4212,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3980,7 +4224,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3993,7 +4237,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -4105,7 +4349,22 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12\x10\n" +
 	"\x03uid\x18\x03 \x01(\tR\x03uid\"\x15\n" +
-	"\x13DeleteTopicResponse\"X\n" +
+	"\x13DeleteTopicResponse\"(\n" +
+	"\x10RollTopicRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\"/\n" +
+	"\x11RollTopicResponse\x12\x1a\n" +
+	"\bsegments\x18\x01 \x01(\x05R\bsegments\"\x99\x01\n" +
+	"\x10TrimTopicRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x10\n" +
+	"\x03uid\x18\x02 \x01(\tR\x03uid\x122\n" +
+	"\x06before\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\x06before\x12\x10\n" +
+	"\x03all\x18\x04 \x01(\bR\x03all\x12\x17\n" +
+	"\adry_run\x18\x05 \x01(\bR\x06dryRun\"\x96\x01\n" +
+	"\x11TrimTopicResponse\x120\n" +
+	"\adeleted\x18\x01 \x01(\v2\x16.malachi.v1.SegmentSumR\adeleted\x12#\n" +
+	"\ropen_segments\x18\x02 \x01(\x05R\fopenSegments\x12\x18\n" +
+	"\aoffsets\x18\x03 \x01(\x04R\aoffsets\x12\x10\n" +
+	"\x03uid\x18\x04 \x01(\tR\x03uid\"X\n" +
 	"\x13ListSegmentsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n" +
 	"\x04page\x18\x02 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"o\n" +
@@ -4340,14 +4599,16 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x11RaiseLevelRequest\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\x05R\x05level\"*\n" +
 	"\x12RaiseLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\x05R\x05level2\x96\x14\n" +
+	"\x05level\x18\x01 \x01(\x05R\x05level2\xaa\x15\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n" +
 	"\n" +
 	"ListTopics\x12\x1d.malachi.v1.ListTopicsRequest\x1a\x1e.malachi.v1.ListTopicsResponse\"\x03\x90\x02\x01\x12Y\n" +
 	"\rDescribeTopic\x12 .malachi.v1.DescribeTopicRequest\x1a!.malachi.v1.DescribeTopicResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\vUpdateTopic\x12\x1e.malachi.v1.UpdateTopicRequest\x1a\x1f.malachi.v1.UpdateTopicResponse\x12N\n" +
-	"\vDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12V\n" +
+	"\vDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12H\n" +
+	"\tRollTopic\x12\x1c.malachi.v1.RollTopicRequest\x1a\x1d.malachi.v1.RollTopicResponse\x12H\n" +
+	"\tTrimTopic\x12\x1c.malachi.v1.TrimTopicRequest\x1a\x1d.malachi.v1.TrimTopicResponse\x12V\n" +
 	"\fListSegments\x12\x1f.malachi.v1.ListSegmentsRequest\x1a .malachi.v1.ListSegmentsResponse\"\x03\x90\x02\x01\x12e\n" +
 	"\x11ListBlockedRanges\x12$.malachi.v1.ListBlockedRangesRequest\x1a%.malachi.v1.ListBlockedRangesResponse\"\x03\x90\x02\x01\x12b\n" +
 	"\x10GetClusterStatus\x12#.malachi.v1.GetClusterStatusRequest\x1a$.malachi.v1.GetClusterStatusResponse\"\x03\x90\x02\x01\x12V\n" +
@@ -4392,7 +4653,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 62)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Segment_State)(0),                // 1: malachi.v1.Segment.State
@@ -4413,203 +4674,213 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*UpdateTopicResponse)(nil),       // 16: malachi.v1.UpdateTopicResponse
 	(*DeleteTopicRequest)(nil),        // 17: malachi.v1.DeleteTopicRequest
 	(*DeleteTopicResponse)(nil),       // 18: malachi.v1.DeleteTopicResponse
-	(*ListSegmentsRequest)(nil),       // 19: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 20: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 21: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 22: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 23: malachi.v1.GetClusterStatusResponse
-	(*Copies)(nil),                    // 24: malachi.v1.Copies
-	(*Broker)(nil),                    // 25: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 26: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 27: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 28: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 29: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 30: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 31: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 32: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 33: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 34: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 35: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 36: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 37: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 38: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 39: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 40: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 41: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 42: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 43: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 44: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 45: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 46: malachi.v1.PreviewPolicyResponse
-	(*PolicyEffect)(nil),              // 47: malachi.v1.PolicyEffect
-	(*SegmentSum)(nil),                // 48: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 49: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 50: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 51: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 52: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 53: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 54: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 55: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 56: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 57: malachi.v1.RaiseLevelResponse
-	nil,                               // 58: malachi.v1.Topic.LabelsEntry
-	nil,                               // 59: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 60: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 61: malachi.v1.Broker.AddressesEntry
-	nil,                               // 62: malachi.v1.Broker.AttributesEntry
-	nil,                               // 63: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 64: google.protobuf.Timestamp
-	(*PageRequest)(nil),               // 65: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 66: malachi.v1.KeySlice
-	(*StoredObject)(nil),              // 67: malachi.v1.StoredObject
-	(*durationpb.Duration)(nil),       // 68: google.protobuf.Duration
-	(*GetTieringStatusRequest)(nil),   // 69: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 70: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 71: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 72: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 73: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 74: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 75: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 76: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 77: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 78: malachi.v1.AdoptTopicRequest
-	(*GetTieringStatusResponse)(nil),  // 79: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 80: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 81: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 82: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 83: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 84: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 85: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 86: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 87: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 88: malachi.v1.AdoptTopicResponse
+	(*RollTopicRequest)(nil),          // 19: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 20: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 21: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 22: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 23: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 24: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 25: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 26: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 27: malachi.v1.GetClusterStatusResponse
+	(*Copies)(nil),                    // 28: malachi.v1.Copies
+	(*Broker)(nil),                    // 29: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 30: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 31: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 32: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 33: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 34: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 35: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 36: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 37: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 38: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 39: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 40: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 41: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 42: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 43: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 44: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 45: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 46: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 47: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 48: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 49: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 50: malachi.v1.PreviewPolicyResponse
+	(*PolicyEffect)(nil),              // 51: malachi.v1.PolicyEffect
+	(*SegmentSum)(nil),                // 52: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 53: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 54: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 55: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 56: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 57: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 58: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 59: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 60: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 61: malachi.v1.RaiseLevelResponse
+	nil,                               // 62: malachi.v1.Topic.LabelsEntry
+	nil,                               // 63: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 64: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 65: malachi.v1.Broker.AddressesEntry
+	nil,                               // 66: malachi.v1.Broker.AttributesEntry
+	nil,                               // 67: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 68: google.protobuf.Timestamp
+	(*PageRequest)(nil),               // 69: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 70: malachi.v1.KeySlice
+	(*StoredObject)(nil),              // 71: malachi.v1.StoredObject
+	(*durationpb.Duration)(nil),       // 72: google.protobuf.Duration
+	(*GetTieringStatusRequest)(nil),   // 73: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 74: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 75: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 76: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 77: malachi.v1.FlushTopicRequest
+	(*SweepBucketsRequest)(nil),       // 78: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 79: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 80: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 81: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 82: malachi.v1.AdoptTopicRequest
+	(*GetTieringStatusResponse)(nil),  // 83: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 84: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 85: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 86: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 87: malachi.v1.FlushTopicResponse
+	(*SweepBucketsResponse)(nil),      // 88: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 89: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 90: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 91: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 92: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	64, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	58, // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
-	59, // 2: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	68, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	62, // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	63, // 2: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
 	2,  // 3: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	65, // 4: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	69, // 4: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
 	2,  // 5: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	65, // 6: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	69, // 6: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
 	2,  // 7: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
 	9,  // 8: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	66, // 9: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	70, // 9: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
 	0,  // 10: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
 	9,  // 11: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
 	9,  // 12: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
 	15, // 13: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	60, // 14: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	64, // 14: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
 	2,  // 15: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	65, // 16: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	21, // 17: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	1,  // 18: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	64, // 19: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	64, // 20: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	67, // 21: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	65, // 22: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	25, // 23: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	26, // 24: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	24, // 25: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	68, // 26: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	61, // 27: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	62, // 28: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	65, // 29: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	27, // 30: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	68, // 31: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	31, // 32: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	32, // 33: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	68, // 34: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	31, // 35: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	32, // 36: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	32, // 37: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	33, // 38: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	31, // 39: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	68, // 40: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	30, // 41: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	30, // 42: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	63, // 43: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	65, // 44: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	34, // 45: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	30, // 46: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	34, // 47: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	34, // 48: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	30, // 49: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	34, // 50: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	30, // 51: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	65, // 52: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	47, // 53: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	48, // 54: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	48, // 55: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	48, // 56: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	25, // 57: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	21, // 58: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	55, // 59: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	3,  // 60: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	5,  // 61: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	7,  // 62: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	14, // 63: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	17, // 64: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	19, // 65: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	28, // 66: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	22, // 67: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	35, // 68: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	37, // 69: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	39, // 70: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	41, // 71: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	43, // 72: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	45, // 73: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	49, // 74: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	51, // 75: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	53, // 76: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	10, // 77: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	12, // 78: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	56, // 79: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	69, // 80: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	70, // 81: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	71, // 82: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	72, // 83: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	73, // 84: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	74, // 85: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	75, // 86: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	76, // 87: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	77, // 88: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	78, // 89: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	4,  // 90: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	6,  // 91: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	8,  // 92: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16, // 93: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	18, // 94: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	20, // 95: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	29, // 96: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	23, // 97: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	36, // 98: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	38, // 99: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	40, // 100: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	42, // 101: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	44, // 102: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	46, // 103: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	50, // 104: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	52, // 105: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	54, // 106: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	11, // 107: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	13, // 108: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	57, // 109: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	79, // 110: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	80, // 111: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	81, // 112: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	82, // 113: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	83, // 114: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	84, // 115: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	85, // 116: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	86, // 117: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	87, // 118: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	88, // 119: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	90, // [90:120] is the sub-list for method output_type
-	60, // [60:90] is the sub-list for method input_type
-	60, // [60:60] is the sub-list for extension type_name
-	60, // [60:60] is the sub-list for extension extendee
-	0,  // [0:60] is the sub-list for field type_name
+	68, // 16: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	52, // 17: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	69, // 18: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	25, // 19: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	1,  // 20: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	68, // 21: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	68, // 22: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	71, // 23: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	69, // 24: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	29, // 25: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	30, // 26: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	28, // 27: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	72, // 28: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	65, // 29: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	66, // 30: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	69, // 31: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	31, // 32: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	72, // 33: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	35, // 34: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	36, // 35: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	72, // 36: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	35, // 37: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	36, // 38: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	36, // 39: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	37, // 40: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	35, // 41: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	72, // 42: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	34, // 43: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	34, // 44: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	67, // 45: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	69, // 46: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	38, // 47: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	34, // 48: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	38, // 49: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	38, // 50: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	34, // 51: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	38, // 52: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	34, // 53: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	69, // 54: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	51, // 55: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	52, // 56: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	52, // 57: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	52, // 58: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	29, // 59: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	25, // 60: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	59, // 61: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	3,  // 62: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	5,  // 63: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	7,  // 64: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	14, // 65: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	17, // 66: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	19, // 67: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	21, // 68: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	23, // 69: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	32, // 70: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	26, // 71: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	39, // 72: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	41, // 73: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	43, // 74: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	45, // 75: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	47, // 76: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	49, // 77: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	53, // 78: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	55, // 79: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	57, // 80: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	10, // 81: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	12, // 82: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	60, // 83: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	73, // 84: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	74, // 85: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	75, // 86: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	76, // 87: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	77, // 88: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	78, // 89: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	79, // 90: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	80, // 91: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	81, // 92: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	82, // 93: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	4,  // 94: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	6,  // 95: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	8,  // 96: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	16, // 97: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	18, // 98: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	20, // 99: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	22, // 100: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	24, // 101: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	33, // 102: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	27, // 103: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	40, // 104: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	42, // 105: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	44, // 106: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	46, // 107: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	48, // 108: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	50, // 109: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	54, // 110: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	56, // 111: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	58, // 112: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	11, // 113: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	13, // 114: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	61, // 115: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	83, // 116: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	84, // 117: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	85, // 118: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	86, // 119: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	87, // 120: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	88, // 121: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	89, // 122: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	90, // 123: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	91, // 124: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	92, // 125: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	94, // [94:126] is the sub-list for method output_type
+	62, // [62:94] is the sub-list for method input_type
+	62, // [62:62] is the sub-list for extension type_name
+	62, // [62:62] is the sub-list for extension extendee
+	0,  // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -4622,30 +4893,30 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_tiering_proto_init()
 	file_malachi_v1_admin_proto_msgTypes[7].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[19].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[28].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[29].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[32].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[33].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[30].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[34].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[31].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[35].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[51].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[52].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[53].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   62,
+			NumMessages:   66,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

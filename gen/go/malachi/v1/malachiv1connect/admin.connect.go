@@ -34,6 +34,10 @@ const (
 	AdminServiceUpdateTopicProcedure = "/malachi.v1.AdminService/UpdateTopic"
 	// AdminServiceDeleteTopicProcedure is the procedure name of the AdminService's DeleteTopic RPC.
 	AdminServiceDeleteTopicProcedure = "/malachi.v1.AdminService/DeleteTopic"
+	// AdminServiceRollTopicProcedure is the procedure name of the AdminService's RollTopic RPC.
+	AdminServiceRollTopicProcedure = "/malachi.v1.AdminService/RollTopic"
+	// AdminServiceTrimTopicProcedure is the procedure name of the AdminService's TrimTopic RPC.
+	AdminServiceTrimTopicProcedure = "/malachi.v1.AdminService/TrimTopic"
 	// AdminServiceListSegmentsProcedure is the procedure name of the AdminService's ListSegments RPC.
 	AdminServiceListSegmentsProcedure = "/malachi.v1.AdminService/ListSegments"
 	// AdminServiceListBlockedRangesProcedure is the procedure name of the AdminService's
@@ -130,6 +134,20 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("DeleteTopic"),
 			Procedure:  AdminServiceDeleteTopicProcedure,
+		}
+	})
+	adminServiceRollTopicSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("RollTopic"),
+			Procedure:  AdminServiceRollTopicProcedure,
+		}
+	})
+	adminServiceTrimTopicSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("TrimTopic"),
+			Procedure:  AdminServiceTrimTopicProcedure,
 		}
 	})
 	adminServiceListSegmentsSpec = sync.OnceValue(func() connect.Spec {
@@ -329,6 +347,13 @@ type AdminServiceClient interface {
 	// DeleteTopic frees the name immediately and deletes the data in the background. It cannot be
 	// undone.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
+	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
+	// before the call are in sealed segments. It needs no bucket.
+	RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error)
+	// TrimTopic deletes a topic's oldest segments, as retention does. It cannot be undone. It fails
+	// with CONFLICT if the topic has deletion protection or tiering is paused. After any other error,
+	// some ranges may have been trimmed; repeat the call.
+	TrimTopic(context.Context, *v1.TrimTopicRequest) (*v1.TrimTopicResponse, error)
 	// ListSegments lists a topic's segments with their replicas and objects.
 	ListSegments(context.Context, *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error)
 	// ListBlockedRanges lists the ranges that are not accepting writes, with the cause.
@@ -415,6 +440,13 @@ type AdminServiceHandler interface {
 	// DeleteTopic frees the name immediately and deletes the data in the background. It cannot be
 	// undone.
 	DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error)
+	// RollTopic seals a topic's non-empty open segments. When it returns, all records acknowledged
+	// before the call are in sealed segments. It needs no bucket.
+	RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error)
+	// TrimTopic deletes a topic's oldest segments, as retention does. It cannot be undone. It fails
+	// with CONFLICT if the topic has deletion protection or tiering is paused. After any other error,
+	// some ranges may have been trimmed; repeat the call.
+	TrimTopic(context.Context, *v1.TrimTopicRequest) (*v1.TrimTopicResponse, error)
 	// ListSegments lists a topic's segments with their replicas and objects.
 	ListSegments(context.Context, *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error)
 	// ListBlockedRanges lists the ranges that are not accepting writes, with the cause.
@@ -492,6 +524,8 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServiceDescribeTopicSpec(), Handler: adapter.describeTopic},
 		connect.Method{Spec: adminServiceUpdateTopicSpec(), Handler: adapter.updateTopic},
 		connect.Method{Spec: adminServiceDeleteTopicSpec(), Handler: adapter.deleteTopic},
+		connect.Method{Spec: adminServiceRollTopicSpec(), Handler: adapter.rollTopic},
+		connect.Method{Spec: adminServiceTrimTopicSpec(), Handler: adapter.trimTopic},
 		connect.Method{Spec: adminServiceListSegmentsSpec(), Handler: adapter.listSegments},
 		connect.Method{Spec: adminServiceListBlockedRangesSpec(), Handler: adapter.listBlockedRanges},
 		connect.Method{Spec: adminServiceGetClusterStatusSpec(), Handler: adapter.getClusterStatus},
@@ -541,6 +575,14 @@ func (UnimplementedAdminServiceHandler) UpdateTopic(context.Context, *v1.UpdateT
 
 func (UnimplementedAdminServiceHandler) DeleteTopic(context.Context, *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.DeleteTopic is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) RollTopic(context.Context, *v1.RollTopicRequest) (*v1.RollTopicResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.RollTopic is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) TrimTopic(context.Context, *v1.TrimTopicRequest) (*v1.TrimTopicResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.TrimTopic is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) ListSegments(context.Context, *v1.ListSegmentsRequest) (*v1.ListSegmentsResponse, error) {
@@ -682,6 +724,22 @@ func (c *adminServiceClient) UpdateTopic(ctx context.Context, req *v1.UpdateTopi
 func (c *adminServiceClient) DeleteTopic(ctx context.Context, req *v1.DeleteTopicRequest) (*v1.DeleteTopicResponse, error) {
 	var res v1.DeleteTopicResponse
 	if err := c.client.CallUnary(ctx, adminServiceDeleteTopicSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) RollTopic(ctx context.Context, req *v1.RollTopicRequest) (*v1.RollTopicResponse, error) {
+	var res v1.RollTopicResponse
+	if err := c.client.CallUnary(ctx, adminServiceRollTopicSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) TrimTopic(ctx context.Context, req *v1.TrimTopicRequest) (*v1.TrimTopicResponse, error) {
+	var res v1.TrimTopicResponse
+	if err := c.client.CallUnary(ctx, adminServiceTrimTopicSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -943,6 +1001,30 @@ func (h adminServiceHandler) deleteTopic(ctx context.Context, _ connect.Spec, st
 		return err
 	}
 	res, err := h.svc.DeleteTopic(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) rollTopic(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.RollTopicRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.RollTopic(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) trimTopic(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.TrimTopicRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.TrimTopic(ctx, &req)
 	if err != nil {
 		return err
 	}

@@ -1,0 +1,105 @@
+package retention
+
+import (
+	"context"
+	"errors"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Expired counts segments that are deleted.
+type Expired struct {
+	Segments       int
+	Bytes, Offsets uint64
+}
+
+// rangeTrim is the plan for one range.
+type rangeTrim struct {
+	Expired
+	id    storage.RangeID
+	start storage.Offset
+}
+
+// ExpireBefore advances each range's start offset past the segments that were sealed before a time.
+// t must come from a linearizable read. If a page is unreadable, nothing is deleted.
+func (s *Service) ExpireBefore(
+	ctx context.Context, t *metadata.Topic, before storage.Time, dryRun bool,
+) (total Expired, err error) {
+	for {
+		var plans []rangeTrim
+		for _, r := range t.Ranges() {
+			plan, err := s.planTrim(ctx, r, before)
+			if err != nil {
+				return total, err
+			}
+			if plan.start > r.Start {
+				plans = append(plans, plan)
+			}
+		}
+		for _, plan := range plans {
+			if !dryRun {
+				s.log.InfoContext(ctx, "trimming a range",
+					"topic", t.Name, "range", plan.id.String(), "start", uint64(plan.start))
+				if err = s.AdvanceStart(ctx, t, plan.id, plan.start); err != nil {
+					break
+				}
+			}
+			total = Expired{total.Segments + plan.Segments, total.Bytes + plan.Bytes, total.Offsets + plan.Offsets}
+		}
+		if !errors.Is(err, storage.ErrConflict) {
+			return total, err
+		}
+		// Entries were folded in between. The ranges that are done yield no plan again.
+		now, readErr := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
+		if readErr != nil {
+			return total, readErr
+		}
+		if now.UID != t.UID || now.MetaVersion == t.MetaVersion {
+			return total, err
+		}
+		t, err = now, nil
+	}
+}
+
+func (s *Service) planTrim(ctx context.Context, r *metadata.Range, before storage.Time) (rangeTrim, error) {
+	plan := rangeTrim{id: r.ID, start: r.Start}
+	for _, seg := range r.Closed {
+		if seg.DeleteTime() != 0 || plan.take(seg, before) {
+			continue
+		}
+		if f := seg.Folded(); f == nil || f.FirstSeal >= before {
+			break
+		}
+		page, err := s.deps.ReadPage(ctx, seg)
+		if err != nil {
+			return plan, err
+		}
+		for i := range page.Len() {
+			if !plan.take(page.At(i), before) {
+				break
+			}
+		}
+		break
+	}
+	return plan, nil
+}
+
+// take adds an entry to the plan, unless it holds a segment that was not sealed before the time.
+func (p *rangeTrim) take(seg *metadata.Segment, before storage.Time) bool {
+	if !seg.End.Holds(seg.Base) {
+		return true
+	}
+	if seg.SealTime >= before {
+		return false
+	}
+	segments := 1
+	if f := seg.Folded(); f != nil {
+		segments = int(f.Segments)
+	}
+	p.Segments += segments
+	p.Bytes += seg.DataBytes
+	p.Offsets += uint64(seg.End.Next() - seg.Base)
+	p.start = seg.End.Next()
+	return true
+}

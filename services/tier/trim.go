@@ -1,0 +1,138 @@
+package tier
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/retention"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Roll seals a topic's non-empty open segments and returns their number. Errors:
+// storage.ErrTopicNotFound, ErrUnavailable.
+func (s *Service) Roll(ctx context.Context, name string) (sealed int, err error) {
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
+	if err != nil {
+		return 0, err
+	}
+	open, _, err := s.findNonEmptyOpen(ctx, t)
+	if err != nil {
+		return 0, err
+	}
+	return len(open), s.sealAndWait(ctx, t, open)
+}
+
+// findNonEmptyOpen returns the open segments that hold committed records, and their offset count.
+func (s *Service) findNonEmptyOpen(
+	ctx context.Context, t *metadata.Topic,
+) (open []storage.SegmentID, offsets uint64, err error) {
+	for _, r := range t.Ranges() {
+		if r.Open == nil {
+			continue
+		}
+		end, err := s.deps.Committed(ctx, r.Open)
+		if err != nil {
+			return nil, 0, fmt.Errorf("the end of segment %s is unknown (%s): %w",
+				r.Open.ID, storage.Text(err), storage.ErrUnavailable)
+		}
+		if end.Holds(r.Open.Base) {
+			open = append(open, r.Open.ID)
+			offsets += uint64(end.Next() - r.Open.Base)
+		}
+	}
+	return open, offsets, nil
+}
+
+func (s *Service) sealAndWait(ctx context.Context, t *metadata.Topic, open []storage.SegmentID) (err error) {
+	for open = slices.Clone(open); len(open) > 0; {
+		for _, id := range open {
+			s.deps.Close(id)
+		}
+		if err := pause.For(ctx, flushPollInterval); err != nil {
+			return fmt.Errorf("%d segments are not sealed yet: %w: %w", len(open), storage.ErrUnavailable, err)
+		}
+		if t, err = s.Topics.CachedActiveTopic(t.UID); err != nil {
+			return err
+		}
+		open = slices.DeleteFunc(open, func(id storage.SegmentID) bool {
+			r := t.Range(id.Range)
+			return r == nil || r.Open == nil || r.Open.ID != id
+		})
+	}
+	return nil
+}
+
+// Trim selects the segments that Service.Trim deletes.
+type Trim struct {
+	Topic  string
+	UID    storage.TopicUID // if not zero, the topic must have it
+	Before storage.Time     // the segments that were sealed before this time
+	All    bool             // instead of Before: all segments, including the open ones
+	DryRun bool
+}
+
+// Trimmed describes what a trim deleted, or would delete.
+type Trimmed struct {
+	retention.Expired
+	UID  storage.TopicUID
+	Open int // only in a dry run; their offsets are counted, their bytes are not
+}
+
+// Trim deletes whole segments from the front of a topic's ranges. It is safe to repeat. Errors:
+// storage.ErrTopicNotFound, ErrConflict (the topic is protected, or tiering is paused),
+// ErrUnavailable, ErrOutcomeUnknown.
+func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) {
+	t, err := s.readTrimmable(ctx, trim)
+	if err != nil {
+		return out, err
+	}
+	trim.UID, out.UID = t.UID, t.UID
+	var open []storage.SegmentID
+	var openOffsets uint64
+	if trim.All {
+		trim.Before = math.MaxInt64
+		if open, openOffsets, err = s.findNonEmptyOpen(ctx, t); err != nil {
+			return out, err
+		}
+	}
+	if len(open) > 0 && !trim.DryRun {
+		if err := s.sealAndWait(ctx, t, open); err != nil {
+			return out, err
+		}
+		if t, err = s.readTrimmable(ctx, trim); err != nil {
+			return out, err
+		}
+	}
+	out.Expired, err = s.Retention.ExpireBefore(ctx, t, trim.Before, trim.DryRun)
+	if trim.DryRun {
+		out.Open = len(open)
+		out.Offsets += openOffsets
+	}
+	return out, err
+}
+
+// readTrimmable reads the topic, and checks that it may be trimmed.
+func (s *Service) readTrimmable(ctx context.Context, trim Trim) (*metadata.Topic, error) {
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, trim.Topic)
+	if err != nil {
+		return nil, err
+	}
+	state, err := s.deps.ControlPlane.ReadState(ctx)
+	switch {
+	case err != nil:
+		return nil, err
+	case trim.UID != storage.TopicUID{} && trim.UID != t.UID:
+		return nil, fmt.Errorf("topic %s with UID %s was deleted: %w", t.Name, trim.UID, storage.ErrTopicNotFound)
+	case t.DeletionProtection:
+		return nil, fmt.Errorf("topic %s is protected: to trim it, "+
+			"run `malachi topic update %s --deletion-protection=false` first: %w", t.Name, t.Name, storage.ErrConflict)
+	case state.TieringPaused:
+		return nil, fmt.Errorf("nothing is deleted while tiering is paused: run `malachi tiering resume`: %w",
+			storage.ErrConflict)
+	}
+	return t, nil
+}

@@ -1,0 +1,45 @@
+package tier
+
+import (
+	"testing"
+	"testing/synctest"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/storage"
+)
+
+// The times fall at the start, in the middle and at the end of pages, and on a plain entry.
+func TestTrimOfFoldedTopicDeletesExactlyTheOlderSegments(t *testing.T) {
+	inv.Covers(t, "INV-T19")
+	synctest.Test(t, func(t *testing.T) {
+		w := newFoldingWorld(t)
+		w.startAll()
+		defer w.killAll()
+		topic := w.foldedTopic("orders", 10)
+		s := w.brokers[brokerB].service
+		deleted, start := 0, storage.Offset(0)
+		for _, seq := range []int{0, 1, 4, 9, 10} {
+			id := topic.Ranges()[0].Closed[0].ID
+			id.Seq = uint32(seq)
+			kept, err := s.Buckets.Segment(t.Context(), topic, id)
+			if err != nil {
+				t.Fatal(err)
+			}
+			trim := Trim{Topic: topic.Name, Before: kept.SealTime, DryRun: true}
+			version := w.record(topic.UID).MetaVersion
+			planned, err := s.Trim(t.Context(), trim)
+			if err != nil || w.record(topic.UID).MetaVersion != version {
+				t.Fatalf("the dry run before segment %d failed or changed the topic: %v", seq, err)
+			}
+			trim.DryRun = false
+			did, err := s.Trim(t.Context(), trim)
+			if err != nil || did != planned || did.Segments != seq-deleted || did.Offsets != uint64(kept.Base-start) {
+				t.Fatalf("before segment %d: planned %+v, deleted %+v: %v", seq, planned, did, err)
+			}
+			if start = w.record(topic.UID).Ranges()[0].Start; start != kept.Base {
+				t.Fatalf("before segment %d: the range starts at %d, want %d", seq, start, kept.Base)
+			}
+			deleted = seq
+		}
+	})
+}
