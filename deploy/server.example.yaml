@@ -142,6 +142,14 @@ producer_expiry: 1h
 # How long objects stay in the bucket after their segment or topic is deleted.
 delete_grace: 24h
 
+# How many metadata entries of evicted segments are folded into a page together, 2 to 2048. Unless
+# the policy sets a local retention, it is also how many of each range's newest small segments keep
+# their local copies. Lower values save memory and cost more requests. Needs feature level 5.
+fold_segments: 64
+
+# Minimum time from a segment's seal until its metadata entry is folded into a page.
+fold_after: 1h
+
 # How long a shutdown waits for calls in flight.
 drain_grace: 10s
 

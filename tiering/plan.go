@@ -117,8 +117,6 @@ type Input struct {
 	// only if some, but not all, of them may expire. Without them, nothing that depends on them
 	// expires. It may be nil.
 	ReadPage func(storage.SegmentID) []Segment
-	// ExpireBefore, if not 0, also expires the segments that were sealed before it.
-	ExpireBefore storage.Time
 	// KeepSmall, if not 0, enables evictions for folding: of small segments behind this many newer
 	// ones in their range unless the policy has a local retention, and see EvictAbove.
 	KeepSmall int
@@ -225,7 +223,7 @@ func (p *planner) planExpiry() {
 	if !pol.Resolved || !p.in.ClockTrusted {
 		return
 	}
-	if !pol.RetentionAge.On && !pol.RetentionBytes.On && p.in.ExpireBefore == 0 {
+	if !pol.RetentionAge.On && !pol.RetentionBytes.On {
 		return
 	}
 	total := uint64(0)
@@ -283,7 +281,7 @@ func (p *planner) planExpiry() {
 
 func (p *planner) isTooOld(s *Segment) bool {
 	age := p.in.Policy.RetentionAge
-	return age.On && p.hasElapsed(s.retentionStart(), age.Value) || s.SealTime < p.in.ExpireBefore
+	return age.On && p.hasElapsed(s.retentionStart(), age.Value)
 }
 
 // skipEmpty advances front[r] past empty and deleted segments.

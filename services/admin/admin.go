@@ -7,6 +7,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
 
@@ -62,8 +63,10 @@ type Deps struct {
 	// Sweep garbage-collects the buckets. See sweep.Service.Buckets.
 	Sweep func(ctx context.Context, dryRun bool) ([]sweep.Swept, error)
 	// Plan returns the uploads, evictions and deletions that a policy would cause for a topic.
-	Plan    func(context.Context, *metadata.Topic, root.Policy) (tiering.Plan, error)
-	Version string
+	Plan func(context.Context, *metadata.Topic, root.Policy) (tiering.Plan, error)
+	// ReadFolded returns the segments of a folded entry.
+	ReadFolded pageReader
+	Version    string
 	// Buckets restricts the buckets that callers may use.
 	Buckets Buckets
 }
@@ -195,7 +198,7 @@ func (s *Service) rangeOf(r *metadata.Range, committed map[storage.SegmentID]sto
 		State:     v1.Range_State(r.State),
 		Start:     uint64(r.Start),
 		SealedEnd: uint64(r.SealedEnd),
-		Segments:  int32(r.Len()),
+		Segments:  int32(min(r.CountSegments(), math.MaxInt32)),
 		BlockedBy: s.deps.Local.Blocked(r.ID),
 		Seq:       r.ID.Seq,
 	}
@@ -203,7 +206,7 @@ func (s *Service) rangeOf(r *metadata.Range, committed map[storage.SegmentID]sto
 		out.Children = append(out.Children, id.String())
 	}
 	for _, seg := range r.Closed {
-		if seg.State == metadata.SegmentSealed && seg.DeleteTime() == 0 {
+		if seg.DeleteTime() == 0 {
 			out.ClosedBytes += seg.DataBytes
 		}
 	}
@@ -292,7 +295,7 @@ func (s *Service) ListSegments(ctx context.Context, req *v1.ListSegmentsRequest)
 	if err != nil {
 		return nil, err
 	}
-	segments, next, err := selectSegments(cmp.Or(req.GetPage(), &v1.PageRequest{}), t)
+	segments, next, err := selectSegments(ctx, cmp.Or(req.GetPage(), &v1.PageRequest{}), t, s.deps.ReadFolded)
 	if err != nil {
 		return nil, err
 	}

@@ -2,6 +2,7 @@ package admin
 
 import (
 	"cmp"
+	"context"
 	"slices"
 	"sort"
 	"strings"
@@ -9,6 +10,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
 )
 
 // selectPage returns the requested page of a list that is sorted by key, or the whole list if p is
@@ -36,10 +38,17 @@ func selectPage[T any](
 	return all[:size], rpc.PageToken(kind, key(all[size-1])), nil
 }
 
-// selectSegments returns the requested page of a topic's segments. It visits none of other pages.
-func selectSegments(p *v1.PageRequest, t *metadata.Topic) (of []*metadata.Segment, next string, err error) {
+type pageReader = func(context.Context, *metadata.Segment) (metadata.Page, error)
+
+// selectSegments returns the requested page of a topic's segments, including folded ones. It visits
+// none of other pages.
+func selectSegments(
+	ctx context.Context, p *v1.PageRequest, t *metadata.Topic, read pageReader,
+) (of []*metadata.Segment, next string, err error) {
 	within := t.UID.String() + "/"
-	key := func(seg *metadata.Segment) string { return strings.TrimPrefix(seg.ID.String(), within) }
+	key := func(seg *metadata.Segment) string { // of the entry's last segment
+		return strings.TrimPrefix(storage.SegmentID{Range: seg.ID.Range, Seq: seg.LastSeq()}.String(), within)
+	}
 	size, after, err := rpc.Page(p, "s:"+within)
 	if err != nil {
 		return nil, "", err
@@ -47,7 +56,23 @@ func selectSegments(p *v1.PageRequest, t *metadata.Topic) (of []*metadata.Segmen
 	follows := func(seg *metadata.Segment) bool { return compareNumericIDs(key(seg), after) > 0 }
 	for _, r := range t.Ranges() {
 		rest := r.Closed[sort.Search(len(r.Closed), func(i int) bool { return follows(r.Closed[i]) }):]
-		of = append(of, rest[:min(len(rest), size+1-len(of))]...)
+		for _, seg := range rest {
+			if seg.State != metadata.SegmentFolded || len(of) == size { // one more only shows that there is more
+				of = append(of, seg)
+			} else if folded, err := read(ctx, seg); err == nil {
+				from := sort.Search(folded.Len(), func(i int) bool { return follows(folded.At(i)) })
+				for i := from; i < folded.Len() && len(of) <= size; i++ {
+					of = append(of, folded.At(i))
+				}
+			} else if len(of) > 0 { // the next request reports it
+				return of, rpc.PageToken("s:"+within, key(of[len(of)-1])), nil
+			} else {
+				return nil, "", err
+			}
+			if len(of) > size {
+				break
+			}
+		}
 		if r.Open != nil && follows(r.Open) {
 			of = append(of, r.Open)
 		}

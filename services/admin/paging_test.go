@@ -107,7 +107,7 @@ func TestSegmentPagesBeginAtTheToken(t *testing.T) {
 	for size := 1; size <= len(all)+1; size++ {
 		var got []*metadata.Segment
 		for p, more := (&v1.PageRequest{PageSize: int32(size)}), true; more; more = p.GetPageToken() != "" {
-			page, next, err := selectSegments(p, topic)
+			page, next, err := selectSegments(t.Context(), p, topic, nil)
 			if err != nil || len(page) != min(size, len(all)-len(got)) || len(page) == 0 {
 				t.Fatalf("pages of %d: %d segments after %d: %v", size, len(page), len(got), err)
 			}

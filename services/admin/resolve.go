@@ -65,7 +65,7 @@ func (s *Service) ResolveSegment(
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "segment %.120q: want an id as ListSegments shows it",
 			req.GetSegment())
 	}
-	if id.Range.Topic != t.UID || t.Segment(id) == nil {
+	if id.Range.Topic != t.UID || t.Segment(id) == nil && t.FoldedAt(id) == nil {
 		return nil, fmt.Errorf("resolve segment %s: topic %s has no such segment: %w",
 			id, t.Name, storage.ErrUnknownSegment)
 	}
@@ -82,7 +82,15 @@ func (s *Service) ResolveSegment(
 		return nil, err
 	}
 	out := &v1.ResolveSegmentResponse{Copies: res.Copies, Advice: res.Advice}
-	if seg := t.Segment(id); seg != nil {
+	seg := t.Segment(id)
+	if folded := t.FoldedAt(id); folded != nil {
+		p, err := s.deps.ReadFolded(ctx, folded)
+		if err != nil {
+			return nil, err
+		}
+		seg = p.Segment(id.Seq)
+	}
+	if seg != nil {
 		out.Segment = s.segmentOf(t, seg, nil) // the committed end of an open segment is not needed
 	}
 	if res.CanLoseFrom != nil {

@@ -60,6 +60,15 @@ func (s *Service) GetTieringStatus(context.Context, *v1.GetTieringStatusRequest)
 		StoredSegments:  uint64(st.Tiered),
 		StoredBytes:     st.TieredBytes,
 		MissingObjects:  uint64(st.Missing),
+		FoldedSegments:  uint64(st.Folded),
+		FoldedAuditAge:  durationpb.New(st.FoldedAudit),
+	}
+	for _, p := range st.BadPages {
+		bad := &v1.BadPage{Bucket: p.Bucket, Key: p.Key, Problem: "missing"}
+		if p.Cause != nil {
+			bad.Problem = storage.Text(p.Cause)
+		}
+		out.BadPages = append(out.BadPages, bad)
 	}
 	for _, b := range st.Buckets {
 		out.Buckets = append(out.Buckets, &v1.BucketStatus{

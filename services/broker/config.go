@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
+	"github.com/malachilog/malachi/tiering/page"
 )
 
 // Config is a broker's settings. Zero values stand for the defaults.
@@ -101,6 +102,11 @@ type Config struct {
 	// DeleteGrace is how long objects stay in the bucket after their segment or topic was deleted.
 	// Default 24 h.
 	DeleteGrace time.Duration
+	// FoldSegments is how many entries of evicted segments are folded into a page together, and how
+	// many of a range's newest small segments keep their local copies by default. Default 64.
+	FoldSegments int
+	// FoldAfter is the minimum time from a segment's seal to its fold. Default 1 h.
+	FoldAfter time.Duration
 	// DrainGrace is how long a shutdown waits for in-flight requests. Default 10 s.
 	DrainGrace time.Duration
 	// Version is the version that the broker reports.
@@ -211,6 +217,12 @@ func (c Config) Validate() error {
 	}
 	if c.ProducerExpiry < 0 || c.DeleteGrace < 0 {
 		fault("producer_expiry %v, delete_grace %v: must not be negative", c.ProducerExpiry, c.DeleteGrace)
+	}
+	if c.FoldSegments < 0 || c.FoldSegments == 1 || c.FoldSegments > page.MaxEntries {
+		fault("fold_segments %d: want 2 to %d", c.FoldSegments, page.MaxEntries)
+	}
+	if c.FoldAfter < 0 {
+		fault("fold_after %v is negative", c.FoldAfter)
 	}
 	if c.DrainGrace < 0 {
 		fault("drain_grace %v is negative", c.DrainGrace)

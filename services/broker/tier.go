@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/tier"
+	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/replication"
@@ -28,6 +29,7 @@ func (b *Broker) newTier() *tier.Service {
 		EphemeralAddress: strings.HasSuffix(b.cfg.RPC, ":0"),
 		ProducerExpiry:   b.cfg.ProducerExpiry,
 		Grace:            b.cfg.DeleteGrace,
+		Fold:             fold.Config{Segments: b.cfg.FoldSegments, After: b.cfg.FoldAfter},
 	}, tier.Deps{
 		ControlPlane: b.cp, Disk: tierDisk{b.store, b}, Policy: b.tierPolicy, Clock: b.clock.Fault, Logger: b.log,
 		Examine: examineBucket, Observe: b.telemetry.Requested,

@@ -41,6 +41,7 @@ func (b *Broker) wireDataPath() {
 		Committed:       b.telemetry.Committed,
 		SegmentMaxBytes: b.segmentMaxBytes,
 		Topic:           b.cp.Await,
+		ReadFolded:      b.tier.Buckets.Page,
 		ReadClosed: func(
 			ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 		) ([]reader.Batch, storage.End, error) {
@@ -77,6 +78,8 @@ func (b *Broker) wireDataPath() {
 		Local:        b.replicas,
 		Store:        b.store,
 		Logger:       b.log,
+		FindFolded:   b.tier.Buckets.Segment,
+		Unfold:       b.tier.Fold.Unfold,
 		CheckObject:  b.tier.Audit.CheckEvictable,
 		Replicas:     func(id storage.BrokerID) repair.Replicas { return b.replicaClientOf(id) },
 	})
@@ -95,15 +98,16 @@ func (b *Broker) wireDataPath() {
 func (b *Broker) wireAPI() {
 	traceWrite, traceRead := b.telemetry.Traces()
 	pages := fetch.New(fetch.Deps{
-		Self:     b.self,
-		Topics:   b.cp,
-		Replicas: b.router,
-		API:      b.apiURLOf,
-		Servers:  b.listAPIURLs,
-		Blocked:  b.coord.Blocked,
-		Closing:  b.closing,
-		Observe:  b.telemetry.Fetched,
-		Trace:    traceRead,
+		Self:       b.self,
+		Topics:     b.cp,
+		Replicas:   b.router,
+		ReadFolded: b.tier.Buckets.Page,
+		API:        b.apiURLOf,
+		Servers:    b.listAPIURLs,
+		Blocked:    b.coord.Blocked,
+		Closing:    b.closing,
+		Observe:    b.telemetry.Fetched,
+		Trace:      traceRead,
 	})
 	b.groups = groups.New(groups.Deps{Records: b.cp, Fetch: pages, Logger: b.log})
 	b.decommission = decommission.New(decommission.Deps{
@@ -131,6 +135,7 @@ func (b *Broker) wireAPI() {
 			Tier:         b.tier,
 			Restore:      b.tier.Restore,
 			Sweep:        b.tier.Sweep.SweepBuckets,
+			ReadFolded:   b.tier.Buckets.Page,
 			Plan:         b.previewTiering,
 			Version:      b.cfg.Version,
 			Buckets:      b.cfg.allowedBuckets(),
@@ -164,6 +169,8 @@ func (b *Broker) registerGauges() error {
 				StoredBytes:  st.TieredBytes,
 				Oldest:       st.Oldest,
 				Missing:      st.Missing,
+				Folded:       st.Folded,
+				FoldedAudit:  st.FoldedAudit,
 				Trusted:      st.Clock == "",
 			}
 		},

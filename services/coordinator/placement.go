@@ -60,7 +60,7 @@ func (c *Coordinator) refreshCache(ctx context.Context, t *metadata.Topic) error
 func findLastSegment(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
 	seen := map[storage.RangeID]bool{r.ID: true} // splits and merges create many paths to one ancestor
 	for next := []*metadata.Range{r}; len(next) > 0; next = next[1:] {
-		if last := next[0].Last(); last != nil {
+		if last := next[0].Last(); last != nil && last.State != metadata.SegmentFolded {
 			return last
 		}
 		for _, p := range next[0].Parents {

@@ -78,6 +78,8 @@ type Deps struct {
 	Self     storage.BrokerID
 	Topics   Topics
 	Replicas Replicas
+	// ReadFolded returns the segments of a folded entry, from its page in the bucket.
+	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
 	// API returns a broker's base URL, or "", and Servers those of all brokers. If nil, responses
 	// do not mention other brokers.
 	API     func(storage.BrokerID) string

@@ -104,51 +104,59 @@ func (s *Service) latestFrontier(ctx context.Context, t *metadata.Topic) (fronti
 func (s *Service) seekTime(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, at storage.Time) error {
 	for i := range f.Positions {
 		r := t.Range(f.Positions[i].Range)
-		if err := s.seekRange(ctx, t, r, &f.Positions[i], at); err != nil {
+		segs := r.Closed
+		if r.Open != nil {
+			segs = append(segs[:len(segs):len(segs)], r.Open)
+		}
+		if _, err := s.seekSegments(ctx, t, segs, &f.Positions[i], at); err != nil {
 			return s.asBlockedError(r, err)
 		}
 	}
 	return nil
 }
 
-func (s *Service) seekRange(
-	ctx context.Context, t *metadata.Topic, r *metadata.Range, p *frontier.Position, at storage.Time,
-) error {
-	segs := r.Closed
-	if r.Open != nil {
-		segs = append(segs[:len(segs):len(segs)], r.Open)
-	}
+// seekSegments moves p through consecutive entries, and reports whether it stopped in one.
+func (s *Service) seekSegments(
+	ctx context.Context, t *metadata.Topic, segs []*metadata.Segment, p *frontier.Position, at storage.Time,
+) (found bool, _ error) {
 	for _, seg := range segs {
 		most := storage.MaxOffset
 		expired := seg.DeleteTime() != 0 // its entry outlives its replicas
-		if seg.State == metadata.SegmentAbandoned ||
-			seg.State == metadata.SegmentSealed && (seg.SealTime < at || expired) {
-			if seg.State == metadata.SegmentSealed {
-				p.Offset = seg.End.Next()
-			}
+		if seg.State != metadata.SegmentOpen && (seg.SealTime < at || expired || !seg.End.Holds(seg.Base)) {
+			p.Offset = seg.End.Next()
 			continue // a seal's time is not before its last append
+		}
+		if seg.State == metadata.SegmentFolded {
+			folded, err := s.readFolded(ctx, t, seg)
+			if err == nil {
+				found, err = s.seekSegments(ctx, t, folded.Segments(), p, at)
+			}
+			if found || err != nil {
+				return found, err
+			}
+			continue
 		}
 		if seg.State == metadata.SegmentOpen {
 			end, err := s.deps.Replicas.Committed(ctx, seg)
 			if err != nil {
-				return err
+				return false, err
 			}
 			if end == storage.EndBefore(seg.Base) {
 				p.Offset = seg.Base
-				return nil
+				return true, nil
 			}
 			most = end.Next()
 		}
 		o, err := s.offsetAt(ctx, seg, at)
 		if err != nil {
-			return s.confirmMissingObject(ctx, t, seg, err)
+			return false, s.confirmMissingObject(ctx, t, seg, err)
 		}
 		p.Offset = min(o, most) // uncommitted records may be discarded and their offsets reused
 		if seg.State == metadata.SegmentOpen || seg.End.Holds(o) {
-			return nil
+			return true, nil
 		}
 	}
-	return nil
+	return false, nil
 }
 
 // offsetAt returns the offset for a time in a segment. If lost records may be from that time, it
@@ -180,7 +188,10 @@ func (s *Service) confirmMissingObject(ctx context.Context, t *metadata.Topic, s
 	if r == nil {
 		return err
 	}
-	same := r.SegmentAt(seg.Base)
+	same, readErr := s.segmentAt(ctx, now, r, seg.Base)
+	if readErr != nil {
+		return readErr
+	}
 	if same == nil || same.ID != seg.ID || same.Object == nil || same.Object.Attempt != seg.Object.Attempt ||
 		same.Object.Bucket != seg.Object.Bucket ||
 		!slices.Equal(same.Replicas, seg.Replicas) {
@@ -341,7 +352,10 @@ func (s *Service) readPosition(
 		p.Offset = r.Start
 	}
 	for !b.full() && p.Offset < end {
-		seg := r.SegmentAt(p.Offset)
+		seg, err := s.segmentAt(ctx, t, r, p.Offset)
+		if err != nil {
+			return s.asBlockedError(r, err)
+		}
 		if seg == nil {
 			return s.checkEnd(ctx, t, f, p, r.SealedEnd)
 		}

@@ -102,7 +102,10 @@ func (s *Server) fillOverview(o *overview, prefix, after string) {
 	}
 	for _, t := range topics {
 		e := pageTopic{
-			Name: t.Name, Policy: cmp.Or(t.Policy, root.DefaultPolicy), Ranges: len(t.Owners()), Segments: t.Segments(),
+			Name:     t.Name,
+			Policy:   cmp.Or(t.Policy, root.DefaultPolicy),
+			Ranges:   len(t.Owners()),
+			Segments: t.CountSegments(),
 		}
 		e.Written, e.Read = s.formatRates(t.UID)
 		for _, r := range t.Owners() {

@@ -87,11 +87,15 @@ type Deps struct {
 	// CheckObject returns nil if the object of a segment is intact in the bucket and local copies
 	// may be evicted.
 	CheckObject func(context.Context, *metadata.Segment) error
-	Peers       *rpc.Peers
-	Copies      Copies
-	Local       upkeep.Local
-	Store       upkeep.Store
-	Logger      *slog.Logger
+	// FindFolded reads the entry of a folded segment from its page, and Unfold restores it in the
+	// metadata: see buckets.Buckets.Segment and fold.Service.Unfold.
+	FindFolded func(context.Context, *metadata.Topic, storage.SegmentID) (*metadata.Segment, error)
+	Unfold     func(ctx context.Context, t *metadata.Topic, id storage.SegmentID, n int) (*metadata.Topic, error)
+	Peers      *rpc.Peers
+	Copies     Copies
+	Local      upkeep.Local
+	Store      upkeep.Store
+	Logger     *slog.Logger
 }
 
 // Service repairs sealed segments. It is safe for concurrent use.

@@ -96,6 +96,11 @@ func (s *Service) resolveLocally(
 		return Resolution{}, fmt.Errorf("resolve %s: %w", id, err)
 	}
 	seg := t.Segment(id)
+	if t.FoldedAt(id) != nil {
+		if seg, err = s.deps.FindFolded(ctx, t, id); err != nil {
+			return Resolution{}, fmt.Errorf("resolve %s: %w", id, err)
+		}
+	}
 	switch {
 	case seg == nil:
 		return Resolution{}, fmt.Errorf("resolve %s: %w", id, storage.ErrUnknownSegment)
@@ -143,6 +148,11 @@ func (s *Service) resolveSealed(
 	}
 	if h.recoverable.End > storage.EndBefore(seg.Base) {
 		cmd.DataBytes, cmd.Digest = uint64(h.recoverable.Bytes), h.recoverable.Digest
+	}
+	if t.FoldedAt(seg.ID) != nil { // only now, or it would be folded again during the inspection
+		if _, err := s.deps.Unfold(ctx, t, seg.ID, 1); err != nil {
+			return out, err
+		}
 	}
 	if _, err := s.deps.ControlPlane.ResolveSegment(ctx, cmd); err != nil {
 		return out, err

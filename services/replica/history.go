@@ -74,17 +74,8 @@ func (h *producerHistory) loadRangeTable(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time,
 	known map[storage.RangeID]*producers.Table,
 ) (*producers.Table, error) {
-	for _, seg := range slices.Backward(r.Closed) {
-		switch {
-		case seg.ID.Seq >= before || !seg.HasData():
-		case seg.CreateTime == 0, seg.DeleteTime() != 0,
-			now-seg.SealTime > storage.Time(max(minDedupWindow, h.cfg.ProducerExpiry)):
-			// Restored, deleted or too old.
-			return producers.NewTable(), nil
-		default:
-			expired := len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
-			return h.readTable(ctx, seg, expired)
-		}
+	if table, err := h.loadLastTable(ctx, r.Closed, before, now); table != nil || err != nil {
+		return table, err
 	}
 	var all []*producers.Table
 	for _, parent := range r.Parents {
@@ -102,6 +93,35 @@ func (h *producerHistory) loadRangeTable(
 		all = append(all, table)
 	}
 	return producers.Join(r.Slice, all...), nil
+}
+
+// loadLastTable returns the table of the last non-empty segment before a seq, or nil if there is
+// none.
+func (h *producerHistory) loadLastTable(
+	ctx context.Context, entries []*metadata.Segment, before uint32, now storage.Time,
+) (*producers.Table, error) {
+	for _, seg := range slices.Backward(entries) {
+		folded := seg.Folded() != nil && seg.Folded().Segments > 0
+		switch {
+		case seg.ID.Seq >= before || !seg.HasData() && !folded:
+		case seg.CreateTime == 0, seg.DeleteTime() != 0,
+			now-seg.SealTime > storage.Time(max(minDedupWindow, h.cfg.ProducerExpiry)):
+			// Restored, deleted or too old.
+			return producers.NewTable(), nil
+		case folded: // the newest segment is never folded, but it can be declared lost
+			p, err := h.deps.ReadFolded(ctx, seg)
+			if err != nil {
+				return nil, err
+			}
+			if table, err := h.loadLastTable(ctx, p.Segments(), before, now); table != nil || err != nil {
+				return table, err
+			}
+		default:
+			expired := len(seg.Replicas) == 0 && now-seg.SealTime > storage.Time(h.cfg.ProducerExpiry)
+			return h.readTable(ctx, seg, expired)
+		}
+	}
+	return nil, nil
 }
 
 // readTable returns the table at exactly the sealed end of a segment, ignoring any excess data in a
@@ -194,7 +214,7 @@ func (h *producerHistory) checkDurable(ctx context.Context, at producers.Locatio
 	case !end.Holds(at.Last):
 		return fmt.Errorf("the batch was written, but declared lost with segment %s: %w",
 			seg.ID, storage.ErrOutcomeUnknown)
-	case seg.Object != nil, !seg.Thin && seg.SealReason != metadata.SealOperator:
+	case seg.Place() != nil, !seg.Thin && seg.SealReason != metadata.SealOperator:
 		return nil
 	}
 	whole := 0

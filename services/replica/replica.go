@@ -115,6 +115,8 @@ type Deps struct {
 	ReadClosed func(
 		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
+	// ReadFolded returns the segments of a folded entry. It is required if Topic is set.
+	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
 	// Committed receives the commit latency of each batch. It is optional and must not block.
 	Committed func(waited time.Duration)
 	// Now reads the clock; only differences of it are used, for append times within one segment.

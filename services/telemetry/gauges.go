@@ -46,8 +46,11 @@ type Tier struct {
 	WaitingBytes, StoredBytes uint64
 	// Oldest is the age of the oldest acknowledged data that awaits upload.
 	Oldest  time.Duration
-	Missing int  // objects
-	Trusted bool // this broker's clock
+	Missing int // objects
+	Folded  int // segments
+	// FoldedAudit is the age of the last complete check of their objects.
+	FoldedAudit time.Duration
+	Trusted     bool // this broker's clock
 }
 
 // GroupLag is how far a consumer group is behind: in records, and by the age of the oldest of them.
@@ -193,8 +196,14 @@ func (t *Telemetry) Observe(g Gauges) error {
 		func(l *snapshot) int64 { return int64(l.tier.WaitingBytes) })
 	s.addGauge("malachi.tier.stored", "By", "Size of all uploaded segments, according to the metadata.",
 		func(l *snapshot) int64 { return int64(l.tier.StoredBytes) })
-	s.addGauge("malachi.tier.missing", "{object}", "Objects that this broker's last check did not find in the bucket.",
+	s.addGauge("malachi.tier.missing", "{object}",
+		"Objects and pages that this broker's last check did not find in the bucket.",
 		func(l *snapshot) int64 { return int64(l.tier.Missing) })
+	s.addGauge("malachi.tier.folded", "{segment}", "Segments whose metadata entries are in pages in the bucket.",
+		func(l *snapshot) int64 { return int64(l.tier.Folded) })
+	s.addGauge("malachi.tier.folded_audit_age", "s",
+		"Time since this broker began its last complete check of the objects of folded segments.",
+		func(l *snapshot) int64 { return int64(l.tier.FoldedAudit / time.Second) })
 	s.addGauge("malachi.clock.trusted", "1",
 		"1 while this broker's clock agrees with the others. Retention is suspended at 0.", func(l *snapshot) int64 {
 			return boolToInt(l.tier.Trusted)

@@ -110,10 +110,10 @@ func (s *Service) FlushTo(ctx context.Context, name, cursor string, progress fun
 	}
 }
 
-// verifyFlushed checks that the bucket has all of the topic's objects below until, and then writes
-// the manifests. If some are missing, it schedules their re-upload and returns their count. Errors:
-// storage.ErrCorrupt (a missing object has no replica), storage.ErrUnavailable, or those of
-// manifests.Service.WriteTopic.
+// verifyFlushed checks that the bucket has the topic's pages and unfolded objects below until, and
+// then writes the manifests. It schedules the re-upload of missing objects and counts them. Errors:
+// storage.ErrCorrupt (a page is missing, or an object without a replica), storage.ErrUnavailable,
+// or those of manifests.Service.WriteTopic.
 func (s *Service) verifyFlushed(
 	ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End,
 ) (replaced int, err error) {
@@ -137,9 +137,16 @@ func (s *Service) verifyFlushed(
 			return 0, fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
 		}
 	}
+	pageErr := s.Audit.FindMissingPage(ctx, t)
+	if pageErr != nil && !errors.Is(pageErr, storage.ErrCorrupt) {
+		return 0, pageErr
+	}
 	_, err = s.Manifests.WriteTopic(ctx, t.Name, t.UID)
 	if err == nil && s.Topics.Place(s.Topics.Policy(t).Bucket) == s.Topics.Place(s.cfg.Bucket) {
 		err = s.Manifests.WriteCluster(ctx)
+	}
+	if err == nil && pageErr != nil {
+		err = fmt.Errorf("flush topic %s: %w; the rest is flushed", t.Name, pageErr)
 	}
 	if err != nil || len(lost) == 0 {
 		return 0, err

@@ -7,6 +7,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/page"
 )
 
 // Status is this broker's view of tiered storage for all topics.
@@ -21,8 +22,14 @@ type Status struct {
 	// Tiered and TieredBytes count the uploaded segments.
 	Tiered      int
 	TieredBytes uint64
-	// Missing counts the objects that this broker found missing or corrupt since it started.
-	Missing int
+	// Folded counts the uploaded segments whose entries are in pages.
+	Folded int
+	// FoldedAudit is the age of this broker's last complete check of their objects.
+	FoldedAudit time.Duration
+	// Missing counts the objects and pages that this broker found missing or corrupt since it
+	// started.
+	Missing  int
+	BadPages []*page.Error
 	// Clock describes a clock problem that suspends retention, or is empty.
 	Clock string
 	// Buckets are those that this broker has open, or cannot open.
@@ -31,10 +38,18 @@ type Status struct {
 
 // Status computes the status from the cached metadata.
 func (s *Service) Status() Status {
-	out := Status{Clock: s.Topics.ClockFault()}
+	out := Status{
+		Clock: s.Topics.ClockFault(), BadPages: s.Buckets.BadPages(), FoldedAudit: s.Audit.FoldedRoundAge(),
+	}
+	out.Missing = len(out.BadPages)
 	now := s.Topics.Now()
 	oldest := storage.Time(0)
 	bad := s.Audit.BadObjects()
+	for id := range bad {
+		if t := s.Topics.Active(id.Range.Topic); t != nil && t.FoldedAt(id) != nil && t.FoldedAt(id).DeleteTime() == 0 {
+			out.Missing++
+		}
+	}
 	from := func(at storage.Time) {
 		if oldest == 0 || at < oldest {
 			oldest = at
@@ -48,7 +63,11 @@ func (s *Service) Status() Status {
 					seg.DeleteTime() == 0 {
 					out.Missing++
 				}
-				switch {
+				switch f := seg.Folded(); {
+				case f != nil:
+					out.Folded += int(f.Segments)
+					out.Tiered += int(f.Segments)
+					out.TieredBytes += f.ObjectBytes
 				case seg.Object != nil && !seg.Outdated():
 					out.Tiered++
 					out.TieredBytes += seg.Object.Bytes

@@ -188,6 +188,7 @@ func New(cfg Config, deps Deps) *Service {
 		Buckets:      s.Buckets,
 		Upload:       s.Upload,
 		ControlPlane: cp,
+		Fold:         s.Fold,
 		Check:        deps.Disk.Check,
 		SeeObject:    deps.SeeObject,
 		Logger:       log,

@@ -59,6 +59,14 @@ func (r *Range) CountSegments() int {
 	return n
 }
 
+// CountSegments is like Segments, but counts each segment of a folded entry.
+func (t *Topic) CountSegments() (n int) {
+	for _, r := range t.ranges {
+		n += r.CountSegments()
+	}
+	return n
+}
+
 // closedIndex returns the index of the first entry that does not end before seq.
 func (r *Range) closedIndex(seq uint32) int {
 	return sort.Search(len(r.Closed), func(i int) bool { return r.Closed[i].LastSeq() >= seq })
@@ -165,6 +173,14 @@ func (p Page) Segments() []*Segment {
 // Index returns the index of the first segment whose seq is at least seq, or Len.
 func (p Page) Index(seq uint32) int {
 	return sort.Search(p.Len(), func(i int) bool { return p.entries[i].Seq >= seq })
+}
+
+// Segment returns the segment of this seq, or nil.
+func (p Page) Segment(seq uint32) *Segment {
+	if i := p.Index(seq); i < p.Len() && p.entries[i].Seq == seq {
+		return p.At(i)
+	}
+	return nil
 }
 
 // IndexAt returns the index of the first segment that ends after offset o, or Len.

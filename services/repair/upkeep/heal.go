@@ -137,17 +137,37 @@ func (u *Upkeep) Heal(ctx context.Context) (came bool) {
 			found = true
 		case !mine && !comes && held[seg.ID] && u.confirmReassigned(ctx, t, seg.ID):
 			found = true
-			if err := u.deps.Own.Drop(ctx, seg.ID); err != nil && ctx.Err() == nil {
-				u.deps.Logger.WarnContext(ctx, "failed to delete a reassigned replica",
-					"segment", seg.ID.String(), "error", err)
-			}
+			u.dropReassigned(ctx, seg.ID)
 		}
 		if ctx.Err() != nil {
 			break
 		}
 	}
+	found = u.dropFolded(ctx, held) || found
 	u.healed = !found && ctx.Err() == nil
 	return u.runRepairs(ctx, repairs)
+}
+
+// dropFolded deletes the local replicas of folded segments, and reports whether there were any. An
+// unfolded segment can get replicas again, so the cache is not enough.
+func (u *Upkeep) dropFolded(ctx context.Context, held map[storage.SegmentID]bool) (found bool) {
+	for id := range held {
+		t, ok := u.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
+		if !ok || t.FoldedAt(id) == nil || ctx.Err() != nil {
+			continue
+		}
+		found = true
+		if now, err := u.deps.ControlPlane.ReadTopic(ctx, t.Name); err == nil && now.FoldedAt(id) != nil {
+			u.dropReassigned(ctx, id)
+		}
+	}
+	return found
+}
+
+func (u *Upkeep) dropReassigned(ctx context.Context, id storage.SegmentID) {
+	if err := u.deps.Own.Drop(ctx, id); err != nil && ctx.Err() == nil {
+		u.deps.Logger.WarnContext(ctx, "failed to delete a reassigned replica", "segment", id.String(), "error", err)
+	}
 }
 
 // repair is a replica that this broker has to fetch.

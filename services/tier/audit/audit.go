@@ -6,6 +6,9 @@
 // replica the object is kept, because it may be the only data left. A corrupt footer is rebuilt
 // from the object's own batches.
 //
+// Pages are verified daily. The objects of folded segments are compared with listings instead, at a
+// fixed request rate.
+//
 // Run owns the goroutines. No mutex is held during I/O. Findings are kept in memory and
 // rediscovered after a restart.
 package audit
@@ -14,11 +17,13 @@ import (
 	"context"
 	"log/slog"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/services/tier/upload"
 	"github.com/malachilog/malachi/storage"
@@ -36,6 +41,7 @@ type Deps struct {
 	Topics       *topics.View
 	Buckets      *buckets.Buckets
 	Upload       *upload.Service
+	Fold         *fold.Service
 	ControlPlane ControlPlane
 	// Check verifies the local replica of a sealed segment against the metadata.
 	Check func(*metadata.Segment) error
@@ -56,11 +62,13 @@ type Service struct {
 	missing  missingQueue
 	rewrites chan storage.SegmentID
 	findings findings
+	// foldedRound is the start of the last complete round of foldedLoop.
+	foldedRound atomic.Int64
 }
 
 // New returns a service that scrubs at the given interval. It does no I/O.
 func New(every time.Duration, deps Deps) *Service {
-	return &Service{
+	s := &Service{
 		every:    every,
 		deps:     deps,
 		log:      deps.Logger,
@@ -76,12 +84,15 @@ func New(every time.Duration, deps Deps) *Service {
 			ids: make(chan storage.SegmentID, missingQueueSize), tried: map[storage.SegmentID]time.Time{},
 		},
 	}
+	s.foldedRound.Store(time.Now().UnixNano())
+	return s
 }
 
 // Run audits objects until ctx is done.
 func (s *Service) Run(ctx context.Context) {
 	var loops sync.WaitGroup
 	loops.Go(func() { s.scrubLoop(ctx) })
+	loops.Go(func() { s.foldedLoop(ctx) })
 	loops.Go(func() { s.deepScrubLoop(ctx) })
 	loops.Go(func() { s.rewriteLoop(ctx) })
 	loops.Go(func() { s.repairMissingLoop(ctx) })

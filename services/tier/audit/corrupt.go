@@ -45,14 +45,17 @@ func (s *Service) rewriteObject(ctx context.Context, id storage.SegmentID) error
 	if t == nil || s.topics.Paused() {
 		return nil
 	}
-	seg := t.Segment(id)
-	if seg == nil || seg.Object == nil || seg.Object.Origin != nil || seg.Outdated() || seg.DeleteTime() != 0 {
+	seg := s.lookupTiered(ctx, id)
+	if seg == nil || seg.Object.Origin != nil || seg.Outdated() {
 		return nil // not ours, or about to be replaced or deleted
 	}
 	ctx, cancel := context.WithTimeout(ctx, upload.Timeout)
 	defer cancel()
 	b, err := s.buckets.ForSegment(ctx, seg)
 	if err != nil {
+		return err
+	}
+	if t, err = s.deps.Fold.Unfold(ctx, t, id, 1); err != nil {
 		return err
 	}
 	if err := s.deps.Upload.Copy(ctx, b, t, seg, s.topics.Policy(t)); err != nil {

@@ -82,7 +82,7 @@ func (s *Service) objectExists(ctx context.Context, seg *metadata.Segment) (bool
 // schedules a repair. Errors: storage.ErrConflict (this broker's metadata has a different object or
 // none), storage.ErrUnavailable.
 func (s *Service) SeeObject(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error) {
-	seg := s.lookupTiered(id)
+	seg := s.lookupTiered(ctx, id)
 	if seg == nil || seg.Object.Attempt != attempt {
 		return false, fmt.Errorf("object %d of segment %s does not match this broker's metadata: %w",
 			attempt, id, storage.ErrConflict)
@@ -94,13 +94,14 @@ func (s *Service) SeeObject(ctx context.Context, id storage.SegmentID, attempt u
 	return seen, err
 }
 
-// lookupTiered returns the segment if it has an object and is not deleted, or nil.
-func (s *Service) lookupTiered(id storage.SegmentID) *metadata.Segment {
+// lookupTiered returns the segment if it has an object and is not deleted, or nil. It also
+// returns nil if the segment is folded and its page is unreadable.
+func (s *Service) lookupTiered(ctx context.Context, id storage.SegmentID) *metadata.Segment {
 	t := s.topics.Active(id.Range.Topic)
 	if t == nil {
 		return nil
 	}
-	if seg := t.Segment(id); seg != nil && seg.Object != nil && seg.DeleteTime() == 0 {
+	if seg, _ := s.buckets.Segment(ctx, t, id); seg != nil && seg.Object != nil && seg.DeleteTime() == 0 {
 		return seg
 	}
 	return nil
@@ -108,7 +109,7 @@ func (s *Service) lookupTiered(id storage.SegmentID) *metadata.Segment {
 
 // repairMissing confirms that an object is missing and has the responsible broker re-upload it.
 func (s *Service) repairMissing(ctx context.Context, id storage.SegmentID) error {
-	seg := s.lookupTiered(id)
+	seg := s.lookupTiered(ctx, id)
 	if seg == nil || s.topics.Paused() { // the operator may be about to move the bucket
 		return nil
 	}
@@ -160,16 +161,18 @@ func (s *Service) ConfirmMissingOnPeers(ctx context.Context, seg *metadata.Segme
 	return nil
 }
 
-// FindMissing returns the topic's segments below until whose objects are missing, stopping once the
-// repair queue would be full. It lists the bucket, which is cheap, and confirms each miss with a
-// HEAD request.
+// location is a key prefix in a bucket.
+type location struct {
+	b      *buckets.Bucket
+	prefix string
+}
+
+// FindMissing returns the topic's unfolded segments below until whose objects are missing, stopping
+// once the repair queue would be full. It lists the bucket, which is cheap, and confirms each miss
+// with a HEAD request.
 func (s *Service) FindMissing(
 	ctx context.Context, t *metadata.Topic, until map[storage.RangeID]storage.End,
 ) (out []*metadata.Segment, err error) {
-	type location struct {
-		b      *buckets.Bucket
-		prefix string
-	}
 	wanted := map[location]map[string]*metadata.Segment{}
 	for _, r := range t.Ranges() {
 		for _, seg := range r.Closed {
@@ -180,10 +183,7 @@ func (s *Service) FindMissing(
 			if err != nil {
 				return nil, err
 			}
-			f := location{b, tiering.TopicPrefix(s.buckets.Cluster, t.UID)}
-			if o := seg.Object.Origin; o != nil {
-				f.prefix = tiering.TopicPrefix(o.Cluster, o.Topic)
-			}
+			f := location{b, s.topicPrefix(seg, tiering.TopicPrefix)}
 			if wanted[f] == nil {
 				wanted[f] = map[string]*metadata.Segment{}
 			}
@@ -192,14 +192,8 @@ func (s *Service) FindMissing(
 	}
 	copies := 0
 	for f, objects := range wanted {
-		err := objectstore.Each(ctx, f.b, f.prefix, func(o objectstore.Info) error {
-			if seg := objects[o.Key]; seg != nil && o.Size == int64(seg.Object.Bytes) {
-				delete(objects, o.Key)
-			}
-			return nil
-		})
-		if err != nil {
-			return nil, buckets.ToStorageError(err)
+		if err := removeListed(ctx, f.b, f.prefix, objects, nil); err != nil {
+			return nil, err
 		}
 		for _, seg := range objects {
 			seen, err := s.objectExists(ctx, seg)

@@ -34,22 +34,26 @@ func (s *Service) scrubLoop(ctx context.Context) {
 	}
 }
 
-// Scrub checks each object assigned to this broker once.
+// Scrub checks each page and each unfolded object assigned to this broker once.
 func (s *Service) Scrub(ctx context.Context) {
 	for _, seg := range s.assignedSegments() {
-		s.scrubObject(ctx, seg)
+		if seg.State != metadata.SegmentFolded {
+			s.scrubObject(ctx, seg)
+		} else if s.isRetained(seg) {
+			_, _ = s.buckets.CheckPage(ctx, seg) // it logs and records a bad page
+		}
 		if pause.For(ctx, scrubPause) != nil {
 			return
 		}
 	}
 }
 
-// assignedSegments returns the segments that this broker audits. The list starts at a random index,
+// assignedSegments returns the entries that this broker audits. The list starts at a random index,
 // so that interrupted rounds do not always skip the same objects.
 func (s *Service) assignedSegments() (out []*metadata.Segment) {
 	for t := range s.topics.All() {
 		for seg := range topics.SealedSegments(t) {
-			if seg.Object != nil && seg.DeleteTime() == 0 && s.auditorOf(seg) == s.topics.Self {
+			if seg.Place() != nil && seg.DeleteTime() == 0 && s.auditorOf(seg) == s.topics.Self {
 				out = append(out, seg)
 			}
 		}
@@ -82,7 +86,7 @@ func (s *Service) scrubObject(ctx context.Context, seg *metadata.Segment) {
 		s.findings.setMissing(seg, false)
 		return
 	}
-	if now := s.lookupTiered(seg.ID); now == nil || now.Object != seg.Object {
+	if !s.hasSameObject(ctx, seg) {
 		return // the metadata has changed
 	}
 	switch {
@@ -96,6 +100,12 @@ func (s *Service) scrubObject(ctx context.Context, seg *metadata.Segment) {
 			"bucket", seg.Object.Bucket, "object", s.buckets.Key(seg), "copies", len(seg.Replicas), "error", err)
 		s.requestReupload(ctx, seg)
 	}
+}
+
+// hasSameObject reports whether the cached metadata still records seg's object.
+func (s *Service) hasSameObject(ctx context.Context, seg *metadata.Segment) bool {
+	now := s.lookupTiered(ctx, seg.ID)
+	return now != nil && *now.Object == *seg.Object
 }
 
 const (
@@ -119,8 +129,25 @@ func (s *Service) deepScrubLoop(ctx context.Context) {
 // deepScrub fully verifies each assigned object that has no store checksum.
 func (s *Service) deepScrub(ctx context.Context) {
 	summed := map[string]bool{} // buckets whose stores keep checksums
-	for _, seg := range s.assignedSegments() {
-		if now := s.lookupTiered(seg.ID); now == nil || now.Object != seg.Object || summed[seg.Object.Bucket] {
+	for _, entry := range s.assignedSegments() {
+		segs := []*metadata.Segment{entry}
+		if summed[entry.Place().Bucket] || ctx.Err() != nil {
+			continue
+		}
+		if entry.State == metadata.SegmentFolded {
+			p, err := s.buckets.Page(ctx, entry)
+			if err != nil {
+				continue
+			}
+			segs = p.Segments()
+		}
+		s.deepScrubSegments(ctx, segs, summed)
+	}
+}
+
+func (s *Service) deepScrubSegments(ctx context.Context, segs []*metadata.Segment, summed map[string]bool) {
+	for _, seg := range segs {
+		if seg.Object == nil || summed[seg.Object.Bucket] || !s.hasSameObject(ctx, seg) {
 			continue // the metadata has changed, or the store has checksums
 		}
 		b, err := s.buckets.ForSegment(ctx, seg)

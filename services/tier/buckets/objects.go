@@ -153,7 +153,14 @@ func (bs *Buckets) readAhead(ctx context.Context, seg *metadata.Segment, pace co
 		return
 	}
 	for n := range coldread.Pace(coldread.MaxObjectsAhead) {
-		seg = r.SegmentAt(seg.End.Next())
+		at := seg.End.Next()
+		if seg = r.SegmentAt(at); seg != nil && seg.State == metadata.SegmentFolded {
+			p, ok := bs.CachedPage(seg) // the reader fetches the next page when it gets there
+			if !ok {
+				return
+			}
+			seg = p.At(p.IndexAt(at))
+		}
 		if seg == nil || seg.Object == nil || len(seg.Replicas) > 0 {
 			return
 		}

@@ -164,10 +164,7 @@ func (bs *Buckets) Segment(ctx context.Context, t *metadata.Topic, id storage.Se
 	if err != nil {
 		return nil, err
 	}
-	if i := p.Index(id.Seq); i < p.Len() && p.At(i).ID == id {
-		return p.At(i), nil
-	}
-	return nil, nil
+	return p.Segment(id.Seq), nil
 }
 
 // BadPages returns the pages that the metadata refers to and that this broker found missing or

@@ -59,16 +59,6 @@ func (s *Service) Preview(ctx context.Context, t *metadata.Topic, p tiering.Poli
 	return then, err
 }
 
-// PlanExpiry returns the Advance actions that expire the segments sealed before a time, whatever
-// the policy says, and their totals. Pass each to AdvanceStart. Errors: those of
-// buckets.Buckets.Page.
-func (s *Service) PlanExpiry(ctx context.Context, t *metadata.Topic, before storage.Time) (tiering.Plan, error) {
-	return makePlan(ctx, t, tiering.Input{
-		ClockTrusted: true, Policy: tiering.Policy{Resolved: true}, Ranges: topics.Ranges(t, nil),
-		ExpireBefore: before, Terse: true,
-	}, s.deps.ReadPage)
-}
-
 // AdvanceStart expires a range's segments before start, which must be the end of one of them. If
 // that segment is folded, it first splits the folded entry. Errors: storage.ErrConflict (t is
 // outdated; plan again), those of buckets.Buckets.Page, and those of a proposal.

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/page"
 )
 
 // verdict classifies an object key according to the metadata.
@@ -36,7 +37,10 @@ type options struct {
 	// Classify classifies a segment's object, and ClassifyTopic a topic's manifests. They may
 	// return a DeleteReason only if it can never be undone.
 	Classify      func(tiering.Name) verdict
+	ClassifyPage  func(storage.RangeID, page.Ref) verdict
 	ClassifyTopic func(storage.TopicUID) verdict
+	// Resume limits the listings of objects and pages, and is advanced.
+	Resume *cursors
 	// Grace is how long an obsolete object is kept after both its creation and Since.
 	Grace time.Duration
 	Now   time.Time
@@ -86,12 +90,15 @@ type sweeper struct {
 	o   options
 	out Report
 	due []Item
+	// partial is set if this sweep lists only some of the objects and pages.
+	partial bool
 }
 
 // sweepBucket sweeps one bucket. On an objectstore error it returns a partial report.
 func sweepBucket(ctx context.Context, b objectstore.Bucket, o options) (Report, error) {
-	s := &sweeper{b: b, o: o}
-	err := s.sweepSegments(ctx)
+	s := &sweeper{b: b, o: o, partial: o.Resume.isPartial()}
+	err := s.sweepData(ctx, o.Resume, tiering.SegmentPrefix(o.Cluster), page.Prefix(o.Cluster))
+	s.partial = s.partial || o.Resume.isPartial()
 	if err == nil {
 		err = s.sweepUploads(ctx)
 	}
@@ -110,30 +117,61 @@ func sweepBucket(ctx context.Context, b objectstore.Bucket, o options) (Report, 
 	return s.out, nil
 }
 
-// sweepSegments classifies all segment objects and queues obsolete ones for deletion.
-func (s *sweeper) sweepSegments(ctx context.Context) error {
-	return objectstore.Each(ctx, s.b, tiering.SegmentPrefix(s.o.Cluster), func(o objectstore.Info) error {
-		item := Item{Key: o.Key, Bytes: o.Size}
-		n, err := tiering.ParseKey(s.o.Cluster, o.Key)
-		if err != nil {
-			s.out.Strange.Add(item)
-			return nil
-		}
-		v := s.o.Classify(n)
-		item.Why = v.DeleteReason
-		switch {
-		case v.DeleteReason == "" && v.Live:
-			s.out.Live.Count++
-			s.out.Live.Bytes += item.Bytes
-		case v.DeleteReason == "":
-			s.out.Unknown.Add(item)
-		case v.Held || s.withinGrace(v.Since) || s.withinGrace(o.Modified):
-			s.out.Waiting.Add(item)
-		default:
-			return s.queueDelete(ctx, item)
-		}
+// sweepSegment classifies a segment's object and queues it for deletion if it is obsolete.
+func (s *sweeper) sweepSegment(ctx context.Context, o objectstore.Info) error {
+	n, err := tiering.ParseKey(s.o.Cluster, o.Key)
+	if err != nil {
+		s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
 		return nil
-	})
+	}
+	return s.applyVerdict(ctx, o, s.o.Classify(n))
+}
+
+// sweepPage is sweepSegment for a page.
+func (s *sweeper) sweepPage(ctx context.Context, o objectstore.Info) error {
+	r, ref, err := page.ParseKey(s.o.Cluster, o.Key)
+	if err != nil {
+		s.out.Strange.Add(Item{Key: o.Key, Bytes: o.Size})
+		return nil
+	}
+	return s.applyVerdict(ctx, o, s.o.ClassifyPage(r, ref))
+}
+
+func (s *sweeper) applyVerdict(ctx context.Context, o objectstore.Info, v verdict) error {
+	item := Item{Key: o.Key, Bytes: o.Size, Why: v.DeleteReason}
+	switch {
+	case v.DeleteReason == "" && v.Live:
+		s.out.Live.Count++
+		s.out.Live.Bytes += item.Bytes
+	case v.DeleteReason == "":
+		s.out.Unknown.Add(item)
+	case v.Held || s.withinGrace(v.Since) || s.withinGrace(o.Modified):
+		s.out.Waiting.Add(item)
+	default:
+		return s.queueDelete(ctx, item)
+	}
+	return nil
+}
+
+// sweepData sweeps the segments' objects and the pages under two prefixes, from the cursors on.
+func (s *sweeper) sweepData(ctx context.Context, from *cursors, segments, pages string) error {
+	err := from.segments.each(ctx, s.b, segments, func(o objectstore.Info) error { return s.sweepSegment(ctx, o) })
+	if err != nil {
+		return err
+	}
+	return from.pages.each(ctx, s.b, pages, func(o objectstore.Info) error { return s.sweepPage(ctx, o) })
+}
+
+// sweepDeletedTopic deletes a deleted topic's data outside the budget, so that it does not wait for
+// the listing of a large bucket to reach it.
+func (s *sweeper) sweepDeletedTopic(ctx context.Context, uid storage.TopicUID, v verdict) error {
+	if !s.partial || s.withinGrace(v.Since) {
+		return nil
+	}
+	if err := s.flushDeletes(ctx); err != nil { // so that no key is queued twice
+		return err
+	}
+	return s.sweepData(ctx, &cursors{}, tiering.TopicPrefix(s.o.Cluster, uid), page.TopicPrefix(s.o.Cluster, uid))
 }
 
 // withinGrace reports whether at is within the grace period or in the future.
@@ -186,6 +224,9 @@ func (s *sweeper) sweepManifests(ctx context.Context) error {
 			if rerr := s.ensureTombstone(ctx, r, v); rerr != nil {
 				s.out.Failed.Add(Item{Key: last.Key, Why: rerr.Error()})
 				return nil
+			}
+			if err := s.sweepDeletedTopic(ctx, r.Topic, v); err != nil {
+				return err
 			}
 			// The tombstone is deleted last, in a later sweep, because any older manifest could
 			// revive the topic.

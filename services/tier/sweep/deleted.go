@@ -4,51 +4,56 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/buckets"
-	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore"
+	"github.com/malachilog/malachi/tiering/page"
 )
+
+// maxRemovedAtOnce is the number of segments after which RemoveDeleted records its progress. That
+// change triggers the next call.
+const maxRemovedAtOnce = 4 * page.MaxEntries
 
 // RemoveDeleted deletes the objects of expired segments and then their metadata. It waits for the
 // grace period and for the bucket's manifest to record the expiry. sweepLocal deletes local
-// replicas without waiting.
+// replicas without waiting, and the bucket sweep deletes pages afterwards.
 func (s *Service) RemoveDeleted(
 	ctx context.Context, t *metadata.Topic, start func(bucket string, r storage.RangeID) storage.Offset,
 ) error {
 	if s.topics.ClockFault() != "" {
 		return nil
 	}
-	var borrowed map[tiering.Name]bool
+	var lent *borrowed
+	removed := 0
 	for _, r := range t.Ranges() {
 		before := uint32(0) // segments below this seq can be removed from the metadata
 		for _, seg := range r.Closed {
 			if seg.DeleteTime() == 0 || seg.DeleteTime() > s.topics.Now()-storage.Time(s.cfg.Grace) ||
-				s.topics.Paused() {
+				s.topics.Paused() || removed >= maxRemovedAtOnce {
 				break
 			}
-			if seg.Object != nil && seg.Object.Origin == nil && !s.buckets.ClaimLost(seg.Object.Bucket) {
+			if at := seg.Place(); at != nil && at.Origin == nil && !s.buckets.ClaimLost(at.Bucket) {
 				// Others are not ours to delete.
-				if start(seg.Object.Bucket, r.ID) < seg.End.Next() {
+				if start(at.Bucket, r.ID) < seg.End.Next() {
 					break // the manifest must record the expiry first, or a restore would report a hole
 				}
-				if borrowed == nil {
+				if lent == nil {
 					var err error
-					if borrowed, err = s.readBorrowed(ctx); err != nil || s.topics.Paused() {
+					if lent, err = s.readBorrowed(ctx); err != nil || s.topics.Paused() {
 						return err
 					}
 				}
-				if borrowed[buckets.Name(seg)] {
+				if kept, err := s.deleteObjects(ctx, seg, lent); err != nil {
+					return err
+				} else if kept {
 					break
 				}
-				if err := s.deleteObject(ctx, seg); err != nil {
-					return err
-				}
 			}
-			before = seg.ID.Seq + 1
+			before = seg.LastSeq() + 1
+			removed += seg.Count()
 		}
 		if before == 0 {
 			continue
@@ -63,41 +68,43 @@ func (s *Service) RemoveDeleted(
 	return nil
 }
 
-// deleteObject deletes a segment's object if the metadata marks it for deletion.
-func (s *Service) deleteObject(ctx context.Context, seg *metadata.Segment) error {
-	if why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: seg.ID, Attempt: seg.Object.Attempt}); why == "" {
-		return fmt.Errorf("object of segment %s is not marked for deletion: %w", seg.ID, storage.ErrConflict)
+// deleteObjects deletes the objects of an entry that the metadata marks for deletion, or reports
+// that a restored topic still reads one. Without a readable page it leaves them to the bucket
+// sweep, which finds them once the entry is removed.
+func (s *Service) deleteObjects(ctx context.Context, entry *metadata.Segment, lent *borrowed) (kept bool, _ error) {
+	segs := []*metadata.Segment{entry}
+	if entry.State == metadata.SegmentFolded {
+		p, err := s.buckets.Page(ctx, entry)
+		if _, bad := errors.AsType[*page.Error](err); bad {
+			return false, nil
+		} else if err != nil {
+			return false, err
+		}
+		segs = p.Segments()
 	}
-	b, err := s.buckets.ForSegment(ctx, seg)
-	if err != nil {
-		return err
-	}
-	return objectstore.DeleteAndVerify(ctx, b, []string{s.buckets.Key(seg)})[0]
-}
-
-// readBorrowed returns this cluster's own objects that restored topics still
-// read. They are kept until they have been copied, whatever the metadata of the
-// original topic says. It also refreshes the cached pause flag, so it precedes
-// every deletion from a bucket.
-func (s *Service) readBorrowed(ctx context.Context) (map[tiering.Name]bool, error) {
-	all, err := s.deps.ControlPlane.ReadAll(ctx)
-	if err == nil {
-		_, err = s.deps.ControlPlane.ReadState(ctx)
-	}
-	if err != nil {
-		return nil, fmt.Errorf("find the objects that restored topics read: %w", err)
-	}
-	out := map[tiering.Name]bool{}
-	for t := range all.Topics() {
-		if t.RestoreTime == 0 {
+	var keys []string
+	for _, seg := range segs {
+		if seg.Object == nil {
 			continue
 		}
-		for seg := range topics.SealedSegments(t) {
-			if o := seg.Object; o != nil && o.Origin != nil && o.Origin.Cluster == s.buckets.Cluster &&
-				seg.DeleteTime() == 0 {
-				out[buckets.Name(seg)] = true
+		if lent.hasObject(buckets.Name(seg)) {
+			return true, nil
+		}
+		if why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: seg.ID, Attempt: seg.Object.Attempt}); why == "" {
+			return false, fmt.Errorf("object of segment %s is not marked for deletion: %w", seg.ID, storage.ErrConflict)
+		}
+		keys = append(keys, s.buckets.Key(seg))
+	}
+	b, err := s.buckets.Get(ctx, entry.Place().Bucket)
+	if err != nil {
+		return false, err
+	}
+	for part := range slices.Chunk(keys, objectstore.MaxDelete) {
+		for _, err := range objectstore.DeleteAndVerify(ctx, b, part) {
+			if err != nil {
+				return false, err
 			}
 		}
 	}
-	return out, nil
+	return false, nil
 }

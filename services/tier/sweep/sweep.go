@@ -27,6 +27,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/page"
 )
 
 // Config of a Service.
@@ -82,8 +83,10 @@ func (s *Service) Run(ctx context.Context) {
 	loops.Wait()
 }
 
-// sweepLoop periodically sweeps the buckets while this broker leads the first metadata shard.
+// sweepLoop periodically sweeps the buckets while this broker leads the first metadata shard. Each
+// sweep has a budget and resumes where the last one stopped.
 func (s *Service) sweepLoop(ctx context.Context) {
+	resume := map[string]*cursors{}
 	for {
 		if pause.For(ctx, s.cfg.Every) != nil {
 			return
@@ -91,7 +94,12 @@ func (s *Service) sweepLoop(ctx context.Context) {
 		if !s.topics.LeadsCluster() || len(s.buckets.Claimed()) == 0 || s.checkDeleteAllowed() != nil {
 			continue
 		}
-		swept, err := s.SweepBuckets(ctx, false)
+		swept, err := s.sweepAll(ctx, false, func(url string) *cursors {
+			if resume[url] == nil {
+				resume[url] = &cursors{cursor{limit: segmentsPerSweep}, cursor{limit: pagesPerSweep}}
+			}
+			return resume[url]
+		})
 		if err != nil && ctx.Err() == nil {
 			s.log.WarnContext(ctx, "bucket sweep did not complete", "error", err)
 		}
@@ -119,7 +127,15 @@ type Swept struct {
 // them. A failing bucket does not stop the others, and results are returned along with the error.
 // Errors: storage.ErrUnavailable (a bucket is unreachable, or none is configured),
 // storage.ErrConflict (a clone owns the bucket, the clock is untrusted, or tiering is paused).
-func (s *Service) SweepBuckets(ctx context.Context, dryRun bool) (out []Swept, err error) {
+func (s *Service) SweepBuckets(ctx context.Context, dryRun bool) ([]Swept, error) {
+	return s.sweepAll(ctx, dryRun, func(string) *cursors { return &cursors{} })
+}
+
+func (s *Service) sweepAll(
+	ctx context.Context,
+	dryRun bool,
+	resume func(url string) *cursors,
+) (out []Swept, err error) {
 	if err := s.checkDeleteAllowed(); err != nil && !dryRun {
 		return nil, err
 	}
@@ -128,7 +144,7 @@ func (s *Service) SweepBuckets(ctx context.Context, dryRun bool) (out []Swept, e
 		return nil, fmt.Errorf("no bucket is configured: %w", storage.ErrUnavailable)
 	}
 	for _, url := range urls {
-		r, serr := s.sweepOne(ctx, url, dryRun)
+		r, serr := s.sweepOne(ctx, url, dryRun, resume(url))
 		one := Swept{Bucket: url, Report: r}
 		if serr != nil {
 			one.Fault = serr.Error()
@@ -138,7 +154,7 @@ func (s *Service) SweepBuckets(ctx context.Context, dryRun bool) (out []Swept, e
 	return out, err
 }
 
-func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool) (none Report, err error) {
+func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool, resume *cursors) (none Report, err error) {
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
 		return none, err
@@ -150,22 +166,31 @@ func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool) (none R
 			return none, fmt.Errorf("sweep bucket %s: %w", url, err)
 		}
 	}
-	borrowed, err := s.readBorrowed(ctx)
+	lent, err := s.readBorrowed(ctx)
 	if err == nil && !dryRun {
 		err = s.checkDeleteAllowed()
 	}
 	if err != nil {
 		return none, err
 	}
+	folded := &foldedObjects{read: s.buckets.Page}
 	judge := func(n tiering.Name) verdict {
-		if borrowed[n] {
+		if lent.hasObject(n) {
 			return verdict{Live: true}
 		}
-		return s.classifyObject(n)
+		return s.classifyObject(ctx, n, folded)
+	}
+	judgePage := func(r storage.RangeID, ref page.Ref) verdict {
+		if lent.hasPage(r, ref) {
+			return verdict{Live: true}
+		}
+		return s.classifyPage(r, ref)
 	}
 	return sweepBucket(ctx, b, options{
 		Cluster:       s.buckets.Cluster,
 		Classify:      judge,
+		ClassifyPage:  judgePage,
+		Resume:        resume,
 		ClassifyTopic: s.classifyTopic,
 		Grace:         s.cfg.Grace,
 		Now:           time.Now(),
@@ -175,7 +200,7 @@ func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool) (none R
 
 // classifyObject classifies an object from cached metadata. Staleness is safe because deletion
 // marks are permanent.
-func (s *Service) classifyObject(n tiering.Name) verdict {
+func (s *Service) classifyObject(ctx context.Context, n tiering.Name, folded *foldedObjects) verdict {
 	if v := s.deletionVerdict(metadata.Name{Segment: n.Segment, Attempt: n.Attempt}); v.DeleteReason != "" {
 		v.Held = s.isExpiredObject(n)
 		return v
@@ -184,8 +209,17 @@ func (s *Service) classifyObject(n tiering.Name) verdict {
 	if !ok {
 		return verdict{}
 	}
-	seg := t.Segment(n.Segment)
-	return verdict{Live: seg != nil && seg.Base == n.Base && seg.Attempt >= n.Attempt}
+	if entry := t.FoldedAt(n.Segment); entry != nil && entry.DeleteTime() != 0 {
+		return verdict{Live: true} // it has just expired; the next sweep applies the grace period
+	} else if entry != nil {
+		return folded.classify(ctx, t.Range(n.Segment.Range), entry, n)
+	}
+	return verdict{Live: isRecorded(t.Segment(n.Segment), n)}
+}
+
+// isRecorded reports whether n is a key that the metadata has assigned to seg, which may be nil.
+func isRecorded(seg *metadata.Segment, n tiering.Name) bool {
+	return seg != nil && seg.Base == n.Base && seg.Attempt >= n.Attempt
 }
 
 // isExpiredObject reports whether the obsolete key n is still a segment's current object.
@@ -194,6 +228,9 @@ func (s *Service) isExpiredObject(n tiering.Name) bool {
 	t := s.topics.Active(n.Segment.Range.Topic)
 	if t == nil {
 		return false
+	}
+	if entry := t.FoldedAt(n.Segment); entry != nil {
+		return entry.Place().Origin == nil
 	}
 	seg := t.Segment(n.Segment)
 	return seg != nil && seg.Object != nil && seg.Object.Origin == nil && buckets.Name(seg) == n

@@ -39,11 +39,18 @@ func newTieringStatus(std terminal.Streams) *cobra.Command {
 			row("paused", resp.GetPaused())
 			row("stored", terminal.Count(resp.GetStoredSegments(), "segment")+", "+terminal.Count(resp.GetStoredBytes(),
 				"byte"))
+			if resp.GetFoldedSegments() > 0 {
+				row("folded", terminal.Count(resp.GetFoldedSegments(), "segment"))
+				row("folded audit age", resp.GetFoldedAuditAge().AsDuration().Round(time.Second))
+			}
 			row("waiting", terminal.Count(resp.GetWaitingSegments(),
 				"segment")+", "+terminal.Count(resp.GetWaitingBytes(), "byte"))
 			row("upload lag", resp.GetOldestWaiting().AsDuration().Round(time.Second))
 			if resp.GetMissingObjects() > 0 {
 				row("missing objects", resp.GetMissingObjects())
+			}
+			for _, p := range resp.GetBadPages() {
+				row("bad page", p.GetKey()+" in "+p.GetBucket()+": "+p.GetProblem())
 			}
 			if resp.GetClock() != "" {
 				row("clock", resp.GetClock())

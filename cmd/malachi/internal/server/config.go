@@ -124,6 +124,8 @@ var settings = []setting{
 	{"allowed_hosts", listSetter(func(c *serverConfig) *[]string { return &c.AllowedHosts })},
 	{"producer_expiry", durationSetter(func(c *serverConfig) *time.Duration { return &c.ProducerExpiry })},
 	{"delete_grace", durationSetter(func(c *serverConfig) *time.Duration { return &c.DeleteGrace })},
+	{"fold_segments", intSetter(func(c *serverConfig) *int { return &c.FoldSegments })},
+	{"fold_after", durationSetter(func(c *serverConfig) *time.Duration { return &c.FoldAfter })},
 	{"drain_grace", durationSetter(func(c *serverConfig) *time.Duration { return &c.DrainGrace })},
 	{"otlp_endpoint", func(c *serverConfig, s string) error {
 		c.otel["OTEL_EXPORTER_OTLP_ENDPOINT"] = s

@@ -149,8 +149,15 @@ type GetTieringStatusResponse struct {
 	// Bucket health as seen by the responding broker.
 	Buckets []*BucketStatus `protobuf:"bytes,8,rep,name=buckets,proto3" json:"buckets,omitempty"`
 	// Objects that the responding broker's last check did not find. Those with a local copy are
-	// uploaded again.
+	// uploaded again. Includes bad_pages.
 	MissingObjects uint64 `protobuf:"varint,9,opt,name=missing_objects,json=missingObjects,proto3" json:"missing_objects,omitempty"`
+	// Number of uploaded segments whose metadata entries are folded into pages in the bucket.
+	FoldedSegments uint64 `protobuf:"varint,10,opt,name=folded_segments,json=foldedSegments,proto3" json:"folded_segments,omitempty"`
+	// Pages that the responding broker found missing or corrupt; at most 1,000.
+	BadPages []*BadPage `protobuf:"bytes,11,rep,name=bad_pages,json=badPages,proto3" json:"bad_pages,omitempty"`
+	// Time since the responding broker began its last complete check of the objects of folded
+	// segments, or since it started.
+	FoldedAuditAge *durationpb.Duration `protobuf:"bytes,12,opt,name=folded_audit_age,json=foldedAuditAge,proto3" json:"folded_audit_age,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -248,6 +255,91 @@ func (x *GetTieringStatusResponse) GetMissingObjects() uint64 {
 	return 0
 }
 
+func (x *GetTieringStatusResponse) GetFoldedSegments() uint64 {
+	if x != nil {
+		return x.FoldedSegments
+	}
+	return 0
+}
+
+func (x *GetTieringStatusResponse) GetBadPages() []*BadPage {
+	if x != nil {
+		return x.BadPages
+	}
+	return nil
+}
+
+func (x *GetTieringStatusResponse) GetFoldedAuditAge() *durationpb.Duration {
+	if x != nil {
+		return x.FoldedAuditAge
+	}
+	return nil
+}
+
+// A page of segment entries that cannot be read. Reads of its segments fail until it is rebuilt.
+type BadPage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// URL of the bucket.
+	Bucket string `protobuf:"bytes,1,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	// Object key of the page.
+	Key string `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// "missing", or what is wrong with the object.
+	Problem       string `protobuf:"bytes,3,opt,name=problem,proto3" json:"problem,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BadPage) Reset() {
+	*x = BadPage{}
+	mi := &file_malachi_v1_tiering_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BadPage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BadPage) ProtoMessage() {}
+
+func (x *BadPage) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_tiering_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BadPage.ProtoReflect.Descriptor instead.
+func (*BadPage) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *BadPage) GetBucket() string {
+	if x != nil {
+		return x.Bucket
+	}
+	return ""
+}
+
+func (x *BadPage) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *BadPage) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
 type BucketStatus struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Url   string                 `protobuf:"bytes,1,opt,name=url,proto3" json:"url,omitempty"`
@@ -265,7 +357,7 @@ type BucketStatus struct {
 
 func (x *BucketStatus) Reset() {
 	*x = BucketStatus{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[3]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -277,7 +369,7 @@ func (x *BucketStatus) String() string {
 func (*BucketStatus) ProtoMessage() {}
 
 func (x *BucketStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[3]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -290,7 +382,7 @@ func (x *BucketStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketStatus.ProtoReflect.Descriptor instead.
 func (*BucketStatus) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{3}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *BucketStatus) GetUrl() string {
@@ -337,7 +429,7 @@ type SetTieringPausedRequest struct {
 
 func (x *SetTieringPausedRequest) Reset() {
 	*x = SetTieringPausedRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[4]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -349,7 +441,7 @@ func (x *SetTieringPausedRequest) String() string {
 func (*SetTieringPausedRequest) ProtoMessage() {}
 
 func (x *SetTieringPausedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[4]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -362,7 +454,7 @@ func (x *SetTieringPausedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTieringPausedRequest.ProtoReflect.Descriptor instead.
 func (*SetTieringPausedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{4}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SetTieringPausedRequest) GetPaused() bool {
@@ -380,7 +472,7 @@ type SetTieringPausedResponse struct {
 
 func (x *SetTieringPausedResponse) Reset() {
 	*x = SetTieringPausedResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[5]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -392,7 +484,7 @@ func (x *SetTieringPausedResponse) String() string {
 func (*SetTieringPausedResponse) ProtoMessage() {}
 
 func (x *SetTieringPausedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[5]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -405,7 +497,7 @@ func (x *SetTieringPausedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetTieringPausedResponse.ProtoReflect.Descriptor instead.
 func (*SetTieringPausedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{6}
 }
 
 type ReclaimBucketRequest struct {
@@ -418,7 +510,7 @@ type ReclaimBucketRequest struct {
 
 func (x *ReclaimBucketRequest) Reset() {
 	*x = ReclaimBucketRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[6]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -430,7 +522,7 @@ func (x *ReclaimBucketRequest) String() string {
 func (*ReclaimBucketRequest) ProtoMessage() {}
 
 func (x *ReclaimBucketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[6]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -443,7 +535,7 @@ func (x *ReclaimBucketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimBucketRequest.ProtoReflect.Descriptor instead.
 func (*ReclaimBucketRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *ReclaimBucketRequest) GetUrl() string {
@@ -461,7 +553,7 @@ type ReclaimBucketResponse struct {
 
 func (x *ReclaimBucketResponse) Reset() {
 	*x = ReclaimBucketResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[7]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -473,7 +565,7 @@ func (x *ReclaimBucketResponse) String() string {
 func (*ReclaimBucketResponse) ProtoMessage() {}
 
 func (x *ReclaimBucketResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[7]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -486,7 +578,7 @@ func (x *ReclaimBucketResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReclaimBucketResponse.ProtoReflect.Descriptor instead.
 func (*ReclaimBucketResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{8}
 }
 
 type MoveBucketRequest struct {
@@ -506,7 +598,7 @@ type MoveBucketRequest struct {
 
 func (x *MoveBucketRequest) Reset() {
 	*x = MoveBucketRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[8]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -518,7 +610,7 @@ func (x *MoveBucketRequest) String() string {
 func (*MoveBucketRequest) ProtoMessage() {}
 
 func (x *MoveBucketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[8]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -531,7 +623,7 @@ func (x *MoveBucketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveBucketRequest.ProtoReflect.Descriptor instead.
 func (*MoveBucketRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *MoveBucketRequest) GetFrom() string {
@@ -578,7 +670,7 @@ type MoveBucketResponse struct {
 
 func (x *MoveBucketResponse) Reset() {
 	*x = MoveBucketResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[9]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -590,7 +682,7 @@ func (x *MoveBucketResponse) String() string {
 func (*MoveBucketResponse) ProtoMessage() {}
 
 func (x *MoveBucketResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[9]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -603,7 +695,7 @@ func (x *MoveBucketResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MoveBucketResponse.ProtoReflect.Descriptor instead.
 func (*MoveBucketResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *MoveBucketResponse) GetSegments() uint64 {
@@ -648,7 +740,7 @@ type FlushTopicRequest struct {
 
 func (x *FlushTopicRequest) Reset() {
 	*x = FlushTopicRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[10]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -660,7 +752,7 @@ func (x *FlushTopicRequest) String() string {
 func (*FlushTopicRequest) ProtoMessage() {}
 
 func (x *FlushTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[10]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -673,7 +765,7 @@ func (x *FlushTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlushTopicRequest.ProtoReflect.Descriptor instead.
 func (*FlushTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *FlushTopicRequest) GetTopic() string {
@@ -698,7 +790,7 @@ type FlushTopicResponse struct {
 
 func (x *FlushTopicResponse) Reset() {
 	*x = FlushTopicResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[11]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -710,7 +802,7 @@ func (x *FlushTopicResponse) String() string {
 func (*FlushTopicResponse) ProtoMessage() {}
 
 func (x *FlushTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[11]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -723,7 +815,7 @@ func (x *FlushTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FlushTopicResponse.ProtoReflect.Descriptor instead.
 func (*FlushTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{12}
 }
 
 type SweepBucketsRequest struct {
@@ -736,7 +828,7 @@ type SweepBucketsRequest struct {
 
 func (x *SweepBucketsRequest) Reset() {
 	*x = SweepBucketsRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[12]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -748,7 +840,7 @@ func (x *SweepBucketsRequest) String() string {
 func (*SweepBucketsRequest) ProtoMessage() {}
 
 func (x *SweepBucketsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[12]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -761,7 +853,7 @@ func (x *SweepBucketsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SweepBucketsRequest.ProtoReflect.Descriptor instead.
 func (*SweepBucketsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SweepBucketsRequest) GetDryRun() bool {
@@ -780,7 +872,7 @@ type SweepBucketsResponse struct {
 
 func (x *SweepBucketsResponse) Reset() {
 	*x = SweepBucketsResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[13]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -792,7 +884,7 @@ func (x *SweepBucketsResponse) String() string {
 func (*SweepBucketsResponse) ProtoMessage() {}
 
 func (x *SweepBucketsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[13]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -805,7 +897,7 @@ func (x *SweepBucketsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SweepBucketsResponse.ProtoReflect.Descriptor instead.
 func (*SweepBucketsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SweepBucketsResponse) GetBuckets() []*BucketSweep {
@@ -839,7 +931,7 @@ type BucketSweep struct {
 
 func (x *BucketSweep) Reset() {
 	*x = BucketSweep{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[14]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -851,7 +943,7 @@ func (x *BucketSweep) String() string {
 func (*BucketSweep) ProtoMessage() {}
 
 func (x *BucketSweep) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[14]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -864,7 +956,7 @@ func (x *BucketSweep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BucketSweep.ProtoReflect.Descriptor instead.
 func (*BucketSweep) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BucketSweep) GetBucket() string {
@@ -935,7 +1027,7 @@ type ObjectSum struct {
 
 func (x *ObjectSum) Reset() {
 	*x = ObjectSum{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[15]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -947,7 +1039,7 @@ func (x *ObjectSum) String() string {
 func (*ObjectSum) ProtoMessage() {}
 
 func (x *ObjectSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[15]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -960,7 +1052,7 @@ func (x *ObjectSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectSum.ProtoReflect.Descriptor instead.
 func (*ObjectSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ObjectSum) GetCount() uint64 {
@@ -996,7 +1088,7 @@ type ObjectNote struct {
 
 func (x *ObjectNote) Reset() {
 	*x = ObjectNote{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[16]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1008,7 +1100,7 @@ func (x *ObjectNote) String() string {
 func (*ObjectNote) ProtoMessage() {}
 
 func (x *ObjectNote) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[16]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1021,7 +1113,7 @@ func (x *ObjectNote) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectNote.ProtoReflect.Descriptor instead.
 func (*ObjectNote) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ObjectNote) GetKey() string {
@@ -1066,7 +1158,7 @@ type PlanRestoreRequest struct {
 
 func (x *PlanRestoreRequest) Reset() {
 	*x = PlanRestoreRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[17]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1078,7 +1170,7 @@ func (x *PlanRestoreRequest) String() string {
 func (*PlanRestoreRequest) ProtoMessage() {}
 
 func (x *PlanRestoreRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[17]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1091,7 +1183,7 @@ func (x *PlanRestoreRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRestoreRequest.ProtoReflect.Descriptor instead.
 func (*PlanRestoreRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PlanRestoreRequest) GetFrom() string {
@@ -1151,7 +1243,7 @@ type PlanRestoreResponse struct {
 
 func (x *PlanRestoreResponse) Reset() {
 	*x = PlanRestoreResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[18]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1163,7 +1255,7 @@ func (x *PlanRestoreResponse) String() string {
 func (*PlanRestoreResponse) ProtoMessage() {}
 
 func (x *PlanRestoreResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[18]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1176,7 +1268,7 @@ func (x *PlanRestoreResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PlanRestoreResponse.ProtoReflect.Descriptor instead.
 func (*PlanRestoreResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *PlanRestoreResponse) GetCluster() string {
@@ -1235,7 +1327,7 @@ type RestorableTopic struct {
 
 func (x *RestorableTopic) Reset() {
 	*x = RestorableTopic{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[19]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1247,7 +1339,7 @@ func (x *RestorableTopic) String() string {
 func (*RestorableTopic) ProtoMessage() {}
 
 func (x *RestorableTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[19]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1260,7 +1352,7 @@ func (x *RestorableTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorableTopic.ProtoReflect.Descriptor instead.
 func (*RestorableTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RestorableTopic) GetUid() string {
@@ -1356,7 +1448,7 @@ type RestoreHole struct {
 
 func (x *RestoreHole) Reset() {
 	*x = RestoreHole{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[20]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1368,7 +1460,7 @@ func (x *RestoreHole) String() string {
 func (*RestoreHole) ProtoMessage() {}
 
 func (x *RestoreHole) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[20]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1381,7 +1473,7 @@ func (x *RestoreHole) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreHole.ProtoReflect.Descriptor instead.
 func (*RestoreHole) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RestoreHole) GetRange() string {
@@ -1424,7 +1516,7 @@ type RestorePoliciesRequest struct {
 
 func (x *RestorePoliciesRequest) Reset() {
 	*x = RestorePoliciesRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[21]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1436,7 +1528,7 @@ func (x *RestorePoliciesRequest) String() string {
 func (*RestorePoliciesRequest) ProtoMessage() {}
 
 func (x *RestorePoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[21]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1449,7 +1541,7 @@ func (x *RestorePoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorePoliciesRequest.ProtoReflect.Descriptor instead.
 func (*RestorePoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RestorePoliciesRequest) GetFrom() string {
@@ -1480,7 +1572,7 @@ type RestorePoliciesResponse struct {
 
 func (x *RestorePoliciesResponse) Reset() {
 	*x = RestorePoliciesResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[22]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1492,7 +1584,7 @@ func (x *RestorePoliciesResponse) String() string {
 func (*RestorePoliciesResponse) ProtoMessage() {}
 
 func (x *RestorePoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[22]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1505,7 +1597,7 @@ func (x *RestorePoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestorePoliciesResponse.ProtoReflect.Descriptor instead.
 func (*RestorePoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RestorePoliciesResponse) GetCreated() []string {
@@ -1540,7 +1632,7 @@ type PolicyFault struct {
 
 func (x *PolicyFault) Reset() {
 	*x = PolicyFault{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[23]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1552,7 +1644,7 @@ func (x *PolicyFault) String() string {
 func (*PolicyFault) ProtoMessage() {}
 
 func (x *PolicyFault) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[23]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1565,7 +1657,7 @@ func (x *PolicyFault) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyFault.ProtoReflect.Descriptor instead.
 func (*PolicyFault) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PolicyFault) GetName() string {
@@ -1600,7 +1692,7 @@ type RestoreTopicRequest struct {
 
 func (x *RestoreTopicRequest) Reset() {
 	*x = RestoreTopicRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1612,7 +1704,7 @@ func (x *RestoreTopicRequest) String() string {
 func (*RestoreTopicRequest) ProtoMessage() {}
 
 func (x *RestoreTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[24]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1625,7 +1717,7 @@ func (x *RestoreTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreTopicRequest.ProtoReflect.Descriptor instead.
 func (*RestoreTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *RestoreTopicRequest) GetFrom() string {
@@ -1672,7 +1764,7 @@ type RestoreTopicResponse struct {
 
 func (x *RestoreTopicResponse) Reset() {
 	*x = RestoreTopicResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1684,7 +1776,7 @@ func (x *RestoreTopicResponse) String() string {
 func (*RestoreTopicResponse) ProtoMessage() {}
 
 func (x *RestoreTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[25]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1697,7 +1789,7 @@ func (x *RestoreTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RestoreTopicResponse.ProtoReflect.Descriptor instead.
 func (*RestoreTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RestoreTopicResponse) GetTopic() *RestorableTopic {
@@ -1717,7 +1809,7 @@ type AdoptTopicRequest struct {
 
 func (x *AdoptTopicRequest) Reset() {
 	*x = AdoptTopicRequest{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1729,7 +1821,7 @@ func (x *AdoptTopicRequest) String() string {
 func (*AdoptTopicRequest) ProtoMessage() {}
 
 func (x *AdoptTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[26]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1742,7 +1834,7 @@ func (x *AdoptTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptTopicRequest.ProtoReflect.Descriptor instead.
 func (*AdoptTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *AdoptTopicRequest) GetTopic() string {
@@ -1764,7 +1856,7 @@ type AdoptTopicResponse struct {
 
 func (x *AdoptTopicResponse) Reset() {
 	*x = AdoptTopicResponse{}
-	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1776,7 +1868,7 @@ func (x *AdoptTopicResponse) String() string {
 func (*AdoptTopicResponse) ProtoMessage() {}
 
 func (x *AdoptTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_tiering_proto_msgTypes[27]
+	mi := &file_malachi_v1_tiering_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1789,7 +1881,7 @@ func (x *AdoptTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptTopicResponse.ProtoReflect.Descriptor instead.
 func (*AdoptTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_tiering_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *AdoptTopicResponse) GetSegments() uint64 {
@@ -1817,7 +1909,7 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x14\n" +
 	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x18\n" +
 	"\aforeign\x18\x04 \x01(\bR\aforeign\"\x19\n" +
-	"\x17GetTieringStatusRequest\"\x83\x03\n" +
+	"\x17GetTieringStatusRequest\"\xa3\x04\n" +
 	"\x18GetTieringStatusResponse\x12\x16\n" +
 	"\x06paused\x18\x01 \x01(\bR\x06paused\x12\x14\n" +
 	"\x05clock\x18\x02 \x01(\tR\x05clock\x12)\n" +
@@ -1827,7 +1919,15 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x0fstored_segments\x18\x06 \x01(\x04R\x0estoredSegments\x12!\n" +
 	"\fstored_bytes\x18\a \x01(\x04R\vstoredBytes\x122\n" +
 	"\abuckets\x18\b \x03(\v2\x18.malachi.v1.BucketStatusR\abuckets\x12'\n" +
-	"\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\"\x8e\x01\n" +
+	"\x0fmissing_objects\x18\t \x01(\x04R\x0emissingObjects\x12'\n" +
+	"\x0ffolded_segments\x18\n" +
+	" \x01(\x04R\x0efoldedSegments\x120\n" +
+	"\tbad_pages\x18\v \x03(\v2\x13.malachi.v1.BadPageR\bbadPages\x12C\n" +
+	"\x10folded_audit_age\x18\f \x01(\v2\x19.google.protobuf.DurationR\x0efoldedAuditAge\"M\n" +
+	"\aBadPage\x12\x16\n" +
+	"\x06bucket\x18\x01 \x01(\tR\x06bucket\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\tR\x03key\x12\x18\n" +
+	"\aproblem\x18\x03 \x01(\tR\aproblem\"\x8e\x01\n" +
 	"\fBucketStatus\x12\x10\n" +
 	"\x03url\x18\x01 \x01(\tR\x03url\x12\x18\n" +
 	"\afailing\x18\x02 \x01(\tR\afailing\x12\x1d\n" +
@@ -1944,61 +2044,64 @@ func file_malachi_v1_tiering_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_tiering_proto_rawDescData
 }
 
-var file_malachi_v1_tiering_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_malachi_v1_tiering_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_malachi_v1_tiering_proto_goTypes = []any{
 	(*StoredObject)(nil),             // 0: malachi.v1.StoredObject
 	(*GetTieringStatusRequest)(nil),  // 1: malachi.v1.GetTieringStatusRequest
 	(*GetTieringStatusResponse)(nil), // 2: malachi.v1.GetTieringStatusResponse
-	(*BucketStatus)(nil),             // 3: malachi.v1.BucketStatus
-	(*SetTieringPausedRequest)(nil),  // 4: malachi.v1.SetTieringPausedRequest
-	(*SetTieringPausedResponse)(nil), // 5: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketRequest)(nil),     // 6: malachi.v1.ReclaimBucketRequest
-	(*ReclaimBucketResponse)(nil),    // 7: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketRequest)(nil),        // 8: malachi.v1.MoveBucketRequest
-	(*MoveBucketResponse)(nil),       // 9: malachi.v1.MoveBucketResponse
-	(*FlushTopicRequest)(nil),        // 10: malachi.v1.FlushTopicRequest
-	(*FlushTopicResponse)(nil),       // 11: malachi.v1.FlushTopicResponse
-	(*SweepBucketsRequest)(nil),      // 12: malachi.v1.SweepBucketsRequest
-	(*SweepBucketsResponse)(nil),     // 13: malachi.v1.SweepBucketsResponse
-	(*BucketSweep)(nil),              // 14: malachi.v1.BucketSweep
-	(*ObjectSum)(nil),                // 15: malachi.v1.ObjectSum
-	(*ObjectNote)(nil),               // 16: malachi.v1.ObjectNote
-	(*PlanRestoreRequest)(nil),       // 17: malachi.v1.PlanRestoreRequest
-	(*PlanRestoreResponse)(nil),      // 18: malachi.v1.PlanRestoreResponse
-	(*RestorableTopic)(nil),          // 19: malachi.v1.RestorableTopic
-	(*RestoreHole)(nil),              // 20: malachi.v1.RestoreHole
-	(*RestorePoliciesRequest)(nil),   // 21: malachi.v1.RestorePoliciesRequest
-	(*RestorePoliciesResponse)(nil),  // 22: malachi.v1.RestorePoliciesResponse
-	(*PolicyFault)(nil),              // 23: malachi.v1.PolicyFault
-	(*RestoreTopicRequest)(nil),      // 24: malachi.v1.RestoreTopicRequest
-	(*RestoreTopicResponse)(nil),     // 25: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicRequest)(nil),        // 26: malachi.v1.AdoptTopicRequest
-	(*AdoptTopicResponse)(nil),       // 27: malachi.v1.AdoptTopicResponse
-	(*durationpb.Duration)(nil),      // 28: google.protobuf.Duration
-	(*PageRequest)(nil),              // 29: malachi.v1.PageRequest
+	(*BadPage)(nil),                  // 3: malachi.v1.BadPage
+	(*BucketStatus)(nil),             // 4: malachi.v1.BucketStatus
+	(*SetTieringPausedRequest)(nil),  // 5: malachi.v1.SetTieringPausedRequest
+	(*SetTieringPausedResponse)(nil), // 6: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketRequest)(nil),     // 7: malachi.v1.ReclaimBucketRequest
+	(*ReclaimBucketResponse)(nil),    // 8: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketRequest)(nil),        // 9: malachi.v1.MoveBucketRequest
+	(*MoveBucketResponse)(nil),       // 10: malachi.v1.MoveBucketResponse
+	(*FlushTopicRequest)(nil),        // 11: malachi.v1.FlushTopicRequest
+	(*FlushTopicResponse)(nil),       // 12: malachi.v1.FlushTopicResponse
+	(*SweepBucketsRequest)(nil),      // 13: malachi.v1.SweepBucketsRequest
+	(*SweepBucketsResponse)(nil),     // 14: malachi.v1.SweepBucketsResponse
+	(*BucketSweep)(nil),              // 15: malachi.v1.BucketSweep
+	(*ObjectSum)(nil),                // 16: malachi.v1.ObjectSum
+	(*ObjectNote)(nil),               // 17: malachi.v1.ObjectNote
+	(*PlanRestoreRequest)(nil),       // 18: malachi.v1.PlanRestoreRequest
+	(*PlanRestoreResponse)(nil),      // 19: malachi.v1.PlanRestoreResponse
+	(*RestorableTopic)(nil),          // 20: malachi.v1.RestorableTopic
+	(*RestoreHole)(nil),              // 21: malachi.v1.RestoreHole
+	(*RestorePoliciesRequest)(nil),   // 22: malachi.v1.RestorePoliciesRequest
+	(*RestorePoliciesResponse)(nil),  // 23: malachi.v1.RestorePoliciesResponse
+	(*PolicyFault)(nil),              // 24: malachi.v1.PolicyFault
+	(*RestoreTopicRequest)(nil),      // 25: malachi.v1.RestoreTopicRequest
+	(*RestoreTopicResponse)(nil),     // 26: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicRequest)(nil),        // 27: malachi.v1.AdoptTopicRequest
+	(*AdoptTopicResponse)(nil),       // 28: malachi.v1.AdoptTopicResponse
+	(*durationpb.Duration)(nil),      // 29: google.protobuf.Duration
+	(*PageRequest)(nil),              // 30: malachi.v1.PageRequest
 }
 var file_malachi_v1_tiering_proto_depIdxs = []int32{
-	28, // 0: malachi.v1.GetTieringStatusResponse.oldest_waiting:type_name -> google.protobuf.Duration
-	3,  // 1: malachi.v1.GetTieringStatusResponse.buckets:type_name -> malachi.v1.BucketStatus
-	15, // 2: malachi.v1.MoveBucketResponse.missing:type_name -> malachi.v1.ObjectSum
-	14, // 3: malachi.v1.SweepBucketsResponse.buckets:type_name -> malachi.v1.BucketSweep
-	15, // 4: malachi.v1.BucketSweep.live:type_name -> malachi.v1.ObjectSum
-	15, // 5: malachi.v1.BucketSweep.removed:type_name -> malachi.v1.ObjectSum
-	15, // 6: malachi.v1.BucketSweep.waiting:type_name -> malachi.v1.ObjectSum
-	15, // 7: malachi.v1.BucketSweep.unknown:type_name -> malachi.v1.ObjectSum
-	15, // 8: malachi.v1.BucketSweep.strange:type_name -> malachi.v1.ObjectSum
-	15, // 9: malachi.v1.BucketSweep.failed:type_name -> malachi.v1.ObjectSum
-	16, // 10: malachi.v1.ObjectSum.objects:type_name -> malachi.v1.ObjectNote
-	29, // 11: malachi.v1.PlanRestoreRequest.page:type_name -> malachi.v1.PageRequest
-	19, // 12: malachi.v1.PlanRestoreResponse.topics:type_name -> malachi.v1.RestorableTopic
-	20, // 13: malachi.v1.RestorableTopic.holes:type_name -> malachi.v1.RestoreHole
-	23, // 14: malachi.v1.RestorePoliciesResponse.failed:type_name -> malachi.v1.PolicyFault
-	19, // 15: malachi.v1.RestoreTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	29, // 0: malachi.v1.GetTieringStatusResponse.oldest_waiting:type_name -> google.protobuf.Duration
+	4,  // 1: malachi.v1.GetTieringStatusResponse.buckets:type_name -> malachi.v1.BucketStatus
+	3,  // 2: malachi.v1.GetTieringStatusResponse.bad_pages:type_name -> malachi.v1.BadPage
+	29, // 3: malachi.v1.GetTieringStatusResponse.folded_audit_age:type_name -> google.protobuf.Duration
+	16, // 4: malachi.v1.MoveBucketResponse.missing:type_name -> malachi.v1.ObjectSum
+	15, // 5: malachi.v1.SweepBucketsResponse.buckets:type_name -> malachi.v1.BucketSweep
+	16, // 6: malachi.v1.BucketSweep.live:type_name -> malachi.v1.ObjectSum
+	16, // 7: malachi.v1.BucketSweep.removed:type_name -> malachi.v1.ObjectSum
+	16, // 8: malachi.v1.BucketSweep.waiting:type_name -> malachi.v1.ObjectSum
+	16, // 9: malachi.v1.BucketSweep.unknown:type_name -> malachi.v1.ObjectSum
+	16, // 10: malachi.v1.BucketSweep.strange:type_name -> malachi.v1.ObjectSum
+	16, // 11: malachi.v1.BucketSweep.failed:type_name -> malachi.v1.ObjectSum
+	17, // 12: malachi.v1.ObjectSum.objects:type_name -> malachi.v1.ObjectNote
+	30, // 13: malachi.v1.PlanRestoreRequest.page:type_name -> malachi.v1.PageRequest
+	20, // 14: malachi.v1.PlanRestoreResponse.topics:type_name -> malachi.v1.RestorableTopic
+	21, // 15: malachi.v1.RestorableTopic.holes:type_name -> malachi.v1.RestoreHole
+	24, // 16: malachi.v1.RestorePoliciesResponse.failed:type_name -> malachi.v1.PolicyFault
+	20, // 17: malachi.v1.RestoreTopicResponse.topic:type_name -> malachi.v1.RestorableTopic
+	18, // [18:18] is the sub-list for method output_type
+	18, // [18:18] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_tiering_proto_init() }
@@ -2013,7 +2116,7 @@ func file_malachi_v1_tiering_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_tiering_proto_rawDesc), len(file_malachi_v1_tiering_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

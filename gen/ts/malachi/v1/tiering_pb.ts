@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/tiering.proto.
  */
 export const file_malachi_v1_tiering: GenFile = /*@__PURE__*/
-  fileDesc("ChhtYWxhY2hpL3YxL3RpZXJpbmcucHJvdG8SCm1hbGFjaGkudjEiSwoMU3RvcmVkT2JqZWN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDQoFYnl0ZXMYAyABKAQSDwoHZm9yZWlnbhgEIAEoCCIZChdHZXRUaWVyaW5nU3RhdHVzUmVxdWVzdCKQAgoYR2V0VGllcmluZ1N0YXR1c1Jlc3BvbnNlEg4KBnBhdXNlZBgBIAEoCBINCgVjbG9jaxgCIAEoCRIYChB3YWl0aW5nX3NlZ21lbnRzGAMgASgEEhUKDXdhaXRpbmdfYnl0ZXMYBCABKAQSMQoOb2xkZXN0X3dhaXRpbmcYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPc3RvcmVkX3NlZ21lbnRzGAYgASgEEhQKDHN0b3JlZF9ieXRlcxgHIAEoBBIpCgdidWNrZXRzGAggAygLMhgubWFsYWNoaS52MS5CdWNrZXRTdGF0dXMSFwoPbWlzc2luZ19vYmplY3RzGAkgASgEImMKDEJ1Y2tldFN0YXR1cxILCgN1cmwYASABKAkSDwoHZmFpbGluZxgCIAEoCRISCgpieXRlc19yZWFkGAMgASgEEg0KBWZhdWx0GAQgASgJEhIKCnJlYWRfZmF1bHQYBSABKAkiKQoXU2V0VGllcmluZ1BhdXNlZFJlcXVlc3QSDgoGcGF1c2VkGAEgASgIIhoKGFNldFRpZXJpbmdQYXVzZWRSZXNwb25zZSIjChRSZWNsYWltQnVja2V0UmVxdWVzdBILCgN1cmwYASABKAkiFwoVUmVjbGFpbUJ1Y2tldFJlc3BvbnNlIlcKEU1vdmVCdWNrZXRSZXF1ZXN0EgwKBGZyb20YASABKAkSCgoCdG8YAiABKAkSDwoHZHJ5X3J1bhgDIAEoCBIXCg93aXRob3V0X21pc3NpbmcYBCABKAgibAoSTW92ZUJ1Y2tldFJlc3BvbnNlEhAKCHNlZ21lbnRzGAEgASgEEg0KBWJ5dGVzGAIgASgEEiYKB21pc3NpbmcYAyABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRINCgVtb3ZlZBgEIAEoCCIyChFGbHVzaFRvcGljUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIOCgZjdXJzb3IYAiABKAkiFAoSRmx1c2hUb3BpY1Jlc3BvbnNlIiYKE1N3ZWVwQnVja2V0c1JlcXVlc3QSDwoHZHJ5X3J1bhgBIAEoCCJAChRTd2VlcEJ1Y2tldHNSZXNwb25zZRIoCgdidWNrZXRzGAEgAygLMhcubWFsYWNoaS52MS5CdWNrZXRTd2VlcCKYAgoLQnVja2V0U3dlZXASDgoGYnVja2V0GAEgASgJEiMKBGxpdmUYAiABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgdyZW1vdmVkGAMgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHd2FpdGluZxgEIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3Vua25vd24YBSABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgdzdHJhbmdlGAYgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJQoGZmFpbGVkGAcgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SDQoFZmF1bHQYCCABKAkiUgoJT2JqZWN0U3VtEg0KBWNvdW50GAEgASgEEg0KBWJ5dGVzGAIgASgEEicKB29iamVjdHMYAyADKAsyFi5tYWxhY2hpLnYxLk9iamVjdE5vdGUiNQoKT2JqZWN0Tm90ZRILCgNrZXkYASABKAkSDQoFYnl0ZXMYAiABKAQSCwoDd2h5GAMgASgJIqABChJQbGFuUmVzdG9yZVJlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJEhgKEHdpdGhvdXRfcG9saWNpZXMYAyABKAgSDQoFdG9waWMYBCABKAkSGwoTd2l0aG91dF91bnJlYWNoYWJsZRgFIAEoCBIlCgRwYWdlGAYgASgLMhcubWFsYWNoaS52MS5QYWdlUmVxdWVzdCJ+ChNQbGFuUmVzdG9yZVJlc3BvbnNlEg8KB2NsdXN0ZXIYASABKAkSKwoGdG9waWNzGAIgAygLMhsubWFsYWNoaS52MS5SZXN0b3JhYmxlVG9waWMSEAoIcG9saWNpZXMYAyADKAkSFwoPbmV4dF9wYWdlX3Rva2VuGAQgASgJItsBCg9SZXN0b3JhYmxlVG9waWMSCwoDdWlkGAEgASgJEgwKBG5hbWUYAiABKAkSFgoObm90X3Jlc3RvcmFibGUYAyABKAkSEAoIc2VnbWVudHMYBCABKAQSDwoHcmVjb3JkcxgFIAEoBBINCgVieXRlcxgGIAEoBBImCgVob2xlcxgHIAMoCzIXLm1hbGFjaGkudjEuUmVzdG9yZUhvbGUSDwoHZGVsZXRlZBgIIAEoCBIMCgRub3RlGAkgASgJEgwKBGtlcHQYCiABKAkSDgoGZ3JvdXBzGAsgASgEIkMKC1Jlc3RvcmVIb2xlEg0KBXJhbmdlGAEgASgJEgwKBGZyb20YAiABKAQSCgoCdG8YAyABKAQSCwoDd2h5GAQgASgJIjcKFlJlc3RvcmVQb2xpY2llc1JlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJImEKF1Jlc3RvcmVQb2xpY2llc1Jlc3BvbnNlEg8KB2NyZWF0ZWQYASADKAkSDAoEa2VwdBgCIAMoCRInCgZmYWlsZWQYAyADKAsyFy5tYWxhY2hpLnYxLlBvbGljeUZhdWx0IigKC1BvbGljeUZhdWx0EgwKBG5hbWUYASABKAkSCwoDd2h5GAIgASgJImoKE1Jlc3RvcmVUb3BpY1JlcXVlc3QSDAoEZnJvbRgBIAEoCRIPCgdjbHVzdGVyGAIgASgJEgsKA3VpZBgDIAEoCRIKCgJhcxgEIAEoCRIbChN3aXRob3V0X3VucmVhY2hhYmxlGAUgASgIIkIKFFJlc3RvcmVUb3BpY1Jlc3BvbnNlEioKBXRvcGljGAEgASgLMhsubWFsYWNoaS52MS5SZXN0b3JhYmxlVG9waWMiIgoRQWRvcHRUb3BpY1JlcXVlc3QSDQoFdG9waWMYASABKAkiNQoSQWRvcHRUb3BpY1Jlc3BvbnNlEhAKCHNlZ21lbnRzGAEgASgEEg0KBWJ5dGVzGAIgASgEQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_duration, file_malachi_v1_common]);
+  fileDesc("ChhtYWxhY2hpL3YxL3RpZXJpbmcucHJvdG8SCm1hbGFjaGkudjEiSwoMU3RvcmVkT2JqZWN0Eg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDQoFYnl0ZXMYAyABKAQSDwoHZm9yZWlnbhgEIAEoCCIZChdHZXRUaWVyaW5nU3RhdHVzUmVxdWVzdCKGAwoYR2V0VGllcmluZ1N0YXR1c1Jlc3BvbnNlEg4KBnBhdXNlZBgBIAEoCBINCgVjbG9jaxgCIAEoCRIYChB3YWl0aW5nX3NlZ21lbnRzGAMgASgEEhUKDXdhaXRpbmdfYnl0ZXMYBCABKAQSMQoOb2xkZXN0X3dhaXRpbmcYBSABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SFwoPc3RvcmVkX3NlZ21lbnRzGAYgASgEEhQKDHN0b3JlZF9ieXRlcxgHIAEoBBIpCgdidWNrZXRzGAggAygLMhgubWFsYWNoaS52MS5CdWNrZXRTdGF0dXMSFwoPbWlzc2luZ19vYmplY3RzGAkgASgEEhcKD2ZvbGRlZF9zZWdtZW50cxgKIAEoBBImCgliYWRfcGFnZXMYCyADKAsyEy5tYWxhY2hpLnYxLkJhZFBhZ2USMwoQZm9sZGVkX2F1ZGl0X2FnZRgMIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbiI3CgdCYWRQYWdlEg4KBmJ1Y2tldBgBIAEoCRILCgNrZXkYAiABKAkSDwoHcHJvYmxlbRgDIAEoCSJjCgxCdWNrZXRTdGF0dXMSCwoDdXJsGAEgASgJEg8KB2ZhaWxpbmcYAiABKAkSEgoKYnl0ZXNfcmVhZBgDIAEoBBINCgVmYXVsdBgEIAEoCRISCgpyZWFkX2ZhdWx0GAUgASgJIikKF1NldFRpZXJpbmdQYXVzZWRSZXF1ZXN0Eg4KBnBhdXNlZBgBIAEoCCIaChhTZXRUaWVyaW5nUGF1c2VkUmVzcG9uc2UiIwoUUmVjbGFpbUJ1Y2tldFJlcXVlc3QSCwoDdXJsGAEgASgJIhcKFVJlY2xhaW1CdWNrZXRSZXNwb25zZSJXChFNb3ZlQnVja2V0UmVxdWVzdBIMCgRmcm9tGAEgASgJEgoKAnRvGAIgASgJEg8KB2RyeV9ydW4YAyABKAgSFwoPd2l0aG91dF9taXNzaW5nGAQgASgIImwKEk1vdmVCdWNrZXRSZXNwb25zZRIQCghzZWdtZW50cxgBIAEoBBINCgVieXRlcxgCIAEoBBImCgdtaXNzaW5nGAMgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SDQoFbW92ZWQYBCABKAgiMgoRRmx1c2hUb3BpY1JlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJIhQKEkZsdXNoVG9waWNSZXNwb25zZSImChNTd2VlcEJ1Y2tldHNSZXF1ZXN0Eg8KB2RyeV9ydW4YASABKAgiQAoUU3dlZXBCdWNrZXRzUmVzcG9uc2USKAoHYnVja2V0cxgBIAMoCzIXLm1hbGFjaGkudjEuQnVja2V0U3dlZXAimAIKC0J1Y2tldFN3ZWVwEg4KBmJ1Y2tldBgBIAEoCRIjCgRsaXZlGAIgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHcmVtb3ZlZBgDIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiYKB3dhaXRpbmcYBCABKAsyFS5tYWxhY2hpLnYxLk9iamVjdFN1bRImCgd1bmtub3duGAUgASgLMhUubWFsYWNoaS52MS5PYmplY3RTdW0SJgoHc3RyYW5nZRgGIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEiUKBmZhaWxlZBgHIAEoCzIVLm1hbGFjaGkudjEuT2JqZWN0U3VtEg0KBWZhdWx0GAggASgJIlIKCU9iamVjdFN1bRINCgVjb3VudBgBIAEoBBINCgVieXRlcxgCIAEoBBInCgdvYmplY3RzGAMgAygLMhYubWFsYWNoaS52MS5PYmplY3ROb3RlIjUKCk9iamVjdE5vdGUSCwoDa2V5GAEgASgJEg0KBWJ5dGVzGAIgASgEEgsKA3doeRgDIAEoCSKgAQoSUGxhblJlc3RvcmVSZXF1ZXN0EgwKBGZyb20YASABKAkSDwoHY2x1c3RlchgCIAEoCRIYChB3aXRob3V0X3BvbGljaWVzGAMgASgIEg0KBXRvcGljGAQgASgJEhsKE3dpdGhvdXRfdW5yZWFjaGFibGUYBSABKAgSJQoEcGFnZRgGIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QifgoTUGxhblJlc3RvcmVSZXNwb25zZRIPCgdjbHVzdGVyGAEgASgJEisKBnRvcGljcxgCIAMoCzIbLm1hbGFjaGkudjEuUmVzdG9yYWJsZVRvcGljEhAKCHBvbGljaWVzGAMgAygJEhcKD25leHRfcGFnZV90b2tlbhgEIAEoCSLbAQoPUmVzdG9yYWJsZVRvcGljEgsKA3VpZBgBIAEoCRIMCgRuYW1lGAIgASgJEhYKDm5vdF9yZXN0b3JhYmxlGAMgASgJEhAKCHNlZ21lbnRzGAQgASgEEg8KB3JlY29yZHMYBSABKAQSDQoFYnl0ZXMYBiABKAQSJgoFaG9sZXMYByADKAsyFy5tYWxhY2hpLnYxLlJlc3RvcmVIb2xlEg8KB2RlbGV0ZWQYCCABKAgSDAoEbm90ZRgJIAEoCRIMCgRrZXB0GAogASgJEg4KBmdyb3VwcxgLIAEoBCJDCgtSZXN0b3JlSG9sZRINCgVyYW5nZRgBIAEoCRIMCgRmcm9tGAIgASgEEgoKAnRvGAMgASgEEgsKA3doeRgEIAEoCSI3ChZSZXN0b3JlUG9saWNpZXNSZXF1ZXN0EgwKBGZyb20YASABKAkSDwoHY2x1c3RlchgCIAEoCSJhChdSZXN0b3JlUG9saWNpZXNSZXNwb25zZRIPCgdjcmVhdGVkGAEgAygJEgwKBGtlcHQYAiADKAkSJwoGZmFpbGVkGAMgAygLMhcubWFsYWNoaS52MS5Qb2xpY3lGYXVsdCIoCgtQb2xpY3lGYXVsdBIMCgRuYW1lGAEgASgJEgsKA3doeRgCIAEoCSJqChNSZXN0b3JlVG9waWNSZXF1ZXN0EgwKBGZyb20YASABKAkSDwoHY2x1c3RlchgCIAEoCRILCgN1aWQYAyABKAkSCgoCYXMYBCABKAkSGwoTd2l0aG91dF91bnJlYWNoYWJsZRgFIAEoCCJCChRSZXN0b3JlVG9waWNSZXNwb25zZRIqCgV0b3BpYxgBIAEoCzIbLm1hbGFjaGkudjEuUmVzdG9yYWJsZVRvcGljIiIKEUFkb3B0VG9waWNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJIjUKEkFkb3B0VG9waWNSZXNwb25zZRIQCghzZWdtZW50cxgBIAEoBBINCgVieXRlcxgCIAEoBEI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_duration, file_malachi_v1_common]);
 
 /**
  * The location of an uploaded segment.
@@ -131,11 +131,33 @@ export type GetTieringStatusResponse = Message<"malachi.v1.GetTieringStatusRespo
 
   /**
    * Objects that the responding broker's last check did not find. Those with a local copy are
-   * uploaded again.
+   * uploaded again. Includes bad_pages.
    *
    * @generated from field: uint64 missing_objects = 9;
    */
   missingObjects: bigint;
+
+  /**
+   * Number of uploaded segments whose metadata entries are folded into pages in the bucket.
+   *
+   * @generated from field: uint64 folded_segments = 10;
+   */
+  foldedSegments: bigint;
+
+  /**
+   * Pages that the responding broker found missing or corrupt; at most 1,000.
+   *
+   * @generated from field: repeated malachi.v1.BadPage bad_pages = 11;
+   */
+  badPages: BadPage[];
+
+  /**
+   * Time since the responding broker began its last complete check of the objects of folded
+   * segments, or since it started.
+   *
+   * @generated from field: google.protobuf.Duration folded_audit_age = 12;
+   */
+  foldedAuditAge?: Duration | undefined;
 };
 
 /**
@@ -144,6 +166,41 @@ export type GetTieringStatusResponse = Message<"malachi.v1.GetTieringStatusRespo
  */
 export const GetTieringStatusResponseSchema: GenMessage<GetTieringStatusResponse> = /*@__PURE__*/
   messageDesc(file_malachi_v1_tiering, 2);
+
+/**
+ * A page of segment entries that cannot be read. Reads of its segments fail until it is rebuilt.
+ *
+ * @generated from message malachi.v1.BadPage
+ */
+export type BadPage = Message<"malachi.v1.BadPage"> & {
+  /**
+   * URL of the bucket.
+   *
+   * @generated from field: string bucket = 1;
+   */
+  bucket: string;
+
+  /**
+   * Object key of the page.
+   *
+   * @generated from field: string key = 2;
+   */
+  key: string;
+
+  /**
+   * "missing", or what is wrong with the object.
+   *
+   * @generated from field: string problem = 3;
+   */
+  problem: string;
+};
+
+/**
+ * Describes the message malachi.v1.BadPage.
+ * Use `create(BadPageSchema)` to create a new message.
+ */
+export const BadPageSchema: GenMessage<BadPage> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_tiering, 3);
 
 /**
  * @generated from message malachi.v1.BucketStatus
@@ -188,7 +245,7 @@ export type BucketStatus = Message<"malachi.v1.BucketStatus"> & {
  * Use `create(BucketStatusSchema)` to create a new message.
  */
 export const BucketStatusSchema: GenMessage<BucketStatus> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 3);
+  messageDesc(file_malachi_v1_tiering, 4);
 
 /**
  * @generated from message malachi.v1.SetTieringPausedRequest
@@ -205,7 +262,7 @@ export type SetTieringPausedRequest = Message<"malachi.v1.SetTieringPausedReques
  * Use `create(SetTieringPausedRequestSchema)` to create a new message.
  */
 export const SetTieringPausedRequestSchema: GenMessage<SetTieringPausedRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 4);
+  messageDesc(file_malachi_v1_tiering, 5);
 
 /**
  * @generated from message malachi.v1.SetTieringPausedResponse
@@ -218,7 +275,7 @@ export type SetTieringPausedResponse = Message<"malachi.v1.SetTieringPausedRespo
  * Use `create(SetTieringPausedResponseSchema)` to create a new message.
  */
 export const SetTieringPausedResponseSchema: GenMessage<SetTieringPausedResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 5);
+  messageDesc(file_malachi_v1_tiering, 6);
 
 /**
  * @generated from message malachi.v1.ReclaimBucketRequest
@@ -237,7 +294,7 @@ export type ReclaimBucketRequest = Message<"malachi.v1.ReclaimBucketRequest"> & 
  * Use `create(ReclaimBucketRequestSchema)` to create a new message.
  */
 export const ReclaimBucketRequestSchema: GenMessage<ReclaimBucketRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 6);
+  messageDesc(file_malachi_v1_tiering, 7);
 
 /**
  * @generated from message malachi.v1.ReclaimBucketResponse
@@ -250,7 +307,7 @@ export type ReclaimBucketResponse = Message<"malachi.v1.ReclaimBucketResponse"> 
  * Use `create(ReclaimBucketResponseSchema)` to create a new message.
  */
 export const ReclaimBucketResponseSchema: GenMessage<ReclaimBucketResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 7);
+  messageDesc(file_malachi_v1_tiering, 8);
 
 /**
  * @generated from message malachi.v1.MoveBucketRequest
@@ -291,7 +348,7 @@ export type MoveBucketRequest = Message<"malachi.v1.MoveBucketRequest"> & {
  * Use `create(MoveBucketRequestSchema)` to create a new message.
  */
 export const MoveBucketRequestSchema: GenMessage<MoveBucketRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 8);
+  messageDesc(file_malachi_v1_tiering, 9);
 
 /**
  * @generated from message malachi.v1.MoveBucketResponse
@@ -331,7 +388,7 @@ export type MoveBucketResponse = Message<"malachi.v1.MoveBucketResponse"> & {
  * Use `create(MoveBucketResponseSchema)` to create a new message.
  */
 export const MoveBucketResponseSchema: GenMessage<MoveBucketResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 9);
+  messageDesc(file_malachi_v1_tiering, 10);
 
 /**
  * @generated from message malachi.v1.FlushTopicRequest
@@ -359,7 +416,7 @@ export type FlushTopicRequest = Message<"malachi.v1.FlushTopicRequest"> & {
  * Use `create(FlushTopicRequestSchema)` to create a new message.
  */
 export const FlushTopicRequestSchema: GenMessage<FlushTopicRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 10);
+  messageDesc(file_malachi_v1_tiering, 11);
 
 /**
  * @generated from message malachi.v1.FlushTopicResponse
@@ -372,7 +429,7 @@ export type FlushTopicResponse = Message<"malachi.v1.FlushTopicResponse"> & {
  * Use `create(FlushTopicResponseSchema)` to create a new message.
  */
 export const FlushTopicResponseSchema: GenMessage<FlushTopicResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 11);
+  messageDesc(file_malachi_v1_tiering, 12);
 
 /**
  * @generated from message malachi.v1.SweepBucketsRequest
@@ -391,7 +448,7 @@ export type SweepBucketsRequest = Message<"malachi.v1.SweepBucketsRequest"> & {
  * Use `create(SweepBucketsRequestSchema)` to create a new message.
  */
 export const SweepBucketsRequestSchema: GenMessage<SweepBucketsRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 12);
+  messageDesc(file_malachi_v1_tiering, 13);
 
 /**
  * @generated from message malachi.v1.SweepBucketsResponse
@@ -408,7 +465,7 @@ export type SweepBucketsResponse = Message<"malachi.v1.SweepBucketsResponse"> & 
  * Use `create(SweepBucketsResponseSchema)` to create a new message.
  */
 export const SweepBucketsResponseSchema: GenMessage<SweepBucketsResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 13);
+  messageDesc(file_malachi_v1_tiering, 14);
 
 /**
  * @generated from message malachi.v1.BucketSweep
@@ -476,7 +533,7 @@ export type BucketSweep = Message<"malachi.v1.BucketSweep"> & {
  * Use `create(BucketSweepSchema)` to create a new message.
  */
 export const BucketSweepSchema: GenMessage<BucketSweep> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 14);
+  messageDesc(file_malachi_v1_tiering, 15);
 
 /**
  * @generated from message malachi.v1.ObjectSum
@@ -505,7 +562,7 @@ export type ObjectSum = Message<"malachi.v1.ObjectSum"> & {
  * Use `create(ObjectSumSchema)` to create a new message.
  */
 export const ObjectSumSchema: GenMessage<ObjectSum> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 15);
+  messageDesc(file_malachi_v1_tiering, 16);
 
 /**
  * @generated from message malachi.v1.ObjectNote
@@ -534,7 +591,7 @@ export type ObjectNote = Message<"malachi.v1.ObjectNote"> & {
  * Use `create(ObjectNoteSchema)` to create a new message.
  */
 export const ObjectNoteSchema: GenMessage<ObjectNote> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 16);
+  messageDesc(file_malachi_v1_tiering, 17);
 
 /**
  * @generated from message malachi.v1.PlanRestoreRequest
@@ -589,7 +646,7 @@ export type PlanRestoreRequest = Message<"malachi.v1.PlanRestoreRequest"> & {
  * Use `create(PlanRestoreRequestSchema)` to create a new message.
  */
 export const PlanRestoreRequestSchema: GenMessage<PlanRestoreRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 17);
+  messageDesc(file_malachi_v1_tiering, 18);
 
 /**
  * @generated from message malachi.v1.PlanRestoreResponse
@@ -627,7 +684,7 @@ export type PlanRestoreResponse = Message<"malachi.v1.PlanRestoreResponse"> & {
  * Use `create(PlanRestoreResponseSchema)` to create a new message.
  */
 export const PlanRestoreResponseSchema: GenMessage<PlanRestoreResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 18);
+  messageDesc(file_malachi_v1_tiering, 19);
 
 /**
  * @generated from message malachi.v1.RestorableTopic
@@ -712,7 +769,7 @@ export type RestorableTopic = Message<"malachi.v1.RestorableTopic"> & {
  * Use `create(RestorableTopicSchema)` to create a new message.
  */
 export const RestorableTopicSchema: GenMessage<RestorableTopic> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 19);
+  messageDesc(file_malachi_v1_tiering, 20);
 
 /**
  * @generated from message malachi.v1.RestoreHole
@@ -752,7 +809,7 @@ export type RestoreHole = Message<"malachi.v1.RestoreHole"> & {
  * Use `create(RestoreHoleSchema)` to create a new message.
  */
 export const RestoreHoleSchema: GenMessage<RestoreHole> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 20);
+  messageDesc(file_malachi_v1_tiering, 21);
 
 /**
  * @generated from message malachi.v1.RestorePoliciesRequest
@@ -778,7 +835,7 @@ export type RestorePoliciesRequest = Message<"malachi.v1.RestorePoliciesRequest"
  * Use `create(RestorePoliciesRequestSchema)` to create a new message.
  */
 export const RestorePoliciesRequestSchema: GenMessage<RestorePoliciesRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 21);
+  messageDesc(file_malachi_v1_tiering, 22);
 
 /**
  * @generated from message malachi.v1.RestorePoliciesResponse
@@ -811,7 +868,7 @@ export type RestorePoliciesResponse = Message<"malachi.v1.RestorePoliciesRespons
  * Use `create(RestorePoliciesResponseSchema)` to create a new message.
  */
 export const RestorePoliciesResponseSchema: GenMessage<RestorePoliciesResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 22);
+  messageDesc(file_malachi_v1_tiering, 23);
 
 /**
  * @generated from message malachi.v1.PolicyFault
@@ -835,7 +892,7 @@ export type PolicyFault = Message<"malachi.v1.PolicyFault"> & {
  * Use `create(PolicyFaultSchema)` to create a new message.
  */
 export const PolicyFaultSchema: GenMessage<PolicyFault> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 23);
+  messageDesc(file_malachi_v1_tiering, 24);
 
 /**
  * @generated from message malachi.v1.RestoreTopicRequest
@@ -882,7 +939,7 @@ export type RestoreTopicRequest = Message<"malachi.v1.RestoreTopicRequest"> & {
  * Use `create(RestoreTopicRequestSchema)` to create a new message.
  */
 export const RestoreTopicRequestSchema: GenMessage<RestoreTopicRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 24);
+  messageDesc(file_malachi_v1_tiering, 25);
 
 /**
  * @generated from message malachi.v1.RestoreTopicResponse
@@ -899,7 +956,7 @@ export type RestoreTopicResponse = Message<"malachi.v1.RestoreTopicResponse"> & 
  * Use `create(RestoreTopicResponseSchema)` to create a new message.
  */
 export const RestoreTopicResponseSchema: GenMessage<RestoreTopicResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 25);
+  messageDesc(file_malachi_v1_tiering, 26);
 
 /**
  * @generated from message malachi.v1.AdoptTopicRequest
@@ -918,7 +975,7 @@ export type AdoptTopicRequest = Message<"malachi.v1.AdoptTopicRequest"> & {
  * Use `create(AdoptTopicRequestSchema)` to create a new message.
  */
 export const AdoptTopicRequestSchema: GenMessage<AdoptTopicRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 26);
+  messageDesc(file_malachi_v1_tiering, 27);
 
 /**
  * @generated from message malachi.v1.AdoptTopicResponse
@@ -944,5 +1001,5 @@ export type AdoptTopicResponse = Message<"malachi.v1.AdoptTopicResponse"> & {
  * Use `create(AdoptTopicResponseSchema)` to create a new message.
  */
 export const AdoptTopicResponseSchema: GenMessage<AdoptTopicResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_tiering, 27);
+  messageDesc(file_malachi_v1_tiering, 28);
 
