@@ -30,7 +30,7 @@ func TestDeletedIsNotRestored(t *testing.T) {
 		Topics: []*v1.RestorableTopic{{Name: "logs", Deleted: true, NotRestorable: "topic logs was deleted"}},
 	}
 	for topic, want := range map[string]int{"logs": 1, "": 0} {
-		if got := restoreTopics(nil, restoreFlags{topic: topic}, plan,
+		if got := restoreTopics(t.Context(), nil, restoreFlags{topic: topic}, plan,
 			terminal.Streams{Err: io.Discard}); len(got) != want {
 			t.Errorf("topic %q: %v", topic, got)
 		}
