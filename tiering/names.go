@@ -35,10 +35,15 @@ func TopicPrefix(c storage.ClusterID, t storage.TopicUID) string {
 	return SegmentPrefix(c) + t.String() + "/"
 }
 
+// OffsetPrefix returns the key prefix of a range's segments that begin at base. It sorts after the
+// keys of all earlier segments.
+func OffsetPrefix(c storage.ClusterID, r storage.RangeID, base storage.Offset) string {
+	return fmt.Sprintf("%s%s/%020d-", SegmentPrefix(c), r, uint64(base))
+}
+
 // Key returns the object key.
 func (n Name) Key(c storage.ClusterID) string {
-	return fmt.Sprintf("%s%s/%020d-%d-%d.seg", SegmentPrefix(c), n.Segment.Range, uint64(n.Base), n.Segment.Seq,
-		n.Attempt)
+	return fmt.Sprintf("%s%d-%d.seg", OffsetPrefix(c, n.Segment.Range, n.Base), n.Segment.Seq, n.Attempt)
 }
 
 // ParseKey is the strict inverse of Key. Objects whose keys do not parse must not be deleted.

@@ -107,7 +107,7 @@ func (r *recoverer) makePlan(ctx context.Context, found recovery.Report) (Recove
 		for _, v := range merged.Metadata.Vnodes {
 			if t := v.TopicByUID(a.Segment.Range.Topic); t != nil {
 				seg := t.Segment(a.Segment)
-				return seg != nil && seg.Object != nil
+				return seg != nil && seg.Object != nil || t.FoldedAt(a.Segment) != nil
 			}
 		}
 		return false

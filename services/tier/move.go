@@ -14,7 +14,6 @@ import (
 	"github.com/malachilog/malachi/services/tier/sweep"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
@@ -101,13 +100,14 @@ func (s *Service) openExistingBucket(ctx context.Context, url string) (buckets.O
 	return b, nil
 }
 
-// checkMoveTarget checks b for every object that the metadata places in the source, and returns the
-// moves that affect an object or claim.
+// checkMoveTarget checks b for every object and page that the metadata places in the source, and
+// returns the moves that affect an object or claim.
 func (s *Service) checkMoveTarget(
 	ctx context.Context, st *root.State, b objectstore.Bucket, moves []root.MoveBucket, out *Moved,
 ) ([]root.MoveBucket, error) {
 	used := make([]bool, len(moves))
 	var known []string
+	check := moveCheck{buckets: s.Buckets, url: moves[0].To, target: objectstore.Window{Bucket: b}, out: out}
 	all, err := s.deps.ControlPlane.ReadAll(ctx)
 	if err != nil {
 		return nil, err
@@ -115,10 +115,10 @@ func (s *Service) checkMoveTarget(
 	for t := range all.Topics() {
 		var there []*metadata.Segment
 		for seg := range topics.SealedSegments(t) {
-			if seg.Object == nil || seg.DeleteTime() != 0 {
+			if seg.Place() == nil || seg.DeleteTime() != 0 {
 				continue
 			}
-			at := st.Place(seg.Object.Bucket)
+			at := st.Place(seg.Place().Bucket)
 			i := slices.IndexFunc(moves, func(c root.MoveBucket) bool { return st.Place(c.From) == at })
 			if i >= 0 {
 				there, used[i] = append(there, seg), true
@@ -126,8 +126,10 @@ func (s *Service) checkMoveTarget(
 				known = append(known, at.URL)
 			}
 		}
-		if err := s.countMissingObjects(ctx, b, there, out); err != nil {
-			return nil, fmt.Errorf("objects of topic %s in %s: %w", t.Name, moves[0].To, err)
+		for _, seg := range there {
+			if err := check.checkEntry(ctx, seg); err != nil {
+				return nil, fmt.Errorf("objects of topic %s in %s: %w", t.Name, moves[0].To, err)
+			}
 		}
 	}
 	used[0] = used[0] || st.Claim(st.Place(moves[0].From).URL).Epoch > 0
@@ -142,46 +144,6 @@ func (s *Service) checkMoveTarget(
 			moves[0].From, known, storage.ErrInvalid)
 	}
 	return needed, nil
-}
-
-// countMissingObjects adds segs to out, noting objects that are missing from b or have the wrong
-// size.
-func (s *Service) countMissingObjects(
-	ctx context.Context, b objectstore.Bucket, segs []*metadata.Segment, out *Moved,
-) error {
-	sizes, listed := map[string]int64{}, map[string]bool{}
-	for _, seg := range segs {
-		cluster, topic := s.Buckets.Cluster, seg.ID.Range.Topic
-		if o := seg.Object.Origin; o != nil {
-			cluster, topic = o.Cluster, o.Topic
-		}
-		if prefix := tiering.TopicPrefix(cluster, topic); !listed[prefix] {
-			listed[prefix] = true
-			err := objectstore.Each(ctx, b, prefix, func(i objectstore.Info) error {
-				sizes[i.Key] = i.Size
-				return nil
-			})
-			if err != nil {
-				return fmt.Errorf("%w: %w", storage.ErrUnavailable, err)
-			}
-		}
-		out.Segments++
-		out.Bytes += seg.Object.Bytes
-		key := s.Buckets.Key(seg)
-		size, there := sizes[key]
-		if there && size == int64(seg.Object.Bytes) {
-			continue
-		}
-		why := "not found"
-		if there {
-			why = fmt.Sprintf("has %d bytes at the destination", size)
-		}
-		if len(seg.Replicas) > 0 {
-			why += "; local replicas exist"
-		}
-		out.Missing.Add(sweep.Item{Key: key, Bytes: int64(seg.Object.Bytes), Why: why})
-	}
-	return nil
 }
 
 // shouldKeepTargetClaim returns true if the destination holds the claim already recorded for it,

@@ -9,6 +9,7 @@
 //   - fold moves the entries of old segments from the metadata into pages in the bucket.
 //   - sweep garbage-collects data that the metadata marks for deletion.
 //   - audit finds and repairs missing or corrupt objects.
+//   - rebuild replaces missing and corrupt pages.
 //   - restore recovers topics from a bucket.
 //
 // The jobs share the packages buckets, claim and topics. tiering.Make plans their work from the
@@ -35,6 +36,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/manifests"
+	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/services/tier/retention"
 	"github.com/malachilog/malachi/services/tier/sweep"
@@ -141,6 +143,7 @@ type Service struct {
 	Retention *retention.Service // evicts replicas and expires records
 	Fold      *fold.Service      // folds and unfolds segment entries
 	Sweep     *sweep.Service     // collects garbage
+	Rebuild   *rebuild.Service   // replaces missing and corrupt pages
 	Restore   *restore.Service   // restores topics from a bucket
 }
 
@@ -202,8 +205,10 @@ func New(cfg Config, deps Deps) *Service {
 		BytesToFree:    deps.Disk.Room,
 		Logger:         log,
 	})
+	s.Rebuild = &rebuild.Service{Topics: s.Topics, Buckets: s.Buckets, Fold: s.Fold, Logger: log}
 	s.Restore = restore.New(restore.Deps{
-		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, ControlPlane: cp, Logger: log,
+		Topics: s.Topics, Buckets: s.Buckets, Upload: s.Upload, Fold: s.Fold, Rebuild: s.Rebuild, ControlPlane: cp,
+		Logger: log,
 	})
 	return s
 }
@@ -218,6 +223,7 @@ func (s *Service) Run(ctx context.Context) {
 	var jobs sync.WaitGroup
 	for _, run := range []func(context.Context){
 		s.Buckets.Run, s.Manifests.Run, s.Upload.Run, s.Audit.Run, s.Retention.Run, s.Fold.Run, s.Sweep.Run,
+		s.Rebuild.Run,
 	} {
 		jobs.Go(func() { run(ctx) })
 	}

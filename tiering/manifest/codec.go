@@ -426,7 +426,11 @@ func (d *decoder) segment(p *intrav1.ManifestSegment, buckets []string, origins 
 	}
 	if f := p.Folded; f != nil {
 		span, ok := page.SpanFromProto(f.Span)
-		s.Folded = &Folded{Span: span, Bucket: lookupInterned(d, buckets, f.Bucket), Origin: d.origin(origins, f.Origin)}
+		s.Folded = &Folded{
+			Span:   span,
+			Bucket: lookupInterned(d, buckets, f.Bucket),
+			Origin: d.origin(origins, f.Origin),
+		}
 		d.bad = d.bad || !ok
 	}
 	return s

@@ -53,7 +53,7 @@ func rangeOf(r *metadata.Range) manifest.Range {
 		out.Parents = append(out.Parents, manifest.Parent(p))
 	}
 	for _, seg := range r.Closed {
-		out.Segments = append(out.Segments, segmentOf(seg))
+		out.Segments = append(out.Segments, FromSegment(seg))
 	}
 	if r.Open != nil {
 		out.Segments = append(out.Segments, manifest.Segment{
@@ -63,7 +63,8 @@ func rangeOf(r *metadata.Range) manifest.Range {
 	return out
 }
 
-func segmentOf(seg *metadata.Segment) manifest.Segment {
+// FromSegment converts an entry of Range.Closed to its manifest form.
+func FromSegment(seg *metadata.Segment) manifest.Segment {
 	out := manifest.Segment{
 		Seq:      seg.ID.Seq,
 		State:    manifest.SegmentSealed,

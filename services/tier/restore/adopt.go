@@ -1,13 +1,19 @@
 package restore
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"sort"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
 )
 
 // Adopted is the progress of Adopt.
@@ -26,8 +32,8 @@ func (s *Service) needsSource(was *metadata.Segment) bool {
 	if t == nil {
 		return false
 	}
-	seg := t.Segment(was.ID)
-	return seg != nil && seg.Object != nil && seg.Object.Origin != nil && seg.DeleteTime() == 0
+	seg := cmp.Or(t.Segment(was.ID), t.FoldedAt(was.ID)) // this view may precede the unfold
+	return seg != nil && isForeign(seg)
 }
 
 // Adopt copies a restored topic's objects into this cluster's bucket, so that the topic no longer
@@ -42,13 +48,13 @@ func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)
 	if err != nil {
 		return err
 	}
-	var foreign []*metadata.Segment
+	total, foreign := 0, false
 	for seg := range topics.SealedSegments(t) {
-		if seg.Object != nil && seg.Object.Origin != nil && seg.DeleteTime() == 0 {
-			foreign = append(foreign, seg)
+		if isForeign(seg) {
+			total, foreign = total+countObjects(seg), true
 		}
 	}
-	if len(foreign) == 0 {
+	if !foreign {
 		return nil
 	}
 	p := s.topics.Policy(t)
@@ -62,30 +68,109 @@ func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)
 	if err != nil {
 		return fmt.Errorf("adopt topic %s: %w", name, err)
 	}
-	done := Adopted{Left: len(foreign)}
-	var bad []error
-	for _, seg := range foreign {
-		err := s.deps.Upload.Copy(ctx, b, t, seg, p)
-		if errors.Is(err, storage.ErrCorrupt) {
-			s.log.ErrorContext(ctx, "an object of a restored topic cannot be copied",
-				"segment", seg.ID.String(), "bucket", seg.Object.Bucket, "error", err)
-			bad = append(bad, err)
-			continue
-		}
-		if err != nil && (!errors.Is(err, storage.ErrConflict) || s.needsSource(seg)) {
-			return fmt.Errorf("adopt topic %s: %d of %d segments are copied: %w",
-				name, done.Segments, len(foreign), err)
-		}
-		done.Segments++
-		done.Left--
-		done.Bytes += seg.Object.Bytes
-		if progress != nil {
-			progress(done)
+	a := adoption{Service: s, t: t, to: b, policy: p, progress: progress, done: Adopted{Left: total}}
+	for _, r := range t.Ranges() {
+		if err := a.adoptRange(ctx, r.ID); err != nil {
+			return fmt.Errorf("adopt topic %s: %d of %d segments are copied: %w", name, a.done.Segments, total, err)
 		}
 	}
-	if len(bad) > 0 {
+	if a.firstSkipped != nil {
 		return fmt.Errorf("adopt topic %s: %d of %d segments were not copied because their objects are corrupt or "+
-			"missing; the first: %w", name, len(bad), len(foreign), bad[0])
+			"missing; the first: %w", name, a.skipped, total, a.firstSkipped)
 	}
 	return nil
+}
+
+// isForeign reports whether an unexpired entry's object or page is in a restore source.
+func isForeign(seg *metadata.Segment) bool {
+	at := seg.Place()
+	return at != nil && at.Origin != nil && seg.DeleteTime() == 0
+}
+
+// countObjects returns the number of segment objects that an entry with a place stands for.
+func countObjects(seg *metadata.Segment) int {
+	if f := seg.Folded(); f != nil {
+		return int(f.Segments)
+	}
+	return 1
+}
+
+// adoption is one call of Adopt.
+type adoption struct {
+	*Service
+	t        *metadata.Topic // read again after each unfold
+	to       *buckets.Bucket
+	policy   tiering.Policy
+	progress func(Adopted)
+
+	done         Adopted
+	skipped      int
+	firstSkipped error
+}
+
+// adoptRange copies a range's segments in order. It unfolds only as many as it copies next, and the
+// fold job folds the copies, so the topic's entries stay bounded.
+func (a *adoption) adoptRange(ctx context.Context, id storage.RangeID) error {
+	for seq := uint32(0); ; {
+		rest := a.t.Range(id).Closed
+		rest = rest[sort.Search(len(rest), func(i int) bool { return rest[i].LastSeq() >= seq }):]
+		i := slices.IndexFunc(rest, isForeign)
+		if i < 0 {
+			return nil
+		}
+		seg, step := rest[i], a.copyObject
+		if seg.Folded() != nil {
+			step = a.unfoldNext
+		}
+		err := step(ctx, seg)
+		switch {
+		case errors.Is(err, storage.ErrCorrupt):
+			a.log.ErrorContext(ctx, "an object of a restored topic cannot be copied",
+				"segment", seg.ID.String(), "bucket", seg.Place().Bucket, "error", err)
+			a.skipped += countObjects(seg)
+			a.firstSkipped = cmp.Or(a.firstSkipped, err)
+		case err != nil:
+			return err
+		case seg.Folded() != nil:
+			continue // with the entries that replaced it
+		}
+		seq = seg.LastSeq() + 1
+	}
+}
+
+func (a *adoption) copyObject(ctx context.Context, seg *metadata.Segment) error {
+	err := a.deps.Upload.Copy(ctx, a.to, a.t, seg, a.policy)
+	if err != nil && (!errors.Is(err, storage.ErrConflict) || a.needsSource(seg)) {
+		return err
+	}
+	a.done.Segments++
+	a.done.Left--
+	a.done.Bytes += seg.Object.Bytes
+	if a.progress != nil {
+		a.progress(a.done)
+	}
+	return nil
+}
+
+// unfoldNext unfolds the first segments of a folded entry, from their footers if its page is lost.
+// It succeeds if the entry has changed, whoever changed it.
+func (a *adoption) unfoldNext(ctx context.Context, folded *metadata.Segment) error {
+	t, err := a.deps.Fold.Unfold(ctx, a.t, folded.ID, fold.MaxUnfold)
+	if err == nil {
+		a.t = t
+		return nil
+	}
+	if errors.Is(err, storage.ErrCorrupt) {
+		err = cmp.Or(a.deps.Rebuild.Repair(ctx, a.t, folded), err)
+	}
+	t, readErr := a.deps.ControlPlane.ReadTopic(ctx, a.t.Name)
+	if readErr != nil || t.UID != a.t.UID {
+		return cmp.Or(readErr, storage.ErrTopicNotFound)
+	}
+	a.t = t
+	if now := t.FoldedAt(folded.ID); now == nil || now.DeleteTime() != 0 ||
+		metadata.HashEntries(now) != metadata.HashEntries(folded) {
+		return nil
+	}
+	return err
 }

@@ -4,11 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
-	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -66,14 +67,22 @@ func Clusters(ctx context.Context, b objectstore.Bucket) (out []storage.ClusterI
 }
 
 // Gather reads a topic's input for Plan. A failed read is an error, not a hole, unless
-// src.WithoutUnreachable is set. Errors: manifest.Newest's, objectstore's, or *Unreachable.
-func Gather(ctx context.Context, src Source, m *manifest.Topic) (Input, error) {
-	in := Input{Manifest: m, UID: m.UID, Name: m.Name, Unreachable: map[string]bool{}}
-	here, more, err := listObjects(ctx, src, m)
+// src.WithoutUnreachable is set. Errors: manifest.Newest's, objectstore's, buckets.ReadPage's, or
+// *Unreachable.
+func Gather(ctx context.Context, src Source, m *manifest.Topic) (in Input, err error) {
+	in = Input{UID: m.UID, Name: m.Name, Unreachable: map[string]bool{}, Lost: map[storage.SegmentID]string{}}
+	pages := pageChecker{src: src, m: m, in: &in, windows: map[string]*objectstore.Window{}}
+	m, err = replaceFolded(m, func(folded *metadata.Segment) ([]manifest.Segment, error) {
+		return pages.checkEntry(ctx, folded)
+	})
 	if err != nil {
 		return in, err
 	}
-	in.Unlisted = more
+	here, more, err := listObjects(ctx, src, m, foldedIntervals(m))
+	if err != nil {
+		return in, err
+	}
+	in.Manifest, in.Unlisted = m, more
 	places := map[string]string{}
 	for i := range m.Ranges {
 		r := &m.Ranges[i]
@@ -98,36 +107,62 @@ func Gather(ctx context.Context, src Source, m *manifest.Topic) (Input, error) {
 	return in, nil
 }
 
-// listObjects returns the sizes of a topic's objects by key, and the complete
-// objects that m does not name.
-func listObjects(ctx context.Context, src Source, m *manifest.Topic) (here map[string]int64, more []Object, err error) {
-	named, known := map[string]bool{}, map[storage.SegmentID]bool{}
-	for i := range m.Ranges {
-		r := &m.Ranges[i]
-		for k := range r.Segments {
-			if s := &r.Segments[k]; s.Object != nil {
-				named[m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)] = true
+// interval holds the keys between from and to.
+type interval struct{ from, to string }
+
+// foldedIntervals returns the keys that m's folded entries cover, in order.
+func foldedIntervals(m *manifest.Topic) (out []interval) {
+	for _, r := range m.Ranges {
+		for _, s := range r.Segments {
+			if s.Folded != nil && s.End.Holds(s.Base) {
+				from := tiering.OffsetPrefix(m.Cluster, r.ID, s.Base)
+				out = append(out, interval{from, tiering.OffsetPrefix(m.Cluster, r.ID, s.End.Next())})
 			}
-			known[storage.SegmentID{Range: r.ID, Seq: r.Segments[k].Seq}] = true
 		}
 	}
+	slices.SortFunc(out, func(a, b interval) int { return strings.Compare(a.from, b.from) })
+	return out
+}
+
+// listObjects returns the sizes of the objects that m's plain entries name, by key, and the
+// complete objects that may be news to m. It does not list the intervals in skip.
+func listObjects(
+	ctx context.Context, src Source, m *manifest.Topic, skip []interval,
+) (here map[string]int64, more []rebuild.Object, err error) {
 	here = map[string]int64{}
-	err = objectstore.Each(ctx, src.Bucket, tiering.TopicPrefix(m.Cluster, m.UID), func(o objectstore.Info) error {
-		here[o.Key] = o.Size
-		n, err := tiering.ParseKey(m.Cluster, o.Key)
-		if err != nil || named[o.Key] || isDeletedSegment(m, n, known) {
+	ranges := map[storage.RangeID]*manifest.Range{}
+	for i := range m.Ranges {
+		r := &m.Ranges[i]
+		ranges[r.ID] = r
+		for k := range r.Segments {
+			if s := &r.Segments[k]; s.Object != nil {
+				here[m.ObjectKey(r.ID, s, s.Object.Attempt, s.Object.Origin)] = 0
+			}
+		}
+	}
+	visit := func(o objectstore.Info) error {
+		if _, named := here[o.Key]; named {
+			here[o.Key] = o.Size
 			return nil
 		}
-		found, err := readObjectInfo(ctx, src.Bucket, o, n)
+		n, err := tiering.ParseKey(m.Cluster, o.Key)
+		if err != nil || isAccountedFor(ranges[n.Segment.Range], n) {
+			return nil
+		}
+		found, err := rebuild.ReadObject(ctx, src.Bucket, o, n)
 		if errors.Is(err, storage.ErrCorrupt) {
 			return nil // an abandoned upload or corruption; Plan reports the hole
 		}
 		found.Bucket = src.URL
 		more = append(more, found)
 		return err
-	})
-	if err != nil {
-		return nil, nil, fmt.Errorf("objects of topic %s: %w", m.Name, err)
+	}
+	w, after := objectstore.Window{Bucket: src.Bucket}, ""
+	for _, next := range append(skip, interval{}) {
+		if err := w.Each(ctx, tiering.TopicPrefix(m.Cluster, m.UID), after, next.from, visit); err != nil {
+			return nil, nil, fmt.Errorf("objects of topic %s: %w", m.Name, err)
+		}
+		after = next.to
 	}
 	return here, more, nil
 }
@@ -138,10 +173,17 @@ func hasAllRecords(size int64, s *manifest.Segment) bool {
 	return size == int64(s.Object.Bytes) || size < int64(s.Object.Bytes) && size >= int64(s.Bytes)
 }
 
-// isDeletedSegment reports whether n names a segment that its range once had and has since deleted.
-func isDeletedSegment(m *manifest.Topic, n tiering.Name, known map[storage.SegmentID]bool) bool {
-	r := m.Range(n.Segment.Range)
-	return r != nil && !known[n.Segment] && n.Segment.Seq < r.NextSegment
+// isAccountedFor reports whether an object that no plain entry names cannot add to its range r:
+// the range has deleted the segment, or has folded it with this attempt or a later one.
+func isAccountedFor(r *manifest.Range, n tiering.Name) bool {
+	if r == nil {
+		return false
+	}
+	s := findEntry(r, n.Segment.Seq)
+	if s == nil {
+		return n.Segment.Seq < r.NextSegment
+	}
+	return s.Folded != nil && (!isLiveFolded(r, s) || s.Folded.Origin.IsZero() && n.Attempt == 1)
 }
 
 // locateObject looks for an unlisted object with HEAD, first in the source and then in its recorded
@@ -149,7 +191,6 @@ func isDeletedSegment(m *manifest.Topic, n tiering.Name, known map[storage.Segme
 func locateObject(
 	ctx context.Context, src Source, away map[string]bool, key string, s *manifest.Segment,
 ) (string, error) {
-	o := s.Object
 	info, err := src.Bucket.Head(ctx, key)
 	if err == nil && hasAllRecords(info.Size, s) {
 		return src.URL, nil
@@ -157,53 +198,42 @@ func locateObject(
 	if err != nil && !errors.Is(err, objectstore.ErrNotFound) {
 		return "", err
 	}
-	if o.Bucket == src.URL || src.Open == nil || away[o.Bucket] {
-		return "", nil
+	other, err := headInOther(ctx, src, away, s.Object.Bucket, key)
+	if err != nil || !hasAllRecords(other.size, s) {
+		return "", err
 	}
-	b, url, err := src.Open(ctx, o.Bucket)
+	return other.url, nil
+}
+
+// otherBucket is a bucket that a manifest names, and the size of an object in it.
+type otherBucket struct {
+	bucket objectstore.Bucket // nil if it is the source, does not exist or is left out
+	url    string             // read-only
+	size   int64              // 0 if the object is missing
+}
+
+// headInOther looks for an object in the bucket that a manifest names. An inaccessible bucket is an
+// *Unreachable error, or with src.WithoutUnreachable is added to away.
+func headInOther(ctx context.Context, src Source, away map[string]bool, named, key string) (otherBucket, error) {
+	if named == src.URL || src.Open == nil || away[named] {
+		return otherBucket{}, nil
+	}
+	var info objectstore.Info
+	b, url, err := src.Open(ctx, named)
 	if err == nil {
-		info, err = b.Head(ctx, key)
+		if info, err = b.Head(ctx, key); err == nil || errors.Is(err, objectstore.ErrNotFound) {
+			return otherBucket{b, url, info.Size}, nil
+		}
 	}
 	switch {
 	case errors.Is(err, errRefused):
-	case err == nil && hasAllRecords(info.Size, s):
-		return url, nil
-	case err == nil, errors.Is(err, objectstore.ErrNotFound), errors.Is(err, objectstore.ErrNoBucket),
+	case errors.Is(err, objectstore.ErrNotFound), errors.Is(err, objectstore.ErrNoBucket),
 		errors.Is(err, storage.ErrInvalid):
-		return "", nil // the URL may be obsolete
+		return otherBucket{}, nil // the URL may be obsolete
 	}
-	err = &Unreachable{o.Bucket, err}
 	if !src.WithoutUnreachable || ctx.Err() != nil {
-		return "", err
+		return otherBucket{}, &Unreachable{named, err}
 	}
-	away[o.Bucket] = true
-	return "", nil
-}
-
-// readObjectInfo reads an object's header and footer. It returns storage.ErrCorrupt unless the
-// object is the complete segment n.
-func readObjectInfo(ctx context.Context, b objectstore.Bucket, o objectstore.Info, n tiering.Name) (Object, error) {
-	f := buckets.NewFile(ctx, b, o.Key, o.Size)
-	h, raw, err := segment.ReadHeader(f)
-	if err != nil {
-		return Object{}, err
-	}
-	t, err := segment.ReadFooter(f, o.Size, int64(len(raw)))
-	size := o.Size
-	if errors.Is(err, storage.ErrCorrupt) { // the records may be intact, so scan the whole object
-		var pos int64
-		var footer []byte
-		f.ReadAhead()
-		if pos, footer, err = segment.RebuildFooter(f, o.Size, nil); err == nil {
-			t, err = segment.ParseFooter(footer, int64(len(raw)))
-			size = pos + int64(len(footer)) // the stored footer may be truncated
-		}
-	}
-	if err != nil {
-		return Object{}, err
-	}
-	if h.ID != n.Segment || h.Base != n.Base || t.Base != n.Base {
-		return Object{}, fmt.Errorf("object %s holds segment %s from %d: %w", o.Key, h.ID, h.Base, storage.ErrCorrupt)
-	}
-	return Object{Name: n, Size: size, End: t.End, Bytes: uint64(t.Pos), Digest: t.Digest, Sealed: t.LastAppend}, nil
+	away[named] = true
+	return otherBucket{}, nil
 }

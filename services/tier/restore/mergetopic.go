@@ -5,9 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sort"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/manifests"
+	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
@@ -16,8 +18,8 @@ import (
 // the plan's holes and ends from surviving replicas. The result therefore never
 // has less than the restore. storage.ErrInvalid: the two do not make one topic.
 func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Topic, added Addition, err error) {
-	state := found.newestState(m.survivor.Root.Cluster, own)
-	if err := checkSameHistory(own, found.manifest); err != nil {
+	state := cmp.Or(found.unfolded, found.newestState(m.survivor.Root.Cluster, own))
+	if err := checkSameHistory(state, own, found.manifest); err != nil {
 		return nil, added, err
 	}
 	if state.State == manifest.TopicDeleting {
@@ -66,44 +68,54 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 
 // trustManifest is an Input.Locate that keeps each object unless a later upload has
 // replaced it. The audit of the running cluster finds missing objects.
-func trustManifest(more []Object) func(storage.RangeID, *manifest.Segment) string {
+func trustManifest(more []rebuild.Object) func(storage.RangeID, *manifest.Segment) string {
 	latest := indexObjects(more)
 	return func(r storage.RangeID, s *manifest.Segment) string {
-		o := latest[storage.SegmentID{Range: r, Seq: s.Seq}]
-		if o.matches(s) && (o.Name.Attempt > s.Object.Attempt || !s.Object.Origin.IsZero()) {
+		if supersedes(latest[storage.SegmentID{Range: r, Seq: s.Seq}], s) {
 			return ""
 		}
 		return s.Object.Bucket
 	}
 }
 
+// supersedes reports whether o is a later upload, or an adopted copy, of a segment's object.
+func supersedes(o rebuild.Object, s *manifest.Segment) bool {
+	return matches(o, s) && (o.Name.Attempt > s.Object.Attempt || !s.Object.Origin.IsZero())
+}
+
 // checkSameHistory refuses a manifest that contradicts the survivor's metadata,
-// as one written by a clone of the cluster does. Either may be nil.
-func checkSameHistory(own *metadata.Topic, m *manifest.Topic) error {
+// as one written by a clone of the cluster does. Either may be nil. newest stands
+// for the later of the two.
+func checkSameHistory(newest *manifest.Topic, own *metadata.Topic, m *manifest.Topic) error {
 	if own == nil || m == nil {
 		return nil
 	}
-	shared, same := 0, true
-	for _, saved := range m.Ranges {
-		r := own.Range(saved.ID)
-		if r == nil {
-			continue
-		}
-		shared++
-		same = same && r.Slice == saved.Slice && !slices.ContainsFunc(saved.Segments, func(s manifest.Segment) bool {
-			seg := r.Segment(s.Seq)
-			closed := seg != nil && seg != r.Open && s.State != manifest.SegmentOpen
-			return closed && (seg.End != s.End || seg.Digest != s.Digest)
-		})
-	}
-	older := len(m.Ranges) // ranges are never removed
+	older := m
 	if m.MetaVersion > own.MetaVersion {
-		older = len(own.Ranges())
+		older = manifests.FromTopic(m.Cluster, own)
 	}
-	if !same || shared != older {
-		return fmt.Errorf("topic %s has a different history in the bucket: %w", own.Name, storage.ErrInvalid)
+	for _, was := range older.Ranges {
+		r := newest.Range(was.ID) // ranges are never removed
+		if r == nil || r.Slice != was.Slice || slices.ContainsFunc(was.Segments, func(s manifest.Segment) bool {
+			return contradicts(&s, findEntry(r, s.Seq)) || contradicts(&s, findEntry(r, s.LastSeq()))
+		}) {
+			return fmt.Errorf("topic %s has a different history in the bucket: %w", own.Name, storage.ErrInvalid)
+		}
 	}
 	return nil
+}
+
+// contradicts reports whether two entries that share a seq cannot belong to one history. b may be
+// nil.
+func contradicts(a, b *manifest.Segment) bool {
+	switch {
+	case b == nil || a.State == manifest.SegmentOpen || b.State == manifest.SegmentOpen:
+		return false
+	case a.Folded == nil && b.Folded == nil:
+		return a.End != b.End || a.Digest != b.Digest
+	}
+	// A page's entries can be divided in many ways, so only the order of the offsets must agree.
+	return a.End.Next() < b.Base || b.End.Next() < a.Base
 }
 
 // rangeMerger edits one range of a restore plan.
@@ -160,8 +172,12 @@ func (m rangeMerger) firstUnsealed() uint32 {
 
 // mergeSegment adds what the survivor knows to a planned segment.
 func (m rangeMerger) mergeSegment(planned *metadata.Segment) (*metadata.Segment, error) {
-	if !m.added.New {
+	folded := m.own.FoldedAt(planned.ID.Seq)
+	if !m.added.New && (folded == nil || folded.CreateTime != 0) {
 		planned.CreateTime = planned.SealTime // retention and deduplication continue
+	}
+	if planned.Folded() != nil {
+		return m.mergeFolded(planned), nil
 	}
 	if planned.Object == nil && planned.Base == m.state.SealedEnd.Next() {
 		planned.ID.Seq = m.firstUnsealed() // a hole before a later object
@@ -176,11 +192,36 @@ func (m rangeMerger) mergeSegment(planned *metadata.Segment) (*metadata.Segment,
 		o.Origin = nil
 		seg.Attempt = max(seg.Attempt, o.Attempt)
 	}
-	if own == nil || own.Object == nil {
+	if folded == nil && (own == nil || own.Object == nil) {
 		m.added.Segments++
 	}
 	seg.Object = o
 	return seg, nil
+}
+
+// mergeFolded turns a planned folded entry back into the cluster's own, if the cluster wrote it.
+func (m rangeMerger) mergeFolded(planned *metadata.Segment) *metadata.Segment {
+	f := planned.Folded()
+	if *f.Origin == (metadata.Origin{Cluster: m.survivor.Root.Cluster, Topic: planned.ID.Range.Topic}) {
+		f.Origin = nil
+	}
+	planned.CreateTime = min(planned.CreateTime, f.FirstSeal)
+	if own := m.own.SegmentAt(planned.Base); own != nil && own.CreateTime == 0 {
+		planned.CreateTime = 0 // retention counts from an earlier restore
+	}
+	// Count the segments of which the survivor knew no object. Abandoned ones make it an estimate.
+	added, rest := int(f.Segments), m.own.Closed
+	rest = rest[sort.Search(len(rest), func(i int) bool { return rest[i].LastSeq() >= planned.ID.Seq }):]
+	for _, own := range rest {
+		if own.ID.Seq > f.Last {
+			break
+		}
+		if own.Place() != nil {
+			added -= int(min(own.LastSeq(), f.Last)-max(own.ID.Seq, planned.ID.Seq)) + 1
+		}
+	}
+	m.added.Segments += max(added, 0)
+	return planned
 }
 
 // findSeal returns a copy of the segment as it was sealed, with the replicas that

@@ -4,32 +4,21 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/storage"
-	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
-// Object describes a complete segment object, based on its key, header and footer.
-type Object struct {
-	Name  tiering.Name
-	Size  int64
-	End   storage.End
-	Bytes uint64 // header and batches
-	// Digest and Sealed (the last append time) are the footer's.
-	Digest storage.Digest
-	Sealed storage.Time
-	Bucket string // URL
-}
-
-// matches reports whether the object holds what remains of a segment.
-func (o Object) matches(s *manifest.Segment) bool {
+// matches reports whether an object holds what remains of a segment.
+func matches(o rebuild.Object, s *manifest.Segment) bool {
 	end, bytes, digest := s.Remaining()
 	return o.End == end && o.Bytes == bytes && o.Digest == digest
 }
 
 // indexObjects returns the latest attempt of each segment.
-func indexObjects(all []Object) map[storage.SegmentID]Object {
-	latest := map[storage.SegmentID]Object{}
+func indexObjects(all []rebuild.Object) map[storage.SegmentID]rebuild.Object {
+	latest := map[storage.SegmentID]rebuild.Object{}
 	for _, o := range all {
 		if have, ok := latest[o.Name.Segment]; !ok || o.Name.Attempt > have.Name.Attempt {
 			latest[o.Name.Segment] = o
@@ -40,7 +29,10 @@ func indexObjects(all []Object) map[storage.SegmentID]Object {
 
 // Input is what a plan is made from.
 type Input struct {
+	// Manifest's folded entries are taken as complete, in the buckets that they name.
 	Manifest *manifest.Topic
+	// Lost explains the entries that Gather added to Manifest for the holes in a lost page.
+	Lost map[storage.SegmentID]string
 	// Locate returns the URL of the bucket that now holds a manifest segment's object, or "" if it
 	// is missing.
 	Locate func(r storage.RangeID, s *manifest.Segment) (bucket string)
@@ -48,7 +40,7 @@ type Input struct {
 	Unreachable map[string]bool
 	// Unlisted holds objects that the manifest does not mention, usually uploaded after it was
 	// written.
-	Unlisted []Object
+	Unlisted []rebuild.Object
 	// Timeline is a new random timeline for the successor ranges.
 	Timeline storage.Timeline
 	// UID and Name of the restored topic. The manifest's own, or new ones.
@@ -84,7 +76,7 @@ type planner struct {
 	in   Input
 	out  *Topic
 	from *manifest.Range
-	more map[storage.SegmentID]Object
+	more map[storage.SegmentID]rebuild.Object
 }
 
 // Plan computes a topic's restore plan. It returns storage.ErrInvalid if the topic was deleted or
@@ -121,6 +113,7 @@ func Plan(in Input) (*Topic, error) {
 	state.Ranges = append(state.Ranges, next...)
 	slices.SortFunc(state.Ranges, func(a, b manifest.Range) int { return manifest.CompareRanges(a.ID, b.ID) })
 	state.Groups = nil // stored separately
+	p.out.fitEntryLimit()
 	if err := state.Check(); err != nil {
 		return nil, fmt.Errorf("restore topic %s: %w", m.Name, err)
 	}
@@ -132,6 +125,39 @@ func Plan(in Input) (*Topic, error) {
 		p.out.Groups = append(p.out.Groups, g)
 	}
 	return p.out, nil
+}
+
+// fitEntryLimit joins adjacent holes if the topic has too many entries otherwise. That happens only
+// if many objects of folded segments are missing.
+func (t *Topic) fitEntryLimit() {
+	entries := 0
+	for _, r := range t.State.Ranges {
+		entries += len(r.Segments)
+	}
+	if entries <= metadata.MaxSegments {
+		return
+	}
+	isHole := func(s *manifest.Segment) bool { return s.Loss != nil && !s.HasData() && !s.Loss.CountUnknown }
+	for i, r := range t.State.Ranges {
+		var kept []manifest.Segment
+		for _, s := range r.Segments {
+			if n := len(kept) - 1; n >= 0 && isHole(&kept[n]) && isHole(&s) {
+				kept[n].End, kept[n].SealTime = s.End, s.SealTime
+			} else {
+				kept = append(kept, s)
+			}
+		}
+		t.State.Ranges[i].Segments = kept
+	}
+	var holes []Hole
+	for _, h := range t.Holes {
+		if n := len(holes) - 1; n >= 0 && holes[n].Range == h.Range && holes[n].To.Next() == h.From {
+			holes[n].To = h.To
+		} else {
+			holes = append(holes, h)
+		}
+	}
+	t.Holes = holes
 }
 
 // successor returns the new active range that follows the restored range r.
@@ -161,7 +187,11 @@ func (p *planner) planRange() manifest.Range {
 	end := storage.EndBefore(from.Start)
 	for i := range from.Segments {
 		s := from.Segments[i]
-		switch {
+		switch why := p.in.Lost[storage.SegmentID{Range: from.ID, Seq: s.Seq}]; {
+		case isLiveFolded(from, &s):
+			p.planFolded(&s)
+		case why != "":
+			p.addHole(s.Base, s.End, why)
 		case s.State != manifest.SegmentSealed || s.End <= storage.EndBefore(from.Start):
 			continue // open, abandoned or deleted
 		case s.HasData():
@@ -181,6 +211,19 @@ func (p *planner) planRange() manifest.Range {
 	return r
 }
 
+// planFolded updates the totals for a folded entry. Its page and objects keep the keys of the
+// cluster that wrote them.
+func (p *planner) planFolded(s *manifest.Segment) {
+	f := *s.Folded
+	if f.Origin.IsZero() {
+		f.Origin = manifest.Origin{Cluster: p.in.Manifest.Cluster, Topic: p.in.Manifest.UID}
+	}
+	s.Folded = &f
+	p.out.Segments += int(f.Segments)
+	p.out.Bytes += f.ObjectBytes
+	p.out.Offsets += uint64(s.End.Next() - max(s.Base, p.from.Start))
+}
+
 // planSegment attaches a segment's object, or records a hole if there is none.
 func (p *planner) planSegment(s *manifest.Segment) {
 	id := storage.SegmentID{Range: p.from.ID, Seq: s.Seq}
@@ -191,7 +234,7 @@ func (p *planner) planSegment(s *manifest.Segment) {
 		}
 	}
 	o, found := p.more[id]
-	if found && o.matches(s) {
+	if found && matches(o, s) {
 		at := s.SealTime
 		if s.Loss != nil {
 			at = max(at, s.Loss.Time+1) // the object already reflects the loss
@@ -235,17 +278,20 @@ func (p *planner) addHole(from storage.Offset, to storage.End, why string) {
 // appendUnlisted extends an unsealed range with the objects uploaded after the manifest, and
 // returns its new end. Gaps between them become holes.
 func (p *planner) appendUnlisted(r *manifest.Range, end storage.End) storage.End {
-	var more []Object
+	var more []rebuild.Object
 	for id, o := range p.more {
 		if id.Range == p.from.ID && storage.EndBefore(o.Name.Base) >= end && o.End > end {
 			more = append(more, o)
 		}
 	}
-	slices.SortFunc(more, func(a, b Object) int { return int(int64(a.Name.Segment.Seq) - int64(b.Name.Segment.Seq)) })
+	slices.SortFunc(
+		more,
+		func(a, b rebuild.Object) int { return int(int64(a.Name.Segment.Seq) - int64(b.Name.Segment.Seq)) },
+	)
 	for _, o := range more {
 		seq, last := o.Name.Segment.Seq, int64(-1)
 		if n := len(r.Segments); n > 0 {
-			last = int64(r.Segments[n-1].Seq)
+			last = int64(r.Segments[n-1].LastSeq())
 		}
 		missing := storage.EndBefore(o.Name.Base) > end
 		if int64(seq) <= last || storage.EndBefore(o.Name.Base) < end || missing && int64(seq) < last+2 {

@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
@@ -57,13 +58,13 @@ func active(id storage.RangeID, slice storage.Slice, segs ...manifest.Segment) m
 	return r
 }
 
-func input(m *manifest.Topic, more ...Object) Input {
+func input(m *manifest.Topic, more ...rebuild.Object) Input {
 	return Input{Manifest: m, Timeline: 77, UID: m.UID, Name: m.Name, Unlisted: more,
 		Locate: func(storage.RangeID, *manifest.Segment) string { return bucket }}
 }
 
-func uploaded(seq uint32, base storage.Offset, attempt uint32) Object {
-	return Object{
+func uploaded(seq uint32, base storage.Offset, attempt uint32) rebuild.Object {
+	return rebuild.Object{
 		Name:   tiering.Name{Segment: storage.SegmentID{Range: rangeID(0, 0), Seq: seq}, Base: base, Attempt: attempt},
 		Bucket: bucket, Size: 1100, End: storage.EndAfter(base, 10), Bytes: 1000, Digest: storage.Digest(seq) + 7,
 		Sealed: 55,
@@ -97,7 +98,7 @@ func TestPlan(t *testing.T) {
 	whole := storage.Slice{}
 	for name, c := range map[string]struct {
 		m     *manifest.Topic
-		more  []Object
+		more  []rebuild.Object
 		want  []string
 		holes int
 	}{
@@ -112,15 +113,15 @@ func TestPlan(t *testing.T) {
 		},
 		"sent after the manifest": {
 			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), sealed(1, 10, 0), open(2, 20))),
-			[]Object{uploaded(1, 10, 3), uploaded(2, 20, 1), uploaded(3, 30, 1)},
+			[]rebuild.Object{uploaded(1, 10, 3), uploaded(2, 20, 1), uploaded(3, 30, 1)},
 			[]string{"sealed 40: 0-10=a1 10-20=a3 20-30=a1 30-40=a1", "active 0:"}, 0,
 		},
 		"one between is missing": {
-			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), open(1, 10))), []Object{uploaded(2, 20, 1)},
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), open(1, 10))), []rebuild.Object{uploaded(2, 20, 1)},
 			[]string{"sealed 30: 0-10=a1 10-20=lost 20-30=a1", "active 0:"}, 1,
 		},
 		"one that follows nothing": {
-			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), open(1, 10))), []Object{uploaded(1, 20, 1)},
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 1), open(1, 10))), []rebuild.Object{uploaded(1, 20, 1)},
 			[]string{"sealed 10: 0-10=a1", "active 0:"}, 1,
 		},
 		"one that never was anything": {
@@ -129,7 +130,7 @@ func TestPlan(t *testing.T) {
 			[]string{"sealed 20: 0-10=a1 10-20=a1", "active 0:"}, 0,
 		},
 		"a newer attempt of a known": {
-			topic(active(rangeID(0, 0), whole, sealed(0, 0, 0))), []Object{uploaded(0, 0, 1), uploaded(0, 0, 4)},
+			topic(active(rangeID(0, 0), whole, sealed(0, 0, 0))), []rebuild.Object{uploaded(0, 0, 1), uploaded(0, 0, 4)},
 			[]string{"sealed 10: 0-10=a4", "active 0:"}, 0,
 		},
 	} {
@@ -222,7 +223,7 @@ func TestEveryOffsetIsRestoredOrReported(t *testing.T) {
 	for seed := range uint64(2000) {
 		rng := rand.New(rand.NewPCG(seed, 2))
 		var segs []manifest.Segment
-		var more []Object
+		var more []rebuild.Object
 		known, all := 1+rng.IntN(5), 1+rng.IntN(8)
 		there := map[storage.Offset]bool{}
 		for i := range max(known, all) {

@@ -3,6 +3,9 @@
 // hole. Service records the result in the metadata. Objects are read from the source until they are
 // adopted.
 //
+// Folded entries are compared with their pages and the bucket's listing, and restored as they are.
+// Only segments that need a decision of their own, such as a hole, become plain entries.
+//
 // A restored range is never appended to, because consumers may have read past the uploaded data. It
 // is sealed, and a successor on a new timeline takes its writes. Consumers past its end are
 // notified of the loss. Deleted data stays deleted.
@@ -28,6 +31,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier/fold"
+	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/services/tier/upload"
 	"github.com/malachilog/malachi/storage"
@@ -55,6 +60,8 @@ type Deps struct {
 	Topics       *topics.View
 	Buckets      *buckets.Buckets
 	Upload       *upload.Service
+	Fold         *fold.Service
+	Rebuild      *rebuild.Service
 	ControlPlane ControlPlane
 	Logger       *slog.Logger
 }
@@ -228,6 +235,10 @@ func (s *Service) planTopic(
 	out.Name = m.Name
 	out.Deleted = m.State == manifest.TopicDeleting
 	out.Note = note
+	if level := s.topics.CachedState().Level; level < metadata.LevelFold && hasLiveFolded(m) && !out.Deleted {
+		out.Why = (&controlplane.LevelError{Needs: metadata.LevelFold, Cluster: level}).Error()
+		return out, nil
+	}
 	in, err := Gather(ctx, Source{
 		Bucket: b, URL: url, Open: s.secondaryOpener(want), WithoutUnreachable: want.WithoutUnreachable,
 	}, m)
@@ -240,6 +251,10 @@ func (s *Service) planTopic(
 			what = "allow it"
 		}
 		out.Why = fmt.Sprintf("%v; %s, or restore the rest with --without-unreachable", silent, what)
+		return out, nil
+	}
+	if errors.Is(err, storage.ErrNewerFormat) { // of a page
+		out.Why = err.Error()
 		return out, nil
 	}
 	if err != nil {
@@ -476,6 +491,9 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 }
 
 func restoredSegment(r *manifest.Range, s *manifest.Segment) *metadata.Segment {
+	if s.Folded != nil {
+		return foldedEntry(r.ID, s)
+	}
 	out, more := metadata.Segment{
 		ID:                storage.SegmentID{Range: r.ID, Seq: s.Seq},
 		State:             metadata.SegmentSealed,

@@ -1,15 +1,18 @@
 package restore
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/tier/claim"
 	"github.com/malachilog/malachi/services/tier/manifests"
+	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
@@ -34,8 +37,10 @@ type surveyedBucket struct {
 // backup is what the buckets hold of one topic.
 type backup struct {
 	manifest *manifest.Topic // the newest; nil if none is readable
-	more     []Object
+	more     []rebuild.Object
 	groups   []manifest.GroupPosition
+	// unfolded is the newest state with plain entries wherever the merge needs them, or nil.
+	unfolded *manifest.Topic
 }
 
 // OpenFunc opens a bucket for reading. The bucket stays the opener's to close.
@@ -46,6 +51,7 @@ type OpenFunc func(ctx context.Context, url string) (objectstore.Bucket, error)
 // Merge reports the buckets that could not be read.
 func SurveyBuckets(ctx context.Context, survivor recovery.Metadata, own string, open OpenFunc) *Survey {
 	s := &Survey{survivor: survivor, topics: map[storage.TopicUID]*backup{}}
+	open = openOnce(open)
 	add := func(url string) {
 		url = survivor.Root.Place(url).URL
 		if url != "" && !slices.ContainsFunc(s.buckets, func(b surveyedBucket) bool { return b.url == url }) {
@@ -67,7 +73,23 @@ func SurveyBuckets(ctx context.Context, survivor recovery.Metadata, own string, 
 			add(BucketOf(p))
 		}
 	}
+	for _, uid := range slices.SortedFunc(maps.Keys(s.topics), func(a, b storage.TopicUID) int {
+		return bytes.Compare(a[:], b[:])
+	}) {
+		s.unfoldForMerge(ctx, uid, open)
+	}
 	return s
+}
+
+// openOnce returns an OpenFunc that remembers the results of open.
+func openOnce(open OpenFunc) OpenFunc {
+	opened, failed := map[string]objectstore.Bucket{}, map[string]error{}
+	return func(ctx context.Context, url string) (objectstore.Bucket, error) {
+		if _, tried := failed[url]; !tried {
+			opened[url], failed[url] = open(ctx, url)
+		}
+		return opened[url], failed[url]
+	}
 }
 
 // newerPolicies returns the buckets' policies, unless the survivor's are newer.
@@ -130,16 +152,10 @@ func (s *Survey) readTopic(ctx context.Context, src Source, uid storage.TopicUID
 	if m != nil && (found.manifest == nil || m.MetaVersion > found.manifest.MetaVersion) {
 		found.manifest = m
 	}
-	var own *metadata.Topic
-	for _, v := range s.survivor.Vnodes {
-		if t := v.TopicByUID(uid); t != nil {
-			own = t
-		}
-	}
-	if m = found.newestState(cluster, own); m == nil || m.State == manifest.TopicDeleting {
+	if m = found.newestState(cluster, s.findOwnTopic(uid)); m == nil || m.State == manifest.TopicDeleting {
 		return nil
 	}
-	_, more, err := listObjects(ctx, src, m)
+	_, more, err := listObjects(ctx, src, m, nil)
 	if err != nil {
 		return err
 	}
@@ -151,6 +167,16 @@ func (s *Survey) readTopic(ctx context.Context, src Source, uid storage.TopicUID
 		s.notes = append(s.notes, "topic "+m.Name+": "+r.Note)
 	}
 	return err
+}
+
+// findOwnTopic returns the survivor's state of a topic, or nil.
+func (s *Survey) findOwnTopic(uid storage.TopicUID) (own *metadata.Topic) {
+	for _, v := range s.survivor.Vnodes {
+		if t := v.TopicByUID(uid); t != nil {
+			own = t
+		}
+	}
+	return own
 }
 
 // newestState returns the later of the survivor's state and the manifest. Both

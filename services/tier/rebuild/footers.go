@@ -1,0 +1,173 @@
+package rebuild
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/objectstore"
+)
+
+// Object describes a complete segment object, based on its key, header and footer.
+type Object struct {
+	Name  tiering.Name
+	Size  int64
+	End   storage.End
+	Bytes uint64 // header and batches
+	// Digest and Sealed (the last append time) are the footer's, and Created is the header's.
+	Digest          storage.Digest
+	Created, Sealed storage.Time
+	Bucket          string           // URL
+	Origin          *metadata.Origin // as in metadata.Place
+}
+
+// ReadObject reads an object's header and footer. It returns storage.ErrCorrupt unless the object
+// is the complete segment n.
+func ReadObject(ctx context.Context, b objectstore.Bucket, o objectstore.Info, n tiering.Name) (Object, error) {
+	f := buckets.NewFile(ctx, b, o.Key, o.Size)
+	h, raw, err := segment.ReadHeader(f)
+	if err != nil {
+		return Object{}, err
+	}
+	t, err := segment.ReadFooter(f, o.Size, int64(len(raw)))
+	size := o.Size
+	if errors.Is(err, storage.ErrCorrupt) { // the records may be intact, so scan the whole object
+		var pos int64
+		var footer []byte
+		f.ReadAhead()
+		if pos, footer, err = segment.RebuildFooter(f, o.Size, nil); err == nil {
+			t, err = segment.ParseFooter(footer, int64(len(raw)))
+			size = pos + int64(len(footer)) // the stored footer may be truncated
+		}
+	}
+	if err != nil {
+		return Object{}, err
+	}
+	if h.ID != n.Segment || h.Base != n.Base || t.Base != n.Base {
+		return Object{}, fmt.Errorf("object %s holds segment %s from %d: %w", o.Key, h.ID, h.Base, storage.ErrCorrupt)
+	}
+	return Object{
+		Name: n, Size: size, End: t.End, Bytes: uint64(t.Pos), Digest: t.Digest, Created: h.CreateTime,
+		Sealed: t.LastAppend,
+	}, nil
+}
+
+// concurrentReads is the number of footers that FindObjects reads at a time.
+const concurrentReads = 16
+
+// FindObjects returns the complete objects within a folded entry's offsets, among those that origin
+// wrote. A nil origin is the entry's own topic in the given cluster. It skips corrupt objects, and
+// does not set their Bucket. Errors: objectstore's.
+func FindObjects(
+	ctx context.Context, w *objectstore.Window, cluster storage.ClusterID, origin *metadata.Origin,
+	folded *metadata.Segment,
+) ([]Object, error) {
+	r := folded.ID.Range
+	if origin != nil {
+		cluster, r.Topic = origin.Cluster, origin.Topic
+	}
+	var listed []objectstore.Info
+	err := w.Each(ctx, tiering.TopicPrefix(cluster, r.Topic), tiering.OffsetPrefix(cluster, r, folded.Base),
+		tiering.OffsetPrefix(cluster, r, folded.End.Next()), func(o objectstore.Info) error {
+			listed = append(listed, o)
+			return nil
+		})
+	if err != nil {
+		return nil, err
+	}
+	found := make([]Object, len(listed))
+	running, ctx := errgroup.WithContext(ctx)
+	running.SetLimit(concurrentReads)
+	for i, o := range listed {
+		if n, err := tiering.ParseKey(cluster, o.Key); err == nil {
+			running.Go(func() (err error) {
+				found[i], err = ReadObject(ctx, w.Bucket, o, n)
+				found[i].Origin = origin
+				if errors.Is(err, storage.ErrCorrupt) || errors.Is(err, objectstore.ErrNotFound) {
+					return nil // it leaves a gap, unless another attempt is complete
+				}
+				return err
+			})
+		}
+	}
+	err = running.Wait()
+	return slices.DeleteFunc(found, func(o Object) bool { return o.Size == 0 }), err
+}
+
+// rebuiltVersion is the replica version of a rebuilt entry. The real one is unknown, and a delayed
+// command must not match.
+const rebuiltVersion = 1 << 24
+
+// Entries returns entries that cover a folded entry's offsets exactly: a plain one for the latest
+// attempt of each object that fits, and a Gap wherever there is none. It does no I/O.
+//
+// Footers have no seal time. A segment is taken as sealed when the next one was created, which is
+// the latest possible time, so that retention does not delete it early.
+func Entries(folded *metadata.Segment, objects []Object) (out []*metadata.Segment) {
+	f := folded.Folded()
+	objects = slices.SortedStableFunc(slices.Values(objects), func(a, b Object) int {
+		return cmp.Or(cmp.Compare(a.Name.Segment.Seq, b.Name.Segment.Seq), cmp.Compare(b.Name.Attempt, a.Name.Attempt))
+	})
+	seq, at := folded.ID.Seq, folded.Base // where the next entry may begin
+	for _, o := range objects {
+		n := o.Name
+		// Offsets before or after the object need a seq for their own entry.
+		if n.Segment.Seq < seq || n.Segment.Seq > f.Last || n.Base < at || o.End > folded.End || !o.End.Holds(n.Base) ||
+			n.Base > at && n.Segment.Seq == seq || o.End < folded.End && n.Segment.Seq == f.Last {
+			continue
+		}
+		if n.Base > at {
+			out = append(out, Gap(folded, seq, n.Segment.Seq-1, at, storage.EndBefore(n.Base)))
+		}
+		if len(out) > 0 {
+			out[len(out)-1].SealTime = min(max(o.Created+f.Shift, f.FirstSeal), folded.SealTime)
+		}
+		out = append(out, plainEntry(folded, o))
+		seq, at = n.Segment.Seq+1, o.End.Next()
+	}
+	if folded.End.Holds(at) {
+		out = append(out, Gap(folded, seq, f.Last, at, folded.End))
+	}
+	return out
+}
+
+func plainEntry(folded *metadata.Segment, o Object) *metadata.Segment {
+	s := &metadata.Segment{
+		ID: storage.SegmentID{Range: folded.ID.Range, Seq: o.Name.Segment.Seq}, State: metadata.SegmentSealed,
+		Base: o.Name.Base, End: o.End, DataBytes: o.Bytes, Digest: o.Digest, SealTime: folded.SealTime,
+		SealReason: metadata.SealSize, Quorum: 1, ReplicationFactor: 1, ReplicaVersion: rebuiltVersion,
+		Object: &metadata.Object{
+			Attempt: o.Name.Attempt, Bytes: uint64(o.Size), Time: folded.SealTime,
+			Place: &metadata.Place{Bucket: folded.Folded().Bucket, Origin: o.Origin},
+		},
+	}
+	if folded.CreateTime != 0 { // otherwise retention counts from the restore
+		s.CreateTime = min(max(o.Created+folded.Folded().Shift, folded.CreateTime), folded.SealTime)
+	}
+	if o.Origin == nil {
+		s.Attempt = o.Name.Attempt
+	}
+	return s
+}
+
+// Gap returns a folded entry for some seqs and offsets of another whose page is unreadable. It
+// refers to the same page, so it records no loss, and is readable again if the page returns. Its
+// sizes are estimates.
+func Gap(folded *metadata.Segment, first, last uint32, base storage.Offset, end storage.End) *metadata.Segment {
+	s, f := *folded, *folded.Folded()
+	share := float64(end.Next()-base) / float64(folded.End.Next()-folded.Base)
+	s.ID.Seq, s.Base, s.End, s.DataBytes = first, base, end, uint64(share*float64(s.DataBytes))
+	f.Last, f.ObjectBytes = last, uint64(share*float64(f.ObjectBytes))
+	f.Entries = min(f.Entries, last-first+1)
+	f.Segments = min(f.Segments, f.Entries)
+	return s.With(metadata.Details{Folded: &f})
+}
