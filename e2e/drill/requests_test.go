@@ -1,0 +1,170 @@
+package drill
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"maps"
+	"net/http"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/malachilog/malachi/client"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
+)
+
+var measure = flag.Bool("measure", false, "run the measurements of S3 requests, which take a quarter of an hour")
+
+// meter counts the requests to a real S3 server by method and kind of object, and delays them.
+type meter struct {
+	url string
+
+	mu     sync.Mutex
+	counts map[string]int
+	delay  time.Duration
+}
+
+func startMeter(t *testing.T) *meter {
+	t.Helper()
+	if !*measure {
+		t.Skip("a measurement: -measure runs it")
+	}
+	server := objecttest.StartGateway(t)
+	server.Environment(t)
+	proxy := objecttest.StartProxy(t, server.URL)
+	m := &meter{url: strings.Replace(server.BucketURL(t), server.URL, proxy.URL, 1), counts: map[string]int{}}
+	proxy.Add(objecttest.Fault{Request: func(r *http.Request) {
+		method, kind := r.Method, "other"
+		if r.URL.Query().Has("list-type") {
+			method = "LIST"
+		}
+		for dir, name := range map[string]string{"/v1/": "segment", "/m1/": "manifest", "/g1/": "groups"} {
+			if strings.Contains(r.URL.Path+r.URL.Query().Get("prefix"), dir) {
+				kind = name
+			}
+		}
+		m.mu.Lock()
+		m.counts[kind+" "+method]++
+		delay := m.delay
+		m.mu.Unlock()
+		<-time.After(delay)
+	}})
+	return m
+}
+
+// reset returns the counts so far, and delays the following requests.
+func (m *meter) reset(delay time.Duration) (counts map[string]int) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	counts, m.counts, m.delay = m.counts, map[string]int{}, delay
+	return counts
+}
+
+// forTopics calls f for n topics, several at a time.
+func forTopics(t *testing.T, n int, f func(name string) error) {
+	t.Helper()
+	var running errgroup.Group
+	running.SetLimit(32)
+	for i := range n {
+		running.Go(func() error { return f(fmt.Sprint("t", i)) })
+	}
+	if err := running.Wait(); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestRequestsOfQuietTopics counts the requests for each sealed segment of topics that get a record
+// every 10 s, each read by a consumer group.
+func TestRequestsOfQuietTopics(t *testing.T) {
+	const (
+		topics   = 10
+		age      = 2 * time.Minute
+		segments = 3 // per topic, after the first
+	)
+	m := startMeter(t)
+	c := tiered(t, m.url)
+	s := c.client()
+	if _, err := s.Admin().UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
+		Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(age)},
+	}); err != nil {
+		t.Fatal(err)
+	}
+	ctx, stop := context.WithCancel(t.Context())
+	var consuming sync.WaitGroup
+	defer consuming.Wait()
+	defer stop()
+	forTopics(t, topics, func(name string) error {
+		if _, err := s.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: name}); err != nil {
+			return err
+		}
+		member, err := s.ConsumeGroup(name, "g", client.GroupConfig{})
+		if err == nil {
+			consuming.Go(func() {
+				for _, err := range member.Records(ctx) {
+					if err != nil && ctx.Err() == nil {
+						t.Error(err)
+					}
+				}
+			})
+		}
+		return err
+	})
+	writeFor := func(d time.Duration) {
+		for range d / (10 * time.Second) {
+			forTopics(t, topics, func(name string) error {
+				return s.Produce(ctx, name, client.Record{Value: make([]byte, 100)})
+			})
+			<-time.After(10 * time.Second)
+		}
+	}
+	writeFor(age + age*3/4) // both ends of the measurement are far from a seal
+	m.reset(0)
+	writeFor(segments * age)
+	counts := m.reset(0)
+	for _, kind := range slices.Sorted(maps.Keys(counts)) {
+		t.Logf("%-16s %4d, %.2f per segment", kind, counts[kind], float64(counts[kind])/float64(counts["segment PUT"]))
+	}
+}
+
+// TestRequestsOfARestore times the restore of 1,000 small topics at 20 ms a request.
+func TestRequestsOfARestore(t *testing.T) {
+	const topics = 1000
+	m := startMeter(t)
+	old := newCluster(t, 1)
+	old.nodes[0].extra += fmt.Sprintf("bucket: %q\n", m.url)
+	old.start()
+	s := old.client()
+	forTopics(t, topics, func(name string) error {
+		_, err := s.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: name})
+		if err == nil {
+			err = s.Produce(t.Context(), name, client.Record{Value: make([]byte, 100)})
+		}
+		if err == nil {
+			_, err = s.Admin().FlushTopic(t.Context(), &v1.FlushTopicRequest{Topic: name})
+		}
+		return err
+	})
+	old.nodes[0].kill()
+
+	c := newCluster(t, 1)
+	c.start()
+	m.reset(20 * time.Millisecond)
+	began := time.Now()
+	out, err := exec.Command(c.binary, "restore", "--from", m.url, "--yes", "--server", c.nodes[0].ports[0]).
+		CombinedOutput()
+	took := time.Since(began)
+	for _, want := range []string{"planned 900 topics so far", "1000 topics restored"} {
+		if err != nil || !strings.Contains(strings.ReplaceAll(string(out), ",", ""), want) {
+			t.Fatalf("want %q: %v\n%s", want, err, out)
+		}
+	}
+	t.Logf("%v, requests: %v", took.Round(time.Second), m.reset(0))
+}
