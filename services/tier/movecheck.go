@@ -23,7 +23,7 @@ type moveCheck struct {
 	sourceDown bool // it is not asked again, because each attempt would time out
 }
 
-// checkEntry adds an entry to the result, noting its objects and page if they are missing or differ.
+// checkEntry adds an entry to the result, noting its objects and page if they are missing.
 func (c *moveCheck) checkEntry(ctx context.Context, seg *metadata.Segment) error {
 	f := seg.Folded()
 	if f == nil {

@@ -193,7 +193,9 @@ func (b *broker) describeSegments(w *backupTwin, uid storage.TopicUID) (out stri
 		if err != nil {
 			b.t.Fatal(err)
 		}
-		got, made := make([]byte, o.Bytes), w.made[storage.SegmentID{Range: w.orders.Ranges()[0].ID, Seq: seg.ID.Seq}]
+		id := seg.ID
+		id.Range.Topic = w.orders.UID
+		got, made := make([]byte, o.Bytes), w.made[id]
 		_, err = buckets.NewFile(b.t.Context(), at, b.service.Buckets.Key(seg), int64(o.Bytes)).ReadAt(got, 0)
 		if header := 200; err != nil || !bytes.Equal(got[header:], made.File[header:]) { // it has the topic's UID
 			b.t.Fatalf("segment %s has other records: %v", seg.ID, err)
@@ -259,6 +261,38 @@ func TestFoldedTopicIsRestoredAndAdopted(t *testing.T) {
 				}
 				b.kill()
 			}
+		}
+	})
+}
+
+// Sealed ranges are folded too, and the keys of range 10 precede those of range 2.
+func TestFoldedTopicOfManyRangesIsRestoredAndRecovered(t *testing.T) {
+	compareBackupTwins(t, func(w *backupTwin, report func(...any)) {
+		a := w.brokers[brokerA]
+		a.start()
+		for range 6 {
+			w.split(w.orders, 0)
+			for i := range 10 {
+				w.seal(w.orders, i%2, 1+i%3, brokerA)
+			}
+		}
+		early := w.view()
+		pass(5 * time.Minute)
+		if n := w.countFolded(w.orders); n > 0 && n < 12+12*4 {
+			w.t.Fatalf("%d segments are folded", n)
+		}
+		a.kill()
+		for _, without := range [][]string{nil, {"-1-1.seg"}, {allPages, "-2-1.seg"}} {
+			b := w.startRestoring(
+				8,
+				map[string]*memstore.Store{"mem:/old": copyOf(w.t.(*testing.T), w.store, without...)},
+			)
+			b.restoreOrders(w, "mem:/old", cluster, restore.Options{}, report)
+			report(b.service.Restore.Adopt(w.t.Context(), "orders", nil), b.describeSegments(w, w.orders.UID))
+			b.kill()
+		}
+		for _, state := range []*metadata.View{w.states[3], early} {
+			w.recoverOrders(state, w.store, report)
 		}
 	})
 }

@@ -13,7 +13,8 @@
 // Cluster recovery uses the same plan: SurveyBuckets reads the cluster's own buckets, and
 // Survey.Merge combines them with a surviving broker's state.
 //
-// No goroutine outlives a call, and there is no persistent state. Each topic is restored atomically.
+// No goroutine outlives a call, and there is no persistent state. Each topic is restored
+// atomically.
 package restore
 
 import (

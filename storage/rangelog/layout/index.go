@@ -28,9 +28,9 @@ func RebuildIndex(fsys vfs.FS, id storage.SegmentID) (bool, error) {
 }
 
 // RebuildIndexes verifies a data directory as Verify does, and applies RebuildIndex to each damaged
-// sealed segment. It returns the segments that it repaired, also on error. The report's Damage lists
-// the files that are still damaged, which is not an error. If the journal is damaged, nothing is
-// written, because only the journal shows which segments are open.
+// sealed segment. It returns the segments that it repaired, also on error. The report's Damage
+// lists the files that are still damaged, which is not an error. If the journal is damaged, nothing
+// is written, because only the journal shows which segments are open.
 func RebuildIndexes(fsys vfs.FS, fn func(name string, so Report)) (rebuilt []storage.SegmentID, r Report, err error) {
 	v := &verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}
 	if r, err = v.run(); len(r.Damage) == 0 || !errors.Is(err, r.Damage[0]) {
