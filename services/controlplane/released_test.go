@@ -58,11 +58,13 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 	}{
 		"f04c156-root": {func() machine {
 			return rootMachine{root.New(storage.CurrentLevel)}
-		}, &intrav1.RootCommand{}, []protoreflect.Name{"set_level", "give_up_brokers"}},
+		}, &intrav1.RootCommand{},
+			[]protoreflect.Name{"set_level", "give_up_brokers", "start_split", "cancel_split", "finish_split"}},
 		"f04c156-metadata": {func() machine {
 			return vnodeMachine{metadata.New(storage.CurrentLevel)}
 		}, &intrav1.MetadataCommand{},
-			[]protoreflect.Name{"adopt_level", "replace_ranges", "change_groups", "expire_groups"}},
+			[]protoreflect.Name{"adopt_level", "replace_ranges", "change_groups", "expire_groups", "fold", "unfold",
+				"give_arc", "take_arc", "drop_arc"}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			applied := replayReleased(t, "testdata/"+name+".gz", c.fresh, c.command)

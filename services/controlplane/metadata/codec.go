@@ -20,6 +20,8 @@ func Encode(cmd Command) ([]byte, error) {
 	case *InitVnode:
 		p.Body = &intrav1.MetadataCommand_InitVnode{InitVnode: &intrav1.InitVnode{
 			Vnode: c.Vnode, RingVersion: c.RingVersion, Arcs: arcsToProto(c.Arcs), ClusterId: c.Cluster[:]}}
+	case splitCommand:
+		c.encodeTo(p)
 	case *CreateTopic:
 		p.Body = &intrav1.MetadataCommand_CreateTopic{CreateTopic: &intrav1.CreateTopic{
 			Nonce:              c.Nonce[:],
@@ -127,6 +129,8 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		c := b.InitVnode
 		cmd = &InitVnode{Cluster: storage.ClusterID(d.id(c.ClusterId)), Vnode: c.Vnode, RingVersion: c.RingVersion,
 			Arcs: arcsFromProto(c.Arcs)}
+	case *intrav1.MetadataCommand_GiveArc, *intrav1.MetadataCommand_TakeArc, *intrav1.MetadataCommand_DropArc:
+		cmd = decodeSplitCommand(&p)
 	case *intrav1.MetadataCommand_CreateTopic:
 		c := b.CreateTopic
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,

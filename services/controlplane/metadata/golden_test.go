@@ -206,6 +206,7 @@ func goldenRangesCommands() []Command {
 // goldenLogs are the logs of the released levels, by file.
 func goldenLogs() map[string][]Command {
 	return map[string][]Command{
+		"level5-give": goldenGiveCommands(), "level5-take": goldenTakeCommands(),
 		"level1": goldenCommands(), "level1-replicas": goldenReplicaCommands(),
 		"level1-policies": goldenPolicyCommands(), "level1-wanted": goldenWantedCommands(),
 		"level1-import": goldenImportCommands(), "level1-renew": goldenRenewCommands(),

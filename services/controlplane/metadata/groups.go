@@ -174,6 +174,19 @@ func (v *View) Groups(yield func(GroupID, *group.Group) bool) {
 	v.st.groups.Ascend(func(e groupEntry) bool { return yield(e.GroupID, e.group) })
 }
 
+// TopicsWithGroups calls yield for each topic that has a group until it returns false.
+func (v *View) TopicsWithGroups(yield func(*Topic) bool) {
+	var last storage.TopicUID
+	v.Groups(func(id GroupID, _ *group.Group) bool {
+		if id.Topic == last {
+			return true
+		}
+		last = id.Topic
+		t := v.st.topic(last)
+		return t == nil || yield(t)
+	})
+}
+
 // GroupsOf yields, in name order, the topic's groups that have the prefix and sort after the given
 // name.
 func (v *View) GroupsOf(topic storage.TopicUID, prefix, after string, yield func(string, *group.Group) bool) {

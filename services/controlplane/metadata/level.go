@@ -38,6 +38,8 @@ func LevelOf(cmd Command) storage.Level {
 		return LevelGroups
 	case *ExpireGroups:
 		return LevelExpiry
+	case splitCommand:
+		return LevelSplit
 	case *AdoptLevel:
 		return max(c.Level, LevelAdopt)
 	}

@@ -54,6 +54,9 @@ type state struct {
 	nonces          *btree.BTreeG[nonceEntry]
 	groups          *btree.BTreeG[groupEntry]
 
+	outgoing *View      // the frozen state of an arc that is moving to another vnode
+	incoming []*TakeArc // the chunks that a new vnode has received; append-only
+
 	interner *interner // for the writer only
 }
 
@@ -165,6 +168,8 @@ func (s *state) apply(cmd Command) Result {
 	switch c := cmd.(type) {
 	case *InitVnode:
 		return s.initVnode(c)
+	case splitCommand:
+		return c.applyTo(s)
 	case *AdoptLevel:
 		return s.adoptLevel(c)
 	case *ChangeGroups:

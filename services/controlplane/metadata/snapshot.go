@@ -18,9 +18,9 @@ import (
 
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
 // payload. The order is: header; topics by UID, each followed by its ranges and their segments;
-// tombstones; compacted tombstones; consumer groups; and an end frame with the CRC32C of all
-// preceding bytes. The encoding is deterministic. The header carries the feature level, so an older
-// version stops before it can misread anything.
+// tombstones; compacted tombstones; consumer groups; the state of a split; and an end frame with
+// the CRC32C of all preceding bytes. The encoding is deterministic. The header carries the feature
+// level, so an older version stops before it can misread anything.
 const (
 	frameHeader    = 1
 	frameTopic     = 2
@@ -30,6 +30,7 @@ const (
 	frameEnd       = 6
 	frameBuried    = 7
 	frameGroup     = 8
+	frameChunk     = 18
 
 	frameSegmentBytes = 256 << 10 // a frame of segments is closed at this size
 	maxFrame          = 1 << 20
@@ -73,12 +74,23 @@ func (w *frameWriter) fail(err error) {
 
 // WriteSnapshot serializes the view deterministically.
 func (v *View) WriteSnapshot(out io.Writer) error {
-	st := &v.st
 	w := &frameWriter{w: bufio.NewWriterSize(out, 64<<10), sum: crc32.New(castagnoli)}
+	w.writeState(&v.st)
+	w.writeRaw(frameEnd, binary.LittleEndian.AppendUint32(nil, w.sum.Sum32()))
+	if w.err == nil {
+		w.err = w.w.Flush()
+	}
+	if w.err != nil {
+		return fmt.Errorf("write metadata snapshot: %w", w.err)
+	}
+	return nil
+}
+
+func (w *frameWriter) writeState(st *state) {
 	h := &intrav1.MetadataSnapshotHeader{Level: uint32(st.level), Vnode: st.vnode, RingVersion: st.ringVersion,
 		Arcs: arcsToProto(st.arcs), Topics: uint64(st.byUID.Len()), Tombstones: uint64(st.tombs.Len()),
 		Buried: uint64(st.compacted.Len()),
-		Groups: uint64(st.groups.Len())}
+		Groups: uint64(st.groups.Len()), Outgoing: st.outgoing != nil, IncomingChunks: uint32(len(st.incoming))}
 	if !st.cluster.IsZero() {
 		h.ClusterId = st.cluster[:]
 	}
@@ -97,14 +109,7 @@ func (v *View) WriteSnapshot(out io.Writer) error {
 	})
 	w.writeCompacted(st)
 	w.writeGroups(st)
-	w.writeRaw(frameEnd, binary.LittleEndian.AppendUint32(nil, w.sum.Sum32()))
-	if w.err == nil {
-		w.err = w.w.Flush()
-	}
-	if w.err != nil {
-		return fmt.Errorf("write metadata snapshot: %w", w.err)
-	}
-	return nil
+	w.writeSplit(st)
 }
 
 func (w *frameWriter) writeTopic(t *Topic) {
@@ -174,14 +179,28 @@ func (m *Machine) Restore(in io.Reader) error {
 	if m.stopped != nil {
 		return m.stopped
 	}
-	r := &frameReader{r: bufio.NewReaderSize(in, 64<<10), sum: crc32.New(castagnoli)}
-	st, err := r.readState(m.understood)
+	st, err := readSnapshot(in, m.understood)
 	if err != nil {
 		m.stopped = fmt.Errorf("restore metadata snapshot: %w", err)
 		return m.stopped
 	}
 	m.st = st
 	return nil
+}
+
+func readSnapshot(in io.Reader, understood storage.Level) (state, error) {
+	r := &frameReader{r: bufio.NewReaderSize(in, 64<<10), sum: crc32.New(castagnoli)}
+	st, err := r.readState(understood)
+	if err != nil {
+		return state{}, err
+	}
+	want := r.sum.Sum32()
+	if k, err := r.peek(); err != nil {
+		return state{}, err
+	} else if k != frameEnd || len(r.buf) != 4 || binary.LittleEndian.Uint32(r.buf) != want {
+		return state{}, corrupt("the checksum does not match")
+	}
+	return st, nil
 }
 
 type frameReader struct {
@@ -193,6 +212,7 @@ type frameReader struct {
 
 	interner *interner // of the state that is read
 	allowed  ruleSets
+	nested   bool // the state of an outgoing arc has begun
 }
 
 func corrupt(format string, args ...any) error {
@@ -292,11 +312,8 @@ func (r *frameReader) readState(understood storage.Level) (state, error) {
 		st.byName.Len()+st.deleting.Len()+st.importing.Len() != st.byUID.Len() {
 		return state{}, corrupt("duplicate topic")
 	}
-	want := r.sum.Sum32()
-	if k, err := r.peek(); err != nil {
+	if err := r.readSplit(&st, &h); err != nil {
 		return state{}, err
-	} else if k != frameEnd || len(r.buf) != 4 || binary.LittleEndian.Uint32(r.buf) != want {
-		return state{}, corrupt("the checksum does not match")
 	}
 	return st, nil
 }

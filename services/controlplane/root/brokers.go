@@ -85,6 +85,8 @@ func (s *State) removeBroker(c *RemoveBroker) (*State, Result) {
 		}
 	case len(s.Brokers) == 1:
 		return s, Result{Outcome: OutcomeConflict, Detail: "it is the last broker"}
+	case s.Ring.Splitting() != nil:
+		return s, Result{Outcome: OutcomeConflict, Detail: "a vnode split is in progress; see `malachi vnode list`"}
 	case len(s.Removed) >= s.rules().maxRemoved:
 		return s, Result{Outcome: OutcomeLimit, Detail: "too many brokers were removed"}
 	}

@@ -22,6 +22,8 @@ func Encode(cmd Command) ([]byte, error) {
 			Broker: uint64(c.Broker), ClusterLevel: uint32(c.Level), Nonce: c.Nonce[:], Brokers: uint32(c.Brokers)}}
 	case *ConfirmVnode:
 		p.Body = &intrav1.RootCommand_ConfirmVnode{ConfirmVnode: &intrav1.ConfirmVnode{Vnode: c.Vnode}}
+	case splitCommand:
+		c.encodeTo(p)
 	case *RegisterBroker:
 		p.Body = &intrav1.RootCommand_RegisterBroker{
 			RegisterBroker: &intrav1.RegisterBroker{Id: uint64(c.ID), Boot: uint64(c.Boot),
@@ -111,6 +113,8 @@ func decode(entry []byte, understood storage.Level) (Command, storage.Level, err
 		}
 	case *intrav1.RootCommand_ConfirmVnode:
 		cmd = &ConfirmVnode{Vnode: b.ConfirmVnode.Vnode}
+	case *intrav1.RootCommand_StartSplit, *intrav1.RootCommand_CancelSplit, *intrav1.RootCommand_FinishSplit:
+		cmd = d.decodeSplitCommand(&p)
 	case *intrav1.RootCommand_RegisterBroker:
 		c := b.RegisterBroker
 		cmd = &RegisterBroker{ID: storage.BrokerID(c.Id), Boot: storage.Boot(c.Boot), JournalGroup: c.JournalGroup,

@@ -107,12 +107,14 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level1-policies.golden", goldenPolicyCommands())
 	golden(t, "testdata/level1-tiering.golden", goldenTieringCommands())
 	golden(t, "testdata/level1-moves.golden", goldenMoveCommands())
+	golden(t, "testdata/level5-split.golden", goldenSplitCommands())
 }
 
 func golden(t *testing.T, path string, commands []Command) {
 	t.Helper()
 	var b strings.Builder
-	b.WriteString("# level 1: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n")
+	fmt.Fprintf(&b, "# level %.1s: per entry its bytes in hex and the answer; then the snapshot. Frozen.\n",
+		strings.TrimPrefix(path, "testdata/level"))
 	m := New(storage.CurrentLevel)
 	for _, c := range commands {
 		entry, err := Encode(c)

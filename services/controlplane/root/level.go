@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -23,6 +24,8 @@ func LevelOf(cmd Command) storage.Level {
 			}
 		}
 		return level
+	case splitCommand:
+		return metadata.LevelSplit
 	case *GiveUpBrokers:
 		return 2
 	case *Found, *ConfirmVnode, *RegisterBroker, *RefreshBroker, *SetLevel, *AdmitBroker, *SetBrokerState,

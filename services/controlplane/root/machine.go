@@ -69,6 +69,8 @@ func (s *State) apply(cmd Command) (*State, Result) {
 	switch c := cmd.(type) {
 	case *ConfirmVnode:
 		return s.confirmVnode(c)
+	case splitCommand:
+		return c.applyTo(s)
 	case *RegisterBroker:
 		return s.registerBroker(c)
 	case *RefreshBroker:
@@ -146,6 +148,9 @@ func (s *State) confirmVnode(c *ConfirmVnode) (*State, Result) {
 	next := *s
 	next.Ring.Vnodes = slices.Clone(s.Ring.Vnodes)
 	next.Ring.Vnodes[i].Confirmed = true
+	if s.Ring.Vnodes[i].Split != nil {
+		next.Ring.Version++
+	}
 	return &next, Result{Outcome: OutcomeOK}
 }
 

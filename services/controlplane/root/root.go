@@ -33,14 +33,18 @@ type Vnode struct {
 	Arcs    []metadata.Arc
 	Members []storage.BrokerID // initial members
 	// Confirmed means that the group has applied its first command and must never be bootstrapped
-	// again.
+	// again. For a vnode that a split adds, it means that the split can no longer be canceled.
 	Confirmed bool
+	Split     *Split // nil for the vnodes of the bootstrap
 }
 
 // Ring assigns topic names to vnodes. Configuration cannot override it.
 type Ring struct {
 	Version uint64
 	Vnodes  []Vnode // by id
+
+	lastSplit uint32           // the ID that the last split used, even if it was canceled
+	canceled  []metadata.Nonce // of the newest canceled splits, oldest first
 }
 
 // BrokerState is the administrative state of a broker.
@@ -249,7 +253,8 @@ type SetBrokerState struct {
 	Nonce         metadata.Nonce
 }
 
-// RemoveBroker permanently removes a decommissioning broker, unless it is the last one.
+// RemoveBroker permanently removes a decommissioning broker, unless it is the last one or a vnode
+// split is in progress.
 type RemoveBroker struct{ ID storage.BrokerID }
 
 // GiveUpBrokers permanently removes brokers that an operator declared lost, even if they still hold
@@ -346,6 +351,10 @@ const (
 	OutcomeLimit               Outcome = 9
 	OutcomeRemoved             Outcome = 10 // the broker was permanently removed
 	OutcomeUnknownPolicy       Outcome = 11
+	OutcomeUnknownVnode        Outcome = 21
+	OutcomeSplitInProgress     Outcome = 22
+	OutcomeTokenOutOfRange     Outcome = 23
+	OutcomeTokenTaken          Outcome = 24
 )
 
 // Result is the deterministic response to a command.

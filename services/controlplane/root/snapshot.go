@@ -31,7 +31,7 @@ func (s *Snapshot) Write(w io.Writer) error {
 		p.ClusterId, p.FoundNonce = s.st.Cluster[:], s.st.FoundNonce[:]
 	}
 	for _, v := range s.st.Ring.Vnodes {
-		r := &intrav1.VnodeRecord{Id: v.ID, Confirmed: v.Confirmed}
+		r := &intrav1.VnodeRecord{Id: v.ID, Confirmed: v.Confirmed, Split: splitToProto(v.Split)}
 		for _, a := range v.Arcs {
 			r.Arcs = append(r.Arcs, &intrav1.HashArc{First: a.First, Last: a.Last})
 		}
@@ -39,6 +39,10 @@ func (s *Snapshot) Write(w io.Writer) error {
 			r.Members = append(r.Members, uint64(b))
 		}
 		p.Vnodes = append(p.Vnodes, r)
+	}
+	p.LastSplitVnode = s.st.Ring.lastSplit
+	for _, n := range s.st.Ring.canceled {
+		p.CanceledSplits = append(p.CanceledSplits, n[:])
 	}
 	for _, b := range s.st.Brokers {
 		p.Brokers = append(p.Brokers, &intrav1.BrokerRecord{
@@ -114,7 +118,7 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 	d := decoder{bad: len(p.ProtoReflect().GetUnknown()) > 0 || level == 0 || p.ClusterLevel > p.Level}
 	st := &State{
 		Level:          storage.Level(p.ClusterLevel),
-		Ring:           Ring{Version: p.RingVersion},
+		Ring:           Ring{Version: p.RingVersion, lastSplit: p.LastSplitVnode},
 		TieringPaused:  p.TieringPaused,
 		TieringVersion: p.TieringVersion,
 	}
@@ -124,7 +128,7 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 		d.bad = true
 	}
 	for _, v := range p.Vnodes {
-		r := Vnode{ID: v.Id, Confirmed: v.Confirmed}
+		r := Vnode{ID: v.Id, Confirmed: v.Confirmed, Split: d.decodeSplit(v, st.Ring)}
 		for _, a := range v.Arcs {
 			r.Arcs = append(r.Arcs, metadata.Arc{First: a.First, Last: a.Last})
 		}
@@ -132,6 +136,9 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 			r.Members = append(r.Members, storage.BrokerID(b))
 		}
 		st.Ring.Vnodes = append(st.Ring.Vnodes, r)
+	}
+	for _, n := range p.CanceledSplits {
+		st.Ring.canceled = append(st.Ring.canceled, metadata.Nonce(d.id(n)))
 	}
 	for i, b := range p.Brokers {
 		if i > 0 && p.Brokers[i-1].Id >= b.Id {

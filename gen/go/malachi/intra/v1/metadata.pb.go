@@ -480,6 +480,9 @@ type MetadataCommand struct {
 	// Types that are valid to be assigned to Body:
 	//
 	//	*MetadataCommand_InitVnode
+	//	*MetadataCommand_GiveArc
+	//	*MetadataCommand_TakeArc
+	//	*MetadataCommand_DropArc
 	//	*MetadataCommand_CreateTopic
 	//	*MetadataCommand_UpdateTopic
 	//	*MetadataCommand_DeleteTopic
@@ -557,6 +560,33 @@ func (x *MetadataCommand) GetInitVnode() *InitVnode {
 	if x != nil {
 		if x, ok := x.Body.(*MetadataCommand_InitVnode); ok {
 			return x.InitVnode
+		}
+	}
+	return nil
+}
+
+func (x *MetadataCommand) GetGiveArc() *GiveArc {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_GiveArc); ok {
+			return x.GiveArc
+		}
+	}
+	return nil
+}
+
+func (x *MetadataCommand) GetTakeArc() *TakeArc {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_TakeArc); ok {
+			return x.TakeArc
+		}
+	}
+	return nil
+}
+
+func (x *MetadataCommand) GetDropArc() *DropArc {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_DropArc); ok {
+			return x.DropArc
 		}
 	}
 	return nil
@@ -786,6 +816,18 @@ type MetadataCommand_InitVnode struct {
 	InitVnode *InitVnode `protobuf:"bytes,2,opt,name=init_vnode,json=initVnode,proto3,oneof"`
 }
 
+type MetadataCommand_GiveArc struct {
+	GiveArc *GiveArc `protobuf:"bytes,30,opt,name=give_arc,json=giveArc,proto3,oneof"`
+}
+
+type MetadataCommand_TakeArc struct {
+	TakeArc *TakeArc `protobuf:"bytes,31,opt,name=take_arc,json=takeArc,proto3,oneof"`
+}
+
+type MetadataCommand_DropArc struct {
+	DropArc *DropArc `protobuf:"bytes,32,opt,name=drop_arc,json=dropArc,proto3,oneof"`
+}
+
 type MetadataCommand_CreateTopic struct {
 	CreateTopic *CreateTopic `protobuf:"bytes,3,opt,name=create_topic,json=createTopic,proto3,oneof"`
 }
@@ -883,6 +925,12 @@ type MetadataCommand_Unfold struct {
 }
 
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_TakeArc) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_DropArc) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_CreateTopic) isMetadataCommand_Body() {}
 
@@ -5169,9 +5217,13 @@ type MetadataSnapshotHeader struct {
 	// Number of UIDs in the frames after the tombstones; from level 2.
 	Buried uint64 `protobuf:"varint,8,opt,name=buried,proto3" json:"buried,omitempty"`
 	// Number of consumer groups in the frames after those; from level 3.
-	Groups        uint64 `protobuf:"varint,9,opt,name=groups,proto3" json:"groups,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Groups uint64 `protobuf:"varint,9,opt,name=groups,proto3" json:"groups,omitempty"`
+	// The state of an outgoing arc follows the groups, with a header of its own; from level 5.
+	Outgoing bool `protobuf:"varint,19,opt,name=outgoing,proto3" json:"outgoing,omitempty"`
+	// Number of TakeArc frames after that; from level 5.
+	IncomingChunks uint32 `protobuf:"varint,20,opt,name=incoming_chunks,json=incomingChunks,proto3" json:"incoming_chunks,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *MetadataSnapshotHeader) Reset() {
@@ -5267,6 +5319,196 @@ func (x *MetadataSnapshotHeader) GetGroups() uint64 {
 	return 0
 }
 
+func (x *MetadataSnapshotHeader) GetOutgoing() bool {
+	if x != nil {
+		return x.Outgoing
+	}
+	return false
+}
+
+func (x *MetadataSnapshotHeader) GetIncomingChunks() uint32 {
+	if x != nil {
+		return x.IncomingChunks
+	}
+	return 0
+}
+
+// Freezes the state of an arc for transfer to a new vnode. Level 5.
+type GiveArc struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Target        uint32                 `protobuf:"varint,1,opt,name=target,proto3" json:"target,omitempty"`
+	Arc           *HashArc               `protobuf:"bytes,2,opt,name=arc,proto3" json:"arc,omitempty"`
+	RingVersion   uint64                 `protobuf:"varint,3,opt,name=ring_version,json=ringVersion,proto3" json:"ring_version,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GiveArc) Reset() {
+	*x = GiveArc{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GiveArc) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GiveArc) ProtoMessage() {}
+
+func (x *GiveArc) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GiveArc.ProtoReflect.Descriptor instead.
+func (*GiveArc) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *GiveArc) GetTarget() uint32 {
+	if x != nil {
+		return x.Target
+	}
+	return 0
+}
+
+func (x *GiveArc) GetArc() *HashArc {
+	if x != nil {
+		return x.Arc
+	}
+	return nil
+}
+
+func (x *GiveArc) GetRingVersion() uint64 {
+	if x != nil {
+		return x.RingVersion
+	}
+	return 0
+}
+
+// One chunk of the snapshot of an arc. The last chunk initializes the new vnode. Level 5.
+type TakeArc struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The xxhash64 and the length of the whole snapshot.
+	Checksum      uint64 `protobuf:"fixed64,1,opt,name=checksum,proto3" json:"checksum,omitempty"`
+	Size          uint64 `protobuf:"varint,2,opt,name=size,proto3" json:"size,omitempty"`
+	Offset        uint64 `protobuf:"varint,3,opt,name=offset,proto3" json:"offset,omitempty"`
+	Data          []byte `protobuf:"bytes,4,opt,name=data,proto3" json:"data,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TakeArc) Reset() {
+	*x = TakeArc{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TakeArc) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TakeArc) ProtoMessage() {}
+
+func (x *TakeArc) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TakeArc.ProtoReflect.Descriptor instead.
+func (*TakeArc) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *TakeArc) GetChecksum() uint64 {
+	if x != nil {
+		return x.Checksum
+	}
+	return 0
+}
+
+func (x *TakeArc) GetSize() uint64 {
+	if x != nil {
+		return x.Size
+	}
+	return 0
+}
+
+func (x *TakeArc) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *TakeArc) GetData() []byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+// Discards the frozen state of an arc that the new vnode has loaded. Level 5.
+type DropArc struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Target        uint32                 `protobuf:"varint,1,opt,name=target,proto3" json:"target,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DropArc) Reset() {
+	*x = DropArc{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DropArc) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DropArc) ProtoMessage() {}
+
+func (x *DropArc) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DropArc.ProtoReflect.Descriptor instead.
+func (*DropArc) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *DropArc) GetTarget() uint32 {
+	if x != nil {
+		return x.Target
+	}
+	return 0
+}
+
 // Compact tombstones: the sorted UIDs of topics that were deleted long ago.
 type BuriedTopics struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -5278,7 +5520,7 @@ type BuriedTopics struct {
 
 func (x *BuriedTopics) Reset() {
 	*x = BuriedTopics{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5290,7 +5532,7 @@ func (x *BuriedTopics) String() string {
 func (*BuriedTopics) ProtoMessage() {}
 
 func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5303,7 +5545,7 @@ func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuriedTopics.ProtoReflect.Descriptor instead.
 func (*BuriedTopics) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *BuriedTopics) GetUids() []byte {
@@ -5317,11 +5559,14 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/cursor.proto\"\xa5\x0e\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/cursor.proto\"\xd6\x0f\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
-	"init_vnode\x18\x02 \x01(\v2\x1e.malachi.internal.v1.InitVnodeH\x00R\tinitVnode\x12E\n" +
+	"init_vnode\x18\x02 \x01(\v2\x1e.malachi.internal.v1.InitVnodeH\x00R\tinitVnode\x129\n" +
+	"\bgive_arc\x18\x1e \x01(\v2\x1c.malachi.internal.v1.GiveArcH\x00R\agiveArc\x129\n" +
+	"\btake_arc\x18\x1f \x01(\v2\x1c.malachi.internal.v1.TakeArcH\x00R\atakeArc\x129\n" +
+	"\bdrop_arc\x18  \x01(\v2\x1c.malachi.internal.v1.DropArcH\x00R\adropArc\x12E\n" +
 	"\fcreate_topic\x18\x03 \x01(\v2 .malachi.internal.v1.CreateTopicH\x00R\vcreateTopic\x12E\n" +
 	"\fupdate_topic\x18\x04 \x01(\v2 .malachi.internal.v1.UpdateTopicH\x00R\vupdateTopic\x12E\n" +
 	"\fdelete_topic\x18\x05 \x01(\v2 .malachi.internal.v1.DeleteTopicH\x00R\vdeleteTopic\x12E\n" +
@@ -5756,7 +6001,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fdelete_nonce\x18\x04 \x01(\fR\vdeleteNonce\x12\x1f\n" +
 	"\vdelete_time\x18\x05 \x01(\x10R\n" +
 	"deleteTime\x12!\n" +
-	"\fmeta_version\x18\x06 \x01(\x04R\vmetaVersion\"\xa0\x02\n" +
+	"\fmeta_version\x18\x06 \x01(\x04R\vmetaVersion\"\xe5\x02\n" +
 	"\x16MetadataSnapshotHeader\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x14\n" +
 	"\x05vnode\x18\x02 \x01(\rR\x05vnode\x12!\n" +
@@ -5769,7 +6014,20 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"tombstones\x18\a \x01(\x04R\n" +
 	"tombstones\x12\x16\n" +
 	"\x06buried\x18\b \x01(\x04R\x06buried\x12\x16\n" +
-	"\x06groups\x18\t \x01(\x04R\x06groups\"\"\n" +
+	"\x06groups\x18\t \x01(\x04R\x06groups\x12\x1a\n" +
+	"\boutgoing\x18\x13 \x01(\bR\boutgoing\x12'\n" +
+	"\x0fincoming_chunks\x18\x14 \x01(\rR\x0eincomingChunks\"t\n" +
+	"\aGiveArc\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\rR\x06target\x12.\n" +
+	"\x03arc\x18\x02 \x01(\v2\x1c.malachi.internal.v1.HashArcR\x03arc\x12!\n" +
+	"\fring_version\x18\x03 \x01(\x04R\vringVersion\"e\n" +
+	"\aTakeArc\x12\x1a\n" +
+	"\bchecksum\x18\x01 \x01(\x06R\bchecksum\x12\x12\n" +
+	"\x04size\x18\x02 \x01(\x04R\x04size\x12\x16\n" +
+	"\x06offset\x18\x03 \x01(\x04R\x06offset\x12\x12\n" +
+	"\x04data\x18\x04 \x01(\fR\x04data\"!\n" +
+	"\aDropArc\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\rR\x06target\"\"\n" +
 	"\fBuriedTopics\x12\x12\n" +
 	"\x04uids\x18\x01 \x01(\fR\x04uids*\x9e\x02\n" +
 	"\x0fGroupChangeKind\x12!\n" +
@@ -5855,7 +6113,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 51)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -5914,96 +6172,103 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*TopicRecord)(nil),            // 54: malachi.internal.v1.TopicRecord
 	(*TombstoneRecord)(nil),        // 55: malachi.internal.v1.TombstoneRecord
 	(*MetadataSnapshotHeader)(nil), // 56: malachi.internal.v1.MetadataSnapshotHeader
-	(*BuriedTopics)(nil),           // 57: malachi.internal.v1.BuriedTopics
-	(*CursorPosition)(nil),         // 58: malachi.internal.v1.CursorPosition
+	(*GiveArc)(nil),                // 57: malachi.internal.v1.GiveArc
+	(*TakeArc)(nil),                // 58: malachi.internal.v1.TakeArc
+	(*DropArc)(nil),                // 59: malachi.internal.v1.DropArc
+	(*BuriedTopics)(nil),           // 60: malachi.internal.v1.BuriedTopics
+	(*CursorPosition)(nil),         // 61: malachi.internal.v1.CursorPosition
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	16, // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
-	18, // 1: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
-	20, // 2: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
-	21, // 3: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
-	22, // 4: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
-	25, // 5: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
-	26, // 6: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
-	28, // 7: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
-	29, // 8: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
-	30, // 9: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
-	31, // 10: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
-	32, // 11: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
-	33, // 12: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
-	34, // 13: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
-	36, // 14: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
-	39, // 15: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
-	40, // 16: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
-	41, // 17: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
-	35, // 18: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
-	15, // 19: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
-	27, // 20: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
-	8,  // 21: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
-	12, // 22: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
-	37, // 23: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
-	38, // 24: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
-	9,  // 25: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,  // 26: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	58, // 27: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	10, // 28: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	58, // 29: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	13, // 30: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	14, // 31: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	58, // 32: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	17, // 33: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	19, // 34: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	19, // 35: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	23, // 36: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	23, // 37: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	24, // 38: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,  // 39: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	25, // 40: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	23, // 41: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	26, // 42: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	24, // 43: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,  // 44: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	24, // 45: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	49, // 46: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	24, // 47: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	24, // 48: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	24, // 49: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	24, // 50: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	23, // 51: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	23, // 52: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	23, // 53: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	44, // 54: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	23, // 55: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	44, // 56: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	54, // 57: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	51, // 58: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	23, // 59: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	44, // 60: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,  // 61: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	44, // 62: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	44, // 63: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	43, // 64: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,  // 65: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,  // 66: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,  // 67: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	48, // 68: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	47, // 69: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	45, // 70: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	46, // 71: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	49, // 72: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	23, // 73: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,  // 74: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	50, // 75: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	44, // 76: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	19, // 77: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,  // 78: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	53, // 79: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	17, // 80: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	81, // [81:81] is the sub-list for method output_type
-	81, // [81:81] is the sub-list for method input_type
-	81, // [81:81] is the sub-list for extension type_name
-	81, // [81:81] is the sub-list for extension extendee
-	0,  // [0:81] is the sub-list for field type_name
+	57, // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
+	58, // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
+	59, // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
+	18, // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
+	20, // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
+	21, // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
+	22, // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
+	25, // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
+	26, // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
+	28, // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
+	29, // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
+	30, // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
+	31, // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
+	32, // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
+	33, // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
+	34, // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
+	36, // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
+	39, // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
+	40, // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
+	41, // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
+	35, // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
+	15, // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
+	27, // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
+	8,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
+	12, // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
+	37, // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
+	38, // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
+	9,  // 28: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,  // 29: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	61, // 30: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	10, // 31: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	61, // 32: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	13, // 33: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	14, // 34: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	61, // 35: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	17, // 36: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	19, // 37: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	19, // 38: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	23, // 39: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	23, // 40: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	24, // 41: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,  // 42: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	25, // 43: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	23, // 44: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	26, // 45: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	24, // 46: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,  // 47: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	24, // 48: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	49, // 49: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	24, // 50: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	24, // 51: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	24, // 52: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	24, // 53: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	23, // 54: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	23, // 55: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	23, // 56: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	44, // 57: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	23, // 58: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	44, // 59: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	54, // 60: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	51, // 61: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	23, // 62: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	44, // 63: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,  // 64: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	44, // 65: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	44, // 66: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	43, // 67: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,  // 68: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,  // 69: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,  // 70: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	48, // 71: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	47, // 72: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	45, // 73: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	46, // 74: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	49, // 75: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	23, // 76: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,  // 77: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	50, // 78: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	44, // 79: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	19, // 80: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,  // 81: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	53, // 82: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	17, // 83: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	17, // 84: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	85, // [85:85] is the sub-list for method output_type
+	85, // [85:85] is the sub-list for method input_type
+	85, // [85:85] is the sub-list for extension type_name
+	85, // [85:85] is the sub-list for extension extendee
+	0,  // [0:85] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -6014,6 +6279,9 @@ func file_malachi_internal_v1_metadata_proto_init() {
 	file_malachi_internal_v1_cursor_proto_init()
 	file_malachi_internal_v1_metadata_proto_msgTypes[0].OneofWrappers = []any{
 		(*MetadataCommand_InitVnode)(nil),
+		(*MetadataCommand_GiveArc)(nil),
+		(*MetadataCommand_TakeArc)(nil),
+		(*MetadataCommand_DropArc)(nil),
 		(*MetadataCommand_CreateTopic)(nil),
 		(*MetadataCommand_UpdateTopic)(nil),
 		(*MetadataCommand_DeleteTopic)(nil),
@@ -6046,7 +6314,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   51,
+			NumMessages:   54,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

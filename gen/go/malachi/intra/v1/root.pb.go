@@ -172,18 +172,22 @@ func (PolicyPlacement) EnumDescriptor() ([]byte, []int) {
 type RootOutcome int32
 
 const (
-	RootOutcome_ROOT_OUTCOME_UNSPECIFIED       RootOutcome = 0
-	RootOutcome_ROOT_OUTCOME_OK                RootOutcome = 1
-	RootOutcome_ROOT_OUTCOME_NOT_FOUNDED       RootOutcome = 2
-	RootOutcome_ROOT_OUTCOME_FOUNDED           RootOutcome = 3
-	RootOutcome_ROOT_OUTCOME_CLONE_OR_ROLLBACK RootOutcome = 4
-	RootOutcome_ROOT_OUTCOME_UNKNOWN_BROKER    RootOutcome = 5
-	RootOutcome_ROOT_OUTCOME_STALE_BOOT        RootOutcome = 6
-	RootOutcome_ROOT_OUTCOME_CONFLICT          RootOutcome = 7
-	RootOutcome_ROOT_OUTCOME_INVALID           RootOutcome = 8
-	RootOutcome_ROOT_OUTCOME_LIMIT             RootOutcome = 9
-	RootOutcome_ROOT_OUTCOME_REMOVED           RootOutcome = 10
-	RootOutcome_ROOT_OUTCOME_UNKNOWN_POLICY    RootOutcome = 11
+	RootOutcome_ROOT_OUTCOME_UNSPECIFIED        RootOutcome = 0
+	RootOutcome_ROOT_OUTCOME_OK                 RootOutcome = 1
+	RootOutcome_ROOT_OUTCOME_NOT_FOUNDED        RootOutcome = 2
+	RootOutcome_ROOT_OUTCOME_FOUNDED            RootOutcome = 3
+	RootOutcome_ROOT_OUTCOME_CLONE_OR_ROLLBACK  RootOutcome = 4
+	RootOutcome_ROOT_OUTCOME_UNKNOWN_BROKER     RootOutcome = 5
+	RootOutcome_ROOT_OUTCOME_STALE_BOOT         RootOutcome = 6
+	RootOutcome_ROOT_OUTCOME_CONFLICT           RootOutcome = 7
+	RootOutcome_ROOT_OUTCOME_INVALID            RootOutcome = 8
+	RootOutcome_ROOT_OUTCOME_LIMIT              RootOutcome = 9
+	RootOutcome_ROOT_OUTCOME_REMOVED            RootOutcome = 10
+	RootOutcome_ROOT_OUTCOME_UNKNOWN_POLICY     RootOutcome = 11
+	RootOutcome_ROOT_OUTCOME_UNKNOWN_VNODE      RootOutcome = 21
+	RootOutcome_ROOT_OUTCOME_SPLIT_IN_PROGRESS  RootOutcome = 22
+	RootOutcome_ROOT_OUTCOME_TOKEN_OUT_OF_RANGE RootOutcome = 23
+	RootOutcome_ROOT_OUTCOME_TOKEN_TAKEN        RootOutcome = 24
 )
 
 // Enum value maps for RootOutcome.
@@ -201,20 +205,28 @@ var (
 		9:  "ROOT_OUTCOME_LIMIT",
 		10: "ROOT_OUTCOME_REMOVED",
 		11: "ROOT_OUTCOME_UNKNOWN_POLICY",
+		21: "ROOT_OUTCOME_UNKNOWN_VNODE",
+		22: "ROOT_OUTCOME_SPLIT_IN_PROGRESS",
+		23: "ROOT_OUTCOME_TOKEN_OUT_OF_RANGE",
+		24: "ROOT_OUTCOME_TOKEN_TAKEN",
 	}
 	RootOutcome_value = map[string]int32{
-		"ROOT_OUTCOME_UNSPECIFIED":       0,
-		"ROOT_OUTCOME_OK":                1,
-		"ROOT_OUTCOME_NOT_FOUNDED":       2,
-		"ROOT_OUTCOME_FOUNDED":           3,
-		"ROOT_OUTCOME_CLONE_OR_ROLLBACK": 4,
-		"ROOT_OUTCOME_UNKNOWN_BROKER":    5,
-		"ROOT_OUTCOME_STALE_BOOT":        6,
-		"ROOT_OUTCOME_CONFLICT":          7,
-		"ROOT_OUTCOME_INVALID":           8,
-		"ROOT_OUTCOME_LIMIT":             9,
-		"ROOT_OUTCOME_REMOVED":           10,
-		"ROOT_OUTCOME_UNKNOWN_POLICY":    11,
+		"ROOT_OUTCOME_UNSPECIFIED":        0,
+		"ROOT_OUTCOME_OK":                 1,
+		"ROOT_OUTCOME_NOT_FOUNDED":        2,
+		"ROOT_OUTCOME_FOUNDED":            3,
+		"ROOT_OUTCOME_CLONE_OR_ROLLBACK":  4,
+		"ROOT_OUTCOME_UNKNOWN_BROKER":     5,
+		"ROOT_OUTCOME_STALE_BOOT":         6,
+		"ROOT_OUTCOME_CONFLICT":           7,
+		"ROOT_OUTCOME_INVALID":            8,
+		"ROOT_OUTCOME_LIMIT":              9,
+		"ROOT_OUTCOME_REMOVED":            10,
+		"ROOT_OUTCOME_UNKNOWN_POLICY":     11,
+		"ROOT_OUTCOME_UNKNOWN_VNODE":      21,
+		"ROOT_OUTCOME_SPLIT_IN_PROGRESS":  22,
+		"ROOT_OUTCOME_TOKEN_OUT_OF_RANGE": 23,
+		"ROOT_OUTCOME_TOKEN_TAKEN":        24,
 	}
 )
 
@@ -267,6 +279,9 @@ type RootCommand struct {
 	//	*RootCommand_ClaimBucket
 	//	*RootCommand_MoveBucket
 	//	*RootCommand_GiveUpBrokers
+	//	*RootCommand_StartSplit
+	//	*RootCommand_CancelSplit
+	//	*RootCommand_FinishSplit
 	Body          isRootCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -460,6 +475,33 @@ func (x *RootCommand) GetGiveUpBrokers() *GiveUpBrokers {
 	return nil
 }
 
+func (x *RootCommand) GetStartSplit() *StartSplit {
+	if x != nil {
+		if x, ok := x.Body.(*RootCommand_StartSplit); ok {
+			return x.StartSplit
+		}
+	}
+	return nil
+}
+
+func (x *RootCommand) GetCancelSplit() *CancelSplit {
+	if x != nil {
+		if x, ok := x.Body.(*RootCommand_CancelSplit); ok {
+			return x.CancelSplit
+		}
+	}
+	return nil
+}
+
+func (x *RootCommand) GetFinishSplit() *FinishSplit {
+	if x != nil {
+		if x, ok := x.Body.(*RootCommand_FinishSplit); ok {
+			return x.FinishSplit
+		}
+	}
+	return nil
+}
+
 type isRootCommand_Body interface {
 	isRootCommand_Body()
 }
@@ -528,6 +570,18 @@ type RootCommand_GiveUpBrokers struct {
 	GiveUpBrokers *GiveUpBrokers `protobuf:"bytes,17,opt,name=give_up_brokers,json=giveUpBrokers,proto3,oneof"`
 }
 
+type RootCommand_StartSplit struct {
+	StartSplit *StartSplit `protobuf:"bytes,27,opt,name=start_split,json=startSplit,proto3,oneof"`
+}
+
+type RootCommand_CancelSplit struct {
+	CancelSplit *CancelSplit `protobuf:"bytes,28,opt,name=cancel_split,json=cancelSplit,proto3,oneof"`
+}
+
+type RootCommand_FinishSplit struct {
+	FinishSplit *FinishSplit `protobuf:"bytes,29,opt,name=finish_split,json=finishSplit,proto3,oneof"`
+}
+
 func (*RootCommand_Found) isRootCommand_Body() {}
 
 func (*RootCommand_ConfirmVnode) isRootCommand_Body() {}
@@ -559,6 +613,12 @@ func (*RootCommand_ClaimBucket) isRootCommand_Body() {}
 func (*RootCommand_MoveBucket) isRootCommand_Body() {}
 
 func (*RootCommand_GiveUpBrokers) isRootCommand_Body() {}
+
+func (*RootCommand_StartSplit) isRootCommand_Body() {}
+
+func (*RootCommand_CancelSplit) isRootCommand_Body() {}
+
+func (*RootCommand_FinishSplit) isRootCommand_Body() {}
 
 // Bootstraps the cluster. It applies only once.
 type Found struct {
@@ -1029,6 +1089,244 @@ func (x *ConfirmVnode) GetVnode() uint32 {
 	return 0
 }
 
+// Adds a vnode for the part of the source's arc up to the token. Level 5.
+type StartSplit struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Source uint32                 `protobuf:"varint,1,opt,name=source,proto3" json:"source,omitempty"`
+	// The next unused vnode ID, for compare-and-set.
+	Target uint32 `protobuf:"varint,2,opt,name=target,proto3" json:"target,omitempty"`
+	Token  uint64 `protobuf:"fixed64,3,opt,name=token,proto3" json:"token,omitempty"`
+	// The broker that bootstraps the new Raft group.
+	Founder       uint64 `protobuf:"fixed64,4,opt,name=founder,proto3" json:"founder,omitempty"`
+	Nonce         []byte `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StartSplit) Reset() {
+	*x = StartSplit{}
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StartSplit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StartSplit) ProtoMessage() {}
+
+func (x *StartSplit) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StartSplit.ProtoReflect.Descriptor instead.
+func (*StartSplit) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *StartSplit) GetSource() uint32 {
+	if x != nil {
+		return x.Source
+	}
+	return 0
+}
+
+func (x *StartSplit) GetTarget() uint32 {
+	if x != nil {
+		return x.Target
+	}
+	return 0
+}
+
+func (x *StartSplit) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
+func (x *StartSplit) GetFounder() uint64 {
+	if x != nil {
+		return x.Founder
+	}
+	return 0
+}
+
+func (x *StartSplit) GetNonce() []byte {
+	if x != nil {
+		return x.Nonce
+	}
+	return nil
+}
+
+// Removes a new vnode that is not confirmed yet. Level 5.
+type CancelSplit struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Target        uint32                 `protobuf:"varint,1,opt,name=target,proto3" json:"target,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CancelSplit) Reset() {
+	*x = CancelSplit{}
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CancelSplit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CancelSplit) ProtoMessage() {}
+
+func (x *CancelSplit) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CancelSplit.ProtoReflect.Descriptor instead.
+func (*CancelSplit) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *CancelSplit) GetTarget() uint32 {
+	if x != nil {
+		return x.Target
+	}
+	return 0
+}
+
+// Records that a new vnode owns its arc and that the source has discarded it. Level 5.
+type FinishSplit struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Target        uint32                 `protobuf:"varint,1,opt,name=target,proto3" json:"target,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FinishSplit) Reset() {
+	*x = FinishSplit{}
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FinishSplit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FinishSplit) ProtoMessage() {}
+
+func (x *FinishSplit) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FinishSplit.ProtoReflect.Descriptor instead.
+func (*FinishSplit) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *FinishSplit) GetTarget() uint32 {
+	if x != nil {
+		return x.Target
+	}
+	return 0
+}
+
+// The split that created a vnode.
+type SplitRecord struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Source        uint32                 `protobuf:"varint,1,opt,name=source,proto3" json:"source,omitempty"`
+	Arc           *HashArc               `protobuf:"bytes,2,opt,name=arc,proto3" json:"arc,omitempty"`
+	Nonce         []byte                 `protobuf:"bytes,3,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	Finished      bool                   `protobuf:"varint,4,opt,name=finished,proto3" json:"finished,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SplitRecord) Reset() {
+	*x = SplitRecord{}
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SplitRecord) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SplitRecord) ProtoMessage() {}
+
+func (x *SplitRecord) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SplitRecord.ProtoReflect.Descriptor instead.
+func (*SplitRecord) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *SplitRecord) GetSource() uint32 {
+	if x != nil {
+		return x.Source
+	}
+	return 0
+}
+
+func (x *SplitRecord) GetArc() *HashArc {
+	if x != nil {
+		return x.Arc
+	}
+	return nil
+}
+
+func (x *SplitRecord) GetNonce() []byte {
+	if x != nil {
+		return x.Nonce
+	}
+	return nil
+}
+
+func (x *SplitRecord) GetFinished() bool {
+	if x != nil {
+		return x.Finished
+	}
+	return false
+}
+
 type RegisterBroker struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
 	Id           uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1047,7 +1345,7 @@ type RegisterBroker struct {
 
 func (x *RegisterBroker) Reset() {
 	*x = RegisterBroker{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1059,7 +1357,7 @@ func (x *RegisterBroker) String() string {
 func (*RegisterBroker) ProtoMessage() {}
 
 func (x *RegisterBroker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1072,7 +1370,7 @@ func (x *RegisterBroker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterBroker.ProtoReflect.Descriptor instead.
 func (*RegisterBroker) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{8}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *RegisterBroker) GetId() uint64 {
@@ -1142,7 +1440,7 @@ type Address struct {
 
 func (x *Address) Reset() {
 	*x = Address{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1452,7 @@ func (x *Address) String() string {
 func (*Address) ProtoMessage() {}
 
 func (x *Address) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1465,7 @@ func (x *Address) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Address.ProtoReflect.Descriptor instead.
 func (*Address) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{9}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Address) GetName() string {
@@ -1195,7 +1493,7 @@ type RefreshBroker struct {
 
 func (x *RefreshBroker) Reset() {
 	*x = RefreshBroker{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1207,7 +1505,7 @@ func (x *RefreshBroker) String() string {
 func (*RefreshBroker) ProtoMessage() {}
 
 func (x *RefreshBroker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1220,7 +1518,7 @@ func (x *RefreshBroker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RefreshBroker.ProtoReflect.Descriptor instead.
 func (*RefreshBroker) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{10}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *RefreshBroker) GetId() uint64 {
@@ -1254,7 +1552,7 @@ type SetLevel struct {
 
 func (x *SetLevel) Reset() {
 	*x = SetLevel{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1266,7 +1564,7 @@ func (x *SetLevel) String() string {
 func (*SetLevel) ProtoMessage() {}
 
 func (x *SetLevel) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1279,7 +1577,7 @@ func (x *SetLevel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetLevel.ProtoReflect.Descriptor instead.
 func (*SetLevel) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{11}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SetLevel) GetExpect() uint32 {
@@ -1313,7 +1611,7 @@ type AdmitBroker struct {
 
 func (x *AdmitBroker) Reset() {
 	*x = AdmitBroker{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1325,7 +1623,7 @@ func (x *AdmitBroker) String() string {
 func (*AdmitBroker) ProtoMessage() {}
 
 func (x *AdmitBroker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1338,7 +1636,7 @@ func (x *AdmitBroker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdmitBroker.ProtoReflect.Descriptor instead.
 func (*AdmitBroker) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{12}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *AdmitBroker) GetId() uint64 {
@@ -1396,7 +1694,7 @@ type SetBrokerState struct {
 
 func (x *SetBrokerState) Reset() {
 	*x = SetBrokerState{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1408,7 +1706,7 @@ func (x *SetBrokerState) String() string {
 func (*SetBrokerState) ProtoMessage() {}
 
 func (x *SetBrokerState) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1421,7 +1719,7 @@ func (x *SetBrokerState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerState.ProtoReflect.Descriptor instead.
 func (*SetBrokerState) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{13}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SetBrokerState) GetId() uint64 {
@@ -1462,7 +1760,7 @@ type RemoveBroker struct {
 
 func (x *RemoveBroker) Reset() {
 	*x = RemoveBroker{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1474,7 +1772,7 @@ func (x *RemoveBroker) String() string {
 func (*RemoveBroker) ProtoMessage() {}
 
 func (x *RemoveBroker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1487,7 +1785,7 @@ func (x *RemoveBroker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveBroker.ProtoReflect.Descriptor instead.
 func (*RemoveBroker) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{14}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *RemoveBroker) GetId() uint64 {
@@ -1508,7 +1806,7 @@ type GiveUpBrokers struct {
 
 func (x *GiveUpBrokers) Reset() {
 	*x = GiveUpBrokers{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[15]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1520,7 +1818,7 @@ func (x *GiveUpBrokers) String() string {
 func (*GiveUpBrokers) ProtoMessage() {}
 
 func (x *GiveUpBrokers) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[15]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1533,7 +1831,7 @@ func (x *GiveUpBrokers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveUpBrokers.ProtoReflect.Descriptor instead.
 func (*GiveUpBrokers) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{15}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GiveUpBrokers) GetIds() []uint64 {
@@ -1556,7 +1854,7 @@ type BrokerReady struct {
 
 func (x *BrokerReady) Reset() {
 	*x = BrokerReady{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[16]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1866,7 @@ func (x *BrokerReady) String() string {
 func (*BrokerReady) ProtoMessage() {}
 
 func (x *BrokerReady) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[16]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1879,7 @@ func (x *BrokerReady) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrokerReady.ProtoReflect.Descriptor instead.
 func (*BrokerReady) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{16}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *BrokerReady) GetId() uint64 {
@@ -1617,7 +1915,7 @@ type RetireReplicas struct {
 
 func (x *RetireReplicas) Reset() {
 	*x = RetireReplicas{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[17]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1629,7 +1927,7 @@ func (x *RetireReplicas) String() string {
 func (*RetireReplicas) ProtoMessage() {}
 
 func (x *RetireReplicas) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[17]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1642,7 +1940,7 @@ func (x *RetireReplicas) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetireReplicas.ProtoReflect.Descriptor instead.
 func (*RetireReplicas) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{17}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RetireReplicas) GetId() uint64 {
@@ -1701,7 +1999,7 @@ type UpdatePolicy struct {
 
 func (x *UpdatePolicy) Reset() {
 	*x = UpdatePolicy{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1713,7 +2011,7 @@ func (x *UpdatePolicy) String() string {
 func (*UpdatePolicy) ProtoMessage() {}
 
 func (x *UpdatePolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1726,7 +2024,7 @@ func (x *UpdatePolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicy.ProtoReflect.Descriptor instead.
 func (*UpdatePolicy) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{18}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *UpdatePolicy) GetNonce() []byte {
@@ -1915,7 +2213,7 @@ type PolicyBound struct {
 
 func (x *PolicyBound) Reset() {
 	*x = PolicyBound{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1927,7 +2225,7 @@ func (x *PolicyBound) String() string {
 func (*PolicyBound) ProtoMessage() {}
 
 func (x *PolicyBound) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1940,7 +2238,7 @@ func (x *PolicyBound) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyBound.ProtoReflect.Descriptor instead.
 func (*PolicyBound) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{19}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PolicyBound) GetOff() bool {
@@ -1969,7 +2267,7 @@ type DeletePolicy struct {
 
 func (x *DeletePolicy) Reset() {
 	*x = DeletePolicy{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1981,7 +2279,7 @@ func (x *DeletePolicy) String() string {
 func (*DeletePolicy) ProtoMessage() {}
 
 func (x *DeletePolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1994,7 +2292,7 @@ func (x *DeletePolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicy.ProtoReflect.Descriptor instead.
 func (*DeletePolicy) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{20}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DeletePolicy) GetName() string {
@@ -2030,7 +2328,7 @@ type PolicyRecord struct {
 
 func (x *PolicyRecord) Reset() {
 	*x = PolicyRecord{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2042,7 +2340,7 @@ func (x *PolicyRecord) String() string {
 func (*PolicyRecord) ProtoMessage() {}
 
 func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2055,7 +2353,7 @@ func (x *PolicyRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyRecord.ProtoReflect.Descriptor instead.
 func (*PolicyRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{21}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PolicyRecord) GetName() string {
@@ -2090,7 +2388,7 @@ type RootResult struct {
 
 func (x *RootResult) Reset() {
 	*x = RootResult{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2102,7 +2400,7 @@ func (x *RootResult) String() string {
 func (*RootResult) ProtoMessage() {}
 
 func (x *RootResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2115,7 +2413,7 @@ func (x *RootResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RootResult.ProtoReflect.Descriptor instead.
 func (*RootResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{22}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RootResult) GetOutcome() RootOutcome {
@@ -2144,15 +2442,17 @@ type VnodeRecord struct {
 	Id    uint32                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
 	Arcs  []*HashArc             `protobuf:"bytes,2,rep,name=arcs,proto3" json:"arcs,omitempty"`
 	// The broker that bootstrapped the shard. The Raft group itself tracks its current members.
-	Members       []uint64 `protobuf:"fixed64,3,rep,packed,name=members,proto3" json:"members,omitempty"`
-	Confirmed     bool     `protobuf:"varint,4,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	Members   []uint64 `protobuf:"fixed64,3,rep,packed,name=members,proto3" json:"members,omitempty"`
+	Confirmed bool     `protobuf:"varint,4,opt,name=confirmed,proto3" json:"confirmed,omitempty"`
+	// Unset for the vnodes of the bootstrap; from level 5.
+	Split         *SplitRecord `protobuf:"bytes,14,opt,name=split,proto3" json:"split,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *VnodeRecord) Reset() {
 	*x = VnodeRecord{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2164,7 +2464,7 @@ func (x *VnodeRecord) String() string {
 func (*VnodeRecord) ProtoMessage() {}
 
 func (x *VnodeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2177,7 +2477,7 @@ func (x *VnodeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VnodeRecord.ProtoReflect.Descriptor instead.
 func (*VnodeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{23}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *VnodeRecord) GetId() uint32 {
@@ -2208,6 +2508,13 @@ func (x *VnodeRecord) GetConfirmed() bool {
 	return false
 }
 
+func (x *VnodeRecord) GetSplit() *SplitRecord {
+	if x != nil {
+		return x.Split
+	}
+	return nil
+}
+
 type BrokerRecord struct {
 	state           protoimpl.MessageState `protogen:"open.v1"`
 	Id              uint64                 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -2232,7 +2539,7 @@ type BrokerRecord struct {
 
 func (x *BrokerRecord) Reset() {
 	*x = BrokerRecord{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2244,7 +2551,7 @@ func (x *BrokerRecord) String() string {
 func (*BrokerRecord) ProtoMessage() {}
 
 func (x *BrokerRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2257,7 +2564,7 @@ func (x *BrokerRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BrokerRecord.ProtoReflect.Descriptor instead.
 func (*BrokerRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{24}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BrokerRecord) GetId() uint64 {
@@ -2391,14 +2698,18 @@ type RootSnapshot struct {
 	// Sorted by URL.
 	Buckets []*BucketRecord `protobuf:"bytes,15,rep,name=buckets,proto3" json:"buckets,omitempty"`
 	// Sorted IDs of the removed brokers that were declared lost.
-	GivenUp       []uint64 `protobuf:"fixed64,16,rep,packed,name=given_up,json=givenUp,proto3" json:"given_up,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	GivenUp []uint64 `protobuf:"fixed64,16,rep,packed,name=given_up,json=givenUp,proto3" json:"given_up,omitempty"`
+	// The ID of the last vnode that a split added, even if it was canceled; from level 5.
+	LastSplitVnode uint32 `protobuf:"varint,26,opt,name=last_split_vnode,json=lastSplitVnode,proto3" json:"last_split_vnode,omitempty"`
+	// Nonces of recently canceled splits, oldest first; from level 5.
+	CanceledSplits [][]byte `protobuf:"bytes,27,rep,name=canceled_splits,json=canceledSplits,proto3" json:"canceled_splits,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *RootSnapshot) Reset() {
 	*x = RootSnapshot{}
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2410,7 +2721,7 @@ func (x *RootSnapshot) String() string {
 func (*RootSnapshot) ProtoMessage() {}
 
 func (x *RootSnapshot) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_root_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_root_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2423,7 +2734,7 @@ func (x *RootSnapshot) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RootSnapshot.ProtoReflect.Descriptor instead.
 func (*RootSnapshot) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{25}
+	return file_malachi_internal_v1_root_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RootSnapshot) GetLevel() uint32 {
@@ -2531,11 +2842,25 @@ func (x *RootSnapshot) GetGivenUp() []uint64 {
 	return nil
 }
 
+func (x *RootSnapshot) GetLastSplitVnode() uint32 {
+	if x != nil {
+		return x.LastSplitVnode
+	}
+	return 0
+}
+
+func (x *RootSnapshot) GetCanceledSplits() [][]byte {
+	if x != nil {
+		return x.CanceledSplits
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_root_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\n" +
-	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a\"malachi/internal/v1/metadata.proto\"\xb4\t\n" +
+	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a\"malachi/internal/v1/metadata.proto\"\x86\v\n" +
 	"\vRootCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x122\n" +
 	"\x05found\x18\x02 \x01(\v2\x1a.malachi.internal.v1.FoundH\x00R\x05found\x12H\n" +
@@ -2555,7 +2880,11 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\fclaim_bucket\x18\x0f \x01(\v2 .malachi.internal.v1.ClaimBucketH\x00R\vclaimBucket\x12B\n" +
 	"\vmove_bucket\x18\x10 \x01(\v2\x1f.malachi.internal.v1.MoveBucketH\x00R\n" +
 	"moveBucket\x12L\n" +
-	"\x0fgive_up_brokers\x18\x11 \x01(\v2\".malachi.internal.v1.GiveUpBrokersH\x00R\rgiveUpBrokersB\x06\n" +
+	"\x0fgive_up_brokers\x18\x11 \x01(\v2\".malachi.internal.v1.GiveUpBrokersH\x00R\rgiveUpBrokers\x12B\n" +
+	"\vstart_split\x18\x1b \x01(\v2\x1f.malachi.internal.v1.StartSplitH\x00R\n" +
+	"startSplit\x12E\n" +
+	"\fcancel_split\x18\x1c \x01(\v2 .malachi.internal.v1.CancelSplitH\x00R\vcancelSplit\x12E\n" +
+	"\ffinish_split\x18\x1d \x01(\v2 .malachi.internal.v1.FinishSplitH\x00R\vfinishSplitB\x06\n" +
 	"\x04body\"\xab\x01\n" +
 	"\x05Found\x12\x1d\n" +
 	"\n" +
@@ -2591,7 +2920,23 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x05moves\x18\x04 \x01(\rR\x05moves\x12\x17\n" +
 	"\asame_as\x18\x05 \x01(\tR\x06sameAs\"$\n" +
 	"\fConfirmVnode\x12\x14\n" +
-	"\x05vnode\x18\x01 \x01(\rR\x05vnode\"\xa6\x02\n" +
+	"\x05vnode\x18\x01 \x01(\rR\x05vnode\"\x82\x01\n" +
+	"\n" +
+	"StartSplit\x12\x16\n" +
+	"\x06source\x18\x01 \x01(\rR\x06source\x12\x16\n" +
+	"\x06target\x18\x02 \x01(\rR\x06target\x12\x14\n" +
+	"\x05token\x18\x03 \x01(\x06R\x05token\x12\x18\n" +
+	"\afounder\x18\x04 \x01(\x06R\afounder\x12\x14\n" +
+	"\x05nonce\x18\x05 \x01(\fR\x05nonce\"%\n" +
+	"\vCancelSplit\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\rR\x06target\"%\n" +
+	"\vFinishSplit\x12\x16\n" +
+	"\x06target\x18\x01 \x01(\rR\x06target\"\x87\x01\n" +
+	"\vSplitRecord\x12\x16\n" +
+	"\x06source\x18\x01 \x01(\rR\x06source\x12.\n" +
+	"\x03arc\x18\x02 \x01(\v2\x1c.malachi.internal.v1.HashArcR\x03arc\x12\x14\n" +
+	"\x05nonce\x18\x03 \x01(\fR\x05nonce\x12\x1a\n" +
+	"\bfinished\x18\x04 \x01(\bR\bfinished\"\xa6\x02\n" +
 	"\x0eRegisterBroker\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\x04R\x04boot\x12#\n" +
@@ -2698,12 +3043,13 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"RootResult\x12:\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2 .malachi.internal.v1.RootOutcomeR\aoutcome\x12\x18\n" +
 	"\aalready\x18\x02 \x01(\bR\aalready\x12\x16\n" +
-	"\x06detail\x18\x03 \x01(\tR\x06detail\"\x87\x01\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\"\xbf\x01\n" +
 	"\vVnodeRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x120\n" +
 	"\x04arcs\x18\x02 \x03(\v2\x1c.malachi.internal.v1.HashArcR\x04arcs\x12\x18\n" +
 	"\amembers\x18\x03 \x03(\x06R\amembers\x12\x1c\n" +
-	"\tconfirmed\x18\x04 \x01(\bR\tconfirmed\"\xb2\x04\n" +
+	"\tconfirmed\x18\x04 \x01(\bR\tconfirmed\x126\n" +
+	"\x05split\x18\x0e \x01(\v2 .malachi.internal.v1.SplitRecordR\x05split\"\xb2\x04\n" +
 	"\fBrokerRecord\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\x04R\x04boot\x12#\n" +
@@ -2728,7 +3074,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\x18\x0e \x01(\rR\n" +
 	"generation\x12\x1d\n" +
 	"\n" +
-	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xf6\x04\n" +
+	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xc9\x05\n" +
 	"\fRootSnapshot\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x1d\n" +
 	"\n" +
@@ -2747,7 +3093,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0etiering_paused\x18\r \x01(\bR\rtieringPaused\x12'\n" +
 	"\x0ftiering_version\x18\x0e \x01(\x04R\x0etieringVersion\x12;\n" +
 	"\abuckets\x18\x0f \x03(\v2!.malachi.internal.v1.BucketRecordR\abuckets\x12\x19\n" +
-	"\bgiven_up\x18\x10 \x03(\x06R\agivenUpJ\x04\b\t\x10\n" +
+	"\bgiven_up\x18\x10 \x03(\x06R\agivenUp\x12(\n" +
+	"\x10last_split_vnode\x18\x1a \x01(\rR\x0elastSplitVnode\x12'\n" +
+	"\x0fcanceled_splits\x18\x1b \x03(\fR\x0ecanceledSplitsJ\x04\b\t\x10\n" +
 	"*h\n" +
 	"\vBrokerState\x12\x1c\n" +
 	"\x18BROKER_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
@@ -2761,7 +3109,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0fPolicyPlacement\x12 \n" +
 	"\x1cPOLICY_PLACEMENT_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15POLICY_PLACEMENT_SOFT\x10\x01\x12\x19\n" +
-	"\x15POLICY_PLACEMENT_HARD\x10\x02*\xe2\x02\n" +
+	"\x15POLICY_PLACEMENT_HARD\x10\x02*\xe9\x03\n" +
 	"\vRootOutcome\x12\x1c\n" +
 	"\x18ROOT_OUTCOME_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fROOT_OUTCOME_OK\x10\x01\x12\x1c\n" +
@@ -2775,7 +3123,11 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x12ROOT_OUTCOME_LIMIT\x10\t\x12\x18\n" +
 	"\x14ROOT_OUTCOME_REMOVED\x10\n" +
 	"\x12\x1f\n" +
-	"\x1bROOT_OUTCOME_UNKNOWN_POLICY\x10\vB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
+	"\x1bROOT_OUTCOME_UNKNOWN_POLICY\x10\v\x12\x1e\n" +
+	"\x1aROOT_OUTCOME_UNKNOWN_VNODE\x10\x15\x12\"\n" +
+	"\x1eROOT_OUTCOME_SPLIT_IN_PROGRESS\x10\x16\x12#\n" +
+	"\x1fROOT_OUTCOME_TOKEN_OUT_OF_RANGE\x10\x17\x12\x1c\n" +
+	"\x18ROOT_OUTCOME_TOKEN_TAKEN\x10\x18B?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
 var (
 	file_malachi_internal_v1_root_proto_rawDescOnce sync.Once
@@ -2790,7 +3142,7 @@ func file_malachi_internal_v1_root_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_root_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
+var file_malachi_internal_v1_root_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(BrokerState)(0),       // 0: malachi.internal.v1.BrokerState
 	(PolicyAcks)(0),        // 1: malachi.internal.v1.PolicyAcks
@@ -2804,76 +3156,85 @@ var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(*MoveBucket)(nil),     // 9: malachi.internal.v1.MoveBucket
 	(*BucketRecord)(nil),   // 10: malachi.internal.v1.BucketRecord
 	(*ConfirmVnode)(nil),   // 11: malachi.internal.v1.ConfirmVnode
-	(*RegisterBroker)(nil), // 12: malachi.internal.v1.RegisterBroker
-	(*Address)(nil),        // 13: malachi.internal.v1.Address
-	(*RefreshBroker)(nil),  // 14: malachi.internal.v1.RefreshBroker
-	(*SetLevel)(nil),       // 15: malachi.internal.v1.SetLevel
-	(*AdmitBroker)(nil),    // 16: malachi.internal.v1.AdmitBroker
-	(*SetBrokerState)(nil), // 17: malachi.internal.v1.SetBrokerState
-	(*RemoveBroker)(nil),   // 18: malachi.internal.v1.RemoveBroker
-	(*GiveUpBrokers)(nil),  // 19: malachi.internal.v1.GiveUpBrokers
-	(*BrokerReady)(nil),    // 20: malachi.internal.v1.BrokerReady
-	(*RetireReplicas)(nil), // 21: malachi.internal.v1.RetireReplicas
-	(*UpdatePolicy)(nil),   // 22: malachi.internal.v1.UpdatePolicy
-	(*PolicyBound)(nil),    // 23: malachi.internal.v1.PolicyBound
-	(*DeletePolicy)(nil),   // 24: malachi.internal.v1.DeletePolicy
-	(*PolicyRecord)(nil),   // 25: malachi.internal.v1.PolicyRecord
-	(*RootResult)(nil),     // 26: malachi.internal.v1.RootResult
-	(*VnodeRecord)(nil),    // 27: malachi.internal.v1.VnodeRecord
-	(*BrokerRecord)(nil),   // 28: malachi.internal.v1.BrokerRecord
-	(*RootSnapshot)(nil),   // 29: malachi.internal.v1.RootSnapshot
-	(*Label)(nil),          // 30: malachi.internal.v1.Label
-	(*HashArc)(nil),        // 31: malachi.internal.v1.HashArc
+	(*StartSplit)(nil),     // 12: malachi.internal.v1.StartSplit
+	(*CancelSplit)(nil),    // 13: malachi.internal.v1.CancelSplit
+	(*FinishSplit)(nil),    // 14: malachi.internal.v1.FinishSplit
+	(*SplitRecord)(nil),    // 15: malachi.internal.v1.SplitRecord
+	(*RegisterBroker)(nil), // 16: malachi.internal.v1.RegisterBroker
+	(*Address)(nil),        // 17: malachi.internal.v1.Address
+	(*RefreshBroker)(nil),  // 18: malachi.internal.v1.RefreshBroker
+	(*SetLevel)(nil),       // 19: malachi.internal.v1.SetLevel
+	(*AdmitBroker)(nil),    // 20: malachi.internal.v1.AdmitBroker
+	(*SetBrokerState)(nil), // 21: malachi.internal.v1.SetBrokerState
+	(*RemoveBroker)(nil),   // 22: malachi.internal.v1.RemoveBroker
+	(*GiveUpBrokers)(nil),  // 23: malachi.internal.v1.GiveUpBrokers
+	(*BrokerReady)(nil),    // 24: malachi.internal.v1.BrokerReady
+	(*RetireReplicas)(nil), // 25: malachi.internal.v1.RetireReplicas
+	(*UpdatePolicy)(nil),   // 26: malachi.internal.v1.UpdatePolicy
+	(*PolicyBound)(nil),    // 27: malachi.internal.v1.PolicyBound
+	(*DeletePolicy)(nil),   // 28: malachi.internal.v1.DeletePolicy
+	(*PolicyRecord)(nil),   // 29: malachi.internal.v1.PolicyRecord
+	(*RootResult)(nil),     // 30: malachi.internal.v1.RootResult
+	(*VnodeRecord)(nil),    // 31: malachi.internal.v1.VnodeRecord
+	(*BrokerRecord)(nil),   // 32: malachi.internal.v1.BrokerRecord
+	(*RootSnapshot)(nil),   // 33: malachi.internal.v1.RootSnapshot
+	(*HashArc)(nil),        // 34: malachi.internal.v1.HashArc
+	(*Label)(nil),          // 35: malachi.internal.v1.Label
 }
 var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	5,  // 0: malachi.internal.v1.RootCommand.found:type_name -> malachi.internal.v1.Found
 	11, // 1: malachi.internal.v1.RootCommand.confirm_vnode:type_name -> malachi.internal.v1.ConfirmVnode
-	12, // 2: malachi.internal.v1.RootCommand.register_broker:type_name -> malachi.internal.v1.RegisterBroker
-	14, // 3: malachi.internal.v1.RootCommand.refresh_broker:type_name -> malachi.internal.v1.RefreshBroker
-	15, // 4: malachi.internal.v1.RootCommand.set_level:type_name -> malachi.internal.v1.SetLevel
-	16, // 5: malachi.internal.v1.RootCommand.admit_broker:type_name -> malachi.internal.v1.AdmitBroker
-	17, // 6: malachi.internal.v1.RootCommand.set_broker_state:type_name -> malachi.internal.v1.SetBrokerState
-	18, // 7: malachi.internal.v1.RootCommand.remove_broker:type_name -> malachi.internal.v1.RemoveBroker
-	20, // 8: malachi.internal.v1.RootCommand.broker_ready:type_name -> malachi.internal.v1.BrokerReady
-	21, // 9: malachi.internal.v1.RootCommand.retire_replicas:type_name -> malachi.internal.v1.RetireReplicas
-	22, // 10: malachi.internal.v1.RootCommand.update_policy:type_name -> malachi.internal.v1.UpdatePolicy
-	24, // 11: malachi.internal.v1.RootCommand.delete_policy:type_name -> malachi.internal.v1.DeletePolicy
+	16, // 2: malachi.internal.v1.RootCommand.register_broker:type_name -> malachi.internal.v1.RegisterBroker
+	18, // 3: malachi.internal.v1.RootCommand.refresh_broker:type_name -> malachi.internal.v1.RefreshBroker
+	19, // 4: malachi.internal.v1.RootCommand.set_level:type_name -> malachi.internal.v1.SetLevel
+	20, // 5: malachi.internal.v1.RootCommand.admit_broker:type_name -> malachi.internal.v1.AdmitBroker
+	21, // 6: malachi.internal.v1.RootCommand.set_broker_state:type_name -> malachi.internal.v1.SetBrokerState
+	22, // 7: malachi.internal.v1.RootCommand.remove_broker:type_name -> malachi.internal.v1.RemoveBroker
+	24, // 8: malachi.internal.v1.RootCommand.broker_ready:type_name -> malachi.internal.v1.BrokerReady
+	25, // 9: malachi.internal.v1.RootCommand.retire_replicas:type_name -> malachi.internal.v1.RetireReplicas
+	26, // 10: malachi.internal.v1.RootCommand.update_policy:type_name -> malachi.internal.v1.UpdatePolicy
+	28, // 11: malachi.internal.v1.RootCommand.delete_policy:type_name -> malachi.internal.v1.DeletePolicy
 	6,  // 12: malachi.internal.v1.RootCommand.pause_tiering:type_name -> malachi.internal.v1.PauseTiering
 	7,  // 13: malachi.internal.v1.RootCommand.claim_bucket:type_name -> malachi.internal.v1.ClaimBucket
 	9,  // 14: malachi.internal.v1.RootCommand.move_bucket:type_name -> malachi.internal.v1.MoveBucket
-	19, // 15: malachi.internal.v1.RootCommand.give_up_brokers:type_name -> malachi.internal.v1.GiveUpBrokers
-	8,  // 16: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 17: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 18: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
-	13, // 19: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
-	30, // 20: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
-	13, // 21: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
-	30, // 22: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
-	0,  // 23: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
-	1,  // 24: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
-	2,  // 25: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
-	23, // 26: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	23, // 27: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	23, // 28: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	23, // 29: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	23, // 30: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
-	23, // 31: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
-	23, // 32: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
-	22, // 33: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
-	3,  // 34: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
-	31, // 35: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
-	13, // 36: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
-	0,  // 37: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
-	30, // 38: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
-	27, // 39: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
-	28, // 40: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
-	25, // 41: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
-	10, // 42: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
-	43, // [43:43] is the sub-list for method output_type
-	43, // [43:43] is the sub-list for method input_type
-	43, // [43:43] is the sub-list for extension type_name
-	43, // [43:43] is the sub-list for extension extendee
-	0,  // [0:43] is the sub-list for field type_name
+	23, // 15: malachi.internal.v1.RootCommand.give_up_brokers:type_name -> malachi.internal.v1.GiveUpBrokers
+	12, // 16: malachi.internal.v1.RootCommand.start_split:type_name -> malachi.internal.v1.StartSplit
+	13, // 17: malachi.internal.v1.RootCommand.cancel_split:type_name -> malachi.internal.v1.CancelSplit
+	14, // 18: malachi.internal.v1.RootCommand.finish_split:type_name -> malachi.internal.v1.FinishSplit
+	8,  // 19: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 20: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 21: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
+	34, // 22: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
+	17, // 23: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
+	35, // 24: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
+	17, // 25: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
+	35, // 26: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
+	0,  // 27: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
+	1,  // 28: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
+	2,  // 29: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
+	27, // 30: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 31: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 32: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 33: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 34: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 35: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 36: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
+	26, // 37: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
+	3,  // 38: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
+	34, // 39: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
+	15, // 40: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
+	17, // 41: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
+	0,  // 42: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
+	35, // 43: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
+	31, // 44: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
+	32, // 45: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
+	29, // 46: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
+	10, // 47: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
+	48, // [48:48] is the sub-list for method output_type
+	48, // [48:48] is the sub-list for method input_type
+	48, // [48:48] is the sub-list for extension type_name
+	48, // [48:48] is the sub-list for extension extendee
+	0,  // [0:48] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_root_proto_init() }
@@ -2899,15 +3260,18 @@ func file_malachi_internal_v1_root_proto_init() {
 		(*RootCommand_ClaimBucket)(nil),
 		(*RootCommand_MoveBucket)(nil),
 		(*RootCommand_GiveUpBrokers)(nil),
+		(*RootCommand_StartSplit)(nil),
+		(*RootCommand_CancelSplit)(nil),
+		(*RootCommand_FinishSplit)(nil),
 	}
-	file_malachi_internal_v1_root_proto_msgTypes[18].OneofWrappers = []any{}
+	file_malachi_internal_v1_root_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_root_proto_rawDesc), len(file_malachi_internal_v1_root_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   26,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -12,7 +12,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/internal/v1/root.proto.
  */
 export const file_malachi_internal_v1_root: GenFile = /*@__PURE__*/
-  fileDesc("Ch5tYWxhY2hpL2ludGVybmFsL3YxL3Jvb3QucHJvdG8SE21hbGFjaGkuaW50ZXJuYWwudjEi1QcKC1Jvb3RDb21tYW5kEg0KBWxldmVsGAEgASgNEisKBWZvdW5kGAIgASgLMhoubWFsYWNoaS5pbnRlcm5hbC52MS5Gb3VuZEgAEjoKDWNvbmZpcm1fdm5vZGUYAyABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLkNvbmZpcm1Wbm9kZUgAEj4KD3JlZ2lzdGVyX2Jyb2tlchgEIAEoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuUmVnaXN0ZXJCcm9rZXJIABI8Cg5yZWZyZXNoX2Jyb2tlchgFIAEoCzIiLm1hbGFjaGkuaW50ZXJuYWwudjEuUmVmcmVzaEJyb2tlckgAEjIKCXNldF9sZXZlbBgGIAEoCzIdLm1hbGFjaGkuaW50ZXJuYWwudjEuU2V0TGV2ZWxIABI4CgxhZG1pdF9icm9rZXIYByABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLkFkbWl0QnJva2VySAASPwoQc2V0X2Jyb2tlcl9zdGF0ZRgIIAEoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuU2V0QnJva2VyU3RhdGVIABI6Cg1yZW1vdmVfYnJva2VyGAkgASgLMiEubWFsYWNoaS5pbnRlcm5hbC52MS5SZW1vdmVCcm9rZXJIABI4Cgxicm9rZXJfcmVhZHkYCiABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLkJyb2tlclJlYWR5SAASPgoPcmV0aXJlX3JlcGxpY2FzGAsgASgLMiMubWFsYWNoaS5pbnRlcm5hbC52MS5SZXRpcmVSZXBsaWNhc0gAEjoKDXVwZGF0ZV9wb2xpY3kYDCABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLlVwZGF0ZVBvbGljeUgAEjoKDWRlbGV0ZV9wb2xpY3kYDSABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLkRlbGV0ZVBvbGljeUgAEjoKDXBhdXNlX3RpZXJpbmcYDiABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLlBhdXNlVGllcmluZ0gAEjgKDGNsYWltX2J1Y2tldBgPIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuQ2xhaW1CdWNrZXRIABI2Cgttb3ZlX2J1Y2tldBgQIAEoCzIfLm1hbGFjaGkuaW50ZXJuYWwudjEuTW92ZUJ1Y2tldEgAEj0KD2dpdmVfdXBfYnJva2VycxgRIAEoCzIiLm1hbGFjaGkuaW50ZXJuYWwudjEuR2l2ZVVwQnJva2Vyc0gAQgYKBGJvZHkicgoFRm91bmQSEgoKY2x1c3Rlcl9pZBgBIAEoDBIOCgZ2bm9kZXMYAiABKA0SDgoGYnJva2VyGAMgASgGEhUKDWNsdXN0ZXJfbGV2ZWwYBCABKA0SDQoFbm9uY2UYBSABKAwSDwoHYnJva2VycxgGIAEoDSI2CgxQYXVzZVRpZXJpbmcSFgoOZXhwZWN0X3ZlcnNpb24YASABKAQSDgoGcGF1c2VkGAIgASgIIosBCgtDbGFpbUJ1Y2tldBILCgN1cmwYASABKAkSLgoEbGFzdBgCIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuQnVja2V0Q2xhaW0SLgoEbmV4dBgDIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuQnVja2V0Q2xhaW0SDwoHc2FtZV9hcxgEIAEoCSI+CgtCdWNrZXRDbGFpbRINCgVlcG9jaBgBIAEoBBINCgV0b2tlbhgCIAEoDBIRCglvYmplY3Rpb24YAyABKAgiUgoKTW92ZUJ1Y2tldBIMCgRmcm9tGAEgASgJEgoKAnRvGAIgASgJEhYKDmV4cGVjdF92ZXJzaW9uGAMgASgEEhIKCmtlZXBfY2xhaW0YBCABKAgifgoMQnVja2V0UmVjb3JkEgsKA3VybBgBIAEoCRIvCgVjbGFpbRgCIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuQnVja2V0Q2xhaW0SEAoIbW92ZWRfdG8YAyABKAkSDQoFbW92ZXMYBCABKA0SDwoHc2FtZV9hcxgFIAEoCSIdCgxDb25maXJtVm5vZGUSDQoFdm5vZGUYASABKA0i2QEKDlJlZ2lzdGVyQnJva2VyEgoKAmlkGAEgASgGEgwKBGJvb3QYAiABKAQSFQoNam91cm5hbF9ncm91cBgDIAEoBBINCgVub25jZRgEIAEoDBIvCglhZGRyZXNzZXMYBSADKAsyHC5tYWxhY2hpLmludGVybmFsLnYxLkFkZHJlc3MSGAoQYWR2ZXJ0aXNlZF9sZXZlbBgGIAEoDRIuCgphdHRyaWJ1dGVzGAcgAygLMhoubWFsYWNoaS5pbnRlcm5hbC52MS5MYWJlbBIMCgR0aW1lGAggASgQIigKB0FkZHJlc3MSDAoEbmFtZRgBIAEoCRIPCgdhZGRyZXNzGAIgASgJIkAKDVJlZnJlc2hCcm9rZXISCgoCaWQYASABKAYSDAoEYm9vdBgCIAEoBBIVCg1qb3VybmFsX2dyb3VwGAMgASgEIiYKCFNldExldmVsEg4KBmV4cGVjdBgBIAEoDRIKCgJ0bxgCIAEoDSKxAQoLQWRtaXRCcm9rZXISCgoCaWQYASABKAYSDQoFbm9uY2UYAiABKAwSLwoJYWRkcmVzc2VzGAMgAygLMhwubWFsYWNoaS5pbnRlcm5hbC52MS5BZGRyZXNzEi4KCmF0dHJpYnV0ZXMYBCADKAsyGi5tYWxhY2hpLmludGVybmFsLnYxLkxhYmVsEhgKEGFkdmVydGlzZWRfbGV2ZWwYBSABKA0SDAoEdGltZRgGIAEoECJxCg5TZXRCcm9rZXJTdGF0ZRIKCgJpZBgBIAEoBhIWCg5leHBlY3RfdmVyc2lvbhgCIAEoBBIsCgJ0bxgDIAEoDjIgLm1hbGFjaGkuaW50ZXJuYWwudjEuQnJva2VyU3RhdGUSDQoFbm9uY2UYBCABKAwiGgoMUmVtb3ZlQnJva2VyEgoKAmlkGAEgASgGIhwKDUdpdmVVcEJyb2tlcnMSCwoDaWRzGAEgAygGIjsKC0Jyb2tlclJlYWR5EgoKAmlkGAEgASgGEgwKBGJvb3QYAiABKAQSEgoKZ2VuZXJhdGlvbhgDIAEoDSI3Cg5SZXRpcmVSZXBsaWNhcxIKCgJpZBgBIAEoBhIZChFleHBlY3RfZ2VuZXJhdGlvbhgCIAEoDSKQCQoMVXBkYXRlUG9saWN5Eg0KBW5vbmNlGAEgASgMEhYKDmV4cGVjdF92ZXJzaW9uGAIgASgEEh8KEnJlcGxpY2F0aW9uX2ZhY3RvchgDIAEoDUgAiAEBEhkKDG1pbl9yZXBsaWNhcxgEIAEoDUgBiAEBEi0KBGFja3MYBSABKA4yHy5tYWxhY2hpLmludGVybmFsLnYxLlBvbGljeUFja3MSFgoJc3ByZWFkX2J5GAYgASgJSAKIAQESGAoLbWluX2RvbWFpbnMYByABKA1IA4gBARI3CglwbGFjZW1lbnQYCCABKA4yJC5tYWxhY2hpLmludGVybmFsLnYxLlBvbGljeVBsYWNlbWVudBIeChFzZWdtZW50X21heF9ieXRlcxgJIAEoBEgEiAEBEhwKD3NlZ21lbnRfbWF4X2FnZRgKIAEoA0gFiAEBEgwKBG5hbWUYCyABKAkSDgoGY3JlYXRlGAwgASgIEg0KBXVuc2V0GA0gAygJEjsKEXJldGVudGlvbl9tYXhfYWdlGA4gASgLMiAubWFsYWNoaS5pbnRlcm5hbC52MS5Qb2xpY3lCb3VuZBI9ChNyZXRlbnRpb25fbWF4X2J5dGVzGA8gASgLMiAubWFsYWNoaS5pbnRlcm5hbC52MS5Qb2xpY3lCb3VuZBIUCgd0aWVyaW5nGBAgASgISAaIAQESGwoOdGllcmluZ19idWNrZXQYESABKAlIB4gBARIiChV0aWVyaW5nX3N0b3JhZ2VfY2xhc3MYEiABKAlICIgBARIaCg10aWVyaW5nX2RlbGF5GBMgASgDSAmIAQESQQoXbG9jYWxfcmV0ZW50aW9uX21heF9hZ2UYFCABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLlBvbGljeUJvdW5kEkMKGWxvY2FsX3JldGVudGlvbl9tYXhfYnl0ZXMYFSABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLlBvbGljeUJvdW5kEkAKFnNwbGl0X2J5dGVzX3Blcl9zZWNvbmQYFiABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLlBvbGljeUJvdW5kEkIKGHNwbGl0X3JlY29yZHNfcGVyX3NlY29uZBgXIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuUG9saWN5Qm91bmQSFwoKbWF4X3JhbmdlcxgYIAEoDUgKiAEBEjgKDmdyb3VwX21heF9pZGxlGBkgASgLMiAubWFsYWNoaS5pbnRlcm5hbC52MS5Qb2xpY3lCb3VuZEIVChNfcmVwbGljYXRpb25fZmFjdG9yQg8KDV9taW5fcmVwbGljYXNCDAoKX3NwcmVhZF9ieUIOCgxfbWluX2RvbWFpbnNCFAoSX3NlZ21lbnRfbWF4X2J5dGVzQhIKEF9zZWdtZW50X21heF9hZ2VCCgoIX3RpZXJpbmdCEQoPX3RpZXJpbmdfYnVja2V0QhgKFl90aWVyaW5nX3N0b3JhZ2VfY2xhc3NCEAoOX3RpZXJpbmdfZGVsYXlCDQoLX21heF9yYW5nZXMiKQoLUG9saWN5Qm91bmQSCwoDb2ZmGAEgASgIEg0KBXZhbHVlGAIgASgEIkMKDERlbGV0ZVBvbGljeRIMCgRuYW1lGAEgASgJEg0KBW5vbmNlGAIgASgMEhYKDmV4cGVjdF92ZXJzaW9uGAMgASgEImIKDFBvbGljeVJlY29yZBIMCgRuYW1lGAEgASgJEg8KB3ZlcnNpb24YAiABKAQSMwoIc2V0dGluZ3MYAyABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLlVwZGF0ZVBvbGljeSJgCgpSb290UmVzdWx0EjEKB291dGNvbWUYASABKA4yIC5tYWxhY2hpLmludGVybmFsLnYxLlJvb3RPdXRjb21lEg8KB2FscmVhZHkYAiABKAgSDgoGZGV0YWlsGAMgASgJImkKC1Zub2RlUmVjb3JkEgoKAmlkGAEgASgNEioKBGFyY3MYAiADKAsyHC5tYWxhY2hpLmludGVybmFsLnYxLkhhc2hBcmMSDwoHbWVtYmVycxgDIAMoBhIRCgljb25maXJtZWQYBCABKAgijgMKDEJyb2tlclJlY29yZBIKCgJpZBgBIAEoBhIMCgRib290GAIgASgEEhUKDWpvdXJuYWxfZ3JvdXAYAyABKAQSDQoFbm9uY2UYBCABKAwSLwoJYWRkcmVzc2VzGAUgAygLMhwubWFsYWNoaS5pbnRlcm5hbC52MS5BZGRyZXNzEhgKEGFkdmVydGlzZWRfbGV2ZWwYBiABKA0SLwoFc3RhdGUYByABKA4yIC5tYWxhY2hpLmludGVybmFsLnYxLkJyb2tlclN0YXRlEhUKDXN0YXRlX3ZlcnNpb24YCCABKAQSEwoLc3RhdGVfbm9uY2UYCSABKAwSLgoKYXR0cmlidXRlcxgKIAMoCzIaLm1hbGFjaGkuaW50ZXJuYWwudjEuTGFiZWwSEwoLYWRtaXRfbm9uY2UYCyABKAwSEgoKYWRtaXRfdGltZRgMIAEoEBIVCg1yZWdpc3Rlcl90aW1lGA0gASgQEhIKCmdlbmVyYXRpb24YDiABKA0SEgoKcmVhZHlfYm9vdBgPIAEoBCLLAwoMUm9vdFNuYXBzaG90Eg0KBWxldmVsGAEgASgNEhIKCmNsdXN0ZXJfaWQYAiABKAwSEwoLZm91bmRfbm9uY2UYAyABKAwSFQoNY2x1c3Rlcl9sZXZlbBgEIAEoDRIUCgxyaW5nX3ZlcnNpb24YBSABKAQSMAoGdm5vZGVzGAYgAygLMiAubWFsYWNoaS5pbnRlcm5hbC52MS5Wbm9kZVJlY29yZBIyCgdicm9rZXJzGAcgAygLMiEubWFsYWNoaS5pbnRlcm5hbC52MS5Ccm9rZXJSZWNvcmQSDwoHcmVtb3ZlZBgIIAMoBhIzCghwb2xpY2llcxgKIAMoCzIhLm1hbGFjaGkuaW50ZXJuYWwudjEuUG9saWN5UmVjb3JkEhYKDnBvbGljeV92ZXJzaW9uGAsgASgEEhUKDXBvbGljeV9ub25jZXMYDCADKAwSFgoOdGllcmluZ19wYXVzZWQYDSABKAgSFwoPdGllcmluZ192ZXJzaW9uGA4gASgEEjIKB2J1Y2tldHMYDyADKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLkJ1Y2tldFJlY29yZBIQCghnaXZlbl91cBgQIAMoBkoECAkQCipoCgtCcm9rZXJTdGF0ZRIcChhCUk9LRVJfU1RBVEVfVU5TUEVDSUZJRUQQABIZChVCUk9LRVJfU1RBVEVfRFJBSU5JTkcQARIgChxCUk9LRVJfU1RBVEVfREVDT01NSVNTSU9OSU5HEAIqVgoKUG9saWN5QWNrcxIbChdQT0xJQ1lfQUNLU19VTlNQRUNJRklFRBAAEhYKElBPTElDWV9BQ0tTX1FVT1JVTRABEhMKD1BPTElDWV9BQ0tTX0FMTBACKmkKD1BvbGljeVBsYWNlbWVudBIgChxQT0xJQ1lfUExBQ0VNRU5UX1VOU1BFQ0lGSUVEEAASGQoVUE9MSUNZX1BMQUNFTUVOVF9TT0ZUEAESGQoVUE9MSUNZX1BMQUNFTUVOVF9IQVJEEAIq4gIKC1Jvb3RPdXRjb21lEhwKGFJPT1RfT1VUQ09NRV9VTlNQRUNJRklFRBAAEhMKD1JPT1RfT1VUQ09NRV9PSxABEhwKGFJPT1RfT1VUQ09NRV9OT1RfRk9VTkRFRBACEhgKFFJPT1RfT1VUQ09NRV9GT1VOREVEEAMSIgoeUk9PVF9PVVRDT01FX0NMT05FX09SX1JPTExCQUNLEAQSHwobUk9PVF9PVVRDT01FX1VOS05PV05fQlJPS0VSEAUSGwoXUk9PVF9PVVRDT01FX1NUQUxFX0JPT1QQBhIZChVST09UX09VVENPTUVfQ09ORkxJQ1QQBxIYChRST09UX09VVENPTUVfSU5WQUxJRBAIEhYKElJPT1RfT1VUQ09NRV9MSU1JVBAJEhgKFFJPT1RfT1VUQ09NRV9SRU1PVkVEEAoSHwobUk9PVF9PVVRDT01FX1VOS05PV05fUE9MSUNZEAtCP1o9Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvaW50cmEvdjE7aW50cmF2MWIGcHJvdG8z", [file_malachi_internal_v1_metadata]);
+  fileDesc("Ch5tYWxhY2hpL2ludGVybmFsL3YxL3Jvb3QucHJvdG8SE21hbGFjaGkuaW50ZXJuYWwudjEigQkKC1Jvb3RDb21tYW5kEg0KBWxldmVsGAEgASgNEisKBWZvdW5kGAIgASgLMhoubWFsYWNoaS5pbnRlcm5hbC52MS5Gb3VuZEgAEjoKDWNvbmZpcm1fdm5vZGUYAyABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLkNvbmZpcm1Wbm9kZUgAEj4KD3JlZ2lzdGVyX2Jyb2tlchgEIAEoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuUmVnaXN0ZXJCcm9rZXJIABI8Cg5yZWZyZXNoX2Jyb2tlchgFIAEoCzIiLm1hbGFjaGkuaW50ZXJuYWwudjEuUmVmcmVzaEJyb2tlckgAEjIKCXNldF9sZXZlbBgGIAEoCzIdLm1hbGFjaGkuaW50ZXJuYWwudjEuU2V0TGV2ZWxIABI4CgxhZG1pdF9icm9rZXIYByABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLkFkbWl0QnJva2VySAASPwoQc2V0X2Jyb2tlcl9zdGF0ZRgIIAEoCzIjLm1hbGFjaGkuaW50ZXJuYWwudjEuU2V0QnJva2VyU3RhdGVIABI6Cg1yZW1vdmVfYnJva2VyGAkgASgLMiEubWFsYWNoaS5pbnRlcm5hbC52MS5SZW1vdmVCcm9rZXJIABI4Cgxicm9rZXJfcmVhZHkYCiABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLkJyb2tlclJlYWR5SAASPgoPcmV0aXJlX3JlcGxpY2FzGAsgASgLMiMubWFsYWNoaS5pbnRlcm5hbC52MS5SZXRpcmVSZXBsaWNhc0gAEjoKDXVwZGF0ZV9wb2xpY3kYDCABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLlVwZGF0ZVBvbGljeUgAEjoKDWRlbGV0ZV9wb2xpY3kYDSABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLkRlbGV0ZVBvbGljeUgAEjoKDXBhdXNlX3RpZXJpbmcYDiABKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLlBhdXNlVGllcmluZ0gAEjgKDGNsYWltX2J1Y2tldBgPIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuQ2xhaW1CdWNrZXRIABI2Cgttb3ZlX2J1Y2tldBgQIAEoCzIfLm1hbGFjaGkuaW50ZXJuYWwudjEuTW92ZUJ1Y2tldEgAEj0KD2dpdmVfdXBfYnJva2VycxgRIAEoCzIiLm1hbGFjaGkuaW50ZXJuYWwudjEuR2l2ZVVwQnJva2Vyc0gAEjYKC3N0YXJ0X3NwbGl0GBsgASgLMh8ubWFsYWNoaS5pbnRlcm5hbC52MS5TdGFydFNwbGl0SAASOAoMY2FuY2VsX3NwbGl0GBwgASgLMiAubWFsYWNoaS5pbnRlcm5hbC52MS5DYW5jZWxTcGxpdEgAEjgKDGZpbmlzaF9zcGxpdBgdIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuRmluaXNoU3BsaXRIAEIGCgRib2R5InIKBUZvdW5kEhIKCmNsdXN0ZXJfaWQYASABKAwSDgoGdm5vZGVzGAIgASgNEg4KBmJyb2tlchgDIAEoBhIVCg1jbHVzdGVyX2xldmVsGAQgASgNEg0KBW5vbmNlGAUgASgMEg8KB2Jyb2tlcnMYBiABKA0iNgoMUGF1c2VUaWVyaW5nEhYKDmV4cGVjdF92ZXJzaW9uGAEgASgEEg4KBnBhdXNlZBgCIAEoCCKLAQoLQ2xhaW1CdWNrZXQSCwoDdXJsGAEgASgJEi4KBGxhc3QYAiABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLkJ1Y2tldENsYWltEi4KBG5leHQYAyABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLkJ1Y2tldENsYWltEg8KB3NhbWVfYXMYBCABKAkiPgoLQnVja2V0Q2xhaW0SDQoFZXBvY2gYASABKAQSDQoFdG9rZW4YAiABKAwSEQoJb2JqZWN0aW9uGAMgASgIIlIKCk1vdmVCdWNrZXQSDAoEZnJvbRgBIAEoCRIKCgJ0bxgCIAEoCRIWCg5leHBlY3RfdmVyc2lvbhgDIAEoBBISCgprZWVwX2NsYWltGAQgASgIIn4KDEJ1Y2tldFJlY29yZBILCgN1cmwYASABKAkSLwoFY2xhaW0YAiABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLkJ1Y2tldENsYWltEhAKCG1vdmVkX3RvGAMgASgJEg0KBW1vdmVzGAQgASgNEg8KB3NhbWVfYXMYBSABKAkiHQoMQ29uZmlybVZub2RlEg0KBXZub2RlGAEgASgNIlsKClN0YXJ0U3BsaXQSDgoGc291cmNlGAEgASgNEg4KBnRhcmdldBgCIAEoDRINCgV0b2tlbhgDIAEoBhIPCgdmb3VuZGVyGAQgASgGEg0KBW5vbmNlGAUgASgMIh0KC0NhbmNlbFNwbGl0Eg4KBnRhcmdldBgBIAEoDSIdCgtGaW5pc2hTcGxpdBIOCgZ0YXJnZXQYASABKA0iaQoLU3BsaXRSZWNvcmQSDgoGc291cmNlGAEgASgNEikKA2FyYxgCIAEoCzIcLm1hbGFjaGkuaW50ZXJuYWwudjEuSGFzaEFyYxINCgVub25jZRgDIAEoDBIQCghmaW5pc2hlZBgEIAEoCCLZAQoOUmVnaXN0ZXJCcm9rZXISCgoCaWQYASABKAYSDAoEYm9vdBgCIAEoBBIVCg1qb3VybmFsX2dyb3VwGAMgASgEEg0KBW5vbmNlGAQgASgMEi8KCWFkZHJlc3NlcxgFIAMoCzIcLm1hbGFjaGkuaW50ZXJuYWwudjEuQWRkcmVzcxIYChBhZHZlcnRpc2VkX2xldmVsGAYgASgNEi4KCmF0dHJpYnV0ZXMYByADKAsyGi5tYWxhY2hpLmludGVybmFsLnYxLkxhYmVsEgwKBHRpbWUYCCABKBAiKAoHQWRkcmVzcxIMCgRuYW1lGAEgASgJEg8KB2FkZHJlc3MYAiABKAkiQAoNUmVmcmVzaEJyb2tlchIKCgJpZBgBIAEoBhIMCgRib290GAIgASgEEhUKDWpvdXJuYWxfZ3JvdXAYAyABKAQiJgoIU2V0TGV2ZWwSDgoGZXhwZWN0GAEgASgNEgoKAnRvGAIgASgNIrEBCgtBZG1pdEJyb2tlchIKCgJpZBgBIAEoBhINCgVub25jZRgCIAEoDBIvCglhZGRyZXNzZXMYAyADKAsyHC5tYWxhY2hpLmludGVybmFsLnYxLkFkZHJlc3MSLgoKYXR0cmlidXRlcxgEIAMoCzIaLm1hbGFjaGkuaW50ZXJuYWwudjEuTGFiZWwSGAoQYWR2ZXJ0aXNlZF9sZXZlbBgFIAEoDRIMCgR0aW1lGAYgASgQInEKDlNldEJyb2tlclN0YXRlEgoKAmlkGAEgASgGEhYKDmV4cGVjdF92ZXJzaW9uGAIgASgEEiwKAnRvGAMgASgOMiAubWFsYWNoaS5pbnRlcm5hbC52MS5Ccm9rZXJTdGF0ZRINCgVub25jZRgEIAEoDCIaCgxSZW1vdmVCcm9rZXISCgoCaWQYASABKAYiHAoNR2l2ZVVwQnJva2VycxILCgNpZHMYASADKAYiOwoLQnJva2VyUmVhZHkSCgoCaWQYASABKAYSDAoEYm9vdBgCIAEoBBISCgpnZW5lcmF0aW9uGAMgASgNIjcKDlJldGlyZVJlcGxpY2FzEgoKAmlkGAEgASgGEhkKEWV4cGVjdF9nZW5lcmF0aW9uGAIgASgNIpAJCgxVcGRhdGVQb2xpY3kSDQoFbm9uY2UYASABKAwSFgoOZXhwZWN0X3ZlcnNpb24YAiABKAQSHwoScmVwbGljYXRpb25fZmFjdG9yGAMgASgNSACIAQESGQoMbWluX3JlcGxpY2FzGAQgASgNSAGIAQESLQoEYWNrcxgFIAEoDjIfLm1hbGFjaGkuaW50ZXJuYWwudjEuUG9saWN5QWNrcxIWCglzcHJlYWRfYnkYBiABKAlIAogBARIYCgttaW5fZG9tYWlucxgHIAEoDUgDiAEBEjcKCXBsYWNlbWVudBgIIAEoDjIkLm1hbGFjaGkuaW50ZXJuYWwudjEuUG9saWN5UGxhY2VtZW50Eh4KEXNlZ21lbnRfbWF4X2J5dGVzGAkgASgESASIAQESHAoPc2VnbWVudF9tYXhfYWdlGAogASgDSAWIAQESDAoEbmFtZRgLIAEoCRIOCgZjcmVhdGUYDCABKAgSDQoFdW5zZXQYDSADKAkSOwoRcmV0ZW50aW9uX21heF9hZ2UYDiABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLlBvbGljeUJvdW5kEj0KE3JldGVudGlvbl9tYXhfYnl0ZXMYDyABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLlBvbGljeUJvdW5kEhQKB3RpZXJpbmcYECABKAhIBogBARIbCg50aWVyaW5nX2J1Y2tldBgRIAEoCUgHiAEBEiIKFXRpZXJpbmdfc3RvcmFnZV9jbGFzcxgSIAEoCUgIiAEBEhoKDXRpZXJpbmdfZGVsYXkYEyABKANICYgBARJBChdsb2NhbF9yZXRlbnRpb25fbWF4X2FnZRgUIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuUG9saWN5Qm91bmQSQwoZbG9jYWxfcmV0ZW50aW9uX21heF9ieXRlcxgVIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuUG9saWN5Qm91bmQSQAoWc3BsaXRfYnl0ZXNfcGVyX3NlY29uZBgWIAEoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuUG9saWN5Qm91bmQSQgoYc3BsaXRfcmVjb3Jkc19wZXJfc2Vjb25kGBcgASgLMiAubWFsYWNoaS5pbnRlcm5hbC52MS5Qb2xpY3lCb3VuZBIXCgptYXhfcmFuZ2VzGBggASgNSAqIAQESOAoOZ3JvdXBfbWF4X2lkbGUYGSABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLlBvbGljeUJvdW5kQhUKE19yZXBsaWNhdGlvbl9mYWN0b3JCDwoNX21pbl9yZXBsaWNhc0IMCgpfc3ByZWFkX2J5Qg4KDF9taW5fZG9tYWluc0IUChJfc2VnbWVudF9tYXhfYnl0ZXNCEgoQX3NlZ21lbnRfbWF4X2FnZUIKCghfdGllcmluZ0IRCg9fdGllcmluZ19idWNrZXRCGAoWX3RpZXJpbmdfc3RvcmFnZV9jbGFzc0IQCg5fdGllcmluZ19kZWxheUINCgtfbWF4X3JhbmdlcyIpCgtQb2xpY3lCb3VuZBILCgNvZmYYASABKAgSDQoFdmFsdWUYAiABKAQiQwoMRGVsZXRlUG9saWN5EgwKBG5hbWUYASABKAkSDQoFbm9uY2UYAiABKAwSFgoOZXhwZWN0X3ZlcnNpb24YAyABKAQiYgoMUG9saWN5UmVjb3JkEgwKBG5hbWUYASABKAkSDwoHdmVyc2lvbhgCIAEoBBIzCghzZXR0aW5ncxgDIAEoCzIhLm1hbGFjaGkuaW50ZXJuYWwudjEuVXBkYXRlUG9saWN5ImAKClJvb3RSZXN1bHQSMQoHb3V0Y29tZRgBIAEoDjIgLm1hbGFjaGkuaW50ZXJuYWwudjEuUm9vdE91dGNvbWUSDwoHYWxyZWFkeRgCIAEoCBIOCgZkZXRhaWwYAyABKAkimgEKC1Zub2RlUmVjb3JkEgoKAmlkGAEgASgNEioKBGFyY3MYAiADKAsyHC5tYWxhY2hpLmludGVybmFsLnYxLkhhc2hBcmMSDwoHbWVtYmVycxgDIAMoBhIRCgljb25maXJtZWQYBCABKAgSLwoFc3BsaXQYDiABKAsyIC5tYWxhY2hpLmludGVybmFsLnYxLlNwbGl0UmVjb3JkIo4DCgxCcm9rZXJSZWNvcmQSCgoCaWQYASABKAYSDAoEYm9vdBgCIAEoBBIVCg1qb3VybmFsX2dyb3VwGAMgASgEEg0KBW5vbmNlGAQgASgMEi8KCWFkZHJlc3NlcxgFIAMoCzIcLm1hbGFjaGkuaW50ZXJuYWwudjEuQWRkcmVzcxIYChBhZHZlcnRpc2VkX2xldmVsGAYgASgNEi8KBXN0YXRlGAcgASgOMiAubWFsYWNoaS5pbnRlcm5hbC52MS5Ccm9rZXJTdGF0ZRIVCg1zdGF0ZV92ZXJzaW9uGAggASgEEhMKC3N0YXRlX25vbmNlGAkgASgMEi4KCmF0dHJpYnV0ZXMYCiADKAsyGi5tYWxhY2hpLmludGVybmFsLnYxLkxhYmVsEhMKC2FkbWl0X25vbmNlGAsgASgMEhIKCmFkbWl0X3RpbWUYDCABKBASFQoNcmVnaXN0ZXJfdGltZRgNIAEoEBISCgpnZW5lcmF0aW9uGA4gASgNEhIKCnJlYWR5X2Jvb3QYDyABKAQi/gMKDFJvb3RTbmFwc2hvdBINCgVsZXZlbBgBIAEoDRISCgpjbHVzdGVyX2lkGAIgASgMEhMKC2ZvdW5kX25vbmNlGAMgASgMEhUKDWNsdXN0ZXJfbGV2ZWwYBCABKA0SFAoMcmluZ192ZXJzaW9uGAUgASgEEjAKBnZub2RlcxgGIAMoCzIgLm1hbGFjaGkuaW50ZXJuYWwudjEuVm5vZGVSZWNvcmQSMgoHYnJva2VycxgHIAMoCzIhLm1hbGFjaGkuaW50ZXJuYWwudjEuQnJva2VyUmVjb3JkEg8KB3JlbW92ZWQYCCADKAYSMwoIcG9saWNpZXMYCiADKAsyIS5tYWxhY2hpLmludGVybmFsLnYxLlBvbGljeVJlY29yZBIWCg5wb2xpY3lfdmVyc2lvbhgLIAEoBBIVCg1wb2xpY3lfbm9uY2VzGAwgAygMEhYKDnRpZXJpbmdfcGF1c2VkGA0gASgIEhcKD3RpZXJpbmdfdmVyc2lvbhgOIAEoBBIyCgdidWNrZXRzGA8gAygLMiEubWFsYWNoaS5pbnRlcm5hbC52MS5CdWNrZXRSZWNvcmQSEAoIZ2l2ZW5fdXAYECADKAYSGAoQbGFzdF9zcGxpdF92bm9kZRgaIAEoDRIXCg9jYW5jZWxlZF9zcGxpdHMYGyADKAxKBAgJEAoqaAoLQnJva2VyU3RhdGUSHAoYQlJPS0VSX1NUQVRFX1VOU1BFQ0lGSUVEEAASGQoVQlJPS0VSX1NUQVRFX0RSQUlOSU5HEAESIAocQlJPS0VSX1NUQVRFX0RFQ09NTUlTU0lPTklORxACKlYKClBvbGljeUFja3MSGwoXUE9MSUNZX0FDS1NfVU5TUEVDSUZJRUQQABIWChJQT0xJQ1lfQUNLU19RVU9SVU0QARITCg9QT0xJQ1lfQUNLU19BTEwQAippCg9Qb2xpY3lQbGFjZW1lbnQSIAocUE9MSUNZX1BMQUNFTUVOVF9VTlNQRUNJRklFRBAAEhkKFVBPTElDWV9QTEFDRU1FTlRfU09GVBABEhkKFVBPTElDWV9QTEFDRU1FTlRfSEFSRBACKukDCgtSb290T3V0Y29tZRIcChhST09UX09VVENPTUVfVU5TUEVDSUZJRUQQABITCg9ST09UX09VVENPTUVfT0sQARIcChhST09UX09VVENPTUVfTk9UX0ZPVU5ERUQQAhIYChRST09UX09VVENPTUVfRk9VTkRFRBADEiIKHlJPT1RfT1VUQ09NRV9DTE9ORV9PUl9ST0xMQkFDSxAEEh8KG1JPT1RfT1VUQ09NRV9VTktOT1dOX0JST0tFUhAFEhsKF1JPT1RfT1VUQ09NRV9TVEFMRV9CT09UEAYSGQoVUk9PVF9PVVRDT01FX0NPTkZMSUNUEAcSGAoUUk9PVF9PVVRDT01FX0lOVkFMSUQQCBIWChJST09UX09VVENPTUVfTElNSVQQCRIYChRST09UX09VVENPTUVfUkVNT1ZFRBAKEh8KG1JPT1RfT1VUQ09NRV9VTktOT1dOX1BPTElDWRALEh4KGlJPT1RfT1VUQ09NRV9VTktOT1dOX1ZOT0RFEBUSIgoeUk9PVF9PVVRDT01FX1NQTElUX0lOX1BST0dSRVNTEBYSIwofUk9PVF9PVVRDT01FX1RPS0VOX09VVF9PRl9SQU5HRRAXEhwKGFJPT1RfT1VUQ09NRV9UT0tFTl9UQUtFThAYQj9aPWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL2ludHJhL3YxO2ludHJhdjFiBnByb3RvMw", [file_malachi_internal_v1_metadata]);
 
 /**
  * @generated from message malachi.internal.v1.RootCommand
@@ -124,6 +124,24 @@ export type RootCommand = Message<"malachi.internal.v1.RootCommand"> & {
      */
     value: GiveUpBrokers;
     case: "giveUpBrokers";
+  } | {
+    /**
+     * @generated from field: malachi.internal.v1.StartSplit start_split = 27;
+     */
+    value: StartSplit;
+    case: "startSplit";
+  } | {
+    /**
+     * @generated from field: malachi.internal.v1.CancelSplit cancel_split = 28;
+     */
+    value: CancelSplit;
+    case: "cancelSplit";
+  } | {
+    /**
+     * @generated from field: malachi.internal.v1.FinishSplit finish_split = 29;
+     */
+    value: FinishSplit;
+    case: "finishSplit";
   } | { case: undefined; value?: undefined };
 };
 
@@ -378,6 +396,121 @@ export const ConfirmVnodeSchema: GenMessage<ConfirmVnode> = /*@__PURE__*/
   messageDesc(file_malachi_internal_v1_root, 7);
 
 /**
+ * Adds a vnode for the part of the source's arc up to the token. Level 5.
+ *
+ * @generated from message malachi.internal.v1.StartSplit
+ */
+export type StartSplit = Message<"malachi.internal.v1.StartSplit"> & {
+  /**
+   * @generated from field: uint32 source = 1;
+   */
+  source: number;
+
+  /**
+   * The next unused vnode ID, for compare-and-set.
+   *
+   * @generated from field: uint32 target = 2;
+   */
+  target: number;
+
+  /**
+   * @generated from field: fixed64 token = 3;
+   */
+  token: bigint;
+
+  /**
+   * The broker that bootstraps the new Raft group.
+   *
+   * @generated from field: fixed64 founder = 4;
+   */
+  founder: bigint;
+
+  /**
+   * @generated from field: bytes nonce = 5;
+   */
+  nonce: Uint8Array;
+};
+
+/**
+ * Describes the message malachi.internal.v1.StartSplit.
+ * Use `create(StartSplitSchema)` to create a new message.
+ */
+export const StartSplitSchema: GenMessage<StartSplit> = /*@__PURE__*/
+  messageDesc(file_malachi_internal_v1_root, 8);
+
+/**
+ * Removes a new vnode that is not confirmed yet. Level 5.
+ *
+ * @generated from message malachi.internal.v1.CancelSplit
+ */
+export type CancelSplit = Message<"malachi.internal.v1.CancelSplit"> & {
+  /**
+   * @generated from field: uint32 target = 1;
+   */
+  target: number;
+};
+
+/**
+ * Describes the message malachi.internal.v1.CancelSplit.
+ * Use `create(CancelSplitSchema)` to create a new message.
+ */
+export const CancelSplitSchema: GenMessage<CancelSplit> = /*@__PURE__*/
+  messageDesc(file_malachi_internal_v1_root, 9);
+
+/**
+ * Records that a new vnode owns its arc and that the source has discarded it. Level 5.
+ *
+ * @generated from message malachi.internal.v1.FinishSplit
+ */
+export type FinishSplit = Message<"malachi.internal.v1.FinishSplit"> & {
+  /**
+   * @generated from field: uint32 target = 1;
+   */
+  target: number;
+};
+
+/**
+ * Describes the message malachi.internal.v1.FinishSplit.
+ * Use `create(FinishSplitSchema)` to create a new message.
+ */
+export const FinishSplitSchema: GenMessage<FinishSplit> = /*@__PURE__*/
+  messageDesc(file_malachi_internal_v1_root, 10);
+
+/**
+ * The split that created a vnode.
+ *
+ * @generated from message malachi.internal.v1.SplitRecord
+ */
+export type SplitRecord = Message<"malachi.internal.v1.SplitRecord"> & {
+  /**
+   * @generated from field: uint32 source = 1;
+   */
+  source: number;
+
+  /**
+   * @generated from field: malachi.internal.v1.HashArc arc = 2;
+   */
+  arc?: HashArc | undefined;
+
+  /**
+   * @generated from field: bytes nonce = 3;
+   */
+  nonce: Uint8Array;
+
+  /**
+   * @generated from field: bool finished = 4;
+   */
+  finished: boolean;
+};
+
+/**
+ * Describes the message malachi.internal.v1.SplitRecord.
+ * Use `create(SplitRecordSchema)` to create a new message.
+ */
+export const SplitRecordSchema: GenMessage<SplitRecord> = /*@__PURE__*/
+  messageDesc(file_malachi_internal_v1_root, 11);
+
+/**
  * @generated from message malachi.internal.v1.RegisterBroker
  */
 export type RegisterBroker = Message<"malachi.internal.v1.RegisterBroker"> & {
@@ -431,7 +564,7 @@ export type RegisterBroker = Message<"malachi.internal.v1.RegisterBroker"> & {
  * Use `create(RegisterBrokerSchema)` to create a new message.
  */
 export const RegisterBrokerSchema: GenMessage<RegisterBroker> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 8);
+  messageDesc(file_malachi_internal_v1_root, 12);
 
 /**
  * One address of a broker: "api", "ops", "rpc", "raft".
@@ -455,7 +588,7 @@ export type Address = Message<"malachi.internal.v1.Address"> & {
  * Use `create(AddressSchema)` to create a new message.
  */
 export const AddressSchema: GenMessage<Address> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 9);
+  messageDesc(file_malachi_internal_v1_root, 13);
 
 /**
  * @generated from message malachi.internal.v1.RefreshBroker
@@ -482,7 +615,7 @@ export type RefreshBroker = Message<"malachi.internal.v1.RefreshBroker"> & {
  * Use `create(RefreshBrokerSchema)` to create a new message.
  */
 export const RefreshBrokerSchema: GenMessage<RefreshBroker> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 10);
+  messageDesc(file_malachi_internal_v1_root, 14);
 
 /**
  * @generated from message malachi.internal.v1.SetLevel
@@ -504,7 +637,7 @@ export type SetLevel = Message<"malachi.internal.v1.SetLevel"> & {
  * Use `create(SetLevelSchema)` to create a new message.
  */
 export const SetLevelSchema: GenMessage<SetLevel> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 11);
+  messageDesc(file_malachi_internal_v1_root, 15);
 
 /**
  * Admits a broker before it registers. It has no effect for a known broker.
@@ -552,7 +685,7 @@ export type AdmitBroker = Message<"malachi.internal.v1.AdmitBroker"> & {
  * Use `create(AdmitBrokerSchema)` to create a new message.
  */
 export const AdmitBrokerSchema: GenMessage<AdmitBroker> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 12);
+  messageDesc(file_malachi_internal_v1_root, 16);
 
 /**
  * @generated from message malachi.internal.v1.SetBrokerState
@@ -586,7 +719,7 @@ export type SetBrokerState = Message<"malachi.internal.v1.SetBrokerState"> & {
  * Use `create(SetBrokerStateSchema)` to create a new message.
  */
 export const SetBrokerStateSchema: GenMessage<SetBrokerState> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 13);
+  messageDesc(file_malachi_internal_v1_root, 17);
 
 /**
  * Permanently removes a decommissioning broker. Its ID is never reused.
@@ -605,7 +738,7 @@ export type RemoveBroker = Message<"malachi.internal.v1.RemoveBroker"> & {
  * Use `create(RemoveBrokerSchema)` to create a new message.
  */
 export const RemoveBrokerSchema: GenMessage<RemoveBroker> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 14);
+  messageDesc(file_malachi_internal_v1_root, 18);
 
 /**
  * Immediately removes brokers that an operator declared lost, with any data that only they held.
@@ -626,7 +759,7 @@ export type GiveUpBrokers = Message<"malachi.internal.v1.GiveUpBrokers"> & {
  * Use `create(GiveUpBrokersSchema)` to create a new message.
  */
 export const GiveUpBrokersSchema: GenMessage<GiveUpBrokers> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 15);
+  messageDesc(file_malachi_internal_v1_root, 19);
 
 /**
  * Records that all of the broker's Raft replicas of this generation have served a linearizable read
@@ -656,7 +789,7 @@ export type BrokerReady = Message<"malachi.internal.v1.BrokerReady"> & {
  * Use `create(BrokerReadySchema)` to create a new message.
  */
 export const BrokerReadySchema: GenMessage<BrokerReady> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 16);
+  messageDesc(file_malachi_internal_v1_root, 20);
 
 /**
  * Retires the Raft replicas of a broker that was offline too long. It rejoins with new ones.
@@ -682,7 +815,7 @@ export type RetireReplicas = Message<"malachi.internal.v1.RetireReplicas"> & {
  * Use `create(RetireReplicasSchema)` to create a new message.
  */
 export const RetireReplicasSchema: GenMessage<RetireReplicas> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 17);
+  messageDesc(file_malachi_internal_v1_root, 21);
 
 /**
  * Creates or changes a policy. Snapshots also store each policy as the update that creates it.
@@ -837,7 +970,7 @@ export type UpdatePolicy = Message<"malachi.internal.v1.UpdatePolicy"> & {
  * Use `create(UpdatePolicySchema)` to create a new message.
  */
 export const UpdatePolicySchema: GenMessage<UpdatePolicy> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 18);
+  messageDesc(file_malachi_internal_v1_root, 22);
 
 /**
  * A limit: off, or a value in bytes, nanoseconds or records, which may be 0.
@@ -861,7 +994,7 @@ export type PolicyBound = Message<"malachi.internal.v1.PolicyBound"> & {
  * Use `create(PolicyBoundSchema)` to create a new message.
  */
 export const PolicyBoundSchema: GenMessage<PolicyBound> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 19);
+  messageDesc(file_malachi_internal_v1_root, 23);
 
 /**
  * Deletes a policy, if the policies are at the expected version.
@@ -890,7 +1023,7 @@ export type DeletePolicy = Message<"malachi.internal.v1.DeletePolicy"> & {
  * Use `create(DeletePolicySchema)` to create a new message.
  */
 export const DeletePolicySchema: GenMessage<DeletePolicy> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 20);
+  messageDesc(file_malachi_internal_v1_root, 24);
 
 /**
  * @generated from message malachi.internal.v1.PolicyRecord
@@ -919,7 +1052,7 @@ export type PolicyRecord = Message<"malachi.internal.v1.PolicyRecord"> & {
  * Use `create(PolicyRecordSchema)` to create a new message.
  */
 export const PolicyRecordSchema: GenMessage<PolicyRecord> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 21);
+  messageDesc(file_malachi_internal_v1_root, 25);
 
 /**
  * @generated from message malachi.internal.v1.RootResult
@@ -946,7 +1079,7 @@ export type RootResult = Message<"malachi.internal.v1.RootResult"> & {
  * Use `create(RootResultSchema)` to create a new message.
  */
 export const RootResultSchema: GenMessage<RootResult> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 22);
+  messageDesc(file_malachi_internal_v1_root, 26);
 
 /**
  * @generated from message malachi.internal.v1.VnodeRecord
@@ -973,6 +1106,13 @@ export type VnodeRecord = Message<"malachi.internal.v1.VnodeRecord"> & {
    * @generated from field: bool confirmed = 4;
    */
   confirmed: boolean;
+
+  /**
+   * Unset for the vnodes of the bootstrap; from level 5.
+   *
+   * @generated from field: malachi.internal.v1.SplitRecord split = 14;
+   */
+  split?: SplitRecord | undefined;
 };
 
 /**
@@ -980,7 +1120,7 @@ export type VnodeRecord = Message<"malachi.internal.v1.VnodeRecord"> & {
  * Use `create(VnodeRecordSchema)` to create a new message.
  */
 export const VnodeRecordSchema: GenMessage<VnodeRecord> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 23);
+  messageDesc(file_malachi_internal_v1_root, 27);
 
 /**
  * @generated from message malachi.internal.v1.BrokerRecord
@@ -1069,7 +1209,7 @@ export type BrokerRecord = Message<"malachi.internal.v1.BrokerRecord"> & {
  * Use `create(BrokerRecordSchema)` to create a new message.
  */
 export const BrokerRecordSchema: GenMessage<BrokerRecord> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 24);
+  messageDesc(file_malachi_internal_v1_root, 28);
 
 /**
  * @generated from message malachi.internal.v1.RootSnapshot
@@ -1169,6 +1309,20 @@ export type RootSnapshot = Message<"malachi.internal.v1.RootSnapshot"> & {
    * @generated from field: repeated fixed64 given_up = 16;
    */
   givenUp: bigint[];
+
+  /**
+   * The ID of the last vnode that a split added, even if it was canceled; from level 5.
+   *
+   * @generated from field: uint32 last_split_vnode = 26;
+   */
+  lastSplitVnode: number;
+
+  /**
+   * Nonces of recently canceled splits, oldest first; from level 5.
+   *
+   * @generated from field: repeated bytes canceled_splits = 27;
+   */
+  canceledSplits: Uint8Array[];
 };
 
 /**
@@ -1176,7 +1330,7 @@ export type RootSnapshot = Message<"malachi.internal.v1.RootSnapshot"> & {
  * Use `create(RootSnapshotSchema)` to create a new message.
  */
 export const RootSnapshotSchema: GenMessage<RootSnapshot> = /*@__PURE__*/
-  messageDesc(file_malachi_internal_v1_root, 25);
+  messageDesc(file_malachi_internal_v1_root, 29);
 
 /**
  * @generated from enum malachi.internal.v1.BrokerState
@@ -1321,6 +1475,26 @@ export enum RootOutcome {
    * @generated from enum value: ROOT_OUTCOME_UNKNOWN_POLICY = 11;
    */
   UNKNOWN_POLICY = 11,
+
+  /**
+   * @generated from enum value: ROOT_OUTCOME_UNKNOWN_VNODE = 21;
+   */
+  UNKNOWN_VNODE = 21,
+
+  /**
+   * @generated from enum value: ROOT_OUTCOME_SPLIT_IN_PROGRESS = 22;
+   */
+  SPLIT_IN_PROGRESS = 22,
+
+  /**
+   * @generated from enum value: ROOT_OUTCOME_TOKEN_OUT_OF_RANGE = 23;
+   */
+  TOKEN_OUT_OF_RANGE = 23,
+
+  /**
+   * @generated from enum value: ROOT_OUTCOME_TOKEN_TAKEN = 24;
+   */
+  TOKEN_TAKEN = 24,
 }
 
 /**
