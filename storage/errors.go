@@ -22,6 +22,17 @@ var (
 	// ErrInvalid means that an argument or external input is malformed.
 	ErrInvalid = sentinel("invalid argument")
 
+	// ErrVnodeNotFound means that no vnode has the ID.
+	ErrVnodeNotFound = sentinel("vnode not found")
+	// ErrTokenOutOfRange means that the token of a split is outside the arc of its vnode.
+	ErrTokenOutOfRange = sentinel("token out of range")
+	// ErrTokenTaken means that the arc of a vnode already ends at the token of a split.
+	ErrTokenTaken = sentinel("token already in use")
+	// ErrSplitInProgress means that another vnode split has not finished.
+	ErrSplitInProgress = sentinel("another split is in progress")
+	// ErrArcTooLarge means that a vnode split would move too much metadata at once.
+	ErrArcTooLarge = sentinel("arc too large")
+
 	// ErrFenced means that the replica is fenced and permanently rejects appends.
 	ErrFenced = sentinel("segment is fenced")
 	// ErrSealed means that the segment is sealed.

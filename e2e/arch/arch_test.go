@@ -76,7 +76,7 @@ func service(path string) string {
 // services/broker.
 var shared = []string{
 	"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata",
-	"services/controlplane/root", "services/controlplane/watch",
+	"services/controlplane/root", "services/controlplane/watch", "services/controlplane/splitter",
 	"services/controlplane/reconciler", "services/controlplane/recovery", "services/replica", "services/repair",
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/tier", "services/tier/restore", "services/tier/sweep",
@@ -99,7 +99,7 @@ func violations(all []pkg) (out []string) {
 	pure := []string{
 		"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers",
 		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
-		"services/controlplane/voters", "services/placement", "tiering", "tiering/page",
+		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch pools encoders. root uses durations, and a separate test checks that it never reads the

@@ -163,9 +163,9 @@ func (c Brokers) setBrokerState(ctx context.Context, id storage.BrokerID, state 
 }
 
 // RemoveBroker permanently removes a decommissioning broker that has left all Raft groups. Its id
-// is never accepted again. Errors: storage.ErrConflict (not decommissioning, the last broker, or
-// still in a group), storage.ErrDataDirRefused (unknown broker), storage.ErrUnavailable,
-// storage.ErrOutcomeUnknown.
+// is never accepted again. Errors: storage.ErrConflict (not decommissioning, the last broker,
+// still in a group, or a vnode split is in progress), storage.ErrDataDirRefused (unknown broker),
+// storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (c Brokers) RemoveBroker(ctx context.Context, id storage.BrokerID) error {
 	if err := c.removeBroker(ctx, id); err != nil {
 		return fmt.Errorf("remove broker %s: %w", id, err)
@@ -174,10 +174,13 @@ func (c Brokers) RemoveBroker(ctx context.Context, id storage.BrokerID) error {
 }
 
 func (c Brokers) removeBroker(ctx context.Context, id storage.BrokerID) error {
+	st, err := c.core.readRoot(ctx) // a split may have added a group
+	if err != nil {
+		return err
+	}
 	groups := c.core.Reconciler.ReadAllMembers(ctx)
-	if all := c.core.listReplicas(); len(groups) < len(all) {
-		return fmt.Errorf("%d of %d metadata groups are unavailable: %w",
-			len(all)-len(groups), len(all), storage.ErrUnavailable)
+	if all := 1 + len(st.Ring.Vnodes); len(groups) < all {
+		return fmt.Errorf("%d of %d metadata groups are unavailable: %w", all-len(groups), all, storage.ErrUnavailable)
 	}
 	if !voters.MayRemove(id, slices.Collect(maps.Values(groups))) {
 		return fmt.Errorf("it is still in metadata groups: %w", storage.ErrConflict)

@@ -15,61 +15,38 @@ type TopicCache struct{ core *Core }
 // CachedTopic looks up a topic by name, without locking or allocating. A miss does not prove that
 // the topic does not exist; use ReadTopic for that.
 func (c TopicCache) CachedTopic(name string) (*metadata.Topic, bool) {
-	r := c.core.routes.Load().find(name)
-	if r == nil {
+	view, _ := c.core.routes.Load().Cached(name)
+	if view == nil {
 		return nil, false
 	}
-	t, outcome := r.view.Load().Topic(name)
+	t, outcome := view.Topic(name)
 	return t, outcome == metadata.OutcomeOK
 }
 
 // CachedTopicByUID is CachedTopic by uid, over all vnodes. It also finds deleting topics.
 func (c TopicCache) CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool) {
-	for _, r := range c.core.routes.Load().vnodes {
-		if t := r.view.Load().TopicByUID(uid); t != nil {
-			return t, true
-		}
-	}
-	return nil, false
+	t, _, _ := c.core.routes.Load().CachedByUID(uid)
+	return t, t != nil
 }
 
 // CachedActiveTopic finds an active topic by uid. Errors: see metadata.View.ActiveTopic.
 func (c TopicCache) CachedActiveTopic(uid storage.TopicUID) (*metadata.Topic, error) {
-	if t, ok := c.CachedTopicByUID(uid); ok && t.State == metadata.TopicActive {
-		return t, nil // the append path does not search tombstones
-	}
-	for _, r := range c.core.routes.Load().vnodes {
-		if t, err := r.view.Load().ActiveTopic(uid); !errors.Is(err, metadata.ErrNotApplied) {
-			return t, err
-		}
-	}
-	return nil, metadata.ErrNotApplied
+	return c.core.routes.Load().ActiveTopic(uid)
 }
 
 // CachedTopics returns the active topics of one metadata shard, by name.
 func (c TopicCache) CachedTopics(vnode uint32) []*metadata.Topic {
-	r := c.core.routes.Load().vnode(vnode)
-	if r == nil {
-		return nil
-	}
-	v := r.view.Load()
-	active, _ := v.Len()
-	out := make([]*metadata.Topic, 0, active)
-	v.Topics(func(t *metadata.Topic) bool {
-		out = append(out, t)
-		return true
-	})
-	return out
+	return c.collect(vnode, (*metadata.View).Topics)
 }
 
 // CachedDeleting returns the topics of one metadata shard that are waiting for ForgetTopic, by uid.
 func (c TopicCache) CachedDeleting(vnode uint32) []*metadata.Topic {
-	r := c.core.routes.Load().vnode(vnode)
-	if r == nil {
-		return nil
-	}
+	return c.collect(vnode, (*metadata.View).Deleting)
+}
+
+func (c TopicCache) collect(vnode uint32, each func(*metadata.View, func(*metadata.Topic) bool)) []*metadata.Topic {
 	var out []*metadata.Topic
-	r.view.Load().Deleting(func(t *metadata.Topic) bool {
+	c.core.routes.Load().List(vnode, each, func(_ *metadata.View, t *metadata.Topic) bool {
 		out = append(out, t)
 		return true
 	})

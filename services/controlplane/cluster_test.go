@@ -47,6 +47,8 @@ type cluster struct {
 	settings func(*Config)
 	level    storage.Level // supported feature level; 0 means current
 
+	manualSplits bool
+
 	mu   sync.Mutex
 	book map[storage.BrokerID]string
 	dead map[storage.BrokerID]bool
@@ -204,7 +206,7 @@ func (p *peer) start() error {
 	cp, err := Open(ctx, p.cfg, id, Deps{
 		Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
 		Alive: p.cl.alive, Absent: p.cl.absent, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone},
-		Probe: p.cl.probe, Impaired: p.cl.isCut, Level: p.cl.level,
+		Probe: p.cl.probe, Impaired: p.cl.isCut, Level: p.cl.level, manualSplits: p.cl.manualSplits,
 		Ask: func(ctx context.Context) (reconciler.Assignment, error) { return p.cl.tell(ctx, p.id) },
 	})
 	if err != nil {

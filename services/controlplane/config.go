@@ -38,7 +38,8 @@ type Config struct {
 	// BalanceAfter is how long a group must be stable before its leadership moves to the preferred
 	// voter; at least 1 s. Default 30 s.
 	BalanceAfter time.Duration
-	// Vnodes is the number of metadata shards, 1 to 1024. It applies only at bootstrap. Default 16.
+	// Vnodes is the number of metadata shards, 1 to 1024. It applies only at bootstrap; splits add
+	// more. Default 16.
 	Vnodes int
 	// ElectionTimeout is how long a follower waits for its leader; 100 ms to 60 s. Default 1 s.
 	ElectionTimeout time.Duration
@@ -200,6 +201,8 @@ type Deps struct {
 	// SaveLevel durably stores the feature level where an older version checks first. It is called
 	// at each start, when the level rises, and on encountering a level above Level. It is optional.
 	SaveLevel func(storage.Level) error
+
+	manualSplits bool // set by tests that call Splitter.Advance themselves
 }
 
 func (d Deps) raftDeps() raft.Deps {

@@ -20,16 +20,9 @@ func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupCh
 	if change.Time == 0 {
 		change.Time = c.core.now()
 	}
-	r, err := c.core.findShard(change.TopicName)
-	if err != nil {
-		return nil, err
-	}
-	res, err := c.core.proposeVnode(ctx, r, &metadata.ChangeGroups{
+	res, err := c.core.applyRangeCommand(ctx, change.TopicName, &metadata.ChangeGroups{
 		Changes: []metadata.GroupChange{change},
 	}, storage.RangeID{})
-	if err == nil {
-		err = commandError(res)
-	}
 	if err == nil && len(res.Groups) != 1 {
 		err = fmt.Errorf("%d results of one change: %w", len(res.Groups), storage.ErrCorrupt)
 	}
@@ -39,8 +32,11 @@ func (c ConsumerGroups) ChangeGroup(ctx context.Context, change metadata.GroupCh
 	if err != nil {
 		return nil, err
 	}
-	// The local replica has applied the change.
-	return r.view.Load().Group(metadata.GroupID{Topic: change.Topic, Name: change.Group}), nil
+	view, err := c.core.viewAfterCommand(ctx, change.TopicName)
+	if err != nil {
+		return nil, err
+	}
+	return view.Group(metadata.GroupID{Topic: change.Topic, Name: change.Group}), nil
 }
 
 // ReadGroup reads a consumer group and its topic with a linearizable read. The group is nil if
@@ -58,10 +54,8 @@ func (c ConsumerGroups) ReadGroup(ctx context.Context, topic, name string) (*met
 
 // CachedGroup finds a group in what this broker has applied, or nil.
 func (c ConsumerGroups) CachedGroup(id metadata.GroupID) *group.Group {
-	for _, r := range c.core.routes.Load().vnodes {
-		if g := r.view.Load().Group(id); g != nil {
-			return g
-		}
+	if t, view, _ := c.core.routes.Load().CachedByUID(id.Topic); t != nil {
+		return view.Group(id)
 	}
 	return nil
 }
@@ -94,14 +88,13 @@ func (c ConsumerGroups) ReadGroups(
 // CachedGroups calls yield for each group of a vnode, as this broker has applied it, until it
 // returns false.
 func (c ConsumerGroups) CachedGroups(vnode uint32, yield func(NamedGroup) bool) {
-	r := c.core.routes.Load().vnode(vnode)
-	if r == nil {
-		return
-	}
-	v := r.view.Load()
-	v.Groups(func(id metadata.GroupID, g *group.Group) bool {
-		t := v.TopicByUID(id.Topic)
-		return t == nil || yield(NamedGroup{id.Name, t, g})
+	c.core.routes.Load().List(vnode, (*metadata.View).TopicsWithGroups, func(v *metadata.View, t *metadata.Topic) bool {
+		more := true
+		v.GroupsOf(t.UID, "", "", func(name string, g *group.Group) bool {
+			more = yield(NamedGroup{name, t, g})
+			return more
+		})
+		return more
 	})
 }
 

@@ -36,7 +36,7 @@ func (c *Core) monitorContact(ctx context.Context) {
 }
 
 func (c *Core) probeLeader(ctx context.Context, r *vnodeReplica) {
-	for wait := time.Duration(0); pause.For(ctx, wait) == nil; {
+	for wait := time.Duration(0); pause.For(ctx, wait) == nil && c.routes.Load().vnode(r.vnode) != nil; {
 		probe, cancel := context.WithTimeout(ctx, contactElections*max(c.cfg.ElectionTimeout, time.Second))
 		_, err := c.readVnode(probe, r) // clears r.stale
 		cancel()

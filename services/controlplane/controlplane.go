@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/splitter"
 	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/storage"
@@ -43,6 +44,8 @@ type ControlPlane struct {
 type Core struct {
 	// Reconciler maintains the members and leaders of the Raft groups. Run runs it.
 	Reconciler *reconciler.Reconciler
+	// Splitter manages vnode splits. Run runs it.
+	Splitter *splitter.Splitter
 
 	cfg  Config
 	id   Identity
@@ -52,6 +55,7 @@ type Core struct {
 
 	root       *rootReplica
 	routes     atomic.Pointer[routing] // from the recorded ring; replaced when it changes
+	replicas   sync.Map                // vnode id -> *vnodeReplica
 	boot       atomic.Uint64           // 0: not registered
 	registered atomic.Bool             // Register has succeeded
 	start      metadata.Nonce          // makes Register idempotent within this start
@@ -60,6 +64,7 @@ type Core struct {
 	// groupChanges is keyed by metadata.GroupID.Key.
 	groupChanges watch.Hub
 	roots        watch.Signal // fired after each change of the root state
+	rerouted     watch.Signal // fired when the ring or the arcs of a local replica change
 
 	stopOnce sync.Once
 	stopped  chan struct{} // closed when a replica has stopped; then stopErr is set
@@ -141,6 +146,10 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 		Alive: c.deps.Alive, Impaired: c.deps.Impaired, Absent: c.deps.Absent,
 		Probe: c.deps.Probe, Ask: c.deps.Ask, ChooseVoters: c.deps.ChooseVoters,
 	})
+	c.Splitter = splitter.New(splitter.Deps{
+		Self: id.Broker, Node: internals{cp}, Unready: c.Reconciler.Unready, Rerouted: &c.rerouted,
+		Logger: c.deps.Logger,
+	})
 	c.log = c.deps.Logger
 	c.root = &rootReplica{c: c}
 	c.routes.Store(&routing{})
@@ -195,14 +204,16 @@ func (c *Core) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return c.Reconciler.Run(ctx) })
 	g.Go(func() error { return c.awaitVnodesLoop(ctx) })
-	g.Go(func() error {
-		c.monitorContact(ctx)
-		return nil
-	})
-	g.Go(func() error {
-		c.host.Reserve.Run(ctx)
-		return nil
-	})
+	loops := []func(context.Context){c.monitorContact, c.host.Reserve.Run, c.followRing}
+	if !c.deps.manualSplits {
+		loops = append(loops, c.Splitter.Run)
+	}
+	for _, loop := range loops {
+		g.Go(func() error {
+			loop(ctx)
+			return nil
+		})
+	}
 	g.Go(func() error {
 		select {
 		case <-ctx.Done():

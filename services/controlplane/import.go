@@ -91,14 +91,7 @@ func (c Topics) importGroups(
 			size += segmentBytes + len(groups[n].Start)*positionBytes
 			n++
 		}
-		r, err := c.core.findShard(name)
-		if err != nil {
-			return err
-		}
-		res, err := c.core.proposeVnode(ctx, r, &metadata.ChangeGroups{Changes: groups[:n]}, storage.RangeID{})
-		if err == nil {
-			err = commandError(res)
-		}
+		res, err := c.core.applyRangeCommand(ctx, name, &metadata.ChangeGroups{Changes: groups[:n]}, storage.RangeID{})
 		low := (*LevelError)(nil)
 		if err != nil && !errors.As(err, &low) {
 			return fmt.Errorf("consumer groups: %w", err)

@@ -13,7 +13,7 @@ import (
 )
 
 // internals exposes the private operations of a Core to its subpackages. It implements
-// reconciler.Node and recovery.Node, which document the methods.
+// reconciler.Node, splitter.Node and recovery.Node, which document the methods.
 type internals struct{ *ControlPlane }
 
 func (c internals) Host() *raft.Host               { return c.host }
@@ -23,17 +23,38 @@ func (c internals) SetLeader(shard, leader uint64) { c.leaderChanged(shard, lead
 func (c internals) Stop(err error)                 { c.stop(err) }
 func (c internals) Err() error                     { return c.checkRunning() }
 
-func (c internals) CachedVnode(v uint32) *metadata.View { return c.routes.Load().vnode(v).view.Load() }
+func (c internals) CachedVnode(v uint32) *metadata.View { return c.replicaOf(v).view.Load() }
 
 func (c internals) Read(ctx context.Context, shard uint64) (any, error) { return c.read(ctx, shard) }
 
 func (c internals) Apply(ctx context.Context, cmd root.Command) error { return c.applyRoot(ctx, cmd) }
 
+func (c internals) RootError(res root.Result) error { return rootError(res) }
+
+func (c internals) CheckLevel(ctx context.Context, needs storage.Level) error {
+	return c.checkFeatureLevel(ctx, needs)
+}
+
+func (c internals) ApplyToVnode(ctx context.Context, vnode uint32, cmd metadata.Command) error {
+	res, err := c.proposeVnode(ctx, c.replicaOf(vnode), cmd, storage.RangeID{})
+	if err != nil {
+		return err
+	}
+	return commandError(res)
+}
+
+func (c internals) RaftLeader(vnode uint32) storage.BrokerID {
+	if b, ok := c.brokerOf(c.replicaOf(vnode).leader.Load()); ok {
+		return b
+	}
+	return 0
+}
+
 func (c internals) MachineOf(shard uint64) sm.CreateConcurrentStateMachineFunc {
 	if shard == raft.RootShard {
 		return c.root.create
 	}
-	return c.routes.Load().vnode(uint32(shard - raft.VnodeShard)).create
+	return c.replicaOf(uint32(shard - raft.VnodeShard)).create
 }
 
 func (c internals) Start(shard uint64) error {
@@ -43,15 +64,15 @@ func (c internals) Start(shard uint64) error {
 	if shard == raft.RootShard {
 		c.root.started.Store(true)
 	} else {
-		c.routes.Load().vnode(uint32(shard - raft.VnodeShard)).started.Store(true)
+		c.replicaOf(uint32(shard - raft.VnodeShard)).started.Store(true)
 	}
 	return nil
 }
 
 func (c internals) OverrideSnapshots(m recovery.Metadata) {
 	c.root.Override.Store(m.Root)
-	for _, r := range c.routes.Load().vnodes {
-		r.Override.Store(m.Vnodes[r.vnode])
+	for vnode, view := range m.Vnodes {
+		c.replicaOf(vnode).Override.Store(view)
 	}
 }
 

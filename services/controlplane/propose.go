@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group"
 )
@@ -97,6 +98,14 @@ func rootError(res root.Result) error {
 		kind = storage.ErrDataDirRefused
 	case root.OutcomeUnknownPolicy:
 		kind = storage.ErrPolicyNotFound
+	case root.OutcomeUnknownVnode:
+		kind = storage.ErrVnodeNotFound
+	case root.OutcomeSplitInProgress:
+		kind = storage.ErrSplitInProgress
+	case root.OutcomeTokenOutOfRange:
+		kind = storage.ErrTokenOutOfRange
+	case root.OutcomeTokenTaken:
+		kind = storage.ErrTokenTaken
 	case root.OutcomeLimit:
 		kind = storage.ErrTooLarge
 	case root.OutcomeInvalid:
@@ -145,18 +154,25 @@ func (c *Core) applyCommand(ctx context.Context, name string, cmd metadata.Comma
 	return err
 }
 
+// applyRangeCommand proposes a command to the vnode that owns a name, following a split if needed.
 func (c *Core) applyRangeCommand(
 	ctx context.Context, name string, cmd metadata.Command, rng storage.RangeID,
 ) (metadata.Result, error) {
-	r, err := c.findShard(name)
-	if err != nil {
-		return metadata.Result{}, err
+	var res metadata.Result
+	proposed := false
+	err := c.atOwner(ctx, name, func(r *vnodeReplica) (stale bool, err error) {
+		res, err = c.proposeVnode(ctx, r, cmd, rng)
+		proposed = proposed || err == nil
+		return err == nil && split.IsStaleRoute(res), err
+	})
+	switch {
+	case err == nil:
+		return res, commandError(res)
+	case proposed && !errors.Is(err, storage.ErrOutcomeUnknown):
+		// Proposals are repeated, so the source may have applied a copy before it gave up the arc.
+		err = fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
-	res, err := c.proposeVnode(ctx, r, cmd, rng)
-	if err != nil {
-		return metadata.Result{}, err
-	}
-	return res, commandError(res)
+	return metadata.Result{}, err
 }
 
 // commandError converts a rejected command's outcome to its sentinel error.

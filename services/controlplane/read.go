@@ -2,7 +2,9 @@ package controlplane
 
 import (
 	"context"
+	"errors"
 	"fmt"
+	"slices"
 
 	"golang.org/x/sync/errgroup"
 
@@ -15,39 +17,68 @@ import (
 
 // readTopic also returns the view that it read, even if that lacks the topic.
 func (c *Core) readTopic(ctx context.Context, name string) (v *metadata.View, _ *metadata.Topic, err error) {
-	r, err := c.findShard(name)
-	if err == nil {
-		v, err = c.readVnode(ctx, r)
-	}
-	if err == nil {
-		switch t, outcome := v.Topic(name); outcome {
-		case metadata.OutcomeOK:
-			return v, t, nil
-		case metadata.OutcomeStaleRoute:
-			err = fmt.Errorf("metadata shard %d does not own it: %w", r.vnode, storage.ErrStaleRoute)
-		default:
+	var t *metadata.Topic
+	err = c.atOwner(ctx, name, func(r *vnodeReplica) (stale bool, err error) {
+		if v, err = c.readVnode(ctx, r); err != nil {
+			return false, err
+		}
+		var outcome metadata.Outcome
+		if t, outcome = v.Topic(name); outcome == metadata.OutcomeNotFound {
 			err = storage.ErrTopicNotFound
 		}
+		return outcome == metadata.OutcomeStaleRoute, err
+	})
+	if err != nil {
+		return v, nil, fmt.Errorf("topic %.250q: %w", name, err)
 	}
-	return v, nil, fmt.Errorf("topic %.250q: %w", name, err)
+	return v, t, nil
 }
 
-// ReadAll reads every vnode linearizably. It returns storage.ErrUnavailable
-// unless all of them respond and together own the whole ring.
-func (c *Core) ReadAll(ctx context.Context) (*metadata.Catalog, error) {
-	vnodes := c.routes.Load().vnodes
+// viewAfterCommand returns a state that reflects the commands that this broker has completed for a
+// name. A split may have moved the name since.
+func (c *Core) viewAfterCommand(ctx context.Context, name string) (*metadata.View, error) {
+	if view, _ := c.routes.Load().Cached(name); view != nil {
+		return view, nil
+	}
+	view, _, err := c.readTopic(ctx, name)
+	if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
+		return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
+	}
+	return view, nil
+}
+
+// ReadAll reads every vnode linearizably, and waits for an arc that is moving. It returns
+// storage.ErrUnavailable unless all vnodes respond and together own the whole ring.
+func (c *Core) ReadAll(ctx context.Context) (all *metadata.Catalog, err error) {
+	var uncovered error
+	err = c.awaitRoute(ctx, func() (bool, error) {
+		views, err := c.readVnodes(ctx)
+		if err != nil {
+			return false, err
+		}
+		all, uncovered = metadata.NewCatalog(views...)
+		return uncovered != nil && c.registered.Load(), uncovered
+	})
+	if errors.Is(err, storage.ErrStaleRoute) {
+		err = uncovered
+	}
+	return all, err
+}
+
+// readVnodes omits a new vnode that is not running here yet. The caller checks the arcs.
+func (c *Core) readVnodes(ctx context.Context) ([]*metadata.View, error) {
+	vnodes := slices.DeleteFunc(c.Vnodes(), func(v uint32) bool {
+		return c.registered.Load() && !c.replicaOf(v).started.Load()
+	})
 	views := make([]*metadata.View, len(vnodes))
 	g, ctx := errgroup.WithContext(ctx)
-	for i, r := range vnodes {
+	for i, vnode := range vnodes {
 		g.Go(func() (err error) {
-			views[i], err = c.ReadVnode(ctx, r.vnode)
+			views[i], err = c.ReadVnode(ctx, vnode)
 			return err
 		})
 	}
-	if err := g.Wait(); err != nil {
-		return nil, err
-	}
-	return metadata.NewCatalog(views...)
+	return views, g.Wait()
 }
 
 // ReadVnode reads one vnode linearizably. Errors: storage.ErrUnavailable.
@@ -117,4 +148,10 @@ func (c *Core) Watch() *watch.Watcher { return c.changes.Watch() }
 func (c *Core) notifyAllWatchers() {
 	c.changes.PublishAll()
 	c.groupChanges.PublishAll()
+}
+
+// notifyRerouted announces that topics may have another vnode, and so another coordinator.
+func (c *Core) notifyRerouted() {
+	c.rerouted.Fire()
+	c.notifyAllWatchers()
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"io"
+	"slices"
 	"sync/atomic"
 
 	sm "github.com/lni/dragonboat/v4/statemachine"
@@ -36,6 +37,7 @@ func (r *rootReplica) publish(st *root.State) {
 	}
 	if old == nil || old.Ring.Version != st.Ring.Version {
 		r.c.routes.Store(r.c.newRouting(st))
+		r.c.notifyRerouted()
 	}
 	r.c.roots.Fire()
 }
@@ -133,9 +135,14 @@ func (m *vnodeApplier) NotifyApplied() {
 	m.topics, m.groups = nil, nil
 }
 
-func (m *vnodeApplier) State() *metadata.View    { return m.View() }
-func (m *vnodeApplier) Publish(v *metadata.View) { m.r.view.Store(v) }
-func (m *vnodeApplier) NotifyAll()               { m.r.c.notifyAllWatchers() }
+func (m *vnodeApplier) State() *metadata.View { return m.View() }
+func (m *vnodeApplier) NotifyAll()            { m.r.c.notifyAllWatchers() }
+
+func (m *vnodeApplier) Publish(v *metadata.View) {
+	if old := m.r.view.Swap(v); !slices.Equal(old.Arcs(), v.Arcs()) {
+		m.r.c.notifyRerouted()
+	}
+}
 
 func (m *vnodeApplier) Capture(override *metadata.View) func(io.Writer) error {
 	return cmp.Or(override, m.View()).WriteSnapshot

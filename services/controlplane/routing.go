@@ -2,6 +2,7 @@ package controlplane
 
 import (
 	"cmp"
+	"context"
 	"fmt"
 	"slices"
 	"time"
@@ -9,83 +10,65 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/storage"
 )
 
 // routing is an immutable index of the hash ring. Its replicas outlive it.
 type routing struct {
-	version uint64
-	arcs    []route // by first hash; together they cover the ring
-	vnodes  []*vnodeReplica
+	split.Router
+	ring   root.Ring
+	vnodes []*vnodeReplica // parallel to ring.Vnodes
 }
 
-type route struct {
-	arc   metadata.Arc
-	vnode *vnodeReplica
-}
-
-// newRouting builds the routing for a state, reusing the existing replicas.
 func (c *Core) newRouting(st *root.State) *routing {
-	old := c.routes.Load()
-	rt := &routing{version: st.Ring.Version}
-	for _, v := range st.Ring.Vnodes {
-		var r *vnodeReplica
-		if old != nil {
-			if j := slices.IndexFunc(old.vnodes, func(o *vnodeReplica) bool { return o.vnode == v.ID }); j >= 0 {
-				r = old.vnodes[j]
-			}
-		}
-		if r == nil {
-			r = &vnodeReplica{c: c, vnode: v.ID, shard: raft.VnodeShard + uint64(v.ID)}
-			r.view.Store(metadata.New(c.deps.Level).View())
-		}
-		rt.vnodes = append(rt.vnodes, r)
-		for _, a := range v.Arcs {
-			rt.arcs = append(rt.arcs, route{a, r})
-		}
-	}
-	slices.SortFunc(rt.arcs, func(a, b route) int {
-		if a.arc.First < b.arc.First {
-			return -1
-		}
-		return 1
+	rt := &routing{ring: st.Ring}
+	rt.Router = split.NewRouter(st.Ring, func(vnode uint32) func() *metadata.View {
+		return c.replicaOf(vnode).view.Load
 	})
+	for _, v := range st.Ring.Vnodes {
+		rt.vnodes = append(rt.vnodes, c.replicaOf(v.ID))
+	}
 	return rt
 }
 
-// find returns the vnode that owns a name, or nil before the ring is known. It does not allocate.
-func (rt *routing) find(name string) *vnodeReplica {
-	h := metadata.HashName(name)
-	lo, hi := 0, len(rt.arcs)
-	for lo < hi {
-		mid := int(uint(lo+hi) >> 1)
-		if rt.arcs[mid].arc.Last < h {
-			lo = mid + 1
-		} else {
-			hi = mid
-		}
+// replicaOf returns the local replica of a vnode that is or was in the ring. It may not be started.
+func (c *Core) replicaOf(vnode uint32) *vnodeReplica {
+	known, ok := c.replicas.Load(vnode)
+	if !ok {
+		r := &vnodeReplica{c: c, vnode: vnode, shard: raft.VnodeShard + uint64(vnode)}
+		r.view.Store(metadata.New(c.deps.Level).View())
+		known, _ = c.replicas.LoadOrStore(vnode, r)
 	}
-	if lo == len(rt.arcs) || !rt.arcs[lo].arc.Holds(h) {
-		return nil
-	}
-	return rt.arcs[lo].vnode
+	return known.(*vnodeReplica)
 }
 
-func (rt *routing) vnode(v uint32) *vnodeReplica {
-	for _, r := range rt.vnodes {
-		if r.vnode == v {
-			return r
-		}
+// find returns the vnode for a name's commands, or nil before the ring is known.
+func (rt *routing) find(name string) *vnodeReplica {
+	if vnode, ok := rt.Route(name); ok {
+		return rt.vnode(vnode)
 	}
 	return nil
 }
 
-// Vnodes returns the ids of all metadata shards in order.
+func (rt *routing) vnode(id uint32) *vnodeReplica {
+	i, ok := slices.BinarySearchFunc(rt.vnodes, id, func(r *vnodeReplica, id uint32) int {
+		return cmp.Compare(r.vnode, id)
+	})
+	if !ok {
+		return nil
+	}
+	return rt.vnodes[i]
+}
+
+// Vnodes returns the ids of all metadata shards in order, without one that a split is preparing.
 func (c *Core) Vnodes() []uint32 {
 	var out []uint32
-	for _, r := range c.routes.Load().vnodes {
-		out = append(out, r.vnode)
+	for _, v := range c.routes.Load().ring.Vnodes {
+		if !v.IsPreparing() {
+			out = append(out, v.ID)
+		}
 	}
 	return out
 }
@@ -93,14 +76,16 @@ func (c *Core) Vnodes() []uint32 {
 // Leader reports whether this broker believes that it leads a shard. That may be stale; only a
 // committed command is authoritative. A leader change wakes every Watcher with All.
 func (c *Core) Leader(vnode uint32) bool {
-	r := c.routes.Load().vnode(vnode)
-	return r != nil && c.isLocalReplica(r.leader.Load())
+	b, ok := c.LeaderOf(vnode)
+	return ok && b == c.id.Broker
 }
 
-// LeaderOf returns the last known leader of a shard, which coordinates its topics.
+// LeaderOf returns the last known leader of a shard, which coordinates its topics. The target of a
+// split has none until it has loaded its arc.
 func (c *Core) LeaderOf(vnode uint32) (storage.BrokerID, bool) {
-	r := c.routes.Load().vnode(vnode)
-	if r == nil {
+	rt := c.routes.Load()
+	r := rt.vnode(vnode)
+	if r == nil || !r.view.Load().Initialized() && rt.ring.Vnode(vnode).Split != nil {
 		return 0, false
 	}
 	return c.brokerOf(r.leader.Load())
@@ -145,21 +130,21 @@ func ownerOf(st *root.State, id uint64) (storage.BrokerID, bool) {
 // VnodeOfTopic is the vnode that holds a topic, active or deleting, in what this broker has
 // applied. False: not known here.
 func (c *Core) VnodeOfTopic(uid storage.TopicUID) (uint32, bool) {
-	for _, r := range c.routes.Load().vnodes {
-		if r.view.Load().TopicByUID(uid) != nil {
-			return r.vnode, true
-		}
-	}
-	return 0, false
-}
-
-// CoordinatorOf is the broker that leads the vnode of a topic, as far as this one knows.
-func (c *Core) CoordinatorOf(uid storage.TopicUID) (storage.BrokerID, bool) {
-	vnode, ok := c.VnodeOfTopic(uid)
-	if !ok {
+	t, view, _ := c.routes.Load().CachedByUID(uid)
+	if t == nil {
 		return 0, false
 	}
-	return c.LeaderOf(vnode)
+	return view.Vnode(), true
+}
+
+// CoordinatorOf is the broker that leads the vnode of a topic, as far as this one knows. A topic
+// has no coordinator while a split moves it.
+func (c *Core) CoordinatorOf(uid storage.TopicUID) (storage.BrokerID, bool) {
+	t, view, frozen := c.routes.Load().CachedByUID(uid)
+	if t == nil || frozen {
+		return 0, false
+	}
+	return c.LeaderOf(view.Vnode())
 }
 
 func (c *Core) leaderChanged(shard, leader uint64) {
@@ -184,6 +169,54 @@ func (c *Core) findShard(name string) (*vnodeReplica, error) {
 		return nil, fmt.Errorf("the topic's metadata shard is not running here: %w", storage.ErrUnavailable)
 	}
 	return r, nil
+}
+
+// awaitRoute repeats try while it reports that a split is moving what it needs. It returns
+// storage.ErrStaleRoute if that lasts for the command timeout.
+func (c *Core) awaitRoute(ctx context.Context, try func() (moving bool, err error)) error {
+	if moving, err := try(); !moving {
+		return err
+	}
+	ctx, cancel := c.host.WithCommandTimeout(ctx)
+	defer cancel()
+	rerouted, done := c.rerouted.Wait()
+	defer done()
+	for {
+		if moving, err := try(); !moving {
+			return err
+		}
+		select {
+		case <-rerouted:
+		case <-c.stopped:
+			return c.stopErr
+		case <-c.closed:
+			return storage.ErrClosed
+		case <-ctx.Done():
+			return fmt.Errorf(
+				"a vnode split is moving the metadata; see `malachi vnode list`: %w",
+				storage.ErrStaleRoute,
+			)
+		}
+	}
+}
+
+// atOwner calls f with the vnode that owns a name, and again with the next owner if f reports a
+// stale route.
+func (c *Core) atOwner(ctx context.Context, name string, f func(*vnodeReplica) (stale bool, err error)) error {
+	return c.awaitRoute(ctx, func() (bool, error) {
+		if vnode, ok := c.routes.Load().Route(name); ok && c.registered.Load() {
+			// Do not fill the log of a source with commands that it will reject.
+			r := c.replicaOf(vnode)
+			if view := r.view.Load(); !r.started.Load() || view.Initialized() && !view.Owns(name) {
+				return true, nil
+			}
+		}
+		r, err := c.findShard(name)
+		if err != nil {
+			return false, err
+		}
+		return f(r)
+	})
 }
 
 // listReplicas returns the running local replicas, root first.

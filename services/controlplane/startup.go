@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -37,7 +38,8 @@ func (c *Core) openRoot(ctx context.Context) error {
 	if st.WasRemoved(c.id.Broker) {
 		return fmt.Errorf("broker %s was removed from the cluster: %w", c.id.Broker, storage.ErrDataDirRefused)
 	}
-	if n := len(st.Ring.Vnodes); n != c.cfg.Vnodes {
+	initial := slices.DeleteFunc(slices.Clone(st.Ring.Vnodes), func(v root.Vnode) bool { return v.Split != nil })
+	if n := len(st.Ring.Vnodes); n != c.cfg.Vnodes && len(initial) != c.cfg.Vnodes {
 		c.log.InfoContext(ctx, "ignoring the vnodes setting, which applies only at bootstrap",
 			"recorded_vnodes", n, "configured_vnodes", c.cfg.Vnodes)
 	}
@@ -143,6 +145,7 @@ func (c *Core) Register(
 		return fmt.Errorf("register broker %s: %w", c.id.Broker, err)
 	}
 	c.registered.Store(true)
+	c.rerouted.Fire()
 	return nil
 }
 
@@ -166,19 +169,8 @@ func (c *Core) becomeReady(ctx context.Context) error {
 
 // startVnodes starts the replicas of all shards, and waits up to startupElections for them.
 func (c *Core) startVnodes(ctx context.Context) error {
-	st := c.root.state.Load()
-	rt := c.routes.Load()
-	for _, rec := range st.Ring.Vnodes {
-		r := rt.vnode(rec.ID)
-		if r == nil || r.started.Load() {
-			continue
-		}
-		founded := !rec.Confirmed && slices.Contains(rec.Members, c.id.Broker)
-		if err := c.host.Start(r.shard, founded, len(st.Brokers) <= 1, r.create); err != nil {
-			return fmt.Errorf("start metadata shard %d: %w", rec.ID, err)
-		}
-		r.started.Store(true)
-		c.Reconciler.Invalidate(r.shard)
+	if err := c.startGroups(); err != nil {
+		return err
 	}
 	err := c.Reconciler.WithRejoin(ctx, func(ctx context.Context) error {
 		patience, cancel := ctx, context.CancelFunc(func() {})
@@ -205,7 +197,8 @@ func (c *Core) awaitVnodes(ctx context.Context) error {
 	g, all := errgroup.WithContext(ctx)
 	for _, r := range c.routes.Load().vnodes {
 		i := slices.IndexFunc(st.Ring.Vnodes, func(v root.Vnode) bool { return v.ID == r.vnode })
-		if r.settled.Load() || i < 0 {
+		// A split that is preparing may never get a quorum, and must not delay this broker.
+		if r.settled.Load() || i < 0 || st.Ring.Vnodes[i].IsPreparing() || !r.started.Load() {
 			continue
 		}
 		g.Go(func() error {
@@ -231,11 +224,8 @@ func (c *Core) awaitVnode(ctx context.Context, st *root.State, rec root.Vnode, r
 	if err != nil {
 		return err
 	}
-	if !v.Initialized() {
-		res, err := c.proposeVnode(ctx, r, &metadata.InitVnode{
-			Cluster: st.Cluster, Vnode: rec.ID, RingVersion: st.Ring.Version,
-			Arcs: rec.Arcs,
-		}, storage.RangeID{})
+	if first := split.InitCommand(st, &rec); first != nil && !v.Initialized() {
+		res, err := c.proposeVnode(ctx, r, first, storage.RangeID{})
 		if err != nil {
 			return err
 		}

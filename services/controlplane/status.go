@@ -41,7 +41,13 @@ func (c *Core) Status() Status {
 	st := c.root.state.Load()
 	s := Status{Cluster: st.Cluster, Level: st.Level, RingVersion: st.Ring.Version, RaftAddress: c.host.Address,
 		Boot: storage.Boot(c.boot.Load()), Err: c.checkRunning(), Full: c.host.Reserve.IsLow()}
-	for _, r := range c.routes.Load().vnodes {
+	rt := c.routes.Load()
+	for i, r := range rt.vnodes {
+		view := r.view.Load()
+		if rec := rt.ring.Vnodes[i]; rec.IsSplitTarget() && !view.Initialized() &&
+			c.replicaOf(rec.Split.Source).view.Load().OwnsArc(rec.Split.Arc) {
+			continue // no topic depends on it yet
+		}
 		leader := r.leader.Load()
 		v := VnodeStatus{
 			Vnode:     r.vnode,
@@ -50,10 +56,9 @@ func (c *Core) Status() Status {
 			HasLeader: leader != 0 && !r.stale.Load(),
 			Applied:   r.Applied.Load(),
 		}
-		view := r.view.Load()
 		v.Topics, v.Deleting = view.Len()
 		s.Vnodes = append(s.Vnodes, v)
-		if !v.HasLeader || !view.Initialized() {
+		if !v.HasLeader || !view.Initialized() && !rt.ring.Vnodes[i].IsSplitTarget() {
 			s.Leaderless++
 		}
 	}

@@ -29,8 +29,8 @@ func (c Tiering) Tier(ctx context.Context, cmd metadata.TierCommand) (*metadata.
 // ObsoleteReason returns why and since when the metadata marks a name for deletion, or "". A stale
 // cache can miss a mark, but never invents one.
 func (c Tiering) ObsoleteReason(n metadata.Name) (why string, since storage.Time) {
-	for _, r := range c.core.routes.Load().vnodes {
-		if why, since = r.view.Load().ObsoleteReason(n); why != "" {
+	for view := range c.core.routes.Load().Views {
+		if why, since = view.ObsoleteReason(n); why != "" {
 			return why, since
 		}
 	}

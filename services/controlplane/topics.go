@@ -116,7 +116,10 @@ func (c Topics) claimName(
 		return nil, err
 	}
 	// Another topic may have been created and deleted while cmd was in flight.
-	if err := fenceDeleted(c.core.routes.Load().find(name).view.Load()); err != nil {
+	if view, err = c.core.viewAfterCommand(ctx, name); err != nil {
+		return nil, err
+	}
+	if err := fenceDeleted(view); err != nil {
 		return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
 	}
 	return t, nil
@@ -152,19 +155,15 @@ func (c Topics) resolvePolicyName(ctx context.Context, policy string) (string, e
 
 // changeTopic proposes a command and returns the updated topic.
 func (c Topics) changeTopic(ctx context.Context, name string, cmd metadata.Command) (*metadata.Topic, error) {
-	r, err := c.core.findShard(name)
+	res, err := c.core.applyRangeCommand(ctx, name, cmd, storage.RangeID{})
 	if err != nil {
 		return nil, err
 	}
-	res, err := c.core.proposeVnode(ctx, r, cmd, storage.RangeID{})
-	if err == nil {
-		err = commandError(res)
-	}
+	view, err := c.core.viewAfterCommand(ctx, name)
 	if err != nil {
 		return nil, err
 	}
-	// The local replica has applied the command.
-	return r.view.Load().ActiveTopic(res.UID)
+	return view.ActiveTopic(res.UID)
 }
 
 // UpdateTopic changes a topic and returns it. Errors: storage.ErrTopicNotFound, storage.ErrConflict

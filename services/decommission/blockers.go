@@ -16,9 +16,10 @@ type blockers struct {
 	offlineHolders []storage.BrokerID // offline brokers with other replicas of the sealed segments
 	raftGroups     int                // groups in which the broker is a voter
 	raftWaits      map[string]int     // those groups, counted by what their membership change is waiting for
+	split          bool               // a vnode split is in progress
 }
 
-func (b blockers) isEmpty() bool { return b.open+b.sealed+b.unplaceable+b.raftGroups == 0 }
+func (b blockers) isEmpty() bool { return b.open+b.sealed+b.unplaceable+b.raftGroups == 0 && !b.split }
 
 // findBlockers returns the blockers of a broker. Only open segments block a drain.
 func (s *Service) findBlockers(b root.Broker) (out blockers) {
@@ -39,6 +40,7 @@ func (s *Service) findBlockers(b root.Broker) (out blockers) {
 	if out.sealed > 0 {
 		out.offlineHolders = s.findOfflineHolders(b.ID, brokers)
 	}
+	out.split = s.deps.ControlPlane.CachedState().Ring.Splitting() != nil
 	out.raftWaits = map[string]int{}
 	for _, g := range s.deps.ControlPlane.RaftGroups() {
 		if slices.Contains(g.Voters, b.ID) {

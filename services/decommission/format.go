@@ -39,6 +39,9 @@ func (b blockers) format(state root.BrokerState) (out []string) {
 			fmt.Sprintf("no other broker can take %d of those replicas: add a broker, or lower replication_factor",
 				b.unplaceable))
 	}
+	if b.split {
+		out = append(out, "a vnode split to finish: see `malachi vnode list`")
+	}
 	if b.raftGroups > 0 {
 		text := fmt.Sprintf("metadata groups in which it is a voter: %d", b.raftGroups)
 		for _, why := range slices.Sorted(maps.Keys(b.raftWaits)) {

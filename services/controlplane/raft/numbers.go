@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 
 	"github.com/malachilog/malachi/services/controlplane/voters"
@@ -17,8 +18,7 @@ import (
 )
 
 // replicaNumbers stores this broker's replica number for each group: a common generation, which is
-// the first release's format, plus per-group overrides. It allows concurrent readers and one
-// writer.
+// the first release's format, plus per-group overrides. It is safe for concurrent use.
 type replicaNumbers struct {
 	dir    string
 	broker storage.BrokerID
@@ -28,12 +28,15 @@ type replicaNumbers struct {
 	joining    atomic.Bool // missing replicas may still be created
 
 	own atomic.Pointer[map[uint64]Numbered]
+
+	writing sync.Mutex // serializes the file writes; readers never take it
 }
 
 // Numbered is a per-group override of the generation.
 type Numbered struct {
 	Number  uint32
 	Joining bool // it has never voted, so it may be recreated
+	Founded bool // it is the initial member of a group that a split added
 }
 
 func openNumbers(dir string, id Identity) (*replicaNumbers, error) {
@@ -48,7 +51,7 @@ func openNumbers(dir string, id Identity) (*replicaNumbers, error) {
 	return n, err
 }
 
-// readNumbers reads "group G number N" or "group G number N joining", a line each.
+// readNumbers reads lines of the form "group G number N [joining|founded]".
 func readNumbers(path string) (map[uint64]Numbered, error) {
 	own := map[uint64]Numbered{}
 	b, err := os.ReadFile(path)
@@ -60,11 +63,12 @@ func readNumbers(path string) (map[uint64]Numbered, error) {
 	}
 	for line := range strings.Lines(string(b)) {
 		words := strings.Fields(line)
-		if len(words) == 5 && words[4] == "joining" || len(words) == 4 {
+		joining, founded := len(words) == 5 && words[4] == "joining", len(words) == 5 && words[4] == "founded"
+		if joining || founded || len(words) == 4 {
 			group, gerr := strconv.ParseUint(words[1], 10, 64)
 			number, nerr := strconv.ParseUint(words[3], 10, 32)
 			if words[0] == "group" && words[2] == "number" && gerr == nil && nerr == nil && number <= voters.MaxNumber {
-				own[group] = Numbered{uint32(number), len(words) == 5}
+				own[group] = Numbered{uint32(number), joining, founded}
 				continue
 			}
 		}
@@ -89,7 +93,7 @@ func (n *replicaNumbers) Replica(shard uint64) voters.Replica {
 // created.
 func (n *replicaNumbers) JoinState(shard uint64) (joined, joining bool) {
 	if own, ok := (*n.own.Load())[shard]; ok {
-		return true, own.Joining
+		return !own.Founded, own.Joining
 	}
 	return n.joined, n.joining.Load()
 }
@@ -97,13 +101,21 @@ func (n *replicaNumbers) JoinState(shard uint64) (joined, joining bool) {
 // Put persists replica numbers. Call it before starting a replica, and again before the replica may
 // vote, after which it must never be recreated.
 func (n *replicaNumbers) Put(changed map[uint64]Numbered) error {
+	return n.update(func(own map[uint64]Numbered) { maps.Copy(own, changed) })
+}
+
+func (n *replicaNumbers) update(change func(map[uint64]Numbered)) error {
+	n.writing.Lock()
+	defer n.writing.Unlock()
 	own := maps.Clone(*n.own.Load())
-	maps.Copy(own, changed)
+	change(own)
 	var text strings.Builder
 	for _, group := range slices.Sorted(maps.Keys(own)) {
 		fmt.Fprintf(&text, "group %d number %d", group, own[group].Number)
 		if own[group].Joining {
 			text.WriteString(" joining")
+		} else if own[group].Founded {
+			text.WriteString(" founded")
 		}
 		text.WriteByte('\n')
 	}
@@ -116,6 +128,8 @@ func (n *replicaNumbers) Put(changed map[uint64]Numbered) error {
 
 // Complete records that all replicas of the generation exist.
 func (n *replicaNumbers) Complete() error {
+	n.writing.Lock()
+	defer n.writing.Unlock()
 	if !n.joining.Load() {
 		return nil
 	}

@@ -66,6 +66,7 @@ type adapter[S any] struct {
 
 // Update applies entries, publishes the resulting state, and only then wakes watchers.
 func (a *adapter[S]) Update(entries []sm.Entry) ([]sm.Entry, error) {
+	applied := a.slot.Applied.Load()
 	for i, e := range entries {
 		res, err := a.machine.Apply(e.Cmd)
 		if err != nil {
@@ -73,9 +74,10 @@ func (a *adapter[S]) Update(entries []sm.Entry) ([]sm.Entry, error) {
 			break
 		}
 		entries[i].Result = res
-		a.slot.Applied.Store(e.Index)
+		applied = e.Index
 	}
 	a.setState(a.machine.State())
+	a.slot.Applied.Store(applied) // after the state, which a recovery reads once this is high enough
 	a.machine.NotifyApplied()
 	return entries, nil
 }

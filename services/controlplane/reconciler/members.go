@@ -3,7 +3,6 @@ package reconciler
 import (
 	"context"
 	"fmt"
-	"iter"
 	"slices"
 	"sync"
 	"time"
@@ -11,9 +10,9 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/storage"
 )
@@ -285,28 +284,19 @@ func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, s
 // that lists no replica on it, and the root group last.
 func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) bool {
 	if r.Vnode >= 0 {
-		view := rc.node.CachedVnode(uint32(r.Vnode))
-		return !hasReplicaOn(view.Topics, b) && !hasReplicaOn(view.Deleting, b)
+		return !split.NeedsBroker(rc.node.CachedVnode(uint32(r.Vnode)), b)
 	}
-	all := rc.groups.listMembers()
-	if len(all) < len(rc.node.Replicas()) {
-		return false // not all members are known yet
+	all, replicas, ring := rc.groups.listMembers(), rc.node.Replicas(), rc.node.CachedState().Ring
+	if ring.Splitting() != nil || len(replicas) <= len(ring.Vnodes) {
+		return false // a group may still add it
 	}
-	for shard, ms := range all {
-		if _, there := ms.Find(b); there && shard != raft.RootShard {
+	for _, r := range replicas {
+		ms, known := all[r.Shard]
+		if _, there := ms.Find(b); !known || there && r.Shard != raft.RootShard {
 			return false
 		}
 	}
 	return true
-}
-
-func hasReplicaOn(topics iter.Seq[*metadata.Topic], b storage.BrokerID) bool {
-	for t := range topics {
-		if open, closed := t.CountReplicasOn(b); open+closed > 0 {
-			return true
-		}
-	}
-	return false
 }
 
 // offlineFor returns how long a broker has been offline, capped at this process's uptime, so that a

@@ -4,6 +4,7 @@
 //     leads.
 //   - leaders.go balances leadership, and moves it off an impaired or stopping broker.
 //   - rejoin.go replaces a local replica that its group has removed.
+//   - split.go reports whether the new group of a vnode split is ready.
 //
 // The loops are level-triggered, so they resume after a crash from the Raft state and the durable
 // replica numbers. No lock is held during I/O.

@@ -35,7 +35,7 @@ func (s *survivor) mustRecoverAsFollower(shard uint64) (bool, error) {
 func (s *survivor) exportGroups(
 	ctx context.Context, toBe func(shard uint64) (bool, error),
 ) (names []string, err error) {
-	for _, r := range s.node.Replicas() {
+	for _, r := range s.listReplicas() {
 		if is, err := toBe(r.Shard); err != nil {
 			return nil, err
 		} else if !is {

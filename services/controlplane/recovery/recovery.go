@@ -17,6 +17,7 @@ import (
 	"slices"
 	"time"
 
+	sm "github.com/lni/dragonboat/v4/statemachine"
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -45,6 +46,8 @@ type Node interface {
 	// Start starts the existing local replica of a group.
 	Start(shard uint64) error
 	Replicas() []raft.LocalReplica
+	// MachineOf returns the state machine factory of a group.
+	MachineOf(shard uint64) sm.CreateConcurrentStateMachineFunc
 	// Vnodes is empty until the root group has replayed its log.
 	Vnodes() []uint32
 	CachedState() *root.State
@@ -131,6 +134,7 @@ type survivor struct {
 	boot      storage.Boot
 	root      bool     // root's group is recovered here
 	recovered []uint64 // groups that are recovered here
+	absent    []uint64 // groups of splits that this broker never joined
 }
 
 // openSurvivor opens the copied directory and starts its replicas.
@@ -240,14 +244,18 @@ func (s *survivor) startAll(ctx context.Context) error {
 	}
 	ctx, cancel := s.node.Host().WithCommandTimeout(ctx)
 	defer cancel()
-	for !s.isRootReplayed() {
+	log, err := s.node.Host().Committed(raft.RootShard)
+	if err != nil {
+		return fmt.Errorf("read the root group's log: %w", err)
+	}
+	for !s.isRootReplayed() || !s.hasApplied(raft.RootShard, log) { // any entry may add a shard
 		if !raft.Pause(ctx, storage.ErrUnavailable) {
 			return fmt.Errorf("timed out replaying the root group's log: %w", storage.ErrUnavailable)
 		}
 	}
-	for _, vnode := range s.node.Vnodes() {
-		if err := s.node.Start(raft.VnodeShard + uint64(vnode)); err != nil {
-			return fmt.Errorf("start metadata shard %d: %w", vnode, err)
+	for _, v := range s.node.CachedState().Ring.Vnodes {
+		if err := s.startVnode(ctx, v); err != nil {
+			return fmt.Errorf("start metadata shard %d: %w", v.ID, err)
 		}
 	}
 	return nil
@@ -291,7 +299,10 @@ func (s *survivor) chooseRecoverer(votes []voters.Replica) storage.BrokerID {
 func (s *survivor) recoverGroups(ctx context.Context) error {
 	var g errgroup.Group
 	g.SetLimit(4)
-	for _, r := range s.node.Replicas() {
+	for _, shard := range s.absent {
+		s.out.Elsewhere = append(s.out.Elsewhere, raft.GroupName(shard))
+	}
+	for _, r := range s.listReplicas() {
 		name := raft.GroupName(r.Shard)
 		votes, left, err := s.listVoters(r.Shard)
 		if err != nil {

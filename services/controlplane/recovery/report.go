@@ -2,11 +2,13 @@ package recovery
 
 import (
 	"context"
+	"maps"
 	"slices"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -25,6 +27,9 @@ type Report struct {
 	// the last acknowledged commands. The names are those of the cluster status.
 	Recovered                   int
 	Quorum, Elsewhere, Followed []string
+	// Missing lists the recovered vnodes whose topics this broker never received from a split.
+	// Those topics stay unavailable.
+	Missing []uint32
 	// Topics counts those that this broker knows.
 	Topics int
 	// Short lists the open segments with too few surviving replicas to determine their end. Lost
@@ -53,17 +58,23 @@ func (s *survivor) buildReport(ctx context.Context) error {
 	st := s.node.CachedState()
 	s.out.Cluster, s.out.Broker = st.Cluster, s.cfg.ID.Broker
 	s.out.Left = slices.DeleteFunc(slices.Clone(st.Brokers), func(b root.Broker) bool { return s.lost(b.ID) })
-	s.out.Metadata = Metadata{Root: st, Vnodes: map[uint32]*metadata.View{}}
-	for _, vnode := range s.node.Vnodes() {
-		view := s.node.CachedVnode(vnode)
-		if slices.Contains(s.recovered, raft.VnodeShard+uint64(vnode)) {
+	views := map[uint32]*metadata.View{}
+	var recovered []uint32
+	for _, v := range st.Ring.Vnodes {
+		views[v.ID] = s.node.CachedVnode(v.ID)
+		if slices.Contains(s.recovered, raft.VnodeShard+uint64(v.ID)) {
 			var err error
-			if view, err = s.node.ReadVnode(ctx, vnode); err != nil {
+			if views[v.ID], err = s.node.ReadVnode(ctx, v.ID); err != nil {
 				return err
 			}
-			s.out.Metadata.Vnodes[vnode] = view
+			recovered = append(recovered, v.ID)
 		}
-		for t := range view.Topics {
+	}
+	settled := split.Recover(st, recovered, func(vnode uint32) *metadata.View { return views[vnode] })
+	s.out.Metadata, s.out.Missing = Metadata{Root: settled.Root, Vnodes: settled.Vnodes}, settled.Missing
+	maps.Copy(views, settled.Vnodes)
+	for _, v := range st.Ring.Vnodes {
+		for t := range views[v.ID].Topics {
 			s.out.Topics++
 			s.collectAffected(t)
 		}

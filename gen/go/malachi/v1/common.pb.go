@@ -178,6 +178,16 @@ const (
 	Reason_NOT_OWNER Reason = 91
 	// The group has active members. Stop them, or set `force`.
 	Reason_GROUP_HAS_MEMBERS Reason = 92
+	// No vnode has this ID. See `malachi vnode list`.
+	Reason_VNODE_NOT_FOUND Reason = 111
+	// The token is outside the arc of the vnode. The message gives the valid range.
+	Reason_TOKEN_OUT_OF_RANGE Reason = 112
+	// A vnode's arc already ends at the token. Choose another token.
+	Reason_TOKEN_TAKEN Reason = 113
+	// Another vnode split is in progress. Wait for it to finish, or cancel it.
+	Reason_SPLIT_IN_PROGRESS Reason = 114
+	// The arc holds too much metadata to move in one split. Choose a lower token.
+	Reason_ARC_TOO_LARGE Reason = 115
 	// Internal error. Search the broker's log for the request ID.
 	Reason_INTERNAL Reason = 100
 	// The broker does not implement the call. It may be older than the client.
@@ -226,6 +236,11 @@ var (
 		90:  "MEMBER_GONE",
 		91:  "NOT_OWNER",
 		92:  "GROUP_HAS_MEMBERS",
+		111: "VNODE_NOT_FOUND",
+		112: "TOKEN_OUT_OF_RANGE",
+		113: "TOKEN_TAKEN",
+		114: "SPLIT_IN_PROGRESS",
+		115: "ARC_TOO_LARGE",
 		100: "INTERNAL",
 		101: "UNIMPLEMENTED",
 	}
@@ -269,6 +284,11 @@ var (
 		"MEMBER_GONE":         90,
 		"NOT_OWNER":           91,
 		"GROUP_HAS_MEMBERS":   92,
+		"VNODE_NOT_FOUND":     111,
+		"TOKEN_OUT_OF_RANGE":  112,
+		"TOKEN_TAKEN":         113,
+		"SPLIT_IN_PROGRESS":   114,
+		"ARC_TOO_LARGE":       115,
 		"INTERNAL":            100,
 		"UNIMPLEMENTED":       101,
 	}
@@ -832,7 +852,7 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x04TEXT\x10\x01\x12\b\n" +
 	"\x04JSON\x10\x02\x12\b\n" +
 	"\x04DATA\x10\x03\x12\a\n" +
-	"\x03RAW\x10\x04*\x91\x06\n" +
+	"\x03RAW\x10\x04*\xf9\x06\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10INVALID_ARGUMENT\x10\x01\x12\x16\n" +
@@ -875,7 +895,12 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\aRESPLIT\x10R\x12\x0f\n" +
 	"\vMEMBER_GONE\x10Z\x12\r\n" +
 	"\tNOT_OWNER\x10[\x12\x15\n" +
-	"\x11GROUP_HAS_MEMBERS\x10\\\x12\f\n" +
+	"\x11GROUP_HAS_MEMBERS\x10\\\x12\x13\n" +
+	"\x0fVNODE_NOT_FOUND\x10o\x12\x16\n" +
+	"\x12TOKEN_OUT_OF_RANGE\x10p\x12\x0f\n" +
+	"\vTOKEN_TAKEN\x10q\x12\x15\n" +
+	"\x11SPLIT_IN_PROGRESS\x10r\x12\x11\n" +
+	"\rARC_TOO_LARGE\x10s\x12\f\n" +
 	"\bINTERNAL\x10d\x12\x11\n" +
 	"\rUNIMPLEMENTED\x10eB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 
