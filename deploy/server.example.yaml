@@ -85,7 +85,7 @@ insecure: false
 # first write is slower.
 eager_heads: true
 
-# Number of metadata shards, 1 to 1024. It cannot be changed after the bootstrap.
+# Number of metadata shards at the bootstrap, 1 to 1024. Add more later with `malachi vnode add`.
 vnodes: 16
 
 # Raft election timeout, 100ms to 1m.

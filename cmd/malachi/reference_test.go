@@ -22,6 +22,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/services/fetch/groups"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/telemetry"
@@ -219,6 +221,8 @@ func limitsPage(*testing.T) string {
 			metadata.MaxSegments, v1.Reason_LIMIT_EXCEEDED},
 		{"topics per metadata shard (`vnodes`)", metadata.MaxTopics, v1.Reason_LIMIT_EXCEEDED},
 		{"consumer groups per metadata shard or topic", metadata.MaxGroups, v1.Reason_LIMIT_EXCEEDED},
+		{"metadata shards", root.MaxVnodes, v1.Reason_LIMIT_EXCEEDED},
+		{"bytes of metadata that a shard split moves", split.MaxArcBytes, v1.Reason_ARC_TOO_LARGE},
 		{"members of a consumer group", group.MaxMembers, v1.Reason_LIMIT_EXCEEDED},
 		{"bytes in a member name", groups.MaxMemberName, v1.Reason_INVALID_ARGUMENT},
 		{"session timeout in seconds", group.MaxSessionMS / 1000, v1.Reason_INVALID_ARGUMENT},
@@ -229,6 +233,6 @@ func limitsPage(*testing.T) string {
 ## Cluster size
 
 Keep a cluster below about 30 brokers, because every broker replicates all metadata. This is a
-design guideline and is not enforced.
+design guideline and is not enforced. Adding metadata shards does not raise it.
 `
 }

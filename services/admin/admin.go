@@ -32,6 +32,7 @@ type ControlPlane interface {
 	// CachedState returns the cached root state. The caller must not modify it.
 	CachedState() *root.State
 	Status() controlplane.Status
+	VnodeOfTopic(storage.TopicUID) (uint32, bool)
 	PauseTiering(ctx context.Context, paused bool) error
 }
 
@@ -56,6 +57,7 @@ type State struct {
 type Deps struct {
 	ControlPlane ControlPlane
 	Cluster      Cluster
+	Vnodes       Vnodes
 	Peers        Peers
 	Local        Local
 	Tier         Tier
@@ -173,7 +175,11 @@ func (s *Service) DescribeTopic(ctx context.Context, req *v1.DescribeTopicReques
 	if err != nil {
 		return nil, err
 	}
-	return &v1.DescribeTopicResponse{Topic: topicToProto(t), NextPageToken: next, Ranges: s.rangesOf(ctx, ranges)}, nil
+	out := &v1.DescribeTopicResponse{Topic: topicToProto(t), NextPageToken: next, Ranges: s.rangesOf(ctx, ranges)}
+	if vnode, ok := s.deps.ControlPlane.VnodeOfTopic(t.UID); ok {
+		out.Vnode = new(int32(vnode))
+	}
+	return out, nil
 }
 
 func (s *Service) rangesOf(ctx context.Context, ranges []*metadata.Range) []*v1.Range {

@@ -130,6 +130,7 @@ func (b *Broker) wireAPI() {
 		Admin: admin.New(admin.Deps{
 			ControlPlane: b.cp,
 			Cluster:      b.cp,
+			Vnodes:       b.cp.Splitter,
 			Peers:        view,
 			Local:        view,
 			Tier:         b.tier,

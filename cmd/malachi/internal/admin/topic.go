@@ -32,7 +32,7 @@ const listPage = 1000
 func Commands(std terminal.Streams) []*cobra.Command {
 	return []*cobra.Command{
 		newTopic(std), newSegment(std), newPolicy(std), newTiering(std), newSweep(std), newRestore(std),
-		newCluster(std), newBroker(std), newRange(std),
+		newCluster(std), newBroker(std), newRange(std), newVnode(std),
 	}
 }
 
@@ -153,7 +153,7 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 		Use:               "describe TOPIC",
 		Aliases:           []string{"show"},
 		SuggestFor:        []string{"describe", "show", "info"},
-		Short:             "Show a topic and its ranges",
+		Short:             "Show a topic, its vnode and its ranges",
 		Args:              flags.OneArg("topic"),
 		ValidArgsFunction: session.CompleteTopic,
 	}
@@ -169,7 +169,7 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
-			topicTable(resp.GetTopic())(row)
+			topicTableWithVnode(resp)(row)
 			row()
 			rangeTable(resp.GetRanges()...)(row)
 		})

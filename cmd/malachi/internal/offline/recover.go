@@ -142,6 +142,10 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 		terminal.Say(out, "Raft groups whose voters are all lost: %s. "+
 			"They resume from this broker's state and may lack the latest changes", strings.Join(r.Followed, ", "))
 	}
+	for _, vnode := range r.Missing {
+		terminal.Say(out, "vnode %d lacks metadata that a split moved. Its topics stay UNAVAILABLE: recover another "+
+			"survivor instead, or restore a new cluster from the bucket", vnode)
+	}
 	terminal.Say(out, "its metadata ends at term %d, entry %d. If several brokers survive, run --plan on each\n"+
 		"and recover the one with the highest term, then entry", r.Term, r.Entry)
 	hurt := func(list []recovery.Affected, what string) {

@@ -548,6 +548,8 @@ type DescribeTopicResponse struct {
 	Ranges []*Range               `protobuf:"bytes,2,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// Token for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The vnode (metadata shard) that holds the topic's metadata.
+	Vnode         *int32 `protobuf:"varint,13,opt,name=vnode,proto3,oneof" json:"vnode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -601,6 +603,13 @@ func (x *DescribeTopicResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *DescribeTopicResponse) GetVnode() int32 {
+	if x != nil && x.Vnode != nil {
+		return *x.Vnode
+	}
+	return 0
 }
 
 // A part of a topic's keyspace, stored as a chain of segments.
@@ -4252,7 +4261,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x18malachi/v1/tiering.proto\"\x94\x03\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\x94\x03\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -4287,11 +4296,13 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"W\n" +
 	"\x14DescribeTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12+\n" +
-	"\x04page\x18\x02 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\x93\x01\n" +
+	"\x04page\x18\x02 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xb8\x01\n" +
 	"\x15DescribeTopicResponse\x12'\n" +
 	"\x05topic\x18\x01 \x01(\v2\x11.malachi.v1.TopicR\x05topic\x12)\n" +
 	"\x06ranges\x18\x02 \x03(\v2\x11.malachi.v1.RangeR\x06ranges\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xd7\x03\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x19\n" +
+	"\x05vnode\x18\r \x01(\x05H\x00R\x05vnode\x88\x01\x01B\b\n" +
+	"\x06_vnode\"\xd7\x03\n" +
 	"\x05Range\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12*\n" +
 	"\x05slice\x18\x02 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12-\n" +
@@ -4599,7 +4610,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x11RaiseLevelRequest\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\x05R\x05level\"*\n" +
 	"\x12RaiseLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\x05R\x05level2\xaa\x15\n" +
+	"\x05level\x18\x01 \x01(\x05R\x05level2\xef\x17\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n" +
 	"\n" +
@@ -4625,7 +4636,13 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"SplitRange\x12\x1d.malachi.v1.SplitRangeRequest\x1a\x1e.malachi.v1.SplitRangeResponse\x12N\n" +
 	"\vMergeRanges\x12\x1e.malachi.v1.MergeRangesRequest\x1a\x1f.malachi.v1.MergeRangesResponse\x12K\n" +
 	"\n" +
-	"RaiseLevel\x12\x1d.malachi.v1.RaiseLevelRequest\x1a\x1e.malachi.v1.RaiseLevelResponse\x12b\n" +
+	"RaiseLevel\x12\x1d.malachi.v1.RaiseLevelRequest\x1a\x1e.malachi.v1.RaiseLevelResponse\x12P\n" +
+	"\n" +
+	"ListVnodes\x12\x1d.malachi.v1.ListVnodesRequest\x1a\x1e.malachi.v1.ListVnodesResponse\"\x03\x90\x02\x01\x12K\n" +
+	"\n" +
+	"SplitVnode\x12\x1d.malachi.v1.SplitVnodeRequest\x1a\x1e.malachi.v1.SplitVnodeResponse\x12E\n" +
+	"\bAddVnode\x12\x1b.malachi.v1.AddVnodeRequest\x1a\x1c.malachi.v1.AddVnodeResponse\x12]\n" +
+	"\x10CancelVnodeSplit\x12#.malachi.v1.CancelVnodeSplitRequest\x1a$.malachi.v1.CancelVnodeSplitResponse\x12b\n" +
 	"\x10GetTieringStatus\x12#.malachi.v1.GetTieringStatusRequest\x1a$.malachi.v1.GetTieringStatusResponse\"\x03\x90\x02\x01\x12]\n" +
 	"\x10SetTieringPaused\x12#.malachi.v1.SetTieringPausedRequest\x1a$.malachi.v1.SetTieringPausedResponse\x12T\n" +
 	"\rReclaimBucket\x12 .malachi.v1.ReclaimBucketRequest\x1a!.malachi.v1.ReclaimBucketResponse\x12K\n" +
@@ -4728,159 +4745,175 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*KeySlice)(nil),                  // 70: malachi.v1.KeySlice
 	(*StoredObject)(nil),              // 71: malachi.v1.StoredObject
 	(*durationpb.Duration)(nil),       // 72: google.protobuf.Duration
-	(*GetTieringStatusRequest)(nil),   // 73: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 74: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 75: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 76: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 77: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 78: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 79: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 80: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 81: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 82: malachi.v1.AdoptTopicRequest
-	(*GetTieringStatusResponse)(nil),  // 83: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 84: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 85: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 86: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 87: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 88: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 89: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 90: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 91: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 92: malachi.v1.AdoptTopicResponse
+	(*ListVnodesRequest)(nil),         // 73: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 74: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 75: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 76: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 77: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 78: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 79: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 80: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 81: malachi.v1.FlushTopicRequest
+	(*SweepBucketsRequest)(nil),       // 82: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 83: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 84: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 85: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 86: malachi.v1.AdoptTopicRequest
+	(*ListVnodesResponse)(nil),        // 87: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 88: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 89: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 90: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 91: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 92: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 93: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 94: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 95: malachi.v1.FlushTopicResponse
+	(*SweepBucketsResponse)(nil),      // 96: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 97: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 98: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 99: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 100: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	68, // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	62, // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
-	63, // 2: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	2,  // 3: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	69, // 4: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	2,  // 5: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	69, // 6: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
-	2,  // 7: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	9,  // 8: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	70, // 9: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	0,  // 10: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	9,  // 11: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	9,  // 12: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	15, // 13: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	64, // 14: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	2,  // 15: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	68, // 16: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	52, // 17: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	69, // 18: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	25, // 19: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	1,  // 20: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	68, // 21: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	68, // 22: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	71, // 23: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	69, // 24: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	29, // 25: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	30, // 26: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	28, // 27: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	72, // 28: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	65, // 29: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	66, // 30: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	69, // 31: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	31, // 32: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	72, // 33: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	35, // 34: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	36, // 35: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	72, // 36: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	35, // 37: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	36, // 38: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	36, // 39: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	37, // 40: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	35, // 41: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	72, // 42: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	34, // 43: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	34, // 44: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	67, // 45: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	69, // 46: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	38, // 47: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	34, // 48: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	38, // 49: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	38, // 50: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	34, // 51: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	38, // 52: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	34, // 53: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	69, // 54: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	51, // 55: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	52, // 56: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	52, // 57: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	52, // 58: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	29, // 59: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	25, // 60: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	59, // 61: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	3,  // 62: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	5,  // 63: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	7,  // 64: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	14, // 65: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	17, // 66: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	19, // 67: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	21, // 68: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	23, // 69: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	32, // 70: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	26, // 71: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	39, // 72: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	41, // 73: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	43, // 74: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	45, // 75: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	47, // 76: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	49, // 77: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	53, // 78: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	55, // 79: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	57, // 80: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	10, // 81: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	12, // 82: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	60, // 83: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	73, // 84: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	74, // 85: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	75, // 86: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	76, // 87: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	77, // 88: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	78, // 89: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	79, // 90: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	80, // 91: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	81, // 92: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	82, // 93: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	4,  // 94: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	6,  // 95: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	8,  // 96: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16, // 97: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	18, // 98: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	20, // 99: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	22, // 100: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	24, // 101: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	33, // 102: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	27, // 103: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	40, // 104: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	42, // 105: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	44, // 106: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	46, // 107: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	48, // 108: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	50, // 109: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	54, // 110: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	56, // 111: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	58, // 112: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	11, // 113: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	13, // 114: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	61, // 115: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	83, // 116: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	84, // 117: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	85, // 118: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	86, // 119: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	87, // 120: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	88, // 121: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	89, // 122: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	90, // 123: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	91, // 124: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	92, // 125: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	94, // [94:126] is the sub-list for method output_type
-	62, // [62:94] is the sub-list for method input_type
-	62, // [62:62] is the sub-list for extension type_name
-	62, // [62:62] is the sub-list for extension extendee
-	0,  // [0:62] is the sub-list for field type_name
+	68,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	62,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	63,  // 2: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	2,   // 3: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
+	69,  // 4: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	2,   // 5: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
+	69,  // 6: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	2,   // 7: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
+	9,   // 8: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	70,  // 9: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	0,   // 10: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	9,   // 11: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	9,   // 12: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	15,  // 13: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	64,  // 14: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	2,   // 15: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	68,  // 16: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	52,  // 17: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	69,  // 18: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	25,  // 19: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	1,   // 20: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	68,  // 21: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	68,  // 22: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	71,  // 23: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	69,  // 24: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	29,  // 25: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	30,  // 26: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	28,  // 27: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	72,  // 28: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	65,  // 29: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	66,  // 30: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	69,  // 31: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	31,  // 32: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	72,  // 33: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	35,  // 34: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	36,  // 35: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	72,  // 36: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	35,  // 37: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	36,  // 38: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	36,  // 39: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	37,  // 40: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	35,  // 41: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	72,  // 42: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	34,  // 43: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	34,  // 44: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	67,  // 45: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	69,  // 46: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	38,  // 47: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	34,  // 48: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	38,  // 49: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	38,  // 50: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	34,  // 51: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	38,  // 52: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	34,  // 53: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	69,  // 54: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	51,  // 55: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	52,  // 56: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	52,  // 57: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	52,  // 58: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	29,  // 59: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	25,  // 60: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	59,  // 61: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	3,   // 62: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	5,   // 63: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	7,   // 64: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	14,  // 65: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	17,  // 66: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	19,  // 67: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	21,  // 68: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	23,  // 69: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	32,  // 70: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	26,  // 71: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	39,  // 72: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	41,  // 73: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	43,  // 74: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	45,  // 75: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	47,  // 76: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	49,  // 77: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	53,  // 78: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	55,  // 79: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	57,  // 80: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	10,  // 81: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	12,  // 82: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	60,  // 83: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	73,  // 84: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	74,  // 85: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	75,  // 86: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	76,  // 87: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	77,  // 88: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	78,  // 89: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	79,  // 90: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	80,  // 91: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	81,  // 92: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	82,  // 93: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	83,  // 94: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	84,  // 95: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	85,  // 96: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	86,  // 97: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	4,   // 98: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	6,   // 99: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	8,   // 100: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	16,  // 101: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	18,  // 102: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	20,  // 103: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	22,  // 104: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	24,  // 105: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	33,  // 106: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	27,  // 107: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	40,  // 108: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	42,  // 109: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	44,  // 110: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	46,  // 111: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	48,  // 112: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	50,  // 113: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	54,  // 114: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	56,  // 115: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	58,  // 116: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	11,  // 117: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	13,  // 118: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	61,  // 119: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	87,  // 120: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	88,  // 121: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	89,  // 122: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	90,  // 123: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	91,  // 124: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	92,  // 125: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	93,  // 126: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	94,  // 127: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	95,  // 128: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	96,  // 129: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	97,  // 130: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	98,  // 131: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	99,  // 132: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	100, // 133: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	98,  // [98:134] is the sub-list for method output_type
+	62,  // [62:98] is the sub-list for method input_type
+	62,  // [62:62] is the sub-list for extension type_name
+	62,  // [62:62] is the sub-list for extension extendee
+	0,   // [0:62] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -4891,6 +4924,8 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_common_proto_init()
 	file_malachi_v1_produce_proto_init()
 	file_malachi_v1_tiering_proto_init()
+	file_malachi_v1_vnode_proto_init()
+	file_malachi_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[7].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}

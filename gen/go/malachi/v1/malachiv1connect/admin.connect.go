@@ -73,6 +73,15 @@ const (
 	AdminServiceMergeRangesProcedure = "/malachi.v1.AdminService/MergeRanges"
 	// AdminServiceRaiseLevelProcedure is the procedure name of the AdminService's RaiseLevel RPC.
 	AdminServiceRaiseLevelProcedure = "/malachi.v1.AdminService/RaiseLevel"
+	// AdminServiceListVnodesProcedure is the procedure name of the AdminService's ListVnodes RPC.
+	AdminServiceListVnodesProcedure = "/malachi.v1.AdminService/ListVnodes"
+	// AdminServiceSplitVnodeProcedure is the procedure name of the AdminService's SplitVnode RPC.
+	AdminServiceSplitVnodeProcedure = "/malachi.v1.AdminService/SplitVnode"
+	// AdminServiceAddVnodeProcedure is the procedure name of the AdminService's AddVnode RPC.
+	AdminServiceAddVnodeProcedure = "/malachi.v1.AdminService/AddVnode"
+	// AdminServiceCancelVnodeSplitProcedure is the procedure name of the AdminService's
+	// CancelVnodeSplit RPC.
+	AdminServiceCancelVnodeSplitProcedure = "/malachi.v1.AdminService/CancelVnodeSplit"
 	// AdminServiceGetTieringStatusProcedure is the procedure name of the AdminService's
 	// GetTieringStatus RPC.
 	AdminServiceGetTieringStatusProcedure = "/malachi.v1.AdminService/GetTieringStatus"
@@ -261,6 +270,35 @@ var (
 			Procedure:  AdminServiceRaiseLevelProcedure,
 		}
 	})
+	adminServiceListVnodesSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("ListVnodes"),
+			Procedure:        AdminServiceListVnodesProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceSplitVnodeSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("SplitVnode"),
+			Procedure:  AdminServiceSplitVnodeProcedure,
+		}
+	})
+	adminServiceAddVnodeSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("AddVnode"),
+			Procedure:  AdminServiceAddVnodeProcedure,
+		}
+	})
+	adminServiceCancelVnodeSplitSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("CancelVnodeSplit"),
+			Procedure:  AdminServiceCancelVnodeSplitProcedure,
+		}
+	})
 	adminServiceGetTieringStatusSpec = sync.OnceValue(func() connect.Spec {
 		return connect.Spec{
 			StreamType:       connect.StreamTypeUnary,
@@ -392,6 +430,16 @@ type AdminServiceClient interface {
 	// RaiseLevel raises the cluster's feature level, which cannot be undone. Every broker must
 	// support the new level.
 	RaiseLevel(context.Context, *v1.RaiseLevelRequest) (*v1.RaiseLevelResponse, error)
+	// ListVnodes lists the vnodes (metadata shards) by ID, and shows the progress of a split.
+	ListVnodes(context.Context, *v1.ListVnodesRequest) (*v1.ListVnodesResponse, error)
+	// SplitVnode starts moving part of a vnode's arc to a new vnode, online. The split is complete
+	// when ListVnodes shows the new vnode as ACTIVE. It needs feature level 5.
+	SplitVnode(context.Context, *v1.SplitVnodeRequest) (*v1.SplitVnodeResponse, error)
+	// AddVnode is SplitVnode for the vnode with the most topics, at the middle of its arc.
+	AddVnode(context.Context, *v1.AddVnodeRequest) (*v1.AddVnodeResponse, error)
+	// CancelVnodeSplit removes a new vnode that is still PREPARING, and fails with CONFLICT after
+	// that. It is idempotent.
+	CancelVnodeSplit(context.Context, *v1.CancelVnodeSplitRequest) (*v1.CancelVnodeSplitResponse, error)
 	// GetTieringStatus returns the upload backlog and the health of the buckets.
 	GetTieringStatus(context.Context, *v1.GetTieringStatusRequest) (*v1.GetTieringStatusResponse, error)
 	// SetTieringPaused pauses or resumes uploads, eviction and retention in the whole cluster. Reads
@@ -485,6 +533,16 @@ type AdminServiceHandler interface {
 	// RaiseLevel raises the cluster's feature level, which cannot be undone. Every broker must
 	// support the new level.
 	RaiseLevel(context.Context, *v1.RaiseLevelRequest) (*v1.RaiseLevelResponse, error)
+	// ListVnodes lists the vnodes (metadata shards) by ID, and shows the progress of a split.
+	ListVnodes(context.Context, *v1.ListVnodesRequest) (*v1.ListVnodesResponse, error)
+	// SplitVnode starts moving part of a vnode's arc to a new vnode, online. The split is complete
+	// when ListVnodes shows the new vnode as ACTIVE. It needs feature level 5.
+	SplitVnode(context.Context, *v1.SplitVnodeRequest) (*v1.SplitVnodeResponse, error)
+	// AddVnode is SplitVnode for the vnode with the most topics, at the middle of its arc.
+	AddVnode(context.Context, *v1.AddVnodeRequest) (*v1.AddVnodeResponse, error)
+	// CancelVnodeSplit removes a new vnode that is still PREPARING, and fails with CONFLICT after
+	// that. It is idempotent.
+	CancelVnodeSplit(context.Context, *v1.CancelVnodeSplitRequest) (*v1.CancelVnodeSplitResponse, error)
 	// GetTieringStatus returns the upload backlog and the health of the buckets.
 	GetTieringStatus(context.Context, *v1.GetTieringStatusRequest) (*v1.GetTieringStatusResponse, error)
 	// SetTieringPaused pauses or resumes uploads, eviction and retention in the whole cluster. Reads
@@ -541,6 +599,10 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServiceSplitRangeSpec(), Handler: adapter.splitRange},
 		connect.Method{Spec: adminServiceMergeRangesSpec(), Handler: adapter.mergeRanges},
 		connect.Method{Spec: adminServiceRaiseLevelSpec(), Handler: adapter.raiseLevel},
+		connect.Method{Spec: adminServiceListVnodesSpec(), Handler: adapter.listVnodes},
+		connect.Method{Spec: adminServiceSplitVnodeSpec(), Handler: adapter.splitVnode},
+		connect.Method{Spec: adminServiceAddVnodeSpec(), Handler: adapter.addVnode},
+		connect.Method{Spec: adminServiceCancelVnodeSplitSpec(), Handler: adapter.cancelVnodeSplit},
 		connect.Method{Spec: adminServiceGetTieringStatusSpec(), Handler: adapter.getTieringStatus},
 		connect.Method{Spec: adminServiceSetTieringPausedSpec(), Handler: adapter.setTieringPaused},
 		connect.Method{Spec: adminServiceReclaimBucketSpec(), Handler: adapter.reclaimBucket},
@@ -643,6 +705,22 @@ func (UnimplementedAdminServiceHandler) MergeRanges(context.Context, *v1.MergeRa
 
 func (UnimplementedAdminServiceHandler) RaiseLevel(context.Context, *v1.RaiseLevelRequest) (*v1.RaiseLevelResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.RaiseLevel is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) ListVnodes(context.Context, *v1.ListVnodesRequest) (*v1.ListVnodesResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.ListVnodes is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) SplitVnode(context.Context, *v1.SplitVnodeRequest) (*v1.SplitVnodeResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.SplitVnode is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) AddVnode(context.Context, *v1.AddVnodeRequest) (*v1.AddVnodeResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.AddVnode is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) CancelVnodeSplit(context.Context, *v1.CancelVnodeSplitRequest) (*v1.CancelVnodeSplitResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.CancelVnodeSplit is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) GetTieringStatus(context.Context, *v1.GetTieringStatusRequest) (*v1.GetTieringStatusResponse, error) {
@@ -860,6 +938,38 @@ func (c *adminServiceClient) MergeRanges(ctx context.Context, req *v1.MergeRange
 func (c *adminServiceClient) RaiseLevel(ctx context.Context, req *v1.RaiseLevelRequest) (*v1.RaiseLevelResponse, error) {
 	var res v1.RaiseLevelResponse
 	if err := c.client.CallUnary(ctx, adminServiceRaiseLevelSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) ListVnodes(ctx context.Context, req *v1.ListVnodesRequest) (*v1.ListVnodesResponse, error) {
+	var res v1.ListVnodesResponse
+	if err := c.client.CallUnary(ctx, adminServiceListVnodesSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) SplitVnode(ctx context.Context, req *v1.SplitVnodeRequest) (*v1.SplitVnodeResponse, error) {
+	var res v1.SplitVnodeResponse
+	if err := c.client.CallUnary(ctx, adminServiceSplitVnodeSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) AddVnode(ctx context.Context, req *v1.AddVnodeRequest) (*v1.AddVnodeResponse, error) {
+	var res v1.AddVnodeResponse
+	if err := c.client.CallUnary(ctx, adminServiceAddVnodeSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) CancelVnodeSplit(ctx context.Context, req *v1.CancelVnodeSplitRequest) (*v1.CancelVnodeSplitResponse, error) {
+	var res v1.CancelVnodeSplitResponse
+	if err := c.client.CallUnary(ctx, adminServiceCancelVnodeSplitSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -1205,6 +1315,54 @@ func (h adminServiceHandler) raiseLevel(ctx context.Context, _ connect.Spec, str
 		return err
 	}
 	res, err := h.svc.RaiseLevel(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) listVnodes(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ListVnodesRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ListVnodes(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) splitVnode(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.SplitVnodeRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.SplitVnode(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) addVnode(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.AddVnodeRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.AddVnode(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) cancelVnodeSplit(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.CancelVnodeSplitRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.CancelVnodeSplit(ctx, &req)
 	if err != nil {
 		return err
 	}
