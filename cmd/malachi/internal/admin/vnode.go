@@ -65,8 +65,8 @@ func topicTableWithVnode(resp *v1.DescribeTopicResponse) func(row func(...any)) 
 func newVnodeList(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "list", Aliases: []string{"ls"}, Short: "List the vnodes and the progress of a split",
-		Long: `List the vnodes (metadata shards). Each holds the topics whose names hash into its
-arc, from FIRST HASH to TOKEN. The new vnode of a split is "preparing", then
+		Long: `List the vnodes (metadata shards). Each holds the topics whose names hash into
+its arc, from FIRST HASH to TOKEN. The new vnode of a split is "preparing", then
 "moving", then "active".`,
 		Args: cobra.NoArgs,
 	}
@@ -93,8 +93,8 @@ func newVnodeSplit(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "split ID", Short: "Move part of a vnode's topics to a new vnode",
 		Long: `Move the first part of a vnode's arc, up to and including the token, to a new
-vnode. Producers and consumers keep running. Metadata changes of the moved topics
-pause briefly. A finished split cannot be undone.
+vnode. Producers and consumers keep running. Metadata changes of the moved
+topics pause briefly. A finished split cannot be undone.
 
 The command waits for the split, which continues if the command is interrupted.
 It needs feature level 5.`,
@@ -195,8 +195,8 @@ func newVnodeCancel(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "cancel [ID]", Short: "Cancel a split that is still preparing",
 		Long: `Cancel the split in progress, and remove its new vnode. That is possible only
-while "malachi vnode list" shows the new vnode as "preparing". With the ID of the
-new vnode, the command is idempotent and never cancels a later split.`,
+while "malachi vnode list" shows the new vnode as "preparing". With the ID of
+the new vnode, the command is idempotent and never cancels a later split.`,
 		Args: cobra.MaximumNArgs(1),
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
