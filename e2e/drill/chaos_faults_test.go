@@ -106,16 +106,18 @@ func (x *chaos) awaitMovedBrokers() {
 		if _, err := os.Stat(filepath.Join(b.data, "raft", b.hostname)); err != nil {
 			x.t.Errorf("%v: node %d has not adopted its hostname: %v", errNoFault, b.number, err)
 		}
-		waitUntil(x.t, fmt.Sprintf("node %d trusts its clock", b.number), func() bool {
-			res, err := (&http.Client{Timeout: callTimeout}).Get("http://" + b.ports[1] + "/metrics")
-			if err != nil {
-				return false
-			}
-			defer res.Body.Close()
-			text, _ := io.ReadAll(res.Body)
-			return trustedClock.Match(text)
-		})
+		waitUntil(x.t, fmt.Sprintf("node %d trusts its clock", b.number), func() bool { return hasMetric(b, trustedClock) })
 	}
+}
+
+func hasMetric(b *node, sample *regexp.Regexp) bool {
+	res, err := (&http.Client{Timeout: callTimeout}).Get("http://" + b.ports[1] + "/metrics")
+	if err != nil {
+		return false
+	}
+	defer res.Body.Close()
+	text, _ := io.ReadAll(res.Body)
+	return sample.Match(text)
 }
 
 var trustedClock = regexp.MustCompile(`(?m)^malachi_clock_trusted_ratio(\{.*\})? 1$`)

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"slices"
 	"sync"
@@ -11,11 +12,13 @@ import (
 
 	"connectrpc.com/connect/v2"
 	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
 // An operation is something that an administrator does during a fault.
@@ -31,6 +34,8 @@ var operations = []operation{
 	{"merge", (*chaos).mergeRanges},
 	{"retention", (*chaos).expireRecords},
 	{"re-create", (*chaos).recreateTopic},
+	{"vnode-split", (*chaos).splitVnode},
+	{"roll-trim", (*chaos).rollAndTrim},
 }
 
 type adminAPI = malachiv1connect.AdminServiceClient
@@ -149,6 +154,54 @@ func (x *chaos) expireRecords(*rand.Rand) {
 	})
 	x.updatePolicy(&v1.UpdatePolicyRequest{Name: expiringPolicy, Unset: []string{"retention_max_age"}})
 	x.readToEnd(x.laggard)
+}
+
+// rollAndTrim seals the segments of the expiring topic, and deletes its older ones.
+func (x *chaos) rollAndTrim(*rand.Rand) {
+	x.administer("roll", func(ctx context.Context, api adminAPI) error {
+		_, err := api.RollTopic(ctx, &v1.RollTopicRequest{Topic: x.expiring.topic})
+		return err
+	})
+	before := timestamppb.New(time.Now().Add(-3 * segmentAge))
+	x.administer("trim", func(ctx context.Context, api adminAPI) error {
+		_, err := api.TrimTopic(ctx, &v1.TrimTopicRequest{Topic: x.expiring.topic, Before: before})
+		return err
+	})
+}
+
+// splitVnode starts moving a topic to a new vnode. It does not wait, so later faults can hit the
+// split too.
+func (x *chaos) splitVnode(rng *rand.Rand) {
+	names := slices.Sorted(maps.Keys(x.uids))
+	vnodes := x.awaitVnodes()
+	// Each token is a little closer to the topic's hash than any earlier one.
+	token := fmt.Sprintf("%#016x", metadata.HashName(names[rng.IntN(len(names))])+1<<20-uint64(len(vnodes)))
+	for _, v := range vnodes {
+		if v.GetFirstHash() <= token && token < v.GetToken() {
+			x.administer("split a vnode", func(ctx context.Context, api adminAPI) error {
+				_, err := api.SplitVnode(ctx, &v1.SplitVnodeRequest{Vnode: v.GetId(), Token: token, Nonce: token})
+				return err
+			})
+			return
+		}
+	}
+	x.reportFailure("split a vnode", fmt.Errorf("no arc holds %s: %v", token, vnodes))
+}
+
+// awaitVnodes returns the vnodes once no split is in progress.
+func (x *chaos) awaitVnodes() (vnodes []*v1.Vnode) {
+	x.retry("finish the vnode split", func() error {
+		x.administer("list vnodes", func(ctx context.Context, api adminAPI) error {
+			res, err := api.ListVnodes(ctx, &v1.ListVnodesRequest{})
+			vnodes = res.GetVnodes()
+			return err
+		})
+		if i := slices.IndexFunc(vnodes, func(v *v1.Vnode) bool { return v.GetState() != v1.Vnode_ACTIVE }); i >= 0 {
+			return fmt.Errorf("%v", vnodes[i])
+		}
+		return nil
+	})
+	return vnodes
 }
 
 // recreateTopic deletes and creates a topic, and writes to it through every

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"math/rand/v2"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -37,6 +38,8 @@ const (
 	longFault = 40 * time.Second
 )
 
+var someFolded = regexp.MustCompile(`(?m)^malachi_tier_folded(\{.*\})? [1-9]`)
+
 // chaos is one run of TestChaos.
 type chaos struct {
 	*network
@@ -60,6 +63,7 @@ type chaos struct {
 func TestChaos(t *testing.T) {
 	inv.Covers(t, "INV-R17", "INV-R7", "INV-D1", "INV-D10", "INV-S8", "INV-S16", "INV-C5", "INV-C6", "INV-C15")
 	inv.Covers(t, "INV-G1", "INV-G5", "INV-G10", "INV-G12", "INV-P1", "INV-P10", "INV-P11", "INV-H2")
+	inv.Covers(t, "INV-M3", "INV-T19")
 	if *chaosDuration == 0 {
 		t.Skip("make chaos runs it")
 	}
@@ -122,7 +126,7 @@ func startChaos(t *testing.T) *chaos {
 	x.bucket = startBucketProxy(t)
 	for _, b := range x.c.nodes {
 		smallDisk(t, b, "600m")
-		b.extra += fmt.Sprintf("bucket: %q\n", x.bucket.url)
+		b.extra += fmt.Sprintf("bucket: %q\nfold_segments: 2\nfold_after: 1s\n", x.bucket.url)
 		x.direct = append(x.direct, x.c.client(b))
 	}
 	x.c.start()
@@ -255,9 +259,13 @@ func (x *chaos) logBlockedRanges() {
 }
 
 // verifyTopics runs after the writers have stopped. The live readers must reach
-// the end, and a new one must find everything, by now mostly in the bucket.
+// the end, and a new one must find everything, by now mostly in the bucket and folded.
 func (x *chaos) verifyTopics() {
 	x.awaitRecords("at the end", 0, delays{})
+	x.t.Logf("%d vnodes", len(x.awaitVnodes()))
+	waitUntil(x.t, "segments are folded", func() bool {
+		return slices.ContainsFunc(x.c.nodes, func(b *node) bool { return hasMetric(b, someFolded) })
+	})
 	for _, h := range x.topics {
 		if !h.expires {
 			x.readToEnd(x.newCursorReader(h, "final reader"))
