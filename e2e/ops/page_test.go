@@ -57,6 +57,7 @@ var procedures = []struct {
 	{"Lost disk", []string{` down for `, `(?m)^\w+ +\d+ +decommissioning +down for `}},
 	{"Remove brokers", []string{`has left the cluster`}},
 	{"Scale a topic", nil},
+	{"Split a metadata shard (vnode)", []string{`(?m)^16 +active `, `(?m)^17 +active `, ` VNODE\n`}},
 	{
 		"Lost quorum",
 		[]string{`exit code 6`, `shows cached data`, `(declared lost: .*\n.*){2}`, `(?m)^recovered`, `(?m)^third`},
