@@ -77,8 +77,8 @@ func (w *world) withSource() *world {
 func TestRestorePlanRequests(t *testing.T) {
 	const (
 		count    = 20
-		perTopic = 1 + 16 + 1 + 1 + 1 // versions, probes, manifest, objects, groups
-		fixed    = 1 + 1 + 16 + 1     // topics, and the same for the policies
+		perTopic = 3              // manifest, objects, groups
+		fixed    = 1 + 1 + 16 + 1 // topics; versions, probes and manifest of the policies
 	)
 	bubble(t, func(t *testing.T, w *world) {
 		for i := range count {
@@ -96,7 +96,7 @@ func TestRestorePlanRequests(t *testing.T) {
 			topics, requests int
 		}{
 			{restore.Options{}, count, fixed + count*perTopic},
-			{restore.Options{Topic: "t7"}, 1, fixed + count + perTopic},
+			{restore.Options{Topic: "t7"}, 1, fixed + count - 1 + perTopic},
 			{restore.Options{Limit: 15}, 15, fixed + 15*perTopic},
 			{restore.Options{Limit: 15}, 5, fixed + 5*perTopic},
 		} {
@@ -112,6 +112,11 @@ func TestRestorePlanRequests(t *testing.T) {
 			if c.want.Limit > 0 {
 				after = plans[len(plans)-1].UID
 			}
+		}
+		before := requests(w.store)
+		_, err := n.brokers[brokerA].service.Restore.Topic(t.Context(), "mem:/old", cluster, after, restore.Options{})
+		if got := requests(w.store) - before; err != nil || got != 1+16+perTopic {
+			t.Errorf("%d requests to restore a topic: %v", got, err)
 		}
 		ref := newest(t, w.store, after).Ref()
 		w.store.Damage(ref.Key(), 50)

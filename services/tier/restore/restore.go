@@ -157,7 +157,8 @@ func (s *Service) Source(ctx context.Context, url string, named storage.ClusterI
 const concurrentPlans = 16
 
 // Plans previews the restore of each of a cluster's topics, including its retention under the
-// policies that would apply. It writes nothing.
+// policies that would apply. It writes nothing. It trusts the listing of the manifests; only Topic
+// probes for newer ones.
 func (s *Service) Plans(
 	ctx context.Context, url string, cluster storage.ClusterID, want Options,
 ) ([]Restorable, error) {
@@ -186,11 +187,11 @@ func (s *Service) Plans(
 	running.SetLimit(concurrentPlans)
 	for i, ref := range listed {
 		running.Go(func() (err error) {
-			if err := ctx.Err(); err != nil || hasOtherName(ctx, b, ref, want.Topic) {
+			if err := ctx.Err(); err != nil {
 				return err
 			}
 			r := &out[i]
-			if *r, err = s.planTopic(ctx, url, cluster, ref.Topic, ref.Topic, want); r.Plan != nil {
+			if *r, err = s.planTopic(ctx, url, ref, ref.Topic, want); r.Plan != nil {
 				r.Kept = describeRetention(withPolicies(st, findMissingPolicy(st, there, r.Plan.State.Policy)), r.Plan)
 			}
 			return err
@@ -206,26 +207,32 @@ func (s *Service) Plans(
 	return out, nil
 }
 
-// hasOtherName reports whether one manifest shows that its topic is not the one named, if any.
-// Errors are left to planTopic, which can fall back to another version.
-func hasOtherName(ctx context.Context, b objectstore.Bucket, ref manifest.Ref, name string) bool {
-	if name == "" {
-		return false
+// readManifest reads the manifest ref. If ref has no version or is unreadable, it reads the topic's
+// newest readable one.
+func readManifest(
+	ctx context.Context,
+	b objectstore.Bucket,
+	ref manifest.Ref,
+) (_ *manifest.Topic, note string, _ error) {
+	if ref.Version > 0 {
+		if m, err := manifest.ReadTopic(ctx, b, ref); err == nil {
+			return m, "", nil
+		}
 	}
-	m, err := manifest.ReadTopic(ctx, b, ref)
-	return err == nil && m.Name != name
+	return manifest.NewestReadable(ctx, b, ref.Cluster, ref.Topic)
 }
 
-// planTopic plans one topic's restore.
+// planTopic plans one topic's restore, from the manifest that readManifest selects. For a topic
+// that is filtered out, it only reads the name.
 func (s *Service) planTopic(
-	ctx context.Context, url string, cluster storage.ClusterID, uid, newUID storage.TopicUID, want Options,
+	ctx context.Context, url string, ref manifest.Ref, newUID storage.TopicUID, want Options,
 ) (Restorable, error) {
-	out := Restorable{UID: uid}
+	out := Restorable{UID: ref.Topic}
 	b, err := s.buckets.Get(ctx, url)
 	if err != nil {
 		return out, err
 	}
-	m, note, err := manifest.NewestReadable(ctx, b, cluster, uid)
+	m, note, err := readManifest(ctx, b, ref)
 	if errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrNewerFormat) {
 		out.Why = err.Error()
 		return out, nil
@@ -236,6 +243,9 @@ func (s *Service) planTopic(
 	out.Name = m.Name
 	out.Deleted = m.State == manifest.TopicDeleting
 	out.Note = note
+	if want.Topic != "" && m.Name != want.Topic {
+		return out, nil
+	}
 	if level := s.topics.CachedState().Level; level < metadata.LevelFold && hasLiveFolded(m) && !out.Deleted {
 		out.Why = (&controlplane.LevelError{Needs: metadata.LevelFold, Cluster: level}).Error()
 		return out, nil
@@ -385,7 +395,8 @@ func (s *Service) Topic(
 	if want.As != "" && s.topics.Paused() {
 		return Restorable{}, fmt.Errorf("restore topic %s as %s: %w", uid, want.As, errPaused)
 	}
-	r, err := s.planTopic(ctx, url, cluster, uid, newUID, want)
+	want.Topic = "" // uid selects the topic
+	r, err := s.planTopic(ctx, url, manifest.Ref{Cluster: cluster, Topic: uid}, newUID, want)
 	if err != nil {
 		return r, err
 	}
