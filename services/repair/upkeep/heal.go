@@ -107,8 +107,8 @@ func (u *Upkeep) hashTopicVersions() (sum uint64) {
 }
 
 // Heal scans the local replicas once. It rebuilds missing or damaged ones and deletes those that
-// were reassigned. It reports whether it rebuilt any.
-func (u *Upkeep) Heal(ctx context.Context) (came bool) {
+// were reassigned. It reports whether the next scan should follow soon.
+func (u *Upkeep) Heal(ctx context.Context) (busy bool) {
 	damaged := u.suspects.takeAll()
 	u.healed = false
 	here, err := u.deps.Store.List()
@@ -145,7 +145,18 @@ func (u *Upkeep) Heal(ctx context.Context) (came bool) {
 	}
 	found = u.dropFolded(ctx, held) || found
 	u.healed = !found && ctx.Err() == nil
-	return u.runRepairs(ctx, repairs)
+	return u.runRepairs(ctx, repairs, u.listUrgent)
+}
+
+// listUrgent returns the thin segments that this broker has to fetch. Producers' retries wait for
+// them.
+func (u *Upkeep) listUrgent() (ids []storage.SegmentID) {
+	for _, seg := range Sealed(u.deps.Topics) {
+		if seg.Thin && seg.Object == nil && seg.DeleteTime() == 0 && slices.Contains(seg.Incoming(), u.deps.Self) {
+			ids = append(ids, seg.ID)
+		}
+	}
+	return ids
 }
 
 // dropFolded deletes the local replicas of folded segments, and reports whether there were any. An
@@ -177,27 +188,40 @@ type repair struct {
 	incoming bool
 }
 
-// runRepairs reports whether a replica arrived. Segments without an object come
-// first, and the others only get a time slice: they are safe already, and may
-// have to wait for a bucket that hangs.
-func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair) (came bool) {
+// runRepairs reports whether a replica arrived or urgent work is waiting. Segments without an
+// object come first. The others are safe already and may wait for a bucket that hangs, so they get
+// a time slice, which ends early when a new urgent repair is assigned.
+func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func() []storage.SegmentID) (busy bool) {
 	var tiered []repair
+	tried := map[storage.SegmentID]bool{}
 	for _, r := range repairs {
 		if r.seg.Object != nil {
 			tiered = append(tiered, r)
 		} else if ctx.Err() == nil {
-			came = u.healReplica(ctx, r.topic, r.seg, r.incoming) || came
+			tried[r.seg.ID] = true
+			busy = u.healReplica(ctx, r.topic, r.seg, r.incoming) || busy
 		}
 	}
+	slice, interrupt := context.WithCancel(ctx)
+	var watcher sync.WaitGroup
+	defer watcher.Wait()
+	defer interrupt()
+	watcher.Go(func() {
+		for pause.For(slice, minHealInterval) == nil {
+			if slices.ContainsFunc(urgent(), func(id storage.SegmentID) bool { return !tried[id] }) {
+				interrupt()
+			}
+		}
+	})
 	began := time.Now()
 	for _, i := range rand.Perm(len(tiered)) { // one that always fails must not starve the rest
-		if r := tiered[i]; time.Since(began) < healEvery && ctx.Err() == nil {
-			came = u.healReplica(ctx, r.topic, r.seg, r.incoming) || came
+		if r := tiered[i]; time.Since(began) < healEvery && slice.Err() == nil {
+			busy = u.healReplica(slice, r.topic, r.seg, r.incoming) || busy
 		} else {
 			u.suspects.retryLater(r.seg.ID)
 		}
 	}
-	return came
+	return busy || slice.Err() != nil
 }
 
 // confirmReassigned checks with a linearizable read that a sealed segment has no replica on this
