@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"testing"
 
@@ -10,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/page"
 )
 
 func TestPagingContinuesAfterDeletedEntry(t *testing.T) {
@@ -115,6 +117,39 @@ func TestSegmentPagesBeginAtTheToken(t *testing.T) {
 		}
 		if !slices.Equal(got, all) {
 			t.Errorf("pages of %d have %d of %d segments", size, len(got), len(all))
+		}
+	}
+}
+
+// A listing stops before an unreadable page, so that only the request that needs it fails.
+func TestSegmentPagesIncludeFoldedSegments(t *testing.T) {
+	r := &metadata.Range{ID: storage.RangeID{Topic: storage.TopicUID{1}}, State: metadata.RangeActive}
+	stored := &page.Page{}
+	for seq := range uint32(9) {
+		stored.Entries = append(stored.Entries, page.Entry{Seq: seq})
+	}
+	for part := range slices.Chunk(stored.Entries, 3) {
+		r.Closed = append(r.Closed, metadata.NewFolded(r.ID, page.Ref{Last: 8}, 0, &metadata.Place{}, part))
+	}
+	topic := metadata.Topic{UID: r.ID.Topic}.WithRecoveredRanges([]*metadata.Range{r}, 1)
+	read := func(_ context.Context, folded *metadata.Segment) (metadata.Page, error) {
+		if p, _ := folded.WithPage(stored); folded.ID.Seq < 6 {
+			return p, nil
+		}
+		return metadata.Page{}, storage.ErrCorrupt
+	}
+	for size := range int32(10) {
+		var got []uint32
+		var err error
+		for p := (&v1.PageRequest{PageSize: size + 1}); err == nil && len(got) < 9; {
+			var part []*metadata.Segment
+			part, p.PageToken, err = selectSegments(t.Context(), p, topic, read)
+			for _, seg := range part {
+				got = append(got, seg.ID.Seq)
+			}
+		}
+		if !slices.Equal(got, []uint32{0, 1, 2, 3, 4, 5}) || !errors.Is(err, storage.ErrCorrupt) {
+			t.Errorf("pages of %d: %v, then %v", size+1, got, err)
 		}
 	}
 }

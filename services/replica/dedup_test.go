@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/segment"
+	"github.com/malachilog/malachi/tiering/page"
 )
 
 // history is a topic in a real metadata machine, whose segments are opened and closed by hand.
@@ -454,5 +455,40 @@ func TestOnlyUnexpiredProducersWaitForTheBucket(t *testing.T) {
 		if !errors.Is(err, want) {
 			t.Errorf("sealed %v ago: %v, want %v", age, err, want)
 		}
+	}
+}
+
+// The newest segment is never folded, but an operator can declare it lost.
+func TestProducerTableIsReadFromAFoldedSegment(t *testing.T) {
+	h, c := newHistory(t, 2, Config{ProducerExpiry: time.Minute})
+	p := &page.Page{Entries: []page.Entry{{
+		Attempt: 1, End: 1, DataBytes: 1, ObjectBytes: 2, CreateTime: h.now, SealTime: h.now,
+	}}}
+	r := &metadata.Range{Closed: []*metadata.Segment{
+		metadata.NewFolded(id.Range, page.Ref{}, 0, &metadata.Place{}, p.Entries),
+	}}
+	history := producerHistory{cfg: c.brokers[1].history.cfg, deps: &Deps{
+		ReadFolded: func(_ context.Context, folded *metadata.Segment) (metadata.Page, error) {
+			content, _ := folded.WithPage(p)
+			return content, nil
+		},
+		ReadClosed: func(
+			context.Context, *metadata.Segment, storage.Offset, int, func(int) []byte,
+		) ([]reader.Batch, storage.End, error) {
+			return nil, 0, storage.ErrUnavailable
+		},
+	}}
+	if _, err := history.loadRangeTable(
+		t.Context(),
+		h.topic(),
+		r,
+		1,
+		h.now,
+		nil,
+	); !errors.Is(
+		err,
+		storage.ErrUnavailable,
+	) {
+		t.Errorf("the table was not read from the segment's object: %v", err)
 	}
 }

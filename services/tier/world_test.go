@@ -76,6 +76,7 @@ type world struct {
 	refused string               // name of a policy that does not fit
 	scrubs  time.Duration        // Config.ScrubEvery
 	grace   time.Duration        // Config.Grace
+	sweeps  time.Duration        // Config.SweepEvery
 	folds   fold.Config          // Config.Fold
 	hang    func(url, op string) // called by what does not end while a mount's server is away
 }
@@ -90,7 +91,8 @@ type broker struct {
 	first map[storage.SegmentID]storage.Time
 	// own is a different store under the same URL, such as an unshared directory.
 	own       *memstore.Store
-	unmounted bool // its directory is not a bucket yet
+	unmounted bool           // its directory is not a bucket yet
+	stale     *metadata.View // see cached
 
 	service *Service
 	stop    context.CancelFunc
@@ -141,7 +143,7 @@ func (o opened) List(ctx context.Context, prefix, after string, limit int) (obje
 // start runs a broker's service until kill, at the latest the test's end.
 func (b *broker) start() {
 	service := New(Config{
-		Self: b.id, Cluster: b.cluster, Bucket: "mem:/", Grace: b.grace, SweepEvery: 10 * time.Minute,
+		Self: b.id, Cluster: b.cluster, Bucket: "mem:/", Grace: b.grace, SweepEvery: cmp.Or(b.sweeps, 10*time.Minute),
 		ScrubEvery: b.scrubs, Fold: b.folds,
 	}, Deps{
 		ControlPlane: b, Disk: b, Policy: b.policyOf, Clock: func() string { return b.now().clock },

@@ -64,17 +64,23 @@ func ReadPage(ctx context.Context, b objectstore.Bucket, url, key string, ref pa
 }
 
 // WritePage stores a page and reads it back. The key depends only on the content, so this is
-// idempotent and replaces a corrupt copy. Errors: those of ReadPage, storage.ErrInvalid.
+// idempotent. It overwrites only a corrupt copy, because the metadata may refer to an existing one.
+// Errors: those of ReadPage, storage.ErrInvalid.
 func (bs *Buckets) WritePage(ctx context.Context, b *Bucket, p *page.Page) (page.Ref, error) {
 	file, ref, err := p.Encode()
 	if err != nil {
 		return ref, err
 	}
 	key := ref.Key(bs.Cluster, p.Range)
-	if _, err := b.Put(ctx, key, objectstore.ContentOf(file), objectstore.PutOptions{}); err != nil {
-		return ref, fmt.Errorf("write page: %w: %w", storage.ErrUnavailable, err)
+	for _, ifAbsent := range []bool{true, false} {
+		_, err = b.Put(ctx, key, objectstore.ContentOf(file), objectstore.PutOptions{IfAbsent: ifAbsent})
+		if err != nil && !errors.Is(err, objectstore.ErrExists) {
+			return ref, fmt.Errorf("write page: %w: %w", storage.ErrUnavailable, err)
+		}
+		if _, err = ReadPage(ctx, b, b.URL, key, ref); !errors.Is(err, storage.ErrCorrupt) {
+			break
+		}
 	}
-	_, err = ReadPage(ctx, b, b.URL, key, ref)
 	return ref, err
 }
 

@@ -21,6 +21,12 @@ type Sealed struct {
 // Build makes a sealed segment of n batches with seven records of some 100 bytes each.
 func Build(t testing.TB, id storage.SegmentID, base storage.Offset, n int) Sealed {
 	t.Helper()
+	return BuildAt(t, id, base, n, 5)
+}
+
+// BuildAt is Build with the append time of the batches.
+func BuildAt(t testing.TB, id storage.SegmentID, base storage.Offset, n int, at storage.Time) Sealed {
+	t.Helper()
 	h := segment.Header{ID: id, Topic: "t", Base: base, CreateTime: 1}
 	file, err := h.Encode()
 	if err != nil {
@@ -38,7 +44,7 @@ func Build(t testing.TB, id storage.SegmentID, base storage.Offset, n int) Seale
 		if err != nil {
 			t.Fatal(err)
 		}
-		batch.Stamp(raw, tally.End.Next(), 5, storage.Slice{})
+		batch.Stamp(raw, tally.End.Next(), at, storage.Slice{})
 		bh, err := batch.ParseHeader(raw)
 		if err == nil {
 			err = tally.Add(&bh, raw)
