@@ -33,7 +33,8 @@ func TestSegmentsWithoutAnObjectAreRepairedFirst(t *testing.T) {
 			seg := &metadata.Segment{ID: storage.SegmentID{Seq: uint32(seq)}, Object: object}
 			repairs = append(repairs, repair{topic: &metadata.Topic{}, seg: seg})
 		}
-		if !u.runRepairs(t.Context(), repairs) || len(copies.tried) != 2 || copies.tried[0] != 3 {
+		noUrgent := func() []storage.SegmentID { return nil }
+		if !u.runRepairs(t.Context(), repairs, noUrgent) || len(copies.tried) != 2 || copies.tried[0] != 3 {
 			t.Errorf("tried %v, want segment 3 and then one other", copies.tried)
 		}
 		if left := u.suspects.takeAll(); len(left) != 3 {
