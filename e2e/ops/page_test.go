@@ -56,6 +56,7 @@ var procedures = []struct {
 	{"Restart after a long outage", nil},
 	{"Lost disk", []string{` down for `, `(?m)^\w+ +\d+ +decommissioning +down for `}},
 	{"Remove brokers", []string{`has left the cluster`}},
+	{"Delete old records", []string{`deleted 0 records`, `would delete up to`, `sealed \d+ segment`}},
 	{"Scale a topic", nil},
 	{"Split a metadata shard (vnode)", []string{`(?m)^16 +active `, `(?m)^17 +active `, ` VNODE\n`}},
 	{
