@@ -46,7 +46,9 @@ func startMeter(t *testing.T) *meter {
 		if r.URL.Query().Has("list-type") {
 			method = "LIST"
 		}
-		for dir, name := range map[string]string{"/v1/": "segment", "/m1/": "manifest", "/g1/": "groups"} {
+		for dir, name := range map[string]string{
+			"/v1/": "segment", "/m1/": "manifest", "/g1/": "groups", "/p1/": "page",
+		} {
 			if strings.Contains(r.URL.Path+r.URL.Query().Get("prefix"), dir) {
 				kind = name
 			}
@@ -167,4 +169,53 @@ func TestRequestsOfARestore(t *testing.T) {
 		}
 	}
 	t.Logf("%v, requests: %v", took.Round(time.Second), m.reset(0))
+}
+
+// TestRequestsOfFolding counts the requests for writing three runs of 64 segments, of which two are
+// evicted, and for reading them back.
+func TestRequestsOfFolding(t *testing.T) {
+	const run = 64
+	m := startMeter(t)
+	c := newCluster(t, 3)
+	for _, n := range c.nodes {
+		n.extra += fmt.Sprintf("bucket: %q\nfold_after: 1s\n", m.url)
+	}
+	c.start()
+	s := c.client()
+	if _, err := s.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t"}); err != nil {
+		t.Fatal(err)
+	}
+	m.reset(0)
+	for range 3 * run {
+		err := s.Produce(t.Context(), "t", client.Record{Value: make([]byte, 100)})
+		if err == nil {
+			_, err = s.Admin().RollTopic(t.Context(), &v1.RollTopicRequest{Topic: "t"})
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	for folded := uint64(0); folded < run; <-time.After(time.Second) {
+		st, err := s.Admin().GetTieringStatus(t.Context(), &v1.GetTieringStatusRequest{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		folded = st.GetFoldedSegments()
+	}
+	<-time.After(20 * time.Second)
+	st, err := s.Admin().GetTieringStatus(t.Context(), &v1.GetTieringStatusRequest{})
+	t.Logf("%d of %d segments folded (%v), requests: %v", st.GetFoldedSegments(), 3*run, err, m.reset(0))
+	consumer, err := s.Consume("t", client.ConsumeConfig{ExitAtEnd: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	read := 0
+	for _, err := range consumer.Records(t.Context()) {
+		if read++; err != nil {
+			t.Fatal(err)
+		}
+	}
+	if t.Logf("read, requests: %v", m.reset(0)); read != 3*run {
+		t.Errorf("read %d records", read)
+	}
 }
