@@ -114,8 +114,12 @@ func TestRestorePlanRequests(t *testing.T) {
 			}
 		}
 		before := requests(w.store)
-		_, err := n.brokers[brokerA].service.Restore.Topic(t.Context(), "mem:/old", cluster, after, restore.Options{})
-		if got := requests(w.store) - before; err != nil || got != 1+16+perTopic {
+		s := n.brokers[brokerA].service.Restore
+		_, err := s.Source(t.Context(), "mem:/old", cluster)
+		if err == nil {
+			_, err = s.Topic(t.Context(), "mem:/old", cluster, after, restore.Options{})
+		}
+		if got := requests(w.store) - before; err != nil || got != 1+1+16+perTopic { // cluster, versions, probes
 			t.Errorf("%d requests to restore a topic: %v", got, err)
 		}
 		ref := newest(t, w.store, after).Ref()

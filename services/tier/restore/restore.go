@@ -123,6 +123,11 @@ func (s *Service) Source(ctx context.Context, url string, named storage.ClusterI
 	if err != nil {
 		return named, err
 	}
+	if !named.IsZero() { // each topic's restore asks, so avoid a search of the whole bucket
+		if listed, err := b.List(ctx, named.String()+"/", "", 1); err == nil && len(listed.Objects) > 0 {
+			return named, nil
+		}
+	}
 	found, err := Clusters(ctx, b)
 	if err != nil {
 		return named, err
