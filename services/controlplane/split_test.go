@@ -8,12 +8,14 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
@@ -350,4 +352,31 @@ func TestRecoverDuringSplit(t *testing.T) {
 			cl.checkOwners(2)
 		})
 	}
+}
+
+// The reconciler restarts the replicas of a list of groups that it read before the cancellation.
+func TestCanceledGroupCannotBeStartedAgain(t *testing.T) {
+	t.Parallel()
+	cl := newSplitCluster(t, 1, true)
+	p := cl.nodes[0]
+	target := cl.startSplit(p)
+	cl.reach(p, target, 1)
+	r := p.cp.replicaOf(target)
+	within(t, 3*time.Minute, r.started.Load, func() string { return "the new group does not start" })
+	ctx, stop := context.WithCancel(t.Context())
+	var restarts sync.WaitGroup
+	defer restarts.Wait()
+	defer stop()
+	restarts.Go(func() {
+		for pause.For(ctx, 100*time.Microsecond) == nil {
+			_ = p.cp.host.Start(r.shard, false, false, r.create)
+		}
+	})
+	if err := p.cp.Splitter.Cancel(t.Context(), target); err != nil {
+		t.Fatal(err)
+	}
+	within(t, time.Minute, func() bool {
+		_, listed := p.cp.host.Numbers.Override(r.shard)
+		return !listed && !p.cp.host.Running(r.shard)
+	}, func() string { return "the replica of the canceled vnode is left" })
 }

@@ -6,6 +6,8 @@ import (
 	"maps"
 	"slices"
 
+	"github.com/lni/dragonboat/v4"
+	"github.com/lni/dragonboat/v4/config"
 	sm "github.com/lni/dragonboat/v4/statemachine"
 
 	"github.com/malachilog/malachi/storage"
@@ -52,6 +54,9 @@ func (h *Host) DeleteGroups(ctx context.Context, gone func(shard uint64) bool) e
 		if !gone(shard) {
 			continue
 		}
+		h.starting.Lock()
+		h.deleted.Store(shard, true)
+		h.starting.Unlock()
 		if err := h.Leave(ctx, shard, h.Numbers.Replica(shard)); err != nil {
 			return err
 		}
@@ -61,4 +66,23 @@ func (h *Host) DeleteGroups(ctx context.Context, gone func(shard uint64) bool) e
 		}
 	}
 	return nil
+}
+
+// IsDeleted reports whether DeleteGroups has begun to delete a group.
+func (h *Host) IsDeleted(shard uint64) bool {
+	_, deleted := h.deleted.Load(shard)
+	return deleted
+}
+
+// startReplica refuses a deleted group. Callers may work from an older list of groups, and a
+// replica that started again would block its deletion forever.
+func (h *Host) startReplica(
+	members map[uint64]dragonboat.Target, join bool, machine sm.CreateConcurrentStateMachineFunc, cfg config.Config,
+) error {
+	h.starting.Lock()
+	defer h.starting.Unlock()
+	if h.IsDeleted(cfg.ShardID) {
+		return fmt.Errorf("group %s was deleted: %w", GroupName(cfg.ShardID), storage.ErrConflict)
+	}
+	return h.nh.StartConcurrentReplica(members, join, machine, cfg)
 }

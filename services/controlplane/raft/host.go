@@ -8,6 +8,7 @@ import (
 	"net"
 	"os"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -44,6 +45,9 @@ type Host struct {
 	dir     *vfs.OS
 	Reserve *diskreserve.Reserve
 	lock    io.Closer
+
+	starting sync.Mutex // orders the starts of replicas and the additions to deleted
+	deleted  sync.Map   // the shards of DeleteGroups
 }
 
 // Events are callbacks that run on dragonboat's goroutines. They must not block.
@@ -262,7 +266,7 @@ func (h *Host) Start(shard uint64, mayFound, alone bool, machine sm.CreateConcur
 	}
 	// A replica that joined always starts as a non-voter, and learns of its promotion from its log.
 	// An initial member must not.
-	err := h.nh.StartConcurrentReplica(members, join, machine, h.shardConfig(shard, alone && !joined, joined))
+	err := h.startReplica(members, join, machine, h.shardConfig(shard, alone && !joined, joined))
 	if err != nil && !errors.Is(err, dragonboat.ErrShardAlreadyExist) {
 		return fmt.Errorf("start raft replica: %w", err)
 	}
@@ -277,7 +281,7 @@ func (h *Host) Restart(ctx context.Context, shard uint64, machine sm.CreateConcu
 	}
 	joined, _ := h.Numbers.JoinState(shard)
 	for {
-		err := h.nh.StartConcurrentReplica(nil, false, machine, h.shardConfig(shard, true, joined))
+		err := h.startReplica(nil, false, machine, h.shardConfig(shard, true, joined))
 		switch {
 		case err == nil:
 			return nil

@@ -230,7 +230,7 @@ func (rc *Reconciler) restartSoleVoter(ctx context.Context, shard uint64) bool {
 	rc.rejoining.Store(shard, true)
 	rc.node.SetLeader(shard, 0)
 	if err := rc.node.Host().Restart(ctx, shard, rc.node.MachineOf(shard)); err != nil {
-		if ctx.Err() == nil {
+		if ctx.Err() == nil && !rc.node.Host().IsDeleted(shard) {
 			// Only a process restart can bring the group back.
 			rc.node.Stop(fmt.Errorf("group %s: %w", raft.GroupName(shard), err))
 		}
@@ -241,7 +241,7 @@ func (rc *Reconciler) restartSoleVoter(ctx context.Context, shard uint64) bool {
 		if err == nil {
 			break
 		}
-		if rc.node.Err() != nil || !raft.Pause(ctx, err) {
+		if rc.node.Err() != nil || rc.node.Host().IsDeleted(shard) || !raft.Pause(ctx, err) {
 			return false
 		}
 	}
