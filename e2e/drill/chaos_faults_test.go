@@ -106,7 +106,11 @@ func (x *chaos) awaitMovedBrokers() {
 		if _, err := os.Stat(filepath.Join(b.data, "raft", b.hostname)); err != nil {
 			x.t.Errorf("%v: node %d has not adopted its hostname: %v", errNoFault, b.number, err)
 		}
-		waitUntil(x.t, fmt.Sprintf("node %d trusts its clock", b.number), func() bool { return hasMetric(b, trustedClock) })
+		waitUntil(
+			x.t,
+			fmt.Sprintf("node %d trusts its clock", b.number),
+			func() bool { return hasMetric(b, trustedClock) },
+		)
 	}
 }
 
