@@ -179,7 +179,7 @@ func (x *chaos) splitVnode(rng *rand.Rand) {
 	for _, v := range vnodes {
 		if v.GetFirstHash() <= token && token < v.GetToken() {
 			x.administer("split a vnode", func(ctx context.Context, api adminAPI) error {
-				_, err := api.SplitVnode(ctx, &v1.SplitVnodeRequest{Vnode: v.GetId(), Token: token, Nonce: token})
+				_, err := api.SplitVnode(ctx, &v1.SplitVnodeRequest{Vnode: &v.Id, Token: token, Nonce: token})
 				return err
 			})
 			return

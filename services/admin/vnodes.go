@@ -36,6 +36,9 @@ func (s *Service) ListVnodes(ctx context.Context, req *v1.ListVnodesRequest) (*v
 
 // SplitVnode starts a split of the given vnode.
 func (s *Service) SplitVnode(ctx context.Context, req *v1.SplitVnodeRequest) (*v1.SplitVnodeResponse, error) {
+	if req.Vnode == nil { // 0 is a valid ID, and a split cannot be undone
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "vnode is not set: want an ID from `malachi vnode list`")
+	}
 	source, err := parseVnodeID(req.GetVnode())
 	if err != nil {
 		return nil, err

@@ -68,7 +68,7 @@ func newVnodeList(std terminal.Streams) *cobra.Command {
 		Long: `List the vnodes (metadata shards). Each holds the topics whose names hash into
 its arc, from FIRST HASH to TOKEN. The new vnode of a split is "preparing", then
 "moving", then "active".`,
-		Args: cobra.NoArgs,
+		Args: flags.NoArgs,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -108,7 +108,7 @@ It needs feature level 5.`,
 			return nil, err
 		}
 		resp, err := askAgain(ctx, s, "split vnode", api.SplitVnode,
-			&v1.SplitVnodeRequest{Vnode: id, Token: *token, Nonce: rand.Text()})
+			&v1.SplitVnodeRequest{Vnode: &id, Token: *token, Nonce: rand.Text()})
 		return resp.GetVnode(), err
 	})
 }
@@ -118,7 +118,7 @@ func newVnodeAdd(std terminal.Streams) *cobra.Command {
 		Use: "add", Short: "Split the vnode with the most topics in half",
 		Long: `Add a vnode by splitting the one with the most topics at the middle of its arc.
 See "malachi vnode split".`,
-		Args: cobra.NoArgs,
+		Args: flags.NoArgs,
 	}
 	return withSplit(std, cmd, func(ctx context.Context, s *session.Session, _ []string) (*v1.Vnode, error) {
 		resp, err := askAgain(ctx, s, "add vnode", api.AddVnode, &v1.AddVnodeRequest{Nonce: rand.Text()})
@@ -197,7 +197,7 @@ func newVnodeCancel(std terminal.Streams) *cobra.Command {
 		Long: `Cancel the split in progress, and remove its new vnode. That is possible only
 while "malachi vnode list" shows the new vnode as "preparing". With the ID of
 the new vnode, the command is idempotent and never cancels a later split.`,
-		Args: cobra.MaximumNArgs(1),
+		Args: func(cmd *cobra.Command, args []string) error { return flags.NoArgs(cmd, args[min(1, len(args)):]) },
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		id, err := chooseSplit(cmd, args)

@@ -284,8 +284,8 @@ func (x *ListVnodesResponse) GetNextPageToken() string {
 
 type SplitVnodeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// ID of the vnode to split.
-	Vnode int32 `protobuf:"varint,1,opt,name=vnode,proto3" json:"vnode,omitempty"`
+	// Required. ID of the vnode to split.
+	Vnode *int32 `protobuf:"varint,1,opt,name=vnode,proto3,oneof" json:"vnode,omitempty"`
 	// The new vnode takes the hashes up to and including this one. Decimal, or hexadecimal with the
 	// prefix 0x. Empty means the middle of the arc.
 	Token string `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
@@ -327,8 +327,8 @@ func (*SplitVnodeRequest) Descriptor() ([]byte, []int) {
 }
 
 func (x *SplitVnodeRequest) GetVnode() int32 {
-	if x != nil {
-		return x.Vnode
+	if x != nil && x.Vnode != nil {
+		return *x.Vnode
 	}
 	return 0
 }
@@ -591,11 +591,12 @@ const file_malachi_v1_vnode_proto_rawDesc = "" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"g\n" +
 	"\x12ListVnodesResponse\x12)\n" +
 	"\x06vnodes\x18\x01 \x03(\v2\x11.malachi.v1.VnodeR\x06vnodes\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"U\n" +
-	"\x11SplitVnodeRequest\x12\x14\n" +
-	"\x05vnode\x18\x01 \x01(\x05R\x05vnode\x12\x14\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"d\n" +
+	"\x11SplitVnodeRequest\x12\x19\n" +
+	"\x05vnode\x18\x01 \x01(\x05H\x00R\x05vnode\x88\x01\x01\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\tR\x05token\x12\x14\n" +
-	"\x05nonce\x18\x03 \x01(\tR\x05nonce\"=\n" +
+	"\x05nonce\x18\x03 \x01(\tR\x05nonceB\b\n" +
+	"\x06_vnode\"=\n" +
 	"\x12SplitVnodeResponse\x12'\n" +
 	"\x05vnode\x18\x01 \x01(\v2\x11.malachi.v1.VnodeR\x05vnode\"'\n" +
 	"\x0fAddVnodeRequest\x12\x14\n" +
@@ -653,6 +654,7 @@ func file_malachi_v1_vnode_proto_init() {
 	}
 	file_malachi_v1_common_proto_init()
 	file_malachi_v1_vnode_proto_msgTypes[0].OneofWrappers = []any{}
+	file_malachi_v1_vnode_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
