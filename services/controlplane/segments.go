@@ -36,7 +36,8 @@ type Sealed struct {
 
 // SealSegment permanently sets the end of a segment. Only the seal protocol may call it. The caller
 // sets Nonce and reuses it on retries; zero times default to now. With storage.ErrConflict, the
-// result holds the seal that won. Other errors as OpenSegment.
+// result holds the seal that won, unless its entry is folded or removed. Other errors as
+// OpenSegment.
 func (c Segments) SealSegment(ctx context.Context, cmd metadata.SealSegment) (Sealed, error) {
 	if cmd.Time == 0 {
 		cmd.Time = c.core.now()

@@ -182,3 +182,16 @@ func TestOlderBuildStopsAtFoldedEntries(t *testing.T) {
 		t.Errorf("an import of a folded entry has level %d", got)
 	}
 }
+
+// A coordinator that was paused can propose a seal very late. "Not found" would tell the producer
+// that waits for it that the topic does not exist.
+func TestLateSealOfFoldedOrRemovedSegmentConflicts(t *testing.T) {
+	m, _ := evictedLog(t)
+	fold, _ := foldOf(t, ordersRange(m).Closed[:4]...)
+	must(t, m, fold)
+	late := seal("orders", 1, 1, 20, 99)
+	refused(t, m, late, OutcomeConflict)
+	must(t, m, &AdvanceStart{TopicName: "orders", Topic: uid(1), Range: fold.Range, Start: 40, Time: 9000})
+	must(t, m, &ForgetSegments{TopicName: "orders", Topic: uid(1), Range: fold.Range, BeforeSeq: 4})
+	refused(t, m, late, OutcomeConflict)
+}

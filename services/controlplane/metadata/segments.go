@@ -123,6 +123,12 @@ func (s *state) sealSegment(c *SealSegment) Result {
 		return refused
 	}
 	seg := r.Segment(c.Segment.Seq)
+	if seg == nil && c.Segment.Seq < r.NextSegment {
+		return Result{
+			Outcome: OutcomeConflict, UID: t.UID, MetaVersion: t.MetaVersion,
+			Detail: "the segment is sealed, and has been folded or removed",
+		}
+	}
 	if seg == nil {
 		return Result{Outcome: OutcomeNotFound, UID: t.UID, MetaVersion: t.MetaVersion, Detail: "no such segment"}
 	}
