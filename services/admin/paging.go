@@ -3,6 +3,7 @@ package admin
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"sort"
 	"strings"
@@ -11,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/page"
 )
 
 // selectPage returns the requested page of a list that is sorted by key, or the whole list if p is
@@ -64,6 +66,8 @@ func selectSegments(
 				for i := from; i < folded.Len() && len(of) <= size; i++ {
 					of = append(of, folded.At(i))
 				}
+			} else if _, bad := errors.AsType[*page.Error](err); bad && seg.DeleteTime() != 0 {
+				continue // its segments have expired, so the page is not rebuilt
 			} else if len(of) > 0 { // the next request reports it
 				return of, rpc.PageToken("s:"+within, key(of[len(of)-1])), nil
 			} else {

@@ -153,3 +153,18 @@ func TestSegmentPagesIncludeFoldedSegments(t *testing.T) {
 		}
 	}
 }
+
+// The page of an expired entry is not rebuilt, so it must not fail listings until the entry is
+// removed.
+func TestSegmentPagesSkipExpiredEntryWithBadPage(t *testing.T) {
+	r := &metadata.Range{ID: storage.RangeID{Topic: storage.TopicUID{1}}, State: metadata.RangeActive}
+	folded := metadata.NewFolded(r.ID, page.Ref{Last: 1}, 0, &metadata.Place{}, []page.Entry{{}, {Seq: 1}})
+	kept := &metadata.Segment{ID: storage.SegmentID{Range: r.ID, Seq: 2}}
+	r.Closed = []*metadata.Segment{folded.With(metadata.Details{Folded: folded.Folded(), DeleteTime: 1}), kept}
+	topic := metadata.Topic{UID: r.ID.Topic}.WithRecoveredRanges([]*metadata.Range{r}, 1)
+	missing := func(context.Context, *metadata.Segment) (metadata.Page, error) { return metadata.Page{}, &page.Error{} }
+	got, next, err := selectSegments(t.Context(), &v1.PageRequest{}, topic, missing)
+	if err != nil || next != "" || !slices.Equal(got, []*metadata.Segment{kept}) {
+		t.Errorf("listed %v, next page %q: %v", got, next, err)
+	}
+}
