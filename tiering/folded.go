@@ -49,7 +49,9 @@ func (p *planner) findSizeCutoff() (oldest *Segment) {
 func (p *planner) expandFront(r int, front []int) bool {
 	segs := p.in.Ranges[r].Segments
 	var parts []Segment
-	if p.in.ReadPage != nil {
+	// Expiry by size needs the order across all ranges, so it cannot proceed range by range.
+	postponed := p.in.MaxPages > 0 && p.pages >= p.in.MaxPages && p.isTooOld(&segs[front[r]])
+	if p.in.ReadPage != nil && !postponed {
 		parts = p.in.ReadPage(p.segmentID(segmentRef{r, &segs[front[r]]}))
 	}
 	if len(parts) == 0 {
@@ -57,6 +59,7 @@ func (p *planner) expandFront(r int, front []int) bool {
 		return false
 	}
 	p.in.Ranges[r].Segments, front[r] = slices.Concat(parts, segs[front[r]+1:]), 0
+	p.pages++
 	p.skipEmpty(r, front)
 	return true
 }

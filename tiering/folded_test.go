@@ -133,3 +133,25 @@ func TestEvictionsForFolding(t *testing.T) {
 		}
 	}
 }
+
+// Ranges that seal together also expire together. An unreadable page does not use up the limit.
+func TestExpiryByAgeReadsALimitedNumberOfPages(t *testing.T) {
+	in := Input{
+		Now: 10, ClockTrusted: true, Policy: Policy{Resolved: true, RetentionAge: Max[time.Duration](5)}, MaxPages: 2,
+	}
+	for r := range uint32(10) {
+		in.Ranges = append(in.Ranges, Range{
+			ID: storage.RangeID{Seq: r}, Segments: []Segment{{End: 2, SealTime: 1, Tiered: true, Folded: Folded{2, 9}}},
+		})
+	}
+	reads := 0
+	in.ReadPage = func(storage.SegmentID) []Segment {
+		if reads++; reads == 1 {
+			return nil
+		}
+		return []Segment{{End: 1, SealTime: 1, Tiered: true}, {Seq: 1, Base: 1, End: 2, SealTime: 9, Tiered: true}}
+	}
+	if got := Make(in).Actions; reads != 3 || len(got) != 2 {
+		t.Errorf("%d pages read for %v", reads, got)
+	}
+}

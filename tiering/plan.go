@@ -117,6 +117,9 @@ type Input struct {
 	// only if some, but not all, of them may expire. Without them, nothing that depends on them
 	// expires. It may be nil.
 	ReadPage func(storage.SegmentID) []Segment
+	// MaxPages, if not 0, limits the pages that expiry by age holds in memory. The next plan
+	// continues with the other ranges.
+	MaxPages int
 	// KeepSmall, if not 0, enables evictions for folding: of small segments behind this many newer
 	// ones in their range unless the policy has a local retention, and see EvictAbove.
 	KeepSmall int
@@ -171,6 +174,7 @@ type planner struct {
 	expired map[storage.SegmentID]bool
 	totals  map[storage.RangeID]Total
 	forFold map[*Segment]bool
+	pages   int // read so far
 	out     []Action
 	why     map[storage.SegmentID]string
 }

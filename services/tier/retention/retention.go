@@ -136,6 +136,10 @@ func (s *Service) enforceRetention(ctx context.Context, t *metadata.Topic) error
 	return errors.Join(planErr, s.pruneIfNearSegmentLimit(ctx, t))
 }
 
+// maxPagesPerPlan is half of the page cache, so that both plans and the split of a folded entry
+// share one download. Each expiry triggers the next scan.
+const maxPagesPerPlan = 64
+
 // planDeletions returns the actions that are due and the topic that they refer
 // to. A plan that deletes anything is made again after linearizable reads: the
 // policy may have been relaxed, or the topic bound to another one (INV-C15).
@@ -144,7 +148,7 @@ func (s *Service) planDeletions(ctx context.Context, t *metadata.Topic) (*metada
 	deletes := func(a tiering.Action) bool { return a.Kind == tiering.Evict || a.Kind == tiering.Advance }
 	plan := func(t *metadata.Topic) (tiering.Plan, error) {
 		in := s.topics.Input(t, s.topics.Policy(t))
-		in.Terse = true
+		in.Terse, in.MaxPages = true, maxPagesPerPlan
 		return makePlan(ctx, t, in, s.deps.Fold.ReadPage)
 	}
 	if cached, err := plan(t); !slices.ContainsFunc(cached.Actions, deletes) {
