@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
@@ -435,5 +436,41 @@ func TestFoldedTopicIsMoved(t *testing.T) {
 		deleteKeysWith(t, w.store, tiering.SegmentPrefix(cluster))
 		deleteKeysWith(t, w.store, allPages)
 		report(a.describeSegments(w, w.orders.UID))
+	})
+}
+
+// Segments that cannot be copied are not folded again, so they must not use up the topic's entries.
+func TestAdoptLeavesRoomForWrites(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newBackupTwin(t, true)
+		m := newest(t, w.store, w.orders.UID)
+		r := &m.Ranges[0]
+		for range metadata.MaxSegments * 9 / 10 { // holes, as an earlier restore leaves them
+			base := r.SealedEnd.Next()
+			r.SealedEnd++
+			r.Segments = append(r.Segments, manifest.Segment{
+				Seq: r.NextSegment, State: manifest.SegmentSealed, Base: base, End: r.SealedEnd, SealTime: 1,
+				Loss: &manifest.Loss{From: base},
+			})
+			r.NextSegment++
+		}
+		m.MetaVersion++
+		if err := manifest.Write(t.Context(), w.store, m); err != nil {
+			t.Fatal(err)
+		}
+		b := w.startRestoring(8, map[string]*memstore.Store{"mem:/old": w.store})
+		defer b.kill()
+		if _, err := b.service.Restore.Topic(t.Context(), "mem:/old", cluster, m.UID, restore.Options{}); err != nil {
+			t.Fatal(err)
+		}
+		deleteKeysWith(t, w.store, objectOfSeq5)
+		before := b.record(m.UID).Segments()
+		var last restore.Adopted
+		err := b.service.Restore.Adopt(t.Context(), "orders", func(a restore.Adopted) { last = a })
+		now := b.record(m.UID).Segments()
+		if !errors.Is(err, storage.ErrTooLarge) || now > before || last.Segments != 1 {
+			t.Errorf("%d entries became %d, and %d segments were copied: %v", before, now, last.Segments, err)
+		}
 	})
 }

@@ -39,7 +39,8 @@ func (s *Service) needsSource(was *metadata.Segment) bool {
 // Adopt copies a restored topic's objects into this cluster's bucket, so that the topic no longer
 // depends on its source. It can be resumed, and skips corrupt or missing objects. Errors:
 // storage.ErrTopicNotFound, ErrInvalid (no destination bucket), ErrConflict (tiering is paused, or
-// a concurrent adoption), ErrCorrupt (objects were skipped), ErrUnavailable.
+// a concurrent adoption), ErrCorrupt (objects were skipped), ErrTooLarge (folded segments were
+// skipped, because the topic has too many entries), ErrUnavailable.
 func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)) error {
 	t, err := s.deps.ControlPlane.ReadTopic(ctx, name)
 	if err == nil {
@@ -75,8 +76,8 @@ func (s *Service) Adopt(ctx context.Context, name string, progress func(Adopted)
 		}
 	}
 	if a.firstSkipped != nil {
-		return fmt.Errorf("adopt topic %s: %d of %d segments were not copied because their objects are corrupt or "+
-			"missing; the first: %w", name, a.skipped, total, a.firstSkipped)
+		return fmt.Errorf("adopt topic %s: %d of %d segments were not copied; the first: %w",
+			name, a.skipped, total, a.firstSkipped)
 	}
 	return nil
 }
@@ -124,7 +125,7 @@ func (a *adoption) adoptRange(ctx context.Context, id storage.RangeID) error {
 		}
 		err := step(ctx, seg)
 		switch {
-		case errors.Is(err, storage.ErrCorrupt):
+		case errors.Is(err, storage.ErrCorrupt), seg.Folded() != nil && errors.Is(err, storage.ErrTooLarge):
 			a.log.ErrorContext(ctx, "an object of a restored topic cannot be copied",
 				"segment", seg.ID.String(), "bucket", seg.Place().Bucket, "error", err)
 			a.skipped += countObjects(seg)
@@ -152,9 +153,17 @@ func (a *adoption) copyObject(ctx context.Context, seg *metadata.Segment) error 
 	return nil
 }
 
+// maxAdoptEntries stops the unfolding before a topic has no room for new segments. Entries pile up
+// if their objects cannot be copied, or if folding falls behind.
+const maxAdoptEntries = metadata.MaxSegments * 9 / 10
+
 // unfoldNext unfolds the first segments of a folded entry, from their footers if its page is lost.
 // It succeeds if the entry has changed, whoever changed it.
 func (a *adoption) unfoldNext(ctx context.Context, folded *metadata.Segment) error {
+	if now := cmp.Or(a.topics.Active(a.t.UID), a.t); now.Segments() >= maxAdoptEntries {
+		return fmt.Errorf("the topic has %d metadata entries, too many to unfold more; retry once the copied "+
+			"segments are folded, or trim those that cannot be copied: %w", now.Segments(), storage.ErrTooLarge)
+	}
 	t, err := a.deps.Fold.Unfold(ctx, a.t, folded.ID, fold.MaxUnfold)
 	if err == nil {
 		a.t = t
