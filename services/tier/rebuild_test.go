@@ -96,6 +96,26 @@ func TestRebuildKeepsSegmentsWithoutObjects(t *testing.T) {
 	})
 }
 
+func TestRebuildIsRetriedSoonAfterAnOutage(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newBackupTwin(t, true)
+		defer w.killAll()
+		b := w.brokers[brokerB]
+		b.start()
+		deleteKeysWith(t, w.store, pageOfSeq5)
+		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.List})
+		b.unreadablePages(w.orders)
+		if pass(10 * time.Second); len(b.unreadablePages(w.orders)) != 1 {
+			t.Fatal("the page was rebuilt without a listing")
+		}
+		w.store.Heal()
+		if pass(time.Minute); len(b.unreadablePages(w.orders)) > 0 {
+			t.Error("the page is not rebuilt a minute after the outage")
+		}
+	})
+}
+
 // A page has more entries than a command. The repair is interrupted after its first one.
 func TestRebuildOfALargePageResumes(t *testing.T) {
 	const count = 2*fold.MaxUnfold + 10

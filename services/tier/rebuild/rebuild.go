@@ -31,8 +31,11 @@ import (
 const (
 	// pollInterval is how often a broker looks at the bad pages that it has found.
 	pollInterval = 5 * time.Second
-	// retryInterval is the time between two repairs of one page.
+	// retryInterval is the time between two repairs of a page whose objects are missing too, or
+	// whose topic has too many entries.
 	retryInterval = 10 * time.Minute
+	// transientRetryInterval applies after other failures, such as an outage or an election.
+	transientRetryInterval = 30 * time.Second
 	// repairTimeout limits one repair, because the others wait for it.
 	repairTimeout = 10 * time.Minute
 	// maxEntries stops repairs before a topic has no room for new segments. Folding makes room
@@ -51,23 +54,23 @@ type Service struct {
 
 // Run repairs pages until ctx is done, except while tiering is paused.
 func (s *Service) Run(ctx context.Context) {
-	tried := map[string]time.Time{} // by key
+	retryAt := map[string]time.Time{} // by key
 	for pause.For(ctx, pollInterval) == nil {
-		maps.DeleteFunc(tried, func(_ string, at time.Time) bool { return time.Since(at) >= retryInterval })
+		maps.DeleteFunc(retryAt, func(_ string, at time.Time) bool { return time.Until(at) <= 0 })
 		due := map[string]bool{}
 		for _, bad := range s.Buckets.BadPages() {
-			if tried[bad.Key].IsZero() {
+			if retryAt[bad.Key].IsZero() {
 				due[bad.Key] = true
 			}
 		}
 		if len(due) > 0 {
-			s.repairPages(ctx, due, tried)
+			s.repairPages(ctx, due, retryAt)
 		}
 	}
 }
 
-// repairPages repairs the folded entries of the pages that are due, and notes the time in tried.
-func (s *Service) repairPages(ctx context.Context, due map[string]bool, tried map[string]time.Time) {
+// repairPages repairs the folded entries of the pages that are due, and schedules retries.
+func (s *Service) repairPages(ctx context.Context, due map[string]bool, retryAt map[string]time.Time) {
 	for t := range s.Topics.All() {
 		for seg := range topics.SealedSegments(t) {
 			if seg.Folded() == nil || seg.DeleteTime() != 0 || !due[s.Buckets.PageKey(seg)] {
@@ -76,8 +79,13 @@ func (s *Service) repairPages(ctx context.Context, due map[string]bool, tried ma
 			if ctx.Err() != nil || s.Topics.Paused() {
 				return
 			}
-			tried[s.Buckets.PageKey(seg)] = time.Now()
-			if err := s.Repair(ctx, t, seg); err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
+			err := s.Repair(ctx, t, seg)
+			wait := transientRetryInterval
+			if errors.Is(err, storage.ErrCorrupt) || errors.Is(err, storage.ErrTooLarge) {
+				wait = retryInterval
+			}
+			retryAt[s.Buckets.PageKey(seg)] = time.Now().Add(wait)
+			if err != nil && ctx.Err() == nil && !errors.Is(err, storage.ErrConflict) {
 				s.Logger.WarnContext(ctx, "failed to rebuild a page; will retry", "topic", t.Name, "error", err)
 			}
 		}
