@@ -16,7 +16,7 @@ import (
 // pureImports lists what a state machine may import: no clock, I/O or randomness.
 var pureImports = map[string]bool{
 	"bufio": true, "bytes": true, "cmp": true, "encoding/base64": true, "encoding/binary": true, "encoding/hex": true,
-	"errors": true, "fmt": true, "hash": true, "hash/crc32": true, "io": true,
+	"crypto/sha256": true, "errors": true, "fmt": true, "hash": true, "hash/crc32": true, "io": true,
 	"iter": true, "maps": true, "math": true, "math/bits": true, "slices": true, "sort": true, "strconv": true,
 	"strings": true, "unicode/utf8": true, "unique": true, "time": true, // for durations: see pureTime
 	"github.com/cespare/xxhash/v2": true, "github.com/google/btree": true, "google.golang.org/protobuf/proto": true,
@@ -26,6 +26,7 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/storage/frontier":               true,
 	"github.com/malachilog/malachi/storage/group":                  true,
 	"github.com/malachilog/malachi/tiering":                        true,
+	"github.com/malachilog/malachi/tiering/page":                   true,
 }
 
 // pureTime lists the names in package time that do not read the clock.
@@ -74,7 +75,8 @@ func impurities(f *ast.File) []string {
 func TestStateMachinesArePure(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M2")
-	for _, dir := range []string{"metadata", "root", "../../storage/frontier", "../../storage/group"} {
+	pure := []string{"metadata", "root", "../../storage/frontier", "../../storage/group", "../../tiering/page"}
+	for _, dir := range pure {
 		names, err := filepath.Glob(filepath.Join(dir, "*.go"))
 		if err != nil {
 			t.Fatal(err)
