@@ -7,6 +7,7 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
+	"strings"
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
@@ -122,7 +123,8 @@ func (s *Splitter) Advance(ctx context.Context, target uint32) (bool, error) {
 	if done == nil || err != nil {
 		return false, err
 	}
-	s.deps.Logger.InfoContext(ctx, "vnode split advanced", "vnode", target, "step", fmt.Sprintf("%T", done))
+	_, name, _ := strings.Cut(fmt.Sprintf("%T", done), ".")
+	s.deps.Logger.InfoContext(ctx, "vnode split advanced", "vnode", target, "step", name)
 	return true, nil
 }
 
