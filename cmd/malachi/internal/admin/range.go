@@ -40,7 +40,7 @@ With --blocked and no topic, list all ranges that are not accepting writes, with
 the cause. Exit code 6 means that some metadata shards did not respond, so the
 list may be incomplete.`,
 		Example: "  malachi range list orders\n  malachi range list --blocked",
-		Args:    cobra.MaximumNArgs(1), ValidArgsFunction: session.CompleteTopic,
+		Args:    flags.ArgsBetween(0, 1), ValidArgsFunction: session.CompleteTopic,
 	}
 	blocked := cmd.Flags().Bool("blocked", false, "list only ranges that are not accepting writes")
 	all := cmd.Flags().Bool("all", false, "include sealed ranges")

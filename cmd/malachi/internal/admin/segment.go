@@ -125,7 +125,7 @@ Both flags are refused while a broker with a replica is offline. Restart that
 broker, or decommission it if its disk is permanently lost.`,
 		Example: "  malachi segment resolve orders 5f…/0000000000000000-0/3\n" +
 			"  malachi segment resolve orders 5f…/0000000000000000-0/3 --lost-from 1200",
-		Args: cobra.ExactArgs(2),
+		Args: flags.ArgsBetween(2, 2),
 	}
 	cmd.Flags().Var(flags.Count(&lostFrom, 0), "lost-from", "first lost `OFFSET` of a sealed segment")
 	cmd.Flags().BoolVar(&giveUp, "give-up", false,

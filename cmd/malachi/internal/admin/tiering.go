@@ -83,7 +83,7 @@ acknowledged record. Missing objects are uploaded again from local copies.
 
 Exit code 6 means that --timeout expired, or that a topic made no progress for
 30 minutes.`,
-		Args: cobra.MaximumNArgs(1),
+		Args: flags.ArgsBetween(0, 1),
 	}
 	cmd.Flags().Var(flags.Duration(&most, 0),
 		"timeout", "total `TIME` limit, such as 10m; 0 waits while there is progress")
@@ -213,7 +213,7 @@ func newTieringReclaim(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "reclaim [BUCKET-URL]",
 		Short: "Take a bucket back from a clone of this cluster",
-		Args:  cobra.MaximumNArgs(1),
+		Args:  flags.ArgsBetween(0, 1),
 		Long: `Resume writing to a bucket that a clone of this cluster has claimed, for example
 during a test of disk snapshots.
 
@@ -237,7 +237,7 @@ records. In the latter case, configure another bucket or prefix.`,
 func newTieringMove(std terminal.Streams) *cobra.Command {
 	req := &v1.MoveBucketRequest{}
 	cmd := &cobra.Command{
-		Use: "move FROM-URL TO-URL", Short: "Record a bucket's new URL", Args: cobra.ExactArgs(2),
+		Use: "move FROM-URL TO-URL", Short: "Record a bucket's new URL", Args: flags.ArgsBetween(2, 2),
 		Long: `Record that a bucket has a new path, endpoint or provider. This copies nothing:
 pause tiering, copy the whole bucket, run this command, then resume.
 
@@ -558,7 +558,7 @@ func newRestoreAdopt(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:               "adopt [TOPIC]",
 		Short:             "Copy restored topics into this cluster's own bucket",
-		Args:              cobra.MaximumNArgs(1),
+		Args:              flags.ArgsBetween(0, 1),
 		ValidArgsFunction: session.CompleteTopic,
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {

@@ -63,6 +63,19 @@ func NoArgs(_ *cobra.Command, args []string) error {
 	return nil
 }
 
+// ArgsBetween requires least to most arguments. Cobra's validators give the wrong exit code.
+func ArgsBetween(least, most int) cobra.PositionalArgs {
+	return func(cmd *cobra.Command, args []string) error {
+		switch {
+		case len(args) < least:
+			return exit.Usage("an argument is missing: %s", cmd.UseLine())
+		case len(args) > most:
+			return exit.Usage("%q is not expected here: %s", args[most], cmd.UseLine())
+		}
+		return nil
+	}
+}
+
 // SomeArgs requires at least one argument.
 func SomeArgs(what string) cobra.PositionalArgs {
 	return func(cmd *cobra.Command, args []string) error {
