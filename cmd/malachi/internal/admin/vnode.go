@@ -197,7 +197,7 @@ func newVnodeCancel(std terminal.Streams) *cobra.Command {
 		Long: `Cancel the split in progress, and remove its new vnode. That is possible only
 while "malachi vnode list" shows the new vnode as "preparing". With the ID of
 the new vnode, the command is idempotent and never cancels a later split.`,
-		Args: flags.OptionalArg,
+		Args: flags.ArgsBetween(0, 1),
 	}
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		id, err := chooseSplit(cmd, args)

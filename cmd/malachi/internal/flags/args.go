@@ -99,11 +99,6 @@ func OneArg(what string) cobra.PositionalArgs {
 	}
 }
 
-// OptionalArg allows one argument or none.
-func OptionalArg(cmd *cobra.Command, args []string) error {
-	return NoArgs(cmd, args[min(1, len(args)):])
-}
-
 // Pairs parses the key=value arguments of a flag.
 func Pairs(flag string, words []string) ([][2]string, error) {
 	var out [][2]string

@@ -261,7 +261,7 @@ whole data directory and rebuild every damaged footer.
 Intact files, open segments and files with a damaged batch are not changed. Exit
 code 8 means that damage remains, and 78 that a broker is using the directory.`,
 		Example: "  malachi segment rebuild-index --data malachi-data",
-		Args:    flags.OptionalArg,
+		Args:    flags.ArgsBetween(0, 1),
 	}
 	dataFlag(cmd, &data)
 	cmd.RunE = func(_ *cobra.Command, args []string) (err error) {
