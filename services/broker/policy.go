@@ -2,6 +2,7 @@ package broker
 
 import (
 	"context"
+
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"

@@ -101,14 +101,13 @@ func (h *producerHistory) loadLastTable(
 	ctx context.Context, entries []*metadata.Segment, before uint32, now storage.Time,
 ) (*producers.Table, error) {
 	for _, seg := range slices.Backward(entries) {
-		folded := seg.Folded() != nil && seg.Folded().Segments > 0
 		switch {
-		case seg.ID.Seq >= before || !seg.HasData() && !folded:
+		case seg.ID.Seq >= before || seg.CountWithData() == 0:
 		case seg.CreateTime == 0, seg.DeleteTime() != 0,
 			now-seg.SealTime > storage.Time(max(minDedupWindow, h.cfg.ProducerExpiry)):
 			// Restored, deleted or too old.
 			return producers.NewTable(), nil
-		case folded: // the newest segment is never folded, but it can be declared lost
+		case seg.Folded() != nil: // the newest segment is never folded, but it can be declared lost
 			p, err := h.deps.ReadFolded(ctx, seg)
 			if err != nil {
 				return nil, err

@@ -50,6 +50,17 @@ func (s *Segment) Count() int {
 	return 1
 }
 
+// CountWithData is like Count, but only for segments that have data.
+func (s *Segment) CountWithData() int {
+	if f := s.Folded(); f != nil {
+		return int(f.Segments)
+	}
+	if s.HasData() {
+		return 1
+	}
+	return 0
+}
+
 // CountSegments is like Len, but counts each segment of a folded entry.
 func (r *Range) CountSegments() int {
 	n := r.Len()

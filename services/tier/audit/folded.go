@@ -1,6 +1,7 @@
 package audit
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"maps"
@@ -158,21 +159,18 @@ func (s *Service) FindMissingPage(ctx context.Context, t *metadata.Topic) error 
 		}
 		wanted[at][s.buckets.PageKey(entry)] = entry
 	}
-	var faults []error
+	var first error
 	for at, pages := range wanted {
 		if err := removeListed(ctx, at.b, at.prefix, pages, nil); err != nil {
 			return err
 		}
 		for _, entry := range pages {
 			if _, err := s.buckets.CheckPage(ctx, entry); errors.Is(err, storage.ErrCorrupt) {
-				faults = append(faults, err)
+				first = cmp.Or(first, err)
 			} else if err != nil {
 				return err
 			}
 		}
 	}
-	if len(faults) > 0 {
-		return faults[0]
-	}
-	return nil
+	return first
 }

@@ -71,9 +71,7 @@ func canShare(a, b *metadata.Segment) bool {
 		(!hasData(a) || !hasData(b) || (a.CreateTime == 0) == (b.CreateTime == 0))
 }
 
-func hasData(seg *metadata.Segment) bool {
-	return seg.HasData() || seg.Folded() != nil && seg.Folded().Segments > 0
-}
+func hasData(seg *metadata.Segment) bool { return seg.CountWithData() > 0 }
 
 // placeOf returns the location of a planned run's objects.
 func placeOf(run []*metadata.Segment) *metadata.Place {

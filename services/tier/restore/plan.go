@@ -1,6 +1,7 @@
 package restore
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
 
@@ -284,10 +285,7 @@ func (p *planner) appendUnlisted(r *manifest.Range, end storage.End) storage.End
 			more = append(more, o)
 		}
 	}
-	slices.SortFunc(
-		more,
-		func(a, b rebuild.Object) int { return int(int64(a.Name.Segment.Seq) - int64(b.Name.Segment.Seq)) },
-	)
+	slices.SortFunc(more, func(a, b rebuild.Object) int { return cmp.Compare(a.Name.Segment.Seq, b.Name.Segment.Seq) })
 	for _, o := range more {
 		seq, last := o.Name.Segment.Seq, int64(-1)
 		if n := len(r.Segments); n > 0 {

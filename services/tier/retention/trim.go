@@ -93,11 +93,7 @@ func (p *rangeTrim) take(seg *metadata.Segment, before storage.Time) bool {
 	if seg.SealTime >= before {
 		return false
 	}
-	segments := 1
-	if f := seg.Folded(); f != nil {
-		segments = int(f.Segments)
-	}
-	p.Segments += segments
+	p.Segments += max(1, seg.CountWithData()) // a lost segment has offsets but no data
 	p.Bytes += seg.DataBytes
 	p.Offsets += uint64(seg.End.Next() - seg.Base)
 	p.start = seg.End.Next()
