@@ -122,6 +122,7 @@ func (b *Broker) wireAPI() {
 			Router:  b.router,
 			API:     b.apiURLOf,
 			Servers: b.listAPIURLs,
+			Level:   func() storage.Level { return b.cp.CachedState().Level },
 			Observe: b.telemetry.Produced,
 			Trace:   traceWrite,
 		}),

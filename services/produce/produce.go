@@ -61,7 +61,9 @@ type Deps struct {
 	// they are nil, responses carry no routing hints.
 	API     func(storage.BrokerID) string
 	Servers func() []string
-	Now     func() time.Time
+	// Level, if not nil, returns the cluster's feature level.
+	Level func() storage.Level
+	Now   func() time.Time
 	// Observe, if not nil, is called per batch with its topic, records, bytes, outcome ("ok" or a
 	// Reason), and how long its request took.
 	Observe func(topic storage.TopicUID, records, bytes int, outcome string, took time.Duration)
@@ -144,6 +146,9 @@ func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.
 	out := &v1.GetRoutesResponse{TopicUid: t.UID.String(), MetaVersion: t.MetaVersion}
 	if s.deps.Servers != nil {
 		out.Servers = s.deps.Servers()
+	}
+	if s.deps.Level != nil {
+		out.Level = uint32(s.deps.Level())
 	}
 	for _, r := range t.Owners() {
 		out.Routes = append(out.Routes, &v1.Route{

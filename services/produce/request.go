@@ -1,9 +1,11 @@
 package produce
 
 import (
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"unicode/utf8"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -12,18 +14,34 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
+// Bounds of the length of ProduceRequest.producer, in characters.
+const (
+	minProducerLength = 16
+	maxProducerLength = 128
+)
+
 // parseRequest validates a request and converts it to writes. One invalid record or batch rejects
 // the whole request before anything is appended.
 func (s *Service) parseRequest(t *metadata.Topic, req *v1.ProduceRequest) ([]*write, error) {
+	idempotent := req.GetProducer() != "" || req.GetSequence() != 0
 	switch {
 	case len(req.GetRecords()) > 0 && len(req.GetBatches()) > 0:
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "send either records or batches, not both")
+	case len(req.GetBatches()) > 0 && idempotent:
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"producer and sequence apply only to records: a batch has its own in its header")
 	case len(req.GetBatches()) > 0:
 		return fromBatches(req.GetBatches())
-	case len(req.GetRecords()) > 0:
-		return fromRecords(t, req.GetRecords(), storage.Time(s.deps.Now().UnixNano()))
+	case len(req.GetRecords()) == 0:
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "the request has no records")
+	case len(req.GetRecords()) > storage.MaxBatchRecords:
+		return nil, storage.LimitRecords.Exceeded(len(req.GetRecords()))
 	}
-	return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "the request has no records")
+	now := storage.Time(s.deps.Now().UnixNano())
+	if idempotent {
+		return fromIdempotentRecords(req, now)
+	}
+	return fromRecords(t, req.GetRecords(), now)
 }
 
 func fromBatches(batches [][]byte) ([]*write, error) {
@@ -67,9 +85,6 @@ func wrapBatchError(i int, err error) error {
 // fromRecords builds one batch per range, ordered by each range's first record. All keyless records
 // of a request go to one random position.
 func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*write, error) {
-	if len(records) > storage.MaxBatchRecords {
-		return nil, storage.LimitRecords.Exceeded(len(records))
-	}
 	keyless := storage.Position(rand.Uint64())
 	var writes []*write
 	builders := map[storage.RangeID]*builder{}
@@ -98,11 +113,40 @@ func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*
 		b.write.indexes = append(b.write.indexes, int32(i))
 	}
 	for _, b := range builders {
-		if err := b.buildBatch(); err != nil {
+		if err := b.buildBatch(batch.Options{Codec: batch.CodecNone}); err != nil {
 			return nil, err
 		}
 	}
 	return writes, nil
+}
+
+// fromIdempotentRecords builds one batch for the whole request, which is then split by range like
+// an SDK's. Batches that were built per range under one sequence could meet in a merged range,
+// where the second would be dropped as a duplicate.
+func fromIdempotentRecords(req *v1.ProduceRequest, now storage.Time) ([]*write, error) {
+	if n := utf8.RuneCountInString(req.GetProducer()); n < minProducerLength || n > maxProducerLength {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"producer has %d characters: use a random string of %d to %d, such as a UUID",
+			n, minProducerLength, maxProducerLength)
+	}
+	// Consumers can see the ID. The hash keeps them from sending records under it.
+	sum := sha256.Sum256([]byte(req.GetProducer()))
+	options := batch.Options{Codec: batch.CodecS2, Producer: storage.ProducerID(sum[:16]), Sequence: req.GetSequence()}
+	keyless := batch.KeylessPosition(options.Producer, options.Sequence)
+	b := builder{write: &write{}}
+	for i, r := range req.GetRecords() {
+		rec, err := rpc.RecordFrom(r, now)
+		if err != nil {
+			return nil, rpc.InRecord(i, err)
+		}
+		if err := b.Add(&rec, keyless); err != nil {
+			return nil, wrapRecordError(i, err)
+		}
+	}
+	if err := b.buildBatch(options); err != nil {
+		return nil, err
+	}
+	return []*write{b.write}, nil
 }
 
 // builder builds the batch of one write.
@@ -111,8 +155,8 @@ type builder struct {
 	write *write
 }
 
-func (b *builder) buildBatch() (err error) {
-	if b.write.data, err = b.Build(nil, batch.Options{Codec: batch.CodecNone}); err != nil {
+func (b *builder) buildBatch(options batch.Options) (err error) {
+	if b.write.data, err = b.Build(nil, options); err != nil {
 		return err
 	}
 	b.write.header, err = batch.ParseHeader(b.write.data)
@@ -122,7 +166,7 @@ func (b *builder) buildBatch() (err error) {
 func wrapRecordError(i int, err error) error {
 	switch {
 	case errors.Is(err, batch.ErrFull):
-		err = fmt.Errorf("the records for one range make a %w", storage.LimitBatch.Exceeded(0))
+		err = fmt.Errorf("the records make a %w", storage.LimitBatch.Exceeded(0))
 	case !errors.Is(err, storage.ErrTooLarge):
 		err = rpc.Fail(v1.Reason_INVALID_RECORD, nil, "%v", err)
 	}

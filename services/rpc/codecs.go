@@ -127,8 +127,8 @@ func countFields(data []byte, produce bool) error {
 	if !produce {
 		return fields(data, storage.LimitFields, 0, nil)
 	}
-	return fields(data, storage.LimitRecords, 2, func(num protowire.Number, field []byte) error {
-		// Topic, allow_partial, and as many records as a batch may have.
+	return fields(data, storage.LimitRecords, 4, func(num protowire.Number, field []byte) error {
+		// Topic, allow_partial, producer, sequence, and as many records as a batch may have.
 		if num != 2 {
 			return nil
 		}

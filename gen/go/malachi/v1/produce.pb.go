@@ -26,14 +26,23 @@ type ProduceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Records for the broker to batch. Retries are not deduplicated. Set either `records` or
-	// `batches`.
+	// Records for the broker to batch. Retries are deduplicated only with `producer`. Set either
+	// `records` or `batches`.
 	Records []*Record `protobuf:"bytes,2,rep,name=records,proto3" json:"records,omitempty"`
 	// Encoded batches in Malachi's batch format, for SDKs.
 	Batches [][]byte `protobuf:"bytes,3,rep,name=batches,proto3" json:"batches,omitempty"`
 	// Succeed if any record is stored, and do not wait for blocked ranges. The caller must then check
 	// the `error` of every result. Requests with `batches` always behave this way.
-	AllowPartial  bool `protobuf:"varint,4,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
+	AllowPartial bool `protobuf:"varint,4,opt,name=allow_partial,json=allowPartial,proto3" json:"allow_partial,omitempty"`
+	// Makes a request with `records` idempotent: a resend with the same `producer` and `sequence`
+	// stores only the records that are missing. Use a random string of 16 to 128 characters, and a
+	// new one at each start of the program: different records under a sequence that was already used
+	// are dropped as duplicates. Send one request at a time per producer and topic, and resend it
+	// unchanged. Brokers below feature level 6 do not know this field; see `GetRoutesResponse.level`.
+	Producer string `protobuf:"bytes,5,opt,name=producer,proto3" json:"producer,omitempty"`
+	// Number of the request, with `producer`. It must increase with every new request, and may skip
+	// values.
+	Sequence      uint64 `protobuf:"varint,6,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -96,10 +105,25 @@ func (x *ProduceRequest) GetAllowPartial() bool {
 	return false
 }
 
+func (x *ProduceRequest) GetProducer() string {
+	if x != nil {
+		return x.Producer
+	}
+	return ""
+}
+
+func (x *ProduceRequest) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
+}
+
 type ProduceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// For `batches`: one result per batch, in order. For `records`: one result per set of records
-	// that went to the same range, ordered by first record.
+	// that went to the same range, ordered by first record. With `producer`: one result for the whole
+	// request, as for one batch.
 	Results       []*ProduceResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -148,7 +172,7 @@ type ProduceResult struct {
 	RecordCount int32 `protobuf:"varint,1,opt,name=record_count,json=recordCount,proto3" json:"record_count,omitempty"`
 	// Index in the request of the first record (records) or of the batch (batches).
 	Index int32 `protobuf:"varint,2,opt,name=index,proto3" json:"index,omitempty"`
-	// For `records`: the request indexes of all records that this result covers.
+	// For `records` without `producer`: the request indexes of all records that this result covers.
 	RecordIndexes []int32 `protobuf:"varint,3,rep,packed,name=record_indexes,json=recordIndexes,proto3" json:"record_indexes,omitempty"`
 	// Set if the append failed. Other results are not affected.
 	Error *ProduceError `protobuf:"bytes,4,opt,name=error,proto3" json:"error,omitempty"`
@@ -440,7 +464,11 @@ type GetRoutesResponse struct {
 	// Increases with every change to the topic.
 	MetaVersion uint64 `protobuf:"varint,3,opt,name=meta_version,json=metaVersion,proto3" json:"meta_version,omitempty"`
 	// Base URLs of all brokers, with those that appear offline last. Every broker serves every topic.
-	Servers       []string `protobuf:"bytes,4,rep,name=servers,proto3" json:"servers,omitempty"`
+	Servers []string `protobuf:"bytes,4,rep,name=servers,proto3" json:"servers,omitempty"`
+	// The cluster's feature level; 0 from brokers that predate this field. From level 6, every broker
+	// honors `ProduceRequest.producer`. Below it, a resend after an unknown outcome can create
+	// duplicates.
+	Level         uint32 `protobuf:"varint,5,opt,name=level,proto3" json:"level,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -501,6 +529,13 @@ func (x *GetRoutesResponse) GetServers() []string {
 		return x.Servers
 	}
 	return nil
+}
+
+func (x *GetRoutesResponse) GetLevel() uint32 {
+	if x != nil {
+		return x.Level
+	}
+	return 0
 }
 
 type Route struct {
@@ -608,12 +643,14 @@ var File_malachi_v1_produce_proto protoreflect.FileDescriptor
 const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\n" +
 	"\x18malachi/v1/produce.proto\x12\n" +
-	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"\x93\x01\n" +
+	"malachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\"\xcb\x01\n" +
 	"\x0eProduceRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n" +
 	"\arecords\x18\x02 \x03(\v2\x12.malachi.v1.RecordR\arecords\x12\x18\n" +
 	"\abatches\x18\x03 \x03(\fR\abatches\x12#\n" +
-	"\rallow_partial\x18\x04 \x01(\bR\fallowPartial\"F\n" +
+	"\rallow_partial\x18\x04 \x01(\bR\fallowPartial\x12\x1a\n" +
+	"\bproducer\x18\x05 \x01(\tR\bproducer\x12\x1a\n" +
+	"\bsequence\x18\x06 \x01(\x04R\bsequence\"F\n" +
 	"\x0fProduceResponse\x123\n" +
 	"\aresults\x18\x01 \x03(\v2\x19.malachi.v1.ProduceResultR\aresults\"\xd9\x02\n" +
 	"\rProduceResult\x12!\n" +
@@ -637,12 +674,13 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\amessage\x18\x02 \x01(\tR\amessage\x12/\n" +
 	"\x06detail\x18\x03 \x01(\v2\x17.malachi.v1.ErrorDetailR\x06detail\"(\n" +
 	"\x10GetRoutesRequest\x12\x14\n" +
-	"\x05topic\x18\x01 \x01(\tR\x05topic\"\x98\x01\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\"\xae\x01\n" +
 	"\x11GetRoutesResponse\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\tR\btopicUid\x12)\n" +
 	"\x06routes\x18\x02 \x03(\v2\x11.malachi.v1.RouteR\x06routes\x12!\n" +
 	"\fmeta_version\x18\x03 \x01(\x04R\vmetaVersion\x12\x18\n" +
-	"\aservers\x18\x04 \x03(\tR\aservers\"3\n" +
+	"\aservers\x18\x04 \x03(\tR\aservers\x12\x14\n" +
+	"\x05level\x18\x05 \x01(\rR\x05level\"3\n" +
 	"\x05Route\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\"8\n" +
 	"\bKeySlice\x12\x16\n" +

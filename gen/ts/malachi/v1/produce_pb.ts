@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/produce.proto.
  */
 export const file_malachi_v1_produce: GenFile = /*@__PURE__*/
-  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEibAoOUHJvZHVjZVJlcXVlc3QSDQoFdG9waWMYASABKAkSIwoHcmVjb3JkcxgCIAMoCzISLm1hbGFjaGkudjEuUmVjb3JkEg8KB2JhdGNoZXMYAyADKAwSFQoNYWxsb3dfcGFydGlhbBgEIAEoCCI9Cg9Qcm9kdWNlUmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLm1hbGFjaGkudjEuUHJvZHVjZVJlc3VsdCKBAgoNUHJvZHVjZVJlc3VsdBIUCgxyZWNvcmRfY291bnQYASABKAUSDQoFaW5kZXgYAiABKAUSFgoOcmVjb3JkX2luZGV4ZXMYAyADKAUSJwoFZXJyb3IYBCABKAsyGC5tYWxhY2hpLnYxLlByb2R1Y2VFcnJvchIvCgthcHBlbmRfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEQoJZHVwbGljYXRlGAYgASgIEg4KBnNlcnZlchgHIAEoCRImCgVwYXJ0cxgIIAMoCzIXLm1hbGFjaGkudjEuUHJvZHVjZVBhcnQSDgoGcmFuZ2VzGAkgASgFIn8KC1Byb2R1Y2VQYXJ0EhYKDnJlY29yZF9pbmRleGVzGAEgAygFEicKBWVycm9yGAIgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3ISLwoLYXBwZW5kX3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlYKDFByb2R1Y2VFcnJvchIMCgRjb2RlGAEgASgJEg8KB21lc3NhZ2UYAiABKAkSJwoGZGV0YWlsGAMgASgLMhcubWFsYWNoaS52MS5FcnJvckRldGFpbCIhChBHZXRSb3V0ZXNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJInAKEUdldFJvdXRlc1Jlc3BvbnNlEhEKCXRvcGljX3VpZBgBIAEoCRIhCgZyb3V0ZXMYAiADKAsyES5tYWxhY2hpLnYxLlJvdXRlEhQKDG1ldGFfdmVyc2lvbhgDIAEoBBIPCgdzZXJ2ZXJzGAQgAygJIiwKBVJvdXRlEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZSIpCghLZXlTbGljZRIOCgZwcmVmaXgYASABKA0SDQoFZGVwdGgYAiABKA0yowEKDlByb2R1Y2VTZXJ2aWNlEkIKB1Byb2R1Y2USGi5tYWxhY2hpLnYxLlByb2R1Y2VSZXF1ZXN0GhsubWFsYWNoaS52MS5Qcm9kdWNlUmVzcG9uc2USTQoJR2V0Um91dGVzEhwubWFsYWNoaS52MS5HZXRSb3V0ZXNSZXF1ZXN0Gh0ubWFsYWNoaS52MS5HZXRSb3V0ZXNSZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEikAEKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIPCgdiYXRjaGVzGAMgAygMEhUKDWFsbG93X3BhcnRpYWwYBCABKAgSEAoIcHJvZHVjZXIYBSABKAkSEAoIc2VxdWVuY2UYBiABKAQiPQoPUHJvZHVjZVJlc3BvbnNlEioKB3Jlc3VsdHMYASADKAsyGS5tYWxhY2hpLnYxLlByb2R1Y2VSZXN1bHQigQIKDVByb2R1Y2VSZXN1bHQSFAoMcmVjb3JkX2NvdW50GAEgASgFEg0KBWluZGV4GAIgASgFEhYKDnJlY29yZF9pbmRleGVzGAMgAygFEicKBWVycm9yGAQgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3ISLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhEKCWR1cGxpY2F0ZRgGIAEoCBIOCgZzZXJ2ZXIYByABKAkSJgoFcGFydHMYCCADKAsyFy5tYWxhY2hpLnYxLlByb2R1Y2VQYXJ0Eg4KBnJhbmdlcxgJIAEoBSJ/CgtQcm9kdWNlUGFydBIWCg5yZWNvcmRfaW5kZXhlcxgBIAMoBRInCgVlcnJvchgCIAEoCzIYLm1hbGFjaGkudjEuUHJvZHVjZUVycm9yEi8KC2FwcGVuZF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJWCgxQcm9kdWNlRXJyb3ISDAoEY29kZRgBIAEoCRIPCgdtZXNzYWdlGAIgASgJEicKBmRldGFpbBgDIAEoCzIXLm1hbGFjaGkudjEuRXJyb3JEZXRhaWwiIQoQR2V0Um91dGVzUmVxdWVzdBINCgV0b3BpYxgBIAEoCSJ/ChFHZXRSb3V0ZXNSZXNwb25zZRIRCgl0b3BpY191aWQYASABKAkSIQoGcm91dGVzGAIgAygLMhEubWFsYWNoaS52MS5Sb3V0ZRIUCgxtZXRhX3ZlcnNpb24YAyABKAQSDwoHc2VydmVycxgEIAMoCRINCgVsZXZlbBgFIAEoDSIsCgVSb3V0ZRIjCgVzbGljZRgBIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2UiKQoIS2V5U2xpY2USDgoGcHJlZml4GAEgASgNEg0KBWRlcHRoGAIgASgNMqMBCg5Qcm9kdWNlU2VydmljZRJCCgdQcm9kdWNlEhoubWFsYWNoaS52MS5Qcm9kdWNlUmVxdWVzdBobLm1hbGFjaGkudjEuUHJvZHVjZVJlc3BvbnNlEk0KCUdldFJvdXRlcxIcLm1hbGFjaGkudjEuR2V0Um91dGVzUmVxdWVzdBodLm1hbGFjaGkudjEuR2V0Um91dGVzUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.ProduceRequest
@@ -28,8 +28,8 @@ export type ProduceRequest = Message<"malachi.v1.ProduceRequest"> & {
   topic: string;
 
   /**
-   * Records for the broker to batch. Retries are not deduplicated. Set either `records` or
-   * `batches`.
+   * Records for the broker to batch. Retries are deduplicated only with `producer`. Set either
+   * `records` or `batches`.
    *
    * @generated from field: repeated malachi.v1.Record records = 2;
    */
@@ -49,6 +49,25 @@ export type ProduceRequest = Message<"malachi.v1.ProduceRequest"> & {
    * @generated from field: bool allow_partial = 4;
    */
   allowPartial: boolean;
+
+  /**
+   * Makes a request with `records` idempotent: a resend with the same `producer` and `sequence`
+   * stores only the records that are missing. Use a random string of 16 to 128 characters, and a
+   * new one at each start of the program: different records under a sequence that was already used
+   * are dropped as duplicates. Send one request at a time per producer and topic, and resend it
+   * unchanged. Brokers below feature level 6 do not know this field; see `GetRoutesResponse.level`.
+   *
+   * @generated from field: string producer = 5;
+   */
+  producer: string;
+
+  /**
+   * Number of the request, with `producer`. It must increase with every new request, and may skip
+   * values.
+   *
+   * @generated from field: uint64 sequence = 6;
+   */
+  sequence: bigint;
 };
 
 /**
@@ -64,7 +83,8 @@ export const ProduceRequestSchema: GenMessage<ProduceRequest> = /*@__PURE__*/
 export type ProduceResponse = Message<"malachi.v1.ProduceResponse"> & {
   /**
    * For `batches`: one result per batch, in order. For `records`: one result per set of records
-   * that went to the same range, ordered by first record.
+   * that went to the same range, ordered by first record. With `producer`: one result for the whole
+   * request, as for one batch.
    *
    * @generated from field: repeated malachi.v1.ProduceResult results = 1;
    */
@@ -97,7 +117,7 @@ export type ProduceResult = Message<"malachi.v1.ProduceResult"> & {
   index: number;
 
   /**
-   * For `records`: the request indexes of all records that this result covers.
+   * For `records` without `producer`: the request indexes of all records that this result covers.
    *
    * @generated from field: repeated int32 record_indexes = 3;
    */
@@ -269,6 +289,15 @@ export type GetRoutesResponse = Message<"malachi.v1.GetRoutesResponse"> & {
    * @generated from field: repeated string servers = 4;
    */
   servers: string[];
+
+  /**
+   * The cluster's feature level; 0 from brokers that predate this field. From level 6, every broker
+   * honors `ProduceRequest.producer`. Below it, a resend after an unknown outcome can create
+   * duplicates.
+   *
+   * @generated from field: uint32 level = 5;
+   */
+  level: number;
 };
 
 /**
