@@ -154,8 +154,12 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 	cd tools && npm ci --no-audit --no-fund --loglevel=error
 	@touch $@
 
+.tools/protoc-gen-py: tools/requirements.txt
+	python3 -m venv $@ && $@/bin/pip install -q -r $< || { rm -rf $@; exit 1; }
+	@touch $@
+
 .PHONY: generate
-generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go tools/node_modules/.bin/buf ## generate gen/ from proto/
+generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go .tools/protoc-gen-py tools/node_modules/.bin/buf ## generate gen/ from proto/
 	tools/node_modules/.bin/buf lint
 	tools/node_modules/.bin/buf generate
 

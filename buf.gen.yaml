@@ -11,4 +11,12 @@ plugins:
     opt: module=github.com/malachilog/malachi/gen/go
   - local: tools/node_modules/.bin/protoc-gen-es
     out: gen/ts
-    opt: target=ts
+    opt: [target=ts, import_extension=js]
+    exclude_types: [malachi.internal.v1]
+  - local: .tools/protoc-gen-py/bin/protoc-gen-py
+    out: gen/python
+    exclude_types: [malachi.internal.v1]
+  - local: .tools/protoc-gen-py/bin/protoc-gen-connectrpc
+    out: gen/python
+    opt: io=sync
+    exclude_types: [malachi.internal.v1]
