@@ -67,6 +67,11 @@ var codes = map[v1.Reason]connect.Code{
 	v1.Reason_TOKEN_TAKEN:         connect.CodeAlreadyExists,
 	v1.Reason_SPLIT_IN_PROGRESS:   connect.CodeFailedPrecondition,
 	v1.Reason_ARC_TOO_LARGE:       connect.CodeFailedPrecondition,
+	v1.Reason_UNAUTHENTICATED:     connect.CodeUnauthenticated,
+	v1.Reason_TOKEN_EXPIRED:       connect.CodeUnauthenticated,
+	v1.Reason_PERMISSION_DENIED:   connect.CodePermissionDenied,
+	v1.Reason_USER_NOT_FOUND:      connect.CodeNotFound,
+	v1.Reason_USER_EXISTS:         connect.CodeAlreadyExists,
 	v1.Reason_INTERNAL:            connect.CodeInternal,
 	v1.Reason_UNIMPLEMENTED:       connect.CodeUnimplemented,
 }

@@ -1837,6 +1837,8 @@ type GetClusterStatusResponse struct {
 	Copies *Copies `protobuf:"bytes,7,opt,name=copies,proto3" json:"copies,omitempty"`
 	// Token for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,8,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// Whether callers need grants.
+	AccessMode    AccessMode `protobuf:"varint,9,opt,name=access_mode,json=accessMode,proto3,enum=malachi.v1.AccessMode" json:"access_mode,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1925,6 +1927,13 @@ func (x *GetClusterStatusResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *GetClusterStatusResponse) GetAccessMode() AccessMode {
+	if x != nil {
+		return x.AccessMode
+	}
+	return AccessMode_ACCESS_MODE_UNSPECIFIED
 }
 
 // Under-replication across all topics.
@@ -4261,7 +4270,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\x94\x03\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\x94\x03\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -4413,7 +4422,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"_lost_from\"F\n" +
 	"\x17GetClusterStatusRequest\x12+\n" +
-	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xb6\x02\n" +
+	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xef\x02\n" +
 	"\x18GetClusterStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
@@ -4423,7 +4432,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\aversion\x18\x05 \x01(\tR\aversion\x121\n" +
 	"\x06groups\x18\x06 \x03(\v2\x19.malachi.v1.MetadataGroupR\x06groups\x12*\n" +
 	"\x06copies\x18\a \x01(\v2\x12.malachi.v1.CopiesR\x06copies\x12&\n" +
-	"\x0fnext_page_token\x18\b \x01(\tR\rnextPageToken\"\xae\x01\n" +
+	"\x0fnext_page_token\x18\b \x01(\tR\rnextPageToken\x127\n" +
+	"\vaccess_mode\x18\t \x01(\x0e2\x16.malachi.v1.AccessModeR\n" +
+	"accessMode\"\xae\x01\n" +
 	"\x06Copies\x12%\n" +
 	"\x0eshort_segments\x18\x01 \x01(\x03R\rshortSegments\x12#\n" +
 	"\rmissing_bytes\x18\x02 \x01(\x03R\fmissingBytes\x12\x16\n" +
@@ -4744,35 +4755,36 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*PageRequest)(nil),               // 69: malachi.v1.PageRequest
 	(*KeySlice)(nil),                  // 70: malachi.v1.KeySlice
 	(*StoredObject)(nil),              // 71: malachi.v1.StoredObject
-	(*durationpb.Duration)(nil),       // 72: google.protobuf.Duration
-	(*ListVnodesRequest)(nil),         // 73: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 74: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 75: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 76: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 77: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 78: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 79: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 80: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 81: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 82: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 83: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 84: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 85: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 86: malachi.v1.AdoptTopicRequest
-	(*ListVnodesResponse)(nil),        // 87: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 88: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 89: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 90: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 91: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 92: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 93: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 94: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 95: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 96: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 97: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 98: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 99: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 100: malachi.v1.AdoptTopicResponse
+	(AccessMode)(0),                   // 72: malachi.v1.AccessMode
+	(*durationpb.Duration)(nil),       // 73: google.protobuf.Duration
+	(*ListVnodesRequest)(nil),         // 74: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 75: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 76: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 77: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 78: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 79: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 80: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 81: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 82: malachi.v1.FlushTopicRequest
+	(*SweepBucketsRequest)(nil),       // 83: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 84: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 85: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 86: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 87: malachi.v1.AdoptTopicRequest
+	(*ListVnodesResponse)(nil),        // 88: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 89: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 90: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 91: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 92: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 93: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 94: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 95: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 96: malachi.v1.FlushTopicResponse
+	(*SweepBucketsResponse)(nil),      // 97: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 98: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 99: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 100: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 101: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
 	68,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
@@ -4803,117 +4815,118 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	29,  // 25: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
 	30,  // 26: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
 	28,  // 27: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	72,  // 28: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	65,  // 29: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	66,  // 30: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	69,  // 31: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	31,  // 32: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	72,  // 33: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	35,  // 34: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	36,  // 35: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	72,  // 36: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	35,  // 37: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	36,  // 38: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	36,  // 39: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	37,  // 40: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	35,  // 41: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	72,  // 42: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	34,  // 43: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	34,  // 44: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	67,  // 45: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	69,  // 46: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	38,  // 47: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	34,  // 48: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	38,  // 49: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	38,  // 50: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	34,  // 51: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	38,  // 52: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	34,  // 53: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	69,  // 54: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	51,  // 55: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	52,  // 56: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	52,  // 57: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	52,  // 58: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	29,  // 59: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	25,  // 60: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	59,  // 61: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	3,   // 62: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	5,   // 63: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	7,   // 64: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	14,  // 65: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	17,  // 66: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	19,  // 67: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	21,  // 68: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	23,  // 69: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	32,  // 70: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	26,  // 71: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	39,  // 72: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	41,  // 73: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	43,  // 74: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	45,  // 75: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	47,  // 76: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	49,  // 77: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	53,  // 78: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	55,  // 79: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	57,  // 80: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	10,  // 81: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	12,  // 82: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	60,  // 83: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	73,  // 84: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	74,  // 85: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	75,  // 86: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	76,  // 87: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	77,  // 88: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	78,  // 89: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	79,  // 90: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	80,  // 91: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	81,  // 92: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	82,  // 93: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	83,  // 94: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	84,  // 95: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	85,  // 96: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	86,  // 97: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	4,   // 98: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	6,   // 99: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	8,   // 100: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16,  // 101: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	18,  // 102: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	20,  // 103: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	22,  // 104: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	24,  // 105: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	33,  // 106: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	27,  // 107: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	40,  // 108: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	42,  // 109: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	44,  // 110: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	46,  // 111: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	48,  // 112: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	50,  // 113: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	54,  // 114: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	56,  // 115: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	58,  // 116: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	11,  // 117: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	13,  // 118: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	61,  // 119: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	87,  // 120: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	88,  // 121: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	89,  // 122: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	90,  // 123: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	91,  // 124: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	92,  // 125: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	93,  // 126: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	94,  // 127: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	95,  // 128: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	96,  // 129: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	97,  // 130: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	98,  // 131: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	99,  // 132: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	100, // 133: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	98,  // [98:134] is the sub-list for method output_type
-	62,  // [62:98] is the sub-list for method input_type
-	62,  // [62:62] is the sub-list for extension type_name
-	62,  // [62:62] is the sub-list for extension extendee
-	0,   // [0:62] is the sub-list for field type_name
+	72,  // 28: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	73,  // 29: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	65,  // 30: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	66,  // 31: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	69,  // 32: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	31,  // 33: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	73,  // 34: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	35,  // 35: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	36,  // 36: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	73,  // 37: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	35,  // 38: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	36,  // 39: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	36,  // 40: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	37,  // 41: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	35,  // 42: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	73,  // 43: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	34,  // 44: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	34,  // 45: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	67,  // 46: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	69,  // 47: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	38,  // 48: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	34,  // 49: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	38,  // 50: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	38,  // 51: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	34,  // 52: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	38,  // 53: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	34,  // 54: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	69,  // 55: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	51,  // 56: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	52,  // 57: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	52,  // 58: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	52,  // 59: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	29,  // 60: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	25,  // 61: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	59,  // 62: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	3,   // 63: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	5,   // 64: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	7,   // 65: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	14,  // 66: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	17,  // 67: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	19,  // 68: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	21,  // 69: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	23,  // 70: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	32,  // 71: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	26,  // 72: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	39,  // 73: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	41,  // 74: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	43,  // 75: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	45,  // 76: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	47,  // 77: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	49,  // 78: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	53,  // 79: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	55,  // 80: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	57,  // 81: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	10,  // 82: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	12,  // 83: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	60,  // 84: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	74,  // 85: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	75,  // 86: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	76,  // 87: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	77,  // 88: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	78,  // 89: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	79,  // 90: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	80,  // 91: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	81,  // 92: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	82,  // 93: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	83,  // 94: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	84,  // 95: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	85,  // 96: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	86,  // 97: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	87,  // 98: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	4,   // 99: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	6,   // 100: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	8,   // 101: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	16,  // 102: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	18,  // 103: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	20,  // 104: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	22,  // 105: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	24,  // 106: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	33,  // 107: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	27,  // 108: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	40,  // 109: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	42,  // 110: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	44,  // 111: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	46,  // 112: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	48,  // 113: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	50,  // 114: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	54,  // 115: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	56,  // 116: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	58,  // 117: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	11,  // 118: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	13,  // 119: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	61,  // 120: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	88,  // 121: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	89,  // 122: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	90,  // 123: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	91,  // 124: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	92,  // 125: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	93,  // 126: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	94,  // 127: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	95,  // 128: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	96,  // 129: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	97,  // 130: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	98,  // 131: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	99,  // 132: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	100, // 133: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	101, // 134: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	99,  // [99:135] is the sub-list for method output_type
+	63,  // [63:99] is the sub-list for method input_type
+	63,  // [63:63] is the sub-list for extension type_name
+	63,  // [63:63] is the sub-list for extension extendee
+	0,   // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -4921,6 +4934,7 @@ func file_malachi_v1_admin_proto_init() {
 	if File_malachi_v1_admin_proto != nil {
 		return
 	}
+	file_malachi_v1_access_proto_init()
 	file_malachi_v1_common_proto_init()
 	file_malachi_v1_produce_proto_init()
 	file_malachi_v1_tiering_proto_init()

@@ -188,6 +188,18 @@ const (
 	Reason_SPLIT_IN_PROGRESS Reason = 114
 	// The arc holds too much metadata to move in one split. Choose a lower token.
 	Reason_ARC_TOO_LARGE Reason = 115
+	// The credential is missing, malformed, unknown, expired or revoked. Send a valid one as
+	// `Authorization: Bearer`.
+	Reason_UNAUTHENTICATED Reason = 120
+	// The token has expired. Get a new one and retry.
+	Reason_TOKEN_EXPIRED Reason = 121
+	// The caller lacks the grant that the message and the metadata entry `grant` name. The call had
+	// no effect.
+	Reason_PERMISSION_DENIED Reason = 122
+	// The user does not exist. See `malachi user list`.
+	Reason_USER_NOT_FOUND Reason = 123
+	// A user with this name already exists.
+	Reason_USER_EXISTS Reason = 124
 	// Internal error. Search the broker's log for the request ID.
 	Reason_INTERNAL Reason = 100
 	// The broker does not implement the call. It may be older than the client.
@@ -241,6 +253,11 @@ var (
 		113: "TOKEN_TAKEN",
 		114: "SPLIT_IN_PROGRESS",
 		115: "ARC_TOO_LARGE",
+		120: "UNAUTHENTICATED",
+		121: "TOKEN_EXPIRED",
+		122: "PERMISSION_DENIED",
+		123: "USER_NOT_FOUND",
+		124: "USER_EXISTS",
 		100: "INTERNAL",
 		101: "UNIMPLEMENTED",
 	}
@@ -289,6 +306,11 @@ var (
 		"TOKEN_TAKEN":         113,
 		"SPLIT_IN_PROGRESS":   114,
 		"ARC_TOO_LARGE":       115,
+		"UNAUTHENTICATED":     120,
+		"TOKEN_EXPIRED":       121,
+		"PERMISSION_DENIED":   122,
+		"USER_NOT_FOUND":      123,
+		"USER_EXISTS":         124,
 		"INTERNAL":            100,
 		"UNIMPLEMENTED":       101,
 	}
@@ -852,7 +874,7 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x04TEXT\x10\x01\x12\b\n" +
 	"\x04JSON\x10\x02\x12\b\n" +
 	"\x04DATA\x10\x03\x12\a\n" +
-	"\x03RAW\x10\x04*\xf9\x06\n" +
+	"\x03RAW\x10\x04*\xdd\a\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10INVALID_ARGUMENT\x10\x01\x12\x16\n" +
@@ -900,7 +922,12 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x12TOKEN_OUT_OF_RANGE\x10p\x12\x0f\n" +
 	"\vTOKEN_TAKEN\x10q\x12\x15\n" +
 	"\x11SPLIT_IN_PROGRESS\x10r\x12\x11\n" +
-	"\rARC_TOO_LARGE\x10s\x12\f\n" +
+	"\rARC_TOO_LARGE\x10s\x12\x13\n" +
+	"\x0fUNAUTHENTICATED\x10x\x12\x11\n" +
+	"\rTOKEN_EXPIRED\x10y\x12\x15\n" +
+	"\x11PERMISSION_DENIED\x10z\x12\x12\n" +
+	"\x0eUSER_NOT_FOUND\x10{\x12\x0f\n" +
+	"\vUSER_EXISTS\x10|\x12\f\n" +
 	"\bINTERNAL\x10d\x12\x11\n" +
 	"\rUNIMPLEMENTED\x10eB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from .common_pb import ErrorDetail, Record
 
 
-_ProduceRequestFields: TypeAlias = Literal["topic", "records", "batches", "allow_partial"]
+_ProduceRequestFields: TypeAlias = Literal["topic", "records", "batches", "allow_partial", "producer", "sequence"]
 
 class ProduceRequest(Message[_ProduceRequestFields]):
     """
@@ -40,8 +40,8 @@ class ProduceRequest(Message[_ProduceRequestFields]):
             string topic = 1;
             ```
         records:
-            Records for the broker to batch. Retries are not deduplicated. Set either `records` or
-            `batches`.
+            Records for the broker to batch. Retries are deduplicated only with `producer`. Set either
+            `records` or `batches`.
 
             ```proto
             repeated malachi.v1.Record records = 2;
@@ -59,9 +59,26 @@ class ProduceRequest(Message[_ProduceRequestFields]):
             ```proto
             bool allow_partial = 4;
             ```
+        producer:
+            Makes a request with `records` idempotent: a resend with the same `producer` and `sequence`
+            stores only the records that are missing. Use a random string of 16 to 128 characters, and a
+            new one at each start of the program: different records under a sequence that was already used
+            are dropped as duplicates. Send one request at a time per producer and topic, and resend it
+            unchanged. Brokers below feature level 6 do not know this field; see `GetRoutesResponse.level`.
+
+            ```proto
+            string producer = 5;
+            ```
+        sequence:
+            Number of the request, with `producer`. It must increase with every new request, and may skip
+            values.
+
+            ```proto
+            uint64 sequence = 6;
+            ```
     """
 
-    __slots__ = ("topic", "records", "batches", "allow_partial")
+    __slots__ = ("topic", "records", "batches", "allow_partial", "producer", "sequence")
 
     if TYPE_CHECKING:
 
@@ -72,6 +89,8 @@ class ProduceRequest(Message[_ProduceRequestFields]):
             records: list[Record] | None = None,
             batches: list[bytes] | None = None,
             allow_partial: bool = False,
+            producer: str = "",
+            sequence: int = 0,
         ) -> None:
             pass
 
@@ -79,6 +98,8 @@ class ProduceRequest(Message[_ProduceRequestFields]):
         records: list[Record]
         batches: list[bytes]
         allow_partial: bool
+        producer: str
+        sequence: int
 
 _ProduceResponseFields: TypeAlias = Literal["results"]
 
@@ -91,7 +112,8 @@ class ProduceResponse(Message[_ProduceResponseFields]):
     Attributes:
         results:
             For `batches`: one result per batch, in order. For `records`: one result per set of records
-            that went to the same range, ordered by first record.
+            that went to the same range, ordered by first record. With `producer`: one result for the whole
+            request, as for one batch.
 
             ```proto
             repeated malachi.v1.ProduceResult results = 1;
@@ -133,7 +155,7 @@ class ProduceResult(Message[_ProduceResultFields]):
             int32 index = 2;
             ```
         record_indexes:
-            For `records`: the request indexes of all records that this result covers.
+            For `records` without `producer`: the request indexes of all records that this result covers.
 
             ```proto
             repeated int32 record_indexes = 3 [packed = true];
@@ -327,7 +349,7 @@ class GetRoutesRequest(Message[_GetRoutesRequestFields]):
 
         topic: str
 
-_GetRoutesResponseFields: TypeAlias = Literal["topic_uid", "routes", "meta_version", "servers"]
+_GetRoutesResponseFields: TypeAlias = Literal["topic_uid", "routes", "meta_version", "servers", "level"]
 
 class GetRoutesResponse(Message[_GetRoutesResponseFields]):
     """
@@ -360,9 +382,17 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
             ```proto
             repeated string servers = 4;
             ```
+        level:
+            The cluster's feature level; 0 from brokers that predate this field. From level 6, every broker
+            honors `ProduceRequest.producer`. Below it, a resend after an unknown outcome can create
+            duplicates.
+
+            ```proto
+            uint32 level = 5;
+            ```
     """
 
-    __slots__ = ("topic_uid", "routes", "meta_version", "servers")
+    __slots__ = ("topic_uid", "routes", "meta_version", "servers", "level")
 
     if TYPE_CHECKING:
 
@@ -373,6 +403,7 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
             routes: list[Route] | None = None,
             meta_version: int = 0,
             servers: list[str] | None = None,
+            level: int = 0,
         ) -> None:
             pass
 
@@ -380,6 +411,7 @@ class GetRoutesResponse(Message[_GetRoutesResponseFields]):
         routes: list[Route]
         meta_version: int
         servers: list[str]
+        level: int
 
 _RouteFields: TypeAlias = Literal["slice"]
 
@@ -453,7 +485,7 @@ class KeySlice(Message[_KeySliceFields]):
 
 
 _DESC = file_desc(
-    b'\n\x18malachi/v1/produce.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\x93\x01\n\x0eProduceRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x18\n\x07batches\x18\x03 \x03(\x0cR\x07batches\x12#\n\rallow_partial\x18\x04 \x01(\x08R\x0callowPartial"F\n\x0fProduceResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"\xd9\x02\n\rProduceResult\x12!\n\x0crecord_count\x18\x01 \x01(\x05R\x0brecordCount\x12\x14\n\x05index\x18\x02 \x01(\x05R\x05index\x12%\n\x0erecord_indexes\x18\x03 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x06 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x07 \x01(\tR\x06server\x12-\n\x05parts\x18\x08 \x03(\x0b2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n\x06ranges\x18\t \x01(\x05R\x06ranges"\xa1\x01\n\x0bProducePart\x12%\n\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime"m\n\x0cProduceError\x12\x12\n\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12/\n\x06detail\x18\x03 \x01(\x0b2\x17.malachi.v1.ErrorDetailR\x06detail"(\n\x10GetRoutesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"\x98\x01\n\x11GetRoutesResponse\x12\x1b\n\ttopic_uid\x18\x01 \x01(\tR\x08topicUid\x12)\n\x06routes\x18\x02 \x03(\x0b2\x11.malachi.v1.RouteR\x06routes\x12!\n\x0cmeta_version\x18\x03 \x01(\x04R\x0bmetaVersion\x12\x18\n\x07servers\x18\x04 \x03(\tR\x07servers"3\n\x05Route\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice"8\n\x08KeySlice\x12\x16\n\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n\x0eProduceService\x12B\n\x07Produce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12M\n\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x18malachi/v1/produce.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xcb\x01\n\x0eProduceRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x18\n\x07batches\x18\x03 \x03(\x0cR\x07batches\x12#\n\rallow_partial\x18\x04 \x01(\x08R\x0callowPartial\x12\x1a\n\x08producer\x18\x05 \x01(\tR\x08producer\x12\x1a\n\x08sequence\x18\x06 \x01(\x04R\x08sequence"F\n\x0fProduceResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"\xd9\x02\n\rProduceResult\x12!\n\x0crecord_count\x18\x01 \x01(\x05R\x0brecordCount\x12\x14\n\x05index\x18\x02 \x01(\x05R\x05index\x12%\n\x0erecord_indexes\x18\x03 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x06 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x07 \x01(\tR\x06server\x12-\n\x05parts\x18\x08 \x03(\x0b2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n\x06ranges\x18\t \x01(\x05R\x06ranges"\xa1\x01\n\x0bProducePart\x12%\n\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime"m\n\x0cProduceError\x12\x12\n\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12/\n\x06detail\x18\x03 \x01(\x0b2\x17.malachi.v1.ErrorDetailR\x06detail"(\n\x10GetRoutesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"\xae\x01\n\x11GetRoutesResponse\x12\x1b\n\ttopic_uid\x18\x01 \x01(\tR\x08topicUid\x12)\n\x06routes\x18\x02 \x03(\x0b2\x11.malachi.v1.RouteR\x06routes\x12!\n\x0cmeta_version\x18\x03 \x01(\x04R\x0bmetaVersion\x12\x18\n\x07servers\x18\x04 \x03(\tR\x07servers\x12\x14\n\x05level\x18\x05 \x01(\rR\x05level"3\n\x05Route\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice"8\n\x08KeySlice\x12\x16\n\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n\x0eProduceService\x12B\n\x07Produce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12M\n\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),

@@ -282,6 +282,7 @@ type RootCommand struct {
 	//	*RootCommand_StartSplit
 	//	*RootCommand_CancelSplit
 	//	*RootCommand_FinishSplit
+	//	*RootCommand_ChangeAccess
 	Body          isRootCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -502,6 +503,15 @@ func (x *RootCommand) GetFinishSplit() *FinishSplit {
 	return nil
 }
 
+func (x *RootCommand) GetChangeAccess() *ChangeAccess {
+	if x != nil {
+		if x, ok := x.Body.(*RootCommand_ChangeAccess); ok {
+			return x.ChangeAccess
+		}
+	}
+	return nil
+}
+
 type isRootCommand_Body interface {
 	isRootCommand_Body()
 }
@@ -582,6 +592,10 @@ type RootCommand_FinishSplit struct {
 	FinishSplit *FinishSplit `protobuf:"bytes,29,opt,name=finish_split,json=finishSplit,proto3,oneof"`
 }
 
+type RootCommand_ChangeAccess struct {
+	ChangeAccess *ChangeAccess `protobuf:"bytes,30,opt,name=change_access,json=changeAccess,proto3,oneof"`
+}
+
 func (*RootCommand_Found) isRootCommand_Body() {}
 
 func (*RootCommand_ConfirmVnode) isRootCommand_Body() {}
@@ -620,6 +634,8 @@ func (*RootCommand_CancelSplit) isRootCommand_Body() {}
 
 func (*RootCommand_FinishSplit) isRootCommand_Body() {}
 
+func (*RootCommand_ChangeAccess) isRootCommand_Body() {}
+
 // Bootstraps the cluster. It applies only once.
 type Found struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
@@ -629,7 +645,9 @@ type Found struct {
 	ClusterLevel uint32                 `protobuf:"varint,4,opt,name=cluster_level,json=clusterLevel,proto3" json:"cluster_level,omitempty"`
 	Nonce        []byte                 `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	// Number of founders, which determines the initial replication factor. 0 means 1.
-	Brokers       uint32 `protobuf:"varint,6,opt,name=brokers,proto3" json:"brokers,omitempty"`
+	Brokers uint32 `protobuf:"varint,6,opt,name=brokers,proto3" json:"brokers,omitempty"`
+	// If set, the cluster enforces access control and signs tokens with this secret. Level 6.
+	AccessSecret  []byte `protobuf:"bytes,7,opt,name=access_secret,json=accessSecret,proto3" json:"access_secret,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -704,6 +722,13 @@ func (x *Found) GetBrokers() uint32 {
 		return x.Brokers
 	}
 	return 0
+}
+
+func (x *Found) GetAccessSecret() []byte {
+	if x != nil {
+		return x.AccessSecret
+	}
+	return nil
 }
 
 // Stops or resumes uploads, evictions and retention.
@@ -2703,8 +2728,10 @@ type RootSnapshot struct {
 	LastSplitVnode uint32 `protobuf:"varint,26,opt,name=last_split_vnode,json=lastSplitVnode,proto3" json:"last_split_vnode,omitempty"`
 	// Nonces of recently canceled splits, oldest first; from level 5.
 	CanceledSplits [][]byte `protobuf:"bytes,27,rep,name=canceled_splits,json=canceledSplits,proto3" json:"canceled_splits,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Unset until access control is first changed; from level 6.
+	Access        *AccessRecord `protobuf:"bytes,28,opt,name=access,proto3" json:"access,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RootSnapshot) Reset() {
@@ -2856,11 +2883,18 @@ func (x *RootSnapshot) GetCanceledSplits() [][]byte {
 	return nil
 }
 
+func (x *RootSnapshot) GetAccess() *AccessRecord {
+	if x != nil {
+		return x.Access
+	}
+	return nil
+}
+
 var File_malachi_internal_v1_root_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\n" +
-	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a\"malachi/internal/v1/metadata.proto\"\x86\v\n" +
+	"\x1emalachi/internal/v1/root.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/access.proto\x1a\"malachi/internal/v1/metadata.proto\"\xd0\v\n" +
 	"\vRootCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x122\n" +
 	"\x05found\x18\x02 \x01(\v2\x1a.malachi.internal.v1.FoundH\x00R\x05found\x12H\n" +
@@ -2884,8 +2918,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\vstart_split\x18\x1b \x01(\v2\x1f.malachi.internal.v1.StartSplitH\x00R\n" +
 	"startSplit\x12E\n" +
 	"\fcancel_split\x18\x1c \x01(\v2 .malachi.internal.v1.CancelSplitH\x00R\vcancelSplit\x12E\n" +
-	"\ffinish_split\x18\x1d \x01(\v2 .malachi.internal.v1.FinishSplitH\x00R\vfinishSplitB\x06\n" +
-	"\x04body\"\xab\x01\n" +
+	"\ffinish_split\x18\x1d \x01(\v2 .malachi.internal.v1.FinishSplitH\x00R\vfinishSplit\x12H\n" +
+	"\rchange_access\x18\x1e \x01(\v2!.malachi.internal.v1.ChangeAccessH\x00R\fchangeAccessB\x06\n" +
+	"\x04body\"\xd0\x01\n" +
 	"\x05Found\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x16\n" +
@@ -2893,7 +2928,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x06broker\x18\x03 \x01(\x06R\x06broker\x12#\n" +
 	"\rcluster_level\x18\x04 \x01(\rR\fclusterLevel\x12\x14\n" +
 	"\x05nonce\x18\x05 \x01(\fR\x05nonce\x12\x18\n" +
-	"\abrokers\x18\x06 \x01(\rR\abrokers\"M\n" +
+	"\abrokers\x18\x06 \x01(\rR\abrokers\x12#\n" +
+	"\raccess_secret\x18\a \x01(\fR\faccessSecret\"M\n" +
 	"\fPauseTiering\x12%\n" +
 	"\x0eexpect_version\x18\x01 \x01(\x04R\rexpectVersion\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\"\xa4\x01\n" +
@@ -3074,7 +3110,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\x18\x0e \x01(\rR\n" +
 	"generation\x12\x1d\n" +
 	"\n" +
-	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\xc9\x05\n" +
+	"ready_boot\x18\x0f \x01(\x04R\treadyBoot\"\x84\x06\n" +
 	"\fRootSnapshot\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x1d\n" +
 	"\n" +
@@ -3095,7 +3131,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\abuckets\x18\x0f \x03(\v2!.malachi.internal.v1.BucketRecordR\abuckets\x12\x19\n" +
 	"\bgiven_up\x18\x10 \x03(\x06R\agivenUp\x12(\n" +
 	"\x10last_split_vnode\x18\x1a \x01(\rR\x0elastSplitVnode\x12'\n" +
-	"\x0fcanceled_splits\x18\x1b \x03(\fR\x0ecanceledSplitsJ\x04\b\t\x10\n" +
+	"\x0fcanceled_splits\x18\x1b \x03(\fR\x0ecanceledSplits\x129\n" +
+	"\x06access\x18\x1c \x01(\v2!.malachi.internal.v1.AccessRecordR\x06accessJ\x04\b\t\x10\n" +
 	"*h\n" +
 	"\vBrokerState\x12\x1c\n" +
 	"\x18BROKER_STATE_UNSPECIFIED\x10\x00\x12\x19\n" +
@@ -3178,8 +3215,10 @@ var file_malachi_internal_v1_root_proto_goTypes = []any{
 	(*VnodeRecord)(nil),    // 31: malachi.internal.v1.VnodeRecord
 	(*BrokerRecord)(nil),   // 32: malachi.internal.v1.BrokerRecord
 	(*RootSnapshot)(nil),   // 33: malachi.internal.v1.RootSnapshot
-	(*HashArc)(nil),        // 34: malachi.internal.v1.HashArc
-	(*Label)(nil),          // 35: malachi.internal.v1.Label
+	(*ChangeAccess)(nil),   // 34: malachi.internal.v1.ChangeAccess
+	(*HashArc)(nil),        // 35: malachi.internal.v1.HashArc
+	(*Label)(nil),          // 36: malachi.internal.v1.Label
+	(*AccessRecord)(nil),   // 37: malachi.internal.v1.AccessRecord
 }
 var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	5,  // 0: malachi.internal.v1.RootCommand.found:type_name -> malachi.internal.v1.Found
@@ -3201,40 +3240,42 @@ var file_malachi_internal_v1_root_proto_depIdxs = []int32{
 	12, // 16: malachi.internal.v1.RootCommand.start_split:type_name -> malachi.internal.v1.StartSplit
 	13, // 17: malachi.internal.v1.RootCommand.cancel_split:type_name -> malachi.internal.v1.CancelSplit
 	14, // 18: malachi.internal.v1.RootCommand.finish_split:type_name -> malachi.internal.v1.FinishSplit
-	8,  // 19: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 20: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
-	8,  // 21: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
-	34, // 22: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
-	17, // 23: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
-	35, // 24: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
-	17, // 25: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
-	35, // 26: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
-	0,  // 27: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
-	1,  // 28: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
-	2,  // 29: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
-	27, // 30: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	27, // 31: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	27, // 32: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
-	27, // 33: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
-	27, // 34: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
-	27, // 35: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
-	27, // 36: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
-	26, // 37: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
-	3,  // 38: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
-	34, // 39: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
-	15, // 40: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
-	17, // 41: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
-	0,  // 42: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
-	35, // 43: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
-	31, // 44: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
-	32, // 45: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
-	29, // 46: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
-	10, // 47: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
-	48, // [48:48] is the sub-list for method output_type
-	48, // [48:48] is the sub-list for method input_type
-	48, // [48:48] is the sub-list for extension type_name
-	48, // [48:48] is the sub-list for extension extendee
-	0,  // [0:48] is the sub-list for field type_name
+	34, // 19: malachi.internal.v1.RootCommand.change_access:type_name -> malachi.internal.v1.ChangeAccess
+	8,  // 20: malachi.internal.v1.ClaimBucket.last:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 21: malachi.internal.v1.ClaimBucket.next:type_name -> malachi.internal.v1.BucketClaim
+	8,  // 22: malachi.internal.v1.BucketRecord.claim:type_name -> malachi.internal.v1.BucketClaim
+	35, // 23: malachi.internal.v1.SplitRecord.arc:type_name -> malachi.internal.v1.HashArc
+	17, // 24: malachi.internal.v1.RegisterBroker.addresses:type_name -> malachi.internal.v1.Address
+	36, // 25: malachi.internal.v1.RegisterBroker.attributes:type_name -> malachi.internal.v1.Label
+	17, // 26: malachi.internal.v1.AdmitBroker.addresses:type_name -> malachi.internal.v1.Address
+	36, // 27: malachi.internal.v1.AdmitBroker.attributes:type_name -> malachi.internal.v1.Label
+	0,  // 28: malachi.internal.v1.SetBrokerState.to:type_name -> malachi.internal.v1.BrokerState
+	1,  // 29: malachi.internal.v1.UpdatePolicy.acks:type_name -> malachi.internal.v1.PolicyAcks
+	2,  // 30: malachi.internal.v1.UpdatePolicy.placement:type_name -> malachi.internal.v1.PolicyPlacement
+	27, // 31: malachi.internal.v1.UpdatePolicy.retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 32: malachi.internal.v1.UpdatePolicy.retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 33: malachi.internal.v1.UpdatePolicy.local_retention_max_age:type_name -> malachi.internal.v1.PolicyBound
+	27, // 34: malachi.internal.v1.UpdatePolicy.local_retention_max_bytes:type_name -> malachi.internal.v1.PolicyBound
+	27, // 35: malachi.internal.v1.UpdatePolicy.split_bytes_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 36: malachi.internal.v1.UpdatePolicy.split_records_per_second:type_name -> malachi.internal.v1.PolicyBound
+	27, // 37: malachi.internal.v1.UpdatePolicy.group_max_idle:type_name -> malachi.internal.v1.PolicyBound
+	26, // 38: malachi.internal.v1.PolicyRecord.settings:type_name -> malachi.internal.v1.UpdatePolicy
+	3,  // 39: malachi.internal.v1.RootResult.outcome:type_name -> malachi.internal.v1.RootOutcome
+	35, // 40: malachi.internal.v1.VnodeRecord.arcs:type_name -> malachi.internal.v1.HashArc
+	15, // 41: malachi.internal.v1.VnodeRecord.split:type_name -> malachi.internal.v1.SplitRecord
+	17, // 42: malachi.internal.v1.BrokerRecord.addresses:type_name -> malachi.internal.v1.Address
+	0,  // 43: malachi.internal.v1.BrokerRecord.state:type_name -> malachi.internal.v1.BrokerState
+	36, // 44: malachi.internal.v1.BrokerRecord.attributes:type_name -> malachi.internal.v1.Label
+	31, // 45: malachi.internal.v1.RootSnapshot.vnodes:type_name -> malachi.internal.v1.VnodeRecord
+	32, // 46: malachi.internal.v1.RootSnapshot.brokers:type_name -> malachi.internal.v1.BrokerRecord
+	29, // 47: malachi.internal.v1.RootSnapshot.policies:type_name -> malachi.internal.v1.PolicyRecord
+	10, // 48: malachi.internal.v1.RootSnapshot.buckets:type_name -> malachi.internal.v1.BucketRecord
+	37, // 49: malachi.internal.v1.RootSnapshot.access:type_name -> malachi.internal.v1.AccessRecord
+	50, // [50:50] is the sub-list for method output_type
+	50, // [50:50] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_root_proto_init() }
@@ -3242,6 +3283,7 @@ func file_malachi_internal_v1_root_proto_init() {
 	if File_malachi_internal_v1_root_proto != nil {
 		return
 	}
+	file_malachi_internal_v1_access_proto_init()
 	file_malachi_internal_v1_metadata_proto_init()
 	file_malachi_internal_v1_root_proto_msgTypes[0].OneofWrappers = []any{
 		(*RootCommand_Found)(nil),
@@ -3263,6 +3305,7 @@ func file_malachi_internal_v1_root_proto_init() {
 		(*RootCommand_StartSplit)(nil),
 		(*RootCommand_CancelSplit)(nil),
 		(*RootCommand_FinishSplit)(nil),
+		(*RootCommand_ChangeAccess)(nil),
 	}
 	file_malachi_internal_v1_root_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
