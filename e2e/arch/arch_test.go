@@ -80,6 +80,7 @@ var shared = []string{
 	"services/controlplane/reconciler", "services/controlplane/recovery", "services/replica", "services/repair",
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/tier", "services/tier/restore", "services/tier/sweep",
+	"services/access",
 }
 
 func violations(all []pkg) (out []string) {
@@ -100,13 +101,14 @@ func violations(all []pkg) (out []string) {
 		"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers",
 		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
+		"services/access",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch pools encoders. root uses durations, and a separate test checks that it never reads the
 	// clock.
 	excused := map[string]string{"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time"}
 	// To the Terraform provider.
-	known := []string{"client", "storage", "services/transport", "services/controlplane/metadata"}
+	known := []string{"client", "storage", "services/transport", "services/controlplane/metadata", "services/access"}
 	for _, p := range all {
 		from := strings.TrimPrefix(p.ImportPath, module+"/")
 		for _, imp := range p.Imports {

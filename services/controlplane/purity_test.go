@@ -16,12 +16,13 @@ import (
 // pureImports lists what a state machine may import: no clock, I/O or randomness.
 var pureImports = map[string]bool{
 	"bufio": true, "bytes": true, "cmp": true, "encoding/base64": true, "encoding/binary": true, "encoding/hex": true,
-	"crypto/sha256": true, "errors": true, "fmt": true, "hash": true, "hash/crc32": true, "io": true,
+	"crypto/hmac": true, "crypto/sha256": true, "errors": true, "fmt": true, "hash": true, "hash/crc32": true, "io": true,
 	"iter": true, "maps": true, "math": true, "math/bits": true, "slices": true, "sort": true, "strconv": true,
 	"strings": true, "unicode/utf8": true, "unique": true, "time": true, // for durations: see pureTime
 	"github.com/cespare/xxhash/v2": true, "github.com/google/btree": true, "google.golang.org/protobuf/proto": true,
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1":        true,
 	"github.com/malachilog/malachi/services/controlplane/metadata": true,
+	"github.com/malachilog/malachi/services/access":                true,
 	"github.com/malachilog/malachi/storage":                        true,
 	"github.com/malachilog/malachi/storage/frontier":               true,
 	"github.com/malachilog/malachi/storage/group":                  true,
@@ -75,7 +76,9 @@ func impurities(f *ast.File) []string {
 func TestStateMachinesArePure(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M2")
-	pure := []string{"metadata", "root", "../../storage/frontier", "../../storage/group", "../../tiering/page"}
+	pure := []string{
+		"metadata", "root", "../access", "../../storage/frontier", "../../storage/group", "../../tiering/page",
+	}
 	for _, dir := range pure {
 		names, err := filepath.Glob(filepath.Join(dir, "*.go"))
 		if err != nil {

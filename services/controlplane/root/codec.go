@@ -6,6 +6,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -19,7 +20,10 @@ func Encode(cmd Command) ([]byte, error) {
 	switch c := cmd.(type) {
 	case *Found:
 		p.Body = &intrav1.RootCommand_Found{Found: &intrav1.Found{ClusterId: c.Cluster[:], Vnodes: uint32(c.Vnodes),
-			Broker: uint64(c.Broker), ClusterLevel: uint32(c.Level), Nonce: c.Nonce[:], Brokers: uint32(c.Brokers)}}
+			Broker: uint64(c.Broker), ClusterLevel: uint32(c.Level), Nonce: c.Nonce[:], Brokers: uint32(c.Brokers),
+			AccessSecret: c.AccessSecret.Bytes()}}
+	case *ChangeAccess:
+		p.Body = &intrav1.RootCommand_ChangeAccess{ChangeAccess: c.Record()}
 	case *ConfirmVnode:
 		p.Body = &intrav1.RootCommand_ConfirmVnode{ConfirmVnode: &intrav1.ConfirmVnode{Vnode: c.Vnode}}
 	case splitCommand:
@@ -110,7 +114,11 @@ func decode(entry []byte, understood storage.Level) (Command, storage.Level, err
 		cmd = &Found{
 			Cluster: storage.ClusterID(d.id(c.ClusterId)), Vnodes: int(c.Vnodes), Broker: storage.BrokerID(c.Broker),
 			Level: storage.Level(c.ClusterLevel), Nonce: metadata.Nonce(d.id(c.Nonce)), Brokers: int(c.Brokers),
+			AccessSecret: d.secret(c.AccessSecret),
 		}
+	case *intrav1.RootCommand_ChangeAccess:
+		change, err := access.ChangeOf(b.ChangeAccess)
+		cmd, d.bad = &ChangeAccess{change}, err != nil
 	case *intrav1.RootCommand_ConfirmVnode:
 		cmd = &ConfirmVnode{Vnode: b.ConfirmVnode.Vnode}
 	case *intrav1.RootCommand_StartSplit, *intrav1.RootCommand_CancelSplit, *intrav1.RootCommand_FinishSplit:

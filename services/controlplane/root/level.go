@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -28,7 +29,14 @@ func LevelOf(cmd Command) storage.Level {
 		return metadata.LevelSplit
 	case *GiveUpBrokers:
 		return 2
-	case *Found, *ConfirmVnode, *RegisterBroker, *RefreshBroker, *SetLevel, *AdmitBroker, *SetBrokerState,
+	case *ChangeAccess:
+		return access.Level
+	case *Found:
+		if c.AccessSecret != (access.Secret{}) {
+			return access.Level
+		}
+		return storage.FirstLevel
+	case *ConfirmVnode, *RegisterBroker, *RefreshBroker, *SetLevel, *AdmitBroker, *SetBrokerState,
 		*RemoveBroker, *BrokerReady, *RetireReplicas,
 		*DeletePolicy, *PauseTiering, *ClaimBucket, *MoveBucket:
 		return storage.FirstLevel

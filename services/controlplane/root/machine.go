@@ -5,6 +5,7 @@ import (
 	"math"
 	"slices"
 
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -99,6 +100,8 @@ func (s *State) apply(cmd Command) (*State, Result) {
 		return s.claimBucket(c)
 	case *MoveBucket:
 		return s.moveBucket(c)
+	case *ChangeAccess:
+		return s.changeAccess(c)
 	}
 	panic(fmt.Sprintf("root: no application of %T", cmd))
 }
@@ -119,6 +122,9 @@ func (s *State) bootstrap(c *Found) (*State, Result) {
 	empty.Level = c.Level
 	next := empty.withInitialPolicy(c.Brokers)
 	next.Cluster, next.FoundNonce = c.Cluster, c.Nonce
+	if c.AccessSecret != (access.Secret{}) {
+		next.Access = access.Enforcing(c.AccessSecret)
+	}
 	next.Ring = Ring{Version: 1, Vnodes: make([]Vnode, c.Vnodes)}
 	for i, arc := range EqualArcs(c.Vnodes) {
 		next.Ring.Vnodes[i] = Vnode{ID: uint32(i), Arcs: []metadata.Arc{arc}, Members: []storage.BrokerID{c.Broker}}

@@ -4,6 +4,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -116,6 +117,8 @@ type State struct {
 	TieringVersion uint64
 	// Buckets are those that this cluster has written to, by URL.
 	Buckets []Bucket
+	// Access holds the users, the access mode and the token secret. It is never written to a bucket.
+	Access access.State
 
 	policyNonces []metadata.Nonce // of the newest changes, oldest first
 }
@@ -201,6 +204,8 @@ type Found struct {
 	// Brokers is the number of initial brokers; 0 means one. It sets the default replication
 	// factor, up to 3.
 	Brokers int
+	// AccessSecret, if set, makes the cluster enforce access control from its first request.
+	AccessSecret access.Secret
 }
 
 // ConfirmVnode records that the vnode's group has applied its first command.

@@ -7,6 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -40,6 +41,7 @@ func (s *Snapshot) Write(w io.Writer) error {
 		}
 		p.Vnodes = append(p.Vnodes, r)
 	}
+	p.Access = s.st.Access.Record()
 	p.LastSplitVnode = s.st.Ring.lastSplit
 	for _, n := range s.st.Ring.canceled {
 		p.CanceledSplits = append(p.CanceledSplits, n[:])
@@ -149,6 +151,9 @@ func readSnapshot(in io.Reader, understood storage.Level) (*State, storage.Level
 	}
 	st.Removed, st.GivenUp = d.ids(p.Removed), d.ids(p.GivenUp)
 	st.Buckets = d.decodeBuckets(p.Buckets)
+	if st.Access, err = access.StateOf(p.Access); err != nil {
+		return nil, 0, err
+	}
 	d.bad = d.bad || !st.everAllowed(func(l storage.Level) bool {
 		return len(p.Vnodes) <= rulesOf(l).maxVnodes
 	}) || !st.everAllowed(func(l storage.Level) bool { return len(p.Brokers) <= rulesOf(l).maxBrokers }) ||

@@ -1,0 +1,186 @@
+package access
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// Kind is the kind of a credential. The zero value means none.
+type Kind uint8
+
+// Kinds of credentials.
+const (
+	ByKey Kind = iota + 1
+	ByToken
+	ByOIDC
+)
+
+// Proof is what a verified credential says. It gives no rights until State.Identify accepts it, so
+// it can be cached. The zero value is a caller without a credential.
+type Proof struct {
+	Kind    Kind
+	Key     KeyHash // the key, or the key that created the token
+	Subject string
+	Expires storage.Time // 0: never
+	Claims  []string     // of an OIDC token, as "claim=value"
+
+	scope  Grants // of a token
+	secret Secret // that the token was verified with
+}
+
+// AdminKeyUser is the user of the keys in a broker's configuration. No stored user can have this
+// name.
+const AdminKeyUser = "(admin key)"
+
+// Users that are not stored.
+var (
+	adminKeyUser = &User{Name: AdminKeyUser, Grants: Grants{{Action: Admin}}}
+	noGrants     = &User{Name: Anonymous}
+)
+
+// Caller is a proof with the users that it stands for in one state.
+type Caller struct {
+	*Proof
+	// Users has one entry, except for OIDC: then it has all users that match, by name.
+	Users []*User
+	// KeyExpires is the expiry of Proof.Key, or 0.
+	KeyExpires storage.Time
+}
+
+// Identify returns the caller for a proof. adminKeys are admins whatever the state says. Errors:
+// *Denial.
+func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (Caller, error) {
+	c := Caller{Proof: p}
+	switch {
+	case p.Expires != 0 && now >= p.Expires:
+		return c, errExpiredToken
+	case p.Kind == ByToken && p.secret != s.secret:
+		return c, errUnknownToken
+	case p.Kind == 0:
+		c.Users = []*User{noGrants}
+		if u := s.User(Anonymous); u != nil {
+			c.Users[0] = u
+		}
+	case p.Kind == ByOIDC:
+		for _, claim := range p.Claims {
+			c.Users = append(c.Users, s.byClaim[claim]...)
+		}
+		slices.SortFunc(c.Users, func(a, b *User) int { return strings.Compare(a.Name, b.Name) })
+		c.Users = slices.Compact(c.Users)
+	case slices.Contains(adminKeys, p.Key):
+		c.Users = []*User{adminKeyUser}
+	default:
+		u := s.byKey[p.Key]
+		if u == nil {
+			return c, Unauthenticated("the API key %s is unknown or revoked: ask an admin for a new one", p.Key.ID())
+		}
+		c.Users = []*User{u}
+		c.KeyExpires = u.Keys[slices.IndexFunc(u.Keys, func(k Key) bool { return k.Hash == p.Key })].Expires
+		if c.KeyExpires != 0 && now >= c.KeyExpires {
+			return c, Unauthenticated("the API key %s has expired: ask an admin for a new one", p.Key.ID())
+		}
+	}
+	return c, nil
+}
+
+// Name returns the name of the caller's first user, or "" if it has none.
+func (c Caller) Name() string {
+	if len(c.Users) == 0 {
+		return ""
+	}
+	return c.Users[0].Name
+}
+
+// May reports whether the caller meets a need.
+func (c Caller) May(n Need) bool { return c.userMay(n) && (c.Kind != ByToken || c.scope.Meet(n)) }
+
+func (c Caller) userMay(n Need) bool {
+	return slices.ContainsFunc(c.Users, func(u *User) bool { return u.Grants.Meet(n) })
+}
+
+// Check returns nil if the caller meets a need, and otherwise a *Denial that names the grant.
+func (c Caller) Check(n Need) error {
+	if c.May(n) {
+		return nil
+	}
+	d := &Denial{Cause: NotPermitted, Grant: n.Grant()}
+	switch {
+	case c.Kind == 0:
+		d.Cause, d.Text = NotAuthenticated, errNoCredential.Text
+	case c.userMay(n):
+		d.Text = fmt.Sprintf("the token lacks the grant `%s`: create a token that has it", d.Grant)
+		return d
+	case len(c.Users) == 0:
+		d.Text = fmt.Sprintf("no user matches the OIDC subject %s: ask an admin for the grant `%s`",
+			Quote(c.Subject), d.Grant)
+		return d
+	default:
+		d.Text = fmt.Sprintf("the user %s lacks the grant `%s`: ask an admin to add it", c.Name(), d.Grant)
+	}
+	d.Grantable = d.Grant.Validate() == nil
+	return d
+}
+
+// CheckSignedIn returns a *Denial if the caller has no credential.
+func (c Caller) CheckSignedIn() error {
+	if c.Kind == 0 {
+		return errNoCredential
+	}
+	return nil
+}
+
+// Grants returns what the caller may do.
+func (c Caller) Grants() Grants {
+	var out Grants
+	for _, u := range c.Users {
+		if c.Kind != ByToken {
+			out = append(out, u.Grants...)
+		}
+		for _, g := range u.Grants {
+			for _, s := range c.scope {
+				if both, ok := intersect(g, s); ok {
+					out = append(out, both)
+				}
+			}
+		}
+	}
+	return out.Sorted()
+}
+
+// Cause is why a call is denied.
+type Cause uint8
+
+// Causes of denials.
+const (
+	NotAuthenticated Cause = iota + 1
+	TokenExpired
+	NotPermitted
+)
+
+// Denial is the refusal of a call. It contains no credential, and does not depend on which topics
+// exist.
+type Denial struct {
+	Cause Cause
+	Text  string
+	// Grant is the missing grant, if any. Grantable means that adding it to the user would help.
+	Grant     Grant
+	Grantable bool
+}
+
+func (d *Denial) Error() string { return d.Text }
+
+// Unauthenticated returns the denial of an invalid credential.
+func Unauthenticated(format string, args ...any) *Denial {
+	return &Denial{Cause: NotAuthenticated, Text: fmt.Sprintf(format, args...)}
+}
+
+var (
+	errNoCredential = Unauthenticated("this call needs a credential: send an API key or token as " +
+		"`Authorization: Bearer`, or pass --key-file to the CLI")
+	errMalformedToken = Unauthenticated("the token is malformed: copy it again")
+	errUnknownToken   = Unauthenticated("the token was revoked, altered, or issued by another cluster: get a new one")
+	errExpiredToken   = &Denial{Cause: TokenExpired, Text: "the token has expired: get a new one"}
+)

@@ -1,0 +1,94 @@
+package access
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/base64"
+	"fmt"
+	"strings"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/proto"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Token limits.
+const (
+	// MaxTokenBytes keeps a token within the header limits of common proxies.
+	MaxTokenBytes = 4096
+	MaxSubject    = 256
+)
+
+// Secret signs the tokens of a cluster. The zero value means that there is none.
+type Secret [32]byte
+
+// Format keeps the secret out of logs and error messages.
+func (Secret) Format(f fmt.State, _ rune) { _, _ = f.Write([]byte("[redacted]")) }
+
+func (s Secret) sign(claims []byte) []byte {
+	mac := hmac.New(sha256.New, s[:])
+	mac.Write(claims)
+	return mac.Sum(nil)
+}
+
+// Token is a short-lived credential that derives from an API key. Nothing is stored for it: a call
+// must be allowed both by Scope and by the current grants of the key's user.
+type Token struct {
+	Key     KeyHash
+	Expires storage.Time
+	Subject string
+	Scope   Grants
+}
+
+// Sign returns the text of the token: the prefix, and its claims and their HMAC-SHA-256 in base64.
+// Errors: storage.ErrInvalid, storage.ErrTooLarge.
+func (t Token) Sign(secret Secret) (string, error) {
+	switch {
+	case secret == Secret{} || t.Expires <= 0 || len(t.Scope) == 0:
+		return "", invalid("a token needs a secret, an expiry time and at least one grant")
+	case len(t.Subject) > MaxSubject || !utf8.ValidString(t.Subject) || Redact(t.Subject) != t.Subject:
+		return "", invalid("subject: want a name of at most %d bytes that contains no credential", MaxSubject)
+	}
+	if err := t.Scope.validate(MaxGrants); err != nil {
+		return "", err
+	}
+	claims, err := proto.Marshal(&intrav1.TokenClaims{
+		Key: t.Key[:], Expires: int64(t.Expires), Subject: t.Subject, Grants: t.Scope.records(),
+	})
+	if err != nil {
+		return "", fmt.Errorf("encode the token: %w", err)
+	}
+	text := TokenPrefix + base64.RawURLEncoding.EncodeToString(append(claims, secret.sign(claims)...))
+	if len(text) > MaxTokenBytes {
+		return "", fmt.Errorf("the token would have %d bytes, but at most %d are allowed: request fewer grants: %w",
+			len(text), MaxTokenBytes, storage.ErrTooLarge)
+	}
+	return text, nil
+}
+
+// ProveToken verifies the signature of a token, and decodes its claims only after that. It does not
+// check the expiry. Errors: *Denial.
+func ProveToken(text string, secret Secret) (*Proof, error) {
+	encoded, ok := strings.CutPrefix(text, TokenPrefix)
+	if !ok || len(text) > MaxTokenBytes || strings.ContainsAny(text, "\r\n") { // base64 skips line breaks
+		return nil, errMalformedToken
+	}
+	raw, err := base64.RawURLEncoding.Strict().DecodeString(encoded)
+	if err != nil || len(raw) <= sha256.Size {
+		return nil, errMalformedToken
+	}
+	signed, signature := raw[:len(raw)-sha256.Size], raw[len(raw)-sha256.Size:]
+	if secret == (Secret{}) || !hmac.Equal(signature, secret.sign(signed)) {
+		return nil, errUnknownToken
+	}
+	var claims intrav1.TokenClaims
+	if proto.Unmarshal(signed, &claims) != nil || len(claims.Key) != sha256.Size || claims.Expires <= 0 {
+		return nil, errMalformedToken
+	}
+	return &Proof{
+		Kind: ByToken, Key: KeyHash(claims.Key), Expires: storage.Time(claims.Expires), Subject: claims.Subject,
+		scope: grantsOf(claims.Grants), secret: secret,
+	}, nil
+}

@@ -1,0 +1,124 @@
+package access
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"unicode/utf8"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// Limits of the state. Replicas must agree on them, so a change needs a new feature level.
+const (
+	MaxUsers    = 10_000
+	MaxUserName = 128
+	MaxGrants   = 256 // of one user or token
+	MaxKeys     = 8   // of one user
+	MaxClaims   = 32  // OIDC conditions of one user
+	MaxClaim    = 512 // bytes of one condition
+	// MaxStateBytes bounds the names, patterns, keys and conditions of all users together.
+	MaxStateBytes = 32 << 20
+)
+
+// Anonymous is the user of callers without a credential. It has no grants unless it is created.
+const Anonymous = "anonymous"
+
+// User holds grants, and the credentials that they apply to. Stored users are immutable.
+type User struct {
+	Name    string
+	Version uint64 // of the state when the user last changed
+	Grants  Grants
+	Keys    []Key
+	Claims  []string // "claim=value"; an OIDC token that has any of them is this user
+	Limits  Limits
+}
+
+// Key is an API key of a user.
+type Key struct {
+	Hash    KeyHash
+	Expires storage.Time // 0: never
+}
+
+// Limits apply to a user on each broker. 0 means unlimited.
+type Limits struct {
+	WriteRate, ReadRate uint64 // bytes per second
+	OpenCalls           uint32
+}
+
+// Validate checks everything that does not depend on other users. Errors: storage.ErrInvalid,
+// storage.ErrTooLarge.
+func (u *User) Validate() error {
+	switch {
+	case !isName(u.Name, MaxUserName, "._-@"):
+		return invalid("user name %s: want 1 to %d letters, digits, . _ - or @, starting with a letter or digit",
+			Quote(u.Name), MaxUserName)
+	case u.Name == Anonymous && len(u.Keys)+len(u.Claims) > 0:
+		return invalid("the user %s stands for callers without a credential: it has no keys or OIDC claims", Anonymous)
+	case len(u.Keys) > MaxKeys:
+		return fmt.Errorf("a user has at most %d keys: revoke one first: %w", MaxKeys, storage.ErrTooLarge)
+	case len(u.Claims) > MaxClaims:
+		return fmt.Errorf("a user has at most %d OIDC claims: match a group instead: %w", MaxClaims, storage.ErrTooLarge)
+	}
+	for i, k := range u.Keys {
+		if k.Expires < 0 {
+			return invalid("key %s: the expiry time must be after 1970", k.Hash.ID())
+		}
+		if slices.ContainsFunc(u.Keys[:i], func(other Key) bool { return other.Hash == k.Hash }) {
+			return invalid("key %s is listed twice", k.Hash.ID())
+		}
+	}
+	for _, c := range u.Claims {
+		name, value, _ := strings.Cut(c, "=")
+		if name == "" || value == "" || len(c) > MaxClaim || !utf8.ValidString(c) ||
+			name != strings.TrimSpace(name) || value != strings.TrimSpace(value) {
+			return invalid("oidc %s: want CLAIM=VALUE of at most %d bytes, such as groups=sre", Quote(c), MaxClaim)
+		}
+	}
+	return u.Grants.validate(MaxGrants)
+}
+
+// sorted returns a copy in the form in which users are stored.
+func (u *User) sorted() *User {
+	out := *u
+	out.Grants = u.Grants.Sorted()
+	out.Keys = slices.SortedFunc(slices.Values(u.Keys), func(a, b Key) int { return bytes.Compare(a.Hash[:], b.Hash[:]) })
+	out.Claims = slices.Compact(slices.Sorted(slices.Values(u.Claims)))
+	return &out
+}
+
+// Equal reports whether two users are the same apart from their versions and the order of lists.
+func (u *User) Equal(other *User) bool {
+	a, b := u.sorted(), other.sorted()
+	return a.Name == b.Name && a.Limits == b.Limits && slices.Equal(a.Grants, b.Grants) &&
+		slices.Equal(a.Keys, b.Keys) && slices.Equal(a.Claims, b.Claims)
+}
+
+// Keeps reports whether u still allows every credential of old to do all that it could.
+func (u *User) Keeps(old *User) bool {
+	for _, g := range old.Grants {
+		if !slices.ContainsFunc(u.Grants, func(own Grant) bool { return own.Covers(g) }) {
+			return false
+		}
+	}
+	for _, k := range old.Keys {
+		if !slices.Contains(u.Keys, k) && !slices.Contains(u.Keys, Key{Hash: k.Hash}) {
+			return false
+		}
+	}
+	return !slices.ContainsFunc(old.Claims, func(c string) bool { return !slices.Contains(u.Claims, c) })
+}
+
+// size is what the user counts against MaxStateBytes.
+func (u *User) size() int {
+	const overhead = 16
+	n := len(u.Name) + len(u.Keys)*(len(KeyHash{})+overhead)
+	for _, g := range u.Grants {
+		n += len(g.Name) + len(g.Group) + overhead
+	}
+	for _, c := range u.Claims {
+		n += len(c) + overhead
+	}
+	return n
+}
