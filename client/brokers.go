@@ -50,6 +50,7 @@ type server struct {
 	produce malachiv1connect.ProduceServiceClient
 	fetch   malachiv1connect.FetchServiceClient
 	groups  malachiv1connect.GroupServiceClient
+	access  malachiv1connect.AccessServiceClient
 
 	// Guarded by brokers.mu.
 	failures     int       // consecutive; above 0, calls go to other brokers
@@ -62,12 +63,14 @@ type server struct {
 // brokers lists the configured brokers, followed by the discovered ones. While there is an
 // alternative, an unreachable broker gets no application calls until a background probe succeeds.
 type brokers struct {
-	dial     func(base string) *server
+	dial     func(base string) *server   // nil if the address must not get the credential
 	run      func(func(context.Context)) // in the background
 	onChange func(ServerChange)
 	pin      *clusterPin
 	fixed    bool // only the configured brokers are used
 	secure   bool // a configured URL is https, so plaintext is never used
+
+	fixedCluster bool // a restored cluster is not followed
 
 	healthChecks singleflight.Group // by base URL
 
@@ -100,11 +103,14 @@ func (b *brokers) pickAfter(ctx context.Context, failed *server) *server {
 	return b.pick(0)
 }
 
-// ping makes a call that a broker refuses without any I/O.
+// ping makes a call that needs no credential and no I/O in the broker.
 func (s *server) ping(ctx context.Context, timeout time.Duration) error {
-	ctx, cancel := context.WithTimeout(ctx, timeout)
+	ctx, cancel := context.WithTimeout(context.WithValue(ctx, anonymousCall{}, true), timeout)
 	defer cancel()
-	_, err := s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{})
+	_, err := s.access.WhoAmI(ctx, &malachiv1.WhoAmIRequest{})
+	if connect.CodeOf(err) == connect.CodeUnimplemented { // an older version, which rejects the empty topic name
+		_, err = s.produce.GetRoutes(ctx, &malachiv1.GetRoutesRequest{})
+	}
 	return err
 }
 
@@ -175,7 +181,9 @@ func (b *brokers) findOrAddLocked(base string) *server {
 		return nil
 	}
 	s := b.dial(base)
-	b.all = append(b.all, s)
+	if s != nil {
+		b.all = append(b.all, s)
+	}
 	return s
 }
 
@@ -193,6 +201,9 @@ func (b *brokers) markReachable(s *server) {
 // recordFailure records a failed call. A broker that responds UNAVAILABLE may still serve other
 // calls, so it is only avoided briefly.
 func (b *brokers) recordFailure(s *server, e *Error) {
+	if errors.As(e, new(credentialError)) {
+		return
+	}
 	if e.local {
 		b.markUnreachable(s, e)
 	} else if e.Code == connect.CodeUnavailable {
@@ -250,9 +261,8 @@ func (b *brokers) maybeProbeLocked(s *server) {
 		defer cancel()
 		err := s.ping(ctx, probeTimeout)
 		ce, ok := errors.AsType[*connect.Error](err)
-		// It rejected the empty topic name.
 		back := err == nil || ok && ce.IsRemote() && ce.Code() != connect.CodeUnavailable
-		if wrong, ok := errors.AsType[*wrongClusterError](err); ok && b.mayBeRestored(s) {
+		if wrong, ok := errors.AsType[*wrongClusterError](err); ok && !b.fixedCluster && b.mayBeRestored(s) {
 			back = b.pin.followRestore(ctx, s, wrong.got)
 		}
 		if back {

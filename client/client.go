@@ -22,6 +22,12 @@
 // Consume returns a Consumer: Records iterates over the topic, and Cursor is the position after the
 // last record yielded. ConsumeGroup returns a Member, which shares the topic with the other members
 // of its group and commits its position to the cluster.
+//
+// # Authentication
+//
+// Set Config.Credential, for example to StaticCredential with the result of ReadKeyFile. Producing
+// needs the grant write, Consume needs read, and ConsumeGroup needs consume. Producing also needs
+// an API key, because brokers accept no batches from a token.
 package client
 
 import (
@@ -72,6 +78,19 @@ type Config struct {
 	// DisableDiscovery restricts the client to Servers, for example behind a tunnel or a load
 	// balancer.
 	DisableDiscovery bool
+	// Credential, if not nil, returns the API key or token to send, or "" for none. It is called
+	// concurrently before each attempt of each call, so it should cache a token and replace it
+	// shortly before it expires. After TOKEN_EXPIRED the client retries up to five times. An error
+	// fails the call with ErrUnauthenticated, unless it wraps ErrUnavailable: then it is retried.
+	//
+	// The client follows no redirects with a credential, and sends it to a discovered address only
+	// after that has identified itself as the same cluster.
+	Credential func(ctx context.Context) (string, error)
+	// AllowPlaintext permits sending the credential over http to addresses other than loopback.
+	AllowPlaintext bool
+	// Cluster, if set, is the ID of the only cluster to use. Servers of another cluster count as
+	// unreachable and do not get the credential.
+	Cluster string
 	// OnServerChange, if not nil, is called when a broker becomes unreachable or recovers. It runs
 	// concurrently on the client's goroutines and must not block on the client.
 	OnServerChange func(ServerChange)
@@ -173,6 +192,8 @@ func (c Config) Validate() error {
 		if err != nil || u.Scheme != "http" && u.Scheme != "https" || u.Host == "" || u.RawQuery != "" ||
 			u.Fragment != "" {
 			bad("client config: server %.200q: want host:port, http://host:port or https://host:port", s)
+		} else if c.Credential != nil && !c.mayCarryCredential(u.String()) {
+			errs = append(errs, fmt.Errorf("client config: server %.200q: %w: %w", s, ErrPlaintext, ErrInvalid))
 		}
 	}
 	d := c.withDefaults()
@@ -214,6 +235,7 @@ type Client struct {
 	brokers *brokers
 	admin   malachiv1connect.AdminServiceClient
 	groups  malachiv1connect.GroupServiceClient
+	access  malachiv1connect.AccessServiceClient
 	// start runs a background task. Close cancels its context after flushing.
 	start func(run func(context.Context))
 	abort context.CancelFunc
@@ -260,14 +282,39 @@ func New(cfg Config) (*Client, error) {
 		t := newHTTPTransport(cfg.TLS)
 		hc, c.close = &http.Client{Transport: codec.CoalesceWrites(diagnosingTransport{t})}, t.CloseIdleConnections
 	}
+	c.brokers = newBrokers(cfg, hc, c.start)
+	answering := connect.NewClient(renewingTransport{failoverTransport{c.brokers}, c})
+	c.admin = malachiv1connect.NewAdminServiceClient(answering)
+	c.groups = malachiv1connect.NewGroupServiceClient(answering)
+	c.access = malachiv1connect.NewAccessServiceClient(answering)
+	return c, nil
+}
+
+// newBrokers returns the configured brokers. It does no I/O.
+func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *brokers {
 	options := []connecthttp.Option{
 		connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec()),
 		connecthttp.WithCompressors(), // payloads are compressed already, or not worth it
 		connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes + 1<<20),
 	}
 	pin := &clusterPin{next: hc}
-	dial := func(base string) *server {
-		conn := connecthttp.NewTransport(pin, base, options...)
+	if cfg.Credential != nil {
+		pin.next = withoutRedirects(hc)
+	}
+	if cfg.Cluster != "" {
+		pin.id.Store(&cfg.Cluster)
+	}
+	dial := func(base string, configured bool) *server {
+		var sender connecthttp.HTTPClient = pin
+		if cfg.Credential != nil {
+			if !configured && (!cfg.mayCarryCredential(base) || pin.id.Load() == nil) {
+				return nil
+			}
+			sender = &authorizer{
+				pin: pin, credential: cfg.Credential, base: base, trusted: configured && cfg.Cluster == "",
+			}
+		}
+		conn := connecthttp.NewTransport(sender, base, options...)
 		callers := connect.NewClient(conn)
 		return &server{
 			base:    base,
@@ -275,22 +322,22 @@ func New(cfg Config) (*Client, error) {
 			produce: malachiv1connect.NewProduceServiceClient(callers),
 			fetch:   malachiv1connect.NewFetchServiceClient(callers),
 			groups:  malachiv1connect.NewGroupServiceClient(callers),
+			access:  malachiv1connect.NewAccessServiceClient(callers),
 		}
 	}
-	c.brokers = &brokers{dial: dial, run: c.start, onChange: cfg.OnServerChange, pin: pin, fixed: cfg.DisableDiscovery}
+	b := &brokers{
+		dial: func(base string) *server { return dial(base, false) }, run: run, onChange: cfg.OnServerChange,
+		pin: pin, fixed: cfg.DisableDiscovery, fixedCluster: cfg.Cluster != "", configured: len(cfg.Servers),
+	}
 	for _, base := range cfg.Servers {
 		base = strings.TrimRight(cfg.baseURL(base), "/")
 		if scheme, rest, found := strings.Cut(base, "://"); found {
 			base = strings.ToLower(scheme) + "://" + rest
 		}
-		c.brokers.secure = c.brokers.secure || strings.HasPrefix(base, "https://")
-		c.brokers.all = append(c.brokers.all, dial(base))
+		b.secure = b.secure || strings.HasPrefix(base, "https://")
+		b.all = append(b.all, dial(base, true))
 	}
-	c.brokers.configured = len(cfg.Servers)
-	answering := connect.NewClient(failoverTransport{c.brokers})
-	c.admin, c.groups = malachiv1connect.NewAdminServiceClient(answering),
-		malachiv1connect.NewGroupServiceClient(answering)
-	return c, nil
+	return b
 }
 
 // newHTTPTransport uses only HTTP/1.1, which is about twice as fast as HTTP/2 for unary calls with
@@ -319,12 +366,24 @@ func newHTTPTransport(secure *tls.Config) *http.Transport {
 }
 
 // Admin returns the generated client for topics, segments and the cluster. Each call goes to a
-// healthy broker and is not retried. It returns Connect errors, which AsError converts.
+// healthy broker and is retried only after TOKEN_EXPIRED. It returns Connect errors, which AsError
+// converts.
 func (c *Client) Admin() malachiv1connect.AdminServiceClient { return c.admin }
 
 // Groups returns the generated client for consumer groups, which behaves like Admin. To consume as
 // a member, use ConsumeGroup.
 func (c *Client) Groups() malachiv1connect.GroupServiceClient { return c.groups }
+
+// Access returns the generated client for users, keys and tokens, which behaves like Admin.
+func (c *Client) Access() malachiv1connect.AccessServiceClient { return c.access }
+
+// Cluster returns the ID of the client's cluster, or "" before a broker has reported it.
+func (c *Client) Cluster() string {
+	if id := c.brokers.pin.id.Load(); id != nil {
+		return *id
+	}
+	return ""
+}
 
 // Flush sends all buffered records and waits until each has a result. Failures go to the callers of
 // Produce and ProduceAsync: Flush returns only the error of ctx.

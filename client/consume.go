@@ -339,6 +339,7 @@ func (c *Client) retryFrom(
 	}
 	guard := watchdog{brokers: c.brokers}
 	for {
+		began := time.Now()
 		err := guard.callWithin(ctx, s, max(0, limit-c.cfg.RequestTimeout), limit, f)
 		if err == nil {
 			c.brokers.markReachable(s)
@@ -349,11 +350,16 @@ func (c *Client) retryFrom(
 		}
 		e := AsError(op, err)
 		e.OutcomeUnknown = false // reading changes nothing
-		if !e.Temporary() {
+		if e.Reason == malachiv1.Reason_TOKEN_EXPIRED && time.Since(began) > hungAfter {
+			pause.renewals = 0 // the token was valid when the long poll began
+		}
+		if !pause.allowsRetry(e) {
 			return e
 		}
-		c.brokers.recordFailure(s, e)
-		s = c.brokers.pickAfter(ctx, s) // before the backoff, which may outlast the failed broker's penalty
+		if e.blamesBroker() {
+			c.brokers.recordFailure(s, e)
+			s = c.brokers.pickAfter(ctx, s) // before the backoff, which may outlast the failed broker's penalty
+		}
 		if !pause.wait(ctx, e.RetryDelay, deadline) {
 			if ctx.Err() != nil {
 				return context.Cause(ctx)

@@ -35,7 +35,7 @@ var (
 	ErrConflict = storage.ErrConflict
 	// ErrUnavailable: a required part of the cluster is unreachable.
 	ErrUnavailable = storage.ErrUnavailable
-	// ErrOverloaded: the cluster is at its limit of concurrent work.
+	// ErrOverloaded: the cluster is at its limit of concurrent work, or the user at a rate limit.
 	ErrOverloaded = storage.ErrOverloaded
 	// ErrDiskFull: no eligible broker has free disk space.
 	ErrDiskFull = storage.ErrDiskFull
@@ -43,6 +43,19 @@ var (
 	ErrCorrupt = storage.ErrCorrupt
 	// ErrNewerFormat: stored data needs a newer version of the client.
 	ErrNewerFormat = storage.ErrNewerFormat
+	// ErrUnauthenticated: the credential is missing, malformed, unknown, expired or revoked.
+	ErrUnauthenticated = errors.New("unauthenticated")
+	// ErrTokenExpired: Config.Credential kept returning an expired token. Such an error also
+	// matches ErrUnauthenticated.
+	ErrTokenExpired = errors.New("the token has expired")
+	// ErrPermissionDenied: the caller lacks a grant, which Error.Metadata["grant"] names.
+	ErrPermissionDenied = errors.New("permission denied")
+	// ErrUserNotFound: the user does not exist.
+	ErrUserNotFound = errors.New("user not found")
+	// ErrUserExists: the user already exists.
+	ErrUserExists = errors.New("user exists")
+	// ErrPlaintext: Config has a credential and an http server other than loopback.
+	ErrPlaintext = errors.New("the credential would be sent unencrypted: use https, or set AllowPlaintext")
 )
 
 // Record limits. The client rejects a record that exceeds one without sending it.
@@ -122,6 +135,11 @@ var sentinels = map[malachiv1.Reason]error{
 	malachiv1.Reason_DISK_FULL:          storage.ErrDiskFull,
 	malachiv1.Reason_STORAGE_FAILED:     storage.ErrStorageFailed,
 	malachiv1.Reason_DATA_CORRUPT:       storage.ErrCorrupt,
+	malachiv1.Reason_UNAUTHENTICATED:    ErrUnauthenticated,
+	malachiv1.Reason_TOKEN_EXPIRED:      ErrTokenExpired,
+	malachiv1.Reason_PERMISSION_DENIED:  ErrPermissionDenied,
+	malachiv1.Reason_USER_NOT_FOUND:     ErrUserNotFound,
+	malachiv1.Reason_USER_EXISTS:        ErrUserExists,
 }
 
 // Is matches ErrOutcomeUnknown by the flag, and the other errors of this package by reason.
@@ -130,13 +148,17 @@ func (e *Error) Is(target error) bool {
 		return e.OutcomeUnknown
 	}
 	s, ok := sentinels[e.Reason]
-	return ok && target == s
+	return ok && (target == s || target == ErrUnauthenticated && s == ErrTokenExpired)
 }
 
 // AsError converts the error of a generated client to an *Error. It returns nil for nil.
 func AsError(op string, err error) *Error {
 	if err == nil {
 		return nil
+	}
+	// First, because Config.Credential may return the *Error of another client.
+	if e, ok := errors.AsType[credentialError](err); ok {
+		return e.describe(op)
 	}
 	if e, ok := errors.AsType[*Error](err); ok {
 		return e
@@ -198,6 +220,9 @@ func isRejection(code connect.Code) bool {
 
 // neverSent reports whether the request certainly did not reach a server.
 func neverSent(err error) bool {
+	if errors.As(err, new(unsentError)) {
+		return true
+	}
 	if wrong, ok := errors.AsType[*wrongClusterError](err); ok {
 		return wrong.refused
 	}
@@ -237,17 +262,37 @@ func (e *Error) Temporary() bool {
 }
 
 // backoff is the wait between attempts.
-type backoff struct{ pause.Backoff }
+type backoff struct {
+	pause.Backoff
+	renewals int // retries after TOKEN_EXPIRED
+}
 
 func (c *Client) backoff() backoff {
-	return backoff{pause.Backoff{First: c.cfg.MinBackoff, Most: c.cfg.MaxBackoff}}
+	return backoff{Backoff: pause.Backoff{First: c.cfg.MinBackoff, Most: c.cfg.MaxBackoff}}
+}
+
+// allowsRetry reports whether another attempt should follow e. That attempt asks for the credential
+// again, which may replace an expired token.
+func (b *backoff) allowsRetry(e *Error) bool {
+	if e.Reason != malachiv1.Reason_TOKEN_EXPIRED {
+		return e.Temporary()
+	}
+	b.renewals++
+	return b.renewals <= maxRenewals
+}
+
+// blamesBroker reports whether a retry should prefer another broker. Moving would evade a rate
+// limit and does not help an expired token.
+func (e *Error) blamesBroker() bool {
+	return e.Reason != malachiv1.Reason_OVERLOADED && e.Reason != malachiv1.Reason_TOKEN_EXPIRED
 }
 
 // wait sleeps before the next attempt, at least as long as the server asked, up to the deadline at
 // most. It reports whether there is time for one more.
 func (b *backoff) wait(ctx context.Context, asked time.Duration, deadline time.Time) bool {
 	d := max(b.Next(), asked)
-	if time.Until(deadline) < 2*d { // an attempt that is cut off at once would only make the outcome unknown
+	// An attempt that is cut off immediately would only make the outcome unknown.
+	if time.Until(deadline) < d+min(d, b.Most) {
 		return false
 	}
 	return pause.For(ctx, d) == nil

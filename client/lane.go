@@ -315,8 +315,8 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 	}
 	l.watchdog = watchdog{brokers: c.brokers}
 	pause := c.backoff()
+	to := l.preferred
 	for {
-		to := l.preferred
 		if to == nil {
 			to = c.brokers.pick(l.index)
 		}
@@ -324,11 +324,13 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 		if e == nil {
 			return r
 		}
-		if !e.Temporary() {
+		if !pause.allowsRetry(e) {
 			return Result{Err: errPerRecord}
 		}
-		c.brokers.recordFailure(to, e)
-		l.preferred = nil // another broker knows the new primary
+		if e.blamesBroker() {
+			c.brokers.recordFailure(to, e)
+			to, l.preferred = nil, nil // another broker knows the new primary
+		}
 		if !pause.wait(ctx, e.RetryDelay, deadline) {
 			if ctx.Err() != nil {
 				return Result{Err: errors.Join(ErrClosed, p.combineOutcomes(e))}

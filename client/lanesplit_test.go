@@ -61,7 +61,7 @@ func cut(t *testing.T, first error) *cuttingServer {
 	if err != nil {
 		t.Fatal(err)
 	}
-	c.brokers.all = []*server{{produce: s}}
+	c.brokers.all = []*server{{produce: s, access: malachiv1connect.UnimplementedAccessServiceHandler{}}}
 	write := func(values ...string) {
 		for _, v := range values {
 			if err := c.ProduceAsync(t.Context(), "t", Record{Key: []byte("k"), Value: []byte(v)}, func(r Result) {

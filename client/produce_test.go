@@ -417,7 +417,7 @@ func TestDeliveryTimeoutIncludesQueueing(t *testing.T) {
 			t.Fatal(err)
 		}
 		full := &fullServer{}
-		c.brokers.all = []*server{{produce: full}}
+		c.brokers.all = []*server{{produce: full, access: malachiv1connect.UnimplementedAccessServiceHandler{}}}
 		began, results := time.Now(), make(chan Result, batches)
 		for range batches {
 			if err := c.ProduceAsync(t.Context(), "t", Record{Key: []byte("k")},

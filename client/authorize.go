@@ -1,0 +1,183 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"connectrpc.com/connect/v2"
+
+	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/rpc/codec"
+)
+
+const (
+	// confirmationTTL is how long a response from the pinned cluster vouches for an address, which
+	// may later be reassigned.
+	confirmationTTL = 10 * time.Second
+	// maxRenewals bounds the retries of one operation after TOKEN_EXPIRED.
+	maxRenewals = 5
+)
+
+var (
+	errRedirected  = errors.New("credentials are not sent across redirects: use the broker's own URL")
+	errUnconfirmed = errors.New("the address does not identify its cluster, so it gets no credential")
+)
+
+// anonymousCall is the context key of a call that must not carry the credential.
+type anonymousCall struct{}
+
+// unsentError is a failure before the request was sent, so the call had no effect.
+type unsentError struct{ error }
+
+func (e unsentError) Unwrap() error { return e.error }
+
+// credentialError means that there is no credential to send. The broker is not at fault.
+type credentialError struct{ error }
+
+func (e credentialError) Unwrap() error { return e.error }
+
+// describe converts e. Only ErrUnavailable and timeouts are temporary.
+func (e credentialError) describe(op string) *Error {
+	out := &Error{
+		Op: op, Code: connect.CodeUnauthenticated, Reason: malachiv1.Reason_UNAUTHENTICATED, Message: e.Error(),
+		cause: e,
+	}
+	if errors.Is(e, ErrUnavailable) || errors.Is(e, context.DeadlineExceeded) {
+		out.Code, out.Reason = connect.CodeUnavailable, malachiv1.Reason_UNAVAILABLE
+	}
+	return out
+}
+
+// withoutRedirects returns a copy of hc that refuses redirects. By default, net/http forwards
+// Authorization to any port and subdomain of the same host.
+func withoutRedirects(hc *http.Client) *http.Client {
+	out := *hc
+	out.CheckRedirect = func(req *http.Request, _ []*http.Request) error {
+		return credentialError{fmt.Errorf("the server redirects to %s: %w", req.URL.Host, errRedirected)}
+	}
+	return &out
+}
+
+// authorizer adds the credential to the requests for one broker.
+type authorizer struct {
+	pin        *clusterPin
+	credential func(context.Context) (string, error)
+	base       string
+	trusted    bool                      // the program named this address and no cluster
+	confirmed  atomic.Pointer[time.Time] // the last response from the pinned cluster; nil after a failure
+}
+
+// Do implements connecthttp.HTTPClient.
+func (a *authorizer) Do(req *http.Request) (*http.Response, error) {
+	ctx := req.Context()
+	if ctx.Value(anonymousCall{}) != nil {
+		return a.send(req)
+	}
+	secret, err := a.credential(ctx)
+	if err == nil {
+		secret, err = cleanCredential(secret)
+	}
+	if err != nil {
+		return nil, credentialError{fmt.Errorf("get the credential: %w", err)}
+	}
+	if secret == "" {
+		return a.send(req)
+	}
+	if err := a.confirmCluster(ctx); err != nil {
+		return nil, unsentError{err}
+	}
+	req.Header.Set("Authorization", "Bearer "+secret)
+	return a.send(req)
+}
+
+// send makes a request and records whether the pinned cluster responded.
+func (a *authorizer) send(req *http.Request) (*http.Response, error) {
+	res, err := a.pin.Do(req)
+	switch {
+	case a.trusted:
+	case err == nil && res.Header.Get(codec.ClusterHeader) != "":
+		a.confirmed.Store(new(time.Now()))
+	default:
+		a.confirmed.Store(nil)
+	}
+	return res, err
+}
+
+// confirmCluster checks, without a credential, that the address leads to the pinned cluster.
+func (a *authorizer) confirmCluster(ctx context.Context) error {
+	if at := a.confirmed.Load(); a.trusted || at != nil && time.Since(*at) < confirmationTTL {
+		return nil
+	}
+	for _, procedure := range []string{
+		malachiv1connect.AccessServiceWhoAmIProcedure,
+		malachiv1connect.ProduceServiceGetRoutesProcedure, // for versions without WhoAmI
+	} {
+		req, err := http.NewRequestWithContext(ctx, http.MethodPost, a.base+procedure, strings.NewReader("{}"))
+		if err != nil {
+			return err
+		}
+		req.Header.Set("Content-Type", "application/json")
+		res, err := a.send(req)
+		if err != nil {
+			return err
+		}
+		_, err = io.Copy(io.Discard, io.LimitReader(res.Body, 64<<10)) // keeps the connection reusable
+		if err = errors.Join(err, res.Body.Close()); err != nil || res.Header.Get(codec.ClusterHeader) != "" {
+			return err
+		}
+		if res.StatusCode != http.StatusNotFound {
+			break
+		}
+	}
+	return errUnconfirmed
+}
+
+// renewingTransport repeats a unary call whose token had expired. Such a call had no effect.
+type renewingTransport struct {
+	next   connect.Transport
+	client *Client
+}
+
+// NewClientStream implements connect.Transport.
+func (t renewingTransport) NewClientStream(ctx context.Context, spec connect.Spec) (connect.ClientStream, error) {
+	stream, err := t.next.NewClientStream(ctx, spec)
+	if err != nil {
+		return nil, err
+	}
+	s := &renewingStream{ClientStream: stream}
+	s.renew = func(response any, err error) error {
+		pause := t.client.backoff()
+		for isTokenExpired(err) && pause.allowsRetry(AsError("call", err)) &&
+			pause.wait(ctx, 0, time.Now().Add(t.client.cfg.DeliveryTimeout)) {
+			err = connect.NewClient(t.next).CallUnary(ctx, spec, s.request, response)
+		}
+		return err
+	}
+	return s, nil
+}
+
+func isTokenExpired(err error) bool {
+	return connect.CodeOf(err) == connect.CodeUnauthenticated && AsError("call", err).Is(ErrTokenExpired)
+}
+
+type renewingStream struct {
+	connect.ClientStream
+	request any
+	renew   func(response any, err error) error
+}
+
+// Send implements connect.ClientStream.
+func (s *renewingStream) Send(msg any) error {
+	s.request = msg
+	return s.ClientStream.Send(msg)
+}
+
+// Receive implements connect.ClientStream.
+func (s *renewingStream) Receive(msg any) error { return s.renew(msg, s.ClientStream.Receive(msg)) }
