@@ -126,7 +126,25 @@ journal_max_bytes: 1GiB
 # same list on all brokers. Default: any location.
 # allowed_buckets: ["s3://my-logs?region=eu-central-1", "dir:/srv/malachi"]
 
-# CORS origins that may call the API, in addition to localhost. Their pages get full access.
+# Hashes of API keys that are admins on this broker, from `malachi key new admin.key`. A cluster
+# that is bootstrapped with this setting enforces access control from its first request. Without it,
+# anyone who reaches `api` can read and delete everything. Use the same list on all brokers.
+# admin_keys: ["sha256:9f86d081884c7d659a2feaa0c55ad015a3bf4f1b2b0b822cd15d6c15b0f00a08"]
+
+# URL of an OpenID Connect issuer whose tokens are accepted as credentials.
+# oidc_issuer: https://login.example.net
+
+# The audience that OIDC tokens must have. Default: `oidc_client_id`.
+# oidc_audience: malachi
+
+# ID of the public OIDC client with which `malachi login` signs in.
+# oidc_client_id: malachi-cli
+
+# The scopes that `malachi login` requests. Default: openid, profile, email and offline_access.
+# oidc_scopes: [openid, profile, email, offline_access, groups]
+
+# CORS origins that may call the API, in addition to localhost. In an open cluster, their pages get
+# full access.
 # allowed_origins: ["https://app.example.net"]
 
 # Host names that `api` and `ops` accept in addition to localhost and `advertise`, such as that of a

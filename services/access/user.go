@@ -59,7 +59,11 @@ func (u *User) Validate() error {
 	case len(u.Keys) > MaxKeys:
 		return fmt.Errorf("a user has at most %d keys: revoke one first: %w", MaxKeys, storage.ErrTooLarge)
 	case len(u.Claims) > MaxClaims:
-		return fmt.Errorf("a user has at most %d OIDC claims: match a group instead: %w", MaxClaims, storage.ErrTooLarge)
+		return fmt.Errorf(
+			"a user has at most %d OIDC claims: match a group instead: %w",
+			MaxClaims,
+			storage.ErrTooLarge,
+		)
 	}
 	for i, k := range u.Keys {
 		if k.Expires < 0 {
@@ -83,7 +87,10 @@ func (u *User) Validate() error {
 func (u *User) sorted() *User {
 	out := *u
 	out.Grants = u.Grants.Sorted()
-	out.Keys = slices.SortedFunc(slices.Values(u.Keys), func(a, b Key) int { return bytes.Compare(a.Hash[:], b.Hash[:]) })
+	out.Keys = slices.SortedFunc(
+		slices.Values(u.Keys),
+		func(a, b Key) int { return bytes.Compare(a.Hash[:], b.Hash[:]) },
+	)
 	out.Claims = slices.Compact(slices.Sorted(slices.Values(u.Claims)))
 	return &out
 }

@@ -27,7 +27,9 @@ type ControlPlane interface {
 	UpdateTopic(context.Context, controlplane.TopicUpdate) (*metadata.Topic, error)
 	DeleteTopic(context.Context, controlplane.TopicDelete) error
 	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
-	ListTopics(ctx context.Context, prefix, after string, limit int) ([]*metadata.Topic, bool, error)
+	ListTopics(
+		ctx context.Context, prefix, after string, limit int, visible func(string) bool,
+	) ([]*metadata.Topic, bool, error)
 	ReadBrokers(context.Context) ([]root.Broker, error)
 	// CachedState returns the cached root state. The caller must not modify it.
 	CachedState() *root.State
@@ -137,7 +139,7 @@ func (s *Service) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "prefix of %d bytes: topic names have at most %d",
 			len(req.GetPrefix()), storage.MaxTopicName)
 	}
-	topics, more, err := s.deps.ControlPlane.ListTopics(ctx, req.GetPrefix(), after, size)
+	topics, more, err := s.deps.ControlPlane.ListTopics(ctx, req.GetPrefix(), after, size, rpc.TopicFilter(ctx))
 	if err != nil {
 		return nil, fmt.Errorf("list topics: %w", err)
 	}

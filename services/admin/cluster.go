@@ -177,11 +177,12 @@ func (s *Service) GetClusterStatus(
 		return nil, fmt.Errorf("cluster status: %w", err)
 	}
 	out := &v1.GetClusterStatusResponse{
-		ClusterId: st.Cluster.String(),
-		Level:     int32(st.Level),
-		Vnodes:    int32(len(st.Vnodes)),
-		Version:   s.deps.Version,
-		Copies:    s.deps.Peers.Copies(),
+		ClusterId:  st.Cluster.String(),
+		Level:      int32(st.Level),
+		Vnodes:     int32(len(st.Vnodes)),
+		Version:    s.deps.Version,
+		Copies:     s.deps.Peers.Copies(),
+		AccessMode: v1.AccessMode(s.deps.ControlPlane.CachedState().Access.Mode()),
 	}
 	states := s.deps.Peers.States(ctx)
 	var parts []statusEntry

@@ -355,7 +355,7 @@ func (s *Service) eachTopic(ctx context.Context, f func(*metadata.Topic)) error 
 	for after, more := "", true; more; {
 		var topics []*metadata.Topic
 		var err error
-		if topics, more, err = s.deps.ControlPlane.ListTopics(ctx, "", after, controlplane.MaxList); err != nil {
+		if topics, more, err = s.deps.ControlPlane.ListTopics(ctx, "", after, controlplane.MaxList, nil); err != nil {
 			return err
 		}
 		for _, t := range topics {

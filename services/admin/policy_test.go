@@ -97,7 +97,7 @@ func (w *world) CachedState() *root.State { return nil }
 func (w *world) ReadState(context.Context) (*root.State, error) {
 	return &root.State{Policies: []root.NamedPolicy{{Name: "default"}, {Name: "p"}}}, nil
 }
-func (w *world) ListTopics(context.Context, string, string, int) ([]*metadata.Topic, bool, error) {
+func (w *world) ListTopics(context.Context, string, string, int, func(string) bool) ([]*metadata.Topic, bool, error) {
 	return []*metadata.Topic{{Name: "t", Policy: w.bound}}, false, w.listErr
 }
 func (w *world) DeletePolicy(_ context.Context, name string, _ uint64) error {

@@ -20,6 +20,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/access/users"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/clock"
@@ -74,6 +76,8 @@ type Broker struct {
 	health       *monitor
 	services     rpc.Services
 	groups       *groups.Service
+	gate         *gate.Gate
+	users        *users.Service
 	telemetry    *telemetry.Telemetry
 	net          network
 	frontend     frontend
@@ -89,6 +93,7 @@ type Broker struct {
 	restart     chan struct{} // closed by requestRestart
 	restartOnce sync.Once
 	ready       atomic.Bool
+	usersLoaded atomic.Bool // the control plane has read the root group
 	raftFull    atomic.Bool // the disk of the Raft log is full
 }
 
@@ -141,8 +146,9 @@ func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err err
 	}, b.log); err != nil {
 		return nil, err
 	}
+	b.startGate()
 	b.ops = ops.New(ops.Config{Profiling: b.cfg.Profiling}, ops.Deps{
-		Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Logger: b.log,
+		Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Gate: b.gate, Logger: b.log,
 	})
 	b.startFrontend()
 	if err := b.telemetry.ObserveReady(func() bool { return b.ops.ReadyForReads() == nil }); err != nil {

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
@@ -54,6 +55,10 @@ type Config struct {
 	// enables mTLS between brokers. GossipKeys is a file of gossip encryption keys.
 	TLS        transport.Files
 	GossipKeys string
+	// AdminKeys are the hashes of API keys that are admins on this broker. A cluster that is
+	// bootstrapped with any enforces access control.
+	AdminKeys []access.KeyHash
+	OIDC      OIDC
 	// Insecure allows non-loopback listeners without TLS or gossip keys.
 	Insecure bool
 	// Vnodes is the number of metadata shards of a new cluster. Default 16.
@@ -186,6 +191,7 @@ func (c Config) Validate() error {
 		fault("data: a directory is required")
 	}
 	faults = append(faults, c.validateNetwork()...)
+	faults = append(faults, c.OIDC.validate())
 	if c.Vnodes < 0 || c.Vnodes > root.MaxVnodes {
 		fault("vnodes %d: want 1 to %d", c.Vnodes, root.MaxVnodes)
 	}

@@ -36,7 +36,7 @@ type frontend struct {
 
 var publicServices = []string{
 	"", malachiv1connect.ProduceServiceName, malachiv1connect.FetchServiceName, malachiv1connect.AdminServiceName,
-	malachiv1connect.GroupServiceName,
+	malachiv1connect.GroupServiceName, malachiv1connect.AccessServiceName,
 }
 
 // startFrontend starts serving both ports.
@@ -129,6 +129,7 @@ func (b *Broker) serveAPI() {
 		Cluster: b.cp.Status().Cluster.String(),
 		Logger:  b.log,
 		Observe: b.telemetry.Call,
+		Gate:    b.gate,
 		Health:  b.frontend.health,
 		Closing: b.closing,
 		Origins: b.cfg.AllowedOrigins,

@@ -93,7 +93,10 @@ func TestResentRecordsAreStoredOnceAndInOrder(t *testing.T) {
 			}
 		}
 		for attempt, ranges := range []int32{ranges, max(ranges/2, 1), ranges} {
-			if _, err := admin.UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "t", Ranges: &ranges}); err != nil {
+			if _, err := admin.UpdateTopic(
+				t.Context(),
+				&v1.UpdateTopicRequest{Name: "t", Ranges: &ranges},
+			); err != nil {
 				t.Fatal(err)
 			}
 			if r := send(req); r.GetRecordCount() != each || attempt > 0 && !r.GetDuplicate() {

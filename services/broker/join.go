@@ -173,6 +173,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		ElectionTimeout: b.cfg.ElectionTimeout,
 		InitialBrokers:  max(1, b.cfg.BootstrapExpect),
 		ReplaceAfter:    b.cfg.ReplaceAfter,
+		Enforce:         len(b.cfg.AdminKeys) > 0,
 	}
 	if b.cfg.Advertise != "" {
 		cfg.RaftAdvertise = b.net.advertisedAddress(b.net.raft)

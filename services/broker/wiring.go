@@ -24,6 +24,7 @@ import (
 
 // wireServices creates the services and connects them.
 func (b *Broker) wireServices(context.Context) error {
+	b.wireAccess()
 	b.wireDataPath()
 	b.wireAPI()
 	return b.registerGauges()
@@ -126,8 +127,9 @@ func (b *Broker) wireAPI() {
 			Observe: b.telemetry.Produced,
 			Trace:   traceWrite,
 		}),
-		Fetch: pages,
-		Group: b.groups,
+		Fetch:  pages,
+		Group:  b.groups,
+		Access: b.users,
 		Admin: admin.New(admin.Deps{
 			ControlPlane: b.cp,
 			Cluster:      b.cp,

@@ -32,6 +32,8 @@ type Config struct {
 	// InitialBrokers is the number of founders. The initial replication factor is this or 3,
 	// whichever is lower. It applies only at bootstrap. Default 1.
 	InitialBrokers int
+	// Enforce makes a new cluster enforce access control. It applies only at bootstrap.
+	Enforce bool
 	// ReplaceAfter is how long a broker must be offline before it is replaced in the Raft groups;
 	// at least 1 s. Default 10 min.
 	ReplaceAfter time.Duration

@@ -343,7 +343,7 @@ func TestListIsNeverPartial(t *testing.T) {
 	n.create(c, "other")
 	seen, after := 0, ""
 	for {
-		page, more, err := c.ListTopics(ctx, "t-", after, 7)
+		page, more, err := c.ListTopics(ctx, "t-", after, 7, nil)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -366,7 +366,7 @@ func TestListIsNeverPartial(t *testing.T) {
 		c.host.Numbers.Replica(raft.VnodeShard+uint64(gone))); err != nil {
 		t.Fatal(err)
 	}
-	if page, _, err := c.ListTopics(ctx, "", "", 100); !errors.Is(err, storage.ErrUnavailable) || page != nil {
+	if page, _, err := c.ListTopics(ctx, "", "", 100, nil); !errors.Is(err, storage.ErrUnavailable) || page != nil {
 		t.Fatalf("with a vnode away: %d topics, %v", len(page), err)
 	}
 	if _, err := c.ReadTopic(ctx, "t-00"); !errors.Is(err, storage.ErrUnavailable) {

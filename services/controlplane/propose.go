@@ -65,8 +65,10 @@ func (c *Core) checkFeatureLevel(ctx context.Context, needs storage.Level) error
 }
 
 func (c *Core) proposeRoot(ctx context.Context, cmd root.Command) (root.Result, error) {
-	if err := c.checkFeatureLevel(ctx, root.LevelOf(cmd)); err != nil {
-		return root.Result{}, err
+	if _, setsLevel := cmd.(*root.Found); !setsLevel {
+		if err := c.checkFeatureLevel(ctx, root.LevelOf(cmd)); err != nil {
+			return root.Result{}, err
+		}
 	}
 	b, err := root.Encode(cmd)
 	if err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"slices"
 	"time"
 
@@ -81,10 +82,16 @@ func (c *Core) bootstrapCluster(ctx context.Context) (*root.State, error) {
 	if err != nil {
 		return nil, err
 	}
-	res, err := c.proposeRoot(ctx, &root.Found{
+	found := &root.Found{
 		Cluster: c.id.Cluster, Vnodes: c.cfg.Vnodes, Broker: c.id.Broker, Level: c.deps.Level,
 		Nonce: nonce, Brokers: c.initialBrokerCount(),
-	})
+	}
+	if c.cfg.Enforce {
+		if _, err := io.ReadFull(c.deps.Rand, found.AccessSecret[:]); err != nil {
+			return nil, fmt.Errorf("generate the token secret: %w", err)
+		}
+	}
+	res, err := c.proposeRoot(ctx, found)
 	if err != nil {
 		return nil, fmt.Errorf("bootstrap the cluster: %w", err)
 	}

@@ -267,16 +267,16 @@ func (c Topics) ReadTopic(ctx context.Context, name string) (*metadata.Topic, er
 const MaxList = 10_000
 
 // ListTopics returns, by name, up to limit (at most MaxList) active topics that
-// have a prefix and sort after a name; more says that others follow. Errors as
-// ReadAll: a list is complete or fails.
+// have a prefix, sort after a name and pass visible, unless that is nil; more
+// says that others follow. Errors as ReadAll: a list is complete or fails.
 func (c Topics) ListTopics(
-	ctx context.Context, prefix, after string, limit int,
+	ctx context.Context, prefix, after string, limit int, visible func(string) bool,
 ) (topics []*metadata.Topic, more bool, err error) {
 	all, err := c.core.ReadAll(ctx)
 	if err != nil {
 		return nil, false, fmt.Errorf("list topics: %w", err)
 	}
 	limit = min(limit, MaxList)
-	topics = all.List(prefix, after, limit+1)
+	topics = all.List(prefix, after, limit+1, visible)
 	return topics[:min(limit, len(topics))], len(topics) > limit, nil
 }

@@ -24,7 +24,8 @@ type gate struct {
 // topic.
 func (m *Monitor) Gate(s rpc.Services, checkQuorum func(topic string) error) rpc.Services {
 	g := &gate{s.Produce, s.Fetch, s.Group, m.WhileHealthy, checkQuorum}
-	return rpc.Services{Produce: g, Fetch: g, Group: g, Admin: s.Admin}
+	s.Produce, s.Fetch, s.Group = g, g, g
+	return s
 }
 
 // guardRead runs read, and interrupts it if the broker becomes degraded.

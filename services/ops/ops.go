@@ -31,7 +31,14 @@ type Deps struct {
 	Metrics http.Handler
 	// Starting returns the current startup step as an error, or nil once startup is complete.
 	Starting func() error
+	Gate     Gate
 	Logger   *slog.Logger
+}
+
+// Gate authorizes requests. See gate.Gate.
+type Gate interface {
+	Guard(pattern string, next http.Handler) http.Handler
+	MayView(*http.Request) bool
 }
 
 // ControlPlane reads the cached metadata.
@@ -95,6 +102,17 @@ func (s *Server) Attach(b Broker) { s.broker = b }
 // Handler serves the operations port.
 func (s *Server) Handler() http.Handler {
 	mux := http.NewServeMux()
+	for pattern, h := range s.Probes() {
+		mux.Handle(pattern, h)
+	}
+	for pattern, h := range s.Guarded() {
+		mux.Handle(pattern, s.deps.Gate.Guard(pattern, h))
+	}
+	return mux
+}
+
+// Probes returns the routes that anyone may use, by pattern.
+func (s *Server) Probes() map[string]http.Handler {
 	answer := func(check func() error, note func() string) http.HandlerFunc {
 		return func(w http.ResponseWriter, r *http.Request) {
 			if err := check(); err != nil {
@@ -111,20 +129,24 @@ func (s *Server) Handler() http.Handler {
 		}
 	}
 	nothing := func() string { return "" }
-	mux.HandleFunc("GET /{$}", s.servePage)
-	// A failed disk or a lost quorum is no reason to be killed.
-	mux.Handle("GET /livez", answer(func() error { return nil }, nothing))
-	mux.Handle("GET /startupz", answer(s.checkStartup, nothing))
-	mux.Handle("GET /readyz", answer(s.ReadyForReads, s.describeWarnings))
-	mux.Handle("GET /metrics", s.deps.Metrics)
+	return map[string]http.Handler{
+		"GET /{$}": http.HandlerFunc(s.servePage),
+		// A failed disk or a lost quorum is no reason to be killed.
+		"GET /livez":    answer(func() error { return nil }, nothing),
+		"GET /startupz": answer(s.checkStartup, nothing),
+		"GET /readyz":   answer(s.ReadyForReads, s.describeWarnings),
+	}
+}
+
+// Guarded returns the routes that need a grant, by pattern.
+func (s *Server) Guarded() map[string]http.Handler {
 	profiles := http.NewServeMux()
 	profiles.HandleFunc("/debug/pprof/", pprof.Index)
 	profiles.HandleFunc("/debug/pprof/cmdline", pprof.Cmdline)
 	profiles.HandleFunc("/debug/pprof/profile", pprof.Profile)
 	profiles.HandleFunc("/debug/pprof/symbol", pprof.Symbol)
 	profiles.HandleFunc("/debug/pprof/trace", pprof.Trace)
-	mux.Handle("/debug/pprof/", s.restrictToLoopback(profiles))
-	return mux
+	return map[string]http.Handler{"GET /metrics": s.deps.Metrics, "/debug/pprof/": s.restrictToLoopback(profiles)}
 }
 
 // restrictToLoopback rejects remote callers unless Config.Profiling is set. Profiles expose memory

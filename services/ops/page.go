@@ -28,6 +28,7 @@ var pageTemplate = template.Must(template.New("page").Parse(pageText))
 // overview is the data of the status page. ID is empty during startup.
 type overview struct {
 	Health, Faults       string
+	Restricted           bool // the caller may see only Health
 	ID, Version, Cluster string
 	Level                int
 	API                  string
@@ -53,7 +54,7 @@ func (s *Server) servePage(w http.ResponseWriter, r *http.Request) {
 	if err := s.ReadyForReads(); err != nil {
 		o.Health = "Not ready: " + err.Error()
 	}
-	if s.deps.Starting() == nil {
+	if o.Restricted = !s.deps.Gate.MayView(r); !o.Restricted && s.deps.Starting() == nil {
 		s.fillOverview(&o, r.FormValue("prefix"), r.FormValue("after"))
 	}
 	var out bytes.Buffer

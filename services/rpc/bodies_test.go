@@ -34,7 +34,8 @@ func (counting) Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceRespons
 func TestRequestBodiesHaveABudget(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	const size = 1 << 20
-	server := connect.NewServer((Deps{Logger: slog.New(slog.DiscardHandler)}).interceptor(newBudget(pageBudget)))
+	shared := &server{Deps{Logger: slog.New(slog.DiscardHandler), Gate: openGate{}}, newBudget(pageBudget)}
+	server := connect.NewServer(shared.intercept)
 	malachiv1connect.RegisterProduceServiceHandler(server, counting{})
 	mux := http.NewServeMux()
 	connecthttp.Mount(mux, server)

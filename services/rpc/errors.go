@@ -16,6 +16,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/group"
@@ -74,6 +75,12 @@ var codes = map[v1.Reason]connect.Code{
 	v1.Reason_USER_EXISTS:         connect.CodeAlreadyExists,
 	v1.Reason_INTERNAL:            connect.CodeInternal,
 	v1.Reason_UNIMPLEMENTED:       connect.CodeUnimplemented,
+}
+
+var denials = map[access.Cause]v1.Reason{
+	access.NotAuthenticated: v1.Reason_UNAUTHENTICATED,
+	access.TokenExpired:     v1.Reason_TOKEN_EXPIRED,
+	access.NotPermitted:     v1.Reason_PERMISSION_DENIED,
 }
 
 // sentinels maps sentinel errors to Reasons. The first match wins, so more specific errors come
@@ -220,6 +227,7 @@ const internalText = "internal error; the broker's log has the details"
 // Describe returns an error's code, message and detail, and whether it has a known mapping.
 func Describe(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 	code, text, detail, known := classify(err)
+	text = access.Redact(text) // messages quote arguments, and a caller may have sent a key as one
 	if l, ok := errors.AsType[*storage.LimitError](err); ok && detail.GetReason() == v1.Reason_LIMIT_EXCEEDED {
 		metadata := map[string]string{"limit": l.Name, "limit_" + l.Unit: fmt.Sprint(l.Max)}
 		if l.Actual > 0 {
@@ -243,6 +251,13 @@ func classify(err error) (connect.Code, string, *v1.ErrorDetail, bool) {
 			return connect.CodeInternal, internalText, d, false
 		}
 		return codes[own.Reason], storage.Text(own), d, true
+	}
+	if d, ok := errors.AsType[*access.Denial](err); ok {
+		detail := &v1.ErrorDetail{Reason: denials[d.Cause]}
+		if d.Grant.Action != 0 {
+			detail.Metadata = map[string]string{"grant": d.Grant.String()}
+		}
+		return codes[detail.Reason], d.Text, detail, true
 	}
 	if errors.Is(err, context.Canceled) {
 		return connect.CodeCanceled, "canceled", &v1.ErrorDetail{Reason: v1.Reason_DEADLINE}, true

@@ -18,7 +18,8 @@ import (
 func TestGzipIsChargedAtDecompressedSize(t *testing.T) {
 	inv.Covers(t, "INV-O7")
 	const size = 1 << 20
-	server := connect.NewServer((Deps{Logger: slog.New(slog.DiscardHandler)}).interceptor(newBudget(pageBudget)))
+	shared := &server{Deps{Logger: slog.New(slog.DiscardHandler), Gate: openGate{}}, newBudget(pageBudget)}
+	server := connect.NewServer(shared.intercept)
 	malachiv1connect.RegisterProduceServiceHandler(server, counting{})
 	mux := http.NewServeMux()
 	connecthttp.Mount(mux, server, connecthttp.WithCodecs(binaryCodec{codec.New()}, newJSONCodec()),

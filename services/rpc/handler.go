@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -21,6 +22,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
 )
@@ -41,6 +43,8 @@ type Services struct {
 	Fetch   malachiv1connect.FetchServiceHandler
 	Admin   malachiv1connect.AdminServiceHandler
 	Group   malachiv1connect.GroupServiceHandler
+	Access  malachiv1connect.AccessServiceHandler
+	Routes  []Route
 }
 
 // Deps are the handler's collaborators.
@@ -54,6 +58,8 @@ type Deps struct {
 	Cluster string
 	// Refuse, if not nil, returns the error with which every call is rejected.
 	Refuse func() error
+	// Gate authorizes every call except health checks. Nil admits all.
+	Gate Gate
 	// Closing is closed when the server drains, which shortens the write timeout.
 	Closing <-chan struct{}
 	// Origins and Hosts list the allowed CORS origins and Host headers.
@@ -61,16 +67,43 @@ type Deps struct {
 	Hosts   Hosts
 }
 
+// server holds what the calls of one handler share.
+type server struct {
+	Deps
+	budget *budget
+}
+
 // Handler serves Connect, gRPC and gRPC-Web on one mux, with reflection, health and CORS.
 // Side-effect-free calls answer HTTP GET too.
 func Handler(s Services, d Deps) http.Handler {
-	server := connect.NewServer(d.interceptor(newBudget(pageBudget)))
+	browsers := cors.New(cors.Options{
+		AllowOriginFunc: d.Origins.allow,
+		AllowedMethods:  connectcors.AllowedMethods(),
+		AllowedHeaders:  []string{"*"}, // such as traceparent; the origin decides
+		ExposedHeaders:  append(connectcors.ExposedHeaders(), requestIDHeader, codec.ClusterHeader),
+		MaxAge:          7200,
+	})
+	return assignRequestID(d.Hosts.Restrict(browsers.Handler(
+		d.Origins.rejectCrossSite(withStreamWriteTimeout(limitBodies(newRouter(s, d).mux), d.Closing)))))
+}
+
+// Patterns lists all that Handler serves: procedures, service prefixes and HTTP routes.
+func Patterns(s Services) []string { return newRouter(s, Deps{}).patterns }
+
+func newRouter(s Services, d Deps) *router {
+	if d.Gate == nil {
+		d.Gate = openGate{}
+	}
+	shared := &server{d, newBudget(pageBudget)}
+	server := connect.NewServer(shared.intercept)
 	malachiv1connect.RegisterProduceServiceHandler(server, s.Produce)
 	malachiv1connect.RegisterFetchServiceHandler(server, s.Fetch)
 	malachiv1connect.RegisterAdminServiceHandler(server, s.Admin)
 	malachiv1connect.RegisterGroupServiceHandler(server, s.Group)
+	malachiv1connect.RegisterAccessServiceHandler(server,
+		cmp.Or[malachiv1connect.AccessServiceHandler](s.Access, malachiv1connect.UnimplementedAccessServiceHandler{}))
 	grpcreflect.Register(server)
-	mux := http.NewServeMux()
+	mux := &router{mux: http.NewServeMux(), wrap: requireContentType}
 	connecthttp.Mount(mux, server,
 		connecthttp.WithCodecs(binaryCodec{codec.New()}, newJSONCodec()),
 		connecthttp.WithCompressors(newGunzip()),
@@ -86,18 +119,14 @@ func Handler(s Services, d Deps) http.Handler {
 			return nil
 		}),
 	)
-	path, health := grpchealth.NewHandler(d.Health)
-	mux.Handle(path, health)
-	mux.HandleFunc("GET /{$}", func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, rootText) })
-	browsers := cors.New(cors.Options{
-		AllowOriginFunc: d.Origins.allow,
-		AllowedMethods:  connectcors.AllowedMethods(),
-		AllowedHeaders:  []string{"*"}, // such as traceparent; the origin decides
-		ExposedHeaders:  append(connectcors.ExposedHeaders(), requestIDHeader, codec.ClusterHeader),
-		MaxAge:          7200,
-	})
-	return assignRequestID(d.Hosts.Restrict(browsers.Handler(
-		d.Origins.rejectCrossSite(requireContentType(withStreamWriteTimeout(limitBodies(mux), d.Closing))))))
+	mux.Handle(grpchealth.NewHandler(d.Health))
+	mux.wrap = func(h http.Handler) http.Handler { return h }
+	mux.Handle("GET /{$}",
+		http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, rootText) }))
+	for _, route := range s.Routes {
+		mux.Handle(route.Pattern, shared.handleRoute(route))
+	}
+	return mux
 }
 
 // requireContentType explains an unsupported Content-Type, such as that of a plain `curl -d`.
@@ -129,71 +158,109 @@ func requireContentType(next http.Handler) http.Handler {
 	})
 }
 
-// interceptor maps errors, recovers from panics, sets response headers and applies the response
-// memory budget.
-func (d Deps) interceptor(budget *budget) connect.ServerInterceptor {
-	return func(next connect.ServerFunc) connect.ServerFunc { return d.intercept(budget, next) }
-}
-
-func (d Deps) intercept(budget *budget, next connect.ServerFunc) connect.ServerFunc {
-	return func(ctx context.Context, spec connect.Spec, stream connect.ServerStream) (err error) {
-		began := time.Now()
-		defer func() {
-			if r := recover(); r != nil {
-				if r == http.ErrAbortHandler {
-					panic(r)
-				}
-				d.Logger.ErrorContext(ctx, "panic in a call",
-					"procedure", spec.Procedure, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
-				err = fmt.Errorf("panic in %s", spec.Procedure)
-			}
-			code := "ok"
-			if err != nil {
-				ce, known := toConnectError(err, requestID(ctx))
-				if !known {
-					d.Logger.ErrorContext(ctx, "call failed", "procedure", spec.Procedure, "error", err)
-				} else {
-					d.Logger.DebugContext(ctx, "call refused",
-						"procedure", spec.Procedure, "code", ce.Code().String(), "error", err)
-				}
-				code, err = ce.Code().String(), attachResults(ctx, ce)
-			}
-			if d.Observe != nil {
-				d.Observe(spec.Procedure, code, time.Since(began))
-			}
-		}()
-		if err := d.exchangeHeaders(ctx, spec); err != nil {
-			return err
+// intercept serves an RPC.
+func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
+	return func(ctx context.Context, spec connect.Spec, stream connect.ServerStream) error {
+		info, ok := connect.CallInfoForServerContext(ctx)
+		if !ok {
+			return fmt.Errorf("no call information for %s", spec.Procedure)
 		}
-		if d.Refuse != nil {
-			return d.Refuse()
+		call := Call{
+			Route: spec.Procedure, Peer: info.PeerAddr, Header: info.RequestHeader(),
+			Stream: spec.StreamType != connect.StreamTypeUnary,
 		}
-		ctx, cancel := withResponseMargin(ctx)
-		defer cancel()
-		ctx, held := withScratch(ctx, budget)
-		defer held.release() // the response is encoded or abandoned by now
-		return next(ctx, spec, stream)
+		if spec.IdempotencyLevel == connect.IdempotencyNoSideEffects {
+			info.ResponseHeader().Set("Cache-Control", "no-store")
+		}
+		if call.Stream {
+			info.ResponseHeader().Set("X-Accel-Buffering", "no") // nginx buffers streams by default
+		}
+		err := s.serve(ctx, call, info.ResponseHeader(), func(ctx context.Context, pass Pass) (int, error) {
+			ctx, held := withScratch(ctx, s.budget)
+			defer held.release() // the response is encoded or abandoned by now
+			return 0, next(ctx, spec, &gatedStream{stream, ctx, info, pass})
+		})
+		if err == nil {
+			return nil
+		}
+		ce, _ := toConnectError(err, requestID(ctx))
+		if ce.Code() == connect.CodeUnauthenticated {
+			info.ResponseHeader().Set("WWW-Authenticate", "Bearer")
+		}
+		return attachResults(ctx, ce)
 	}
 }
 
-// exchangeHeaders sets the headers of a response, and refuses a call that is
-// meant for another cluster (INV-P11).
-func (d Deps) exchangeHeaders(ctx context.Context, spec connect.Spec) error {
-	info, ok := connect.CallInfoForServerContext(ctx)
-	if !ok {
-		return nil
+// serve runs an RPC or a Route: it applies the guards, recovers from panics, and logs and counts
+// the outcome. handle returns the bytes that it read after Pass.Received.
+func (s *server) serve(
+	ctx context.Context, call Call, response headerSetter, handle func(context.Context, Pass) (int, error),
+) (err error) {
+	var (
+		began = time.Now()
+		pass  = Pass(openGate{})
+		bytes int
+	)
+	defer func() {
+		r := recover()
+		if r != nil && r != http.ErrAbortHandler {
+			s.Logger.ErrorContext(ctx, "panic in a call",
+				"procedure", call.Route, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
+		}
+		if r != nil {
+			err = fmt.Errorf("panic in %s", call.Route)
+		}
+		if err = pass.End(ctx, err, bytes); r == http.ErrAbortHandler {
+			panic(r)
+		}
+		if err != nil {
+			discardUnreadBody(ctx)
+		}
+		s.report(ctx, call.Route, err, time.Since(began))
+	}()
+	if err := s.exchangeCluster(call, response); err != nil {
+		return err
 	}
-	if spec.IdempotencyLevel == connect.IdempotencyNoSideEffects {
-		info.ResponseHeader().Set("Cache-Control", "no-store")
+	if s.Refuse != nil {
+		return s.Refuse()
 	}
-	if spec.StreamType != connect.StreamTypeUnary {
-		info.ResponseHeader().Set("X-Accel-Buffering", "no") // nginx buffers streams by default
+	inner, cancel := withResponseMargin(ctx)
+	defer cancel()
+	inner, admitted, err := s.Gate.Admit(inner, call)
+	if err != nil {
+		return err
 	}
+	pass = admitted
+	bytes, err = handle(inner, pass)
+	return err
+}
+
+func (s *server) report(ctx context.Context, route string, err error, took time.Duration) {
+	code := "ok"
+	if err != nil {
+		ce, known := toConnectError(err, "")
+		if code = ce.Code().String(); !known {
+			s.Logger.ErrorContext(ctx, "call failed", "procedure", route, "error", err)
+		} else if s.Logger.Enabled(ctx, slog.LevelDebug) {
+			s.Logger.DebugContext(ctx, "call refused",
+				"procedure", route, "code", code, "error", access.Redact(err.Error()))
+		}
+	}
+	if s.Observe != nil {
+		s.Observe(route, code, took)
+	}
+}
+
+type headerSetter interface{ Set(key, value string) }
+
+// exchangeCluster names the cluster in the response, and refuses a call that is meant for another
+// cluster (INV-P11).
+func (d Deps) exchangeCluster(call Call, response headerSetter) error {
 	if d.Cluster == "" {
 		return nil
 	}
-	info.ResponseHeader().Set(codec.ClusterHeader, d.Cluster)
-	if want := info.RequestHeader().Get(codec.ClusterHeader); want != "" && want != d.Cluster {
+	response.Set(codec.ClusterHeader, d.Cluster)
+	if want := call.Header.Get(codec.ClusterHeader); want != "" && want != d.Cluster {
 		return Fail(v1.Reason_WRONG_CLUSTER, nil, "this broker belongs to cluster %s, not to %.40q: check its address",
 			d.Cluster, want)
 	}

@@ -18,7 +18,7 @@ func isLoopbackHost(host string) bool {
 }
 
 // Origins lists the web origins, such as https://app.example.net, that may use the API in addition
-// to loopback origins. The API has no authentication.
+// to loopback origins.
 type Origins []string
 
 // Check validates the list.

@@ -191,9 +191,11 @@ func limitBodiesTo(h http.Handler, bytes int64) http.Handler {
 		defer held.release()
 		r = r.WithContext(context.WithValue(r.Context(), bodyReservationKey{}, held))
 		if r.Body != nil && r.Body != http.NoBody && r.ContentLength != 0 {
-			r.Body = &limitedBody{
+			held.body = &limitedBody{
 				ReadCloser: r.Body, control: http.NewResponseController(w), held: held, http1: r.ProtoMajor == 1,
+				awaitsContinue: r.Header.Get("Expect") != "",
 			}
+			r.Body = held.body
 		}
 		h.ServeHTTP(w, r)
 	})
@@ -207,6 +209,7 @@ type bodyReservation struct {
 	budget *budget
 	peer   string
 	taken  atomic.Int64
+	body   *limitedBody // nil if the request has none
 }
 
 type bodyReservationKey struct{}
@@ -233,6 +236,42 @@ type limitedBody struct {
 	until   time.Time
 	held    *bodyReservation
 	http1   bool
+	// awaitsContinue means that the client sends nothing until the first read.
+	awaitsContinue bool
+}
+
+// bodyBytes returns the memory that the call's request body has taken.
+func bodyBytes(ctx context.Context) int {
+	if held, ok := ctx.Value(bodyReservationKey{}).(*bodyReservation); ok {
+		return int(held.taken.Load())
+	}
+	return 0
+}
+
+// discardIdleTimeout is how long a refusal waits for more of a body that it discards.
+const discardIdleTimeout = 250 * time.Millisecond
+
+// discardUnreadBody lets an HTTP/1.1 client finish sending a request that was refused by its
+// headers, for the reason given at Close. The bytes are neither kept nor parsed.
+func discardUnreadBody(ctx context.Context) {
+	held, ok := ctx.Value(bodyReservationKey{}).(*bodyReservation)
+	if !ok || held.body == nil || !held.body.http1 || !held.body.until.IsZero() {
+		return
+	}
+	b, began := held.body, time.Now()
+	const chunk = 32 << 10
+	for left := maxBody; left > 0 && !b.awaitsContinue && time.Since(began) < discardTimeout; left -= chunk {
+		if b.control.SetReadDeadline(time.Now().Add(discardIdleTimeout)) != nil {
+			return
+		}
+		if _, err := io.CopyN(io.Discard, b.ReadCloser, chunk); err == io.EOF {
+			_ = b.control.SetReadDeadline(time.Time{})
+			return
+		} else if err != nil {
+			break
+		}
+	}
+	_ = b.control.SetReadDeadline(began) // the server closes the connection instead of waiting
 }
 
 // discardTimeout bounds how long the rest of an oversized body is read.

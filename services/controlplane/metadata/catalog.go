@@ -86,9 +86,9 @@ func (c *Catalog) Topics() iter.Seq[*Topic] {
 	}
 }
 
-// List returns, by name, up to limit active topics that have a prefix and sort
-// after a name.
-func (c *Catalog) List(prefix, after string, limit int) []*Topic {
+// List returns, by name, up to limit active topics that have a prefix, sort
+// after a name and pass visible, unless that is nil.
+func (c *Catalog) List(prefix, after string, limit int, visible func(string) bool) []*Topic {
 	var topics []*Topic
 	for i, v := range c.views {
 		full := len(topics) + limit
@@ -96,7 +96,7 @@ func (c *Catalog) List(prefix, after string, limit int) []*Topic {
 			if !strings.HasPrefix(e.name, prefix) {
 				return false
 			}
-			if e.name != after && c.owns(i, e.name) {
+			if e.name != after && (visible == nil || visible(e.name)) && c.owns(i, e.name) {
 				topics = append(topics, e.topic)
 			}
 			return len(topics) < full

@@ -604,7 +604,7 @@ func TestList(t *testing.T) {
 		{"b", "a", 9, "b"},
 		{"", "", 0, ""},
 	} {
-		if got := names((&Catalog{[]*View{v}}).List(c.prefix, c.after, c.limit)); got != c.want {
+		if got := names((&Catalog{[]*View{v}}).List(c.prefix, c.after, c.limit, nil)); got != c.want {
 			t.Errorf("list prefix %q after %q limit %d: %q, want %q", c.prefix, c.after, c.limit, got, c.want)
 		}
 	}

@@ -117,7 +117,8 @@ type State struct {
 	TieringVersion uint64
 	// Buckets are those that this cluster has written to, by URL.
 	Buckets []Bucket
-	// Access holds the users, the access mode and the token secret. It is never written to a bucket.
+	// Access holds the users, the access mode and the token secret. It is never written to a
+	// bucket.
 	Access access.State
 
 	policyNonces []metadata.Nonce // of the newest changes, oldest first

@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/files"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/internal/values"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/transport"
@@ -120,6 +121,17 @@ var settings = []setting{
 	{"disk_reserve", sizeSetter(func(c *serverConfig, n uint64) { c.DiskReserve = n })},
 	{"bucket", stringSetter(func(c *serverConfig) *string { return &c.Bucket })},
 	{"allowed_buckets", listSetter(func(c *serverConfig) *[]string { return &c.AllowedBuckets })},
+	{"admin_keys", func(c *serverConfig, s string) (err error) {
+		c.AdminKeys, err = parseAdminKeys(strings.Split(s, ","))
+		return err
+	}},
+	{"oidc_issuer", stringSetter(func(c *serverConfig) *string { return &c.OIDC.Issuer })},
+	{"oidc_audience", stringSetter(func(c *serverConfig) *string { return &c.OIDC.Audience })},
+	{"oidc_client_id", stringSetter(func(c *serverConfig) *string { return &c.OIDC.ClientID })},
+	{"oidc_scopes", func(c *serverConfig, s string) error {
+		c.OIDC.Scopes = strings.Fields(strings.ReplaceAll(s, ",", " "))
+		return nil
+	}},
 	{"allowed_origins", listSetter(func(c *serverConfig) *[]string { return &c.AllowedOrigins })},
 	{"allowed_hosts", listSetter(func(c *serverConfig) *[]string { return &c.AllowedHosts })},
 	{"producer_expiry", durationSetter(func(c *serverConfig) *time.Duration { return &c.ProducerExpiry })},
@@ -150,6 +162,23 @@ var settings = []setting{
 // listKeys are the keys that take several values.
 var listKeys = []string{
 	"founders", "join", "attributes", "allowed_buckets", "broker_names", "allowed_origins", "allowed_hosts",
+	"admin_keys", "oidc_scopes",
+}
+
+// parseAdminKeys parses key hashes. An empty list is an error, because it would leave a new cluster
+// open when a variable that should hold the hashes is unset.
+func parseAdminKeys(words []string) (hashes []access.KeyHash, _ error) {
+	for _, word := range words {
+		if strings.TrimSpace(word) == "" && len(hashes) > 0 { // a trailing comma
+			continue
+		}
+		hash, err := access.ParseKeyHash(word)
+		if err != nil {
+			return nil, errors.New(strings.TrimSuffix(err.Error(), ": "+storage.ErrInvalid.Error()))
+		}
+		hashes = append(hashes, hash)
+	}
+	return hashes, nil
 }
 
 func stringSetter(field func(*serverConfig) *string) func(*serverConfig, string) error {
@@ -309,9 +338,10 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 		if source != s.key {
 			origin = source
 		}
-		cfg.given = append(cfg.given, Setting{s.key, word, origin})
+		shown := access.Redact(word)
+		cfg.given = append(cfg.given, Setting{s.key, shown, origin})
 		if err := s.set(&cfg, word); err != nil {
-			bad.Add("%s %q: %v", source, word, err)
+			bad.Add("%s %q: %v", source, shown, err)
 		}
 	}
 	if err := cfg.Validate(); err != nil {

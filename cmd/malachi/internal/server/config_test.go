@@ -36,9 +36,9 @@ func TestEveryFieldHasAKey(t *testing.T) {
 	for _, f := range reflect.VisibleFields(reflect.TypeFor[broker.Config]()) {
 		switch f.Name {
 		case "Version": // of the build
-		case "TLS":
+		case "TLS", "OIDC":
 			for _, of := range reflect.VisibleFields(f.Type) {
-				want["tls_"+snake(of.Name)] = true
+				want[snake(f.Name)+"_"+snake(of.Name)] = true
 			}
 		default:
 			want[snake(f.Name)] = true

@@ -28,7 +28,7 @@ type devFlags struct {
 	version                                     string // of this build
 	data, api, ops, readyFile, logLevel, bucket string
 	nodes                                       int
-	hosts                                       []string
+	hosts, adminKeys                            []string
 }
 
 // devNodesDir is the default directory with --nodes, separate from that of a single broker.
@@ -68,6 +68,8 @@ and a cluster also uses 5002 to 5004.`,
 	fl.StringVar(&f.bucket, "bucket", "", "bucket `URL` for tiered storage, or none (default: \"bucket\" in --data)")
 	fl.StringSliceVar(&f.hosts, "allowed-hosts", nil,
 		"host names to accept in addition to localhost, such as a proxy's")
+	fl.StringSliceVar(&f.adminKeys, "admin-keys", nil,
+		"hashes of admin keys; a new cluster then enforces access control")
 	fl.Var(flags.Count(&f.nodes, 1), "nodes", "broker processes to run: 1, or 3 to 9 for a cluster")
 	fl.StringVar(&f.logLevel, "log-level", "info", "debug, info, warn or error")
 	return cmd
@@ -112,6 +114,10 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 			return exit.Usage("%s: dev serves only loopback; for others use malachi server", addr)
 		}
 	}
+	adminKeys, err := parseAdminKeys(f.adminKeys)
+	if err != nil {
+		return exit.Usage("--admin-keys: %v", err)
+	}
 	if f.nodes != 1 {
 		if f.nodes < 3 || f.nodes > 9 {
 			return exit.Usage("--nodes %d: want 1, or 3 to 9", f.nodes)
@@ -133,6 +139,7 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 			Version:         f.version,
 			Bucket:          f.bucketURL(),
 			AllowedHosts:    f.hosts,
+			AdminKeys:       adminKeys,
 		},
 		level: level, readyFile: f.readyFile,
 		restart: func(b *broker.Broker) string { return f.restartCommand(b) },
@@ -164,6 +171,9 @@ func (f devFlags) restartCommand(b *broker.Broker) string {
 	}
 	if len(f.hosts) > 0 {
 		words = append(words, "--allowed-hosts", strings.Join(f.hosts, ","))
+	}
+	if len(f.adminKeys) > 0 {
+		words = append(words, "--admin-keys", strings.Join(f.adminKeys, ","))
 	}
 	if f.readyFile != "" {
 		words = append(words, "--ready-file", files.Absolute(f.readyFile))

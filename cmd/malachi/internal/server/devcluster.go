@@ -129,6 +129,9 @@ func planNodes(f devFlags) ([]*devNode, error) {
 		if len(f.hosts) > 0 {
 			text += "allowed_hosts: " + strconv.Quote(strings.Join(f.hosts, ",")) + "\n"
 		}
+		if len(f.adminKeys) > 0 {
+			text += "admin_keys: " + strconv.Quote(strings.Join(f.adminKeys, ",")) + "\n"
+		}
 		if err := os.WriteFile(n.config, []byte(text), 0o644); err != nil {
 			return nil, fmt.Errorf("write configuration: %w", err)
 		}

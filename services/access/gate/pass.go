@@ -1,0 +1,241 @@
+package gate
+
+import (
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// recheckInterval is how often a stream is authorized again while it sends nothing.
+const recheckInterval = time.Second
+
+// pass implements rpc.Pass. The call is authorized up to three times: by its headers, by the names
+// in its request, and before each response that holds records. A change is never refused after it
+// was applied, because clients take a denial to mean that nothing happened.
+type pass struct {
+	gate          *Gate
+	rule          *rule
+	call          rpc.Call
+	authorization string
+	began         time.Time
+	open          *meter // where the call counts as open, or nil
+
+	// mu is held while authorizing, because a stream is also checked by a timer.
+	mu       sync.Mutex
+	proof    *access.Proof
+	caller   access.Caller
+	mode     access.Mode
+	request  any // nil before Received
+	needs    []access.Need
+	recorded bool // a denial of this call is in the audit log
+	excused  bool // the call would have ended in the enforce mode, so it needs no further checks
+
+	watch   *time.Timer // nil unless the call is a stream that has not ended
+	cancel  context.CancelFunc
+	revoked error // why the timer canceled the stream
+}
+
+type callerKey struct{}
+
+// Caller returns the caller of an AccessService call.
+func Caller(ctx context.Context) access.Caller { return ctx.Value(callerKey{}).(*pass).caller }
+
+func (p *pass) admit(ctx context.Context) (context.Context, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if err := p.authorize(ctx); err != nil {
+		return nil, err
+	}
+	p.gate.usage.touchKey(p.caller, p.began)
+	if err := p.checkLimits(); err != nil {
+		return nil, err
+	}
+	if p.rule.everyMode {
+		ctx = context.WithValue(ctx, callerKey{}, p)
+	}
+	if p.rule.listsTopics {
+		ctx = rpc.WithTopicFilter(ctx, func(topic string) bool {
+			return p.mode != access.Enforce || p.caller.May(access.Need{Actions: p.rule.actions, Name: topic})
+		})
+	}
+	if p.call.Stream {
+		ctx, p.cancel = context.WithCancel(ctx)
+		stream := ctx
+		p.watch = time.AfterFunc(recheckInterval, func() { p.recheck(stream) })
+	}
+	return ctx, nil
+}
+
+// recheck ends an idle stream whose caller has lost its rights.
+func (p *pass) recheck(ctx context.Context) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.watch == nil || ctx.Err() != nil {
+		return
+	}
+	if p.revoked = p.authorize(ctx); p.revoked != nil {
+		p.cancel()
+		return
+	}
+	p.watch.Reset(recheckInterval)
+}
+
+// Received implements rpc.Pass.
+func (p *pass) Received(ctx context.Context, request any, bytes int) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.request = request
+	if p.rule.needs != nil {
+		p.needs = p.rule.needs(p.rule.actions, request, p.call)
+	}
+	if p.rule.flow == writes {
+		p.charge(max(bytes, minCharge))
+	}
+	return p.authorize(ctx)
+}
+
+// Sending implements rpc.Pass.
+func (p *pass) Sending(ctx context.Context) error {
+	if p.rule.flow != reads {
+		return nil
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.authorize(ctx) // INV-O9
+}
+
+// Sent implements rpc.Pass.
+func (p *pass) Sent(ctx context.Context, bytes int) {
+	if p.rule.flow != reads {
+		return
+	}
+	// The wait is in steps, so that a raised limit applies.
+	for bytes = max(bytes, minCharge); ; bytes = 0 {
+		p.mu.Lock()
+		wait := p.charge(bytes)
+		p.mu.Unlock()
+		if wait == 0 || !p.call.Stream {
+			return
+		}
+		select {
+		case <-time.After(min(wait, recheckInterval)):
+		case <-ctx.Done():
+			return
+		case <-p.gate.deps.Closing:
+			return
+		}
+	}
+}
+
+// End implements rpc.Pass.
+func (p *pass) End(ctx context.Context, err error, bytes int) error {
+	if p.cancel != nil {
+		p.cancel() // also interrupts a recheck that holds mu
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.watch != nil {
+		p.watch.Stop()
+		p.watch = nil
+	}
+	if p.open != nil {
+		p.open.calls.Add(-1)
+	}
+	if p.rule.flow == writes && bytes > minCharge {
+		p.charge(bytes - minCharge)
+	}
+	if p.revoked != nil && err != nil && !errors.Is(p.revoked, context.Canceled) {
+		err = p.revoked
+	}
+	_, denied := errors.AsType[*access.Denial](err)
+	if p.rule.audited && p.request != nil && !denied && (p.mode != access.Open || p.rule.everyMode) {
+		p.gate.audit.logChange(ctx, p.caller, p.call, p.request, err)
+	}
+	return err
+}
+
+// authorize returns the error with which the call ends, if any. The caller holds mu.
+func (p *pass) authorize(ctx context.Context) error {
+	unmet, err := p.decide(ctx)
+	if err == nil {
+		return nil
+	}
+	denial, _ := errors.AsType[*access.Denial](err)
+	if denial != nil && denial.Cause != access.TokenExpired && p.isEnforced() {
+		// A cached state never justifies a denial: the key or the grant may be new.
+		if err := p.gate.refresh.Wait(ctx); err != nil {
+			return unverified(ctx, denial)
+		}
+		unmet, err = p.decide(ctx)
+		denial, _ = errors.AsType[*access.Denial](err)
+	}
+	if denial != nil && !p.recorded && (p.mode != access.Open || p.rule.everyMode) {
+		p.recorded = true
+		p.gate.audit.logDenial(ctx, p.caller, p.call, unmet, denial, p.isEnforced())
+	}
+	if p.excused = !p.isEnforced(); p.excused {
+		return nil
+	}
+	return err
+}
+
+func unverified(ctx context.Context, denial *access.Denial) error {
+	if ctx.Err() != nil {
+		return ctx.Err()
+	}
+	return &rpc.Error{
+		Reason: v1.Reason_UNAVAILABLE, Retry: time.Second,
+		Text: "the broker cannot read the cluster's current users; by those that it knows, " + denial.Text,
+	}
+}
+
+func (p *pass) isEnforced() bool { return p.mode == access.Enforce || p.rule.everyMode }
+
+// decide applies the rule to the current state, as far as the request is known, and returns the
+// need that is not met.
+func (p *pass) decide(ctx context.Context) (unmet access.Need, err error) {
+	st := p.gate.deps.State()
+	p.mode = st.Mode()
+	unchecked := p.mode == access.Open && !p.rule.everyMode
+	if unchecked && (p.authorization == "" || p.request != nil) || p.excused && !p.isEnforced() {
+		return unmet, nil
+	}
+	if p.proof == nil {
+		if p.proof, err = p.gate.prove(ctx, p.authorization, st, unchecked); err != nil {
+			return unmet, err
+		}
+	}
+	now := p.began // a unary call that was admitted may outlast its credential
+	if p.call.Stream {
+		now = time.Now()
+	}
+	if p.caller, err = st.Identify(p.proof, p.gate.cfg.AdminKeys, storage.Time(now.UnixNano())); err != nil {
+		return unmet, err
+	}
+	for _, n := range p.needs {
+		if err := p.caller.Check(n); err != nil {
+			return n, err
+		}
+	}
+	if err := p.checkHeaders(); err != nil || p.request == nil || p.rule.check == nil {
+		return unmet, err
+	}
+	return unmet, p.rule.check(p.caller, p.request)
+}
+
+// checkHeaders refuses a caller without a credential before its body is read, unless the anonymous
+// user has a grant of the right kind. Other denials wait for the request, so that they can name the
+// exact grant. So do those that are only recorded.
+func (p *pass) checkHeaders() error {
+	if p.rule.public || !p.isEnforced() && p.rule.needs != nil ||
+		p.caller.Kind == 0 && p.caller.May(access.Need{Actions: p.rule.actions, AnyName: true}) {
+		return nil
+	}
+	return p.caller.CheckSignedIn()
+}

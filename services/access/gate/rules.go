@@ -1,0 +1,251 @@
+package gate
+
+import (
+	"cmp"
+	"net/http"
+
+	"connectrpc.com/grpchealth"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/rpc"
+)
+
+// rule says who may use an RPC or an HTTP route. The zero value admits any valid credential.
+type rule struct {
+	// actions are the grants that can allow the call. Denials suggest the first.
+	actions []access.Action
+	// needs derives from a request what the caller must have. It is nil if a credential is enough.
+	needs needsFunc
+	// check is a further condition, or nil.
+	check func(caller access.Caller, request any) error
+	flow  flow
+
+	public      bool // no credential is needed
+	everyMode   bool // enforced in the open and audit modes too
+	audited     bool // it changes something, and is written to the audit log
+	listsTopics bool // the handler shows only topics on which the caller has one of actions
+}
+
+type needsFunc func(actions []access.Action, request any, call rpc.Call) []access.Need
+
+// flow says which limits apply to a call, in addition to the number of open calls.
+type flow uint8
+
+const (
+	writes flow = iota + 1 // the request holds records
+	reads                  // responses hold records, and are authorized again
+	// unlimited calls are never refused for load: a throttled group member must not lose its
+	// session.
+	unlimited
+)
+
+func anyOf(actions ...access.Action) []access.Action { return actions }
+
+var (
+	// onAnyTopicGrant allows a caller to know a topic.
+	onAnyTopicGrant = anyOf(access.Read, access.Write, access.Manage, access.View)
+
+	signedIn = &rule{}
+	view     = &rule{actions: anyOf(access.View), needs: onCluster}
+	operate  = &rule{actions: anyOf(access.Operate), needs: onCluster, audited: true}
+	// admin covers every call that changes a policy or opens a URL, even in a dry run: a policy can
+	// send any topic to any bucket, and a restore can copy any topic to another name.
+	admin = &rule{actions: anyOf(access.Admin), needs: onCluster, audited: true}
+
+	manage       = &rule{actions: anyOf(access.Manage), needs: onTopic, audited: true}
+	bindPolicy   = &rule{actions: anyOf(access.Manage), needs: onTopicAndPolicy, audited: true}
+	maintain     = &rule{actions: anyOf(access.Manage, access.Operate), needs: onTopic, audited: true}
+	inspect      = &rule{actions: anyOf(access.Manage, access.View), needs: onTopic}
+	inspectOrAll = &rule{actions: anyOf(access.Manage, access.View), needs: onTopicOrCluster}
+	seePolicies  = &rule{actions: anyOf(access.View, access.Manage), needs: onAnyName}
+
+	read        = &rule{actions: anyOf(access.Read), needs: onTopic, flow: reads}
+	member      = &rule{actions: anyOf(access.Consume), needs: onTopic}
+	session     = &rule{actions: anyOf(access.Consume), needs: onTopic, flow: unlimited}
+	changeGroup = &rule{actions: anyOf(access.Consume, access.Manage), needs: onTopic, audited: true}
+
+	changeAccess = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, audited: true}
+	seeAccess    = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true}
+)
+
+// rules has an entry for every RPC and HTTP route that is not in Unguarded. Others are refused.
+var rules = map[string]*rule{
+	api.ProduceServiceProduceProcedure: {
+		actions: anyOf(access.Write), needs: onTopic, check: checkBatches, flow: writes,
+	},
+	api.ProduceServiceGetRoutesProcedure: {
+		actions: anyOf(access.Write, access.Read, access.Manage, access.View), needs: onTopic,
+	},
+
+	api.FetchServiceFetchProcedure:     read,
+	api.FetchServiceSubscribeProcedure: read,
+	api.FetchServiceGetCursorProcedure: {actions: anyOf(access.Read), needs: onTopic},
+
+	api.GroupServicePollProcedure:          {actions: anyOf(access.Consume), needs: onTopic, flow: reads},
+	api.GroupServiceJoinProcedure:          member,
+	api.GroupServiceGetAssignmentProcedure: member,
+	api.GroupServiceHeartbeatProcedure:     session,
+	api.GroupServiceCommitProcedure:        session,
+	api.GroupServiceLeaveProcedure:         session,
+	api.GroupServiceReconcileProcedure:     {actions: anyOf(access.Consume, access.Manage), needs: onTopic},
+	api.GroupServiceResetGroupProcedure:    changeGroup,
+	api.GroupServiceDeleteGroupProcedure:   changeGroup,
+	api.GroupServiceDescribeGroupProcedure: {
+		actions: anyOf(access.Consume, access.Manage, access.View),
+		needs:   onTopic,
+	},
+	api.GroupServiceListGroupsProcedure: inspectOrAll,
+
+	api.AdminServiceListTopicsProcedure:    {actions: onAnyTopicGrant, listsTopics: true},
+	api.AdminServiceDescribeTopicProcedure: {actions: onAnyTopicGrant, needs: onTopic},
+	api.AdminServiceCreateTopicProcedure:   bindPolicy,
+	api.AdminServiceUpdateTopicProcedure:   bindPolicy,
+	api.AdminServiceDeleteTopicProcedure:   manage,
+	api.AdminServiceTrimTopicProcedure:     manage,
+	api.AdminServiceListSegmentsProcedure:  inspect,
+	api.AdminServiceRollTopicProcedure:     maintain,
+	api.AdminServiceSplitRangeProcedure:    maintain,
+	api.AdminServiceMergeRangesProcedure:   maintain,
+	api.AdminServiceFlushTopicProcedure:    maintain,
+
+	api.AdminServiceListPoliciesProcedure:   seePolicies,
+	api.AdminServiceDescribePolicyProcedure: seePolicies,
+	api.AdminServicePreviewPolicyProcedure:  inspectOrAll,
+
+	api.AdminServiceGetClusterStatusProcedure:  view,
+	api.AdminServiceGetTieringStatusProcedure:  view,
+	api.AdminServiceListBlockedRangesProcedure: view,
+	api.AdminServiceListVnodesProcedure:        view,
+
+	api.AdminServiceSetBrokerStateProcedure:   operate,
+	api.AdminServiceClearFailedProcedure:      operate,
+	api.AdminServiceSetTieringPausedProcedure: operate,
+	api.AdminServiceSweepBucketsProcedure:     operate,
+
+	api.AdminServiceCreatePolicyProcedure:     admin,
+	api.AdminServiceUpdatePolicyProcedure:     admin,
+	api.AdminServiceDeletePolicyProcedure:     admin,
+	api.AdminServiceResolveSegmentProcedure:   admin,
+	api.AdminServiceRaiseLevelProcedure:       admin,
+	api.AdminServiceSplitVnodeProcedure:       admin,
+	api.AdminServiceAddVnodeProcedure:         admin,
+	api.AdminServiceCancelVnodeSplitProcedure: admin,
+	api.AdminServiceReclaimBucketProcedure:    admin,
+	api.AdminServiceMoveBucketProcedure:       admin,
+	api.AdminServicePlanRestoreProcedure:      admin,
+	api.AdminServiceRestorePoliciesProcedure:  admin,
+	api.AdminServiceRestoreTopicProcedure:     admin,
+	api.AdminServiceAdoptTopicProcedure:       admin,
+
+	api.AccessServiceWhoAmIProcedure:          {public: true, everyMode: true},
+	api.AccessServiceCreateTokenProcedure:     {check: checkTokenRequest, everyMode: true, audited: true},
+	api.AccessServicePutUserProcedure:         changeAccess,
+	api.AccessServiceDeleteUserProcedure:      changeAccess,
+	api.AccessServiceSetAccessProcedure:       changeAccess,
+	api.AccessServiceListUsersProcedure:       seeAccess,
+	api.AccessServiceGetAccessStatusProcedure: seeAccess,
+
+	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      signedIn,
+	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": signedIn,
+
+	// The operations port.
+	"GET /metrics":  view,
+	"/debug/pprof/": {actions: anyOf(access.Admin), needs: onCluster},
+}
+
+// Unguarded lists the routes that do not pass the gate. They show only health. The status page of
+// the operations port shows more to callers for which MayView is true.
+var Unguarded = []string{
+	"GET /{$}", "GET /livez", "GET /startupz", "GET /readyz", "/" + grpchealth.HealthV1ServiceName + "/",
+}
+
+// HasRule reports whether a procedure or a pattern has a rule.
+func HasRule(route string) bool { return rules[route] != nil }
+
+func onCluster(actions []access.Action, _ any, _ rpc.Call) []access.Need {
+	return []access.Need{{Actions: actions}}
+}
+
+func onAnyName(actions []access.Action, _ any, _ rpc.Call) []access.Need {
+	return []access.Need{{Actions: actions, AnyName: true}}
+}
+
+// onTopic needs a grant for the topic, and the group if any, that the request names.
+func onTopic(actions []access.Action, request any, _ rpc.Call) []access.Need {
+	n := access.Need{Actions: actions}
+	switch r := request.(type) {
+	case interface{ GetTopic() string }:
+		n.Name = r.GetTopic()
+	case interface{ GetName() string }: // the calls that have no other subject than the topic
+		n.Name = r.GetName()
+	case *http.Request:
+		n.Name = r.PathValue("topic")
+	}
+	if r, ok := request.(interface{ GetGroup() string }); ok {
+		n.Group = r.GetGroup()
+	}
+	return []access.Need{n}
+}
+
+// onTopicOrCluster is for requests in which no topic means all topics.
+func onTopicOrCluster(actions []access.Action, request any, call rpc.Call) []access.Need {
+	needs := onTopic(actions, request, call)
+	if needs[0].Name == "" {
+		needs[0].Actions = view.actions
+	}
+	return needs
+}
+
+func onTopicAndPolicy(actions []access.Action, request any, call rpc.Call) []access.Need {
+	needs := onTopic(actions, request, call)
+	if name := request.(interface{ GetPolicy() string }).GetPolicy(); name != "" && name != root.DefaultPolicy {
+		needs = append(needs, access.Need{Actions: anyOf(access.Policy), Name: name})
+	}
+	return needs
+}
+
+// checkBatches keeps tokens from sending batches. A batch carries a producer ID of the sender's
+// choice, with which it could fence another producer or make its records count as duplicates.
+func checkBatches(caller access.Caller, request any) error {
+	if caller.Kind == access.ByToken && len(request.(*v1.ProduceRequest).GetBatches()) > 0 {
+		return &access.Denial{
+			Cause: access.NotPermitted,
+			Text:  "a token can send `records` but not `batches`: give the Go producer or the CLI an API key",
+		}
+	}
+	return nil
+}
+
+// checkTokenRequest requires a key that has each of the requested grants.
+func checkTokenRequest(caller access.Caller, request any) error {
+	if caller.Kind != access.ByKey {
+		return &access.Denial{Cause: access.NotPermitted, Text: "a token cannot create tokens: use an API key"}
+	}
+	grants, _ := ParseGrants(request.(*v1.CreateTokenRequest).GetGrants()) // the handler reports errors
+	for _, g := range grants {
+		if err := caller.Check(access.Need{Actions: anyOf(g.Action), Name: g.Name, Group: g.Group}); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// resourceOf names what an administrative request is about, for the audit log.
+func resourceOf(request any) string {
+	switch r := request.(type) {
+	case *v1.PutUserRequest:
+		return r.GetUser().GetName()
+	case *v1.RestoreTopicRequest:
+		return cmp.Or(r.GetAs(), r.GetUid())
+	case interface{ GetBroker() string }:
+		return r.GetBroker()
+	}
+	n := onTopic(nil, request, rpc.Call{})[0]
+	if n.Group != "" {
+		return n.Name + "/" + n.Group
+	}
+	return n.Name
+}

@@ -1,0 +1,336 @@
+// Package users implements the AccessService: users, tokens, the access mode and its status.
+//
+// Package gate has authorized each call before it arrives here. Changes are durable in the root
+// group when they return. The service keeps no state, and its goroutines end with their call.
+package users
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Token lifetimes.
+const (
+	DefaultTokenLifetime = 15 * time.Minute
+	MaxTokenLifetime     = 12 * time.Hour
+)
+
+// ControlPlane reads and changes the root state. See controlplane.Core.
+type ControlPlane interface {
+	CachedState() *root.State
+	ReadState(context.Context) (*root.State, error)
+	ChangeAccess(context.Context, func(*access.State) (*access.Change, error)) (*access.State, error)
+}
+
+// Config describes this broker.
+type Config struct {
+	Self      storage.BrokerID
+	AdminKeys []access.KeyHash
+	MutualTLS bool
+	OIDC      *v1.OidcSettings // nil without an issuer
+}
+
+// Deps are the collaborators of a Service.
+type Deps struct {
+	ControlPlane ControlPlane
+	Gate         *gate.Gate
+	Peers        *rpc.Peers
+}
+
+// Service implements the public AccessService and the AccessPeerService.
+type Service struct {
+	cfg  Config
+	deps Deps
+}
+
+// New returns a service.
+func New(cfg Config, deps Deps) *Service { return &Service{cfg: cfg, deps: deps} }
+
+// WhoAmI describes the caller.
+func (s *Service) WhoAmI(ctx context.Context, _ *v1.WhoAmIRequest) (*v1.WhoAmIResponse, error) {
+	c := gate.Caller(ctx)
+	out := &v1.WhoAmIResponse{
+		Mode:       v1.AccessMode(s.deps.ControlPlane.CachedState().Access.Mode()),
+		Credential: v1.WhoAmIResponse_Credential(c.Kind),
+		Grants:     gate.GrantsToProto(c.Grants()),
+		Subject:    c.Subject,
+		ExpireTime: timeToProto(earlier(c.Expires, c.KeyExpires)),
+		Oidc:       s.cfg.OIDC,
+	}
+	for _, u := range c.Users {
+		out.Users = append(out.Users, u.Name)
+	}
+	if c.Key != (access.KeyHash{}) {
+		out.KeyId = c.Key.ID()
+	}
+	return out, nil
+}
+
+// earlier returns the earlier of two expiry times, of which 0 means never.
+func earlier(a, b storage.Time) storage.Time {
+	if a == 0 || b == 0 {
+		return a + b
+	}
+	return min(a, b)
+}
+
+// CreateToken signs a token. It needs no quorum, once the cluster has a secret.
+func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
+	scope, err := gate.ParseGrants(req.GetGrants())
+	if err != nil {
+		return nil, err
+	}
+	if req.GetAllGrants() == (len(scope) > 0) {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "give the token either some grants, or all_grants")
+	}
+	if req.GetAllGrants() {
+		scope = access.Grants{{Action: access.Admin}}
+	}
+	lifetime := DefaultTokenLifetime
+	if req.GetLifetime() != nil {
+		if lifetime = req.GetLifetime().AsDuration(); lifetime < time.Second || lifetime > MaxTokenLifetime {
+			return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "token lifetime %v: want 1s to 12h", lifetime)
+		}
+	}
+	st := &s.deps.ControlPlane.CachedState().Access
+	if st.Secret() == (access.Secret{}) {
+		st, err = s.change(ctx, func(st *access.State) (*access.Change, error) {
+			if st.Secret() != (access.Secret{}) {
+				return nil, nil
+			}
+			return &access.Change{}, nil
+		})
+		if err != nil {
+			return nil, err
+		}
+	}
+	c := gate.Caller(ctx)
+	token := access.Token{
+		Key: c.Key, Subject: req.GetSubject(), Scope: scope.Sorted(),
+		Expires: earlier(storage.Time(time.Now().Add(lifetime).UnixNano()), c.KeyExpires),
+	}
+	text, err := token.Sign(st.Secret())
+	if err != nil {
+		return nil, err
+	}
+	return &v1.CreateTokenResponse{Token: text, ExpireTime: timeToProto(token.Expires)}, nil
+}
+
+// change is ControlPlane.ChangeAccess, and gives the cluster its token secret with the first one.
+func (s *Service) change(
+	ctx context.Context, plan func(*access.State) (*access.Change, error),
+) (*access.State, error) {
+	return s.deps.ControlPlane.ChangeAccess(ctx, func(st *access.State) (*access.Change, error) {
+		c, err := plan(st)
+		if c != nil && c.Secret == (access.Secret{}) && st.Secret() == (access.Secret{}) {
+			c.Secret = newSecret()
+		}
+		return c, err
+	})
+}
+
+func newSecret() (s access.Secret) {
+	_, _ = rand.Read(s[:]) // it never fails
+	return s
+}
+
+// PutUser creates or replaces a user.
+func (s *Service) PutUser(ctx context.Context, req *v1.PutUserRequest) (*v1.PutUserResponse, error) {
+	user, err := parseUser(req.GetUser())
+	if err != nil {
+		return nil, err
+	}
+	revokes := false
+	st, err := s.change(ctx, func(st *access.State) (*access.Change, error) {
+		old := st.User(user.Name)
+		if old != nil && old.Equal(user) {
+			// If this is a retry, the first attempt may have revoked something.
+			revokes = revokes || req.GetExpectVersion() != 0 && req.GetExpectVersion() != old.Version
+			return nil, nil
+		}
+		if err := checkVersion(user.Name, old, req.ExpectVersion); err != nil {
+			return nil, err
+		}
+		revokes = old != nil && !user.Keeps(old)
+		return &access.Change{Put: user}, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	out := &v1.PutUserResponse{User: userToProto(st.User(user.Name))}
+	if revokes {
+		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
+	}
+	return out, nil
+}
+
+func checkVersion(name string, stored *access.User, expect *uint64) error {
+	switch {
+	case expect == nil, stored == nil && *expect == 0, stored != nil && stored.Version == *expect:
+		return nil
+	case stored == nil:
+		return userNotFound(name)
+	case *expect == 0:
+		return rpc.Fail(
+			v1.Reason_USER_EXISTS,
+			nil,
+			"the user %s already exists: change it with `malachi user grant`",
+			name,
+		)
+	}
+	return fmt.Errorf("the user %s is at version %d, not %d: read it again and retry: %w",
+		name, stored.Version, *expect, storage.ErrConflict)
+}
+
+func userNotFound(name string) error {
+	return rpc.Fail(v1.Reason_USER_NOT_FOUND, nil, "the user %s does not exist: see `malachi user list`",
+		access.Quote(name))
+}
+
+// DeleteUser deletes a user.
+func (s *Service) DeleteUser(ctx context.Context, req *v1.DeleteUserRequest) (*v1.DeleteUserResponse, error) {
+	proposed := false
+	st, err := s.change(ctx, func(st *access.State) (*access.Change, error) {
+		old := st.User(req.GetName())
+		switch {
+		case old == nil && proposed:
+			return nil, nil
+		case old == nil:
+			return nil, userNotFound(req.GetName())
+		case req.ExpectVersion != nil && req.GetExpectVersion() == 0:
+			return nil, rpc.Fail(
+				v1.Reason_INVALID_ARGUMENT,
+				nil,
+				"expect_version 0: give the user's version, or omit it",
+			)
+		}
+		if err := checkVersion(old.Name, old, req.ExpectVersion); err != nil {
+			return nil, err
+		}
+		proposed = true
+		return &access.Change{Delete: old.Name}, nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	return &v1.DeleteUserResponse{UnconfirmedBrokers: s.confirm(ctx, st.Version())}, nil
+}
+
+// maxPageBytes keeps a page of large users below the message limit of clients.
+const maxPageBytes = 1 << 20
+
+// ListUsers lists users with a linearizable read.
+func (s *Service) ListUsers(ctx context.Context, req *v1.ListUsersRequest) (*v1.ListUsersResponse, error) {
+	size, after, err := rpc.Page(req.GetPage(), "u:")
+	if err != nil {
+		return nil, err
+	}
+	st, err := s.deps.ControlPlane.ReadState(ctx)
+	if err != nil {
+		return nil, err
+	}
+	users := st.Access.Users(after)
+	if name := req.GetName(); name != "" {
+		if users = []*access.User{st.Access.User(name)}; users[0] == nil {
+			return nil, userNotFound(name)
+		}
+	}
+	out, bytes := &v1.ListUsersResponse{}, 0
+	for i, u := range users {
+		if i == size || bytes > maxPageBytes {
+			out.NextPageToken = rpc.PageToken("u:", users[i-1].Name)
+			break
+		}
+		out.Users = append(out.Users, userToProto(u))
+		bytes += proto.Size(out.Users[i])
+	}
+	return out, nil
+}
+
+// SetAccess changes the mode or the token secret.
+func (s *Service) SetAccess(ctx context.Context, req *v1.SetAccessRequest) (*v1.SetAccessResponse, error) {
+	if m := req.GetMode(); m < 0 || m > v1.AccessMode_ENFORCE || m == 0 && !req.GetRevokeTokens() {
+		return nil, rpc.Fail(
+			v1.Reason_INVALID_ARGUMENT,
+			nil,
+			"set mode to OPEN, AUDIT or ENFORCE, or set revoke_tokens",
+		)
+	}
+	goal := access.Change{Mode: access.Mode(req.GetMode())}
+	if req.GetRevokeTokens() {
+		goal.Secret = newSecret()
+	}
+	st, err := s.change(ctx, func(st *access.State) (*access.Change, error) {
+		if (goal.Mode == 0 || goal.Mode == st.Mode()) && (!req.GetRevokeTokens() || goal.Secret == st.Secret()) {
+			return nil, nil
+		}
+		return new(goal), nil
+	})
+	if err != nil {
+		return nil, err
+	}
+	out := &v1.SetAccessResponse{Mode: v1.AccessMode(st.Mode())}
+	if goal.Mode == access.Enforce || req.GetRevokeTokens() {
+		out.UnconfirmedBrokers = s.confirm(ctx, st.Version())
+	}
+	return out, nil
+}
+
+func parseUser(m *v1.User) (*access.User, error) {
+	grants, err := gate.ParseGrants(m.GetGrants())
+	if err != nil {
+		return nil, err
+	}
+	u := &access.User{Name: m.GetName(), Grants: grants, Claims: m.GetOidc(), Limits: access.Limits{
+		WriteRate: m.GetLimits().GetWriteBytesPerSecond(), ReadRate: m.GetLimits().GetReadBytesPerSecond(),
+		OpenCalls: m.GetLimits().GetOpenCalls(),
+	}}
+	for i, k := range m.GetKeys() {
+		var key access.Key
+		if key.Hash, err = access.ParseKeyHash(k.GetHash()); err != nil {
+			return nil, fmt.Errorf("key %d: %w", i+1, err)
+		}
+		if at := k.GetExpireTime(); at != nil {
+			if !at.IsValid() || at.GetSeconds() <= 0 || at.AsTime().Year() > 2200 {
+				return nil, fmt.Errorf("key %s: want an expiry time from 1970 to 2200, or none: %w",
+					key.Hash.ID(), storage.ErrInvalid)
+			}
+			key.Expires = storage.Time(at.AsTime().UnixNano())
+		}
+		u.Keys = append(u.Keys, key)
+	}
+	return u, u.Validate()
+}
+
+func userToProto(u *access.User) *v1.User {
+	m := &v1.User{
+		Name: u.Name, Grants: gate.GrantsToProto(u.Grants), Oidc: u.Claims, Version: u.Version,
+		Limits: &v1.UserLimits{
+			WriteBytesPerSecond: u.Limits.WriteRate, ReadBytesPerSecond: u.Limits.ReadRate,
+			OpenCalls: u.Limits.OpenCalls,
+		},
+	}
+	for _, k := range u.Keys {
+		m.Keys = append(m.Keys, &v1.ApiKey{Hash: k.Hash.String(), Id: k.Hash.ID(), ExpireTime: timeToProto(k.Expires)})
+	}
+	return m
+}
+
+func timeToProto(t storage.Time) *timestamppb.Timestamp {
+	if t == 0 {
+		return nil
+	}
+	return timestamppb.New(time.Unix(0, int64(t)))
+}

@@ -1,0 +1,94 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/access/oidc"
+	"github.com/malachilog/malachi/services/access/users"
+	"github.com/malachilog/malachi/storage"
+)
+
+// OIDC configures sign-in with OpenID Connect. It is off without an Issuer.
+type OIDC struct {
+	Issuer string
+	// Audience is what tokens must have been issued for. Default: ClientID.
+	Audience string
+	// ClientID and Scopes are what the CLI and browsers sign in with. The default scopes are
+	// openid, profile, email and offline_access.
+	ClientID string
+	Scopes   []string
+}
+
+func (o OIDC) validate() error {
+	switch {
+	case o.Issuer == "" && (o.Audience+o.ClientID != "" || len(o.Scopes) > 0):
+		return fmt.Errorf("oidc_audience, oidc_client_id and oidc_scopes require oidc_issuer: %w", storage.ErrInvalid)
+	case o.Issuer == "":
+		return nil
+	case o.Audience+o.ClientID == "":
+		return fmt.Errorf("oidc_issuer requires oidc_audience or oidc_client_id, so that tokens for other "+
+			"applications are refused: %w", storage.ErrInvalid)
+	}
+	if err := oidc.CheckURL(o.Issuer); err != nil {
+		return fmt.Errorf("oidc_issuer: %w: %w", err, storage.ErrInvalid)
+	}
+	return nil
+}
+
+// settings returns the effective values, or nil if OIDC is off.
+func (o OIDC) settings() *v1.OidcSettings {
+	if o.Issuer == "" {
+		return nil
+	}
+	if len(o.Scopes) == 0 {
+		o.Scopes = []string{"openid", "profile", "email", "offline_access"}
+	}
+	return &v1.OidcSettings{
+		Issuer: o.Issuer, Audience: cmp.Or(o.Audience, o.ClientID), ClientId: o.ClientID, Scopes: o.Scopes,
+	}
+}
+
+// startGate starts access control, before any port is served.
+func (b *Broker) startGate() {
+	// Until the users are loaded, a broker that has admin keys accepts only those (INV-O4).
+	var starting access.State
+	if len(b.cfg.AdminKeys) > 0 {
+		starting = access.Enforcing(access.Secret{})
+	}
+	deps := gate.Deps{
+		Logger: b.log, Closing: b.closing,
+		State: func() *access.State {
+			if !b.usersLoaded.Load() {
+				return &starting
+			}
+			return &b.cp.CachedState().Access
+		},
+		Refresh: func(ctx context.Context) error {
+			if !b.usersLoaded.Load() {
+				return storage.ErrUnavailable
+			}
+			_, err := b.cp.ReadState(ctx)
+			return err
+		},
+	}
+	if s := b.cfg.OIDC.settings(); s != nil {
+		verifier := oidc.New(oidc.Config{Issuer: s.GetIssuer(), Audience: s.GetAudience()}, b.log)
+		deps.ProveOIDC = verifier.Prove
+		b.background.Go(func() error { verifier.Run(b.backgroundCtx); return nil })
+	}
+	b.gate = gate.New(gate.Config{AdminKeys: b.cfg.AdminKeys}, deps)
+	b.background.Go(func() error { b.gate.Run(b.backgroundCtx); return nil })
+}
+
+// wireAccess creates the AccessService. The control plane must have read the root group.
+func (b *Broker) wireAccess() {
+	b.usersLoaded.Store(true)
+	b.users = users.New(users.Config{
+		Self: b.self, AdminKeys: b.cfg.AdminKeys, MutualTLS: b.net.usesMutualTLS(), OIDC: b.cfg.OIDC.settings(),
+	}, users.Deps{ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers})
+}

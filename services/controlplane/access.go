@@ -1,0 +1,45 @@
+package controlplane
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane/root"
+)
+
+// ChangeAccess durably applies the change that plan derives from the current access state, and
+// returns the new state. plan is called again after a conflict, which may be with its own earlier
+// proposal, and returns nil if there is nothing left to do. Errors: those of plan and of
+// access.State.Apply, storage.ErrUnavailable, storage.ErrOutcomeUnknown.
+func (c *Core) ChangeAccess(
+	ctx context.Context, plan func(*access.State) (*access.Change, error),
+) (*access.State, error) {
+	ctx, cancel := c.host.WithCommandTimeout(ctx)
+	defer cancel()
+	if err := c.checkFeatureLevel(ctx, access.Level); err != nil {
+		return nil, fmt.Errorf("access control: %w", err)
+	}
+	for {
+		st, err := c.ReadState(ctx)
+		if err != nil {
+			return nil, err
+		}
+		change, err := plan(&st.Access)
+		if change == nil || err != nil {
+			return &st.Access, err
+		}
+		change.ExpectVersion = st.Access.Version()
+		next, err := st.Access.Apply(*change)
+		if err != nil {
+			return nil, err
+		}
+		res, err := c.proposeRoot(ctx, &root.ChangeAccess{Change: *change})
+		if err != nil {
+			return nil, err
+		}
+		if res.Outcome != root.OutcomeConflict {
+			return &next, rootError(res)
+		}
+	}
+}
