@@ -2,54 +2,103 @@ package records
 
 import (
 	"errors"
-	"io"
-	"slices"
+	"fmt"
+	"reflect"
 	"strings"
 	"testing"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/storage"
 )
 
-func TestKeyFieldWithDotsAndEncodings(t *testing.T) {
-	for line, want := range map[string]string{
-		`{"k8s.pod.name":"a"}`:                            "a",
-		`{"k8s":{"pod.name":"b"}}`:                        "b",
-		`{"k8s":1,"k8s.pod":{"name":"c"}}`:                "c",
-		`{"k8s.pod.name":"x","k8s":{"pod":{"name":"d"}}}`: "d",
-		"{\"k8s.pod.name\":\"e\",\"user\":\"M\xfcller\"}": "e",
+func TestKeysAreExtractedFromLines(t *testing.T) {
+	field := func(path string) *input { return &input{format: "text", keyField: path} }
+	sep := func(s string) *input { return &input{format: "text", keySep: s} }
+	const bad, blank = "!", "-"
+	for _, c := range []struct {
+		in        *input
+		line, key string
+	}{
+		{field("id"), `{"id":"a b"}`, `"a b"`},
+		{field("id"), `{"id":"\u00fc\n"}`, `"ü\n"`},
+		{field("id"), `{"id":12345678901234567890}`, `"12345678901234567890"`},
+		{field("id"), `{"id": 1.50 , "x":2}`, `"1.50"`},
+		{field("id"), `{"id":5}`, `"5"`},
+		{field("id"), `{"id":5.0}`, `"5"`},
+		{field("id"), `{"id":-0.5E1}`, `"-5"`},
+		{field("id"), `{"id":9007199254740991.0}`, `"9007199254740991"`},
+		{field("id"), `{"id":9007199254740992.0}`, `"9007199254740992.0"`},
+		{field("id"), `{"id":9007199254740990.9}`, `"9007199254740990.9"`},
+		{field("id"), `{"id":1e999999999}`, `"1e999999999"`},
+		{field("id"), `{"id":true}`, `"true"`},
+		{field("id"), `{"id":""}`, `""`},
+		{field("user.id"), `{"user":{"id":"u"},"id":"x"}`, `"u"`},
+		{field("id"), `{"user":{"id":"u"}}`, bad},
+		{field("id"), `{"id":null}`, bad},
+		{field("id"), `{"id":{"a":1}}`, bad},
+		{field("id"), `{"id":[1]}`, bad},
+		{field("id"), `["id"]`, bad},
+		{field("id"), `id`, bad},
+		{field("id"), `{"id":1} {}`, bad},
+		{field("id"), " \t", blank},
+		{sep(":"), "a:b:c", `"a"`},
+		{sep("::"), "::b", `""`},
+		{sep(":"), "abc", bad},
+		{sep(":"), "", blank},
+		{sep("\t"), "\t", `""`},
 	} {
-		if key, err := jsonField([]byte(line), "k8s.pod.name"); err != nil || string(key) != want {
-			t.Errorf("%q: %q, %v", line, key, err)
+		r, err := c.in.parseLine([]byte(c.line))
+		got := fmt.Sprintf("%q", r.Key)
+		switch {
+		case errors.Is(err, errBlank):
+			got = blank
+		case err != nil && isLineError(err):
+			got = bad
+		case err != nil:
+			t.Errorf("%s: %v", c.line, err)
 		}
-	}
-	for line, cause := range map[string]string{"{\"id\":\"M\xfcller\"}": "iconv", `{"id":"\ud83d"}`: "Unicode"} {
-		if key, err := jsonField([]byte(line), "id"); err == nil || !strings.Contains(err.Error(), cause) {
-			t.Errorf("%q: %q, %v", line, key, err)
+		if got != c.key {
+			t.Errorf("%s: key %s, want %s", c.line, got, c.key)
 		}
 	}
 }
 
-func TestCarriageReturnsEndLines(t *testing.T) {
-	for text, want := range map[string][]string{
-		"a\rb\r\rc\r":              {"a", "b", "", "c"},
-		"\xff\xfea\x00\r\x00b\x00": {"a", "b"},
-		"1%\r2%\nb":                {"1%\r2%", "b"},
-		"\x01\rb":                  {"\x01\rb"},
-		strings.Repeat("ab\r", lineBuffer) + "\nab\n": slices.Repeat([]string{"ab"}, lineBuffer+1),
-	} {
-		var got []string
-		l := newLines(strings.NewReader(text), 100, false)
-		line, err := l.next()
-		for ; err == nil; line, err = l.next() {
-			got = append(got, string(line))
+func TestJSONRecordsRoundTrip(t *testing.T) {
+	in := &input{format: "json"}
+	for _, r := range sampleRecords {
+		line, err := recordJSON("", &r)
+		if err != nil {
+			t.Fatal(err)
 		}
-		if !errors.Is(err, io.EOF) || !slices.Equal(got, want) {
-			t.Errorf("%.20q: %d lines, %v", text, len(got), err)
+		got, err := in.parseLine(line)
+		if err != nil {
+			t.Fatalf("%s: %v", line, err)
+		}
+		if got.Time.Equal(r.Time) {
+			got.Time = r.Time
+		}
+		if !reflect.DeepEqual(got, r) {
+			t.Errorf("%s is read as %+v, was %+v", line, got, r)
 		}
 	}
-}
-
-func TestGzipIsRefused(t *testing.T) {
-	if _, err := newLines(strings.NewReader("\x1f\x8b\x08\x00\n"), 100, false).next(); err == nil ||
-		!strings.Contains(err.Error(), "zcat") {
-		t.Error(err)
+	full := client.Record{Value: []byte(strings.Repeat("\x01", storage.MaxRecordBytes)), Time: sampleRecords[0].Time}
+	line, err := recordJSON("", &full)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got, err := in.open(strings.NewReader(string(line) + "\n")).Next(); err != nil || string(got) != string(line) {
+		t.Error("the largest record does not fit a line")
+	}
+	for _, line := range []string{
+		`{`, `[]`, `1`, `{"valu":{}}`, `{"value":{"text":"a"}} x`,
+		`{"value":{"json":1e400}}`, `{"value":"a"}`, `{"time":"1500-01-01T00:00:00Z"}`,
+	} {
+		if _, err := in.parseLine([]byte(line)); err == nil || !isLineError(err) {
+			t.Errorf("%s: %v", line, err)
+		}
+	}
+	r, err := in.parseLine([]byte(` {"value":{"json":{"b":1.0,"a":2}}} `))
+	if err != nil || string(r.Value) != `{"a":2,"b":1}` || r.Key != nil || r.Time.IsZero() {
+		t.Errorf("got %+v, %v", r, err)
 	}
 }

@@ -24,7 +24,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/services/ingest/textinput"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
@@ -33,6 +33,7 @@ const stopGrace = 10 * time.Second
 
 type produceFlags struct {
 	file, key, keySep, keyField string
+	separator                   string
 	headers                     []string
 	raw, spread                 bool
 	format, onError             flags.Choice
@@ -46,7 +47,9 @@ func Commands(std terminal.Streams) []*cobra.Command {
 }
 
 func newProduce(std terminal.Streams) *cobra.Command {
-	f := produceFlags{format: flags.NewChoice("text", "text", "json"), onError: flags.NewChoice("stop", "stop", "skip")}
+	f := produceFlags{
+		format: flags.NewChoice("text", "text", "json", "csv"), onError: flags.NewChoice("stop", "stop", "skip"),
+	}
 	cmd := &cobra.Command{
 		Use:               "produce TOPIC",
 		ValidArgsFunction: session.CompleteTopic,
@@ -57,6 +60,9 @@ func newProduce(std terminal.Streams) *cobra.Command {
 Byte order marks and line endings are removed, and UTF-16 is converted to UTF-8.
 Other encodings are stored unchanged with a warning. An empty line becomes an
 empty value, or is ignored with --key-sep, --key-field and --input json.
+
+With --input csv, the first row names the columns, and each further row becomes
+a JSON object of strings. Quoted cells may contain separators and newlines.
 
 Input order is preserved within each range, and all records without a key go to
 one range, unless --spread is given.
@@ -70,6 +76,7 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 		Example: "  echo hello | malachi produce orders\n" +
 			"  malachi produce orders --file orders.txt --key-sep : --header source=import\n" +
 			"  malachi produce orders --file orders.jsonl --key-field customer.id\n" +
+			"  malachi produce orders --file orders.csv --input csv --key-field id\n" +
 			"  tail -F app.log | malachi produce logs --on-error skip",
 		Args: flags.OneArg("topic"),
 	}
@@ -78,8 +85,9 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 	fl.StringVarP(&f.key, "key", "k", "", "key of every record (default: no key)")
 	fl.StringVar(&f.keySep,
 		"key-sep", "", "split each line into key and value at the first occurrence of this, such as : or \\t")
-	fl.StringVar(&f.keyField, "key-field", "", "take the key from this JSON `FIELD`, such as id or user.id")
-	fl.Var(&f.format, "input", "text for values, or json for records from consume -o json")
+	fl.StringVar(&f.keyField, "key-field", "", "take the key from this JSON `FIELD`, such as id or user.id, or CSV column")
+	fl.Var(&f.format, "input", "text for values, json for records from consume -o json, or csv for a table")
+	fl.StringVar(&f.separator, "separator", "", "`CHARACTER` between CSV cells (default: comma, ; or \\t, from the header)")
 	fl.BoolVar(&f.raw, "raw", false, "store every byte between newlines")
 	fl.Var(&f.onError, "on-error", "action for an invalid line")
 	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
@@ -112,6 +120,10 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 		return nil, exit.Usage("%s and %s are mutually exclusive", keyed[0], keyed[1])
 	case len(keyed) > 0 && f.format.Value == "json":
 		return nil, exit.Usage("%s and --input json are mutually exclusive: JSON records include their key", keyed[0])
+	case f.format.Value == "csv" && (f.raw || f.keySep != ""):
+		return nil, exit.Usage("--input csv cannot be used with --raw or --key-sep: name a column with --key-field")
+	case f.format.Value != "csv" && f.separator != "":
+		return nil, exit.Usage("--separator needs --input csv")
 	case cmd.Flags().Changed("key-sep") && f.keySep == "":
 		return nil, exit.Usage("--key-sep is empty: give the separator between key and value")
 	case cmd.Flags().Changed("key-field") && f.keyField == "":
@@ -129,8 +141,14 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 		}
 		r.Headers = append(r.Headers, client.Header{Key: p[0], Value: []byte(p[1])})
 	}
-	sep := strings.NewReplacer(`\t`, "\t", `\0`, "\x00").Replace(f.keySep) // shells do not expand these escapes
-	return &input{format: f.format.Value, keySep: sep, keyField: f.keyField, template: r}, nil
+	expand := strings.NewReplacer(`\t`, "\t", `\0`, "\x00").Replace // shells do not expand these escapes
+	in := &input{format: f.format.Value, raw: f.raw, keySep: expand(f.keySep), keyField: f.keyField, template: r}
+	if separator := expand(f.separator); len(separator) > 1 || strings.ContainsAny(separator, "\" \r\n\x00") {
+		return nil, exit.Usage(`--separator %q: want one character, such as ; or | or \t`, f.separator)
+	} else if separator != "" {
+		in.separator = separator[0]
+	}
+	return in, nil
 }
 
 func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produceFlags, in *input) error {
@@ -168,7 +186,7 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 		session:     s,
 		topic:       topic,
 		input:       in,
-		lines:       newLines(from, in.maxLineBytes(), f.raw),
+		lines:       in.open(from),
 		skip:        f.onError.Value == "skip",
 		stderr:      std.Err,
 		interactive: terminal.Is(from),
@@ -197,7 +215,7 @@ type job struct {
 	session     *session.Session
 	topic       string
 	input       *input
-	lines       *lines
+	lines       lineReader
 	skip        bool // skip invalid lines
 	warned      bool // of a line that is not UTF-8
 	stderr      io.Writer
@@ -257,7 +275,7 @@ func withStopGrace(ctx context.Context) (context.Context, func()) {
 // sendLines passes each line to the client, which blocks while its buffer is full.
 func (j *job) sendLines(ctx context.Context) {
 	for {
-		line, err := j.lines.next()
+		line, err := j.lines.Next()
 		if ctx.Err() != nil {
 			return
 		}
@@ -281,8 +299,11 @@ func (j *job) sendLines(ctx context.Context) {
 			return
 		case j.skip && isLineError(err):
 			j.skipLine(err)
+		case errors.As(err, new(textinput.EncodingError)) && j.input.format != "csv":
+			j.fail(j.lines.Line(), fmt.Errorf("%w; --raw stores it as it is", err))
+			return
 		default:
-			j.fail(j.lines.n, err)
+			j.fail(j.lines.Line(), err)
 			return
 		}
 	}
@@ -290,11 +311,12 @@ func (j *job) sendLines(ctx context.Context) {
 
 // warnOfEncoding reports the first line of text that consumers will receive as binary data.
 func (j *job) warnOfEncoding(line []byte) {
-	if j.warned || j.lines.raw || utf8.Valid(line) || isBinary(line) {
+	if j.warned || j.input.raw || !textinput.IsLegacyText(line) {
 		return
 	}
 	j.warned = true
-	terminal.Say(j.stderr, "malachi: warning: line %d is stored as bytes, not as text, because %s", j.lines.n, notUTF8)
+	terminal.Say(j.stderr, "malachi: warning: line %d is stored as bytes, not as text, because %s",
+		j.lines.Line(), textinput.NotUTF8)
 }
 
 // isLineError reports whether err concerns only one line, which can be skipped.
@@ -302,11 +324,8 @@ func isLineError(err error) bool {
 	if _, call := errors.AsType[*client.Error](err); call {
 		return false
 	}
-	if _, all := errors.AsType[encodingError](err); all {
-		return false
-	}
 	_, unread := errors.AsType[exit.UsageError](err)
-	return unread || errors.Is(err, storage.ErrTooLarge) || errors.Is(err, storage.ErrInvalid)
+	return unread || textinput.IsLineError(err)
 }
 
 // maxReportedLines limits the messages about skipped lines.
@@ -315,7 +334,7 @@ const maxReportedLines = 10
 func (j *job) skipLine(err error) {
 	j.mu.Lock()
 	if j.skipped == 0 {
-		j.firstSkipped = fmt.Errorf("line %d: %w", j.lines.n, err)
+		j.firstSkipped = fmt.Errorf("line %d: %w", j.lines.Line(), err)
 	}
 	j.skipped++
 	n := j.skipped
@@ -324,7 +343,7 @@ func (j *job) skipLine(err error) {
 		fmt.Fprint(j.stderr, terminal.ClearLine) // of the progress
 	}
 	if n <= maxReportedLines {
-		terminal.Say(j.stderr, "malachi: skipped line %d: %s", j.lines.n, exit.Message(err))
+		terminal.Say(j.stderr, "malachi: skipped line %d: %s", j.lines.Line(), exit.Message(err))
 	}
 	if n == maxReportedLines {
 		terminal.Say(j.stderr, "malachi: further skipped lines are only counted")
@@ -335,7 +354,7 @@ func (j *job) send(ctx context.Context, r client.Record) error {
 	j.mu.Lock()
 	j.taken++
 	j.mu.Unlock()
-	n := j.lines.n
+	n := j.lines.Line()
 	err := j.session.ProduceAsync(ctx, j.topic, r, func(res client.Result) { j.recordResult(n, res) })
 	if err != nil {
 		j.mu.Lock()

@@ -21,12 +21,13 @@ import (
 	"github.com/malachilog/malachi/internal/values"
 )
 
-// Show writes a response message.
+// Show writes a response message. JSON and YAML include zero values, but not optional fields that
+// are unset, which mean "unknown" or "inherited".
 func Show(w io.Writer, format string, m proto.Message, table func(row func(cells ...any))) error {
 	if format == "table" {
 		return ShowTable(w, table)
 	}
-	b, err := protojson.Marshal(m)
+	b, err := protojson.MarshalOptions{EmitDefaultValues: true}.Marshal(m)
 	if err != nil {
 		return fmt.Errorf("encode response: %w", err)
 	}

@@ -1,4 +1,4 @@
-package records
+package textinput
 
 import (
 	"bufio"
@@ -9,7 +9,6 @@ import (
 	"slices"
 	"unicode/utf8"
 
-	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -19,20 +18,21 @@ const (
 	lineSlack = len("\ufeff\r\n")
 )
 
-// lines splits a stream into lines. Unless raw is set, it converts them to UTF-8 and strips byte
+// Lines splits a stream into lines. Unless raw is set, it converts them to UTF-8 and strips byte
 // order marks and carriage returns.
-type lines struct {
+type Lines struct {
 	r          *bufio.Reader
 	raw        bool
 	maxBytes   int // per line
-	n          int // the line that next returned last, from 1
+	n          int // the line that Next returned last, from 1
 	buf        []byte
 	discarding bool // skipping the rest of an overlong line
 	wide       bool // the stream was UTF-16
 }
 
-func newLines(r io.Reader, most int, raw bool) *lines {
-	return &lines{r: bufio.NewReaderSize(&stickyErrorReader{r: r}, lineBuffer), raw: raw, maxBytes: most + lineSlack}
+// NewLines returns a reader of lines of at most the given number of bytes.
+func NewLines(r io.Reader, most int, raw bool) *Lines {
+	return &Lines{r: bufio.NewReaderSize(&stickyErrorReader{r: r}, lineBuffer), raw: raw, maxBytes: most + lineSlack}
 }
 
 // stickyErrorReader stops reading after the first error, because a terminal would wait for another
@@ -49,10 +49,12 @@ func (u *stickyErrorReader) Read(b []byte) (n int, err error) {
 	return n, u.ended
 }
 
-// next returns the next line without its ending, valid until the following call. Reading can
-// continue after storage.ErrTooLarge or an exit.UsageError, but not after io.EOF, an encodingError
-// or a read error.
-func (l *lines) next() ([]byte, error) {
+// Line returns the number of the line that Next returned last, from 1.
+func (l *Lines) Line() int { return l.n }
+
+// Next returns the next line without its ending, valid until the following call. Reading can
+// continue only after an error for which IsLineError is true.
+func (l *Lines) Next() ([]byte, error) {
 	if l.n == 0 && !l.raw {
 		l.detectUTF16()
 	}
@@ -62,24 +64,21 @@ func (l *lines) next() ([]byte, error) {
 	}
 	if l.n == 1 {
 		if bytes.HasPrefix(line, []byte("\x1f\x8b\x08")) {
-			return nil, encodingError{
-				exit.Usage("it is compressed with gzip: pipe the file through zcat; --raw stores it as it is"),
-			}
+			return nil, EncodingError{invalid("it is compressed with gzip: pipe the file through zcat")}
 		}
 		if name := l.unsupportedEncoding(line); name != "" {
-			return nil, encodingError{
-				exit.Usage("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8; "+
-					"--raw stores it as it is", name, name),
+			return nil, EncodingError{
+				invalid("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8", name, name),
 			}
 		}
 	}
 	if l.wide && !utf8.Valid(line) {
-		return nil, exit.Usage("it has an incomplete UTF-16 character: the file is truncated or corrupt")
+		return nil, invalid("it has an incomplete UTF-16 character: the file is truncated or corrupt")
 	}
 	return line, nil
 }
 
-func (l *lines) read() ([]byte, error) {
+func (l *Lines) read() ([]byte, error) {
 	l.n++
 	l.buf = l.buf[:0]
 	for {
@@ -116,7 +115,7 @@ func (l *lines) read() ([]byte, error) {
 // switchToCR is called when the input has no newline up to its end or the limit
 // of a line. If it is text with carriage returns, those end its lines, and it is
 // read again.
-func (l *lines) switchToCR(part []byte) bool {
+func (l *Lines) switchToCR(part []byte) bool {
 	head := slices.Concat(l.buf, part)
 	if l.raw || !bytes.Contains(bytes.TrimSuffix(head, []byte("\r")), []byte("\r")) || isBinary(head) {
 		return false
@@ -147,7 +146,7 @@ func (c *crLines) Read(p []byte) (int, error) {
 
 // trimLine strips the newline and, from text, a preceding CR and a byte order mark. Concatenated
 // files can have a mark on any line.
-func (l *lines) trimLine(line []byte) []byte {
+func (l *Lines) trimLine(line []byte) []byte {
 	line, ended := bytes.CutSuffix(line, []byte("\n"))
 	if l.raw {
 		return line
@@ -168,4 +167,26 @@ func isBinary(b []byte) bool {
 	return bytes.ContainsFunc(b, func(r rune) bool {
 		return r < ' ' && r != '\t' && r != '\r' && r != '\v' && r != '\f' && r != '\b' && r != '\a' && r != '\x1b'
 	})
+}
+
+// IsLegacyText reports whether b is text, but not UTF-8.
+func IsLegacyText(b []byte) bool { return !utf8.Valid(b) && !isBinary(b) }
+
+// Normalize returns text as UTF-8 with LF line endings and without byte order marks. Lines keep
+// their numbers. Text that needs no change is not copied. After an error, line is where it is.
+func Normalize(text []byte) (_ []byte, line int, _ error) {
+	if len(text) == 0 || text[0] < 0xfe && text[0] != 0x1f && bytes.IndexByte(text, '\r') < 0 &&
+		bytes.IndexByte(text, 0) < 0 && !bytes.Contains(text, []byte("\ufeff")) {
+		return text, 0, nil
+	}
+	out := make([]byte, 0, len(text)+1)
+	for l := NewLines(bytes.NewReader(text), 2*len(text), false); ; {
+		next, err := l.Next()
+		if errors.Is(err, io.EOF) {
+			return out, 0, nil
+		} else if err != nil {
+			return nil, l.Line(), err
+		}
+		out = append(append(out, next...), '\n')
+	}
 }

@@ -1,29 +1,28 @@
-package records
+package textinput
 
 import (
 	"bufio"
 	"errors"
-	"fmt"
 	"io"
 	"reflect"
+	"slices"
 	"strings"
 	"testing"
 	"testing/iotest"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/storage"
 )
 
 // readLines returns all lines, with "!" for a refused one.
 func readLines(t *testing.T, r io.Reader, most int, raw bool) (got []string) {
 	t.Helper()
-	l := newLines(r, most, raw)
+	l := NewLines(r, most, raw)
 	for {
-		line, err := l.next()
+		line, err := l.Next()
 		switch {
 		case errors.Is(err, io.EOF):
 			return got
-		case err != nil && isLineError(err):
+		case err != nil && IsLineError(err):
 			line = []byte("!")
 		case err != nil:
 			t.Fatal(err)
@@ -92,14 +91,14 @@ func TestUnsupportedEncodingsAreRefused(t *testing.T) {
 		"\x01\x00\x00\x00\x02\x00\x00\x00\x03\x00\x00\x00\n":     "", // numbers
 		"\xff\xfea\x00b\x00\n\x00":                               "",
 	} {
-		_, err := newLines(strings.NewReader(in), 100, false).next()
+		_, err := NewLines(strings.NewReader(in), 100, false).Next()
 		if want == "" {
 			if err != nil {
 				t.Errorf("%q: %v", in, err)
 			}
 			continue
 		}
-		if err == nil || isLineError(err) || !strings.Contains(err.Error(), "iconv -f "+want+" ") {
+		if err == nil || IsLineError(err) || !strings.Contains(err.Error(), "iconv -f "+want+" ") {
 			t.Errorf("%q: got %v, want %s", in, err, want)
 		}
 	}
@@ -112,12 +111,12 @@ func TestOverlongLineIsSkippedInBoundedMemory(t *testing.T) {
 		[]string{"a", full, "!", "b", "!"}) {
 		t.Errorf("got %.10q", got)
 	}
-	endless := newLines(bufio.NewReader(endless{}), storage.MaxRecordBytes, false)
-	if _, err := endless.next(); !errors.Is(err, storage.ErrTooLarge) || cap(endless.buf) > 4*storage.MaxRecordBytes {
+	endless := NewLines(bufio.NewReader(endless{}), storage.MaxRecordBytes, false)
+	if _, err := endless.Next(); !errors.Is(err, storage.ErrTooLarge) || cap(endless.buf) > 4*storage.MaxRecordBytes {
 		t.Errorf("got %v with a buffer of %d", err, cap(endless.buf))
 	}
-	broken := newLines(iotest.ErrReader(errors.New("broken")), 0, false)
-	if _, err := broken.next(); err == nil || errors.Is(err, io.EOF) {
+	broken := NewLines(iotest.ErrReader(errors.New("broken")), 0, false)
+	if _, err := broken.Next(); err == nil || errors.Is(err, io.EOF) {
 		t.Errorf("got %v", err)
 	}
 }
@@ -131,94 +130,29 @@ func (endless) Read(b []byte) (int, error) {
 	return len(b), nil
 }
 
-func TestKeysAreExtractedFromLines(t *testing.T) {
-	field := func(path string) *input { return &input{format: "text", keyField: path} }
-	sep := func(s string) *input { return &input{format: "text", keySep: s} }
-	const bad, blank = "!", "-"
-	for _, c := range []struct {
-		in        *input
-		line, key string
-	}{
-		{field("id"), `{"id":"a b"}`, `"a b"`},
-		{field("id"), `{"id":"\u00fc\n"}`, `"ü\n"`},
-		{field("id"), `{"id":12345678901234567890}`, `"12345678901234567890"`},
-		{field("id"), `{"id": 1.50 , "x":2}`, `"1.50"`},
-		{field("id"), `{"id":5}`, `"5"`},
-		{field("id"), `{"id":5.0}`, `"5"`},
-		{field("id"), `{"id":-0.5E1}`, `"-5"`},
-		{field("id"), `{"id":9007199254740991.0}`, `"9007199254740991"`},
-		{field("id"), `{"id":9007199254740992.0}`, `"9007199254740992.0"`},
-		{field("id"), `{"id":9007199254740990.9}`, `"9007199254740990.9"`},
-		{field("id"), `{"id":1e999999999}`, `"1e999999999"`},
-		{field("id"), `{"id":true}`, `"true"`},
-		{field("id"), `{"id":""}`, `""`},
-		{field("user.id"), `{"user":{"id":"u"},"id":"x"}`, `"u"`},
-		{field("id"), `{"user":{"id":"u"}}`, bad},
-		{field("id"), `{"id":null}`, bad},
-		{field("id"), `{"id":{"a":1}}`, bad},
-		{field("id"), `{"id":[1]}`, bad},
-		{field("id"), `["id"]`, bad},
-		{field("id"), `id`, bad},
-		{field("id"), `{"id":1} {}`, bad},
-		{field("id"), " \t", blank},
-		{sep(":"), "a:b:c", `"a"`},
-		{sep("::"), "::b", `""`},
-		{sep(":"), "abc", bad},
-		{sep(":"), "", blank},
-		{sep("\t"), "\t", `""`},
+func TestCarriageReturnsEndLines(t *testing.T) {
+	for text, want := range map[string][]string{
+		"a\rb\r\rc\r":              {"a", "b", "", "c"},
+		"\xff\xfea\x00\r\x00b\x00": {"a", "b"},
+		"1%\r2%\nb":                {"1%\r2%", "b"},
+		"\x01\rb":                  {"\x01\rb"},
+		strings.Repeat("ab\r", lineBuffer) + "\nab\n": slices.Repeat([]string{"ab"}, lineBuffer+1),
 	} {
-		r, err := c.in.parseLine([]byte(c.line))
-		got := fmt.Sprintf("%q", r.Key)
-		switch {
-		case errors.Is(err, errBlank):
-			got = blank
-		case err != nil && isLineError(err):
-			got = bad
-		case err != nil:
-			t.Errorf("%s: %v", c.line, err)
+		var got []string
+		l := NewLines(strings.NewReader(text), 100, false)
+		line, err := l.Next()
+		for ; err == nil; line, err = l.Next() {
+			got = append(got, string(line))
 		}
-		if got != c.key {
-			t.Errorf("%s: key %s, want %s", c.line, got, c.key)
+		if !errors.Is(err, io.EOF) || !slices.Equal(got, want) {
+			t.Errorf("%.20q: %d lines, %v", text, len(got), err)
 		}
 	}
 }
 
-func TestJSONRecordsRoundTrip(t *testing.T) {
-	in := &input{format: "json"}
-	for _, r := range sampleRecords {
-		line, err := recordJSON("", &r)
-		if err != nil {
-			t.Fatal(err)
-		}
-		got, err := in.parseLine(line)
-		if err != nil {
-			t.Fatalf("%s: %v", line, err)
-		}
-		if got.Time.Equal(r.Time) {
-			got.Time = r.Time
-		}
-		if !reflect.DeepEqual(got, r) {
-			t.Errorf("%s is read as %+v, was %+v", line, got, r)
-		}
-	}
-	full := client.Record{Value: []byte(strings.Repeat("\x01", storage.MaxRecordBytes)), Time: sampleRecords[0].Time}
-	line, err := recordJSON("", &full)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got := readLines(t, strings.NewReader(string(line)+"\n"), in.maxLineBytes(), false); got[0] != string(line) {
-		t.Error("the largest record does not fit a line")
-	}
-	for _, line := range []string{
-		`{`, `[]`, `1`, `{"valu":{}}`, `{"value":{"text":"a"}} x`,
-		`{"value":{"json":1e400}}`, `{"value":"a"}`, `{"time":"1500-01-01T00:00:00Z"}`,
-	} {
-		if _, err := in.parseLine([]byte(line)); err == nil || !isLineError(err) {
-			t.Errorf("%s: %v", line, err)
-		}
-	}
-	r, err := in.parseLine([]byte(` {"value":{"json":{"b":1.0,"a":2}}} `))
-	if err != nil || string(r.Value) != `{"a":2,"b":1}` || r.Key != nil || r.Time.IsZero() {
-		t.Errorf("got %+v, %v", r, err)
+func TestGzipIsRefused(t *testing.T) {
+	if _, err := NewLines(strings.NewReader("\x1f\x8b\x08\x00\n"), 100, false).Next(); err == nil ||
+		!strings.Contains(err.Error(), "zcat") {
+		t.Error(err)
 	}
 }

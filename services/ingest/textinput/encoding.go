@@ -1,4 +1,4 @@
-package records
+package textinput
 
 import (
 	"bufio"
@@ -11,18 +11,18 @@ import (
 	"golang.org/x/text/transform"
 )
 
-// notUTF8 describes a line of text in a legacy encoding.
-const notUTF8 = "it is not UTF-8: convert the file, such as with iconv -f WINDOWS-1252 -t UTF-8"
+// NotUTF8 describes a line of text in a legacy encoding.
+const NotUTF8 = "it is not UTF-8: convert the file, such as with iconv -f WINDOWS-1252 -t UTF-8"
 
-// encodingError affects the whole input, so --on-error skip does not apply.
-type encodingError struct{ error }
+// EncodingError means that no line of the input can be read as text.
+type EncodingError struct{ error }
 
 // Unwrap returns the cause.
-func (e encodingError) Unwrap() error { return e.error }
+func (e EncodingError) Unwrap() error { return e.error }
 
 // detectUTF16 switches to decoding UTF-16 if the input starts with a byte order mark. It peeks at a
 // second byte only if the first matches, so that interactive input does not block.
-func (l *lines) detectUTF16() {
+func (l *Lines) detectUTF16() {
 	if first, _ := l.r.Peek(1); len(first) == 0 || first[0] != 0xff && first[0] != 0xfe {
 		return
 	}
@@ -85,7 +85,7 @@ func (w utf16Decoder) decodeRune(b []byte) (r rune, size int) {
 
 // unsupportedEncoding returns the name of the first line's encoding if it cannot be converted, or
 // "".
-func (l *lines) unsupportedEncoding(line []byte) string {
+func (l *Lines) unsupportedEncoding(line []byte) string {
 	switch {
 	case l.wide && bytes.HasPrefix(line, []byte{0}): // the mark of UTF-32 begins with that of UTF-16
 		return "UTF-32LE"
