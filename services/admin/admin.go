@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/sha256"
+	"errors"
 	"fmt"
 	"math"
 	"slices"
@@ -55,8 +56,14 @@ type State struct {
 	DiskFree, DiskTotal uint64
 }
 
+// Stats computes topic statistics.
+type Stats interface {
+	GetTopicStats(context.Context, *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error)
+}
+
 // Deps are the service's collaborators.
 type Deps struct {
+	Stats        Stats
 	ControlPlane ControlPlane
 	Cluster      Cluster
 	Vnodes       Vnodes
@@ -100,10 +107,21 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 		Name: req.GetName(), InitialRanges: int(req.GetInitialRanges()), Labels: req.GetLabels(),
 		DeletionProtection: req.GetDeletionProtection(), Policy: req.GetPolicy(), Nonce: nonceOf(req.GetNonce()),
 	})
+	existed := req.GetIfNotExists() && errors.Is(err, storage.ErrTopicExists)
+	if existed {
+		if t, err = s.readTopic(ctx, req.GetName()); errors.Is(err, storage.ErrTopicNotFound) {
+			err = fmt.Errorf("topic %s is being deleted or restored: %w", req.GetName(), storage.ErrUnavailable)
+		}
+	}
 	if err != nil {
 		return nil, err
 	}
-	return &v1.CreateTopicResponse{Topic: topicToProto(t)}, nil
+	return &v1.CreateTopicResponse{Topic: topicToProto(t), Existed: existed}, nil
+}
+
+// GetTopicStats returns the statistics of topics.
+func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error) {
+	return s.deps.Stats.GetTopicStats(ctx, req)
 }
 
 // nonceOf hashes a client's nonce to 128 bits. An empty string gives the zero nonce.

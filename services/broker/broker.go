@@ -38,6 +38,7 @@ import (
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/stats"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/storage"
@@ -78,6 +79,7 @@ type Broker struct {
 	groups       *groups.Service
 	gate         *gate.Gate
 	users        *users.Service
+	stats        *stats.Service
 	telemetry    *telemetry.Telemetry
 	net          network
 	frontend     frontend

@@ -217,6 +217,7 @@ func (n *network) servePeerServices(b *Broker) {
 		intrav1connect.RegisterReplicaServiceHandler(s, replica.NewServer(b.replicas, b.tier.Audit.SeeObject))
 		intrav1connect.RegisterHealthServiceHandler(s, b.health)
 		intrav1connect.RegisterAccessPeerServiceHandler(s, b.users)
+		intrav1connect.RegisterStatsServiceHandler(s, b.stats)
 		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinatorServer{
 			coordinator.NewServer(b.coord), repair.ResolveHandler{Service: b.repair},
 		})

@@ -1,10 +1,15 @@
 package broker
 
 import (
+	"context"
+
 	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/ops"
+	"github.com/malachilog/malachi/services/stats"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
 )
@@ -24,6 +29,20 @@ func (b *Broker) newClusterView() *admin.ClusterView {
 		Absent:       b.offlineFor,
 		Version:      b.versionOf,
 		Waits:        b.describeWaits,
+	})
+}
+
+func (b *Broker) newStats(pages *fetch.Service) *stats.Service {
+	return stats.New(stats.Deps{
+		Self: b.self, ReadTopic: b.cp.ReadTopic, Segment: b.store.Info,
+		Others: b.listPeers, Offline: b.isAbsent, Peers: b.net.peers,
+		CountSealed: func(ctx context.Context, r *metadata.Range) uint64 {
+			return pages.CountBacklog(ctx, r, r.Start, false).Records
+		},
+		Flow: func(topic storage.TopicUID) (produced, fetched stats.Rate) {
+			w, r := b.telemetry.Flow(topic)
+			return stats.Rate(w), stats.Rate(r)
+		},
 	})
 }
 

@@ -115,6 +115,7 @@ func (b *Broker) wireAPI() {
 		Self: b.self, ControlPlane: b.cp, Brokers: b.listPlacementBrokers, Forget: b.members.Forget, Logger: b.log,
 	})
 	view := b.newClusterView()
+	b.stats = b.newStats(pages)
 	b.services = rpc.Services{
 		Produce: produce.New(produce.Deps{
 			Self:    b.self,
@@ -134,6 +135,7 @@ func (b *Broker) wireAPI() {
 			ControlPlane: b.cp,
 			Cluster:      b.cp,
 			Vnodes:       b.cp.Splitter,
+			Stats:        b.stats,
 			Peers:        view,
 			Local:        view,
 			Tier:         b.tier,

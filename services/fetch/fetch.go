@@ -98,14 +98,17 @@ type Deps struct {
 }
 
 // Service implements malachiv1connect.FetchServiceHandler.
-type Service struct{ deps Deps }
+type Service struct {
+	deps      Deps
+	lastSlots chan struct{} // limits concurrent ReadLast calls, and thereby their memory
+}
 
 // New returns the service.
 func New(deps Deps) *Service {
 	if deps.Now == nil {
 		deps.Now = time.Now
 	}
-	return &Service{deps: deps}
+	return &Service{deps: deps, lastSlots: make(chan struct{}, maxLastCalls)}
 }
 
 // request is a checked FetchRequest.

@@ -64,6 +64,15 @@ func (g *gate) Fetch(ctx context.Context, req *v1.FetchRequest) (res *v1.FetchRe
 	return res, err
 }
 
+// ReadLast is a guarded read.
+func (g *gate) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (res *v1.ReadLastResponse, err error) {
+	err = g.guardRead(ctx, func(ctx context.Context) error {
+		res, err = g.FetchServiceHandler.ReadLast(ctx, req)
+		return err
+	})
+	return res, err
+}
+
 // Subscribe is a guarded read.
 func (g *gate) Subscribe(
 	ctx context.Context, req *v1.SubscribeRequest, stream malachiv1connect.FetchServiceSubscribeServerStream,

@@ -456,12 +456,5 @@ func JSONValues(r *batch.Record) int {
 // is exhausted.
 func ReserveValues(ctx context.Context, n int) bool {
 	s, ok := ctx.Value(scratchKey{}).(*scratch)
-	if !ok || n == 0 {
-		return true
-	}
-	if !s.budget.tryAcquire(s.peer, int64(n)*valueBytes) {
-		return false
-	}
-	s.taken += int64(n) * valueBytes
-	return true
+	return !ok || s.reserve(int64(n)*valueBytes)
 }

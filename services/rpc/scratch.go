@@ -51,16 +51,36 @@ func Scratch(ctx context.Context, n int) []byte {
 	if !ok {
 		return make([]byte, n)
 	}
-	if !s.budget.tryAcquire(s.peer, int64(n)*s.cost) {
+	if !s.reserve(int64(n) * s.cost) {
 		return nil
 	}
-	s.taken += int64(n) * s.cost
 	b := scratches.Get().(*[]byte)
 	if cap(*b) < n {
 		*b = make([]byte, n)
 	}
 	s.held = append(s.held, b)
 	return (*b)[:n]
+}
+
+// ReserveBytes charges n response bytes that do not come from Scratch to the budget. It returns
+// false if the budget is exhausted.
+func ReserveBytes(ctx context.Context, n int) bool {
+	s, ok := ctx.Value(scratchKey{}).(*scratch)
+	return !ok || s.reserve(int64(n)*s.cost)
+}
+
+func (s *scratch) reserve(bytes int64) bool {
+	if bytes > 0 && !s.budget.tryAcquire(s.peer, bytes) {
+		return false
+	}
+	s.taken += bytes
+	return true
+}
+
+// WithoutScratch returns a context in which Scratch allocates, so that other goroutines of a call
+// can read data that is not part of the response.
+func WithoutScratch(ctx context.Context) context.Context {
+	return context.WithValue(ctx, scratchKey{}, nil)
 }
 
 // ReleaseScratch frees the call's Scratch buffers, which must not be used afterwards. Streams call

@@ -82,6 +82,7 @@ var rules = map[string]*rule{
 
 	api.FetchServiceFetchProcedure:     read,
 	api.FetchServiceSubscribeProcedure: read,
+	api.FetchServiceReadLastProcedure:  read,
 	api.FetchServiceGetCursorProcedure: {actions: anyOf(access.Read), needs: onTopic},
 
 	api.GroupServicePollProcedure:          {actions: anyOf(access.Consume), needs: onTopic, flow: reads},
@@ -101,6 +102,7 @@ var rules = map[string]*rule{
 
 	api.AdminServiceListTopicsProcedure:    {actions: onAnyTopicGrant, listsTopics: true},
 	api.AdminServiceDescribeTopicProcedure: {actions: onAnyTopicGrant, needs: onTopic},
+	api.AdminServiceGetTopicStatsProcedure: {actions: onAnyTopicGrant, needs: onEachTopic},
 	api.AdminServiceCreateTopicProcedure:   bindPolicy,
 	api.AdminServiceUpdateTopicProcedure:   bindPolicy,
 	api.AdminServiceDeleteTopicProcedure:   manage,
@@ -188,6 +190,13 @@ func onTopic(actions []access.Action, request any, _ rpc.Call) []access.Need {
 		n.Group = r.GetGroup()
 	}
 	return []access.Need{n}
+}
+
+func onEachTopic(actions []access.Action, request any, _ rpc.Call) (needs []access.Need) {
+	for _, name := range request.(*v1.GetTopicStatsRequest).GetTopics() {
+		needs = append(needs, access.Need{Actions: actions, Name: name})
+	}
+	return needs
 }
 
 // onTopicOrCluster is for requests in which no topic means all topics.

@@ -105,3 +105,19 @@ func (c *Catalog) List(prefix, after string, limit int, visible func(string) boo
 	slices.SortFunc(topics, func(a, b *Topic) int { return strings.Compare(a.Name, b.Name) })
 	return topics[:min(limit, len(topics))]
 }
+
+// TopicsWithGroups yields, in no particular order, the active topics that have consumer groups,
+// each with the view that holds its groups.
+func (c *Catalog) TopicsWithGroups() iter.Seq2[*Topic, *View] {
+	return func(yield func(*Topic, *View) bool) {
+		more := true
+		for i := 0; more && i < len(c.views); i++ {
+			c.views[i].TopicsWithGroups(func(t *Topic) bool {
+				if t.State == TopicActive && c.owns(i, t.Name) {
+					more = yield(t, c.views[i])
+				}
+				return more
+			})
+		}
+	}
+}

@@ -34,6 +34,7 @@ type Records interface {
 	ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error)
 	ChangeGroup(ctx context.Context, change metadata.GroupChange) (*group.Group, error)
 	ReadGroups(ctx context.Context, topic, prefix, after string, limit int) ([]controlplane.NamedGroup, bool, error)
+	ReadAll(context.Context) (*metadata.Catalog, error)
 	CachedGroup(id metadata.GroupID) *group.Group
 	CachedTopicByUID(uid storage.TopicUID) (*metadata.Topic, bool)
 	GroupChanged(id metadata.GroupID) (changed <-chan struct{}, done func())

@@ -114,6 +114,11 @@ func (c *cluster) NewNonce() (metadata.Nonce, error) {
 func (c *cluster) ReadGroups(context.Context, string, string, string, int) ([]controlplane.NamedGroup, bool, error) {
 	return nil, false, nil
 }
+
+func (c *cluster) ReadAll(context.Context) (*metadata.Catalog, error) {
+	return metadata.NewCatalog(c.machine.View())
+}
+
 func (c *cluster) GroupChanged(metadata.GroupID) (<-chan struct{}, func()) { return nil, func() {} }
 func (c *cluster) Changed(storage.TopicUID) (<-chan struct{}, func())      { return nil, func() {} }
 func (c *cluster) Vnodes() []uint32                                        { return []uint32{1} }

@@ -86,28 +86,6 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 	return out, nil
 }
 
-// ListGroups lists the groups of a topic.
-func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v1.ListGroupsResponse, error) {
-	size, after, err := rpc.Page(req.GetPage(), "g/")
-	if err != nil {
-		return nil, err
-	}
-	groups, more, err := s.deps.Records.ReadGroups(ctx, req.GetTopic(), req.GetPrefix(), after, size)
-	if err != nil {
-		return nil, err
-	}
-	out := &v1.ListGroupsResponse{}
-	for _, g := range groups {
-		out.Groups = append(out.Groups, &v1.GroupSummary{
-			Name: g.Name, Members: int32(len(g.Members)), CommitTime: encodeTime(g.Committed),
-		})
-	}
-	if more {
-		out.NextPageToken = rpc.PageToken("g/", groups[len(groups)-1].Name)
-	}
-	return out, nil
-}
-
 // ResetGroup sets a group's position, creating the group if needed.
 func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v1.ResetGroupResponse, error) {
 	if req.GetStart() == nil && req.GetCursor() == "" {

@@ -59,10 +59,11 @@ func parseLabels(words []string) (map[string]string, error) {
 
 func newTopicCreate(std terminal.Streams) *cobra.Command {
 	var (
-		ranges  int32
-		labels  []string
-		protect bool
-		policy  string
+		ranges      int32
+		labels      []string
+		protect     bool
+		policy      string
+		ifNotExists bool
 	)
 	cmd := &cobra.Command{
 		Use: "create TOPIC", SuggestFor: []string{"create", "new", "add"},
@@ -74,6 +75,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 	cmd.Flags().StringArrayVar(&labels, "label", nil, "a label, `key=value`; may be repeated")
 	cmd.Flags().BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion")
 	cmd.Flags().StringVar(&policy, "policy", "default", "policy for replication, retention and tiering")
+	cmd.Flags().BoolVar(&ifNotExists, "if-not-exists", false, "succeed without a change if the topic exists")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		l, err := parseLabels(labels)
@@ -90,10 +92,14 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 			DeletionProtection: protect,
 			Policy:             policy,
 			Nonce:              rand.Text(),
+			IfNotExists:        ifNotExists,
 		}
 		resp, err := session.Call(cmd, "create topic", api.CreateTopic, req)
 		if err != nil {
 			return err
+		}
+		if resp.GetExisted() {
+			terminal.Say(std.Err, "topic %s already exists, and was not changed", args[0])
 		}
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 	}
@@ -109,39 +115,6 @@ func topicTable(topics ...*v1.Topic) func(row func(...any)) {
 				t.GetDeletionProtection(), t.GetPolicy(), t.GetMetaVersion(), t.GetLabels(), t.GetUid())
 		}
 	}
-}
-
-func newTopicList(std terminal.Streams) *cobra.Command {
-	var prefix string
-	cmd := &cobra.Command{
-		Use:        "list",
-		Aliases:    []string{"ls"},
-		SuggestFor: []string{"list", "ls", "topics"},
-		Short:      "List topics by name",
-		Args:       flags.NoArgs,
-	}
-	cmd.Flags().StringVar(&prefix, "prefix", "", "list only topics with this name prefix")
-	out := flags.MessageOutput(cmd)
-	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		s, err := session.Open(cmd, client.Config{})
-		if err != nil {
-			return err
-		}
-		defer s.Quit()
-		all, page := &v1.ListTopicsResponse{}, &v1.PageRequest{PageSize: listPage}
-		for {
-			resp, err := session.Ask(cmd.Context(), s, "list topics",
-				api.ListTopics, &v1.ListTopicsRequest{Page: page, Prefix: prefix})
-			if err != nil {
-				return err
-			}
-			all.Topics = append(all.Topics, resp.GetTopics()...)
-			if page.PageToken = resp.GetNextPageToken(); page.PageToken == "" {
-				return terminal.Show(std.Out, out.Value, all, topicTable(all.GetTopics()...))
-			}
-		}
-	}
-	return cmd
 }
 
 func describeTopic(ctx context.Context, s *session.Session, name string) (*v1.DescribeTopicResponse, error) {

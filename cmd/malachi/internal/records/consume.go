@@ -22,7 +22,7 @@ import (
 
 type consumeFlags struct {
 	from, until                       string
-	count                             int64
+	count, last                       int64
 	exitAtEnd, follow, failOnGap, raw bool
 	format, grep, key, cursorFile     string
 	merge                             flags.Choice
@@ -33,6 +33,9 @@ type consumeFlags struct {
 
 var consumeHelp = `Print the records of topics, and wait for new ones until Ctrl-C. Use
 --exit-at-end, --until or -n to stop earlier.
+
+--last N prints the N most recently appended records of each topic in that
+order, and exits. With --follow it continues, and keeps only per-key order.
 
 -o text prints one value per line. -o json prints one malachi.v1.Record per
 line, which "produce --input json" and the API accept; with several topics it
@@ -62,6 +65,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		Short: "Read records",
 		Long:  consumeHelp,
 		Example: "  malachi consume orders --exit-at-end\n" +
+			"  malachi consume orders --last 100\n" +
 			"  malachi consume orders --from -15m -o json\n" +
 			"  malachi consume orders --from 2026-01-31T12:00:00Z -n 10\n" +
 			"  malachi consume orders payments --grep 'EUR$' --format '%t %T %k %v'\n" +
@@ -74,9 +78,10 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		"or an append time such as 2026-01-31T12:00:00Z, yesterday or -15m")
 	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`; a future time means now")
 	fl.VarP(flags.Count(&f.count, 0), "count", "n", "stop after `N` records of each topic")
+	fl.Var(flags.Count(&f.last, 0), "last", "start `N` records before the end; --key and --grep then select among them")
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "stop at the current end of the topic")
 	fl.BoolVar(&f.follow, "follow", false,
-		"wait for new records until Ctrl-C (the default without -n, --until and --exit-at-end)")
+		"wait for new records until Ctrl-C (the default without -n, --last, --until and --exit-at-end)")
 	fl.BoolVar(&f.failOnGap, "fail-on-gap", false, "fail if records have expired or were lost, instead of warning")
 	fl.StringVar(&f.key, "key", "", "only records with this key")
 	fl.StringVar(&f.grep, "grep", "", "only records whose value matches this regular `EXPRESSION`")
@@ -119,6 +124,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 			keep:   keep,
 			format: format,
 			count:  f.count,
+			last:   int(f.last),
 			config: client.ConsumeConfig{From: start, Until: until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap},
 		}
 		return runConsume(cmd, std, args, f, r)
@@ -126,9 +132,18 @@ func newConsume(std terminal.Streams) *cobra.Command {
 	return cmd
 }
 
-// validate rejects conflicting flags.
+// validate rejects conflicting flags, and sets those that --last implies.
 func (f *consumeFlags) validate(given func(flag string) bool, output string) error {
+	if f.last > 0 && !f.follow {
+		if f.exitAtEnd = true; f.merge.Value == "" && f.count == 0 {
+			f.merge.Value = "arrival"
+		}
+	}
 	switch {
+	case given("last") && f.last < 1:
+		return exit.Usage("--last %d: want at least 1", f.last)
+	case given("last") && (given("from") || given("until") || given("group")):
+		return exit.Usage("--last cannot be used with --from, --until or --group")
 	case given("count") && f.count < 1:
 		return exit.Usage("-n %d: want at least 1", f.count)
 	case f.follow && f.exitAtEnd:

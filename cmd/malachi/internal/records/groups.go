@@ -1,8 +1,10 @@
 package records
 
 import (
+	"cmp"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -26,20 +28,23 @@ func newGroup(std terminal.Streams) *cobra.Command {
 
 func newGroupList(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:               "list TOPIC",
+		Use:               "list [TOPIC]",
 		Aliases:           []string{"ls"},
-		Short:             "List the consumer groups of a topic",
-		Example:           "  malachi group list orders",
-		Args:              flags.OneArg("topic"),
+		Short:             "List consumer groups and their lag",
+		Example:           "  malachi group list\n  malachi group list orders",
+		Args:              flags.ArgsBetween(0, 1),
 		ValidArgsFunction: session.CompleteTopic,
 	}
 	prefix := cmd.Flags().String("prefix", "", "list only groups with this name prefix")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		all := &v1.ListGroupsResponse{}
+		all, topic := &v1.ListGroupsResponse{}, strings.Join(args, "")
+		if len(args) > 0 && topic == "" {
+			return exit.Usage("the topic name is empty: omit it to list the groups of all topics")
+		}
 		for token := ""; ; {
 			resp, err := session.CallGroups(cmd, "list groups", groupAPI.ListGroups, &v1.ListGroupsRequest{
-				Topic: args[0], Prefix: *prefix, Page: &v1.PageRequest{PageSize: 1000, PageToken: token},
+				Topic: topic, Prefix: *prefix, WithLag: true, Page: &v1.PageRequest{PageToken: token},
 			})
 			if err != nil {
 				return err
@@ -50,9 +55,13 @@ func newGroupList(std terminal.Streams) *cobra.Command {
 			}
 		}
 		return terminal.Show(std.Out, out.Value, all, func(row func(...any)) {
-			row("GROUP", "MEMBERS", "LAST COMMIT")
+			row("GROUP", "MEMBERS", "LAST COMMIT", "TOPIC", "LAG", "OLDEST")
 			for _, g := range all.GetGroups() {
-				row(g.GetName(), g.GetMembers(), g.GetCommitTime())
+				oldest := ""
+				if g.GetLag() > 0 && g.LagMs != nil {
+					oldest = (time.Duration(g.GetLagMs()) * time.Millisecond).Round(time.Second).String()
+				}
+				row(g.GetName(), g.GetMembers(), g.GetCommitTime(), cmp.Or(g.GetTopic(), topic), g.Lag, oldest)
 			}
 		})
 	}

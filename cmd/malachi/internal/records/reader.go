@@ -24,6 +24,7 @@ type reader struct {
 	std     terminal.Streams
 	config  client.ConsumeConfig
 	count   int64                     // maximum number of records; 0 means no limit
+	last    int                       // start this many records before the end; 0 uses config.From
 	keep    func(*client.Record) bool // nil: all
 	format  recordFormat
 	write   func(r *client.Record, line []byte) error
@@ -71,6 +72,11 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 		r.topic = topic
 		r.config.From = from.startPosition(topic, as.config.From)
 		r.config.OnGap = func(g client.Gap) { terminal.Say(r.std.Err, "malachi: gap: %s", gapText(g)) }
+		if r.last > 0 && r.config.From == client.Earliest() { // a saved cursor takes precedence
+			if err := r.seekLast(ctx); err != nil {
+				return nil, err
+			}
+		}
 		var err error
 		if r.consumer, err = r.session.Consume(topic, r.config); err != nil {
 			return nil, exit.AsUsage(err)
@@ -82,6 +88,18 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 		all.Go(func() error { return from.explainBadCursor(r.topic, r.read(reading)) })
 	}
 	return readers, all.Wait()
+}
+
+// seekLast limits the reader to the records of --last.
+func (r *reader) seekLast(ctx context.Context) error {
+	from, until, err := r.session.FindLast(ctx, r.topic, r.last)
+	if err != nil {
+		return explainReadError(ctx, r.session, "consume", err)
+	}
+	if r.config.From = from; r.config.ExitAtEnd {
+		r.config.Until = until
+	}
+	return nil
 }
 
 // errQuiet interrupts an idle iteration, so that the cursor can be saved.

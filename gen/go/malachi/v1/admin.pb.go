@@ -75,7 +75,7 @@ func (x Range_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Range_State.Descriptor instead.
 func (Range_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{7, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11, 0}
 }
 
 type Segment_State int32
@@ -130,7 +130,7 @@ func (x Segment_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Segment_State.Descriptor instead.
 func (Segment_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27, 0}
 }
 
 type Topic struct {
@@ -150,7 +150,9 @@ type Topic struct {
 	// Name of the topic's policy.
 	Policy string `protobuf:"bytes,8,opt,name=policy,proto3" json:"policy,omitempty"`
 	// Number of ranges that currently accept writes.
-	ActiveRanges  int32 `protobuf:"varint,9,opt,name=active_ranges,json=activeRanges,proto3" json:"active_ranges,omitempty"`
+	ActiveRanges int32 `protobuf:"varint,9,opt,name=active_ranges,json=activeRanges,proto3" json:"active_ranges,omitempty"`
+	// Set by `malachi topic list`, from GetTopicStats. Brokers leave it unset.
+	Stats         *TopicStats `protobuf:"bytes,10,opt,name=stats,proto3" json:"stats,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -248,6 +250,13 @@ func (x *Topic) GetActiveRanges() int32 {
 	return 0
 }
 
+func (x *Topic) GetStats() *TopicStats {
+	if x != nil {
+		return x.Stats
+	}
+	return nil
+}
+
 type CreateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// 1 to 249 characters of A-Z a-z 0-9 . _ -, beginning with a letter or digit.
@@ -260,7 +269,9 @@ type CreateTopicRequest struct {
 	// Idempotency key: a retry with the same nonce returns the created topic instead of TOPIC_EXISTS.
 	Nonce string `protobuf:"bytes,5,opt,name=nonce,proto3" json:"nonce,omitempty"`
 	// Name of the topic's policy; empty means "default".
-	Policy        string `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
+	Policy string `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
+	// If the name is taken, return that topic unchanged instead of TOPIC_EXISTS.
+	IfNotExists   bool `protobuf:"varint,7,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -337,9 +348,18 @@ func (x *CreateTopicRequest) GetPolicy() string {
 	return ""
 }
 
+func (x *CreateTopicRequest) GetIfNotExists() bool {
+	if x != nil {
+		return x.IfNotExists
+	}
+	return false
+}
+
 type CreateTopicResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Topic         *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Topic *Topic                 `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// With `if_not_exists`: the topic already existed, and its settings may differ from the request.
+	Existed       bool `protobuf:"varint,2,opt,name=existed,proto3" json:"existed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -379,6 +399,13 @@ func (x *CreateTopicResponse) GetTopic() *Topic {
 		return x.Topic
 	}
 	return nil
+}
+
+func (x *CreateTopicResponse) GetExisted() bool {
+	if x != nil {
+		return x.Existed
+	}
+	return false
 }
 
 type ListTopicsRequest struct {
@@ -612,6 +639,241 @@ func (x *DescribeTopicResponse) GetVnode() int32 {
 	return 0
 }
 
+type GetTopicStatsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 100 topic names.
+	Topics        []string `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetTopicStatsRequest) Reset() {
+	*x = GetTopicStatsRequest{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetTopicStatsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetTopicStatsRequest) ProtoMessage() {}
+
+func (x *GetTopicStatsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetTopicStatsRequest.ProtoReflect.Descriptor instead.
+func (*GetTopicStatsRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *GetTopicStatsRequest) GetTopics() []string {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+type GetTopicStatsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In the order of the request. Topics that do not exist are omitted.
+	Topics []*TopicStats `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// IDs of the brokers that did not respond. The rates lack their traffic.
+	UnreachableBrokers []string `protobuf:"bytes,2,rep,name=unreachable_brokers,json=unreachableBrokers,proto3" json:"unreachable_brokers,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *GetTopicStatsResponse) Reset() {
+	*x = GetTopicStatsResponse{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetTopicStatsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetTopicStatsResponse) ProtoMessage() {}
+
+func (x *GetTopicStatsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetTopicStatsResponse.ProtoReflect.Descriptor instead.
+func (*GetTopicStatsResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *GetTopicStatsResponse) GetTopics() []*TopicStats {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *GetTopicStatsResponse) GetUnreachableBrokers() []string {
+	if x != nil {
+		return x.UnreachableBrokers
+	}
+	return nil
+}
+
+type TopicStats struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Number of retained offsets: the records, and up to one internal entry per segment. Unset if the
+	// primary of a range did not respond.
+	Records *uint64 `protobuf:"varint,2,opt,name=records,proto3,oneof" json:"records,omitempty"`
+	// Size of the retained segments, local or tiered, after compression and before replication. Unset
+	// if the primary of a range did not respond.
+	Bytes *uint64 `protobuf:"varint,3,opt,name=bytes,proto3,oneof" json:"bytes,omitempty"`
+	// Acknowledged writes through all brokers.
+	Produced *Throughput `protobuf:"bytes,4,opt,name=produced,proto3" json:"produced,omitempty"`
+	// Reads through all brokers.
+	Fetched       *Throughput `protobuf:"bytes,5,opt,name=fetched,proto3" json:"fetched,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TopicStats) Reset() {
+	*x = TopicStats{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TopicStats) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TopicStats) ProtoMessage() {}
+
+func (x *TopicStats) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TopicStats.ProtoReflect.Descriptor instead.
+func (*TopicStats) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *TopicStats) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *TopicStats) GetRecords() uint64 {
+	if x != nil && x.Records != nil {
+		return *x.Records
+	}
+	return 0
+}
+
+func (x *TopicStats) GetBytes() uint64 {
+	if x != nil && x.Bytes != nil {
+		return *x.Bytes
+	}
+	return 0
+}
+
+func (x *TopicStats) GetProduced() *Throughput {
+	if x != nil {
+		return x.Produced
+	}
+	return nil
+}
+
+func (x *TopicStats) GetFetched() *Throughput {
+	if x != nil {
+		return x.Fetched
+	}
+	return nil
+}
+
+// Rates, as a moving average over about ten seconds.
+type Throughput struct {
+	state            protoimpl.MessageState `protogen:"open.v1"`
+	RecordsPerSecond float64                `protobuf:"fixed64,1,opt,name=records_per_second,json=recordsPerSecond,proto3" json:"records_per_second,omitempty"`
+	BytesPerSecond   float64                `protobuf:"fixed64,2,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
+}
+
+func (x *Throughput) Reset() {
+	*x = Throughput{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Throughput) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Throughput) ProtoMessage() {}
+
+func (x *Throughput) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Throughput.ProtoReflect.Descriptor instead.
+func (*Throughput) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Throughput) GetRecordsPerSecond() float64 {
+	if x != nil {
+		return x.RecordsPerSecond
+	}
+	return 0
+}
+
+func (x *Throughput) GetBytesPerSecond() float64 {
+	if x != nil {
+		return x.BytesPerSecond
+	}
+	return 0
+}
+
 // A part of a topic's keyspace, stored as a chain of segments.
 type Range struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -643,7 +905,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -655,7 +917,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[7]
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -668,7 +930,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Range) GetId() string {
@@ -767,7 +1029,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -779,7 +1041,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[8]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -792,7 +1054,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SplitRangeRequest) GetTopic() string {
@@ -819,7 +1081,7 @@ type SplitRangeResponse struct {
 
 func (x *SplitRangeResponse) Reset() {
 	*x = SplitRangeResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -831,7 +1093,7 @@ func (x *SplitRangeResponse) String() string {
 func (*SplitRangeResponse) ProtoMessage() {}
 
 func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[9]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -844,7 +1106,7 @@ func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeResponse.ProtoReflect.Descriptor instead.
 func (*SplitRangeResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SplitRangeResponse) GetRanges() []*Range {
@@ -866,7 +1128,7 @@ type MergeRangesRequest struct {
 
 func (x *MergeRangesRequest) Reset() {
 	*x = MergeRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -878,7 +1140,7 @@ func (x *MergeRangesRequest) String() string {
 func (*MergeRangesRequest) ProtoMessage() {}
 
 func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -891,7 +1153,7 @@ func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesRequest.ProtoReflect.Descriptor instead.
 func (*MergeRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *MergeRangesRequest) GetTopic() string {
@@ -917,7 +1179,7 @@ type MergeRangesResponse struct {
 
 func (x *MergeRangesResponse) Reset() {
 	*x = MergeRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -929,7 +1191,7 @@ func (x *MergeRangesResponse) String() string {
 func (*MergeRangesResponse) ProtoMessage() {}
 
 func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -942,7 +1204,7 @@ func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesResponse.ProtoReflect.Descriptor instead.
 func (*MergeRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *MergeRangesResponse) GetRange() *Range {
@@ -972,7 +1234,7 @@ type UpdateTopicRequest struct {
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -984,7 +1246,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -997,7 +1259,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *UpdateTopicRequest) GetName() string {
@@ -1051,7 +1313,7 @@ type LabelSet struct {
 
 func (x *LabelSet) Reset() {
 	*x = LabelSet{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1063,7 +1325,7 @@ func (x *LabelSet) String() string {
 func (*LabelSet) ProtoMessage() {}
 
 func (x *LabelSet) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1076,7 +1338,7 @@ func (x *LabelSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelSet.ProtoReflect.Descriptor instead.
 func (*LabelSet) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *LabelSet) GetLabels() map[string]string {
@@ -1099,7 +1361,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1111,7 +1373,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1124,7 +1386,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -1161,7 +1423,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1173,7 +1435,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1186,7 +1448,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -1218,7 +1480,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1230,7 +1492,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1243,7 +1505,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 type RollTopicRequest struct {
@@ -1256,7 +1518,7 @@ type RollTopicRequest struct {
 
 func (x *RollTopicRequest) Reset() {
 	*x = RollTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1268,7 +1530,7 @@ func (x *RollTopicRequest) String() string {
 func (*RollTopicRequest) ProtoMessage() {}
 
 func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1281,7 +1543,7 @@ func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicRequest.ProtoReflect.Descriptor instead.
 func (*RollTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RollTopicRequest) GetTopic() string {
@@ -1301,7 +1563,7 @@ type RollTopicResponse struct {
 
 func (x *RollTopicResponse) Reset() {
 	*x = RollTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1575,7 @@ func (x *RollTopicResponse) String() string {
 func (*RollTopicResponse) ProtoMessage() {}
 
 func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1588,7 @@ func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicResponse.ProtoReflect.Descriptor instead.
 func (*RollTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RollTopicResponse) GetSegments() int32 {
@@ -1355,7 +1617,7 @@ type TrimTopicRequest struct {
 
 func (x *TrimTopicRequest) Reset() {
 	*x = TrimTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1367,7 +1629,7 @@ func (x *TrimTopicRequest) String() string {
 func (*TrimTopicRequest) ProtoMessage() {}
 
 func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1380,7 +1642,7 @@ func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
 func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *TrimTopicRequest) GetTopic() string {
@@ -1434,7 +1696,7 @@ type TrimTopicResponse struct {
 
 func (x *TrimTopicResponse) Reset() {
 	*x = TrimTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1446,7 +1708,7 @@ func (x *TrimTopicResponse) String() string {
 func (*TrimTopicResponse) ProtoMessage() {}
 
 func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1459,7 +1721,7 @@ func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
 func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TrimTopicResponse) GetDeleted() *SegmentSum {
@@ -1502,7 +1764,7 @@ type ListSegmentsRequest struct {
 
 func (x *ListSegmentsRequest) Reset() {
 	*x = ListSegmentsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1514,7 +1776,7 @@ func (x *ListSegmentsRequest) String() string {
 func (*ListSegmentsRequest) ProtoMessage() {}
 
 func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1527,7 +1789,7 @@ func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListSegmentsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ListSegmentsRequest) GetTopic() string {
@@ -1555,7 +1817,7 @@ type ListSegmentsResponse struct {
 
 func (x *ListSegmentsResponse) Reset() {
 	*x = ListSegmentsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1567,7 +1829,7 @@ func (x *ListSegmentsResponse) String() string {
 func (*ListSegmentsResponse) ProtoMessage() {}
 
 func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1580,7 +1842,7 @@ func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListSegmentsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *ListSegmentsResponse) GetSegments() []*Segment {
@@ -1635,7 +1897,7 @@ type Segment struct {
 
 func (x *Segment) Reset() {
 	*x = Segment{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1647,7 +1909,7 @@ func (x *Segment) String() string {
 func (*Segment) ProtoMessage() {}
 
 func (x *Segment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1660,7 +1922,7 @@ func (x *Segment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Segment.ProtoReflect.Descriptor instead.
 func (*Segment) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Segment) GetId() string {
@@ -1786,7 +2048,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1798,7 +2060,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1811,7 +2073,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *GetClusterStatusRequest) GetPage() *PageRequest {
@@ -1845,7 +2107,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1857,7 +2119,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1870,7 +2132,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *GetClusterStatusResponse) GetClusterId() string {
@@ -1955,7 +2217,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1967,7 +2229,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1980,7 +2242,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -2050,7 +2312,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2062,7 +2324,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2075,7 +2337,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Broker) GetId() string {
@@ -2190,7 +2452,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2202,7 +2464,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2215,7 +2477,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -2274,7 +2536,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2286,7 +2548,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2299,7 +2561,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -2333,7 +2595,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2345,7 +2607,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2358,7 +2620,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -2381,7 +2643,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2393,7 +2655,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2406,7 +2668,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -2481,7 +2743,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2493,7 +2755,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2506,7 +2768,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -2663,7 +2925,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2675,7 +2937,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2688,7 +2950,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -2747,7 +3009,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2759,7 +3021,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2772,7 +3034,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -2831,7 +3093,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2843,7 +3105,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2856,7 +3118,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -2920,7 +3182,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2932,7 +3194,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2945,7 +3207,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Policy) GetName() string {
@@ -3000,7 +3262,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3012,7 +3274,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3025,7 +3287,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -3047,7 +3309,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3059,7 +3321,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3072,7 +3334,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -3103,7 +3365,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3115,7 +3377,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3128,7 +3390,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -3161,7 +3423,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3173,7 +3435,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3186,7 +3448,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -3206,7 +3468,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3218,7 +3480,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3231,7 +3493,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -3250,7 +3512,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3262,7 +3524,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3275,7 +3537,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -3301,7 +3563,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3313,7 +3575,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3326,7 +3588,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -3366,7 +3628,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3378,7 +3640,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3391,7 +3653,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -3414,7 +3676,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3426,7 +3688,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3439,7 +3701,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -3471,7 +3733,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3483,7 +3745,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3496,7 +3758,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -3520,7 +3782,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3532,7 +3794,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3545,7 +3807,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -3602,7 +3864,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3614,7 +3876,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3627,7 +3889,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -3660,7 +3922,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3672,7 +3934,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3685,7 +3947,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -3727,7 +3989,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3739,7 +4001,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3752,7 +4014,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -3781,7 +4043,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3793,7 +4055,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3806,7 +4068,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -3832,7 +4094,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3844,7 +4106,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3857,7 +4119,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -3877,7 +4139,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3889,7 +4151,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3902,7 +4164,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -3920,7 +4182,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3932,7 +4194,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3945,7 +4207,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 type ResolveSegmentRequest struct {
@@ -3965,7 +4227,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3977,7 +4239,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3990,7 +4252,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -4037,7 +4299,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4049,7 +4311,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4062,7 +4324,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -4112,7 +4374,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4124,7 +4386,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4137,7 +4399,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -4185,7 +4447,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4197,7 +4459,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4210,7 +4472,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -4230,7 +4492,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4242,7 +4504,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4255,7 +4517,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -4270,7 +4532,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\x94\x03\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xc2\x03\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -4281,22 +4543,26 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x13deletion_protection\x18\x06 \x01(\bR\x12deletionProtection\x12%\n" +
 	"\x0einitial_ranges\x18\a \x01(\x05R\rinitialRanges\x12\x16\n" +
 	"\x06policy\x18\b \x01(\tR\x06policy\x12#\n" +
-	"\ractive_ranges\x18\t \x01(\x05R\factiveRanges\x1a9\n" +
+	"\ractive_ranges\x18\t \x01(\x05R\factiveRanges\x12,\n" +
+	"\x05stats\x18\n" +
+	" \x01(\v2\x16.malachi.v1.TopicStatsR\x05stats\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xad\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd1\x02\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0einitial_ranges\x18\x02 \x01(\x05R\rinitialRanges\x12B\n" +
 	"\x06labels\x18\x03 \x03(\v2*.malachi.v1.CreateTopicRequest.LabelsEntryR\x06labels\x12/\n" +
 	"\x13deletion_protection\x18\x04 \x01(\bR\x12deletionProtection\x12\x14\n" +
 	"\x05nonce\x18\x05 \x01(\tR\x05nonce\x12\x16\n" +
-	"\x06policy\x18\x06 \x01(\tR\x06policy\x1a9\n" +
+	"\x06policy\x18\x06 \x01(\tR\x06policy\x12\"\n" +
+	"\rif_not_exists\x18\a \x01(\bR\vifNotExists\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\">\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"X\n" +
 	"\x13CreateTopicResponse\x12'\n" +
-	"\x05topic\x18\x01 \x01(\v2\x11.malachi.v1.TopicR\x05topic\"X\n" +
+	"\x05topic\x18\x01 \x01(\v2\x11.malachi.v1.TopicR\x05topic\x12\x18\n" +
+	"\aexisted\x18\x02 \x01(\bR\aexisted\"X\n" +
 	"\x11ListTopicsRequest\x12+\n" +
 	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\"g\n" +
@@ -4311,7 +4577,26 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06ranges\x18\x02 \x03(\v2\x11.malachi.v1.RangeR\x06ranges\x12&\n" +
 	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\x12\x19\n" +
 	"\x05vnode\x18\r \x01(\x05H\x00R\x05vnode\x88\x01\x01B\b\n" +
-	"\x06_vnode\"\xd7\x03\n" +
+	"\x06_vnode\".\n" +
+	"\x14GetTopicStatsRequest\x12\x16\n" +
+	"\x06topics\x18\x01 \x03(\tR\x06topics\"x\n" +
+	"\x15GetTopicStatsResponse\x12.\n" +
+	"\x06topics\x18\x01 \x03(\v2\x16.malachi.v1.TopicStatsR\x06topics\x12/\n" +
+	"\x13unreachable_brokers\x18\x02 \x03(\tR\x12unreachableBrokers\"\xd8\x01\n" +
+	"\n" +
+	"TopicStats\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1d\n" +
+	"\arecords\x18\x02 \x01(\x04H\x00R\arecords\x88\x01\x01\x12\x19\n" +
+	"\x05bytes\x18\x03 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x122\n" +
+	"\bproduced\x18\x04 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\x120\n" +
+	"\afetched\x18\x05 \x01(\v2\x16.malachi.v1.ThroughputR\afetchedB\n" +
+	"\n" +
+	"\b_recordsB\b\n" +
+	"\x06_bytes\"d\n" +
+	"\n" +
+	"Throughput\x12,\n" +
+	"\x12records_per_second\x18\x01 \x01(\x01R\x10recordsPerSecond\x12(\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xd7\x03\n" +
 	"\x05Range\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12*\n" +
 	"\x05slice\x18\x02 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12-\n" +
@@ -4621,12 +4906,13 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x11RaiseLevelRequest\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\x05R\x05level\"*\n" +
 	"\x12RaiseLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\x05R\x05level2\xef\x17\n" +
+	"\x05level\x18\x01 \x01(\x05R\x05level2\xca\x18\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n" +
 	"\n" +
 	"ListTopics\x12\x1d.malachi.v1.ListTopicsRequest\x1a\x1e.malachi.v1.ListTopicsResponse\"\x03\x90\x02\x01\x12Y\n" +
-	"\rDescribeTopic\x12 .malachi.v1.DescribeTopicRequest\x1a!.malachi.v1.DescribeTopicResponse\"\x03\x90\x02\x01\x12N\n" +
+	"\rDescribeTopic\x12 .malachi.v1.DescribeTopicRequest\x1a!.malachi.v1.DescribeTopicResponse\"\x03\x90\x02\x01\x12Y\n" +
+	"\rGetTopicStats\x12 .malachi.v1.GetTopicStatsRequest\x1a!.malachi.v1.GetTopicStatsResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\vUpdateTopic\x12\x1e.malachi.v1.UpdateTopicRequest\x1a\x1f.malachi.v1.UpdateTopicResponse\x12N\n" +
 	"\vDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12H\n" +
 	"\tRollTopic\x12\x1c.malachi.v1.RollTopicRequest\x1a\x1d.malachi.v1.RollTopicResponse\x12H\n" +
@@ -4681,7 +4967,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 66)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Segment_State)(0),                // 1: malachi.v1.Segment.State
@@ -4692,241 +4978,251 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*ListTopicsResponse)(nil),        // 6: malachi.v1.ListTopicsResponse
 	(*DescribeTopicRequest)(nil),      // 7: malachi.v1.DescribeTopicRequest
 	(*DescribeTopicResponse)(nil),     // 8: malachi.v1.DescribeTopicResponse
-	(*Range)(nil),                     // 9: malachi.v1.Range
-	(*SplitRangeRequest)(nil),         // 10: malachi.v1.SplitRangeRequest
-	(*SplitRangeResponse)(nil),        // 11: malachi.v1.SplitRangeResponse
-	(*MergeRangesRequest)(nil),        // 12: malachi.v1.MergeRangesRequest
-	(*MergeRangesResponse)(nil),       // 13: malachi.v1.MergeRangesResponse
-	(*UpdateTopicRequest)(nil),        // 14: malachi.v1.UpdateTopicRequest
-	(*LabelSet)(nil),                  // 15: malachi.v1.LabelSet
-	(*UpdateTopicResponse)(nil),       // 16: malachi.v1.UpdateTopicResponse
-	(*DeleteTopicRequest)(nil),        // 17: malachi.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 18: malachi.v1.DeleteTopicResponse
-	(*RollTopicRequest)(nil),          // 19: malachi.v1.RollTopicRequest
-	(*RollTopicResponse)(nil),         // 20: malachi.v1.RollTopicResponse
-	(*TrimTopicRequest)(nil),          // 21: malachi.v1.TrimTopicRequest
-	(*TrimTopicResponse)(nil),         // 22: malachi.v1.TrimTopicResponse
-	(*ListSegmentsRequest)(nil),       // 23: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 24: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 25: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 26: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 27: malachi.v1.GetClusterStatusResponse
-	(*Copies)(nil),                    // 28: malachi.v1.Copies
-	(*Broker)(nil),                    // 29: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 30: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 31: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 32: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 33: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 34: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 35: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 36: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 37: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 38: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 39: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 40: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 41: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 42: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 43: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 44: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 45: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 46: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 47: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 48: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 49: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 50: malachi.v1.PreviewPolicyResponse
-	(*PolicyEffect)(nil),              // 51: malachi.v1.PolicyEffect
-	(*SegmentSum)(nil),                // 52: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 53: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 54: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 55: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 56: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 57: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 58: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 59: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 60: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 61: malachi.v1.RaiseLevelResponse
-	nil,                               // 62: malachi.v1.Topic.LabelsEntry
-	nil,                               // 63: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 64: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 65: malachi.v1.Broker.AddressesEntry
-	nil,                               // 66: malachi.v1.Broker.AttributesEntry
-	nil,                               // 67: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 68: google.protobuf.Timestamp
-	(*PageRequest)(nil),               // 69: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 70: malachi.v1.KeySlice
-	(*StoredObject)(nil),              // 71: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 72: malachi.v1.AccessMode
-	(*durationpb.Duration)(nil),       // 73: google.protobuf.Duration
-	(*ListVnodesRequest)(nil),         // 74: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 75: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 76: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 77: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 78: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 79: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 80: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 81: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 82: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 83: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 84: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 85: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 86: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 87: malachi.v1.AdoptTopicRequest
-	(*ListVnodesResponse)(nil),        // 88: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 89: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 90: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 91: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 92: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 93: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 94: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 95: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 96: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 97: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 98: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 99: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 100: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 101: malachi.v1.AdoptTopicResponse
+	(*GetTopicStatsRequest)(nil),      // 9: malachi.v1.GetTopicStatsRequest
+	(*GetTopicStatsResponse)(nil),     // 10: malachi.v1.GetTopicStatsResponse
+	(*TopicStats)(nil),                // 11: malachi.v1.TopicStats
+	(*Throughput)(nil),                // 12: malachi.v1.Throughput
+	(*Range)(nil),                     // 13: malachi.v1.Range
+	(*SplitRangeRequest)(nil),         // 14: malachi.v1.SplitRangeRequest
+	(*SplitRangeResponse)(nil),        // 15: malachi.v1.SplitRangeResponse
+	(*MergeRangesRequest)(nil),        // 16: malachi.v1.MergeRangesRequest
+	(*MergeRangesResponse)(nil),       // 17: malachi.v1.MergeRangesResponse
+	(*UpdateTopicRequest)(nil),        // 18: malachi.v1.UpdateTopicRequest
+	(*LabelSet)(nil),                  // 19: malachi.v1.LabelSet
+	(*UpdateTopicResponse)(nil),       // 20: malachi.v1.UpdateTopicResponse
+	(*DeleteTopicRequest)(nil),        // 21: malachi.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 22: malachi.v1.DeleteTopicResponse
+	(*RollTopicRequest)(nil),          // 23: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 24: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 25: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 26: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 27: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 28: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 29: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 30: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 31: malachi.v1.GetClusterStatusResponse
+	(*Copies)(nil),                    // 32: malachi.v1.Copies
+	(*Broker)(nil),                    // 33: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 34: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 35: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 36: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 37: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 38: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 39: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 40: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 41: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 42: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 43: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 44: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 45: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 46: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 47: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 48: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 49: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 50: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 51: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 52: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 53: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 54: malachi.v1.PreviewPolicyResponse
+	(*PolicyEffect)(nil),              // 55: malachi.v1.PolicyEffect
+	(*SegmentSum)(nil),                // 56: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 57: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 58: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 59: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 60: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 61: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 62: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 63: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 64: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 65: malachi.v1.RaiseLevelResponse
+	nil,                               // 66: malachi.v1.Topic.LabelsEntry
+	nil,                               // 67: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 68: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 69: malachi.v1.Broker.AddressesEntry
+	nil,                               // 70: malachi.v1.Broker.AttributesEntry
+	nil,                               // 71: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 72: google.protobuf.Timestamp
+	(*PageRequest)(nil),               // 73: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 74: malachi.v1.KeySlice
+	(*StoredObject)(nil),              // 75: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 76: malachi.v1.AccessMode
+	(*durationpb.Duration)(nil),       // 77: google.protobuf.Duration
+	(*ListVnodesRequest)(nil),         // 78: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 79: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 80: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 81: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 82: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 83: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 84: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 85: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 86: malachi.v1.FlushTopicRequest
+	(*SweepBucketsRequest)(nil),       // 87: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 88: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 89: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 90: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 91: malachi.v1.AdoptTopicRequest
+	(*ListVnodesResponse)(nil),        // 92: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 93: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 94: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 95: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 96: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 97: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 98: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 99: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 100: malachi.v1.FlushTopicResponse
+	(*SweepBucketsResponse)(nil),      // 101: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 102: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 103: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 104: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 105: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	68,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	62,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
-	63,  // 2: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	2,   // 3: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	69,  // 4: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	2,   // 5: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	69,  // 6: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
-	2,   // 7: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	9,   // 8: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	70,  // 9: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	0,   // 10: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	9,   // 11: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	9,   // 12: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	15,  // 13: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	64,  // 14: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	2,   // 15: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	68,  // 16: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	52,  // 17: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	69,  // 18: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	25,  // 19: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	1,   // 20: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	68,  // 21: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	68,  // 22: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	71,  // 23: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	69,  // 24: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	29,  // 25: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	30,  // 26: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	28,  // 27: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	72,  // 28: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	73,  // 29: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	65,  // 30: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	66,  // 31: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	69,  // 32: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	31,  // 33: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	73,  // 34: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	35,  // 35: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	36,  // 36: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	73,  // 37: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	35,  // 38: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	36,  // 39: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	36,  // 40: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	37,  // 41: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	35,  // 42: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	73,  // 43: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	34,  // 44: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	34,  // 45: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	67,  // 46: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	69,  // 47: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	38,  // 48: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	34,  // 49: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	38,  // 50: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	38,  // 51: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	34,  // 52: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	38,  // 53: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	34,  // 54: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	69,  // 55: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	51,  // 56: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	52,  // 57: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	52,  // 58: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	52,  // 59: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	29,  // 60: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	25,  // 61: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	59,  // 62: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	3,   // 63: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	5,   // 64: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	7,   // 65: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	14,  // 66: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	17,  // 67: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	19,  // 68: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	21,  // 69: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	23,  // 70: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	32,  // 71: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	26,  // 72: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	39,  // 73: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	41,  // 74: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	43,  // 75: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	45,  // 76: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	47,  // 77: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	49,  // 78: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	53,  // 79: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	55,  // 80: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	57,  // 81: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	10,  // 82: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	12,  // 83: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	60,  // 84: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	74,  // 85: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	75,  // 86: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	76,  // 87: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	77,  // 88: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	78,  // 89: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	79,  // 90: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	80,  // 91: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	81,  // 92: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	82,  // 93: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	83,  // 94: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	84,  // 95: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	85,  // 96: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	86,  // 97: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	87,  // 98: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	4,   // 99: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	6,   // 100: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	8,   // 101: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	16,  // 102: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	18,  // 103: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	20,  // 104: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	22,  // 105: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	24,  // 106: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	33,  // 107: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	27,  // 108: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	40,  // 109: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	42,  // 110: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	44,  // 111: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	46,  // 112: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	48,  // 113: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	50,  // 114: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	54,  // 115: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	56,  // 116: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	58,  // 117: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	11,  // 118: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	13,  // 119: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	61,  // 120: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	88,  // 121: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	89,  // 122: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	90,  // 123: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	91,  // 124: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	92,  // 125: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	93,  // 126: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	94,  // 127: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	95,  // 128: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	96,  // 129: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	97,  // 130: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	98,  // 131: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	99,  // 132: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	100, // 133: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	101, // 134: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	99,  // [99:135] is the sub-list for method output_type
-	63,  // [63:99] is the sub-list for method input_type
-	63,  // [63:63] is the sub-list for extension type_name
-	63,  // [63:63] is the sub-list for extension extendee
-	0,   // [0:63] is the sub-list for field type_name
+	72,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	66,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	11,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
+	67,  // 3: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	2,   // 4: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
+	73,  // 5: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	2,   // 6: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
+	73,  // 7: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	2,   // 8: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
+	13,  // 9: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	11,  // 10: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
+	12,  // 11: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	12,  // 12: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	74,  // 13: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	0,   // 14: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	13,  // 15: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	13,  // 16: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	19,  // 17: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	68,  // 18: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	2,   // 19: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	72,  // 20: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	56,  // 21: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	73,  // 22: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	29,  // 23: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	1,   // 24: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	72,  // 25: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	72,  // 26: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	75,  // 27: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	73,  // 28: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	33,  // 29: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	34,  // 30: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	32,  // 31: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	76,  // 32: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	77,  // 33: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	69,  // 34: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	70,  // 35: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	73,  // 36: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	35,  // 37: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	77,  // 38: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	39,  // 39: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	40,  // 40: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	77,  // 41: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	39,  // 42: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	40,  // 43: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	40,  // 44: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	41,  // 45: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	39,  // 46: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	77,  // 47: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	38,  // 48: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	38,  // 49: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	71,  // 50: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	73,  // 51: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	42,  // 52: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	38,  // 53: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	42,  // 54: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	42,  // 55: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	38,  // 56: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	42,  // 57: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	38,  // 58: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	73,  // 59: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	55,  // 60: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	56,  // 61: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	56,  // 62: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	56,  // 63: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	33,  // 64: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	29,  // 65: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	63,  // 66: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	3,   // 67: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	5,   // 68: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	7,   // 69: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	9,   // 70: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	18,  // 71: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	21,  // 72: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	23,  // 73: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	25,  // 74: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	27,  // 75: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	36,  // 76: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	30,  // 77: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	43,  // 78: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	45,  // 79: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	47,  // 80: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	49,  // 81: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	51,  // 82: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	53,  // 83: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	57,  // 84: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	59,  // 85: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	61,  // 86: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	14,  // 87: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	16,  // 88: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	64,  // 89: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	78,  // 90: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	79,  // 91: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	80,  // 92: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	81,  // 93: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	82,  // 94: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	83,  // 95: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	84,  // 96: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	85,  // 97: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	86,  // 98: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	87,  // 99: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	88,  // 100: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	89,  // 101: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	90,  // 102: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	91,  // 103: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	4,   // 104: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	6,   // 105: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	8,   // 106: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	10,  // 107: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	20,  // 108: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	22,  // 109: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	24,  // 110: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	26,  // 111: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	28,  // 112: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	37,  // 113: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	31,  // 114: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	44,  // 115: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	46,  // 116: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	48,  // 117: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	50,  // 118: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	52,  // 119: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	54,  // 120: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	58,  // 121: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	60,  // 122: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	62,  // 123: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	15,  // 124: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	17,  // 125: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	65,  // 126: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	92,  // 127: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	93,  // 128: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	94,  // 129: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	95,  // 130: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	96,  // 131: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	97,  // 132: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	98,  // 133: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	99,  // 134: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	100, // 135: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	101, // 136: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	102, // 137: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	103, // 138: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	104, // 139: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	105, // 140: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	104, // [104:141] is the sub-list for method output_type
+	67,  // [67:104] is the sub-list for method input_type
+	67,  // [67:67] is the sub-list for extension type_name
+	67,  // [67:67] is the sub-list for extension extendee
+	0,   // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -4940,32 +5236,33 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_tiering_proto_init()
 	file_malachi_v1_vnode_proto_init()
 	file_malachi_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[7].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[12].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[23].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[32].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[33].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[9].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[16].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[27].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[36].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[37].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[34].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[38].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[35].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[39].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[55].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[56].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[57].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   66,
+			NumMessages:   70,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -354,7 +354,9 @@ type FetchedRecord struct {
 	AppendTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=append_time,json=appendTime,proto3" json:"append_time,omitempty"`
 	// Opaque ID within the topic, for deduplication by consumers. It is the same on every read, and
 	// for duplicates from the retries of an idempotent producer.
-	Id            string `protobuf:"bytes,6,opt,name=id,proto3" json:"id,omitempty"`
+	Id string `protobuf:"bytes,6,opt,name=id,proto3" json:"id,omitempty"`
+	// The full size of the value, set only if `ReadLastRequest.max_value_bytes` truncated it.
+	ValueBytes    *int32 `protobuf:"varint,7,opt,name=value_bytes,json=valueBytes,proto3,oneof" json:"value_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -429,6 +431,13 @@ func (x *FetchedRecord) GetId() string {
 		return x.Id
 	}
 	return ""
+}
+
+func (x *FetchedRecord) GetValueBytes() int32 {
+	if x != nil && x.ValueBytes != nil {
+		return *x.ValueBytes
+	}
+	return 0
 }
 
 type RawBatch struct {
@@ -838,6 +847,171 @@ func (x *GetCursorResponse) GetServers() []string {
 	return nil
 }
 
+type ReadLastRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic name.
+	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Maximum number of records, up to 1000; 0 means 100. Fewer are returned if they exceed 2 MiB or
+	// are expensive to read; `has_older` then is true.
+	Count int32 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
+	// Return the records before this cursor, usually `start_cursor` of the previous response. Empty
+	// means the end of all acknowledged records.
+	Before string `protobuf:"bytes,3,opt,name=before,proto3" json:"before,omitempty"`
+	// Form of the returned payloads. RAW is not supported.
+	Encoding Encoding `protobuf:"varint,4,opt,name=encoding,proto3,enum=malachi.v1.Encoding" json:"encoding,omitempty"`
+	// Truncate longer values to this size, at a character boundary; 0 means no limit. A truncated
+	// value is never returned as `json`.
+	MaxValueBytes int32 `protobuf:"varint,5,opt,name=max_value_bytes,json=maxValueBytes,proto3" json:"max_value_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadLastRequest) Reset() {
+	*x = ReadLastRequest{}
+	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadLastRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadLastRequest) ProtoMessage() {}
+
+func (x *ReadLastRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadLastRequest.ProtoReflect.Descriptor instead.
+func (*ReadLastRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *ReadLastRequest) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *ReadLastRequest) GetCount() int32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *ReadLastRequest) GetBefore() string {
+	if x != nil {
+		return x.Before
+	}
+	return ""
+}
+
+func (x *ReadLastRequest) GetEncoding() Encoding {
+	if x != nil {
+		return x.Encoding
+	}
+	return Encoding_ENCODING_UNSPECIFIED
+}
+
+func (x *ReadLastRequest) GetMaxValueBytes() int32 {
+	if x != nil {
+		return x.MaxValueBytes
+	}
+	return 0
+}
+
+type ReadLastResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Oldest first, by append time. Records with the same key are always in order.
+	Records []*FetchedRecord `protobuf:"bytes,1,rep,name=records,proto3" json:"records,omitempty"`
+	// The position before the first record. Pass it as `before` for older records, or to Fetch.
+	StartCursor string `protobuf:"bytes,2,opt,name=start_cursor,json=startCursor,proto3" json:"start_cursor,omitempty"`
+	// The position after the last record. Pass it to Subscribe or Fetch for newer records.
+	Cursor string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Whether there are retained records before `start_cursor`.
+	HasOlder bool `protobuf:"varint,4,opt,name=has_older,json=hasOlder,proto3" json:"has_older,omitempty"`
+	// Lost records that were skipped.
+	Gaps          []*Gap `protobuf:"bytes,5,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadLastResponse) Reset() {
+	*x = ReadLastResponse{}
+	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadLastResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadLastResponse) ProtoMessage() {}
+
+func (x *ReadLastResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadLastResponse.ProtoReflect.Descriptor instead.
+func (*ReadLastResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *ReadLastResponse) GetRecords() []*FetchedRecord {
+	if x != nil {
+		return x.Records
+	}
+	return nil
+}
+
+func (x *ReadLastResponse) GetStartCursor() string {
+	if x != nil {
+		return x.StartCursor
+	}
+	return ""
+}
+
+func (x *ReadLastResponse) GetCursor() string {
+	if x != nil {
+		return x.Cursor
+	}
+	return ""
+}
+
+func (x *ReadLastResponse) GetHasOlder() bool {
+	if x != nil {
+		return x.HasOlder
+	}
+	return false
+}
+
+func (x *ReadLastResponse) GetGaps() []*Gap {
+	if x != nil {
+		return x.Gaps
+	}
+	return nil
+}
+
 var File_malachi_v1_fetch_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_fetch_proto_rawDesc = "" +
@@ -871,7 +1045,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\aat_tail\x18\x05 \x01(\bH\x00R\x06atTail\x88\x01\x01\x12\x16\n" +
 	"\x06server\x18\x06 \x01(\tR\x06serverB\n" +
 	"\n" +
-	"\b_at_tail\"\x8c\x02\n" +
+	"\b_at_tail\"\xc2\x02\n" +
 	"\rFetchedRecord\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12,\n" +
@@ -879,7 +1053,10 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x04time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\x04time\x12;\n" +
 	"\vappend_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"appendTime\x12\x0e\n" +
-	"\x02id\x18\x06 \x01(\tR\x02id\"A\n" +
+	"\x02id\x18\x06 \x01(\tR\x02id\x12$\n" +
+	"\vvalue_bytes\x18\a \x01(\x05H\x00R\n" +
+	"valueBytes\x88\x01\x01B\x0e\n" +
+	"\f_value_bytes\"A\n" +
 	"\bRawBatch\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12!\n" +
 	"\fskip_records\x18\x02 \x01(\x05R\vskipRecords\"\xa4\x02\n" +
@@ -908,11 +1085,24 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\"E\n" +
 	"\x11GetCursorResponse\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n" +
-	"\aservers\x18\x02 \x03(\tR\aservers2\xec\x01\n" +
+	"\aservers\x18\x02 \x03(\tR\aservers\"\xaf\x01\n" +
+	"\x0fReadLastRequest\x12\x14\n" +
+	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n" +
+	"\x06before\x18\x03 \x01(\tR\x06before\x120\n" +
+	"\bencoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\bencoding\x12&\n" +
+	"\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\"\xc4\x01\n" +
+	"\x10ReadLastResponse\x123\n" +
+	"\arecords\x18\x01 \x03(\v2\x19.malachi.v1.FetchedRecordR\arecords\x12!\n" +
+	"\fstart_cursor\x18\x02 \x01(\tR\vstartCursor\x12\x16\n" +
+	"\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n" +
+	"\thas_older\x18\x04 \x01(\bR\bhasOlder\x12#\n" +
+	"\x04gaps\x18\x05 \x03(\v2\x0f.malachi.v1.GapR\x04gaps2\xb8\x02\n" +
 	"\fFetchService\x12A\n" +
 	"\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse\"\x03\x90\x02\x01\x12J\n" +
 	"\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n" +
-	"\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse\"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
+	"\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse\"\x03\x90\x02\x01\x12J\n" +
+	"\bReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse\"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 
 var (
 	file_malachi_v1_fetch_proto_rawDescOnce sync.Once
@@ -926,7 +1116,7 @@ func file_malachi_v1_fetch_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_fetch_proto_rawDescData
 }
 
-var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_malachi_v1_fetch_proto_goTypes = []any{
 	(*StartPosition)(nil),         // 0: malachi.v1.StartPosition
 	(*FetchRequest)(nil),          // 1: malachi.v1.FetchRequest
@@ -938,42 +1128,49 @@ var file_malachi_v1_fetch_proto_goTypes = []any{
 	(*GetCursorRequest)(nil),      // 7: malachi.v1.GetCursorRequest
 	(*Delivered)(nil),             // 8: malachi.v1.Delivered
 	(*GetCursorResponse)(nil),     // 9: malachi.v1.GetCursorResponse
-	(*timestamppb.Timestamp)(nil), // 10: google.protobuf.Timestamp
-	(Encoding)(0),                 // 11: malachi.v1.Encoding
-	(*Gap)(nil),                   // 12: malachi.v1.Gap
-	(*Payload)(nil),               // 13: malachi.v1.Payload
-	(*Header)(nil),                // 14: malachi.v1.Header
-	(*KeySlice)(nil),              // 15: malachi.v1.KeySlice
+	(*ReadLastRequest)(nil),       // 10: malachi.v1.ReadLastRequest
+	(*ReadLastResponse)(nil),      // 11: malachi.v1.ReadLastResponse
+	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
+	(Encoding)(0),                 // 13: malachi.v1.Encoding
+	(*Gap)(nil),                   // 14: malachi.v1.Gap
+	(*Payload)(nil),               // 15: malachi.v1.Payload
+	(*Header)(nil),                // 16: malachi.v1.Header
+	(*KeySlice)(nil),              // 17: malachi.v1.KeySlice
 }
 var file_malachi_v1_fetch_proto_depIdxs = []int32{
-	10, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
+	12, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
 	0,  // 1: malachi.v1.FetchRequest.start:type_name -> malachi.v1.StartPosition
-	11, // 2: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
+	13, // 2: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
 	3,  // 3: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
 	4,  // 4: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
-	12, // 5: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
-	13, // 6: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
-	13, // 7: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
-	14, // 8: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
-	10, // 9: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
-	10, // 10: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
+	14, // 5: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
+	15, // 6: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
+	15, // 7: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
+	16, // 8: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
+	12, // 9: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
+	12, // 10: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
 	0,  // 11: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
-	11, // 12: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
+	13, // 12: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
 	2,  // 13: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
 	0,  // 14: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
 	8,  // 15: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
-	15, // 16: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
-	1,  // 17: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
-	5,  // 18: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
-	7,  // 19: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
-	2,  // 20: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
-	6,  // 21: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
-	9,  // 22: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
-	20, // [20:23] is the sub-list for method output_type
-	17, // [17:20] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	17, // 16: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
+	13, // 17: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
+	3,  // 18: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
+	14, // 19: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
+	1,  // 20: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
+	5,  // 21: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
+	7,  // 22: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
+	10, // 23: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
+	2,  // 24: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
+	6,  // 25: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
+	9,  // 26: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
+	11, // 27: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
+	24, // [24:28] is the sub-list for method output_type
+	20, // [20:24] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_fetch_proto_init() }
@@ -989,13 +1186,14 @@ func file_malachi_v1_fetch_proto_init() {
 		(*StartPosition_Time)(nil),
 	}
 	file_malachi_v1_fetch_proto_msgTypes[2].OneofWrappers = []any{}
+	file_malachi_v1_fetch_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_fetch_proto_rawDesc), len(file_malachi_v1_fetch_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

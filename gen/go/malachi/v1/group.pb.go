@@ -1212,12 +1212,14 @@ func (x *ReconcileResponse) GetGeneration() uint64 {
 
 type ListGroupsRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Topic name.
+	// Topic name; empty means all topics.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// List only names with this prefix.
 	Prefix string `protobuf:"bytes,2,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Pagination; the default is the first 100 entries.
-	Page          *PageRequest `protobuf:"bytes,3,opt,name=page,proto3" json:"page,omitempty"`
+	Page *PageRequest `protobuf:"bytes,3,opt,name=page,proto3" json:"page,omitempty"`
+	// Measure the lag of each group, which queries the primaries of its topic.
+	WithLag       bool `protobuf:"varint,4,opt,name=with_lag,json=withLag,proto3" json:"with_lag,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1271,6 +1273,13 @@ func (x *ListGroupsRequest) GetPage() *PageRequest {
 		return x.Page
 	}
 	return nil
+}
+
+func (x *ListGroupsRequest) GetWithLag() bool {
+	if x != nil {
+		return x.WithLag
+	}
+	return false
 }
 
 type ListGroupsResponse struct {
@@ -1332,7 +1341,13 @@ type GroupSummary struct {
 	// Number of members.
 	Members int32 `protobuf:"varint,2,opt,name=members,proto3" json:"members,omitempty"`
 	// Time of the last commit, if any.
-	CommitTime    *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=commit_time,json=commitTime,proto3" json:"commit_time,omitempty"`
+	CommitTime *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=commit_time,json=commitTime,proto3" json:"commit_time,omitempty"`
+	// Topic name.
+	Topic string `protobuf:"bytes,4,opt,name=topic,proto3" json:"topic,omitempty"`
+	// With `with_lag`: as in DescribeGroupResponse. Unset if a range did not respond in time.
+	Lag *uint64 `protobuf:"varint,5,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
+	// With `with_lag`: age of the oldest uncommitted record; unset if unknown.
+	LagMs         *int64 `protobuf:"varint,6,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1386,6 +1401,27 @@ func (x *GroupSummary) GetCommitTime() *timestamppb.Timestamp {
 		return x.CommitTime
 	}
 	return nil
+}
+
+func (x *GroupSummary) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *GroupSummary) GetLag() uint64 {
+	if x != nil && x.Lag != nil {
+		return *x.Lag
+	}
+	return 0
+}
+
+func (x *GroupSummary) GetLagMs() int64 {
+	if x != nil && x.LagMs != nil {
+		return *x.LagMs
+	}
+	return 0
 }
 
 type DescribeGroupRequest struct {
@@ -2151,19 +2187,25 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x11ReconcileResponse\x12\x1e\n" +
 	"\n" +
 	"generation\x18\x01 \x01(\x04R\n" +
-	"generation\"n\n" +
+	"generation\"\x89\x01\n" +
 	"\x11ListGroupsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06prefix\x18\x02 \x01(\tR\x06prefix\x12+\n" +
-	"\x04page\x18\x03 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"n\n" +
+	"\x04page\x18\x03 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12\x19\n" +
+	"\bwith_lag\x18\x04 \x01(\bR\awithLag\"n\n" +
 	"\x12ListGroupsResponse\x120\n" +
 	"\x06groups\x18\x01 \x03(\v2\x18.malachi.v1.GroupSummaryR\x06groups\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"y\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd5\x01\n" +
 	"\fGroupSummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amembers\x18\x02 \x01(\x05R\amembers\x12;\n" +
 	"\vcommit_time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"commitTime\"B\n" +
+	"commitTime\x12\x14\n" +
+	"\x05topic\x18\x04 \x01(\tR\x05topic\x12\x15\n" +
+	"\x03lag\x18\x05 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n" +
+	"\x06lag_ms\x18\x06 \x01(\x03H\x01R\x05lagMs\x88\x01\x01B\x06\n" +
+	"\x04_lagB\t\n" +
+	"\a_lag_ms\"B\n" +
 	"\x14DescribeGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\"\xa6\x03\n" +
@@ -2345,6 +2387,7 @@ func file_malachi_v1_group_proto_init() {
 	file_malachi_v1_common_proto_init()
 	file_malachi_v1_fetch_proto_init()
 	file_malachi_v1_produce_proto_init()
+	file_malachi_v1_group_proto_msgTypes[18].OneofWrappers = []any{}
 	file_malachi_v1_group_proto_msgTypes[20].OneofWrappers = []any{}
 	file_malachi_v1_group_proto_msgTypes[22].OneofWrappers = []any{}
 	file_malachi_v1_group_proto_msgTypes[23].OneofWrappers = []any{

@@ -19,7 +19,7 @@ from connectrpc.server import ConnectWSGIApplication, DEFAULT_READ_MAX_BYTES, En
 from protobuf import DescService
 
 from . import admin_pb
-from .admin_pb import ClearFailedRequest, ClearFailedResponse, CreatePolicyRequest, CreatePolicyResponse, CreateTopicRequest, CreateTopicResponse, DeletePolicyRequest, DeletePolicyResponse, DeleteTopicRequest, DeleteTopicResponse, DescribePolicyRequest, DescribePolicyResponse, DescribeTopicRequest, DescribeTopicResponse, GetClusterStatusRequest, GetClusterStatusResponse, ListBlockedRangesRequest, ListBlockedRangesResponse, ListPoliciesRequest, ListPoliciesResponse, ListSegmentsRequest, ListSegmentsResponse, ListTopicsRequest, ListTopicsResponse, MergeRangesRequest, MergeRangesResponse, PreviewPolicyRequest, PreviewPolicyResponse, RaiseLevelRequest, RaiseLevelResponse, ResolveSegmentRequest, ResolveSegmentResponse, RollTopicRequest, RollTopicResponse, SetBrokerStateRequest, SetBrokerStateResponse, SplitRangeRequest, SplitRangeResponse, TrimTopicRequest, TrimTopicResponse, UpdatePolicyRequest, UpdatePolicyResponse, UpdateTopicRequest, UpdateTopicResponse
+from .admin_pb import ClearFailedRequest, ClearFailedResponse, CreatePolicyRequest, CreatePolicyResponse, CreateTopicRequest, CreateTopicResponse, DeletePolicyRequest, DeletePolicyResponse, DeleteTopicRequest, DeleteTopicResponse, DescribePolicyRequest, DescribePolicyResponse, DescribeTopicRequest, DescribeTopicResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetTopicStatsRequest, GetTopicStatsResponse, ListBlockedRangesRequest, ListBlockedRangesResponse, ListPoliciesRequest, ListPoliciesResponse, ListSegmentsRequest, ListSegmentsResponse, ListTopicsRequest, ListTopicsResponse, MergeRangesRequest, MergeRangesResponse, PreviewPolicyRequest, PreviewPolicyResponse, RaiseLevelRequest, RaiseLevelResponse, ResolveSegmentRequest, ResolveSegmentResponse, RollTopicRequest, RollTopicResponse, SetBrokerStateRequest, SetBrokerStateResponse, SplitRangeRequest, SplitRangeResponse, TrimTopicRequest, TrimTopicResponse, UpdatePolicyRequest, UpdatePolicyResponse, UpdateTopicRequest, UpdateTopicResponse
 from .tiering_pb import AdoptTopicRequest, AdoptTopicResponse, FlushTopicRequest, FlushTopicResponse, GetTieringStatusRequest, GetTieringStatusResponse, MoveBucketRequest, MoveBucketResponse, PlanRestoreRequest, PlanRestoreResponse, ReclaimBucketRequest, ReclaimBucketResponse, RestorePoliciesRequest, RestorePoliciesResponse, RestoreTopicRequest, RestoreTopicResponse, SetTieringPausedRequest, SetTieringPausedResponse, SweepBucketsRequest, SweepBucketsResponse
 from .vnode_pb import AddVnodeRequest, AddVnodeResponse, CancelVnodeSplitRequest, CancelVnodeSplitResponse, ListVnodesRequest, ListVnodesResponse, SplitVnodeRequest, SplitVnodeResponse
 
@@ -51,6 +51,12 @@ class AdminServiceSync(Protocol):
     def describe_topic(self, request: DescribeTopicRequest, ctx: RequestContext[DescribeTopicRequest, DescribeTopicResponse], /) -> DescribeTopicResponse:
         """
         DescribeTopic returns a topic and its ranges.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def get_topic_stats(self, request: GetTopicStatsRequest, ctx: RequestContext[GetTopicStatsRequest, GetTopicStatsResponse], /) -> GetTopicStatsResponse:
+        """
+        GetTopicStats returns the size, record count and current rates of topics.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -321,6 +327,17 @@ class AdminServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.describe_topic,
+                ),
+                "/malachi.v1.AdminService/GetTopicStats": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="GetTopicStats",
+                        service_name="malachi.v1.AdminService",
+                        input=GetTopicStatsRequest,
+                        output=GetTopicStatsResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.get_topic_stats,
                 ),
                 "/malachi.v1.AdminService/UpdateTopic": EndpointSync.unary(
                     method=MethodInfo(
@@ -768,6 +785,31 @@ class AdminServiceClientSync(ConnectClientSync):
                 service_name="malachi.v1.AdminService",
                 input=DescribeTopicRequest,
                 output=DescribeTopicResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
+    def get_topic_stats(
+        self,
+        request: GetTopicStatsRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> GetTopicStatsResponse:
+        """
+        GetTopicStats returns the size, record count and current rates of topics.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="GetTopicStats",
+                service_name="malachi.v1.AdminService",
+                input=GetTopicStatsRequest,
+                output=GetTopicStatsResponse,
                 idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
                 stream_type=StreamType.UNARY,
             ),

@@ -19,7 +19,7 @@ from connectrpc.server import ConnectWSGIApplication, DEFAULT_READ_MAX_BYTES, En
 from protobuf import DescService
 
 from . import fetch_pb
-from .fetch_pb import FetchRequest, FetchResponse, GetCursorRequest, GetCursorResponse, SubscribeRequest, SubscribeResponse
+from .fetch_pb import FetchRequest, FetchResponse, GetCursorRequest, GetCursorResponse, ReadLastRequest, ReadLastResponse, SubscribeRequest, SubscribeResponse
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator, Mapping
@@ -49,6 +49,13 @@ class FetchServiceSync(Protocol):
     def get_cursor(self, request: GetCursorRequest, ctx: RequestContext[GetCursorRequest, GetCursorResponse], /) -> GetCursorResponse:
         """
         GetCursor returns the cursor for a position without reading records.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def read_last(self, request: ReadLastRequest, ctx: RequestContext[ReadLastRequest, ReadLastResponse], /) -> ReadLastResponse:
+        """
+        ReadLast returns the most recently appended records of a topic, and pages backwards from there.
+        Its cost depends on the number of ranges, not on the size of the topic.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -100,6 +107,17 @@ class FetchServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.get_cursor,
+                ),
+                "/malachi.v1.FetchService/ReadLast": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="ReadLast",
+                        service_name="malachi.v1.FetchService",
+                        input=ReadLastRequest,
+                        output=ReadLastResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.read_last,
                 ),
             },
             interceptors=interceptors,
@@ -184,6 +202,32 @@ class FetchServiceClientSync(ConnectClientSync):
                 service_name="malachi.v1.FetchService",
                 input=GetCursorRequest,
                 output=GetCursorResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
+    def read_last(
+        self,
+        request: ReadLastRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> ReadLastResponse:
+        """
+        ReadLast returns the most recently appended records of a topic, and pages backwards from there.
+        Its cost depends on the number of ranges, not on the size of the topic.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="ReadLast",
+                service_name="malachi.v1.FetchService",
+                input=ReadLastRequest,
+                output=ReadLastResponse,
                 idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
                 stream_type=StreamType.UNARY,
             ),

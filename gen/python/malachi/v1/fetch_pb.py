@@ -230,7 +230,7 @@ class FetchResponse(Message[_FetchResponseFields]):
         at_tail: bool
         server: str
 
-_FetchedRecordFields: TypeAlias = Literal["key", "value", "headers", "time", "append_time", "id"]
+_FetchedRecordFields: TypeAlias = Literal["key", "value", "headers", "time", "append_time", "id", "value_bytes"]
 
 class FetchedRecord(Message[_FetchedRecordFields]):
     """
@@ -270,9 +270,15 @@ class FetchedRecord(Message[_FetchedRecordFields]):
             ```proto
             string id = 6;
             ```
+        value_bytes:
+            The full size of the value, set only if `ReadLastRequest.max_value_bytes` truncated it.
+
+            ```proto
+            optional int32 value_bytes = 7;
+            ```
     """
 
-    __slots__ = ("key", "value", "headers", "time", "append_time", "id")
+    __slots__ = ("key", "value", "headers", "time", "append_time", "id", "value_bytes")
 
     if TYPE_CHECKING:
 
@@ -285,6 +291,7 @@ class FetchedRecord(Message[_FetchedRecordFields]):
             time: Timestamp | None = None,
             append_time: Timestamp | None = None,
             id: str = "",
+            value_bytes: int | None = None,
         ) -> None:
             pass
 
@@ -294,6 +301,7 @@ class FetchedRecord(Message[_FetchedRecordFields]):
         time: Timestamp | None
         append_time: Timestamp | None
         id: str
+        value_bytes: int
 
 _RawBatchFields: TypeAlias = Literal["data", "skip_records"]
 
@@ -597,9 +605,136 @@ class GetCursorResponse(Message[_GetCursorResponseFields]):
         cursor: str
         servers: list[str]
 
+_ReadLastRequestFields: TypeAlias = Literal["topic", "count", "before", "encoding", "max_value_bytes"]
+
+class ReadLastRequest(Message[_ReadLastRequestFields]):
+    """
+    ```proto
+    message malachi.v1.ReadLastRequest
+    ```
+
+    Attributes:
+        topic:
+            Topic name.
+
+            ```proto
+            string topic = 1;
+            ```
+        count:
+            Maximum number of records, up to 1000; 0 means 100. Fewer are returned if they exceed 2 MiB or
+            are expensive to read; `has_older` then is true.
+
+            ```proto
+            int32 count = 2;
+            ```
+        before:
+            Return the records before this cursor, usually `start_cursor` of the previous response. Empty
+            means the end of all acknowledged records.
+
+            ```proto
+            string before = 3;
+            ```
+        encoding:
+            Form of the returned payloads. RAW is not supported.
+
+            ```proto
+            malachi.v1.Encoding encoding = 4;
+            ```
+        max_value_bytes:
+            Truncate longer values to this size, at a character boundary; 0 means no limit. A truncated
+            value is never returned as `json`.
+
+            ```proto
+            int32 max_value_bytes = 5;
+            ```
+    """
+
+    __slots__ = ("topic", "count", "before", "encoding", "max_value_bytes")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            topic: str = "",
+            count: int = 0,
+            before: str = "",
+            encoding: Encoding | None = None,
+            max_value_bytes: int = 0,
+        ) -> None:
+            pass
+
+        topic: str
+        count: int
+        before: str
+        encoding: Encoding
+        max_value_bytes: int
+
+_ReadLastResponseFields: TypeAlias = Literal["records", "start_cursor", "cursor", "has_older", "gaps"]
+
+class ReadLastResponse(Message[_ReadLastResponseFields]):
+    """
+    ```proto
+    message malachi.v1.ReadLastResponse
+    ```
+
+    Attributes:
+        records:
+            Oldest first, by append time. Records with the same key are always in order.
+
+            ```proto
+            repeated malachi.v1.FetchedRecord records = 1;
+            ```
+        start_cursor:
+            The position before the first record. Pass it as `before` for older records, or to Fetch.
+
+            ```proto
+            string start_cursor = 2;
+            ```
+        cursor:
+            The position after the last record. Pass it to Subscribe or Fetch for newer records.
+
+            ```proto
+            string cursor = 3;
+            ```
+        has_older:
+            Whether there are retained records before `start_cursor`.
+
+            ```proto
+            bool has_older = 4;
+            ```
+        gaps:
+            Lost records that were skipped.
+
+            ```proto
+            repeated malachi.v1.Gap gaps = 5;
+            ```
+    """
+
+    __slots__ = ("records", "start_cursor", "cursor", "has_older", "gaps")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            records: list[FetchedRecord] | None = None,
+            start_cursor: str = "",
+            cursor: str = "",
+            has_older: bool = False,
+            gaps: list[Gap] | None = None,
+        ) -> None:
+            pass
+
+        records: list[FetchedRecord]
+        start_cursor: str
+        cursor: str
+        has_older: bool
+        gaps: list[Gap]
+
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\xca\x02\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end"\xf3\x01\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06serverB\n\n\x08_at_tail"\x8c\x02\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id"A\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords"\xa4\x02\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\xc7\x01\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"E\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers2\xec\x01\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\xca\x02\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end"\xf3\x01\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06serverB\n\n\x08_at_tail"\xc2\x02\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01B\x0e\n\x0c_value_bytes"A\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords"\xa4\x02\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\xc7\x01\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"E\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers"\xaf\x01\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes"\xc4\x01\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),
@@ -616,6 +751,8 @@ _DESC = file_desc(
         "GetCursorRequest": GetCursorRequest,
         "Delivered": Delivered,
         "GetCursorResponse": GetCursorResponse,
+        "ReadLastRequest": ReadLastRequest,
+        "ReadLastResponse": ReadLastResponse,
     },
 )
 

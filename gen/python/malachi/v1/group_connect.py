@@ -82,7 +82,7 @@ class GroupServiceSync(Protocol):
 
     def list_groups(self, request: ListGroupsRequest, ctx: RequestContext[ListGroupsRequest, ListGroupsResponse], /) -> ListGroupsResponse:
         """
-        ListGroups lists a topic's consumer groups in name order.
+        ListGroups lists the consumer groups of one topic or of all, ordered by topic and name.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -434,7 +434,7 @@ class GroupServiceClientSync(ConnectClientSync):
         use_get: bool = False,
     ) -> ListGroupsResponse:
         """
-        ListGroups lists a topic's consumer groups in name order.
+        ListGroups lists the consumer groups of one topic or of all, ordered by topic and name.
         """
         return self.execute_unary(
             request=request,

@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/fetch.proto.
  */
 export const file_malachi_v1_fetch: GenFile = /*@__PURE__*/
-  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0IvABCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJEigKBXN0YXJ0GAMgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEhMKC21heF9yZWNvcmRzGAQgASgFEhEKCW1heF9ieXRlcxgFIAEoBRIPCgd3YWl0X21zGAYgASgFEiYKCGVuY29kaW5nGAcgASgOMhQubWFsYWNoaS52MS5FbmNvZGluZxITCgtmYWlsX29uX2dhcBgIIAEoCBIUCgx3YW50X2F0X3RhaWwYCSABKAgSCwoDZW5kGAogASgJIsMBCg1GZXRjaFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSJQoHYmF0Y2hlcxgCIAMoCzIULm1hbGFjaGkudjEuUmF3QmF0Y2gSDgoGY3Vyc29yGAMgASgJEh0KBGdhcHMYBCADKAsyDy5tYWxhY2hpLnYxLkdhcBIUCgdhdF90YWlsGAUgASgISACIAQESDgoGc2VydmVyGAYgASgJQgoKCF9hdF90YWlsIuEBCg1GZXRjaGVkUmVjb3JkEiAKA2tleRgBIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIjCgdoZWFkZXJzGAMgAygLMhIubWFsYWNoaS52MS5IZWFkZXISKAoEdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAYgASgJIi4KCFJhd0JhdGNoEgwKBGRhdGEYASABKAwSFAoMc2tpcF9yZWNvcmRzGAIgASgFItYBChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLbWF4X3JlY29yZHMYBSABKAUSEQoJbWF4X2J5dGVzGAYgASgFEhMKC2ZhaWxfb25fZ2FwGAcgASgIEhQKDGhlYXJ0YmVhdF9tcxgIIAEoBSJPChFTdWJzY3JpYmVSZXNwb25zZRInCgRwYWdlGAEgASgLMhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlEhEKCWhlYXJ0YmVhdBgCIAEoCCKaAQoQR2V0Q3Vyc29yUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIoCgVzdGFydBgCIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIOCgZjdXJzb3IYAyABKAkSKAoJZGVsaXZlcmVkGAQgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSEwoLYWxsb3dfc3RhbGUYBSABKAgiQAoJRGVsaXZlcmVkEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIOCgZvZmZzZXQYAiABKAQiNAoRR2V0Q3Vyc29yUmVzcG9uc2USDgoGY3Vyc29yGAEgASgJEg8KB3NlcnZlcnMYAiADKAky7AEKDEZldGNoU2VydmljZRJBCgVGZXRjaBIYLm1hbGFjaGkudjEuRmV0Y2hSZXF1ZXN0GhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlIgOQAgESSgoJU3Vic2NyaWJlEhwubWFsYWNoaS52MS5TdWJzY3JpYmVSZXF1ZXN0Gh0ubWFsYWNoaS52MS5TdWJzY3JpYmVSZXNwb25zZTABEk0KCUdldEN1cnNvchIcLm1hbGFjaGkudjEuR2V0Q3Vyc29yUmVxdWVzdBodLm1hbGFjaGkudjEuR2V0Q3Vyc29yUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
+  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0IvABCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJEigKBXN0YXJ0GAMgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEhMKC21heF9yZWNvcmRzGAQgASgFEhEKCW1heF9ieXRlcxgFIAEoBRIPCgd3YWl0X21zGAYgASgFEiYKCGVuY29kaW5nGAcgASgOMhQubWFsYWNoaS52MS5FbmNvZGluZxITCgtmYWlsX29uX2dhcBgIIAEoCBIUCgx3YW50X2F0X3RhaWwYCSABKAgSCwoDZW5kGAogASgJIsMBCg1GZXRjaFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSJQoHYmF0Y2hlcxgCIAMoCzIULm1hbGFjaGkudjEuUmF3QmF0Y2gSDgoGY3Vyc29yGAMgASgJEh0KBGdhcHMYBCADKAsyDy5tYWxhY2hpLnYxLkdhcBIUCgdhdF90YWlsGAUgASgISACIAQESDgoGc2VydmVyGAYgASgJQgoKCF9hdF90YWlsIosCCg1GZXRjaGVkUmVjb3JkEiAKA2tleRgBIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIjCgdoZWFkZXJzGAMgAygLMhIubWFsYWNoaS52MS5IZWFkZXISKAoEdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAYgASgJEhgKC3ZhbHVlX2J5dGVzGAcgASgFSACIAQFCDgoMX3ZhbHVlX2J5dGVzIi4KCFJhd0JhdGNoEgwKBGRhdGEYASABKAwSFAoMc2tpcF9yZWNvcmRzGAIgASgFItYBChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLbWF4X3JlY29yZHMYBSABKAUSEQoJbWF4X2J5dGVzGAYgASgFEhMKC2ZhaWxfb25fZ2FwGAcgASgIEhQKDGhlYXJ0YmVhdF9tcxgIIAEoBSJPChFTdWJzY3JpYmVSZXNwb25zZRInCgRwYWdlGAEgASgLMhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlEhEKCWhlYXJ0YmVhdBgCIAEoCCKaAQoQR2V0Q3Vyc29yUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIoCgVzdGFydBgCIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIOCgZjdXJzb3IYAyABKAkSKAoJZGVsaXZlcmVkGAQgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSEwoLYWxsb3dfc3RhbGUYBSABKAgiQAoJRGVsaXZlcmVkEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIOCgZvZmZzZXQYAiABKAQiNAoRR2V0Q3Vyc29yUmVzcG9uc2USDgoGY3Vyc29yGAEgASgJEg8KB3NlcnZlcnMYAiADKAkigAEKD1JlYWRMYXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVjb3VudBgCIAEoBRIOCgZiZWZvcmUYAyABKAkSJgoIZW5jb2RpbmcYBCABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEhcKD21heF92YWx1ZV9ieXRlcxgFIAEoBSKWAQoQUmVhZExhc3RSZXNwb25zZRIqCgdyZWNvcmRzGAEgAygLMhkubWFsYWNoaS52MS5GZXRjaGVkUmVjb3JkEhQKDHN0YXJ0X2N1cnNvchgCIAEoCRIOCgZjdXJzb3IYAyABKAkSEQoJaGFzX29sZGVyGAQgASgIEh0KBGdhcHMYBSADKAsyDy5tYWxhY2hpLnYxLkdhcDK4AgoMRmV0Y2hTZXJ2aWNlEkEKBUZldGNoEhgubWFsYWNoaS52MS5GZXRjaFJlcXVlc3QaGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2UiA5ACARJKCglTdWJzY3JpYmUSHC5tYWxhY2hpLnYxLlN1YnNjcmliZVJlcXVlc3QaHS5tYWxhY2hpLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESTQoJR2V0Q3Vyc29yEhwubWFsYWNoaS52MS5HZXRDdXJzb3JSZXF1ZXN0Gh0ubWFsYWNoaS52MS5HZXRDdXJzb3JSZXNwb25zZSIDkAIBEkoKCFJlYWRMYXN0EhsubWFsYWNoaS52MS5SZWFkTGFzdFJlcXVlc3QaHC5tYWxhY2hpLnYxLlJlYWRMYXN0UmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
 
 /**
  * A position at which to start reading. The default is earliest.
@@ -240,6 +240,13 @@ export type FetchedRecord = Message<"malachi.v1.FetchedRecord"> & {
    * @generated from field: string id = 6;
    */
   id: string;
+
+  /**
+   * The full size of the value, set only if `ReadLastRequest.max_value_bytes` truncated it.
+   *
+   * @generated from field: optional int32 value_bytes = 7;
+   */
+  valueBytes?: number | undefined;
 };
 
 /**
@@ -471,6 +478,103 @@ export const GetCursorResponseSchema: GenMessage<GetCursorResponse> = /*@__PURE_
   messageDesc(file_malachi_v1_fetch, 9);
 
 /**
+ * @generated from message malachi.v1.ReadLastRequest
+ */
+export type ReadLastRequest = Message<"malachi.v1.ReadLastRequest"> & {
+  /**
+   * Topic name.
+   *
+   * @generated from field: string topic = 1;
+   */
+  topic: string;
+
+  /**
+   * Maximum number of records, up to 1000; 0 means 100. Fewer are returned if they exceed 2 MiB or
+   * are expensive to read; `has_older` then is true.
+   *
+   * @generated from field: int32 count = 2;
+   */
+  count: number;
+
+  /**
+   * Return the records before this cursor, usually `start_cursor` of the previous response. Empty
+   * means the end of all acknowledged records.
+   *
+   * @generated from field: string before = 3;
+   */
+  before: string;
+
+  /**
+   * Form of the returned payloads. RAW is not supported.
+   *
+   * @generated from field: malachi.v1.Encoding encoding = 4;
+   */
+  encoding: Encoding;
+
+  /**
+   * Truncate longer values to this size, at a character boundary; 0 means no limit. A truncated
+   * value is never returned as `json`.
+   *
+   * @generated from field: int32 max_value_bytes = 5;
+   */
+  maxValueBytes: number;
+};
+
+/**
+ * Describes the message malachi.v1.ReadLastRequest.
+ * Use `create(ReadLastRequestSchema)` to create a new message.
+ */
+export const ReadLastRequestSchema: GenMessage<ReadLastRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_fetch, 10);
+
+/**
+ * @generated from message malachi.v1.ReadLastResponse
+ */
+export type ReadLastResponse = Message<"malachi.v1.ReadLastResponse"> & {
+  /**
+   * Oldest first, by append time. Records with the same key are always in order.
+   *
+   * @generated from field: repeated malachi.v1.FetchedRecord records = 1;
+   */
+  records: FetchedRecord[];
+
+  /**
+   * The position before the first record. Pass it as `before` for older records, or to Fetch.
+   *
+   * @generated from field: string start_cursor = 2;
+   */
+  startCursor: string;
+
+  /**
+   * The position after the last record. Pass it to Subscribe or Fetch for newer records.
+   *
+   * @generated from field: string cursor = 3;
+   */
+  cursor: string;
+
+  /**
+   * Whether there are retained records before `start_cursor`.
+   *
+   * @generated from field: bool has_older = 4;
+   */
+  hasOlder: boolean;
+
+  /**
+   * Lost records that were skipped.
+   *
+   * @generated from field: repeated malachi.v1.Gap gaps = 5;
+   */
+  gaps: Gap[];
+};
+
+/**
+ * Describes the message malachi.v1.ReadLastResponse.
+ * Use `create(ReadLastResponseSchema)` to create a new message.
+ */
+export const ReadLastResponseSchema: GenMessage<ReadLastResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_fetch, 11);
+
+/**
  * FetchService reads topics by cursor, without a consumer group.
  *
  * @generated from service malachi.v1.FetchService
@@ -505,6 +609,17 @@ export const FetchService: GenService<{
     methodKind: "unary";
     input: typeof GetCursorRequestSchema;
     output: typeof GetCursorResponseSchema;
+  },
+  /**
+   * ReadLast returns the most recently appended records of a topic, and pages backwards from there.
+   * Its cost depends on the number of ranges, not on the size of the topic.
+   *
+   * @generated from rpc malachi.v1.FetchService.ReadLast
+   */
+  readLast: {
+    methodKind: "unary";
+    input: typeof ReadLastRequestSchema;
+    output: typeof ReadLastResponseSchema;
   },
 }> = /*@__PURE__*/
   serviceDesc(file_malachi_v1_fetch, 0);

@@ -30,6 +30,8 @@ const (
 	AdminServiceListTopicsProcedure = "/malachi.v1.AdminService/ListTopics"
 	// AdminServiceDescribeTopicProcedure is the procedure name of the AdminService's DescribeTopic RPC.
 	AdminServiceDescribeTopicProcedure = "/malachi.v1.AdminService/DescribeTopic"
+	// AdminServiceGetTopicStatsProcedure is the procedure name of the AdminService's GetTopicStats RPC.
+	AdminServiceGetTopicStatsProcedure = "/malachi.v1.AdminService/GetTopicStats"
 	// AdminServiceUpdateTopicProcedure is the procedure name of the AdminService's UpdateTopic RPC.
 	AdminServiceUpdateTopicProcedure = "/malachi.v1.AdminService/UpdateTopic"
 	// AdminServiceDeleteTopicProcedure is the procedure name of the AdminService's DeleteTopic RPC.
@@ -128,6 +130,14 @@ var (
 			StreamType:       connect.StreamTypeUnary,
 			Schema:           v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("DescribeTopic"),
 			Procedure:        AdminServiceDescribeTopicProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceGetTopicStatsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("GetTopicStats"),
+			Procedure:        AdminServiceGetTopicStatsProcedure,
 			IdempotencyLevel: connect.IdempotencyNoSideEffects,
 		}
 	})
@@ -380,6 +390,8 @@ type AdminServiceClient interface {
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
 	// DescribeTopic returns a topic and its ranges.
 	DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error)
+	// GetTopicStats returns the size, record count and current rates of topics.
+	GetTopicStats(context.Context, *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error)
 	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
 	// DeleteTopic frees the name immediately and deletes the data in the background. It cannot be
@@ -483,6 +495,8 @@ type AdminServiceHandler interface {
 	ListTopics(context.Context, *v1.ListTopicsRequest) (*v1.ListTopicsResponse, error)
 	// DescribeTopic returns a topic and its ranges.
 	DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error)
+	// GetTopicStats returns the size, record count and current rates of topics.
+	GetTopicStats(context.Context, *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error)
 	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
 	// DeleteTopic frees the name immediately and deletes the data in the background. It cannot be
@@ -580,6 +594,7 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServiceCreateTopicSpec(), Handler: adapter.createTopic},
 		connect.Method{Spec: adminServiceListTopicsSpec(), Handler: adapter.listTopics},
 		connect.Method{Spec: adminServiceDescribeTopicSpec(), Handler: adapter.describeTopic},
+		connect.Method{Spec: adminServiceGetTopicStatsSpec(), Handler: adapter.getTopicStats},
 		connect.Method{Spec: adminServiceUpdateTopicSpec(), Handler: adapter.updateTopic},
 		connect.Method{Spec: adminServiceDeleteTopicSpec(), Handler: adapter.deleteTopic},
 		connect.Method{Spec: adminServiceRollTopicSpec(), Handler: adapter.rollTopic},
@@ -629,6 +644,10 @@ func (UnimplementedAdminServiceHandler) ListTopics(context.Context, *v1.ListTopi
 
 func (UnimplementedAdminServiceHandler) DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.DescribeTopic is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) GetTopicStats(context.Context, *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.GetTopicStats is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error) {
@@ -786,6 +805,14 @@ func (c *adminServiceClient) ListTopics(ctx context.Context, req *v1.ListTopicsR
 func (c *adminServiceClient) DescribeTopic(ctx context.Context, req *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error) {
 	var res v1.DescribeTopicResponse
 	if err := c.client.CallUnary(ctx, adminServiceDescribeTopicSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error) {
+	var res v1.GetTopicStatsResponse
+	if err := c.client.CallUnary(ctx, adminServiceGetTopicStatsSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -1087,6 +1114,18 @@ func (h adminServiceHandler) describeTopic(ctx context.Context, _ connect.Spec, 
 		return err
 	}
 	res, err := h.svc.DescribeTopic(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) getTopicStats(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.GetTopicStatsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.GetTopicStats(ctx, &req)
 	if err != nil {
 		return err
 	}

@@ -30,6 +30,8 @@ const (
 	FetchServiceSubscribeProcedure = "/malachi.v1.FetchService/Subscribe"
 	// FetchServiceGetCursorProcedure is the procedure name of the FetchService's GetCursor RPC.
 	FetchServiceGetCursorProcedure = "/malachi.v1.FetchService/GetCursor"
+	// FetchServiceReadLastProcedure is the procedure name of the FetchService's ReadLast RPC.
+	FetchServiceReadLastProcedure = "/malachi.v1.FetchService/ReadLast"
 )
 
 var (
@@ -56,6 +58,14 @@ var (
 			IdempotencyLevel: connect.IdempotencyNoSideEffects,
 		}
 	})
+	fetchServiceReadLastSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_malachi_v1_fetch_proto.Services().ByName("FetchService").Methods().ByName("ReadLast"),
+			Procedure:        FetchServiceReadLastProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
 )
 
 // FetchServiceClient is a client for the malachi.v1.FetchService service.
@@ -66,6 +76,9 @@ type FetchServiceClient interface {
 	Subscribe(context.Context, *v1.SubscribeRequest) (FetchServiceSubscribeClientStream, error)
 	// GetCursor returns the cursor for a position without reading records.
 	GetCursor(context.Context, *v1.GetCursorRequest) (*v1.GetCursorResponse, error)
+	// ReadLast returns the most recently appended records of a topic, and pages backwards from there.
+	// Its cost depends on the number of ranges, not on the size of the topic.
+	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
 }
 
 // NewFetchServiceClient constructs a client for the malachi.v1.FetchService service. Multiple
@@ -102,6 +115,9 @@ type FetchServiceHandler interface {
 	Subscribe(context.Context, *v1.SubscribeRequest, FetchServiceSubscribeServerStream) error
 	// GetCursor returns the cursor for a position without reading records.
 	GetCursor(context.Context, *v1.GetCursorRequest) (*v1.GetCursorResponse, error)
+	// ReadLast returns the most recently appended records of a topic, and pages backwards from there.
+	// Its cost depends on the number of ranges, not on the size of the topic.
+	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
 }
 
 // RegisterFetchServiceHandler registers svc as the malachi.v1.FetchService implementation on
@@ -112,6 +128,7 @@ func RegisterFetchServiceHandler(server *connect.Server, svc FetchServiceHandler
 		connect.Method{Spec: fetchServiceFetchSpec(), Handler: adapter.fetch},
 		connect.Method{Spec: fetchServiceSubscribeSpec(), Handler: adapter.subscribe},
 		connect.Method{Spec: fetchServiceGetCursorSpec(), Handler: adapter.getCursor},
+		connect.Method{Spec: fetchServiceReadLastSpec(), Handler: adapter.readLast},
 	)
 }
 
@@ -145,6 +162,10 @@ func (UnimplementedFetchServiceHandler) GetCursor(context.Context, *v1.GetCursor
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.FetchService.GetCursor is not implemented")
 }
 
+func (UnimplementedFetchServiceHandler) ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.FetchService.ReadLast is not implemented")
+}
+
 type fetchServiceClient struct {
 	client *connect.Client
 }
@@ -168,6 +189,14 @@ func (c *fetchServiceClient) Subscribe(ctx context.Context, req *v1.SubscribeReq
 func (c *fetchServiceClient) GetCursor(ctx context.Context, req *v1.GetCursorRequest) (*v1.GetCursorResponse, error) {
 	var res v1.GetCursorResponse
 	if err := c.client.CallUnary(ctx, fetchServiceGetCursorSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *fetchServiceClient) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (*v1.ReadLastResponse, error) {
+	var res v1.ReadLastResponse
+	if err := c.client.CallUnary(ctx, fetchServiceReadLastSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -201,6 +230,18 @@ func (h fetchServiceHandler) getCursor(ctx context.Context, _ connect.Spec, stre
 		return err
 	}
 	res, err := h.svc.GetCursor(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h fetchServiceHandler) readLast(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ReadLastRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.ReadLast(ctx, &req)
 	if err != nil {
 		return err
 	}

@@ -150,7 +150,7 @@ type GroupServiceClient interface {
 	// Reconcile assigns the ranges from recent splits and merges now. Otherwise this happens
 	// automatically within a second.
 	Reconcile(context.Context, *v1.ReconcileRequest) (*v1.ReconcileResponse, error)
-	// ListGroups lists a topic's consumer groups in name order.
+	// ListGroups lists the consumer groups of one topic or of all, ordered by topic and name.
 	ListGroups(context.Context, *v1.ListGroupsRequest) (*v1.ListGroupsResponse, error)
 	// DescribeGroup returns a group's members, committed positions and lag.
 	DescribeGroup(context.Context, *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error)
@@ -185,7 +185,7 @@ type GroupServiceHandler interface {
 	// Reconcile assigns the ranges from recent splits and merges now. Otherwise this happens
 	// automatically within a second.
 	Reconcile(context.Context, *v1.ReconcileRequest) (*v1.ReconcileResponse, error)
-	// ListGroups lists a topic's consumer groups in name order.
+	// ListGroups lists the consumer groups of one topic or of all, ordered by topic and name.
 	ListGroups(context.Context, *v1.ListGroupsRequest) (*v1.ListGroupsResponse, error)
 	// DescribeGroup returns a group's members, committed positions and lag.
 	DescribeGroup(context.Context, *v1.DescribeGroupRequest) (*v1.DescribeGroupResponse, error)

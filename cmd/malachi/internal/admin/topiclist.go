@@ -1,0 +1,112 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// statsPage is the most topics of a GetTopicStats call.
+const statsPage = 100
+
+func newTopicList(std terminal.Streams) *cobra.Command {
+	var prefix string
+	cmd := &cobra.Command{
+		Use:        "list",
+		Aliases:    []string{"ls"},
+		SuggestFor: []string{"list", "ls", "topics"},
+		Short:      "List topics with their size and rates",
+		Long: `List topics by name, with their size and rates.
+
+RECORDS includes up to one internal entry per segment. SIZE is after compression
+and before replication. IN/S and OUT/S are the records written and read per
+second, over about ten seconds.`,
+		Args: flags.NoArgs,
+	}
+	cmd.Flags().StringVar(&prefix, "prefix", "", "list only topics with this name prefix")
+	noStats := cmd.Flags().Bool("no-stats", false, "omit sizes and rates, which are slower to list")
+	out := flags.MessageOutput(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		s, err := session.Open(cmd, client.Config{})
+		if err != nil {
+			return err
+		}
+		defer s.Quit()
+		all, page := &v1.ListTopicsResponse{}, &v1.PageRequest{PageSize: listPage}
+		for more := true; more; more = page.PageToken != "" {
+			resp, err := session.Ask(cmd.Context(), s, "list topics",
+				api.ListTopics, &v1.ListTopicsRequest{Page: page, Prefix: prefix})
+			if err != nil {
+				return err
+			}
+			all.Topics, page.PageToken = append(all.Topics, resp.GetTopics()...), resp.GetNextPageToken()
+		}
+		if *noStats {
+			return terminal.Show(std.Out, out.Value, all, topicTable(all.GetTopics()...))
+		}
+		if err := addStats(cmd.Context(), s, all.GetTopics()); cmd.Context().Err() != nil {
+			return cmp.Or(err, exit.ErrInterrupted)
+		} else if err != nil {
+			terminal.Say(std.Err, "warning: sizes and rates are incomplete: %s", exit.Message(err))
+		}
+		return terminal.Show(std.Out, out.Value, all, topicTableWithStats(all.GetTopics()))
+	}
+	return cmd
+}
+
+// addStats sets the statistics of topics. An error says why some are missing or partial.
+func addStats(ctx context.Context, s *session.Session, topics []*v1.Topic) (partial error) {
+	for page := range slices.Chunk(topics, statsPage) {
+		req := &v1.GetTopicStatsRequest{}
+		for _, t := range page {
+			req.Topics = append(req.Topics, t.GetName())
+		}
+		resp, err := session.Ask(ctx, s, "get topic statistics", api.GetTopicStats, req)
+		if err != nil {
+			return err
+		}
+		for _, stats := range resp.GetTopics() {
+			if i := slices.Index(req.GetTopics(), stats.GetTopic()); i >= 0 {
+				page[i].Stats = stats
+			}
+		}
+		if brokers := resp.GetUnreachableBrokers(); len(brokers) > 0 {
+			partial = fmt.Errorf("no response from broker %s", strings.Join(brokers, ", "))
+		}
+	}
+	return partial
+}
+
+// topicTableWithStats appends columns to topicTable, so that the others keep their positions.
+func topicTableWithStats(topics []*v1.Topic) func(row func(...any)) {
+	extra := [][]any{{"RECORDS", "SIZE", "IN/S", "OUT/S"}}
+	for _, t := range topics {
+		cells, stats := []any{"", "", "", ""}, t.GetStats()
+		if stats != nil {
+			cells[2] = fmt.Sprintf("%.0f", stats.GetProduced().GetRecordsPerSecond())
+			cells[3] = fmt.Sprintf("%.0f", stats.GetFetched().GetRecordsPerSecond())
+			if stats.Records != nil {
+				cells[0], cells[1] = stats.GetRecords(), terminal.Size(stats.GetBytes())
+			}
+		}
+		extra = append(extra, cells)
+	}
+	return func(row func(...any)) {
+		next := 0
+		topicTable(topics...)(func(cells ...any) {
+			row(append(cells, extra[next]...)...)
+			next++
+		})
+	}
+}

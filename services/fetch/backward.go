@@ -1,0 +1,253 @@
+package fetch
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+)
+
+const (
+	// windowBytes is the target size of a read of several batches.
+	windowBytes = 256 << 10
+	// maxHeldBytes bounds the batches that are kept for later. Beyond it, only their headers are.
+	maxHeldBytes = 16 << 20
+	// applyPollInterval is the wait for a committed batch that is not readable yet.
+	applyPollInterval = 2 * time.Millisecond
+)
+
+// backwardReader moves a frontier from the end of a topic towards its start, newest batch first. It
+// enters a range only after all of that range's children are exhausted, so every step is a valid
+// cursor and keys stay in order whatever the brokers' clocks say.
+type backwardReader struct {
+	s         *Service
+	topic     *metadata.Topic
+	tails     []*rangeTail
+	heldBytes int
+	gaps      []*v1.Gap
+}
+
+// rangeTail is a position in one range, and the batches that directly precede it.
+type rangeTail struct {
+	r       *metadata.Range
+	offset  storage.Offset
+	batches []reader.Batch // oldest first; Data is nil if it was not kept
+	// What has been read so far predicts the size of the next read.
+	readRecords, readBytes int
+}
+
+func (t *rangeTail) exhausted() bool { return t.offset <= t.r.Start }
+
+func (t *rangeTail) last() *reader.Batch { return &t.batches[len(t.batches)-1] }
+
+// newBackwardReader starts at end, whose positions must each cover a whole range of t.
+func newBackwardReader(s *Service, t *metadata.Topic, end frontier.Frontier) *backwardReader {
+	b := &backwardReader{s: s, topic: t}
+	for _, p := range end.Positions {
+		tail := &rangeTail{r: t.Range(p.Range), offset: p.Offset}
+		if tail.r.Restored { // the cursor may be past what was restored
+			tail.offset = min(tail.offset, tail.r.SealedEnd.Next())
+		}
+		b.tails = append(b.tails, tail)
+	}
+	return b
+}
+
+func (b *backwardReader) frontier() frontier.Frontier {
+	f := frontier.Frontier{Topic: b.topic.UID}
+	for _, t := range b.tails {
+		f.Positions = append(f.Positions, frontier.Position{Range: t.r.ID, Slice: t.r.Slice, Offset: t.offset})
+	}
+	f.Sort()
+	return f
+}
+
+// findNewest returns the tail whose last batch was appended last, or nil at the start of the topic.
+// wanted is how many more records the caller needs.
+func (b *backwardReader) findNewest(ctx context.Context, wanted int) (newest *rangeTail, _ error) {
+	for moved := true; moved; moved = b.enterParents() {
+		for _, t := range b.tails {
+			if err := b.loadDataBatch(ctx, t, wanted); err != nil {
+				return nil, err
+			}
+		}
+	}
+	for _, t := range b.tails {
+		if !t.exhausted() && (newest == nil || t.last().Header.AppendTime >= newest.last().Header.AppendTime) {
+			newest = t
+		}
+	}
+	return newest, nil
+}
+
+// enterParents replaces exhausted ranges with the ends of their parents, and reports whether it
+// replaced any.
+func (b *backwardReader) enterParents() (moved bool) {
+	exhausted := map[storage.RangeID]bool{}
+	for _, t := range b.tails {
+		if t.exhausted() {
+			exhausted[t.r.ID] = true
+		}
+	}
+	pending := func(id storage.RangeID) bool { return !exhausted[id] }
+	var entered []*rangeTail
+	replaced := map[storage.RangeID]bool{}
+	for _, t := range b.tails {
+		if !t.exhausted() || replaced[t.r.ID] || slices.ContainsFunc(t.r.Parents, func(p metadata.Parent) bool {
+			parent := b.topic.Range(p.Range)
+			return parent == nil || slices.ContainsFunc(parent.Children, pending)
+		}) {
+			continue
+		}
+		for _, p := range t.r.Parents {
+			parent := b.topic.Range(p.Range)
+			entered = append(entered, &rangeTail{r: parent, offset: parent.SealedEnd.Next()})
+			for _, child := range parent.Children {
+				replaced[child] = true
+			}
+		}
+	}
+	b.tails = append(slices.DeleteFunc(b.tails, func(t *rangeTail) bool { return replaced[t.r.ID] }), entered...)
+	return len(entered) > 0
+}
+
+// moveTo moves a tail back to an offset, and forgets the batches from there on.
+func (b *backwardReader) moveTo(t *rangeTail, offset storage.Offset) {
+	t.offset = offset
+	for len(t.batches) > 0 && t.last().Header.Base >= offset {
+		b.heldBytes -= len(t.last().Data)
+		t.batches = slices.Delete(t.batches, len(t.batches)-1, len(t.batches))
+	}
+}
+
+// skipLost moves a tail back over lost records, and reports them.
+func (b *backwardReader) skipLost(t *rangeTail, from storage.Offset, countKnown bool) {
+	gap := &v1.Gap{Kind: v1.Gap_LOST, Range: t.r.ID.String()}
+	if countKnown {
+		gap.Offsets = new(uint64(t.offset - from))
+	}
+	b.gaps = append(b.gaps, gap)
+	b.moveTo(t, from)
+}
+
+// loadDataBatch moves a tail back until its last batch has records, or it is exhausted.
+func (b *backwardReader) loadDataBatch(ctx context.Context, t *rangeTail, wanted int) error {
+	for !t.exhausted() {
+		if len(t.batches) == 0 {
+			if err := b.loadWindow(ctx, t, wanted); err != nil {
+				return err
+			}
+			continue
+		}
+		h := t.last().Header
+		if h.Kind == batch.KindData {
+			return nil
+		} else if h.Kind == batch.KindLost {
+			b.skipLost(t, h.Base, true)
+		} else {
+			b.moveTo(t, h.Base)
+		}
+	}
+	return nil
+}
+
+// loadWindow reads batches that end at a tail's offset, or skips lost records there. Segments can
+// only be read forwards, so it guesses where to start: first at the last batch, and then twice as
+// far back as it has come.
+func (b *backwardReader) loadWindow(ctx context.Context, t *rangeTail, wanted int) error {
+	seg, err := b.findSegment(ctx, t)
+	if err != nil {
+		return err
+	}
+	from, maxBytes := t.offset-1, 1
+	if loss := seg.Loss(); loss != nil { // one batch at a time, because a replica may predate the loss
+		if from >= loss.From {
+			b.skipLost(t, loss.From, seg.LossKnown())
+			return nil
+		}
+		if place, ok := loss.At(from); ok {
+			b.skipLost(t, place.Base, true)
+			return nil
+		}
+	} else if t.readRecords > 0 {
+		recordBytes := t.readBytes/t.readRecords + 1
+		records := min(wanted, 2*t.readRecords, windowBytes/recordBytes, int(t.offset-seg.Base))
+		if records > 1 {
+			from, maxBytes = t.offset-storage.Offset(records), 2*records*recordBytes
+		}
+	}
+	got, err := b.read(ctx, t, seg, from, maxBytes)
+	if err == nil && got[len(got)-1].Header.End().Next() < t.offset { // the guess was too far back
+		got, err = b.read(ctx, t, seg, t.offset-1, 1)
+	}
+	for _, e := range got {
+		if e.Header.Base >= t.offset {
+			break
+		}
+		t.readRecords += int(e.Header.Records)
+		t.readBytes += len(e.Data)
+		if b.heldBytes+len(e.Data) > maxHeldBytes {
+			e.Data = nil
+		} else if len(got) > 1 {
+			e.Data = slices.Clone(e.Data) // so that the buffer of the whole read is not retained
+		}
+		b.heldBytes += len(e.Data)
+		t.batches = append(t.batches, e)
+	}
+	return err
+}
+
+// readLastBatch returns the batch that precedes a tail's offset.
+func (b *backwardReader) readLastBatch(ctx context.Context, t *rangeTail) ([]byte, error) {
+	if data := t.last().Data; data != nil {
+		return data, nil
+	}
+	seg, err := b.findSegment(ctx, t)
+	if err != nil {
+		return nil, err
+	}
+	got, err := b.read(ctx, t, seg, t.offset-1, 1)
+	if err != nil {
+		return nil, err
+	}
+	return got[0].Data, nil
+}
+
+// findSegment returns the segment that holds the record before a tail's offset.
+func (b *backwardReader) findSegment(ctx context.Context, t *rangeTail) (*metadata.Segment, error) {
+	seg, err := b.s.segmentAt(ctx, b.topic, t.r, t.offset-1)
+	if err == nil && seg == nil {
+		err = storage.ErrStaleRoute
+	}
+	return seg, b.s.asBlockedError(t.r, err)
+}
+
+// read returns at least one batch. It waits for one that is committed but not yet applied.
+func (b *backwardReader) read(
+	ctx context.Context, t *rangeTail, seg *metadata.Segment, from storage.Offset, maxBytes int,
+) ([]reader.Batch, error) {
+	for {
+		got, limit, err := b.s.deps.Replicas.Read(ctx, seg, from, maxBytes, func(n int) []byte { return make([]byte, n) })
+		if err == nil && !limit.Holds(from) {
+			err = storage.ErrStaleRoute
+		}
+		if err == nil && len(got) == 0 {
+			if err = pause.For(ctx, applyPollInterval); err == nil {
+				continue
+			}
+		}
+		if err != nil {
+			err = fmt.Errorf("read topic %s: %w", b.topic.Name, b.s.confirmMissingObject(ctx, b.topic, seg, err))
+			return nil, b.s.asBlockedError(t.r, err)
+		}
+		return got, nil
+	}
+}

@@ -1,0 +1,105 @@
+package groups
+
+import (
+	"context"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage/group"
+)
+
+// Limits for measuring the lags of one page.
+const (
+	listLagTimeout     = 5 * time.Second
+	listLagConcurrency = 16
+)
+
+// ListGroups lists the groups of one topic or of all topics.
+func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v1.ListGroupsResponse, error) {
+	kind, read := "g/", s.deps.Records.ReadGroups
+	if req.GetTopic() == "" {
+		kind, read = "a/", s.readAllGroups
+	}
+	size, after, err := rpc.Page(req.GetPage(), kind)
+	if err != nil {
+		return nil, err
+	}
+	groups, more, err := read(ctx, req.GetTopic(), req.GetPrefix(), after, size)
+	if err != nil {
+		return nil, err
+	}
+	out := &v1.ListGroupsResponse{}
+	for _, g := range groups {
+		out.Groups = append(out.Groups, &v1.GroupSummary{
+			Topic: g.Topic.Name, Name: g.Name, Members: int32(len(g.Members)), CommitTime: encodeTime(g.Committed),
+		})
+	}
+	if more {
+		last := groups[len(groups)-1]
+		if after = last.Name; req.GetTopic() == "" {
+			after = last.Topic.Name + "/" + last.Name
+		}
+		out.NextPageToken = rpc.PageToken(kind, after)
+	}
+	if req.GetWithLag() {
+		s.addLags(ctx, groups, out.GetGroups())
+	}
+	return out, nil
+}
+
+// readAllGroups is Records.ReadGroups for all topics. after has the form topic/group.
+func (s *Service) readAllGroups(
+	ctx context.Context, _, prefix, after string, limit int,
+) (groups []controlplane.NamedGroup, more bool, err error) {
+	catalog, err := s.deps.Records.ReadAll(ctx)
+	if err != nil {
+		return nil, false, err
+	}
+	views := maps.Collect(catalog.TopicsWithGroups())
+	byName := func(a, b *metadata.Topic) int { return strings.Compare(a.Name, b.Name) }
+	firstTopic, afterGroup, _ := strings.Cut(after, "/")
+	for _, t := range slices.SortedFunc(maps.Keys(views), byName) {
+		if t.Name < firstTopic || more {
+			continue
+		}
+		if t.Name > firstTopic {
+			afterGroup = ""
+		}
+		views[t].GroupsOf(t.UID, prefix, afterGroup, func(name string, g *group.Group) bool {
+			if more = len(groups) == limit; !more {
+				groups = append(groups, controlplane.NamedGroup{Name: name, Topic: t, Group: g})
+			}
+			return !more
+		})
+	}
+	return groups, more, nil
+}
+
+// addLags sets the lag of each group that can be measured in time.
+func (s *Service) addLags(ctx context.Context, groups []controlplane.NamedGroup, summaries []*v1.GroupSummary) {
+	ctx, cancel := context.WithTimeout(rpc.WithoutScratch(ctx), listLagTimeout)
+	defer cancel()
+	var all errgroup.Group
+	all.SetLimit(listLagConcurrency)
+	for i, g := range groups {
+		all.Go(func() error {
+			lag := s.measureLag(ctx, g.Topic, committedFrontier(g.Topic, g.Group))
+			if summaries[i].Lag = encodeLag(lag.total); lag.total.Incomplete {
+				return nil
+			}
+			if age, err := s.measureAge(ctx, g.Topic, lag, nil); err == nil {
+				summaries[i].LagMs = new(age.Milliseconds())
+			}
+			return nil
+		})
+	}
+	_ = all.Wait() // a failure leaves a field unset
+}

@@ -1,0 +1,213 @@
+// Package stats computes topic statistics. Sealed segments are counted from the metadata. Open
+// segments and rates are known only to individual brokers, so each is asked once per call. No state
+// or goroutine outlives a call.
+package stats
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog"
+)
+
+const (
+	maxTopics = 100
+	// readConcurrency limits the metadata reads of one call.
+	readConcurrency = 16
+	// peerTimeout bounds the wait for other brokers.
+	peerTimeout = 2 * time.Second
+)
+
+// Rate is records and bytes per second.
+type Rate struct{ Records, Bytes float64 }
+
+// Deps are the service's collaborators.
+type Deps struct {
+	Self      storage.BrokerID
+	ReadTopic func(ctx context.Context, name string) (*metadata.Topic, error)
+	// CountSealed returns the number of retained offsets in the sealed segments of a range.
+	CountSealed func(context.Context, *metadata.Range) uint64
+	// Segment describes a replica on this broker.
+	Segment func(storage.SegmentID) (rangelog.Info, error)
+	// Flow returns a topic's rates on this broker.
+	Flow func(storage.TopicUID) (produced, fetched Rate)
+	// Others returns all other brokers, and Offline reports whether one is not worth asking.
+	Others  func() []storage.BrokerID
+	Offline func(storage.BrokerID) bool
+	Peers   *rpc.Peers
+}
+
+// Service implements AdminService.GetTopicStats and intrav1connect.StatsServiceHandler.
+type Service struct{ deps Deps }
+
+// New returns the service.
+func New(deps Deps) *Service { return &Service{deps} }
+
+// GetTopicStats sums the statistics of topics over all brokers.
+func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error) {
+	topics, err := s.readTopics(ctx, req.GetTopics())
+	if err != nil {
+		return nil, err
+	}
+	out := &v1.GetTopicStatsResponse{}
+	brokers := append(s.deps.Others(), s.deps.Self)
+	slices.Sort(brokers)
+	reports := s.askBrokers(ctx, brokers, topics)
+	for _, id := range brokers {
+		if reports[id] == nil {
+			out.UnreachableBrokers = append(out.UnreachableBrokers, id.String())
+		}
+	}
+	for i, t := range topics {
+		shares := map[storage.BrokerID]*intrav1.TopicMeasure{}
+		for id, report := range reports {
+			shares[id] = report.GetTopics()[i]
+		}
+		out.Topics = append(out.Topics, s.sumTopic(ctx, t, shares))
+	}
+	return out, nil
+}
+
+// readTopics returns those of the topics that exist.
+func (s *Service) readTopics(ctx context.Context, names []string) ([]*metadata.Topic, error) {
+	if len(names) == 0 || len(names) > maxTopics {
+		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d topics: want 1 to %d", len(names), maxTopics)
+	}
+	topics := make([]*metadata.Topic, len(names))
+	reads, ctx := errgroup.WithContext(ctx)
+	reads.SetLimit(readConcurrency)
+	for i, name := range names {
+		reads.Go(func() (err error) {
+			if err := metadata.ValidTopicName(name); err != nil {
+				return &rpc.Error{Reason: v1.Reason_INVALID_TOPIC_NAME, Cause: err}
+			}
+			if topics[i], err = s.deps.ReadTopic(ctx, name); errors.Is(err, storage.ErrTopicNotFound) {
+				return nil
+			}
+			return err
+		})
+	}
+	err := reads.Wait()
+	return slices.DeleteFunc(topics, func(t *metadata.Topic) bool { return t == nil }), err
+}
+
+// askBrokers returns the reports of the brokers that respond.
+func (s *Service) askBrokers(
+	ctx context.Context, brokers []storage.BrokerID, topics []*metadata.Topic,
+) map[storage.BrokerID]*intrav1.MeasureResponse {
+	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
+	defer cancel()
+	reports := map[storage.BrokerID]*intrav1.MeasureResponse{}
+	var mu sync.Mutex
+	var calls sync.WaitGroup
+	for _, id := range brokers {
+		calls.Go(func() {
+			if report, err := s.askBroker(ctx, id, topics); err == nil && len(report.GetTopics()) == len(topics) {
+				mu.Lock()
+				defer mu.Unlock()
+				reports[id] = report
+			}
+		})
+	}
+	calls.Wait()
+	return reports
+}
+
+func (s *Service) askBroker(
+	ctx context.Context, id storage.BrokerID, topics []*metadata.Topic,
+) (*intrav1.MeasureResponse, error) {
+	req := &intrav1.MeasureRequest{}
+	for _, t := range topics {
+		query := &intrav1.TopicQuery{Uid: t.UID[:]}
+		for _, r := range t.Ranges() {
+			if r.Open != nil && r.Open.Primary() == id {
+				query.Open = append(query.Open, rpc.SegmentKey(r.Open.ID))
+			}
+		}
+		req.Topics = append(req.Topics, query)
+	}
+	if id == s.deps.Self {
+		return s.Measure(ctx, req)
+	}
+	if s.deps.Offline(id) {
+		return nil, storage.ErrUnavailable
+	}
+	peer, err := s.deps.Peers.Client(id)
+	if err != nil {
+		return nil, err
+	}
+	return intrav1connect.NewStatsServiceClient(peer).Measure(ctx, req)
+}
+
+// sumTopic adds the brokers' shares to what the metadata records.
+func (s *Service) sumTopic(
+	ctx context.Context, t *metadata.Topic, shares map[storage.BrokerID]*intrav1.TopicMeasure,
+) *v1.TopicStats {
+	out := &v1.TopicStats{Topic: t.Name, Produced: &v1.Throughput{}, Fetched: &v1.Throughput{}}
+	var records, bytes uint64
+	complete := true
+	for _, r := range t.Ranges() {
+		records += s.deps.CountSealed(ctx, r)
+		for _, seg := range r.Closed {
+			if seg.DeleteTime() == 0 {
+				bytes += seg.DataBytes
+			}
+		}
+		complete = complete && (r.Open == nil || shares[r.Open.Primary()] != nil)
+	}
+	for _, share := range shares {
+		records += share.GetOffsets()
+		bytes += share.GetBytes()
+		complete = complete && !share.GetIncomplete()
+		out.Produced.RecordsPerSecond += share.GetProducedRecords()
+		out.Produced.BytesPerSecond += share.GetProducedBytes()
+		out.Fetched.RecordsPerSecond += share.GetFetchedRecords()
+		out.Fetched.BytesPerSecond += share.GetFetchedBytes()
+	}
+	if complete {
+		out.Records, out.Bytes = &records, &bytes
+	}
+	return out
+}
+
+// Measure returns this broker's share of the statistics.
+func (s *Service) Measure(_ context.Context, req *intrav1.MeasureRequest) (*intrav1.MeasureResponse, error) {
+	out := &intrav1.MeasureResponse{}
+	for _, query := range req.GetTopics() {
+		if len(query.GetUid()) != len(storage.TopicUID{}) {
+			return nil, fmt.Errorf("topic uid of %d bytes: %w", len(query.GetUid()), storage.ErrInvalid)
+		}
+		produced, fetched := s.deps.Flow(storage.TopicUID(query.GetUid()))
+		share := &intrav1.TopicMeasure{
+			ProducedRecords: produced.Records, ProducedBytes: produced.Bytes,
+			FetchedRecords: fetched.Records, FetchedBytes: fetched.Bytes,
+		}
+		for _, key := range query.GetOpen() {
+			id, err := rpc.ParseSegmentKey(key)
+			if err != nil {
+				return nil, err
+			}
+			switch info, err := s.deps.Segment(id); {
+			case err == nil:
+				share.Offsets += uint64(info.End.Next() - info.Base)
+				share.Bytes += uint64(info.Bytes)
+			case !errors.Is(err, storage.ErrUnknownSegment): // that one is not opened yet, and empty
+				share.Incomplete = true
+			}
+		}
+		out.Topics = append(out.Topics, share)
+	}
+	return out, nil
+}
