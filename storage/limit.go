@@ -24,6 +24,13 @@ var (
 	LimitCursor    = Limit{"cursor_bytes", "cursor", "bytes", MaxCursorBytes}
 )
 
+// The limits of an ingestion request.
+var (
+	LimitBody        = Limit{"body_bytes", "uncompressed body", "bytes", 64 << 20}
+	LimitOTLPBytes   = Limit{"otlp_bytes", "OTLP request with records", "bytes", 256 << 20}
+	LimitOTLPObjects = Limit{"otlp_objects", "OTLP/JSON request", "objects", 1 << 20}
+)
+
 // Exceeded returns the error for input of a size. 0 means that the input was
 // refused before its size was known.
 func (l Limit) Exceeded(actual int) error { return &LimitError{l, actual} }

@@ -191,12 +191,13 @@ func limitsPage(*testing.T) string {
 		"Exceeding one of these limits fails with `LIMIT_EXCEEDED`. The HTTP status is 429, but a retry\n" +
 		"cannot succeed. The error's metadata has `limit`, `limit_UNIT` and, where known, `actual_UNIT` and\n" +
 		"`record_index`. A record's size includes its key and headers. The records of a request that go to\n" +
-		"one range form one batch.\n\n" +
+		"one range form one batch. The [ingestion routes](../ingestion.md#responses) use status 413.\n\n" +
 		"| `limit` | applies to | maximum |\n" +
 		"| --- | --- | --- |\n")
 	for _, l := range []storage.Limit{
 		storage.LimitRecord, storage.LimitKey, storage.LimitHeaders, storage.LimitHeaderKey, storage.LimitJSONDepth,
 		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
+		storage.LimitBody, storage.LimitOTLPBytes, storage.LimitOTLPObjects,
 		metadata.LimitLabels, metadata.LimitLabelKey, metadata.LimitLabelValue,
 	} {
 		most := fmt.Sprintf("%d %s", l.Max, l.Unit)

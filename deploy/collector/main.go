@@ -1,5 +1,5 @@
 // Command collector is the OpenTelemetry collector with the parts that
-// deploy/compose/observe/collector.yaml uses, for machines without containers.
+// deploy/compose/observe/collector.yaml and docs/ingestion.md use, for machines without containers.
 package main
 
 import (
@@ -12,6 +12,8 @@ import (
 	"go.opentelemetry.io/collector/confmap/provider/yamlprovider"
 	"go.opentelemetry.io/collector/exporter"
 	"go.opentelemetry.io/collector/exporter/debugexporter"
+	"go.opentelemetry.io/collector/exporter/otlpexporter"
+	"go.opentelemetry.io/collector/exporter/otlphttpexporter"
 	"go.opentelemetry.io/collector/otelcol"
 	"go.opentelemetry.io/collector/receiver"
 	"go.opentelemetry.io/collector/receiver/otlpreceiver"
@@ -33,7 +35,8 @@ func settings(config ...string) otelcol.CollectorSettings {
 			if f.Receivers, err = otelcol.MakeFactoryMap[receiver.Factory](otlpreceiver.NewFactory()); err != nil {
 				return f, err
 			}
-			f.Exporters, err = otelcol.MakeFactoryMap[exporter.Factory](debugexporter.NewFactory())
+			f.Exporters, err = otelcol.MakeFactoryMap[exporter.Factory](
+				debugexporter.NewFactory(), otlpexporter.NewFactory(), otlphttpexporter.NewFactory())
 			return f, err
 		},
 		ConfigProviderSettings: otelcol.ConfigProviderSettings{ResolverSettings: confmap.ResolverSettings{

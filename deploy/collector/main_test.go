@@ -51,9 +51,8 @@ func missing(text string, want []string) (left []string) {
 	return left
 }
 
-// TestCollector: a collector with the configuration of the compose file gets metrics, traces and
-// logs of a broker, by both protocols.
-func TestCollector(t *testing.T) {
+func buildMalachi(t *testing.T) string {
+	t.Helper()
 	malachi := filepath.Join(t.TempDir(), "malachi")
 	build := exec.CommandContext(t.Context(), "go", "build", "-buildvcs=false", "-trimpath", "-o", malachi,
 		"./cmd/malachi")
@@ -61,6 +60,13 @@ func TestCollector(t *testing.T) {
 	if text, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, text)
 	}
+	return malachi
+}
+
+// TestCollector: a collector with the configuration of the compose file gets metrics, traces and
+// logs of a broker, by both protocols.
+func TestCollector(t *testing.T) {
+	malachi := buildMalachi(t)
 	grpc, http := free(t), free(t)
 	full, short := filepath.Join(t.TempDir(), "full"), filepath.Join(t.TempDir(), "short")
 	c, err := otelcol.NewCollector(settings("../compose/observe/collector.yaml",

@@ -13,6 +13,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -46,11 +47,12 @@ func (b *Broker) startFrontend() {
 	f.health = grpchealth.NewStaticChecker(publicServices[1:]...)
 	b.setHealth(grpchealth.StatusNotServing)
 	b.setStartupStep("the broker is starting")
-	starting := rpc.Handler(rpc.Services{
+	// The ingestion routes must exist too: after a 404, senders drop their data.
+	starting := rpc.Handler(ingest.Mount(rpc.Services{
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
 		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
 		Admin:   malachiv1connect.UnimplementedAdminServiceHandler{},
-	}, rpc.Deps{
+	}), rpc.Deps{
 		Logger:  b.log,
 		Health:  f.health,
 		Origins: b.cfg.AllowedOrigins,
@@ -141,6 +143,7 @@ func (b *Broker) serveAPI() {
 			services.ServeHTTP(w, r)
 		case <-r.Context().Done():
 		case <-b.backgroundCtx.Done():
+			w.Header().Set("Retry-After", "1")
 			http.Error(w, "the broker has stopped", http.StatusServiceUnavailable)
 		}
 	}))

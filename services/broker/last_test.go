@@ -7,6 +7,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connecthttp"
@@ -152,5 +153,37 @@ func TestGroupsOfAllTopicsArePaged(t *testing.T) {
 	}
 	if !slices.Equal(got, want) {
 		t.Errorf("got %q", got)
+	}
+}
+
+// BenchmarkLast100 does what `malachi consume --last 100` does, in turns on a topic of 10,000
+// records and one of 10 million. The records have 1 KiB, and compress well to save disk space.
+func BenchmarkLast100(b *testing.B) {
+	c := clienttest.Start(b).Client(b, "small", "large")
+	records := make([]client.Record, 1000)
+	for i := range records {
+		records[i].Value = fmt.Appendf(nil, "%1024d", i)
+	}
+	for topic, thousands := range map[string]int{"small": 10, "large": 10_000} {
+		for range thousands {
+			if err := c.Produce(b.Context(), topic, records...); err != nil {
+				b.Fatal(err)
+			}
+		}
+	}
+	took := map[string][]time.Duration{}
+	for b.Loop() {
+		for _, topic := range []string{"small", "large"} {
+			began := time.Now()
+			from, until, err := c.FindLast(b.Context(), topic, 100)
+			if got := consumeValues(b, c, topic, from, until); err != nil || len(got) != 100 {
+				b.Fatal(len(got), err)
+			}
+			took[topic] = append(took[topic], time.Since(began))
+		}
+	}
+	for topic, all := range took {
+		slices.Sort(all)
+		b.ReportMetric(all[len(all)/2].Seconds()*1000, topic+"-median-ms")
 	}
 }

@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/decommission"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/fetch/groups"
+	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/repair/heal"
@@ -147,7 +148,7 @@ func (b *Broker) wireAPI() {
 			Buckets:      b.cfg.allowedBuckets(),
 		}),
 	}
-	b.services = b.health.Gate(b.services, b.checkQuorum)
+	b.services = ingest.Mount(b.health.Gate(b.services, b.checkQuorum))
 }
 
 func (b *Broker) registerGauges() error {

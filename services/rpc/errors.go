@@ -12,6 +12,7 @@ import (
 
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connectproto"
+	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
@@ -216,6 +217,20 @@ func attachResults(ctx context.Context, ce *connect.Error) *connect.Error {
 	}
 	detail, err := connectproto.NewErrorDetail(own.Results)
 	if err != nil { // the status alone is still correct
+		return ce
+	}
+	return ce.WithDetail(detail)
+}
+
+// attachRetryInfo adds gRPC's standard retry delay for clients that do not know ErrorDetail.
+// Without it, OTLP exporters drop their data after resource_exhausted.
+func attachRetryInfo(ce *connect.Error, cause error) *connect.Error {
+	_, _, own, _ := Describe(cause)
+	if own.GetRetryDelay() == nil {
+		return ce
+	}
+	detail, err := connectproto.NewErrorDetail(&errdetails.RetryInfo{RetryDelay: own.GetRetryDelay()})
+	if err != nil {
 		return ce
 	}
 	return ce.WithDetail(detail)

@@ -45,6 +45,8 @@ type Services struct {
 	Group   malachiv1connect.GroupServiceHandler
 	Access  malachiv1connect.AccessServiceHandler
 	Routes  []Route
+	// Methods are RPCs of other projects' APIs, such as OTLP.
+	Methods []connect.Method
 }
 
 // Deps are the handler's collaborators.
@@ -102,6 +104,7 @@ func newRouter(s Services, d Deps) *router {
 	malachiv1connect.RegisterGroupServiceHandler(server, s.Group)
 	malachiv1connect.RegisterAccessServiceHandler(server,
 		cmp.Or[malachiv1connect.AccessServiceHandler](s.Access, malachiv1connect.UnimplementedAccessServiceHandler{}))
+	server.Register(s.Methods...)
 	grpcreflect.Register(server)
 	mux := &router{mux: http.NewServeMux(), wrap: requireContentType}
 	connecthttp.Mount(mux, server,
@@ -186,6 +189,9 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 		ce, _ := toConnectError(err, requestID(ctx))
 		if ce.Code() == connect.CodeUnauthenticated {
 			info.ResponseHeader().Set("WWW-Authenticate", "Bearer")
+		}
+		if !strings.HasPrefix(spec.Procedure, "/malachi.") {
+			return attachRetryInfo(ce, err)
 		}
 		return attachResults(ctx, ce)
 	}

@@ -58,12 +58,30 @@ func (o Origins) allow(origin string) bool {
 func (o Origins) rejectCrossSite(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if o.isCrossSite(r) {
-			http.Error(w, "cross-origin request denied: see allowed_origins in the broker's configuration",
-				http.StatusForbidden)
+			denyCrossSite(w)
 			return
 		}
 		next.ServeHTTP(w, r)
 	})
+}
+
+func denyCrossSite(w http.ResponseWriter) {
+	http.Error(w, "cross-origin request denied: see allowed_origins in the broker's configuration", http.StatusForbidden)
+}
+
+// isForeignPage reports whether a page of a disallowed origin sent the request. Routes need this
+// stricter check: they accept the content types of forms, which any page can POST without a
+// preflight. Browsers send Origin with every POST, but Sec-Fetch-Site only to HTTPS and loopback.
+func (o Origins) isForeignPage(r *http.Request) bool {
+	origin, site := r.Header.Get("Origin"), r.Header.Get("Sec-Fetch-Site")
+	switch {
+	case origin != "" && o.allow(origin), site == "same-origin", site == "none":
+		return false
+	case site != "":
+		return true
+	}
+	_, host, _ := strings.Cut(origin, "://")
+	return origin != "" && (host == "" || !strings.EqualFold(host, r.Host))
 }
 
 func (o Origins) isCrossSite(r *http.Request) bool {

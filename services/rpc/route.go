@@ -7,6 +7,9 @@ import (
 	"connectrpc.com/connect/v2"
 )
 
+// TopicHeader names the topic of a request whose protocol has no field for it.
+const TopicHeader = "Malachi-Topic"
+
 // Route is a plain HTTP route of the API port. It passes the same guards, limits, authorization and
 // metrics as an RPC.
 type Route struct {
@@ -20,6 +23,10 @@ type Route struct {
 
 func (s *server) handleRoute(route Route) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if s.Origins.isForeignPage(r) {
+			denyCrossSite(w)
+			return
+		}
 		call := Call{Route: route.Pattern, Peer: r.RemoteAddr, Header: r.Header}
 		err := s.serve(r.Context(), call, w.Header(), func(ctx context.Context, pass Pass) (int, error) {
 			r := r.WithContext(ctx)

@@ -187,7 +187,7 @@ func limitBodies(h http.Handler) http.Handler { return limitBodiesTo(h, bodyBudg
 func limitBodiesTo(h http.Handler, bytes int64) http.Handler {
 	all := newBudget(bytes)
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		held := &bodyReservation{budget: all, peer: r.RemoteAddr}
+		held := &bodyReservation{budget: all, peer: r.RemoteAddr, limit: maxBody}
 		defer held.release()
 		r = r.WithContext(context.WithValue(r.Context(), bodyReservationKey{}, held))
 		if r.Body != nil && r.Body != http.NoBody && r.ContentLength != 0 {
@@ -208,6 +208,7 @@ const maxBody = 2 * storage.MaxRequestBytes
 type bodyReservation struct {
 	budget *budget
 	peer   string
+	limit  int64 // the most that is charged
 	taken  atomic.Int64
 	body   *limitedBody // nil if the request has none
 }
@@ -216,7 +217,7 @@ type bodyReservationKey struct{}
 
 // tryGrow reserves n more bytes and reports whether it succeeded.
 func (h *bodyReservation) tryGrow(n int64) bool {
-	if n = min(n, maxBody-h.taken.Load()); n <= 0 {
+	if n = min(n, h.limit-h.taken.Load()); n <= 0 {
 		return true
 	}
 	if !h.budget.tryAcquire(h.peer, n) {

@@ -63,6 +63,7 @@ var (
 	seePolicies  = &rule{actions: anyOf(access.View, access.Manage), needs: onAnyName}
 
 	read        = &rule{actions: anyOf(access.Read), needs: onTopic, flow: reads}
+	exportLogs  = &rule{actions: anyOf(access.Write), needs: onTopicHeader, flow: writes}
 	member      = &rule{actions: anyOf(access.Consume), needs: onTopic}
 	session     = &rule{actions: anyOf(access.Consume), needs: onTopic, flow: unlimited}
 	changeGroup = &rule{actions: anyOf(access.Consume, access.Manage), needs: onTopic, audited: true}
@@ -79,6 +80,10 @@ var rules = map[string]*rule{
 	api.ProduceServiceGetRoutesProcedure: {
 		actions: anyOf(access.Write, access.Read, access.Manage, access.View), needs: onTopic,
 	},
+
+	"POST /v1/topics/{topic}/records": {actions: anyOf(access.Write), needs: onTopic, flow: writes},
+	"POST /v1/logs":                   exportLogs,
+	"/opentelemetry.proto.collector.logs.v1.LogsService/Export": exportLogs,
 
 	api.FetchServiceFetchProcedure:     read,
 	api.FetchServiceSubscribeProcedure: read,
@@ -190,6 +195,10 @@ func onTopic(actions []access.Action, request any, _ rpc.Call) []access.Need {
 		n.Group = r.GetGroup()
 	}
 	return []access.Need{n}
+}
+
+func onTopicHeader(actions []access.Action, _ any, call rpc.Call) []access.Need {
+	return []access.Need{{Actions: actions, Name: call.Header.Get(rpc.TopicHeader)}}
 }
 
 func onEachTopic(actions []access.Action, request any, _ rpc.Call) (needs []access.Need) {

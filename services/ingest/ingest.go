@@ -1,0 +1,189 @@
+// Package ingest accepts records from programs that do not know Malachi's API: text and JSON over
+// plain HTTP, and OpenTelemetry logs over OTLP. It converts requests and passes them to the produce
+// service.
+//
+//   - records.go is POST /v1/topics/{topic}/records.
+//   - otlp.go is OTLP over HTTP and gRPC, and otlpjson.go converts its log records.
+//   - status.go turns errors into HTTP responses.
+//
+// A request is validated completely before any record is stored, and succeeds only if all are. No
+// goroutine outlives a request.
+package ingest
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+	"sync"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+const (
+	// A chunk is one produce request. With one more record and its framing it fits in a batch.
+	chunkBytes   = 4 << 20
+	chunkRecords = storage.MaxBatchRecords
+	// chunkTimeout bounds all attempts to store one chunk.
+	chunkTimeout = 10 * time.Second
+	// minRetryDelay is the shortest pause between those attempts.
+	minRetryDelay = 50 * time.Millisecond
+)
+
+// service serves the ingestion routes. It is safe for concurrent use.
+type service struct {
+	producer malachiv1connect.ProduceServiceHandler
+
+	// Each request borrows an identity for idempotent writes. They are reused, because ranges
+	// remember a limited number of producers and would otherwise forget those of applications.
+	mu   sync.Mutex
+	idle []*identity
+}
+
+type identity struct {
+	name     string
+	sequence uint64
+}
+
+// Mount adds the ingestion routes to services. They write through services.Produce.
+func Mount(services rpc.Services) rpc.Services {
+	s := &service{producer: services.Produce}
+	services.Methods = append(services.Methods, s.exportMethod())
+	services.Routes = append(services.Routes,
+		rpc.Route{Pattern: "POST /v1/topics/{topic}/records", Serve: s.serveRecords, Fail: writeJSONError},
+		rpc.Route{Pattern: "POST /v1/logs", Serve: s.serveLogs, Fail: writeOTLPError})
+	return services
+}
+
+func (s *service) borrowIdentity() *identity {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.idle) == 0 {
+		return &identity{name: rand.Text()}
+	}
+	id := s.idle[len(s.idle)-1]
+	s.idle = s.idle[:len(s.idle)-1]
+	return id
+}
+
+func (s *service) returnIdentity(id *identity) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.idle = append(s.idle, id)
+}
+
+// source passes each record of a request to emit, which may keep its bytes. A time of 0 means now.
+// It gives the same records each time it is called.
+type source func(emit func(batch.Record) error) error
+
+// chunk collects the records of one produce request.
+type chunk struct {
+	records []*v1.Record
+	bytes   int
+}
+
+func (c *chunk) full() bool { return c.bytes >= chunkBytes || len(c.records) == chunkRecords }
+
+func (c *chunk) add(r *batch.Record) {
+	out := &v1.Record{Key: rpc.Payload(r.Key, v1.Encoding_DATA), Value: rpc.Payload(r.Value, v1.Encoding_DATA)}
+	if r.Time != 0 {
+		out.Time = rpc.Timestamp(r.Time)
+	}
+	c.records = append(c.records, out)
+	c.bytes += r.Bytes()
+}
+
+// store writes all records of a source, and returns their number. An invalid source stores nothing.
+//
+// Decoded records can be a hundred times larger than the request, so only one chunk is held. If
+// there are more, the source is read twice: to validate it, and to store it.
+func (s *service) store(ctx context.Context, topic string, records source) (int, error) {
+	var next chunk
+	total := 0
+	if err := records(func(r batch.Record) error {
+		if total++; !next.full() {
+			next.add(&r)
+		}
+		return batch.CheckRecord(&r)
+	}); err != nil {
+		return 0, err
+	}
+	if total == 0 { // a test request should still reveal a wrong topic
+		_, err := s.producer.GetRoutes(ctx, &v1.GetRoutesRequest{Topic: topic})
+		return 0, err
+	}
+	id := s.borrowIdentity()
+	defer s.returnIdentity(id)
+	stored := 0
+	flush := func() error {
+		id.sequence++
+		req := &v1.ProduceRequest{Topic: topic, Records: next.records, Producer: id.name, Sequence: id.sequence}
+		if err := s.produce(ctx, req, stored > 0); err != nil {
+			return err
+		}
+		stored, next = stored+len(next.records), chunk{}
+		return nil
+	}
+	err := flush()
+	if seen := 0; err == nil && stored < total {
+		err = records(func(r batch.Record) error {
+			if seen++; seen <= stored {
+				return nil
+			}
+			if next.add(&r); next.full() || seen == total {
+				return flush()
+			}
+			return nil
+		})
+	}
+	return stored, err
+}
+
+// produce stores one chunk. started means that earlier chunks of the request are stored.
+//
+// Once any record may be stored, a sender's retry would duplicate it. From then on the chunk is
+// resent from here, where it is deduplicated, for as long as there is time.
+func (s *service) produce(ctx context.Context, req *v1.ProduceRequest, started bool) error {
+	ctx, cancel := context.WithTimeout(ctx, chunkTimeout)
+	defer cancel()
+	for {
+		_, err := s.producer.Produce(ctx, req)
+		if err == nil {
+			return nil
+		}
+		_, _, detail, _ := rpc.Describe(err)
+		started = started || detail.GetOutcomeUnknown()
+		delay := max(detail.GetRetryDelay().AsDuration(), minRetryDelay)
+		if !started || !rpc.Retryable(err) || pause.For(ctx, delay) != nil {
+			return wrapProduceError(err, started)
+		}
+	}
+}
+
+// wrapProduceError makes an error retryable unless it is the request's own fault. Senders drop
+// their data after any other error, also one that an operator can fix.
+func wrapProduceError(err error, started bool) error {
+	_, text, detail, known := rpc.Describe(err)
+	out := &rpc.Error{
+		Reason: detail.GetReason(), Text: text, Metadata: detail.GetMetadata(),
+		Retry: detail.GetRetryDelay().AsDuration(), OutcomeUnknown: started,
+	}
+	switch reason := detail.GetReason(); {
+	case !known:
+		return &rpc.Error{Reason: v1.Reason_INTERNAL, Cause: err}
+	case reason == v1.Reason_TOPIC_NOT_FOUND, reason == v1.Reason_INVALID_TOPIC_NAME:
+		out.OutcomeUnknown = false // a deleted topic took the earlier chunks with it
+		return out
+	case !rpc.Retryable(err):
+		out.Reason, out.Retry = v1.Reason_UNAVAILABLE, time.Second
+	}
+	if started {
+		out.Text = fmt.Sprintf("%s; some records may be stored, and a retry can duplicate them", text)
+	}
+	return out
+}

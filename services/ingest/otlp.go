@@ -1,0 +1,148 @@
+package ingest
+
+import (
+	"bytes"
+	"context"
+	"encoding/base64"
+	"encoding/hex"
+	"fmt"
+	"net/http"
+
+	"connectrpc.com/connect/v2"
+	collogs "go.opentelemetry.io/proto/otlp/collector/logs/v1"
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
+
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+const (
+	protobufType = "application/x-protobuf"
+	jsonType     = "application/json"
+)
+
+// exportMethod returns the OTLP logs service for gRPC.
+func (s *service) exportMethod() connect.Method {
+	logs := collogs.File_opentelemetry_proto_collector_logs_v1_logs_service_proto.Services().ByName("LogsService")
+	return connect.Method{
+		Spec: connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     logs.Methods().ByName("Export"),
+			Procedure:  "/" + string(logs.FullName()) + "/Export",
+		},
+		Handler: s.serveExport,
+	}
+}
+
+func (s *service) serveExport(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	topic := ""
+	if info, ok := connect.CallInfoForServerContext(ctx); ok {
+		topic = info.RequestHeader().Get(rpc.TopicHeader)
+	}
+	var raw emptypb.Empty // keeps the whole request as unknown fields; see logConverter
+	if err := stream.Receive(&raw); err != nil {
+		return err
+	}
+	res, err := s.export(ctx, topic, raw.ProtoReflect().GetUnknown())
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (s *service) serveLogs(w http.ResponseWriter, r *http.Request) error {
+	form := mediaType(r)
+	if form != protobufType && form != jsonType {
+		return invalid("Content-Type %.100q: want %s or %s", form, protobufType, jsonType)
+	}
+	body, release, err := rpc.ReadBody(r)
+	if err != nil {
+		return err
+	}
+	defer release()
+	if form == jsonType {
+		if body, err = transcodeJSON(r.Context(), body); err != nil {
+			return err
+		}
+	}
+	res, err := s.export(r.Context(), r.Header.Get(rpc.TopicHeader), body)
+	if err == nil {
+		writeOTLP(w, r, http.StatusOK, res)
+	}
+	return err
+}
+
+// writeOTLP responds in the encoding of the request.
+func writeOTLP(w http.ResponseWriter, r *http.Request, status int, m proto.Message) {
+	form, marshal := protobufType, proto.Marshal
+	if mediaType(r) != protobufType {
+		form, marshal = jsonType, protojson.Marshal
+	}
+	body, _ := marshal(m) // the status alone is correct
+	w.Header().Set("Content-Type", form)
+	w.WriteHeader(status)
+	_, _ = w.Write(body)
+}
+
+// export stores the log records of a binary ExportLogsServiceRequest. Those that exceed a limit are
+// reported as rejected, and the others are stored.
+func (s *service) export(ctx context.Context, topic string, request []byte) (*collogs.ExportLogsServiceResponse, error) {
+	if topic == "" {
+		return nil, invalid("the header %s is missing: set it to the name of a topic", rpc.TopicHeader)
+	}
+	out := &collogs.ExportLogsServiceResponse{}
+	_, err := s.store(ctx, topic, func(emit func(batch.Record) error) error {
+		out.PartialSuccess = nil // the request may be read twice
+		index := -1
+		return convertLogs(request, func(r batch.Record, rejection error) error {
+			if index++; rejection == nil {
+				return emit(r)
+			}
+			if out.PartialSuccess == nil {
+				out.PartialSuccess = &collogs.ExportLogsPartialSuccess{
+					ErrorMessage: fmt.Sprintf("log record %d: %v", index, rejection),
+				}
+			}
+			out.PartialSuccess.RejectedLogRecords++
+			return nil
+		})
+	})
+	return out, err
+}
+
+// transcodeJSON converts an OTLP/JSON request to the binary encoding.
+func transcodeJSON(ctx context.Context, text []byte) ([]byte, error) {
+	// Two bytes of JSON decode to a message of up to 200.
+	objects := bytes.Count(text, []byte("{"))
+	if objects > storage.LimitOTLPObjects.Max {
+		return nil, storage.LimitOTLPObjects.Exceeded(0)
+	}
+	if !rpc.ReserveValues(ctx, 2*objects) || !rpc.ReserveBytes(ctx, len(text)) {
+		return nil, fmt.Errorf("no memory to decode the request: %w", storage.ErrOverloaded)
+	}
+	text = bytes.ToValidUTF8(bytes.TrimPrefix(text, []byte("\ufeff")), []byte("\ufffd"))
+	var req collogs.ExportLogsServiceRequest
+	if err := (protojson.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(text, &req); err != nil {
+		return nil, invalid("the body is not OTLP/JSON: %.200s", err.Error())
+	}
+	for _, resource := range req.GetResourceLogs() {
+		for _, scope := range resource.GetScopeLogs() {
+			for _, log := range scope.GetLogRecords() {
+				log.TraceId, log.SpanId = rereadAsHex(log.GetTraceId(), 16), rereadAsHex(log.GetSpanId(), 8)
+			}
+		}
+	}
+	return proto.Marshal(&req)
+}
+
+// rereadAsHex corrects an ID of the given size. OTLP/JSON writes IDs in hexadecimal, which the
+// protobuf library has read as base64.
+func rereadAsHex(id []byte, size int) []byte {
+	if fixed, err := hex.DecodeString(base64.StdEncoding.EncodeToString(id)); err == nil && len(fixed) == size {
+		return fixed
+	}
+	return id
+}
