@@ -339,7 +339,6 @@ func (c *Client) retryFrom(
 	}
 	guard := watchdog{brokers: c.brokers}
 	for {
-		began := time.Now()
 		err := guard.callWithin(ctx, s, max(0, limit-c.cfg.RequestTimeout), limit, f)
 		if err == nil {
 			c.brokers.markReachable(s)
@@ -350,9 +349,6 @@ func (c *Client) retryFrom(
 		}
 		e := AsError(op, err)
 		e.OutcomeUnknown = false // reading changes nothing
-		if e.Reason == malachiv1.Reason_TOKEN_EXPIRED && time.Since(began) > hungAfter {
-			pause.renewals = 0 // the token was valid when the long poll began
-		}
 		if !pause.allowsRetry(e) {
 			return e
 		}

@@ -4,6 +4,7 @@ package clienttest
 
 import (
 	"context"
+	"crypto/rand"
 	"fmt"
 	"log/slog"
 	"testing"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/broker"
 )
 
@@ -20,6 +22,7 @@ type Server struct {
 	cfg broker.Config
 	log *slog.Logger
 
+	adminKey string // empty if the cluster is open
 	url, ops string
 	cancel   context.CancelFunc
 	done     chan error
@@ -28,8 +31,44 @@ type Server struct {
 // Start runs a broker in a new directory until the test ends. It fails the test on error.
 func Start(t testing.TB) *Server {
 	t.Helper()
-	s, err := Open(t.TempDir(), slog.New(slog.DiscardHandler))
-	if err != nil {
+	return newServer(t.TempDir(), slog.New(slog.DiscardHandler)).runUntilCleanup(t)
+}
+
+// StartEnforcing is Start for a broker that enforces access control. Client sends its AdminKey.
+func StartEnforcing(t testing.TB) *Server {
+	t.Helper()
+	s := newServer(t.TempDir(), slog.New(slog.DiscardHandler))
+	key, hash := newKey()
+	s.adminKey, s.cfg.AdminKeys = key, []access.KeyHash{hash}
+	return s.runUntilCleanup(t)
+}
+
+func newKey() (string, access.KeyHash) {
+	var random [32]byte
+	rand.Read(random[:]) // never fails
+	key := access.NewKey(random)
+	hash, _ := access.HashKey(key) // a new key is valid
+	return key, hash
+}
+
+// AdminKey returns the API key of a broker from StartEnforcing, and otherwise "".
+func (s *Server) AdminKey() string { return s.adminKey }
+
+// CreateUser creates a user on a broker from StartEnforcing, and returns its API key.
+func (s *Server) CreateUser(t testing.TB, name string, grants *v1.Grants) string {
+	t.Helper()
+	key, hash := newKey()
+	if _, err := s.Client(t).Access().PutUser(t.Context(), &v1.PutUserRequest{
+		User: &v1.User{Name: name, Grants: grants, Keys: []*v1.ApiKey{{Hash: hash.String()}}},
+	}); err != nil {
+		t.Fatal(err)
+	}
+	return key
+}
+
+func (s *Server) runUntilCleanup(t testing.TB) *Server {
+	t.Helper()
+	if err := s.start(); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {
@@ -42,7 +81,12 @@ func Start(t testing.TB) *Server {
 
 // Open runs a broker in dir, for examples and TestMain. The caller must call Stop.
 func Open(dir string, log *slog.Logger) (*Server, error) {
-	s := &Server{dir: dir, log: log, cfg: broker.Config{
+	s := newServer(dir, log)
+	return s, s.start()
+}
+
+func newServer(dir string, log *slog.Logger) *Server {
+	return &Server{dir: dir, log: log, cfg: broker.Config{
 		Data:             dir,
 		API:              "127.0.0.1:0",
 		Ops:              "127.0.0.1:0",
@@ -56,7 +100,6 @@ func Open(dir string, log *slog.Logger) (*Server, error) {
 		JournalFileBytes: 16 << 20,
 		JournalMaxBytes:  128 << 20,
 	}}
-	return s, s.start()
 }
 
 func (s *Server) start() error {
@@ -101,7 +144,7 @@ func (s *Server) Restart() error {
 // ends.
 func (s *Server) Client(t testing.TB, topics ...string) *client.Client {
 	t.Helper()
-	c, err := client.New(client.Config{Servers: []string{s.url}})
+	c, err := client.New(client.Config{Servers: []string{s.url}, Credential: client.StaticCredential(s.adminKey)})
 	if err != nil {
 		t.Fatal(err)
 	}
