@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -83,7 +84,7 @@ func (b *Broker) startFrontend() {
 	f.api.Protocols.SetHTTP2(true)
 	f.api.Protocols.SetUnencryptedHTTP2(true) // gRPC without TLS
 	f.ops = &http.Server{
-		Handler:     b.cfg.allowedHosts(b.cfg.Ops).Restrict(b.ops.Handler()),
+		Handler:     b.cfg.allowedHosts(b.cfg.Ops).Restrict(b.identifyCluster(b.ops.Handler())),
 		ReadTimeout: 10 * time.Second,
 		IdleTimeout: 2 * time.Minute,
 		ConnState:   b.net.opsIdle.Track,
@@ -104,6 +105,17 @@ func (b *Broker) startFrontend() {
 			return nil
 		})
 	}
+}
+
+// identifyCluster names the cluster in responses, so that a client can check an advertised address
+// before it sends a credential there.
+func (b *Broker) identifyCluster(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if b.frontend.opened.Load() {
+			w.Header().Set(codec.ClusterHeader, b.cp.CachedState().Cluster.String())
+		}
+		next.ServeHTTP(w, r)
+	})
 }
 
 func (b *Broker) setHealth(to grpchealth.Status) {
