@@ -13,6 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/bench"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
@@ -39,7 +40,8 @@ machine's disk and network baseline (the floor).
 
 Without --server, a temporary broker is started. If a call fails, or a record is
 missing, altered, duplicated or out of order, the run is reported as FAILED and
-exits with code 8.
+exits with code 8. With access control, the key needs write, read and manage on
+'bench-*', and --ops needs the cluster role view.
 
 By default, producers send as fast as acknowledgements allow (closed loop). With
 --rate, they follow a fixed schedule (open loop), and latency is measured from
@@ -48,7 +50,7 @@ the scheduled time.`,
 			"  malachi bench --record-bytes 256 --batch 100 --producers 32\n" +
 			"  malachi bench --rate 5000/s --topics 100 --consumers 1",
 		Args: flags.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return runBench(cmd.Context(), f, std) },
+		RunE: func(cmd *cobra.Command, _ []string) error { return runBench(cmd, f, std) },
 	}
 	fl := cmd.Flags()
 	fl.StringVar(&f.Server, "server", "", "base URL of a running broker (default: start one)")
@@ -120,7 +122,7 @@ func printBench(r benchReport, output string, std terminal.Streams) error {
 	return err
 }
 
-func runBench(ctx context.Context, f benchFlags, std terminal.Streams) (err error) {
+func runBench(cmd *cobra.Command, f benchFlags, std terminal.Streams) (err error) {
 	if f.rate != "" {
 		if f.Rate, err = values.Decimal(strings.TrimSuffix(f.rate, "/s")); err != nil || f.Rate == 0 {
 			return exit.Usage("--rate %q: want records per second, such as 5000 or 5000/s", f.rate)
@@ -129,11 +131,9 @@ func runBench(ctx context.Context, f benchFlags, std terminal.Streams) (err erro
 	if f.Ops != "" && f.Server == "" {
 		return exit.Usage("--ops requires --server")
 	}
-	for name, to := range map[string]*string{"--server": &f.Server, "--ops": &f.Ops} {
-		if *to != "" {
-			if *to, err = session.ParseServer(name, *to, "http"); err != nil {
-				return err
-			}
+	if f.Server != "" { // a temporary broker gets no credential
+		if err := f.resolveConnection(cmd); err != nil {
+			return err
 		}
 	}
 	check := f.Config
@@ -150,11 +150,29 @@ func runBench(ctx context.Context, f benchFlags, std terminal.Streams) (err erro
 		}
 		defer func() { err = errors.Join(err, stop()) }()
 	}
-	r, err := benchOnce(ctx, f, std)
+	r, err := benchOnce(cmd.Context(), f, std)
 	if err != nil {
 		return err
 	}
 	return printBench(r, f.output.Value, std)
+}
+
+// resolveConnection applies the command line's TLS settings and credential to a running broker.
+func (f *benchFlags) resolveConnection(cmd *cobra.Command) error {
+	if _, err := session.ParseServer("--server", f.Server, "http"); err != nil { // a list is not allowed
+		return err
+	}
+	s, err := session.Open(cmd, client.Config{})
+	if err != nil {
+		return err
+	}
+	defer s.Quit()
+	f.Connection, f.Server = s.Config(), s.Servers()[0]
+	if f.Ops != "" {
+		scheme, _, _ := strings.Cut(f.Server, "://")
+		f.Ops, err = session.ParseServer("--ops", f.Ops, scheme)
+	}
+	return err
 }
 
 // benchOnce starts a broker if needed, measures the baseline while it is idle, and runs the load.

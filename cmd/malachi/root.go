@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/support"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/cmd/malachi/internal/top"
+	"github.com/malachilog/malachi/cmd/malachi/internal/users"
 )
 
 // version is set by the Makefile. Other builds take it from the module's build information.
@@ -64,11 +65,16 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		"`NAME` of a connection profile (default: $MALACHI_PROFILE, or the current profile)")
 	root.PersistentFlags().String("tls-ca", "",
 		"PEM `FILE` with the CAs to trust (default: $MALACHI_TLS_CA, or the system's CAs)")
+	root.PersistentFlags().Var(flags.Path(new(string), ""), "key-file",
+		"`FILE` with an API key or token (default: $MALACHI_KEY_FILE, $MALACHI_KEY, or the profile's)")
+	root.PersistentFlags().Bool("allow-plaintext", false,
+		"send the key without TLS beyond loopback (default: $MALACHI_ALLOW_PLAINTEXT)")
 	root.PersistentFlags().Bool("no-discovery", false,
 		"use only the brokers of --server, not the addresses that they advertise")
 	root.AddCommand(server.Commands(std, version)...)
 	root.AddCommand(records.Commands(std)...)
 	root.AddCommand(admin.Commands(std)...)
+	root.AddCommand(users.Commands(std)...)
 	root.AddCommand(offline.NewDoctor(std), support.NewDebug(std, version), top.New(std), session.NewProfile(std),
 		newBench(std), newVersion(std))
 	root.InitDefaultCompletionCmd()

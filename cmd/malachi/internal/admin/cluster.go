@@ -110,8 +110,13 @@ UNDER-REPLICATED OPEN counts open segments with too few replicas.`,
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
-			row("CLUSTER", "LEVEL", "BROKERS", "SHARDS", "VERSION")
-			row(resp.GetClusterId(), resp.GetLevel(), len(resp.GetBrokers()), resp.GetVnodes(), resp.GetVersion())
+			row("CLUSTER", "LEVEL", "BROKERS", "SHARDS", "VERSION", "ACCESS")
+			mode := max(resp.GetAccessMode(), v1.AccessMode_OPEN) // older versions report none
+			row(resp.GetClusterId(), resp.GetLevel(), len(resp.GetBrokers()), resp.GetVnodes(), resp.GetVersion(),
+				strings.ToLower(mode.String()))
+			if mode < v1.AccessMode_ENFORCE {
+				row("The cluster is open: anyone who reaches it can read, write and delete every topic.")
+			}
 			row()
 			brokerTable(resp.GetBrokers())(row)
 			row()

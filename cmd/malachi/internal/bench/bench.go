@@ -22,12 +22,12 @@ const adminCalls = 16
 
 // Bench is one run against one broker.
 type Bench struct {
-	cfg     Config
-	codec   batch.Codec
-	nonce   [16]byte
-	client  *client.Client
-	raw     malachiv1connect.ProduceServiceClient
-	release func()
+	cfg    Config
+	codec  batch.Codec
+	nonce  [16]byte
+	client *client.Client
+	raw    malachiv1connect.ProduceServiceClient
+	direct directClient
 
 	topics  []string
 	streams []*stream
@@ -49,12 +49,13 @@ func New(cfg Config) (*Bench, error) {
 	if b.codec, err = batch.ParseCodec(b.cfg.Compression); err != nil {
 		return nil, err
 	}
-	if b.client, err = client.New(client.Config{
-		Servers: []string{b.cfg.Server}, Compression: b.cfg.Compression,
-	}); err != nil {
+	sdk := b.cfg.Connection
+	sdk.Servers, sdk.Compression = []string{b.cfg.Server}, b.cfg.Compression
+	if b.client, err = client.New(sdk); err != nil {
 		return nil, err
 	}
-	b.raw, b.release = rawClient(b.cfg.Server, b.cfg.Producers)
+	b.direct = newDirectClient(b.cfg)
+	b.raw = rawClient(b.direct, b.cfg.Server)
 	rand.Read(b.nonce[:]) // never fails
 	for i := range b.cfg.Topics {
 		b.topics = append(b.topics, fmt.Sprintf("%s-%x-%d", b.cfg.Prefix, b.nonce[:4], i))
@@ -70,7 +71,7 @@ func New(cfg Config) (*Bench, error) {
 // Run creates the topics, produces, verifies, and deletes the topics. A failed run returns a report
 // with its failures and no figures (INV-H3). Errors are for setup, cleanup and cancellation.
 func (b *Bench) Run(ctx context.Context) (_ *Report, err error) {
-	defer b.release()
+	defer b.direct.transport.CloseIdleConnections()
 	defer func() { err = errors.Join(err, b.client.Close(context.WithoutCancel(ctx))) }()
 	r := &Report{Config: b.cfg, Began: time.Now().UTC().Truncate(time.Second)}
 	if err := b.makeTopics(ctx); err != nil {
@@ -192,7 +193,7 @@ func MakeTopics(ctx context.Context, server string, n int) error {
 	if err != nil {
 		return err
 	}
-	defer b.release()
+	defer b.direct.transport.CloseIdleConnections()
 	if err = b.makeTopics(ctx); err == nil {
 		err = b.warmUp(ctx)
 	}

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -21,6 +22,8 @@ type Config struct {
 	// Ops is the base URL of its operations port, for the broker's own counters. Empty: the report
 	// has none.
 	Ops string
+	// Connection has the TLS settings and the credential for Server and Ops.
+	Connection client.Config `json:"-"`
 	// RecordBytes is the size of a record's key and value together; at least MinRecordBytes; 0
 	// means 1024.
 	RecordBytes int
@@ -102,6 +105,10 @@ func (c Config) Validate() error {
 		if v < low || v > high {
 			fault("%s is %d, want %d to %d", name, v, low, high)
 		}
+	}
+	if ops := c.Connection; c.Ops != "" && ops.Credential != nil {
+		ops.Servers = []string{c.Ops}
+		faults = append(faults, ops.Validate())
 	}
 	if c.Server == "" {
 		fault("no server")

@@ -39,19 +39,19 @@ func (b *Bench) readCounters(ctx context.Context) (c counters, err error) {
 	if b.cfg.Ops == "" {
 		return c, nil
 	}
-	c.server, err = scrapeMetrics(ctx, b.cfg.Ops)
+	c.server, err = scrapeMetrics(ctx, b.direct, b.cfg.Ops)
 	return c, err
 }
 
 // scrapeMetrics returns a broker's metrics by name, summed over labels.
-func scrapeMetrics(ctx context.Context, ops string) (_ map[string]float64, err error) {
+func scrapeMetrics(ctx context.Context, via directClient, ops string) (_ map[string]float64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, strings.TrimRight(ops, "/")+"/metrics", nil)
 	if err != nil {
 		return nil, fmt.Errorf("scrape: %w", err)
 	}
-	resp, err := http.DefaultClient.Do(req)
+	resp, err := via.Do(req)
 	if err != nil {
 		return nil, fmt.Errorf("scrape: %w", err)
 	}

@@ -3,20 +3,12 @@ package bench
 import (
 	"context"
 	"fmt"
-	"net/http"
-	"strings"
 	"time"
-
-	"connectrpc.com/connect/v2"
-	"connectrpc.com/connect/v2/connecthttp"
-	"connectrpc.com/connect/v2/connectproto"
 
 	"github.com/malachilog/malachi/client"
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/load"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
@@ -147,19 +139,4 @@ func (o *batchSender) attempt(ctx context.Context, records int) error {
 		return fmt.Errorf("unexpected response to a batch of %d records: %v", records, r)
 	}
 	return nil
-}
-
-// rawClient returns a ProduceService client with one connection per producer, and a function that
-// closes them.
-func rawClient(server string, producers int) (malachiv1connect.ProduceServiceClient, func()) {
-	t := http.DefaultTransport.(*http.Transport).Clone()
-	t.Protocols = new(http.Protocols)
-	t.Protocols.SetHTTP1(true)
-	t.ForceAttemptHTTP2 = false
-	t.DisableCompression = true
-	t.MaxIdleConns, t.MaxIdleConnsPerHost = 0, producers+1
-	t.ReadBufferSize, t.WriteBufferSize = 4<<10, 64<<10
-	conn := connect.NewClient(connecthttp.NewTransport(&http.Client{Transport: t}, strings.TrimRight(server, "/"),
-		connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec()), connecthttp.WithCompressors()))
-	return malachiv1connect.NewProduceServiceClient(conn), t.CloseIdleConnections
 }

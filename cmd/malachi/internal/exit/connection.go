@@ -13,8 +13,8 @@ import (
 // cluster, and the remedy. It returns "" for other errors.
 func describeConnectFailure(server string, err *client.Error) string {
 	if errors.Is(err, client.ErrWrongCluster) {
-		return fmt.Sprintf("no broker of this cluster responds at %s: check --server and the advertised addresses (%s)",
-			server, err.Message)
+		return fmt.Sprintf("no broker of this cluster responds at %s: check --server and the advertised addresses, "+
+			"or run malachi logout if you logged in to another cluster there (%s)", server, err.Message)
 	}
 	op, ok := errors.AsType[*net.OpError](err)
 	if !ok || op.Op != "dial" && op.Op != "proxyconnect" {

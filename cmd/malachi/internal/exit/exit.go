@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
@@ -71,6 +72,7 @@ var (
 	ErrCheck       = errors.New("check failed")
 	ErrInterrupted = errors.New("interrupted")
 	ErrNothingHere = errors.New("not found")
+	ErrDenied      = errors.New("denied")
 )
 
 // Code returns the exit code for err.
@@ -89,6 +91,7 @@ func Code(err error) int {
 		{broker.ErrPortInUse, Other},
 		{ErrInterrupted, Other},
 		{ErrNothingHere, NotFound},
+		{ErrDenied, Denied},
 	} {
 		if errors.Is(err, known.err) {
 			return known.code
@@ -183,6 +186,7 @@ var hints = map[v1.Reason]string{
 	v1.Reason_BEYOND_END:        "use --from with earliest, latest or a time",
 	v1.Reason_DISK_FULL:         "free or add disk space on the broker",
 	v1.Reason_STORAGE_FAILED:    "see the broker's log, repair its disk, then run malachi broker clear-failed",
+	v1.Reason_UNAUTHENTICATED:   "pass a valid key with --key-file, or run malachi login",
 }
 
 // Error returns one line with the cause and the remedy.
@@ -212,6 +216,9 @@ func (e *callError) Error() string {
 			e.server, why)
 	}
 	s := trimGenericSuffix(e.err.Message)
+	if e.err.Is(client.ErrUnauthenticated) && e.err.Unwrap() != nil { // the CLI had no credential to send
+		return s
+	}
 	if s == "" {
 		s = e.err.Op + ": " + e.err.Code.String()
 	}
@@ -256,7 +263,8 @@ func Message(err error) string {
 	if f, ok := errors.AsType[Faults](err); ok {
 		return f.Error()
 	}
-	lines := strings.Split(strings.TrimSpace(storage.Text(err)), "\n")
+	// A key may have been pasted into any argument.
+	lines := strings.Split(strings.TrimSpace(access.Redact(storage.Text(err))), "\n")
 	for i, l := range lines {
 		lines[i] = trimGenericSuffix(l)
 	}
@@ -265,7 +273,7 @@ func Message(err error) string {
 
 // trimGenericSuffix removes a trailing sentinel that adds nothing to the specific message.
 func trimGenericSuffix(message string) string {
-	for _, generic := range []error{storage.ErrInvalid, storage.ErrConflict, storage.ErrTooLarge} {
+	for _, generic := range []error{storage.ErrInvalid, storage.ErrConflict, storage.ErrTooLarge, ErrDenied} {
 		message = strings.TrimSuffix(message, ": "+generic.Error())
 	}
 	return message

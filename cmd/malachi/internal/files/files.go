@@ -22,19 +22,44 @@ func Home(s string) (string, error) {
 }
 
 // Replace atomically replaces a file. After a crash it has either the old or the new content.
-func Replace(path, text string) error {
+func Replace(path, text string) error { return replace(path, text, 0o666) }
+
+// ReplaceSecret is Replace for a file that only its owner may read.
+func ReplaceSecret(path, text string) error { return replace(path, text, 0o600) }
+
+func replace(path, text string, mode os.FileMode) error {
 	temp := path + ".tmp"
-	f, err := os.Create(temp)
+	if err := writeSynced(temp, text, os.O_TRUNC, mode); err != nil {
+		return err
+	}
+	return os.Rename(temp, path)
+}
+
+// CreateSecret creates a file that only its owner may read, and fails if the path exists. The file
+// is durable on return.
+func CreateSecret(path, text string) error {
+	if err := writeSynced(path, text, os.O_EXCL, 0o600); err != nil {
+		return err
+	}
+	if dir, err := os.Open(filepath.Dir(path)); err == nil { // not every file system can fsync a directory
+		_ = errors.Join(dir.Sync(), dir.Close())
+	}
+	return nil
+}
+
+// writeSynced writes and fsyncs a file, and removes it if that fails.
+func writeSynced(path, text string, flag int, mode os.FileMode) error {
+	f, err := os.OpenFile(path, os.O_WRONLY|os.O_CREATE|flag, mode)
 	if err != nil {
 		return err
 	}
 	if _, err = f.WriteString(text); err == nil {
-		err = f.Sync() // otherwise a crash could leave an empty file after the rename
+		err = f.Sync() // otherwise a crash could leave an empty file
 	}
 	if err = errors.Join(err, f.Close()); err != nil {
-		return err
+		return errors.Join(err, os.Remove(path))
 	}
-	return os.Rename(temp, path)
+	return nil
 }
 
 // Program returns the absolute path of the running executable.

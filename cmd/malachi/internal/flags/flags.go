@@ -68,6 +68,13 @@ func Size(to *int, byDefault int) pflag.Value {
 	}, func(n int) string { return values.SizeText(uint64(n)) }}
 }
 
+// Rate returns a flag of bytes per second, such as 20MB or 20MB/s, that stores its value in to.
+func Rate(to *uint64) pflag.Value {
+	return valueFlag[uint64]{to, "size", func(s string) (uint64, error) {
+		return values.Size(strings.TrimSuffix(s, "/s"))
+	}, func(n uint64) string { return fmt.Sprint(n) }}
+}
+
 // Choice is a flag with a fixed set of values.
 type Choice struct {
 	Value string

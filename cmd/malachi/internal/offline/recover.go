@@ -163,6 +163,8 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 	hurt(r.Short, "with too few surviving replicas to rule out lost records; consumers get a LOST gap")
 	hurt(r.Lost, "with no surviving replica")
 	printMerged(out, r.Merged)
+	terminal.Say(out, "the latest changes to users and the access mode may be lost, so revoked keys, grants and\n"+
+		"tokens may work again. Afterwards, check malachi user list and repeat recent revocations")
 	if len(r.GivenUp) > 0 {
 		terminal.Say(out, "EMPTY the data directories of the lost brokers before you start them, "+
 			"or they could revive the old cluster.")

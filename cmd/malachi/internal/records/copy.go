@@ -18,8 +18,9 @@ import (
 )
 
 type copyFlags struct {
-	from, until, toServer, cursorFile string
-	follow, spread                    bool
+	from, until, cursorFile string
+	to                      session.Destination
+	follow, spread          bool
 }
 
 func newCopy(std terminal.Streams) *cobra.Command {
@@ -48,7 +49,10 @@ only some records were copied.`,
 		},
 	}
 	fl := cmd.Flags()
-	fl.StringVar(&f.toServer, "to-server", "", "broker of the destination cluster (default: the source cluster)")
+	fl.StringVar(&f.to.Server, "to-server", "", "broker of the destination cluster (default: the source cluster)")
+	fl.StringVar(&f.to.Profile, "to-profile", "", "`NAME` of the destination cluster's profile")
+	fl.StringVar(&f.to.KeyFile, "to-key-file", "",
+		"`FILE` with the API key for the destination; another cluster never gets the source's key")
 	fl.StringVar(&f.from, "from", "earliest", "start `POSITION`: earliest, latest, a cursor or an append time")
 	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`")
 	fl.BoolVar(&f.follow, "follow", false, "wait for new records until Ctrl-C")
@@ -141,16 +145,11 @@ func copyTopic(
 
 // openTarget opens the session for the destination cluster.
 func openTarget(cmd *cobra.Command, f copyFlags) (*session.Session, error) {
-	if f.toServer != "" {
-		if err := cmd.Flags().Set("server", f.toServer); err != nil {
-			return nil, exit.AsUsage(err)
-		}
-	}
 	var cfg client.Config
 	if !f.spread {
 		preserveInputOrder(&cfg)
 	}
-	return session.Open(cmd, cfg)
+	return session.OpenDestination(cmd, f.to, cfg)
 }
 
 // checkCopyTarget fails if the destination does not exist or is the source itself.
@@ -165,6 +164,9 @@ func checkCopyTarget(
 		r, err := session.Ask(ctx, t.s, "find topic",
 			malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: t.name})
 		uids[i] = r.GetTopic().GetUid()
+		if i == 0 && errors.Is(err, client.ErrUnauthenticated) {
+			return fmt.Errorf("the destination needs a valid key in --to-key-file: %w", client.AsError("copy", err))
+		}
 		if err != nil && i == 0 && exit.Code(err) != exit.Denied {
 			return err
 		}

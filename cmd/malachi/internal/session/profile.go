@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/cobra"
 	"sigs.k8s.io/yaml"
 
+	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/files"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
@@ -20,8 +21,10 @@ import (
 
 // clusterProfile holds the connection settings of a cluster.
 type clusterProfile struct {
-	Server string `json:"server"`
-	CA     string `json:"tls_ca,omitempty"`
+	Server    string `json:"server"`
+	CA        string `json:"tls_ca,omitempty"`
+	KeyFile   string `json:"key_file,omitempty"`
+	Plaintext bool   `json:"allow_plaintext,omitempty"`
 }
 
 // profiles is the content of the user's profiles file.
@@ -68,27 +71,40 @@ func (p profiles) find(name string) (clusterProfile, error) {
 		name, flags.DidYouMean(name, names, "create it with malachi profile set"), exit.ErrNothingHere)
 }
 
+// findTarget returns the connection settings of the named profile.
+func (p profiles) findTarget(name string) (target, error) {
+	found, err := p.find(name)
+	return target{found.Server, found.CA, "profile " + name, keySource{file: found.KeyFile}, found.Plaintext}, err
+}
+
+// parseProfile returns the profile that the flags describe. It ignores the environment.
+func parseProfile(cmd *cobra.Command) (clusterProfile, error) {
+	flag := func(name string) string { return cmd.Flags().Lookup(name).Value.String() }
+	if !cmd.Flags().Changed("server") {
+		return clusterProfile{}, exit.Usage("name the brokers with --server")
+	}
+	p := clusterProfile{flag("server"), flag("tls-ca"), flag("key-file"), flag("allow-plaintext") == "true"}
+	at := target{p.Server, p.CA, "--server", keySource{file: p.KeyFile, anonymous: p.KeyFile == ""}, p.Plaintext}
+	_, err := at.configure(cmd, client.Config{})
+	for _, path := range []*string{&p.CA, &p.KeyFile} {
+		if *path != "" {
+			*path = files.Absolute(*path)
+		}
+	}
+	return p, err
+}
+
 // NewProfile returns the profile command.
 func NewProfile(std terminal.Streams) *cobra.Command {
 	set := &cobra.Command{
-		Use: "set NAME", Short: "Save --server and --tls-ca as a profile", Args: flags.OneArg("profile"),
-		Example: "  malachi profile set production --server broker1,broker2 --tls-ca ca.pem",
+		Use: "set NAME", Short: "Save connection flags as a profile", Args: flags.OneArg("profile"),
+		Long: `Save --server, --tls-ca, --key-file and --allow-plaintext as a profile. It
+stores the path of the key file, not the key.`,
+		Example: "  malachi profile set prod --server broker1 --tls-ca ca.pem --key-file admin.key",
 		RunE: func(cmd *cobra.Command, args []string) error {
-			at := target{
-				cmd.Flags().Lookup("server").Value.String(), cmd.Flags().Lookup("tls-ca").Value.String(), "--server",
-			}
-			if !cmd.Flags().Changed("server") {
-				return exit.Usage("name the brokers with --server")
-			}
-			if _, err := at.urls(); err != nil {
+			p, err := parseProfile(cmd)
+			if err != nil {
 				return err
-			}
-			if _, err := at.tlsConfig(); err != nil {
-				return err
-			}
-			p := clusterProfile{Server: at.servers}
-			if at.ca != "" {
-				p.CA = files.Absolute(at.ca)
 			}
 			return editProfiles(func(all *profiles) error {
 				all.Profiles[args[0]] = p
@@ -129,13 +145,14 @@ func NewProfile(std terminal.Streams) *cobra.Command {
 				return err
 			}
 			return terminal.ShowTable(std.Out, func(row func(...any)) {
-				row("NAME", "IN USE", "SERVER", "TLS CA")
+				row("NAME", "IN USE", "SERVER", "TLS CA", "KEY FILE")
 				for _, name := range slices.Sorted(maps.Keys(all.Profiles)) {
 					mark := ""
 					if name == all.Current {
 						mark = "*"
 					}
-					row(name, mark, all.Profiles[name].Server, all.Profiles[name].CA)
+					p := all.Profiles[name]
+					row(name, mark, p.Server, p.CA, p.KeyFile)
 				}
 			})
 		},

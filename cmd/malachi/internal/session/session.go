@@ -5,12 +5,10 @@
 package session
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
-	"fmt"
 	"io"
 	"net"
 	"net/http"
@@ -57,34 +55,38 @@ func FlagOrEnv(cmd *cobra.Command, flag, variable string) (value, source string)
 type target struct {
 	servers, ca string
 	source      string // the flag, variable or profile, for error messages
+	key         keySource
+	plaintext   bool // the credential may be sent without TLS
 }
 
 // resolveTarget uses the first of --profile, --server, MALACHI_SERVER, MALACHI_PROFILE and the
 // current profile. --tls-ca always applies; MALACHI_TLS_CA does not apply to profiles.
-func resolveTarget(cmd *cobra.Command) (target, error) {
+func resolveTarget(cmd *cobra.Command) (at target, err error) {
 	flag := func(name string) string {
 		value, _ := FlagOrEnv(cmd, name, "")
 		return value
 	}
-	server, source := FlagOrEnv(cmd, "server", "MALACHI_SERVER")
-	name := flag("profile")
-	if name == "" && (source == "--server" || strings.TrimSpace(server) != "") {
-		ca, _ := FlagOrEnv(cmd, "tls-ca", CAVariable)
-		return target{server, ca, source}, nil
+	at.servers, at.source = FlagOrEnv(cmd, "server", "MALACHI_SERVER")
+	at.ca, _ = FlagOrEnv(cmd, "tls-ca", CAVariable)
+	if name := flag("profile"); name != "" || at.source != "--server" && strings.TrimSpace(at.servers) == "" {
+		all, err := readProfiles()
+		if err != nil {
+			return target{}, err
+		}
+		at.servers = strings.TrimPrefix(DefaultServer, "http://")
+		if name = cmp.Or(name, os.Getenv("MALACHI_PROFILE"), all.Current); name != "" {
+			if at, err = all.findTarget(name); err != nil {
+				return target{}, err
+			}
+			at.servers, at.ca = cmp.Or(flag("server"), at.servers), cmp.Or(flag("tls-ca"), at.ca)
+		}
 	}
-	all, err := readProfiles()
-	if err != nil {
+	if at.key, err = resolveKey(cmd, at.key.file, flag("profile") == ""); err != nil {
 		return target{}, err
 	}
-	if name = cmp.Or(name, os.Getenv("MALACHI_PROFILE"), all.Current); name == "" {
-		ca, _ := FlagOrEnv(cmd, "tls-ca", CAVariable)
-		return target{strings.TrimPrefix(DefaultServer, "http://"), ca, source}, nil
-	}
-	p, err := all.find(name)
-	if err != nil {
-		return target{}, err
-	}
-	return target{cmp.Or(flag("server"), p.Server), cmp.Or(flag("tls-ca"), p.CA), "profile " + name}, nil
+	allowed, err := allowsPlaintext(cmd)
+	at.plaintext = at.plaintext || allowed
+	return at, err
 }
 
 // urls returns the distinct base URLs of the brokers.
@@ -133,40 +135,136 @@ func ParseServer(source, s, scheme string) (string, error) {
 	return server, nil
 }
 
+// configure sets the connection settings of cfg.
+func (at target) configure(cmd *cobra.Command, cfg client.Config) (_ client.Config, err error) {
+	if cfg.Servers, err = at.urls(); err != nil {
+		return cfg, err
+	}
+	if cfg.TLS, err = at.tlsConfig(); err != nil {
+		return cfg, err
+	}
+	fixed, _ := FlagOrEnv(cmd, "no-discovery", "")
+	cfg.DisableDiscovery, cfg.AllowPlaintext = fixed == "true", at.plaintext
+	if err := at.key.configure(&cfg); err != nil {
+		return cfg, err
+	}
+	return cfg, validateConfig(cfg)
+}
+
+// validateConfig is Config.Validate with messages for the command line.
+func validateConfig(cfg client.Config) error {
+	err := cfg.Validate()
+	switch {
+	case errors.Is(err, client.ErrPlaintext):
+		return exit.Usage("your credential would be sent unencrypted to %s: use https, or pass --allow-plaintext",
+			strings.Join(cfg.Servers, ", "))
+	case err != nil:
+		return exit.AsUsage(err)
+	}
+	return nil
+}
+
 // Session is a client of the brokers that the command line names.
 type Session struct {
 	*client.Client
-	servers []string
-	secure  *tls.Config
-	Server  string // all servers, for messages
+	cfg    client.Config
+	Server string // all servers, for messages
+	HasKey bool   // a flag, variable or profile names a key
 	// Tell receives messages about waits and failovers. If it is nil, calls do not wait for a
 	// starting broker.
 	Tell io.Writer
 }
 
-// Open creates a session, and sets cfg.Servers and cfg.TLS from the command line. The caller must
-// close it.
+// Open creates a session, and sets the connection settings and the credential of cfg from the
+// command line. The caller must close it.
 func Open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 	at, err := resolveTarget(cmd)
 	if err != nil {
 		return nil, err
 	}
-	servers, err := at.urls()
+	return at.open(cmd, cfg)
+}
+
+// OpenAnonymous is Open without a credential.
+func OpenAnonymous(cmd *cobra.Command) (*Session, error) {
+	at, err := resolveTarget(cmd)
 	if err != nil {
 		return nil, err
 	}
-	if cfg.TLS, err = at.tlsConfig(); err != nil {
+	at.key.anonymous = true
+	return at.open(cmd, client.Config{})
+}
+
+// Destination names the second cluster of a command. Empty fields mean the first one.
+type Destination struct{ Server, Profile, KeyFile string }
+
+// OpenDestination is Open for a second cluster, which never gets the key of the first.
+func OpenDestination(cmd *cobra.Command, to Destination, cfg client.Config) (*Session, error) {
+	at, err := resolveTarget(cmd)
+	if err != nil {
 		return nil, err
 	}
-	s := &Session{servers: servers, secure: cfg.TLS, Server: strings.Join(servers, ", "), Tell: cmd.ErrOrStderr()}
-	cfg.Servers, cfg.OnServerChange = sortReachableFirst(cmd.Context(), servers, cfg.TLS), s.reportServerChange
-	fixed, _ := FlagOrEnv(cmd, "no-discovery", "")
-	cfg.DisableDiscovery = fixed == "true"
+	switch {
+	case to.Profile != "" && to.Server != "":
+		return nil, exit.Usage("--to-profile and --to-server are mutually exclusive")
+	case to.Server != "":
+		at.servers, at.source, at.key = to.Server, "--to-server", keySource{}
+		at.plaintext, err = allowsPlaintext(cmd)
+	case to.Profile != "":
+		var all profiles
+		if all, err = readProfiles(); err == nil {
+			at, err = all.findTarget(to.Profile)
+		}
+		allowed, _ := allowsPlaintext(cmd) // resolveTarget has checked it
+		at.plaintext = at.plaintext || allowed
+	}
+	if err != nil {
+		return nil, err
+	}
+	if to.KeyFile != "" {
+		at.key = keySource{file: to.KeyFile}
+	}
+	return at.open(cmd, cfg)
+}
+
+func (at target) open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
+	cfg, err := at.configure(cmd, cfg)
+	if err != nil {
+		return nil, err
+	}
+	s := &Session{Server: strings.Join(cfg.Servers, ", "), HasKey: at.key.file+at.key.key != "", Tell: cmd.ErrOrStderr()}
+	cfg.Servers = sortReachableFirst(cmd.Context(), cfg.Servers, cfg.TLS)
+	return s.connect(cfg)
+}
+
+func (s *Session) connect(cfg client.Config) (_ *Session, err error) {
+	cfg.OnServerChange = s.reportServerChange
+	s.cfg = cfg
 	if s.Client, err = client.New(cfg); err != nil {
 		return nil, exit.AsUsage(err)
 	}
 	return s, nil
 }
+
+// WithToken opens another session to the same cluster with this credential.
+func (s *Session) WithToken(token string) (*Session, error) {
+	cfg := s.cfg
+	cfg.Credential, cfg.Cluster = client.StaticCredential(token), s.Cluster()
+	return (&Session{Server: s.Server, Tell: s.Tell}).connect(cfg)
+}
+
+// CheckEncrypted returns an error if the session's servers must not get a credential.
+func (s *Session) CheckEncrypted() error {
+	cfg := s.cfg
+	cfg.Credential = client.StaticCredential("")
+	return validateConfig(cfg)
+}
+
+// Servers returns the base URLs from the command line.
+func (s *Session) Servers() []string { return slices.Clone(s.cfg.Servers) }
+
+// Config returns the session's settings, for a command that makes its own connections.
+func (s *Session) Config() client.Config { return s.cfg }
 
 // probeTimeout bounds the search for a reachable broker.
 const probeTimeout = time.Second
@@ -205,29 +303,6 @@ func sortReachableFirst(ctx context.Context, servers []string, secure *tls.Confi
 		}
 	}
 	return servers
-}
-
-// GetOpsPage reads a size-limited page from a broker's operations port.
-func (s *Session) GetOpsPage(ctx context.Context, address, path string, most int64) (_ []byte, err error) {
-	scheme, _, _ := strings.Cut(s.servers[0], "://")
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, scheme+"://"+address+path, nil)
-	if err != nil {
-		return nil, err
-	}
-	transport := &http.Transport{
-		TLSClientConfig: s.secure.Clone(), DisableKeepAlives: true, Proxy: http.ProxyFromEnvironment,
-	}
-	res, err := transport.RoundTrip(req)
-	if err != nil {
-		return nil, err
-	}
-	defer func() { err = errors.Join(err, res.Body.Close()) }()
-	text, err := io.ReadAll(io.LimitReader(res.Body, most))
-	if res.StatusCode != http.StatusOK && res.StatusCode != http.StatusServiceUnavailable {
-		// A 503 has the reason in its body.
-		return nil, fmt.Errorf("%s: %s", res.Status, bytes.TrimSpace(text[:min(len(text), 200)]))
-	}
-	return text, err
 }
 
 // reportServerChange prints a failover or the return of a broker.
@@ -300,6 +375,18 @@ func CallGroups[Req, Resp any](
 	return resp, err
 }
 
+// AskAccess makes one AccessService call in an existing session.
+func AskAccess[Req, Resp any](
+	ctx context.Context, s *Session, op string,
+	method func(malachiv1connect.AccessServiceClient, context.Context, *Req) (*Resp, error), req *Req,
+) (resp *Resp, err error) {
+	err = s.callWithRetry(ctx, CallTimeout, op, func(ctx context.Context) (err error) {
+		resp, err = method(s.Access(), ctx, req)
+		return err
+	})
+	return resp, err
+}
+
 // AskFor is Ask with a custom timeout.
 func AskFor[Req, Resp any](
 	ctx context.Context, s *Session, most time.Duration, op string, method Method[Req, Resp], req *Req,
@@ -312,7 +399,7 @@ func AskFor[Req, Resp any](
 }
 
 // callWithRetry tries each broker in turn while the call has had no effect, and waits for brokers
-// that are starting.
+// that are starting and for rate limits.
 func (s *Session) callWithRetry(
 	ctx context.Context, most time.Duration, op string, call func(context.Context) error,
 ) error {
@@ -322,10 +409,15 @@ func (s *Session) callWithRetry(
 		bounded, cancel := context.WithTimeout(ctx, most)
 		err := exit.Failed(ctx, s.Server, op, call(bounded))
 		cancel()
+		if e, ok := errors.AsType[*client.Error](err); ok && e.Is(client.ErrOverloaded) && !e.OutcomeUnknown &&
+			s.Tell != nil && e.RetryDelay > 0 && time.Since(began)+e.RetryDelay < min(most, CallTimeout) {
+			_ = pause.For(ctx, max(e.RetryDelay, startupPollInterval)) // the next call reports a cancellation
+			continue
+		}
 		if isSafeToRetry(err) && isBrokerError(before) && !isBrokerError(err) {
 			err = before // a broker's error is more informative than a connection failure
 		}
-		if before = err; tries < len(s.servers) && isSafeToRetry(err) {
+		if before = err; tries < len(s.cfg.Servers) && isSafeToRetry(err) {
 			continue // with the next broker
 		}
 		if waited := time.Since(began); waited >= min(s.startupWait(err), most) {
@@ -371,7 +463,7 @@ func (s *Session) startupWait(err error) time.Duration {
 		u, err := url.Parse(server)
 		return err == nil && transport.IsLoopback(u.Hostname())
 	}
-	if errors.Is(e, syscall.ECONNREFUSED) && slices.ContainsFunc(s.servers, local) {
+	if errors.Is(e, syscall.ECONNREFUSED) && slices.ContainsFunc(s.cfg.Servers, local) {
 		return dialWait
 	}
 	return 0
@@ -387,7 +479,7 @@ func (s *Session) Quit() {
 func (s *Session) Check(ctx context.Context, topic string, patience time.Duration) error {
 	_, err := AskFor(ctx, s, min(patience, CallTimeout), "find topic",
 		malachiv1connect.AdminServiceClient.DescribeTopic, &v1.DescribeTopicRequest{Name: topic})
-	if exit.Code(err) == exit.Denied {
+	if exit.Code(err) == exit.Denied && !errors.Is(err, client.ErrUnauthenticated) {
 		return nil
 	}
 	return err

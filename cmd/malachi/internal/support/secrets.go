@@ -36,6 +36,7 @@ var (
 		regexp.MustCompile(`(?i)(--[a-z-]*(?:secret|passw(?:or)?d|passphrase|token)[a-z-]*\s+)[^\s"']+`),
 		regexp.MustCompile(`(?i)([?&]sig=)[^\s"'&]+`),
 		regexp.MustCompile(`()\b(?:AKIA|ASIA)[0-9A-Z]{16}\b`),
+		regexp.MustCompile(`(ml[kt]_)[\w-]{24,}`),              // an API key or token, even if truncated
 		regexp.MustCompile(`()\beyJ[\w-]{8,}\.[\w-]+\.[\w-]*`), // a JSON Web Token
 	}
 )

@@ -57,7 +57,8 @@ each broker's metrics, readiness and goroutines.
 
 The bundle contains no records, and likely secrets are redacted. It does contain
 the names of topics, brokers and buckets. The file MISSING lists anything that
-could not be collected.`,
+could not be collected. With access control, goroutines need the cluster role
+admin, and the rest needs view.`,
 		Example: `  malachi debug bundle
   journalctl -u malachi > broker.log
   malachi debug bundle --config /etc/malachi/server.yaml --log broker.log`,
@@ -221,16 +222,18 @@ func readTail(path string, most int64) (_ []byte, err error) {
 // addCluster adds the cluster's state. If the API is unreachable, it falls back to the operations
 // port in config.
 func (b *archive) addCluster(ctx context.Context, s *session.Session, config string) {
+	getPage := s.GetOpsPage
 	read := func(address, path string) ([]byte, error) {
 		ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 		defer cancel()
-		return s.GetOpsPage(ctx, address, path, maxPart)
+		return getPage(ctx, address, path, maxPart)
 	}
 	status := addResponse(ctx, b, s, "cluster.json", malachiv1connect.AdminServiceClient.GetClusterStatus,
 		&v1.GetClusterStatusRequest{})
 	if status == nil {
 		b.clusterError = b.missing[len(b.missing)-1]
 		if cfg, err := server.ReadConfig(config); config != "" && err == nil {
+			getPage = s.GetOwnOpsPage
 			b.addBrokers(map[string]string{"here": cfg.WithDefaults().Ops}, read)
 		}
 		return

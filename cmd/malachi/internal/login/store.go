@@ -1,0 +1,157 @@
+// Package login signs in to an OpenID provider with the device flow, and stores and refreshes the
+// resulting tokens.
+//
+// Each login is a file of mode 0600 that is replaced atomically. A lock file serializes refreshes
+// between processes, because an issuer may accept a refresh token only once.
+package login
+
+import (
+	"context"
+	"crypto/sha256"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/files"
+	"github.com/malachilog/malachi/internal/pause"
+)
+
+// refreshRetryDelay spaces the refreshes of a token that is still valid while the issuer is down.
+const refreshRetryDelay = 5 * time.Second
+
+// Login holds the tokens for one cluster.
+type Login struct {
+	// Cluster is the ID of the only cluster that may receive Token.
+	Cluster       string    `json:"cluster"`
+	ClientID      string    `json:"client_id"`
+	Audience      string    `json:"audience"`
+	TokenURL      string    `json:"token_url"`
+	RevocationURL string    `json:"revocation_url,omitempty"`
+	Token         string    `json:"token"`
+	RefreshToken  string    `json:"refresh_token,omitempty"`
+	RefreshAt     time.Time `json:"refresh_at"`
+	Expires       time.Time `json:"expires"`
+}
+
+// Store is the file of the login for one list of servers.
+type Store struct{ path string }
+
+// StoreFor returns the store for these base URLs, in any order.
+func StoreFor(servers []string) (Store, error) {
+	dir, err := os.UserConfigDir()
+	if err != nil {
+		return Store{}, fmt.Errorf("login: %w", err)
+	}
+	sum := sha256.Sum256([]byte(strings.Join(slices.Sorted(slices.Values(servers)), ",")))
+	return Store{filepath.Join(dir, "malachi", "logins", fmt.Sprintf("%x.json", sum[:16]))}, nil
+}
+
+// Load returns the stored login, or nil if there is none.
+func (s Store) Load() (*Login, error) {
+	text, err := os.ReadFile(s.path)
+	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, unix.ENOTDIR) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("read the login: %w", err)
+	}
+	l := &Login{}
+	if json.Unmarshal(text, l) != nil || l.Cluster == "" {
+		return nil, fmt.Errorf("%s is corrupt: run malachi login or malachi logout", s.path)
+	}
+	return l, nil
+}
+
+// Save replaces the stored login.
+func (s Store) Save(ctx context.Context, l *Login) error {
+	return s.withLock(ctx, func() error { return s.write(l) })
+}
+
+// Delete removes the stored login, if any.
+func (s Store) Delete(ctx context.Context) error {
+	return s.withLock(ctx, func() error { return os.RemoveAll(s.path) })
+}
+
+func (s Store) write(l *Login) error {
+	text, err := json.Marshal(l)
+	if err == nil {
+		err = files.ReplaceSecret(s.path, string(text))
+	}
+	if err != nil {
+		return fmt.Errorf("save the login: %w", err)
+	}
+	return nil
+}
+
+func (s Store) withLock(ctx context.Context, do func() error) (err error) {
+	if err := os.MkdirAll(filepath.Dir(s.path), 0o700); err != nil {
+		return fmt.Errorf("lock the login: %w", err)
+	}
+	lock, err := os.OpenFile(s.path+".lock", os.O_CREATE|os.O_RDWR, 0o600)
+	if err != nil {
+		return fmt.Errorf("lock the login: %w", err)
+	}
+	defer func() { err = errors.Join(err, lock.Close()) }()
+	for {
+		err := unix.Flock(int(lock.Fd()), unix.LOCK_EX|unix.LOCK_NB)
+		if err == nil {
+			return do()
+		}
+		if errors.Is(err, unix.EWOULDBLOCK) {
+			err = pause.For(ctx, 20*time.Millisecond)
+		}
+		if err != nil {
+			return fmt.Errorf("lock the login: %w", err)
+		}
+	}
+}
+
+// Credential returns a client.Config.Credential that refreshes l when it is due.
+func (s Store) Credential(l Login) func(context.Context) (string, error) {
+	var mu sync.Mutex // concurrent calls wait for one refresh
+	return func(ctx context.Context) (string, error) {
+		mu.Lock()
+		defer mu.Unlock()
+		if time.Now().Before(l.RefreshAt) {
+			return l.Token, nil
+		}
+		err := s.withLock(ctx, func() error { return s.refreshLocked(ctx, &l) })
+		if left := time.Until(l.Expires); errors.Is(err, client.ErrUnavailable) && left > 0 {
+			l.RefreshAt, err = time.Now().Add(min(refreshRetryDelay, left)), nil
+		}
+		if err != nil {
+			return "", err
+		}
+		return l.Token, nil
+	}
+}
+
+// refreshLocked updates l from the file, which another process may have refreshed, or else from the
+// issuer.
+func (s Store) refreshLocked(ctx context.Context, l *Login) error {
+	stored, err := s.Load()
+	if err != nil {
+		return err
+	}
+	if stored == nil || stored.Cluster != l.Cluster {
+		return errors.New("you have been logged out: run malachi login")
+	}
+	if *l = *stored; time.Now().Before(l.RefreshAt) {
+		return nil
+	}
+	// A cancellation could lose the new refresh token after the issuer has retired the old one.
+	if err := l.refresh(context.WithoutCancel(ctx)); err != nil {
+		return err
+	}
+	return s.write(l)
+}

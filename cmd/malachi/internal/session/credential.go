@@ -1,0 +1,141 @@
+package session
+
+import (
+	"context"
+	"errors"
+	"os"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/files"
+	"github.com/malachilog/malachi/cmd/malachi/internal/login"
+	"github.com/malachilog/malachi/services/access"
+)
+
+// keyFileTTL is how often a running command reads its key file again, to pick up a rotated key or a
+// renewed token.
+const keyFileTTL = time.Second
+
+// keySource is where a command's credential comes from. If it is zero, a stored login applies.
+type keySource struct {
+	file, key string
+	anonymous bool // not even a login
+}
+
+// resolveKey uses the first of --key-file, the environment and the profile. The environment does
+// not apply with --profile, because its key is meant for another cluster.
+func resolveKey(cmd *cobra.Command, ofProfile string, useEnv bool) (keySource, error) {
+	if file, source := FlagOrEnv(cmd, "key-file", ""); source == "--key-file" {
+		if file == "" {
+			return keySource{}, exit.Usage("--key-file is empty: give the path of a key file")
+		}
+		return keySource{file: file}, nil
+	}
+	env := keySource{file: os.Getenv("MALACHI_KEY_FILE"), key: os.Getenv("MALACHI_KEY")}
+	switch {
+	case !useEnv || env == keySource{}:
+		return keySource{file: ofProfile}, nil
+	case env.file != "" && env.key != "":
+		return keySource{}, exit.Usage("both MALACHI_KEY_FILE and MALACHI_KEY are set: unset one")
+	}
+	return env, nil
+}
+
+// allowsPlaintext reports whether the flag or the environment permits credentials without TLS.
+func allowsPlaintext(cmd *cobra.Command) (bool, error) {
+	text, source := FlagOrEnv(cmd, "allow-plaintext", "MALACHI_ALLOW_PLAINTEXT")
+	allow, err := strconv.ParseBool(text)
+	if err != nil && text != "" {
+		return false, exit.Usage("%s %q: want true or false", source, text)
+	}
+	return allow, nil
+}
+
+// ReadKey returns the key or token in a file. Errors are usage errors and never quote it.
+func ReadKey(path string) (string, error) {
+	path, err := files.Home(path)
+	if err != nil {
+		return "", exit.Usage("key file: %w", err)
+	}
+	key, err := client.ReadKeyFile(path)
+	if err != nil {
+		return "", exit.AsUsage(err)
+	}
+	if err := checkKey(key); err != nil {
+		return "", exit.Usage("key file %s: %w", path, err)
+	}
+	return key, nil
+}
+
+// checkKey keeps a damaged key, or some other secret, from being sent.
+func checkKey(key string) error {
+	isJWT := strings.HasPrefix(key, "eyJ") && strings.Count(key, ".") == 2
+	if isJWT || strings.HasPrefix(key, access.TokenPrefix) {
+		return nil
+	}
+	_, err := access.HashKey(key)
+	return err
+}
+
+// configure sets the credential of cfg, whose Servers must be set.
+func (from keySource) configure(cfg *client.Config) (err error) {
+	switch {
+	case from.anonymous:
+	case from.file != "":
+		cfg.Credential, err = watchKeyFile(from.file)
+	case from.key != "":
+		key := strings.TrimSpace(strings.TrimPrefix(from.key, "\ufeff"))
+		if err := checkKey(key); err != nil {
+			if _, missing := os.Stat(key); missing == nil {
+				err = errors.New("this is the path of a file: set MALACHI_KEY_FILE instead")
+			}
+			return exit.Usage("MALACHI_KEY: %w", err)
+		}
+		cfg.Credential = client.StaticCredential(key)
+	default:
+		store, noHome := login.StoreFor(cfg.Servers)
+		if noHome != nil {
+			return nil
+		}
+		var found *login.Login
+		if found, err = store.Load(); found != nil {
+			cfg.Credential, cfg.Cluster = store.Credential(*found), found.Cluster
+		}
+	}
+	return err
+}
+
+// watchKeyFile returns a credential that follows changes of a regular file. While the file is
+// unreadable or half written, the previous key stays in use.
+func watchKeyFile(path string) (func(context.Context) (string, error), error) {
+	type reading struct {
+		key string
+		at  time.Time
+	}
+	key, err := ReadKey(path)
+	if err != nil {
+		return nil, err
+	}
+	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // a pipe can be read only once
+		return client.StaticCredential(key), nil
+	}
+	var last atomic.Pointer[reading]
+	last.Store(&reading{key, time.Now()})
+	return func(context.Context) (string, error) {
+		known := last.Load()
+		if time.Since(known.at) > keyFileTTL {
+			known = &reading{known.key, time.Now()}
+			if key, err := ReadKey(path); err == nil {
+				known.key = key
+			}
+			last.Store(known)
+		}
+		return known.key, nil
+	}, nil
+}

@@ -1,0 +1,87 @@
+package users
+
+import (
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/access/gate"
+)
+
+const patternHelp = `A pattern is a name, a prefix followed by *, or *. Quote it for the shell. Each
+grant flag takes a comma-separated list and may be repeated.`
+
+// grantFlags collects grants from the command line.
+type grantFlags struct {
+	patterns v1.Grants
+	cluster  flags.Choice
+	claims   []string
+}
+
+func addGrantFlags(cmd *cobra.Command) *grantFlags {
+	f := &grantFlags{cluster: flags.NewChoice("", "view", "operate", "admin")}
+	fl := cmd.Flags()
+	fl.StringSliceVar(&f.patterns.Write, "write", nil, "produce to these `TOPICS`")
+	fl.StringSliceVar(&f.patterns.Read, "read", nil, "read these `TOPICS` without a consumer group")
+	fl.StringSliceVar(&f.patterns.Consume, "consume", nil, "consume as a member of `TOPIC/GROUP`; includes --read")
+	fl.StringSliceVar(&f.patterns.Manage, "manage", nil,
+		"create, change and delete these `TOPICS` and their groups, without access to records")
+	fl.StringSliceVar(&f.patterns.Policy, "policy", nil, "bind topics to these `POLICIES`, besides default")
+	fl.Var(&f.cluster, "cluster", "role on the whole cluster; each includes the previous one")
+	return f
+}
+
+// addUserFlags is addGrantFlags with --oidc.
+func addUserFlags(cmd *cobra.Command) *grantFlags {
+	f := addGrantFlags(cmd)
+	cmd.Flags().StringArrayVar(&f.claims, "oidc", nil,
+		"OIDC tokens with this `CLAIM=VALUE` act as the user; may be repeated")
+	return f
+}
+
+// parse returns the validated grants.
+func (f *grantFlags) parse() (access.Grants, error) {
+	f.patterns.Cluster = v1.ClusterRole(v1.ClusterRole_value[strings.ToUpper(f.cluster.Value)])
+	g := &f.patterns
+	for _, list := range [][]string{g.GetWrite(), g.GetRead(), g.GetConsume(), g.GetManage(), g.GetPolicy()} {
+		for i, pattern := range list {
+			list[i] = strings.TrimSpace(pattern)
+		}
+	}
+	return gate.ParseGrants(g)
+}
+
+// parseSome is parse for commands that need at least one grant or claim.
+func (f *grantFlags) parseSome() (access.Grants, error) {
+	grants, err := f.parse()
+	if err == nil && len(grants)+len(f.claims) == 0 {
+		err = exit.Usage("name a grant with --write, --read, --consume, --manage, --policy or --cluster")
+	}
+	return grants, err
+}
+
+// formatGrants lists grants as in "write shop.*, cluster view".
+func formatGrants(g *v1.Grants) string {
+	grants, err := gate.ParseGrants(g)
+	if err != nil { // a pattern of a newer version
+		return g.String()
+	}
+	words := make([]string, len(grants))
+	for i, grant := range grants {
+		words[i] = grant.String()
+	}
+	return strings.Join(words, ", ")
+}
+
+// formatGrantFlags returns the arguments that name these grants.
+func formatGrantFlags(grants access.Grants) (args []string) {
+	for _, g := range grants.Sorted() {
+		kind, value, _ := strings.Cut(g.String(), " ")
+		args = append(args, "--"+kind, value)
+	}
+	return args
+}

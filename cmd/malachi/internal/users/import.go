@@ -1,0 +1,125 @@
+package users
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"slices"
+
+	"github.com/spf13/cobra"
+	"golang.org/x/text/encoding/unicode"
+	"golang.org/x/text/transform"
+	"google.golang.org/protobuf/encoding/protojson"
+	"sigs.k8s.io/yaml"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/access/gate"
+)
+
+// maxImportBytes leaves room for the JSON form of the largest access state.
+const maxImportBytes = 4 * access.MaxStateBytes
+
+func newUserImport(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "import FILE", Short: "Create users from the output of user list", Args: flags.OneArg("file"),
+		Long: `Create the users in the JSON or YAML output of "malachi user list"; - reads
+stdin. Their keys work again, including any that were revoked since the export.
+
+A user that exists and differs is skipped unless --replace is given, and the
+exit code is 7. Users that are not in the file stay as they are.`,
+		Example: "  malachi user import users.json",
+	}
+	replace := cmd.Flags().Bool("replace", false, "overwrite existing users")
+	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+		users, err := readExport(args[0], std.In)
+		if err != nil {
+			return fmt.Errorf("%s: %w", args[0], err)
+		}
+		var unconfirmed []string
+		imported := 0
+		for _, u := range users {
+			req := &v1.PutUserRequest{User: u}
+			if !*replace {
+				req.ExpectVersion = new(uint64(0))
+			}
+			resp, err := session.AskAccess(ctx, s, "import user", api.PutUser, req)
+			switch {
+			case errors.Is(err, client.ErrUserExists):
+				terminal.Say(std.Err, "malachi: skipped %s, which exists and differs", u.GetName())
+			case err != nil && imported > 0:
+				return fmt.Errorf("imported %d of %d users, then %s failed: %w: %w",
+					imported, len(users), u.GetName(), err, exit.ErrPartly)
+			case err != nil:
+				return fmt.Errorf("user %s: %w", u.GetName(), err)
+			default:
+				imported++
+				unconfirmed = append(unconfirmed, resp.GetUnconfirmedBrokers()...)
+			}
+		}
+		if imported < len(users) {
+			return fmt.Errorf("imported %d of %d users; --replace overwrites the others: %w",
+				imported, len(users), exit.ErrPartly)
+		}
+		terminal.Say(std.Err, "imported %s", terminal.Count(imported, "user"))
+		return checkConfirmed(slices.Compact(slices.Sorted(slices.Values(unconfirmed))))
+	})
+	return cmd
+}
+
+// readExport parses and validates a whole file, so that a mistake in it changes nothing.
+func readExport(path string, in io.Reader) ([]*v1.User, error) {
+	if path != "-" {
+		f, err := os.Open(path)
+		if err != nil {
+			return nil, errors.Unwrap(err) // the caller names the file
+		}
+		defer func() { _ = f.Close() }() // it was only read
+		in = f
+	}
+	text, err := io.ReadAll(transform.NewReader(io.LimitReader(in, maxImportBytes), unicode.BOMOverride(transform.Nop)))
+	if err == nil && !bytes.HasPrefix(bytes.TrimSpace(text), []byte("{")) {
+		text, err = yaml.YAMLToJSONStrict(text)
+	}
+	var export v1.ListUsersResponse
+	if err == nil {
+		err = protojson.Unmarshal(text, &export)
+	}
+	if err != nil {
+		return nil, exit.Usage("want the output of malachi user list -o json: %.300s", access.Redact(err.Error()))
+	}
+	seen := map[string]bool{}
+	for i, u := range export.GetUsers() {
+		if err := validateUser(u); err != nil {
+			return nil, fmt.Errorf("user %d: %w", i+1, err)
+		}
+		if seen[u.GetName()] {
+			return nil, exit.Usage("the user %s is listed twice: remove one entry", u.GetName())
+		}
+		seen[u.GetName()] = true
+	}
+	return export.GetUsers(), nil
+}
+
+func validateUser(u *v1.User) (err error) {
+	parsed := access.User{Name: u.GetName(), Claims: u.GetOidc()}
+	if parsed.Grants, err = gate.ParseGrants(u.GetGrants()); err != nil {
+		return err
+	}
+	for _, k := range u.GetKeys() {
+		hash, err := access.ParseKeyHash(k.GetHash())
+		if err != nil {
+			return err
+		}
+		parsed.Keys = append(parsed.Keys, access.Key{Hash: hash})
+	}
+	return parsed.Validate()
+}

@@ -1,0 +1,149 @@
+package users
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/login"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+)
+
+func newWhoAmI(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "whoami", Short: "Show your user and grants", Args: flags.NoArgs,
+		Long: `Show the user, credential and grants that the cluster sees.
+
+Commands use the first of --key-file, $MALACHI_KEY_FILE or $MALACHI_KEY, the
+profile's key file, and the tokens of "malachi login". With --profile, the two
+variables are ignored.`,
+		Example: "  malachi whoami --key-file billing.key",
+	}
+	out := flags.MessageOutput(cmd)
+	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
+		me, err := session.AskAccess(ctx, s, "whoami", api.WhoAmI, &v1.WhoAmIRequest{})
+		if err != nil {
+			return err
+		}
+		return terminal.Show(std.Out, out.Value, me, identityTable(me))
+	})
+	return cmd
+}
+
+func identityTable(me *v1.WhoAmIResponse) func(row func(...any)) {
+	kinds := map[v1.WhoAmIResponse_Credential]string{
+		v1.WhoAmIResponse_KEY:   "key " + me.GetKeyId(),
+		v1.WhoAmIResponse_TOKEN: "token of key " + me.GetKeyId(),
+		v1.WhoAmIResponse_OIDC:  "OIDC",
+	}
+	return func(row func(...any)) {
+		row("USER", "CREDENTIAL", "SUBJECT", "EXPIRES", "ACCESS MODE", "GRANTS")
+		row(strings.Join(me.GetUsers(), ","), cmp.Or(kinds[me.GetCredential()], "none"), me.GetSubject(),
+			me.GetExpireTime(), formatMode(me.GetMode()), formatGrants(me.GetGrants()))
+	}
+}
+
+func newLogin(std terminal.Streams) *cobra.Command {
+	return &cobra.Command{
+		Use: "login", Short: "Sign in with the cluster's OIDC issuer", Args: flags.NoArgs,
+		Long: `Sign in with the cluster's OIDC issuer. Open the printed page in a browser on
+any device, and confirm the code.
+
+The tokens are stored with mode 0600 in your configuration directory, and are
+refreshed automatically. Commands without a key send them to the same servers,
+and only while those belong to the same cluster.`,
+		Example: "  malachi login --server https://broker1:4040",
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			s, err := session.OpenAnonymous(cmd)
+			if err != nil {
+				return err
+			}
+			defer s.Quit()
+			return signIn(cmd.Context(), s, std)
+		},
+	}
+}
+
+func signIn(ctx context.Context, s *session.Session, std terminal.Streams) error {
+	store, err := login.StoreFor(s.Servers())
+	if err == nil {
+		err = s.CheckEncrypted()
+	}
+	if err != nil {
+		return err
+	}
+	me, err := session.AskAccess(ctx, s, "login", api.WhoAmI, &v1.WhoAmIRequest{})
+	switch {
+	case err != nil:
+		return err
+	case me.GetOidc().GetClientId() == "":
+		return fmt.Errorf("this cluster offers no login: set oidc_issuer and oidc_client_id on the brokers, "+
+			"or use --key-file: %w", storage.ErrConflict)
+	case s.Cluster() == "":
+		return fmt.Errorf("%s does not identify its cluster: let the proxy pass the header Malachi-Cluster", s.Server)
+	}
+	l, err := login.SignIn(ctx, s.Cluster(), me.GetOidc(), func(page, code string) {
+		terminal.Say(std.Err, "To sign in to %s, open this page and confirm the code %s:\n  %s",
+			s.Server, terminal.Cell(code), terminal.Cell(page))
+	})
+	if err != nil {
+		return err
+	}
+	signedIn, err := s.WithToken(l.Token)
+	if err != nil {
+		return err
+	}
+	defer signedIn.Quit()
+	if me, err = session.AskAccess(ctx, signedIn, "login", api.WhoAmI, &v1.WhoAmIRequest{}); err != nil {
+		return err
+	}
+	if err := store.Save(ctx, l); err != nil {
+		return err
+	}
+	if len(me.GetUsers()) == 0 {
+		terminal.Say(std.Err, "malachi: no user matches your claims: ask an admin to run malachi user create --oidc")
+	}
+	if s.HasKey {
+		terminal.Say(std.Err, "malachi: commands use your API key instead of this login while one is configured")
+	}
+	return terminal.ShowTable(std.Out, identityTable(me))
+}
+
+func newLogout(std terminal.Streams) *cobra.Command {
+	return &cobra.Command{
+		Use: "logout", Short: "Delete the stored login", Args: flags.NoArgs,
+		Long: `Delete the tokens that "malachi login" stored for these servers, and ask the
+issuer to revoke the refresh token.`,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			s, err := session.OpenAnonymous(cmd)
+			if err != nil {
+				return err
+			}
+			defer s.Quit()
+			store, err := login.StoreFor(s.Servers())
+			if err != nil {
+				return err
+			}
+			l, corrupt := store.Load()
+			if l == nil && corrupt == nil {
+				terminal.Say(std.Err, "there is no login for %s", s.Server)
+				return nil
+			}
+			if err := store.Delete(cmd.Context()); err != nil {
+				return err
+			}
+			if err := cmp.Or(l, &login.Login{}).Revoke(cmd.Context()); err != nil {
+				terminal.Say(std.Err, "malachi: the issuer did not revoke the refresh token: %v", err)
+			}
+			terminal.Say(std.Err, "logged out of %s", s.Server)
+			return nil
+		},
+	}
+}

@@ -1,0 +1,57 @@
+package users
+
+import (
+	"context"
+	"time"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/values"
+	"github.com/malachilog/malachi/services/access/gate"
+)
+
+func newToken(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "create", Short: "Print a token with some of your grants", Args: flags.NoArgs,
+		Long: `Print a short-lived token with some of the grants of your API key, for example
+for a web page. Send it like a key. "malachi produce" and the Go producer need a
+key, because a token cannot send batches.
+
+` + patternHelp,
+		Example: "  malachi token create --read shop.orders --for 15m --subject ann",
+	}
+	f := addGrantFlags(cmd)
+	var lifetime time.Duration
+	req := &v1.CreateTokenRequest{}
+	cmd.Flags().Var(flags.Duration(&lifetime, 15*time.Minute), "for", "lifetime of the token: 1s to 12h")
+	cmd.Flags().StringVar(&req.Subject, "subject", "", "`NAME` of the token's holder, for the audit log")
+	cmd.Flags().BoolVar(&req.AllGrants, "all-grants", false, "give the token all grants of your user")
+	out := flags.MessageOutput(cmd)
+	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
+		grants, err := f.parse()
+		switch {
+		case err != nil:
+			return err
+		case req.GetAllGrants() == (len(grants) > 0):
+			return exit.Usage("pass either grants, such as --read TOPIC, or --all-grants")
+		case lifetime < time.Second || lifetime > 12*time.Hour:
+			return exit.Usage("--for %s: want 1s to 12h", values.DurationText(lifetime))
+		case len(grants) > 0:
+			req.Grants = gate.GrantsToProto(grants)
+		}
+		req.Lifetime = durationpb.New(lifetime)
+		resp, err := session.AskAccess(ctx, s, "create token", api.CreateToken, req)
+		if err != nil {
+			return err
+		}
+		terminal.Say(std.Err, "the token expires at %s", terminal.Cell(resp.GetExpireTime()))
+		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) { row(resp.GetToken()) })
+	})
+	return flags.Group("token", "Create short-lived tokens", cmd)
+}

@@ -1,0 +1,267 @@
+package users
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/values"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/access/gate"
+)
+
+func newUser(std terminal.Streams) *cobra.Command {
+	return flags.Group("user", "Manage users and their grants", newUserCreate(std), newUserGrant(std),
+		newUserRevoke(std), newUserLimit(std), newUserList(std), newUserDescribe(std), newUserDelete(std),
+		newUserImport(std))
+}
+
+// showsUser makes cmd print the user that change has stored.
+func showsUser(
+	cmd *cobra.Command, std terminal.Streams,
+	change func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error),
+) *cobra.Command {
+	out := flags.MessageOutput(cmd)
+	cmd.Args = flags.OneArg("user")
+	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+		resp, err := change(ctx, s, args[0])
+		if err == nil {
+			err = terminal.Show(std.Out, out.Value, resp, userTable(resp.GetUser()))
+		}
+		if err != nil {
+			return err
+		}
+		return checkConfirmed(resp.GetUnconfirmedBrokers())
+	})
+	return cmd
+}
+
+func userTable(users ...*v1.User) func(row func(...any)) {
+	return func(row func(...any)) {
+		row("USER", "KEYS", "GRANTS", "OIDC", "LIMITS")
+		for _, u := range users {
+			row(u.GetName(), len(u.GetKeys()), formatGrants(u.GetGrants()), strings.Join(u.GetOidc(), ", "),
+				formatLimits(u.GetLimits()))
+		}
+	}
+}
+
+func formatLimits(l *v1.UserLimits) string {
+	var words []string
+	if n := l.GetWriteBytesPerSecond(); n > 0 {
+		words = append(words, "write "+values.SizeText(n)+"/s")
+	}
+	if n := l.GetReadBytesPerSecond(); n > 0 {
+		words = append(words, "read "+values.SizeText(n)+"/s")
+	}
+	if n := l.GetOpenCalls(); n > 0 {
+		words = append(words, terminal.Count(n, "open call"))
+	}
+	return strings.Join(words, ", ")
+}
+
+func newUserCreate(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "create USER", Short: "Create a user", SuggestFor: []string{"add", "new"},
+		Long: "Create a user with grants. Then give it a key with \"malachi key create\", or\n" +
+			"match it to people with --oidc.\n\n" + patternHelp,
+		Example: `  malachi user create shop --write 'shop.*' --manage 'shop.*' --policy week
+  malachi user create billing --consume shop.orders/billing
+  malachi user create ops --oidc groups=sre --cluster operate`,
+	}
+	f := addUserFlags(cmd)
+	return showsUser(cmd, std, func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error) {
+		grants, err := f.parse()
+		if err == nil {
+			err = (&access.User{Name: name, Claims: f.claims}).Validate()
+		}
+		if err != nil {
+			return nil, err
+		}
+		return session.AskAccess(ctx, s, "create user", api.PutUser, &v1.PutUserRequest{
+			User: &v1.User{Name: name, Grants: gate.GrantsToProto(grants), Oidc: f.claims}, ExpectVersion: new(uint64(0)),
+		})
+	})
+}
+
+func newUserGrant(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "grant USER", Short: "Add grants to a user",
+		Long: "Add grants to a user. The grants of the user \"anonymous\" apply to callers\n" +
+			"without a credential.\n\n" + patternHelp,
+		Example: "  malachi user grant billing --read prices",
+	}
+	f := addUserFlags(cmd)
+	return showsUser(cmd, std, func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error) {
+		added, err := f.parseSome()
+		if err != nil {
+			return nil, err
+		}
+		return updateUser(ctx, s, name, func(u *v1.User) error {
+			held, err := gate.ParseGrants(u.GetGrants())
+			u.Grants = gate.GrantsToProto(append(held, added...).Sorted())
+			u.Oidc = slices.Compact(slices.Sorted(slices.Values(slices.Concat(u.GetOidc(), f.claims))))
+			return err
+		})
+	})
+}
+
+func newUserRevoke(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "revoke USER", Short: "Remove grants from a user",
+		Long: `Remove grants from a user. Name each one as "malachi user describe" shows it.
+Exit code 7 means that some brokers did not confirm the change.`,
+		Example: "  malachi user revoke billing --read prices",
+	}
+	f := addUserFlags(cmd)
+	return showsUser(cmd, std, func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error) {
+		removed, err := f.parseSome()
+		if err != nil {
+			return nil, err
+		}
+		resp, err := updateUser(ctx, s, name, func(u *v1.User) error { return removeGrants(u, removed, f.claims) })
+		left, _ := gate.ParseGrants(resp.GetUser().GetGrants()) // only for the warning
+		for _, g := range removed {
+			if i := slices.IndexFunc(left, func(held access.Grant) bool { return held.Covers(g) }); i >= 0 {
+				terminal.Say(std.Err, "malachi: %s still has `%s`, which includes `%s`", name, left[i], g)
+			}
+		}
+		return resp, err
+	})
+}
+
+// removeGrants fails unless u has exactly these grants and claims, so that a typo cannot pass for a
+// revocation.
+func removeGrants(u *v1.User, grants access.Grants, claims []string) error {
+	held, err := gate.ParseGrants(u.GetGrants())
+	if err != nil {
+		return err
+	}
+	for _, g := range grants {
+		if !slices.Contains(held, g) {
+			return fmt.Errorf("nothing was revoked: %s has no grant `%s`; it has [%s]: %w",
+				u.GetName(), g, formatGrants(u.GetGrants()), exit.ErrNothingHere)
+		}
+	}
+	for _, claim := range claims {
+		if !slices.Contains(u.GetOidc(), claim) {
+			return fmt.Errorf("nothing was revoked: %s has no OIDC claim %q; it has %q: %w",
+				u.GetName(), claim, u.GetOidc(), exit.ErrNothingHere)
+		}
+	}
+	u.Grants = gate.GrantsToProto(slices.DeleteFunc(held, func(g access.Grant) bool { return slices.Contains(grants, g) }))
+	u.Oidc = slices.DeleteFunc(u.GetOidc(), func(claim string) bool { return slices.Contains(claims, claim) })
+	return nil
+}
+
+func newUserLimit(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "limit USER", Short: "Set a user's rate limits",
+		Long: `Set a user's limits, which apply on each broker in the access mode enforce.
+0 removes a limit. Limits that are not named stay as they are.`,
+		Example: "  malachi user limit shop --write-rate 20MB",
+	}
+	var write, read, calls uint64
+	fl := cmd.Flags()
+	fl.Var(flags.Rate(&write), "write-rate", "bytes produced per second")
+	fl.Var(flags.Rate(&read), "read-rate", "bytes read per second")
+	fl.Var(flags.Count(&calls, 0), "open-calls", "concurrent calls and streams")
+	return showsUser(cmd, std, func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error) {
+		if !fl.Changed("write-rate") && !fl.Changed("read-rate") && !fl.Changed("open-calls") {
+			return nil, exit.Usage("name a limit with --write-rate, --read-rate or --open-calls")
+		}
+		if calls > math.MaxUint32 {
+			return nil, exit.Usage("--open-calls %d: want at most %d, or 0 for no limit", calls, uint32(math.MaxUint32))
+		}
+		choose := func(flag string, given, stored uint64) uint64 {
+			if fl.Changed(flag) {
+				return given
+			}
+			return stored
+		}
+		return updateUser(ctx, s, name, func(u *v1.User) error {
+			u.Limits = &v1.UserLimits{
+				WriteBytesPerSecond: choose("write-rate", write, u.GetLimits().GetWriteBytesPerSecond()),
+				ReadBytesPerSecond:  choose("read-rate", read, u.GetLimits().GetReadBytesPerSecond()),
+				OpenCalls:           uint32(choose("open-calls", calls, uint64(u.GetLimits().GetOpenCalls()))),
+			}
+			return nil
+		})
+	})
+}
+
+func newUserList(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "list", Aliases: []string{"ls"}, Short: "List users", Args: flags.NoArgs,
+		Long: `List users. The JSON output is a backup for "malachi user import". It has the
+hashes of keys, but no secrets.`,
+		Example: "  malachi user list -o json > users.json",
+	}
+	out := flags.MessageOutput(cmd)
+	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
+		all, err := listUsers(ctx, s)
+		if err != nil {
+			return err
+		}
+		return terminal.Show(std.Out, out.Value, &v1.ListUsersResponse{Users: all}, userTable(all...))
+	})
+	return cmd
+}
+
+func newUserDescribe(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "describe USER", Short: "Show a user's grants, limits and keys", Args: flags.OneArg("user"),
+		SuggestFor: []string{"show", "get"},
+	}
+	out := flags.MessageOutput(cmd)
+	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+		u, err := readUser(ctx, s, args[0])
+		if err != nil {
+			return err
+		}
+		return terminal.Show(std.Out, out.Value, u, func(row func(...any)) {
+			userTable(u)(row)
+			if len(u.GetKeys()) > 0 {
+				row()
+				keyTable(u)(row)
+			}
+		})
+	})
+	return cmd
+}
+
+func newUserDelete(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "delete USER", Aliases: []string{"rm"}, Short: "Delete a user and revoke its keys",
+		Long: `Delete a user, which revokes its keys and their tokens. Exit code 7 means that
+some brokers did not confirm the change.`,
+		Args: flags.OneArg("user"),
+	}
+	yes := cmd.Flags().BoolP("yes", "y", false, "skip the confirmation")
+	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, args []string) error {
+		u, err := readUser(ctx, s, args[0])
+		if err == nil {
+			err = flags.Confirm(ctx, std, *yes,
+				fmt.Sprintf("Delete the user %s with %s?", u.GetName(), terminal.Count(len(u.GetKeys()), "key")))
+		}
+		if err != nil {
+			return err
+		}
+		resp, err := session.AskAccess(ctx, s, "delete user", api.DeleteUser, &v1.DeleteUserRequest{Name: u.GetName()})
+		if err != nil {
+			return err
+		}
+		terminal.Say(std.Err, "deleted the user %s", u.GetName())
+		return checkConfirmed(resp.GetUnconfirmedBrokers())
+	})
+	return cmd
+}
