@@ -147,7 +147,9 @@ func intersect(a, b Grant) (Grant, bool) {
 	}
 	both := Grant{Action: b.Action, Name: narrower(a.Name, b.Name)}
 	if both.Action == Consume {
-		both.Group = narrower(a.Group, b.Group)
+		if both.Group = narrower(a.Group, b.Group); !matches(b.Group, both.Group) {
+			both = Grant{Action: Read, Name: both.Name} // no group in common
+		}
 	}
 	return both, a.Covers(both) && b.Covers(both)
 }

@@ -19,7 +19,9 @@ import (
 )
 
 func newFetchClient(s *clienttest.Server) malachiv1connect.FetchServiceClient {
-	return malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
+	return malachiv1connect.NewFetchServiceClient(
+		connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())),
+	)
 }
 
 // consumeValues returns the values between two positions, sorted.
@@ -59,7 +61,8 @@ func TestReadLastPagesBackThroughSplitsAndMerges(t *testing.T) {
 		if _, err := c.Admin().RollTopic(t.Context(), &v1.RollTopicRequest{Topic: "t"}); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "t", Ranges: &ranges}); err != nil {
+		if _, err := c.Admin().
+			UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "t", Ranges: &ranges}); err != nil {
 			t.Fatal(err)
 		}
 	}

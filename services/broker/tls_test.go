@@ -29,6 +29,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/transport"
 )
@@ -117,7 +118,7 @@ func keyFile(t *testing.T, key byte) string {
 // startSecureCluster bootstraps three brokers with the given security settings and one key file
 // each.
 func startSecureCluster(
-	t *testing.T, files transport.Files, keys []string, said *logs,
+	t *testing.T, files transport.Files, keys []string, said *logs, adminKeys ...access.KeyHash,
 ) (brokers []*broker.Broker, rpc []string) {
 	t.Helper()
 	ports := testport.Reserve(t, 15)
@@ -142,6 +143,7 @@ func startSecureCluster(
 		}
 		cfg.Advertise = "127.0.0.1"
 		cfg.TLS, cfg.GossipKeys, cfg.DrainGrace = files, keys[i], time.Second
+		cfg.AdminKeys = adminKeys
 		running.Go(func() {
 			b, err := broker.Open(ctx, cfg, log)
 			brokers[i] = b

@@ -327,7 +327,7 @@ func (p *peer) create(name string) *metadata.Topic {
 func (cl *cluster) agree(topics map[string]storage.TopicUID) {
 	cl.t.Helper()
 	for _, p := range cl.running() {
-		list, _, err := p.cp.ListTopics(cl.t.Context(), "", "", MaxList)
+		list, _, err := p.cp.ListTopics(cl.t.Context(), "", "", MaxList, nil)
 		if err != nil {
 			cl.t.Fatalf("broker %s: %v", p.id, err)
 		}

@@ -465,7 +465,7 @@ func TestSnapshotAndRestart(t *testing.T) {
 	})
 	_ = c.Close()
 	c = n.start()
-	topics, more, err := c.ListTopics(t.Context(), "", "", 1000)
+	topics, more, err := c.ListTopics(t.Context(), "", "", 1000, nil)
 	if err != nil || more || len(topics) != 119 {
 		t.Fatalf("%d topics after the restart, %v", len(topics), err)
 	}
@@ -596,7 +596,7 @@ func TestThousandTopics(t *testing.T) {
 		n.create(c, fmt.Sprintf("single-%d", i))
 	}
 	t.Logf("100 topics, one at a time: %v each", time.Since(begin)/100)
-	if topics, _, err := c.ListTopics(t.Context(), "", "", MaxList); err != nil || len(topics) != 1100 {
+	if topics, _, err := c.ListTopics(t.Context(), "", "", MaxList, nil); err != nil || len(topics) != 1100 {
 		t.Fatalf("%d topics, %v", len(topics), err)
 	}
 	status, err := os.ReadFile("/proc/self/status")

@@ -69,7 +69,7 @@ func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
 	n.refusedUnchanged(storage.ErrNewerFormat)
 	n.deps.Level = storage.CurrentLevel
 	c = n.start()
-	if all, _, err := c.ListTopics(t.Context(), "", "", 100); err != nil || len(all) != 25 {
+	if all, _, err := c.ListTopics(t.Context(), "", "", 100, nil); err != nil || len(all) != 25 {
 		t.Fatalf("%d topics, %v", len(all), err)
 	}
 }

@@ -66,7 +66,11 @@ func (o Origins) rejectCrossSite(next http.Handler) http.Handler {
 }
 
 func denyCrossSite(w http.ResponseWriter) {
-	http.Error(w, "cross-origin request denied: see allowed_origins in the broker's configuration", http.StatusForbidden)
+	http.Error(
+		w,
+		"cross-origin request denied: see allowed_origins in the broker's configuration",
+		http.StatusForbidden,
+	)
 }
 
 // isForeignPage reports whether a page of a disallowed origin sent the request. Routes need this

@@ -1,0 +1,108 @@
+package access
+
+import (
+	"context"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+
+	"connectrpc.com/connect/v2"
+	"connectrpc.com/connect/v2/connecthttp"
+	colpb "go.opentelemetry.io/proto/otlp/collector/logs/v1"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/ingest"
+	"github.com/malachilog/malachi/services/ops"
+	"github.com/malachilog/malachi/services/rpc"
+)
+
+func TestEveryRouteHasARule(t *testing.T) {
+	inv.Covers(t, "INV-O4")
+	guarded := rpc.Patterns(ingest.Mount(rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}}))
+	operations := ops.New(ops.Config{}, ops.Deps{})
+	guarded = slices.AppendSeq(guarded, maps.Keys(operations.Guarded()))
+	for _, route := range guarded {
+		// A service's prefix answers only for methods that do not exist.
+		isPrefix := strings.HasSuffix(route, "/") && slices.ContainsFunc(guarded, func(other string) bool {
+			return other != route && strings.HasPrefix(other, route)
+		})
+		if gate.HasRule(route) == slices.Contains(gate.Unguarded, route) && !isPrefix {
+			t.Errorf("%s needs exactly one entry in services/access/gate/rules.go", route)
+		}
+	}
+	for route := range operations.Probes() {
+		if !slices.Contains(gate.Unguarded, route) {
+			t.Errorf("%s is not guarded", route)
+		}
+	}
+	if len(guarded) <= len(publicMethods()) {
+		t.Errorf("only %d routes", len(guarded))
+	}
+}
+
+func TestHTTPRoutesNeedTheirGrants(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-O4")
+	c := startCluster(t, 1)
+	c.addTopics("shop.a")
+	apiURL, opsURL := "http://"+c.configs[0].API, "http://"+c.configs[0].Ops
+	post := func(path, key string) int {
+		req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, apiURL+path, strings.NewReader("{}"))
+		check(t, err)
+		req.Header = http.Header{"Content-Type": {"application/json"}, rpc.TopicHeader: {"shop.a"}}
+		res, err := bearer{c.http, key}.RoundTrip(req)
+		check(t, err)
+		check(t, res.Body.Close())
+		return res.StatusCode
+	}
+	get := func(path, key string) int {
+		status, _ := c.get(opsURL+path, key)
+		return status
+	}
+	export := func(_, key string) int {
+		ctx, info := connect.NewClientContext(context.WithoutCancel(t.Context()))
+		info.RequestHeader().Set(rpc.TopicHeader, "shop.a")
+		denial := c.denialOf(func() error {
+			return c.as(key, 0, connecthttp.WithGRPC()).CallUnary(ctx, connect.Spec{
+				StreamType: connect.StreamTypeUnary,
+				Procedure:  "/opentelemetry.proto.collector.logs.v1.LogsService/Export",
+			}, &colpb.ExportLogsServiceRequest{}, &colpb.ExportLogsServiceResponse{})
+		})
+		return map[connect.Code]int{0: 200, connect.CodeUnauthenticated: 401, connect.CodePermissionDenied: 403}[denial]
+	}
+	keys := map[string]string{"anonymous": ""}
+	for _, name := range []string{"write", "manage", "other-tenant", "view", "admin"} {
+		keys[name] = c.addUser(&v1.User{Name: name, Grants: principals[name]})
+	}
+	for _, route := range []struct {
+		call      func(path, key string) int
+		path, who string
+	}{
+		{post, "/v1/topics/shop.a/records", "write"}, {post, "/v1/logs", "write"}, {export, "OTLP over gRPC", "write"},
+		{get, "/metrics", "view"}, {get, "/debug/pprof/", "admin"},
+	} {
+		for name, key := range keys {
+			want := map[bool]int{true: http.StatusUnauthorized, false: http.StatusForbidden}[key == ""]
+			if name == route.who || name == "admin" {
+				want = http.StatusOK
+			}
+			got := http.StatusServiceUnavailable
+			for got == http.StatusServiceUnavailable && t.Context().Err() == nil {
+				got = route.call(route.path, key)
+			}
+			if got != want {
+				t.Errorf("%s by %s: status %d, want %d", route.path, name, got, want)
+			}
+		}
+	}
+	for name, key := range keys {
+		if _, page := c.get(opsURL+"/", key); strings.Contains(page, "shop.a") != (name == "view" || name == "admin") {
+			t.Errorf("the status page for %s: %s", name, page)
+		}
+	}
+}

@@ -1,0 +1,50 @@
+package root
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/storage"
+)
+
+func goldenAccessCommands() []Command {
+	found := founding(2)
+	found.Level, found.AccessSecret = 6, access.Secret{1}
+	shop := &access.User{
+		Name: "shop", Claims: []string{"groups=shop"}, Keys: []access.Key{{Hash: access.KeyHash{2}, Expires: 9}},
+		Limits: access.Limits{WriteRate: 1, ReadRate: 2, OpenCalls: 3},
+		Grants: access.Grants{
+			{Action: access.View}, {Action: access.Write, Name: "shop.*"}, {Action: access.Read, Name: "a"},
+			{Action: access.Consume, Name: "a", Group: "*"}, {Action: access.Manage, Name: "*"},
+			{Action: access.Policy, Name: "week"}, {Action: access.Operate}, {Action: access.Admin},
+		},
+	}
+	commands := []Command{found}
+	for _, c := range []access.Change{
+		{ExpectVersion: 1, Put: shop},
+		{ExpectVersion: 1, Put: shop},
+		{ExpectVersion: 2, Put: &access.User{Name: "thief", Keys: shop.Keys}},
+		{ExpectVersion: 2, Put: &access.User{Name: "../x"}},
+		{ExpectVersion: 2, Put: &access.User{Name: "gone"}},
+		{ExpectVersion: 3, Delete: "gone"},
+		{ExpectVersion: 4, Mode: access.Enforce + 1},
+		{ExpectVersion: 4, Mode: access.Audit, Secret: access.Secret{3}},
+	} {
+		commands = append(commands, &ChangeAccess{c})
+	}
+	return commands
+}
+
+// A version without access control must stop, instead of serving the cluster as if it were open.
+func TestOlderVersionsRefuseAccessCommands(t *testing.T) {
+	for _, c := range goldenAccessCommands() {
+		entry, err := Encode(c)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := New(access.Level - 1).Apply(entry); !errors.Is(err, storage.ErrNewerFormat) {
+			t.Errorf("%T: %v", c, err)
+		}
+	}
+}
