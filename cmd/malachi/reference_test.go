@@ -21,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/split"
@@ -206,7 +207,7 @@ func limitsPage(*testing.T) string {
 		}
 		fmt.Fprintf(&out, "| `%s` | %s | %s |\n", l.Name, l.Subject, most)
 	}
-	out.WriteString("\n## Topics and consumer groups\n\n| limit | maximum | error reason |\n| --- | --- | --- |\n")
+	out.WriteString("\n## Topics, groups and users\n\n| limit | maximum | error reason |\n| --- | --- | --- |\n")
 	for _, l := range []struct {
 		name    string
 		maximum int
@@ -227,6 +228,12 @@ func limitsPage(*testing.T) string {
 		{"members of a consumer group", group.MaxMembers, v1.Reason_LIMIT_EXCEEDED},
 		{"bytes in a member name", groups.MaxMemberName, v1.Reason_INVALID_ARGUMENT},
 		{"session timeout in seconds", group.MaxSessionMS / 1000, v1.Reason_INVALID_ARGUMENT},
+		{"users", access.MaxUsers, v1.Reason_LIMIT_EXCEEDED},
+		{"bytes of all users together", access.MaxStateBytes, v1.Reason_LIMIT_EXCEEDED},
+		{"grants of a user or token", access.MaxGrants, v1.Reason_LIMIT_EXCEEDED},
+		{"keys of a user", access.MaxKeys, v1.Reason_LIMIT_EXCEEDED},
+		{"OIDC claims of a user", access.MaxClaims, v1.Reason_LIMIT_EXCEEDED},
+		{"bytes in a token", access.MaxTokenBytes, v1.Reason_LIMIT_EXCEEDED},
 	} {
 		fmt.Fprintf(&out, "| %s | %d | `%s` |\n", l.name, l.maximum, l.reason)
 	}

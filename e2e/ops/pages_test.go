@@ -63,7 +63,8 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 			if err := os.Symlink(bin, filepath.Join(dir, "bin")); err != nil {
 				t.Fatal(err)
 			}
-			_, yaml, _ := strings.Cut(string(raw), "```yaml\n")
+			_, rest, _ := strings.Cut(string(raw), p.word)
+			_, yaml, _ := strings.Cut(rest, "```yaml\n")
 			yaml, _, _ = strings.Cut(yaml, "```")
 			own := strings.NewReplacer("127.0.0.1:4040", ports[0], "127.0.0.1:5040", ports[1], "--api :5040",
 				"--api "+ports[1]+" --ops 127.0.0.1:0", "# in two terminals", "&")
