@@ -22,10 +22,15 @@ func (c *Client) FindLast(ctx context.Context, topic string, n int) (from, until
 			Topic: topic, Count: int32(min(n, maxLastPage)), Before: from.token, MaxValueBytes: 1,
 		}
 		var page *malachiv1.ReadLastResponse
-		err := c.retry(ctx, "find last records", c.cfg.RequestTimeout, func(ctx context.Context, s *server) (err error) {
-			page, err = s.fetch.ReadLast(ctx, req)
-			return err
-		})
+		err := c.retry(
+			ctx,
+			"find last records",
+			c.cfg.RequestTimeout,
+			func(ctx context.Context, s *server) (err error) {
+				page, err = s.fetch.ReadLast(ctx, req)
+				return err
+			},
+		)
 		if err != nil {
 			return Start{}, Start{}, err
 		}

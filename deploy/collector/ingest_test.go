@@ -10,6 +10,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -157,6 +158,12 @@ func TestCollectorLosesNoLogsWhenABrokerIsKilled(t *testing.T) {
 			return err == nil
 		})
 	}
+	await(t, "three voters in every Raft group", func() bool {
+		var status struct{ Groups []struct{ Voters []string } }
+		text, err := run("cluster", "status", "-o", "json")
+		return err == nil && json.Unmarshal(text, &status) == nil &&
+			!slices.ContainsFunc(status.Groups, func(g struct{ Voters []string }) bool { return len(g.Voters) < 3 })
+	})
 	record := regexp.MustCompile(`(?m)^(s\d+) \{.*"body":"(r\d+)"`)
 	awaitRounds := func(n int) {
 		for _, topic := range topics {

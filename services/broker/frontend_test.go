@@ -80,6 +80,16 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 		!strings.Contains(e.Message, "no seed responds") {
 		t.Errorf("the client got: %v", err)
 	}
+	for _, path := range []string{"/v1/logs", "/v1/topics/t/records"} { // a 404 would make senders drop their data
+		res, err := http.Post("http://"+ports[0]+path, "application/json", http.NoBody)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _ = res.Body.Close(); res.StatusCode != http.StatusServiceUnavailable ||
+			res.Header.Get("Retry-After") == "" {
+			t.Errorf("%s: %s %v", path, res.Status, res.Header)
+		}
+	}
 	cancel()
 	if err := <-ended; !errors.Is(err, context.Canceled) {
 		t.Errorf("the start ended with %v", err)

@@ -132,6 +132,31 @@ func TestReadLastBoundsItsResponse(t *testing.T) {
 	}
 }
 
+// The last batches of these ranges together exceed what ReadLast keeps in memory.
+func TestReadLastOfManyLargeBatches(t *testing.T) {
+	t.Parallel()
+	c := clienttest.Start(t).Client(t)
+	if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t", InitialRanges: 32}); err != nil {
+		t.Fatal(err)
+	}
+	const records = 40
+	noise := make([]byte, 900<<10)
+	_, _ = rand.NewChaCha8([32]byte{}).Read(noise)
+	for i := range byte(records) {
+		noise[0] = i
+		if err := c.Produce(t.Context(), "t", client.Record{Key: []byte{i}, Value: noise}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	from, until, err := c.FindLast(t.Context(), "t", records-10)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if got := consumeValues(t, c, "t", from, until); len(got) != records-10 || got[0][0] != 10 {
+		t.Errorf("%d records, or not the last ones", len(got))
+	}
+}
+
 func TestGroupsOfAllTopicsArePaged(t *testing.T) {
 	t.Parallel()
 	c := clienttest.Start(t).Client(t, "a", "a.b", "b", "c")

@@ -235,7 +235,13 @@ func (b *backwardReader) read(
 	ctx context.Context, t *rangeTail, seg *metadata.Segment, from storage.Offset, maxBytes int,
 ) ([]reader.Batch, error) {
 	for {
-		got, limit, err := b.s.deps.Replicas.Read(ctx, seg, from, maxBytes, func(n int) []byte { return make([]byte, n) })
+		got, limit, err := b.s.deps.Replicas.Read(
+			ctx,
+			seg,
+			from,
+			maxBytes,
+			func(n int) []byte { return make([]byte, n) },
+		)
 		if err == nil && !limit.Holds(from) {
 			err = storage.ErrStaleRoute
 		}

@@ -89,7 +89,11 @@ func writeOTLP(w http.ResponseWriter, r *http.Request, status int, m proto.Messa
 
 // export stores the log records of a binary ExportLogsServiceRequest. Those that exceed a limit are
 // reported as rejected, and the others are stored.
-func (s *service) export(ctx context.Context, topic string, request []byte) (*collogs.ExportLogsServiceResponse, error) {
+func (s *service) export(
+	ctx context.Context,
+	topic string,
+	request []byte,
+) (*collogs.ExportLogsServiceResponse, error) {
 	if topic == "" {
 		return nil, invalid("the header %s is missing: set it to the name of a topic", rpc.TopicHeader)
 	}

@@ -110,7 +110,16 @@ func TestOTLPJSONGivesTheDocumentedRecord(t *testing.T) {
 	"traceId":"5B8EFFF798038103D269B633813FC60C","spanId":"eee19b7ec3c1b174","body":{"stringValue":"payment declined"},
 	"attributes":[{"key":"order.id","value":{"intValue":"9007199254740993"}},{"key":"retry","value":{"boolValue":true}}]
 	}]}]}]}`
-	res := post(t, p.base+"/v1/logs", jsonType, compress(t, request), rpc.TopicHeader, "logs", "Content-Encoding", "gzip")
+	res := post(
+		t,
+		p.base+"/v1/logs",
+		jsonType,
+		compress(t, request),
+		rpc.TopicHeader,
+		"logs",
+		"Content-Encoding",
+		"gzip",
+	)
 	if res.status != http.StatusOK || res.body != "{}" || res.header.Get("Content-Type") != jsonType {
 		t.Fatalf("%+v", res)
 	}

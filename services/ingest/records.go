@@ -55,11 +55,17 @@ func parseFormat(mediaType string) (format, error) {
 	return 0, invalid("Content-Type %.100q: want text/plain, application/x-ndjson or application/json", mediaType)
 }
 
-// guessFormat recognizes a body that is one JSON object, or one array of objects. Anything else may
-// be a log, whose lines often begin with a bracket.
+// guessFormat recognizes a JSON document: an array of objects, or a value that spans lines. It goes
+// by the start where it can, so that a broken document is refused instead of stored as lines.
+// Anything else may be a log, whose lines often begin with a bracket.
 func guessFormat(text []byte) format {
-	start := bytes.TrimSpace(bytes.TrimPrefix(bytes.TrimSpace(text), []byte("[")))
-	if len(start) > 0 && (start[0] == '{' || start[0] == ']') && jsontext.Value(text).IsValid(lenientJSON...) {
+	text = bytes.TrimSpace(text)
+	firstLine, _, _ := bytes.Cut(text, []byte("\n"))
+	elements, isArray := bytes.CutPrefix(text, []byte("["))
+	elements = bytes.TrimSpace(elements)
+	switch start := string(bytes.TrimSpace(firstLine[:min(len(firstLine), 80)])); {
+	case start == "[", start == "{", isArray && (bytes.HasPrefix(elements, []byte("{")) || string(elements) == "]"),
+		strings.HasPrefix(start, "{") && jsontext.Value(text).IsValid(lenientJSON...):
 		return jsonValues
 	}
 	return textLines
@@ -85,7 +91,11 @@ func parseQuery(raw string) (k keying, _ error) {
 		case name == "key":
 			k.constant = append([]byte{}, values[0]...)
 		case values[0] == "" || len(values[0]) > maxKeyFieldBytes:
-			return k, invalid("key_field %.40q: want the name of a JSON field, of at most %d bytes", values[0], maxKeyFieldBytes)
+			return k, invalid(
+				"key_field %.40q: want the name of a JSON field, of at most %d bytes",
+				values[0],
+				maxKeyFieldBytes,
+			)
 		default:
 			k.field = values[0]
 		}

@@ -124,7 +124,10 @@ func TestBodiesBecomeRecords(t *testing.T) {
 			"gzip":        compress(t, c.body),
 		} {
 			res := post(t, p.url+c.query, c.contentType, body)
-			if got := p.readNew(t); res.body != fmt.Sprintf("{\"stored\":%d}\n", len(c.want)) || !slices.Equal(got, c.want) {
+			if got := p.readNew(
+				t,
+			); res.body != fmt.Sprintf("{\"stored\":%d}\n", len(c.want)) ||
+				!slices.Equal(got, c.want) {
 				t.Errorf("%q as %s, %s: %d %s, stored %q", c.body, c.contentType, variant, res.status, res.body, got)
 			}
 		}
@@ -147,6 +150,8 @@ func TestPermanentErrorsStoreNothing(t *testing.T) {
 		{ndjson, "", many + "{", "", 400, `"line":"65542"`},
 		{jsonType, "", "[\n1,\n{\n\"a\" 1}]", "", 400, "line 3: invalid JSON"},
 		{jsonType, "", "[1,\n2\n", "", 400, "line 2: the body ends"},
+		{curlType, "", "[{},\n{},]", "", 400, "line 2: invalid JSON"},
+		{curlType, "", "{\n\"a\": 1", "", 400, "line 1: the body ends"},
 		{jsonType, "", "[1,]", "", 400, "line 1: invalid JSON"},
 		{jsonType, "", "1\n]", "", 400, "line 2: invalid JSON"},
 		{jsonType, "?key_field=id", "[{\"id\":1},\n{}]", "", 400, "line 2: it has no field id"},
@@ -215,7 +220,10 @@ func TestForeignPagesCannotPost(t *testing.T) {
 	} {
 		for _, url := range []string{p.url, p.base + "/%761/topics/logs/records"} {
 			res := post(t, url, "text/plain", "x", "Origin", c.origin, "Sec-Fetch-Site", c.site)
-			if stored := len(p.readNew(t)) > 0; stored != c.allowed || !c.allowed && res.status != http.StatusForbidden {
+			if stored := len(
+				p.readNew(t),
+			) > 0; stored != c.allowed ||
+				!c.allowed && res.status != http.StatusForbidden {
 				t.Errorf("%+v to %s: status %d, stored %v", c, url, res.status, stored)
 			}
 		}

@@ -92,10 +92,11 @@ func TestOverloadIsRetryableOverGRPC(t *testing.T) {
 	server.Start()
 	defer server.Close()
 	_, err := exportOverGRPC(t, server.URL, "t", newExport("shop", nil))
-	if status.Code(err) != codes.ResourceExhausted || !slices.ContainsFunc(status.Convert(err).Details(), func(d any) bool {
-		info, ok := d.(*errdetails.RetryInfo)
-		return ok && info.GetRetryDelay().AsDuration() > 0
-	}) {
+	if status.Code(err) != codes.ResourceExhausted ||
+		!slices.ContainsFunc(status.Convert(err).Details(), func(d any) bool {
+			info, ok := d.(*errdetails.RetryInfo)
+			return ok && info.GetRetryDelay().AsDuration() > 0
+		}) {
 		t.Errorf("got %v", err)
 	}
 	if _, err := exportOverGRPC(t, server.URL, "t", newExport("shop", nil)); err != nil {

@@ -26,8 +26,6 @@ const (
 	maxTopics = 100
 	// readConcurrency limits the metadata reads of one call.
 	readConcurrency = 16
-	// peerTimeout bounds the wait for other brokers.
-	peerTimeout = 2 * time.Second
 )
 
 // Rate is records and bytes per second.
@@ -50,10 +48,13 @@ type Deps struct {
 }
 
 // Service implements AdminService.GetTopicStats and intrav1connect.StatsServiceHandler.
-type Service struct{ deps Deps }
+type Service struct {
+	deps        Deps
+	peerTimeout time.Duration // bounds the wait for other brokers
+}
 
 // New returns the service.
-func New(deps Deps) *Service { return &Service{deps} }
+func New(deps Deps) *Service { return &Service{deps: deps, peerTimeout: 2 * time.Second} }
 
 // GetTopicStats sums the statistics of topics over all brokers.
 func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error) {
@@ -107,7 +108,7 @@ func (s *Service) readTopics(ctx context.Context, names []string) ([]*metadata.T
 func (s *Service) askBrokers(
 	ctx context.Context, brokers []storage.BrokerID, topics []*metadata.Topic,
 ) map[storage.BrokerID]*intrav1.MeasureResponse {
-	ctx, cancel := context.WithTimeout(ctx, peerTimeout)
+	ctx, cancel := context.WithTimeout(ctx, s.peerTimeout)
 	defer cancel()
 	reports := map[storage.BrokerID]*intrav1.MeasureResponse{}
 	var mu sync.Mutex

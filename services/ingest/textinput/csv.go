@@ -26,6 +26,7 @@ type CSV struct {
 	keyColumn string
 	names     []string // of the columns; empty for one that must have no values
 	keyIndex  int
+	padded    bool // the header has a space after each separator, so cells do not begin with one
 	line      int
 	cells     [][]byte
 	key       []byte
@@ -35,7 +36,9 @@ type CSV struct {
 // NewCSV returns a reader of rows. A separator of 0 is detected from the header. keyColumn may be
 // empty.
 func NewCSV(r io.Reader, separator byte, keyColumn string) *CSV {
-	return &CSV{lines: NewLines(r, storage.MaxRecordBytes, false), separator: separator, keyColumn: keyColumn}
+	lines := NewLines(r, storage.MaxRecordBytes, false)
+	lines.anyCR = true // some spreadsheets end rows with CR, and lines within a cell with LF
+	return &CSV{lines: lines, separator: separator, keyColumn: keyColumn}
 }
 
 // Line returns the number of the line on which the last row began.
@@ -127,6 +130,8 @@ func (c *CSV) readRow() error {
 			} else if skip {
 				continue
 			}
+			spaced := bytes.Count(line, []byte{c.separator, ' '})
+			c.padded = spaced > 0 && spaced == bytes.Count(line, []byte{c.separator})
 		}
 		if err := c.splitRow(line); err != nil {
 			return err
@@ -151,9 +156,6 @@ func (c *CSV) detectSeparator(line []byte) (skip bool, _ error) {
 	}
 	if blank := len(bytes.TrimSpace(line)) == 0; blank || c.separator != 0 {
 		return blank, nil
-	}
-	if bytes.ContainsRune(bytes.SplitN(line, []byte(`"`), 2)[0], '\r') {
-		return false, invalid("it mixes CR and LF line endings: save the file with LF or CRLF")
 	}
 	var counts [len(separators)]int
 	quoted := false
@@ -187,6 +189,9 @@ func (c *CSV) splitRow(rest []byte) (err error) {
 			}
 		}
 		text, rest, more = bytes.Cut(rest, []byte{c.separator})
+		if c.padded {
+			text = bytes.TrimLeft(text, " ")
+		}
 		if !isQuoted {
 			cell = append(cell, text...)
 		} else if len(bytes.TrimSpace(text)) > 0 {

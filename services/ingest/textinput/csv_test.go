@@ -51,7 +51,9 @@ func TestCSVRows(t *testing.T) {
 		"a,b\n1,\"2\n3,4\n":      {"2 !! cell 2 has no closing quote"},
 		"a,a\n1,2\n":             {`1 !! the header names the column "a" twice`},
 		"a,b;c\n":                {"1 !! the header has as many ',' as ';'"},
-		"a,b\r1,\"x\ny\"\r3,4\r": {"1 !! it mixes CR and LF"},
+		"a,b\r1,\"x\ny\"\r3,4\r": {`2 {"a":"1","b":"x\ny"}`, `4 {"a":"3","b":"4"}`},
+		"a, b\n1, 2\n":           {"2 " + plain},
+		"a,b\n1, 2\n":            {`2 {"a":"1","b":" 2"}`},
 		"a\n\"" + strings.Repeat("x\n", storage.MaxRecordBytes): {"2 !! cell 1 has no closing quote within"},
 	} {
 		got := readCSV(NewCSV(strings.NewReader(text), 0, ""))

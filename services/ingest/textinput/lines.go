@@ -23,8 +23,9 @@ const (
 type Lines struct {
 	r          *bufio.Reader
 	raw        bool
-	maxBytes   int // per line
-	n          int // the line that Next returned last, from 1
+	anyCR      bool // every CR ends a line, even if there are LFs too
+	maxBytes   int  // per line
+	n          int  // the line that Next returned last, from 1
 	buf        []byte
 	discarding bool // skipping the rest of an overlong line
 	wide       bool // the stream was UTF-16
@@ -56,7 +57,9 @@ func (l *Lines) Line() int { return l.n }
 // continue only after an error for which IsLineError is true.
 func (l *Lines) Next() ([]byte, error) {
 	if l.n == 0 && !l.raw {
-		l.detectUTF16()
+		if l.detectUTF16(); l.anyCR {
+			l.r = bufio.NewReaderSize(&crLines{r: l.r}, lineBuffer)
+		}
 	}
 	line, err := l.read()
 	if err != nil || l.raw {

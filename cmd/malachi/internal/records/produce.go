@@ -85,9 +85,19 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 	fl.StringVarP(&f.key, "key", "k", "", "key of every record (default: no key)")
 	fl.StringVar(&f.keySep,
 		"key-sep", "", "split each line into key and value at the first occurrence of this, such as : or \\t")
-	fl.StringVar(&f.keyField, "key-field", "", "take the key from this JSON `FIELD`, such as id or user.id, or CSV column")
+	fl.StringVar(
+		&f.keyField,
+		"key-field",
+		"",
+		"take the key from this JSON `FIELD`, such as id or user.id, or CSV column",
+	)
 	fl.Var(&f.format, "input", "text for values, json for records from consume -o json, or csv for a table")
-	fl.StringVar(&f.separator, "separator", "", "`CHARACTER` between CSV cells (default: comma, ; or \\t, from the header)")
+	fl.StringVar(
+		&f.separator,
+		"separator",
+		"",
+		"`CHARACTER` between CSV cells (default: comma, ; or \\t, from the header)",
+	)
 	fl.BoolVar(&f.raw, "raw", false, "store every byte between newlines")
 	fl.Var(&f.onError, "on-error", "action for an invalid line")
 	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
