@@ -157,6 +157,7 @@ type Coordinator struct {
 	once      singleflight.Group // deduplicates concurrent opens and seals
 	sealQueue *sealqueue.Queue
 	opens     chan struct{} // limits concurrent opens, which compete for the same disks
+	running   chan struct{} // closed by Run
 
 	history history
 
@@ -186,6 +187,7 @@ func New(cfg Config, deps Deps) *Coordinator {
 		log:          deps.Logger,
 		sealQueue:    sealqueue.New(cfg.Workers),
 		opens:        make(chan struct{}, cfg.Workers),
+		running:      make(chan struct{}),
 		blocked:      map[storage.RangeID]string{},
 		eagerOpens:   make(chan struct{}, cfg.Workers),
 		busy:         map[string]bool{},
@@ -202,6 +204,7 @@ func New(cfg Config, deps Deps) *Coordinator {
 // Run runs the loops until ctx ends.
 func (c *Coordinator) Run(ctx context.Context) error {
 	g, ctx := c.startGroup(ctx)
+	close(c.running)
 	g.Go(func() error { c.reconcileLoop(ctx); return nil })
 	g.Go(func() error { c.rollLoop(ctx); return nil })
 	g.Go(func() error {
@@ -212,6 +215,10 @@ func (c *Coordinator) Run(ctx context.Context) error {
 	})
 	return g.Wait()
 }
+
+// Running returns a channel that is closed once Run has begun. Until then, seals and splits fail
+// with storage.ErrClosed.
+func (c *Coordinator) Running() <-chan struct{} { return c.running }
 
 // startGroup enables spawn until ctx is done. One goroutine stays in the group until spawn is
 // disabled, so that nothing is added to an empty group during Wait.
