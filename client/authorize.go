@@ -33,15 +33,23 @@ var (
 // anonymousCall is the context key of a call that must not carry the credential.
 type anonymousCall struct{}
 
-// unsentError is a failure before the request was sent, so the call had no effect.
-type unsentError struct{ error }
+// cause wraps an error, but does not match io.EOF: Connect would replace the whole chain.
+type cause struct{ error }
 
-func (e unsentError) Unwrap() error { return e.error }
+func (c cause) Is(target error) bool { return target != io.EOF && errors.Is(c.error, target) }
+func (c cause) As(target any) bool   { return errors.As(c.error, target) }
+
+// failCall returns err as a Connect error. Connect would strip any other error down to the cause of
+// a *url.Error in it.
+func failCall(err error) error {
+	return connect.NewError(connect.CodeUnavailable, err.Error()).WithCause(err)
+}
+
+// unsentError is a failure before the request was sent, so the call had no effect.
+type unsentError struct{ cause }
 
 // credentialError means that there is no credential to send. The broker is not at fault.
-type credentialError struct{ error }
-
-func (e credentialError) Unwrap() error { return e.error }
+type credentialError struct{ cause }
 
 // describe converts e. Only ErrUnavailable and timeouts are temporary.
 func (e credentialError) describe(op string) *Error {
@@ -60,7 +68,7 @@ func (e credentialError) describe(op string) *Error {
 func withoutRedirects(hc *http.Client) *http.Client {
 	out := *hc
 	out.CheckRedirect = func(req *http.Request, _ []*http.Request) error {
-		return credentialError{fmt.Errorf("the server redirects to %s: %w", req.URL.Host, errRedirected)}
+		return credentialError{cause{fmt.Errorf("the server redirects to %s: %w", req.URL.Host, errRedirected)}}
 	}
 	return &out
 }
@@ -85,13 +93,13 @@ func (a *authorizer) Do(req *http.Request) (*http.Response, error) {
 		secret, err = cleanCredential(secret)
 	}
 	if err != nil {
-		return nil, credentialError{fmt.Errorf("get the credential: %w", err)}
+		return nil, failCall(credentialError{cause{fmt.Errorf("get the credential: %w", err)}})
 	}
 	if secret == "" {
 		return a.send(req)
 	}
 	if err := a.confirmCluster(ctx); err != nil {
-		return nil, unsentError{err}
+		return nil, failCall(unsentError{cause{err}})
 	}
 	req.Header.Set("Authorization", "Bearer "+secret)
 	return a.send(req)

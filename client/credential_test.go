@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"io"
 	"net/http"
 	"net/http/httptest"
 	"net/http/httputil"
@@ -234,6 +235,18 @@ func TestCredentialGoesOnlyToConfirmedAddresses(t *testing.T) {
 	}
 }
 
+func TestFailedClusterCheckHasAKnownOutcome(t *testing.T) {
+	broken := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		panic(http.ErrAbortHandler)
+	}))
+	defer broken.Close()
+	c := newKeyedClient(t, Config{Servers: []string{broken.URL}, Cluster: "one"})
+	_, err := c.Admin().CreateTopic(t.Context(), &malachiv1.CreateTopicRequest{})
+	if e := AsError("create topic", err); e == nil || e.OutcomeUnknown || !e.Temporary() {
+		t.Errorf("got %v", e)
+	}
+}
+
 // No request is made: the addresses are only validated.
 func TestCredentialNeedsTLSBeyondLoopback(t *testing.T) {
 	for server, safe := range map[string]bool{
@@ -269,7 +282,7 @@ func TestCredentialDoesNotFollowRedirects(t *testing.T) {
 func TestCredentialErrorsDoNotCountAgainstTheBroker(t *testing.T) {
 	denied := errors.New("no login")
 	results := make(chan error, 3)
-	results <- fmt.Errorf("issuer: %w", ErrUnavailable)
+	results <- fmt.Errorf("issuer: %w: %w", &url.Error{Err: io.EOF}, ErrUnavailable)
 	results <- context.DeadlineExceeded
 	results <- denied
 	c := newKeyedClient(t, Config{
