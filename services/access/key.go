@@ -50,6 +50,16 @@ func HashKey(key string) (KeyHash, error) {
 	return sha256.Sum256(text[:]), nil
 }
 
+// CheckCredential lets a client refuse to send a damaged key or some other secret. It accepts valid
+// API keys, and whatever looks like a token or a JWT. Errors: those of HashKey.
+func CheckCredential(text string) error {
+	if strings.HasPrefix(text, TokenPrefix) || strings.HasPrefix(text, "eyJ") && strings.Count(text, ".") == 2 {
+		return nil
+	}
+	_, err := HashKey(text)
+	return err
+}
+
 // ParseKeyHash is the inverse of KeyHash.String. Errors: storage.ErrInvalid, without the input,
 // which may be a key.
 func ParseKeyHash(s string) (KeyHash, error) {

@@ -1,6 +1,7 @@
 package session
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"os"
@@ -35,7 +36,7 @@ func resolveKey(cmd *cobra.Command, ofProfile string, useEnv bool) (keySource, e
 		if file == "" {
 			return keySource{}, exit.Usage("--key-file is empty: give the path of a key file")
 		}
-		return keySource{file: file}, nil
+		return resolveKeyFile(cmd, file)
 	}
 	env := keySource{file: os.Getenv("MALACHI_KEY_FILE"), key: os.Getenv("MALACHI_KEY")}
 	switch {
@@ -43,8 +44,26 @@ func resolveKey(cmd *cobra.Command, ofProfile string, useEnv bool) (keySource, e
 		return keySource{file: ofProfile}, nil
 	case env.file != "" && env.key != "":
 		return keySource{}, exit.Usage("both MALACHI_KEY_FILE and MALACHI_KEY are set: unset one")
+	case env.file != "":
+		return resolveKeyFile(cmd, env.file)
 	}
 	return env, nil
+}
+
+// pipedKey is the context key of a credential that was read from a pipe.
+type pipedKey struct{}
+
+// resolveKeyFile reads a pipe, such as /dev/stdin, once for all sessions of a command.
+func resolveKeyFile(cmd *cobra.Command, path string) (keySource, error) {
+	if info, missing := os.Stat(path); missing != nil || info.Mode().IsRegular() {
+		return keySource{file: path}, nil
+	}
+	if key, ok := cmd.Context().Value(pipedKey{}).(string); ok {
+		return keySource{key: key}, nil
+	}
+	key, err := ReadKey(path)
+	cmd.SetContext(context.WithValue(cmd.Context(), pipedKey{}, key))
+	return keySource{key: key}, err
 }
 
 // allowsPlaintext reports whether the flag or the environment permits credentials without TLS.
@@ -67,20 +86,10 @@ func ReadKey(path string) (string, error) {
 	if err != nil {
 		return "", exit.AsUsage(err)
 	}
-	if err := checkKey(key); err != nil {
+	if err := access.CheckCredential(key); err != nil {
 		return "", exit.Usage("key file %s: %w", path, err)
 	}
 	return key, nil
-}
-
-// checkKey keeps a damaged key, or some other secret, from being sent.
-func checkKey(key string) error {
-	isJWT := strings.HasPrefix(key, "eyJ") && strings.Count(key, ".") == 2
-	if isJWT || strings.HasPrefix(key, access.TokenPrefix) {
-		return nil
-	}
-	_, err := access.HashKey(key)
-	return err
 }
 
 // configure sets the credential of cfg, whose Servers must be set.
@@ -91,7 +100,7 @@ func (from keySource) configure(cfg *client.Config) (err error) {
 		cfg.Credential, err = watchKeyFile(from.file)
 	case from.key != "":
 		key := strings.TrimSpace(strings.TrimPrefix(from.key, "\ufeff"))
-		if err := checkKey(key); err != nil {
+		if err := access.CheckCredential(key); err != nil {
 			if _, missing := os.Stat(key); missing == nil {
 				err = errors.New("this is the path of a file: set MALACHI_KEY_FILE instead")
 			}
@@ -122,17 +131,15 @@ func watchKeyFile(path string) (func(context.Context) (string, error), error) {
 	if err != nil {
 		return nil, err
 	}
-	if info, err := os.Stat(path); err == nil && !info.Mode().IsRegular() { // a pipe can be read only once
-		return client.StaticCredential(key), nil
-	}
 	var last atomic.Pointer[reading]
 	last.Store(&reading{key, time.Now()})
 	return func(context.Context) (string, error) {
 		known := last.Load()
 		if time.Since(known.at) > keyFileTTL {
 			known = &reading{known.key, time.Now()}
-			if key, err := ReadKey(path); err == nil {
-				known.key = key
+			if info, err := os.Stat(path); err == nil && info.Mode().IsRegular() { // a pipe would block
+				key, _ := ReadKey(path)
+				known.key = cmp.Or(key, known.key)
 			}
 			last.Store(known)
 		}
