@@ -1,0 +1,213 @@
+// Package oidc tests brokers and the CLI against a real OpenID provider, which issuer.js runs.
+package oidc
+
+import (
+	"bufio"
+	"cmp"
+	"errors"
+	"html"
+	"io"
+	"net/http"
+	"net/http/cookiejar"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"strings"
+	"syscall"
+	"testing"
+
+	"golang.org/x/oauth2/clientcredentials"
+
+	"github.com/malachilog/malachi/internal/process"
+)
+
+// site is an issuer, and a directory in which the CLI runs.
+type site struct {
+	*testing.T
+	issuer, dir, program string
+}
+
+// prepare installs the issuer's packages, and returns the path of a new malachi binary.
+func prepare(t *testing.T) string {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("it needs Node.js and takes seconds")
+	}
+	if _, err := exec.LookPath("npm"); err != nil {
+		if os.Getenv("CI") == "true" {
+			t.Fatal(err)
+		}
+		t.Skip("install Node.js and npm to run it")
+	}
+	program := filepath.Join(t.TempDir(), "malachi")
+	commands := [][]string{{"go", "build", "-o", program, "../../cmd/malachi"}}
+	if _, err := os.Stat("node_modules/oidc-provider"); err != nil {
+		commands = append(commands, []string{"npm", "ci", "--omit=dev", "--no-audit", "--no-fund"})
+	}
+	for _, args := range commands {
+		if out, err := exec.CommandContext(t.Context(), args[0], args[1:]...).CombinedOutput(); err != nil {
+			t.Fatalf("%v: %v\n%s", args, err, out)
+		}
+	}
+	return program
+}
+
+func newSite(t *testing.T, program string) *site {
+	t.Helper()
+	var log process.Log
+	node := exec.CommandContext(t.Context(), "node", "issuer.js")
+	node.Stderr = &log
+	_, noStdin := node.StdinPipe() // the issuer exits when it closes
+	out, noStdout := node.StdoutPipe()
+	if err := errors.Join(noStdin, noStdout, node.Start()); err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = node.Wait() })
+	address := awaitLine(out, "issuer ")
+	if address == "" {
+		t.Fatalf("the issuer did not start: %s", log.String())
+	}
+	go func() { _, _ = io.Copy(io.Discard, out) }()
+	return &site{t, address, t.TempDir(), program}
+}
+
+// awaitLine returns the rest of the first line with a prefix, or "" at the end of the output.
+func awaitLine(r io.Reader, prefix string) string {
+	for lines := bufio.NewScanner(r); lines.Scan(); {
+		if rest, ok := strings.CutPrefix(lines.Text(), prefix); ok {
+			return rest
+		}
+	}
+	return ""
+}
+
+func (s *site) check(err error) {
+	s.Helper()
+	if err != nil {
+		s.Fatal(err)
+	}
+}
+
+func (s *site) control(action string) {
+	s.Helper()
+	s.submit(http.DefaultClient, s.issuer+"/control/"+action, url.Values{})
+}
+
+// submit sends a GET, or a POST if there is a form, and returns the page.
+func (s *site) submit(browser *http.Client, address string, form url.Values) string {
+	s.Helper()
+	method := http.MethodPost
+	if form == nil {
+		method = http.MethodGet
+	}
+	req, err := http.NewRequestWithContext(s.Context(), method, address, strings.NewReader(form.Encode()))
+	s.check(err)
+	req.Header.Set("Content-Type", "application/x-www-form-urlencoded")
+	res, err := browser.Do(req)
+	s.check(err)
+	page, err := io.ReadAll(res.Body)
+	s.check(errors.Join(err, res.Body.Close()))
+	if res.StatusCode != http.StatusOK {
+		s.Fatalf("%s: %s\n%s", address, res.Status, page)
+	}
+	return string(page)
+}
+
+// saveToken gets a token with the client credentials grant, and returns the flag that sends it.
+func (s *site) saveToken(client, file string) string {
+	s.Helper()
+	cfg := clientcredentials.Config{ClientID: client, ClientSecret: "not-a-secret", TokenURL: s.issuer + "/token"}
+	token, err := cfg.Token(s.Context())
+	s.check(err)
+	s.check(os.WriteFile(filepath.Join(s.dir, file), []byte(token.AccessToken), 0o600))
+	return " --key-file " + file
+}
+
+// startBroker bootstraps an enforcing cluster with these settings, and makes it the CLI's default.
+func (s *site) startBroker(api string, settings ...string) *process.Broker {
+	s.Helper()
+	if _, err := os.Stat(filepath.Join(s.dir, "admin.key")); err != nil {
+		s.run(0, "key new admin.key")
+	}
+	data := s.TempDir()
+	cmd := s.command("server")
+	for _, setting := range append(settings,
+		"DATA="+filepath.Join(data, "data"), "BOOTSTRAP=true", "VNODES=1", "DISK_RESERVE=64MiB",
+		"JOURNAL_FILE_BYTES=16MiB", "JOURNAL_MAX_BYTES=64MiB", "API="+cmp.Or(api, "127.0.0.1:0"), "OPS=127.0.0.1:0",
+		"RPC=127.0.0.1:0", "RAFT=127.0.0.1:0", "GOSSIP=127.0.0.1:0", "OIDC_ISSUER="+s.issuer,
+		"ADMIN_KEYS="+strings.TrimSpace(s.run(0, "key hash admin.key"))) {
+		cmd.Env = append(cmd.Env, "MALACHI_"+setting)
+	}
+	var log process.Log
+	cmd.Stderr, cmd.SysProcAttr = &log, process.Apart(syscall.SIGKILL)
+	broker, err := process.Start(cmd, filepath.Join(data, "ready.json"))
+	s.check(err)
+	s.Cleanup(broker.Kill)
+	node, err := broker.Await(s.Context())
+	if err != nil {
+		s.Fatalf("%v: %s", err, log.String())
+	}
+	s.run(0, "profile set here --server "+node.API)
+	s.run(0, "profile use here")
+	return broker
+}
+
+func (s *site) command(line string) *exec.Cmd {
+	cmd := exec.CommandContext(s.Context(), s.program, strings.Fields(line)...)
+	cmd.Dir, cmd.Env = s.dir, []string{"HOME=" + s.dir, "XDG_CONFIG_HOME=" + s.dir, "AWS_EC2_METADATA_DISABLED=true"}
+	return cmd
+}
+
+// run runs the CLI, checks its exit code and that it prints the texts, and returns its output.
+func (s *site) run(code int, line string, texts ...string) string {
+	s.Helper()
+	cmd := s.command(line)
+	out, err := cmd.CombinedOutput()
+	if cmd.ProcessState.ExitCode() != code {
+		s.Fatalf("malachi %s: %v, want exit code %d:\n%s", line, err, code, out)
+	}
+	for _, text := range texts {
+		if !strings.Contains(string(out), text) {
+			s.Errorf("malachi %s does not print %q:\n%s", line, text, out)
+		}
+	}
+	return string(out)
+}
+
+var (
+	formAction  = regexp.MustCompile(`<form [^>]*action="([^"]+)"`)
+	hiddenInput = regexp.MustCompile(`<input type="hidden" name="([^"]+)" value="([^"]*)"`)
+)
+
+// login runs `malachi login`, and submits the issuer's forms as a person would in a browser.
+func (s *site) login(person string) {
+	s.Helper()
+	cmd := s.command("login")
+	messages, err := cmd.StderrPipe()
+	s.check(errors.Join(err, cmd.Start()))
+	jar, err := cookiejar.New(nil)
+	s.check(err)
+	browser := &http.Client{Jar: jar}
+	var said strings.Builder
+	address := awaitLine(io.TeeReader(messages, &said), "  ")
+	if address == "" {
+		s.Fatalf("login printed no page: %s", said.String())
+	}
+	page := s.submit(browser, address, nil)
+	for forms := 0; formAction.MatchString(page); forms++ {
+		if forms == 10 {
+			s.Fatalf("the issuer does not accept its forms:\n%s", page)
+		}
+		form := url.Values{"login": {person}, "password": {"any"}}
+		for _, input := range hiddenInput.FindAllStringSubmatch(page, -1) {
+			form.Set(input[1], html.UnescapeString(input[2]))
+		}
+		page = s.submit(browser, html.UnescapeString(formAction.FindStringSubmatch(page)[1]), form)
+	}
+	rest, err := io.ReadAll(messages)
+	if err = errors.Join(err, cmd.Wait()); err != nil {
+		s.Fatalf("login: %v: %s", err, rest)
+	}
+}

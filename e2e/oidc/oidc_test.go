@@ -1,0 +1,157 @@
+package oidc
+
+import (
+	"encoding/json"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/testport"
+)
+
+const asAdmin = " --key-file admin.key"
+
+func TestRealIssuer(t *testing.T) {
+	program := prepare(t)
+	for name, test := range map[string]func(*site){
+		"client credentials": testClientCredentials, "device login": testDeviceLogin, "ID token": testIDToken,
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			test(newSite(t, program))
+		})
+	}
+}
+
+// eventually repeats a command until it exits with the code.
+func (s *site) eventually(code int, line string) {
+	for range 600 {
+		cmd := s.command(line)
+		if _ = cmd.Run(); cmd.ProcessState.ExitCode() == code {
+			return
+		}
+		_ = pause.For(s.Context(), 100*time.Millisecond)
+	}
+}
+
+func testClientCredentials(s *site) {
+	first := s.saveToken("robot", "first")
+	s.control("hang")
+	s.startBroker("", "OIDC_AUDIENCE=malachi")
+	s.run(0, "user create robots --oidc groups=robots --write t"+asAdmin)
+	s.run(0, "topic create t"+asAdmin)
+
+	s.control("up")
+	s.eventually(0, "whoami"+first) // the broker's hung fetch must time out
+	s.run(0, "whoami"+first, "robots", "OIDC", "write t")
+	s.run(0, "topic describe t"+first)
+	s.run(4, "consume t"+first, "lacks the grant `read t`")
+	s.run(4, "whoami"+s.saveToken("stranger", "stranger"), "audience")
+	brief := s.saveToken("brief", "brief")
+	s.eventually(4, "whoami"+brief)
+	s.run(4, "whoami"+brief, "TOKEN_EXPIRED")
+
+	s.control("rotate")
+	second := s.saveToken("robot", "second")
+	s.run(0, "whoami"+second)
+	s.run(0, "whoami"+first)
+
+	unused := s.saveToken("robot", "unused") // the broker cannot have cached it
+	s.control("rotate")
+	third := s.saveToken("robot", "third")
+	s.control("down")
+	s.run(6, "whoami"+third, "the issuer does not respond")
+	s.run(0, "whoami"+unused)
+	s.run(0, "whoami"+asAdmin)
+	s.control("up")
+	s.run(0, "whoami"+third)
+}
+
+// editLogin sets fields of the stored login to the past, and returns its path and content.
+func (s *site) editLogin(fields ...string) (string, map[string]string) {
+	s.Helper()
+	paths, err := filepath.Glob(filepath.Join(s.dir, "malachi", "logins", "*.json"))
+	if err != nil || len(paths) != 1 {
+		s.Fatalf("stored logins: %v, %v", paths, err)
+	}
+	text, err := os.ReadFile(paths[0])
+	s.check(err)
+	var login map[string]string
+	s.check(json.Unmarshal(text, &login))
+	for _, field := range fields {
+		login[field] = "2001-01-01T00:00:00Z"
+	}
+	s.writeLogin(paths[0], login)
+	return paths[0], login
+}
+
+func (s *site) writeLogin(path string, login map[string]string) {
+	s.Helper()
+	text, err := json.Marshal(login)
+	s.check(err)
+	s.check(os.WriteFile(path, text, 0o600))
+}
+
+func testDeviceLogin(s *site) {
+	s.startBroker("", "OIDC_AUDIENCE=malachi", "OIDC_CLIENT_ID=cli")
+	s.run(0, "user create ops --oidc groups=sre --cluster operate"+asAdmin)
+	s.run(4, "cluster status")
+	s.login("ann")
+	s.run(0, "whoami", "ops", "ann", "cluster operate")
+	s.run(0, "cluster status")
+	s.run(4, "user list", "cluster admin")
+
+	// The issuer ends the session if a refresh token is used twice.
+	_, before := s.editLogin("refresh_at", "expires")
+	var commands sync.WaitGroup
+	for range 4 {
+		commands.Go(func() {
+			if out, err := s.command("cluster status").CombinedOutput(); err != nil {
+				s.Errorf("during a concurrent refresh: %v: %s", err, out)
+			}
+		})
+	}
+	commands.Wait()
+	path, after := s.editLogin("refresh_at")
+	info, err := os.Stat(path)
+	s.check(err)
+	if after["token"] == before["token"] || after["refresh_token"] == before["refresh_token"] ||
+		info.Mode().Perm() != 0o600 {
+		s.Errorf("the tokens were not refreshed, or the file has the mode %v", info.Mode())
+	}
+
+	s.control("down")
+	s.run(0, "whoami", "ops")
+	s.editLogin("expires")
+	s.run(6, "whoami", "cannot reach the issuer")
+	s.control("up")
+	s.run(0, "whoami", "ops")
+
+	_, last := s.editLogin("refresh_at")
+	s.run(0, "logout")
+	s.run(0, "whoami", "anonymous")
+	s.writeLogin(path, last)
+	s.run(4, "whoami", "the issuer refused", "run malachi login")
+}
+
+func testIDToken(s *site) {
+	api := testport.Reserve(s.T, 1)[0]
+	first := s.startBroker(api, "OIDC_CLIENT_ID=web")
+	s.run(0, "user create ops --oidc sub=ann --cluster view"+asAdmin)
+	s.login("ann")
+	s.editLogin("refresh_at")
+	s.run(0, "whoami", "ops")
+
+	// Another cluster at the same address would accept the token, but must not get it.
+	first.Kill()
+	s.startBroker(api, "OIDC_CLIENT_ID=web")
+	s.run(6, "whoami", "another cluster", "malachi logout")
+	if out := s.run(0, "logout"); strings.Contains(out, "did not revoke") {
+		s.Error(out)
+	}
+	s.run(0, "whoami", "anonymous")
+}
