@@ -15,7 +15,6 @@ import (
 
 	"connectrpc.com/connect/v2"
 	"github.com/hashicorp/terraform-plugin-framework/diag"
-	"github.com/hashicorp/terraform-plugin-framework/types"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/malachilog/malachi/client"
@@ -121,10 +120,10 @@ func (c *cluster) requireLevel(ctx context.Context, level storage.Level, diags *
 	}
 }
 
-// open creates the client. Its only I/O is reading the CA file. On an error it returns the
+// open creates the client. Its only I/O is reading the CA and key files. On an error it returns the
 // offending attribute.
-func (c *cluster) open(server, ca types.String) (attribute string, err error) {
-	file := cmp.Or(ca.ValueString(), os.Getenv("MALACHI_TLS_CA"))
+func (c *cluster) open(m providerModel) (attribute string, err error) {
+	file := cmp.Or(m.CA.ValueString(), os.Getenv("MALACHI_TLS_CA"))
 	scheme := "http"
 	cfg := client.Config{}
 	if file != "" {
@@ -135,8 +134,8 @@ func (c *cluster) open(server, ca types.String) (attribute string, err error) {
 		scheme, cfg.TLS = "https", &tls.Config{MinVersion: tls.VersionTLS12, RootCAs: roots}
 	}
 	list := cmp.Or(os.Getenv("MALACHI_SERVER"), strings.TrimPrefix(values.DefaultServer, "http://"))
-	if !server.IsNull() {
-		list = server.ValueString()
+	if !m.Server.IsNull() {
+		list = m.Server.ValueString()
 	}
 	for _, word := range values.Words(list) {
 		base, err := values.Server(word, scheme)
@@ -148,12 +147,17 @@ func (c *cluster) open(server, ca types.String) (attribute string, err error) {
 		}
 	}
 	c.servers = strings.Join(cfg.Servers, ", ")
-	c.Client, err = client.New(cfg)
+	if attribute, err := m.setCredential(&cfg); err != nil {
+		return attribute, err
+	}
+	if c.Client, err = client.New(cfg); errors.Is(err, client.ErrPlaintext) {
+		err = fmt.Errorf("the key would be sent unencrypted to %s: use https, or set allow_plaintext", c.servers)
+	}
 	return "server", err
 }
 
 // errUnknown means that the provider block depends on a resource in the same apply.
-var errUnknown = errors.New("the provider's server or tls_ca is known only after the apply: " +
+var errUnknown = errors.New("a setting of the provider block is known only after the apply: " +
 	"apply its dependencies first, with -target")
 
 // callWithRetry makes an idempotent call. It retries temporary errors until retryTimeout, and
@@ -196,6 +200,7 @@ var hints = map[v1.Reason]string{
 	v1.Reason_POLICY_NOT_FOUND: "create it, or reference it as in policy = " +
 		"malachi_storage_policy.week.name so that Terraform creates it first",
 	v1.Reason_GROUP_HAS_MEMBERS: "malachi group reset and group delete have --force for that",
+	v1.Reason_UNAUTHENTICATED:   "set key_file in the provider block, or MALACHI_KEY_FILE, to a valid key",
 }
 
 // failure is a failed call, with advice for the user.

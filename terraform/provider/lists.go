@@ -2,6 +2,7 @@ package provider
 
 import (
 	"context"
+	"strings"
 	"time"
 
 	"github.com/hashicorp/terraform-plugin-framework/attr"
@@ -88,10 +89,11 @@ var lists = []list{
 	{
 		name: "malachi_cluster", about: "Cluster-wide properties.", of: &v1.GetClusterStatusResponse{},
 		fields: map[string]string{
-			"cluster_id": "Cluster ID.",
-			"level":      "Feature level.",
-			"vnodes":     "Number of metadata shards.",
-			"version":    "Software version of the responding broker.",
+			"access_mode": "`open`, `audit` or `enforce`; null if the broker is too old to report it.",
+			"cluster_id":  "Cluster ID.",
+			"level":       "Feature level.",
+			"vnodes":      "Number of metadata shards.",
+			"version":     "Software version of the responding broker.",
 		},
 		fetchPage: fetchClusterStatus,
 	},
@@ -233,7 +235,7 @@ func typeOf(f protoreflect.FieldDescriptor) attr.Type {
 	switch f.Kind() {
 	case protoreflect.BoolKind:
 		return types.BoolType
-	case protoreflect.StringKind:
+	case protoreflect.StringKind, protoreflect.EnumKind:
 		return types.StringType
 	case protoreflect.MessageKind:
 		if f.Message().FullName() == (*v1.PolicySettings)(nil).ProtoReflect().Descriptor().FullName() {
@@ -265,6 +267,11 @@ func valueOf(f protoreflect.FieldDescriptor, v protoreflect.Value, has bool) att
 		return types.BoolValue(v.Bool())
 	case protoreflect.StringKind:
 		return types.StringValue(v.String())
+	case protoreflect.EnumKind:
+		if known := f.Enum().Values().ByNumber(v.Enum()); has && known != nil {
+			return types.StringValue(strings.ToLower(string(known.Name())))
+		}
+		return types.StringNull()
 	case protoreflect.Int32Kind, protoreflect.Int64Kind:
 		return types.Int64Value(v.Int())
 	case protoreflect.Uint32Kind, protoreflect.Uint64Kind:

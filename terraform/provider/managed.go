@@ -9,6 +9,7 @@ import (
 	"github.com/hashicorp/terraform-plugin-framework/path"
 	"github.com/hashicorp/terraform-plugin-framework/resource"
 	"github.com/hashicorp/terraform-plugin-framework/schema/validator"
+	"github.com/hashicorp/terraform-plugin-framework/types"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
@@ -47,6 +48,15 @@ func (r rule) ValidateString(_ context.Context, req validator.StringRequest, res
 	}
 	if err := r(req.ConfigValue.ValueString()); err != nil {
 		resp.Diagnostics.AddAttributeError(req.Path, errorText(err), "")
+	}
+}
+
+// ValidateSet implements validator.Set for a set of strings.
+func (r rule) ValidateSet(ctx context.Context, req validator.SetRequest, resp *validator.SetResponse) {
+	for _, element := range req.ConfigValue.Elements() {
+		var checked validator.StringResponse
+		r.ValidateString(ctx, validator.StringRequest{Path: req.Path, ConfigValue: element.(types.String)}, &checked)
+		resp.Diagnostics.Append(checked.Diagnostics...)
 	}
 }
 

@@ -29,6 +29,14 @@ func Serve(ctx context.Context, version string) error {
 
 type malachi struct{ version string }
 
+type providerModel struct {
+	Server         types.String `tfsdk:"server"`
+	CA             types.String `tfsdk:"tls_ca"`
+	Key            types.String `tfsdk:"key"`
+	KeyFile        types.String `tfsdk:"key_file"`
+	AllowPlaintext types.Bool   `tfsdk:"allow_plaintext"`
+}
+
 // Metadata implements provider.Provider.
 func (m malachi) Metadata(_ context.Context, _ provider.MetadataRequest, resp *provider.MetadataResponse) {
 	resp.TypeName, resp.Version = "malachi", m.version
@@ -45,23 +53,34 @@ func (malachi) Schema(_ context.Context, _ provider.SchemaRequest, resp *provide
 			},
 			"tls_ca": schema.StringAttribute{Optional: true, Description: "PEM file with the CAs to trust. " +
 				"Defaults to `MALACHI_TLS_CA`, or the system's CAs."},
+			"key": schema.StringAttribute{
+				Optional: true, Sensitive: true,
+				Description: "API key or token. Defaults to `MALACHI_KEY`. It is not stored in the state, but a saved " +
+					"plan contains the configuration and variables, so prefer `key_file`.",
+			},
+			"key_file": schema.StringAttribute{
+				Optional: true, Sensitive: true, // in case it is given the key itself
+				Description: "File with an API key or token. Defaults to `MALACHI_KEY_FILE`.",
+			},
+			"allow_plaintext": schema.BoolAttribute{
+				Optional:    true,
+				Description: "Send the key without TLS beyond loopback. Defaults to `MALACHI_ALLOW_PLAINTEXT`, or false.",
+			},
 		},
 	}
 }
 
 // Configure implements provider.Provider.
 func (malachi) Configure(ctx context.Context, req provider.ConfigureRequest, resp *provider.ConfigureResponse) {
-	var server, ca types.String
-	resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root("server"), &server)...)
-	resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root("tls_ca"), &ca)...)
-	if resp.Diagnostics.HasError() {
+	var m providerModel
+	if resp.Diagnostics.Append(req.Config.Get(ctx, &m)...); resp.Diagnostics.HasError() {
 		return
 	}
 	c := &cluster{}
-	if server.IsUnknown() || ca.IsUnknown() {
-		c.offlineReason = "server or tls_ca of the provider block is known after the apply"
-	} else if attribute, err := c.open(server, ca); err != nil {
-		resp.Diagnostics.AddAttributeError(path.Root(attribute), err.Error(), "")
+	if !req.Config.Raw.IsFullyKnown() {
+		c.offlineReason = "a setting of the provider block is known after the apply"
+	} else if attribute, err := c.open(m); err != nil {
+		resp.Diagnostics.AddAttributeError(path.Root(attribute), errorText(err), "")
 	}
 	resp.ResourceData, resp.DataSourceData = c, c
 }
@@ -70,7 +89,7 @@ func (malachi) Configure(ctx context.Context, req provider.ConfigureRequest, res
 func (malachi) Resources(context.Context) []func() resource.Resource {
 	return []func() resource.Resource{
 		func() resource.Resource { return &topic{} }, func() resource.Resource { return &policy{} },
-		func() resource.Resource { return &group{} },
+		func() resource.Resource { return &group{} }, func() resource.Resource { return &user{} },
 	}
 }
 

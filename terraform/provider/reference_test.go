@@ -110,6 +110,8 @@ func typeText(t attr.Type) string {
 			return "list"
 		}
 		return "list of " + typeText(t.ElemType) + "s"
+	case types.SetType:
+		return "set of " + typeText(t.ElemType) + "s"
 	case types.MapType:
 		return "map of " + typeText(t.ElemType) + "s"
 	case types.ObjectType:
@@ -125,12 +127,15 @@ func typeText(t attr.Type) string {
 }
 
 func TestDataSourcesExposeEveryField(t *testing.T) {
+	omitted := map[string][]string{
+		"malachi_cluster": {"brokers", "groups", "copies", "next_page_token"},
+		"malachi_topics":  {"stats"}, // only the CLI sets it
+	}
 	for _, l := range lists {
 		fields := l.of.ProtoReflect().Descriptor().Fields()
 		for i := range fields.Len() {
 			name := string(fields.Get(i).Name())
-			if _, ok := l.fields[name]; !ok && (l.name != "malachi_cluster" ||
-				!slices.Contains([]string{"brokers", "groups", "copies", "next_page_token"}, name)) {
+			if _, ok := l.fields[name]; !ok && !slices.Contains(omitted[l.name], name) {
 				t.Errorf("%s lacks %s", l.name, name)
 			}
 		}

@@ -53,7 +53,9 @@ func newWorkspace(t *testing.T, server string) *workspace {
 		t.Skip("there is no terraform on this machine: the provider is not tried with it")
 	}
 	t.Setenv("MALACHI_SERVER", server)
-	t.Setenv("MALACHI_TLS_CA", "")
+	for _, name := range []string{"MALACHI_TLS_CA", "MALACHI_KEY", "MALACHI_KEY_FILE", "MALACHI_ALLOW_PLAINTEXT"} {
+		t.Setenv(name, "")
+	}
 	t.Setenv("TF_LOG_SDK", "off")
 	w := &workspace{T: t, cli: cli, folder: t.TempDir(), server: server}
 	for _, v := range os.Environ() {
