@@ -6,6 +6,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"reflect"
 	"slices"
 	"strings"
 	"testing"
@@ -41,7 +42,13 @@ func build(t *testing.T) string {
 func TestCompose(t *testing.T) {
 	malachi := build(t)
 	for _, profile := range []string{"minio", "versitygw"} {
-		p, err := load(t, key, "COMPOSE_PROFILES="+profile)
+		env := []string{key, "COMPOSE_PROFILES=" + profile}
+		var adminKeys *string // an older .env has none
+		if profile == "minio" {
+			adminKeys = new("sha256:" + strings.Repeat("ab", 32))
+			env = append(env, "MALACHI_ADMIN_KEYS="+*adminKeys)
+		}
+		p, err := load(t, env...)
 		if err != nil {
 			t.Fatalf("%s: %v", profile, err)
 		}
@@ -50,6 +57,9 @@ func TestCompose(t *testing.T) {
 			if s.Build != nil {
 				brokers = append(brokers, name)
 				checkBroker(t, malachi, s)
+				if got := s.Environment["MALACHI_ADMIN_KEYS"]; !reflect.DeepEqual(got, adminKeys) {
+					t.Errorf("%s: %s has the admin keys %v", profile, name, got)
+				}
 			} else if n := s.Networks["inner"]; n != nil && slices.Contains(n.Aliases, "s3") {
 				stores = append(stores, name)
 			}
@@ -94,7 +104,7 @@ func TestComposeImages(t *testing.T) {
 
 // All mounted files must exist too.
 func TestComposeScrapesEveryBroker(t *testing.T) {
-	p, err := load(t, key, "COMPOSE_PROFILES=minio,obs")
+	p, err := load(t, key, "COMPOSE_PROFILES=minio,obs", "METRICS_KEY=mlk_1")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -117,6 +127,10 @@ func TestComposeScrapesEveryBroker(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	if file := p.Services["prometheus"].Configs[0]; p.Configs[file.Source].Content != "mlk_1" ||
+		!strings.Contains(string(scraped), "credentials_file: "+file.Target+"}") {
+		t.Errorf("Prometheus does not send the key of %v", file)
+	}
 	for name, s := range p.Services {
 		if s.Build != nil && !strings.Contains(string(scraped), `"`+name+`:4041"`) {
 			t.Errorf("Prometheus does not scrape %s", name)
@@ -132,6 +146,9 @@ func checkBroker(t *testing.T, malachi string, s types.ServiceConfig) {
 	cmd.Env = []string{"AWS_EC2_METADATA_DISABLED=true"}
 	env := map[string]string{}
 	for k, v := range s.Environment {
+		if v == nil { // Compose leaves it unset
+			continue
+		}
 		env[k] = *v
 		cmd.Env = append(cmd.Env, k+"="+*v)
 	}

@@ -172,6 +172,10 @@ func TestChartExamples(t *testing.T) {
 				t.Error("no headless service gives the brokers names before they are ready")
 			}
 			checkPod(t, malachi, o)
+			if enforces := strings.Contains(o.config.Data["server.yaml"], "\nadmin_keys: "); enforces ==
+				(filepath.Base(example) == "single.yaml") {
+				t.Errorf("admin_keys is set: %v", enforces)
+			}
 		})
 	}
 }
@@ -256,6 +260,29 @@ func TestChartJobMatchesAlerts(t *testing.T) {
 	}
 }
 
+// Values that predate access control must render none of it.
+func TestChartSendsAKeyOnlyIfToldTo(t *testing.T) {
+	const base = "config.insecure=true,serviceMonitor.enabled=true"
+	out, err := render(t, "--set", base, "--set", "secrets.metrics=null")
+	if err != nil || regexp.MustCompile("admin_keys|authorization|PLAINTEXT").MatchString(out) {
+		t.Errorf("%v:\n%s", err, out)
+	}
+	out, err = render(t, "--set", base, "--set", "secrets.metrics=scraper",
+		"--set", "config.admin_keys={sha256:"+strings.Repeat("ab", 32)+"}")
+	if err != nil {
+		t.Fatal(out)
+	}
+	o := decode(t, out)
+	if auth := o.monitor.Spec.Endpoints[0].Authorization; auth == nil || auth.Credentials.Name != "scraper" ||
+		auth.Credentials.Key != "key" {
+		t.Errorf("the service monitor sends %v", auth)
+	}
+	if !slices.Contains(o.set.Spec.Template.Spec.Containers[0].Env,
+		core.EnvVar{Name: "MALACHI_ALLOW_PLAINTEXT", Value: "true"}) {
+		t.Error("commands in the pod cannot send a key without TLS")
+	}
+}
+
 func TestChartCertificateCoversClientNames(t *testing.T) {
 	for values, names := range map[string][]string{
 		`{}`: {"localhost"},
@@ -312,7 +339,8 @@ var settings = []string{
 	  "otlp_protocol": "grpc", "fold_segments": 2, "fold_after": "1s", "insecure": true}`,
 	`{"vnodes": 1024, "election_timeout": "1m", "replace_after": "9999d", "split_after": "9999d", "segment_max_bytes": "1TiB", "segment_max_age": "366d",
 	  "journal_file_bytes": "1GiB", "journal_max_bytes": "9999GiB", "disk_reserve": "99GiB", "bucket": "minio://host:9000/bucket?tls=false",
-	  "fold_segments": 2048, "fold_after": "9999d",
+	  "fold_segments": 2048, "fold_after": "9999d", "admin_keys": ["sha256:` + strings.Repeat("aB", 32) + `"],
+	  "oidc_issuer": "https://login.invalid/a", "oidc_audience": "a", "oidc_client_id": "b", "oidc_scopes": ["openid"],
 	  "producer_expiry": "9999d", "delete_grace": "9999d", "drain_grace": "999m", "log_level": "error", "insecure": true}`,
 }
 
@@ -378,6 +406,8 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 		`certManager.dnsNames "logs:4040": want a host name`:           {"certManager.dnsNames={logs:4040}"},
 		`certManager.dnsNames "192.0.2.1": want a host name`:           {"certManager.dnsNames={192.0.2.1}"},
 		`certManager.ipAddresses "logs": want an IP address`:           {"certManager.ipAddresses={logs}"},
+		"config.admin_keys: want the hash":                             {"config.admin_keys={mlk_hidden}"},
+		"config.oidc_issuer: OIDC needs this setting":                  {"config.oidc_client_id=cli"},
 		"config.broker_names: requires certificates":                   {"config.broker_names={a}"},
 	} {
 		words := []string{"--set", "config.insecure=true"}

@@ -10,7 +10,7 @@
 # `~/` is the home directory.
 
 # The values below are the defaults, unless a comment gives another. Commented-out values are
-# examples.
+# examples. Set `admin_keys` before the first start, so that the cluster enforces access control.
 
 # Data directory. It is created if missing, and locked while the broker runs. Default: none
 # (required).

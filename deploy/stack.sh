@@ -31,12 +31,19 @@ MINIO_ROOT_USER=$AWS_ACCESS_KEY_ID MINIO_ROOT_PASSWORD=$AWS_SECRET_ACCESS_KEY MI
 pids+=($!)
 soon curl -fs "http://127.0.0.1:$s3/minio/health/ready"
 
+export MALACHI_KEY_FILE=$data/admin.key
+unset MALACHI_KEY
+for name in admin prometheus; do
+  [ -e "$data/$name.key" ] || ./bin/malachi key new "$data/$name.key" >/dev/null
+done
+
 if command -v prometheus >/dev/null; then
   cat >"$data/prometheus.yaml" <<END
 global: {scrape_interval: 5s, evaluation_interval: 5s}
 rule_files: ["$PWD/deploy/prometheus/alerts.yaml"]
 scrape_configs:
   - job_name: malachi
+    authorization: {credentials_file: "$data/prometheus.key"}
     static_configs: [{targets: ["127.0.0.1:$((api + 1))", "127.0.0.1:$((api + 101))", "127.0.0.1:$((api + 201))"]}]
 END
   prometheus --config.file="$data/prometheus.yaml" --storage.tsdb.path="$data/prometheus" --web.listen-address="127.0.0.1:$prometheus" >"$data/prometheus.log" 2>&1 &
@@ -50,16 +57,22 @@ fi
 pids+=($!)
 echo "Traces and logs: $data/collector.log"
 
-OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:$otlp ./bin/malachi dev --nodes 3 --data "$data/brokers" --api "127.0.0.1:$api" --bucket "s3://malachi?path_style=true&endpoint=http://127.0.0.1:$s3" >"$data/brokers.log" 2>&1 &
+OTEL_EXPORTER_OTLP_ENDPOINT=http://127.0.0.1:$otlp ./bin/malachi dev --nodes 3 --admin-keys "$(./bin/malachi key hash "$data/admin.key")" --data "$data/brokers" --api "127.0.0.1:$api" --bucket "s3://malachi?path_style=true&endpoint=http://127.0.0.1:$s3" >"$data/brokers.log" 2>&1 &
 pids+=($!)
 for i in 0 1 2; do soon curl -fs "http://127.0.0.1:$((api + 100 * i + 1))/readyz"; done
 ./bin/malachi cluster status
+# The data of an earlier version stays open, and needs no user.
+if [[ $(./bin/malachi whoami) == *enforce* ]]; then
+  ./bin/malachi user describe prometheus >/dev/null 2>&1 || ./bin/malachi user create prometheus --cluster view
+  ./bin/malachi key create prometheus --hash "$(./bin/malachi key hash "$data/prometheus.key")"
+fi
 if [ -z "${SMOKE:-}" ]; then
-  echo "The brokers are ready: export MALACHI_SERVER=$MALACHI_SERVER. Press Ctrl-C to stop."
+  echo "The brokers are ready: export MALACHI_SERVER=$MALACHI_SERVER MALACHI_KEY_FILE=$MALACHI_KEY_FILE. Press Ctrl-C to stop."
   wait "${pids[-1]}"
   exit
 fi
 
+test "$(curl -s -o /dev/null -w '%{http_code}' "http://127.0.0.1:$((api + 1))/metrics")" = 401
 ./bin/malachi topic create stack --ranges 2
 seq 1000 | ./bin/malachi produce stack
 ./bin/malachi tiering flush stack

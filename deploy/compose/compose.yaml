@@ -30,6 +30,7 @@ x-settings: &settings
   MALACHI_GOSSIP: 0.0.0.0:4044
   MALACHI_INSECURE: "true"
   MALACHI_ALLOWED_HOSTS: broker1,broker2,broker3 # prevents DNS rebinding
+  MALACHI_ADMIN_KEYS: # from .env; without that line, a new cluster is open
   # Use the same lists on all three, so that a wiped broker rejoins instead of bootstrapping.
   MALACHI_BOOTSTRAP_EXPECT: "3"
   MALACHI_FOUNDERS: broker1:4042,broker2:4042,broker3:4042
@@ -104,6 +105,7 @@ services:
     restart: unless-stopped
     networks: [inner]
     ports: ["127.0.0.1:9090:9090"]
+    configs: [{source: metrics-key, target: /etc/prometheus/malachi.key}]
     volumes:
       - ./observe/prometheus.yaml:/etc/prometheus/prometheus.yml:ro
       - ../prometheus/alerts.yaml:/etc/prometheus/alerts.yaml:ro
@@ -126,6 +128,10 @@ services:
       - ./observe/datasources.yaml:/etc/grafana/provisioning/datasources/malachi.yaml:ro
       - ./observe/dashboards.yaml:/etc/grafana/provisioning/dashboards/malachi.yaml:ro
       - ../grafana:/dashboards:ro
+
+configs:
+  metrics-key: # an open cluster ignores the value
+    content: ${METRICS_KEY:-none}
 
 networks:
   inner: {}

@@ -2,6 +2,7 @@ package modules
 
 import (
 	"bytes"
+	"encoding/base64"
 	"encoding/json"
 	"fmt"
 	"maps"
@@ -135,10 +136,13 @@ func (w workspace) wantProtected(args ...string) {
 	}
 }
 
+const adminKeyHash = "sha256:abababababababababababababababababababababababababababababababab"
+
 func TestAWSExample(t *testing.T) {
 	w := newExample(t)
 	w.writeJSON("access.auto.tfvars.json", map[string]any{
 		"key_name": "operator", "administrators": []string{"10.1.0.0/24"}, "clients": []string{"10.2.0.0/24"},
+		"admin_keys": []string{adminKeyHash},
 	})
 	if o := w.succeed("apply", "-auto-approve"); len(o.warnings) > 0 {
 		t.Errorf("warnings: %q", o.warnings)
@@ -244,6 +248,13 @@ func checkAccess(w workspace) {
 	}
 	if got := all["aws_launch_template"][0]["key_name"]; got != "operator" {
 		w.Errorf("the instances have the key pair %v", got)
+	}
+	script, err := base64.StdEncoding.DecodeString(all["aws_launch_template"][0]["user_data"].(string))
+	check(w.T, err)
+	settings, err := base64.StdEncoding.DecodeString(regexp.MustCompile(`settings='(.*)'`).FindStringSubmatch(
+		string(script))[1])
+	if err != nil || !strings.Contains(string(settings), `"admin_keys": "`+adminKeyHash) {
+		w.Errorf("the brokers do not get admin_keys: %v\n%s", err, settings)
 	}
 	// Both would replace instances, and their disks, without a line in any plan.
 	group := all["aws_autoscaling_group"][0]

@@ -4,6 +4,8 @@ secrets:
   gossip: malachi-gossip
   bucket: malachi-bucket
 config:
+  # No key has this hash: replace it with the output of `malachi key new admin.key`.
+  admin_keys: ["sha256:ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff"]
   bucket: s3://my-logs/malachi?region=eu-central-1
   allowed_buckets:
     - s3://my-logs

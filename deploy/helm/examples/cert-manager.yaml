@@ -3,6 +3,7 @@ certManager:
   issuer: malachi
 secrets:
   gossip: malachi-gossip
+  metrics: malachi-metrics
 serviceMonitor:
   enabled: true
   labels:
@@ -12,3 +13,6 @@ networkPolicy:
     - namespaceSelector:
         matchLabels:
           kubernetes.io/metadata.name: monitoring
+config:
+  # No key has this hash: replace it with the output of `malachi key new admin.key`.
+  admin_keys: ["sha256:ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff"]

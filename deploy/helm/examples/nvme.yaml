@@ -22,5 +22,7 @@ resources:
   limits:
     memory: 16Gi
 config:
+  # No key has this hash: replace it with the output of `malachi key new admin.key`.
+  admin_keys: ["sha256:ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff"]
   journal_file_bytes: 256MiB
   journal_max_bytes: 4GiB

@@ -1,4 +1,4 @@
-# One broker to try things out, without certificates.
+# One broker to try things out, without certificates or access control.
 replicas: 1
 config:
   insecure: true

@@ -7,3 +7,6 @@ networkPolicy:
     - podSelector:
         matchLabels:
           malachi-client: "true"
+config:
+  # No key has this hash: replace it with the output of `malachi key new admin.key`.
+  admin_keys: ["sha256:ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff"]

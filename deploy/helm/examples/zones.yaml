@@ -5,5 +5,7 @@ secrets:
   tls: malachi-certificates
   gossip: malachi-gossip
 config:
+  # No key has this hash: replace it with the output of `malachi key new admin.key`.
+  admin_keys: ["sha256:ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff"]
   attributes:
     rack: r7

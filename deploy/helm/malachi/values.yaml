@@ -10,6 +10,7 @@ image:
 # Broker settings; see docs/reference/configuration.md. The chart sets the directories, addresses,
 # certificates and bootstrap settings.
 config: {}
+#  admin_keys: ["sha256:..."] # from `malachi key new`; a new cluster is open to all without it
 #  log_level: warn
 #  bucket: s3://my-logs/malachi?region=eu-central-1
 #  insecure: true # required without certificates; disables encryption and broker authentication
@@ -29,6 +30,7 @@ secrets:
   tls: "" # with tls.crt, tls.key and ca.crt, for *.RELEASE-brokers.NAMESPACE.svc and RELEASE.NAMESPACE.svc
   gossip: "" # with gossip.keys: base64 keys, one per line
   bucket: "" # with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
+  metrics: "" # with key: the API key of a user with the cluster role view, for the service monitor
 
 # A cert-manager issuer, instead of secrets.tls. Use a CA that signs only for the brokers.
 certManager:

@@ -39,6 +39,19 @@ check "login" {
   }
 }
 
+variable "admin_keys" {
+  type        = list(string)
+  default     = []
+  description = "Hashes from malachi key new. A cluster that is created with them enforces access control."
+}
+
+check "access" {
+  assert {
+    condition     = length(var.admin_keys) > 0
+    error_message = "Without admin_keys, every client can read and delete every topic: set it to the hash that malachi key new prints."
+  }
+}
+
 variable "subnets" {
   type        = map(string)
   description = "Private subnet ID by availability zone."
@@ -108,13 +121,13 @@ module "brokers" {
   key_name         = var.key_name
   setup            = "command -v aws >/dev/null || { apt-get update && apt-get install -y awscli; }"
   refresh          = "region='${local.region}' secret='${var.certificates}'\n${file("${path.module}/certificates.sh")}"
-  settings = {
+  settings = merge({
     bucket      = module.bucket.url
     tls_cert    = "/etc/malachi/broker.pem"
     tls_key     = "/etc/malachi/broker.key"
     tls_ca      = "/etc/malachi/ca.pem"
     gossip_keys = "/etc/malachi/gossip.keys"
-  }
+  }, length(var.admin_keys) == 0 ? {} : { admin_keys = join(",", var.admin_keys) })
 }
 
 module "nlb" {

@@ -52,6 +52,16 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
     {{- fail (printf "env.%s: the value would be visible in the pod spec: put it in a secret and set secrets.bucket" $name) }}
   {{- end }}
 {{- end }}
+{{- range .Values.config.admin_keys }}
+  {{- if not (regexMatch "^sha256:[[:xdigit:]]{64}$" (trim .)) }}
+    {{- fail "config.admin_keys: want the hash that `malachi key new admin.key` prints (sha256: and 64 hex digits), not the key" }}
+  {{- end }}
+{{- end }}
+{{- with .Values.config }}
+  {{- if and (or .oidc_issuer .oidc_audience .oidc_client_id .oidc_scopes) (not (and .oidc_issuer (or .oidc_audience .oidc_client_id))) }}
+    {{- fail "config.oidc_issuer: OIDC needs this setting, and oidc_audience or oidc_client_id" }}
+  {{- end }}
+{{- end }}
 {{- $taken := dict }}
 {{- range $key, $port := .Values.ports }}
   {{- $port = int $port | toString }}

@@ -19,6 +19,12 @@ spec:
       interval: {{ .Values.serviceMonitor.interval }}
       relabelings: # the alerts and dashboards separate clusters by this label
         - {action: replace, targetLabel: malachi_cluster, replacement: "{{ .Release.Namespace }}/{{ .Release.Name }}"}
+      {{- with .Values.secrets.metrics }}
+      authorization:
+        credentials:
+          name: {{ . | quote }}
+          key: key
+      {{- end }}
       {{- with include "malachi.tls" . }}
       scheme: https
       tlsConfig:

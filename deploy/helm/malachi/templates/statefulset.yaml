@@ -89,6 +89,10 @@ spec:
               value: /raft/groups
             {{- end }}
             # For commands in this container.
+            {{- if and .Values.config.admin_keys (not (include "malachi.tls" .)) }}
+            - name: MALACHI_ALLOW_PLAINTEXT
+              value: "true"
+            {{- end }}
             - name: MALACHI_SERVER
               value: {{ lower $scheme }}://$(POD_NAME).{{ include "malachi.domain" . }}:{{ .Values.ports.api }}
             {{- if $tls }}

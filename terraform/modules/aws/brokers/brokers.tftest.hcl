@@ -68,6 +68,25 @@ run "own_attributes_are_kept" {
   expect_failures = [check.settings]
 }
 
+run "admin_keys_reach_the_brokers" {
+  command = plan
+  variables {
+    settings = { insecure = true, admin_keys = "sha256:abababababababababababababababababababababababababababababababab" }
+  }
+  assert {
+    condition     = yamldecode(base64decode(regex("settings='(.*)'", base64decode(aws_launch_template.this["eu-central-1b-0"].user_data))[0])).admin_keys == var.settings.admin_keys
+    error_message = "The brokers do not get admin_keys."
+  }
+}
+
+run "a_key_is_refused_as_a_hash" {
+  command = plan
+  variables {
+    settings = { insecure = true, admin_keys = "mlk_0123" }
+  }
+  expect_failures = [var.settings]
+}
+
 run "ignored_settings_are_reported" {
   command = plan
   variables {

@@ -93,10 +93,14 @@ variable "administrators" {
 
 variable "settings" {
   type        = map(string)
-  description = "Broker settings. Must include tls_cert, tls_key, tls_ca and gossip_keys, or insecure = true."
+  description = "Broker settings. Must include tls_cert, tls_key, tls_ca and gossip_keys, or insecure = true. With admin_keys, a new cluster enforces access control."
   validation {
     condition     = lookup(var.settings, "insecure", "false") == "true" || alltrue([for key in ["tls_cert", "tls_key", "tls_ca", "gossip_keys"] : contains(keys(var.settings), key)])
     error_message = "Set tls_cert, tls_key, tls_ca and gossip_keys, and fetch the files in refresh; or set insecure = true to run without TLS."
+  }
+  validation {
+    condition     = !contains(keys(var.settings), "admin_keys") || can(regex("^\\s*sha256:[[:xdigit:]]{64}(\\s*,\\s*sha256:[[:xdigit:]]{64})*\\s*$", var.settings["admin_keys"]))
+    error_message = "admin_keys: want the hashes that malachi key new prints, separated by commas, and not the keys."
   }
 }
 
