@@ -1,0 +1,73 @@
+package client
+
+import (
+	"encoding/base64"
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"testing"
+
+	"google.golang.org/protobuf/encoding/protojson"
+	"google.golang.org/protobuf/proto"
+
+	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
+
+// TestErrorsFollowTheSharedRetryTable reads the table that the other SDKs' tests read.
+func TestErrorsFollowTheSharedRetryTable(t *testing.T) {
+	var rules []struct {
+		Name, Code                string
+		Detail                    json.RawMessage
+		Temporary, OutcomeUnknown bool
+	}
+	table, err := os.ReadFile("../sdk/testdata/retries.json")
+	if err == nil {
+		err = json.Unmarshal(table, &rules)
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	listed := map[malachiv1.Reason]bool{}
+	for _, rule := range rules {
+		details := ""
+		if rule.Detail != nil {
+			var detail malachiv1.ErrorDetail
+			if err := protojson.Unmarshal(rule.Detail, &detail); err != nil {
+				t.Fatal(err)
+			}
+			listed[detail.GetReason()] = true
+			value, _ := proto.Marshal(&detail)
+			details = fmt.Sprintf(`{"type":"malachi.v1.ErrorDetail","value":%q}`,
+				base64.RawStdEncoding.EncodeToString(value))
+		}
+		got := errorOfResponse(t, fmt.Sprintf(`{"code":%q,"details":[%s]}`, rule.Code, details))
+		if got.Temporary() != rule.Temporary || got.OutcomeUnknown != rule.OutcomeUnknown {
+			t.Errorf("%s: temporary is %v and outcome unknown is %v", rule.Name, got.Temporary(), got.OutcomeUnknown)
+		}
+	}
+	for number, name := range malachiv1.Reason_name {
+		if !listed[malachiv1.Reason(number)] {
+			t.Errorf("add the reason %s to sdk/testdata/retries.json", name)
+		}
+	}
+}
+
+// errorOfResponse returns the error of a call that gets a Connect error body.
+func errorOfResponse(t *testing.T, body string) *Error {
+	t.Helper()
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Content-Type", "application/json")
+		w.WriteHeader(http.StatusInternalServerError)
+		_, _ = w.Write([]byte(body))
+	}))
+	defer server.Close()
+	c, err := New(Config{Servers: []string{server.URL}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = c.Close(t.Context()) }()
+	_, err = c.Admin().CreateTopic(t.Context(), &malachiv1.CreateTopicRequest{})
+	return AsError("create topic", err)
+}
