@@ -1,0 +1,116 @@
+import { create } from "@bufbuild/protobuf";
+import { timestampFromDate } from "@bufbuild/protobuf/wkt";
+import { Code } from "@connectrpc/connect";
+import type { Client } from "./client.js";
+import type { Connection } from "./connection.js";
+import { invalid, MalachiError } from "./errors.js";
+import { Encoding } from "./gen/malachi/v1/common_pb.js";
+import {
+  type FetchResponse,
+  FetchService,
+  type StartPosition,
+  StartPositionSchema,
+} from "./gen/malachi/v1/fetch_pb.js";
+import { type ConsumerRecord, openPage, type PageOptions } from "./records.js";
+import { type Abortable, backoffMs, sleep, throwIfAborted } from "./wait.js";
+
+/** The long poll is short because a hung broker is noticed only once a poll is overdue. */
+export const pollWaitMs = 4000;
+
+/** The oldest retained record, new records only, or an append time. */
+export type Start = "earliest" | "latest" | Date;
+
+export interface ConsumerOptions extends PageOptions, Abortable {
+  /** The start position. The default is `earliest`. */
+  from?: Start;
+  /** A saved cursor. If it is not empty, it overrides `from`. */
+  cursor?: string | undefined;
+  /** End the iteration after the records that were acknowledged before it began. */
+  exitAtEnd?: boolean;
+}
+
+export interface Page {
+  readonly records: readonly ConsumerRecord[];
+  /** The position after these records. */
+  readonly cursor: string;
+}
+
+/** Reads a whole topic, in order per key. It resumes automatically after failures. */
+export class Consumer implements AsyncIterable<ConsumerRecord> {
+  readonly #connection: Connection;
+  readonly #topic: string;
+  readonly #options: ConsumerOptions;
+  readonly #start: StartPosition;
+  #cursor: string;
+
+  constructor(client: Client, topic: string, options: ConsumerOptions = {}) {
+    this.#connection = client.connection;
+    this.#topic = topic;
+    this.#options = options;
+    this.#start = startPosition(options.from);
+    this.#cursor = options.cursor ?? "";
+  }
+
+  /**
+   * The position after the last page that the loop has finished. A consumer that starts there, or
+   * another loop over this one, skips nothing but repeats a partly read page.
+   */
+  get cursor(): string {
+    return this.#cursor;
+  }
+
+  async *[Symbol.asyncIterator](): AsyncGenerator<ConsumerRecord, void> {
+    for await (const page of this.pages()) {
+      for (const record of page.records) {
+        yield record;
+        throwIfAborted(this.#options.signal);
+      }
+    }
+  }
+
+  /** Yields the records page by page. Save a page's cursor with its results to process it exactly once. */
+  async *pages(): AsyncGenerator<Page, void> {
+    const { signal, exitAtEnd } = this.#options;
+    // A retry from `latest` would skip records, so the start becomes a cursor first.
+    this.#cursor = await this.#resolve(this.#cursor ? { cursor: this.#cursor } : { start: this.#start });
+    const end = exitAtEnd ? await this.#resolve({ start: startPosition("latest") }) : "";
+    for (;;) {
+      const page = await this.#fetch(end);
+      const records = openPage(page, this.#options);
+      if (records.length > 0) yield { records, cursor: page.cursor };
+      throwIfAborted(signal); // the abort may have interrupted the loop's body
+      this.#cursor = page.cursor;
+      if (exitAtEnd && records.length === 0 && page.atTail) return;
+    }
+  }
+
+  async #resolve(position: { cursor: string } | { start: StartPosition }): Promise<string> {
+    const request = { topic: this.#topic, ...position };
+    const options = { signal: this.#options.signal };
+    return (await this.#connection.unary(FetchService.method.getCursor, request, options)).message.cursor;
+  }
+
+  /** Fetches the next page. With an end, it repeats until there is progress or the end is confirmed. */
+  async #fetch(end: string): Promise<FetchResponse> {
+    const { maxRecords = 0, maxBytes = 0, failOnGap = false, signal } = this.#options;
+    const [cursor, waitMs] = [this.#cursor, end ? 0 : pollWaitMs];
+    const position = { topic: this.#topic, cursor, end, wantAtTail: end !== "" };
+    const request = { ...position, maxRecords, maxBytes, failOnGap, waitMs, encoding: Encoding.DATA };
+    const options = { signal, attemptMs: this.#connection.requestTimeoutMs + waitMs };
+    const deadline = performance.now() + this.#connection.retryTimeoutMs;
+    for (let failures = 1; performance.now() < deadline; failures++) {
+      const { message: page } = await this.#connection.unary(FetchService.method.fetch, request, options);
+      if (!end || page.atTail || page.cursor !== cursor) return page;
+      await sleep(backoffMs(failures), signal);
+    }
+    throw new MalachiError(Code.Unavailable, "no broker could confirm the end of the topic");
+  }
+}
+
+export function startPosition(from: Start = "earliest"): StartPosition {
+  if (from === "earliest" || from === "latest") return create(StartPositionSchema, { at: { case: from, value: true } });
+  if (!(from instanceof Date) || Number.isNaN(from.getTime())) {
+    throw invalid(`from is ${String(from)}: use "earliest", "latest" or a Date, or pass a cursor as cursor`);
+  }
+  return create(StartPositionSchema, { at: { case: "time", value: timestampFromDate(from) } });
+}

@@ -1,0 +1,16 @@
+export { Code } from "@connectrpc/connect";
+export { Client } from "./client.js";
+export type { ClientOptions } from "./connection.js";
+export { Consumer, type ConsumerOptions, type Page, type Start } from "./consumer.js";
+export type { Credential } from "./credential.js";
+export { MalachiError } from "./errors.js";
+export { AccessService } from "./gen/malachi/v1/access_pb.js";
+export { AdminService } from "./gen/malachi/v1/admin_pb.js";
+export { type Gap, Gap_Kind, Reason } from "./gen/malachi/v1/common_pb.js";
+export { FetchService } from "./gen/malachi/v1/fetch_pb.js";
+export { GroupService } from "./gen/malachi/v1/group_pb.js";
+export { ProduceService } from "./gen/malachi/v1/produce_pb.js";
+export { GroupConsumer, type GroupOptions } from "./group.js";
+export { type EnqueueOptions, Producer, type ProducerOptions } from "./producer.js";
+export { type ConsumerRecord, type PageOptions, type ProducerRecord, text } from "./records.js";
+export type { Abortable } from "./wait.js";

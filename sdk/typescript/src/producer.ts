@@ -1,0 +1,286 @@
+import { Code } from "@connectrpc/connect";
+import type { Client } from "./client.js";
+import type { Connection } from "./connection.js";
+import { canceled, checkRange, fromProduceError, MalachiError } from "./errors.js";
+import type { Record as WireRecord } from "./gen/malachi/v1/common_pb.js";
+import { type ProduceResponse, ProduceService } from "./gen/malachi/v1/produce_pb.js";
+import { Lane } from "./lane.js";
+import { encodeRecord, type ProducerRecord } from "./records.js";
+import { type Abortable, abortable, backoffMs, onAbort, sleep, throwIfAborted } from "./wait.js";
+
+/** From this feature level, every broker deduplicates by producer and sequence. */
+const idempotentLevel = 6;
+const routesMaxAgeMs = 60_000;
+const maxBatchRecords = 8192;
+
+export interface ProducerOptions {
+  /** Concurrent requests. Each key always uses the same lane. The default is 1. */
+  lanes?: number;
+  /** The size of a request. The default, 960 KiB, fits the body limit of a default nginx. */
+  maxBatchBytes?: number;
+  /** `send` and `enqueue` wait while this much is unacknowledged. The default is 32 MiB. */
+  maxBufferedBytes?: number;
+}
+
+export interface EnqueueOptions extends Abortable {
+  /** Called once with the record's result: no error means that it is durable. */
+  onResult?: (error: MalachiError | undefined) => void;
+}
+
+interface Pending {
+  readonly record: WireRecord;
+  readonly bytes: number;
+  readonly onResult: EnqueueOptions["onResult"];
+  readonly epoch: Epoch;
+}
+
+/** The records between two calls of `flush`. */
+interface Epoch {
+  pending: number;
+  onDrained?: () => void;
+}
+
+interface Sender {
+  readonly lane: Lane<Pending, MalachiError>;
+  /** The broker's deduplication key. It is never reused, so neither is a sequence. */
+  readonly producer: string;
+  running: boolean;
+}
+
+/** Writes records to a topic in batches. It keeps the order per key, and retries without duplicates. */
+export class Producer {
+  readonly #connection: Connection;
+  readonly #topic: string;
+  readonly #maxBufferedBytes: number;
+  readonly #senders: Sender[];
+  readonly #abort = new AbortController();
+  /** Records that wait for buffer space, in order, and how to wake their callers. */
+  readonly #waiting = new Map<Pending, () => void>();
+  #bufferedBytes = 0;
+  #epoch: Epoch = { pending: 0 };
+  #flushed = Promise.resolve();
+  /** The first failure of a record without `onResult`, until `flush` throws it. */
+  #unreported: MalachiError | undefined;
+  #keyless = 0;
+  #level: number | undefined;
+  #routesExpireAt = 0;
+  #closed = false;
+
+  constructor(client: Client, topic: string, options: ProducerOptions = {}) {
+    this.#connection = client.connection;
+    this.#topic = topic;
+    this.#maxBufferedBytes = checkRange("maxBufferedBytes", options.maxBufferedBytes ?? 32 << 20, 1, Infinity);
+    const maxBatchBytes = checkRange("maxBatchBytes", options.maxBatchBytes ?? 960 << 10, 1, 4 << 20);
+    this.#senders = Array.from({ length: checkRange("lanes", options.lanes ?? 1, 1, 64) }, () => ({
+      lane: new Lane({ maxBatchBytes, maxBatchRecords, backoffMs, timeoutMs: this.#connection.retryTimeoutMs }),
+      producer: crypto.getRandomValues(new Uint32Array(6)).join("-").padEnd(16, "-"),
+      running: false,
+    }));
+  }
+
+  /**
+   * Writes a record, and resolves when it is durable. Concurrent calls are batched in call order.
+   * An abort ends only the wait: a buffered record may still be stored.
+   */
+  async send(record: ProducerRecord, { signal }: Abortable = {}): Promise<void> {
+    let onResult!: (error: MalachiError | undefined) => void;
+    const result = new Promise<MalachiError | undefined>((resolve) => (onResult = resolve));
+    await this.enqueue(record, { signal, onResult });
+    const error = await abortable(result, signal, true);
+    if (error) throw error;
+  }
+
+  /**
+   * Copies a record into the buffer, and waits only while that is full. If it throws, the record is
+   * not sent. A later failure goes to `onResult`, or without it to the next `flush` or `close`.
+   */
+  async enqueue(record: ProducerRecord, { signal, onResult }: EnqueueOptions = {}): Promise<void> {
+    throwIfAborted(signal);
+    if (this.#closed) throw new MalachiError(Code.FailedPrecondition, "the producer is closed: create another");
+    const [encoded, bytes] = encodeRecord(record);
+    const pending = { record: encoded, bytes, onResult, epoch: this.#epoch };
+    pending.epoch.pending++;
+    if (this.#waiting.size === 0 && this.#fits(pending)) {
+      this.#admit(pending);
+      return;
+    }
+    await new Promise<void>((resolve, reject) => {
+      let unlisten = (): void => undefined;
+      this.#waiting.set(pending, () => {
+        unlisten();
+        resolve();
+      });
+      if (!signal) return;
+      unlisten = onAbort(signal, () => {
+        this.#waiting.delete(pending);
+        this.#leaveEpoch(pending);
+        this.#admitWaiting();
+        reject(canceled(signal));
+      });
+    });
+  }
+
+  /** Waits for all earlier records. It throws the first failure that had no `onResult`. */
+  async flush({ signal }: Abortable = {}): Promise<void> {
+    const epoch = this.#epoch;
+    this.#epoch = { pending: 0 };
+    const drained = epoch.pending > 0 ? new Promise<void>((resolve) => (epoch.onDrained = resolve)) : undefined;
+    this.#flushed = this.#flushed.then(() => drained);
+    await abortable(this.#flushed, signal, true);
+    const error = this.#unreported;
+    this.#unreported = undefined;
+    if (error) throw error;
+  }
+
+  /** Flushes, and refuses further records. An abort stops sending and fails the remaining ones. */
+  async close({ signal }: Abortable = {}): Promise<void> {
+    this.#closed = true;
+    const unlisten = onAbort(signal, () => this.#abort.abort(signal?.reason));
+    await this.flush().finally(unlisten);
+  }
+
+  /** A record larger than the whole buffer is admitted alone. */
+  #fits({ bytes }: Pending): boolean {
+    return this.#bufferedBytes === 0 || this.#bufferedBytes + bytes <= this.#maxBufferedBytes;
+  }
+
+  #admit(pending: Pending): void {
+    const sender = this.#pickSender(pending.record);
+    this.#bufferedBytes += pending.bytes;
+    sender.lane.add(pending, pending.bytes, performance.now());
+    if (sender.running) return;
+    sender.running = true;
+    // A microtask later, so that the records of one synchronous loop share a request.
+    queueMicrotask(() => void this.#run(sender));
+  }
+
+  #admitWaiting(): void {
+    for (const [pending, wake] of this.#waiting) {
+      if (!this.#fits(pending)) return;
+      this.#waiting.delete(pending);
+      this.#admit(pending);
+      wake();
+    }
+  }
+
+  #pickSender({ key }: WireRecord): Sender {
+    const count = this.#senders.length;
+    let hash = 0x811c9dc5; // FNV-1a
+    if (key?.form.case !== "data") hash = this.#keyless++;
+    else if (count > 1) for (const byte of key.form.value) hash = Math.imul(hash ^ byte, 0x01000193);
+    return this.#senders[(hash >>> 0) % count] as Sender;
+  }
+
+  /** Performs a lane's steps until it is idle. */
+  async #run(sender: Sender): Promise<void> {
+    const { lane, producer } = sender;
+    const { signal } = this.#abort;
+    for (;;) {
+      this.#admitWaiting();
+      if (signal.aborted) {
+        const outcomes = lane.abort(canceled(signal));
+        for (const o of outcomes) this.#settle(o.item, o.fault, o.unknown);
+        if (outcomes.length > 0) continue; // there is space for waiting records, which fail too
+      }
+      const step = lane.next(performance.now());
+      switch (step.kind) {
+        case "idle":
+          sender.running = false;
+          return;
+        case "wait":
+          await sleep(step.ms, signal);
+          break;
+        case "expire": {
+          const error = new MalachiError(Code.DeadlineExceeded, "not sent: retryTimeoutMs expired in the queue");
+          for (const item of step.items) this.#settle(item, error, false);
+          break;
+        }
+        case "send": {
+          const [faults, idempotent] = await this.#attempt(producer, step.sequence, step.items);
+          for (const o of lane.finish(faults, idempotent, performance.now())) this.#settle(o.item, o.fault, o.unknown);
+        }
+      }
+    }
+  }
+
+  /** Sends a request once. Returns the error of each record, and whether a resend is safe. */
+  async #attempt(
+    producer: string,
+    sequence: number,
+    items: Pending[],
+  ): Promise<[(MalachiError | undefined)[], boolean]> {
+    let idempotent = false;
+    try {
+      idempotent = (await this.#readLevel()) >= idempotentLevel;
+      const request = {
+        topic: this.#topic,
+        records: items.map((item) => item.record),
+        allowPartial: true,
+        ...(idempotent && { producer, sequence: BigInt(sequence) }),
+      };
+      const options = { signal: this.#abort.signal, retryMs: 0, atMostOnce: true };
+      const { message } = await this.#connection.unary(ProduceService.method.produce, request, options);
+      const errors = errorsByRecord(message, items.length);
+      if (errors.some((error) => error?.code === Code.Unavailable)) this.#connection.failOver();
+      return [errors, idempotent];
+    } catch (error) {
+      return [items.map(() => error as MalachiError), idempotent];
+    }
+  }
+
+  /** Returns the cluster's feature level, which never decreases. The call also discovers brokers. */
+  async #readLevel(): Promise<number> {
+    if (this.#level !== undefined && performance.now() < this.#routesExpireAt) return this.#level;
+    this.#routesExpireAt = performance.now() + routesMaxAgeMs;
+    try {
+      const options = { signal: this.#abort.signal, retryMs: 0 };
+      const { message } = await this.#connection.unary(
+        ProduceService.method.getRoutes,
+        { topic: this.#topic },
+        options,
+      );
+      this.#level = Math.max(this.#level ?? 0, message.level);
+    } catch (error) {
+      if (this.#level === undefined) throw error;
+    }
+    return this.#level;
+  }
+
+  #settle(pending: Pending, fault: MalachiError | undefined, unknown: boolean): void {
+    const error = fault?.withOutcome(unknown);
+    this.#bufferedBytes -= pending.bytes;
+    this.#leaveEpoch(pending);
+    try {
+      if (pending.onResult) pending.onResult(error);
+      else this.#unreported ??= error;
+    } catch (thrown) {
+      // As in any other callback it is an uncaught exception, but the lane continues.
+      queueMicrotask(() => {
+        throw thrown;
+      });
+    }
+  }
+
+  #leaveEpoch({ epoch }: Pending): void {
+    if (--epoch.pending === 0) epoch.onDrained?.();
+  }
+}
+
+/** A record counts as stored only if the response says so. */
+function errorsByRecord({ results }: ProduceResponse, count: number): (MalachiError | undefined)[] {
+  const errors: (MalachiError | undefined)[] = [];
+  const covered = new Set<number>();
+  for (const result of results) {
+    if (!result.error && result.recordCount === count) return [];
+    for (const { error, recordIndexes } of [result, ...result.parts]) {
+      const converted = error && fromProduceError(error);
+      // With a producer, the one result covers the whole request and lists no indexes.
+      for (const i of recordIndexes.length > 0 ? recordIndexes : Array<undefined>(result.recordCount).keys()) {
+        errors[i] = converted;
+        covered.add(i);
+      }
+    }
+  }
+  if (covered.size === count) return errors;
+  throw new MalachiError(Code.Internal, "the response does not cover every record", { outcomeUnknown: true });
+}

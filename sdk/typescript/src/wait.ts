@@ -1,0 +1,56 @@
+import { canceled } from "./errors.js";
+
+/** The option that every waiting operation takes. */
+export interface Abortable {
+  signal?: AbortSignal | undefined;
+}
+
+export function throwIfAborted(signal: AbortSignal | undefined): void {
+  if (signal?.aborted) throw canceled(signal);
+}
+
+/** Waits for a promise, or throws when the signal is aborted. The promise's work continues. */
+export function abortable<T>(promise: Promise<T>, signal: AbortSignal | undefined, outcomeUnknown = false): Promise<T> {
+  if (!signal) return promise;
+  return new Promise((resolve, reject) => {
+    const unlisten = onAbort(signal, () => reject(canceled(signal, outcomeUnknown)));
+    promise.finally(unlisten).then(resolve, reject);
+  });
+}
+
+/** Calls `listener` when the signal is aborted, or now if it already is. Returns the way to undo that. */
+export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
+  if (signal?.aborted) listener();
+  signal?.addEventListener("abort", listener, { once: true });
+  return () => signal?.removeEventListener("abort", listener);
+}
+
+/** Resolves after `ms`, or as soon as the signal is aborted. */
+export async function sleep(ms: number, signal: AbortSignal | undefined): Promise<void> {
+  let timer: ReturnType<typeof setTimeout> | undefined;
+  let unlisten = (): void => undefined;
+  await new Promise<void>((resolve) => {
+    timer = setTimeout(resolve, ms);
+    unlisten = onAbort(signal, resolve);
+  });
+  clearTimeout(timer);
+  unlisten();
+}
+
+/** The delay after a number of failed attempts: 20 ms doubling to 2 s, with jitter. */
+export function backoffMs(failures: number): number {
+  return Math.min(10 * 2 ** failures, 2000) * (0.5 + Math.random() / 2);
+}
+
+/**
+ * Returns a millisecond clock for leases. It never goes back, and unlike `performance.now` it
+ * counts the time during which the machine was suspended.
+ */
+export function leaseClock(): () => number {
+  let offset = -Infinity;
+  return () => {
+    const monotonic = performance.now();
+    offset = Math.max(offset, Date.now() - monotonic);
+    return monotonic + offset;
+  };
+}

@@ -1,0 +1,39 @@
+import { create, type DescMessage, fromBinary, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
+import { type ErrorDetail, ErrorDetailSchema } from "../src/gen/malachi/v1/common_pb.js";
+import { type ProduceRequest, ProduceRequestSchema } from "../src/gen/malachi/v1/produce_pb.js";
+
+/** A request, as a `fetch` that replaces the network sees it. */
+export interface Call {
+  host: string;
+  method: string;
+  headers: Headers;
+  produce(): ProduceRequest;
+}
+
+/** Returns a `fetch` that records its calls and responds with `handle`. */
+export function fakeFetch(handle: (call: Call) => Response | Promise<Response>): typeof fetch & { calls: Call[] } {
+  const calls: Call[] = [];
+  const fake = async (url: unknown, init?: RequestInit): Promise<Response> => {
+    const { host, pathname } = new URL(url as string);
+    const call = {
+      host,
+      method: pathname.split("/").at(-1) ?? "",
+      headers: new Headers(init?.headers),
+      produce: () => fromBinary(ProduceRequestSchema, init?.body as Uint8Array),
+    };
+    calls.push(call);
+    return handle(call);
+  };
+  return Object.assign(fake, { calls });
+}
+
+export function reply<T extends DescMessage>(schema: T, message: MessageInitShape<T>, cluster = "ours"): Response {
+  const headers = { "Content-Type": "application/proto", "Malachi-Cluster": cluster };
+  return new Response(toBinary(schema, create(schema, message)), { headers });
+}
+
+export function refuse(code: string, detail?: ErrorDetail): Response {
+  const value = detail && Buffer.from(toBinary(ErrorDetailSchema, detail)).toString("base64");
+  const details = detail ? [{ type: ErrorDetailSchema.typeName, value }] : [];
+  return Response.json({ code, message: "refused", details }, { status: 500 });
+}
