@@ -1,0 +1,27 @@
+"""Client for Malachi, a replicated log service. Request and response types are in `malachi.v1`."""
+
+from connectrpc.code import Code
+
+from ._client import Client
+from ._consumer import Consumer, Page, Start
+from ._credential import Credential
+from ._errors import MalachiError
+from ._group import GroupConsumer
+from ._producer import Producer
+from ._records import Record
+from .v1.common_pb import Gap, Reason
+
+__all__ = [
+    "Client",
+    "Code",
+    "Consumer",
+    "Credential",
+    "Gap",
+    "GroupConsumer",
+    "MalachiError",
+    "Page",
+    "Producer",
+    "Reason",
+    "Record",
+    "Start",
+]

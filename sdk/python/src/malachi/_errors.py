@@ -1,0 +1,132 @@
+"""The error type, and the rules that say which errors are retried."""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Mapping
+
+from connectrpc.code import Code
+from connectrpc.errors import ConnectError
+
+from .v1.common_pb import ErrorDetail, Reason
+from .v1.produce_pb import ProduceError
+
+_KNOWN_REASONS = frozenset(Reason)
+_TEMPORARY_REASONS = {
+    Reason.UNAVAILABLE,
+    Reason.NO_QUORUM,
+    Reason.STALE_ROUTE,
+    Reason.OVERLOADED,
+    Reason.DISK_FULL,
+    Reason.STORAGE_FAILED,
+    Reason.SHUTTING_DOWN,
+    Reason.DEADLINE,
+    Reason.RANGE_BLOCKED,
+    Reason.WRONG_CLUSTER,
+}
+_TEMPORARY_CODES = {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.ABORTED}
+# These codes guarantee that the server did not apply the request.
+_REJECTION_CODES = {
+    Code.INVALID_ARGUMENT,
+    Code.NOT_FOUND,
+    Code.ALREADY_EXISTS,
+    Code.PERMISSION_DENIED,
+    Code.RESOURCE_EXHAUSTED,
+    Code.FAILED_PRECONDITION,
+    Code.OUT_OF_RANGE,
+    Code.UNIMPLEMENTED,
+    Code.UNAUTHENTICATED,
+}
+
+
+class MalachiError(Exception):
+    """The error of every operation of this package. Match it by `reason`, not by its message.
+
+    Attributes:
+        code: The Connect status code.
+        reason: The cause that the broker gave, or `UNSPECIFIED`.
+        metadata: Context from the broker, such as `request_id`.
+        retry_delay: The backoff in seconds that the broker recommends, or 0.
+        outcome_unknown: The write may have been applied despite the error.
+    """
+
+    def __init__(
+        self,
+        code: Code,
+        message: str,
+        *,
+        reason: Reason = Reason.UNSPECIFIED,
+        metadata: Mapping[str, str] | None = None,
+        retry_delay: float = 0,
+        outcome_unknown: bool = False,
+    ) -> None:
+        super().__init__(code, message)
+        self.code = code
+        self.message = message
+        self.reason = reason
+        self.metadata = dict(metadata or {})
+        self.retry_delay = retry_delay
+        self.outcome_unknown = outcome_unknown
+
+    def __str__(self) -> str:
+        return f"{self.reason or self.code.value}: {self.message}{'; outcome unknown' if self.outcome_unknown else ''}"
+
+    @property
+    def temporary(self) -> bool:
+        """Whether a retry may succeed. With `outcome_unknown`, it may apply a write twice."""
+        if self.reason == Reason.UNSPECIFIED:
+            return self.code in _TEMPORARY_CODES or self.retry_delay > 0
+        if self.reason in _KNOWN_REASONS:
+            return self.reason in _TEMPORARY_REASONS
+        return self.retry_delay > 0  # a reason of a later version
+
+    def with_outcome(self, *, unknown: bool) -> MalachiError:
+        """Return this error with another `outcome_unknown`."""
+        if unknown == self.outcome_unknown:
+            return self
+        other = copy.copy(self)
+        other.outcome_unknown = unknown
+        other.__cause__ = self.__cause__
+        return other
+
+
+def invalid(message: str) -> MalachiError:
+    return MalachiError(Code.INVALID_ARGUMENT, message, reason=Reason.INVALID_ARGUMENT)
+
+
+def check_range(name: str, value: float, low: float, high: float) -> None:
+    if not low <= value <= high:
+        raise invalid(f"{name} is {value}: use {low} to {high}")
+
+
+def canceled(*, outcome_unknown: bool = False) -> MalachiError:
+    return MalachiError(Code.CANCELED, "the operation was canceled", outcome_unknown=outcome_unknown)
+
+
+def from_transport(error: ConnectError, server: str) -> MalachiError:
+    for packed in error.details:
+        if detail := packed.value(ErrorDetail):
+            return _from_detail(error.code, error.message, detail)
+    cause = error.__cause__
+    if isinstance(cause, TypeError | ValueError | OverflowError):  # from encoding the request
+        return invalid(error.message)
+    # The HTTP library raises ConnectionError only if it could not connect.
+    unknown = error.code not in _REJECTION_CODES and not isinstance(cause, ConnectionError)
+    return MalachiError(error.code, f"{server}: {error.message}", outcome_unknown=unknown)
+
+
+def from_produce_error(error: ProduceError) -> MalachiError:
+    """Convert the error of some records in a successful response."""
+    code = next((code for code in Code if code.value == error.code), Code.UNKNOWN)
+    return _from_detail(code, error.message, error.detail or ErrorDetail())
+
+
+def _from_detail(code: Code, message: str, detail: ErrorDetail) -> MalachiError:
+    return MalachiError(
+        code,
+        message,
+        reason=detail.reason,
+        metadata=detail.metadata,
+        retry_delay=detail.retry_delay.to_seconds() if detail.retry_delay else 0,
+        outcome_unknown=detail.outcome_unknown,
+    )

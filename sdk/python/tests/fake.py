@@ -1,0 +1,71 @@
+"""An HTTP server that stands in for a broker, for responses that a real one gives only rarely."""
+
+import json
+from base64 import b64encode
+from collections.abc import Callable
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+from protobuf import Message
+
+from malachi.v1.common_pb import ErrorDetail
+
+
+@dataclass
+class Call:
+    method: str
+    authorization: str | None
+    cluster: str | None
+    body: bytes
+
+
+@dataclass
+class Refusal:
+    code: str
+    detail: ErrorDetail | None = None
+
+
+# None closes the connection without a response.
+Handler = Callable[[Call], Message[Any] | Refusal | None]
+
+
+class FakeBroker(ThreadingHTTPServer):
+    def __init__(self, handle: Handler) -> None:
+        super().__init__(("127.0.0.1", 0), _Request)
+        self.handle = handle
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.cluster = "ours"
+        self.calls: list[Call] = []
+
+    def stop(self) -> None:
+        self.shutdown()
+        self.server_close()
+
+
+Serve = Callable[[Handler], FakeBroker]
+
+
+class _Request(BaseHTTPRequestHandler):
+    server: FakeBroker
+
+    def do_POST(self) -> None:
+        body = self.rfile.read(int(self.headers["content-length"] or 0))
+        call = Call(self.path.split("/")[-1], self.headers["authorization"], self.headers["malachi-cluster"], body)
+        self.server.calls.append(call)
+        match self.server.handle(call):
+            case Refusal(code, detail):
+                value = b64encode(detail.to_binary()).decode() if detail else ""
+                details = [{"type": "malachi.v1.ErrorDetail", "value": value}] if detail else []
+                self.respond(500, "application/json", json.dumps({"code": code, "details": details}).encode())
+            case Message() as message:
+                self.respond(200, "application/proto", message.to_binary())
+
+    def respond(self, status: int, kind: str, body: bytes) -> None:
+        self.send_response(status)
+        self.send_header("content-type", kind)
+        self.send_header("content-length", str(len(body)))
+        if self.server.cluster:
+            self.send_header("malachi-cluster", self.server.cluster)
+        self.end_headers()
+        self.wfile.write(body)

@@ -1,0 +1,89 @@
+import itertools
+import json
+import socket
+from pathlib import Path
+from typing import Any
+
+import pytest
+from fake import Refusal, Serve
+from protobuf.wkt import Empty
+
+from malachi import Client, Code, Consumer, MalachiError, Reason
+from malachi.v1.admin_pb import CreateTopicRequest, ListTopicsRequest
+from malachi.v1.common_pb import ErrorDetail
+from malachi.v1.fetch_pb import GetCursorRequest, GetCursorResponse
+
+RULES = json.loads((Path(__file__).parents[2] / "testdata/retries.json").read_text())
+
+
+@pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["name"])
+def test_errors_follow_the_shared_retry_table(serve: Serve, rule: dict[str, Any]) -> None:
+    detail = ErrorDetail.from_json(json.dumps(rule["detail"])) if "detail" in rule else None
+    broker = serve(lambda _: Refusal(rule["code"], detail))
+    with Client(broker.url, retry_timeout=0.001) as client, pytest.raises(MalachiError) as raised:
+        client.admin.create_topic(CreateTopicRequest())
+    assert (raised.value.temporary, raised.value.outcome_unknown) == (rule["temporary"], rule["outcomeUnknown"])
+
+
+def test_after_a_lost_response_a_read_is_retried_and_a_write_is_not(serve: Serve) -> None:
+    replies = itertools.cycle([None, Empty()])
+    broker = serve(lambda call: Empty() if call.method == "WhoAmI" else next(replies))
+    with Client(broker.url) as client:
+        client.admin.list_topics(ListTopicsRequest())
+        with pytest.raises(MalachiError, match="outcome unknown"):
+            client.admin.create_topic(CreateTopicRequest())
+    assert [call.method for call in broker.calls] == ["ListTopics", "WhoAmI", "ListTopics", "CreateTopic"]
+
+
+def test_a_refused_connection_has_a_known_outcome() -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))  # reserved, but not listening
+        url = f"http://127.0.0.1:{closed.getsockname()[1]}"
+        with Client(url, retry_timeout=0.001) as client, pytest.raises(MalachiError) as raised:
+            client.admin.create_topic(CreateTopicRequest())
+    assert (raised.value.code, raised.value.outcome_unknown) == (Code.UNAVAILABLE, False)
+
+
+def test_a_credential_goes_only_to_addresses_of_the_same_cluster(serve: Serve) -> None:
+    other, website, ours = (serve(lambda _: Empty()) for _ in range(3))
+    other.cluster, website.cluster = "theirs", ""
+    first = serve(lambda _: GetCursorResponse(servers=[other.url, website.url, ours.url]))
+    with Client(first.url, credential="secret") as client:
+        client.fetch.get_cursor(GetCursorRequest())
+        first.handle = lambda _: None
+        client.admin.list_topics(ListTopicsRequest())
+    assert [call.authorization for call in other.calls + website.calls] == [None, None]
+    assert [(call.authorization, call.cluster) for call in ours.calls] == [(None, None), ("Bearer secret", "ours")]
+
+
+def test_a_credential_is_cached_until_it_expires(serve: Serve) -> None:
+    expired = Refusal("unauthenticated", ErrorDetail(reason=Reason.TOKEN_EXPIRED))
+    broker = serve(lambda call: expired if call.authorization == "Bearer 0" else Empty())
+    tokens = map(str, itertools.count())
+    with Client(broker.url, credential=lambda: next(tokens)) as client:
+        client.admin.create_topic(CreateTopicRequest())
+        client.admin.create_topic(CreateTopicRequest())
+    assert [call.authorization for call in broker.calls] == ["Bearer 0", "Bearer 1", "Bearer 1"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ({"servers": []}, "servers is empty"),
+        ({"servers": "broker:4040"}, "servers has 'broker:4040'"),
+        ({"servers": "http://a.test", "credential": "k"}, "would expose the credential"),
+        ({"servers": "http://127.0.0.1.a.test", "credential": "k"}, "would expose the credential"),
+        ({"servers": "https://a.test", "request_timeout": 0}, "request_timeout is 0"),
+    ],
+)
+def test_bad_options_are_refused(arguments: dict[str, Any], message: str) -> None:
+    with pytest.raises(MalachiError, match=message):
+        Client(**arguments)
+
+
+def test_bad_requests_are_not_retried(serve: Serve) -> None:
+    with Client(serve(lambda _: Empty()).url) as client:
+        with pytest.raises(MalachiError, match="INVALID_ARGUMENT"):
+            client.admin.create_topic(CreateTopicRequest(initial_ranges=1 << 40))
+        with pytest.raises(MalachiError, match="start is 'newest'"):
+            Consumer(client, "t", start="newest")  # type: ignore[arg-type]

@@ -1,0 +1,97 @@
+import functools
+import threading
+
+import pytest
+from fake import Call, FakeBroker, Handler, Serve
+
+from malachi import Client, MalachiError, Producer, Reason
+from malachi.v1.common_pb import ErrorDetail
+from malachi.v1.produce_pb import (
+    GetRoutesResponse,
+    ProduceError,
+    ProducePart,
+    ProduceRequest,
+    ProduceResponse,
+    ProduceResult,
+)
+
+
+def at_level(level: int, produce: Handler) -> Handler:
+    return lambda call: (
+        produce(call) if call.method == "Produce" else GetRoutesResponse(level=0 if call.method == "WhoAmI" else level)
+    )
+
+
+def acknowledge(call: Call) -> ProduceResponse:
+    return ProduceResponse(results=[ProduceResult(record_count=len(ProduceRequest.from_binary(call.body).records))])
+
+
+def sent(broker: FakeBroker) -> list[list[object]]:
+    requests = [ProduceRequest.from_binary(call.body) for call in broker.calls if call.method == "Produce"]
+    return [[r.value.form.value for r in request.records if r.value and r.value.form] for request in requests]
+
+
+def produce_together(broker: FakeBroker, values: str) -> list[Reason | None]:
+    """Send one request with a record for each letter, and return the reasons of their failures."""
+    results: dict[str, MalachiError | None] = {}
+    with Client(broker.url) as client, Producer(client, "t") as producer, producer._changed:  # holds back the lane
+        for value in values:
+            producer.enqueue(value, on_result=functools.partial(results.__setitem__, value))
+    return [error.reason if (error := results[value]) else None for value in values]
+
+
+def test_below_level_6_only_records_that_are_certainly_not_stored_are_resent(serve: Serve) -> None:
+    blocked = ProduceError(code="unavailable", detail=ErrorDetail(reason=Reason.RANGE_BLOCKED))
+    no_quorum = ProduceError(code="unavailable", detail=ErrorDetail(reason=Reason.NO_QUORUM, outcome_unknown=True))
+    errors = [None, blocked, no_quorum]
+    first = [ProduceResponse(results=[ProduceResult(record_indexes=[i], error=e) for i, e in enumerate(errors)])]
+    broker = serve(at_level(5, lambda call: first.pop() if first else acknowledge(call)))
+    assert produce_together(broker, "abc") == [None, None, Reason.NO_QUORUM]
+    assert sent(broker) == [[b"a", b"b", b"c"], [b"b"]]
+
+
+def test_parts_say_which_records_of_a_failed_request_are_stored(serve: Serve) -> None:
+    error = ProduceError(code="not_found", detail=ErrorDetail(reason=Reason.TOPIC_NOT_FOUND))
+    parts = [ProducePart(record_indexes=[1]), ProducePart(record_indexes=[0], error=error)]
+    response = ProduceResponse(results=[ProduceResult(record_count=2, error=error, parts=parts)])
+    assert produce_together(serve(at_level(6, lambda _: response)), "ab") == [Reason.TOPIC_NOT_FOUND, None]
+
+
+def test_flush_reports_a_failure_that_had_no_callback(serve: Serve) -> None:
+    with Client(serve(at_level(6, lambda _: ProduceResponse())).url) as client:
+        with Producer(client, "t") as producer:
+            producer.enqueue("a")
+            with pytest.raises(MalachiError, match="does not cover every record; outcome unknown"):
+                producer.flush()
+        with pytest.raises(MalachiError, match="closed"):
+            producer.send("b")
+
+
+def test_a_full_buffer_makes_callers_wait_until_they_cancel(serve: Serve) -> None:
+    gate = threading.Event()
+
+    class CancelsWhenWaiting(threading.Event):
+        checks = 0
+
+        def is_set(self) -> bool:
+            self.checks += 1
+            return self.checks > 1
+
+    broker = serve(at_level(6, lambda call: acknowledge(call) if gate.wait() else None))
+    with Client(broker.url) as client, Producer(client, "t", max_buffered_bytes=1) as producer:
+        producer.enqueue("a")
+        try:
+            with pytest.raises(MalachiError, match=r"canceled$"):
+                producer.enqueue("b", cancel=CancelsWhenWaiting())
+        finally:
+            gate.set()
+        producer.enqueue("c")
+    assert sent(broker) == [[b"a"], [b"c"]]
+
+
+def test_records_are_checked_against_the_limits(serve: Serve) -> None:
+    with Client(serve(at_level(6, acknowledge)).url) as client, Producer(client, "t") as producer:
+        with pytest.raises(MalachiError, match="size is 1048577: the limit is 1048576"):
+            producer.send(bytes(1 << 20), key="k")
+        with pytest.raises(MalachiError, match="value is of type dict"):
+            producer.send({})  # type: ignore[arg-type]
