@@ -19,7 +19,7 @@ RACE ?=
 
 .PHONY: help
 help: ## list the targets
-	@grep -E '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):[^#]*## /\1\t/' | expand -t 18
+	@grep -hE '^[a-z0-9-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/^([a-z0-9-]+):[^#]*## /\1\t/' | expand -t 18
 
 .PHONY: build
 build: ## build bin/malachi
@@ -176,13 +176,15 @@ e2e: build ## run the tests with broker processes
 	go test -count=1 -timeout 15m ./e2e/...
 
 .PHONY: quickstarts
-quickstarts: .tools/grpcurl ## run the quick starts of docs/clients.md (python3, node, npm, chromium)
-	PATH=$(CURDIR)/.tools:$$PATH QUICKSTARTS=1 go test -count=1 ./e2e/clients
+quickstarts: .tools/grpcurl sdk-packages ## run examples/ and the quick starts of docs/clients.md (python3, node, npm, chromium)
+	PATH=$(CURDIR)/.tools:$$PATH SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 ./e2e/clients
 
 .tools/grpcurl: Makefile
 	@mkdir -p .tools
 	GOBIN=$(CURDIR)/.tools go install github.com/fullstorydev/grpcurl/cmd/grpcurl@$(GRPCURL_VERSION)
 	@touch $@
+
+include sdk/sdk.mk
 
 .PHONY: modules
 modules: ## vet and test the modules that are not part of the root one
@@ -192,7 +194,7 @@ modules: ## vet and test the modules that are not part of the root one
 
 TARGETS ?= linux/amd64,linux/arm64,darwin/amd64,darwin/arm64
 .PHONY: release
-release: ## archives, packages, images, chart and checksums in dist/; refuses licences and known vulnerabilities (TARGETS=linux/amd64 for fewer; MAINTAINER='Name <email>')
+release: ## archives, packages, images, chart, SDKs and checksums in dist/; refuses licences and known vulnerabilities (TARGETS=linux/amd64 for fewer; MAINTAINER='Name <email>')
 	cd tools && go run ./release -targets $(TARGETS) -out ../dist
 
 PEERS ?= nats-always;nats-default;ceiling-direct;malachi

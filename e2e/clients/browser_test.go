@@ -22,10 +22,9 @@ const page = `<body><script>
 new MutationObserver(() => fetch("/seen", { method: "POST", body: document.body.textContent })).observe(document.body, { childList: true });
 </script><script type="module" src="page.js"></script></body>`
 
-func TestBrowserStreamsCrossOrigin(t *testing.T) {
-	if os.Getenv("QUICKSTARTS") == "" {
-		t.Skip("make quickstarts runs it")
-	}
+func TestBrowserTailsCrossOrigin(t *testing.T) {
+	requirePackages(t)
+	t.Parallel()
 	chromium, err := exec.LookPath("chromium")
 	if err != nil {
 		t.Skip("BROWSER NOT TESTED: chromium is not on the PATH")
@@ -73,7 +72,7 @@ func TestBrowserStreamsCrossOrigin(t *testing.T) {
 	}
 	defer func() { stop(); _ = browser.Wait() }()
 	for _, value := range []string{"first", "second", "restarted"} {
-		// The second is written when the page shows the first: the stream is open.
+		// The second is written when the page shows the first: the consumer is waiting.
 		if value == "restarted" {
 			if err := broker.Restart(); err != nil {
 				t.Fatal(err)
@@ -95,7 +94,7 @@ func TestBrowserStreamsCrossOrigin(t *testing.T) {
 // bundle builds the page's program with the commands of docs/clients.md.
 func bundle(ctx context.Context, t *testing.T, dir, address string) {
 	t.Helper()
-	script := quickStart(t, dir, "Web page", strings.TrimPrefix(address, "http://"))
+	script := quickStart(t, dir, clientsPage, "Web page", address)
 	cmd := exec.CommandContext(ctx, "sh", "-c", script)
 	cmd.Dir = dir
 	if out, err := cmd.CombinedOutput(); err != nil {

@@ -1,4 +1,4 @@
-// Package clients runs the quick starts in docs/clients.md verbatim.
+// Package clients runs the quick starts in docs/clients.md verbatim, and the programs in examples/.
 package clients
 
 import (
@@ -12,58 +12,107 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 )
 
-const root = "../.."
+const (
+	root        = "../.."
+	clientsPage = root + "/docs/clients.md"
+	// orders is what each example prints.
+	orders = "order-1 created\norder-1 paid\norder-1 shipped\n"
+)
 
-// TestQuickStarts needs python3, node, npm and grpcurl. `make quickstarts` fetches missing tools.
-func TestQuickStarts(t *testing.T) {
-	if os.Getenv("QUICKSTARTS") == "" {
+// requirePackages returns the directory with the built SDK packages.
+func requirePackages(t *testing.T) string {
+	t.Helper()
+	if testing.Short() || os.Getenv("SDK_PACKAGES") == "" {
 		t.Skip("make quickstarts runs it")
 	}
-	address := strings.TrimPrefix(clienttest.Start(t).URL(), "http://")
-	for language, want := range map[string]string{
-		"Python": "u1 12.5", "TypeScript": "u1 paid", "grpcurl": `"text": "hello"`,
+	return os.Getenv("SDK_PACKAGES")
+}
+
+// TestQuickStarts needs python3, node, npm, curl and grpcurl. Programs run twice, as users do.
+func TestQuickStarts(t *testing.T) {
+	requirePackages(t)
+	t.Parallel()
+	server := clienttest.Start(t).URL()
+	for _, c := range []struct{ section, want, again, example string }{
+		{"TypeScript", "u1 paid", "npx tsx orders.ts", `cp "$ROOT/examples/typescript/orders.ts" . && npx tsx orders.ts`},
+		{"Python", "b'u1' b'paid'", ".venv/bin/python orders.py", `.venv/bin/python "$ROOT/examples/python/orders.py"`},
+		{section: "curl", want: `"hello"`},
+		{section: "grpcurl", want: `"text": "hello"`},
 	} {
-		t.Run(language, func(t *testing.T) {
+		t.Run(c.section, func(t *testing.T) {
 			t.Parallel()
 			dir := t.TempDir()
-			secondRun := map[string]string{"Python": "python3 orders.py", "TypeScript": "npx tsx orders.ts"}[language]
-			cmd := exec.CommandContext(t.Context(), "sh", "-c", quickStart(t, dir, language, address)+secondRun)
-			cmd.Dir = dir
-			if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), want) {
-				t.Errorf("%v:\n%s", err, out)
+			run(t, dir, server, quickStart(t, dir, clientsPage, c.section, server)+c.again, c.want)
+			if c.example != "" {
+				runExample(t, dir, server, c.example)
 			}
 		})
 	}
+	t.Run("Go", func(t *testing.T) {
+		t.Parallel()
+		runExample(t, root, server, "go run ./examples/go")
+	})
+	t.Run("generated code", func(t *testing.T) {
+		t.Parallel()
+		dir := t.TempDir()
+		if err := os.CopyFS(filepath.Join(dir, "gen"), os.DirFS(root+"/gen/ts")); err != nil {
+			t.Fatal(err)
+		}
+		script := quickStart(t, dir, "testdata/generated.md", "TypeScript", server) +
+			`"$ROOT/sdk/typescript/node_modules/.bin/tsc" --noEmit --strict --module nodenext gen/malachi/v1/*.ts`
+		// The quick start uses the same topic name.
+		run(t, dir, server, "sed -i.orig 's/\"typescript\"/\"generated\"/' orders.ts\n"+script, "u1 paid")
+	})
 }
 
-// quickStart writes the programs in a section of docs/clients.md to a directory and returns the
-// section's commands.
-func quickStart(t *testing.T, dir, section, address string) string {
+// runExample checks that a second run gets only its own records: the first has committed.
+func runExample(t *testing.T, dir, server, command string) {
 	t.Helper()
-	page, err := os.ReadFile(filepath.Join(root, "docs/clients.md"))
+	for range 2 {
+		if out := run(t, dir, server, command, orders); strings.Count(out, "order-1") != 3 {
+			t.Errorf("%s printed:\n%s", command, out)
+		}
+	}
+}
+
+func run(t *testing.T, dir, server, script, want string) string {
+	t.Helper()
+	checkout, err := filepath.Abs(root)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := os.CopyFS(filepath.Join(dir, "gen"), os.DirFS(filepath.Join(root, "gen/ts"))); err != nil {
+	cmd := exec.CommandContext(t.Context(), "sh", "-c", script)
+	cmd.Dir, cmd.Env = dir, append(os.Environ(), "ROOT="+checkout, "MALACHI_SERVER="+server)
+	out, err := cmd.CombinedOutput()
+	if err != nil || !strings.Contains(string(out), want) {
+		t.Fatalf("%s\n%v:\n%s", script, err, out)
+	}
+	return string(out)
+}
+
+// quickStart writes the program in a section of a page to a directory, and returns the section's
+// commands.
+func quickStart(t *testing.T, dir, page, section, server string) string {
+	t.Helper()
+	source, err := os.ReadFile(page)
+	if err != nil {
 		t.Fatal(err)
 	}
-	_, text, found := strings.Cut(strings.ReplaceAll(string(page), "127.0.0.1:4040", address), "\n## "+section+"\n")
+	local := strings.NewReplacer(
+		"127.0.0.1:4040", strings.TrimPrefix(server, "http://"), "/path/to/the/clone/bin/sdk", requirePackages(t))
+	_, text, found := strings.Cut(local.Replace(string(source)), "\n## "+section+"\n")
 	if !found {
-		t.Fatalf("docs/clients.md has no section %s", section)
+		t.Fatalf("%s has no section %s", page, section)
 	}
 	text, _, _ = strings.Cut(text, "\n## ")
 	script := "set -e\n"
 	program := map[string]string{"Python": "orders.py", "TypeScript": "orders.ts", "Web page": "page.ts"}[section]
 	for _, block := range regexp.MustCompile("(?s)```(\\w+)\n(.*?)```").FindAllStringSubmatch(text, -1) {
-		switch block[1] {
-		case "sh":
+		if block[1] == "sh" {
 			script += block[2]
-		default:
+		} else {
 			write(t, filepath.Join(dir, program), block[2])
 		}
-	}
-	if section == "Python" {
-		script += "python3 orders.py\n"
 	}
 	return script
 }

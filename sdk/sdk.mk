@@ -1,0 +1,57 @@
+# The TypeScript and Python SDKs. These targets need Node.js 20 and Python 3.11.
+TS := sdk/typescript
+TS_BIN := $(CURDIR)/$(TS)/node_modules/.bin
+PY_BIN := $(CURDIR)/.tools/sdk-python/bin
+PY_SOURCES := sdk/python examples/python
+RUFF := $(PY_BIN)/ruff --config=sdk/python/pyproject.toml
+SDK_OUT ?= bin/sdk
+SDK_VERSION ?= 0.0.0
+
+$(TS)/node_modules: $(TS)/package-lock.json
+	cd $(TS) && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error
+	@touch $@
+
+.tools/sdk-python: sdk/python/requirements-dev.txt
+	python3 -m venv $@ && $@/bin/pip install -q --no-compile -r $< || { rm -rf $@; exit 1; }
+	@touch $@
+
+.PHONY: sdk
+sdk: ## lint, test and package the SDKs, then run the conformance suite and the quick starts (chromium, nginx)
+	$(MAKE) -j2 --output-sync sdk-lint sdk-test sdk-packages
+	$(MAKE) -j2 --output-sync -o sdk-packages conformance quickstarts
+
+.PHONY: sdk-compile
+sdk-compile: $(TS)/node_modules
+	cd $(TS) && npm run -s build
+
+.PHONY: sdk-packages
+sdk-packages: sdk-compile .tools/sdk-python ## build the npm package and the wheel into bin/sdk
+	PATH="$(PY_BIN):$$PATH" sdk/package.sh '$(SDK_VERSION)' '$(SDK_OUT)'
+
+.PHONY: sdk-fmt
+sdk-fmt: $(TS)/node_modules .tools/sdk-python ## format the SDKs and their examples
+	cd $(TS) && npm run -s format -- --write --log-level warn
+	$(RUFF) check -q --no-cache --fix-only $(PY_SOURCES)
+	$(RUFF) format -q --no-cache $(PY_SOURCES)
+
+.PHONY: sdk-lint
+sdk-lint: sdk-compile .tools/sdk-python ## lint and type-check the SDKs, their tests, adapters and examples
+	cd $(TS) && npm run -s format -- --check --log-level warn && $(TS_BIN)/tsc
+	$(TS_BIN)/eslint -c $(TS)/eslint.config.js $(TS) examples/typescript
+	$(RUFF) check --no-cache $(PY_SOURCES)
+	$(RUFF) format --no-cache --check $(PY_SOURCES)
+	$(PY_BIN)/mypy --config-file sdk/python/pyproject.toml --cache-dir .cache/mypy $(PY_SOURCES)
+
+.PHONY: sdk-test
+sdk-test: sdk-compile .tools/sdk-python ## run the SDKs' unit tests and simulations
+	cd $(TS) && npm test -s
+	cd sdk/python && $(PY_BIN)/pytest -q
+
+.PHONY: conformance
+conformance: sdk-packages ## run all three SDKs against real brokers (chromium, nginx): NAME=Conformance/kill picks some
+	SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 -timeout 15m -run 'Test$(NAME)' ./e2e/conformance
+
+.PHONY: benchsdk
+benchsdk: sdk-packages ## compare the throughput of the three SDKs on one broker (RUNS=5)
+	SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 -timeout 30m -v -run TestThroughput ./e2e/conformance \
+	  -args -runs=$(or $(RUNS),5)
