@@ -2,6 +2,9 @@ module github.com/malachilog/malachi
 
 go 1.27.0
 
+// npm packages contain Go files.
+ignore ./sdk
+
 require (
 	connectrpc.com/connect/v2 v2.0.2
 	connectrpc.com/cors v0.1.0

@@ -113,7 +113,7 @@ func errorsAreTyped(t *trial) {
 	t.start("create", job{}).mustFail(protocol.Error{Reason: v1.Reason_TOPIC_EXISTS})
 }
 
-// latestSkipsOnlyOldRecords writes while the first page is lost. A retry from latest would miss that.
+// latestSkipsOnlyOldRecords loses the first page. A retry from latest would skip its records.
 func latestSkipsOnlyOldRecords(t *trial) {
 	t.createTopic(1)
 	t.write(numbered(100, 3))
