@@ -51,13 +51,13 @@ type unsentError struct{ cause }
 // credentialError means that there is no credential to send. The broker is not at fault.
 type credentialError struct{ cause }
 
-// describe converts e. Only ErrUnavailable and timeouts are temporary.
+// describe converts e. Only ErrUnavailable and the end of the attempt are temporary.
 func (e credentialError) describe(op string) *Error {
 	out := &Error{
 		Op: op, Code: connect.CodeUnauthenticated, Reason: malachiv1.Reason_UNAUTHENTICATED, Message: e.Error(),
 		cause: e,
 	}
-	if errors.Is(e, ErrUnavailable) || errors.Is(e, context.DeadlineExceeded) {
+	if errors.Is(e, ErrUnavailable) || errors.Is(e, context.DeadlineExceeded) || errors.Is(e, context.Canceled) {
 		out.Code, out.Reason = connect.CodeUnavailable, malachiv1.Reason_UNAVAILABLE
 	}
 	return out
@@ -88,10 +88,7 @@ func (a *authorizer) Do(req *http.Request) (*http.Response, error) {
 	if ctx.Value(anonymousCall{}) != nil {
 		return a.send(req)
 	}
-	secret, err := a.credential(ctx)
-	if err == nil {
-		secret, err = cleanCredential(secret)
-	}
+	secret, err := a.getCredential(ctx)
 	if err != nil {
 		return nil, failCall(credentialError{cause{fmt.Errorf("get the credential: %w", err)}})
 	}
@@ -103,6 +100,21 @@ func (a *authorizer) Do(req *http.Request) (*http.Response, error) {
 	}
 	req.Header.Set("Authorization", "Bearer "+secret)
 	return a.send(req)
+}
+
+// getCredential allows the function half of the attempt's time. If the attempt itself timed out,
+// that would count against the broker.
+func (a *authorizer) getCredential(ctx context.Context) (string, error) {
+	if deadline, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
+		defer cancel()
+	}
+	secret, err := a.credential(ctx)
+	if err != nil {
+		return "", err
+	}
+	return cleanCredential(secret)
 }
 
 // send makes a request and records whether the pinned cluster responded.

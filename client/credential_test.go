@@ -17,6 +17,7 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"connectrpc.com/connect/v2"
@@ -225,7 +226,11 @@ func TestCredentialGoesOnlyToConfirmedAddresses(t *testing.T) {
 		named := newKeyedClient(t, Config{Servers: []string{other.URL}, Cluster: "one"})
 		for i, s := range []*server{c.brokers.findHealthy(other.URL), named.brokers.all[0]} {
 			_, err := s.produce.GetRoutes(t.Context(), &malachiv1.GetRoutesRequest{Topic: "t"})
-			if e := AsError("call", err); (e == nil) != (want == 1) || e != nil && (e.OutcomeUnknown || !e.Temporary()) {
+			if e := AsError(
+				"call",
+				err,
+			); (e == nil) != (want == 1) ||
+				e != nil && (e.OutcomeUnknown || !e.Temporary()) {
 				t.Errorf("cluster %q: %v", cluster, e)
 			}
 			if got := other.received(); !slices.Equal(got, slices.Repeat([]string{testKey}, want*(i+1))) {
@@ -294,6 +299,24 @@ func TestCredentialErrorsDoNotCountAgainstTheBroker(t *testing.T) {
 	if !errors.Is(err, denied) || !errors.Is(err, ErrUnauthenticated) || errors.Is(err, ErrOutcomeUnknown) {
 		t.Errorf("got %v", err)
 	}
+}
+
+func TestSlowCredentialFunctionEndsBeforeTheAttempt(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newKeyedClient(
+			t,
+			Config{Servers: []string{"127.0.0.1:1"}, Credential: func(ctx context.Context) (string, error) {
+				<-ctx.Done()
+				return "", ctx.Err()
+			}},
+		)
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		_, err := c.Admin().CreateTopic(ctx, &malachiv1.CreateTopicRequest{})
+		if e := AsError("create topic", err); ctx.Err() != nil || !e.Temporary() || e.OutcomeUnknown || e.local {
+			t.Errorf("got %v", e)
+		}
+	})
 }
 
 func TestReadKeyFile(t *testing.T) {

@@ -128,6 +128,13 @@ func testDeviceLogin(s *site) {
 	s.run(0, "whoami", "ops")
 	s.editLogin("expires")
 	s.run(6, "whoami", "cannot reach the issuer")
+	_, unreachable := s.editLogin()
+	endpoint := unreachable["token_url"]
+	unreachable["token_url"] = "http://" + testport.Reserve(s.T, 1)[0]
+	s.writeLogin(path, unreachable)
+	s.run(6, "whoami", "cannot reach the issuer")
+	unreachable["token_url"] = endpoint
+	s.writeLogin(path, unreachable)
 	s.control("up")
 	s.run(0, "whoami", "ops")
 

@@ -49,7 +49,8 @@ func TestOneGrantCoversOneJob(t *testing.T) {
 		return connectAs(t, s, client.Config{Credential: client.StaticCredential(s.CreateUser(t, name, grants))})
 	}
 	issue := func(c *client.Client, lifetime time.Duration) string {
-		resp, err := c.Access().CreateToken(ctx, &v1.CreateTokenRequest{AllGrants: true, Lifetime: durationpb.New(lifetime)})
+		resp, err := c.Access().
+			CreateToken(ctx, &v1.CreateTokenRequest{AllGrants: true, Lifetime: durationpb.New(lifetime)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -103,12 +104,14 @@ func TestOneGrantCoversOneJob(t *testing.T) {
 		t.Error(err)
 	}
 	status, err := admin.Access().GetAccessStatus(ctx, &v1.GetAccessStatusRequest{})
-	if err != nil || slices.ContainsFunc(status.GetDenials(), func(d *v1.Denial) bool { return d.GetMissing() != nil }) {
+	if err != nil ||
+		slices.ContainsFunc(status.GetDenials(), func(d *v1.Denial) bool { return d.GetMissing() != nil }) {
 		t.Errorf("a client made a call outside its grant: %v, %v", status.GetDenials(), err)
 	}
 
 	err = withTokens(writer).Produce(ctx, "t", client.Record{})
-	if !errors.Is(err, client.ErrPermissionDenied) || !strings.Contains(err.Error(), "Go producer or the CLI an API key") {
+	if !errors.Is(err, client.ErrPermissionDenied) ||
+		!strings.Contains(err.Error(), "Go producer or the CLI an API key") {
 		t.Errorf("produce with a token: %v", err)
 	}
 	err = reader.Produce(ctx, "t", client.Record{})

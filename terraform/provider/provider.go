@@ -54,7 +54,8 @@ func (malachi) Schema(_ context.Context, _ provider.SchemaRequest, resp *provide
 			"tls_ca": schema.StringAttribute{Optional: true, Description: "PEM file with the CAs to trust. " +
 				"Defaults to `MALACHI_TLS_CA`, or the system's CAs."},
 			"key": schema.StringAttribute{
-				Optional: true, Sensitive: true,
+				Optional:  true,
+				Sensitive: true,
 				Description: "API key or token. Defaults to `MALACHI_KEY`. It is not stored in the state, but a saved " +
 					"plan contains the configuration and variables, so prefer `key_file`.",
 			},

@@ -59,8 +59,10 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 			"key. A pattern is a name, a prefix followed by `*`, or `*`. The state holds no secret.",
 		Attributes: map[string]schema.Attribute{
 			"name": schema.StringAttribute{
-				Required:      true,
-				Validators:    []validator.String{rule(func(s string) error { return (&access.User{Name: s}).Validate() })},
+				Required: true,
+				Validators: []validator.String{
+					rule(func(s string) error { return (&access.User{Name: s}).Validate() }),
+				},
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()},
 				Description:   "User name. The grants of `anonymous` apply to callers without a credential.",
 			},
@@ -204,7 +206,10 @@ func (u *user) Read(ctx context.Context, req resource.ReadRequest, resp *resourc
 	case err != nil:
 		resp.Diagnostics.AddError(errorText(err), "")
 	case len(found.GetUsers()) != 1:
-		resp.Diagnostics.AddError(fmt.Sprintf("the broker returned %d users named %s", len(found.GetUsers()), m.Name), "")
+		resp.Diagnostics.AddError(
+			fmt.Sprintf("the broker returned %d users named %s", len(found.GetUsers()), m.Name),
+			"",
+		)
 	default:
 		u.cluster.markManaged("user", m.Name)
 		resp.Diagnostics.Append(resp.State.Set(ctx, m.refreshedFrom(found.GetUsers()[0]))...)

@@ -75,9 +75,13 @@ output "mode" {
 			Write: []string{"audit", "shop.*"}, Consume: []string{"shop.orders/billing"}, Manage: []string{"shop.*"},
 			Policy: []string{"week"}, Cluster: v1.ClusterRole_VIEW,
 		},
-		Keys: []*v1.ApiKey{{
-			Hash: hash.String(), Id: hash.ID(), ExpireTime: timestamppb.New(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)),
-		}},
+		Keys: []*v1.ApiKey{
+			{
+				Hash:       hash.String(),
+				Id:         hash.ID(),
+				ExpireTime: timestamppb.New(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)),
+			},
+		},
 		Limits: &v1.UserLimits{WriteBytesPerSecond: 20e6, OpenCalls: 50},
 	}
 	if !proto.Equal(got, want) {

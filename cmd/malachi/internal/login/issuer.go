@@ -81,7 +81,8 @@ func (l *Login) discoverEndpoints(ctx context.Context, issuer string) (string, e
 		err = provider.Claims(&more)
 	}
 	if err != nil {
-		return "", fmt.Errorf("read the configuration of the issuer %s: %.300s: %w", issuer, err, client.ErrUnavailable)
+		return "", fmt.Errorf("read the configuration of the issuer %s: %.300s: %w",
+			issuer, err.Error(), client.ErrUnavailable)
 	}
 	at := provider.Endpoint()
 	if at.DeviceAuthURL == "" {
@@ -168,7 +169,8 @@ func describeIssuerError(op string, err error, advice string) error {
 	case errors.Is(err, context.Canceled):
 		return fmt.Errorf("%s: %w", op, exit.ErrInterrupted)
 	case !ok && errors.As(err, new(*url.Error)):
-		return fmt.Errorf("%s: cannot reach the issuer: %w: %w", op, err, client.ErrUnavailable)
+		// A wrapped network error would be reported as one of the broker.
+		return fmt.Errorf("%s: cannot reach the issuer: %s: %w", op, err.Error(), client.ErrUnavailable)
 	case !ok:
 		return fmt.Errorf("%s: %w: %s", op, err, advice)
 	case refusal.Response.StatusCode >= 500, refusal.Response.StatusCode == http.StatusTooManyRequests:

@@ -16,9 +16,10 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
+	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/singleflight"
 	"golang.org/x/sys/unix"
 
 	"github.com/malachilog/malachi/client"
@@ -116,20 +117,35 @@ func (s Store) withLock(ctx context.Context, do func() error) (err error) {
 	}
 }
 
-// Credential returns a client.Config.Credential that refreshes l when it is due.
-func (s Store) Credential(l Login) func(context.Context) (string, error) {
-	var mu sync.Mutex // concurrent calls wait for one refresh
-	return func(ctx context.Context) (string, error) {
-		mu.Lock()
-		defer mu.Unlock()
-		if time.Now().Before(l.RefreshAt) {
+// Credential returns a client.Config.Credential that refreshes the login when it is due. Concurrent
+// calls share one refresh, which outlives them: a cancellation could lose the new refresh token
+// after the issuer has retired the old one.
+func (s Store) Credential(first Login) func(context.Context) (string, error) {
+	var (
+		current   atomic.Pointer[Login]
+		refreshes singleflight.Group
+	)
+	current.Store(&first)
+	return func(ctx context.Context) (_ string, err error) {
+		if l := current.Load(); time.Now().Before(l.RefreshAt) {
 			return l.Token, nil
 		}
-		err := s.withLock(ctx, func() error { return s.refreshLocked(ctx, &l) })
-		if left := time.Until(l.Expires); errors.Is(err, client.ErrUnavailable) && left > 0 {
-			l.RefreshAt, err = time.Now().Add(min(refreshRetryDelay, left)), nil
+		select {
+		case <-ctx.Done():
+			err = fmt.Errorf("refresh the login: the issuer does not respond: %w", client.ErrUnavailable)
+		case result := <-refreshes.DoChan("", func() (any, error) {
+			l, detached := *current.Load(), context.WithoutCancel(ctx)
+			err := s.withLock(detached, func() error { return s.refreshLocked(detached, &l) })
+			if errors.Is(err, client.ErrUnavailable) {
+				l.RefreshAt = time.Now().Add(min(refreshRetryDelay, time.Until(l.Expires)))
+			}
+			current.Store(&l)
+			return nil, err
+		}):
+			err = result.Err
 		}
-		if err != nil {
+		l := current.Load()
+		if err != nil && (!errors.Is(err, client.ErrUnavailable) || time.Now().After(l.Expires)) {
 			return "", err
 		}
 		return l.Token, nil
@@ -149,8 +165,7 @@ func (s Store) refreshLocked(ctx context.Context, l *Login) error {
 	if *l = *stored; time.Now().Before(l.RefreshAt) {
 		return nil
 	}
-	// A cancellation could lose the new refresh token after the issuer has retired the old one.
-	if err := l.refresh(context.WithoutCancel(ctx)); err != nil {
+	if err := l.refresh(ctx); err != nil {
 		return err
 	}
 	return s.write(l)

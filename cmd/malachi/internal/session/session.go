@@ -232,7 +232,11 @@ func (at target) open(cmd *cobra.Command, cfg client.Config) (*Session, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &Session{Server: strings.Join(cfg.Servers, ", "), HasKey: at.key.file+at.key.key != "", Tell: cmd.ErrOrStderr()}
+	s := &Session{
+		Server: strings.Join(cfg.Servers, ", "),
+		HasKey: at.key.file+at.key.key != "",
+		Tell:   cmd.ErrOrStderr(),
+	}
 	cfg.Servers = sortReachableFirst(cmd.Context(), cfg.Servers, cfg.TLS)
 	return s.connect(cfg)
 }

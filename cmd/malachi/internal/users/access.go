@@ -157,7 +157,10 @@ func writeDenials(row func(...any), title string, denials []*v1.Denial) {
 		row("To allow these calls:")
 	}
 	for _, name := range slices.Sorted(maps.Keys(missing)) {
-		row("  " + terminal.Quote(append([]string{"malachi", "user", "grant", name}, formatGrantFlags(missing[name])...)...))
+		row(
+			"  " + terminal.Quote(
+				append([]string{"malachi", "user", "grant", name}, formatGrantFlags(missing[name])...)...),
+		)
 	}
 	if missing[access.Anonymous] != nil {
 		row(fmt.Sprintf("Grants to %s apply to everyone without a key. Prefer giving these callers a user and a key.",

@@ -88,7 +88,12 @@ func newUserCreate(std terminal.Streams) *cobra.Command {
 			return nil, err
 		}
 		return session.AskAccess(ctx, s, "create user", api.PutUser, &v1.PutUserRequest{
-			User: &v1.User{Name: name, Grants: gate.GrantsToProto(grants), Oidc: f.claims}, ExpectVersion: new(uint64(0)),
+			User: &v1.User{
+				Name:   name,
+				Grants: gate.GrantsToProto(grants),
+				Oidc:   f.claims,
+			},
+			ExpectVersion: new(uint64(0)),
 		})
 	})
 }
@@ -158,7 +163,9 @@ func removeGrants(u *v1.User, grants access.Grants, claims []string) error {
 				u.GetName(), claim, u.GetOidc(), exit.ErrNothingHere)
 		}
 	}
-	u.Grants = gate.GrantsToProto(slices.DeleteFunc(held, func(g access.Grant) bool { return slices.Contains(grants, g) }))
+	u.Grants = gate.GrantsToProto(
+		slices.DeleteFunc(held, func(g access.Grant) bool { return slices.Contains(grants, g) }),
+	)
 	u.Oidc = slices.DeleteFunc(u.GetOidc(), func(claim string) bool { return slices.Contains(claims, claim) })
 	return nil
 }
