@@ -339,7 +339,10 @@ var settings = []string{
 	  "otlp_protocol": "grpc", "fold_segments": 2, "fold_after": "1s", "insecure": true}`,
 	`{"vnodes": 1024, "election_timeout": "1m", "replace_after": "9999d", "split_after": "9999d", "segment_max_bytes": "1TiB", "segment_max_age": "366d",
 	  "journal_file_bytes": "1GiB", "journal_max_bytes": "9999GiB", "disk_reserve": "99GiB", "bucket": "minio://host:9000/bucket?tls=false",
-	  "fold_segments": 2048, "fold_after": "9999d", "admin_keys": ["sha256:` + strings.Repeat("aB", 32) + `"],
+	  "fold_segments": 2048, "fold_after": "9999d", "admin_keys": ["sha256:` + strings.Repeat(
+		"aB",
+		32,
+	) + `"],
 	  "oidc_issuer": "https://login.invalid/a", "oidc_audience": "a", "oidc_client_id": "b", "oidc_scopes": ["openid"],
 	  "producer_expiry": "9999d", "delete_grace": "9999d", "drain_grace": "999m", "log_level": "error", "insecure": true}`,
 }
