@@ -27,7 +27,7 @@ func newFetchClient(s *clienttest.Server) malachiv1connect.FetchServiceClient {
 // consumeValues returns the values between two positions, sorted.
 func consumeValues(t testing.TB, c *client.Client, topic string, from, until client.Start) (values []string) {
 	t.Helper()
-	consumer, err := c.Consume(topic, client.ConsumeConfig{From: from, Until: until, ExitAtEnd: true})
+	consumer, err := c.Consume(topic, client.ConsumeConfig{From: from, Until: until, ExitAtEnd: true, FailOnGap: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -213,5 +213,45 @@ func BenchmarkLast100(b *testing.B) {
 	for topic, all := range took {
 		slices.Sort(all)
 		b.ReportMetric(all[len(all)/2].Seconds()*1000, topic+"-median-ms")
+	}
+}
+
+// Ranges whose records have all been trimmed must not appear as a gap after the start cursor.
+func TestReadLastStartsAfterTrimmedRecords(t *testing.T) {
+	t.Parallel()
+	s := clienttest.Start(t)
+	c := s.Client(t, "t")
+	resize := func(ranges int32) {
+		if _, err := c.Admin().
+			UpdateTopic(t.Context(), &v1.UpdateTopicRequest{Name: "t", Ranges: &ranges}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	resize(4)
+	old := make([]client.Record, 100)
+	for i := range old {
+		old[i].Key = fmt.Append(nil, i)
+	}
+	if err := c.Produce(t.Context(), "t", old...); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := c.Admin().TrimTopic(t.Context(), &v1.TrimTopicRequest{Topic: "t", All: true}); err != nil {
+		t.Fatal(err)
+	}
+	if err := c.Produce(t.Context(), "t", client.Record{Value: []byte("new")}); err != nil {
+		t.Fatal(err)
+	}
+	last, err := newFetchClient(s).ReadLast(t.Context(), &v1.ReadLastRequest{Topic: "t"})
+	if err != nil || len(last.GetRecords()) != 1 || last.GetHasOlder() {
+		t.Fatalf("%v: %v", last, err)
+	}
+	if got := consumeValues(t, c, "t", client.Cursor(last.GetStartCursor()), client.Latest()); len(got) != 1 {
+		t.Errorf("after the start cursor: %q", got)
+	}
+	older, err := newFetchClient(
+		s,
+	).ReadLast(t.Context(), &v1.ReadLastRequest{Topic: "t", Before: last.GetStartCursor()})
+	if err != nil || len(older.GetRecords()) != 0 || older.GetHasOlder() {
+		t.Errorf("before the start cursor: %v: %v", older, err)
 	}
 }

@@ -102,6 +102,9 @@ func (s *Service) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (*v1.Re
 		walk.moveTo(newest, newest.offset-storage.Offset(taken))
 		start, out.Gaps = walk.frontier(), walk.gaps
 	}
+	if len(page.records) > 0 { // the walk may have entered the parents of ranges that are trimmed
+		skipExpired(t, &start)
+	}
 	slices.Reverse(page.records)
 	out.Records = page.records
 	if out.StartCursor, err = start.Token(); err != nil {
