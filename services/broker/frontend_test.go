@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net"
 	"net/http"
+	"runtime"
 	"strings"
 	"testing"
 	"time"
@@ -95,6 +96,34 @@ func TestWaitingBrokerIsLiveButNotReady(t *testing.T) {
 		t.Errorf("the start ended with %v", err)
 	}
 	if err := c.Close(t.Context()); err != nil {
+		t.Error(err)
+	}
+}
+
+// With one processor, the goroutines that Run starts get no turn until it blocks.
+func TestRequestsWaitForTheCoordinator(t *testing.T) {
+	const anyPort = "127.0.0.1:0"
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	b, err := Open(ctx, Config{
+		Data: t.TempDir(), API: anyPort, Ops: anyPort, RPC: anyPort, Raft: anyPort, Gossip: anyPort,
+		Bootstrap: true, Vnodes: 1, ElectionTimeout: 200 * time.Millisecond, DiskReserve: 1 << 20,
+		JournalFileBytes: 16 << 20, JournalMaxBytes: 64 << 20,
+	}, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer runtime.GOMAXPROCS(runtime.GOMAXPROCS(1))
+	ended := make(chan error, 1)
+	go func() { ended <- b.Run(ctx) }()
+	<-b.frontend.running
+	select {
+	case <-b.coord.Running():
+	default:
+		t.Error("requests are served before the coordinator runs")
+	}
+	cancel()
+	if err := <-ended; err != nil {
 		t.Error(err)
 	}
 }
