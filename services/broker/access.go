@@ -88,6 +88,10 @@ func (b *Broker) startGate() {
 // wireAccess creates the AccessService. The control plane must have read the root group.
 func (b *Broker) wireAccess() {
 	b.usersLoaded.Store(true)
+	if len(b.cfg.AdminKeys) > 0 && b.cp.CachedState().Access.Mode() != access.Enforce {
+		b.log.Warn("admin_keys is set, but the cluster does not enforce access control, so anyone can read and " +
+			"delete all topics: see `malachi access status`, and then run `malachi access set enforce`")
+	}
 	b.users = users.New(users.Config{
 		Self: b.self, AdminKeys: b.cfg.AdminKeys, MutualTLS: b.net.usesMutualTLS(), OIDC: b.cfg.OIDC.settings(),
 	}, users.Deps{ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers})

@@ -69,6 +69,7 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 		RPC: n.advertisedAddress(n.rpc.Addr().String()), API: n.advertisedAddress(n.api.Addr().String()),
 		Raft: n.advertisedAddress(n.raft), Gossip: n.advertisedAddress(n.gossip),
 		Alone: b.cfg.Bootstrap, Expect: b.cfg.BootstrapExpect, List: b.cfg.Founders, Seeds: b.cfg.Join,
+		HasAdminKeys: len(b.cfg.AdminKeys) > 0,
 	}}
 	if n.usesMutualTLS() {
 		cfg.MutualTLS = &b.cfg.TLS

@@ -18,6 +18,8 @@ type Intent struct {
 	IgnoreUnreachable bool
 	// Manual is set if the intent comes from `cluster init` instead of the configuration.
 	Manual bool
+	// HasAdminKeys is set if a cluster that this broker bootstraps enforces access control.
+	HasAdminKeys bool
 }
 
 func (o Intent) wantsBootstrap() bool { return o.Alone || len(o.List) > 0 }
@@ -54,6 +56,8 @@ type Response struct {
 	Wants   bool
 	List    []string
 	Joining bool
+	// HasAdminKeys is that of the responder's Intent.
+	HasAdminKeys bool
 }
 
 // ResponseOf returns the response of a broker in state s.
@@ -62,7 +66,7 @@ func ResponseOf(asked string, s LocalState) Response {
 		Asked: asked, Reached: true, Broker: s.Broker, Address: s.Address, Cluster: s.Cluster, Joining: s.Joining,
 	}
 	if s.Cluster.IsZero() {
-		a.Wants = s.Intent.wantsBootstrap()
+		a.Wants, a.HasAdminKeys = s.Intent.wantsBootstrap(), s.Intent.HasAdminKeys
 		if !s.Intent.Alone {
 			a.List = s.Intent.List
 		}
@@ -210,6 +214,9 @@ func decideList(self LocalState, answers []Response) Decision {
 		}
 		a := answers[i]
 		switch other, twice := owner[a.Broker]; {
+		case a.HasAdminKeys && !self.Intent.HasAdminKeys && list[0] == self.Address:
+			return waitBecause("%s has admin_keys, but this broker has none, so the cluster would be open: "+
+				"set admin_keys on all founders", address)
 		case twice:
 			return waitBecause("%s and %s in founders are the same broker, %s: "+
 				"check for a cloned data directory or two names for one address", other, address, a.Broker)

@@ -57,6 +57,8 @@ type Config struct {
 	// Alone requests a single-broker bootstrap, once the seeds and the brokers listed in the bucket
 	// have reported no cluster.
 	Alone bool
+	// HasAdminKeys is set if a cluster that this broker bootstraps enforces access control.
+	HasAdminKeys bool
 	// Member is set if the data directory already belongs to a cluster. The bootstrap settings may
 	// then be outdated.
 	Member bool
@@ -247,7 +249,7 @@ func New(cfg Config, deps Deps) (*Service, error) {
 // localState returns a snapshot of this broker's membership and intent.
 func (s *Service) localState() LocalState {
 	s.mu.Lock()
-	joining, order := s.joining, Intent{List: s.list, Alone: s.cfg.Alone}
+	joining, order := s.joining, Intent{List: s.list, Alone: s.cfg.Alone, HasAdminKeys: s.cfg.HasAdminKeys}
 	if s.init != nil {
 		order.Alone, order.IgnoreUnreachable = true, s.init.ignoreUnreachable
 		order.Manual = true
@@ -504,13 +506,14 @@ func (s *Service) queryPeer(ctx context.Context, address string) Response {
 		return Response{Asked: address}
 	}
 	a := Response{
-		Asked:   address,
-		Reached: true,
-		Broker:  storage.BrokerID(res.GetBroker()),
-		Address: res.GetRpcAddress(),
-		Wants:   res.GetWantsFounding(),
-		List:    res.GetFoundingList(),
-		Joining: res.GetJoining(),
+		Asked:        address,
+		Reached:      true,
+		Broker:       storage.BrokerID(res.GetBroker()),
+		Address:      res.GetRpcAddress(),
+		Wants:        res.GetWantsFounding(),
+		List:         res.GetFoundingList(),
+		Joining:      res.GetJoining(),
+		HasAdminKeys: res.GetHasAdminKeys(),
 	}
 	var ok bool
 	if a.Cluster, ok = clusterOf(res.GetClusterId()); !ok || a.Broker == 0 || len(a.List) > maxList {

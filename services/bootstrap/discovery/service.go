@@ -38,6 +38,7 @@ func (s *Service) Hello(ctx context.Context, req *intrav1.HelloRequest) (*intrav
 		WantsFounding: a.Wants,
 		FoundingList:  a.List,
 		Joining:       a.Joining,
+		HasAdminKeys:  a.HasAdminKeys,
 		Level:         uint32(s.cfg.Level),
 	}
 	if !a.Cluster.IsZero() {

@@ -94,7 +94,9 @@ type HelloResponse struct {
 	DiskFreeBytes  uint64 `protobuf:"varint,10,opt,name=disk_free_bytes,json=diskFreeBytes,proto3" json:"disk_free_bytes,omitempty"`
 	DiskTotalBytes uint64 `protobuf:"varint,11,opt,name=disk_total_bytes,json=diskTotalBytes,proto3" json:"disk_total_bytes,omitempty"`
 	// The start token from JoinRequest, once the cluster has registered it.
-	Start         []byte `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
+	Start []byte `protobuf:"bytes,12,opt,name=start,proto3" json:"start,omitempty"`
+	// The broker has admin_keys, so it expects a new cluster to enforce access control.
+	HasAdminKeys  bool `protobuf:"varint,13,opt,name=has_admin_keys,json=hasAdminKeys,proto3" json:"has_admin_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -211,6 +213,13 @@ func (x *HelloResponse) GetStart() []byte {
 		return x.Start
 	}
 	return nil
+}
+
+func (x *HelloResponse) GetHasAdminKeys() bool {
+	if x != nil {
+		return x.HasAdminKeys
+	}
+	return false
 }
 
 type JoinRequest struct {
@@ -732,7 +741,7 @@ const file_malachi_internal_v1_cluster_proto_rawDesc = "" +
 	"\fHelloRequest\x12\x16\n" +
 	"\x06broker\x18\x01 \x01(\x06R\x06broker\x12\x1f\n" +
 	"\vrpc_address\x18\x02 \x01(\tR\n" +
-	"rpcAddress\"\x88\x03\n" +
+	"rpcAddress\"\xae\x03\n" +
 	"\rHelloResponse\x12\x16\n" +
 	"\x06broker\x18\x01 \x01(\x06R\x06broker\x12\x1d\n" +
 	"\n" +
@@ -748,7 +757,8 @@ const file_malachi_internal_v1_cluster_proto_rawDesc = "" +
 	"\x0fdisk_free_bytes\x18\n" +
 	" \x01(\x04R\rdiskFreeBytes\x12(\n" +
 	"\x10disk_total_bytes\x18\v \x01(\x04R\x0ediskTotalBytes\x12\x14\n" +
-	"\x05start\x18\f \x01(\fR\x05start\"\xc8\x03\n" +
+	"\x05start\x18\f \x01(\fR\x05start\x12$\n" +
+	"\x0ehas_admin_keys\x18\r \x01(\bR\fhasAdminKeys\"\xc8\x03\n" +
 	"\vJoinRequest\x12\x16\n" +
 	"\x06broker\x18\x01 \x01(\x06R\x06broker\x12\x1f\n" +
 	"\vrpc_address\x18\x02 \x01(\tR\n" +
