@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/base64"
 	"encoding/hex"
+	"encoding/json/jsontext"
 	"fmt"
 	"net/http"
 
@@ -124,12 +125,17 @@ func transcodeJSON(ctx context.Context, text []byte) ([]byte, error) {
 	if objects > storage.LimitOTLPObjects.Max {
 		return nil, storage.LimitOTLPObjects.Exceeded(0)
 	}
+	defer rpc.ReleaseScratch(ctx) // only the binary form is kept, which is smaller than the text
 	if !rpc.ReserveValues(ctx, 2*objects) || !rpc.ReserveBytes(ctx, len(text)) {
 		return nil, fmt.Errorf("no memory to decode the request: %w", storage.ErrOverloaded)
 	}
-	text = bytes.ToValidUTF8(bytes.TrimPrefix(text, []byte("\ufeff")), []byte("\ufffd"))
 	var req collogs.ExportLogsServiceRequest
-	if err := (protojson.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(text, &req); err != nil {
+	// Formatting replaces invalid UTF-8 and halves of surrogate pairs, which protojson refuses.
+	text, err := jsontext.AppendFormat(nil, bytes.TrimPrefix(text, []byte("\ufeff")), lenientJSON...)
+	if err == nil {
+		err = protojson.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(text, &req)
+	}
+	if err != nil {
 		return nil, invalid("the body is not OTLP/JSON: %.200s", err.Error())
 	}
 	for _, resource := range req.GetResourceLogs() {

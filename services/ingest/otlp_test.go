@@ -216,3 +216,17 @@ func TestOTLPPermanentErrorsStoreNothing(t *testing.T) {
 		t.Errorf("%d records are stored", len(got))
 	}
 }
+
+// JavaScript writes half a surrogate pair as an escape, for example after truncating an attribute.
+func TestOTLPJSONWithInvalidUnicodeIsStored(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	for _, text := range []string{`cut \ud83d`, "cut \xe9"} {
+		res := post(t, p.base+"/v1/logs", jsonType,
+			`{"resourceLogs":[{"scopeLogs":[{"logRecords":[{"body":{"stringValue":"`+text+`"}}]}]}]}`,
+			rpc.TopicHeader, "logs")
+		if got := p.readNew(t); len(got) != 1 || !strings.Contains(got[0], `"body":"cut `+"\ufffd"+`"`) {
+			t.Errorf("%q: %+v stored %q", text, res, got)
+		}
+	}
+}
