@@ -4,9 +4,11 @@ import (
 	"context"
 	"maps"
 	"net/http"
+	"net/http/httptrace"
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connecthttp"
@@ -103,6 +105,43 @@ func TestHTTPRoutesNeedTheirGrants(t *testing.T) {
 	for name, key := range keys {
 		if _, page := c.get(opsURL+"/", key); strings.Contains(page, "shop.a") != (name == "view" || name == "admin") {
 			t.Errorf("the status page for %s: %s", name, page)
+		}
+	}
+}
+
+// A sender such as `tail -f | curl -T -` can keep a request open for any time.
+func TestUploadThatOutlastsItsKeyStoresNothing(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 1)
+	c.addTopics("shop.a")
+	for path, text := range map[string]string{
+		"/v1/topics/shop.a/records": "{}", "/v1/logs": `{"resourceLogs":[{"scopeLogs":[{"logRecords":[{}]}]}]}`,
+	} {
+		key := c.addUser(&v1.User{Name: "u", Grants: principals["write"]})
+		// The broker asks for the body only after it has accepted the headers.
+		ctx := httptrace.WithClientTrace(t.Context(), &httptrace.ClientTrace{Got100Continue: func() {
+			for revoked := false; !revoked && t.Context().Err() == nil; {
+				_, err := c.as(c.adminKey, 0).PutUser(t.Context(), &v1.PutUserRequest{User: &v1.User{Name: "u"}})
+				revoked = err == nil
+			}
+		}})
+		req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+c.configs[0].API+path,
+			strings.NewReader(text))
+		check(t, err)
+		req.Header = http.Header{
+			"Content-Type": {"application/json"}, rpc.TopicHeader: {"shop.a"}, "Expect": {"100-continue"},
+		}
+		res, err := bearer{
+			&http.Transport{ExpectContinueTimeout: time.Hour, DisableKeepAlives: true},
+			key,
+		}.RoundTrip(
+			req,
+		)
+		check(t, err)
+		check(t, res.Body.Close())
+		// 503 is the refusal of a broker that is too slow to confirm a denial.
+		if res.StatusCode != http.StatusUnauthorized && res.StatusCode != http.StatusServiceUnavailable {
+			t.Errorf("%s: status %d", path, res.StatusCode)
 		}
 	}
 }

@@ -29,6 +29,11 @@ const (
 	// A chunk is one produce request. With one more record and its framing it fits in a batch.
 	chunkBytes   = 4 << 20
 	chunkRecords = storage.MaxBatchRecords
+	// recordOverhead estimates the memory of a decoded record without its key and value.
+	recordOverhead = 200
+	// maxChunkMemory is what a chunk takes at most, and reserveStep how much is reserved at once.
+	maxChunkMemory = chunkRecords*recordOverhead + 2*(chunkBytes+storage.MaxRecordBytes)
+	reserveStep    = 32 << 10
 	// chunkTimeout bounds all attempts to store one chunk.
 	chunkTimeout = 10 * time.Second
 	// minRetryDelay is the shortest pause between those attempts.
@@ -89,6 +94,9 @@ type chunk struct {
 
 func (c *chunk) full() bool { return c.bytes >= chunkBytes || len(c.records) == chunkRecords }
 
+// memory includes the batch that the produce service builds.
+func (c *chunk) memory() int { return len(c.records)*recordOverhead + 2*c.bytes }
+
 func (c *chunk) add(r *batch.Record) {
 	out := &v1.Record{Key: rpc.Payload(r.Key, v1.Encoding_DATA), Value: rpc.Payload(r.Value, v1.Encoding_DATA)}
 	if r.Time != 0 {
@@ -100,16 +108,27 @@ func (c *chunk) add(r *batch.Record) {
 
 // store writes all records of a source, and returns their number. An invalid source stores nothing.
 //
-// Decoded records can be a hundred times larger than the request, so only one chunk is held. If
-// there are more, the source is read twice: to validate it, and to store it.
+// Decoded records can be a hundred times larger than the request, so only one chunk is held, and
+// is charged to the body budget. If there are more, the source is read twice: to validate it, and
+// to store it.
 func (s *service) store(ctx context.Context, topic string, records source) (int, error) {
 	var next chunk
-	total := 0
+	total, reserved := 0, 0
 	if err := records(func(r batch.Record) error {
+		if err := batch.CheckRecord(&r); err != nil {
+			return err
+		}
+		needed := maxChunkMemory // for the later chunks, so that none is refused after the first is stored
 		if total++; !next.full() {
 			next.add(&r)
+			needed = next.memory()
 		}
-		return batch.CheckRecord(&r)
+		if needed <= reserved {
+			return nil
+		}
+		more := max(needed-reserved, reserveStep)
+		reserved += more
+		return rpc.ReserveDecoded(ctx, more)
 	}); err != nil {
 		return 0, err
 	}

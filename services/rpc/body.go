@@ -19,7 +19,8 @@ import (
 const inflateStepBytes = 1 << 20
 
 // ReadBody returns the body of a Route's request, within storage.LimitBody and the body budget. It
-// decompresses gzip, also without Content-Encoding. The bytes are valid until release is called.
+// decompresses gzip, also without Content-Encoding. It fails if the caller has lost its rights
+// meanwhile. The bytes are valid until release is called.
 func ReadBody(r *http.Request) (body []byte, release func(), err error) {
 	encoding := strings.ToLower(r.Header.Get("Content-Encoding"))
 	if encoding != "" && encoding != "identity" && encoding != "gzip" && encoding != "x-gzip" {
@@ -51,11 +52,28 @@ func ReadBody(r *http.Request) (body []byte, release func(), err error) {
 	case strings.HasSuffix(encoding, "gzip") && len(body) > 0, bytes.HasPrefix(body, []byte("\x1f\x8b\x08")):
 		body, err = inflateBody(r.Context(), body)
 	}
+	if err == nil {
+		err = r.Context().Value(authorizeKey{}).(func() error)()
+	}
 	if err != nil {
 		release()
 		return nil, nil, err
 	}
 	return body, release, nil
+}
+
+// ReserveDecoded charges n bytes that were decoded from the request to the body budget, until the
+// call ends. They do not count against rate limits.
+func ReserveDecoded(ctx context.Context, n int) error {
+	held, ok := ctx.Value(bodyReservationKey{}).(*bodyReservation)
+	if !ok {
+		return nil
+	}
+	if !held.budget.tryAcquire(held.peer, int64(n)) {
+		return errBodyBudget
+	}
+	held.decoded.Add(int64(n))
+	return nil
 }
 
 func inflateBody(ctx context.Context, compressed []byte) ([]byte, error) {

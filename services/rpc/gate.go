@@ -25,7 +25,7 @@ type Gate interface {
 // Pass follows one admitted call. An error ends the call.
 type Pass interface {
 	// Received checks a request before the handler sees it: a message, or the *http.Request of a
-	// Route.
+	// Route. It is called again for a Route once its body has arrived, which can take any time.
 	Received(ctx context.Context, request any, bytes int) error
 	// Sending is called before each response message, and Sent after it. Sent delays a stream that
 	// exceeds its rate limit.

@@ -179,8 +179,6 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 			info.ResponseHeader().Set("X-Accel-Buffering", "no") // nginx buffers streams by default
 		}
 		err := s.serve(ctx, call, info.ResponseHeader(), func(ctx context.Context, pass Pass) (int, error) {
-			ctx, held := withScratch(ctx, s.budget)
-			defer held.release() // the response is encoded or abandoned by now
 			return 0, next(ctx, spec, &gatedStream{stream, ctx, info, pass})
 		})
 		if err == nil {
@@ -237,6 +235,8 @@ func (s *server) serve(
 		return err
 	}
 	pass = admitted
+	inner, held := withScratch(inner, s.budget, call.Peer)
+	defer held.release() // the response is encoded or abandoned by now
 	bytes, err = handle(inner, pass)
 	return err
 }

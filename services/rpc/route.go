@@ -21,6 +21,9 @@ type Route struct {
 	Fail func(http.ResponseWriter, *http.Request, error)
 }
 
+// authorizeKey holds the function with which ReadBody authorizes a request again.
+type authorizeKey struct{}
+
 func (s *server) handleRoute(route Route) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if s.Origins.isForeignPage(r) {
@@ -29,11 +32,11 @@ func (s *server) handleRoute(route Route) http.Handler {
 		}
 		call := Call{Route: route.Pattern, Peer: r.RemoteAddr, Header: r.Header}
 		err := s.serve(r.Context(), call, w.Header(), func(ctx context.Context, pass Pass) (int, error) {
-			r := r.WithContext(ctx)
-			if err := pass.Received(ctx, r, 0); err != nil {
+			authorize := func() error { return pass.Received(ctx, r, 0) }
+			if err := authorize(); err != nil {
 				return 0, err
 			}
-			err := route.Serve(w, r)
+			err := route.Serve(w, r.WithContext(context.WithValue(ctx, authorizeKey{}, authorize)))
 			return bodyBytes(ctx), err
 		})
 		if err != nil {

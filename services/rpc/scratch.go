@@ -32,13 +32,10 @@ type scratch struct {
 
 type scratchKey struct{}
 
-func withScratch(ctx context.Context, all *budget) (context.Context, *scratch) {
-	s := &scratch{budget: all, cost: binaryCost}
-	if info, ok := connect.CallInfoForServerContext(ctx); ok {
-		s.peer = info.PeerAddr
-		if info.Codec == connect.CodecNameJSON {
-			s.cost = jsonCost
-		}
+func withScratch(ctx context.Context, all *budget, peer string) (context.Context, *scratch) {
+	s := &scratch{budget: all, peer: peer, cost: binaryCost}
+	if info, ok := connect.CallInfoForServerContext(ctx); ok && info.Codec == connect.CodecNameJSON {
+		s.cost = jsonCost
 	}
 	return context.WithValue(ctx, scratchKey{}, s), s
 }

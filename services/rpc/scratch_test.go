@@ -16,7 +16,7 @@ import (
 
 func TestScratchIsBoundedAndGivenBack(t *testing.T) {
 	all := newBudget(100)
-	ctx, held := withScratch(context.Background(), all)
+	ctx, held := withScratch(context.Background(), all, "")
 	if b := Scratch(ctx, 30); len(b) != 30 {
 		t.Fatalf("%d bytes", len(b))
 	}

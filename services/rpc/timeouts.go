@@ -206,11 +206,12 @@ const maxBody = 2 * storage.MaxRequestBytes
 
 // bodyReservation is one call's share of the body budget.
 type bodyReservation struct {
-	budget *budget
-	peer   string
-	limit  int64 // the most that is charged
-	taken  atomic.Int64
-	body   *limitedBody // nil if the request has none
+	budget  *budget
+	peer    string
+	limit   int64 // the most that is charged
+	taken   atomic.Int64
+	decoded atomic.Int64 // see ReserveDecoded
+	body    *limitedBody // nil if the request has none
 }
 
 type bodyReservationKey struct{}
@@ -229,7 +230,7 @@ func (h *bodyReservation) tryGrow(n int64) bool {
 
 // release returns the reservation when the call ends. Data that remains in the journal has its own
 // limit.
-func (h *bodyReservation) release() { h.budget.release(h.peer, h.taken.Swap(0)) }
+func (h *bodyReservation) release() { h.budget.release(h.peer, h.taken.Swap(0)+h.decoded.Swap(0)) }
 
 type limitedBody struct {
 	io.ReadCloser

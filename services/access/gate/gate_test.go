@@ -253,6 +253,23 @@ func TestCallThatSpansAModeChangeIsChecked(t *testing.T) {
 	})
 }
 
+// A caller can also hold back its request until after its key has expired. A long poll that was
+// requested in time may still finish.
+func TestCredentialMustBeValidWhenTheRequestIsComplete(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w, u := newWorld(t), user("u", access.Limits{}, access.Read)
+		u.Put.Keys[0].Expires = storage.Time(time.Now().Add(time.Minute).UnixNano())
+		w.apply(u)
+		call, request := callOf("u", api.FetchServiceFetchProcedure), &v1.FetchRequest{Topic: "t"}
+		pollCtx, poll, pollErr := w.begin(call, request, 0)
+		ctx, late, err := w.Admit(t.Context(), call)
+		w.want(errors.Join(pollErr, err), 0)
+		<-time.After(time.Minute)
+		w.want(poll.End(pollCtx, poll.Sending(pollCtx), 0), 0)
+		w.want(late.End(ctx, late.Received(ctx, request, 0), 0), v1.Reason_UNAUTHENTICATED)
+	})
+}
+
 func TestWriteRateHoldsForAnyRequestSize(t *testing.T) {
 	const rate, seconds = 100 << 10, 100
 	for _, size := range []int{1, 30 << 10, 1 << 20} {

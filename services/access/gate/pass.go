@@ -23,11 +23,11 @@ type pass struct {
 	rule          *rule
 	call          rpc.Call
 	authorization string
-	began         time.Time
 	open          *meter // where the call counts as open, or nil
 
 	// mu is held while authorizing, because a stream is also checked by a timer.
 	mu       sync.Mutex
+	began    time.Time // when the headers arrived, and then when the request was complete
 	proof    *access.Proof
 	caller   access.Caller
 	mode     access.Mode
@@ -90,12 +90,13 @@ func (p *pass) recheck(ctx context.Context) {
 func (p *pass) Received(ctx context.Context, request any, bytes int) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.rule.flow == writes && p.request == nil {
+		p.charge(max(bytes, minCharge))
+	}
+	p.began = time.Now() // a caller can hold back its request for any time
 	p.request = request
 	if p.rule.needs != nil {
 		p.needs = p.rule.needs(p.rule.actions, request, p.call)
-	}
-	if p.rule.flow == writes {
-		p.charge(max(bytes, minCharge))
 	}
 	return p.authorize(ctx)
 }
@@ -211,7 +212,7 @@ func (p *pass) decide(ctx context.Context) (unmet access.Need, err error) {
 			return unmet, err
 		}
 	}
-	now := p.began // a unary call that was admitted may outlast its credential
+	now := p.began // a unary call that was requested in time may outlast its credential
 	if p.call.Stream {
 		now = time.Now()
 	}

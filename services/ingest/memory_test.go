@@ -1,0 +1,81 @@
+package ingest_test
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"connectrpc.com/grpchealth"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/ingest"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// hookProducer calls a function in place of storing records.
+type hookProducer struct {
+	malachiv1connect.UnimplementedProduceServiceHandler
+	hook func()
+}
+
+func (p *hookProducer) Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error) {
+	p.hook()
+	return &v1.ProduceResponse{}, nil
+}
+
+func serveLocally(t *testing.T, h http.Handler, path, contentType, body string) int {
+	req := httptest.NewRequestWithContext(t.Context(), http.MethodPost, path, strings.NewReader(body))
+	req.Header = http.Header{"Content-Type": {contentType}, rpc.TopicHeader: {"t"}}
+	w := recorder{httptest.NewRecorder()}
+	h.ServeHTTP(w, req)
+	return w.Code
+}
+
+// Each of these bodies has 128 KiB, and its records take more than 10 MiB while they wait.
+func TestDecodedRecordsCountAgainstTheBodyBudget(t *testing.T) {
+	const tooMany = 30
+	body, p := strings.Repeat("x\n", storage.MaxBatchRecords), &hookProducer{}
+	h := rpc.Handler(ingest.Mount(rpc.Services{Produce: p}),
+		rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
+	for range 2 { // the second round shows that the memory was released
+		waiting, refused := 0, false
+		p.hook = func() {
+			if waiting++; waiting < tooMany {
+				status := serveLocally(t, h, "/v1/topics/t/records", "text/plain", body)
+				refused = refused || status == http.StatusTooManyRequests
+			}
+		}
+		if p.hook(); !refused || waiting < 10 {
+			t.Fatalf("%d requests were held at once; refused: %v", waiting, refused)
+		}
+	}
+}
+
+func TestDecodingOTLPJSONNeedsMemory(t *testing.T) {
+	body := fmt.Sprintf(`{"resourceLogs":[{"scopeLogs":[{"logRecords":[%s{}]}]}]}`, strings.Repeat("{},", 10_000))
+	var h http.Handler
+	services := ingest.Mount(rpc.Services{Produce: &hookProducer{hook: func() {}}})
+	services.Routes = append(services.Routes, rpc.Route{
+		Pattern: "POST /exhaust",
+		Serve: func(_ http.ResponseWriter, r *http.Request) error {
+			for i := 0; i < 10_000 && rpc.ReserveBytes(r.Context(), 100<<10); {
+				i++
+			}
+			if status := serveLocally(t, h, "/v1/logs", jsonType, body); status != http.StatusTooManyRequests {
+				t.Errorf("status %d without memory", status)
+			}
+			return nil
+		},
+	})
+	h = rpc.Handler(services, rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
+	serveLocally(t, h, "/exhaust", "", "")
+	if status := serveLocally(t, h, "/v1/logs", jsonType, body); status != http.StatusOK {
+		t.Errorf("status %d with memory", status)
+	}
+}
