@@ -1,5 +1,5 @@
 // Command release builds the release artifacts: archives, .deb and .rpm packages, container images,
-// the Helm chart, an SBOM and checksums.
+// the Helm chart, the TypeScript and Python SDKs, an SBOM and checksums.
 //
 // It publishes nothing. Builds are reproducible, since all timestamps come from the commit. A
 // disallowed licence or a known vulnerability in called code fails the release.
@@ -109,6 +109,7 @@ func (r *release) run(ctx context.Context, targets string) (err error) {
 		{"packages", r.packages},
 		{"images", r.images},
 		{"chart", r.chart},
+		{"SDK packages", r.sdks},
 		{"checksums", r.checksums},
 	} {
 		began := time.Now()
@@ -179,6 +180,15 @@ func (r *release) binaries(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// sdks builds the npm package and the wheel, as the conformance suite does.
+func (r *release) sdks(ctx context.Context) error {
+	out, err := filepath.Abs(r.out)
+	if err == nil {
+		_, err = r.output(ctx, "make", "sdk-packages", "SDK_OUT="+out, "SDK_VERSION="+r.version)
+	}
+	return err
 }
 
 func (r *release) command(ctx context.Context, name string, args ...string) *exec.Cmd {

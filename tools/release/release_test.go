@@ -74,9 +74,12 @@ func TestRelease(t *testing.T) {
 			t.Errorf("%s: %v, or another checksum", name, err)
 		}
 		_, end, _ := strings.Cut(name, r.version)
+		if strings.Contains(name, "client-") { // each ecosystem has its own form of the version
+			end = "client" + filepath.Ext(name)
+		}
 		files[strings.TrimPrefix(end, "_linux_"+runtime.GOARCH)] = b
 	}
-	for _, end := range []string{".tar.gz", ".deb", ".rpm", ".image.tar", ".cdx.json", ".tgz"} {
+	for _, end := range []string{".tar.gz", ".deb", ".rpm", ".image.tar", ".cdx.json", ".tgz", "client.tgz", "client.whl"} {
 		if len(files[end]) == 0 {
 			t.Errorf("there is no %s", end)
 		}
