@@ -67,7 +67,7 @@ class Job:
         self.ask("end", error=error, cursor=self.consumer.cursor)
 
     def produce(self) -> None:
-        producer = Producer(self.client, self.topic, lanes=2)
+        producer = Producer(self.client, self.topic)
         while records := self.ask("next").get("records"):
             for record in records:
                 key = None if record["key"] is None else b64decode(record["key"])

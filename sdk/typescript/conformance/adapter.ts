@@ -72,7 +72,7 @@ export async function runJob(url: string): Promise<void> {
   };
   const ops: Record<Job["op"], () => Promise<unknown>> = {
     async produce() {
-      const producer = new Producer(client, topic, { lanes: 2 });
+      const producer = new Producer(client, topic);
       for (let records; (records = (await ask("next")).records);) {
         const decoded = records.map(({ key, value, headers = [] }) => ({
           key: key === null ? undefined : fromBase64(key),

@@ -19,7 +19,7 @@ export interface ClientOptions {
   credential?: Credential | undefined;
   /** Send the credential over plain HTTP to hosts other than loopback. */
   allowInsecureCredential?: boolean;
-  /** Fail over to the brokers that the cluster advertises. The default is true, except in browsers. */
+  /** Fail over to the brokers that the cluster advertises. It is on, except in browsers. */
   discovery?: boolean;
   /** The default is `connect`. */
   protocol?: "connect" | "grpc-web";

@@ -12,7 +12,7 @@ import {
   StartPositionSchema,
 } from "./gen/malachi/v1/fetch_pb.js";
 import { type ConsumerRecord, openPage, type PageOptions } from "./records.js";
-import { type Abortable, backoffMs, sleep, throwIfAborted } from "./wait.js";
+import { type Abortable, backoffMs, onAbort, sleep, throwIfAborted } from "./wait.js";
 
 /** The long poll is short because a hung broker is noticed only once a poll is overdue. */
 export const pollWaitMs = 4000;
@@ -68,19 +68,29 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
     }
   }
 
-  /** Yields the records page by page. Save a page's cursor with its results to process it exactly once. */
+  /** Yields whole pages. Save a page's cursor with its results to process it exactly once. */
   async *pages(): AsyncGenerator<Page, void> {
     const { signal, exitAtEnd } = this.#options;
     // A retry from `latest` would skip records, so the start becomes a cursor first.
     this.#cursor = await this.#resolve(this.#cursor ? { cursor: this.#cursor } : { start: this.#start });
     const end = exitAtEnd ? await this.#resolve({ start: startPosition("latest") }) : "";
-    for (;;) {
-      const page = await this.#fetch(end);
-      const records = openPage(page, this.#options);
-      if (records.length > 0) yield { records, cursor: page.cursor };
-      throwIfAborted(signal); // the abort may have interrupted the loop's body
-      this.#cursor = page.cursor;
-      if (exitAtEnd && records.length === 0 && page.atTail) return;
+    const fetching = new AbortController();
+    const unlisten = onAbort(signal, () => fetching.abort(signal?.reason));
+    try {
+      for (let next = this.#fetch(this.#cursor, end, fetching.signal); ;) {
+        const page = await next;
+        const last = exitAtEnd && page.records.length === 0 && page.atTail;
+        // The next page arrives while the loop works on this one. Its error waits for its turn.
+        if (!last) (next = this.#fetch(page.cursor, end, fetching.signal)).catch(() => undefined);
+        const records = openPage(page, this.#options);
+        if (records.length > 0) yield { records, cursor: page.cursor };
+        throwIfAborted(signal); // the abort may have interrupted the loop's body
+        this.#cursor = page.cursor;
+        if (last) return;
+      }
+    } finally {
+      unlisten();
+      fetching.abort();
     }
   }
 
@@ -90,10 +100,10 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
     return (await this.#connection.unary(FetchService.method.getCursor, request, options)).message.cursor;
   }
 
-  /** Fetches the next page. With an end, it repeats until there is progress or the end is confirmed. */
-  async #fetch(end: string): Promise<FetchResponse> {
-    const { maxRecords = 0, maxBytes = 0, failOnGap = false, signal } = this.#options;
-    const [cursor, waitMs] = [this.#cursor, end ? 0 : pollWaitMs];
+  /** Fetches a page. With an end, it repeats until there is progress or the end is confirmed. */
+  async #fetch(cursor: string, end: string, signal: AbortSignal): Promise<FetchResponse> {
+    const { maxRecords = 0, maxBytes = 0, failOnGap = false } = this.#options;
+    const waitMs = end ? 0 : pollWaitMs;
     const position = { topic: this.#topic, cursor, end, wantAtTail: end !== "" };
     const request = { ...position, maxRecords, maxBytes, failOnGap, waitMs, encoding: Encoding.DATA };
     const options = { signal, attemptMs: this.#connection.requestTimeoutMs + waitMs };

@@ -61,7 +61,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     return this.#run(Infinity);
   }
 
-  /** Ends the loop after the current page, which is committed. A shutdown then repeats no record. */
+  /** Ends the loop after committing the current page. A shutdown then repeats no record. */
   stop(): void {
     this.#state.stop();
     this.#polling?.abort();

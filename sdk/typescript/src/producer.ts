@@ -1,20 +1,21 @@
 import { Code } from "@connectrpc/connect";
 import type { Client } from "./client.js";
 import type { Connection } from "./connection.js";
+import { type ProducerRecord, produceRequest, RecordEncoder } from "./encoder.js";
 import { canceled, checkRange, fromProduceError, MalachiError } from "./errors.js";
-import type { Record as WireRecord } from "./gen/malachi/v1/common_pb.js";
 import { type ProduceResponse, ProduceService } from "./gen/malachi/v1/produce_pb.js";
 import { Lane } from "./lane.js";
-import { encodeRecord, type ProducerRecord } from "./records.js";
 import { type Abortable, abortable, backoffMs, onAbort, sleep, throwIfAborted } from "./wait.js";
 
 /** From this feature level, every broker deduplicates by producer and sequence. */
 const idempotentLevel = 6;
 const routesMaxAgeMs = 60_000;
 const maxBatchRecords = 8192;
+/** Added to the size of each record, so that the buffer bounds the number of small ones too. */
+const recordOverhead = 32;
 
 export interface ProducerOptions {
-  /** Concurrent requests. Each key always uses the same lane. The default is 1. */
+  /** Concurrent requests. Each key stays in one lane, as do all keyless records. Default: 2. */
   lanes?: number;
   /** The size of a request. The default, 960 KiB, fits the body limit of a default nginx. */
   maxBatchBytes?: number;
@@ -28,8 +29,10 @@ export interface EnqueueOptions extends Abortable {
 }
 
 interface Pending {
-  readonly record: WireRecord;
+  readonly encoded: Uint8Array;
+  /** What the record counts towards the batch and the buffer. */
   readonly bytes: number;
+  readonly sender: Sender;
   readonly onResult: EnqueueOptions["onResult"];
   readonly epoch: Epoch;
 }
@@ -47,12 +50,13 @@ interface Sender {
   running: boolean;
 }
 
-/** Writes records to a topic in batches. It keeps the order per key, and retries without duplicates. */
+/** Writes records to a topic in batches, in order per key, and without duplicates. */
 export class Producer {
   readonly #connection: Connection;
   readonly #topic: string;
   readonly #maxBufferedBytes: number;
   readonly #senders: Sender[];
+  readonly #encoder = new RecordEncoder();
   readonly #abort = new AbortController();
   /** Records that wait for buffer space, in order, and how to wake their callers. */
   readonly #waiting = new Map<Pending, () => void>();
@@ -61,7 +65,6 @@ export class Producer {
   #flushed = Promise.resolve();
   /** The first failure of a record without `onResult`, until `flush` throws it. */
   #unreported: MalachiError | undefined;
-  #keyless = 0;
   #level: number | undefined;
   #routesExpireAt = 0;
   #closed = false;
@@ -71,7 +74,7 @@ export class Producer {
     this.#topic = topic;
     this.#maxBufferedBytes = checkRange("maxBufferedBytes", options.maxBufferedBytes ?? 32 << 20, 1, Infinity);
     const maxBatchBytes = checkRange("maxBatchBytes", options.maxBatchBytes ?? 960 << 10, 1, 4 << 20);
-    this.#senders = Array.from({ length: checkRange("lanes", options.lanes ?? 1, 1, 64) }, () => ({
+    this.#senders = Array.from({ length: checkRange("lanes", options.lanes ?? 2, 1, 64) }, () => ({
       lane: new Lane({ maxBatchBytes, maxBatchRecords, backoffMs, timeoutMs: this.#connection.retryTimeoutMs }),
       producer: crypto.getRandomValues(new Uint32Array(6)).join("-").padEnd(16, "-"),
       running: false,
@@ -97,8 +100,9 @@ export class Producer {
   async enqueue(record: ProducerRecord, { signal, onResult }: EnqueueOptions = {}): Promise<void> {
     throwIfAborted(signal);
     if (this.#closed) throw new MalachiError(Code.FailedPrecondition, "the producer is closed: create another");
-    const [encoded, bytes] = encodeRecord(record);
-    const pending = { record: encoded, bytes, onResult, epoch: this.#epoch };
+    const { encoded, key } = this.#encoder.encode(record);
+    const bytes = encoded.length + recordOverhead;
+    const pending = { encoded, bytes, sender: this.#pickSender(key), onResult, epoch: this.#epoch };
     pending.epoch.pending++;
     if (this.#waiting.size === 0 && this.#fits(pending)) {
       this.#admit(pending);
@@ -145,7 +149,7 @@ export class Producer {
   }
 
   #admit(pending: Pending): void {
-    const sender = this.#pickSender(pending.record);
+    const { sender } = pending;
     this.#bufferedBytes += pending.bytes;
     sender.lane.add(pending, pending.bytes, performance.now());
     if (sender.running) return;
@@ -163,12 +167,10 @@ export class Producer {
     }
   }
 
-  #pickSender({ key }: WireRecord): Sender {
-    const count = this.#senders.length;
+  #pickSender(key: Uint8Array | undefined): Sender {
     let hash = 0x811c9dc5; // FNV-1a
-    if (key?.form.case !== "data") hash = this.#keyless++;
-    else if (count > 1) for (const byte of key.form.value) hash = Math.imul(hash ^ byte, 0x01000193);
-    return this.#senders[(hash >>> 0) % count] as Sender;
+    for (const byte of key ?? []) hash = Math.imul(hash ^ byte, 0x01000193);
+    return this.#senders[(hash >>> 0) % this.#senders.length] as Sender;
   }
 
   /** Performs a lane's steps until it is idle. */
@@ -212,12 +214,9 @@ export class Producer {
     let idempotent = false;
     try {
       idempotent = (await this.#readLevel()) >= idempotentLevel;
-      const request = {
-        topic: this.#topic,
-        records: items.map((item) => item.record),
-        allowPartial: true,
-        ...(idempotent && { producer, sequence: BigInt(sequence) }),
-      };
+      const stamp = idempotent && { producer, sequence: BigInt(sequence) };
+      const records = items.map((item) => item.encoded);
+      const request = produceRequest({ topic: this.#topic, allowPartial: true, ...stamp }, records);
       const options = { signal: this.#abort.signal, retryMs: 0, atMostOnce: true };
       const { message } = await this.#connection.unary(ProduceService.method.produce, request, options);
       const errors = errorsByRecord(message, items.length);
@@ -228,7 +227,7 @@ export class Producer {
     }
   }
 
-  /** Returns the cluster's feature level, which never decreases. The call also discovers brokers. */
+  /** Returns the cluster's feature level, which never decreases, and discovers brokers. */
   async #readLevel(): Promise<number> {
     if (this.#level !== undefined && performance.now() < this.#routesExpireAt) return this.#level;
     this.#routesExpireAt = performance.now() + routesMaxAgeMs;

@@ -1,27 +1,6 @@
-import { create } from "@bufbuild/protobuf";
-import { timestampDate, timestampFromDate } from "@bufbuild/protobuf/wkt";
-import { Code } from "@connectrpc/connect";
-import { invalid, MalachiError } from "./errors.js";
-import {
-  type Gap,
-  Gap_Kind,
-  type Payload,
-  PayloadSchema,
-  Reason,
-  type Record as WireRecord,
-  RecordSchema,
-} from "./gen/malachi/v1/common_pb.js";
+import { timestampDate } from "@bufbuild/protobuf/wkt";
+import { type Gap, Gap_Kind, type Payload } from "./gen/malachi/v1/common_pb.js";
 import type { FetchedRecord, FetchResponse } from "./gen/malachi/v1/fetch_pb.js";
-
-/** A record to write. Strings are stored as UTF-8. */
-export interface ProducerRecord {
-  /** Records with the same key keep their order. An empty key is a key. */
-  key?: Uint8Array | string | undefined;
-  value: Uint8Array | string;
-  headers?: readonly { key: string; value: Uint8Array | string }[];
-  /** The producer's timestamp. The default is the time of arrival at the broker. */
-  time?: Date;
-}
 
 /** A stored record. Its arrays are views that keep their page in memory. */
 export interface ConsumerRecord {
@@ -48,56 +27,11 @@ export interface PageOptions {
   onGap?: (gap: Gap) => void;
 }
 
-const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /** Decodes a key or value as UTF-8. An absent key gives the empty string. */
 export function text(bytes: Uint8Array | undefined): string {
   return decoder.decode(bytes);
-}
-
-/** An upper bound on the protobuf framing of a record, and of each of its headers. */
-const framingBytes = 40;
-
-/**
- * Copies a record into its wire form, and estimates its encoded size. It checks the broker's limits,
- * because one invalid record would fail its whole batch.
- */
-export function encodeRecord({ key, value, headers = [], time }: ProducerRecord): [WireRecord, number] {
-  let bytes = 0;
-  const encode = (name: string, data: unknown, limit: number): Payload => {
-    if (typeof data !== "string" && !ArrayBuffer.isView(data)) {
-      throw invalid(`the record's ${name} is of type ${typeof data}: use a string or a Uint8Array`);
-    }
-    const copy =
-      typeof data === "string"
-        ? encoder.encode(data)
-        : new Uint8Array(data.buffer, data.byteOffset, data.byteLength).slice();
-    bytes += checkLimit(`${name} size`, copy.length, limit);
-    return create(PayloadSchema, { form: { case: "data", value: copy } });
-  };
-  checkLimit("header count", headers.length, 64);
-  const record = create(RecordSchema, {
-    headers: headers.map((header) => {
-      bytes += checkLimit("header key size", encoder.encode(header.key).length, 256);
-      return { key: header.key.toWellFormed(), value: encode("header value", header.value, 1 << 20) };
-    }),
-  });
-  if (key !== undefined) record.key = encode("key", key, 64 << 10);
-  record.value = encode("value", value, 1 << 20);
-  if (time !== undefined) {
-    // Brokers store 64 bits of nanoseconds.
-    if (!(Math.abs(time.getTime()) < 2 ** 63 / 1e6))
-      throw invalid(`the record's time is ${String(time)}: use 1678 to 2261`);
-    record.time = timestampFromDate(time);
-  }
-  return [record, checkLimit("size", bytes, 1 << 20) + framingBytes * (1 + headers.length)];
-}
-
-function checkLimit(name: string, actual: number, limit: number): number {
-  if (actual <= limit) return actual;
-  const message = `the record's ${name} is ${actual}: the limit is ${limit}`;
-  throw new MalachiError(Code.ResourceExhausted, message, { reason: Reason.LIMIT_EXCEEDED });
 }
 
 /** Reports the gaps of a page with the `DATA` encoding, and returns its records. */

@@ -18,7 +18,7 @@ export function abortable<T>(promise: Promise<T>, signal: AbortSignal | undefine
   });
 }
 
-/** Calls `listener` when the signal is aborted, or now if it already is. Returns the way to undo that. */
+/** Calls `listener` on an abort, even an earlier one. The returned function removes it. */
 export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
   if (signal?.aborted) listener();
   signal?.addEventListener("abort", listener, { once: true });

@@ -100,5 +100,7 @@ test("records are copied, and checked against the limits", async () => {
   await assert.rejects(producer.send({ value: {} as string }), /value is of type object/);
   await assert.rejects(producer.send({ value, time: new Date(NaN) }), /time is Invalid Date/);
   await stored;
-  assert.deepEqual(sent(), [["kept"]]);
+  const texts = [5, 20_000, 20_000, 30_000].map((length) => "é€😀".repeat(length / 5)); // across slabs
+  await Promise.all(texts.map((value) => producer.send({ value })));
+  assert.deepEqual(sent(), [["kept"], texts]);
 });

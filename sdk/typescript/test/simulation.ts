@@ -15,7 +15,7 @@ function seeded(seed: number): Random {
   };
 }
 
-/** A broken rule: the source text to replace, its replacement, and the violation that must follow. */
+/** The source text of a rule, its broken replacement, and the violation that must follow. */
 export type Mutation = [rule: string, broken: string, violation: RegExp];
 
 /** Tests that a simulation passes with a module, and fails with each of its mutations. */

@@ -1,6 +1,5 @@
 """The producer: a bounded buffer, and one thread per lane."""
 
-import itertools
 import math
 import secrets
 import threading
@@ -55,7 +54,7 @@ class Producer:
     are lost at exit.
 
     Args:
-        lanes: Concurrent requests. Each key always uses the same lane.
+        lanes: Concurrent requests. Each key stays in one lane, as do all keyless records.
         max_batch_bytes: The size of a request. The default fits the body limit of a default nginx.
         max_buffered_bytes: `send` and `enqueue` wait while this much is unacknowledged.
     """
@@ -65,7 +64,7 @@ class Producer:
         client: Client,
         topic: str,
         *,
-        lanes: int = 1,
+        lanes: int = 2,
         max_batch_bytes: int = 960 << 10,
         max_buffered_bytes: int = 32 << 20,
     ) -> None:
@@ -75,7 +74,6 @@ class Producer:
         self._connection = client._connection
         self._topic = topic
         self._max_buffered_bytes = max_buffered_bytes
-        self._keyless = itertools.count()
         self._aborted = Event()
         self._changed = threading.Condition()  # guards the following
         self._lanes: list[Lane[_Pending, MalachiError]] = [
@@ -129,7 +127,7 @@ class Producer:
         """
         raise_if_canceled(cancel)
         record, size = encode_record(value, key, headers, time)
-        lane = self._lanes[self._hash(key) % len(self._lanes)]
+        lane = self._lanes[zlib.crc32(key.encode() if isinstance(key, str) else key or b"") % len(self._lanes)]
         with self._changed:
             # A record larger than the whole buffer is admitted alone.
             room = max(self._max_buffered_bytes - size, 0)
@@ -166,11 +164,6 @@ class Producer:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    def _hash(self, key: Data | None) -> int:
-        if key is None:
-            return next(self._keyless)
-        return zlib.crc32(key.encode() if isinstance(key, str) else key)
 
     def _wait_for(self, condition: Callable[[], bool], cancel: Event | None, *, outcome_unknown: bool) -> None:
         while not condition():

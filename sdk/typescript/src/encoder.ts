@@ -1,0 +1,148 @@
+import { create, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
+import { WireType } from "@bufbuild/protobuf/wire";
+import { timestampFromDate, TimestampSchema } from "@bufbuild/protobuf/wkt";
+import { Code } from "@connectrpc/connect";
+import { invalid, MalachiError } from "./errors.js";
+import { Reason } from "./gen/malachi/v1/common_pb.js";
+import { type ProduceRequest, ProduceRequestSchema } from "./gen/malachi/v1/produce_pb.js";
+
+/** A record to write. Strings are stored as UTF-8. */
+export interface ProducerRecord {
+  /** Records with the same key keep their order. An empty key is a key. */
+  key?: Uint8Array | string | undefined;
+  value: Uint8Array | string;
+  headers?: readonly { key: string; value: Uint8Array | string }[];
+  /** The producer's timestamp. The default is the time of arrival at the broker. */
+  time?: Date;
+}
+
+/** Field numbers in proto/malachi/v1. The tests decode the result with the generated code. */
+const field = { records: 2, key: 1, value: 2, headers: 3, time: 4, data: 1 } as const;
+const slabBytes = 64 << 10;
+const utf8 = new TextEncoder();
+
+/**
+ * Copies records into their protobuf encoding. It checks the broker's limits, because one invalid
+ * record would fail its whole batch.
+ *
+ * This is the producer's hot path. A buffered record is one view of a shared slab: with generated
+ * messages, the garbage collector took most of the time.
+ */
+export class RecordEncoder {
+  #slab = new Uint8Array();
+  #at = 0;
+
+  /** Returns a `Record` message with its length prefix, and the bytes of its key. */
+  encode(record: ProducerRecord): { encoded: Uint8Array; key: Uint8Array | undefined } {
+    const key = record.key === undefined ? undefined : this.#toBytes("key", record.key, 64 << 10);
+    const value = this.#toBytes("value", record.value, 1 << 20);
+    const time = record.time && encodeTime(record.time);
+    let content = (key?.length ?? 0) + value.length;
+    let length = (key ? payloadSize(key) : 0) + payloadSize(value) + (time ? fieldSize(time.length) : 0);
+    checkLimit("header list", record.headers?.length ?? 0, 64, "entries");
+    const headers = (record.headers ?? []).map((header) => {
+      const name = this.#toBytes("header key", header.key, 256);
+      const data = this.#toBytes("header value", header.value, 1 << 20);
+      const size = fieldSize(name.length) + payloadSize(data);
+      content += name.length + data.length;
+      length += fieldSize(size);
+      return { name, data, size };
+    });
+    checkLimit("content", content, 1 << 20, "bytes");
+
+    const start = this.#reserve(fieldSize(length));
+    this.#writeVarint(length);
+    if (key) this.#writePayload(field.key, key);
+    this.#writePayload(field.value, value);
+    for (const { name, data, size } of headers) {
+      this.#writeTag(field.headers, size);
+      this.#writeBytes(field.key, name);
+      this.#writePayload(field.value, data);
+    }
+    if (time) this.#writeBytes(field.time, time);
+    return { encoded: this.#slab.subarray(start, this.#at), key };
+  }
+
+  #toBytes(name: string, data: unknown, limit: number): Uint8Array {
+    let bytes: Uint8Array;
+    if (data instanceof Uint8Array) {
+      bytes = data;
+    } else if (ArrayBuffer.isView(data)) {
+      bytes = new Uint8Array(data.buffer, data.byteOffset, data.byteLength);
+    } else if (typeof data !== "string") {
+      throw invalid(`the record's ${name} is of type ${typeof data}: use a string or a Uint8Array`);
+    } else if (data.length > 64) {
+      bytes = utf8.encode(data);
+    } else {
+      // Allocating costs more than encoding a short string.
+      const start = this.#reserve(3 * data.length);
+      this.#at += utf8.encodeInto(data, this.#slab.subarray(start)).written;
+      bytes = this.#slab.subarray(start, this.#at);
+    }
+    checkLimit(name, bytes.length, limit, "bytes");
+    return bytes;
+  }
+
+  /** Makes room for `length` bytes, and returns where they start. */
+  #reserve(length: number): number {
+    if (this.#at + length > this.#slab.length) {
+      this.#slab = new Uint8Array(Math.max(length, slabBytes));
+      this.#at = 0;
+    }
+    return this.#at;
+  }
+
+  #writePayload(number: number, data: Uint8Array): void {
+    this.#writeTag(number, fieldSize(data.length));
+    this.#writeBytes(field.data, data);
+  }
+
+  #writeBytes(number: number, data: Uint8Array): void {
+    this.#writeTag(number, data.length);
+    this.#slab.set(data, this.#at);
+    this.#at += data.length;
+  }
+
+  #writeTag(number: number, length: number): void {
+    this.#writeVarint((number << 3) | WireType.LengthDelimited);
+    this.#writeVarint(length);
+  }
+
+  #writeVarint(n: number): void {
+    for (; n >= 0x80; n >>>= 7) this.#slab[this.#at++] = n | 0x80;
+    this.#slab[this.#at++] = n;
+  }
+}
+
+/** Returns a request with encoded records. Protobuf libraries copy unknown fields as they are. */
+export function produceRequest(
+  fields: MessageInitShape<typeof ProduceRequestSchema>,
+  records: readonly Uint8Array[],
+): ProduceRequest {
+  const request = create(ProduceRequestSchema, fields);
+  request.$unknown = records.map((data) => ({ no: field.records, wireType: WireType.LengthDelimited, data }));
+  return request;
+}
+
+/** The size of a length-delimited field with a one-byte tag. */
+function fieldSize(length: number): number {
+  return 1 + Math.ceil((32 - Math.clz32(length | 1)) / 7) + length;
+}
+
+function payloadSize(data: Uint8Array): number {
+  return fieldSize(fieldSize(data.length));
+}
+
+function encodeTime(time: Date): Uint8Array {
+  // Brokers store 64 bits of nanoseconds.
+  if (time instanceof Date && Math.abs(time.getTime()) < 2 ** 63 / 1e6) {
+    return toBinary(TimestampSchema, timestampFromDate(time));
+  }
+  throw invalid(`the record's time is ${String(time)}: use a Date from 1678 to 2261`);
+}
+
+function checkLimit(name: string, actual: number, limit: number, unit: string): void {
+  if (actual <= limit) return;
+  const message = `the record's ${name} has ${actual} ${unit}: the limit is ${limit}`;
+  throw new MalachiError(Code.ResourceExhausted, message, { reason: Reason.LIMIT_EXCEEDED });
+}
