@@ -60,6 +60,14 @@ func TestFoldedHistoryOnARealBroker(t *testing.T) {
 	if err := readsTheRest(); err != nil {
 		t.Fatal(err)
 	}
+	from, until, err := c.FindLast(t.Context(), "t", foldedSegments-2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	want := slices.Delete(strings.Split("012345678", ""), n, n+1)[1:]
+	if got := consumeValues(t, c, "t", from, until); !slices.Equal(got, want) {
+		t.Errorf("the last records are %q, want %q", got, want)
+	}
 
 	pauseTiering(t, c, true) // which delays the rebuild
 	pages, _ := filepath.Glob(filepath.Join(bucket, "*", "p1"))
@@ -67,7 +75,7 @@ func TestFoldedHistoryOnARealBroker(t *testing.T) {
 		t.Fatalf("page directories: %v", pages)
 	}
 	restart()
-	_, err := fetchValues(t, c)
+	_, err = fetchValues(t, c)
 	st := awaitTiering(t, c, func(st *v1.GetTieringStatusResponse) bool { return len(st.GetBadPages()) > 0 })
 	if bad := st.GetBadPages()[0]; err == nil || !strings.Contains(err.Error(), bad.GetKey()) ||
 		bad.GetProblem() != "missing" {

@@ -27,7 +27,14 @@ func newFetchClient(s *clienttest.Server) malachiv1connect.FetchServiceClient {
 // consumeValues returns the values between two positions, sorted.
 func consumeValues(t testing.TB, c *client.Client, topic string, from, until client.Start) (values []string) {
 	t.Helper()
-	consumer, err := c.Consume(topic, client.ConsumeConfig{From: from, Until: until, ExitAtEnd: true, FailOnGap: true})
+	consumer, err := c.Consume(
+		topic,
+		client.ConsumeConfig{From: from, Until: until, ExitAtEnd: true, OnGap: func(g client.Gap) {
+			if !g.Lost {
+				t.Errorf("trimmed records between the positions: %+v", g)
+			}
+		}},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
