@@ -209,6 +209,9 @@ func OpenDestination(cmd *cobra.Command, to Destination, cfg client.Config) (*Se
 		return nil, exit.Usage("--to-profile and --to-server are mutually exclusive")
 	case to.Server != "":
 		at.servers, at.source, at.key = to.Server, "--to-server", keySource{}
+		if named, _ := FlagOrEnv(cmd, "profile", ""); named == "" { // as with --server, ignore the current profile
+			at.ca, _ = FlagOrEnv(cmd, "tls-ca", CAVariable)
+		}
 		at.plaintext, err = allowsPlaintext(cmd)
 	case to.Profile != "":
 		var all profiles
