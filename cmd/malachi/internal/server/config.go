@@ -327,8 +327,11 @@ func loadConfig(path string, environ []string) (serverConfig, error) {
 			continue
 		}
 		word, ok := flattenValue(value)
-		if _, several := value.([]any); several && !slices.Contains(listKeys, s.key) {
+		if list, several := value.([]any); several && !slices.Contains(listKeys, s.key) {
 			ok = false
+		} else if several && len(list) == 0 {
+			bad.Add("%s: the list is empty: add a value, or omit the key to use the default", source)
+			continue
 		}
 		if !ok {
 			bad.Add("%s: want one value", source)

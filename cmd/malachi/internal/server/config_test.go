@@ -160,7 +160,8 @@ func TestBadConfigurationIsRefused(t *testing.T) {
 		"null": {
 			yaml: "data:\n", want: []string{"data: the value is missing", "data: a directory is required"},
 		},
-		"list": {yaml: "data: /a\napi: [127.0.0.1:1]\n", want: []string{"api: want one value"}},
+		"list":       {yaml: "data: /a\napi: [127.0.0.1:1]\n", want: []string{"api: want one value"}},
+		"empty list": {yaml: "data: /a\nadmin_keys: []\n", want: []string{"admin_keys: the list is empty"}},
 		"yes for true": {
 			yaml: "data: /a\nbootstrap: \"yes\"\n", want: []string{`bootstrap "yes": want true or false`},
 		},
