@@ -10,7 +10,10 @@
 # `~/` is the home directory.
 
 # The values below are the defaults, unless a comment gives another. Commented-out values are
-# examples. Set `admin_keys` before the first start, so that the cluster enforces access control.
+# examples.
+#
+# IMPORTANT: set `admin_keys` before the first start, so that the cluster enforces access control.
+# Otherwise it is open to every client, and a broker that listens beyond loopback logs a warning.
 
 # Data directory. It is created if missing, and locked while the broker runs. Default: none
 # (required).

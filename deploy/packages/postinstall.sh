@@ -6,6 +6,8 @@ if ! getent passwd malachi >/dev/null; then
 fi
 if [ ! -d /var/lib/malachi ]; then
 	install -d -o malachi -g malachi -m 0750 /var/lib/malachi
+	echo 'malachi: before the first start, set admin_keys in /etc/malachi/server.yaml to the output of'
+	echo '"malachi key new admin.key". Otherwise every client can read and delete every topic.'
 fi
 if [ -d /run/systemd/system ]; then
 	systemctl daemon-reload

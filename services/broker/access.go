@@ -4,12 +4,14 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"net"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/access/gate"
 	"github.com/malachilog/malachi/services/access/oidc"
 	"github.com/malachilog/malachi/services/access/users"
+	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -88,9 +90,15 @@ func (b *Broker) startGate() {
 // wireAccess creates the AccessService. The control plane must have read the root group.
 func (b *Broker) wireAccess() {
 	b.usersLoaded.Store(true)
-	if len(b.cfg.AdminKeys) > 0 && b.cp.CachedState().Access.Mode() != access.Enforce {
+	switch host, _, _ := net.SplitHostPort(b.cfg.API); {
+	case b.cp.CachedState().Access.Mode() == access.Enforce:
+	case len(b.cfg.AdminKeys) > 0:
 		b.log.Warn("admin_keys is set, but the cluster does not enforce access control, so anyone can read and " +
 			"delete all topics: see `malachi access status`, and then run `malachi access set enforce`")
+	case !transport.IsLoopback(host):
+		b.log.Warn("THE CLUSTER IS OPEN: anyone who reaches the API can read and delete all topics: "+
+			"set admin_keys to the output of `malachi key new admin.key`, restart, and see `malachi access set --help`",
+			"api", b.cfg.API)
 	}
 	b.users = users.New(users.Config{
 		Self: b.self, AdminKeys: b.cfg.AdminKeys, MutualTLS: b.net.usesMutualTLS(), OIDC: b.cfg.OIDC.settings(),

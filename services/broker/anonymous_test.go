@@ -14,6 +14,8 @@ import (
 	"github.com/malachilog/malachi/services/broker"
 )
 
+const openWarning = "THE CLUSTER IS OPEN"
+
 func TestCallerWithoutCredentialsGetsOnlyHealthFromAnyPort(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-O4")
@@ -23,7 +25,11 @@ func TestCallerWithoutCredentialsGetsOnlyHealthFromAnyPort(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	brokers, _ := startSecureCluster(t, files, []string{gossipKeys, gossipKeys, gossipKeys}, &logs{}, hash)
+	said := &logs{}
+	brokers, _ := startSecureCluster(t, files, []string{gossipKeys, gossipKeys, gossipKeys}, said, hash)
+	if said.has(openWarning) {
+		t.Error("an enforcing cluster is reported as open")
+	}
 	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}, ForceAttemptHTTP2: true}}
 	defer hc.CloseIdleConnections()
 	api, _ := brokers[0].URLs()

@@ -172,6 +172,9 @@ func TestClusterOverTLS(t *testing.T) {
 	keys := keyFile(t, 7)
 	said := &logs{}
 	brokers, rpc := startSecureCluster(t, files, []string{keys, keys, keys}, said)
+	if !said.has(openWarning) {
+		t.Error("no warning that the cluster is open")
+	}
 	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}}
 	var servers []string
 	for _, b := range brokers {
