@@ -287,8 +287,8 @@ func newBrokerList(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return terminal.Show(std.Out, out.Value, &v1.GetClusterStatusResponse{Brokers: resp.GetBrokers()},
-			brokerTable(resp.GetBrokers()))
+		// JSON includes zero values, so a partial response would state wrong ones.
+		return terminal.Show(std.Out, out.Value, resp, brokerTable(resp.GetBrokers()))
 	}
 	return cmd
 }

@@ -173,6 +173,9 @@ func runProduce(cmd *cobra.Command, std terminal.Streams, topic string, f produc
 	if !f.spread {
 		preserveInputOrder(&cfg)
 	}
+	if err := session.CheckInput(cmd, f.file); err != nil {
+		return err
+	}
 	s, err := session.Open(cmd, cfg)
 	if err != nil {
 		return err

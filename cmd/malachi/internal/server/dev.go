@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"net"
@@ -203,6 +204,14 @@ func shellCommandName() string {
 // namedTopics limits the topics listed in the greeting.
 const namedTopics = 5
 
+// printKeyHint prints the command that gives the example commands a key, if they need one.
+func (f devFlags) printKeyHint(std terminal.Streams) {
+	if len(f.adminKeys) > 0 {
+		terminal.Say(std.Err, "Calls need a key. Name the file that you passed to malachi key new:\n\n"+
+			"  export MALACHI_KEY_FILE=%s\n", terminal.Quote(cmp.Or(os.Getenv("MALACHI_KEY_FILE"), "admin.key")))
+	}
+}
+
 // printGreeting prints example commands that can be pasted into a shell.
 func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
 	api, ops := "http://"+b.APIAddr(), "http://"+b.OpsAddr()
@@ -210,7 +219,10 @@ func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
 	if api != session.DefaultServer || os.Getenv("MALACHI_SERVER") != "" {
 		m += " --server " + api
 	}
-	const post = " -H 'Content-Type: application/json' -d "
+	post := " -H 'Content-Type: application/json' -d "
+	if len(f.adminKeys) > 0 {
+		post = ` -H "Authorization: Bearer $(cat "$MALACHI_KEY_FILE")"` + post
+	}
 	terminal.Say(std.Err, "\nMalachi %s is ready. Data is in %s.", f.version, files.Absolute(f.data))
 	topics := b.TopicNames()
 	if n := len(topics); n > 0 {
@@ -218,6 +230,7 @@ func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
 			map[bool]string{true: fmt.Sprintf(" and %d more topics", n-namedTopics)}[n > namedTopics])
 	}
 	terminal.Say(std.Err, "")
+	f.printKeyHint(std)
 	lines := []string{
 		m + " topic create greetings --ranges 4",
 		"echo hello | " + m + " produce greetings",

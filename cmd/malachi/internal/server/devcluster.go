@@ -271,7 +271,9 @@ func greetCluster(ready []process.Node, f devFlags, std terminal.Streams) {
 	for _, n := range ready {
 		servers = append(servers, strings.TrimPrefix(n.API, "http://"))
 	}
-	terminal.Say(std.Err, "\nTo use the cluster:\n\n  export MALACHI_SERVER=%s", strings.Join(servers, ","))
+	terminal.Say(std.Err, "")
+	f.printKeyHint(std)
+	terminal.Say(std.Err, "To use the cluster:\n\n  export MALACHI_SERVER=%s", strings.Join(servers, ","))
 	terminal.Say(std.Err, "  %s topic create greetings --ranges 4\n  echo hello | %s "+
 		"produce greetings\n  %s consume greetings --exit-at-end\n", m, m, m)
 	terminal.Say(std.Err, "Stop all with Ctrl-C.")

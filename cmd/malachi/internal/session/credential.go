@@ -66,6 +66,21 @@ func resolveKeyFile(cmd *cobra.Command, path string) (keySource, error) {
 	return keySource{key: key}, err
 }
 
+// CheckInput fails if a command would read its input from its key file, and so publish the key or
+// find a drained pipe. The path "-" means stdin.
+func CheckInput(cmd *cobra.Command, path string) error {
+	if path == "-" {
+		path = "/dev/stdin"
+	}
+	keyFile, source := FlagOrEnv(cmd, "key-file", "MALACHI_KEY_FILE")
+	input, noInput := os.Stat(path)
+	key, noKey := os.Stat(keyFile)
+	if noInput == nil && noKey == nil && os.SameFile(input, key) {
+		return exit.Usage("%s %s is also the input: pass the key in another file, or in MALACHI_KEY", source, keyFile)
+	}
+	return nil
+}
+
 // allowsPlaintext reports whether the flag or the environment permits credentials without TLS.
 func allowsPlaintext(cmd *cobra.Command) (bool, error) {
 	text, source := FlagOrEnv(cmd, "allow-plaintext", "MALACHI_ALLOW_PLAINTEXT")
@@ -131,6 +146,7 @@ func watchKeyFile(path string) (func(context.Context) (string, error), error) {
 	if err != nil {
 		return nil, err
 	}
+	path, _ = files.Home(path) // ReadKey has checked it
 	var last atomic.Pointer[reading]
 	last.Store(&reading{key, time.Now()})
 	return func(context.Context) (string, error) {

@@ -41,14 +41,16 @@ func TestOnlyTheOwnClustersOpsPortGetsTheKey(t *testing.T) {
 }
 
 func TestRunningCommandFollowsItsKeyFile(t *testing.T) {
+	home := t.TempDir()
+	t.Setenv("HOME", home)
 	synctest.Test(t, func(t *testing.T) {
-		path := filepath.Join(t.TempDir(), "key")
+		path := filepath.Join(home, "key")
 		first, second := access.NewKey([32]byte{1}), access.NewKey([32]byte{2})
 		var credential func(context.Context) (string, error)
 		for _, step := range [][2]string{{first, first}, {second[:20], first}, {second, second}} {
 			err := os.WriteFile(path, []byte(step[0]), 0o600)
 			if err == nil && credential == nil {
-				credential, err = watchKeyFile(path)
+				credential, err = watchKeyFile("~/key")
 			}
 			if err != nil {
 				t.Fatal(err)
