@@ -258,7 +258,7 @@ func runConsume(cmd *cobra.Command, std terminal.Streams, topics []string, f con
 		n, damaged = n+r.n, damaged+r.damaged
 		if f.group != "" {
 			if r.n > 0 || err == nil {
-				r.reportGroupProgress(f.group)
+				r.reportGroupProgress(f.group, err != nil && ctx.Err() == nil)
 			}
 			continue
 		}

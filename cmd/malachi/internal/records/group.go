@@ -193,8 +193,13 @@ func (r *reader) reportAssignment(group string, a client.Assigned) {
 	}
 }
 
-// reportGroupProgress prints the number of records consumed.
-func (r *reader) reportGroupProgress(group string) {
-	terminal.Say(r.std.Err, "malachi: read %s of %s; group %s resumes after them",
-		terminal.Count(r.n, "record"), r.topic, group)
+// reportGroupProgress prints the number of records consumed. A failure may have prevented the last
+// commit.
+func (r *reader) reportGroupProgress(group string, failed bool) {
+	at := "after them"
+	if failed {
+		at = "at its last commit, and may read some of them again"
+	}
+	terminal.Say(r.std.Err, "malachi: read %s of %s; group %s resumes %s",
+		terminal.Count(r.n, "record"), r.topic, group, at)
 }
