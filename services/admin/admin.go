@@ -56,9 +56,11 @@ type State struct {
 	DiskFree, DiskTotal uint64
 }
 
-// Stats computes topic statistics.
+// Stats serves the calls that aggregate.
 type Stats interface {
 	GetTopicStats(context.Context, *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error)
+	GetClusterStats(context.Context, *v1.GetClusterStatsRequest) (*v1.GetClusterStatsResponse, error)
+	GetStorageMap(context.Context, *v1.GetStorageMapRequest) (*v1.GetStorageMapResponse, error)
 }
 
 // Deps are the service's collaborators.
@@ -84,12 +86,13 @@ type Deps struct {
 
 // Service implements malachiv1connect.AdminServiceHandler.
 type Service struct {
+	Stats
 	deps    Deps
 	sources sources
 }
 
 // New returns the service.
-func New(deps Deps) *Service { return &Service{deps: deps} }
+func New(deps Deps) *Service { return &Service{Stats: deps.Stats, deps: deps} }
 
 func validName(name string) error {
 	if err := metadata.ValidTopicName(name); err != nil {
@@ -117,11 +120,6 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 		return nil, err
 	}
 	return &v1.CreateTopicResponse{Topic: topicToProto(t), Existed: existed}, nil
-}
-
-// GetTopicStats returns the statistics of topics.
-func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error) {
-	return s.deps.Stats.GetTopicStats(ctx, req)
 }
 
 // nonceOf hashes a client's nonce to 128 bits. An empty string gives the zero nonce.
@@ -321,7 +319,7 @@ func (s *Service) ListSegments(ctx context.Context, req *v1.ListSegmentsRequest)
 	if err != nil {
 		return nil, err
 	}
-	segments, next, err := selectSegments(ctx, cmp.Or(req.GetPage(), &v1.PageRequest{}), t, s.deps.ReadFolded)
+	segments, next, err := selectSegments(ctx, req.GetPage(), req.GetFirstSegment(), t, s.deps.ReadFolded)
 	if err != nil {
 		return nil, err
 	}

@@ -45,7 +45,7 @@ type pageReader = func(context.Context, *metadata.Segment) (metadata.Page, error
 // selectSegments returns the requested page of a topic's segments, including folded ones. It visits
 // none of other pages.
 func selectSegments(
-	ctx context.Context, p *v1.PageRequest, t *metadata.Topic, read pageReader,
+	ctx context.Context, p *v1.PageRequest, first string, t *metadata.Topic, read pageReader,
 ) (of []*metadata.Segment, next string, err error) {
 	within := t.UID.String() + "/"
 	key := func(seg *metadata.Segment) string { // of the entry's last segment
@@ -55,7 +55,20 @@ func selectSegments(
 	if err != nil {
 		return nil, "", err
 	}
-	follows := func(seg *metadata.Segment) bool { return compareNumericIDs(key(seg), after) > 0 }
+	least := 1 // of the comparison with after
+	if after == "" && first != "" {
+		var ours bool
+		if after, ours = strings.CutPrefix(first, within); !ours {
+			return nil, "", rpc.Fail(
+				v1.Reason_INVALID_ARGUMENT,
+				nil,
+				"first_segment is not a segment of topic %s",
+				t.Name,
+			)
+		}
+		least = 0
+	}
+	follows := func(seg *metadata.Segment) bool { return compareNumericIDs(key(seg), after) >= least }
 	for _, r := range t.Ranges() {
 		rest := r.Closed[sort.Search(len(r.Closed), func(i int) bool { return follows(r.Closed[i]) }):]
 		for _, seg := range rest {

@@ -109,7 +109,7 @@ func TestSegmentPagesBeginAtTheToken(t *testing.T) {
 	for size := 1; size <= len(all)+1; size++ {
 		var got []*metadata.Segment
 		for p, more := (&v1.PageRequest{PageSize: int32(size)}), true; more; more = p.GetPageToken() != "" {
-			page, next, err := selectSegments(t.Context(), p, topic, nil)
+			page, next, err := selectSegments(t.Context(), p, "", topic, nil)
 			if err != nil || len(page) != min(size, len(all)-len(got)) || len(page) == 0 {
 				t.Fatalf("pages of %d: %d segments after %d: %v", size, len(page), len(got), err)
 			}
@@ -143,13 +143,26 @@ func TestSegmentPagesIncludeFoldedSegments(t *testing.T) {
 		var err error
 		for p := (&v1.PageRequest{PageSize: size + 1}); err == nil && len(got) < 9; {
 			var part []*metadata.Segment
-			part, p.PageToken, err = selectSegments(t.Context(), p, topic, read)
+			part, p.PageToken, err = selectSegments(t.Context(), p, "", topic, read)
 			for _, seg := range part {
 				got = append(got, seg.ID.Seq)
 			}
 		}
 		if !slices.Equal(got, []uint32{0, 1, 2, 3, 4, 5}) || !errors.Is(err, storage.ErrCorrupt) {
 			t.Errorf("pages of %d: %v, then %v", size+1, got, err)
+		}
+	}
+	for seq := range uint32(6) {
+		first := storage.SegmentID{Range: r.ID, Seq: seq}
+		if got, _, err := selectSegments(
+			t.Context(),
+			nil,
+			first.String(),
+			topic,
+			read,
+		); err != nil ||
+			got[0].ID != first {
+			t.Errorf("from segment %d: %v, %v", seq, got, err)
 		}
 	}
 }
@@ -163,7 +176,7 @@ func TestSegmentPagesSkipExpiredEntryWithBadPage(t *testing.T) {
 	r.Closed = []*metadata.Segment{folded.With(metadata.Details{Folded: folded.Folded(), DeleteTime: 1}), kept}
 	topic := metadata.Topic{UID: r.ID.Topic}.WithRecoveredRanges([]*metadata.Range{r}, 1)
 	missing := func(context.Context, *metadata.Segment) (metadata.Page, error) { return metadata.Page{}, &page.Error{} }
-	got, next, err := selectSegments(t.Context(), &v1.PageRequest{}, topic, missing)
+	got, next, err := selectSegments(t.Context(), &v1.PageRequest{}, "", topic, missing)
 	if err != nil || next != "" || !slices.Equal(got, []*metadata.Segment{kept}) {
 		t.Errorf("listed %v, next page %q: %v", got, next, err)
 	}

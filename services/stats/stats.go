@@ -1,6 +1,6 @@
-// Package stats computes topic statistics. Sealed segments are counted from the metadata. Open
-// segments and rates are known only to individual brokers, so each is asked once per call. No state
-// or goroutine outlives a call.
+// Package stats computes statistics and the storage map. Sealed segments are counted from the
+// metadata. Open segments and rates are known only to individual brokers, so each is asked once per
+// call. No state or goroutine outlives a call.
 package stats
 
 import (
@@ -39,7 +39,7 @@ type Deps struct {
 	CountSealed func(context.Context, *metadata.Range) uint64
 	// Segment describes a replica on this broker.
 	Segment func(storage.SegmentID) (rangelog.Info, error)
-	// Flow returns a topic's rates on this broker.
+	// Flow returns a topic's rates on this broker. The zero UID selects all topics.
 	Flow func(storage.TopicUID) (produced, fetched Rate)
 	// Others returns all other brokers, and Offline reports whether one is not worth asking.
 	Others  func() []storage.BrokerID
@@ -47,7 +47,7 @@ type Deps struct {
 	Peers   *rpc.Peers
 }
 
-// Service implements AdminService.GetTopicStats and intrav1connect.StatsServiceHandler.
+// Service implements admin.Stats and intrav1connect.StatsServiceHandler.
 type Service struct {
 	deps        Deps
 	peerTimeout time.Duration // bounds the wait for other brokers
@@ -62,15 +62,8 @@ func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsReques
 	if err != nil {
 		return nil, err
 	}
-	out := &v1.GetTopicStatsResponse{}
-	brokers := append(s.deps.Others(), s.deps.Self)
-	slices.Sort(brokers)
-	reports := s.askBrokers(ctx, brokers, topics)
-	for _, id := range brokers {
-		if reports[id] == nil {
-			out.UnreachableBrokers = append(out.UnreachableBrokers, id.String())
-		}
-	}
+	reports, silent := s.askBrokers(ctx, topics)
+	out := &v1.GetTopicStatsResponse{UnreachableBrokers: silent}
 	for i, t := range topics {
 		shares := map[storage.BrokerID]*intrav1.TopicMeasure{}
 		for id, report := range reports {
@@ -79,6 +72,30 @@ func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsReques
 		out.Topics = append(out.Topics, s.sumTopic(ctx, t, shares))
 	}
 	return out, nil
+}
+
+// GetClusterStats sums the rates of all topics over all brokers.
+func (s *Service) GetClusterStats(
+	ctx context.Context,
+	_ *v1.GetClusterStatsRequest,
+) (*v1.GetClusterStatsResponse, error) {
+	reports, silent := s.askBrokers(ctx, []*metadata.Topic{nil})
+	out := &v1.GetClusterStatsResponse{
+		Produced:           &v1.Throughput{},
+		Fetched:            &v1.Throughput{},
+		UnreachableBrokers: silent,
+	}
+	for _, report := range reports {
+		addRates(out.Produced, out.Fetched, report.GetTopics()[0])
+	}
+	return out, nil
+}
+
+func addRates(produced, fetched *v1.Throughput, share *intrav1.TopicMeasure) {
+	produced.RecordsPerSecond += share.GetProducedRecords()
+	produced.BytesPerSecond += share.GetProducedBytes()
+	fetched.RecordsPerSecond += share.GetFetchedRecords()
+	fetched.BytesPerSecond += share.GetFetchedBytes()
 }
 
 // readTopics returns those of the topics that exist.
@@ -104,13 +121,16 @@ func (s *Service) readTopics(ctx context.Context, names []string) ([]*metadata.T
 	return slices.DeleteFunc(topics, func(t *metadata.Topic) bool { return t == nil }), err
 }
 
-// askBrokers returns the reports of the brokers that respond.
+// askBrokers returns the reports of the brokers that respond, and the IDs of the others. A nil
+// topic stands for the rates of all topics.
 func (s *Service) askBrokers(
-	ctx context.Context, brokers []storage.BrokerID, topics []*metadata.Topic,
-) map[storage.BrokerID]*intrav1.MeasureResponse {
+	ctx context.Context, topics []*metadata.Topic,
+) (reports map[storage.BrokerID]*intrav1.MeasureResponse, silent []string) {
+	brokers := append(s.deps.Others(), s.deps.Self)
+	slices.Sort(brokers)
 	ctx, cancel := context.WithTimeout(ctx, s.peerTimeout)
 	defer cancel()
-	reports := map[storage.BrokerID]*intrav1.MeasureResponse{}
+	reports = map[storage.BrokerID]*intrav1.MeasureResponse{}
 	var mu sync.Mutex
 	var calls sync.WaitGroup
 	for _, id := range brokers {
@@ -123,7 +143,12 @@ func (s *Service) askBrokers(
 		})
 	}
 	calls.Wait()
-	return reports
+	for _, id := range brokers {
+		if reports[id] == nil {
+			silent = append(silent, id.String())
+		}
+	}
+	return reports, silent
 }
 
 func (s *Service) askBroker(
@@ -131,6 +156,10 @@ func (s *Service) askBroker(
 ) (*intrav1.MeasureResponse, error) {
 	req := &intrav1.MeasureRequest{}
 	for _, t := range topics {
+		if t == nil {
+			req.Topics = append(req.Topics, &intrav1.TopicQuery{Uid: make([]byte, len(storage.TopicUID{}))})
+			continue
+		}
 		query := &intrav1.TopicQuery{Uid: t.UID[:]}
 		for _, r := range t.Ranges() {
 			if r.Open != nil && r.Open.Primary() == id {
@@ -172,10 +201,7 @@ func (s *Service) sumTopic(
 		records += share.GetOffsets()
 		bytes += share.GetBytes()
 		complete = complete && !share.GetIncomplete()
-		out.Produced.RecordsPerSecond += share.GetProducedRecords()
-		out.Produced.BytesPerSecond += share.GetProducedBytes()
-		out.Fetched.RecordsPerSecond += share.GetFetchedRecords()
-		out.Fetched.BytesPerSecond += share.GetFetchedBytes()
+		addRates(out.Produced, out.Fetched, share)
 	}
 	if complete {
 		out.Records, out.Bytes = &records, &bytes

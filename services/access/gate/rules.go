@@ -113,6 +113,7 @@ var rules = map[string]*rule{
 	api.AdminServiceDeleteTopicProcedure:   manage,
 	api.AdminServiceTrimTopicProcedure:     manage,
 	api.AdminServiceListSegmentsProcedure:  inspect,
+	api.AdminServiceGetStorageMapProcedure: inspect,
 	api.AdminServiceRollTopicProcedure:     maintain,
 	api.AdminServiceSplitRangeProcedure:    maintain,
 	api.AdminServiceMergeRangesProcedure:   maintain,
@@ -123,6 +124,7 @@ var rules = map[string]*rule{
 	api.AdminServicePreviewPolicyProcedure:  inspectOrAll,
 
 	api.AdminServiceGetClusterStatusProcedure:  view,
+	api.AdminServiceGetClusterStatsProcedure:   view,
 	api.AdminServiceGetTieringStatusProcedure:  view,
 	api.AdminServiceListBlockedRangesProcedure: view,
 	api.AdminServiceListVnodesProcedure:        view,
@@ -163,8 +165,8 @@ var rules = map[string]*rule{
 	"/debug/pprof/": {actions: anyOf(access.Admin), needs: onCluster},
 }
 
-// Unguarded lists the routes that do not pass the gate. They show only health. The status page of
-// the operations port shows more to callers for which MayView is true.
+// Unguarded lists the routes that do not pass the gate, besides the console's static files. They
+// show only health.
 var Unguarded = []string{
 	"GET /{$}", "GET /livez", "GET /startupz", "GET /readyz", "/" + grpchealth.HealthV1ServiceName + "/",
 }

@@ -75,7 +75,7 @@ func (x Range_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Range_State.Descriptor instead.
 func (Range_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13, 0}
 }
 
 type Segment_State int32
@@ -130,7 +130,7 @@ func (x Segment_State) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Segment_State.Descriptor instead.
 func (Segment_State) EnumDescriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27, 0}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29, 0}
 }
 
 type Topic struct {
@@ -821,6 +821,105 @@ func (x *TopicStats) GetFetched() *Throughput {
 	return nil
 }
 
+type GetClusterStatsRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetClusterStatsRequest) Reset() {
+	*x = GetClusterStatsRequest{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetClusterStatsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetClusterStatsRequest) ProtoMessage() {}
+
+func (x *GetClusterStatsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetClusterStatsRequest.ProtoReflect.Descriptor instead.
+func (*GetClusterStatsRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
+}
+
+type GetClusterStatsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Acknowledged writes through all brokers.
+	Produced *Throughput `protobuf:"bytes,1,opt,name=produced,proto3" json:"produced,omitempty"`
+	// Reads through all brokers.
+	Fetched *Throughput `protobuf:"bytes,2,opt,name=fetched,proto3" json:"fetched,omitempty"`
+	// IDs of the brokers that did not respond. The rates lack their traffic.
+	UnreachableBrokers []string `protobuf:"bytes,3,rep,name=unreachable_brokers,json=unreachableBrokers,proto3" json:"unreachable_brokers,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
+}
+
+func (x *GetClusterStatsResponse) Reset() {
+	*x = GetClusterStatsResponse{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetClusterStatsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetClusterStatsResponse) ProtoMessage() {}
+
+func (x *GetClusterStatsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetClusterStatsResponse.ProtoReflect.Descriptor instead.
+func (*GetClusterStatsResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *GetClusterStatsResponse) GetProduced() *Throughput {
+	if x != nil {
+		return x.Produced
+	}
+	return nil
+}
+
+func (x *GetClusterStatsResponse) GetFetched() *Throughput {
+	if x != nil {
+		return x.Fetched
+	}
+	return nil
+}
+
+func (x *GetClusterStatsResponse) GetUnreachableBrokers() []string {
+	if x != nil {
+		return x.UnreachableBrokers
+	}
+	return nil
+}
+
 // Rates, as a moving average over about ten seconds.
 type Throughput struct {
 	state            protoimpl.MessageState `protogen:"open.v1"`
@@ -832,7 +931,7 @@ type Throughput struct {
 
 func (x *Throughput) Reset() {
 	*x = Throughput{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -844,7 +943,7 @@ func (x *Throughput) String() string {
 func (*Throughput) ProtoMessage() {}
 
 func (x *Throughput) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[10]
+	mi := &file_malachi_v1_admin_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -857,7 +956,7 @@ func (x *Throughput) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Throughput.ProtoReflect.Descriptor instead.
 func (*Throughput) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Throughput) GetRecordsPerSecond() float64 {
@@ -905,7 +1004,7 @@ type Range struct {
 
 func (x *Range) Reset() {
 	*x = Range{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -917,7 +1016,7 @@ func (x *Range) String() string {
 func (*Range) ProtoMessage() {}
 
 func (x *Range) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[11]
+	mi := &file_malachi_v1_admin_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -930,7 +1029,7 @@ func (x *Range) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Range.ProtoReflect.Descriptor instead.
 func (*Range) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Range) GetId() string {
@@ -1029,7 +1128,7 @@ type SplitRangeRequest struct {
 
 func (x *SplitRangeRequest) Reset() {
 	*x = SplitRangeRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1041,7 +1140,7 @@ func (x *SplitRangeRequest) String() string {
 func (*SplitRangeRequest) ProtoMessage() {}
 
 func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[12]
+	mi := &file_malachi_v1_admin_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1054,7 +1153,7 @@ func (x *SplitRangeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeRequest.ProtoReflect.Descriptor instead.
 func (*SplitRangeRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SplitRangeRequest) GetTopic() string {
@@ -1081,7 +1180,7 @@ type SplitRangeResponse struct {
 
 func (x *SplitRangeResponse) Reset() {
 	*x = SplitRangeResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1093,7 +1192,7 @@ func (x *SplitRangeResponse) String() string {
 func (*SplitRangeResponse) ProtoMessage() {}
 
 func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[13]
+	mi := &file_malachi_v1_admin_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1106,7 +1205,7 @@ func (x *SplitRangeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SplitRangeResponse.ProtoReflect.Descriptor instead.
 func (*SplitRangeResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SplitRangeResponse) GetRanges() []*Range {
@@ -1128,7 +1227,7 @@ type MergeRangesRequest struct {
 
 func (x *MergeRangesRequest) Reset() {
 	*x = MergeRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1140,7 +1239,7 @@ func (x *MergeRangesRequest) String() string {
 func (*MergeRangesRequest) ProtoMessage() {}
 
 func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[14]
+	mi := &file_malachi_v1_admin_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1153,7 +1252,7 @@ func (x *MergeRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesRequest.ProtoReflect.Descriptor instead.
 func (*MergeRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *MergeRangesRequest) GetTopic() string {
@@ -1179,7 +1278,7 @@ type MergeRangesResponse struct {
 
 func (x *MergeRangesResponse) Reset() {
 	*x = MergeRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1191,7 +1290,7 @@ func (x *MergeRangesResponse) String() string {
 func (*MergeRangesResponse) ProtoMessage() {}
 
 func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[15]
+	mi := &file_malachi_v1_admin_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1204,7 +1303,7 @@ func (x *MergeRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MergeRangesResponse.ProtoReflect.Descriptor instead.
 func (*MergeRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *MergeRangesResponse) GetRange() *Range {
@@ -1234,7 +1333,7 @@ type UpdateTopicRequest struct {
 
 func (x *UpdateTopicRequest) Reset() {
 	*x = UpdateTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1246,7 +1345,7 @@ func (x *UpdateTopicRequest) String() string {
 func (*UpdateTopicRequest) ProtoMessage() {}
 
 func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[16]
+	mi := &file_malachi_v1_admin_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1259,7 +1358,7 @@ func (x *UpdateTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicRequest.ProtoReflect.Descriptor instead.
 func (*UpdateTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *UpdateTopicRequest) GetName() string {
@@ -1313,7 +1412,7 @@ type LabelSet struct {
 
 func (x *LabelSet) Reset() {
 	*x = LabelSet{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1325,7 +1424,7 @@ func (x *LabelSet) String() string {
 func (*LabelSet) ProtoMessage() {}
 
 func (x *LabelSet) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[17]
+	mi := &file_malachi_v1_admin_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1338,7 +1437,7 @@ func (x *LabelSet) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LabelSet.ProtoReflect.Descriptor instead.
 func (*LabelSet) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *LabelSet) GetLabels() map[string]string {
@@ -1361,7 +1460,7 @@ type UpdateTopicResponse struct {
 
 func (x *UpdateTopicResponse) Reset() {
 	*x = UpdateTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1373,7 +1472,7 @@ func (x *UpdateTopicResponse) String() string {
 func (*UpdateTopicResponse) ProtoMessage() {}
 
 func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[18]
+	mi := &file_malachi_v1_admin_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1386,7 +1485,7 @@ func (x *UpdateTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopicResponse.ProtoReflect.Descriptor instead.
 func (*UpdateTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *UpdateTopicResponse) GetTopic() *Topic {
@@ -1423,7 +1522,7 @@ type DeleteTopicRequest struct {
 
 func (x *DeleteTopicRequest) Reset() {
 	*x = DeleteTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1435,7 +1534,7 @@ func (x *DeleteTopicRequest) String() string {
 func (*DeleteTopicRequest) ProtoMessage() {}
 
 func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[19]
+	mi := &file_malachi_v1_admin_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1448,7 +1547,7 @@ func (x *DeleteTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicRequest.ProtoReflect.Descriptor instead.
 func (*DeleteTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DeleteTopicRequest) GetName() string {
@@ -1480,7 +1579,7 @@ type DeleteTopicResponse struct {
 
 func (x *DeleteTopicResponse) Reset() {
 	*x = DeleteTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1492,7 +1591,7 @@ func (x *DeleteTopicResponse) String() string {
 func (*DeleteTopicResponse) ProtoMessage() {}
 
 func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[20]
+	mi := &file_malachi_v1_admin_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1505,7 +1604,7 @@ func (x *DeleteTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopicResponse.ProtoReflect.Descriptor instead.
 func (*DeleteTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
 type RollTopicRequest struct {
@@ -1518,7 +1617,7 @@ type RollTopicRequest struct {
 
 func (x *RollTopicRequest) Reset() {
 	*x = RollTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1530,7 +1629,7 @@ func (x *RollTopicRequest) String() string {
 func (*RollTopicRequest) ProtoMessage() {}
 
 func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[21]
+	mi := &file_malachi_v1_admin_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1543,7 +1642,7 @@ func (x *RollTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicRequest.ProtoReflect.Descriptor instead.
 func (*RollTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{21}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *RollTopicRequest) GetTopic() string {
@@ -1563,7 +1662,7 @@ type RollTopicResponse struct {
 
 func (x *RollTopicResponse) Reset() {
 	*x = RollTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1575,7 +1674,7 @@ func (x *RollTopicResponse) String() string {
 func (*RollTopicResponse) ProtoMessage() {}
 
 func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[22]
+	mi := &file_malachi_v1_admin_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1588,7 +1687,7 @@ func (x *RollTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollTopicResponse.ProtoReflect.Descriptor instead.
 func (*RollTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{22}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *RollTopicResponse) GetSegments() int32 {
@@ -1617,7 +1716,7 @@ type TrimTopicRequest struct {
 
 func (x *TrimTopicRequest) Reset() {
 	*x = TrimTopicRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1629,7 +1728,7 @@ func (x *TrimTopicRequest) String() string {
 func (*TrimTopicRequest) ProtoMessage() {}
 
 func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[23]
+	mi := &file_malachi_v1_admin_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1642,7 +1741,7 @@ func (x *TrimTopicRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicRequest.ProtoReflect.Descriptor instead.
 func (*TrimTopicRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{23}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TrimTopicRequest) GetTopic() string {
@@ -1696,7 +1795,7 @@ type TrimTopicResponse struct {
 
 func (x *TrimTopicResponse) Reset() {
 	*x = TrimTopicResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1708,7 +1807,7 @@ func (x *TrimTopicResponse) String() string {
 func (*TrimTopicResponse) ProtoMessage() {}
 
 func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[24]
+	mi := &file_malachi_v1_admin_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1721,7 +1820,7 @@ func (x *TrimTopicResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TrimTopicResponse.ProtoReflect.Descriptor instead.
 func (*TrimTopicResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{24}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TrimTopicResponse) GetDeleted() *SegmentSum {
@@ -1757,14 +1856,16 @@ type ListSegmentsRequest struct {
 	// Topic name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
 	// Pagination; the default is the first 100 entries.
-	Page          *PageRequest `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
+	Page *PageRequest `protobuf:"bytes,2,opt,name=page,proto3" json:"page,omitempty"`
+	// Start at the segment with this ID, or at the next one. A page token overrides it.
+	FirstSegment  string `protobuf:"bytes,3,opt,name=first_segment,json=firstSegment,proto3" json:"first_segment,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ListSegmentsRequest) Reset() {
 	*x = ListSegmentsRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1776,7 +1877,7 @@ func (x *ListSegmentsRequest) String() string {
 func (*ListSegmentsRequest) ProtoMessage() {}
 
 func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[25]
+	mi := &file_malachi_v1_admin_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1789,7 +1890,7 @@ func (x *ListSegmentsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsRequest.ProtoReflect.Descriptor instead.
 func (*ListSegmentsRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{25}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *ListSegmentsRequest) GetTopic() string {
@@ -1806,6 +1907,13 @@ func (x *ListSegmentsRequest) GetPage() *PageRequest {
 	return nil
 }
 
+func (x *ListSegmentsRequest) GetFirstSegment() string {
+	if x != nil {
+		return x.FirstSegment
+	}
+	return ""
+}
+
 type ListSegmentsResponse struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Segments []*Segment             `protobuf:"bytes,1,rep,name=segments,proto3" json:"segments,omitempty"`
@@ -1817,7 +1925,7 @@ type ListSegmentsResponse struct {
 
 func (x *ListSegmentsResponse) Reset() {
 	*x = ListSegmentsResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1829,7 +1937,7 @@ func (x *ListSegmentsResponse) String() string {
 func (*ListSegmentsResponse) ProtoMessage() {}
 
 func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[26]
+	mi := &file_malachi_v1_admin_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1842,7 +1950,7 @@ func (x *ListSegmentsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSegmentsResponse.ProtoReflect.Descriptor instead.
 func (*ListSegmentsResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{26}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ListSegmentsResponse) GetSegments() []*Segment {
@@ -1897,7 +2005,7 @@ type Segment struct {
 
 func (x *Segment) Reset() {
 	*x = Segment{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1909,7 +2017,7 @@ func (x *Segment) String() string {
 func (*Segment) ProtoMessage() {}
 
 func (x *Segment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[27]
+	mi := &file_malachi_v1_admin_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1922,7 +2030,7 @@ func (x *Segment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Segment.ProtoReflect.Descriptor instead.
 func (*Segment) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{27}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *Segment) GetId() string {
@@ -2048,7 +2156,7 @@ type GetClusterStatusRequest struct {
 
 func (x *GetClusterStatusRequest) Reset() {
 	*x = GetClusterStatusRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2060,7 +2168,7 @@ func (x *GetClusterStatusRequest) String() string {
 func (*GetClusterStatusRequest) ProtoMessage() {}
 
 func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[28]
+	mi := &file_malachi_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2073,7 +2181,7 @@ func (x *GetClusterStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{28}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *GetClusterStatusRequest) GetPage() *PageRequest {
@@ -2107,7 +2215,7 @@ type GetClusterStatusResponse struct {
 
 func (x *GetClusterStatusResponse) Reset() {
 	*x = GetClusterStatusResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2119,7 +2227,7 @@ func (x *GetClusterStatusResponse) String() string {
 func (*GetClusterStatusResponse) ProtoMessage() {}
 
 func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[29]
+	mi := &file_malachi_v1_admin_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2132,7 +2240,7 @@ func (x *GetClusterStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetClusterStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetClusterStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *GetClusterStatusResponse) GetClusterId() string {
@@ -2217,7 +2325,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2229,7 +2337,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[30]
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2242,7 +2350,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{30}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -2312,7 +2420,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2324,7 +2432,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[31]
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2337,7 +2445,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{31}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Broker) GetId() string {
@@ -2452,7 +2560,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2464,7 +2572,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2477,7 +2585,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -2536,7 +2644,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2548,7 +2656,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2561,7 +2669,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -2595,7 +2703,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2607,7 +2715,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +2728,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -2643,7 +2751,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2655,7 +2763,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2668,7 +2776,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -2743,7 +2851,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2755,7 +2863,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2768,7 +2876,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -2925,7 +3033,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2937,7 +3045,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2950,7 +3058,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -3009,7 +3117,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3021,7 +3129,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3034,7 +3142,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -3093,7 +3201,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3105,7 +3213,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3118,7 +3226,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -3182,7 +3290,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3194,7 +3302,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3207,7 +3315,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Policy) GetName() string {
@@ -3262,7 +3370,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3274,7 +3382,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3287,7 +3395,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -3309,7 +3417,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3321,7 +3429,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3334,7 +3442,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -3365,7 +3473,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3377,7 +3485,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3390,7 +3498,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -3423,7 +3531,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3435,7 +3543,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3448,7 +3556,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -3468,7 +3576,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3480,7 +3588,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3493,7 +3601,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -3512,7 +3620,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3524,7 +3632,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3537,7 +3645,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -3563,7 +3671,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3575,7 +3683,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3588,7 +3696,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -3628,7 +3736,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3640,7 +3748,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3653,7 +3761,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -3676,7 +3784,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3688,7 +3796,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3701,7 +3809,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -3733,7 +3841,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3745,7 +3853,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3758,7 +3866,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -3782,7 +3890,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3794,7 +3902,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3807,7 +3915,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -3864,7 +3972,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3876,7 +3984,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3889,7 +3997,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -3922,7 +4030,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3934,7 +4042,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3947,7 +4055,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -3989,7 +4097,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4001,7 +4109,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4014,7 +4122,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -4043,7 +4151,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4055,7 +4163,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4068,7 +4176,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -4094,7 +4202,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4106,7 +4214,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4119,7 +4227,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -4139,7 +4247,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4151,7 +4259,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4164,7 +4272,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -4182,7 +4290,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4194,7 +4302,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4207,7 +4315,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 type ResolveSegmentRequest struct {
@@ -4227,7 +4335,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4239,7 +4347,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4252,7 +4360,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -4299,7 +4407,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4311,7 +4419,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4324,7 +4432,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -4374,7 +4482,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4386,7 +4494,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4399,7 +4507,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -4447,7 +4555,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4459,7 +4567,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4472,7 +4580,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -4492,7 +4600,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4504,7 +4612,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4517,7 +4625,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -4532,7 +4640,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xc2\x03\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xc2\x03\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -4592,7 +4700,12 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\afetched\x18\x05 \x01(\v2\x16.malachi.v1.ThroughputR\afetchedB\n" +
 	"\n" +
 	"\b_recordsB\b\n" +
-	"\x06_bytes\"d\n" +
+	"\x06_bytes\"\x18\n" +
+	"\x16GetClusterStatsRequest\"\xb0\x01\n" +
+	"\x17GetClusterStatsResponse\x122\n" +
+	"\bproduced\x18\x01 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\x120\n" +
+	"\afetched\x18\x02 \x01(\v2\x16.malachi.v1.ThroughputR\afetched\x12/\n" +
+	"\x13unreachable_brokers\x18\x03 \x03(\tR\x12unreachableBrokers\"d\n" +
 	"\n" +
 	"Throughput\x12,\n" +
 	"\x12records_per_second\x18\x01 \x01(\x01R\x10recordsPerSecond\x12(\n" +
@@ -4669,10 +4782,11 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\adeleted\x18\x01 \x01(\v2\x16.malachi.v1.SegmentSumR\adeleted\x12#\n" +
 	"\ropen_segments\x18\x02 \x01(\x05R\fopenSegments\x12\x18\n" +
 	"\aoffsets\x18\x03 \x01(\x04R\aoffsets\x12\x10\n" +
-	"\x03uid\x18\x04 \x01(\tR\x03uid\"X\n" +
+	"\x03uid\x18\x04 \x01(\tR\x03uid\"}\n" +
 	"\x13ListSegmentsRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12+\n" +
-	"\x04page\x18\x02 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"o\n" +
+	"\x04page\x18\x02 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12#\n" +
+	"\rfirst_segment\x18\x03 \x01(\tR\ffirstSegment\"o\n" +
 	"\x14ListSegmentsResponse\x12/\n" +
 	"\bsegments\x18\x01 \x03(\v2\x13.malachi.v1.SegmentR\bsegments\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x88\x05\n" +
@@ -4906,13 +5020,15 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x11RaiseLevelRequest\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\x05R\x05level\"*\n" +
 	"\x12RaiseLevelResponse\x12\x14\n" +
-	"\x05level\x18\x01 \x01(\x05R\x05level2\xca\x18\n" +
+	"\x05level\x18\x01 \x01(\x05R\x05level2\x86\x1a\n" +
 	"\fAdminService\x12N\n" +
 	"\vCreateTopic\x12\x1e.malachi.v1.CreateTopicRequest\x1a\x1f.malachi.v1.CreateTopicResponse\x12P\n" +
 	"\n" +
 	"ListTopics\x12\x1d.malachi.v1.ListTopicsRequest\x1a\x1e.malachi.v1.ListTopicsResponse\"\x03\x90\x02\x01\x12Y\n" +
 	"\rDescribeTopic\x12 .malachi.v1.DescribeTopicRequest\x1a!.malachi.v1.DescribeTopicResponse\"\x03\x90\x02\x01\x12Y\n" +
-	"\rGetTopicStats\x12 .malachi.v1.GetTopicStatsRequest\x1a!.malachi.v1.GetTopicStatsResponse\"\x03\x90\x02\x01\x12N\n" +
+	"\rGetTopicStats\x12 .malachi.v1.GetTopicStatsRequest\x1a!.malachi.v1.GetTopicStatsResponse\"\x03\x90\x02\x01\x12_\n" +
+	"\x0fGetClusterStats\x12\".malachi.v1.GetClusterStatsRequest\x1a#.malachi.v1.GetClusterStatsResponse\"\x03\x90\x02\x01\x12Y\n" +
+	"\rGetStorageMap\x12 .malachi.v1.GetStorageMapRequest\x1a!.malachi.v1.GetStorageMapResponse\"\x03\x90\x02\x01\x12N\n" +
 	"\vUpdateTopic\x12\x1e.malachi.v1.UpdateTopicRequest\x1a\x1f.malachi.v1.UpdateTopicResponse\x12N\n" +
 	"\vDeleteTopic\x12\x1e.malachi.v1.DeleteTopicRequest\x1a\x1f.malachi.v1.DeleteTopicResponse\x12H\n" +
 	"\tRollTopic\x12\x1c.malachi.v1.RollTopicRequest\x1a\x1d.malachi.v1.RollTopicResponse\x12H\n" +
@@ -4967,7 +5083,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 70)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Segment_State)(0),                // 1: malachi.v1.Segment.State
@@ -4981,248 +5097,258 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*GetTopicStatsRequest)(nil),      // 9: malachi.v1.GetTopicStatsRequest
 	(*GetTopicStatsResponse)(nil),     // 10: malachi.v1.GetTopicStatsResponse
 	(*TopicStats)(nil),                // 11: malachi.v1.TopicStats
-	(*Throughput)(nil),                // 12: malachi.v1.Throughput
-	(*Range)(nil),                     // 13: malachi.v1.Range
-	(*SplitRangeRequest)(nil),         // 14: malachi.v1.SplitRangeRequest
-	(*SplitRangeResponse)(nil),        // 15: malachi.v1.SplitRangeResponse
-	(*MergeRangesRequest)(nil),        // 16: malachi.v1.MergeRangesRequest
-	(*MergeRangesResponse)(nil),       // 17: malachi.v1.MergeRangesResponse
-	(*UpdateTopicRequest)(nil),        // 18: malachi.v1.UpdateTopicRequest
-	(*LabelSet)(nil),                  // 19: malachi.v1.LabelSet
-	(*UpdateTopicResponse)(nil),       // 20: malachi.v1.UpdateTopicResponse
-	(*DeleteTopicRequest)(nil),        // 21: malachi.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 22: malachi.v1.DeleteTopicResponse
-	(*RollTopicRequest)(nil),          // 23: malachi.v1.RollTopicRequest
-	(*RollTopicResponse)(nil),         // 24: malachi.v1.RollTopicResponse
-	(*TrimTopicRequest)(nil),          // 25: malachi.v1.TrimTopicRequest
-	(*TrimTopicResponse)(nil),         // 26: malachi.v1.TrimTopicResponse
-	(*ListSegmentsRequest)(nil),       // 27: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 28: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 29: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 30: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 31: malachi.v1.GetClusterStatusResponse
-	(*Copies)(nil),                    // 32: malachi.v1.Copies
-	(*Broker)(nil),                    // 33: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 34: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 35: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 36: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 37: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 38: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 39: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 40: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 41: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 42: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 43: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 44: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 45: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 46: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 47: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 48: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 49: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 50: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 51: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 52: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 53: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 54: malachi.v1.PreviewPolicyResponse
-	(*PolicyEffect)(nil),              // 55: malachi.v1.PolicyEffect
-	(*SegmentSum)(nil),                // 56: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 57: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 58: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 59: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 60: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 61: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 62: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 63: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 64: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 65: malachi.v1.RaiseLevelResponse
-	nil,                               // 66: malachi.v1.Topic.LabelsEntry
-	nil,                               // 67: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 68: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 69: malachi.v1.Broker.AddressesEntry
-	nil,                               // 70: malachi.v1.Broker.AttributesEntry
-	nil,                               // 71: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 72: google.protobuf.Timestamp
-	(*PageRequest)(nil),               // 73: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 74: malachi.v1.KeySlice
-	(*StoredObject)(nil),              // 75: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 76: malachi.v1.AccessMode
-	(*durationpb.Duration)(nil),       // 77: google.protobuf.Duration
-	(*ListVnodesRequest)(nil),         // 78: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 79: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 80: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 81: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 82: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 83: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 84: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 85: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 86: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 87: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 88: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 89: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 90: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 91: malachi.v1.AdoptTopicRequest
-	(*ListVnodesResponse)(nil),        // 92: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 93: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 94: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 95: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 96: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 97: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 98: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 99: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 100: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 101: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 102: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 103: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 104: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 105: malachi.v1.AdoptTopicResponse
+	(*GetClusterStatsRequest)(nil),    // 12: malachi.v1.GetClusterStatsRequest
+	(*GetClusterStatsResponse)(nil),   // 13: malachi.v1.GetClusterStatsResponse
+	(*Throughput)(nil),                // 14: malachi.v1.Throughput
+	(*Range)(nil),                     // 15: malachi.v1.Range
+	(*SplitRangeRequest)(nil),         // 16: malachi.v1.SplitRangeRequest
+	(*SplitRangeResponse)(nil),        // 17: malachi.v1.SplitRangeResponse
+	(*MergeRangesRequest)(nil),        // 18: malachi.v1.MergeRangesRequest
+	(*MergeRangesResponse)(nil),       // 19: malachi.v1.MergeRangesResponse
+	(*UpdateTopicRequest)(nil),        // 20: malachi.v1.UpdateTopicRequest
+	(*LabelSet)(nil),                  // 21: malachi.v1.LabelSet
+	(*UpdateTopicResponse)(nil),       // 22: malachi.v1.UpdateTopicResponse
+	(*DeleteTopicRequest)(nil),        // 23: malachi.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 24: malachi.v1.DeleteTopicResponse
+	(*RollTopicRequest)(nil),          // 25: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 26: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 27: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 28: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 29: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 30: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 31: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 32: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 33: malachi.v1.GetClusterStatusResponse
+	(*Copies)(nil),                    // 34: malachi.v1.Copies
+	(*Broker)(nil),                    // 35: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 36: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 37: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 38: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 39: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 40: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 41: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 42: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 43: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 44: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 45: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 46: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 47: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 48: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 49: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 50: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 51: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 52: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 53: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 54: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 55: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 56: malachi.v1.PreviewPolicyResponse
+	(*PolicyEffect)(nil),              // 57: malachi.v1.PolicyEffect
+	(*SegmentSum)(nil),                // 58: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 59: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 60: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 61: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 62: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 63: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 64: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 65: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 66: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 67: malachi.v1.RaiseLevelResponse
+	nil,                               // 68: malachi.v1.Topic.LabelsEntry
+	nil,                               // 69: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 70: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 71: malachi.v1.Broker.AddressesEntry
+	nil,                               // 72: malachi.v1.Broker.AttributesEntry
+	nil,                               // 73: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 74: google.protobuf.Timestamp
+	(*PageRequest)(nil),               // 75: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 76: malachi.v1.KeySlice
+	(*StoredObject)(nil),              // 77: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 78: malachi.v1.AccessMode
+	(*durationpb.Duration)(nil),       // 79: google.protobuf.Duration
+	(*GetStorageMapRequest)(nil),      // 80: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 81: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 82: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 83: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 84: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 85: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 86: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 87: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 88: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 89: malachi.v1.FlushTopicRequest
+	(*SweepBucketsRequest)(nil),       // 90: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 91: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 92: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 93: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 94: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 95: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 96: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 97: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 98: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 99: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 100: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 101: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 102: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 103: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 104: malachi.v1.FlushTopicResponse
+	(*SweepBucketsResponse)(nil),      // 105: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 106: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 107: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 108: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 109: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	72,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	66,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	74,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	68,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
 	11,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	67,  // 3: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	69,  // 3: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
 	2,   // 4: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	73,  // 5: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	75,  // 5: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
 	2,   // 6: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	73,  // 7: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	75,  // 7: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
 	2,   // 8: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	13,  // 9: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	15,  // 9: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
 	11,  // 10: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	12,  // 11: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	12,  // 12: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	74,  // 13: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
-	0,   // 14: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	13,  // 15: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	13,  // 16: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	19,  // 17: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	68,  // 18: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	2,   // 19: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	72,  // 20: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	56,  // 21: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	73,  // 22: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	29,  // 23: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
-	1,   // 24: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	72,  // 25: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	72,  // 26: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	75,  // 27: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	73,  // 28: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	33,  // 29: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	34,  // 30: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	32,  // 31: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	76,  // 32: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	77,  // 33: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	69,  // 34: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	70,  // 35: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	73,  // 36: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	35,  // 37: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	77,  // 38: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	39,  // 39: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	40,  // 40: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	77,  // 41: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	39,  // 42: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	40,  // 43: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	40,  // 44: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	41,  // 45: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	39,  // 46: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	77,  // 47: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	38,  // 48: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	38,  // 49: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	71,  // 50: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	73,  // 51: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	42,  // 52: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	38,  // 53: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	42,  // 54: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	42,  // 55: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	38,  // 56: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	42,  // 57: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	38,  // 58: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	73,  // 59: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	55,  // 60: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	56,  // 61: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	56,  // 62: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	56,  // 63: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	33,  // 64: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	29,  // 65: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	63,  // 66: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	3,   // 67: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	5,   // 68: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	7,   // 69: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	9,   // 70: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	18,  // 71: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	21,  // 72: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	23,  // 73: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	25,  // 74: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	27,  // 75: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	36,  // 76: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	30,  // 77: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	43,  // 78: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	45,  // 79: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	47,  // 80: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	49,  // 81: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	51,  // 82: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	53,  // 83: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	57,  // 84: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	59,  // 85: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	61,  // 86: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	14,  // 87: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	16,  // 88: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	64,  // 89: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	78,  // 90: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	79,  // 91: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	80,  // 92: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	81,  // 93: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	82,  // 94: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	83,  // 95: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	84,  // 96: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	85,  // 97: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	86,  // 98: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	87,  // 99: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	88,  // 100: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	89,  // 101: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	90,  // 102: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	91,  // 103: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	4,   // 104: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	6,   // 105: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	8,   // 106: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	10,  // 107: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	20,  // 108: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	22,  // 109: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	24,  // 110: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	26,  // 111: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	28,  // 112: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	37,  // 113: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	31,  // 114: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	44,  // 115: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	46,  // 116: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	48,  // 117: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	50,  // 118: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	52,  // 119: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	54,  // 120: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	58,  // 121: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	60,  // 122: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	62,  // 123: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	15,  // 124: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	17,  // 125: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	65,  // 126: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	92,  // 127: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	93,  // 128: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	94,  // 129: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	95,  // 130: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	96,  // 131: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	97,  // 132: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	98,  // 133: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	99,  // 134: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	100, // 135: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	101, // 136: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	102, // 137: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	103, // 138: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	104, // 139: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	105, // 140: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	104, // [104:141] is the sub-list for method output_type
-	67,  // [67:104] is the sub-list for method input_type
-	67,  // [67:67] is the sub-list for extension type_name
-	67,  // [67:67] is the sub-list for extension extendee
-	0,   // [0:67] is the sub-list for field type_name
+	14,  // 11: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	14,  // 12: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	14,  // 13: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	14,  // 14: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	76,  // 15: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	0,   // 16: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
+	15,  // 17: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	15,  // 18: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	21,  // 19: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	70,  // 20: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	2,   // 21: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	74,  // 22: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	58,  // 23: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	75,  // 24: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	31,  // 25: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	1,   // 26: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
+	74,  // 27: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	74,  // 28: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	77,  // 29: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	75,  // 30: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	35,  // 31: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	36,  // 32: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	34,  // 33: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	78,  // 34: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	79,  // 35: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	71,  // 36: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	72,  // 37: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	75,  // 38: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	37,  // 39: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	79,  // 40: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	41,  // 41: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	42,  // 42: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	79,  // 43: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	41,  // 44: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	42,  // 45: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	42,  // 46: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	43,  // 47: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	41,  // 48: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	79,  // 49: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	40,  // 50: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	40,  // 51: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	73,  // 52: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	75,  // 53: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	44,  // 54: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	40,  // 55: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	44,  // 56: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	44,  // 57: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	40,  // 58: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	44,  // 59: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	40,  // 60: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	75,  // 61: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	57,  // 62: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	58,  // 63: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	58,  // 64: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	58,  // 65: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	35,  // 66: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	31,  // 67: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	65,  // 68: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	3,   // 69: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	5,   // 70: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	7,   // 71: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	9,   // 72: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	12,  // 73: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	80,  // 74: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	20,  // 75: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	23,  // 76: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	25,  // 77: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	27,  // 78: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	29,  // 79: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	38,  // 80: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	32,  // 81: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	45,  // 82: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	47,  // 83: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	49,  // 84: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	51,  // 85: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	53,  // 86: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	55,  // 87: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	59,  // 88: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	61,  // 89: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	63,  // 90: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	16,  // 91: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	18,  // 92: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	66,  // 93: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	81,  // 94: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	82,  // 95: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	83,  // 96: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	84,  // 97: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	85,  // 98: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	86,  // 99: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	87,  // 100: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	88,  // 101: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	89,  // 102: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	90,  // 103: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	91,  // 104: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	92,  // 105: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	93,  // 106: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	94,  // 107: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	4,   // 108: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	6,   // 109: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	8,   // 110: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	10,  // 111: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	13,  // 112: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	95,  // 113: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	22,  // 114: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	24,  // 115: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	26,  // 116: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	28,  // 117: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	30,  // 118: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	39,  // 119: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	33,  // 120: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	46,  // 121: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	48,  // 122: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	50,  // 123: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	52,  // 124: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	54,  // 125: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	56,  // 126: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	60,  // 127: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	62,  // 128: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	64,  // 129: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	17,  // 130: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	19,  // 131: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	67,  // 132: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	96,  // 133: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	97,  // 134: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	98,  // 135: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	99,  // 136: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	100, // 137: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	101, // 138: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	102, // 139: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	103, // 140: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	104, // 141: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	105, // 142: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	106, // 143: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	107, // 144: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	108, // 145: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	109, // 146: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	108, // [108:147] is the sub-list for method output_type
+	69,  // [69:108] is the sub-list for method input_type
+	69,  // [69:69] is the sub-list for extension type_name
+	69,  // [69:69] is the sub-list for extension extendee
+	0,   // [0:69] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -5233,36 +5359,37 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_access_proto_init()
 	file_malachi_v1_common_proto_init()
 	file_malachi_v1_produce_proto_init()
+	file_malachi_v1_storagemap_proto_init()
 	file_malachi_v1_tiering_proto_init()
 	file_malachi_v1_vnode_proto_init()
 	file_malachi_v1_admin_proto_msgTypes[6].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[9].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[11].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[16].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[27].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[36].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[37].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[29].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[38].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[39].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[38].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[40].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[39].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[41].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[59].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[60].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[63].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   70,
+			NumMessages:   72,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,7 +19,8 @@ from connectrpc.server import ConnectWSGIApplication, DEFAULT_READ_MAX_BYTES, En
 from protobuf import DescService
 
 from . import admin_pb
-from .admin_pb import ClearFailedRequest, ClearFailedResponse, CreatePolicyRequest, CreatePolicyResponse, CreateTopicRequest, CreateTopicResponse, DeletePolicyRequest, DeletePolicyResponse, DeleteTopicRequest, DeleteTopicResponse, DescribePolicyRequest, DescribePolicyResponse, DescribeTopicRequest, DescribeTopicResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetTopicStatsRequest, GetTopicStatsResponse, ListBlockedRangesRequest, ListBlockedRangesResponse, ListPoliciesRequest, ListPoliciesResponse, ListSegmentsRequest, ListSegmentsResponse, ListTopicsRequest, ListTopicsResponse, MergeRangesRequest, MergeRangesResponse, PreviewPolicyRequest, PreviewPolicyResponse, RaiseLevelRequest, RaiseLevelResponse, ResolveSegmentRequest, ResolveSegmentResponse, RollTopicRequest, RollTopicResponse, SetBrokerStateRequest, SetBrokerStateResponse, SplitRangeRequest, SplitRangeResponse, TrimTopicRequest, TrimTopicResponse, UpdatePolicyRequest, UpdatePolicyResponse, UpdateTopicRequest, UpdateTopicResponse
+from .admin_pb import ClearFailedRequest, ClearFailedResponse, CreatePolicyRequest, CreatePolicyResponse, CreateTopicRequest, CreateTopicResponse, DeletePolicyRequest, DeletePolicyResponse, DeleteTopicRequest, DeleteTopicResponse, DescribePolicyRequest, DescribePolicyResponse, DescribeTopicRequest, DescribeTopicResponse, GetClusterStatsRequest, GetClusterStatsResponse, GetClusterStatusRequest, GetClusterStatusResponse, GetTopicStatsRequest, GetTopicStatsResponse, ListBlockedRangesRequest, ListBlockedRangesResponse, ListPoliciesRequest, ListPoliciesResponse, ListSegmentsRequest, ListSegmentsResponse, ListTopicsRequest, ListTopicsResponse, MergeRangesRequest, MergeRangesResponse, PreviewPolicyRequest, PreviewPolicyResponse, RaiseLevelRequest, RaiseLevelResponse, ResolveSegmentRequest, ResolveSegmentResponse, RollTopicRequest, RollTopicResponse, SetBrokerStateRequest, SetBrokerStateResponse, SplitRangeRequest, SplitRangeResponse, TrimTopicRequest, TrimTopicResponse, UpdatePolicyRequest, UpdatePolicyResponse, UpdateTopicRequest, UpdateTopicResponse
+from .storagemap_pb import GetStorageMapRequest, GetStorageMapResponse
 from .tiering_pb import AdoptTopicRequest, AdoptTopicResponse, FlushTopicRequest, FlushTopicResponse, GetTieringStatusRequest, GetTieringStatusResponse, MoveBucketRequest, MoveBucketResponse, PlanRestoreRequest, PlanRestoreResponse, ReclaimBucketRequest, ReclaimBucketResponse, RestorePoliciesRequest, RestorePoliciesResponse, RestoreTopicRequest, RestoreTopicResponse, SetTieringPausedRequest, SetTieringPausedResponse, SweepBucketsRequest, SweepBucketsResponse
 from .vnode_pb import AddVnodeRequest, AddVnodeResponse, CancelVnodeSplitRequest, CancelVnodeSplitResponse, ListVnodesRequest, ListVnodesResponse, SplitVnodeRequest, SplitVnodeResponse
 
@@ -57,6 +58,18 @@ class AdminServiceSync(Protocol):
     def get_topic_stats(self, request: GetTopicStatsRequest, ctx: RequestContext[GetTopicStatsRequest, GetTopicStatsResponse], /) -> GetTopicStatsResponse:
         """
         GetTopicStats returns the size, record count and current rates of topics.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def get_cluster_stats(self, request: GetClusterStatsRequest, ctx: RequestContext[GetClusterStatsRequest, GetClusterStatsResponse], /) -> GetClusterStatsResponse:
+        """
+        GetClusterStats returns the current rates of all topics together.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def get_storage_map(self, request: GetStorageMapRequest, ctx: RequestContext[GetStorageMapRequest, GetStorageMapResponse], /) -> GetStorageMapResponse:
+        """
+        GetStorageMap returns a topic's ranges and segments over time, aggregated to a bounded size.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -338,6 +351,28 @@ class AdminServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.get_topic_stats,
+                ),
+                "/malachi.v1.AdminService/GetClusterStats": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="GetClusterStats",
+                        service_name="malachi.v1.AdminService",
+                        input=GetClusterStatsRequest,
+                        output=GetClusterStatsResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.get_cluster_stats,
+                ),
+                "/malachi.v1.AdminService/GetStorageMap": EndpointSync.unary(
+                    method=MethodInfo(
+                        name="GetStorageMap",
+                        service_name="malachi.v1.AdminService",
+                        input=GetStorageMapRequest,
+                        output=GetStorageMapResponse,
+                        idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                        stream_type=StreamType.UNARY,
+                    ),
+                    function=service.get_storage_map,
                 ),
                 "/malachi.v1.AdminService/UpdateTopic": EndpointSync.unary(
                     method=MethodInfo(
@@ -810,6 +845,56 @@ class AdminServiceClientSync(ConnectClientSync):
                 service_name="malachi.v1.AdminService",
                 input=GetTopicStatsRequest,
                 output=GetTopicStatsResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
+    def get_cluster_stats(
+        self,
+        request: GetClusterStatsRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> GetClusterStatsResponse:
+        """
+        GetClusterStats returns the current rates of all topics together.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="GetClusterStats",
+                service_name="malachi.v1.AdminService",
+                input=GetClusterStatsRequest,
+                output=GetClusterStatsResponse,
+                idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
+                stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+            use_get=use_get,
+        )
+    def get_storage_map(
+        self,
+        request: GetStorageMapRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+        use_get: bool = False,
+    ) -> GetStorageMapResponse:
+        """
+        GetStorageMap returns a topic's ranges and segments over time, aggregated to a bounded size.
+        """
+        return self.execute_unary(
+            request=request,
+            method=MethodInfo(
+                name="GetStorageMap",
+                service_name="malachi.v1.AdminService",
+                input=GetStorageMapRequest,
+                output=GetStorageMapResponse,
                 idempotency_level=IdempotencyLevel.NO_SIDE_EFFECTS,
                 stream_type=StreamType.UNARY,
             ),

@@ -32,6 +32,11 @@ const (
 	AdminServiceDescribeTopicProcedure = "/malachi.v1.AdminService/DescribeTopic"
 	// AdminServiceGetTopicStatsProcedure is the procedure name of the AdminService's GetTopicStats RPC.
 	AdminServiceGetTopicStatsProcedure = "/malachi.v1.AdminService/GetTopicStats"
+	// AdminServiceGetClusterStatsProcedure is the procedure name of the AdminService's GetClusterStats
+	// RPC.
+	AdminServiceGetClusterStatsProcedure = "/malachi.v1.AdminService/GetClusterStats"
+	// AdminServiceGetStorageMapProcedure is the procedure name of the AdminService's GetStorageMap RPC.
+	AdminServiceGetStorageMapProcedure = "/malachi.v1.AdminService/GetStorageMap"
 	// AdminServiceUpdateTopicProcedure is the procedure name of the AdminService's UpdateTopic RPC.
 	AdminServiceUpdateTopicProcedure = "/malachi.v1.AdminService/UpdateTopic"
 	// AdminServiceDeleteTopicProcedure is the procedure name of the AdminService's DeleteTopic RPC.
@@ -138,6 +143,22 @@ var (
 			StreamType:       connect.StreamTypeUnary,
 			Schema:           v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("GetTopicStats"),
 			Procedure:        AdminServiceGetTopicStatsProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceGetClusterStatsSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("GetClusterStats"),
+			Procedure:        AdminServiceGetClusterStatsProcedure,
+			IdempotencyLevel: connect.IdempotencyNoSideEffects,
+		}
+	})
+	adminServiceGetStorageMapSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType:       connect.StreamTypeUnary,
+			Schema:           v1.File_malachi_v1_admin_proto.Services().ByName("AdminService").Methods().ByName("GetStorageMap"),
+			Procedure:        AdminServiceGetStorageMapProcedure,
 			IdempotencyLevel: connect.IdempotencyNoSideEffects,
 		}
 	})
@@ -392,6 +413,10 @@ type AdminServiceClient interface {
 	DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error)
 	// GetTopicStats returns the size, record count and current rates of topics.
 	GetTopicStats(context.Context, *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error)
+	// GetClusterStats returns the current rates of all topics together.
+	GetClusterStats(context.Context, *v1.GetClusterStatsRequest) (*v1.GetClusterStatsResponse, error)
+	// GetStorageMap returns a topic's ranges and segments over time, aggregated to a bounded size.
+	GetStorageMap(context.Context, *v1.GetStorageMapRequest) (*v1.GetStorageMapResponse, error)
 	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
 	// DeleteTopic frees the name immediately and deletes the data in the background. It cannot be
@@ -497,6 +522,10 @@ type AdminServiceHandler interface {
 	DescribeTopic(context.Context, *v1.DescribeTopicRequest) (*v1.DescribeTopicResponse, error)
 	// GetTopicStats returns the size, record count and current rates of topics.
 	GetTopicStats(context.Context, *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error)
+	// GetClusterStats returns the current rates of all topics together.
+	GetClusterStats(context.Context, *v1.GetClusterStatsRequest) (*v1.GetClusterStatsResponse, error)
+	// GetStorageMap returns a topic's ranges and segments over time, aggregated to a bounded size.
+	GetStorageMap(context.Context, *v1.GetStorageMapRequest) (*v1.GetStorageMapResponse, error)
 	// UpdateTopic changes a topic's labels, deletion protection, policy or number of ranges.
 	UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error)
 	// DeleteTopic frees the name immediately and deletes the data in the background. It cannot be
@@ -595,6 +624,8 @@ func RegisterAdminServiceHandler(server *connect.Server, svc AdminServiceHandler
 		connect.Method{Spec: adminServiceListTopicsSpec(), Handler: adapter.listTopics},
 		connect.Method{Spec: adminServiceDescribeTopicSpec(), Handler: adapter.describeTopic},
 		connect.Method{Spec: adminServiceGetTopicStatsSpec(), Handler: adapter.getTopicStats},
+		connect.Method{Spec: adminServiceGetClusterStatsSpec(), Handler: adapter.getClusterStats},
+		connect.Method{Spec: adminServiceGetStorageMapSpec(), Handler: adapter.getStorageMap},
 		connect.Method{Spec: adminServiceUpdateTopicSpec(), Handler: adapter.updateTopic},
 		connect.Method{Spec: adminServiceDeleteTopicSpec(), Handler: adapter.deleteTopic},
 		connect.Method{Spec: adminServiceRollTopicSpec(), Handler: adapter.rollTopic},
@@ -648,6 +679,14 @@ func (UnimplementedAdminServiceHandler) DescribeTopic(context.Context, *v1.Descr
 
 func (UnimplementedAdminServiceHandler) GetTopicStats(context.Context, *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.GetTopicStats is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) GetClusterStats(context.Context, *v1.GetClusterStatsRequest) (*v1.GetClusterStatsResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.GetClusterStats is not implemented")
+}
+
+func (UnimplementedAdminServiceHandler) GetStorageMap(context.Context, *v1.GetStorageMapRequest) (*v1.GetStorageMapResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.AdminService.GetStorageMap is not implemented")
 }
 
 func (UnimplementedAdminServiceHandler) UpdateTopic(context.Context, *v1.UpdateTopicRequest) (*v1.UpdateTopicResponse, error) {
@@ -813,6 +852,22 @@ func (c *adminServiceClient) DescribeTopic(ctx context.Context, req *v1.Describe
 func (c *adminServiceClient) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsRequest) (*v1.GetTopicStatsResponse, error) {
 	var res v1.GetTopicStatsResponse
 	if err := c.client.CallUnary(ctx, adminServiceGetTopicStatsSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) GetClusterStats(ctx context.Context, req *v1.GetClusterStatsRequest) (*v1.GetClusterStatsResponse, error) {
+	var res v1.GetClusterStatsResponse
+	if err := c.client.CallUnary(ctx, adminServiceGetClusterStatsSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *adminServiceClient) GetStorageMap(ctx context.Context, req *v1.GetStorageMapRequest) (*v1.GetStorageMapResponse, error) {
+	var res v1.GetStorageMapResponse
+	if err := c.client.CallUnary(ctx, adminServiceGetStorageMapSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -1126,6 +1181,30 @@ func (h adminServiceHandler) getTopicStats(ctx context.Context, _ connect.Spec, 
 		return err
 	}
 	res, err := h.svc.GetTopicStats(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) getClusterStats(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.GetClusterStatsRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.GetClusterStats(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h adminServiceHandler) getStorageMap(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.GetStorageMapRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.GetStorageMap(ctx, &req)
 	if err != nil {
 		return err
 	}
