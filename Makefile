@@ -27,7 +27,7 @@ build: ## build bin/malachi
 	go build -trimpath -ldflags "-X main.version=$(VERSION)" -o bin/malachi ./cmd/malachi
 
 .PHONY: run
-run: build ## run a broker on this machine: data in ./malachi-data, API on 127.0.0.1:4040
+run: build ## run a broker on this machine: data in ./malachi-data, API and console on 127.0.0.1:4040
 	./bin/malachi dev --data malachi-data
 
 S3_SERVER ?= $(or $(shell command -v minio),.tools/versitygw)
@@ -36,7 +36,7 @@ run-s3: build bin/demo $(S3_SERVER) ## run a broker that uploads to a local S3 s
 	./bin/demo s3 -malachi ./bin/malachi -s3-server $(S3_SERVER)
 
 .PHONY: stack
-stack: build bin/collector .tools/minio ## run three brokers, MinIO, Prometheus and a collector as processes, data in ./malachi-stack; SMOKE=1 tests them and exits
+stack: build bin/collector .tools/minio ## run three brokers with access control, MinIO, Prometheus and a collector as processes, data in ./malachi-stack; SMOKE=1 tests them and exits
 	./deploy/stack.sh
 
 .PHONY: bin/collector
@@ -75,7 +75,7 @@ test: $(if $(ALL),.tools/versitygw) ## run the tests; ALL=1 adds the long ones a
 	$(if $(RACE),$(GO_TEST_RACE),$(GO_TEST)) $(if $(ALL),,-short) $(PKGS)
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
-WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|floor|records)|e2e/(clients|drill|kill|linear|ops|sdk|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
+WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|floor|records)|e2e/(access|clients|drill|kill|linear|ops|sdk|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
 
 .PHONY: check
 check: ## vet, and the tests that take seconds; unchanged packages are cached
@@ -159,12 +159,13 @@ tools/node_modules/.bin/buf: tools/package-lock.json
 	@touch $@
 
 .PHONY: generate
-generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go .tools/protoc-gen-py tools/node_modules/.bin/buf ## generate gen/ from proto/
+generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go .tools/protoc-gen-py tools/node_modules/.bin/buf ## generate gen/ from proto/ and console/
 	tools/node_modules/.bin/buf lint
 	tools/node_modules/.bin/buf generate
+	$(MAKE) console-bundle
 
 .PHONY: checkgenerate
-checkgenerate: generate ## fail if gen/ does not match proto/
+checkgenerate: generate ## fail if gen/ does not match its sources
 	@git diff --exit-code --stat -- gen proto && test -z "$$(git status --porcelain -- gen)" || { echo "gen/ is stale: run make generate"; exit 1; }
 
 .PHONY: bench
@@ -184,7 +185,7 @@ quickstarts: .tools/grpcurl sdk-packages ## run examples/ and the quick starts o
 	GOBIN=$(CURDIR)/.tools go install github.com/fullstorydev/grpcurl/cmd/grpcurl@$(GRPCURL_VERSION)
 	@touch $@
 
-include sdk/sdk.mk
+include sdk/sdk.mk console/console.mk
 
 .PHONY: modules
 modules: ## vet and test the modules that are not part of the root one

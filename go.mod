@@ -3,7 +3,10 @@ module github.com/malachilog/malachi
 go 1.27.0
 
 // npm packages contain Go files.
-ignore ./sdk
+ignore (
+	./console
+	./sdk
+)
 
 require (
 	connectrpc.com/connect/v2 v2.0.2

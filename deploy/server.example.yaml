@@ -26,7 +26,7 @@ data: /var/lib/malachi
 # other than loopback requires TLS or `insecure`.
 api: 127.0.0.1:4040
 
-# Listen address for health checks, metrics and the status page.
+# Listen address for health checks and metrics.
 ops: 127.0.0.1:4041
 
 # Listen address for replication and other calls between brokers.
@@ -145,6 +145,9 @@ journal_max_bytes: 1GiB
 
 # The scopes that `malachi login` requests. Default: openid, profile, email and offline_access.
 # oidc_scopes: [openid, profile, email, offline_access, groups]
+
+# Do not serve the web console on `api`.
+disable_console: false
 
 # CORS origins that may call the API, in addition to localhost. In an open cluster, their pages get
 # full access.

@@ -102,11 +102,6 @@ func TestHTTPRoutesNeedTheirGrants(t *testing.T) {
 			}
 		}
 	}
-	for name, key := range keys {
-		if _, page := c.get(opsURL+"/", key); strings.Contains(page, "shop.a") != (name == "view" || name == "admin") {
-			t.Errorf("the status page for %s: %s", name, page)
-		}
-	}
 }
 
 // A sender such as `tail -f | curl -T -` can keep a request open for any time.

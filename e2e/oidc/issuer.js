@@ -1,5 +1,5 @@
-// An OpenID provider on loopback for the tests in this directory. It prints its URL and runs until
-// stdin closes. POST /control/ACTION changes its behavior; see `actions`.
+// An OpenID provider on loopback for the tests here and in console/. It prints its URL and runs
+// until stdin closes. POST /control/ACTION changes its behavior; see `actions`.
 import { generateKeyPairSync, randomUUID } from "node:crypto";
 import { createServer } from "node:http";
 import Provider from "oidc-provider";
@@ -16,6 +16,7 @@ const groups = { ann: ["staff", "sre"] };
 const tokens = {
   cli: { scope: "", audience: "malachi", accessTokenFormat: "jwt" },
   web: { scope: "", audience: "other", accessTokenFormat: "opaque" },
+  console: { scope: "", audience: "malachi", accessTokenFormat: "jwt", accessTokenTTL: 8 },
   robot: { scope: "", audience: "malachi", accessTokenFormat: "jwt" },
   brief: { scope: "", audience: "malachi", accessTokenFormat: "jwt", accessTokenTTL: 1 },
   stranger: { scope: "", audience: "other", accessTokenFormat: "jwt" },
@@ -27,6 +28,14 @@ const tokens = {
  */
 function describeClient(id) {
   const common = { client_id: id, response_types: [], redirect_uris: [] };
+  if (id === "console") {
+    return {
+      client_id: id,
+      grant_types: ["authorization_code", "refresh_token"],
+      redirect_uris: [process.env.CONSOLE_URL ?? "http://127.0.0.1:4040/"],
+      token_endpoint_auth_method: "none",
+    };
+  }
   if (id === "cli" || id === "web") {
     const grants = ["urn:ietf:params:oauth:grant-type:device_code", "refresh_token"];
     return { ...common, grant_types: grants, token_endpoint_auth_method: "none" };

@@ -79,9 +79,9 @@ func (b *Broker) startGate() {
 		},
 	}
 	if s := b.cfg.OIDC.settings(); s != nil {
-		verifier := oidc.New(oidc.Config{Issuer: s.GetIssuer(), Audience: s.GetAudience()}, b.log)
-		deps.ProveOIDC = verifier.Prove
-		b.background.Go(func() error { verifier.Run(b.backgroundCtx); return nil })
+		b.oidc = oidc.New(oidc.Config{Issuer: s.GetIssuer(), Audience: s.GetAudience()}, b.log)
+		deps.ProveOIDC = b.oidc.Prove
+		b.background.Go(func() error { b.oidc.Run(b.backgroundCtx); return nil })
 	}
 	b.gate = gate.New(gate.Config{AdminKeys: b.cfg.AdminKeys}, deps)
 	b.background.Go(func() error { b.gate.Run(b.backgroundCtx); return nil })
@@ -103,4 +103,11 @@ func (b *Broker) wireAccess() {
 	b.users = users.New(users.Config{
 		Self: b.self, AdminKeys: b.cfg.AdminKeys, MutualTLS: b.net.usesMutualTLS(), OIDC: b.cfg.OIDC.settings(),
 	}, users.Deps{ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers})
+}
+
+func (b *Broker) signInOrigins() []string {
+	if b.oidc == nil {
+		return nil
+	}
+	return b.oidc.Origins()
 }

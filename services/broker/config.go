@@ -96,6 +96,8 @@ type Config struct {
 	// AllowedHosts lists extra Host header values, such as a proxy's, for listeners on loopback.
 	// Advertise and loopback names are always allowed. Other listeners accept any host.
 	AllowedHosts []string
+	// DisableConsole turns off the web console on the API port.
+	DisableConsole bool
 	// Profiling serves profiles on the operations port to callers of other machines, too.
 	Profiling bool
 	// BrokerNames lists names or addresses, such as *.brokers.example.net. A peer's certificate

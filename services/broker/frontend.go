@@ -13,6 +13,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/console"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/rpc/codec"
@@ -24,6 +25,7 @@ import (
 type frontend struct {
 	api, ops *http.Server
 	health   *grpchealth.StaticChecker
+	pages    map[string]http.Handler // of the console
 	// handler rejects requests during startup, and is then replaced by the services.
 	handler atomic.Pointer[http.Handler]
 	// startupStep describes what Open is doing.
@@ -46,6 +48,9 @@ func (b *Broker) startFrontend() {
 	f := &b.frontend
 	f.running = make(chan struct{})
 	f.health = grpchealth.NewStaticChecker(publicServices[1:]...)
+	if !b.cfg.DisableConsole {
+		f.pages = console.Pages(b.signInOrigins)
+	}
 	b.setHealth(grpchealth.StatusNotServing)
 	b.setStartupStep("the broker is starting")
 	// The ingestion routes must exist too: after a 404, senders drop their data.
@@ -56,6 +61,7 @@ func (b *Broker) startFrontend() {
 	}), rpc.Deps{
 		Logger:  b.log,
 		Health:  f.health,
+		Pages:   f.pages,
 		Origins: b.cfg.AllowedOrigins,
 		Hosts:   b.cfg.allowedHosts(b.cfg.API),
 		Refuse: func() error {
@@ -145,6 +151,7 @@ func (b *Broker) serveAPI() {
 		Observe: b.telemetry.Call,
 		Gate:    b.gate,
 		Health:  b.frontend.health,
+		Pages:   b.frontend.pages,
 		Closing: b.closing,
 		Origins: b.cfg.AllowedOrigins,
 		Hosts:   b.cfg.allowedHosts(b.cfg.API),

@@ -1,81 +1,93 @@
 package broker_test
 
 import (
-	"fmt"
-	"html"
+	"compress/gzip"
 	"io"
+	"log/slog"
 	"net/http"
 	"regexp"
 	"strings"
 	"testing"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/broker"
 )
 
-func TestStatusPageListsTopicsWithoutActiveContent(t *testing.T) {
+func TestConsoleIsServedUnderAStrictPolicy(t *testing.T) {
 	t.Parallel()
 	s := clienttest.Start(t)
-	c := s.Client(t)
-	const topics = 120
-	for i := range topics {
-		if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{
-			Name: fmt.Sprintf("topic-%03d", i),
-		}); err != nil {
-			t.Fatal(err)
-		}
+	if _, page := answerOf(t, s.OpsURL()+"/"); !strings.Contains(page, `href="`+s.URL()+`/"`) {
+		t.Errorf("the health page does not link to the console:\n%s", page)
 	}
-	for range 1000 {
-		if err := c.ProduceAsync(t.Context(), "topic-000", client.Record{Value: []byte("x")}, nil); err != nil {
-			t.Fatal(err)
-		}
-	}
-	if err := c.Flush(t.Context()); err != nil {
-		t.Fatal(err)
-	}
-	show := func(link string) string {
-		t.Helper()
-		res, err := http.Get(s.OpsURL() + link)
+	load := func(path string, header http.Header) (*http.Response, []byte) {
+		req, _ := http.NewRequestWithContext(t.Context(), http.MethodGet, s.URL()+"/"+path, nil)
+		req.Header, req.Close = header, true
+		req.Header.Set("Accept-Encoding", "gzip")
+		req.Header.Set("Sec-Fetch-Site", "cross-site") // a link, or the return from an OIDC issuer
+		res, err := http.DefaultClient.Do(req)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer res.Body.Close()
-		b, err := io.ReadAll(res.Body)
-		if err != nil || res.StatusCode != http.StatusOK {
-			t.Fatalf("%s: %s, %v", link, res.Status, err)
+		body, err := io.ReadAll(res.Body)
+		if err != nil {
+			t.Fatal(err)
 		}
-		return string(b)
+		return res, body
 	}
-	rows := regexp.MustCompile(`<td class="name">([^<]+)`)
-	links := regexp.MustCompile(`href="([/?][^"]*)"`)
-	var seen []string
-	for link := "/"; link != ""; {
-		page := show(link)
-		for _, row := range rows.FindAllStringSubmatch(page, -1) {
-			seen = append(seen, row[1])
+	res, zipped := load("", http.Header{})
+	index, err := gzip.NewReader(strings.NewReader(string(zipped)))
+	if err != nil {
+		t.Fatalf("%s: %v", res.Status, err)
+	}
+	html, _ := io.ReadAll(index)
+	if policy := res.Header.Get("Content-Security-Policy"); !strings.HasPrefix(policy, "default-src 'none'") ||
+		strings.Contains(policy, "unsafe") || strings.Contains(policy, "*") {
+		t.Errorf("policy %q", policy)
+	}
+	total, links := len(zipped), regexp.MustCompile(`(?:src|href)="([^"]*)"`).FindAllStringSubmatch(string(html), -1)
+	for _, link := range links {
+		res, body := load(strings.TrimPrefix(link[1], "./"), http.Header{})
+		if total += len(body); res.StatusCode != http.StatusOK {
+			t.Errorf("%s: %s", link[1], res.Status)
 		}
-		link = ""
-		for _, l := range links.FindAllStringSubmatch(page, -1) {
-			if strings.HasPrefix(l[1], "?") {
-				link = "/" + html.UnescapeString(l[1])
-			} else {
-				show(l[1])
-			}
-		}
-		if len(seen) == 100 && !regexp.MustCompile(`topic-000<td>[\d.]+ records/s, `).MatchString(page) {
-			t.Errorf("the rate of a topic is missing in\n%s", page)
-		}
-		if regexp.MustCompile(`(?i)<script|\ssrc=|@import|url\(|<link`).MatchString(page) ||
-			!strings.Contains(page, "records/s") {
-			t.Errorf("not what it should be:\n%s", page)
+		again, _ := load(strings.TrimPrefix(link[1], "./"), http.Header{"If-None-Match": {res.Header.Get("ETag")}})
+		if again.StatusCode != http.StatusNotModified {
+			t.Errorf("%s again: %s", link[1], again.Status)
 		}
 	}
-	if len(seen) != topics || seen[0] != "topic-000" || seen[topics-1] != "topic-119" {
-		t.Errorf("%d topics are shown: %q", len(seen), seen)
+	if len(links) < 2 || total > 300_000 {
+		t.Errorf("the console loads %d files of %d bytes gzipped; the budget is 300 kB", len(links), total)
 	}
-	page := show("/?prefix=topic-00&after=" + `%22%3E%3Cscript%3E`)
-	if n := len(rows.FindAllString(page, -1)); n != 10 || strings.Contains(page, "<script") {
-		t.Errorf("%d topics of a prefix in\n%s", n, page)
+	if res, _ := load(
+		"malachi.v1.AdminService/ListTopics?encoding=json&message=%7B%7D",
+		http.Header{},
+	); res.StatusCode !=
+		http.StatusForbidden {
+		t.Errorf("another site can call the API: %s", res.Status)
+	}
+}
+
+func TestConsoleCanBeDisabled(t *testing.T) {
+	t.Parallel()
+	cfg := config(t.TempDir())
+	cfg.DisableConsole = true
+	b, err := broker.Open(t.Context(), cfg, slog.New(slog.DiscardHandler))
+	if err != nil {
+		t.Fatal(err)
+	}
+	done := make(chan error)
+	go func() { done <- b.Run(t.Context()) }()
+	t.Cleanup(func() { <-done })
+	api, ops := b.URLs()
+	_, root := answerOf(t, api+"/")
+	_, health := answerOf(t, ops+"/")
+	if status, _ := answerOf(
+		t,
+		api+"/console/app.js",
+	); status != http.StatusNotFound ||
+		strings.Contains(root, "<script") ||
+		strings.Contains(health, api) {
+		t.Errorf("status %d\n%s\n%s", status, root, health)
 	}
 }

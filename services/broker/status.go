@@ -1,6 +1,8 @@
 package broker
 
 import (
+	"slices"
+
 	"context"
 
 	"github.com/malachilog/malachi/services/admin"
@@ -48,17 +50,25 @@ func (b *Broker) newStats(pages *fetch.Service) *stats.Service {
 
 // attachOps gives the operations port access to the services, once all of them exist.
 func (b *Broker) attachOps() {
-	api, _ := b.URLs()
 	b.ops.Attach(ops.Broker{
-		ID: b.self, Version: b.cfg.Version, API: api, Scheme: b.net.scheme(), RaftDir: b.cfg.raftDir(),
+		ID: b.self, Console: b.consoleURL(), RaftDir: b.cfg.raftDir(),
 		ControlPlane: b.cp, Health: b.health, Presence: b.presence, Store: b.store,
 		Running: b.ready.Load, RaftFull: b.raftFull.Load, Settled: b.repair.Upkeep.Settled,
-		GossipFault: b.gossipFault, DiskSpace: b.readDiskSpace, Blocked: b.coord.Blocked,
-		Flow: func(topic storage.TopicUID) (written, read ops.Rate) {
-			w, r := b.telemetry.Flow(topic)
-			return ops.Rate(w), ops.Rate(r)
+		GossipFault: b.gossipFault, DiskSpace: b.readDiskSpace,
+		UnderReplicated: func() int {
+			short := b.repair.CountUnderReplicated(false)
+			return short.Segments + short.Open
 		},
 	})
+}
+
+// consoleURL returns the advertised base URL of the web console, or "" if it is disabled.
+func (b *Broker) consoleURL() string {
+	if b.cfg.DisableConsole {
+		return ""
+	}
+	api, _ := b.URLs()
+	return api
 }
 
 // Ready returns nil while the broker serves requests, and otherwise the reason. With
@@ -67,9 +77,12 @@ func (b *Broker) Ready() error { return b.ops.Ready() }
 
 // TopicNames returns the sorted names of all topics in the cached metadata.
 func (b *Broker) TopicNames() (out []string) {
-	for _, t := range b.ops.ListTopics() {
-		out = append(out, t.Name)
+	for _, vnode := range b.cp.Vnodes() {
+		for _, t := range b.cp.CachedTopics(vnode) {
+			out = append(out, t.Name)
+		}
 	}
+	slices.Sort(out)
 	return out
 }
 

@@ -1,5 +1,5 @@
 // Package ops serves the operations port: liveness, startup and readiness probes, metrics, profiles
-// and a status page.
+// and a health page.
 //
 // The port responds from the beginning of startup, and uses only local state, so it also works
 // without a quorum. The package starts no goroutines.
@@ -13,7 +13,6 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane"
-	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
@@ -31,22 +30,15 @@ type Deps struct {
 	Metrics http.Handler
 	// Starting returns the current startup step as an error, or nil once startup is complete.
 	Starting func() error
-	Gate     Gate
-	Logger   *slog.Logger
-}
-
-// Gate authorizes requests. See gate.Gate.
-type Gate interface {
-	Guard(pattern string, next http.Handler) http.Handler
-	MayView(*http.Request) bool
+	// Guard applies the access rule of a pattern to a handler.
+	Guard  func(pattern string, next http.Handler) http.Handler
+	Logger *slog.Logger
 }
 
 // ControlPlane reads the cached metadata.
 type ControlPlane interface {
 	Status() controlplane.Status
 	CachedState() *root.State
-	Vnodes() []uint32
-	CachedTopics(vnode uint32) []*metadata.Topic
 }
 
 // Health reports degraded brokers. See health.Monitor.
@@ -61,15 +53,10 @@ type Presence interface {
 	Blind() bool
 }
 
-// Rate is a throughput per second.
-type Rate struct{ Records, Bytes float64 }
-
 // Broker is the state of a broker that has completed startup.
 type Broker struct {
 	ID      storage.BrokerID
-	Version string
-	API     string // base URL
-	Scheme  string // of the operations ports
+	Console string // base URL of the web console; empty if it is disabled
 	RaftDir string
 
 	ControlPlane ControlPlane
@@ -77,13 +64,12 @@ type Broker struct {
 	Presence     Presence
 	Store        *rangelog.Store
 
-	Running     func() bool                                 // false before Run and during shutdown
-	RaftFull    func() bool                                 // the disk of the Raft log is full
-	Settled     func() bool                                 // the replicas found at startup have been checked
-	GossipFault func() string                               // empty if gossip works
-	DiskSpace   func() (free, total uint64)                 // in bytes
-	Blocked     func(storage.RangeID) string                // why a range accepts no writes, or empty
-	Flow        func(storage.TopicUID) (written, read Rate) // the zero uid selects all topics
+	Running         func() bool                 // false before Run and during shutdown
+	RaftFull        func() bool                 // the disk of the Raft log is full
+	Settled         func() bool                 // the replicas found at startup have been checked
+	GossipFault     func() string               // empty if gossip works
+	DiskSpace       func() (free, total uint64) // in bytes
+	UnderReplicated func() int                  // segments of the whole cluster
 }
 
 // Server handles the operations port. It is safe for concurrent use.
@@ -106,7 +92,7 @@ func (s *Server) Handler() http.Handler {
 		mux.Handle(pattern, h)
 	}
 	for pattern, h := range s.Guarded() {
-		mux.Handle(pattern, s.deps.Gate.Guard(pattern, h))
+		mux.Handle(pattern, s.deps.Guard(pattern, h))
 	}
 	return mux
 }

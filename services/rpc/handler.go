@@ -31,10 +31,10 @@ import (
 // fields.
 const maxMessageBytes = storage.MaxRequestBytes + 64<<10
 
-// rootText is shown when the API port is opened in a browser.
+// rootText is shown when the API port is opened in a browser, if there is no console.
 const rootText = `This is the API port of a Malachi broker: Connect, gRPC and gRPC-Web.
 To list topics: GET /malachi.v1.AdminService/ListTopics?encoding=json&message=%7B%7D
-The status page is on the operations port (default 4041).
+The web console is turned off (disable_console).
 `
 
 // Services holds the public services.
@@ -62,6 +62,8 @@ type Deps struct {
 	Refuse func() error
 	// Gate authorizes every call except health checks. Nil admits all.
 	Gate Gate
+	// Pages are static files, by pattern. They hold no data, so other sites may link to them.
+	Pages map[string]http.Handler
 	// Closing is closed when the server drains, which shortens the write timeout.
 	Closing <-chan struct{}
 	// Origins and Hosts list the allowed CORS origins and Host headers.
@@ -85,8 +87,21 @@ func Handler(s Services, d Deps) http.Handler {
 		ExposedHeaders:  append(connectcors.ExposedHeaders(), requestIDHeader, codec.ClusterHeader),
 		MaxAge:          7200,
 	})
-	return assignRequestID(d.Hosts.Restrict(browsers.Handler(
-		d.Origins.rejectCrossSite(withStreamWriteTimeout(limitBodies(newRouter(s, d).mux), d.Closing)))))
+	api := browsers.Handler(d.Origins.rejectCrossSite(limitBodies(newRouter(s, d).mux)))
+	pages := http.NewServeMux()
+	pages.Handle("/", api)
+	for pattern, page := range d.Pages {
+		pages.Handle(pattern, page)
+	}
+	return assignRequestID(
+		d.Hosts.Restrict(withStreamWriteTimeout(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			if r.Method == http.MethodPost { // spares the data path a second lookup
+				api.ServeHTTP(w, r)
+			} else {
+				pages.ServeHTTP(w, r)
+			}
+		}), d.Closing)),
+	)
 }
 
 // Patterns lists all that Handler serves: procedures, service prefixes and HTTP routes.

@@ -33,6 +33,7 @@ var licenceFile = regexp.MustCompile(`(?i)^(licen[cs]es?|copying|notice)([._-].*
 // module is a linked module with its licence texts.
 type module struct {
 	path, version string
+	npm           bool     // a package of the console's bundle, not a Go module
 	licences      []string // by their SPDX names
 	texts         []string
 	seen          []string // files
@@ -47,6 +48,11 @@ func (r *release) materials(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	bundled, err := r.consolePackages()
+	if err != nil {
+		return err
+	}
+	modules = append(modules, bundled...)
 	var faults []error
 	var texts strings.Builder
 	for _, m := range modules {
@@ -110,6 +116,26 @@ func (r *release) modules(ctx context.Context) ([]*module, error) {
 		all = append(all, m)
 	}
 	slices.SortFunc(all, func(a, b *module) int { return cmp.Compare(a.path, b.path) })
+	return all, nil
+}
+
+// consolePackages lists the npm packages in the console's bundle, as its build recorded them.
+func (r *release) consolePackages() (all []*module, _ error) {
+	text, err := os.ReadFile(filepath.Join(r.root, "gen/console/dist/console/licenses.json"))
+	if err != nil {
+		return nil, err
+	}
+	var packages []struct{ Name, Version, Identifier, Text string }
+	if err := json.Unmarshal(text, &packages); err != nil {
+		return nil, fmt.Errorf("licences of the console: %w", err)
+	}
+	for _, p := range packages {
+		all = append(all, &module{
+			path: p.Name, version: p.Version, npm: true,
+			texts:    []string{cmp.Or(p.Text, "The package has no licence file. It declares "+p.Identifier+".\n")},
+			licences: strings.Split(strings.Trim(p.Identifier, "()"), " AND "),
+		})
+	}
 	return all, nil
 }
 
@@ -183,6 +209,9 @@ func (r *release) bill(modules []*module) error {
 			licences = append(licences, cyclonedx.LicenseChoice{License: &cyclonedx.License{ID: l}})
 		}
 		purl := "pkg:golang/" + m.path + "@" + m.version
+		if m.npm {
+			purl = "pkg:npm/" + strings.Replace(m.path, "@", "%40", 1) + "@" + m.version
+		}
 		all = append(all, cyclonedx.Component{
 			BOMRef:     purl,
 			Type:       cyclonedx.ComponentTypeLibrary,

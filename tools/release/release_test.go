@@ -84,7 +84,8 @@ func TestRelease(t *testing.T) {
 			t.Errorf("there is no %s", end)
 		}
 	}
-	if !bytes.Contains(files[".cdx.json"], []byte("pkg:golang/connectrpc.com/connect/v2@")) {
+	if !bytes.Contains(files[".cdx.json"], []byte("pkg:golang/connectrpc.com/connect/v2@")) ||
+		!bytes.Contains(files[".cdx.json"], []byte("pkg:npm/react@")) {
 		t.Error("the bill of materials lacks a library")
 	}
 	if hasTool(t, "rpm", "rpm") {

@@ -2,11 +2,9 @@ package gate
 
 import (
 	"net/http"
-	"time"
 
 	"connectrpc.com/connect/v2"
 
-	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/rpc"
 )
 
@@ -35,17 +33,4 @@ func (g *Gate) Guard(pattern string, next http.Handler) http.Handler {
 		}
 		http.Error(w, text, status)
 	})
-}
-
-// MayView reports whether a request may see the names of topics and brokers. It records nothing.
-func (g *Gate) MayView(r *http.Request) bool {
-	if g.deps.State().Mode() != access.Enforce {
-		return true
-	}
-	p := &pass{
-		gate: g, rule: view, began: time.Now(), authorization: r.Header.Get("Authorization"),
-		request: r, needs: onCluster(view.actions, r, rpc.Call{}),
-	}
-	_, err := p.decide(r.Context())
-	return err == nil
 }

@@ -61,7 +61,8 @@ type Verifier struct {
 	verifier *oidc.IDTokenVerifier
 	refresh  *refresh.Shared
 	keys     atomic.Pointer[jose.JSONWebKeySet]
-	failing  bool // owned by the goroutine of refresh
+	tokenURL atomic.Value // string
+	failing  bool         // owned by the goroutine of refresh
 }
 
 // New returns a verifier. It does no I/O.
@@ -115,6 +116,7 @@ func (v *Verifier) fetch(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+	v.tokenURL.Store(provider.Endpoint().TokenURL)
 	var metadata struct {
 		Keys string `json:"jwks_uri"`
 	}
@@ -144,6 +146,18 @@ func (v *Verifier) fetch(ctx context.Context) error {
 	}
 	v.keys.Store(&usable)
 	return nil
+}
+
+// Origins returns the origins that a browser calls to sign in: that of the issuer, and that of its
+// token endpoint once it is known.
+func (v *Verifier) Origins() (origins []string) {
+	tokenURL, _ := v.tokenURL.Load().(string)
+	for _, text := range []string{v.cfg.Issuer, tokenURL} {
+		if u, err := url.Parse(text); err == nil && CheckURL(text) == nil && !strings.ContainsAny(u.Host, ";,'*") {
+			origins = append(origins, u.Scheme+"://"+u.Host)
+		}
+	}
+	return slices.Compact(origins)
 }
 
 func parse(token string) (*jose.JSONWebSignature, error) {

@@ -150,6 +150,7 @@ var settings = []setting{
 		}
 		return nil
 	}},
+	{"disable_console", boolSetter(func(c *serverConfig) *bool { return &c.DisableConsole })},
 	{"profiling", boolSetter(func(c *serverConfig) *bool { return &c.Profiling })},
 	{"log_level", func(c *serverConfig, s string) error {
 		if err := c.logLevel.UnmarshalText([]byte(s)); err != nil {

@@ -214,7 +214,7 @@ func (f devFlags) printKeyHint(std terminal.Streams) {
 
 // printGreeting prints example commands that can be pasted into a shell.
 func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
-	api, ops := "http://"+b.APIAddr(), "http://"+b.OpsAddr()
+	api := "http://" + b.APIAddr()
 	m := shellCommandName()
 	if api != session.DefaultServer || os.Getenv("MALACHI_SERVER") != "" {
 		m += " --server " + api
@@ -249,5 +249,5 @@ func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
 	for _, line := range lines {
 		terminal.Say(std.Err, "%s", strings.TrimRight("  "+line, " "))
 	}
-	terminal.Say(std.Err, "\nOperations: %s/ (status page)  %s/readyz  %s/metrics. Stop with Ctrl-C.", ops, ops, ops)
+	terminal.Say(std.Err, "\nConsole: %s/  Stop with Ctrl-C.", api)
 }

@@ -276,7 +276,7 @@ func greetCluster(ready []process.Node, f devFlags, std terminal.Streams) {
 	terminal.Say(std.Err, "To use the cluster:\n\n  export MALACHI_SERVER=%s", strings.Join(servers, ","))
 	terminal.Say(std.Err, "  %s topic create greetings --ranges 4\n  echo hello | %s "+
 		"produce greetings\n  %s consume greetings --exit-at-end\n", m, m, m)
-	terminal.Say(std.Err, "Stop all with Ctrl-C.")
+	terminal.Say(std.Err, "Console: %s/  Stop all with Ctrl-C.", ready[0].API)
 }
 
 // watchNodes waits until ctx is cancelled or all nodes, including manually restarted ones, have

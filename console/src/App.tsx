@@ -1,0 +1,109 @@
+import { AccessMode } from "@malachilog/client/v1/access_pb";
+import { useQuery } from "@tanstack/react-query";
+import { Activity, KeyRound, Layers, LogOut, type LucideIcon, SlidersHorizontal, SunMoon, Users } from "lucide-react";
+import { type ReactNode, useEffect, useRef } from "react";
+import { Link, Redirect, Route, Switch, useLocation } from "wouter";
+import { Access } from "./access/Access";
+import { SignIn } from "./access/SignIn";
+import { Caller, CallerContext, useCaller } from "./api/caller";
+import { whoAmIQuery } from "./api/queries";
+import { signOut } from "./api/session";
+import { Group } from "./groups/Group";
+import { Groups } from "./groups/Groups";
+import { toggleTheme } from "./lib/theme";
+import { Overview } from "./overview/Overview";
+import { Policies } from "./policies/Policies";
+import { Policy } from "./policies/Policy";
+import { Topic } from "./topics/Topic";
+import { Topics } from "./topics/Topics";
+import { Empty, Logo, Notice, Page } from "./ui/elements";
+import { Boundary, Loaded } from "./ui/Loaded";
+
+export function App(): ReactNode {
+  const me = useQuery(whoAmIQuery);
+  if (!me.data) {
+    return (
+      <main className="centered">
+        <h1>Malachi</h1>
+        <Loaded query={me}>{() => null}</Loaded>
+      </main>
+    );
+  }
+  const caller = new Caller(me.data);
+  return (
+    <CallerContext value={caller}>{caller.mustSignIn ? <SignIn /> : <Shell unreachable={me.isError} />}</CallerContext>
+  );
+}
+
+function Shell({ unreachable }: { unreachable: boolean }): ReactNode {
+  const caller = useCaller();
+  const [path] = useLocation();
+  const main = useRef<HTMLElement>(null);
+  const page = path.split("/").slice(0, 3).join("/");
+  useEffect(() => {
+    // Keyboard and screen reader users start at the new page. Tabs within a page keep the focus.
+    main.current?.focus({ preventScroll: true });
+    scrollTo(0, 0);
+  }, [page]);
+  const item = (to: string, label: string, Icon: LucideIcon): ReactNode => (
+    <Link href={to} aria-current={path.split("/")[1] === to.slice(1) ? "page" : undefined}>
+      <Icon /> {label}
+    </Link>
+  );
+  return (
+    <div className="shell">
+      <header className="sidebar">
+        <Logo />
+        <nav aria-label="Main">
+          {caller.can("view") && item("/", "Overview", Activity)}
+          {item("/topics", "Topics", Layers)}
+          {caller.canSeeAnyGroup && item("/groups", "Consumer groups", Users)}
+          {caller.canSeePolicies && item("/policies", "Policies", SlidersHorizontal)}
+          {item("/access", "Access", KeyRound)}
+        </nav>
+        <div className="account">
+          <span title={caller.name}>
+            {caller.me.mode === AccessMode.OPEN && !caller.signedIn ? "Open cluster" : caller.name}
+          </span>
+          <button className="icon" aria-label="Switch between light and dark" title="Theme" onClick={toggleTheme}>
+            <SunMoon />
+          </button>
+          {caller.signedIn && (
+            <button className="icon" aria-label="Sign out" title="Sign out" onClick={() => signOut()}>
+              <LogOut />
+            </button>
+          )}
+        </div>
+      </header>
+      <main ref={main} tabIndex={-1}>
+        {unreachable && <Notice tone="bad">This broker does not respond. The console keeps retrying.</Notice>}
+        <Boundary key={path}>
+          <Routes />
+        </Boundary>
+      </main>
+    </div>
+  );
+}
+
+function Routes(): ReactNode {
+  const caller = useCaller();
+  return (
+    <Switch>
+      <Route path="/">{caller.can("view") ? <Overview /> : <Redirect to="/topics" replace />}</Route>
+      <Route path="/topics" component={Topics} />
+      <Route path="/topics/:name/:tab?">{({ name, tab }) => <Topic name={name} tab={tab} />}</Route>
+      <Route path="/groups" component={Groups} />
+      <Route path="/groups/:topic/:group">{({ topic, group }) => <Group topic={topic} group={group} />}</Route>
+      <Route path="/policies" component={Policies} />
+      <Route path="/policies/:name">{({ name }) => <Policy name={name} />}</Route>
+      <Route path="/access" component={Access} />
+      <Route>
+        <Page title="Not found">
+          <Empty title="The console has no such page">
+            <Link href="/">Go to the start page</Link>
+          </Empty>
+        </Page>
+      </Route>
+    </Switch>
+  );
+}

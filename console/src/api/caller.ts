@@ -1,0 +1,80 @@
+import {
+  AccessMode,
+  ClusterRole,
+  type WhoAmIResponse,
+  WhoAmIResponse_Credential,
+} from "@malachilog/client/v1/access_pb";
+import { createContext, use } from "react";
+
+type Role = "view" | "operate" | "admin";
+type NamedAction = "write" | "read" | "consume" | "manage" | "policy";
+
+const roles = { view: ClusterRole.VIEW, operate: ClusterRole.OPERATE, admin: ClusterRole.ADMIN };
+
+function matches(pattern: string | undefined, name: string | undefined): boolean {
+  if (pattern === undefined || name === undefined) return true;
+  return pattern.endsWith("*") ? name.startsWith(pattern.slice(0, -1)) : pattern === name;
+}
+
+/** Decides which actions to offer. The broker enforces the grants; this only mirrors them. */
+export class Caller {
+  constructor(readonly me: WhoAmIResponse) {}
+
+  get signedIn(): boolean {
+    return this.me.credential !== WhoAmIResponse_Credential.CREDENTIAL_UNSPECIFIED;
+  }
+
+  get name(): string {
+    return this.me.users.join(", ") || this.me.subject;
+  }
+
+  get mustSignIn(): boolean {
+    const useful: (Role | NamedAction)[] = ["view", "read", "write", "manage"];
+    return !this.signedIn && !useful.some((action) => this.can(action));
+  }
+
+  /** Managing users needs an admin in every mode. */
+  get isAdmin(): boolean {
+    return this.me.grants?.cluster === ClusterRole.ADMIN;
+  }
+
+  get canSeePolicies(): boolean {
+    return this.can("view") || this.can("manage");
+  }
+
+  get canSeeAnyGroup(): boolean {
+    return this.canSeePolicies || this.can("consume");
+  }
+
+  /** Whether the caller may see a topic's segments and list its groups. */
+  canInspect(topic: string): boolean {
+    return this.can("view") || this.can("manage", topic);
+  }
+
+  /** Without a name, it reports whether the action is allowed on any. */
+  can(action: Role | NamedAction, name?: string, group?: string): boolean {
+    const { grants, mode } = this.me;
+    if (mode !== AccessMode.ENFORCE || this.isAdmin) return true;
+    if (!grants) return false;
+    if (action === "view" || action === "operate" || action === "admin") return grants.cluster >= roles[action];
+    return [...grants[action], ...(action === "read" ? grants.consume : [])].some((pattern) => {
+      const [topics, groups] = pattern.split("/");
+      return matches(topics, name) && matches(groups, group);
+    });
+  }
+
+  /** The groups of a topic that the caller's grants name exactly. */
+  namedGroups(topic: string): string[] {
+    const names = (this.me.grants?.consume ?? []).flatMap((pattern) => {
+      const [topics, group = "*"] = pattern.split("/");
+      return matches(topics, topic) && !group.endsWith("*") ? [group] : [];
+    });
+    return [...new Set(names)];
+  }
+}
+
+export const CallerContext = createContext<Caller | undefined>(undefined);
+
+export function useCaller(): Caller {
+  return use(CallerContext) as Caller;
+}

@@ -1,0 +1,78 @@
+// Queries that several screens share.
+import { Code, MalachiError } from "@malachilog/client";
+import type { Broker } from "@malachilog/client/v1/admin_pb";
+import { QueryClient, queryOptions } from "@tanstack/react-query";
+import { access, admin, listAll } from "./client";
+import { finishSignIn } from "./oidc";
+import { loadSession, signIn, signOut } from "./session";
+
+export const queryClient = new QueryClient({
+  defaultOptions: {
+    // The SDK retries. A broker on loopback is reachable even if the browser reports no network.
+    queries: { retry: false, networkMode: "always", refetchInterval: 5000, structuralSharing: false },
+    mutations: { networkMode: "always" },
+  },
+});
+
+export function hasCode(error: unknown, code: Code): boolean {
+  return error instanceof MalachiError && error.code === code;
+}
+
+export const whoAmIQuery = queryOptions({
+  queryKey: ["whoami"],
+  queryFn: async ({ signal }) => {
+    const me = await access.whoAmI({}, { signal }).catch((error: unknown) => {
+      if (loadSession() && hasCode(error, Code.Unauthenticated))
+        signOut(`You were signed out: ${describeError(error)}`);
+      throw error;
+    });
+    if (me.oidc) {
+      await finishSignIn(me.oidc).then(
+        (session) => session && signIn(session),
+        (error: unknown) => signOut(`The sign-in failed: ${describeError(error)}`),
+      );
+    }
+    return me;
+  },
+});
+
+export function describeError(error: unknown): string {
+  if (error instanceof MalachiError && error.outcomeUnknown)
+    return `${error.message}. The change may have been applied.`;
+  const detail = (error as { error_description?: unknown } | undefined)?.error_description; // of OAuth
+  return typeof detail === "string" ? detail : error instanceof Error ? error.message : String(error);
+}
+
+export const clusterQuery = queryOptions({
+  queryKey: ["cluster"],
+  queryFn: ({ signal }) => admin.getClusterStatus({}, { signal }),
+});
+
+export const topicsQuery = queryOptions({
+  queryKey: ["topics"],
+  queryFn: ({ signal }) =>
+    listAll(
+      (page) => admin.listTopics({ page }, { signal }),
+      (r) => r.topics,
+    ),
+  refetchInterval: 15_000,
+});
+
+export const policiesQuery = queryOptions({
+  queryKey: ["policies"],
+  queryFn: ({ signal }) =>
+    listAll(
+      (page) => admin.listPolicies({ page }, { signal }),
+      (r) => r.policies,
+    ),
+});
+
+/** Returns a function that names a broker by its host, with the port if brokers share a host. */
+export function nameBrokers(brokers: readonly Broker[] = []): (id: string) => string {
+  const host = (broker: Broker): string => broker.addresses.api?.replace(/:\d+$/, "") ?? "";
+  const distinct = new Set(brokers.map(host)).size === brokers.length;
+  return (id) => {
+    const broker = brokers.find((b) => b.id === id);
+    return (broker && (distinct ? host(broker) : broker.addresses.api)) || id;
+  };
+}

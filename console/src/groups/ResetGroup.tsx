@@ -1,0 +1,79 @@
+import { timestampFromDate } from "@bufbuild/protobuf/wkt";
+import type { StartPosition } from "@malachilog/client/v1/fetch_pb";
+import type { DescribeGroupResponse } from "@malachilog/client/v1/group_pb";
+import { skipToken, useQuery } from "@tanstack/react-query";
+import { type ReactNode, useState } from "react";
+import { groups, slow } from "../api/client";
+import { formatCount, plural } from "../lib/format";
+import { ActionForm } from "../ui/Dialog";
+import { Checkbox, Choice, Facts, Known, TextField } from "../ui/elements";
+import { Loaded } from "../ui/Loaded";
+
+const targets = ["Earliest", "Latest", "A time"] as const;
+
+export function ResetGroup({ described }: { described: DescribeGroupResponse }): ReactNode {
+  const { topic, group, members } = described;
+  const [target, setTarget] = useState<(typeof targets)[number]>("Earliest");
+  const [time, setTime] = useState("");
+  let at: StartPosition["at"] | undefined;
+  if (target !== "A time") at = { case: target === "Earliest" ? "earliest" : "latest", value: true };
+  else if (Date.parse(time)) at = { case: "time", value: timestampFromDate(new Date(time)) };
+  const request = { topic, group, to: { case: "start" as const, value: { at } }, dryRun: true, force: true };
+  const preview = useQuery({
+    queryKey: ["reset", topic, group, target, time],
+    queryFn: at ? ({ signal }) => groups.resetGroup(request, { signal }) : skipToken,
+    refetchInterval: false,
+    refetchOnWindowFocus: false,
+    gcTime: 0,
+  });
+  return (
+    <ActionForm
+      submit="Reset group"
+      confirm={group}
+      disabled={!preview.isSuccess}
+      action={async (field) => {
+        // The cursor of the preview is applied, so the result is what was shown.
+        await groups.resetGroup(
+          { topic, group, to: { case: "cursor", value: preview.data?.cursor ?? "" }, force: field("force") !== "" },
+          slow,
+        );
+      }}
+    >
+      <Choice label="New position" options={targets} value={target} onChange={setTarget} />
+      {target === "A time" && (
+        <TextField label="Time" type="datetime-local" step={1} onChange={(e) => setTime(e.target.value)} />
+      )}
+      {at && (
+        <section aria-label="Preview">
+          <Loaded query={preview}>
+            {({ lag }) => (
+              <Facts
+                rows={[
+                  ["Lag now", <Known value={described.lag} format={formatCount} />],
+                  ["Lag after the reset", <Known value={lag} format={formatCount} />],
+                  [
+                    "Effect",
+                    <Known
+                      value={lag === undefined || described.lag === undefined ? undefined : lag - described.lag}
+                      format={describeEffect}
+                    />,
+                  ],
+                ]}
+              />
+            )}
+          </Loaded>
+        </section>
+      )}
+      {members.length > 0 && (
+        <Checkbox name="force" required label={`Evict ${plural(members.length, "active member")}`} />
+      )}
+    </ActionForm>
+  );
+}
+
+function describeEffect(change: bigint): string {
+  if (change === 0n) return "The lag stays the same.";
+  return change > 0n
+    ? `About ${plural(change, "record")} will be redelivered.`
+    : `About ${plural(-change, "record")} will be skipped.`;
+}

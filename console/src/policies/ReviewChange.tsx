@@ -1,0 +1,80 @@
+import type { Policy, PolicyEffect } from "@malachilog/client/v1/admin_pb";
+import { useQuery } from "@tanstack/react-query";
+import type { ReactNode } from "react";
+import { admin, slow } from "../api/client";
+import { formatBytes, plural, visible } from "../lib/format";
+import { ActionForm } from "../ui/Dialog";
+import { Facts, Notice, Stat, Stats } from "../ui/elements";
+import { Loaded } from "../ui/Loaded";
+import { Table } from "../ui/Table";
+import { parseChange } from "./settings";
+
+const effects = { deleted: "Deleted", uploaded: "Uploaded", evicted: "Evicted" };
+type Effect = keyof typeof effects;
+const kinds = Object.keys(effects) as Effect[];
+
+function sum(topics: PolicyEffect[], kind: Effect, unit: "bytes" | "segments"): bigint {
+  return topics.reduce((total, topic) => total + (topic[kind]?.[unit] ?? 0n), 0n);
+}
+
+/** Shows what a change would do to stored data, and applies it. */
+export function ReviewChange({
+  policy,
+  edits,
+  onApplied,
+}: {
+  policy: Policy;
+  edits: Record<string, string>;
+  onApplied: () => void;
+}): ReactNode {
+  const { name, version } = policy;
+  const preview = useQuery({
+    queryKey: ["preview", name, edits],
+    queryFn: async ({ signal }) =>
+      (await admin.previewPolicy({ name, ...parseChange(edits) }, { signal, ...slow })).topics,
+    refetchInterval: false,
+    gcTime: 0,
+  });
+  const deletes = preview.data && sum(preview.data, "deleted", "segments") > 0n;
+  return (
+    <ActionForm
+      submit="Apply"
+      confirm={deletes ? name : undefined}
+      disabled={!preview.isSuccess}
+      action={async () => {
+        await admin.updatePolicy({ name, expectVersion: version, ...parseChange(edits) }, slow);
+        onApplied();
+      }}
+    >
+      <Facts rows={Object.entries(edits).map(([setting, text]) => [setting, visible(text.trim()) || "inherit"])} />
+      <Loaded query={preview}>
+        {(topics) => (
+          <>
+            <Stats>
+              {kinds.map((kind) => (
+                <Stat key={kind} label={effects[kind]} note={plural(sum(topics, kind, "segments"), "segment")}>
+                  {formatBytes(sum(topics, kind, "bytes"))}
+                </Stat>
+              ))}
+            </Stats>
+            <Table
+              name="effects"
+              rows={topics}
+              rowId={(t) => t.topic}
+              empty={<p className="muted">No stored data is affected now.</p>}
+              columns={[
+                { header: "Topic", cell: (t) => t.topic },
+                ...kinds.map((kind) => ({
+                  header: effects[kind],
+                  numeric: true,
+                  cell: (t: PolicyEffect) => formatBytes(sum([t], kind, "bytes")),
+                })),
+              ]}
+            />
+            {deletes && <Notice tone="warn">Deleted records cannot be read again.</Notice>}
+          </>
+        )}
+      </Loaded>
+    </ActionForm>
+  );
+}

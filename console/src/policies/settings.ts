@@ -1,0 +1,102 @@
+// Converts policy settings to and from the text that the CLI uses.
+import { create, type DescField, isFieldSet } from "@bufbuild/protobuf";
+import type { Duration } from "@bufbuild/protobuf/wkt";
+import { type PolicySettings, PolicySettingsSchema } from "@malachilog/client/v1/admin_pb";
+import { parseCount, parseDuration, parseSize, printDuration, printSize } from "../lib/units";
+
+interface Kind {
+  parse: (text: string) => unknown;
+  print: (value: never) => string;
+  /** All valid values, if there are few. */
+  options?: string[];
+}
+
+const count: Kind = { parse: (text) => Number(parseCount(text)), print: String };
+const rate: Kind = { parse: (text) => parseCount(text, 2n ** 63n), print: String };
+const size: Kind = { parse: parseSize, print: printSize };
+const duration: Kind = {
+  parse: (text) => ({ seconds: parseDuration(text) / 10n ** 9n, nanos: Number(parseDuration(text) % 10n ** 9n) }),
+  print: (d: Duration) => printDuration(d.seconds * 10n ** 9n + BigInt(d.nanos)),
+};
+/** An empty field means "inherit", so the empty string is written as "". */
+const name: Kind = { parse: (text) => (text === '""' ? "" : text), print: (text: string) => text || '""' };
+const oneOf = (...options: string[]): Kind => ({ ...name, options });
+const toggle: Kind = {
+  parse: (text) => text === "on",
+  print: (on: boolean) => (on ? "on" : "off"),
+  options: ["on", "off"],
+};
+const orOff = (kind: Kind): Kind => ({
+  parse: (text) => ({
+    bound: text.toLowerCase() === "off" ? { case: "off", value: true } : { case: "max", value: kind.parse(text) },
+  }),
+  print: ({ bound }: { bound: { case: string; value: never } }) =>
+    bound.case === "max" ? kind.print(bound.value) : "off",
+});
+
+export interface Setting extends Kind {
+  field: DescField;
+  help: string;
+}
+
+const { field } = PolicySettingsSchema;
+const setting = (field: DescField, kind: Kind, help: string): Setting => ({ ...kind, field, help });
+
+export const sections: Record<string, Setting[]> = {
+  Retention: [
+    setting(field.retentionMaxAge, orOff(duration), "Delete segments this long after they were sealed"),
+    setting(field.retentionMaxBytes, orOff(size), "Delete the oldest segments of a topic beyond this size"),
+    setting(field.groupMaxIdle, orOff(duration), "Delete consumer groups without members after this time"),
+  ],
+  "Tiered storage": [
+    setting(field.tiering, toggle, "Upload sealed segments to the bucket"),
+    setting(field.tieringBucket, name, `Bucket URL instead of the brokers' own; "" for none`),
+    setting(field.tieringStorageClass, name, `Storage class instead of the bucket's; "" for none`),
+    setting(field.tieringDelay, duration, "Time between sealing and uploading"),
+    setting(field.localRetentionMaxAge, orOff(duration), "Evict uploaded segments from the brokers at this age"),
+    setting(field.localRetentionMaxBytes, orOff(size), "Evict uploaded segments of a topic beyond this size"),
+  ],
+  Replication: [
+    setting(field.replicationFactor, count, "Replicas per segment"),
+    setting(field.acks, oneOf("quorum", "all"), "Replicas that must fsync a write"),
+    setting(field.minReplicas, count, "Live replicas required to open a segment"),
+    setting(field.spreadBy, name, "Broker attribute that defines failure domains"),
+    setting(field.minDomains, count, "Failure domains per replica set"),
+    setting(field.placement, oneOf("soft", "hard"), "With hard, writes wait if there are too few domains"),
+  ],
+  "Segments and splits": [
+    setting(field.segmentMaxBytes, size, "Seal a segment at this size"),
+    setting(field.segmentMaxAge, duration, "Seal a segment at this age"),
+    setting(field.splitBytesPerSecond, orOff(size), "Split a range that sustains this many bytes per second"),
+    setting(field.splitRecordsPerSecond, orOff(rate), "Split a range that sustains this many records per second"),
+    setting(field.maxRanges, count, "Stop automatic splits at this many ranges"),
+  ],
+};
+
+const all = Object.values(sections).flat();
+
+/** Returns the value of a setting, or "" if it is not set. */
+export function printSetting(settings: PolicySettings | undefined, field: DescField): string {
+  if (!settings || !isFieldSet(settings, field)) return "";
+  return all.find((s) => s.field === field)?.print(settings[field.localName as keyof PolicySettings] as never) ?? "";
+}
+
+export interface Change {
+  settings: PolicySettings;
+  unset: string[];
+}
+
+/** Converts edited texts, by setting name. An empty text makes the setting inherited. */
+export function parseChange(edits: Record<string, string>): Change {
+  const [values, unset] = [{} as Record<string, unknown>, [] as string[]];
+  for (const { field, parse } of all) {
+    const text = edits[field.name]?.trim();
+    try {
+      if (text) values[field.localName] = parse(text);
+      else if (text === "") unset.push(field.name);
+    } catch (cause) {
+      throw new Error(`${field.name}: ${(cause as Error).message}`, { cause });
+    }
+  }
+  return { settings: create(PolicySettingsSchema, values), unset };
+}

@@ -1,0 +1,19 @@
+import { base64Encode } from "@bufbuild/protobuf/wire";
+import type { ConsumerRecord } from "@malachilog/client";
+import { decodeText } from "./payload";
+
+function toPayload(bytes: Uint8Array): { text: string } | { data: string } {
+  const text = decodeText(bytes);
+  return text === undefined ? { data: base64Encode(bytes) } : { text };
+}
+
+/** Formats a record as `malachi consume -o json` does, so `malachi produce --input json` can read it. */
+export function toJsonLine({ key, value, headers, time }: ConsumerRecord): string {
+  const line = {
+    key: key && toPayload(key),
+    value: toPayload(value),
+    headers: headers.length > 0 ? headers.map((h) => ({ key: h.key, value: toPayload(h.value) })) : undefined,
+    time: time.toISOString(),
+  };
+  return `${JSON.stringify(line)}\n`;
+}

@@ -1,0 +1,183 @@
+import { type DescribeTopicResponse, Range_State } from "@malachilog/client/v1/admin_pb";
+import { useQuery } from "@tanstack/react-query";
+import type { ReactNode } from "react";
+import { Link } from "wouter";
+import { useCaller } from "../api/caller";
+import { admin } from "../api/client";
+import { GroupList } from "../groups/Groups";
+import { formatBytes, formatCount, formatRate, formatSlice, formatTime, visible } from "../lib/format";
+import { StorageMap } from "../map/StorageMap";
+import { Produce } from "../records/Produce";
+import { Records } from "../records/Records";
+import { DialogButton } from "../ui/Dialog";
+import { Badge, Card, Empty, Facts, Known, Page, Stat, Stats } from "../ui/elements";
+import { dataOf, Loaded } from "../ui/Loaded";
+import { Table } from "../ui/Table";
+import { DeleteTopic, ProtectTopic, ResizeTopic } from "./forms";
+import { useTopicStats } from "./stats";
+
+export function Topic({ name, tab }: { name: string; tab: string | undefined }): ReactNode {
+  const caller = useCaller();
+  const query = useQuery({
+    queryKey: ["topic", name],
+    queryFn: ({ signal }) => admin.describeTopic({ name }, { signal }),
+  });
+  const canSeeGroups = caller.canInspect(name) || caller.can("consume", name);
+  const tabs = [
+    { id: "records", label: "Records", allowed: caller.can("read", name), view: () => <Records topic={name} /> },
+    { id: "map", label: "Storage map", allowed: caller.canInspect(name), view: () => <StorageMap topic={name} /> },
+    { id: "groups", label: "Consumer groups", allowed: canSeeGroups, view: () => <GroupList topic={name} /> },
+    { id: "details", label: "Details", allowed: true, view: (d: DescribeTopicResponse) => <Details described={d} /> },
+  ].filter((t) => t.allowed);
+  const current = tab ? tabs.find((t) => t.id === tab) : tabs[0];
+  const topic = dataOf(query)?.topic;
+  const actions = topic && (
+    <>
+      {caller.can("manage", name) && (
+        <DialogButton label="Resize" title={`Resize ${name}`}>
+          <ResizeTopic topic={topic} />
+        </DialogButton>
+      )}
+      {caller.can("manage", name) && !topic.deletionProtection && (
+        <DialogButton label="Delete" title={`Delete ${name}`} kind="danger">
+          <DeleteTopic topic={topic} />
+        </DialogButton>
+      )}
+      {caller.can("write", name) && (
+        <DialogButton label="Produce" title={`Produce a record to ${name}`} kind="primary">
+          <Produce topic={name} />
+        </DialogButton>
+      )}
+    </>
+  );
+  return (
+    <Page title={name} parent={["Topics", "/topics"]} actions={actions}>
+      <Loaded query={query}>
+        {(described) => (
+          <>
+            <Figures name={name} described={described} />
+            <nav className="tabs" aria-label="Topic">
+              {tabs.map((t) => (
+                <Link key={t.id} href={`/topics/${name}/${t.id}`} aria-current={t === current ? "page" : undefined}>
+                  {t.label}
+                </Link>
+              ))}
+            </nav>
+            {current?.view(described) ?? <Empty title="This view does not exist, or you have no grant for it" />}
+          </>
+        )}
+      </Loaded>
+    </Page>
+  );
+}
+
+function Figures({ name, described }: { name: string; described: DescribeTopicResponse }): ReactNode {
+  const query = useTopicStats([name]);
+  const stats = query.isError ? undefined : query.data?.byTopic.get(name);
+  const [loading, atLeast] = [query.isPending, query.data?.partial ? "≥ " : ""];
+  const flow = (label: string, kind: "produced" | "fetched"): ReactNode => (
+    <Stat label={label}>
+      <Known
+        value={stats?.[kind]}
+        loading={loading}
+        format={(t) => (
+          <>
+            {atLeast}
+            {formatRate(t.recordsPerSecond)}/s <small>{formatBytes(t.bytesPerSecond)}/s</small>
+          </>
+        )}
+      />
+    </Stat>
+  );
+  return (
+    <Stats>
+      <Stat label="Size">
+        <Known value={stats?.bytes} loading={loading} format={formatBytes} />
+      </Stat>
+      <Stat label="Records">
+        <Known value={stats?.records} loading={loading} format={formatCount} />
+      </Stat>
+      {flow("Produced", "produced")}
+      {flow("Fetched", "fetched")}
+      <Stat label="Ranges">{described.topic?.activeRanges}</Stat>
+    </Stats>
+  );
+}
+
+function Details({ described: { topic, ranges } }: { described: DescribeTopicResponse }): ReactNode {
+  const caller = useCaller();
+  if (!topic) return null;
+  const labels = Object.entries(topic.labels).toSorted();
+  const protection = (
+    <div className="row">
+      {topic.deletionProtection ? "On" : "Off"}
+      {caller.can("manage", topic.name) && (
+        <DialogButton label="Change" title="Deletion protection" kind="link">
+          <ProtectTopic topic={topic} />
+        </DialogButton>
+      )}
+    </div>
+  );
+  return (
+    <>
+      <Card title="Settings">
+        <Facts
+          rows={[
+            [
+              "Policy",
+              caller.canSeePolicies ? <Link href={`/policies/${topic.policy}`}>{topic.policy}</Link> : topic.policy,
+            ],
+            [
+              "Labels",
+              labels.length
+                ? labels.map(([k, v]) => (
+                    <div key={k} className="mono">
+                      {visible(`${k}=${v}`)}
+                    </div>
+                  ))
+                : "None",
+            ],
+            ["Deletion protection", protection],
+            ["Created", topic.createTime && formatTime(topic.createTime)],
+            ["UID", <span className="mono">{topic.uid}</span>],
+          ]}
+        />
+      </Card>
+      <Card title="Ranges">
+        <Table
+          name="ranges"
+          rows={ranges}
+          rowId={(r) => r.id}
+          columns={[
+            { header: "Range", sort: (r) => r.seq, cell: (r) => r.seq },
+            { header: "Keyspace", cell: (r) => formatSlice(r.slice) },
+            {
+              header: "State",
+              sort: (r) => r.state,
+              cell: (r) =>
+                r.blockedBy ? (
+                  <>
+                    <Badge tone="bad">blocked</Badge>
+                    <small>{visible(r.blockedBy)}</small>
+                  </>
+                ) : (
+                  <Badge tone={r.state === Range_State.ACTIVE ? "good" : "neutral"}>
+                    {Range_State[r.state].toLowerCase()}
+                  </Badge>
+                ),
+            },
+            { header: "Start offset", numeric: true, cell: (r) => formatCount(r.start) },
+            { header: "End offset", numeric: true, cell: (r) => <Known value={r.committedEnd} format={formatCount} /> },
+            { header: "Segments", numeric: true, sort: (r) => r.segments, cell: (r) => formatCount(r.segments) },
+            {
+              header: "Sealed size",
+              numeric: true,
+              sort: (r) => r.closedBytes,
+              cell: (r) => formatBytes(r.closedBytes),
+            },
+          ]}
+        />
+      </Card>
+    </>
+  );
+}

@@ -1,0 +1,62 @@
+import { expect } from "@playwright/test";
+import { numbered } from "./cluster";
+import { test } from "./fixtures";
+
+test("an empty cluster leads to the first record, by keyboard", async ({ ui, page }) => {
+  await ui.open("/topics");
+  await expect(page.getByText("malachi topic create greetings")).toBeVisible();
+  await ui.inspect("empty");
+
+  await page.keyboard.press("Tab");
+  await expect(ui.button("Create topic")).toBeFocused();
+  await page.keyboard.press("Enter");
+  await page.keyboard.type("no spaces\n");
+  await expect(ui.dialog.getByRole("alert")).toContainText("topic name");
+  await ui.inspect("create-topic");
+  await page.keyboard.press("Escape");
+  await expect(ui.button("Create topic")).toBeFocused();
+  await page.keyboard.press("Enter");
+  await page.keyboard.type("greetings\n");
+  await expect(page.getByRole("heading", { level: 1 })).toHaveText("greetings");
+  await expect(page.getByText("/v1/topics/greetings/records")).toBeVisible();
+
+  await ui.button("Produce").click();
+  for (const text of ["ann", "hello", "source=console"]) {
+    await page.keyboard.type(text);
+    await page.keyboard.press("Tab");
+  }
+  await ui.dialog.getByRole("button", { name: "Produce" }).press("Enter");
+  await expect(ui.records).toHaveText([/annhello5 B$/]);
+  await ui.records.press("Enter");
+  await expect(ui.fact("source")).toHaveText("console");
+});
+
+test("topics are searched, sorted, resized and deleted", async ({ ui, page, cluster }) => {
+  for (const [name, records] of Object.entries({ "sort.a": 10, "sort.b": 300, "sort.c": 0 })) {
+    await cluster.addTopic(name, { labels: { team: name.at(-1) ?? "" } });
+    await cluster.produce(name, numbered(records));
+  }
+  await ui.open("/topics");
+  await page.getByRole("searchbox").fill("SORT.");
+  await ui.button("Size").click();
+  await page.reload(); // the view is in the URL
+  await expect(ui.rows("topics")).toHaveText([/^sort\.b.*300/, /^sort\.a/, /^sort\.c/]);
+  await page.getByRole("searchbox").fill("team=a");
+  await expect(ui.rows("topics")).toHaveText([/^sort\.a.*default$/]);
+
+  await page.getByRole("link", { name: "sort.a" }).click();
+  await ui.button("Resize").click();
+  await ui.dialog.getByLabel("Ranges").selectOption("4");
+  await ui.dialog.getByRole("button", { name: "Resize" }).click();
+  await expect(ui.fact("Ranges")).toHaveText("4");
+  await page.getByRole("link", { name: "Details" }).click();
+  await expect(ui.rows("ranges").filter({ hasText: "active" })).toHaveCount(4);
+  await ui.inspect("topic-details");
+
+  await ui.button("Delete").click();
+  await ui.confirm("sort.a", "Delete topic");
+  await expect(page.getByRole("link", { name: /^sort\./ })).toHaveText(["sort.b", "sort.c"]);
+  await page.goBack();
+  await expect(page.getByRole("alert")).toContainText("sort.a");
+  await expect(ui.button("Produce")).toBeHidden();
+});
