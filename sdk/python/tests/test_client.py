@@ -1,6 +1,7 @@
 import itertools
 import json
 import socket
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -64,6 +65,37 @@ def test_a_credential_is_cached_until_it_expires(serve: Serve) -> None:
         client.admin.create_topic(CreateTopicRequest())
         client.admin.create_topic(CreateTopicRequest())
     assert [call.authorization for call in broker.calls] == ["Bearer 0", "Bearer 1", "Bearer 1"]
+
+
+def test_a_credential_function_that_fails_is_retried_once_it_has_worked(serve: Serve) -> None:
+    expired = Refusal("unauthenticated", ErrorDetail(reason=Reason.TOKEN_EXPIRED))
+    broker = serve(lambda call: expired if call.authorization == "Bearer old" else Empty())
+
+    def call(*results: str | Exception) -> None:
+        remaining = iter(results)
+
+        def credential() -> str:
+            if isinstance(result := next(remaining, "new"), Exception):
+                raise result
+            return result
+
+        with Client(broker.url, credential=credential, request_timeout=600) as client:
+            client.admin.create_topic(CreateTopicRequest())
+
+    call("old", OSError("down"), "502 Bad Gateway")
+    with pytest.raises(MalachiError, match=r"unauthenticated.*no such file"):
+        call(OSError("no such file"))
+    with pytest.raises(MalachiError, match="signed out"):
+        call("old", MalachiError(Code.UNAUTHENTICATED, "signed out"))
+
+
+def test_a_credential_function_that_hangs_times_out(serve: Serve) -> None:
+    url, released = serve(lambda _: Empty()).url, threading.Event()
+    client = Client(url, credential=lambda: str(released.wait(60)), request_timeout=0.001, retry_timeout=0.001)
+    with client, pytest.raises(MalachiError, match="credential function took over") as raised:
+        client.admin.create_topic(CreateTopicRequest())
+    released.set()
+    assert (raised.value.temporary, raised.value.outcome_unknown) == (True, False)
 
 
 @pytest.mark.parametrize(

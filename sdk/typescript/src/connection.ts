@@ -60,7 +60,7 @@ export class Connection {
     this.requestTimeoutMs = checkRange("requestTimeoutMs", options.requestTimeoutMs ?? 10_000, 1, 3_600_000);
     this.retryTimeoutMs = checkRange("retryTimeoutMs", options.retryTimeoutMs ?? 120_000, 1, Infinity);
     this.#discovery = options.discovery ?? !("document" in globalThis || "WorkerGlobalScope" in globalThis);
-    this.#credential = credential === undefined ? undefined : new CredentialCache(credential);
+    this.#credential = credential === undefined ? undefined : new CredentialCache(credential, this.requestTimeoutMs);
     this.#brokers = new Brokers(
       options.servers,
       (baseUrl) => createTransport({ baseUrl, useBinaryFormat: true, ...(options.fetch && { fetch: options.fetch }) }),

@@ -1,20 +1,27 @@
 import { Code } from "@connectrpc/connect";
 import { MalachiError } from "./errors.js";
+import { sleep } from "./wait.js";
 
 /**
  * An API key or token, or a function that returns one. The function is called for the first
  * request, and again after a broker has rejected its last result.
+ *
+ * A call that exceeds `requestTimeoutMs` is retried, and so is a failure once the function has
+ * worked. To decide otherwise, throw a `MalachiError`: it is retried if it is temporary.
  */
 export type Credential = string | (() => string | Promise<string>);
 
 /** Caches a credential. Concurrent calls share one renewal. */
 export class CredentialCache {
   readonly #source: Credential;
+  readonly #timeoutMs: number;
+  #hasWorked = false;
   #pending: Promise<string> | undefined;
   #value: string | undefined;
 
-  constructor(source: Credential) {
+  constructor(source: Credential, timeoutMs: number) {
     this.#source = source;
+    this.#timeoutMs = timeoutMs;
   }
 
   async get(): Promise<string> {
@@ -29,16 +36,28 @@ export class CredentialCache {
   }
 
   async #load(): Promise<string> {
+    const code = this.#hasWorked ? Code.Unavailable : Code.Unauthenticated;
     let value: string;
     try {
-      value = (typeof this.#source === "string" ? this.#source : await this.#source()).trim();
+      value = (typeof this.#source === "string" ? this.#source : await this.#call(this.#source)).trim();
     } catch (cause) {
-      throw new MalachiError(Code.Unauthenticated, `the credential function failed: ${String(cause)}`, { cause });
+      if (cause instanceof MalachiError) throw cause.withOutcome(false);
+      throw new MalachiError(code, `the credential function failed: ${String(cause)}`, { cause });
     }
     // The error of an invalid header value would quote the secret.
     if (!/^[!-~]+$/.test(value)) {
-      throw new MalachiError(Code.Unauthenticated, "the credential is not one word of ASCII: pass a key or a token");
+      throw new MalachiError(code, "the credential is not one word of ASCII: pass a key or a token");
     }
+    this.#hasWorked = true;
     return (this.#value = value);
+  }
+
+  async #call(source: Exclude<Credential, string>): Promise<string> {
+    const returned = new AbortController();
+    const expire = async (): Promise<never> => {
+      await sleep(this.#timeoutMs, returned.signal);
+      throw new MalachiError(Code.DeadlineExceeded, `the credential function took over ${this.#timeoutMs} ms`);
+    };
+    return Promise.race([source(), expire()]).finally(() => returned.abort());
   }
 }

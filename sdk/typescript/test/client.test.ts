@@ -7,7 +7,7 @@ import { EmptySchema } from "@bufbuild/protobuf/wkt";
 import { buildSync } from "esbuild";
 import { ErrorDetailSchema } from "../src/gen/malachi/v1/common_pb.js";
 import { GetRoutesResponseSchema } from "../src/gen/malachi/v1/produce_pb.js";
-import { AdminService, Client, Code, Consumer, ProduceService, Reason } from "../src/index.js";
+import { AdminService, Client, Code, Consumer, MalachiError, ProduceService, Reason } from "../src/index.js";
 import { fakeFetch, refuse, reply } from "./fake.js";
 
 const servers = ["https://a.test"];
@@ -79,6 +79,25 @@ test("concurrent calls share one renewal of an expired token", async () => {
   const admin = new Client({ servers, fetch, credential: () => String(++asked) }).service(AdminService);
   await Promise.all([admin.createTopic({}), admin.createTopic({}), admin.listTopics({})]);
   assert.equal(asked, 2);
+});
+
+test("a credential function that fails or hangs is retried once it has worked", async () => {
+  const expired = create(ErrorDetailSchema, { reason: Reason.TOKEN_EXPIRED });
+  const fetch = fakeFetch(({ headers }) =>
+    headers.get("Authorization") === "Bearer old" ? refuse("unauthenticated", expired) : reply(EmptySchema, {}),
+  );
+  const call = (requestTimeoutMs: number, ...results: (string | Error | Promise<string>)[]) => {
+    const credential = () => {
+      const result = results.shift() ?? "new";
+      if (result instanceof Error) throw result;
+      return result;
+    };
+    return new Client({ servers, fetch, credential, requestTimeoutMs }).service(AdminService).createTopic({});
+  };
+  await call(60_000, "old", new Error("down"), "502 Bad Gateway");
+  await call(1, new Promise(() => undefined));
+  await assert.rejects(call(60_000, new Error("no such file")), { code: Code.Unauthenticated });
+  await assert.rejects(call(60_000, "old", new MalachiError(Code.Unauthenticated, "signed out")), /signed out/);
 });
 
 test("bad input is refused with its name and value", async () => {

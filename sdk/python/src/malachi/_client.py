@@ -65,7 +65,7 @@ class Client:
         self._connection = Connection(
             http,
             brokers,
-            None if credential is None else CredentialCache(credential),
+            None if credential is None else CredentialCache(credential, request_timeout),
             discovery=discovery,
             request_timeout=request_timeout,
             retry_timeout=retry_timeout,
