@@ -1,5 +1,10 @@
+import contextlib
 import functools
+import itertools
+import sys
 import threading
+from collections.abc import Iterator
+from types import FrameType
 
 import pytest
 from fake import Call, FakeBroker, Handler, Serve
@@ -95,3 +100,59 @@ def test_records_are_checked_against_the_limits(serve: Serve) -> None:
             producer.send(bytes(1 << 20), key="k")
         with pytest.raises(MalachiError, match="value is of type dict"):
             producer.send({})  # type: ignore[arg-type]
+
+
+@pytest.fixture
+def overdue() -> Iterator[threading.Event]:
+    """Turn an endless wait into a failure."""
+    event = threading.Event()
+    timer = threading.Timer(60, event.set)
+    timer.start()
+    yield event
+    timer.cancel()
+
+
+def enqueue_interrupted(producer: Producer, at_call: int) -> bool:
+    """Raise KeyboardInterrupt at one of the SDK's function calls. Return whether there was one."""
+    calls = itertools.count()
+
+    def interrupt(frame: FrameType, *_: object) -> None:
+        if frame.f_globals["__name__"].startswith("malachi._") and next(calls) == at_call:
+            raise KeyboardInterrupt
+
+    previous = sys.gettrace()
+    sys.settrace(interrupt)
+    with contextlib.suppress(KeyboardInterrupt):
+        producer.enqueue("a")
+    sys.settrace(previous)
+    return next(calls) > at_call
+
+
+def test_flush_returns_after_an_interrupt_anywhere_in_enqueue(serve: Serve, overdue: threading.Event) -> None:
+    broker = serve(at_level(6, acknowledge))
+    with Client(broker.url) as client:
+        producer, at_call = Producer(client, "t", max_buffered_bytes=1), 0
+        while enqueue_interrupted(producer, at_call):
+            producer.flush(cancel=overdue)
+            at_call += 1
+        producer.close(cancel=overdue)
+    assert at_call > 5
+    assert sent(broker)[-1] == [b"a"]
+
+
+def test_a_lane_survives_an_exit_in_on_result(serve: Serve, overdue: threading.Event) -> None:
+    with Client(serve(at_level(6, acknowledge)).url) as client:
+        producer = Producer(client, "t")
+        producer.enqueue("a", on_result=lambda _: sys.exit())
+        producer.close(cancel=overdue)
+
+
+def test_a_failed_flush_does_not_replace_an_interrupt(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+    def run(client: Client) -> None:
+        with Producer(client, "t") as producer:
+            producer.enqueue("a")
+            raise KeyboardInterrupt
+
+    with Client(serve(at_level(6, lambda _: ProduceResponse())).url) as client, pytest.raises(KeyboardInterrupt):
+        run(client)
+    assert "could not write all records to topic t" in caplog.text

@@ -4,6 +4,7 @@ It decides what is sent, in which order, what is resent, and what the applicatio
 no I/O and reads no clock.
 """
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -75,6 +76,16 @@ class Lane(Generic[T, F]):
         # Only the first batch is ever sent. That keeps the order.
         self._batches: deque[_Batch[T, F]] = deque()
         self._sequence = 0
+
+    @property
+    def oldest(self) -> float:
+        """The sequence of the first unfinished batch, or infinity."""
+        return self._batches[0].sequence if self._batches else math.inf
+
+    @property
+    def newest(self) -> int:
+        """No item so far has a higher sequence."""
+        return self._sequence
 
     def add(self, item: T, size: int, now: float) -> None:
         batch = self._batches[-1] if self._batches else None

@@ -33,18 +33,10 @@ _CANCEL_INTERVAL = 0.05
 
 
 @dataclass(slots=True)
-class _Epoch:
-    """The records between two calls of `flush`."""
-
-    pending: int = 0
-
-
-@dataclass(slots=True)
 class _Pending:
     record: Record
     size: int
     on_result: Callable[[MalachiError | None], None] | None
-    epoch: _Epoch
 
 
 class Producer:
@@ -81,7 +73,8 @@ class Producer:
             for _ in range(lanes)
         ]
         self._buffered_bytes = 0
-        self._epochs = [_Epoch()]
+        # For each lane, the sequence of the batch whose results are not yet reported.
+        self._working = dict.fromkeys(self._lanes, math.inf)
         self._unreported: MalachiError | None = None  # the first failure without on_result
         self._level: int | None = None
         self._routes_expire_at = 0.0
@@ -134,17 +127,21 @@ class Producer:
             self._wait_for(lambda: self._closed or self._buffered_bytes <= room, cancel, outcome_unknown=False)
             if self._closed:
                 raise MalachiError(Code.FAILED_PRECONDITION, "the producer is closed: create another")
+            # KeyboardInterrupt can come at any point, so nothing counts the record before this.
+            lane.add(_Pending(record, size, on_result), size, clock.monotonic())
             self._buffered_bytes += size
-            self._epochs[-1].pending += 1
-            lane.add(_Pending(record, size, on_result, self._epochs[-1]), size, clock.monotonic())
             self._changed.notify_all()
 
     def flush(self, *, cancel: Event | None = None) -> None:
         """Wait for all earlier records. Raise the first failure that had no `on_result`."""
         with self._changed:
-            earlier = [epoch for epoch in self._epochs if epoch.pending]
-            self._epochs = [*earlier, _Epoch()]
-            self._wait_for(lambda: not any(epoch.pending for epoch in earlier), cancel, outcome_unknown=True)
+            newest = {lane: lane.newest for lane in self._lanes}
+
+            def drained() -> bool:
+                return all(min(self._working[lane], lane.oldest) > last for lane, last in newest.items())
+
+            self._changed.notify_all()  # an interrupted enqueue may not have woken its lane
+            self._wait_for(drained, cancel, outcome_unknown=True)
             error, self._unreported = self._unreported, None
         if error:
             raise error
@@ -153,7 +150,6 @@ class Producer:
         """Flush, and refuse further records. Setting `cancel` fails the remaining ones."""
         with self._changed:
             self._closed = True
-            self._changed.notify_all()
         try:
             self.flush(cancel=cancel)
         finally:
@@ -162,8 +158,14 @@ class Producer:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(self, *_: object) -> None:
-        self.close()
+    def __exit__(self, _kind: object, cause: BaseException | None, _traceback: object) -> None:
+        try:
+            self.close()
+        except MalachiError as error:
+            if cause is None:
+                raise
+            # It must not replace the exception, which may be a request to exit.
+            logger.error("could not write all records to topic %s: %s", self._topic, error)
 
     def _wait_for(self, condition: Callable[[], bool], cancel: Event | None, *, outcome_unknown: bool) -> None:
         while not condition():
@@ -177,8 +179,9 @@ class Producer:
         producer = secrets.token_hex(16)
         while not self._aborted.is_set():
             with self._changed:
-                while not (step := lane.next(clock.monotonic())) and not self._closed:
-                    self._changed.wait()
+                self._changed.wait_for(lambda: lane.oldest < math.inf or self._closed)
+                self._working[lane] = lane.oldest
+                step = lane.next(clock.monotonic())
             match step:
                 case None:
                     return
@@ -186,15 +189,16 @@ class Producer:
                     self._aborted.wait(step.seconds)
                 case Expire():
                     error = MalachiError(Code.DEADLINE_EXCEEDED, "not sent: retry_timeout expired in the queue")
-                    self._settle([Outcome(item, error) for item in step.items])
+                    self._settle(lane, [Outcome(item, error) for item in step.items])
                 case Send():
                     faults, idempotent = self._attempt(producer, step)
                     with self._changed:
                         outcomes = lane.finish(faults, clock.monotonic(), idempotent=idempotent)
-                    self._settle(outcomes)
+                    self._settle(lane, outcomes)
         with self._changed:
+            self._working[lane] = lane.oldest
             outcomes = lane.abort(canceled())
-        self._settle(outcomes)
+        self._settle(lane, outcomes)
 
     def _attempt(self, producer: str, step: Send[_Pending]) -> tuple[list[MalachiError | None], bool]:
         """Send a request once. Return the error of each record, and whether a resend is safe."""
@@ -208,7 +212,7 @@ class Producer:
             errors = _errors_by_record(response, len(step.items))
         except MalachiError as error:
             return [error] * len(step.items), idempotent
-        except Exception as error:  # a dead thread would leave callers waiting forever
+        except BaseException as error:  # a dead thread would leave callers waiting forever
             logger.exception("unexpected error in a producer")
             return [MalachiError(Code.INTERNAL, repr(error), outcome_unknown=True)] * len(step.items), idempotent
         if any(error and error.code == Code.UNAVAILABLE for error in errors):
@@ -231,7 +235,7 @@ class Producer:
             self._level = max(self._level or 0, level)
             return self._level
 
-    def _settle(self, outcomes: list[Outcome[_Pending, MalachiError]]) -> None:
+    def _settle(self, lane: Lane[_Pending, MalachiError], outcomes: list[Outcome[_Pending, MalachiError]]) -> None:
         unreported = None
         for outcome in outcomes:
             error = outcome.fault.with_outcome(unknown=outcome.unknown) if outcome.fault else None
@@ -240,13 +244,12 @@ class Producer:
                 continue
             try:
                 outcome.item.on_result(error)
-            except Exception:
+            except BaseException:  # even SystemExit would end only this thread
                 logger.exception("on_result raised an exception")
         with self._changed:
             self._unreported = self._unreported or unreported
-            for outcome in outcomes:
-                self._buffered_bytes -= outcome.item.size
-                outcome.item.epoch.pending -= 1
+            self._buffered_bytes -= sum(outcome.item.size for outcome in outcomes)
+            self._working[lane] = math.inf
             self._changed.notify_all()
 
 
