@@ -18,7 +18,7 @@ from ._errors import MalachiError, check_range
 from ._member import Deliver, Heartbeat, Lease, Member, Poll
 from ._producer import GET_ROUTES
 from ._records import Record, logger, open_page
-from ._wait import lease_clock, raise_if_canceled
+from ._wait import AlsoWhen, lease_clock, raise_if_canceled
 from .v1 import group_pb as pb
 from .v1.common_pb import Encoding, Gap, Reason
 from .v1.fetch_pb import FetchResponse
@@ -33,9 +33,10 @@ _DESCRIBE = method("GroupService", "DescribeGroup", pb.DescribeGroupRequest, pb.
 class GroupConsumer:
     """Reads a topic as a member of a consumer group: at least once, and in order per key.
 
-    A loop joins the group, and `close` or the end of a `with` statement leaves it. A page is
-    committed once the loop's body has finished for all of its records. After `break`, an exception
-    or a cancellation, it is redelivered. Only `stop` may be called from another thread.
+    A loop joins the group. The end of the `with` statement leaves it, or without one, the end of
+    the loop. A page is committed once the loop's body has finished for all of its records. After
+    `break`, an exception or a cancellation, it is redelivered. Only `stop` may be called from
+    another thread.
 
     Args:
         start: The start position of a new group.
@@ -84,12 +85,16 @@ class GroupConsumer:
             wait_ms=POLL_WAIT_MS,
             encoding=Encoding.DATA,
         )
-        self._closed = Event()
-        self._heartbeats = threading.Thread(target=self._keep_alive, name=f"malachi-heartbeat-{group}", daemon=True)
-        self._lock = threading.Lock()  # guards the following
+        self._closed = False
+        self._in_with = False
+        self._loop = object()  # identifies the latest loop
+        self._left: Event | None = None  # ends the heartbeat thread, if there is one
+        # Reentrant, because the garbage collector may end an abandoned loop on any thread.
+        self._lock = threading.RLock()  # guards the following
         self._now = lease_clock()
         self._state: Member[Record] = Member()
         self._evicted = False  # and not reported yet
+        self._cancel_or_stop = AlsoWhen(cancel, lambda: self._state.stopping)
 
     def __iter__(self) -> Iterator[Record]:
         for records in self._run(1):
@@ -105,32 +110,56 @@ class GroupConsumer:
 
     def close(self) -> None:
         """Commit the processed pages and leave the group."""
-        self._closed.set()
+        self._closed = True
+        self._leave(None)
+
+    def __enter__(self) -> Self:
+        self._in_with = True
+        return self
+
+    def __exit__(self, _kind: object, cause: BaseException | None, _traceback: object) -> None:
+        self._closed = True
+        self._leave(cause)
+
+    def _leave(self, cause: BaseException | None) -> None:
+        """End the membership. `cause` is the exception that ended the work, if any."""
+        if self._left:
+            self._left.set()
         with self._lock:
             member, cursor = self._state.id, self._state.processed
             if not self._state.lose(member):
                 return
         request = pb.LeaveRequest(topic=self._topic, group=self._group, member=member, cursor=cursor)
-        with self._watching_eviction(member):  # a retry is refused if the first attempt succeeded
-            self._connection.call(_LEAVE, request, retry_timeout=min(self._connection.retry_timeout, self._session))
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        limit = min(self._connection.retry_timeout, self._connection.request_timeout if cause else self._session)
         try:
-            self.close()
+            with self._watching_eviction(member):  # a retry is refused if the first attempt succeeded
+                self._connection.call(_LEAVE, request, retry_timeout=limit)
         except MalachiError as error:
-            if kind is None:
+            if cause is None:
                 raise
             # It must not hide why the loop ended. The session expires in any case.
             logger.warning("could not leave group %s: %s", self._group, error)
 
     def _run(self, max_records: int) -> Iterator[list[Record]]:
-        if self._heartbeats.ident is None:
-            self._heartbeats.start()
-        while not self._closed.is_set():
-            raise_if_canceled(self._cancel)
+        loop = self._loop = object()
+        cause = None
+        try:
+            yield from self._perform_steps(loop, max_records)
+        except BaseException as error:
+            cause = error
+            raise
+        finally:
+            # Otherwise the heartbeats would keep the ranges of a member that nobody reads.
+            if not self._in_with and loop is self._loop and not sys.is_finalizing():
+                self._leave(cause)
+
+    def _perform_steps(self, loop: object, max_records: int) -> Iterator[list[Record]]:
+        if not self._closed and (not self._left or self._left.is_set()):
+            self._left = Event()
+            name = f"malachi-heartbeat-{self._group}"
+            threading.Thread(target=self._keep_alive, args=(self._left,), name=name, daemon=True).start()
+        while not self._closed:
+            self._check_loop(loop)
             with self._lock:
                 step = self._state.next(self._now(), max_records)
             match step:
@@ -139,13 +168,22 @@ class GroupConsumer:
                 case Deliver():
                     count = len(step.records)  # the application may change the list
                     yield step.records
-                    raise_if_canceled(self._cancel)  # the loop's body may have given up because of it
+                    self._check_loop(loop)  # the loop's body may have given up after a cancellation
                     with self._lock:
                         self._state.finish(count)
                 case Heartbeat():
                     self._heartbeat(step.member, self._cancel)
                 case Poll():
-                    self._poll(step)
+                    try:
+                        self._poll(step)
+                    except MalachiError as error:
+                        if error.code != Code.CANCELED or not self._state.stopping:
+                            raise
+
+    def _check_loop(self, loop: object) -> None:
+        raise_if_canceled(self._cancel)
+        if loop is not self._loop:  # two loops would mark each other's records as processed
+            raise MalachiError(Code.FAILED_PRECONDITION, "another loop is using this consumer")
 
     def _poll(self, step: Poll) -> None:
         if not step.member:
@@ -153,7 +191,7 @@ class GroupConsumer:
         self._request.member, self._request.cursor = step.member, step.cursor
         timeout = self._connection.request_timeout + POLL_WAIT_MS / 1000
         with self._watching_eviction(step.member) as sent_at:
-            response = self._connection.call(_POLL, self._request, cancel=self._cancel, attempt_timeout=timeout)
+            response = self._connection.call(_POLL, self._request, cancel=self._cancel_or_stop, attempt_timeout=timeout)
             page = response.page or FetchResponse(cursor=step.cursor)
             records = open_page(page, self._on_gap)
             lease = Lease(response.member, sent_at, response.alive_ms / 1000)
@@ -168,11 +206,11 @@ class GroupConsumer:
             self._on_lost()
         if evicted and self._static:  # two consumers with one name would evict each other forever
             request = pb.DescribeGroupRequest(topic=self._topic, group=self._group)
-            members = self._connection.call(_DESCRIBE, request, cancel=self._cancel).members
+            members = self._connection.call(_DESCRIBE, request, cancel=self._cancel_or_stop).members
             if any(member.name == self._request.name for member in members):
                 message = f"another consumer has joined under the name {self._request.name}: give each its own name"
                 raise MalachiError(Code.FAILED_PRECONDITION, message, reason=Reason.MEMBER_GONE)
-        self._connection.call(GET_ROUTES, GetRoutesRequest(topic=self._topic), cancel=self._cancel)
+        self._connection.call(GET_ROUTES, GetRoutesRequest(topic=self._topic), cancel=self._cancel_or_stop)
 
     def _heartbeat(self, member: str, cancel: Event | None) -> None:
         # A hung broker must leave time to try another one within the session.
@@ -183,14 +221,14 @@ class GroupConsumer:
             with self._lock:
                 self._state.renew(Lease(member, sent_at, response.alive_ms / 1000))
 
-    def _keep_alive(self) -> None:
-        while not self._closed.wait(self._session / 12) and not self._connection.closed:
+    def _keep_alive(self, left: Event) -> None:
+        while not left.wait(self._session / 12) and not self._connection.closed:
             with self._lock:
                 member, due = self._state.id, self._state.needs_heartbeat(self._now())
             if due:
                 # If this keeps failing, the lease expires and the loop gets the error.
                 with contextlib.suppress(MalachiError):
-                    self._heartbeat(member, self._closed)
+                    self._heartbeat(member, left)
 
     @contextlib.contextmanager
     def _watching_eviction(self, member: str) -> Iterator[float]:

@@ -58,13 +58,13 @@ class Member(Generic[T]):
         self._page: _Page[T] | None = None
         self._owned_until = -math.inf
         self._renew_at = math.inf
-        self._stopping = False
+        self.stopping = False
 
     def next(self, now: float, max_records: int) -> Poll | Heartbeat | Deliver[T] | None:
         """Return the next step, with at most `max_records` to deliver, or None after `stop`."""
         page = self._page
         if not page:
-            return None if self._stopping else Poll(self.id, self.processed)
+            return None if self.stopping else Poll(self.id, self.processed)
         # Another member may own the ranges by now, and be past these records.
         if now >= self._owned_until:
             return Heartbeat(self.id)
@@ -109,4 +109,4 @@ class Member(Generic[T]):
 
     def stop(self) -> None:
         """Make the member stop after the current page."""
-        self._stopping = True
+        self.stopping = True

@@ -9,6 +9,21 @@ from threading import Event
 from ._errors import canceled
 
 
+class AlsoWhen(Event):
+    """Adds a condition to a `cancel` event. Unlike `set`, that is safe in a signal handler."""
+
+    def __init__(self, cancel: Event | None, condition: Callable[[], bool]) -> None:
+        super().__init__()
+        self._cancel = cancel or Event()
+        self._condition = condition
+
+    def is_set(self) -> bool:
+        return self._cancel.is_set() or self._condition()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        return self._cancel.wait(timeout)
+
+
 def raise_if_canceled(cancel: Event | None) -> None:
     if cancel and cancel.is_set():
         raise canceled()
