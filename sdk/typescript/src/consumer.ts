@@ -2,7 +2,8 @@ import { create } from "@bufbuild/protobuf";
 import { timestampFromDate } from "@bufbuild/protobuf/wkt";
 import { Code } from "@connectrpc/connect";
 import type { Client } from "./client.js";
-import type { Connection } from "./connection.js";
+import type { CallOptions, Connection } from "./connection.js";
+import { hasRecords, withEncodedRecords } from "./decoder.js";
 import { invalid, MalachiError } from "./errors.js";
 import { Encoding } from "./gen/malachi/v1/common_pb.js";
 import {
@@ -12,7 +13,7 @@ import {
   StartPositionSchema,
 } from "./gen/malachi/v1/fetch_pb.js";
 import { type ConsumerRecord, openPage, type PageOptions } from "./records.js";
-import { type Abortable, backoffMs, onAbort, sleep, throwIfAborted } from "./wait.js";
+import { type Abortable, backoffMs, nextTurn, onAbort, sleep, throwIfAborted } from "./wait.js";
 
 /** The long poll is short because a hung broker is noticed only once a poll is overdue. */
 export const pollWaitMs = 4000;
@@ -41,6 +42,7 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   readonly #topic: string;
   readonly #options: ConsumerOptions;
   readonly #start: StartPosition;
+  readonly #fetchMethod = withEncodedRecords(FetchService.method.fetch);
   #cursor: string;
 
   constructor(client: Client, topic: string, options: ConsumerOptions = {}) {
@@ -77,11 +79,15 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
     const fetching = new AbortController();
     const unlisten = onAbort(signal, () => fetching.abort(signal?.reason));
     try {
-      for (let next = this.#fetch(this.#cursor, end, fetching.signal); ;) {
-        const page = await next;
-        const last = exitAtEnd && page.records.length === 0 && page.atTail;
-        // The next page arrives while the loop works on this one. Its error waits for its turn.
-        if (!last) (next = this.#fetch(page.cursor, end, fetching.signal)).catch(() => undefined);
+      for (let ahead: Promise<FetchResponse | undefined> | undefined; ;) {
+        const page = await this.#fetch(this.#cursor, end, ahead);
+        const last = exitAtEnd && page.atTail && !hasRecords(page);
+        // The next page arrives while the loop works on this one. It gets a single attempt, so that
+        // a slow loop does not use up the time for retries.
+        if (!last)
+          ahead = this.#request(page.cursor, end, { signal: fetching.signal, retryMs: 0 }).catch(() => undefined);
+        await nextTurn(); // sends that request, even if the loop's body never waits for I/O
+        throwIfAborted(signal);
         const records = openPage(page, this.#options);
         if (records.length > 0) yield { records, cursor: page.cursor };
         throwIfAborted(signal); // the abort may have interrupted the loop's body
@@ -101,19 +107,27 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   }
 
   /** Fetches a page. With an end, it repeats until there is progress or the end is confirmed. */
-  async #fetch(cursor: string, end: string, signal: AbortSignal): Promise<FetchResponse> {
+  async #fetch(cursor: string, end: string, ahead?: Promise<FetchResponse | undefined>): Promise<FetchResponse> {
+    const { signal } = this.#options;
+    const deadline = performance.now() + this.#connection.retryTimeoutMs;
+    let page = (await ahead) ?? (await this.#request(cursor, end, { signal }));
+    for (let failures = 1; end && !page.atTail && page.cursor === cursor; failures++) {
+      if (performance.now() >= deadline) {
+        throw new MalachiError(Code.Unavailable, "no broker could confirm the end of the topic");
+      }
+      await sleep(backoffMs(failures), signal);
+      page = await this.#request(cursor, end, { signal });
+    }
+    return page;
+  }
+
+  async #request(cursor: string, end: string, options: CallOptions): Promise<FetchResponse> {
     const { maxRecords = 0, maxBytes = 0, failOnGap = false } = this.#options;
     const waitMs = end ? 0 : pollWaitMs;
     const position = { topic: this.#topic, cursor, end, wantAtTail: end !== "" };
     const request = { ...position, maxRecords, maxBytes, failOnGap, waitMs, encoding: Encoding.DATA };
-    const options = { signal, attemptMs: this.#connection.requestTimeoutMs + waitMs };
-    const deadline = performance.now() + this.#connection.retryTimeoutMs;
-    for (let failures = 1; performance.now() < deadline; failures++) {
-      const { message: page } = await this.#connection.unary(FetchService.method.fetch, request, options);
-      if (!end || page.atTail || page.cursor !== cursor) return page;
-      await sleep(backoffMs(failures), signal);
-    }
-    throw new MalachiError(Code.Unavailable, "no broker could confirm the end of the topic");
+    const attemptMs = this.#connection.requestTimeoutMs + waitMs;
+    return (await this.#connection.unary(this.#fetchMethod, request, { ...options, attemptMs })).message;
   }
 }
 

@@ -2,6 +2,7 @@ import { Code } from "@connectrpc/connect";
 import type { Client } from "./client.js";
 import type { Connection } from "./connection.js";
 import { pollWaitMs, type Start, startPosition } from "./consumer.js";
+import { withEncodedRecords } from "./decoder.js";
 import { checkRange, MalachiError } from "./errors.js";
 import { Encoding, Reason } from "./gen/malachi/v1/common_pb.js";
 import type { StartPosition } from "./gen/malachi/v1/fetch_pb.js";
@@ -33,6 +34,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   readonly #group: { topic: string; group: string };
   readonly #options: GroupOptions;
   readonly #join: { start: StartPosition; name: string; sessionMs: number };
+  readonly #pollMethod = withEncodedRecords(GroupService.method.poll);
   readonly #now = leaseClock();
   readonly #state = new Member<ConsumerRecord>();
   /** Ends the long poll of the running loop, if there is one. */
@@ -80,16 +82,16 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
         throwIfAborted(signal);
         const step = this.#state.next(this.#now(), maxRecords);
         if (step.kind === "deliver") {
+          const count = step.records.length; // the application may change the array
           yield step.records;
           throwIfAborted(signal); // the abort may have interrupted the loop's body
-          this.#state.finish(step.records.length);
+          this.#state.finish(count);
         } else if (step.kind === "stop") {
           stopped = true;
         } else if (step.kind === "heartbeat") {
           await this.#heartbeat(step.member, signal);
         } else {
-          // An interrupted join would leave a member behind until its session expires.
-          await this.#poll(step.member, step.cursor, step.member ? polling.signal : signal);
+          await this.#poll(step.member, step.cursor, polling.signal);
         }
       }
     } finally {
@@ -104,20 +106,22 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     }
   }
 
-  async #poll(member: string, cursor: string, signal: AbortSignal | undefined): Promise<void> {
+  async #poll(member: string, cursor: string, signal: AbortSignal): Promise<void> {
     const { maxRecords = 500, maxBytes = 0, failOnGap = false } = this.#options;
     const page = { maxRecords, maxBytes, failOnGap, waitMs: pollWaitMs, encoding: Encoding.DATA };
     const request = { ...this.#group, ...this.#join, ...page, member, cursor };
     const sentAt = this.#now();
     try {
       if (!member) await this.#prepareJoin(signal);
-      const options = { signal, attemptMs: this.#connection.requestTimeoutMs + pollWaitMs };
-      const { message } = await this.#connection.unary(GroupService.method.poll, request, options);
+      // An interrupted join would leave a member behind until its session expires.
+      const limits = { attemptMs: this.#connection.requestTimeoutMs + pollWaitMs };
+      const options = { ...limits, signal: member ? signal : this.#options.signal };
+      const { message } = await this.#connection.unary(this.#pollMethod, request, options);
       const records = message.page ? openPage(message.page, this.#options) : [];
       const lease = { member: message.member, sentAt, aliveMs: message.aliveMs };
       this.#state.acceptPage(member, lease, records, message.page?.cursor ?? cursor);
     } catch (error) {
-      if (!signal?.aborted) this.#handleFailure(member, error);
+      if (!signal.aborted) this.#handleFailure(member, error);
     }
   }
 

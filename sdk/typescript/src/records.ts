@@ -1,6 +1,6 @@
-import { timestampDate } from "@bufbuild/protobuf/wkt";
-import { type Gap, Gap_Kind, type Payload } from "./gen/malachi/v1/common_pb.js";
-import type { FetchedRecord, FetchResponse } from "./gen/malachi/v1/fetch_pb.js";
+import { decodeRecords } from "./decoder.js";
+import { type Gap, Gap_Kind } from "./gen/malachi/v1/common_pb.js";
+import type { FetchResponse } from "./gen/malachi/v1/fetch_pb.js";
 
 /** A stored record. Its arrays are views that keep their page in memory. */
 export interface ConsumerRecord {
@@ -34,26 +34,11 @@ export function text(bytes: Uint8Array | undefined): string {
   return decoder.decode(bytes);
 }
 
-/** Reports the gaps of a page with the `DATA` encoding, and returns its records. */
+/** Reports the gaps of a page with encoded records, and returns its records. */
 export function openPage(page: FetchResponse, { onGap }: PageOptions): ConsumerRecord[] {
   for (const gap of page.gaps) {
     if (onGap) onGap(gap);
     else if (gap.kind === Gap_Kind.LOST) console.warn(`malachi: skipping lost records in range ${gap.range}`);
   }
-  return page.records.map(decodeRecord);
-}
-
-function decodeRecord({ key, value, headers, time, appendTime, id }: FetchedRecord): ConsumerRecord {
-  return {
-    key: bytesOf(key),
-    value: bytesOf(value) ?? new Uint8Array(),
-    headers: headers.map((header) => ({ key: header.key, value: bytesOf(header.value) ?? new Uint8Array() })),
-    time: time ? timestampDate(time) : new Date(0),
-    appendTime: appendTime ? timestampDate(appendTime) : new Date(0),
-    id,
-  };
-}
-
-function bytesOf(payload: Payload | undefined): Uint8Array | undefined {
-  return payload?.form.case === "data" ? payload.form.value : undefined;
+  return decodeRecords(page);
 }

@@ -37,6 +37,23 @@ export async function sleep(ms: number, signal: AbortSignal | undefined): Promis
   unlisten();
 }
 
+/** Resolves in a later turn of the event loop. Unlike a timer, background tabs do not delay it. */
+export function nextTurn(): Promise<void> {
+  const { setImmediate } = globalThis as { setImmediate?: (callback: () => void) => void };
+  return new Promise((resolve) => {
+    if (setImmediate) {
+      setImmediate(resolve);
+      return;
+    }
+    const { port1, port2 } = new MessageChannel();
+    port1.onmessage = () => {
+      port1.close();
+      resolve();
+    };
+    port2.postMessage(undefined);
+  });
+}
+
 /** The delay after a number of failed attempts: 20 ms doubling to 2 s, with jitter. */
 export function backoffMs(failures: number): number {
   return Math.min(10 * 2 ** failures, 2000) * (0.5 + Math.random() / 2);

@@ -1,0 +1,100 @@
+/**
+ * Decodes the records of a page with the `DATA` encoding. This is the consumer's hot path: the
+ * generated code would allocate twice as many objects, and do so before the next page is requested.
+ */
+import type { DescMessage, DescMethodUnary } from "@bufbuild/protobuf";
+import { BinaryReader } from "@bufbuild/protobuf/wire";
+import { type FetchResponse, FetchResponseSchema } from "./gen/malachi/v1/fetch_pb.js";
+import type { ConsumerRecord } from "./records.js";
+
+/** Field numbers in proto/malachi/v1. The tests encode the input with the generated code. */
+const field = { records: 1, key: 1, value: 2, headers: 3, time: 4, appendTime: 5, id: 6, data: 1 } as const;
+const timestampField = { seconds: 1, nanos: 2 } as const;
+const empty = new Uint8Array();
+
+/** Returns a method whose pages keep their records encoded, as unknown fields. */
+export function withEncodedRecords<I extends DescMessage, O extends DescMessage>(
+  method: DescMethodUnary<I, O>,
+): DescMethodUnary<I, O> {
+  return { ...method, output: hideRecords(method.output) };
+}
+
+function hideRecords<T extends DescMessage>(schema: T): T {
+  const page: DescMessage = FetchResponseSchema;
+  if (schema === page) return { ...schema, fields: page.fields.filter(({ number }) => number !== field.records) };
+  return {
+    ...schema,
+    fields: schema.fields.map((f) => (f.message === page ? { ...f, message: hideRecords(page) } : f)),
+  };
+}
+
+export function hasRecords({ $unknown = [] }: FetchResponse): boolean {
+  return $unknown.some(({ no }) => no === field.records);
+}
+
+/** Takes a page from a method of {@link withEncodedRecords}. */
+export function decodeRecords({ $unknown = [] }: FetchResponse): ConsumerRecord[] {
+  let reader: BinaryReader | undefined;
+  return $unknown
+    .filter(({ no }) => no === field.records)
+    .map(({ data }) => {
+      reader ??= new BinaryReader(new Uint8Array(data.buffer)); // all records are views of one response
+      reader.pos = data.byteOffset;
+      return readRecord(reader);
+    });
+}
+
+function readRecord(reader: BinaryReader): ConsumerRecord {
+  const headers = [];
+  let key: Uint8Array | undefined;
+  let value: Uint8Array = empty;
+  let [time, appendTime, id] = [0, 0, ""];
+  for (const end = reader.uint32() + reader.pos; reader.pos < end;) {
+    const tag = reader.uint32();
+    if (tag >>> 3 === field.key) key = readPayload(reader);
+    else if (tag >>> 3 === field.value) value = readPayload(reader);
+    else if (tag >>> 3 === field.headers) headers.push(readHeader(reader));
+    else if (tag >>> 3 === field.time) time = readMilliseconds(reader);
+    else if (tag >>> 3 === field.appendTime) appendTime = readMilliseconds(reader);
+    else if (tag >>> 3 === field.id) id = reader.string();
+    else skip(reader, tag);
+  }
+  return { key, value, headers, time: new Date(time), appendTime: new Date(appendTime), id };
+}
+
+function readHeader(reader: BinaryReader): { key: string; value: Uint8Array } {
+  const header = { key: "", value: empty as Uint8Array };
+  for (const end = reader.uint32() + reader.pos; reader.pos < end;) {
+    const tag = reader.uint32();
+    if (tag >>> 3 === field.key) header.key = reader.string();
+    else if (tag >>> 3 === field.value) header.value = readPayload(reader);
+    else skip(reader, tag);
+  }
+  return header;
+}
+
+function readPayload(reader: BinaryReader): Uint8Array {
+  let data: Uint8Array = empty;
+  for (const end = reader.uint32() + reader.pos; reader.pos < end;) {
+    const tag = reader.uint32();
+    if (tag >>> 3 === field.data) data = reader.bytes();
+    else skip(reader, tag);
+  }
+  return data;
+}
+
+function readMilliseconds(reader: BinaryReader): number {
+  let ms = 0;
+  for (const end = reader.uint32() + reader.pos; reader.pos < end;) {
+    const tag = reader.uint32();
+    if (tag >>> 3 === timestampField.seconds) ms += Number(reader.int64()) * 1000;
+    else if (tag >>> 3 === timestampField.nanos) ms += Math.round(reader.int32() / 1e6);
+    else skip(reader, tag);
+  }
+  return ms;
+}
+
+function skip(reader: BinaryReader, tag: number): void {
+  // eslint-disable-next-line @typescript-eslint/no-unsafe-enum-assignment -- skip checks the wire type
+  reader.skip(tag & 7, tag >>> 3);
+}
