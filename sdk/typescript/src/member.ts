@@ -9,7 +9,7 @@
 export type Step<T> =
   /** Call Poll, and pass the response to `acceptPage`. An empty `member` joins. */
   | { kind: "poll"; member: string; cursor: string }
-  /** The lease has expired. Call Heartbeat, and pass the response to `renew`. */
+  /** The lease is running out. Call Heartbeat, and pass the response to `renew`. */
   | { kind: "heartbeat"; member: string }
   /** Hand the records to the application, and call `finish` only if it has processed them. */
   | { kind: "deliver"; records: readonly T[] }
@@ -27,7 +27,7 @@ export class Member<T> {
   /** The cursor after the last completely processed page. */
   #processed = "";
   #page: { readonly records: readonly T[]; readonly cursor: string; done: number } | undefined;
-  #ownedUntil = -Infinity;
+  #deliverUntil = -Infinity;
   #renewAt = Infinity;
   #stopping = false;
 
@@ -40,8 +40,8 @@ export class Member<T> {
   next(now: number, maxRecords: number): Step<T> {
     const page = this.#page;
     if (!page) return this.#stopping ? { kind: "stop" } : { kind: "poll", ...this.position };
-    // Another member may own the ranges by now, and be past these records.
-    if (now >= this.#ownedUntil) return { kind: "heartbeat", member: this.#id };
+    // After the lease, another member may own the ranges and be past these records.
+    if (now >= this.#deliverUntil) return { kind: "heartbeat", member: this.#id };
     return { kind: "deliver", records: page.records.slice(page.done, page.done + maxRecords) };
   }
 
@@ -65,8 +65,10 @@ export class Member<T> {
   }
 
   renew({ member, sentAt, aliveMs }: Lease): void {
-    if (member !== this.#id || sentAt + aliveMs <= this.#ownedUntil) return;
-    this.#ownedUntil = sentAt + aliveMs;
+    // The second half is left for the last handler: one that blocks stops background heartbeats.
+    const deliverUntil = sentAt + aliveMs / 2;
+    if (member !== this.#id || deliverUntil <= this.#deliverUntil) return;
+    this.#deliverUntil = deliverUntil;
     this.#renewAt = sentAt + aliveMs / 3;
   }
 
@@ -80,7 +82,7 @@ export class Member<T> {
     if (member === "" || member !== this.#id) return false;
     this.#id = this.#processed = "";
     this.#page = undefined;
-    this.#ownedUntil = -Infinity;
+    this.#deliverUntil = -Infinity;
     this.#renewAt = Infinity;
     return true;
   }

@@ -5,7 +5,7 @@ import { type ProducerRecord, produceRequest, RecordEncoder } from "./encoder.js
 import { canceled, checkRange, fromProduceError, MalachiError } from "./errors.js";
 import { type ProduceResponse, ProduceService } from "./gen/malachi/v1/produce_pb.js";
 import { Lane } from "./lane.js";
-import { type Abortable, abortable, backoffMs, onAbort, sleep, throwIfAborted } from "./wait.js";
+import { type Abortable, abortable, backoffMs, nextTurn, onAbort, sleep, throwIfAborted } from "./wait.js";
 
 /** From this feature level, every broker deduplicates by producer and sequence. */
 const idempotentLevel = 6;
@@ -13,6 +13,8 @@ const routesMaxAgeMs = 60_000;
 const maxBatchRecords = 8192;
 /** Added to the size of each record, so that the buffer bounds the number of small ones too. */
 const recordOverhead = 32;
+/** How long a loop of `enqueue` calls may keep the event loop from sending requests. */
+const maxBusyMs = 20;
 
 export interface ProducerOptions {
   /** Concurrent requests. Each key stays in one lane, as do all keyless records. Default: 2. */
@@ -68,6 +70,8 @@ export class Producer {
   #level: number | undefined;
   #routesExpireAt = 0;
   #closed = false;
+  /** The next turn of the event loop, and since when it has been due. */
+  #turn: { readonly since: number; readonly done: Promise<void> } | undefined;
 
   constructor(client: Client, topic: string, options: ProducerOptions = {}) {
     this.#connection = client.connection;
@@ -105,7 +109,10 @@ export class Producer {
     const pending = { encoded, bytes, sender: this.#pickSender(key), onResult, epoch: this.#epoch };
     pending.epoch.pending++;
     if (this.#waiting.size === 0 && this.#fits(pending)) {
-      this.#admit(pending);
+      const now = performance.now();
+      this.#admit(pending, now);
+      this.#turn ??= { since: now, done: nextTurn().then(() => (this.#turn = undefined)) };
+      if (now - this.#turn.since > maxBusyMs) await this.#turn.done;
       return;
     }
     await new Promise<void>((resolve, reject) => {
@@ -148,10 +155,10 @@ export class Producer {
     return this.#bufferedBytes === 0 || this.#bufferedBytes + bytes <= this.#maxBufferedBytes;
   }
 
-  #admit(pending: Pending): void {
+  #admit(pending: Pending, now: number): void {
     const { sender } = pending;
     this.#bufferedBytes += pending.bytes;
-    sender.lane.add(pending, pending.bytes, performance.now());
+    sender.lane.add(pending, pending.bytes, now);
     if (sender.running) return;
     sender.running = true;
     // A microtask later, so that the records of one synchronous loop share a request.
@@ -162,7 +169,7 @@ export class Producer {
     for (const [pending, wake] of this.#waiting) {
       if (!this.#fits(pending)) return;
       this.#waiting.delete(pending);
-      this.#admit(pending);
+      this.#admit(pending, performance.now());
       wake();
     }
   }

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
-import type * as members from "../src/member.js";
+import { test } from "node:test";
+import * as members from "../src/member.js";
 import { type Random, simulate } from "./simulation.js";
 
 const [total, aliveMs] = [30, 100];
@@ -107,6 +108,21 @@ function run({ Member }: typeof members, random: Random): void {
   }
 }
 
+test("handlers that block background heartbeats keep the lease", () => {
+  const state = new members.Member<number>();
+  let [now, sentAt] = [0, 0];
+  state.acceptPage("", { member: "m", sentAt, aliveMs }, [0, 1, 2, 3, 4, 5, 6, 7], "8");
+  for (let step; (step = state.next(now, 1)).kind !== "poll";) {
+    if (step.kind === "heartbeat") {
+      state.renew({ member: "m", sentAt: (sentAt = now), aliveMs });
+    } else {
+      now += 0.45 * aliveMs;
+      state.finish(1);
+      assert(now < sentAt + aliveMs, `the lease expired before ${now}`);
+    }
+  }
+});
+
 simulate("src/member.ts", run, {
   "a page is committed when it arrives": [
     "this.finish(0);",
@@ -115,7 +131,7 @@ simulate("src/member.ts", run, {
   ],
   "a page is committed one record early": ["page.done < page", "page.done + 1 < page", /unprocessed/],
   "a delivery counts as processed": ["page.done + maxRecords", "(page.done += maxRecords)", /unprocessed|skipped/],
-  "the lease is ignored": ["now >= this.#ownedUntil", "false", /without ownership/],
+  "the lease is ignored": ["now >= this.#deliverUntil", "false", /without ownership/],
   "the cursor survives an eviction": ["this.#id = this.#processed =", "this.#id =", /join carries/],
   "an eviction is ignored": ['member === "" ||', "true ||", /no progress/],
 });

@@ -104,3 +104,15 @@ test("records are copied, and checked against the limits", async () => {
   await Promise.all(texts.map((value) => producer.send({ value })));
   assert.deepEqual(sent(), [["kept"], texts]);
 });
+
+test("a loop that never waits for I/O lets requests complete before the buffer is full", async (t) => {
+  let now = performance.now();
+  t.mock.method(performance, "now", () => now);
+  const { producer } = start(6, (call) => setImmediate(acknowledge(call)));
+  let stored = 0;
+  for (let i = 0; i < 200; i++, now += 1000) {
+    await producer.enqueue({ value: "a" }, { onResult: (error) => (stored += error ? 0 : 1) });
+  }
+  await producer.close();
+  assert.equal(stored, 200);
+});
