@@ -82,6 +82,7 @@ type job struct {
 
 	t         *trial
 	interrupt chan protocol.Action
+	listening chan struct{} // closed when the adapter has asked for an interrupt
 	ended     chan struct{}
 	err       *protocol.Error
 	ready     time.Time
@@ -97,6 +98,7 @@ func (t *trial) start(op string, j job) *job {
 	j.MaxRecords = cmp.Or(j.MaxRecords, 5)
 	j.SessionMs = cmp.Or(j.SessionMs, 120_000) // no load makes it expire
 	j.t, j.interrupt, j.ended = t, make(chan protocol.Action, 1), make(chan struct{})
+	j.listening = make(chan struct{})
 	server := httptest.NewServer(&j)
 	t.Cleanup(func() {
 		j.cancel()
@@ -126,6 +128,7 @@ func (j *job) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 			reply.Token = j.credential()
 		}
 	case "interrupt":
+		close(j.listening)
 		select {
 		case reply.Action = <-j.interrupt:
 		case <-j.ended:
@@ -138,6 +141,8 @@ func (j *job) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		j.ready = time.Now()
 	case "end":
 		j.err, j.Cursor, j.took = event.Error, event.Cursor, time.Since(j.ready)
+		// A short job can overtake that request, and a closed server would then crash the adapter.
+		<-j.listening
 		defer close(j.ended)
 	}
 	w.Header().Set("Access-Control-Allow-Origin", "*")
