@@ -2,6 +2,7 @@ package access
 
 import (
 	"context"
+	"fmt"
 	"maps"
 	"net/http"
 	"net/http/httptrace"
@@ -47,6 +48,10 @@ func TestEveryRouteHasARule(t *testing.T) {
 	}
 }
 
+var exportSpec = connect.Spec{
+	StreamType: connect.StreamTypeUnary, Procedure: "/opentelemetry.proto.collector.logs.v1.LogsService/Export",
+}
+
 func TestHTTPRoutesNeedTheirGrants(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-O4")
@@ -70,16 +75,18 @@ func TestHTTPRoutesNeedTheirGrants(t *testing.T) {
 		ctx, info := connect.NewClientContext(context.WithoutCancel(t.Context()))
 		info.RequestHeader().Set(rpc.TopicHeader, "shop.a")
 		denial := c.denialOf(func() error {
-			return c.as(key, 0, connecthttp.WithGRPC()).CallUnary(ctx, connect.Spec{
-				StreamType: connect.StreamTypeUnary,
-				Procedure:  "/opentelemetry.proto.collector.logs.v1.LogsService/Export",
-			}, &colpb.ExportLogsServiceRequest{}, &colpb.ExportLogsServiceResponse{})
+			return c.as(key, 0, connecthttp.WithGRPC()).
+				CallUnary(ctx, exportSpec, &colpb.ExportLogsServiceRequest{}, &colpb.ExportLogsServiceResponse{})
 		})
 		return map[connect.Code]int{0: 200, connect.CodeUnauthenticated: 401, connect.CodePermissionDenied: 403}[denial]
 	}
 	keys := map[string]string{"anonymous": ""}
 	for _, name := range []string{"write", "manage", "other-tenant", "view", "admin"} {
 		keys[name] = c.addUser(&v1.User{Name: name, Grants: principals[name]})
+	}
+	if err := c.as(keys["write"], 0).CallUnary(t.Context(), exportSpec, &colpb.ExportLogsServiceRequest{},
+		&colpb.ExportLogsServiceResponse{}); !strings.Contains(fmt.Sprint(err), rpc.TopicHeader) {
+		t.Errorf("the error does not name the missing header: %v", err)
 	}
 	for _, route := range []struct {
 		call      func(path, key string) int

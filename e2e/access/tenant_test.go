@@ -89,7 +89,18 @@ func TestTenantCannotReachAnotherTenant(t *testing.T) {
 			t.Errorf("%v does not name %s", err, grant)
 		}
 	}
-	wantCode(t, failure(shop.ListGroups(ctx, &v1.ListGroupsRequest{})), connect.CodePermissionDenied)
+	reader := c.as(c.addUser(&v1.User{Name: "reader", Grants: &v1.Grants{Consume: []string{"b*/mine"}}}), 0)
+	for want, who := range []caller{reader, shop} {
+		list, err := who.ListGroups(ctx, &v1.ListGroupsRequest{Page: &v1.PageRequest{PageSize: 1}})
+		if err != nil || len(list.GetGroups()) != want || strings.Contains(list.String(), "bank") ||
+			list.GetNextPageToken() != "" {
+			t.Errorf("groups of all topics: %v, %v", list, err)
+		}
+	}
+	if routes, err := reader.GetRoutes(ctx, &v1.GetRoutesRequest{}); err == nil ||
+		connect.CodeOf(err) == connect.CodePermissionDenied {
+		t.Errorf("a probe without a topic: %v, %v", routes, err)
+	}
 	existing := failure(shop.Fetch(ctx, &v1.FetchRequest{Topic: "bank.a"})).Error()
 	if missing := failure(shop.Fetch(ctx, &v1.FetchRequest{Topic: "bank.b"})).Error(); existing !=
 		strings.ReplaceAll(missing, "bank.b", "bank.a") {

@@ -179,7 +179,7 @@ func Unauthenticated(format string, args ...any) *Denial {
 
 var (
 	errNoCredential = Unauthenticated("this call needs a credential: send an API key or token as " +
-		"`Authorization: Bearer`, or pass --key-file to the CLI")
+		"`Authorization: Bearer`")
 	errMalformedToken = Unauthenticated("the token is malformed: copy it again")
 	errUnknownToken   = Unauthenticated("the token was revoked, altered, or issued by another cluster: get a new one")
 	errExpiredToken   = &Denial{Cause: TokenExpired, Text: "the token has expired: get a new one"}

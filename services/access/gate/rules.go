@@ -63,7 +63,7 @@ var (
 	seePolicies  = &rule{actions: anyOf(access.View, access.Manage), needs: onAnyName}
 
 	read        = &rule{actions: anyOf(access.Read), needs: onTopic, flow: reads}
-	exportLogs  = &rule{actions: anyOf(access.Write), needs: onTopicHeader, flow: writes}
+	exportLogs  = &rule{actions: anyOf(access.Write), needs: ifNamed(onTopicHeader), flow: writes}
 	member      = &rule{actions: anyOf(access.Consume), needs: onTopic}
 	session     = &rule{actions: anyOf(access.Consume), needs: onTopic, flow: unlimited}
 	changeGroup = &rule{actions: anyOf(access.Consume, access.Manage), needs: onTopic, audited: true}
@@ -78,7 +78,7 @@ var rules = map[string]*rule{
 		actions: anyOf(access.Write), needs: onTopic, check: checkBatches, flow: writes,
 	},
 	api.ProduceServiceGetRoutesProcedure: {
-		actions: anyOf(access.Write, access.Read, access.Manage, access.View), needs: onTopic,
+		actions: anyOf(access.Write, access.Read, access.Manage, access.View), needs: ifNamed(onTopic),
 	},
 
 	"POST /v1/topics/{topic}/records": {actions: anyOf(access.Write), needs: onTopic, flow: writes},
@@ -103,7 +103,7 @@ var rules = map[string]*rule{
 		actions: anyOf(access.Consume, access.Manage, access.View),
 		needs:   onTopic,
 	},
-	api.GroupServiceListGroupsProcedure: inspectOrAll,
+	api.GroupServiceListGroupsProcedure: {actions: inspect.actions, needs: ifNamed(onTopic), listsTopics: true},
 
 	api.AdminServiceListTopicsProcedure:    {actions: onAnyTopicGrant, listsTopics: true},
 	api.AdminServiceDescribeTopicProcedure: {actions: onAnyTopicGrant, needs: onTopic},
@@ -212,6 +212,17 @@ func onEachTopic(actions []access.Action, request any, _ rpc.Call) (needs []acce
 		needs = append(needs, access.Need{Actions: actions, Name: name})
 	}
 	return needs
+}
+
+// ifNamed lets a request without a topic reach its handler, which must refuse it or apply the topic
+// filter. The handler's error then says what is missing, and clients can probe a broker that way.
+func ifNamed(derive needsFunc) needsFunc {
+	return func(actions []access.Action, request any, call rpc.Call) []access.Need {
+		if needs := derive(actions, request, call); needs[0].Name != "" {
+			return needs
+		}
+		return nil
+	}
 }
 
 // onTopicOrCluster is for requests in which no topic means all topics.

@@ -55,7 +55,8 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 	return out, nil
 }
 
-// readAllGroups is Records.ReadGroups for all topics. after has the form topic/group.
+// readAllGroups is Records.ReadGroups for all topics that the caller may see. after has the form
+// topic/group.
 func (s *Service) readAllGroups(
 	ctx context.Context, _, prefix, after string, limit int,
 ) (groups []controlplane.NamedGroup, more bool, err error) {
@@ -63,11 +64,11 @@ func (s *Service) readAllGroups(
 	if err != nil {
 		return nil, false, err
 	}
-	views := maps.Collect(catalog.TopicsWithGroups())
+	views, visible := maps.Collect(catalog.TopicsWithGroups()), rpc.TopicFilter(ctx)
 	byName := func(a, b *metadata.Topic) int { return strings.Compare(a.Name, b.Name) }
 	firstTopic, afterGroup, _ := strings.Cut(after, "/")
 	for _, t := range slices.SortedFunc(maps.Keys(views), byName) {
-		if t.Name < firstTopic || more {
+		if t.Name < firstTopic || more || visible != nil && !visible(t.Name) {
 			continue
 		}
 		if t.Name > firstTopic {
