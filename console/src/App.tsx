@@ -6,8 +6,8 @@ import { Link, Redirect, Route, Switch, useLocation } from "wouter";
 import { Access } from "./access/Access";
 import { SignIn } from "./access/SignIn";
 import { Caller, CallerContext, useCaller } from "./api/caller";
-import { whoAmIQuery } from "./api/queries";
-import { signOut } from "./api/session";
+import { findPostponedRenewal, whoAmIQuery } from "./api/queries";
+import { loadSession, signOut } from "./api/session";
 import { Group } from "./groups/Group";
 import { Groups } from "./groups/Groups";
 import { toggleTheme } from "./lib/theme";
@@ -26,16 +26,15 @@ export function App(): ReactNode {
       <main className="centered">
         <h1>Malachi</h1>
         <Loaded query={me}>{() => null}</Loaded>
+        {me.isError && loadSession() && <button onClick={() => signOut()}>Sign out</button>}
       </main>
     );
   }
   const caller = new Caller(me.data);
-  return (
-    <CallerContext value={caller}>{caller.mustSignIn ? <SignIn /> : <Shell unreachable={me.isError} />}</CallerContext>
-  );
+  return <CallerContext value={caller}>{caller.mustSignIn ? <SignIn /> : <Shell error={me.error} />}</CallerContext>;
 }
 
-function Shell({ unreachable }: { unreachable: boolean }): ReactNode {
+function Shell({ error }: { error: Error | null }): ReactNode {
   const caller = useCaller();
   const [path] = useLocation();
   const main = useRef<HTMLElement>(null);
@@ -76,7 +75,12 @@ function Shell({ unreachable }: { unreachable: boolean }): ReactNode {
         </div>
       </header>
       <main ref={main} tabIndex={-1}>
-        {unreachable && <Notice tone="bad">This broker does not respond. The console keeps retrying.</Notice>}
+        {error && (
+          <Notice tone="bad">
+            {findPostponedRenewal(error) ? "Your sign-in could not be renewed." : "This broker does not respond."} The
+            console keeps retrying.
+          </Notice>
+        )}
         <Boundary key={path}>
           <Routes />
         </Boundary>

@@ -11,7 +11,7 @@ import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 
 const root = resolve(import.meta.dirname, "../..");
-const program = process.env.MALACHI_BIN ?? join(root, "bin/malachi");
+export const program = process.env.MALACHI_BIN ?? join(root, "bin/malachi");
 
 export class Cluster {
   readonly dir = mkdtempSync(join(tmpdir(), "malachi-console-"));
@@ -20,7 +20,7 @@ export class Cluster {
   readonly url = `${this.urls[0] ?? ""}/`;
   readonly #admin = this.newKey("admin");
   readonly adminKey = this.#admin.key;
-  readonly client = new Client({ servers: this.urls, credential: this.adminKey });
+  readonly client = new Client({ servers: this.urls, credential: this.adminKey, requestTimeoutMs: 60_000 });
   readonly admin = this.client.service(AdminService);
   readonly groups = this.client.service(GroupService);
   readonly access = this.client.service(AccessService);
@@ -110,6 +110,21 @@ export class Cluster {
     settings: { initialRanges?: number; policy?: string; labels?: Record<string, string> } = {},
   ): Promise<void> {
     await expect(() => this.admin.createTopic({ name, ifNotExists: true, ...settings })).toPass();
+  }
+
+  /** Adds a member that never commits, unless it is there. A new coordinator may have lost it. */
+  async ensureMember(topic: string, group: string, name: string): Promise<void> {
+    await expect(async () => {
+      const described = await this.groups.describeGroup({ topic, group }).catch(() => undefined);
+      if (!described?.members.length) await this.groups.join({ topic, group, name, sessionMs: 600_000 });
+    }).toPass();
+  }
+
+  /** Repeats a change until the topic has that many ranges, counting the sealed ones. */
+  async changeRanges(topic: string, total: number, change: () => Promise<unknown>): Promise<void> {
+    await expect(async () => {
+      if ((await this.admin.describeTopic({ name: topic })).ranges.length < total) await change();
+    }).toPass();
   }
 
   async produce(topic: string, records: ProducerRecord[]): Promise<void> {

@@ -12,7 +12,7 @@ import { Failure } from "../ui/Loaded";
 
 /** Trades a key for a token, so that the browser never stores the key. */
 async function signInWith(credential: string): Promise<void> {
-  const service = createClient(credential).service(AccessService);
+  const service = createClient(credential, 20_000).service(AccessService);
   const isKey = (await service.whoAmI({})).credential === WhoAmIResponse_Credential.KEY;
   const request = { allGrants: true, subject: "console", lifetime: { seconds: 12n * 3600n } };
   signIn({ token: isKey ? (await service.createToken(request)).token : credential });

@@ -1,5 +1,14 @@
-import { AccessService, AdminService, Client, type Credential, FetchService, GroupService } from "@malachilog/client";
-import { refreshSession } from "./oidc";
+import {
+  AccessService,
+  AdminService,
+  Client,
+  Code,
+  type Credential,
+  FetchService,
+  GroupService,
+  MalachiError,
+} from "@malachilog/client";
+import { isRefusal, refreshSession } from "./oidc";
 import { loadSession, saveSession } from "./session";
 
 export const serverUrl = new URL(".", location.href).href.replace(/\/$/, "");
@@ -11,24 +20,34 @@ export function createClient(credential: Credential | undefined, retryTimeoutMs 
 
 let renewal: Promise<void> | undefined;
 
+/** The issuer or the broker did not respond. The session is kept, and the next call tries again. */
+export class RenewalPostponed extends Error {}
+
 /** Returns a function that the SDK calls once, and again after each rejection of its result. */
 function sessionCredential(): Credential | undefined {
   if (!loadSession()) return undefined;
-  let rejected: string | undefined;
+  let isFirst = true;
   return async () => {
-    const session = loadSession();
-    if (session?.refreshToken && session.token === rejected) {
-      // Clients share a renewal, because an issuer may accept each refresh token only once.
-      renewal ??= renew(session.refreshToken).finally(() => (renewal = undefined));
-      await renewal;
-    }
-    return (rejected = loadSession()?.token ?? "");
+    // A token that another client has obtained may have expired too, and the SDK asks only once.
+    // Clients share a renewal, because an issuer may accept each refresh token only once.
+    if (!isFirst) await (renewal ??= renew().finally(() => (renewal = undefined)));
+    isFirst = false;
+    return loadSession()?.token ?? "";
   };
 }
 
-async function renew(refreshToken: string): Promise<void> {
-  const { oidc } = await createClient(undefined).service(AccessService).whoAmI({});
-  if (oidc) saveSession(await refreshSession(oidc, refreshToken));
+async function renew(): Promise<void> {
+  const refreshToken = loadSession()?.refreshToken;
+  if (!refreshToken) return;
+  try {
+    const { oidc } = await createClient(undefined).service(AccessService).whoAmI({});
+    const session = oidc && (await refreshSession(oidc, refreshToken));
+    if (session && loadSession()) saveSession(session); // unless the user has signed out meanwhile
+  } catch (cause) {
+    // The SDK retries any other error.
+    if (isRefusal(cause)) throw new MalachiError(Code.Unauthenticated, "the issuer has ended the session");
+    throw new RenewalPostponed(`Your sign-in could not be renewed: ${(cause as Error).message}`, { cause });
+  }
 }
 
 /** Gives up after a few seconds, so that the page can show the failure. */

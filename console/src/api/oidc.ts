@@ -83,6 +83,14 @@ export async function refreshSession(settings: OidcSettings, refreshToken: strin
   return toSession(settings, { refresh_token: refreshToken, ...tokens });
 }
 
+/** Whether the issuer has rejected a request for tokens, so that a retry is of no use. */
+export function isRefusal(error: unknown): boolean {
+  return (
+    error instanceof oauth.WWWAuthenticateChallengeError ||
+    (error instanceof oauth.ResponseBodyError && [400, 401, 403].includes(error.status))
+  );
+}
+
 /** Uses the access token if it is a JWT for the cluster, and otherwise the ID token. */
 function toSession(settings: OidcSettings, tokens: oauth.TokenEndpointResponse): Session {
   const token = [tokens.access_token, tokens.id_token].find((t) => t && readAudiences(t).includes(settings.audience));

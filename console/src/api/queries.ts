@@ -2,7 +2,7 @@
 import { Code, MalachiError } from "@malachilog/client";
 import type { Broker } from "@malachilog/client/v1/admin_pb";
 import { QueryClient, queryOptions } from "@tanstack/react-query";
-import { access, admin, listAll } from "./client";
+import { access, admin, listAll, RenewalPostponed } from "./client";
 import { finishSignIn } from "./oidc";
 import { loadSession, signIn, signOut } from "./session";
 
@@ -16,6 +16,11 @@ export const queryClient = new QueryClient({
 
 export function hasCode(error: unknown, code: Code): boolean {
   return error instanceof MalachiError && error.code === code;
+}
+
+/** Returns the cause of an error if a later renewal of the sign-in may remove it. */
+export function findPostponedRenewal(error: unknown): RenewalPostponed | undefined {
+  return error instanceof Error && error.cause instanceof RenewalPostponed ? error.cause : undefined;
 }
 
 export const whoAmIQuery = queryOptions({
@@ -37,6 +42,8 @@ export const whoAmIQuery = queryOptions({
 });
 
 export function describeError(error: unknown): string {
+  const postponed = findPostponedRenewal(error);
+  if (postponed) return postponed.message;
   if (error instanceof MalachiError && error.outcomeUnknown)
     return `${error.message}. The change may have been applied.`;
   const detail = (error as { error_description?: unknown } | undefined)?.error_description; // of OAuth

@@ -21,7 +21,16 @@ export function ResetGroup({ described }: { described: DescribeGroupResponse }):
   const request = { topic, group, to: { case: "start" as const, value: { at } }, dryRun: true, force: true };
   const preview = useQuery({
     queryKey: ["reset", topic, group, target, time],
-    queryFn: at ? ({ signal }) => groups.resetGroup(request, { signal }) : skipToken,
+    queryFn: at
+      ? async ({ signal }) => {
+          // Both lags are from the same moment. One that kept growing would misstate the effect.
+          const [before, after] = await Promise.all([
+            groups.describeGroup({ topic, group }, { signal, ...slow }),
+            groups.resetGroup(request, { signal, ...slow }),
+          ]);
+          return { lagBefore: before.lag, lag: after.lag, cursor: after.cursor };
+        }
+      : skipToken,
     refetchInterval: false,
     refetchOnWindowFocus: false,
     gcTime: 0,
@@ -46,15 +55,15 @@ export function ResetGroup({ described }: { described: DescribeGroupResponse }):
       {at && (
         <section aria-label="Preview">
           <Loaded query={preview}>
-            {({ lag }) => (
+            {({ lagBefore, lag }) => (
               <Facts
                 rows={[
-                  ["Lag now", <Known value={described.lag} format={formatCount} />],
+                  ["Lag now", <Known value={lagBefore} format={formatCount} />],
                   ["Lag after the reset", <Known value={lag} format={formatCount} />],
                   [
                     "Effect",
                     <Known
-                      value={lag === undefined || described.lag === undefined ? undefined : lag - described.lag}
+                      value={lag === undefined || lagBefore === undefined ? undefined : lag - lagBefore}
                       format={describeEffect}
                     />,
                   ],

@@ -8,7 +8,7 @@ function subscribe(onChange: () => void): () => void {
 
 function currentRoute(): [path: string, search: string] {
   const [path = "", search = ""] = location.hash.slice(1).split("?");
-  return [path || "/", search];
+  return [path.startsWith("/") ? path : `/${path}`, search];
 }
 
 export function navigate(to: string, { replace = false } = {}): void {

@@ -5,7 +5,7 @@ import { useQuery } from "@tanstack/react-query";
 import { CircleCheck, CircleX, TriangleAlert } from "lucide-react";
 import type { ReactNode } from "react";
 import { admin } from "../api/client";
-import { clusterQuery, describeError, nameBrokers, topicsQuery } from "../api/queries";
+import { clusterQuery, describeError, findPostponedRenewal, nameBrokers, topicsQuery } from "../api/queries";
 import { formatAge, formatBytes, formatCount, plural, visible } from "../lib/format";
 import { FirstRecord } from "../topics/FirstRecord";
 import { Badge, Card, Known, Page, Stat, Stats } from "../ui/elements";
@@ -22,7 +22,9 @@ export function Overview(): ReactNode {
   const blocked = useQuery({ queryKey: ["blocked"], queryFn: ({ signal }) => admin.listBlockedRanges({}, { signal }) });
   const tiering = useQuery({ queryKey: ["tiering"], queryFn: ({ signal }) => admin.getTieringStatus({}, { signal }) });
   let health: Health | undefined;
-  if (cluster.error) {
+  if (findPostponedRenewal(cluster.error)) {
+    health = undefined; // it says nothing about the cluster
+  } else if (cluster.error) {
     const cause = `The status cannot be read from this broker: ${describeError(cluster.error)}. Other brokers may still serve.`;
     health = { state: "Down", problems: [{ cause, alert: "ClusterDown" }] };
   } else if (cluster.data) {

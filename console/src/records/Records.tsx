@@ -15,6 +15,12 @@ import { producedEvent } from "./Produce";
 import { RecordDialog } from "./RecordDialog";
 import "./records.css";
 
+/** Returns undefined unless the text is a time that brokers accept. */
+function parseTime(text: string): Date | undefined {
+  const time = new Date(text);
+  return time.getTime() > 0 && time.getFullYear() <= 2200 ? time : undefined;
+}
+
 /** Runs the feed that the URL describes. `reload` starts it again. */
 function useFeed(topic: string): { state: FeedState | undefined; feed: Feed | undefined; reload: () => void } {
   const [until, key, text, live] = [useParam("until"), useParam("key"), useParam("q"), useParam("live")];
@@ -23,7 +29,7 @@ function useFeed(topic: string): { state: FeedState | undefined; feed: Feed | un
   const [reloads, setReloads] = useState(0);
   useEffect(() => {
     const stop = new AbortController();
-    const query = { topic, key, text, until: Date.parse(until) ? new Date(until) : undefined };
+    const query = { topic, key, text, until: parseTime(until) };
     const created = new Feed(query, stop.signal, setState);
     const start = (): void => {
       setFeed(created);
@@ -45,13 +51,12 @@ function useFeed(topic: string): { state: FeedState | undefined; feed: Feed | un
 }
 
 export function Records({ topic }: { topic: string }): ReactNode {
-  const [until, live] = [useParam("until"), useParam("live") !== ""];
+  const [until, live] = [parseTime(useParam("until")), useParam("live") !== ""];
   const filtered = useParam("key") + useParam("q") !== "";
   const { state, feed, reload } = useFeed(topic);
   const [selected, setSelected] = useState<Row>();
   const rows = state?.rows ?? [];
-  const jump = (local: string): void =>
-    setParams({ until: Date.parse(local) ? new Date(local).toISOString() : "", live: "" });
+  const jump = (local: string): void => setParams({ until: parseTime(local)?.toISOString() ?? "", live: "" });
   return (
     <Card>
       <div className="card-head toolbar">
@@ -60,7 +65,7 @@ export function Records({ topic }: { topic: string }): ReactNode {
         </button>
         <SearchBox param="key" label="Filter by key" />
         <SearchBox param="q" label="Filter by text" />
-        <TimeInput value={Date.parse(until) ? formatTime(new Date(until)).replace(" ", "T") : ""} onChange={jump} />
+        <TimeInput value={until ? formatTime(until).replace(" ", "T") : ""} onChange={jump} />
         <button className="icon" aria-label="Reload" title="Reload" onClick={reload}>
           <RefreshCw />
         </button>

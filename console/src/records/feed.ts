@@ -1,5 +1,5 @@
 import { timestampDate, timestampFromDate } from "@bufbuild/protobuf/wkt";
-import { Consumer, type ConsumerRecord, type Gap } from "@malachilog/client";
+import { Consumer, type ConsumerRecord, type Gap, MalachiError } from "@malachilog/client";
 import { Encoding, type Payload } from "@malachilog/client/v1/common_pb";
 import type { FetchedRecord } from "@malachilog/client/v1/fetch_pb";
 import { fetcher, patientClient } from "../api/client";
@@ -15,6 +15,7 @@ const tailPage = { maxRecords: 2000, maxBytes: 2 << 20 };
 const tailIntervalMs = 200;
 /** After this long with only full pages, the tail skips to the end of the topic. */
 const maxBehindMs = 5000;
+const retryMs = 2000;
 
 export interface Query {
   topic: string;
@@ -26,7 +27,7 @@ export interface Query {
 }
 
 export interface Row extends ConsumerRecord {
-  /** Unique in a feed. IDs are not: a producer's retry can store a record twice. */
+  /** Unique in a feed. IDs are not: some producers' retries can store a record twice. */
   serial: number;
   bytes: number;
 }
@@ -77,7 +78,7 @@ export class Feed {
 
   loadOlder(): void {
     this.#update({ loading: true, error: undefined });
-    this.#enqueue(this.#signal, () => this.#readOlder().finally(() => this.#update({ loading: false })));
+    this.#enqueue(this.#signal, () => this.#retryOlder().finally(() => this.#update({ loading: false })));
   }
 
   /** Adds new records until the signal is aborted. A later call continues where this one stopped. */
@@ -89,6 +90,20 @@ export class Feed {
     this.#reading = this.#reading.then(read).catch((error: unknown) => {
       if (!signal.aborted) this.#update({ error });
     });
+  }
+
+  /** Shows a temporary failure, and reads on when it has passed. */
+  async #retryOlder(): Promise<void> {
+    for (;;) {
+      try {
+        await this.#readOlder();
+        return;
+      } catch (error) {
+        if (!(error instanceof MalachiError && error.temporary)) throw error;
+        this.#update({ error });
+        await new Promise((resolve) => setTimeout(resolve, retryMs));
+      }
+    }
   }
 
   async #readOlder(): Promise<void> {
@@ -118,11 +133,13 @@ export class Feed {
       read.calls++;
       const all = [...this.state.rows, ...matches];
       const rows = fit(all.toReversed()).reverse();
-      this.#update({ rows, hasOlder: page.hasOlder, droppedNewer: this.state.droppedNewer + all.length - rows.length });
+      const droppedNewer = this.state.droppedNewer + all.length - rows.length;
+      this.#update({ rows, hasOlder: page.hasOlder, droppedNewer, error: undefined });
     } while (this.state.hasOlder && !isEnough());
   }
 
   async #follow(signal: AbortSignal): Promise<void> {
+    if (this.#end === undefined && !this.state.skippedAhead) return; // the first page failed, and its error stays
     if (this.state.droppedNewer > 0) this.#update({ rows: [], droppedNewer: 0, hasOlder: false }); // no hole in the list
     for (;;) {
       const onGap = (): void => this.#update({ gaps: this.state.gaps + 1 });

@@ -51,7 +51,8 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
     </>
   );
   return (
-    <Page title={name} parent={["Topics", "/topics"]} actions={actions}>
+    // A new topic with the same name inherits neither the records on the page nor an open dialog.
+    <Page key={topic?.uid} title={name} parent={["Topics", "/topics"]} actions={actions}>
       <Loaded query={query}>
         {(described) => (
           <>

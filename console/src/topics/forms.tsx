@@ -1,6 +1,6 @@
 import type { Topic } from "@malachilog/client/v1/admin_pb";
 import { useQuery } from "@tanstack/react-query";
-import type { ReactNode } from "react";
+import { type ReactNode, useState } from "react";
 import { useCaller } from "../api/caller";
 import { admin, slow } from "../api/client";
 import { policiesQuery } from "../api/queries";
@@ -88,7 +88,7 @@ export function ResizeTopic({ topic }: { topic: Topic }): ReactNode {
 }
 
 export function ProtectTopic({ topic }: { topic: Topic }): ReactNode {
-  const { name, deletionProtection: isProtected } = topic;
+  const [{ name, deletionProtection: isProtected }] = useState(topic); // a concurrent change must not reverse the action
   return (
     <ActionForm
       submit={isProtected ? "Remove protection" : "Protect"}

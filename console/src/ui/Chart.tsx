@@ -32,7 +32,13 @@ export function Chart(props: {
       height: 170,
       cursor: { y: false, drag: { x: false } },
       scales: {
-        x: { range: (_, first, last) => [Math.min(first, last - 30), last] },
+        x: {
+          // The bounds that uPlot passes are wrong with fewer than two samples.
+          range: ({ data: [times] }) => {
+            const last = times[times.length - 1] ?? Date.now() / 1000;
+            return [Math.min(times[0] ?? last, last - 30), last];
+          },
+        },
         y: { range: (_, __, max) => [0, Math.max(4, max * 1.15)] },
       },
       axes: [

@@ -1,16 +1,20 @@
-import { useMutation } from "@tanstack/react-query";
+import { useIsMutating, useMutation } from "@tanstack/react-query";
 import { X } from "lucide-react";
 import { createContext, type ReactNode, use, useEffect, useId, useRef, useState } from "react";
 import { queryClient } from "../api/queries";
 import { TextField } from "./elements";
 import { Failure } from "./Loaded";
 
-const CloseContext = createContext((): void => undefined);
+const DialogContext = createContext({ id: "", close: (): void => undefined });
 
-/** A modal dialog. The browser traps the focus, closes it on Escape, and restores the focus. */
+/**
+ * A modal dialog. The browser traps the focus, closes it on Escape, and restores the focus. It stays
+ * open while its change is in progress: closing would cancel nothing, and lose the result.
+ */
 export function Dialog(props: { title: string; wide?: boolean; onClose: () => void; children: ReactNode }): ReactNode {
   const dialog = useRef<HTMLDialogElement>(null);
   const titleId = useId();
+  const isBusy = useIsMutating({ mutationKey: [titleId] }) > 0;
   useEffect(() => {
     if (!dialog.current || dialog.current.open) return;
     dialog.current.showModal();
@@ -25,16 +29,16 @@ export function Dialog(props: { title: string; wide?: boolean; onClose: () => vo
       ref={dialog}
       className={props.wide ? "wide" : ""}
       aria-labelledby={titleId}
-      onCancel={close}
-      onClose={props.onClose}
+      onCancel={(event) => (isBusy ? event.preventDefault() : close())}
+      onClose={() => (isBusy ? dialog.current?.showModal() : props.onClose())} // a second Escape cannot be prevented
     >
       <div className="card-head">
         <h2 id={titleId}>{props.title}</h2>
-        <button className="icon" aria-label="Close" onClick={close}>
+        <button className="icon" aria-label="Close" disabled={isBusy} onClick={close}>
           <X />
         </button>
       </div>
-      <CloseContext value={close}>{props.children}</CloseContext>
+      <DialogContext value={{ id: titleId, close }}>{props.children}</DialogContext>
     </dialog>
   );
 }
@@ -76,9 +80,10 @@ export function ActionForm(props: {
   action: (fields: Fields) => Promise<ReactNode> | Promise<void>;
   children?: ReactNode;
 }): ReactNode {
-  const close = use(CloseContext);
+  const { id, close } = use(DialogContext);
   const [typed, setTyped] = useState("");
   const change = useMutation({
+    mutationKey: [id],
     mutationFn: async (data: FormData) =>
       (await props.action((name) => (data.get(name) as string | null) ?? "")) ?? null,
     onSuccess: (result) => {
@@ -117,7 +122,7 @@ export function ActionForm(props: {
       )}
       {change.error && <Failure error={change.error} />}
       <div className="row end">
-        <button type="button" onClick={close}>
+        <button type="button" disabled={change.isPending} onClick={close}>
           Cancel
         </button>
         <button className={props.confirm === undefined ? "primary" : "danger solid"} disabled={blocked}>

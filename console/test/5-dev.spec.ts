@@ -1,0 +1,62 @@
+// The open single broker of `malachi dev`, which is what most people see first.
+import { AdminService, Client } from "@malachilog/client";
+import { expect, test } from "@playwright/test";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
+import { existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { program } from "./cluster";
+
+const devTest = test.extend<{ url: string }>({
+  url: async ({}, use) => {
+    const dir = mkdtempSync(join(tmpdir(), "malachi-console-"));
+    const ready = join(dir, "ready.json");
+    const args = ["dev", "--data", join(dir, "data"), "--api", "127.0.0.1:0", "--ready-file", ready];
+    const broker = spawn(program, args, { stdio: "ignore" });
+    try {
+      await expect.poll(() => existsSync(ready)).toBe(true);
+      await use((JSON.parse(readFileSync(ready, "utf8")) as { nodes: [{ api: string }] }).nodes[0].api);
+    } finally {
+      if (broker.kill("SIGKILL")) await once(broker, "exit");
+      rmSync(dir, { recursive: true });
+    }
+  },
+});
+
+devTest("an open broker needs no sign-in, and the page follows failures and changes", async ({ page, url }) => {
+  const admin = new Client({ servers: [url], requestTimeoutMs: 60_000 }).service(AdminService);
+  const button = (name: string) => page.getByRole("button", { name, exact: true }).last();
+  const records = page.getByRole("list", { name: "Records" }).getByRole("button");
+  await page.goto(url);
+  await expect(page.getByRole("region", { name: "Health" }).getByRole("heading")).toHaveText("Healthy");
+  await expect(page.getByText("Open cluster")).toBeVisible();
+  await expect(page.getByText("Write your first record")).toBeVisible();
+
+  await expect(() => admin.createTopic({ name: "first", ifNotExists: true })).toPass();
+  await page.goto(`${url}/#topics/first?until=%2B275760-09-13`); // as typed by hand
+  await button("Produce").click();
+  await page.getByRole("dialog").getByLabel("Value").fill("hello");
+  await button("Produce").click();
+  await expect(records).toHaveText([/hello/]);
+
+  // A tail must not start without the first page.
+  await page.route(/ReadLast/, (route) => route.abort());
+  await button("Reload").click();
+  await button("Live tail").click();
+  await expect(page.getByRole("alert")).toBeVisible();
+  await page.unroute(/ReadLast/);
+  await expect(records).toHaveText([/hello/]);
+  await expect(page.getByRole("alert")).toBeHidden();
+  await button("Pause").click();
+
+  // The topic is replaced between two of the page's requests.
+  await button("Delete").click();
+  await page.route(/DescribeTopic/, (route) => route.abort());
+  await expect(page.getByText(/^Stale/)).toBeVisible();
+  await admin.deleteTopic({ name: "first" });
+  await expect(() => admin.createTopic({ name: "first", ifNotExists: true })).toPass();
+  await page.unroute(/DescribeTopic/);
+  await expect(page.getByRole("dialog")).toBeHidden();
+  await expect(page.getByText("Write your first record")).toBeVisible();
+});
