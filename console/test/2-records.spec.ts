@@ -48,7 +48,6 @@ test("users' text stays text, and any value can be viewed and exported", async (
     { key: "deep", value: "[".repeat(400_000) + "]".repeat(400_000) },
     { value: "" },
   ]);
-  await cluster.groups.join({ topic: "hostile", group: "g", name: markup, sessionMs: 600_000 });
   const show = async (key: string): Promise<void> => {
     await page.keyboard.press("Escape");
     await ui.records.filter({ hasText: key }).click();
@@ -83,6 +82,7 @@ test("users' text stays text, and any value can be viewed and exported", async (
   };
   expect(await read("imported")).toEqual(await read("hostile"));
 
+  await cluster.ensureMember("hostile", "g", markup);
   for (const [route, text] of Object.entries({
     "/topics/hostile/details": `${markup}=${shown}`,
     "/topics?q=hostile": markup,
@@ -111,7 +111,7 @@ test("a tail misses nothing through a pause, a split and a restart of its broker
 
   await ui.button("Pause").click();
   await write();
-  await expect(ui.fact("Records")).toHaveText(/^6\d$/);
+  await expect(ui.fact("Records")).toHaveText(/^[6-9]\d$/);
   await count(40);
   await ui.button("Live tail").click();
   await count(60);

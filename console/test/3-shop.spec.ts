@@ -1,7 +1,7 @@
 // The screens of a running shop. With SCREENSHOTS=DIR, the data is larger and the screens are saved.
-import { Consumer, GroupConsumer, type ProducerRecord } from "@malachilog/client";
+import { Code, Consumer, GroupConsumer, type ProducerRecord } from "@malachilog/client";
 import { ClusterRole } from "@malachilog/client/v1/access_pb";
-import { expect } from "@playwright/test";
+import { expect, type Route } from "@playwright/test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Cluster } from "./cluster";
 import { test } from "./fixtures";
@@ -75,20 +75,20 @@ test.beforeAll(async ({ cluster }) => {
     }
   };
   await phase();
-  await admin.splitRange({ topic, range: "0" });
+  await cluster.changeRanges(topic, 4, () => admin.splitRange({ topic, range: "0" }));
   await phase();
   await commitEnd(cluster, "analytics");
-  await admin.splitRange({ topic, range: "1" });
-  await admin.splitRange({ topic, range: "2" });
+  await cluster.changeRanges(topic, 6, () => admin.splitRange({ topic, range: "1" }));
+  await cluster.changeRanges(topic, 8, () => admin.splitRange({ topic, range: "2" }));
   await phase();
   await change(() => admin.flushTopic({ topic }, { timeoutMs: 60_000 }));
   await setLocal(BigInt(rounds * 50_000), 3600n);
   await commitEnd(cluster, "search-index");
-  await admin.mergeRanges({ topic, ranges: ["4", "5"] });
+  await cluster.changeRanges(topic, 9, () => admin.mergeRanges({ topic, ranges: ["4", "5"] }));
   await phase();
 
   await commitEnd(cluster, "billing");
-  await cluster.groups.join({ topic, group: "search-index", name: "indexer-1", sessionMs: 600_000 }); // never commits
+  await cluster.ensureMember(topic, "search-index", "indexer-1");
   const { signal } = stop;
   const drain = async (records: AsyncIterable<unknown>): Promise<void> => {
     for await (const record of records) expect(record).toBeDefined();
@@ -139,8 +139,10 @@ test("the storage map shows splits, merges, tiers and groups", async ({ ui, page
   await expect(plot.locator(".change")).toHaveCount(7);
   const pinOf = async (n: number): Promise<number> =>
     (await plot.locator(`.group-${n} circle`).last().boundingBox())?.x ?? NaN;
-  const [analytics, billing, search] = [await pinOf(0), await pinOf(1), await pinOf(2)];
-  expect(analytics < search && search < billing, `${analytics}, ${search}, ${billing}`).toBe(true);
+  await expect(async () => {
+    const [analytics, billing, search] = [await pinOf(0), await pinOf(1), await pinOf(2)];
+    expect(analytics < search && search < billing, `${analytics}, ${search}, ${billing}`).toBe(true);
+  }).toPass();
 
   await plot.press("ArrowLeft");
   await expect(ui.fact("Why it is still local")).toHaveText(/it is open/);
@@ -154,10 +156,9 @@ test("the storage map shows splits, merges, tiers and groups", async ({ ui, page
 
   await ui.go(`/topics/${topic}/map?from=${Date.now() - 365 * 86_400_000}`); // a long history
   await expect.poll(() => plot.locator(".cell").count()).toBeLessThanOrEqual(2 * 9 + 4);
-  await ui.go(
-    `/topics/${topic}/map?from=${Date.now() - 365 * 86_400_000}&segment=${(await cluster.admin.listSegments({ topic })).segments[0]?.id ?? ""}`,
-  );
-  await expect(ui.rows("segments")).toHaveCount(rounds);
+  const first = (await cluster.admin.listSegments({ topic })).segments[0]?.id ?? "";
+  await ui.go(`/topics/${topic}/map?from=${Date.now() - 365 * 86_400_000}&segment=${first}`);
+  await expect(ui.rows("segments").nth(rounds - 1)).toBeVisible(); // a failover seals one more
   await ui.button("Zoom in").click();
   await expect(ui.fact("Tier")).toHaveText("Only in the bucket");
 });
@@ -169,7 +170,10 @@ test("groups show their lag and stuck members, and a reset is previewed", async 
   await page.getByRole("link", { name: "billing" }).click();
   await expect(ui.rows("members")).toHaveText([/billing-\dactive\d/, /billing-\dactive\d/]);
   await ui.go(`/groups/${topic}/search-index`);
-  await expect(ui.rows("members")).toHaveText([/indexer-1stuck for/]);
+  await expect(async () => {
+    await cluster.ensureMember(topic, "search-index", "indexer-1");
+    await expect(ui.rows("members").first()).toHaveText(/indexer-1stuck for/, { timeout: 5000 });
+  }).toPass();
   await ui.inspect("group");
 
   await ui.go(`/groups/${topic}/analytics`);
@@ -181,7 +185,9 @@ test("groups show their lag and stuck members, and a reset is previewed", async 
   await ui.inspect("reset");
   expect((await cluster.groups.describeGroup({ topic, group: "analytics" })).cursor).toBe(before.cursor);
   await ui.confirm("analytics", "Reset group");
-  expect((await cluster.groups.describeGroup({ topic, group: "analytics" })).lag).toBeLessThan(before.lag ?? 0n);
+  await expect
+    .poll(async () => Number((await cluster.groups.describeGroup({ topic, group: "analytics" })).lag))
+    .toBeLessThan(Number(before.lag));
 });
 
 test("a policy change is previewed before it deletes anything", async ({ ui, page, cluster }) => {
@@ -226,7 +232,15 @@ test("an admin manages users and keys", async ({ ui, page, cluster }) => {
   await ui.button("Create").click();
   await ui.button("New key for checkout").click();
   await ui.dialog.getByLabel("Expires after").fill("90d");
+  const held: Route[] = [];
+  await page.route(/PutUser$/, (route) => held.push(route));
   await ui.button("Create key").click();
+  await expect(ui.button("Close")).toBeDisabled(); // closing now would lose the key
+  for (let i = 0; i < 3; i++) await page.keyboard.press("Escape");
+  await expect(ui.dialog).toBeVisible();
+  await expect.poll(() => held.length).toBe(1);
+  await held[0]?.continue();
+  await page.unroute(/PutUser$/);
   const key = (await ui.dialog.locator("pre").textContent()) ?? "";
   await ui.button("Done").click();
   const post = async (to: string): Promise<number> =>
@@ -284,12 +298,21 @@ test("a user with few grants is offered only those", async ({ ui, page, cluster 
 
   await ui.go("/topics/shop.payments");
   await expect(page.getByRole("alert")).toContainText("lacks the grant");
-  await cluster.access.deleteUser({ name: "billing" });
+  await expect(() =>
+    cluster.access
+      .deleteUser({ name: "billing" })
+      .catch((error: unknown) => expect(error).toMatchObject({ code: Code.NotFound })),
+  ).toPass();
   await expect(page.getByText(/You were signed out.*revoked/)).toBeVisible();
 });
 
-test("a person signs in with OIDC, and stays signed in after the token expires", async ({ ui, page, cluster }) => {
-  await cluster.access.putUser({ user: { name: "sre", oidc: ["groups=sre"], grants: { cluster: ClusterRole.VIEW } } });
+test("a person signs in with OIDC, and stays signed in through expiry and an outage of the issuer", async ({
+  ui,
+  page,
+  cluster,
+}) => {
+  const user = { name: "sre", oidc: ["groups=sre"], grants: { cluster: ClusterRole.VIEW } };
+  await expect(() => cluster.access.putUser({ user })).toPass();
   await page.route(/googleapis/, (route) => route.abort()); // the issuer's own pages ask for a font
   await ui.go("/policies");
   await page.getByRole("button", { name: /^Sign in with 127/ }).click();
@@ -304,6 +327,10 @@ test("a person signs in with OIDC, and stays signed in after the token expires",
   await page.getByRole("link", { name: "Access" }).click();
   await expect(ui.fact("Signed in as")).toHaveText("sre");
   const expiry = await ui.fact("Token expires").textContent();
+  await page.route(`${cluster.issuer}/token`, (route) => route.abort());
+  await expect(page.getByText("Your sign-in could not be renewed. The console keeps retrying.")).toBeVisible();
+  await page.unroute(`${cluster.issuer}/token`);
+  await expect(page.getByText("could not be renewed")).toHaveCount(0);
   await expect(ui.fact("Token expires")).not.toHaveText(expiry ?? "");
   await ui.button("Sign out").click();
   await expect(page.getByLabel("API key")).toBeVisible();

@@ -23,10 +23,12 @@ test("dead brokers show as degraded and then as down, with the cause and the run
   await expect(ui.rows("brokers").last()).toHaveText(/offline.*unknown/);
   await expect(ui.fact("Brokers online")).toHaveText("2 of 3");
   await ui.inspect("degraded");
-  const healthPage = await (await fetch(`http://${cluster.hosts[0] ?? ""}:4041/`)).text();
-  for (const text of ["Degraded", "Offline brokers: 1 of 3", "Under-replicated segments", `href="${cluster.url}"`]) {
-    expect(healthPage).toContain(text);
-  }
+  await expect(async () => {
+    const healthPage = await (await fetch(`http://${cluster.hosts[0] ?? ""}:4041/`)).text();
+    for (const text of ["Degraded", "Offline brokers: 1 of 3", "Under-replicated segments", `href="${cluster.url}"`]) {
+      expect(healthPage).toContain(text);
+    }
+  }).toPass();
 
   await cluster.kill(1);
   await expect(health).toContainText("4 of 4 metadata shards have no leader");
