@@ -4,7 +4,7 @@ import { ClusterRole } from "@malachilog/client/v1/access_pb";
 import { expect, type Route } from "@playwright/test";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Cluster } from "./cluster";
-import { test } from "./fixtures";
+import { repair, test } from "./fixtures";
 
 const topic = "shop.orders";
 const rounds = process.env.SCREENSHOTS ? 9 : 2;
@@ -113,7 +113,7 @@ test.afterAll(async () => {
 
 test("the overview shows a healthy cluster", async ({ ui, page, cluster }) => {
   await ui.open("/");
-  await expect(page.getByRole("region", { name: "Health" }).getByRole("heading")).toHaveText("Healthy");
+  await expect(page.getByRole("region", { name: "Health" }).getByRole("heading")).toHaveText("Healthy", repair);
   await expect(ui.rows("brokers")).toHaveText(
     cluster.hosts.map((host) => new RegExp(`^${host}serving *eu-central-1.*free of`)),
   );
@@ -263,6 +263,8 @@ test("an admin manages users and keys", async ({ ui, page, cluster }) => {
   expect(await page.evaluate(() => JSON.stringify([sessionStorage, localStorage, document.cookie]))).not.toContain(
     "mlk_",
   );
+  await ui.button("Sign out").click();
+  await expect(page.getByLabel("API key")).toBeVisible();
 });
 
 test("a user with few grants is offered only those", async ({ ui, page, cluster }) => {
@@ -332,6 +334,10 @@ test("a person signs in with OIDC, and stays signed in through expiry and an out
   await page.unroute(`${cluster.issuer}/token`);
   await expect(page.getByText("could not be renewed")).toHaveCount(0);
   await expect(ui.fact("Token expires")).not.toHaveText(expiry ?? "");
-  await ui.button("Sign out").click();
-  await expect(page.getByLabel("API key")).toBeVisible();
+
+  // The issuer refuses a refresh token that it does not know.
+  await page.route(`${cluster.issuer}/token`, (route) =>
+    route.continue({ postData: "grant_type=refresh_token&client_id=console&refresh_token=unknown" }),
+  );
+  await expect(page.getByText("You were signed out: the issuer has ended the session")).toBeVisible();
 });

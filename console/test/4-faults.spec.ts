@@ -1,6 +1,6 @@
 import { expect } from "@playwright/test";
 import { numbered } from "./cluster";
-import { test } from "./fixtures";
+import { repair, test } from "./fixtures";
 
 test("dead brokers show as degraded and then as down, with the cause and the runbook", async ({
   ui,
@@ -12,7 +12,7 @@ test("dead brokers show as degraded and then as down, with the cause and the run
   await expect(() => cluster.admin.rollTopic({ topic: "replicated" })).toPass();
   await ui.open("/");
   const health = page.getByRole("region", { name: "Health" });
-  await expect(health.getByRole("heading")).toHaveText("Healthy");
+  await expect(health.getByRole("heading")).toHaveText("Healthy", repair);
 
   await cluster.kill(2);
   await expect(health).toContainText(`Broker ${cluster.hosts[2] ?? ""} is offline`);

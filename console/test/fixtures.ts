@@ -2,6 +2,9 @@ import { test as base, expect, type Locator, type Page } from "@playwright/test"
 import axe from "axe-core";
 import { Cluster } from "./cluster";
 
+/** After a test has restarted a broker, the cluster is degraded for a minute even on an idle machine. */
+export const repair = { timeout: 300_000 };
+
 export class Console {
   constructor(
     readonly page: Page,
