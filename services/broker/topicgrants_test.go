@@ -62,7 +62,7 @@ func TestGrantsApplyWhereverTheTopicIsNamed(t *testing.T) {
 		{"writer", api + "AdminService/GetTopicStats", "", `{"topics":["own"]}`, 200},
 		{"writer", api + "AdminService/GetTopicStats", "", `{"topics":["own","other"]}`, 403},
 		{"writer", api + "AdminService/GetTopicStats", "", `{}`, 400},
-		{"reader", api + "GroupService/ListGroups", "", `{}`, 403},
+		{"reader", api + "GroupService/ListGroups", "", `{"topic":"own"}`, 403},
 		{"admin", api + "GroupService/ListGroups", "", `{}`, 200},
 	} {
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, apiURL(t, c)+call.path,

@@ -59,7 +59,8 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 		"f04c156-root": {func() machine {
 			return rootMachine{root.New(storage.CurrentLevel)}
 		}, &intrav1.RootCommand{},
-			[]protoreflect.Name{"set_level", "give_up_brokers", "start_split", "cancel_split", "finish_split"}},
+			[]protoreflect.Name{"set_level", "give_up_brokers", "start_split", "cancel_split", "finish_split",
+				"change_access"}},
 		"f04c156-metadata": {func() machine {
 			return vnodeMachine{metadata.New(storage.CurrentLevel)}
 		}, &intrav1.MetadataCommand{},
