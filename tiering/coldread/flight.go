@@ -2,6 +2,7 @@ package coldread
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"time"
@@ -73,6 +74,11 @@ func (r *Reader) getChunk(ctx context.Context, o *Object, t *segment.Tally, n, l
 	r.mu.Unlock()
 	if !landed {
 		return nil, fmt.Errorf("read segment %s: %w", o.ID, context.Cause(ctx))
+	}
+	if _, damaged := errors.AsType[*Damage](s.err); damaged && n >= 0 && s.f.slots[0].id.n == footerChunk {
+		// The GET was another reader's, for the whole object. It may have failed on the footer,
+		// which this reader has rebuilt.
+		return r.getChunk(ctx, o, t, n, last, upto)
 	}
 	return s.b, s.err
 }

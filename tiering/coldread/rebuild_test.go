@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"io"
 	"math/rand/v2"
 	"testing"
 	"testing/synctest"
@@ -209,5 +210,37 @@ func TestCheckBypassesCache(t *testing.T) {
 	}
 	if err := r.Check(t.Context(), m.Object); !errors.Is(err, ErrGone) {
 		t.Errorf("it is gone: %v", err)
+	}
+}
+
+// delayed takes 10 ms for each GET.
+type delayed struct{ objectstore.Bucket }
+
+func (d delayed) Get(ctx context.Context, key string, r objectstore.Range) (io.ReadCloser, objectstore.Info, error) {
+	<-time.After(10 * time.Millisecond)
+	return d.Bucket.Get(ctx, key, r)
+}
+
+// A read that has rebuilt the footer can join another's GET of the whole object, which fails on it.
+func TestCorruptFooterFailsNoConcurrentRead(t *testing.T) {
+	inv.Covers(t, "INV-R3")
+	m := build(t, spec{sizes: []int{3000, 3000}})
+	for _, later := range []time.Duration{5, 15, 25, 35} {
+		synctest.Test(t, func(t *testing.T) {
+			s := memstore.New(memstore.Config{})
+			rotted(t, s, m, m.file)
+			r, stop := start(t, Config{}, delayed{s})
+			defer stop()
+			errs := make(chan error)
+			for _, wait := range []time.Duration{0, later * time.Millisecond} {
+				time.AfterFunc(wait, func() {
+					_, err := r.Read(t.Context(), m.Object, m.Base, m.End, 1<<20, nil)
+					errs <- err
+				})
+			}
+			if err := errors.Join(<-errs, <-errs); err != nil {
+				t.Errorf("a second read %d ms later: %v", later, err)
+			}
+		})
 	}
 }
