@@ -5,6 +5,7 @@ import (
 	"errors"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
@@ -223,6 +224,7 @@ func TestRestoreToleratesCorruptFooters(t *testing.T) {
 			t.Fatal(err)
 		}
 		w.do(func() { w.leader = 0 })
+		synctest.Wait()              // for a scan that began as the leader
 		w.seal(topic, 0, 3, brokerA) // and no manifest names it
 		w.await("all in the bucket", w.tiered)
 		was := w.brokers[brokerA].batches(w.record(topic.UID))

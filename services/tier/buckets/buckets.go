@@ -182,6 +182,12 @@ var errBucketsClosed = fmt.Errorf("buckets: %w", storage.ErrClosed)
 func (bs *Buckets) openAndCache(ctx context.Context, at root.Place) (*Bucket, error) {
 	url := at.URL
 	bs.mu.Lock()
+	if b := bs.byPlace[at]; b != nil {
+		// It was opened since Get looked. Replacing it would stop the renewal of its claim, and
+		// whoever holds it would wait for a lease forever.
+		bs.mu.Unlock()
+		return b, nil
+	}
 	bs.began[at] = time.Now()
 	bs.mu.Unlock()
 	defer func() {
