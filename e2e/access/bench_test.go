@@ -36,7 +36,7 @@ func BenchmarkPipelined(b *testing.B) {
 			var writers sync.WaitGroup
 			for range 16 {
 				writers.Go(func() {
-					for range 50 {
+					for range 8 {
 						if err := clients[mode].Produce(b.Context(), "shop.a", records...); err != nil {
 							b.Error(err)
 						}
