@@ -41,7 +41,7 @@ func TestCatalogCoversTheRing(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	for _, topics := range [][]*Topic{slices.Collect(all.Topics()), all.List("", "", 10)} {
+	for _, topics := range [][]*Topic{slices.Collect(all.Topics()), all.List("", "", 10, nil)} {
 		if len(topics) != 1 || topics[0].UID != (storage.TopicUID{2}) {
 			t.Errorf("the vnode with the higher id must win: %v", topics)
 		}
