@@ -422,7 +422,7 @@ func (s *sim) checkFreshReads(b *broker) {
 		s.events["uncovered"]++
 		return
 	}
-	if got, want := all.List("", "", 99), slices.Collect(whole.Topics); !slices.EqualFunc(got, want, sameTopic) {
+	if got, want := all.List("", "", 99, nil), slices.Collect(whole.Topics); !slices.EqualFunc(got, want, sameTopic) {
 		s.t.Fatalf("the list has %d topics, and the oracle %d", len(got), len(want))
 	}
 }
