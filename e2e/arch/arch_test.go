@@ -128,7 +128,8 @@ func violations(all []pkg) (out []string) {
 				case from == "client" || from == "client/clienttest":
 					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" ||
 						to == "internal/pause" ||
-						from == "client/clienttest" && (to == "client" || to == "services/broker" || to == "services/access")
+						from == "client/clienttest" &&
+							(to == "client" || to == "services/broker" || to == "services/access")
 					if !allowed {
 						out = append(out,
 							from+" imports "+to+": the SDK may import only the API, storage and the codec")
