@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"log/slog"
 	"maps"
+	"slices"
 	"sync"
 	"time"
 
@@ -188,6 +189,10 @@ func (bs *Buckets) openAndCache(ctx context.Context, at root.Place) (*Bucket, er
 		bs.mu.Unlock()
 		return b, nil
 	}
+	if bs.closed {
+		bs.mu.Unlock()
+		return nil, errBucketsClosed
+	}
 	bs.began[at] = time.Now()
 	bs.mu.Unlock()
 	defer func() {
@@ -268,7 +273,17 @@ func (bs *Buckets) Close() {
 	bs.mu.Lock()
 	open := bs.byPlace
 	bs.byPlace, bs.closed = nil, true
+	opening := slices.Collect(maps.Keys(bs.began))
 	bs.mu.Unlock()
+	// An open outlives its callers, and may create directories. One that hangs is left behind.
+	limit, cancel := context.WithTimeout(context.Background(), hangTimeout/2)
+	defer cancel()
+	for _, at := range opening {
+		select {
+		case <-bs.opening.DoChan(fmt.Sprint(at), func() (any, error) { return nil, errBucketsClosed }):
+		case <-limit.Done():
+		}
+	}
 	for _, b := range open {
 		b.close(bs.log)
 	}
