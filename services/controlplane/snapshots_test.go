@@ -88,6 +88,7 @@ func TestRecoverMovedDirectory(t *testing.T) {
 		name := fmt.Sprintf("topic-%d", i)
 		topics[name] = cl.nodes[0].create(name).UID
 	}
+	cl.agree(topics) // a quorum need not include the survivor
 	for _, p := range cl.nodes {
 		p.kill()
 	}

@@ -240,6 +240,12 @@ func (s *sim) drive(b *broker) {
 	if step.Root != nil {
 		s.network = append(s.network, proposal{root: step.Root})
 	}
+	if len(step.Commands) > 0 { // as a broker does before it proposes to a vnode
+		s.network = append(
+			s.network,
+			proposal{vnode: step.Vnode, cmd: &metadata.AdoptLevel{Level: storage.CurrentLevel}},
+		)
+	}
 	for _, cmd := range step.Commands {
 		s.network = append(s.network, proposal{vnode: step.Vnode, cmd: cmd})
 	}
