@@ -90,7 +90,7 @@ func TestCollector(t *testing.T) {
 		t.Run(protocol, func(t *testing.T) {
 			name := strings.ReplaceAll(protocol, "/", "-")
 			api := free(t)
-			broker := exec.Command(malachi, "dev", "--data", t.TempDir(), "--api", api)
+			broker := exec.Command(malachi, "dev", "--data", t.TempDir(), "--api", api, "--ops", "127.0.0.1:0")
 			broker.Env = append(os.Environ(), "OTEL_EXPORTER_OTLP_ENDPOINT=http://"+endpoint,
 				"OTEL_EXPORTER_OTLP_PROTOCOL="+protocol, "OTEL_METRIC_EXPORT_INTERVAL=500",
 				"OTEL_BSP_SCHEDULE_DELAY=100", "OTEL_RESOURCE_ATTRIBUTES=deployment.environment.name="+name)
