@@ -106,6 +106,7 @@ func TestFailedReleaseLeavesNoArtifacts(t *testing.T) {
 	root, out := t.TempDir(), filepath.Join(t.TempDir(), "dist")
 	for name, text := range map[string]string{
 		"go.mod": "module example.net/a\n\ngo 1.21\n", "cmd/malachi/main.go": "package main\n\nfunc main() {}\n",
+		"gen/console/dist/console/licenses.json": "[]",
 	} {
 		path := filepath.Join(root, name)
 		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700),
@@ -250,7 +251,8 @@ func TestCopyleftLicenceIsRejected(t *testing.T) {
 func TestVulnerableCallIsDetected(t *testing.T) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{
-		"go.mod": "module example.net/a\n\ngo 1.21\n\nrequire golang.org/x/text v0.3.5\n",
+		"go.mod":                                 "module example.net/a\n\ngo 1.21\n\nrequire golang.org/x/text v0.3.5\n",
+		"gen/console/dist/console/licenses.json": "[]",
 		"main.go": "package main\n\nimport \"golang.org/x/text/language\"\n\n" +
 			"func main() { println(language.MustParse(\"de\").String()) }\n",
 	} {
