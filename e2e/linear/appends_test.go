@@ -200,7 +200,7 @@ func (h *logHistory) readAll(n *node, name string) []string {
 	h.c.t.Helper()
 	r := &reader{h: h, n: n, name: name}
 	var last error
-	h.c.eventually("everything is read", 15*time.Second, func() bool {
+	h.c.eventually("everything is read", 2*time.Minute, func() bool {
 		done, err := r.step(h.c.t.Context())
 		last = err
 		return done

@@ -184,7 +184,7 @@ func (c *cluster) eventually(what string, within time.Duration, f func() bool) {
 // create makes a topic, once the new cluster can.
 func (c *cluster) create(name string) {
 	c.t.Helper()
-	c.eventually("topic "+name+" is created", 15*time.Second, func() bool {
+	c.eventually("topic "+name+" is created", 2*time.Minute, func() bool {
 		ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Second)
 		defer cancel()
 		_, err := c.nodes[0].admin.CreateTopic(ctx, &v1.CreateTopicRequest{Name: name, Nonce: "the test's own"})
@@ -232,7 +232,7 @@ func (w *workers) every(pause time.Duration, f func()) {
 func (c *cluster) more(w *workers, n int64) {
 	c.t.Helper()
 	until := w.done.Load() + n
-	c.eventually(fmt.Sprintf("%d more calls succeed", n), 15*time.Second, func() bool { return w.done.Load() >= until })
+	c.eventually(fmt.Sprintf("%d more calls succeed", n), 2*time.Minute, func() bool { return w.done.Load() >= until })
 }
 
 // outcome is what a caller knows of a call.

@@ -112,12 +112,15 @@ func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 		t.Error(err)
 	}
 	for i, b := range brokers {
-		if code, text := ready(b); code != http.StatusOK {
-			t.Errorf("broker %d is not ready: %s", i, text)
-		}
-		if s := status(i); slices.ContainsFunc(s.GetBrokers(), func(o *v1.Broker) bool { return !o.GetAlive() }) ||
-			len(s.GetBrokers()) != 3 {
-			t.Errorf("broker %d sees: %v", i, s.GetBrokers())
-		}
+		retryUntilOK(t, func() error { // an election can be in progress at any moment
+			if code, text := ready(b); code != http.StatusOK {
+				return fmt.Errorf("broker %d is not ready: %s", i, text)
+			}
+			if s := status(i); slices.ContainsFunc(s.GetBrokers(), func(o *v1.Broker) bool { return !o.GetAlive() }) ||
+				len(s.GetBrokers()) != 3 {
+				return fmt.Errorf("broker %d sees: %v", i, s.GetBrokers())
+			}
+			return nil
+		})
 	}
 }

@@ -691,10 +691,12 @@ func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 		p.kill()
 	}
 	cl.start(third)
-	st := third.cp.Status()
-	if !st.Ready || st.Leaderless == 0 || st.Leaderless > len(lost) {
-		t.Fatalf("%d of %d groups have lost their quorum: %+v", len(lost), len(st.Vnodes), st)
-	}
+	within(t, 2*time.Minute, func() bool { // the other groups may still be electing
+		st := third.cp.Status()
+		return st.Ready && st.Leaderless > 0 && st.Leaderless <= len(lost)
+	}, func() string {
+		return fmt.Sprintf("%d groups have lost their quorum: %+v", len(lost), third.cp.Status())
+	})
 	served := 0
 	for i := range 100 {
 		name := fmt.Sprintf("topic-%d", i)

@@ -45,8 +45,9 @@ func newTopics(t *testing.T) func(context.Context, string) (*metadata.Topic, err
 			t.Fatal(r, err)
 		}
 	}
+	view := machine.View()
 	return func(_ context.Context, name string) (*metadata.Topic, error) {
-		if topic, _ := machine.View().Topic(name); topic != nil {
+		if topic, _ := view.Topic(name); topic != nil {
 			return topic, nil
 		}
 		return nil, storage.ErrTopicNotFound
