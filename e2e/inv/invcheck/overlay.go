@@ -23,11 +23,12 @@ var (
 	clause   = regexp.MustCompile(`(?m)^package \w+$`)
 )
 
-// findFiles returns the hand-written files under root whose path ends in suffix.
+// findFiles returns the hand-written files under root whose path ends in suffix. It skips the trees
+// without Go code, in which builds delete directories concurrently.
 func findFiles(root, suffix string) (paths []string, err error) {
 	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
 		if err == nil && d.IsDir() && path != root && (d.Name() == "node_modules" || d.Name() == "gen" ||
-			d.Name()[0] == '.') {
+			d.Name()[0] == '.' || path == filepath.Join(root, "sdk") || path == filepath.Join(root, "console")) {
 			return filepath.SkipDir
 		}
 		if err == nil && strings.HasSuffix(filepath.ToSlash(path), suffix) {
