@@ -186,6 +186,9 @@ func (s *sim) deliver(faults bool) {
 		s.commitRoot(p.root)
 		return
 	}
+	if g := s.group(p.vnode); g.machine.View().Level() < storage.CurrentLevel {
+		apply(g.machine, &metadata.AdoptLevel{Level: storage.CurrentLevel}) // as a broker does before it proposes
+	}
 	got := s.commit(p.vnode, p.cmd)
 	if p.name == "" {
 		return
@@ -239,12 +242,6 @@ func (s *sim) drive(b *broker) {
 	step := must(Next(o))
 	if step.Root != nil {
 		s.network = append(s.network, proposal{root: step.Root})
-	}
-	if len(step.Commands) > 0 { // as a broker does before it proposes to a vnode
-		s.network = append(
-			s.network,
-			proposal{vnode: step.Vnode, cmd: &metadata.AdoptLevel{Level: storage.CurrentLevel}},
-		)
 	}
 	for _, cmd := range step.Commands {
 		s.network = append(s.network, proposal{vnode: step.Vnode, cmd: cmd})
