@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -134,7 +135,7 @@ func wantDenied(t *testing.T, err error) {
 	}
 }
 
-// addShardInOtherZones adds two brokers and a shard of which they are voters, while the first three
+// addShardInOtherZones adds two brokers and a shard that they keep available, while the first three
 // brokers remain the voters of the root group. It returns the name of a topic in that shard.
 func (c *cluster) addShardInOtherZones() string {
 	awaitVoters := func(groups int) {
@@ -155,20 +156,45 @@ func (c *cluster) addShardInOtherZones() string {
 		c.awaitReady(i)
 	}
 	awaitVoters(2)
-	asAdmin(c, caller.AddVnode, &v1.AddVnodeRequest{Nonce: "once"})
-	awaitVoters(3)
-	c.eventually(func() error {
-		if v := asAdmin(c, caller.ListVnodes, &v1.ListVnodesRequest{}).GetVnodes(); slices.ContainsFunc(v,
-			func(v *v1.Vnode) bool { return v.GetState() != v1.Vnode_ACTIVE }) {
-			return fmt.Errorf("vnodes: %v", v)
+	for added := 1; ; added++ { // a shard's voters are the brokers that catch up first
+		asAdmin(c, caller.AddVnode, &v1.AddVnodeRequest{Nonce: fmt.Sprint(added)})
+		awaitVoters(2 + added)
+		var vnodes []*v1.Vnode
+		c.eventually(func() error {
+			if vnodes = asAdmin(c, caller.ListVnodes, &v1.ListVnodesRequest{}).GetVnodes(); slices.ContainsFunc(vnodes,
+				func(v *v1.Vnode) bool { return v.GetState() != v1.Vnode_ACTIVE }) {
+				return fmt.Errorf("vnodes: %v", vnodes)
+			}
+			return nil
+		})
+		if !c.survivesSecondAndThirdBroker(int32(added)) {
+			continue
 		}
-		return nil
-	})
-	for i := 0; ; i++ {
-		if name := fmt.Sprint("shop.", i); metadata.HashName(name) < 1<<62 { // the lower half has moved
-			return name
+		v := vnodes[slices.IndexFunc(vnodes, func(v *v1.Vnode) bool { return v.GetId() == int32(added) })]
+		first, err := strconv.ParseUint(v.GetFirstHash(), 0, 64)
+		last, lastErr := strconv.ParseUint(v.GetToken(), 0, 64)
+		check(c.t, errors.Join(err, lastErr))
+		for i := 0; ; i++ {
+			if name := fmt.Sprint("shop.", i); (metadata.Arc{First: first, Last: last}).Holds(metadata.HashName(name)) {
+				return name
+			}
 		}
 	}
+}
+
+// survivesSecondAndThirdBroker reports whether a shard keeps its quorum without those brokers.
+func (c *cluster) survivesSecondAndThirdBroker(vnode int32) bool {
+	status := asAdmin(c, caller.GetClusterStatus, &v1.GetClusterStatusRequest{})
+	left := 0
+	for _, g := range status.GetGroups() {
+		for _, b := range status.GetBrokers() {
+			if at := b.GetAddresses()["api"]; g.GetVnode() == vnode && slices.Contains(g.GetVoters(), b.GetId()) &&
+				at != c.configs[1].API && at != c.configs[2].API {
+				left++
+			}
+		}
+	}
+	return left >= 2
 }
 
 func TestKnownUsersWorkWhileRootHasNoQuorum(t *testing.T) {
