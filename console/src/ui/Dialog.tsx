@@ -43,7 +43,7 @@ export function Dialog(props: { title: string; wide?: boolean; onClose: () => vo
   );
 }
 
-/** A button that opens its children in a dialog. They are mounted anew each time. */
+/** A button that opens its children in a dialog. They are remounted each time. */
 export function DialogButton(props: {
   label: string;
   title?: string;

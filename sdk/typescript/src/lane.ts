@@ -1,6 +1,6 @@
 /**
  * The state machine of a producer lane. It decides what is sent, in which order, what is resent,
- * and what the application is told. It does no I/O and reads no clock.
+ * and what the application learns. It does no I/O and reads no clock.
  */
 
 /** Why an attempt did not store a record. */
