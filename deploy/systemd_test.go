@@ -1,6 +1,7 @@
 package deploy
 
 import (
+	"context"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -9,6 +10,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"time"
 )
 
 func TestUnitDoesNotRestartAfterPermanentErrors(t *testing.T) {
@@ -24,7 +26,7 @@ func TestUnitDoesNotRestartAfterPermanentErrors(t *testing.T) {
 	for name, text := range map[string]string{
 		"gone.yaml":    "",
 		"unknown.yaml": "data: " + dir + "\nno_such_key: 1\n",
-		"refused.yaml": "data: " + filepath.Join(dir, "unknown.yaml") + "\nbootstrap: true\n", // not a directory
+		"refused.yaml": "data: " + malachi + "\nbootstrap: true\n", // not a directory
 	} {
 		path := filepath.Join(dir, name)
 		if text != "" {
@@ -32,8 +34,11 @@ func TestUnitDoesNotRestartAfterPermanentErrors(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		cmd := exec.CommandContext(t.Context(), malachi, "server", "--config", path)
+		// A broker that starts instead must not outlive the test.
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		cmd := exec.CommandContext(ctx, malachi, "server", "--config", path)
 		said, err := cmd.CombinedOutput()
+		cancel()
 		if code := cmd.ProcessState.ExitCode(); err == nil ||
 			!slices.Contains(strings.Fields(string(codes[1])), strconv.Itoa(code)) {
 			t.Errorf("%s: after exit code %d it starts again: %s", name, code, said)
