@@ -14,6 +14,7 @@ MINIO_VERSION := 2025.01.20.14.49.07
 HELM_VERSION := 4.2.0
 AWS_PROVIDER_VERSION := 6.46.0
 MOTO_VERSION := 5.2.7
+NATS_VERSION := v2.15.4
 PKGS := ./...
 RACE ?=
 
@@ -95,7 +96,8 @@ fmt: .tools/golangci-lint ## format the code, and wrap it at 120 columns
 .PHONY: lint
 lint: .tools/golangci-lint ## check format, vet and lint rules
 	.tools/golangci-lint run ./...
-	.tools/golangci-lint fmt --diff deploy tools/release e2e/bench
+	cd e2e/bench && ../../.tools/golangci-lint run ./...
+	.tools/golangci-lint fmt --diff deploy tools/release
 
 .PHONY: shellcheck
 shellcheck: ## lint the shell scripts (needs shellcheck)
@@ -189,7 +191,7 @@ include sdk/sdk.mk console/console.mk
 
 .PHONY: modules
 modules: ## vet and test the modules that are not part of the root one
-	cd e2e/bench && go vet ./...
+	cd e2e/bench && go vet ./... && go test ./...
 	cd deploy && go vet ./... && go test ./...
 	cd tools && go vet ./release && go test -timeout 15m ./release
 
@@ -198,11 +200,28 @@ TARGETS ?= linux/amd64,linux/arm64,darwin/amd64,darwin/arm64
 release: ## archives, packages, images, chart, SDKs and checksums in dist/; refuses licences and known vulnerabilities (TARGETS=linux/amd64 for fewer; MAINTAINER='Name <email>')
 	cd tools && go run ./release -targets $(TARGETS) -out ../dist
 
-PEERS ?= nats-always;nats-default;ceiling-direct;malachi
-W ?= w1,w2,w3,w4
+.tools/nats-server: Makefile
+	@mkdir -p .tools
+	GOBIN=$(CURDIR)/.tools go install github.com/nats-io/nats-server/v2@$(NATS_VERSION)
+	@touch $@
+
+# Kafka's jars from Maven Central. Needs Java 17 and Maven.
+.tools/kafka: e2e/bench/pom.xml
+	rm -rf $@
+	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
+	  -DoutputDirectory=$(CURDIR)/$@ || { rm -rf $@; exit 1; }
+
+.PHONY: bin/benchpeers
+bin/benchpeers:
+	cd e2e/bench && go build -o ../../$@ .
+
+# The tools of the targets and workloads that PLAN names. An empty plan runs all.
+PLAN ?=
+plan_needs = $(if $(findstring $(1),$(or $(PLAN),$(1))),.tools/$(2))
+PEER_TOOLS := $(call plan_needs,nats,nats-server) $(call plan_needs,kafka,kafka) $(call plan_needs,steady,versitygw)
 .PHONY: benchpeers
-benchpeers: build ## three brokers against NATS and a bare quorum loop (needs nats-server on PATH; PEERS= W= RUNS=)
-	cd e2e/bench && go build -o ../../bin/benchpeers . && MALACHI_BIN=$(CURDIR)/bin/malachi ../../bin/benchpeers -targets "$(PEERS)" -w $(W) -runs $(or $(RUNS),3)
+benchpeers: build bin/benchpeers $(PEER_TOOLS) ## compare three brokers with Kafka, NATS and a bare quorum loop (Linux, 30 minutes): PLAN='w1,w2:malachi,loop' RUNS=3 ARGS=-h
+	bin/benchpeers -json bin/benchpeers.jsonl -rounds $(or $(RUNS),3) $(ARGS) $(PLAN)
 
 NAME ?=
 .PHONY: drill

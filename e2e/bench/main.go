@@ -1,233 +1,217 @@
-// Command benchpeers runs one set of loads against replicated logs on loopback, Malachi among them,
-// and prints medians over runs.
-//
-//	benchpeers -targets "nats-always;malachi" -nodes 3 -w w1,w2,w3,w4 -runs 5
-//
-// The servers' programs are found on PATH. All files go under -dir.
+// Command benchpeers compares three Malachi brokers with Kafka, NATS JetStream, a bare quorum loop
+// and other builds of Malachi, on one Linux machine. Run it with -h for its usage.
 package main
 
 import (
+	"context"
 	"encoding/json"
+	"errors"
 	"flag"
 	"fmt"
-	"maps"
+	"io"
 	"os"
 	"os/signal"
-	"path/filepath"
-	"slices"
 	"strings"
-	"sync"
 	"syscall"
 	"time"
+
+	"github.com/malachilog/malachi/e2e/bench/report"
+	"github.com/malachilog/malachi/e2e/bench/target"
+	"github.com/malachilog/malachi/e2e/bench/workload"
 )
 
-var (
-	dir     = flag.String("dir", filepath.Join(os.TempDir(), "peers"), "scratch directory")
-	targets = flag.String("targets", "nats-always",
-		"semicolon list: malachi nats-always nats-default ceiling-append ceiling-recycled ceiling-direct")
-	nodes = flag.Int("nodes", 3, "nodes (and replicas)")
-	work  = flag.String("w", "w1,w2,w3,w4",
-		"workloads: w1 w2 w3 w4 w5 w6 w7 w8, or hold: only keep the servers up for -e2e")
-	runs    = flag.Int("runs", 5, "runs; medians are printed")
-	dur     = flag.Duration("dur", 3*time.Second, "time per run of w1-w4")
-	window  = flag.Int("window", 1000, "records in flight in w2 and w4")
-	backlog = flag.Int64("backlog", 1<<30, "bytes of the backlog in w5")
-	topics  = flag.Int("topics", 1000, "topics in w7")
-	rate    = flag.Int("rate", 1000, "records/s in w6 and w7")
-	e2eDur  = flag.Duration("e2e", 10*time.Second, "time per run of w6 and w7")
-	qmax    = flag.Float64("quiet", 0.4, "wait until the machine is less busy than this before a run")
-	qlim    = flag.Duration("quietwait", 10*time.Second, "but at most this long")
-	reuse   = flag.Bool("reuse", false,
-		"start each target once instead of once per run (for servers that start slowly; not with w5)")
-	wrap = flag.String("wrap", "", "command put before each server's, e.g. a tracer that delays fsync")
-	out  = flag.String("json", "", "append one JSON line per run to this file")
-)
+const usage = `Usage: benchpeers [FLAGS] [WORKLOADS:TARGETS ...]
+       benchpeers -report FILE [-svg FILE]
 
-// newPeer returns the named peer, or nil if the name is unknown.
-func newPeer(name, dir string) Peer {
-	w := strings.Fields(*wrap)
-	switch name {
-	case "malachi":
-		return &malachiPeer{dir: dir, wrap: w}
-	case "nats-always":
-		return &natsPeer{dir: dir, sync: "always", wrap: w}
-	case "nats-default":
-		return &natsPeer{dir: dir, sync: "2m", wrap: w}
-	case "ceiling-append", "ceiling-recycled", "ceiling-direct":
-		return &ceilPeer{dir: dir, mode: strings.TrimPrefix(name, "ceiling-"), wrap: w}
-	}
-	return nil
+Runs each workload on its targets, and prints a Markdown report. Without
+arguments, it runs everything that docs/benchmarks.md shows. Example:
+
+  benchpeers -rounds 5 w1,w2:malachi,malachi=HEAD~1,loop w2:kafka@1
+
+Workloads:
+  w1        one 1 KiB record at a time
+  w2        1 KiB records, 1,000 in flight
+  w3        16 producers, each with one batch of 100 records of 1 KiB in flight
+  w4        100 B records, 1,000 in flight
+  steady    w2 while segments are uploaded and evicted
+  idle      memory and CPU with -topics topics of one record each
+  backlog   reading -backlog bytes after a restart, and again from the cache
+  rate      -rate records/s to one topic, with a consumer
+  topics    -rate records/s to -topics topics
+  failover  the longest write after the leader is killed
+
+Targets (append @N to run one in only the first N rounds):
+  malachi, malachi=FILE, malachi=COMMIT
+  malachi-tls         the same, with TLS, mTLS and a user's API key
+  loop                a bare quorum loop with fsync
+  kafka, kafka-fsync  without and with flush.messages=1
+  nats, nats-fsync    without and with sync_interval: always
+
+Flags:
+`
+
+type options struct {
+	workload.Config
+	rounds                          int
+	settle, jvmWarmup               time.Duration
+	malachi, tools, bucketDir       string
+	jsonFile, reportFile, chartFile string
 }
 
-// A result is one run of one workload: named numbers.
-type result map[string]float64
-
-type runKey struct{ peer, work string }
-
-var (
-	results = map[runKey][]result{}
-	order   []runKey
-	current Peer
-	curMu   sync.Mutex
-)
-
-// record keeps and shows one run.
-func record(name, w string, r result, err error) {
-	k := runKey{name, w}
-	if err != nil {
-		fmt.Fprintf(os.Stderr, "%s %s: %v\n", name, w, err)
-		return
+func parseFlags() (o options, _ error) {
+	flag.IntVar(&o.rounds, "rounds", 3, "number of rounds")
+	flag.DurationVar(&o.Duration, "duration", 15*time.Second, "measured time of a run")
+	flag.DurationVar(&o.Warmup, "warmup", 4*time.Second, "load before each measurement")
+	flag.DurationVar(&o.jvmWarmup, "jvm-warmup", 90*time.Second, "load after Kafka starts")
+	flag.DurationVar(&o.settle, "settle", 3*time.Second, "longest wait for an idle machine before a run")
+	flag.DurationVar(&o.IdleAfter, "idle-after", 15*time.Second, "wait before idle servers are measured")
+	flag.IntVar(&o.Topics, "topics", 1000, "number of topics")
+	flag.IntVar(&o.Rate, "rate", 1000, "records per second")
+	flag.Int64Var(&o.BacklogBytes, "backlog", 1<<30, "size of the backlog in bytes")
+	flag.StringVar(&o.malachi, "malachi", "bin/malachi", "binary of the malachi targets")
+	flag.StringVar(&o.tools, "tools", ".tools", "directory with nats-server, kafka and versitygw")
+	flag.StringVar(&o.Dir, "dir", os.TempDir(), "directory on the disk to measure")
+	flag.StringVar(&o.bucketDir, "bucket-dir", "/dev/shm", "directory for the bucket, not on that disk")
+	flag.StringVar(&o.jsonFile, "json", "", "append a JSON line per run to this file")
+	flag.StringVar(&o.reportFile, "report", "", "run nothing, and report on this file of JSON lines")
+	flag.StringVar(&o.chartFile, "svg", "", "write a chart to this file")
+	flag.Usage = func() {
+		fmt.Fprint(os.Stderr, usage)
+		flag.PrintDefaults()
 	}
-	if _, ok := results[k]; !ok {
-		order = append(order, k)
-	}
-	results[k] = append(results[k], r)
-	fmt.Fprintf(os.Stderr, "%s %s nodes=%d load=%s %s\n", name, w, *nodes, loadAverage(), show(r))
-	if *out != "" {
-		if f, err := os.OpenFile(*out, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644); err == nil {
-			json.NewEncoder(f).Encode(map[string]any{
-				"target": name, "nodes": *nodes, "w": w, "load": loadAverage(), "wrap": *wrap, "r": r,
-			})
-			f.Close()
+	flag.Parse()
+	for name, positive := range map[string]bool{
+		"rounds": o.rounds > 0, "duration": o.Duration > 0, "topics": o.Topics > 0, "rate": o.Rate > 0,
+		"backlog": o.BacklogBytes > 0,
+	} {
+		if !positive {
+			return o, fmt.Errorf("-%s %s: use a positive value", name, flag.Lookup(name).Value)
 		}
 	}
-}
-
-func show(r result) string {
-	var s []string
-	for _, n := range slices.Sorted(maps.Keys(r)) {
-		s = append(s, fmt.Sprintf("%s=%.4g", n, r[n]))
-	}
-	return strings.Join(s, " ")
-}
-
-func peerDir(name string) string { return filepath.Join(*dir, fmt.Sprintf("%s.%d", name, os.Getpid())) }
-
-// begin returns the running peer, or starts one on an empty directory.
-func begin(name string) (Peer, error) {
-	curMu.Lock()
-	p := current
-	curMu.Unlock()
-	if p != nil {
-		return p, nil
-	}
-	d := peerDir(name)
-	os.RemoveAll(d)
-	os.MkdirAll(d, 0o755)
-	if p = newPeer(name, d); p == nil {
-		fmt.Fprintf(os.Stderr, "no target %q\n", name)
-		os.Exit(2)
-	}
-	curMu.Lock()
-	current = p
-	curMu.Unlock()
-	return p, p.Start(*nodes)
-}
-
-// end stops the current peer and removes its files.
-func end(name string) {
-	curMu.Lock()
-	defer curMu.Unlock()
-	if current != nil {
-		current.Stop()
-		current = nil
-	}
-	os.RemoveAll(peerDir(name))
-}
-
-// one makes one run of one workload.
-func one(name string, run int, w string) {
-	if !*reuse {
-		defer end(name)
-	}
-	p, err := begin(name)
-	if err != nil {
-		record(name, w, nil, err)
-		return
-	}
-	topic := fmt.Sprintf("%s-r%d", w, run)
-	n := 1
-	if w == "w7" {
-		n = *topics
-	}
-	t0 := time.Now()
-	if err := p.CreateTopics(topic, n); err != nil {
-		record(name, w, nil, err)
-		return
-	}
-	created := time.Since(t0)
-	time.Sleep(500 * time.Millisecond)
-	awaitQuiet()
-	if w == "hold" { // keep the servers up for other load generators
-		fmt.Fprintf(os.Stderr, "%s is up for %v\n", name, *e2eDur)
-		time.Sleep(*e2eDur)
-		return
-	}
-	if w == "w5" {
-		backlogRead(p, topic, func(row string, r result, err error) { record(name, row, r, err) })
-		return
-	}
-	r, err := measure(p, w, topic)
-	if err == nil && w == "w7" {
-		r["create_s"] = created.Seconds()
-	}
-	record(name, w, r, err)
-}
-
-// median reports the median of each metric across runs, and the range of the main ones.
-func median(rs []result) result {
-	med := result{}
-	for n := range rs[0] {
-		var v []float64
-		for _, r := range rs {
-			v = append(v, r[n])
-		}
-		slices.Sort(v)
-		med[n] = v[len(v)/2]
-		if n == "MB_s" || strings.HasSuffix(n, "p99_us") || n == "rec_s" {
-			med[n+"_min"], med[n+"_max"] = v[0], v[len(v)-1]
-		}
-	}
-	return med
+	return o, nil
 }
 
 func main() {
-	if len(os.Args) > 1 && os.Args[1] == "serve-ceiling" {
-		serveCeiling(os.Args[2:])
-		return
+	if err := run(); err != nil {
+		fmt.Fprintln(os.Stderr, "benchpeers:", err)
+		os.Exit(1)
 	}
-	flag.Parse()
-	sig := make(chan os.Signal, 1)
-	signal.Notify(sig, os.Interrupt, syscall.SIGTERM)
-	go func() {
-		<-sig
-		curMu.Lock()
-		if current != nil {
-			current.Stop()
-		}
-		os.Exit(130)
-	}()
-	ts, ws := strings.Split(*targets, ";"), strings.Split(*work, ",")
-	if *reuse {
-		for _, t := range ts {
-			for r := range *runs {
-				for _, w := range ws {
-					one(t, r, w)
-				}
-			}
-			end(t)
-		}
+}
+
+func run() error {
+	if len(os.Args) > 1 && os.Args[1] == target.LoopCommand {
+		return target.ServeLoop(os.Args[2:])
+	}
+	o, err := parseFlags()
+	if err != nil {
+		return err
+	}
+	var results report.Results
+	if o.reportFile != "" {
+		results, err = readResults(o.reportFile)
 	} else {
-		// Interleave the peers so that background noise affects them equally.
-		for r := range *runs {
-			for _, w := range ws {
-				for _, t := range ts {
-					one(t, r, w)
-				}
-			}
+		results, err = runPlan(o, flag.Args())
+	}
+	if len(results) == 0 {
+		return err
+	}
+	fmt.Print(results.Markdown())
+	if o.chartFile == "" {
+		return err
+	}
+	chart, chartErr := results.Chart()
+	if chartErr == nil {
+		chartErr = os.WriteFile(o.chartFile, []byte(chart), 0o644)
+	}
+	return errors.Join(err, chartErr)
+}
+
+func readResults(path string) (report.Results, error) {
+	f, err := os.Open(path)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { _ = f.Close() }()
+	results, err := report.Read(f)
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	return results, nil
+}
+
+// runPlan continues after a failed run. With an error, it also returns the runs so far.
+func runPlan(o options, plan []string) (results report.Results, err error) {
+	if len(plan) == 0 {
+		plan = strings.Fields(defaultPlan)
+	}
+	steps, err := parsePlan(plan, o.rounds)
+	if err != nil {
+		return nil, err
+	}
+	lines := json.NewEncoder(io.Discard)
+	if o.jsonFile != "" {
+		f, openErr := os.OpenFile(o.jsonFile, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
+		if openErr != nil {
+			return nil, openErr
+		}
+		defer func() { err = errors.Join(err, f.Close()) }()
+		lines = json.NewEncoder(f)
+	}
+	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)
+	defer stop()
+	r, err := newRunner(ctx, o, steps)
+	if err != nil {
+		return nil, err
+	}
+	defer func() { err = errors.Join(err, r.close()) }()
+	started, failed := time.Now(), 0
+	for i, s := range steps {
+		m, err := r.run(ctx, s)
+		if ctx.Err() != nil {
+			return results, context.Cause(ctx)
+		}
+		result := report.Run{
+			Started: started.UTC().Format(time.RFC3339), Round: s.round,
+			Workload: s.workload.Name, Target: s.system.name(), Metrics: m,
+		}
+		if err != nil {
+			result.Error = err.Error()
+			failed++
+		}
+		fmt.Fprintf(
+			os.Stderr,
+			"[%d/%d, %s] round %d %s %s: %s%s\n",
+			i+1,
+			len(steps),
+			time.Since(started).
+				Round(time.Second),
+			s.round,
+			result.Workload,
+			result.Target,
+			showMetrics(m),
+			result.Error,
+		)
+		results = append(results, result)
+		if err := lines.Encode(result); err != nil {
+			return results, err
 		}
 	}
-	for _, k := range order {
-		fmt.Printf("%s %s nodes=%d runs=%d %s\n", k.peer, k.work, *nodes, len(results[k]), show(median(results[k])))
+	if failed > 0 {
+		return results, fmt.Errorf("%d of %d runs failed", failed, len(steps))
 	}
+	return results, nil
+}
+
+// showMetrics formats the main figures for a progress line.
+func showMetrics(m report.Metrics) string {
+	var shown []string
+	for _, name := range []string{
+		report.Megabytes, report.P50, report.P99, report.Amplification, report.ServerCores, report.OtherCores,
+		report.JITCores, report.ResidentMB, report.EvictedShare, report.ColdRead, report.PauseSeconds,
+	} {
+		if v, found := m[name]; found {
+			shown = append(shown, fmt.Sprintf("%s=%.4g", name, v))
+		}
+	}
+	return strings.Join(shown, " ")
 }

@@ -1,0 +1,117 @@
+package main
+
+import (
+	"fmt"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/malachilog/malachi/e2e/bench/report"
+	"github.com/malachilog/malachi/e2e/bench/workload"
+)
+
+// defaultPlan measures the project's targets in every round, and other comparisons once.
+const defaultPlan = "w1:malachi,loop,nats-fsync w2,w3:malachi,loop,kafka,nats w2:malachi-tls w4:malachi,loop " +
+	"steady,idle:malachi w1,w2,w3,w4:malachi=c209524@1,kafka-fsync@1 w2,w3,w4:nats-fsync@1 w1,w4:kafka@1,nats@1"
+
+// system is a target on the command line.
+type system struct {
+	kind  string
+	build string // of Malachi: a file or a commit; empty for the -malachi flag
+}
+
+// name identifies the system in results. It has no directory, because results are published.
+func (s system) name() string {
+	if s.build == "" {
+		return s.kind
+	}
+	return s.kind + "=" + filepath.Base(s.build)
+}
+
+func (s system) isMalachi() bool { return s.kind == report.Malachi || s.kind == report.MalachiTLS }
+
+// step is one run.
+type step struct {
+	round    int // from 1
+	workload workload.Workload
+	system   system
+}
+
+// parsePlan returns the runs in order. Each group has the form WORKLOADS:TARGETS. A round runs each
+// workload on all of its targets in turn, and each round starts with another target.
+func parsePlan(groups []string, rounds int) ([]step, error) {
+	entries := map[string][]entry{}
+	builds := map[string]string{}
+	for _, group := range groups {
+		names, targets, found := strings.Cut(group, ":")
+		if !found {
+			return nil, fmt.Errorf(
+				"argument %q: use WORKLOADS:TARGETS, such as w1,w2:malachi,loop, after all flags",
+				group,
+			)
+		}
+		for name := range strings.SplitSeq(names, ",") {
+			for text := range strings.SplitSeq(targets, ",") {
+				e, err := parseEntry(name, text, rounds)
+				if err != nil {
+					return nil, err
+				}
+				if other, found := builds[e.name()]; found && other != e.build {
+					return nil, fmt.Errorf("builds %s and %s have the same file name: rename one", other, e.build)
+				}
+				if slices.ContainsFunc(entries[name], func(o entry) bool { return o.system == e.system }) {
+					return nil, fmt.Errorf("target %s is listed twice for %s: remove one", e.name(), name)
+				}
+				builds[e.name()], entries[name] = e.build, append(entries[name], e)
+			}
+		}
+	}
+	var steps []step
+	for round := 1; round <= rounds; round++ {
+		for _, w := range workload.All() {
+			due := slices.DeleteFunc(slices.Clone(entries[w.Name]), func(e entry) bool { return e.rounds < round })
+			for i := range due {
+				steps = append(steps, step{round, w, due[(i+round-1)%len(due)].system})
+			}
+		}
+	}
+	return steps, nil
+}
+
+type entry struct {
+	system
+	rounds int
+}
+
+// parseEntry parses KIND[=BUILD][@ROUNDS], and checks that it can run the workload.
+func parseEntry(workloadName, text string, rounds int) (entry, error) {
+	e := entry{rounds: rounds}
+	spec, limit, limited := strings.Cut(text, "@")
+	if limited {
+		var err error
+		if e.rounds, err = strconv.Atoi(limit); err != nil || e.rounds < 1 {
+			return e, fmt.Errorf("target %q: use a positive number of rounds after @", text)
+		}
+	}
+	e.kind, e.build, _ = strings.Cut(spec, "=")
+	var names []string
+	for _, w := range workload.All() {
+		names = append(names, w.Name)
+	}
+	i := slices.Index(names, workloadName)
+	if i < 0 {
+		return e, fmt.Errorf("workload %q: use one of %s", workloadName, strings.Join(names, ", "))
+	}
+	switch w := workload.All()[i]; {
+	case !slices.Contains(report.Targets(), e.kind):
+		return e, fmt.Errorf("target %q: use one of %s", text, strings.Join(report.Targets(), ", "))
+	case e.build != "" && !e.isMalachi():
+		return e, fmt.Errorf("target %q: only malachi and malachi-tls take a build", text)
+	case w.Tiers && !e.isMalachi():
+		return e, fmt.Errorf("target %q: only Malachi can run %s", text, w.Name)
+	case w.Reads && e.kind == report.Loop:
+		return e, fmt.Errorf("target %q cannot run %s: use it with w1 to w4", text, w.Name)
+	}
+	return e, nil
+}

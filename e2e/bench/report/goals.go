@@ -1,0 +1,81 @@
+package report
+
+import "fmt"
+
+// goal is a limit for a figure, or for its ratio to the same figure of a base.
+type goal struct {
+	what                           string
+	workload, metric, target, base string
+	relation                       relation
+	limit                          float64
+}
+
+type relation string
+
+const (
+	atMost  relation = "at most"
+	atLeast relation = "at least"
+	above   relation = "above"
+)
+
+func goals() []goal {
+	return []goal{
+		{"W1 p50, against the bare loop", "w1", P50, Malachi, Loop, atMost, 1.6},
+		{"W1 p50, against NATS with fsync", "w1", P50, Malachi, NATSFsync, atMost, 0.7},
+		{"W2, against the bare loop", "w2", Megabytes, Malachi, Loop, atLeast, 0.7},
+		{"W2, against Kafka without fsync", "w2", Megabytes, Malachi, Kafka, above, 1},
+		{"W2, against NATS without fsync", "w2", Megabytes, Malachi, NATS, above, 1},
+		{"W3, against the bare loop", "w3", Megabytes, Malachi, Loop, atLeast, 0.6},
+		{"W3, against Kafka without fsync", "w3", Megabytes, Malachi, Kafka, above, 1},
+		{"W3, against NATS without fsync", "w3", Megabytes, Malachi, NATS, above, 1},
+		{"W4, against the bare loop", "w4", Records, Malachi, Loop, atLeast, 0.6},
+		{"device bytes per payload byte, steady state", "steady", Amplification, Malachi, "", atMost, 3.5},
+		{"W2 with TLS and authorization, against without", "w2", Megabytes, MalachiTLS, Malachi, atLeast, 0.75},
+		{"idle brokers, resident MB", "idle", ResidentMB, Malachi, "", atMost, 250},
+		{"idle brokers, cores", "idle", ServerCores, Malachi, "", atMost, 0.05},
+	}
+}
+
+func (g goal) accepts(v float64) bool {
+	switch g.relation {
+	case atMost:
+		return v <= g.limit
+	case atLeast:
+		return v >= g.limit
+	}
+	return v > g.limit
+}
+
+// judge goes by the median, and says so if the rounds disagree.
+func (g goal) judge(s summary) string {
+	if s.rounds == 0 {
+		return "not measured"
+	}
+	verdict := "**missed**"
+	if g.accepts(s.median) {
+		verdict = "met"
+	}
+	if g.accepts(s.min) != g.accepts(s.max) {
+		verdict += ", within the spread"
+	}
+	return verdict
+}
+
+// goalTable has no rows if no goal was measured.
+func (rs Results) goalTable() table {
+	t := table{title: "Targets", header: []string{"figure", "measured", "rounds", "target", "result"}}
+	measured := false
+	for _, g := range goals() {
+		s := rs.figure(g.workload, g.target, g.metric)
+		if g.base != "" {
+			s = rs.ratio(g.workload, g.target, g.base, g.metric)
+		}
+		measured = measured || s.rounds > 0
+		limit := fmt.Sprintf("%s %g", g.relation, g.limit)
+		t.rows = append(t.rows, []string{g.what, s.String(), fmt.Sprint(s.rounds), limit, g.judge(s)})
+	}
+	if !measured {
+		t.rows = nil
+	}
+	return t
+}

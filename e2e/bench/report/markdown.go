@@ -1,0 +1,119 @@
+package report
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+)
+
+type table struct {
+	title  string
+	header []string
+	rows   [][]string
+}
+
+func (t table) String() string {
+	if len(t.rows) == 0 {
+		return ""
+	}
+	text := "\n### " + t.title + "\n\n"
+	for _, row := range slices.Concat([][]string{t.header, slices.Repeat([]string{"---"}, len(t.header))}, t.rows) {
+		text += "| " + strings.Join(row, " | ") + " |\n"
+	}
+	return text
+}
+
+type column struct{ title, workload, metric string }
+
+func mainColumns() []column {
+	return []column{
+		{"W1, p50 ms", "w1", P50}, {"W2, MB/s", "w2", Megabytes},
+		{"W3, MB/s", "w3", Megabytes}, {"W4, records/s", "w4", Records},
+	}
+}
+
+func writeColumns(metric string) []column {
+	return []column{
+		{"W1", "w1", metric}, {"W2", "w2", metric}, {"W3", "w3", metric}, {"W4", "w4", metric},
+		{"steady state", "steady", metric},
+	}
+}
+
+// tabulate has a row per target. It omits empty rows and columns.
+func (rs Results) tabulate(title string, columns []column, cell func(target string, c column) summary) table {
+	t, targets := table{title: title, header: []string{"system"}}, rs.targets()
+	columns = slices.DeleteFunc(columns, func(c column) bool {
+		return !slices.ContainsFunc(targets, func(target string) bool { return cell(target, c).rounds > 0 })
+	})
+	for _, c := range columns {
+		t.header = append(t.header, c.title)
+	}
+	for _, target := range targets {
+		var cells []string
+		for _, c := range columns {
+			cells = append(cells, cell(target, c).String())
+		}
+		if strings.Join(cells, "") != "" {
+			t.rows = append(t.rows, append([]string{describeTarget(target)}, cells...))
+		}
+	}
+	return t
+}
+
+func (rs Results) failureTable() table {
+	t := table{title: "Failed runs", header: []string{"system", "workload", "round", "error"}}
+	for _, r := range rs {
+		if r.Error != "" {
+			reason := strings.NewReplacer("\n", " ", "|", `\|`).Replace(r.Error)
+			t.rows = append(t.rows, []string{describeTarget(r.Target), r.Workload, fmt.Sprint(r.Round), reason})
+		}
+	}
+	return t
+}
+
+// Markdown returns the tables for which there are runs.
+func (rs Results) Markdown() string {
+	figures := func(title string, columns []column) table {
+		return rs.tabulate(title, columns, func(target string, c column) summary {
+			return rs.figure(c.workload, target, c.metric)
+		})
+	}
+	text := "Figures are medians, with the minimum and maximum if there was more than one round. Ratios are\n" +
+		"computed within each round.\n"
+	for _, t := range []table{
+		rs.goalTable(),
+		figures("Latency and throughput", mainColumns()),
+		rs.tabulate("Malachi's figure divided by that of each system", mainColumns(),
+			func(base string, c column) summary {
+				if base == Malachi {
+					return summary{}
+				}
+				return rs.ratio(c.workload, Malachi, base, c.metric)
+			}),
+		figures("Acknowledgement p99, ms", writeColumns(P99)),
+		figures("Device bytes per payload byte", writeColumns(Amplification)),
+		figures("CPU time of the servers per record, µs", writeColumns(CPUPerRecord)),
+		figures("Steady state", []column{
+			{"MB/s", "steady", Megabytes}, {"uploaded per byte written", "steady", UploadedShare},
+			{"evicted per byte written", "steady", EvictedShare}, {"cores of the S3 server", "steady", BucketCores},
+		}),
+		figures("Idle topics", []column{
+			{"resident MB", "idle", ResidentMB}, {"cores", "idle", ServerCores},
+			{"creating the topics, s", "idle", CreateSeconds},
+		}),
+		figures("Fixed rate, ms", []column{
+			{"acknowledgement p50", "rate", P50}, {"acknowledgement p99", "rate", P99},
+			{"delivery p99", "rate", Delivery + P99}, {"acknowledgement p99, many topics", "topics", P99},
+		}),
+		figures("Backlog and failover", []column{
+			{"cold read, MB/s", "backlog", ColdRead}, {"warm read, MB/s", "backlog", WarmRead},
+			{"longest write after the leader is killed, s", "failover", PauseSeconds},
+		}),
+		figures("Cores used by the kernel's threads and unrelated processes", writeColumns(OtherCores)),
+		figures("Cores used by the JIT compiler", writeColumns(JITCores)),
+		rs.failureTable(),
+	} {
+		text += t.String()
+	}
+	return text
+}

@@ -1,0 +1,101 @@
+// Package report stores the results of runs, and summarizes them as Markdown and as a chart.
+package report
+
+import (
+	"bufio"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+)
+
+// Metrics are the named figures of one run.
+type Metrics map[string]float64
+
+// The metrics that reports show. Runs can have others.
+const (
+	Seconds       = "seconds"
+	Megabytes     = "mb_per_s"
+	Records       = "records_per_s"
+	P50           = "p50_ms"
+	P99           = "p99_ms"
+	Delivery      = "delivery_" // a prefix of the latencies
+	Amplification = "device_bytes_per_byte"
+	CPUPerRecord  = "server_cpu_us_per_record"
+	ServerCores   = "server_cores"
+	BucketCores   = "bucket_cores"
+	JITCores      = "jit_cores"
+	OtherCores    = "other_cores"
+	ResidentMB    = "server_resident_mb"
+	UploadedShare = "uploaded_share"
+	EvictedShare  = "evicted_share"
+	CreateSeconds = "create_s"
+	ColdRead      = "cold_read_mb_per_s"
+	WarmRead      = "warm_read_mb_per_s"
+	PauseSeconds  = "longest_write_s"
+)
+
+// The targets. Another build of Malachi has "=" and its name appended.
+const (
+	Malachi    = "malachi"
+	MalachiTLS = "malachi-tls"
+	Loop       = "loop"
+	Kafka      = "kafka"
+	KafkaFsync = "kafka-fsync"
+	NATS       = "nats"
+	NATSFsync  = "nats-fsync"
+)
+
+// Targets returns the targets in the order of reports.
+func Targets() []string {
+	return []string{Malachi, MalachiTLS, KafkaFsync, NATSFsync, Kafka, NATS, Loop}
+}
+
+func describeTarget(target string) string {
+	kind, build, _ := strings.Cut(target, "=")
+	label, known := map[string]string{
+		Malachi: "Malachi", MalachiTLS: "Malachi, TLS and authorization", Loop: "bare loop",
+		Kafka: "Kafka, no fsync", KafkaFsync: "Kafka, fsync", NATS: "NATS, no fsync", NATSFsync: "NATS, fsync",
+	}[kind]
+	if !known {
+		return target
+	}
+	return strings.TrimSpace(label + " " + build)
+}
+
+// Run is one line of a results file.
+type Run struct {
+	// Started is when the benchmark was invoked. With Round, it identifies a round.
+	Started  string  `json:"started"`
+	Round    int     `json:"round"`
+	Workload string  `json:"workload"`
+	Target   string  `json:"target"`
+	Metrics  Metrics `json:"metrics,omitempty"`
+	// Error says why the run failed. Its metrics are then ignored.
+	Error string `json:"error,omitempty"`
+}
+
+// Results are the runs of one or more invocations.
+type Results []Run
+
+// Read parses JSON lines.
+func Read(r io.Reader) (Results, error) {
+	var all Results
+	lines := bufio.NewScanner(r)
+	lines.Buffer(nil, 1<<20)
+	for n := 1; lines.Scan(); n++ {
+		if strings.TrimSpace(lines.Text()) == "" {
+			continue
+		}
+		var run Run
+		if json.Unmarshal(lines.Bytes(), &run) != nil || run.Workload == "" || run.Target == "" {
+			return nil, fmt.Errorf("line %d is not a run: use a file that -json wrote", n)
+		}
+		all = append(all, run)
+	}
+	if lines.Err() == nil && len(all) == 0 {
+		return nil, errors.New("there are no runs: use a file that -json wrote")
+	}
+	return all, lines.Err()
+}

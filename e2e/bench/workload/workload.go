@@ -1,0 +1,112 @@
+// Package workload generates the loads, and measures what they cost. It needs Linux.
+package workload
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/malachilog/malachi/e2e/bench/report"
+	"github.com/malachilog/malachi/e2e/bench/target"
+	"github.com/malachilog/malachi/internal/load"
+)
+
+// patience is how long a cluster may take to respond before a run fails.
+const patience = 30 * time.Second
+
+// Config holds the sizes and durations of the workloads.
+type Config struct {
+	// Dir is on the disk that the clusters use.
+	Dir string
+	// Warmup is how long a load runs before the measurement.
+	Warmup time.Duration
+	// Duration is the length of the measurement.
+	Duration time.Duration
+	// IdleAfter is the time from the last write until an idle cluster is measured.
+	IdleAfter time.Duration
+	// Topics is the number of topics in the workloads that have many.
+	Topics int
+	// Rate is the records per second in the workloads that have a fixed rate.
+	Rate int
+	// BacklogBytes is the size of the backlog that is read.
+	BacklogBytes int64
+}
+
+// Workload is one kind of run.
+type Workload struct {
+	Name string
+	// Reads is true if the cluster must be a target.Store.
+	Reads bool
+	// Tiers is true if the cluster must be a *target.Malachi with a bucket.
+	Tiers bool
+	// Restarts is true if servers are restarted, which undoes their warm-up.
+	Restarts bool
+	// Run creates its own topics. It returns no metrics if any write fails.
+	Run func(context.Context, Config, target.Cluster) (report.Metrics, error)
+}
+
+// All returns the workloads. The first four are the plain write loads.
+func All() []Workload {
+	return []Workload{
+		{Name: "w1", Run: closedLoop{producers: 1, size: 1024, inFlight: 1}.measure},
+		{Name: "w2", Run: pipelined().measure},
+		{Name: "w3", Run: closedLoop{producers: 16, size: 1024, inFlight: 1, batch: 100}.measure},
+		{Name: "w4", Run: closedLoop{producers: 1, size: 100, inFlight: 1000}.measure},
+		{Name: "steady", Reads: true, Tiers: true, Run: measureSteadyState},
+		{Name: "idle", Reads: true, Run: measureIdle},
+		{Name: "backlog", Reads: true, Restarts: true, Run: measureBacklog},
+		{Name: "rate", Reads: true, Run: measureDelivery},
+		{Name: "topics", Reads: true, Run: measureManyTopics},
+		{Name: "failover", Reads: true, Restarts: true, Run: measureFailover},
+	}
+}
+
+func createTopics(ctx context.Context, c target.Cluster, n int) ([]string, error) {
+	prefix, topics := target.TopicPrefix+strings.ToLower(rand.Text()[:8]), make([]string, n)
+	for i := range topics {
+		topics[i] = fmt.Sprintf("%s-%d", prefix, i)
+	}
+	return topics, forEach(topics, func(_ int, topic string) error { return c.CreateTopic(ctx, topic) })
+}
+
+func forEach(topics []string, f func(i int, topic string) error) error {
+	var g errgroup.Group
+	g.SetLimit(16)
+	for i, topic := range topics {
+		g.Go(func() error { return f(i, topic) })
+	}
+	return g.Wait()
+}
+
+// runLoad gives up on a cluster that stops responding. The generator's goroutines then leak.
+func runLoad(ctx context.Context, l load.Load, producers ...load.Producer) (*load.Latency, error) {
+	ctx, cancel := context.WithTimeoutCause(ctx, l.Duration+patience, errors.New("records were not acknowledged"))
+	defer cancel()
+	var took *load.Latency
+	ended := make(chan error, 1)
+	go func() {
+		var err error
+		took, err = l.Run(ctx, producers...)
+		ended <- err
+	}()
+	select {
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	case err := <-ended:
+		if err == nil && took == nil {
+			err = errors.New("no record was sent")
+		}
+		return took, err
+	}
+}
+
+func addLatencies(m report.Metrics, prefix string, l *load.Latency) {
+	for name, us := range map[string]int64{report.P50: l.P50, report.P99: l.P99, "p999_ms": l.P999, "max_ms": l.Max} {
+		m[prefix+name] = float64(us) / 1e3
+	}
+}
