@@ -24,7 +24,7 @@ const usage = `Usage: benchpeers [FLAGS] [WORKLOADS:TARGETS ...]
        benchpeers -report FILE [-svg FILE]
 
 Runs each workload on its targets, and prints a Markdown report. Without
-arguments, it runs everything that docs/benchmarks.md shows. Example:
+arguments, it runs w1 to w4, steady and idle for about 30 minutes. Example:
 
   benchpeers -rounds 5 w1,w2:malachi,malachi=HEAD~1,loop w2:kafka@1
 
@@ -40,7 +40,7 @@ Workloads:
   topics    -rate records/s to -topics topics
   failover  the longest write after the leader is killed
 
-Targets (append @N to run one in only the first N rounds):
+Targets (append @N to run one in only the last N rounds):
   malachi, malachi=FILE, malachi=COMMIT
   malachi-tls         the same, with TLS, mTLS and a user's API key
   loop                a bare quorum loop with fsync
@@ -62,7 +62,7 @@ func parseFlags() (o options, _ error) {
 	flag.IntVar(&o.rounds, "rounds", 3, "number of rounds")
 	flag.DurationVar(&o.Duration, "duration", 15*time.Second, "measured time of a run")
 	flag.DurationVar(&o.Warmup, "warmup", 4*time.Second, "load before each measurement")
-	flag.DurationVar(&o.jvmWarmup, "jvm-warmup", 90*time.Second, "load after Kafka starts")
+	flag.DurationVar(&o.jvmWarmup, "jvm-warmup", 2*time.Minute, "load after Kafka starts")
 	flag.DurationVar(&o.settle, "settle", 3*time.Second, "longest wait for an idle machine before a run")
 	flag.DurationVar(&o.IdleAfter, "idle-after", 15*time.Second, "wait before idle servers are measured")
 	flag.IntVar(&o.Topics, "topics", 1000, "number of topics")

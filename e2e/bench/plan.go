@@ -39,7 +39,8 @@ type step struct {
 }
 
 // parsePlan returns the runs in order. Each group has the form WORKLOADS:TARGETS. A round runs each
-// workload on all of its targets in turn, and each round starts with another target.
+// workload on all of its targets in turn, and each round starts with another target. A target
+// with fewer rounds takes part in the last ones, in which Kafka is warmest.
 func parsePlan(groups []string, rounds int) ([]step, error) {
 	entries := map[string][]entry{}
 	builds := map[string]string{}
@@ -70,7 +71,10 @@ func parsePlan(groups []string, rounds int) ([]step, error) {
 	var steps []step
 	for round := 1; round <= rounds; round++ {
 		for _, w := range workload.All() {
-			due := slices.DeleteFunc(slices.Clone(entries[w.Name]), func(e entry) bool { return e.rounds < round })
+			due := slices.DeleteFunc(
+				slices.Clone(entries[w.Name]),
+				func(e entry) bool { return e.rounds <= rounds-round },
+			)
 			for i := range due {
 				steps = append(steps, step{round, w, due[(i+round-1)%len(due)].system})
 			}

@@ -15,8 +15,8 @@ func TestPlanInterleavesAndRotatesTargets(t *testing.T) {
 	for _, s := range steps {
 		got = append(got, fmt.Sprint(s.round, " ", s.workload.Name, " ", s.system.name()))
 	}
-	const want = "1 w1 malachi, 1 w1 loop, 1 w2 malachi, 1 w2 loop, 1 w2 malachi=old, " +
-		"2 w1 loop, 2 w1 malachi, 2 w2 loop, 2 w2 malachi"
+	const want = "1 w1 malachi, 1 w1 loop, 1 w2 malachi, 1 w2 loop, " +
+		"2 w1 loop, 2 w1 malachi, 2 w2 loop, 2 w2 malachi=old, 2 w2 malachi"
 	if got := strings.Join(got, ", "); got != want {
 		t.Errorf("got  %s\nwant %s", got, want)
 	}

@@ -138,10 +138,10 @@ func (r *runner) start(ctx context.Context, c target.Cluster, dir string) error 
 // warmUpJVM runs the write loads in turn, so that the JIT compiler sees the code of each. It gives
 // most of the time to w1, which makes the most requests.
 func (r *runner) warmUpJVM(ctx context.Context, k *target.Kafka) error {
-	all := workload.All()
+	all := workload.All() // starts with w1 to w4
 	loads := []workload.Workload{all[0], all[1], all[0], all[2], all[0], all[3], all[0]}
 	for i, end := 0, time.Now().Add(r.jvmWarmup); time.Now().Before(end); i++ {
-		k.Fsync = i/len(loads)%3 == 1
+		k.Fsync = i/len(loads)%3 == 1 // in every third cycle
 		cfg := workload.Config{Dir: r.Dir, Duration: min(3*time.Second, r.jvmWarmup)}
 		m, err := loads[i%len(loads)].Run(ctx, cfg, k)
 		if err != nil {

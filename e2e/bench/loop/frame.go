@@ -1,7 +1,7 @@
-// Package loop is the bare quorum loop: the least code that replicates with a quorum of fsyncs. Each
-// node has one recycled file, direct I/O and group commit. Followers are pipelined, and every node
-// checks a CRC32C. It has no elections, index, topics, retention or reads, so it shows what this
-// machine allows a Go program.
+// Package loop is the bare quorum loop: the least code that replicates with a quorum of fsyncs.
+// Each node has one recycled file, direct I/O and group commit. Followers are pipelined, and every
+// node checks a CRC32C. It has no elections, index, topics, retention or reads, so it shows what
+// this machine allows a Go program.
 package loop
 
 import (

@@ -17,8 +17,8 @@ const (
 	localRetentionBytes = 256 << 20
 )
 
-// Bucket is an S3 server. A directory bucket would not do: its objects are verified before eviction,
-// more slowly than the benchmark writes.
+// Bucket is an S3 server. A directory bucket would not do: its objects are verified before
+// eviction, more slowly than the benchmark writes.
 type Bucket struct {
 	// Binary is the path of versitygw.
 	Binary string

@@ -23,7 +23,8 @@ const (
 )
 
 // kafkaSettings are those of all brokers. The defaults of the socket buffers and of the replicas'
-// fetch size would limit throughput. Deleted topics free their disk space at once.
+// fetch size would limit throughput. Short delays let new topics replicate, and deleted ones free
+// their disk space, at once.
 const kafkaSettings = `process.roles=broker,controller
 controller.listener.names=CONTROLLER
 listener.security.protocol.map=PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
@@ -33,6 +34,7 @@ socket.send.buffer.bytes=-1
 socket.receive.buffer.bytes=-1
 replica.socket.receive.buffer.bytes=-1
 replica.fetch.max.bytes=8388608
+replica.fetch.backoff.ms=50
 log.segment.delete.delay.ms=100
 log.initial.task.delay.ms=100
 `

@@ -35,7 +35,8 @@ func randomBytes() (b [32]byte) {
 	return b
 }
 
-// createCredentials writes the brokers' files to dir. They share a certificate, which is its own CA.
+// createCredentials writes the brokers' files to dir. They share a certificate, which is its own
+// CA.
 func createCredentials(dir string) (*credentials, error) {
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {

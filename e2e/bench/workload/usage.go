@@ -140,7 +140,8 @@ func (u usage) since(before usage, records int64, size int) report.Metrics {
 	m[report.Megabytes] = bytes / 1e6 / seconds
 	m[report.CPUPerRecord] = 1e6 * server / float64(records)
 	if u.hasDevice {
-		// Dirty pages count, so that a system without fsync is charged for the writes that it defers.
+		// Dirty pages count, so that a system without fsync is charged for the writes that it
+		// defers.
 		m[report.Amplification] = (u.deviceBytes + u.dirtyBytes - before.deviceBytes - before.dirtyBytes) / bytes
 		m["process_bytes_per_byte"] = (u.serverBytes - before.serverBytes) / bytes
 	}
