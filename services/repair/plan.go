@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
@@ -29,60 +30,77 @@ const (
 	incomingTimeout = 30 * time.Second
 	// retryWindow is how long after a seal producers may still wait for a thin segment.
 	retryWindow = time.Hour
-	// maxIncoming limits the replicas being built per coordinator.
-	maxIncoming = 16
+	// maxIncoming limits the bytes of the replicas being built per coordinator. It allows
+	// maxLargeIncoming replicas of any size, and at most maxSmallIncoming.
+	maxIncoming      = 256 << 20
+	maxLargeIncoming = 16
+	maxSmallIncoming = 1024
 )
 
-// addReplicasLoop assigns new replicas to under-replicated sealed segments, and cancels assignments
-// that will not complete.
-func (s *Service) addReplicasLoop(ctx context.Context) {
-	s.repeatScan(ctx, minPlanInterval, func() (busy bool) {
-		brokers, under := s.deps.Brokers(), 0
-		known := placement.ByID(s.deps.Brokers())
-		for t, seg := range upkeep.Sealed(s.listTopics(true)) {
-			for _, b := range seg.Incoming() {
-				if !known[b].Degraded { // its replicas may never complete, and would block all others
-					under++
-				}
-			}
-			cmd := s.planReplicaChange(t, seg, brokers, under)
-			adds := cmd != nil && !dropsReplica(seg, cmd)
-			if adds && cmd.Change == metadata.ReplicaIncoming {
-				under++
-			}
-			busy = busy || adds
-			if ctx.Err() != nil || adds && !s.updateReplicas(ctx, cmd) {
-				break
+// addReplicas assigns new replicas to under-replicated sealed segments, and cancels assignments
+// that will not complete. It reports whether it found work.
+func (s *Service) addReplicas(ctx context.Context) (busy bool) {
+	brokers, under := s.deps.Brokers(), uint64(0)
+	known := placement.ByID(brokers)
+	admit, stop := context.WithCancel(ctx)
+	defer stop()
+	pool := upkeep.NewPool() // concurrent commands share a Raft round
+	defer pool.Wait()
+	for t, seg := range upkeep.Sealed(s.listTopics(true)) {
+		for _, b := range seg.Incoming() {
+			if !known[b].Degraded { // its replicas may never complete, and would block all others
+				under += weighIncoming(seg)
 			}
 		}
-		return busy
-	})
+		cmd := s.planReplicaChange(t, seg, brokers, under)
+		if cmd == nil || dropsReplica(seg, cmd) {
+			continue
+		}
+		if busy = true; cmd.Change == metadata.ReplicaIncoming {
+			under += weighIncoming(seg)
+		}
+		if !pool.Start(admit, 0, func() { s.updateReplicas(ctx, cmd, stop) }) {
+			break
+		}
+	}
+	return busy
 }
 
-// dropReplicasLoop removes unneeded replicas from the metadata: those on departing brokers, of
-// evicted segments, or above the replication factor. It is a separate loop because it reads the
-// other replicas in full first.
-func (s *Service) dropReplicasLoop(ctx context.Context) {
-	s.repeatScan(ctx, planInterval, func() (busy bool) {
-		brokers := s.deps.Brokers()
-		for t, seg := range upkeep.Sealed(s.listTopics(true)) {
-			cmd := s.planReplicaChange(t, seg, brokers, 0)
-			drops := cmd != nil && dropsReplica(seg, cmd) && s.verifyOtherReplicas(ctx, seg, cmd)
-			busy = busy || drops
-			if ctx.Err() != nil || drops && !s.updateReplicas(ctx, cmd) {
-				break
+// weighIncoming returns what a replica that is being built counts toward maxIncoming.
+func weighIncoming(seg *metadata.Segment) uint64 {
+	return min(max(upkeep.SizeOf(seg), maxIncoming/maxSmallIncoming), maxIncoming/maxLargeIncoming)
+}
+
+// dropReplicas removes unneeded replicas from the metadata: those on departing brokers, of evicted
+// segments, or above the replication factor. It is a separate scan because it reads the other
+// replicas in full first. It reports whether it found work.
+func (s *Service) dropReplicas(ctx context.Context) bool {
+	var busy atomic.Bool
+	brokers := s.deps.Brokers()
+	admit, stop := context.WithCancel(ctx)
+	defer stop()
+	pool := upkeep.NewPool()
+	for t, seg := range upkeep.Sealed(s.listTopics(true)) {
+		cmd := s.planReplicaChange(t, seg, brokers, 0)
+		if cmd != nil && dropsReplica(seg, cmd) && !pool.Start(admit, upkeep.SizeOf(seg), func() {
+			if s.verifyOtherReplicas(ctx, seg, cmd) {
+				busy.Store(true)
+				s.updateReplicas(ctx, cmd, stop)
 			}
+		}) {
+			break
 		}
-		return busy
-	})
+	}
+	pool.Wait()
+	return busy.Load()
 }
 
 // repeatScan calls scan until ctx is done: every interval, up to planInterval if it is slow, and
 // sooner after it found work.
-func (s *Service) repeatScan(ctx context.Context, interval time.Duration, scan func() (busy bool)) {
+func (s *Service) repeatScan(ctx context.Context, interval time.Duration, scan func(context.Context) (busy bool)) {
 	for next := interval; pause.For(ctx, next) == nil; {
 		began := time.Now()
-		if scan() {
+		if scan(ctx) {
 			next = busyPlanInterval
 		} else {
 			next = pause.ScanInterval(time.Since(began), interval, planInterval)
@@ -90,15 +108,14 @@ func (s *Service) repeatScan(ctx context.Context, interval time.Duration, scan f
 	}
 }
 
-// updateReplicas proposes a change. It returns false if the scan should stop and start over.
-func (s *Service) updateReplicas(ctx context.Context, cmd *metadata.UpdateReplicas) bool {
+// updateReplicas proposes a change. It calls stop if the scan should start over.
+func (s *Service) updateReplicas(ctx context.Context, cmd *metadata.UpdateReplicas, stop func()) {
 	if _, err := s.deps.ControlPlane.UpdateReplicas(ctx, *cmd); err != nil && !errors.Is(err, storage.ErrConflict) {
 		if ctx.Err() == nil {
 			s.log.WarnContext(ctx, "failed to update the replica set", "segment", cmd.Segment.String(), "error", err)
 		}
-		return false
+		stop()
 	}
-	return ctx.Err() == nil
 }
 
 // dropsReplica reports whether a change removes a confirmed replica, as opposed to an incoming one.
@@ -109,7 +126,7 @@ func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 // planReplicaChange returns the next change that brings a segment's replicas in line with the
 // current policy, or nil.
 func (s *Service) planReplicaChange(
-	t *metadata.Topic, seg *metadata.Segment, brokers []placement.Broker, under int,
+	t *metadata.Topic, seg *metadata.Segment, brokers []placement.Broker, under uint64,
 ) *metadata.UpdateReplicas {
 	stay, leave := s.partitionReplicas(seg)
 	policy := s.effectivePolicy(t, seg, len(stay))

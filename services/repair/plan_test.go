@@ -1,8 +1,10 @@
 package repair
 
 import (
+	"context"
 	"errors"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -10,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/repair/upkeep"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -398,6 +401,55 @@ func TestThinSegmentGetsReplicaInPlaceOfUnhealthyOne(t *testing.T) {
 		w.SetIntact(true)
 		if cmd := w.step(c, seg.ID); cmd == nil || cmd.Change != metadata.ReplicaDrop {
 			t.Errorf("offline %v: planned %+v after the recovery, want a drop", offline, cmd)
+		}
+	}
+}
+
+// heldCommands holds replica changes until release is closed.
+type heldCommands struct {
+	ControlPlane
+	arrived atomic.Int64
+	release chan struct{}
+}
+
+func (h *heldCommands) UpdateReplicas(ctx context.Context, c metadata.UpdateReplicas) (*metadata.Segment, error) {
+	h.arrived.Add(1)
+	<-h.release
+	return h.ControlPlane.UpdateReplicas(ctx, c)
+}
+
+func TestOneScanChangesManySmallSegmentsConcurrently(t *testing.T) {
+	const segments = 5 * maxLargeIncoming
+	for factor, scan := range map[int]func(*Service, context.Context) bool{
+		3: (*Service).addReplicas, 1: (*Service).dropReplicas,
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, brokerA, brokerB, brokerC)
+			topic := w.AddTopic("t")
+			for range segments {
+				w.AddSealed(w.Topic(topic.UID), brokerA, brokerB)
+			}
+			w.SetIntact(true)
+			w.SetReplicationFactor(factor)
+			s := w.service()
+			held := &heldCommands{ControlPlane: w, release: make(chan struct{})}
+			s.deps.ControlPlane = held
+			go scan(s, t.Context())
+			synctest.Wait()
+			concurrent := held.arrived.Load()
+			close(held.release)
+			synctest.Wait()
+			if all := held.arrived.Load(); concurrent != upkeep.PoolSize || all != segments {
+				t.Errorf("replication factor %d: %d commands, %d of them at once", factor, all, concurrent)
+			}
+		})
+	}
+}
+
+func TestIncomingReplicasAreLimitedBySize(t *testing.T) {
+	for size, want := range map[uint64]uint64{100: 1024, 1 << 20: 256, 1 << 30: 16} {
+		if got := maxIncoming / weighIncoming(&metadata.Segment{DataBytes: size}); got != want {
+			t.Errorf("%d incoming replicas of %d bytes, want %d", got, size, want)
 		}
 	}
 }

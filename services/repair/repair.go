@@ -130,8 +130,8 @@ func New(cfg Config, deps Deps) *Service {
 func (s *Service) Run(ctx context.Context) error {
 	g, ctx := errgroup.WithContext(ctx)
 	g.Go(func() error { return s.Upkeep.Run(ctx) })
-	g.Go(func() error { s.addReplicasLoop(ctx); return nil })
-	g.Go(func() error { s.dropReplicasLoop(ctx); return nil })
+	g.Go(func() error { s.repeatScan(ctx, minPlanInterval, s.addReplicas); return nil })
+	g.Go(func() error { s.repeatScan(ctx, planInterval, s.dropReplicas); return nil })
 	return g.Wait()
 }
 

@@ -108,7 +108,7 @@ func (s *Store) OpenSealed(id storage.SegmentID) (file io.ReaderAt, size int64, 
 }
 
 // Install stores a replica of a sealed segment. fill writes the header and batches to a temporary
-// file, which is fsynced, read back, compared with want, given a footer, and only then durably
+// file, which is read back, compared with want, given a footer, fsynced, and only then durably
 // renamed (INV-R12). An intact local replica is kept (INV-R13); any other is replaced, even a live
 // one. On error nothing has changed. Errors: storage.ErrDiskFull, ErrStorageFailed, ErrUnavailable
 // (concurrent operation on the segment), *layout.FileDamage (the data does not match want), or
@@ -179,9 +179,6 @@ func (s *Store) writeVerifiedFile(
 	}
 	if err := fill(f); err != nil {
 		return err
-	}
-	if err := f.Sync(); err != nil {
-		return s.handleIOError(err)
 	}
 	h, raw, err := segment.ReadHeader(f)
 	if err != nil {

@@ -71,7 +71,7 @@ func (c *Copies) CheckCopy(seg *metadata.Segment, pace func(n int) error) error 
 	return c.deps.Store.VerifyReplica(seg.ID, Recorded(seg), pace)
 }
 
-// listSources returns the other brokers with a replica, impaired ones last. Repairs run one at a
+// listSources returns the other brokers with a replica, impaired ones last. Few repairs run at a
 // time, so each timeout would delay all that follow.
 func (c *Copies) listSources(seg *metadata.Segment) []storage.BrokerID {
 	var healthy, impaired []storage.BrokerID
@@ -127,7 +127,7 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 		errs = append(errs, fmt.Errorf("from broker %s: %w", b, err))
 	}
 	if seg.Object != nil && c.deps.Objects != nil {
-		// Repairs run one at a time, so a hung bucket would delay all of them.
+		// Few repairs run at a time, so a hung bucket would delay all of them.
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, objectTimeout+time.Duration(want.Bytes/minObjectRate)*time.Second)
 		defer cancel()

@@ -7,6 +7,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/cespare/xxhash/v2"
@@ -23,7 +24,8 @@ const (
 	minHealInterval = time.Second
 	// maxHealInterval is the longest time between scans, for a broker with very many replicas.
 	maxHealInterval = time.Minute
-	// busyHealInterval applies after a scan that repaired a replica.
+	// busyHealInterval applies for healEvery after a scan that repaired a replica, because the
+	// coordinators assign a backlog in portions.
 	busyHealInterval = 500 * time.Millisecond
 	// healTimeout bounds the repair of one replica.
 	healTimeout = 10 * time.Minute
@@ -73,7 +75,7 @@ func (u *Upkeep) healLoop(ctx context.Context) {
 	wait := healEvery
 	next := time.NewTimer(wait)
 	defer next.Stop()
-	var looked time.Time
+	var looked, repaired time.Time
 	var seen uint64
 	for {
 		select {
@@ -81,6 +83,9 @@ func (u *Upkeep) healLoop(ctx context.Context) {
 			return
 		case <-next.C:
 			if u.healed && u.hashTopicVersions() == seen && time.Since(looked) < maxHealInterval {
+				if time.Since(repaired) >= healEvery {
+					wait = max(wait, minHealInterval)
+				}
 				next.Reset(min(wait, healEvery))
 				continue
 			}
@@ -90,6 +95,8 @@ func (u *Upkeep) healLoop(ctx context.Context) {
 		looked, seen = began, u.hashTopicVersions()
 		wait = healEvery
 		if u.Heal(ctx) {
+			wait, repaired = busyHealInterval, time.Now()
+		} else if u.healed && time.Since(repaired) < healEvery {
 			wait = busyHealInterval
 		} else if u.healed {
 			wait = pause.ScanInterval(time.Since(began), minHealInterval, maxHealInterval)
@@ -192,16 +199,25 @@ type repair struct {
 // object come first. The others are safe already and may wait for a bucket that hangs, so they get
 // a time slice, which ends early when a new urgent repair is assigned.
 func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func() []storage.SegmentID) (busy bool) {
+	var arrived atomic.Bool
+	pool := NewPool()
+	start := func(admit, work context.Context, r repair) bool {
+		return pool.Start(admit, SizeOf(r.seg), func() {
+			if u.healReplica(work, r.topic, r.seg, r.incoming) {
+				arrived.Store(true)
+			}
+		})
+	}
 	var tiered []repair
 	tried := map[storage.SegmentID]bool{}
 	for _, r := range repairs {
 		if r.seg.Object != nil {
 			tiered = append(tiered, r)
-		} else if ctx.Err() == nil {
-			tried[r.seg.ID] = true
-			busy = u.healReplica(ctx, r.topic, r.seg, r.incoming) || busy
+		} else {
+			tried[r.seg.ID] = start(ctx, ctx, r)
 		}
 	}
+	pool.Wait()
 	slice, interrupt := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
 	defer watcher.Wait()
@@ -213,15 +229,15 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 			}
 		}
 	})
-	began := time.Now()
+	admit, cancel := context.WithTimeout(slice, healEvery)
+	defer cancel()
 	for _, i := range rand.Perm(len(tiered)) { // one that always fails must not starve the rest
-		if r := tiered[i]; time.Since(began) < healEvery && slice.Err() == nil {
-			busy = u.healReplica(slice, r.topic, r.seg, r.incoming) || busy
-		} else {
-			u.suspects.retryLater(r.seg.ID)
+		if !start(admit, slice, tiered[i]) {
+			u.suspects.retryLater(tiered[i].seg.ID)
 		}
 	}
-	return busy || slice.Err() != nil
+	pool.Wait()
+	return arrived.Load() || slice.Err() != nil
 }
 
 // confirmReassigned checks with a linearizable read that a sealed segment has no replica on this

@@ -3,6 +3,8 @@ package upkeep
 import (
 	"context"
 	"log/slog"
+	"slices"
+	"sync"
 	"testing"
 	"testing/synctest"
 
@@ -13,11 +15,14 @@ import (
 // hungBucket repairs only segments that have no object.
 type hungBucket struct {
 	Copies
+	mu    sync.Mutex
 	tried []uint32
 }
 
 func (h *hungBucket) Heal(ctx context.Context, seg *metadata.Segment) error {
+	h.mu.Lock()
 	h.tried = append(h.tried, seg.ID.Seq)
+	h.mu.Unlock()
 	if seg.Object != nil {
 		<-ctx.Done()
 	}
@@ -29,16 +34,36 @@ func TestSegmentsWithoutAnObjectAreRepairedFirst(t *testing.T) {
 		copies := &hungBucket{}
 		u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler)})
 		var repairs []repair
-		for seq, object := range []*metadata.Object{{}, {}, {}, nil} {
-			seg := &metadata.Segment{ID: storage.SegmentID{Seq: uint32(seq)}, Object: object}
+		const tiered = PoolSize + 2
+		for seq := range uint32(tiered + 1) {
+			seg := &metadata.Segment{ID: storage.SegmentID{Seq: seq}}
+			if seq < tiered {
+				seg.Object = &metadata.Object{}
+			}
 			repairs = append(repairs, repair{topic: &metadata.Topic{}, seg: seg})
 		}
 		noUrgent := func() []storage.SegmentID { return nil }
-		if !u.runRepairs(t.Context(), repairs, noUrgent) || len(copies.tried) != 2 || copies.tried[0] != 3 {
-			t.Errorf("tried %v, want segment 3 and then one other", copies.tried)
+		if !u.runRepairs(t.Context(), repairs, noUrgent) || len(copies.tried) != 1+PoolSize ||
+			copies.tried[0] != tiered {
+			t.Errorf("tried %v, want segment %d and then %d others", copies.tried, tiered, PoolSize)
 		}
-		if left := u.suspects.takeAll(); len(left) != 3 {
+		if left := u.suspects.takeAll(); len(left) != tiered {
 			t.Errorf("left for the next round: %v", left)
 		}
 	})
+}
+
+func TestOnlySmallSegmentsAreRepairedConcurrently(t *testing.T) {
+	for size, want := range map[uint64]int{16 << 10: PoolSize, 3 << 20: 4, 1 << 30: 1} {
+		synctest.Test(t, func(t *testing.T) {
+			copies := &hungBucket{}
+			u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler)})
+			seg := &metadata.Segment{Object: &metadata.Object{}, DataBytes: size}
+			u.runRepairs(t.Context(), slices.Repeat([]repair{{topic: &metadata.Topic{}, seg: seg}}, 2*PoolSize),
+				func() []storage.SegmentID { return nil })
+			if len(copies.tried) != want {
+				t.Errorf("%d concurrent repairs of %d bytes, want %d", len(copies.tried), size, want)
+			}
+		})
+	}
 }
