@@ -179,3 +179,40 @@ func TestSplitThatKeepsLosingARaceIsRetryable(t *testing.T) {
 		}
 	})
 }
+
+// staleOpens fails every open as a broker does that has applied a split.
+type staleOpens struct{ ControlPlane }
+
+func (staleOpens) OpenSegment(context.Context, metadata.OpenSegment) (*metadata.Segment, error) {
+	return nil, storage.ErrStaleRoute
+}
+
+// Brokers apply a split at different times. Whichever is behind continues as soon as it has.
+func TestEnsureHeadResumesWhenTheCacheHasTheSplit(t *testing.T) {
+	for _, child := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, brokerA, brokerB, brokerC)
+			topic := w.AddTopic("orders")
+			whole := topic.Owners()[0].ID
+			c, id, want := w.coordinator(), whole, storage.ErrStaleRoute
+			if child {
+				id.Seq, want = id.Seq+1, nil
+			} else {
+				c.deps.ControlPlane = staleOpens{w}
+			}
+			done := make(chan error, 1)
+			go func() { _, err := c.EnsureHead(t.Context(), topic.UID, id); done <- err }()
+			synctest.Wait()
+			w.MustApply(
+				&metadata.ReplaceRanges{TopicName: topic.Name, Topic: topic.UID, Ranges: []storage.RangeID{whole}},
+			)
+			synctest.Wait() // the clock stands still
+			if len(done) == 0 {
+				t.Errorf("range %s: the call waits for a timer", id)
+			}
+			if err := <-done; !errors.Is(err, want) {
+				t.Errorf("range %s: %v, want %v", id, err, want)
+			}
+		})
+	}
+}

@@ -31,10 +31,24 @@ func (c *Coordinator) EnsureHead(
 		if !errors.Is(err, storage.ErrStaleRoute) || ctx.Err() != nil {
 			return seg, err
 		}
+		// Either the coordinator has changed, or the range was replaced and the cache is behind.
+		c.awaitRange(ctx, id, func(r *metadata.Range) bool { return r == nil || r.State != metadata.RangeActive })
 		if _, _, gone := c.findActiveRange(id); gone != nil {
 			return nil, gone
 		}
-		_ = pause.For(ctx, 50*time.Millisecond) // the coordinator has changed
+	}
+}
+
+// cacheWait is how long a request waits for a change that another broker may have applied first.
+const cacheWait = 50 * time.Millisecond
+
+// awaitRange waits up to cacheWait until the cached range, which may be nil, satisfies until.
+func (c *Coordinator) awaitRange(ctx context.Context, id storage.RangeID, until func(*metadata.Range) bool) {
+	ctx, cancel := context.WithTimeout(ctx, cacheWait)
+	defer cancel()
+	_, err := c.deps.ControlPlane.Await(ctx, id.Topic, func(t *metadata.Topic) bool { return until(t.Range(id)) })
+	if err != nil && !errors.Is(err, storage.ErrTopicNotFound) {
+		<-ctx.Done() // a stopped control plane fails at once, and the caller may retry
 	}
 }
 
