@@ -261,7 +261,8 @@ func NewPeers(address func(storage.BrokerID) (string, bool), t *http.Transport) 
 	t.DisableCompression = true
 	t.MaxIdleConnsPerHost = 64
 	t.IdleConnTimeout = time.Minute
-	t.ReadBufferSize, t.WriteBufferSize = 256<<10, 256<<10
+	// Idle connections keep their buffers. A small request must fit; large bodies bypass them.
+	t.ReadBufferSize, t.WriteBufferSize = 16<<10, 40<<10
 	t.DialContext = func(ctx context.Context, network, addr string) (net.Conn, error) {
 		ctx, cancel := context.WithTimeout(ctx, dialTimeout)
 		defer cancel()
