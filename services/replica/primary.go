@@ -127,6 +127,7 @@ func (s *Service) Append(id storage.SegmentID, b []byte, done func(wire.Appended
 	if err != nil {
 		return err
 	}
+	defer s.appended.Store(true)
 	return p.append(h, b, done, false)
 }
 

@@ -18,6 +18,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -133,6 +134,7 @@ type Service struct {
 	history             *producerHistory
 	closing             chan struct{} // closed when Run ends
 	inflight            atomic.Int64  // over all segments
+	appended            atomic.Bool   // since the last maintenance
 	followerBufferBytes int64         // current limit per follower and segment; owned by Run
 
 	mu          sync.RWMutex
@@ -180,19 +182,28 @@ func New(cfg Config, deps Deps) *Service {
 	return s
 }
 
-// maintenanceInterval is how often overdue appends are checked for.
-const maintenanceInterval = 250 * time.Millisecond
+// maintenanceInterval is how often overdue appends are checked for. While no primary has a deadline
+// running, idleMaintenanceInterval applies.
+const maintenanceInterval, idleMaintenanceInterval = 250 * time.Millisecond, 5 * time.Second
 
 // Run blocks until ctx is done and all goroutines have returned. Appends that are still waiting
 // then have an unknown outcome.
 func (s *Service) Run(ctx context.Context) error {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
+	var idleSince time.Time
 	for ctx.Err() == nil {
 		select {
 		case <-ctx.Done():
-		case <-tick.C:
+		case now := <-tick.C:
+			appended := s.appended.Swap(false)
+			if !appended && s.deps.Store.Failed() == nil && now.Sub(idleSince) < idleMaintenanceInterval {
+				continue
+			}
 			s.runMaintenance()
+			if idleSince = now; appended || slices.ContainsFunc(s.listPrimaries(), (*primary).hasDeadline) {
+				idleSince = time.Time{}
+			}
 		}
 	}
 	close(s.closing)
@@ -201,6 +212,15 @@ func (s *Service) Run(ctx context.Context) error {
 		p.failWaiters(fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, storage.ErrClosed))
 	}
 	return nil
+}
+
+// hasDeadline reports whether maintenance may have work for a primary without a further append.
+func (p *primary) hasDeadline() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	_, urgent, _ := p.machine.Due()
+	return urgent || len(p.waiters) > 0 || len(p.recent) > 0 || len(p.tailCache.batches) > 0 ||
+		p.dedup.holding || !p.stalledSince.IsZero() || !p.rejectingSince.IsZero()
 }
 
 // listPrimaries returns the primaries that are serving or have waiting appends.
