@@ -3,6 +3,7 @@ package raft
 import (
 	"fmt"
 	"strconv"
+	"strings"
 	"sync"
 
 	"github.com/lni/dragonboat/v4/config"
@@ -13,20 +14,23 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
+const nodeHostPrefix = "6d616c61-6368-8000-"
+
 // nodeHostID formats a broker ID as the UUID that dragonboat requires. Memberships store it instead
 // of an address.
 func nodeHostID(b storage.BrokerID) string {
-	return fmt.Sprintf("6d616c61-6368-8000-%04x-%012x", uint64(b)>>48, uint64(b)&(1<<48-1))
+	return fmt.Sprintf(nodeHostPrefix+"%04x-%012x", uint64(b)>>48, uint64(b)&(1<<48-1))
 }
 
-// brokerOf parses the output of nodeHostID.
+// brokerOf parses the output of nodeHostID. It runs for every message, so it does not allocate.
 func brokerOf(nhid string) (storage.BrokerID, bool) {
-	var high, low uint64
-	if _, err := fmt.Sscanf(nhid, "6d616c61-6368-8000-%04x-%012x", &high, &low); err != nil {
+	id, ok := strings.CutPrefix(nhid, nodeHostPrefix)
+	if !ok || len(id) != 4+1+12 || id[4] != '-' || id != strings.ToLower(id) {
 		return 0, false
 	}
-	b := storage.BrokerID(high<<48 | low)
-	return b, nodeHostID(b) == nhid
+	high, highErr := strconv.ParseUint(id[:4], 16, 64)
+	low, lowErr := strconv.ParseUint(id[5:], 16, 64)
+	return storage.BrokerID(high<<48 | low), highErr == nil && lowErr == nil
 }
 
 type registryFactory struct {

@@ -2,9 +2,11 @@ package split
 
 import (
 	"cmp"
+	"encoding/binary"
 	"errors"
 	"slices"
 	"sort"
+	"sync/atomic"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -15,9 +17,12 @@ import (
 // target at independent speeds, so the ring only says where to start: a vnode that has not loaded
 // its arc defers to its source. Cached lookups therefore never go back in time.
 //
-// It is immutable and its lookups do not allocate. The zero value knows no vnodes.
+// It is safe for concurrent use and its lookups do not allocate. The zero value knows no vnodes.
 type Router struct {
 	byID, byArc []*node
+	// hints holds, by a hash of the UID, the index in byID at which a topic was last found. A UID
+	// does not name its vnode, so a search starts there.
+	hints []atomic.Uint32
 }
 
 type node struct {
@@ -28,7 +33,7 @@ type node struct {
 
 // NewRouter indexes a ring. viewOf returns the function that loads a vnode's latest local view.
 func NewRouter(ring root.Ring, viewOf func(vnode uint32) func() *metadata.View) Router {
-	var r Router
+	r := Router{hints: make([]atomic.Uint32, 1<<14)}
 	for i := range ring.Vnodes {
 		n := &node{Vnode: &ring.Vnodes[i], view: viewOf(ring.Vnodes[i].ID)}
 		if n.Split != nil {
@@ -110,7 +115,29 @@ func (r *Router) Views(yield func(*metadata.View) bool) {
 
 // CachedByUID finds a topic in any state, or nil. The other results are those of Cached.
 func (r *Router) CachedByUID(uid storage.TopicUID) (t *metadata.Topic, view *metadata.View, frozen bool) {
-	for holder := range r.Views {
+	if len(r.byID) == 0 {
+		return nil, nil, false
+	}
+	hint := &r.hints[int(binary.LittleEndian.Uint16(uid[len(uid)-2:]))%len(r.hints)]
+	if t, view, frozen = r.findThrough(r.byID[hint.Load()], uid); t != nil {
+		return t, view, frozen
+	}
+	for i, n := range r.byID {
+		if t, view, frozen = r.findThrough(n, uid); t != nil {
+			hint.Store(uint32(i))
+			return t, view, frozen
+		}
+	}
+	return nil, nil, false
+}
+
+// findThrough returns the newest state of a topic that a vnode or its outgoing arc holds, or nil.
+func (r *Router) findThrough(n *node, uid storage.TopicUID) (t *metadata.Topic, view *metadata.View, frozen bool) {
+	own := n.view()
+	for _, holder := range [...]*metadata.View{own, own.Outgoing()} {
+		if holder == nil {
+			break
+		}
 		if t = holder.TopicByUID(uid); t == nil {
 			continue
 		}
