@@ -9,6 +9,7 @@ import (
 	"connectrpc.com/grpchealth"
 	"golang.org/x/sync/errgroup"
 
+	"github.com/malachilog/malachi/services/broker/heaptrim"
 	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/storage"
 )
@@ -47,6 +48,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { b.expireGroups(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.Run(loopsCtx); return nil })
 	loops.Go(func() error { b.groups.RunLagLoop(loopsCtx); return nil })
+	loops.Go(func() error { heaptrim.Run(loopsCtx); return nil })
 	<-b.coord.Running()
 	b.setHealth(grpchealth.StatusServing)
 	close(b.frontend.running)

@@ -260,6 +260,7 @@ func (m *Membership) memberlistConfig(d *delegate) *memberlist.Config {
 	c.Name = m.name
 	c.ProbeInterval, c.ProbeTimeout = probeInterval, probeTimeout
 	c.GossipInterval = gossipInterval
+	c.EnableCompression = false // it allocates 130 KB for every small packet; receivers accept both forms
 	c.PushPullInterval = pushPull
 	c.TCPTimeout = streamTimeout
 	c.SuspicionMult, c.SuspicionMaxTimeoutMult = 4, 2

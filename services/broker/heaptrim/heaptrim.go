@@ -1,0 +1,68 @@
+// Package heaptrim returns the garbage of an idle process to the operating system. The runtime
+// keeps memory up to its next collection target, which is four times the live heap for a broker.
+//
+// Run starts no goroutines.
+package heaptrim
+
+import (
+	"context"
+	"os"
+	"runtime"
+	"runtime/debug"
+	"runtime/metrics"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+)
+
+const (
+	// A process is idle if it allocates less than idleBytes in one interval. Raft heartbeats and
+	// gossip alone allocate about a quarter of that.
+	interval  = 3 * time.Second
+	idleBytes = 12 << 20
+	// minGrowth is the least growth since the last trim that is worth another.
+	minGrowth = 8 << 20
+)
+
+// usage is a sample of the runtime's memory statistics, in bytes.
+type usage struct {
+	allocated uint64 // since the start
+	retained  uint64 // mapped and not released
+}
+
+// Run trims the heap whenever the process is idle, until ctx is done. It returns at once if the
+// operator has set GOGC.
+func Run(ctx context.Context) {
+	if os.Getenv("GOGC") == "" {
+		trimWhenIdle(ctx, readUsage, trim)
+	}
+}
+
+func trimWhenIdle(ctx context.Context, read func() usage, trim func()) {
+	last, floor := read(), uint64(0)
+	for pause.For(ctx, interval) == nil {
+		now := read()
+		// A collection takes time in proportion to the heap, so a larger one must grow by more.
+		if now.allocated-last.allocated < idleBytes && now.retained > floor+max(minGrowth, floor/8) {
+			trim()
+			now = read()
+			floor = now.retained
+		}
+		last, floor = now, min(floor, now.retained)
+	}
+}
+
+func readUsage() usage {
+	s := []metrics.Sample{
+		{Name: "/gc/heap/allocs:bytes"},
+		{Name: "/memory/classes/total:bytes"},
+		{Name: "/memory/classes/heap/released:bytes"},
+	}
+	metrics.Read(s)
+	return usage{allocated: s[0].Value.Uint64(), retained: s[1].Value.Uint64() - s[2].Value.Uint64()}
+}
+
+func trim() {
+	runtime.GC() // pooled buffers survive one collection
+	debug.FreeOSMemory()
+}
