@@ -43,7 +43,7 @@ import (
 type Config struct {
 	Self storage.BrokerID
 	Boot storage.Boot
-	// RollInterval is how often segment sizes and ages are checked. Default 250 ms.
+	// RollInterval is the shortest time between checks of segment sizes and ages. Default 250 ms.
 	RollInterval time.Duration
 	// Workers limits concurrent seals, and separately concurrent opens. Default 16.
 	Workers int

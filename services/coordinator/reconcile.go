@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"maps"
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
@@ -12,20 +13,37 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// reconcileLoop reconciles topics when they change. It also reconciles all of them every second,
-// because broker failures change no topic and a notification could be missed.
+const (
+	// steadyInterval is how often all topics are reconciled while the cluster is steady.
+	steadyInterval = 10 * time.Second
+	// See rollDueSegments.
+	rollDelayPerSegment = 10 * time.Millisecond
+	maxRollDelay        = 3 * time.Second
+)
+
+// steadyState holds the inputs of a pass over all topics that found nothing to do.
+type steadyState struct {
+	at      time.Time // zero if there has been work since
+	state   *root.State
+	brokers map[storage.BrokerID]placement.Broker
+}
+
+// reconcileLoop reconciles topics when they change. Broker failures change no topic, so it also
+// checks the brokers every second.
 func (c *Coordinator) reconcileLoop(ctx context.Context) {
 	w := c.deps.ControlPlane.Watch()
 	defer w.Close()
 	all := time.NewTicker(time.Second)
 	defer all.Stop()
+	var steady steadyState
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case <-all.C:
-			c.reconcileAll()
+			c.reconcileUnlessSteady(&steady)
 		case <-w.C():
+			steady = steadyState{}
 			changes := w.Take()
 			if changes.All {
 				c.reconcileAll()
@@ -41,7 +59,23 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 	}
 }
 
-func (c *Coordinator) reconcileAll() {
+// reconcileUnlessSteady reconciles all topics, unless all brokers are healthy, nothing has changed
+// since the last pass, and that pass found nothing to do.
+func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
+	now := steadyState{c.deps.Now(), c.deps.ControlPlane.CachedState(), c.brokersByID()}
+	same := func(a, b placement.Broker) bool { return a.Fit() && a.Writable() && b.Fit() && b.Writable() }
+	if now.at.Sub(last.at) < steadyInterval && now.state == last.state &&
+		maps.EqualFunc(now.brokers, last.brokers, same) {
+		c.retryUnconfirmed()
+		return
+	}
+	if *last = now; c.reconcileAll() {
+		*last = steadyState{}
+	}
+}
+
+// reconcileAll reports whether it found work.
+func (c *Coordinator) reconcileAll() (busy bool) {
 	cp, brokers := c.deps.ControlPlane, c.brokersByID()
 	c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
 	c.retryUnconfirmed()
@@ -50,31 +84,38 @@ func (c *Coordinator) reconcileAll() {
 			continue
 		}
 		for _, t := range cp.CachedTopics(v) {
-			c.reconcileTopic(t, brokers)
+			busy = c.reconcileTopic(t, brokers) || busy
 		}
 		for _, t := range cp.CachedDeleting(v) {
-			c.reconcileTopic(t, brokers)
+			busy = c.reconcileTopic(t, brokers) || busy
 		}
 	}
+	return busy
 }
 
-// reconcileTopic seals the open segments that need it, or removes a deleted topic.
-func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.BrokerID]placement.Broker) {
+// reconcileTopic seals the open segments that need it, or removes a deleted topic. It reports
+// whether there was work.
+func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.BrokerID]placement.Broker) (busy bool) {
 	if t.State == metadata.TopicDeleting {
 		c.startRemove(t.UID)
-		return
+		return true
 	}
 	for _, r := range t.Owners() {
 		if r.Open == nil {
 			if c.cfg.EagerHeads && r.NextSegment == 0 {
 				c.startOpen(r.ID)
+				busy = true
 			}
 			continue
 		}
 		if why := c.findSealReason(r, brokers); why != "" {
 			c.startSeal(r.Open.ID, why)
+			busy = true
 		}
+		// Its set may be resized after a delay.
+		busy = busy || r.Open.N() < int(r.Open.ReplicationFactor)
 	}
+	return busy
 }
 
 // findSealReason returns why the open segment of a range must be sealed, or "".
@@ -129,31 +170,43 @@ func (c *Coordinator) startSeal(id storage.SegmentID, why replication.Reason) {
 
 // rollLoop requests seals for the segments served here that have reached their maximum size or age.
 func (c *Coordinator) rollLoop(ctx context.Context) {
-	tick := time.NewTicker(c.cfg.RollInterval)
-	defer tick.Stop()
+	next := time.NewTimer(c.cfg.RollInterval)
+	defer next.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return
-		case <-tick.C:
+		case <-next.C:
 		case <-c.deps.Local.Full():
 		}
-		now := c.deps.Now()
-		for _, l := range c.deps.Local.Serving() {
-			t, ok := c.deps.ControlPlane.CachedTopicByUID(l.Segment.Range.Topic)
-			if !ok {
-				continue
-			}
-			policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
-			switch {
-			case l.Empty:
-			case policy.SegmentMaxBytes > 0 && l.Bytes >= int64(policy.SegmentMaxBytes):
-				c.RequestSeal(l.Segment, replication.ReasonSize)
-			case policy.SegmentMaxAge > 0 && now.Sub(l.Opened) >= policy.SegmentMaxAge:
+		next.Reset(c.rollDueSegments())
+	}
+}
+
+// rollDueSegments returns the delay before the next check. While nothing is due, it grows with the
+// number of segments, up to maxRollDelay. A segment that fills up does not wait for it.
+func (c *Coordinator) rollDueSegments() time.Duration {
+	now, serving := c.deps.Now(), c.deps.Local.Serving()
+	wait := min(time.Duration(len(serving))*rollDelayPerSegment, maxRollDelay)
+	for _, l := range serving {
+		t, ok := c.deps.ControlPlane.CachedTopicByUID(l.Segment.Range.Topic)
+		if !ok {
+			continue
+		}
+		policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
+		left := policy.SegmentMaxAge - now.Sub(l.Opened)
+		switch {
+		case l.Empty:
+		case policy.SegmentMaxBytes > 0 && l.Bytes >= int64(policy.SegmentMaxBytes):
+			c.RequestSeal(l.Segment, replication.ReasonSize)
+			wait = 0
+		case policy.SegmentMaxAge > 0:
+			if wait = min(wait, left); left <= 0 {
 				c.RequestSeal(l.Segment, replication.ReasonAge)
 			}
 		}
 	}
+	return max(wait, c.cfg.RollInterval)
 }
 
 // HandOver moves this broker's primaries to other brokers by sealing their segments. It returns

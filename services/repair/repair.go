@@ -42,6 +42,7 @@ type Config struct {
 type ControlPlane interface {
 	upkeep.ControlPlane
 	Vnodes() []uint32
+	Leader(vnode uint32) bool
 	CoordinatorOf(storage.TopicUID) (storage.BrokerID, bool)
 	CachedTopics(vnode uint32) []*metadata.Topic
 	CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error)
@@ -153,8 +154,11 @@ func (s *Service) isCoordinatorOf(uid storage.TopicUID) bool {
 func (s *Service) listTopics(led bool) iter.Seq[*metadata.Topic] {
 	return func(yield func(*metadata.Topic) bool) {
 		for _, v := range s.deps.ControlPlane.Vnodes() {
+			if led && !s.deps.ControlPlane.Leader(v) {
+				continue
+			}
 			for _, t := range s.deps.ControlPlane.CachedTopics(v) {
-				if (!led || s.isCoordinatorOf(t.UID)) && !yield(t) {
+				if !yield(t) {
 					return
 				}
 			}

@@ -97,7 +97,7 @@ func New(cfg Config, deps Deps) *Router {
 }
 
 // pruneInterval is how often idle per-segment forwarders are removed.
-const pruneInterval = 250 * time.Millisecond
+const pruneInterval = minIsolationTime / 4
 
 // Run blocks until ctx is done and all goroutines have returned. Forwarded appends that are still
 // in flight then have an unknown outcome.

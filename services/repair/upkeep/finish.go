@@ -5,11 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync"
+	"sync/atomic"
 	"time"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
@@ -21,23 +22,37 @@ const finishEvery = 5 * time.Second
 // finishConcurrency keeps one slow catch-up from delaying the appends that wait on other replicas.
 const finishConcurrency = 8
 
-// FinishLoop runs Finish after every metadata change and every few seconds, until ctx is done.
+// FinishLoop runs Finish every few seconds, and for the topics that change, until ctx is done.
 func (u *Upkeep) FinishLoop(ctx context.Context) {
 	w := u.deps.ControlPlane.Watch()
 	defer w.Close()
 	all := time.NewTicker(finishEvery)
 	defer all.Stop()
-	for {
-		u.Finish(ctx)
+	for changes := (watch.Changes{All: true}); ; {
+		ids := u.deps.Store.Live()
+		if !changes.All {
+			ids = filterByTopic(ids, changes.Topics)
+		}
+		unfinished := u.finishReplicas(ctx, ids)
 		u.settled.Store(true)
 		select {
 		case <-ctx.Done():
 			return
 		case <-all.C:
+			changes.All = true
 		case <-w.C():
-			w.Take()
+			changes = w.Take()
+			changes.All = changes.All || unfinished
 		}
 	}
+}
+
+func filterByTopic(ids []storage.SegmentID, topics []storage.TopicUID) []storage.SegmentID {
+	wanted := make(map[storage.TopicUID]bool, len(topics))
+	for _, uid := range topics {
+		wanted[uid] = true
+	}
+	return slices.DeleteFunc(ids, func(id storage.SegmentID) bool { return !wanted[id.Range.Topic] })
 }
 
 // Settled reports whether all replicas found at startup have been checked, so that followers have
@@ -47,23 +62,34 @@ func (u *Upkeep) Settled() bool { return u.settled.Load() }
 // Finish applies the metadata to the local unsealed replicas. It completes and seals those of
 // sealed segments, and drops those of abandoned ones. It never touches a replica that the metadata
 // does not mention.
-func (u *Upkeep) Finish(ctx context.Context) {
-	var g errgroup.Group
-	g.SetLimit(finishConcurrency)
-	for _, id := range u.deps.Store.Live() {
-		g.Go(func() error { u.finishReplica(ctx, id); return nil })
+func (u *Upkeep) Finish(ctx context.Context) { u.finishReplicas(ctx, u.deps.Store.Live()) }
+
+// finishReplicas reports whether a step failed.
+func (u *Upkeep) finishReplicas(ctx context.Context, ids []storage.SegmentID) bool {
+	var next atomic.Int64
+	var failed atomic.Bool
+	var workers sync.WaitGroup
+	for range min(finishConcurrency, len(ids)) {
+		workers.Go(func() {
+			for i := next.Add(1); i <= int64(len(ids)); i = next.Add(1) {
+				if !u.finishReplica(ctx, ids[i-1]) {
+					failed.Store(true)
+				}
+			}
+		})
 	}
-	_ = g.Wait()
+	workers.Wait()
+	return failed.Load()
 }
 
-func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) {
+func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) (succeeded bool) {
 	t, ok := u.deps.ControlPlane.CachedTopicByUID(id.Range.Topic)
 	if !ok || t.State == metadata.TopicDeleting {
-		return
+		return true
 	}
 	seg := t.Segment(id)
 	if seg == nil {
-		return
+		return true
 	}
 	var err error
 	switch seg.State {
@@ -94,6 +120,7 @@ func (u *Upkeep) finishReplica(ctx context.Context, id storage.SegmentID) {
 	default:
 		u.deps.Logger.ErrorContext(ctx, "failed to finalize the replica", "segment", id.String(), "error", err)
 	}
+	return err == nil
 }
 
 // sealReplica seals the local replica at the end in the metadata. If necessary, it first fences the

@@ -275,22 +275,34 @@ const (
 	maxLocalInterval = 10 * time.Minute // with very many replicas
 )
 
-// sweepLocalLoop periodically sweeps this broker's disk, independently of the buckets.
+// sweepLocalLoop periodically sweeps this broker's disk, independently of the buckets. Only a
+// change of the metadata makes a replica obsolete, so an idle broker waits maxLocalInterval.
 func (s *Service) sweepLocalLoop(ctx context.Context) {
+	w := s.topics.Watch()
+	defer w.Close()
+	var began time.Time
+	again := false // one more sweep finds the replicas that were being created during the last
 	for wait := minLocalInterval; pause.For(ctx, wait) == nil; {
-		began := time.Now()
-		s.sweepLocal(ctx)
+		changes := w.Take()
+		changed := changes.All || len(changes.Topics) > 0
+		if !changed && !again && time.Since(began) < maxLocalInterval {
+			continue
+		}
+		began = time.Now()
+		again = !s.sweepLocal(ctx) || changed
 		wait = pause.ScanInterval(time.Since(began), minLocalInterval, maxLocalInterval)
 	}
 }
 
 // sweepLocal deletes local replicas that are marked for deletion. Unknown files are kept (INV-R8).
-func (s *Service) sweepLocal(ctx context.Context) {
+// It returns false after a failure.
+func (s *Service) sweepLocal(ctx context.Context) (succeeded bool) {
 	here, err := s.deps.Disk.List()
 	if err != nil {
 		s.log.WarnContext(ctx, "failed to list local replicas", "error", err)
-		return
+		return false
 	}
+	succeeded = true
 	for _, id := range here {
 		why, _ := s.topics.ObsoleteReason(metadata.Name{Segment: id})
 		if why == "" || s.isTopicDeleting(id) {
@@ -301,10 +313,12 @@ func (s *Service) sweepLocal(ctx context.Context) {
 				s.log.WarnContext(ctx, "failed to remove an obsolete replica",
 					"segment", id.String(), "why", why, "error", err)
 			}
+			succeeded = false
 			continue
 		}
 		s.log.DebugContext(ctx, "replica removed", "segment", id.String(), "why", why)
 	}
+	return succeeded
 }
 
 // isTopicDeleting reports whether a segment's topic is being deleted, in which case its coordinator

@@ -1,0 +1,91 @@
+package coordinator
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/replica"
+)
+
+// countedScans counts the passes over all topics.
+type countedScans struct {
+	ControlPlane
+	scans int
+}
+
+func (c *countedScans) CachedTopics(vnode uint32) []*metadata.Topic {
+	c.scans++
+	return c.ControlPlane.CachedTopics(vnode)
+}
+
+func TestOnlyASteadyClusterIsScannedLessOften(t *testing.T) {
+	const seconds = 5
+	for name, c := range map[string]struct {
+		change func(*world)
+		want   int
+	}{
+		"steady":      {func(*world) {}, 0},
+		"root state":  {func(w *world) { w.State = new(*w.State) }, 1},
+		"offline":     {func(w *world) { w.Absent[brokerD] = time.Second }, seconds},
+		"full disk":   {func(w *world) { w.Brokers[brokerD].Full = true }, seconds},
+		"degraded":    {func(w *world) { w.Brokers[brokerD].Degraded = true }, seconds},
+		"failed disk": {func(w *world) { w.Brokers[brokerD].Failed = true }, seconds},
+		"much later":  {func(*world) { after(steadyInterval) }, 1},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+			w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+			coordinator, plane := w.coordinator(), &countedScans{ControlPlane: w}
+			coordinator.deps.ControlPlane = plane
+			var steady steadyState
+			coordinator.reconcileUnlessSteady(&steady)
+			c.change(w)
+			for range seconds {
+				after(time.Second)
+				coordinator.reconcileUnlessSteady(&steady)
+			}
+			if got := plane.scans - 1; got != c.want {
+				t.Errorf("%s: %d scans, want %d", name, got, c.want)
+			}
+		})
+	}
+}
+
+// servedSegments is a Local with fixed segments.
+type servedSegments struct {
+	Local
+	loads []replica.Load
+}
+
+func (s servedSegments) Serving() []replica.Load { return s.loads }
+
+func TestManySegmentsAreCheckedLessOftenUntilOneIsDue(t *testing.T) {
+	const usual = 250 * time.Millisecond
+	for name, c := range map[string]struct {
+		segments int
+		bytes    int64
+		age      time.Duration
+		want     time.Duration
+	}{
+		"few":      {segments: 3, want: usual},
+		"many":     {segments: 1000, want: maxRollDelay},
+		"soon old": {segments: 1000, age: root.DefaultSegmentMaxAge - time.Second, want: time.Second},
+		"old":      {segments: 1000, age: root.DefaultSegmentMaxAge, want: usual},
+		"full":     {segments: 1000, bytes: root.DefaultSegmentMaxBytes, want: usual},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(t, brokerA, brokerB, brokerC)
+			seg := w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB, brokerC)
+			coordinator := w.coordinator()
+			load := replica.Load{Segment: seg.ID, Bytes: c.bytes, Opened: time.Now().Add(-c.age)}
+			coordinator.deps.Local = servedSegments{loads: slices.Repeat([]replica.Load{load}, c.segments)}
+			if got := coordinator.rollDueSegments(); got != c.want {
+				t.Errorf("%s: the next check is in %v, want %v", name, got, c.want)
+			}
+		})
+	}
+}
