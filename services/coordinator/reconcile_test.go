@@ -89,3 +89,23 @@ func TestManySegmentsAreCheckedLessOftenUntilOneIsDue(t *testing.T) {
 		})
 	}
 }
+
+func TestSegmentOpenedDuringAnOutageIsShortForTheSettleTime(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC)
+		w.AddOpen(w.AddTopic("t"), 2, brokerA, brokerB)
+		w.Absent[brokerC] = time.Second
+		c := w.coordinator()
+		var steady steadyState
+		c.reconcileUnlessSteady(&steady)
+		w.Do(func() { w.Absent[brokerC] = 0 })
+		passes := 0
+		for ; w.repair(c).CountUnderReplicated(false).Open > 0 && passes < 1000; passes++ {
+			c.reconcileUnlessSteady(&steady)
+			after(time.Second)
+		}
+		if want := int(c.cfg.SettleTime/time.Second) + 1; passes != want {
+			t.Errorf("under-replicated for %d passes, want %d", passes, want)
+		}
+	})
+}
