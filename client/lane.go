@@ -27,7 +27,8 @@ type pendingBatch struct {
 	opened   time.Time
 	full     bool          // takes no more records
 	done     chan struct{} // created by flush; closed once all results are delivered
-	wire     []byte        // the built batch
+	wire     []byte        // the built batch, in builder or packed
+	packed   []byte
 }
 
 // laneIdleTimeout is how long an idle lane keeps its goroutine, to avoid growing a new stack for
@@ -342,7 +343,7 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 
 // encodeBatch encodes p into the lane's request.
 func (l *lane) encodeBatch(p *pendingBatch) (err error) {
-	p.wire, err = p.builder.Build(p.wire[:0], batch.Options{
+	p.wire, err = p.builder.View(&p.packed, batch.Options{
 		Codec: l.topic.client.codec, Producer: l.id, Sequence: p.sequence,
 	})
 	l.outgoing.Batches[0] = p.wire

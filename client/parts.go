@@ -115,7 +115,7 @@ func mapRecordsToParts(parts []*malachiv1.ProducePart, n int) ([]int, *Error) {
 // partOutcome.
 func (l *lane) rebuildForRetry(p *pendingBatch, outcomeOf func(i int) *partOutcome) *Error {
 	var d batch.Decoder
-	if _, err := d.Open(p.wire); err != nil {
+	if _, err := d.Open(slices.Clone(p.wire)); err != nil { // the builder may overwrite it
 		return invalidResponse("decode the sent batch: %v", err)
 	}
 	p.builder.Reset()

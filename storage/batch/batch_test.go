@@ -336,6 +336,24 @@ func TestBuilderLimits(t *testing.T) {
 	}
 }
 
+func TestViewEqualsBuild(t *testing.T) {
+	var b Builder
+	var scratch []byte
+	for _, value := range [][]byte{make([]byte, 5000), []byte("too short to compress")} {
+		for _, codec := range []Codec{CodecNone, CodecS2, CodecZstd} {
+			b.Reset()
+			if err := b.Add(&Record{Value: value}, 0); err != nil {
+				t.Fatal(err)
+			}
+			view, verr := b.View(&scratch, Options{Codec: codec})
+			built, berr := b.Build(nil, Options{Codec: codec})
+			if _, err := Check(view); errors.Join(verr, berr, err) != nil || !bytes.Equal(view, built) {
+				t.Errorf("%s, %d bytes: %v", codec, len(value), errors.Join(verr, berr, err))
+			}
+		}
+	}
+}
+
 func TestBuilderFull(t *testing.T) {
 	var b Builder
 	r := Record{Value: make([]byte, storage.MaxRecordBytes)}

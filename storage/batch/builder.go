@@ -1,6 +1,7 @@
 package batch
 
 import (
+	"cmp"
 	"fmt"
 	"hash/crc32"
 	"slices"
@@ -15,7 +16,7 @@ var ErrFull = fmt.Errorf("batch is full: %w", storage.ErrTooLarge)
 // Builder collects records and makes batches of them. The zero value is ready. It keeps its buffer
 // over Reset, so a reused one allocates nothing per record. Not safe for concurrent use.
 type Builder struct {
-	plain     []byte
+	buf       []byte // room for a header, then the records; empty before the first one
 	records   int
 	first     storage.Time
 	max       storage.Time
@@ -37,13 +38,13 @@ type Options struct {
 }
 
 // Reset forgets all records and keeps the memory.
-func (b *Builder) Reset() { *b = Builder{plain: b.plain[:0]} }
+func (b *Builder) Reset() { *b = Builder{buf: b.buf[:0]} }
 
 // Records is the number of records added since the last Reset.
 func (b *Builder) Records() int { return b.records }
 
 // Bytes is the size in bytes that the batch has now, header included, before compression.
-func (b *Builder) Bytes() int { return HeaderSize + len(b.plain) }
+func (b *Builder) Bytes() int { return max(HeaderSize, len(b.buf)) }
 
 // Add appends a copy of r. Its position is storage.PositionOfKey of its key, or keyless if it has
 // none; a producer with an id passes KeylessPosition(id, sequence). On error the builder is as
@@ -64,15 +65,16 @@ func (b *Builder) add(r *Record, p storage.Position) error {
 		return ErrFull
 	}
 	if b.records == 0 {
+		b.buf = append(b.buf[:0], make([]byte, HeaderSize)...)
 		b.first = r.Time
 		b.max = r.Time
 		b.low = p
 		b.high = p
 	}
-	at := len(b.plain)
-	b.plain = appendRecord(b.plain, r, b.first)
-	if HeaderSize+len(b.plain) > storage.MaxBatchBytes { // never the first one: a record is far smaller
-		b.plain = b.plain[:at]
+	at := len(b.buf)
+	b.buf = appendRecord(b.buf, r, b.first)
+	if len(b.buf) > storage.MaxBatchBytes { // never the first one: a record is far smaller
+		b.buf = b.buf[:at]
 		return ErrFull
 	}
 	b.max = max(b.max, r.Time)
@@ -86,32 +88,64 @@ func (b *Builder) add(r *Record, p storage.Position) error {
 // record, a control batch with more than one, an unknown kind or codec (ErrUnknownCodec), an
 // invalid slice.
 func (b *Builder) Build(dst []byte, o Options) ([]byte, error) {
+	h, err := b.header(o)
+	if err != nil {
+		return dst, err
+	}
+	out, ok := b.appendCompressed(dst, &h)
+	if !ok {
+		out = append(out[:len(dst)], b.buf...)
+	}
+	h.complete(out[len(dst):])
+	return out, nil
+}
+
+// View is Build without a copy. The batch lies in the builder, or in *scratch if it is compressed,
+// and is valid until either changes.
+func (b *Builder) View(scratch *[]byte, o Options) ([]byte, error) {
+	h, err := b.header(o)
+	if err != nil {
+		return nil, err
+	}
+	out, ok := b.appendCompressed((*scratch)[:0], &h)
+	if *scratch = out; !ok {
+		out = b.buf
+	}
+	h.complete(out)
+	return out, nil
+}
+
+// header returns the header of the uncompressed batch, without its CRCs.
+func (b *Builder) header(o Options) (Header, error) {
+	plain := uint32(b.Bytes() - HeaderSize)
 	h := Header{
-		Kind: o.Kind, Codec: o.Codec, Slice: o.Slice,
-		PlainBytes: uint32(len(b.plain)), Records: uint32(b.records), FirstTime: b.first, MaxTime: b.max,
+		Kind: cmp.Or(o.Kind, KindData), Codec: cmp.Or(o.Codec, CodecNone), Slice: o.Slice,
+		PayloadBytes: plain, PlainBytes: plain, Records: uint32(b.records), FirstTime: b.first, MaxTime: b.max,
 		Producer: o.Producer, Epoch: o.Epoch, Sequence: o.Sequence, Lowest: b.low, Highest: b.high,
 	}
-	if h.Kind == 0 {
-		h.Kind = KindData
-	}
-	if h.Codec == 0 {
-		h.Codec = CodecNone
-	}
-	h.PayloadBytes = h.PlainBytes // for the check: it will not be longer
 	if err := h.check(); err != nil {
-		return dst, fmt.Errorf("build batch: %w", err)
+		return h, fmt.Errorf("build batch: %w", err)
 	}
-	at := len(dst)
-	dst = slices.Grow(dst, HeaderSize+maxCompressedSize(len(b.plain), h.Codec))[:at+HeaderSize]
-	var ok bool
-	if dst, ok = compress(dst, b.plain, h.Codec); !ok {
+	return h, nil
+}
+
+// appendCompressed appends room for a header and the compressed records to dst. If that would not
+// make them shorter, it sets h's codec to CodecNone and returns false.
+func (b *Builder) appendCompressed(dst []byte, h *Header) (_ []byte, ok bool) {
+	if plain := b.buf[HeaderSize:]; h.Codec != CodecNone {
+		dst = slices.Grow(dst, HeaderSize+maxCompressedSize(len(plain), h.Codec))[:len(dst)+HeaderSize]
+		dst, ok = compress(dst, plain, h.Codec)
+	}
+	if !ok {
 		h.Codec = CodecNone
-		dst = append(dst, b.plain...)
 	}
-	payload := dst[at+HeaderSize:]
-	h.PayloadBytes = uint32(len(payload))
-	h.PayloadCRC = crc32.Checksum(payload, castagnoli)
-	h.encode(dst[at:])
-	writeHeaderCRC(dst[at : at+HeaderSize])
-	return dst, nil
+	return dst, ok
+}
+
+// complete writes the header of b, whose payload is in place.
+func (h *Header) complete(b []byte) {
+	h.PayloadBytes = uint32(len(b) - HeaderSize)
+	h.PayloadCRC = crc32.Checksum(b[HeaderSize:], castagnoli)
+	h.encode(b)
+	writeHeaderCRC(b)
 }
