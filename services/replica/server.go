@@ -144,6 +144,9 @@ func (v *Server) Forward(ctx context.Context, req *intrav1.ForwardRequest) (*int
 	for i, f := range req.GetBatches() {
 		id, err := rpc.ParseSegmentKey(f.GetSegment())
 		if err == nil {
+			_, err = batch.Verify(f.GetBatch()) // checked at every hop
+		}
+		if err == nil {
 			err = v.s.Append(id, f.GetBatch(), func(a wire.Appended, err error) { outcomes <- outcome{i, a, err} })
 		}
 		if err != nil {

@@ -218,19 +218,19 @@ func (s *Store) checkSealedFile(id storage.SegmentID) error {
 
 // Append queues a stamped batch. done is called once the batch is durable, or with
 // storage.ErrStorageFailed if the outcome is unknown. A batch entirely below the replica's end is a
-// retry, and is acknowledged when its end is durable. b is copied. Both CRCs are always checked, so
-// that the digest covers only verified bytes (INV-S14). done must not block and may be called
-// before Append returns.
+// retry, and is acknowledged when its end is durable. Both CRCs are always checked, so that the
+// digest covers only verified bytes (INV-S14). b must not change until done is called. done must
+// not block and may be called before Append returns.
 //
 // A returned error means that nothing was queued: storage.ErrGap, ErrFenced, ErrSealed,
 // ErrUnknownSegment, ErrStaleBoot (opened before a restart), ErrDamaged, ErrDiskFull,
 // ErrOverloaded, ErrUnavailable (being opened or sealed), ErrStorageFailed, ErrCorrupt, ErrInvalid.
 func (s *Store) Append(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
-	return s.appendBatch(id, replication.FromPrimary, h, b, done, s.awaitReservation)
+	return s.verifyAndAppend(id, replication.FromPrimary, h, b, done)
 }
 
-// AppendInRoom is Append for callers that hold a lock: it does no I/O, and returns ErrNoRoom where
-// the segment's file has no room for the batch.
+// AppendInRoom is Append for a primary, which holds a lock and has verified the batch on arrival.
+// It does no I/O, and returns ErrNoRoom where the segment's file has no room for the batch.
 func (s *Store) AppendInRoom(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
 	return s.appendBatch(id, replication.FromPrimary, h, b, done, func(*replica, int64) error { return ErrNoRoom })
 }
@@ -257,16 +257,22 @@ func (s *Store) MakeRoom(id storage.SegmentID, n int) error {
 
 // AppendRecovered is Append for a batch that the seal protocol copies to a fenced replica.
 func (s *Store) AppendRecovered(id storage.SegmentID, h *batch.Header, b []byte, done func(error)) error {
-	return s.appendBatch(id, replication.FromSealer, h, b, done, s.awaitReservation)
+	return s.verifyAndAppend(id, replication.FromSealer, h, b, done)
+}
+
+func (s *Store) verifyAndAppend(
+	id storage.SegmentID, from replication.Origin, h *batch.Header, b []byte, done func(error),
+) error {
+	if err := verifyBatch(h, b); err != nil {
+		return fmt.Errorf("append to %s: %w", id, err)
+	}
+	return s.appendBatch(id, from, h, b, done, s.awaitReservation)
 }
 
 func (s *Store) appendBatch(
 	id storage.SegmentID, from replication.Origin, h *batch.Header, b []byte, done func(error),
 	grow func(*replica, int64) error,
 ) error {
-	if err := verifyBatch(h, b); err != nil {
-		return fmt.Errorf("append to %s: %w", id, err)
-	}
 	if err := s.Failed(); err != nil { // retries are not acknowledged either
 		return fmt.Errorf("append to %s: %w", id, err)
 	}
@@ -321,7 +327,7 @@ func (s *Store) tryAppendBatch(
 	if from == replication.FromSealer {
 		kind = journal.KindRecovered
 	}
-	err = s.j.Append(journal.Entry{Kind: kind, Segment: r.id, Data: b, Done: func(err error) {
+	err = s.j.Append(journal.Entry{Kind: kind, Segment: r.id, Data: b, Pos: r.queuedPos, Done: func(err error) {
 		r.markDurable(end, err)
 		done(err)
 	}})
