@@ -209,19 +209,20 @@ func (n *network) setPeerHandler(h http.Handler) { n.peerHandler.Store(&h) }
 
 // servePeerServices enables all inter-broker services. The root group must have accepted this boot.
 func (n *network) servePeerServices(b *Broker) {
+	replicas := replica.NewServer(b.replicas, b.tier.Audit.SeeObject)
 	n.setPeerHandler(rpc.PeerHandler(b.log, b.self, func(s *connect.Server) {
 		intrav1connect.RegisterClusterServiceHandler(s, b.node.Discovery)
 		intrav1connect.RegisterGroupServiceHandler(s, bootstrap.RaftGroupServer{
 			Self: b.self, Replicas: b.cp.Reconciler,
 		})
-		intrav1connect.RegisterReplicaServiceHandler(s, replica.NewServer(b.replicas, b.tier.Audit.SeeObject))
+		intrav1connect.RegisterReplicaServiceHandler(s, replicas)
 		intrav1connect.RegisterHealthServiceHandler(s, b.health)
 		intrav1connect.RegisterAccessPeerServiceHandler(s, b.users)
 		intrav1connect.RegisterStatsServiceHandler(s, b.stats)
 		intrav1connect.RegisterCoordinatorServiceHandler(s, coordinatorServer{
 			coordinator.NewServer(b.coord), repair.ResolveHandler{Service: b.repair},
 		})
-	}))
+	}, replicas.Stream()))
 }
 
 func (n *network) close() (errs []error) {

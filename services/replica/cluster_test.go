@@ -57,6 +57,9 @@ type node struct {
 	addr   string
 	gate   sync.RWMutex // held exclusively while calls to it hang
 	stop   func()
+
+	noStream atomic.Bool  // it responds like a version without the replication stream
+	ships    atomic.Int64 // unary Ship calls
 }
 
 func newCluster(t *testing.T, n int, cfg Config) *cluster {
@@ -116,6 +119,7 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 	cfg.Self, cfg.Boot = b.id, boot
 	peers := rpc.NewPeers(c.address, nil)
 	b.store = store
+	store.SetLevel(storage.CurrentLevel)
 	sees := func(_ context.Context, of storage.SegmentID, attempt uint32, replace bool) (bool, error) {
 		if of != id || replace != (attempt == 2) {
 			return false, storage.ErrConflict
@@ -147,12 +151,20 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 	if err != nil {
 		t.Fatal(err)
 	}
+	replicas := NewServer(b.Service, sees)
 	handler := rpc.PeerHandler(slog.New(slog.DiscardHandler), b.id, func(s *connect.Server) {
-		intrav1connect.RegisterReplicaServiceHandler(s, NewServer(b.Service, sees))
-	})
+		intrav1connect.RegisterReplicaServiceHandler(s, replicas)
+	}, rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: func(c net.Conn) { replicas.Stream().Serve(gatedConn{c, b}) }})
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		b.gate.RLock() // one that is cut hangs here
 		func() { defer b.gate.RUnlock() }()
+		if r.URL.Path == intrav1connect.ReplicaServiceShipProcedure {
+			b.ships.Add(1)
+		}
+		if r.Header.Get("Upgrade") != "" && b.noStream.Load() {
+			http.NotFound(w, r)
+			return
+		}
 		handler.ServeHTTP(w, r)
 	})}
 	ctx, cancel := context.WithCancel(t.Context())

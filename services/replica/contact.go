@@ -91,11 +91,7 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 	answers := make(chan bool, len(p.feeds))
 	for _, f := range p.feeds {
 		if !p.s.work.Start(func(context.Context) {
-			a, err := f.to.callFollower(ctx, &intrav1.ShipRequest{
-				From:    uint64(p.s.cfg.Self),
-				Boot:    uint64(p.s.cfg.Boot),
-				Appends: []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(p.id)}},
-			})
+			a, err := f.to.link.Call(ctx, &intrav1.SegmentAppend{Segment: rpc.SegmentKey(p.id)})
 			answers <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
 		}) {
 			return storage.ErrClosed

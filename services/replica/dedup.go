@@ -27,6 +27,8 @@ const (
 	tablePause = 250 * time.Millisecond
 	// expiredTimeout bounds a read from the bucket for producers that have expired.
 	expiredTimeout = 3 * time.Second
+	// askTableTimeout bounds the request for the previous primary's table.
+	askTableTimeout = 250 * time.Millisecond
 	// tablePage is the read size while loading a table.
 	tablePage = 4 << 20
 )

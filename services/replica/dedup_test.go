@@ -1,11 +1,13 @@
 package replica
 
 import (
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -29,8 +31,9 @@ type history struct {
 	machine *metadata.Machine
 	nonces  uint64
 	now     storage.Time
-	away    atomic.Bool  // no closed segment can be read
-	bytes   atomic.Int64 // read of closed segments
+	reason  metadata.SealReason // of the next seal
+	away    atomic.Bool         // no closed segment can be read
+	bytes   atomic.Int64        // read of closed segments
 }
 
 func newHistory(t *testing.T, brokers int, cfg Config) (*history, *cluster) {
@@ -132,7 +135,8 @@ func (c *cluster) end(seg *metadata.Segment, voters ...storage.BrokerID) {
 	v := votes[0]
 	c.log.must(&metadata.SealSegment{
 		TopicName: "t", Topic: seg.ID.Range.Topic, Segment: seg.ID, Nonce: c.log.nonce(), End: v.End,
-		DataBytes: uint64(v.Pos), Digest: v.Digest, Votes: voters, Time: c.log.now, Reason: metadata.SealPrimaryGone,
+		DataBytes: uint64(v.Pos), Digest: v.Digest, Votes: voters, Time: c.log.now,
+		Reason: cmp.Or(c.log.reason, metadata.SealPrimaryGone),
 	})
 	for _, b := range voters {
 		if err := c.brokers[b-1].Seal(c.t.Context(), seg.ID, v.End, v.Digest); err != nil {
@@ -390,6 +394,30 @@ func TestRepeatedSplitsAndMergesReadHistoryOnce(t *testing.T) {
 	c.isDuplicate(<-s.send(c, 2, c.next(h.topic().Owners()[0].ID, 1, 2), 1), original.a)
 	if read, all := h.bytes.Load(), int64(h.topic().Range(id.Range).Closed[0].DataBytes); read > all {
 		t.Errorf("%d bytes were read of a segment of %d", read, all)
+	}
+}
+
+func TestRollTakesProducerTableFromPreviousPrimary(t *testing.T) {
+	inv.Covers(t, "INV-P1")
+	for _, restarted := range []bool{false, true} {
+		h, c := newHistory(t, 2, Config{})
+		early := &stream{storage.ProducerID{1}, []string{"k"}}
+		busy := &stream{storage.ProducerID{2}, slices.Repeat([]string{strings.Repeat("k", 1000)}, 200)}
+		seg := c.next(id.Range, 1, 1)
+		original := <-early.send(c, 1, seg, 1)
+		for n := range uint64(tablePage/200_000 + 1) {
+			busy.must(c, seg, n+1)
+		}
+		h.reason = metadata.SealSize
+		if c.end(seg, 1); restarted {
+			c.brokers[0].stop()
+			c.start(c.brokers[0], Config{}, 2)
+		}
+		seg = c.next(id.Range, 1, 2)
+		c.isDuplicate(<-early.send(c, 2, seg, 1), original.a)
+		if read := h.bytes.Load(); restarted && read < tablePage || !restarted && read > 0 {
+			t.Errorf("restarted %v: %d bytes of the segment were read", restarted, read)
+		}
 	}
 }
 

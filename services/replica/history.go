@@ -40,6 +40,38 @@ func (h *producerHistory) cacheTable(k *cachedTable) {
 	h.tables[k.id.Range] = k
 }
 
+// findCached returns the table of a segment at exactly end, or nil.
+func (h *producerHistory) findCached(id storage.SegmentID, end storage.End) *producers.Table {
+	h.mu.RLock()
+	k := h.tables[id.Range]
+	h.mu.RUnlock()
+	if k != nil && k.id == id && k.end == end {
+		return k.table
+	}
+	return nil
+}
+
+// askPrimary returns the table that a segment's primary has cached, or nil. Reading it from a large
+// segment would block the range for most of a second at each roll. After a failover, the primary
+// would only delay that read.
+func (h *producerHistory) askPrimary(ctx context.Context, seg *metadata.Segment, end storage.End) *producers.Table {
+	planned := []metadata.SealReason{
+		metadata.SealSize, metadata.SealAge, metadata.SealFlush, metadata.SealSplit, metadata.SealMerge,
+		metadata.SealDrain,
+	}
+	if len(seg.Replicas) == 0 || seg.Primary() == h.cfg.Self || !slices.Contains(planned, seg.SealReason) {
+		return nil
+	}
+	there, err := wire.NewRemote(h.deps.Peers, seg.Primary())
+	if err != nil {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, askTableTimeout)
+	defer cancel()
+	table, _ := there.Producers(ctx, seg.ID, end) // the segment itself has the same information
+	return table
+}
+
 // evictTables drops cached tables that are older than minDedupWindow.
 func (h *producerHistory) evictTables(now time.Time) {
 	h.mu.Lock()
@@ -129,11 +161,13 @@ func (h *producerHistory) readTable(
 	ctx context.Context, seg *metadata.Segment, expired bool,
 ) (*producers.Table, error) {
 	end, size, _ := seg.Remaining()
-	h.mu.RLock()
-	k := h.tables[seg.ID.Range]
-	h.mu.RUnlock()
-	if k != nil && k.id == seg.ID && k.end == end {
-		return k.table, nil
+	if table := h.findCached(seg.ID, end); table != nil {
+		return table, nil
+	}
+	if size > tablePage {
+		if table := h.askPrimary(ctx, seg, end); table != nil {
+			return table, nil
+		}
 	}
 	// The table is rewritten periodically, so the tail of a large segment is enough.
 	offsets := uint64(end.Next() - seg.Base)

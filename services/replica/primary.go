@@ -81,18 +81,19 @@ type shipped struct {
 func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o wire.Open) *primary {
 	now := s.deps.Now()
 	p := &primary{
-		s:       s,
-		id:      h.ID,
-		slice:   h.Slice,
-		base:    h.Base,
-		opened:  now,
-		clock:   max(storage.Time(now.UnixNano()), h.CreateTime),
-		machine: machine,
-		quorum:  o.Quorum,
-		last:    h.CreateTime,
-		bytes:   int64(len(o.Header)),
-		meter:   newMeter(h.Slice),
-		dedup:   dedupState{brokerInflight: &s.inflight},
+		s:         s,
+		id:        h.ID,
+		slice:     h.Slice,
+		base:      h.Base,
+		opened:    now,
+		clock:     max(storage.Time(now.UnixNano()), h.CreateTime),
+		machine:   machine,
+		quorum:    o.Quorum,
+		last:      h.CreateTime,
+		bytes:     int64(len(o.Header)),
+		meter:     newMeter(h.Slice),
+		tailCache: tailCache{total: &s.tailBytes},
+		dedup:     dedupState{brokerInflight: &s.inflight},
 	}
 	for _, b := range o.Set {
 		if b != s.cfg.Self {
@@ -110,9 +111,10 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 }
 
 // Append assigns b its offsets, append time and slice in place, and queues it to the journal and
-// all followers. It takes ownership of b. done is called once a quorum has fsynced the batch, with
-// storage.ErrOutcomeUnknown if that cannot be determined, or with storage.ErrFenced if the segment
-// was sealed before the batch. A duplicate is not appended, and gets the outcome of the original.
+// all followers. It takes ownership of b, which the caller has verified. done is called once a
+// quorum has fsynced the batch, with storage.ErrOutcomeUnknown if that cannot be determined, or
+// with storage.ErrFenced if the segment was sealed before the batch. A duplicate is not appended,
+// and gets the outcome of the original.
 //
 // A returned error means that nothing was appended. done can receive the same errors:
 // storage.ErrStaleRoute (not served here), ErrFenced, ErrSealed, ErrOverloaded, ErrDiskFull,
@@ -391,7 +393,8 @@ func (p *primary) stopAppends() (waiting bool, table *cachedTable) {
 		p.dedup.cancelLoad()
 	}
 	p.machine.Stop(fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced))
-	p.recent, p.tailCache = nil, tailCache{}
+	p.recent = nil
+	p.tailCache.dropOldest(len(p.tailCache.batches))
 	for c := range p.watchers {
 		tasks.Notify(c)
 	}

@@ -135,6 +135,7 @@ type Service struct {
 	closing             chan struct{} // closed when Run ends
 	inflight            atomic.Int64  // over all segments
 	appended            atomic.Bool   // since the last maintenance
+	tailBytes           atomic.Int64  // in all tail caches
 	followerBufferBytes int64         // current limit per follower and segment; owned by Run
 
 	mu          sync.RWMutex
@@ -453,7 +454,7 @@ func (s *Service) Lags() map[storage.BrokerID]int64 {
 	for _, p := range s.primaries {
 		p.mu.Lock()
 		for _, f := range p.feeds {
-			out[f.to.to] += f.Lag()
+			out[f.to.link.To] += f.Lag()
 		}
 		p.mu.Unlock()
 	}

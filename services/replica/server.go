@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"sync"
 	"time"
 
@@ -32,20 +33,33 @@ type SeeObject func(ctx context.Context, id storage.SegmentID, attempt uint32, r
 // NewServer returns the server of a service.
 func NewServer(s *Service, see SeeObject) *Server { return &Server{s: s, seeObject: see} }
 
+// Stream returns the follower's end of the replication stream.
+func (v *Server) Stream() rpc.Upgrade {
+	return rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: func(conn net.Conn) {
+		wire.ServeStream(v.s.work.Context(), conn, v.s.queueAppends)
+	}}
+}
+
 // Ship appends batches from a primary. It queues those of all segments in order, and then waits for
 // the fsync.
 func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.ShipResponse, error) {
-	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(req.GetAppends()))}
 	var durable sync.WaitGroup
 	leave := v.ships.Enter(ctx, storage.BrokerID(req.GetFrom()), storage.Boot(req.GetBoot()), req.GetNumber())
-	for i, a := range req.GetAppends() {
-		out.Answers[i] = &intrav1.SegmentAnswer{}
-		v.s.appendAsFollower(a, out.Answers[i], &durable)
-	}
+	out := v.s.queueAppends(req, &durable)
 	leave()
 	durable.Wait()     // ends with the fsync or a storage failure
-	codec.Recycle(ctx) // Append has copied the batches
+	codec.Recycle(ctx) // the journal has copied the batches
 	return out, nil
+}
+
+// queueAppends is a wire.Appender.
+func (s *Service) queueAppends(req *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse {
+	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(req.GetAppends()))}
+	for i, a := range req.GetAppends() {
+		out.Answers[i] = &intrav1.SegmentAnswer{}
+		s.appendAsFollower(a, out.Answers[i], durable)
+	}
+	return out
 }
 
 // appendAsFollower queues the batches of one segment. answer is valid once durable is done.
@@ -360,6 +374,17 @@ func (v *Server) Prefix(ctx context.Context, req *intrav1.PrefixRequest) (*intra
 		return &intrav1.PrefixResponse{
 			Found: p.Found, End: uint64(p.End), Bytes: uint64(p.Bytes), Digest: uint64(p.Digest), Fault: p.Fault,
 		}, err
+	})
+}
+
+// Producers returns the cached producer table of a sealed segment.
+func (v *Server) Producers(_ context.Context, req *intrav1.ProducersRequest) (*intrav1.ProducersResponse, error) {
+	return withSegmentID(req, func(id storage.SegmentID) (res *intrav1.ProducersResponse, err error) {
+		res = &intrav1.ProducersResponse{}
+		if table := v.s.history.findCached(id, storage.End(req.GetEnd())); table != nil {
+			res.Table, err = table.Encode(storage.Slice{})
+		}
+		return res, err
 	})
 }
 

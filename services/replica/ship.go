@@ -7,8 +7,8 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -16,9 +16,7 @@ import (
 )
 
 const (
-	shipBytes        = 4 << 20 // per request, unless a single batch is larger
-	maxShipsInFlight = 2       // concurrent requests per follower
-	shipTimeout      = 3 * time.Second
+	shipBytes = 4 << 20 // per request, unless a single batch is larger
 	// Backoff for a follower that is unreachable or busy.
 	firstPause   = 20 * time.Millisecond
 	longestPause = time.Second
@@ -37,16 +35,15 @@ type feed struct {
 // shipper replicates all segments served here to one other broker. It combines pending batches into
 // requests and pipelines them in order.
 type shipper struct {
-	s  *Service
-	to storage.BrokerID
-
-	collect sync.Mutex // keeps request numbers in data order; never held during I/O
-	number  uint64
+	s    *Service
+	link *wire.Link
+	wake chan struct{}
 
 	mu         sync.Mutex
 	queue      []*feed // feeds with pending batches
 	paused     []*feed
-	inFlight   int
+	sending    bool          // sendLoop is running
+	inFlight   int           // requests
 	pause      time.Duration // last backoff delay; 0 after a success
 	backingOff bool
 }
@@ -56,8 +53,11 @@ func (s *Service) shipperTo(b storage.BrokerID) *shipper {
 	defer s.mu.Unlock()
 	sh := s.shippers[b]
 	if sh == nil {
-		sh = &shipper{s: s, to: b}
+		sh = &shipper{s: s, wake: make(chan struct{}, 1), link: &wire.Link{
+			Peers: s.deps.Peers, Work: s.work, From: s.cfg.Self, Boot: s.cfg.Boot, To: b,
+		}}
 		s.shippers[b] = sh
+		s.work.Start(sh.sendLoop)
 	}
 	return sh
 }
@@ -79,10 +79,17 @@ func (f *feed) enqueueIfPending() {
 	}
 	f.queued = true
 	sh.queue = append(sh.queue, f)
-	if sh.inFlight < maxShipsInFlight && sh.s.work.Start(sh.sendLoop) {
-		sh.inFlight++
+	sh.wakeIfReady()
+}
+
+// wakeIfReady wakes sendLoop if it has work. The caller must hold mu.
+func (sh *shipper) wakeIfReady() {
+	if sh.canSend() {
+		tasks.Notify(sh.wake)
 	}
 }
+
+func (sh *shipper) canSend() bool { return len(sh.queue) > 0 && sh.inFlight < wire.Window }
 
 // part is one segment's share of a request.
 type part struct {
@@ -91,28 +98,57 @@ type part struct {
 	req  *intrav1.SegmentAppend
 }
 
-// sendLoop sends requests until the queue is empty.
+// sendLoop sends requests until ctx is done.
 func (sh *shipper) sendLoop(ctx context.Context) {
 	for {
-		parts, number := sh.collectRequest()
-		if len(parts) == 0 {
-			sh.mu.Lock()
-			if len(sh.queue) > 0 { // queued in the meantime
-				sh.mu.Unlock()
-				continue
-			}
-			sh.inFlight--
-			sh.mu.Unlock()
+		select {
+		case <-sh.wake:
+			sh.sendQueued(ctx)
+		case <-ctx.Done():
 			return
 		}
-		sh.sendRequest(ctx, number, parts)
 	}
 }
 
-// collectRequest takes up to shipBytes from the queued feeds and numbers the request.
-func (sh *shipper) collectRequest() (parts []part, number uint64) {
-	sh.collect.Lock()
-	defer sh.collect.Unlock()
+// sendQueued sends requests until the queue is empty or the window is full.
+func (sh *shipper) sendQueued(ctx context.Context) {
+	for sh.enterWindow() {
+		parts := sh.collectRequest()
+		if len(parts) == 0 {
+			sh.leaveWindow()
+			continue
+		}
+		appends := make([]*intrav1.SegmentAppend, len(parts))
+		for i := range parts {
+			appends[i] = parts[i].req
+		}
+		sh.link.Ship(ctx, appends, func(answers []*intrav1.SegmentAnswer, err error) {
+			sh.handleAnswers(parts, answers, err)
+			sh.leaveWindow()
+		})
+	}
+}
+
+// enterWindow counts the next request, if there is one and the window has room.
+func (sh *shipper) enterWindow() bool {
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
+	ok := sh.canSend()
+	if ok {
+		sh.inFlight++
+	}
+	return ok
+}
+
+func (sh *shipper) leaveWindow() {
+	sh.mu.Lock()
+	defer sh.mu.Unlock()
+	sh.inFlight--
+	sh.wakeIfReady()
+}
+
+// collectRequest takes up to shipBytes from the queued feeds.
+func (sh *shipper) collectRequest() (parts []part) {
 	for size := 0; size < shipBytes; {
 		sh.mu.Lock()
 		if len(sh.queue) == 0 {
@@ -130,10 +166,7 @@ func (sh *shipper) collectRequest() (parts []part, number uint64) {
 			parts, size = append(parts, p), size+n
 		}
 	}
-	if len(parts) > 0 {
-		sh.number++
-	}
-	return parts, sh.number
+	return parts
 }
 
 // takeBatches returns the feed's next batches from memory. If they are no longer buffered, it
@@ -163,13 +196,8 @@ func (f *feed) takeBatches(room int) (_ part, size int, ok bool) {
 	return out, size, true
 }
 
-// sendRequest sends one request and passes each result to its feed.
-func (sh *shipper) sendRequest(ctx context.Context, number uint64, parts []part) {
-	req := &intrav1.ShipRequest{From: uint64(sh.s.cfg.Self), Boot: uint64(sh.s.cfg.Boot), Number: number}
-	for i := range parts {
-		req.Appends = append(req.Appends, parts[i].req)
-	}
-	answers, err := sh.callFollower(ctx, req)
+// handleAnswers passes each result of a request to its feed.
+func (sh *shipper) handleAnswers(parts []part, answers []*intrav1.SegmentAnswer, err error) {
 	var paused []*feed
 	for i := range parts {
 		var a *intrav1.SegmentAnswer
@@ -181,21 +209,6 @@ func (sh *shipper) sendRequest(ctx context.Context, number uint64, parts []part)
 		}
 	}
 	sh.resumeAfterBackoff(paused)
-}
-
-// callFollower calls Ship. After an error, the follower may still have appended the batches.
-func (sh *shipper) callFollower(ctx context.Context, req *intrav1.ShipRequest) ([]*intrav1.SegmentAnswer, error) {
-	client, err := sh.s.deps.Peers.Client(sh.to)
-	if err != nil {
-		return nil, err
-	}
-	ctx, cancel := context.WithTimeout(ctx, shipTimeout)
-	defer cancel()
-	res, err := intrav1connect.NewReplicaServiceClient(client).Ship(ctx, req)
-	if err == nil && len(res.GetAnswers()) != len(req.GetAppends()) {
-		err = storage.ErrCorrupt
-	}
-	return res.GetAnswers(), err
 }
 
 // handleResponse applies a follower's response to the state machines. a is nil if the call failed.
@@ -212,9 +225,9 @@ func (f *feed) handleResponse(c replication.Call, a *intrav1.SegmentAnswer) repl
 	switch verdict {
 	case replication.VerdictCount:
 		f.to.resetBackoff()
-		ready = p.confirmEnd(f.to.to, storage.End(a.GetEnd()))
+		ready = p.confirmEnd(f.to.link.To, storage.End(a.GetEnd()))
 	case replication.VerdictGone:
-		p.machine.Gone(f.to.to, f.Gone())
+		p.machine.Gone(f.to.link.To, f.Gone())
 	}
 	p.trimRecent()
 	f.enqueueIfPending()
@@ -295,7 +308,8 @@ func (f *feed) catchUp(ctx context.Context) {
 		p.mu.Lock()
 		call := f.Sent(from, batches[len(batches)-1].Header.End())
 		p.mu.Unlock()
-		f.to.sendRequest(ctx, 0, []part{{f, call, req}})
+		answers, err := f.to.link.Call(ctx, req)
+		f.to.handleAnswers([]part{{f, call, req}}, answers, err)
 	}
 }
 
@@ -303,7 +317,7 @@ func (f *feed) catchUp(ctx context.Context) {
 func (f *feed) awaitLog(ctx context.Context, err error) {
 	if err != nil {
 		f.p.s.deps.Logger.WarnContext(ctx, "failed to read the log for a lagging follower",
-			"segment", f.p.id.String(), "follower", f.to.to.String(), "error", err)
+			"segment", f.p.id.String(), "follower", f.to.link.To.String(), "error", err)
 		_ = pause.For(ctx, longestPause)
 		return
 	}

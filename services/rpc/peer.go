@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -158,7 +159,9 @@ func checkTargetBroker(ctx context.Context, self string) error {
 }
 
 // PeerHandler returns the handler for inter-broker calls to self. register adds the services.
-func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect.Server)) http.Handler {
+func PeerHandler(
+	log *slog.Logger, self storage.BrokerID, register func(*connect.Server), upgrades ...Upgrade,
+) http.Handler {
 	name := self.String()
 	server := connect.NewServer(func(next connect.ServerFunc) connect.ServerFunc {
 		return func(ctx context.Context, spec connect.Spec, stream connect.ServerStream) (err error) {
@@ -186,6 +189,9 @@ func PeerHandler(log *slog.Logger, self storage.BrokerID, register func(*connect
 	mux := http.NewServeMux()
 	connecthttp.Mount(mux, server, connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(),
 		connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes))
+	for _, u := range upgrades {
+		mux.Handle("GET "+upgradePath(u.Protocol), u.handler(name))
+	}
 	lending := codec.Lending(mux)
 	return limitBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		// Protect against DNS rebinding: browsers send an Origin header, and brokers never do.
@@ -229,6 +235,7 @@ type Peers struct {
 	address func(storage.BrokerID) (string, bool)
 	scheme  string
 	http    *http.Client
+	dial    func(ctx context.Context, network, addr string) (net.Conn, error) // with TLS, if the scheme has it
 
 	mu      sync.Mutex
 	clients map[peerTarget]*connect.Client
@@ -268,8 +275,15 @@ func NewPeers(address func(storage.BrokerID) (string, bool), t *http.Transport) 
 		defer cancel()
 		return dial(ctx, network, addr)
 	}
+	dialStream := t.DialContext
+	if t.DialTLSContext != nil {
+		dialStream = t.DialTLSContext
+	} else if t.TLSClientConfig != nil {
+		dialStream = (&tls.Dialer{Config: t.TLSClientConfig}).DialContext
+	}
 	return &Peers{
 		address: address,
+		dial:    dialStream,
 		scheme:  scheme,
 		http:    &http.Client{Transport: codec.CoalesceWrites(t)},
 		clients: map[peerTarget]*connect.Client{},

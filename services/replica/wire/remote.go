@@ -1,7 +1,7 @@
 // Package wire holds the inter-broker replica protocol: the client for replica.Server, the shared
-// message types, and the ordering of pipelined requests.
+// message types, and the replication stream with its unary fallback.
 //
-// It starts no goroutines and keeps no durable state.
+// Only Link and ServeStream start goroutines. It keeps no durable state.
 package wire
 
 import (
@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/producers"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
@@ -180,6 +181,24 @@ func (r *Remote) Prefix(ctx context.Context, id storage.SegmentID, limit storage
 			End: storage.End(res.GetEnd()), Bytes: int64(res.GetBytes()), Digest: storage.Digest(res.GetDigest()),
 		},
 	}, nil
+}
+
+// Producers returns the producer table at a segment's sealed end, or nil if the broker does not
+// have it in memory.
+func (r *Remote) Producers(ctx context.Context, id storage.SegmentID, end storage.End) (*producers.Table, error) {
+	res, err := r.client.Producers(ctx, &intrav1.ProducersRequest{Segment: rpc.SegmentKey(id), End: uint64(end)})
+	if err != nil || len(res.GetTable()) == 0 {
+		return nil, r.wrapError(ctx, err)
+	}
+	h, err := batch.Verify(res.GetTable())
+	if err != nil {
+		return nil, err
+	}
+	table := producers.NewTable()
+	if whole, err := table.Read(id.Range, &h, res.GetTable()); !whole {
+		return nil, err
+	}
+	return table, nil
 }
 
 // ClearFailed calls replica.Service.ClearFailed.

@@ -1953,6 +1953,103 @@ func (x *ReadRawResponse) GetTotal() int64 {
 	return 0
 }
 
+type ProducersRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Segment       *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
+	End           uint64                 `protobuf:"varint,2,opt,name=end,proto3" json:"end,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProducersRequest) Reset() {
+	*x = ProducersRequest{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProducersRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProducersRequest) ProtoMessage() {}
+
+func (x *ProducersRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProducersRequest.ProtoReflect.Descriptor instead.
+func (*ProducersRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *ProducersRequest) GetSegment() *SegmentKey {
+	if x != nil {
+		return x.Segment
+	}
+	return nil
+}
+
+func (x *ProducersRequest) GetEnd() uint64 {
+	if x != nil {
+		return x.End
+	}
+	return 0
+}
+
+type ProducersResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A control batch with the table, or empty.
+	Table         []byte `protobuf:"bytes,1,opt,name=table,proto3" json:"table,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProducersResponse) Reset() {
+	*x = ProducersResponse{}
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProducersResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProducersResponse) ProtoMessage() {}
+
+func (x *ProducersResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProducersResponse.ProtoReflect.Descriptor instead.
+func (*ProducersResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *ProducersResponse) GetTable() []byte {
+	if x != nil {
+		return x.Table
+	}
+	return nil
+}
+
 type PrefixRequest struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Segment *SegmentKey            `protobuf:"bytes,1,opt,name=segment,proto3" json:"segment,omitempty"`
@@ -1964,7 +2061,7 @@ type PrefixRequest struct {
 
 func (x *PrefixRequest) Reset() {
 	*x = PrefixRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1976,7 +2073,7 @@ func (x *PrefixRequest) String() string {
 func (*PrefixRequest) ProtoMessage() {}
 
 func (x *PrefixRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1989,7 +2086,7 @@ func (x *PrefixRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixRequest.ProtoReflect.Descriptor instead.
 func (*PrefixRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *PrefixRequest) GetSegment() *SegmentKey {
@@ -2021,7 +2118,7 @@ type PrefixResponse struct {
 
 func (x *PrefixResponse) Reset() {
 	*x = PrefixResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2033,7 +2130,7 @@ func (x *PrefixResponse) String() string {
 func (*PrefixResponse) ProtoMessage() {}
 
 func (x *PrefixResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2046,7 +2143,7 @@ func (x *PrefixResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrefixResponse.ProtoReflect.Descriptor instead.
 func (*PrefixResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *PrefixResponse) GetFound() bool {
@@ -2097,7 +2194,7 @@ type SeeObjectRequest struct {
 
 func (x *SeeObjectRequest) Reset() {
 	*x = SeeObjectRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2109,7 +2206,7 @@ func (x *SeeObjectRequest) String() string {
 func (*SeeObjectRequest) ProtoMessage() {}
 
 func (x *SeeObjectRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2122,7 +2219,7 @@ func (x *SeeObjectRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeeObjectRequest.ProtoReflect.Descriptor instead.
 func (*SeeObjectRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *SeeObjectRequest) GetSegment() *SegmentKey {
@@ -2155,7 +2252,7 @@ type SeeObjectResponse struct {
 
 func (x *SeeObjectResponse) Reset() {
 	*x = SeeObjectResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2167,7 +2264,7 @@ func (x *SeeObjectResponse) String() string {
 func (*SeeObjectResponse) ProtoMessage() {}
 
 func (x *SeeObjectResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2180,7 +2277,7 @@ func (x *SeeObjectResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SeeObjectResponse.ProtoReflect.Descriptor instead.
 func (*SeeObjectResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *SeeObjectResponse) GetSeen() bool {
@@ -2198,7 +2295,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2210,7 +2307,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2223,7 +2320,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{39}
 }
 
 type ClearFailedResponse struct {
@@ -2234,7 +2331,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2246,7 +2343,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_replica_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_replica_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2259,7 +2356,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_replica_proto_rawDescGZIP(), []int{40}
 }
 
 var File_malachi_internal_v1_replica_proto protoreflect.FileDescriptor
@@ -2378,7 +2475,12 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\tmax_bytes\x18\x03 \x01(\rR\bmaxBytes\";\n" +
 	"\x0fReadRawResponse\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12\x14\n" +
-	"\x05total\x18\x02 \x01(\x03R\x05total\"`\n" +
+	"\x05total\x18\x02 \x01(\x03R\x05total\"_\n" +
+	"\x10ProducersRequest\x129\n" +
+	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x10\n" +
+	"\x03end\x18\x02 \x01(\x04R\x03end\")\n" +
+	"\x11ProducersResponse\x12\x14\n" +
+	"\x05table\x18\x01 \x01(\fR\x05table\"`\n" +
 	"\rPrefixRequest\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x14\n" +
 	"\x05limit\x18\x02 \x01(\x04R\x05limit\"|\n" +
@@ -2423,7 +2525,7 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x19REFUSAL_POLICY_UNRESOLVED\x10\x16\x12\x1a\n" +
 	"\x16REFUSAL_STALE_SEQUENCE\x10\x17\x12\x1b\n" +
 	"\x17REFUSAL_FENCED_PRODUCER\x10\x18\x12\x13\n" +
-	"\x0fREFUSAL_RESPLIT\x10\x192\x93\v\n" +
+	"\x0fREFUSAL_RESPLIT\x10\x192\xef\v\n" +
 	"\x0eReplicaService\x12K\n" +
 	"\x04Ship\x12 .malachi.internal.v1.ShipRequest\x1a!.malachi.internal.v1.ShipResponse\x12T\n" +
 	"\aForward\x12#.malachi.internal.v1.ForwardRequest\x1a$.malachi.internal.v1.ForwardResponse\x12`\n" +
@@ -2440,6 +2542,7 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\x04Copy\x12 .malachi.internal.v1.CopyRequest\x1a!.malachi.internal.v1.CopyResponse\x12T\n" +
 	"\aReadRaw\x12#.malachi.internal.v1.ReadRawRequest\x1a$.malachi.internal.v1.ReadRawResponse\x12Q\n" +
 	"\x06Prefix\x12\".malachi.internal.v1.PrefixRequest\x1a#.malachi.internal.v1.PrefixResponse\x12Z\n" +
+	"\tProducers\x12%.malachi.internal.v1.ProducersRequest\x1a&.malachi.internal.v1.ProducersResponse\x12Z\n" +
 	"\tSeeObject\x12%.malachi.internal.v1.SeeObjectRequest\x1a&.malachi.internal.v1.SeeObjectResponse\x12`\n" +
 	"\vClearFailed\x12'.malachi.internal.v1.ClearFailedRequest\x1a(.malachi.internal.v1.ClearFailedResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
@@ -2456,7 +2559,7 @@ func file_malachi_internal_v1_replica_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_replica_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_malachi_internal_v1_replica_proto_msgTypes = make([]protoimpl.MessageInfo, 39)
+var file_malachi_internal_v1_replica_proto_msgTypes = make([]protoimpl.MessageInfo, 41)
 var file_malachi_internal_v1_replica_proto_goTypes = []any{
 	(Refusal)(0),                // 0: malachi.internal.v1.Refusal
 	(*PeerError)(nil),           // 1: malachi.internal.v1.PeerError
@@ -2492,76 +2595,81 @@ var file_malachi_internal_v1_replica_proto_goTypes = []any{
 	(*CopyResponse)(nil),        // 31: malachi.internal.v1.CopyResponse
 	(*ReadRawRequest)(nil),      // 32: malachi.internal.v1.ReadRawRequest
 	(*ReadRawResponse)(nil),     // 33: malachi.internal.v1.ReadRawResponse
-	(*PrefixRequest)(nil),       // 34: malachi.internal.v1.PrefixRequest
-	(*PrefixResponse)(nil),      // 35: malachi.internal.v1.PrefixResponse
-	(*SeeObjectRequest)(nil),    // 36: malachi.internal.v1.SeeObjectRequest
-	(*SeeObjectResponse)(nil),   // 37: malachi.internal.v1.SeeObjectResponse
-	(*ClearFailedRequest)(nil),  // 38: malachi.internal.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil), // 39: malachi.internal.v1.ClearFailedResponse
-	(*SegmentKey)(nil),          // 40: malachi.internal.v1.SegmentKey
+	(*ProducersRequest)(nil),    // 34: malachi.internal.v1.ProducersRequest
+	(*ProducersResponse)(nil),   // 35: malachi.internal.v1.ProducersResponse
+	(*PrefixRequest)(nil),       // 36: malachi.internal.v1.PrefixRequest
+	(*PrefixResponse)(nil),      // 37: malachi.internal.v1.PrefixResponse
+	(*SeeObjectRequest)(nil),    // 38: malachi.internal.v1.SeeObjectRequest
+	(*SeeObjectResponse)(nil),   // 39: malachi.internal.v1.SeeObjectResponse
+	(*ClearFailedRequest)(nil),  // 40: malachi.internal.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil), // 41: malachi.internal.v1.ClearFailedResponse
+	(*SegmentKey)(nil),          // 42: malachi.internal.v1.SegmentKey
 }
 var file_malachi_internal_v1_replica_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.PeerError.refusal:type_name -> malachi.internal.v1.Refusal
 	3,  // 1: malachi.internal.v1.ShipRequest.appends:type_name -> malachi.internal.v1.SegmentAppend
-	40, // 2: malachi.internal.v1.SegmentAppend.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 2: malachi.internal.v1.SegmentAppend.segment:type_name -> malachi.internal.v1.SegmentKey
 	5,  // 3: malachi.internal.v1.ShipResponse.answers:type_name -> malachi.internal.v1.SegmentAnswer
 	0,  // 4: malachi.internal.v1.SegmentAnswer.refusal:type_name -> malachi.internal.v1.Refusal
 	7,  // 5: malachi.internal.v1.ForwardRequest.batches:type_name -> malachi.internal.v1.ForwardedBatch
-	40, // 6: malachi.internal.v1.ForwardedBatch.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 6: malachi.internal.v1.ForwardedBatch.segment:type_name -> malachi.internal.v1.SegmentKey
 	9,  // 7: malachi.internal.v1.ForwardResponse.answers:type_name -> malachi.internal.v1.ForwardAnswer
 	1,  // 8: malachi.internal.v1.ForwardAnswer.error:type_name -> malachi.internal.v1.PeerError
-	40, // 9: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 10: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 11: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 12: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 13: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 14: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 15: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 16: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 17: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 18: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 19: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 20: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	40, // 21: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,  // 22: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
-	6,  // 23: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
-	10, // 24: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
-	12, // 25: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
-	14, // 26: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
-	16, // 27: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
-	18, // 28: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
-	20, // 29: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
-	22, // 30: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
-	24, // 31: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
-	26, // 32: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
-	28, // 33: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
-	30, // 34: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
-	32, // 35: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
-	34, // 36: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
-	36, // 37: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
-	38, // 38: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
-	4,  // 39: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
-	8,  // 40: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
-	11, // 41: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
-	13, // 42: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
-	15, // 43: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
-	17, // 44: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
-	19, // 45: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
-	21, // 46: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
-	23, // 47: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
-	25, // 48: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
-	27, // 49: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
-	29, // 50: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
-	31, // 51: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
-	33, // 52: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
-	35, // 53: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
-	37, // 54: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
-	39, // 55: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
-	39, // [39:56] is the sub-list for method output_type
-	22, // [22:39] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	42, // 9: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 10: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 11: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 12: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 13: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 14: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 15: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 16: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 17: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 18: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 19: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 20: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 21: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 22: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,  // 23: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
+	6,  // 24: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
+	10, // 25: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
+	12, // 26: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
+	14, // 27: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
+	16, // 28: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
+	18, // 29: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
+	20, // 30: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
+	22, // 31: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
+	24, // 32: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
+	26, // 33: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
+	28, // 34: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
+	30, // 35: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
+	32, // 36: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
+	36, // 37: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
+	34, // 38: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
+	38, // 39: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
+	40, // 40: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
+	4,  // 41: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
+	8,  // 42: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
+	11, // 43: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
+	13, // 44: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
+	15, // 45: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
+	17, // 46: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
+	19, // 47: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
+	21, // 48: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
+	23, // 49: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
+	25, // 50: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
+	27, // 51: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
+	29, // 52: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
+	31, // 53: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
+	33, // 54: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
+	37, // 55: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
+	35, // 56: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
+	39, // 57: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
+	41, // 58: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
+	41, // [41:59] is the sub-list for method output_type
+	23, // [23:41] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_replica_proto_init() }
@@ -2576,7 +2684,7 @@ func file_malachi_internal_v1_replica_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_replica_proto_rawDesc), len(file_malachi_internal_v1_replica_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   39,
+			NumMessages:   41,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -54,6 +54,8 @@ const (
 	ReplicaServiceReadRawProcedure = "/malachi.internal.v1.ReplicaService/ReadRaw"
 	// ReplicaServicePrefixProcedure is the procedure name of the ReplicaService's Prefix RPC.
 	ReplicaServicePrefixProcedure = "/malachi.internal.v1.ReplicaService/Prefix"
+	// ReplicaServiceProducersProcedure is the procedure name of the ReplicaService's Producers RPC.
+	ReplicaServiceProducersProcedure = "/malachi.internal.v1.ReplicaService/Producers"
 	// ReplicaServiceSeeObjectProcedure is the procedure name of the ReplicaService's SeeObject RPC.
 	ReplicaServiceSeeObjectProcedure = "/malachi.internal.v1.ReplicaService/SeeObject"
 	// ReplicaServiceClearFailedProcedure is the procedure name of the ReplicaService's ClearFailed RPC.
@@ -166,6 +168,13 @@ var (
 			Procedure:  ReplicaServicePrefixProcedure,
 		}
 	})
+	replicaServiceProducersSpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeUnary,
+			Schema:     v1.File_malachi_internal_v1_replica_proto.Services().ByName("ReplicaService").Methods().ByName("Producers"),
+			Procedure:  ReplicaServiceProducersProcedure,
+		}
+	})
 	replicaServiceSeeObjectSpec = sync.OnceValue(func() connect.Spec {
 		return connect.Spec{
 			StreamType: connect.StreamTypeUnary,
@@ -185,6 +194,7 @@ var (
 // ReplicaServiceClient is a client for the malachi.internal.v1.ReplicaService service.
 type ReplicaServiceClient interface {
 	// Ship replicates appends to many segments from a primary to a follower, in the order of number.
+	// Brokers that both support it send the same messages on the replication stream instead.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)
@@ -216,6 +226,9 @@ type ReplicaServiceClient interface {
 	ReadRaw(context.Context, *v1.ReadRawRequest) (*v1.ReadRawResponse, error)
 	// Prefix returns the longest intact prefix of the broker's replica.
 	Prefix(context.Context, *v1.PrefixRequest) (*v1.PrefixResponse, error)
+	// Producers returns the producer table at a segment's sealed end, if the broker was its primary
+	// and still has it in memory.
+	Producers(context.Context, *v1.ProducersRequest) (*v1.ProducersResponse, error)
 	// SeeObject reports whether the broker can find the segment's object in the bucket.
 	SeeObject(context.Context, *v1.SeeObjectRequest) (*v1.SeeObjectResponse, error)
 	// ClearFailed makes a broker with failed storage run recovery again.
@@ -231,6 +244,7 @@ func NewReplicaServiceClient(client *connect.Client) ReplicaServiceClient {
 // ReplicaServiceHandler is an implementation of the malachi.internal.v1.ReplicaService service.
 type ReplicaServiceHandler interface {
 	// Ship replicates appends to many segments from a primary to a follower, in the order of number.
+	// Brokers that both support it send the same messages on the replication stream instead.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)
@@ -262,6 +276,9 @@ type ReplicaServiceHandler interface {
 	ReadRaw(context.Context, *v1.ReadRawRequest) (*v1.ReadRawResponse, error)
 	// Prefix returns the longest intact prefix of the broker's replica.
 	Prefix(context.Context, *v1.PrefixRequest) (*v1.PrefixResponse, error)
+	// Producers returns the producer table at a segment's sealed end, if the broker was its primary
+	// and still has it in memory.
+	Producers(context.Context, *v1.ProducersRequest) (*v1.ProducersResponse, error)
 	// SeeObject reports whether the broker can find the segment's object in the bucket.
 	SeeObject(context.Context, *v1.SeeObjectRequest) (*v1.SeeObjectResponse, error)
 	// ClearFailed makes a broker with failed storage run recovery again.
@@ -288,6 +305,7 @@ func RegisterReplicaServiceHandler(server *connect.Server, svc ReplicaServiceHan
 		connect.Method{Spec: replicaServiceCopySpec(), Handler: adapter.copy},
 		connect.Method{Spec: replicaServiceReadRawSpec(), Handler: adapter.readRaw},
 		connect.Method{Spec: replicaServicePrefixSpec(), Handler: adapter.prefix},
+		connect.Method{Spec: replicaServiceProducersSpec(), Handler: adapter.producers},
 		connect.Method{Spec: replicaServiceSeeObjectSpec(), Handler: adapter.seeObject},
 		connect.Method{Spec: replicaServiceClearFailedSpec(), Handler: adapter.clearFailed},
 	)
@@ -354,6 +372,10 @@ func (UnimplementedReplicaServiceHandler) ReadRaw(context.Context, *v1.ReadRawRe
 
 func (UnimplementedReplicaServiceHandler) Prefix(context.Context, *v1.PrefixRequest) (*v1.PrefixResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.internal.v1.ReplicaService.Prefix is not implemented")
+}
+
+func (UnimplementedReplicaServiceHandler) Producers(context.Context, *v1.ProducersRequest) (*v1.ProducersResponse, error) {
+	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.internal.v1.ReplicaService.Producers is not implemented")
 }
 
 func (UnimplementedReplicaServiceHandler) SeeObject(context.Context, *v1.SeeObjectRequest) (*v1.SeeObjectResponse, error) {
@@ -483,6 +505,14 @@ func (c *replicaServiceClient) ReadRaw(ctx context.Context, req *v1.ReadRawReque
 func (c *replicaServiceClient) Prefix(ctx context.Context, req *v1.PrefixRequest) (*v1.PrefixResponse, error) {
 	var res v1.PrefixResponse
 	if err := c.client.CallUnary(ctx, replicaServicePrefixSpec(), req, &res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+func (c *replicaServiceClient) Producers(ctx context.Context, req *v1.ProducersRequest) (*v1.ProducersResponse, error) {
+	var res v1.ProducersResponse
+	if err := c.client.CallUnary(ctx, replicaServiceProducersSpec(), req, &res); err != nil {
 		return nil, err
 	}
 	return &res, nil
@@ -680,6 +710,18 @@ func (h replicaServiceHandler) prefix(ctx context.Context, _ connect.Spec, strea
 		return err
 	}
 	res, err := h.svc.Prefix(ctx, &req)
+	if err != nil {
+		return err
+	}
+	return stream.Send(res)
+}
+
+func (h replicaServiceHandler) producers(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ProducersRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	res, err := h.svc.Producers(ctx, &req)
 	if err != nil {
 		return err
 	}

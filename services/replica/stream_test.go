@@ -1,0 +1,155 @@
+package replica
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"strings"
+	"sync/atomic"
+	"testing"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/vfs/faultfs"
+)
+
+// gatedConn holds back what arrives while its broker's gate is locked.
+type gatedConn struct {
+	net.Conn
+	b *node
+}
+
+func (c gatedConn) Read(p []byte) (int, error) {
+	n, err := c.Conn.Read(p)
+	if n > 0 {
+		c.b.gate.RLock()
+		defer c.b.gate.RUnlock()
+	}
+	return n, err
+}
+
+// ship sends batches of the test's segment to a broker on a link of its own.
+func (c *cluster) ship(link *wire.Link, batches ...[]byte) (answer *intrav1.SegmentAnswer, err error) {
+	done := make(chan struct{})
+	link.Ship(c.t.Context(), []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(id), Batches: batches}},
+		func(answers []*intrav1.SegmentAnswer, e error) {
+			if err = e; e == nil {
+				answer = answers[0]
+			}
+			close(done)
+		})
+	<-done
+	return answer, err
+}
+
+func (c *cluster) linkTo(b storage.BrokerID) *wire.Link {
+	return &wire.Link{Peers: c.brokers[0].deps.Peers, Work: c.brokers[0].work, From: 1, Boot: 1, To: b}
+}
+
+func TestOlderFollowerGetsUnaryCalls(t *testing.T) {
+	c := newCluster(t, 3, Config{})
+	p, newer, older := c.brokers[0], c.brokers[1], c.brokers[2]
+	older.noStream.Store(true)
+	seg := c.open(3, 1, 2, 3)
+	var all []<-chan outcome
+	for i := range 50 {
+		all = append(all, c.send(p, seg, fmt.Sprint(i)))
+	}
+	for i, done := range all {
+		if o := <-done; o.err != nil || o.a.Base != storage.Offset(i) {
+			t.Fatalf("record %d: %+v", i, o)
+		}
+	}
+	if newer.ships.Load() != 0 || older.ships.Load() == 0 {
+		t.Errorf(
+			"%d unary calls to the follower with a stream, %d to the other",
+			newer.ships.Load(),
+			older.ships.Load(),
+		)
+	}
+}
+
+func TestStreamAcknowledgesOnlyDurableBatches(t *testing.T) {
+	inv.Covers(t, "INV-D3")
+	for _, size := range []int{10, 40_000} {
+		c := newCluster(t, 2, Config{})
+		p, f := c.brokers[0], c.brokers[1]
+		seg := c.open(2, 1, 2)
+		var failed atomic.Bool
+		f.disk.Inject(func(op faultfs.Op) error {
+			if op.Kind != faultfs.Write {
+				return nil
+			}
+			failed.Store(true)
+			return errors.New("the disk is broken")
+		})
+		waits := c.send(p, seg, strings.Repeat("x", size))
+		c.until("the primary knows that its follower has failed", func() bool {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			return failed.Load() && len(c.asked) > 0 || len(waits) > 0
+		})
+		if len(waits) > 0 {
+			t.Errorf("%d bytes were acknowledged without the follower: %+v", size, <-waits)
+		}
+	}
+}
+
+func TestCorruptionIsDetectedAtEveryHop(t *testing.T) {
+	inv.Covers(t, "INV-S14")
+	c := newCluster(t, 2, Config{})
+	seg := c.open(2, 1, 2)
+	corrupt := c.batch("value")
+	corrupt[len(corrupt)-2] ^= 1
+	if a, err := c.ship(c.linkTo(2), corrupt); err != nil || a.GetRefusal() != intrav1.Refusal_REFUSAL_CORRUPT {
+		t.Errorf("on the stream: %v, %v", a, err)
+	}
+	done := make(chan error, 1)
+	err := c.brokers[1].router.Append(seg, corrupt, func(_ wire.Appended, err error) { done <- err })
+	if err == nil {
+		c.until("the primary responds or appends", func() bool { return len(done) > 0 || c.brokers[0].end() > 0 })
+		if len(done) > 0 {
+			err = <-done
+		}
+	}
+	if !errors.Is(err, storage.ErrCorrupt) || c.brokers[0].end()+c.brokers[1].end() != 0 {
+		t.Errorf("forwarded: %v", err)
+	}
+}
+
+// Otherwise a new broker with an empty disk could respond in the place of a follower.
+func TestStreamReachesOnlyItsBroker(t *testing.T) {
+	c := newCluster(t, 3, Config{})
+	c.open(2, 1, 2, 3)
+	link := c.linkTo(2)
+	if _, err := c.ship(link); err != nil {
+		t.Fatal(err)
+	}
+	c.mu.Lock()
+	c.brokers[1].addr = c.brokers[2].addr
+	c.mu.Unlock()
+	if a, err := c.ship(link); !errors.Is(err, storage.ErrUnavailable) {
+		t.Errorf("at another broker's address: %v, %v", a, err)
+	}
+}
+
+func TestStalledStreamIsReplaced(t *testing.T) {
+	c := newCluster(t, 2, Config{})
+	c.open(2, 1, 2)
+	link, f := c.linkTo(2), c.brokers[1]
+	if _, err := c.ship(link); err != nil {
+		t.Fatal(err)
+	}
+	f.gate.Lock()
+	_, err := c.ship(link, make([]byte, storage.MaxBatchBytes)) // more than the sockets hold
+	f.gate.Unlock()
+	if !errors.Is(err, storage.ErrUnavailable) {
+		t.Errorf("while the follower hangs: %v", err)
+	}
+	if a, err := c.ship(link, c.batch("value")); err != nil || a.GetEnd() != 1 {
+		t.Errorf("afterwards: %v, %v", a, err)
+	}
+}
