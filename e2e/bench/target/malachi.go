@@ -198,7 +198,7 @@ func (m *Malachi) CheckCount(ctx context.Context, topic string, records int64) e
 	for _, s := range segments {
 		if s.GetEnd() > s.Base {
 			offsets += int64(s.GetEnd() - s.Base)
-			internal++
+			internal += 2 // producer tables: at its start, and after 256 MiB
 		}
 	}
 	return compareCount(topic, records, offsets, internal)
