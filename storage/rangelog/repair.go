@@ -139,12 +139,6 @@ func (s *Store) install(
 ) (err error) {
 	name := layout.FileName(id)
 	temp := name + layout.HealSuffix
-	s.dirMu.Lock()
-	err = errors.Join(s.fs.MkdirAll(path.Dir(name)), ignoreMissing(s.fs.Remove(temp)))
-	s.dirMu.Unlock()
-	if err != nil {
-		return s.handleIOError(err)
-	}
 	if err := s.writeVerifiedFile(temp, id, want, fill); err != nil {
 		return errors.Join(err, ignoreMissing(s.fs.Remove(temp)))
 	}
@@ -165,11 +159,22 @@ func (s *Store) install(
 	return s.handleIOError(s.syncParentDirs(name))
 }
 
+// createTemp creates an empty file and its directories. It holds dirMu until the file exists,
+// because the drop of another segment removes empty directories.
+func (s *Store) createTemp(temp string) (vfs.File, error) {
+	s.dirMu.Lock()
+	defer s.dirMu.Unlock()
+	if err := errors.Join(s.fs.MkdirAll(path.Dir(temp)), ignoreMissing(s.fs.Remove(temp))); err != nil {
+		return nil, err
+	}
+	return s.fs.Create(temp)
+}
+
 // writeVerifiedFile fills temp, verifies its content against want, and appends the footer.
 func (s *Store) writeVerifiedFile(
 	temp string, id storage.SegmentID, want Recorded, fill func(io.WriterAt) error,
 ) (err error) {
-	f, err := s.fs.Create(temp)
+	f, err := s.createTemp(temp)
 	if err != nil {
 		return s.handleIOError(err)
 	}
@@ -270,7 +275,8 @@ func (s *Store) InstallOwn(ctx context.Context, id storage.SegmentID, want Recor
 	})
 }
 
-// RebuildIndex is layout.RebuildIndex for a running store.
+// RebuildIndex is layout.RebuildIndex for a running store. On success the file's name is durable,
+// even if an earlier Install was interrupted after its rename (INV-R12).
 func (s *Store) RebuildIndex(id storage.SegmentID) (bool, error) {
 	if err := s.tryLockName(id); err != nil {
 		return false, fmt.Errorf("rebuild index of %s: %w", id, err)
@@ -283,5 +289,9 @@ func (s *Store) RebuildIndex(id storage.SegmentID) (bool, error) {
 		return false, err
 	}
 	defer s.sealed.Drop(id)
-	return layout.RebuildSealedIndex(s.fs, id)
+	rebuilt, err := layout.RebuildSealedIndex(s.fs, id)
+	if err != nil {
+		return false, err
+	}
+	return rebuilt, s.handleIOError(s.syncParentDirs(layout.FileName(id)))
 }

@@ -4,11 +4,14 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"path"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
+	"github.com/malachilog/malachi/storage/vfs"
+	"github.com/malachilog/malachi/storage/vfs/faultfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
@@ -80,6 +83,54 @@ func TestInstalledReplicaIsVerifiedAndDurable(t *testing.T) {
 		t.Errorf("%d batches, %v", len(got), err)
 	}
 	stop()
+}
+
+// A repair that finds an intact file calls only RebuildIndex and VerifyReplica before it confirms.
+func TestReplicaOfInterruptedInstallBecomesDurable(t *testing.T) {
+	id := testID(0, 0)
+	src, want, stopSrc := sealedSource(t, id)
+	defer stopSrc()
+	disk := memfs.New(memfs.Options{Direct: true})
+	fs := faultfs.New(disk)
+	s := openStore(t, fs)
+	defer run(t, s)()
+	fs.Inject(func(op faultfs.Op) error {
+		if op.Kind == faultfs.SyncDir && op.Name == path.Dir(layout.FileName(id)) {
+			return vfs.ErrExhausted
+		}
+		return nil
+	})
+	if err := s.Install(t.Context(), id, want, copyFrom(src, id)); !errors.Is(err, vfs.ErrExhausted) {
+		t.Fatalf("install without file descriptors: %v", err)
+	}
+	fs.Reset()
+	if _, err := s.RebuildIndex(id); err != nil {
+		t.Fatal(err)
+	}
+	after := openStore(t, disk.CrashClone(nil))
+	if err := errors.Join(after.VerifyReplica(id, want, nil), after.Close()); err != nil {
+		t.Errorf("after a power cut: %v", err)
+	}
+}
+
+func TestDropDoesNotRemoveTheDirectoryOfAnInstall(t *testing.T) {
+	old, id := testID(0, 0), testID(0, 1)
+	fs := faultfs.New(memfs.New(memfs.Options{Direct: true}))
+	s := openStore(t, fs)
+	defer run(t, s)()
+	create(t, s, old, 0)
+	src, want, stopSrc := sealedSource(t, id)
+	defer stopSrc()
+	fs.Inject(func(op faultfs.Op) error {
+		if op.Kind != faultfs.Create || path.Ext(op.Name) != layout.HealSuffix || !s.dirMu.TryLock() {
+			return nil // while dirMu is held, a drop waits
+		}
+		s.dirMu.Unlock()
+		return s.Drop(t.Context(), old)
+	})
+	if err := s.Install(t.Context(), id, want, copyFrom(src, id)); err != nil {
+		t.Error(err)
+	}
 }
 
 func TestBadCopyIsNotInstalled(t *testing.T) {
