@@ -195,29 +195,34 @@ type repair struct {
 	incoming bool
 }
 
-// runRepairs reports whether a replica arrived or urgent work is waiting. Segments without an
-// object come first. The others are safe already and may wait for a bucket that hangs, so they get
-// a time slice, which ends early when a new urgent repair is assigned.
+// runRepairs reports whether a replica arrived or urgent work is waiting. Thin segments come first,
+// then the others without an object. The rest are safe already and may wait for a bucket that
+// hangs, so they get a time slice. A new urgent repair ends the round early.
 func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func() []storage.SegmentID) (busy bool) {
 	var arrived atomic.Bool
 	pool := NewPool()
-	start := func(admit, work context.Context, r repair) bool {
-		return pool.Start(admit, SizeOf(r.seg), func() {
+	start := func(admit, work context.Context, r repair) {
+		if !pool.Start(admit, SizeOf(r.seg), func() {
 			if u.healReplica(work, r.topic, r.seg, r.incoming) {
 				arrived.Store(true)
 			}
-		})
-	}
-	var tiered []repair
-	tried := map[storage.SegmentID]bool{}
-	for _, r := range repairs {
-		if r.seg.Object != nil {
-			tiered = append(tiered, r)
-		} else {
-			tried[r.seg.ID] = start(ctx, ctx, r)
+		}) {
+			u.suspects.retryLater(r.seg.ID)
 		}
 	}
-	pool.Wait()
+	var local, tiered []repair
+	tried := map[storage.SegmentID]bool{}
+	for _, r := range repairs {
+		switch {
+		case r.seg.Object != nil:
+			tiered = append(tiered, r)
+		case r.seg.Thin:
+			tried[r.seg.ID] = true
+			start(ctx, ctx, r)
+		default:
+			local = append(local, r)
+		}
+	}
 	slice, interrupt := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
 	defer watcher.Wait()
@@ -229,12 +234,14 @@ func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func()
 			}
 		}
 	})
+	for _, r := range local {
+		start(slice, ctx, r)
+	}
+	pool.Wait()
 	admit, cancel := context.WithTimeout(slice, healEvery)
 	defer cancel()
 	for _, i := range rand.Perm(len(tiered)) { // one that always fails must not starve the rest
-		if !start(admit, slice, tiered[i]) {
-			u.suspects.retryLater(tiered[i].seg.ID)
-		}
+		start(admit, slice, tiered[i])
 	}
 	pool.Wait()
 	return arrived.Load() || slice.Err() != nil

@@ -2,12 +2,15 @@ package upkeep
 
 import (
 	"context"
+	"errors"
 	"log/slog"
 	"slices"
 	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 )
@@ -49,6 +52,34 @@ func TestSegmentsWithoutAnObjectAreRepairedFirst(t *testing.T) {
 		}
 		if left := u.suspects.takeAll(); len(left) != tiered {
 			t.Errorf("left for the next round: %v", left)
+		}
+	})
+}
+
+// slowSource takes several seconds for each repair.
+type slowSource struct{ hungBucket }
+
+func (s *slowSource) Heal(ctx context.Context, seg *metadata.Segment) error {
+	return errors.Join(s.hungBucket.Heal(ctx, seg), pause.For(ctx, 5*time.Second))
+}
+
+func TestThinSegmentsDoNotWaitForABacklog(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		copies := &slowSource{}
+		u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler)})
+		const thin = 4 * PoolSize
+		var repairs []repair
+		for seq := range uint32(thin + 1) {
+			seg := &metadata.Segment{ID: storage.SegmentID{Seq: seq}, Thin: seq == thin}
+			repairs = append(repairs, repair{topic: &metadata.Topic{}, seg: seg})
+		}
+		assignedSince := func() []storage.SegmentID { return []storage.SegmentID{{Seq: thin + 1}} }
+		u.runRepairs(t.Context(), repairs, assignedSince)
+		if len(copies.tried) != PoolSize || !slices.Contains(copies.tried, thin) {
+			t.Errorf("tried %v, want %d segments that include %d", copies.tried, PoolSize, thin)
+		}
+		if left := u.suspects.takeAll(); len(left) != len(repairs)-PoolSize {
+			t.Errorf("%d repairs are left for the next round, want %d", len(left), len(repairs)-PoolSize)
 		}
 	})
 }
