@@ -178,8 +178,7 @@ func (m *Malachi) listSegments(ctx context.Context, topic string) (all []*v1.Seg
 	}
 }
 
-// CheckCount implements Store. It compares offsets, of which each segment can use one for a control
-// batch.
+// CheckCount implements Store. It also checks that every segment has all of its replicas.
 func (m *Malachi) CheckCount(ctx context.Context, topic string, records int64) error {
 	var segments []*v1.Segment
 	err := Retry(ctx, func(ctx context.Context) (err error) {
@@ -194,9 +193,17 @@ func (m *Malachi) CheckCount(ctx context.Context, topic string, records int64) e
 	if err != nil {
 		return err
 	}
+	return checkSegments(topic, segments, records)
+}
+
+// checkSegments compares offsets, some of which control batches use.
+func checkSegments(topic string, segments []*v1.Segment, records int64) error {
 	var offsets, internal int64
 	for _, s := range segments {
 		if s.GetEnd() > s.Base {
+			if len(s.Replicas) < replicas && s.Object == nil {
+				return fmt.Errorf("segment %s of topic %s has only %d replicas", s.Id, topic, len(s.Replicas))
+			}
 			offsets += int64(s.GetEnd() - s.Base)
 			internal += 2 // producer tables: at its start, and after 256 MiB
 		}
