@@ -263,10 +263,7 @@ func (b *Broker) applyInitialPolicy(ctx context.Context) error {
 // saveFeatureLevel writes the feature level to the marker, so that an older version refuses the
 // data directory before changing it.
 func (b *Broker) saveFeatureLevel(l storage.Level) error {
-	m, err := b.dir.Update(func(m *datadir.Marker) { m.Level = max(m.Level, l) })
-	if err == nil {
-		b.store.SetLevel(m.Level)
-	}
+	_, err := b.dir.Update(func(m *datadir.Marker) { m.Level = max(m.Level, l) })
 	return err
 }
 

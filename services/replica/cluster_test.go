@@ -119,7 +119,6 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 	cfg.Self, cfg.Boot = b.id, boot
 	peers := rpc.NewPeers(c.address, nil)
 	b.store = store
-	store.SetLevel(storage.CurrentLevel)
 	sees := func(_ context.Context, of storage.SegmentID, attempt uint32, replace bool) (bool, error) {
 		if of != id || replace != (attempt == 2) {
 			return false, storage.ErrConflict

@@ -81,19 +81,18 @@ type shipped struct {
 func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o wire.Open) *primary {
 	now := s.deps.Now()
 	p := &primary{
-		s:         s,
-		id:        h.ID,
-		slice:     h.Slice,
-		base:      h.Base,
-		opened:    now,
-		clock:     max(storage.Time(now.UnixNano()), h.CreateTime),
-		machine:   machine,
-		quorum:    o.Quorum,
-		last:      h.CreateTime,
-		bytes:     int64(len(o.Header)),
-		meter:     newMeter(h.Slice),
-		tailCache: tailCache{total: &s.tailBytes},
-		dedup:     dedupState{brokerInflight: &s.inflight},
+		s:       s,
+		id:      h.ID,
+		slice:   h.Slice,
+		base:    h.Base,
+		opened:  now,
+		clock:   max(storage.Time(now.UnixNano()), h.CreateTime),
+		machine: machine,
+		quorum:  o.Quorum,
+		last:    h.CreateTime,
+		bytes:   int64(len(o.Header)),
+		meter:   newMeter(h.Slice),
+		dedup:   dedupState{brokerInflight: &s.inflight},
 	}
 	for _, b := range o.Set {
 		if b != s.cfg.Self {
@@ -393,8 +392,7 @@ func (p *primary) stopAppends() (waiting bool, table *cachedTable) {
 		p.dedup.cancelLoad()
 	}
 	p.machine.Stop(fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced))
-	p.recent = nil
-	p.tailCache.dropOldest(len(p.tailCache.batches))
+	p.recent, p.tailCache = nil, tailCache{}
 	for c := range p.watchers {
 		tasks.Notify(c)
 	}

@@ -135,7 +135,6 @@ type Service struct {
 	closing             chan struct{} // closed when Run ends
 	inflight            atomic.Int64  // over all segments
 	appended            atomic.Bool   // since the last maintenance
-	tailBytes           atomic.Int64  // in all tail caches
 	followerBufferBytes int64         // current limit per follower and segment; owned by Run
 
 	mu          sync.RWMutex

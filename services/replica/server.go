@@ -48,7 +48,7 @@ func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.S
 	out := v.s.queueAppends(req, &durable)
 	leave()
 	durable.Wait()     // ends with the fsync or a storage failure
-	codec.Recycle(ctx) // the journal has copied the batches
+	codec.Recycle(ctx) // Append has copied the batches
 	return out, nil
 }
 

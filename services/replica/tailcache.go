@@ -4,8 +4,6 @@ import (
 	"errors"
 	"fmt"
 	"sort"
-	"sync/atomic"
-	"time"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -13,28 +11,18 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-const (
-	// maxTailCacheBytes limits the tail cache of one segment.
-	maxTailCacheBytes = 16 << 20
-	// maxTailCachesBytes is the size of all tail caches above which written batches are not kept.
-	maxTailCachesBytes = 128 << 20
-	// tailReadGap is how long after the last read written batches are kept.
-	tailReadGap = 2 * time.Second
-)
+// maxTailCacheBytes limits the tail cache of one segment.
+const maxTailCacheBytes = 4 << 20
 
 // tailCache holds the newest batches of a segment, which may not be in its file yet. Consumers can
-// read them as soon as they commit, however busy the disk is. While there are consumers, it also
-// keeps placed batches, which bypass the page cache.
+// read them as soon as they commit, however busy the disk is.
 type tailCache struct {
 	batches []shipped
 	bytes   int64
-	total   *atomic.Int64 // bytes of all caches of the broker
-	readAt  time.Time
 }
 
 func (f *tailCache) add(b shipped) {
 	f.batches = append(f.batches, b)
-	f.total.Add(int64(len(b.data)))
 	for f.bytes += int64(len(b.data)); f.bytes > maxTailCacheBytes; {
 		f.dropOldest(1)
 	}
@@ -44,7 +32,6 @@ func (f *tailCache) add(b shipped) {
 func (f *tailCache) dropOldest(n int) {
 	for i := range f.batches[:n] {
 		f.bytes -= int64(len(f.batches[i].data))
-		f.total.Add(-int64(len(f.batches[i].data)))
 		f.batches[i].data = nil
 	}
 	if f.batches = f.batches[n:]; len(f.batches) == 0 {
@@ -92,7 +79,6 @@ func (s *Service) ReadCommitted(
 	if p := s.findPrimary(id); p != nil {
 		p.mu.Lock()
 		got := p.tailCache.read(from, limit, maxBytes)
-		p.tailCache.readAt = s.deps.Now()
 		p.mu.Unlock()
 		if len(got) > 0 {
 			return got, committed, nil
@@ -135,10 +121,7 @@ func (p *primary) trimTailCache() {
 	if len(p.tailCache.batches) == 0 {
 		return
 	}
-	info, err := p.s.deps.Store.Info(p.id)
-	keep := info.Placed && p.s.deps.Now().Sub(p.tailCache.readAt) < tailReadGap &&
-		p.tailCache.total.Load() <= maxTailCachesBytes
-	if err == nil && !keep {
+	if info, err := p.s.deps.Store.Info(p.id); err == nil {
 		p.tailCache.dropWritten(info.Written)
 	}
 }

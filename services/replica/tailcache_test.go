@@ -2,9 +2,7 @@ package replica
 
 import (
 	"fmt"
-	"strings"
 	"testing"
-	"time"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -47,34 +45,6 @@ func TestTailIsReadableBeforeSegmentFileIsWritten(t *testing.T) {
 		return len(one.tailCache.batches) == 0 && one.tailCache.bytes == 0
 	})
 	read("from the file")
-}
-
-func TestPlacedTailStaysInMemoryOnlyWhileItIsRead(t *testing.T) {
-	c := newCluster(t, 1, Config{})
-	p := c.brokers[0]
-	seg := c.open(1, 1)
-	one := p.findPrimary(id)
-	cached := func(end storage.End, readAt time.Time) int64 {
-		one.mu.Lock()
-		one.tailCache.readAt = readAt
-		one.mu.Unlock()
-		c.must(p, seg, strings.Repeat("x", 200_000))
-		c.until("it is written", func() bool {
-			info, err := p.store.Info(id)
-			return err == nil && info.Written == end
-		})
-		p.runMaintenance()
-		return p.tailBytes.Load()
-	}
-	if n := cached(1, time.Time{}); n != 0 {
-		t.Errorf("%d bytes are kept without a reader", n)
-	}
-	if n := cached(2, time.Now().Add(time.Hour)); n < 200_000 {
-		t.Errorf("%d bytes are kept for a reader", n)
-	}
-	if _, err := p.Fence(t.Context(), id, nil); err != nil || p.tailBytes.Load() != 0 {
-		t.Errorf("%d bytes are counted after the fence: %v", p.tailBytes.Load(), err)
-	}
 }
 
 func TestWaitingReaderWakesWhenSegmentOpens(t *testing.T) {

@@ -25,8 +25,8 @@ const (
 	// maxEntryData bounds one entry's data: a whole batch with room for a checkpoint of 100,000
 	// segments.
 	maxEntryData = storage.MaxBatchBytes + 64<<10
-	// MaxGroupBytes is the largest group on disk, padding included.
-	MaxGroupBytes = (groupHeaderSize + entryHeaderSize + maxEntryData + blockSize - 1) / blockSize * blockSize
+	// maxGroupBytes is the largest group on disk, padding included.
+	maxGroupBytes = (groupHeaderSize + entryHeaderSize + maxEntryData + blockSize - 1) / blockSize * blockSize
 	// minFileBytes and maxFileBytes bound a file's size, which recovery reads from its header.
 	minFileBytes = 4 * blockSize
 	maxFileBytes = 1 << 30
@@ -55,16 +55,13 @@ const (
 	KindSealed     Kind = 6
 	KindDropped    Kind = 7 // No data. Written before the file is removed. Ends the replay of this segment.
 	KindCheckpoint Kind = 8 // Data: a Checkpoint.
-	KindPlaced     Kind = 9 // Data: a Placed. Replaces the KindAppend entries of one segment in a group.
 )
 
-func (k Kind) valid() bool { return k >= KindOpen && k <= KindPlaced }
+func (k Kind) valid() bool { return k >= KindOpen && k <= KindCheckpoint }
 
 // String is the kind's name in FORMAT.md.
 func (k Kind) String() string {
-	names := [...]string{
-		"?", "open", "append", "recovered", "fence", "cut", "sealed", "dropped", "checkpoint", "placed",
-	}
+	names := [...]string{"?", "open", "append", "recovered", "fence", "cut", "sealed", "dropped", "checkpoint"}
 	if int(k) >= len(names) {
 		k = 0
 	}
@@ -81,14 +78,11 @@ type SegmentCheckpoint struct {
 	// Damaged marks a replica as corrupt. It stays set even if the file is readable after a
 	// restart.
 	Damaged bool
-	// Placed means that the last append was placed, so the file may be ahead of the journal.
-	Placed bool
 }
 
 const (
 	flagFenced  = 1
 	flagDamaged = 2
-	flagPlaced  = 4
 )
 
 // Checkpoint records where replay starts (commit group From) and the state of the live segments at
@@ -130,9 +124,6 @@ func (n Checkpoint) Encode() []byte {
 		if s.Damaged {
 			e[56] |= flagDamaged
 		}
-		if s.Placed {
-			e[56] |= flagPlaced
-		}
 		b = append(b, e[:]...)
 	}
 	return b
@@ -158,9 +149,8 @@ func parseCheckpoint(b []byte) (Checkpoint, error) {
 			Digest:  storage.Digest(binary.LittleEndian.Uint64(e[48:])),
 			Fenced:  e[56]&flagFenced != 0,
 			Damaged: e[56]&flagDamaged != 0,
-			Placed:  e[56]&flagPlaced != 0,
 		}
-		if binary.LittleEndian.Uint64(e[56:]) > flagFenced|flagDamaged|flagPlaced || n.Segments[i].Pos < 0 {
+		if binary.LittleEndian.Uint64(e[56:]) > flagFenced|flagDamaged || n.Segments[i].Pos < 0 {
 			return Checkpoint{}, fmt.Errorf("checkpoint of segment %s: %w", n.Segments[i].ID, storage.ErrCorrupt)
 		}
 	}
@@ -248,12 +238,12 @@ func sealGroup(buf []byte, n int, id ID, number uint64, entries int) int {
 func roundUp(n int) int { return (n + blockSize - 1) / blockSize * blockSize }
 
 // claimedSize returns the unverified on-disk size of the commit group at the start of b, capped at
-// MaxGroupBytes, or blockSize if there is no group header.
+// maxGroupBytes, or blockSize if there is no group header.
 func claimedSize(b []byte) int {
 	if len(b) < groupHeaderSize || binary.LittleEndian.Uint64(b) != groupMagic {
 		return blockSize
 	}
-	return int(min(int64(roundUp(groupHeaderSize+int(binary.LittleEndian.Uint32(b[40:])))), MaxGroupBytes))
+	return int(min(int64(roundUp(groupHeaderSize+int(binary.LittleEndian.Uint32(b[40:])))), maxGroupBytes))
 }
 
 // parsedGroup is a group found on disk.
@@ -278,7 +268,7 @@ func parseGroup(b []byte, id ID) (g parsedGroup, ok bool) {
 		return g, false
 	}
 	n := int(binary.LittleEndian.Uint32(b[40:]))
-	if n > len(b)-groupHeaderSize || n > MaxGroupBytes {
+	if n > len(b)-groupHeaderSize || n > maxGroupBytes {
 		return g, false
 	}
 	g.payload = b[groupHeaderSize : groupHeaderSize+n]

@@ -87,11 +87,8 @@ func (c Config) Validate() error {
 type Entry struct {
 	Kind    Kind
 	Segment storage.SegmentID
-	// Data must not change until Done is called. The consumer gets a copy, which is valid until it
-	// calls Applied.
+	// Data is copied by Append. The consumer owns the journal's copy until it calls Applied.
 	Data []byte
-	// Pos is where a KindAppend belongs in its segment file. Only the Placer sees it.
-	Pos int64
 	// Done, if not nil, is called once by the writer, in append order: with nil after the barrier,
 	// or with storage.ErrStorageFailed if durability is unknown. It must not block and may call
 	// Append.
@@ -117,15 +114,10 @@ type Stats struct {
 	Direct                 bool  // the O_DIRECT|O_DSYNC path is in use
 }
 
-// Placer may make a group's appends durable elsewhere before the group is written. It returns the
-// entries to write instead, which must not be larger, and does not modify its argument. An error
-// fails the journal.
-type Placer func([]Entry) ([]Entry, error)
-
-// group is a commit group that is being filled or waits for the writer.
+// group is a buffer that is being filled or waits for the writer.
 type group struct {
 	buf     []byte // aligned; its length is its capacity
-	n       int    // encoded size, group header included
+	n       int    // filled, group header space included
 	entries []Entry
 	bytes   int64 // of entry data
 }
@@ -166,7 +158,6 @@ type Journal struct {
 	lastEmpty    bool // the newest group is an empty one
 
 	onWritten func(took time.Duration) // see ObserveWrites
-	place     Placer
 }
 
 // file is one journal file.
@@ -219,9 +210,7 @@ func (j *Journal) Append(e Entry) error {
 		g = j.newGroup()
 		j.queue = append(j.queue, g)
 	}
-	g.n += need
-	g.bytes += int64(len(e.Data))
-	g.entries = append(g.entries, e)
+	g.add(e, need, roundUp(j.cfg.GroupBytes))
 	j.pending += int64(len(e.Data))
 	if e.Kind == KindAppend {
 		j.stats.Appended += uint64(len(e.Data))
@@ -291,24 +280,22 @@ func (j *Journal) newGroup() *group {
 		j.spare = j.spare[:n-1]
 		return g
 	}
-	return &group{n: groupHeaderSize}
+	return &group{buf: vfs.AlignedBuffer(min(64<<10, roundUp(j.cfg.GroupBytes))), n: groupHeaderSize}
 }
 
-// encode copies entries into the buffer. The buffer doubles up to limit, so that it is worth
-// keeping; only one larger entry takes it beyond.
-func (g *group) encode(entries []Entry, limit int) {
-	g.n = groupHeaderSize
-	for i := range entries {
-		g.n += entryHeaderSize + len(entries[i].Data)
+// add copies the entry in. The buffer doubles up to limit, so that it is worth keeping; only one
+// larger entry takes it beyond.
+func (g *group) add(e Entry, need, limit int) {
+	if end := roundUp(g.n + need); end > len(g.buf) {
+		grown := vfs.AlignedBuffer(max(end, min(2*len(g.buf), limit)))
+		copy(grown, g.buf[:g.n])
+		g.buf = grown
 	}
-	if end := roundUp(g.n); end > len(g.buf) {
-		g.buf = vfs.AlignedBuffer(max(end, min(2*len(g.buf), limit)))
-	}
-	b := g.buf[groupHeaderSize:]
-	for _, e := range entries {
-		putEntryHeader(b, e.Kind, e.Segment, len(e.Data))
-		b = b[entryHeaderSize+copy(b[entryHeaderSize:], e.Data):]
-	}
+	putEntryHeader(g.buf[g.n:], e.Kind, e.Segment, len(e.Data))
+	copy(g.buf[g.n+entryHeaderSize:], e.Data)
+	g.n += need
+	g.bytes += int64(len(e.Data))
+	g.entries = append(g.entries, e)
 }
 
 func (j *Journal) signal(c chan struct{}) {
@@ -370,9 +357,6 @@ func (j *Journal) drain() error {
 // callback runs on the writer and must not block.
 func (j *Journal) ObserveWrites(written func(took time.Duration)) { j.onWritten = written }
 
-// PlaceWith registers a Placer, which runs on the writer. Call it before Run.
-func (j *Journal) PlaceWith(place Placer) { j.place = place }
-
 // WriteGroup writes the oldest waiting group, waits for its barrier, calls its Done functions and
 // hands it to the consumer. It reports whether there was one. It is the writer: only Run, or a test
 // in place of Run, calls it.
@@ -390,20 +374,15 @@ func (j *Journal) WriteGroup() (bool, error) {
 	g := j.queue[0]
 	j.queue = j.queue[:copy(j.queue, j.queue[1:])]
 	j.writing = true
-	reserved := roundUp(g.n)
-	pos, err := j.reserveBlocks(int64(reserved))
+	pos, err := j.reserveBlocks(int64(roundUp(g.n)))
 	f := j.current
 	number := j.seq + 1
 	began := time.Now()
 	j.mu.Unlock()
 
-	size, entries := 0, g.entries
-	if err == nil && j.place != nil {
-		entries, err = j.place(entries)
-	}
+	size := 0
 	if err == nil {
-		g.encode(entries, roundUp(j.cfg.GroupBytes))
-		size = sealGroup(g.buf, g.n, j.id, number, len(entries))
+		size = sealGroup(g.buf, g.n, j.id, number, len(g.entries))
 		err = j.writeDurably(f, g.buf[:size], pos)
 	}
 	if err != nil {
@@ -414,7 +393,6 @@ func (j *Journal) WriteGroup() (bool, error) {
 	}
 	j.mu.Lock()
 	j.seq = number
-	f.pos -= int64(reserved - size)
 	j.recordWrite(f, number, size, len(g.entries))
 	j.lastEmpty = len(g.entries) == 0
 	lend := j.lent < maxLent
@@ -423,7 +401,6 @@ func (j *Journal) WriteGroup() (bool, error) {
 	}
 	j.mu.Unlock()
 	g.runCallbacks(nil) // before the consumer takes ownership of the entries
-	g.entries = entries
 	j.publishGroup(g, number, lend)
 	j.signal(j.ready)
 	return true, nil
@@ -530,7 +507,7 @@ func (j *Journal) publishGroup(g *group, number uint64, lend bool) {
 	for i := range out.Entries {
 		pos += entryHeaderSize
 		end := pos + len(out.Entries[i].Data)
-		out.Entries[i].Data, out.Entries[i].Done = data[pos:end:end], nil
+		out.Entries[i].Data = data[pos:end:end]
 		pos = end
 	}
 	g.entries = nil

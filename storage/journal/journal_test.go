@@ -121,22 +121,22 @@ func TestStaleBytesInRecycledFilesAreNotReplayed(t *testing.T) {
 
 // The caller may reuse its buffer immediately, and later writes do not change a group that the
 // consumer holds.
-func TestConsumerGetsACopy(t *testing.T) {
+func TestAppendCopiesData(t *testing.T) {
 	m := memfs.New(memfs.Options{Direct: true})
 	j, _ := openJournal(t, m)
 	const groups = 2*maxLent + 1 // more than may be held without a copy
-	var mine [3][700]byte
-	fill := func(b byte) []byte { return bytes.Repeat([]byte{b}, len(mine[0])) }
+	mine := make([]byte, 700)
+	fill := func(b byte) []byte { return bytes.Repeat([]byte{b}, len(mine)) }
 	for range 2 {
 		var held []Group
 		for i := range byte(groups) {
 			for k := range byte(3) {
-				copy(mine[k][:], fill(3*i+k))
-				must(t, j.Append(Entry{Kind: KindAppend, Segment: testSegment, Data: mine[k][:]}))
+				copy(mine, fill(3*i+k))
+				must(t, j.Append(Entry{Kind: KindAppend, Segment: testSegment, Data: mine}))
 			}
+			copy(mine, fill(0xee))
 			_, err := j.WriteGroup()
 			must(t, err)
-			clear(mine[:])
 			g, ok, err := j.TryNext()
 			must(t, err)
 			if !ok {
@@ -430,7 +430,7 @@ func FuzzGroup(f *testing.F) {
 	f.Add(b[2*blockSize:])
 	f.Add(make([]byte, blockSize))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if n := claimedSize(b); n < blockSize || n > MaxGroupBytes || n%blockSize != 0 {
+		if n := claimedSize(b); n < blockSize || n > maxGroupBytes || n%blockSize != 0 {
 			t.Fatalf("claims %d bytes", n)
 		}
 		g, ok := parseGroup(b, ID{0xab, 0xcd})

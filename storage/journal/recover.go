@@ -199,7 +199,7 @@ func (j *Journal) openFiles(
 // replayed (steps 2 to 4).
 func (r *Recovered) scanGroups(files []*file) error {
 	var noteAt, newest uint64
-	win := window{buf: vfs.AlignedBuffer(int(min(r.fileBytes, MaxGroupBytes)))}
+	win := window{buf: vfs.AlignedBuffer(int(min(r.fileBytes, maxGroupBytes)))}
 	for _, f := range files {
 		win.f, win.n = f.f, 0
 		for pos := int64(blockSize); pos < r.fileBytes; {

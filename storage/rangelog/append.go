@@ -218,9 +218,9 @@ func (s *Store) checkSealedFile(id storage.SegmentID) error {
 
 // Append queues a stamped batch. done is called once the batch is durable, or with
 // storage.ErrStorageFailed if the outcome is unknown. A batch entirely below the replica's end is a
-// retry, and is acknowledged when its end is durable. Both CRCs are always checked, so that the
-// digest covers only verified bytes (INV-S14). b must not change until done is called. done must
-// not block and may be called before Append returns.
+// retry, and is acknowledged when its end is durable. b is copied. Both CRCs are always checked, so
+// that the digest covers only verified bytes (INV-S14). done must not block and may be called
+// before Append returns.
 //
 // A returned error means that nothing was queued: storage.ErrGap, ErrFenced, ErrSealed,
 // ErrUnknownSegment, ErrStaleBoot (opened before a restart), ErrDamaged, ErrDiskFull,
@@ -327,7 +327,7 @@ func (s *Store) tryAppendBatch(
 	if from == replication.FromSealer {
 		kind = journal.KindRecovered
 	}
-	err = s.j.Append(journal.Entry{Kind: kind, Segment: r.id, Data: b, Pos: r.queuedPos, Done: func(err error) {
+	err = s.j.Append(journal.Entry{Kind: kind, Segment: r.id, Data: b, Done: func(err error) {
 		r.markDurable(end, err)
 		done(err)
 	}})

@@ -172,25 +172,15 @@ func (s *Store) applyBytes(r *replica, data []byte) error {
 	if damaged != nil {
 		return nil // an earlier truncation failed; preserve the file
 	}
-	if err := s.writeAt(r, data, pos); err != nil {
-		return err
-	}
-	s.trackWriteback(r, pos, pos+int64(len(data)))
-	return r.publishBatches(data)
-}
-
-// writeAt writes to the replica's file through the page cache.
-func (s *Store) writeAt(r *replica, data []byte, pos int64) error {
 	err := s.retryWhileOutOfDescriptors(func() error {
-		r.writeMu.Lock()
-		defer r.writeMu.Unlock()
 		_, err := r.file.WriteAt(data, pos)
 		return err
 	})
 	if err != nil {
 		return fmt.Errorf("write %s: %w", r.name, err)
 	}
-	return nil
+	s.trackWriteback(r, pos, pos+int64(len(data)))
+	return r.publishBatches(data)
 }
 
 // publishBatches adds batches that are in the file to the tally and wakes readers.
@@ -207,16 +197,13 @@ func (r *replica) publishBatches(data []byte) error {
 		}
 		data = data[h.Size():]
 	}
-	r.dirty, r.lastPlaced = true, false
+	r.dirty = true
 	r.notifyWatchers()
 	return nil
 }
 
-// applyControlEntry applies an open, placed, fence, cut, sealed or dropped entry.
+// applyControlEntry applies an open, fence, cut, sealed or dropped entry.
 func (s *Store) applyControlEntry(r *replica, e journal.Entry) error {
-	if e.Kind == journal.KindPlaced {
-		return s.applyPlaced(r, e.Data)
-	}
 	if e.Kind == journal.KindCut {
 		end, err := journal.ParseCut(e.Data)
 		if err != nil {
@@ -466,7 +453,7 @@ func (s *Store) requeueUnsynced(w *unsynced) {
 // checkpointState returns the replica's checkpoint entry. Called with mu held.
 func (r *replica) checkpointState() journal.SegmentCheckpoint {
 	return journal.SegmentCheckpoint{ID: r.id, End: r.tally.End, Pos: r.tally.Pos, Digest: r.tally.Digest,
-		Fenced: r.fenceApplied, Damaged: r.m.Damaged() != nil, Placed: r.lastPlaced}
+		Fenced: r.fenceApplied, Damaged: r.m.Damaged() != nil}
 }
 
 // syncWork fsyncs the files and directories in w. A failed fsync is permanent: nothing written

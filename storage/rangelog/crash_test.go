@@ -76,8 +76,6 @@ type script struct {
 	w  *world
 	// direct: the journal's files take direct writes.
 	direct bool
-	// level, if set, is the store's feature level, and selects the parts that place appends.
-	level storage.Level
 	// forgiving makes the script continue after errors, for fault tests.
 	forgiving bool
 	errs      []error
@@ -119,14 +117,10 @@ func (c *script) open() bool {
 	if !c.direct {
 		cfg.OpenFiles = 1 // every file is closed as soon as another is used
 	}
-	if c.level > 0 {
-		cfg.Journal.GroupBytes, cfg.PlaceBytes, cfg.PlaceWriters = 32<<10, 2<<10, 1
-	}
 	s, err := openWith(c.fs, cfg)
 	if !c.check(err) {
 		return false
 	}
-	s.SetLevel(c.level)
 	c.s = s
 	return true
 }
@@ -340,13 +334,6 @@ var (
 	segA, segB, segC = testID(0, 0), testID(1, 0), testID(2, 0)
 	segA2, segA3     = testID(0, 1), testID(0, 2)
 )
-
-func (c *script) parts() []func() {
-	if c.level > 0 {
-		return []func(){c.placed1, c.placed2, c.placed3}
-	}
-	return []func(){c.part1, c.part2, c.part3}
-}
 
 // part1 runs before the first restart: opens, appends, checkpoints under load, a fence, recovered
 // appends, a truncation, seals, drops and a roll.

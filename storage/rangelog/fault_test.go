@@ -21,10 +21,10 @@ import (
 
 // faultRun runs the whole script with mutating operation n failing, and judges what is left. It
 // reports whether the fault happened.
-func faultRun(t *testing.T, direct bool, level storage.Level, n int, effect faultfs.Effect) (fired bool) {
+func faultRun(t *testing.T, direct bool, n int, effect faultfs.Effect) (fired bool) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newScript(t, direct)
-		c.forgiving, c.level = true, level
+		c.forgiving = true
 		what := ""
 		c.fs.InjectWith(func(op faultfs.Op) *faultfs.Fault {
 			if op.N != n || op.Kind.Reads() || op.Kind == faultfs.Close {
@@ -55,7 +55,7 @@ func faultRun(t *testing.T, direct bool, level storage.Level, n int, effect faul
 		}
 		if c.open() {
 			afterFailure("open")
-			for i, part := range c.parts() {
+			for i, part := range []func(){c.part1, c.part2, c.part3} {
 				if !c.over() {
 					part()
 					afterFailure(fmt.Sprintf("part %d", i+1))
@@ -141,23 +141,20 @@ func (c *script) failedStore() {
 
 func TestFailEachOperation(t *testing.T) {
 	inv.Covers(t, "INV-D8", "INV-D3", "INV-D6", "INV-R7")
-	for _, mode := range []struct {
-		direct bool
-		level  storage.Level
-	}{{true, 0}, {false, 0}, {true, journal.LevelPlaced}} {
+	for _, direct := range []bool{true, false} {
 		for name, effect := range map[string]faultfs.Effect{
 			"nothing": faultfs.Nothing, "half": faultfs.Half, "drop": faultfs.Drop, "whole": faultfs.Whole,
 		} {
-			t.Run(fmt.Sprintf("direct=%v/level=%d/%s", mode.direct, mode.level, name), func(t *testing.T) {
+			t.Run(fmt.Sprintf("direct=%v/%s", direct, name), func(t *testing.T) {
 				step := 1
 				if testing.Short() || raceEnabled {
 					step = 13
 				}
 				n := 0
-				for faultRun(t, mode.direct, mode.level, n, effect) {
+				for faultRun(t, direct, n, effect) {
 					n += step
 				}
-				if n < 100 {
+				if n < 150 {
 					t.Errorf("only %d operations failed", n)
 				}
 				t.Logf("%d operations failed, one at a time", n/step)

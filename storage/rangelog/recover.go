@@ -1,7 +1,6 @@
 package rangelog
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"io"
@@ -16,7 +15,6 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
-	"github.com/malachilog/malachi/storage/rangelog/placer"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
 	"github.com/malachilog/malachi/storage/vfs"
@@ -28,7 +26,9 @@ import (
 // goroutines. On storage.ErrNewerFormat, storage.ErrCorrupt or *journal.DamageError, existing data
 // is unchanged.
 func Open(cfg Config, deps Deps) (*Store, error) {
-	cfg.CheckpointEvery = cmp.Or(cfg.CheckpointEvery, defaultCheckpointEvery)
+	if cfg.CheckpointEvery == 0 {
+		cfg.CheckpointEvery = defaultCheckpointEvery
+	}
 	s := &Store{
 		cfg: cfg, deps: deps, fs: deps.FS, log: deps.Logger,
 		replicas:     map[storage.SegmentID]*replica{},
@@ -45,11 +45,6 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 	}
 	s.j = j
 	j.ObserveWrites(deps.OnBarrier)
-	s.placer = placer.Placer{
-		FS: s.fs, MinBytes: cmp.Or(cfg.PlaceBytes, 128<<10), Writers: cmp.Or(cfg.PlaceWriters, 16),
-		Admit: s.admitPlaced, SyncName: s.syncParentDirs,
-	}
-	j.PlaceWith(s.placer.Place)
 	if deps.OnFound != nil {
 		if err := deps.OnFound(found.Last); err != nil {
 			return nil, errors.Join(fmt.Errorf("recover: %w", err), s.Close())
@@ -114,33 +109,20 @@ func (s *Store) replay(found *journal.Recovered) error {
 		}
 		return nil
 	})
-	if err != nil {
-		return err
-	}
-	all := slices.Collect(maps.Values(s.replicas))
-	for _, r := range all {
-		if r.missing != nil {
-			s.markDamaged(r, r.missing)
-		}
-	}
-	for _, step := range []func(*replica) error{
-		(*replica).checkLostJournalTail, (*replica).adoptPlaced, (*replica).truncateToEnd,
-	} { // check all files before truncating any
-		if err := forEachParallel(len(all), func(i int) error { return step(all[i]) }); err != nil {
-			return err
-		}
-	}
 	s.recovered.Groups, s.recovered.Entries = found.Last+1-found.First, n
 	s.recovered.Segments = len(s.replicas)
 	s.applied = found.Last
 	for id, r := range s.replicas {
+		if r.missing != nil {
+			s.markDamaged(r, r.missing)
+		}
 		r.m = replication.RecoverReplica(r.tally.End, r.fenceApplied, r.m.Damaged())
 		r.queuedPos, r.queuedDigest = r.tally.Pos, r.tally.Digest
 		if err := r.m.Damaged(); err != nil {
 			s.recovered.Damaged[id] = err
 		}
 	}
-	return nil
+	return err
 }
 
 // forEachParallel calls fn for 0 to n-1, concurrently if n is large, because a cold start mostly
@@ -181,7 +163,6 @@ func (s *Store) recoverReplica(r *replica, n journal.SegmentCheckpoint) error {
 	r.tally.End = n.End
 	r.tally.Pos = n.Pos
 	r.tally.Digest = n.Digest
-	r.lastPlaced = n.Placed
 	return nil
 }
 
@@ -226,8 +207,6 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 		return nil
 	case r.m.Damaged() != nil:
 		return nil // preserve the damaged file as evidence
-	case k == journal.KindPlaced:
-		return r.replayPlaced(data)
 	case k == journal.KindCut:
 		end, err := journal.ParseCut(data)
 		if err != nil {
@@ -241,11 +220,11 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 		}
 		return nil
 	}
-	return r.replayBatch(k, data)
+	return s.replayBatch(r, k, data)
 }
 
-// replayOpen creates the file of a segment opened after the checkpoint. An existing file is kept,
-// because it may hold placed batches.
+// replayOpen creates the file of a segment opened after the checkpoint. An existing file can hold
+// only data that replay rewrites.
 func (s *Store) replayOpen(header []byte) error {
 	raw := append([]byte(nil), header...)
 	h, _, err := segment.ParseHeader(raw)
@@ -266,15 +245,13 @@ func (s *Store) replayOpen(header []byte) error {
 	}
 	r.file = s.files.Add(r.name, f, true)
 	s.replicas[h.ID] = r
-	if r.size, err = r.file.Size(); err == nil {
-		_, err = r.file.WriteAt(r.raw, 0)
-	}
+	_, err = r.file.WriteAt(r.raw, 0)
 	return err
 }
 
 // replayBatch rewrites a journaled batch. A checkpoint reflects exactly the commit groups before
 // it, so the batch must start at the replica's end.
-func (r *replica) replayBatch(k journal.Kind, data []byte) error {
+func (s *Store) replayBatch(r *replica, k journal.Kind, data []byte) error {
 	h, err := batch.ParseHeader(data)
 	if err != nil {
 		return err
@@ -291,52 +268,19 @@ func (r *replica) replayBatch(k journal.Kind, data []byte) error {
 	r.tally.Digest = segment.Chain(r.tally.Digest, data)
 	r.tally.End = h.End()
 	r.tally.Pos += int64(len(data))
-	r.lastPlaced = false
 	return nil
 }
 
 // checkLostJournalTail detects acknowledged commit groups missing from the end of the journal,
-// which the journal cannot distinguish from a torn write. A valid batch that continues past the
-// recovered end proves such a loss, unless it can be part of an interrupted placed write.
+// which the journal cannot distinguish from a torn write. Only durable entries reach a segment
+// file, so a valid batch that continues past the recovered end proves such a loss.
 func (r *replica) checkLostJournalTail() error {
 	if r.file == nil || r.m.Damaged() != nil || r.matchesCheckpoint() {
 		return nil
 	}
-	interrupted := r.mayBeAhead() && r.size-r.tally.Pos <= journal.MaxGroupBytes+vfs.BlockSize
-	if !interrupted && r.readNextBatch() != nil {
-		return fmt.Errorf("segment %s: its file continues at offset %d, where the journal ends: "+
-			"acknowledged commit groups are missing from the journal: %w",
-			r.id, r.tally.End.Next(), storage.ErrCorrupt)
-	}
-	return nil
-}
-
-// mayBeAhead reports whether a placed write can have left whole batches after the journaled end.
-// One that follows a journaled batch cannot, because it omits its first block.
-func (r *replica) mayBeAhead() bool {
-	return r.lastPlaced && !r.fenceApplied && r.file != nil && r.m.Damaged() == nil
-}
-
-// adoptPlaced keeps the valid batches of a placed write that has no journal entry. They may have
-// been acknowledged, if the entry was corrupted before it had a successor.
-func (r *replica) adoptPlaced() error {
-	if r.mayBeAhead() {
-		for b := r.readNextBatch(); b != nil; b = r.readNextBatch() {
-			if err := r.replayBatch(journal.KindAppend, b); err != nil {
-				return err
-			}
-		}
-	}
-	r.lastPlaced = false
-	return nil
-}
-
-// readNextBatch returns the valid batch that continues the file after the tally, or nil. The first
-// fence detects an unreadable file.
-func (r *replica) readNextBatch() []byte {
 	b := make([]byte, batch.HeaderSize)
 	if n, err := readAt(r.file, b, r.tally.Pos); err != nil || n < len(b) {
-		return nil
+		return nil // no complete batch; the first fence detects an unreadable file
 	}
 	h, err := batch.ParseHeader(b)
 	if err != nil || h.Base != r.tally.End.Next() {
@@ -346,10 +290,12 @@ func (r *replica) readNextBatch() []byte {
 	if n, err := readAt(r.file, b, r.tally.Pos); err != nil || n < len(b) {
 		return nil
 	}
-	if _, err := batch.Verify(b); err != nil {
-		return nil
+	if _, err := batch.Verify(b); err == nil {
+		return fmt.Errorf("segment %s: its file continues at offset %d, where the journal ends: "+
+			"acknowledged commit groups are missing from the journal: %w",
+			r.id, h.Base, storage.ErrCorrupt)
 	}
-	return b
+	return nil
 }
 
 // readAt is ReadAt, ignoring io.EOF.
@@ -361,7 +307,7 @@ func readAt(f vfs.File, b []byte, pos int64) (int, error) {
 	return n, err
 }
 
-// recoveryCheckpoint fsyncs the files that replay changed, and writes
+// recoveryCheckpoint truncates each file to its end, fsyncs the files that replay wrote, and writes
 // a checkpoint. Rewritten data is synced even if it was already readable, because it may have been
 // only in the page cache. Untouched files were synced before the previous checkpoint.
 func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
@@ -369,7 +315,14 @@ func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
 	// there.
 	note, work := journal.Checkpoint{From: found.Last + 1}, &unsynced{}
 	dirs := map[string]struct{}{".": {}}
-	for _, r := range s.replicas {
+	all := slices.Collect(maps.Values(s.replicas))
+	for _, step := range []func(*replica) error{(*replica).checkLostJournalTail, (*replica).truncateToEnd} {
+		// Check all files before truncating any.
+		if err := forEachParallel(len(all), func(i int) error { return step(all[i]) }); err != nil {
+			return err
+		}
+	}
+	for _, r := range all {
 		r.mu.Lock()
 		note.Segments = append(note.Segments, r.checkpointState())
 		r.mu.Unlock()
@@ -412,7 +365,7 @@ func (s *Store) recoveryCheckpoint(found *journal.Recovered) error {
 func (s *Store) finishWithoutCheckpoint(live int) {
 	s.log.Warn("too many segments are open for a checkpoint; the journal grows until some are sealed",
 		"segments", live, "limit", s.j.MaxCheckpointSegments())
-	s.changedSinceCheckpoint, s.uncheckpointed = true, true
+	s.changedSinceCheckpoint = true
 	s.markCheckpointed()
 }
 

@@ -4,13 +4,12 @@
 //
 // An append is acknowledged once it is durable in the journal. The applier goroutine then writes it
 // to the segment file without fsync, which makes it readable. A checkpoint fsyncs the segment files
-// and lets the journal recycle its own. Large appends are placed instead: the journal's writer
-// makes them durable in the segment file, and then journals only their position.
+// and lets the journal recycle its own.
 //
 // Run owns the journal's writer, the applier and the checkpointer. All methods are safe for
 // concurrent use. The lock order is replica.admin, Store.applyMu, Store.mu, replica.mu, then the
 // journal's lock. Only admin (one verification, seal or drop per replica), applyMu (one commit
-// group), dirMu, ioMu and writeMu are held during I/O.
+// group), dirMu and ioMu are held during I/O.
 //
 // After a crash, an open segment holds exactly its checkpointed data plus the journal's entries.
 // Acknowledged fences, truncations, seals and drops persist. Sealed files are immutable.
@@ -28,7 +27,6 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
-	"github.com/malachilog/malachi/storage/rangelog/placer"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/segment"
@@ -51,11 +49,6 @@ type Config struct {
 	// OpenFiles bounds the files of live segments that are open at a time. Default (0): a quarter
 	// of what the process may open, and at most 4,096.
 	OpenFiles int
-	// PlaceBytes is how much placing the appends of one segment and commit group must save the
-	// journal. Below it, the second barrier costs more than the second write. Default 128 KiB.
-	PlaceBytes int
-	// PlaceWriters bounds the concurrent placed writes. Default 16.
-	PlaceWriters int
 	// MustExist makes Open fail if the journal is missing.
 	MustExist bool
 }
@@ -97,10 +90,6 @@ type Store struct {
 	hot                    hotPages
 	changedSinceCheckpoint bool // checkpoint entries do not count
 
-	placing        atomic.Bool // see SetLevel
-	placer         placer.Placer
-	uncheckpointed bool // recovery could not write a checkpoint
-
 	dirMu         sync.Mutex // making and removing of directories
 	checkpointing atomic.Bool
 	diskFull      atomic.Bool
@@ -130,7 +119,6 @@ type replica struct {
 
 	reserved atomic.Int64
 	ioMu     sync.RWMutex // keeps the file open: held shared over reads and syncs, exclusively to close it
-	writeMu  sync.Mutex   // separates direct writes from the applier's, which may share a cached page
 
 	mu          sync.Mutex
 	reservation *reservation // nil if none is in progress
@@ -146,7 +134,6 @@ type replica struct {
 	fenceApplied bool
 	live         bool // opened and not sealed or dropped, as applied; included in checkpoints
 	endApplied   bool // a sealed or dropped entry was applied: the applier does not touch the file again
-	lastPlaced   bool // the last applied append was placed
 	dirty        bool // the file has bytes that no sync has covered
 
 	cutTo    *segment.Tally // verified state after the queued truncation; nil once applied
@@ -330,7 +317,6 @@ type Info struct {
 	Written storage.End  // readable
 	Bytes   int64        // header and batches
 	First   storage.Time // append time of its first batch; 0: it has none
-	Placed  bool         // its newest written batch bypassed the page cache
 	Damaged error
 }
 
@@ -343,7 +329,7 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 			return Info{}, fmt.Errorf("segment %s: %w", id, storage.ErrUnknownSegment)
 		}
 		return Info{ID: id, State: r.m.State().String(), Base: r.header.Base, End: r.m.Durable(), Written: r.tally.End,
-			Bytes: r.tally.Pos, First: r.tally.FirstAppend, Placed: r.lastPlaced, Damaged: r.m.Damaged()}, nil
+			Bytes: r.tally.Pos, First: r.tally.FirstAppend, Damaged: r.m.Damaged()}, nil
 	}
 	sf, err := s.sealed.Get(s.fs, id)
 	if err != nil {
@@ -401,7 +387,7 @@ func (s *Store) ListTopic(topic storage.TopicUID) ([]storage.SegmentID, error) {
 func (s *Store) Close() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	errs := []error{s.j.Close(), s.sealed.Close(), s.placer.Close()}
+	errs := []error{s.j.Close(), s.sealed.Close()}
 	for _, r := range s.replicas {
 		if r.file != nil {
 			errs = append(errs, r.file.Close())

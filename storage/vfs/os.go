@@ -108,16 +108,15 @@ func (o *OS) OpenWrite(name string) (File, error) {
 	return &osFile{f: f, name: name}, nil
 }
 
-// OpenDirect implements FS. Whether direct writes work is tried once per top-level directory, with
-// a file of one block that is written and read back. On a full disk it can't be tried, and the file
-// is buffered.
+// OpenDirect implements FS. Whether direct writes work is tried once per directory, with a file of
+// one block that is written and read back. On a full disk it can't be tried, and the file is
+// buffered.
 func (o *OS) OpenDirect(name string) (File, bool, error) {
 	clean, err := CleanName(name)
 	if err != nil {
 		return nil, false, err
 	}
-	top, _, _ := strings.Cut(path.Dir(clean), "/")
-	works, err := o.probeDirect(top)
+	works, err := o.probeDirect(path.Dir(clean))
 	if err != nil {
 		return nil, false, err
 	}

@@ -1,7 +1,6 @@
 package layout
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
 
@@ -51,22 +50,8 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 	err = segment.Scan(f, &t, limit, func(b *batch.Header, _ []byte) error {
 		return fn(Piece{Pos: t.Pos - int64(b.Size()), Batch: b})
 	})
-	if ferr != nil && isPadding(f, t.Pos, size) {
-		return nil
-	}
 	if err != nil || ferr != nil {
 		return AsFileDamage(name, err)
 	}
 	return fn(Piece{Pos: footer.Pos, Footer: &footer})
-}
-
-// isPadding reports whether the bytes from pos to size are the zeros that complete the last block
-// of a placed write.
-func isPadding(f vfs.File, pos, size int64) bool {
-	if size-pos >= vfs.BlockSize || size%vfs.BlockSize != 0 {
-		return false
-	}
-	rest := make([]byte, size-pos)
-	n, _ := f.ReadAt(rest, pos) // a short read is not padding
-	return bytes.Count(rest[:n], []byte{0}) == len(rest)
 }

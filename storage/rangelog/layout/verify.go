@@ -63,8 +63,7 @@ var ErrKnownDamage = fmt.Errorf("detected before the last restart: %w", storage.
 type expected struct {
 	checkpointed bool
 	checkpoint   journal.SegmentCheckpoint
-	keep         storage.End   // end that the file must reach; below the checkpoint if a truncation follows
-	placed       []placedBatch // after the checkpoint
+	keep         storage.End // end that the file must reach; below the checkpoint if a truncation follows
 	sealed       bool
 	end          storage.End // sealed
 	digest       storage.Digest
@@ -82,9 +81,9 @@ type verifier struct {
 
 // Verify checks every batch under segments/ and every commit group that recovery would replay. It
 // is read-only (INV-R6) and does not trust file names. The directory must not be in use. A live
-// segment must match the latest checkpoint, and hold the batches placed since; other bytes are
-// ignored. fn, if not nil, is called after each file. The report is valid even on error and lists
-// the damage of each file. Errors: the first *FileDamage, read errors, storage.ErrNewerFormat.
+// segment must match the latest checkpoint; later bytes are ignored. fn, if not nil, is called
+// after each file. The report is valid even on error and lists the damage of each file. Errors: the
+// first *FileDamage, read errors, storage.ErrNewerFormat.
 func Verify(fsys vfs.FS, fn func(name string, so Report)) (Report, error) {
 	return (&verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}).run()
 }
@@ -141,13 +140,10 @@ func (v *verifier) verifyEntry(k journal.Kind, id storage.SegmentID, data []byte
 		var h batch.Header
 		h, err = batch.Verify(data)
 		v.countBatch(&h)
-	case journal.KindPlaced:
-		w.placed, err = appendPlaced(w.placed, data)
 	case journal.KindCut:
 		var end storage.End
 		if end, err = journal.ParseCut(data); err == nil {
 			w.keep = min(w.keep, end)
-			w.placed = slices.DeleteFunc(w.placed, func(b placedBatch) bool { return b.header.End() > end })
 		}
 	case journal.KindSealed:
 		w.sealed = true
@@ -213,11 +209,9 @@ func (v *verifier) verifyFile(name string) (err error) {
 	w := v.want[id]
 	if named && w != nil {
 		w.seen = true
-		if !w.dropped && !w.sealed {
-			err = v.verifyPlaced(name, f, w.placed)
-		}
-		if err != nil || w.dropped || !w.sealed && !w.checkpointed {
-			return err // the rest of a segment that was opened after the checkpoint is in the journal
+		if w.dropped || !w.sealed && !w.checkpointed {
+			// Dropped, or opened after the checkpoint and fully in the journal.
+			return nil
 		}
 	}
 	h, raw, err := segment.ReadHeader(f)
@@ -300,7 +294,7 @@ func (v *verifier) verifySealed(name string, f vfs.File, size int64, w *expected
 func (v *verifier) reportMissingFiles() {
 	var names []string
 	for id, w := range v.want {
-		if !w.seen && !w.dropped && (w.checkpointed || w.sealed || len(w.placed) > 0) {
+		if !w.seen && !w.dropped && (w.checkpointed || w.sealed) {
 			names = append(names, FileName(id))
 		}
 	}
