@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// A process is idle if it allocates less than idleBytes in one interval. Raft heartbeats and
-	// gossip alone allocate about a quarter of that.
+	// A process is idle if it appends nothing and allocates less than idleBytes in one interval.
+	// Raft heartbeats and gossip alone allocate about a quarter of that.
 	interval  = 3 * time.Second
 	idleBytes = 12 << 20
 	// minGrowth is the least growth since the last trim that is worth another.
@@ -26,15 +26,16 @@ const (
 
 // usage is a sample of the runtime's memory statistics, in bytes.
 type usage struct {
+	appended  uint64 // to the journal; a busy follower allocates little
 	allocated uint64 // since the start
 	retained  uint64 // mapped and not released
 }
 
 // Run trims the heap whenever the process is idle, until ctx is done. It returns at once if the
-// operator has set GOGC.
-func Run(ctx context.Context) {
+// operator has set GOGC. appended counts the bytes that the process has appended.
+func Run(ctx context.Context, appended func() uint64) {
 	if os.Getenv("GOGC") == "" {
-		trimWhenIdle(ctx, readUsage, trim)
+		trimWhenIdle(ctx, func() usage { return readUsage(appended()) }, trim)
 	}
 }
 
@@ -43,7 +44,8 @@ func trimWhenIdle(ctx context.Context, read func() usage, trim func()) {
 	for pause.For(ctx, interval) == nil {
 		now := read()
 		// A collection takes time in proportion to the heap, so a larger one must grow by more.
-		if now.allocated-last.allocated < idleBytes && now.retained > floor+max(minGrowth, floor/8) {
+		idle := now.appended == last.appended && now.allocated-last.allocated < idleBytes
+		if idle && now.retained > floor+max(minGrowth, floor/8) {
 			trim()
 			now = read()
 			floor = now.retained
@@ -52,14 +54,18 @@ func trimWhenIdle(ctx context.Context, read func() usage, trim func()) {
 	}
 }
 
-func readUsage() usage {
+func readUsage(appended uint64) usage {
 	s := []metrics.Sample{
 		{Name: "/gc/heap/allocs:bytes"},
 		{Name: "/memory/classes/total:bytes"},
 		{Name: "/memory/classes/heap/released:bytes"},
 	}
 	metrics.Read(s)
-	return usage{allocated: s[0].Value.Uint64(), retained: s[1].Value.Uint64() - s[2].Value.Uint64()}
+	return usage{
+		appended:  appended,
+		allocated: s[0].Value.Uint64(),
+		retained:  s[1].Value.Uint64() - s[2].Value.Uint64(),
+	}
 }
 
 func trim() {

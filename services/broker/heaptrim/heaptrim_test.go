@@ -11,10 +11,11 @@ import (
 func TestOnlyAnIdleHeapThatHasGrownIsTrimmed(t *testing.T) {
 	const samples = 80
 	for name, c := range map[string]struct {
-		live, perInterval uint64
-		want              int
+		live, perInterval, appends uint64
+		want                       int
 	}{
 		"busy":                {live: 40 << 20, perInterval: idleBytes, want: 0},
+		"busy follower":       {live: 40 << 20, appends: 1, want: 0},
 		"idle":                {live: 40 << 20, perInterval: 0, want: 1},
 		"slowly growing":      {live: 40 << 20, perInterval: 1 << 20, want: 8},
 		"large, same garbage": {live: 1 << 30, perInterval: 1 << 20, want: 1},
@@ -27,6 +28,7 @@ func TestOnlyAnIdleHeapThatHasGrownIsTrimmed(t *testing.T) {
 				if reads++; reads == samples {
 					stop()
 				}
+				heap.appended += c.appends
 				heap.allocated += c.perInterval
 				heap.retained += c.perInterval
 				return heap
@@ -42,10 +44,10 @@ func TestTrimReleasesPooledBuffers(t *testing.T) {
 	const size = 64 << 20
 	var pool sync.Pool
 	buffer := new([size]byte)
-	before := readUsage()
+	before := readUsage(0)
 	pool.Put(buffer)
 	trim()
-	if after := readUsage(); before.allocated < size || after.retained > before.retained-size/2 {
+	if after := readUsage(0); before.allocated < size || after.retained > before.retained-size/2 {
 		t.Errorf("before the trim %+v, after it %+v", before, after)
 	}
 	runtime.KeepAlive(&pool)
