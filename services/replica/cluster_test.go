@@ -151,9 +151,10 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 		t.Fatal(err)
 	}
 	replicas := NewServer(b.Service, sees)
+	stream := replicas.Stream()
 	handler := rpc.PeerHandler(slog.New(slog.DiscardHandler), b.id, func(s *connect.Server) {
 		intrav1connect.RegisterReplicaServiceHandler(s, replicas)
-	}, rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: func(c net.Conn) { replicas.Stream().Serve(gatedConn{c, b}) }})
+	}, rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: func(c net.Conn) { stream.Serve(gatedConn{c, b}) }})
 	server := &http.Server{Handler: http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		b.gate.RLock() // one that is cut hangs here
 		func() { defer b.gate.RUnlock() }()

@@ -35,9 +35,9 @@ func NewServer(s *Service, see SeeObject) *Server { return &Server{s: s, seeObje
 
 // Stream returns the follower's end of the replication stream.
 func (v *Server) Stream() rpc.Upgrade {
-	return rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: func(conn net.Conn) {
-		wire.ServeStream(v.s.work.Context(), conn, v.s.queueAppends)
-	}}
+	streams := &wire.StreamServer{Queue: v.s.queueAppends}
+	serve := func(conn net.Conn) { streams.Serve(v.s.work.Context(), conn) }
+	return rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: serve}
 }
 
 // Ship appends batches from a primary. It queues those of all segments in order, and then waits for
@@ -52,7 +52,7 @@ func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.S
 	return out, nil
 }
 
-// queueAppends is a wire.Appender.
+// queueAppends is wire.StreamServer.Queue.
 func (s *Service) queueAppends(req *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse {
 	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(req.GetAppends()))}
 	for i, a := range req.GetAppends() {

@@ -42,7 +42,6 @@ type shipper struct {
 	mu         sync.Mutex
 	queue      []*feed // feeds with pending batches
 	paused     []*feed
-	sending    bool          // sendLoop is running
 	inFlight   int           // requests
 	pause      time.Duration // last backoff delay; 0 after a success
 	backingOff bool
@@ -54,7 +53,7 @@ func (s *Service) shipperTo(b storage.BrokerID) *shipper {
 	sh := s.shippers[b]
 	if sh == nil {
 		sh = &shipper{s: s, wake: make(chan struct{}, 1), link: &wire.Link{
-			Peers: s.deps.Peers, Work: s.work, From: s.cfg.Self, Boot: s.cfg.Boot, To: b,
+			Peers: s.deps.Peers, Work: s.work, Logger: s.deps.Logger, From: s.cfg.Self, Boot: s.cfg.Boot, To: b,
 		}}
 		s.shippers[b] = sh
 		s.work.Start(sh.sendLoop)
@@ -103,7 +102,7 @@ func (sh *shipper) sendLoop(ctx context.Context) {
 	for {
 		select {
 		case <-sh.wake:
-			sh.sendQueued(ctx)
+			sh.sendQueued()
 		case <-ctx.Done():
 			return
 		}
@@ -111,7 +110,7 @@ func (sh *shipper) sendLoop(ctx context.Context) {
 }
 
 // sendQueued sends requests until the queue is empty or the window is full.
-func (sh *shipper) sendQueued(ctx context.Context) {
+func (sh *shipper) sendQueued() {
 	for sh.enterWindow() {
 		parts := sh.collectRequest()
 		if len(parts) == 0 {
@@ -122,7 +121,7 @@ func (sh *shipper) sendQueued(ctx context.Context) {
 		for i := range parts {
 			appends[i] = parts[i].req
 		}
-		sh.link.Ship(ctx, appends, func(answers []*intrav1.SegmentAnswer, err error) {
+		sh.link.Ship(appends, func(answers []*intrav1.SegmentAnswer, err error) {
 			sh.handleAnswers(parts, answers, err)
 			sh.leaveWindow()
 		})

@@ -34,7 +34,7 @@ func (c gatedConn) Read(p []byte) (int, error) {
 // ship sends batches of the test's segment to a broker on a link of its own.
 func (c *cluster) ship(link *wire.Link, batches ...[]byte) (answer *intrav1.SegmentAnswer, err error) {
 	done := make(chan struct{})
-	link.Ship(c.t.Context(), []*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(id), Batches: batches}},
+	link.Ship([]*intrav1.SegmentAppend{{Segment: rpc.SegmentKey(id), Batches: batches}},
 		func(answers []*intrav1.SegmentAnswer, e error) {
 			if err = e; e == nil {
 				answer = answers[0]
@@ -45,8 +45,21 @@ func (c *cluster) ship(link *wire.Link, batches ...[]byte) (answer *intrav1.Segm
 	return answer, err
 }
 
+// linkTo returns a new link to a broker, once it has a stream.
 func (c *cluster) linkTo(b storage.BrokerID) *wire.Link {
-	return &wire.Link{Peers: c.brokers[0].deps.Peers, Work: c.brokers[0].work, From: 1, Boot: 1, To: b}
+	from := c.brokers[0]
+	link := &wire.Link{Peers: from.deps.Peers, Work: from.work, Logger: from.deps.Logger, From: 1, Boot: 1, To: b}
+	c.untilStreamed(c.brokers[b-1], func() { _, _ = c.ship(link) })
+	return link
+}
+
+// untilStreamed repeats send until it causes no unary call to b.
+func (c *cluster) untilStreamed(b *node, send func()) {
+	c.until("a stream is open", func() bool {
+		before := b.ships.Load()
+		send()
+		return b.ships.Load() == before
+	})
 }
 
 func TestOlderFollowerGetsUnaryCalls(t *testing.T) {
@@ -54,12 +67,16 @@ func TestOlderFollowerGetsUnaryCalls(t *testing.T) {
 	p, newer, older := c.brokers[0], c.brokers[1], c.brokers[2]
 	older.noStream.Store(true)
 	seg := c.open(3, 1, 2, 3)
+	c.untilStreamed(newer, func() { c.must(p, seg, "first") })
+	newer.ships.Store(0)
+	older.ships.Store(0)
+	base := storage.Offset(older.end())
 	var all []<-chan outcome
 	for i := range 50 {
 		all = append(all, c.send(p, seg, fmt.Sprint(i)))
 	}
 	for i, done := range all {
-		if o := <-done; o.err != nil || o.a.Base != storage.Offset(i) {
+		if o := <-done; o.err != nil || o.a.Base != base+storage.Offset(i) {
 			t.Fatalf("record %d: %+v", i, o)
 		}
 	}
@@ -78,6 +95,7 @@ func TestStreamAcknowledgesOnlyDurableBatches(t *testing.T) {
 		c := newCluster(t, 2, Config{})
 		p, f := c.brokers[0], c.brokers[1]
 		seg := c.open(2, 1, 2)
+		c.untilStreamed(f, func() { c.must(p, seg, "first") })
 		var failed atomic.Bool
 		f.disk.Inject(func(op faultfs.Op) error {
 			if op.Kind != faultfs.Write {
@@ -93,7 +111,7 @@ func TestStreamAcknowledgesOnlyDurableBatches(t *testing.T) {
 			return failed.Load() && len(c.asked) > 0 || len(waits) > 0
 		})
 		if len(waits) > 0 {
-			t.Errorf("%d bytes were acknowledged without the follower: %+v", size, <-waits)
+			t.Errorf("%d bytes have an outcome without the follower: %+v", size, <-waits)
 		}
 	}
 }
@@ -125,14 +143,22 @@ func TestStreamReachesOnlyItsBroker(t *testing.T) {
 	c := newCluster(t, 3, Config{})
 	c.open(2, 1, 2, 3)
 	link := c.linkTo(2)
-	if _, err := c.ship(link); err != nil {
-		t.Fatal(err)
-	}
 	c.mu.Lock()
 	c.brokers[1].addr = c.brokers[2].addr
 	c.mu.Unlock()
-	if a, err := c.ship(link); !errors.Is(err, storage.ErrUnavailable) {
-		t.Errorf("at another broker's address: %v, %v", a, err)
+	if a, err := c.ship(link); err == nil {
+		t.Errorf("another broker responded: %v", a)
+	}
+	if _, err := link.Peers.Upgrade(
+		t.Context(),
+		2,
+		c.brokers[2].addr,
+		wire.StreamProtocol,
+	); !errors.Is(
+		err,
+		rpc.ErrNoUpgrade,
+	) {
+		t.Errorf("upgrade at another broker's address: %v", err)
 	}
 }
 
@@ -140,15 +166,13 @@ func TestStalledStreamIsReplaced(t *testing.T) {
 	c := newCluster(t, 2, Config{})
 	c.open(2, 1, 2)
 	link, f := c.linkTo(2), c.brokers[1]
-	if _, err := c.ship(link); err != nil {
-		t.Fatal(err)
-	}
 	f.gate.Lock()
 	_, err := c.ship(link, make([]byte, storage.MaxBatchBytes)) // more than the sockets hold
 	f.gate.Unlock()
 	if !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("while the follower hangs: %v", err)
 	}
+	c.untilStreamed(f, func() { _, _ = c.ship(link) })
 	if a, err := c.ship(link, c.batch("value")); err != nil || a.GetEnd() != 1 {
 		t.Errorf("afterwards: %v, %v", a, err)
 	}

@@ -170,8 +170,7 @@ func PeerHandler(
 					if r == http.ErrAbortHandler {
 						panic(r)
 					}
-					log.ErrorContext(ctx, "panic in an inter-broker call",
-						"procedure", spec.Procedure, "panic", fmt.Sprint(r), "stack", string(debug.Stack()))
+					logPeerPanic(ctx, log, spec.Procedure, r)
 					err = fmt.Errorf("panic in %s: %w", spec.Procedure, storage.ErrUnavailable)
 				}
 				err = toPeerConnectError(err)
@@ -190,7 +189,7 @@ func PeerHandler(
 	connecthttp.Mount(mux, server, connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(),
 		connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes))
 	for _, u := range upgrades {
-		mux.Handle("GET "+upgradePath(u.Protocol), u.handler(name))
+		mux.Handle("GET "+upgradePath(u.Protocol), u.handler(log, name))
 	}
 	lending := codec.Lending(mux)
 	return limitBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -205,6 +204,11 @@ func PeerHandler(
 		}
 		mux.ServeHTTP(w, r)
 	}))
+}
+
+func logPeerPanic(ctx context.Context, log *slog.Logger, procedure string, cause any) {
+	log.ErrorContext(ctx, "panic in an inter-broker call",
+		"procedure", procedure, "panic", fmt.Sprint(cause), "stack", string(debug.Stack()))
 }
 
 // toPeerConnectError converts err to a Connect error with a PeerError detail. Connect's own errors

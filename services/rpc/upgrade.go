@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"log/slog"
 	"net"
 	"net/http"
 	"time"
@@ -13,9 +14,9 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// ErrNoUpgrade means that a broker does not serve a protocol: it runs an earlier version, or is
-// still starting.
-var ErrNoUpgrade = fmt.Errorf("the broker does not serve this protocol: %w", storage.ErrUnavailable)
+// ErrNoUpgrade means that an upgrade got another response: the broker runs an earlier version or is
+// still starting, or a proxy is in between.
+var ErrNoUpgrade = errors.New("the upgrade was refused")
 
 // Upgrade is a protocol that takes over an HTTP/1.1 connection between brokers.
 type Upgrade struct {
@@ -27,7 +28,7 @@ type Upgrade struct {
 func upgradePath(protocol string) string { return "/upgrade/" + protocol }
 
 // handler switches protocols for callers that name self as their target.
-func (u Upgrade) handler(self string) http.HandlerFunc {
+func (u Upgrade) handler(log *slog.Logger, self string) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
 		if r.Header.Get(targetBrokerHeader) != self || r.Header.Get("Upgrade") != u.Protocol {
 			http.Error(w, "want an upgrade for broker "+self, http.StatusMisdirectedRequest)
@@ -38,7 +39,12 @@ func (u Upgrade) handler(self string) http.HandlerFunc {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
 			return
 		}
-		defer func() { _ = conn.Close() }()
+		defer func() {
+			if cause := recover(); cause != nil {
+				logPeerPanic(r.Context(), log, u.Protocol, cause)
+			}
+			_ = conn.Close() // the caller reconnects
+		}()
 		_, err = io.WriteString(conn,
 			"HTTP/1.1 101 Switching Protocols\r\nConnection: Upgrade\r\nUpgrade: "+u.Protocol+"\r\n\r\n")
 		if err == nil {
@@ -82,11 +88,8 @@ func requestUpgrade(conn net.Conn, req *http.Request) error {
 		return err
 	}
 	_ = res.Body.Close() // only the status matters
-	switch res.StatusCode {
-	case http.StatusSwitchingProtocols:
-		return nil
-	case http.StatusNotFound:
-		return ErrNoUpgrade
+	if res.StatusCode != http.StatusSwitchingProtocols {
+		return fmt.Errorf("%w with %s", ErrNoUpgrade, res.Status)
 	}
-	return fmt.Errorf("upgrade refused with %s: %w", res.Status, storage.ErrUnavailable)
+	return nil
 }

@@ -72,16 +72,25 @@ func appendFrame(b []byte, m proto.Message) ([]byte, error) {
 
 // readFrame reads the message of the next frame, into buf if that is large enough.
 func readFrame(r *bufio.Reader, buf []byte) ([]byte, error) {
-	head, err := r.Peek(4)
+	n, err := peekFrameSize(r)
 	if err != nil {
 		return nil, err
-	}
-	n := int(binary.LittleEndian.Uint32(head))
-	if n > maxFrameBytes {
-		return nil, fmt.Errorf("frame of %d bytes: %w", n, storage.ErrTooLarge)
 	}
 	_, _ = r.Discard(4) // peeked
 	buf = slices.Grow(buf[:0], n)[:n]
 	_, err = io.ReadFull(r, buf)
 	return buf, err
+}
+
+// peekFrameSize waits for the next frame, and returns the size of its message.
+func peekFrameSize(r *bufio.Reader) (int, error) {
+	head, err := r.Peek(4)
+	if err != nil {
+		return 0, err
+	}
+	n := int(binary.LittleEndian.Uint32(head))
+	if n > maxFrameBytes {
+		return 0, fmt.Errorf("frame of %d bytes: %w", n, storage.ErrTooLarge)
+	}
+	return n, nil
 }

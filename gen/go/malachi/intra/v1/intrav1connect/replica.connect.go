@@ -194,7 +194,7 @@ var (
 // ReplicaServiceClient is a client for the malachi.internal.v1.ReplicaService service.
 type ReplicaServiceClient interface {
 	// Ship replicates appends to many segments from a primary to a follower, in the order of number.
-	// Brokers that both support it send the same messages on the replication stream instead.
+	// Live batches go on the replication stream instead, in the same messages, while one is open.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)
@@ -244,7 +244,7 @@ func NewReplicaServiceClient(client *connect.Client) ReplicaServiceClient {
 // ReplicaServiceHandler is an implementation of the malachi.internal.v1.ReplicaService service.
 type ReplicaServiceHandler interface {
 	// Ship replicates appends to many segments from a primary to a follower, in the order of number.
-	// Brokers that both support it send the same messages on the replication stream instead.
+	// Live batches go on the replication stream instead, in the same messages, while one is open.
 	Ship(context.Context, *v1.ShipRequest) (*v1.ShipResponse, error)
 	// Forward carries batches from a frontend to the primaries of their segments.
 	Forward(context.Context, *v1.ForwardRequest) (*v1.ForwardResponse, error)

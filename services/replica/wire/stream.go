@@ -1,0 +1,137 @@
+package wire
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"net"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/storage"
+)
+
+// stream is the primary's end of one connection. Any error closes it and fails all its requests.
+type stream struct {
+	address string
+	conn    net.Conn
+	w       *bufio.Writer
+
+	mu      sync.Mutex
+	pending []request // oldest first
+	used    time.Time
+	closed  bool
+}
+
+type request struct {
+	appends int
+	sent    time.Time
+	done    Shipped
+}
+
+var errStreamClosed = fmt.Errorf("the replication stream was closed: %w", storage.ErrUnavailable)
+
+func (s *stream) send(appends []*intrav1.SegmentAppend, done Shipped) {
+	s.mu.Lock()
+	if s.closed {
+		s.mu.Unlock()
+		done(nil, errStreamClosed)
+		return
+	}
+	s.used = time.Now()
+	s.pending = append(s.pending, request{len(appends), s.used, done})
+	s.mu.Unlock()
+	if writeAppends(s.w, appends) != nil {
+		s.close()
+	}
+}
+
+func (s *stream) isClosed() bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return s.closed
+}
+
+// close interrupts the reader, which fails the pending requests, and a blocked writer.
+func (s *stream) close() {
+	s.mu.Lock()
+	s.closed = true
+	s.mu.Unlock()
+	abort(s.conn)
+}
+
+// abort closes a connection without waiting for the peer, as TLS would to send its last alert.
+func abort(conn net.Conn) {
+	if secure, ok := conn.(interface{ NetConn() net.Conn }); ok {
+		conn = secure.NetConn()
+	}
+	_ = conn.Close() // its users get errors either way
+}
+
+// run delivers responses until the stream ends.
+func (s *stream) run(ctx context.Context) {
+	ctx, cancel := context.WithCancel(ctx)
+	var watcher sync.WaitGroup
+	watcher.Go(func() { s.closeWhenStalled(ctx) })
+	err := s.readResponses()
+	cancel()
+	watcher.Wait()
+	for r, ok := s.takeOldest(); ok; r, ok = s.takeOldest() {
+		r.done(nil, fmt.Errorf("%w: %w", errStreamClosed, err))
+	}
+}
+
+func (s *stream) readResponses() (err error) {
+	in := bufio.NewReader(s.conn)
+	for frame := []byte(nil); ; {
+		var res intrav1.ShipResponse
+		if frame, err = readFrame(in, frame); err != nil {
+			return err
+		}
+		if err := proto.Unmarshal(frame, &res); err != nil {
+			return err
+		}
+		r, ok := s.takeOldest()
+		if !ok {
+			return fmt.Errorf("response without a request: %w", storage.ErrCorrupt)
+		}
+		err := checkAnswers(&res, r.appends)
+		if r.done(res.GetAnswers(), err); err != nil {
+			return err
+		}
+	}
+}
+
+func (s *stream) takeOldest() (r request, ok bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if len(s.pending) == 0 {
+		return r, false
+	}
+	r, s.pending[0] = s.pending[0], request{}
+	s.pending = s.pending[1:]
+	return r, true
+}
+
+// closeWhenStalled closes the stream when a response is overdue, the stream is idle, or ctx is
+// done. One timer serves all requests, because a deadline for each measurably slows small ones.
+func (s *stream) closeWhenStalled(ctx context.Context) {
+	defer s.close()
+	for wait := ShipTimeout; wait > 0; {
+		if pause.For(ctx, wait) != nil {
+			return
+		}
+		s.mu.Lock()
+		if len(s.pending) > 0 {
+			wait = ShipTimeout - time.Since(s.pending[0].sent)
+		} else {
+			wait = min(ShipTimeout, streamIdleTimeout-time.Since(s.used))
+		}
+		s.closed = s.closed || wait <= 0
+		s.mu.Unlock()
+	}
+}
