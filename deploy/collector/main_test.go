@@ -89,8 +89,9 @@ func TestCollector(t *testing.T) {
 	for protocol, endpoint := range map[string]string{"grpc": grpc, "http/protobuf": http} {
 		t.Run(protocol, func(t *testing.T) {
 			name := strings.ReplaceAll(protocol, "/", "-")
-			api := free(t)
-			broker := exec.Command(malachi, "dev", "--data", t.TempDir(), "--api", api, "--ops", "127.0.0.1:0")
+			api, ready := free(t), filepath.Join(t.TempDir(), "ready")
+			broker := exec.Command(malachi, "dev", "--data", t.TempDir(), "--api", api, "--ops", "127.0.0.1:0",
+				"--ready-file", ready)
 			broker.Env = append(os.Environ(), "OTEL_EXPORTER_OTLP_ENDPOINT=http://"+endpoint,
 				"OTEL_EXPORTER_OTLP_PROTOCOL="+protocol, "OTEL_METRIC_EXPORT_INTERVAL=500",
 				"OTEL_BSP_SCHEDULE_DELAY=100", "OTEL_RESOURCE_ATTRIBUTES=deployment.environment.name="+name)
@@ -103,6 +104,7 @@ func TestCollector(t *testing.T) {
 					t.Error(err)
 				}
 			}()
+			until(t, ready, api)
 			produce := exec.CommandContext(t.Context(), malachi, "--server", api, "produce", name,
 				"--header", "traceparent=00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01")
 			create := exec.CommandContext(t.Context(), malachi, "--server", api, "topic", "create", name)

@@ -251,8 +251,7 @@ func TestCopyleftLicenceIsRejected(t *testing.T) {
 func TestVulnerableCallIsDetected(t *testing.T) {
 	dir := t.TempDir()
 	for name, text := range map[string]string{
-		"go.mod":                                 "module example.net/a\n\ngo 1.21\n\nrequire golang.org/x/text v0.3.5\n",
-		"gen/console/dist/console/licenses.json": "[]",
+		"go.mod": "module example.net/a\n\ngo 1.21\n\nrequire golang.org/x/text v0.3.5\n",
 		"main.go": "package main\n\nimport \"golang.org/x/text/language\"\n\n" +
 			"func main() { println(language.MustParse(\"de\").String()) }\n",
 	} {
