@@ -13,7 +13,8 @@ import (
 
 // defaultPlan measures the project's targets in every round, and other comparisons once.
 const defaultPlan = "w1:malachi,loop,nats-fsync w2,w3:malachi,loop,kafka,nats w2:malachi-tls w4:malachi,loop " +
-	"steady,idle:malachi w1,w2,w3,w4:malachi=c209524@1,kafka-fsync@1 w2,w3,w4:nats-fsync@1 w1,w4:kafka@1,nats@1"
+	"w1,w2,w3,w4:malachi=c209524@1,kafka-fsync@1 w2,w3,w4:nats-fsync@1 w1,w4:kafka@1,nats@1 " +
+	"steady,idle:malachi@1 idle:malachi=c209524@1 backlog,rate,topics:malachi@1,nats-fsync@1"
 
 // system is a target on the command line.
 type system struct {
