@@ -52,8 +52,8 @@ func (h *producerHistory) findCached(id storage.SegmentID, end storage.End) *pro
 }
 
 // askPrimary returns the table that a segment's primary has cached, or nil. Reading it from a large
-// segment would block the range for most of a second at each roll. After a failover, the primary
-// would only delay that read.
+// segment would block the range for hundreds of milliseconds at each roll. After a failover, the
+// primary would only delay that read.
 func (h *producerHistory) askPrimary(ctx context.Context, seg *metadata.Segment, end storage.End) *producers.Table {
 	planned := []metadata.SealReason{
 		metadata.SealSize, metadata.SealAge, metadata.SealFlush, metadata.SealSplit, metadata.SealMerge,
