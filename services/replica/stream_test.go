@@ -1,17 +1,32 @@
 package replica
 
 import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
 	"strings"
 	"sync/atomic"
 	"testing"
+	"time"
+
+	"connectrpc.com/connect/v2"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
 )
@@ -175,5 +190,94 @@ func TestStalledStreamIsReplaced(t *testing.T) {
 	c.untilStreamed(f, func() { _, _ = c.ship(link) })
 	if a, err := c.ship(link, c.batch("value")); err != nil || a.GetEnd() != 1 {
 		t.Errorf("afterwards: %v, %v", a, err)
+	}
+}
+
+// newIdentity returns a self-signed certificate for 127.0.0.1 that trusts only itself.
+func newIdentity(t *testing.T) *transport.Source {
+	t.Helper()
+	public, private, err := ed25519.GenerateKey(rand.Reader)
+	if err != nil {
+		t.Fatal(err)
+	}
+	template := &x509.Certificate{NotAfter: time.Now().Add(24 * time.Hour), IPAddresses: []net.IP{{127, 0, 0, 1}}}
+	cert, certErr := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	key, keyErr := x509.MarshalPKCS8PrivateKey(private)
+	both := append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: cert}),
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: key})...)
+	file := filepath.Join(t.TempDir(), "identity.pem")
+	if err := errors.Join(certErr, keyErr, os.WriteFile(file, both, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	source, err := transport.Open(transport.Files{Cert: file, Key: file, CA: file}, transport.Deps{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return source
+}
+
+// serveMutualTLS moves a broker to a port with mutual TLS.
+func (c *cluster) serveMutualTLS(b *node, identity *transport.Source) {
+	replicas := NewServer(b.Service, nil)
+	handler := rpc.PeerHandler(slog.New(slog.DiscardHandler), b.id, func(s *connect.Server) {
+		intrav1connect.RegisterReplicaServiceHandler(s, replicas)
+	}, replicas.Stream())
+	web := httptest.NewUnstartedServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == intrav1connect.ReplicaServiceShipProcedure {
+			b.ships.Add(1)
+		}
+		handler.ServeHTTP(w, r)
+	}))
+	web.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
+	web.Listener = tls.NewListener(web.Listener, identity.MutualServer())
+	web.Start()
+	c.t.Cleanup(web.Close)
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	b.addr = web.Listener.Addr().String()
+}
+
+// The quorum includes the follower, so a commit without a unary call has used the stream.
+func TestReplicationUsesTheStreamWithMutualTLS(t *testing.T) {
+	c, identity := newCluster(t, 2, Config{}), newIdentity(t)
+	p, f := c.brokers[0], c.brokers[1]
+	c.serveMutualTLS(f, identity)
+	p.deps.Peers = rpc.NewPeers(c.address, identity.Transport())
+	t.Cleanup(p.deps.Peers.Close)
+	seg := c.open(2, 1, 2)
+	c.untilStreamed(f, func() { c.must(p, seg, "small") })
+	c.untilStreamed(f, func() { c.must(p, seg, strings.Repeat("several TLS records ", 2000)) })
+	if f.ships.Load() == 0 {
+		t.Error("the unary call that precedes the stream was not counted")
+	}
+}
+
+func TestUpgradeRequiresABrokerCertificate(t *testing.T) {
+	c, identity := newCluster(t, 1, Config{}), newIdentity(t)
+	b := c.brokers[0]
+	c.serveMutualTLS(b, identity)
+	upgrade := func(via *http.Transport) error {
+		conn, err := rpc.NewPeers(nil, via).Upgrade(t.Context(), b.id, b.addr, wire.StreamProtocol)
+		if err == nil {
+			_ = conn.Close()
+		}
+		return err
+	}
+	presenting := func(certificate func(*tls.CertificateRequestInfo) (*tls.Certificate, error)) *http.Transport {
+		cfg := identity.Client("127.0.0.1") // it trusts the broker, so only the broker can refuse
+		cfg.GetClientCertificate = certificate
+		return &http.Transport{TLSClientConfig: cfg}
+	}
+	if err := upgrade(presenting(identity.Client("").GetClientCertificate)); err != nil {
+		t.Fatalf("with a broker's certificate: %v", err)
+	}
+	for name, via := range map[string]*http.Transport{
+		"without TLS":                      nil,
+		"without a certificate":            presenting(nil),
+		"with a certificate of another CA": presenting(newIdentity(t).Client("").GetClientCertificate),
+	} {
+		if upgrade(via) == nil {
+			t.Errorf("an upgrade %s was accepted", name)
+		}
 	}
 }
