@@ -26,6 +26,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
@@ -64,6 +65,9 @@ type peer struct {
 	zone string
 	boot storage.Boot
 	new  Identity // of the next start, without generation
+	// insists makes an existing member wait for an answer to its request for admission, as a new
+	// broker does.
+	insists bool
 
 	cp   *ControlPlane
 	ran  chan error
@@ -165,7 +169,7 @@ func (cl *cluster) add() *peer {
 	p := &peer{
 		cl: cl, id: storage.BrokerID(0x1111_0000_0000_0000 * uint64(n+1)), zone: fmt.Sprintf("z%d", n%3), cfg: Config{
 			Dir: filepath.Join(cl.t.TempDir(), "raft"), RaftAddress: address, Vnodes: 4,
-			ElectionTimeout: clusterElectionTimeout, CommandTimeout: 10 * time.Second, InitialBrokers: 3},
+			ElectionTimeout: clusterElectionTimeout, CommandTimeout: time.Minute, InitialBrokers: 3},
 	}
 	p.new = Identity{Cluster: cl.id, Broker: p.id, Bootstrapping: n == 0, Joining: n > 0}
 	if cl.settings != nil {
@@ -182,26 +186,16 @@ func (p *peer) start() error {
 	defer cancel()
 	id := p.new
 	if !id.Bootstrapping {
-		for _, o := range p.cl.controlPlanes() {
-			patience := time.Minute
-			if !id.Joining {
-				patience = time.Second // the timeout that existing members use
+		a, err := p.requestAdmission(ctx)
+		if p.insists || id.Joining {
+			for isTransient(err) && pause.For(ctx, 10*time.Millisecond) == nil {
+				a, err = p.requestAdmission(ctx)
 			}
-			asking, cancel := context.WithTimeout(ctx, patience)
-			defer cancel()
-			a, err := o.Admit(asking, AdmitRequest{
-				Broker: p.id, Addresses: map[string]string{"raft": p.cfg.RaftAddress},
-				Attributes: map[string]string{"zone": p.zone}, Level: cmp.Or(p.cl.level, storage.CurrentLevel),
-			})
-			switch {
-			case errors.Is(err, storage.ErrDataDirRefused):
-				return err
-			case err != nil:
-				continue // no member responded, so registration decides
-			}
-			id.Generation = a.Generation
-			break
 		}
+		if errors.Is(err, storage.ErrDataDirRefused) || err != nil && id.Joining {
+			return err
+		}
+		id.Generation = a.Generation // zero if no member responded, and then registration decides
 	}
 	cp, err := Open(ctx, p.cfg, id, Deps{
 		Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
@@ -225,6 +219,27 @@ func (p *peer) start() error {
 	}
 	p.new.Bootstrapping, p.new.Joining = false, false
 	return nil
+}
+
+// requestAdmission asks each running broker once, until one admits or refuses this one.
+func (p *peer) requestAdmission(ctx context.Context) (a Admission, err error) {
+	patience := time.Second // the timeout that existing members use
+	if p.insists || p.new.Joining {
+		patience = time.Minute
+	}
+	err = storage.ErrUnavailable
+	for _, o := range p.cl.controlPlanes() {
+		asking, cancel := context.WithTimeout(ctx, patience)
+		a, err = o.Admit(asking, AdmitRequest{
+			Broker: p.id, Addresses: map[string]string{"raft": p.cfg.RaftAddress},
+			Attributes: map[string]string{"zone": p.zone}, Level: cmp.Or(p.cl.level, storage.CurrentLevel),
+		})
+		cancel()
+		if err == nil || errors.Is(err, storage.ErrDataDirRefused) {
+			break
+		}
+	}
+	return a, err
 }
 
 // kill ends a broker as a crash does: nothing is handed over.
@@ -312,6 +327,22 @@ func within(t *testing.T, d time.Duration, ok func() bool, why func() string) {
 		case <-tick.C:
 		}
 	}
+}
+
+// isTransient reports whether an election or a slow broker can explain an error.
+func isTransient(err error) bool {
+	return errors.Is(err, storage.ErrUnavailable) || errors.Is(err, storage.ErrOutcomeUnknown)
+}
+
+// answerOf repeats an idempotent call until its result is not transient. Most calls need no such
+// help, because they wait out elections within the command timeout. Admit and RemoveBroker do not.
+func answerOf(t *testing.T, call func() error) (err error) {
+	t.Helper()
+	within(t, 2*time.Minute, func() bool {
+		err = call()
+		return !isTransient(err)
+	}, func() string { return err.Error() })
+	return err
 }
 
 func (p *peer) create(name string) *metadata.Topic {
@@ -432,11 +463,14 @@ func TestRequestsSurviveLeaderCrash(t *testing.T) {
 	for round := range 3 {
 		name := fmt.Sprintf("topic-%d", round)
 		vnode, _ := cl.nodes[0].cp.VnodeFor(name)
-		leader, ok := cl.nodes[0].cp.LeaderOf(vnode)
-		i := slices.IndexFunc(cl.nodes, func(p *peer) bool { return p.id == leader })
-		if !ok || i < 0 || !cl.nodes[i].cp.Leader(vnode) {
-			t.Fatalf("vnode %d is led by %s, %v", vnode, leader, ok)
-		}
+		var leader, now storage.BrokerID
+		var i int
+		var ok bool
+		within(t, 2*time.Minute, func() bool { // an election can be in progress at any moment
+			leader, ok = cl.nodes[0].cp.LeaderOf(vnode)
+			i = slices.IndexFunc(cl.nodes, func(p *peer) bool { return p.id == leader })
+			return ok && i >= 0 && cl.nodes[i].cp.Leader(vnode)
+		}, func() string { return fmt.Sprintf("vnode %d is led by %s, %v", vnode, leader, ok) })
 		cl.nodes[i].kill()
 		begin := time.Now()
 		asks, reads := cl.nodes[(i+1)%3], cl.nodes[(i+2)%3]
@@ -446,9 +480,10 @@ func TestRequestsSurviveLeaderCrash(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Logf("and a read: %v", time.Since(begin))
-		if now, ok := asks.cp.CoordinatorOf(topics[name]); !ok || now == leader {
-			t.Fatalf("coordinated by %s, %v", now, ok)
-		}
+		within(t, 2*time.Minute, func() bool {
+			now, ok = asks.cp.CoordinatorOf(topics[name])
+			return ok && now != leader
+		}, func() string { return fmt.Sprintf("coordinated by %s, %v", now, ok) })
 		cl.start(cl.nodes[i])
 		cl.agree(topics)
 	}
@@ -522,7 +557,7 @@ func TestRemovedVoterIsReplaced(t *testing.T) {
 	dead := cl.nodes[2]
 	dead.kill()
 	ctx, c := t.Context(), fourth.cp
-	if err := c.RemoveBroker(ctx, dead.id); !errors.Is(err, storage.ErrConflict) {
+	if err := answerOf(t, func() error { return c.RemoveBroker(ctx, dead.id) }); !errors.Is(err, storage.ErrConflict) {
 		t.Fatalf("removed while active: %v", err)
 	}
 	if err := c.SetBrokerState(ctx, dead.id, root.BrokerDraining); err != nil {
@@ -545,6 +580,7 @@ func TestRemovedVoterIsReplaced(t *testing.T) {
 			t.Fatalf("%+v", g)
 		}
 	}
+	dead.insists = true
 	if err := dead.start(); !errors.Is(err, storage.ErrDataDirRefused) {
 		t.Fatalf("a removed broker asks for admission: %v", err)
 	}
@@ -1013,8 +1049,12 @@ func TestInterruptedJoinResumes(t *testing.T) {
 	for i, wait := range []time.Duration{20, 60, 100, 200, 400} {
 		p := cl.add()
 		ctx, cancel := context.WithTimeout(t.Context(), wait*time.Millisecond)
-		a, err := cl.nodes[0].cp.Admit(t.Context(), AdmitRequest{
-			Broker: p.id, Level: storage.CurrentLevel, Addresses: map[string]string{"raft": p.cfg.RaftAddress},
+		var a Admission
+		err := answerOf(t, func() (err error) {
+			a, err = cl.nodes[0].cp.Admit(t.Context(), AdmitRequest{
+				Broker: p.id, Level: storage.CurrentLevel, Addresses: map[string]string{"raft": p.cfg.RaftAddress},
+			})
+			return err
 		})
 		if err != nil || a.Cluster != cl.id || a.RaftAddresses[cl.nodes[0].id] == "" {
 			t.Fatalf("%+v, %v", a, err)

@@ -79,6 +79,7 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 	cl.agree(topics)
 	topics["alone"] = left.create("alone").UID
 	for _, p := range dead {
+		p.insists = true
 		if err := p.start(); !errors.Is(err, storage.ErrDataDirRefused) {
 			t.Fatalf("a broker that was given up: %v", err)
 		}

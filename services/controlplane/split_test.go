@@ -34,7 +34,7 @@ type splitCluster struct {
 func newSplitCluster(t *testing.T, brokers int, manual bool) *splitCluster {
 	cl := &splitCluster{cluster: newCluster(t), topics: map[string]storage.TopicUID{}}
 	cl.manualSplits = manual
-	cl.everywhere(func(c *Config) { c.Vnodes, c.SnapshotEntries, c.CommandTimeout = 1, 10, time.Minute })
+	cl.everywhere(func(c *Config) { c.Vnodes, c.SnapshotEntries = 1, 10 })
 	for range brokers {
 		cl.start(cl.add())
 	}
