@@ -39,7 +39,7 @@ func newNode(t *testing.T) *node {
 	t.Helper()
 	return &node{
 		t: t,
-		cfg: Config{Dir: filepath.Join(t.TempDir(), "raft"), Vnodes: 4, ElectionTimeout: 200 * time.Millisecond,
+		cfg: Config{Dir: filepath.Join(t.TempDir(), "raft"), Vnodes: 4, ElectionTimeout: clusterElectionTimeout,
 			CommandTimeout: 20 * time.Second},
 		id:   Identity{Cluster: storage.ClusterID{1, 2, 3}, Broker: 0xfedcba9876543210, Bootstrapping: true},
 		deps: Deps{Logger: slog.New(slog.NewTextHandler(t.Output(), nil))},
@@ -331,7 +331,6 @@ func TestListIsNeverPartial(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C1", "INV-C2")
 	n := newNode(t)
-	n.cfg.CommandTimeout = 500 * time.Millisecond
 	c := n.start()
 	ctx := t.Context()
 	names := map[string]bool{}
@@ -366,13 +365,18 @@ func TestListIsNeverPartial(t *testing.T) {
 		c.host.Numbers.Replica(raft.VnodeShard+uint64(gone))); err != nil {
 		t.Fatal(err)
 	}
-	if page, _, err := c.ListTopics(ctx, "", "", 100, nil); !errors.Is(err, storage.ErrUnavailable) || page != nil {
+	brief := func() context.Context { // for calls that can only time out
+		ctx, cancel := context.WithTimeout(ctx, 500*time.Millisecond)
+		t.Cleanup(cancel)
+		return ctx
+	}
+	if page, _, err := c.ListTopics(brief(), "", "", 100, nil); !errors.Is(err, storage.ErrUnavailable) || page != nil {
 		t.Fatalf("with a vnode away: %d topics, %v", len(page), err)
 	}
-	if _, err := c.ReadTopic(ctx, "t-00"); !errors.Is(err, storage.ErrUnavailable) {
+	if _, err := c.ReadTopic(brief(), "t-00"); !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("a topic of the vnode that is away: %v", err)
 	}
-	if _, err := c.CreateTopic(ctx, NewTopic{Name: "t-00"}); !errors.Is(err, storage.ErrUnavailable) {
+	if _, err := c.CreateTopic(brief(), NewTopic{Name: "t-00"}); !errors.Is(err, storage.ErrUnavailable) {
 		t.Fatalf("a creation on the vnode that is away: %v", err)
 	}
 	// The last view of it stays.
