@@ -259,10 +259,10 @@ func (h *topicHistory) counts(o outcome) (n int) {
 	return n
 }
 
-// checkHistory checks a history with porcupine.
+// checkHistory checks a history with porcupine. The time limit only ends a runaway search.
 func checkHistory(t *testing.T, m porcupine.Model, history []porcupine.Operation, want porcupine.CheckResult) {
 	t.Helper()
-	got, info := porcupine.CheckOperationsVerbose(m, history, 20*time.Second)
+	got, info := porcupine.CheckOperationsVerbose(m, history, 5*time.Minute)
 	if got == want {
 		return
 	}
@@ -286,7 +286,9 @@ func checkHistory(t *testing.T, m porcupine.Model, history []porcupine.Operation
 	}
 }
 
-// topicFaults corrupt a valid history in ways that the checker must detect.
+// topicFaults corrupt a valid history in ways that the checker must detect. Each corrupts the
+// first suitable call, in order of completion. To reject a history, the checker must try every
+// order up to that call, which is exponential in the earlier calls with an unknown outcome.
 var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine.Operation{
 	"an acknowledged update is lost": func(t *testing.T, ops []porcupine.Operation) []porcupine.Operation {
 		seen := map[string]bool{}
@@ -301,10 +303,9 @@ var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine
 	},
 	"a read is stale": func(t *testing.T, ops []porcupine.Operation) []porcupine.Operation {
 		ops = slices.Clone(ops)
-		slices.SortFunc(ops, func(a, b porcupine.Operation) int { return int(a.Call - b.Call) })
 		for i, op := range ops {
 			c, a := op.Input.(topicCall), op.Output.(topicResult)
-			if c.kind == topicRead && a.outcome == okay && i > len(ops)/2 {
+			if c.kind == topicRead && a.outcome == okay {
 				a.version++
 				ops[i].Output = a
 				return ops
@@ -321,8 +322,10 @@ var topicFaults = map[string]func(*testing.T, []porcupine.Operation) []porcupine
 				twin.Input, twin.Call, twin.Return = c, op.Return+1, op.Return+1
 				next := int64(math.MaxInt64)
 				for _, other := range ops { // require that no other call overlaps the create
-					if o := other.Input.(topicCall); o.name == c.name && o.kind != topicRead &&
-						other.Return > op.Return && other.Input != op.Input {
+					o := other.Input.(topicCall)
+					// A delete that returned first may still have applied after the create.
+					mayFollow := other.Return > op.Return || o.kind == topicDelete && other.Return >= op.Call
+					if o.name == c.name && o.kind != topicRead && mayFollow && other.Input != op.Input {
 						next = min(next, other.Call)
 					}
 				}
