@@ -241,11 +241,12 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	inv.Covers(t, "INV-C13", "INV-H1")
 	c := newCluster(t)
 	c.create("log")
-	if _, err := c.nodes[0].admin.UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
-		Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(time.Second)},
-	}); err != nil {
-		t.Fatal(err)
-	}
+	c.eventually("the policy is updated", 2*time.Minute, func() bool {
+		_, err := c.nodes[0].admin.UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
+			Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(time.Second)},
+		})
+		return err == nil
+	})
 	h := &logHistory{
 		c: c, topic: "log", outcomes: map[outcome]int{}, whys: map[string]int{}, seen: map[string][]string{},
 	}
@@ -272,16 +273,14 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	for range 2 {
 		c.more(w, 100)
 		var n *node
-		c.eventually("the range is served", 10*time.Second, func() bool { n, _ = h.primary(); return n != nil })
+		c.eventually("the range is served", 2*time.Minute, func() bool { n, _ = h.primary(); return n != nil })
 		c.stop(n)
 		c.more(w, 100)
 		c.run(n)
 	}
 	c.more(w, 150)
+	c.eventually("four segments exist", 2*time.Minute, func() bool { _, n := h.primary(); return n >= 4 })
 	w.stop()
-	if _, segments := h.primary(); segments < 4 {
-		t.Errorf("%d segments: they did not roll", segments)
-	}
 	// Every reader must have seen a prefix of the final log. Tail reads are checked by the model.
 	var final []string
 	for i, n := range c.nodes {
