@@ -98,7 +98,7 @@ func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 		work.Go(func() error {
 			for n := range 24 {
 				name := fmt.Sprintf("t%d-%d", i, n)
-				if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: name}); err != nil {
+				if err := createInCluster(t.Context(), c, name, 1); err != nil {
 					return fmt.Errorf("create %s: %w", name, err)
 				}
 				if err := c.Produce(t.Context(), name, client.Record{Value: []byte("x")}); err != nil {

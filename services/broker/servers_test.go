@@ -9,6 +9,7 @@ import (
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connecthttp"
 
+	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 )
@@ -27,36 +28,41 @@ func TestClientsDiscoverBrokersAndPrimaries(t *testing.T) {
 		clients = append(clients, connect.NewClient(connecthttp.NewTransport(hc, api)))
 	}
 	slices.Sort(urls)
-	if _, err := malachiv1connect.NewAdminServiceClient(clients[0]).CreateTopic(t.Context(), &v1.CreateTopicRequest{
-		Name: "t", InitialRanges: 1,
-	}); err != nil {
+	c, err := client.New(client.Config{Servers: urls, HTTPClient: hc}) // its retries store the record once
+	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := malachiv1connect.NewProduceServiceClient(clients[0]).Produce(t.Context(), &v1.ProduceRequest{
-		Topic: "t", Records: []*v1.Record{{}},
-	}); err != nil {
+	defer func() { _ = c.Close(t.Context()) }()
+	if err := createInCluster(t.Context(), c, "t", 1); err != nil {
+		t.Fatal(err)
+	}
+	if err := c.Produce(t.Context(), "t", client.Record{}); err != nil {
 		t.Fatal(err)
 	}
 	near := map[string]int{}
 	for i := range clients {
-		routes, err := malachiv1connect.NewProduceServiceClient(clients[i]).GetRoutes(t.Context(),
-			&v1.GetRoutesRequest{Topic: "t"})
-		if err != nil {
-			t.Fatal(err)
-		}
+		var routes *v1.GetRoutesResponse
+		var cursor *v1.GetCursorResponse
+		var page *v1.FetchResponse
 		reader := malachiv1connect.NewFetchServiceClient(clients[i])
-		cursor, err := reader.GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t"})
-		if err != nil {
-			t.Fatal(err)
-		}
+		retryUntilOK(t, func() (err error) { // an election can fail any one call
+			routes, err = malachiv1connect.NewProduceServiceClient(clients[i]).GetRoutes(t.Context(),
+				&v1.GetRoutesRequest{Topic: "t"})
+			if err == nil {
+				cursor, err = reader.GetCursor(t.Context(), &v1.GetCursorRequest{Topic: "t"})
+			}
+			if err == nil {
+				page, err = reader.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 10_000})
+			}
+			return err
+		})
 		for _, got := range [][]string{routes.GetServers(), cursor.GetServers()} {
 			if slices.Sort(got); !slices.Equal(got, urls) {
 				t.Errorf("broker %d names %q, want %q", i, got, urls)
 			}
 		}
-		page, err := reader.Fetch(t.Context(), &v1.FetchRequest{Topic: "t", WaitMs: 10_000})
-		if err != nil || len(page.GetRecords()) != 1 {
-			t.Fatalf("%v, %v", page, err)
+		if len(page.GetRecords()) != 1 {
+			t.Fatalf("broker %d returns %v", i, page)
 		}
 		near[page.GetServer()]++
 	}

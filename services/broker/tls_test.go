@@ -26,8 +26,11 @@ import (
 	"testing"
 	"time"
 
+	"connectrpc.com/connect/v2"
+
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/broker"
@@ -165,6 +168,20 @@ func startSecureCluster(
 	return brokers, rpc
 }
 
+// createInCluster creates a topic, and repeats the request while an election makes it fail.
+func createInCluster(ctx context.Context, c *client.Client, name string, ranges int32) error {
+	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
+	defer cancel()
+	for {
+		_, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: name, InitialRanges: ranges, Nonce: name})
+		transient := err != nil && (connect.CodeOf(err) == connect.CodeUnavailable ||
+			client.AsError("create", err).OutcomeUnknown)
+		if !transient || pause.For(ctx, 50*time.Millisecond) != nil {
+			return err
+		}
+	}
+}
+
 // Clients and peers without certificates are rejected.
 func TestClusterOverTLS(t *testing.T) {
 	t.Parallel()
@@ -190,7 +207,7 @@ func TestClusterOverTLS(t *testing.T) {
 			t.Error(err)
 		}
 	}()
-	if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t", InitialRanges: 4}); err != nil {
+	if err := createInCluster(t.Context(), c, "t", 4); err != nil {
 		t.Fatal(err)
 	}
 	for i := range 40 {
