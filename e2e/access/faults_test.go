@@ -109,7 +109,9 @@ func TestRevocationReachesEveryBroker(t *testing.T) {
 		if page, err := receive(); err == nil && !page.GetHeartbeat() {
 			t.Errorf("broker %d sent %v", i, page)
 		} else if err == nil {
-			_, err = receive()
+			for err == nil && page.GetHeartbeat() { // a slow revocation leaves several queued
+				page, err = receive()
+			}
 			wantDenied(t, err)
 		}
 		wantDenied(t, failure(c.as(key, i).Fetch(ctx, &v1.FetchRequest{Topic: "shop.a"})))
