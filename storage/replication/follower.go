@@ -194,6 +194,8 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 		return VerdictGone
 	}
 	current := c.attempt == f.attempt
+	// A refusal confirms nothing. Resend the call even if the replica already has its batches.
+	resend := min(a.End, c.from)
 	switch a.Kind {
 	case AnswerOK:
 		f.opened = true
@@ -214,13 +216,13 @@ func (f *Follower) Answer(c Call, a Answer) Verdict {
 				a.End, c.confirmed, storage.ErrConflict))
 		}
 		if current {
-			f.rewind(a.End)
+			f.rewind(resend)
 		}
 		return VerdictShip
 	case AnswerBusy:
 		f.opened = true
 		if current {
-			f.rewind(a.End)
+			f.rewind(resend)
 		}
 		f.paused = true
 		return VerdictPause
