@@ -11,7 +11,6 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
-	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
@@ -22,37 +21,33 @@ const maxPage = 4 << 20
 
 // Server handles requests from other brokers. It implements intrav1connect.ReplicaServiceHandler.
 type Server struct {
-	s               *Service
-	seeObject       SeeObject
-	ships, forwards wire.Sequencer
+	s         *Service
+	seeObject SeeObject
+	receiver  wire.Receiver
+	forwards  wire.Sequencer
 }
 
 // SeeObject reports whether this broker can find the object of a segment in its bucket.
 type SeeObject func(ctx context.Context, id storage.SegmentID, attempt uint32, replace bool) (bool, error)
 
 // NewServer returns the server of a service.
-func NewServer(s *Service, see SeeObject) *Server { return &Server{s: s, seeObject: see} }
+func NewServer(s *Service, see SeeObject) *Server {
+	return &Server{s: s, seeObject: see, receiver: wire.Receiver{Queue: s.queueAppends}}
+}
 
 // Stream returns the follower's end of the replication stream.
 func (v *Server) Stream() rpc.Upgrade {
-	streams := &wire.StreamServer{Queue: v.s.queueAppends}
-	serve := func(conn net.Conn) { streams.Serve(v.s.work.Context(), conn) }
+	serve := func(conn net.Conn) { v.receiver.Serve(v.s.work.Context(), conn) }
 	return rpc.Upgrade{Protocol: wire.StreamProtocol, Serve: serve}
 }
 
 // Ship appends batches from a primary. It queues those of all segments in order, and then waits for
 // the fsync.
 func (v *Server) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.ShipResponse, error) {
-	var durable sync.WaitGroup
-	leave := v.ships.Enter(ctx, storage.BrokerID(req.GetFrom()), storage.Boot(req.GetBoot()), req.GetNumber())
-	out := v.s.queueAppends(req, &durable)
-	leave()
-	durable.Wait()     // ends with the fsync or a storage failure
-	codec.Recycle(ctx) // Append has copied the batches
-	return out, nil
+	return v.receiver.Ship(ctx, req)
 }
 
-// queueAppends is wire.StreamServer.Queue.
+// queueAppends is wire.Receiver.Queue.
 func (s *Service) queueAppends(req *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse {
 	out := &intrav1.ShipResponse{Answers: make([]*intrav1.SegmentAnswer, len(req.GetAppends()))}
 	for i, a := range req.GetAppends() {

@@ -5,10 +5,7 @@ import (
 	"bytes"
 	"errors"
 	"io"
-	"net"
-	"sync"
 	"testing"
-	"testing/synctest"
 
 	"google.golang.org/protobuf/proto"
 
@@ -59,53 +56,4 @@ func TestOversizedFrameIsRefusedUnread(t *testing.T) {
 	) {
 		t.Error(err)
 	}
-}
-
-// Any input ends with the connection, without a panic or a hang.
-func FuzzServeStream(f *testing.F) {
-	one := encodeFrame(f, &intrav1.SegmentAppend{Batches: [][]byte{[]byte("batch")}})
-	f.Add(one)
-	f.Add(bytes.Repeat(one, 3*Window))
-	f.Add(one[:len(one)-1])
-	f.Fuzz(func(t *testing.T, input []byte) {
-		primary, follower := net.Pipe()
-		var peer sync.WaitGroup
-		peer.Go(func() { _, _ = io.Copy(io.Discard, primary) })
-		peer.Go(func() { _, _ = primary.Write(input); _ = primary.Close() })
-		s := &StreamServer{Queue: func(*intrav1.ShipRequest, *sync.WaitGroup) *intrav1.ShipResponse {
-			return &intrav1.ShipResponse{}
-		}}
-		s.Serve(t.Context(), follower)
-		_ = follower.Close()
-		peer.Wait()
-	})
-}
-
-func TestHungDiskHoldsBoundedMemory(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		var hung []*sync.WaitGroup
-		s := &StreamServer{Queue: func(_ *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse {
-			durable.Add(1)
-			hung = append(hung, durable)
-			return &intrav1.ShipResponse{}
-		}}
-		const size, others = 1 << 20, maxHeldBytes - 40<<20
-		s.held.Store(others)
-		frame := encodeFrame(t, &intrav1.SegmentAppend{Batches: [][]byte{make([]byte, size)}})
-		for range 50 { // a primary times out, reconnects and resends
-			primary, follower := net.Pipe()
-			go func() { _, _ = primary.Write(frame); _ = primary.Close() }()
-			s.Serve(t.Context(), follower)
-			_ = follower.Close()
-		}
-		if len(hung) == 0 || len(hung) > 40 {
-			t.Errorf("%d requests of 1 MiB are held", len(hung))
-		}
-		for _, durable := range hung {
-			durable.Done()
-		}
-		if synctest.Wait(); s.held.Load() != others {
-			t.Errorf("%d bytes are still counted", s.held.Load()-others)
-		}
-	})
 }

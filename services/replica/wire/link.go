@@ -3,7 +3,6 @@ package wire
 import (
 	"bufio"
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"sync/atomic"
@@ -25,8 +24,9 @@ const (
 	ShipTimeout = 3 * time.Second
 	// streamIdleTimeout is how long a primary keeps an unused stream.
 	streamIdleTimeout = time.Minute
-	// upgradeRetry is the delay after a failure to open a stream.
-	upgradeRetry = 2 * time.Second
+	// upgradeRetry is the delay before the next stream. It grows to maxUpgradeRetry while streams
+	// open but get no response, because each of those stalls replication for ShipTimeout.
+	upgradeRetry, maxUpgradeRetry = 2 * time.Second, 5 * time.Minute
 )
 
 // Shipped receives one answer per append of a request, or an error. After an error, the follower
@@ -44,10 +44,13 @@ type Link struct {
 	Boot   storage.Boot
 	To     storage.BrokerID
 
-	number  uint64 // of the last unary call
-	stream  atomic.Pointer[stream]
-	active  atomic.Bool // runStream is running
-	refused bool        // the last upgrade was; owned by runStream
+	number uint64 // of the last unary call
+	stream atomic.Pointer[stream]
+	active atomic.Bool // runStream is running
+
+	// Owned by runStream.
+	logged bool          // the fallback was logged, and no stream has had a response since
+	retry  time.Duration // the last delay after a stream without a response
 }
 
 // Call sends one request outside the pipeline, and waits for the answers.
@@ -114,22 +117,29 @@ func (l *Link) currentStream() *stream {
 	return nil
 }
 
-// runStream opens a stream and serves it until it ends.
+// runStream opens a stream, serves it until it ends, and then delays the next one.
 func (l *Link) runStream(ctx context.Context, address string) {
 	opening, cancel := context.WithTimeout(ctx, ShipTimeout)
 	conn, err := l.Peers.Upgrade(opening, l.To, address, StreamProtocol)
 	cancel()
-	refused := errors.Is(err, rpc.ErrNoUpgrade)
-	if refused && !l.refused {
-		l.Logger.InfoContext(ctx, "a follower accepts no replication stream; using slower unary calls until it does",
+	delay := upgradeRetry
+	if err == nil {
+		s := &stream{address: address, conn: conn, w: bufio.NewWriterSize(conn, frameBufferBytes), used: time.Now()}
+		l.stream.Store(s)
+		err = s.run(ctx)
+		l.stream.Store(nil)
+		if s.responded {
+			l.logged, l.retry = false, 0
+		} else if err != nil {
+			backoff := pause.Backoff{First: upgradeRetry, Most: maxUpgradeRetry}
+			l.retry = backoff.After(l.retry)
+			delay = l.retry
+		}
+	}
+	if err != nil && !l.logged && ctx.Err() == nil {
+		l.logged = true
+		l.Logger.InfoContext(ctx, "no replication stream to a follower; using slower unary calls until one opens",
 			"follower", l.To.String(), "error", err)
 	}
-	if l.refused = refused; err != nil {
-		_ = pause.For(ctx, upgradeRetry) // only shutdown ends it early
-		return
-	}
-	s := &stream{address: address, conn: conn, w: bufio.NewWriterSize(conn, frameBufferBytes), used: time.Now()}
-	l.stream.Store(s)
-	s.run(ctx)
-	l.stream.Store(nil)
+	_ = pause.For(ctx, delay) // only shutdown ends it early
 }

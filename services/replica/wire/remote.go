@@ -1,7 +1,7 @@
 // Package wire holds the inter-broker replica protocol: the client for replica.Server, the shared
 // message types, and the replication stream with its unary fallback.
 //
-// Only Link and StreamServer start goroutines. It keeps no durable state.
+// Only Link and Receiver start goroutines. It keeps no durable state.
 package wire
 
 import (

@@ -3,29 +3,35 @@ package wire
 import (
 	"bufio"
 	"context"
+	"fmt"
 	"net"
 	"sync"
 	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/proto"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/rpc/codec"
+	"github.com/malachilog/malachi/storage"
 )
 
 const (
-	// maxHeldBytes bounds the requests that wait for the disk, over all streams. While it hangs,
-	// primaries keep reconnecting and resending.
+	// maxHeldBytes bounds the requests that wait for the disk, over all primaries. While it hangs,
+	// they keep reconnecting and resending.
 	maxHeldBytes = 256 << 20
 	// minCharge also bounds their number.
 	minCharge = 64 << 10
 )
 
-// StreamServer is the follower's end of all streams. It is safe for concurrent use.
-type StreamServer struct {
+// Receiver is the follower's end of all links. It is safe for concurrent use.
+type Receiver struct {
 	// Queue queues the batches of a request. The response is complete, and the batches are no
 	// longer in use, once durable is done.
 	Queue func(req *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse
 
-	held atomic.Int64
+	held  atomic.Int64
+	calls Sequencer
 }
 
 // accepted is a request that waits for its fsync.
@@ -41,14 +47,49 @@ var (
 	aliasing     = codec.New()
 )
 
-// Serve serves one stream until the connection fails, ctx is done, or too much waits for the disk.
-func (s *StreamServer) Serve(ctx context.Context, conn net.Conn) {
+// Ship serves a unary call. It returns storage.ErrOverloaded if too much waits for the disk.
+func (s *Receiver) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.ShipResponse, error) {
+	charge := int64(max(proto.Size(req), minCharge))
+	leave := s.calls.Enter(ctx, storage.BrokerID(req.GetFrom()), storage.Boot(req.GetBoot()), req.GetNumber())
+	if s.held.Add(charge) > maxHeldBytes {
+		s.held.Add(-charge)
+		leave()
+		return nil, fmt.Errorf("too many requests wait for the disk: %w", storage.ErrOverloaded)
+	}
+	var durable sync.WaitGroup
+	done := make(chan struct{})
+	release := func() { // outlives the call only until the disk has completed or failed its writes
+		durable.Wait()
+		s.held.Add(-charge)
+		close(done)
+	}
+	res := func() *intrav1.ShipResponse {
+		defer func() { leave(); go release() }() // also after a panic
+		return s.Queue(req, &durable)
+	}()
+	select {
+	case <-done:
+		codec.Recycle(ctx)
+		return res, nil
+	case <-ctx.Done():
+		return nil, context.Cause(ctx)
+	}
+}
+
+// Serve serves one stream until the connection fails or falls silent, ctx is done, or too much
+// waits for the disk.
+func (s *Receiver) Serve(ctx context.Context, conn net.Conn) {
 	defer context.AfterFunc(ctx, func() { abort(conn) })()
 	waiting := make(chan *accepted, Window) // a primary's window never fills it
 	defer close(waiting)
 	go s.respond(conn, waiting) // outlives the call only until the disk has completed or failed its writes
 	in := bufio.NewReaderSize(conn, frameBufferBytes)
-	for ctx.Err() == nil {
+	for renewed := (time.Time{}); ctx.Err() == nil; {
+		// A running primary closes an idle stream well before the deadline.
+		if time.Since(renewed) > streamIdleTimeout {
+			renewed = time.Now()
+			_ = conn.SetReadDeadline(renewed.Add(3 * streamIdleTimeout)) // the read reports a closed connection
+		}
 		a := s.accept(in)
 		if a == nil {
 			return
@@ -58,12 +99,15 @@ func (s *StreamServer) Serve(ctx context.Context, conn net.Conn) {
 }
 
 // accept reads and queues the next request. It returns nil if the stream must end.
-func (s *StreamServer) accept(in *bufio.Reader) (queued *accepted) {
+func (s *Receiver) accept(in *bufio.Reader) (queued *accepted) {
 	size, err := peekFrameSize(in) // first, so that an idle stream holds no frame buffer
 	if err != nil {
 		return nil
 	}
 	a := acceptedPool.Get().(*accepted)
+	if s.held.Load() > maxHeldBytes/2 {
+		a.frame = nil // so that large buffers for small frames do not use up the rest
+	}
 	a.charge = int64(max(size, cap(a.frame), minCharge))
 	defer func() {
 		if queued == nil {
@@ -82,7 +126,7 @@ func (s *StreamServer) accept(in *bufio.Reader) (queued *accepted) {
 }
 
 // respond answers the requests in order.
-func (s *StreamServer) respond(conn net.Conn, waiting <-chan *accepted) {
+func (s *Receiver) respond(conn net.Conn, waiting <-chan *accepted) {
 	var frame []byte
 	for a := range waiting {
 		a.durable.Wait()

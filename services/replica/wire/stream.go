@@ -21,6 +21,8 @@ type stream struct {
 	conn    net.Conn
 	w       *bufio.Writer
 
+	responded bool // a response has arrived; owned by run
+
 	mu      sync.Mutex
 	pending []request // oldest first
 	used    time.Time
@@ -72,8 +74,9 @@ func abort(conn net.Conn) {
 	_ = conn.Close() // its users get errors either way
 }
 
-// run delivers responses until the stream ends.
-func (s *stream) run(ctx context.Context) {
+// run delivers responses until the stream ends. It returns the error of the requests that were
+// pending then, or nil if there were none.
+func (s *stream) run(ctx context.Context) (failure error) {
 	ctx, cancel := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
 	watcher.Go(func() { s.closeWhenStalled(ctx) })
@@ -81,8 +84,10 @@ func (s *stream) run(ctx context.Context) {
 	cancel()
 	watcher.Wait()
 	for r, ok := s.takeOldest(); ok; r, ok = s.takeOldest() {
-		r.done(nil, fmt.Errorf("%w: %w", errStreamClosed, err))
+		failure = fmt.Errorf("%w: %w", errStreamClosed, err)
+		r.done(nil, failure)
 	}
+	return failure
 }
 
 func (s *stream) readResponses() (err error) {
@@ -103,6 +108,7 @@ func (s *stream) readResponses() (err error) {
 		if r.done(res.GetAnswers(), err); err != nil {
 			return err
 		}
+		s.responded = true
 	}
 }
 
