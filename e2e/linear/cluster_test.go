@@ -26,6 +26,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
@@ -114,8 +115,9 @@ func newCluster(t *testing.T) *cluster {
 			cfg: broker.Config{
 				Data: filepath.Join(dir, fmt.Sprintf("node%d", i+1)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3],
 				Gossip:          p[4],
-				BootstrapExpect: brokers, Founders: rpc, Join: rpc, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond,
-				DiskReserve: 64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20,
+				BootstrapExpect: brokers, Founders: rpc, Join: rpc, Vnodes: 4,
+				ElectionTimeout: testrace.ElectionTimeout(),
+				DiskReserve:     64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20,
 				DrainGrace: 2 * time.Second,
 			},
 		}

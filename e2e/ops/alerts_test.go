@@ -23,6 +23,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/services/broker"
 )
 
@@ -191,8 +192,9 @@ func startCluster(t *testing.T) (apis, ops []string) {
 		cfg := broker.Config{
 			Data: filepath.Join(dir, fmt.Sprint("node", i)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3],
 			Gossip: p[4], Bucket: "dir:" + filepath.Join(dir, "bucket"),
-			BootstrapExpect: 3, Founders: founders, Join: founders, Vnodes: 4, ElectionTimeout: 300 * time.Millisecond,
-			DiskReserve: 64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20, DrainGrace: 2 * time.Second,
+			BootstrapExpect: 3, Founders: founders, Join: founders, Vnodes: 4,
+			ElectionTimeout: testrace.ElectionTimeout(),
+			DiskReserve:     64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20, DrainGrace: 2 * time.Second,
 		}
 		running.Go(func() {
 			b, err := broker.Open(ctx, cfg, slog.New(slog.DiscardHandler))

@@ -67,7 +67,7 @@ func TestClearFailedResumesAppendsInProcess(t *testing.T) {
 	done := make(chan error, 1)
 	go func() { done <- b.Run(context.WithoutCancel(t.Context())) }()
 	c, err := client.New(client.Config{
-		Servers: []string{"http://" + b.APIAddr()}, RequestTimeout: 3 * time.Second, DeliveryTimeout: 3 * time.Second,
+		Servers: []string{"http://" + b.APIAddr()}, RequestTimeout: 8 * time.Second, DeliveryTimeout: 8 * time.Second,
 	})
 	if err != nil {
 		t.Fatal(err)

@@ -32,6 +32,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/transport"
@@ -146,7 +147,7 @@ func startSecureCluster(
 		}
 		cfg.Advertise = "127.0.0.1"
 		cfg.TLS, cfg.GossipKeys, cfg.DrainGrace = files, keys[i], time.Second
-		cfg.AdminKeys = adminKeys
+		cfg.AdminKeys, cfg.ElectionTimeout = adminKeys, testrace.ElectionTimeout()
 		running.Go(func() {
 			b, err := broker.Open(ctx, cfg, log)
 			brokers[i] = b

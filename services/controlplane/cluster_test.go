@@ -28,6 +28,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
@@ -169,7 +170,7 @@ func (cl *cluster) add() *peer {
 	p := &peer{
 		cl: cl, id: storage.BrokerID(0x1111_0000_0000_0000 * uint64(n+1)), zone: fmt.Sprintf("z%d", n%3), cfg: Config{
 			Dir: filepath.Join(cl.t.TempDir(), "raft"), RaftAddress: address, Vnodes: 4,
-			ElectionTimeout: clusterElectionTimeout, CommandTimeout: time.Minute, InitialBrokers: 3},
+			ElectionTimeout: testrace.ElectionTimeout(), CommandTimeout: time.Minute, InitialBrokers: 3},
 	}
 	p.new = Identity{Cluster: cl.id, Broker: p.id, Bootstrapping: n == 0, Joining: n > 0}
 	if cl.settings != nil {

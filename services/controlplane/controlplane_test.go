@@ -18,6 +18,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/storage"
@@ -39,7 +40,7 @@ func newNode(t *testing.T) *node {
 	t.Helper()
 	return &node{
 		t: t,
-		cfg: Config{Dir: filepath.Join(t.TempDir(), "raft"), Vnodes: 4, ElectionTimeout: clusterElectionTimeout,
+		cfg: Config{Dir: filepath.Join(t.TempDir(), "raft"), Vnodes: 4, ElectionTimeout: testrace.ElectionTimeout(),
 			CommandTimeout: 20 * time.Second},
 		id:   Identity{Cluster: storage.ClusterID{1, 2, 3}, Broker: 0xfedcba9876543210, Bootstrapping: true},
 		deps: Deps{Logger: slog.New(slog.NewTextHandler(t.Output(), nil))},

@@ -55,7 +55,7 @@ func TestRaftLogSurvivesFullDisk(t *testing.T) {
 	n := newNode(t)
 	n.cfg.Dir = filepath.Join(disk, "raft")
 	n.cfg.Vnodes = 1
-	n.cfg.CommandTimeout = 2 * time.Second
+	n.cfg.CommandTimeout = 5 * time.Second
 	n.cfg.SnapshotEntries = 1_000_000
 	c := n.start()
 	if err := c.host.Reserve.Fill(); err != nil {

@@ -74,7 +74,7 @@ func TestForwardReturnsPartialResultsAtDeadline(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
 	res, err := intrav1connect.NewReplicaServiceClient(client).Forward(ctx, req)
 	if err != nil {

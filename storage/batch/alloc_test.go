@@ -3,13 +3,14 @@ package batch
 import (
 	"testing"
 
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/storage"
 )
 
 // Allocations are per batch, not per record: the same number for 1, 10 and 1000 records.
 func TestAllocationsPerBatchAreConstant(t *testing.T) {
 	for _, codec := range codecs {
-		if raceDetector && codec != CodecNone {
+		if testrace.Enabled && codec != CodecNone { // a sync.Pool then drops items at random
 			continue
 		}
 		for _, n := range []int{1, 10, 1000} {

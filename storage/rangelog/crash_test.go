@@ -14,6 +14,7 @@ import (
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/journal"
@@ -650,7 +651,7 @@ func TestCrash(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				c := newScript(t, direct)
 				k := &crasher{c: c, every: 1, classes: map[string]int{}}
-				if testing.Short() || raceEnabled {
+				if testing.Short() || testrace.Enabled {
 					k.every = 20
 				}
 				c.m.OnOp(k.hook)
@@ -668,7 +669,7 @@ func TestCrash(t *testing.T) {
 			})
 		})
 	}
-	if !testing.Short() && !raceEnabled && !t.Failed() && total < 20_000 {
+	if !testing.Short() && !testrace.Enabled && !t.Failed() && total < 20_000 {
 		t.Errorf("only %d states", total)
 	}
 	t.Logf("crash states: %d", total)

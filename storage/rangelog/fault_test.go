@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
@@ -147,7 +148,7 @@ func TestFailEachOperation(t *testing.T) {
 		} {
 			t.Run(fmt.Sprintf("direct=%v/%s", direct, name), func(t *testing.T) {
 				step := 1
-				if testing.Short() || raceEnabled {
+				if testing.Short() || testrace.Enabled {
 					step = 13
 				}
 				n := 0

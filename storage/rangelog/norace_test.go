@@ -1,5 +1,0 @@
-//go:build !race
-
-package rangelog
-
-const raceEnabled = false
