@@ -104,8 +104,10 @@ func (w workspace) override(changes ...arguments) {
 			modules[module][variable] = value
 		}
 	}
+	// max_retries counts attempts. A few are needed, because the provider's HTTP client sometimes
+	// closes a connection while it reads the response.
 	file := map[string]any{
-		"provider": map[string]any{"aws": map[string]any{"s3_use_path_style": true, "max_retries": 1}},
+		"provider": map[string]any{"aws": map[string]any{"s3_use_path_style": true, "max_retries": 4}},
 	}
 	if len(modules) > 0 {
 		file["module"] = modules
