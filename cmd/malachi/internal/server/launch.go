@@ -38,6 +38,7 @@ const restartDelay = time.Second
 // reopens it on the same addresses.
 func (l launch) run(ctx context.Context, std terminal.Streams) error {
 	tuneGC()
+	tuneScheduler()
 	log := slog.New(slog.NewTextHandler(std.Err, &slog.HandlerOptions{
 		Level: l.level, ReplaceAttr: func(_ []string, a slog.Attr) slog.Attr {
 			if err, ok := a.Value.Any().(error); ok {

@@ -1,0 +1,10 @@
+//go:build !linux
+
+package server
+
+import (
+	"errors"
+	"time"
+)
+
+func setTimerSlack(time.Duration) error { return errors.ErrUnsupported }
