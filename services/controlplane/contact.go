@@ -24,26 +24,28 @@ const (
 func (c *Core) monitorContact(ctx context.Context) {
 	var probes sync.WaitGroup
 	defer probes.Wait()
-	probed := map[*vnodeReplica]bool{}
+	probed, epoch := map[*vnodeReplica]bool{}, time.Now()
 	for pause.For(ctx, contactInterval) == nil {
 		for _, r := range c.routes.Load().vnodes {
 			if r.started.Load() && !probed[r] {
 				probed[r] = true
-				probes.Go(func() { c.probeLeader(ctx, r) })
+				probes.Go(func() { c.probeLeader(ctx, r, epoch) })
 			}
 		}
 	}
 }
 
-func (c *Core) probeLeader(ctx context.Context, r *vnodeReplica) {
+// probeLeader probes at whole intervals after epoch, so that the probes of all vnodes share their
+// network messages and wakeups.
+func (c *Core) probeLeader(ctx context.Context, r *vnodeReplica, epoch time.Time) {
 	for wait := time.Duration(0); pause.For(ctx, wait) == nil && c.routes.Load().vnode(r.vnode) != nil; {
 		probe, cancel := context.WithTimeout(ctx, contactElections*max(c.cfg.ElectionTimeout, time.Second))
 		_, err := c.readVnode(probe, r) // clears r.stale
 		cancel()
-		if wait = contactInterval; err == nil || ctx.Err() != nil {
+		if wait = contactInterval - time.Since(epoch)%contactInterval; err == nil || ctx.Err() != nil {
 			continue
 		}
-		wait /= 100
+		wait = contactInterval / 100
 		if !r.stale.Swap(true) {
 			c.notifyAllWatchers() // ends the long polls
 		}
