@@ -220,7 +220,7 @@ PLAN ?=
 plan_needs = $(if $(findstring $(1),$(or $(PLAN),$(1))),.tools/$(2))
 PEER_TOOLS := $(call plan_needs,nats,nats-server) $(call plan_needs,kafka,kafka) $(call plan_needs,steady,versitygw)
 .PHONY: benchpeers
-benchpeers: build bin/benchpeers $(PEER_TOOLS) ## compare three brokers with Kafka, NATS and a bare quorum loop (Linux, 30 minutes): PLAN='w1,w2:malachi,loop' RUNS=3 ARGS=-h
+benchpeers: build bin/benchpeers $(PEER_TOOLS) ## compare three brokers with Kafka, NATS and a bare quorum loop (Linux, 40 minutes): PLAN='w1,w2:malachi,loop' RUNS=3 ARGS=-h
 	bin/benchpeers -json bin/benchpeers.jsonl -rounds $(or $(RUNS),3) $(ARGS) $(PLAN)
 
 NAME ?=
