@@ -194,7 +194,8 @@ func startCluster(t *testing.T) (apis, ops []string) {
 			Gossip: p[4], Bucket: "dir:" + filepath.Join(dir, "bucket"),
 			BootstrapExpect: 3, Founders: founders, Join: founders, Vnodes: 4,
 			ElectionTimeout: testrace.ElectionTimeout(),
-			DiskReserve:     64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20, DrainGrace: 2 * time.Second,
+			DiskReserve:     64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20,
+			DrainGrace: 2 * time.Second,
 		}
 		running.Go(func() {
 			b, err := broker.Open(ctx, cfg, slog.New(slog.DiscardHandler))

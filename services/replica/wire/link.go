@@ -3,6 +3,7 @@ package wire
 import (
 	"bufio"
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"sync/atomic"
@@ -26,7 +27,7 @@ const (
 	streamIdleTimeout = time.Minute
 	// upgradeRetry is the delay before the next stream. It grows to maxUpgradeRetry while streams
 	// open but get no response, because each of those stalls replication for ShipTimeout.
-	upgradeRetry, maxUpgradeRetry = 2 * time.Second, 5 * time.Minute
+	upgradeRetry, maxUpgradeRetry = 2 * time.Second, time.Minute
 )
 
 // Shipped receives one answer per append of a request, or an error. After an error, the follower
@@ -106,7 +107,7 @@ func (l *Link) currentStream() *stream {
 		return s
 	}
 	if s != nil {
-		s.close()
+		s.close(errNotNeeded)
 	}
 	if known && !l.active.Swap(true) {
 		l.Work.Start(func(ctx context.Context) {
@@ -126,7 +127,9 @@ func (l *Link) runStream(ctx context.Context, address string) {
 	if err == nil {
 		s := &stream{address: address, conn: conn, w: bufio.NewWriterSize(conn, frameBufferBytes), used: time.Now()}
 		l.stream.Store(s)
-		err = s.run(ctx)
+		if err = s.run(ctx); errors.Is(err, errNotNeeded) {
+			err = nil
+		}
 		l.stream.Store(nil)
 		if s.responded {
 			l.logged, l.retry = false, 0

@@ -23,8 +23,9 @@ import (
 // A proxy may confirm the upgrade, and then close the connection or drop its data.
 func TestBrokenStreamIsRetriedRarelyAndLoggedOnce(t *testing.T) {
 	for name, afterUpgrade := range map[string]func(io.Reader){
-		"closed": func(r io.Reader) { _, _ = r.Read(make([]byte, 1)) },
-		"silent": func(r io.Reader) { _, _ = io.Copy(io.Discard, r) },
+		"closed at once": func(io.Reader) {},
+		"closed later":   func(r io.Reader) { _, _ = r.Read(make([]byte, 1)) },
+		"silent":         func(r io.Reader) { _, _ = io.Copy(io.Discard, r) },
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			var upgrades atomic.Int64
@@ -47,7 +48,7 @@ func TestBrokenStreamIsRetriedRarelyAndLoggedOnce(t *testing.T) {
 				Peers: rpc.NewPeers(address, &http.Transport{DialContext: dial}), Work: tasks.NewGroup(),
 				Logger: slog.New(slog.NewTextHandler(&log, nil)), To: 2,
 			}
-			for start := time.Now(); time.Since(start) < maxUpgradeRetry; time.Sleep(time.Second) {
+			for start := time.Now(); time.Since(start) < 2*maxUpgradeRetry; synctest.Sleep(time.Second) {
 				done := make(chan struct{})
 				link.Ship(nil, func([]*intrav1.SegmentAnswer, error) { close(done) })
 				<-done

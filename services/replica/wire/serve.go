@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"net"
+	"slices"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -49,9 +50,12 @@ var (
 
 // Ship serves a unary call. It returns storage.ErrOverloaded if too much waits for the disk.
 func (s *Receiver) Ship(ctx context.Context, req *intrav1.ShipRequest) (*intrav1.ShipResponse, error) {
-	charge := int64(max(proto.Size(req), minCharge))
+	var charge int64 // a contact probe has no batches, and does not wait for the disk
+	if slices.ContainsFunc(req.GetAppends(), func(a *intrav1.SegmentAppend) bool { return len(a.GetBatches()) > 0 }) {
+		charge = int64(max(proto.Size(req), minCharge))
+	}
 	leave := s.calls.Enter(ctx, storage.BrokerID(req.GetFrom()), storage.Boot(req.GetBoot()), req.GetNumber())
-	if s.held.Add(charge) > maxHeldBytes {
+	if s.held.Add(charge) > maxHeldBytes && charge > 0 {
 		s.held.Add(-charge)
 		leave()
 		return nil, fmt.Errorf("too many requests wait for the disk: %w", storage.ErrOverloaded)

@@ -9,7 +9,6 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
-	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
@@ -67,9 +66,12 @@ func TestHungDiskHoldsBoundedMemory(t *testing.T) {
 func TestHungDiskHoldsBoundedUnaryCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var hung []*sync.WaitGroup
-		s := &Receiver{Queue: func(_ *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse {
-			durable.Add(1)
-			hung = append(hung, durable)
+		req := &intrav1.ShipRequest{Appends: []*intrav1.SegmentAppend{{Batches: [][]byte{[]byte("batch")}}}}
+		s := &Receiver{Queue: func(got *intrav1.ShipRequest, durable *sync.WaitGroup) *intrav1.ShipResponse {
+			if got == req {
+				durable.Add(1)
+				hung = append(hung, durable)
+			}
 			return &intrav1.ShipResponse{}
 		}}
 		const room = 3
@@ -80,10 +82,13 @@ func TestHungDiskHoldsBoundedUnaryCalls(t *testing.T) {
 				want = storage.ErrOverloaded
 			}
 			ctx, cancel := context.WithTimeout(t.Context(), ShipTimeout)
-			if res, err := s.Ship(ctx, &intrav1.ShipRequest{}); res != nil || !errors.Is(err, want) {
+			if res, err := s.Ship(ctx, req); res != nil || !errors.Is(err, want) {
 				t.Errorf("call %d: %v, %v; want %v", i, res, err, want)
 			}
 			cancel()
+		}
+		if _, err := s.Ship(t.Context(), &intrav1.ShipRequest{Appends: []*intrav1.SegmentAppend{{}}}); err != nil {
+			t.Errorf("a contact probe: %v", err)
 		}
 		for _, durable := range hung {
 			durable.Done()
@@ -107,10 +112,10 @@ func TestOnlyASilentPrimaryLosesItsStream(t *testing.T) {
 			if _, err := primary.Write(frame); err != nil {
 				t.Fatalf("a stream in use: %v", err)
 			}
-			time.Sleep(streamIdleTimeout)
+			synctest.Sleep(streamIdleTimeout)
 		}
 		_, _ = primary.Write(frame[:len(frame)-1])
-		time.Sleep(4 * streamIdleTimeout)
+		synctest.Sleep(4 * streamIdleTimeout)
 		if _, err := primary.Write(frame); err == nil || s.held.Load() != 0 {
 			t.Errorf("after half a frame: %v, with %d bytes counted", err, s.held.Load())
 		}

@@ -2,7 +2,9 @@ package wire
 
 import (
 	"bufio"
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"sync"
@@ -26,7 +28,7 @@ type stream struct {
 	mu      sync.Mutex
 	pending []request // oldest first
 	used    time.Time
-	closed  bool
+	cause   error // why it was closed; nil while it is open
 }
 
 type request struct {
@@ -35,11 +37,15 @@ type request struct {
 	done    Shipped
 }
 
-var errStreamClosed = fmt.Errorf("the replication stream was closed: %w", storage.ErrUnavailable)
+var (
+	errStreamClosed = fmt.Errorf("the replication stream was closed: %w", storage.ErrUnavailable)
+	errNoResponse   = fmt.Errorf("no response within %v", ShipTimeout)
+	errNotNeeded    = errors.New("it is idle, the address has changed, or the broker is stopping")
+)
 
 func (s *stream) send(appends []*intrav1.SegmentAppend, done Shipped) {
 	s.mu.Lock()
-	if s.closed {
+	if s.cause != nil {
 		s.mu.Unlock()
 		done(nil, errStreamClosed)
 		return
@@ -47,21 +53,22 @@ func (s *stream) send(appends []*intrav1.SegmentAppend, done Shipped) {
 	s.used = time.Now()
 	s.pending = append(s.pending, request{len(appends), s.used, done})
 	s.mu.Unlock()
-	if writeAppends(s.w, appends) != nil {
-		s.close()
+	if err := writeAppends(s.w, appends); err != nil {
+		s.close(err)
 	}
 }
 
 func (s *stream) isClosed() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.closed
+	return s.cause != nil
 }
 
-// close interrupts the reader, which fails the pending requests, and a blocked writer.
-func (s *stream) close() {
+// close interrupts the reader, which fails the pending requests, and a blocked writer. The first
+// cause is kept.
+func (s *stream) close(cause error) {
 	s.mu.Lock()
-	s.closed = true
+	s.cause = cmp.Or(s.cause, cause)
 	s.mu.Unlock()
 	abort(s.conn)
 }
@@ -74,20 +81,21 @@ func abort(conn net.Conn) {
 	_ = conn.Close() // its users get errors either way
 }
 
-// run delivers responses until the stream ends. It returns the error of the requests that were
-// pending then, or nil if there were none.
-func (s *stream) run(ctx context.Context) (failure error) {
+// run delivers responses until the stream ends, and returns the cause.
+func (s *stream) run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	var watcher sync.WaitGroup
 	watcher.Go(func() { s.closeWhenStalled(ctx) })
-	err := s.readResponses()
+	s.close(s.readResponses())
 	cancel()
 	watcher.Wait()
+	s.mu.Lock()
+	cause := s.cause
+	s.mu.Unlock()
 	for r, ok := s.takeOldest(); ok; r, ok = s.takeOldest() {
-		failure = fmt.Errorf("%w: %w", errStreamClosed, err)
-		r.done(nil, failure)
+		r.done(nil, fmt.Errorf("%w: %w", errStreamClosed, cause))
 	}
-	return failure
+	return cause
 }
 
 func (s *stream) readResponses() (err error) {
@@ -126,18 +134,20 @@ func (s *stream) takeOldest() (r request, ok bool) {
 // closeWhenStalled closes the stream when a response is overdue, the stream is idle, or ctx is
 // done. One timer serves all requests, because a deadline for each measurably slows small ones.
 func (s *stream) closeWhenStalled(ctx context.Context) {
-	defer s.close()
+	defer s.close(errNotNeeded)
 	for wait := ShipTimeout; wait > 0; {
 		if pause.For(ctx, wait) != nil {
 			return
 		}
 		s.mu.Lock()
+		cause := errNotNeeded
+		wait = min(ShipTimeout, streamIdleTimeout-time.Since(s.used))
 		if len(s.pending) > 0 {
-			wait = ShipTimeout - time.Since(s.pending[0].sent)
-		} else {
-			wait = min(ShipTimeout, streamIdleTimeout-time.Since(s.used))
+			cause, wait = errNoResponse, ShipTimeout-time.Since(s.pending[0].sent)
 		}
-		s.closed = s.closed || wait <= 0
+		if wait <= 0 { // under the lock, so that no request joins an idle stream
+			s.cause = cmp.Or(s.cause, cause)
+		}
 		s.mu.Unlock()
 	}
 }

@@ -15,11 +15,14 @@ const (
 	timerSlack = time.Millisecond
 )
 
-// tuneScheduler adapts the Go scheduler to a process that often blocks in system calls.
+// tuneScheduler adapts the Go scheduler on a small machine to a process that often blocks in system
+// calls, unless GOMAXPROCS is set.
 func tuneScheduler() {
-	if procs := chooseProcs(runtime.GOMAXPROCS(0), runtime.NumCPU()); procs > 0 && os.Getenv("GOMAXPROCS") == "" {
-		runtime.GOMAXPROCS(procs)
+	procs := chooseProcs(runtime.GOMAXPROCS(0), runtime.NumCPU())
+	if procs == 0 || os.Getenv("GOMAXPROCS") != "" {
+		return // without spare processors, the monitor must take them back promptly
 	}
+	runtime.GOMAXPROCS(procs)
 	_ = setTimerSlack(timerSlack) // the default only costs CPU time
 }
 
