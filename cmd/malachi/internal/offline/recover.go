@@ -38,7 +38,8 @@ Run the command on the surviving broker's machine, with its bucket credentials.
 It adds the segments, ranges, topics, consumer groups and policies that only the
 buckets have, shows a plan, and asks for confirmation.
 
-Empty the data directories of the lost brokers before you start them again.`,
+Keep the data directories of all survivors. Start a lost broker only with an
+empty data directory.`,
 		Example: "  malachi cluster recover --config /etc/malachi/server.yaml --plan\n" +
 			"  malachi cluster recover --data /var/lib/malachi",
 		Args: flags.NoArgs,
@@ -87,7 +88,7 @@ Empty the data directories of the lost brokers before you start them again.`,
 		}
 		terminal.Say(std.Err, "recovered. The previous Raft directory is in %s: delete it once the cluster is healthy.",
 			done.Backup)
-		terminal.Say(std.Err, "Next, start this broker. Then start the others with empty data directories.")
+		printNextSteps(std.Err, done.Report)
 		terminal.Say(std.Err, "Writes resume when there are enough brokers. To write sooner, "+
 			"run malachi policy update default --replication-factor 1")
 		return nil
@@ -165,9 +166,21 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 	printMerged(out, r.Merged)
 	terminal.Say(out, "the latest changes to users and the access mode may be lost, so revoked keys, grants and\n"+
 		"tokens may work again. Afterwards, check malachi user list and repeat recent revocations")
-	if len(r.GivenUp) > 0 {
-		terminal.Say(out, "EMPTY the data directories of the lost brokers before you start them, "+
-			"or they could revive the old cluster.")
+}
+
+// printNextSteps says what to do with each broker after the recovery.
+func printNextSteps(out io.Writer, r recovery.Report) {
+	terminal.Say(out, "Next steps:")
+	for _, b := range r.Left {
+		step := "KEEP its data directory, and start it"
+		if b.ID != r.Broker && len(r.Elsewhere) > 0 {
+			step = "KEEP its data directory, run this command there with the same --lost, and start it"
+		}
+		terminal.Say(out, "  broker %s %s: %s", b.ID, b.Addresses["api"], step)
+	}
+	for _, b := range r.GivenUp {
+		terminal.Say(out, "  broker %s %s: lost; start it only with an empty data directory, "+
+			"or it could revive the old cluster", b.ID, b.Addresses["api"])
 	}
 }
 
