@@ -9,6 +9,7 @@ ignore (
 )
 
 require (
+	connectrpc.com/connect v1.11.0
 	connectrpc.com/connect/v2 v2.0.2
 	connectrpc.com/cors v0.1.0
 	connectrpc.com/grpchealth v1.5.0
@@ -77,7 +78,6 @@ require (
 )
 
 require (
-	connectrpc.com/connect v1.11.0 // indirect
 	github.com/DataDog/zstd v1.5.2 // indirect
 	github.com/VictoriaMetrics/metrics v1.18.1 // indirect
 	github.com/aws/aws-sdk-go-v2/aws/protocol/eventstream v1.7.27 // indirect

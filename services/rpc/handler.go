@@ -137,7 +137,7 @@ func newRouter(s Services, d Deps) *router {
 			return nil
 		}),
 	)
-	mux.Handle(grpchealth.NewHandler(d.Health))
+	mux.Handle(newHealthHandler(d.Health))
 	mux.wrap = func(h http.Handler) http.Handler { return h }
 	mux.Handle("GET /{$}",
 		http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = io.WriteString(w, rootText) }))
