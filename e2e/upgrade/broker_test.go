@@ -156,7 +156,13 @@ func connect(t *testing.T, compression string, brokers ...*broker) *client.Clien
 	for _, b := range brokers {
 		servers = append(servers, b.api)
 	}
-	c, err := client.New(client.Config{Servers: servers, Compression: compression, RequestTimeout: 5 * time.Second})
+	return openClient(t, client.Config{Servers: servers, Compression: compression})
+}
+
+func openClient(t *testing.T, cfg client.Config) *client.Client {
+	t.Helper()
+	cfg.RequestTimeout = 5 * time.Second
+	c, err := client.New(cfg)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -46,6 +46,18 @@ type releasedState struct {
 	Read   int
 	// Level is the feature level; absent means 1. From level 3 on, see elastic_test.go.
 	Level int32
+	// Vnodes is set from level 5 on, and Access from level 6 on.
+	Vnodes []json.RawMessage
+	Access *releasedAccess
+}
+
+func toJSON(t *testing.T, m proto.Message) json.RawMessage {
+	t.Helper()
+	b, err := protojson.Marshal(m)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return b
 }
 
 func ask(t *testing.T, c *client.Client) (s releasedState) {
@@ -58,19 +70,12 @@ func ask(t *testing.T, c *client.Client) (s releasedState) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	text := func(m proto.Message) json.RawMessage {
-		b, err := protojson.Marshal(m)
-		if err != nil {
-			t.Fatal(err)
-		}
-		return b
-	}
 	for _, p := range topics.GetTopics() {
 		p.MetaVersion = 0 // increases in the background
-		s.Topics = append(s.Topics, text(p))
+		s.Topics = append(s.Topics, toJSON(t, p))
 	}
 	for _, p := range policies.GetPolicies() {
-		s.Policies = append(s.Policies, text(p))
+		s.Policies = append(s.Policies, toJSON(t, p))
 	}
 	return s
 }
@@ -80,9 +85,11 @@ func TestFreeze(t *testing.T) {
 	if *freeze == "" {
 		t.Skip("makes the frozen directories of a release: see testdata/README.md")
 	}
+	t.Setenv("MALACHI_DATA", "/proc/self/cwd/data") // the Raft log records its absolute path
 	for _, end := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
-		b := newBroker(t, t.TempDir(), single)
+		b := newBroker(t, t.TempDir(), single+foldSettings+"admin_keys: [\""+hashTestKey(t, bootstrapKey)+"\"]\n")
 		b.start(*freeze)
+		setAccess(t, connectAs(t, b, testKey(bootstrapKey)), &v1.SetAccessRequest{Mode: v1.AccessMode_OPEN})
 		b.malachi(*freeze, "policy", "create", "cold", "--local-retention-max-age", "0s")
 		b.malachi(*freeze, "policy", "create", "keep", "--segment-max-bytes", "64KiB", "--segment-max-age", "2h",
 			"--retention-max-age", "off", "--retention-max-bytes", "1GiB",
@@ -114,6 +121,8 @@ func TestFreeze(t *testing.T) {
 		}
 		write("gone", 0, 30)
 		writeElasticTopic(t, b, *freeze)
+		writeFoldedTopic(t, b, *freeze)
+		splitVnode(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
 		until(t, "the copies of what is cold are gone", func() bool {
@@ -128,7 +137,7 @@ func TestFreeze(t *testing.T) {
 		}
 		sendBatch(t, b, 2, elasticRecords, elasticRecords+keys) // the open segments begin with a producer table
 		s := ask(t, c)
-		s.Level = readLevel(t, c)
+		s.Level, s.Vnodes = readLevel(t, c), describeVnodes(t, c)
 		reader, err := c.Consume("orders", client.ConsumeConfig{MaxRecords: 10, ExitAtEnd: true})
 		if err != nil {
 			t.Fatal(err)
@@ -142,6 +151,7 @@ func TestFreeze(t *testing.T) {
 			}
 		}
 		s.Cursor = reader.Cursor()
+		s.Access = writeUsers(t, b)
 		b.signal(end)
 		b.exit()
 		body, err := json.MarshalIndent(s, "", " ")
@@ -237,12 +247,19 @@ func read(t *testing.T, c *client.Client, topic string, from client.Start) (coun
 func TestOpensReleasedDataDirs(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	binary := present(t)
-	for _, name := range []string{"f04c156-stopped", "f04c156-killed", "c209524-stopped", "c209524-killed"} {
+	var names []string
+	for _, r := range releases {
+		names = append(names, r.commit+"-stopped", r.commit+"-killed")
+	}
+	for _, name := range names {
 		t.Run(name, func(t *testing.T) {
 			t.Setenv("MALACHI_PRODUCER_EXPIRY", "876000h") // however old the archive is
 			dir, before := frozen(t, name)
 			b := newBroker(t, dir, single)
 			b.start(binary)
+			if before.Level >= 6 {
+				checkUsers(t, b, before.Access)
+			}
 			c := connect(t, "s2", b)
 			now := ask(t, c)
 			checkContains(t, "topics", now.Topics, before.Topics)
@@ -269,6 +286,10 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 					t.Error("the release's producer table does not recognize a repeated batch")
 				}
 				checkElasticTopic(t, c, elasticRecords+keys)
+			}
+			if before.Level >= 5 {
+				checkContains(t, "vnodes", describeVnodes(t, c), before.Vnodes)
+				checkFoldedTopic(t, c)
 			}
 			b.stop()
 		})
@@ -302,6 +323,9 @@ func restoreFrozenBucket(t *testing.T, commit string) {
 	}
 	if before.Level >= 3 {
 		checkElasticTopic(t, c, elasticRecords)
+	}
+	if before.Level >= 5 {
+		checkFoldedTopic(t, c)
 	}
 }
 

@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/storage"
 )
 
 // releases lists the commits that support a rolling upgrade to this build, and a downgrade.
@@ -28,6 +29,7 @@ var releases = []struct {
 }{
 	{"f04c156", 1},
 	{"c209524", 3},
+	{"1990f4e", 6},
 }
 
 // buildRelease builds a commit of this repository. The path is empty if the clone lacks the commit.
@@ -136,8 +138,8 @@ func tree(t *testing.T, dir string) string {
 	return b.String()
 }
 
-// The test upgrades, downgrades and upgrades again under load. It then raises the feature level,
-// which prevents further downgrades.
+// The test upgrades, downgrades and upgrades again under load. If this build has a higher feature
+// level, it then raises the level, which prevents further downgrades.
 func TestRollingUpgradeAndDowngrade(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
@@ -204,22 +206,17 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 	roll(older, all...)
 	all[2].malachi(older, "topic", "create", "of-the-older")
 	roll(newer, all...)
-	if err := level(nextLevel); err != nil {
-		t.Fatalf("raise the level: %v", err)
+	hasNextLevel := nextLevel <= int32(storage.CurrentLevel)
+	if err := level(nextLevel); (err == nil) != hasNextLevel {
+		t.Fatalf("raise the level to %d: %v", nextLevel, err)
 	}
-	all[0].malachi(newer, "topic", "create", "of-the-next-level")
+	all[0].malachi(newer, "topic", "create", "of-the-newer")
 	grow()
-	late := all[1]
-	late.stop()
-	before := tree(t, filepath.Join(late.dir, "data"))
-	late.launch(older)
-	if code := late.exit(); code != exitDataDir {
-		t.Errorf("the release ends with exit code %d on a directory of a higher level, not %d", code, exitDataDir)
+	if hasNextLevel {
+		all[1].stop()
+		checkDowngradeIsRefused(t, all[1], older)
+		all[1].start(newer)
 	}
-	if tree(t, filepath.Join(late.dir, "data")) != before {
-		t.Error("the release has changed a directory of a higher level")
-	}
-	late.start(newer)
 	counts := stop()
 	for _, b := range all {
 		one := connect(t, "s2", b)
@@ -230,4 +227,16 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 		}
 	}
 	t.Logf("%d records", acked.Load())
+}
+
+func checkDowngradeIsRefused(t *testing.T, stopped *broker, older string) {
+	t.Helper()
+	before := tree(t, filepath.Join(stopped.dir, "data"))
+	stopped.launch(older)
+	if code := stopped.exit(); code != exitDataDir {
+		t.Errorf("the release ends with exit code %d on a directory of a higher level, not %d", code, exitDataDir)
+	}
+	if tree(t, filepath.Join(stopped.dir, "data")) != before {
+		t.Error("the release has changed a directory of a higher level")
+	}
 }

@@ -1,0 +1,150 @@
+package upgrade
+
+import (
+	"encoding/json"
+	"testing"
+	"time"
+
+	connectrpc "connectrpc.com/connect/v2"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/malachilog/malachi/client"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
+)
+
+// Users, keys and tokens are what feature level 6 added. The keys are made of these numbers and
+// zeros.
+const (
+	bootstrapKey = iota + 1 // in admin_keys, only while the release runs
+	operatorKey
+	billingKey
+	revokedKey
+)
+
+func testKey(n byte) string { return access.NewKey([32]byte{n}) }
+
+func hashTestKey(t *testing.T, n byte) string {
+	t.Helper()
+	hash, err := access.HashKey(testKey(n))
+	if err != nil {
+		t.Fatal(err)
+	}
+	return hash.String()
+}
+
+// releasedAccess is the access state that the release reported.
+type releasedAccess struct {
+	Users []json.RawMessage
+	// Token has expired, which a broker reports only if it could verify and decode the token.
+	// RevokedToken was signed with an earlier secret.
+	Token, RevokedToken string
+}
+
+func connectAs(t *testing.T, b *broker, credential string) *client.Client {
+	t.Helper()
+	return openClient(t, client.Config{Servers: []string{b.api}, Credential: client.StaticCredential(credential)})
+}
+
+func setAccess(t *testing.T, admin *client.Client, req *v1.SetAccessRequest) {
+	t.Helper()
+	if _, err := admin.Access().SetAccess(t.Context(), req); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// writeUsers leaves the cluster in the enforce mode.
+func writeUsers(t *testing.T, b *broker) *releasedAccess {
+	admin := connectAs(t, b, testKey(bootstrapKey))
+	billing := func(keys ...*v1.ApiKey) *v1.User {
+		return &v1.User{
+			Name: "billing", Keys: keys, Oidc: []string{"groups=billing"}, Limits: &v1.UserLimits{OpenCalls: 100},
+			Grants: &v1.Grants{
+				Read: []string{"bill*"}, Write: []string{"bills"}, Consume: []string{"elastic/billing"},
+				Manage: []string{"bills.*"}, Policy: []string{"keep"},
+			},
+		}
+	}
+	kept := &v1.ApiKey{
+		Hash: hashTestKey(t, billingKey), ExpireTime: timestamppb.New(time.Date(2200, 1, 1, 0, 0, 0, 0, time.UTC)),
+	}
+	for _, user := range []*v1.User{
+		{
+			Name: "operator", Grants: &v1.Grants{Cluster: v1.ClusterRole_ADMIN},
+			Keys: []*v1.ApiKey{{Hash: hashTestKey(t, operatorKey)}},
+		},
+		billing(kept, &v1.ApiKey{Hash: hashTestKey(t, revokedKey)}),
+		billing(kept),
+	} {
+		if _, err := admin.Access().PutUser(t.Context(), &v1.PutUserRequest{User: user}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	createToken := func() string {
+		res, err := connectAs(t, b, testKey(billingKey)).Access().CreateToken(t.Context(), &v1.CreateTokenRequest{
+			Grants: &v1.Grants{Read: []string{"bills"}}, Lifetime: durationpb.New(time.Second), Subject: "ann",
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return res.GetToken()
+	}
+	s := &releasedAccess{Users: describeUsers(t, admin), RevokedToken: createToken()}
+	setAccess(t, admin, &v1.SetAccessRequest{Mode: v1.AccessMode_ENFORCE, RevokeTokens: true})
+	s.Token = createToken()
+	until(t, "the token has expired", func() bool { return hasExpired(identify(t, b, s.Token)) })
+	return s
+}
+
+func describeUsers(t *testing.T, admin *client.Client) (users []json.RawMessage) {
+	t.Helper()
+	res, err := admin.Access().ListUsers(t.Context(), &v1.ListUsersRequest{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, u := range res.GetUsers() {
+		users = append(users, toJSON(t, u))
+	}
+	return users
+}
+
+// identify returns the error with which a broker refuses a credential, if any.
+func identify(t *testing.T, b *broker, credential string) error {
+	_, err := connectAs(t, b, credential).Access().WhoAmI(t.Context(), &v1.WhoAmIRequest{})
+	return err
+}
+
+func hasExpired(err error) bool {
+	return err != nil && client.AsError("identify", err).Reason == v1.Reason_TOKEN_EXPIRED
+}
+
+// checkUsers leaves the cluster in the audit mode, so that other checks need no credential.
+func checkUsers(t *testing.T, b *broker, want *releasedAccess) {
+	t.Helper()
+	admin, billing := connectAs(t, b, testKey(operatorKey)), connectAs(t, b, testKey(billingKey))
+	checkContains(t, "users", describeUsers(t, admin), want.Users)
+	if got, _ := read(t, billing, "bills", client.Earliest()); got != written["bills"] {
+		t.Errorf("the user billing read %d records, want %d", got, written["bills"])
+	}
+	describe := func(c *client.Client) error {
+		_, err := c.Admin().DescribeTopic(t.Context(), &v1.DescribeTopicRequest{Name: "orders"})
+		return err
+	}
+	if err := describe(billing); connectrpc.CodeOf(err) != connectrpc.CodePermissionDenied {
+		t.Errorf("a call without its grant: %v", err)
+	}
+	for what, err := range map[string]error{
+		"no credential":   describe(connect(t, "none", b)),
+		"a revoked key":   identify(t, b, testKey(revokedKey)),
+		"a revoked token": identify(t, b, want.RevokedToken),
+	} {
+		if connectrpc.CodeOf(err) != connectrpc.CodeUnauthenticated || hasExpired(err) {
+			t.Errorf("a call with %s: %v", what, err)
+		}
+	}
+	if err := identify(t, b, want.Token); !hasExpired(err) {
+		t.Errorf("the release's token is not recognized as expired: %v", err)
+	}
+	setAccess(t, admin, &v1.SetAccessRequest{Mode: v1.AccessMode_AUDIT})
+}
