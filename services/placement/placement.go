@@ -35,7 +35,22 @@ type Broker struct {
 	Full bool
 	// Degraded: its disk hangs, or not all brokers can talk to it. See Penalty.
 	Degraded bool
+	// Settling means that it became usable, or unavailable, only recently. Choose ignores this, but
+	// no existing replica moves because of such a broker.
+	Settling bool
+	// Overdue means that it has been unavailable for so long that its replicas and votes move to
+	// other brokers.
+	Overdue bool
 }
+
+// Available reports whether the replicas on a broker can be read.
+func (b Broker) Available() bool { return !b.Absent && !b.Failed }
+
+// Usable reports whether a broker can take a new replica now.
+func (b Broker) Usable() bool { return b.Fit() && b.Writable() }
+
+// Stable reports whether a broker has been usable for long enough to move replicas to it.
+func (b Broker) Stable() bool { return b.Usable() && !b.Settling }
 
 // Writable reports whether a broker can be expected to store a record now.
 func (b Broker) Writable() bool { return !b.Absent && !b.Failed && !b.Full && !b.Degraded }
@@ -313,7 +328,7 @@ func (c *chooser) countDomains() (n int) {
 // many of those are writable.
 func CountAvailable(set []storage.BrokerID, brokers map[storage.BrokerID]Broker) (available, writable int) {
 	for _, id := range set {
-		if b, known := brokers[id]; known && !b.Absent && !b.Failed {
+		if b, known := brokers[id]; known && b.Available() {
 			available++
 			if b.Writable() {
 				writable++
