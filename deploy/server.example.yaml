@@ -61,6 +61,11 @@ bootstrap: true
 # Failure domains of this broker, for the policy setting `spread_by`.
 # attributes: [zone=a, rack=r7]
 
+# Name of this broker's place in the deployment, such as its pod name. A broker that starts with an
+# empty data directory replaces the offline broker with the same slot and zone. Use a different name
+# on each broker.
+# slot: broker-1
+
 # PEM certificate. With `tls_key`, it enables TLS on `api` and `ops`. All TLS files are reloaded
 # when they change, and apply to new connections.
 # tls_cert: /etc/malachi/broker.pem
@@ -94,8 +99,9 @@ vnodes: 16
 # Raft election timeout, 100ms to 1m.
 election_timeout: 1s
 
-# Downtime after which a broker is replaced as a Raft voter, at least 1s. It rejoins automatically
-# when it returns. Use the same value on all brokers.
+# Downtime after which a broker's Raft votes and sealed replicas move to other brokers, at least 1s.
+# It rejoins automatically when it returns. A tenth of this is the settling delay, after which open
+# segments are replaced and a new broker takes over its `slot`. Use the same value on all brokers.
 replace_after: 10m
 
 # How long a range must exceed its policy's split rate before it splits, at least 100ms.

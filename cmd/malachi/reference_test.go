@@ -26,6 +26,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/services/fetch/groups"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/storage"
@@ -141,6 +142,9 @@ func metricsPage(t *testing.T) string {
 		t.Fatal(err)
 	}
 	if err := m.Observe(telemetry.Gauges{
+		Survey: func() *redundancy.Survey {
+			return redundancy.NewSurvey(redundancy.Cluster{Topics: func(func(*metadata.Topic) bool) {}})
+		},
 		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: zero, DiskFull: zero, Serving: none,
 		Topics: none, Leaderless: none, Offline: none,
 		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },

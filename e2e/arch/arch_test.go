@@ -79,7 +79,7 @@ var shared = []string{
 	"services/controlplane/root", "services/controlplane/watch", "services/controlplane/splitter",
 	"services/controlplane/reconciler", "services/controlplane/recovery", "services/replica", "services/repair",
 	"services/repair/heal", "services/transport", "services/replica/wire",
-	"services/placement", "services/tier", "services/tier/restore", "services/tier/sweep",
+	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",
 	"services/access",
 }
 
@@ -101,7 +101,7 @@ func violations(all []pkg) (out []string) {
 		"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers",
 		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
-		"services/access",
+		"services/access", "services/decommission/succession",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch pools encoders. root uses durations, and a separate test checks that it never reads the

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 	"time"
@@ -39,6 +40,8 @@ type Peers interface {
 	Waits(root.Broker) []string
 	// Copies summarizes the under-replicated segments.
 	Copies() *v1.Copies
+	// Redundancy reports which broker or zone can fail.
+	Redundancy() *v1.Redundancy
 	// AllBlocked collects the blocked ranges from all brokers. unanswered lists the metadata shards
 	// without a report.
 	AllBlocked(context.Context) (blocked map[storage.RangeID]string, unanswered []int32, err error)
@@ -127,11 +130,13 @@ func (s *Service) brokerToProto(b root.Broker, states map[storage.BrokerID]State
 		AdministrativeState: b.State.String(),
 		Alive:               absent == 0 && b.Boot > 0,
 		Addresses:           b.Addresses,
-		Attributes:          b.Attributes,
+		Attributes:          maps.Clone(b.Attributes),
+		Slot:                b.Slot(),
 		Version:             s.deps.Peers.Version(b.ID),
 		Level:               int32(b.AdvertisedLevel),
 		Waits:               s.deps.Peers.Waits(b),
 	}
+	delete(e.Attributes, root.SlotAttribute)
 	if absent > 0 {
 		e.Absent = durationpb.New(absent.Round(time.Second))
 	}
@@ -182,6 +187,7 @@ func (s *Service) GetClusterStatus(
 		Vnodes:     int32(len(st.Vnodes)),
 		Version:    s.deps.Version,
 		Copies:     s.deps.Peers.Copies(),
+		Redundancy: s.deps.Peers.Redundancy(),
 		AccessMode: v1.AccessMode(s.deps.ControlPlane.CachedState().Access.Mode()),
 	}
 	states := s.deps.Peers.States(ctx)

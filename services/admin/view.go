@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
@@ -52,6 +53,8 @@ type ViewDeps struct {
 	LivePeers func() []storage.BrokerID
 	// Committed asks the primary of an open segment for its committed end.
 	Committed func(context.Context, *metadata.Segment) (storage.End, error)
+	// Survey surveys the cached metadata.
+	Survey func() *redundancy.Survey
 	// State returns the storage state of this broker.
 	State func() State
 	// ClearFailed restarts this broker's failed storage.

@@ -33,6 +33,7 @@ import (
 	"github.com/malachilog/malachi/services/fetch/groups"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/ops"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/repair/heal"
 	"github.com/malachilog/malachi/services/replica"
@@ -68,13 +69,15 @@ type Broker struct {
 	coord        *coordinator.Coordinator
 	repair       *repair.Service
 	decommission *decommission.Service
+	slot         *decommission.Slot
 	ops          *ops.Server
 	tier         *tier.Service
 	node         *bootstrap.Node
 	joined       discovery.Outcome // how this start found its cluster
 	members      *membership.Membership
 	presence     *membership.Presence // the single source for which brokers are online
-	meta         membership.Meta      // what this broker gossips about itself
+	history      *redundancy.History
+	meta         membership.Meta // what this broker gossips about itself
 	health       *monitor
 	services     rpc.Services
 	groups       *groups.Service

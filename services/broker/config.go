@@ -51,6 +51,9 @@ type Config struct {
 	Join []string
 	// Attributes define failure domains for placement, such as "zone" -> "a".
 	Attributes map[string]string
+	// Slot names this broker's place in its deployment, such as a pod name. A broker with a new
+	// data directory replaces the offline broker that had its slot. Default: none.
+	Slot string
 	// TLS names PEM files. A certificate enables TLS on the API and operations ports, and a CA also
 	// enables mTLS between brokers. GossipKeys is a file of gossip encryption keys.
 	TLS        transport.Files
@@ -65,8 +68,8 @@ type Config struct {
 	Vnodes int
 	// ElectionTimeout of the Raft groups. Default 1 s.
 	ElectionTimeout time.Duration
-	// ReplaceAfter is how long a broker must be offline before it is replaced as a Raft voter; at
-	// least 1 s. Default 10 min.
+	// ReplaceAfter is how long a broker must be offline before it loses its Raft votes and sealed
+	// replicas to other brokers; at least 1 s. Default 10 min. See also redundancy.SettleDelay.
 	ReplaceAfter time.Duration
 	// SegmentMaxBytes and SegmentMaxAge initialize the policy "default" at bootstrap, and are
 	// ignored later. Defaults 256 MiB and 1 h.
@@ -193,7 +196,7 @@ func (c Config) Validate() error {
 		fault("data: a directory is required")
 	}
 	faults = append(faults, c.validateNetwork()...)
-	faults = append(faults, c.OIDC.validate())
+	faults = append(faults, c.OIDC.validate(), root.ValidateSlot(c.Slot, c.Attributes))
 	if c.Vnodes < 0 || c.Vnodes > root.MaxVnodes {
 		fault("vnodes %d: want 1 to %d", c.Vnodes, root.MaxVnodes)
 	}

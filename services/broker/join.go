@@ -13,9 +13,8 @@ import (
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/controlplane/voters"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/membership"
-	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
@@ -37,26 +36,6 @@ func (b *Broker) rpcAddress(id storage.BrokerID) (string, bool) {
 	return b.members.RPCAddress(id)
 }
 
-// chooseVoters places the voters of a Raft group like the replicas of a segment, keeping current
-// voters.
-func (b *Broker) chooseVoters(group uint64, candidates []voters.Candidate, n int) []storage.BrokerID {
-	var all []placement.Broker
-	var keep []storage.BrokerID
-	for _, c := range candidates {
-		all = append(all, placement.Broker{ID: c.ID, Attributes: c.Attributes})
-		if c.Voter {
-			keep = append(keep, c.ID)
-		}
-	}
-	set, err := placement.Choose(placement.KeyOfGroup(group), all, n, placement.Rules{
-		SpreadBy: b.cp.CachedPolicy().SpreadBy, Keep: keep,
-	})
-	if err != nil {
-		return keep
-	}
-	return set
-}
-
 // bootstrapOrJoin opens the inter-broker port, waits until this broker belongs to a cluster, and
 // starts gossip.
 func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
@@ -65,8 +44,9 @@ func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
 	}
 	n := &b.net
 	cfg := bootstrap.Config{Boot: b.boot, Bucket: b.cfg.Bucket, Config: discovery.Config{
-		Self: b.self, Start: b.start, Level: storage.CurrentLevel, Attributes: b.cfg.Attributes,
-		RPC: n.advertisedAddress(n.rpc.Addr().String()), API: n.advertisedAddress(n.api.Addr().String()),
+		Self: b.self, Start: b.start, Level: storage.CurrentLevel,
+		Attributes: root.WithSlot(b.cfg.Attributes, b.cfg.Slot),
+		RPC:        n.advertisedAddress(n.rpc.Addr().String()), API: n.advertisedAddress(n.api.Addr().String()),
 		Raft: n.advertisedAddress(n.raft), Gossip: n.advertisedAddress(n.gossip),
 		Alone: b.cfg.Bootstrap, Expect: b.cfg.BootstrapExpect, List: b.cfg.Founders, Seeds: b.cfg.Join,
 		HasAdminKeys: len(b.cfg.AdminKeys) > 0,
@@ -119,6 +99,7 @@ func (b *Broker) openMembership(ctx context.Context, met discovery.Outcome) (err
 	n.members.Store(b.members)
 	b.presence = b.newPresence()
 	b.health = b.newMonitor()
+	b.history = b.newHistory()
 	for _, k := range met.Known {
 		b.members.Learn(k.Broker, 0, k.RPC, k.Raft, k.Gossip)
 	}
@@ -180,18 +161,17 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		cfg.RaftAdvertise = b.net.advertisedAddress(b.net.raft)
 	}
 	deps := controlplane.Deps{
-		Logger:       b.log,
-		Addresses:    b.members,
-		Dial:         b.net.dialer.Dial,
-		Absent:       b.offlineFor,
-		Attributes:   b.cfg.Attributes,
-		Alive:        func(id storage.BrokerID) bool { return b.offlineFor(id) == 0 },
-		Probe:        b.node.ProbeRaftReplica,
-		Ask:          b.node.FetchReplicaNumbers,
-		ChooseVoters: b.chooseVoters,
-		SaveLevel:    b.saveFeatureLevel,
-		Impaired:     b.health.Impaired,
-		FenceTopic:   func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
+		Logger:     b.log,
+		Addresses:  b.members,
+		Dial:       b.net.dialer.Dial,
+		Brokers:    b.history.Brokers,
+		Attributes: root.WithSlot(b.cfg.Attributes, b.cfg.Slot),
+		Alive:      func(id storage.BrokerID) bool { return b.offlineFor(id) == 0 },
+		Probe:      b.node.ProbeRaftReplica,
+		Ask:        b.node.FetchReplicaNumbers,
+		SaveLevel:  b.saveFeatureLevel,
+		Impaired:   b.health.Impaired,
+		FenceTopic: func(ctx context.Context, t *metadata.Topic) error { return b.coord.FenceTopic(ctx, t) },
 	}
 	if b.net.usesMutualTLS() {
 		deps.TLS = b.net.source

@@ -6,6 +6,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -72,6 +73,19 @@ func (b *Broker) gossipFault() string {
 		return describeKeyMismatch(at)
 	}
 	return ""
+}
+
+// newHistory creates the source of the brokers' health for all planners. It must not be used before
+// the control plane is open.
+func (b *Broker) newHistory() *redundancy.History {
+	return redundancy.NewHistory(b.cfg.ReplaceAfter, redundancy.HistoryDeps{
+		Brokers: b.listPlacementBrokers, Absent: b.offlineFor, Now: time.Now,
+		State: func() *root.State { return b.cp.CachedState() },
+	})
+}
+
+func (b *Broker) surveyor() redundancy.Surveyor {
+	return redundancy.Surveyor{ControlPlane: b.cp, Brokers: b.history.Brokers}
 }
 
 // listPlacementBrokers returns the registered brokers with their current health.

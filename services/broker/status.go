@@ -31,6 +31,7 @@ func (b *Broker) newClusterView() *admin.ClusterView {
 		Absent:       b.offlineFor,
 		Version:      b.versionOf,
 		Waits:        b.describeWaits,
+		Survey:       b.surveyor().Cached,
 	})
 }
 
@@ -54,6 +55,7 @@ func (b *Broker) attachOps() {
 		ID: b.self, Console: b.consoleURL(), RaftDir: b.cfg.raftDir(),
 		ControlPlane: b.cp, Health: b.health, Presence: b.presence, Store: b.store,
 		Running: b.ready.Load, RaftFull: b.raftFull.Load, Settled: b.repair.Upkeep.Settled,
+		Slot: b.slot, Survey: b.surveyor().Cached,
 		GossipFault: b.gossipFault, DiskSpace: b.readDiskSpace,
 		UnderReplicated: func() int {
 			short := b.repair.CountUnderReplicated(false)
@@ -105,11 +107,15 @@ func (b *Broker) versionOf(id storage.BrokerID) string {
 	return ""
 }
 
-// describeWaits returns a broker's decommission blockers, degradation and gossip problems, as text.
+// describeWaits returns a broker's decommission blockers, degradation, slot conflicts and gossip
+// problems, as text.
 func (b *Broker) describeWaits(r root.Broker) []string {
 	out := b.decommission.DescribeBlockers(r)
 	if reason := b.health.Reason(r.ID); reason != "" {
 		out = append(out, "repair (degraded: "+reason+")")
+	}
+	if why := b.slot.Describe(r); why != "" {
+		out = append(out, why)
 	}
 	if why := b.describeGossipGap(r.ID); why != "" {
 		out = append(out, why)

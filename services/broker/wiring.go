@@ -62,7 +62,7 @@ func (b *Broker) wireDataPath() {
 		Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter,
 	}, coordinator.Deps{
 		ControlPlane:       b.cp,
-		Brokers:            b.listPlacementBrokers,
+		Brokers:            b.history.Brokers,
 		Peers:              b.net.peers,
 		Local:              b.replicas,
 		Store:              b.store,
@@ -73,7 +73,7 @@ func (b *Broker) wireDataPath() {
 	b.repair = repair.New(repair.Config{Self: b.self, Boot: b.boot}, repair.Deps{
 		ControlPlane: b.cp,
 		Coordinator:  b.coord,
-		Brokers:      b.listPlacementBrokers,
+		Brokers:      b.history.Brokers,
 		Absent:       b.offlineFor,
 		Peers:        b.net.peers,
 		Copies:       b.copies,
@@ -113,7 +113,11 @@ func (b *Broker) wireAPI() {
 	})
 	b.groups = groups.New(groups.Deps{Records: b.cp, Fetch: pages, Logger: b.log})
 	b.decommission = decommission.New(decommission.Deps{
-		Self: b.self, ControlPlane: b.cp, Brokers: b.listPlacementBrokers, Forget: b.members.Forget, Logger: b.log,
+		Self: b.self, ControlPlane: b.cp, Brokers: b.history.Brokers, Forget: b.members.Forget, Logger: b.log,
+	})
+	b.slot = decommission.NewSlot(decommission.SlotDeps{
+		Self: b.self, State: b.cp.CachedState, SetState: b.cp.SetBrokerState, Brokers: b.history.Brokers,
+		Probe: b.node.ProbeBroker, ReadSurvey: b.surveyor().Read, Logger: b.log,
 	})
 	view := b.newClusterView()
 	b.stats = b.newStats(pages)
@@ -185,6 +189,7 @@ func (b *Broker) registerGauges() error {
 			s := b.repair.CountUnderReplicated(true)
 			return s.Segments + s.Open, s.Missing
 		},
+		Survey:          b.surveyor().Cached,
 		Blocked:         func() int { return len(b.coord.AllBlocked()) },
 		Lags:            b.replicas.Lags,
 		Groups:          b.groupLags,

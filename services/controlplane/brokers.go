@@ -174,13 +174,9 @@ func (c Brokers) RemoveBroker(ctx context.Context, id storage.BrokerID) error {
 }
 
 func (c Brokers) removeBroker(ctx context.Context, id storage.BrokerID) error {
-	st, err := c.core.readRoot(ctx) // a split may have added a group
+	groups, err := c.readAllMembers(ctx)
 	if err != nil {
 		return err
-	}
-	groups := c.core.Reconciler.ReadAllMembers(ctx)
-	if all := 1 + len(st.Ring.Vnodes); len(groups) < all {
-		return fmt.Errorf("%d of %d metadata groups are unavailable: %w", all-len(groups), all, storage.ErrUnavailable)
 	}
 	if !voters.MayRemove(id, slices.Collect(maps.Values(groups))) {
 		return fmt.Errorf("it is still in metadata groups: %w", storage.ErrConflict)
@@ -225,4 +221,43 @@ func (c Brokers) Refresh(ctx context.Context, journalGroup uint64) error {
 		return fmt.Errorf("refresh broker %s: %w", c.core.id.Broker, err)
 	}
 	return nil
+}
+
+// CachedVoters returns the last known voters of the Raft groups. A group that has not had a leader
+// since this broker started is omitted.
+func (c Brokers) CachedVoters() (out [][]storage.BrokerID) {
+	for _, g := range c.core.RaftGroups() {
+		if len(g.Voters) > 0 {
+			out = append(out, g.Voters)
+		}
+	}
+	return out
+}
+
+// ReadVoters returns the voters of every Raft group, in no particular order, from linearizable
+// reads. Errors: storage.ErrUnavailable.
+func (c Brokers) ReadVoters(ctx context.Context) (out [][]storage.BrokerID, err error) {
+	groups, err := c.readAllMembers(ctx)
+	for _, members := range groups {
+		out = append(out, brokersOf(members.Voters))
+	}
+	return out, err
+}
+
+// readAllMembers fails unless every Raft group responds.
+func (c Brokers) readAllMembers(ctx context.Context) (map[uint64]voters.Members, error) {
+	st, err := c.core.readRoot(ctx) // a split may have added a group
+	if err != nil {
+		return nil, err
+	}
+	groups := c.core.Reconciler.ReadAllMembers(ctx)
+	if all := 1 + len(st.Ring.Vnodes); len(groups) < all {
+		return nil, fmt.Errorf(
+			"%d of %d metadata groups are unavailable: %w",
+			all-len(groups),
+			all,
+			storage.ErrUnavailable,
+		)
+	}
+	return groups, nil
 }

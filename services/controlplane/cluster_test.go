@@ -34,6 +34,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 )
@@ -198,9 +200,19 @@ func (p *peer) start() error {
 		}
 		id.Generation = a.Generation // zero if no member responded, and then registration decides
 	}
+	var cp *ControlPlane
+	history := redundancy.NewHistory(p.cfg.withDefaults().ReplaceAfter, redundancy.HistoryDeps{
+		Absent: p.cl.absent, Now: time.Now, State: func() *root.State { return cp.CachedState() },
+		Brokers: func() (out []placement.Broker) {
+			for _, b := range cp.CachedState().Brokers {
+				out = append(out, placement.Broker{ID: b.ID, Absent: p.cl.absent(b.ID) > 0})
+			}
+			return out
+		},
+	})
 	cp, err := Open(ctx, p.cfg, id, Deps{
 		Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
-		Alive: p.cl.alive, Absent: p.cl.absent, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone},
+		Alive: p.cl.alive, Brokers: history.Brokers, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone},
 		Probe: p.cl.probe, Impaired: p.cl.isCut, Level: p.cl.level, manualSplits: p.cl.manualSplits,
 		Ask: func(ctx context.Context) (reconciler.Assignment, error) { return p.cl.tell(ctx, p.id) },
 	})

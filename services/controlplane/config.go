@@ -14,7 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
 	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/controlplane/voters"
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -34,8 +34,7 @@ type Config struct {
 	InitialBrokers int
 	// Enforce makes a new cluster enforce access control. It applies only at bootstrap.
 	Enforce bool
-	// ReplaceAfter is how long a broker must be offline before it is replaced in the Raft groups;
-	// at least 1 s. Default 10 min.
+	// ReplaceAfter limits how long two voters wait for a third; at least 1 s. Default 10 min.
 	ReplaceAfter time.Duration
 	// BalanceAfter is how long a group must be stable before its leadership moves to the preferred
 	// voter; at least 1 s. Default 30 s.
@@ -178,12 +177,10 @@ type Deps struct {
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
 	// Ask calls Reconciler.Numbers for this broker on all known peers. It is optional.
 	Ask func(ctx context.Context) (reconciler.Assignment, error)
-	// Absent returns how long a broker has been offline, or 0. It must not block. Default: always
-	// 0.
-	Absent func(storage.BrokerID) time.Duration
-	// ChooseVoters picks n of the candidates, those that vote already included, for a Raft group.
-	// It must be deterministic. Default: rendezvous hashing, spread over the attribute "zone".
-	ChooseVoters func(group uint64, candidates []voters.Candidate, n int) []storage.BrokerID
+	// Brokers returns the registered brokers with their health, which decides when a vote moves.
+	// Only Run calls it, and it must not block. Default: no vote moves for the sake of health or
+	// spread.
+	Brokers func() []placement.Broker
 	// FenceTopic returns nil once no open segment of a deleted topic can commit
 	// an append. It is called before the name is reused. Nil: no broker serves.
 	FenceTopic func(context.Context, *metadata.Topic) error

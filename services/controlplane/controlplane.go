@@ -21,8 +21,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/splitter"
-	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -143,8 +143,8 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 		BalanceAfter:    c.cfg.BalanceAfter,
 	}, reconciler.Deps{
 		Node: internals{cp}, RootChanged: &c.roots, Stopped: c.stopped, Closed: c.closed, Logger: c.deps.Logger,
-		Alive: c.deps.Alive, Impaired: c.deps.Impaired, Absent: c.deps.Absent,
-		Probe: c.deps.Probe, Ask: c.deps.Ask, ChooseVoters: c.deps.ChooseVoters,
+		Alive: c.deps.Alive, Impaired: c.deps.Impaired, Brokers: c.deps.Brokers,
+		Probe: c.deps.Probe, Ask: c.deps.Ask,
 	})
 	c.Splitter = splitter.New(splitter.Deps{
 		Self: id.Broker, Node: internals{cp}, Unready: c.Reconciler.Unready, Rerouted: &c.rerouted,
@@ -187,11 +187,8 @@ func (d Deps) withDefaults() Deps {
 	if d.Alive == nil {
 		d.Alive = func(storage.BrokerID) bool { return true }
 	}
-	if d.Absent == nil {
-		d.Absent = func(storage.BrokerID) time.Duration { return 0 }
-	}
-	if d.ChooseVoters == nil {
-		d.ChooseVoters = voters.Spread
+	if d.Brokers == nil {
+		d.Brokers = func() []placement.Broker { return nil }
 	}
 	return d
 }

@@ -47,9 +47,6 @@ type Config struct {
 	RollInterval time.Duration
 	// Workers limits concurrent seals, and separately concurrent opens. Default 16.
 	Workers int
-	// SettleTime is how long enough brokers must be online before an under-replicated open segment
-	// is rolled. Default 60 s.
-	SettleTime time.Duration
 	// SplitAfter is how long a range must exceed its policy's rates before it is split
 	// automatically. Default 1 min.
 	SplitAfter time.Duration
@@ -64,9 +61,6 @@ func (c *Config) setDefaults() {
 	}
 	if c.Workers == 0 {
 		c.Workers = 16
-	}
-	if c.SettleTime == 0 {
-		c.SettleTime = time.Minute
 	}
 	if c.SplitAfter == 0 {
 		c.SplitAfter = time.Minute
@@ -159,8 +153,6 @@ type Coordinator struct {
 	opens     chan struct{} // limits concurrent opens, which compete for the same disks
 	running   chan struct{} // closed by Run
 
-	history history
-
 	mu         sync.Mutex
 	group      *errgroup.Group // of Run; nil before it
 	ctx        context.Context // of Run
@@ -193,7 +185,6 @@ func New(cfg Config, deps Deps) *Coordinator {
 		busy:         map[string]bool{},
 		changes:      map[storage.RangeID]chan struct{}{},
 		avoid:        map[storage.RangeID]map[storage.BrokerID]time.Time{},
-		history:      history{settle: cfg.SettleTime, rolled: map[storage.RangeID]time.Time{}},
 		asked:        map[storage.SegmentID]time.Time{},
 		unconfirmed:  map[storage.SegmentID]string{},
 		failingSince: map[storage.BrokerID]time.Time{},

@@ -74,11 +74,9 @@ func findLastSegment(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
 }
 
 func (c *Coordinator) placeSegment(id storage.SegmentID, policy root.Policy) ([]storage.BrokerID, error) {
-	least := max(policy.Quorum(), policy.MinReplicas)
-	return placement.Choose(placement.KeyOfSegment(id), c.deps.Brokers(), policy.ReplicationFactor, placement.Rules{
-		SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Hard: policy.Placement == root.PlacementHard,
-		Min: least, Avoid: c.listAvoided(id.Range),
-	})
+	rules := policy.PlacementRules()
+	rules.Avoid = c.listAvoided(id.Range)
+	return placement.Choose(placement.KeyOfSegment(id), c.deps.Brokers(), policy.ReplicationFactor, rules)
 }
 
 // avoidFor is how long placement prefers other brokers after one has failed a range.

@@ -63,7 +63,7 @@ func (c *Coordinator) reconcileLoop(ctx context.Context) {
 // since the last pass, and that pass found nothing to do.
 func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
 	now := steadyState{c.deps.Now(), c.deps.ControlPlane.CachedState(), c.brokersByID()}
-	same := func(a, b placement.Broker) bool { return a.Fit() && a.Writable() && b.Fit() && b.Writable() }
+	same := func(a, b placement.Broker) bool { return a.Stable() && b.Stable() }
 	if now.at.Sub(last.at) < steadyInterval && now.state == last.state &&
 		maps.EqualFunc(now.brokers, last.brokers, same) {
 		c.retryUnconfirmed()
@@ -77,7 +77,6 @@ func (c *Coordinator) reconcileUnlessSteady(last *steadyState) {
 // reconcileAll reports whether it found work.
 func (c *Coordinator) reconcileAll() (busy bool) {
 	cp, brokers := c.deps.ControlPlane, c.brokersByID()
-	c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
 	c.retryUnconfirmed()
 	for _, v := range cp.Vnodes() {
 		if !cp.Leader(v) {
@@ -112,8 +111,6 @@ func (c *Coordinator) reconcileTopic(t *metadata.Topic, brokers map[storage.Brok
 			c.startSeal(r.Open.ID, why)
 			busy = true
 		}
-		// Its set may be resized after a delay.
-		busy = busy || r.Open.N() < int(r.Open.ReplicationFactor)
 	}
 	return busy
 }
@@ -125,19 +122,14 @@ func (c *Coordinator) findSealReason(
 	if r.State == metadata.RangeSealing { // after a cluster recovery, even if its primary still serves
 		return replication.ReasonRestart
 	}
-	now := c.deps.Now()
 	policy, err := c.NextPolicy(r)
 	s := sealInputs{
 		brokers: brokers,
 		boot:    c.bootOf(r.Open.Primary()),
-		resize:  err == nil && c.history.shouldResize(r.Open, policy, now),
+		resize:  err == nil && shouldResize(r.Open, policy, brokers),
 		next:    func() (root.Policy, []storage.BrokerID, error) { return c.chooseNextReplicas(r) },
 	}
-	why := s.findSealReason(r.Open)
-	if why == replication.ReasonUnderReplicated {
-		c.history.markResized(r.ID, now)
-	}
-	return why
+	return s.findSealReason(r.Open)
 }
 
 // startOpen opens a segment for a range in the background, unless that is in progress.

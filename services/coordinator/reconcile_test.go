@@ -8,6 +8,8 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/internal/fakecluster"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/replica"
 )
 
@@ -104,7 +106,7 @@ func TestSegmentOpenedDuringAnOutageIsShortForTheSettleTime(t *testing.T) {
 			c.reconcileUnlessSteady(&steady)
 			after(time.Second)
 		}
-		if want := int(c.cfg.SettleTime/time.Second) + 1; passes != want {
+		if want := int(redundancy.SettleDelay(fakecluster.ReplaceAfter)/time.Second) + 1; passes != want {
 			t.Errorf("under-replicated for %d passes, want %d", passes, want)
 		}
 	})

@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"slices"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -9,7 +10,9 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/internal/fakecluster"
 	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
 )
@@ -95,44 +98,127 @@ func TestSealTriggers(t *testing.T) {
 	}
 }
 
-// flap toggles broker C for ten minutes and counts how often the segment is due to roll.
-func flap(w *world, c *Coordinator, r *metadata.Range, every time.Duration) (rolls int) {
-	for i := range int(10 * time.Minute / every) {
-		w.Do(func() { w.Absent[brokerC] = time.Duration(i % 2) })
-		for range int(every / time.Second) {
-			after(time.Second)
-			c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
-			if why := c.findSealReason(r, c.brokersByID()); why == replication.ReasonUnderReplicated {
-				rolls++
-			}
+// tick advances time by a second, and rolls the open segment of a topic if that is due.
+func (w *world) tick(c *Coordinator, topic *metadata.Topic) (rolled bool) {
+	after(time.Second)
+	r := w.Topic(topic.UID).Owners()[0]
+	why := c.findSealReason(r, c.brokersByID())
+	if why == "" {
+		return false
+	}
+	w.Do(func() {
+		for _, b := range w.Brokers {
+			b.Vote.End, b.Unreachable = storage.EndAfter(r.Open.Base, 10), w.Absent[b.ID] > 0
+		}
+	})
+	if err := c.sealSegment(w.T.Context(), r.Open.ID, why); err != nil {
+		w.T.Fatal(err)
+	}
+	return true
+}
+
+// wait lets time pass, and counts the rolls of a topic's open segment.
+func (w *world) wait(c *Coordinator, topic *metadata.Topic, d time.Duration) (rolls int) {
+	for range d / time.Second {
+		if w.tick(c, topic) {
+			rolls++
 		}
 	}
 	return rolls
 }
 
-// An undersized replica set rolls only once brokers are stable, and at most every ten minutes.
+func (w *world) setOffline(offline bool, brokers ...storage.BrokerID) {
+	w.Do(func() {
+		for _, b := range brokers {
+			if w.Absent[b] = 0; offline {
+				w.Absent[b] = time.Second
+			}
+		}
+	})
+}
+
+func (w *world) openSet(topic *metadata.Topic) []storage.BrokerID {
+	return slices.Sorted(slices.Values(w.Topic(topic.UID).Owners()[0].Open.Replicas))
+}
+
+// The only broker of a zone flaps. Every return could cause a roll to it, and every failure one
+// away from it.
 func TestFlappingBrokerMovesNothing(t *testing.T) {
 	inv.Covers(t, "INV-M8")
 	bubble(t, func(t *testing.T) {
-		w := newWorld(t, brokerA, brokerB, brokerC)
+		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+		w.SetZones("a", "b", "c", "a")
 		c := w.coordinator()
 		topic := w.AddTopic("t")
-		w.AddOpen(topic, 2, brokerA, brokerB)
-		r := w.Topic(topic.UID).Owners()[0]
-		if n := flap(w, c, r, 20*time.Second); n != 0 {
+		w.AddOpen(topic, 2, brokerA, brokerB, brokerD)
+		flap := func(every time.Duration) (rolls int) {
+			for range 10 * time.Minute / every / 2 {
+				w.setOffline(true, brokerC)
+				rolls += w.wait(c, topic, every)
+				w.setOffline(false, brokerC)
+				rolls += w.wait(c, topic, every)
+			}
+			return rolls
+		}
+		if n := flap(20 * time.Second); n != 0 {
 			t.Errorf("rolled %d times for a broker that comes for 20 s at a time", n)
 		}
-		if n := flap(w, c, r, 90*time.Second); n != 1 {
-			t.Errorf("rolled %d times in ten minutes for a broker that comes for 90 s at a time", n)
+		if n := flap(90 * time.Second); n != 2 {
+			t.Errorf("rolled %d times for a broker that comes for 90 s at a time, want once to it and once away", n)
 		}
-		w.Do(func() { w.Absent[brokerC] = 0 })
-		rolled := time.Now()
-		for c.findSealReason(r, c.brokersByID()) == "" {
-			after(time.Second)
-			c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
-			if time.Since(rolled) > 20*time.Minute {
-				t.Fatal("the replica set stayed too small after the broker recovered")
+		if w.wait(c, topic, fakecluster.ReplaceAfter); !slices.Contains(w.openSet(topic), brokerC) {
+			t.Error("the broker has recovered, and its zone has no replica")
+		}
+	})
+}
+
+func TestOpenSegmentRegainsCountAndSpread(t *testing.T) {
+	inv.Covers(t, "INV-Z1", "INV-Z2")
+	settle := redundancy.SettleDelay(fakecluster.ReplaceAfter)
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+		w.SetZones("a", "b", "c", "a")
+		c := w.coordinator()
+		topic := w.AddTopic("t")
+		w.AddOpen(topic, 2, brokerA, brokerB, brokerC)
+		for _, step := range []struct {
+			offline bool
+			want    []storage.BrokerID
+		}{
+			{true, []storage.BrokerID{brokerA, brokerB, brokerD}},
+			{false, []storage.BrokerID{brokerB, brokerC}},
+		} {
+			w.setOffline(step.offline, brokerC)
+			if n := w.wait(c, topic, settle); n != 0 {
+				t.Fatalf("offline %v: rolled before the settling delay", step.offline)
 			}
+			if n := w.wait(c, topic, time.Second) + 10*w.wait(c, topic, time.Hour); n != 1 {
+				t.Fatalf("offline %v: want one roll, right after the settling delay (%d)", step.offline, n)
+			}
+			set := w.openSet(topic)
+			for _, b := range step.want {
+				if len(set) != 3 || !slices.Contains(set, b) {
+					t.Fatalf("offline %v: replicas %v, want three with %v", step.offline, set, step.want)
+				}
+			}
+		}
+	})
+}
+
+// A roll to a set that is no better would repeat for as long as the better broker is avoided.
+func TestNoRollWhileTheBetterBrokerIsAvoided(t *testing.T) {
+	inv.Covers(t, "INV-M8")
+	bubble(t, func(t *testing.T) {
+		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
+		w.SetZones("a", "b", "c", "a")
+		c := w.coordinator()
+		topic := w.AddTopic("t")
+		c.avoidBrokers(w.AddOpen(topic, 2, brokerA, brokerB, brokerD).ID.Range, brokerC)
+		if n := w.wait(c, topic, avoidFor); n != 0 {
+			t.Errorf("rolled %d times while the only broker of the third zone is avoided", n)
+		}
+		if n := w.wait(c, topic, time.Minute); n != 1 {
+			t.Errorf("rolled %d times afterwards, want once", n)
 		}
 	})
 }
@@ -147,7 +233,6 @@ func TestActivatedBrokerIsUsedImmediately(t *testing.T) {
 		state := func(s root.BrokerState) {
 			w.UpdateBroker(brokerC, func(b *root.Broker) { b.State = s })
 			after(time.Second)
-			c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
 		}
 		for range 3 {
 			state(root.BrokerDraining)
@@ -158,9 +243,6 @@ func TestActivatedBrokerIsUsedImmediately(t *testing.T) {
 			if why := c.findSealReason(r, c.brokersByID()); why != replication.ReasonUnderReplicated {
 				t.Fatalf("the broker is back by order, and the set stays too small: %q", why)
 			}
-		}
-		if why := c.findSealReason(r, c.brokersByID()); why != "" {
-			t.Errorf("rolled again: %s", why)
 		}
 	})
 }
@@ -175,7 +257,6 @@ func TestPolicyChangeRollsImmediately(t *testing.T) {
 		seg := w.AddOpen(topic, 1, brokerA)
 		w.SetReplicationFactor(3)
 		after(time.Second)
-		c.history.observeBrokers(c.deps.Brokers(), c.deps.Now())
 		r := w.Topic(topic.UID).Owners()[0]
 		if why := c.findSealReason(r, c.brokersByID()); why != replication.ReasonUnderReplicated {
 			t.Fatalf("wanting %q", why)

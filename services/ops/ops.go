@@ -14,6 +14,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
@@ -53,6 +54,12 @@ type Presence interface {
 	Blind() bool
 }
 
+// Slot reports on the broker's slot. See decommission.Slot.
+type Slot interface {
+	Waits() string
+	Warning() string
+}
+
 // Broker is the state of a broker that has completed startup.
 type Broker struct {
 	ID      storage.BrokerID
@@ -62,6 +69,7 @@ type Broker struct {
 	ControlPlane ControlPlane
 	Health       Health
 	Presence     Presence
+	Slot         Slot
 	Store        *rangelog.Store
 
 	Running         func() bool                 // false before Run and during shutdown
@@ -70,6 +78,7 @@ type Broker struct {
 	GossipFault     func() string               // empty if gossip works
 	DiskSpace       func() (free, total uint64) // in bytes
 	UnderReplicated func() int                  // segments of the whole cluster
+	Survey          func() *redundancy.Survey
 }
 
 // Server handles the operations port. It is safe for concurrent use.

@@ -65,6 +65,7 @@ func (s *Server) listProblems() (problems []string) {
 	add(offline, "Offline brokers: %d of %d", len(brokers))
 	add(degraded, "Degraded brokers: %d of %d", len(brokers))
 	add(s.broker.UnderReplicated(), "Under-replicated segments: %d")
+	add(s.broker.Survey().Improvable().Total(), "Raft groups and segments that are regaining their redundancy: %d")
 	if !s.broker.Health.DiskHung() { // the warnings touch the disk
 		problems = append(problems, strings.FieldsFunc(s.describeWarnings(), func(c rune) bool { return c == '\n' })...)
 	}

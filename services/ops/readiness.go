@@ -46,18 +46,22 @@ func (s *Server) Ready() error {
 }
 
 // ReadyForReads is like Ready, but accepts a full disk: reads still work, and producers get an
-// error. It backs /readyz.
+// error. It backs /readyz, which paces rollouts, so it also fails until this broker has replaced
+// the previous broker of its slot (INV-Z2). Ready does not wait for that, because a service manager
+// would kill a broker that takes long to start.
 func (s *Server) ReadyForReads() error {
-	err := s.Ready()
-	if errors.Is(err, storage.ErrDiskFull) {
-		return nil
+	if err := s.Ready(); err != nil && !errors.Is(err, storage.ErrDiskFull) {
+		return err
 	}
-	return err
+	if why := s.broker.Slot.Waits(); why != "" {
+		return errors.New(why)
+	}
+	return nil
 }
 
 // describeWarnings returns the problems of a ready broker, one per line.
 func (s *Server) describeWarnings() string {
-	out := s.broker.GossipFault()
+	out := strings.Trim(s.broker.GossipFault()+"\n"+s.broker.Slot.Warning(), "\n")
 	if err := s.Ready(); errors.Is(err, storage.ErrDiskFull) {
 		out = strings.TrimPrefix(out+"\n"+err.Error(), "\n")
 	}

@@ -18,9 +18,10 @@ type Goal struct {
 // are as redundant as the goal and the spare brokers allow. This is the only definition of full
 // redundancy: the planners act on it, and the status reports it.
 //
-// A set that is too small gains a broker. In a complete set, the broker is meant to replace a holder
-// of the largest failure domain, which helps only if that domain has at least two holders more than
-// its own. Repeating these steps ends at the most even spread. Holders among spare are ignored.
+// A set that is too small gains a broker. In a complete set, the broker is meant to replace a
+// holder of the largest failure domain, which helps only if that domain has at least two holders
+// more than its own. Repeating these steps ends at the most even spread. Holders among spare are
+// ignored.
 func (g Goal) Improve(key uint64, holders []Broker, spare iter.Seq[Broker]) (storage.BrokerID, bool) {
 	limit := len(holders) // the most holders that the newcomer's domain may have
 	if len(holders) >= g.Replicas {

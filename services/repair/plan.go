@@ -3,6 +3,8 @@ package repair
 import (
 	"context"
 	"errors"
+	"iter"
+	"maps"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -11,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/repair/heal"
 	"github.com/malachilog/malachi/services/repair/upkeep"
 	"github.com/malachilog/malachi/storage"
@@ -23,10 +26,8 @@ const (
 	minPlanInterval = time.Second
 	// busyPlanInterval applies after a scan that found work.
 	busyPlanInterval = 500 * time.Millisecond
-	// replaceAfter is how long a broker must be offline before its replicas are rebuilt elsewhere.
-	replaceAfter = 10 * time.Minute
-	// incomingTimeout is the same for a replica that is not built yet. It is shorter because there
-	// is no data to wait for.
+	// incomingTimeout is how long a broker must be offline before a replica that it has not built
+	// yet is assigned to another. It is short because there is no data to wait for.
 	incomingTimeout = 30 * time.Second
 	// retryWindow is how long after a seal producers may still wait for a thin segment.
 	retryWindow = time.Hour
@@ -37,23 +38,42 @@ const (
 	maxSmallIncoming = 1024
 )
 
-// addReplicas assigns new replicas to under-replicated sealed segments, and cancels assignments
-// that will not complete. It reports whether it found work.
+// brokerMap holds the registered brokers with their current health.
+type brokerMap = map[storage.BrokerID]placement.Broker
+
+func (s *Service) brokersByID() brokerMap { return placement.ByID(s.deps.Brokers()) }
+
+// listSealedByRisk iterates over the sealed segments that this broker coordinates, those without an
+// object first.
+func (s *Service) listSealedByRisk(yield func(*metadata.Topic, *metadata.Segment) bool) {
+	for _, uploaded := range []bool{false, true} {
+		for t, seg := range upkeep.Sealed(s.listTopics(true)) {
+			if (seg.Object != nil) == uploaded && !yield(t, seg) {
+				return
+			}
+		}
+	}
+}
+
+// addReplicas assigns new replicas to sealed segments that could be more redundant, and cancels
+// assignments that will not complete. It reports whether it found work.
 func (s *Service) addReplicas(ctx context.Context) (busy bool) {
-	brokers, under := s.deps.Brokers(), uint64(0)
-	known := placement.ByID(brokers)
+	brokers, under := s.brokersByID(), uint64(0)
 	admit, stop := context.WithCancel(ctx)
 	defer stop()
 	pool := upkeep.NewPool() // concurrent commands share a Raft round
 	defer pool.Wait()
-	for t, seg := range upkeep.Sealed(s.listTopics(true)) {
+	for t, seg := range s.listSealedByRisk {
 		for _, b := range seg.Incoming() {
-			if !known[b].Degraded { // its replicas may never complete, and would block all others
+			if !brokers[b].Degraded { // its replicas may never complete, and would block all others
 				under += weighIncoming(seg)
 			}
 		}
 		cmd := s.planReplicaChange(t, seg, brokers, under)
 		if cmd == nil || dropsReplica(seg, cmd) {
+			continue
+		}
+		if _, ok := s.findReleasable(seg, cmd, brokers); ok && !s.releaseFails.Load() {
 			continue
 		}
 		if busy = true; cmd.Change == metadata.ReplicaIncoming {
@@ -75,14 +95,26 @@ func weighIncoming(seg *metadata.Segment) uint64 {
 // segments, or above the replication factor. It is a separate scan because it reads the other
 // replicas in full first. It reports whether it found work.
 func (s *Service) dropReplicas(ctx context.Context) bool {
-	var busy atomic.Bool
-	brokers := s.deps.Brokers()
+	var busy, releaseFails atomic.Bool
+	brokers := s.brokersByID()
 	admit, stop := context.WithCancel(ctx)
 	defer stop()
 	pool := upkeep.NewPool()
-	for t, seg := range upkeep.Sealed(s.listTopics(true)) {
+	for t, seg := range s.listSealedByRisk {
 		cmd := s.planReplicaChange(t, seg, brokers, 0)
-		if cmd != nil && dropsReplica(seg, cmd) && !pool.Start(admit, upkeep.SizeOf(seg), func() {
+		if cmd == nil {
+			continue
+		}
+		if b, ok := s.findReleasable(seg, cmd, brokers); ok && !releaseFails.Load() {
+			pool.Start(admit, 0, func() {
+				if err := s.releaseReplica(ctx, seg, cmd, b); err != nil {
+					s.log.DebugContext(ctx, "copying uploaded segments, because one could not be evicted",
+						"segment", seg.ID.String(), "error", err)
+					releaseFails.Store(true)
+				}
+			})
+		}
+		if admit.Err() != nil || dropsReplica(seg, cmd) && !pool.Start(admit, upkeep.SizeOf(seg), func() {
 			if s.verifyOtherReplicas(ctx, seg, cmd) {
 				busy.Store(true)
 				s.updateReplicas(ctx, cmd, stop)
@@ -92,6 +124,7 @@ func (s *Service) dropReplicas(ctx context.Context) bool {
 		}
 	}
 	pool.Wait()
+	s.releaseFails.Store(releaseFails.Load())
 	return busy.Load()
 }
 
@@ -126,9 +159,9 @@ func dropsReplica(seg *metadata.Segment, cmd *metadata.UpdateReplicas) bool {
 // planReplicaChange returns the next change that brings a segment's replicas in line with the
 // current policy, or nil.
 func (s *Service) planReplicaChange(
-	t *metadata.Topic, seg *metadata.Segment, brokers []placement.Broker, under uint64,
+	t *metadata.Topic, seg *metadata.Segment, brokers brokerMap, under uint64,
 ) *metadata.UpdateReplicas {
-	stay, leave := s.partitionReplicas(seg)
+	stay, leave := s.partitionReplicas(seg, brokers)
 	policy := s.effectivePolicy(t, seg, len(stay))
 	step := func(change metadata.ReplicaChange, b storage.BrokerID) *metadata.UpdateReplicas {
 		return &metadata.UpdateReplicas{
@@ -142,7 +175,7 @@ func (s *Service) planReplicaChange(
 		}
 	}
 	for _, b := range seg.Incoming() {
-		if s.shouldEvacuate(b) || s.deps.Absent(b) > incomingTimeout {
+		if s.shouldEvacuate(b, brokers) || s.deps.Absent(b) > incomingTimeout {
 			return step(metadata.ReplicaDrop, b) // it will not complete
 		}
 	}
@@ -154,21 +187,26 @@ func (s *Service) planReplicaChange(
 	}
 	wanted := seg.WantedReplicas(policy.ReplicationFactor)
 	// A producer's retry waits until a thin segment has an object or a quorum of healthy replicas.
-	urgent := seg.Thin && seg.Object == nil && time.Since(time.Unix(0, int64(seg.SealTime))) < retryWindow
+	urgent := seg.Thin && seg.Object == nil && isRecent(seg)
 	if urgent {
 		wanted = max(wanted, min(wanted, int(seg.Quorum))+countUnhealthy(slices.Concat(stay, seg.Incoming()), brokers))
 	}
 	choose := func(n int) []storage.BrokerID {
-		set, err := placement.Choose(placement.KeyOfSegment(seg.ID), brokers, n, placement.Rules{
-			SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Keep: slices.Concat(stay, seg.Incoming()),
-		})
+		set, err := placement.Choose(
+			placement.KeyOfSegment(seg.ID),
+			slices.Collect(maps.Values(brokers)),
+			n,
+			placement.Rules{
+				SpreadBy: policy.SpreadBy, MinDomains: policy.MinDomains, Keep: slices.Concat(stay, seg.Incoming()),
+			},
+		)
 		if err != nil {
 			return nil
 		}
 		return set
 	}
 	switch have := len(stay) + len(seg.Incoming()); {
-	case have < min(wanted, have+countSpareBrokers(seg, brokers)):
+	case have < wanted && countSpareBrokers(seg, brokers) > 0:
 		if under >= maxIncoming && !urgent {
 			return nil
 		}
@@ -178,6 +216,10 @@ func (s *Service) planReplicaChange(
 			}
 		}
 	case have > wanted && len(seg.Incoming()) > 0:
+		incoming := placement.Select(seg.Incoming(), brokers, placement.Broker.Available)
+		if _, ok := improveSpread(seg, policy, stay, brokers, slices.Values(incoming)); ok && have == wanted+1 {
+			return nil // the surplus case drops a replica once this one is confirmed
+		}
 		return step(metadata.ReplicaDrop, seg.Incoming()[len(seg.Incoming())-1]) // the target count has dropped
 	case len(leave) > 0 && wanted == 0 && s.deps.Absent(leave[0]) == 0:
 		return nil // an online broker evicts its own replica
@@ -190,8 +232,28 @@ func (s *Service) planReplicaChange(
 				return step(metadata.ReplicaDrop, b)
 			}
 		}
+	case have == wanted && under < maxIncoming:
+		if b, ok := improveSpread(seg, policy, stay, brokers, placement.Where(brokers, placement.Broker.Stable)); ok {
+			return step(metadata.ReplicaIncoming, b)
+		}
 	}
 	return nil
+}
+
+// improveSpread returns a spare broker that would spread a complete replica set over more failure
+// domains. An uploaded segment never moves for that, because its object survives the loss of any.
+func improveSpread(
+	seg *metadata.Segment, policy root.Policy, stay []storage.BrokerID, brokers brokerMap,
+	spare iter.Seq[placement.Broker],
+) (storage.BrokerID, bool) {
+	if !redundancy.DependsOnReplicas(seg) {
+		return 0, false
+	}
+	holders := placement.Select(stay, brokers, placement.Broker.Available)
+	if len(holders) != policy.ReplicationFactor || len(holders) != len(stay) {
+		return 0, false // an offline holder either returns or becomes overdue
+	}
+	return policy.Goal().Improve(placement.KeyOfSegment(seg.ID), holders, spare)
 }
 
 // effectivePolicy returns the policy for a sealed segment. If the topic's policy does not exist, no
@@ -205,9 +267,9 @@ func (s *Service) effectivePolicy(t *metadata.Topic, seg *metadata.Segment, stay
 }
 
 // partitionReplicas divides the replicas of a segment into those that stay and those to evacuate.
-func (s *Service) partitionReplicas(seg *metadata.Segment) (stay, leave []storage.BrokerID) {
+func (s *Service) partitionReplicas(seg *metadata.Segment, brokers brokerMap) (stay, leave []storage.BrokerID) {
 	for _, b := range seg.Replicas {
-		if s.shouldEvacuate(b) {
+		if s.shouldEvacuate(b, brokers) {
 			leave = append(leave, b)
 		} else {
 			stay = append(stay, b)
@@ -224,7 +286,7 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 	if seg.DeleteTime() != 0 {
 		return true
 	}
-	stay, _ := s.partitionReplicas(seg)
+	stay, _ := s.partitionReplicas(seg, s.brokersByID())
 	stay = slices.DeleteFunc(stay, func(b storage.BrokerID) bool { return b == cmd.Broker })
 	wanted := seg.WantedReplicas(cmd.Wanted)
 	if len(stay) < wanted {
@@ -249,7 +311,7 @@ func (s *Service) verifyOtherReplicas(ctx context.Context, seg *metadata.Segment
 }
 
 // countUnhealthy counts the brokers of set that are offline, failed, degraded or full.
-func countUnhealthy(set []storage.BrokerID, brokers []placement.Broker) (n int) {
+func countUnhealthy(set []storage.BrokerID, brokers brokerMap) (n int) {
 	for _, b := range brokers {
 		if !b.Writable() && slices.Contains(set, b.ID) {
 			n++
@@ -259,7 +321,7 @@ func countUnhealthy(set []storage.BrokerID, brokers []placement.Broker) (n int) 
 }
 
 // countSpareBrokers counts the eligible brokers that have no replica of the segment.
-func countSpareBrokers(seg *metadata.Segment, brokers []placement.Broker) (n int) {
+func countSpareBrokers(seg *metadata.Segment, brokers brokerMap) (n int) {
 	for _, b := range brokers {
 		if b.Fit() && !b.Degraded && !slices.Contains(seg.Replicas, b.ID) && !slices.Contains(seg.Incoming(), b.ID) {
 			n++
@@ -269,12 +331,11 @@ func countSpareBrokers(seg *metadata.Segment, brokers []placement.Broker) (n int
 }
 
 // shouldEvacuate reports whether a broker's replicas must be rebuilt elsewhere: it is
-// decommissioning or removed, or has been offline or failed for longer than replaceAfter.
-func (s *Service) shouldEvacuate(b storage.BrokerID) bool {
+// decommissioning or removed, or overdue.
+func (s *Service) shouldEvacuate(b storage.BrokerID, brokers brokerMap) bool {
 	st := s.deps.ControlPlane.CachedState()
 	rec, _ := st.Broker(b) // a miss may be a broker that has just joined
-	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || s.deps.Absent(b) > replaceAfter ||
-		s.deps.Coordinator.StorageFailedFor(b) > replaceAfter
+	return st.WasRemoved(b) || rec.State == root.BrokerDecommissioning || brokers[b].Overdue
 }
 
 // UnderReplication summarizes the under-replicated segments. Replicas on offline brokers or failed
@@ -290,7 +351,7 @@ type UnderReplication struct {
 
 // CountUnderReplicated summarizes all topics, or with ledOnly those that this broker coordinates.
 func (s *Service) CountUnderReplicated(ledOnly bool) (sum UnderReplication) {
-	brokers := placement.ByID(s.deps.Brokers())
+	brokers := s.brokersByID()
 	for t, seg := range upkeep.Sealed(s.listTopics(ledOnly)) {
 		_, size, _ := seg.Remaining()
 		there, _ := placement.CountAvailable(seg.Replicas, brokers)

@@ -20,7 +20,7 @@ import (
 func (w *world) step(c *Service, id storage.SegmentID) *metadata.UpdateReplicas {
 	w.T.Helper()
 	t := w.Topic(id.Range.Topic)
-	cmd := c.planReplicaChange(t, t.Segment(id), c.deps.Brokers(), 0)
+	cmd := c.planReplicaChange(t, t.Segment(id), c.brokersByID(), 0)
 	if cmd == nil || dropsReplica(t.Segment(id), cmd) && !c.verifyOtherReplicas(w.T.Context(), t.Segment(id), cmd) {
 		return nil
 	}
@@ -366,7 +366,7 @@ func TestThinSegmentIsRepairedBeforeTheBacklog(t *testing.T) {
 	for _, age := range []time.Duration{0, 2 * retryWindow} {
 		seg.SealTime = storage.Time(time.Now().Add(-age).UnixNano())
 		for _, seg.Thin = range []bool{false, true} {
-			cmd := c.planReplicaChange(topic, &seg, w.Candidates(), maxIncoming)
+			cmd := c.planReplicaChange(topic, &seg, c.brokersByID(), maxIncoming)
 			if (cmd != nil) != (seg.Thin && age == 0) {
 				t.Errorf("thin %v, sealed %v ago: %+v", seg.Thin, age, cmd)
 			}

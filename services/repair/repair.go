@@ -2,7 +2,8 @@
 //
 //   - On the broker that coordinates a topic, plan.go decides which brokers gain or lose a replica
 //     and writes that to the metadata. A replica is dropped only after enough others have been
-//     verified.
+//     verified. release.go evicts the lost replicas of old uploaded segments instead of copying
+//     them.
 //   - On every broker, package upkeep brings the local disk in line with the metadata and scrubs
 //     it. It uses package heal to rebuild a replica.
 //   - If data is lost everywhere, loss.go determines the extent and resolve.go lets an operator
@@ -17,6 +18,7 @@ import (
 	"fmt"
 	"iter"
 	"log/slog"
+	"sync/atomic"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -51,6 +53,7 @@ type ControlPlane interface {
 	ReadState(context.Context) (*root.State, error)
 	NewNonce() (metadata.Nonce, error)
 	ResolveSegment(context.Context, metadata.ResolveSegment) (*metadata.Segment, error)
+	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
 }
 
 // Coordinator manages open segments. See coordinator.Coordinator for the contracts.
@@ -58,7 +61,6 @@ type Coordinator interface {
 	RequestSeal(storage.SegmentID, replication.Reason)
 	SealWithout(ctx context.Context, id storage.SegmentID, lost []storage.BrokerID) error
 	NextPolicy(*metadata.Range) (root.Policy, error)
-	StorageFailedFor(storage.BrokerID) time.Duration
 }
 
 // Replicas calls the replica service of one broker.
@@ -107,6 +109,9 @@ type Service struct {
 	cfg  Config
 	deps Deps
 	log  *slog.Logger
+	// releaseFails means that the last scan could not evict a replica, so replicas are copied
+	// instead.
+	releaseFails atomic.Bool
 }
 
 // New returns the service. It does no I/O.

@@ -19,6 +19,8 @@ const (
 	brokerB = fakecluster.BrokerB
 	brokerC = fakecluster.BrokerC
 	brokerD = fakecluster.BrokerD
+
+	replaceAfter = fakecluster.ReplaceAfter
 )
 
 // world adds this package's helpers to a fake cluster.
@@ -53,11 +55,11 @@ func TestReplicasOnFailedStorageMoveAfterDelay(t *testing.T) {
 		if !s.Upkeep.Settled() {
 			t.Error("Run did not check the local replicas")
 		}
-		if s.shouldEvacuate(brokerB) {
+		if s.shouldEvacuate(brokerB, s.brokersByID()) {
 			t.Error("replicas move immediately")
 		}
 		<-time.After(2 * replaceAfter)
-		if !s.shouldEvacuate(brokerB) {
+		if !s.shouldEvacuate(brokerB, s.brokersByID()) {
 			t.Error("replicas never move")
 		}
 	})

@@ -4,11 +4,13 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
 )
@@ -27,6 +29,8 @@ type Gauges struct {
 	// Short returns the under-replicated segments and missing bytes of the topics that this broker
 	// coordinates.
 	Short func() (segments int, missing int64)
+	// Survey describes the redundancy of the whole cluster.
+	Survey func() *redundancy.Survey
 	// Blocked counts the ranges of those topics that reject writes.
 	Blocked func() int
 	// Lags is how many bytes of the segments served here each follower has not confirmed.
@@ -212,6 +216,7 @@ func (t *Telemetry) Observe(g Gauges) error {
 		s.addGauge("malachi.tls.certificate_end", "s", "Expiry time of the TLS certificate, as a Unix timestamp.",
 			func(*snapshot) int64 { return max(0, ends().Unix()) })
 	}
+	s.addRedundancy(g.Survey)
 	s.addReplicaLag(g.Lags)
 	s.addGroupLag(g.Groups)
 	if err := errors.Join(s.errs...); err != nil {
@@ -225,6 +230,30 @@ func (t *Telemetry) Observe(g Gauges) error {
 		return nil
 	}, s.all...)
 	return err
+}
+
+func (s *instrumentSet) addRedundancy(survey func() *redundancy.Survey) {
+	improvable := s.newGauge("malachi.redundancy.improvable", "{set}",
+		"Raft groups, open segments and sealed segments without an object that are less redundant than their policy "+
+			"and the live brokers allow. Every broker reports the whole cluster.")
+	critical := s.newGauge("malachi.redundancy.critical", "{domain}",
+		"Brokers and zones whose failure would now stop a Raft group, a range or reads of a segment. "+
+			"Every broker reports the whole cluster.")
+	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {
+		observe := func(gauge metric.Int64ObservableGauge, kind string, n int) {
+			o.ObserveInt64(gauge, int64(n), metric.WithAttributes(attribute.String("kind", kind)))
+		}
+		countCritical := func(failures []redundancy.Failure) int {
+			return len(slices.DeleteFunc(failures, func(f redundancy.Failure) bool { return f.Stops.Total() == 0 }))
+		}
+		now := survey()
+		counts := now.Improvable()
+		observe(improvable, "raft_group", counts.Groups)
+		observe(improvable, "open_segment", counts.Open)
+		observe(improvable, "sealed_segment", counts.Sealed)
+		observe(critical, "broker", countCritical(now.BrokerFailures()))
+		observe(critical, "zone", countCritical(now.ZoneFailures()))
+	})
 }
 
 func (s *instrumentSet) addReplicaLag(lags func() map[storage.BrokerID]int64) {

@@ -17,6 +17,8 @@ import (
 	sdk "go.opentelemetry.io/otel/sdk/metric"
 	"go.uber.org/goleak"
 
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
 )
@@ -53,6 +55,9 @@ func openedAs(t testing.TB, groups int, cfg Config) *Telemetry {
 		lags[i] = GroupLag{"orders", fmt.Sprint("bills-", i), 2, time.Duration(i) * time.Second, 3}
 	}
 	if err := m.Observe(Gauges{
+		Survey: func() *redundancy.Survey {
+			return redundancy.NewSurvey(redundancy.Cluster{Topics: func(func(*metadata.Topic) bool) {}})
+		},
 		Journal: func() journal.Stats { return journal.Stats{} }, StorageFailed: no, DiskFull: no, Serving: none,
 		Topics: none, Leaderless: none, Offline: none, Blocked: none,
 		Disk: func() (uint64, uint64) { return 0, 0 }, DiskReserve: func() uint64 { return 0 },

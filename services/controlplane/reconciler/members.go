@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/services/controlplane/voters"
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -256,13 +257,12 @@ func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.R
 
 // buildPlanInput returns the planner's input from cached state, before any probe.
 func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, st *root.State) voters.Observation {
+	health := placement.ByID(rc.deps.Brokers())
 	s := voters.Observation{
 		Leader: self, Removed: st.WasRemoved, Numbered: st.Level >= root.LevelNumbers,
 		IsRunning: func(o voters.Replica) bool { return rc.isAlive(o.Broker) },
-		IsOverdue: func(b storage.BrokerID) bool { return rc.offlineFor(b) >= rc.cfg.ReplaceAfter },
-		Choose: func(candidates []voters.Candidate, n int) []storage.BrokerID {
-			return rc.deps.ChooseVoters(r.Shard, candidates, n)
-		},
+		IsOverdue: func(b storage.BrokerID) bool { return health[b].Absent && health[b].Overdue },
+		SpreadBy:  st.Policy.SpreadBy, Key: placement.KeyOfGroup(r.Shard),
 	}
 	for _, b := range st.Brokers {
 		leaving := b.State == root.BrokerDecommissioning
@@ -274,6 +274,7 @@ func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, s
 			Expected:   b.Boot == 0,
 			MinNumber:  b.Generation,
 			Fixed:      b.AdvertisedLevel < root.LevelNumbers,
+			Settling:   !health[b.ID].Stable(),
 			Attributes: b.Attributes,
 		})
 	}
@@ -297,15 +298,6 @@ func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) boo
 		}
 	}
 	return true
-}
-
-// offlineFor returns how long a broker has been offline, capped at this process's uptime, so that a
-// full cluster restart replaces no broker.
-func (rc *Reconciler) offlineFor(b storage.BrokerID) time.Duration {
-	if b == rc.cfg.Self {
-		return 0
-	}
-	return min(rc.deps.Absent(b), time.Since(rc.opened))
 }
 
 func (rc *Reconciler) isAlive(b storage.BrokerID) bool { return b == rc.cfg.Self || rc.deps.Alive(b) }

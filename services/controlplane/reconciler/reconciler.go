@@ -24,6 +24,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/voters"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -61,10 +62,9 @@ type Deps struct {
 	Logger      *slog.Logger
 
 	Alive, Impaired func(storage.BrokerID) bool
-	Absent          func(storage.BrokerID) time.Duration
+	Brokers         func() []placement.Broker
 	Probe           func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
 	Ask             func(context.Context) (Assignment, error)
-	ChooseVoters    func(group uint64, candidates []voters.Candidate, n int) []storage.BrokerID
 }
 
 // Reconciler maintains the Raft groups from one broker. It is safe for concurrent use.

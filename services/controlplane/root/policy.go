@@ -6,6 +6,7 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 )
@@ -204,4 +205,17 @@ func (r *rules) validateTiering(p Policy) (out []string) {
 		!utf8.ValidString(p.TieringStorageClass), "tiering_storage_class: want at most %d bytes of UTF-8",
 		r.maxAttribute)
 	return out
+}
+
+// Goal returns the redundancy that the policy asks of a segment.
+func (p Policy) Goal() placement.Goal {
+	return placement.Goal{Replicas: p.ReplicationFactor, SpreadBy: p.SpreadBy}
+}
+
+// PlacementRules returns what the policy requires to open a segment.
+func (p Policy) PlacementRules() placement.Rules {
+	return placement.Rules{
+		SpreadBy: p.SpreadBy, MinDomains: p.MinDomains, Hard: p.Placement == PlacementHard,
+		Min: max(p.Quorum(), p.MinReplicas),
+	}
 }

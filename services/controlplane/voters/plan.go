@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -73,7 +74,40 @@ func newPlanner(m Members, s Observation) *planner {
 			l.remove = slices.Insert(l.remove, 0, r)
 		}
 	}
+	if len(l.keep) > Wanted && l.enoughBrokers && l.Numbered {
+		l.markSurplus()
+	}
 	return l
+}
+
+// markSurplus moves voters from keep to remove until Wanted are left: dead ones first, and then
+// those that add the least to the spread.
+func (l *planner) markSurplus() {
+	brokers := l.describe(l.keep)
+	for i, r := range l.keep {
+		brokers[i].Degraded = !slices.Contains(l.liveKeep, r)
+	}
+	chosen, err := placement.Choose(l.Key, brokers, Wanted, placement.Rules{SpreadBy: l.SpreadBy})
+	if err != nil {
+		return // impossible: all of them are eligible
+	}
+	isSurplus := func(r Replica) bool { return !slices.Contains(chosen, r.Broker) }
+	for _, r := range l.keep {
+		if isSurplus(r) {
+			l.remove = append(l.remove, r)
+		}
+	}
+	l.keep = slices.DeleteFunc(l.keep, isSurplus)
+	l.liveKeep = slices.DeleteFunc(l.liveKeep, isSurplus)
+}
+
+// describe converts replicas for package placement.
+func (l *planner) describe(rs []Replica) []placement.Broker {
+	out := make([]placement.Broker, len(rs))
+	for i, r := range rs {
+		out[i] = placement.Broker{ID: r.Broker, Attributes: l.brokers[r.Broker].Attributes}
+	}
+	return out
 }
 
 // sortByAge sorts replicas by broker age.
@@ -183,12 +217,12 @@ func (l *planner) planThreeVoters() (ch Change, waits string, done bool) {
 			}
 		}
 	}
-	next, can := l.pickPromotion()
+	next, can := l.pickPromotion(l.promotable)
 	switch {
 	case enough && len(l.remove) > 0:
 		return ch, waitsVoter, true
 	case enough:
-		return ch, "", true
+		return l.planMove(), "", true
 	case len(l.Voters) == 1 && len(l.promotable) < 2: // do not get stuck at two voters
 		if len(l.promotable) == 0 {
 			return ch, waitsTwoMore, true
@@ -207,27 +241,29 @@ func (l *planner) planThreeVoters() (ch Change, waits string, done bool) {
 	return ch, "", false
 }
 
-// pickPromotion picks the next non-voter to promote.
-func (l *planner) pickPromotion() (Replica, bool) {
-	if len(l.promotable) == 0 {
+// planMove begins to move a vote to a better failure domain. All voters must be running, so that
+// four of them still tolerate a failure.
+func (l *planner) planMove() Change {
+	if !l.Numbered || len(l.liveKeep) < len(l.Voters) {
+		return Change{}
+	}
+	settled := slices.DeleteFunc(slices.Clone(l.promotable), func(r Replica) bool {
+		return l.brokers[r.Broker].Settling
+	})
+	if next, ok := l.pickPromotion(settled); ok {
+		return Change{Promote, next}
+	}
+	return Change{}
+}
+
+// pickPromotion picks the candidate that adds the most redundancy to the voters that are kept.
+func (l *planner) pickPromotion(candidates []Replica) (Replica, bool) {
+	goal := placement.Goal{Replicas: Wanted, SpreadBy: l.SpreadBy}
+	id, ok := goal.Improve(l.Key, l.describe(l.keep), slices.Values(l.describe(candidates)))
+	if !ok {
 		return Replica{}, false
 	}
-	if l.Choose != nil {
-		var all []Candidate
-		for _, r := range l.keep {
-			all = append(all, Candidate{ID: r.Broker, Attributes: l.brokers[r.Broker].Attributes, Voter: true})
-		}
-		for _, r := range l.promotable {
-			all = append(all, Candidate{ID: r.Broker, Attributes: l.brokers[r.Broker].Attributes})
-		}
-		chosen := l.Choose(all, Wanted)
-		if i := slices.IndexFunc(l.promotable, func(r Replica) bool {
-			return slices.Contains(chosen, r.Broker)
-		}); i >= 0 {
-			return l.promotable[i], true
-		}
-	}
-	return l.promotable[0], true
+	return l.Find(id)
 }
 
 // planSingleVoter makes the oldest live broker the only voter. All groups pick the same one, so any

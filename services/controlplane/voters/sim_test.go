@@ -17,7 +17,8 @@ import (
 // interleave freely, membership changes are lost or delayed, and at most one tolerable broker
 // failure occurs. In each quiescent state, every group must have a quorum and all committed
 // commands, no group may have two voters, and every decommission must be finished or report a
-// blocker.
+// blocker. Half of the histories have three zones. In those, the voters must span as many zones as
+// the settled brokers do, and a move must never cost the tolerance of a zone failure.
 
 const simGroups = 3
 
@@ -45,6 +46,8 @@ type simBroker struct {
 	up, disk bool
 	deaf     bool // its gossip is broken
 	late     bool // it has been away for long
+	settling bool // it has started since the last quiescent state
+	zone     string
 	numbers  [simGroups]uint32
 	view     simView
 }
@@ -87,6 +90,7 @@ type simWorld struct {
 	failed   *simBroker
 	bearable []*simBroker
 	loss     float64
+	zones    int
 }
 
 // decision is a change that a leader has asked for.
@@ -97,7 +101,7 @@ type decision struct {
 }
 
 func newSimWorld(seed uint64, off simRule) *simWorld {
-	w := &simWorld{r: rand.New(rand.NewPCG(seed, 7)), off: off, counts: map[string]int{}}
+	w := &simWorld{r: rand.New(rand.NewPCG(seed, 7)), off: off, counts: map[string]int{}, zones: 1 + 2*int(seed%2)}
 	b := w.join(-1)
 	first := Replica{b.id, 0}
 	for i := range simGroups {
@@ -189,12 +193,13 @@ func (w *simWorld) sight(g *simGroup) Observation {
 	for i, b := range brokers {
 		// Its data moves eventually. It stays in root until it has left all other groups.
 		brokers[i].Free = w.loss == 0 || w.r.IntN(2) == 0
+		brokers[i].Settling = w.broker(b.ID).settling
 		if g.i == 0 {
 			brokers[i].Free = MayRemove(b.ID, w.members()[1:])
 		}
 	}
 	return Observation{
-		Leader: *g.leader, Brokers: brokers, Numbered: true,
+		Leader: *g.leader, Brokers: brokers, Numbered: true, SpreadBy: "zone", Key: uint64(g.i),
 		Removed:   func(b storage.BrokerID) bool { _, there := v.find(b); return !there && b <= v.newest },
 		IsRunning: func(r Replica) bool { return w.asked(g, r) },
 		IsOverdue: func(b storage.BrokerID) bool { return b != leader.id && (leader.deaf || w.broker(b).late) },
@@ -218,6 +223,7 @@ func (w *simWorld) step(g *simGroup) bool {
 	if g.waits = waits; ch.Kind == None {
 		return false
 	}
+	w.checkMove(g, ch)
 	staying := 0
 	for _, b := range w.broker(g.leader.Broker).view.brokers {
 		if !b.Leaving {
@@ -373,10 +379,13 @@ func (w *simWorld) join(address int) *simBroker {
 	if address < 0 {
 		b.address = len(w.brokers)
 	}
+	b.zone, b.settling = string(rune('a'+w.r.IntN(w.zones))), true
 	w.brokers = append(w.brokers, b)
-	w.root.brokers = append(slices.Clone(w.root.brokers), Broker{ID: b.id, Since: storage.Time(len(w.brokers))})
+	w.root.brokers = append(slices.Clone(w.root.brokers), Broker{
+		ID: b.id, Since: storage.Time(len(w.brokers)), Attributes: map[string]string{"zone": b.zone},
+	})
 	b.view = w.look()
-	w.note("join %s", b)
+	w.note("join %s in zone %s", b, b.zone)
 	return b
 }
 
@@ -391,7 +400,7 @@ func (w *simWorld) leave(some ...storage.BrokerID) {
 }
 
 func (w *simWorld) start(b *simBroker) {
-	b.up, b.late = true, false
+	b.up, b.late, b.settling = true, false, true
 	w.note("start %s", b)
 }
 
@@ -505,6 +514,10 @@ func (w *simWorld) rest() bool {
 	if !w.afterFailure() {
 		return false
 	}
+	for _, b := range w.brokers {
+		b.settling = false
+	}
+	w.settle()
 	var away []*simBroker
 	leaving, waits := false, false
 	for _, b := range w.root.brokers {
@@ -545,10 +558,60 @@ func (w *simWorld) check(g *simGroup) {
 	if len(g.m.Voters) == 2 {
 		panic(broken(fmt.Sprintf("group %d rests at two voters", g.i)))
 	}
+	if len(g.m.Voters) > Wanted && g.waits == "" {
+		panic(broken(fmt.Sprintf("group %d rests at %d voters", g.i, len(g.m.Voters))))
+	}
+	w.checkSpread(g)
 	for _, b := range w.root.brokers {
 		o := w.broker(b.ID)
 		if r, there := g.m.Find(b.ID); o.up && !b.Leaving && (!there || r.Number != o.numbers[g.i]) {
 			panic(broken(fmt.Sprintf("%s never comes back to group %d", o, g.i)))
+		}
+	}
+}
+
+// checkSpread requires running voters to span as many zones as the running brokers.
+func (w *simWorld) checkSpread(g *simGroup) {
+	have, possible := map[string]bool{}, map[string]bool{}
+	for _, r := range g.m.Voters {
+		if !w.runs(g, r) || g.waits != "" || len(g.m.Voters) == 1 {
+			return
+		}
+		have[w.broker(r.Broker).zone] = true
+	}
+	for _, b := range w.root.brokers {
+		if o := w.broker(b.ID); o.up && !b.Leaving {
+			possible[o.zone] = true
+		}
+	}
+	if len(have) < len(possible) {
+		panic(broken(fmt.Sprintf("group %d has voters in %d of %d zones: %s",
+			g.i, len(have), len(possible), w.names(g.m.Voters))))
+	}
+}
+
+// checkMove verifies a promotion that no leaving or retired voter requires.
+func (w *simWorld) checkMove(g *simGroup, ch Change) {
+	view := w.broker(g.leader.Broker).view
+	if ch.Kind != Promote || len(g.m.Voters) != Wanted || slices.ContainsFunc(g.m.Voters, func(r Replica) bool {
+		b, known := view.find(r.Broker)
+		return !known || b.Leaving
+	}) {
+		return
+	}
+	w.counts["moves"]++
+	if w.broker(ch.Broker).settling {
+		panic(broken(fmt.Sprintf("group %d moves a vote to a broker that has just started", g.i)))
+	}
+	for _, zone := range []string{"a", "b", "c"} {
+		others := 0
+		for _, r := range g.m.Voters {
+			if w.runs(g, r) && w.broker(r.Broker).zone != zone {
+				others++
+			}
+		}
+		if others >= quorum(Wanted) && w.broker(ch.Broker).zone == zone && others < quorum(Wanted+1) {
+			panic(broken(fmt.Sprintf("a move makes group %d depend on zone %s", g.i, zone)))
 		}
 	}
 }
@@ -604,7 +667,7 @@ var (
 
 // Brokers join, leave, stop and lose their disks in any order.
 func TestMembershipHistoriesKeepInvariants(t *testing.T) {
-	inv.Covers(t, "INV-M6", "INV-M13", "INV-M14")
+	inv.Covers(t, "INV-M6", "INV-M13", "INV-M14", "INV-Z1")
 	total := map[string]int{}
 	for seed := *simSeed; seed < *simSeed+*simHistories; seed++ {
 		w, what := play(seed, allRules, nil)
@@ -617,7 +680,7 @@ func TestMembershipHistoriesKeepInvariants(t *testing.T) {
 	}
 	t.Log(total)
 	for _, k := range []string{
-		"rests", "changes of voters", "late changes", "recovered", "failure of one of 1 voters",
+		"rests", "changes of voters", "late changes", "moves", "recovered", "failure of one of 1 voters",
 		"failure of one of 2 voters",
 	} {
 		if total[k] == 0 && *simHistories >= 4000 {

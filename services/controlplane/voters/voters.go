@@ -4,6 +4,10 @@
 // Every broker runs a replica of every group. Three of them vote. With fewer than three brokers
 // only the oldest votes, since two voters tolerate no failure either. A replica cannot be demoted,
 // so it is replaced by one with the next replica number. Numbers are counted per group.
+//
+// A vote moves to a better failure domain in two steps: the newcomer becomes a fourth voter, and
+// then the surplus voter is removed. Four voters are the whole state of a move, so any leader can
+// finish it.
 package voters
 
 import (
@@ -84,16 +88,11 @@ type Broker struct {
 	MinNumber uint32
 	// Fixed means that it runs a version that exits when one of its replicas is removed.
 	Fixed bool
-	// Attributes are passed to Observation.Choose.
+	// Settling means that it returned only recently. It may replace a voter that must go, but no
+	// vote moves to it merely for a better spread.
+	Settling bool
+	// Attributes define its failure domain; see Observation.SpreadBy.
 	Attributes map[string]string
-}
-
-// Candidate is a broker that may vote in a group.
-type Candidate struct {
-	ID         storage.BrokerID
-	Attributes map[string]string
-	// Voter marks a current voter, which must always be chosen.
-	Voter bool
 }
 
 // Observation is the leader's view of its group, and the input of Plan.
@@ -114,8 +113,10 @@ type Observation struct {
 	// Numbered means that the feature level supports per-group replica numbers, which demotion
 	// requires.
 	Numbered bool
-	// Choose picks n voters of the candidates; nil: the oldest ones.
-	Choose func(candidates []Candidate, n int) []storage.BrokerID
+	// SpreadBy is the attribute that defines failure domains, and Key the placement key of the
+	// group.
+	SpreadBy string
+	Key      uint64
 }
 
 // Kind is the type of a membership change.

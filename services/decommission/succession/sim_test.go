@@ -12,8 +12,8 @@ import (
 
 // The simulation runs one successor beside one other broker of its slot. That broker stops, returns
 // and is drained; its data moves; reads and proposals fail; and the successor restarts. The
-// decommission service removes the other broker once a whole step has passed with it decommissioning
-// and empty.
+// decommission service removes the other broker once a whole step has passed with it
+// decommissioning and empty.
 
 const settleSteps = 3
 

@@ -97,7 +97,8 @@ func (m *Machine) Step(o Observation) (d Decision) {
 // planState returns the state that a peer should be given.
 func (m *Machine) planState(p Peer, fresh bool) (root.BrokerState, bool) {
 	if m.seenRunning[p.ID] {
-		// It has returned, or two brokers were given one slot. A later decommission is an operator's.
+		// It has returned, or two brokers were given one slot. A later decommission is an
+		// operator's.
 		undo := m.decommissioned[p.ID] && p.State == root.BrokerDecommissioning
 		m.decommissioned[p.ID] = undo
 		return root.BrokerActive, undo

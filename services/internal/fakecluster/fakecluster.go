@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/repair/heal"
 	"github.com/malachilog/malachi/services/replica"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -33,6 +34,9 @@ const (
 	BrokerC storage.BrokerID = 0xc3
 	BrokerD storage.BrokerID = 0xd4
 )
+
+// ReplaceAfter is the setting replace_after of the cluster.
+const ReplaceAfter = 10 * time.Minute
 
 // Cluster combines one real metadata state machine with scripted brokers.
 type Cluster struct {
@@ -63,6 +67,7 @@ type Cluster struct {
 	Doubted      []storage.SegmentID
 	LiveSegments []storage.SegmentID // returned by Live
 	Listed       []storage.SegmentID
+	history      *redundancy.History
 	plane        controlplane.ControlPlane // provides watchers that never fire
 }
 
@@ -105,6 +110,13 @@ func New(t testing.TB, ids ...storage.BrokerID) *Cluster {
 		w.Brokers[id] = &Broker{w: w, ID: id, Vote: rangelog.Vote{End: 10, Pos: 1000, Digest: 77}}
 		w.State.Brokers = append(w.State.Brokers, root.Broker{ID: id, Boot: 1, ReadyBoot: 1})
 	}
+	ago := 24 * time.Hour // all brokers settled long ago
+	w.history = redundancy.NewHistory(ReplaceAfter, redundancy.HistoryDeps{
+		Brokers: w.listBrokers, Absent: w.AbsentFor, State: w.CachedState,
+		Now: func() time.Time { return time.Now().Add(-ago) },
+	})
+	w.Candidates()
+	ago = 0
 	w.MustApply(&metadata.InitVnode{
 		Cluster: storage.ClusterID{7}, Vnode: 0, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
 	})
@@ -231,8 +243,8 @@ func (w *Cluster) AddSealed(t *metadata.Topic, set ...storage.BrokerID) *metadat
 	}).Segment
 }
 
-// Evict marks a segment as tiered, with no local replicas wanted.
-func (w *Cluster) Evict(t *metadata.Topic, seg *metadata.Segment) {
+// Upload marks a segment as tiered.
+func (w *Cluster) Upload(t *metadata.Topic, seg *metadata.Segment) {
 	w.T.Helper()
 	w.MustApply(&metadata.RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: seg.ID})
 	w.MustApply(&metadata.MarkTiered{
@@ -246,6 +258,12 @@ func (w *Cluster) Evict(t *metadata.Topic, seg *metadata.Segment) {
 		Bucket:      "dir:/b",
 		Time:        9,
 	})
+}
+
+// Evict marks a segment as tiered, with no local replicas wanted.
+func (w *Cluster) Evict(t *metadata.Topic, seg *metadata.Segment) {
+	w.T.Helper()
+	w.Upload(t, seg)
 	w.MustApply(&metadata.DropLocal{
 		TopicName:     t.Name,
 		Topic:         t.UID,
@@ -276,17 +294,30 @@ func (w *Cluster) AbsentFor(b storage.BrokerID) time.Duration {
 }
 
 // Candidates returns the brokers for placement.
-func (w *Cluster) Candidates() (out []placement.Broker) {
+func (w *Cluster) Candidates() []placement.Broker { return w.history.Brokers() }
+
+// SetZones spreads replicas by zone, and puts the brokers into zones, in the order of New.
+func (w *Cluster) SetZones(zones ...string) {
+	w.Do(func() {
+		w.State.Policy.SpreadBy = "zone"
+		for i, zone := range zones {
+			w.State.Brokers[i].Attributes = map[string]string{"zone": zone}
+		}
+	})
+}
+
+func (w *Cluster) listBrokers() (out []placement.Broker) {
 	w.Mu.Lock()
 	defer w.Mu.Unlock()
 	for _, b := range w.State.Brokers {
 		out = append(out, placement.Broker{
-			ID:       b.ID,
-			Absent:   w.Absent[b.ID] > 0,
-			Draining: b.State != root.BrokerActive,
-			Failed:   w.Brokers[b.ID] != nil && w.Brokers[b.ID].Failed,
-			Full:     w.Brokers[b.ID] != nil && w.Brokers[b.ID].Full,
-			Degraded: w.Brokers[b.ID] != nil && w.Brokers[b.ID].Degraded,
+			ID:         b.ID,
+			Attributes: b.Attributes,
+			Absent:     w.Absent[b.ID] > 0,
+			Draining:   b.State != root.BrokerActive,
+			Failed:     w.Brokers[b.ID] != nil && w.Brokers[b.ID].Failed,
+			Full:       w.Brokers[b.ID] != nil && w.Brokers[b.ID].Full,
+			Degraded:   w.Brokers[b.ID] != nil && w.Brokers[b.ID].Degraded,
 		})
 	}
 	return out
@@ -445,6 +476,12 @@ func (w *Cluster) UpdateReplicas(_ context.Context, c metadata.UpdateReplicas) (
 			}[c.Change], uint64(c.Broker)))
 	})
 	r, err := w.Apply(&c)
+	return r.Segment, err
+}
+
+// Tier fakes the control plane method.
+func (w *Cluster) Tier(_ context.Context, c metadata.TierCommand) (*metadata.Segment, error) {
+	r, err := w.Apply(c)
 	return r.Segment, err
 }
 

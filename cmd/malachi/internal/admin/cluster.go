@@ -99,6 +99,10 @@ func newClusterStatus(std terminal.Streams) *cobra.Command {
 		Use: "status", Short: "Show brokers, replication and metadata shards", Args: flags.NoArgs,
 		Long: `Show the brokers, replication health, and the metadata's Raft groups.
 
+"Can fail now" names the brokers and zones of which any one can fail without
+stopping a topic. The REDUNDANCY table counts what the others would stop, and
+what the cluster has yet to restore or to spread over more zones.
+
 UNDER-REPLICATED counts sealed segments with fewer live replicas than their
 policy requires, and MISSING is the size of the missing replicas in bytes.
 UNDER-REPLICATED OPEN counts open segments with too few replicas.`,
@@ -120,6 +124,7 @@ UNDER-REPLICATED OPEN counts open segments with too few replicas.`,
 			row()
 			brokerTable(resp.GetBrokers())(row)
 			row()
+			redundancyTable(resp.GetRedundancy(), row)
 			c := resp.GetCopies()
 			row("UNDER-REPLICATED", "MISSING", "BEING COPIED", "BYTES", "UNDER-REPLICATED OPEN")
 			row(c.GetShortSegments(), c.GetMissingBytes(), c.GetComing(), c.GetComingBytes(), c.GetShortOpen())
@@ -144,7 +149,7 @@ func clusterStatus(cmd *cobra.Command) (*v1.GetClusterStatusResponse, error) {
 
 func brokerTable(brokers []*v1.Broker) func(row func(...any)) {
 	return func(row func(...any)) {
-		row("BROKER", "BOOT", "STATE", "ALIVE", "STORAGE", "API", "ATTRIBUTES", "VERSION", "WAITS FOR")
+		row("BROKER", "BOOT", "STATE", "ALIVE", "STORAGE", "API", "ATTRIBUTES", "SLOT", "VERSION", "WAITS FOR")
 		for _, b := range brokers {
 			there := "yes"
 			if !b.GetAlive() {
@@ -153,7 +158,7 @@ func brokerTable(brokers []*v1.Broker) func(row func(...any)) {
 				there = "DEGRADED"
 			}
 			row(b.GetId(), b.GetBoot(), b.GetAdministrativeState(), there, storageText(b), b.GetAddresses()["api"],
-				b.GetAttributes(), b.GetVersion(), strings.Join(b.GetWaits(), "; "))
+				b.GetAttributes(), b.GetSlot(), b.GetVersion(), strings.Join(b.GetWaits(), "; "))
 		}
 	}
 }

@@ -103,6 +103,7 @@ var settings = []setting{
 		c.Attributes, err = parseAttributes(strings.Split(s, ","))
 		return err
 	}},
+	{"slot", stringSetter(func(c *serverConfig) *string { return &c.Slot })},
 	{"tls_cert", pathSetter(func(c *serverConfig) *string { return &c.TLS.Cert })},
 	{"tls_key", pathSetter(func(c *serverConfig) *string { return &c.TLS.Key })},
 	{"tls_ca", pathSetter(func(c *serverConfig) *string { return &c.TLS.CA })},

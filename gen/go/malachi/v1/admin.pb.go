@@ -2208,7 +2208,9 @@ type GetClusterStatusResponse struct {
 	// Token for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,8,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// Whether callers need grants.
-	AccessMode    AccessMode `protobuf:"varint,9,opt,name=access_mode,json=accessMode,proto3,enum=malachi.v1.AccessMode" json:"access_mode,omitempty"`
+	AccessMode AccessMode `protobuf:"varint,9,opt,name=access_mode,json=accessMode,proto3,enum=malachi.v1.AccessMode" json:"access_mode,omitempty"`
+	// Which broker or zone can fail now.
+	Redundancy    *Redundancy `protobuf:"bytes,10,opt,name=redundancy,proto3" json:"redundancy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2306,6 +2308,208 @@ func (x *GetClusterStatusResponse) GetAccessMode() AccessMode {
 	return AccessMode_ACCESS_MODE_UNSPECIFIED
 }
 
+func (x *GetClusterStatusResponse) GetRedundancy() *Redundancy {
+	if x != nil {
+		return x.Redundancy
+	}
+	return nil
+}
+
+// Fault tolerance of the cluster, as the responding broker sees it.
+type Redundancy struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What has fewer live replicas, or spans fewer zones, than its policy and the live brokers allow.
+	// The cluster corrects this automatically.
+	Improvable *RedundancyCounts `protobuf:"bytes,1,opt,name=improvable,proto3" json:"improvable,omitempty"`
+	// The effect of a failure of each live broker.
+	Brokers []*FailureImpact `protobuf:"bytes,2,rep,name=brokers,proto3" json:"brokers,omitempty"`
+	// The effect of a failure of each zone with a live broker. A zone is a value of the attribute that
+	// the policy "default" spreads by.
+	Zones         []*FailureImpact `protobuf:"bytes,3,rep,name=zones,proto3" json:"zones,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Redundancy) Reset() {
+	*x = Redundancy{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Redundancy) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Redundancy) ProtoMessage() {}
+
+func (x *Redundancy) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Redundancy.ProtoReflect.Descriptor instead.
+func (*Redundancy) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *Redundancy) GetImprovable() *RedundancyCounts {
+	if x != nil {
+		return x.Improvable
+	}
+	return nil
+}
+
+func (x *Redundancy) GetBrokers() []*FailureImpact {
+	if x != nil {
+		return x.Brokers
+	}
+	return nil
+}
+
+func (x *Redundancy) GetZones() []*FailureImpact {
+	if x != nil {
+		return x.Zones
+	}
+	return nil
+}
+
+// The effect that the failure of one broker or zone would have now.
+type FailureImpact struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Broker ID or zone name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Whether every topic would stay readable and writable.
+	CanFail bool `protobuf:"varint,2,opt,name=can_fail,json=canFail,proto3" json:"can_fail,omitempty"`
+	// Raft groups that would lose their quorum, ranges that would accept no writes, and sealed
+	// segments that would be unreadable.
+	Stops         *RedundancyCounts `protobuf:"bytes,3,opt,name=stops,proto3" json:"stops,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FailureImpact) Reset() {
+	*x = FailureImpact{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FailureImpact) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FailureImpact) ProtoMessage() {}
+
+func (x *FailureImpact) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FailureImpact.ProtoReflect.Descriptor instead.
+func (*FailureImpact) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *FailureImpact) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *FailureImpact) GetCanFail() bool {
+	if x != nil {
+		return x.CanFail
+	}
+	return false
+}
+
+func (x *FailureImpact) GetStops() *RedundancyCounts {
+	if x != nil {
+		return x.Stops
+	}
+	return nil
+}
+
+// Numbers of replicated parts of the cluster.
+type RedundancyCounts struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The root group and metadata shards.
+	RaftGroups int64 `protobuf:"varint,1,opt,name=raft_groups,json=raftGroups,proto3" json:"raft_groups,omitempty"`
+	// Active ranges, each with at most one open segment.
+	Ranges int64 `protobuf:"varint,2,opt,name=ranges,proto3" json:"ranges,omitempty"`
+	// Sealed segments that are not in the bucket.
+	SealedSegments int64 `protobuf:"varint,3,opt,name=sealed_segments,json=sealedSegments,proto3" json:"sealed_segments,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *RedundancyCounts) Reset() {
+	*x = RedundancyCounts{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RedundancyCounts) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RedundancyCounts) ProtoMessage() {}
+
+func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RedundancyCounts.ProtoReflect.Descriptor instead.
+func (*RedundancyCounts) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *RedundancyCounts) GetRaftGroups() int64 {
+	if x != nil {
+		return x.RaftGroups
+	}
+	return 0
+}
+
+func (x *RedundancyCounts) GetRanges() int64 {
+	if x != nil {
+		return x.Ranges
+	}
+	return 0
+}
+
+func (x *RedundancyCounts) GetSealedSegments() int64 {
+	if x != nil {
+		return x.SealedSegments
+	}
+	return 0
+}
+
 // Under-replication across all topics.
 type Copies struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2325,7 +2529,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2337,7 +2541,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2350,7 +2554,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -2413,14 +2617,16 @@ type Broker struct {
 	// Highest feature level that the broker supports.
 	Level int32 `protobuf:"varint,12,opt,name=level,proto3" json:"level,omitempty"`
 	// Human-readable blockers of a drain or decommission, and connectivity problems.
-	Waits         []string `protobuf:"bytes,13,rep,name=waits,proto3" json:"waits,omitempty"`
+	Waits []string `protobuf:"bytes,13,rep,name=waits,proto3" json:"waits,omitempty"`
+	// The broker's `slot` setting, if any.
+	Slot          string `protobuf:"bytes,14,opt,name=slot,proto3" json:"slot,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2432,7 +2638,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2445,7 +2651,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *Broker) GetId() string {
@@ -2539,6 +2745,13 @@ func (x *Broker) GetWaits() []string {
 	return nil
 }
 
+func (x *Broker) GetSlot() string {
+	if x != nil {
+		return x.Slot
+	}
+	return ""
+}
+
 // A Raft group: the root group or a metadata shard.
 type MetadataGroup struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2560,7 +2773,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2572,7 +2785,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2585,7 +2798,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -2644,7 +2857,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2656,7 +2869,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2669,7 +2882,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -2703,7 +2916,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2715,7 +2928,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2728,7 +2941,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -2751,7 +2964,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2763,7 +2976,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2776,7 +2989,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -2851,7 +3064,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2863,7 +3076,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2876,7 +3089,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -3033,7 +3246,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3045,7 +3258,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3058,7 +3271,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -3117,7 +3330,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3129,7 +3342,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3142,7 +3355,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -3201,7 +3414,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3213,7 +3426,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3226,7 +3439,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -3290,7 +3503,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3302,7 +3515,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3315,7 +3528,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Policy) GetName() string {
@@ -3370,7 +3583,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3382,7 +3595,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3395,7 +3608,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -3417,7 +3630,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3429,7 +3642,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3442,7 +3655,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -3473,7 +3686,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3485,7 +3698,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3498,7 +3711,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -3531,7 +3744,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3543,7 +3756,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3556,7 +3769,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -3576,7 +3789,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3588,7 +3801,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3601,7 +3814,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -3620,7 +3833,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3632,7 +3845,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3645,7 +3858,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -3671,7 +3884,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3683,7 +3896,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3696,7 +3909,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -3736,7 +3949,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3748,7 +3961,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3761,7 +3974,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -3784,7 +3997,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3796,7 +4009,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3809,7 +4022,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -3841,7 +4054,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3853,7 +4066,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3866,7 +4079,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -3890,7 +4103,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3902,7 +4115,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3915,7 +4128,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -3972,7 +4185,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3984,7 +4197,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3997,7 +4210,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -4030,7 +4243,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4042,7 +4255,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4055,7 +4268,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -4097,7 +4310,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4109,7 +4322,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4122,7 +4335,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -4151,7 +4364,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4163,7 +4376,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4176,7 +4389,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -4202,7 +4415,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4214,7 +4427,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4227,7 +4440,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -4247,7 +4460,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4259,7 +4472,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4272,7 +4485,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -4290,7 +4503,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4302,7 +4515,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4315,7 +4528,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 type ResolveSegmentRequest struct {
@@ -4335,7 +4548,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4347,7 +4560,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4360,7 +4573,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -4407,7 +4620,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4419,7 +4632,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4432,7 +4645,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -4482,7 +4695,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4494,7 +4707,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4507,7 +4720,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -4555,7 +4768,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4567,7 +4780,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4580,7 +4793,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -4600,7 +4813,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4612,7 +4825,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4625,7 +4838,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -4821,7 +5034,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"_lost_from\"F\n" +
 	"\x17GetClusterStatusRequest\x12+\n" +
-	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xef\x02\n" +
+	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xa7\x03\n" +
 	"\x18GetClusterStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
@@ -4833,14 +5046,34 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06copies\x18\a \x01(\v2\x12.malachi.v1.CopiesR\x06copies\x12&\n" +
 	"\x0fnext_page_token\x18\b \x01(\tR\rnextPageToken\x127\n" +
 	"\vaccess_mode\x18\t \x01(\x0e2\x16.malachi.v1.AccessModeR\n" +
-	"accessMode\"\xae\x01\n" +
+	"accessMode\x126\n" +
+	"\n" +
+	"redundancy\x18\n" +
+	" \x01(\v2\x16.malachi.v1.RedundancyR\n" +
+	"redundancy\"\xb0\x01\n" +
+	"\n" +
+	"Redundancy\x12<\n" +
+	"\n" +
+	"improvable\x18\x01 \x01(\v2\x1c.malachi.v1.RedundancyCountsR\n" +
+	"improvable\x123\n" +
+	"\abrokers\x18\x02 \x03(\v2\x19.malachi.v1.FailureImpactR\abrokers\x12/\n" +
+	"\x05zones\x18\x03 \x03(\v2\x19.malachi.v1.FailureImpactR\x05zones\"r\n" +
+	"\rFailureImpact\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x19\n" +
+	"\bcan_fail\x18\x02 \x01(\bR\acanFail\x122\n" +
+	"\x05stops\x18\x03 \x01(\v2\x1c.malachi.v1.RedundancyCountsR\x05stops\"t\n" +
+	"\x10RedundancyCounts\x12\x1f\n" +
+	"\vraft_groups\x18\x01 \x01(\x03R\n" +
+	"raftGroups\x12\x16\n" +
+	"\x06ranges\x18\x02 \x01(\x03R\x06ranges\x12'\n" +
+	"\x0fsealed_segments\x18\x03 \x01(\x03R\x0esealedSegments\"\xae\x01\n" +
 	"\x06Copies\x12%\n" +
 	"\x0eshort_segments\x18\x01 \x01(\x03R\rshortSegments\x12#\n" +
 	"\rmissing_bytes\x18\x02 \x01(\x03R\fmissingBytes\x12\x16\n" +
 	"\x06coming\x18\x03 \x01(\x03R\x06coming\x12!\n" +
 	"\fcoming_bytes\x18\x04 \x01(\x03R\vcomingBytes\x12\x1d\n" +
 	"\n" +
-	"short_open\x18\x05 \x01(\x03R\tshortOpen\"\xd8\x04\n" +
+	"short_open\x18\x05 \x01(\x03R\tshortOpen\"\xec\x04\n" +
 	"\x06Broker\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
 	"\x04boot\x18\x02 \x01(\x04R\x04boot\x12\x14\n" +
@@ -4857,7 +5090,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"attributes\x12\x18\n" +
 	"\aversion\x18\v \x01(\tR\aversion\x12\x14\n" +
 	"\x05level\x18\f \x01(\x05R\x05level\x12\x14\n" +
-	"\x05waits\x18\r \x03(\tR\x05waits\x1a<\n" +
+	"\x05waits\x18\r \x03(\tR\x05waits\x12\x12\n" +
+	"\x04slot\x18\x0e \x01(\tR\x04slot\x1a<\n" +
 	"\x0eAddressesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a=\n" +
@@ -5083,7 +5317,7 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 72)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Segment_State)(0),                // 1: malachi.v1.Segment.State
@@ -5119,92 +5353,95 @@ var file_malachi_v1_admin_proto_goTypes = []any{
 	(*Segment)(nil),                   // 31: malachi.v1.Segment
 	(*GetClusterStatusRequest)(nil),   // 32: malachi.v1.GetClusterStatusRequest
 	(*GetClusterStatusResponse)(nil),  // 33: malachi.v1.GetClusterStatusResponse
-	(*Copies)(nil),                    // 34: malachi.v1.Copies
-	(*Broker)(nil),                    // 35: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 36: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 37: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 38: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 39: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 40: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 41: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 42: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 43: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 44: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 45: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 46: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 47: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 48: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 49: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 50: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 51: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 52: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 53: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 54: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 55: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 56: malachi.v1.PreviewPolicyResponse
-	(*PolicyEffect)(nil),              // 57: malachi.v1.PolicyEffect
-	(*SegmentSum)(nil),                // 58: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 59: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 60: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 61: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 62: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 63: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 64: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 65: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 66: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 67: malachi.v1.RaiseLevelResponse
-	nil,                               // 68: malachi.v1.Topic.LabelsEntry
-	nil,                               // 69: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 70: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 71: malachi.v1.Broker.AddressesEntry
-	nil,                               // 72: malachi.v1.Broker.AttributesEntry
-	nil,                               // 73: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 74: google.protobuf.Timestamp
-	(*PageRequest)(nil),               // 75: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 76: malachi.v1.KeySlice
-	(*StoredObject)(nil),              // 77: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 78: malachi.v1.AccessMode
-	(*durationpb.Duration)(nil),       // 79: google.protobuf.Duration
-	(*GetStorageMapRequest)(nil),      // 80: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 81: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 82: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 83: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 84: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 85: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 86: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 87: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 88: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 89: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 90: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 91: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 92: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 93: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 94: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 95: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 96: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 97: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 98: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 99: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 100: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 101: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 102: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 103: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 104: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 105: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 106: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 107: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 108: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 109: malachi.v1.AdoptTopicResponse
+	(*Redundancy)(nil),                // 34: malachi.v1.Redundancy
+	(*FailureImpact)(nil),             // 35: malachi.v1.FailureImpact
+	(*RedundancyCounts)(nil),          // 36: malachi.v1.RedundancyCounts
+	(*Copies)(nil),                    // 37: malachi.v1.Copies
+	(*Broker)(nil),                    // 38: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 39: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 40: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 41: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 42: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 43: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 44: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 45: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 46: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 47: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 48: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 49: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 50: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 51: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 52: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 53: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 54: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 55: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 56: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 57: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 58: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 59: malachi.v1.PreviewPolicyResponse
+	(*PolicyEffect)(nil),              // 60: malachi.v1.PolicyEffect
+	(*SegmentSum)(nil),                // 61: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 62: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 63: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 64: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 65: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 66: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 67: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 68: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 69: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 70: malachi.v1.RaiseLevelResponse
+	nil,                               // 71: malachi.v1.Topic.LabelsEntry
+	nil,                               // 72: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 73: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 74: malachi.v1.Broker.AddressesEntry
+	nil,                               // 75: malachi.v1.Broker.AttributesEntry
+	nil,                               // 76: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 77: google.protobuf.Timestamp
+	(*PageRequest)(nil),               // 78: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 79: malachi.v1.KeySlice
+	(*StoredObject)(nil),              // 80: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 81: malachi.v1.AccessMode
+	(*durationpb.Duration)(nil),       // 82: google.protobuf.Duration
+	(*GetStorageMapRequest)(nil),      // 83: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 84: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 85: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 86: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 87: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 88: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 89: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 90: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 91: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 92: malachi.v1.FlushTopicRequest
+	(*SweepBucketsRequest)(nil),       // 93: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 94: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 95: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 96: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 97: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 98: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 99: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 100: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 101: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 102: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 103: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 104: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 105: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 106: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 107: malachi.v1.FlushTopicResponse
+	(*SweepBucketsResponse)(nil),      // 108: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 109: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 110: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 111: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 112: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	74,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	68,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	77,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	71,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
 	11,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	69,  // 3: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	72,  // 3: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
 	2,   // 4: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	75,  // 5: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	78,  // 5: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
 	2,   // 6: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	75,  // 7: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	78,  // 7: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
 	2,   // 8: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
 	15,  // 9: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
 	11,  // 10: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
@@ -5212,143 +5449,148 @@ var file_malachi_v1_admin_proto_depIdxs = []int32{
 	14,  // 12: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
 	14,  // 13: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
 	14,  // 14: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	76,  // 15: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	79,  // 15: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
 	0,   // 16: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
 	15,  // 17: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
 	15,  // 18: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
 	21,  // 19: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	70,  // 20: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	73,  // 20: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
 	2,   // 21: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	74,  // 22: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	58,  // 23: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	75,  // 24: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	77,  // 22: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	61,  // 23: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	78,  // 24: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
 	31,  // 25: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
 	1,   // 26: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	74,  // 27: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	74,  // 28: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	77,  // 29: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	75,  // 30: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	35,  // 31: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	36,  // 32: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	34,  // 33: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	78,  // 34: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	79,  // 35: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	71,  // 36: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	72,  // 37: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	75,  // 38: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	37,  // 39: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	79,  // 40: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	41,  // 41: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	42,  // 42: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	79,  // 43: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	41,  // 44: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	42,  // 45: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	42,  // 46: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	43,  // 47: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	41,  // 48: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	79,  // 49: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	40,  // 50: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	40,  // 51: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	73,  // 52: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	75,  // 53: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	44,  // 54: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	40,  // 55: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	44,  // 56: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	44,  // 57: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	40,  // 58: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	44,  // 59: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	40,  // 60: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	75,  // 61: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	57,  // 62: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	58,  // 63: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	58,  // 64: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	58,  // 65: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	35,  // 66: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	31,  // 67: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	65,  // 68: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	3,   // 69: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	5,   // 70: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	7,   // 71: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	9,   // 72: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	12,  // 73: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	80,  // 74: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	20,  // 75: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	23,  // 76: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	25,  // 77: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	27,  // 78: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	29,  // 79: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	38,  // 80: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	32,  // 81: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	45,  // 82: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	47,  // 83: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	49,  // 84: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	51,  // 85: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	53,  // 86: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	55,  // 87: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	59,  // 88: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	61,  // 89: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	63,  // 90: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	16,  // 91: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	18,  // 92: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	66,  // 93: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	81,  // 94: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	82,  // 95: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	83,  // 96: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	84,  // 97: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	85,  // 98: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	86,  // 99: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	87,  // 100: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	88,  // 101: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	89,  // 102: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	90,  // 103: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	91,  // 104: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	92,  // 105: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	93,  // 106: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	94,  // 107: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	4,   // 108: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	6,   // 109: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	8,   // 110: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	10,  // 111: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	13,  // 112: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	95,  // 113: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	22,  // 114: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	24,  // 115: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	26,  // 116: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	28,  // 117: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	30,  // 118: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	39,  // 119: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	33,  // 120: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	46,  // 121: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	48,  // 122: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	50,  // 123: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	52,  // 124: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	54,  // 125: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	56,  // 126: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	60,  // 127: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	62,  // 128: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	64,  // 129: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	17,  // 130: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	19,  // 131: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	67,  // 132: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	96,  // 133: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	97,  // 134: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	98,  // 135: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	99,  // 136: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	100, // 137: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	101, // 138: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	102, // 139: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	103, // 140: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	104, // 141: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	105, // 142: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	106, // 143: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	107, // 144: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	108, // 145: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	109, // 146: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	108, // [108:147] is the sub-list for method output_type
-	69,  // [69:108] is the sub-list for method input_type
-	69,  // [69:69] is the sub-list for extension type_name
-	69,  // [69:69] is the sub-list for extension extendee
-	0,   // [0:69] is the sub-list for field type_name
+	77,  // 27: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	77,  // 28: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	80,  // 29: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	78,  // 30: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	38,  // 31: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	39,  // 32: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	37,  // 33: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	81,  // 34: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	34,  // 35: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	36,  // 36: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	35,  // 37: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	35,  // 38: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	36,  // 39: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	82,  // 40: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	74,  // 41: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	75,  // 42: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	78,  // 43: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	40,  // 44: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	82,  // 45: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	44,  // 46: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	45,  // 47: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	82,  // 48: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	44,  // 49: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	45,  // 50: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	45,  // 51: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	46,  // 52: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	44,  // 53: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	82,  // 54: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	43,  // 55: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	43,  // 56: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	76,  // 57: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	78,  // 58: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	47,  // 59: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	43,  // 60: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	47,  // 61: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	47,  // 62: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	43,  // 63: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	47,  // 64: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	43,  // 65: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	78,  // 66: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	60,  // 67: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	61,  // 68: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	61,  // 69: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	61,  // 70: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	38,  // 71: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	31,  // 72: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	68,  // 73: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	3,   // 74: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	5,   // 75: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	7,   // 76: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	9,   // 77: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	12,  // 78: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	83,  // 79: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	20,  // 80: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	23,  // 81: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	25,  // 82: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	27,  // 83: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	29,  // 84: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	41,  // 85: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	32,  // 86: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	48,  // 87: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	50,  // 88: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	52,  // 89: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	54,  // 90: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	56,  // 91: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	58,  // 92: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	62,  // 93: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	64,  // 94: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	66,  // 95: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	16,  // 96: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	18,  // 97: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	69,  // 98: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	84,  // 99: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	85,  // 100: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	86,  // 101: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	87,  // 102: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	88,  // 103: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	89,  // 104: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	90,  // 105: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	91,  // 106: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	92,  // 107: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	93,  // 108: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	94,  // 109: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	95,  // 110: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	96,  // 111: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	97,  // 112: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	4,   // 113: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	6,   // 114: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	8,   // 115: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	10,  // 116: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	13,  // 117: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	98,  // 118: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	22,  // 119: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	24,  // 120: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	26,  // 121: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	28,  // 122: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	30,  // 123: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	42,  // 124: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	33,  // 125: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	49,  // 126: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	51,  // 127: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	53,  // 128: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	55,  // 129: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	57,  // 130: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	59,  // 131: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	63,  // 132: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	65,  // 133: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	67,  // 134: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	17,  // 135: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	19,  // 136: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	70,  // 137: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	99,  // 138: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	100, // 139: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	101, // 140: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	102, // 141: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	103, // 142: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	104, // 143: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	105, // 144: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	106, // 145: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	107, // 146: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	108, // 147: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	109, // 148: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	110, // 149: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	111, // 150: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	112, // 151: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	113, // [113:152] is the sub-list for method output_type
+	74,  // [74:113] is the sub-list for method input_type
+	74,  // [74:74] is the sub-list for extension type_name
+	74,  // [74:74] is the sub-list for extension extendee
+	0,   // [0:74] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -5367,29 +5609,29 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[29].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[38].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[39].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[41].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[42].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[40].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[43].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[41].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[44].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[61].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[62].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[63].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[66].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   72,
+			NumMessages:   75,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

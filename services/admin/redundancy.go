@@ -1,0 +1,27 @@
+package admin
+
+import (
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/redundancy"
+)
+
+// Redundancy reports what could be more redundant, and which broker or zone can fail.
+func (cv *ClusterView) Redundancy() *v1.Redundancy {
+	s := cv.deps.Survey()
+	return &v1.Redundancy{
+		Improvable: countsToProto(s.Improvable()),
+		Brokers:    failuresToProto(s.BrokerFailures()),
+		Zones:      failuresToProto(s.ZoneFailures()),
+	}
+}
+
+func failuresToProto(failures []redundancy.Failure) (out []*v1.FailureImpact) {
+	for _, f := range failures {
+		out = append(out, &v1.FailureImpact{Name: f.Name, CanFail: f.Stops.Total() == 0, Stops: countsToProto(f.Stops)})
+	}
+	return out
+}
+
+func countsToProto(c redundancy.Counts) *v1.RedundancyCounts {
+	return &v1.RedundancyCounts{RaftGroups: int64(c.Groups), Ranges: int64(c.Open), SealedSegments: int64(c.Sealed)}
+}

@@ -1,0 +1,103 @@
+package redundancy_test
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/internal/fakecluster"
+	"github.com/malachilog/malachi/services/redundancy"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Zones are a, b, c and a.
+const (
+	a1 = fakecluster.BrokerA
+	b  = fakecluster.BrokerB
+	c  = fakecluster.BrokerC
+	a2 = fakecluster.BrokerD
+)
+
+// listCritical formats the failures that would stop something.
+func listCritical(failures []redundancy.Failure) string {
+	var out []string
+	for _, f := range failures {
+		if f.Stops.Total() > 0 {
+			out = append(out, fmt.Sprint(strings.TrimLeft(f.Name, "0"), f.Stops))
+		}
+	}
+	return strings.Join(out, " ")
+}
+
+func TestSurvey(t *testing.T) {
+	inv.Covers(t, "INV-Z1")
+	type set = []storage.BrokerID
+	spread, crowded := set{a1, b, c}, set{a1, a2, b}
+	for name, tc := range map[string]struct {
+		voters, open, sealed, offline set
+		uploaded                      bool
+		policy                        func(*root.Policy)
+		improvable                    redundancy.Counts
+		brokers, zones                string
+	}{
+		"one in each zone": {voters: spread, open: spread, sealed: spread},
+		"no open segment":  {voters: spread, sealed: spread},
+		"two in one zone": {
+			voters: crowded, open: crowded, sealed: crowded,
+			improvable: redundancy.Counts{Groups: 1, Open: 1, Sealed: 1}, zones: "a{1 1 0}",
+		},
+		"as good as two zones allow": {
+			voters: crowded, open: crowded, sealed: crowded, offline: set{c}, zones: "a{1 1 0}",
+		},
+		"a member is offline": {
+			voters: spread, open: spread, sealed: spread, offline: set{c},
+			improvable: redundancy.Counts{Groups: 1, Open: 1, Sealed: 1},
+			brokers:    "a1{1 1 0} b2{1 1 0}", zones: "a{1 1 0} b{1 1 0}",
+		},
+		"one zone has all replicas": {
+			voters: spread, sealed: set{a1, a2}, improvable: redundancy.Counts{Sealed: 1}, zones: "a{0 0 1}",
+		},
+		"the bucket has it": {voters: spread, sealed: set{a1, a2}, uploaded: true},
+		"the next segment needs three zones": {
+			voters: spread, open: spread, sealed: spread,
+			policy:  func(p *root.Policy) { p.MinDomains, p.Placement = 3, root.PlacementHard },
+			brokers: "b2{0 1 0} c3{0 1 0}", zones: "a{0 1 0} b{0 1 0} c{0 1 0}",
+		},
+		"two brokers have one voter": {
+			voters: set{a1}, sealed: set{a1, b}, offline: set{c, a2},
+			brokers: "a1{1 1 0} b2{0 1 0}", zones: "a{1 1 0} b{0 1 0}",
+		},
+	} {
+		w := fakecluster.New(t, a1, b, c, a2)
+		w.SetZones("a", "b", "c", "a")
+		topic := w.AddTopic("t")
+		if seg := w.AddSealed(topic, tc.sealed...); tc.uploaded {
+			w.Upload(topic, seg)
+		}
+		if tc.open != nil {
+			w.AddOpen(topic, 2, tc.open...)
+		}
+		for _, id := range tc.offline {
+			w.Absent[id] = time.Second
+		}
+		if tc.policy != nil {
+			tc.policy(&w.State.Policy)
+		}
+		s := redundancy.NewSurvey(redundancy.Cluster{
+			Brokers: w.Candidates(), SpreadBy: "zone", Voters: []set{tc.voters}, Topics: w.View().Topics,
+			PolicyOf: w.CachedPolicyOf,
+		})
+		if got := s.Improvable(); got != tc.improvable {
+			t.Errorf("%s: improvable %+v, want %+v", name, got, tc.improvable)
+		}
+		if got := listCritical(s.BrokerFailures()); got != tc.brokers {
+			t.Errorf("%s: critical brokers %q, want %q", name, got, tc.brokers)
+		}
+		if got := listCritical(s.ZoneFailures()); got != tc.zones {
+			t.Errorf("%s: critical zones %q, want %q", name, got, tc.zones)
+		}
+	}
+}
