@@ -72,8 +72,7 @@ func (h *History) Brokers() []placement.Broker {
 		if b.Usable() {
 			brokers[i].Settling = now.Sub(r.since) < r.delay
 		} else if !b.Available() {
-			// The cap keeps a restart of the whole cluster from replacing the brokers that start
-			// last.
+			// The cap keeps a restart of the whole cluster from replacing the last broker to start.
 			down := min(h.deps.Absent(b.ID), now.Sub(r.firstSeen))
 			brokers[i].Overdue = down >= h.replaceAfter || b.Failed && now.Sub(r.failedSince) >= h.replaceAfter ||
 				down >= h.settle && hasLiveSuccessor(b.ID, st, brokers)
