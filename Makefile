@@ -236,9 +236,10 @@ sim: ## simulate replica sets: fixed and fresh seeds, or SEED=n STEPS=n with its
 
 DURATION ?= 3m
 .PHONY: chaos
-chaos: $(if $(BROKER),,build) .tools/versitygw ## random faults on three brokers (root, strace): DURATION=30m SEED=n FAULTS=kill,pause BROKER=binary
+chaos: $(if $(BROKER),,build) .tools/versitygw ## random faults on a cluster (root, strace): DURATION=30m SEED=n TOPOLOGY=a,b,c,a,b FAULTS=kill,pause BROKER=binary
 	CI=true go test -count=1 -timeout 0 -v -exec $(CURDIR)/e2e/drill/isolate.sh -run '^TestChaos$$' ./e2e/drill -args \
-	  -broker=$(abspath $(or $(BROKER),bin/malachi)) -chaos.duration=$(DURATION) -chaos.seed=$(SEED) -chaos.faults=$(FAULTS)
+	  -broker=$(abspath $(or $(BROKER),bin/malachi)) -chaos.duration=$(DURATION) -chaos.seed=$(SEED) \
+	  -chaos.topology=$(TOPOLOGY) -chaos.faults=$(FAULTS)
 
 FUZZTIME ?= 10s
 .PHONY: fuzz

@@ -64,7 +64,7 @@ func (x *chaos) startClients() (stopWriters func()) {
 		tail := h.newView("sdk-read")
 		hopper := x.newCursorReader(h, "hop-read")
 		h.live = append(h.live, tail, hopper.view)
-		x.background.Go(func() { x.readWithSDK(consumer, tail) })
+		x.background.Go(func() { x.readWithSDK(x.t.Context(), consumer, tail) })
 		x.background.Go(func() {
 			for pause.For(x.t.Context(), 100*time.Millisecond) == nil {
 				hopper.fetchPage(x.t.Context(), false)
@@ -140,9 +140,9 @@ func (x *chaos) postRecords(h *history, broker int, keys []string) error {
 	return nil
 }
 
-func (x *chaos) readWithSDK(s *client.Client, v *view) {
+func (x *chaos) readWithSDK(ctx context.Context, s *client.Client, v *view) {
 	consumer, err := s.Consume(v.h.topic, client.ConsumeConfig{OnGap: v.checkGap})
-	for ctx := x.t.Context(); err == nil && pause.For(ctx, writeInterval) == nil; {
+	for err == nil && pause.For(ctx, writeInterval) == nil {
 		for r, err := range consumer.Records(ctx) {
 			if err == nil {
 				v.checkRecord(string(r.Key), string(r.Value))

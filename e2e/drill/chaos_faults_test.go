@@ -3,6 +3,7 @@ package drill
 import (
 	"fmt"
 	"io"
+	"math/rand/v2"
 	"net"
 	"net/http"
 	"net/http/httptest"
@@ -31,12 +32,13 @@ type fault struct {
 	allBrokers  bool // it visits every broker, and is over when inject returns
 	moves       bool // brokers restart with a new address and hostname
 	noBroker    bool
+	alone       bool // no other fault overlaps it
 }
 
 // target is where a round's faults strike.
 type target struct {
-	victim, peer, witness *node
-	waited                delays
+	victim, peer, witness *node // in different zones, if there are any
+	*outcome
 }
 
 var (
@@ -61,18 +63,40 @@ var (
 	overlaps = []fault{bucketOutage, bucketOutage, fullDisk, cutLink, {}, {}, {}}
 )
 
-func selectFaults(t *testing.T, names string) (selected []fault) {
+func selectFaults(t *testing.T, names string, withZones bool) (selected []fault) {
+	known := faults
+	if withZones {
+		known = slices.Concat(faults, zoneFaults)
+	}
 	if names == "" {
-		return faults
+		return known
 	}
 	for _, name := range slices.Compact(slices.Sorted(strings.SplitSeq(names, ","))) {
-		i := slices.IndexFunc(faults, func(f fault) bool { return f.name == name })
+		i := slices.IndexFunc(known, func(f fault) bool { return f.name == name })
 		if i < 0 {
-			t.Fatalf("unknown fault %q: chaos_faults_test.go lists them", name)
+			t.Fatalf("unknown fault %q: chaos_faults_test.go lists them, and chaos_zones_test.go those that "+
+				"need a TOPOLOGY", name)
 		}
-		selected = append(selected, faults[i])
+		selected = append(selected, known[i])
 	}
 	return selected
+}
+
+// admits reports whether other may overlap f.
+func (f fault) admits(other fault) bool {
+	return other.inject != nil && other.name != f.name && !f.alone && (!f.allBrokers || other.noBroker)
+}
+
+// pickTarget picks three brokers at random.
+func (x *chaos) pickTarget(rng *rand.Rand, o *outcome) target {
+	var picked []*node
+	for _, i := range rng.Perm(len(x.c.nodes)) {
+		b := x.c.nodes[i]
+		if b.zone == "" || !slices.ContainsFunc(picked, func(p *node) bool { return p.zone == b.zone }) {
+			picked = append(picked, b)
+		}
+	}
+	return target{picked[0], picked[1], picked[2], o}
 }
 
 func (x *chaos) killBroker(at target) func() {

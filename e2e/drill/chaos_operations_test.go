@@ -40,7 +40,12 @@ var operations = []operation{
 
 type adminAPI = malachiv1connect.AdminServiceClient
 
-const expiringPolicy = "expiring"
+const (
+	expiringPolicy    = "expiring"
+	twoReplicasPolicy = "two-replicas"
+	// untieredPolicy keeps segments open, and sealed ones on the brokers only.
+	untieredPolicy = "untiered"
+)
 
 // reportFailure fails the test, unless err is nil or the test is over.
 func (x *chaos) reportFailure(what string, err error) {
@@ -66,9 +71,9 @@ func (x *chaos) administer(what string, call func(context.Context, adminAPI) err
 	x.retry(what, func() error {
 		ctx, cancel := context.WithTimeout(x.t.Context(), callTimeout)
 		defer cancel()
-		err := call(ctx, x.direct[x.admin].Admin())
+		err := call(ctx, x.direct[int(x.admin.Load())%len(x.direct)].Admin())
 		if err != nil && client.AsError(what, err).Temporary() {
-			x.admin = (x.admin + 1) % len(x.direct)
+			x.admin.Add(1)
 			return err
 		}
 		x.reportFailure(what, err)
@@ -76,10 +81,31 @@ func (x *chaos) administer(what string, call func(context.Context, adminAPI) err
 	})
 }
 
-func (x *chaos) createTopic(req *v1.CreateTopicRequest) {
-	x.administer("create "+req.GetName(), func(ctx context.Context, api adminAPI) error {
-		res, err := api.CreateTopic(ctx, req)
-		x.uids[req.GetName()] = res.GetTopic().GetUid()
+func (x *chaos) createTopic(name string, ranges int32, policy, nonce string) (uid string) {
+	x.administer("create "+name, func(ctx context.Context, api adminAPI) error {
+		res, err := api.CreateTopic(ctx, &v1.CreateTopicRequest{
+			Name: name, InitialRanges: ranges, Policy: policy, Nonce: nonce,
+		})
+		uid = res.GetTopic().GetUid()
+		return err
+	})
+	return uid
+}
+
+// deleteTopic deletes the topic with this name and UID.
+func (x *chaos) deleteTopic(name, uid string) {
+	x.administer("delete "+name, func(ctx context.Context, api adminAPI) error {
+		_, err := api.DeleteTopic(ctx, &v1.DeleteTopicRequest{Name: name, Uid: uid})
+		if connect.CodeOf(err) == connect.CodeNotFound { // an earlier attempt succeeded
+			return nil
+		}
+		return err
+	})
+}
+
+func (x *chaos) createPolicy(name string, settings *v1.PolicySettings) {
+	x.administer("create policy "+name, func(ctx context.Context, api adminAPI) error {
+		_, err := api.CreatePolicy(ctx, &v1.CreatePolicyRequest{Name: name, Nonce: name, Settings: settings})
 		return err
 	})
 }
@@ -210,15 +236,9 @@ func (x *chaos) recreateTopic(*rand.Rand) {
 	h := newHistory("recreated", x.t.Errorf)
 	old := x.uids[h.topic]
 	if old != "" {
-		x.administer("delete "+h.topic, func(ctx context.Context, api adminAPI) error {
-			_, err := api.DeleteTopic(ctx, &v1.DeleteTopicRequest{Name: h.topic, Uid: old})
-			if connect.CodeOf(err) == connect.CodeNotFound { // an earlier attempt succeeded
-				return nil
-			}
-			return err
-		})
+		x.deleteTopic(h.topic, old)
 	}
-	x.createTopic(&v1.CreateTopicRequest{Name: h.topic, InitialRanges: 2, Nonce: "after-" + old})
+	x.uids[h.topic] = x.createTopic(h.topic, 2, "", "after-"+old)
 	reader := x.newCursorReader(h, "reader")
 	// A request that timed out in the topic's last life may still arrive.
 	reader.keyPrefix = httpWriter + "/" + x.uids[h.topic]

@@ -10,6 +10,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -25,12 +26,15 @@ var (
 	chaosDuration = flag.Duration("chaos.duration", 0, "how long TestChaos injects faults; 0 skips it")
 	chaosSeed     = flag.Uint64("chaos.seed", 0, "seed of the schedule; 0 picks one")
 	chaosFaults   = flag.String("chaos.faults", "", "comma-separated faults to inject; empty means all")
+	chaosTopology = flag.String("chaos.topology", "", "comma-separated zones, one per broker; empty means 3 brokers")
 )
 
 const (
 	// stallLimit tells "stuck" from "slow on a busy machine". The actual times
 	// are reported, not asserted.
 	stallLimit = 75 * time.Second
+	// waitTarget is the wait that the summary points out.
+	waitTarget = 15 * time.Second
 	// segmentAge and faultDuration make every range roll twice during a fault.
 	segmentAge    = 4 * time.Second
 	faultDuration = 10 * time.Second
@@ -50,16 +54,22 @@ type chaos struct {
 	expiring *history          // the one of topics that has retention
 	laggard  *cursorReader     // of expiring; reads only after retention has passed it
 	group    *view             // the consumer group on the first topic
-	admin    int               // index of the broker that last answered an administrative call
+	idle     idleTopic         // only with zones
+	admin    atomic.Int32      // selects the broker that last answered an administrative call
 	uids     map[string]string // of topics, by name
+	// abandoned are the IDs of replaced brokers that no successor claims.
+	abandoned []string
 
 	background sync.WaitGroup // everything that ends with the test
 	writers    sync.WaitGroup
 }
 
-// TestChaos runs three brokers through a seeded schedule of overlapping faults
-// and operations while several kinds of clients write and read. The seed fixes
-// the schedule, but not the timing.
+// TestChaos runs a cluster through a seeded schedule of overlapping faults and
+// operations while several kinds of clients write and read. The seed fixes the
+// schedule, but not the timing.
+//
+// With a topology, every round must end in the settled state (INV-Z1), and the
+// fault replace-all replaces every disk (INV-Z2).
 func TestChaos(t *testing.T) {
 	inv.Covers(t, "INV-R17", "INV-R7", "INV-D1", "INV-D10", "INV-S8", "INV-S16", "INV-C5", "INV-C6", "INV-C15")
 	inv.Covers(t, "INV-G1", "INV-G5", "INV-G10", "INV-G12", "INV-P1", "INV-P10", "INV-P11", "INV-H2")
@@ -67,33 +77,29 @@ func TestChaos(t *testing.T) {
 	if *chaosDuration == 0 {
 		t.Skip("make chaos runs it")
 	}
-	selected := selectFaults(t, *chaosFaults)
-	x := startChaos(t)
+	selected := selectFaults(t, *chaosFaults, *chaosTopology != "")
+	x := startChaos(t, parseTopology(t, *chaosTopology))
 	stopWriters := x.startClients()
 	x.awaitProgress("before the first fault", delays{})
+	x.awaitSettled("before the first fault", &outcome{})
 
 	rng := rand.New(rand.NewPCG(x.seed, 0))
 	nextFault := deal(rng, selected)
 	nextOperation := deal(rng, operations)
 	nextOverlap := deal(rng, overlaps)
-	worst := map[string]delays{}
+	worst := map[string]*outcome{}
 	// Every fault comes at least once, even if that takes longer.
 	for began := time.Now(); !t.Failed() && (time.Since(began) < *chaosDuration || len(worst) < len(selected)); {
 		f := nextFault()
-		if worst[f.name] == nil {
-			worst[f.name] = delays{}
-		}
 		faults := []fault{f}
-		if other := nextOverlap(); other.inject != nil && other.name != f.name && (!f.allBrokers || other.noBroker) {
+		if other := nextOverlap(); f.admits(other) {
 			faults = []fault{other, f}
 		}
 		duration := faultDuration
-		if rng.IntN(6) == 0 && len(worst[f.name]) > 0 { // not the first time, to keep short runs short
+		if rng.IntN(6) == 0 && worst[f.name] != nil { // not the first time, to keep short runs short
 			duration = longFault
 		}
-		for kind, d := range x.runRound(rng, faults, duration, nextOperation(), nextOperation()) {
-			worst[f.name].raise(kind, d)
-		}
+		worst[f.name] = x.runRound(rng, faults, duration, nextOperation(), nextOperation()).merge(worst[f.name])
 	}
 	summary := "longest wait until every range had made progress, by fault and client:"
 	for _, name := range slices.Sorted(maps.Keys(worst)) {
@@ -117,38 +123,36 @@ func deal[T any](rng *rand.Rand, items []T) func() T {
 	}
 }
 
-func startChaos(t *testing.T) *chaos {
-	x := &chaos{network: newNetwork(t, 3), seed: *chaosSeed, uids: map[string]string{}}
+func startChaos(t *testing.T, zones []string) *chaos {
+	x := &chaos{network: newNetwork(t, zones), seed: *chaosSeed, uids: map[string]string{}}
 	if x.seed == 0 {
 		x.seed = 1 + rand.Uint64N(1e6)
 	}
-	t.Logf("make chaos DURATION=%v SEED=%d FAULTS=%s", *chaosDuration, x.seed, *chaosFaults)
+	t.Logf("make chaos DURATION=%v SEED=%d TOPOLOGY=%s FAULTS=%s", *chaosDuration, x.seed, *chaosTopology, *chaosFaults)
 	x.bucket = startBucketProxy(t)
 	for _, b := range x.c.nodes {
 		smallDisk(t, b, "600m")
 		b.extra += fmt.Sprintf("bucket: %q\nfold_segments: 2\nfold_after: 1s\n", x.bucket.url)
 		x.direct = append(x.direct, x.c.client(b))
 	}
-	x.c.start()
+	policies := []string{"", "", twoReplicasPolicy, expiringPolicy}
+	if len(x.zones) > 0 {
+		policies[0] = untieredPolicy
+		x.assignSlots()
+		for _, b := range x.c.nodes {
+			b.extra += fmt.Sprintf("replace_after: %v\n", replaceAfter)
+		}
+	}
+	x.startBrokers()
 	x.updatePolicy(&v1.UpdatePolicyRequest{Settings: &v1.PolicySettings{
 		SegmentMaxAge: durationpb.New(segmentAge), LocalRetentionMaxAge: maxAge(20 * time.Second),
 	}})
-	x.administer("create a policy", func(ctx context.Context, api adminAPI) error {
-		_, err := api.CreatePolicy(ctx, &v1.CreatePolicyRequest{
-			Name: expiringPolicy, Nonce: "chaos",
-			Settings: &v1.PolicySettings{LocalRetentionMaxAge: maxAge(segmentAge)},
-		})
-		return err
-	})
-	x.administer("create a policy", func(ctx context.Context, api adminAPI) error {
-		_, err := api.CreatePolicy(ctx, &v1.CreatePolicyRequest{
-			Name: "two-replicas", Nonce: "chaos-2", Settings: &v1.PolicySettings{ReplicationFactor: new(int32(2))},
-		})
-		return err
-	})
-	for i, policy := range []string{"", "", "two-replicas", expiringPolicy} {
+	x.createPolicy(expiringPolicy, &v1.PolicySettings{LocalRetentionMaxAge: maxAge(segmentAge)})
+	x.createPolicy(twoReplicasPolicy, &v1.PolicySettings{ReplicationFactor: new(int32(2))})
+	x.createPolicy(untieredPolicy, &v1.PolicySettings{Tiering: new(false), SegmentMaxAge: durationpb.New(time.Hour)})
+	for i, policy := range policies {
 		h := newHistory(fmt.Sprintf("topic-%d", i), t.Errorf)
-		x.createTopic(&v1.CreateTopicRequest{Name: h.topic, InitialRanges: 4, Policy: policy, Nonce: h.topic})
+		x.uids[h.topic] = x.createTopic(h.topic, 4, policy, h.topic)
 		x.topics = append(x.topics, h)
 	}
 	x.expiring = x.topics[len(x.topics)-1]
@@ -157,12 +161,12 @@ func startChaos(t *testing.T) *chaos {
 	return x
 }
 
-// runRound injects faults into one broker, requires progress while they last,
-// and heals them. The operations start just before, or some seconds later.
-func (x *chaos) runRound(rng *rand.Rand, faults []fault, duration time.Duration, ops ...operation) delays {
-	order := rng.Perm(len(x.c.nodes))
-	victim, peer, witness := x.c.nodes[order[0]], x.c.nodes[order[1]], x.c.nodes[order[2]]
-	what := fmt.Sprintf("node %d (peer %d):", victim.number, peer.number)
+// runRound injects faults into one broker or zone, requires progress while they
+// last, and heals them. The operations start just before, or some seconds later.
+func (x *chaos) runRound(rng *rand.Rand, faults []fault, duration time.Duration, ops ...operation) *outcome {
+	x.renewIdleTopic()
+	at := x.pickTarget(rng, &outcome{waited: delays{}})
+	what := fmt.Sprintf("node %d%s (peer %d%s):", at.victim.number, at.victim.zone, at.peer.number, at.peer.zone)
 	for _, f := range faults {
 		what += " " + f.name
 	}
@@ -180,37 +184,79 @@ func (x *chaos) runRound(rng *rand.Rand, faults []fault, duration time.Duration,
 		}
 	})
 	_ = pause.For(x.t.Context(), time.Duration(rng.IntN(30))*time.Millisecond)
-	during := delays{}
+	last := faults[len(faults)-1]
 	func() {
 		for _, f := range faults {
-			defer f.inject(x, target{victim, peer, witness, during})()
+			defer f.inject(x, at)()
 		}
-		last := faults[len(faults)-1]
-		for began := time.Now(); !last.allBrokers && time.Since(began) < duration; {
-			x.awaitProgress("during "+what, during)
+		if last.allBrokers {
+			return
+		}
+		began := time.Now()
+		x.awaitAllRanges("during "+what, at.waited)
+		for time.Since(began) < duration {
+			x.awaitProgress("during "+what, at.waited)
 		}
 		if last.halfWorking {
-			x.awaitDiagnosis(victim, peer, witness)
+			x.awaitDiagnosis(at.victim, at.peer, at.witness)
 		}
 	}()
 	after := delays{}
-	x.awaitProgress("after "+what, after)
+	stopWatching := x.watchProgress("after "+what, after)
+	x.awaitSettled("after "+what, at.outcome)
+	stopWatching()
 	<-operated
-	for _, b := range x.c.nodes {
-		b.await() // fails if it has crashed
-	}
 	x.c.awaitRecovery()
-	if faults[len(faults)-1].moves {
+	if last.moves {
 		x.awaitMovedBrokers()
 	}
-	x.t.Logf("    during: %v; after: %.1fs", during, slices.Max(slices.Collect(maps.Values(after))).Seconds())
-	return during
+	x.t.Logf("    during: %v; after: %.1fs", at.outcome, after.longest().Seconds())
+	return at.outcome
+}
+
+// outcome is what a round measured.
+type outcome struct {
+	waited   delays        // during the fault
+	settling time.Duration // from the end of the fault; 0 without zones
+	catchUp  float64       // bytes sent per missing byte; 0 unless the fault measures it
+}
+
+// merge raises the figures of o to those of other, which may be nil, and returns o.
+func (o *outcome) merge(other *outcome) *outcome {
+	if other != nil {
+		for kind, d := range other.waited {
+			o.waited.raise(kind, d)
+		}
+		o.settling, o.catchUp = max(o.settling, other.settling), max(o.catchUp, other.catchUp)
+	}
+	return o
+}
+
+func (o *outcome) String() string {
+	text := o.waited.String()
+	if o.waited.longest() > waitTarget {
+		text += fmt.Sprintf("  (over the target of %v)", waitTarget)
+	}
+	if o.settling > 0 {
+		text += fmt.Sprintf("  settled in %4.1fs", o.settling.Seconds())
+	}
+	if o.catchUp > 0 {
+		text += fmt.Sprintf("  sent %.2f times the missing bytes", o.catchUp)
+	}
+	return text
 }
 
 // delays are the longest waits for progress, by kind of client.
 type delays map[string]time.Duration
 
 func (d delays) raise(kind string, to time.Duration) { d[kind] = max(d[kind], to) }
+
+func (d delays) longest() (longest time.Duration) {
+	for _, wait := range d {
+		longest = max(longest, wait)
+	}
+	return longest
+}
 
 func (d delays) String() string {
 	var parts []string
@@ -222,31 +268,64 @@ func (d delays) String() string {
 
 // awaitProgress waits until, for every key, a record that is sent after this
 // call is acknowledged and has reached every reader. Every range has a key.
-func (x *chaos) awaitProgress(when string, waited delays) { x.awaitRecords(when, 1, waited) }
+func (x *chaos) awaitProgress(when string, waited delays) { x.awaitGoals(when, x.planGoals(1), waited) }
 
-// awaitRecords waits for all that was sent, and for so many more of each key.
-func (x *chaos) awaitRecords(when string, more int, waited delays) {
-	goals := map[*history]map[string]int{}
-	for _, h := range x.topics {
-		goals[h] = h.planGoal(more)
+// watchProgress repeats awaitProgress in the background, at least once. waited
+// must not be used until stop has returned.
+func (x *chaos) watchProgress(when string, waited delays) (stop func()) {
+	var stopping atomic.Bool
+	var watcher sync.WaitGroup
+	watcher.Go(func() {
+		for again := true; again; {
+			again = x.reachGoals(when, x.planGoals(1), waited) && !stopping.Load()
+		}
+	})
+	x.t.Cleanup(watcher.Wait)
+	return func() {
+		stopping.Store(true)
+		watcher.Wait()
 	}
+}
+
+// goals are the numbers of records to wait for, by topic and key.
+type goals map[*history]map[string]int
+
+// planGoals covers all that was sent, and so many more records of each key.
+func (x *chaos) planGoals(more int) goals {
+	all := goals{}
+	for _, h := range x.topics {
+		all[h] = h.planGoal(more)
+	}
+	return all
+}
+
+func (x *chaos) awaitGoals(when string, all goals, waited delays) {
+	if !x.reachGoals(when, all, waited) {
+		x.t.FailNow()
+	}
+}
+
+// reachGoals reports whether the clients reached their goals. A stall fails the test.
+func (x *chaos) reachGoals(when string, all goals, waited delays) bool {
 	for began := time.Now(); pause.For(x.t.Context(), 50*time.Millisecond) == nil; {
 		var stuck []string
-		for h, goal := range goals {
+		for h, goal := range all {
 			for kind, keys := range h.findBehind(goal) {
 				waited.raise(kind, time.Since(began))
 				stuck = append(stuck, fmt.Sprintf("%s %s %v", h.topic, kind, keys))
 			}
 		}
 		if len(stuck) == 0 {
-			return
+			return true
 		}
 		if time.Since(began) > stallLimit {
 			slices.Sort(stuck)
 			x.logBlockedRanges()
-			x.t.Fatalf("no progress for %v %s:\n%s", stallLimit, when, strings.Join(stuck, "\n"))
+			x.t.Errorf("no progress for %v %s:\n%s", stallLimit, when, strings.Join(stuck, "\n"))
+			break
 		}
 	}
+	return false
 }
 
 func (x *chaos) logBlockedRanges() {
@@ -261,7 +340,7 @@ func (x *chaos) logBlockedRanges() {
 // verifyTopics runs after the writers have stopped. The live readers must reach
 // the end, and a new one must find everything, by now mostly in the bucket and folded.
 func (x *chaos) verifyTopics() {
-	x.awaitRecords("at the end", 0, delays{})
+	x.awaitGoals("at the end", x.planGoals(0), delays{})
 	x.t.Logf("%d vnodes", len(x.awaitVnodes()))
 	waitUntil(x.t, "segments are folded", func() bool {
 		return slices.ContainsFunc(x.c.nodes, func(b *node) bool { return hasMetric(b, someFolded) })

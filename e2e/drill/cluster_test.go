@@ -39,6 +39,8 @@ type node struct {
 	extra    string   // configuration lines
 	wrap     []string // put before the command, such as one that enters a network namespace
 	hostname string   // set by wrap, if any
+	zone     string   // if set, the broker's attribute of that name
+	slot     string   // if set, the setting of that name
 	id       string
 	*process.Broker
 	log process.Log // of all processes
@@ -96,19 +98,22 @@ func newCluster(t *testing.T, n int) *cluster {
 		c.add("")
 	}
 	t.Cleanup(c.end)
-	c.setFounders()
+	c.setFounders(n)
 	return c
 }
 
-// setFounders makes the configured brokers the founders of a cluster.
-func (c *cluster) setFounders() {
+// setFounders makes the first n brokers the founders of a cluster, which the others join.
+func (c *cluster) setFounders(n int) {
 	var founders []string
-	for _, b := range c.nodes {
+	for _, b := range c.nodes[:n] {
 		founders = append(founders, withHost(b.ports[2], b.name))
 	}
 	list := "[" + strings.Join(founders, ", ") + "]"
 	for _, b := range c.nodes {
-		b.extra += fmt.Sprintf("bootstrap_expect: %d\nfounders: %s\njoin: %s\n", len(c.nodes), list, list)
+		if b.number <= n {
+			b.extra += fmt.Sprintf("bootstrap_expect: %d\nfounders: %s\n", n, list)
+		}
+		b.extra += "join: " + list + "\n"
 	}
 }
 
@@ -172,6 +177,12 @@ func (b *node) launch() {
 	bin, _ := binary()
 	text := fmt.Sprintf("data: %q\nvnodes: 4\ndisk_reserve: 64MiB\n"+
 		"journal_file_bytes: 16MiB\njournal_max_bytes: 256MiB\n%s", b.data, b.extra)
+	if b.zone != "" {
+		text += "attributes: [zone=" + b.zone + "]\n"
+	}
+	if b.slot != "" {
+		text += "slot: " + b.slot + "\n"
+	}
 	host := ""
 	if b.name != "" {
 		host = "0.0.0.0"
@@ -199,7 +210,12 @@ func (b *node) readyFile() string { return filepath.Join(b.dir, "ready.json") }
 // await waits until the broker serves.
 func (b *node) await() {
 	b.t.Helper()
-	waitUntil(b.t, fmt.Sprintf("node %d serves", b.number), func() bool {
+	b.awaitWithin(waitTimeout)
+}
+
+func (b *node) awaitWithin(limit time.Duration) {
+	b.t.Helper()
+	within(b.t, limit, fmt.Sprintf("node %d serves", b.number), func() bool {
 		if !b.Running() {
 			b.t.Fatalf("node %d has ended: %v\n%s", b.number, b.Cmd.ProcessState, b.log.String())
 		}

@@ -9,6 +9,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -40,13 +41,13 @@ func skipUnsupported(t *testing.T, what string, err error) {
 	t.Skipf("the fault cannot be injected here: %s: %v", what, err)
 }
 
-// network puts each broker into a network namespace of its own, joined by a bridge, so that packets
+// network puts each broker into a network namespace of its own, joined by bridges, so that packets
 // between two of them can be dropped while clients in this process reach all. Clients use a
 // broker's fixed address. Brokers reach each other by name, at a second address that can move.
 type network struct {
 	t      *testing.T
 	c      *cluster
-	bridge string
+	zones  []string // sorted; empty if the brokers have none
 	cuts   int
 	dns    *nameServer
 	moving map[*node]string // each broker's second address
@@ -58,36 +59,36 @@ type network struct {
 // subnet is 10.<x>.<y>.0/24, chosen per process so that concurrent runs do not collide.
 func subnet() string { return fmt.Sprintf("10.%d.%d", 64+os.Getpid()>>8&63, os.Getpid()&255) }
 
-// newNetwork configures a cluster of n brokers, each in its own network namespace.
-func newNetwork(t *testing.T, n int) *network {
+// newNetwork configures a cluster with one broker for each element of zones, each in its own network
+// namespace. An element may be empty.
+func newNetwork(t *testing.T, zones []string) *network {
 	t.Helper()
 	bin, err := binary()
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := &network{t: t, c: &cluster{t: t, binary: bin}, bridge: fmt.Sprintf("mb%d", os.Getpid())}
+	w := &network{t: t, c: &cluster{t: t, binary: bin}}
+	w.zones = slices.DeleteFunc(slices.Compact(slices.Sorted(slices.Values(zones))), func(z string) bool {
+		return z == ""
+	})
 	w.moving, w.spare = map[*node]string{}, w.address(100)
 	ip := func(args ...string) {
 		t.Helper()
-		if out, err := exec.Command("ip", args...).CombinedOutput(); err != nil {
-			skipUnsupported(t, "ip "+strings.Join(args, " "), fmt.Errorf("%w: %s", err, out))
-		}
+		w.configureHost(append([]string{"ip"}, args...)...)
 	}
 	t.Cleanup(func() {
-		for i := range n {
+		for i := range zones {
 			_ = exec.Command("ip", "netns", "del", w.namespace(i+1)).Run() // its end of the veth goes with it
 		}
-		_ = exec.Command("ip", "link", "del", w.bridge).Run()
 	})
-	ip("link", "add", w.bridge, "type", "bridge")
-	ip("addr", "add", subnet()+".254/24", "dev", w.bridge)
-	ip("link", "set", w.bridge, "up")
+	w.connectZones()
+	ip("addr", "add", subnet()+".254/24", "dev", w.bridgeOf(""))
 	w.dns = startNameServer(t)
-	for i := range n {
+	for i, zone := range zones {
 		ns, here := w.namespace(i+1), fmt.Sprintf("mv%d-%d", os.Getpid(), i+1)
 		ip("netns", "add", ns)
 		ip("link", "add", here, "type", "veth", "peer", "name", "eth0", "netns", ns)
-		ip("link", "set", here, "master", w.bridge)
+		ip("link", "set", here, "master", w.bridgeOf(zone))
 		ip("link", "set", here, "up")
 		ip("-n", ns, "addr", "add", w.address(i+1)+"/24", "dev", "eth0")
 		ip("-n", ns, "link", "set", "eth0", "up")
@@ -95,7 +96,7 @@ func newNetwork(t *testing.T, n int) *network {
 		ip("-n", ns, "neigh", "add", subnet()+".253", "lladdr", "02:00:00:00:00:01", "dev", "eth0")
 		ip("-n", ns, "route", "add", "default", "via", subnet()+".253", "table", sinkTable)
 		b := w.c.add("insecure: true\n")
-		b.name = fmt.Sprintf("node-%d.test", b.number)
+		b.name, b.zone = fmt.Sprintf("node-%d.test", b.number), zone
 		w.moving[b] = w.address(100 + b.number)
 		ip("-n", ns, "addr", "add", w.moving[b]+"/32", "dev", "eth0")
 		w.dns.publish(b, w.address(b.number), w.moving[b])
@@ -105,8 +106,22 @@ func newNetwork(t *testing.T, n int) *network {
 		}
 	}
 	t.Cleanup(w.c.end)
-	w.c.setFounders()
+	w.c.setFounders(networkFounders)
 	return w
+}
+
+const networkFounders = 3
+
+// startBrokers starts the founders before the others, so that they are the first voters.
+func (w *network) startBrokers() {
+	all := w.c.nodes
+	w.c.nodes = all[:networkFounders]
+	w.c.start()
+	w.c.nodes = all
+	for _, b := range all[networkFounders:] {
+		b.launch()
+		b.await()
+	}
 }
 
 func (w *network) namespace(node int) string { return fmt.Sprintf("mn%d-%d", os.Getpid(), node) }
