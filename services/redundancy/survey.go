@@ -153,7 +153,10 @@ func (s *Survey) HeldBy(id storage.BrokerID) (sum Counts) {
 func (s *Survey) BrokerFailures() (out []Failure) {
 	for _, b := range s.cluster.Brokers {
 		if b.Available() {
-			out = append(out, Failure{b.ID.String(), s.countStopped(func(o placement.Broker) bool { return o.ID == b.ID })})
+			out = append(
+				out,
+				Failure{b.ID.String(), s.countStopped(func(o placement.Broker) bool { return o.ID == b.ID })},
+			)
 		}
 	}
 	return out
