@@ -13,6 +13,7 @@ test("dead brokers show as degraded and then as down, with the cause and the run
   await ui.open("/");
   const health = page.getByRole("region", { name: "Health" });
   await expect(health.getByRole("heading")).toHaveText("Healthy", repair);
+  await expect(page.getByText("Can fail now")).toContainText("any one broker");
 
   await cluster.kill(2);
   await expect(health).toContainText(`Broker ${cluster.hosts[2] ?? ""} is offline`);
@@ -22,6 +23,7 @@ test("dead brokers show as degraded and then as down, with the cause and the run
   await expect(health.getByText("Add a broker if")).toBeVisible();
   await expect(ui.rows("brokers").last()).toHaveText(/offline.*unknown/);
   await expect(ui.fact("Brokers online")).toHaveText("2 of 3");
+  await expect(page.getByText("Can fail now")).toContainText("no broker");
   await ui.inspect("degraded");
   await expect(async () => {
     const healthPage = await (await fetch(`http://${cluster.hosts[0] ?? ""}:4041/`)).text();

@@ -74,6 +74,13 @@ groups:
         annotations:
           summary: "{{ $value }} segments are under-replicated"
           runbook: docs/alerts.md#malachicopiesmissing
+      - alert: MalachiRedundancyLow
+        expr: max by (malachi_cluster) (sum by (malachi_cluster, instance) (malachi_redundancy_improvable)) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} Raft groups and segments are less redundant than the live brokers allow"
+          runbook: docs/alerts.md#malachiredundancylow
       - alert: MalachiQuorumSlow
         expr: histogram_quantile(0.99, sum by (malachi_cluster, le) (rate(malachi_quorum_wait_seconds_bucket[5m]))) > 1
         for: 10m

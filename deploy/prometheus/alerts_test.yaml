@@ -14,6 +14,7 @@ tests:
       - {series: 'malachi_produce_batches_total{outcome="ok"}', values: '0+100x120'}
       - {series: 'malachi_produce_batches_total{outcome="NO_QUORUM"}', values: '0+5x120'}
       - {series: 'malachi_segments_short{instance="a"}', values: '3x120'}
+      - {series: 'malachi_redundancy_improvable{instance="a", kind="raft_group"}', values: '2x120'}
       - {series: 'malachi_quorum_wait_seconds_bucket{le="1"}', values: '0+90x120'}
       - {series: 'malachi_quorum_wait_seconds_bucket{le="2.5"}', values: '0+100x120'}
       - {series: 'malachi_quorum_wait_seconds_bucket{le="+Inf"}', values: '0+100x120'}
@@ -49,6 +50,7 @@ tests:
           - {labels: '{alertname="MalachiObjectsMissing"}', value: 1}
           - {labels: '{alertname="MalachiQuorumSlow"}', value: 1}
           - {labels: '{alertname="MalachiRangesBlocked"}', value: 1}
+          - {labels: '{alertname="MalachiRedundancyLow"}', value: 1}
           - {labels: '{alertname="MalachiStorageFailed"}', value: 1}
           - {labels: '{alertname="MalachiWritesFail"}', value: 1}
   - name: all is well, callers make mistakes, and no alert fires
@@ -62,6 +64,7 @@ tests:
       - {series: 'malachi_produce_batches_total{outcome="ok"}', values: '0+100x120'}
       - {series: 'malachi_produce_batches_total{outcome="INVALID_RECORD"}', values: '0+5x120'}
       - {series: 'malachi_segments_short{instance="a"}', values: '0x120'}
+      - {series: 'malachi_redundancy_improvable{instance="a", kind="open_segment"}', values: '0x80 40x12 0x27'}
       - {series: 'malachi_quorum_wait_seconds_bucket{le="1"}', values: '0+100x120'}
       - {series: 'malachi_quorum_wait_seconds_bucket{le="2.5"}', values: '0+100x120'}
       - {series: 'malachi_quorum_wait_seconds_bucket{le="+Inf"}', values: '0+100x120'}

@@ -13,6 +13,7 @@ import { Loaded, Loading } from "../ui/Loaded";
 import { Table } from "../ui/Table";
 import { assess, type Health } from "./health";
 import "./overview.css";
+import { describeTolerated } from "./redundancy";
 import { InlineMarkdown, Runbook } from "./Runbook";
 import { Throughput } from "./Throughput";
 
@@ -59,6 +60,7 @@ export function Overview(): ReactNode {
       )}
       <Throughput />
       <Card title="Brokers">
+        {status && <Tolerance cluster={status} />}
         <Loaded query={cluster}>{(data) => <Brokers cluster={data} />}</Loaded>
       </Card>
     </Page>
@@ -123,6 +125,13 @@ function BucketStats({
       </Stat>
     </>
   );
+}
+
+function Tolerance({ cluster: { brokers, redundancy } }: { cluster: GetClusterStatusResponse }): ReactNode {
+  if (!redundancy) return null; // an older version
+  const parts = [describeTolerated("broker", redundancy.brokers, nameBrokers(brokers))];
+  if (redundancy.zones.length > 0) parts.push(describeTolerated("zone", redundancy.zones));
+  return <p>Can fail now: {visible(parts.join("; "))}.</p>;
 }
 
 function Brokers({ cluster }: { cluster: GetClusterStatusResponse }): ReactNode {

@@ -3,6 +3,7 @@ import type { GetClusterStatusResponse, ListBlockedRangesResponse } from "@malac
 import type { GetTieringStatusResponse } from "@malachilog/client/v1/tiering_pb";
 import { nameBrokers } from "../api/queries";
 import { formatAge, formatBytes, formatCount, plural } from "../lib/format";
+import { describeCounts } from "./redundancy";
 
 export interface Problem {
   cause: string;
@@ -59,6 +60,9 @@ export function assess(
   const short = shortSegments + shortOpen;
   const missing = missingBytes > 0 ? `, with ${formatBytes(missingBytes)} of replicas missing` : "";
   add(short, `${plural(short, "segment")} ${short === 1n ? "is" : "are"} under-replicated${missing}.`, "CopiesMissing");
+
+  const improvable = describeCounts(cluster.redundancy?.improvable);
+  add(improvable, `Redundancy is being restored for ${improvable}.`, "RedundancyLow");
 
   if (blocked instanceof Error) add(true, `Blocked ranges could not be checked: ${blocked.message}`);
   else if (blocked) {

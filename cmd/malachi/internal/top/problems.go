@@ -42,6 +42,9 @@ func (s *sample) listProblems() (problems []string) {
 	if sealed, open := s.replicas.GetShortSegments(), s.replicas.GetShortOpen(); sealed+open > 0 {
 		add("%d sealed and %d open segments are under-replicated", sealed, open)
 	}
+	if c := s.improvable; c.GetRaftGroups()+c.GetRanges()+c.GetSealedSegments() > 0 {
+		add("redundancy is being restored: see malachi cluster status")
+	}
 	if incomplete {
 		add("the lag of consumer groups that are not listed is unknown")
 	}

@@ -137,10 +137,11 @@ type Group struct {
 
 // sample holds one scrape of all brokers.
 type sample struct {
-	brokers  []*v1.Broker
-	byBroker map[string]scrape
-	missing  map[string]string
-	replicas *v1.Copies
+	brokers    []*v1.Broker
+	byBroker   map[string]scrape
+	missing    map[string]string
+	replicas   *v1.Copies
+	improvable *v1.RedundancyCounts
 }
 
 // scrape holds one broker's metrics. Each has its own timestamp, so that a slow broker does not
@@ -170,7 +171,7 @@ func takeSample(ctx context.Context, s *session.Session, retries int) (*sample, 
 	now := scrapeBrokers(ctx, st.GetBrokers(), func(ctx context.Context, b *v1.Broker) ([]byte, error) {
 		return s.GetOpsPage(ctx, b.GetAddresses()["ops"], "/metrics", 64<<20)
 	})
-	now.replicas = st.GetCopies()
+	now.replicas, now.improvable = st.GetCopies(), st.GetRedundancy().GetImprovable()
 	return now, nil
 }
 
