@@ -55,6 +55,8 @@ type ViewDeps struct {
 	Committed func(context.Context, *metadata.Segment) (storage.End, error)
 	// Survey surveys the cached metadata.
 	Survey func() *redundancy.Survey
+	// Behind counts the open segments that are under-replicated only because a follower is behind.
+	Behind func() int
 	// State returns the storage state of this broker.
 	State func() State
 	// ClearFailed restarts this broker's failed storage.
@@ -133,7 +135,7 @@ func (cv *ClusterView) Copies() *v1.Copies {
 		MissingBytes:  s.Missing,
 		Coming:        int64(s.Incoming),
 		ComingBytes:   s.IncomingBytes,
-		ShortOpen:     int64(s.Open),
+		ShortOpen:     int64(s.Open + cv.deps.Behind()),
 	}
 }
 

@@ -14,8 +14,10 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/health"
 	"github.com/malachilog/malachi/services/membership"
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -37,6 +39,8 @@ func (b *Broker) newMonitor() *monitor {
 		Probe:     b.probeHealth,
 		ReadOnly:  b.isReadOnly,
 		DiskDelay: func() time.Duration { return max(m.data.Delay(), m.raft.Delay()) },
+
+		SegmentsBehind: b.countSegmentsBehind,
 	})
 	return m
 }
@@ -81,6 +85,29 @@ func (b *Broker) isImpaired(id storage.BrokerID) bool {
 	return b.isAbsent(id) || b.health.Impaired(id)
 }
 
+// countSegmentsBehind counts the open segments served here that are under-replicated only because a
+// follower is behind. The others are counted from the metadata.
+func (b *Broker) countSegmentsBehind() (n int) {
+	behind := b.replicas.Behind()
+	if len(behind) == 0 {
+		return 0
+	}
+	brokers := placement.ByID(b.listPlacementBrokers())
+	for id := range behind {
+		t, ok := b.cp.CachedTopicByUID(id.Range.Topic)
+		if !ok {
+			continue
+		}
+		if seg := t.Segment(id); seg != nil && seg.State == metadata.SegmentOpen {
+			available, _ := placement.CountAvailable(seg.Replicas, brokers)
+			if policy, _ := b.cp.CachedPolicyOf(t); available >= policy.ReplicationFactor {
+				n++
+			}
+		}
+	}
+	return n
+}
+
 func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (health.Report, error) {
 	c, err := b.net.peers.Client(id)
 	if err != nil {
@@ -93,7 +120,7 @@ func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (health.R
 	if err != nil {
 		return health.Report{}, err
 	}
-	report := health.Report{DiskStalled: res.GetDiskStalled()}
+	report := health.Report{DiskStalled: res.GetDiskStalled(), SegmentsBehind: int(res.GetSegmentsBehind())}
 	for _, peer := range res.GetUnreachable() {
 		report.Unreachable = append(report.Unreachable, storage.BrokerID(peer))
 	}
@@ -120,7 +147,7 @@ func probePort(ctx context.Context, address string) error {
 // Probe handles another broker's health probe.
 func (m *monitor) Probe(context.Context, *intrav1.ProbeRequest) (*intrav1.ProbeResponse, error) {
 	report := m.Report()
-	res := &intrav1.ProbeResponse{DiskStalled: report.DiskStalled}
+	res := &intrav1.ProbeResponse{DiskStalled: report.DiskStalled, SegmentsBehind: uint32(report.SegmentsBehind)}
 	for _, peer := range report.Unreachable {
 		res.Unreachable = append(res.Unreachable, uint64(peer))
 	}

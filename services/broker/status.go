@@ -32,6 +32,7 @@ func (b *Broker) newClusterView() *admin.ClusterView {
 		Version:      b.versionOf,
 		Waits:        b.describeWaits,
 		Survey:       b.surveyor().Cached,
+		Behind:       b.health.SegmentsBehind,
 	})
 }
 
@@ -59,7 +60,7 @@ func (b *Broker) attachOps() {
 		GossipFault: b.gossipFault, DiskSpace: b.readDiskSpace,
 		UnderReplicated: func() int {
 			short := b.repair.CountUnderReplicated(false)
-			return short.Segments + short.Open
+			return short.Segments + short.Open + b.health.SegmentsBehind()
 		},
 	})
 }

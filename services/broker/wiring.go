@@ -13,8 +13,8 @@ import (
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/repair"
 	"github.com/malachilog/malachi/services/repair/heal"
+	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/services/replica"
-	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/telemetry"
@@ -50,13 +50,15 @@ func (b *Broker) wireDataPath() {
 			return b.router.Read(ctx, seg, from, maxBytes, alloc)
 		},
 	})
+	pacer := yield.NewPacer(func() uint64 { return b.store.Stats().Appended })
 	b.copies = heal.New(heal.Deps{
 		Self:     b.self,
 		Store:    b.store,
 		Objects:  b.tier.Buckets,
 		Impaired: b.isImpaired,
 		Logger:   b.log,
-		Peer:     func(id storage.BrokerID) (heal.Peer, error) { return wire.NewRemote(b.net.peers, id) },
+		Pacer:    pacer,
+		Peer:     func(id storage.BrokerID) (heal.Peer, error) { return b.replicas.Puller(id), nil },
 	})
 	b.coord = coordinator.New(coordinator.Config{
 		Self: b.self, Boot: b.boot, EagerHeads: b.cfg.EagerHeads, SplitAfter: b.cfg.SplitAfter,
@@ -83,7 +85,13 @@ func (b *Broker) wireDataPath() {
 		FindFolded:   b.tier.Buckets.Segment,
 		Unfold:       b.tier.Fold.Unfold,
 		CheckObject:  b.tier.Audit.CheckEvictable,
-		Replicas:     func(id storage.BrokerID) repair.Replicas { return b.replicaClientOf(id) },
+		Pacer:        pacer,
+		Replicas: func(id storage.BrokerID) repair.Replicas {
+			if id == b.self {
+				return replica.Background{Service: b.replicas}
+			}
+			return b.replicaClientOf(id)
+		},
 	})
 	b.router = router.New(router.Config{Self: b.self, Boot: b.boot}, router.Deps{
 		Local:       b.replicas,
@@ -187,7 +195,7 @@ func (b *Broker) registerGauges() error {
 		},
 		Short: func() (int, int64) {
 			s := b.repair.CountUnderReplicated(true)
-			return s.Segments + s.Open, s.Missing
+			return s.Segments + s.Open + b.countSegmentsBehind(), s.Missing
 		},
 		Survey:          b.surveyor().Cached,
 		Blocked:         func() int { return len(b.coord.AllBlocked()) },

@@ -26,6 +26,8 @@ type Report struct {
 	DiskStalled bool
 	// Unreachable are the brokers that did not answer its last probe.
 	Unreachable []storage.BrokerID
+	// SegmentsBehind is the result of Deps.SegmentsBehind. It affects no verdict.
+	SegmentsBehind int
 }
 
 // diagnose returns the degraded brokers with a reason for each, so that the

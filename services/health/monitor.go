@@ -36,6 +36,9 @@ type Deps struct {
 	// ReadOnly reports whether a broker's disk is full or has failed. It must
 	// also know that of a broker that cannot be probed from here.
 	ReadOnly func(storage.BrokerID) bool
+	// SegmentsBehind counts the open segments that this broker serves with a
+	// lagging follower, which only their primary knows.
+	SegmentsBehind func() int
 }
 
 // Monitor probes the other brokers in rounds and keeps a verdict on each, this
@@ -46,6 +49,7 @@ type Monitor struct {
 
 	mu          sync.Mutex
 	unreachable []storage.BrokerID // replaced, never modified
+	peersBehind int                // the sum of the peers' last SegmentsBehind
 	verdicts    map[storage.BrokerID]verdict
 	healthy     context.Context
 	degrade     context.CancelCauseFunc
@@ -60,11 +64,20 @@ func NewMonitor(cfg Config, deps Deps) *Monitor {
 
 // Report returns this broker's observations. The caller must not modify them.
 func (m *Monitor) Report() Report {
-	report := Report{DiskStalled: m.deps.DiskDelay() > m.cfg.Interval}
+	report := Report{DiskStalled: m.deps.DiskDelay() > m.cfg.Interval, SegmentsBehind: m.deps.SegmentsBehind()}
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	report.Unreachable = m.unreachable
 	return report
+}
+
+// SegmentsBehind returns the sum of Report.SegmentsBehind over this broker and
+// those that answered its last probe.
+func (m *Monitor) SegmentsBehind() int {
+	own := m.deps.SegmentsBehind()
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return own + m.peersBehind
 }
 
 // DiskHung reports whether a local disk has stalled for long enough to degrade
@@ -121,16 +134,18 @@ func (m *Monitor) collectReports(ctx context.Context, peers []storage.BrokerID) 
 	probes.Wait()
 	reports := map[storage.BrokerID]Report{}
 	var unreachable []storage.BrokerID
+	behind := 0
 	for i, id := range peers {
 		if !m.deps.Absent(id) {
 			reports[id] = answers[i]
+			behind += answers[i].SegmentsBehind
 		}
 		if errs[i] != nil {
 			unreachable = append(unreachable, id)
 		}
 	}
 	m.mu.Lock()
-	m.unreachable = unreachable
+	m.unreachable, m.peersBehind = unreachable, behind
 	m.mu.Unlock()
 	reports[m.cfg.Self] = m.Report()
 	return reports

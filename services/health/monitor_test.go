@@ -46,7 +46,8 @@ func startMonitors(t *testing.T, current *atomic.Pointer[fault]) map[storage.Bro
 				}
 				return monitors[to].Report(), nil
 			},
-			ReadOnly: func(id storage.BrokerID) bool { return current.Load().full == id },
+			SegmentsBehind: func() int { return int(self) },
+			ReadOnly:       func(id storage.BrokerID) bool { return current.Load().full == id },
 			DiskDelay: func() time.Duration {
 				if slices.Contains(current.Load().hung, self) {
 					return time.Hour
@@ -130,6 +131,24 @@ func TestIsolatedBrokerStaysDegraded(t *testing.T) {
 					t.Errorf("broker %d says %q of %d", at, reason, id)
 				}
 			}
+		}
+	})
+}
+
+func TestEveryBrokerCountsTheLaggingSegmentsOfAll(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var current atomic.Pointer[fault]
+		current.Store(&fault{})
+		monitors := startMonitors(t, &current)
+		for id, m := range monitors {
+			if got := m.SegmentsBehind(); got != 1+2+3 {
+				t.Errorf("broker %d counts %d segments", id, got)
+			}
+		}
+		current.Store(&fault{refused: []link{{1, 3}}})
+		<-time.After(2 * time.Second)
+		if got := monitors[1].SegmentsBehind(); got != 1+2 {
+			t.Errorf("%d segments, although broker 3 no longer reports", got)
 		}
 	})
 }

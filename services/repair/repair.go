@@ -28,6 +28,7 @@ import (
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/repair/heal"
 	"github.com/malachilog/malachi/services/repair/upkeep"
+	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -98,6 +99,7 @@ type Deps struct {
 	Copies     Copies
 	Local      upkeep.Local
 	Store      upkeep.Store
+	Pacer      *yield.Pacer
 	Logger     *slog.Logger
 }
 
@@ -126,6 +128,7 @@ func New(cfg Config, deps Deps) *Service {
 		Local:        deps.Local,
 		Copies:       deps.Copies,
 		Store:        deps.Store,
+		Pacer:        deps.Pacer,
 		RequestSeal:  deps.Coordinator.RequestSeal,
 		Logger:       deps.Logger,
 	})

@@ -58,8 +58,10 @@ type node struct {
 	gate   sync.RWMutex // held exclusively while calls to it hang
 	stop   func()
 
-	noStream atomic.Bool  // it responds like a version without the replication stream
-	ships    atomic.Int64 // unary Ship calls
+	noStream  atomic.Bool  // it responds like a version without the replication stream
+	ships     atomic.Int64 // unary Ship calls
+	shipBytes atomic.Int64 // in those calls
+	down      atomic.Bool  // it fails every request at once
 }
 
 func newCluster(t *testing.T, n int, cfg Config) *cluster {
@@ -159,7 +161,12 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 		b.gate.RLock() // one that is cut hangs here
 		func() { defer b.gate.RUnlock() }()
 		if r.URL.Path == intrav1connect.ReplicaServiceShipProcedure {
+			b.shipBytes.Add(r.ContentLength)
 			b.ships.Add(1)
+		}
+		if b.down.Load() {
+			http.Error(w, "down", http.StatusServiceUnavailable)
+			return
 		}
 		if r.Header.Get("Upgrade") != "" && b.noStream.Load() {
 			http.NotFound(w, r)

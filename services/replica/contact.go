@@ -6,6 +6,7 @@ import (
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -88,23 +89,7 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 	if p.s.deps.Store.Failed() == nil {
 		with++
 	}
-	answers := make(chan bool, len(p.feeds))
-	for _, f := range p.feeds {
-		if !p.s.work.Start(func(context.Context) {
-			a, err := f.to.link.Call(ctx, &intrav1.SegmentAppend{Segment: rpc.SegmentKey(p.id)})
-			answers <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
-		}) {
-			return storage.ErrClosed
-		}
-	}
-	for range p.feeds {
-		if with >= quorum {
-			break
-		}
-		if <-answers {
-			with++
-		}
-	}
+	with += p.countAccepting(ctx, quorum-with)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
@@ -115,4 +100,41 @@ func (p *primary) probeFollowers(ctx context.Context) error {
 			p.id, with, quorum, storage.ErrUnavailable)
 	}
 	return nil
+}
+
+// countAccepting probes followers until wanted of them accept appends, and returns how many do.
+// Those known to be unreachable are asked only if the others are too few.
+func (p *primary) countAccepting(ctx context.Context, wanted int) (accepting int) {
+	answers, pending := make(chan bool, len(p.feeds)), 0
+	ask := func(f *feed) {
+		if p.s.work.Start(func(context.Context) {
+			a, err := f.to.link.Call(ctx, wire.ShipTimeout, &intrav1.SegmentAppend{Segment: rpc.SegmentKey(p.id)})
+			answers <- err == nil && a[0].GetRefusal() == intrav1.Refusal_REFUSAL_UNSPECIFIED
+		}) {
+			pending++
+		}
+	}
+	var offline []*feed
+	for _, f := range p.feeds {
+		if f.to.offline.Load() {
+			offline = append(offline, f)
+		} else {
+			ask(f)
+		}
+	}
+	for accepting < wanted {
+		if accepting+pending < wanted {
+			for _, f := range offline {
+				ask(f)
+			}
+			offline = nil
+		}
+		if pending == 0 {
+			break
+		}
+		if pending--; <-answers {
+			accepting++
+		}
+	}
+	return accepting
 }

@@ -23,8 +23,8 @@ const (
 	// minDedupWindow is how long after the last seal a range remembers its producers, unless
 	// Config.ProducerExpiry is longer.
 	minDedupWindow = time.Hour
-	// tablePause is the longest delay between attempts to load the table.
-	tablePause = 250 * time.Millisecond
+	// The first and the longest delay between attempts to load the table.
+	firstPause, tablePause = 20 * time.Millisecond, 250 * time.Millisecond
 	// expiredTimeout bounds a read from the bucket for producers that have expired.
 	expiredTimeout = 3 * time.Second
 	// askTableTimeout bounds the request for the previous primary's table.

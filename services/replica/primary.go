@@ -290,6 +290,9 @@ func (p *primary) trimRecent() {
 	keep := p.machine.Next()
 	for _, f := range p.feeds {
 		if from, ok := f.RetainFrom(); ok {
+			if f.to.offline.Load() { // it will catch up from the log, but appends may be waiting for it
+				from = max(from, p.machine.Committed().Next())
+			}
 			keep = min(keep, from)
 		}
 	}
@@ -393,6 +396,9 @@ func (p *primary) stopAppends() (waiting bool, table *cachedTable) {
 	}
 	p.machine.Stop(fmt.Errorf("segment %s: %w", p.id, storage.ErrFenced))
 	p.recent, p.tailCache = nil, tailCache{}
+	for _, f := range p.feeds {
+		f.leaveBacklog()
+	}
 	for c := range p.watchers {
 		tasks.Notify(c)
 	}
@@ -454,6 +460,7 @@ func (p *primary) limitFollowerBuffers(live int64) {
 func (p *primary) checkTimeouts(now time.Time, failed error) {
 	p.mu.Lock()
 	p.trimTailCache()
+	p.trimRecent()
 	if failed != nil {
 		p.machine.Stop(failed)
 	}

@@ -1,8 +1,8 @@
 // Package replica manages the segment replicas of one broker. It executes the decisions of
 // storage/replication on a storage/rangelog store.
 //
-//   - primary.go appends to the open segments that this broker is the primary of, and ship.go
-//     replicates them.
+//   - primary.go appends to the open segments that this broker is the primary of. ship.go
+//     replicates them live, and catchup.go to followers that lag.
 //   - dedup.go and history.go deduplicate producer retries.
 //   - seal.go is the replica's side of the seal protocol.
 //   - server.go handles requests from other brokers.
@@ -141,6 +141,7 @@ type Service struct {
 	primaries   map[storage.SegmentID]*primary
 	fenced      map[storage.SegmentID]*primary // with appends that wait for the sealed end
 	shippers    map[storage.BrokerID]*shipper
+	pullers     map[storage.BrokerID]*wire.Puller
 	opening     map[storage.SegmentID]bool // being created, with this broker as their primary
 	rejoining   map[storage.SegmentID]bool
 	expected    map[storage.SegmentID]map[chan<- struct{}]struct{} // watchers of segments that are not open yet
@@ -172,6 +173,7 @@ func New(cfg Config, deps Deps) *Service {
 		primaries:           map[storage.SegmentID]*primary{},
 		fenced:              map[storage.SegmentID]*primary{},
 		shippers:            map[storage.BrokerID]*shipper{},
+		pullers:             map[storage.BrokerID]*wire.Puller{},
 		rejoining:           map[storage.SegmentID]bool{},
 		expected:            map[storage.SegmentID]map[chan<- struct{}]struct{}{},
 		followerBufferBytes: cfg.MaxLag,

@@ -151,12 +151,43 @@ func (s *Service) Drop(ctx context.Context, id storage.SegmentID) error {
 func (s *Service) Extend(
 	ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
 ) (storage.End, storage.Digest, error) {
+	return s.extend(ctx, id, holder, end, func(from storage.Offset) ([]reader.Batch, error) {
+		return s.readFrom(ctx, holder, id, from, end)
+	})
+}
+
+// Background is a Service for work that no client waits for.
+type Background struct{ *Service }
+
+// Extend is Service.Extend within the catch-up window of holder, which must be another broker.
+func (b Background) Extend(
+	ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
+) (storage.End, storage.Digest, error) {
+	return b.extend(ctx, id, holder, end, func(from storage.Offset) ([]reader.Batch, error) {
+		return b.Puller(holder).ReadFenced(ctx, id, from, end)
+	})
+}
+
+// Puller returns the reader that all repairs from a broker share.
+func (s *Service) Puller(from storage.BrokerID) *wire.Puller {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.pullers[from] == nil {
+		s.pullers[from] = wire.NewPuller(s.deps.Peers, from)
+	}
+	return s.pullers[from]
+}
+
+func (s *Service) extend(
+	ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
+	read func(from storage.Offset) ([]reader.Batch, error),
+) (storage.End, storage.Digest, error) {
 	info, err := s.deps.Store.Info(id)
 	if err != nil {
 		return 0, 0, fmt.Errorf("extend %s: %w", id, err)
 	}
 	for at := info.End; at < end; {
-		batches, err := s.readFrom(ctx, holder, id, at.Next(), end)
+		batches, err := read(at.Next())
 		if err == nil && len(batches) == 0 {
 			err = fmt.Errorf("no data at offset %d", at)
 		}

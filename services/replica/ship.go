@@ -4,23 +4,19 @@ import (
 	"context"
 	"sort"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
+	"github.com/malachilog/malachi/storage/replication/catchup"
 )
 
-const (
-	shipBytes = 4 << 20 // per request, unless a single batch is larger
-	// Backoff for a follower that is unreachable or busy.
-	firstPause   = 20 * time.Millisecond
-	longestPause = time.Second
-)
+const shipBytes = 4 << 20 // per live request, unless a single batch is larger
 
 // feed is one follower of one segment. Its machine is guarded by the primary's mu.
 type feed struct {
@@ -28,23 +24,24 @@ type feed struct {
 	to *shipper
 	*replication.Follower
 
-	queued     bool // guarded by the shipper's mu
-	catchingUp bool // guarded by the primary's mu
+	queued  bool // for a live request; guarded by the shipper's mu
+	lagging bool // off the live path: see catchup.go; guarded by the primary's mu
 }
 
 // shipper replicates all segments served here to one other broker. It combines pending batches into
-// requests and pipelines them in order.
+// live requests and pipelines them in order. Segments that cannot keep up go to its backlog.
 type shipper struct {
-	s    *Service
-	link *wire.Link
-	wake chan struct{}
+	s           *Service
+	link        *wire.Link
+	wake        chan struct{}
+	wakeCatchUp chan struct{}
+	offline     atomic.Bool // a copy of backlog.Offline
 
-	mu         sync.Mutex
-	queue      []*feed // feeds with pending batches
-	paused     []*feed
-	inFlight   int           // requests
-	pause      time.Duration // last backoff delay; 0 after a success
-	backingOff bool
+	mu       sync.Mutex // taken after a primary's mu
+	queue    []*feed    // feeds with pending batches
+	inFlight int        // live requests
+	backlog  catchup.Backlog[*feed]
+	behind   map[*feed]time.Time // the lagging feeds, and since when
 }
 
 func (s *Service) shipperTo(b storage.BrokerID) *shipper {
@@ -55,8 +52,10 @@ func (s *Service) shipperTo(b storage.BrokerID) *shipper {
 		sh = &shipper{s: s, wake: make(chan struct{}, 1), link: &wire.Link{
 			Peers: s.deps.Peers, Work: s.work, Logger: s.deps.Logger, From: s.cfg.Self, Boot: s.cfg.Boot, To: b,
 		}}
+		sh.wakeCatchUp, sh.behind = make(chan struct{}, 1), map[*feed]time.Time{}
 		s.shippers[b] = sh
 		s.work.Start(sh.sendLoop)
+		s.work.Start(sh.catchUpLoop)
 	}
 	return sh
 }
@@ -64,7 +63,7 @@ func (s *Service) shipperTo(b storage.BrokerID) *shipper {
 // enqueueIfPending queues the feed if it has batches to send. The caller must hold the primary's
 // mu.
 func (f *feed) enqueueIfPending() {
-	if f.p.fenced || f.catchingUp {
+	if f.p.fenced || f.lagging {
 		return
 	}
 	if _, _, ok := f.Send(); !ok {
@@ -95,6 +94,16 @@ type part struct {
 	f    *feed
 	call replication.Call
 	req  *intrav1.SegmentAppend
+	size int
+	last bool // it includes the newest batch
+}
+
+func appendsOf(parts []part) []*intrav1.SegmentAppend {
+	appends := make([]*intrav1.SegmentAppend, len(parts))
+	for i := range parts {
+		appends[i] = parts[i].req
+	}
+	return appends
 }
 
 // sendLoop sends requests until ctx is done.
@@ -117,11 +126,7 @@ func (sh *shipper) sendQueued() {
 			sh.leaveWindow()
 			continue
 		}
-		appends := make([]*intrav1.SegmentAppend, len(parts))
-		for i := range parts {
-			appends[i] = parts[i].req
-		}
-		sh.link.Ship(appends, func(answers []*intrav1.SegmentAnswer, err error) {
+		sh.link.Ship(appendsOf(parts), func(answers []*intrav1.SegmentAnswer, err error) {
 			sh.handleAnswers(parts, answers, err)
 			sh.leaveWindow()
 		})
@@ -161,172 +166,105 @@ func (sh *shipper) collectRequest() (parts []part) {
 		}
 		f.queued = false
 		sh.mu.Unlock()
-		if p, n, ok := f.takeBatches(shipBytes - size); ok {
-			parts, size = append(parts, p), size+n
+		if p, ok := f.takeLive(shipBytes - size); ok {
+			parts, size = append(parts, p), size+p.size
 		}
 	}
 	return parts
 }
 
-// takeBatches returns the feed's next batches from memory. If they are no longer buffered, it
-// starts a catch-up from the log.
-func (f *feed) takeBatches(room int) (_ part, size int, ok bool) {
+// takeLive returns the feed's next batches from memory. If they are no longer buffered, or the
+// follower is unreachable, it moves the feed to the backlog.
+func (f *feed) takeLive(room int) (out part, ok bool) {
 	p := f.p
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	from, _, ok := f.Send()
-	if !ok || p.fenced || f.catchingUp {
-		return part{}, 0, false
+	if !ok || p.fenced || f.lagging {
+		return part{}, false
 	}
-	i := sort.Search(len(p.recent), func(i int) bool { return p.recent[i].base >= from })
-	if i == len(p.recent) || p.recent[i].base != from {
-		f.catchingUp = p.s.work.Start(f.catchUp)
-		return part{}, 0, false
+	if ok = !f.to.offline.Load(); ok {
+		out, ok = f.takeBuffered(from, room)
 	}
-	req := &intrav1.SegmentAppend{Segment: rpc.SegmentKey(p.id), First: uint64(from)}
-	end := storage.EndBefore(from)
-	for ; i < len(p.recent) && (size == 0 || size+len(p.recent[i].data) <= room); i++ {
-		req.Batches = append(req.Batches, p.recent[i].data)
-		size += len(p.recent[i].data)
-		end = p.recent[i].end
+	if !ok {
+		f.joinBacklog()
 	}
-	out := part{f, f.Sent(from, end), req}
 	f.enqueueIfPending() // what did not fit
-	return out, size, true
+	return out, ok
 }
 
-// handleAnswers passes each result of a request to its feed.
+// takeBuffered returns at least one batch at from, if it is in memory. The caller must hold the
+// primary's mu.
+func (f *feed) takeBuffered(from storage.Offset, room int) (_ part, ok bool) {
+	recent := f.p.recent
+	i := sort.Search(len(recent), func(i int) bool { return recent[i].base >= from })
+	if i == len(recent) || recent[i].base != from {
+		return part{}, false
+	}
+	var batches [][]byte
+	for size := 0; i < len(recent) && (size == 0 || size+len(recent[i].data) <= room); i++ {
+		batches = append(batches, recent[i].data)
+		size += len(recent[i].data)
+	}
+	out := f.newPart(from, recent[i-1].end, batches)
+	out.last = i == len(recent)
+	return out, true
+}
+
+// newPart records that the batches in [from, end) are in flight. The caller must hold the primary's
+// mu.
+func (f *feed) newPart(from storage.Offset, end storage.End, batches [][]byte) part {
+	out := part{f: f, call: f.Sent(from, end), req: &intrav1.SegmentAppend{
+		Segment: rpc.SegmentKey(f.p.id), First: uint64(from), Batches: batches,
+	}}
+	for _, b := range batches {
+		out.size += len(b)
+	}
+	return out
+}
+
+// handleAnswers passes each result of a live request to its feed.
 func (sh *shipper) handleAnswers(parts []part, answers []*intrav1.SegmentAnswer, err error) {
-	var paused []*feed
-	for i := range parts {
-		var a *intrav1.SegmentAnswer
-		if err == nil {
-			a = answers[i]
+	for i, p := range parts {
+		p.f.p.mu.Lock()
+		verdict, end := p.applyAnswer(answers, i)
+		if verdict == replication.VerdictPause {
+			p.f.joinBacklog()
 		}
-		if parts[i].f.handleResponse(parts[i].call, a) == replication.VerdictPause {
-			paused = append(paused, parts[i].f)
-		}
+		p.f.unlockAndApply(verdict, end)
 	}
-	sh.resumeAfterBackoff(paused)
+	if err != nil { // last, because an empty backlog does not stay offline
+		sh.updateBacklog(sh.backlog.Lost)
+	}
 }
 
-// handleResponse applies a follower's response to the state machines. a is nil if the call failed.
-func (f *feed) handleResponse(c replication.Call, a *intrav1.SegmentAnswer) replication.Verdict {
-	p := f.p
-	p.mu.Lock()
-	var verdict replication.Verdict
-	if answer, ok := wire.Answer(a); ok {
-		verdict = f.Answer(c, answer)
-	} else {
-		verdict = f.Lost(c)
+// applyAnswer passes the i-th answer of a request to the follower's machine. answers is nil if the
+// call failed. The caller must hold the primary's mu.
+func (p part) applyAnswer(answers []*intrav1.SegmentAnswer, i int) (replication.Verdict, storage.End) {
+	if answers != nil {
+		if answer, ok := wire.Answer(answers[i]); ok {
+			return p.f.Answer(p.call, answer), answer.End
+		}
 	}
+	return p.f.Lost(p.call), 0
+}
+
+// unlockAndApply passes a verdict on the follower to the primary's machine, and releases the
+// primary's mu.
+func (f *feed) unlockAndApply(verdict replication.Verdict, end storage.End) {
+	p := f.p
 	var ready []waiter
 	switch verdict {
 	case replication.VerdictCount:
-		f.to.resetBackoff()
-		ready = p.confirmEnd(f.to.link.To, storage.End(a.GetEnd()))
+		ready = p.confirmEnd(f.to.link.To, end)
 	case replication.VerdictGone:
 		p.machine.Gone(f.to.link.To, f.Gone())
+		f.joinBacklog()
 	}
 	p.trimRecent()
 	f.enqueueIfPending()
 	p.unlockAndNotify(ready)
 	if verdict == replication.VerdictGone {
 		p.maybeRequestSeal()
-	}
-	return verdict
-}
-
-// resetBackoff is called after a successful response.
-func (sh *shipper) resetBackoff() {
-	sh.mu.Lock()
-	defer sh.mu.Unlock()
-	sh.pause = 0
-}
-
-// resumeAfterBackoff resumes paused feeds after the next backoff delay.
-func (sh *shipper) resumeAfterBackoff(feeds []*feed) {
-	if len(feeds) == 0 {
-		return
-	}
-	sh.mu.Lock()
-	defer sh.mu.Unlock()
-	sh.paused = append(sh.paused, feeds...)
-	if sh.backingOff {
-		return
-	}
-	backoff := pause.Backoff{First: firstPause, Most: longestPause}
-	sh.pause = backoff.After(sh.pause)
-	delay := sh.pause
-	sh.backingOff = sh.s.work.Start(func(ctx context.Context) {
-		t := time.NewTimer(delay)
-		defer t.Stop()
-		select {
-		case <-t.C:
-		case <-ctx.Done():
-			return
-		}
-		sh.mu.Lock()
-		feeds := sh.paused
-		sh.paused, sh.backingOff = nil, false
-		sh.mu.Unlock()
-		for _, f := range feeds {
-			f.p.mu.Lock()
-			f.Resume()
-			f.enqueueIfPending()
-			f.p.mu.Unlock()
-		}
-	})
-}
-
-// catchUp replicates from the log until the follower reaches the buffered batches, pauses or fails.
-// It sends one request at a time outside the live path, so a lagging follower does not delay the
-// others.
-func (f *feed) catchUp(ctx context.Context) {
-	p := f.p
-	for ctx.Err() == nil {
-		p.mu.Lock()
-		from, to, ok := f.Send()
-		live := ok && len(p.recent) > 0 && p.recent[0].base <= from
-		if !ok || live || p.fenced {
-			f.catchingUp = false
-			f.enqueueIfPending()
-			p.mu.Unlock()
-			return
-		}
-		p.mu.Unlock()
-		batches, err := p.s.readServed(p.id, from, to, shipBytes, nil)
-		if err != nil || len(batches) == 0 {
-			f.awaitLog(ctx, err)
-			continue
-		}
-		req := &intrav1.SegmentAppend{Segment: rpc.SegmentKey(p.id), First: uint64(batches[0].Header.Base)}
-		for _, b := range batches {
-			req.Batches = append(req.Batches, b.Data)
-		}
-		p.mu.Lock()
-		call := f.Sent(from, batches[len(batches)-1].Header.End())
-		p.mu.Unlock()
-		answers, err := f.to.link.Call(ctx, req)
-		f.to.handleAnswers([]part{{f, call, req}}, answers, err)
-	}
-}
-
-// awaitLog waits briefly for queued data to reach the file, or longer after a read error.
-func (f *feed) awaitLog(ctx context.Context, err error) {
-	if err != nil {
-		f.p.s.deps.Logger.WarnContext(ctx, "failed to read the log for a lagging follower",
-			"segment", f.p.id.String(), "follower", f.to.link.To.String(), "error", err)
-		_ = pause.For(ctx, longestPause)
-		return
-	}
-	wake := make(chan struct{}, 1)
-	defer f.p.s.deps.Store.Watch(f.p.id, wake)()
-	t := time.NewTimer(firstPause)
-	defer t.Stop()
-	select {
-	case <-wake:
-	case <-t.C:
-	case <-ctx.Done():
 	}
 }

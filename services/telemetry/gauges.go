@@ -27,7 +27,7 @@ type Gauges struct {
 	Leaderless    func() int // metadata groups without a leader
 	Offline       func() int // registered brokers that are offline
 	// Short returns the under-replicated segments and missing bytes of the topics that this broker
-	// coordinates.
+	// coordinates, plus the open segments that it serves with a lagging follower.
 	Short func() (segments int, missing int64)
 	// Survey describes the redundancy of the whole cluster.
 	Survey func() *redundancy.Survey
@@ -185,9 +185,9 @@ func (t *Telemetry) Observe(g Gauges) error {
 	s.addGauge("malachi.brokers.offline", "{broker}", "Registered brokers that this broker considers offline.",
 		func(l *snapshot) int64 { return int64(l.offline) })
 	s.addGauge("malachi.segments.short", "{segment}",
-		"Under-replicated segments of the topics that this broker coordinates.", func(l *snapshot) int64 {
-			return int64(l.short)
-		})
+		"Under-replicated segments of the topics that this broker coordinates, plus the open segments that it "+
+			"serves with a lagging follower.",
+		func(l *snapshot) int64 { return int64(l.short) })
 	s.addGauge("malachi.segments.missing", "By", "Size of the missing replicas of under-replicated segments.",
 		func(l *snapshot) int64 { return l.missing })
 	s.addGauge("malachi.ranges.blocked", "{range}",

@@ -248,6 +248,22 @@ func (f *Follower) Lost(c Call) Verdict {
 	return f.handleLostCall(c.attempt == f.attempt)
 }
 
+// Probed handles the response to a request without batches, which confirms nothing. VerdictShip
+// means that the replica exists and may accept data.
+func (f *Follower) Probed(a Answer) Verdict {
+	switch {
+	case f.gone != nil:
+		return VerdictGone
+	case a.Kind == AnswerOK:
+		return VerdictShip
+	case a.Kind == AnswerUnknown && f.opened:
+		return f.failPermanently(storage.ErrUnknownSegment)
+	case a.permanentError() != nil:
+		return f.failPermanently(a.permanentError())
+	}
+	return VerdictPause
+}
+
 func (f *Follower) handleLostCall(current bool) Verdict {
 	if current {
 		f.rewind(f.confirmed)

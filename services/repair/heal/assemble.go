@@ -198,7 +198,7 @@ func (c *Copies) readRaw(
 	}
 	there, err := c.deps.Peer(b)
 	if err == nil {
-		data, _, err = readRemote(ctx, there, id, pos, n)
+		data, _, err = there.ReadRaw(ctx, id, pos, n)
 	}
 	return data, err
 }

@@ -16,18 +16,17 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
 )
 
-const (
-	pageBytes   = 4 << 20         // bytes that are read at a time
-	readTimeout = 5 * time.Second // bounds one read from another broker
-)
+const pageBytes = 4 << 20 // bytes that are read at a time
 
 // Peer reads the replicas of another broker.
 type Peer interface {
-	// ReadRaw returns up to n unverified bytes at pos of a replica, and its total size.
+	// ReadRaw returns up to n unverified bytes at pos of a replica, and its total size. It
+	// fails with storage.ErrUnavailable if the broker does not respond in time.
 	ReadRaw(ctx context.Context, id storage.SegmentID, pos int64, n int) (data []byte, total int64, err error)
 }
 
@@ -48,6 +47,7 @@ type Deps struct {
 	Impaired func(storage.BrokerID) bool
 	// Objects is nil without tiered storage.
 	Objects Objects
+	Pacer   *yield.Pacer
 	Logger  *slog.Logger
 }
 
@@ -112,7 +112,7 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 	for _, b := range c.listSources(seg) {
 		there, err := c.deps.Peer(b)
 		if err == nil {
-			err = c.deps.Store.Install(ctx, seg.ID, want, func(w io.WriterAt) error {
+			err = c.install(ctx, seg, func(w io.WriterAt) error {
 				return copyFrom(ctx, there, seg.ID, want.Bytes, w)
 			})
 		}
@@ -131,7 +131,7 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithTimeout(ctx, objectTimeout+time.Duration(want.Bytes/minObjectRate)*time.Second)
 		defer cancel()
-		err := c.deps.Store.Install(ctx, seg.ID, want, func(w io.WriterAt) error {
+		err := c.install(ctx, seg, func(w io.WriterAt) error {
 			f, err := c.deps.Objects.Open(ctx, seg)
 			if err == nil {
 				_, err = io.Copy(io.NewOffsetWriter(w, 0), io.NewSectionReader(f, 0, want.Bytes))
@@ -145,7 +145,7 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 		}
 		errs = append(errs, fmt.Errorf("from its object: %w", err))
 	}
-	err := c.deps.Store.Install(ctx, seg.ID, want, func(w io.WriterAt) error {
+	err := c.install(ctx, seg, func(w io.WriterAt) error {
 		_, err := c.assemble(ctx, seg, w)
 		return err
 	})
@@ -162,7 +162,7 @@ func (c *Copies) Heal(ctx context.Context, seg *metadata.Segment) error {
 // copyFrom copies the header and batches of another broker's replica.
 func copyFrom(ctx context.Context, there Peer, id storage.SegmentID, bytes int64, w io.WriterAt) error {
 	for pos := int64(0); pos < bytes; {
-		data, total, err := readRemote(ctx, there, id, pos, int(min(pageBytes, bytes-pos)))
+		data, total, err := there.ReadRaw(ctx, id, pos, int(min(pageBytes, bytes-pos)))
 		if err != nil {
 			return err
 		}
@@ -178,10 +178,26 @@ func copyFrom(ctx context.Context, there Peer, id storage.SegmentID, bytes int64
 	return nil
 }
 
-func readRemote(
-	ctx context.Context, there Peer, id storage.SegmentID, pos int64, n int,
-) (data []byte, total int64, err error) {
-	ctx, cancel := context.WithTimeout(ctx, readTimeout)
-	defer cancel()
-	return there.ReadRaw(ctx, id, pos, n)
+// install is rangelog.Store.Install. It rests after each page, unless producers wait for the
+// replica.
+func (c *Copies) install(ctx context.Context, seg *metadata.Segment, fill func(io.WriterAt) error) error {
+	return c.deps.Store.Install(ctx, seg.ID, Recorded(seg), func(w io.WriterAt) error {
+		if seg.Thin && seg.Object == nil {
+			return fill(w)
+		}
+		began, written := time.Now(), 0
+		return fill(writerAtFunc(func(b []byte, pos int64) (int, error) {
+			if written >= pageBytes {
+				c.deps.Pacer.Rest(ctx, began)
+				began, written = time.Now(), 0
+			}
+			written += len(b)
+			return w.WriteAt(b, pos)
+		}))
+	})
 }
+
+type writerAtFunc func(b []byte, pos int64) (int, error)
+
+// WriteAt implements io.WriterAt.
+func (f writerAtFunc) WriteAt(b []byte, pos int64) (int, error) { return f(b, pos) }

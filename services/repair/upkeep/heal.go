@@ -27,8 +27,10 @@ const (
 	// busyHealInterval applies for healEvery after a scan that repaired a replica, because the
 	// coordinators assign a backlog in portions.
 	busyHealInterval = 500 * time.Millisecond
-	// healTimeout bounds the repair of one replica.
+	// The repair of one replica gets healTimeout, plus the time that it takes at minHealRate bytes
+	// per second.
 	healTimeout = 10 * time.Minute
+	minHealRate = 128 << 10
 	// scrubRate is the read rate of the scrubber, in bytes per second.
 	scrubRate  = 16 << 20
 	scrubPause = time.Minute // between two rounds
@@ -155,11 +157,13 @@ func (u *Upkeep) Heal(ctx context.Context) (busy bool) {
 	return u.runRepairs(ctx, repairs, u.listUrgent)
 }
 
-// listUrgent returns the thin segments that this broker has to fetch. Producers' retries wait for
-// them.
+// isUrgent reports whether producers' retries wait for the repair of a segment.
+func isUrgent(seg *metadata.Segment) bool { return seg.Thin && seg.Object == nil }
+
+// listUrgent returns the urgent segments that this broker has to fetch.
 func (u *Upkeep) listUrgent() (ids []storage.SegmentID) {
 	for _, seg := range Sealed(u.deps.Topics) {
-		if seg.Thin && seg.Object == nil && seg.DeleteTime() == 0 && slices.Contains(seg.Incoming(), u.deps.Self) {
+		if isUrgent(seg) && seg.DeleteTime() == 0 && slices.Contains(seg.Incoming(), u.deps.Self) {
 			ids = append(ids, seg.ID)
 		}
 	}
@@ -197,14 +201,23 @@ type repair struct {
 
 // runRepairs reports whether a replica arrived or urgent work is waiting. Thin segments come first,
 // then the others without an object. The rest are safe already and may wait for a bucket that
-// hangs, so they get a time slice. A new urgent repair ends the round early.
+// hangs, so they get a time slice. A new urgent repair ends the round early. The others yield
+// to live writes.
 func (u *Upkeep) runRepairs(ctx context.Context, repairs []repair, urgent func() []storage.SegmentID) (busy bool) {
 	var arrived atomic.Bool
 	pool := NewPool()
 	start := func(admit, work context.Context, r repair) {
-		if !pool.Start(admit, SizeOf(r.seg), func() {
+		size, yields := SizeOf(r.seg), !isUrgent(r.seg) && u.deps.Pacer.Busy()
+		if yields {
+			size = PoolSize * slotBytes // it runs alone
+		}
+		if !pool.Start(admit, size, func() {
+			began := time.Now()
 			if u.healReplica(work, r.topic, r.seg, r.incoming) {
 				arrived.Store(true)
+			}
+			if yields {
+				u.deps.Pacer.Rest(admit, began)
 			}
 		}) {
 			u.suspects.retryLater(r.seg.ID)
@@ -262,7 +275,7 @@ func (u *Upkeep) confirmReassigned(ctx context.Context, t *metadata.Topic, id st
 // healReplica rebuilds one replica, and confirms it in the metadata if it is incoming. It reports
 // success.
 func (u *Upkeep) healReplica(ctx context.Context, t *metadata.Topic, seg *metadata.Segment, comes bool) bool {
-	work, cancel := context.WithTimeout(ctx, healTimeout)
+	work, cancel := context.WithTimeout(ctx, healTimeout+time.Duration(SizeOf(seg)/minHealRate)*time.Second)
 	defer cancel()
 	if err := u.deps.Copies.Heal(work, seg); err != nil {
 		if ctx.Err() == nil {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/watch"
+	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/replication"
@@ -79,6 +80,7 @@ type Deps struct {
 	Copies       Copies
 	Store        Store
 	RequestSeal  func(storage.SegmentID, replication.Reason)
+	Pacer        *yield.Pacer
 	Logger       *slog.Logger
 }
 

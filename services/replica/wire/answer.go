@@ -5,6 +5,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
+	"github.com/malachilog/malachi/storage/replication/catchup"
 )
 
 // kinds maps wire refusals to the responses of the replication state machine.
@@ -43,4 +44,20 @@ func Refuse(answer *intrav1.SegmentAnswer, err error, end storage.End) {
 func Answer(a *intrav1.SegmentAnswer) (_ replication.Answer, ok bool) {
 	kind := kinds[a.GetRefusal()]
 	return replication.Answer{Kind: kind, End: storage.End(a.GetEnd())}, a != nil && kind != 0
+}
+
+// Outcome summarizes the response to a catch-up request.
+func Outcome(answers []*intrav1.SegmentAnswer, err error) (o catchup.Outcome) {
+	if err != nil {
+		return catchup.OutcomeLost
+	}
+	for _, a := range answers {
+		switch answer, ok := Answer(a); {
+		case answer.Kind == replication.AnswerOK:
+			return catchup.OutcomeStored
+		case !ok, answer.Kind == replication.AnswerBusy:
+			o = catchup.OutcomeRefused
+		}
+	}
+	return o
 }

@@ -21,7 +21,7 @@ const (
 	// Window is the most requests that a link may have in flight: one that the follower writes, and
 	// the next. More were no faster.
 	Window = 2
-	// ShipTimeout bounds the wait for a follower's response.
+	// ShipTimeout bounds the wait for a follower's response to a live request or a probe.
 	ShipTimeout = 3 * time.Second
 	// streamIdleTimeout is how long a primary keeps an unused stream.
 	streamIdleTimeout = time.Minute
@@ -30,8 +30,8 @@ const (
 	upgradeRetry, maxUpgradeRetry = 2 * time.Second, time.Minute
 )
 
-// Shipped receives one answer per append of a request, or an error. After an error, the follower
-// may still have appended the batches.
+// Shipped receives one answer per append of a request, or nil and an error. After an error, the
+// follower may still have appended the batches.
 type Shipped func([]*intrav1.SegmentAnswer, error)
 
 // Link pipelines requests to one follower: on a stream, or in numbered unary calls while there is
@@ -55,33 +55,35 @@ type Link struct {
 }
 
 // Call sends one request outside the pipeline, and waits for the answers.
-func (l *Link) Call(ctx context.Context, appends ...*intrav1.SegmentAppend) ([]*intrav1.SegmentAnswer, error) {
-	return l.callNumbered(ctx, 0, appends)
+func (l *Link) Call(
+	ctx context.Context, timeout time.Duration, appends ...*intrav1.SegmentAppend,
+) ([]*intrav1.SegmentAnswer, error) {
+	return l.callNumbered(ctx, timeout, 0, appends)
 }
 
 func (l *Link) callNumbered(
-	ctx context.Context, number uint64, appends []*intrav1.SegmentAppend,
+	ctx context.Context, timeout time.Duration, number uint64, appends []*intrav1.SegmentAppend,
 ) ([]*intrav1.SegmentAnswer, error) {
 	client, err := l.Peers.Client(l.To)
 	if err != nil {
 		return nil, err
 	}
-	ctx, cancel := context.WithTimeout(ctx, ShipTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	res, err := intrav1connect.NewReplicaServiceClient(client).Ship(ctx, &intrav1.ShipRequest{
 		From: uint64(l.From), Boot: uint64(l.Boot), Number: number, Appends: appends,
 	})
-	if err == nil {
-		err = checkAnswers(res, len(appends))
+	if err != nil {
+		return nil, err
 	}
-	return res.GetAnswers(), err
+	return checkAnswers(res, len(appends))
 }
 
-func checkAnswers(res *intrav1.ShipResponse, appends int) error {
+func checkAnswers(res *intrav1.ShipResponse, appends int) ([]*intrav1.SegmentAnswer, error) {
 	if n := len(res.GetAnswers()); n != appends {
-		return fmt.Errorf("%d answers to %d appends: %w", n, appends, storage.ErrCorrupt)
+		return nil, fmt.Errorf("%d answers to %d appends: %w", n, appends, storage.ErrCorrupt)
 	}
-	return nil
+	return res.GetAnswers(), nil
 }
 
 // Ship sends a request after the earlier ones, and calls done exactly once, on any goroutine. It
@@ -93,7 +95,7 @@ func (l *Link) Ship(appends []*intrav1.SegmentAppend, done Shipped) {
 	}
 	l.number++
 	number := l.number
-	if !l.Work.Start(func(ctx context.Context) { done(l.callNumbered(ctx, number, appends)) }) {
+	if !l.Work.Start(func(ctx context.Context) { done(l.callNumbered(ctx, ShipTimeout, number, appends)) }) {
 		done(nil, storage.ErrClosed)
 	}
 }

@@ -1,5 +1,5 @@
 // Package wire holds the inter-broker replica protocol: the client for replica.Server, the shared
-// message types, and the replication stream with its unary fallback.
+// message types, the replication stream with its unary fallback, and the paced reads of repairs.
 //
 // Only Link and Receiver start goroutines. It keeps no durable state.
 package wire

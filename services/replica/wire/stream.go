@@ -112,8 +112,8 @@ func (s *stream) readResponses() (err error) {
 		if !ok {
 			return fmt.Errorf("response without a request: %w", storage.ErrCorrupt)
 		}
-		err := checkAnswers(&res, r.appends)
-		if r.done(res.GetAnswers(), err); err != nil {
+		answers, err := checkAnswers(&res, r.appends)
+		if r.done(answers, err); err != nil {
 			return err
 		}
 		s.responded = true

@@ -105,7 +105,7 @@ what the cluster has yet to restore or to spread over more zones.
 
 UNDER-REPLICATED counts sealed segments with fewer live replicas than their
 policy requires, and MISSING is the size of the missing replicas in bytes.
-UNDER-REPLICATED OPEN counts open segments with too few replicas.`,
+UNDER-REPLICATED OPEN counts open segments with too few current replicas.`,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {

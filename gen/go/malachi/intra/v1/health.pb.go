@@ -62,9 +62,12 @@ type ProbeResponse struct {
 	// A write to one of the broker's disks is overdue.
 	DiskStalled bool `protobuf:"varint,1,opt,name=disk_stalled,json=diskStalled,proto3" json:"disk_stalled,omitempty"`
 	// The brokers that did not respond to its last probe.
-	Unreachable   []uint64 `protobuf:"fixed64,2,rep,packed,name=unreachable,proto3" json:"unreachable,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Unreachable []uint64 `protobuf:"fixed64,2,rep,packed,name=unreachable,proto3" json:"unreachable,omitempty"`
+	// Open segments of which it is the primary, and which are under-replicated only because a
+	// follower is behind.
+	SegmentsBehind uint32 `protobuf:"varint,3,opt,name=segments_behind,json=segmentsBehind,proto3" json:"segments_behind,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *ProbeResponse) Reset() {
@@ -111,15 +114,23 @@ func (x *ProbeResponse) GetUnreachable() []uint64 {
 	return nil
 }
 
+func (x *ProbeResponse) GetSegmentsBehind() uint32 {
+	if x != nil {
+		return x.SegmentsBehind
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_health_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_health_proto_rawDesc = "" +
 	"\n" +
 	" malachi/internal/v1/health.proto\x12\x13malachi.internal.v1\"\x0e\n" +
-	"\fProbeRequest\"T\n" +
+	"\fProbeRequest\"}\n" +
 	"\rProbeResponse\x12!\n" +
 	"\fdisk_stalled\x18\x01 \x01(\bR\vdiskStalled\x12 \n" +
-	"\vunreachable\x18\x02 \x03(\x06R\vunreachable2_\n" +
+	"\vunreachable\x18\x02 \x03(\x06R\vunreachable\x12'\n" +
+	"\x0fsegments_behind\x18\x03 \x01(\rR\x0esegmentsBehind2_\n" +
 	"\rHealthService\x12N\n" +
 	"\x05Probe\x12!.malachi.internal.v1.ProbeRequest\x1a\".malachi.internal.v1.ProbeResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 

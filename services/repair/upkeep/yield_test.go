@@ -1,0 +1,53 @@
+package upkeep
+
+import (
+	"context"
+	"log/slog"
+	"slices"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/repair/yield"
+	"github.com/malachilog/malachi/storage"
+)
+
+// quickSource takes a millisecond for each repair.
+type quickSource struct {
+	Copies
+	done atomic.Int64
+}
+
+func (q *quickSource) Heal(ctx context.Context, _ *metadata.Segment) error {
+	defer q.done.Add(1)
+	return pause.For(ctx, time.Millisecond)
+}
+
+func TestRepairYieldsToWritesButFinishes(t *testing.T) {
+	const segments = 4 * PoolSize
+	for name, c := range map[string]struct{ writing, thin, yields bool }{
+		"idle": {}, "constant writes": {writing: true, yields: true}, "producers wait": {writing: true, thin: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var appended uint64
+			copies := &quickSource{}
+			u := New(Deps{Copies: copies, Logger: slog.New(slog.DiscardHandler), Pacer: yield.NewPacer(func() uint64 {
+				if c.writing {
+					appended++
+				}
+				return appended
+			})})
+			began := time.Now()
+			repairs := slices.Repeat([]repair{{topic: &metadata.Topic{}, seg: &metadata.Segment{Thin: c.thin}}}, segments)
+			u.runRepairs(t.Context(), repairs, func() []storage.SegmentID { return nil })
+			took := time.Since(began) // in virtual time
+			if copies.done.Load() != segments || c.yields && took < 2*segments*time.Millisecond ||
+				!c.yields && took != segments/PoolSize*time.Millisecond {
+				t.Errorf("%s: %d of %d repairs in %v", name, copies.done.Load(), segments, took)
+			}
+		})
+	}
+}
