@@ -81,7 +81,7 @@ func (s *Slot) Run(ctx context.Context) {
 	for warned := ""; ctx.Err() == nil; _ = pause.For(ctx, slotInterval) {
 		d := s.machine.Step(s.observe(ctx))
 		if last := s.last.Swap(&d); last != nil && last.Waits != "" && d.Waits == "" {
-			s.deps.Logger.InfoContext(ctx, "slot taken over; the next broker can be replaced")
+			s.deps.Logger.InfoContext(ctx, "redundancy is restored; the next broker can be replaced")
 		}
 		for _, c := range d.Changes {
 			s.apply(ctx, c)

@@ -73,7 +73,7 @@ func (s *Service) addReplicas(ctx context.Context) (busy bool) {
 		if cmd == nil || dropsReplica(seg, cmd) {
 			continue
 		}
-		if _, ok := s.findReleasable(seg, cmd, brokers); ok && !s.releaseFails.Load() {
+		if _, ok := s.findReleasable(t, seg, cmd, brokers); ok && !s.releaseFails.Load() {
 			continue
 		}
 		if busy = true; cmd.Change == metadata.ReplicaIncoming {
@@ -105,7 +105,7 @@ func (s *Service) dropReplicas(ctx context.Context) bool {
 		if cmd == nil {
 			continue
 		}
-		if b, ok := s.findReleasable(seg, cmd, brokers); ok && !releaseFails.Load() {
+		if b, ok := s.findReleasable(t, seg, cmd, brokers); ok && !releaseFails.Load() {
 			pool.Start(admit, 0, func() {
 				if err := s.releaseReplica(ctx, seg, cmd, b); err != nil {
 					s.log.DebugContext(ctx, "copying uploaded segments, because one could not be evicted",

@@ -11,13 +11,13 @@ import (
 
 // findReleasable returns a replica to evict instead of making the planned change, which would
 // rebuild it. The bucket already protects an uploaded segment, so copying all that a lost zone held
-// would only fill links and disks. Recent segments are still copied, because producers' retries and
-// most consumers read them.
+// would only fill links and disks. Recent segments and the last one of each range are still copied,
+// because producers' retries and most consumers read them.
 func (s *Service) findReleasable(
-	seg *metadata.Segment, planned *metadata.UpdateReplicas, brokers brokerMap,
+	t *metadata.Topic, seg *metadata.Segment, planned *metadata.UpdateReplicas, brokers brokerMap,
 ) (storage.BrokerID, bool) {
 	if planned.Change != metadata.ReplicaIncoming || seg.Object == nil || seg.Outdated() ||
-		len(seg.Incoming()) > 0 || isRecent(seg) {
+		len(seg.Incoming()) > 0 || isRecent(seg) || isLastWithData(t, seg) {
 		return 0, false
 	}
 	_, leave := s.partitionReplicas(seg, brokers)
@@ -31,6 +31,16 @@ func (s *Service) findReleasable(
 // isRecent reports whether producers may still retry the records of a segment.
 func isRecent(seg *metadata.Segment) bool {
 	return time.Since(time.Unix(0, int64(seg.SealTime))) < retryWindow
+}
+
+// isLastWithData reports whether no later sealed segment of the range has records.
+func isLastWithData(t *metadata.Topic, seg *metadata.Segment) bool {
+	for _, later := range slices.Backward(t.Range(seg.ID.Range).Closed) {
+		if later.HasData() {
+			return later.ID == seg.ID
+		}
+	}
+	return false
 }
 
 // releaseReplica verifies the object, lowers the segment's target replica count, and drops the

@@ -60,8 +60,9 @@ func TestLostReplicaOfUploadedSegmentIsCopiedOnlyIfNeeded(t *testing.T) {
 		w := newWorld(t, brokerA, brokerB, brokerC, brokerD)
 		w.SetIntact(true)
 		topic := w.AddTopic("t")
-		seg := w.AddSealed(topic, brokerA, brokerB, brokerC)
+		seg, last := w.AddSealed(topic, brokerA, brokerB, brokerC), w.AddSealed(topic, brokerA, brokerB, brokerC)
 		w.Upload(topic, seg)
+		w.Upload(topic, last)
 		c.arrange(w)
 		s := w.service()
 		w.Self = brokerD
@@ -73,6 +74,9 @@ func TestLostReplicaOfUploadedSegmentIsCopiedOnlyIfNeeded(t *testing.T) {
 		}
 		if now := w.Segment(seg.ID); !slices.Equal(now.Replicas, c.want) || now.WantedReplicas(3) != len(c.want) {
 			t.Errorf("%s: replicas %v of %d, want %v", name, now.Replicas, now.WantedReplicas(3), c.want)
+		}
+		if n := len(w.Segment(last.ID).Replicas); n != 3 {
+			t.Errorf("%s: the last segment of the range has %d replicas", name, n)
 		}
 	}
 }
