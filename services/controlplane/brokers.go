@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -194,11 +195,30 @@ func (c Brokers) RaiseLevel(ctx context.Context, to storage.Level) error {
 		if res, err = c.core.proposeRoot(ctx, &root.SetLevel{Expect: st.Level, To: to}); err == nil {
 			err = rootError(res)
 		}
+		if older := listOlderBrokers(st, to); res.Outcome == root.OutcomeConflict && older != "" {
+			err = fmt.Errorf("these brokers last ran a version without it: %s; restart them with a newer version, "+
+				"or decommission those that are permanently lost: %w", older, storage.ErrConflict)
+		}
 	}
 	if err != nil {
 		return fmt.Errorf("raise the feature level to %d: %w", to, err)
 	}
 	return nil
+}
+
+// listOlderBrokers names the first few brokers that do not support a feature level.
+func listOlderBrokers(st *root.State, level storage.Level) string {
+	const maxNamed = 5
+	var names []string
+	for _, b := range st.Brokers {
+		if b.AdvertisedLevel < level {
+			names = append(names, fmt.Sprintf("%s (level %d)", b.ID, b.AdvertisedLevel))
+		}
+	}
+	if more := len(names) - maxNamed; more > 0 {
+		names = append(names[:maxNamed], fmt.Sprintf("and %d more", more))
+	}
+	return strings.Join(names, ", ")
 }
 
 // ReadBrokers returns all registered brokers by id, with a linearizable read. Errors:

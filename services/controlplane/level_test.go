@@ -50,6 +50,10 @@ func TestDowngradeWorksUntilFeatureLevelIsRaised(t *testing.T) {
 		t.Fatalf("reported the levels %v", reported)
 	}
 	c := n.start()
+	if err := c.RaiseLevel(t.Context(), storage.CurrentLevel+1); !errors.Is(err, storage.ErrConflict) ||
+		!strings.Contains(err.Error(), c.id.Broker.String()) {
+		t.Fatalf("the refusal does not name the broker that lacks the level: %v", err)
+	}
 	if err := c.RaiseLevel(t.Context(), storage.CurrentLevel); err != nil {
 		t.Fatal(err)
 	}

@@ -228,7 +228,8 @@ func (e *callError) Error() string {
 	case e.err.Code == connect.CodeDeadlineExceeded:
 		s = fmt.Sprintf("the broker at %s did not respond in time: %s", e.server, s)
 	case e.err.Code == connect.CodeUnimplemented:
-		s = fmt.Sprintf("%s: is %s the API port (default 4040) of a Malachi broker that has this call?", s, e.server)
+		s = fmt.Sprintf("%s: the broker at %s runs a version without this call: upgrade it, or pass an upgraded "+
+			"broker in --server. If that is no broker's address, pass the API port (default 4040)", s, e.server)
 	case e.err.Unwrap() == nil, e.err.Code == connect.CodePermissionDenied: // not about the connection
 	default:
 		s = fmt.Sprintf("%s: is there a Malachi broker at %s? (%s)", s, e.server, e.err.Code)
