@@ -82,7 +82,8 @@ type Trimmed struct {
 	Open int // only in a dry run; their offsets are counted, their bytes are not
 }
 
-// Trim deletes whole segments from the front of a topic's ranges. It is safe to repeat. Errors:
+// Trim deletes whole segments from the front of a topic's ranges. On success the topic's buckets
+// record that, so a restore does not undo it. It is safe to repeat. Errors:
 // storage.ErrTopicNotFound, ErrConflict (the topic is protected, or tiering is paused),
 // ErrUnavailable, ErrOutcomeUnknown.
 func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) {
@@ -112,7 +113,16 @@ func (s *Service) Trim(ctx context.Context, trim Trim) (out Trimmed, err error) 
 		out.Open = len(open)
 		out.Offsets += openOffsets
 	}
-	return out, err
+	if err != nil || trim.DryRun {
+		return out, err
+	}
+	// Also if nothing was deleted, because this may repeat a trim that failed here.
+	if err := s.Manifests.WriteTrim(ctx, t.Name, t.UID); err != nil {
+		return out, fmt.Errorf("topic %s is trimmed, but a restore would bring the records back, because its manifest "+
+			"could not be written (%s): repeat the trim when the bucket is available: %w",
+			t.Name, storage.Text(err), storage.ErrUnavailable)
+	}
+	return out, nil
 }
 
 // readTrimmable reads the topic, and checks that it may be trimmed.

@@ -1,11 +1,14 @@
 package tier
 
 import (
+	"errors"
 	"testing"
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering/manifest"
+	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
 // The times fall at the start, in the middle and at the end of pages, and on a plain entry.
@@ -40,6 +43,33 @@ func TestTrimOfFoldedTopicDeletesExactlyTheOlderSegments(t *testing.T) {
 				t.Fatalf("before segment %d: the range starts at %d, want %d", seq, start, kept.Base)
 			}
 			deleted = seq
+		}
+	})
+}
+
+func TestConfirmedTrimIsInTheBucket(t *testing.T) {
+	inv.Covers(t, "INV-T14")
+	bubble(t, func(t *testing.T, w *world) {
+		topic := w.topic("orders", 1)
+		seg := w.seal(topic, 0, 3, brokerB)
+		w.startAll()
+		s := w.brokers[brokerB].service
+		if err := s.Flush(t.Context(), topic.Name, nil); err != nil {
+			t.Fatal(err)
+		}
+		all := Trim{Topic: topic.Name, All: true}
+		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: manifest.Prefix(cluster)})
+		if _, err := s.Trim(t.Context(), all); !errors.Is(err, storage.ErrUnavailable) {
+			t.Fatalf("a trim that the bucket does not record: %v", err)
+		}
+		w.store.Heal()
+		if _, err := s.Trim(t.Context(), all); err != nil {
+			t.Fatal(err)
+		}
+		w.killAll()
+		m, _, err := manifest.NewestReadable(t.Context(), w.store, cluster, topic.UID)
+		if err != nil || m.Ranges[0].Start != seg.End.Next() {
+			t.Errorf("a restore would start from %+v: %v", m, err)
 		}
 	})
 }

@@ -245,6 +245,34 @@ func (s *Service) WriteTopic(ctx context.Context, name string, uid storage.Topic
 	return t.MetaVersion, err
 }
 
+// trimTimeout limits the wait of WriteTrim. It exceeds the wait for a claim after a restart.
+const trimTimeout = 20 * time.Second
+
+// WriteTrim writes a trimmed topic's manifest to every bucket from which a restore could bring its
+// records back. It fails unless the policy's bucket and those with objects of the topic were
+// written. Other former buckets are left to the next scan.
+func (s *Service) WriteTrim(ctx context.Context, name string, uid storage.TopicUID) error {
+	ctx, cancel := context.WithTimeout(ctx, trimTimeout)
+	defer cancel()
+	t, err := s.readTopic(ctx, name, uid)
+	if err != nil {
+		return err
+	}
+	first := ""
+	if p := s.topics.Policy(t); p.Tiering {
+		first = p.Bucket
+	}
+	all := s.currentBuckets(t, first)
+	if err := errors.Join(s.writeToAll(ctx, all, t)...); err != nil {
+		return err
+	}
+	left, err := s.formerBuckets(ctx, t, all, map[root.Place]manifestState{})
+	if err = errors.Join(append(s.writeToAll(ctx, left, t), err)...); err != nil {
+		s.log.WarnContext(ctx, "failed to record a trim in a former bucket; will retry", "topic", name, "error", err)
+	}
+	return nil
+}
+
 // TombstoneTimeout is how long a topic's removal waits for an unreachable bucket. After that, the
 // sweep writes the tombstone.
 const TombstoneTimeout = 10 * time.Minute
