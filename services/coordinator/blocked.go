@@ -17,11 +17,16 @@ func (c *Coordinator) Blocked(id storage.RangeID) string {
 	c.mu.Lock()
 	by := c.blocked[id]
 	c.mu.Unlock()
-	if by == "" || !c.isCoordinatorOf(id.Topic) || c.isCacheStale(id.Topic) {
+	t, err := c.deps.ControlPlane.CachedActiveTopic(id.Topic)
+	if err != nil {
 		return ""
 	}
-	_, r, err := c.findActiveRange(id)
-	if err != nil {
+	r := t.Range(id)
+	if r != nil && r.State == metadata.RangeSealing { // blocked until it is sealed, with or without an attempt
+		by = "its last segment must be sealed after the cluster recovery: " + cmp.Or(by, "the seal is pending")
+	}
+	if by == "" || r == nil || r.State == metadata.RangeSealed || !c.isCoordinatorOf(id.Topic) ||
+		c.isCacheStale(id.Topic) {
 		return ""
 	}
 	if r.Open != nil {
@@ -44,6 +49,9 @@ func (c *Coordinator) AllBlocked() map[storage.RangeID]string {
 	brokers := c.brokersByID()
 	for t := range c.listLedTopics() {
 		for _, r := range t.Owners() {
+			if r.State == metadata.RangeSealing {
+				all[r.ID] = c.Blocked(r.ID)
+			}
 			if r.Open != nil && all[r.ID] == "" {
 				all[r.ID] = c.explainOpenSegment(r.Open, brokers[r.Open.Primary()])
 			}

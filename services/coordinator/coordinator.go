@@ -111,6 +111,8 @@ type Replicas interface {
 		ctx context.Context, id storage.SegmentID, holder storage.BrokerID, end storage.End,
 	) (storage.End, storage.Digest, error)
 	Drop(context.Context, storage.SegmentID) error
+	SealedAt(context.Context, storage.SegmentID) (storage.End, error)
+	Prefix(ctx context.Context, id storage.SegmentID, limit storage.End) (wire.Prefix, error)
 }
 
 // Local reports on the segments that this broker is the primary of.

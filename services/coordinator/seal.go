@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
@@ -398,6 +399,10 @@ func (p *sealRun) fenceReplica(
 		defer cancel()
 		v, err = w.Fence(ctx, p.seg.ID, p.seg.Header())
 	}
+	// In any other range, the metadata has that seal, and the cache is about to show it.
+	if errors.Is(err, storage.ErrSealed) && p.topic.Range(p.seg.ID.Range).State == metadata.RangeSealing {
+		return p.readSealedReplica(ctx, w, b)
+	}
 	switch {
 	case err == nil:
 		return func() []replication.Order {
@@ -415,6 +420,27 @@ func (p *sealRun) fenceReplica(
 			p.c.avoidBrokers(p.seg.ID.Range, b)
 		}
 		return m.NoVote(b, err)
+	}
+}
+
+// readSealedReplica gets the fence response of a replica that was sealed before a cluster recovery
+// rolled the metadata back. Such a replica refuses the fence, but never changes either.
+func (p *sealRun) readSealedReplica(ctx context.Context, w Replicas, b storage.BrokerID) func() []replication.Order {
+	ctx, cancel := context.WithTimeout(ctx, extendTimeout)
+	defer cancel()
+	var have wire.Prefix
+	end, err := w.SealedAt(ctx, p.seg.ID)
+	if err == nil {
+		have, err = w.Prefix(ctx, p.seg.ID, end)
+	}
+	if err == nil && (!end.Holds(p.seg.Base) || have.End != end) {
+		err = fmt.Errorf("its sealed replica does not verify: %w", storage.ErrDamaged)
+	}
+	if err != nil {
+		return func() []replication.Order { return p.machine.NoVote(b, err) }
+	}
+	return func() []replication.Order {
+		return p.machine.Voted(b, replication.Vote{End: end, Bytes: have.Bytes, Digest: have.Digest, Sealed: true})
 	}
 }
 

@@ -132,6 +132,15 @@ func (s *Service) Seal(ctx context.Context, id storage.SegmentID, end storage.En
 	return s.deps.Store.Seal(ctx, id, end, digest)
 }
 
+// SealedAt returns the end of the local replica if it is sealed and undamaged, and 0 otherwise.
+func (s *Service) SealedAt(_ context.Context, id storage.SegmentID) (storage.End, error) {
+	info, err := s.deps.Store.Info(id)
+	if err != nil || info.State != replication.StateSealed.String() || info.Damaged != nil {
+		return 0, err
+	}
+	return info.End, nil
+}
+
 // Drop deletes a replica. The caller must have proof from the metadata that it is obsolete.
 func (s *Service) Drop(ctx context.Context, id storage.SegmentID) error {
 	s.stopServing(id)

@@ -39,6 +39,9 @@ type Vote struct {
 	End    storage.End
 	Bytes  int64
 	Digest storage.Digest
+	// Sealed means that the replica is already sealed at End, by a seal that the metadata lost in a
+	// cluster recovery. Producers were told that later records were not stored.
+	Sealed bool
 }
 
 // Outcome is the result of the seal protocol: the values of the seal command.
@@ -320,7 +323,7 @@ func (p *Sealer) addLateResponse(b storage.BrokerID, v Vote) []Order {
 	delete(p.late, b)
 	p.votes[b] = v
 	switch {
-	case v.End == p.outcome.End && v.Digest == p.outcome.Digest:
+	case v.holds(p.outcome.Vote):
 		p.holders[b] = true
 		return p.maybeSeal()
 	case v.End < p.outcome.End:
@@ -347,8 +350,22 @@ func (p *Sealer) canSkipStragglers() bool {
 	return p.overdue && len(p.votes) >= max(p.requiredResponses(), min(p.q, len(p.survivors())))
 }
 
-// chooseEnd takes end, size and digest from the fence response with the highest end (INV-S3), and
-// requests that shorter replicas be extended.
+// outranks reports whether v is a better choice for the end than other.
+func (v Vote) outranks(other Vote) bool {
+	if v.Sealed != other.Sealed {
+		return v.Sealed
+	}
+	return v.End > other.End
+}
+
+// holds reports whether the replica has all data below the chosen end. One that is longer than a
+// sealed replica is truncated when it is sealed locally.
+func (v Vote) holds(chosen Vote) bool {
+	return v.End == chosen.End && v.Digest == chosen.Digest || chosen.Sealed && v.End > chosen.End
+}
+
+// chooseEnd takes end, size and digest from a sealed replica, or else from the fence response with
+// the highest end (INV-S3), and requests that shorter replicas be extended.
 func (p *Sealer) chooseEnd() []Order {
 	votes := 0
 	p.outcome = Outcome{}
@@ -357,7 +374,7 @@ func (p *Sealer) chooseEnd() []Order {
 		if !ok || p.failedSources[b] {
 			continue
 		}
-		if votes++; votes == 1 || v.End > p.outcome.End {
+		if votes++; votes == 1 || v.outranks(p.outcome.Vote) {
 			p.outcome.Vote, p.outcome.Holder = v, b
 		}
 	}
@@ -377,7 +394,7 @@ func (p *Sealer) chooseEnd() []Order {
 		v, ok := p.votes[b]
 		switch {
 		case !ok || p.failedSources[b]:
-		case v.End == p.outcome.End && v.Digest == p.outcome.Digest:
+		case v.holds(p.outcome.Vote):
 			p.holders[b] = true
 		case v.End < p.outcome.End:
 			p.waiting[b] = true

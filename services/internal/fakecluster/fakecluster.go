@@ -3,6 +3,7 @@
 package fakecluster
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
 	"errors"
@@ -721,6 +722,32 @@ func (b *Broker) Prefix(_ context.Context, id storage.SegmentID, _ storage.End) 
 	}
 	end, bytes, digest := b.w.machine.View().TopicByUID(id.Range.Topic).Segment(id).Remaining()
 	return wire.Prefix{Found: true, Recorded: rangelog.Recorded{End: end, Bytes: int64(bytes), Digest: digest}}, nil
+}
+
+// SealedAt fakes the replica RPC with the end of Verified.
+func (b *Broker) SealedAt(context.Context, storage.SegmentID) (storage.End, error) {
+	b.w.Mu.Lock()
+	defer b.w.Mu.Unlock()
+	var n int
+	return b.Verified.End, b.answer(&n)
+}
+
+// MarkRecovered leaves a topic's only range sealing, as a cluster recovery does.
+func (w *Cluster) MarkRecovered(id storage.RangeID) {
+	t := w.Topic(id.Topic)
+	r := *t.Range(id)
+	r.State, r.NextTimeline = metadata.RangeSealing, 0x77
+	rebuild := w.View().Rebuild(storage.CurrentLevel)
+	rebuild.Put(t.WithRecoveredRanges([]*metadata.Range{&r}, 1))
+	view, err := rebuild.Finish()
+	if err != nil {
+		w.T.Fatal(err)
+	}
+	var image bytes.Buffer
+	w.Do(func() { err = errors.Join(view.WriteSnapshot(&image), w.machine.Restore(&image)) })
+	if err != nil {
+		w.T.Fatal(err)
+	}
 }
 
 // CountFences returns the total number of Fence calls.
