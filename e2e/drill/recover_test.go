@@ -7,6 +7,8 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -100,5 +102,84 @@ func TestRecoverOnALaggingSurvivor(t *testing.T) {
 		&v1.DescribeGroupRequest{Topic: topic, Group: "g"})
 	if lag := group.GetLag(); err != nil || lag < 40 || lag > 50 { // control batches count too
 		t.Errorf("the group's lag is %d, want about 40: %v", lag, err)
+	}
+}
+
+// TestRecoverWithSeveralSurvivors follows the documented procedure. The surviving
+// voter was offline during writes, which the two brokers without a vote have.
+func TestRecoverWithSeveralSurvivors(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-Z5")
+	c := newCluster(t, 3)
+	joiners := c.addJoiners(2, "")
+	stale, lost := c.nodes[0], c.nodes[1:3]
+	begin(c.nodes[:3]...)
+	c.awaitConvergence(c.nodes[:3]...)
+	begin(joiners...)
+	c.replicas(stale, 5)
+	c.create(1)
+	write := func(round int) {
+		t.Helper()
+		record := client.Record{Key: []byte("0"), Value: fmt.Append(nil, round)}
+		if err := c.client(joiners...).Produce(t.Context(), topic, record); err != nil {
+			t.Fatal(err)
+		}
+	}
+	write(1)
+	stale.kill()
+	waitUntil(t, "the segment is sealed", func() bool {
+		_, err := c.client(lost...).Admin().RollTopic(t.Context(), &v1.RollTopicRequest{Topic: topic})
+		return err == nil
+	})
+	write(2)
+	for _, b := range joiners { // a linearizable read, so that they have applied the second segment
+		if _, err := c.client(b).Admin().ListSegments(t.Context(), &v1.ListSegmentsRequest{Topic: topic}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, b := range c.nodes[1:] {
+		b.kill()
+	}
+
+	left := append([]*node{stale}, joiners...)
+	recoverOn := func(b *node, more ...string) (string, error) {
+		args := []string{"cluster", "recover", "--config", b.config(), "--lost", lost[0].id + "," + lost[1].id}
+		out, err := exec.Command(c.binary, append(args, more...)...).CombinedOutput()
+		return string(out), err
+	}
+	if out, err := recoverOn(stale, "--yes"); err == nil || !strings.Contains(out, "--positions") {
+		t.Fatalf("without the other survivors' positions: %v\n%s", err, out)
+	}
+	var positions []string
+	for _, b := range left {
+		out, err := recoverOn(b, "--plan")
+		found := regexp.MustCompile(`(?s)root ends here at term [1-9].*\nposition: (\S+)`).FindStringSubmatch(out)
+		if err != nil || found == nil {
+			t.Fatalf("%v\n%s", err, out)
+		}
+		positions = append(positions, found[1])
+	}
+	for _, b := range left {
+		out, err := recoverOn(b, "--yes", "--positions", strings.Join(positions, ","))
+		if err != nil {
+			t.Fatalf("%v\n%s", err, out)
+		}
+		for _, other := range c.nodes {
+			step := "KEEP"
+			if slices.Contains(lost, other) {
+				step = "LOST"
+			}
+			if !regexp.MustCompile(`broker ` + other.id + ` \S+: ` + step).MatchString(out) {
+				t.Errorf("the step for broker %s is not %s:\n%s", other.id, step, out)
+			}
+		}
+	}
+	begin(left...)
+	write(3)
+	var rounds []int
+	cfg := client.ConsumeConfig{From: client.Earliest(), ExitAtEnd: true, OnGap: func(client.Gap) {}}
+	err := consume(t.Context(), c.client(left...), topic, cfg, func(e entry) { rounds = append(rounds, e.n) })
+	if err != nil || !slices.Equal(rounds, []int{1, 2, 3}) {
+		t.Errorf("read %v: %v", rounds, err)
 	}
 }

@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
+	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
@@ -31,18 +32,30 @@ import (
 // Recovery is the plan or the result of a cluster recovery.
 type Recovery struct {
 	recovery.Report
-	// Merged reports what the buckets add.
+	// Merged reports what the buckets add. It is nil if this broker recovers nothing.
 	Merged *restore.Merged
 }
 
-// Recover makes the stopped broker of cfg the only voter of the metadata groups
-// that lost their quorum with the disks of lost (nil: of all other brokers), and
-// merges the cluster's buckets into its metadata. Nothing changes before decide
-// consents, and no bucket is written to. After a crash the metadata is either
-// unchanged or fully recovered. Errors: those of controlplane.Recover.
-func Recover(
-	ctx context.Context, cfg Config, log *slog.Logger, lost []storage.BrokerID, decide func(Recovery) bool,
-) (out Recovery, err error) {
+// LosesTopics reports whether a vnode lacks topics that may be in no bucket, or that it cannot be
+// given.
+func (r Recovery) LosesTopics() bool {
+	untiered := len(r.Merged.Buckets) == 0 ||
+		slices.ContainsFunc(r.Merged.Metadata.Root.Policies, func(p root.NamedPolicy) bool { return !p.Tiering })
+	return len(r.Missing) > 0 || len(r.Refilled) > 0 && untiered
+}
+
+// RecoverRequest holds the operator's input to Recover. See recovery.Request.
+type RecoverRequest struct {
+	Lost      []storage.BrokerID
+	Positions []recovery.Position
+	Decide    func(Recovery) bool
+}
+
+// Recover runs recovery.Run on the stopped broker of cfg, and merges the cluster's
+// buckets into its metadata. Nothing changes before req.Decide consents, and no
+// bucket is written to. After a crash the metadata is either unchanged or fully
+// recovered. Errors: those of recovery.Run.
+func Recover(ctx context.Context, cfg Config, log *slog.Logger, req RecoverRequest) (out Recovery, err error) {
 	fs, err := vfs.NewOS(cfg.Data)
 	if err != nil {
 		return out, fmt.Errorf("%w: %w", storage.ErrDataDirRefused, err)
@@ -64,13 +77,16 @@ func Recover(
 	}
 	r := &recoverer{b: &Broker{cfg: cfg, fs: fs, dir: dir, log: log}}
 	var planErr error
-	order := recovery.Request{Lost: lost, Boot: m.Boot + 1, Rebuild: r.rebuildMetadata}
+	order := recovery.Request{Lost: req.Lost, Positions: req.Positions, Boot: m.Boot + 1, Rebuild: r.rebuildMetadata}
 	order.Decide = func(found recovery.Report) bool {
 		out, planErr = r.makePlan(ctx, found)
-		return planErr == nil && decide(out)
+		return planErr == nil && req.Decide(out)
 	}
 	plane := controlplane.Config{Dir: cfg.raftDir(), Vnodes: cfg.Vnodes}
 	done, err := controlplane.Recover(ctx, plane, id, controlplane.Deps{Logger: log}, order)
+	if out.Merged == nil {
+		out.Report = done
+	}
 	out.Backup = done.Backup
 	return out, errors.Join(err, planErr, restoreOwnership(cfg.Data))
 }

@@ -16,12 +16,33 @@ import (
 )
 
 // recovered runs a recovery on a stopped broker.
-func (p *peer) recovered(lost []storage.BrokerID, agree bool) (recovery.Report, error) {
+func (p *peer) recovered(lost []storage.BrokerID, agree bool, all ...recovery.Position) (recovery.Report, error) {
 	p.boot++
 	return Recover(p.cl.t.Context(), p.cfg, p.new, Deps{}, recovery.Request{
-		Lost: lost, Boot: p.boot, Decide: func(recovery.Report) bool { return agree },
+		Lost: lost, Positions: all, Boot: p.boot, Decide: func(recovery.Report) bool { return agree },
 		Rebuild: markRebuilt,
 	})
+}
+
+// recoverAll follows the documented procedure on several survivors, and returns their reports.
+func (cl *cluster) recoverAll(lost []storage.BrokerID, left ...*peer) (reports []recovery.Report) {
+	cl.t.Helper()
+	var positions []recovery.Position
+	for _, p := range left {
+		plan, err := p.recovered(lost, true)
+		if !errors.Is(err, recovery.ErrNotCompared) || plan.Position.Groups[0].Entry == 0 {
+			cl.t.Fatalf("without the other positions: %+v, %v", plan, err)
+		}
+		positions = append(positions, plan.Position)
+	}
+	for _, p := range left {
+		done, err := p.recovered(lost, true, positions...)
+		if err != nil || (done.Backup != "") != (len(done.Recovered) > 0) {
+			cl.t.Fatalf("%+v, %v", done, err)
+		}
+		reports = append(reports, done)
+	}
+	return reports
 }
 
 // markRebuilt makes a change outside the log that every replica must receive.
@@ -50,7 +71,7 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 		t.Fatal(err)
 	}
 	plan, err := left.recovered(nil, false)
-	if err != nil || plan.Recovered != 5 || plan.Topics != 100 || len(plan.GivenUp) != 2 || len(plan.Left) != 1 ||
+	if err != nil || len(plan.Recovered) != 5 || plan.Topics != 100 || len(plan.GivenUp) != 2 || len(plan.Left) != 1 ||
 		plan.Backup != "" {
 		t.Fatalf("%+v, %v", plan, err)
 	}
@@ -126,13 +147,11 @@ func TestRecoverFromNonVoter(t *testing.T) {
 		!errors.Is(err, storage.ErrInvalid) {
 		t.Fatalf("without a word of which disks are lost: %v", err)
 	}
-	done, err := left[0].recovered(lost, true)
-	if err != nil || len(done.Followed) != 5 || done.Term == 0 || done.Entry == 0 {
-		t.Fatalf("%+v, %v", done, err)
+	if done := cl.recoverAll(lost, left...); len(done[0].Followed)+len(done[1].Followed) != 5 {
+		t.Fatalf("%+v", done)
 	}
 	cl.set(func() { cl.nodes, cl.gone = left, 3 })
-	cl.start(left[0])
-	cl.start(left[1]) // not declared lost, so it rejoins
+	cl.start(left...)
 	cl.settled(1, 1)
 	topics["after"] = left[1].create("after").UID
 	if st, err := left[1].cp.ReadState(t.Context()); err != nil || st.TieringVersion != 77 {
@@ -140,6 +159,36 @@ func TestRecoverFromNonVoter(t *testing.T) {
 	}
 	cl.agree(topics)
 	cl.start(cl.add())
+	cl.settled(3, 0)
+	cl.agree(topics)
+}
+
+// The only surviving voter of the root group was offline while topics were created.
+func TestRecoverUsesTheMostCurrentSurvivor(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-Z5", "INV-M14")
+	cl := three(t)
+	cl.start(cl.add(), cl.add())
+	cl.settled(3, 2)
+	topics := map[string]storage.TopicUID{"before": cl.nodes[0].create("before").UID}
+	cl.agree(topics)
+	stale, dead, current := cl.nodes[0], cl.nodes[1:3], cl.nodes[3:]
+	stale.kill()
+	for i := range 12 {
+		name := fmt.Sprintf("missed-%d", i)
+		topics[name] = dead[0].create(name).UID
+	}
+	cl.agree(topics)
+	for _, p := range cl.nodes[1:] {
+		p.kill()
+	}
+	left := []*peer{stale, current[0], current[1]}
+	done := cl.recoverAll([]storage.BrokerID{dead[0].id, dead[1].id}, left...)
+	if n := len(done[0].Recovered) + len(done[1].Recovered) + len(done[2].Recovered); n != 5 {
+		t.Fatalf("5 groups were recovered %d times: %+v", n, done)
+	}
+	cl.set(func() { cl.nodes, cl.gone = left, 2 })
+	cl.start(left...)
 	cl.settled(3, 0)
 	cl.agree(topics)
 }

@@ -342,7 +342,8 @@ func TestRecoverDuringSplit(t *testing.T) {
 				Decide:  func(recovery.Report) bool { return true },
 				Rebuild: func(r recovery.Report) (recovery.Metadata, error) { return r.Metadata, nil },
 			})
-			if err != nil || report.Recovered != 3 || report.Topics != len(cl.topics) || len(report.Missing) > 0 {
+			if err != nil || len(report.Recovered) != 3 || report.Topics != len(cl.topics) ||
+				len(report.Refilled)+len(report.Missing) > 0 {
 				t.Fatalf("%+v, %v", report, err)
 			}
 			cl.set(func() { cl.nodes, cl.manualSplits = []*peer{left}, false })

@@ -253,3 +253,24 @@ func TestRecoveredRangeEndsWithItsOpenSegment(t *testing.T) {
 		t.Errorf("range %+v is followed by %+v", ended, next)
 	}
 }
+
+// A vnode that missed its split knows no topic.
+func TestRecoveryRefillsAVnodeFromTheBucket(t *testing.T) {
+	inv.Covers(t, "INV-Z5")
+	bubble(t, func(t *testing.T, w *world) {
+		w.completeRoot()
+		topic := w.topic("orders", 1)
+		flushed := w.seal(topic, 0, 3, brokerB)
+		w.startAll()
+		if err := w.brokers[brokerB].service.Flush(t.Context(), topic.Name, nil); err != nil {
+			t.Fatal(err)
+		}
+		w.killAll()
+		empty := metadata.New(storage.CurrentLevel).View().WithArc(cluster, 0, 1, w.view().Arcs()[0])
+		old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: empty}}
+		w.recoverFrom(old, restore.Survivor{Disk: survivorDisk{}}, nil)
+		if seg := w.record(topic.UID).Segment(flushed.ID); seg == nil || seg.Object == nil || seg.End != flushed.End {
+			t.Errorf("the flushed segment is recovered as %+v", seg)
+		}
+	})
+}

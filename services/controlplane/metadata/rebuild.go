@@ -24,6 +24,38 @@ func (v *View) Rebuild(level storage.Level) *Rebuild {
 	return b
 }
 
+// WithArc returns a copy of v, which may be uninitialized, that owns exactly arc. That must include
+// the hashes that v owns. Each added name gets its state from v's outgoing arc, or else from the
+// first of older that holds it. Only a cluster recovery may do this, if no other vnode owns a part
+// of arc.
+func (v *View) WithArc(cluster storage.ClusterID, vnode uint32, ringVersion uint64, arc Arc, older ...*View) *View {
+	st, unused := v.st.clone(), newState()
+	st.cluster = cluster
+	st.vnode = vnode
+	st.ringVersion = ringVersion
+	st.arcs = []Arc{arc}
+	st.incoming = nil
+	if st.outgoing != nil && st.ownsArc(st.outgoing.st.arcs[0]) {
+		st.outgoing = nil
+	}
+	var holders []*View
+	for _, view := range append([]*View{v}, older...) {
+		if holders = append(holders, view); view.Outgoing() != nil {
+			holders = append(holders, view.Outgoing())
+		}
+	}
+	for i, from := range holders[1:] {
+		st.level = max(st.level, from.st.level)
+		from.st.copyTopics(func(name string) *state {
+			if st.owns(name) && !slices.ContainsFunc(holders[:i+1], func(h *View) bool { return h.Owns(name) }) {
+				return &st
+			}
+			return &unused
+		})
+	}
+	return &View{st: st}
+}
+
 // Owns reports whether a topic name belongs to the vnode.
 func (v *View) Owns(name string) bool { return v.st.owns(name) }
 

@@ -91,12 +91,24 @@ func (s *state) cut(c *GiveArc) (rest, part state) {
 		half.cluster = s.cluster
 		half.ringVersion = c.RingVersion
 	}
-	ownerOf := func(name string) *state {
+	s.copyTopics(func(name string) *state {
 		if c.Arc.Holds(HashName(name)) {
 			return &part
 		}
 		return &rest
-	}
+	})
+	// A compacted tombstone has no name, so both halves keep it. Otherwise an import could revive
+	// the UID in one vnode while the other marks its objects for deletion.
+	s.compacted.Ascend(func(uid storage.TopicUID) bool {
+		rest.compacted.ReplaceOrInsert(uid)
+		part.compacted.ReplaceOrInsert(uid)
+		return true
+	})
+	return rest, part
+}
+
+// copyTopics adds everything that belongs to a topic name to the state that ownerOf returns for it.
+func (s *state) copyTopics(ownerOf func(name string) *state) {
 	s.byUID.Ascend(func(e uidEntry) bool {
 		owner := ownerOf(e.topic.Name)
 		owner.put(e.topic)
@@ -114,14 +126,6 @@ func (s *state) cut(c *GiveArc) (rest, part state) {
 		ownerOf(e.name).nonces.ReplaceOrInsert(e)
 		return true
 	})
-	// A compacted tombstone has no name, so both halves keep it. Otherwise an import could revive
-	// the UID in one vnode while the other marks its objects for deletion.
-	s.compacted.Ascend(func(uid storage.TopicUID) bool {
-		rest.compacted.ReplaceOrInsert(uid)
-		part.compacted.ReplaceOrInsert(uid)
-		return true
-	})
-	return rest, part
 }
 
 func (c *TakeArc) applyTo(s *state) Result {

@@ -16,6 +16,8 @@ type Committed struct {
 	Voters  []voters.Replica
 	Version uint64 // index of the last change of members
 	Command uint64 // index of the last command; 0: they are all in a snapshot
+	// Term and Entry identify the last entry that the replica knows to be committed.
+	Term, Entry uint64
 }
 
 // Committed reads the local replica's log without contacting peers.
@@ -60,7 +62,9 @@ func (h *Host) Committed(shard uint64) (out Committed, err error) {
 		}
 	}
 	out.Voters, out.Version = h.replicasOf(nodes), version
-	return out, nil
+	out.Entry = max(last, log.Snapshot().Index)
+	out.Term, err = log.Term(out.Entry)
+	return out, err
 }
 
 // LogEnd returns the index and term of a replica's last log entry.

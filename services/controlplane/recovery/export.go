@@ -16,41 +16,29 @@ import (
 // only member. If lost brokers return with their old directories, they address the old replica, so
 // the two histories never mix.
 //
-// A group that has lost all voters goes through this step first, from the state applied here as a
-// follower. Otherwise an empty stand-in could win the election, in which a non-voting replica
-// cannot run.
+// A non-voting replica cannot run in an election, so its group goes through this step first, from
+// the state that is applied here.
 
 func (s *survivor) exportDir(group string) string {
 	return filepath.Join(s.cfg.Dir, "exported", group)
 }
 
-// mustRecoverAsFollower reports whether no voter of a group is left, and this broker is to recover
-// it.
-func (s *survivor) mustRecoverAsFollower(shard uint64) (bool, error) {
-	votes, left, err := s.listVoters(shard)
-	return left == 0 && s.chooseRecoverer(votes) == s.cfg.ID.Broker, err
-}
-
-// exportGroups exports the selected groups and returns their names.
-func (s *survivor) exportGroups(
-	ctx context.Context, toBe func(shard uint64) (bool, error),
-) (names []string, err error) {
-	for _, r := range s.listReplicas() {
-		if is, err := toBe(r.Shard); err != nil {
-			return nil, err
-		} else if !is {
-			continue
-		}
-		name := raft.GroupName(r.Shard)
+// restartFromExports closes the survivor, and makes it the only member of some groups at its next
+// start.
+func (s *survivor) restartFromExports(ctx context.Context, shards []uint64) error {
+	for _, shard := range shards {
+		name := raft.GroupName(shard)
 		if err := os.MkdirAll(s.exportDir(name), 0o750); err != nil {
-			return nil, fmt.Errorf("export group %s: %w", name, err)
+			return fmt.Errorf("export group %s: %w", name, err)
 		}
-		if err := s.exportGroup(ctx, r.Shard, s.exportDir(name)); err != nil {
-			return nil, fmt.Errorf("export group %s: %w", name, err)
+		if err := s.exportGroup(ctx, shard, s.exportDir(name)); err != nil {
+			return fmt.Errorf("export group %s: %w", name, err)
 		}
-		names = append(names, name)
 	}
-	return names, nil
+	if err := s.close(); err != nil {
+		return err
+	}
+	return s.importGroups(shards)
 }
 
 // exportGroup writes the state of a group, once this broker has applied all that it knows to be
@@ -58,16 +46,28 @@ func (s *survivor) exportGroups(
 func (s *survivor) exportGroup(ctx context.Context, shard uint64, to string) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
-	log, err := s.node.Host().Committed(shard)
-	if err != nil {
+	if err := s.awaitApplied(ctx, shard); err != nil {
+		return err
+	}
+	return s.node.Host().Export(ctx, shard, to)
+}
+
+// awaitApplied waits until the local replica, if any, has applied all that it knows to be
+// committed.
+func (s *survivor) awaitApplied(ctx context.Context, shard uint64) error {
+	ctx, cancel := context.WithTimeout(ctx, time.Minute)
+	defer cancel()
+	log, err := s.readLog(shard)
+	if err != nil || len(log.Voters) == 0 {
 		return err
 	}
 	for !s.hasApplied(shard, log) {
 		if !raft.Pause(ctx, storage.ErrUnavailable) {
-			return fmt.Errorf("its log is not applied: %w: %w", storage.ErrUnavailable, ctx.Err())
+			return fmt.Errorf("the log of group %s is not applied: %w: %w",
+				raft.GroupName(shard), storage.ErrUnavailable, ctx.Err())
 		}
 	}
-	return s.node.Host().Export(ctx, shard, to)
+	return nil
 }
 
 func (s *survivor) hasApplied(shard uint64, log raft.Committed) bool {
@@ -77,21 +77,18 @@ func (s *survivor) hasApplied(shard uint64, log raft.Committed) bool {
 }
 
 // importGroups makes this broker the only member of exported groups. Its host is closed.
-func (s *survivor) importGroups(names []string) error {
+func (s *survivor) importGroups(shards []uint64) error {
 	h := s.node.Host()
 	next := map[uint64]raft.Numbered{}
-	for _, r := range s.node.Replicas() {
-		name := raft.GroupName(r.Shard)
+	for _, shard := range shards {
+		name := raft.GroupName(shard)
 		found, err := filepath.Glob(filepath.Join(s.exportDir(name), "*"))
 		if err != nil || len(found) != 1 {
-			continue // it was not exported
+			return fmt.Errorf("group %s was not exported completely", name)
 		}
-		if next[r.Shard], err = h.ImportGroup(r.Shard, found[0]); err != nil {
+		if next[shard], err = h.ImportGroup(shard, found[0]); err != nil {
 			return fmt.Errorf("import group %s: %w", name, err)
 		}
-	}
-	if len(next) != len(names) {
-		return fmt.Errorf("only %d of %d groups were exported completely", len(next), len(names))
 	}
 	if err := h.Numbers.Put(next); err != nil {
 		return err

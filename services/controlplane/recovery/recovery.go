@@ -1,7 +1,10 @@
 // Package recovery restores the quorum of the metadata Raft groups after a majority of their voters
 // is permanently lost.
 //
-// It runs offline, on a copy of one surviving broker's Raft directory. In-process stand-ins for the
+// Each group is recovered by the survivor with its most current replica, voting or not. The
+// survivors agree on that without a connection, from the positions that the operator passes to all.
+//
+// A recovery runs offline, on a copy of the survivor's Raft directory. In-process stand-ins for the
 // other voters let that broker win an election and remove them. The copy replaces the directory
 // atomically, so after a crash the metadata is either unchanged or fully recovered. No goroutine
 // outlives Run.
@@ -68,6 +71,8 @@ type Node interface {
 type Request struct {
 	// Lost are the brokers whose disks are lost; nil: all others.
 	Lost []storage.BrokerID
+	// Positions are those of all survivors, this one included. A sole survivor needs none.
+	Positions []Position
 	// Boot has been raised and synced on this broker's disk, as for a start.
 	Boot storage.Boot
 	// Decide receives the plan. Nothing changes unless it returns true.
@@ -77,10 +82,12 @@ type Request struct {
 	Rebuild func(Report) (Metadata, error)
 }
 
-// Run makes a stopped broker the only voter of the groups that have permanently lost their quorum.
-// It keeps every entry of this broker's Raft logs.
+// Run makes a stopped broker the only voter of the groups that have permanently lost their quorum,
+// and of which it has the most current replica. It keeps every entry up to the broker's position.
+// If other survivors recover all groups, it changes nothing and does not call Decide. Once the logs
+// were read, the report has the position and the brokers even with an error.
 //
-// Errors: storage.ErrDataDirRefused (the directory is in use, foreign or empty),
+// Errors: ErrNotCompared, storage.ErrDataDirRefused (the directory is in use, foreign or empty),
 // storage.ErrConflict with the obstacle, storage.ErrUnavailable, and disk errors.
 func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report, err error) {
 	lock, err := raft.LockDir(cfg.Dir)
@@ -107,7 +114,7 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	cfg.ElectionTimeout = recoverElection
 	cfg.SnapshotEntries = math.MaxInt32 // only exports may see the overridden state
 	out, err = recoverCopy(ctx, cfg, deps, order)
-	if errors.Is(err, errDeclined) {
+	if errors.Is(err, errUnchanged) {
 		return out, nil
 	}
 	if err != nil {
@@ -119,22 +126,19 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 	return out, nil
 }
 
-var errDeclined = errors.New("the recovery was declined")
+var errUnchanged = errors.New("the recovery was declined, or is left to other survivors")
 
 // recoverElection is a short election timeout, because all voters are in this process.
 const recoverElection = 300 * time.Millisecond
 
 // survivor runs the surviving broker's replicas, with stand-ins for the other voters.
 type survivor struct {
-	node      Node
-	cfg       Config
-	lost      func(storage.BrokerID) bool
-	doubles   *raft.StandIns
-	out       Report
-	boot      storage.Boot
-	root      bool     // root's group is recovered here
-	recovered []uint64 // groups that are recovered here
-	absent    []uint64 // groups of splits that this broker never joined
+	node    Node
+	cfg     Config
+	lost    func(storage.BrokerID) bool
+	doubles *raft.StandIns
+	out     Report
+	boot    storage.Boot
 }
 
 // openSurvivor opens the copied directory and starts its replicas.
@@ -170,19 +174,14 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 		return out, err
 	}
 	defer func() { err = errors.Join(err, s.close()) }()
-	if out.Term, out.Entry, err = s.node.Host().LogEnd(raft.RootShard); err != nil {
+	if out, err = s.planGroups(order); err != nil {
 		return out, err
 	}
-	if order.Lost != nil {
-		if out.Followed, err = s.exportGroups(ctx, s.mustRecoverAsFollower); err != nil {
-			return out, err
-		}
+	if len(out.Recovered) == 0 {
+		return out, errUnchanged
 	}
 	if len(out.Followed) > 0 {
-		if err := s.close(); err != nil {
-			return out, err
-		}
-		if err := s.importGroups(out.Followed); err != nil {
+		if err := s.restartFromExports(ctx, out.Followed); err != nil {
 			return out, err
 		}
 		again, err := openSurvivor(ctx, cfg, deps, order)
@@ -195,10 +194,6 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 	if err := s.recoverGroups(ctx); err != nil {
 		return out, err
 	}
-	if order.Lost == nil && len(s.out.Elsewhere) > 0 {
-		return out, fmt.Errorf("some metadata groups have voters only on other brokers, which may have survived: "+
-			"list the brokers whose disks are lost: %w", storage.ErrInvalid)
-	}
 	if err := s.declareBrokersLost(ctx); err != nil {
 		return out, err
 	}
@@ -208,140 +203,110 @@ func recoverCopy(ctx context.Context, cfg Config, deps Deps, order Request) (out
 	if err := s.rebuildState(order); err != nil {
 		return s.out, err
 	}
-	names, err := s.exportGroups(ctx, func(shard uint64) (bool, error) {
-		return slices.Contains(s.recovered, shard), nil
-	})
-	if err == nil {
-		err = s.close()
+	return s.out, s.restartFromExports(ctx, out.Recovered)
+}
+
+// planGroups compares the survivors, and decides which groups this broker recovers.
+func (s *survivor) planGroups(order Request) (out Report, err error) {
+	own, nonVoting, err := s.readPosition(order.Lost)
+	if err != nil {
+		return out, err
 	}
-	if err == nil {
-		err = s.importGroups(names)
+	out = Report{Cluster: s.cfg.ID.Cluster, Broker: s.cfg.ID.Broker, Position: own}
+	out.GivenUp, out.Left = s.divideBrokers(s.node.CachedState())
+	if order.Lost == nil && len(nonVoting) > 0 {
+		kind := storage.ErrInvalid
+		if len(nonVoting) == len(own.Groups) {
+			kind = storage.ErrConflict
+		}
+		return out, fmt.Errorf("some metadata groups have voters only on other brokers, which may have survived: "+
+			"list the brokers whose disks are lost in --lost: %w", kind)
 	}
-	return s.out, err
+	errQuorum := fmt.Errorf("every metadata group still has a quorum: start the survivors: %w", storage.ErrConflict)
+	if len(order.Positions) == 0 && !slices.ContainsFunc(own.Groups, func(g GroupPosition) bool { return !g.Quorum }) {
+		return out, errQuorum
+	}
+	positions, err := checkPositions(own, order.Positions, out.Left)
+	if err != nil {
+		return out, err
+	}
+	groups := assignGroups(positions)
+	if groups[0].Entry == 0 {
+		return out, fmt.Errorf("this broker's replica of the root group is empty: pass its position to the "+
+			"other survivors, or restore a new cluster from the bucket: %w", storage.ErrConflict)
+	}
+	if !slices.ContainsFunc(groups, func(a Assignment) bool { return !a.Quorum }) {
+		return out, errQuorum
+	}
+	out.Groups = groups
+	out.Recovered = out.RecoveredBy(out.Broker)
+	out.Followed = slices.DeleteFunc(nonVoting, func(shard uint64) bool { return !out.recovers(shard) })
+	return out, nil
+}
+
+// divideBrokers returns the lost brokers and the survivors.
+func (s *survivor) divideBrokers(st *root.State) (lost, left []root.Broker) {
+	for _, b := range st.Brokers {
+		if s.lost(b.ID) {
+			lost = append(lost, b)
+		} else {
+			left = append(left, b)
+		}
+	}
+	return lost, left
 }
 
 // rebuildState asks for consent and sets the state that is exported. Every later
 // replica starts from that snapshot, so no log entry describes the change.
 func (s *survivor) rebuildState(order Request) error {
 	if !order.Decide(s.out) {
-		return errDeclined
+		return errUnchanged
 	}
 	next, err := order.Rebuild(s.out)
 	if err != nil {
 		return err
 	}
-	if !s.root {
+	if !s.out.recovers(raft.RootShard) {
 		next.Root = nil
 	}
 	s.node.OverrideSnapshots(next)
 	return nil
 }
 
-// startAll starts this broker's replicas of all groups that it knows of.
-func (s *survivor) startAll(ctx context.Context) error {
-	if err := s.node.Start(raft.RootShard); err != nil {
-		return fmt.Errorf("start root: %w", err)
-	}
-	ctx, cancel := s.node.Host().WithCommandTimeout(ctx)
-	defer cancel()
-	log, err := s.node.Host().Committed(raft.RootShard)
-	if err != nil {
-		return fmt.Errorf("read the root group's log: %w", err)
-	}
-	for !s.isRootReplayed() || !s.hasApplied(raft.RootShard, log) { // any entry may add a shard
-		if !raft.Pause(ctx, storage.ErrUnavailable) {
-			return fmt.Errorf("timed out replaying the root group's log: %w", storage.ErrUnavailable)
-		}
-	}
-	for _, v := range s.node.CachedState().Ring.Vnodes {
-		if err := s.startVnode(ctx, v); err != nil {
-			return fmt.Errorf("start metadata shard %d: %w", v.ID, err)
-		}
-	}
-	return nil
-}
-
-// isRootReplayed reports whether the shards are known. They are published shortly after the root
-// state.
-func (s *survivor) isRootReplayed() bool { return len(s.node.Vnodes()) > 0 }
-
-// listVoters returns the voters of a group and the number that survived.
-func (s *survivor) listVoters(shard uint64) (all []voters.Replica, left int, err error) {
-	log, err := s.node.Host().Committed(shard)
-	if err != nil {
-		return nil, 0, fmt.Errorf("group %s: %w", raft.GroupName(shard), err)
-	}
-	for _, v := range log.Voters {
-		if !s.lost(v.Broker) {
-			left++
-		}
-	}
-	return log.Voters, left, nil
-}
-
-// chooseRecoverer returns the broker that recovers a group: its first surviving voter, or else the
-// first surviving broker. All brokers agree on it, given the same list of losses.
-func (s *survivor) chooseRecoverer(votes []voters.Replica) storage.BrokerID {
-	for _, v := range votes {
-		if !s.lost(v.Broker) {
-			return v.Broker
-		}
-	}
-	for _, b := range s.node.CachedState().Brokers {
-		if !s.lost(b.ID) {
-			return b.ID
-		}
-	}
-	return s.cfg.ID.Broker
-}
-
-// recoverGroups gives every group without a quorum this broker as its only voter.
+// recoverGroups makes this broker the only voter of the groups that it recovers.
 func (s *survivor) recoverGroups(ctx context.Context) error {
 	var g errgroup.Group
 	g.SetLimit(4)
-	for _, shard := range s.absent {
-		s.out.Elsewhere = append(s.out.Elsewhere, raft.GroupName(shard))
-	}
-	for _, r := range s.listReplicas() {
-		name := raft.GroupName(r.Shard)
-		votes, left, err := s.listVoters(r.Shard)
-		if err != nil {
-			return err
-		}
-		switch {
-		case slices.Contains(s.out.Followed, name): // this broker is its only voter already
-		case left > len(votes)/2:
-			s.out.Quorum = append(s.out.Quorum, name)
-			continue
-		case left == 0 || s.chooseRecoverer(votes) != s.cfg.ID.Broker:
-			s.out.Elsewhere = append(s.out.Elsewhere, name)
-			continue
-		}
-		s.out.Recovered++
-		s.recovered = append(s.recovered, r.Shard)
-		s.root = s.root || r.Shard == raft.RootShard
-		for _, v := range votes {
-			if v.Broker == s.cfg.ID.Broker {
-				continue
-			}
-			if err := s.doubles.Start(ctx, r.Shard, v); err != nil {
-				return fmt.Errorf("group %s: %w", name, err)
-			}
+	for _, shard := range s.out.Recovered {
+		if err := s.prepareElection(ctx, shard); err != nil {
+			return errors.Join(fmt.Errorf("group %s: %w", raft.GroupName(shard), err), g.Wait())
 		}
 		g.Go(func() error {
-			if err := s.takeOver(ctx, r.Shard); err != nil {
-				return fmt.Errorf("group %s: %w", name, err)
+			if err := s.takeOver(ctx, shard); err != nil {
+				return fmt.Errorf("group %s: %w", raft.GroupName(shard), err)
 			}
 			return nil
 		})
 	}
-	if err := g.Wait(); err != nil {
+	return g.Wait()
+}
+
+// prepareElection starts stand-ins for the other voters of a group, or bootstraps a missing group.
+func (s *survivor) prepareElection(ctx context.Context, shard uint64) error {
+	log, err := s.readLog(shard)
+	if err != nil {
 		return err
 	}
-	if s.out.Recovered == 0 {
-		return fmt.Errorf("no metadata group can be recovered here: %d still have a quorum, "+
-			"and %d must be recovered on another broker: %w", len(s.out.Quorum),
-			len(s.out.Elsewhere), storage.ErrConflict)
+	if len(log.Voters) == 0 {
+		return s.bootstrapGroup(ctx, shard)
+	}
+	for _, v := range log.Voters {
+		if v.Broker == s.cfg.ID.Broker {
+			continue
+		}
+		if err := s.doubles.Start(ctx, shard, v); err != nil {
+			return err
+		}
 	}
 	return nil
 }
@@ -376,7 +341,7 @@ func (s *survivor) takeOver(ctx context.Context, shard uint64) error {
 // declareBrokersLost marks the lost brokers in the root group, so that their data directories are
 // refused from now on.
 func (s *survivor) declareBrokersLost(ctx context.Context) error {
-	if !s.root {
+	if !s.out.recovers(raft.RootShard) {
 		return nil
 	}
 	st, err := s.node.ReadState(ctx)
@@ -384,11 +349,9 @@ func (s *survivor) declareBrokersLost(ctx context.Context) error {
 		return fmt.Errorf("group %s: %w", raft.GroupName(raft.RootShard), err)
 	}
 	give := &root.GiveUpBrokers{}
-	for _, b := range st.Brokers {
-		if s.lost(b.ID) {
-			give.IDs = append(give.IDs, b.ID)
-			s.out.GivenUp = append(s.out.GivenUp, b)
-		}
+	s.out.GivenUp, s.out.Left = s.divideBrokers(st) // the election may have committed more
+	for _, b := range s.out.GivenUp {
+		give.IDs = append(give.IDs, b.ID)
 	}
 	if len(give.IDs) == 0 {
 		return nil

@@ -18,28 +18,43 @@ type Report struct {
 	Broker  storage.BrokerID
 	// GivenUp are the brokers whose disks are lost; Left are the others, this one included.
 	GivenUp, Left []root.Broker
-	// Term and Entry are the end of this broker's root log. The survivor with the highest term, and
-	// then entry, is the most current.
-	Term, Entry uint64
-	// Recovered counts the groups in which this broker becomes the only voter. Quorum lists those
-	// that need no recovery, and Elsewhere those that another broker must recover. Followed lists
-	// those that lost all voters: they continue from this broker's non-voting replica, and may lack
-	// the last acknowledged commands. The names are those of the cluster status.
-	Recovered                   int
-	Quorum, Elsewhere, Followed []string
-	// Missing lists the recovered vnodes whose topics this broker never received from a split.
-	// Those topics stay unavailable.
-	Missing []uint32
+	Position      Position
+	// Groups is the result of comparing the survivors, the root group first. It is empty if that
+	// failed.
+	Groups []Assignment
+	// Recovered lists the groups in which this broker becomes the only voter. Followed lists those
+	// of them that continue from a non-voting replica, which may lack the last acknowledged
+	// commands.
+	Recovered, Followed []uint64
+	// Refilled lists the recovered vnodes whose topics no survivor received from a split. They get
+	// the topics that the buckets have. Missing lists those that cannot be refilled, whose topics
+	// stay unavailable.
+	Refilled, Missing []uint32
 	// Topics counts those that this broker knows.
 	Topics int
 	// Short lists the open segments with too few surviving replicas to determine their end. Lost
 	// lists the sealed segments with no surviving replica or object.
 	Short, Lost []Affected
+	// Unresolved is like Lost, for the vnodes that kept their quorum. No recovery records their
+	// loss.
+	Unresolved []Affected
 	// Backup is the path of the original Raft directory.
 	Backup string
 	// Metadata is this broker's state before Request.Rebuild.
 	Metadata Metadata
 }
+
+// RecoveredBy returns the groups that a survivor recovers.
+func (r Report) RecoveredBy(b storage.BrokerID) (shards []uint64) {
+	for _, a := range r.Groups {
+		if a.Broker == b && !a.Quorum {
+			shards = append(shards, a.Shard)
+		}
+	}
+	return shards
+}
+
+func (r Report) recovers(shard uint64) bool { return slices.Contains(r.Recovered, shard) }
 
 // Metadata is the state of root, and of the vnodes that a broker recovers.
 type Metadata struct {
@@ -53,36 +68,43 @@ type Affected struct {
 	Segment storage.SegmentID
 }
 
-// buildReport fills in the surviving brokers, the metadata and the affected segments.
+// buildReport fills in the metadata and the affected segments.
 func (s *survivor) buildReport(ctx context.Context) error {
 	st := s.node.CachedState()
-	s.out.Cluster, s.out.Broker = st.Cluster, s.cfg.ID.Broker
-	s.out.Left = slices.DeleteFunc(slices.Clone(st.Brokers), func(b root.Broker) bool { return s.lost(b.ID) })
 	views := map[uint32]*metadata.View{}
 	var recovered []uint32
 	for _, v := range st.Ring.Vnodes {
-		views[v.ID] = s.node.CachedVnode(v.ID)
-		if slices.Contains(s.recovered, raft.VnodeShard+uint64(v.ID)) {
-			var err error
-			if views[v.ID], err = s.node.ReadVnode(ctx, v.ID); err != nil {
-				return err
-			}
+		var err error
+		if shard := raft.VnodeShard + uint64(v.ID); s.out.recovers(shard) {
+			views[v.ID], err = s.node.ReadVnode(ctx, v.ID)
 			recovered = append(recovered, v.ID)
+		} else if err = s.awaitApplied(ctx, shard); err == nil {
+			views[v.ID] = s.node.CachedVnode(v.ID)
+		}
+		if err != nil {
+			return err
 		}
 	}
 	settled := split.Recover(st, recovered, func(vnode uint32) *metadata.View { return views[vnode] })
-	s.out.Metadata, s.out.Missing = Metadata{Root: settled.Root, Vnodes: settled.Vnodes}, settled.Missing
+	s.out.Metadata = Metadata{Root: settled.Root, Vnodes: settled.Vnodes}
+	s.out.Refilled, s.out.Missing = settled.Refilled, settled.Missing
 	maps.Copy(views, settled.Vnodes)
 	for _, v := range st.Ring.Vnodes {
+		shard := raft.VnodeShard + uint64(v.ID)
+		quorum := slices.ContainsFunc(s.out.Groups, func(a Assignment) bool { return a.Shard == shard && a.Quorum })
 		for t := range views[v.ID].Topics {
 			s.out.Topics++
-			s.collectAffected(t)
+			if quorum {
+				s.collectAffected(t, &s.out.Unresolved)
+			} else if s.out.recovers(shard) { // otherwise another survivor reports it, from newer metadata
+				s.collectAffected(t, &s.out.Lost)
+			}
 		}
 	}
 	return nil
 }
 
-func (s *survivor) collectAffected(t *metadata.Topic) {
+func (s *survivor) collectAffected(t *metadata.Topic, lost *[]Affected) {
 	left := func(seg *metadata.Segment) (n int) {
 		for _, b := range seg.Replicas {
 			if !s.lost(b) {
@@ -97,7 +119,7 @@ func (s *survivor) collectAffected(t *metadata.Topic) {
 		}
 		for _, seg := range rng.Closed {
 			if seg.HasData() && len(seg.Replicas) > 0 && seg.Object == nil && left(seg) == 0 {
-				s.out.Lost = append(s.out.Lost, Affected{t.Name, seg.ID})
+				*lost = append(*lost, Affected{t.Name, seg.ID})
 			}
 		}
 	}

@@ -11,8 +11,12 @@ import (
 type Recovered struct {
 	Root   *root.State
 	Vnodes map[uint32]*metadata.View // only the recovered ones
-	// Missing lists the recovered vnodes whose arc no local state holds. They are never initialized
-	// as empty, because that would make their topics look deleted.
+	// Refilled lists the recovered vnodes that were given hashes which no vnode owned. The caller
+	// adds the missing topics from the buckets. A topic that stays unknown has no tombstone, so
+	// nothing of it is deleted.
+	Refilled []uint32
+	// Missing lists the recovered vnodes that cannot own their arc, because another one holds a
+	// part of it.
 	Missing []uint32
 }
 
@@ -49,11 +53,40 @@ func Recover(st *root.State, recovered []uint32, local func(uint32) *metadata.Vi
 		if v == nil {
 			continue
 		}
-		out.Vnodes[id] = views[id]
 		coming := v.IsSplitTarget() && views[v.Split.Source].OwnsArc(v.Split.Arc)
-		if !views[id].OwnsArc(v.Arc()) && !coming {
+		switch {
+		case coming || views[id].OwnsArc(v.Arc()):
+		case isShared(v, views):
 			out.Missing = append(out.Missing, id)
+		default:
+			views[id] = views[id].WithArc(st.Cluster, id, st.Ring.Version, v.Arc(), listAncestors(st, v, local)...)
+			v.Confirmed = true
+			out.Refilled = append(out.Refilled, id)
 		}
+		out.Vnodes[id] = views[id]
 	}
 	return out
+}
+
+// listAncestors returns the local views of the vnodes that owned v's arc before it, the latest
+// first. A stale one may still have the arc's topics.
+func listAncestors(st *root.State, v *root.Vnode, local func(uint32) *metadata.View) (views []*metadata.View) {
+	for ; v.Split != nil; v = st.Ring.Vnode(v.Split.Source) {
+		views = append(views, local(v.Split.Source))
+	}
+	return views
+}
+
+// isShared reports whether another vnode owns a part of v's arc, or v a part of another's.
+func isShared(v *root.Vnode, views map[uint32]*metadata.View) bool {
+	arc := v.Arc()
+	for id, view := range views {
+		for _, a := range view.Arcs() {
+			inside, overlaps := arc.Holds(a.First) && arc.Holds(a.Last), a.First <= arc.Last && arc.First <= a.Last
+			if id == v.ID && !inside || id != v.ID && overlaps {
+				return true
+			}
+		}
+	}
+	return false
 }

@@ -439,8 +439,8 @@ func (s *sim) checkRecovery(b *broker) {
 		ids = append(ids, v.ID)
 	}
 	out := Recover(st, ids, func(vnode uint32) *metadata.View { return s.local(b, vnode) })
-	if len(out.Missing) > 0 && !b.offline {
-		s.t.Fatalf("an online broker lacks vnodes %v", out.Missing)
+	if len(out.Refilled)+len(out.Missing) > 0 && !b.offline {
+		s.t.Fatalf("an online broker lacks vnodes %v and %v", out.Refilled, out.Missing)
 	}
 	for _, name := range s.names {
 		var owners []*metadata.View

@@ -1,0 +1,143 @@
+package offline
+
+import (
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/services/controlplane/raft"
+	"github.com/malachilog/malachi/services/controlplane/recovery"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/tier/restore"
+)
+
+// maxListedSegments limits each list of segments in the plan.
+const maxListedSegments = 20
+
+// printRecoveryPlan prints as much of a plan as is known: the position, then the comparison of the
+// survivors, then the changes on this broker.
+func printRecoveryPlan(out io.Writer, r broker.Recovery) {
+	terminal.Say(out, "cluster %s, according to broker %s", r.Cluster, r.Broker)
+	brokers := func(what string, list []root.Broker) {
+		for _, b := range list {
+			terminal.Say(out, "  %s %s %s", what, b.ID, b.Addresses["api"])
+		}
+	}
+	brokers("surviving:    ", r.Left)
+	brokers("declared lost:", r.GivenUp)
+	for _, g := range r.Position.Groups {
+		terminal.Say(out, "Raft group %s ends here at term %d, entry %d%s",
+			raft.GroupName(g.Shard), g.Term, g.Entry, describeAssignment(r.Report, g.Shard))
+	}
+	if len(r.Left) != 1 {
+		terminal.Say(out, "position: %s", r.Position)
+	}
+	if r.Merged != nil {
+		printChanges(out, r)
+	}
+	if len(r.Groups) > 0 {
+		printSteps(out, r.Report, false)
+	}
+}
+
+func describeAssignment(r recovery.Report, shard uint64) string {
+	i := slices.IndexFunc(r.Groups, func(a recovery.Assignment) bool { return a.Shard == shard })
+	if i < 0 {
+		return ""
+	}
+	switch a := r.Groups[i]; {
+	case a.Quorum:
+		return ": it still has a quorum"
+	case a.Broker != r.Broker:
+		return fmt.Sprintf(": broker %s recovers it, at term %d, entry %d", a.Broker, a.Term, a.Entry)
+	case slices.Contains(r.Followed, shard):
+		return ": recovered here, from a non-voting replica"
+	}
+	return ": recovered here"
+}
+
+// printChanges prints what the recovery does on this broker.
+func printChanges(out io.Writer, r broker.Recovery) {
+	terminal.Say(out, "this broker knows %s, and becomes the only voter of %s",
+		terminal.Count(r.Topics, "topic"), terminal.Count(len(r.Recovered), "Raft group"))
+	for _, vnode := range r.Refilled {
+		terminal.Say(out, "vnode %d lacks metadata that a split moved. It gets the topics that a bucket has; "+
+			"any others are LOST", vnode)
+	}
+	for _, vnode := range r.Missing {
+		terminal.Say(out, "vnode %d lacks metadata that a split moved, and cannot be refilled. Its topics stay "+
+			"UNAVAILABLE: restore a new cluster from the bucket instead", vnode)
+	}
+	hurt := func(list []recovery.Affected, what string) {
+		if len(list) == 0 {
+			return
+		}
+		terminal.Say(out, "%s %s:", terminal.Count(len(list), "segment"), what)
+		for _, a := range list[:min(len(list), maxListedSegments)] {
+			terminal.Say(out, "  topic %s, segment %s", a.Topic, a.Segment)
+		}
+		if more := len(list) - maxListedSegments; more > 0 {
+			terminal.Say(out, "  and %d more", more)
+		}
+	}
+	hurt(r.Short, "with too few surviving replicas to rule out lost records; consumers get a LOST gap")
+	hurt(r.Lost, "with no surviving replica")
+	hurt(r.Unresolved, "with no surviving replica in shards that kept their quorum; "+
+		"consumers stop there until you run malachi segment resolve")
+	printMerged(out, r.Merged)
+	terminal.Say(out, "the latest changes to users and the access mode may be lost, so revoked keys, grants and\n"+
+		"tokens may work again. Afterwards, check malachi user list and repeat recent revocations")
+}
+
+// printSteps says what to do with each broker. done means that this one has been recovered.
+func printSteps(out io.Writer, r recovery.Report, done bool) {
+	terminal.Say(out, "Next steps for each broker:")
+	for _, b := range r.Left {
+		step := "start it"
+		switch recovers := len(r.RecoveredBy(b.ID)) > 0; {
+		case recovers && b.ID != r.Broker:
+			step = "run this command there with the same --lost and --positions, unless that is done; then start it"
+		case recovers && !done:
+			step = "recover it with this command; then start it"
+		}
+		terminal.Say(out, "  broker %s %s: KEEP its data directory, and %s", b.ID, b.Addresses["api"], step)
+	}
+	step := "LOST; start it only with an empty data directory. If its old one exists, move that away first"
+	if r.Groups[0].Quorum { // only a recovery of the root group removes brokers
+		step += ". Then decommission this ID"
+	}
+	for _, b := range r.GivenUp {
+		terminal.Say(out, "  broker %s %s: %s", b.ID, b.Addresses["api"], step)
+	}
+}
+
+func printMerged(out io.Writer, m *restore.Merged) {
+	if len(m.Buckets) > 0 {
+		terminal.Say(out, "bucket %s adds to %s", strings.Join(m.Buckets, ", "), terminal.Count(len(m.Added), "topic"))
+	}
+	for _, a := range m.Added {
+		what := fmt.Sprintf("%s, %s, %s", terminal.Count(a.Segments, "segment"), terminal.Count(a.Ranges, "range"),
+			terminal.Count(a.Groups, "consumer group"))
+		switch {
+		case a.Deleted:
+			what = "was deleted, and will be deleted here too"
+		case a.New:
+			what = "the whole topic with " + what
+		}
+		terminal.Say(out, "  topic %s: %s", a.Topic, what)
+	}
+	if len(m.Policies) > 0 {
+		terminal.Say(out, "  newer policies: %s", strings.Join(m.Policies, ", "))
+	}
+	for _, note := range m.Notes {
+		terminal.Say(out, "note: %s", note)
+	}
+	for _, err := range m.Skipped {
+		terminal.Say(out, "NOT MERGED: %v", err)
+	}
+	terminal.Say(out,
+		"recovered topics continue in new ranges; consumers get one LOST gap at the end of each old range")
+}
