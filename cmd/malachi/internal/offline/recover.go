@@ -47,7 +47,7 @@ Keep the data directories of all survivors. Start a lost broker only with an
 empty data directory.`,
 		Example: "  malachi cluster recover --config /etc/malachi/server.yaml --plan\n" +
 			"  malachi cluster recover --data /var/lib/malachi\n" +
-			"  malachi cluster recover --data /var/lib/malachi --lost ID,ID --positions POSITION,POSITION",
+			"  malachi cluster recover -c server.yaml --lost ID,ID --positions POS,POS",
 		Args: flags.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error { return f.run(cmd.Context(), std) },
 	}
