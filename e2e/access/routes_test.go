@@ -18,7 +18,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/ops"
 	"github.com/malachilog/malachi/services/rpc"
@@ -35,7 +35,7 @@ func TestEveryRouteHasARule(t *testing.T) {
 			return other != route && strings.HasPrefix(other, route)
 		})
 		if gate.HasRule(route) == slices.Contains(gate.Unguarded, route) && !isPrefix {
-			t.Errorf("%s needs exactly one entry in services/access/gate/rules.go", route)
+			t.Errorf("%s needs exactly one entry in services/gate/rules.go", route)
 		}
 	}
 	for route := range operations.Probes() {

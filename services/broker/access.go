@@ -8,10 +8,10 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/access/gate"
 	"github.com/malachilog/malachi/services/access/oidc"
-	"github.com/malachilog/malachi/services/access/users"
+	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/transport"
+	"github.com/malachilog/malachi/services/users"
 	"github.com/malachilog/malachi/storage"
 )
 

@@ -20,9 +20,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/malachilog/malachi/services/access/gate"
 	"github.com/malachilog/malachi/services/access/oidc"
-	"github.com/malachilog/malachi/services/access/users"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/clock"
@@ -31,6 +29,7 @@ import (
 	"github.com/malachilog/malachi/services/coordinator"
 	"github.com/malachilog/malachi/services/decommission"
 	"github.com/malachilog/malachi/services/fetch/groups"
+	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/ops"
 	"github.com/malachilog/malachi/services/redundancy"
@@ -43,6 +42,7 @@ import (
 	"github.com/malachilog/malachi/services/stats"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/tier"
+	"github.com/malachilog/malachi/services/users"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/journal"

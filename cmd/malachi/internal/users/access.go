@@ -17,7 +17,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/gate"
 )
 
 // recentDenial is the age up to which a denial makes `access set enforce` ask first.

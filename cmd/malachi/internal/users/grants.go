@@ -9,7 +9,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/gate"
 )
 
 const patternHelp = `A pattern is a name, a prefix followed by *, or *. Quote it for the shell. Each

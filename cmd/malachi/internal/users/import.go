@@ -22,7 +22,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/gate"
 )
 
 // maxImportBytes leaves room for the JSON form of the largest access state.

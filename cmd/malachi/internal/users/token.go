@@ -13,7 +13,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
-	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/gate"
 )
 
 func newToken(std terminal.Streams) *cobra.Command {

@@ -16,7 +16,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/access/gate"
+	"github.com/malachilog/malachi/services/gate"
 )
 
 func newUser(std terminal.Streams) *cobra.Command {
