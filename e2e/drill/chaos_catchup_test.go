@@ -13,11 +13,9 @@ import (
 
 const (
 	// backlogBytes takes several seconds at zoneRate, which is longer than the timeout of a call.
-	backlogBytes  = 128 << 20
+	backlogBytes  = 256 << 20
 	backlogRecord = 64 << 10
-	backlogRanges = 32
-	// headBytes precede the backlog, so that the zone has replicas that can fall behind.
-	headBytes = 8 * backlogRanges * backlogRecord
+	backlogRanges = 64
 	// maxCatchUpFactor bounds the bytes sent to a returning zone per byte that it lacks.
 	maxCatchUpFactor = 1.3
 	// baselineWindow is how long the other clients' traffic is measured.
@@ -30,15 +28,15 @@ func (x *chaos) outrunZone(at target) func() {
 	zone := at.victim.zone
 	topic := fmt.Sprintf("backlog-%d", x.moves)
 	uid := x.createTopic(topic, backlogRanges, untieredPolicy, topic)
-	x.writeBacklog(topic, headBytes)
+	x.writeRandom(topic, 16*backlogRanges, 1) // so that the zone has replicas that can fall behind
 	x.awaitSettled("before the backlog", &outcome{})
 	restart := x.killZone(at)
 	return func() {
-		x.writeBacklog(topic, backlogBytes)
+		x.writeRandom(topic, backlogBytes/backlogRecord, backlogRecord)
 		began, before := time.Now(), x.readCounters(x.linksInto(zone))
 		restart()
 		x.awaitSettled("after zone "+zone+" has returned", at.outcome)
-		for x.measureReplicas(zone, uid) < headBytes+backlogBytes {
+		for x.measureReplicas(zone, uid) < backlogBytes {
 			if time.Since(began) > 2*settleLimit {
 				x.t.Errorf("zone %s has only %d bytes of the backlog", zone, x.measureReplicas(zone, uid))
 				break
@@ -51,10 +49,10 @@ func (x *chaos) outrunZone(at target) func() {
 	}
 }
 
-func (x *chaos) writeBacklog(topic string, bytes int) {
+func (x *chaos) writeRandom(topic string, records, size int) {
 	producer := x.c.openClient(client.Config{Servers: x.c.urls(), Compression: "none"})
-	for n := range bytes / backlogRecord {
-		record := client.Record{Key: fmt.Append(nil, n), Value: make([]byte, backlogRecord)}
+	for n := range records {
+		record := client.Record{Key: fmt.Append(nil, n), Value: make([]byte, size)}
 		_, _ = rand.Read(record.Value) // never fails
 		x.reportFailure("produce to "+topic, producer.ProduceAsync(x.t.Context(), topic, record, func(r client.Result) {
 			x.reportFailure("produce to "+topic, r.Err)

@@ -131,7 +131,7 @@ func startChaos(t *testing.T, zones []string) *chaos {
 	t.Logf("make chaos DURATION=%v SEED=%d TOPOLOGY=%s FAULTS=%s", *chaosDuration, x.seed, *chaosTopology, *chaosFaults)
 	x.bucket = startBucketProxy(t)
 	for _, b := range x.c.nodes {
-		smallDisk(t, b, "600m")
+		smallDisk(t, b, "900m")
 		b.extra += fmt.Sprintf("bucket: %q\nfold_segments: 2\nfold_after: 1s\n", x.bucket.url)
 		x.direct = append(x.direct, x.c.client(b))
 	}
