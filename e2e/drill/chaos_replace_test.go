@@ -3,25 +3,10 @@ package drill
 import (
 	"context"
 	"fmt"
-	"os"
-	"path/filepath"
 	"slices"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
-
-// wipe empties the disk of a stopped broker.
-func (b *node) wipe() {
-	entries, err := os.ReadDir(b.data)
-	if err != nil || len(entries) == 0 {
-		b.t.Fatalf("%v: the disk of node %d has %d entries: %v", errNoFault, b.number, len(entries), err)
-	}
-	for _, e := range entries {
-		if err := os.RemoveAll(filepath.Join(b.data, e.Name())); err != nil {
-			b.t.Fatal(err)
-		}
-	}
-}
 
 // replaceBroker starts a stopped broker with a blank disk, and waits only for /readyz.
 func (x *chaos) replaceBroker(b *node) {

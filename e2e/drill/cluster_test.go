@@ -248,6 +248,19 @@ func (b *node) kill() {
 	}
 }
 
+// wipe empties the disk of a stopped broker.
+func (b *node) wipe() {
+	entries, err := os.ReadDir(b.data)
+	if err != nil || len(entries) == 0 {
+		b.t.Fatalf("%v: the disk of node %d has %d entries: %v", errNoFault, b.number, len(entries), err)
+	}
+	for _, e := range entries {
+		if err := os.RemoveAll(filepath.Join(b.data, e.Name())); err != nil {
+			b.t.Fatal(err)
+		}
+	}
+}
+
 // stop shuts the broker down gracefully.
 func (b *node) stop() {
 	b.t.Helper()

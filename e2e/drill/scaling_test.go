@@ -10,6 +10,8 @@ import (
 	"testing"
 	"time"
 
+	"connectrpc.com/connect/v2"
+
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
@@ -117,6 +119,29 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 		c.awaitConvergence(c.nodes...)
 	}
 	u.end()
+}
+
+// The removal of a deleted topic waits for a lost broker's removal, which must not wait for it in turn.
+func TestDeletedTopicDoesNotKeepALostBroker(t *testing.T) {
+	t.Parallel()
+	c, _, stop := underLoad(t, 1, 1, 10)
+	stop()
+	lost, admin := c.nodes[2], c.client(c.nodes[0]).Admin()
+	lost.kill()
+	lost.wipe()
+	waitUntil(t, "the topic is deleted", func() bool {
+		_, err := admin.DeleteTopic(t.Context(), &v1.DeleteTopicRequest{Name: topic})
+		return err == nil || connect.CodeOf(err) == connect.CodeNotFound // an earlier attempt succeeded
+	})
+	old := lost.id
+	begin(lost)
+	c.decommission(lost, old)
+	c.awaitConvergence(c.nodes...)
+	waitUntil(t, "the topic is removed", func() bool {
+		return slices.ContainsFunc(c.nodes, func(b *node) bool {
+			return strings.Contains(b.log.String(), `msg="topic removed"`)
+		})
+	})
 }
 
 // Two of three disks are lost. The recovered survivor serves its data, reports the losses and

@@ -285,7 +285,10 @@ func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, s
 // that lists no replica on it, and the root group last.
 func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) bool {
 	if r.Vnode >= 0 {
-		return !split.NeedsBroker(rc.node.CachedVnode(uint32(r.Vnode)), b)
+		// A live broker first drops the replicas of deleted topics. An offline one cannot, and the
+		// removal of those topics waits until it has left the cluster.
+		v := rc.node.CachedVnode(uint32(r.Vnode))
+		return !split.NeedsBroker(v, b) && (!rc.isAlive(b) || !split.AwaitsDeletionOn(v, b))
 	}
 	all, replicas, ring := rc.groups.listMembers(), rc.node.Replicas(), rc.node.CachedState().Ring
 	if ring.Splitting() != nil || len(replicas) <= len(ring.Vnodes) {

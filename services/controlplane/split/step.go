@@ -17,6 +17,7 @@ package split
 
 import (
 	"fmt"
+	"iter"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -165,13 +166,19 @@ func NeedsBroker(v *metadata.View, b storage.BrokerID) bool {
 	if !v.Initialized() || v.Outgoing() != nil {
 		return true
 	}
-	found := false
-	check := func(t *metadata.Topic) bool {
-		open, closed := t.CountReplicasOn(b)
-		found = found || open+closed > 0
-		return !found
+	return listsReplicaOn(v.Topics, b)
+}
+
+// AwaitsDeletionOn reports whether a deleted topic of a vnode still lists a replica on a broker.
+func AwaitsDeletionOn(v *metadata.View, b storage.BrokerID) bool {
+	return listsReplicaOn(v.Deleting, b)
+}
+
+func listsReplicaOn(topics iter.Seq[*metadata.Topic], b storage.BrokerID) bool {
+	for t := range topics {
+		if open, closed := t.CountReplicasOn(b); open+closed > 0 {
+			return true
+		}
 	}
-	v.Topics(check)
-	v.Deleting(check)
-	return found
+	return false
 }
