@@ -24,10 +24,9 @@ func (p *peer) recovered(lost []storage.BrokerID, agree bool, all ...recovery.Po
 	})
 }
 
-// recoverAll follows the documented procedure on several survivors, and returns their reports.
-func (cl *cluster) recoverAll(lost []storage.BrokerID, left ...*peer) (reports []recovery.Report) {
+// readPositions returns the positions of several survivors, which recover nothing without them.
+func (cl *cluster) readPositions(lost []storage.BrokerID, left ...*peer) (positions []recovery.Position) {
 	cl.t.Helper()
-	var positions []recovery.Position
 	for _, p := range left {
 		plan, err := p.recovered(lost, true)
 		if !errors.Is(err, recovery.ErrNotCompared) || plan.Position.Groups[0].Entry == 0 {
@@ -35,14 +34,7 @@ func (cl *cluster) recoverAll(lost []storage.BrokerID, left ...*peer) (reports [
 		}
 		positions = append(positions, plan.Position)
 	}
-	for _, p := range left {
-		done, err := p.recovered(lost, true, positions...)
-		if err != nil || (done.Backup != "") != (len(done.Recovered) > 0) {
-			cl.t.Fatalf("%+v, %v", done, err)
-		}
-		reports = append(reports, done)
-	}
-	return reports
+	return positions
 }
 
 // markRebuilt makes a change outside the log that every replica must receive.
@@ -147,8 +139,17 @@ func TestRecoverFromNonVoter(t *testing.T) {
 		!errors.Is(err, storage.ErrInvalid) {
 		t.Fatalf("without a word of which disks are lost: %v", err)
 	}
-	if done := cl.recoverAll(lost, left...); len(done[0].Followed)+len(done[1].Followed) != 5 {
-		t.Fatalf("%+v", done)
+	// The groups are divided, because each survivor is told that the other is ahead in every second.
+	positions := cl.readPositions(lost, left...)
+	for i, p := range left {
+		other := positions[1-i]
+		other.Groups = slices.Clone(other.Groups)
+		for k := range other.Groups {
+			other.Groups[k].Term = []uint64{0, 1 << 20}[(i+k)%2]
+		}
+		if done, err := p.recovered(lost, true, positions[i], other); err != nil || len(done.Followed) != 3-i {
+			t.Fatalf("%+v, %v", done, err)
+		}
 	}
 	cl.set(func() { cl.nodes, cl.gone = left, 3 })
 	cl.start(left...)
@@ -183,9 +184,17 @@ func TestRecoverUsesTheMostCurrentSurvivor(t *testing.T) {
 		p.kill()
 	}
 	left := []*peer{stale, current[0], current[1]}
-	done := cl.recoverAll([]storage.BrokerID{dead[0].id, dead[1].id}, left...)
-	if n := len(done[0].Recovered) + len(done[1].Recovered) + len(done[2].Recovered); n != 5 {
-		t.Fatalf("5 groups were recovered %d times: %+v", n, done)
+	lost := []storage.BrokerID{dead[0].id, dead[1].id}
+	positions, recovered := cl.readPositions(lost, left...), 0
+	for _, p := range left {
+		done, err := p.recovered(lost, true, positions...)
+		if err != nil || (done.Backup != "") != (len(done.Recovered) > 0) {
+			t.Fatalf("%+v, %v", done, err)
+		}
+		recovered += len(done.Recovered)
+	}
+	if recovered != 5 {
+		t.Fatalf("5 groups were recovered %d times", recovered)
 	}
 	cl.set(func() { cl.nodes, cl.gone = left, 2 })
 	cl.start(left...)
