@@ -71,6 +71,49 @@ func (p *checker) checkList(ctx context.Context) (string, error) {
 	return "listings include new objects", nil
 }
 
+// checkListOrder pages through three objects, as restores and audits do. Their byte order
+// is neither alphabetical nor that of their creation.
+func (p *checker) checkListOrder(ctx context.Context) (string, error) {
+	prefix := p.key("order-")
+	for _, name := range []string{"a", "Z", "b"} {
+		err := p.putTracked(ctx, "order-"+name, objectstore.ContentOf([]byte(name)), objectstore.PutOptions{})
+		if err != nil {
+			return "", err
+		}
+	}
+	want := []string{prefix + "Z", prefix + "a", prefix + "b"}
+	all, err := p.b.List(ctx, prefix, "", 0)
+	if err != nil {
+		return "", err
+	}
+	switch got := listKeys(all); {
+	case !slices.IsSorted(got):
+		return "", fault("listings are not sorted by key, so a restore could miss objects: use another store " +
+			"(on AWS, a general purpose bucket instead of a directory bucket)")
+	case !slices.Equal(got, want):
+		return "", warn("not checked, because a listing omits new objects: run this again")
+	}
+	for i, after := range slices.Concat([]string{""}, want) {
+		page, err := p.b.List(ctx, prefix, after, 1)
+		if err != nil {
+			return "", err
+		}
+		got, rest := listKeys(page), want[i:]
+		if len(got) > len(rest) || !slices.Equal(got, rest[:len(got)]) || len(got) < len(rest) && !page.More {
+			return "", fault("a listing does not continue after the given key (start-after), " +
+				"so a restore could miss objects: use another store")
+		}
+	}
+	return "listings are sorted, and continue after a key", nil
+}
+
+func listKeys(page objectstore.Page) (keys []string) {
+	for _, o := range page.Objects {
+		keys = append(keys, o.Key)
+	}
+	return keys
+}
+
 // checkConditionalPut creates an object twice: the second time must be refused, and leave the first
 // one.
 func (p *checker) checkConditionalPut(ctx context.Context) (string, error) {

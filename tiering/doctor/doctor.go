@@ -50,11 +50,14 @@ func Examine(ctx context.Context, b objectstore.Bucket) []Finding {
 		return first
 	}
 	p.runCheck(ctx, "range", p.checkRangeGet)
-	p.runCheck(ctx, "list", p.checkList)
+	lists := p.runCheck(ctx, "list", p.checkList)
 	p.runCheck(ctx, "conditional put", p.checkConditionalPut)
 	p.runCheck(ctx, "multipart", p.checkMultipart)
 	p.runCheck(ctx, "upload list", p.checkUploadList)
 	p.runCheck(ctx, "checksum", p.checkChecksums)
+	if lists {
+		p.runCheck(ctx, "list order", p.checkListOrder)
+	}
 	asked, cancel := withCheckTimeout(ctx)
 	rules, err := objectstore.RulesOf(asked, b, "")
 	cancel()

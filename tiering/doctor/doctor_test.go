@@ -43,7 +43,7 @@ func clean(t *testing.T, mem *memstore.Store) {
 func TestHealthyBucketPasses(t *testing.T) {
 	mem := memstore.New(memstore.Config{})
 	found := doctor.Examine(t.Context(), mem)
-	if len(found) != 11 || len(not(found)) > 0 {
+	if len(found) != 12 || len(not(found)) > 0 {
 		t.Errorf("%+v", found)
 	}
 	if found := doctor.Brief(t.Context(), mem); len(found) > 0 {
@@ -103,7 +103,8 @@ func TestPersistentFaultsAreReported(t *testing.T) {
 			says: "list is denied",
 		},
 		"stale lists": {
-			fault: memstore.Fault{Kind: memstore.StaleList, Op: memstore.List}, want: []string{"list: warning"},
+			fault: memstore.Fault{Kind: memstore.StaleList, Op: memstore.List},
+			want:  []string{"list: warning", "list order: warning"},
 		},
 		"unconditional": {
 			fault: memstore.Fault{Kind: memstore.Unconditional, Op: memstore.Put},
@@ -129,7 +130,7 @@ func TestPersistentFaultsAreReported(t *testing.T) {
 			want:  []string{"multipart: fault"}, says: "abort is denied",
 		},
 		"no checksums": {
-			fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Put, Skip: 3},
+			fault: memstore.Fault{Kind: memstore.WrongBody, Op: memstore.Put, Skip: 3, Times: 1},
 			want:  []string{"checksum: fault"}, says: "checksums=none",
 		},
 		"ahead": {
@@ -301,4 +302,41 @@ func examine(t *testing.T, url string) []doctor.Finding {
 	}
 	defer b.Close()
 	return doctor.Examine(t.Context(), b)
+}
+
+// oddLister changes the listings of a bucket.
+type oddLister struct {
+	*memstore.Store
+	ignoresAfter bool
+	change       func(*objectstore.Page)
+}
+
+func (o oddLister) List(ctx context.Context, prefix, after string, limit int) (objectstore.Page, error) {
+	if o.ignoresAfter {
+		after = ""
+	}
+	page, err := o.Store.List(ctx, prefix, after, limit)
+	if o.change != nil {
+		o.change(&page)
+	}
+	return page, err
+}
+
+func TestListingsMustBeSortedAndResumable(t *testing.T) {
+	for name, c := range map[string]struct {
+		oddLister
+		says string
+	}{
+		"unsorted":        {oddLister{change: func(p *objectstore.Page) { slices.Reverse(p.Objects) }}, "not sorted"},
+		"ignores after":   {oddLister{ignoresAfter: true}, "start-after"},
+		"never truncated": {oddLister{change: func(p *objectstore.Page) { p.More = false }}, "start-after"},
+	} {
+		c.Store = memstore.New(memstore.Config{})
+		found := doctor.Examine(t.Context(), c.oddLister)
+		if !slices.Equal(not(found), []string{"list order: fault"}) ||
+			!slices.ContainsFunc(found, func(f doctor.Finding) bool { return strings.Contains(f.Text, c.says) }) {
+			t.Errorf("%s: %+v", name, found)
+		}
+		clean(t, c.Store)
+	}
 }
