@@ -28,7 +28,7 @@ import (
 type devFlags struct {
 	version                                     string // of this build
 	data, api, ops, readyFile, logLevel, bucket string
-	nodes                                       int
+	nodes, zones                                int
 	hosts, adminKeys                            []string
 }
 
@@ -47,10 +47,14 @@ directory as its bucket. Writes are fsynced as in production. Ctrl-C stops it.
 ports are 100 above the previous node's. To restart a killed node, use the
 command printed at startup.
 
+--zones 3 assigns the nodes to the zones a, b and c in turn. To rehearse a zone
+failure, run stop-zone and start-zone in another terminal.
+
 Other ports follow the API port: with --api :5000, the operations port is 5001,
 and a cluster also uses 5002 to 5004.`,
 		Example: `  malachi dev
   malachi dev --nodes 3
+  malachi dev --nodes 6 --zones 3
   malachi dev --data /tmp/malachi --api :0 --ready-file /tmp/malachi.json`,
 		Args: flags.NoArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
@@ -72,7 +76,12 @@ and a cluster also uses 5002 to 5004.`,
 	fl.StringSliceVar(&f.adminKeys, "admin-keys", nil,
 		"hashes of admin keys; a new cluster then enforces access control")
 	fl.Var(flags.Count(&f.nodes, 1), "nodes", "broker processes to run: 1, or 3 to 9 for a cluster")
+	fl.IntVar(&f.zones, "zones", 0, "zones to spread the nodes over, 3 or more (default: none)")
 	fl.StringVar(&f.logLevel, "log-level", "info", "debug, info, warn or error")
+	cmd.AddCommand(
+		newZoneCommand(stopZone, "Kill the brokers of one zone of a local cluster", std),
+		newZoneCommand(startZone, "Restart the brokers of one zone of a local cluster", std),
+	)
 	return cmd
 }
 
@@ -118,6 +127,9 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 	adminKeys, err := parseAdminKeys(f.adminKeys)
 	if err != nil {
 		return exit.Usage("--admin-keys: %v", err)
+	}
+	if f.zones != 0 && (f.zones < 3 || f.zones > f.nodes) {
+		return exit.Usage("--zones %d: want 3 or more, and at most --nodes", f.zones)
 	}
 	if f.nodes != 1 {
 		if f.nodes < 3 || f.nodes > 9 {

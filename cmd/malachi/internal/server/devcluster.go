@@ -21,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/files"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/storage"
 )
@@ -33,6 +34,22 @@ type devNode struct {
 	cmd                         *exec.Cmd
 	exited                      chan struct{}
 	err                         error
+	zone                        string
+	reported                    bool // its exit
+	held                        bool // by stop-zone
+}
+
+func nodeDir(dataDir string, number int) string {
+	return filepath.Join(files.Absolute(dataDir), fmt.Sprintf("node%d", number))
+}
+
+func (n *devNode) hasExited() bool {
+	select {
+	case <-n.exited:
+		return true
+	default:
+		return false
+	}
 }
 
 // runDevCluster runs one broker process per node, until ctx is cancelled or all have exited.
@@ -61,6 +78,9 @@ func runDevCluster(ctx context.Context, f devFlags, std terminal.Streams) error 
 	if err != nil {
 		return err
 	}
+	if err := f.forEachZoneRequest(func(_, _ string) error { return nil }); err != nil { // of an earlier run
+		return err
+	}
 	defer func() {
 		if err := lock.unlock(); err != nil {
 			terminal.Say(std.Err, "malachi dev: cannot stop manually started nodes: %v", err)
@@ -84,7 +104,7 @@ func runDevCluster(ctx context.Context, f devFlags, std terminal.Streams) error 
 		}
 	}
 	greetCluster(ready, f, std)
-	return watchNodes(ctx, nodes, std)
+	return watchNodes(ctx, nodes, f, std)
 }
 
 // planNodes assigns ports and a directory to each node, and writes its configuration.
@@ -101,8 +121,8 @@ func planNodes(f devFlags) ([]*devNode, error) {
 		}
 	}
 	for i := range f.nodes {
-		n := &devNode{number: i + 1, exited: make(chan struct{})}
-		n.dataDir = filepath.Join(files.Absolute(f.data), fmt.Sprintf("node%d", n.number))
+		n := &devNode{number: i + 1, zone: f.zoneOf(i)}
+		n.dataDir = nodeDir(f.data, n.number)
 		n.config = n.dataDir + ".yaml"
 		n.ready = n.dataDir + ".ready"
 		n.log = n.dataDir + ".log"
@@ -121,8 +141,11 @@ func planNodes(f devFlags) ([]*devNode, error) {
 			"gossip: " + n.gossip,
 			fmt.Sprintf("bootstrap_expect: %d", len(nodes)), "founders: [" + strings.Join(founders, ", ") + "]",
 			"join: [" + strings.Join(founders, ", ") + "]",
-			"vnodes: 4", "disk_reserve: 64MiB", "log_level: " + f.logLevel, "",
+			fmt.Sprintf("slot: node%d", n.number), "vnodes: 4", "disk_reserve: 64MiB", "log_level: " + f.logLevel, "",
 		}, "\n")
+		if n.zone != "" {
+			text += "attributes: [zone=" + n.zone + "]\n"
+		}
 		if bucket := f.bucketURL(); bucket != "" {
 			text += "bucket: " + strconv.Quote(bucket) + "\n"
 		}
@@ -187,6 +210,7 @@ func (n *devNode) start(std terminal.Streams) error {
 	if err := n.cmd.Start(); err != nil {
 		return err
 	}
+	n.exited, n.reported = make(chan struct{}), false
 	go func() { // exits with the child
 		n.err = n.cmd.Wait()
 		close(n.exited)
@@ -260,12 +284,17 @@ func greetCluster(ready []process.Node, f devFlags, std terminal.Streams) {
 	terminal.Say(std.Err, "\nMalachi %s is ready: %d brokers, replication factor 3. Data is in %s.\n",
 		f.version, len(ready), files.Absolute(f.data))
 	for i, n := range ready {
-		terminal.Say(std.Err, "  node %d  %s  pid %d  %s", i+1, n.ID, n.PID, n.API)
+		line := fmt.Sprintf("  node %d  %s  pid %d  %s", i+1, n.ID, n.PID, n.API)
+		if f.zones > 0 {
+			line += "  zone " + f.zoneOf(i)
+		}
+		terminal.Say(std.Err, "%s", line)
 	}
 	terminal.Say(std.Err, "\nTo restart a killed node, run its command. It will stop with the others:\n")
 	for _, n := range ready {
 		terminal.Say(std.Err, "  %s", n.Restart)
 	}
+	f.printZoneHint(std)
 	m := shellCommandName()
 	var servers []string
 	for _, n := range ready {
@@ -279,40 +308,31 @@ func greetCluster(ready []process.Node, f devFlags, std terminal.Streams) {
 	terminal.Say(std.Err, "Console: %s/  Stop all with Ctrl-C.", ready[0].API)
 }
 
-// watchNodes waits until ctx is cancelled or all nodes, including manually restarted ones, have
-// exited.
-func watchNodes(ctx context.Context, nodes []*devNode, std terminal.Streams) error {
-	ended := make(chan *devNode)
-	for _, n := range nodes {
-		go func() { // exits with the child or with ctx
-			select {
-			case <-n.exited:
-				select {
-				case ended <- n:
-				case <-ctx.Done():
-				}
-			case <-ctx.Done():
+// watchNodes serves the zone commands until ctx is cancelled or all nodes, including manually
+// restarted ones, have exited. It keeps waiting for a stopped zone.
+func watchNodes(ctx context.Context, nodes []*devNode, f devFlags, std terminal.Streams) error {
+	reportExits := func() {
+		for _, n := range nodes {
+			if n.hasExited() && !n.reported {
+				n.reported = true
+				terminal.Say(std.Err, "malachi dev: node %d has exited (%v)", n.number, exitStatus(n.err))
 			}
-		}()
-	}
-	for range nodes {
-		select {
-		case <-ctx.Done():
-			return nil
-		case n := <-ended:
-			terminal.Say(std.Err, "malachi dev: node %d has exited (%v)", n.number, exitStatus(n.err))
 		}
 	}
-	tick := time.NewTicker(restartDelay)
-	defer tick.Stop()
-	for slices.ContainsFunc(nodes, func(n *devNode) bool { return n.isAlive(ctx) }) {
-		select {
-		case <-ctx.Done():
-			return nil
-		case <-tick.C:
+	for pause.For(ctx, devPollInterval) == nil {
+		reportExits()
+		if err := f.forEachZoneRequest(func(action, zone string) error {
+			defer reportExits()
+			return applyZoneRequest(ctx, nodes, action, zone, std)
+		}); err != nil {
+			return err
+		}
+		if !slices.ContainsFunc(nodes, func(n *devNode) bool { return n.held || !n.reported }) &&
+			!slices.ContainsFunc(nodes, func(n *devNode) bool { return n.isAlive(ctx) }) && ctx.Err() == nil {
+			return errors.New("all nodes have exited")
 		}
 	}
-	return errors.New("all nodes have exited")
+	return nil
 }
 
 // isAlive probes /livez, which also detects a manually restarted node.
@@ -336,12 +356,8 @@ func stopNodes(nodes []*devNode, std terminal.Streams) {
 		if n.cmd == nil || n.cmd.Process == nil {
 			continue
 		}
-		select {
-		case <-n.exited:
-		default:
-			if err := n.cmd.Process.Signal(syscall.SIGTERM); err != nil && !errors.Is(err, os.ErrProcessDone) {
-				terminal.Say(std.Err, "malachi dev: stop node %d: %v", n.number, err)
-			}
+		if err := n.cmd.Process.Signal(syscall.SIGTERM); err != nil && !errors.Is(err, os.ErrProcessDone) {
+			terminal.Say(std.Err, "malachi dev: stop node %d: %v", n.number, err)
 		}
 	}
 	for _, n := range nodes {
