@@ -16,11 +16,17 @@ import (
 // openMany opens n segments with the replicas 1, 2 and 3, but only on the given brokers.
 func (c *cluster) openMany(n int, on ...*node) (ids []storage.SegmentID) {
 	for i := range n {
-		h := segment.Header{ID: storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{byte(i + 1)}}}, Topic: "t"}
+		h := segment.Header{
+			ID:    storage.SegmentID{Range: storage.RangeID{Topic: storage.TopicUID{byte(i + 1)}}},
+			Topic: "t",
+		}
 		raw, err := h.Encode()
 		for _, b := range on {
 			if err == nil {
-				err = b.Open(c.t.Context(), wire.Open{Header: raw, Set: []storage.BrokerID{1, 2, 3}, Quorum: 2, Boot: 1})
+				err = b.Open(
+					c.t.Context(),
+					wire.Open{Header: raw, Set: []storage.BrokerID{1, 2, 3}, Quorum: 2, Boot: 1},
+				)
 			}
 		}
 		if err != nil {

@@ -41,7 +41,10 @@ func TestRepairYieldsToWritesButFinishes(t *testing.T) {
 				return appended
 			})})
 			began := time.Now()
-			repairs := slices.Repeat([]repair{{topic: &metadata.Topic{}, seg: &metadata.Segment{Thin: c.thin}}}, segments)
+			repairs := slices.Repeat(
+				[]repair{{topic: &metadata.Topic{}, seg: &metadata.Segment{Thin: c.thin}}},
+				segments,
+			)
 			u.runRepairs(t.Context(), repairs, func() []storage.SegmentID { return nil })
 			took := time.Since(began) // in virtual time
 			if copies.done.Load() != segments || c.yields && took < 2*segments*time.Millisecond ||
