@@ -323,6 +323,40 @@ func TestChartEnvironment(t *testing.T) {
 	}
 }
 
+// A version without the setting refuses to start with it.
+func TestChartSetsTheSlotUnlessTheImageMayRefuseIt(t *testing.T) {
+	for values, want := range map[string]bool{
+		"replicas=3": true, "slots=null": true, "image.tag=devel": true, "image.tag=older": false,
+		"image.tag=newer,slots=true": true, "slots=false": false,
+	} {
+		out, err := render(t, "--set", "config.insecure=true", "--set", values)
+		if err != nil {
+			t.Fatal(out)
+		}
+		env := decode(t, out).set.Spec.Template.Spec.Containers[0].Env
+		if slices.Contains(env, core.EnvVar{Name: "MALACHI_SLOT", Value: "$(POD_NAME)"}) != want {
+			t.Errorf("%s: want a slot: %v, got %v", values, want, env)
+		}
+	}
+}
+
+// Kubernetes refuses minDomains on a constraint that is only a preference.
+func TestChartRequiresThreeZones(t *testing.T) {
+	for values, want := range map[string]int32{
+		"zones=false": 0, "zones=true": 3, "zones=true,minZones=null": 3, "zones=true,minZones=2": 2,
+	} {
+		out, err := render(t, "--set", "config.insecure=true", "--set", values)
+		if err != nil {
+			t.Fatal(out)
+		}
+		spread := decode(t, out).set.Spec.Template.Spec.TopologySpreadConstraints[0]
+		if got := *cmp.Or(spread.MinDomains, new(int32)); got != want ||
+			(spread.WhenUnsatisfiable == core.DoNotSchedule) != (want > 0) {
+			t.Errorf("%s: minDomains %d with %s, want %d", values, got, spread.WhenUnsatisfiable, want)
+		}
+	}
+}
+
 // Helm passes a subchart's condition as a value.
 func TestChartWorksAsSubchart(t *testing.T) {
 	if out, err := render(t, "--set", "config.insecure=true", "--set", "enabled=true"); err != nil {
@@ -396,6 +430,7 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 		"at '/replicas': got string, want integer":                     {"replicas=three"},
 		"at '/config/election_timeout': '5m' does not match pattern":   {"config.election_timeout=5m"},
 		"config.founders: the chart sets this itself":                  {"config.founders=a"},
+		"config.slot: the chart sets this itself":                      {"config.slot=a"},
 		"ports.ops 4040: ports.api already uses this port: choose":     {"ports.ops=4040"},
 		"secrets.gossip: not a valid secret name":                      {"secrets.gossip=c2VjcmV0IHNlY3JldCBzZWNyZXQ="},
 		"URLs must not contain credentials":                            {"config.bucket=s3://AKIA:hidden@logs"},

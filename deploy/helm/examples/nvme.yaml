@@ -1,4 +1,5 @@
-# Separate local NVMe disks for data and the Raft log. A broker that loses its disk rejoins empty.
+# Separate local NVMe disks for data and the Raft log. A broker that loses its disk rejoins empty:
+# see "Local disks and node pool upgrades" in docs/install.md.
 storage:
   class: local-nvme
   size: 1500Gi

@@ -52,6 +52,13 @@ raftStorage:
 
 # Spread brokers and replicas over availability zones. Needs Kubernetes 1.35.
 zones: false
+# With zones, pods stay Pending unless nodes are available in this many. Fewer than three do not
+# tolerate a zone failure.
+minZones: 3
+
+# Use each pod's name as its broker's slot, so that a pod with a new disk replaces the old broker.
+# Earlier versions refuse the setting, so the default is true only for the chart's own image.tag.
+slots: null
 
 # Allow several brokers on one node. A node failure can then lose several replicas.
 sharedNodes: false

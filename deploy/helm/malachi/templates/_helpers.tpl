@@ -20,6 +20,12 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 {{ if .Values.certManager.issuer }}{{ .Release.Name }}-tls{{ else }}{{ .Values.secrets.tls }}{{ end }}
 {{- end }}
 
+{{/* Not empty if the brokers get a slot. A version without the setting would refuse to start. */}}
+{{- define "malachi.slots" -}}
+{{- if kindIs "bool" .Values.slots }}{{ ternary "true" "" .Values.slots }}
+{{- else if has (.Values.image.tag | default "") (list "" .Chart.AppVersion) }}true{{ end }}
+{{- end }}
+
 {{/* Converts a duration such as 10s or 2m to seconds. */}}
 {{- define "malachi.seconds" -}}
 {{ if hasSuffix "m" . }}{{ mul (trimSuffix "m" . | int) 60 }}{{ else }}{{ trimSuffix "s" . }}{{ end }}
@@ -32,7 +38,7 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
 
 {{/* Validation that the schema cannot express. */}}
 {{- define "malachi.check" -}}
-{{- range $key := list "data" "raft_dir" "api" "ops" "rpc" "raft" "gossip" "advertise" "bootstrap" "bootstrap_expect" "founders" "join" "tls_cert" "tls_key" "tls_ca" "gossip_keys" }}
+{{- range $key := list "data" "raft_dir" "api" "ops" "rpc" "raft" "gossip" "advertise" "slot" "bootstrap" "bootstrap_expect" "founders" "join" "tls_cert" "tls_key" "tls_ca" "gossip_keys" }}
   {{- if hasKey $.Values.config $key }}
     {{- fail (printf "config.%s: the chart sets this itself, from ports, secrets, storage and replicas: remove it" $key) }}
   {{- end }}

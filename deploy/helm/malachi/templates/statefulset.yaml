@@ -68,6 +68,10 @@ spec:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" .Values.zones }}
+          {{- if .Values.zones }}
+          # Otherwise the skew counts only the zones that have nodes, and two would do.
+          minDomains: {{ .Values.minZones | default 3 }}
+          {{- end }}
           labelSelector:
             matchLabels: {{- include "malachi.selector" . | nindent 14 }}
       containers:
@@ -82,6 +86,10 @@ spec:
                   fieldPath: metadata.name
             - name: MALACHI_ADVERTISE
               value: $(POD_NAME).{{ include "malachi.domain" . }}
+            {{- if include "malachi.slots" . }}
+            - name: MALACHI_SLOT
+              value: $(POD_NAME)
+            {{- end }}
             {{- if .Values.raftStorage.size }}
             # Not in the ConfigMap: Kubernetes refuses to add a volume to an existing StatefulSet,
             # but restarted pods would still read the new setting.
@@ -139,7 +147,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 10
             failureThreshold: 6
-          # Ready means that the broker is replicating its open segments, so the next may stop.
+          # Ready means that the next broker may stop. With a new disk, that takes until the data of
+          # the old one is copied. The other probes do not wait for that.
           readinessProbe:
             httpGet: {path: /readyz, port: ops, scheme: {{ $scheme }}}
             periodSeconds: 5
