@@ -142,14 +142,19 @@ const adminKeyHash = "sha256:abababababababababababababababababababababababababa
 
 func TestAWSExample(t *testing.T) {
 	w := newExample(t)
+	account := workspace{t, w.env, filepath.Join(w.dir, "../../modules/testdata/account")}
+	routeTable := account.terraform("output", "-raw", "route_table")
 	w.writeJSON("access.auto.tfvars.json", map[string]any{
 		"key_name": "operator", "administrators": []string{"10.1.0.0/24"}, "clients": []string{"10.2.0.0/24"},
-		"admin_keys": []string{adminKeyHash},
+		"admin_keys": []string{adminKeyHash}, "s3_endpoint_route_tables": []string{routeTable},
 	})
 	if o := w.succeed("apply", "-auto-approve"); len(o.warnings) > 0 {
 		t.Errorf("warnings: %q", o.warnings)
 	}
 	w.wantNoChanges()
+	if got := w.terraform("state", "show", "aws_vpc_endpoint.s3[0]"); !strings.Contains(got, routeTable) {
+		t.Errorf("the S3 endpoint does not serve %s:\n%s", routeTable, got)
+	}
 	t.Run("access", func(t *testing.T) { checkAccess(w.in(t)) })
 	t.Run("module tests", func(t *testing.T) { runModuleTests(w.in(t)) })
 	t.Run("destroy order", func(t *testing.T) { checkDestroyOrder(w.in(t)) })

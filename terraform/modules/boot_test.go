@@ -166,7 +166,7 @@ func boot(t *testing.T, bin string) (instance, string) {
 	encode := func(s string) string { return base64.StdEncoding.EncodeToString([]byte(s)) }
 	first := newSecret(t, "localhost")
 	i.putSecret(first)
-	log, err := i.run(load("aws/brokers/boot.sh"), "package=https://example.net/malachi.deb",
+	log, err := i.run(load("aws/brokers/boot.sh"), "package=https://example.net/malachi.deb", "slot=a-0",
 		"settings="+encode(strings.ReplaceAll(settings, "ROOT", i.root)),
 		"setup="+encode(`echo once >>"$ROOT/setup"`),
 		"refresh="+encode("region=eu-central-1 secret=malachi\n"+load("../examples/aws/certificates.sh")))
@@ -181,6 +181,7 @@ func TestInstanceScripts(t *testing.T) {
 	}
 	bin := programs(t)
 	t.Run("the broker starts despite early failures", func(t *testing.T) { checkFirstBoot(t, bin) })
+	t.Run("an earlier version gets no slot", func(t *testing.T) { checkEarlierVersion(t, bin) })
 	t.Run("the disk is found after devices are reordered", func(t *testing.T) { checkReorderedDisks(t, bin) })
 	t.Run("certificates are renewed", func(t *testing.T) { checkRenewal(t, bin) })
 	t.Run("an invalid secret changes nothing", func(t *testing.T) { checkInvalidSecrets(t, bin) })
@@ -188,7 +189,7 @@ func TestInstanceScripts(t *testing.T) {
 
 func checkFirstBoot(t *testing.T, bin string) {
 	i, log := boot(t, bin)
-	if got := i.read("etc/malachi/server.yaml"); got != strings.ReplaceAll(settings, "ROOT", i.root) {
+	if got := i.read("etc/malachi/server.yaml"); got != strings.ReplaceAll(settings, "ROOT", i.root)+"slot: \"a-0\"\n" {
 		t.Errorf("settings: %q", got)
 	}
 	if before, _, _ := strings.Cut(log, "\naws "); !strings.Contains(before, "--now malachi-disk.service") {
@@ -201,6 +202,21 @@ func checkFirstBoot(t *testing.T, bin string) {
 		if !strings.Contains(log, call) {
 			t.Errorf("no %q in:\n%s", call, log)
 		}
+	}
+}
+
+// earlierVersion responds like a release without the setting slot.
+const earlierVersion = `#!/bin/bash
+[ -z "$MALACHI_SLOT" ] || { echo "malachi: MALACHI_SLOT: no such setting: unset it" >&2; exit 2; }
+`
+
+func checkEarlierVersion(t *testing.T, bin string) {
+	first := t.TempDir()
+	check(t, os.WriteFile(filepath.Join(first, "malachi"), []byte(earlierVersion), 0o700)) //nolint:gosec // a program
+	i, log := boot(t, first+":"+bin)
+	if got := i.read("etc/malachi/server.yaml"); strings.Contains(got, "\nslot") ||
+		!strings.Contains(log, "--no-block malachi.service") {
+		t.Errorf("settings: %q, calls:\n%s", got, log)
 	}
 }
 

@@ -55,6 +55,16 @@ check "access" {
 variable "subnets" {
   type        = map(string)
   description = "Private subnet ID by availability zone."
+  validation {
+    condition     = length(var.subnets) >= 3
+    error_message = "Name a subnet in each of three zones, so that the cluster tolerates a zone failure."
+  }
+}
+
+variable "s3_endpoint_route_tables" {
+  type        = set(string)
+  default     = []
+  description = "IDs of the subnets' route tables, to create an S3 gateway endpoint for them. Leave it empty if they have one: without one, all uploads pass through the NAT gateway, which charges per GB."
 }
 
 variable "image" {
@@ -86,6 +96,16 @@ module "bucket" {
   source = "../../modules/aws/bucket"
   name   = var.bucket
   region = local.region
+}
+
+# It has no policy, because it carries the S3 traffic of everything in these subnets.
+resource "aws_vpc_endpoint" "s3" {
+  count             = length(var.s3_endpoint_route_tables) > 0 ? 1 : 0
+  vpc_id            = var.vpc
+  vpc_endpoint_type = "Gateway"
+  service_name      = "com.amazonaws.${local.region}.s3"
+  route_table_ids   = var.s3_endpoint_route_tables
+  tags              = { Name = "${local.name}-s3" }
 }
 
 module "iam" {

@@ -1,7 +1,8 @@
 # shellcheck shell=bash
-# The first boot of an instance. main.tf prepends the variables, all but package in base64.
+# The first boot of an instance. main.tf prepends the variables, all but package and slot in
+# base64.
 set -euo pipefail
-: "${package:?}" "${settings:?}" "${setup?}" "${refresh?}"
+: "${package:?}" "${slot:?}" "${settings:?}" "${setup?}" "${refresh?}"
 
 # Stopping an instance wipes its local disk, so check it at every boot, before the broker starts.
 cat >/usr/local/sbin/malachi-disk <<'END'
@@ -82,6 +83,14 @@ base64 -d <<<"$setup" >/run/malachi-setup
 patiently bash -euo pipefail /run/malachi-setup
 systemctl daemon-reload
 systemctl enable --now malachi-disk.service # refresh may check the data directory
+# An earlier version refuses to start with a slot. Other errors, such as missing certificates, are
+# expected here.
+if ! faults=$(MALACHI_SLOT=$slot malachi server --check --config /etc/malachi/server.yaml 2>&1) &&
+  [[ $faults == *MALACHI_SLOT* ]]; then
+  echo "starting without a slot, so old brokers must be decommissioned manually: $faults" >&2
+else
+  printf 'slot: "%s"\n' "$slot" >>/etc/malachi/server.yaml
+fi
 (umask 077 && base64 -d <<<"$refresh" >/etc/malachi/refresh.sh)
 patiently bash -euo pipefail /etc/malachi/refresh.sh
 systemctl enable --now malachi-refresh.timer

@@ -41,6 +41,10 @@ run "one_group_a_zone" {
     error_message = "The broker does not know its zone."
   }
   assert {
+    condition     = alltrue([for key, t in aws_launch_template.this : strcontains(base64decode(t.user_data), "\nslot='${key}'\n")])
+    error_message = "The broker does not know its slot."
+  }
+  assert {
     condition = alltrue([for text in concat([aws_security_group.this.description], [for r in merge(aws_vpc_security_group_ingress_rule.clients, aws_vpc_security_group_ingress_rule.brokers) : r.description]) :
     can(regex("^[a-zA-Z0-9. _:/()#,@+=&;{}!$*-]{1,255}$", text))])
     error_message = "AWS refuses a description of the security group."
@@ -93,6 +97,26 @@ run "ignored_settings_are_reported" {
     settings = { insecure = true, data = "/srv" }
   }
   expect_failures = [check.settings]
+}
+
+run "one_slot_for_all_is_ignored" {
+  command = plan
+  variables {
+    settings = { insecure = true, slot = "same" }
+  }
+  assert {
+    condition     = !can(yamldecode(base64decode(regex("settings='(.*)'", base64decode(aws_launch_template.this["eu-central-1b-0"].user_data))[0])).slot)
+    error_message = "All brokers get the same slot."
+  }
+  expect_failures = [check.settings]
+}
+
+run "one_subnet_for_three_zones_is_refused" {
+  command = plan
+  variables {
+    subnets = { a = "subnet-a", b = "subnet-a", c = "subnet-a" }
+  }
+  expect_failures = [var.subnets]
 }
 
 run "fewer_than_three_brokers_are_refused" {

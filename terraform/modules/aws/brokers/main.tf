@@ -1,5 +1,6 @@
 # Brokers on instances with local NVMe disks. Each has a persistent address, and an Auto Scaling
-# group that replaces a failed instance. The replacement joins with an empty disk.
+# group that replaces a failed instance. The replacement joins with an empty disk, and takes over
+# the slot of the old broker, which is the key of these resources.
 #
 # AWS cannot rename these resources, so they ignore a new name instead of being replaced.
 
@@ -29,6 +30,10 @@ variable "subnets" {
   validation {
     condition     = length(var.subnets) == 1 || length(var.subnets) >= 3
     error_message = "Use one zone or at least three: with two, a zone failure can lose the quorum."
+  }
+  validation {
+    condition     = length(distinct(values(var.subnets))) == length(var.subnets)
+    error_message = "A subnet is in one zone only: give each zone its own."
   }
 }
 
@@ -135,7 +140,7 @@ locals {
   attributes = compact([for a in split(",", lookup(var.settings, "attributes", "")) : trimspace(a)])
   zones      = [for a in local.attributes : a if startswith(a, "zone=")]
   ignored_settings = concat(
-    [for key, value in var.settings : "${key} = ${value}" if contains(concat(keys(local.fixed_settings), ["advertise"]), key)],
+    [for key, value in var.settings : "${key} = ${value}" if contains(concat(keys(local.fixed_settings), ["advertise", "slot"]), key)],
     [for a in local.zones : "attributes = ${a}"],
   )
 }
@@ -164,13 +169,14 @@ resource "aws_launch_template" "this" {
   user_data = base64encode(join("\n", [
     "#!/bin/bash",
     "package='${var.package}'",
+    "slot='${each.key}'",
     "setup='${base64encode(var.setup)}'",
     "refresh='${base64encode(var.refresh)}'",
     "settings='${base64encode(yamlencode(merge({
       bootstrap_expect = length(local.brokers)
       founders         = local.peers
       join             = local.peers
-      }, var.settings, local.fixed_settings, {
+      }, { for key, value in var.settings : key => value if key != "slot" }, local.fixed_settings, {
       advertise  = aws_network_interface.this[each.key].private_ip
       attributes = join(",", concat(["zone=${each.value.zone}"], sort(setsubtract(local.attributes, local.zones))))
     })))}'",
@@ -207,7 +213,7 @@ resource "aws_autoscaling_group" "this" {
   availability_zones = [each.value.zone]
   min_size           = 1
   max_size           = 1
-  health_check_type  = "EC2"
+  health_check_type  = "EC2" # not /readyz, which fails while a new instance replaces the old one
   launch_template {
     id      = aws_launch_template.this[each.key].id
     version = aws_launch_template.this[each.key].latest_version
@@ -247,7 +253,7 @@ output "load_balancer_security_group" {
 }
 
 output "addresses" {
-  description = "Broker addresses, for the nlb module."
+  description = "Broker addresses by slot, for the nlb module."
   value       = { for key, i in aws_network_interface.this : key => i.private_ip }
 }
 

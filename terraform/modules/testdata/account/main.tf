@@ -19,6 +19,10 @@ resource "aws_secretsmanager_secret" "this" {
   name = "malachi"
 }
 
+output "route_table" {
+  value = aws_vpc.this.main_route_table_id
+}
+
 output "variables" {
   value = {
     vpc          = aws_vpc.this.id
