@@ -92,3 +92,25 @@ func TestTwoVotersWaitForAThird(t *testing.T) {
 		}
 	}
 }
+
+// Removing a live voter beside a dead one would leave no tolerance for another failure.
+func TestFourVotersWithADeadOne(t *testing.T) {
+	four := Members{Voters: []Replica{{1 << 20, 0}, {2 << 20, 0}, {3 << 20, 0}, {4 << 20, 0}}}
+	never := func(storage.BrokerID) bool { return false }
+	for _, dead := range four.Voters[1:] {
+		s := Observation{
+			Leader: four.Voters[0], Numbered: true, Removed: never, IsOverdue: never,
+			IsRunning: func(r Replica) bool { return r != dead },
+		}
+		for _, r := range four.Voters {
+			s.Brokers = append(s.Brokers, Broker{ID: r.Broker})
+		}
+		if got, _ := Plan(four, s); got != (Change{Remove, dead}) {
+			t.Errorf("after a move: %v, want the removal of the dead voter %v", got, dead)
+		}
+		s.Brokers[0].Leaving = true
+		if got, waits := Plan(four, s); got.Kind != None || waits != waitsVoter {
+			t.Errorf("during a decommission: %v, waiting for %q", got, waits)
+		}
+	}
+}
