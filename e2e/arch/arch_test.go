@@ -101,12 +101,15 @@ func violations(all []pkg) (out []string) {
 		"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers",
 		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
-		"services/access", "services/decommission/succession",
+		"services/access", "services/decommission/succession", "storage/replication/catchup",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch pools encoders. root uses durations, and a separate test checks that it never reads the
 	// clock.
-	excused := map[string]string{"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time"}
+	excused := map[string]string{
+		"storage/batch": "sync", "services/controlplane/root": "time", "tiering": "time",
+		"storage/replication/catchup": "time",
+	}
 	// To the Terraform provider.
 	known := []string{"client", "storage", "services/transport", "services/controlplane/metadata", "services/access"}
 	for _, p := range all {

@@ -37,7 +37,7 @@ import (
 type cluster struct {
 	t       *testing.T
 	brokers []*node
-	log     *history // nil: no segment follows another one
+	log     *timeline // nil: no segment follows another one
 	mu      sync.Mutex
 	asked   map[replication.Reason]int
 
@@ -69,7 +69,7 @@ func newCluster(t *testing.T, n int, cfg Config) *cluster {
 	return startCluster(t, n, cfg, nil)
 }
 
-func startCluster(t *testing.T, n int, cfg Config, log *history) *cluster {
+func startCluster(t *testing.T, n int, cfg Config, log *timeline) *cluster {
 	t.Helper()
 	c := &cluster{t: t, asked: map[replication.Reason]int{}, log: log}
 	for i := range n {

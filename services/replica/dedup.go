@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/replica/history"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -20,17 +21,8 @@ import (
 // written before the new data, where the next primary finds it.
 
 const (
-	// minDedupWindow is how long after the last seal a range remembers its producers, unless
-	// Config.ProducerExpiry is longer.
-	minDedupWindow = time.Hour
 	// The first and the longest delay between attempts to load the table.
 	firstPause, tablePause = 20 * time.Millisecond, 250 * time.Millisecond
-	// expiredTimeout bounds a read from the bucket for producers that have expired.
-	expiredTimeout = 3 * time.Second
-	// askTableTimeout bounds the request for the previous primary's table.
-	askTableTimeout = 250 * time.Millisecond
-	// tablePage is the read size while loading a table.
-	tablePage = 4 << 20
 )
 
 // heldAppend is an append that waits for the table.
@@ -113,7 +105,7 @@ func (p *primary) holdAppend(now time.Time, h *batch.Header, b []byte, done func
 // order.
 func (p *primary) loadTableAndResume(ctx context.Context) {
 	warnAt := p.s.deps.Now().Add(p.s.cfg.ProduceDeadline)
-	table, err := p.s.history.loadInitialTable(ctx, p)
+	table, err := p.s.history.LoadInitialTable(ctx, p.id, p.slice, p.opened)
 	backoff := pause.Backoff{First: firstPause, Most: tablePause}
 	for wait := backoff.First; err != nil && ctx.Err() == nil; wait = backoff.After(wait) {
 		p.mu.Lock()
@@ -125,7 +117,7 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 				"segment", p.id.String(), "error", err)
 		}
 		_ = pause.For(ctx, wait)
-		table, err = p.s.history.loadInitialTable(ctx, p)
+		table, err = p.s.history.LoadInitialTable(ctx, p.id, p.slice, p.opened)
 	}
 	p.mu.Lock()
 	p.dedup.table, p.dedup.sinceTable = table, p.s.cfg.TableEvery
@@ -192,7 +184,7 @@ func (p *primary) ackDuplicate(
 	quorum := p.quorum
 	if !p.s.work.Start(func(ctx context.Context) { // done may take the lock
 		if !here {
-			if err := p.s.history.checkDurable(ctx, at, quorum); err != nil {
+			if err := p.s.history.CheckDurable(ctx, at, quorum); err != nil {
 				done(wire.Appended{}, err)
 				return
 			}
@@ -228,9 +220,11 @@ func (p *primary) maybeWriteTable(now time.Time) error {
 
 // captureTable returns the final table of a fenced segment, for a successor on this broker. The
 // caller must hold mu.
-func (p *primary) captureTable() *cachedTable {
+func (p *primary) captureTable() *history.Table {
 	if p.dedup.table == nil || p.machine.Next() == p.base {
 		return nil
 	}
-	return &cachedTable{p.id, storage.EndBefore(p.machine.Next()), p.dedup.table, p.s.deps.Now()}
+	return &history.Table{
+		ID: p.id, End: storage.EndBefore(p.machine.Next()), Producers: p.dedup.table, At: p.s.deps.Now(),
+	}
 }

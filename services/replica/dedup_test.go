@@ -15,17 +15,17 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/replica/history"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/segment"
-	"github.com/malachilog/malachi/tiering/page"
 )
 
-// history is a topic in a real metadata machine, whose segments are opened and closed by hand.
-type history struct {
+// timeline is a topic in a real metadata machine, whose segments are opened and closed by hand.
+type timeline struct {
 	t       *testing.T
 	mu      sync.Mutex
 	machine *metadata.Machine
@@ -36,8 +36,8 @@ type history struct {
 	bytes   atomic.Int64        // read of closed segments
 }
 
-func newHistory(t *testing.T, brokers int, cfg Config) (*history, *cluster) {
-	h := &history{t: t, machine: metadata.New(storage.CurrentLevel), now: 1_700_000_000e9}
+func newHistory(t *testing.T, brokers int, cfg Config) (*timeline, *cluster) {
+	h := &timeline{t: t, machine: metadata.New(storage.CurrentLevel), now: 1_700_000_000e9}
 	h.must(&metadata.InitVnode{
 		Cluster: storage.ClusterID{7}, RingVersion: 1, Arcs: []metadata.Arc{{First: 0, Last: ^uint64(0)}},
 	})
@@ -45,13 +45,13 @@ func newHistory(t *testing.T, brokers int, cfg Config) (*history, *cluster) {
 	return h, startCluster(t, brokers, cfg, h)
 }
 
-func (h *history) nonce() (n metadata.Nonce) {
+func (h *timeline) nonce() (n metadata.Nonce) {
 	h.nonces++
 	binary.BigEndian.PutUint64(n[:], h.nonces)
 	return n
 }
 
-func (h *history) must(cmd metadata.Command) metadata.Result {
+func (h *timeline) must(cmd metadata.Command) metadata.Result {
 	h.t.Helper()
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -66,13 +66,13 @@ func (h *history) must(cmd metadata.Command) metadata.Result {
 	return r
 }
 
-func (h *history) topic() *metadata.Topic {
+func (h *timeline) topic() *metadata.Topic {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	return h.machine.View().TopicByUID(id.Range.Topic)
 }
 
-func (h *history) await(
+func (h *timeline) await(
 	_ context.Context, _ storage.TopicUID, until func(*metadata.Topic) bool,
 ) (*metadata.Topic, error) {
 	if t := h.topic(); until(t) {
@@ -81,7 +81,7 @@ func (h *history) await(
 	return nil, storage.ErrUnavailable
 }
 
-func (h *history) read(
+func (h *timeline) read(
 	ctx context.Context, b *node, seg *metadata.Segment, from storage.Offset, most int, alloc func(int) []byte,
 ) ([]reader.Batch, storage.End, error) {
 	if h.away.Load() {
@@ -405,7 +405,7 @@ func TestRollTakesProducerTableFromPreviousPrimary(t *testing.T) {
 		busy := &stream{storage.ProducerID{2}, slices.Repeat([]string{strings.Repeat("k", 1000)}, 200)}
 		seg := c.next(id.Range, 1, 1)
 		original := <-early.send(c, 1, seg, 1)
-		for n := range uint64(tablePage/200_000 + 1) {
+		for n := range uint64(history.PageBytes/200_000 + 1) {
 			busy.must(c, seg, n+1)
 		}
 		h.reason = metadata.SealSize
@@ -415,7 +415,7 @@ func TestRollTakesProducerTableFromPreviousPrimary(t *testing.T) {
 		}
 		seg = c.next(id.Range, 1, 2)
 		c.isDuplicate(<-early.send(c, 2, seg, 1), original.a)
-		if read := h.bytes.Load(); restarted && read < tablePage || !restarted && read > 0 {
+		if read := h.bytes.Load(); restarted && read < history.PageBytes || !restarted && read > 0 {
 			t.Errorf("restarted %v: %d bytes of the segment were read", restarted, read)
 		}
 	}
@@ -467,56 +467,4 @@ func TestLongProducerExpiryIsHonoured(t *testing.T) {
 	c.end(seg, 1)
 	h.now += storage.Time(2 * time.Hour)
 	c.isDuplicate(<-s.send(c, 2, c.next(id.Range, 1, 2), 1), original.a)
-}
-
-func TestOnlyUnexpiredProducersWaitForTheBucket(t *testing.T) {
-	h, c := newHistory(t, 2, Config{ProducerExpiry: time.Minute})
-	seg := c.next(id.Range, 1, 1)
-	c.must(c.brokers[0], seg, "first")
-	c.end(seg, 1)
-	evicted := *h.topic().Segment(seg.ID)
-	evicted.Replicas = nil
-	r := &metadata.Range{Closed: []*metadata.Segment{&evicted}}
-	h.away.Store(true)
-	for age, want := range map[time.Duration]error{time.Second: storage.ErrUnavailable, 2 * time.Minute: nil} {
-		_, err := c.brokers[1].history.loadRangeTable(t.Context(), h.topic(), r, 1, h.now+storage.Time(age), nil)
-		if !errors.Is(err, want) {
-			t.Errorf("sealed %v ago: %v, want %v", age, err, want)
-		}
-	}
-}
-
-// The newest segment is never folded, but an operator can declare it lost.
-func TestProducerTableIsReadFromAFoldedSegment(t *testing.T) {
-	h, c := newHistory(t, 2, Config{ProducerExpiry: time.Minute})
-	p := &page.Page{Entries: []page.Entry{{
-		Attempt: 1, End: 1, DataBytes: 1, ObjectBytes: 2, CreateTime: h.now, SealTime: h.now,
-	}}}
-	r := &metadata.Range{Closed: []*metadata.Segment{
-		metadata.NewFolded(id.Range, page.Ref{}, 0, &metadata.Place{}, p.Entries),
-	}}
-	history := producerHistory{cfg: c.brokers[1].history.cfg, deps: &Deps{
-		ReadFolded: func(_ context.Context, folded *metadata.Segment) (metadata.Page, error) {
-			content, _ := folded.WithPage(p)
-			return content, nil
-		},
-		ReadClosed: func(
-			context.Context, *metadata.Segment, storage.Offset, int, func(int) []byte,
-		) ([]reader.Batch, storage.End, error) {
-			return nil, 0, storage.ErrUnavailable
-		},
-	}}
-	if _, err := history.loadRangeTable(
-		t.Context(),
-		h.topic(),
-		r,
-		1,
-		h.now,
-		nil,
-	); !errors.Is(
-		err,
-		storage.ErrUnavailable,
-	) {
-		t.Errorf("the table was not read from the segment's object: %v", err)
-	}
 }

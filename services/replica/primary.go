@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/tasks"
+	"github.com/malachilog/malachi/services/replica/history"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -387,7 +388,7 @@ func (p *primary) unlockAndNotify(ready []waiter) {
 
 // stopAppends fences the primary. It reports whether appends are waiting for the sealed end, and
 // returns the final producer table.
-func (p *primary) stopAppends() (waiting bool, table *cachedTable) {
+func (p *primary) stopAppends() (waiting bool, table *history.Table) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.fenced = true

@@ -3,7 +3,7 @@
 //
 //   - primary.go appends to the open segments that this broker is the primary of. ship.go
 //     replicates them live, and catchup.go to followers that lag.
-//   - dedup.go and history.go deduplicate producer retries.
+//   - dedup.go deduplicates producer retries, with package history.
 //   - seal.go is the replica's side of the seal protocol.
 //   - server.go handles requests from other brokers.
 //
@@ -25,6 +25,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/tasks"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/replica/history"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -85,7 +86,7 @@ func (c *Config) setDefaults() {
 		c.ProduceDeadline = 5 * time.Second
 	}
 	if c.ProducerExpiry == 0 {
-		c.ProducerExpiry = minDedupWindow
+		c.ProducerExpiry = history.MinWindow
 	}
 	if c.DrainGrace == 0 {
 		c.DrainGrace = time.Second
@@ -131,7 +132,7 @@ type Service struct {
 	deps                Deps
 	full                chan struct{}
 	work                *tasks.Group
-	history             *producerHistory
+	history             *history.History
 	closing             chan struct{} // closed when Run ends
 	inflight            atomic.Int64  // over all segments
 	appended            atomic.Bool   // since the last maintenance
@@ -180,7 +181,12 @@ func New(cfg Config, deps Deps) *Service {
 		pastTraffic:         map[storage.RangeID]Traffic{},
 		opening:             map[storage.SegmentID]bool{},
 	}
-	s.history = &producerHistory{cfg: &s.cfg, deps: &s.deps, tables: map[storage.RangeID]*cachedTable{}}
+	s.history = history.New(history.Config{
+		Self: cfg.Self, TableEvery: cfg.TableEvery, ProducerExpiry: cfg.ProducerExpiry,
+	}, history.Deps{
+		Store: deps.Store, Logger: deps.Logger, Peers: deps.Peers, Now: deps.Now,
+		Topic: deps.Topic, ReadClosed: deps.ReadClosed, ReadFolded: deps.ReadFolded,
+	})
 	return s
 }
 
@@ -243,7 +249,7 @@ func (s *Service) listPrimaries() []*primary {
 // Config.MaxKept.
 func (s *Service) runMaintenance() {
 	now, failed := s.deps.Now(), s.deps.Store.Failed()
-	s.history.evictTables(now)
+	s.history.EvictTables(now)
 	all := s.listPrimaries()
 	kept := int64(0)
 	keeping := int64(0)

@@ -101,7 +101,7 @@ func (s *Service) fencePrimary(id storage.SegmentID) *primary {
 		s.fenced[id] = p
 	}
 	if table != nil {
-		s.history.cacheTable(table)
+		s.history.CacheTable(table)
 	}
 	return p
 }

@@ -376,7 +376,7 @@ func (v *Server) Prefix(ctx context.Context, req *intrav1.PrefixRequest) (*intra
 func (v *Server) Producers(_ context.Context, req *intrav1.ProducersRequest) (*intrav1.ProducersResponse, error) {
 	return withSegmentID(req, func(id storage.SegmentID) (res *intrav1.ProducersResponse, err error) {
 		res = &intrav1.ProducersResponse{}
-		if table := v.s.history.findCached(id, storage.End(req.GetEnd())); table != nil {
+		if table := v.s.history.FindCached(id, storage.End(req.GetEnd())); table != nil {
 			res.Table, err = table.Encode(storage.Slice{})
 		}
 		return res, err

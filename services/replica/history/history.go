@@ -1,52 +1,98 @@
-package replica
+// Package history reconstructs the producer table of a range from its sealed segments, so that a
+// new primary can deduplicate retries.
+//
+// It starts no goroutines. Its only state is a cache in memory.
+package history
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/producers"
+	"github.com/malachilog/malachi/storage/rangelog"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
-// cachedTable is the producer table at the end of a segment that this process was the primary of.
-type cachedTable struct {
-	id    storage.SegmentID
-	end   storage.End
-	table *producers.Table // immutable
-	at    time.Time
+const (
+	// MinWindow is how long after the last seal a range remembers its producers, unless
+	// Config.ProducerExpiry is longer.
+	MinWindow = time.Hour
+	// PageBytes is the read size while loading a table.
+	PageBytes = 4 << 20
+	// expiredTimeout bounds a read from the bucket for producers that have expired.
+	expiredTimeout = 3 * time.Second
+	// askTableTimeout bounds the request for the previous primary's table.
+	askTableTimeout = 250 * time.Millisecond
+	// intactTimeout bounds the query for the state of another broker's replica.
+	intactTimeout = 700 * time.Millisecond
+)
+
+// Config holds the settings of replica.Config with the same names.
+type Config struct {
+	Self           storage.BrokerID
+	TableEvery     int64
+	ProducerExpiry time.Duration
 }
 
-// producerHistory reconstructs the producer table of a range from its sealed segments. It is safe
-// for concurrent use.
-type producerHistory struct {
-	cfg  *Config
-	deps *Deps
+// Deps holds the collaborators of replica.Deps with the same names.
+type Deps struct {
+	Store      *rangelog.Store
+	Logger     *slog.Logger
+	Peers      *rpc.Peers
+	Topic      func(ctx context.Context, uid storage.TopicUID, until func(*metadata.Topic) bool) (*metadata.Topic, error)
+	ReadClosed func(
+		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
+	) ([]reader.Batch, storage.End, error)
+	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
+	Now        func() time.Time
+}
+
+// Table is the producer table at the end of a segment that this process was the primary of.
+type Table struct {
+	ID        storage.SegmentID
+	End       storage.End
+	Producers *producers.Table // immutable
+	At        time.Time
+}
+
+// History loads producer tables. It is safe for concurrent use.
+type History struct {
+	cfg  Config
+	deps Deps
 
 	mu     sync.RWMutex
-	tables map[storage.RangeID]*cachedTable // from the last segment of each range that this process was the primary of
+	tables map[storage.RangeID]*Table // from the last segment of each range that this process was the primary of
 }
 
-// cacheTable saves the final table of a fenced segment, so that its successor need not read it
+// New returns a history. It does no I/O.
+func New(cfg Config, deps Deps) *History {
+	return &History{cfg: cfg, deps: deps, tables: map[storage.RangeID]*Table{}}
+}
+
+// CacheTable saves the final table of a fenced segment, so that its successor need not read it
 // back.
-func (h *producerHistory) cacheTable(k *cachedTable) {
+func (h *History) CacheTable(k *Table) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.tables[k.id.Range] = k
+	h.tables[k.ID.Range] = k
 }
 
-// findCached returns the table of a segment at exactly end, or nil.
-func (h *producerHistory) findCached(id storage.SegmentID, end storage.End) *producers.Table {
+// FindCached returns the table of a segment at exactly end, or nil.
+func (h *History) FindCached(id storage.SegmentID, end storage.End) *producers.Table {
 	h.mu.RLock()
 	k := h.tables[id.Range]
 	h.mu.RUnlock()
-	if k != nil && k.id == id && k.end == end {
-		return k.table
+	if k != nil && k.ID == id && k.End == end {
+		return k.Producers
 	}
 	return nil
 }
@@ -54,7 +100,7 @@ func (h *producerHistory) findCached(id storage.SegmentID, end storage.End) *pro
 // askPrimary returns the table that a segment's primary has cached, or nil. Reading it from a large
 // segment would block the range for hundreds of milliseconds at each roll. After a failover, the
 // primary would only delay that read.
-func (h *producerHistory) askPrimary(ctx context.Context, seg *metadata.Segment, end storage.End) *producers.Table {
+func (h *History) askPrimary(ctx context.Context, seg *metadata.Segment, end storage.End) *producers.Table {
 	planned := []metadata.SealReason{
 		metadata.SealSize, metadata.SealAge, metadata.SealFlush, metadata.SealSplit, metadata.SealMerge,
 		metadata.SealDrain,
@@ -72,37 +118,40 @@ func (h *producerHistory) askPrimary(ctx context.Context, seg *metadata.Segment,
 	return table
 }
 
-// evictTables drops cached tables that are older than minDedupWindow.
-func (h *producerHistory) evictTables(now time.Time) {
+// EvictTables drops cached tables that are older than MinWindow.
+func (h *History) EvictTables(now time.Time) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for id, k := range h.tables {
-		if now.Sub(k.at) > minDedupWindow {
+		if now.Sub(k.At) > MinWindow {
 			delete(h.tables, id)
 		}
 	}
 }
 
-// loadInitialTable returns the producer table with which a primary's segment starts.
-func (h *producerHistory) loadInitialTable(ctx context.Context, p *primary) (*producers.Table, error) {
-	t, err := h.deps.Topic(ctx, p.id.Range.Topic, func(t *metadata.Topic) bool { return t.Segment(p.id) != nil })
+// LoadInitialTable returns the producer table with which a segment starts. opened is when its
+// primary opened it.
+func (h *History) LoadInitialTable(
+	ctx context.Context, id storage.SegmentID, slice storage.Slice, opened time.Time,
+) (*producers.Table, error) {
+	t, err := h.deps.Topic(ctx, id.Range.Topic, func(t *metadata.Topic) bool { return t.Segment(id) != nil })
 	if err != nil {
 		return nil, err
 	}
 	// Wall clocks can jump, so use the coordinator's timestamps plus the monotonic time since the
 	// open.
-	now := t.Segment(p.id).CreateTime + storage.Time(h.deps.Now().Sub(p.opened))
-	table, err := h.loadRangeTable(ctx, t, t.Range(p.id.Range), p.id.Seq, now, map[storage.RangeID]*producers.Table{})
+	now := t.Segment(id).CreateTime + storage.Time(h.deps.Now().Sub(opened))
+	table, err := h.loadRangeTable(ctx, t, t.Range(id.Range), id.Seq, now, map[storage.RangeID]*producers.Table{})
 	if err != nil {
 		return nil, err
 	}
-	return producers.Join(p.slice, table), nil
+	return producers.Join(slice, table), nil
 }
 
 // loadRangeTable returns the table at the end of the range's last non-empty segment before the
 // given sequence number, or else the merged tables of its parents. known memoizes the results,
 // because splits and merges create many paths to one ancestor.
-func (h *producerHistory) loadRangeTable(
+func (h *History) loadRangeTable(
 	ctx context.Context, t *metadata.Topic, r *metadata.Range, before uint32, now storage.Time,
 	known map[storage.RangeID]*producers.Table,
 ) (*producers.Table, error) {
@@ -129,14 +178,14 @@ func (h *producerHistory) loadRangeTable(
 
 // loadLastTable returns the table of the last non-empty segment before a seq, or nil if there is
 // none.
-func (h *producerHistory) loadLastTable(
+func (h *History) loadLastTable(
 	ctx context.Context, entries []*metadata.Segment, before uint32, now storage.Time,
 ) (*producers.Table, error) {
 	for _, seg := range slices.Backward(entries) {
 		switch {
 		case seg.ID.Seq >= before || seg.CountWithData() == 0:
 		case seg.CreateTime == 0, seg.DeleteTime() != 0,
-			now-seg.SealTime > storage.Time(max(minDedupWindow, h.cfg.ProducerExpiry)):
+			now-seg.SealTime > storage.Time(max(MinWindow, h.cfg.ProducerExpiry)):
 			// Restored, deleted or too old.
 			return producers.NewTable(), nil
 		case seg.Folded() != nil: // the newest segment is never folded, but it can be declared lost
@@ -157,14 +206,14 @@ func (h *producerHistory) loadLastTable(
 
 // readTable returns the table at exactly the sealed end of a segment, ignoring any excess data in a
 // replica. If the producers have expired and the segment is evicted, the read is best effort.
-func (h *producerHistory) readTable(
+func (h *History) readTable(
 	ctx context.Context, seg *metadata.Segment, expired bool,
 ) (*producers.Table, error) {
 	end, size, _ := seg.Remaining()
-	if table := h.findCached(seg.ID, end); table != nil {
+	if table := h.FindCached(seg.ID, end); table != nil {
 		return table, nil
 	}
-	if size > tablePage {
+	if size > PageBytes {
 		if table := h.askPrimary(ctx, seg, end); table != nil {
 			return table, nil
 		}
@@ -187,7 +236,7 @@ func (h *producerHistory) readTable(
 
 // scanProducers builds a table from the batches between from and end. whole reports whether they
 // included a stored table.
-func (h *producerHistory) scanProducers(
+func (h *History) scanProducers(
 	ctx context.Context, seg *metadata.Segment, from storage.Offset, end storage.End,
 	expired bool,
 ) (table *producers.Table, whole bool, err error) {
@@ -202,7 +251,7 @@ func (h *producerHistory) scanProducers(
 		if expired {
 			read, cancel = context.WithTimeout(ctx, expiredTimeout)
 		}
-		batches, _, err := h.deps.ReadClosed(read, seg, from, tablePage, alloc)
+		batches, _, err := h.deps.ReadClosed(read, seg, from, PageBytes, alloc)
 		cancel()
 		if err != nil {
 			if errors.Is(err, storage.ErrUnavailable) && !expired || ctx.Err() != nil {
@@ -226,9 +275,9 @@ func (h *producerHistory) scanProducers(
 	return table, whole, nil
 }
 
-// checkDurable returns nil if a batch in a sealed segment is as durable as a new append would be:
+// CheckDurable returns nil if a batch in a sealed segment is as durable as a new append would be:
 // on as many disks, or in a bucket.
-func (h *producerHistory) checkDurable(ctx context.Context, at producers.Location, quorum int) error {
+func (h *History) CheckDurable(ctx context.Context, at producers.Location, quorum int) error {
 	t, err := h.deps.Topic(ctx, at.Range.Topic, func(*metadata.Topic) bool { return true })
 	if err != nil {
 		return fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
@@ -263,7 +312,7 @@ func (h *producerHistory) checkDurable(ctx context.Context, at producers.Locatio
 }
 
 // isReplicaIntact reports whether a broker has an undamaged replica that is sealed at end.
-func (h *producerHistory) isReplicaIntact(
+func (h *History) isReplicaIntact(
 	ctx context.Context, b storage.BrokerID, id storage.SegmentID, end storage.End,
 ) bool {
 	if b == h.cfg.Self {
@@ -274,7 +323,7 @@ func (h *producerHistory) isReplicaIntact(
 	if err != nil {
 		return false
 	}
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	ctx, cancel := context.WithTimeout(ctx, intactTimeout)
 	defer cancel()
 	sealed, err := there.SealedAt(ctx, id)
 	return err == nil && sealed == end
