@@ -37,7 +37,7 @@ func (x *chaos) outrunZone(at target) func() {
 		restart()
 		x.awaitSettled("after zone "+zone+" has returned", at.outcome)
 		for x.measureReplicas(zone, uid) < backlogBytes {
-			if time.Since(began) > 2*settleLimit {
+			if time.Since(began) > settleLimit {
 				x.t.Errorf("zone %s has only %d bytes of the backlog", zone, x.measureReplicas(zone, uid))
 				break
 			}

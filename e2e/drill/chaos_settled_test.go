@@ -15,8 +15,9 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 )
 
-// settleLimit tells "never settles" from "slow on a busy machine".
-const settleLimit = replaceAfter + stallLimit
+// settleLimit tells "never settles" from "slow on a busy machine", where repairs yield to the
+// clients. The actual times are reported.
+const settleLimit = 3 * time.Minute
 
 // layout is the checker of the settled state. It compares the listed brokers, voters and replicas
 // with the processes that the test runs, and ignores the cluster's own verdict on its redundancy.

@@ -18,7 +18,7 @@ const (
 	// other delays from it.
 	replaceAfter = 15 * time.Second
 	// throttledRate is less than the clients' traffic needs.
-	throttledRate = "1mbit"
+	throttledRate = "256kbit"
 )
 
 // zoneFaults need a topology. They strike the victim's zone, and leave two zones healthy.
