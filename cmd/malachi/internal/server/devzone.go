@@ -110,15 +110,12 @@ func checkDevRunning(dataDir string) error {
 // readZone returns the nodes of a zone from their configuration files.
 func readZone(dataDir, zone string) (nodes []*devNode, err error) {
 	var zones []string
-	for number := 1; ; number++ {
-		path := nodeDir(dataDir, number) + ".yaml"
-		if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
-			break
-		}
-		cfg, err := loadConfig(path, nil)
+	for number, count := 1, 1; number <= count; number++ {
+		cfg, err := loadConfig(nodeDir(dataDir, number)+".yaml", nil)
 		if err != nil {
 			return nil, err
 		}
+		count = len(cfg.Join) // an earlier run with more nodes may have left further files
 		own := cfg.Attributes["zone"]
 		if own != "" && !slices.Contains(zones, own) {
 			zones = append(zones, own)
