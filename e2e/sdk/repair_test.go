@@ -37,7 +37,7 @@ func BenchmarkRepair(b *testing.B) {
 	if err := g.Wait(); err != nil {
 		b.Fatal(err)
 	}
-	before := measureWrites(b, c, func() error { return pause.For(ctx, 2*time.Second) })
+	before := measureWrites(b, c, func() error { return pause.For(ctx, 5*time.Second) })
 	began := time.Now()
 	during := measureWrites(b, c, func() error {
 		_, err := c.Admin().UpdatePolicy(ctx, &v1.UpdatePolicyRequest{
@@ -75,7 +75,8 @@ func awaitRepair(ctx context.Context, c *client.Client) error {
 			return err
 		}
 		seen = seen || short
-		_ = pause.For(ctx, 50*time.Millisecond) // the next call fails if ctx is done
+		// Seldom, because the status calls delay writes too.
+		_ = pause.For(ctx, 500*time.Millisecond) // the next call fails if ctx is done
 	}
 }
 

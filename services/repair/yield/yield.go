@@ -17,7 +17,7 @@ import (
 
 const (
 	// restFactor is the length of a rest as a multiple of the work before it.
-	restFactor = 1
+	restFactor = 3
 	// maxRest keeps a step that has mostly waited, as on a slow link, from resting for long.
 	maxRest = 100 * time.Millisecond
 	// idleAfter is how long after the last write repairs return to full speed.
