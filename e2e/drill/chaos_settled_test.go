@@ -104,13 +104,18 @@ func (x *chaos) awaitSettled(when string, o *outcome) {
 	if len(x.zones) == 0 {
 		return
 	}
+	var last string
 	for problems := x.inspectLayout(); len(problems) > 0; problems = x.inspectLayout() {
 		if time.Since(began) > settleLimit {
 			x.logBlockedRanges()
 			x.t.Fatalf("not settled for %v %s; %d problems, such as:\n%s", settleLimit, when, len(problems),
 				strings.Join(problems[:min(len(problems), 3*maxViolations)], "\n"))
 		}
+		last = problems[0]
 		_ = pause.For(x.t.Context(), 500*time.Millisecond)
+	}
+	if took := time.Since(began); took > 3*replaceAfter && last != "" {
+		x.t.Logf("    settling took %.1fs, and last waited because %s", took.Seconds(), last)
 	}
 	o.settling = max(o.settling, time.Since(began))
 }
