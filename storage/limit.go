@@ -22,6 +22,7 @@ var (
 	LimitRequest   = Limit{"request_bytes", "request", "bytes", MaxRequestBytes}
 	LimitFields    = Limit{"fields", "request", "fields", 1 << 16}
 	LimitCursor    = Limit{"cursor_bytes", "cursor", "bytes", MaxCursorBytes}
+	LimitGuest     = Limit{"guest_request_bytes", "request that needs no credential", "bytes", 4 << 10}
 )
 
 // The limits of an ingestion request.

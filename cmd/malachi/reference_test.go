@@ -26,6 +26,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/controlplane/split"
 	"github.com/malachilog/malachi/services/fetch/groups"
+	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/telemetry"
@@ -142,6 +143,8 @@ func metricsPage(t *testing.T) string {
 		t.Fatal(err)
 	}
 	if err := m.Observe(telemetry.Gauges{
+		Reserved: func() map[string]int64 { return map[string]int64{"requests": 0} },
+		Users:    func() []gate.UserUsage { return []gate.UserUsage{{User: "u"}} },
 		Survey: func() *redundancy.Survey {
 			return redundancy.NewSurvey(redundancy.Cluster{Topics: func(func(*metadata.Topic) bool) {}})
 		},
@@ -202,7 +205,7 @@ func limitsPage(*testing.T) string {
 	for _, l := range []storage.Limit{
 		storage.LimitRecord, storage.LimitKey, storage.LimitHeaders, storage.LimitHeaderKey, storage.LimitJSONDepth,
 		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
-		storage.LimitBody, storage.LimitOTLPBytes, storage.LimitOTLPObjects,
+		storage.LimitGuest, storage.LimitBody, storage.LimitOTLPBytes, storage.LimitOTLPObjects,
 		metadata.LimitLabels, metadata.LimitLabelKey, metadata.LimitLabelValue,
 	} {
 		most := fmt.Sprintf("%d %s", l.Max, l.Unit)

@@ -80,7 +80,7 @@ var shared = []string{
 	"services/controlplane/reconciler", "services/controlplane/recovery", "services/replica", "services/repair",
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",
-	"services/access", "services/access/refresh", "services/gate",
+	"services/access", "services/access/refresh", "services/gate", "services/admission", "services/produce",
 }
 
 func violations(all []pkg) (out []string) {

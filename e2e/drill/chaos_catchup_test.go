@@ -78,8 +78,8 @@ func (x *chaos) measureReplicas(zone, uid string) (bytes int64) {
 	return bytes
 }
 
-// checkCatchUpTraffic takes the bytes that entered the victim's zone while it caught up, and deducts
-// those that the other clients cause in the same time.
+// checkCatchUpTraffic takes the bytes that entered the victim's zone while it caught up, and
+// deducts those that the other clients cause in the same time.
 func (x *chaos) checkCatchUpTraffic(at target, sent int64, took time.Duration) {
 	links := x.linksInto(at.victim.zone)
 	began, before := time.Now(), x.readCounters(links)

@@ -188,8 +188,8 @@ func listAllSegments(ctx context.Context, api adminAPI, topic string) (all []*v1
 	}
 }
 
-// TestChaosCheckerFindsUnsettledLayouts is the negative control of the layout checker. A broker's ID
-// starts with its zone. a0 and c0 no longer run, and c0 awaits an operator.
+// TestChaosCheckerFindsUnsettledLayouts is the negative control of the layout checker. A broker's
+// ID starts with its zone. a0 and c0 no longer run, and c0 awaits an operator.
 func TestChaosCheckerFindsUnsettledLayouts(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-H1")

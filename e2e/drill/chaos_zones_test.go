@@ -133,7 +133,8 @@ func (x *chaos) killZonesInTurn(at target) func() {
 	return func() {}
 }
 
-// awaitVotersLeave waits until a zone has no voter, if the other zones have enough brokers for that.
+// awaitVotersLeave waits until a zone has no voter, if the other zones have enough brokers for
+// that.
 func (x *chaos) awaitVotersLeave(zone string, witness *node) {
 	if len(x.c.nodes)-len(x.brokersIn(zone)) < 3 {
 		return

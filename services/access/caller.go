@@ -117,6 +117,9 @@ func (c Caller) Check(n Need) error {
 		d.Text = fmt.Sprintf("no user matches the OIDC subject %s: ask an admin for the grant `%s`",
 			Quote(c.Subject), d.Grant)
 		return d
+	case n.AnyName && !d.Grant.Action.OnCluster(): // the grant for all names would be far too much
+		d.Text = fmt.Sprintf("the user %s has no `%s` grant: ask an admin for one", c.Name(), d.Grant.Action)
+		return d
 	default:
 		d.Text = fmt.Sprintf("the user %s lacks the grant `%s`: ask an admin to add it", c.Name(), d.Grant)
 	}

@@ -13,6 +13,7 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -155,7 +156,7 @@ func (s *Service) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "prefix of %d bytes: topic names have at most %d",
 			len(req.GetPrefix()), storage.MaxTopicName)
 	}
-	topics, more, err := s.deps.ControlPlane.ListTopics(ctx, req.GetPrefix(), after, size, rpc.TopicFilter(ctx))
+	topics, more, err := s.deps.ControlPlane.ListTopics(ctx, req.GetPrefix(), after, size, admission.TopicFilter(ctx))
 	if err != nil {
 		return nil, fmt.Errorf("list topics: %w", err)
 	}

@@ -9,6 +9,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/access/oidc"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/transport"
 	"github.com/malachilog/malachi/services/users"
@@ -63,7 +64,7 @@ func (b *Broker) startGate() {
 		starting = access.Enforcing(access.Secret{})
 	}
 	deps := gate.Deps{
-		Logger: b.log, Closing: b.closing,
+		Logger: b.log,
 		State: func() *access.State {
 			if !b.usersLoaded.Load() {
 				return &starting
@@ -84,6 +85,9 @@ func (b *Broker) startGate() {
 		b.background.Go(func() error { b.oidc.Run(b.backgroundCtx); return nil })
 	}
 	b.gate = gate.New(gate.Config{AdminKeys: b.cfg.AdminKeys}, deps)
+	b.admission = admission.New(admission.Config{}, admission.Deps{
+		Gate: b.gate, Closing: b.closing, WhileHealthy: func() context.Context { return b.health.WhileHealthy() },
+	})
 	b.background.Go(func() error { b.gate.Run(b.backgroundCtx); return nil })
 }
 

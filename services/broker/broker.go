@@ -21,6 +21,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/access/oidc"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
 	"github.com/malachilog/malachi/services/clock"
@@ -82,6 +83,7 @@ type Broker struct {
 	services     rpc.Services
 	groups       *groups.Service
 	gate         *gate.Gate
+	admission    *admission.Controller
 	oidc         *oidc.Verifier // nil without an issuer
 	users        *users.Service
 	stats        *stats.Service
@@ -155,7 +157,7 @@ func open(ctx context.Context, cfg Config, log *slog.Logger) (_ *Broker, err err
 	}
 	b.startGate()
 	b.ops = ops.New(ops.Config{Profiling: b.cfg.Profiling}, ops.Deps{
-		Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Guard: b.gate.Guard, Logger: b.log,
+		Metrics: b.telemetry.Handler(), Starting: b.checkStarted, Guard: rpc.Guard(b.admission), Logger: b.log,
 	})
 	b.startFrontend()
 	if err := b.telemetry.ObserveReady(func() bool { return b.ops.ReadyForReads() == nil }); err != nil {

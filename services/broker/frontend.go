@@ -58,12 +58,13 @@ func (b *Broker) startFrontend() {
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
 		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
 		Admin:   malachiv1connect.UnimplementedAdminServiceHandler{},
-	}), rpc.Deps{
-		Logger:  b.log,
-		Health:  f.health,
-		Pages:   f.pages,
-		Origins: b.cfg.AllowedOrigins,
-		Hosts:   b.cfg.allowedHosts(b.cfg.API),
+	}, nil), rpc.Deps{
+		Admission: b.admission,
+		Logger:    b.log,
+		Health:    f.health,
+		Pages:     f.pages,
+		Origins:   b.cfg.AllowedOrigins,
+		Hosts:     b.cfg.allowedHosts(b.cfg.API),
 		Refuse: func() error {
 			err := b.checkStarted()
 			if err == nil { // startup completed during this request
@@ -146,15 +147,15 @@ func (b *Broker) checkStarted() error {
 // serveAPI installs the services on the API port. Requests wait until Run has started.
 func (b *Broker) serveAPI() {
 	services := rpc.Handler(b.services, rpc.Deps{
-		Cluster: b.cp.Status().Cluster.String(),
-		Logger:  b.log,
-		Observe: b.telemetry.Call,
-		Gate:    b.gate,
-		Health:  b.frontend.health,
-		Pages:   b.frontend.pages,
-		Closing: b.closing,
-		Origins: b.cfg.AllowedOrigins,
-		Hosts:   b.cfg.allowedHosts(b.cfg.API),
+		Cluster:   b.cp.Status().Cluster.String(),
+		Logger:    b.log,
+		Observe:   b.telemetry.Call,
+		Admission: b.admission,
+		Health:    b.frontend.health,
+		Pages:     b.frontend.pages,
+		Closing:   b.closing,
+		Origins:   b.cfg.AllowedOrigins,
+		Hosts:     b.cfg.allowedHosts(b.cfg.API),
 	})
 	h := http.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		select {

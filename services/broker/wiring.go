@@ -129,21 +129,23 @@ func (b *Broker) wireAPI() {
 	})
 	view := b.newClusterView()
 	b.stats = b.newStats(pages)
+	appender := produce.New(produce.Deps{
+		Self:        b.self,
+		Topics:      b.cp,
+		Heads:       b.coord,
+		Router:      b.router,
+		API:         b.apiURLOf,
+		Servers:     b.listAPIURLs,
+		Level:       func() storage.Level { return b.cp.CachedState().Level },
+		CheckQuorum: b.checkQuorum,
+		Observe:     b.telemetry.Produced,
+		Trace:       traceWrite,
+	})
 	b.services = rpc.Services{
-		Produce: produce.New(produce.Deps{
-			Self:    b.self,
-			Topics:  b.cp,
-			Heads:   b.coord,
-			Router:  b.router,
-			API:     b.apiURLOf,
-			Servers: b.listAPIURLs,
-			Level:   func() storage.Level { return b.cp.CachedState().Level },
-			Observe: b.telemetry.Produced,
-			Trace:   traceWrite,
-		}),
-		Fetch:  pages,
-		Group:  b.groups,
-		Access: b.users,
+		Produce: appender,
+		Fetch:   pages,
+		Group:   b.groups,
+		Access:  b.users,
 		Admin: admin.New(admin.Deps{
 			ControlPlane: b.cp,
 			Cluster:      b.cp,
@@ -160,7 +162,7 @@ func (b *Broker) wireAPI() {
 			Buckets:      b.cfg.allowedBuckets(),
 		}),
 	}
-	b.services = ingest.Mount(b.health.Gate(b.services, b.checkQuorum))
+	b.services = ingest.Mount(b.services, appender)
 }
 
 func (b *Broker) registerGauges() error {
@@ -197,6 +199,8 @@ func (b *Broker) registerGauges() error {
 			s := b.repair.CountUnderReplicated(true)
 			return s.Segments + s.Open + b.countSegmentsBehind(), s.Missing
 		},
+		Reserved:        b.admission.Reserved,
+		Users:           b.gate.UserUsage,
 		Survey:          b.surveyor().Cached,
 		Blocked:         func() int { return len(b.coord.AllBlocked()) },
 		Lags:            b.replicas.Lags,

@@ -1,5 +1,5 @@
-// Package fetch is the public FetchService of a broker: it reads committed records by cursor,
-// fairly over a topic's ranges, and waits for more.
+// Package fetch reads committed records by cursor, fairly over a topic's ranges, and waits for
+// more. Read is the entry for all protocols, and the public FetchService is an adapter on it.
 //
 // A Service holds no state between calls; a stream lives as long as its call. It starts no
 // goroutine. Cursors are checked, never trusted.
@@ -14,6 +14,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -113,14 +114,9 @@ func New(deps Deps) *Service {
 
 // request is a checked FetchRequest.
 type request struct {
-	encoding  v1.Encoding
-	records   int
-	bytes     int
-	wait      time.Duration
-	failOnGap bool
-	wantTail  bool
-	end       *frontier.Frontier // where to stop reading; nil for no limit
-	part      Part
+	Options
+	encoding v1.Encoding
+	records  int
 }
 
 func parseLimit(name string, v int32, def, most int) (int, error) {
@@ -139,7 +135,7 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 	if r.records, err = parseLimit("max_records", req.GetMaxRecords(), defaultRecords, maxRecords); err != nil {
 		return r, err
 	}
-	if r.bytes, err = parseLimit("max_bytes", req.GetMaxBytes(), defaultBytes, maxBytes); err != nil {
+	if r.MaxBytes, err = parseLimit("max_bytes", req.GetMaxBytes(), defaultBytes, maxBytes); err != nil {
 		return r, err
 	}
 	wait, err := parseLimit("wait_ms", req.GetWaitMs(), 0, int(maxWait/time.Millisecond))
@@ -150,8 +146,8 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 		return r, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "encoding %d is not one of TEXT, JSON, DATA, RAW",
 			req.GetEncoding())
 	}
-	r.wait, r.encoding = time.Duration(wait)*time.Millisecond, resolveEncoding(ctx, req.GetEncoding())
-	r.failOnGap, r.wantTail = req.GetFailOnGap(), req.GetWantAtTail()
+	r.Wait, r.encoding = time.Duration(wait)*time.Millisecond, resolveEncoding(ctx, req.GetEncoding())
+	r.FailOnGap, r.WantTail = req.GetFailOnGap(), req.GetWantAtTail()
 	return r, nil
 }
 
@@ -166,9 +162,9 @@ func (s *Service) Fetch(ctx context.Context, req *v1.FetchRequest) (*v1.FetchRes
 		return nil, err
 	}
 	if req.GetEnd() != "" {
-		r.end = new(frontier.Frontier)
+		r.Part.End = new(frontier.Frontier)
 		t, err = s.confirmFailure(ctx, t, func(t *metadata.Topic) (err error) {
-			if *r.end, err = parseCursor(t, req.GetEnd()); err != nil {
+			if *r.Part.End, err = parseCursor(t, req.GetEnd()); err != nil {
 				err = fmt.Errorf("end: %w", err)
 			}
 			return badCursor(err)
@@ -177,54 +173,34 @@ func (s *Service) Fetch(ctx context.Context, req *v1.FetchRequest) (*v1.FetchRes
 			return nil, err
 		}
 	}
-	return s.fetchPage(ctx, t, &f, r)
-}
-
-// fetchPage reads a page and advances f on success. It reports failures other than cancellation to
-// Observe.
-func (s *Service) fetchPage(
-	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request,
-) (*v1.FetchResponse, error) {
-	began := time.Now()
-	var page *v1.FetchResponse
-	_, err := s.confirmFailure(ctx, t, func(t *metadata.Topic) (err error) {
-		next := *f // a failed attempt must not move the cursor
-		next.Positions = slices.Clone(f.Positions)
-		if page, err = s.readPage(ctx, t, &next, r); err == nil {
-			*f = next
-		}
-		return err
-	})
-	if err != nil && ctx.Err() == nil && s.deps.Observe != nil && !r.part.Uncounted {
-		s.deps.Observe(t.UID, 0, 0, time.Since(began), err)
-	}
-	return page, err
+	return s.fetchPage(ctx, admission.From(ctx), t, &f, r)
 }
 
 // readPage long-polls until there is a page, the wait expires, or it fails. It returns within the
 // wait plus grace.
 func (s *Service) readPage(
-	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, r request,
-) (*v1.FetchResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, r.wait+grace)
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder,
+) error {
+	r := &b.opts
+	ctx, cancel := context.WithTimeout(ctx, r.Wait+grace)
 	defer cancel()
-	waiting, over := time.NewTimer(r.wait), time.Now().Add(r.wait)
+	waiting, over := time.NewTimer(r.Wait), time.Now().Add(r.Wait)
 	defer waiting.Stop()
 	patient := false // a range is blocked, and its grace has begun
 	// A long poll skips remote ranges that recently had no new data, because their watches will
 	// wake it.
-	for waited := r.wait >= pollInterval; ; {
+	for waited := r.Wait >= pollInterval; ; {
 		// Watch before reading: what arrives in between wakes the wait.
-		w, t, err := s.watchLatest(t, f, r.wait > 0 || patient)
+		w, t, err := s.watchLatest(t, f, r.Wait > 0 || patient)
 		if err != nil {
-			return nil, err
+			return err
 		}
-		b := newPageBuilder(ctx, r)
+		b.reset(ctx)
 		b.onlyGrown = waited
 		blocked, err := s.readRanges(ctx, t, f, b)
 		if err != nil {
 			w.cancel()
-			return nil, err
+			return err
 		}
 		if !b.empty() {
 			w.cancel()
@@ -232,19 +208,20 @@ func (s *Service) readPage(
 				err = s.awaitApplied(ctx, t, f, b)
 			}
 			if err != nil {
-				return nil, err
+				return err
 			}
 			f.Resolve(metadata.Lineage{Topic: t}) // so that the next page need not
-			return s.finishPage(t, f, b)
+			s.finishPage(t, f, b)
+			return nil
 		}
-		if r.reachedEnd(t, f) {
+		if r.Part.reachedEnd(t, f) {
 			w.cancel()
 			return s.emptyPage(ctx, t, f, b)
 		}
 		// Without the leader, "no new records" may only mean "no new metadata".
 		if err := s.deps.Topics.CheckContact(t.Name); err != nil {
 			w.cancel()
-			return nil, err
+			return err
 		}
 		if blocked != nil && !patient {
 			patient = true
@@ -256,15 +233,15 @@ func (s *Service) readPage(
 		if blocked != nil || !s.allRangesNotify(t, f) {
 			look = pollInterval
 		}
-		more, err := s.waitForChange(ctx, &r.part, w, waiting, look)
+		more, err := s.waitForChange(ctx, &r.Part, w, waiting, look)
 		w.cancel()
 		waited = true
 		if err != nil {
-			return nil, err
+			return err
 		}
 		if !more {
 			if blocked != nil {
-				return nil, blocked
+				return blocked
 			}
 			return s.emptyPage(ctx, t, f, b)
 		}
@@ -272,16 +249,16 @@ func (s *Service) readPage(
 }
 
 // endOffset returns the offset at which reading from p must stop.
-func (r *request) endOffset(t *metadata.Topic, p frontier.Position) storage.Offset {
-	if r.end == nil {
+func (r *Part) endOffset(t *metadata.Topic, p frontier.Position) storage.Offset {
+	if r.End == nil {
 		return storage.MaxOffset + 1
 	}
-	return r.end.Bound(p, metadata.Lineage{Topic: t})
+	return r.End.Bound(p, metadata.Lineage{Topic: t})
 }
 
-// reachedEnd reports whether f has reached the request's end.
-func (r *request) reachedEnd(t *metadata.Topic, f *frontier.Frontier) bool {
-	return r.end != nil && !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool {
+// reachedEnd reports whether f has reached the part's end.
+func (r *Part) reachedEnd(t *metadata.Topic, f *frontier.Frontier) bool {
+	return r.End != nil && !slices.ContainsFunc(f.Positions, func(p frontier.Position) bool {
 		return p.Offset < r.endOffset(t, p)
 	})
 }
@@ -388,43 +365,36 @@ func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Front
 	}
 }
 
-func (s *Service) finishPage(t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) (*v1.FetchResponse, error) {
-	cursor := f.Token
-	if b.req.part.Cursor != nil {
-		cursor = func() (string, error) { return b.req.part.Cursor(*f) }
-	}
-	token, err := cursor()
-	if err != nil {
-		return nil, err
-	}
-	b.out.Cursor, b.out.Server = token, s.preferredServer(t, f)
-	if s.deps.Observe != nil && !b.req.part.Uncounted {
+// finishPage completes the result, and reports the page to the metrics and traces.
+func (s *Service) finishPage(t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) {
+	b.result.Server = s.preferredServer(t, f)
+	if s.deps.Observe != nil && !b.opts.Part.Uncounted {
 		s.deps.Observe(t.UID, b.records, b.bytes, time.Since(b.began), nil)
 	}
-	if s.deps.Trace != nil && b.first != nil && !b.req.part.Uncounted {
+	if s.deps.Trace != nil && b.first != nil && !b.opts.Part.Uncounted {
 		s.deps.Trace(t.UID, b.first, b.began)
 	}
-	return b.out, nil
 }
 
 // emptyPage builds a response without records. It claims to be at the tail only after rereading the
 // metadata and confirming each range's end with a quorum (INV-C13).
 func (s *Service) emptyPage(
 	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder,
-) (*v1.FetchResponse, error) {
-	if b.req.wantTail && b.req.end != nil {
-		tail := b.req.reachedEnd(t, f)
-		b.out.AtTail = &tail
-	} else if b.req.wantTail {
+) error {
+	if b.opts.WantTail && b.opts.Part.End != nil {
+		tail := b.opts.Part.reachedEnd(t, f)
+		b.result.AtTail = &tail
+	} else if b.opts.WantTail {
 		now, err := s.rereadTopic(ctx, t)
 		if err != nil {
-			return nil, err
+			return err
 		}
 		if tail, known := s.atTail(ctx, now, f); known {
-			b.out.AtTail = &tail
+			b.result.AtTail = &tail
 		}
 	}
-	return s.finishPage(t, f, b)
+	s.finishPage(t, f, b)
+	return nil
 }
 
 // preferredServer returns the base URL of the broker that is primary for the most of f's ranges, or
@@ -512,7 +482,7 @@ func (s *Service) Subscribe(
 	if err != nil {
 		return err
 	}
-	if r.wait = time.Duration(beat) * time.Millisecond; r.wait < minHeartbeat {
+	if r.Wait = time.Duration(beat) * time.Millisecond; r.Wait < minHeartbeat {
 		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "heartbeat_ms %d: want at least %d",
 			beat, minHeartbeat/time.Millisecond)
 	}
@@ -522,9 +492,9 @@ func (s *Service) Subscribe(
 	}
 	// The first page does not wait, so that the client has a cursor to resume from.
 	first := r
-	first.wait = 0
+	first.Wait = 0
 	for next := first; ; next = r {
-		page, err := s.fetchPage(ctx, t, &f, next)
+		page, err := s.fetchPage(ctx, admission.From(ctx), t, &f, next)
 		if err != nil {
 			return err
 		}
@@ -532,7 +502,6 @@ func (s *Service) Subscribe(
 		if err := stream.Send(&v1.SubscribeResponse{Page: page, Heartbeat: idle}); err != nil {
 			return err
 		}
-		rpc.ReleaseScratch(ctx)
 		select {
 		case <-s.deps.Closing:
 			return rpc.Fail(v1.Reason_SHUTTING_DOWN, nil, "the broker is shutting down; resume from the last cursor")

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -585,9 +586,8 @@ func TestJSONPagesAreBounded(t *testing.T) {
 // A partial page is sent before the deadline.
 func TestPageEndsInTime(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
-		defer cancel()
-		b := newPageBuilder(ctx, request{encoding: v1.Encoding_TEXT, records: 10, bytes: 10})
+		b := &protoPage{req: &request{Options{MaxBytes: 10}, v1.Encoding_TEXT, 10}, ticket: admission.Internal()}
+		b.Reset(time.Now().Add(10 * time.Second))
 		for _, c := range []struct {
 			after time.Duration
 			takes bool
@@ -598,7 +598,7 @@ func TestPageEndsInTime(t *testing.T) {
 			}
 			b.records++
 		}
-		if !b.full() {
+		if !b.Full() {
 			t.Error("the page did not stop")
 		}
 	})

@@ -11,6 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -31,6 +32,7 @@ const (
 
 // lastPage collects the records of a ReadLast response, newest first.
 type lastPage struct {
+	ticket               *admission.Ticket
 	count, maxValueBytes int
 	encoding             v1.Encoding
 	binary               bool // the response is binary protobuf
@@ -52,7 +54,7 @@ func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest)
 	if r.encoding == v1.Encoding_RAW {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "encoding RAW: want TEXT, JSON or DATA")
 	}
-	p := &lastPage{encoding: r.encoding, binary: codecOf(ctx) == connect.CodecNameProto}
+	p := &lastPage{ticket: admission.From(ctx), encoding: r.encoding, binary: codecOf(ctx) == connect.CodecNameProto}
 	if p.count, err = parseLimit("count", req.GetCount(), defaultLastRecords, maxLastRecords); err != nil {
 		return nil, err
 	}
@@ -62,11 +64,20 @@ func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest)
 }
 
 // ReadLast returns the newest records of a topic, or those before a cursor.
-func (s *Service) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (*v1.ReadLastResponse, error) {
+func (s *Service) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (out *v1.ReadLastResponse, err error) {
 	page, err := s.parseLastRequest(ctx, req)
 	if err != nil {
 		return nil, err
 	}
+	err = page.ticket.WhileHealthy(ctx, func(ctx context.Context) (err error) {
+		out, err = s.readLast(ctx, req, page)
+		return err
+	})
+	page.ticket.Charge(page.decodedBytes)
+	return out, err
+}
+
+func (s *Service) readLast(ctx context.Context, req *v1.ReadLastRequest, page *lastPage) (*v1.ReadLastResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, grace)
 	defer cancel()
 	t, end, err := s.resolveLastEnd(ctx, req.GetTopic(), req.GetBefore())
@@ -95,7 +106,7 @@ func (s *Service) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (*v1.Re
 		if err != nil {
 			return nil, err
 		}
-		taken, err := page.addBatch(ctx, data, newest.offset)
+		taken, err := page.addBatch(data, newest.offset)
 		if err != nil {
 			return nil, fmt.Errorf("read topic %s, range %s: %w", t.Name, newest.r.ID, err)
 		}
@@ -135,7 +146,7 @@ func (s *Service) resolveLastEnd(ctx context.Context, name, before string) (*met
 
 // addBatch adds the records of a batch that precede an offset, newest first, while they fit. It
 // returns how many it added.
-func (p *lastPage) addBatch(ctx context.Context, data []byte, before storage.Offset) (taken int, _ error) {
+func (p *lastPage) addBatch(data []byte, before storage.Offset) (taken int, _ error) {
 	var d batch.Decoder
 	h, err := d.Open(data)
 	if err != nil {
@@ -160,7 +171,7 @@ func (p *lastPage) addBatch(ctx context.Context, data []byte, before storage.Off
 		return 0, err
 	}
 	for _, c := range slices.Backward(candidates) {
-		if err := p.addRecord(ctx, &c.record, c.id, h.AppendTime); err != nil || p.ended {
+		if err := p.addRecord(&c.record, c.id, h.AppendTime); err != nil || p.ended {
 			return taken, err
 		}
 		taken++
@@ -170,7 +181,7 @@ func (p *lastPage) addBatch(ctx context.Context, data []byte, before storage.Off
 
 // addRecord adds a copy of a record, so that the page does not retain whole batches. It sets ended
 // instead if the record does not fit.
-func (p *lastPage) addRecord(ctx context.Context, r *batch.Record, id string, appended storage.Time) error {
+func (p *lastPage) addRecord(r *batch.Record, id string, appended storage.Time) error {
 	size := len(r.Value)
 	r.Key, r.Value = bytes.Clone(r.Key), bytes.Clone(truncateText(r.Value, p.maxValueBytes))
 	for i, h := range r.Headers {
@@ -184,7 +195,7 @@ func (p *lastPage) addRecord(ctx context.Context, r *batch.Record, id string, ap
 	if p.ended = len(p.records) > 0 && p.values > maxValues; p.ended {
 		return nil
 	}
-	if !rpc.ReserveValues(ctx, values) || !rpc.ReserveBytes(ctx, r.Bytes()) {
+	if !p.ticket.ReserveResponse(values*rpc.ValueBytes + p.ticket.CostOf(r.Bytes())) {
 		return fmt.Errorf("no memory for the response: %w", storage.ErrOverloaded)
 	}
 	out := rpc.RecordTo(r, appended, p.encoding)

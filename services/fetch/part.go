@@ -6,6 +6,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -21,7 +22,8 @@ type Part struct {
 	Cursor func(frontier.Frontier) (string, error)
 	// End, if not nil, is where reading stops.
 	End *frontier.Frontier
-	// Uncounted excludes an internal read from metrics and traces.
+	// Uncounted marks an internal read, which needs no grant and is left out of limits, metrics and
+	// traces.
 	Uncounted bool
 }
 
@@ -33,9 +35,12 @@ func (s *Service) Page(
 	if err != nil {
 		return nil, err
 	}
-	r.part = part
-	r.end = part.End
-	return s.fetchPage(ctx, t, &f, r)
+	r.Part = part
+	ticket := admission.From(ctx)
+	if part.Uncounted { // its records never reach the caller
+		ticket = admission.Internal()
+	}
+	return s.fetchPage(ctx, ticket, t, &f, r)
 }
 
 // ValidateRequest checks a request's limits and encoding.
@@ -73,7 +78,7 @@ func (s *Service) ParseCursor(t *metadata.Topic, cursor string) (frontier.Fronti
 func (s *Service) IsAtEnd(ctx context.Context, t *metadata.Topic, f frontier.Frontier, end *frontier.Frontier) bool {
 	f.Resolve(metadata.Lineage{Topic: t})
 	if end != nil {
-		return (&request{end: end}).reachedEnd(t, &f)
+		return (&Part{End: end}).reachedEnd(t, &f)
 	}
 	tail, known := s.atTail(ctx, t, &f)
 	return tail && known

@@ -8,9 +8,9 @@ import (
 	"time"
 
 	"connectrpc.com/connect/v2"
-	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -227,68 +227,40 @@ func (s *Service) asBlockedError(r *metadata.Range, err error) error {
 	return err
 }
 
-// pageBuilder fills a page.
+// pageBuilder fills the page of one Read.
 type pageBuilder struct {
-	req           request
-	began         time.Time
-	deadline      time.Time             // the call's deadline; zero: none
-	reserveValues func(values int) bool // takes memory for json payloads
-	alloc         func(n int) []byte    // the call's scratch memory
-	out           *v1.FetchResponse
-	first         []byte // the first batch that has records on it
-	records       int
-	bytes         int
-	binary        bool // the response is binary protobuf
-	encoded       int  // bytes of the records with json payloads in it
-	values        int  // of json payloads, at most
-	ended         bool // there is no room or time for more
-	moved         bool
-	onlyGrown     bool                       // skip open segments without new data
-	unresponsive  map[storage.BrokerID]error // primaries that timed out for this page
-	lastGapEnd    frontier.Position          // position after the last reported lost span
+	opts   Options
+	ticket *admission.Ticket
+	sink   Sink
+
+	began        time.Time
+	allowance    int // bytes after which no further batch is scanned
+	result       Result
+	first        []byte // the first batch that has records on it
+	records      int
+	bytes        int
+	scanned      int
+	moved        bool
+	onlyGrown    bool                       // skip open segments without new data
+	unresponsive map[storage.BrokerID]error // primaries that timed out for this page
+	lastGapEnd   frontier.Position          // position after the last reported lost span
 }
 
-func newPageBuilder(ctx context.Context, r request) *pageBuilder {
-	until, _ := ctx.Deadline()
-	return &pageBuilder{
-		req:           r,
-		began:         time.Now(),
-		deadline:      until,
-		out:           &v1.FetchResponse{},
-		binary:        codecOf(ctx) == connect.CodecNameProto,
-		alloc:         func(n int) []byte { return rpc.Scratch(ctx, n) },
-		reserveValues: func(values int) bool { return rpc.ReserveValues(ctx, values) },
-	}
+// reset begins an attempt with an empty page.
+func (b *pageBuilder) reset(ctx context.Context) {
+	*b = pageBuilder{opts: b.opts, ticket: b.ticket, sink: b.sink, began: time.Now()}
+	b.allowance, _ = b.ticket.Allowance()
+	deadline, _ := ctx.Deadline()
+	b.sink.Reset(deadline)
 }
 
-func (b *pageBuilder) empty() bool {
-	return len(b.out.Records) == 0 && len(b.out.Batches) == 0 && len(b.out.Gaps) == 0 && !b.moved
-}
+func (b *pageBuilder) empty() bool { return b.records == 0 && len(b.result.Gaps) == 0 && !b.moved }
 
-func (b *pageBuilder) full() bool {
-	return b.ended || b.records >= b.req.records || max(b.bytes, b.encoded) >= b.req.bytes
-}
+// full is checked between batches. The allowance never cuts one, or each page would scan it again.
+func (b *pageBuilder) full() bool { return b.sink.Full() || b.room() <= 0 }
 
-// reserveRecord reports whether there is time and memory for one more record, and reserves the
-// memory. The first record needs only memory.
-func (b *pageBuilder) reserveRecord(r *batch.Record) (bool, error) {
-	values := 0
-	if b.req.encoding == v1.Encoding_JSON {
-		values = rpc.JSONValues(r)
-	}
-	if b.records > 0 {
-		// Encoding takes about as long as building did.
-		late := !b.deadline.IsZero() && time.Until(b.deadline) < time.Since(b.began)
-		b.ended = late || b.values+values > maxValues
-	}
-	if !b.ended && !b.reserveValues(values) {
-		if b.ended = b.records > 0; !b.ended {
-			return false, fmt.Errorf("no memory for a response with %d JSON values: %w", values, storage.ErrOverloaded)
-		}
-	}
-	b.values += values
-	return !b.ended, nil
-}
+// room returns how many more bytes to read.
+func (b *pageBuilder) room() int { return min(b.opts.MaxBytes-b.bytes, b.allowance-b.scanned) }
 
 // readRanges fills the page in one round-robin pass over the positions. The next page starts after
 // the last range that had data, so none starves. blocked explains a range that could not be read;
@@ -296,11 +268,11 @@ func (b *pageBuilder) reserveRecord(r *batch.Record) (bool, error) {
 func (s *Service) readRanges(
 	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder,
 ) (blocked, err error) {
-	told := len(b.out.Gaps)
+	told := len(b.result.Gaps)
 	if err := b.reportRestoreGaps(t, f); err != nil {
 		return nil, err
 	}
-	if moved := f.Resolve(metadata.Lineage{Topic: t}) || len(b.out.Gaps) > told; moved {
+	if moved := f.Resolve(metadata.Lineage{Topic: t}) || len(b.result.Gaps) > told; moved {
 		b.moved = true // a page may contain only ranges of the preceding cursor; see advanceByDelivered
 		return nil, nil
 	}
@@ -341,14 +313,14 @@ func (s *Service) readPosition(
 	if r == nil {
 		return badCursor(fmt.Errorf("range %s: %w", p.Range, frontier.ErrUnknownRange))
 	}
-	end := b.req.endOffset(t, *p)
+	end := b.opts.Part.endOffset(t, *p)
 	if p.Offset < min(r.Start, end) {
-		if b.req.failOnGap {
+		if b.opts.FailOnGap {
 			return rpc.Fail(v1.Reason_DATA_TRIMMED, map[string]string{"range": r.ID.String()},
 				"%d offsets of range %s were removed by retention", r.Start-p.Offset, r.ID)
 		}
 		skipped := uint64(r.Start - p.Offset)
-		b.out.Gaps = append(b.out.Gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Offsets: &skipped, Range: r.ID.String()})
+		b.result.Gaps = append(b.result.Gaps, &v1.Gap{Kind: v1.Gap_TRIMMED, Offsets: &skipped, Range: r.ID.String()})
 		p.Offset = r.Start
 	}
 	for !b.full() && p.Offset < end {
@@ -410,13 +382,13 @@ func (b *pageBuilder) readAt(
 	ctx context.Context, from Replicas, seg *metadata.Segment, at storage.Offset,
 ) ([]reader.Batch, storage.End, error) {
 	if seg.State != metadata.SegmentOpen { // any replica can serve it
-		return from.Read(ctx, seg, at, b.req.bytes-b.bytes, b.alloc)
+		return from.Read(ctx, seg, at, b.room(), b.ticket.Scratch)
 	}
 	if err := b.unresponsive[seg.Primary()]; err != nil {
 		return nil, 0, err
 	}
 	began := time.Now()
-	got, limit, err := from.Read(ctx, seg, at, b.req.bytes-b.bytes, b.alloc)
+	got, limit, err := from.Read(ctx, seg, at, b.room(), b.ticket.Scratch)
 	if errors.Is(err, storage.ErrUnavailable) && time.Since(began) >= unresponsiveAfter {
 		if b.unresponsive == nil {
 			b.unresponsive = map[storage.BrokerID]error{}
@@ -434,11 +406,11 @@ func (b *pageBuilder) skipLostTail(r *metadata.Range, seg *metadata.Segment, p *
 		n := uint64(seg.End.Next() - p.Offset)
 		gap.Offsets, many = &n, fmt.Sprint(n)
 	}
-	if b.req.failOnGap {
+	if b.opts.FailOnGap {
 		return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": r.ID.String()},
 			"%s offsets of range %s were lost", many, r.ID)
 	}
-	b.out.Gaps = append(b.out.Gaps, gap)
+	b.result.Gaps = append(b.result.Gaps, gap)
 	p.Offset = seg.End.Next()
 	return nil
 }
@@ -447,22 +419,21 @@ func (b *pageBuilder) skipLostTail(r *metadata.Range, seg *metadata.Segment, p *
 // into one gap.
 func (b *pageBuilder) skipLostSpan(end storage.End, p *frontier.Position) error {
 	n := uint64(end.Next() - p.Offset)
-	if b.req.failOnGap {
+	if b.opts.FailOnGap {
 		return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()},
 			"%d offsets of range %s were lost", n, p.Range)
 	}
 	if b.lastGapEnd == *p {
-		n += b.out.Gaps[len(b.out.Gaps)-1].GetOffsets()
-		b.out.Gaps = b.out.Gaps[:len(b.out.Gaps)-1]
+		n += b.result.Gaps[len(b.result.Gaps)-1].GetOffsets()
+		b.result.Gaps = b.result.Gaps[:len(b.result.Gaps)-1]
 	}
-	b.out.Gaps = append(b.out.Gaps, &v1.Gap{Kind: v1.Gap_LOST, Offsets: &n, Range: p.Range.String()})
+	b.result.Gaps = append(b.result.Gaps, &v1.Gap{Kind: v1.Gap_LOST, Offsets: &n, Range: p.Range.String()})
 	p.Offset = end.Next()
 	b.lastGapEnd = *p
 	return nil
 }
 
-// addBatch puts one batch on the page, from p.Offset on, and moves p. A batch is cut between
-// records where the page is full, except in RAW.
+// addBatch puts one batch on the page, from p.Offset on, and moves p past what the sink took.
 func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position) error {
 	h := &e.Header
 	skip := uint32(0)
@@ -479,37 +450,10 @@ func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position) error {
 	if b.first == nil {
 		b.first = e.Data
 	}
-	if b.req.encoding == v1.Encoding_RAW {
-		b.out.Batches = append(b.out.Batches, &v1.RawBatch{Data: e.Data, SkipRecords: int32(skip)})
-		b.records += int(h.Records - skip)
-		b.bytes += len(e.Data)
-		p.Offset = h.End().Next()
-		return nil
+	taken, err := b.sink.Add(e, skip)
+	b.records, b.bytes, b.scanned = b.records+int(taken.Records), b.bytes+taken.Bytes, b.scanned+taken.Scanned
+	if taken.Records > 0 {
+		p.Offset = h.Base + storage.Offset(skip+taken.Records)
 	}
-	var d batch.Decoder // records alias its buffer until the page is sent: one each
-	if _, err := d.Open(e.Data); err != nil {
-		return err
-	}
-	var r batch.Record
-	names := batch.NewIdentities(h)
-	for i := uint32(0); !b.full() && d.Next(&r); i++ {
-		id := names.Next(&r)
-		if i < skip {
-			continue
-		}
-		if ok, err := b.reserveRecord(&r); !ok {
-			return err
-		}
-		rec := rpc.RecordTo(&r, h.AppendTime, b.req.encoding)
-		rec.Id = id
-		if b.binary && b.req.encoding == v1.Encoding_JSON { // several times the stored size
-			rpc.MakePortable(rec, &r)
-			b.encoded += proto.Size(rec)
-		}
-		b.out.Records = append(b.out.Records, rec)
-		b.records++
-		b.bytes += r.Bytes()
-		p.Offset = h.Base + storage.Offset(i) + 1
-	}
-	return d.Err()
+	return err
 }

@@ -27,11 +27,11 @@ func (b *pageBuilder) reportRestoreGaps(t *metadata.Topic, f *frontier.Frontier)
 			text := fmt.Sprintf("range %s is being sealed after a cluster recovery", p.Range)
 			return &rpc.Error{Reason: v1.Reason_RANGE_BLOCKED, Text: text, Retry: pollInterval / 10}
 		}
-		if b.req.failOnGap {
+		if b.opts.FailOnGap {
 			return rpc.Fail(v1.Reason_DATA_LOST, map[string]string{"range": p.Range.String()},
 				"data of range %s at offset %d was lost before the topic was restored", p.Range, p.Offset)
 		}
-		b.out.Gaps = append(b.out.Gaps, &v1.Gap{Kind: v1.Gap_LOST, Range: p.Range.String()})
+		b.result.Gaps = append(b.result.Gaps, &v1.Gap{Kind: v1.Gap_LOST, Range: p.Range.String()})
 		if r != nil {
 			f.Positions[i].Offset = r.SealedEnd.Next()
 			continue

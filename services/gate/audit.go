@@ -6,7 +6,6 @@ import (
 	"context"
 	"fmt"
 	"log/slog"
-	"net"
 	"slices"
 	"strings"
 	"sync"
@@ -16,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
 )
 
@@ -72,7 +72,7 @@ func (a *auditLog) write(ctx context.Context, level slog.Level, message string, 
 	_ = a.log.Handle(ctx, r) // as slog.Logger does: there is nowhere to report it
 }
 
-func describeCaller(c access.Caller, call rpc.Call) []slog.Attr {
+func describeCaller(c access.Caller, call admission.Call) []slog.Attr {
 	names := make([]string, len(c.Users))
 	for i, u := range c.Users {
 		names[i] = u.Name
@@ -84,18 +84,11 @@ func describeCaller(c access.Caller, call rpc.Call) []slog.Attr {
 	if c.Proof != nil {
 		attrs = append(attrs, slog.String("subject", c.Subject))
 	}
-	return append(attrs, slog.String("address", hostOf(call.Peer)), slog.String("procedure", call.Route))
-}
-
-func hostOf(peer string) string {
-	if host, _, err := net.SplitHostPort(peer); err == nil {
-		return host
-	}
-	return peer
+	return append(attrs, slog.String("address", admission.HostOf(call.Peer)), slog.String("procedure", call.Route))
 }
 
 // logChange records an administrative call.
-func (a *auditLog) logChange(ctx context.Context, c access.Caller, call rpc.Call, request any, err error) {
+func (a *auditLog) logChange(ctx context.Context, c access.Caller, call admission.Call, request any, err error) {
 	outcome, change := "ok", ""
 	if err != nil {
 		// The request is left out: it may have been refused because it holds a secret, such as a
@@ -115,9 +108,9 @@ func (a *auditLog) logChange(ctx context.Context, c access.Caller, call rpc.Call
 
 // logDenial counts a denial. The first of its kind since the last summary is logged immediately.
 func (a *auditLog) logDenial(
-	ctx context.Context, c access.Caller, call rpc.Call, need access.Need, d *access.Denial, enforced bool,
+	ctx context.Context, c access.Caller, call admission.Call, need access.Need, d *access.Denial, enforced bool,
 ) {
-	key := denialKey{User: c.Name(), Address: hostOf(call.Peer), Text: d.Text}
+	key := denialKey{User: c.Name(), Address: admission.HostOf(call.Peer), Text: d.Text}
 	if d.Grant.Validate() == nil { // otherwise it is a caller's text of any length
 		key.Grant = d.Grant
 	}

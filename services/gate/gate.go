@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/access/refresh"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -36,12 +37,10 @@ type Deps struct {
 	Refresh func(context.Context) error
 	// ProveOIDC verifies a JWT. It is nil without an issuer.
 	ProveOIDC func(ctx context.Context, token string) (*access.Proof, error)
-	// Closing is closed when the broker drains.
-	Closing <-chan struct{}
-	Logger  *slog.Logger
+	Logger    *slog.Logger
 }
 
-// Gate implements rpc.Gate. It is safe for concurrent use.
+// Gate implements admission.Gate. It is safe for concurrent use.
 type Gate struct {
 	cfg     Config
 	deps    Deps
@@ -80,8 +79,8 @@ func (g *Gate) Run(ctx context.Context) {
 	}
 }
 
-// Admit implements rpc.Gate. It refuses a route that has no rule.
-func (g *Gate) Admit(ctx context.Context, call rpc.Call) (context.Context, rpc.Pass, error) {
+// Admit implements admission.Gate. It refuses a route that has no rule.
+func (g *Gate) Admit(ctx context.Context, call admission.Call) (context.Context, admission.Pass, error) {
 	r := rules[call.Route]
 	if r == nil {
 		return nil, nil, rpc.Fail(

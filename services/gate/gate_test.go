@@ -19,6 +19,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -26,6 +27,7 @@ import (
 // world is a gate whose broker can lag behind the root group.
 type world struct {
 	*Gate
+	admission          *admission.Controller
 	t                  testing.TB
 	committed, applied atomic.Pointer[access.State]
 	noQuorum           atomic.Bool
@@ -69,6 +71,7 @@ func newWorld(t testing.TB) *world {
 			return nil
 		},
 	})
+	w.admission = admission.New(admission.Config{}, admission.Deps{Gate: w.Gate})
 	var running sync.WaitGroup
 	running.Go(func() { w.Run(t.Context()) })
 	t.Cleanup(running.Wait)
@@ -108,8 +111,8 @@ func user(name string, limits access.Limits, actions ...access.Action) access.Ch
 	return access.Change{Put: u}
 }
 
-func callOf(user, route string) rpc.Call {
-	call := rpc.Call{Route: route, Peer: "192.0.2.1:9", Header: http.Header{}}
+func callOf(user, route string) admission.Call {
+	call := admission.Call{Route: route, Peer: "192.0.2.1:9", Header: http.Header{}, Limit: storage.Limit{Max: 1 << 31}}
 	if key, _ := keyOf(user); user != "" {
 		call.Header = http.Header{"Authorization": {"Bearer " + key}}
 	}
@@ -118,11 +121,14 @@ func callOf(user, route string) rpc.Call {
 }
 
 // begin runs a call up to its handler.
-func (w *world) begin(call rpc.Call, request any, bytes int) (context.Context, rpc.Pass, error) {
-	ctx, pass, err := w.Admit(w.t.Context(), call)
+func (w *world) begin(call admission.Call, request any, bytes int) (context.Context, *admission.Ticket, error) {
+	ctx, pass, err := w.admission.Admit(w.t.Context(), call)
 	if err == nil {
-		if err = pass.Received(ctx, request, bytes); err != nil {
-			err = pass.End(ctx, err, 0)
+		if err = pass.Arrived(ctx, int64(bytes)); err == nil {
+			err = pass.Received(ctx, request)
+		}
+		if err != nil {
+			err = pass.End(ctx, err)
 		}
 	}
 	return ctx, pass, err
@@ -133,7 +139,7 @@ func (w *world) call(user, route string, request any, bytes int) error {
 	if err != nil {
 		return err
 	}
-	return pass.End(ctx, nil, 0)
+	return pass.End(ctx, nil)
 }
 
 func (w *world) produce(user, topic string, bytes int) error {
@@ -185,7 +191,7 @@ func TestNoRecordIsSentAfterARevocation(t *testing.T) {
 				ctx, pass, err := w.begin(callOf("u", route), &v1.PollRequest{Topic: "t", Group: "g"}, 0)
 				w.want(errors.Join(err, pass.Sending(ctx)), 0)
 				w.apply(change)
-				w.want(pass.End(ctx, pass.Sending(ctx), 0), want)
+				w.want(pass.End(ctx, pass.Sending(ctx)), want)
 			})
 		}
 	}
@@ -197,7 +203,7 @@ func TestAppliedWriteIsNotReportedAsDenied(t *testing.T) {
 		w.apply(user("u", access.Limits{}, access.Write))
 		ctx, pass, err := w.begin(callOf("u", api.ProduceServiceProduceProcedure), &v1.ProduceRequest{Topic: "t"}, 0)
 		w.apply(access.Change{Delete: "u"})
-		w.want(errors.Join(err, pass.End(ctx, pass.Sending(ctx), 0)), 0)
+		w.want(errors.Join(err, pass.End(ctx, pass.Sending(ctx))), 0)
 	})
 }
 
@@ -221,7 +227,7 @@ func TestIdleStreamsEnd(t *testing.T) {
 			return func(within time.Duration) error {
 				select {
 				case <-ctx.Done():
-					return pass.End(ctx, ctx.Err(), 0)
+					return pass.End(ctx, ctx.Err())
 				case <-time.After(within):
 					return nil
 				}
@@ -245,10 +251,10 @@ func TestCallThatSpansAModeChangeIsChecked(t *testing.T) {
 			api.AdminServiceDeleteTopicProcedure: &v1.DeleteTopicRequest{Name: "t"},
 		} {
 			w.apply(access.Change{Mode: access.Audit})
-			ctx, pass, err := w.Admit(t.Context(), callOf("", route))
+			ctx, pass, err := w.admission.Admit(t.Context(), callOf("", route))
 			w.want(err, 0)
 			w.apply(access.Change{Mode: access.Enforce})
-			w.want(pass.End(ctx, pass.Received(ctx, request, 0), 0), v1.Reason_UNAUTHENTICATED)
+			w.want(pass.End(ctx, pass.Received(ctx, request)), v1.Reason_UNAUTHENTICATED)
 		}
 	})
 }
@@ -262,11 +268,11 @@ func TestCredentialMustBeValidWhenTheRequestIsComplete(t *testing.T) {
 		w.apply(u)
 		call, request := callOf("u", api.FetchServiceFetchProcedure), &v1.FetchRequest{Topic: "t"}
 		pollCtx, poll, pollErr := w.begin(call, request, 0)
-		ctx, late, err := w.Admit(t.Context(), call)
+		ctx, late, err := w.admission.Admit(t.Context(), call)
 		w.want(errors.Join(pollErr, err), 0)
 		<-time.After(time.Minute)
-		w.want(poll.End(pollCtx, poll.Sending(pollCtx), 0), 0)
-		w.want(late.End(ctx, late.Received(ctx, request, 0), 0), v1.Reason_UNAUTHENTICATED)
+		w.want(poll.End(pollCtx, poll.Sending(pollCtx)), 0)
+		w.want(late.End(ctx, late.Received(ctx, request)), v1.Reason_UNAUTHENTICATED)
 	})
 }
 
@@ -280,13 +286,13 @@ func TestWriteRateHoldsForAnyRequestSize(t *testing.T) {
 			charged := 0
 			for end := time.Now().Add(seconds * time.Second); time.Now().Before(end); {
 				if err := w.produce("u", "t", size); err == nil {
-					charged += max(size, minCharge)
+					charged += max(size, admission.MinCharge)
 				} else {
 					w.want(err, v1.Reason_OVERLOADED)
 					<-time.After(detailOf(err).GetRetryDelay().AsDuration())
 				}
 			}
-			if charged < rate*seconds || charged > rate*(seconds+1)+max(size, minCharge) {
+			if charged < rate*seconds || charged > rate*(seconds+1)+max(size, admission.MinCharge) {
 				t.Errorf("requests of %d bytes got %d bytes a second, want %d", size, charged/seconds, rate)
 			}
 			w.want(w.produce("other", "t", 1<<30), 0)
@@ -316,7 +322,7 @@ func TestStreamsSlowDownAndSessionsAreSpared(t *testing.T) {
 		} {
 			w.want(w.call("u", route, request, 0), 0)
 		}
-		w.want(pass.End(ctx, nil, 0), 0)
+		w.want(pass.End(ctx, nil), 0)
 		w.want(w.call("u", api.GroupServiceJoinProcedure, &v1.JoinRequest{}, 0), v1.Reason_PERMISSION_DENIED)
 		w.want(w.call("u", api.GroupServiceJoinProcedure, request, 0), 0)
 	})
@@ -379,7 +385,7 @@ func TestChangesAreAudited(t *testing.T) {
 		} {
 			ctx, pass, err := w.begin(callOf("u", api.GroupServiceResetGroupProcedure), request, 0)
 			w.want(err, 0)
-			_ = pass.End(ctx, result, 0)
+			_ = pass.End(ctx, result)
 			_, hash := keyOf("u")
 			if e := w.events(); len(e) != 1 || e[0]["outcome"] != outcome || e[0]["resource"] != "t/g" ||
 				e[0]["key_id"] != hash.ID() || strings.Contains(fmt.Sprint(e[0]["change"]), "force") != (result == nil) {
@@ -402,14 +408,14 @@ func BenchmarkAuthorize(b *testing.B) {
 	w.want(err, 0)
 	const route = api.ProduceServiceProduceProcedure
 	request := &v1.ProduceRequest{Topic: "t"}
-	for name, call := range map[string]rpc.Call{
+	for name, call := range map[string]admission.Call{
 		"key": callOf("u1", route), "limited": callOf("limited", route),
-		"token": {Route: route, Header: http.Header{"Authorization": {"Bearer " + token}}},
+		"token": {Route: route, Header: http.Header{"Authorization": {"Bearer " + token}}, Limit: storage.LimitRequest},
 	} {
 		b.Run(name, func(b *testing.B) {
 			for b.Loop() {
 				ctx, pass, err := w.begin(call, request, 0)
-				if err != nil || pass.End(ctx, pass.Sending(ctx), 0) != nil {
+				if err != nil || pass.End(ctx, pass.Sending(ctx)) != nil {
 					b.Fatal(err)
 				}
 			}

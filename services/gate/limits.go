@@ -2,6 +2,7 @@ package gate
 
 import (
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -11,12 +12,13 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
 )
 
 const (
-	// minCharge makes small calls count, which cost the broker more than their bytes.
-	minCharge = 1 << 10
+	// maxNamedUsers bounds the users whose usage is reported separately.
+	maxNamedUsers = 1000
 	// The bounds of the suggested retry delay. Clients ask again sooner than a large debt is
 	// repaid, in case the limit was raised.
 	minRetryDelay, maxRetryDelay = 10 * time.Millisecond, 5 * time.Second
@@ -44,7 +46,21 @@ func (b *bucket) charge(bytes int, rate uint64, now time.Time) time.Duration {
 // meter is what one user consumes on this broker.
 type meter struct {
 	written, read bucket
-	calls         atomic.Int64
+	// Calls without records have buckets of their own, with the same rates. A consumer at its limit
+	// is nearly always in debt, and must not starve its user's other calls.
+	changes, lookups bucket
+	open             atomic.Int64
+	totals           *totals
+}
+
+// totals are the counters behind a UserUsage.
+type totals struct{ written, read, throttled atomic.Int64 }
+
+// UserUsage is what a user has been charged on this broker, and how often a limit refused it.
+type UserUsage struct {
+	// User is empty for the sum of all users beyond the first thousand.
+	User                     string
+	Written, Read, Throttled int64
 }
 
 // KeyUse is the last use of a key or of one of its tokens.
@@ -61,16 +77,44 @@ type keyUse struct {
 
 // usage tracks the users and keys that exist, so its size is bounded by the state.
 type usage struct {
-	meters sync.Map // user name -> *meter
-	keys   sync.Map // access.KeyHash -> *keyUse
+	meters sync.Map     // user name -> *meter
+	keys   sync.Map     // access.KeyHash -> *keyUse
+	named  atomic.Int64 // meters with totals of their own
+	others totals
 }
 
 func (u *usage) meter(user string) *meter {
 	m, ok := u.meters.Load(user)
-	if !ok {
-		m, _ = u.meters.LoadOrStore(user, &meter{})
+	if ok {
+		return m.(*meter)
+	}
+	fresh := &meter{totals: &u.others}
+	if u.named.Load() < maxNamedUsers {
+		fresh.totals = new(totals)
+	}
+	if m, ok = u.meters.LoadOrStore(user, fresh); !ok && fresh.totals != &u.others {
+		u.named.Add(1)
 	}
 	return m.(*meter)
+}
+
+// UserUsage returns the usage of the users that have made calls in the enforce mode.
+func (g *Gate) UserUsage() (out []UserUsage) {
+	add := func(user string, t *totals) {
+		out = append(out, UserUsage{user, t.written.Load(), t.read.Load(), t.throttled.Load()})
+	}
+	overflow := false
+	for name, m := range g.usage.meters.Range {
+		if t := m.(*meter).totals; t != &g.usage.others {
+			add(name.(string), t)
+		} else {
+			overflow = true
+		}
+	}
+	if overflow {
+		add("", &g.usage.others)
+	}
+	return out
 }
 
 func (u *usage) touchKey(c access.Caller, now time.Time) {
@@ -97,9 +141,12 @@ func (u *usage) listKeys() (out []KeyUse) {
 }
 
 func (u *usage) forgetDeleted(st *access.State, adminKeys []access.KeyHash) {
-	for name := range u.meters.Range {
-		if st.User(name.(string)) == nil {
-			u.meters.Delete(name)
+	for name, m := range u.meters.Range {
+		if name == access.AdminKeyUser || st.User(name.(string)) != nil {
+			continue
+		}
+		if u.meters.Delete(name); m.(*meter).totals != &u.others {
+			u.named.Add(-1)
 		}
 	}
 	for key := range u.keys.Range {
@@ -109,55 +156,113 @@ func (u *usage) forgetDeleted(st *access.State, adminKeys []access.KeyHash) {
 	}
 }
 
-// limits returns the limits that apply to the call: those of the caller's first user.
-func (p *pass) limits() access.Limits {
-	if p.mode != access.Enforce || len(p.caller.Users) == 0 || p.rule.flow == unlimited {
-		return access.Limits{}
-	}
-	return p.caller.Users[0].Limits
+// isMetered reports whether the call counts against a user: the caller's first. The caller holds
+// mu.
+func (p *pass) isMetered() bool {
+	return p.mode == access.Enforce && len(p.caller.Users) > 0 && p.rule.flow != unlimited
 }
 
-// rate returns the byte rate that limits the call, or 0.
-func (p *pass) rate() uint64 {
-	switch p.rule.flow {
-	case writes:
-		return p.limits().WriteRate
-	case reads:
-		return p.limits().ReadRate
-	}
-	return 0
+// rate is a byte rate of a user.
+type rate struct {
+	limit  string // its name in errors
+	bytes  uint64 // per second; 0 is unlimited
+	bucket *bucket
+	total  *atomic.Int64
 }
 
-// charge counts bytes against the caller's rate, and returns how long its next call must wait.
-func (p *pass) charge(bytes int) time.Duration {
-	rate := p.rate()
-	if rate == 0 {
+// rateOf returns the caller's write or read rate, for calls with or without records.
+func (p *pass) rateOf(flow admission.Flow, records bool) rate {
+	m, limits := p.gate.usage.meter(p.caller.Name()), p.caller.Users[0].Limits
+	r, calls := rate{"read_bytes_per_second", limits.ReadRate, &m.read, &m.totals.read}, &m.lookups
+	if flow == writes {
+		r, calls = rate{"write_bytes_per_second", limits.WriteRate, &m.written, &m.totals.written}, &m.changes
+	}
+	if !records {
+		r.bucket = calls
+	}
+	return r
+}
+
+// charge counts bytes against the rate, and returns how long the next call must wait.
+func (r rate) charge(bytes int) time.Duration {
+	if bytes > 0 {
+		r.total.Add(int64(bytes))
+	}
+	if r.bytes == 0 {
 		return 0
 	}
-	m := p.gate.usage.meter(p.caller.Name())
-	if p.rule.flow == writes {
-		return m.written.charge(bytes, rate, time.Now())
+	return r.bucket.charge(bytes, r.bytes, time.Now())
+}
+
+// refuseDebt returns an error while the caller is in debt.
+func (p *pass) refuseDebt(r rate) error {
+	if wait := r.charge(0); wait > 0 {
+		return p.overLimit(r.limit, humanize.IBytes(r.bytes)+"/s", max(wait, minRetryDelay))
 	}
-	return m.read.charge(bytes, rate, time.Now())
+	return nil
+}
+
+// Charge implements admission.Pass.
+func (p *pass) Charge(bytes int) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.isMetered() && p.rule.flow != 0 {
+		p.rateOf(p.rule.flow, true).charge(bytes)
+	}
+}
+
+// Allowance implements admission.Pass.
+func (p *pass) Allowance() (bytes int, wait time.Duration) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.isMetered() && p.rule.flow != 0 {
+		if r := p.rateOf(p.rule.flow, true); r.bytes > 0 {
+			return int(min(r.bytes, math.MaxInt)), r.charge(0)
+		}
+	}
+	return math.MaxInt, 0
+}
+
+// chargeCall charges an authorized call without records, or refuses it: to the write rate if it
+// changes something, and otherwise to the read rate. Joining a group is such a change.
+func (p *pass) chargeCall() error {
+	_, joins := p.request.(*v1.JoinRequest)
+	if poll, ok := p.request.(*v1.PollRequest); ok {
+		joins = poll.GetMember() == ""
+	}
+	if !p.isMetered() || p.rule.flow != 0 && !joins {
+		return nil
+	}
+	flow := reads
+	if joins || p.rule.audited {
+		flow = writes
+	}
+	r := p.rateOf(flow, false)
+	if err := p.refuseDebt(r); err != nil {
+		return err
+	}
+	r.charge(admission.MinCharge)
+	return nil
 }
 
 // checkLimits refuses a caller that is in debt or has too many open calls, and otherwise counts the
 // call as open.
 func (p *pass) checkLimits() error {
-	if wait := p.charge(0); wait > 0 {
-		limit := "write_bytes_per_second"
-		if p.rule.flow == reads {
-			limit = "read_bytes_per_second"
-		}
-		return p.overLimit(limit, humanize.IBytes(p.rate())+"/s", max(wait, minRetryDelay))
+	if !p.isMetered() {
+		return nil
 	}
-	most := p.limits().OpenCalls
+	if p.rule.flow != 0 && !p.rule.commits {
+		if err := p.refuseDebt(p.rateOf(p.rule.flow, true)); err != nil {
+			return err
+		}
+	}
+	most := p.caller.Users[0].Limits.OpenCalls
 	if most == 0 {
 		return nil
 	}
 	m := p.gate.usage.meter(p.caller.Name())
-	if m.calls.Add(1) > int64(most) {
-		m.calls.Add(-1)
+	if m.open.Add(1) > int64(most) {
+		m.open.Add(-1)
 		return p.overLimit("open_calls", fmt.Sprint(most, " open calls"), 100*time.Millisecond)
 	}
 	p.open = m
@@ -165,6 +270,7 @@ func (p *pass) checkLimits() error {
 }
 
 func (p *pass) overLimit(limit, value string, retry time.Duration) error {
+	p.gate.usage.meter(p.caller.Name()).totals.throttled.Add(1)
 	return &rpc.Error{
 		Reason: v1.Reason_OVERLOADED, Retry: retry, Metadata: map[string]string{"limit": limit},
 		Text: fmt.Sprintf("the user %s is at its limit of %s on this broker: slow down, or ask an admin to raise it",

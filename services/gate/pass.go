@@ -3,11 +3,13 @@ package gate
 import (
 	"context"
 	"errors"
+	"slices"
 	"sync"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -15,13 +17,13 @@ import (
 // recheckInterval is how often a stream is authorized again while it sends nothing.
 const recheckInterval = time.Second
 
-// pass implements rpc.Pass. The call is authorized up to three times: by its headers, by the names
-// in its request, and before each response that holds records. A change is never refused after it
-// was applied, because clients take a denial to mean that nothing happened.
+// pass implements admission.Pass. The call is authorized up to three times: by its headers, by the
+// names in its request, and before each response that holds records. A change is never refused
+// after it was applied, because clients take a denial to mean that nothing happened.
 type pass struct {
 	gate          *Gate
 	rule          *rule
-	call          rpc.Call
+	call          admission.Call
 	authorization string
 	open          *meter // where the call counts as open, or nil
 
@@ -60,7 +62,7 @@ func (p *pass) admit(ctx context.Context) (context.Context, error) {
 		ctx = context.WithValue(ctx, callerKey{}, p)
 	}
 	if p.rule.listsTopics {
-		ctx = rpc.WithTopicFilter(ctx, func(topic string) bool {
+		ctx = admission.WithTopicFilter(ctx, func(topic string) bool {
 			return p.mode != access.Enforce || p.caller.May(access.Need{Actions: p.rule.actions, Name: topic})
 		})
 	}
@@ -86,22 +88,75 @@ func (p *pass) recheck(ctx context.Context) {
 	p.watch.Reset(recheckInterval)
 }
 
-// Received implements rpc.Pass.
-func (p *pass) Received(ctx context.Context, request any, bytes int) error {
+// Terms implements admission.Pass.
+func (p *pass) Terms() admission.Terms {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.rule.flow == writes && p.request == nil {
-		p.charge(max(bytes, minCharge))
+	terms := admission.Terms{Small: p.rule.public, Guest: p.isGuest()}
+	if p.mode == access.Enforce && !terms.Guest {
+		terms.Account = admission.Account{Owner: p.caller.Name(), Tokens: p.caller.Kind == access.ByToken}
 	}
+	if terms.Account.Tokens && p.rule.flow == writes {
+		terms.ProducerScope = p.caller.Name() + "\x00" + p.caller.Subject + "\x00"
+	}
+	if p.rule.flow != unlimited {
+		terms.Flow = p.rule.flow
+	}
+	return terms
+}
+
+// isGuest reports whether no user answers for the call, or none that could be granted it.
+func (p *pass) isGuest() bool {
+	switch {
+	case !p.isEnforced():
+		return false
+	case p.rule.needs == nil:
+		return p.rule.public && p.caller.Kind == 0 || len(p.caller.Users) == 0
+	}
+	return !p.caller.May(access.Need{Actions: p.rule.actions, AnyName: true})
+}
+
+// Reconsider implements admission.Pass. The message of an RPC will not be decoded, so its denial
+// cannot name a topic.
+func (p *pass) Reconsider(ctx context.Context) error {
+	switch {
+	case len(p.rule.actions) == 0:
+		return nil
+	case p.call.Request != nil:
+		return p.Received(ctx, p.call.Request)
+	}
+	return p.Authorize(ctx, access.Need{Actions: p.rule.actions, AnyName: true})
+}
+
+// Received implements admission.Pass.
+func (p *pass) Received(ctx context.Context, request any) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
 	p.began = time.Now() // a caller can hold back its request for any time
 	p.request = request
 	if p.rule.needs != nil {
 		p.needs = p.rule.needs(p.rule.actions, request, p.call)
 	}
+	if err := p.authorize(ctx); err != nil {
+		return err
+	}
+	return p.chargeCall()
+}
+
+// Authorize implements admission.Pass.
+func (p *pass) Authorize(ctx context.Context, need access.Need) error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if slices.ContainsFunc(p.needs, func(met access.Need) bool {
+		return met.Name == need.Name && met.AnyName == need.AnyName && slices.Equal(met.Actions, need.Actions)
+	}) && !p.recorded {
+		return nil
+	}
+	p.needs = append(p.needs, need)
 	return p.authorize(ctx)
 }
 
-// Sending implements rpc.Pass.
+// Sending implements admission.Pass.
 func (p *pass) Sending(ctx context.Context) error {
 	if p.rule.flow != reads {
 		return nil
@@ -111,31 +166,8 @@ func (p *pass) Sending(ctx context.Context) error {
 	return p.authorize(ctx) // INV-O9
 }
 
-// Sent implements rpc.Pass.
-func (p *pass) Sent(ctx context.Context, bytes int) {
-	if p.rule.flow != reads {
-		return
-	}
-	// The wait is in steps, so that a raised limit applies.
-	for bytes = max(bytes, minCharge); ; bytes = 0 {
-		p.mu.Lock()
-		wait := p.charge(bytes)
-		p.mu.Unlock()
-		if wait == 0 || !p.call.Stream {
-			return
-		}
-		select {
-		case <-time.After(min(wait, recheckInterval)):
-		case <-ctx.Done():
-			return
-		case <-p.gate.deps.Closing:
-			return
-		}
-	}
-}
-
-// End implements rpc.Pass.
-func (p *pass) End(ctx context.Context, err error, bytes int) error {
+// End implements admission.Pass.
+func (p *pass) End(ctx context.Context, err error) error {
 	if p.cancel != nil {
 		p.cancel() // also interrupts a recheck that holds mu
 	}
@@ -146,10 +178,7 @@ func (p *pass) End(ctx context.Context, err error, bytes int) error {
 		p.watch = nil
 	}
 	if p.open != nil {
-		p.open.calls.Add(-1)
-	}
-	if p.rule.flow == writes && bytes > minCharge {
-		p.charge(bytes - minCharge)
+		p.open.open.Add(-1)
 	}
 	if p.revoked != nil && err != nil && !errors.Is(p.revoked, context.Canceled) {
 		err = p.revoked

@@ -9,6 +9,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
 )
@@ -21,25 +22,24 @@ type rule struct {
 	needs needsFunc
 	// check is a further condition, or nil.
 	check func(caller access.Caller, request any) error
-	flow  flow
+	flow  admission.Flow
 
 	public      bool // no credential is needed
 	everyMode   bool // enforced in the open and audit modes too
 	audited     bool // it changes something, and is written to the audit log
+	commits     bool // it commits and renews a session, so it is served in debt, without records
 	listsTopics bool // the handler shows only topics on which the caller has one of actions
 }
 
-type needsFunc func(actions []access.Action, request any, call rpc.Call) []access.Need
+type needsFunc func(actions []access.Action, request any, call admission.Call) []access.Need
 
-// flow says which limits apply to a call, in addition to the number of open calls.
-type flow uint8
-
+// A call's flow says which limits apply to it, in addition to the number of open calls.
 const (
-	writes flow = iota + 1 // the request holds records
-	reads                  // responses hold records, and are authorized again
+	writes = admission.Writes // the request holds records
+	reads  = admission.Reads  // responses hold records, and are authorized again
 	// unlimited calls are never refused for load: a throttled group member must not lose its
 	// session.
-	unlimited
+	unlimited = reads + 1
 )
 
 func anyOf(actions ...access.Action) []access.Action { return actions }
@@ -90,7 +90,12 @@ var rules = map[string]*rule{
 	api.FetchServiceReadLastProcedure:  read,
 	api.FetchServiceGetCursorProcedure: {actions: anyOf(access.Read), needs: onTopic},
 
-	api.GroupServicePollProcedure:          {actions: anyOf(access.Consume), needs: onTopic, flow: reads},
+	api.GroupServicePollProcedure: {
+		actions: anyOf(access.Consume),
+		needs:   onTopic,
+		flow:    reads,
+		commits: true,
+	},
 	api.GroupServiceJoinProcedure:          member,
 	api.GroupServiceGetAssignmentProcedure: member,
 	api.GroupServiceHeartbeatProcedure:     session,
@@ -174,16 +179,16 @@ var Unguarded = []string{
 // HasRule reports whether a procedure or a pattern has a rule.
 func HasRule(route string) bool { return rules[route] != nil }
 
-func onCluster(actions []access.Action, _ any, _ rpc.Call) []access.Need {
+func onCluster(actions []access.Action, _ any, _ admission.Call) []access.Need {
 	return []access.Need{{Actions: actions}}
 }
 
-func onAnyName(actions []access.Action, _ any, _ rpc.Call) []access.Need {
+func onAnyName(actions []access.Action, _ any, _ admission.Call) []access.Need {
 	return []access.Need{{Actions: actions, AnyName: true}}
 }
 
 // onTopic needs a grant for the topic, and the group if any, that the request names.
-func onTopic(actions []access.Action, request any, _ rpc.Call) []access.Need {
+func onTopic(actions []access.Action, request any, _ admission.Call) []access.Need {
 	n := access.Need{Actions: actions}
 	switch r := request.(type) {
 	case interface{ GetTopic() string }:
@@ -199,11 +204,11 @@ func onTopic(actions []access.Action, request any, _ rpc.Call) []access.Need {
 	return []access.Need{n}
 }
 
-func onTopicHeader(actions []access.Action, _ any, call rpc.Call) []access.Need {
+func onTopicHeader(actions []access.Action, _ any, call admission.Call) []access.Need {
 	return []access.Need{{Actions: actions, Name: call.Header.Get(rpc.TopicHeader)}}
 }
 
-func onEachTopic(actions []access.Action, request any, _ rpc.Call) (needs []access.Need) {
+func onEachTopic(actions []access.Action, request any, _ admission.Call) (needs []access.Need) {
 	names := request.(*v1.GetTopicStatsRequest).GetTopics()
 	if len(names) > 1000 { // far more than the handler accepts
 		return []access.Need{{Actions: view.actions}}
@@ -217,7 +222,7 @@ func onEachTopic(actions []access.Action, request any, _ rpc.Call) (needs []acce
 // ifNamed lets a request without a topic reach its handler, which must refuse it or apply the topic
 // filter. The handler's error then says what is missing, and clients can probe a broker that way.
 func ifNamed(derive needsFunc) needsFunc {
-	return func(actions []access.Action, request any, call rpc.Call) []access.Need {
+	return func(actions []access.Action, request any, call admission.Call) []access.Need {
 		if needs := derive(actions, request, call); needs[0].Name != "" {
 			return needs
 		}
@@ -226,7 +231,7 @@ func ifNamed(derive needsFunc) needsFunc {
 }
 
 // onTopicOrCluster is for requests in which no topic means all topics.
-func onTopicOrCluster(actions []access.Action, request any, call rpc.Call) []access.Need {
+func onTopicOrCluster(actions []access.Action, request any, call admission.Call) []access.Need {
 	needs := onTopic(actions, request, call)
 	if needs[0].Name == "" {
 		needs[0].Actions = view.actions
@@ -234,7 +239,7 @@ func onTopicOrCluster(actions []access.Action, request any, call rpc.Call) []acc
 	return needs
 }
 
-func onTopicAndPolicy(actions []access.Action, request any, call rpc.Call) []access.Need {
+func onTopicAndPolicy(actions []access.Action, request any, call admission.Call) []access.Need {
 	needs := onTopic(actions, request, call)
 	if name := request.(interface{ GetPolicy() string }).GetPolicy(); name != "" && name != root.DefaultPolicy {
 		needs = append(needs, access.Need{Actions: anyOf(access.Policy), Name: name})
@@ -278,7 +283,7 @@ func resourceOf(request any) string {
 	case interface{ GetBroker() string }:
 		return r.GetBroker()
 	}
-	n := onTopic(nil, request, rpc.Call{})[0]
+	n := onTopic(nil, request, admission.Call{})[0]
 	if n.Group != "" {
 		return n.Name + "/" + n.Group
 	}

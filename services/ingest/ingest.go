@@ -11,6 +11,7 @@
 package ingest
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"fmt"
@@ -18,8 +19,9 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -31,18 +33,23 @@ const (
 	chunkRecords = storage.MaxBatchRecords
 	// recordOverhead estimates the memory of a decoded record without its key and value.
 	recordOverhead = 200
-	// maxChunkMemory is what a chunk takes at most, and reserveStep how much is reserved at once.
+	// maxChunkMemory is what a chunk takes at most.
 	maxChunkMemory = chunkRecords*recordOverhead + 2*(chunkBytes+storage.MaxRecordBytes)
-	reserveStep    = 32 << 10
 	// chunkTimeout bounds all attempts to store one chunk.
 	chunkTimeout = 10 * time.Second
 	// minRetryDelay is the shortest pause between those attempts.
 	minRetryDelay = 50 * time.Millisecond
 )
 
+// Appender stores records. See produce.Service.
+type Appender interface {
+	Append(ctx context.Context, ticket *admission.Ticket, topic string, req produce.Request) ([]produce.Result, error)
+	CheckTopic(ctx context.Context, topic string) error
+}
+
 // service serves the ingestion routes. It is safe for concurrent use.
 type service struct {
-	producer malachiv1connect.ProduceServiceHandler
+	appender Appender
 
 	// Each request borrows an identity for idempotent writes. They are reused, because ranges
 	// remember a limited number of producers and would otherwise forget those of applications.
@@ -55,13 +62,19 @@ type identity struct {
 	sequence uint64
 }
 
-// Mount adds the ingestion routes to services. They write through services.Produce.
-func Mount(services rpc.Services) rpc.Services {
-	s := &service{producer: services.Produce}
+// Mount adds the ingestion routes to services.
+func Mount(services rpc.Services, appender Appender) rpc.Services {
+	s := &service{appender: appender}
 	services.Methods = append(services.Methods, s.exportMethod())
 	services.Routes = append(services.Routes,
-		rpc.Route{Pattern: "POST /v1/topics/{topic}/records", Serve: s.serveRecords, Fail: writeJSONError},
-		rpc.Route{Pattern: "POST /v1/logs", Serve: s.serveLogs, Fail: writeOTLPError})
+		rpc.Route{
+			Pattern: "POST /v1/topics/{topic}/records", Limit: storage.LimitBody, Workspace: maxChunkMemory,
+			Serve: s.serveRecords, Fail: writeJSONError,
+		},
+		rpc.Route{
+			Pattern: "POST /v1/logs", Limit: storage.LimitBody, Workspace: maxChunkMemory,
+			Serve: s.serveLogs, Fail: writeOTLPError,
+		})
 	return services
 }
 
@@ -86,9 +99,9 @@ func (s *service) returnIdentity(id *identity) {
 // It gives the same records each time it is called.
 type source func(emit func(batch.Record) error) error
 
-// chunk collects the records of one produce request.
+// chunk collects the records of one append. It implements produce.Records.
 type chunk struct {
-	records []*v1.Record
+	records []batch.Record
 	bytes   int
 }
 
@@ -98,23 +111,28 @@ func (c *chunk) full() bool { return c.bytes >= chunkBytes || len(c.records) == 
 func (c *chunk) memory() int { return len(c.records)*recordOverhead + 2*c.bytes }
 
 func (c *chunk) add(r *batch.Record) {
-	out := &v1.Record{Key: rpc.Payload(r.Key, v1.Encoding_DATA), Value: rpc.Payload(r.Value, v1.Encoding_DATA)}
-	if r.Time != 0 {
-		out.Time = rpc.Timestamp(r.Time)
-	}
-	c.records = append(c.records, out)
+	c.records = append(c.records, *r)
 	c.bytes += r.Bytes()
+}
+
+func (c *chunk) Len() int { return len(c.records) }
+
+func (c *chunk) At(i int, now storage.Time) (batch.Record, error) {
+	r := c.records[i]
+	r.Time = cmp.Or(r.Time, now)
+	return r, nil
 }
 
 // store writes all records of a source, and returns their number. An invalid source stores nothing.
 //
 // Decoded records can be a hundred times larger than the request, so only one chunk is held, and
-// is charged to the body budget. If there are more, the source is read twice: to validate it, and
+// is reserved. If there are more, the source is read twice: to validate it, and
 // to store it.
 func (s *service) store(ctx context.Context, topic string, records source) (int, error) {
 	var next chunk
-	total, reserved := 0, 0
-	if err := records(func(r batch.Record) error {
+	ticket, total, reserved, decoded := admission.From(ctx), 0, 0, 0
+	err := records(func(r batch.Record) error {
+		decoded += r.Bytes()
 		if err := batch.CheckRecord(&r); err != nil {
 			return err
 		}
@@ -126,29 +144,29 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 		if needed <= reserved {
 			return nil
 		}
-		more := max(needed-reserved, reserveStep)
-		reserved += more
-		return rpc.ReserveDecoded(ctx, more)
-	}); err != nil {
+		more := needed - reserved
+		reserved = needed
+		return reserve(ctx, ticket, more)
+	})
+	if ticket.Charge(decoded); err != nil { // decoding an invalid request costs as much
 		return 0, err
 	}
 	if total == 0 { // a test request should still reveal a wrong topic
-		_, err := s.producer.GetRoutes(ctx, &v1.GetRoutesRequest{Topic: topic})
-		return 0, err
+		return 0, s.appender.CheckTopic(ctx, topic)
 	}
 	id := s.borrowIdentity()
 	defer s.returnIdentity(id)
 	stored := 0
 	flush := func() error {
 		id.sequence++
-		req := &v1.ProduceRequest{Topic: topic, Records: next.records, Producer: id.name, Sequence: id.sequence}
-		if err := s.produce(ctx, req, stored > 0); err != nil {
+		req := produce.Request{Records: &next, Producer: id.name, Sequence: id.sequence}
+		if err := s.appendChunk(ctx, topic, req, stored > 0); err != nil {
 			return err
 		}
-		stored, next = stored+len(next.records), chunk{}
+		stored, next = stored+len(next.records), chunk{records: next.records[:0]}
 		return nil
 	}
-	err := flush()
+	err = flush()
 	if seen := 0; err == nil && stored < total {
 		err = records(func(r batch.Record) error {
 			if seen++; seen <= stored {
@@ -163,15 +181,23 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 	return stored, err
 }
 
-// produce stores one chunk. started means that earlier chunks of the request are stored.
+// reserve accounts for memory. Its refusal is an *rpc.Error, so that no line is blamed for it.
+func reserve(ctx context.Context, ticket *admission.Ticket, bytes int) error {
+	if err := ticket.Reserve(ctx, bytes); err != nil {
+		return &rpc.Error{Reason: v1.Reason_OVERLOADED, Retry: minRetryDelay, Cause: err}
+	}
+	return nil
+}
+
+// appendChunk stores one chunk. started means that earlier chunks of the request are stored.
 //
 // Once any record may be stored, a sender's retry would duplicate it. From then on the chunk is
 // resent from here, where it is deduplicated, for as long as there is time.
-func (s *service) produce(ctx context.Context, req *v1.ProduceRequest, started bool) error {
+func (s *service) appendChunk(ctx context.Context, topic string, req produce.Request, started bool) error {
 	ctx, cancel := context.WithTimeout(ctx, chunkTimeout)
 	defer cancel()
 	for {
-		_, err := s.producer.Produce(ctx, req)
+		_, err := s.appender.Append(ctx, admission.From(ctx), topic, req)
 		if err == nil {
 			return nil
 		}

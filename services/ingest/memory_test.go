@@ -11,22 +11,22 @@ import (
 
 	"connectrpc.com/grpchealth"
 
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/ingest"
+	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
 
 // hookProducer calls a function in place of storing records.
 type hookProducer struct {
-	malachiv1connect.UnimplementedProduceServiceHandler
+	ingest.Appender
 	hook func()
 }
 
-func (p *hookProducer) Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error) {
+func (p *hookProducer) Append(context.Context, *admission.Ticket, string, produce.Request) ([]produce.Result, error) {
 	p.hook()
-	return &v1.ProduceResponse{}, nil
+	return nil, nil
 }
 
 func serveLocally(t *testing.T, h http.Handler, path, contentType, body string) int {
@@ -41,7 +41,7 @@ func serveLocally(t *testing.T, h http.Handler, path, contentType, body string) 
 func TestDecodedRecordsCountAgainstTheBodyBudget(t *testing.T) {
 	const tooMany = 30
 	body, p := strings.Repeat("x\n", storage.MaxBatchRecords), &hookProducer{}
-	h := rpc.Handler(ingest.Mount(rpc.Services{Produce: p}),
+	h := rpc.Handler(ingest.Mount(noServices, p),
 		rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
 	for range 2 { // the second round shows that the memory was released
 		waiting, refused := 0, false
@@ -60,11 +60,11 @@ func TestDecodedRecordsCountAgainstTheBodyBudget(t *testing.T) {
 func TestDecodingOTLPJSONNeedsMemory(t *testing.T) {
 	body := fmt.Sprintf(`{"resourceLogs":[{"scopeLogs":[{"logRecords":[%s{}]}]}]}`, strings.Repeat("{},", 10_000))
 	var h http.Handler
-	services := ingest.Mount(rpc.Services{Produce: &hookProducer{hook: func() {}}})
+	services := ingest.Mount(noServices, &hookProducer{hook: func() {}})
 	services.Routes = append(services.Routes, rpc.Route{
-		Pattern: "POST /exhaust",
-		Serve: func(_ http.ResponseWriter, r *http.Request) error {
-			for i := 0; i < 10_000 && rpc.ReserveBytes(r.Context(), 100<<10); {
+		Pattern: "POST /exhaust", Limit: storage.LimitBody,
+		Serve: func(_ http.ResponseWriter, r *http.Request, _ func() ([]byte, error)) error {
+			for i := 0; i < 10_000 && admission.From(r.Context()).ReserveResponse(200<<10); {
 				i++
 			}
 			if status := serveLocally(t, h, "/v1/logs", jsonType, body); status != http.StatusTooManyRequests {

@@ -15,6 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -54,16 +55,15 @@ func (s *service) serveExport(ctx context.Context, _ connect.Spec, stream connec
 	return stream.Send(res)
 }
 
-func (s *service) serveLogs(w http.ResponseWriter, r *http.Request) error {
+func (s *service) serveLogs(w http.ResponseWriter, r *http.Request, read func() ([]byte, error)) error {
 	form := mediaType(r)
 	if form != protobufType && form != jsonType {
 		return invalid("Content-Type %.100q: want %s or %s", form, protobufType, jsonType)
 	}
-	body, release, err := rpc.ReadBody(r)
+	body, err := read()
 	if err != nil {
 		return err
 	}
-	defer release()
 	if form == jsonType {
 		if body, err = transcodeJSON(r.Context(), body); err != nil {
 			return err
@@ -118,22 +118,27 @@ func (s *service) export(
 	return out, err
 }
 
-// transcodeJSON converts an OTLP/JSON request to the binary encoding.
+// transcodeJSON converts an OTLP/JSON request to the binary encoding, and overwrites text.
 func transcodeJSON(ctx context.Context, text []byte) ([]byte, error) {
 	// Two bytes of JSON decode to a message of up to 200.
 	objects := bytes.Count(text, []byte("{"))
 	if objects > storage.LimitOTLPObjects.Max {
 		return nil, storage.LimitOTLPObjects.Exceeded(0)
 	}
-	defer rpc.ReleaseScratch(ctx) // only the binary form is kept, which is smaller than the text
-	if !rpc.ReserveValues(ctx, 2*objects) || !rpc.ReserveBytes(ctx, len(text)) {
+	// This is too much for the budget of requests, and is held only briefly.
+	ticket := admission.From(ctx)
+	defer ticket.ReleaseResponse()
+	if !ticket.ReserveResponse(2*objects*rpc.ValueBytes + 2*len(text)) {
 		return nil, fmt.Errorf("no memory to decode the request: %w", storage.ErrOverloaded)
 	}
 	var req collogs.ExportLogsServiceRequest
 	// Formatting replaces invalid UTF-8 and halves of surrogate pairs, which protojson refuses.
-	text, err := jsontext.AppendFormat(nil, bytes.TrimPrefix(text, []byte("\ufeff")), lenientJSON...)
+	valid, err := jsontext.AppendFormat(
+		make([]byte, 0, len(text)),
+		bytes.TrimPrefix(text, []byte("\ufeff")),
+		lenientJSON...)
 	if err == nil {
-		err = protojson.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(text, &req)
+		err = protojson.UnmarshalOptions{DiscardUnknown: true}.Unmarshal(valid, &req)
 	}
 	if err != nil {
 		return nil, invalid("the body is not OTLP/JSON: %.200s", err.Error())
@@ -145,7 +150,7 @@ func transcodeJSON(ctx context.Context, text []byte) ([]byte, error) {
 			}
 		}
 	}
-	return proto.Marshal(&req)
+	return proto.MarshalOptions{}.MarshalAppend(text[:0], &req) // smaller than the text, which is reserved
 }
 
 // rereadAsHex corrects an ID of the given size. OTLP/JSON writes IDs in hexadecimal, which the

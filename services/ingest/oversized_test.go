@@ -22,6 +22,11 @@ import (
 
 const healthService = "/" + grpchealth.HealthV1ServiceName + "/"
 
+var noServices = rpc.Services{
+	Produce: api.UnimplementedProduceServiceHandler{}, Fetch: api.UnimplementedFetchServiceHandler{},
+	Admin: api.UnimplementedAdminServiceHandler{}, Group: api.UnimplementedGroupServiceHandler{},
+}
+
 // paddedBodies returns an empty JSON message of more than size bytes, by its encoding.
 func paddedBodies(t *testing.T, size int) map[string][]byte {
 	plain := []byte("{" + strings.Repeat(" ", size) + "}")
@@ -46,10 +51,7 @@ func frameBodies(bodies map[string][]byte) map[string][]byte {
 func TestEveryRouteRefusesAnOversizedBody(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-O7")
-	services := ingest.Mount(rpc.Services{
-		Produce: api.UnimplementedProduceServiceHandler{}, Fetch: api.UnimplementedFetchServiceHandler{},
-		Admin: api.UnimplementedAdminServiceHandler{}, Group: api.UnimplementedGroupServiceHandler{},
-	})
+	services := ingest.Mount(noServices, nil)
 	h := rpc.Handler(services, rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
 	post := func(path, contentType, encodingHeader, encoding string, body []byte) *http.Response {
 		req := httptest.NewRequestWithContext(t.Context(), http.MethodPost, path, bytes.NewReader(body))

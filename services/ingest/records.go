@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/ingest/textinput"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -111,7 +112,7 @@ func (k keying) makeRecord(value []byte) (r batch.Record, err error) {
 	return r, err
 }
 
-func (s *service) serveRecords(w http.ResponseWriter, r *http.Request) error {
+func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func() ([]byte, error)) error {
 	keys, err := parseQuery(r.URL.RawQuery)
 	if err != nil {
 		return err
@@ -120,11 +121,13 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
-	body, release, err := rpc.ReadBody(r)
+	body, err := read()
+	if err == nil {
+		err = reserve(r.Context(), admission.From(r.Context()), textinput.NormalizeMemory(body))
+	}
 	if err != nil {
 		return err
 	}
-	defer release() // the produce service copies the records
 	text, line, err := textinput.Normalize(body)
 	if err != nil {
 		return wrapLineError(line, err)

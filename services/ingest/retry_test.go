@@ -17,28 +17,33 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/ingest"
+	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
 
 // scriptedProducer returns its results in turn, and then repeats the last.
 type scriptedProducer struct {
-	malachiv1connect.UnimplementedProduceServiceHandler
+	ingest.Appender
 	results   []error
 	sequences []uint64
 	names     []string
 }
 
-func (p *scriptedProducer) Produce(_ context.Context, req *v1.ProduceRequest) (*v1.ProduceResponse, error) {
-	p.sequences, p.names = append(p.sequences, req.GetSequence()), append(p.names, req.GetProducer())
-	return &v1.ProduceResponse{}, p.results[min(len(p.sequences), len(p.results))-1]
+func (p *scriptedProducer) Append(
+	_ context.Context,
+	_ *admission.Ticket,
+	_ string,
+	req produce.Request,
+) ([]produce.Result, error) {
+	p.sequences, p.names = append(p.sequences, req.Sequence), append(p.names, req.Producer)
+	return nil, p.results[min(len(p.sequences), len(p.results))-1]
 }
 
 func (p *scriptedProducer) handler() http.Handler {
-	return rpc.Handler(ingest.Mount(rpc.Services{Produce: p}),
+	return rpc.Handler(ingest.Mount(noServices, p),
 		rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
 }
 

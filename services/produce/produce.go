@@ -1,21 +1,18 @@
-// Package produce implements the public ProduceService. Any broker accepts any request.
+// Package produce appends records to topics. Any broker accepts any request.
 //
+//   - append.go is the entry for all protocols, and handler.go adapts the public ProduceService.
 //   - request.go validates the request and turns it into batches.
 //   - send.go routes a batch to the primary of its range, and splits it if it spans ranges.
 //   - call.go waits for the outcomes and retries in order.
 //   - classify.go decides which errors are retried.
-//   - response.go builds the response.
+//   - result.go collects the outcomes.
 //
 // No state or goroutine outlives a request. A batch that falls within one range is not re-encoded.
 package produce
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"time"
-
-	"google.golang.org/protobuf/proto"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -61,6 +58,8 @@ type Deps struct {
 	// they are nil, responses carry no routing hints.
 	API     func(storage.BrokerID) string
 	Servers func() []string
+	// CheckQuorum, if not nil, fails if too few brokers are reachable to commit a write to a topic.
+	CheckQuorum func(topic string) error
 	// Level, if not nil, returns the cluster's feature level.
 	Level func() storage.Level
 	Now   func() time.Time
@@ -82,48 +81,6 @@ func New(deps Deps) *Service {
 	return &Service{deps: deps}
 }
 
-// Produce appends records or batches to a topic. The proto file documents the contract.
-func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.ProduceResponse, error) {
-	began := time.Now()
-	t, err := s.findTopic(ctx, req.GetTopic())
-	if err != nil {
-		return nil, err
-	}
-	strict := len(req.GetRecords()) > 0 && !req.GetAllowPartial()
-	limit := defaultDeadline
-	at, bounded := ctx.Deadline()
-	if strict && bounded {
-		limit = maxDeadline
-	}
-	if !bounded || time.Until(at) > limit { // an extra timer per call measurably slows small requests
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, limit)
-		defer cancel()
-	}
-	for {
-		writes, err := s.parseRequest(t, req)
-		if err != nil {
-			return nil, err
-		}
-		c := newCall(s, t, writes, strict)
-		if c.run(ctx); !c.topicDeleted {
-			return s.buildResponse(t.UID, writes, strict, began)
-		}
-		// The name came from the cache and may belong to a new topic by now. What
-		// went into the deleted one is gone, so the whole request is repeated.
-		deleted := t.UID
-		switch t, err = s.deps.Topics.ReadTopic(ctx, t.Name); {
-		case errors.Is(err, storage.ErrTopicNotFound):
-			return nil, err
-		case err != nil: // the deletion is unconfirmed, so other ranges may have stored records
-			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
-		case t.UID == deleted: // a broker of an older version reports a cache miss this way
-			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, metadata.ErrNotApplied)
-		}
-		req = proto.CloneOf(req) // the old primary may still be replicating these bytes
-	}
-}
-
 func (s *Service) findTopic(ctx context.Context, name string) (*metadata.Topic, error) {
 	if t, ok := s.deps.Topics.CachedTopic(name); ok {
 		return t, nil
@@ -135,25 +92,4 @@ func (s *Service) findTopic(ctx context.Context, name string) (*metadata.Topic, 
 		return nil, err
 	}
 	return s.deps.Topics.ReadTopic(ctx, name)
-}
-
-// GetRoutes lists the slices of the active ranges.
-func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error) {
-	t, err := s.findTopic(ctx, req.GetTopic())
-	if err != nil {
-		return nil, err
-	}
-	out := &v1.GetRoutesResponse{TopicUid: t.UID.String(), MetaVersion: t.MetaVersion}
-	if s.deps.Servers != nil {
-		out.Servers = s.deps.Servers()
-	}
-	if s.deps.Level != nil {
-		out.Level = uint32(s.deps.Level())
-	}
-	for _, r := range t.Owners() {
-		out.Routes = append(out.Routes, &v1.Route{
-			Slice: &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)},
-		})
-	}
-	return out, nil
 }

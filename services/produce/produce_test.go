@@ -646,15 +646,20 @@ func TestPartIsResplitAfterRangeSplit(t *testing.T) {
 	if c.pending != 0 {
 		t.Errorf("every part has an answer, and %d are waited for", c.pending)
 	}
-	res, err := c.s.buildResponse(topicUID, c.writes, false, time.Now())
+	res, err := c.s.collectResults(topicUID, c.writes, false, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
 	var reported [][]int32
-	for _, p := range res.GetResults()[0].GetParts() {
+	for _, p := range c.s.resultToProto(&res[0]).GetParts() {
 		reported = append(reported, p.GetRecordIndexes())
 	}
-	if n := res.GetResults()[0].GetRanges(); !slices.EqualFunc(reported, [][]int32{{0, 2}, {1}, {3}}, slices.Equal) ||
+	if n := c.s.resultToProto(&res[0]).
+		GetRanges(); !slices.EqualFunc(
+		reported,
+		[][]int32{{0, 2}, {1}, {3}},
+		slices.Equal,
+	) ||
 		n != 3 {
 		t.Errorf("reported %v in %d ranges", reported, n)
 	}
@@ -714,8 +719,8 @@ func TestUnknownRecordsFailTheCall(t *testing.T) {
 		if test.first == nil {
 			first.state = written
 		}
-		res, err := New(Deps{}).buildResponse(topicUID, []*write{first, second}, false, time.Now())
-		if (err != nil) != test.fails || len(res.GetResults()) != map[bool]int{true: 0, false: 2}[test.fails] {
+		res, err := New(Deps{}).collectResults(topicUID, []*write{first, second}, false, time.Now())
+		if (err != nil) != test.fails || len(res) != map[bool]int{true: 0, false: 2}[test.fails] {
 			t.Errorf("%s: %v, %v", name, res, err)
 		}
 		if _, _, detail, _ := rpc.Describe(err); test.fails && !detail.GetOutcomeUnknown() {

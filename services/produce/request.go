@@ -22,26 +22,26 @@ const (
 
 // parseRequest validates a request and converts it to writes. One invalid record or batch rejects
 // the whole request before anything is appended.
-func (s *Service) parseRequest(t *metadata.Topic, req *v1.ProduceRequest) ([]*write, error) {
-	idempotent := req.GetProducer() != "" || req.GetSequence() != 0
+func (s *Service) parseRequest(t *metadata.Topic, req *Request) ([]*write, error) {
+	idempotent := req.Producer != "" || req.Sequence != 0
 	switch {
-	case len(req.GetRecords()) > 0 && len(req.GetBatches()) > 0:
+	case req.countRecords() > 0 && len(req.Batches) > 0:
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "send either records or batches, not both")
-	case len(req.GetBatches()) > 0 && idempotent:
+	case len(req.Batches) > 0 && idempotent:
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 			"producer and sequence apply only to records: a batch has its own in its header")
-	case len(req.GetBatches()) > 0:
-		return fromBatches(req.GetBatches())
-	case len(req.GetRecords()) == 0:
+	case len(req.Batches) > 0:
+		return fromBatches(req.Batches)
+	case req.countRecords() == 0:
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "the request has no records")
-	case len(req.GetRecords()) > storage.MaxBatchRecords:
-		return nil, storage.LimitRecords.Exceeded(len(req.GetRecords()))
+	case req.countRecords() > storage.MaxBatchRecords:
+		return nil, storage.LimitRecords.Exceeded(req.countRecords())
 	}
 	now := storage.Time(s.deps.Now().UnixNano())
 	if idempotent {
 		return fromIdempotentRecords(req, now)
 	}
-	return fromRecords(t, req.GetRecords(), now)
+	return fromRecords(t, req.Records, now)
 }
 
 func fromBatches(batches [][]byte) ([]*write, error) {
@@ -84,12 +84,12 @@ func wrapBatchError(i int, err error) error {
 
 // fromRecords builds one batch per range, ordered by each range's first record. All keyless records
 // of a request go to one random position.
-func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*write, error) {
+func fromRecords(t *metadata.Topic, records Records, now storage.Time) ([]*write, error) {
 	keyless := storage.Position(rand.Uint64())
 	var writes []*write
 	builders := map[storage.RangeID]*builder{}
-	for i, r := range records {
-		rec, err := rpc.RecordFrom(r, now)
+	for i := range records.Len() {
+		rec, err := records.At(i, now)
 		if err != nil {
 			return nil, rpc.InRecord(i, err)
 		}
@@ -123,19 +123,19 @@ func fromRecords(t *metadata.Topic, records []*v1.Record, now storage.Time) ([]*
 // fromIdempotentRecords builds one batch for the whole request, which is then split by range like
 // an SDK's. Batches that were built per range under one sequence could meet in a merged range,
 // where the second would be dropped as a duplicate.
-func fromIdempotentRecords(req *v1.ProduceRequest, now storage.Time) ([]*write, error) {
-	if n := utf8.RuneCountInString(req.GetProducer()); n < minProducerLength || n > maxProducerLength {
+func fromIdempotentRecords(req *Request, now storage.Time) ([]*write, error) {
+	if n := utf8.RuneCountInString(req.Producer); n < minProducerLength || n > maxProducerLength {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 			"producer has %d characters: use a random string of %d to %d, such as a UUID",
 			n, minProducerLength, maxProducerLength)
 	}
 	// Consumers can see the ID. The hash keeps them from sending records under it.
-	sum := sha256.Sum256([]byte(req.GetProducer()))
-	options := batch.Options{Codec: batch.CodecS2, Producer: storage.ProducerID(sum[:16]), Sequence: req.GetSequence()}
+	sum := sha256.Sum256([]byte(req.scope + req.Producer))
+	options := batch.Options{Codec: batch.CodecS2, Producer: storage.ProducerID(sum[:16]), Sequence: req.Sequence}
 	keyless := batch.KeylessPosition(options.Producer, options.Sequence)
 	b := builder{write: &write{}}
-	for i, r := range req.GetRecords() {
-		rec, err := rpc.RecordFrom(r, now)
+	for i := range req.Records.Len() {
+		rec, err := req.Records.At(i, now)
 		if err != nil {
 			return nil, rpc.InRecord(i, err)
 		}

@@ -1,95 +1,167 @@
 package rpc
 
 import (
-	"bytes"
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"net/http"
-	"strings"
-
-	"github.com/klauspost/compress/gzip"
+	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/storage"
 )
 
-// inflateStepBytes is how much is decompressed before it is charged to the body budget.
-const inflateStepBytes = 1 << 20
+const (
+	// bodyIdleTimeout is how long a sender may pause. It is all the time that a guest has.
+	bodyIdleTimeout = 30 * time.Second
+	// discardTimeout bounds how long the rest of a refused body is read, and discardIdleTimeout how
+	// long its sender may pause.
+	discardTimeout     = 5 * time.Second
+	discardIdleTimeout = 250 * time.Millisecond
+)
 
-// ReadBody returns the body of a Route's request, within storage.LimitBody and the body budget. It
-// decompresses gzip, also without Content-Encoding. It fails if the caller has lost its rights
-// meanwhile. The bytes are valid until release is called.
-func ReadBody(r *http.Request) (body []byte, release func(), err error) {
-	encoding := strings.ToLower(r.Header.Get("Content-Encoding"))
-	if encoding != "" && encoding != "identity" && encoding != "gzip" && encoding != "x-gzip" {
-		return nil, nil, Fail(v1.Reason_INVALID_ARGUMENT, nil, "Content-Encoding %.40q: want gzip or none", encoding)
-	}
-	limit := storage.LimitBody
-	if r.ContentLength > int64(limit.Max) && r.Header.Get("Expect") != "" { // the client has not sent it yet
-		return nil, nil, tooLarge(limit)
-	}
-	held, ok := r.Context().Value(bodyReservationKey{}).(*bodyReservation)
-	if !ok {
-		return nil, nil, errors.New("read a body outside a route")
-	}
-	held.limit = int64(limit.Max)
-	pooled := scratches.Get().(*[]byte)
-	buf := bytes.NewBuffer((*pooled)[:0])
-	_, err = buf.ReadFrom(io.LimitReader(r.Body, int64(limit.Max)+1))
-	if body = buf.Bytes(); cap(body) <= maxScratch {
-		*pooled = body
-	}
-	release = func() { scratches.Put(pooled) }
-	switch {
-	case errors.Is(err, errBodyBudget):
-	case err != nil:
-		err = fmt.Errorf("the request body did not arrive completely: %w", storage.ErrUnavailable)
-	case len(body) > limit.Max:
-		_ = r.Body.Close() // discards the rest, so that the client can read the response
-		err = tooLarge(limit)
-	case strings.HasSuffix(encoding, "gzip") && len(body) > 0, bytes.HasPrefix(body, []byte("\x1f\x8b\x08")):
-		body, err = inflateBody(r.Context(), body)
-	}
-	if err == nil {
-		err = r.Context().Value(authorizeKey{}).(func() error)()
-	}
-	if err != nil {
-		release()
-		return nil, nil, err
-	}
-	return body, release, nil
+var errNotAdmitted = errors.New("read a request body before its admission")
+
+// body is the body of an HTTP request. It can be read only with a ticket, which accounts for it.
+type body struct {
+	io.ReadCloser
+	control *http.ResponseController
+	size    int64 // -1: unknown
+	http1   bool
+	// awaitsContinue means that the client sends nothing until the first read.
+	awaitsContinue bool
+
+	ctx    context.Context // of the admitted call
+	ticket *admission.Ticket
+	// buffered means that the reader reserves its own buffer.
+	buffered bool
+	until    time.Time
+	read     int64
+	ended    bool
 }
 
-// ReserveDecoded charges n bytes that were decoded from the request to the body budget, until the
-// call ends. They do not count against rate limits.
-func ReserveDecoded(ctx context.Context, n int) error {
-	held, ok := ctx.Value(bodyReservationKey{}).(*bodyReservation)
-	if !ok {
+type bodyKey struct{}
+
+// guardBodies puts every request body behind admission, also on routes that never read it.
+func guardBodies(h http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		b := &body{ReadCloser: r.Body, size: r.ContentLength, ended: true}
+		r = r.WithContext(context.WithValue(r.Context(), bodyKey{}, b))
+		if r.Body != nil && r.Body != http.NoBody && r.ContentLength != 0 {
+			b.control, b.http1, b.ended = http.NewResponseController(w), r.ProtoMajor == 1, false
+			b.awaitsContinue = r.Header.Get("Expect") != ""
+			if r.Body = b; b.http1 { // the server reads what a handler leaves
+				_ = b.extendDeadline() // the first read reports a failure
+			}
+		}
+		h.ServeHTTP(w, r)
+	})
+}
+
+// bodyOf returns the body of the request that ctx belongs to.
+func bodyOf(ctx context.Context) *body {
+	if b, ok := ctx.Value(bodyKey{}).(*body); ok {
+		return b
+	}
+	return &body{ended: true}
+}
+
+// admit passes a call through admission, and lets its body be read.
+func (b *body) admit(
+	ctx context.Context, c *admission.Controller, call admission.Call,
+) (context.Context, *admission.Ticket, error) {
+	call.Size = b.size
+	ctx, ticket, err := c.Admit(ctx, call)
+	b.ctx, b.ticket = ctx, ticket
+	return ctx, ticket, wrapRefusal(err)
+}
+
+// extendDeadline renews the idle timeout only when half of it has passed, because a body takes many
+// reads.
+func (b *body) extendDeadline() error {
+	now := time.Now()
+	if b.until.Sub(now) >= bodyIdleTimeout/2 || !b.until.IsZero() && b.ticket.IsGuest() {
 		return nil
 	}
-	if !held.budget.tryAcquire(held.peer, int64(n)) {
-		return errBodyBudget
+	if err := b.control.SetReadDeadline(now.Add(bodyIdleTimeout)); err != nil {
+		return err
 	}
-	held.decoded.Add(int64(n))
+	b.until = now.Add(bodyIdleTimeout)
 	return nil
 }
 
-func inflateBody(ctx context.Context, compressed []byte) ([]byte, error) {
-	var out bytes.Buffer
-	from, err := gzip.NewReader(bytes.NewReader(compressed))
-	for err == nil {
-		_, err = io.CopyN(&out, from, inflateStepBytes)
-		if out.Len() > storage.LimitBody.Max {
-			return nil, tooLarge(storage.LimitBody)
-		}
-		if err := chargeDecompressed(ctx, out.Len()); err != nil {
-			return nil, err
+// Read implements io.Reader.
+func (b *body) Read(p []byte) (int, error) {
+	if b.ticket == nil {
+		return 0, errNotAdmitted
+	}
+	if b.ended {
+		return b.ReadCloser.Read(p)
+	}
+	if err := b.extendDeadline(); err != nil {
+		return 0, err
+	}
+	n, err := b.ReadCloser.Read(p)
+	b.read, b.awaitsContinue, b.ended = b.read+int64(n), false, err != nil
+	if err == io.EOF { // clear the deadline for the connection's next request
+		if err := b.control.SetReadDeadline(time.Time{}); err != nil {
+			return n, err
 		}
 	}
-	if err != io.EOF {
-		return nil, Fail(v1.Reason_INVALID_ARGUMENT, nil, "the body is not valid gzip: %v", err)
+	refusal := b.ticket.Arrived(b.ctx, b.read)
+	if refusal == nil && !b.buffered {
+		refusal = b.ticket.Reserve(b.ctx, n)
 	}
-	return out.Bytes(), nil
+	if refusal != nil {
+		return 0, wrapRefusal(refusal)
+	}
+	return n, err
+}
+
+// discard lets an HTTP/1.1 client finish sending a request that was refused. Many read the response
+// only after sending everything, and would get a connection reset instead of the error. The bytes
+// are neither kept nor parsed.
+func (b *body) discard() {
+	if !b.http1 || b.ended {
+		return
+	}
+	b.ended = true
+	began := time.Now()
+	for !b.awaitsContinue && time.Since(began) < discardTimeout {
+		if b.control.SetReadDeadline(time.Now().Add(discardIdleTimeout)) != nil {
+			return
+		}
+		if _, err := io.CopyN(io.Discard, b.ReadCloser, 32<<10); err == io.EOF {
+			_ = b.control.SetReadDeadline(time.Time{})
+			return
+		} else if err != nil {
+			break
+		}
+	}
+	_ = b.control.SetReadDeadline(began) // the server closes the connection instead of waiting
+}
+
+// wrapRefusal converts an error of admission to an *Error, which keeps its reason when Connect
+// wraps it.
+func wrapRefusal(err error) error {
+	if limit, ok := errors.AsType[*storage.LimitError](err); ok {
+		return tooLarge(limit.Limit)
+	}
+	switch {
+	case err == nil, errors.As(err, new(*Error)):
+		return err
+	case errors.Is(err, admission.ErrBudget):
+		return &Error{
+			Reason: v1.Reason_OVERLOADED, Text: "too many request bytes are in flight; retry shortly",
+			Retry: 50 * time.Millisecond, Cause: storage.ErrOverloaded,
+		}
+	}
+	_, _, detail, _ := Describe(err)
+	return &Error{
+		Reason:   detail.GetReason(),
+		Metadata: detail.GetMetadata(),
+		Retry:    detail.GetRetryDelay().AsDuration(),
+		Cause:    err,
+	}
 }

@@ -30,17 +30,20 @@ const (
 	// largeRequestBytes is the size from which fields are counted. Smaller requests cannot expand
 	// past the request limit.
 	largeRequestBytes = 64 << 10
-	// valueBytes estimates the response memory per JSON value.
-	valueBytes = 100
+	// ValueBytes estimates the memory of a decoded JSON value.
+	ValueBytes = 100
 )
 
 // jsonCodec is Connect's, with large requests bounded.
-type jsonCodec struct{ *connectproto.JSONCodec }
+type jsonCodec struct {
+	*connectproto.JSONCodec
+	gunzip gunzip
+}
 
-func newJSONCodec() jsonCodec {
+func newJSONCodec(g gunzip) jsonCodec {
 	c := connectproto.NewJSONCodec()
 	c.UnmarshalOptions.DiscardUnknown = false // a misspelt field is an error, not a default
-	return jsonCodec{c}
+	return jsonCodec{c, g}
 }
 
 // UnmarshalRead implements connect.Codec.
@@ -54,19 +57,12 @@ func (c jsonCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) er
 }
 
 func (c jsonCodec) decodeBounded(ctx context.Context, src io.Reader, msg any) error {
-	buf, ok := src.(*bytes.Buffer)
-	if !ok {
-		data, err := io.ReadAll(src)
-		if err != nil {
-			return err // unwrapped, because Connect compares its errors by identity
-		}
-		buf = bytes.NewBuffer(data)
+	buf, err := c.gunzip.openMessage(ctx, src)
+	if err != nil {
+		return err
 	}
 	if bytes.HasPrefix(buf.Bytes(), []byte("\ufeff")) { // a byte order mark, as some editors write it
 		buf.Next(len("\ufeff"))
-	}
-	if err := chargeDecompressed(ctx, buf.Len()); err != nil {
-		return err
 	}
 	if !utf8.Valid(buf.Bytes()) || bytes.IndexByte(buf.Bytes(), 0) >= 0 {
 		return errors.New("the request is not UTF-8 text: convert UTF-16 or Windows-1252 with iconv, " +
@@ -87,20 +83,24 @@ func (c jsonCodec) decodeBounded(ctx context.Context, src io.Reader, msg any) er
 
 // binaryCodec bounds large binary requests in the same way, because an empty message also takes
 // only two bytes.
-type binaryCodec struct{ *codec.Codec }
+type binaryCodec struct {
+	*codec.Codec
+	gunzip gunzip
+}
 
 // UnmarshalRead implements connect.Codec.
 func (c binaryCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) error {
-	if buf, ok := src.(*bytes.Buffer); ok && buf.Len() >= largeRequestBytes {
-		if err := chargeDecompressed(ctx, buf.Len()); err != nil {
-			return err
-		}
+	buf, err := c.gunzip.openMessage(ctx, src)
+	if err != nil {
+		return err
+	}
+	if buf.Len() >= largeRequestBytes {
 		_, produce := msg.(*v1.ProduceRequest)
 		if err := countFields(buf.Bytes(), produce); err != nil {
 			return err
 		}
 	}
-	return c.Codec.UnmarshalRead(ctx, src, msg)
+	return c.Codec.UnmarshalRead(ctx, buf, msg)
 }
 
 // countFields rejects a message, or a record of a produce request, with too many fields. It leaves
@@ -231,7 +231,7 @@ func ParseRecord(text []byte, now storage.Time) (batch.Record, error) {
 	if !jsontext.Value(text).IsValid() {
 		return batch.Record{}, errors.New("not one JSON value")
 	}
-	r, err := newJSONCodec().decodeRecord(text)
+	r, err := newJSONCodec(nil).decodeRecord(text)
 	if err != nil {
 		return batch.Record{}, err
 	}
@@ -450,11 +450,4 @@ func JSONValues(r *batch.Record) int {
 		count(r.Headers[i].Value)
 	}
 	return n
-}
-
-// ReserveValues charges n JSON values to the response memory budget. It returns false if the budget
-// is exhausted.
-func ReserveValues(ctx context.Context, n int) bool {
-	s, ok := ctx.Value(scratchKey{}).(*scratch)
-	return !ok || s.reserve(int64(n)*valueBytes)
 }

@@ -20,7 +20,7 @@ import (
 // Record-by-record decoding gives the same results and errors as the protobuf library.
 func TestLargeRequestsReadTheSame(t *testing.T) {
 	inv.Covers(t, "INV-O6")
-	c := newJSONCodec()
+	c := newJSONCodec(nil)
 	long := fmt.Sprintf(`{"value":{"text":%q}}`, strings.Repeat("x, ", largeRequestBytes/3))
 	for _, in := range []string{
 		`{"topic":"t","records":[%s]}`,
@@ -76,11 +76,11 @@ func TestHandWrittenJSONGetsHelpfulErrors(t *testing.T) {
 		// Without and with json payloads, they are read in two ways.
 		req := &v1.ProduceRequest{}
 		text := "\ufeff" + `{"records":[{"value":` + value + `}%s]}`
-		if err := newJSONCodec().UnmarshalRead(t.Context(), bytes.NewBufferString(fmt.Sprintf(text, "")),
+		if err := newJSONCodec(nil).UnmarshalRead(t.Context(), bytes.NewBufferString(fmt.Sprintf(text, "")),
 			req); err != nil || len(req.Records) != 1 {
 			t.Errorf("%s behind a byte order mark: %v, %v", value, req, err)
 		}
-		err := newJSONCodec().UnmarshalRead(t.Context(), bytes.NewBufferString(fmt.Sprintf(text, `,{"value":"x"}`)),
+		err := newJSONCodec(nil).UnmarshalRead(t.Context(), bytes.NewBufferString(fmt.Sprintf(text, `,{"value":"x"}`)),
 			req)
 		if err == nil || !strings.Contains(err.Error(), `"value":{"text":"x"}`) {
 			t.Errorf("text for a payload, beside %s: %v", value, err)
@@ -124,9 +124,9 @@ func TestLargeRequestsStaySmall(t *testing.T) {
 	} {
 		var before, after runtime.MemStats
 		runtime.ReadMemStats(&before)
-		read := newJSONCodec().UnmarshalRead
+		read := newJSONCodec(nil).UnmarshalRead
 		if c.text[0] != '{' {
-			read = binaryCodec{codec.New()}.UnmarshalRead
+			read = binaryCodec{Codec: codec.New()}.UnmarshalRead
 		}
 		err := read(t.Context(), bytes.NewBufferString(c.text), c.msg)
 		runtime.ReadMemStats(&after)

@@ -1,54 +1,125 @@
 package rpc
 
 import (
+	"bytes"
 	"context"
+	"encoding/binary"
+	"errors"
 	"io"
 	"runtime"
-	"sync"
 
 	"connectrpc.com/connect/v2/connectgzip"
+	"github.com/klauspost/compress/gzip"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 )
 
-// gunzip is Connect's gzip compressor with limited concurrent decompression, because input can
-// expand a thousandfold. Connect enforces the message size limit, and chargeDecompressed accounts
-// for the result.
-type gunzip struct {
-	*connectgzip.Compressor
-	slots chan struct{}
-}
+// maxGzipRatio is the most by which deflate can shrink data.
+const maxGzipRatio = 1032
 
-func newGunzip() gunzip { return gunzip{connectgzip.New(), make(chan struct{}, runtime.GOMAXPROCS(0))} }
+// isGzip reports whether data starts like gzip. No protobuf message or JSON text does.
+func isGzip(data []byte) bool { return bytes.HasPrefix(data, []byte("\x1f\x8b\x08")) }
 
-// Decompress implements connect.Compressor. The input is already buffered, so a slot is held only
-// for CPU work.
-func (g gunzip) Decompress(src io.Reader) (io.ReadCloser, error) {
-	g.slots <- struct{}{}
-	done := sync.OnceFunc(func() { <-g.slots })
-	r, err := g.Compressor.Decompress(src)
-	if err != nil {
-		done()
-		return nil, err
+// deferredGzip is Connect's gzip compressor, but leaves decompression to the codecs. Connect gives
+// a decompressor no context, so it could not reserve memory or apply the caller's limit.
+type deferredGzip struct{ *connectgzip.Compressor }
+
+// Decompress implements connect.Compressor.
+func (deferredGzip) Decompress(src io.Reader) (io.ReadCloser, error) {
+	if buffered, ok := src.(*bytes.Buffer); ok && !isGzip(buffered.Bytes()) {
+		return nil, gzip.ErrHeader
 	}
-	return inflating{r, done}, nil
+	return io.NopCloser(src), nil
 }
 
-type inflating struct {
-	io.ReadCloser
-	done func()
-}
+// gunzip decompresses requests. It reuses its readers, and limits how many work at a time.
+type gunzip chan *gzip.Reader
 
-// Close implements io.Closer.
-func (r inflating) Close() error {
-	defer r.done()
-	return r.ReadCloser.Close()
-}
-
-// chargeDecompressed raises the call's body reservation to the decompressed size, or returns
-// errBodyBudget.
-func chargeDecompressed(ctx context.Context, bytes int) error {
-	h, ok := ctx.Value(bodyReservationKey{}).(*bodyReservation)
-	if !ok || h.tryGrow(int64(bytes)-h.taken.Load()) {
-		return nil
+func newGunzip() gunzip {
+	g := make(gunzip, runtime.GOMAXPROCS(0))
+	for range cap(g) {
+		g <- new(gzip.Reader)
 	}
-	return errBodyBudget
+	return g
+}
+
+// openMessage returns the plain bytes of a message that Connect has received.
+func (g gunzip) openMessage(ctx context.Context, src io.Reader) (*bytes.Buffer, error) {
+	buf, ok := src.(*bytes.Buffer)
+	if !ok {
+		data, err := io.ReadAll(src)
+		if err != nil {
+			return nil, err // unwrapped, because Connect compares its errors by identity
+		}
+		buf = bytes.NewBuffer(data)
+	}
+	ticket := bodyOf(ctx).ticket
+	if ticket == nil {
+		return buf, nil
+	}
+	if !isGzip(buf.Bytes()) { // the message of a GET request has not passed through the body
+		return buf, wrapRefusal(ticket.Arrived(ctx, int64(buf.Len())))
+	}
+	plain, err := g.inflate(ctx, ticket, buf.Bytes(), 0)
+	return bytes.NewBuffer(plain), err
+}
+
+// inflate returns the decompressed data, within the ticket's limit and reservation. For large data
+// it also reserves workspace bytes.
+func (g gunzip) inflate(ctx context.Context, ticket *admission.Ticket, data []byte, workspace int64) ([]byte, error) {
+	// The trailer has the size of the last member, which is usually the only one.
+	size := 0
+	if len(data) >= 4 {
+		size = min(int(binary.LittleEndian.Uint32(data[len(data)-4:])), maxGzipRatio*len(data))
+	}
+	if ticket.CheckSize(ctx, int64(size)) != nil {
+		size = 0 // too large, or not a trailer: measure tells which
+	}
+	for {
+		if size >= largeBodyBytes {
+			if err := ticket.Prepay(ctx, int64(size)+workspace); err != nil {
+				return nil, wrapRefusal(err)
+			}
+		}
+		if err := ticket.Reserve(ctx, size); err != nil {
+			return nil, wrapRefusal(err)
+		}
+		out := make([]byte, size)
+		actual, err := g.measure(data, out, ticket.MaxSize())
+		if refusal := ticket.Arrived(ctx, actual); refusal != nil {
+			return nil, wrapRefusal(refusal)
+		}
+		if err != nil {
+			return nil, Fail(v1.Reason_INVALID_ARGUMENT, nil, "the body is not valid gzip: %v", err)
+		}
+		if int(actual) <= size {
+			return out[:actual], nil
+		}
+		size = int(actual)
+	}
+}
+
+// measure decompresses data into out as far as it fits, and returns its whole size. It stops
+// counting just above most. The input is buffered, so a reader is held only for CPU work.
+func (g gunzip) measure(data, out []byte, most int64) (int64, error) {
+	r := <-g
+	defer func() {
+		_ = r.Reset(bytes.NewReader(nil)) // it fails, but lets go of data
+		g <- r
+	}()
+	if err := r.Reset(bytes.NewReader(data)); err != nil {
+		return 0, err
+	}
+	n := 0
+	for n < len(out) {
+		m, err := r.Read(out[n:])
+		if n += m; errors.Is(err, io.EOF) {
+			return int64(n), nil
+		} else if err != nil {
+			return int64(n), err
+		}
+	}
+	rest, err := io.Copy(io.Discard, io.LimitReader(r, most+1-int64(n)))
+	return int64(n) + rest, err
 }

@@ -1,19 +1,26 @@
 package rpc
 
 import (
+	"errors"
 	"net/http"
 
 	connectv1 "connectrpc.com/connect"
 	"connectrpc.com/grpchealth"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/storage"
 )
 
-// maxHealthBytes bounds a health check, which holds only a service name and needs no credential.
-const maxHealthBytes = 4 << 10
-
-// newHealthHandler serves the gRPC health service. Its library uses Connect v1, so the options of
-// the other services do not reach it. The message limit also applies after decompression, and the
-// body limit keeps Connect from reading the rest of a refused request.
-func newHealthHandler(checker grpchealth.Checker) (pattern string, h http.Handler) {
-	pattern, h = grpchealth.NewHandler(checker, connectv1.WithReadMaxBytes(maxHealthBytes))
-	return pattern, http.MaxBytesHandler(h, 2*maxHealthBytes)
+// newHealthHandler serves the gRPC health service, which needs no credential. Its library uses
+// Connect v1, so it has its own errors, and applies the limit after decompression itself.
+func (s *server) newHealthHandler() (pattern string, h http.Handler) {
+	pattern, h = grpchealth.NewHandler(s.Health, connectv1.WithReadMaxBytes(storage.LimitGuest.Max))
+	// Connect v1 knows only this reader's error, so it must reach its limit before the ticket does.
+	h = http.MaxBytesHandler(h, int64(storage.LimitGuest.Max)-1)
+	writer := connectv1.NewErrorWriter()
+	call := admission.Call{Route: pattern, Public: true, Limit: storage.LimitGuest}
+	return pattern, admitPlain(s.Admission, call, h, func(w http.ResponseWriter, r *http.Request, err error) {
+		code, text, _, _ := Describe(err)
+		_ = writer.Write(w, r, connectv1.NewError(connectv1.Code(code), errors.New(text))) // the caller has left
+	})
 }

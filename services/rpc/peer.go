@@ -19,6 +19,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc/codec"
 	"github.com/malachilog/malachi/storage"
 )
@@ -185,14 +186,31 @@ func PeerHandler(
 		}
 	})
 	register(server)
+	limit := storage.LimitRequest
+	limit.Max = 2 * storage.MaxBatchBytes
 	mux := http.NewServeMux()
 	connecthttp.Mount(mux, server, connecthttp.WithCodecs(codec.New()), connecthttp.WithCompressors(),
-		connecthttp.WithReadMaxBytes(2*storage.MaxBatchBytes))
+		connecthttp.WithReadMaxBytes(limit.Max))
 	for _, u := range upgrades {
 		mux.Handle("GET "+upgradePath(u.Protocol), u.handler(log, name))
 	}
 	lending := codec.Lending(mux)
-	return limitBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	// The size is left unknown, so that a refusal comes from a read and has the form of a peer
+	// error.
+	budget := admission.New(admission.Config{}, admission.Deps{})
+	return guardBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		b := bodyOf(r.Context())
+		b.size = -1
+		ctx, ticket, err := b.admit(
+			r.Context(),
+			budget,
+			admission.Call{Peer: r.RemoteAddr, Limit: limit, Framing: framingBytes},
+		)
+		if err != nil {
+			writeText(w, r, err)
+			return
+		}
+		defer func() { _ = ticket.End(ctx, nil) }()
 		// Protect against DNS rebinding: browsers send an Origin header, and brokers never do.
 		if r.Header.Get("Origin") != "" {
 			http.Error(w, "this port is for brokers", http.StatusForbidden)
@@ -215,7 +233,7 @@ func logPeerPanic(ctx context.Context, log *slog.Logger, procedure string, cause
 // are unchanged.
 func toPeerConnectError(err error) error {
 	var ce *connect.Error
-	if err == nil || errors.As(err, &ce) && !ce.IsRemote() && !errors.Is(err, errBodyBudget) {
+	if err == nil || errors.As(err, &ce) && !ce.IsRemote() && !errors.Is(err, storage.ErrOverloaded) {
 		return err
 	}
 	code := connect.CodeUnavailable

@@ -146,7 +146,7 @@ func TestCanonicalJSON(t *testing.T) {
 			t.Errorf("%s: %v", in, err)
 		}
 		request := bytes.NewBufferString(`{"records":[{"value":{"json":` + in + `}}]}`)
-		if err := newJSONCodec().UnmarshalRead(t.Context(), request, &v1.ProduceRequest{}); !errors.As(err, &e) ||
+		if err := newJSONCodec(nil).UnmarshalRead(t.Context(), request, &v1.ProduceRequest{}); !errors.As(err, &e) ||
 			e.Reason != v1.Reason_INVALID_JSON_NUMBER {
 			t.Errorf("%s in a request: %v", in, err)
 		}

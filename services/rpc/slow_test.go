@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -68,7 +69,7 @@ type bigPages struct {
 }
 
 func page(ctx context.Context, n int) (*v1.FetchResponse, error) {
-	b := Scratch(ctx, n)
+	b := admission.From(ctx).Scratch(n)
 	if b == nil {
 		return nil, storage.ErrOverloaded
 	}
@@ -90,7 +91,6 @@ func (bigPages) Subscribe(
 		if err != nil {
 			return err
 		}
-		ReleaseScratch(ctx)
 	}
 }
 

@@ -10,6 +10,7 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
+	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
@@ -29,6 +30,10 @@ type Gauges struct {
 	// Short returns the under-replicated segments and missing bytes of the topics that this broker
 	// coordinates, plus the open segments that it serves with a lagging follower.
 	Short func() (segments int, missing int64)
+	// Reserved returns the memory that calls hold, by budget.
+	Reserved func() map[string]int64
+	// Users returns what each user has been charged.
+	Users func() []gate.UserUsage
 	// Survey describes the redundancy of the whole cluster.
 	Survey func() *redundancy.Survey
 	// Blocked counts the ranges of those topics that reject writes.
@@ -217,6 +222,7 @@ func (t *Telemetry) Observe(g Gauges) error {
 			func(*snapshot) int64 { return max(0, ends().Unix()) })
 	}
 	s.addRedundancy(g.Survey)
+	s.addAdmission(g.Reserved, g.Users)
 	s.addReplicaLag(g.Lags)
 	s.addGroupLag(g.Groups)
 	if err := errors.Join(s.errs...); err != nil {

@@ -18,6 +18,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
@@ -55,6 +56,8 @@ func openedAs(t testing.TB, groups int, cfg Config) *Telemetry {
 		lags[i] = GroupLag{"orders", fmt.Sprint("bills-", i), 2, time.Duration(i) * time.Second, 3}
 	}
 	if err := m.Observe(Gauges{
+		Reserved: func() map[string]int64 { return map[string]int64{"requests": 0} },
+		Users:    func() []gate.UserUsage { return []gate.UserUsage{{User: "u"}} },
 		Survey: func() *redundancy.Survey {
 			return redundancy.NewSurvey(redundancy.Cluster{Topics: func(func(*metadata.Topic) bool) {}})
 		},

@@ -10,6 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
@@ -64,7 +65,7 @@ func (s *Service) readAllGroups(
 	if err != nil {
 		return nil, false, err
 	}
-	views, visible := maps.Collect(catalog.TopicsWithGroups()), rpc.TopicFilter(ctx)
+	views, visible := maps.Collect(catalog.TopicsWithGroups()), admission.TopicFilter(ctx)
 	byName := func(a, b *metadata.Topic) int { return strings.Compare(a.Name, b.Name) }
 	firstTopic, afterGroup, _ := strings.Cut(after, "/")
 	for _, t := range slices.SortedFunc(maps.Keys(views), byName) {
@@ -86,7 +87,7 @@ func (s *Service) readAllGroups(
 
 // addLags sets the lag of each group that can be measured in time.
 func (s *Service) addLags(ctx context.Context, groups []controlplane.NamedGroup, summaries []*v1.GroupSummary) {
-	ctx, cancel := context.WithTimeout(rpc.WithoutScratch(ctx), listLagTimeout)
+	ctx, cancel := context.WithTimeout(ctx, listLagTimeout)
 	defer cancel()
 	var all errgroup.Group
 	all.SetLimit(listLagConcurrency)

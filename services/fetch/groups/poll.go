@@ -5,6 +5,8 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -16,6 +18,10 @@ const maxWait = 10 * time.Second
 
 // revokingWaitMS limits a long poll while the member still holds a range that is being reassigned.
 const revokingWaitMS = 1000
+
+// minThrottle is the least that a Poll in debt waits, so that a member without wait_ms does not
+// spin.
+const minThrottle = 100 * time.Millisecond
 
 // Poll joins the group if needed, commits the processed records, and returns a page.
 func (s *Service) Poll(ctx context.Context, req *v1.PollRequest) (*v1.PollResponse, error) {
@@ -122,6 +128,23 @@ func newPollResponse(m *member, page *v1.FetchResponse) *v1.PollResponse {
 	}
 }
 
+// awaitAllowance waits while the caller is over its read rate, and reports whether it may read now.
+// It takes that time from the request's wait. If it may not, the call has still committed and
+// renewed the session, so that a throttled member keeps its ranges and makes progress.
+func awaitAllowance(ctx context.Context, ticket *admission.Ticket, page *v1.FetchRequest) bool {
+	_, debt := ticket.Allowance()
+	if debt == 0 {
+		return true
+	}
+	wait := min(debt, max(time.Duration(page.GetWaitMs())*time.Millisecond, minThrottle))
+	page.WaitMs = max(0, page.GetWaitMs()-int32(wait.Milliseconds()))
+	if pause.For(ctx, wait) != nil {
+		return false
+	}
+	_, debt = ticket.Allowance()
+	return debt < time.Millisecond
+}
+
 // readPage returns the next page. The long poll ends early if the assignment changes.
 func (s *Service) readPage(
 	ctx context.Context, m *member, plan *group.PollPlan, page *v1.FetchRequest, end *frontier.Frontier,
@@ -138,6 +161,10 @@ func (s *Service) readPage(
 		Wake:    wake,
 		Changed: func() bool { return !group.SameAssignment(m.group, s.deps.Records.CachedGroup(id), m.id) },
 		Cursor:  func(f frontier.Frontier) (string, error) { return encodeMemberCursor(m, plan, f) },
+	}
+	if ticket := admission.From(ctx); !awaitAllowance(ctx, ticket, page) {
+		ticket.Waive()
+		return s.emptyPollResponse(m, plan)
 	}
 	if part.Changed() { // since the group was read
 		return s.emptyPollResponse(m, plan)

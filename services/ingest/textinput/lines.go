@@ -66,19 +66,27 @@ func (l *Lines) Next() ([]byte, error) {
 		return line, err
 	}
 	if l.n == 1 {
-		if bytes.HasPrefix(line, []byte("\x1f\x8b\x08")) {
-			return nil, EncodingError{invalid("it is compressed with gzip: pipe the file through zcat")}
-		}
-		if name := l.unsupportedEncoding(line); name != "" {
-			return nil, EncodingError{
-				invalid("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8", name, name),
-			}
+		if err := l.checkEncoding(line); err != nil {
+			return nil, err
 		}
 	}
 	if l.wide && !utf8.Valid(line) {
 		return nil, invalid("it has an incomplete UTF-16 character: the file is truncated or corrupt")
 	}
 	return line, nil
+}
+
+// checkEncoding fails if the first line shows that the input cannot be read as text.
+func (l *Lines) checkEncoding(line []byte) error {
+	if bytes.HasPrefix(line, []byte("\x1f\x8b\x08")) {
+		return EncodingError{invalid("it is compressed with gzip: pipe the file through zcat")}
+	}
+	if name := l.unsupportedEncoding(line); name != "" {
+		return EncodingError{
+			invalid("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8", name, name),
+		}
+	}
+	return nil
 }
 
 func (l *Lines) read() ([]byte, error) {
@@ -120,11 +128,16 @@ func (l *Lines) read() ([]byte, error) {
 // read again.
 func (l *Lines) switchToCR(part []byte) bool {
 	head := slices.Concat(l.buf, part)
-	if l.raw || !bytes.Contains(bytes.TrimSuffix(head, []byte("\r")), []byte("\r")) || isBinary(head) {
+	if l.raw || !hasCRLines(head) {
 		return false
 	}
 	l.r = bufio.NewReaderSize(&crLines{r: io.MultiReader(bytes.NewReader(head), l.r)}, lineBuffer)
 	return true
+}
+
+// hasCRLines reports whether carriage returns end the lines of text that has no newline.
+func hasCRLines(text []byte) bool {
+	return bytes.Contains(bytes.TrimSuffix(text, []byte("\r")), []byte("\r")) && !isBinary(text)
 }
 
 // crLines turns CR and CRLF into LF.
@@ -174,22 +187,3 @@ func isBinary(b []byte) bool {
 
 // IsLegacyText reports whether b is text, but not UTF-8.
 func IsLegacyText(b []byte) bool { return !utf8.Valid(b) && !isBinary(b) }
-
-// Normalize returns text as UTF-8 with LF line endings and without byte order marks. Lines keep
-// their numbers. Text that needs no change is not copied. After an error, line is where it is.
-func Normalize(text []byte) (_ []byte, line int, _ error) {
-	if len(text) == 0 || text[0] < 0xfe && text[0] != 0x1f && bytes.IndexByte(text, '\r') < 0 &&
-		bytes.IndexByte(text, 0) < 0 && !bytes.Contains(text, []byte("\ufeff")) {
-		return text, 0, nil
-	}
-	out := make([]byte, 0, len(text)+1)
-	for l := NewLines(bytes.NewReader(text), 2*len(text), false); ; {
-		next, err := l.Next()
-		if errors.Is(err, io.EOF) {
-			return out, 0, nil
-		} else if err != nil {
-			return nil, l.Line(), err
-		}
-		out = append(append(out, next...), '\n')
-	}
-}

@@ -156,3 +156,26 @@ func TestGzipIsRefused(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// Normalize works in place, and must agree with the streaming reader.
+func FuzzNormalizeAgreesWithLines(f *testing.F) {
+	for _, seed := range []string{
+		"a\r\nb\r\n", "a\rb\rc", "\ufeffa\n\ufeffb\r\n\r\nc\r", "a\x00\x01\r\n", "a\x00b\x00c\x00\n\x00", "\ufeff",
+		"\xff\xfea\x00\r\x00\n\x00", "\x1f\x8b\x08\r\n", "\x01\r\x02\r\x03",
+	} {
+		f.Add(seed)
+	}
+	f.Fuzz(func(t *testing.T, text string) {
+		var want strings.Builder
+		l := NewLines(strings.NewReader(text), 2*len(text), false)
+		line, wantErr := l.Next()
+		for ; wantErr == nil; line, wantErr = l.Next() {
+			want.WriteString(string(line) + "\n")
+		}
+		got, _, err := Normalize([]byte(text))
+		if (err == nil) != errors.Is(wantErr, io.EOF) ||
+			err == nil && strings.TrimRight(string(got), "\n") != strings.TrimRight(want.String(), "\n") {
+			t.Errorf("%q: got %q, %v; want %q, %v", text, got, err, want.String(), wantErr)
+		}
+	})
+}

@@ -443,9 +443,11 @@ func (x *ApiKey) GetId() string {
 // Limits of one user on each broker. 0 means unlimited.
 type UserLimits struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Size of produce requests. A request counts as at least 1 KiB.
+	// Size of produce requests, or of their decoded records if that is more. A request counts as at
+	// least 1 KiB.
 	WriteBytesPerSecond uint64 `protobuf:"varint,1,opt,name=write_bytes_per_second,json=writeBytesPerSecond,proto3" json:"write_bytes_per_second,omitempty"`
-	// Size of responses with records. A response counts as at least 1 KiB.
+	// Size of responses with records, or of the batches decoded for them if that is more. A response
+	// counts as at least 1 KiB.
 	ReadBytesPerSecond uint64 `protobuf:"varint,2,opt,name=read_bytes_per_second,json=readBytesPerSecond,proto3" json:"read_bytes_per_second,omitempty"`
 	// Concurrent calls and streams, except for a group member's Heartbeat, Commit and Leave.
 	OpenCalls     uint32 `protobuf:"varint,3,opt,name=open_calls,json=openCalls,proto3" json:"open_calls,omitempty"`

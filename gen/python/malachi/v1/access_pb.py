@@ -228,13 +228,15 @@ class UserLimits(Message[_UserLimitsFields]):
 
     Attributes:
         write_bytes_per_second:
-            Size of produce requests. A request counts as at least 1 KiB.
+            Size of produce requests, or of their decoded records if that is more. A request counts as at
+            least 1 KiB.
 
             ```proto
             uint64 write_bytes_per_second = 1;
             ```
         read_bytes_per_second:
-            Size of responses with records. A response counts as at least 1 KiB.
+            Size of responses with records, or of the batches decoded for them if that is more. A response
+            counts as at least 1 KiB.
 
             ```proto
             uint64 read_bytes_per_second = 2;

@@ -169,14 +169,16 @@ export const ApiKeySchema: GenMessage<ApiKey> = /*@__PURE__*/
  */
 export type UserLimits = Message<"malachi.v1.UserLimits"> & {
   /**
-   * Size of produce requests. A request counts as at least 1 KiB.
+   * Size of produce requests, or of their decoded records if that is more. A request counts as at
+   * least 1 KiB.
    *
    * @generated from field: uint64 write_bytes_per_second = 1;
    */
   writeBytesPerSecond: bigint;
 
   /**
-   * Size of responses with records. A response counts as at least 1 KiB.
+   * Size of responses with records, or of the batches decoded for them if that is more. A response
+   * counts as at least 1 KiB.
    *
    * @generated from field: uint64 read_bytes_per_second = 2;
    */

@@ -1,0 +1,209 @@
+// Package admission is the one path by which a request of any protocol enters a broker. A protocol
+// only frames messages, and takes these steps in order:
+//
+//  1. Controller.Admit identifies the caller, applies its limits, and reserves the announced size.
+//  2. Ticket.Arrived and Ticket.Reserve account for the bytes that are read and decoded.
+//  3. Ticket.Received authorizes the names in the request, and charges a write.
+//  4. Ticket.Scratch reserves a response, and Ticket.Sending and Ticket.Sent frame its sending.
+//  5. Ticket.End releases everything.
+//
+// Memory is counted per user, over all connections and protocols. A Gate decides who may do what,
+// and meters the rates. The package starts no goroutines and keeps no durable state.
+package admission
+
+import (
+	"context"
+	"fmt"
+	"math"
+	"net"
+	"time"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Default sizes of the memory budgets. That of requests is 1.5 times the journal's limit of pending
+// bytes.
+const (
+	defaultRequestBytes  = 384 << 20
+	defaultResponseBytes = 512 << 20
+	guestBytes           = 8 << 20
+)
+
+// ErrBudget refuses a request for which no memory is free. It is a storage.ErrOverloaded.
+var ErrBudget = fmt.Errorf("too many request bytes are in flight: %w", storage.ErrOverloaded)
+
+// Call describes a request before its body is read.
+type Call struct {
+	// Route is the procedure of an RPC, or the pattern of an HTTP route.
+	Route  string
+	Peer   string // IP address and port
+	Header interface{ Get(string) string }
+	// Request is the *http.Request of an HTTP route, whose names are known before its body.
+	Request any
+	// Stream means that the call can send more than one response.
+	Stream bool
+	// Public means that the route bypasses the gate, so that every caller is a guest.
+	Public bool
+
+	// Limit bounds the request, before and after decompression. It is required. Framing is how many
+	// further bytes the protocol may wrap around it.
+	Limit   storage.Limit
+	Framing int
+	// Size is the announced length of the body, or -1 if it is unknown.
+	Size int64
+	// Workspace is reserved together with Size, so that the request is not refused after its
+	// upload.
+	Workspace int64
+	// Patience is how long each reservation may wait for memory.
+	Patience time.Duration
+	// ResponseCost is the memory that one byte of response data takes in this encoding.
+	ResponseCost int64
+}
+
+// Flow says in which direction a call moves records.
+type Flow uint8
+
+// The flows. The zero value is a call without records.
+const (
+	Writes Flow = iota + 1
+	Reads
+)
+
+// Terms are the conditions under which a Gate admits a call.
+type Terms struct {
+	// Account holds the call's memory. Without an owner, that is the connection.
+	Account Account
+	// Guest means that no user answers for the call, or none with a grant of the route's kind.
+	Guest bool
+	// Small limits the request to storage.LimitGuest. It is implied by Guest.
+	Small bool
+	Flow  Flow
+	// ProducerScope is the namespace of the caller's producer names, or "" for the shared one.
+	ProducerScope string
+}
+
+// Gate identifies, authorizes and meters calls. Package gate implements it.
+type Gate interface {
+	// Admit identifies the caller. The call continues with the returned context.
+	Admit(context.Context, Call) (context.Context, Pass, error)
+}
+
+// Pass follows one admitted call. An error ends the call.
+type Pass interface {
+	Terms() Terms
+	// Reconsider is called before a guest's request is refused for its size. It returns the denial
+	// to report instead, or nil with possibly better Terms.
+	Reconsider(context.Context) error
+	// Received authorizes a decoded request. Authorize adds one more need to the call.
+	Received(ctx context.Context, request any) error
+	Authorize(context.Context, access.Need) error
+	// Sending authorizes the call again before a response.
+	Sending(context.Context) error
+	// Allowance returns the bytes per second of the call's flow, and how long the caller is in
+	// debt.
+	Allowance() (bytes int, wait time.Duration)
+	// Charge counts bytes against the rate of the call's flow.
+	Charge(bytes int)
+	// End must be called once, with the handler's result. It returns the result of the call.
+	End(context.Context, error) error
+}
+
+// fixedTerms is a Pass that allows everything.
+type fixedTerms Terms
+
+func (p fixedTerms) Terms() Terms                               { return Terms(p) }
+func (fixedTerms) Reconsider(context.Context) error             { return nil }
+func (fixedTerms) Received(context.Context, any) error          { return nil }
+func (fixedTerms) Authorize(context.Context, access.Need) error { return nil }
+func (fixedTerms) Sending(context.Context) error                { return nil }
+func (fixedTerms) Allowance() (int, time.Duration)              { return math.MaxInt, 0 }
+func (fixedTerms) Charge(int)                                   {}
+func (fixedTerms) End(_ context.Context, err error) error       { return err }
+
+// Config holds the sizes of the memory budgets, in bytes. Zero values stand for the defaults.
+type Config struct{ RequestBytes, ResponseBytes int64 }
+
+// Deps are the collaborators of a Controller. All are optional.
+type Deps struct {
+	// Gate decides about every call that is not public. Nil admits all.
+	Gate Gate
+	// WhileHealthy returns a context that is canceled, with the error to report, while this broker
+	// must not serve records.
+	WhileHealthy func() context.Context
+	// Closing is closed when the broker drains.
+	Closing <-chan struct{}
+}
+
+// Controller admits the calls of all protocols. It is safe for concurrent use.
+type Controller struct {
+	deps                        Deps
+	requests, responses, guests *budget
+}
+
+// New returns a controller.
+func New(cfg Config, deps Deps) *Controller {
+	if cfg.RequestBytes == 0 {
+		cfg.RequestBytes = defaultRequestBytes
+	}
+	if cfg.ResponseBytes == 0 {
+		cfg.ResponseBytes = defaultResponseBytes
+	}
+	if deps.WhileHealthy == nil {
+		deps.WhileHealthy = context.Background
+	}
+	return &Controller{
+		deps: deps, requests: newBudget(cfg.RequestBytes), responses: newBudget(cfg.ResponseBytes),
+		guests: newBudget(guestBytes),
+	}
+}
+
+// Admit identifies the caller and reserves the memory of its request. The call continues with the
+// returned context, and must end with Ticket.End. Errors: *access.Denial, *storage.LimitError,
+// ErrBudget, and those of the gate.
+func (c *Controller) Admit(ctx context.Context, call Call) (context.Context, *Ticket, error) {
+	if call.Limit.Max == 0 {
+		return nil, nil, fmt.Errorf("route %s has no size limit", call.Route)
+	}
+	t := &Ticket{controller: c, call: call, pass: fixedTerms{Guest: call.Public}}
+	if c.deps.Gate != nil && !call.Public {
+		var err error
+		if ctx, t.pass, err = c.deps.Gate.Admit(ctx, call); err != nil {
+			return nil, nil, err
+		}
+	}
+	t.adoptTerms()
+	if err := t.reserveAnnounced(ctx); err != nil {
+		return nil, nil, t.End(ctx, err)
+	}
+	return context.WithValue(ctx, ticketKey{}, t), t, nil
+}
+
+// Reserved returns the bytes that calls hold now, by budget.
+func (c *Controller) Reserved() map[string]int64 {
+	return map[string]int64{
+		"requests": c.requests.reserved(), "responses": c.responses.reserved(), "guests": c.guests.reserved(),
+	}
+}
+
+// HostOf returns the IP address of a peer.
+func HostOf(peer string) string {
+	if host, _, err := net.SplitHostPort(peer); err == nil {
+		return host
+	}
+	return peer
+}
+
+type topicFilterKey struct{}
+
+// WithTopicFilter restricts the topics that lists show to the caller.
+func WithTopicFilter(ctx context.Context, visible func(topic string) bool) context.Context {
+	return context.WithValue(ctx, topicFilterKey{}, visible)
+}
+
+// TopicFilter returns the caller's filter, or nil if it may see all topics. Lists must apply it
+// before paging, because page tokens contain names.
+func TopicFilter(ctx context.Context) func(topic string) bool {
+	visible, _ := ctx.Value(topicFilterKey{}).(func(string) bool)
+	return visible
+}

@@ -1,0 +1,107 @@
+package admission
+
+import (
+	"context"
+	"math"
+	"sync"
+	"time"
+)
+
+// maxPooled is the largest buffer that is pooled.
+const maxPooled = 9 << 20
+
+// buffers is the process-wide pool of request and response buffers.
+var buffers = sync.Pool{New: func() any { return new([]byte) }}
+
+// Borrow returns an uninitialized buffer of n bytes. The caller reserves the memory first, and may
+// call release once nothing refers to the buffer.
+func Borrow(n int) (b []byte, release func()) {
+	if n > maxPooled {
+		return make([]byte, n), func() {}
+	}
+	pooled := buffers.Get().(*[]byte)
+	if cap(*pooled) < n {
+		*pooled = make([]byte, n)
+	}
+	return (*pooled)[:n], func() { buffers.Put(pooled) }
+}
+
+// response is the memory of the response that a call is building or sending.
+type response struct {
+	held     int64
+	releases []func()
+}
+
+// Scratch returns an uninitialized buffer for n bytes of response data, or nil if the budget is
+// exhausted. It is valid until the response is sent or released.
+func (t *Ticket) Scratch(n int) []byte {
+	if t.controller == nil {
+		return make([]byte, n)
+	}
+	if !t.ReserveResponse(t.CostOf(n)) {
+		return nil
+	}
+	b, release := Borrow(n)
+	t.response.releases = append(t.response.releases, release)
+	return b
+}
+
+// CostOf returns the memory that n bytes of data take together with their encoded form.
+func (t *Ticket) CostOf(n int) int { return n * int(t.call.ResponseCost) }
+
+// ReserveResponse accounts for n bytes of memory until the response is sent or released. It returns
+// false if the budget is exhausted. It does not wait, because a page can end early instead.
+func (t *Ticket) ReserveResponse(n int) bool {
+	if t.controller == nil || n <= 0 {
+		return true
+	}
+	if !t.controller.responses.tryAcquire(t.terms.Account, int64(n)) {
+		return false
+	}
+	t.response.held += int64(n)
+	return true
+}
+
+// ReleaseResponse frees the memory of the response, which must not be used afterwards.
+func (t *Ticket) ReleaseResponse() {
+	for _, release := range t.response.releases {
+		release()
+	}
+	if t.response.held > 0 {
+		t.controller.responses.release(t.terms.Account, t.response.held)
+	}
+	t.response = response{releases: t.response.releases[:0]}
+}
+
+// Sending must be called before each response. It authorizes a read again (INV-O9).
+func (t *Ticket) Sending(ctx context.Context) error { return t.pass.Sending(ctx) }
+
+// Waive makes the next response free. It is for a response without records to a caller in debt,
+// which could otherwise never repay it.
+func (t *Ticket) Waive() { t.charged = math.MaxInt }
+
+// Sent must be called after each response, with its size. It delays a stream while its caller is in
+// debt.
+func (t *Ticket) Sent(ctx context.Context, bytes int) {
+	if t.call.Stream {
+		t.ReleaseResponse() // the stream may now wait for records, or for its rate limit
+	}
+	if t.terms.Flow != Reads {
+		return
+	}
+	t.Charge(bytes)
+	t.charged = 0
+	for t.call.Stream {
+		_, wait := t.Allowance()
+		if wait == 0 {
+			return
+		}
+		select {
+		case <-time.After(min(wait, paceStep)):
+		case <-ctx.Done():
+			return
+		case <-t.controller.deps.Closing:
+			return
+		}
+	}
+}

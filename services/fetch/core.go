@@ -1,0 +1,83 @@
+package fetch
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+)
+
+// Options says how to read one page.
+type Options struct {
+	// MaxBytes is about how much to read. A page has at least one batch.
+	MaxBytes int
+	// Wait is how long to wait for a first record.
+	Wait time.Duration
+	// FailOnGap makes a gap an error. WantTail asks for Result.AtTail.
+	FailOnGap, WantTail bool
+	// Part restricts the read, and ends its wait early.
+	Part Part
+}
+
+// Sink takes the batches of one page, in the form of any protocol.
+type Sink interface {
+	// Reset is called before each attempt, and discards what the last one added. deadline is that
+	// of the read.
+	Reset(deadline time.Time)
+	// Add takes the records of a data batch after the first skip. It may stop early only if it is
+	// then Full. The batch is valid until the ticket's response is released.
+	Add(b *reader.Batch, skip uint32) (Taken, error)
+	Full() bool
+}
+
+// Taken is what a Sink took of a batch.
+type Taken struct {
+	Records uint32
+	// Bytes is their size in the page, and Scanned what was decoded to find them.
+	Bytes, Scanned int
+}
+
+// Result is what a page has besides its records.
+type Result struct {
+	Gaps []*v1.Gap
+	// AtTail is set for an empty page, if it was asked for and is known.
+	AtTail *bool
+	// Server is the base URL of a broker that is closer to the next records, or "".
+	Server string
+}
+
+// Read passes the committed batches from f on to a sink, for any protocol, and advances f on
+// success. It checks the caller's grant and the broker's health, limits the page to about a second
+// of the caller's rate, and charges what it scanned. t may come from the cache: see ResolveStart.
+func (s *Service) Read(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, f *frontier.Frontier, o Options, sink Sink,
+) (Result, error) {
+	if err := ticket.Authorize(ctx, access.Read, t.Name); err != nil {
+		return Result{}, err
+	}
+	began, b := time.Now(), &pageBuilder{}
+	err := ticket.WhileHealthy(ctx, func(ctx context.Context) error {
+		_, err := s.confirmFailure(ctx, t, func(t *metadata.Topic) error {
+			next := *f // a failed attempt must not move the cursor
+			next.Positions = slices.Clone(f.Positions)
+			*b = pageBuilder{opts: o, ticket: ticket, sink: sink}
+			err := s.readPage(ctx, t, &next, b)
+			if err == nil {
+				*f = next
+			}
+			return err
+		})
+		if err != nil && ctx.Err() == nil && s.deps.Observe != nil && !o.Part.Uncounted {
+			s.deps.Observe(t.UID, 0, 0, time.Since(began), err)
+		}
+		return err
+	})
+	ticket.Charge(b.scanned) // before the page is sent, which a stalled consumer never lets finish
+	return b.result, err
+}

@@ -1,0 +1,70 @@
+package fetch
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/internal/fakecluster"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+)
+
+// wholeBatches is the Sink of another protocol. It counts each batch as a kilobyte scanned.
+type wholeBatches struct{ batches int }
+
+func (s *wholeBatches) Reset(time.Time) { s.batches = 0 }
+func (s *wholeBatches) Full() bool      { return false }
+
+func (s *wholeBatches) Add(b *reader.Batch, skip uint32) (Taken, error) {
+	s.batches++
+	return Taken{Records: b.Header.Records - skip, Bytes: len(b.Data), Scanned: 1 << 10}, nil
+}
+
+var mayRead = access.Grants{{Action: access.Read, Name: "t"}}
+
+// readAs reads one page from the start of the topic, and returns the number of its batches.
+func readAs(t *testing.T, f *fakes, c *fakecluster.Caller, wait time.Duration) (int, error) {
+	s, sink := f.service(), &wholeBatches{}
+	topic, at, err := s.ResolveStart(t.Context(), "t", "", nil)
+	if err == nil {
+		_, err = s.Read(t.Context(), c.Ticket(t), topic, &at, Options{MaxBytes: 1 << 20, Wait: wait}, sink)
+	}
+	return sink.batches, err
+}
+
+func TestReadChecksGrantAndHealthItself(t *testing.T) {
+	inv.Covers(t, "INV-O4")
+	synctest.Test(t, func(t *testing.T) {
+		f := newFakes(t)
+		if _, err := readAs(t, f, &fakecluster.Caller{}, 0); !errors.As(err, new(*access.Denial)) {
+			t.Errorf("without the grant: %v", err)
+		}
+		healthy, degrade := context.WithCancelCause(t.Context())
+		time.AfterFunc(time.Second, func() { degrade(storage.ErrUnavailable) })
+		for _, when := range []string{"during a long poll", "before the call"} {
+			_, err := readAs(t, f, &fakecluster.Caller{Grants: mayRead, Healthy: healthy}, time.Minute)
+			if !errors.Is(err, storage.ErrUnavailable) {
+				t.Errorf("degraded %s: %v", when, err)
+			}
+		}
+	})
+}
+
+func TestPageIsASecondOfTheRateButAtLeastOneBatch(t *testing.T) {
+	f := newFakes(t)
+	for range 5 {
+		f.add(t, 2)
+	}
+	f.committed, f.written = 10, 10
+	for rate, want := range map[int]int{1: 1, 3 << 10: 3, 0: 5} {
+		c := &fakecluster.Caller{Grants: mayRead, Rate: rate}
+		if got, err := readAs(t, f, c, 0); got != want || c.Charged != want<<10 || err != nil {
+			t.Errorf("rate %d: %d batches, want %d; charged %d bytes; %v", rate, got, want, c.Charged, err)
+		}
+	}
+}

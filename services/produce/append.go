@@ -1,0 +1,146 @@
+package produce
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+// levelScopedProducers is the feature level from which a token has producer names of its own, and
+// so cannot fence its backend. Brokers that disagreed about that would store a retry twice.
+const levelScopedProducers storage.Level = 7
+
+// Request is what to append: either batches or records.
+type Request struct {
+	// Batches are encoded by the sender. They must stay unchanged, because a primary can keep them.
+	Batches [][]byte
+	// Records are encoded by the broker. It may be nil.
+	Records Records
+	// Producer and Sequence make records idempotent.
+	Producer string
+	Sequence uint64
+	// AllowPartial lets an append of records succeed if only some are stored, as one of batches
+	// does.
+	AllowPartial bool
+
+	scope string // of Producer
+}
+
+// Records is a list of records in the form of any protocol.
+type Records interface {
+	Len() int
+	// At returns a record, whose time is now unless it has its own.
+	At(i int, now storage.Time) (batch.Record, error)
+}
+
+func (r *Request) countRecords() int {
+	if r.Records == nil {
+		return 0
+	}
+	return r.Records.Len()
+}
+
+// Append stores a request in a topic, for any protocol. It checks the caller's grant and the
+// broker's health, and charges the decoded size. A result without an error is fsynced on a quorum.
+//
+// It returns an error if nothing is stored. For records it also does if any is not stored, and then
+// returns the results too.
+func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic string, req Request) ([]Result, error) {
+	began := time.Now()
+	if err := s.checkWritable(ctx, ticket, topic, &req); err != nil {
+		return nil, err
+	}
+	t, err := s.findTopic(ctx, topic)
+	if err != nil {
+		return nil, err
+	}
+	if scope := ticket.ProducerScope(); scope != "" && s.deps.Level() >= levelScopedProducers {
+		req.scope = scope
+	}
+	strict := req.countRecords() > 0 && !req.AllowPartial
+	limit := defaultDeadline
+	at, bounded := ctx.Deadline()
+	if strict && bounded {
+		limit = maxDeadline
+	}
+	if !bounded || time.Until(at) > limit { // an extra timer per call measurably slows small requests
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, limit)
+		defer cancel()
+	}
+	for {
+		writes, err := s.parseRequest(t, &req)
+		if err != nil {
+			return nil, err
+		}
+		decoded := 0
+		for _, w := range writes {
+			decoded += int(w.header.PlainBytes)
+		}
+		ticket.Charge(decoded)
+		c := newCall(s, t, writes, strict)
+		if c.run(ctx); !c.topicDeleted {
+			return s.collectResults(t.UID, writes, strict, began)
+		}
+		// The name came from the cache and may belong to a new topic by now. What
+		// went into the deleted one is gone, so the whole request is repeated.
+		deleted := t.UID
+		switch t, err = s.deps.Topics.ReadTopic(ctx, t.Name); {
+		case errors.Is(err, storage.ErrTopicNotFound):
+			return nil, err
+		case err != nil: // the deletion is unconfirmed, so other ranges may have stored records
+			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
+		case t.UID == deleted: // a broker of an older version reports a cache miss this way
+			return nil, fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, metadata.ErrNotApplied)
+		}
+		fresh := make([][]byte, len(req.Batches)) // the old primary may still be replicating these bytes
+		for i, b := range req.Batches {
+			fresh[i] = bytes.Clone(b)
+		}
+		req.Batches = fresh
+	}
+}
+
+// checkWritable admits an append. Checking a compressed batch decompresses it, so its decoded size
+// is reserved and charged first, even if it turns out to be invalid.
+func (s *Service) checkWritable(ctx context.Context, ticket *admission.Ticket, topic string, req *Request) error {
+	if err := ticket.Authorize(ctx, access.Write, topic); err != nil {
+		return err
+	}
+	if err := ticket.CheckHealth(); err != nil || len(req.Batches) == 0 {
+		return err
+	}
+	// An SDK tries another broker. Plain records wait for the others to return.
+	if s.deps.CheckQuorum != nil {
+		if err := s.deps.CheckQuorum(topic); err != nil {
+			return err
+		}
+	}
+	decoded, largest := 0, 0
+	for _, b := range req.Batches {
+		if h, err := batch.ParseHeader(b); err == nil { // parseRequest reports the others
+			if decoded += int(h.PlainBytes); h.Codec != batch.CodecNone {
+				largest = max(largest, int(h.PlainBytes))
+			}
+		}
+	}
+	if err := ticket.Reserve(ctx, largest); err != nil {
+		return err
+	}
+	ticket.Charge(decoded)
+	return nil
+}
+
+// CheckTopic returns the error that Append would return for a topic that does not exist.
+func (s *Service) CheckTopic(ctx context.Context, topic string) error {
+	_, err := s.findTopic(ctx, topic)
+	return err
+}

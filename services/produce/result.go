@@ -1,0 +1,112 @@
+package produce
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Result is the outcome of one batch, or of the records of a request that went to one range.
+type Result struct {
+	// Index is the position of the batch, or of the first record, in the request.
+	Index   int
+	Records int
+	// Indexes lists the positions of the records, unless they are a whole batch or request.
+	Indexes []int32
+	// Err is nil if all are stored. Otherwise MaybeStored says whether any of them is or may be.
+	Err         error
+	MaybeStored bool
+	// AppendTime is the latest of the records. Duplicate means that an earlier request stored them.
+	AppendTime storage.Time
+	Duplicate  bool
+	// Primary is the broker that took them, or 0 if they were split.
+	Primary storage.BrokerID
+	// Parts has the outcome per range, if they were split.
+	Parts []Result
+}
+
+// collectResults returns what Append does.
+func (s *Service) collectResults(
+	topic storage.TopicUID, writes []*write, strict bool, began time.Time,
+) ([]Result, error) {
+	results := make([]Result, len(writes))
+	some, maybe := false, false // whether any record is, or may be, stored
+	for i, w := range writes {
+		r, someStored := w.summarize()
+		results[i], some, maybe = r, some || someStored, maybe || r.MaybeStored
+		word := "ok"
+		if r.Err != nil {
+			_, _, detail, _ := rpc.Describe(r.Err)
+			word = detail.GetReason().String()
+		} else if s.deps.Trace != nil {
+			s.deps.Trace(topic, w.data, began, r.AppendTime)
+		}
+		if s.deps.Observe != nil {
+			s.deps.Observe(topic, r.Records, len(w.data), word, time.Since(began))
+		}
+	}
+	if strict {
+		if err := requireAllStored(writes, maybe); err != nil {
+			return results, err
+		}
+	}
+	if some || maybe && writes[0].indexes == nil {
+		return results, nil
+	}
+	// A client that sends plain records checks only the status of the call.
+	err := results[0].Err
+	if maybe {
+		err = fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, err)
+	}
+	return nil, err
+}
+
+// requireAllStored returns nil if every record is stored. Otherwise it returns an *rpc.Error, which
+// is retryable if any of the failures is.
+func requireAllStored(writes []*write, maybeStored bool) error {
+	var cause error
+	var stored, total uint32
+	for _, w := range writes {
+		for _, p := range w.leafWrites() {
+			total += p.header.Records
+			if p.state == written {
+				stored += p.header.Records
+			} else if cause == nil || !rpc.Retryable(cause) {
+				cause = p.err
+			}
+		}
+	}
+	if cause == nil {
+		return nil
+	}
+	err := rpc.Annotate(cause, fmt.Sprintf("%d of %d records are confirmed as stored", stored, total),
+		"stored_records", fmt.Sprint(stored))
+	err.OutcomeUnknown = maybeStored // repeating the whole request may store records twice
+	return err
+}
+
+// summarize returns the result of a write, and whether at least one part is stored.
+func (w *write) summarize() (r Result, someStored bool) {
+	r = Result{Index: w.index, Records: int(w.header.Records), Indexes: w.indexes, Duplicate: true}
+	for _, p := range w.leafWrites() {
+		r.AppendTime = max(r.AppendTime, p.appendTime)
+		someStored = someStored || p.state == written
+		r.MaybeStored = r.MaybeStored || p.state != rejected
+		r.Duplicate = r.Duplicate && p.duplicate
+		if r.Err == nil {
+			r.Err = p.err
+		}
+	}
+	if w.segment != nil {
+		r.Primary = w.segment.Primary()
+	}
+	for _, p := range w.parts {
+		r.Parts = append(r.Parts, Result{
+			Records: int(p.header.Records), Indexes: p.indexes, Err: p.err, MaybeStored: p.state != rejected,
+			AppendTime: p.appendTime, Duplicate: p.duplicate,
+		})
+	}
+	return r, someStored
+}
