@@ -99,7 +99,29 @@ func (a *authorizer) Do(req *http.Request) (*http.Response, error) {
 		return nil, failCall(unsentError{cause{err}})
 	}
 	req.Header.Set("Authorization", "Bearer "+secret)
-	return a.send(req)
+	res, err := a.send(req)
+	if err == nil && res.StatusCode == http.StatusUnauthorized {
+		if again := a.withNewCredential(req, secret); again != nil {
+			_ = res.Body.Close() // the second response replaces it
+			return a.send(again)
+		}
+	}
+	return res, err
+}
+
+// withNewCredential returns a copy of a rejected request, or nil unless the credential has changed
+// since it was sent. A key can be rotated and revoked while a long poll waits.
+func (a *authorizer) withNewCredential(req *http.Request, rejected string) *http.Request {
+	secret, err := a.getCredential(req.Context())
+	if err != nil || secret == "" || secret == rejected || req.GetBody == nil {
+		return nil
+	}
+	again := req.Clone(req.Context())
+	if again.Body, err = req.GetBody(); err != nil {
+		return nil
+	}
+	again.Header.Set("Authorization", "Bearer "+secret)
+	return again
 }
 
 // getCredential allows the function half of the attempt's time. If the attempt itself timed out,

@@ -150,6 +150,28 @@ func TestExpiredTokensAreRenewedWithoutLossOrReordering(t *testing.T) {
 	}
 }
 
+func TestCallIsRepeatedWithARotatedKey(t *testing.T) {
+	for _, rotated := range []string{"new", "old"} {
+		var key atomic.Value
+		key.Store("old")
+		server := newFront(t, newFake(0), "one", func(_, secret string) error {
+			if secret != "old" {
+				return nil
+			}
+			key.Store(rotated) // while the call is under way
+			return detailed(connect.CodeUnauthenticated, malachiv1.Reason_UNAUTHENTICATED)
+		})
+		err := newKeyedClient(t, Config{
+			Servers:    []string{server.URL},
+			Credential: func(context.Context) (string, error) { return key.Load().(string), nil },
+		}).Produce(t.Context(), "t", Record{})
+		if sent := server.received(); rotated == "new" && err != nil ||
+			rotated == "old" && (!errors.Is(err, ErrUnauthenticated) || len(sent) != 1) {
+			t.Errorf("with the %s key: sent %v, got %v", rotated, sent, err)
+		}
+	}
+}
+
 func TestRenewalsAreBounded(t *testing.T) {
 	server := newFront(t, newFake(0), "one",
 		refuseRPC("Produce", connect.CodeUnauthenticated, malachiv1.Reason_TOKEN_EXPIRED))

@@ -17,6 +17,9 @@ import (
 //
 // The base offset has 20 digits, so listings are in offset order.
 
+// ProtectedKey returns the key of the notice that a cluster has enforced access control.
+func ProtectedKey(c storage.ClusterID) string { return hex.EncodeToString(c[:]) + "/PROTECTED" }
+
 // OwnerKey returns the key of the notice that marks a cluster's prefix.
 func OwnerKey(c storage.ClusterID) string { return hex.EncodeToString(c[:]) + "/OWNER" }
 

@@ -143,8 +143,9 @@ func metricsPage(t *testing.T) string {
 		t.Fatal(err)
 	}
 	if err := m.Observe(telemetry.Gauges{
-		Reserved: func() map[string]int64 { return map[string]int64{"requests": 0} },
-		Users:    func() []gate.UserUsage { return []gate.UserUsage{{User: "u"}} },
+		Reserved:   func() map[string]int64 { return map[string]int64{"requests": 0} },
+		AccessMode: func() access.Mode { return access.Open },
+		Users:      func() []gate.UserUsage { return []gate.UserUsage{{User: "u"}} },
 		Survey: func() *redundancy.Survey {
 			return redundancy.NewSurvey(redundancy.Cluster{Topics: func(func(*metadata.Topic) bool) {}})
 		},

@@ -150,3 +150,10 @@ groups:
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
           runbook: docs/alerts.md#malachicertificateends
+      - alert: MalachiAccessNotEnforced
+        expr: max by (malachi_cluster, mode) (malachi_access_mode{mode!="enforce"}) > 0
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The access mode is {{ $labels.mode }}, so every caller can read and delete topics"
+          runbook: docs/alerts.md#malachiaccessnotenforced

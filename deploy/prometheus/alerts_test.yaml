@@ -29,10 +29,12 @@ tests:
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x100 90 0x18'}
       - {series: 'malachi_clock_trusted_ratio{instance="a"}', values: '0x120'}
       - {series: 'malachi_tls_certificate_end_seconds{instance="a"}', values: '100000x120'}
+      - {series: 'malachi_access_mode{instance="a", mode="audit"}', values: '1x120'}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 110m
         exp_samples:
+          - {labels: '{alertname="MalachiAccessNotEnforced"}', value: 1}
           - {labels: '{alertname="MalachiBrokerDown"}', value: 1}
           - {labels: '{alertname="MalachiBrokerMissing"}', value: 1}
           - {labels: '{alertname="MalachiBrokerNotReady"}', value: 1}
@@ -64,6 +66,8 @@ tests:
       - {series: 'malachi_produce_batches_total{outcome="ok"}', values: '0+100x120'}
       - {series: 'malachi_produce_batches_total{outcome="INVALID_RECORD"}', values: '0+5x120'}
       - {series: 'malachi_segments_short{instance="a"}', values: '0x120'}
+      - {series: 'malachi_access_mode{instance="a", mode="enforce"}', values: '1x120'}
+      - {series: 'malachi_access_mode{instance="a", mode="open"}', values: '0x120'}
       - {series: 'malachi_redundancy_improvable{instance="a", kind="open_segment"}', values: '0x80 40x12 0x27'}
       - {series: 'malachi_quorum_wait_seconds_bucket{le="1"}', values: '0+100x120'}
       - {series: 'malachi_quorum_wait_seconds_bucket{le="2.5"}', values: '0+100x120'}

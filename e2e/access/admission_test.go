@@ -124,14 +124,11 @@ func TestCallersWithoutACredentialHoldNoMemoryOfTenants(t *testing.T) {
 	for _, path := range listPostPaths() {
 		for _, message := range [][]byte{large, packed.Bytes()} {
 			// Refused for the credential or for the size. A slow broker cannot confirm a denial.
-			if got := c.postFrame(
-				path,
-				"",
-				message,
-			); !slices.Contains(
-				[]string{"401/", "503/", "200/16", "200/14", "200/8"},
-				got,
-			) {
+			refusals := []string{"401/", "503/", "200/16", "200/14", "200/8"}
+			if strings.HasPrefix(path, "/grpc.health.") {
+				refusals = append(refusals, "200/2") // its library tries to skip the message, and cannot
+			}
+			if got := c.postFrame(path, "", message); !slices.Contains(refusals, got) {
 				t.Errorf("%s: a message of %d bytes gets the status %s", path, len(message), got)
 			}
 		}

@@ -282,3 +282,25 @@ func TestSecretsAppearNowhere(t *testing.T) {
 		}
 	}
 }
+
+func TestConsumerListsOnlyItsOwnGroups(t *testing.T) {
+	t.Parallel()
+	c := startCluster(t, 1)
+	c.addTopics("shop.a")
+	for _, group := range []string{"a", "mine-1", "mine-2", "z"} {
+		asAdmin(c, caller.Poll, &v1.PollRequest{Topic: "shop.a", Group: group})
+	}
+	consumer := c.as(c.addUser(&v1.User{Name: "c", Grants: &v1.Grants{Consume: []string{"shop.a/mine-*"}}}), 0)
+	for _, topic := range []string{"shop.a", ""} {
+		req := &v1.ListGroupsRequest{Topic: topic, Page: &v1.PageRequest{PageSize: 1}}
+		for i, want := range []string{"mine-1", "mine-2"} {
+			list, err := consumer.ListGroups(t.Context(), req)
+			check(t, err)
+			req.Page.PageToken = list.GetNextPageToken()
+			if groups := list.GetGroups(); len(groups) != 1 || groups[0].GetName() != want ||
+				(list.GetNextPageToken() == "") != (i == 1) {
+				t.Errorf("topic %q, page %d: %v", topic, i, list)
+			}
+		}
+	}
+}

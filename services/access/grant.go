@@ -160,6 +160,8 @@ type Need struct {
 	Name, Group string
 	// AnyName means that a grant for any name is enough. An empty Name does not mean that.
 	AnyName bool
+	// AnyGroup means that a Consume grant for any group of the topic is enough.
+	AnyGroup bool
 }
 
 // Grant returns the narrowest grant that meets the need.
@@ -183,6 +185,9 @@ type Grants []Grant
 // Meet reports whether any grant meets the need.
 func (gs Grants) Meet(n Need) bool {
 	for _, g := range gs {
+		if n.AnyGroup {
+			n.Group = g.Group
+		}
 		for _, a := range n.Actions {
 			if n.AnyName && g.Action.includes(a) || g.Covers(Grant{a, n.Name, n.Group}) {
 				return true

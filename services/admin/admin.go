@@ -156,7 +156,9 @@ func (s *Service) ListTopics(ctx context.Context, req *v1.ListTopicsRequest) (*v
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "prefix of %d bytes: topic names have at most %d",
 			len(req.GetPrefix()), storage.MaxTopicName)
 	}
-	topics, more, err := s.deps.ControlPlane.ListTopics(ctx, req.GetPrefix(), after, size, admission.TopicFilter(ctx))
+	visible := admission.ListFilter(ctx)
+	topics, more, err := s.deps.ControlPlane.ListTopics(ctx, req.GetPrefix(), after, size,
+		func(topic string) bool { return visible(topic, "") })
 	if err != nil {
 		return nil, fmt.Errorf("list topics: %w", err)
 	}

@@ -94,6 +94,10 @@ func (p *plans) openOther(ctx context.Context, want restore.Options) error {
 	return nil
 }
 
+func (*plans) IsProtected(context.Context, string, storage.ClusterID) (bool, error) {
+	return false, nil
+}
+
 func (p *plans) PoliciesIn(context.Context, string, storage.ClusterID) ([]manifest.Policy, error) {
 	return []manifest.Policy{
 		{Name: "far", Settings: []manifest.Setting{{Key: "tiering_bucket", Text: "dir:/etc"}}},

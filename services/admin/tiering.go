@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/tier"
@@ -40,6 +41,7 @@ type Restore interface {
 	Plans(
 		ctx context.Context, url string, cluster storage.ClusterID, want restore.Options,
 	) ([]restore.Restorable, error)
+	IsProtected(ctx context.Context, url string, cluster storage.ClusterID) (bool, error)
 	PoliciesIn(ctx context.Context, url string, cluster storage.ClusterID) ([]manifest.Policy, error)
 	Policies(ctx context.Context, url string, cluster storage.ClusterID) (restore.RestoredPolicies, error)
 	Topic(
@@ -236,6 +238,11 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		policies, err := s.deps.Restore.PoliciesIn(ctx, from.url, from.cluster)
 		if err != nil {
 			return err
+		}
+		if s.deps.ControlPlane.CachedState().Access.Mode() != access.Enforce {
+			if out.OpensProtectedData, err = s.deps.Restore.IsProtected(ctx, from.url, from.cluster); err != nil {
+				return err
+			}
 		}
 		out.Cluster = from.cluster.String()
 		for _, p := range plans {

@@ -194,16 +194,21 @@ func HostOf(peer string) string {
 	return peer
 }
 
-type topicFilterKey struct{}
+// Filter reports whether a list may show a consumer group, or the topic itself if group is empty.
+type Filter func(topic, group string) bool
 
-// WithTopicFilter restricts the topics that lists show to the caller.
-func WithTopicFilter(ctx context.Context, visible func(topic string) bool) context.Context {
-	return context.WithValue(ctx, topicFilterKey{}, visible)
+type listFilterKey struct{}
+
+// WithListFilter restricts what lists show to the caller.
+func WithListFilter(ctx context.Context, visible Filter) context.Context {
+	return context.WithValue(ctx, listFilterKey{}, visible)
 }
 
-// TopicFilter returns the caller's filter, or nil if it may see all topics. Lists must apply it
-// before paging, because page tokens contain names.
-func TopicFilter(ctx context.Context) func(topic string) bool {
-	visible, _ := ctx.Value(topicFilterKey{}).(func(string) bool)
-	return visible
+// ListFilter returns the caller's filter. Lists must apply it before paging, because page tokens
+// contain names.
+func ListFilter(ctx context.Context) Filter {
+	if visible, ok := ctx.Value(listFilterKey{}).(Filter); ok {
+		return visible
+	}
+	return func(string, string) bool { return true }
 }

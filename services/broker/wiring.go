@@ -168,6 +168,7 @@ func (b *Broker) wireAPI() {
 func (b *Broker) registerGauges() error {
 	return b.telemetry.Observe(telemetry.Gauges{
 		Journal:       b.store.Stats,
+		AccessMode:    b.gate.Mode,
 		StorageFailed: func() bool { return b.store.Failed() != nil },
 		DiskFull:      b.isAnyDiskFull,
 		Disk:          b.readDiskSpace,

@@ -153,3 +153,6 @@ func (g *Gate) prove(ctx context.Context, header string, st *access.State, keysO
 	g.proofs[id] = proof
 	return proof, nil
 }
+
+// Mode returns the access mode that this broker applies.
+func (g *Gate) Mode() access.Mode { return g.deps.State().Mode() }

@@ -62,8 +62,9 @@ func (p *pass) admit(ctx context.Context) (context.Context, error) {
 		ctx = context.WithValue(ctx, callerKey{}, p)
 	}
 	if p.rule.listsTopics {
-		ctx = admission.WithTopicFilter(ctx, func(topic string) bool {
-			return p.mode != access.Enforce || p.caller.May(access.Need{Actions: p.rule.actions, Name: topic})
+		ctx = admission.WithListFilter(ctx, func(topic, group string) bool {
+			return p.mode != access.Enforce ||
+				p.caller.May(access.Need{Actions: p.rule.actions, Name: topic, Group: group, AnyGroup: group == ""})
 		})
 	}
 	if p.call.Stream {
@@ -207,7 +208,9 @@ func (p *pass) authorize(ctx context.Context) error {
 	}
 	if denial != nil && !p.recorded && (p.mode != access.Open || p.rule.everyMode) {
 		p.recorded = true
-		p.gate.audit.logDenial(ctx, p.caller, p.call, unmet, denial, p.isEnforced())
+		logged := *denial
+		logged.Grantable = denial.Grantable && !p.rule.onlyReads
+		p.gate.audit.logDenial(ctx, p.caller, p.call, unmet, &logged, p.isEnforced())
 	}
 	if p.excused = !p.isEnforced(); p.excused {
 		return nil

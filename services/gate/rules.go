@@ -16,7 +16,8 @@ import (
 
 // rule says who may use an RPC or an HTTP route. The zero value admits any valid credential.
 type rule struct {
-	// actions are the grants that can allow the call. Denials suggest the first.
+	// actions are the grants that can allow the call. Denials suggest the first, so for a call that
+	// only reads, it must be one that cannot delete.
 	actions []access.Action
 	// needs derives from a request what the caller must have. It is nil if a credential is enough.
 	needs needsFunc
@@ -28,7 +29,8 @@ type rule struct {
 	everyMode   bool // enforced in the open and audit modes too
 	audited     bool // it changes something, and is written to the audit log
 	commits     bool // it commits and renews a session, so it is served in debt, without records
-	listsTopics bool // the handler shows only topics on which the caller has one of actions
+	listsTopics bool // the handler shows only topics and groups for which the caller has one of actions
+	onlyReads   bool // it needs a grant that can delete, which must not be suggested for it
 }
 
 type needsFunc func(actions []access.Action, request any, call admission.Call) []access.Need
@@ -47,6 +49,7 @@ func anyOf(actions ...access.Action) []access.Action { return actions }
 var (
 	// onAnyTopicGrant allows a caller to know a topic.
 	onAnyTopicGrant = anyOf(access.Read, access.Write, access.Manage, access.View)
+	seeGroup        = anyOf(access.View, access.Consume, access.Manage)
 
 	signedIn = &rule{}
 	view     = &rule{actions: anyOf(access.View), needs: onCluster}
@@ -58,8 +61,8 @@ var (
 	manage       = &rule{actions: anyOf(access.Manage), needs: onTopic, audited: true}
 	bindPolicy   = &rule{actions: anyOf(access.Manage), needs: onTopicAndPolicy, audited: true}
 	maintain     = &rule{actions: anyOf(access.Manage, access.Operate), needs: onTopic, audited: true}
-	inspect      = &rule{actions: anyOf(access.Manage, access.View), needs: onTopic}
-	inspectOrAll = &rule{actions: anyOf(access.Manage, access.View), needs: onTopicOrCluster}
+	inspect      = &rule{actions: anyOf(access.View, access.Manage), needs: onTopic}
+	inspectOrAll = &rule{actions: anyOf(access.View, access.Manage), needs: onTopicOrCluster}
 	seePolicies  = &rule{actions: anyOf(access.View, access.Manage), needs: onAnyName}
 
 	read        = &rule{actions: anyOf(access.Read), needs: onTopic, flow: reads}
@@ -69,7 +72,7 @@ var (
 	changeGroup = &rule{actions: anyOf(access.Consume, access.Manage), needs: onTopic, audited: true}
 
 	changeAccess = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, audited: true}
-	seeAccess    = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true}
+	seeAccess    = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, onlyReads: true}
 )
 
 // rules has an entry for every RPC and HTTP route that is not in Unguarded. Others are refused.
@@ -104,11 +107,8 @@ var rules = map[string]*rule{
 	api.GroupServiceReconcileProcedure:     {actions: anyOf(access.Consume, access.Manage), needs: onTopic},
 	api.GroupServiceResetGroupProcedure:    changeGroup,
 	api.GroupServiceDeleteGroupProcedure:   changeGroup,
-	api.GroupServiceDescribeGroupProcedure: {
-		actions: anyOf(access.Consume, access.Manage, access.View),
-		needs:   onTopic,
-	},
-	api.GroupServiceListGroupsProcedure: {actions: inspect.actions, needs: ifNamed(onTopic), listsTopics: true},
+	api.GroupServiceDescribeGroupProcedure: {actions: seeGroup, needs: onTopic},
+	api.GroupServiceListGroupsProcedure:    {actions: seeGroup, needs: ifNamed(onAnyGroup), listsTopics: true},
 
 	api.AdminServiceListTopicsProcedure:    {actions: onAnyTopicGrant, listsTopics: true},
 	api.AdminServiceDescribeTopicProcedure: {actions: onAnyTopicGrant, needs: onTopic},
@@ -149,7 +149,7 @@ var rules = map[string]*rule{
 	api.AdminServiceCancelVnodeSplitProcedure: admin,
 	api.AdminServiceReclaimBucketProcedure:    admin,
 	api.AdminServiceMoveBucketProcedure:       admin,
-	api.AdminServicePlanRestoreProcedure:      admin,
+	api.AdminServicePlanRestoreProcedure:      {actions: admin.actions, needs: onCluster, audited: true, onlyReads: true},
 	api.AdminServiceRestorePoliciesProcedure:  admin,
 	api.AdminServiceRestoreTopicProcedure:     admin,
 	api.AdminServiceAdoptTopicProcedure:       admin,
@@ -167,7 +167,7 @@ var rules = map[string]*rule{
 
 	// The operations port.
 	"GET /metrics":  view,
-	"/debug/pprof/": {actions: anyOf(access.Admin), needs: onCluster},
+	"/debug/pprof/": {actions: anyOf(access.Admin), needs: onCluster, onlyReads: true},
 }
 
 // Unguarded lists the routes that do not pass the gate, besides the console's static files. They
@@ -202,6 +202,12 @@ func onTopic(actions []access.Action, request any, _ admission.Call) []access.Ne
 		n.Group = r.GetGroup()
 	}
 	return []access.Need{n}
+}
+
+func onAnyGroup(actions []access.Action, request any, call admission.Call) []access.Need {
+	needs := onTopic(actions, request, call)
+	needs[0].AnyGroup = true
+	return needs
 }
 
 func onTopicHeader(actions []access.Action, _ any, call admission.Call) []access.Need {

@@ -15,17 +15,14 @@ func TestAppendChecksGrantAndHealthItself(t *testing.T) {
 	inv.Covers(t, "INV-O4")
 	w := newWorld(t, 1)
 	w.roll(w.rangeAt(0))
+	w.append = func(a appending) error { w.takes(a); a.done(nil); return nil }
 	s, write := w.service(), access.Grants{{Action: access.Write, Name: "t"}}
 	try := func(c fakecluster.Caller) error {
 		_, err := s.Append(t.Context(), c.Ticket(t), "t", Request{Batches: [][]byte{w.batch("b", "k")}})
 		return err
 	}
-	if err := try(
-		fakecluster.Caller{Grants: access.Grants{{Action: access.Read, Name: "t"}}},
-	); !errors.As(
-		err,
-		new(*access.Denial),
-	) {
+	reader := fakecluster.Caller{Grants: access.Grants{{Action: access.Read, Name: "t"}}}
+	if err := try(reader); !errors.As(err, new(*access.Denial)) {
 		t.Errorf("without the grant: %v", err)
 	}
 	degraded, degrade := context.WithCancelCause(t.Context())

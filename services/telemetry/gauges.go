@@ -10,6 +10,7 @@ import (
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/metric"
 
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/redundancy"
 	"github.com/malachilog/malachi/storage"
@@ -32,6 +33,8 @@ type Gauges struct {
 	Short func() (segments int, missing int64)
 	// Reserved returns the memory that calls hold, by budget.
 	Reserved func() map[string]int64
+	// AccessMode says whether grants are checked.
+	AccessMode func() access.Mode
 	// Users returns what each user has been charged.
 	Users func() []gate.UserUsage
 	// Survey describes the redundancy of the whole cluster.
@@ -223,6 +226,7 @@ func (t *Telemetry) Observe(g Gauges) error {
 	}
 	s.addRedundancy(g.Survey)
 	s.addAdmission(g.Reserved, g.Users)
+	s.addAccessMode(g.AccessMode)
 	s.addReplicaLag(g.Lags)
 	s.addGroupLag(g.Groups)
 	if err := errors.Join(s.errs...); err != nil {
@@ -259,6 +263,21 @@ func (s *instrumentSet) addRedundancy(survey func() *redundancy.Survey) {
 		observe(improvable, "sealed_segment", counts.Sealed)
 		observe(critical, "broker", countCritical(now.BrokerFailures()))
 		observe(critical, "zone", countCritical(now.ZoneFailures()))
+	})
+}
+
+func (s *instrumentSet) addAccessMode(current func() access.Mode) {
+	gauge := s.newGauge("malachi.access.mode", "{mode}", "1 for the cluster's access mode, and 0 for the others.")
+	names := map[access.Mode]string{access.Open: "open", access.Audit: "audit", access.Enforce: "enforce"}
+	s.reads = append(s.reads, func(o metric.Observer, _ *snapshot) {
+		now := current()
+		for mode, name := range names {
+			var active int64
+			if mode == now {
+				active = 1
+			}
+			o.ObserveInt64(gauge, active, metric.WithAttributes(attribute.String("mode", name)))
+		}
 	})
 }
 

@@ -17,6 +17,7 @@ import (
 	sdk "go.opentelemetry.io/otel/sdk/metric"
 	"go.uber.org/goleak"
 
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/redundancy"
@@ -56,8 +57,9 @@ func openedAs(t testing.TB, groups int, cfg Config) *Telemetry {
 		lags[i] = GroupLag{"orders", fmt.Sprint("bills-", i), 2, time.Duration(i) * time.Second, 3}
 	}
 	if err := m.Observe(Gauges{
-		Reserved: func() map[string]int64 { return map[string]int64{"requests": 0} },
-		Users:    func() []gate.UserUsage { return []gate.UserUsage{{User: "u"}} },
+		Reserved:   func() map[string]int64 { return map[string]int64{"requests": 0} },
+		AccessMode: func() access.Mode { return access.Open },
+		Users:      func() []gate.UserUsage { return []gate.UserUsage{{User: "u"}} },
 		Survey: func() *redundancy.Survey {
 			return redundancy.NewSurvey(redundancy.Cluster{Topics: func(func(*metadata.Topic) bool) {}})
 		},

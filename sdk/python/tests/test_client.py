@@ -67,6 +67,17 @@ def test_a_credential_is_cached_until_it_expires(serve: Serve) -> None:
     assert [call.authorization for call in broker.calls] == ["Bearer 0", "Bearer 1", "Bearer 1"]
 
 
+def test_a_call_is_repeated_only_with_a_rotated_key(serve: Serve) -> None:
+    revoked = Refusal("unauthenticated", ErrorDetail(reason=Reason.UNAUTHENTICATED))
+    broker = serve(lambda call: revoked if call.authorization == "Bearer old" else Empty())
+    keys = iter(["old", "new"])
+    with Client(broker.url, credential=lambda: next(keys)) as client:
+        client.admin.create_topic(CreateTopicRequest())
+    with Client(broker.url, credential=lambda: "old") as client, pytest.raises(MalachiError):
+        client.admin.create_topic(CreateTopicRequest())
+    assert [call.authorization for call in broker.calls] == ["Bearer old", "Bearer new", "Bearer old"]
+
+
 def test_a_credential_function_that_fails_is_retried_once_it_has_worked(serve: Serve) -> None:
     expired = Refusal("unauthenticated", ErrorDetail(reason=Reason.TOKEN_EXPIRED))
     broker = serve(lambda call: expired if call.authorization == "Bearer old" else Empty())

@@ -131,8 +131,14 @@ export class Connection {
       return response;
     } catch (thrown) {
       const error = this.recordFailure(broker, thrown, signal);
-      if (token && error.code === Code.Unauthenticated) this.#credential.discard(token);
-      if (mayRenew && error.reason === Reason.TOKEN_EXPIRED) return this.#attempt(options, send, false);
+      if (!token || error.code !== Code.Unauthenticated) throw error;
+      this.#credential.discard(token);
+      // A key can be rotated and revoked while a long poll waits.
+      const hasChanged = async (credential: CredentialCache): Promise<boolean> =>
+        (await abortable(credential.get(), signal).catch(() => token)) !== token;
+      if (mayRenew && (error.reason === Reason.TOKEN_EXPIRED || (await hasChanged(this.#credential)))) {
+        return this.#attempt(options, send, false);
+      }
       throw error;
     }
   }

@@ -81,6 +81,21 @@ test("concurrent calls share one renewal of an expired token", async () => {
   assert.equal(asked, 2);
 });
 
+test("a call is repeated only with a rotated key", async () => {
+  const revoked = create(ErrorDetailSchema, { reason: Reason.UNAUTHENTICATED });
+  let refused = 0;
+  const fetch = fakeFetch(({ headers }) => {
+    if (headers.get("Authorization") !== "Bearer old") return reply(EmptySchema, {});
+    refused++;
+    return refuse("unauthenticated", revoked);
+  });
+  const keys = ["old", "new"];
+  await new Client({ servers, fetch, credential: () => keys.shift() ?? "" }).service(AdminService).createTopic({});
+  const unchanged = new Client({ servers, fetch, credential: () => "old" }).service(AdminService);
+  await assert.rejects(unchanged.createTopic({}), { code: Code.Unauthenticated });
+  assert.equal(refused, 2);
+});
+
 test("a credential function that fails or hangs is retried once it has worked", async () => {
   const expired = create(ErrorDetailSchema, { reason: Reason.TOKEN_EXPIRED });
   const fetch = fakeFetch(({ headers }) =>

@@ -23,9 +23,12 @@ const (
 	listLagConcurrency = 16
 )
 
+// minGroupScan is how many groups are read at a time to find those that the caller may see.
+const minGroupScan = 1000
+
 // ListGroups lists the groups of one topic or of all topics.
 func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v1.ListGroupsResponse, error) {
-	kind, read := "g/", s.deps.Records.ReadGroups
+	kind, read := "g/", s.readTopicGroups
 	if req.GetTopic() == "" {
 		kind, read = "a/", s.readAllGroups
 	}
@@ -56,8 +59,26 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 	return out, nil
 }
 
-// readAllGroups is Records.ReadGroups for all topics that the caller may see. after has the form
-// topic/group.
+// readTopicGroups is Records.ReadGroups for the groups that the caller may see.
+func (s *Service) readTopicGroups(
+	ctx context.Context, topic, prefix, after string, limit int,
+) (groups []controlplane.NamedGroup, more bool, err error) {
+	visible := admission.ListFilter(ctx)
+	for more = true; more && len(groups) <= limit; {
+		var page []controlplane.NamedGroup
+		if page, more, err = s.deps.Records.ReadGroups(ctx, topic, prefix, after, max(limit+1, minGroupScan)); err != nil {
+			return nil, false, err
+		}
+		for _, g := range page {
+			if after = g.Name; visible(topic, g.Name) {
+				groups = append(groups, g)
+			}
+		}
+	}
+	return groups[:min(len(groups), limit)], len(groups) > limit, nil
+}
+
+// readAllGroups is readTopicGroups for all topics. after has the form topic/group.
 func (s *Service) readAllGroups(
 	ctx context.Context, _, prefix, after string, limit int,
 ) (groups []controlplane.NamedGroup, more bool, err error) {
@@ -65,17 +86,20 @@ func (s *Service) readAllGroups(
 	if err != nil {
 		return nil, false, err
 	}
-	views, visible := maps.Collect(catalog.TopicsWithGroups()), admission.TopicFilter(ctx)
+	views, visible := maps.Collect(catalog.TopicsWithGroups()), admission.ListFilter(ctx)
 	byName := func(a, b *metadata.Topic) int { return strings.Compare(a.Name, b.Name) }
 	firstTopic, afterGroup, _ := strings.Cut(after, "/")
 	for _, t := range slices.SortedFunc(maps.Keys(views), byName) {
-		if t.Name < firstTopic || more || visible != nil && !visible(t.Name) {
+		if t.Name < firstTopic || more || !visible(t.Name, "") {
 			continue
 		}
 		if t.Name > firstTopic {
 			afterGroup = ""
 		}
 		views[t].GroupsOf(t.UID, prefix, afterGroup, func(name string, g *group.Group) bool {
+			if !visible(t.Name, name) {
+				return true
+			}
 			if more = len(groups) == limit; !more {
 				groups = append(groups, controlplane.NamedGroup{Name: name, Topic: t, Group: g})
 			}

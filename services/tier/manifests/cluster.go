@@ -8,6 +8,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/storage"
@@ -19,6 +20,11 @@ import (
 // ownerNote is the content of the OWNER object, a notice for people who browse the bucket.
 const ownerNote = "Malachi, cluster %s. This prefix holds its records. " +
 	"Do not change or delete objects here, manually or with a lifecycle rule.\n"
+
+// protectedNote is the content of the PROTECTED object. Only its presence matters: a restore warns
+// before it opens the records to everyone. It is never deleted.
+const protectedNote = "Malachi, cluster %s, has enforced access control. " +
+	"Restore its records only into a cluster that does too.\n"
 
 // brokerAddresses returns the brokers' RPC addresses, omitting this broker's if it is ephemeral.
 func (s *Service) brokerAddresses(st *root.State) (out []string) {
@@ -43,7 +49,9 @@ func (s *Service) syncCluster(ctx context.Context) error {
 	if !s.leadsCluster() {
 		return nil
 	}
-	same := last.version == done.version && last.to == done.to && slices.Equal(s.syncer.brokers, s.brokerAddresses(st))
+	enforced := st.Access.Mode() == access.Enforce
+	same := last.version == done.version && last.to == done.to && s.syncer.enforced == enforced &&
+		slices.Equal(s.syncer.brokers, s.brokerAddresses(st))
 	if since := done.at.Sub(last.at); same && since >= 0 && since < s.cfg.RewriteEvery {
 		return nil
 	}
@@ -62,7 +70,7 @@ func (s *Service) syncCluster(ctx context.Context) error {
 		b.Writes.Trip(time.Now(), err)
 		return err
 	}
-	s.syncer.cluster, s.syncer.brokers = done, brokers
+	s.syncer.cluster, s.syncer.brokers, s.syncer.enforced = done, brokers, enforced
 	return nil
 }
 
@@ -78,12 +86,24 @@ func (s *Service) writeBrokers(ctx context.Context, b *buckets.Bucket) ([]string
 }
 
 func (s *Service) putCluster(ctx context.Context, b *buckets.Bucket, st *root.State) error {
-	_, err := b.Put(ctx, tiering.OwnerKey(s.buckets.Cluster),
-		objectstore.ContentOf(fmt.Appendf(nil, ownerNote, s.buckets.Cluster)), objectstore.PutOptions{IfAbsent: true})
-	if err != nil && !errors.Is(err, objectstore.ErrExists) {
+	err := s.putNote(ctx, b, tiering.OwnerKey(s.buckets.Cluster), ownerNote)
+	if err == nil && st.Access.Mode() == access.Enforce {
+		err = s.putNote(ctx, b, tiering.ProtectedKey(s.buckets.Cluster), protectedNote)
+	}
+	if err != nil {
 		return err
 	}
 	return manifest.Write(ctx, b, clusterManifest(s.buckets.Cluster, st))
+}
+
+// putNote writes a notice unless it exists.
+func (s *Service) putNote(ctx context.Context, b *buckets.Bucket, key, format string) error {
+	_, err := b.Put(ctx, key, objectstore.ContentOf(fmt.Appendf(nil, format, s.buckets.Cluster)),
+		objectstore.PutOptions{IfAbsent: true})
+	if errors.Is(err, objectstore.ErrExists) {
+		return nil
+	}
+	return err
 }
 
 // clusterManifest converts the cluster state to its manifest form.

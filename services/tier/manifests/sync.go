@@ -29,8 +29,9 @@ type syncer struct {
 	lastGroupPoll time.Time // owned by Run
 
 	// Owned by the worker that syncs the cluster manifest.
-	cluster manifestState
-	brokers []string // last written addresses
+	cluster  manifestState
+	brokers  []string // last written addresses
+	enforced bool     // the access mode, when the manifest was last written
 }
 
 type queue struct {

@@ -31,6 +31,18 @@ func (s *Service) PoliciesIn(ctx context.Context, url string, cluster storage.Cl
 	return m.Policies, nil
 }
 
+// IsProtected reports whether the cluster that wrote to a bucket has enforced access control.
+func (s *Service) IsProtected(ctx context.Context, url string, cluster storage.ClusterID) (bool, error) {
+	b, err := s.buckets.Get(ctx, url)
+	if err != nil {
+		return false, err
+	}
+	if _, err = b.Head(ctx, tiering.ProtectedKey(cluster)); errors.Is(err, objectstore.ErrNotFound) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
 // BucketOf returns a policy's bucket URL, or "".
 func BucketOf(p manifest.Policy) string {
 	for _, s := range p.Settings {

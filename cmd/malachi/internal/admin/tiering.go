@@ -427,6 +427,12 @@ copied them.`,
 	return cmd
 }
 
+const opensProtectedData = `WARNING: the source cluster enforced access control, and this cluster does not.
+Everyone who can reach it could read and delete the restored topics. To protect them:
+  1. Set admin_keys on all brokers, and restart them. Give the CLI the admin key.
+  2. malachi user import users.json  (from "malachi user list -o json" on the source)
+  3. malachi access set enforce`
+
 func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.Streams) error {
 	s, err := session.Open(cmd, client.Config{})
 	if err != nil {
@@ -443,13 +449,16 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 	case len(plan.GetTopics())+len(plan.GetPolicies()) == 0:
 		return fmt.Errorf("the bucket has no manifests of cluster %s: %w", plan.GetCluster(), storage.ErrTopicNotFound)
 	}
-	if err := terminal.Show(std.Out, format, plan, func(row func(...any)) {
-		restoreTable(plan, row)
-	}); err != nil || f.plan {
+	err = terminal.Show(std.Out, format, plan, func(row func(...any)) { restoreTable(plan, row) })
+	question := fmt.Sprintf("Restore this from cluster %s?", plan.GetCluster())
+	if plan.GetOpensProtectedData() {
+		terminal.Say(std.Err, "%s", opensProtectedData)
+		question = fmt.Sprintf("Restore this from cluster %s WITHOUT access control?", plan.GetCluster())
+	}
+	if err != nil || f.plan {
 		return err
 	}
-	if err := flags.Confirm(cmd.Context(), std, f.yes,
-		fmt.Sprintf("Restore this from cluster %s?", plan.GetCluster())); err != nil {
+	if err := flags.Confirm(cmd.Context(), std, f.yes, question); err != nil {
 		return err
 	}
 	var faults []error

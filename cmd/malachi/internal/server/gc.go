@@ -12,8 +12,9 @@ import (
 // heapGrowth is the broker's default GOGC.
 const heapGrowth = 300
 
-// heapLimit is the broker's default GOMEMLIMIT.
-const heapLimit = 1 << 30
+// heapLimit is the broker's default GOMEMLIMIT. Garbage accumulates up to it under load, so it
+// leaves room for the program's code within 1 GB.
+const heapLimit = 850 << 20
 
 // tuneGC makes garbage collection less frequent, unless GOGC and GOMEMLIMIT are set. The live heap
 // is only tens of megabytes while requests are megabytes each, so the default would collect

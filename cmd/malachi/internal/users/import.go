@@ -70,6 +70,10 @@ exit code is 7. Users that are not in the file stay as they are.`,
 				imported, len(users), exit.ErrPartly)
 		}
 		terminal.Say(std.Err, "imported %s", terminal.Count(imported, "user"))
+		me, err := session.AskAccess(ctx, s, "read the access mode", api.WhoAmI, &v1.WhoAmIRequest{})
+		if err == nil && me.GetMode() != v1.AccessMode_ENFORCE {
+			terminal.Say(std.Err, "malachi: their grants are not enforced until you run `malachi access set enforce`")
+		}
 		return checkConfirmed(slices.Compact(slices.Sorted(slices.Values(unconfirmed))))
 	})
 	return cmd

@@ -1237,8 +1237,11 @@ type PlanRestoreResponse struct {
 	Policies []string `protobuf:"bytes,3,rep,name=policies,proto3" json:"policies,omitempty"`
 	// Token for the next page; empty on the last page.
 	NextPageToken string `protobuf:"bytes,4,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	// The source cluster has enforced access control and this cluster does not, so everyone who can
+	// reach it could read and delete the restored topics.
+	OpensProtectedData bool `protobuf:"varint,5,opt,name=opens_protected_data,json=opensProtectedData,proto3" json:"opens_protected_data,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *PlanRestoreResponse) Reset() {
@@ -1297,6 +1300,13 @@ func (x *PlanRestoreResponse) GetNextPageToken() string {
 		return x.NextPageToken
 	}
 	return ""
+}
+
+func (x *PlanRestoreResponse) GetOpensProtectedData() bool {
+	if x != nil {
+		return x.OpensProtectedData
+	}
+	return false
 }
 
 type RestorableTopic struct {
@@ -1984,12 +1994,13 @@ const file_malachi_v1_tiering_proto_rawDesc = "" +
 	"\x10without_policies\x18\x03 \x01(\bR\x0fwithoutPolicies\x12\x14\n" +
 	"\x05topic\x18\x04 \x01(\tR\x05topic\x12/\n" +
 	"\x13without_unreachable\x18\x05 \x01(\bR\x12withoutUnreachable\x12+\n" +
-	"\x04page\x18\x06 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xa8\x01\n" +
+	"\x04page\x18\x06 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xda\x01\n" +
 	"\x13PlanRestoreResponse\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x123\n" +
 	"\x06topics\x18\x02 \x03(\v2\x1b.malachi.v1.RestorableTopicR\x06topics\x12\x1a\n" +
 	"\bpolicies\x18\x03 \x03(\tR\bpolicies\x12&\n" +
-	"\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\"\xb3\x02\n" +
+	"\x0fnext_page_token\x18\x04 \x01(\tR\rnextPageToken\x120\n" +
+	"\x14opens_protected_data\x18\x05 \x01(\bR\x12opensProtectedData\"\xb3\x02\n" +
 	"\x0fRestorableTopic\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\tR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12%\n" +

@@ -127,8 +127,9 @@ class Connection:
                 self._brokers.fail_over(broker)
             if self._credential and token and error.code == Code.UNAUTHENTICATED:
                 self._credential.discard(token)
-            if may_renew and error.reason == Reason.TOKEN_EXPIRED:
-                return self._attempt(send, timeout, may_renew=False)
+                # A key can be rotated and revoked while a long poll waits.
+                if may_renew and (error.reason == Reason.TOKEN_EXPIRED or self._credential.differs_from(token)):
+                    return self._attempt(send, timeout, may_renew=False)
             raise
         self._cluster = self._cluster or metadata.headers.get(_CLUSTER_HEADER)
         return response

@@ -43,6 +43,13 @@ class CredentialCache:
             if self._value == rejected:
                 self._value = None
 
+    def differs_from(self, rejected: str) -> bool:
+        """Report whether there is another value to try."""
+        try:
+            return self.get() != rejected
+        except MalachiError:
+            return False
+
     def _load(self) -> str:
         code = Code.UNAVAILABLE if self._has_worked else Code.UNAUTHENTICATED
         try:
