@@ -45,8 +45,8 @@ func (x *chaos) renewIdleTopic() {
 	})
 }
 
-// awaitAllRanges is awaitProgress that also writes and reads the idle topic, if there is one. It then
-// renews that topic, whose segments are thus placed on the brokers that are left.
+// awaitAllRanges is awaitProgress that also writes and reads the idle topic, if there is one. It
+// then renews that topic, whose segments are thus placed on the brokers that are left.
 func (x *chaos) awaitAllRanges(when string, waited delays) {
 	if len(x.zones) == 0 {
 		x.awaitProgress(when, waited)

@@ -36,9 +36,9 @@ func (x *chaos) replaceBrokers(at target) func() {
 	return func() { x.awaitAllRanges("after the last replacement", at.waited) }
 }
 
-// replaceWithoutSlots replaces two brokers whose successors do not know them. The cluster must regain
-// its redundancy while the old IDs are still registered. Only then does an operator remove those,
-// and add the setting.
+// replaceWithoutSlots replaces two brokers whose successors do not know them. The cluster must
+// regain its redundancy while the old IDs are still registered. Only then does an operator remove
+// those, and add the setting.
 func (x *chaos) replaceWithoutSlots(at target) func() {
 	replaced := []*node{at.victim, at.peer}
 	slots := []string{at.victim.slot, at.peer.slot}

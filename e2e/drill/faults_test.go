@@ -59,8 +59,8 @@ type network struct {
 // subnet is 10.<x>.<y>.0/24, chosen per process so that concurrent runs do not collide.
 func subnet() string { return fmt.Sprintf("10.%d.%d", 64+os.Getpid()>>8&63, os.Getpid()&255) }
 
-// newNetwork configures a cluster with one broker for each element of zones, each in its own network
-// namespace. An element may be empty.
+// newNetwork configures a cluster with one broker for each element of zones, each in its own
+// network namespace. An element may be empty.
 func newNetwork(t *testing.T, zones []string) *network {
 	t.Helper()
 	bin, err := binary()

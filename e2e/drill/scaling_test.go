@@ -121,7 +121,8 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 	u.end()
 }
 
-// The removal of a deleted topic waits for a lost broker's removal, which must not wait for it in turn.
+// The removal of a deleted topic waits for a lost broker's removal, which must not wait for it in
+// turn.
 func TestDeletedTopicDoesNotKeepALostBroker(t *testing.T) {
 	t.Parallel()
 	c, _, stop := underLoad(t, 1, 1, 10)

@@ -139,7 +139,8 @@ func TestRecoverFromNonVoter(t *testing.T) {
 		!errors.Is(err, storage.ErrInvalid) {
 		t.Fatalf("without a word of which disks are lost: %v", err)
 	}
-	// The groups are divided, because each survivor is told that the other is ahead in every second.
+	// The groups are divided, because each survivor is told that the other is ahead in every
+	// second.
 	positions := cl.readPositions(lost, left...)
 	for i, p := range left {
 		other := positions[1-i]
