@@ -378,6 +378,8 @@ var settings = []string{
 		32,
 	) + `"],
 	  "oidc_issuer": "https://login.invalid/a", "oidc_audience": "a", "oidc_client_id": "b", "oidc_scopes": ["openid"],
+	  "oidc_extra_audiences": ["c"], "oidc_allow_no_audience": true, "oidc_public_client_secret": "d", "oidc_prompt": "consent",
+	  "oidc_extra_issuers": ["https://ci.invalid?audience=a&audience=b"],
 	  "producer_expiry": "9999d", "delete_grace": "9999d", "drain_grace": "999m", "log_level": "error", "insecure": true}`,
 }
 

@@ -146,8 +146,31 @@ journal_max_bytes: 1GiB
 # The audience that OIDC tokens must have. Default: `oidc_client_id`.
 # oidc_audience: malachi
 
-# ID of the public OIDC client with which `malachi login` signs in.
+# Audiences that tokens of `oidc_issuer` may have in place of `oidc_audience`.
+# oidc_extra_audiences: [malachi-jobs]
+
+# Accept tokens of `oidc_issuer` that have no `aud` claim. If such a token has `client_id` or `azp`,
+# that must be one of the audiences.
+# oidc_allow_no_audience: true
+
+# A JSON Web Key Set with the signing keys of `oidc_issuer`, which brokers then never contact. The
+# file is read again every five minutes, and for an unknown key.
+# oidc_keys_file: /etc/malachi/jwks.json
+
+# More OIDC issuers, as URLs with the options `audience` (required, repeatable), `keys_file` and
+# `allow_no_audience`. Their tokens meet only conditions that name the issuer with `iss`.
+# oidc_extra_issuers: ["https://token.actions.githubusercontent.com?audience=malachi"]
+
+# ID of the public OIDC client with which `malachi login` and the console sign in.
 # oidc_client_id: malachi-cli
+
+# The secret of `oidc_client_id`, for issuers that require one even of a public client. Anyone who
+# reaches the API can read it, so never use the secret of a confidential client.
+# oidc_public_client_secret: not-confidential
+
+# The `prompt` parameter of the console's sign-in. By default none is sent. Set `consent` if the
+# issuer grants `offline_access` only with it.
+# oidc_prompt: consent
 
 # The scopes that `malachi login` requests. Default: openid, profile, email and offline_access.
 # oidc_scopes: [openid, profile, email, offline_access, groups]

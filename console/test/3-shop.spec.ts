@@ -317,7 +317,10 @@ test("a person signs in with OIDC, and stays signed in through expiry and an out
   await expect(() => cluster.access.putUser({ user })).toPass();
   await page.route(/googleapis/, (route) => route.abort()); // the issuer's own pages ask for a font
   await ui.go("/policies");
+  const authorization = page.waitForRequest(/\/auth\?/);
   await page.getByRole("button", { name: /^Sign in with 127/ }).click();
+  const asked = new URL((await authorization).url()).searchParams;
+  expect([asked.get("audience"), asked.get("prompt")]).toEqual(["malachi", null]);
   await page.locator("[name=login]").fill("ann");
   await page.locator("[name=password]").fill("any");
   await page.keyboard.press("Enter");

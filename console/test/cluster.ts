@@ -64,6 +64,7 @@ export class Cluster {
         admin_keys: this.#admin.hash,
         oidc_issuer: this.issuer,
         oidc_client_id: "console",
+        oidc_public_client_secret: "not-a-secret",
         oidc_audience: "malachi",
       };
       const env = Object.fromEntries(

@@ -26,7 +26,7 @@ import (
 // site is an issuer, and a directory in which the CLI runs.
 type site struct {
 	*testing.T
-	issuer, dir, program string
+	issuer, tokenURL, dir, program string
 }
 
 // prepare installs the issuer's packages, and returns the path of a new malachi binary.
@@ -70,13 +70,13 @@ func newSite(t *testing.T, program string) *site {
 		t.Fatalf("the issuer did not start: %s", log.String())
 	}
 	go func() { _, _ = io.Copy(io.Discard, out) }()
-	return &site{t, address, t.TempDir(), program}
+	return &site{t, address, address + "/token", t.TempDir(), program}
 }
 
-// awaitLine returns the rest of the first line with a prefix, or "" at the end of the output.
-func awaitLine(r io.Reader, prefix string) string {
+// awaitLine returns the rest of the first line that has a marker, or "" at the end of the output.
+func awaitLine(r io.Reader, marker string) string {
 	for lines := bufio.NewScanner(r); lines.Scan(); {
-		if rest, ok := strings.CutPrefix(lines.Text(), prefix); ok {
+		if _, rest, ok := strings.Cut(lines.Text(), marker); ok {
 			return rest
 		}
 	}
@@ -118,7 +118,7 @@ func (s *site) submit(browser *http.Client, address string, form url.Values) str
 // saveToken gets a token with the client credentials grant, and returns the flag that sends it.
 func (s *site) saveToken(client, file string) string {
 	s.Helper()
-	cfg := clientcredentials.Config{ClientID: client, ClientSecret: "not-a-secret", TokenURL: s.issuer + "/token"}
+	cfg := clientcredentials.Config{ClientID: client, ClientSecret: "not-a-secret", TokenURL: s.tokenURL}
 	token, err := cfg.Token(s.Context())
 	s.check(err)
 	s.check(os.WriteFile(filepath.Join(s.dir, file), []byte(token.AccessToken), 0o600))
@@ -154,8 +154,15 @@ func (s *site) startBroker(api string, settings ...string) *process.Broker {
 	return broker
 }
 
+// argument matches a word, or text in single quotes.
+var argument = regexp.MustCompile(`'[^']*'|\S+`)
+
 func (s *site) command(line string) *exec.Cmd {
-	cmd := exec.CommandContext(s.Context(), s.program, strings.Fields(line)...)
+	args := argument.FindAllString(line, -1)
+	for i := range args {
+		args[i] = strings.Trim(args[i], "'")
+	}
+	cmd := exec.CommandContext(s.Context(), s.program, args...)
 	cmd.Dir, cmd.Env = s.dir, []string{"HOME=" + s.dir, "XDG_CONFIG_HOME=" + s.dir, "AWS_EC2_METADATA_DISABLED=true"}
 	return cmd
 }
@@ -195,16 +202,20 @@ func (s *site) login(person string) {
 	if address == "" {
 		s.Fatalf("login printed no page: %s", said.String())
 	}
+	base, err := url.Parse(address)
+	s.check(err)
 	page := s.submit(browser, address, nil)
 	for forms := 0; formAction.MatchString(page); forms++ {
 		if forms == 10 {
 			s.Fatalf("the issuer does not accept its forms:\n%s", page)
 		}
-		form := url.Values{"login": {person}, "password": {"any"}}
+		form := url.Values{"login": {person}, "username": {person}, "password": {"any"}}
 		for _, input := range hiddenInput.FindAllStringSubmatch(page, -1) {
 			form.Set(input[1], html.UnescapeString(input[2]))
 		}
-		page = s.submit(browser, html.UnescapeString(formAction.FindStringSubmatch(page)[1]), form)
+		action, err := base.Parse(html.UnescapeString(formAction.FindStringSubmatch(page)[1]))
+		s.check(err)
+		page = s.submit(browser, action.String(), form)
 	}
 	rest, err := io.ReadAll(messages)
 	if err = errors.Join(err, cmd.Wait()); err != nil {

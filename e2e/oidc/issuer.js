@@ -28,17 +28,19 @@ const tokens = {
  */
 function describeClient(id) {
   const common = { client_id: id, response_types: [], redirect_uris: [] };
+  /** @type {Partial<ClientMetadata>} */
+  const withSecret = { token_endpoint_auth_method: "client_secret_post", client_secret: "not-a-secret" };
   if (id === "console") {
     return {
       client_id: id,
       grant_types: ["authorization_code", "refresh_token"],
       redirect_uris: [process.env.CONSOLE_URL ?? "http://127.0.0.1:4040/"],
-      token_endpoint_auth_method: "none",
+      ...withSecret,
     };
   }
   if (id === "cli" || id === "web") {
     const grants = ["urn:ietf:params:oauth:grant-type:device_code", "refresh_token"];
-    return { ...common, grant_types: grants, token_endpoint_auth_method: "none" };
+    return { ...common, grant_types: grants, ...(id === "web" ? withSecret : { token_endpoint_auth_method: "none" }) };
   }
   return { ...common, grant_types: ["client_credentials"], client_secret: "not-a-secret" };
 }
@@ -63,6 +65,8 @@ function createHandler(url, keys) {
     claims: { openid: ["sub"], profile: ["groups"], email: ["email"] },
     findAccount: (_, id) => ({ accountId: id, claims: () => ({ sub: id, groups: groups[id] }) }),
     extraTokenClaims: (_, token) => ({ groups: "accountId" in token ? groups[token.accountId] : ["robots"] }),
+    // Like most issuers, and unlike this library by default, it does not require prompt=consent.
+    issueRefreshToken: (_, client) => client.grantTypeAllowed("refresh_token"),
     features: {
       clientCredentials: { enabled: true },
       deviceFlow: { enabled: true },

@@ -2,6 +2,7 @@ package oidc
 
 import (
 	"encoding/json"
+	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
@@ -19,6 +20,7 @@ func TestRealIssuer(t *testing.T) {
 	program := prepare(t)
 	for name, test := range map[string]func(*site){
 		"client credentials": testClientCredentials, "device login": testDeviceLogin, "ID token": testIDToken,
+		"extra issuer": testExtraIssuer,
 	} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()
@@ -44,11 +46,15 @@ func testClientCredentials(s *site) {
 	s.startBroker("", "OIDC_AUDIENCE=malachi")
 	s.run(0, "user create robots --oidc groups=robots --write t"+asAdmin)
 	s.run(0, "topic create t"+asAdmin)
+	s.run(0, "access status"+asAdmin, "has never fetched a signing key of "+s.issuer)
 
 	s.control("up")
 	s.eventually(0, "whoami"+first) // the broker's hung fetch must time out
 	s.run(0, "whoami"+first, "robots", "OIDC", "write t")
 	s.run(0, "topic describe t"+first)
+	if out := s.run(0, "access status"+asAdmin); strings.Contains(out, "never fetched") {
+		s.Error(out)
+	}
 	s.run(4, "consume t"+first, "lacks the grant `read t`")
 	s.run(4, "whoami"+s.saveToken("stranger", "stranger"), "audience")
 	brief := s.saveToken("brief", "brief")
@@ -69,6 +75,29 @@ func testClientCredentials(s *site) {
 	s.run(0, "whoami"+asAdmin)
 	s.control("up")
 	s.run(0, "whoami"+third)
+}
+
+// The extra issuer is down, so its keys can only come from the file.
+func testExtraIssuer(s *site) {
+	other := newSite(s.T, s.program)
+	other.dir = s.dir
+	own, foreign := s.saveToken("robot", "own"), other.saveToken("robot", "foreign")
+	keys := other.submit(http.DefaultClient, other.issuer+"/jwks", nil)
+	s.check(os.WriteFile(filepath.Join(s.dir, "keys.json"), []byte(keys), 0o600))
+	other.control("down")
+	s.startBroker("", "OIDC_AUDIENCE=malachi",
+		"OIDC_EXTRA_ISSUERS="+other.issuer+"?audience=malachi&keys_file=keys.json")
+	s.run(0, "user create robots --oidc groups=robots"+asAdmin)
+	s.run(0, "whoami"+foreign, "No user has a condition", "`iss == "+other.issuer+" && ")
+	s.run(0, "user create typo --oidc 'sub=robot && groups=robots'"+asAdmin, "To require several claims")
+	s.run(0, "user create ci --read t --oidc 'iss == "+other.issuer+" && groups == robots'"+asAdmin)
+
+	export := s.run(0, "user list -o json"+asAdmin)
+	s.check(os.WriteFile(filepath.Join(s.dir, "users.json"), []byte(export), 0o600))
+	s.run(0, "user delete ci -y"+asAdmin)
+	s.run(0, "user import users.json"+asAdmin)
+	s.run(0, "whoami"+foreign, "\nci ", "read t")
+	s.run(0, "whoami"+own, "\nrobots ")
 }
 
 // editLogin sets fields of the stored login to the past, and returns its path and content.
@@ -147,9 +176,10 @@ func testDeviceLogin(s *site) {
 
 func testIDToken(s *site) {
 	api := testport.Reserve(s.T, 1)[0]
-	first := s.startBroker(api, "OIDC_CLIENT_ID=web")
-	s.run(0, "user create ops --oidc sub=ann --cluster view"+asAdmin)
+	first := s.startBroker(api, "OIDC_CLIENT_ID=web", "OIDC_PUBLIC_CLIENT_SECRET=not-a-secret")
 	s.login("ann")
+	s.run(0, "whoami", "No user has a condition", "  sub=ann", "the login uses the ID token")
+	s.run(0, "user create ops --oidc sub=ann --oidc sub=bob --cluster view"+asAdmin, "any of: sub=ann, sub=bob")
 	s.editLogin("refresh_at")
 	s.run(0, "whoami", "ops")
 

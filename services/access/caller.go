@@ -3,7 +3,6 @@ package access
 import (
 	"fmt"
 	"slices"
-	"strings"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -25,7 +24,12 @@ type Proof struct {
 	Key     KeyHash // the key, or the key that created the token
 	Subject string
 	Expires storage.Time // 0: never
-	Claims  []string     // of an OIDC token, as "claim=value"
+
+	// These are of an OIDC token.
+	Claims      []string // as "claim=value"
+	Issuer      string
+	ExtraIssuer bool   // Issuer is not the main one
+	SubjectName string // email or preferred_username, for people to read
 
 	scope  Grants // of a token
 	secret Secret // that the token was verified with
@@ -65,11 +69,7 @@ func (s *State) Identify(p *Proof, adminKeys []KeyHash, now storage.Time) (Calle
 			c.Users[0] = u
 		}
 	case p.Kind == ByOIDC:
-		for _, claim := range p.Claims {
-			c.Users = append(c.Users, s.byClaim[claim]...)
-		}
-		slices.SortFunc(c.Users, func(a, b *User) int { return strings.Compare(a.Name, b.Name) })
-		c.Users = slices.Compact(c.Users)
+		c.Users = s.matchUsers(p)
 	case slices.Contains(adminKeys, p.Key):
 		c.Users = []*User{adminKeyUser}
 	default:
@@ -114,8 +114,8 @@ func (c Caller) Check(n Need) error {
 		d.Text = fmt.Sprintf("the token lacks the grant `%s`: create a token that has it", d.Grant)
 		return d
 	case len(c.Users) == 0:
-		d.Text = fmt.Sprintf("no user matches the OIDC subject %s: ask an admin for the grant `%s`",
-			Quote(c.Subject), d.Grant)
+		d.Text = fmt.Sprintf("no user matches the OIDC subject %s: ask an admin for the grant `%s`; "+
+			"`malachi whoami` shows the claims", Quote(c.Subject), d.Grant)
 		return d
 	case n.AnyName && !d.Grant.Action.OnCluster(): // the grant for all names would be far too much
 		d.Text = fmt.Sprintf("the user %s has no `%s` grant: ask an admin for one", c.Name(), d.Grant.Action)

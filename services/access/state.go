@@ -32,7 +32,7 @@ type State struct {
 	bytes   int
 
 	byKey   map[KeyHash]*User
-	byClaim map[string][]*User
+	byClaim map[string][]*User // by the indexTerm of each condition
 }
 
 // Enforcing returns the state of a cluster that is bootstrapped with access control.
@@ -133,6 +133,7 @@ func (s *State) add(u *User) error {
 		s.byKey[k.Hash] = u
 	}
 	for _, c := range u.Claims {
+		c = indexTerm(c)
 		s.byClaim[c] = append(slices.Clip(s.byClaim[c]), u) // older states share the slice
 	}
 	i, _ := s.index(u.Name)
@@ -152,6 +153,7 @@ func (s *State) remove(name string) {
 		delete(s.byKey, k.Hash)
 	}
 	for _, c := range u.Claims {
+		c = indexTerm(c)
 		s.byClaim[c] = slices.DeleteFunc(slices.Clone(s.byClaim[c]), func(other *User) bool { return other == u })
 		if len(s.byClaim[c]) == 0 {
 			delete(s.byClaim, c)

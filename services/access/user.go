@@ -4,8 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"slices"
-	"strings"
-	"unicode/utf8"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -31,7 +29,7 @@ type User struct {
 	Version uint64 // of the state when the user last changed
 	Grants  Grants
 	Keys    []Key
-	Claims  []string // "claim=value"; an OIDC token that has any of them is this user
+	Claims  []string // conditions; an OIDC token that meets any of them is this user
 	Limits  Limits
 }
 
@@ -74,13 +72,19 @@ func (u *User) Validate() error {
 		}
 	}
 	for _, c := range u.Claims {
-		name, value, _ := strings.Cut(c, "=")
-		if name == "" || value == "" || len(c) > MaxClaim || !utf8.ValidString(c) ||
-			name != strings.TrimSpace(name) || value != strings.TrimSpace(value) {
-			return invalid("oidc %s: want CLAIM=VALUE of at most %d bytes, such as groups=sre", Quote(c), MaxClaim)
+		if err := validateCondition(c); err != nil {
+			return err
 		}
 	}
 	return u.Grants.validate(MaxGrants)
+}
+
+// Level returns the feature level that storing the user requires.
+func (u *User) Level() storage.Level {
+	if slices.ContainsFunc(u.Claims, isAllOf) {
+		return LevelAllOf
+	}
+	return Level
 }
 
 // sorted returns a copy in the form in which users are stored.

@@ -1,12 +1,9 @@
 package broker
 
 import (
-	"cmp"
 	"context"
-	"fmt"
 	"net"
 
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/access/oidc"
 	"github.com/malachilog/malachi/services/admission"
@@ -15,46 +12,6 @@ import (
 	"github.com/malachilog/malachi/services/users"
 	"github.com/malachilog/malachi/storage"
 )
-
-// OIDC configures sign-in with OpenID Connect. It is off without an Issuer.
-type OIDC struct {
-	Issuer string
-	// Audience is what tokens must have been issued for. Default: ClientID.
-	Audience string
-	// ClientID and Scopes are what the CLI and browsers sign in with. The default scopes are
-	// openid, profile, email and offline_access.
-	ClientID string
-	Scopes   []string
-}
-
-func (o OIDC) validate() error {
-	switch {
-	case o.Issuer == "" && (o.Audience+o.ClientID != "" || len(o.Scopes) > 0):
-		return fmt.Errorf("oidc_audience, oidc_client_id and oidc_scopes require oidc_issuer: %w", storage.ErrInvalid)
-	case o.Issuer == "":
-		return nil
-	case o.Audience+o.ClientID == "":
-		return fmt.Errorf("oidc_issuer requires oidc_audience or oidc_client_id, so that tokens for other "+
-			"applications are refused: %w", storage.ErrInvalid)
-	}
-	if err := oidc.CheckURL(o.Issuer); err != nil {
-		return fmt.Errorf("oidc_issuer: %w: %w", err, storage.ErrInvalid)
-	}
-	return nil
-}
-
-// settings returns the effective values, or nil if OIDC is off.
-func (o OIDC) settings() *v1.OidcSettings {
-	if o.Issuer == "" {
-		return nil
-	}
-	if len(o.Scopes) == 0 {
-		o.Scopes = []string{"openid", "profile", "email", "offline_access"}
-	}
-	return &v1.OidcSettings{
-		Issuer: o.Issuer, Audience: cmp.Or(o.Audience, o.ClientID), ClientId: o.ClientID, Scopes: o.Scopes,
-	}
-}
 
 // startGate starts access control, before any port is served.
 func (b *Broker) startGate() {
@@ -79,8 +36,8 @@ func (b *Broker) startGate() {
 			return err
 		},
 	}
-	if s := b.cfg.OIDC.settings(); s != nil {
-		b.oidc = oidc.New(oidc.Config{Issuer: s.GetIssuer(), Audience: s.GetAudience()}, b.log)
+	b.oidc = oidc.New(b.cfg.OIDC, b.log)
+	if b.cfg.OIDC.Issuer != "" {
 		deps.ProveOIDC = b.oidc.Prove
 		b.background.Go(func() error { b.oidc.Run(b.backgroundCtx); return nil })
 	}
@@ -105,13 +62,6 @@ func (b *Broker) wireAccess() {
 			"api", b.cfg.API)
 	}
 	b.users = users.New(users.Config{
-		Self: b.self, AdminKeys: b.cfg.AdminKeys, MutualTLS: b.net.usesMutualTLS(), OIDC: b.cfg.OIDC.settings(),
-	}, users.Deps{ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers})
-}
-
-func (b *Broker) signInOrigins() []string {
-	if b.oidc == nil {
-		return nil
-	}
-	return b.oidc.Origins()
+		Self: b.self, AdminKeys: b.cfg.AdminKeys, MutualTLS: b.net.usesMutualTLS(), OIDC: b.cfg.OIDC.SignInSettings(),
+	}, users.Deps{ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers, Issuers: b.oidc})
 }

@@ -84,7 +84,7 @@ type Broker struct {
 	groups       *groups.Service
 	gate         *gate.Gate
 	admission    *admission.Controller
-	oidc         *oidc.Verifier // nil without an issuer
+	oidc         *oidc.Verifier
 	users        *users.Service
 	stats        *stats.Service
 	telemetry    *telemetry.Telemetry

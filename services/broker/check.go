@@ -29,7 +29,7 @@ func (c Config) Check(ctx context.Context) error {
 		err = c.checkRaftDir(member)
 	}
 	return errors.Join(transport.Check(c.TLS, c.Host(), c.BrokerNames, c.GossipKeys), err,
-		c.checkAddresses(ctx, member))
+		c.checkAddresses(ctx, member), c.OIDC.Check())
 }
 
 // checkDataDir checks the data directory, and reports whether it belongs to a cluster.

@@ -13,6 +13,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/access/oidc"
 	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
@@ -61,7 +62,7 @@ type Config struct {
 	// AdminKeys are the hashes of API keys that are admins on this broker. A cluster that is
 	// bootstrapped with any enforces access control.
 	AdminKeys []access.KeyHash
-	OIDC      OIDC
+	OIDC      oidc.Config
 	// Insecure allows non-loopback listeners without TLS or gossip keys.
 	Insecure bool
 	// Vnodes is the number of metadata shards of a new cluster. Default 16.
@@ -196,7 +197,7 @@ func (c Config) Validate() error {
 		fault("data: a directory is required")
 	}
 	faults = append(faults, c.validateNetwork()...)
-	faults = append(faults, c.OIDC.validate(), root.ValidateSlot(c.Slot, c.Attributes))
+	faults = append(faults, c.OIDC.Validate(), root.ValidateSlot(c.Slot, c.Attributes))
 	if c.Vnodes < 0 || c.Vnodes > root.MaxVnodes {
 		fault("vnodes %d: want 1 to %d", c.Vnodes, root.MaxVnodes)
 	}

@@ -49,7 +49,7 @@ func (b *Broker) startFrontend() {
 	f.running = make(chan struct{})
 	f.health = grpchealth.NewStaticChecker(publicServices[1:]...)
 	if !b.cfg.DisableConsole {
-		f.pages = console.Pages(b.signInOrigins)
+		f.pages = console.Pages(b.oidc.Origins)
 	}
 	b.setHealth(grpchealth.StatusNotServing)
 	b.setStartupStep("the broker is starting")

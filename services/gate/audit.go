@@ -82,7 +82,8 @@ func describeCaller(c access.Caller, call admission.Call) []slog.Attr {
 		attrs = append(attrs, slog.String("key_id", c.Key.ID()))
 	}
 	if c.Proof != nil {
-		attrs = append(attrs, slog.String("subject", c.Subject))
+		attrs = append(attrs, slog.String("subject", c.Subject), slog.String("subject_name", c.SubjectName),
+			slog.String("issuer", c.Issuer))
 	}
 	return append(attrs, slog.String("address", admission.HostOf(call.Peer)), slog.String("procedure", call.Route))
 }

@@ -91,7 +91,10 @@ func (s *Service) ConfirmAccess(
 func (s *Service) GetAccessUsage(
 	context.Context, *intrav1.GetAccessUsageRequest,
 ) (*intrav1.GetAccessUsageResponse, error) {
-	out := &intrav1.GetAccessUsageResponse{MutualTls: s.cfg.MutualTLS, OidcIssuer: s.cfg.OIDC.GetIssuer()}
+	out := &intrav1.GetAccessUsageResponse{
+		MutualTls: s.cfg.MutualTLS, OidcIssuer: s.cfg.OIDC.GetIssuer(),
+		OidcExtraIssuers: s.deps.Issuers.ExtraIssuers(), OidcMissingKeys: s.deps.Issuers.MissingKeys(),
+	}
 	for _, k := range s.cfg.AdminKeys {
 		out.AdminKeys = append(out.AdminKeys, k.ID())
 	}
@@ -178,7 +181,7 @@ func mergeReports(reports map[storage.BrokerID]*intrav1.GetAccessUsageResponse) 
 // findWeaknesses compares the settings of the brokers.
 func findWeaknesses(reports map[storage.BrokerID]*intrav1.GetAccessUsageResponse) (warnings []string) {
 	var plaintext []string
-	adminKeys, issuers := map[string][]string{}, map[string][]string{}
+	adminKeys, issuers, extraIssuers := map[string][]string{}, map[string][]string{}, map[string][]string{}
 	for _, id := range slices.Sorted(maps.Keys(reports)) {
 		r := reports[id]
 		if !r.GetMutualTls() {
@@ -187,6 +190,13 @@ func findWeaknesses(reports map[storage.BrokerID]*intrav1.GetAccessUsageResponse
 		keys := strings.Join(r.GetAdminKeys(), " ")
 		adminKeys[keys] = append(adminKeys[keys], id.String())
 		issuers[r.GetOidcIssuer()] = append(issuers[r.GetOidcIssuer()], id.String())
+		extra := strings.Join(r.GetOidcExtraIssuers(), " ")
+		extraIssuers[extra] = append(extraIssuers[extra], id.String())
+		for _, issuer := range slices.Sorted(maps.Keys(r.GetOidcMissingKeys())) {
+			warnings = append(warnings, fmt.Sprintf("broker %s has never fetched a signing key of %s, so it accepts "+
+				"none of its tokens: check the URL, the network or the keys file: %s",
+				id, issuer, r.GetOidcMissingKeys()[issuer]))
+		}
 	}
 	if len(plaintext) > 0 {
 		warnings = append(warnings, "anyone who reaches the rpc or raft port bypasses all grants, on loopback too: "+
@@ -195,7 +205,7 @@ func findWeaknesses(reports map[storage.BrokerID]*intrav1.GetAccessUsageResponse
 	for _, setting := range []struct {
 		name    string
 		brokers map[string][]string
-	}{{"admin_keys", adminKeys}, {"oidc_issuer", issuers}} {
+	}{{"admin_keys", adminKeys}, {"oidc_issuer", issuers}, {"oidc_extra_issuers", extraIssuers}} {
 		var groups []string
 		for _, value := range slices.Sorted(maps.Keys(setting.brokers)) {
 			groups = append(groups, cmp.Or(value, "none")+" on "+strings.Join(setting.brokers[value], ", "))

@@ -34,6 +34,13 @@ type ControlPlane interface {
 	ChangeAccess(context.Context, func(*access.State) (*access.Change, error)) (*access.State, error)
 }
 
+// Issuers reports on the OIDC issuers and their tokens. See oidc.Verifier.
+type Issuers interface {
+	ExtraIssuers() []string
+	MissingKeys() map[string]string
+	Explain(*access.Proof) []string
+}
+
 // Config describes this broker.
 type Config struct {
 	Self      storage.BrokerID
@@ -47,6 +54,7 @@ type Deps struct {
 	ControlPlane ControlPlane
 	Gate         *gate.Gate
 	Peers        *rpc.Peers
+	Issuers      Issuers
 }
 
 // Service implements the public AccessService and the AccessPeerService.
@@ -68,6 +76,8 @@ func (s *Service) WhoAmI(ctx context.Context, _ *v1.WhoAmIRequest) (*v1.WhoAmIRe
 		Subject:    c.Subject,
 		ExpireTime: timeToProto(earlier(c.Expires, c.KeyExpires)),
 		Oidc:       s.cfg.OIDC,
+		Claims:     c.Claims,
+		Hints:      s.deps.Issuers.Explain(c.Proof),
 	}
 	for _, u := range c.Users {
 		out.Users = append(out.Users, u.Name)

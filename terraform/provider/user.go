@@ -75,7 +75,8 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 				Optional: true, Validators: parsedBy(parseRole),
 				Description: "Role on the whole cluster: `view`, `operate` or `admin`.",
 			},
-			"oidc": stringSet("`CLAIM=VALUE` conditions. An OIDC token that meets any of them gets the grants.",
+			"oidc": stringSet("An OIDC token that meets any of these conditions gets the grants. Each is "+
+				"`CLAIM=VALUE`, or `CLAIM == VALUE && CLAIM == VALUE` (feature level 7), whose terms must all match.",
 				func(s string) error { return (&access.User{Name: "user", Claims: []string{s}}).Validate() }),
 			"keys": schema.SetNestedAttribute{
 				Optional: true,
@@ -123,6 +124,16 @@ func (u *user) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, r
 	if resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("name"), &next)...); !req.State.Raw.IsNull() {
 		resp.Diagnostics.Append(req.State.GetAttribute(ctx, path.Root("name"), &now)...)
 		u.cluster.markManaged("user", now.ValueString())
+	}
+	var conditions types.Set
+	resp.Diagnostics.Append(req.Plan.GetAttribute(ctx, path.Root("oidc"), &conditions)...)
+	var planned access.User
+	for _, element := range conditions.Elements() {
+		text, _ := element.(types.String) // empty if it is unknown
+		planned.Claims = append(planned.Claims, text.ValueString())
+	}
+	if planned.Level() > usersLevel {
+		u.cluster.requireLevel(ctx, planned.Level(), &resp.Diagnostics)
 	}
 	if resp.Diagnostics.HasError() || next.IsUnknown() || u.cluster.isManaged("user", next.ValueString()) {
 		return

@@ -57,7 +57,7 @@ resource "malachi_user" "shop" {
   manage     = ["shop.*"]
   policy     = ["week"]
   cluster    = "view"
-  oidc       = ["groups=shop"]
+  oidc       = ["groups=shop", "repository == acme/shop && ref == main"]
   keys       = [{ hash = "%s\n", expires = "2100-01-01T01:00:00+01:00" }]
   write_rate = "20 MB/s"
   read_rate  = "off"
@@ -70,7 +70,9 @@ output "mode" {
 	w.wants(w.apply(config), `mode = "enforce"`)
 	got := stored()
 	want := &v1.User{
-		Name: "shop", Oidc: []string{"groups=shop"}, Version: got.GetVersion(),
+		Name:    "shop",
+		Oidc:    []string{"groups=shop", "repository == acme/shop && ref == main"},
+		Version: got.GetVersion(),
 		Grants: &v1.Grants{
 			Write: []string{"audit", "shop.*"}, Consume: []string{"shop.orders/billing"}, Manage: []string{"shop.*"},
 			Policy: []string{"week"}, Cluster: v1.ClusterRole_VIEW,

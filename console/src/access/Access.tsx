@@ -135,9 +135,9 @@ function Administration(): ReactNode {
                   cell: (u) => (
                     <>
                       {keysOf(u)}
-                      {u.oidc.map((c) => (
+                      {u.oidc.map((c, i) => (
                         <div key={c}>
-                          OIDC <code>{visible(c)}</code>
+                          {i === 0 ? "OIDC" : "or"} <code>{visible(c)}</code>
                         </div>
                       ))}
                     </>

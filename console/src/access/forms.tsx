@@ -96,7 +96,7 @@ export function EditUser(props: { user?: User }): ReactNode {
           placeholder="unlimited"
           defaultValue={user?.limits?.openCalls || ""}
         />
-        <Field label="OIDC claims" hint="One CLAIM=VALUE per line">
+        <Field label="OIDC claims" hint="Any line suffices: CLAIM=VALUE, or CLAIM == VALUE && CLAIM == VALUE">
           {(control) => (
             <textarea name="oidc" rows={1} spellCheck={false} defaultValue={user?.oidc.join("\n")} {...control} />
           )}

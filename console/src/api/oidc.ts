@@ -28,6 +28,10 @@ async function discover(
   return [await oauth.processDiscoveryResponse(issuer, response), { client_id: settings.clientId }, options];
 }
 
+function authenticateClient(settings: OidcSettings): oauth.ClientAuth {
+  return settings.clientSecret ? oauth.ClientSecretPost(settings.clientSecret) : oauth.None();
+}
+
 /** Leaves the page for the issuer's. */
 export async function startSignIn(settings: OidcSettings): Promise<void> {
   if (!isSecureContext) throw new Error("signing in with OIDC needs HTTPS");
@@ -47,8 +51,11 @@ export async function startSignIn(settings: OidcSettings): Promise<void> {
     state: pending.state,
     code_challenge: await oauth.calculatePKCECodeChallenge(pending.verifier),
     code_challenge_method: "S256",
-    // Without it, an issuer must ignore offline_access.
-    ...(settings.scopes.includes("offline_access") && { prompt: "consent" }),
+    // Some issuers select the API by this parameter, and the others ignore it.
+    ...(settings.audience !== settings.clientId && {
+      audience: settings.audience,
+    }),
+    ...(settings.prompt && { prompt: settings.prompt }),
   };
   for (const [name, value] of Object.entries(params)) url.searchParams.set(name, value);
   sessionStorage.setItem(pendingKey, JSON.stringify(pending));
@@ -67,7 +74,7 @@ export async function finishSignIn(settings: OidcSettings): Promise<Session | un
   const response = await oauth.authorizationCodeGrantRequest(
     server,
     client,
-    oauth.None(),
+    authenticateClient(settings),
     answer,
     redirectUri,
     pending.verifier,
@@ -78,7 +85,13 @@ export async function finishSignIn(settings: OidcSettings): Promise<Session | un
 
 export async function refreshSession(settings: OidcSettings, refreshToken: string): Promise<Session> {
   const [server, client, options] = await discover(settings);
-  const response = await oauth.refreshTokenGrantRequest(server, client, oauth.None(), refreshToken, options);
+  const response = await oauth.refreshTokenGrantRequest(
+    server,
+    client,
+    authenticateClient(settings),
+    refreshToken,
+    options,
+  );
   const tokens = await oauth.processRefreshTokenResponse(server, client, response);
   return toSession(settings, { refresh_token: refreshToken, ...tokens });
 }

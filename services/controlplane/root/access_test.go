@@ -48,3 +48,26 @@ func TestOlderVersionsRefuseAccessCommands(t *testing.T) {
 		}
 	}
 }
+
+func putConditions(version uint64, conditions ...string) Command {
+	return &ChangeAccess{
+		Change: access.Change{ExpectVersion: version, Put: &access.User{Name: "ci", Claims: conditions}},
+	}
+}
+
+func goldenConditionCommands() []Command {
+	found := founding(2)
+	found.Level, found.AccessSecret = 7, access.Secret{1}
+	return []Command{found, putConditions(1, "a == b || c == d"), putConditions(1, "a=b && c=d", "a == b && c == d")}
+}
+
+func TestConditionsWithSeveralClaimsNeedTheirLevel(t *testing.T) {
+	if old, all := LevelOf(
+		putConditions(1, "a=b && c=d"),
+	), LevelOf(
+		putConditions(1, "a=b", "c == d"),
+	); old != 6 ||
+		all != 7 {
+		t.Errorf("levels %d and %d", old, all)
+	}
+}

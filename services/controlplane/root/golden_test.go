@@ -109,6 +109,7 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level1-moves.golden", goldenMoveCommands())
 	golden(t, "testdata/level5-split.golden", goldenSplitCommands())
 	golden(t, "testdata/level6-access.golden", goldenAccessCommands())
+	golden(t, "testdata/level7-conditions.golden", goldenConditionCommands())
 }
 
 func golden(t *testing.T, path string, commands []Command) {

@@ -30,6 +30,9 @@ func LevelOf(cmd Command) storage.Level {
 	case *GiveUpBrokers:
 		return 2
 	case *ChangeAccess:
+		if c.Put != nil {
+			return c.Put.Level()
+		}
 		return access.Level
 	case *Found:
 		if c.AccessSecret != (access.Secret{}) {

@@ -42,7 +42,12 @@ func newIssuerClient() *http.Client {
 // confirm there, and waits for the user.
 func SignIn(ctx context.Context, cluster string, at *v1.OidcSettings, prompt func(page, code string)) (*Login, error) {
 	ctx = oidc.ClientContext(ctx, newIssuerClient())
-	l := &Login{Cluster: cluster, ClientID: at.GetClientId(), Audience: at.GetAudience()}
+	l := &Login{
+		Cluster:      cluster,
+		ClientID:     at.GetClientId(),
+		ClientSecret: at.GetClientSecret(),
+		Audience:     at.GetAudience(),
+	}
 	deviceURL, err := l.discoverEndpoints(ctx, at.GetIssuer())
 	if err != nil {
 		return nil, err
@@ -52,7 +57,12 @@ func SignIn(ctx context.Context, cluster string, at *v1.OidcSettings, prompt fun
 	if len(cfg.Scopes) == 0 {
 		cfg.Scopes = []string{oidc.ScopeOpenID, oidc.ScopeOfflineAccess}
 	}
-	var options []oauth2.AuthCodeOption
+	// Some issuers require PKCE in the device flow too, and the others ignore it.
+	verifier := oauth2.GenerateVerifier()
+	options := []oauth2.AuthCodeOption{oauth2.S256ChallengeOption(verifier)}
+	if l.ClientSecret != "" { // the library sends it only to the token endpoint
+		options = append(options, oauth2.SetAuthURLParam("client_secret", l.ClientSecret))
+	}
 	if l.Audience != l.ClientID { // some issuers select the API by this parameter, and the others ignore it
 		options = append(options, oauth2.SetAuthURLParam("audience", l.Audience))
 	}
@@ -61,7 +71,7 @@ func SignIn(ctx context.Context, cluster string, at *v1.OidcSettings, prompt fun
 		return nil, describeIssuerError("start the login", err, "allow the device flow for the client "+l.ClientID)
 	}
 	prompt(cmp.Or(device.VerificationURIComplete, device.VerificationURI), device.UserCode)
-	token, err := cfg.DeviceAccessToken(ctx, device)
+	token, err := cfg.DeviceAccessToken(ctx, device, oauth2.VerifierOption(verifier))
 	if err != nil {
 		return nil, describeIssuerError("wait for the confirmation", err, "run malachi login again")
 	}
@@ -103,7 +113,8 @@ func requireTLS(endpoints ...string) error {
 
 func (l *Login) oauthConfig() *oauth2.Config {
 	return &oauth2.Config{
-		ClientID: l.ClientID, Endpoint: oauth2.Endpoint{TokenURL: l.TokenURL, AuthStyle: oauth2.AuthStyleInParams},
+		ClientID: l.ClientID, ClientSecret: l.ClientSecret,
+		Endpoint: oauth2.Endpoint{TokenURL: l.TokenURL, AuthStyle: oauth2.AuthStyleInParams},
 	}
 }
 
@@ -127,7 +138,10 @@ func (l *Login) accept(token *oauth2.Token) error {
 		if !ok {
 			continue
 		}
-		l.Token, l.RefreshToken = candidate, token.RefreshToken
+		l.Token, l.RefreshToken, l.TokenKind = candidate, token.RefreshToken, accessTokenKind
+		if candidate != token.AccessToken {
+			l.TokenKind = idTokenKind
+		}
 		l.Expires = time.Now().Add(lifetime)
 		l.RefreshAt = l.Expires
 		if l.RefreshToken != "" {
@@ -137,6 +151,18 @@ func (l *Login) accept(token *oauth2.Token) error {
 	}
 	return fmt.Errorf("the issuer returned no JWT for the audience %q: add that audience to the client %s, "+
 		"or correct the brokers' oidc_audience: %w", l.Audience, l.ClientID, exit.ErrDenied)
+}
+
+// DescribeToken says which of the issuer's tokens the login uses and why, or "" if that is unknown.
+func (l *Login) DescribeToken() string {
+	switch l.TokenKind {
+	case accessTokenKind:
+		return "the login uses the access token, so claims that are only in the ID token do not count"
+	case idTokenKind:
+		return fmt.Sprintf("the login uses the ID token, because the access token is not a JWT for the audience %q: "+
+			"add the claims to the ID token, or that audience to the access token", l.Audience)
+	}
+	return ""
 }
 
 // readLifetime returns how long a new JWT is valid, if it is for the audience. The signature is for
@@ -186,6 +212,9 @@ func (l *Login) Revoke(ctx context.Context) error {
 		return nil
 	}
 	form := url.Values{"token": {l.RefreshToken}, "token_type_hint": {"refresh_token"}, "client_id": {l.ClientID}}
+	if l.ClientSecret != "" {
+		form.Set("client_secret", l.ClientSecret)
+	}
 	req, err := http.NewRequestWithContext(ctx, http.MethodPost, l.RevocationURL, strings.NewReader(form.Encode()))
 	if err != nil {
 		return err

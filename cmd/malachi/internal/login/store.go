@@ -30,15 +30,23 @@ import (
 // refreshRetryDelay spaces the refreshes of a token that is still valid while the issuer is down.
 const refreshRetryDelay = 5 * time.Second
 
+// Values of Login.TokenKind.
+const (
+	accessTokenKind = "access_token"
+	idTokenKind     = "id_token"
+)
+
 // Login holds the tokens for one cluster.
 type Login struct {
 	// Cluster is the ID of the only cluster that may receive Token.
 	Cluster       string    `json:"cluster"`
 	ClientID      string    `json:"client_id"`
+	ClientSecret  string    `json:"client_secret,omitempty"`
 	Audience      string    `json:"audience"`
 	TokenURL      string    `json:"token_url"`
 	RevocationURL string    `json:"revocation_url,omitempty"`
 	Token         string    `json:"token"`
+	TokenKind     string    `json:"token_kind,omitempty"`
 	RefreshToken  string    `json:"refresh_token,omitempty"`
 	RefreshAt     time.Time `json:"refresh_at"`
 	Expires       time.Time `json:"expires"`

@@ -128,6 +128,12 @@ var settings = []setting{
 	}},
 	{"oidc_issuer", stringSetter(func(c *serverConfig) *string { return &c.OIDC.Issuer })},
 	{"oidc_audience", stringSetter(func(c *serverConfig) *string { return &c.OIDC.Audience })},
+	{"oidc_extra_audiences", listSetter(func(c *serverConfig) *[]string { return &c.OIDC.ExtraAudiences })},
+	{"oidc_allow_no_audience", boolSetter(func(c *serverConfig) *bool { return &c.OIDC.AllowNoAudience })},
+	{"oidc_keys_file", pathSetter(func(c *serverConfig) *string { return &c.OIDC.KeysFile })},
+	{"oidc_extra_issuers", listSetter(func(c *serverConfig) *[]string { return &c.OIDC.ExtraIssuers })},
+	{"oidc_public_client_secret", stringSetter(func(c *serverConfig) *string { return &c.OIDC.PublicClientSecret })},
+	{"oidc_prompt", stringSetter(func(c *serverConfig) *string { return &c.OIDC.Prompt })},
 	{"oidc_client_id", stringSetter(func(c *serverConfig) *string { return &c.OIDC.ClientID })},
 	{"oidc_scopes", func(c *serverConfig, s string) error {
 		c.OIDC.Scopes = strings.Fields(strings.ReplaceAll(s, ",", " "))
@@ -164,7 +170,7 @@ var settings = []setting{
 // listKeys are the keys that take several values.
 var listKeys = []string{
 	"founders", "join", "attributes", "allowed_buckets", "broker_names", "allowed_origins", "allowed_hosts",
-	"admin_keys", "oidc_scopes",
+	"admin_keys", "oidc_scopes", "oidc_extra_audiences", "oidc_extra_issuers",
 }
 
 // parseAdminKeys parses key hashes. An empty list is an error, because it would leave a new cluster

@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/gate"
@@ -14,6 +15,9 @@ import (
 
 const patternHelp = `A pattern is a name, a prefix followed by *, or *. Quote it for the shell. Each
 grant flag takes a comma-separated list and may be repeated.`
+
+const conditionHelp = `An OIDC condition is CLAIM=VALUE, or 'CLAIM == VALUE && CLAIM == VALUE' if all of
+several claims must match. A token needs to meet any one of a user's conditions.`
 
 // grantFlags collects grants from the command line.
 type grantFlags struct {
@@ -39,7 +43,7 @@ func addGrantFlags(cmd *cobra.Command) *grantFlags {
 func addUserFlags(cmd *cobra.Command) *grantFlags {
 	f := addGrantFlags(cmd)
 	cmd.Flags().StringArrayVar(&f.claims, "oidc", nil,
-		"OIDC tokens with this `CLAIM=VALUE` act as the user; may be repeated")
+		"OIDC tokens that meet this `CONDITION` act as the user; if repeated, any of them suffices")
 	return f
 }
 
@@ -62,6 +66,24 @@ func (f *grantFlags) parseSome() (access.Grants, error) {
 		err = exit.Usage("name a grant with --write, --read, --consume, --manage, --policy or --cluster")
 	}
 	return grants, err
+}
+
+// warnOfConditions points out conditions that are valid, but probably not what was meant.
+func (f *grantFlags) warnOfConditions(std terminal.Streams) {
+	for _, condition := range f.claims {
+		if access.LooksLikeAllOf(condition) {
+			terminal.Say(std.Err, "malachi: %q compares one claim with all the text after its first =. "+
+				"To require several claims, write 'CLAIM == VALUE && CLAIM == VALUE'", condition)
+		}
+	}
+}
+
+// formatConditions lists OIDC conditions as in "any of: groups=sre, groups=dba".
+func formatConditions(conditions []string) string {
+	if len(conditions) > 1 {
+		return "any of: " + strings.Join(conditions, ", ")
+	}
+	return strings.Join(conditions, "")
 }
 
 // formatGrants lists grants as in "write shop.*, cluster view".

@@ -19,7 +19,9 @@ import (
 func newWhoAmI(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "whoami", Short: "Show your user and grants", Args: flags.NoArgs,
-		Long: `Show the user, credential and grants that the cluster sees.
+		Long: `Show the user, credential and grants that the cluster sees. For an OIDC token
+that matches no user, also show its claims and the likely causes; -o json always
+has the claims.
 
 Commands use the first of --key-file, $MALACHI_KEY_FILE or $MALACHI_KEY, the
 profile's key file, and the tokens of "malachi login". With --profile, the two
@@ -31,6 +33,10 @@ variables are ignored.`,
 		me, err := session.AskAccess(ctx, s, "whoami", api.WhoAmI, &v1.WhoAmIRequest{})
 		if err != nil {
 			return err
+		}
+		if store, err := login.StoreFor(s.Servers()); err == nil && !s.HasKey {
+			l, _ := store.Load() // the session has reported a corrupt login
+			explainLogin(me, l)
 		}
 		return terminal.Show(std.Out, out.Value, me, identityTable(me))
 	})
@@ -47,6 +53,31 @@ func identityTable(me *v1.WhoAmIResponse) func(row func(...any)) {
 		row("USER", "CREDENTIAL", "SUBJECT", "EXPIRES", "ACCESS MODE", "GRANTS")
 		row(strings.Join(me.GetUsers(), ","), cmp.Or(kinds[me.GetCredential()], "none"), me.GetSubject(),
 			me.GetExpireTime(), formatMode(me.GetMode()), formatGrants(me.GetGrants()))
+		if matchesNoUser(me) {
+			row()
+			row("No user has a condition that this token meets. An admin can add one with")
+			row("malachi user grant USER --oidc CLAIM=VALUE. The token's claims are:")
+			for _, claim := range me.GetClaims() {
+				row("  " + claim)
+			}
+		}
+		if matchesNoUser(me) && len(me.GetHints()) > 0 {
+			row()
+			for _, hint := range me.GetHints() {
+				row("Note: " + hint)
+			}
+		}
+	}
+}
+
+func matchesNoUser(me *v1.WhoAmIResponse) bool {
+	return me.GetCredential() == v1.WhoAmIResponse_OIDC && len(me.GetUsers()) == 0
+}
+
+// explainLogin adds the hint that only the client can give. l may be nil.
+func explainLogin(me *v1.WhoAmIResponse, l *login.Login) {
+	if l != nil && matchesNoUser(me) && l.DescribeToken() != "" {
+		me.Hints = append(me.Hints, l.DescribeToken())
 	}
 }
 
@@ -107,9 +138,7 @@ func signIn(ctx context.Context, s *session.Session, std terminal.Streams) error
 	if err := store.Save(ctx, l); err != nil {
 		return err
 	}
-	if len(me.GetUsers()) == 0 {
-		terminal.Say(std.Err, "malachi: no user matches your claims: ask an admin to run malachi user create --oidc")
-	}
+	explainLogin(me, l)
 	if s.HasKey {
 		terminal.Say(std.Err, "malachi: commands use your API key instead of this login while one is configured")
 	}

@@ -49,7 +49,7 @@ func userTable(users ...*v1.User) func(row func(...any)) {
 	return func(row func(...any)) {
 		row("USER", "KEYS", "GRANTS", "OIDC", "LIMITS")
 		for _, u := range users {
-			row(u.GetName(), len(u.GetKeys()), formatGrants(u.GetGrants()), strings.Join(u.GetOidc(), ", "),
+			row(u.GetName(), len(u.GetKeys()), formatGrants(u.GetGrants()), formatConditions(u.GetOidc()),
 				formatLimits(u.GetLimits()))
 		}
 	}
@@ -73,10 +73,11 @@ func newUserCreate(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "create USER", Short: "Create a user", SuggestFor: []string{"add", "new"},
 		Long: "Create a user with grants. Then give it a key with \"malachi key create\", or\n" +
-			"match it to people with --oidc.\n\n" + patternHelp,
+			"match it to people with --oidc.\n\n" + patternHelp + "\n\n" + conditionHelp,
 		Example: `  malachi user create shop --write 'shop.*' --manage 'shop.*' --policy week
   malachi user create billing --consume shop.orders/billing
-  malachi user create ops --oidc groups=sre --cluster operate`,
+  malachi user create ops --oidc groups=sre --cluster operate
+  malachi user create ci --oidc 'repository == acme/shop && ref == refs/heads/main'`,
 	}
 	f := addUserFlags(cmd)
 	return showsUser(cmd, std, func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error) {
@@ -87,6 +88,7 @@ func newUserCreate(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return nil, err
 		}
+		f.warnOfConditions(std)
 		return session.AskAccess(ctx, s, "create user", api.PutUser, &v1.PutUserRequest{
 			User: &v1.User{
 				Name:   name,
@@ -102,7 +104,7 @@ func newUserGrant(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "grant USER", Short: "Add grants to a user",
 		Long: "Add grants to a user. The grants of the user \"anonymous\" apply to callers\n" +
-			"without a credential.\n\n" + patternHelp,
+			"without a credential.\n\n" + patternHelp + "\n\n" + conditionHelp,
 		Example: "  malachi user grant billing --read prices",
 	}
 	f := addUserFlags(cmd)
@@ -111,6 +113,7 @@ func newUserGrant(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return nil, err
 		}
+		f.warnOfConditions(std)
 		return updateUser(ctx, s, name, func(u *v1.User) error {
 			held, err := gate.ParseGrants(u.GetGrants())
 			u.Grants = gate.GrantsToProto(append(held, added...).Sorted())

@@ -64,8 +64,11 @@ helm.sh/chart: {{ printf "malachi-%s" .Chart.Version | replace "+" "_" | trunc 6
   {{- end }}
 {{- end }}
 {{- with .Values.config }}
-  {{- if and (or .oidc_issuer .oidc_audience .oidc_client_id .oidc_scopes) (not (and .oidc_issuer (or .oidc_audience .oidc_client_id))) }}
+  {{- if and (or .oidc_issuer .oidc_audience .oidc_client_id .oidc_scopes .oidc_extra_audiences .oidc_allow_no_audience .oidc_keys_file .oidc_extra_issuers) (not (and .oidc_issuer (or .oidc_audience .oidc_client_id))) }}
     {{- fail "config.oidc_issuer: OIDC needs this setting, and oidc_audience or oidc_client_id" }}
+  {{- end }}
+  {{- if and (or .oidc_public_client_secret .oidc_prompt) (not .oidc_client_id) }}
+    {{- fail "config.oidc_client_id: oidc_public_client_secret and oidc_prompt need this setting" }}
   {{- end }}
 {{- end }}
 {{- $taken := dict }}

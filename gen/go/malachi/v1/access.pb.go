@@ -295,7 +295,9 @@ type User struct {
 	// At most 8.
 	Keys   []*ApiKey   `protobuf:"bytes,3,rep,name=keys,proto3" json:"keys,omitempty"`
 	Limits *UserLimits `protobuf:"bytes,4,opt,name=limits,proto3" json:"limits,omitempty"`
-	// `CLAIM=VALUE` conditions. An OIDC token that meets any of them gets this user's grants.
+	// An OIDC token that meets any of these conditions gets this user's grants. Each is `CLAIM=VALUE`,
+	// or, from feature level 7, `CLAIM == VALUE && CLAIM == VALUE`, whose terms must all match. A
+	// condition without the claim `iss` applies only to the issuer in the setting `oidc_issuer`.
 	Oidc []string `protobuf:"bytes,5,rep,name=oidc,proto3" json:"oidc,omitempty"`
 	// Output only. Changes whenever the user changes.
 	Version       uint64 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
@@ -558,7 +560,11 @@ type WhoAmIResponse struct {
 	// Unset if the credential does not expire.
 	ExpireTime *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
 	// Unset if the broker has no OIDC issuer.
-	Oidc          *OidcSettings `protobuf:"bytes,8,opt,name=oidc,proto3" json:"oidc,omitempty"`
+	Oidc *OidcSettings `protobuf:"bytes,8,opt,name=oidc,proto3" json:"oidc,omitempty"`
+	// The claims of an OIDC token that conditions can match, as sorted `CLAIM=VALUE`.
+	Claims []string `protobuf:"bytes,9,rep,name=claims,proto3" json:"claims,omitempty"`
+	// Why an OIDC token may match fewer users than expected, as text for people.
+	Hints         []string `protobuf:"bytes,10,rep,name=hints,proto3" json:"hints,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -649,6 +655,20 @@ func (x *WhoAmIResponse) GetOidc() *OidcSettings {
 	return nil
 }
 
+func (x *WhoAmIResponse) GetClaims() []string {
+	if x != nil {
+		return x.Claims
+	}
+	return nil
+}
+
+func (x *WhoAmIResponse) GetHints() []string {
+	if x != nil {
+		return x.Hints
+	}
+	return nil
+}
+
 // How to sign in with OIDC.
 type OidcSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -659,7 +679,11 @@ type OidcSettings struct {
 	// The audience that tokens must have.
 	Audience string `protobuf:"bytes,3,opt,name=audience,proto3" json:"audience,omitempty"`
 	// The scopes to request.
-	Scopes        []string `protobuf:"bytes,4,rep,name=scopes,proto3" json:"scopes,omitempty"`
+	Scopes []string `protobuf:"bytes,4,rep,name=scopes,proto3" json:"scopes,omitempty"`
+	// Set if the issuer requires a secret even of a public client. It is not confidential.
+	ClientSecret string `protobuf:"bytes,5,opt,name=client_secret,json=clientSecret,proto3" json:"client_secret,omitempty"`
+	// The `prompt` parameter of a browser's authorization request; empty to send none.
+	Prompt        string `protobuf:"bytes,6,opt,name=prompt,proto3" json:"prompt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -720,6 +744,20 @@ func (x *OidcSettings) GetScopes() []string {
 		return x.Scopes
 	}
 	return nil
+}
+
+func (x *OidcSettings) GetClientSecret() string {
+	if x != nil {
+		return x.ClientSecret
+	}
+	return ""
+}
+
+func (x *OidcSettings) GetPrompt() string {
+	if x != nil {
+		return x.Prompt
+	}
+	return ""
 }
 
 type CreateTokenRequest struct {
@@ -1575,7 +1613,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n" +
 	"\n" +
 	"open_calls\x18\x03 \x01(\rR\topenCalls\"\x0f\n" +
-	"\rWhoAmIRequest\"\xa9\x03\n" +
+	"\rWhoAmIRequest\"\xd7\x03\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +
 	"\n" +
@@ -1587,18 +1625,23 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\asubject\x18\x06 \x01(\tR\asubject\x12;\n" +
 	"\vexpire_time\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"expireTime\x12,\n" +
-	"\x04oidc\x18\b \x01(\v2\x18.malachi.v1.OidcSettingsR\x04oidc\"F\n" +
+	"\x04oidc\x18\b \x01(\v2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n" +
+	"\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n" +
+	"\x05hints\x18\n" +
+	" \x03(\tR\x05hints\"F\n" +
 	"\n" +
 	"Credential\x12\x1a\n" +
 	"\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\a\n" +
 	"\x03KEY\x10\x01\x12\t\n" +
 	"\x05TOKEN\x10\x02\x12\b\n" +
-	"\x04OIDC\x10\x03\"w\n" +
+	"\x04OIDC\x10\x03\"\xb4\x01\n" +
 	"\fOidcSettings\x12\x16\n" +
 	"\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n" +
 	"\tclient_id\x18\x02 \x01(\tR\bclientId\x12\x1a\n" +
 	"\baudience\x18\x03 \x01(\tR\baudience\x12\x16\n" +
-	"\x06scopes\x18\x04 \x03(\tR\x06scopes\"\xb0\x01\n" +
+	"\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n" +
+	"\rclient_secret\x18\x05 \x01(\tR\fclientSecret\x12\x16\n" +
+	"\x06prompt\x18\x06 \x01(\tR\x06prompt\"\xb0\x01\n" +
 	"\x12CreateTokenRequest\x12*\n" +
 	"\x06grants\x18\x01 \x01(\v2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n" +
 	"\n" +

@@ -143,11 +143,15 @@ type GetAccessUsageResponse struct {
 	Denials []*v1.Denial           `protobuf:"bytes,1,rep,name=denials,proto3" json:"denials,omitempty"`
 	Keys    []*v1.KeyUse           `protobuf:"bytes,2,rep,name=keys,proto3" json:"keys,omitempty"`
 	// Sorted IDs of the keys in the setting admin_keys.
-	AdminKeys     []string `protobuf:"bytes,3,rep,name=admin_keys,json=adminKeys,proto3" json:"admin_keys,omitempty"`
-	MutualTls     bool     `protobuf:"varint,4,opt,name=mutual_tls,json=mutualTls,proto3" json:"mutual_tls,omitempty"`
-	OidcIssuer    string   `protobuf:"bytes,5,opt,name=oidc_issuer,json=oidcIssuer,proto3" json:"oidc_issuer,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	AdminKeys  []string `protobuf:"bytes,3,rep,name=admin_keys,json=adminKeys,proto3" json:"admin_keys,omitempty"`
+	MutualTls  bool     `protobuf:"varint,4,opt,name=mutual_tls,json=mutualTls,proto3" json:"mutual_tls,omitempty"`
+	OidcIssuer string   `protobuf:"bytes,5,opt,name=oidc_issuer,json=oidcIssuer,proto3" json:"oidc_issuer,omitempty"`
+	// Sorted URLs.
+	OidcExtraIssuers []string `protobuf:"bytes,6,rep,name=oidc_extra_issuers,json=oidcExtraIssuers,proto3" json:"oidc_extra_issuers,omitempty"`
+	// The issuers of which no signing key was ever fetched, each with the cause.
+	OidcMissingKeys map[string]string `protobuf:"bytes,7,rep,name=oidc_missing_keys,json=oidcMissingKeys,proto3" json:"oidc_missing_keys,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *GetAccessUsageResponse) Reset() {
@@ -213,6 +217,20 @@ func (x *GetAccessUsageResponse) GetOidcIssuer() string {
 		return x.OidcIssuer
 	}
 	return ""
+}
+
+func (x *GetAccessUsageResponse) GetOidcExtraIssuers() []string {
+	if x != nil {
+		return x.OidcExtraIssuers
+	}
+	return nil
+}
+
+func (x *GetAccessUsageResponse) GetOidcMissingKeys() map[string]string {
+	if x != nil {
+		return x.OidcMissingKeys
+	}
+	return nil
 }
 
 // Changes users, the mode or the token secret in the root group. Level 6.
@@ -374,7 +392,7 @@ type UserRecord struct {
 	Grants []*GrantRecord `protobuf:"bytes,3,rep,name=grants,proto3" json:"grants,omitempty"`
 	// Sorted by hash.
 	Keys []*KeyRecord `protobuf:"bytes,4,rep,name=keys,proto3" json:"keys,omitempty"`
-	// Sorted.
+	// OIDC conditions, sorted. Those with ` == ` need level 7.
 	Claims        []string `protobuf:"bytes,5,rep,name=claims,proto3" json:"claims,omitempty"`
 	WriteRate     uint64   `protobuf:"varint,6,opt,name=write_rate,json=writeRate,proto3" json:"write_rate,omitempty"`
 	ReadRate      uint64   `protobuf:"varint,7,opt,name=read_rate,json=readRate,proto3" json:"read_rate,omitempty"`
@@ -661,7 +679,7 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\x14ConfirmAccessRequest\x12\x18\n" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\"\x17\n" +
 	"\x15ConfirmAccessResponse\"\x17\n" +
-	"\x15GetAccessUsageRequest\"\xcd\x01\n" +
+	"\x15GetAccessUsageRequest\"\xad\x03\n" +
 	"\x16GetAccessUsageResponse\x12,\n" +
 	"\adenials\x18\x01 \x03(\v2\x12.malachi.v1.DenialR\adenials\x12&\n" +
 	"\x04keys\x18\x02 \x03(\v2\x12.malachi.v1.KeyUseR\x04keys\x12\x1d\n" +
@@ -670,7 +688,12 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"mutual_tls\x18\x04 \x01(\bR\tmutualTls\x12\x1f\n" +
 	"\voidc_issuer\x18\x05 \x01(\tR\n" +
-	"oidcIssuer\"\xac\x01\n" +
+	"oidcIssuer\x12,\n" +
+	"\x12oidc_extra_issuers\x18\x06 \x03(\tR\x10oidcExtraIssuers\x12l\n" +
+	"\x11oidc_missing_keys\x18\a \x03(\v2@.malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntryR\x0foidcMissingKeys\x1aB\n" +
+	"\x14OidcMissingKeysEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xac\x01\n" +
 	"\fChangeAccess\x12%\n" +
 	"\x0eexpect_version\x18\x01 \x01(\x04R\rexpectVersion\x121\n" +
 	"\x03put\x18\x02 \x01(\v2\x1f.malachi.internal.v1.UserRecordR\x03put\x12\x16\n" +
@@ -722,7 +745,7 @@ func file_malachi_internal_v1_access_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_access_proto_rawDescData
 }
 
-var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*ConfirmAccessRequest)(nil),   // 0: malachi.internal.v1.ConfirmAccessRequest
 	(*ConfirmAccessResponse)(nil),  // 1: malachi.internal.v1.ConfirmAccessResponse
@@ -734,26 +757,28 @@ var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*GrantRecord)(nil),            // 7: malachi.internal.v1.GrantRecord
 	(*KeyRecord)(nil),              // 8: malachi.internal.v1.KeyRecord
 	(*TokenClaims)(nil),            // 9: malachi.internal.v1.TokenClaims
-	(*v1.Denial)(nil),              // 10: malachi.v1.Denial
-	(*v1.KeyUse)(nil),              // 11: malachi.v1.KeyUse
+	nil,                            // 10: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	(*v1.Denial)(nil),              // 11: malachi.v1.Denial
+	(*v1.KeyUse)(nil),              // 12: malachi.v1.KeyUse
 }
 var file_malachi_internal_v1_access_proto_depIdxs = []int32{
-	10, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
-	11, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
-	6,  // 2: malachi.internal.v1.ChangeAccess.put:type_name -> malachi.internal.v1.UserRecord
-	6,  // 3: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
-	7,  // 4: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
-	8,  // 5: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
-	7,  // 6: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	0,  // 7: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
-	2,  // 8: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
-	1,  // 9: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
-	3,  // 10: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
-	9,  // [9:11] is the sub-list for method output_type
-	7,  // [7:9] is the sub-list for method input_type
-	7,  // [7:7] is the sub-list for extension type_name
-	7,  // [7:7] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	11, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
+	12, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
+	10, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	6,  // 3: malachi.internal.v1.ChangeAccess.put:type_name -> malachi.internal.v1.UserRecord
+	6,  // 4: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
+	7,  // 5: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
+	8,  // 6: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
+	7,  // 7: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	0,  // 8: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
+	2,  // 9: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
+	1,  // 10: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
+	3,  // 11: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
+	10, // [10:12] is the sub-list for method output_type
+	8,  // [8:10] is the sub-list for method input_type
+	8,  // [8:8] is the sub-list for extension type_name
+	8,  // [8:8] is the sub-list for extension extendee
+	0,  // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_access_proto_init() }
@@ -767,7 +792,7 @@ func file_malachi_internal_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_access_proto_rawDesc), len(file_malachi_internal_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
