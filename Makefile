@@ -178,6 +178,17 @@ bench: build ## measure against this machine's limits (minutes; figures go to do
 e2e: build ## run the tests with broker processes
 	go test -count=1 -timeout 15m ./e2e/...
 
+KEYCLOAK_VERSION := 26.7.3
+KEYCLOAK_HOME ?= $(CURDIR)/.tools/keycloak-$(KEYCLOAK_VERSION)
+.PHONY: keycloak-test
+keycloak-test: $(KEYCLOAK_HOME)/.built ## sign in at a real Keycloak on loopback (Java 17, Maven, npm; minutes)
+	KEYCLOAK_HOME=$(KEYCLOAK_HOME) go test -count=1 -timeout 15m -run TestKeycloak ./e2e/oidc
+
+$(KEYCLOAK_HOME)/.built:
+	mvn -B -q dependency:copy -Dartifact=org.keycloak:keycloak-quarkus-dist:$(KEYCLOAK_VERSION):tar.gz -DoutputDirectory=$(@D)
+	cd $(@D) && tar -xzf *.tar.gz --strip-components=1 && rm *.tar.gz && bin/kc.sh build --db=dev-file
+	@touch $@
+
 .PHONY: quickstarts
 quickstarts: .tools/grpcurl sdk-packages ## run examples/ and the quick starts of docs/clients.md (python3, node, npm, chromium)
 	PATH=$(CURDIR)/.tools:$$PATH SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 ./e2e/clients
