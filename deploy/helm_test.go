@@ -340,10 +340,11 @@ func TestChartSetsTheSlotUnlessTheImageMayRefuseIt(t *testing.T) {
 	}
 }
 
-// Kubernetes refuses minDomains on a constraint that is only a preference.
-func TestChartRequiresThreeZones(t *testing.T) {
+// Kubernetes refuses minDomains on a constraint that is only a preference. A default would leave
+// the pods of an existing release in two zones unschedulable.
+func TestChartRequiresZonesOnlyWithMinZones(t *testing.T) {
 	for values, want := range map[string]int32{
-		"zones=false": 0, "zones=true": 3, "zones=true,minZones=null": 3, "zones=true,minZones=2": 2,
+		"zones=false": 0, "minZones=3": 0, "zones=true": 0, "zones=true,minZones=null": 0, "zones=true,minZones=3": 3,
 	} {
 		out, err := render(t, "--set", "config.insecure=true", "--set", values)
 		if err != nil {
@@ -351,7 +352,7 @@ func TestChartRequiresThreeZones(t *testing.T) {
 		}
 		spread := decode(t, out).set.Spec.Template.Spec.TopologySpreadConstraints[0]
 		if got := *cmp.Or(spread.MinDomains, new(int32)); got != want ||
-			(spread.WhenUnsatisfiable == core.DoNotSchedule) != (want > 0) {
+			(spread.WhenUnsatisfiable == core.DoNotSchedule) != strings.Contains(values, "zones=true") {
 			t.Errorf("%s: minDomains %d with %s, want %d", values, got, spread.WhenUnsatisfiable, want)
 		}
 	}

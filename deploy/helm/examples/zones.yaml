@@ -1,6 +1,7 @@
 # Six brokers in three zones, to tolerate a zone failure.
 replicas: 6
 zones: true
+minZones: 3
 secrets:
   tls: malachi-certificates
   gossip: malachi-gossip

@@ -52,9 +52,9 @@ raftStorage:
 
 # Spread brokers and replicas over availability zones. Needs Kubernetes 1.35.
 zones: false
-# With zones, pods stay Pending unless nodes are available in this many. Fewer than three do not
-# tolerate a zone failure.
-minZones: 3
+# With zones, pods stay Pending unless nodes are available in this many. Set it to 3, because fewer
+# do not tolerate a zone failure. By default, any number of zones is accepted.
+minZones: null
 
 # Use each pod's name as its broker's slot, so that a pod with a new disk replaces the old broker.
 # Earlier versions refuse the setting, so the default is true only for the chart's own image.tag.

@@ -68,9 +68,9 @@ spec:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
           whenUnsatisfiable: {{ ternary "DoNotSchedule" "ScheduleAnyway" .Values.zones }}
-          {{- if .Values.zones }}
+          {{- if and .Values.zones .Values.minZones }}
           # Otherwise the skew counts only the zones that have nodes, and two would do.
-          minDomains: {{ .Values.minZones | default 3 }}
+          minDomains: {{ .Values.minZones }}
           {{- end }}
           labelSelector:
             matchLabels: {{- include "malachi.selector" . | nindent 14 }}
