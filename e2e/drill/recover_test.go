@@ -147,14 +147,11 @@ func TestRecoverWithSeveralSurvivors(t *testing.T) {
 		out, err := exec.Command(c.binary, append(args, more...)...).CombinedOutput()
 		return string(out), err
 	}
-	if out, err := recoverOn(stale, "--yes"); err == nil || !strings.Contains(out, "--positions") {
-		t.Fatalf("without the other survivors' positions: %v\n%s", err, out)
-	}
 	var positions []string
 	for _, b := range left {
 		out, err := recoverOn(b, "--plan")
 		found := regexp.MustCompile(`(?s)root ends here at term [1-9].*\nposition: (\S+)`).FindStringSubmatch(out)
-		if err != nil || found == nil {
+		if err != nil || found == nil || !strings.Contains(out, "WARNING: several brokers survive") {
 			t.Fatalf("%v\n%s", err, out)
 		}
 		positions = append(positions, found[1])

@@ -24,12 +24,13 @@ func (p *peer) recovered(lost []storage.BrokerID, agree bool, all ...recovery.Po
 	})
 }
 
-// readPositions returns the positions of several survivors, which recover nothing without them.
+// readPositions returns the positions of several survivors.
 func (cl *cluster) readPositions(lost []storage.BrokerID, left ...*peer) (positions []recovery.Position) {
 	cl.t.Helper()
 	for _, p := range left {
-		plan, err := p.recovered(lost, true)
-		if !errors.Is(err, recovery.ErrNotCompared) || plan.Position.Groups[0].Entry == 0 {
+		plan, err := p.recovered(lost, false)
+		if err != nil && !errors.Is(err, recovery.ErrNotCompared) || !plan.Uncompared ||
+			plan.Position.Groups[0].Entry == 0 {
 			cl.t.Fatalf("without the other positions: %+v, %v", plan, err)
 		}
 		positions = append(positions, plan.Position)
@@ -108,6 +109,58 @@ func TestRecoverFromOneSurvivingVoter(t *testing.T) {
 		len(st.Brokers) != 3 {
 		t.Fatalf("%+v", st.Brokers)
 	}
+}
+
+// A script may run the command on every survivor, and an operator may compare them afterwards.
+func TestRecoverWithoutPositionsRecoversEachGroupOnce(t *testing.T) {
+	t.Parallel()
+	inv.Covers(t, "INV-M14")
+	cl := newCluster(t)
+	for range 5 {
+		cl.start(cl.add())
+	}
+	cl.settled(3, 2)
+	topics := map[string]storage.TopicUID{"before": cl.nodes[0].create("before").UID}
+	cl.agree(topics)
+	lost := cl.nodes[0].cp.RaftGroups()[0].Voters[:2]
+	var left []*peer
+	for _, p := range cl.nodes {
+		if p.kill(); !slices.Contains(lost, p.id) {
+			left = append(left, p)
+		}
+	}
+	recovered := map[uint64]int{}
+	var positions []recovery.Position
+	for _, p := range left {
+		done, err := p.recovered(lost, true)
+		if !done.Uncompared || errors.Is(err, storage.ErrConflict) != (len(done.Recovered) == 0) {
+			t.Fatalf("%+v, %v", done, err)
+		}
+		for _, shard := range done.Recovered {
+			recovered[shard]++
+		}
+		again, _ := p.recovered(lost, false)
+		if again.Position.Groups[0].Sole != slices.Contains(done.Recovered, raft.RootShard) {
+			t.Errorf("position %+v after recovering %v", again.Position, done.Recovered)
+		}
+		positions = append(positions, again.Position)
+	}
+	for _, p := range left {
+		if done, err := p.recovered(lost, true, positions...); !errors.Is(err, storage.ErrConflict) {
+			t.Fatalf("a second recovery: %+v, %v", done, err)
+		}
+	}
+	for shard, n := range recovered {
+		if n != 1 {
+			t.Fatalf("group %d was recovered %d times", shard, n)
+		}
+	}
+	cl.set(func() { cl.nodes, cl.gone = left, 2 })
+	for _, p := range left {
+		cl.start(p)
+	}
+	cl.settled(3, 0)
+	cl.agree(topics)
 }
 
 func TestRecoverFromNonVoter(t *testing.T) {

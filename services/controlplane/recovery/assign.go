@@ -19,7 +19,7 @@ type Assignment struct {
 }
 
 // ErrNotCompared means that another survivor may have newer metadata, because its position was not
-// given. It comes with storage.ErrInvalid.
+// given. It comes with storage.ErrInvalid or storage.ErrConflict.
 var ErrNotCompared = errors.New("the survivors were not compared")
 
 // checkPositions returns the positions to compare: given, or own if no other broker has survived.

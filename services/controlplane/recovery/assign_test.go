@@ -27,6 +27,8 @@ func TestEachGroupGoesToItsMostCurrentSurvivor(t *testing.T) {
 	inv.Covers(t, "INV-Z5")
 	newerTerm := positionAt(2, 3, 9)
 	newerTerm.Groups[0].Term = 2
+	recovered := positionAt(1, 4, 5)
+	recovered.Groups[0].Sole = true
 	missedSplit := func(p Position) Position {
 		p.Groups = append(p.Groups, GroupPosition{Shard: raft.VnodeShard + 1, Source: raft.VnodeShard})
 		return p
@@ -39,6 +41,7 @@ func TestEachGroupGoesToItsMostCurrentSurvivor(t *testing.T) {
 		"only a vnode is ahead":   {[]Position{positionAt(1, 5, 5), positionAt(2, 5, 6)}, []storage.BrokerID{2, 2}},
 		"each is ahead somewhere": {[]Position{positionAt(1, 6, 5), positionAt(2, 5, 6)}, []storage.BrokerID{1, 2}},
 		"the term decides":        {[]Position{positionAt(1, 8, 9), newerTerm}, []storage.BrokerID{2, 2}},
+		"one is recovered":        {[]Position{recovered, newerTerm}, []storage.BrokerID{1, 2}},
 		"a vnode is new":          {[]Position{positionAt(1, 5, 7), positionAt(2, 6, 5, 1)}, []storage.BrokerID{2, 1, 2}},
 		"a vnode was canceled":    {[]Position{positionAt(1, 5, 5, 1), positionAt(2, 6, 5)}, []storage.BrokerID{2, 2}},
 		"all missed a split": {

@@ -30,13 +30,22 @@ type GroupPosition struct {
 	Term, Entry uint64
 	// Quorum is set if a majority of the voters, as of this replica, has survived.
 	Quorum bool
+	// Sole is set if the survivor is the only voter, as it is after it has recovered the group.
+	Sole bool
 	// Source is the group from which a split created this one, or 0.
 	Source uint64
 }
 
 // compare orders replicas as a Raft election does: the greater has every committed entry of the
-// lesser.
+// lesser. A sole voter ranks highest even if it was recovered from a stale replica, because a
+// second recovery would give the group two leaders.
 func (g GroupPosition) compare(other GroupPosition) int {
+	if g.Sole != other.Sole {
+		if g.Sole {
+			return 1
+		}
+		return -1
+	}
 	return cmp.Or(cmp.Compare(g.Term, other.Term), cmp.Compare(g.Entry, other.Entry))
 }
 
@@ -67,9 +76,12 @@ const positionFormat = 1
 func (p Position) String() string {
 	numbers := []uint64{positionFormat, uint64(p.Scope)}
 	for _, g := range p.Groups {
-		flags := g.Source << 1
+		flags := g.Source << 2
 		if g.Quorum {
 			flags |= 1
+		}
+		if g.Sole {
+			flags |= 2
 		}
 		numbers = append(numbers, g.Shard, g.Term, g.Entry, flags)
 	}
@@ -101,8 +113,8 @@ func ParsePosition(text string) (Position, error) {
 	for len(body) > 0 {
 		g := GroupPosition{Shard: next(), Term: next(), Entry: next()}
 		flags := next()
-		g.Source = flags >> 1
-		g.Quorum = flags&1 != 0
+		g.Source = flags >> 2
+		g.Quorum, g.Sole = flags&1 != 0, flags&2 != 0
 		p.Groups = append(p.Groups, g)
 	}
 	if p.String() != text || len(p.Groups) == 0 || p.Groups[0].Shard != raft.RootShard {

@@ -3,6 +3,7 @@
 //
 // Each group is recovered by the survivor with its most current replica, voting or not. The
 // survivors agree on that without a connection, from the positions that the operator passes to all.
+// Without positions, they agree on a group's first surviving voter, which may be stale.
 //
 // A recovery runs offline, on a copy of the survivor's Raft directory. In-process stand-ins for the
 // other voters let that broker win an election and remove them. The copy replaces the directory
@@ -71,7 +72,8 @@ type Node interface {
 type Request struct {
 	// Lost are the brokers whose disks are lost; nil: all others.
 	Lost []storage.BrokerID
-	// Positions are those of all survivors, this one included. A sole survivor needs none.
+	// Positions are those of all survivors, this one included. Without them, several survivors
+	// are not compared: see Report.Uncompared.
 	Positions []Position
 	// Boot has been raised and synced on this broker's disk, as for a start.
 	Boot storage.Boot
@@ -84,8 +86,9 @@ type Request struct {
 
 // Run makes a stopped broker the only voter of the groups that have permanently lost their quorum,
 // and of which it has the most current replica. It keeps every entry up to the broker's position.
-// If other survivors recover all groups, it changes nothing and does not call Decide. Once the logs
-// were read, the report has the position and the brokers even with an error.
+// If other survivors recover all groups, it changes nothing and does not call Decide; without
+// positions, that is ErrNotCompared. Once the logs were read, the report has the position and the
+// brokers even with an error.
 //
 // Errors: ErrNotCompared, storage.ErrDataDirRefused (the directory is in use, foreign or empty),
 // storage.ErrConflict with the obstacle, storage.ErrUnavailable, and disk errors.
@@ -226,11 +229,16 @@ func (s *survivor) planGroups(order Request) (out Report, err error) {
 	if len(order.Positions) == 0 && !slices.ContainsFunc(own.Groups, func(g GroupPosition) bool { return !g.Quorum }) {
 		return out, errQuorum
 	}
+	var groups []Assignment
 	positions, err := checkPositions(own, order.Positions, out.Left)
+	if out.Uncompared = len(order.Positions) == 0 && errors.Is(err, ErrNotCompared); out.Uncompared {
+		groups, err = s.assignToVoters(own, out.Left)
+	} else if err == nil {
+		groups = assignGroups(positions)
+	}
 	if err != nil {
 		return out, err
 	}
-	groups := assignGroups(positions)
 	if groups[0].Entry == 0 {
 		return out, fmt.Errorf("this broker's replica of the root group is empty: pass its position to the "+
 			"other survivors, or restore a new cluster from the bucket: %w", storage.ErrConflict)
@@ -241,7 +249,33 @@ func (s *survivor) planGroups(order Request) (out Report, err error) {
 	out.Groups = groups
 	out.Recovered = out.RecoveredBy(out.Broker)
 	out.Followed = slices.DeleteFunc(nonVoting, func(shard uint64) bool { return !out.recovers(shard) })
+	if out.Uncompared && len(out.Recovered) == 0 {
+		return out, fmt.Errorf("%w, so no metadata group can be recovered here: run --plan on every survivor, "+
+			"and pass all positions in --positions: %w", ErrNotCompared, storage.ErrConflict)
+	}
 	return out, nil
+}
+
+// assignToVoters gives each group to its first surviving voter, or else to the first survivor. The
+// command may be run on every survivor, so the choice must not depend on where it runs.
+func (s *survivor) assignToVoters(own Position, left []root.Broker) (groups []Assignment, err error) {
+	for _, g := range own.Groups {
+		log, err := s.readLog(g.Shard)
+		if err != nil {
+			return nil, err
+		}
+		if len(log.Voters) == 0 {
+			return nil, fmt.Errorf("%w, and this broker has no replica of group %s, whose topics could stay "+
+				"unavailable: run --plan on every survivor, and pass all positions in --positions: %w",
+				ErrNotCompared, raft.GroupName(g.Shard), storage.ErrConflict)
+		}
+		a := Assignment{g, left[0].ID}
+		if i := slices.IndexFunc(log.Voters, func(r voters.Replica) bool { return !s.lost(r.Broker) }); i >= 0 {
+			a.Broker = log.Voters[i].Broker
+		}
+		groups = append(groups, a)
+	}
+	return groups, nil
 }
 
 // divideBrokers returns the lost brokers and the survivors.

@@ -88,6 +88,7 @@ func (s *survivor) readPosition(lost []storage.BrokerID) (p Position, nonVoting 
 		}
 		left := slices.DeleteFunc(slices.Clone(log.Voters), func(r voters.Replica) bool { return s.lost(r.Broker) })
 		g.Quorum = len(left) > len(log.Voters)/2
+		g.Sole = len(log.Voters) == 1 && s.isVoter(log)
 	}
 	return p, nonVoting, nil
 }

@@ -22,6 +22,9 @@ type Report struct {
 	// Groups is the result of comparing the survivors, the root group first. It is empty if that
 	// failed.
 	Groups []Assignment
+	// Uncompared means that several brokers survive and no positions were given. Groups then has
+	// this broker's positions, and another survivor may have newer metadata.
+	Uncompared bool
 	// Recovered lists the groups in which this broker becomes the only voter. Followed lists those
 	// of them that continue from a non-voting replica, which may lack the last acknowledged
 	// commands.

@@ -41,7 +41,9 @@ buckets have, shows a plan, and asks for confirmation.
 
 If several brokers survive, stop them all, and run --plan with --lost on each to
 print its position. Then run the command on each, with all positions. Each Raft
-group is recovered by the survivor that has its most current replica.
+group is recovered by the survivor that has its most current replica. Without
+--positions, it is recovered by a surviving voter, which may lack records that
+another survivor has.
 
 Keep the data directories of all survivors. Start a lost broker only with an
 empty data directory.`,
@@ -56,7 +58,7 @@ empty data directory.`,
 	fl.Var(flags.Path(&f.data, ""), "data", "data directory `DIR`, instead of --config")
 	fl.StringSliceVar(&f.lost, "lost", nil, "comma-separated `IDS` of the lost brokers (default: all others)")
 	fl.StringSliceVar(&f.positions, "positions", nil,
-		"comma-separated `POSITIONS` of all survivors, as --plan prints them; needed if several survive")
+		"comma-separated `POSITIONS` of all survivors, as --plan prints them, to use the most current")
 	fl.BoolVar(&f.plan, "plan", false, "show the plan and stop")
 	fl.BoolVar(&f.yes, "yes", false, "skip the confirmation")
 	fl.BoolVar(&f.partial, "without-unreachable", false,
@@ -95,10 +97,8 @@ func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
 		printRecoveryPlan(std.Out, done)
 	}
 	switch {
-	case f.plan && len(f.positions) == 0 && errors.Is(err, recovery.ErrNotCompared):
-		terminal.Say(std.Out, "Several brokers survive. Keep them stopped, and KEEP their data directories. Run this "+
-			"command on each,\nand then again on each with all their positions: --positions POSITION,POSITION")
-		return nil
+	case f.plan && done.Uncompared && errors.Is(err, recovery.ErrNotCompared):
+		return nil // the position was asked for
 	case err != nil || refused != nil || f.plan:
 		return cmp.Or(refused, err)
 	case len(done.Recovered) == 0:
@@ -107,6 +107,11 @@ func (f *recoverFlags) run(ctx context.Context, std terminal.Streams) error {
 	}
 	terminal.Say(std.Err, "recovered. The previous Raft directory is in %s: delete it once the cluster is healthy.",
 		done.Backup)
+	if done.Uncompared {
+		terminal.Say(std.Err, "WARNING: the survivors were not compared, and another one may have newer metadata.\n"+
+			"To compare them, start no broker, put the previous Raft directory back on each recovered one, and "+
+			"use --positions.")
+	}
 	printSteps(std.Err, done.Report, true)
 	terminal.Say(std.Err, "Writes resume when there are enough brokers; malachi range list --blocked shows "+
 		"what they wait for.\nTo write sooner, run malachi policy update default --replication-factor 1")

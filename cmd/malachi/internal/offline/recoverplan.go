@@ -41,6 +41,12 @@ func printRecoveryPlan(out io.Writer, r broker.Recovery) {
 	if len(r.Groups) > 0 {
 		printSteps(out, r.Report, false)
 	}
+	if r.Uncompared {
+		terminal.Say(out, "WARNING: several brokers survive, and they were not compared. Another one may have newer "+
+			"metadata,\nwhose records a recovery without --positions can lose. To compare them, keep them stopped, "+
+			"and KEEP their\ndata directories. Run --plan on each, and then this command on each with "+
+			"--positions POSITION,POSITION")
+	}
 }
 
 func describeAssignment(r recovery.Report, shard uint64) string {
@@ -51,6 +57,8 @@ func describeAssignment(r recovery.Report, shard uint64) string {
 	switch a := r.Groups[i]; {
 	case a.Quorum:
 		return ": it still has a quorum"
+	case a.Broker != r.Broker && r.Uncompared:
+		return fmt.Sprintf(": without --positions, broker %s recovers it", a.Broker)
 	case a.Broker != r.Broker:
 		return fmt.Sprintf(": broker %s recovers it, at term %d, entry %d", a.Broker, a.Term, a.Entry)
 	case slices.Contains(r.Followed, shard):
@@ -99,7 +107,7 @@ func printSteps(out io.Writer, r recovery.Report, done bool) {
 		step := "start it"
 		switch recovers := len(r.RecoveredBy(b.ID)) > 0; {
 		case recovers && b.ID != r.Broker:
-			step = "run this command there with the same --lost and --positions, unless that is done; then start it"
+			step = "run this command there with the same flags, unless that is done; then start it"
 		case recovers && !done:
 			step = "recover it with this command; then start it"
 		}
