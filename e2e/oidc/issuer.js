@@ -67,6 +67,7 @@ function createHandler(url, keys) {
     extraTokenClaims: (_, token) => ({ groups: "accountId" in token ? groups[token.accountId] : ["robots"] }),
     // Like most issuers, and unlike this library by default, it does not require prompt=consent.
     issueRefreshToken: (_, client) => client.grantTypeAllowed("refresh_token"),
+    clientBasedCORS: () => true, // by default, browsers cannot use a client with a secret
     features: {
       clientCredentials: { enabled: true },
       deviceFlow: { enabled: true },
