@@ -78,6 +78,7 @@ func (u *User) record() *intrav1.UserRecord {
 	r := &intrav1.UserRecord{
 		Name: u.Name, Version: u.Version, Grants: u.Grants.records(), Claims: u.Claims,
 		WriteRate: u.Limits.WriteRate, ReadRate: u.Limits.ReadRate, OpenCalls: u.Limits.OpenCalls,
+		Ranges: u.Limits.Ranges,
 	}
 	for _, k := range u.Keys {
 		r.Keys = append(r.Keys, &intrav1.KeyRecord{Hash: k.Hash[:], Expires: int64(k.Expires)})
@@ -88,7 +89,9 @@ func (u *User) record() *intrav1.UserRecord {
 func userOf(r *intrav1.UserRecord) (*User, error) {
 	u := &User{
 		Name: r.GetName(), Version: r.GetVersion(), Grants: grantsOf(r.GetGrants()), Claims: r.GetClaims(),
-		Limits: Limits{WriteRate: r.GetWriteRate(), ReadRate: r.GetReadRate(), OpenCalls: r.GetOpenCalls()},
+		Limits: Limits{
+			WriteRate: r.GetWriteRate(), ReadRate: r.GetReadRate(), OpenCalls: r.GetOpenCalls(), Ranges: r.GetRanges(),
+		},
 	}
 	for _, k := range r.GetKeys() {
 		if len(k.GetHash()) != len(KeyHash{}) {

@@ -43,6 +43,8 @@ type Key struct {
 type Limits struct {
 	WriteRate, ReadRate uint64 // bytes per second
 	OpenCalls           uint32
+	// Ranges bounds the active ranges of the topics that the user may manage, in the whole cluster.
+	Ranges uint32
 }
 
 // Validate checks everything that does not depend on other users. Errors: storage.ErrInvalid,

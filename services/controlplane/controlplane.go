@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/quota"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -60,6 +61,7 @@ type Core struct {
 	registered atomic.Bool             // Register has succeeded
 	start      metadata.Nonce          // makes Register idempotent within this start
 
+	quota   quota.Ranges
 	changes watch.Hub
 	// groupChanges is keyed by metadata.GroupID.Key.
 	groupChanges watch.Hub

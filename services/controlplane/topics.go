@@ -7,6 +7,7 @@ import (
 	"io"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/quota"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/storage"
 )
@@ -78,7 +79,8 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	if _, err := io.ReadFull(c.core.deps.Rand, cmd.UID[:]); err != nil {
 		return nil, fmt.Errorf("generate a uid: %w", err)
 	}
-	return c.claimName(ctx, n.Name, cmd.Nonce, cmd)
+	return c.core.quota.Apply(ctx, c.core, quota.Change{Topic: n.Name, Initial: n.InitialRanges},
+		func() (*metadata.Topic, error) { return c.claimName(ctx, n.Name, cmd.Nonce, cmd) })
 }
 
 // claimName proposes a command that gives a name to a topic, after fencing the
@@ -248,7 +250,8 @@ func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicU
 // (a range was already replaced, or has a different open segment), storage.ErrInvalid, *LevelError,
 // and those of Segments.OpenSegment.
 func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (*metadata.Topic, error) {
-	t, err := c.changeTopic(ctx, cmd.TopicName, &cmd)
+	t, err := c.core.quota.Apply(ctx, c.core, quota.Change{Topic: cmd.TopicName, Replaced: cmd.Ranges},
+		func() (*metadata.Topic, error) { return c.changeTopic(ctx, cmd.TopicName, &cmd) })
 	if err != nil {
 		return nil, fmt.Errorf("replace ranges of topic %s: %w", cmd.TopicName, err)
 	}

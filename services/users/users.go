@@ -305,7 +305,7 @@ func parseUser(m *v1.User) (*access.User, error) {
 	}
 	u := &access.User{Name: m.GetName(), Grants: grants, Claims: m.GetOidc(), Limits: access.Limits{
 		WriteRate: m.GetLimits().GetWriteBytesPerSecond(), ReadRate: m.GetLimits().GetReadBytesPerSecond(),
-		OpenCalls: m.GetLimits().GetOpenCalls(),
+		OpenCalls: m.GetLimits().GetOpenCalls(), Ranges: m.GetLimits().GetRanges(),
 	}}
 	for i, k := range m.GetKeys() {
 		var key access.Key
@@ -329,7 +329,7 @@ func userToProto(u *access.User) *v1.User {
 		Name: u.Name, Grants: gate.GrantsToProto(u.Grants), Oidc: u.Claims, Version: u.Version,
 		Limits: &v1.UserLimits{
 			WriteBytesPerSecond: u.Limits.WriteRate, ReadBytesPerSecond: u.Limits.ReadRate,
-			OpenCalls: u.Limits.OpenCalls,
+			OpenCalls: u.Limits.OpenCalls, Ranges: u.Limits.Ranges,
 		},
 	}
 	for _, k := range u.Keys {

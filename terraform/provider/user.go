@@ -92,6 +92,11 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 			"open_calls": schema.Int64Attribute{
 				Optional: true, Description: "Concurrent calls on each broker. The default, 0, is unlimited.",
 			},
+			"ranges": schema.Int64Attribute{
+				Optional: true,
+				Description: "Active ranges of all topics that the user may manage. The default, 0, is unlimited. " +
+					"Needs feature level 7.",
+			},
 			"version": schema.Int64Attribute{
 				Computed: true, Description: "Changes with the user. An apply fails if it changed after the plan.",
 			},
@@ -103,11 +108,13 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 func (*user) ValidateConfig(
 	ctx context.Context, req resource.ValidateConfigRequest, resp *resource.ValidateConfigResponse,
 ) {
-	var calls types.Int64
-	resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root("open_calls"), &calls)...)
-	if n := calls.ValueInt64(); n < 0 || n > math.MaxUint32 {
-		resp.Diagnostics.AddAttributeError(path.Root("open_calls"),
-			fmt.Sprintf("open_calls %d: want 0 to %d", n, uint32(math.MaxUint32)), "")
+	for _, name := range []string{"open_calls", "ranges"} {
+		var limit types.Int64
+		resp.Diagnostics.Append(req.Config.GetAttribute(ctx, path.Root(name), &limit)...)
+		if n := limit.ValueInt64(); n < 0 || n > math.MaxUint32 {
+			resp.Diagnostics.AddAttributeError(path.Root(name),
+				fmt.Sprintf("%s %d: want 0 to %d", name, n, uint32(math.MaxUint32)), "")
+		}
 	}
 }
 

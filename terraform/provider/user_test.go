@@ -62,6 +62,7 @@ resource "malachi_user" "shop" {
   write_rate = "20 MB/s"
   read_rate  = "off"
   open_calls = 50
+  ranges     = 64
 }
 data "malachi_cluster" "this" {}
 output "mode" {
@@ -84,7 +85,7 @@ output "mode" {
 				ExpireTime: timestamppb.New(time.Date(2100, 1, 1, 0, 0, 0, 0, time.UTC)),
 			},
 		},
-		Limits: &v1.UserLimits{WriteBytesPerSecond: 20e6, OpenCalls: 50},
+		Limits: &v1.UserLimits{WriteBytesPerSecond: 20e6, OpenCalls: 50, Ranges: 64},
 	}
 	if !proto.Equal(got, want) {
 		t.Errorf("stored %v, want %v", got, want)

@@ -29,6 +29,7 @@ type userModel struct {
 	WriteRate types.String `tfsdk:"write_rate"`
 	ReadRate  types.String `tfsdk:"read_rate"`
 	OpenCalls types.Int64  `tfsdk:"open_calls"`
+	Ranges    types.Int64  `tfsdk:"ranges"`
 	Version   types.Int64  `tfsdk:"version"`
 }
 
@@ -90,6 +91,7 @@ func (m userModel) toAPI() (*v1.User, error) {
 		},
 		Limits: &v1.UserLimits{
 			WriteBytesPerSecond: write, ReadBytesPerSecond: read, OpenCalls: uint32(m.OpenCalls.ValueInt64()),
+			Ranges: uint32(m.Ranges.ValueInt64()),
 		},
 	}
 	errs := []error{badRole, badWrite, badRead}
@@ -113,14 +115,12 @@ func (m userModel) refreshedFrom(u *v1.User) userModel {
 		OIDC:      refreshList(m.OIDC, u.GetOidc()),
 		WriteRate: refreshRate(m.WriteRate, limits.GetWriteBytesPerSecond()),
 		ReadRate:  refreshRate(m.ReadRate, limits.GetReadBytesPerSecond()),
-		OpenCalls: m.OpenCalls,
+		OpenCalls: refreshCount(m.OpenCalls, limits.GetOpenCalls()),
+		Ranges:    refreshCount(m.Ranges, limits.GetRanges()),
 		Version:   types.Int64Value(int64(u.GetVersion())),
 	}
 	if g.GetCluster() != v1.ClusterRole_CLUSTER_ROLE_UNSPECIFIED {
 		out.Cluster = types.StringValue(strings.ToLower(g.GetCluster().String()))
-	}
-	if calls := int64(limits.GetOpenCalls()); calls != m.OpenCalls.ValueInt64() {
-		out.OpenCalls = types.Int64Value(calls)
 	}
 	var keys []keyModel
 	for _, stored := range u.GetKeys() {
@@ -160,4 +160,12 @@ func (m userModel) refreshKey(stored *v1.ApiKey) keyModel {
 		out.Expires = types.StringValue(at.AsTime().Format(time.RFC3339Nano))
 	}
 	return out
+}
+
+// refreshCount keeps an unset limit unset while the stored one is 0.
+func refreshCount(known types.Int64, stored uint32) types.Int64 {
+	if int64(stored) == known.ValueInt64() {
+		return known
+	}
+	return types.Int64Value(int64(stored))
 }

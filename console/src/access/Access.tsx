@@ -187,6 +187,7 @@ function describeLimits({ limits }: User): ReactNode {
     limits?.writeBytesPerSecond && `write ${formatBytes(limits.writeBytesPerSecond)}/s`,
     limits?.readBytesPerSecond && `read ${formatBytes(limits.readBytesPerSecond)}/s`,
     limits?.openCalls && `${formatCount(limits.openCalls)} calls`,
+    limits?.ranges && `${formatCount(limits.ranges)} ranges`,
   ];
   return all.filter(Boolean).join(", ") || "None";
 }

@@ -49,6 +49,7 @@ export function EditUser(props: { user?: User }): ReactNode {
         writeBytesPerSecond: parseSize(field("writeRate").trim() || "0"),
         readBytesPerSecond: parseSize(field("readRate").trim() || "0"),
         openCalls: Number(parseCount(field("openCalls").trim() || "0")),
+        ranges: Number(parseCount(field("ranges").trim() || "0")),
       },
     };
     return warnUnconfirmed(await access.putUser({ user: changed, expectVersion: user?.version ?? 0n }, slow));
@@ -96,6 +97,7 @@ export function EditUser(props: { user?: User }): ReactNode {
           placeholder="unlimited"
           defaultValue={user?.limits?.openCalls || ""}
         />
+        <TextField label="Range limit" name="ranges" placeholder="unlimited" defaultValue={user?.limits?.ranges || ""} />
         <Field label="OIDC claims" hint="Any line suffices: CLAIM=VALUE, or CLAIM == VALUE && CLAIM == VALUE">
           {(control) => (
             <textarea name="oidc" rows={1} spellCheck={false} defaultValue={user?.oidc.join("\n")} {...control} />

@@ -66,6 +66,9 @@ func formatLimits(l *v1.UserLimits) string {
 	if n := l.GetOpenCalls(); n > 0 {
 		words = append(words, terminal.Count(n, "open call"))
 	}
+	if n := l.GetRanges(); n > 0 {
+		words = append(words, terminal.Count(n, "range"))
+	}
 	return strings.Join(words, ", ")
 }
 
@@ -176,21 +179,25 @@ func removeGrants(u *v1.User, grants access.Grants, claims []string) error {
 func newUserLimit(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
 		Use: "limit USER", Short: "Set a user's rate limits",
-		Long: `Set a user's limits, which apply on each broker in the access mode enforce.
-0 removes a limit. Limits that are not named stay as they are.`,
+		Long: `Set a user's limits, which apply in the access mode enforce. --ranges counts for
+the whole cluster, and the others for each broker. 0 removes a limit. Limits
+that are not named stay as they are.`,
 		Example: "  malachi user limit shop --write-rate 20MB",
 	}
-	var write, read, calls uint64
+	var write, read, calls, ranges uint64
 	fl := cmd.Flags()
 	fl.Var(flags.Rate(&write), "write-rate", "bytes produced per second")
 	fl.Var(flags.Rate(&read), "read-rate", "bytes read per second")
 	fl.Var(flags.Count(&calls, 0), "open-calls", "concurrent calls and streams")
+	fl.Var(flags.Count(&ranges, 0), "ranges", "active ranges of the topics that the user may manage")
 	return showsUser(cmd, std, func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error) {
-		if !fl.Changed("write-rate") && !fl.Changed("read-rate") && !fl.Changed("open-calls") {
-			return nil, exit.Usage("name a limit with --write-rate, --read-rate or --open-calls")
+		if !slices.ContainsFunc([]string{"write-rate", "read-rate", "open-calls", "ranges"}, fl.Changed) {
+			return nil, exit.Usage("name a limit with --write-rate, --read-rate, --open-calls or --ranges")
 		}
-		if calls > math.MaxUint32 {
-			return nil, exit.Usage("--open-calls %d: want at most %d, or 0 for no limit", calls, uint32(math.MaxUint32))
+		for flag, n := range map[string]uint64{"open-calls": calls, "ranges": ranges} {
+			if n > math.MaxUint32 {
+				return nil, exit.Usage("--%s %d: want at most %d, or 0 for no limit", flag, n, uint32(math.MaxUint32))
+			}
 		}
 		choose := func(flag string, given, stored uint64) uint64 {
 			if fl.Changed(flag) {
@@ -203,6 +210,7 @@ func newUserLimit(std terminal.Streams) *cobra.Command {
 				WriteBytesPerSecond: choose("write-rate", write, u.GetLimits().GetWriteBytesPerSecond()),
 				ReadBytesPerSecond:  choose("read-rate", read, u.GetLimits().GetReadBytesPerSecond()),
 				OpenCalls:           uint32(choose("open-calls", calls, uint64(u.GetLimits().GetOpenCalls()))),
+				Ranges:              uint32(choose("ranges", ranges, uint64(u.GetLimits().GetRanges()))),
 			}
 			return nil
 		})

@@ -452,7 +452,10 @@ type UserLimits struct {
 	// counts as at least 1 KiB.
 	ReadBytesPerSecond uint64 `protobuf:"varint,2,opt,name=read_bytes_per_second,json=readBytesPerSecond,proto3" json:"read_bytes_per_second,omitempty"`
 	// Concurrent calls and streams, except for a group member's Heartbeat, Commit and Leave.
-	OpenCalls     uint32 `protobuf:"varint,3,opt,name=open_calls,json=openCalls,proto3" json:"open_calls,omitempty"`
+	OpenCalls uint32 `protobuf:"varint,3,opt,name=open_calls,json=openCalls,proto3" json:"open_calls,omitempty"`
+	// Active ranges of all topics that the user may manage, in the whole cluster. Creating a topic or
+	// splitting a range beyond it fails with LIMIT_EXCEEDED. Needs feature level 7.
+	Ranges        uint32 `protobuf:"varint,4,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -504,6 +507,13 @@ func (x *UserLimits) GetReadBytesPerSecond() uint64 {
 func (x *UserLimits) GetOpenCalls() uint32 {
 	if x != nil {
 		return x.OpenCalls
+	}
+	return 0
+}
+
+func (x *UserLimits) GetRanges() uint32 {
+	if x != nil {
+		return x.Ranges
 	}
 	return 0
 }
@@ -1606,13 +1616,14 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n" +
 	"\vexpire_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"expireTime\x12\x0e\n" +
-	"\x02id\x18\x03 \x01(\tR\x02id\"\x93\x01\n" +
+	"\x02id\x18\x03 \x01(\tR\x02id\"\xab\x01\n" +
 	"\n" +
 	"UserLimits\x123\n" +
 	"\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n" +
 	"\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n" +
 	"\n" +
-	"open_calls\x18\x03 \x01(\rR\topenCalls\"\x0f\n" +
+	"open_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n" +
+	"\x06ranges\x18\x04 \x01(\rR\x06ranges\"\x0f\n" +
 	"\rWhoAmIRequest\"\xd7\x03\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +

@@ -393,10 +393,12 @@ type UserRecord struct {
 	// Sorted by hash.
 	Keys []*KeyRecord `protobuf:"bytes,4,rep,name=keys,proto3" json:"keys,omitempty"`
 	// OIDC conditions, sorted. Those with ` == ` need level 7.
-	Claims        []string `protobuf:"bytes,5,rep,name=claims,proto3" json:"claims,omitempty"`
-	WriteRate     uint64   `protobuf:"varint,6,opt,name=write_rate,json=writeRate,proto3" json:"write_rate,omitempty"`
-	ReadRate      uint64   `protobuf:"varint,7,opt,name=read_rate,json=readRate,proto3" json:"read_rate,omitempty"`
-	OpenCalls     uint32   `protobuf:"varint,8,opt,name=open_calls,json=openCalls,proto3" json:"open_calls,omitempty"`
+	Claims    []string `protobuf:"bytes,5,rep,name=claims,proto3" json:"claims,omitempty"`
+	WriteRate uint64   `protobuf:"varint,6,opt,name=write_rate,json=writeRate,proto3" json:"write_rate,omitempty"`
+	ReadRate  uint64   `protobuf:"varint,7,opt,name=read_rate,json=readRate,proto3" json:"read_rate,omitempty"`
+	OpenCalls uint32   `protobuf:"varint,8,opt,name=open_calls,json=openCalls,proto3" json:"open_calls,omitempty"`
+	// Level 7.
+	Ranges        uint32 `protobuf:"varint,9,opt,name=ranges,proto3" json:"ranges,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -483,6 +485,13 @@ func (x *UserRecord) GetReadRate() uint64 {
 func (x *UserRecord) GetOpenCalls() uint32 {
 	if x != nil {
 		return x.OpenCalls
+	}
+	return 0
+}
+
+func (x *UserRecord) GetRanges() uint32 {
+	if x != nil {
+		return x.Ranges
 	}
 	return 0
 }
@@ -704,7 +713,7 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\aversion\x18\x01 \x01(\x04R\aversion\x12\x12\n" +
 	"\x04mode\x18\x02 \x01(\rR\x04mode\x12\x16\n" +
 	"\x06secret\x18\x03 \x01(\fR\x06secret\x125\n" +
-	"\x05users\x18\x04 \x03(\v2\x1f.malachi.internal.v1.UserRecordR\x05users\"\x9b\x02\n" +
+	"\x05users\x18\x04 \x03(\v2\x1f.malachi.internal.v1.UserRecordR\x05users\"\xb3\x02\n" +
 	"\n" +
 	"UserRecord\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
@@ -716,7 +725,8 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"write_rate\x18\x06 \x01(\x04R\twriteRate\x12\x1b\n" +
 	"\tread_rate\x18\a \x01(\x04R\breadRate\x12\x1d\n" +
 	"\n" +
-	"open_calls\x18\b \x01(\rR\topenCalls\"O\n" +
+	"open_calls\x18\b \x01(\rR\topenCalls\x12\x16\n" +
+	"\x06ranges\x18\t \x01(\rR\x06ranges\"O\n" +
 	"\vGrantRecord\x12\x16\n" +
 	"\x06action\x18\x01 \x01(\rR\x06action\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +

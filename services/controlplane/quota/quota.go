@@ -1,0 +1,117 @@
+// Package quota applies users' limits of ranges. A limit bounds the active ranges of all topics
+// that its user may manage, whoever creates or splits them.
+//
+// Topics belong to different Raft groups, so no single command can check a limit. A broker checks
+// and applies one change per user at a time. Changes that run on several brokers at once can exceed
+// a limit by one change per broker.
+package quota
+
+import (
+	"context"
+	"fmt"
+	"iter"
+	"sync"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Metadata provides the users and the topics.
+type Metadata interface {
+	CachedState() *root.State
+	ReadState(context.Context) (*root.State, error)
+	ReadAll(context.Context) (*metadata.Catalog, error)
+}
+
+// Ranges admits changes that add ranges. The zero value is ready, and is safe for concurrent use.
+type Ranges struct {
+	turns sync.Map // user name -> chan struct{} of capacity 1
+}
+
+// Change creates or splits ranges of a topic.
+type Change struct {
+	Topic string
+	// Initial is the number of ranges of a new topic.
+	Initial int
+	// Replaced lists the range to split, or the ranges to merge.
+	Replaced []storage.RangeID
+}
+
+// Apply calls apply unless the change would exceed a limit. Errors: *storage.LimitError, and those
+// of Metadata and apply.
+func (r *Ranges) Apply(
+	ctx context.Context, m Metadata, c Change, apply func() (*metadata.Topic, error),
+) (*metadata.Topic, error) {
+	if len(c.Replaced) > 1 || len(findLimited(&m.CachedState().Access, c.Topic)) == 0 {
+		return apply()
+	}
+	st, err := m.ReadState(ctx) // a cached limit never justifies a refusal
+	if err != nil {
+		return nil, err
+	}
+	users := findLimited(&st.Access, c.Topic)
+	for _, u := range users { // in order of name, so that changes cannot deadlock
+		stored, _ := r.turns.LoadOrStore(u.Name, make(chan struct{}, 1))
+		turn := stored.(chan struct{})
+		select {
+		case turn <- struct{}{}:
+			defer func() { <-turn }()
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	all, err := m.ReadAll(ctx)
+	if err != nil {
+		return nil, err
+	}
+	for _, u := range users {
+		if err := c.check(u, all.Topics()); err != nil {
+			return nil, err
+		}
+	}
+	return apply()
+}
+
+// findLimited returns, by name, the users whose limits cover a topic.
+func findLimited(st *access.State, topic string) (users []*access.User) {
+	if st.Mode() != access.Enforce {
+		return nil
+	}
+	for _, u := range st.Users("") {
+		if u.Limits.Ranges > 0 && manages(u, topic) {
+			users = append(users, u)
+		}
+	}
+	return users
+}
+
+func manages(u *access.User, topic string) bool {
+	return u.Grants.Meet(access.Need{Actions: []access.Action{access.Manage}, Name: topic})
+}
+
+// check lets the repetition of an applied change pass, because it adds nothing.
+func (c Change) check(u *access.User, topics iter.Seq[*metadata.Topic]) error {
+	active, added := 0, c.Initial
+	for t := range topics {
+		if manages(u, t.Name) {
+			active += len(t.Owners())
+		}
+		if t.Name != c.Topic {
+			continue
+		}
+		added = 0
+		for _, id := range c.Replaced {
+			if r := t.Range(id); r != nil && r.State == metadata.RangeActive {
+				added = 1
+			}
+		}
+	}
+	if added == 0 || active+added <= int(u.Limits.Ranges) {
+		return nil
+	}
+	limit := storage.Limit{Name: "ranges", Subject: "a total", Unit: "active ranges", Max: int(u.Limits.Ranges)}
+	return fmt.Errorf("delete topics of the user %s, merge their ranges, or ask an admin to raise its limit: %w",
+		u.Name, limit.Exceeded(active+added))
+}
