@@ -239,11 +239,11 @@ func (s *Service) PlanRestore(ctx context.Context, req *v1.PlanRestoreRequest) (
 		if err != nil {
 			return err
 		}
-		if s.deps.ControlPlane.CachedState().Access.Mode() != access.Enforce {
-			if out.OpensProtectedData, err = s.deps.Restore.IsProtected(ctx, from.url, from.cluster); err != nil {
-				return err
-			}
+		protected, err := s.deps.Restore.IsProtected(ctx, from.url, from.cluster)
+		if err != nil {
+			return err
 		}
+		out.OpensProtectedData = protected && s.deps.ControlPlane.CachedState().Access.Mode() != access.Enforce
 		out.Cluster = from.cluster.String()
 		for _, p := range plans {
 			out.Topics = append(out.Topics, restorableToProto(p))
