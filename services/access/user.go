@@ -39,6 +39,9 @@ type Key struct {
 	Expires storage.Time // 0: never
 }
 
+// LevelRanges is the feature level that introduced Limits.Ranges.
+const LevelRanges storage.Level = 7
+
 // Limits apply to a user on each broker. 0 means unlimited.
 type Limits struct {
 	WriteRate, ReadRate uint64 // bytes per second
@@ -83,7 +86,10 @@ func (u *User) Validate() error {
 
 // Level returns the feature level that storing the user requires.
 func (u *User) Level() storage.Level {
-	if slices.ContainsFunc(u.Claims, isAllOf) {
+	switch {
+	case u.Limits.Ranges > 0:
+		return LevelRanges
+	case slices.ContainsFunc(u.Claims, isAllOf):
 		return LevelAllOf
 	}
 	return Level

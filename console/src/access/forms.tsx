@@ -97,7 +97,12 @@ export function EditUser(props: { user?: User }): ReactNode {
           placeholder="unlimited"
           defaultValue={user?.limits?.openCalls || ""}
         />
-        <TextField label="Range limit" name="ranges" placeholder="unlimited" defaultValue={user?.limits?.ranges || ""} />
+        <TextField
+          label="Range limit"
+          name="ranges"
+          placeholder="unlimited"
+          defaultValue={user?.limits?.ranges || ""}
+        />
         <Field label="OIDC claims" hint="Any line suffices: CLAIM=VALUE, or CLAIM == VALUE && CLAIM == VALUE">
           {(control) => (
             <textarea name="oidc" rows={1} spellCheck={false} defaultValue={user?.oidc.join("\n")} {...control} />

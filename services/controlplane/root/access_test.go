@@ -62,12 +62,19 @@ func goldenConditionCommands() []Command {
 }
 
 func TestConditionsWithSeveralClaimsNeedTheirLevel(t *testing.T) {
-	if old, all := LevelOf(
-		putConditions(1, "a=b && c=d"),
-	), LevelOf(
-		putConditions(1, "a=b", "c == d"),
-	); old != 6 ||
-		all != 7 {
+	old, all := LevelOf(putConditions(1, "a=b && c=d")), LevelOf(putConditions(1, "a=b", "c == d"))
+	if old != 6 || all != 7 {
 		t.Errorf("levels %d and %d", old, all)
+	}
+}
+
+func goldenRangeLimitCommands() []Command {
+	limited := &access.User{Name: "shop", Limits: access.Limits{Ranges: 512}}
+	return []Command{goldenConditionCommands()[0], &ChangeAccess{Change: access.Change{ExpectVersion: 1, Put: limited}}}
+}
+
+func TestRangeLimitNeedsItsLevel(t *testing.T) {
+	if level := LevelOf(goldenRangeLimitCommands()[1]); level != 7 {
+		t.Errorf("level %d", level)
 	}
 }

@@ -110,6 +110,7 @@ func TestGoldenLog(t *testing.T) {
 	golden(t, "testdata/level5-split.golden", goldenSplitCommands())
 	golden(t, "testdata/level6-access.golden", goldenAccessCommands())
 	golden(t, "testdata/level7-conditions.golden", goldenConditionCommands())
+	golden(t, "testdata/level7-ranges.golden", goldenRangeLimitCommands())
 }
 
 func golden(t *testing.T, path string, commands []Command) {
