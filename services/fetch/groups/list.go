@@ -66,7 +66,13 @@ func (s *Service) readTopicGroups(
 	visible := admission.ListFilter(ctx)
 	for more = true; more && len(groups) <= limit; {
 		var page []controlplane.NamedGroup
-		if page, more, err = s.deps.Records.ReadGroups(ctx, topic, prefix, after, max(limit+1, minGroupScan)); err != nil {
+		if page, more, err = s.deps.Records.ReadGroups(
+			ctx,
+			topic,
+			prefix,
+			after,
+			max(limit+1, minGroupScan),
+		); err != nil {
 			return nil, false, err
 		}
 		for _, g := range page {

@@ -165,7 +165,9 @@ func writeDenials(row func(...any), title string, denials []*v1.Denial) {
 	if slices.ContainsFunc(slices.Concat(slices.Collect(maps.Values(missing))...), func(g access.Grant) bool {
 		return g.Action == access.Manage || g.Action >= access.Operate
 	}) {
-		row("Check before you run these: --manage can delete the topic, and --cluster operate or admin affects all users.")
+		row(
+			"Check before you run these: --manage can delete the topic, and --cluster operate or admin affects all users.",
+		)
 	}
 	if missing[access.Anonymous] != nil {
 		row(fmt.Sprintf("Grants to %s apply to everyone without a key. Prefer giving these callers a user and a key.",
