@@ -72,10 +72,11 @@ func (c class) with(members []storage.BrokerID) class {
 // NewSurvey reads the whole input once.
 func NewSurvey(c Cluster) *Survey {
 	s := &Survey{cluster: c, brokers: placement.ByID(c.Brokers), classes: map[class]Counts{}}
-	usable := len(slices.Collect(placement.Where(s.brokers, placement.Broker.Usable)))
+	// A degraded or full broker counts: it keeps its vote, and a group of two stays at risk.
+	fit := len(slices.Collect(placement.Where(s.brokers, placement.Broker.Fit)))
 	for _, voters := range c.Voters {
 		group := class{needed: len(voters)/2 + 1}
-		if usable >= votersWanted { // otherwise no vote can move, because two voters are no better than one
+		if fit >= votersWanted { // otherwise no vote can move, because two voters are no better than one
 			group.goal = placement.Goal{Replicas: votersWanted, SpreadBy: c.SpreadBy}
 		}
 		s.count(group.with(voters), Counts{Groups: 1})
@@ -153,10 +154,8 @@ func (s *Survey) HeldBy(id storage.BrokerID) (sum Counts) {
 func (s *Survey) BrokerFailures() (out []Failure) {
 	for _, b := range s.cluster.Brokers {
 		if b.Available() {
-			out = append(
-				out,
-				Failure{b.ID.String(), s.countStopped(func(o placement.Broker) bool { return o.ID == b.ID })},
-			)
+			stops := s.countStopped(func(o placement.Broker) bool { return o.ID == b.ID })
+			out = append(out, Failure{b.ID.String(), stops})
 		}
 	}
 	return out

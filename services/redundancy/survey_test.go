@@ -32,6 +32,19 @@ func listCritical(failures []redundancy.Failure) string {
 	return strings.Join(out, " ")
 }
 
+// Otherwise a broker with a blank disk would be ready before it has its votes.
+func TestGroupOfTwoIsImprovableBesideADegradedBroker(t *testing.T) {
+	w := fakecluster.New(t, a1, b, c)
+	brokers := w.Candidates()
+	brokers[0].Degraded = true
+	s := redundancy.NewSurvey(redundancy.Cluster{
+		Brokers: brokers, Voters: [][]storage.BrokerID{{brokers[0].ID, brokers[1].ID}}, Topics: w.View().Topics,
+	})
+	if got := s.Improvable(); got.Groups != 1 {
+		t.Errorf("improvable: %+v", got)
+	}
+}
+
 func TestSurvey(t *testing.T) {
 	inv.Covers(t, "INV-Z1")
 	type set = []storage.BrokerID
