@@ -303,6 +303,9 @@ func TestTokenCannotUseTheProducerOfItsBackend(t *testing.T) {
 		CreateToken(t.Context(), &v1.CreateTokenRequest{Grants: &v1.Grants{Write: []string{"shop.a"}}})
 	check(t, err)
 	for i, credential := range []string{res.GetToken(), key, res.GetToken()} {
+		if i == 2 { // a retry is recognized in another mode too
+			c.setMode(v1.AccessMode_AUDIT)
+		}
 		req := record("shop.a", "x")
 		req.Producer, req.Sequence = "the-backend-of-the-shop", 1
 		out, err := c.as(credential, 0).Produce(t.Context(), req)

@@ -63,7 +63,8 @@ func (t *Ticket) adoptTerms() {
 func (t *Ticket) IsGuest() bool { return t.terms.Guest }
 
 // ProducerScope returns the namespace of the caller's producer names, or "" for the shared one.
-func (t *Ticket) ProducerScope() string { return t.terms.ProducerScope }
+// It asks again, because the caller may have been identified only after its admission.
+func (t *Ticket) ProducerScope() string { return t.pass.Terms().ProducerScope }
 
 // reserveAnnounced reserves what is known before the body is read.
 func (t *Ticket) reserveAnnounced(ctx context.Context) error {

@@ -192,7 +192,7 @@ func TestRecoverFromNonVoter(t *testing.T) {
 		!errors.Is(err, storage.ErrInvalid) {
 		t.Fatalf("without a word of which disks are lost: %v", err)
 	}
-	// The groups are divided, because each survivor is told that the other is ahead in every
+	// The groups are divided, because each survivor learns that the other is ahead in every
 	// second.
 	positions := cl.readPositions(lost, left...)
 	for i, p := range left {

@@ -159,7 +159,7 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 	stored := 0
 	flush := func() error {
 		id.sequence++
-		req := produce.Request{Records: &next, Producer: id.name, Sequence: id.sequence}
+		req := produce.Request{Records: &next, Producer: id.name, Sequence: id.sequence, BrokerNamed: true}
 		if err := s.appendChunk(ctx, topic, req, stored > 0); err != nil {
 			return err
 		}

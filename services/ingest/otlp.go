@@ -118,6 +118,10 @@ func (s *service) export(
 	return out, err
 }
 
+// maxDecodeReservation fits into the share of a user's tokens, so that an idle broker accepts every
+// request within the limits.
+const maxDecodeReservation = 240 << 20
+
 // transcodeJSON converts an OTLP/JSON request to the binary encoding, and overwrites text.
 func transcodeJSON(ctx context.Context, text []byte) ([]byte, error) {
 	// Two bytes of JSON decode to a message of up to 200.
@@ -128,7 +132,7 @@ func transcodeJSON(ctx context.Context, text []byte) ([]byte, error) {
 	// This is too much for the budget of requests, and is held only briefly.
 	ticket := admission.From(ctx)
 	defer ticket.ReleaseResponse()
-	if !ticket.ReserveResponse(2*objects*rpc.ValueBytes + 2*len(text)) {
+	if !ticket.ReserveResponse(min(2*objects*rpc.ValueBytes+2*len(text), maxDecodeReservation)) {
 		return nil, fmt.Errorf("no memory to decode the request: %w", storage.ErrOverloaded)
 	}
 	var req collogs.ExportLogsServiceRequest

@@ -27,6 +27,8 @@ type Request struct {
 	// Producer and Sequence make records idempotent.
 	Producer string
 	Sequence uint64
+	// BrokerNamed means that the broker chose Producer, so that it needs no caller's namespace.
+	BrokerNamed bool
 	// AllowPartial lets an append of records succeed if only some are stored, as one of batches
 	// does.
 	AllowPartial bool
@@ -62,7 +64,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 	if err != nil {
 		return nil, err
 	}
-	if scope := ticket.ProducerScope(); scope != "" && s.deps.Level() >= levelScopedProducers {
+	if scope := ticket.ProducerScope(); scope != "" && !req.BrokerNamed && s.deps.Level() >= levelScopedProducers {
 		req.scope = scope
 	}
 	strict := req.countRecords() > 0 && !req.AllowPartial

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"io"
 	"net/http"
+	"os"
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -15,10 +16,15 @@ import (
 const (
 	// bodyIdleTimeout is how long a sender may pause. It is all the time that a guest has.
 	bodyIdleTimeout = 30 * time.Second
+	// minBodyRate, in bytes per second, is the least progress after bodyIdleTimeout of a body whose
+	// announced size is reserved.
+	minBodyRate = 4 << 10
 	// discardTimeout bounds how long the rest of a refused body is read, and discardIdleTimeout how
-	// long its sender may pause.
+	// long its sender may pause. A user's oversized body gets a further second per discardRate
+	// bytes.
 	discardTimeout     = 5 * time.Second
 	discardIdleTimeout = 250 * time.Millisecond
+	discardRate        = 256 << 10
 )
 
 var errNotAdmitted = errors.New("read a request body before its admission")
@@ -36,9 +42,12 @@ type body struct {
 	ticket *admission.Ticket
 	// buffered means that the reader reserves its own buffer.
 	buffered bool
+	admitted time.Time
 	until    time.Time
-	read     int64
-	ended    bool
+	// extraDiscard extends discardTimeout.
+	extraDiscard time.Duration
+	read         int64
+	ended        bool
 }
 
 type bodyKey struct{}
@@ -73,7 +82,10 @@ func (b *body) admit(
 ) (context.Context, *admission.Ticket, error) {
 	call.Size = b.size
 	ctx, ticket, err := c.Admit(ctx, call)
-	b.ctx, b.ticket = ctx, ticket
+	b.ctx, b.ticket, b.admitted = ctx, ticket, time.Now()
+	if limit, ok := errors.AsType[*storage.LimitError](err); ok && limit.Limit != storage.LimitGuest {
+		b.extraDiscard = time.Duration(min(b.size, 2*int64(limit.Max))/discardRate) * time.Second
+	}
 	return ctx, ticket, wrapRefusal(err)
 }
 
@@ -81,6 +93,10 @@ func (b *body) admit(
 // reads.
 func (b *body) extendDeadline() error {
 	now := time.Now()
+	if b.ticket != nil && b.size > 0 &&
+		now.Sub(b.admitted) > bodyIdleTimeout+time.Duration(b.read/minBodyRate)*time.Second {
+		return os.ErrDeadlineExceeded
+	}
 	if b.until.Sub(now) >= bodyIdleTimeout/2 || !b.until.IsZero() && b.ticket.IsGuest() {
 		return nil
 	}
@@ -128,7 +144,7 @@ func (b *body) discard() {
 	}
 	b.ended = true
 	began := time.Now()
-	for !b.awaitsContinue && time.Since(began) < discardTimeout {
+	for !b.awaitsContinue && time.Since(began) < discardTimeout+b.extraDiscard {
 		if b.control.SetReadDeadline(time.Now().Add(discardIdleTimeout)) != nil {
 			return
 		}

@@ -3,11 +3,16 @@ package rpc
 import (
 	"context"
 	"errors"
+	"io"
 	"net"
+	"net/http"
 	"os"
 	"testing"
 	"testing/synctest"
 	"time"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/storage"
 )
 
 func TestStalledPeersTimeOut(t *testing.T) {
@@ -16,6 +21,60 @@ func TestStalledPeersTimeOut(t *testing.T) {
 		defer far.Close()
 		if _, err := (timeoutConn{near, nil}).Write(make([]byte, 1<<20)); !errors.Is(err, os.ErrDeadlineExceeded) {
 			t.Errorf("without a reader, the write returned %v", err)
+		}
+	})
+}
+
+// pacedBody sends some bytes every ten seconds, and ignores deadlines.
+type pacedBody struct {
+	http.ResponseWriter
+	step, left int
+}
+
+func (*pacedBody) SetReadDeadline(time.Time) error { return nil }
+
+func (p *pacedBody) Read(b []byte) (int, error) {
+	if p.left == 0 {
+		return 0, io.EOF
+	}
+	<-time.After(10 * time.Second)
+	n := min(len(b), p.step, p.left)
+	p.left -= n
+	return n, nil
+}
+
+func newPacedBody(step, size int) (*body, *pacedBody) {
+	sender := &pacedBody{step: step, left: size}
+	return &body{
+		ReadCloser: io.NopCloser(sender), control: http.NewResponseController(sender), size: int64(size), http1: true,
+	}, sender
+}
+
+func TestReservedBodyMustMakeProgress(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		for step, arrives := range map[int]bool{1 << 10: false, 64 << 10: true} {
+			b, _ := newPacedBody(step, 1<<20)
+			ctx, ticket, err := b.admit(t.Context(), admission.New(admission.Config{}, admission.Deps{}),
+				admission.Call{Limit: storage.LimitRequest})
+			if err != nil {
+				t.Fatal(err)
+			}
+			_, release, err := b.readAll()
+			if release(); (ticket.End(ctx, err) == nil) != arrives {
+				t.Errorf("%d bytes every ten seconds: %v", step, err)
+			}
+		}
+	})
+}
+
+func TestOversizedBodyIsDiscardedOnASlowLink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b, sender := newPacedBody(32<<10, 64<<10)
+		b.size = int64(storage.LimitBody.Max) + 1
+		_, _, err := b.admit(t.Context(), admission.New(admission.Config{}, admission.Deps{}),
+			admission.Call{Limit: storage.LimitBody})
+		if b.discard(); err == nil || sender.left > 0 {
+			t.Errorf("%d bytes were left unread after the error %v", sender.left, err)
 		}
 	})
 }
