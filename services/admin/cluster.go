@@ -41,7 +41,7 @@ type Peers interface {
 	// Copies summarizes the under-replicated segments.
 	Copies() *v1.Copies
 	// Redundancy reports which broker or zone can fail.
-	Redundancy() *v1.Redundancy
+	Redundancy(map[storage.BrokerID]State) *v1.Redundancy
 	// AllBlocked collects the blocked ranges from all brokers. unanswered lists the metadata shards
 	// without a report.
 	AllBlocked(context.Context) (blocked map[storage.RangeID]string, unanswered []int32, err error)
@@ -181,16 +181,16 @@ func (s *Service) GetClusterStatus(
 	case err != nil:
 		return nil, fmt.Errorf("cluster status: %w", err)
 	}
+	states := s.deps.Peers.States(ctx)
 	out := &v1.GetClusterStatusResponse{
 		ClusterId:  st.Cluster.String(),
 		Level:      int32(st.Level),
 		Vnodes:     int32(len(st.Vnodes)),
 		Version:    s.deps.Version,
 		Copies:     s.deps.Peers.Copies(),
-		Redundancy: s.deps.Peers.Redundancy(),
+		Redundancy: s.deps.Peers.Redundancy(states),
 		AccessMode: v1.AccessMode(s.deps.ControlPlane.CachedState().Access.Mode()),
 	}
-	states := s.deps.Peers.States(ctx)
 	var parts []statusEntry
 	for _, b := range brokers {
 		parts = append(parts, statusEntry{"b" + b.ID.String(), func() {

@@ -2,6 +2,7 @@ package admin
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"math/bits"
 	"slices"
@@ -121,8 +122,12 @@ func (s *Service) resizeTopic(ctx context.Context, t *metadata.Topic, n int) (*v
 			}
 		}
 		if err != nil && next.MetaVersion == t.MetaVersion { // no progress
-			return nil, fmt.Errorf("resize of topic %s stopped at %d ranges; repeat the request to continue: %w",
-				t.Name, len(t.Owners()), err)
+			advice := "; repeat the request to continue"
+			if errors.Is(err, storage.ErrTooLarge) {
+				advice = ""
+			}
+			return nil, fmt.Errorf("resize of topic %s stopped at %d ranges%s: %w",
+				t.Name, len(t.Owners()), advice, err)
 		}
 		t = next
 	}

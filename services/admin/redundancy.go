@@ -3,11 +3,13 @@ package admin
 import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/redundancy"
+	"github.com/malachilog/malachi/storage"
 )
 
-// Redundancy reports what could be more redundant, and which broker or zone can fail.
-func (cv *ClusterView) Redundancy() *v1.Redundancy {
-	s := cv.deps.Survey()
+// Redundancy reports what could be more redundant, and which broker or zone can fail. A broker
+// without a state has just failed to respond, so it counts as offline before gossip says so.
+func (cv *ClusterView) Redundancy(states map[storage.BrokerID]State) *v1.Redundancy {
+	s := cv.deps.Survey().Without(func(id storage.BrokerID) bool { return states[id].Name == "" })
 	return &v1.Redundancy{
 		Improvable: countsToProto(s.Improvable()),
 		Brokers:    failuresToProto(s.BrokerFailures()),

@@ -422,3 +422,11 @@ func BenchmarkAuthorize(b *testing.B) {
 		})
 	}
 }
+
+func TestNewRateCancelsTheDebt(t *testing.T) {
+	var b bucket
+	now := time.Unix(1, 0)
+	if before, after := b.charge(61_000, 1000, now), b.charge(0, 2000, now); before != time.Minute || after != 0 {
+		t.Errorf("waits %v, and %v with the new rate", before, after)
+	}
+}

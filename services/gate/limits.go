@@ -30,17 +30,21 @@ type bucket struct {
 	mu    sync.Mutex
 	spent float64 // bytes; above the rate, it is a debt
 	at    time.Time
+	rate  uint64
 }
 
 // charge spends bytes, and returns how long it takes to repay the debt.
 func (b *bucket) charge(bytes int, rate uint64, now time.Time) time.Duration {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+	if rate != b.rate { // a new limit cancels the debt
+		b.spent, b.rate = 0, rate
+	}
 	if now.After(b.at) {
 		b.spent, b.at = max(0, b.spent-now.Sub(b.at).Seconds()*float64(rate)), now
 	}
 	b.spent += float64(bytes)
-	return time.Duration(min(max(0, b.spent/float64(rate)-1), maxRetryDelay.Seconds()) * float64(time.Second))
+	return time.Duration(min(max(0, b.spent/float64(rate)-1), math.MaxInt32) * float64(time.Second))
 }
 
 // meter is what one user consumes on this broker.
@@ -197,7 +201,11 @@ func (r rate) charge(bytes int) time.Duration {
 // refuseDebt returns an error while the caller is in debt.
 func (p *pass) refuseDebt(r rate) error {
 	if wait := r.charge(0); wait > 0 {
-		return p.overLimit(r.limit, humanize.IBytes(r.bytes)+"/s", max(wait, minRetryDelay))
+		value := humanize.Bytes(r.bytes) + "/s"
+		if wait > maxRetryDelay {
+			value += fmt.Sprintf(" for the next %v, after a large call,", wait.Round(time.Second))
+		}
+		return p.overLimit(r.limit, value, min(max(wait, minRetryDelay), maxRetryDelay))
 	}
 	return nil
 }
@@ -217,7 +225,7 @@ func (p *pass) Allowance() (bytes int, wait time.Duration) {
 	defer p.mu.Unlock()
 	if p.isMetered() && p.rule.flow != 0 {
 		if r := p.rateOf(p.rule.flow, true); r.bytes > 0 {
-			return int(min(r.bytes, math.MaxInt)), r.charge(0)
+			return int(min(r.bytes, math.MaxInt)), min(r.charge(0), maxRetryDelay)
 		}
 	}
 	return math.MaxInt, 0

@@ -87,6 +87,16 @@ func NewSurvey(c Cluster) *Survey {
 	return s
 }
 
+// Without returns the survey as it will be once some brokers are known to be offline.
+func (s *Survey) Without(offline func(storage.BrokerID) bool) *Survey {
+	c := s.cluster
+	c.Brokers = slices.Clone(c.Brokers)
+	for i, b := range c.Brokers {
+		c.Brokers[i].Absent = b.Absent || offline(b.ID)
+	}
+	return &Survey{cluster: c, brokers: placement.ByID(c.Brokers), classes: s.classes}
+}
+
 func (s *Survey) count(c class, n Counts) {
 	n.add(s.classes[c])
 	s.classes[c] = n

@@ -112,6 +112,6 @@ func (c Change) check(u *access.User, topics iter.Seq[*metadata.Topic]) error {
 		return nil
 	}
 	limit := storage.Limit{Name: "ranges", Subject: "a total", Unit: "active ranges", Max: int(u.Limits.Ranges)}
-	return fmt.Errorf("delete topics of the user %s, merge their ranges, or ask an admin to raise its limit: %w",
-		u.Name, limit.Exceeded(active+added))
+	return fmt.Errorf("the user %s would have %w: delete topics, merge ranges, or ask an admin to run "+
+		"`malachi user limit %[1]s --ranges N`", u.Name, limit.Exceeded(active+added))
 }

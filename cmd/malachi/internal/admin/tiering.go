@@ -429,9 +429,11 @@ copied them.`,
 
 const opensProtectedData = `WARNING: the source cluster enforced access control, and this cluster does not.
 Everyone who can reach it could read and delete the restored topics. To protect them:
-  1. Set admin_keys on all brokers, and restart them. Give the CLI the admin key.
-  2. malachi user import users.json  (from "malachi user list -o json" on the source)
-  3. malachi access set enforce`
+  1. Run "malachi key new admin.key", and export MALACHI_KEY_FILE=admin.key.
+  2. Restart all brokers with the hash that it prints in admin_keys (dev: --admin-keys).
+  3. Run "malachi user import FILE" with a saved "malachi user list -o json",
+     or create the users and keys again.
+  4. Run "malachi access set enforce".`
 
 func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.Streams) error {
 	s, err := session.Open(cmd, client.Config{})
@@ -476,7 +478,11 @@ func runRestore(cmd *cobra.Command, f restoreFlags, format string, std terminal.
 			faults = append(faults, fmt.Errorf("policy %s was not restored: %s", p.GetName(), p.GetWhy()))
 		}
 	}
-	if faults = append(faults, restoreTopics(cmd.Context(), s, f, plan, std)...); len(faults) > 0 {
+	faults = append(faults, restoreTopics(cmd.Context(), s, f, plan, std)...)
+	if plan.GetOpensProtectedData() {
+		terminal.Say(std.Err, "WARNING: the restored topics are open to everyone. See the steps above.")
+	}
+	if len(faults) > 0 {
 		for _, f := range faults {
 			terminal.Say(std.Err, "%s", exit.Message(f))
 		}

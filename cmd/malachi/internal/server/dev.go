@@ -219,8 +219,10 @@ const namedTopics = 5
 // printKeyHint prints the command that gives the example commands a key, if they need one.
 func (f devFlags) printKeyHint(std terminal.Streams) {
 	if len(f.adminKeys) > 0 {
-		terminal.Say(std.Err, "Calls need a key. Name the file that you passed to malachi key new:\n\n"+
-			"  export MALACHI_KEY_FILE=%s\n", terminal.Quote(cmp.Or(os.Getenv("MALACHI_KEY_FILE"), "admin.key")))
+		terminal.Say(std.Err, "To use the admin key, name the file that you passed to malachi key new:\n\n"+
+			"  export MALACHI_KEY_FILE=%s\n\n"+
+			"A cluster that was created without admin keys stays open until you run malachi access set enforce.\n",
+			terminal.Quote(cmp.Or(os.Getenv("MALACHI_KEY_FILE"), "admin.key")))
 	}
 }
 
