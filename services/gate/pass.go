@@ -97,7 +97,8 @@ func (p *pass) Terms() admission.Terms {
 	if p.mode == access.Enforce && !terms.Guest {
 		terms.Account = admission.Account{Owner: p.caller.Name(), Tokens: p.caller.Kind == access.ByToken}
 	}
-	if p.caller.Kind == access.ByToken && p.rule.flow == writes { // in every mode, so that retries agree
+	// In every mode, so that an attempt and its retry agree.
+	if p.caller.Proof != nil && p.caller.Kind == access.ByToken && p.rule.flow == writes {
 		terms.ProducerScope = p.caller.Name() + "\x00" + p.caller.Subject + "\x00"
 	}
 	if p.rule.flow != unlimited {

@@ -16,8 +16,8 @@ import (
 const patternHelp = `A pattern is a name, a prefix followed by *, or *. Quote it for the shell. Each
 grant flag takes a comma-separated list and may be repeated.`
 
-const conditionHelp = `An OIDC condition is CLAIM=VALUE, or 'CLAIM == VALUE && CLAIM == VALUE' if all of
-several claims must match. A token needs to meet any one of a user's conditions.`
+const conditionHelp = `An OIDC condition is CLAIM=VALUE, or 'CLAIM == VALUE && CLAIM == VALUE' if all
+of several claims must match. A token must meet any one of a user's conditions.`
 
 // grantFlags collects grants from the command line.
 type grantFlags struct {

@@ -80,7 +80,7 @@ func newUserCreate(std terminal.Streams) *cobra.Command {
 		Example: `  malachi user create shop --write 'shop.*' --manage 'shop.*' --policy week
   malachi user create billing --consume shop.orders/billing
   malachi user create ops --oidc groups=sre --cluster operate
-  malachi user create ci --oidc 'repository == acme/shop && ref == refs/heads/main'`,
+  malachi user create ci --oidc 'repository == acme/shop && ref_type == tag'`,
 	}
 	f := addUserFlags(cmd)
 	return showsUser(cmd, std, func(ctx context.Context, s *session.Session, name string) (*v1.PutUserResponse, error) {
