@@ -45,6 +45,7 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1":        true,
 	"github.com/malachilog/malachi/services/controlplane/metadata": true,
 	"github.com/malachilog/malachi/services/access":                true,
+	"github.com/malachilog/malachi/services/placement":             true,
 	"github.com/malachilog/malachi/storage":                        true,
 	"github.com/malachilog/malachi/storage/frontier":               true,
 	"github.com/malachilog/malachi/storage/group":                  true,
@@ -99,7 +100,8 @@ func TestStateMachinesArePure(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M2")
 	pure := []string{
-		"metadata", "root", "../access", "../../storage/frontier", "../../storage/group", "../../tiering/page",
+		"metadata", "root", "../access", "../placement", "../../storage/frontier", "../../storage/group",
+		"../../tiering/page",
 	}
 	for _, dir := range pure {
 		names, err := filepath.Glob(filepath.Join(dir, "*.go"))
@@ -120,7 +122,7 @@ func TestStateMachinesArePure(t *testing.T) {
 				t.Errorf("%s %s", name, what)
 			}
 		}
-		if files < 3 {
+		if files < 2 {
 			t.Errorf("only %d files in %s", files, dir)
 		}
 	}

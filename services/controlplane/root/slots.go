@@ -3,8 +3,8 @@ package root
 import (
 	"fmt"
 	"maps"
+	"strconv"
 	"strings"
-	"unicode"
 	"unicode/utf8"
 
 	"github.com/malachilog/malachi/storage"
@@ -31,7 +31,7 @@ func ValidateSlot(slot string, attributes map[string]string) error {
 	case reserved:
 		fault = "attributes: the name " + SlotAttribute + " is reserved: use the setting slot"
 	case len(slot) > MaxAttribute || !utf8.ValidString(slot) ||
-		strings.ContainsFunc(slot, func(r rune) bool { return r == ' ' || !unicode.IsPrint(r) }):
+		strings.ContainsFunc(slot, func(r rune) bool { return r == ' ' || !strconv.IsPrint(r) }):
 		fault = fmt.Sprintf("slot %.40q: want a name of at most %d bytes without spaces", slot, MaxAttribute)
 	case slot != "" && len(attributes) >= MaxAttributes:
 		fault = fmt.Sprintf("attributes: a broker with a slot can have at most %d", MaxAttributes-1)
