@@ -80,6 +80,7 @@ var lists = []list{
 			"absent":               "How long the broker has been offline.",
 			"addresses":            "`api`, `ops`, `rpc`, `raft` and `gossip`, as host:port.",
 			"attributes":           "Attributes such as `zone`.",
+			"slot":                 "The name of its place in the deployment, or empty.",
 			"version":              "Software version.",
 			"level":                "Highest supported feature level.",
 			"waits":                "Blockers of a drain or decommission.",
