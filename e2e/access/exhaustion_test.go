@@ -88,19 +88,18 @@ func (p process) hold(ctx context.Context, path, header string, size int, body [
 }
 
 // BenchmarkGuestFlood runs 1,000 callers without a credential, each of which sends an oversized, a
-// compressed or a stalled request every five seconds, over all routes.
+// compressed or a stalled request every five seconds, over all routes. A second broker has the same
+// tenant and no flood, because the tenant's own records take memory too.
 func BenchmarkGuestFlood(b *testing.B) {
 	const callers, interval = 1000, 5 * time.Second
-	p := startProcess(b)
-	key, paths := p.addUser(tenant("shop")), listPostPaths()
+	p, control := startProcess(b), startProcess(b)
+	key, controlKey, paths := p.addUser(tenant("shop")), control.addUser(tenant("shop")), listPostPaths()
 	var packed bytes.Buffer
 	w := gzip.NewWriter(&packed)
 	check(b, failure(w.Write(make([]byte, 3<<20))))
 	check(b, w.Close())
 	filler := bytes.Repeat([]byte(" "), 16<<10)
-	alone := p.measureTenant(key, 1<<10, 2*interval)
-	before := p.peakMemory()
-	var flooded []float64
+	var alone, flooded []float64
 	for b.Loop() {
 		ctx, stop := context.WithCancel(b.Context())
 		var flood sync.WaitGroup
@@ -122,10 +121,10 @@ func BenchmarkGuestFlood(b *testing.B) {
 		flooded = append(flooded, p.measureTenant(key, 1<<10, 3*interval)...)
 		stop()
 		flood.Wait()
-		alone = append(alone, p.measureTenant(key, 1<<10, 2*interval)...)
+		alone = append(alone, control.measureTenant(controlKey, 1<<10, 3*interval)...)
 	}
 	p.awaitReserved("", func(n float64) bool { return n == 0 })
-	b.ReportMetric(p.peakMemory()-before, "extra-MiB")
+	b.ReportMetric(p.peakMemory()-control.peakMemory(), "extra-MiB")
 	b.ReportMetric(quantile(alone, 0.99), "p99-µs-alone")
 	b.ReportMetric(quantile(flooded, 0.99), "p99-µs-flooded")
 }
