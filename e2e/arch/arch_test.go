@@ -76,8 +76,8 @@ func service(path string) string {
 // services/broker.
 var shared = []string{
 	"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata",
-	"services/controlplane/root", "services/controlplane/watch", "services/controlplane/splitter",
-	"services/controlplane/reconciler", "services/controlplane/recovery", "services/replica", "services/repair",
+	"services/controlplane/root", "services/controlplane/watch",
+	"services/controlplane/recovery", "services/replica", "services/repair",
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",
 	"services/access", "services/access/refresh", "services/gate", "services/admission", "services/produce",

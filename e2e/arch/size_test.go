@@ -17,6 +17,7 @@ const maxPackageLines = 2500
 // sizeExceptions are the packages that may exceed the limit, each with its reason.
 var sizeExceptions = map[string]string{
 	"client":                         "the public SDK, whose single import path is part of the released API",
+	"services/controlplane":          "routing, reconciliation and shard splits all work on the same local Raft replicas",
 	"services/controlplane/metadata": "one state machine, whose commands, codec and snapshots share private state",
 }
 

@@ -8,14 +8,14 @@ import (
 	"strings"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/controlplane/splitter"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/rpc"
 )
 
-// Vnodes lists and splits the metadata shards. See splitter.Splitter for the contracts.
+// Vnodes lists and splits the metadata shards. See controlplane.Splitter for the contracts.
 type Vnodes interface {
-	List(context.Context) ([]splitter.Status, error)
-	Start(context.Context, splitter.Request) (splitter.Status, error)
+	List(context.Context) ([]controlplane.SplitStatus, error)
+	Start(context.Context, controlplane.SplitRequest) (controlplane.SplitStatus, error)
 	Cancel(ctx context.Context, target uint32) error
 }
 
@@ -26,7 +26,7 @@ func (s *Service) ListVnodes(ctx context.Context, req *v1.ListVnodesRequest) (*v
 		return nil, fmt.Errorf("list vnodes: %w", err)
 	}
 	out := &v1.ListVnodesResponse{}
-	key := func(v splitter.Status) string { return fmt.Sprintf("%010d", v.ID) }
+	key := func(v controlplane.SplitStatus) string { return fmt.Sprintf("%010d", v.ID) }
 	all, out.NextPageToken, err = selectPage(req.GetPage(), "v:", all, key, strings.Compare)
 	for _, v := range all {
 		out.Vnodes = append(out.Vnodes, vnodeToProto(v))
@@ -47,7 +47,10 @@ func (s *Service) SplitVnode(ctx context.Context, req *v1.SplitVnodeRequest) (*v
 	if err != nil {
 		return nil, err
 	}
-	added, err := s.startSplit(ctx, splitter.Request{Source: &source, Token: token, Nonce: nonceOf(req.GetNonce())})
+	added, err := s.startSplit(
+		ctx,
+		controlplane.SplitRequest{Source: &source, Token: token, Nonce: nonceOf(req.GetNonce())},
+	)
 	if err != nil {
 		return nil, err
 	}
@@ -56,14 +59,14 @@ func (s *Service) SplitVnode(ctx context.Context, req *v1.SplitVnodeRequest) (*v
 
 // AddVnode starts a split of the vnode with the most topics.
 func (s *Service) AddVnode(ctx context.Context, req *v1.AddVnodeRequest) (*v1.AddVnodeResponse, error) {
-	added, err := s.startSplit(ctx, splitter.Request{Nonce: nonceOf(req.GetNonce())})
+	added, err := s.startSplit(ctx, controlplane.SplitRequest{Nonce: nonceOf(req.GetNonce())})
 	if err != nil {
 		return nil, err
 	}
 	return &v1.AddVnodeResponse{Vnode: added}, nil
 }
 
-func (s *Service) startSplit(ctx context.Context, req splitter.Request) (*v1.Vnode, error) {
+func (s *Service) startSplit(ctx context.Context, req controlplane.SplitRequest) (*v1.Vnode, error) {
 	if req.Nonce.IsZero() {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil,
 			"nonce is empty: set it to a unique string, so that a retry does not split twice")
@@ -119,7 +122,7 @@ func parseToken(text string) (*uint64, error) {
 	return &token, nil
 }
 
-func vnodeToProto(v splitter.Status) *v1.Vnode {
+func vnodeToProto(v controlplane.SplitStatus) *v1.Vnode {
 	out := &v1.Vnode{
 		Id:        int32(v.ID),
 		State:     v1.Vnode_ACTIVE,

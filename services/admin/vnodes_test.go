@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/controlplane/splitter"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -16,9 +16,9 @@ type recordedSplits struct {
 	sources []uint32
 }
 
-func (r *recordedSplits) Start(_ context.Context, req splitter.Request) (splitter.Status, error) {
+func (r *recordedSplits) Start(_ context.Context, req controlplane.SplitRequest) (controlplane.SplitStatus, error) {
 	r.sources = append(r.sources, *req.Source)
-	return splitter.Status{}, storage.ErrUnavailable
+	return controlplane.SplitStatus{}, storage.ErrUnavailable
 }
 
 func TestSplitWithoutVnodeIsRefused(t *testing.T) {

@@ -13,7 +13,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
-	"github.com/malachilog/malachi/services/controlplane/reconciler"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -21,7 +21,7 @@ import (
 // RaftReplicas reports on this broker's replicas of the Raft groups.
 type RaftReplicas interface {
 	Replica(ctx context.Context, group uint64, number uint32) (storage.Boot, error)
-	Numbers(context.Context, storage.BrokerID) (reconciler.Assignment, error)
+	Numbers(context.Context, storage.BrokerID) (controlplane.Assignment, error)
 }
 
 // RaftGroupServer implements intrav1connect.GroupServiceHandler, which is about Raft groups, not
@@ -115,9 +115,9 @@ func (n *Node) identifyPeer(ctx context.Context, c *connect.Client) *intrav1.Hel
 
 // FetchReplicaNumbers asks all peers for this broker's replica number in each Raft group. Numbers
 // never decrease, so the highest wins.
-func (n *Node) FetchReplicaNumbers(ctx context.Context) (reconciler.Assignment, error) {
+func (n *Node) FetchReplicaNumbers(ctx context.Context) (controlplane.Assignment, error) {
 	var mu sync.Mutex // guards the next two variables
-	assignment, answers := reconciler.Assignment{Numbers: map[uint64]uint32{}}, 0
+	assignment, answers := controlplane.Assignment{Numbers: map[uint64]uint32{}}, 0
 	n.callAllPeers(ctx, peerTimeout, func(ctx context.Context, _ string, c *connect.Client) {
 		if h := n.identifyPeer(ctx, c); h == nil || storage.BrokerID(h.GetBroker()) == n.cfg.Self {
 			return

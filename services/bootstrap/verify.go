@@ -14,7 +14,7 @@ import (
 
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
-	"github.com/malachilog/malachi/services/controlplane/reconciler"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -147,14 +147,14 @@ func (n *Node) CheckNotReplaced(ctx context.Context) (err error) {
 	return n.ExplainRejection(ctx, err)
 }
 
-// ExplainRejection returns reconciler.ErrRemoved if the cluster has removed this broker, and
+// ExplainRejection returns controlplane.ErrRemoved if the cluster has removed this broker, and
 // otherwise refusal.
 func (n *Node) ExplainRejection(ctx context.Context, refusal error) error {
 	if refusal == nil {
 		return nil
 	}
 	if assignment, err := n.FetchReplicaNumbers(ctx); err == nil && assignment.Removed {
-		return reconciler.ErrRemoved
+		return controlplane.ErrRemoved
 	}
 	return refusal
 }

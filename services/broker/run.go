@@ -10,7 +10,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/broker/heaptrim"
-	"github.com/malachilog/malachi/services/controlplane/reconciler"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -170,4 +170,4 @@ func describeKeyMismatch(at string) string {
 }
 
 // ErrRemoved is returned by Run when a decommission has completed. It is not a failure.
-var ErrRemoved = reconciler.ErrRemoved
+var ErrRemoved = controlplane.ErrRemoved

@@ -32,7 +32,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
-	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/redundancy"
@@ -120,7 +119,7 @@ func (cl *cluster) probe(ctx context.Context, b storage.BrokerID, group uint64, 
 }
 
 // tell asks all others what they know of a broker.
-func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (reported reconciler.Assignment, err error) {
+func (cl *cluster) tell(ctx context.Context, b storage.BrokerID) (reported Assignment, err error) {
 	var others []*ControlPlane
 	cl.set(func() {
 		for _, p := range cl.nodes {
@@ -214,7 +213,7 @@ func (p *peer) start() error {
 		Logger: slog.New(slog.NewTextHandler(p.cl.t.Output(), nil)).With("node", p.id), Addresses: p.cl,
 		Alive: p.cl.alive, Brokers: history.Brokers, TLS: p.cl.tls, Attributes: map[string]string{"zone": p.zone},
 		Probe: p.cl.probe, Impaired: p.cl.isCut, Level: p.cl.level, manualSplits: p.cl.manualSplits,
-		Ask: func(ctx context.Context) (reconciler.Assignment, error) { return p.cl.tell(ctx, p.id) },
+		Ask: func(ctx context.Context) (Assignment, error) { return p.cl.tell(ctx, p.id) },
 	})
 	if err != nil {
 		return err
@@ -531,7 +530,7 @@ func TestLeadershipIsSpread(t *testing.T) {
 		for _, p := range cl.nodes {
 			for _, g := range p.cp.RaftGroups() {
 				members, _ := p.cp.Reconciler.CachedMembers(g.Group)
-				if want, ok := reconciler.PreferredLeader(g.Group, members, st, cl.alive); !ok ||
+				if want, ok := PreferredLeader(g.Group, members, st, cl.alive); !ok ||
 					g.Leader != want.Broker {
 					last = fmt.Sprintf("%s sees %+v, want leader %s", p.id, g, want.Broker)
 					return false
@@ -993,7 +992,7 @@ func TestRemovedBrokerStops(t *testing.T) {
 	cl.remove(cl.nodes[1], out)
 	select {
 	case err := <-out.ran:
-		if !errors.Is(err, reconciler.ErrRemoved) {
+		if !errors.Is(err, ErrRemoved) {
 			t.Fatalf("Run: %v", err)
 		}
 		out.ran <- err

@@ -12,7 +12,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
-	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
@@ -176,7 +175,7 @@ type Deps struct {
 	// without an error means a running broker of an older version. Default: rely on Alive.
 	Probe func(ctx context.Context, b storage.BrokerID, group uint64, number uint32) (storage.Boot, error)
 	// Ask calls Reconciler.Numbers for this broker on all known peers. It is optional.
-	Ask func(ctx context.Context) (reconciler.Assignment, error)
+	Ask func(ctx context.Context) (Assignment, error)
 	// Brokers returns the registered brokers with their health, which decides when a vote moves.
 	// Only Run calls it, and it must not block. Default: no vote moves for the sake of health or
 	// spread.

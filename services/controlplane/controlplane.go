@@ -19,9 +19,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/quota"
 	"github.com/malachilog/malachi/services/controlplane/raft"
-	"github.com/malachilog/malachi/services/controlplane/reconciler"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/controlplane/splitter"
 	"github.com/malachilog/malachi/services/controlplane/watch"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
@@ -44,9 +42,9 @@ type ControlPlane struct {
 // shard, proposes commands and reads state.
 type Core struct {
 	// Reconciler maintains the members and leaders of the Raft groups. Run runs it.
-	Reconciler *reconciler.Reconciler
+	Reconciler *Reconciler
 	// Splitter manages vnode splits. Run runs it.
-	Splitter *splitter.Splitter
+	Splitter *Splitter
 
 	cfg  Config
 	id   Identity
@@ -138,20 +136,8 @@ func newControlPlane(cfg Config, id Identity, deps Deps) *ControlPlane {
 	cp.Brokers = Brokers{c}
 	cp.ConsumerGroups = ConsumerGroups{c}
 	cp.Tiering = Tiering{c}
-	c.Reconciler = reconciler.New(reconciler.Config{
-		Self:            id.Broker,
-		ElectionTimeout: c.cfg.ElectionTimeout,
-		ReplaceAfter:    c.cfg.ReplaceAfter,
-		BalanceAfter:    c.cfg.BalanceAfter,
-	}, reconciler.Deps{
-		Node: internals{cp}, RootChanged: &c.roots, Stopped: c.stopped, Closed: c.closed, Logger: c.deps.Logger,
-		Alive: c.deps.Alive, Impaired: c.deps.Impaired, Brokers: c.deps.Brokers,
-		Probe: c.deps.Probe, Ask: c.deps.Ask,
-	})
-	c.Splitter = splitter.New(splitter.Deps{
-		Self: id.Broker, Node: internals{cp}, Unready: c.Reconciler.Unready, Rerouted: &c.rerouted,
-		Logger: c.deps.Logger,
-	})
+	c.Reconciler = &Reconciler{core: c, opened: time.Now()}
+	c.Splitter = &Splitter{core: c}
 	c.log = c.deps.Logger
 	c.root = &rootReplica{c: c}
 	c.routes.Store(&routing{})
@@ -196,7 +182,7 @@ func (d Deps) withDefaults() Deps {
 }
 
 // Run reconciles the Raft groups and monitors the local replicas. It returns nil when ctx is done
-// or after Close, and reconciler.ErrRemoved if this broker was removed. It returns
+// or after Close, and ErrRemoved if this broker was removed. It returns
 // storage.ErrNewerFormat if a replica stopped at an unsupported feature level. All calls then fail,
 // and the process must exit with code 78.
 func (c *Core) Run(ctx context.Context) error {

@@ -3,8 +3,8 @@
 // the hash ring). Their state machines are the pure packages root and metadata.
 //
 // Core routes, proposes and reads. Topics, Segments, Policies and the other clients build typed
-// operations on it. Package reconciler maintains Raft membership, package splitter splits shards,
-// and package recovery handles a lost quorum.
+// operations on it. Reconciler maintains Raft membership, Splitter splits shards, and
+// package recovery handles a lost quorum.
 //
 // Every broker has a replica of every group. Three are voters and the others are non-voting, so
 // reads are local and Raft forwards proposals to the leader. Methods named Read… are linearizable.

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"time"
 
+	sm "github.com/lni/dragonboat/v4/statemachine"
+
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -244,4 +246,14 @@ func (c *Core) registeredAddress(b storage.BrokerID) (string, bool) {
 		return "", false
 	}
 	return rec.Addresses["raft"], true
+}
+
+func (c *Core) cachedVnode(vnode uint32) *metadata.View { return c.replicaOf(vnode).view.Load() }
+
+// machineOf returns the state machine factory of a group.
+func (c *Core) machineOf(shard uint64) sm.CreateConcurrentStateMachineFunc {
+	if shard == raft.RootShard {
+		return c.root.create
+	}
+	return c.replicaOf(uint32(shard - raft.VnodeShard)).create
 }

@@ -20,7 +20,6 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
-	"github.com/malachilog/malachi/services/controlplane/splitter"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -54,7 +53,7 @@ func (cl *splitCluster) createTopics(p *peer, n int) {
 func (cl *splitCluster) startSplit(p *peer) uint32 {
 	cl.t.Helper()
 	cl.nonces++
-	req := splitter.Request{Source: new(uint32(0)), Nonce: metadata.Nonce{cl.nonces}}
+	req := SplitRequest{Source: new(uint32(0)), Nonce: metadata.Nonce{cl.nonces}}
 	added, err := p.cp.Splitter.Start(cl.t.Context(), req)
 	if err != nil {
 		cl.t.Fatal(err)
@@ -231,7 +230,7 @@ func TestSplitWaitsForVotersAndCanBeCanceled(t *testing.T) {
 		list, err := other.cp.Splitter.List(t.Context())
 		return err == nil && strings.Contains(list[1].Waits, "3 online brokers")
 	}, func() string { return "the split does not wait for a third voter" })
-	second := splitter.Request{Nonce: metadata.Nonce{0xff}}
+	second := SplitRequest{Nonce: metadata.Nonce{0xff}}
 	if _, err := other.cp.Splitter.Start(t.Context(), second); !errors.Is(err, storage.ErrSplitInProgress) {
 		t.Fatalf("a second split: %v", err)
 	}
@@ -267,7 +266,7 @@ func TestSplitWaitsForVotersAndCanBeCanceled(t *testing.T) {
 func TestRetriedSplitAddsOneVnode(t *testing.T) {
 	t.Parallel()
 	cl := newSplitCluster(t, 1, false)
-	p, req := cl.nodes[0], splitter.Request{Nonce: metadata.Nonce{1}}
+	p, req := cl.nodes[0], SplitRequest{Nonce: metadata.Nonce{1}}
 	retry := func() error {
 		added, err := p.cp.Splitter.Start(t.Context(), req)
 		if err == nil && added.ID != 1 {
@@ -308,7 +307,7 @@ func TestSplitNeedsItsFeatureLevel(t *testing.T) {
 	cl.level = metadata.LevelSplit - 1
 	p := cl.add()
 	cl.start(p)
-	_, startErr := p.cp.Splitter.Start(t.Context(), splitter.Request{Nonce: metadata.Nonce{1}})
+	_, startErr := p.cp.Splitter.Start(t.Context(), SplitRequest{Nonce: metadata.Nonce{1}})
 	for _, err := range []error{startErr, p.cp.Splitter.Cancel(t.Context(), 0)} {
 		if !errors.Is(err, storage.ErrConflict) || !strings.Contains(err.Error(), "`malachi cluster level 5`") {
 			t.Fatalf("below the level: %v", err)

@@ -1,6 +1,6 @@
 // Package split holds the decisions of an online vnode split: the order of its steps, the routing
 // of topic names while it runs, and its completion in a cluster recovery. It does no I/O; package
-// splitter executes the steps.
+// controlplane executes the steps.
 //
 // A split moves one arc of the hash ring from a source vnode to a new target vnode:
 //

@@ -1,4 +1,4 @@
-package reconciler
+package controlplane
 
 import (
 	"sync"
@@ -9,8 +9,8 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/watch"
 )
 
-// groups caches the membership of the Raft groups. Its lock is never held during I/O.
-type groups struct {
+// groupViews caches the membership of the Raft groups. Its lock is never held during I/O.
+type groupViews struct {
 	wake watch.Signal
 
 	mu    sync.Mutex
@@ -35,7 +35,7 @@ type groupView struct {
 }
 
 // markDirty notes that a group may have other members or another leader.
-func (g *groups) markDirty(shard uint64) {
+func (g *groupViews) markDirty(shard uint64) {
 	g.mu.Lock()
 	v := g.getOrCreate(shard)
 	v.dirty, v.since = true, time.Now()
@@ -44,7 +44,7 @@ func (g *groups) markDirty(shard uint64) {
 }
 
 // getOrCreate returns the view of a group. The caller must hold mu.
-func (g *groups) getOrCreate(shard uint64) *groupView {
+func (g *groupViews) getOrCreate(shard uint64) *groupView {
 	if g.known == nil {
 		g.known = map[uint64]*groupView{}
 	}
@@ -55,7 +55,7 @@ func (g *groups) getOrCreate(shard uint64) *groupView {
 }
 
 // getView returns a copy of a group's view, and whether its members are current.
-func (g *groups) getView(shard uint64) (groupView, bool) {
+func (g *groupViews) getView(shard uint64) (groupView, bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	v := g.known[shard]
@@ -67,20 +67,20 @@ func (g *groups) getView(shard uint64) (groupView, bool) {
 
 // clearDirty is called before reading the members, so that a concurrent change marks them dirty
 // again.
-func (g *groups) clearDirty(shard uint64) {
+func (g *groupViews) clearDirty(shard uint64) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	g.getOrCreate(shard).dirty = false
 }
 
-func (g *groups) updateView(shard uint64, f func(*groupView)) {
+func (g *groupViews) updateView(shard uint64, f func(*groupView)) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	f(g.getOrCreate(shard))
 }
 
 // listMembers returns the cached members of all groups.
-func (g *groups) listMembers() map[uint64]voters.Members {
+func (g *groupViews) listMembers() map[uint64]voters.Members {
 	g.mu.Lock()
 	defer g.mu.Unlock()
 	out := map[uint64]voters.Members{}

@@ -1,4 +1,4 @@
-package reconciler
+package controlplane
 
 import (
 	"context"
@@ -34,7 +34,7 @@ const (
 
 // membershipLoop reconciles all groups after every change, and periodically.
 func (rc *Reconciler) membershipLoop(ctx context.Context) error {
-	rootChanged, done := rc.deps.RootChanged.Wait()
+	rootChanged, done := rc.core.roots.Wait()
 	defer done()
 	woken, done := rc.groups.wake.Wait()
 	defer done()
@@ -44,7 +44,7 @@ func (rc *Reconciler) membershipLoop(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-rc.deps.Stopped:
+		case <-rc.core.stopped:
 			return nil
 		case <-rootChanged:
 		case <-woken:
@@ -61,14 +61,14 @@ func (rc *Reconciler) membershipLoop(ctx context.Context) error {
 
 // reconcileGroups reconciles the groups concurrently, and reports whether a quick retry is needed.
 func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
-	if rc.node.Boot() == 0 || rc.node.Err() != nil {
+	if rc.core.boot.Load() == 0 || rc.core.checkRunning() != nil {
 		return false
 	}
 	rc.syncLeaders()
 	var retry sync.Map
 	var g errgroup.Group
 	g.SetLimit(4)
-	for _, r := range rc.node.Replicas() {
+	for _, r := range rc.core.listReplicas() {
 		g.Go(func() error {
 			if !rc.reconcileGroup(ctx, r) {
 				retry.Store(r.Shard, true)
@@ -86,9 +86,9 @@ func (rc *Reconciler) reconcileGroups(ctx context.Context) (again bool) {
 // syncLeaders refreshes the cached leaders from the Raft library. Its events are late, are not
 // repeated, and can be reordered when a replica restarts.
 func (rc *Reconciler) syncLeaders() {
-	for _, r := range rc.node.Replicas() {
-		if leader, known := rc.node.Host().Leader(r.Shard); known && leader != r.Leader {
-			rc.node.SetLeader(r.Shard, leader)
+	for _, r := range rc.core.listReplicas() {
+		if leader, known := rc.core.host.Leader(r.Shard); known && leader != r.Leader {
+			rc.core.leaderChanged(r.Shard, leader)
 		}
 	}
 }
@@ -98,14 +98,14 @@ func (rc *Reconciler) syncLeaders() {
 func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) bool {
 	for ctx.Err() == nil {
 		v, fresh := rc.groups.getView(r.Shard)
-		if !fresh || !rc.isLocalReplica(r.Leader) && time.Since(v.read) > readEvery {
+		if !fresh || !rc.core.isLocalReplica(r.Leader) && time.Since(v.read) > readEvery {
 			var ok bool
 			if v, ok = rc.readMembers(ctx, r); !ok {
 				return r.Leader == 0 // its next leader wakes us
 			}
 		}
-		self, member := v.members.Find(rc.cfg.Self)
-		if !rc.isLocalReplica(r.Leader) || !member {
+		self, member := v.members.Find(rc.core.id.Broker)
+		if !rc.core.isLocalReplica(r.Leader) || !member {
 			rc.groups.updateView(r.Shard, func(v *groupView) { v.waits = "" })
 			return true
 		}
@@ -123,8 +123,8 @@ func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) b
 				return waits == "" || v.pause >= reconcileInterval
 			}
 		}
-		if err := rc.node.Host().ChangeMembers(ctx, r.Shard, v.members.Version, ch); err != nil {
-			rc.log.DebugContext(ctx, "a change of raft members failed",
+		if err := rc.core.host.ChangeMembers(ctx, r.Shard, v.members.Version, ch); err != nil {
+			rc.core.log.DebugContext(ctx, "a change of raft members failed",
 				"group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker, "err", err)
 			rc.groups.updateView(r.Shard, func(v *groupView) {
 				v.dirty = true
@@ -132,7 +132,7 @@ func (rc *Reconciler) reconcileGroup(ctx context.Context, r raft.LocalReplica) b
 			})
 			return false
 		}
-		rc.log.InfoContext(ctx, "raft members changed",
+		rc.core.log.InfoContext(ctx, "raft members changed",
 			"group", raft.GroupName(r.Shard), "change", ch.Kind.String(), "broker", ch.Broker)
 		if ch.Kind == voters.Transfer {
 			return true // the new leader continues
@@ -148,7 +148,7 @@ func (rc *Reconciler) readMembers(ctx context.Context, r raft.LocalReplica) (gro
 	err := storage.ErrUnavailable
 	if r.Leader != 0 {
 		rc.groups.clearDirty(r.Shard)
-		members, err = rc.node.Host().Membership(ctx, r.Shard)
+		members, err = rc.core.host.Membership(ctx, r.Shard)
 	}
 	var out groupView
 	rc.groups.updateView(r.Shard, func(v *groupView) {
@@ -176,9 +176,9 @@ func (rc *Reconciler) readMembers(ctx context.Context, r raft.LocalReplica) (gro
 func (rc *Reconciler) planChange(
 	ctx context.Context, r raft.LocalReplica, self voters.Replica, v groupView,
 ) (voters.Change, string) {
-	st := rc.node.CachedState()
+	st := rc.core.CachedState()
 	s := rc.buildPlanInput(r, self, st)
-	s.AwaitThird = time.Since(v.changed) < min(thirdVoterTimeout, rc.cfg.ReplaceAfter)
+	s.AwaitThird = time.Since(v.changed) < min(thirdVoterTimeout, rc.core.cfg.ReplaceAfter)
 	ch, waits := voters.Plan(v.members, s)
 	if ch.Kind == voters.Follow || ch.Kind == voters.None && waits == "" {
 		return ch, waits // no voter is affected
@@ -220,7 +220,7 @@ func (rc *Reconciler) probeMembers(
 	var group sync.WaitGroup
 	running := map[voters.Replica]bool{}
 	for _, r := range slices.Concat(ms.Voters, ms.Followers) {
-		if r.Broker == rc.cfg.Self {
+		if r.Broker == rc.core.id.Broker {
 			continue
 		}
 		group.Go(func() {
@@ -240,12 +240,12 @@ func (rc *Reconciler) probeMembers(
 // because a clone would respond too.
 func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.Replica, st *root.State) bool {
 	b, known := st.Broker(r.Broker)
-	if rc.deps.Probe == nil {
-		return known && b.Ready() && rc.deps.Alive(r.Broker)
+	if rc.core.deps.Probe == nil {
+		return known && b.Ready() && rc.core.deps.Alive(r.Broker)
 	}
-	boot, err := rc.deps.Probe(ctx, r.Broker, shard, r.Number)
+	boot, err := rc.core.deps.Probe(ctx, r.Broker, shard, r.Number)
 	if err != nil {
-		rc.log.DebugContext(ctx, "Raft replica probe failed",
+		rc.core.log.DebugContext(ctx, "Raft replica probe failed",
 			"group", raft.GroupName(shard), "broker", r.Broker, "err", err)
 		return false
 	}
@@ -257,7 +257,7 @@ func (rc *Reconciler) probeReplica(ctx context.Context, shard uint64, r voters.R
 
 // buildPlanInput returns the planner's input from cached state, before any probe.
 func (rc *Reconciler) buildPlanInput(r raft.LocalReplica, self voters.Replica, st *root.State) voters.Observation {
-	health := placement.ByID(rc.deps.Brokers())
+	health := placement.ByID(rc.core.deps.Brokers())
 	s := voters.Observation{
 		Leader: self, Removed: st.WasRemoved, Numbered: st.Level >= root.LevelNumbers,
 		IsRunning: func(o voters.Replica) bool { return rc.isAlive(o.Broker) },
@@ -287,10 +287,10 @@ func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) boo
 	if r.Vnode >= 0 {
 		// A live broker first drops the replicas of deleted topics. An offline one cannot, and the
 		// removal of those topics waits until it has left the cluster.
-		v := rc.node.CachedVnode(uint32(r.Vnode))
+		v := rc.core.cachedVnode(uint32(r.Vnode))
 		return !split.NeedsBroker(v, b) && (!rc.isAlive(b) || !split.AwaitsDeletionOn(v, b))
 	}
-	all, replicas, ring := rc.groups.listMembers(), rc.node.Replicas(), rc.node.CachedState().Ring
+	all, replicas, ring := rc.groups.listMembers(), rc.core.listReplicas(), rc.core.CachedState().Ring
 	if ring.Splitting() != nil || len(replicas) <= len(ring.Vnodes) {
 		return false // a group may still add it
 	}
@@ -303,11 +303,13 @@ func (rc *Reconciler) canLeaveGroup(r raft.LocalReplica, b storage.BrokerID) boo
 	return true
 }
 
-func (rc *Reconciler) isAlive(b storage.BrokerID) bool { return b == rc.cfg.Self || rc.deps.Alive(b) }
+func (rc *Reconciler) isAlive(b storage.BrokerID) bool {
+	return b == rc.core.id.Broker || rc.core.deps.Alive(b)
+}
 
 // OnReplicaRemoved must be called when a local replica applies its own removal.
 func (rc *Reconciler) OnReplicaRemoved(shard, replica uint64) {
-	if replica != rc.node.Host().Numbers.Replica(shard).ID() {
+	if replica != rc.core.host.Numbers.Replica(shard).ID() {
 		return // an older one
 	}
 	rc.groups.updateView(shard, func(v *groupView) { v.removed = true })

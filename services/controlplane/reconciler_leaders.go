@@ -1,4 +1,4 @@
-package reconciler
+package controlplane
 
 import (
 	"context"
@@ -15,16 +15,16 @@ import (
 // HandOver transfers all of this broker's leaderships to other live voters, and waits for that or
 // for ctx. Before a shutdown, it saves an election. It skips groups without another voter.
 func (rc *Reconciler) HandOver(ctx context.Context) error {
-	ctx, cancel := rc.node.Host().WithCommandTimeout(ctx)
+	ctx, cancel := rc.core.host.WithCommandTimeout(ctx)
 	defer cancel()
 	woken, done := rc.groups.wake.Wait()
 	defer done()
-	t := time.NewTicker(rc.cfg.ElectionTimeout)
+	t := time.NewTicker(rc.core.cfg.ElectionTimeout)
 	defer t.Stop()
 	for {
 		left := 0
-		for _, r := range rc.node.Replicas() {
-			if rc.isLocalReplica(r.Leader) && rc.transferLeadership(ctx, r.Shard) {
+		for _, r := range rc.core.listReplicas() {
+			if rc.core.isLocalReplica(r.Leader) && rc.transferLeadership(ctx, r.Shard) {
 				left++
 			}
 		}
@@ -34,7 +34,7 @@ func (rc *Reconciler) HandOver(ctx context.Context) error {
 		select {
 		case <-ctx.Done():
 			return fmt.Errorf("hand over: %d groups are still led here: %w", left, ctx.Err())
-		case <-rc.deps.Closed:
+		case <-rc.core.closed:
 			return fmt.Errorf("hand over: %w", storage.ErrClosed)
 		case <-woken:
 		case <-t.C:
@@ -47,17 +47,17 @@ func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool
 	v, fresh := rc.groups.getView(shard)
 	if !fresh {
 		var err error
-		if v.members, err = rc.node.Host().Membership(ctx, shard); err != nil {
+		if v.members, err = rc.core.host.Membership(ctx, shard); err != nil {
 			return true
 		}
 	}
 	// Prefer the longest-running voter. Peers may not have reconnected to a restarted one yet.
 	var to voters.Replica
 	var since storage.Time
-	st := rc.node.CachedState()
+	st := rc.core.CachedState()
 	for _, r := range v.members.Voters {
 		b, known := st.Broker(r.Broker)
-		if known && r.Broker != rc.cfg.Self && rc.isAlive(r.Broker) && b.State != root.BrokerDraining &&
+		if known && r.Broker != rc.core.id.Broker && rc.isAlive(r.Broker) && b.State != root.BrokerDraining &&
 			(to.Broker == 0 || b.RegisterTime < since) {
 			to, since = r, b.RegisterTime
 		}
@@ -65,10 +65,10 @@ func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool
 	if to.Broker == 0 {
 		return false
 	}
-	if err := rc.node.Host().ChangeMembers(ctx, shard, 0, voters.Change{
+	if err := rc.core.host.ChangeMembers(ctx, shard, 0, voters.Change{
 		Kind: voters.Transfer, Replica: to,
 	}); err != nil {
-		rc.log.DebugContext(ctx, "failed to transfer Raft leadership", "group", raft.GroupName(shard), "err", err)
+		rc.core.log.DebugContext(ctx, "failed to transfer Raft leadership", "group", raft.GroupName(shard), "err", err)
 	}
 	return true
 }
@@ -77,14 +77,14 @@ func (rc *Reconciler) transferLeadership(ctx context.Context, shard uint64) bool
 // it is impaired. Raft may still work where the coordinator's calls do not.
 func (rc *Reconciler) planStepDown(shard uint64, v groupView) voters.Change {
 	// A pending transfer blocks proposals, so leave time between attempts.
-	if rc.canLead(rc.cfg.Self) || time.Since(v.since) < 2*rc.cfg.ElectionTimeout {
+	if rc.canLead(rc.core.id.Broker) || time.Since(v.since) < 2*rc.core.cfg.ElectionTimeout {
 		return voters.Change{}
 	}
-	st := rc.node.CachedState()
+	st := rc.core.CachedState()
 	to, ok := PreferredLeader(shard, v.members, st, rc.canLead)
 	if !ok { // with no working outbound calls, all others look impaired
 		to, ok = PreferredLeader(shard, v.members, st, func(b storage.BrokerID) bool {
-			return b != rc.cfg.Self && rc.isAlive(b)
+			return b != rc.core.id.Broker && rc.isAlive(b)
 		})
 	}
 	if !ok {
@@ -95,7 +95,7 @@ func (rc *Reconciler) planStepDown(shard uint64, v groupView) voters.Change {
 }
 
 func (rc *Reconciler) canLead(b storage.BrokerID) bool {
-	return rc.isAlive(b) && (rc.deps.Impaired == nil || !rc.deps.Impaired(b))
+	return rc.isAlive(b) && (rc.core.deps.Impaired == nil || !rc.core.deps.Impaired(b))
 }
 
 // planLeaderBalance moves the leadership of a stable group to its preferred voter. If this leader
@@ -109,19 +109,19 @@ func (rc *Reconciler) planLeaderBalance(shard uint64, v groupView, waits string)
 		}
 	}
 	deaf := seen <= len(v.members.Voters)/2
-	if waits != "" && !deaf || time.Since(v.since) < rc.cfg.BalanceAfter {
+	if waits != "" && !deaf || time.Since(v.since) < rc.core.cfg.BalanceAfter {
 		return voters.Change{}
 	}
-	to, ok := PreferredLeader(shard, v.members, rc.node.CachedState(), rc.canLead)
+	to, ok := PreferredLeader(shard, v.members, rc.core.CachedState(), rc.canLead)
 	if deaf {
 		others := slices.DeleteFunc(slices.Clone(v.members.Voters), func(r voters.Replica) bool {
-			return r.Broker == rc.cfg.Self
+			return r.Broker == rc.core.id.Broker
 		})
 		if ok = len(others) > 0; ok {
-			to = others[int(time.Since(rc.opened)/rc.cfg.BalanceAfter)%len(others)]
+			to = others[int(time.Since(rc.opened)/rc.core.cfg.BalanceAfter)%len(others)]
 		}
 	}
-	if !ok || to.Broker == rc.cfg.Self {
+	if !ok || to.Broker == rc.core.id.Broker {
 		return voters.Change{}
 	}
 	rc.groups.updateView(shard, func(v *groupView) { v.since = time.Now() }) // limits the rate of attempts

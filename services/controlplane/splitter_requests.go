@@ -1,4 +1,4 @@
-package splitter
+package controlplane
 
 import (
 	"context"
@@ -11,16 +11,16 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Request describes a split.
-type Request struct {
+// SplitRequest describes a split.
+type SplitRequest struct {
 	Source *uint32 // nil: the vnode with the most topics
 	Token  *uint64 // nil: the middle of the source's arc
 	// Nonce is required. A retry with the same nonce returns the same vnode.
 	Nonce metadata.Nonce
 }
 
-// Status is a vnode as this broker sees it.
-type Status struct {
+// SplitStatus is a vnode as this broker sees it.
+type SplitStatus struct {
 	root.Vnode
 	Topics int
 	Leader storage.BrokerID // 0: none is known
@@ -33,41 +33,44 @@ type Status struct {
 // storage.ErrSplitInProgress, storage.ErrArcTooLarge, storage.ErrTooLarge (too many vnodes),
 // storage.ErrConflict (the feature level is too low, or the nonce belongs to a different or
 // canceled split), storage.ErrUnavailable, storage.ErrOutcomeUnknown (retry with the same nonce).
-func (s *Splitter) Start(ctx context.Context, req Request) (Status, error) {
-	if err := s.node.CheckLevel(ctx, metadata.LevelSplit); err != nil {
-		return Status{}, err
+func (s *Splitter) Start(ctx context.Context, req SplitRequest) (SplitStatus, error) {
+	if err := s.core.checkFeatureLevel(ctx, metadata.LevelSplit); err != nil {
+		return SplitStatus{}, err
 	}
 	for {
-		st, err := s.node.ReadState(ctx)
+		st, err := s.core.ReadState(ctx)
 		if err != nil {
-			return Status{}, err
+			return SplitStatus{}, err
 		}
 		if v := st.Ring.AddedBy(req.Nonce); v != nil {
 			if req.Source != nil && *req.Source != v.Split.Source ||
 				req.Token != nil && *req.Token != v.Split.Arc.Last {
-				return Status{}, fmt.Errorf("the nonce belongs to the split that added vnode %d: use a new nonce: %w",
-					v.ID, storage.ErrConflict)
+				return SplitStatus{}, fmt.Errorf(
+					"the nonce belongs to the split that added vnode %d: use a new nonce: %w",
+					v.ID,
+					storage.ErrConflict,
+				)
 			}
 			return s.describe(v), nil
 		}
 		cmd, err := s.planStart(ctx, st, req)
 		if err == nil {
-			err = s.node.Apply(ctx, cmd)
+			err = s.core.applyRoot(ctx, cmd)
 		}
-		overtaken := errors.Is(err, storage.ErrConflict) && s.node.CachedState().Ring.Version != st.Ring.Version
+		overtaken := errors.Is(err, storage.ErrConflict) && s.core.CachedState().Ring.Version != st.Ring.Version
 		if err != nil && !overtaken {
-			return Status{}, err
+			return SplitStatus{}, err
 		}
 	}
 }
 
-func (s *Splitter) planStart(ctx context.Context, st *root.State, req Request) (*root.StartSplit, error) {
-	cmd := &root.StartSplit{Target: st.Ring.NextID(), Founder: s.deps.Self, Nonce: req.Nonce}
+func (s *Splitter) planStart(ctx context.Context, st *root.State, req SplitRequest) (*root.StartSplit, error) {
+	cmd := &root.StartSplit{Target: st.Ring.NextID(), Founder: s.core.id.Broker, Nonce: req.Nonce}
 	if req.Source != nil {
 		cmd.Source = *req.Source
 	} else {
 		cmd.Source = split.Fullest(st.Ring, func(vnode uint32) int {
-			active, _ := s.node.CachedVnode(vnode).Len()
+			active, _ := s.core.cachedVnode(vnode).Len()
 			return active
 		})
 	}
@@ -76,10 +79,10 @@ func (s *Splitter) planStart(ctx context.Context, st *root.State, req Request) (
 	} else if source := st.Ring.Vnode(cmd.Source); source != nil {
 		cmd.Token = split.Midpoint(source.Arc())
 	}
-	if err := s.node.RootError(cmd.Check(st)); err != nil {
+	if err := rootError(cmd.Check(st)); err != nil {
 		return nil, err
 	}
-	source, err := s.node.ReadVnode(ctx, cmd.Source)
+	source, err := s.core.ReadVnode(ctx, cmd.Source)
 	if err != nil {
 		return nil, err
 	}
@@ -90,21 +93,21 @@ func (s *Splitter) planStart(ctx context.Context, st *root.State, req Request) (
 // storage.ErrVnodeNotFound, storage.ErrConflict (it is too late, or the feature level is too low),
 // storage.ErrUnavailable, storage.ErrOutcomeUnknown.
 func (s *Splitter) Cancel(ctx context.Context, target uint32) error {
-	return s.node.Apply(ctx, &root.CancelSplit{Target: target})
+	return s.core.applyRoot(ctx, &root.CancelSplit{Target: target})
 }
 
 // List returns all vnodes by ID, from a linearizable read of the ring. Errors:
 // storage.ErrUnavailable.
-func (s *Splitter) List(ctx context.Context) ([]Status, error) {
-	st, err := s.node.ReadState(ctx)
+func (s *Splitter) List(ctx context.Context) ([]SplitStatus, error) {
+	st, err := s.core.ReadState(ctx)
 	if err != nil {
 		return nil, err
 	}
-	out := make([]Status, len(st.Ring.Vnodes))
+	out := make([]SplitStatus, len(st.Ring.Vnodes))
 	for i := range st.Ring.Vnodes {
 		v := &st.Ring.Vnodes[i]
 		out[i] = s.describe(v)
-		if v.IsSplitTarget() || v.Split != nil && !s.node.CachedVnode(v.ID).Initialized() {
+		if v.IsSplitTarget() || v.Split != nil && !s.core.cachedVnode(v.ID).Initialized() {
 			step, err := s.planStep(ctx, v.ID)
 			if out[i].Waits = step.Waits; err != nil {
 				out[i].Waits = storage.Text(err)
@@ -114,6 +117,10 @@ func (s *Splitter) List(ctx context.Context) ([]Status, error) {
 	return out, nil
 }
 
-func (s *Splitter) describe(v *root.Vnode) Status {
-	return Status{Vnode: *v, Topics: len(s.node.CachedTopics(v.ID)), Leader: s.node.RaftLeader(v.ID)}
+func (s *Splitter) describe(v *root.Vnode) SplitStatus {
+	status := SplitStatus{Vnode: *v, Topics: len(TopicCache{s.core}.CachedTopics(v.ID))}
+	if leader, ok := s.core.brokerOf(s.core.replicaOf(v.ID).leader.Load()); ok { // even if it owns no arc yet
+		status.Leader = leader
+	}
+	return status
 }

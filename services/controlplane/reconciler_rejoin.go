@@ -1,4 +1,4 @@
-package reconciler
+package controlplane
 
 import (
 	"context"
@@ -30,10 +30,10 @@ type Assignment struct {
 
 // Numbers reads the assignment of another broker. Groups without a quorum are omitted.
 func (rc *Reconciler) Numbers(ctx context.Context, b storage.BrokerID) (Assignment, error) {
-	if err := rc.node.Err(); err != nil {
+	if err := rc.core.checkRunning(); err != nil {
 		return Assignment{}, fmt.Errorf("read the replica numbers of broker %s: %w", b, err)
 	}
-	st := rc.node.CachedState()
+	st := rc.core.CachedState()
 	if st.WasRemoved(b) {
 		return Assignment{Removed: true}, nil
 	}
@@ -52,9 +52,9 @@ func (rc *Reconciler) ReadAllMembers(ctx context.Context) map[uint64]voters.Memb
 	var mu sync.Mutex
 	var group sync.WaitGroup
 	out := map[uint64]voters.Members{}
-	for _, r := range rc.node.Replicas() {
+	for _, r := range rc.core.listReplicas() {
 		group.Go(func() {
-			m, err := rc.node.Host().Membership(ctx, r.Shard)
+			m, err := rc.core.host.Membership(ctx, r.Shard)
 			if err != nil {
 				return
 			}
@@ -71,18 +71,18 @@ func (rc *Reconciler) ReadAllMembers(ctx context.Context) map[uint64]voters.Memb
 // applied everything committed before the call. Errors: storage.ErrConflict (the replica number
 // differs), storage.ErrUnavailable.
 func (rc *Reconciler) Replica(ctx context.Context, group uint64, number uint32) (storage.Boot, error) {
-	if have := rc.node.Host().Numbers.Number(group); have != number {
+	if have := rc.core.host.Numbers.Number(group); have != number {
 		return 0, fmt.Errorf("expected replica %d of group %s, but replica %d is running here: %w",
 			number, raft.GroupName(group), have, storage.ErrConflict)
 	}
-	if _, joining := rc.node.Host().Numbers.JoinState(group); joining {
+	if _, joining := rc.core.host.Numbers.JoinState(group); joining {
 		return 0, fmt.Errorf("replica %d of group %s has not caught up yet: %w",
 			number, raft.GroupName(group), storage.ErrUnavailable)
 	}
-	if _, err := rc.node.Read(ctx, group); err != nil {
+	if _, err := rc.core.read(ctx, group); err != nil {
 		return 0, fmt.Errorf("read group %s: %w", raft.GroupName(group), err)
 	}
-	return rc.node.Boot(), nil
+	return storage.Boot(rc.core.boot.Load()), nil
 }
 
 // WithRejoin runs the rejoin loop while f runs. Otherwise f could wait forever for a replica that
@@ -108,12 +108,12 @@ func (rc *Reconciler) rejoinLoop(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case <-rc.deps.Stopped:
+		case <-rc.core.stopped:
 			return
 		case <-woken:
 		case <-t.C:
 		}
-		if rc.node.CachedState().WasRemoved(rc.cfg.Self) {
+		if rc.core.CachedState().WasRemoved(rc.core.id.Broker) {
 			rc.stopAsRemoved()
 			return
 		}
@@ -125,16 +125,16 @@ func (rc *Reconciler) rejoinLoop(ctx context.Context) {
 
 func (rc *Reconciler) stopAsRemoved() {
 	// Makes clients retry elsewhere.
-	rc.node.Stop(fmt.Errorf("broker %s: %w: %w", rc.cfg.Self, ErrRemoved, storage.ErrUnavailable))
+	rc.core.stop(fmt.Errorf("broker %s: %w: %w", rc.core.id.Broker, ErrRemoved, storage.ErrUnavailable))
 }
 
 // listDetachedGroups returns the groups whose local replica was removed, has not caught up, or has
 // long had no leader.
 func (rc *Reconciler) listDetachedGroups() (out []uint64) {
-	patience := 3 * rc.cfg.ElectionTimeout
-	for _, r := range rc.node.Replicas() {
+	patience := 3 * rc.core.cfg.ElectionTimeout
+	for _, r := range rc.core.listReplicas() {
 		v, _ := rc.groups.getView(r.Shard)
-		_, joining := rc.node.Host().Numbers.JoinState(r.Shard)
+		_, joining := rc.core.host.Numbers.JoinState(r.Shard)
 		silent := !v.unreadableSince.IsZero() && time.Since(v.unreadableSince) > patience
 		if v.removed || joining || silent ||
 			r.Leader == 0 && time.Since(rc.opened) > patience && time.Since(v.since) > patience {
@@ -154,20 +154,20 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 	next := map[uint64]raft.Numbered{}
 	for _, shard := range groups {
 		if v, _ := rc.groups.getView(shard); v.removed {
-			next[shard] = raft.Numbered{Number: rc.node.Host().Numbers.Number(shard) + 1, Joining: true}
+			next[shard] = raft.Numbered{Number: rc.core.host.Numbers.Number(shard) + 1, Joining: true}
 		}
 	}
-	if rc.deps.Ask != nil && time.Since(rc.askedAt) > rc.askWait {
-		assignment, err := rc.deps.Ask(ctx)
+	if rc.core.deps.Ask != nil && time.Since(rc.askedAt) > rc.askWait {
+		assignment, err := rc.core.deps.Ask(ctx)
 		if err != nil {
-			rc.log.DebugContext(ctx, "failed to fetch this broker's Raft replica numbers", "err", err)
+			rc.core.log.DebugContext(ctx, "failed to fetch this broker's Raft replica numbers", "err", err)
 		}
 		if assignment.Removed {
 			rc.stopAsRemoved()
 			return
 		}
 		for _, shard := range groups {
-			if n := assignment.Numbers[shard]; n > rc.node.Host().Numbers.Number(shard) {
+			if n := assignment.Numbers[shard]; n > rc.core.host.Numbers.Number(shard) {
 				next[shard] = raft.Numbered{Number: n, Joining: true}
 			}
 		}
@@ -176,10 +176,10 @@ func (rc *Reconciler) rejoinGroups(ctx context.Context, groups []uint64) {
 		rc.askWait = backoff.After(rc.askWait)
 	}
 	if err := rc.replaceReplicas(ctx, next); err != nil && ctx.Err() == nil {
-		rc.log.WarnContext(ctx, "failed to start a new Raft replica; will retry", "err", err)
+		rc.core.log.WarnContext(ctx, "failed to start a new Raft replica; will retry", "err", err)
 	}
 	if err := rc.markCaughtUp(ctx, groups); err != nil && ctx.Err() == nil {
-		rc.log.WarnContext(ctx, "failed to mark a Raft replica as caught up; will retry", "err", err)
+		rc.core.log.WarnContext(ctx, "failed to mark a Raft replica as caught up; will retry", "err", err)
 	}
 }
 
@@ -190,25 +190,25 @@ func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.
 	}
 	old := map[uint64]voters.Replica{}
 	for shard := range next {
-		old[shard] = rc.node.Host().Numbers.Replica(shard)
+		old[shard] = rc.core.host.Numbers.Replica(shard)
 	}
-	if err := rc.node.Host().Numbers.Put(next); err != nil {
+	if err := rc.core.host.Numbers.Put(next); err != nil {
 		// First, so that a start after a crash may create the new replicas.
 		return err
 	}
 	rc.askWait = 0
-	ctx, cancel := rc.node.Host().WithCommandTimeout(ctx)
+	ctx, cancel := rc.core.host.WithCommandTimeout(ctx)
 	defer cancel()
 	var g errgroup.Group
 	for shard, was := range old {
 		g.Go(func() error {
 			rc.rejoining.Store(shard, true)
-			rc.node.SetLeader(shard, 0)
+			rc.core.leaderChanged(shard, 0)
 			rc.groups.updateView(shard, func(v *groupView) { v.removed = false })
-			if err := rc.node.Host().Leave(ctx, shard, was); err != nil {
+			if err := rc.core.host.Leave(ctx, shard, was); err != nil {
 				return err
 			}
-			rc.log.InfoContext(ctx, "rejoining a metadata group with a new replica",
+			rc.core.log.InfoContext(ctx, "rejoining a metadata group with a new replica",
 				"group", raft.GroupName(shard), "number", next[shard].Number)
 			return rc.startReplica(shard)
 		})
@@ -218,7 +218,7 @@ func (rc *Reconciler) replaceReplicas(ctx context.Context, next map[uint64]raft.
 
 // startReplica starts an existing replica, or an empty one that the leader will fill.
 func (rc *Reconciler) startReplica(shard uint64) error {
-	return rc.node.Host().Start(shard, false, false, rc.node.MachineOf(shard))
+	return rc.core.host.Start(shard, false, false, rc.core.machineOf(shard))
 }
 
 // restartSoleVoter restarts the local replica once it has become the only voter. A linearizable
@@ -228,20 +228,20 @@ func (rc *Reconciler) startReplica(shard uint64) error {
 // wait for rejoinGroups, which touches only removed replicas.
 func (rc *Reconciler) restartSoleVoter(ctx context.Context, shard uint64) bool {
 	rc.rejoining.Store(shard, true)
-	rc.node.SetLeader(shard, 0)
-	if err := rc.node.Host().Restart(ctx, shard, rc.node.MachineOf(shard)); err != nil {
-		if ctx.Err() == nil && !rc.node.Host().IsDeleted(shard) {
+	rc.core.leaderChanged(shard, 0)
+	if err := rc.core.host.Restart(ctx, shard, rc.core.machineOf(shard)); err != nil {
+		if ctx.Err() == nil && !rc.core.host.IsDeleted(shard) {
 			// Only a process restart can bring the group back.
-			rc.node.Stop(fmt.Errorf("group %s: %w", raft.GroupName(shard), err))
+			rc.core.stop(fmt.Errorf("group %s: %w", raft.GroupName(shard), err))
 		}
 		return false
 	}
 	for {
-		_, err := rc.node.Read(ctx, shard)
+		_, err := rc.core.read(ctx, shard)
 		if err == nil {
 			break
 		}
-		if rc.node.Err() != nil || rc.node.Host().IsDeleted(shard) || !raft.Pause(ctx, err) {
+		if rc.core.checkRunning() != nil || rc.core.host.IsDeleted(shard) || !raft.Pause(ctx, err) {
 			return false
 		}
 	}
@@ -258,19 +258,19 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	var group sync.WaitGroup
 	complete := map[uint64]raft.Numbered{}
 	for _, shard := range groups {
-		own, later := rc.node.Host().Numbers.Override(shard)
+		own, later := rc.core.host.Numbers.Override(shard)
 		if !later || !own.Joining {
 			continue
 		}
 		group.Go(func() {
 			ctx, cancel := context.WithTimeout(ctx, raft.MemberAttempt)
 			defer cancel()
-			if !rc.node.Host().Running(shard) { // its start was interrupted
+			if !rc.core.host.Running(shard) { // its start was interrupted
 				if err := rc.startReplica(shard); err != nil {
 					return
 				}
 			}
-			if _, err := rc.node.Read(ctx, shard); err != nil {
+			if _, err := rc.core.read(ctx, shard); err != nil {
 				return // tried again, as long as it is joining
 			}
 			mu.Lock()
@@ -282,7 +282,7 @@ func (rc *Reconciler) markCaughtUp(ctx context.Context, groups []uint64) error {
 	if len(complete) == 0 {
 		return nil
 	}
-	if err := rc.node.Host().Numbers.Put(complete); err != nil {
+	if err := rc.core.host.Numbers.Put(complete); err != nil {
 		return err
 	}
 	for _, shard := range slices.Sorted(maps.Keys(complete)) {
