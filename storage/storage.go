@@ -242,7 +242,7 @@ type Boot uint64
 type Level uint32
 
 const (
-	// FirstLevel is the level of the first release, and of data directories that have not joined a
+	// FirstLevel is the level of version 0.1.0, and of data directories that have not joined a
 	// cluster.
 	FirstLevel Level = 1
 	// CurrentLevel is the highest level this build supports, and the level of clusters it

@@ -21,8 +21,8 @@ import (
 )
 
 var freeze = flag.String("freeze", "",
-	"the binary of a release: have it write the frozen folders of its commit, once, as -commit")
-var commit = flag.String("commit", "", "what -freeze is called")
+	"the binary of a release, whose data directories TestFreeze writes to testdata")
+var frozenVersion = flag.String("version", "", "the version number of the -freeze binary")
 
 // written is how many records the frozen topics hold. The first two thirds of each are in the
 // bucket, and of "cold" nowhere else.
@@ -161,7 +161,7 @@ func TestFreeze(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		pack(t, filepath.Join("testdata", *commit+map[syscall.Signal]string{
+		pack(t, filepath.Join("testdata", *frozenVersion+map[syscall.Signal]string{
 			syscall.SIGTERM: "-stopped", syscall.SIGKILL: "-killed",
 		}[end]+".tar.zst"), b.dir)
 	}
@@ -249,7 +249,7 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 	binary := present(t)
 	var names []string
 	for _, r := range releases {
-		names = append(names, r.commit+"-stopped", r.commit+"-killed")
+		names = append(names, r.version+"-stopped", r.version+"-killed")
 	}
 	for _, name := range names {
 		t.Run(name, func(t *testing.T) {
@@ -300,13 +300,13 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 func TestRestoresReleasedBucket(t *testing.T) {
 	inv.Covers(t, "INV-O8")
 	for _, r := range releases {
-		t.Run(r.commit, func(t *testing.T) { restoreFrozenBucket(t, r.commit) })
+		t.Run(r.version, func(t *testing.T) { restoreFrozenBucket(t, r.version) })
 	}
 }
 
-func restoreFrozenBucket(t *testing.T, commit string) {
+func restoreFrozenBucket(t *testing.T, version string) {
 	binary := present(t)
-	dir, before := frozen(t, commit+"-killed")
+	dir, before := frozen(t, version+"-killed")
 	b := newBroker(t, t.TempDir(), strings.ReplaceAll(single, bucket, bucket+"-of-its-own"))
 	b.start(binary)
 	b.malachi(binary, "restore", "--from", "dir:"+filepath.Join(dir, "bucket"), "--yes")

@@ -22,14 +22,14 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// releases lists the commits that support a rolling upgrade to this build, and a downgrade.
+// releases lists the versions that support a rolling upgrade to this build, and a downgrade.
 var releases = []struct {
-	commit string
-	level  int32 // the highest that it supports
+	version, commit string
+	level           int32 // the highest that it supports
 }{
-	{"f04c156", 1},
-	{"c209524", 3},
-	{"1990f4e", 6},
+	{"0.1.0", "f04c156", 1},
+	{"0.2.0", "c209524", 3},
+	{"0.3.0", "1990f4e", 6},
 }
 
 // buildRelease builds a commit of this repository. The path is empty if the clone lacks the commit.
@@ -146,7 +146,7 @@ func TestRollingUpgradeAndDowngrade(t *testing.T) {
 	}
 	inv.Covers(t, "INV-O8", "INV-M17")
 	for _, r := range releases {
-		t.Run(r.commit, func(t *testing.T) {
+		t.Run(r.version, func(t *testing.T) {
 			t.Parallel()
 			rollThereAndBack(t, r.commit, r.level+1)
 		})

@@ -56,12 +56,12 @@ func TestReleasedLogsReplayIdentically(t *testing.T) {
 		command proto.Message
 		without []protoreflect.Name // commands that the build did not have, or that changed nothing there
 	}{
-		"f04c156-root": {func() machine {
+		"0.1.0-root": {func() machine {
 			return rootMachine{root.New(storage.CurrentLevel)}
 		}, &intrav1.RootCommand{},
 			[]protoreflect.Name{"set_level", "give_up_brokers", "start_split", "cancel_split", "finish_split",
 				"change_access"}},
-		"f04c156-metadata": {func() machine {
+		"0.1.0-metadata": {func() machine {
 			return vnodeMachine{metadata.New(storage.CurrentLevel)}
 		}, &intrav1.MetadataCommand{},
 			[]protoreflect.Name{"adopt_level", "replace_ranges", "change_groups", "expire_groups", "fold", "unfold",

@@ -189,7 +189,7 @@ func TestRefusalsChangeNothing(t *testing.T) {
 	fs := memfs.New(memfs.Options{})
 	put(t, fs, markerName, sealed(fine))
 	if m := open(t, fs).Marker(); m.Boot != 3 || m.Broker != "00000000000000ff" || !m.Journal {
-		t.Errorf("a marker of the first release reads as %+v", m)
+		t.Errorf("a marker of version 0.1.0 reads as %+v", m)
 	}
 }
 

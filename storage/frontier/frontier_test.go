@@ -342,7 +342,7 @@ func TestInvalidTokensAreRejected(t *testing.T) {
 	}
 }
 
-// A token of the first release must still decode.
+// A token of version 0.1.0 must still decode.
 func TestFrozenToken(t *testing.T) {
 	f := Frontier{Topic: topic, Rotation: 1, Positions: []Position{
 		{Range: rangeID(3), Slice: storage.Slice{Prefix: 0, Depth: 1}, Offset: 17},

@@ -12,7 +12,7 @@ import (
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
-// releasedDigest is what this file computes at commit c209524. Brokers of
+// releasedDigest is what this file computes in version 0.2.0. Brokers of
 // different versions apply the same log, so it must never be updated.
 const releasedDigest = "205e43fa4e0a44304f989402240083ba2abf78f9eea9fe97dfc117bddbaf75f7"
 

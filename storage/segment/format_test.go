@@ -79,7 +79,7 @@ func sampleFile(t testing.TB, h Header, n, size int) ([]byte, Tally) {
 	return append(out, tally.Footer()...), tally
 }
 
-// The encoding must match a sealed segment of the first release byte for byte.
+// The encoding must match a sealed segment of version 0.1.0 byte for byte.
 func TestFrozenFile(t *testing.T) {
 	const name = "testdata/segment-v1.hex"
 	file, tally := sampleFile(t, sampleHeader(), 4, 40)

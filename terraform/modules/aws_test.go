@@ -282,7 +282,7 @@ func checkDestroyOrder(w workspace) {
 	}
 }
 
-// release is the last released commit.
+// release is the commit of version 0.2.0, whose load balancer has no security group.
 const release = "c209524"
 
 func TestAWSUpgradeKeepsBrokers(t *testing.T) {

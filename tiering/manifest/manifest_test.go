@@ -179,7 +179,7 @@ func bytesLines(b []byte) func(func([]byte) bool) {
 	}
 }
 
-// Manifests of the first release must decode and encode unchanged.
+// Manifests of version 0.1.0 must decode and encode unchanged.
 func TestFrozen(t *testing.T) {
 	topic := frozen(t, "topic-v1", sampleTopic())
 	got, err := DecodeTopic(topic)

@@ -18,7 +18,7 @@ import (
 )
 
 // replicaNumbers stores this broker's replica number for each group: a common generation, which is
-// the first release's format, plus per-group overrides. It is safe for concurrent use.
+// the format of version 0.1.0, plus per-group overrides. It is safe for concurrent use.
 type replicaNumbers struct {
 	dir    string
 	broker storage.BrokerID
