@@ -6,7 +6,9 @@ export GOTOOLCHAIN := go1.27.3
 export GOFLAGS := -buildvcs=false -trimpath
 export CGO_ENABLED := 0
 
-VERSION := $(shell git describe --tags --always --dirty 2>/dev/null || echo devel)
+VERSION := $(shell cat internal/version/VERSION)
+COMMIT := $(shell git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null)
+LDFLAGS_COMMIT := -X github.com/malachilog/malachi/internal/version.commit=$(COMMIT)
 LINT_VERSION := v2.15.0
 VERSITYGW_VERSION := v1.8.0
 GRPCURL_VERSION := v1.9.3
@@ -25,7 +27,7 @@ help: ## list the targets
 .PHONY: build
 build: ## build bin/malachi
 	@mkdir -p bin
-	go build -trimpath -ldflags "-X main.version=$(VERSION)" -o bin/malachi ./cmd/malachi
+	go build -trimpath -ldflags "$(LDFLAGS_COMMIT)" -o bin/malachi ./cmd/malachi
 
 .PHONY: run
 run: build ## run a broker on this machine: data in ./malachi-data, API and console on 127.0.0.1:4040
@@ -58,12 +60,13 @@ bin/demo:
 	@mkdir -p bin
 	go build -o bin/demo ./cmd/demo
 
-# Terraform finds a provider by its address, a version that is three numbers, and the platform.
-PROVIDER_VERSION := 0.1.$(shell git rev-list --count HEAD 2>/dev/null || echo 0)
+# Terraform ignores a pre-release unless a configuration names it exactly, so -dev becomes build
+# metadata. The commit count gives each commit its own entry in a lock file.
+PROVIDER_VERSION := $(VERSION:-dev=+dev.$(shell git rev-list --count HEAD 2>/dev/null || echo 0))
 .PHONY: terraform-provider
 terraform-provider: ## build the Terraform provider into bin/plugins, for terraform init -plugin-dir
 	rm -rf bin/plugins
-	go build -trimpath -ldflags "-X main.version=$(PROVIDER_VERSION)" \
+	go build -trimpath -ldflags "$(LDFLAGS_COMMIT)" \
 	  -o "bin/plugins/registry.terraform.io/malachilog/malachi/$(PROVIDER_VERSION)/$$(go env GOOS)_$$(go env GOARCH)/terraform-provider-malachi_v$(PROVIDER_VERSION)" \
 	  ./terraform/provider/cmd/terraform-provider-malachi
 

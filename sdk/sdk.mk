@@ -5,7 +5,7 @@ PY_BIN := $(CURDIR)/.tools/sdk-python/bin
 PY_SOURCES := sdk/python examples/python
 RUFF := $(PY_BIN)/ruff --config=sdk/python/pyproject.toml
 SDK_OUT ?= bin/sdk
-SDK_VERSION ?= 0.0.0
+SDK_VERSION ?= $(VERSION)
 
 $(TS)/node_modules: $(TS)/package-lock.json
 	cd $(TS) && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error

@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"runtime/debug"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -21,16 +20,8 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/cmd/malachi/internal/top"
 	"github.com/malachilog/malachi/cmd/malachi/internal/users"
+	"github.com/malachilog/malachi/internal/version"
 )
-
-// version is set by the Makefile. Other builds take it from the module's build information.
-var version = "devel"
-
-func init() {
-	if info, ok := debug.ReadBuildInfo(); ok && version == "devel" {
-		version = moduleVersion(info)
-	}
-}
 
 // run executes a command line and returns its exit code.
 func run(ctx context.Context, args []string, std terminal.Streams) int {
@@ -51,7 +42,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 			"Data goes to stdout, and messages to stderr.\n\n" + formatExitCodes(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
-		Version:       version,
+		Version:       version.WithCommit(),
 		Args:          flags.Subcommand,
 		RunE:          func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}
@@ -71,11 +62,11 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		"send the key without TLS beyond loopback (default: $MALACHI_ALLOW_PLAINTEXT)")
 	root.PersistentFlags().Bool("no-discovery", false,
 		"use only the brokers of --server, not the addresses that they advertise")
-	root.AddCommand(server.Commands(std, version)...)
+	root.AddCommand(server.Commands(std, root.Version)...)
 	root.AddCommand(records.Commands(std)...)
 	root.AddCommand(admin.Commands(std)...)
 	root.AddCommand(users.Commands(std)...)
-	root.AddCommand(offline.NewDoctor(std), support.NewDebug(std, version), top.New(std), session.NewProfile(std),
+	root.AddCommand(offline.NewDoctor(std), support.NewDebug(std, root.Version), top.New(std), session.NewProfile(std),
 		newBench(std), newVersion(std))
 	root.InitDefaultCompletionCmd()
 	root.InitDefaultHelpCmd()

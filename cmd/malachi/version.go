@@ -4,23 +4,15 @@ import (
 	"encoding/json"
 	"fmt"
 	"runtime"
-	"runtime/debug"
 
 	"github.com/spf13/cobra"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/version"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 )
-
-// moduleVersion returns the version that the go command recorded in the binary, or "devel".
-func moduleVersion(info *debug.BuildInfo) string {
-	if v := info.Main.Version; v != "" && v != "(devel)" {
-		return v
-	}
-	return "devel"
-}
 
 func newVersion(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{Use: "version", Short: "Show the version, data format and feature level", Args: flags.NoArgs}
@@ -34,7 +26,7 @@ func newVersion(std terminal.Streams) *cobra.Command {
 			// Format and Level are the newest that this build reads and writes.
 			Format int           `json:"format"`
 			Level  storage.Level `json:"level"`
-		}{version, runtime.Version(), runtime.GOOS, runtime.GOARCH, datadir.Format, storage.CurrentLevel}
+		}{version.WithCommit(), runtime.Version(), runtime.GOOS, runtime.GOARCH, datadir.Format, storage.CurrentLevel}
 		if out.Value == "table" {
 			_, err := fmt.Fprintf(std.Out, "malachi %s (%s, %s/%s), data format %d, level %d\n",
 				v.Version, v.Go, v.OS, v.Arch, v.Format, v.Level)

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/internal/version"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/access/oidc"
 	"github.com/malachilog/malachi/services/admin"
@@ -136,7 +137,7 @@ func (c Config) WithDefaults() Config {
 	def(&c.RPC, "127.0.0.1:4042")
 	def(&c.Raft, "127.0.0.1:4043")
 	def(&c.Gossip, "127.0.0.1:4044")
-	def(&c.Version, "devel")
+	def(&c.Version, version.Number())
 	c.Advertise = strings.ToLower(strings.TrimSpace(c.Advertise))
 	if ip, err := netip.ParseAddr(strings.Trim(c.Advertise, "[]")); err == nil {
 		c.Advertise = ip.String()

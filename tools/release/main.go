@@ -18,7 +18,6 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
-	"regexp"
 	"runtime"
 	"slices"
 	"strconv"
@@ -31,13 +30,13 @@ type release struct {
 	root string // of the repository
 	out  string // output directory; emptied first, and removed on failure
 	work string // temporary directory
-	// described is the output of git describe, which the binaries report. version is its sortable
-	// form for packages.
-	described, version string
-	made               time.Time // of the commit
-	targets            []target
-	vulndb             string // version of the module golang.org/x/vulndb
-	maintainer         string // of the packages; empty selects defaultMaintainer
+	// number is the content of the version file. version extends it so that packages sort by commit.
+	number, version string
+	commit          string    // abbreviated, with "-dirty" if there are uncommitted changes
+	made            time.Time // of the commit
+	targets         []target
+	vulndb          string // version of the module golang.org/x/vulndb
+	maintainer      string // of the packages; empty selects defaultMaintainer
 }
 
 // target is a GOOS and GOARCH pair.
@@ -121,13 +120,17 @@ func (r *release) run(ctx context.Context, targets string) (err error) {
 	return nil
 }
 
-// describe takes version and time from git.
+// describe reads the version file, and takes the commit and its time from git.
 func (r *release) describe(ctx context.Context) error {
-	out, err := r.output(ctx, "git", "describe", "--tags", "--always", "--dirty")
+	number, err := os.ReadFile(filepath.Join(r.root, "internal", "version", "VERSION"))
 	if err != nil {
 		return err
 	}
-	r.described = strings.TrimSpace(out)
+	out, err := r.output(ctx, "git", "describe", "--always", "--dirty", "--abbrev=12", "--exclude=*")
+	if err != nil {
+		return err
+	}
+	r.number, r.commit = strings.TrimSpace(string(number)), strings.TrimSpace(out)
 	if out, err = r.output(ctx, "git", "log", "-1", "--format=%ct"); err != nil {
 		return err
 	}
@@ -136,25 +139,22 @@ func (r *release) describe(ctx context.Context) error {
 		return err
 	}
 	r.made = time.Unix(seconds, 0).UTC()
-	r.version = packageVersion(r.described, r.made)
+	r.version = packageVersion(r.number, r.commit, r.made)
 	return nil
 }
 
-var (
-	tagged = regexp.MustCompile(`^v(\d+\.\d+\.\d+(?:-[0-9A-Za-z.]+)?)$`)
-	after  = regexp.MustCompile(`^v(\d+\.\d+\.\d+(?:-[0-9A-Za-z.]+)?)-(\d+)-g([0-9a-f]+)(-dirty)?$`)
-)
-
-// packageVersion converts git describe output to a semantic version that increases with each
-// commit. Without a tag it uses the commit time.
-func packageVersion(described string, made time.Time) string {
-	if m := tagged.FindStringSubmatch(described); m != nil {
-		return m[1]
+// packageVersion returns a semantic version for the packages. A development version gets the commit
+// time, so that it sorts after earlier commits and before its release. nfpm converts it to the
+// form 0.4.0~dev.TIME of Debian and RPM, and hatchling to Python's 0.4.0.devTIME.
+func packageVersion(number, commit string, made time.Time) string {
+	metadata := "+" + strings.ReplaceAll(commit, "-", ".")
+	switch {
+	case strings.HasSuffix(number, "-dev"):
+		return number + "." + made.Format("20060102150405") + metadata
+	case strings.HasSuffix(commit, "-dirty"):
+		return number + metadata
 	}
-	if m := after.FindStringSubmatch(described); m != nil {
-		return m[1] + "+" + m[2] + ".g" + m[3] + strings.ReplaceAll(m[4], "-", ".")
-	}
-	return "0.0.0+" + made.Format("20060102150405") + "." + strings.ReplaceAll(described, "-", ".")
+	return number
 }
 
 // binary returns the path of a target's binary.
@@ -173,7 +173,8 @@ func (r *release) binaries(ctx context.Context) error {
 	}
 	for _, t := range targets {
 		cmd := r.command(ctx, "go", "build", "-buildvcs=false", "-trimpath", "-ldflags",
-			"-w -X main.version="+r.described, "-o", r.binary(t), "./cmd/malachi")
+			"-w -X github.com/malachilog/malachi/internal/version.commit="+r.commit,
+			"-o", r.binary(t), "./cmd/malachi")
 		cmd.Env = append(os.Environ(), "CGO_ENABLED=0", "GOOS="+t.os, "GOARCH="+t.arch, "GOWORK=off")
 		if out, err := cmd.CombinedOutput(); err != nil {
 			return fmt.Errorf("%s: %w: %s", t, err, out)

@@ -4,7 +4,6 @@ import (
 	"archive/tar"
 	"bytes"
 	"compress/gzip"
-	"context"
 	"crypto/sha256"
 	"debug/elf"
 	"errors"
@@ -19,6 +18,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/google/go-containerregistry/pkg/name"
 	"github.com/google/go-containerregistry/pkg/v1/mutate"
 	"github.com/google/go-containerregistry/pkg/v1/tarball"
 )
@@ -41,15 +41,70 @@ func TestInvalidMaintainerIsRejected(t *testing.T) {
 
 func TestPackageVersion(t *testing.T) {
 	at := time.Date(2026, 12, 24, 18, 0, 0, 0, time.UTC)
-	for described, want := range map[string]string{
-		"v1.2.3": "1.2.3", "v1.2.3-rc.1": "1.2.3-rc.1", "v1.2.3-14-gabc1234": "1.2.3+14.gabc1234",
-		"v1.2.3-rc.1-2-gabc1234-dirty": "1.2.3-rc.1+2.gabc1234.dirty", "abc1234": "0.0.0+20261224180000.abc1234",
-		"abc1234-dirty": "0.0.0+20261224180000.abc1234.dirty",
+	for _, c := range []struct{ number, commit, want string }{
+		{"1.2.3", "abc1234", "1.2.3"},
+		{"1.2.3", "abc1234-dirty", "1.2.3+abc1234.dirty"},
+		{"1.2.3-dev", "abc1234", "1.2.3-dev.20261224180000+abc1234"},
+		{"1.2.3-dev", "abc1234-dirty", "1.2.3-dev.20261224180000+abc1234.dirty"},
 	} {
-		if got := packageVersion(described, at); got != want {
-			t.Errorf("%s: %s, want %s", described, got, want)
+		if got := packageVersion(c.number, c.commit, at); got != c.want {
+			t.Errorf("%s at %s: got %s, want %s", c.number, c.commit, got, c.want)
 		}
 	}
+}
+
+func TestLaterPackagesUpgradeEarlierOnes(t *testing.T) {
+	if !hasTool(t, "dpkg", "dpkg") || !hasTool(t, "rpm", "rpm") {
+		return
+	}
+	r := release{root: "../..", work: t.TempDir(), out: t.TempDir(), maintainer: maintainer, made: time.Now()}
+	linux := target{"linux", "amd64"}
+	paths := []string{r.binary(linux), r.licencesPath()}
+	for _, name := range slices.Concat(pages, shells) {
+		paths = append(paths, filepath.Join(r.work, name))
+	}
+	for _, path := range paths {
+		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700), os.WriteFile(path, nil, 0o600)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	at := time.Date(2026, 12, 26, 18, 0, 0, 0, time.UTC)
+	var debs, rpms []string
+	for _, r.version = range []string{
+		"0.0.0+20261225180000.abc1234", // the form of the packages up to 0.3.0
+		packageVersion("0.4.0-dev", "fff1234", at),
+		packageVersion("0.4.0-dev", "abc1234", at.Add(time.Second)),
+		packageVersion("0.4.0", "abc1234", at),
+		packageVersion("0.5.0-dev", "abc1234", at),
+	} {
+		if err := errors.Join(r.pack(linux, "deb"), r.pack(linux, "rpm")); err != nil {
+			t.Fatal(err)
+		}
+		debs = append(debs, run(t, nil, "dpkg-deb", "--field", r.file(linux, ".deb"), "Version"))
+		rpms = append(rpms, run(t, nil, "rpm", "-qp", "--queryformat", "%{VERSION}", r.file(linux, ".rpm")))
+	}
+	for i := 1; i < len(debs); i++ {
+		if exec.CommandContext(t.Context(), "dpkg", "--compare-versions", debs[i-1], "lt", debs[i]).Run() != nil {
+			t.Errorf("for dpkg, %s does not upgrade %s", debs[i], debs[i-1])
+		}
+		compare := fmt.Sprintf("%%{lua:print(rpm.vercmp(%q, %q))}", rpms[i-1], rpms[i])
+		if run(t, nil, "rpm", "--eval", compare) != "-1" {
+			t.Errorf("for rpm, %s does not upgrade %s", rpms[i], rpms[i-1])
+		}
+	}
+}
+
+// run runs a command with additional environment variables, and returns its trimmed output.
+func run(t *testing.T, env []string, name string, args ...string) string {
+	t.Helper()
+	cmd := exec.CommandContext(t.Context(), name, args...)
+	var stderr bytes.Buffer
+	cmd.Env, cmd.Stderr = append(os.Environ(), env...), &stderr
+	out, err := cmd.Output()
+	if err != nil {
+		t.Fatalf("%s %q: %v: %s", name, args, err, &stderr)
+	}
+	return strings.TrimSpace(string(out))
 }
 
 // TestRelease builds a release for the host architecture and checks each artifact.
@@ -96,7 +151,8 @@ func TestRelease(t *testing.T) {
 		}
 	}
 	checkArchive(t, files[".tar.gz"])
-	checkImage(t, r.file(r.targets[0], ".image.tar"))
+	checkImage(t, r.file(r.targets[0], ".image.tar"), r.number+"+"+r.commit[:12])
+	checkChartImage(t, files[".tgz"], r.file(r.targets[0], ".image.tar"))
 	checkDebian(t, r.file(r.targets[0], ".deb"))
 	checkService(t, r.file(r.targets[0], ".deb"), r.file(r.targets[0], ".rpm"))
 }
@@ -106,7 +162,7 @@ func TestFailedReleaseLeavesNoArtifacts(t *testing.T) {
 	root, out := t.TempDir(), filepath.Join(t.TempDir(), "dist")
 	for name, text := range map[string]string{
 		"go.mod": "module example.net/a\n\ngo 1.21\n", "cmd/malachi/main.go": "package main\n\nfunc main() {}\n",
-		"gen/console/dist/console/licenses.json": "[]",
+		"gen/console/dist/console/licenses.json": "[]", "internal/version/VERSION": "1.2.3\n",
 	} {
 		path := filepath.Join(root, name)
 		if err := errors.Join(os.MkdirAll(filepath.Dir(path), 0o700),
@@ -158,7 +214,7 @@ func checkArchive(t *testing.T, archive []byte) {
 }
 
 // checkImage checks that the image is unprivileged and has only the binary and certificates.
-func checkImage(t *testing.T, path string) {
+func checkImage(t *testing.T, path, version string) {
 	t.Helper()
 	image, err := tarball.ImageFromPath(path, nil)
 	if err != nil {
@@ -177,12 +233,31 @@ func checkImage(t *testing.T, path string) {
 	unpack(t, files, root, func(string) {})
 	out, err := exec.CommandContext(t.Context(), filepath.Join(root, cfg.Config.Entrypoint[0]),
 		"version").CombinedOutput()
-	if err != nil || !strings.HasPrefix(string(out), "malachi ") {
+	if err != nil || !strings.HasPrefix(string(out), "malachi "+version) {
 		t.Errorf("%v: %s", err, out)
 	}
 	if roots, err := os.ReadFile(filepath.Join(root, "etc/ssl/certs/ca-certificates.crt")); err != nil ||
 		bytes.Count(roots, []byte("BEGIN CERTIFICATE")) < 50 {
 		t.Errorf("certificates: %v, %d bytes", err, len(roots))
+	}
+}
+
+// checkChartImage checks that the image has the chart's default tag.
+func checkChartImage(t *testing.T, chart []byte, image string) {
+	t.Helper()
+	z, err := gzip.NewReader(bytes.NewReader(chart))
+	if err != nil {
+		t.Fatal(err)
+	}
+	dir := t.TempDir()
+	unpack(t, z, dir, func(string) {})
+	text, err := os.ReadFile(filepath.Join(dir, "malachi", "Chart.yaml"))
+	_, rest, _ := strings.Cut(string(text), `appVersion: "`)
+	version, _, _ := strings.Cut(rest, `"`)
+	tag, tagErr := name.NewTag("malachi:" + version)
+	_, imageErr := tarball.ImageFromPath(image, &tag)
+	if err := errors.Join(err, tagErr, imageErr); err != nil {
+		t.Errorf("the chart's default image: %v", err)
 	}
 }
 
@@ -275,31 +350,41 @@ func TestVulnerableCallIsDetected(t *testing.T) {
 	}
 }
 
-// TestGoInstall checks that the module can be installed with `go install`.
+// `go install` reports the version from a module proxy or a clone, and the commit if it is known.
 func TestGoInstall(t *testing.T) {
 	const module = "github.com/malachilog/malachi"
 	dir := t.TempDir()
-	repository := filepath.Join(dir, "malachi.git")
-	run := func(env []string, name string, args ...string) {
-		t.Helper()
-		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Minute)
-		defer cancel()
-		cmd := exec.CommandContext(ctx, name, args...)
-		cmd.Env = append(os.Environ(), env...)
-		if out, err := cmd.CombinedOutput(); err != nil {
-			t.Fatalf("%s: %v: %s", name, err, out)
-		}
-	}
-	run(nil, "git", "init", "-q", "--bare", "--initial-branch=main", repository)
-	run(nil, "git", "-C", repository, "config", "receive.shallowUpdate", "true")
-	run(nil, "git", "push", "-q", repository, "HEAD:refs/heads/main")
-	run([]string{
+	repository, clone := filepath.Join(dir, "malachi.git"), filepath.Join(dir, "clone")
+	run(t, nil, "git", "init", "-q", "--bare", "--initial-branch=main", repository)
+	run(t, nil, "git", "-C", repository, "config", "receive.shallowUpdate", "true")
+	run(t, nil, "git", "push", "-q", repository, "HEAD:refs/heads/main")
+	run(t, nil, "git", "clone", "-q", repository, clone)
+	number := run(t, nil, "git", "show", "HEAD:internal/version/VERSION")
+	withCommit := number + "+" + run(t, nil, "git", "rev-parse", "HEAD")[:12]
+	env := []string{
 		"GOBIN=" + dir, "GOFLAGS=-trimpath", "CGO_ENABLED=0", "GOPRIVATE=" + module, "GOWORK=off",
 		"GIT_CONFIG_COUNT=1", "GIT_CONFIG_KEY_0=url.file://" + repository + ".insteadOf",
 		"GIT_CONFIG_VALUE_0=https://" + module, "GIT_ALLOW_PROTOCOL=file",
-	}, "go", "install", module+"/cmd/malachi@main")
-	out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "malachi"), "version").Output()
-	if err != nil || !strings.HasPrefix(string(out), "malachi v") {
-		t.Errorf("%v: %s", err, out)
+	}
+	for _, c := range []struct {
+		args []string
+		want string
+	}{
+		{[]string{"install", module + "/cmd/malachi@main"}, withCommit},
+		{[]string{"-C", clone, "install", "./cmd/malachi"}, withCommit},
+		{[]string{"-C", clone, "install", "-buildvcs=false", "./cmd/malachi"}, number},
+	} {
+		run(t, env, "go", c.args...)
+		if got := run(
+			t,
+			nil,
+			filepath.Join(dir, "malachi"),
+			"version",
+		); !strings.HasPrefix(
+			got,
+			"malachi "+c.want+" (",
+		) {
+			t.Errorf("after go %q: got %q, want version %s", c.args, got, c.want)
+		}
 	}
 }

@@ -7,14 +7,12 @@ import (
 	"fmt"
 	"os"
 
+	"github.com/malachilog/malachi/internal/version"
 	"github.com/malachilog/malachi/terraform/provider"
 )
 
-// version is set by the Makefile.
-var version = "devel"
-
 func main() {
-	if err := provider.Serve(context.Background(), version); err != nil {
+	if err := provider.Serve(context.Background(), version.WithCommit()); err != nil {
 		fmt.Fprintln(os.Stderr, "terraform-provider-malachi:", err)
 		os.Exit(1)
 	}
