@@ -21,26 +21,64 @@ import (
 // minute.
 const pageTimeout = 8 * time.Minute
 
-// block is a fenced block of shell commands and its section.
-type block struct{ section, commands string }
+// block is a fenced block of shell commands, its section, and the output that the page shows in the
+// next text block.
+type block struct{ section, commands, shown string }
 
 func blocksOf(page string) (out []block) {
-	section, inside, sh := "", false, false
+	section, opening := "", "" // opening is the fence of the current block
 	for line := range strings.Lines(page) {
 		switch fence := strings.HasPrefix(line, "```"); {
-		case fence && !inside:
-			if inside, sh = true, strings.TrimSpace(line) == "```sh"; sh {
+		case fence && opening == "":
+			if opening = strings.TrimSpace(line); opening == "```sh" {
 				out = append(out, block{section: section})
 			}
 		case fence:
-			inside, sh = false, false
-		case sh:
+			opening = ""
+		case opening == "```sh":
 			out[len(out)-1].commands += line
-		case !inside && strings.HasPrefix(line, "## "):
+		case opening == "```text" && len(out) > 0:
+			out[len(out)-1].shown += line
+		case opening == "" && strings.HasPrefix(line, "## "):
 			section = strings.TrimSpace(line[3:])
 		}
 	}
 	return out
+}
+
+// onOwnLoopback gives the commands an address that other test runs and `make run` do not use. That
+// needs Linux, where all of 127/8 is loopback. The pages share ports, so only one of the
+// tests that run them may be parallel.
+func onOwnLoopback(commands string) string {
+	if runtime.GOOS != "linux" {
+		return commands
+	}
+	return strings.ReplaceAll(commands,
+		"127.0.0.1", fmt.Sprintf("127.%d.%d.1", 1+os.Getpid()>>8&0x7f, os.Getpid()&0xff))
+}
+
+// runBlocks runs the blocks in one shell, so that definitions carry over, and returns the output of
+// each.
+func runBlocks(t *testing.T, blocks []block) (printed []string) {
+	t.Helper()
+	dir := t.TempDir()
+	if out, err := exec.Command("go", "build", "-o", filepath.Join(dir, "bin", "malachi"),
+		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
+		t.Fatalf("build: %v\n%s", err, out)
+	}
+	var script strings.Builder
+	for i, b := range blocks {
+		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, onOwnLoopback(b.commands))
+	}
+	run(t, dir, script.String())
+	for i := range blocks {
+		out, err := os.ReadFile(filepath.Join(dir, fmt.Sprintf("%d.out", i)))
+		if err != nil {
+			t.Fatal(err)
+		}
+		printed = append(printed, string(out))
+	}
+	return printed
 }
 
 // procedures lists the sections to run, in order, with patterns that their output must match.
@@ -100,31 +138,10 @@ func TestDocumentedProceduresWork(t *testing.T) {
 		}
 		raw = append(raw, text...)
 	}
-	dir := t.TempDir()
-	if out, err := exec.Command("go", "build", "-o", filepath.Join(dir, "bin", "malachi"),
-		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
-		t.Fatalf("build: %v\n%s", err, out)
-	}
-	page := string(raw)
-	if runtime.GOOS == "linux" {
-		// All of 127/8 is loopback there, which avoids port conflicts with other runs and `make
-		// run`.
-		page = strings.ReplaceAll(page,
-			"127.0.0.1", fmt.Sprintf("127.%d.%d.1", 1+os.Getpid()>>8&0x7f, os.Getpid()&0xff))
-	}
-	blocks := procedureBlocks(t, page)
-	var script strings.Builder
-	for i, b := range blocks { // one shell, so that definitions carry over between blocks
-		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, b.commands)
-	}
-	run(t, dir, script.String())
+	blocks := procedureBlocks(t, string(raw))
 	printed := map[string]string{}
-	for i, b := range blocks {
-		out, err := os.ReadFile(filepath.Join(dir, fmt.Sprintf("%d.out", i)))
-		if err != nil {
-			t.Fatal(err)
-		}
-		printed[b.section] += string(out)
+	for i, out := range runBlocks(t, blocks) {
+		printed[blocks[i].section] += out
 	}
 	for _, procedure := range procedures {
 		section := procedure.section
