@@ -1,0 +1,69 @@
+package ops
+
+import (
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+)
+
+func TestTutorialPrintsWhatItShows(t *testing.T) {
+	requireShownOutput(t, blocksOf(readWalkthrough(t, "../../docs/tutorial.md")))
+}
+
+func TestProductionChecklistPasses(t *testing.T) {
+	blocks := blocksOf(readWalkthrough(t, "../../docs/production.md"))
+	// The first block names the reader's cluster. The fixture starts one, and sets the same names.
+	blocks[0].commands = readWalkthrough(t, "testdata/production.sh")
+	requireShownOutput(t, blocks)
+}
+
+func TestSizingBenchmarkRuns(t *testing.T) {
+	broker := block{commands: `malachi dev --api 127.0.0.1:4040 --ready-file ready 2> dev.log &
+		until [ -s ready ]; do kill -0 $!; sleep 0.1; done`}
+	page := strings.NewReplacer("https://broker1:4040", "http://127.0.0.1:4040",
+		"--rate 50000/s", "--rate 500/s", "--duration 10m", "--duration 1s",
+	).Replace(readWalkthrough(t, "../../docs/sizing.md"))
+	requireShownOutput(t, append([]block{broker}, blocksOf(page)...))
+}
+
+// readWalkthrough returns a file whose commands start brokers, which short tests skip.
+func readWalkthrough(t *testing.T, path string) string {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("make test ALL=1 runs it")
+	}
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(text)
+}
+
+// requireShownOutput runs the blocks, and checks that each prints the lines that the page shows
+// after it, in that order.
+func requireShownOutput(t *testing.T, blocks []block) {
+	t.Helper()
+	checked := 0
+	for i, printed := range runBlocks(t, blocks) {
+		rest := printed
+		for line := range strings.Lines(blocks[i].shown) {
+			at := shownLine(line).FindStringIndex(rest)
+			if at == nil {
+				t.Fatalf("section %q does not print %q, but:\n%s", blocks[i].section, line, printed)
+			}
+			rest = rest[at[1]:]
+			checked++
+		}
+	}
+	if checked == 0 {
+		t.Error("the page shows no output")
+	}
+}
+
+// shownLine matches a whole line of output. Columns may have any width, and … stands for any text.
+func shownLine(line string) *regexp.Regexp {
+	words := strings.Join(strings.Fields(regexp.QuoteMeta(line)), " +")
+	return regexp.MustCompile(fmt.Sprintf(`(?m)^ *%s *$`, strings.ReplaceAll(words, "…", ".*")))
+}
