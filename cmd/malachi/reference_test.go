@@ -97,7 +97,7 @@ func errorsPage(t *testing.T) string {
 	var out strings.Builder
 	out.WriteString("# Errors\n\n" +
 		"An API error has a Connect code and a `malachi.v1.ErrorDetail` with a stable reason. Retry a\n" +
-		"retryable error after its `retry_delay`; the Go client's producers and consumers do so\n" +
+		"retryable error after its `retry_delay`; the producers and consumers of the SDKs do so\n" +
 		"automatically. If `outcome_unknown` is set, a write may have been stored. For partial failures, see\n" +
 		"[producing](../producing.md#http-and-grpc).\n\n" +
 		"In JSON, the reason is in `details[0].debug`:\n\n" +
@@ -195,7 +195,7 @@ func metricsPage(t *testing.T) string {
 func limitsPage(*testing.T) string {
 	var out strings.Builder
 	out.WriteString("# Limits\n\n" +
-		"Limits are not configurable. For hardware requirements, see [sizing](../operations.md#sizing).\n\n" +
+		"Limits are not configurable. For hardware requirements, see [sizing](../sizing.md).\n\n" +
 		"## Requests\n\n" +
 		"Exceeding one of these limits fails with `LIMIT_EXCEEDED`. The HTTP status is 429, but a retry\n" +
 		"cannot succeed. The error's metadata has `limit`, `limit_UNIT` and, where known, `actual_UNIT` and\n" +
