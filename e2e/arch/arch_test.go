@@ -13,6 +13,9 @@ import (
 	"testing"
 )
 
+// tierTest is test code that several packages share.
+const tierTest = "services/tier/internal/tiertest"
+
 const module = "github.com/malachilog/malachi"
 
 type pkg struct {
@@ -118,7 +121,7 @@ func violations(all []pkg) (out []string) {
 			to, ours := strings.CutPrefix(imp, module+"/")
 			if ours {
 				switch {
-				case strings.HasPrefix(to, "gen/"):
+				case strings.HasPrefix(to, "gen/"), from == tierTest:
 				case strings.HasPrefix(from, "internal/") && strings.HasPrefix(to, "internal/"):
 				case strings.HasPrefix(from, "internal/"):
 					out = append(out, from+" imports "+to+": internal packages may import only each other")
@@ -126,7 +129,7 @@ func violations(all []pkg) (out []string) {
 					out = append(out, from+" imports "+to+", which is for tests")
 				case slices.Contains(drivers, to) && from != "tiering/objectstore/bucketurl":
 					out = append(out, from+" imports "+to+": drivers are opened by tiering/objectstore/bucketurl")
-				case to == "tiering/objectstore/objecttest", to == "services/internal/fakecluster":
+				case to == "tiering/objectstore/objecttest", to == "services/internal/fakecluster", to == tierTest:
 					out = append(out, from+" imports "+to+", which is for tests")
 				case from == "client" || from == "client/clienttest":
 					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" ||

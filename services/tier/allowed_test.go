@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"context"
@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/tier/buckets"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
@@ -33,38 +34,38 @@ func allowing(urls ...string) restore.Options {
 
 // The restore succeeds once a policy of that name exists.
 func TestRestoreRejectsPolicyWithDisallowedBucket(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	Bubble(t, func(t *testing.T, w *World) {
 		far, policy := "s3://far/x", "far"
-		topic := w.topic("orders", 1)
-		w.must(&metadata.UpdateTopic{
-			Name: "orders", UID: topic.UID, Nonce: w.nonce(), ExpectVersion: topic.MetaVersion, Policy: &policy,
+		topic := w.CreateTopic("orders", 1)
+		w.MustApply(&metadata.UpdateTopic{
+			Name: "orders", UID: topic.UID, Nonce: w.NextNonce(), ExpectVersion: topic.MetaVersion, Policy: &policy,
 		})
-		w.do(func() {
-			w.root.Policies = append(w.root.Policies, root.NamedPolicy{
+		w.Do(func() {
+			w.Root.Policies = append(w.Root.Policies, root.NamedPolicy{
 				Name: policy, Settings: root.Settings{TieringBucket: &far},
 			})
-			w.root.PolicyVersion++
+			w.Root.PolicyVersion++
 		})
-		w.seal(topic, 0, 2, brokerA)
-		w.startAll()
-		if err := w.brokers[brokerA].service.Flush(t.Context(), "orders", nil); err != nil {
+		w.Seal(topic, 0, 2, BrokerA)
+		w.StartAll()
+		if err := w.Brokers[BrokerA].Service.Flush(t.Context(), "orders", nil); err != nil {
 			t.Fatal(err)
 		}
-		pass(time.Minute)
-		w.killAll()
+		Pass(time.Minute)
+		w.KillAll()
 
-		n := newWorld(t)
-		defer n.killAll()
-		n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
-		n.startAll()
-		s := n.brokers[brokerB].service
-		_, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, allowing())
+		n := NewWorld(t)
+		defer n.KillAll()
+		n.Cluster, n.Others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.Store}
+		n.StartAll()
+		s := n.Brokers[BrokerB].Service
+		_, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, allowing())
 		if _, there := n.CachedState().NamedPolicy(policy); !errors.Is(err, errNotAllowed) || there ||
-			n.record(topic.UID) != nil {
+			n.Topic(topic.UID) != nil {
 			t.Fatalf("it came back, or its policy: %v, %v", err, there)
 		}
-		n.do(func() { n.root.Policies = append(n.root.Policies, root.NamedPolicy{Name: policy}) })
-		if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, allowing()); err != nil {
+		n.Do(func() { n.Root.Policies = append(n.Root.Policies, root.NamedPolicy{Name: policy}) })
+		if _, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, allowing()); err != nil {
 			t.Error(err)
 		}
 	})
@@ -73,21 +74,21 @@ func TestRestoreRejectsPolicyWithDisallowedBucket(t *testing.T) {
 // A bucket named only by a manifest is opened if the caller may use it or the cluster already does.
 // Otherwise the topic can be restored without it.
 func TestRestoreOpensOnlyAllowedBuckets(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
+	Bubble(t, func(t *testing.T, w *World) {
 		const url = "s3://other/x"
 		other := memstore.New(memstore.Config{})
-		w.others = map[string]*memstore.Store{url: other}
-		w.policy.Bucket = url
-		topic := w.topic("orders", 1)
-		w.seal(topic, 0, 2, brokerA)
-		w.startAll()
-		w.await("all in the first bucket", w.tiered)
-		w.do(func() { w.policy.Bucket = "" })
-		w.seal(topic, 0, 2, brokerA)
-		if err := w.brokers[brokerA].service.Flush(t.Context(), "orders", nil); err != nil {
+		w.Others = map[string]*memstore.Store{url: other}
+		w.Policy.Bucket = url
+		topic := w.CreateTopic("orders", 1)
+		w.Seal(topic, 0, 2, BrokerA)
+		w.StartAll()
+		w.Await("all in the first bucket", w.Tiered)
+		w.Do(func() { w.Policy.Bucket = "" })
+		w.Seal(topic, 0, 2, BrokerA)
+		if err := w.Brokers[BrokerA].Service.Flush(t.Context(), "orders", nil); err != nil {
 			t.Fatal(err)
 		}
-		w.killAll()
+		w.KillAll()
 
 		for name, c := range map[string]struct {
 			want restore.Options
@@ -97,24 +98,24 @@ func TestRestoreOpensOnlyAllowedBuckets(t *testing.T) {
 			"any": {}, "may be named": {want: allowing(url)}, "used here": {want: allowing(), used: true},
 			"may not be named": {want: allowing(), why: errNotAllowed.Error()},
 		} {
-			n := newWorld(t)
-			n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store, url: other}
+			n := NewWorld(t)
+			n.Cluster, n.Others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.Store, url: other}
 			if c.used {
-				n.buckets = map[string]string{"mine": url}
-				n.topic("mine", 1)
+				n.Buckets = map[string]string{"mine": url}
+				n.CreateTopic("mine", 1)
 			}
 			var opened atomic.Int32
-			n.hang = func(at, op string) {
+			n.Hang = func(at, op string) {
 				if at == url && op == "open" {
 					opened.Add(1)
 				}
 			}
-			n.startAll()
-			pass(time.Minute)
-			s := n.brokers[brokerB].service
+			n.StartAll()
+			Pass(time.Minute)
+			s := n.Brokers[BrokerB].Service
 			var reads []string
 			c.want.OnOpen = func(_ context.Context, url string) error { reads = append(reads, url); return nil }
-			plans, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, c.want)
+			plans, err := s.Restore.Plans(t.Context(), "mem:/old", ClusterID, c.want)
 			if err != nil || len(plans) != 1 || (plans[0].Plan == nil) != (c.why != "") ||
 				!strings.Contains(plans[0].Why, c.why) || (opened.Load() == 0) != (c.why != "") {
 				t.Errorf("%s: %+v, %v, opened %d times", name, plans, err, opened.Load())
@@ -129,17 +130,17 @@ func TestRestoreOpensOnlyAllowedBuckets(t *testing.T) {
 				t.Errorf("%s: open afterwards: %v", name, open)
 			}
 			if c.why != "" {
-				if _, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, c.want); !errors.Is(err,
+				if _, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, c.want); !errors.Is(err,
 					storage.ErrInvalid) {
 					t.Errorf("%s: %v", name, err)
 				}
 				c.want.WithoutUnreachable = true
 			}
-			r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, c.want)
+			r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, c.want)
 			if err != nil || (len(r.Plan.Holes) > 0) != (c.why != "") || (opened.Load() == 0) != (c.why != "") {
 				t.Errorf("%s: %+v, %v, opened %d times", name, r.Plan, err, opened.Load())
 			}
-			n.killAll()
+			n.KillAll()
 		}
 	})
 }

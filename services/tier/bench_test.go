@@ -1,8 +1,9 @@
-package tier
+package tier_test
 
 import (
 	"testing"
 
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -31,28 +32,28 @@ func BenchmarkRestore(b *testing.B) {
 				r.Segments = append(r.Segments, s)
 				key := tiering.Name{
 					Segment: storage.SegmentID{Range: r.ID, Seq: s.Seq}, Base: s.Base, Attempt: 1,
-				}.Key(cluster)
+				}.Key(ClusterID)
 				if _, err := old.Put(b.Context(), key, objectstore.ContentOf(make([]byte, 10)),
 					objectstore.PutOptions{}); err != nil {
 					b.Fatal(err)
 				}
 			}
 			m := &manifest.Topic{
-				Cluster: cluster, UID: uid, Name: "orders", MetaVersion: 9, State: manifest.TopicActive,
+				Cluster: ClusterID, UID: uid, Name: "orders", MetaVersion: 9, State: manifest.TopicActive,
 				InitialRanges: 1, Ranges: []manifest.Range{r},
 			}
 			if err := manifest.Write(b.Context(), old, m); err != nil {
 				b.Fatal(err)
 			}
 			for b.Loop() {
-				w := newWorld(b)
-				w.cluster, w.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": old}
-				w.brokers[brokerA].start()
-				if got, err := w.brokers[brokerA].service.Restore.Topic(b.Context(), "mem:/old", cluster, uid,
+				w := NewWorld(b)
+				w.Cluster, w.Others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": old}
+				w.Brokers[BrokerA].Start()
+				if got, err := w.Brokers[BrokerA].Service.Restore.Topic(b.Context(), "mem:/old", ClusterID, uid,
 					restore.Options{}); err != nil || got.Plan.Segments != n {
 					b.Fatal(err, got.Why)
 				}
-				w.killAll()
+				w.KillAll()
 			}
 			b.ReportMetric(float64(n*b.N)/b.Elapsed().Seconds(), "segments/s")
 		})

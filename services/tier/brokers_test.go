@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"slices"
@@ -6,6 +6,7 @@ import (
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/services/controlplane/root"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
@@ -13,24 +14,24 @@ import (
 // The list follows added, moved and removed brokers.
 func TestBrokerAddressesAreWrittenToBucket(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t)
+		w := NewWorld(t)
 		at := func(addresses ...string) {
 			t.Helper()
-			w.do(func() {
-				w.root.Brokers = nil
+			w.Do(func() {
+				w.Root.Brokers = nil
 				for i, a := range addresses {
-					id := []storage.BrokerID{brokerA, brokerB, brokerC}[i]
-					w.root.Brokers = append(w.root.Brokers, root.Broker{ID: id, Addresses: map[string]string{"rpc": a}})
+					id := []storage.BrokerID{BrokerA, BrokerB, BrokerC}[i]
+					w.Root.Brokers = append(w.Root.Brokers, root.Broker{ID: id, Addresses: map[string]string{"rpc": a}})
 				}
 			})
 			want := slices.Sorted(slices.Values(addresses))
-			w.await("recorded", func() bool {
-				got, err := manifest.ReadBrokers(t.Context(), w.store, cluster)
+			w.Await("recorded", func() bool {
+				got, err := manifest.ReadBrokers(t.Context(), w.Store, ClusterID)
 				return err == nil && slices.Equal(got, want)
 			})
 		}
-		w.startAll()
-		defer w.killAll()
+		w.StartAll()
+		defer w.KillAll()
 		at("10.0.0.2:4042", "10.0.0.1:4042")
 		at("10.0.0.2:4042", "10.0.0.1:4042", "10.0.0.3:4042")
 		at("10.0.0.2:5042", "10.0.0.1:4042")

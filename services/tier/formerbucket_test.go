@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"testing"
@@ -6,6 +6,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -16,74 +17,66 @@ import (
 // newest is a topic's newest manifest in a store.
 func newest(t *testing.T, s *memstore.Store, uid storage.TopicUID) *manifest.Topic {
 	t.Helper()
-	m, err := manifest.Newest(t.Context(), s, cluster, uid)
+	m, err := manifest.Newest(t.Context(), s, ClusterID, uid)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return m
 }
 
-// leave has all topics go to another bucket from now on.
-func (w *world) leave(url string) *memstore.Store {
-	other := memstore.New(memstore.Config{})
-	w.do(func() {
-		w.others = map[string]*memstore.Store{url: other}
-		w.policy.Bucket, w.root.PolicyVersion = url, w.root.PolicyVersion+1
-	})
-	return other
-}
-
 // This includes the topic's deletion, and buckets that hold only a manifest. An unreachable bucket
 // does not block others.
 func TestFormerBucketGetsLatestManifest(t *testing.T) {
 	inv.Covers(t, "INV-T14")
-	bubble(t, func(t *testing.T, w *world) {
-		topic, deleted := w.topic("orders", 1), w.topic("gone", 1)
-		w.seal(topic, 0, 2, brokerA)
-		w.seal(deleted, 0, 2, brokerA)
-		w.startAll()
-		w.await("all in the bucket", w.tiered)
-		other := w.leave("mem:/other")
+	Bubble(t, func(t *testing.T, w *World) {
+		topic, deleted := w.CreateTopic("orders", 1), w.CreateTopic("gone", 1)
+		w.Seal(topic, 0, 2, BrokerA)
+		w.Seal(deleted, 0, 2, BrokerA)
+		w.StartAll()
+		w.Await("all in the bucket", w.Tiered)
+		other := w.LeaveBucket("mem:/other")
 		goOn := func(want *memstore.Store) {
 			t.Helper()
-			seg := w.seal(topic, 0, 2, brokerA)
-			w.await("all in the bucket", w.tiered)
-			pass(3 * time.Minute)
+			seg := w.Seal(topic, 0, 2, BrokerA)
+			w.Await("all in the bucket", w.Tiered)
+			Pass(3 * time.Minute)
 			r := newest(t, want, topic.UID).Ranges[0]
 			if last := r.Segments[len(r.Segments)-1]; last.Seq != seg.ID.Seq || last.Object == nil {
 				t.Errorf("the newest segment that the bucket tells of is %+v, want %d with its object",
 					last, seg.ID.Seq)
 			}
 		}
-		goOn(w.store)
+		goOn(w.Store)
 		goOn(other)
 
-		last := w.record(topic.UID).Owners()[0]
-		w.must(&metadata.AdvanceStart{
+		last := w.Topic(topic.UID).Owners()[0]
+		w.MustApply(&metadata.AdvanceStart{
 			TopicName: "orders", Topic: topic.UID, Range: last.ID, Start: last.Closed[0].End.Next(),
 			Time: storage.Time(time.Now().UnixNano()),
 		})
-		w.await("the first segment forgotten", func() bool {
-			return w.record(topic.UID).Owners()[0].Closed[0].ID.Seq > 0
+		w.Await("the first segment forgotten", func() bool {
+			return w.Topic(topic.UID).Owners()[0].Closed[0].ID.Seq > 0
 		})
-		if left := names(t, w.store, tiering.TopicPrefix(cluster, topic.UID)); len(left) > 0 {
+		if left := ListKeys(t, w.Store, tiering.TopicPrefix(ClusterID, topic.UID)); len(left) > 0 {
 			t.Fatalf("still there: %v", left)
 		}
-		goOn(w.store)
-		w.killAll() // what the leader knew is forgotten
-		w.startAll()
-		goOn(w.store)
+		goOn(w.Store)
+		w.KillAll() // what the leader knew is forgotten
+		w.StartAll()
+		goOn(w.Store)
 
-		w.store.Inject(memstore.Fault{Kind: memstore.Internal500})
+		w.Store.Inject(memstore.Fault{Kind: memstore.Internal500})
 		goOn(other)
-		w.store.Heal()
-		goOn(w.store)
+		w.Store.Heal()
+		goOn(w.Store)
 
-		w.must(&metadata.DeleteTopic{Name: "gone", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		if err := w.brokers[brokerA].service.Manifests.WriteTombstone(t.Context(), w.record(deleted.UID)); err != nil {
+		w.MustApply(
+			&metadata.DeleteTopic{Name: "gone", Nonce: w.NextNonce(), Time: storage.Time(time.Now().UnixNano())},
+		)
+		if err := w.Brokers[BrokerA].Service.Manifests.WriteTombstone(t.Context(), w.Topic(deleted.UID)); err != nil {
 			t.Fatal(err)
 		}
-		if m := newest(t, w.store, deleted.UID); m.State != manifest.TopicDeleting {
+		if m := newest(t, w.Store, deleted.UID); m.State != manifest.TopicDeleting {
 			t.Errorf("the bucket that the topic has left does not say that it was deleted: %+v", m)
 		}
 	})
@@ -92,36 +85,38 @@ func TestFormerBucketGetsLatestManifest(t *testing.T) {
 // An unreachable bucket delays a topic's removal only for a limited time.
 func TestTombstoneIsWrittenAfterBucketRecovers(t *testing.T) {
 	inv.Covers(t, "INV-T14")
-	bubble(t, func(t *testing.T, w *world) {
-		topic := w.topic("orders", 1)
-		w.seal(topic, 0, 2, brokerA)
-		w.startAll()
-		w.await("all in the bucket", w.tiered)
-		w.leave("mem:/other")
-		w.store.Inject(memstore.Fault{Kind: memstore.Internal500})
-		w.must(&metadata.DeleteTopic{Name: "orders", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
+		w.Seal(topic, 0, 2, BrokerA)
+		w.StartAll()
+		w.Await("all in the bucket", w.Tiered)
+		w.LeaveBucket("mem:/other")
+		w.Store.Inject(memstore.Fault{Kind: memstore.Internal500})
+		w.MustApply(
+			&metadata.DeleteTopic{Name: "orders", Nonce: w.NextNonce(), Time: storage.Time(time.Now().UnixNano())},
+		)
 		farewell := func() error {
-			return w.brokers[brokerA].service.Manifests.WriteTombstone(t.Context(), w.record(topic.UID))
+			return w.Brokers[BrokerA].Service.Manifests.WriteTombstone(t.Context(), w.Topic(topic.UID))
 		}
 		if farewell() == nil {
 			t.Error("it does not wait at all")
 		}
-		if pass(manifests.TombstoneTimeout); farewell() != nil {
+		if Pass(manifests.TombstoneTimeout); farewell() != nil {
 			t.Error("the wait never ended")
 		}
-		w.must(&metadata.ForgetTopic{Name: "orders", UID: topic.UID})
-		pass(3 * time.Hour)
-		w.store.Heal()
-		if m := newest(t, w.store, topic.UID); m.State != manifest.TopicActive {
+		w.MustApply(&metadata.ForgetTopic{Name: "orders", UID: topic.UID})
+		Pass(3 * time.Hour)
+		w.Store.Heal()
+		if m := newest(t, w.Store, topic.UID); m.State != manifest.TopicActive {
 			t.Fatalf("the manifest is no longer active: %+v", m)
 		}
-		if pass(15 * time.Minute); newest(t, w.store, topic.UID).State != manifest.TopicDeleting {
+		if Pass(15 * time.Minute); newest(t, w.Store, topic.UID).State != manifest.TopicDeleting {
 			t.Error("a restore from there would bring a deleted topic back")
 		}
-		w.await("all of it gone", func() bool {
-			return len(names(t, w.store, manifest.Prefix(cluster)+topic.UID.String())) == 0
+		w.Await("all of it gone", func() bool {
+			return len(ListKeys(t, w.Store, manifest.Prefix(ClusterID)+topic.UID.String())) == 0
 		})
-		if left := names(t, w.store, tiering.TopicPrefix(cluster, topic.UID)); len(left) > 0 {
+		if left := ListKeys(t, w.Store, tiering.TopicPrefix(ClusterID, topic.UID)); len(left) > 0 {
 			t.Errorf("objects of a deleted topic are left: %v", left)
 		}
 	})

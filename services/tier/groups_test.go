@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"testing"
@@ -6,6 +6,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
@@ -16,10 +17,10 @@ import (
 )
 
 // reset puts a consumer group of a topic with one range at an offset.
-func (w *world) reset(t *metadata.Topic, name string, o storage.Offset) {
-	w.t.Helper()
+func reset(w *World, t *metadata.Topic, name string, o storage.Offset) {
+	w.T.Helper()
 	at := []frontier.Position{{Range: t.Ranges()[0].ID, Offset: o}}
-	r := w.must(&metadata.ChangeGroups{
+	r := w.MustApply(&metadata.ChangeGroups{
 		Changes: []metadata.GroupChange{
 			{
 				TopicName: t.Name, Topic: t.UID, Group: name,
@@ -28,20 +29,20 @@ func (w *world) reset(t *metadata.Topic, name string, o storage.Offset) {
 		},
 	})
 	if r.Groups[0].Outcome != metadata.OutcomeOK {
-		w.t.Fatalf("%+v", r)
+		w.T.Fatalf("%+v", r)
 	}
 }
 
 // groups are the records of a topic's consumer groups in the bucket, and what the newest says.
-func (w *world) groups(t *metadata.Topic) (objects int, newest *manifest.Groups) {
-	w.t.Helper()
-	seen, err := manifest.Versions(w.t.Context(), w.store, manifest.Ref{Cluster: w.cluster, Topic: t.UID, Groups: true})
+func groups(w *World, t *metadata.Topic) (objects int, newest *manifest.Groups) {
+	w.T.Helper()
+	seen, err := manifest.Versions(w.T.Context(), w.Store, manifest.Ref{Cluster: w.Cluster, Topic: t.UID, Groups: true})
 	if err != nil {
-		w.t.Fatal(err)
+		w.T.Fatal(err)
 	}
 	if len(seen) > 0 {
-		if newest, _, err = manifest.NewestGroups(w.t.Context(), w.store, w.cluster, t.UID); err != nil {
-			w.t.Fatal(err)
+		if newest, _, err = manifest.NewestGroups(w.T.Context(), w.Store, w.Cluster, t.UID); err != nil {
+			w.T.Fatal(err)
 		}
 	}
 	return len(seen), newest
@@ -50,81 +51,83 @@ func (w *world) groups(t *metadata.Topic) (objects int, newest *manifest.Groups)
 // Backups follow commits and deletions with few PUTs, across leader changes. An idle group causes
 // no requests.
 func TestConsumerGroupsAreBackedUp(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
-		topic, quiet := w.topic("orders", 1), w.topic("quiet", 1)
-		w.seal(topic, 0, 100, brokerA)
-		w.startAll()
-		w.reset(topic, "idle", 1)
+	Bubble(t, func(t *testing.T, w *World) {
+		topic, quiet := w.CreateTopic("orders", 1), w.CreateTopic("quiet", 1)
+		w.Seal(topic, 0, 100, BrokerA)
+		w.StartAll()
+		reset(w, topic, "idle", 1)
 		for o := range storage.Offset(60) {
-			w.reset(topic, "readers", o)
-			pass(time.Second)
+			reset(w, topic, "readers", o)
+			Pass(time.Second)
 		}
 		at := func(i int, o storage.Offset) bool {
-			_, g := w.groups(topic)
+			_, g := groups(w, topic)
 			return g != nil && len(g.Groups) > i && g.Groups[i].Frontier.Positions[0].Offset == o
 		}
-		w.await("the bucket says where the groups are", func() bool { return at(0, 1) && at(1, 59) })
-		n, g := w.groups(topic)
+		w.Await("the bucket says where the groups are", func() bool { return at(0, 1) && at(1, 59) })
+		n, g := groups(w, topic)
 		if n > 2 || g.Version < 2 || g.Version > 4 || g.Groups[1].Committed != 77 {
 			t.Errorf("%d records after a minute, the newest is %+v", n, g)
 		}
-		puts := w.store.Calls(memstore.Put)
-		pass(time.Minute)
-		if more := w.store.Calls(memstore.Put) - puts; more > 0 {
+		puts := w.Store.Calls(memstore.Put)
+		Pass(time.Minute)
+		if more := w.Store.Calls(memstore.Put) - puts; more > 0 {
 			t.Errorf("%d puts for groups that stand still", more)
 		}
-		w.do(func() { w.leader = brokerB })
-		w.reset(topic, "readers", 100)
-		w.await("the next leader resumes", func() bool { return at(1, 100) })
-		w.must(&metadata.ChangeGroups{
+		w.Do(func() { w.Coordinator = BrokerB })
+		reset(w, topic, "readers", 100)
+		w.Await("the next leader resumes", func() bool { return at(1, 100) })
+		w.MustApply(&metadata.ChangeGroups{
 			Changes: []metadata.GroupChange{
 				{TopicName: "orders", Topic: topic.UID, Group: "idle", Change: group.Change{Kind: group.Delete}},
 			},
 		})
-		w.await("a group is forgotten", func() bool { return at(0, 100) })
-		w.must(&metadata.ChangeGroups{
+		w.Await("a group is forgotten", func() bool { return at(0, 100) })
+		w.MustApply(&metadata.ChangeGroups{
 			Changes: []metadata.GroupChange{
 				{TopicName: "orders", Topic: topic.UID, Group: "readers", Change: group.Change{Kind: group.Delete}},
 			},
 		})
-		w.await("the last group is forgotten", func() bool { _, g := w.groups(topic); return len(g.Groups) == 0 })
-		if n, _ := w.groups(quiet); n != 0 {
+		w.Await("the last group is forgotten", func() bool { _, g := groups(w, topic); return len(g.Groups) == 0 })
+		if n, _ := groups(w, quiet); n != 0 {
 			t.Errorf("%d records of no groups", n)
 		}
-		w.must(&metadata.DeleteTopic{Name: "orders", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		w.await("they go with their topic", func() bool { n, _ := w.groups(topic); return n == 0 })
+		w.MustApply(
+			&metadata.DeleteTopic{Name: "orders", Nonce: w.NextNonce(), Time: storage.Time(time.Now().UnixNano())},
+		)
+		w.Await("they go with their topic", func() bool { n, _ := groups(w, topic); return n == 0 })
 	})
 }
 
 // Positions are also restored under a new topic name. A corrupt backup does not block the topic.
 func TestRestoreRecoversConsumerGroups(t *testing.T) {
 	inv.Covers(t, "INV-G10")
-	bubble(t, func(t *testing.T, w *world) {
-		topic := w.topic("orders", 1)
-		end := w.seal(topic, 0, 5, brokerA).End.Next()
-		w.startAll()
-		w.reset(topic, "behind", 2)
-		w.reset(topic, "beyond", end+9)
-		if err := w.brokers[brokerC].service.Flush(t.Context(), "orders", nil); err != nil { // who does not lead
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
+		end := w.Seal(topic, 0, 5, BrokerA).End.Next()
+		w.StartAll()
+		reset(w, topic, "behind", 2)
+		reset(w, topic, "beyond", end+9)
+		if err := w.Brokers[BrokerC].Service.Flush(t.Context(), "orders", nil); err != nil { // who does not lead
 			t.Fatal(err)
 		}
-		w.killAll()
+		w.KillAll()
 
-		n := newWorld(t)
-		defer n.killAll()
-		n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
-		n.startAll()
-		s := n.brokers[brokerB].service
-		plans, err := s.Restore.Plans(t.Context(), "mem:/old", cluster, restore.Options{})
+		n := NewWorld(t)
+		defer n.KillAll()
+		n.Cluster, n.Others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.Store}
+		n.StartAll()
+		s := n.Brokers[BrokerB].Service
+		plans, err := s.Restore.Plans(t.Context(), "mem:/old", ClusterID, restore.Options{})
 		if err != nil || len(plans) != 1 || len(plans[0].Plan.Groups) != 2 {
 			t.Fatalf("%+v, %v", plans, err)
 		}
 		for _, as := range []string{"", "copy"} {
-			r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Options{As: as})
+			r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{As: as})
 			if err != nil || r.Note != "" || len(r.Plan.Groups) != 2 {
 				t.Fatalf("%+v, %v", r, err)
 			}
-			uid, v := r.Plan.State.UID, n.view()
+			uid, v := r.Plan.State.UID, n.View()
 			old := storage.RangeID{Topic: uid}
 			for name, o := range map[string]storage.Offset{"behind": 2, "beyond": end + 1} {
 				// Where the consumer gets one gap.
@@ -135,18 +138,18 @@ func TestRestoreRecoversConsumerGroups(t *testing.T) {
 				}
 			}
 		}
-		page, err := w.store.List(t.Context(), manifest.GroupsPrefix(cluster), "", 0)
+		page, err := w.Store.List(t.Context(), manifest.GroupsPrefix(ClusterID), "", 0)
 		if err != nil {
 			t.Fatal(err)
 		}
 		for _, o := range page.Objects {
-			w.store.Damage(o.Key, 50)
+			w.Store.Damage(o.Key, 50)
 		}
-		r, err := s.Restore.Topic(t.Context(), "mem:/old", cluster, topic.UID, restore.Options{As: "without"})
+		r, err := s.Restore.Topic(t.Context(), "mem:/old", ClusterID, topic.UID, restore.Options{As: "without"})
 		if err != nil || r.Note == "" || len(r.Plan.Groups) != 0 {
 			t.Errorf("%+v, %v", r, err)
 		}
-		if _, err := w.store.Head(t.Context(), page.Objects[0].Key); err != nil && !objectstore.Unknown(err) {
+		if _, err := w.Store.Head(t.Context(), page.Objects[0].Key); err != nil && !objectstore.Unknown(err) {
 			t.Error("a restore has deleted from its source")
 		}
 	})

@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"strings"
@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
@@ -15,10 +16,10 @@ import (
 func TestHungMount(t *testing.T) {
 	for _, hung := range []string{"open", "list", "all"} {
 		t.Run(hung, func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) {
+			Bubble(t, func(t *testing.T, w *World) {
 				var gate atomic.Pointer[chan struct{}]
 				var looks atomic.Int32
-				w.hang = func(url, op string) {
+				w.Hang = func(url, op string) {
 					if until := gate.Load(); until != nil && url == "mem:/far" && (op == hung || hung == "all") {
 						if op == "open" || op == "moved" {
 							looks.Add(1)
@@ -28,56 +29,56 @@ func TestHungMount(t *testing.T) {
 				}
 				away := func() { until := make(chan struct{}); gate.Store(&until) }
 				back := func() { close(*gate.Swap(nil)) }
-				w.others = map[string]*memstore.Store{"mem:/far": memstore.New(memstore.Config{})}
-				w.buckets = map[string]string{"far": "mem:/far"}
-				near, far, a := w.topic("near", 1), w.topic("far", 1), w.brokers[brokerA]
+				w.Others = map[string]*memstore.Store{"mem:/far": memstore.New(memstore.Config{})}
+				w.Buckets = map[string]string{"far": "mem:/far"}
+				near, far, a := w.CreateTopic("near", 1), w.CreateTopic("far", 1), w.Brokers[BrokerA]
 				if hung != "open" {
-					w.seal(far, 0, 1, brokerA)
-					a.start()
-					w.await("all in the buckets", w.tiered)
+					w.Seal(far, 0, 1, BrokerA)
+					a.Start()
+					w.Await("all in the buckets", w.Tiered)
 					away()
 				} else {
 					away()
-					a.start()
+					a.Start()
 				}
 				for range 2 {
-					w.seal(far, 0, 1, brokerA)
+					w.Seal(far, 0, 1, BrokerA)
 				}
-				w.do(func() { w.root.PolicyVersion++ }) // so that their uploads begin at once, and take all places
-				pass(time.Minute)
-				seg := w.seal(near, 0, 1, brokerA)
-				pass(time.Minute)
-				if w.record(near.UID).Segment(seg.ID).Object == nil {
+				w.Do(func() { w.Root.PolicyVersion++ }) // so that their uploads begin at once, and take all places
+				Pass(time.Minute)
+				seg := w.Seal(near, 0, 1, BrokerA)
+				Pass(time.Minute)
+				if w.Topic(near.UID).Segment(seg.ID).Object == nil {
 					t.Error("a segment for another bucket is not there after a minute")
 				}
-				pass(time.Hour)
+				Pass(time.Hour)
 				if hung != "list" {
 					if n := looks.Load(); n != 1 {
 						t.Errorf("%d looks hang", n)
 					}
-					if st := a.service.Status().Buckets; len(st) != 2 ||
+					if st := a.Service.Status().Buckets; len(st) != 2 ||
 						!strings.Contains(st[1].Fault, "not responding") || st[0].Fault != "" {
 						t.Errorf("%+v", st)
 					}
 				}
 				back()
-				w.await("all in the buckets", w.tiered)
-				if st := a.service.Status().Buckets; len(st) != 2 || st[1].Fault != "" {
+				w.Await("all in the buckets", w.Tiered)
+				if st := a.Service.Status().Buckets; len(st) != 2 || st[1].Fault != "" {
 					t.Errorf("when it is back: %+v", st)
 				}
 
 				away()
 				defer back()
-				pass(time.Hour)
-				w.do(func() { w.policy.RetentionAge = tiering.Max(time.Minute) })
-				pass(time.Hour)
-				w.do(func() {
-					if a.disk[seg.ID] != nil {
+				Pass(time.Hour)
+				w.Do(func() { w.Policy.RetentionAge = tiering.Max(time.Minute) })
+				Pass(time.Hour)
+				w.Do(func() {
+					if a.Disk[seg.ID] != nil {
 						t.Error("an expired copy is still on the disk")
 					}
 				})
 				began := time.Now()
-				if a.kill(); time.Since(began) > 10*time.Second {
+				if a.Kill(); time.Since(began) > 10*time.Second {
 					t.Errorf("it has stopped after %v", time.Since(began))
 				}
 			})

@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"testing"
@@ -6,54 +6,55 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
 )
 
 // The manifest stays even after the topic's first segment is deleted.
 func TestLiveTopicKeepsItsManifest(t *testing.T) {
 	inv.Covers(t, "INV-T15")
-	first := func(w *world, topic *metadata.Topic) *metadata.Range { return w.record(topic.UID).Ranges()[0] }
-	for name, lose := range map[string]func(w *world, topic *metadata.Topic){
-		"forgotten": func(w *world, topic *metadata.Topic) {
-			w.seal(topic, 0, 2, brokerA)
-			w.must(&metadata.AdvanceStart{
+	first := func(w *World, topic *metadata.Topic) *metadata.Range { return w.Topic(topic.UID).Ranges()[0] }
+	for name, lose := range map[string]func(w *World, topic *metadata.Topic){
+		"forgotten": func(w *World, topic *metadata.Topic) {
+			w.Seal(topic, 0, 2, BrokerA)
+			w.MustApply(&metadata.AdvanceStart{
 				TopicName: topic.Name, Topic: topic.UID, Range: first(w, topic).ID,
 				Start: first(w, topic).SealedEnd.Next(), Time: 1,
 			})
-			w.must(&metadata.ForgetSegments{
+			w.MustApply(&metadata.ForgetSegments{
 				TopicName: topic.Name, Topic: topic.UID, Range: first(w, topic).ID, BeforeSeq: 1,
 			})
 		},
-		"before the start": func(w *world, topic *metadata.Topic) {
-			w.seal(topic, 0, 2, brokerA)
-			w.must(&metadata.AdvanceStart{
+		"before the start": func(w *World, topic *metadata.Topic) {
+			w.Seal(topic, 0, 2, BrokerA)
+			w.MustApply(&metadata.AdvanceStart{
 				TopicName: topic.Name, Topic: topic.UID, Range: first(w, topic).ID,
 				Start: first(w, topic).SealedEnd.Next(), Time: storage.Time(time.Now().UnixNano()),
 			})
 		},
-		"abandoned": func(w *world, topic *metadata.Topic) {
+		"abandoned": func(w *World, topic *metadata.Topic) {
 			id := storage.SegmentID{Range: first(w, topic).ID}
-			w.must(&metadata.OpenSegment{
-				TopicName: topic.Name, Topic: topic.UID, Range: id.Range, Nonce: w.nonce(),
-				Replicas: []storage.BrokerID{brokerA}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
+			w.MustApply(&metadata.OpenSegment{
+				TopicName: topic.Name, Topic: topic.UID, Range: id.Range, Nonce: w.NextNonce(),
+				Replicas: []storage.BrokerID{BrokerA}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
 				Header: []byte("header"), Time: 1,
 			})
-			w.must(&metadata.SealSegment{
-				TopicName: topic.Name, Topic: topic.UID, Segment: id, Nonce: w.nonce(),
-				Votes: []storage.BrokerID{brokerA}, Time: 1, Reason: metadata.SealAge,
+			w.MustApply(&metadata.SealSegment{
+				TopicName: topic.Name, Topic: topic.UID, Segment: id, Nonce: w.NextNonce(),
+				Votes: []storage.BrokerID{BrokerA}, Time: 1, Reason: metadata.SealAge,
 			})
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) {
-				topic := w.topic("orders", 1)
+			Bubble(t, func(t *testing.T, w *World) {
+				topic := w.CreateTopic("orders", 1)
 				lose(w, topic)
-				w.seal(topic, 0, 2, brokerA)
-				w.startAll()
-				w.await("all in the bucket", w.tiered)
+				w.Seal(topic, 0, 2, BrokerA)
+				w.StartAll()
+				w.Await("all in the bucket", w.Tiered)
 				for range 24 {
-					pass(10 * time.Minute)
-					newest(t, w.store, topic.UID)
+					Pass(10 * time.Minute)
+					newest(t, w.Store, topic.UID)
 				}
 			})
 		})

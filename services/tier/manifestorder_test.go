@@ -1,8 +1,7 @@
-package tier
+package tier_test
 
 import (
 	"bytes"
-	"errors"
 	"fmt"
 	"math/rand/v2"
 	"strings"
@@ -11,37 +10,13 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
-	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
-	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
-
-// unexplained are the objects of segments in a store whose range no manifest names there.
-func unexplained(t *testing.T, s *memstore.Store) (out []string) {
-	t.Helper()
-	err := objectstore.Each(t.Context(), s, tiering.SegmentPrefix(cluster), func(o objectstore.Info) error {
-		n, err := tiering.ParseKey(cluster, o.Key)
-		if err != nil {
-			return err
-		}
-		// The store may have spoilt one that was not counted.
-		m, _, err := manifest.NewestReadable(t.Context(), s, cluster, n.Segment.Range.Topic)
-		if errors.Is(err, objectstore.ErrNotFound) || errors.Is(err, storage.ErrCorrupt) ||
-			err == nil && m.Range(n.Segment.Range) == nil {
-			out = append(out, o.Key)
-			err = nil
-		}
-		return err
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return out
-}
 
 // Under broker crashes and store failures, a manifest always covers every object's range, so all
 // recorded uploads are restorable even if no leader wrote a manifest.
@@ -49,57 +24,57 @@ func TestNoObjectWithoutAManifest(t *testing.T) {
 	inv.Covers(t, "INV-T14")
 	for seed := range uint64(5) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			bubble(t, func(t *testing.T, w *world) {
+			Bubble(t, func(t *testing.T, w *World) {
 				rng := rand.New(rand.NewPCG(seed, 3))
-				w.leader = 0
-				w.startAll()
+				w.Coordinator = 0
+				w.StartAll()
 				faults := []memstore.FaultKind{
 					memstore.Internal500, memstore.LostReply, memstore.HangBefore, memstore.WrongBody,
 				}
-				all := []storage.BrokerID{brokerA, brokerB, brokerC}
+				all := []storage.BrokerID{BrokerA, BrokerB, BrokerC}
 				for i := range 10 {
-					topic := w.topic(fmt.Sprint("t", i), 1+rng.IntN(2))
-					w.store.Inject(memstore.Fault{
-						Kind: faults[rng.IntN(len(faults))], Op: memstore.Put, Prefix: manifest.Prefix(cluster),
+					topic := w.CreateTopic(fmt.Sprint("t", i), 1+rng.IntN(2))
+					w.Store.Inject(memstore.Fault{
+						Kind: faults[rng.IntN(len(faults))], Op: memstore.Put, Prefix: manifest.Prefix(ClusterID),
 						Times: 1 + rng.IntN(8),
 					})
 					rng.Shuffle(3, func(i, k int) { all[i], all[k] = all[k], all[i] })
 					for range 1 + rng.IntN(3) {
-						w.seal(topic, 0, 1+rng.IntN(3), all...)
+						w.Seal(topic, 0, 1+rng.IntN(3), all...)
 					}
-					b := w.brokers[all[rng.IntN(3)]]
-					b.kill()
+					b := w.Brokers[all[rng.IntN(3)]]
+					b.Kill()
 					for range 25 {
-						pass(time.Duration(rng.IntN(2000)) * time.Millisecond)
-						if bad := unexplained(t, w.store); len(bad) > 0 {
+						Pass(time.Duration(rng.IntN(2000)) * time.Millisecond)
+						if bad := ListUnexplained(t, w.Store); len(bad) > 0 {
 							t.Fatalf("seed %d: no manifest explains %v", seed, bad)
 						}
 					}
-					b.start()
+					b.Start()
 				}
-				w.store.Heal()
-				w.await("all in the bucket", w.tiered)
+				w.Store.Heal()
+				w.Await("all in the bucket", w.Tiered)
 				was := map[storage.TopicUID][]byte{}
 				for _, topic := range w.CachedTopics(0) {
-					was[topic.UID] = w.brokers[brokerA].batches(topic)
+					was[topic.UID] = batches(w.Brokers[BrokerA], topic)
 				}
-				w.killAll()
+				w.KillAll()
 
-				n := newWorld(t)
-				defer n.killAll()
-				n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
-				n.startAll()
-				plans, err := n.brokers[brokerA].service.Restore.Plans(t.Context(), "mem:/old", cluster,
+				n := NewWorld(t)
+				defer n.KillAll()
+				n.Cluster, n.Others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.Store}
+				n.StartAll()
+				plans, err := n.Brokers[BrokerA].Service.Restore.Plans(t.Context(), "mem:/old", ClusterID,
 					restore.Options{})
 				if err != nil || len(plans) != len(was) {
 					t.Fatalf("%d of %d topics come back, %v", len(plans), len(was), err)
 				}
 				for _, p := range plans {
-					if _, err := n.brokers[brokerA].service.Restore.Topic(t.Context(), "mem:/old", cluster, p.UID,
+					if _, err := n.Brokers[BrokerA].Service.Restore.Topic(t.Context(), "mem:/old", ClusterID, p.UID,
 						restore.Options{}); err != nil {
 						t.Fatal(err)
 					}
-					if got := n.brokers[brokerA].batches(n.record(p.UID)); !bytes.Equal(got, was[p.UID]) {
+					if got := batches(n.Brokers[BrokerA], n.Topic(p.UID)); !bytes.Equal(got, was[p.UID]) {
 						t.Errorf("seed %d, topic %s: %d bytes came back of %d", seed, p.Name, len(got), len(was[p.UID]))
 					}
 				}
@@ -111,39 +86,39 @@ func TestNoObjectWithoutAManifest(t *testing.T) {
 // Uploads stop while manifests fail, and resume automatically. One manifest per range and bucket
 // suffices.
 func TestUploadsWaitForTheirManifest(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
-		w.leader = 0
-		w.others = map[string]*memstore.Store{"mem:/other": memstore.New(memstore.Config{})}
-		topic := w.topic("orders", 1)
-		w.seal(topic, 0, 2, brokerA)
-		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: manifest.Prefix(cluster)})
-		a := w.brokers[brokerA]
-		a.start()
-		pass(time.Hour)
-		if st := a.service.Status(); st.Waiting != 1 || len(st.Buckets) != 1 ||
+	Bubble(t, func(t *testing.T, w *World) {
+		w.Coordinator = 0
+		w.Others = map[string]*memstore.Store{"mem:/other": memstore.New(memstore.Config{})}
+		topic := w.CreateTopic("orders", 1)
+		w.Seal(topic, 0, 2, BrokerA)
+		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: manifest.Prefix(ClusterID)})
+		a := w.Brokers[BrokerA]
+		a.Start()
+		Pass(time.Hour)
+		if st := a.Service.Status(); st.Waiting != 1 || len(st.Buckets) != 1 ||
 			!strings.Contains(st.Buckets[0].Failing, "manifest") {
 			t.Errorf("%+v", st)
 		}
-		w.store.Heal()
-		w.await("all in the bucket", w.tiered)
+		w.Store.Heal()
+		w.Await("all in the bucket", w.Tiered)
 		manifests := func(s *memstore.Store) int {
-			versions, err := manifest.Versions(t.Context(), s, manifest.Ref{Cluster: cluster, Topic: topic.UID})
+			versions, err := manifest.Versions(t.Context(), s, manifest.Ref{Cluster: ClusterID, Topic: topic.UID})
 			if err != nil {
 				t.Fatal(err)
 			}
 			return len(versions)
 		}
 		for range 3 {
-			w.seal(topic, 0, 2, brokerA)
-			w.await("all in the bucket", w.tiered)
+			w.Seal(topic, 0, 2, BrokerA)
+			w.Await("all in the bucket", w.Tiered)
 		}
-		if n := manifests(w.store); n != 1 {
+		if n := manifests(w.Store); n != 1 {
 			t.Errorf("%d manifests for one range", n)
 		}
-		w.do(func() { w.policy.Bucket = "mem:/other" })
-		w.seal(topic, 0, 2, brokerA)
-		w.await("all in the bucket", w.tiered)
-		if n := manifests(w.others["mem:/other"]); n != 1 || len(unexplained(t, w.others["mem:/other"])) > 0 {
+		w.Do(func() { w.Policy.Bucket = "mem:/other" })
+		w.Seal(topic, 0, 2, BrokerA)
+		w.Await("all in the bucket", w.Tiered)
+		if n := manifests(w.Others["mem:/other"]); n != 1 || len(ListUnexplained(t, w.Others["mem:/other"])) > 0 {
 			t.Errorf("%d manifests in the other bucket", n)
 		}
 	})
@@ -152,23 +127,30 @@ func TestUploadsWaitForTheirManifest(t *testing.T) {
 // The new object holds less than older manifests describe, so the manifest must be written first.
 func TestManifestRecordsLossBeforeUpload(t *testing.T) {
 	inv.Covers(t, "INV-T14")
-	bubble(t, func(t *testing.T, w *world) {
-		w.leader = 0
-		w.do(func() { w.root.TieringPaused = true })
-		topic := w.topic("orders", 1)
-		seg, a := w.seal(topic, 0, 5, brokerA), w.brokers[brokerA]
-		a.start()
-		if _, err := a.service.Manifests.WriteTopic(t.Context(), "orders", topic.UID); err != nil {
+	Bubble(t, func(t *testing.T, w *World) {
+		w.Coordinator = 0
+		w.Do(func() { w.Root.TieringPaused = true })
+		topic := w.CreateTopic("orders", 1)
+		seg, a := w.Seal(topic, 0, 5, BrokerA), w.Brokers[BrokerA]
+		a.Start()
+		if _, err := a.Service.Manifests.WriteTopic(t.Context(), "orders", topic.UID); err != nil {
 			t.Fatal(err)
 		}
 		left := segmenttest.Build(t, seg.ID, seg.Base, 3)
-		w.must(&metadata.ResolveSegment{
-			TopicName: "orders", Topic: topic.UID, Segment: seg.ID, ExpectVersion: uint64(seg.ReplicaVersion),
-			Nonce: w.nonce(), LostFrom: left.End.Next(), DataBytes: uint64(left.Bytes), Digest: left.Digest, Time: 5,
+		w.MustApply(&metadata.ResolveSegment{
+			TopicName:     "orders",
+			Topic:         topic.UID,
+			Segment:       seg.ID,
+			ExpectVersion: uint64(seg.ReplicaVersion),
+			Nonce:         w.NextNonce(),
+			LostFrom:      left.End.Next(),
+			DataBytes:     uint64(left.Bytes),
+			Digest:        left.Digest,
+			Time:          5,
 		})
-		w.do(func() { a.disk[seg.ID], w.made[seg.ID], w.root.TieringPaused = left.File, left, false })
-		w.await("all in the bucket", w.tiered)
-		m, err := manifest.Newest(t.Context(), w.store, cluster, topic.UID)
+		w.Do(func() { a.Disk[seg.ID], w.Made[seg.ID], w.Root.TieringPaused = left.File, left, false })
+		w.Await("all in the bucket", w.Tiered)
+		m, err := manifest.Newest(t.Context(), w.Store, ClusterID, topic.UID)
 		if err != nil {
 			t.Fatal(err)
 		}

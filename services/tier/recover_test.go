@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"bytes"
@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -45,114 +46,103 @@ func (d survivorDisk) ValidPrefix(id storage.SegmentID, _ storage.End) (have ran
 }
 
 // diskAt has the sealed segments of a view, and the first batch of its open ones.
-func (w *world) diskAt(v *metadata.View) survivorDisk {
+func diskAt(w *World, v *metadata.View) survivorDisk {
 	disk := survivorDisk{}
 	for t := range v.Topics {
 		for _, r := range t.Ranges() {
 			for _, seg := range r.Closed {
-				disk[seg.ID] = survivingReplica{seg.Base, w.made[seg.ID]}
+				disk[seg.ID] = survivingReplica{seg.Base, w.Made[seg.ID]}
 			}
 			if seg := r.Open; seg != nil {
-				disk[seg.ID] = survivingReplica{seg.Base, segmenttest.Build(w.t, seg.ID, seg.Base, 1)}
+				disk[seg.ID] = survivingReplica{seg.Base, segmenttest.Build(w.T, seg.ID, seg.Base, 1)}
 			}
 		}
 	}
 	return disk
 }
 
-// completeRoot gives the root state the default policy of a bootstrapped cluster, so that it can be
-// reloaded.
-func (w *world) completeRoot() {
-	w.root.PolicyVersion, w.root.Policies, w.root.FoundNonce = 0, nil, metadata.Nonce{1}
-	st, err := w.root.Reload()
-	if err != nil {
-		w.t.Fatal(err)
-	}
-	w.root = *st
-}
-
-func (w *world) split(t *metadata.Topic, k int) {
-	w.must(&metadata.ReplaceRanges{
-		TopicName: t.Name, Topic: t.UID, Ranges: []storage.RangeID{w.record(t.UID).Owners()[k].ID},
+func split(w *World, t *metadata.Topic, k int) {
+	w.MustApply(&metadata.ReplaceRanges{
+		TopicName: t.Name, Topic: t.UID, Ranges: []storage.RangeID{w.Topic(t.UID).Owners()[k].ID},
 	})
 }
 
 // runHistory seals, splits, creates and flushes at random, and then kills the
 // cluster. It returns the state after every command, and the flushed segments.
-func (w *world) runHistory(rng *rand.Rand) (states []*metadata.View, flushed []*metadata.Segment) {
-	w.lose = func(metadata.Command) bool {
-		states = append(states, w.machine.View())
+func runHistory(w *World, rng *rand.Rand) (states []*metadata.View, flushed []*metadata.Segment) {
+	w.LoseResponse = func(metadata.Command) bool {
+		states = append(states, w.Machine.View())
 		return false
 	}
-	all := []*metadata.Topic{w.topic("t0", 1)}
-	w.startAll()
+	all := []*metadata.Topic{w.CreateTopic("t0", 1)}
+	w.StartAll()
 	for range 16 {
-		t := w.record(all[rng.IntN(len(all))].UID)
+		t := w.Topic(all[rng.IntN(len(all))].UID)
 		switch k := rng.IntN(len(t.Owners())); rng.IntN(8) {
 		case 0:
-			all = append(all, w.topic(fmt.Sprint("t", len(all)), 1))
+			all = append(all, w.CreateTopic(fmt.Sprint("t", len(all)), 1))
 		case 1:
-			w.split(t, k)
+			split(w, t, k)
 		case 2:
-			pass(3 * time.Second) // uploads get ahead of the manifest
+			Pass(3 * time.Second) // uploads get ahead of the manifest
 		case 3, 4:
-			if err := w.brokers[brokerB].service.Flush(w.t.Context(), t.Name, nil); err != nil {
-				w.t.Fatal(err)
+			if err := w.Brokers[BrokerB].Service.Flush(w.T.Context(), t.Name, nil); err != nil {
+				w.T.Fatal(err)
 			}
-			flushed = slices.AppendSeq(flushed, topics.SealedSegments(w.record(t.UID)))
+			flushed = slices.AppendSeq(flushed, topics.SealedSegments(w.Topic(t.UID)))
 		default:
-			w.seal(t, k, 3, brokerB, brokerA, brokerC)
+			w.Seal(t, k, 3, BrokerB, BrokerA, BrokerC)
 		}
 	}
-	w.killAll()
-	w.lose = nil
+	w.KillAll()
+	w.LoseResponse = nil
 	return states, flushed
 }
 
 // recoverFrom merges the bucket into an old state, which then becomes the world's.
-func (w *world) recoverFrom(old recovery.Metadata, on restore.Survivor, bucketErr error) *restore.Merged {
-	open := func(context.Context, string) (objectstore.Bucket, error) { return w.store, bucketErr }
+func recoverFrom(w *World, old recovery.Metadata, on restore.Survivor, bucketErr error) *restore.Merged {
+	open := func(context.Context, string) (objectstore.Bucket, error) { return w.Store, bucketErr }
 	on.Timeline = cmp.Or(on.Timeline, 0x77)
-	on.Self, on.Nonce, on.Now = brokerA, metadata.Nonce{0x77}, storage.Time(time.Now().UnixNano())
-	merged, err := restore.SurveyBuckets(w.t.Context(), old, "mem:/", open).Merge(on)
+	on.Self, on.Nonce, on.Now = BrokerA, metadata.Nonce{0x77}, storage.Time(time.Now().UnixNano())
+	merged, err := restore.SurveyBuckets(w.T.Context(), old, "mem:/", open).Merge(on)
 	if err != nil {
-		w.t.Fatal(err)
+		w.T.Fatal(err)
 	}
 	var image bytes.Buffer
-	if err := errors.Join(merged.Metadata.Vnodes[0].WriteSnapshot(&image), w.machine.Restore(&image)); err != nil {
-		w.t.Fatal(err)
+	if err := errors.Join(merged.Metadata.Vnodes[0].WriteSnapshot(&image), w.Machine.Restore(&image)); err != nil {
+		w.T.Fatal(err)
 	}
-	w.root = *merged.Metadata.Root
+	w.Root = *merged.Metadata.Root
 	return merged
 }
 
 // checkRecoveredTopic compares a recovered topic with the one that was lost.
-func (w *world) checkRecoveredTopic(t, lost *metadata.Topic, disk survivorDisk) {
+func checkRecoveredTopic(w *World, t, lost *metadata.Topic, disk survivorDisk) {
 	for _, r := range t.Owners() {
 		if r.State != metadata.RangeActive || r.ID.Timeline == 0 {
-			w.t.Errorf("range %s continues in the lost timeline", r.ID)
+			w.T.Errorf("range %s continues in the lost timeline", r.ID)
 		}
 	}
 	for was := range topics.SealedSegments(lost) {
 		r := t.Range(was.ID.Range)
 		if r == nil {
 			if gone, _ := (metadata.Lineage{Topic: t}).Range(was.ID.Range); len(gone.Cut) == 0 {
-				w.t.Errorf("a cursor in range %s has nowhere to continue", was.ID.Range)
+				w.T.Errorf("a cursor in range %s has nowhere to continue", was.ID.Range)
 			}
 			continue
 		}
 		seg := r.SegmentAt(was.Base)
 		if seg == nil {
-			w.t.Errorf("segment %s is lost without a gap", was.ID)
+			w.T.Errorf("segment %s is lost without a gap", was.ID)
 			continue
 		}
 		kept, _, _ := seg.Remaining()
 		if kept < disk[was.ID].End || kept < was.End && seg.Loss() == nil {
-			w.t.Errorf("segment %s of %d records ends at %d; the survivor has %d",
+			w.T.Errorf("segment %s of %d records ends at %d; the survivor has %d",
 				was.ID, was.End, kept, disk[was.ID].End)
 		}
 		if _, local := disk[seg.ID]; seg.HasData() && seg.Object == nil && !local {
-			w.t.Errorf("segment %s is neither readable nor marked as lost", seg.ID)
+			w.T.Errorf("segment %s is neither readable nor marked as lost", seg.ID)
 		}
 	}
 }
@@ -163,66 +153,71 @@ func TestRecoverySimulation(t *testing.T) {
 	inv.Covers(t, "INV-C16", "INV-T18")
 	for seed := range uint64(60) {
 		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			bubble(t, func(_ *testing.T, w *world) { w.simulateRecovery(rand.New(rand.NewPCG(seed, 0)), seed%4 == 3) })
+			Bubble(t, func(_ *testing.T, w *World) { simulateRecovery(w, rand.New(rand.NewPCG(seed, 0)), seed%4 == 3) })
 		})
 	}
 }
 
-func (w *world) simulateRecovery(rng *rand.Rand, unreachable bool) {
-	t := w.t
-	w.grace = time.Second
-	w.completeRoot()
+func simulateRecovery(w *World, rng *rand.Rand, unreachable bool) {
+	t := w.T
+	w.Grace = time.Second
+	w.CompleteRoot()
 	first := w.CachedState()
-	states, flushed := w.runHistory(rng)
-	lost, survivor := w.view(), states[rng.IntN(len(states))]
+	states, flushed := runHistory(w, rng)
+	lost, survivor := w.View(), states[rng.IntN(len(states))]
 	old := recovery.Metadata{
 		Root: []*root.State{first, w.CachedState()}[rng.IntN(2)], Vnodes: map[uint32]*metadata.View{0: survivor},
 	}
-	disk := w.diskAt(survivor)
+	disk := diskAt(w, survivor)
 	var bucketErr error
 	if unreachable {
 		bucketErr = objectstore.ErrUnavailable
 	}
-	if merged := w.recoverFrom(old, restore.Survivor{Disk: disk}, bucketErr); (len(merged.Skipped) > 0) != unreachable {
+	if merged := recoverFrom(
+		w,
+		old,
+		restore.Survivor{Disk: disk},
+		bucketErr,
+	); (len(merged.Skipped) > 0) != unreachable {
 		t.Fatalf("skipped: %v", merged.Skipped)
 	}
-	a := w.brokers[brokerA]
-	clear(a.disk)
+	a := w.Brokers[BrokerA]
+	clear(a.Disk)
 	for id, replica := range disk {
-		a.disk[id] = replica.File
+		a.Disk[id] = replica.File
 	}
-	a.start()
-	for topic := range w.view().Topics {
-		w.checkRecoveredTopic(topic, lost.TopicByUID(topic.UID), disk)
-		w.split(topic, 0)
-		w.seal(topic, 0, 2, brokerA)
+	a.Start()
+	for topic := range w.View().Topics {
+		checkRecoveredTopic(w, topic, lost.TopicByUID(topic.UID), disk)
+		split(w, topic, 0)
+		w.Seal(topic, 0, 2, BrokerA)
 		if unreachable {
 			continue
 		}
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Minute)
-		if err := a.service.Flush(ctx, topic.Name, nil); err != nil {
+		if err := a.Service.Flush(ctx, topic.Name, nil); err != nil {
 			t.Errorf("tiering does not resume: %v", err)
 		}
 		cancel()
 	}
-	pass(time.Minute)
-	if _, err := a.service.Sweep.SweepBuckets(t.Context(), false); err != nil && !unreachable {
+	Pass(time.Minute)
+	if _, err := a.Service.Sweep.SweepBuckets(t.Context(), false); err != nil && !unreachable {
 		t.Error(err)
 	}
 	for _, was := range flushed {
-		key := a.service.Buckets.Key(was)
-		if w.object(key) == nil {
+		key := a.Service.Buckets.Key(was)
+		if w.Object(key) == nil {
 			t.Errorf("flushed object %s was deleted", key)
 		}
 		if unreachable {
 			continue
 		}
-		topic := w.record(was.ID.Range.Topic)
+		topic := w.Topic(was.ID.Range.Topic)
 		if topic == nil {
 			t.Fatalf("the topic of flushed segment %s is missing", was.ID)
 		}
 		if seg := topic.Segment(was.ID); seg == nil || seg.Object == nil || seg.Loss() != nil ||
-			a.service.Buckets.Key(seg) != key {
+			a.Service.Buckets.Key(seg) != key {
 			t.Errorf("flushed segment %s is recovered as %+v", was.ID, seg)
 		}
 	}
@@ -231,23 +226,32 @@ func (w *world) simulateRecovery(rng *rand.Rand, unreachable bool) {
 // An open segment with a replica on another remaining broker is left to the seal protocol.
 func TestRecoveredRangeEndsWithItsOpenSegment(t *testing.T) {
 	inv.Covers(t, "INV-C16")
-	w := newWorld(t)
-	w.completeRoot()
-	topic := w.topic("orders", 1)
+	w := NewWorld(t)
+	w.CompleteRoot()
+	topic := w.CreateTopic("orders", 1)
 	open := metadata.OpenSegment{
-		TopicName: topic.Name, Topic: topic.UID, Range: topic.Ranges()[0].ID, Nonce: w.nonce(), Time: 1,
-		Replicas: []storage.BrokerID{brokerB}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
+		TopicName: topic.Name, Topic: topic.UID, Range: topic.Ranges()[0].ID, Nonce: w.NextNonce(), Time: 1,
+		Replicas: []storage.BrokerID{BrokerB}, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
 		Header: []byte("header"),
 	}
-	seg := w.must(&open).Segment
-	old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: w.view()}}
-	w.recoverFrom(old, restore.Survivor{Others: open.Replicas, Disk: survivorDisk{}}, nil)
-	open.Seq, open.Base, open.Nonce = 1, 5, w.nonce()
-	w.must(&metadata.SealSegment{
-		TopicName: topic.Name, Topic: topic.UID, Segment: seg.ID, Nonce: w.nonce(), End: 5, DataBytes: 100, Digest: 1,
-		Votes: open.Replicas, Time: 2, Reason: metadata.SealSize, Next: &open,
+	seg := w.MustApply(&open).Segment
+	old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: w.View()}}
+	recoverFrom(w, old, restore.Survivor{Others: open.Replicas, Disk: survivorDisk{}}, nil)
+	open.Seq, open.Base, open.Nonce = 1, 5, w.NextNonce()
+	w.MustApply(&metadata.SealSegment{
+		TopicName: topic.Name,
+		Topic:     topic.UID,
+		Segment:   seg.ID,
+		Nonce:     w.NextNonce(),
+		End:       5,
+		DataBytes: 100,
+		Digest:    1,
+		Votes:     open.Replicas,
+		Time:      2,
+		Reason:    metadata.SealSize,
+		Next:      &open,
 	})
-	now := w.record(topic.UID)
+	now := w.Topic(topic.UID)
 	ended, next := now.Range(seg.ID.Range), now.Owners()[0]
 	if ended.Open != nil || ended.Last().Loss() == nil || ended.Last().Loss().From != 5 || next.ID.Timeline == 0 {
 		t.Errorf("range %+v is followed by %+v", ended, next)
@@ -257,19 +261,19 @@ func TestRecoveredRangeEndsWithItsOpenSegment(t *testing.T) {
 // A vnode that missed its split knows no topic.
 func TestRecoveryRefillsAVnodeFromTheBucket(t *testing.T) {
 	inv.Covers(t, "INV-Z5")
-	bubble(t, func(t *testing.T, w *world) {
-		w.completeRoot()
-		topic := w.topic("orders", 1)
-		flushed := w.seal(topic, 0, 3, brokerB)
-		w.startAll()
-		if err := w.brokers[brokerB].service.Flush(t.Context(), topic.Name, nil); err != nil {
+	Bubble(t, func(t *testing.T, w *World) {
+		w.CompleteRoot()
+		topic := w.CreateTopic("orders", 1)
+		flushed := w.Seal(topic, 0, 3, BrokerB)
+		w.StartAll()
+		if err := w.Brokers[BrokerB].Service.Flush(t.Context(), topic.Name, nil); err != nil {
 			t.Fatal(err)
 		}
-		w.killAll()
-		empty := metadata.New(storage.CurrentLevel).View().WithArc(cluster, 0, 1, w.view().Arcs()[0])
+		w.KillAll()
+		empty := metadata.New(storage.CurrentLevel).View().WithArc(ClusterID, 0, 1, w.View().Arcs()[0])
 		old := recovery.Metadata{Root: w.CachedState(), Vnodes: map[uint32]*metadata.View{0: empty}}
-		w.recoverFrom(old, restore.Survivor{Disk: survivorDisk{}}, nil)
-		if seg := w.record(topic.UID).Segment(flushed.ID); seg == nil || seg.Object == nil || seg.End != flushed.End {
+		recoverFrom(w, old, restore.Survivor{Disk: survivorDisk{}}, nil)
+		if seg := w.Topic(topic.UID).Segment(flushed.ID); seg == nil || seg.Object == nil || seg.End != flushed.End {
 			t.Errorf("the flushed segment is recovered as %+v", seg)
 		}
 	})

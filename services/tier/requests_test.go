@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"bytes"
@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -18,44 +19,44 @@ import (
 // Commits within the open segment cost nothing, except the first, which decides whether a restore
 // reports a loss. The seal makes the exact position matter.
 func TestGroupInOpenSegmentIsBackedUpTwicePerSegment(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
-		topic := w.topic("orders", 1)
-		at := w.seal(topic, 0, 5, brokerA).End.Next()
-		w.reset(topic, "readers", at)
-		w.startAll()
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
+		at := w.Seal(topic, 0, 5, BrokerA).End.Next()
+		reset(w, topic, "readers", at)
+		w.StartAll()
 		expect := func(when string, version uint64, o storage.Offset) {
 			t.Helper()
-			pass(time.Minute)
-			if _, g := w.groups(topic); g.Version != version || g.Groups[0].Frontier.Positions[0].Offset != o {
+			Pass(time.Minute)
+			if _, g := groups(w, topic); g.Version != version || g.Groups[0].Frontier.Positions[0].Offset != o {
 				t.Fatalf("%s: want backup %d at offset %d, have %+v", when, version, o, g)
 			}
 		}
 		expect("at the sealed end", 1, at)
 		for n := range storage.Offset(10) {
-			w.reset(topic, "readers", at+1+n)
+			reset(w, topic, "readers", at+1+n)
 			expect("in the open segment", 2, at+1)
 		}
-		w.seal(topic, 0, 20, brokerA)
+		w.Seal(topic, 0, 20, BrokerA)
 		expect("after the seal", 3, at+10)
-		w.reset(topic, "readers", at+11)
+		reset(w, topic, "readers", at+11)
 		expect("in a sealed segment", 4, at+11)
 	})
 }
 
 func TestSealedSegmentCostsOneManifest(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
-		topic := w.topic("orders", 1)
-		w.seal(topic, 0, 2, brokerA)
-		w.startAll()
-		pass(3 * time.Minute)
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
+		w.Seal(topic, 0, 2, BrokerA)
+		w.StartAll()
+		Pass(3 * time.Minute)
 		for range 10 {
-			puts := w.store.Calls(memstore.Put)
-			w.seal(topic, 0, 2, brokerA)
-			pass(2*time.Minute + 7*time.Second) // each seal meets another phase of the scans
-			if n := w.store.Calls(memstore.Put) - puts; n != 2 {
+			puts := w.Store.Calls(memstore.Put)
+			w.Seal(topic, 0, 2, BrokerA)
+			Pass(2*time.Minute + 7*time.Second) // each seal meets another phase of the scans
+			if n := w.Store.Calls(memstore.Put) - puts; n != 2 {
 				t.Fatalf("%d PUTs for a segment and its manifest", n)
 			}
-			if got, want := newest(t, w.store, topic.UID).MetaVersion, w.record(topic.UID).MetaVersion; got != want {
+			if got, want := newest(t, w.Store, topic.UID).MetaVersion, w.Topic(topic.UID).MetaVersion; got != want {
 				t.Fatalf("the manifest has version %d, the topic %d", got, want)
 			}
 		}
@@ -67,29 +68,22 @@ func requests(s *memstore.Store) int {
 	return s.Calls(memstore.Get) + s.Calls(memstore.Head) + s.Calls(memstore.List)
 }
 
-// withSource returns a new cluster that can restore from w's bucket as mem:/old.
-func (w *world) withSource() *world {
-	n := newWorld(w.t)
-	n.cluster, n.others = storage.ClusterID{8}, map[string]*memstore.Store{"mem:/old": w.store}
-	return n
-}
-
 func TestRestorePlanRequests(t *testing.T) {
 	const (
 		count    = 20
 		perTopic = 3              // manifest, objects, groups
 		fixed    = 1 + 1 + 16 + 1 // topics; versions, probes and manifest of the policies
 	)
-	bubble(t, func(t *testing.T, w *world) {
+	Bubble(t, func(t *testing.T, w *World) {
 		for i := range count {
-			w.seal(w.topic(fmt.Sprint("t", i), 1), 0, 2, brokerA)
+			w.Seal(w.CreateTopic(fmt.Sprint("t", i), 1), 0, 2, BrokerA)
 		}
-		w.startAll()
-		pass(3 * time.Minute)
-		w.killAll()
-		n := w.withSource()
-		defer n.killAll()
-		n.startAll()
+		w.StartAll()
+		Pass(3 * time.Minute)
+		w.KillAll()
+		n := w.WithSource()
+		defer n.KillAll()
+		n.StartAll()
 		var after storage.TopicUID
 		for _, c := range []struct {
 			want             restore.Options
@@ -101,32 +95,32 @@ func TestRestorePlanRequests(t *testing.T) {
 			{restore.Options{Limit: 15}, 5, fixed + 5*perTopic},
 		} {
 			c.want.After = after
-			before, heads := requests(w.store), w.store.Calls(memstore.Head)
-			plans, err := n.brokers[brokerA].service.Restore.Plans(t.Context(), "mem:/old", cluster, c.want)
-			if got := requests(w.store) - before; err != nil || len(plans) != c.topics || got != c.requests {
+			before, heads := requests(w.Store), w.Store.Calls(memstore.Head)
+			plans, err := n.Brokers[BrokerA].Service.Restore.Plans(t.Context(), "mem:/old", ClusterID, c.want)
+			if got := requests(w.Store) - before; err != nil || len(plans) != c.topics || got != c.requests {
 				t.Fatalf("%+v: %d topics with %d requests: %v", c, len(plans), got, err)
 			}
-			if w.store.Calls(memstore.Head) != heads {
+			if w.Store.Calls(memstore.Head) != heads {
 				t.Error("a probe uses HEAD, which takes two requests on S3 if the object is missing")
 			}
 			if c.want.Limit > 0 {
 				after = plans[len(plans)-1].UID
 			}
 		}
-		before := requests(w.store)
-		s := n.brokers[brokerA].service.Restore
-		_, err := s.Source(t.Context(), "mem:/old", cluster)
+		before := requests(w.Store)
+		s := n.Brokers[BrokerA].Service.Restore
+		_, err := s.Source(t.Context(), "mem:/old", ClusterID)
 		if err == nil {
-			_, err = s.Topic(t.Context(), "mem:/old", cluster, after, restore.Options{})
+			_, err = s.Topic(t.Context(), "mem:/old", ClusterID, after, restore.Options{})
 		}
-		if got := requests(w.store) - before; err != nil || got != 1+1+16+perTopic { // cluster, versions, probes
+		if got := requests(w.Store) - before; err != nil || got != 1+1+16+perTopic { // cluster, versions, probes
 			t.Errorf("%d requests to restore a topic: %v", got, err)
 		}
-		ref := newest(t, w.store, after).Ref()
-		w.store.Damage(ref.Key(), 50)
-		plans, err := n.brokers[brokerA].service.Restore.Plans(t.Context(), "mem:/old", cluster,
-			restore.Options{Topic: w.record(after).Name})
-		if older, _ := manifest.Versions(t.Context(), w.store, ref); err != nil || len(plans) != 1 {
+		ref := newest(t, w.Store, after).Ref()
+		w.Store.Damage(ref.Key(), 50)
+		plans, err := n.Brokers[BrokerA].Service.Restore.Plans(t.Context(), "mem:/old", ClusterID,
+			restore.Options{Topic: w.Topic(after).Name})
+		if older, _ := manifest.Versions(t.Context(), w.Store, ref); err != nil || len(plans) != 1 {
 			t.Errorf("a topic is not found by name if the newest of the manifests %v is corrupt: %v", older, err)
 		}
 	})
@@ -134,23 +128,23 @@ func TestRestorePlanRequests(t *testing.T) {
 
 func TestColdReadOfSmallObjects(t *testing.T) {
 	const count = 80
-	bubble(t, func(t *testing.T, w *world) {
-		topic := w.topic("orders", 1)
-		w.policy.LocalAge = tiering.Max(time.Duration(0))
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
+		w.Policy.LocalAge = tiering.Max(time.Duration(0))
 		for range count {
-			w.seal(topic, 0, 2, brokerA)
+			w.Seal(topic, 0, 2, BrokerA)
 		}
-		w.brokers[brokerA].start()
-		w.await("all evicted", func() bool { return w.evicted(topic) })
-		b := w.brokers[brokerB]
-		b.start()
+		w.Brokers[BrokerA].Start()
+		w.Await("all evicted", func() bool { return w.Evicted(topic) })
+		b := w.Brokers[BrokerB]
+		b.Start()
 		fetched := func() int {
-			pass(time.Millisecond)
-			return int(b.service.Status().Buckets[0].Cold.Gets)
+			Pass(time.Millisecond)
+			return int(b.Service.Status().Buckets[0].Cold.Gets)
 		}
 		most := 0
-		for i, seg := range w.record(topic.UID).Ranges()[0].Closed {
-			b.readWhole(seg)
+		for i, seg := range w.Topic(topic.UID).Ranges()[0].Closed {
+			readWhole(b, seg)
 			ahead := fetched() - (i + 1)
 			if most = max(most, ahead); i == 0 && ahead != 1 {
 				t.Errorf("a single read fetches %d more objects", ahead)
@@ -163,10 +157,10 @@ func TestColdReadOfSmallObjects(t *testing.T) {
 }
 
 // readWhole reads a small segment from the bucket, and compares it with what was written.
-func (b *broker) readWhole(seg *metadata.Segment) {
-	b.t.Helper()
-	got, err := b.service.Buckets.Read(b.t.Context(), seg, seg.Base, seg.End, 1<<20, nil)
-	if err != nil || got[len(got)-1].Header.End() != seg.End || !bytes.Contains(b.made[seg.ID].File, got[0].Data) {
-		b.t.Fatalf("segment %s: %d batches, %v", seg.ID, len(got), err)
+func readWhole(b *Broker, seg *metadata.Segment) {
+	b.T.Helper()
+	got, err := b.Service.Buckets.Read(b.T.Context(), seg, seg.Base, seg.End, 1<<20, nil)
+	if err != nil || got[len(got)-1].Header.End() != seg.End || !bytes.Contains(b.Made[seg.ID].File, got[0].Data) {
+		b.T.Fatalf("segment %s: %d batches, %v", seg.ID, len(got), err)
 	}
 }

@@ -1,10 +1,8 @@
-package tier
+package tier_test
 
 import (
-	"bytes"
 	"errors"
 	"fmt"
-	"slices"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -12,83 +10,26 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
-	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
-	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/manifest"
-	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
-	"github.com/malachilog/malachi/tiering/page"
 )
 
-// backupTwin is one of two clusters with the same history, of which only one folds.
-type backupTwin struct {
-	*world
-	orders *metadata.Topic
-	// states are the metadata after each segment was sealed, and after it was uploaded.
-	states []*metadata.View
-}
-
-// newBackupTwin writes 13 segments, of which the first has expired and the fourth is abandoned.
-// With folds, the pages hold the seqs 0 to 3, 4 to 7 and 8 to 11. The cluster is then stopped.
-func newBackupTwin(t *testing.T, folds bool) *backupTwin {
-	w := &backupTwin{world: newFoldingWorld(t)}
-	if !folds {
-		w.folds.After = 1000 * time.Hour
-	}
-	w.completeRoot()
-	w.orders = w.topic("orders", 1)
-	name, uid, id := w.orders.Name, w.orders.UID, w.orders.Ranges()[0].ID
-	a := w.brokers[brokerA]
-	a.start()
-	defer a.kill()
-	for seq := range uint32(13) {
-		if seq == 3 {
-			set, now := []storage.BrokerID{brokerA}, a.service.Topics.Now()
-			w.must(&metadata.OpenSegment{
-				TopicName: name, Topic: uid, Range: id, Seq: seq, Base: w.record(uid).Range(id).SealedEnd.Next(),
-				Nonce: w.nonce(), Replicas: set, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1,
-				Header: []byte("header"), Time: now,
-			})
-			w.must(&metadata.SealSegment{
-				TopicName: name, Topic: uid, Segment: storage.SegmentID{Range: id, Seq: seq}, Nonce: w.nonce(),
-				End: w.record(uid).Range(id).SealedEnd, Votes: set, Time: now, Reason: metadata.SealAge,
-			})
-		} else {
-			w.seal(w.orders, 0, 1+int(seq%3), brokerA)
-		}
-		w.states = append(w.states, w.view())
-		pass(time.Minute)
-		w.states = append(w.states, w.view())
-	}
-	if folds {
-		w.await("folded", func() bool { return w.countFolded(w.orders) == 12 })
-	}
-	start := w.made[storage.SegmentID{Range: id}].End.Next()
-	if err := a.service.Fold.SplitAt(t.Context(), w.record(uid), id, start); err != nil {
-		t.Fatal(err)
-	}
-	w.must(&metadata.AdvanceStart{TopicName: name, Topic: uid, Range: id, Start: start, Time: a.service.Topics.Now()})
-	if err := a.service.Flush(t.Context(), name, nil); err != nil {
-		t.Fatal(err)
-	}
-	w.orders = w.record(uid)
-	return w
-}
-
 // compareBackupTwins requires that f reports the same on both twins.
-func compareBackupTwins(t *testing.T, f func(w *backupTwin, report func(...any))) {
+func compareBackupTwins(t *testing.T, f func(w *BackupTwin, report func(...any))) {
 	t.Helper()
 	t.Parallel()
 	inv.Covers(t, "INV-T19")
 	var reports [2][]string
 	for i := range reports {
 		synctest.Test(t, func(t *testing.T) {
-			w := newBackupTwin(t, i == 1)
-			defer w.killAll()
+			w := NewBackupTwin(t, i == 1)
+			defer w.KillAll()
 			f(w, func(v ...any) { reports[i] = append(reports[i], fmt.Sprintln(v...)) })
 		})
 	}
@@ -102,165 +43,62 @@ func compareBackupTwins(t *testing.T, f func(w *backupTwin, report func(...any))
 	}
 }
 
-// Parts of the keys of a backupTwin's objects.
-const (
-	objectOfSeq5 = "-5-1.seg"
-	pageOfSeq5   = "/0000000004-0000000007-"
-	allPages     = "/p1/"
-)
-
-// keysWith returns the keys that hold a string.
-func keysWith(t testing.TB, s *memstore.Store, part string) (keys []string) {
-	t.Helper()
-	err := objectstore.Each(t.Context(), s, "", func(o objectstore.Info) error {
-		if strings.Contains(o.Key, part) {
-			keys = append(keys, o.Key)
-		}
-		return nil
-	})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return keys
-}
-
-func deleteKeysWith(t testing.TB, s *memstore.Store, part string) {
-	t.Helper()
-	if err := errors.Join(s.Delete(t.Context(), keysWith(t, s, part))...); err != nil {
-		t.Fatal(err)
-	}
-}
-
-// pageFaults damage the pages of a backupTwin, and nothing in an unfolded one.
-func pageFaults(t testing.TB) map[string]func(*memstore.Store) {
-	return map[string]func(*memstore.Store){
-		"missing":     func(s *memstore.Store) { deleteKeysWith(t, s, pageOfSeq5) },
-		"all missing": func(s *memstore.Store) { deleteKeysWith(t, s, allPages) },
-		"corrupt": func(s *memstore.Store) {
-			for _, key := range keysWith(t, s, pageOfSeq5) {
-				s.Damage(key, 60)
-			}
-		},
-		"foreign": func(s *memstore.Store) {
-			other, _, _ := (&page.Page{Entries: []page.Entry{{Seq: 4}, {Seq: 7}}}).Encode()
-			for _, key := range keysWith(t, s, pageOfSeq5) {
-				if _, err := s.Put(
-					t.Context(),
-					key,
-					objectstore.ContentOf(other),
-					objectstore.PutOptions{},
-				); err != nil {
-					t.Fatal(err)
-				}
-			}
-		},
-	}
-}
-
-// liveSegments returns a topic's unexpired, sealed segments, reading its pages from the bucket.
-func (b *broker) liveSegments(t *metadata.Topic) (out []*metadata.Segment) {
-	b.t.Helper()
-	for seg := range topics.SealedSegments(t) {
-		if seg.DeleteTime() != 0 {
-			continue
-		}
-		if seg.Folded() == nil {
-			out = append(out, seg)
-			continue
-		}
-		p, err := b.service.Buckets.CheckPage(b.t.Context(), seg)
-		if err != nil {
-			b.t.Fatal(err)
-		}
-		out = append(out, p.Segments()...)
-	}
-	return slices.DeleteFunc(out, func(seg *metadata.Segment) bool { return seg.State != metadata.SegmentSealed })
-}
-
-// describeSegments checks that a topic's objects hold what w wrote, and describes its segments.
-func (b *broker) describeSegments(w *backupTwin, uid storage.TopicUID) (out string) {
-	b.t.Helper()
-	for _, seg := range b.liveSegments(b.record(uid)) {
-		out += fmt.Sprintf("\n%d to %d", seg.Base, seg.End)
-		if !seg.HasData() {
-			out += " lost"
-			continue
-		}
-		o := seg.Object
-		out += fmt.Sprintf(": seq %d, %d and %d bytes, digest %x, in %s, foreign %t, restored %t, %d replicas",
-			seg.ID.Seq, seg.DataBytes, o.Bytes, seg.Digest, o.Bucket, o.Origin != nil, seg.CreateTime == 0,
-			len(seg.Replicas))
-		at, err := b.service.Buckets.ForSegment(b.t.Context(), seg)
-		if err != nil {
-			b.t.Fatal(err)
-		}
-		id := seg.ID
-		id.Range.Topic = w.orders.UID
-		got, made := make([]byte, o.Bytes), w.made[id]
-		_, err = buckets.NewFile(b.t.Context(), at, b.service.Buckets.Key(seg), int64(o.Bytes)).ReadAt(got, 0)
-		if header := 200; err != nil || !bytes.Equal(got[header:], made.File[header:]) { // it has the topic's UID
-			b.t.Fatalf("segment %s has other records: %v", seg.ID, err)
-		}
-	}
-	return out
-}
-
 // startRestoring starts a broker of an empty cluster, which folds as w does and reaches the given
 // buckets. Its own bucket has the URL mem:/own-ID.
-func (w *backupTwin) startRestoring(id byte, others map[string]*memstore.Store) *broker {
-	n := newFoldingWorld(w.t)
-	n.cluster, n.folds, n.others = storage.ClusterID{id}, w.folds, others
-	n.policy.Bucket = fmt.Sprint("mem:/own-", id)
+func startRestoring(w *BackupTwin, id byte, others map[string]*memstore.Store) *Broker {
+	n := NewFoldingWorld(w.T)
+	n.Cluster, n.Fold, n.Others = storage.ClusterID{id}, w.Fold, others
+	n.Policy.Bucket = fmt.Sprint("mem:/own-", id)
 	if others["mem:/"] == nil {
 		others["mem:/"] = memstore.New(memstore.Config{})
 	}
-	n.brokers[brokerA].start()
-	return n.brokers[brokerA]
+	n.Brokers[BrokerA].Start()
+	return n.Brokers[BrokerA]
 }
 
 // restoreOrders restores w's topic and reports the plan and the result.
-func (b *broker) restoreOrders(
-	w *backupTwin, url string, from storage.ClusterID, want restore.Options, report func(...any),
+func restoreOrders(
+	b *Broker, w *BackupTwin, url string, from storage.ClusterID, want restore.Options, report func(...any),
 ) storage.TopicUID {
-	b.t.Helper()
-	r, err := b.service.Restore.Topic(b.t.Context(), url, from, w.orders.UID, want)
+	b.T.Helper()
+	r, err := b.Service.Restore.Topic(b.T.Context(), url, from, w.Orders.UID, want)
 	if err != nil {
-		b.t.Fatal(err)
+		b.T.Fatal(err)
 	}
 	report(r.Note, r.Plan.Segments, r.Plan.Offsets, r.Plan.Bytes, len(r.Plan.Holes))
 	for _, h := range r.Plan.Holes {
 		report("hole", h.From, h.To)
 	}
-	report(b.describeSegments(w, r.Plan.State.UID))
+	report(b.DescribeSegments(w, r.Plan.State.UID))
 	return r.Plan.State.UID
 }
 
 // After the adoption, the source is deleted.
 func TestFoldedTopicIsRestoredAndAdopted(t *testing.T) {
-	compareBackupTwins(t, func(w *backupTwin, report func(...any)) {
-		faults := pageFaults(w.t)
+	compareBackupTwins(t, func(w *BackupTwin, report func(...any)) {
+		faults := PageFaults(w.T)
 		faults["none"] = func(*memstore.Store) {}
 		for _, fault := range []string{"none", "missing", "all missing", "corrupt", "foreign"} {
-			for _, without := range [][]string{nil, {objectOfSeq5}, {"-4-1.seg", "-7-1.seg"}} {
+			for _, without := range [][]string{nil, {ObjectOfSeq5}, {"-4-1.seg", "-7-1.seg"}} {
 				report("page fault:", fault, "missing:", without)
-				source := copyOf(w.t.(*testing.T), w.store, without...)
+				source := CopyOf(w.T.(*testing.T), w.Store, without...)
 				faults[fault](source)
-				b := w.startRestoring(8, map[string]*memstore.Store{"mem:/old": source})
+				b := startRestoring(w, 8, map[string]*memstore.Store{"mem:/old": source})
 				before := writes(source)
-				uid := b.restoreOrders(w, "mem:/old", cluster, restore.Options{}, report)
-				if n := b.countFolded(w.orders); fault == "none" && w.countFolded(w.orders) > 0 && n < 11-len(without) {
-					w.t.Errorf("only %d segments stay folded without %v", n, without)
+				uid := restoreOrders(b, w, "mem:/old", ClusterID, restore.Options{}, report)
+				if n := b.CountFolded(w.Orders); fault == "none" && w.CountFolded(w.Orders) > 0 && n < 11-len(without) {
+					w.T.Errorf("only %d segments stay folded without %v", n, without)
 				}
 				var last restore.Adopted
-				err := b.service.Restore.Adopt(w.t.Context(), "orders", func(a restore.Adopted) { last = a })
+				err := b.Service.Restore.Adopt(w.T.Context(), "orders", func(a restore.Adopted) { last = a })
 				report(last, err, writes(source)-before)
-				deleteKeysWith(w.t, source, "")
-				pass(time.Minute)
-				report(b.describeSegments(w, uid))
-				if w.countFolded(w.orders) > 0 && b.countFolded(w.orders) == 0 {
-					w.t.Error("the copies are not folded again")
+				DeleteKeysWith(w.T, source, "")
+				Pass(time.Minute)
+				report(b.DescribeSegments(w, uid))
+				if w.CountFolded(w.Orders) > 0 && b.CountFolded(w.Orders) == 0 {
+					w.T.Error("the copies are not folded again")
 				}
-				b.kill()
+				b.Kill()
 			}
 		}
 	})
@@ -268,78 +106,78 @@ func TestFoldedTopicIsRestoredAndAdopted(t *testing.T) {
 
 // Sealed ranges are folded too, and the keys of range 10 precede those of range 2.
 func TestFoldedTopicOfManyRangesIsRestoredAndRecovered(t *testing.T) {
-	compareBackupTwins(t, func(w *backupTwin, report func(...any)) {
-		a := w.brokers[brokerA]
-		a.start()
+	compareBackupTwins(t, func(w *BackupTwin, report func(...any)) {
+		a := w.Brokers[BrokerA]
+		a.Start()
 		for range 6 {
-			w.split(w.orders, 0)
+			split(w.World, w.Orders, 0)
 			for i := range 10 {
-				w.seal(w.orders, i%2, 1+i%3, brokerA)
+				w.Seal(w.Orders, i%2, 1+i%3, BrokerA)
 			}
 		}
-		early := w.view()
-		pass(5 * time.Minute)
-		if n := w.countFolded(w.orders); n > 0 && n < 12+12*4 {
-			w.t.Fatalf("%d segments are folded", n)
+		early := w.View()
+		Pass(5 * time.Minute)
+		if n := w.CountFolded(w.Orders); n > 0 && n < 12+12*4 {
+			w.T.Fatalf("%d segments are folded", n)
 		}
-		a.kill()
-		for _, without := range [][]string{nil, {"-1-1.seg"}, {allPages, "-2-1.seg"}} {
-			b := w.startRestoring(
+		a.Kill()
+		for _, without := range [][]string{nil, {"-1-1.seg"}, {AllPages, "-2-1.seg"}} {
+			b := startRestoring(w,
 				8,
-				map[string]*memstore.Store{"mem:/old": copyOf(w.t.(*testing.T), w.store, without...)},
+				map[string]*memstore.Store{"mem:/old": CopyOf(w.T.(*testing.T), w.Store, without...)},
 			)
-			b.restoreOrders(w, "mem:/old", cluster, restore.Options{}, report)
-			report(b.service.Restore.Adopt(w.t.Context(), "orders", nil), b.describeSegments(w, w.orders.UID))
-			b.kill()
+			restoreOrders(b, w, "mem:/old", ClusterID, restore.Options{}, report)
+			report(b.Service.Restore.Adopt(w.T.Context(), "orders", nil), b.DescribeSegments(w, w.Orders.UID))
+			b.Kill()
 		}
-		for _, state := range []*metadata.View{w.states[3], early} {
-			w.recoverOrders(state, w.store, report)
+		for _, state := range []*metadata.View{w.States[3], early} {
+			recoverOrders(w, state, w.Store, report)
 		}
 	})
 }
 
 func TestFoldedTopicIsRestoredUnderAnotherName(t *testing.T) {
-	compareBackupTwins(t, func(w *backupTwin, report func(...any)) {
-		a := w.brokers[brokerA]
-		a.start()
-		uid := a.restoreOrders(w, "mem:/", cluster, restore.Options{As: "copy"}, report)
-		deleteKeysWith(w.t, w.store, w.orders.UID.String())
-		report(a.describeSegments(w, uid))
+	compareBackupTwins(t, func(w *BackupTwin, report func(...any)) {
+		a := w.Brokers[BrokerA]
+		a.Start()
+		uid := restoreOrders(a, w, "mem:/", ClusterID, restore.Options{As: "copy"}, report)
+		DeleteKeysWith(w.T, w.Store, w.Orders.UID.String())
+		report(a.DescribeSegments(w, uid))
 	})
 }
 
 // The manifest of a restored topic refers to pages and objects of its source.
 func TestRestoredFoldedTopicIsRestoredAgain(t *testing.T) {
-	compareBackupTwins(t, func(w *backupTwin, report func(...any)) {
+	compareBackupTwins(t, func(w *BackupTwin, report func(...any)) {
 		old, err := bucketurl.ReadOnly("dir:/old") // the URL in a manifest must be valid
 		if err != nil {
-			w.t.Fatal(err)
+			w.T.Fatal(err)
 		}
-		first := w.startRestoring(8, map[string]*memstore.Store{old: w.store})
-		defer first.kill()
-		first.restoreOrders(w, old, cluster, restore.Options{}, report)
-		if err := first.service.Flush(w.t.Context(), "orders", nil); err != nil {
-			w.t.Fatal(err)
+		first := startRestoring(w, 8, map[string]*memstore.Store{old: w.Store})
+		defer first.Kill()
+		restoreOrders(first, w, old, ClusterID, restore.Options{}, report)
+		if err := first.Service.Flush(w.T.Context(), "orders", nil); err != nil {
+			w.T.Fatal(err)
 		}
 		again := func(what string, bucket, source *memstore.Store, lost int) {
 			report(what)
-			b := w.startRestoring(9, map[string]*memstore.Store{"mem:/first": bucket, old: source})
-			defer b.kill()
-			uid := b.restoreOrders(w, "mem:/first", first.cluster, restore.Options{}, report)
-			if got := b.describeSegments(w, uid); strings.Count(got, "lost") != lost {
-				w.t.Errorf("%s:%s", what, got)
+			b := startRestoring(w, 9, map[string]*memstore.Store{"mem:/first": bucket, old: source})
+			defer b.Kill()
+			uid := restoreOrders(b, w, "mem:/first", first.Cluster, restore.Options{}, report)
+			if got := b.DescribeSegments(w, uid); strings.Count(got, "lost") != lost {
+				w.T.Errorf("%s:%s", what, got)
 			}
 		}
-		t := w.t.(*testing.T)
-		again("with its source", first.store, w.store, 0)
-		again("without the source's pages", first.store, copyOf(t, w.store, allPages, objectOfSeq5), 1)
+		t := w.T.(*testing.T)
+		again("with its source", first.Store, w.Store, 0)
+		again("without the source's pages", first.Store, CopyOf(t, w.Store, AllPages, ObjectOfSeq5), 1)
 
-		away := copyOf(t, w.store)
+		away := CopyOf(t, w.Store)
 		away.Inject(memstore.Fault{Kind: memstore.Denied403})
-		b := w.startRestoring(9, map[string]*memstore.Store{"mem:/first": first.store, old: away})
-		defer b.kill()
+		b := startRestoring(w, 9, map[string]*memstore.Store{"mem:/first": first.Store, old: away})
+		defer b.Kill()
 		for _, without := range []bool{false, true} {
-			r, err := b.service.Restore.Topic(t.Context(), "mem:/first", first.cluster, w.orders.UID,
+			r, err := b.Service.Restore.Topic(t.Context(), "mem:/first", first.Cluster, w.Orders.UID,
 				restore.Options{WithoutUnreachable: without})
 			if report(errors.Is(err, storage.ErrUnavailable), r.Why); without {
 				holes := r.Plan.Holes
@@ -347,95 +185,95 @@ func TestRestoredFoldedTopicIsRestoredAgain(t *testing.T) {
 			}
 		}
 
-		stale := copyOf(t, first.store)
-		if err := first.service.Restore.Adopt(t.Context(), "orders", nil); err != nil {
+		stale := CopyOf(t, first.Store)
+		if err := first.Service.Restore.Adopt(t.Context(), "orders", nil); err != nil {
 			t.Fatal(err)
 		}
-		for _, key := range keysWith(t, first.store, "/v1/") {
-			copyObject(t, first.store, stale, key)
+		for _, key := range KeysWith(t, first.Store, "/v1/") {
+			CopyObject(t, first.Store, stale, key)
 		}
 		again("adopted after its last manifest", stale, memstore.New(memstore.Config{}), 0)
 	})
 }
 
 func TestAdoptRebuildsLostPages(t *testing.T) {
-	compareBackupTwins(t, func(w *backupTwin, report func(...any)) {
-		b := w.startRestoring(8, map[string]*memstore.Store{"mem:/old": w.store})
-		defer b.kill()
-		if _, err := b.service.Restore.Topic(
-			w.t.Context(),
+	compareBackupTwins(t, func(w *BackupTwin, report func(...any)) {
+		b := startRestoring(w, 8, map[string]*memstore.Store{"mem:/old": w.Store})
+		defer b.Kill()
+		if _, err := b.Service.Restore.Topic(
+			w.T.Context(),
 			"mem:/old",
-			cluster,
-			w.orders.UID,
+			ClusterID,
+			w.Orders.UID,
 			restore.Options{},
 		); err != nil {
-			w.t.Fatal(err)
+			w.T.Fatal(err)
 		}
-		whole := copyOf(w.t.(*testing.T), w.store)
-		deleteKeysWith(w.t, w.store, allPages)
-		deleteKeysWith(w.t, w.store, objectOfSeq5)
+		whole := CopyOf(w.T.(*testing.T), w.Store)
+		DeleteKeysWith(w.T, w.Store, AllPages)
+		DeleteKeysWith(w.T, w.Store, ObjectOfSeq5)
 		for range 2 {
 			var last restore.Adopted
-			err := b.service.Restore.Adopt(w.t.Context(), "orders", func(a restore.Adopted) { last = a })
+			err := b.Service.Restore.Adopt(w.T.Context(), "orders", func(a restore.Adopted) { last = a })
 			report(last, errors.Is(err, storage.ErrCorrupt), err == nil)
-			copyObject(w.t.(*testing.T), whole, w.store, keysWith(w.t, whole, objectOfSeq5)[0])
+			CopyObject(w.T.(*testing.T), whole, w.Store, KeysWith(w.T, whole, ObjectOfSeq5)[0])
 		}
-		deleteKeysWith(w.t, w.store, "")
-		report(b.describeSegments(w, w.orders.UID))
+		DeleteKeysWith(w.T, w.Store, "")
+		report(b.DescribeSegments(w, w.Orders.UID))
 	})
 }
 
 func TestFoldedTopicNeedsItsFeatureLevel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		w := newBackupTwin(t, true)
-		n := w.withSource()
-		n.brokers[brokerA].start()
-		defer n.killAll()
-		_, err := n.brokers[brokerA].service.Restore.Topic(
+		w := NewBackupTwin(t, true)
+		n := w.WithSource()
+		n.Brokers[BrokerA].Start()
+		defer n.KillAll()
+		_, err := n.Brokers[BrokerA].Service.Restore.Topic(
 			t.Context(),
 			"mem:/old",
-			cluster,
-			w.orders.UID,
+			ClusterID,
+			w.Orders.UID,
 			restore.Options{},
 		)
-		if err == nil || !strings.Contains(err.Error(), "malachi cluster level 5") || n.record(w.orders.UID) != nil {
+		if err == nil || !strings.Contains(err.Error(), "malachi cluster level 5") || n.Topic(w.Orders.UID) != nil {
 			t.Error(err)
 		}
 	})
 }
 
 func TestFoldedTopicIsMoved(t *testing.T) {
-	compareBackupTwins(t, func(w *backupTwin, report func(...any)) {
-		t, a := w.t.(*testing.T), w.brokers[brokerA]
-		w.root.TieringPaused = true
-		target := copyOf(t, w.store, objectOfSeq5)
-		w.others = map[string]*memstore.Store{"mem:/new": target}
-		a.start()
-		move := func() Moved {
-			got, err := a.service.MoveBucket(t.Context(), Move{From: "mem:/", To: "mem:/new"})
+	compareBackupTwins(t, func(w *BackupTwin, report func(...any)) {
+		t, a := w.T.(*testing.T), w.Brokers[BrokerA]
+		w.Root.TieringPaused = true
+		target := CopyOf(t, w.Store, ObjectOfSeq5)
+		w.Others = map[string]*memstore.Store{"mem:/new": target}
+		a.Start()
+		move := func() tier.Moved {
+			got, err := a.Service.MoveBucket(t.Context(), tier.Move{From: "mem:/", To: "mem:/new"})
 			if err != nil {
 				t.Fatal(err)
 			}
 			return got
 		}
 		report(move())
-		if w.countFolded(w.orders) > 0 {
-			for name, fault := range pageFaults(t) {
+		if w.CountFolded(w.Orders) > 0 {
+			for name, fault := range PageFaults(t) {
 				fault(target)
 				if got := move(); got.Done || got.Segments != 11 || got.Missing.Count < 2 ||
-					!strings.Contains(fmt.Sprint(got.Missing), pageOfSeq5) {
+					!strings.Contains(fmt.Sprint(got.Missing), PageOfSeq5) {
 					t.Errorf("page %s: %+v", name, got)
 				}
-				for _, key := range keysWith(t, w.store, allPages) {
-					copyObject(t, w.store, target, key)
+				for _, key := range KeysWith(t, w.Store, AllPages) {
+					CopyObject(t, w.Store, target, key)
 				}
 			}
 		}
-		copyObject(t, w.store, target, keysWith(t, w.store, objectOfSeq5)[0])
+		CopyObject(t, w.Store, target, KeysWith(t, w.Store, ObjectOfSeq5)[0])
 		report(move())
-		deleteKeysWith(t, w.store, tiering.SegmentPrefix(cluster))
-		deleteKeysWith(t, w.store, allPages)
-		report(a.describeSegments(w, w.orders.UID))
+		DeleteKeysWith(t, w.Store, tiering.SegmentPrefix(ClusterID))
+		DeleteKeysWith(t, w.Store, AllPages)
+		report(a.DescribeSegments(w, w.Orders.UID))
 	})
 }
 
@@ -443,8 +281,8 @@ func TestFoldedTopicIsMoved(t *testing.T) {
 func TestAdoptLeavesRoomForWrites(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w := newBackupTwin(t, true)
-		m := newest(t, w.store, w.orders.UID)
+		w := NewBackupTwin(t, true)
+		m := newest(t, w.Store, w.Orders.UID)
 		r := &m.Ranges[0]
 		for range metadata.MaxSegments * 9 / 10 { // holes, as an earlier restore leaves them
 			base := r.SealedEnd.Next()
@@ -456,19 +294,19 @@ func TestAdoptLeavesRoomForWrites(t *testing.T) {
 			r.NextSegment++
 		}
 		m.MetaVersion++
-		if err := manifest.Write(t.Context(), w.store, m); err != nil {
+		if err := manifest.Write(t.Context(), w.Store, m); err != nil {
 			t.Fatal(err)
 		}
-		b := w.startRestoring(8, map[string]*memstore.Store{"mem:/old": w.store})
-		defer b.kill()
-		if _, err := b.service.Restore.Topic(t.Context(), "mem:/old", cluster, m.UID, restore.Options{}); err != nil {
+		b := startRestoring(w, 8, map[string]*memstore.Store{"mem:/old": w.Store})
+		defer b.Kill()
+		if _, err := b.Service.Restore.Topic(t.Context(), "mem:/old", ClusterID, m.UID, restore.Options{}); err != nil {
 			t.Fatal(err)
 		}
-		deleteKeysWith(t, w.store, objectOfSeq5)
-		before := b.record(m.UID).Segments()
+		DeleteKeysWith(t, w.Store, ObjectOfSeq5)
+		before := b.Topic(m.UID).Segments()
 		var last restore.Adopted
-		err := b.service.Restore.Adopt(t.Context(), "orders", func(a restore.Adopted) { last = a })
-		now := b.record(m.UID).Segments()
+		err := b.Service.Restore.Adopt(t.Context(), "orders", func(a restore.Adopted) { last = a })
+		now := b.Topic(m.UID).Segments()
 		if !errors.Is(err, storage.ErrTooLarge) || now > before || last.Segments != 1 {
 			t.Errorf("%d entries became %d, and %d segments were copied: %v", before, now, last.Segments, err)
 		}

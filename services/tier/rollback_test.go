@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"bytes"
@@ -8,6 +8,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -18,33 +19,33 @@ import (
 // After adoption the old objects are unreferenced.
 func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 	inv.Covers(t, "INV-T3", "INV-T14")
-	bubble(t, func(t *testing.T, w *world) {
-		topic := w.topic("orders", 1)
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
 		for range 3 {
-			w.seal(topic, 0, 2, brokerA)
+			w.Seal(topic, 0, 2, BrokerA)
 		}
-		w.startAll()
-		if err := w.brokers[brokerA].service.Flush(t.Context(), "orders", nil); err != nil {
+		w.StartAll()
+		if err := w.Brokers[BrokerA].Service.Flush(t.Context(), "orders", nil); err != nil {
 			t.Fatal(err)
 		}
-		was := w.brokers[brokerA].batches(w.record(topic.UID))
-		w.killAll()
-		pass(2 * time.Hour) // beyond the grace
+		was := batches(w.Brokers[BrokerA], w.Topic(topic.UID))
+		w.KillAll()
+		Pass(2 * time.Hour) // beyond the grace
 
-		back := newWorld(t)
-		defer back.killAll()
-		back.store = w.store
-		back.startAll()
-		a := back.brokers[brokerA].service
-		pass(time.Minute)
+		back := NewWorld(t)
+		defer back.KillAll()
+		back.Store = w.Store
+		back.StartAll()
+		a := back.Brokers[BrokerA].Service
+		Pass(time.Minute)
 		if err := a.Reclaim(t.Context(), ""); err != nil {
 			t.Fatal(err)
 		}
-		r, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Options{})
+		r, err := a.Restore.Topic(t.Context(), "mem:/", ClusterID, topic.UID, restore.Options{})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Options{}); !errors.Is(err,
+		if _, err := a.Restore.Topic(t.Context(), "mem:/", ClusterID, topic.UID, restore.Options{}); !errors.Is(err,
 			storage.ErrTopicExists) {
 			t.Errorf("a second time: %v", err)
 		}
@@ -53,13 +54,13 @@ func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 			if _, err := a.Sweep.SweepBuckets(t.Context(), false); err != nil {
 				t.Errorf("%s: %v", when, err)
 			}
-			if got := back.brokers[brokerB].batches(back.record(r.Plan.State.UID)); !bytes.Equal(got, was) {
+			if got := batches(back.Brokers[BrokerB], back.Topic(r.Plan.State.UID)); !bytes.Equal(got, was) {
 				t.Fatalf("%s: %d of %d bytes are left", when, len(got), len(was))
 			}
 		}
 		whole("restored")
-		w.store.Inject(memstore.Fault{
-			Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster), Skip: 1,
+		w.Store.Inject(memstore.Fault{
+			Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(ClusterID), Skip: 1,
 		})
 		for range 2 {
 			if err := a.Restore.Adopt(t.Context(), "orders", nil); err == nil {
@@ -67,18 +68,20 @@ func TestRestoreFromOwnPrefixAfterRollback(t *testing.T) {
 			}
 			whole("copied in part")
 		}
-		w.store.Heal()
+		w.Store.Heal()
 		if err := a.Restore.Adopt(t.Context(), "orders", nil); err != nil {
 			t.Fatal(err)
 		}
-		pass(2 * time.Hour)
+		Pass(2 * time.Hour)
 		whole("copied")
-		other := back.topic("other", 1)
-		back.seal(other, 0, 2, brokerA)
-		back.await("all in the bucket", back.tiered)
+		other := back.CreateTopic("other", 1)
+		back.Seal(other, 0, 2, BrokerA)
+		back.Await("all in the bucket", back.Tiered)
 
-		back.must(&metadata.DeleteTopic{Name: "orders", Nonce: back.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		if _, err := a.Restore.Topic(t.Context(), "mem:/", cluster, r.Plan.State.UID,
+		back.MustApply(
+			&metadata.DeleteTopic{Name: "orders", Nonce: back.NextNonce(), Time: storage.Time(time.Now().UnixNano())},
+		)
+		if _, err := a.Restore.Topic(t.Context(), "mem:/", ClusterID, r.Plan.State.UID,
 			restore.Options{}); !errors.Is(err, storage.ErrConflict) {
 			t.Errorf("a topic that was deleted here comes back: %v", err)
 		}
@@ -92,42 +95,42 @@ func TestBorrowedObjectsStay(t *testing.T) {
 		t.Skip("long simulation; make test ALL=1 runs it")
 	}
 	inv.Covers(t, "INV-T3")
-	bubble(t, func(t *testing.T, w *world) {
-		topic := w.topic("orders", 1)
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
 		for range 3 {
-			w.seal(topic, 0, 2, brokerA)
+			w.Seal(topic, 0, 2, BrokerA)
 		}
-		w.startAll()
-		a := w.brokers[brokerA].service
+		w.StartAll()
+		a := w.Brokers[BrokerA].Service
 		if err := a.Flush(t.Context(), "orders", nil); err != nil {
 			t.Fatal(err)
 		}
-		was := w.brokers[brokerA].batches(w.record(topic.UID))
-		w.store.Inject(memstore.Fault{
-			Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster),
+		was := batches(w.Brokers[BrokerA], w.Topic(topic.UID))
+		w.Store.Inject(memstore.Fault{
+			Kind: memstore.Throttle503, Op: memstore.Put, Prefix: tiering.SegmentPrefix(ClusterID),
 		})
-		r, err := a.Restore.Topic(t.Context(), "mem:/", cluster, topic.UID, restore.Options{As: "copy"})
+		r, err := a.Restore.Topic(t.Context(), "mem:/", ClusterID, topic.UID, restore.Options{As: "copy"})
 		if err == nil {
 			t.Fatal("all was copied to a store that throttles")
 		}
-		old := w.record(topic.UID).Ranges()[0]
-		w.must(&metadata.AdvanceStart{
+		old := w.Topic(topic.UID).Ranges()[0]
+		w.MustApply(&metadata.AdvanceStart{
 			TopicName: "orders", Topic: topic.UID, Range: old.ID, Start: old.SealedEnd.Next(),
 			Time: storage.Time(time.Now().UnixNano()),
 		})
-		pass(3 * time.Hour)
-		if got := w.brokers[brokerA].batches(w.record(r.Plan.State.UID)); !bytes.Equal(got, was) {
+		Pass(3 * time.Hour)
+		if got := batches(w.Brokers[BrokerA], w.Topic(r.Plan.State.UID)); !bytes.Equal(got, was) {
 			t.Fatalf("%d of %d bytes are left", len(got), len(was))
 		}
-		w.store.Heal()
+		w.Store.Heal()
 		if err := a.Restore.Adopt(t.Context(), "copy", nil); err != nil {
 			t.Fatal(err)
 		}
-		pass(3 * time.Hour)
-		if n := len(w.record(topic.UID).Ranges()[0].Closed); n != 0 {
+		Pass(3 * time.Hour)
+		if n := len(w.Topic(topic.UID).Ranges()[0].Closed); n != 0 {
 			t.Errorf("%d segments marked for deletion are still in the metadata", n)
 		}
-		if got := w.brokers[brokerA].batches(w.record(r.Plan.State.UID)); !bytes.Equal(got, was) {
+		if got := batches(w.Brokers[BrokerA], w.Topic(r.Plan.State.UID)); !bytes.Equal(got, was) {
 			t.Errorf("%d of %d bytes are left", len(got), len(was))
 		}
 	})

@@ -1,4 +1,4 @@
-package tier
+package tier_test
 
 import (
 	"strings"
@@ -6,29 +6,32 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
 )
 
 func TestDeletedTopicDoesNotBlockUploads(t *testing.T) {
-	bubble(t, func(t *testing.T, w *world) {
-		gone, other := w.topic("gone", 1), w.topic("other", 1)
-		w.store.Inject(memstore.Fault{
-			Kind: memstore.Denied403, Op: memstore.Put, Prefix: tiering.SegmentPrefix(cluster),
+	Bubble(t, func(t *testing.T, w *World) {
+		gone, other := w.CreateTopic("gone", 1), w.CreateTopic("other", 1)
+		w.Store.Inject(memstore.Fault{
+			Kind: memstore.Denied403, Op: memstore.Put, Prefix: tiering.SegmentPrefix(ClusterID),
 		})
 		for range 3 {
-			w.seal(gone, 0, 1, brokerA)
+			w.Seal(gone, 0, 1, BrokerA)
 		}
-		w.brokers[brokerA].start()
-		pass(time.Minute)
-		w.must(&metadata.DeleteTopic{Name: "gone", Nonce: w.nonce(), Time: storage.Time(time.Now().UnixNano())})
-		w.must(&metadata.ForgetTopic{Name: "gone", UID: gone.UID})
-		w.store.Heal()
-		pass(time.Minute)
-		w.seal(other, 0, 1, brokerA)
-		pass(5 * time.Second)
-		if !w.tiered() {
+		w.Brokers[BrokerA].Start()
+		Pass(time.Minute)
+		w.MustApply(
+			&metadata.DeleteTopic{Name: "gone", Nonce: w.NextNonce(), Time: storage.Time(time.Now().UnixNano())},
+		)
+		w.MustApply(&metadata.ForgetTopic{Name: "gone", UID: gone.UID})
+		w.Store.Heal()
+		Pass(time.Minute)
+		w.Seal(other, 0, 1, BrokerA)
+		Pass(5 * time.Second)
+		if !w.Tiered() {
 			t.Error("a segment is not in the bucket after five looks")
 		}
 	})
@@ -39,30 +42,30 @@ func TestCorruptReplicasDoNotBlockUploads(t *testing.T) {
 	if testing.Short() {
 		t.Skip("long simulation; make test ALL=1 runs it")
 	}
-	bubble(t, func(t *testing.T, w *world) {
-		log, a := w.listen(), w.brokers[brokerA]
-		bad, other := w.topic("bad", 1), w.topic("other", 1)
+	Bubble(t, func(t *testing.T, w *World) {
+		log, a := listen(w), w.Brokers[BrokerA]
+		bad, other := w.CreateTopic("bad", 1), w.CreateTopic("other", 1)
 		for range 2 {
-			a.disk[w.seal(bad, 0, 2, brokerA).ID][100] ^= 1
+			a.Disk[w.Seal(bad, 0, 2, BrokerA).ID][100] ^= 1
 		}
-		a.start()
-		pass(time.Minute)
-		seg := w.seal(other, 0, 1, brokerA)
-		pass(5 * time.Second)
-		if w.record(other.UID).Segment(seg.ID).Object == nil {
+		a.Start()
+		Pass(time.Minute)
+		seg := w.Seal(other, 0, 1, BrokerA)
+		Pass(5 * time.Second)
+		if w.Topic(other.UID).Segment(seg.ID).Object == nil {
 			t.Error("a good copy waits for rotten ones")
 		}
-		pass(6 * time.Hour)
-		if st := a.service.Status().Buckets; len(st) != 1 || st[0].Failing != "" {
+		Pass(6 * time.Hour)
+		if st := a.Service.Status().Buckets; len(st) != 1 || st[0].Failing != "" {
 			t.Errorf("the bucket is blamed: %+v", st)
 		}
-		w.do(func() {
-			for id := range a.disk {
-				a.disk[id] = w.made[id].File
+		w.Do(func() {
+			for id := range a.Disk {
+				a.Disk[id] = w.Made[id].File
 			}
 		})
-		w.await("all in the bucket", w.tiered)
-		a.kill()
+		w.Await("all in the bucket", w.Tiered)
+		a.Kill()
 		if n := strings.Count(log.String(), "replica is corrupt"); n > 2*12 {
 			t.Errorf("%d warnings of two copies in six hours", n)
 		}

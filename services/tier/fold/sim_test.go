@@ -1,10 +1,10 @@
-package tier
+package fold_test
 
 import (
 	"bytes"
 	"context"
+	"flag"
 	"fmt"
-	"hash/crc32"
 	"math/rand/v2"
 	"slices"
 	"strings"
@@ -17,6 +17,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/restore"
 	"github.com/malachilog/malachi/services/tier/topics"
 	"github.com/malachilog/malachi/storage"
@@ -27,6 +28,8 @@ import (
 	"github.com/malachilog/malachi/tiering/page"
 )
 
+var foldSeeds = flag.Int("fold-seeds", 4, "number of histories that the folding simulation runs")
+
 // Two clusters get the same history. One folds, and suffers crashes, lost responses, leader
 // changes, stale caches and bucket faults. Its twin never folds. Clients must see no difference.
 func TestFoldedTopicMatchesUnfoldedTwin(t *testing.T) {
@@ -36,7 +39,7 @@ func TestFoldedTopicMatchesUnfoldedTwin(t *testing.T) {
 			t.Parallel()
 			synctest.Test(t, func(t *testing.T) {
 				s := newFoldSim(t, seed)
-				defer s.both((*world).killAll)
+				defer s.both((*World).KillAll)
 				s.run()
 			})
 		})
@@ -48,35 +51,35 @@ const simRanges = 2
 type foldSim struct {
 	t            *testing.T
 	rng          *rand.Rand
-	folded, twin *world
+	folded, twin *World
 	topic        *metadata.Topic
 	first, clock storage.Time // of the first and the latest record
 	step         string
 }
 
 func newFoldSim(t *testing.T, seed uint64) *foldSim {
-	s := &foldSim{t: t, rng: rand.New(rand.NewPCG(seed, 19)), folded: newFoldingWorld(t), twin: newFoldingWorld(t)}
-	s.twin.folds.After = 100 * 365 * 24 * time.Hour
+	s := &foldSim{t: t, rng: rand.New(rand.NewPCG(seed, 19)), folded: NewFoldingWorld(t), twin: NewFoldingWorld(t)}
+	s.twin.Fold.After = 100 * 365 * 24 * time.Hour
 	s.first = storage.Time(time.Now().Add(-365 * 24 * time.Hour).UnixNano())
 	s.clock = s.first
-	s.both(func(w *world) {
-		w.grace = time.Minute
-		s.topic = w.topic("orders", simRanges)
-		w.brokers[brokerA].start()
-		w.brokers[brokerB].start()
+	s.both(func(w *World) {
+		w.Grace = time.Minute
+		s.topic = w.CreateTopic("orders", simRanges)
+		w.Brokers[BrokerA].Start()
+		w.Brokers[BrokerB].Start()
 	})
 	return s
 }
 
 // both applies f to the twin, and then to the folding cluster.
-func (s *foldSim) both(f func(*world)) {
+func (s *foldSim) both(f func(*World)) {
 	f(s.twin)
 	f(s.folded)
 }
 
 func (s *foldSim) run() {
 	s.seal(24)
-	s.folded.await("folded", func() bool { return s.folded.countFolded(s.topic) >= 8 })
+	s.folded.Await("folded", func() bool { return s.folded.CountFolded(s.topic) >= 8 })
 	steps := []struct {
 		name string
 		do   func()
@@ -106,33 +109,42 @@ func (s *foldSim) seal(n int) {
 	for range n {
 		k, batches := s.rng.IntN(simRanges), s.rng.IntN(6)
 		s.clock += storage.Time(s.rng.IntN(4)) * storage.Time(time.Hour)
-		s.both(func(w *world) { w.sealAt(s.topic, k, batches, s.clock) })
+		s.both(func(w *World) { sealAt(w, s.topic, k, batches, s.clock) })
 	}
 }
 
 // sealAt is like seal for a segment whose records were appended at a time. It may be empty.
-func (w *world) sealAt(t *metadata.Topic, k, batches int, at storage.Time) {
-	r, set := w.record(t.UID).Owners()[k], []storage.BrokerID{brokerA, brokerB}
-	seg := w.must(&metadata.OpenSegment{
-		TopicName: t.Name, Topic: t.UID, Range: r.ID, Seq: r.NextSegment, Base: r.SealedEnd.Next(), Nonce: w.nonce(),
-		Replicas: set, Quorum: 2, ReplicationFactor: 2, PrimaryBoot: 1, Time: at - 1,
+func sealAt(w *World, t *metadata.Topic, k, batches int, at storage.Time) {
+	r, set := w.Topic(t.UID).Owners()[k], []storage.BrokerID{BrokerA, BrokerB}
+	seg := w.MustApply(&metadata.OpenSegment{
+		TopicName:         t.Name,
+		Topic:             t.UID,
+		Range:             r.ID,
+		Seq:               r.NextSegment,
+		Base:              r.SealedEnd.Next(),
+		Nonce:             w.NextNonce(),
+		Replicas:          set,
+		Quorum:            2,
+		ReplicationFactor: 2,
+		PrimaryBoot:       1,
+		Time:              at - 1,
 	}).Segment
-	made := segmenttest.BuildAt(w.t, seg.ID, seg.Base, batches, at)
-	w.do(func() {
-		w.made[seg.ID] = made
+	made := segmenttest.BuildAt(w.T, seg.ID, seg.Base, batches, at)
+	w.Do(func() {
+		w.Made[seg.ID] = made
 		for _, b := range set {
-			w.brokers[b].disk[seg.ID] = bytes.Clone(made.File)
+			w.Brokers[b].Disk[seg.ID] = bytes.Clone(made.File)
 		}
 	})
-	w.must(&metadata.SealSegment{
-		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: w.nonce(), End: made.End,
+	w.MustApply(&metadata.SealSegment{
+		TopicName: t.Name, Topic: t.UID, Segment: seg.ID, Nonce: w.NextNonce(), End: made.End,
 		DataBytes: uint64(made.Bytes), Digest: made.Digest, Votes: set, Time: at, Reason: metadata.SealSize,
 	})
 }
 
 // retained returns the twin's unexpired segments with data, oldest first.
 func (s *foldSim) retained() (out []*metadata.Segment) {
-	for seg := range topics.SealedSegments(s.twin.record(s.topic.UID)) {
+	for seg := range topics.SealedSegments(s.twin.Topic(s.topic.UID)) {
 		if seg.HasData() && seg.DeleteTime() == 0 {
 			out = append(out, seg)
 		}
@@ -143,7 +155,7 @@ func (s *foldSim) retained() (out []*metadata.Segment) {
 
 // pickRetention returns a policy that expires up to about 1/part of the segments.
 func (s *foldSim) pickRetention(byAge, bySize bool, part int) tiering.Policy {
-	p, segs := s.twin.now().policy, s.retained()
+	p, segs := s.twin.CurrentPolicy(), s.retained()
 	if len(segs) == 0 {
 		return p
 	}
@@ -154,7 +166,7 @@ func (s *foldSim) pickRetention(byAge, bySize bool, part int) tiering.Policy {
 	if bySize {
 		total := 0
 		for _, seg := range segs[s.rng.IntN(len(segs))/part:] {
-			total += len(s.twin.made[seg.ID].File)
+			total += len(s.twin.Made[seg.ID].File)
 		}
 		p.RetentionBytes = tiering.Max(uint64(total - s.rng.IntN(2)))
 	}
@@ -163,14 +175,14 @@ func (s *foldSim) pickRetention(byAge, bySize bool, part int) tiering.Policy {
 
 func (s *foldSim) retain(byAge, bySize bool) {
 	p := s.pickRetention(byAge, bySize, 3)
-	s.both(func(w *world) { w.do(func() { w.policy = p }) })
+	s.both(func(w *World) { w.Do(func() { w.Policy = p }) })
 }
 
 // rewriteObjects repairs the footers of random objects, which races with folding.
 func (s *foldSim) rewriteObjects() {
 	for _, seg := range s.retained() {
 		if s.rng.IntN(4) == 0 {
-			s.folded.brokers[brokerB].service.Audit.ScheduleRewrite(coldread.Object{ID: seg.ID})
+			s.folded.Brokers[BrokerB].Service.Audit.ScheduleRewrite(coldread.Object{ID: seg.ID})
 		}
 	}
 }
@@ -178,8 +190,8 @@ func (s *foldSim) rewriteObjects() {
 func (s *foldSim) shiftTimes() {
 	by := time.Duration(1+s.rng.IntN(20)) * time.Hour
 	s.clock += storage.Time(by)
-	s.both(func(w *world) {
-		service := w.brokers[brokerA].service
+	s.both(func(w *World) {
+		service := w.Brokers[BrokerA].Service
 		if err := service.Retention.CorrectClockJump(s.t.Context(), service.Topics.Now(), by); err != nil {
 			s.t.Fatal(err)
 		}
@@ -193,12 +205,12 @@ func (s *foldSim) trim() {
 	}
 	before := segs[s.rng.IntN(len(segs))/3].SealTime
 	var results []string
-	s.both(func(w *world) {
+	s.both(func(w *World) {
 		// A fresh broker has no backoff left from the faults.
-		b := w.brokers[brokerC]
-		b.start()
-		defer b.kill()
-		got, err := b.service.Retention.ExpireBefore(s.t.Context(), w.record(s.topic.UID), before, false)
+		b := w.Brokers[BrokerC]
+		b.Start()
+		defer b.Kill()
+		got, err := b.Service.Retention.ExpireBefore(s.t.Context(), w.Topic(s.topic.UID), before, false)
 		results = append(results, fmt.Sprint(got, err))
 	})
 	if results[0] != results[1] {
@@ -210,74 +222,79 @@ func (s *foldSim) trim() {
 func (s *foldSim) injectFaults() {
 	w := s.folded
 	lost := rand.New(rand.NewPCG(s.rng.Uint64(), 0)) // used under the world's lock
-	w.do(func() { w.lose = func(metadata.Command) bool { return lost.IntN(4) == 0 } })
+	w.Do(func() { w.LoseResponse = func(metadata.Command) bool { return lost.IntN(4) == 0 } })
 	for range 20 {
-		b := w.brokers[[]storage.BrokerID{brokerA, brokerB}[s.rng.IntN(2)]]
+		b := w.Brokers[[]storage.BrokerID{BrokerA, BrokerB}[s.rng.IntN(2)]]
 		kind := []memstore.FaultKind{
 			memstore.Internal500, memstore.Denied403, memstore.LostReply, memstore.HangBefore, memstore.HangAfterHeaders,
 			memstore.ShortBody, memstore.WrongBody,
 		}[s.rng.IntN(7)]
 		switch s.rng.IntN(8) {
 		case 0:
-			b.kill()
-			b.start()
+			b.Kill()
+			b.Start()
 		case 1:
-			w.do(func() { w.leader = b.id })
+			w.Do(func() { w.Coordinator = b.ID })
 		case 2:
-			w.do(func() { b.stale = w.machine.View() })
+			w.Do(func() { b.Stale = w.Machine.View() })
 		case 3, 4:
-			f := memstore.Fault{Kind: kind, Prefix: page.Prefix(cluster), Skip: s.rng.IntN(3), Times: 1 + s.rng.IntN(3)}
+			f := memstore.Fault{
+				Kind:   kind,
+				Prefix: page.Prefix(ClusterID),
+				Skip:   s.rng.IntN(3),
+				Times:  1 + s.rng.IntN(3),
+			}
 			if kind == memstore.WrongBody { // corrupt reads would cause a rebuild, which estimates times
 				f.Op = memstore.Put
 			}
-			w.store.Inject(f)
+			w.Store.Inject(f)
 		case 5:
 			ctx, cancel := context.WithTimeout(s.t.Context(), 3*time.Second)
-			_, _ = b.service.Sweep.SweepBuckets(ctx, false) // the faults may fail it
+			_, _ = b.Service.Sweep.SweepBuckets(ctx, false) // the faults may fail it
 			cancel()
 		}
-		s.both((*world).rescan)
-		pass(time.Duration(1+s.rng.IntN(4000)) * time.Millisecond)
+		s.both(rescan)
+		Pass(time.Duration(1+s.rng.IntN(4000)) * time.Millisecond)
 	}
-	w.store.Heal()
-	w.do(func() { w.lose, w.brokers[brokerA].stale, w.brokers[brokerB].stale = nil, nil, nil })
+	w.Store.Heal()
+	w.Do(func() { w.LoseResponse, w.Brokers[BrokerA].Stale, w.Brokers[BrokerB].Stale = nil, nil, nil })
 }
 
 // rescan makes every loop look at all topics, as a watcher would after a change.
-func (w *world) rescan() { w.do(func() { w.root.TieringVersion++ }) }
+func rescan(w *World) { w.Do(func() { w.Root.TieringVersion++ }) }
 
 // isIdle reports whether everything is uploaded, and retention has nothing left to expire.
-func (w *world) isIdle(t *metadata.Topic) bool {
-	w.rescan()
-	plan, err := w.brokers[brokerA].service.Retention.Preview(w.t.Context(), w.record(t.UID), w.now().policy)
-	return err == nil && len(plan.Expired) == 0 && w.tiered()
+func isIdle(w *World, t *metadata.Topic) bool {
+	rescan(w)
+	plan, err := w.Brokers[BrokerA].Service.Retention.Preview(w.T.Context(), w.Topic(t.UID), w.CurrentPolicy())
+	return err == nil && len(plan.Expired) == 0 && w.Tiered()
 }
 
 // settle waits until both clusters are idle, ends retention, and sweeps after the grace period.
 func (s *foldSim) settle() {
-	s.both(func(w *world) { w.await("idle after "+s.step, func() bool { return w.isIdle(s.topic) }) })
-	if s.twin.now().policy.RetentionBytes.On {
+	s.both(func(w *World) { w.Await("idle after "+s.step, func() bool { return isIdle(w, s.topic) }) })
+	if s.twin.CurrentPolicy().RetentionBytes.On {
 		// A plan that fails after some of its ranges can already have reached the size limit.
 		// Then older segments in the others stay. That does not depend on folding.
-		for _, r := range s.twin.record(s.topic.UID).Ranges() {
-			s.folded.await("caught up", func() bool {
-				return s.folded.brokers[brokerA].service.Retention.AdvanceStart(s.t.Context(),
-					s.folded.record(s.topic.UID), r.ID, r.Start) == nil
+		for _, r := range s.twin.Topic(s.topic.UID).Ranges() {
+			s.folded.Await("caught up", func() bool {
+				return s.folded.Brokers[BrokerA].Service.Retention.AdvanceStart(s.t.Context(),
+					s.folded.Topic(s.topic.UID), r.ID, r.Start) == nil
 			})
 		}
 	}
-	s.both(func(w *world) {
-		w.do(func() {
-			w.policy.RetentionAge, w.policy.RetentionBytes = tiering.Limit[time.Duration]{}, tiering.Limit[uint64]{}
+	s.both(func(w *World) {
+		w.Do(func() {
+			w.Policy.RetentionAge, w.Policy.RetentionBytes = tiering.Limit[time.Duration]{}, tiering.Limit[uint64]{}
 		})
 	})
-	pass(s.folded.grace)
+	Pass(s.folded.Grace)
 	s.both(s.sweep)
 }
 
-func (s *foldSim) sweep(w *world) {
-	w.await("swept", func() bool {
-		_, err := w.brokers[brokerA].service.Sweep.SweepBuckets(s.t.Context(), false)
+func (s *foldSim) sweep(w *World) {
+	w.Await("swept", func() bool {
+		_, err := w.Brokers[BrokerA].Service.Sweep.SweepBuckets(s.t.Context(), false)
 		return err == nil
 	})
 }
@@ -292,12 +309,15 @@ func (s *foldSim) compare() {
 		s.pickRetention(true, false, 1), s.pickRetention(false, true, 1), s.pickRetention(true, true, 1),
 	}
 	var seen [][]string
-	s.both(func(w *world) {
-		b := w.brokers[brokerC]
-		b.start()
-		defer b.kill()
-		t := w.record(s.topic.UID)
-		seen = append(seen, slices.Concat(b.listSegments(t), b.fetchAll(t.Name), b.seek(seeks), b.preview(t, policies)))
+	s.both(func(w *World) {
+		b := w.Brokers[BrokerC]
+		b.Start()
+		defer b.Kill()
+		t := w.Topic(s.topic.UID)
+		seen = append(
+			seen,
+			slices.Concat(listSegments(b, t), b.FetchAll(t.Name), seek(b, seeks), preview(b, t, policies)),
+		)
 	})
 	s.expectEqual(seen[0], seen[1])
 }
@@ -312,7 +332,7 @@ func (s *foldSim) expectEqual(twin, folded []string) {
 }
 
 // segmentsOf returns a topic's sealed and abandoned segments, including folded ones.
-func (b *broker) segmentsOf(t *metadata.Topic) (out []*metadata.Segment) {
+func segmentsOf(b *Broker, t *metadata.Topic) (out []*metadata.Segment) {
 	for seg := range topics.SealedSegments(t) {
 		if seg.DeleteTime() != 0 {
 			continue
@@ -321,20 +341,20 @@ func (b *broker) segmentsOf(t *metadata.Topic) (out []*metadata.Segment) {
 			out = append(out, seg)
 			continue
 		}
-		p, err := b.service.Buckets.Page(b.t.Context(), seg)
+		p, err := b.Service.Buckets.Page(b.T.Context(), seg)
 		if err != nil {
-			b.t.Fatal(err)
+			b.T.Fatal(err)
 		}
 		out = append(out, p.Segments()...)
 	}
 	return out
 }
 
-func (b *broker) listSegments(t *metadata.Topic) (out []string) {
+func listSegments(b *Broker, t *metadata.Topic) (out []string) {
 	for _, r := range t.Ranges() {
 		out = append(out, fmt.Sprint("range ", r.ID, " starts at ", r.Start))
 	}
-	for _, seg := range b.segmentsOf(t) {
+	for _, seg := range segmentsOf(b, t) {
 		if seg.End.Holds(t.Range(seg.ID.Range).Start) { // empty ones at the start may count as expired
 			out = append(out, fmt.Sprint("segment ", seg.ID, seg.State, seg.Base, seg.End, seg.DataBytes, seg.Digest,
 				seg.CreateTime, seg.SealTime, seg.SealReason))
@@ -343,46 +363,25 @@ func (b *broker) listSegments(t *metadata.Topic) (out []string) {
 	return out
 }
 
-// fetchAll reads a topic from its start, and describes each batch and gap.
-func (b *broker) fetchAll(topic string) (out []string) {
-	req := &v1.FetchRequest{Topic: topic, Encoding: v1.Encoding_RAW, MaxRecords: 100, Start: earliest()}
-	for {
-		got, err := b.fetcher().Fetch(b.t.Context(), req)
-		if err != nil {
-			b.t.Fatalf("fetch: %v", err)
-		}
-		for _, batch := range got.GetBatches() {
-			out = append(out, fmt.Sprintf("batch %08x", crc32.ChecksumIEEE(batch.GetData())))
-		}
-		for _, gap := range got.GetGaps() {
-			out = append(out, fmt.Sprint("gap ", gap.GetKind(), gap.GetOffsets()))
-		}
-		if len(got.GetBatches()) == 0 && got.GetCursor() == req.GetCursor() {
-			return out
-		}
-		req.Start, req.Cursor = nil, got.GetCursor()
-	}
-}
-
-func (b *broker) seek(times []storage.Time) (out []string) {
+func seek(b *Broker, times []storage.Time) (out []string) {
 	for _, at := range times {
-		got, err := b.fetcher().GetCursor(b.t.Context(), &v1.GetCursorRequest{
+		got, err := b.Fetcher().GetCursor(b.T.Context(), &v1.GetCursorRequest{
 			Topic: "orders",
 			Start: &v1.StartPosition{At: &v1.StartPosition_Time{Time: timestamppb.New(time.Unix(0, int64(at)))}},
 		})
 		if err != nil {
-			b.t.Fatalf("seek: %v", err)
+			b.T.Fatalf("seek: %v", err)
 		}
 		out = append(out, fmt.Sprint("seek to ", at, ": ", got.GetCursor()))
 	}
 	return out
 }
 
-func (b *broker) preview(t *metadata.Topic, policies []tiering.Policy) (out []string) {
+func preview(b *Broker, t *metadata.Topic, policies []tiering.Policy) (out []string) {
 	for _, p := range policies {
-		plan, err := b.service.Retention.Preview(b.t.Context(), t, p)
+		plan, err := b.Service.Retention.Preview(b.T.Context(), t, p)
 		if err != nil {
-			b.t.Fatal(err)
+			b.T.Fatal(err)
 		}
 		advances := slices.DeleteFunc(plan.Actions, func(a tiering.Action) bool { return a.Kind != tiering.Advance })
 		out = append(out, fmt.Sprint("preview ", p.RetentionAge, p.RetentionBytes, advances, plan.Expired))
@@ -392,21 +391,21 @@ func (b *broker) preview(t *metadata.Topic, policies []tiering.Policy) (out []st
 
 func (s *foldSim) compareRestores() {
 	var seen [][]string
-	s.both(func(w *world) {
-		if err := w.brokers[brokerA].service.Flush(s.t.Context(), s.topic.Name, nil); err != nil {
+	s.both(func(w *World) {
+		if err := w.Brokers[BrokerA].Service.Flush(s.t.Context(), s.topic.Name, nil); err != nil {
 			s.t.Fatal(err)
 		}
-		n := w.withSource()
-		n.root.Level = metadata.LevelFold
-		b := n.brokers[brokerA]
-		b.start()
-		defer b.kill()
-		got, err := b.service.Restore.Topic(s.t.Context(), "mem:/old", cluster, s.topic.UID, restore.Options{})
+		n := w.WithSource()
+		n.Root.Level = metadata.LevelFold
+		b := n.Brokers[BrokerA]
+		b.Start()
+		defer b.Kill()
+		got, err := b.Service.Restore.Topic(s.t.Context(), "mem:/old", ClusterID, s.topic.UID, restore.Options{})
 		if err != nil || got.Plan == nil {
 			s.t.Fatalf("restore: %v, %s", err, got.Why)
 		}
 		totals := fmt.Sprint("restored ", got.Plan.Segments, got.Plan.Offsets, got.Plan.Bytes, got.Plan.Holes)
-		batches := b.fetchAll(s.topic.Name)
+		batches := b.FetchAll(s.topic.Name)
 		slices.Sort(batches) // the new ranges have random IDs, which order the reads
 		seen = append(seen, append(batches, totals))
 	})
@@ -416,35 +415,35 @@ func (s *foldSim) compareRestores() {
 // checkGarbage checks that no expired or superseded object stays, and nothing of a deleted topic.
 func (s *foldSim) checkGarbage() {
 	w := s.folded
-	w.await("expired entries removed", func() bool {
-		w.rescan()
-		return !slices.ContainsFunc(slices.Collect(topics.SealedSegments(w.record(s.topic.UID))),
+	w.Await("expired entries removed", func() bool {
+		rescan(w)
+		return !slices.ContainsFunc(slices.Collect(topics.SealedSegments(w.Topic(s.topic.UID))),
 			func(seg *metadata.Segment) bool { return seg.DeleteTime() != 0 })
 	})
-	pass(w.grace)
+	Pass(w.Grace)
 	s.sweep(w)
-	t, attempts := w.record(s.topic.UID), map[storage.SegmentID]uint32{}
-	for _, seg := range w.brokers[brokerA].segmentsOf(t) {
+	t, attempts := w.Topic(s.topic.UID), map[storage.SegmentID]uint32{}
+	for _, seg := range segmentsOf(w.Brokers[BrokerA], t) {
 		if seg.Object != nil {
 			attempts[seg.ID] = seg.Object.Attempt
 		}
 	}
-	for _, key := range names(s.t, w.store, tiering.SegmentPrefix(cluster)) {
-		if n, _ := tiering.ParseKey(cluster, key); attempts[n.Segment] == 0 || n.Attempt < attempts[n.Segment] {
+	for _, key := range ListKeys(s.t, w.Store, tiering.SegmentPrefix(ClusterID)) {
+		if n, _ := tiering.ParseKey(ClusterID, key); attempts[n.Segment] == 0 || n.Attempt < attempts[n.Segment] {
 			s.t.Errorf("object %s is expired or superseded", key)
 		}
 	}
-	for _, key := range names(s.t, w.store, page.Prefix(cluster)) {
-		r, ref, _ := page.ParseKey(cluster, key)
+	for _, key := range ListKeys(s.t, w.Store, page.Prefix(ClusterID)) {
+		r, ref, _ := page.ParseKey(ClusterID, key)
 		if closed := t.Range(r).Closed; len(closed) == 0 || ref.Last < closed[0].ID.Seq {
 			s.t.Errorf("page %s is expired", key)
 		}
 	}
-	w.must(&metadata.DeleteTopic{Name: t.Name, Nonce: w.nonce(), Time: 1})
-	pass(2 * w.grace)
+	w.MustApply(&metadata.DeleteTopic{Name: t.Name, Nonce: w.NextNonce(), Time: 1})
+	Pass(2 * w.Grace)
 	s.sweep(w)
-	if left := slices.Concat(names(s.t, w.store, tiering.SegmentPrefix(cluster)),
-		names(s.t, w.store, page.Prefix(cluster))); len(left) > 0 {
+	if left := slices.Concat(ListKeys(s.t, w.Store, tiering.SegmentPrefix(ClusterID)),
+		ListKeys(s.t, w.Store, page.Prefix(ClusterID))); len(left) > 0 {
 		s.t.Errorf("the deleted topic left %v", left)
 	}
 }

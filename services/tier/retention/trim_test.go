@@ -1,4 +1,4 @@
-package tier
+package retention_test
 
 import (
 	"errors"
@@ -6,6 +6,8 @@ import (
 	"testing/synctest"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/tier"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/manifest"
 	"github.com/malachilog/malachi/tiering/objectstore/memstore"
@@ -15,11 +17,11 @@ import (
 func TestTrimOfFoldedTopicDeletesExactlyTheOlderSegments(t *testing.T) {
 	inv.Covers(t, "INV-T19")
 	synctest.Test(t, func(t *testing.T) {
-		w := newFoldingWorld(t)
-		w.startAll()
-		defer w.killAll()
-		topic := w.foldedTopic("orders", 10)
-		s := w.brokers[brokerB].service
+		w := NewFoldingWorld(t)
+		w.StartAll()
+		defer w.KillAll()
+		topic := w.FoldedTopic("orders", 10)
+		s := w.Brokers[BrokerB].Service
 		deleted, start := 0, storage.Offset(0)
 		for _, seq := range []int{0, 1, 4, 9, 10} {
 			id := topic.Ranges()[0].Closed[0].ID
@@ -28,10 +30,10 @@ func TestTrimOfFoldedTopicDeletesExactlyTheOlderSegments(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			trim := Trim{Topic: topic.Name, Before: kept.SealTime, DryRun: true}
-			version := w.record(topic.UID).MetaVersion
+			trim := tier.Trim{Topic: topic.Name, Before: kept.SealTime, DryRun: true}
+			version := w.Topic(topic.UID).MetaVersion
 			planned, err := s.Trim(t.Context(), trim)
-			if err != nil || w.record(topic.UID).MetaVersion != version {
+			if err != nil || w.Topic(topic.UID).MetaVersion != version {
 				t.Fatalf("the dry run before segment %d failed or changed the topic: %v", seq, err)
 			}
 			trim.DryRun = false
@@ -39,7 +41,7 @@ func TestTrimOfFoldedTopicDeletesExactlyTheOlderSegments(t *testing.T) {
 			if err != nil || did != planned || did.Segments != seq-deleted || did.Offsets != uint64(kept.Base-start) {
 				t.Fatalf("before segment %d: planned %+v, deleted %+v: %v", seq, planned, did, err)
 			}
-			if start = w.record(topic.UID).Ranges()[0].Start; start != kept.Base {
+			if start = w.Topic(topic.UID).Ranges()[0].Start; start != kept.Base {
 				t.Fatalf("before segment %d: the range starts at %d, want %d", seq, start, kept.Base)
 			}
 			deleted = seq
@@ -49,25 +51,25 @@ func TestTrimOfFoldedTopicDeletesExactlyTheOlderSegments(t *testing.T) {
 
 func TestConfirmedTrimIsInTheBucket(t *testing.T) {
 	inv.Covers(t, "INV-T14")
-	bubble(t, func(t *testing.T, w *world) {
-		topic := w.topic("orders", 1)
-		seg := w.seal(topic, 0, 3, brokerB)
-		w.startAll()
-		s := w.brokers[brokerB].service
+	Bubble(t, func(t *testing.T, w *World) {
+		topic := w.CreateTopic("orders", 1)
+		seg := w.Seal(topic, 0, 3, BrokerB)
+		w.StartAll()
+		s := w.Brokers[BrokerB].Service
 		if err := s.Flush(t.Context(), topic.Name, nil); err != nil {
 			t.Fatal(err)
 		}
-		all := Trim{Topic: topic.Name, All: true}
-		w.store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: manifest.Prefix(cluster)})
+		all := tier.Trim{Topic: topic.Name, All: true}
+		w.Store.Inject(memstore.Fault{Kind: memstore.Denied403, Op: memstore.Put, Prefix: manifest.Prefix(ClusterID)})
 		if _, err := s.Trim(t.Context(), all); !errors.Is(err, storage.ErrUnavailable) {
 			t.Fatalf("a trim that the bucket does not record: %v", err)
 		}
-		w.store.Heal()
+		w.Store.Heal()
 		if _, err := s.Trim(t.Context(), all); err != nil {
 			t.Fatal(err)
 		}
-		w.killAll()
-		m, _, err := manifest.NewestReadable(t.Context(), w.store, cluster, topic.UID)
+		w.KillAll()
+		m, _, err := manifest.NewestReadable(t.Context(), w.Store, ClusterID, topic.UID)
 		if err != nil || m.Ranges[0].Start != seg.End.Next() {
 			t.Errorf("a restore would start from %+v: %v", m, err)
 		}

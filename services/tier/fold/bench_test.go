@@ -1,4 +1,4 @@
-package tier
+package fold_test
 
 import (
 	"bytes"
@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	. "github.com/malachilog/malachi/services/tier/internal/tiertest"
 	"github.com/malachilog/malachi/services/tier/manifests"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering"
@@ -27,28 +28,28 @@ const (
 // history grows a topic of one range with the commands that brokers would propose. It writes no
 // segment objects, and only full pages.
 type history struct {
-	*world
+	*World
 	topic *metadata.Topic
 	began storage.Time
 	last  page.Page // the newest page
 }
 
-func (h *history) rng() *metadata.Range { return h.record(h.topic.UID).Ranges()[0] }
+func (h *history) rng() *metadata.Range { return h.Topic(h.topic.UID).Ranges()[0] }
 
 func (h *history) growTo(n uint32) {
-	t, id, set := h.topic, h.rng().ID, []storage.BrokerID{brokerA}
+	t, id, set := h.topic, h.rng().ID, []storage.BrokerID{BrokerA}
 	for seq := h.rng().NextSegment; seq < n; seq++ {
 		seg, at := storage.SegmentID{Range: id, Seq: seq}, h.began+storage.Time(seq)*storage.Time(time.Second)
-		h.must(&metadata.OpenSegment{
+		h.MustApply(&metadata.OpenSegment{
 			TopicName: t.Name, Topic: t.UID, Range: id, Seq: seq, Base: storage.Offset(seq) * benchRecords,
-			Nonce: h.nonce(), Replicas: set, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Time: at,
+			Nonce: h.NextNonce(), Replicas: set, Quorum: 1, ReplicationFactor: 1, PrimaryBoot: 1, Time: at,
 		})
-		h.must(&metadata.SealSegment{
-			TopicName: t.Name, Topic: t.UID, Segment: seg, Nonce: h.nonce(), End: storage.End(seq+1) * benchRecords,
+		h.MustApply(&metadata.SealSegment{
+			TopicName: t.Name, Topic: t.UID, Segment: seg, Nonce: h.NextNonce(), End: storage.End(seq+1) * benchRecords,
 			DataBytes: benchBytes, Digest: 1, Votes: set, Time: at, Reason: metadata.SealSize,
 		})
-		h.must(&metadata.RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: seg})
-		h.must(&metadata.MarkTiered{
+		h.MustApply(&metadata.RaiseAttempt{TopicName: t.Name, Topic: t.UID, Segment: seg})
+		h.MustApply(&metadata.MarkTiered{
 			TopicName: t.Name, Topic: t.UID, Segment: seg, Attempt: 1, DataBytes: benchBytes, Digest: 1,
 			ObjectBytes: benchBytes + 70_000, Bucket: benchBucket, Time: at,
 		})
@@ -56,10 +57,10 @@ func (h *history) growTo(n uint32) {
 			continue
 		}
 		seg.Seq -= benchRun // the newest keep their replicas
-		h.must(&metadata.DropLocal{TopicName: t.Name, Topic: t.UID, Segment: seg})
-		h.must(&metadata.UpdateReplicas{
+		h.MustApply(&metadata.DropLocal{TopicName: t.Name, Topic: t.UID, Segment: seg})
+		h.MustApply(&metadata.UpdateReplicas{
 			TopicName: t.Name, Topic: t.UID, Segment: seg, ExpectVersion: 1, Change: metadata.ReplicaDrop,
-			Broker: brokerA,
+			Broker: BrokerA,
 		})
 		if (seg.Seq+1)%benchRun == 0 {
 			h.foldRun()
@@ -78,14 +79,14 @@ func (h *history) foldRun() {
 	}
 	file, ref, err := h.last.Encode()
 	if err != nil {
-		h.t.Fatal(err)
+		h.T.Fatal(err)
 	}
-	h.must(&metadata.Fold{
+	h.MustApply(&metadata.Fold{
 		TopicName: h.topic.Name, Topic: h.topic.UID, Range: r.ID, Expect: metadata.HashEntries(run...),
 		Entry: metadata.NewFolded(r.ID, ref, 0, &metadata.Place{Bucket: benchBucket}, h.last.Entries),
 	})
 	if len(h.last.Entries) == page.MaxEntries {
-		h.put(ref.Key(cluster, r.ID), file)
+		put(h.World, ref.Key(ClusterID, r.ID), file)
 		h.last.Entries = nil
 	}
 }
@@ -93,17 +94,17 @@ func (h *history) foldRun() {
 // BenchmarkLongHistory measures planning, memory and manifests for a topic that has grown to
 // 100,000 and 1 million segments. Building it takes about a minute.
 func BenchmarkLongHistory(b *testing.B) {
-	w := newFoldingWorld(b)
-	w.folds.Segments, w.policy.LocalAge = benchRun, tiering.Limit[time.Duration]{}
+	w := NewFoldingWorld(b)
+	w.Fold.Segments, w.Policy.LocalAge = benchRun, tiering.Limit[time.Duration]{}
 	h := &history{
-		world: w,
-		topic: w.topic("orders", 1),
+		World: w,
+		topic: w.CreateTopic("orders", 1),
 		began: storage.Time(time.Now().Add(-1000 * time.Hour).UnixNano()),
 	}
 	for _, n := range []uint32{100_000, 1_000_000} {
 		b.Run(fmt.Sprint(n), func(b *testing.B) {
 			h.growTo(n)
-			measureHistory(b, w, w.record(h.topic.UID), true)
+			measureHistory(b, w, w.Topic(h.topic.UID), true)
 		})
 	}
 }
@@ -112,8 +113,8 @@ func BenchmarkLongHistory(b *testing.B) {
 // entries, and their pages do not exist.
 func BenchmarkImportedHistory(b *testing.B) {
 	const pages = 100_000_000/page.MaxEntries + 1
-	w := newFoldingWorld(b)
-	t := &metadata.Topic{UID: storage.TopicUID{1}, Name: "orders", Nonce: w.nonce(), InitialRanges: 1}
+	w := NewFoldingWorld(b)
+	t := &metadata.Topic{UID: storage.TopicUID{1}, Name: "orders", Nonce: w.NextNonce(), InitialRanges: 1}
 	r := &metadata.Range{ID: storage.RangeID{Topic: t.UID}, State: metadata.RangeSealed}
 	at := storage.Time(time.Now().Add(-pages * time.Hour).UnixNano())
 	for range pages {
@@ -141,29 +142,29 @@ func BenchmarkImportedHistory(b *testing.B) {
 
 // measureHistory times one planning round. With expire, it times a preview instead, which plans
 // twice, with a size limit that expires half of the topic and ends within a page.
-func measureHistory(b *testing.B, w *world, t *metadata.Topic, expire bool) {
-	broker := w.brokers[brokerC]
-	broker.start()
-	defer broker.kill()
+func measureHistory(b *testing.B, w *World, t *metadata.Topic, expire bool) {
+	broker := w.Brokers[BrokerC]
+	broker.Start()
+	defer broker.Kill()
 	for b.Loop() {
-		broker.service.Topics.Plan(t, true)
+		broker.Service.Topics.Plan(t, true)
 	}
 	if expire {
-		p := w.policy
+		p := w.Policy
 		p.RetentionBytes = tiering.Max(uint64(t.CountSegments()) / 2 * benchBytes)
 		const rounds = 100
 		began := time.Now()
 		for range rounds {
-			if plan, err := broker.service.Retention.Preview(b.Context(), t, p); err != nil || len(plan.Expired) != 1 {
+			if plan, err := broker.Service.Retention.Preview(b.Context(), t, p); err != nil || len(plan.Expired) != 1 {
 				b.Fatal(plan.Expired, err)
 			}
 		}
 		b.ReportMetric(float64(time.Since(began).Nanoseconds())/rounds, "ns/preview")
 	}
-	file, err := manifests.FromTopic(cluster, t).Encode()
+	file, err := manifests.FromTopic(ClusterID, t).Encode()
 	var image bytes.Buffer
 	if err == nil {
-		err = w.view().WriteSnapshot(&image)
+		err = w.View().WriteSnapshot(&image)
 	}
 	before, loaded := heapBytes(), metadata.New(storage.CurrentLevel)
 	if err == nil {
@@ -199,29 +200,29 @@ func TestQuietTopicRequests(t *testing.T) {
 	ops := []memstore.Op{memstore.Put, memstore.List, memstore.Uploads, memstore.Get, memstore.Head, memstore.Delete}
 	count := func(topics, hours int) (perHour []float64) {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(t)
-			defer w.killAll()
-			w.root.Level, w.grace, w.sweeps = metadata.LevelFold, 24*time.Hour, time.Hour
+			w := NewWorld(t)
+			defer w.KillAll()
+			w.Root.Level, w.Grace, w.SweepEvery = metadata.LevelFold, 24*time.Hour, time.Hour
 			for i := range topics {
-				topic := w.topic(fmt.Sprint("t", i, "-"), 1)
+				topic := w.CreateTopic(fmt.Sprint("t", i, "-"), 1)
 				for range 2*benchRun + i*benchRun/topics { // the topics fold at evenly spread times
-					w.seal(topic, 0, 1, brokerA, brokerB, brokerC)
+					w.Seal(topic, 0, 1, BrokerA, BrokerB, BrokerC)
 				}
 			}
-			w.startAll()
+			w.StartAll()
 			run := func(hours int) (calls []float64) {
 				for range hours {
 					for _, topic := range w.CachedTopics(0) {
-						w.seal(topic, 0, 1, brokerA, brokerB, brokerC)
+						w.Seal(topic, 0, 1, BrokerA, BrokerB, BrokerC)
 					}
 					for range 20 {
-						w.rescan()
-						pass(time.Second)
+						rescan(w)
+						Pass(time.Second)
 					}
-					pass(time.Hour - 20*time.Second)
+					Pass(time.Hour - 20*time.Second)
 				}
 				for _, op := range ops {
-					calls = append(calls, float64(w.store.Calls(op)))
+					calls = append(calls, float64(w.Store.Calls(op)))
 				}
 				return calls
 			}

@@ -1,0 +1,76 @@
+package tiertest
+
+import (
+	"context"
+	"fmt"
+	"hash/crc32"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+)
+
+// FetchAll reads a topic from its start, and describes each batch and gap.
+func (b *Broker) FetchAll(topic string) (out []string) {
+	req := &v1.FetchRequest{Topic: topic, Encoding: v1.Encoding_RAW, MaxRecords: 100, Start: Earliest()}
+	for {
+		got, err := b.Fetcher().Fetch(b.T.Context(), req)
+		if err != nil {
+			b.T.Fatalf("fetch: %v", err)
+		}
+		for _, batch := range got.GetBatches() {
+			out = append(out, fmt.Sprintf("batch %08x", crc32.ChecksumIEEE(batch.GetData())))
+		}
+		for _, gap := range got.GetGaps() {
+			out = append(out, fmt.Sprint("gap ", gap.GetKind(), gap.GetOffsets()))
+		}
+		if len(got.GetBatches()) == 0 && got.GetCursor() == req.GetCursor() {
+			return out
+		}
+		req.Start, req.Cursor = nil, got.GetCursor()
+	}
+}
+
+// Fetcher returns the fetch service of a broker that reads all segments from the bucket.
+func (b *Broker) Fetcher() *fetch.Service {
+	from := bucketReader{Broker: b}
+	return fetch.New(fetch.Deps{
+		Self: b.ID, Topics: from, Replicas: from, ReadFolded: b.Service.Buckets.Page,
+		Blocked: func(storage.RangeID) string { return "" },
+	})
+}
+
+// Earliest is the start of a topic.
+func Earliest() *v1.StartPosition {
+	return &v1.StartPosition{At: &v1.StartPosition_Earliest{Earliest: true}}
+}
+
+// bucketReader implements fetch.Topics, and fetch.Replicas for uploaded segments.
+type bucketReader struct {
+	*Broker
+	fetch.Replicas // nil: no segment is open
+}
+
+func (r bucketReader) CachedTopic(name string) (*metadata.Topic, bool) {
+	t, _ := r.cached().Topic(name)
+	return t, t != nil
+}
+
+func (bucketReader) CheckContact(string) error { return nil }
+
+func (bucketReader) Changed(storage.TopicUID) (<-chan struct{}, func()) { return nil, func() {} }
+
+func (bucketReader) Watch(*metadata.Segment, storage.End, chan<- struct{}) func() { return func() {} }
+
+func (r bucketReader) Read(
+	ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
+) ([]reader.Batch, storage.End, error) {
+	got, err := r.Service.Buckets.Read(ctx, seg, from, seg.End, maxBytes, alloc)
+	return got, seg.End, err
+}
+
+func (r bucketReader) OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error) {
+	return r.Service.Buckets.OffsetAt(ctx, seg, at)
+}
