@@ -46,10 +46,10 @@ type bar struct {
 
 func (rs Results) panels() []panel {
 	all := []panel{
-		{title: "W1: one 1 KiB record at a time", unit: "p50 latency in ms, lower is better"},
-		{title: "W2: 1 KiB records, 1,000 in flight", unit: "MB/s, higher is better"},
-		{title: "W3: 16 producers, batches of 100 × 1 KiB", unit: "MB/s, higher is better"},
-		{title: "W4: 100 B records, 1,000 in flight", unit: "records/s, higher is better"},
+		{title: "One 1 KiB record at a time", unit: "p50 latency in ms, lower is better"},
+		{title: "1 KiB records, 1,000 in flight", unit: "MB/s, higher is better"},
+		{title: "16 producers, batches of 100 × 1 KiB", unit: "MB/s, higher is better"},
+		{title: "100 B records, 1,000 in flight", unit: "records/s, higher is better"},
 	}
 	for i, c := range mainColumns() {
 		for _, target := range rs.targets() {
