@@ -33,7 +33,7 @@ Workloads:
   w2        1 KiB records, 1,000 in flight
   w3        16 producers, each with one batch of 100 records of 1 KiB in flight
   w4        100 B records, 1,000 in flight
-  steady    w2 while segments are uploaded and evicted
+  steady    the load of w2 while segments are uploaded and evicted
   idle      memory and CPU with -topics topics of one record each
   backlog   reading -backlog bytes after a restart, and again from the cache
   rate      -rate records/s to one topic, with a consumer

@@ -44,21 +44,22 @@ type bar struct {
 	summary
 }
 
-func (rs Results) panels() []panel {
-	all := []panel{
-		{title: "One 1 KiB record at a time", unit: "p50 latency in ms, lower is better"},
-		{title: "1 KiB records, 1,000 in flight", unit: "MB/s, higher is better"},
-		{title: "16 producers, batches of 100 × 1 KiB", unit: "MB/s, higher is better"},
-		{title: "100 B records, 1,000 in flight", unit: "records/s, higher is better"},
-	}
-	for i, c := range mainColumns() {
+func (rs Results) panels() (all []panel) {
+	for _, l := range writeLoads() {
+		p := panel{title: l.title, unit: l.unit + ", higher is better"}
+		if l.metric == P50 {
+			p.unit = l.unit + ", lower is better"
+		}
 		for _, target := range rs.targets() {
-			if s := rs.figure(c.workload, target, c.metric); s.rounds > 0 && s.max > 0 {
-				all[i].bars = append(all[i].bars, bar{target, s})
+			if s := rs.figure(l.workload, target, l.metric); s.rounds > 0 && s.max > 0 {
+				p.bars = append(p.bars, bar{target, s})
 			}
 		}
+		if len(p.bars) > 0 {
+			all = append(all, p)
+		}
 	}
-	return slices.DeleteFunc(all, func(p panel) bool { return len(p.bars) == 0 })
+	return all
 }
 
 func barClass(target string) string {
@@ -101,7 +102,7 @@ func (p panel) draw(w *strings.Builder, left, top int) {
 	w.WriteString("</g>\n")
 }
 
-// Chart returns an SVG image of the workloads w1 to w4.
+// Chart returns an SVG image of the plain write workloads.
 func (rs Results) Chart() (string, error) {
 	panels := rs.panels()
 	if len(panels) == 0 {

@@ -20,19 +20,19 @@ const (
 
 func goals() []goal {
 	return []goal{
-		{"W1 p50, against the bare loop", "w1", P50, Malachi, Loop, atMost, 1.6},
-		{"W1 p50, against NATS with fsync", "w1", P50, Malachi, NATSFsync, atMost, 0.7},
-		{"W2, against the bare loop", "w2", Megabytes, Malachi, Loop, atLeast, 0.7},
-		{"W2, against Kafka without fsync", "w2", Megabytes, Malachi, Kafka, above, 1},
-		{"W2, against NATS without fsync", "w2", Megabytes, Malachi, NATS, above, 1},
-		{"W3, against the bare loop", "w3", Megabytes, Malachi, Loop, atLeast, 0.6},
-		{"W3, against Kafka without fsync", "w3", Megabytes, Malachi, Kafka, above, 1},
-		{"W3, against NATS without fsync", "w3", Megabytes, Malachi, NATS, above, 1},
-		{"W4, against the bare loop", "w4", Records, Malachi, Loop, atLeast, 0.6},
-		{"device bytes per payload byte, steady state", "steady", Amplification, Malachi, "", atMost, 3.5},
-		{"W2 with TLS and authorization, against without", "w2", Megabytes, MalachiTLS, Malachi, atLeast, 0.75},
-		{"idle brokers, resident MB", "idle", ResidentMB, Malachi, "", atMost, 250},
-		{"idle brokers, cores", "idle", ServerCores, Malachi, "", atMost, 0.05},
+		{"p50 against the bare loop", "w1", P50, Malachi, Loop, atMost, 1.6},
+		{"p50 against NATS with fsync", "w1", P50, Malachi, NATSFsync, atMost, 0.7},
+		{"against the bare loop", "w2", Megabytes, Malachi, Loop, atLeast, 0.7},
+		{"against Kafka without fsync", "w2", Megabytes, Malachi, Kafka, above, 1},
+		{"against NATS without fsync", "w2", Megabytes, Malachi, NATS, above, 1},
+		{"against the bare loop", "w3", Megabytes, Malachi, Loop, atLeast, 0.6},
+		{"against Kafka without fsync", "w3", Megabytes, Malachi, Kafka, above, 1},
+		{"against NATS without fsync", "w3", Megabytes, Malachi, NATS, above, 1},
+		{"against the bare loop", "w4", Records, Malachi, Loop, atLeast, 0.6},
+		{"device bytes per payload byte", "steady", Amplification, Malachi, "", atMost, 3.5},
+		{"with TLS and authorization, against without", "w2", Megabytes, MalachiTLS, Malachi, atLeast, 0.75},
+		{"resident MB", "idle", ResidentMB, Malachi, "", atMost, 250},
+		{"cores", "idle", ServerCores, Malachi, "", atMost, 0.05},
 	}
 }
 
@@ -63,7 +63,7 @@ func (g goal) judge(s summary) string {
 
 // goalTable has no rows if no goal was measured.
 func (rs Results) goalTable() table {
-	t := table{title: "Targets", header: []string{"figure", "measured", "rounds", "target", "result"}}
+	t := table{title: "Targets", header: []string{"workload", "figure", "measured", "rounds", "target", "result"}}
 	measured := false
 	for _, g := range goals() {
 		s := rs.figure(g.workload, g.target, g.metric)
@@ -72,7 +72,9 @@ func (rs Results) goalTable() table {
 		}
 		measured = measured || s.rounds > 0
 		limit := fmt.Sprintf("%s %g", g.relation, g.limit)
-		t.rows = append(t.rows, []string{g.what, s.String(), fmt.Sprint(s.rounds), limit, g.judge(s)})
+		t.rows = append(t.rows, []string{
+			describeWorkload(g.workload), g.what, s.String(), fmt.Sprint(s.rounds), limit, g.judge(s),
+		})
 	}
 	if !measured {
 		t.rows = nil

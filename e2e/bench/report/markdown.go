@@ -25,18 +25,18 @@ func (t table) String() string {
 
 type column struct{ title, workload, metric string }
 
-func mainColumns() []column {
-	return []column{
-		{"W1, p50 ms", "w1", P50}, {"W2, MB/s", "w2", Megabytes},
-		{"W3, MB/s", "w3", Megabytes}, {"W4, records/s", "w4", Records},
+func mainColumns() (all []column) {
+	for _, l := range writeLoads() {
+		all = append(all, column{l.name + ", " + l.unit, l.workload, l.metric})
 	}
+	return all
 }
 
-func writeColumns(metric string) []column {
-	return []column{
-		{"W1", "w1", metric}, {"W2", "w2", metric}, {"W3", "w3", metric}, {"W4", "w4", metric},
-		{"steady state", "steady", metric},
+func writeColumns(metric string) (all []column) {
+	for _, l := range writeLoads() {
+		all = append(all, column{l.name, l.workload, metric})
 	}
+	return append(all, column{"steady state", "steady", metric})
 }
 
 // tabulate has a row per target. It omits empty rows and columns.
@@ -65,7 +65,9 @@ func (rs Results) failureTable() table {
 	for _, r := range rs {
 		if r.Error != "" {
 			reason := strings.NewReplacer("\n", " ", "|", `\|`).Replace(r.Error)
-			t.rows = append(t.rows, []string{describeTarget(r.Target), r.Workload, fmt.Sprint(r.Round), reason})
+			t.rows = append(t.rows, []string{
+				describeTarget(r.Target), describeWorkload(r.Workload), fmt.Sprint(r.Round), reason,
+			})
 		}
 	}
 	return t
@@ -79,7 +81,10 @@ func (rs Results) Markdown() string {
 		})
 	}
 	text := "Figures are medians, with the minimum and maximum if there was more than one round. Ratios are\n" +
-		"computed within each round.\n"
+		"computed within each round.\n\n"
+	for _, l := range writeLoads() {
+		text += "- " + l.name + ": " + l.title + "\n"
+	}
 	for _, t := range []table{
 		rs.goalTable(),
 		figures("Latency and throughput", mainColumns()),

@@ -89,12 +89,13 @@ func readLines(t *testing.T) Results {
 func TestMarkdownShowsFiguresGoalsAndFailures(t *testing.T) {
 	text := readLines(t).Markdown()
 	for _, want := range []string{
-		"| system | W2, MB/s |\n| --- | --- |\n| Malachi | 200 (100 to 300) |\n| Malachi a&b | 100 |\n" +
+		"| system | pipelined, MB/s |\n| --- | --- |\n| Malachi | 200 (100 to 300) |\n| Malachi a&b | 100 |\n" +
 			"| bare loop | 400 (400 to 400) |\n",
 		"| Malachi a&b | 3.00 |\n",
-		"| W2, against the bare loop | 0.50 (0.25 to 0.75) | 2 | at least 0.7 | **missed**, within the spread |\n",
-		"| W2, against NATS without fsync |  | 0 | above 1 | not measured |\n",
-		`| NATS, no fsync | w2 | 2 | a \| b c |`,
+		"| pipelined | against the bare loop | 0.50 (0.25 to 0.75) | 2 | at least 0.7 | " +
+			"**missed**, within the spread |\n",
+		"| pipelined | against NATS without fsync |  | 0 | above 1 | not measured |\n",
+		`| NATS, no fsync | pipelined | 2 | a \| b c |`,
 	} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is missing from:\n%s", want, text)

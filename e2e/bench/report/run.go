@@ -64,6 +64,31 @@ func describeTarget(target string) string {
 	return strings.TrimSpace(label + " " + build)
 }
 
+// writeLoad describes one of the plain write workloads, and its main figure.
+type writeLoad struct {
+	workload     string // in plans and results
+	name, title  string // in tables, and in the chart
+	metric, unit string
+}
+
+func writeLoads() []writeLoad {
+	return []writeLoad{
+		{"w1", "one at a time", "One 1 KiB record at a time", P50, "p50 latency in ms"},
+		{"w2", "pipelined", "1 KiB records, 1,000 in flight", Megabytes, "MB/s"},
+		{"w3", "batched", "16 producers, batches of 100 × 1 KiB", Megabytes, "MB/s"},
+		{"w4", "small records", "100 B records, 1,000 in flight", Records, "records/s"},
+	}
+}
+
+func describeWorkload(workload string) string {
+	for _, l := range writeLoads() {
+		if l.workload == workload {
+			return l.name
+		}
+	}
+	return workload
+}
+
 // Run is one line of a results file.
 type Run struct {
 	// Started is when the benchmark was invoked. With Round, it identifies a round.
