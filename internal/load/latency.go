@@ -1,6 +1,7 @@
 package load
 
 import (
+	"slices"
 	"sync"
 	"time"
 
@@ -55,4 +56,10 @@ func Summary(of ...*Recorder) *Latency {
 		P999:  h.ValueAtQuantile(99.9),
 		Max:   h.Max(),
 	}
+}
+
+// Median returns the median of the results of one or more runs.
+func Median(values []float64) float64 {
+	v := slices.Sorted(slices.Values(values))
+	return (v[(len(v)-1)/2] + v[len(v)/2]) / 2
 }

@@ -1,5 +1,5 @@
-// Package process runs a broker as a child process for benchmarks, demos and tests. It also defines
-// the ready file that a broker writes once it serves requests.
+// Package process runs brokers and other servers as child processes for benchmarks, demos and
+// tests. It also defines the ready file that a broker writes once it serves requests.
 //
 // Start runs one goroutine until the process exits. The caller must stop the process.
 package process
@@ -15,6 +15,7 @@ import (
 	"os/exec"
 	"runtime"
 	"sync"
+	"syscall"
 	"time"
 
 	_ "github.com/malachilog/malachi/internal/testenv" // shared test set-up
@@ -23,12 +24,17 @@ import (
 // ErrEnded means that the process exited before it became ready.
 var ErrEnded = errors.New("the broker ended before it was ready")
 
-// Broker is a process of malachi dev or malachi server, running or ended. Safe for concurrent use.
-type Broker struct {
+// Child is a process, running or ended. Safe for concurrent use.
+type Child struct {
 	// Cmd.ProcessState is valid once Exited is closed.
 	Cmd    *exec.Cmd
 	Exited chan struct{}
-	ready  string
+}
+
+// Broker is a process of malachi dev or malachi server.
+type Broker struct {
+	*Child
+	ready string
 }
 
 // Start runs a command with --ready-file, after removing any stale ready file.
@@ -37,20 +43,29 @@ func Start(cmd *exec.Cmd, ready string) (*Broker, error) {
 		return nil, fmt.Errorf("start broker: %w", err)
 	}
 	cmd.Args = append(cmd.Args, "--ready-file", ready)
-	b := &Broker{Cmd: cmd, Exited: make(chan struct{}), ready: ready}
+	child, err := StartChild(cmd)
+	if err != nil {
+		return nil, fmt.Errorf("start broker: %w", err)
+	}
+	return &Broker{child, ready}, nil
+}
+
+// StartChild starts any program.
+func StartChild(cmd *exec.Cmd) (*Child, error) {
+	c := &Child{Cmd: cmd, Exited: make(chan struct{})}
 	started := make(chan error)
 	go func() {
 		runtime.LockOSThread() // Pdeathsig fires when the parent thread exits
 		err := cmd.Start()
 		if started <- err; err == nil {
 			_ = cmd.Wait() // the exit status is in cmd.ProcessState
-			close(b.Exited)
+			close(c.Exited)
 		}
 	}()
 	if err := <-started; err != nil {
-		return nil, fmt.Errorf("start broker: %w", err)
+		return nil, err
 	}
-	return b, nil
+	return c, nil
 }
 
 // Running reports whether the process has been started and has not ended.
@@ -87,9 +102,22 @@ func (b *Broker) Await(ctx context.Context) (Node, error) {
 }
 
 // Kill sends SIGKILL and waits for the process to exit. It is idempotent.
-func (b *Broker) Kill() {
-	_ = b.Cmd.Process.Kill() // fails if it has already exited
-	<-b.Exited
+func (c *Child) Kill() {
+	_ = c.Cmd.Process.Kill() // fails if it has already exited
+	<-c.Exited
+}
+
+// Terminate sends SIGTERM and waits for the process to exit. If that takes longer than limit, it
+// kills the process and returns false.
+func (c *Child) Terminate(limit time.Duration) bool {
+	_ = c.Cmd.Process.Signal(syscall.SIGTERM) // fails if it has already exited
+	select {
+	case <-c.Exited:
+		return true
+	case <-time.After(limit):
+		c.Kill()
+		return false
+	}
 }
 
 // Node is one broker of a ready file. API and Ops are base URLs.

@@ -7,6 +7,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+
+	"github.com/malachilog/malachi/internal/load"
 )
 
 // summary describes a figure over rounds. Without any, it is zero.
@@ -16,12 +18,10 @@ type summary struct {
 }
 
 func summarize(values []float64) summary {
-	n := len(values)
-	if n == 0 {
+	if len(values) == 0 {
 		return summary{}
 	}
-	v := slices.Sorted(slices.Values(values))
-	return summary{rounds: n, median: (v[(n-1)/2] + v[n/2]) / 2, min: v[0], max: v[n-1]}
+	return summary{len(values), load.Median(values), slices.Min(values), slices.Max(values)}
 }
 
 // String omits the spread of a single round.

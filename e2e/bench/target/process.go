@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/malachilog/malachi/internal/process"
 )
 
 // Process is a server. It can be started again after it has ended.
@@ -22,8 +24,7 @@ type Process struct {
 	env   []string
 	ready func(context.Context) error
 
-	cmd    *exec.Cmd
-	exited chan struct{}
+	child *process.Child // the last one that was started
 }
 
 // StartAll starts processes together, and waits until all are ready.
@@ -50,18 +51,17 @@ func (p *Process) start(ctx context.Context) error {
 	cmd.Env = append(slices.DeleteFunc(os.Environ(), func(v string) bool {
 		return strings.HasPrefix(v, "MALACHI_") || strings.HasPrefix(v, "AWS_") || strings.HasPrefix(v, "OTEL_")
 	}), p.env...)
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}
-	if err := cmd.Start(); err != nil {
+	cmd.SysProcAttr = process.Apart(syscall.SIGKILL)
+	child, err := process.StartChild(cmd)
+	if err != nil {
 		return err
 	}
+	p.child = child
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	exited := make(chan struct{})
-	p.cmd, p.exited = cmd, exited
 	go func() {
-		_ = cmd.Wait()
+		<-child.Exited
 		cancel(fmt.Errorf("the process ended: %s", cmd.ProcessState))
-		close(exited)
 	}()
 	if err := Retry(ctx, p.ready); err != nil {
 		log, _ := os.ReadFile(out.Name())
@@ -71,25 +71,17 @@ func (p *Process) start(ctx context.Context) error {
 }
 
 // PID returns the ID of the last process that was started.
-func (p *Process) PID() int { return p.cmd.Process.Pid }
+func (p *Process) PID() int { return p.child.Cmd.Process.Pid }
 
 // Kill ends the process at once.
 func (p *Process) Kill() {
-	if p.cmd != nil {
-		_ = p.cmd.Process.Kill() // it may have ended
-		<-p.exited
+	if p.child != nil {
+		p.child.Kill()
 	}
 }
 
 // Terminate lets the process shut down, and kills it after 15 s.
-func (p *Process) Terminate() {
-	_ = p.cmd.Process.Signal(syscall.SIGTERM) // it may have ended
-	select {
-	case <-p.exited:
-	case <-time.After(15 * time.Second):
-		p.Kill()
-	}
-}
+func (p *Process) Terminate() { p.child.Terminate(15 * time.Second) }
 
 // servers implements the methods of Cluster that concern only its processes.
 type servers []*Process

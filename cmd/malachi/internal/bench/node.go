@@ -71,20 +71,11 @@ func (n *Node) Dir() string { return n.dir }
 
 // Stop shuts the broker down and removes its directory. It returns an error after an unclean exit.
 func (n *Node) Stop() error {
-	err := n.broker.Cmd.Process.Signal(syscall.SIGTERM)
-	if errors.Is(err, os.ErrProcessDone) {
-		err = nil
-	}
-	patience := time.NewTimer(stopWithin)
-	defer patience.Stop()
-	select {
-	case <-n.broker.Exited:
-		if end := n.broker.Cmd.ProcessState; !end.Success() {
-			err = errors.Join(err, fmt.Errorf("the broker failed: %s: %s", end, strings.TrimSpace(n.stderr.String())))
-		}
-	case <-patience.C:
-		n.broker.Kill()
-		err = errors.Join(err, fmt.Errorf("the broker did not stop within %s", stopWithin))
+	var err error
+	if !n.broker.Terminate(stopWithin) {
+		err = fmt.Errorf("the broker did not stop within %s", stopWithin)
+	} else if end := n.broker.Cmd.ProcessState; !end.Success() {
+		err = fmt.Errorf("the broker failed: %s: %s", end, strings.TrimSpace(n.stderr.String()))
 	}
 	return errors.Join(err, os.RemoveAll(n.dir))
 }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/load"
 	"github.com/malachilog/malachi/internal/pause"
 )
 
@@ -156,8 +157,14 @@ func rangesTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	if err != nil {
 		return nil, err
 	}
-	r := newRow(fmt.Sprintf("1 KiB to a topic of %d ranges", many), median(rates[many]), "MB/s", median(rates[few]),
-		1, false)
+	r := newRow(
+		fmt.Sprintf("1 KiB to a topic of %d ranges", many),
+		load.Median(rates[many]),
+		"MB/s",
+		load.Median(rates[few]),
+		1,
+		false,
+	)
 	r.Runs, r.Note = repeats, fmt.Sprintf("three brokers, 1 producer with the SDK; against %d ranges", few)
 	return []Row{r}, nil
 }

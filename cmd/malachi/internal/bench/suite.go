@@ -196,9 +196,3 @@ func (s *Suite) runBench(ctx context.Context, n *Node, c Config) (*Report, error
 	}
 	return r, nil
 }
-
-func median(v []float64) float64 {
-	v = slices.Clone(v)
-	slices.Sort(v)
-	return v[len(v)/2]
-}

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/floor"
+	"github.com/malachilog/malachi/internal/load"
 	"github.com/malachilog/malachi/internal/pause"
 )
 
@@ -37,8 +38,8 @@ func latencyTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 	if err != nil {
 		return nil, err
 	}
-	r := newRow("one record at a time, p50", median(p50), "us", median(floors), 2, true)
-	r.Ratio, r.Runs = median(ratios), repeats
+	r := newRow("one record at a time, p50", load.Median(p50), "us", load.Median(floors), 2, true)
+	r.Ratio, r.Runs = load.Median(ratios), repeats
 	r.Met = r.Ratio <= r.Target
 	r.Note = "1 KiB, SDK; against barrier + round trip measured just before each run"
 	return []Row{r}, nil
@@ -68,7 +69,7 @@ func medianOf(reports []*Report, f func(*Report) float64) float64 {
 	for _, r := range reports {
 		v = append(v, f(r))
 	}
-	return median(v)
+	return load.Median(v)
 }
 
 // pipelinedTarget measures write and read throughput with 1 KiB records and SDK batching.

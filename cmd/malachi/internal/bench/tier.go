@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/load"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
@@ -141,11 +142,11 @@ func coldTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 			}
 			streams, reads = append(streams, rate), append(reads, read)
 		}
-		r := newRow("cold read", median(reads), "MB/s", min(median(local), median(streams)), 0.8, false)
+		r := newRow("cold read", load.Median(reads), "MB/s", min(load.Median(local), load.Median(streams)), 0.8, false)
 		r.Runs = repeats
 		r.Note = fmt.Sprintf("1 SDK consumer, %d objects; against the smaller of the same from local copies, "+
 			"%.0f MB/s, and of a bare stream of the objects, %.0f MB/s",
-			len(all), median(local), median(streams))
+			len(all), load.Median(local), load.Median(streams))
 		rows = []Row{r}
 		return nil
 	})
@@ -208,7 +209,7 @@ func uploadTarget(ctx context.Context, s *Suite) (rows []Row, err error) {
 		if err != nil {
 			return err
 		}
-		r := newRow("produce p99 during uploads", median(busy), "us", median(quiet), 1.3, true)
+		r := newRow("produce p99 during uploads", load.Median(busy), "us", load.Median(quiet), 1.3, true)
 		r.Runs = repeats
 		r.Note = fmt.Sprintf("1,000 records/s; %d MB were uploaded meanwhile, %d MB were left",
 			st.GetStoredBytes()/1e6, st.GetWaitingBytes()/1e6)
