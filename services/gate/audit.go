@@ -2,7 +2,6 @@ package gate
 
 import (
 	"cmp"
-	"container/list"
 	"context"
 	"fmt"
 	"log/slog"
@@ -14,6 +13,7 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc"
@@ -54,14 +54,13 @@ type auditLog struct {
 	log slog.Handler
 
 	mu      sync.Mutex
-	byKey   map[denialKey]*list.Element
-	recent  list.List // of *Denial, newest first
-	lines   int       // since the last summary
-	dropped uint64    // denials that left the table before they were logged
+	denials lru.Map[denialKey, *Denial]
+	lines   int    // since the last summary
+	dropped uint64 // denials that left the table before they were logged
 }
 
 func newAuditLog(log *slog.Logger) *auditLog {
-	return &auditLog{log: log.Handler(), byKey: map[denialKey]*list.Element{}}
+	return &auditLog{log: log.Handler()}
 }
 
 // write logs an event at any log level.
@@ -137,16 +136,16 @@ func (a *auditLog) logDenial(
 
 // touch returns the entry for a key, as the most recent one. The caller holds mu.
 func (a *auditLog) touch(key denialKey) *Denial {
-	if a.byKey[key] == nil {
-		if a.recent.Len() == MaxDenials {
-			oldest := a.recent.Remove(a.recent.Back()).(*Denial)
-			delete(a.byKey, oldest.denialKey)
+	d := a.denials.Get(key)
+	if d == nil {
+		if a.denials.Len() == MaxDenials {
+			oldest := a.denials.RemoveOldest()
 			a.dropped += oldest.Count - oldest.logged
 		}
-		a.byKey[key] = a.recent.PushFront(&Denial{denialKey: key})
+		d = &Denial{denialKey: key}
+		a.denials.Put(key, d)
 	}
-	a.recent.MoveToFront(a.byKey[key])
-	return a.byKey[key].Value.(*Denial)
+	return d
 }
 
 // takeUnlogged returns the event for the denials that the log does not show yet.
@@ -168,8 +167,8 @@ func (d *Denial) takeUnlogged() []slog.Attr {
 func (a *auditLog) summarize(ctx context.Context) {
 	var events [][]slog.Attr
 	a.mu.Lock()
-	for e := a.recent.Back(); e != nil; e = e.Prev() {
-		if d := e.Value.(*Denial); d.Count > d.logged {
+	for d := range a.denials.Values() {
+		if d.Count > d.logged {
 			events = append(events, d.takeUnlogged())
 		}
 	}
@@ -191,10 +190,11 @@ func (a *auditLog) summarize(ctx context.Context) {
 func (a *auditLog) list(st *access.State) []Denial {
 	var all []Denial
 	a.mu.Lock()
-	for e := a.recent.Front(); e != nil; e = e.Next() {
-		all = append(all, *e.Value.(*Denial))
+	for d := range a.denials.Values() {
+		all = append(all, *d)
 	}
 	a.mu.Unlock()
+	slices.Reverse(all)
 	return slices.DeleteFunc(slices.Clone(all), func(d Denial) bool {
 		if !d.Grantable {
 			return false

@@ -1,9 +1,9 @@
 package coldread
 
 import (
-	"container/list"
 	"time"
 
+	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/storage/segment"
 )
 
@@ -40,51 +40,45 @@ func (b *block) cost(id chunkID) int64 {
 }
 
 type entry struct {
-	id     chunkID
-	b      *block
-	cost   int64
-	recent *list.Element
-	unread *list.Element // nil once requested
-	at     time.Time     // insertion time
+	id   chunkID
+	b    *block
+	cost int64
+	at   time.Time // insertion time
 }
 
 // cache is an LRU cache of at most limit bytes. Guarded by the Reader's mu.
 type cache struct {
 	limit, bytes int64
-	byID         map[chunkID]*entry
-	recent       list.List // of *entry, the least recently used at the back
-	unread       list.List // of *entry fetched ahead, the oldest in front
+	byID         lru.Map[chunkID, *entry]
+	unread       lru.Map[chunkID, *entry] // prefetched and not yet requested
 	unreadBytes  int64
 	evicted      int64
 	wasted       int64
 }
 
-func newCache(limit int64) *cache { return &cache{limit: limit, byID: map[chunkID]*entry{}} }
+func newCache(limit int64) *cache { return &cache{limit: limit} }
 
-func (c *cache) has(id chunkID) bool { return c.byID[id] != nil }
+func (c *cache) has(id chunkID) bool { return c.byID.Peek(id) != nil }
 
 // get returns a block and marks it as used, or returns nil.
 func (c *cache) get(id chunkID) *block {
-	e := c.byID[id]
+	e := c.byID.Get(id)
 	if e == nil {
 		return nil
 	}
-	c.recent.MoveToFront(e.recent)
 	c.markRead(e)
 	return e.b
 }
 
 func (c *cache) markRead(e *entry) {
-	if e.unread != nil {
-		c.unread.Remove(e.unread)
-		e.unread = nil
+	if c.unread.Remove(e.id) != nil {
 		c.unreadBytes -= e.cost
 	}
 }
 
 // add inserts a block, evicting others, unless it exceeds the limit.
 func (c *cache) add(id chunkID, b *block, ahead bool, now time.Time) {
-	if old := c.byID[id]; old != nil {
+	if old := c.byID.Peek(id); old != nil {
 		c.remove(old)
 	}
 	e := &entry{id: id, b: b, cost: b.cost(id), at: now}
@@ -95,21 +89,19 @@ func (c *cache) add(id chunkID, b *block, ahead bool, now time.Time) {
 		return
 	}
 	for c.bytes+e.cost > c.limit {
-		c.evict(c.recent.Back())
+		c.evict(c.byID.Oldest())
 	}
-	c.byID[id] = e
+	c.byID.Put(id, e)
 	c.bytes += e.cost
-	e.recent = c.recent.PushFront(e)
 	if ahead {
-		e.unread = c.unread.PushBack(e)
+		c.unread.Put(id, e)
 		c.unreadBytes += e.cost
 	}
 }
 
-// evict drops the entry of an element of either list.
-func (c *cache) evict(el *list.Element) {
-	e, _ := el.Value.(*entry)
-	if e.unread != nil {
+// evict removes an entry, and counts it in the statistics.
+func (c *cache) evict(e *entry) {
+	if c.unread.Peek(e.id) != nil {
 		c.wasted += e.cost
 	}
 	c.evicted++
@@ -118,22 +110,21 @@ func (c *cache) evict(el *list.Element) {
 
 func (c *cache) remove(e *entry) {
 	c.markRead(e)
-	c.recent.Remove(e.recent)
-	delete(c.byID, e.id)
+	c.byID.Remove(e.id)
 	c.bytes -= e.cost
 }
 
 // drop removes a bad block unless it has already been replaced.
 func (c *cache) drop(id chunkID, b *block) {
-	if e := c.byID[id]; e != nil && e.b == b {
+	if e := c.byID.Peek(id); e != nil && e.b == b {
 		c.remove(e)
 	}
 }
 
 // removeReader drops the blocks of a Reader.
 func (c *cache) removeReader(r *Reader) {
-	for id, e := range c.byID {
-		if id.reader == r {
+	for e := range c.byID.Values() {
+		if e.id.reader == r {
 			c.remove(e)
 		}
 	}
@@ -141,10 +132,10 @@ func (c *cache) removeReader(r *Reader) {
 
 // expireUnread evicts unused blocks that were prefetched before the given time.
 func (c *cache) expireUnread(before time.Time) {
-	for el := c.unread.Front(); el != nil; el = c.unread.Front() {
-		if e, _ := el.Value.(*entry); !e.at.Before(before) {
+	for e := range c.unread.Values() {
+		if !e.at.Before(before) {
 			return
 		}
-		c.evict(el)
+		c.evict(e)
 	}
 }

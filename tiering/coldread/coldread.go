@@ -239,7 +239,7 @@ func (r *Reader) Stats() Stats {
 	defer r.mu.Unlock()
 	s := r.stats
 	s.Evicted, s.Unread = r.cache.evicted, r.cache.wasted
-	s.CacheBytes, s.Entries = r.cache.bytes, int64(len(r.cache.byID))
+	s.CacheBytes, s.Entries = r.cache.bytes, int64(r.cache.byID.Len())
 	s.AheadBytes = r.ahead + r.cache.unreadBytes
 	return s
 }

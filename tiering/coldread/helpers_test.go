@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"go.uber.org/goleak"
@@ -195,9 +196,9 @@ func (m *made) all(t testing.TB, r *Reader, page int, next *made) {
 func counted(r *Reader) (bytes, unread int64) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	for id, e := range r.cache.byID {
-		n := e.b.cost(id)
-		if bytes += n; e.unread != nil {
+	for e := range r.cache.byID.Values() {
+		n := e.b.cost(e.id)
+		if bytes += n; r.cache.unread.Peek(e.id) != nil {
 			unread += n
 		}
 	}
@@ -209,7 +210,8 @@ func sound(t failer, r *Reader) {
 	t.Helper()
 	s := r.Stats()
 	bytes, unread := counted(r)
-	if s.CacheBytes != bytes || s.CacheBytes > max(0, r.cfg.CacheBytes) || r.cache.recent.Len() != int(s.Entries) {
+	if s.CacheBytes != bytes || s.CacheBytes > max(0, r.cfg.CacheBytes) ||
+		len(slices.Collect(r.cache.byID.Values())) != int(s.Entries) {
 		t.Fatalf("the cache says that it holds %d bytes, it holds %d of %d, in %d entries",
 			s.CacheBytes, bytes, r.cfg.CacheBytes, s.Entries)
 	}

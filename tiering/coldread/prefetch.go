@@ -143,7 +143,7 @@ func (r *Reader) readAhead(o *Object, t *segment.Tally, n int64, ahead Pace) {
 func (r *Reader) NearEnd(o Object, from storage.Offset) (Pace, bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	e := r.cache.byID[chunkID{r, o.Key, footerChunk}]
+	e := r.cache.byID.Peek(chunkID{r, o.Key, footerChunk})
 	l, ok := r.hints.find(hint{o.Key, from, -1})
 	if e == nil || !ok {
 		return 0, false
@@ -173,7 +173,7 @@ func (r *Reader) Prefetch(o Object, pace Pace) (more bool) {
 		state.until = 0 // the window adapts at every object
 	}
 	r.hints.put(hint{o.Key, o.Base, -1}, lastRead{prefetch: state}) // a read there is sequential
-	switch e := r.cache.byID[chunkID{r, o.Key, footerChunk}]; {
+	switch e := r.cache.byID.Peek(chunkID{r, o.Key, footerChunk}); {
 	case e != nil:
 		r.prefetchFromStart(&o, e.b.tally, pace)
 	case r.warming[o.Key]:

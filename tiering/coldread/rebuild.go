@@ -30,7 +30,7 @@ func (r *Reader) Check(ctx context.Context, o Object) error {
 	drop := func() (known bool) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		e := r.cache.byID[id]
+		e := r.cache.byID.Peek(id)
 		if e != nil {
 			r.cache.remove(e)
 		}
@@ -54,7 +54,7 @@ func (r *Reader) lookupCached(id chunkID) *block {
 	if b := r.cache.get(chunkID{r, id.key, footerChunk}); b != nil {
 		return b
 	}
-	if e := r.cache.byID[id]; e != nil && time.Since(e.at) > rescanInterval {
+	if e := r.cache.byID.Peek(id); e != nil && time.Since(e.at) > rescanInterval {
 		r.cache.remove(e)
 	}
 	return r.cache.get(id)

@@ -5,6 +5,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -20,15 +21,13 @@ const maxSenders = 256
 // causes a short wait.
 type Sequencer struct {
 	mu      sync.Mutex
-	senders map[storage.BrokerID]*sender
-	clock   uint64 // counts requests
+	senders lru.Map[storage.BrokerID, *sender]
 }
 
 // sender is the ordering state for one broker.
 type sender struct {
 	boot    storage.Boot
 	next    uint64
-	used    uint64 // clock of the newest request
 	waiting map[uint64]chan struct{}
 }
 
@@ -54,37 +53,20 @@ func (t *Sequencer) Enter(ctx context.Context, from storage.BrokerID, boot stora
 func (t *Sequencer) enqueueRequest(from storage.BrokerID, boot storage.Boot, number uint64) (*sender, chan struct{}) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	l := t.senders[from]
+	l := t.senders.Get(from)
 	if l == nil || l.boot != boot {
-		if t.senders == nil {
-			t.senders = map[storage.BrokerID]*sender{}
-		}
-		if l == nil && len(t.senders) >= maxSenders {
-			t.evictOldest()
+		if l == nil && t.senders.Len() >= maxSenders {
+			t.senders.RemoveOldest() // its requests in flight keep their state
 		}
 		l = &sender{boot: boot, next: number, waiting: map[uint64]chan struct{}{}}
-		t.senders[from] = l
+		t.senders.Put(from, l)
 	}
-	t.clock++
-	l.used = t.clock
 	if number <= l.next {
 		return l, nil
 	}
 	turn := make(chan struct{})
 	l.waiting[number] = turn
 	return l, turn
-}
-
-// evictOldest forgets the least recently used sender, without affecting its in-flight requests. The
-// caller must hold mu.
-func (t *Sequencer) evictOldest() {
-	var oldest storage.BrokerID
-	for id, l := range t.senders {
-		if o := t.senders[oldest]; o == nil || l.used < o.used {
-			oldest = id
-		}
-	}
-	delete(t.senders, oldest)
 }
 
 func (t *Sequencer) finishRequest(l *sender, number uint64) {

@@ -36,12 +36,12 @@ func TestSequencerOrdersRequestsAndSkipsGaps(t *testing.T) {
 func TestSequencerEvictsIdleSenders(t *testing.T) {
 	var all Sequencer
 	all.Enter(t.Context(), 1, 1, 7)()
-	steady := all.senders[1]
+	steady := all.senders.Peek(1)
 	for i := range 10 * maxSenders {
 		all.Enter(t.Context(), storage.BrokerID(100+i), 1, 1)()
 		all.Enter(t.Context(), 1, 1, uint64(8+i))()
 	}
-	if len(all.senders) > maxSenders || all.senders[1] != steady {
-		t.Errorf("%d senders are remembered, the steady one: %v", len(all.senders), all.senders[1] == steady)
+	if all.senders.Len() > maxSenders || all.senders.Peek(1) != steady {
+		t.Errorf("%d senders are remembered, the steady one: %v", all.senders.Len(), all.senders.Peek(1) == steady)
 	}
 }

@@ -1,7 +1,6 @@
 package buckets
 
 import (
-	"container/list"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +13,7 @@ import (
 
 	"golang.org/x/sync/singleflight"
 
+	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/coldread"
@@ -201,15 +201,9 @@ type pageCache struct {
 	reading singleflight.Group
 
 	mu      sync.Mutex
-	byRef   map[page.Ref]*list.Element
-	recent  list.List // of cachedPage, newest first
+	byRef   lru.Map[page.Ref, *page.Page]
 	entries int
 	bad     map[page.Ref]badPage
-}
-
-type cachedPage struct {
-	ref  page.Ref
-	page *page.Page
 }
 
 type badPage struct {
@@ -220,20 +214,15 @@ type badPage struct {
 func (c *pageCache) get(ref page.Ref) *page.Page {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	e := c.byRef[ref]
-	if e == nil {
-		return nil
-	}
-	c.recent.MoveToFront(e)
-	return e.Value.(cachedPage).page
+	return c.byRef.Get(ref)
 }
 
 // record stores the result of a download, and reports whether it is a new finding of a bad page.
 func (c *pageCache) record(id storage.SegmentID, ref page.Ref, p *page.Page, err error) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.byRef == nil {
-		c.byRef, c.bad = map[page.Ref]*list.Element{}, map[page.Ref]badPage{}
+	if c.bad == nil {
+		c.bad = map[page.Ref]badPage{}
 	}
 	if fault, ok := errors.AsType[*page.Error](err); ok {
 		_, known := c.bad[ref]
@@ -246,14 +235,13 @@ func (c *pageCache) record(id storage.SegmentID, ref page.Ref, p *page.Page, err
 	if err != nil {
 		return false
 	}
-	if delete(c.bad, ref); c.byRef[ref] == nil {
-		c.byRef[ref] = c.recent.PushFront(cachedPage{ref, p})
+	delete(c.bad, ref)
+	if c.byRef.Peek(ref) == nil {
+		c.byRef.Put(ref, p)
 		c.entries += len(p.Entries) + cachedPageOverhead
 	}
 	for c.entries > maxCachedEntries {
-		old := c.recent.Remove(c.recent.Back()).(cachedPage)
-		delete(c.byRef, old.ref)
-		c.entries -= len(old.page.Entries) + cachedPageOverhead
+		c.entries -= len(c.byRef.RemoveOldest().Entries) + cachedPageOverhead
 	}
 	return false
 }

@@ -1,11 +1,11 @@
 package reader
 
 import (
-	"container/list"
 	"errors"
 	"fmt"
 	"sync"
 
+	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/layout"
 	"github.com/malachilog/malachi/storage/segment"
@@ -28,17 +28,14 @@ type Sealed struct {
 // Cache is an LRU cache of open sealed files. The zero value is ready and safe for concurrent use.
 type Cache struct {
 	mu    sync.Mutex
-	files map[storage.SegmentID]*list.Element
-	order list.List // of *Sealed, newest first
-	drops uint64    // calls of Drop: a file opened before one may be the dropped one
+	files lru.Map[storage.SegmentID, *Sealed]
+	drops uint64 // calls of Drop: a file opened before one may be the dropped one
 }
 
 // Get opens a sealed segment or finds it open. The caller calls Release. Errors: those of Open.
 func (c *Cache) Get(fsys vfs.FS, id storage.SegmentID) (*Sealed, error) {
 	c.mu.Lock()
-	if e := c.files[id]; e != nil {
-		c.order.MoveToFront(e)
-		f := e.Value.(*Sealed)
+	if f := c.files.Get(id); f != nil {
 		f.refs++
 		c.mu.Unlock()
 		return f, nil
@@ -52,24 +49,15 @@ func (c *Cache) Get(fsys vfs.FS, id storage.SegmentID) (*Sealed, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	f.cache, f.refs = c, 1
-	if c.files == nil {
-		c.files = map[storage.SegmentID]*list.Element{}
-	}
-	if c.files[id] != nil || c.drops != drops { // this one lives until its release
+	if c.files.Peek(id) != nil || c.drops != drops { // this one lives until its release
 		return f, nil
 	}
 	f.refs = 2
-	c.files[id] = c.order.PushFront(f)
-	if c.order.Len() > maxOpen {
-		c.evict(c.order.Back())
+	c.files.Put(id, f)
+	if c.files.Len() > maxOpen {
+		c.files.RemoveOldest().unref()
 	}
 	return f, nil
-}
-
-func (c *Cache) evict(e *list.Element) {
-	f := c.order.Remove(e).(*Sealed)
-	delete(c.files, f.id)
-	f.unref()
 }
 
 func (f *Sealed) unref() {
@@ -95,8 +83,8 @@ func (c *Cache) Drop(id storage.SegmentID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.drops++
-	if e := c.files[id]; e != nil {
-		c.evict(e)
+	if f := c.files.Remove(id); f != nil {
+		f.unref()
 	}
 }
 
@@ -104,8 +92,8 @@ func (c *Cache) Drop(id storage.SegmentID) {
 func (c *Cache) Close() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for c.order.Len() > 0 {
-		c.evict(c.order.Back())
+	for c.files.Len() > 0 {
+		c.files.RemoveOldest().unref()
 	}
 	return nil
 }

@@ -7,11 +7,11 @@ package openfiles
 
 import (
 	"cmp"
-	"container/list"
 	"errors"
 	"fmt"
 	"sync"
 
+	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/storage/vfs"
 )
 
@@ -35,7 +35,7 @@ type Pool struct {
 	failed func(error) // called when an fsync fails, which is permanent
 
 	mu   sync.Mutex
-	used list.List // of *File that are open, newest use first
+	used lru.Map[*File, *File] // the open files
 }
 
 // New returns an empty pool of at most limit open files; 0 derives the limit from that of the
@@ -52,9 +52,8 @@ type File struct {
 	name    string
 	opening sync.Mutex // held over the opening of the file, and guards nothing else
 
-	// Guarded by of.mu.
+	// Guarded by pool.mu.
 	f       vfs.File // nil while evicted
-	at      *list.Element
 	users   int
 	written uint64 // counts changes
 	synced  uint64 // value of written at the last fsync
@@ -71,7 +70,7 @@ func (o *Pool) Add(name string, f vfs.File, changed bool) *File {
 	}
 	o.mu.Lock()
 	s.f = f
-	s.at = o.used.PushFront(s)
+	o.used.Put(s, s)
 	o.mu.Unlock()
 	return s
 }
@@ -129,9 +128,10 @@ func (o *Pool) evictDownTo(most int) error {
 func (o *Pool) syncBeforeEvict(s *File) error {
 	all := map[*File]uint64{s: 0}
 	o.mu.Lock()
-	for e := o.used.Front(); e != nil && o.used.Len() > SyncEach; e = e.Next() {
-		f := e.Value.(*File)
-		all[f] = f.written
+	if o.used.Len() > SyncEach {
+		for f := range o.used.Values() {
+			all[f] = f.written
+		}
 	}
 	o.mu.Unlock()
 	if len(all) > 1 {
@@ -161,8 +161,7 @@ func (o *Pool) pickVictim(most int) (first *File) {
 		return nil
 	}
 	seen := 0
-	for e := o.used.Back(); e != nil && (first == nil || seen < cleanSearch); e = e.Prev() {
-		s := e.Value.(*File)
+	for s := range o.used.Values() {
 		if s.users > 0 {
 			continue
 		}
@@ -172,15 +171,17 @@ func (o *Pool) pickVictim(most int) (first *File) {
 		if first == nil {
 			first = s
 		}
-		seen++
+		if seen++; seen == cleanSearch {
+			break
+		}
 	}
 	return first
 }
 
 // detach removes the file from the list of open files. Called with mu held.
 func (s *File) detach() {
-	s.pool.used.Remove(s.at)
-	s.f, s.at = nil, nil
+	s.pool.used.Remove(s)
+	s.f = nil
 }
 
 // acquire returns the open file, which stays open until release.
@@ -200,7 +201,7 @@ func (s *File) acquire() (vfs.File, error) {
 	s.pool.mu.Lock()
 	defer s.pool.mu.Unlock()
 	s.f, s.users = f, s.users+1
-	s.at = s.pool.used.PushFront(s)
+	s.pool.used.Put(s, s)
 	return f, nil
 }
 
@@ -210,7 +211,7 @@ func (s *File) acquireIfOpen() vfs.File {
 	defer s.pool.mu.Unlock()
 	if s.f != nil {
 		s.users++
-		s.pool.used.MoveToFront(s.at)
+		s.pool.used.Get(s) // marks it as used
 	}
 	return s.f
 }
