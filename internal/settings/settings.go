@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/durationpb"
 
@@ -23,14 +24,11 @@ const (
 	wordOwn = "own" // the broker's bucket, the bucket's storage class
 )
 
-// Setting describes one policy setting. Name is its field name in the API.
+// Setting describes one policy setting. Name is its field name in the API, and the type of that
+// field determines its text form.
 type Setting struct {
 	Name, Usage string
-	// Parse sets the field in s, ignoring surrounding spaces. After an error the field is
-	// undefined.
-	Parse func(s *v1.PolicySettings, word string) error
-	// Text formats the field, which must be set, in the form that Parse accepts.
-	Text func(s *v1.PolicySettings) string
+	empty       string // the keyword that stands for "" in a string setting
 }
 
 // IsSet reports whether the field is set in s.
@@ -41,162 +39,129 @@ func (f Setting) Field() protoreflect.FieldDescriptor {
 	return (*v1.PolicySettings)(nil).ProtoReflect().Descriptor().Fields().ByName(protoreflect.Name(f.Name))
 }
 
-func countField(name, usage string, at func(*v1.PolicySettings) **int32) Setting {
-	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
-		n, err := values.Count[int32](word)
-		*at(s) = &n
-		return err
-	}, func(s *v1.PolicySettings) string { return fmt.Sprint(**at(s)) }}
+// Parse sets the field in s, ignoring surrounding spaces. After an error the field is undefined.
+func (f Setting) Parse(s *v1.PolicySettings, word string) error {
+	v, err := f.parseValue(goValue(s.ProtoReflect().NewField(f.Field())), word)
+	if m, ok := v.(proto.Message); ok {
+		v = m.ProtoReflect()
+	}
+	s.ProtoReflect().Set(f.Field(), protoreflect.ValueOf(v))
+	return err
 }
 
-// wordField describes a string setting, where the keyword empty stands for "".
-func wordField(name, usage, empty string, at func(*v1.PolicySettings) **string) Setting {
-	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
-		switch word = strings.TrimSpace(word); word {
-		case "":
-			return errors.New("it is empty")
-		case empty:
-			word = ""
+// parseValue returns a value of the same type as zero.
+func (f Setting) parseValue(zero any, word string) (any, error) {
+	keyword := strings.TrimSpace(word)
+	switch zero.(type) {
+	case int32:
+		return values.Count[int32](word)
+	case uint64:
+		return values.Size(word)
+	case bool:
+		if keyword != wordOn && keyword != wordOff {
+			return false, errors.New("want on or off")
 		}
-		*at(s) = &word
-		return nil
-	}, func(s *v1.PolicySettings) string { return cmp.Or(**at(s), empty) }}
-}
-
-func sizeField(name, usage string, at func(*v1.PolicySettings) **uint64) Setting {
-	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
-		n, err := values.Size(word)
-		*at(s) = &n
-		return err
-	}, func(s *v1.PolicySettings) string { return values.SizeText(**at(s)) }}
-}
-
-func durationField(name, usage string, at func(*v1.PolicySettings) **durationpb.Duration) Setting {
-	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
+		return keyword == wordOn, nil
+	case *durationpb.Duration:
 		d, err := values.Duration(word)
-		*at(s) = durationpb.New(d)
-		return err
-	}, func(s *v1.PolicySettings) string { return values.DurationText((*at(s)).AsDuration()) }}
+		return durationpb.New(d), err
+	case *v1.MaxAge:
+		if isOff(keyword) {
+			return &v1.MaxAge{Bound: &v1.MaxAge_Off{Off: true}}, nil
+		}
+		d, err := values.Duration(word)
+		return &v1.MaxAge{Bound: &v1.MaxAge_Max{Max: durationpb.New(d)}}, err
+	case *v1.MaxBytes:
+		if isOff(keyword) {
+			return &v1.MaxBytes{Bound: &v1.MaxBytes_Off{Off: true}}, nil
+		}
+		n, err := values.Size(word)
+		return &v1.MaxBytes{Bound: &v1.MaxBytes_Max{Max: n}}, err
+	case *v1.MaxCount:
+		if isOff(keyword) {
+			return &v1.MaxCount{Bound: &v1.MaxCount_Off{Off: true}}, nil
+		}
+		n, err := values.Count[uint64](word)
+		return &v1.MaxCount{Bound: &v1.MaxCount_Max{Max: n}}, err
+	}
+	switch keyword {
+	case "":
+		return "", errors.New("it is empty")
+	case f.empty:
+		return "", nil
+	}
+	return keyword, nil
 }
 
-func switchField(name, usage string, at func(*v1.PolicySettings) **bool) Setting {
-	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
-		word = strings.TrimSpace(word)
-		on := word == wordOn
-		*at(s) = &on
-		if !on && word != wordOff {
-			return errors.New("want on or off")
-		}
-		return nil
-	}, func(s *v1.PolicySettings) string {
-		if **at(s) {
+// isOff reports whether keyword is "off" or a synonym.
+func isOff(keyword string) bool {
+	return slices.Contains([]string{wordOff, "never", "none", "unlimited", "forever"}, strings.ToLower(keyword))
+}
+
+// Text formats the field, which must be set, in the form that Parse accepts.
+func (f Setting) Text(s *v1.PolicySettings) string {
+	value := goValue(s.ProtoReflect().Get(f.Field()))
+	if limit, ok := value.(interface{ GetOff() bool }); ok && limit.GetOff() {
+		return wordOff
+	}
+	switch v := value.(type) {
+	case string:
+		return cmp.Or(v, f.empty)
+	case bool:
+		if v {
 			return wordOn
 		}
 		return wordOff
-	}}
+	case uint64:
+		return values.SizeText(v)
+	case *durationpb.Duration:
+		return values.DurationText(v.AsDuration())
+	case *v1.MaxAge:
+		return values.DurationText(v.GetMax().AsDuration())
+	case *v1.MaxBytes:
+		return values.SizeText(v.GetMax())
+	case *v1.MaxCount:
+		return fmt.Sprint(v.GetMax())
+	}
+	return fmt.Sprint(value)
 }
 
-// isOff reports whether word is "off" or a synonym.
-func isOff(word string) bool {
-	return slices.Contains([]string{wordOff, "never", "none", "unlimited", "forever"},
-		strings.ToLower(strings.TrimSpace(word)))
+// goValue returns a field's scalar or generated message.
+func goValue(v protoreflect.Value) any {
+	if m, ok := v.Interface().(protoreflect.Message); ok {
+		return m.Interface()
+	}
+	return v.Interface()
 }
 
-func maxAgeField(name, usage string, at func(*v1.PolicySettings) **v1.MaxAge) Setting {
-	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
-		if isOff(word) {
-			*at(s) = &v1.MaxAge{Bound: &v1.MaxAge_Off{Off: true}}
-			return nil
-		}
-		d, err := values.Duration(word)
-		*at(s) = &v1.MaxAge{Bound: &v1.MaxAge_Max{Max: durationpb.New(d)}}
-		return err
-	}, func(s *v1.PolicySettings) string {
-		if (*at(s)).GetOff() {
-			return wordOff
-		}
-		return values.DurationText((*at(s)).GetMax().AsDuration())
-	}}
-}
-
-func maxBytesField(name, usage string, at func(*v1.PolicySettings) **v1.MaxBytes) Setting {
-	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
-		if isOff(word) {
-			*at(s) = &v1.MaxBytes{Bound: &v1.MaxBytes_Off{Off: true}}
-			return nil
-		}
-		n, err := values.Size(word)
-		*at(s) = &v1.MaxBytes{Bound: &v1.MaxBytes_Max{Max: n}}
-		return err
-	}, func(s *v1.PolicySettings) string {
-		if (*at(s)).GetOff() {
-			return wordOff
-		}
-		return values.SizeText((*at(s)).GetMax())
-	}}
-}
-
-func maxCountField(name, usage string, at func(*v1.PolicySettings) **v1.MaxCount) Setting {
-	return Setting{name, usage, func(s *v1.PolicySettings, word string) error {
-		if isOff(word) {
-			*at(s) = &v1.MaxCount{Bound: &v1.MaxCount_Off{Off: true}}
-			return nil
-		}
-		n, err := values.Count[uint64](word)
-		*at(s) = &v1.MaxCount{Bound: &v1.MaxCount_Max{Max: n}}
-		return err
-	}, func(s *v1.PolicySettings) string {
-		if (*at(s)).GetOff() {
-			return wordOff
-		}
-		return fmt.Sprint((*at(s)).GetMax())
-	}}
-}
-
-// All lists the settings in display order.
+// All lists the settings in display order. The CLI and the Terraform provider follow from it.
 var All = []Setting{
-	countField("replication_factor", "replicas per segment, 1 to 7", func(s *v1.PolicySettings) **int32 {
-		return &s.ReplicationFactor
-	}),
-	countField("min_replicas", "live replicas required to open a segment, at least the quorum",
-		func(s *v1.PolicySettings) **int32 { return &s.MinReplicas }),
-	wordField("acks", "replicas that must fsync a write: quorum or all",
-		"", func(s *v1.PolicySettings) **string { return &s.Acks }),
-	wordField("spread_by", "broker attribute that defines failure domains, or off",
-		wordOff, func(s *v1.PolicySettings) **string { return &s.SpreadBy }),
-	countField("min_domains", "minimum number of failure domains per replica set, 1 to 7",
-		func(s *v1.PolicySettings) **int32 { return &s.MinDomains }),
-	wordField("placement", "with too few failure domains, soft continues and hard blocks writes",
-		"", func(s *v1.PolicySettings) **string { return &s.Placement }),
-	sizeField("segment_max_bytes", "seal a segment at this size, such as 256MiB", func(s *v1.PolicySettings) **uint64 {
-		return &s.SegmentMaxBytes
-	}),
-	durationField("segment_max_age", "seal a segment at this age, such as 1h",
-		func(s *v1.PolicySettings) **durationpb.Duration { return &s.SegmentMaxAge }),
-	maxAgeField("retention_max_age", "delete segments this long after they were sealed, such as 7d, or off",
-		func(s *v1.PolicySettings) **v1.MaxAge { return &s.RetentionMaxAge }),
-	maxBytesField("retention_max_bytes", "delete a topic's oldest sealed segments above this total size, or off",
-		func(s *v1.PolicySettings) **v1.MaxBytes { return &s.RetentionMaxBytes }),
-	switchField("tiering", "upload sealed segments if a bucket is configured: on or off",
-		func(s *v1.PolicySettings) **bool { return &s.Tiering }),
-	wordField("tiering_bucket", "bucket URL, or own for the broker's bucket",
-		wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringBucket }),
-	wordField("tiering_storage_class", "storage class of objects, or own for the bucket's default",
-		wordOwn, func(s *v1.PolicySettings) **string { return &s.TieringStorageClass }),
-	durationField("tiering_delay", "time between sealing and uploading a segment",
-		func(s *v1.PolicySettings) **durationpb.Duration { return &s.TieringDelay }),
-	maxAgeField("local_retention_max_age", "evict local copies of uploaded segments at this age, or off",
-		func(s *v1.PolicySettings) **v1.MaxAge { return &s.LocalRetentionMaxAge }),
-	maxBytesField("local_retention_max_bytes", "evict a topic's oldest uploaded segments above this local size, or off",
-		func(s *v1.PolicySettings) **v1.MaxBytes { return &s.LocalRetentionMaxBytes }),
-	maxBytesField("split_bytes_per_second", "split a range above this sustained throughput, such as 32MiB, or off",
-		func(s *v1.PolicySettings) **v1.MaxBytes { return &s.SplitBytesPerSecond }),
-	maxCountField("split_records_per_second", "split a range above this sustained record rate, or off",
-		func(s *v1.PolicySettings) **v1.MaxCount { return &s.SplitRecordsPerSecond }),
-	countField("max_ranges", "stop automatic splits at this many ranges, 1 to 2048 (1 disables them)",
-		func(s *v1.PolicySettings) **int32 { return &s.MaxRanges }),
-	maxAgeField("group_max_idle", "delete a consumer group that has had no members for this long, such as 7d, or off",
-		func(s *v1.PolicySettings) **v1.MaxAge { return &s.GroupMaxIdle }),
+	{Name: "replication_factor", Usage: "replicas per segment, 1 to 7"},
+	{Name: "min_replicas", Usage: "live replicas required to open a segment, at least the quorum"},
+	{Name: "acks", Usage: "replicas that must fsync a write: quorum or all"},
+	{Name: "spread_by", Usage: "broker attribute that defines failure domains, or off", empty: wordOff},
+	{Name: "min_domains", Usage: "minimum number of failure domains per replica set, 1 to 7"},
+	{Name: "placement", Usage: "with too few failure domains, soft continues and hard blocks writes"},
+	{Name: "segment_max_bytes", Usage: "seal a segment at this size, such as 256MiB"},
+	{Name: "segment_max_age", Usage: "seal a segment at this age, such as 1h"},
+	{Name: "retention_max_age", Usage: "delete segments this long after they were sealed, such as 7d, or off"},
+	{Name: "retention_max_bytes", Usage: "delete a topic's oldest sealed segments above this total size, or off"},
+	{Name: "tiering", Usage: "upload sealed segments if a bucket is configured: on or off"},
+	{Name: "tiering_bucket", Usage: "bucket URL, or own for the broker's bucket", empty: wordOwn},
+	{Name: "tiering_storage_class", Usage: "storage class of objects, or own for the bucket's default", empty: wordOwn},
+	{Name: "tiering_delay", Usage: "time between sealing and uploading a segment"},
+	{Name: "local_retention_max_age", Usage: "evict local copies of uploaded segments at this age, or off"},
+	{
+		Name:  "local_retention_max_bytes",
+		Usage: "evict a topic's oldest uploaded segments above this local size, or off",
+	},
+	{Name: "split_bytes_per_second", Usage: "split a range above this sustained throughput, such as 32MiB, or off"},
+	{Name: "split_records_per_second", Usage: "split a range above this sustained record rate, or off"},
+	{Name: "max_ranges", Usage: "stop automatic splits at this many ranges, 1 to 2048 (1 disables them)"},
+	{
+		Name:  "group_max_idle",
+		Usage: "delete a consumer group that has had no members for this long, such as 7d, or off",
+	},
 }
 
 // KeepNothing reports whether s has a retention of 0, which deletes every segment when it is

@@ -1,6 +1,9 @@
 package settings
 
 import (
+	"os"
+	"slices"
+	"strings"
 	"testing"
 
 	"google.golang.org/protobuf/proto"
@@ -23,6 +26,23 @@ func TestSurroundingSpacesAreIgnored(t *testing.T) {
 		}
 		if taken == 0 {
 			t.Errorf("%s takes none of the words", f.Name)
+		}
+	}
+}
+
+func TestEverySettingIsInTheCLIAndTheConsole(t *testing.T) {
+	console, err := os.ReadFile("../../console/src/policies/settings.ts")
+	if err != nil {
+		t.Fatal(err)
+	}
+	fields := (&v1.PolicySettings{}).ProtoReflect().Descriptor().Fields()
+	for i := range fields.Len() {
+		field := fields.Get(i)
+		if !slices.ContainsFunc(All, func(s Setting) bool { return s.Field() == field }) {
+			t.Errorf("All lacks %s", field.Name())
+		}
+		if !strings.Contains(string(console), "field."+field.JSONName()+",") {
+			t.Errorf("the console's settings.ts lacks %s", field.Name())
 		}
 	}
 }

@@ -38,39 +38,47 @@ func nonceToProto(n metadata.Nonce, always bool) []byte {
 }
 
 func policyUpdateToProto(c *UpdatePolicy) *intrav1.UpdatePolicy {
-	ch := c.Change
 	p := &intrav1.UpdatePolicy{
-		Nonce:                  nonceToProto(c.Nonce, false),
-		ExpectVersion:          c.ExpectVersion,
-		Name:                   c.Name,
-		Create:                 c.Create,
-		Unset:                  c.Unset,
-		ReplicationFactor:      optionalUint32(ch.ReplicationFactor),
-		MinReplicas:            optionalUint32(ch.MinReplicas),
-		SpreadBy:               ch.SpreadBy,
-		MinDomains:             optionalUint32(ch.MinDomains),
-		SegmentMaxBytes:        ch.SegmentMaxBytes,
-		SegmentMaxAge:          (*int64)(ch.SegmentMaxAge),
-		RetentionMaxAge:        boundToProto(ch.RetentionMaxAge),
-		RetentionMaxBytes:      boundToProto(ch.RetentionMaxBytes),
-		Tiering:                ch.Tiering,
-		TieringBucket:          ch.TieringBucket,
-		TieringStorageClass:    ch.TieringStorageClass,
-		TieringDelay:           (*int64)(ch.TieringDelay),
-		LocalRetentionMaxAge:   boundToProto(ch.LocalRetentionMaxAge),
-		LocalRetentionMaxBytes: boundToProto(ch.LocalRetentionMaxBytes),
-		SplitBytesPerSecond:    boundToProto(ch.SplitBytesPerSecond),
-		SplitRecordsPerSecond:  boundToProto(ch.SplitRecordsPerSecond),
-		MaxRanges:              optionalUint32(ch.MaxRanges),
-		GroupMaxIdle:           boundToProto(ch.GroupMaxIdle),
+		Nonce: nonceToProto(
+			c.Nonce,
+			false,
+		),
+		ExpectVersion: c.ExpectVersion,
+		Name:          c.Name,
+		Create:        c.Create,
+		Unset:         c.Unset,
 	}
-	if ch.Acks != nil {
-		p.Acks = intrav1.PolicyAcks(*ch.Acks)
-	}
-	if ch.Placement != nil {
-		p.Placement = intrav1.PolicyPlacement(*ch.Placement)
+	for f := range c.Change.PairWith(p) {
+		switch v := f.Setting.(type) {
+		case **bool:
+			*f.Proto.(**bool) = *v
+		case **string:
+			*f.Proto.(**string) = *v
+		case **uint64:
+			*f.Proto.(**uint64) = *v
+		case **int:
+			*f.Proto.(**uint32) = optionalUint32(*v)
+		case **time.Duration:
+			*f.Proto.(**int64) = (*int64)(*v)
+		case **Acks:
+			*f.Proto.(*intrav1.PolicyAcks) = intrav1.PolicyAcks(enumToProto(*v))
+		case **Placement:
+			*f.Proto.(*intrav1.PolicyPlacement) = intrav1.PolicyPlacement(enumToProto(*v))
+		case **tiering.Limit[time.Duration]:
+			*f.Proto.(**intrav1.PolicyBound) = boundToProto(*v)
+		case **tiering.Limit[uint64]:
+			*f.Proto.(**intrav1.PolicyBound) = boundToProto(*v)
+		}
 	}
 	return p
+}
+
+// enumToProto returns 0 for an unset value.
+func enumToProto[T Acks | Placement](v *T) int32 {
+	if v == nil {
+		return 0
+	}
+	return int32(*v)
 }
 
 func boundToProto[T ~int64 | ~uint64](l *tiering.Limit[T]) *intrav1.PolicyBound {
@@ -232,54 +240,43 @@ func (d *decoder) decodePolicies(p *intrav1.RootSnapshot, st *State) *State {
 	return next
 }
 
-func (d *decoder) acks(a intrav1.PolicyAcks) Acks {
-	if a < 0 || a > intrav1.PolicyAcks(AcksAll) {
+// enumFromProto returns nil for 0, which means unset.
+func enumFromProto[T Acks | Placement](d *decoder, n int32, last T) *T {
+	if n < 0 || n > int32(last) {
 		d.bad = true
-		return 0
+		return nil
 	}
-	return Acks(a)
-}
-
-func (d *decoder) placement(p intrav1.PolicyPlacement) Placement {
-	if p < 0 || p > intrav1.PolicyPlacement(PlacementHard) {
-		d.bad = true
-		return 0
+	if n == 0 {
+		return nil
 	}
-	return Placement(p)
+	return new(T(n))
 }
 
 func (d *decoder) policyUpdate(p *intrav1.UpdatePolicy) *UpdatePolicy {
 	c := &UpdatePolicy{
-		Nonce:         d.optionalNonce(p.Nonce),
-		ExpectVersion: p.ExpectVersion,
-		Name:          p.Name,
-		Create:        p.Create,
-		Unset:         p.Unset,
-		Change: Settings{
-			ReplicationFactor:      optionalInt(p.ReplicationFactor),
-			MinReplicas:            optionalInt(p.MinReplicas),
-			SpreadBy:               p.SpreadBy,
-			MinDomains:             optionalInt(p.MinDomains),
-			SegmentMaxBytes:        p.SegmentMaxBytes,
-			SegmentMaxAge:          (*time.Duration)(p.SegmentMaxAge),
-			RetentionMaxAge:        boundFromProto[time.Duration](p.RetentionMaxAge),
-			RetentionMaxBytes:      boundFromProto[uint64](p.RetentionMaxBytes),
-			Tiering:                p.Tiering,
-			TieringBucket:          p.TieringBucket,
-			TieringStorageClass:    p.TieringStorageClass,
-			TieringDelay:           (*time.Duration)(p.TieringDelay),
-			LocalRetentionMaxAge:   boundFromProto[time.Duration](p.LocalRetentionMaxAge),
-			LocalRetentionMaxBytes: boundFromProto[uint64](p.LocalRetentionMaxBytes),
-			SplitBytesPerSecond:    boundFromProto[uint64](p.SplitBytesPerSecond),
-			SplitRecordsPerSecond:  boundFromProto[uint64](p.SplitRecordsPerSecond),
-			MaxRanges:              optionalInt(p.MaxRanges),
-			GroupMaxIdle:           boundFromProto[time.Duration](p.GroupMaxIdle)},
+		Nonce: d.optionalNonce(p.Nonce), ExpectVersion: p.ExpectVersion, Name: p.Name, Create: p.Create, Unset: p.Unset,
 	}
-	if a := d.acks(p.Acks); a != 0 {
-		c.Change.Acks = &a
-	}
-	if pl := d.placement(p.Placement); pl != 0 {
-		c.Change.Placement = &pl
+	for f := range c.Change.PairWith(p) {
+		switch v := f.Setting.(type) {
+		case **bool:
+			*v = *f.Proto.(**bool)
+		case **string:
+			*v = *f.Proto.(**string)
+		case **uint64:
+			*v = *f.Proto.(**uint64)
+		case **int:
+			*v = optionalInt(*f.Proto.(**uint32))
+		case **time.Duration:
+			*v = (*time.Duration)(*f.Proto.(**int64))
+		case **Acks:
+			*v = enumFromProto(d, int32(*f.Proto.(*intrav1.PolicyAcks)), AcksAll)
+		case **Placement:
+			*v = enumFromProto(d, int32(*f.Proto.(*intrav1.PolicyPlacement)), PlacementHard)
+		case **tiering.Limit[time.Duration]:
+			*v = boundFromProto[time.Duration](*f.Proto.(**intrav1.PolicyBound))
+		case **tiering.Limit[uint64]:
+			*v = boundFromProto[uint64](*f.Proto.(**intrav1.PolicyBound))
+		}
 	}
 	return c
 }

@@ -63,7 +63,7 @@ func goldenClusterCommands() []Command {
 
 // goldenPolicyCommands is a log of the commands that came with named policies.
 func goldenPolicyCommands() []Command {
-	every := firstSettings()
+	every := settingsUpTo(storage.FirstLevel)
 	off := Settings{RetentionMaxAge: &tiering.Limit[time.Duration]{}, RetentionMaxBytes: &tiering.Limit[uint64]{},
 		LocalRetentionMaxAge: &tiering.Limit[time.Duration]{}, LocalRetentionMaxBytes: &tiering.Limit[uint64]{}}
 	update := func(version uint64, n byte, name string, create bool, c Settings, unset ...string) *UpdatePolicy {

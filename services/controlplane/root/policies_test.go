@@ -29,11 +29,11 @@ func everySetting() Settings {
 	}
 }
 
-// firstSettings are those of everySetting that the first level has.
-func firstSettings() Settings {
+// settingsUpTo returns those of everySetting that a feature level has.
+func settingsUpTo(level storage.Level) Settings {
 	var later []string
 	for _, f := range settings {
-		if f.since > storage.FirstLevel {
+		if f.since > level {
 			later = append(later, f.name)
 		}
 	}

@@ -132,7 +132,7 @@ func TestNewSettingRequiresItsFeatureLevel(t *testing.T) {
 		t.Errorf("a command that sets it is of level %d", l)
 	}
 	if l := LevelOf(&UpdatePolicy{
-		Change: firstSettings().Change(Settings{}, []string{"tiering_delay"}),
+		Change: settingsUpTo(storage.FirstLevel).Change(Settings{}, []string{"tiering_delay"}),
 	}); l != storage.FirstLevel {
 		t.Errorf("a command that has nothing to do with it is of level %d", l)
 	}

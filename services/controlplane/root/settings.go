@@ -1,0 +1,143 @@
+package root
+
+import (
+	"iter"
+	"reflect"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/tiering"
+)
+
+// Settings holds a policy's explicit values. Nil fields inherit from "default", which inherits the
+// built-in values. In an update, nil means unchanged. Off, zero and nil are distinct for a limit.
+//
+// This struct is the table of all settings, in display order. The tags give each setting's name and
+// the feature level that introduced it. Merging and conversion follow from the table, and need a
+// field of the same name in Policy, intrav1.UpdatePolicy and v1.PolicySettings.
+type Settings struct {
+	ReplicationFactor      *int                          `name:"replication_factor" level:"1"`
+	MinReplicas            *int                          `name:"min_replicas" level:"1"`
+	Acks                   *Acks                         `name:"acks" level:"1"`
+	SpreadBy               *string                       `name:"spread_by" level:"1"`
+	MinDomains             *int                          `name:"min_domains" level:"1"`
+	Placement              *Placement                    `name:"placement" level:"1"`
+	SegmentMaxBytes        *uint64                       `name:"segment_max_bytes" level:"1"`
+	SegmentMaxAge          *time.Duration                `name:"segment_max_age" level:"1"`
+	RetentionMaxAge        *tiering.Limit[time.Duration] `name:"retention_max_age" level:"1"`
+	RetentionMaxBytes      *tiering.Limit[uint64]        `name:"retention_max_bytes" level:"1"`
+	Tiering                *bool                         `name:"tiering" level:"1"`
+	TieringBucket          *string                       `name:"tiering_bucket" level:"1"`
+	TieringStorageClass    *string                       `name:"tiering_storage_class" level:"1"`
+	TieringDelay           *time.Duration                `name:"tiering_delay" level:"1"`
+	LocalRetentionMaxAge   *tiering.Limit[time.Duration] `name:"local_retention_max_age" level:"1"`
+	LocalRetentionMaxBytes *tiering.Limit[uint64]        `name:"local_retention_max_bytes" level:"1"`
+	SplitBytesPerSecond    *tiering.Limit[uint64]        `name:"split_bytes_per_second" level:"3"`
+	SplitRecordsPerSecond  *tiering.Limit[uint64]        `name:"split_records_per_second" level:"3"`
+	MaxRanges              *int                          `name:"max_ranges" level:"3"`
+	GroupMaxIdle           *tiering.Limit[time.Duration] `name:"group_max_idle" level:"4"`
+}
+
+// setting describes one field of Settings.
+type setting struct {
+	name               string
+	since              storage.Level
+	field              string // the Go name
+	index, policyIndex int    // of the field in Settings and in Policy
+}
+
+var settings = describeSettings()
+
+func describeSettings() (all []setting) {
+	for f := range reflect.TypeFor[Settings]().Fields() {
+		level, err := strconv.Atoi(f.Tag.Get("level"))
+		inPolicy, ok := reflect.TypeFor[Policy]().FieldByName(f.Name)
+		if err != nil || !ok {
+			panic("root: the setting " + f.Name + " needs a level and a field in Policy")
+		}
+		all = append(all, setting{f.Tag.Get("name"), storage.Level(level), f.Name, f.Index[0], inPolicy.Index[0]})
+	}
+	return all
+}
+
+func (f setting) in(s *Settings) reflect.Value { return reflect.ValueOf(s).Elem().Field(f.index) }
+
+func (f setting) inPolicy(p *Policy) reflect.Value {
+	return reflect.ValueOf(p).Elem().Field(f.policyIndex)
+}
+
+func (f setting) has(s *Settings) bool { return !f.in(s).IsNil() }
+
+// at returns the field's address, a **T.
+func (f setting) at(s *Settings) any { return f.in(s).Addr().Interface() }
+
+// Pair is one setting, for conversion to or from a protobuf message.
+type Pair struct {
+	Name string
+	// Setting and Proto are the addresses of its fields in Settings and in the message.
+	Setting, Proto any
+}
+
+// PairWith pairs each setting with the field of the same Go name in a generated message.
+func (s *Settings) PairWith(message any) iter.Seq[Pair] {
+	return func(yield func(Pair) bool) {
+		fields := reflect.ValueOf(message).Elem()
+		for _, f := range settings {
+			if !yield(Pair{f.name, f.at(s), fields.FieldByName(f.field).Addr().Interface()}) {
+				return
+			}
+		}
+	}
+}
+
+// SettingNames returns the names of all settings in display order.
+func SettingNames() []string {
+	out := make([]string, len(settings))
+	for i, f := range settings {
+		out[i] = f.name
+	}
+	return out
+}
+
+// Sets reports whether the named setting has an explicit value.
+func (s Settings) Sets(name string) bool {
+	i := settingIndex(name)
+	return i >= 0 && settings[i].has(&s)
+}
+
+func settingIndex(name string) int {
+	return slices.IndexFunc(settings, func(f setting) bool { return f.name == name })
+}
+
+// Change returns s with the values of c applied and the settings in unset cleared.
+func (s Settings) Change(c Settings, unset []string) Settings {
+	for _, f := range settings {
+		if slices.Contains(unset, f.name) {
+			f.in(&s).SetZero()
+		} else if f.has(&c) {
+			f.in(&s).Set(f.in(&c))
+		}
+	}
+	return s
+}
+
+// applyTo returns p overridden by the explicit values. The version is unchanged.
+func (s Settings) applyTo(p Policy) Policy {
+	for _, f := range settings {
+		if f.has(&s) {
+			f.inPolicy(&p).Set(f.in(&s).Elem())
+		}
+	}
+	return p
+}
+
+// Values returns the effective value of every setting.
+func (p Policy) Values() (s Settings) {
+	p.MinReplicas = p.EffectiveMinReplicas()
+	for _, f := range settings {
+		f.in(&s).Set(f.inPolicy(&p).Addr())
+	}
+	return s
+}
