@@ -64,6 +64,8 @@ func (s *Splitter) Start(ctx context.Context, req SplitRequest) (SplitStatus, er
 	}
 }
 
+// planStart builds and checks the command that starts a split. By default, it splits the vnode with
+// the most topics at its midpoint.
 func (s *Splitter) planStart(ctx context.Context, st *root.State, req SplitRequest) (*root.StartSplit, error) {
 	cmd := &root.StartSplit{Target: st.Ring.NextID(), Founder: s.core.id.Broker, Nonce: req.Nonce}
 	if req.Source != nil {

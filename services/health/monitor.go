@@ -151,7 +151,8 @@ func (m *Monitor) collectReports(ctx context.Context, peers []storage.BrokerID) 
 	return reports
 }
 
-// updateVerdicts applies one round, and returns the reasons that changed.
+// updateVerdicts applies one round of reports, and returns the reasons that changed. If this broker
+// becomes degraded, it also cancels m.healthy, which ends the broker's reads.
 func (m *Monitor) updateVerdicts(reports map[storage.BrokerID]Report) map[storage.BrokerID]string {
 	diagnosis := diagnose(reports, m.deps.ReadOnly)
 	next := map[storage.BrokerID]verdict{}

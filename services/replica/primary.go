@@ -311,7 +311,7 @@ func (p *primary) trimRecent() {
 func (p *primary) onLocalSync(end storage.End, err error) {
 	p.mu.Lock()
 	if err != nil {
-		p.machine.Gone(p.s.cfg.Self, err)
+		p.machine.MarkFailed(p.s.cfg.Self, err)
 		p.machine.Stop(err)
 		if len(p.feeds) == 0 { // no other replica can have it
 			p.mu.Unlock()
@@ -476,7 +476,7 @@ func (p *primary) checkTimeouts(now time.Time, failed error) {
 			}
 			old = p.takeWaiters(n)
 		case age > p.s.cfg.ProduceDeadline && !p.fenced:
-			p.machine.Late()
+			p.machine.MarkLate()
 		}
 	}
 	p.mu.Unlock()
@@ -496,7 +496,7 @@ const sealRequestInterval = time.Second
 // is replaced even if its followers form a quorum, before pending writes fill its memory. The
 // caller must hold mu.
 func (p *primary) findFailoverReason(now time.Time) replication.Reason {
-	why, urgent, _ := p.machine.Due()
+	why, urgent, _ := p.machine.SealDue()
 	late := func(since time.Time) bool { return !since.IsZero() && now.Sub(since) > p.s.cfg.ProduceDeadline }
 	switch {
 	case urgent:

@@ -226,7 +226,7 @@ func (s *Service) Run(ctx context.Context) error {
 func (p *primary) hasDeadline() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	_, urgent, _ := p.machine.Due()
+	_, urgent, _ := p.machine.SealDue()
 	return urgent || len(p.waiters) > 0 || len(p.recent) > 0 || len(p.tailCache.batches) > 0 ||
 		p.dedup.holding || !p.stalledSince.IsZero() || !p.rejectingSince.IsZero()
 }

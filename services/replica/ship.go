@@ -258,7 +258,7 @@ func (f *feed) unlockAndApply(verdict replication.Verdict, end storage.End) {
 	case replication.VerdictCount:
 		ready = p.confirmEnd(f.to.link.To, end)
 	case replication.VerdictGone:
-		p.machine.Gone(f.to.link.To, f.Gone())
+		p.machine.MarkFailed(f.to.link.To, f.Gone())
 		f.joinBacklog()
 	}
 	p.trimRecent()

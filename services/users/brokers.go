@@ -150,6 +150,8 @@ func (s *Service) GetAccessStatus(
 	return out, nil
 }
 
+// mergeReports sums the brokers' denials, and returns the newest gate.MaxDenials of them. It also
+// returns the last use of each key.
 func mergeReports(reports map[storage.BrokerID]*intrav1.GetAccessUsageResponse) ([]*v1.Denial, []*v1.KeyUse) {
 	denials, keys := map[[4]string]*v1.Denial{}, map[[2]string]*v1.KeyUse{}
 	for _, r := range reports {

@@ -8,14 +8,15 @@ import (
 	"github.com/malachilog/malachi/storage/replication"
 )
 
-// Read returns whole batches that hold the records from offset on, verified, of at most maxBytes
-// and never at or beyond limit. The first batch may begin below from. At least one batch comes if
-// there is one below limit, whatever its size. No batch and no error: nothing is readable below
-// limit yet. The batches share memory from alloc, whose content need not be zero; nil is make.
+// Read returns verified, whole batches, starting with the one that contains the offset from. It
+// returns no record at or beyond limit. The batches total at most maxBytes, except that the first
+// is returned whatever its size. The result is empty if no record below limit is readable yet.
 //
-// Errors: storage.ErrUnknownSegment, ErrBeyondEnd (from lies beyond the end), ErrStaleBoot (an open
-// segment of an earlier boot), ErrDamaged, ErrCorrupt (what is read does not verify: nothing of it
-// is returned).
+// The batches use memory from alloc, which need not zero it. If alloc is nil, Read allocates.
+//
+// Errors: storage.ErrUnknownSegment, ErrBeyondEnd (from is past the end), ErrStaleBoot (an open
+// segment of an earlier boot), ErrDamaged, ErrCorrupt (verification failed, and no batch is
+// returned).
 func (s *Store) Read(
 	id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
 ) ([]reader.Batch, error) {

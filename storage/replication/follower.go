@@ -81,7 +81,7 @@ const (
 	VerdictCount Verdict = iota + 1 // pass End to Primary.Confirm, then call Send
 	VerdictShip                     // nothing was confirmed; call Send to resend
 	VerdictPause                    // back off, then call Resume
-	VerdictGone                     // permanent failure; call Primary.Gone
+	VerdictGone                     // permanent failure; call Primary.MarkFailed
 )
 
 // Limits of one follower of one segment.
@@ -318,9 +318,6 @@ func (f *Follower) updateLag() {
 func (f *Follower) RetainFrom() (storage.Offset, bool) {
 	return f.confirmed.Next(), f.gone == nil && !f.behind
 }
-
-// Behind reports whether the follower has left the live path and catches up from the log.
-func (f *Follower) Behind() bool { return f.gone == nil && f.behind }
 
 // Paused reports whether nothing is shipped until Resume.
 func (f *Follower) Paused() bool { return f.gone == nil && f.paused }

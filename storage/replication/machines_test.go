@@ -58,7 +58,7 @@ func TestPrimaryAssignsAndCommitsOffsets(t *testing.T) {
 	if _, err := p.AssignOffsets(1); !errors.Is(err, storage.ErrConflict) {
 		t.Errorf("a stopped primary takes: %v", err)
 	}
-	if why, urgent, due := p.Due(); why != ReasonFenced || !urgent || !due {
+	if why, urgent, due := p.SealDue(); why != ReasonFenced || !urgent || !due {
 		t.Errorf("it asks for no pass: %q %v %v", why, urgent, due)
 	}
 }
@@ -233,3 +233,9 @@ func TestFencedReplicaReportsNoEnd(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+// Behind reports whether the follower has left the live path and catches up from the log.
+func (f *Follower) Behind() bool { return f.gone == nil && f.behind }
+
+// Over reports whether the protocol has ended.
+func (p *Sealer) Over() bool { return p.phase == phaseOver }

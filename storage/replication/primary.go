@@ -109,26 +109,26 @@ func (p *Primary) Confirm(member storage.BrokerID, end storage.End) storage.End 
 	return p.committed
 }
 
-// Gone records that a member, possibly this broker, has permanently failed. Its earlier
+// MarkFailed records that a member, possibly this broker, has permanently failed. Its earlier
 // acknowledgements still count. The first error is kept.
-func (p *Primary) Gone(member storage.BrokerID, why error) {
+func (p *Primary) MarkFailed(member storage.BrokerID, why error) {
 	if i := slices.Index(p.set, member); i >= 0 && p.gone[i] == nil {
 		p.gone[i] = why
 	}
 }
 
-// Late records that an uncommitted append has exceeded the produce deadline. A network partition
-// may affect only this broker, so it requests the seal itself. Commit progress clears the
+// MarkLate records that an uncommitted append has exceeded the produce deadline. A network
+// partition may affect only this broker, so it requests the seal itself. Commit progress clears the
 // condition.
-func (p *Primary) Late() {
+func (p *Primary) MarkLate() {
 	if p.committed < storage.EndBefore(p.next) {
 		p.late = true
 	}
 }
 
-// Due reports whether and why the segment should be sealed. If urgent, no append can commit;
+// SealDue reports whether and why the segment should be sealed. If urgent, no append can commit;
 // otherwise the quorum is intact and the segment can be rolled later.
-func (p *Primary) Due() (why Reason, urgent, due bool) {
+func (p *Primary) SealDue() (why Reason, urgent, due bool) {
 	left := 0
 	for _, g := range p.gone {
 		switch {

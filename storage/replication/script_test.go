@@ -152,14 +152,14 @@ func (s *script) doPrimary(what string, a args) (string, error) {
 	case "confirm":
 		p.Confirm(a.broker(0), a.end(1))
 	case "gone":
-		p.Gone(a.broker(0), scriptErrors[a[1]])
+		p.MarkFailed(a.broker(0), scriptErrors[a[1]])
 	case "late":
-		p.Late()
+		p.MarkLate()
 	default:
 		return "", errors.New("no such command")
 	}
 	out := fmt.Sprintf("next %d committed %d", p.Next(), p.Committed())
-	if why, urgent, due := p.Due(); due {
+	if why, urgent, due := p.SealDue(); due {
 		out += fmt.Sprintf(", asks for a pass: %s urgent %v", why, urgent)
 	}
 	if err := p.Stopped(); err != nil {

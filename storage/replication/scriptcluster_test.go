@@ -158,7 +158,7 @@ func (w *world) describe(trace []string) string {
 			line += fmt.Sprintf("%s %d/%d", c.m.State(), c.m.Durable(), c.m.Queued())
 			if x := b.sessions[m.seq]; x != nil {
 				line += " serves"
-				if why, urgent, due := x.p.Due(); due {
+				if why, urgent, due := x.p.SealDue(); due {
 					line += fmt.Sprintf(", wants a pass (%s, urgent %v)", why, urgent)
 				}
 			}

@@ -474,6 +474,3 @@ func (p *Sealer) Retry() []Order {
 func (p *Sealer) Finish() {
 	p.phase = phaseOver
 }
-
-// Over reports whether the protocol has ended.
-func (p *Sealer) Over() bool { return p.phase == phaseOver }

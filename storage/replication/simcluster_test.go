@@ -63,7 +63,7 @@ func (s *session) produce() bool {
 		s.p.ReleaseOffsets(base)
 		w.branch("refused before append")
 		if !errors.Is(err, storage.ErrDiskFull) && !errors.Is(err, storage.ErrUnavailable) {
-			s.p.Gone(s.b.id(), err)
+			s.p.MarkFailed(s.b.id(), err)
 		}
 		return false
 	}
@@ -85,7 +85,7 @@ func (s *session) produce() bool {
 	c.push(x)
 	s.b.queue(simEntry{kind: entryAppend, seg: s.seg, b: x, done: func(failed bool) {
 		if failed {
-			s.p.Gone(s.b.id(), storage.ErrStorageFailed)
+			s.p.MarkFailed(s.b.id(), storage.ErrStorageFailed)
 			return
 		}
 		c.m.Barrier(x.end())
@@ -152,7 +152,7 @@ func (s *session) ship(i int) bool {
 		w.branch("catch-up from the primary's log")
 		if batches, err = s.b.read(s.seg, storage.EndBefore(from), to, 5); err != nil {
 			s.b.copies[s.seg].m.Damage(err)
-			s.p.Gone(s.b.id(), storage.ErrDamaged)
+			s.p.MarkFailed(s.b.id(), storage.ErrDamaged)
 		}
 	}
 	if len(batches) == 0 {
@@ -177,7 +177,7 @@ func (s *session) ship(i int) bool {
 					s.confirm(member, a.End)
 				case VerdictGone:
 					w.branch("follower gone")
-					s.p.Gone(member, f.Gone())
+					s.p.MarkFailed(member, f.Gone())
 				case VerdictPause:
 					w.branch("follower paused")
 				}
@@ -341,7 +341,7 @@ func cause(err error) string {
 }
 
 func (s *session) urgent() bool {
-	_, urgent, _ := s.p.Due()
+	_, urgent, _ := s.p.SealDue()
 	return urgent
 }
 

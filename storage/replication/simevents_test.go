@@ -172,7 +172,7 @@ func (w *world) duePass() bool {
 	if s == nil {
 		return false
 	}
-	why, urgent, due := s.p.Due()
+	why, urgent, due := s.p.SealDue()
 	if !due || !urgent && !w.chance(.1) {
 		return false
 	}
@@ -184,7 +184,7 @@ func (w *world) duePass() bool {
 func (w *world) late() bool {
 	s := w.anySession()
 	if s != nil {
-		s.p.Late()
+		s.p.MarkLate()
 	}
 	return s != nil
 }

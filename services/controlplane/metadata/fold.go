@@ -170,6 +170,7 @@ func (r *Range) findObsoletePage(last uint32) string {
 	return "its segments have expired"
 }
 
+// foldToProto sets the body of p if cmd is a Fold or an Unfold, and reports whether it was.
 func foldToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 	switch c := cmd.(type) {
 	case *Fold:
