@@ -8,6 +8,7 @@ import (
 	"io"
 	"math"
 	"slices"
+	"strings"
 	"sync"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -158,7 +159,7 @@ func (c *Copies) openSources(ctx context.Context, seg *metadata.Segment) *source
 
 // readHeader returns the segment header from the first source in which it is valid.
 func (f *sources) readHeader() (segment.Header, []byte, error) {
-	var errs []error
+	var faults []string
 	for _, c := range f.copies {
 		data, err := f.readSource(c, 0, pageBytes)
 		if err == nil {
@@ -166,15 +167,17 @@ func (f *sources) readHeader() (segment.Header, []byte, error) {
 			var n int
 			if h, n, err = segment.ParseHeader(data); err == nil && h.ID == f.seg.ID {
 				return h, data[:n], nil
+			} else if err == nil {
+				err = fmt.Errorf("it holds segment %s", h.ID)
 			}
 		}
 		if c.object && errors.Is(err, storage.ErrUnavailable) {
 			return segment.Header{}, nil, err
 		}
-		errs = append(errs, fmt.Errorf("%s: %w", c.name, err))
+		faults = append(faults, fmt.Sprintf("%s: %v", c.name, err))
 	}
 	return segment.Header{}, nil, fmt.Errorf("no source has a valid header of %s: %w: %s",
-		f.seg.ID, storage.ErrCorrupt, errors.Join(errs...).Error())
+		f.seg.ID, storage.ErrCorrupt, cmp.Or(strings.Join(faults, "\n"), "it has no replica or object"))
 }
 
 // findFirstBatch returns the position of the first batch in any source, or the error why.

@@ -76,6 +76,10 @@ func TestObjectIsUsedAsRepairSource(t *testing.T) {
 	if _, err := b.Assemble(t.Context(), seg); !errors.Is(err, storage.ErrUnavailable) {
 		t.Errorf("the bucket does not answer: %v", err)
 	}
+	seg.Object = nil
+	if _, err := b.Assemble(t.Context(), seg); !errors.Is(err, storage.ErrCorrupt) {
+		t.Errorf("without any source: %v", err)
+	}
 }
 
 func TestImpairedBrokerIsTheLastSource(t *testing.T) {
