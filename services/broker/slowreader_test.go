@@ -1,10 +1,10 @@
 package broker_test
 
 import (
+	"cmp"
 	"fmt"
-	"testing"
-
 	"net/http"
+	"testing"
 
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connecthttp"
@@ -23,9 +23,8 @@ func TestStalledSubscriberDoesNotBlockWrites(t *testing.T) {
 	c := s.Client(t, "orders")
 	reader := malachiv1connect.NewFetchServiceClient(
 		connect.NewClient(connecthttp.NewTransport(http.DefaultClient, s.URL())))
-	stream, err := reader.Subscribe(t.Context(), &v1.SubscribeRequest{
-		Topic: "orders", Encoding: v1.Encoding_TEXT, MaxBytes: 1 << 20,
-	})
+	request := &v1.SubscribeRequest{Topic: "orders", Encoding: v1.Encoding_TEXT, MaxBytes: 1 << 20}
+	stream, err := reader.Subscribe(t.Context(), request)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -41,11 +40,19 @@ func TestStalledSubscriberDoesNotBlockWrites(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for next := 0; next < records; {
+	for next, resumed := 0, false; next < records; {
 		msg, err := stream.Receive()
+		if err != nil && !resumed {
+			// If the writes took longer than the write timeout, the broker has closed the stream.
+			resumed = true
+			if stream, err = reader.Subscribe(t.Context(), request); err == nil {
+				continue
+			}
+		}
 		if err != nil {
 			t.Fatalf("after %d records: %v", next, err)
 		}
+		request.Cursor = cmp.Or(msg.GetPage().GetCursor(), request.GetCursor())
 		for _, r := range msg.GetPage().GetRecords() {
 			var n int
 			if _, err := fmt.Sscan(r.GetValue().GetText(), &n); err != nil || n != next {
