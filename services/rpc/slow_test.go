@@ -142,15 +142,15 @@ func TestStalledConsumersDoNotBlockOthers(t *testing.T) {
 			<-ended
 		}
 		fetch()
-		began := time.Now()
-		for range 90 - refused {
-			<-ended
-		}
-		if took := time.Since(began); took < writeTimeout-time.Second || took > writeTimeout+time.Second {
-			t.Errorf("they were given up after %v", took)
+		<-time.After(writeTimeout - 2*time.Second)
+		early := len(ended)
+		<-time.After(3 * time.Second)
+		if synctest.Wait(); early > 0 || len(ended) != 90-refused {
+			t.Fatalf("of %d stalled streams, %d ended before the write timeout and %d by then",
+				90-refused, early, len(ended))
 		}
 		subscribe(lazy)
-		began = time.Now()
+		began := time.Now()
 		close(closing)
 		if err := server.Shutdown(t.Context()); err != nil || time.Since(began) > 3*stallCheckInterval {
 			t.Errorf("the stop took %v: %v", time.Since(began), err)

@@ -1,5 +1,6 @@
 // Command invcheck verifies that every invariant in docs/invariants.md has a test. It then disables
-// each safety rule of e2e/inv/mutations.txt in turn, and requires the named test to fail.
+// each safety rule of e2e/inv/mutations.txt in turn, and requires an assertion of the named test
+// to fail.
 //
 //	go run ./e2e/inv/invcheck              check, then mutate
 //	go run ./e2e/inv/invcheck -write       update the test column of docs/invariants.md

@@ -1,7 +1,6 @@
 package main
 
 import (
-	"bytes"
 	"fmt"
 	"os"
 	"os/exec"
@@ -39,7 +38,8 @@ func readMutations() ([]mutation, error) {
 	return out, nil
 }
 
-// runMutations requires each selected test to pass with its rule and to fail without it.
+// runMutations requires each selected test to pass with its rule, and to fail an assertion without
+// it.
 func runMutations(dir, only string) error {
 	all, err := readMutations()
 	if err != nil {
@@ -131,25 +131,34 @@ func (r *runner) checkMutation(m mutation) (why string, err error) {
 	if err != nil {
 		return "", err
 	}
-	test := func(name string) (bool, []byte) {
-		cmd := exec.Command(bin, "-test.run", "^"+m.test+"$", "-test.timeout", "5m", "-test.v", "-test.failfast")
-		cmd.Dir = m.pkg
-		cmd.Env = append(os.Environ(), r.flags, "MALACHI_MUTATE="+name, "RAPID_SHRINKTIME=1ms", "RAPID_NOFAILFILE=true")
-		out, err := cmd.CombinedOutput()
-		return err == nil && bytes.Contains(out, []byte("--- PASS: "+m.test)), out
-	}
-	if red := r.runOnce(m.pkg+" "+m.test, func() error {
-		if ok, out := test(""); !ok {
-			return fmt.Errorf("%s fails or does not exist with the rule on\n%s", m.test, out[max(0, len(out)-2000):])
+	if err := r.runOnce(m.pkg+" "+m.test, func() error {
+		if result := r.runTest(bin, m, ""); !result.passed {
+			return fmt.Errorf("%s fails or does not exist with the rule on\n%s", m.test, result.tail())
 		}
 		return nil
-	}); red != nil {
-		return red.Error(), nil
+	}); err != nil {
+		return err.Error(), nil
 	}
+	why = m.test + " stays green with the rule off"
 	for range maxAttempts {
-		if ok, _ := test(m.name); !ok {
+		switch result := r.runTest(bin, m, m.name); {
+		case result.assertionFailed():
 			return "", nil
+		case !result.passed:
+			why = m.test + " timed out or crashed without a failed assertion\n" + result.tail()
 		}
 	}
-	return m.test + " stays green with the rule off", nil
+	return why, nil
+}
+
+// runTest runs the test of m with one switch on, or with none.
+func (r *runner) runTest(bin string, m mutation, name string) testResult {
+	cmd := exec.Command("go", "tool", "test2json", bin,
+		"-test.run", "^"+m.test+"$", "-test.timeout", "5m", "-test.v=test2json", "-test.failfast")
+	cmd.Dir = m.pkg
+	cmd.Env = append(os.Environ(), r.flags, "MALACHI_MUTATE="+name, "RAPID_SHRINKTIME=1ms", "RAPID_NOFAILFILE=true")
+	out, err := cmd.Output()
+	result := parseResult(m.test, out)
+	result.passed = result.passed && err == nil
+	return result
 }
