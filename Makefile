@@ -1,6 +1,7 @@
 # Malachi. `make run` and `make test` do all the set-up they need: the Go toolchain and modules come through the go command.
 SHELL := /bin/bash -o pipefail
 .DEFAULT_GOAL := help
+.DELETE_ON_ERROR:
 export GOTOOLCHAIN := go1.27.3
 # Builds, tests and tools use the settings of a release, so each dependency is compiled only once.
 export GOFLAGS := -buildvcs=false -trimpath
@@ -9,14 +10,6 @@ export CGO_ENABLED := 0
 VERSION := $(shell cat internal/version/VERSION)
 COMMIT := $(shell git describe --always --dirty --abbrev=12 --exclude='*' 2>/dev/null)
 LDFLAGS_COMMIT := -X github.com/malachilog/malachi/internal/version.commit=$(COMMIT)
-LINT_VERSION := v2.15.0
-VERSITYGW_VERSION := v1.8.0
-GRPCURL_VERSION := v1.9.3
-MINIO_VERSION := 2025.01.20.14.49.07
-HELM_VERSION := 4.2.0
-AWS_PROVIDER_VERSION := 6.46.0
-MOTO_VERSION := 5.2.7
-NATS_VERSION := v2.15.4
 PKGS := ./...
 RACE ?=
 
@@ -70,13 +63,16 @@ terraform-provider: ## build the Terraform provider into bin/plugins, for terraf
 	  -o "bin/plugins/registry.terraform.io/malachilog/malachi/$(PROVIDER_VERSION)/$$(go env GOOS)_$$(go env GOARCH)/terraform-provider-malachi_v$(PROVIDER_VERSION)" \
 	  ./terraform/provider/cmd/terraform-provider-malachi
 
+# gotestsum prints only the output of failed tests. .ci/run sets TEST_REPORTS to find the slowest.
+GO_TEST = $(CURDIR)/.tools/gotestsum --format pkgname --format-hide-empty-pkg --hide-summary skipped \
+  $(if $(TEST_REPORTS),--jsonfile "$$(mktemp $(TEST_REPORTS)/XXXXXX)") -- -vet=off -timeout 20m $(TEST_FLAGS)
 # Most tests wait for elections and timeouts, so more run at once than there are cores.
-GO_TEST := go test -vet=off -p 4 -parallel 4 -timeout 20m
-GO_TEST_RACE := CGO_ENABLED=1 $(GO_TEST) -race -p 2 -exec 'env CGO_ENABLED=0 GORACE=atexit_sleep_ms=0'
+PARALLEL := -p 4 -parallel 4
+RACE_FLAGS := -race -p 2 -exec 'env CGO_ENABLED=0 GORACE=atexit_sleep_ms=0'
 
 .PHONY: test
-test: $(if $(ALL),.tools/versitygw) ## run the tests; ALL=1 adds the long ones and those with an S3 server, RACE=1 the race detector
-	$(if $(RACE),$(GO_TEST_RACE),$(GO_TEST)) $(if $(ALL),,-short) $(PKGS)
+test: .tools/gotestsum $(if $(ALL),.tools/versitygw) ## run the tests; ALL=1 adds the long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
+	$(if $(RACE),CGO_ENABLED=1) $(GO_TEST) $(PARALLEL) $(if $(RACE),$(RACE_FLAGS)) $(if $(ALL),,-short) $(PKGS)
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
 WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|floor|records)|e2e/(access|clients|drill|kill|linear|ops|sdk|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
@@ -85,12 +81,6 @@ WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|floor|re
 check: ## vet, and the tests that take seconds; unchanged packages are cached
 	go vet ./...
 	go test -short $$(go list ./... | grep -vE 'malachi/($(WAITING))')
-
-.PHONY: precompile
-precompile: .tools/grpcurl
-	CGO_ENABLED=1 go build -race -o /dev/null ./cmd/malachi
-	cd deploy && go list -export -test -deps ./... >/dev/null
-	cd tools && go list -export -test -deps ./release >/dev/null
 
 .PHONY: fmt
 fmt: .tools/golangci-lint ## format the code, and wrap it at 120 columns
@@ -106,62 +96,9 @@ lint: .tools/golangci-lint ## check format, vet and lint rules
 shellcheck: ## lint the shell scripts (needs shellcheck)
 	git ls-files '*.sh' .ci/run | xargs shellcheck
 
-.tools/golangci-lint: Makefile
-	@mkdir -p .tools
-	GOBIN=$(CURDIR)/.tools go install github.com/golangci/golangci-lint/v2/cmd/golangci-lint@$(LINT_VERSION)
-	@touch $@
-
-# The S3 server of the tests. It runs as a separate process and is never linked in.
-.tools/versitygw: Makefile
-	@mkdir -p .tools
-	GOBIN=$(CURDIR)/.tools go install github.com/versity/versitygw/cmd/versitygw@$(VERSITYGW_VERSION)
-	@touch $@
-
-# MinIO from conda-forge. Needs micromamba.
-.tools/minio: Makefile
-	@mkdir -p .tools
-	micromamba create -y -q -p .tools/conda -c conda-forge --override-channels minio-server=$(MINIO_VERSION)
-	ln -f .tools/conda/bin/minio $@
-
-# Helm for the chart tests. A helm on PATH works too.
-.tools/helm: Makefile
-	@mkdir -p .tools
-	micromamba create -y -q -p .tools/conda-helm -c conda-forge --override-channels kubernetes-helm=$(HELM_VERSION)
-	ln -f .tools/conda-helm/bin/helm $@
-
-# The Kubernetes API server and etcd, to install the chart into.
-.tools/kube: Makefile
-	@mkdir -p .tools
-	micromamba create -y -q -p $@ -c conda-forge --override-channels kubernetes-server=1.34.3 etcd=3.4.16
-	@touch $@
-
-# The AWS provider for the tests of the Terraform modules (1.3 GB). Needs micromamba.
-.tools/aws-provider: Makefile
-	@mkdir -p .tools
-	micromamba create -y -q -p $@ -c conda-forge --override-channels terraform-provider-aws=$(AWS_PROVIDER_VERSION)
-	@touch $@
-
-# The AWS emulator that those tests apply against. Needs python3.
-.tools/moto: Makefile
-	python3 -m venv $@ && $@/bin/pip install -q 'moto[ec2,s3]==$(MOTO_VERSION)' flask==3.1.3 flask-cors==6.0.5 \
-	  || { rm -rf $@; exit 1; }
-	@touch $@
-
-.tools/protoc-gen-go: go.mod
-	@mkdir -p .tools
-	go build -o $@ google.golang.org/protobuf/cmd/protoc-gen-go
-
-.tools/protoc-gen-connect-go: go.mod
-	@mkdir -p .tools
-	go build -o $@ connectrpc.com/connect/v2/cmd/protoc-gen-connect-go
-
-tools/node_modules/.bin/buf: tools/package-lock.json
-	cd tools && npm ci --no-audit --no-fund --loglevel=error
-	@touch $@
-
-.tools/protoc-gen-py: tools/requirements.txt
-	python3 -m venv $@ && $@/bin/pip install -q -r $< || { rm -rf $@; exit 1; }
-	@touch $@
+.PHONY: actionlint
+actionlint: .tools/actionlint ## lint the GitHub workflow
+	.tools/actionlint
 
 .PHONY: generate
 generate: .tools/protoc-gen-go .tools/protoc-gen-connect-go .tools/protoc-gen-py tools/node_modules/.bin/buf ## generate gen/ from proto/ and console/
@@ -193,37 +130,21 @@ $(KEYCLOAK_HOME)/.built:
 	@touch $@
 
 .PHONY: quickstarts
-quickstarts: .tools/grpcurl sdk-packages ## run examples/ and the quick starts of docs/clients.md (python3, node, npm, chromium)
-	PATH=$(CURDIR)/.tools:$$PATH SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 ./e2e/clients
+quickstarts: .tools/gotestsum .tools/grpcurl sdk-packages ## run examples/ and the quick starts of docs/clients.md (python3, node, npm, chromium)
+	PATH=$(CURDIR)/.tools:$$PATH SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 ./e2e/clients
 
-.tools/grpcurl: Makefile
-	@mkdir -p .tools
-	GOBIN=$(CURDIR)/.tools go install github.com/fullstorydev/grpcurl/cmd/grpcurl@$(GRPCURL_VERSION)
-	@touch $@
-
-include sdk/sdk.mk console/console.mk
+include tools/tools.mk sdk/sdk.mk console/console.mk
 
 .PHONY: modules
-modules: ## vet and test the modules that are not part of the root one
-	cd e2e/bench && go vet ./... && go test ./...
-	cd deploy && go vet ./... && go test ./...
-	cd tools && go vet ./release && go test -timeout 15m ./release
+modules: .tools/gotestsum ## vet and test the modules that are not part of the root one
+	cd e2e/bench && go vet ./... && $(GO_TEST) ./...
+	cd deploy && go vet ./... && $(GO_TEST) ./...
+	cd tools && go vet ./release && $(GO_TEST) ./release
 
 TARGETS ?= linux/amd64,linux/arm64,darwin/amd64,darwin/arm64
 .PHONY: release
 release: ## archives, packages, images, chart, SDKs and checksums in dist/; refuses licences and known vulnerabilities (TARGETS=linux/amd64 for fewer; MAINTAINER='Name <email>')
 	cd tools && go run ./release -targets $(TARGETS) -out ../dist
-
-.tools/nats-server: Makefile
-	@mkdir -p .tools
-	GOBIN=$(CURDIR)/.tools go install github.com/nats-io/nats-server/v2@$(NATS_VERSION)
-	@touch $@
-
-# Kafka's jars from Maven Central. Needs Java 17 and Maven.
-.tools/kafka: e2e/bench/pom.xml
-	rm -rf $@
-	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
-	  -DoutputDirectory=$(CURDIR)/$@ || { rm -rf $@; exit 1; }
 
 .PHONY: bin/benchpeers
 bin/benchpeers:
@@ -258,8 +179,8 @@ chaos: $(if $(BROKER),,build) .tools/versitygw ## random faults on a cluster (ro
 FUZZTIME ?= 10s
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME
-	@set -e; for p in $$(go list ./...); do for f in $$(go test -list '^Fuzz' $$p 2>/dev/null | grep ^Fuzz || true); do \
-	  echo "$$p $$f"; go test -run='^$$' -fuzz="^$$f\$$" -fuzztime=$(FUZZTIME) $$p; done; done
+	@set -e; git grep -oE '^func Fuzz\w+' -- '*_test.go' | while IFS=': ' read -r file _ name; do \
+	  echo "$${file%/*} $$name"; go test -C "$${file%/*}" -vet=off -run='^$$' -fuzz="^$$name\$$" -fuzztime=$(FUZZTIME); done
 
 .PHONY: invariants
 invariants: ## list invariants without a test, and check that disabling each safety rule fails its test

@@ -16,12 +16,12 @@ $(TS)/node_modules: $(TS)/package-lock.json
 	@touch $@
 
 .PHONY: sdk
-sdk: ## lint, test and package the SDKs, then run the conformance suite and the quick starts (chromium, nginx)
-	$(MAKE) -j2 --output-sync sdk-lint sdk-test sdk-packages
-	$(MAKE) -j2 --output-sync -o sdk-packages conformance quickstarts
+sdk: sdk-lint sdk-test conformance quickstarts ## lint, test and package the SDKs, then run the conformance suite and the quick starts (chromium, nginx)
 
+# Compiles only after a change, so that concurrent targets do not replace each other's output.
 .PHONY: sdk-compile
-sdk-compile: $(TS)/node_modules
+sdk-compile: $(TS)/dist/index.js
+$(TS)/dist/index.js: $(TS)/node_modules $(wildcard $(TS)/*.json $(TS)/src/*.ts gen/ts/malachi/v1/*)
 	cd $(TS) && npm run -s build
 
 .PHONY: sdk-packages
@@ -45,11 +45,11 @@ sdk-lint: sdk-compile .tools/sdk-python ## lint and type-check the SDKs, their t
 .PHONY: sdk-test
 sdk-test: sdk-compile .tools/sdk-python ## run the SDKs' unit tests and simulations
 	cd $(TS) && npm test -s
-	cd sdk/python && $(PY_BIN)/pytest -q
+	cd sdk/python && $(PY_BIN)/pytest -q --durations=3
 
 .PHONY: conformance
-conformance: sdk-packages ## run all three SDKs against real brokers (chromium, nginx): NAME=Conformance/kill picks some
-	SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 -timeout 15m -run 'Test$(NAME)' ./e2e/conformance
+conformance: .tools/gotestsum sdk-packages ## run all three SDKs against real brokers (chromium, nginx): NAME=Conformance/kill picks some
+	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run 'Test$(NAME)' ./e2e/conformance
 
 .PHONY: benchsdk
 benchsdk: sdk-packages ## compare the throughput of the three SDKs on one broker (RUNS=5)

@@ -1,0 +1,131 @@
+# shellcheck shell=bash disable=SC2154 # .ci/run sets $logs
+# The stages of .ci/run. Each installs what it needs, so that it can run alone.
+
+# Usage: need WHAT COMMAND...
+# Runs a command that provides a prerequisite. If it fails outside CI, WHAT is listed as skipped.
+need() {
+  local what=$1
+  shift
+  "$@" >"$logs/$BASHPID.need" 2>&1 && return
+  tail -n 20 "$logs/$BASHPID.need"
+  echo "a prerequisite of $what is missing: $*"
+  [ "${CI:-}" != true ] || exit 1
+  echo "SKIPPED: $what" >>"$logs/skipped"
+}
+
+# Usage: package COMMAND PACKAGE
+package() {
+  command -v "$1" && return
+  [ "${CI:-}" = true ] || return 1
+  (
+    flock 9
+    [ -e "$logs/apt-updated" ] || { apt-get update -q && touch "$logs/apt-updated"; }
+    DEBIAN_FRONTEND=noninteractive apt-get install -yq --no-install-recommends "$2"
+  ) 9>"$logs/apt-lock"
+}
+
+browser() { package chromium chromium && package nginx nginx-light; }
+
+fault_tools() { [ "$(id -u)" = 0 ] && package strace strace && package tc iproute2; }
+
+# The rolling upgrade tests build earlier releases from the history.
+fetch_history() { [ "$(git rev-parse --is-shallow-repository)" = false ] || git fetch -q --unshallow; }
+
+# Trades memory for less garbage collection in the compiler and the linters.
+compile() { GOGC=400 "$@"; }
+
+# Uses only the CPU time that tests leave, so that their brokers do not miss heartbeats.
+in_background() { compile nice -n 19 "$@"; }
+
+# The stages of the merge gate.
+
+# Downloads overlap with the first compilation.
+stage_packages() {
+  need "the browser tests" browser
+  need "the chaos tests" fault_tools
+  compile make .tools/gotestsum .tools/sdk-python e2e/oidc/node_modules
+}
+
+stage_generated() { compile make checkgenerate; }
+
+stage_build() { compile make build .tools/versitygw; }
+
+stage_test() { make test TEST_FLAGS=-failfast; }
+
+stage_lint() { in_background make lint; }
+
+stage_lint_sdks() { in_background make sdk-lint console-lint; }
+
+stage_lint_scripts() {
+  need "the shell script linter" package shellcheck shellcheck
+  if command -v shellcheck >/dev/null; then make shellcheck; fi
+  in_background make actionlint
+}
+
+# The seed is fixed, so that a failure is due to the change.
+stage_chaos() {
+  need "the chaos tests" fault_tools
+  fault_tools >/dev/null || return 0
+  timeout --foreground 10m make chaos SEED=1 DURATION=30s
+}
+
+stage_sdks() {
+  need "the browser tests" browser
+  make sdk-test conformance
+}
+
+stage_console() {
+  need "the browser tests" browser
+  if command -v chromium >/dev/null; then make console-test; fi
+}
+
+# The stages that `.ci/run full` adds.
+
+stage_long() {
+  need "the rolling upgrade tests" fetch_history
+  need "the drills" fault_tools
+  need "the MinIO tests" make .tools/minio
+  need "the alert and dashboard tests" package promtool prometheus
+  need "the syslog-ng test" package syslog-ng syslog-ng-mod-http
+  need "the Terraform tests" command -v terraform
+  need "the AWS module tests" make .tools/aws-provider .tools/moto
+  make test ALL=1 TEST_FLAGS=-failfast
+}
+
+stage_deployments() {
+  need "the Helm chart tests" make .tools/helm .tools/kube
+  need "the alert and dashboard tests" package promtool prometheus
+  need "the package tests" package systemd-nspawn systemd-container
+  need "the .rpm test" package rpm rpm
+  need "the needrestart test" package needrestart needrestart
+  need "the local stack" package curl curl
+  need "the local stack" make .tools/minio
+  make modules demo demo-tier
+  if [ -x .tools/minio ]; then make stack SMOKE=1 DATA="$logs/stack"; fi
+}
+
+stage_quickstarts() {
+  need "the browser tests" browser
+  make quickstarts
+}
+
+# Each run prints its seed, which `make chaos SEED=n` repeats.
+stage_chaos_long() {
+  need "the chaos tests" fault_tools
+  fault_tools >/dev/null || return 0
+  timeout --foreground 20m make chaos
+  timeout --foreground 10m make chaos DURATION=1s TOPOLOGY=a,b,c FAULTS=replace-all
+  timeout --foreground 15m make chaos DURATION=1s TOPOLOGY=a,b,c,a,b FAULTS=zone-after-zone
+}
+
+# Needs a C compiler. Left out: single-threaded state machines and codecs, and tests that drive
+# other programs.
+stage_race() {
+  local no_races='gen/.*|storage/(group|producers|replication)|controlplane/(root|voters)|manifest'
+  no_races+='|e2e/(arch|drill|kill|oidc|upgrade)|terraform/.*'
+  make test RACE=1 TEST_FLAGS=-failfast PKGS="$(go list ./... | grep -vE "/($no_races)$" | xargs)"
+}
+
+stage_mutations() { make invariants; }
+
+stage_fuzz() { compile make fuzz FUZZTIME=5s; }

@@ -1,0 +1,74 @@
+# The tools that the checks and benchmarks install into .tools. None is linked into the product.
+
+# A tool depends on a file that is named after its version, so only a new version reinstalls it.
+.tools/versions/%:
+	@mkdir -p $(@D) && rm -f $(@D)/* && touch $@
+
+# Usage: $(eval $(call go_tool,NAME,PACKAGE,VERSION))
+define go_tool
+.tools/$(1): .tools/versions/$(1)/$(3)
+	GOBIN=$(CURDIR)/.tools go install $(2)@$(3)
+	@touch $$@
+endef
+
+$(eval $(call go_tool,actionlint,github.com/rhysd/actionlint/cmd/actionlint,v1.7.12))
+$(eval $(call go_tool,golangci-lint,github.com/golangci/golangci-lint/v2/cmd/golangci-lint,v2.15.0))
+$(eval $(call go_tool,gotestsum,gotest.tools/gotestsum,v1.13.0))
+$(eval $(call go_tool,grpcurl,github.com/fullstorydev/grpcurl/cmd/grpcurl,v1.9.3))
+$(eval $(call go_tool,nats-server,github.com/nats-io/nats-server/v2,v2.15.4))
+# The S3 server of the tests.
+$(eval $(call go_tool,versitygw,github.com/versity/versitygw/cmd/versitygw,v1.8.0))
+
+# These tools come from conda-forge, and need micromamba.
+CONDA := micromamba create -y -q -c conda-forge --override-channels
+MINIO_VERSION := 2025.01.20.14.49.07
+HELM_VERSION := 4.2.0
+KUBERNETES_VERSION := 1.34.3
+ETCD_VERSION := 3.4.16
+AWS_PROVIDER_VERSION := 6.46.0
+
+.tools/minio: .tools/versions/minio/$(MINIO_VERSION)
+	$(CONDA) -p .tools/conda minio-server=$(MINIO_VERSION)
+	ln -f .tools/conda/bin/minio $@ && touch $@
+
+# A helm on PATH works too.
+.tools/helm: .tools/versions/helm/$(HELM_VERSION)
+	$(CONDA) -p .tools/conda-helm kubernetes-helm=$(HELM_VERSION)
+	ln -f .tools/conda-helm/bin/helm $@ && touch $@
+
+# The Kubernetes API server and etcd, to install the chart into.
+.tools/kube: .tools/versions/kube/$(KUBERNETES_VERSION)-$(ETCD_VERSION)
+	$(CONDA) -p $@ kubernetes-server=$(KUBERNETES_VERSION) etcd=$(ETCD_VERSION)
+	@touch $@
+
+# For the tests of the Terraform modules (1.3 GB).
+.tools/aws-provider: .tools/versions/aws-provider/$(AWS_PROVIDER_VERSION)
+	$(CONDA) -p $@ terraform-provider-aws=$(AWS_PROVIDER_VERSION)
+	@touch $@
+
+# The AWS emulator that those tests apply against. Needs python3.
+MOTO_VERSION := 5.2.7
+.tools/moto: .tools/versions/moto/$(MOTO_VERSION)
+	python3 -m venv $@ && $@/bin/pip install -q 'moto[ec2,s3]==$(MOTO_VERSION)' flask==3.1.3 flask-cors==6.0.5 \
+	  || { rm -rf $@; exit 1; }
+	@touch $@
+
+.tools/protoc-gen-go: go.mod
+	go build -o $@ google.golang.org/protobuf/cmd/protoc-gen-go
+
+.tools/protoc-gen-connect-go: go.mod
+	go build -o $@ connectrpc.com/connect/v2/cmd/protoc-gen-connect-go
+
+.tools/protoc-gen-py: tools/requirements.txt
+	python3 -m venv $@ && $@/bin/pip install -q -r $< || { rm -rf $@; exit 1; }
+	@touch $@
+
+tools/node_modules/.bin/buf: tools/package-lock.json
+	cd tools && npm ci --no-audit --no-fund --loglevel=error
+	@touch $@
+
+# Kafka's jars from Maven Central. Needs Java 17 and Maven.
+.tools/kafka: e2e/bench/pom.xml
+	rm -rf $@
+	mvn -q -B -f $< org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies \
+	  -DoutputDirectory=$(CURDIR)/$@ || { rm -rf $@; exit 1; }
