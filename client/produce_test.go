@@ -15,14 +15,14 @@ import (
 	"testing/synctest"
 	"time"
 
-	"go.uber.org/goleak"
-
 	"connectrpc.com/connect/v2"
+	"go.uber.org/goleak"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -198,10 +198,8 @@ func waitFor(t testing.TB, ch <-chan struct{}, n int) {
 	for range n {
 		select {
 		case <-ch:
-		case <-t.Context().Done():
-			t.Fatal("test ended while waiting")
-		case <-time.After(20 * time.Second):
-			t.Fatal("nothing came in 20 s")
+		case <-time.After(testwait.Limit):
+			t.Fatal("timed out waiting to receive from a channel")
 		}
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/internal/testhost"
 )
 
 // The servers take turns with one data directory, as they do after a user installs MinIO.
@@ -19,7 +20,7 @@ func TestS3DemoUploadsToEitherServer(t *testing.T) {
 	}
 	bin, data := t.TempDir(), t.TempDir()
 	if out, err := exec.CommandContext(t.Context(),
-		"go", "build", "-o", bin, ".", "../malachi").CombinedOutput(); err != nil {
+		"go", "build", "-o", bin, ".").CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
 	for _, name := range []string{"versitygw", "minio"} {
@@ -29,7 +30,7 @@ func TestS3DemoUploadsToEitherServer(t *testing.T) {
 				t.Skipf("run make .tools/%s first", name)
 			}
 			cmd := exec.CommandContext(t.Context(), filepath.Join(bin, "demo"), "s3", "-repo", "../..",
-				"-malachi", filepath.Join(bin, "malachi"), "-s3-server", server, "-data", data)
+				"-malachi", testhost.Binary(t), "-s3-server", server, "-data", data)
 			log := &process.Log{}
 			cmd.Stderr = log
 			out, err := cmd.StdoutPipe()

@@ -12,7 +12,6 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/malachilog/malachi/client/clienttest"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
@@ -20,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 func runBenchLine(t *testing.T, args ...string) (code int, out, diag string) {
@@ -102,16 +102,11 @@ func TestBenchLeavesNoOrphanedBroker(t *testing.T) {
 	}
 	ended := make(chan error, 1)
 	go func() { ended <- bench.Wait() }()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
 	var ready []string
-	for len(ready) == 0 { // or the test runs out of time
-		var err error
-		if ready, err = filepath.Glob(filepath.Join(dir, "*", "ready.json")); err != nil {
-			t.Fatal(err)
-		}
-		<-tick.C
-	}
+	testwait.Until(t, "the broker is ready", func() bool {
+		ready, _ = filepath.Glob(filepath.Join(dir, "*", "ready.json"))
+		return len(ready) > 0
+	})
 	api, err := url.Parse(waitReady(t, ready[0], ended).API)
 	if err != nil {
 		t.Fatal(err)
@@ -120,12 +115,11 @@ func TestBenchLeavesNoOrphanedBroker(t *testing.T) {
 		t.Fatal(err)
 	}
 	<-ended
-	for {
+	testwait.Until(t, "the broker exits", func() bool {
 		c, err := net.Dial("tcp", api.Host)
-		if err != nil {
-			return
+		if err == nil {
+			_ = c.Close()
 		}
-		_ = c.Close()
-		<-tick.C
-	}
+		return err != nil
+	})
 }

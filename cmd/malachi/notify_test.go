@@ -10,6 +10,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {
@@ -24,7 +26,7 @@ func TestSystemdIsNotifiedOfReadinessAndShutdown(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer manager.Close()
-		if err := manager.SetReadDeadline(time.Now().Add(startLimit)); err != nil {
+		if err := manager.SetReadDeadline(time.Now().Add(testwait.Limit)); err != nil {
 			t.Fatal(err)
 		}
 		reported := func() string {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -34,12 +33,11 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage/datadir"
 )
-
-// startLimit is a generous bound on startup time for a busy machine.
-const startLimit = 30 * time.Second
 
 func TestMain(m *testing.M) {
 	testscript.Main(m, map[string]func(){"malachi": main})
@@ -54,6 +52,13 @@ func TestScripts(t *testing.T) {
 		RequireExplicitExec: true,
 		RequireUniqueNames:  true,
 		Setup: func(e *testscript.Env) error {
+			text, err := os.ReadFile(filepath.Join("testdata", filepath.Base(e.T().(testing.TB).Name())+".txt"))
+			if err != nil {
+				return err
+			}
+			if bytes.Contains(text, []byte("exec malachi dev --nodes")) {
+				testhost.TakeSlot(e.T().(testing.TB))
+			}
 			e.Setenv("MALACHI_SERVER", shared.URL())
 			e.Setenv("OPS", shared.OpsURL())
 			e.Setenv("SHARED", strings.TrimPrefix(shared.URL(), "http://"))
@@ -99,31 +104,16 @@ func cmdCode(ts *testscript.TestScript, neg bool, args []string) {
 	}
 }
 
-// await calls f until it is true.
-func await(ts *testscript.TestScript, what string, f func() bool) {
-	ctx, cancel := context.WithTimeout(context.Background(), startLimit)
-	defer cancel()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !f() {
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			ts.Fatalf("%s did not come within %v", what, startLimit)
-		}
-	}
-}
+// script lets testwait fail a script.
+type script struct{ *testscript.TestScript }
+
+func (script) Helper() {}
 
 // cmdReady is `ready FILE`: wait for a ready file and set MALACHI_SERVER, OPS, ID, NODE_PID and
 // RESTART from it.
 func cmdReady(ts *testscript.TestScript, _ bool, args []string) {
 	file := ts.MkAbs(args[0])
-	await(ts, file, func() bool {
-		_, err := os.Stat(file)
-		return err == nil
-	})
-	b, err := os.ReadFile(file)
-	ts.Check(err)
+	b := testwait.Value(script{ts}, "the broker is ready", func() ([]byte, error) { return os.ReadFile(file) })
 	var ready struct{ Nodes []process.Node }
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
@@ -214,7 +204,7 @@ func cmdBusy(ts *testscript.TestScript, _ bool, args []string) {
 		lines, err = strconv.Atoi(args[1])
 		ts.Check(err)
 	}
-	await(ts, file, func() bool {
+	testwait.Until(script{ts}, file+" has enough lines", func() bool {
 		text, err := os.ReadFile(file)
 		return err == nil && len(text) > 0 && bytes.Count(text, []byte("\n")) >= lines
 	})
@@ -391,23 +381,14 @@ func TestPrintedCommandsWork(t *testing.T) {
 // waitReady waits for a ready file of one broker.
 func waitReady(t *testing.T, file string, ended chan error) process.Node {
 	t.Helper()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	limit := time.After(startLimit)
-	for {
+	return testwait.Value(t, "the broker is ready", func() (process.Node, error) {
 		n, err := process.ReadNode(file)
-		if err == nil && n.PID != 0 {
-			return n
-		}
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			t.Fatal(err)
 		}
-		select {
-		case err := <-ended:
-			t.Fatalf("it ended: %v", err)
-		case <-limit:
-			t.Fatal("not ready in time")
-		case <-tick.C:
+		if err != nil && len(ended) > 0 {
+			t.Fatalf("it ended: %v", <-ended)
 		}
-	}
+		return n, err
+	})
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // screen is a pseudo-terminal. The test types into keys, and the program uses the other side.
@@ -24,7 +25,6 @@ type screen struct {
 
 	mu    sync.Mutex
 	shown strings.Builder
-	more  chan struct{} // something was shown
 }
 
 func newScreen(t *testing.T) *screen {
@@ -44,7 +44,7 @@ func newScreen(t *testing.T) *screen {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s := &screen{keys: keys, program: program, more: make(chan struct{}, 1)}
+	s := &screen{keys: keys, program: program}
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -57,10 +57,6 @@ func newScreen(t *testing.T) *screen {
 			s.mu.Lock()
 			s.shown.WriteByte(b)
 			s.mu.Unlock()
-			select {
-			case s.more <- struct{}{}:
-			default:
-			}
 		}
 	}()
 	t.Cleanup(func() {
@@ -81,14 +77,12 @@ func (s *screen) text() string {
 // await waits until text is shown.
 func (s *screen) await(t *testing.T, text string) {
 	t.Helper()
-	limit := time.After(startLimit)
-	for !strings.Contains(s.text(), text) {
-		select {
-		case <-s.more:
-		case <-limit:
-			t.Fatalf("%q did not come in:\n%s", text, s.text())
+	testwait.NoError(t, fmt.Sprintf("%q is shown", text), func() error {
+		if shown := s.text(); !strings.Contains(shown, text) {
+			return fmt.Errorf("the screen has:\n%s", shown)
 		}
-	}
+		return nil
+	})
 }
 
 // run starts a command on the terminal.
@@ -104,7 +98,7 @@ func (s *screen) ended(t *testing.T, code <-chan int) int {
 	select {
 	case got := <-code:
 		return got
-	case <-time.After(startLimit):
+	case <-time.After(testwait.Limit):
 		t.Fatalf("still running; output:\n%s", s.text())
 		return 0
 	}

@@ -17,7 +17,6 @@ import (
 	"net"
 	"os"
 	"path/filepath"
-	"runtime/pprof"
 	"slices"
 	"sync"
 	"testing"
@@ -27,8 +26,9 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/internal/testrace"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/rafttransport"
@@ -155,6 +155,7 @@ func (cl *cluster) everywhere(f func(*Config)) *cluster {
 }
 
 func newCluster(t *testing.T) *cluster {
+	testhost.TakeSlot(t)
 	var id storage.ClusterID // unique, because a moved snapshot is looked up in all directories of the process
 	_, _ = rand.Read(id[:])
 	return &cluster{
@@ -171,7 +172,7 @@ func (cl *cluster) add() *peer {
 	p := &peer{
 		cl: cl, id: storage.BrokerID(0x1111_0000_0000_0000 * uint64(n+1)), zone: fmt.Sprintf("z%d", n%3), cfg: Config{
 			Dir: filepath.Join(cl.t.TempDir(), "raft"), RaftAddress: address, Vnodes: 4,
-			ElectionTimeout: testrace.ElectionTimeout(), CommandTimeout: time.Minute, InitialBrokers: 3},
+			ElectionTimeout: testhost.ElectionTimeout, CommandTimeout: time.Minute, InitialBrokers: 3},
 	}
 	p.new = Identity{Cluster: cl.id, Broker: p.id, Bootstrapping: n == 0, Joining: n > 0}
 	if cl.settings != nil {
@@ -307,38 +308,44 @@ func (cl *cluster) settled(voters, nonVoting int) {
 
 func (cl *cluster) settledGroups(count, voters, nonVoting int) {
 	cl.t.Helper()
-	last := ""
-	within(cl.t, 2*time.Minute, func() bool {
+	testwait.NoError(cl.t, "the Raft groups are settled", func() error {
 		for _, p := range cl.running() {
 			groups := p.cp.RaftGroups()
 			if len(groups) != count {
-				last = fmt.Sprintf("%s has %d groups", p.id, len(groups))
-				return false
+				return fmt.Errorf("%s has %d groups", p.id, len(groups))
 			}
 			for _, g := range groups {
 				if len(g.Voters) != voters || len(g.NonVoting) != nonVoting || g.Leader == 0 {
-					last = fmt.Sprintf("%s sees %+v", p.id, g)
-					return false
+					return fmt.Errorf("%s sees %+v", p.id, g)
 				}
 			}
 		}
-		return true
-	}, func() string { return last })
+		return nil
+	})
 }
 
-func within(t *testing.T, d time.Duration, ok func() bool, why func() string) {
-	t.Helper()
-	deadline := time.After(d)
-	tick := time.NewTicker(10 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-deadline:
-			_ = pprof.Lookup("goroutine").WriteTo(t.Output(), 1)
-			t.Fatalf("it did not happen within %v: %s", d, why())
-		case <-tick.C:
+// awaitVotesLeave waits until the first broker sees three voters in every group, none of them p.
+func (cl *cluster) awaitVotesLeave(p *peer) {
+	cl.t.Helper()
+	testwait.NoError(cl.t, "the votes of "+p.id.String()+" have moved", func() error {
+		for _, g := range cl.nodes[0].cp.RaftGroups() {
+			if slices.Contains(g.Voters, p.id) || len(g.Voters) != 3 {
+				return fmt.Errorf("%+v", g)
+			}
 		}
-	}
+		return nil
+	})
+}
+
+// awaitStatus waits until the broker's status satisfies ok.
+func (p *peer) awaitStatus(what string, ok func(Status) bool) {
+	p.cl.t.Helper()
+	testwait.NoError(p.cl.t, what, func() error {
+		if st := p.cp.Status(); !ok(st) {
+			return fmt.Errorf("the status is %+v", st)
+		}
+		return nil
+	})
 }
 
 // isTransient reports whether an election or a slow broker can explain an error.
@@ -350,10 +357,12 @@ func isTransient(err error) bool {
 // help, because they wait out elections within the command timeout. Admit and RemoveBroker do not.
 func answerOf(t *testing.T, call func() error) (err error) {
 	t.Helper()
-	within(t, 2*time.Minute, func() bool {
-		err = call()
-		return !isTransient(err)
-	}, func() string { return err.Error() })
+	testwait.NoError(t, "the call has a definite result", func() error {
+		if err = call(); isTransient(err) {
+			return err
+		}
+		return nil
+	})
 	return err
 }
 
@@ -478,11 +487,11 @@ func TestRequestsSurviveLeaderCrash(t *testing.T) {
 		var leader, now storage.BrokerID
 		var i int
 		var ok bool
-		within(t, 2*time.Minute, func() bool { // an election can be in progress at any moment
+		testwait.Until(t, "the vnode has a leader", func() bool { // an election can be in progress at any moment
 			leader, ok = cl.nodes[0].cp.LeaderOf(vnode)
 			i = slices.IndexFunc(cl.nodes, func(p *peer) bool { return p.id == leader })
 			return ok && i >= 0 && cl.nodes[i].cp.Leader(vnode)
-		}, func() string { return fmt.Sprintf("vnode %d is led by %s, %v", vnode, leader, ok) })
+		})
 		cl.nodes[i].kill()
 		begin := time.Now()
 		asks, reads := cl.nodes[(i+1)%3], cl.nodes[(i+2)%3]
@@ -492,10 +501,10 @@ func TestRequestsSurviveLeaderCrash(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Logf("and a read: %v", time.Since(begin))
-		within(t, 2*time.Minute, func() bool {
+		testwait.Until(t, "another broker coordinates the topic", func() bool {
 			now, ok = asks.cp.CoordinatorOf(topics[name])
 			return ok && now != leader
-		}, func() string { return fmt.Sprintf("coordinated by %s, %v", now, ok) })
+		})
 		cl.start(cl.nodes[i])
 		cl.agree(topics)
 	}
@@ -524,38 +533,36 @@ func TestLeadershipIsSpread(t *testing.T) {
 	}
 	cl.settledGroups(17, 3, 0)
 	st := cl.nodes[0].cp.CachedState()
-	last := ""
-	spread := func() bool {
+	testwait.NoError(t, "leadership is spread", func() error {
 		leaders := map[storage.BrokerID]bool{}
 		for _, p := range cl.nodes {
 			for _, g := range p.cp.RaftGroups() {
 				members, _ := p.cp.Reconciler.CachedMembers(g.Group)
 				if want, ok := PreferredLeader(g.Group, members, st, cl.alive); !ok ||
 					g.Leader != want.Broker {
-					last = fmt.Sprintf("%s sees %+v, want leader %s", p.id, g, want.Broker)
-					return false
+					return fmt.Errorf("%s sees %+v, want leader %s", p.id, g, want.Broker)
 				}
 				leaders[g.Leader] = true
 			}
 		}
-		last = fmt.Sprintf("leaders %v", leaders)
-		return len(leaders) == 3
-	}
-	within(t, 2*time.Minute, spread, func() string { return last })
+		if len(leaders) != 3 {
+			return fmt.Errorf("leaders %v", leaders)
+		}
+		return nil
+	})
 	cl.nodes[1].create("after")
 }
 
 // remove removes a broker as soon as that may be done.
 func (cl *cluster) remove(by, p *peer) {
 	cl.t.Helper()
-	var err error
-	within(cl.t, 2*time.Minute, func() bool {
-		err = by.cp.RemoveBroker(cl.t.Context(), p.id)
+	testwait.NoError(cl.t, "the broker is removed", func() error {
+		err := by.cp.RemoveBroker(cl.t.Context(), p.id)
 		if err != nil && !errors.Is(err, storage.ErrConflict) && !errors.Is(err, storage.ErrUnavailable) {
 			cl.t.Fatal(err)
 		}
-		return err == nil
-	}, func() string { return err.Error() })
+		return err
+	})
 }
 
 func TestRemovedVoterIsReplaced(t *testing.T) {
@@ -612,13 +619,7 @@ func TestOfflineVoterIsReplacedAndRejoins(t *testing.T) {
 	cl.set(func() { cl.away[lost.id] = time.Hour }) // no replacement is available yet
 	fourth := cl.add()
 	cl.start(fourth)
-	last := ""
-	within(t, 2*time.Minute, func() bool { // the fourth votes, and the lost one does not
-		return !slices.ContainsFunc(cl.nodes[0].cp.RaftGroups(), func(g RaftGroupStatus) bool {
-			last = fmt.Sprintf("%+v", g)
-			return slices.Contains(g.Voters, lost.id) || len(g.Voters) != 3
-		})
-	}, func() string { return last })
+	cl.awaitVotesLeave(lost)
 	cl.settled(3, 1) // the lost broker gets a new non-voting replica
 	topics["meanwhile"] = fourth.create("meanwhile").UID
 	cl.start(lost)
@@ -647,13 +648,7 @@ func TestPartitionedVoterRejoinsWithoutRestart(t *testing.T) {
 	unseen := cl.nodes[i]
 	topics := map[string]storage.TopicUID{"before": unseen.create("before").UID}
 	cl.unseen(unseen, true)
-	last := ""
-	within(t, 2*time.Minute, func() bool {
-		return !slices.ContainsFunc(cl.nodes[0].cp.RaftGroups(), func(g RaftGroupStatus) bool {
-			last = fmt.Sprintf("%+v", g)
-			return slices.Contains(g.Voters, unseen.id) || len(g.Voters) != 3
-		})
-	}, func() string { return last })
+	cl.awaitVotesLeave(unseen)
 	cl.unseen(unseen, false)
 	cl.settled(3, 1)
 	topics["after"] = unseen.create("after").UID
@@ -720,11 +715,7 @@ func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 	// in its zone, so neither is preferred.
 	const i = 2
 	cl.unseen(cl.nodes[i], true)
-	within(t, 2*time.Minute, func() bool {
-		return !slices.ContainsFunc(cl.nodes[0].cp.RaftGroups(), func(g RaftGroupStatus) bool {
-			return slices.Contains(g.Voters, cl.nodes[i].id) || len(g.Voters) != 3
-		})
-	}, func() string { return fmt.Sprintf("%+v", cl.nodes[0].cp.RaftGroups()) })
+	cl.awaitVotesLeave(cl.nodes[i])
 	cl.unseen(cl.nodes[i], false)
 	cl.settledGroups(17, 3, 2)
 	a, b := cl.pair()
@@ -739,11 +730,8 @@ func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 		p.kill()
 	}
 	cl.start(third)
-	within(t, 2*time.Minute, func() bool { // the other groups may still be electing
-		st := third.cp.Status()
+	third.awaitStatus(fmt.Sprintf("at most %d groups lack a leader", len(lost)), func(st Status) bool {
 		return st.Ready && st.Leaderless > 0 && st.Leaderless <= len(lost)
-	}, func() string {
-		return fmt.Sprintf("%d groups have lost their quorum: %+v", len(lost), third.cp.Status())
 	})
 	served := 0
 	for i := range 100 {
@@ -757,9 +745,7 @@ func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 		t.Fatal("every group is lost: nothing was tried")
 	}
 	cl.start(a) // and the others come back by themselves
-	within(t, 2*time.Minute, func() bool {
-		return third.cp.Status().Leaderless == 0
-	}, func() string { return fmt.Sprintf("%+v", third.cp.Status()) })
+	third.awaitStatus("every group has a leader", func(st Status) bool { return st.Leaderless == 0 })
 }
 
 // unseen starts or ends a long partition of a broker.

@@ -18,7 +18,8 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/e2e/inv"
-	"github.com/malachilog/malachi/internal/testrace"
+	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/storage"
@@ -40,7 +41,7 @@ func newNode(t *testing.T) *node {
 	t.Helper()
 	return &node{
 		t: t,
-		cfg: Config{Dir: filepath.Join(t.TempDir(), "raft"), Vnodes: 4, ElectionTimeout: testrace.ElectionTimeout(),
+		cfg: Config{Dir: filepath.Join(t.TempDir(), "raft"), Vnodes: 4, ElectionTimeout: testhost.ElectionTimeout,
 			CommandTimeout: 20 * time.Second},
 		id:   Identity{Cluster: storage.ClusterID{1, 2, 3}, Broker: 0xfedcba9876543210, Bootstrapping: true},
 		deps: Deps{Logger: slog.New(slog.NewTextHandler(t.Output(), nil))},
@@ -460,7 +461,7 @@ func TestSnapshotAndRestart(t *testing.T) {
 	if err := c.DeleteTopic(t.Context(), TopicDelete{Name: "topic-7"}); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, func() bool {
+	testwait.Until(t, "a snapshot exists", func() bool {
 		found, err := filepath.Glob(filepath.Join(n.cfg.Dir,
 			"*", "*", "*", "snapshot-16-*", "snapshot-*", "snapshot-*.gbsnap"))
 		if err != nil {
@@ -477,27 +478,13 @@ func TestSnapshotAndRestart(t *testing.T) {
 	n.create(c, "topic-7")
 }
 
-// waitFor polls until ok, for at most 20 s.
-func waitFor(t *testing.T, ok func() bool) {
-	t.Helper()
-	deadline := time.After(20 * time.Second)
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-deadline:
-			t.Fatal("it did not happen within 20 s")
-		case <-tick.C:
-		}
-	}
-}
-
 func TestWatchAndAwait(t *testing.T) {
 	t.Parallel()
 	n := newNode(t)
 	c := n.start()
 	ctx := t.Context()
-	waitFor(t, func() bool { return c.Status().Leaderless == 0 }) // all leaders are known: no more All from them
+	// Once all leaders are known, they cause no more All.
+	testwait.Until(t, "every group has a leader", func() bool { return c.Status().Leaderless == 0 })
 	w := c.Watch()
 	<-w.C()
 	if ch := w.Take(); !ch.All {
@@ -636,7 +623,7 @@ func TestCloseUnderLoad(t *testing.T) {
 			}
 		})
 	}
-	waitFor(t, func() bool { return made.Load() > 100 })
+	testwait.Until(t, "100 calls have succeeded", func() bool { return made.Load() > 100 })
 	if err := c.Close(); err != nil {
 		t.Fatal(err)
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
 	"github.com/malachilog/malachi/services/controlplane/recovery"
@@ -91,16 +92,15 @@ func stageOf(ctx context.Context, p *peer, target uint32) (int, error) {
 // reach waits for a step of a split. With manual splits, it executes the steps up to that one.
 func (cl *splitCluster) reach(p *peer, target uint32, step int) {
 	cl.t.Helper()
-	var stage int
-	var err error
-	within(cl.t, 3*time.Minute, func() bool {
-		if stage, err = stageOf(cl.t.Context(), p, target); err == nil && stage < step && cl.manualSplits {
+	testwait.NoError(cl.t, fmt.Sprint("the split reaches step ", step), func() error {
+		stage, err := stageOf(cl.t.Context(), p, target)
+		if stage >= step {
+			return nil
+		}
+		if err == nil && cl.manualSplits {
 			_, err = p.cp.Splitter.Advance(cl.t.Context(), target)
 		}
-		return stage >= step
-	}, func() string {
-		list, _ := p.cp.Splitter.List(cl.t.Context())
-		return fmt.Sprintf("the split is at step %d, want %d: %v: %+v", stage, step, err, list)
+		return errors.Join(fmt.Errorf("it is at step %d", stage), err)
 	})
 }
 
@@ -210,11 +210,7 @@ func TestBrokersCatchUpWithSplits(t *testing.T) {
 		t.Fatal(err)
 	}
 	cl.reach(down, target, 6)
-	var err error
-	within(t, 3*time.Minute, func() bool {
-		err = down.cp.RemoveBroker(t.Context(), first.id)
-		return err == nil
-	}, func() string { return err.Error() })
+	testwait.NoError(t, "the broker is removed", func() error { return down.cp.RemoveBroker(t.Context(), first.id) })
 	first.kill()
 	cl.createTopics(down, 10)
 	cl.checkOwners(4)
@@ -226,10 +222,10 @@ func TestSplitWaitsForVotersAndCanBeCanceled(t *testing.T) {
 	founder, other := cl.nodes[0], cl.nodes[1]
 	cl.nodes[2].kill()
 	target := cl.startSplit(founder)
-	within(t, 3*time.Minute, func() bool {
+	testwait.Until(t, "the split waits for a third voter", func() bool {
 		list, err := other.cp.Splitter.List(t.Context())
 		return err == nil && strings.Contains(list[1].Waits, "3 online brokers")
-	}, func() string { return "the split does not wait for a third voter" })
+	})
 	second := SplitRequest{Nonce: metadata.Nonce{0xff}}
 	if _, err := other.cp.Splitter.Start(t.Context(), second); !errors.Is(err, storage.ErrSplitInProgress) {
 		t.Fatalf("a second split: %v", err)
@@ -249,12 +245,12 @@ func TestSplitWaitsForVotersAndCanBeCanceled(t *testing.T) {
 		}
 	}
 	cl.start(founder)
-	within(t, 3*time.Minute, func() bool {
+	testwait.Until(t, "no replica of the canceled vnode is left", func() bool {
 		return !slices.ContainsFunc(cl.nodes, func(p *peer) bool {
 			_, listed := p.cp.host.Numbers.Override(raft.VnodeShard + uint64(target))
 			return listed || p.cp.host.Running(raft.VnodeShard+uint64(target))
 		})
-	}, func() string { return "a replica of the canceled vnode is left" })
+	})
 	next := cl.startSplit(other)
 	if next == target {
 		t.Fatalf("vnode %d was reused", next)
@@ -362,7 +358,7 @@ func TestCanceledGroupCannotBeStartedAgain(t *testing.T) {
 	target := cl.startSplit(p)
 	cl.reach(p, target, 1)
 	r := p.cp.replicaOf(target)
-	within(t, 3*time.Minute, r.started.Load, func() string { return "the new group does not start" })
+	testwait.Until(t, "the new group starts", r.started.Load)
 	ctx, stop := context.WithCancel(t.Context())
 	var restarts sync.WaitGroup
 	defer restarts.Wait()
@@ -375,8 +371,8 @@ func TestCanceledGroupCannotBeStartedAgain(t *testing.T) {
 	if err := p.cp.Splitter.Cancel(t.Context(), target); err != nil {
 		t.Fatal(err)
 	}
-	within(t, time.Minute, func() bool {
+	testwait.Until(t, "the replica of the canceled vnode is gone", func() bool {
 		_, listed := p.cp.host.Numbers.Override(r.shard)
 		return !listed && !p.cp.host.Running(r.shard)
-	}, func() string { return "the replica of the canceled vnode is left" })
+	})
 }

@@ -3,13 +3,11 @@ package controlplane
 import (
 	"context"
 	"errors"
-	"fmt"
 	"reflect"
 	"regexp"
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -72,12 +70,11 @@ func TestLostContactIsReported(t *testing.T) {
 	inv.Covers(t, "INV-C15")
 	cl := three(t)
 	c := cl.nodes[0].cp
-	status := func() string { return fmt.Sprintf("%+v", c.Status()) }
 	cl.nodes[1].kill()
 	cl.nodes[2].kill()
-	within(t, time.Minute, func() bool { return c.CheckContact("t") != nil && !c.Status().Ready }, status)
+	cl.nodes[0].awaitStatus("contact is lost", func(st Status) bool { return c.CheckContact("t") != nil && !st.Ready })
 	cl.start(cl.nodes[1])
-	within(t, time.Minute, func() bool { return c.CheckContact("t") == nil && c.Status().Ready }, status)
+	cl.nodes[0].awaitStatus("contact is back", func(st Status) bool { return c.CheckContact("t") == nil && st.Ready })
 }
 
 // A call site must show whether it can get stale metadata.

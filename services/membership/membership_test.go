@@ -20,13 +20,11 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/vfs"
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
-
-// patience bounds a wait of a test; it is long because the machine may be busy.
-const patience = 30 * time.Second
 
 // logs keeps what was logged.
 type logs struct {
@@ -122,23 +120,14 @@ func (p *member) kill() {
 // until waits for a condition on what the member answers.
 func (p *member) until(what string, ok func() bool) {
 	p.t.Helper()
-	deadline := time.After(patience)
-	tick := time.NewTicker(20 * time.Millisecond) // what changes without a change of the view: logs, files
-	defer tick.Stop()
-	for {
-		changed := p.Changed()
+	testwait.NoError(p.t, what, func() error {
 		if ok() {
-			return
+			return nil
 		}
-		select {
-		case <-changed:
-		case <-tick.C:
-		case <-deadline:
-			p.logs.mu.Lock()
-			defer p.logs.mu.Unlock()
-			p.t.Fatalf("it never came to: %s; members %+v\n%s", what, p.Members(), tail(p.logs.b.String()))
-		}
-	}
+		p.logs.mu.Lock()
+		defer p.logs.mu.Unlock()
+		return fmt.Errorf("members %+v\n%s", p.Members(), tail(p.logs.b.String()))
+	})
 }
 
 func tail(s string) string { return s[max(0, len(s)-6000):] }
@@ -521,7 +510,7 @@ func TestColdRestartOnOtherPorts(t *testing.T) {
 	if at, ok := c.RaftAddress(1); !ok || at != "raft-0000000000000001:4043" {
 		t.Fatalf("before anyone is there: %q %v", at, ok)
 	}
-	if c.Absent(1) <= 0 || c.Absent(1) > patience {
+	if c.Absent(1) <= 0 || c.Absent(1) > 30*time.Second {
 		t.Fatalf("absent for %v, which this process can't know", c.Absent(1))
 	}
 	a := open(t, start{id: 1, boot: 2, fs: disks[1]})

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/segment"
@@ -56,7 +57,7 @@ func (c *cluster) appendToEach(ids []storage.SegmentID, n int) (bytes int64) {
 // awaitCalls waits until b has received n more unary Ship calls, and returns their bytes.
 func (c *cluster) awaitCalls(b *node, n int64) (bytes int64) {
 	calls, bytes := b.ships.Load(), b.shipBytes.Load()
-	c.until("the follower is called", func() bool { return b.ships.Load() >= calls+n })
+	testwait.Until(c.t, "the follower is called", func() bool { return b.ships.Load() >= calls+n })
 	return b.shipBytes.Load() - bytes
 }
 
@@ -76,8 +77,8 @@ func TestOfflineFollowerCostsOnlyProbesAndThenWhatItMissed(t *testing.T) {
 	g.down.Store(true)
 	ids := c.openMany(16, g, f, p)
 	missing := c.appendToEach(ids, 8)
-	c.until("nothing is buffered for the follower", func() bool { return p.bufferedBytes() == 0 })
-	c.until("all segments are behind", func() bool { return len(p.Behind()) == len(ids) })
+	testwait.Until(c.t, "nothing is buffered for the follower", func() bool { return p.bufferedBytes() == 0 })
+	testwait.Until(c.t, "all segments are behind", func() bool { return len(p.Behind()) == len(ids) })
 
 	var reads atomic.Int64
 	p.disk.Inject(func(op faultfs.Op) error {
@@ -98,7 +99,7 @@ func TestOfflineFollowerCostsOnlyProbesAndThenWhatItMissed(t *testing.T) {
 
 	g.shipBytes.Store(0)
 	g.down.Store(false)
-	c.until("it has caught up", func() bool { return len(p.Behind()) == 0 && p.Lags()[g.id] == 0 })
+	testwait.Until(c.t, "it has caught up", func() bool { return len(p.Behind()) == 0 && p.Lags()[g.id] == 0 })
 	if sent := g.shipBytes.Load(); sent < missing || sent > missing*13/10 {
 		t.Errorf("%d bytes were sent, %d were missing", sent, missing)
 	}
@@ -112,7 +113,7 @@ func TestFollowerWithoutTheReplicaGetsNoDataUntilItHasOne(t *testing.T) {
 	g.noStream.Store(true)
 	ids := c.openMany(4, f, p)
 	c.appendToEach(ids, 4)
-	c.until("all segments are behind", func() bool { return len(p.Behind()) == len(ids) })
+	testwait.Until(c.t, "all segments are behind", func() bool { return len(p.Behind()) == len(ids) })
 	if bytes := c.awaitCalls(g, 1); bytes > 1000 {
 		t.Errorf("%d bytes were sent for replicas that do not exist", bytes)
 	}
@@ -120,7 +121,7 @@ func TestFollowerWithoutTheReplicaGetsNoDataUntilItHasOne(t *testing.T) {
 		t.Errorf("a fenced segment is still behind: %v", err)
 	}
 	c.openMany(3, g)
-	c.until("it has caught up", func() bool { return len(p.Behind()) == 0 && p.Lags()[g.id] == 0 })
+	testwait.Until(c.t, "it has caught up", func() bool { return len(p.Behind()) == 0 && p.Lags()[g.id] == 0 })
 }
 
 func TestFailedFollowerStaysBehind(t *testing.T) {
@@ -132,7 +133,7 @@ func TestFailedFollowerStaysBehind(t *testing.T) {
 		t.Fatal(err)
 	}
 	c.appendToEach(ids, 1)
-	c.until("only its segment is behind", func() bool { return p.Behind()[ids[0]] && !p.Behind()[ids[1]] })
+	testwait.Until(c.t, "only its segment is behind", func() bool { return p.Behind()[ids[0]] && !p.Behind()[ids[1]] })
 }
 
 // The follower that was unreachable has returned, and the primary does not know that yet.

@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/router"
@@ -252,21 +253,6 @@ func (c *cluster) must(from *node, seg *metadata.Segment, value string) wire.App
 	return o.a
 }
 
-// until polls a condition.
-func (c *cluster) until(what string, cond func() bool) {
-	c.t.Helper()
-	tick := time.NewTicker(2 * time.Millisecond)
-	defer tick.Stop()
-	late := time.After(20 * time.Second)
-	for !cond() {
-		select {
-		case <-tick.C:
-		case <-late:
-			c.t.Fatalf("not in time: %s", what)
-		}
-	}
-}
-
 func (b *node) end() storage.End {
 	info, err := b.store.Info(id)
 	if err != nil {
@@ -287,10 +273,10 @@ func TestAppendRequiresQuorum(t *testing.T) {
 	}
 	f.gate.Lock()
 	c.must(p, seg, "without one")
-	c.until("the other follower has it all", func() bool { return g.end() == 21 })
+	testwait.Until(c.t, "the other follower has it all", func() bool { return g.end() == 21 })
 	g.gate.Lock()
 	waits := c.send(p, seg, "without both")
-	c.until("the primary has it", func() bool { return p.end() == 22 })
+	testwait.Until(c.t, "the primary has it", func() bool { return p.end() == 22 })
 	select {
 	case o := <-waits:
 		t.Fatalf("acknowledged by the primary alone: %+v", o)
@@ -308,7 +294,7 @@ func TestAppendRequiresQuorum(t *testing.T) {
 		t.Fatal(o)
 	}
 	g.gate.Unlock()
-	c.until("all hold it", func() bool { return f.end() == 22 && g.end() == 22 })
+	testwait.Until(c.t, "all hold it", func() bool { return f.end() == 22 && g.end() == 22 })
 	var votes []rangelog.Vote
 	for _, b := range c.brokers {
 		v, err := b.Fence(t.Context(), id, nil)
@@ -336,9 +322,9 @@ func TestSlowFollowerCatchesUp(t *testing.T) {
 		c.must(p, seg, fmt.Sprint(i, string(make([]byte, 1000))))
 	}
 	g.gate.Unlock()
-	c.until("it has caught up", func() bool { return g.end() == 201 })
+	testwait.Until(c.t, "it has caught up", func() bool { return g.end() == 201 })
 	c.must(p, seg, "live again")
-	c.until("it follows", func() bool { return g.end() == 202 })
+	testwait.Until(c.t, "it follows", func() bool { return g.end() == 202 })
 }
 
 func TestRestartedFollowerResumesAtDurableEnd(t *testing.T) {
@@ -354,7 +340,7 @@ func TestRestartedFollowerResumesAtDurableEnd(t *testing.T) {
 	}
 	c.start(g, Config{}, 2)
 	c.must(p, seg, "back")
-	c.until("it has caught up", func() bool { return g.end() == 21 })
+	testwait.Until(c.t, "it has caught up", func() bool { return g.end() == 21 })
 }
 
 func TestFencedAppendsResolveFromSealedEnd(t *testing.T) {
@@ -367,7 +353,7 @@ func TestFencedAppendsResolveFromSealedEnd(t *testing.T) {
 	g.gate.Lock()
 	first := c.send(p, seg, "first")
 	second := c.send(p, seg, "second")
-	c.until("the primary has both", func() bool { return p.end() == 3 })
+	testwait.Until(c.t, "the primary has both", func() bool { return p.end() == 3 })
 	v, err := p.Fence(t.Context(), id, nil)
 	if err != nil || v.End != 3 {
 		t.Fatal(v, err)
@@ -402,7 +388,7 @@ func TestThinSealLeavesPendingAppendsUnknown(t *testing.T) {
 	seg := c.open(2, 1, 2)
 	f.gate.Lock()
 	first, second := c.send(p, seg, "first"), c.send(p, seg, "second")
-	c.until("the primary has both", func() bool { return p.end() == 2 })
+	testwait.Until(c.t, "the primary has both", func() bool { return p.end() == 2 })
 	if _, err := p.Fence(t.Context(), id, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -432,7 +418,7 @@ func TestHungDiskTriggersSealOnlyOnPrimary(t *testing.T) {
 	}
 	f.hang.Store(nil)
 	close(back)
-	c.until("the follower has caught up", func() bool { return f.end() == 3 })
+	testwait.Until(c.t, "the follower has caught up", func() bool { return f.end() == 3 })
 
 	back = make(chan struct{})
 	p.hang.Store(&back)
@@ -515,7 +501,7 @@ func TestQuorumCheckFailsWithoutFollowersOrAfterFence(t *testing.T) {
 func (c *cluster) expectSealRequest(seg *metadata.Segment) {
 	c.t.Helper()
 	waits := c.send(c.brokers[0], seg, "never")
-	c.until("a pass is asked for", func() bool {
+	testwait.Until(c.t, "a pass is asked for", func() bool {
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		return c.asked[replication.ReasonFenced] > 0

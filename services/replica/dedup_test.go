@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/replica/history"
 	"github.com/malachilog/malachi/services/replica/wire"
@@ -176,7 +177,7 @@ func (s *stream) send(c *cluster, from storage.BrokerID, seg *metadata.Segment, 
 // must sends a batch until the journal has room for it.
 func (s *stream) must(c *cluster, seg *metadata.Segment, number uint64) {
 	c.t.Helper()
-	c.until("the journal has room", func() bool {
+	testwait.Until(c.t, "the journal has room", func() bool {
 		o := <-s.send(c, seg.Primary(), seg, number)
 		if o.err != nil && !errors.Is(o.err, storage.ErrOverloaded) {
 			c.t.Fatal(o.err)
@@ -201,7 +202,7 @@ func TestResendWaitsForTheOriginal(t *testing.T) {
 	c.brokers[1].gate.Lock()
 	first := s.send(c, 1, seg, 1)
 	again := s.send(c, 1, seg, 1)
-	c.until("the primary has it", func() bool { return c.brokers[0].end() == 1 })
+	testwait.Until(c.t, "the primary has it", func() bool { return c.brokers[0].end() == 1 })
 	select {
 	case o := <-again:
 		c.brokers[1].gate.Unlock()
@@ -254,11 +255,11 @@ func TestTruncatedBatchIsNotTreatedAsDuplicate(t *testing.T) {
 	if o := <-s.send(c, 1, seg, 1); o.err != nil {
 		t.Fatal(o.err)
 	}
-	c.until("all have it", func() bool { return c.brokers[1].end() == 1 && c.brokers[2].end() == 1 })
+	testwait.Until(c.t, "all have it", func() bool { return c.brokers[1].end() == 1 && c.brokers[2].end() == 1 })
 	c.brokers[1].gate.Lock()
 	c.brokers[2].gate.Lock()
 	lost := s.send(c, 1, seg, 2)
-	c.until("the primary has the next one", func() bool { return c.brokers[0].end() == 2 })
+	testwait.Until(c.t, "the primary has the next one", func() bool { return c.brokers[0].end() == 2 })
 	c.end(seg, 2, 3)
 	c.brokers[1].gate.Unlock()
 	c.brokers[2].gate.Unlock()
@@ -282,7 +283,7 @@ func TestDuplicateInThinSegmentWaitsForRepair(t *testing.T) {
 	s := &stream{storage.ProducerID{1}, []string{"k"}}
 	c.brokers[1].gate.Lock()
 	s.send(c, 1, seg, 1)
-	c.until("the primary has it", func() bool { return c.brokers[0].end() == 1 })
+	testwait.Until(c.t, "the primary has it", func() bool { return c.brokers[0].end() == 1 })
 	c.end(seg, 1)
 	next := c.next(id.Range, 2, 1, 3)
 	if o := <-s.send(c, 1, next, 1); !errors.Is(o.err, storage.ErrOutcomeUnknown) {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/replication"
 	"github.com/malachilog/malachi/storage/vfs/faultfs"
@@ -47,7 +48,7 @@ func TestPrimaryWithBadDiskRequestsFailover(t *testing.T) {
 				return nil
 			})
 			c.must(p, seg, "in flight when it happens")
-			c.until("it asks for a pass", func() bool { return c.passes(fault.why) > 0 })
+			testwait.Until(c.t, "it asks for a pass", func() bool { return c.passes(fault.why) > 0 })
 			if serving, err := p.Ask(t.Context(), id); serving || err != nil {
 				t.Errorf("it says that it serves: %v", err)
 			}
@@ -81,7 +82,7 @@ func TestBufferForDeadFollowerIsBounded(t *testing.T) {
 	for range 200 {
 		c.must(p, seg, strings.Repeat("x", 1000))
 	}
-	c.until("little is kept, and no message that it came in", func() bool {
+	testwait.Until(c.t, "little is kept, and no message that it came in", func() bool {
 		m := p.findPrimary(id)
 		m.mu.Lock()
 		defer m.mu.Unlock()
@@ -94,7 +95,7 @@ func TestBufferForDeadFollowerIsBounded(t *testing.T) {
 		return kept <= most
 	})
 	g.gate.Unlock()
-	c.until("it has caught up", func() bool { return g.end() == 201 })
+	testwait.Until(c.t, "it has caught up", func() bool { return g.end() == 201 })
 }
 
 func TestIdlePrimaryDetectsLostQuorum(t *testing.T) {
@@ -132,7 +133,7 @@ func TestPrimaryWithReadErrorRequestsSeal(t *testing.T) {
 		for range 20 {
 			c.must(p, seg, strings.Repeat("x", 1000))
 		}
-		c.until("all is in its file", func() bool {
+		testwait.Until(c.t, "all is in its file", func() bool {
 			info, err := p.store.Info(id)
 			p.runMaintenance()
 			return err == nil && info.Written == 20 && p.findPrimary(id).tailCache.batches == nil
@@ -156,7 +157,7 @@ func TestPrimaryWithReadErrorRequestsSeal(t *testing.T) {
 			}
 		}
 		follower.gate.Unlock()
-		c.until("a pass is asked for", func() bool { return c.passes(replication.ReasonFailed) > 0 })
+		testwait.Until(c.t, "a pass is asked for", func() bool { return c.passes(replication.ReasonFailed) > 0 })
 	}
 }
 
@@ -178,7 +179,7 @@ func TestReadWhileSegmentIsOpened(t *testing.T) {
 	defer close(resume)
 	opening.Go(func() { c.open(1, 1) })
 	<-writing
-	c.until("the replica exists", func() bool { return len(p.deps.Store.Live()) == 1 })
+	testwait.Until(c.t, "the replica exists", func() bool { return len(p.deps.Store.Live()) == 1 })
 	if _, err := p.Committed(id); !errors.Is(err, storage.ErrUnknownSegment) {
 		t.Errorf("got %v, want the answer for a segment that is not opened yet", err)
 	}

@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
@@ -38,7 +39,7 @@ func TestStuckSegmentDoesNotBlockForwarding(t *testing.T) {
 			first = out
 		}
 		if n < router.MaxForwardsInFlight { // each in a request of its own
-			c.until("the primary has it", func() bool {
+			testwait.Until(c.t, "the primary has it", func() bool {
 				info, err := c.brokers[0].store.Info(stuck.ID)
 				return err == nil && info.End == storage.End(n+1)
 			})
@@ -96,7 +97,7 @@ func TestBatchIsNotSentToUnresponsivePrimary(t *testing.T) {
 	if !errors.Is(o.err, storage.ErrStaleRoute) || errors.Is(o.err, storage.ErrOutcomeUnknown) {
 		t.Fatalf("got %v, want an error that allows a retry", o.err)
 	}
-	c.until("an impaired primary that responds is used", func() bool {
+	testwait.Until(c.t, "an impaired primary that responds is used", func() bool {
 		o = <-c.send(entry, seg, "resumed")
 		return o.err == nil
 	})

@@ -24,6 +24,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/transport"
@@ -70,7 +71,7 @@ func (c *cluster) linkTo(b storage.BrokerID) *wire.Link {
 
 // untilStreamed repeats send until it causes no unary call to b.
 func (c *cluster) untilStreamed(b *node, send func()) {
-	c.until("a stream is open", func() bool {
+	testwait.Until(c.t, "a stream is open", func() bool {
 		before := b.ships.Load()
 		send()
 		return b.ships.Load() == before
@@ -120,7 +121,7 @@ func TestStreamAcknowledgesOnlyDurableBatches(t *testing.T) {
 			return errors.New("the disk is broken")
 		})
 		waits := c.send(p, seg, strings.Repeat("x", size))
-		c.until("the primary knows that its follower has failed", func() bool {
+		testwait.Until(c.t, "the primary knows that its follower has failed", func() bool {
 			c.mu.Lock()
 			defer c.mu.Unlock()
 			return failed.Load() && len(c.asked) > 0 || len(waits) > 0
@@ -143,7 +144,11 @@ func TestCorruptionIsDetectedAtEveryHop(t *testing.T) {
 	done := make(chan error, 1)
 	err := c.brokers[1].router.Append(seg, corrupt, func(_ wire.Appended, err error) { done <- err })
 	if err == nil {
-		c.until("the primary responds or appends", func() bool { return len(done) > 0 || c.brokers[0].end() > 0 })
+		testwait.Until(
+			c.t,
+			"the primary responds or appends",
+			func() bool { return len(done) > 0 || c.brokers[0].end() > 0 },
+		)
 		if len(done) > 0 {
 			err = <-done
 		}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -12,7 +13,7 @@ func TestTailIsReadableBeforeSegmentFileIsWritten(t *testing.T) {
 	p := c.brokers[0]
 	seg := c.open(2, 1, 2, 3)
 	c.must(p, seg, "0")
-	c.until("the file has the first record", func() bool {
+	testwait.Until(c.t, "the file has the first record", func() bool {
 		info, err := p.store.Info(id)
 		return err == nil && info.Written == 1
 	})
@@ -37,7 +38,7 @@ func TestTailIsReadableBeforeSegmentFileIsWritten(t *testing.T) {
 	read("before it is written")
 	p.late.Store(nil)
 	close(back)
-	c.until("it is written, and let go of", func() bool {
+	testwait.Until(c.t, "it is written, and let go of", func() bool {
 		p.runMaintenance()
 		one := p.findPrimary(id)
 		one.mu.Lock()

@@ -15,6 +15,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/malachilog/malachi/internal/testhost"
 )
 
 // commands are stubs that record their calls in the file "log". curl, apt-get and aws fail the
@@ -38,16 +40,12 @@ esac
 func programs(t *testing.T) string {
 	t.Helper()
 	bin := t.TempDir()
-	if out, err := exec.CommandContext(t.Context(),
-		"go", "build", "-o", bin, "../../cmd/malachi").CombinedOutput(); err != nil {
-		t.Fatalf("build: %v\n%s", err, out)
-	}
 	for _, name := range []string{
-		"bash", "cat", "chmod", "base64", "awk", "mkdir", "tar", "gzip", "mktemp", "rm", "mv", "cmp",
+		testhost.Binary(t), "bash", "cat", "chmod", "base64", "awk", "mkdir", "tar", "gzip", "mktemp", "rm", "mv", "cmp",
 	} {
 		at, err := exec.LookPath(name)
 		if err == nil {
-			err = os.Symlink(at, filepath.Join(bin, name))
+			err = os.Symlink(at, filepath.Join(bin, filepath.Base(name)))
 		}
 		if err != nil {
 			t.Fatal(err)

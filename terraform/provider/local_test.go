@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
 )
 
@@ -26,11 +27,8 @@ func TestLocalModule(t *testing.T) {
 	}
 	port := netip.MustParseAddrPort(testport.Reserve(t, 6)[0]).Port()
 	w := newWorkspace(t, fmt.Sprintf("http://127.0.0.1:%d", port))
-	malachi, folder := filepath.Join(w.folder, "malachi"), filepath.Join(w.folder, "run")
-	if out, err := exec.CommandContext(t.Context(), "go", "build", "-o", malachi,
-		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
-	}
+	malachi, folder := testhost.Binary(t), filepath.Join(w.folder, "run")
+	testhost.TakeSlot(t)
 	gateway, err := filepath.Abs("../../.tools/versitygw")
 	if _, missing := os.Stat(gateway); err != nil || missing != nil {
 		t.Log("there is no S3 server: make .tools/versitygw")

@@ -20,6 +20,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
@@ -321,17 +322,15 @@ func TestInitBootstrapsCluster(t *testing.T) {
 func command(address string, ignore bool) string { return fmt.Sprint("found ", address, " ", ignore) }
 
 // until waits for a broker to report a wait reason.
-func (p *peer) until(ctx context.Context, t *testing.T, parts ...string) {
+func (p *peer) until(t *testing.T, parts ...string) {
 	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for slices.ContainsFunc(parts, func(part string) bool { return !strings.Contains(p.Waits(), part) }) {
-		select {
-		case <-tick.C:
-		case <-ctx.Done():
-			t.Fatalf("want %q, it waits for: %s", parts, p.Waits())
+	testwait.NoError(t, fmt.Sprintf("the broker reports %q", parts), func() error {
+		waits := p.Waits()
+		if slices.ContainsFunc(parts, func(part string) bool { return !strings.Contains(waits, part) }) {
+			return fmt.Errorf("it waits for: %s", waits)
 		}
-	}
+		return nil
+	})
 }
 
 func TestOperatorCanBootstrapWithoutDeadBroker(t *testing.T) {
@@ -346,7 +345,7 @@ func TestOperatorCanBootstrapWithoutDeadBroker(t *testing.T) {
 		peers, ends = append(peers, p), append(ends, p.settle(ctx))
 	}
 	for _, p := range peers {
-		p.until(ctx, t, "no response from "+list[2], command(list[0], true))
+		p.until(t, "no response from "+list[2], command(list[0], true))
 	}
 	for _, c := range []struct {
 		at     int
@@ -375,10 +374,10 @@ func TestWipedBootstrapBrokerWaitsAndRejoins(t *testing.T) {
 	ctx := within(t, 20*time.Second)
 	p := newPeer(t, 9, Config{RPC: at[0], Alone: true, Seeds: at}, &memMarker{next: 9})
 	end := p.settle(ctx)
-	p.until(ctx, t, "no response from "+at[1]+", "+at[2], command(at[0], true))
+	p.until(t, "no response from "+at[1]+", "+at[2], command(at[0], true))
 	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{})              // never a member
 	for strings.Contains(p.Waits(), at[1]) && ctx.Err() == nil { // until that has answered
-		p.until(ctx, t, "no response from "+at[2])
+		p.until(t, "no response from "+at[2])
 	}
 	newPeer(t, 3, Config{RPC: at[2]}, &memMarker{cluster: storage.ClusterID{7}}).SetAdmitter(&members{})
 	if got := <-end; got.err != nil || got.out.Cluster != (storage.ClusterID{7}) || got.out.Bootstrapped ||
@@ -403,7 +402,7 @@ func TestSharedDNSNameAllowsJoinButNotBootstrap(t *testing.T) {
 		return []net.IPAddr{{IP: net.IPv4(127, 0, 0, 1)}, {IP: net.IPv6loopback}, {IP: net.IPv4(127, 0, 0, 2)}}, nil
 	}
 	end := p.settle(ctx)
-	p.until(ctx, t, "all hosts named "+name, command(at[0], true))
+	p.until(t, "all hosts named "+name, command(at[0], true))
 	other.SetAdmitter(&members{})
 	if err := other.marker.Join(storage.ClusterID{7}); err != nil {
 		t.Fatal(err)
@@ -434,7 +433,7 @@ func TestClusterIsDiscoveredFromBucket(t *testing.T) {
 	}
 	p := founder([]BucketCluster{{other, at}})
 	end := p.settle(ctx)
-	p.until(ctx, t, at[1]+" (in cluster "+other.String(), command(at[0], true))
+	p.until(t, at[1]+" (in cluster "+other.String(), command(at[0], true))
 	newPeer(t, 2, Config{RPC: at[1]}, &memMarker{cluster: other}).SetAdmitter(&members{})
 	if got := <-end; got.err != nil || got.out.Cluster != other || got.out.Bootstrapped {
 		t.Errorf("%+v", got)
