@@ -9,6 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/testcluster"
 )
 
 const (
@@ -50,7 +51,7 @@ func (x *chaos) outrunZone(at target) func() {
 }
 
 func (x *chaos) writeRandom(topic string, records, size int) {
-	producer := x.c.openClient(client.Config{Servers: x.c.urls(), Compression: "none"})
+	producer := testcluster.OpenClient(x.c.t, client.Config{Servers: x.c.URLs(), Compression: "none"})
 	for n := range records {
 		record := client.Record{Key: fmt.Append(nil, n), Value: make([]byte, size)}
 		_, _ = rand.Read(record.Value) // never fails
@@ -66,7 +67,7 @@ func (x *chaos) writeRandom(topic string, records, size int) {
 // measureReplicas returns the size of a topic's segment files on the disks of a zone.
 func (x *chaos) measureReplicas(zone, uid string) (bytes int64) {
 	for _, b := range x.brokersIn(zone) {
-		_ = filepath.WalkDir(filepath.Join(b.data, "segments", uid), func(_ string, d fs.DirEntry, err error) error {
+		_ = filepath.WalkDir(filepath.Join(b.Data, "segments", uid), func(_ string, d fs.DirEntry, err error) error {
 			if err == nil && !d.IsDir() {
 				if info, err := d.Info(); err == nil { // the broker may have renamed it
 					bytes += info.Size()

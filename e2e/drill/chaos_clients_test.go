@@ -17,6 +17,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -80,9 +81,9 @@ func (x *chaos) startClients() (stopWriters func()) {
 
 // newSDK returns a client with default settings that prefers the n-th broker.
 func (x *chaos) newSDK(n int) *client.Client {
-	urls := x.c.urls()
+	urls := x.c.URLs()
 	n %= len(urls)
-	return x.c.openClient(client.Config{Servers: append(urls[n:], urls[:n]...)})
+	return testcluster.OpenClient(x.c.t, client.Config{Servers: append(urls[n:], urls[:n]...)})
 }
 
 func (x *chaos) writeWithSDK(writing context.Context, s *client.Client, h *history, key string, every time.Duration) {
@@ -119,7 +120,7 @@ func (x *chaos) postRecords(h *history, broker int, keys []string) error {
 		records = append(records, fmt.Sprintf(`{"key":{"text":%q},"value":{"text":%q}}`, key, h.recordSend(key)))
 	}
 	body := fmt.Sprintf(`{"topic":%q,"records":[%s]}`, h.topic, strings.Join(records, ","))
-	url := x.c.urls()[broker%len(x.c.nodes)] + malachiv1connect.ProduceServiceProduceProcedure
+	url := x.c.URLs()[broker%len(x.c.nodes)] + malachiv1connect.ProduceServiceProduceProcedure
 	// Long enough to get the answer of a broker that gives up on a quorum.
 	res, err := (&http.Client{Timeout: 7 * time.Second}).Post(url, "application/json", strings.NewReader(body))
 	if err != nil {
@@ -165,7 +166,7 @@ type cursorReader struct {
 
 func (x *chaos) newCursorReader(h *history, name string) *cursorReader {
 	r := &cursorReader{view: h.newView(name)}
-	for _, url := range x.c.urls() {
+	for _, url := range x.c.URLs() {
 		conn := connect.NewClient(connecthttp.NewTransport(http.DefaultClient, url))
 		r.brokers = append(r.brokers, malachiv1connect.NewFetchServiceClient(conn))
 	}

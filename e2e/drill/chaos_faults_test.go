@@ -19,6 +19,7 @@ import (
 	"testing"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )
 
@@ -100,25 +101,25 @@ func (x *chaos) pickTarget(rng *rand.Rand, o *outcome) target {
 }
 
 func (x *chaos) killBroker(at target) func() {
-	at.victim.kill()
+	at.victim.Kill()
 	return func() { x.launchElsewhere(at.victim, at.witness) }
 }
 
 func (x *chaos) pauseBroker(at target) func() {
-	at.victim.signal(syscall.SIGSTOP)
-	waitUntil(x.t, "the broker is paused", func() bool {
-		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", at.victim.Cmd.Process.Pid))
+	at.victim.Signal(syscall.SIGSTOP)
+	testwait.Until(x.t, "the broker is paused", func() bool {
+		stat, err := os.ReadFile(fmt.Sprintf("/proc/%d/stat", at.victim.Process.Cmd.Process.Pid))
 		return err == nil && strings.Contains(string(stat), ") T ")
 	})
-	return func() { at.victim.signal(syscall.SIGCONT) }
+	return func() { at.victim.Signal(syscall.SIGCONT) }
 }
 
 func (x *chaos) restartBrokers(at target) func() {
 	for i, b := range x.c.nodes {
-		b.stop()
-		x.awaitProgress(fmt.Sprintf("while node %d is stopped", b.number), at.waited)
+		b.Stop()
+		x.awaitProgress(fmt.Sprintf("while node %d is stopped", b.Number), at.waited)
 		x.launchElsewhere(b, x.c.nodes[(i+1)%len(x.c.nodes)])
-		b.await()
+		b.Await()
 	}
 	return func() {}
 }
@@ -127,19 +128,19 @@ func (x *chaos) restartBrokers(at target) func() {
 // without gossip, but a broker that gossip cannot reach distrusts its clock and stops retention.
 func (x *chaos) awaitMovedBrokers() {
 	for _, b := range x.c.nodes {
-		if _, err := os.Stat(filepath.Join(b.data, "raft", b.hostname)); err != nil {
-			x.t.Errorf("%v: node %d has not adopted its hostname: %v", errNoFault, b.number, err)
+		if _, err := os.Stat(filepath.Join(b.Data, "raft", b.hostname)); err != nil {
+			x.t.Errorf("%v: node %d has not adopted its hostname: %v", errNoFault, b.Number, err)
 		}
-		waitUntil(
+		testwait.Until(
 			x.t,
-			fmt.Sprintf("node %d trusts its clock", b.number),
+			fmt.Sprintf("node %d trusts its clock", b.Number),
 			func() bool { return hasMetric(b, trustedClock) },
 		)
 	}
 }
 
 func hasMetric(b *node, sample *regexp.Regexp) bool {
-	res, err := (&http.Client{Timeout: callTimeout}).Get("http://" + b.ports[1] + "/metrics")
+	res, err := (&http.Client{Timeout: callTimeout}).Get(b.OpsURL() + "/metrics")
 	if err != nil {
 		return false
 	}
@@ -156,7 +157,7 @@ func (x *chaos) hangDisk(at target) func() {
 	resume := slow(x.t, at.victim, writes+",syncfs,fallocate,ftruncate,mkdirat,unlinkat,renameat", 600_000_000)
 	return func() {
 		defer resume()
-		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/syscall", at.victim.Cmd.Process.Pid))
+		threads, _ := filepath.Glob(fmt.Sprintf("/proc/%d/task/*/syscall", at.victim.Process.Cmd.Process.Pid))
 		if !slices.ContainsFunc(threads, func(path string) bool {
 			text, _ := os.ReadFile(path)
 			call := -1
@@ -170,9 +171,9 @@ func (x *chaos) hangDisk(at target) func() {
 
 func (x *chaos) fillDisk(at target) func() {
 	free := fill(x.t, at.victim, 16<<20)
-	waitUntil(x.t, "the broker reports a full disk", func() bool {
+	testwait.Until(x.t, "the broker reports a full disk", func() bool {
 		return slices.ContainsFunc(x.c.status(at.victim).GetBrokers(), func(b *v1.Broker) bool {
-			return b.GetId() == at.victim.id && b.GetState() == "disk_full"
+			return b.GetId() == at.victim.ID && b.GetState() == "disk_full"
 		})
 	})
 	return free
@@ -247,6 +248,10 @@ func (x *chaos) stopBucket(target) func() {
 	return func() {
 		defer close(outage)
 		defer x.bucket.outage.Store(nil)
-		waitUntil(x.t, "a broker runs into the bucket outage", func() bool { return x.bucket.refused.Load() > before })
+		testwait.Until(
+			x.t,
+			"a broker runs into the bucket outage",
+			func() bool { return x.bucket.refused.Load() > before },
+		)
 	}
 }

@@ -10,12 +10,12 @@ import (
 
 // replaceBroker starts a stopped broker with a blank disk, and waits only for /readyz.
 func (x *chaos) replaceBroker(b *node) {
-	old := b.id
+	old := b.ID
 	b.wipe()
-	x.launchElsewhere(b, x.c.nodes[b.number%len(x.c.nodes)])
-	b.awaitWithin(settleLimit)
-	if b.id == old {
-		x.t.Fatalf("%v: node %d is still broker %s", errNoFault, b.number, old)
+	x.launchElsewhere(b, x.c.nodes[b.Number%len(x.c.nodes)])
+	b.Await()
+	if b.ID == old {
+		x.t.Fatalf("%v: node %d is still broker %s", errNoFault, b.Number, old)
 	}
 }
 
@@ -25,11 +25,11 @@ func (x *chaos) replaceBrokers(at target) func() {
 	stopWatching := x.watchProgress("while the brokers are replaced", at.waited)
 	defer stopWatching()
 	for i := range x.c.nodes {
-		b := x.c.nodes[(at.victim.number+i)%len(x.c.nodes)]
+		b := x.c.nodes[(at.victim.Number+i)%len(x.c.nodes)]
 		if i%2 == 0 {
-			b.stop()
+			b.Stop()
 		} else {
-			b.kill()
+			b.Kill()
 		}
 		x.replaceBroker(b)
 	}
@@ -41,15 +41,15 @@ func (x *chaos) replaceBrokers(at target) func() {
 // those, and add the setting.
 func (x *chaos) replaceWithoutSlots(at target) func() {
 	replaced := []*node{at.victim, at.peer}
-	slots := []string{at.victim.slot, at.peer.slot}
+	slots := []string{at.victim.Slot, at.peer.Slot}
 	stopWatching := x.watchProgress("while two brokers are replaced", at.waited)
 	defer stopWatching()
 	for _, b := range replaced {
-		x.abandoned = append(x.abandoned, b.id)
-		b.kill()
-		b.slot = ""
+		x.abandoned = append(x.abandoned, b.ID)
+		b.Kill()
+		b.Slot = ""
 		x.replaceBroker(b)
-		x.awaitSettled(fmt.Sprintf("after node %d was replaced", b.number), at.outcome)
+		x.awaitSettled(fmt.Sprintf("after node %d was replaced", b.Number), at.outcome)
 	}
 	return func() {
 		x.awaitAllRanges("after two replacements", at.waited)
@@ -67,8 +67,8 @@ func (x *chaos) replaceWithoutSlots(at target) func() {
 		x.abandoned = nil
 		for i, b := range replaced {
 			x.awaitSettled("after the decommissioning", at.outcome)
-			b.stop()
-			b.slot = slots[i]
+			b.Stop()
+			b.Slot = slots[i]
 			x.launchElsewhere(b, at.witness)
 		}
 	}

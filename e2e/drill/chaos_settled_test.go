@@ -94,12 +94,9 @@ func (l *layout) checkSegment(topic string, s *v1.Segment, replicas int) {
 // awaitSettled waits until every broker is ready, and a cluster with zones has its full redundancy
 // and no leftover ID. The time counts from this call.
 func (x *chaos) awaitSettled(when string, o *outcome) {
-	began, limit := time.Now(), settleLimit // a broker with a blank disk is ready only once it has its replicas
-	if len(x.zones) == 0 {
-		limit = waitTimeout
-	}
+	began := time.Now()
 	for _, b := range x.c.nodes {
-		b.awaitWithin(limit) // fails if it has crashed
+		b.Await() // fails if it has crashed
 	}
 	if len(x.zones) == 0 {
 		return
@@ -124,7 +121,7 @@ func (x *chaos) awaitSettled(when string, o *outcome) {
 func (x *chaos) inspectLayout() (problems []string) {
 	l := &layout{zones: map[string]string{}, abandoned: x.abandoned}
 	for _, b := range x.c.nodes {
-		l.zones[b.id] = b.zone
+		l.zones[b.ID] = b.zone
 	}
 	for _, b := range x.c.nodes {
 		l.checkStatus(x.readStatus(b))
@@ -161,11 +158,11 @@ func (x *chaos) inspectLayout() (problems []string) {
 // checkFiles requires that the listed replicas of a sealed segment without an object exist.
 func (x *chaos) checkFiles(l *layout, s *v1.Segment) {
 	for _, b := range x.c.nodes {
-		if s.GetState() != v1.Segment_SEALED || s.GetObject() != nil || !slices.Contains(s.GetReplicas(), b.id) {
+		if s.GetState() != v1.Segment_SEALED || s.GetObject() != nil || !slices.Contains(s.GetReplicas(), b.ID) {
 			continue
 		}
 		if info, err := os.Stat(segmentFile(x.t, b, s.GetId())); err != nil || uint64(info.Size()) < s.GetBytes() {
-			l.reportf("node %d lacks its replica of segment %s", b.number, s.GetId())
+			l.reportf("node %d lacks its replica of segment %s", b.Number, s.GetId())
 		}
 	}
 }
@@ -174,7 +171,7 @@ func (x *chaos) checkFiles(l *layout, s *v1.Segment) {
 func (x *chaos) readStatus(b *node) *v1.GetClusterStatusResponse {
 	ctx, cancel := context.WithTimeout(x.t.Context(), callTimeout)
 	defer cancel()
-	status, _ := x.direct[b.number-1].Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{})
+	status, _ := x.direct[b.Number-1].Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{})
 	return status
 }
 

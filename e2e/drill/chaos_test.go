@@ -20,6 +20,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 var (
@@ -132,7 +133,7 @@ func startChaos(t *testing.T, zones []string) *chaos {
 	x.bucket = startBucketProxy(t)
 	for _, b := range x.c.nodes {
 		smallDisk(t, b, "900m")
-		b.extra += fmt.Sprintf("bucket: %q\nfold_segments: 2\nfold_after: 1s\n", x.bucket.url)
+		b.Bucket, b.FoldSegments, b.FoldAfter = x.bucket.url, 2, time.Second
 		x.direct = append(x.direct, x.c.client(b))
 	}
 	policies := []string{"", "", twoReplicasPolicy, expiringPolicy}
@@ -140,7 +141,7 @@ func startChaos(t *testing.T, zones []string) *chaos {
 		policies[0] = untieredPolicy
 		x.assignSlots()
 		for _, b := range x.c.nodes {
-			b.extra += fmt.Sprintf("replace_after: %v\n", replaceAfter)
+			b.ReplaceAfter = replaceAfter
 		}
 	}
 	x.startBrokers()
@@ -166,7 +167,7 @@ func startChaos(t *testing.T, zones []string) *chaos {
 func (x *chaos) runRound(rng *rand.Rand, faults []fault, duration time.Duration, ops ...operation) *outcome {
 	x.renewIdleTopic()
 	at := x.pickTarget(rng, &outcome{waited: delays{}})
-	what := fmt.Sprintf("node %d%s (peer %d%s):", at.victim.number, at.victim.zone, at.peer.number, at.peer.zone)
+	what := fmt.Sprintf("node %d%s (peer %d%s):", at.victim.Number, at.victim.zone, at.peer.Number, at.peer.zone)
 	for _, f := range faults {
 		what += " " + f.name
 	}
@@ -342,7 +343,7 @@ func (x *chaos) logBlockedRanges() {
 func (x *chaos) verifyTopics() {
 	x.awaitGoals("at the end", x.planGoals(0), delays{})
 	x.t.Logf("%d vnodes", len(x.awaitVnodes()))
-	waitUntil(x.t, "segments are folded", func() bool {
+	testwait.Until(x.t, "segments are folded", func() bool {
 		return slices.ContainsFunc(x.c.nodes, func(b *node) bool { return hasMetric(b, someFolded) })
 	})
 	for _, h := range x.topics {

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 const (
@@ -61,7 +62,7 @@ func (x *chaos) assignSlots() {
 		return
 	}
 	for _, b := range x.c.nodes {
-		b.slot = b.name
+		b.Slot = b.Advertise
 	}
 }
 
@@ -69,7 +70,7 @@ func (x *chaos) assignSlots() {
 // addresses go to heir.
 func (x *chaos) stopZone(zone string, heir *node) (restart func()) {
 	for _, b := range x.brokersIn(zone) {
-		b.kill()
+		b.Kill()
 	}
 	return func() {
 		for _, b := range x.brokersIn(zone) {
@@ -95,7 +96,7 @@ func (x *chaos) throttleZone(at target) func() {
 	}
 	before := x.readCounters(links)
 	return func() {
-		waitUntil(x.t, "the limit delays a packet", func() bool {
+		testwait.Until(x.t, "the limit delays a packet", func() bool {
 			return x.readCounters(links).Overlimits > before.Overlimits
 		})
 		for _, link := range links {
@@ -139,11 +140,11 @@ func (x *chaos) awaitVotersLeave(zone string, witness *node) {
 	if len(x.c.nodes)-len(x.brokersIn(zone)) < 3 {
 		return
 	}
-	within(x.t, stallLimit, "the voters of zone "+zone+" are replaced", func() bool {
+	testwait.Until(x.t, "the voters of zone "+zone+" are replaced", func() bool {
 		groups := x.readStatus(witness).GetGroups()
 		return len(groups) > 0 && !slices.ContainsFunc(groups, func(g *v1.MetadataGroup) bool {
 			return slices.ContainsFunc(x.brokersIn(zone), func(b *node) bool {
-				return slices.Contains(g.GetVoters(), b.id)
+				return slices.Contains(g.GetVoters(), b.ID)
 			})
 		})
 	})

@@ -13,6 +13,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // The produce and consume commands continue when their only configured broker is killed, and report
@@ -21,12 +22,12 @@ func TestCLIFailsOver(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C14")
 	c := newCluster(t, 3)
-	c.start()
+	c.Start()
 	c.create(8)
 	given := c.primary(topic) // the commands call the primary even if they know other brokers
 	var said process.Log
 	command := func(words ...string) *exec.Cmd {
-		cmd := exec.Command(c.binary, append([]string{"--server", given.ports[0]}, words...)...)
+		cmd := exec.Command(c.binary, append([]string{"--server", given.API}, words...)...)
 		cmd.Stderr = &said
 		return cmd
 	}
@@ -73,7 +74,7 @@ func TestCLIFailsOver(t *testing.T) {
 		}
 	}
 	pass(0, 100)
-	given.kill()
+	given.Kill()
 	pass(100, 200)
 	if err := in.Close(); err != nil {
 		t.Error(err)
@@ -90,7 +91,7 @@ func TestCLIFailsOver(t *testing.T) {
 		t.Errorf("consume: %v", err)
 	}
 	if s := said.String(); !strings.Contains(s, "stored 200 records") ||
-		!strings.Contains(s, given.ports[0]+" is not responding, continuing with http") {
+		!strings.Contains(s, given.API+" is not responding, continuing with http") {
 		t.Errorf("the commands said:\n%s", s)
 	}
 }
@@ -101,10 +102,10 @@ func TestFileIsProducedOnceDespiteCrashes(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-P1", "INV-H2")
 	c := newCluster(t, 3)
-	c.start()
+	c.Start()
 	c.create(1)
 	var said process.Log
-	produce := exec.Command(c.binary, "--server", c.nodes[0].ports[0]+","+c.nodes[1].ports[0], "produce", topic)
+	produce := exec.Command(c.binary, "--server", c.nodes[0].API+","+c.nodes[1].API, "produce", topic)
 	produce.Stderr = &said
 	in, err := produce.StdinPipe()
 	if err != nil {
@@ -141,10 +142,9 @@ func TestFileIsProducedOnceDespiteCrashes(t *testing.T) {
 	}
 	for range 4 {
 		victim, before := c.primary(topic), segments()
-		victim.kill()
-		waitUntil(t, "another broker takes over", func() bool { return segments() > before })
-		victim.launch()
-		victim.await()
+		victim.Kill()
+		testwait.Until(t, "another broker takes over", func() bool { return segments() > before })
+		victim.Start()
 	}
 	close(stop)
 	want := <-lines
@@ -155,14 +155,14 @@ func TestFileIsProducedOnceDespiteCrashes(t *testing.T) {
 		next := 0
 		if err := consume(t.Context(), c.client(b), topic, client.ConsumeConfig{ExitAtEnd: true}, func(e entry) {
 			if e.n != next && !t.Failed() {
-				t.Errorf("reader at node %d: line %d comes where %d should", b.number, e.n, next)
+				t.Errorf("reader at node %d: line %d comes where %d should", b.Number, e.n, next)
 			}
 			next++
 		}); err != nil {
 			t.Fatal(err)
 		}
 		if next != want {
-			t.Errorf("reader at node %d: %d records of %d lines", b.number, next, want)
+			t.Errorf("reader at node %d: %d records of %d lines", b.Number, next, want)
 		}
 	}
 	t.Logf("%d lines", want)

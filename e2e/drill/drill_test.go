@@ -2,7 +2,6 @@ package drill
 
 import (
 	"bytes"
-
 	"fmt"
 	"os"
 	"path/filepath"
@@ -16,6 +15,8 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // TestKillEachRole kills the primary, a follower and the leader of the metadata in turn, under
@@ -31,15 +32,14 @@ func TestKillEachRole(t *testing.T) {
 			victim = c.primary(topic)
 		case "follower":
 			p := c.primary(topic)
-			victim = c.nodes[p.number%3] // some other one
+			victim = c.nodes[p.Number%3] // some other one
 		case "leader":
 			victim = c.leader()
 		}
-		t.Logf("kill -9 of a %s: node %d", role, victim.number)
-		victim.kill()
+		t.Logf("kill -9 of a %s: node %d", role, victim.Number)
+		victim.Kill()
 		l.grow(t, 300)
-		victim.launch()
-		victim.await()
+		victim.Start()
 		l.grow(t, 100)
 	}
 	stop()
@@ -52,21 +52,21 @@ func TestKillAll(t *testing.T) {
 	inv.Covers(t, "INV-D1", "INV-S11")
 	c, l, stop := underLoad(t, 4, 6, 500)
 	for _, b := range c.nodes {
-		b.signal(syscall.SIGKILL)
+		b.Signal(syscall.SIGKILL)
 	}
 	for _, b := range c.nodes {
-		<-b.Exited
+		b.Wait()
 	}
 	for _, b := range c.nodes {
-		b.launch()
+		b.Launch()
 	}
 	for _, b := range c.nodes {
-		b.await()
+		b.Await()
 	}
 	l.grow(t, 300)
 	stop()
 	c.check(l)
-	waitUntil(t, "no range is blocked", func() bool {
+	testwait.Until(t, "no range is blocked", func() bool {
 		res, err := c.client(c.nodes[0]).Admin().ListBlockedRanges(t.Context(), &v1.ListBlockedRangesRequest{})
 		return err == nil && len(res.GetRanges()) == 0
 	})
@@ -78,25 +78,24 @@ func TestWipedBrokerJoinsWithNewID(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-H2")
 	c, l, stop := underLoad(t, 2, 4, 300)
 	victim := c.nodes[2]
-	old := victim.id
-	victim.kill()
-	if err := os.RemoveAll(victim.data); err != nil {
+	old := victim.ID
+	victim.Kill()
+	if err := os.RemoveAll(victim.Data); err != nil {
 		t.Fatal(err)
 	}
-	victim.launch()
-	victim.await()
-	if victim.id == old {
+	victim.Start()
+	if victim.ID == old {
 		t.Fatalf("the empty directory is broker %s again", old)
 	}
 	l.grow(t, 300)
 	stop()
 	c.check(l)
-	waitUntil(t, "the cluster knows the new broker, and that the old one is gone", func() bool {
+	testwait.Until(t, "the cluster knows the new broker, and that the old one is gone", func() bool {
 		ids := map[string]bool{}
 		for _, b := range c.status(c.nodes[0]).GetBrokers() {
 			ids[b.GetId()] = b.GetAlive()
 		}
-		return len(ids) == 4 && !ids[old] && ids[victim.id]
+		return len(ids) == 4 && !ids[old] && ids[victim.ID]
 	})
 }
 
@@ -105,25 +104,24 @@ func TestClonedAndRolledBackDisksAreRejected(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
 	c, l, stop := underLoad(t, 2, 4, 200)
-	c.explained = []string{"two processes run with one broker id"}
+	c.ForbidErrors("two processes run with one broker id")
 	victim := c.nodes[1]
-	victim.stop()
+	victim.Stop()
 	clone := c.cloneBroker(victim)
-	victim.launch()
-	victim.await()
+	victim.Start()
 	since := time.Now()
-	waitUntil(t, "the cluster has heard how far the original is", func() bool {
+	testwait.Until(t, "the cluster has heard how far the original is", func() bool {
 		return time.Since(since) > 4*time.Second
 	})
 	for _, what := range []string{"a clone", "the clone, once more"} {
 		refused(t, clone, what, "clone_or_rollback")
 	}
 	l.grow(t, 100)
-	victim.stop()
-	if err := os.RemoveAll(victim.data); err != nil {
+	victim.Stop()
+	if err := os.RemoveAll(victim.Data); err != nil {
 		t.Fatal(err)
 	}
-	copyDir(t, victim.data, clone.data)
+	copyDir(t, victim.Data, clone.Data)
 	for _, what := range []string{"a folder that was set back", "the same, once more"} {
 		refused(t, victim, what, "clone_or_rollback")
 	}
@@ -137,9 +135,9 @@ func TestClonedAndRolledBackDisksAreRejected(t *testing.T) {
 func (c *cluster) cloneBroker(b *node) *node {
 	c.t.Helper()
 	members := c.nodes
-	clone := c.add("join: [" + c.nodes[0].ports[2] + "]\n")
+	clone := c.add(c.nodes[0])
 	c.nodes = members
-	copyDir(c.t, clone.data, b.data)
+	copyDir(c.t, clone.Data, b.Data)
 	return clone
 }
 
@@ -155,25 +153,24 @@ func TestCloneWaitsForPeerVerification(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-D9", "INV-H2")
 	c, l, stop := underLoad(t, 2, 4, 200)
-	c.explained = []string{"two processes run with one broker id"}
+	c.ForbidErrors("two processes run with one broker id")
 	original, others := c.nodes[1], []*node{c.nodes[0], c.nodes[2]}
-	original.stop()
+	original.Stop()
 	clone := c.cloneBroker(original)
-	original.launch()
-	original.await()
+	original.Start()
 	l.grow(t, 100)
 	for _, b := range others {
-		b.signal(syscall.SIGSTOP)
+		b.Signal(syscall.SIGSTOP)
 	}
-	clone.launch()
+	clone.Launch()
 	since := time.Now()
-	waitUntil(t, "the copy has asked in vain", func() bool { return time.Since(since) > 4*time.Second })
+	testwait.Until(t, "the copy has asked in vain", func() bool { return time.Since(since) > 4*time.Second })
 	for _, b := range others {
-		b.signal(syscall.SIGCONT)
+		b.Signal(syscall.SIGCONT)
 	}
 	clone.awaitRejection(0, "a copy", "clone_or_rollback")
 	if !original.Running() {
-		t.Fatalf("the clone caused the original to exit:\n%s", original.log.String())
+		t.Fatalf("the clone caused the original to exit:\n%s", original.Log.String())
 	}
 	l.grow(t, 200)
 	stop()
@@ -185,15 +182,14 @@ func TestPausedBrokerYieldsToClone(t *testing.T) {
 	skipUnlessLong(t)
 	inv.Covers(t, "INV-D9")
 	c, l, stop := underLoad(t, 2, 4, 200)
-	c.explained = []string{"two processes run with one broker id", "clone_or_rollback"}
+	c.ForbidErrors("two processes run with one broker id", "clone_or_rollback")
 	original := c.nodes[1]
-	original.signal(syscall.SIGSTOP)
-	clone := c.add("join: [" + c.nodes[0].ports[2] + "]\n")
-	copyDir(t, clone.data, original.data)
-	clone.launch()
-	clone.await()
-	from := len(original.log.String())
-	original.signal(syscall.SIGCONT)
+	original.Signal(syscall.SIGSTOP)
+	clone := c.add(c.nodes[0])
+	copyDir(t, clone.Data, original.Data)
+	clone.Start()
+	from := len(original.Log.String())
+	original.Signal(syscall.SIGCONT)
 	original.awaitRejection(from, "the original", "clone_or_rollback")
 	l.grow(t, 200)
 	stop()
@@ -203,8 +199,8 @@ func TestPausedBrokerYieldsToClone(t *testing.T) {
 // refused starts a node that must end with exit code 78 and say why.
 func refused(t *testing.T, b *node, what, why string) {
 	t.Helper()
-	from := len(b.log.String())
-	b.launch()
+	from := len(b.Log.String())
+	b.Launch()
 	b.awaitRejection(from, what, why)
 }
 
@@ -212,16 +208,10 @@ func refused(t *testing.T, b *node, what, why string) {
 func (b *node) awaitRejection(from int, what, why string) {
 	t := b.t
 	t.Helper()
-	select {
-	case <-b.Exited:
-	case <-time.After(waitTimeout):
-		b.signal(syscall.SIGKILL)
-		t.Fatalf("%s is not refused:\n%s", what, b.log.String()[from:])
+	if code := b.Wait(); code != 78 {
+		t.Errorf("%s ends with exit code %d:\n%s", what, code, b.Log.String()[from:])
 	}
-	if code := b.Cmd.ProcessState.ExitCode(); code != 78 {
-		t.Errorf("%s ends with exit code %d:\n%s", what, code, b.log.String()[from:])
-	}
-	if said := b.log.String()[from:]; !strings.Contains(said, why) {
+	if said := b.Log.String()[from:]; !strings.Contains(said, why) {
 		t.Errorf("%s was given no reason: %s", what, said)
 	}
 }
@@ -232,27 +222,25 @@ func TestCorruptReplicasAreRepaired(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R1", "INV-S3", "INV-H2")
 	c := newCluster(t, 3)
-	c.start()
+	c.Start()
 	c.create(1)
 	age := func(d time.Duration) {
 		t.Helper()
-		if _, err := c.client().Admin().UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
+		testcluster.Call(t, c.client().Admin().UpdatePolicy, &v1.UpdatePolicyRequest{
 			Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(d)},
-		}); err != nil {
-			t.Fatal(err)
-		}
+		})
 	}
 	age(time.Second)
 	l := newLedger()
 	stop := c.load(l, 4)
-	waitUntil(t, "three segments are sealed", func() bool { return len(sealed(c.segments(topic))) >= 3 })
+	testwait.Until(t, "three segments are sealed", func() bool { return len(sealed(c.segments(topic))) >= 3 })
 	age(time.Hour)
 	stop()
 	victim := c.nodes[1]
 	segs := sealed(c.segments(topic))[:3]
 	file := func(b *node, s *v1.Segment) string { return segmentFile(t, b, s.GetId()) }
-	waitUntil(t, "all copies are finished", func() bool { return same(c, segs, file) })
-	victim.stop()
+	testwait.Until(t, "all copies are finished", func() bool { return same(c, segs, file) })
+	victim.Stop()
 	spoil(t, file(victim, segs[0]), func(b []byte) []byte { b[len(b)/2] ^= 0x40; return b })
 	spoil(t, file(victim, segs[1]), func(b []byte) []byte { return b[:len(b)/3] })
 	if err := os.Remove(file(victim, segs[2])); err != nil {
@@ -261,9 +249,8 @@ func TestCorruptReplicasAreRepaired(t *testing.T) {
 	if same(c, segs, file) {
 		t.Fatal(errNoFault)
 	}
-	victim.launch()
-	victim.await()
-	waitUntil(t, "the copies are byte-identical again", func() bool { return same(c, segs, file) })
+	victim.Start()
+	testwait.Until(t, "the copies are byte-identical again", func() bool { return same(c, segs, file) })
 	c.check(l)
 }
 
@@ -285,7 +272,7 @@ func segmentFile(t *testing.T, b *node, id string) string {
 	if _, err := fmt.Sscan(id[at+1:], &seq); err != nil {
 		t.Fatal(err)
 	}
-	found, err := filepath.Glob(filepath.Join(b.data, "segments", id[:at], fmt.Sprintf("%010d*", seq)))
+	found, err := filepath.Glob(filepath.Join(b.Data, "segments", id[:at], fmt.Sprintf("%010d*", seq)))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -294,7 +281,7 @@ func segmentFile(t *testing.T, b *node, id string) string {
 			return f
 		}
 	}
-	return filepath.Join(b.data, "segments", id[:at], fmt.Sprintf("%010d.none", seq))
+	return filepath.Join(b.Data, "segments", id[:at], fmt.Sprintf("%010d.none", seq))
 }
 
 func spoil(t *testing.T, path string, how func([]byte) []byte) {
@@ -330,23 +317,21 @@ func TestGrowthReplicatesExistingData(t *testing.T) {
 	inv.Covers(t, "INV-M6")
 	c := newCluster(t, 1)
 	first := c.nodes[0]
-	first.extra = "bootstrap: true\n"
+	first.bootstrapAlone()
 	for range 2 {
-		c.add("join: [" + first.ports[2] + "]\n")
+		c.add(first)
 	}
-	first.launch()
-	first.await()
+	first.Start()
 	c.create(2)
 	l := newLedger()
 	stop := c.load(l, 4)
 	l.grow(t, 200)
 	for _, b := range c.nodes[1:] {
-		b.launch()
-		b.await()
+		b.Start()
 	}
 	copies := func(n int) {
 		t.Helper()
-		waitUntil(t, fmt.Sprintf("what is sealed has %d copies", n), func() bool {
+		testwait.Until(t, fmt.Sprintf("what is sealed has %d copies", n), func() bool {
 			closed := sealed(c.segments(topic))
 			return len(closed) >= 2 && !slices.ContainsFunc(closed, func(s *v1.Segment) bool {
 				return len(s.GetReplicas()) != n
@@ -354,7 +339,7 @@ func TestGrowthReplicatesExistingData(t *testing.T) {
 		})
 	}
 	c.replicas(first, 3)
-	waitUntil(t, "every head has three replicas", func() bool {
+	testwait.Until(t, "every head has three replicas", func() bool {
 		heads := 0
 		for _, s := range c.segments(topic) {
 			if s.GetState() == v1.Segment_OPEN {
@@ -367,21 +352,20 @@ func TestGrowthReplicatesExistingData(t *testing.T) {
 		return heads == 2
 	})
 	copies(3) // including segments written before the cluster grew
-	waitUntil(t, "the status says that no copy is missing", func() bool {
+	testwait.Until(t, "the status says that no copy is missing", func() bool {
 		n := c.status(first).GetCopies()
 		return n != nil && n.GetShortSegments() == 0 && n.GetComing() == 0 && n.GetShortOpen() == 0
 	})
-	c.awaitThreeVoters(first)
+	c.AwaitThreeVoters(first.Broker)
 	l.grow(t, 200)
-	first.kill() // it held the only replica of the early records
+	first.Kill() // it held the only replica of the early records
 	l.grow(t, 300)
 	acknowledged := l.count() // more is written while they are read
 	if got, err := c.read(c.nodes[1], 500); err != nil || len(got) < acknowledged {
 		t.Errorf("without the first broker %d records are read of %d that were acknowledged: %v",
 			len(got), acknowledged, err)
 	}
-	first.launch()
-	first.await()
+	first.Start()
 	stop()
 	c.check(l)
 	c.replicas(first, 1)
@@ -396,15 +380,13 @@ func TestActivationRestoresReplication(t *testing.T) {
 	inv.Covers(t, "INV-S16")
 	c, l, stop := underLoad(t, 4, 6, 300)
 	drained := c.primary(topic)
-	other := c.nodes[drained.number%3]
+	other := c.nodes[drained.Number%3]
 	state := func(to string, replicas int) {
 		t.Helper()
-		if _, err := c.client(other).Admin().SetBrokerState(t.Context(), &v1.SetBrokerStateRequest{
-			Broker: drained.id, State: to,
-		}); err != nil {
-			t.Fatal(err)
-		}
-		waitUntil(t, fmt.Sprintf("%s: each range has %d replicas", to, replicas), func() bool {
+		testcluster.Call(t, c.client(other).Admin().SetBrokerState, &v1.SetBrokerStateRequest{
+			Broker: drained.ID, State: to,
+		})
+		testwait.Until(t, fmt.Sprintf("%s: each range has %d replicas", to, replicas), func() bool {
 			open := 0
 			for _, s := range c.segmentsAt(other, topic) {
 				if s.GetState() == v1.Segment_OPEN && len(s.GetReplicas()) == replicas {
@@ -419,10 +401,9 @@ func TestActivationRestoresReplication(t *testing.T) {
 	state("active", 3)
 	l.grow(t, 300)
 	victim := c.primary(topic)
-	victim.kill()
+	victim.Kill()
 	l.grow(t, 1000)
-	victim.launch()
-	victim.await()
+	victim.Start()
 	stop()
 	c.check(l)
 }

@@ -18,6 +18,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // longDrills reports whether long drills are enabled, as they are by `make drill`.
@@ -63,11 +65,7 @@ func subnet() string { return fmt.Sprintf("10.%d.%d", 64+os.Getpid()>>8&63, os.G
 // network namespace. An element may be empty.
 func newNetwork(t *testing.T, zones []string) *network {
 	t.Helper()
-	bin, err := binary()
-	if err != nil {
-		t.Fatal(err)
-	}
-	w := &network{t: t, c: &cluster{t: t, binary: bin}}
+	w := &network{t: t, c: newEmptyCluster(t)}
 	w.zones = slices.DeleteFunc(slices.Compact(slices.Sorted(slices.Values(zones))), func(z string) bool {
 		return z == ""
 	})
@@ -95,18 +93,21 @@ func newNetwork(t *testing.T, zones []string) *network {
 		ip("-n", ns, "link", "set", "lo", "up")
 		ip("-n", ns, "neigh", "add", subnet()+".253", "lladdr", "02:00:00:00:00:01", "dev", "eth0")
 		ip("-n", ns, "route", "add", "default", "via", subnet()+".253", "table", sinkTable)
-		b := w.c.add("insecure: true\n")
-		b.name, b.zone = fmt.Sprintf("node-%d.test", b.number), zone
-		w.moving[b] = w.address(100 + b.number)
-		ip("-n", ns, "addr", "add", w.moving[b]+"/32", "dev", "eth0")
-		w.dns.publish(b, w.address(b.number), w.moving[b])
-		w.setHostname(b)
-		for k := range b.ports {
-			b.ports[k] = fmt.Sprintf("%s:%d", w.address(i+1), 4040+k)
+		b := w.c.add()
+		b.Insecure, b.Advertise, b.Host = true, fmt.Sprintf("node-%d.test", b.Number), w.address(b.Number)
+		b.API, b.Ops, b.RPC, b.Raft, b.Gossip = "0.0.0.0:4040", "0.0.0.0:4041", "0.0.0.0:4042", "0.0.0.0:4043", "0.0.0.0:4044"
+		if b.zone = zone; zone != "" {
+			b.Attributes = map[string]string{"zone": zone}
 		}
+		w.moving[b] = w.address(100 + b.Number)
+		ip("-n", ns, "addr", "add", w.moving[b]+"/32", "dev", "eth0")
+		w.dns.publish(b, w.address(b.Number), w.moving[b])
+		w.setHostname(b)
 	}
-	t.Cleanup(w.c.end)
-	w.c.setFounders(networkFounders)
+	testcluster.SetFounders(w.c.Brokers[:networkFounders]...)
+	for _, b := range w.c.nodes[networkFounders:] {
+		b.Join = w.c.nodes[0].Founders
+	}
 	return w
 }
 
@@ -114,13 +115,9 @@ const networkFounders = 3
 
 // startBrokers starts the founders before the others, so that they are the first voters.
 func (w *network) startBrokers() {
-	all := w.c.nodes
-	w.c.nodes = all[:networkFounders]
-	w.c.start()
-	w.c.nodes = all
-	for _, b := range all[networkFounders:] {
-		b.launch()
-		b.await()
+	w.c.Start(w.c.Brokers[:networkFounders]...)
+	for _, b := range w.c.nodes[networkFounders:] {
+		b.Start()
 	}
 }
 
@@ -129,7 +126,7 @@ func (w *network) address(node int) string   { return fmt.Sprintf("%s.%d", subne
 
 // ip runs the command of that name in a broker's namespace.
 func (w *network) ip(b *node, args ...string) string {
-	out, err := exec.Command("ip", append([]string{"-n", w.namespace(b.number)}, args...)...).CombinedOutput()
+	out, err := exec.Command("ip", append([]string{"-n", w.namespace(b.Number)}, args...)...).CombinedOutput()
 	if err != nil {
 		w.t.Fatalf("%v: ip %v: %v: %s", errNoFault, args, err, out)
 	}
@@ -140,8 +137,8 @@ func (w *network) ip(b *node, args ...string) string {
 func (w *network) setHostname(b *node) {
 	w.moves++
 	b.hostname = fmt.Sprintf("host-%d", w.moves)
-	b.wrap = []string{
-		"ip", "netns", "exec", w.namespace(b.number), "unshare", "--uts", "sh", "-ec",
+	b.Wrap = []string{
+		"ip", "netns", "exec", w.namespace(b.Number), "unshare", "--uts", "sh", "-ec",
 		`hostname "$0"; mount --bind "$1" /etc/resolv.conf; shift; exec "$@"`, b.hostname, w.dns.resolvConf,
 	}
 }
@@ -162,10 +159,10 @@ func (w *network) launchElsewhere(b, heir *node) {
 	w.moving[b], w.spare, w.holder = w.spare, old, heir
 	w.setHostname(b)
 	before := w.dns.countOwnLookups(b)
-	b.launch()
-	waitUntil(w.t, "the broker looks up its stale name", func() bool { return w.dns.countOwnLookups(b) > before })
+	b.Launch()
+	testwait.Until(w.t, "the broker looks up its stale name", func() bool { return w.dns.countOwnLookups(b) > before })
 	_ = pause.For(w.t.Context(), dnsLag)
-	w.dns.publish(b, w.address(b.number), w.moving[b])
+	w.dns.publish(b, w.address(b.Number), w.moving[b])
 }
 
 // dnsLag is how long a name stays stale after its broker has first looked it up.
@@ -217,7 +214,7 @@ func startNameServer(t *testing.T) *nameServer {
 }
 
 func wireName(b *node) (name string) {
-	for label := range strings.SplitSeq(b.name, ".") {
+	for label := range strings.SplitSeq(b.Advertise, ".") {
 		name += string(rune(len(label))) + label
 	}
 	return name
@@ -302,14 +299,14 @@ func (w *network) dropPackets(routes ...route) (heal func()) {
 // smallDisk puts a broker's data directory on a file system of the given size.
 func smallDisk(t *testing.T, b *node, size string) {
 	t.Helper()
-	if err := os.MkdirAll(b.data, 0o700); err != nil {
+	if err := os.MkdirAll(b.Data, 0o700); err != nil {
 		t.Fatal(err)
 	}
-	if err := unix.Mount("tmpfs", b.data, "tmpfs", 0, "size="+size); err != nil {
+	if err := unix.Mount("tmpfs", b.Data, "tmpfs", 0, "size="+size); err != nil {
 		skipUnsupported(t, "mount a small disk", err)
 	}
 	t.Cleanup(func() {
-		if err := unix.Unmount(b.data, unix.MNT_DETACH); err != nil {
+		if err := unix.Unmount(b.Data, unix.MNT_DETACH); err != nil {
 			t.Errorf("unmount: %v", err)
 		}
 	})
@@ -319,14 +316,14 @@ func smallDisk(t *testing.T, b *node, size string) {
 func fill(t *testing.T, b *node, leave uint64) (free func()) {
 	t.Helper()
 	var st unix.Statfs_t
-	if err := unix.Statfs(b.data, &st); err != nil {
+	if err := unix.Statfs(b.Data, &st); err != nil {
 		t.Fatal(err)
 	}
 	have := st.Bavail * uint64(st.Bsize)
 	if have < leave {
 		t.Fatalf("the fault did not happen: %d bytes are free", have)
 	}
-	name := filepath.Join(b.data, "ballast")
+	name := filepath.Join(b.Data, "ballast")
 	f, err := os.Create(name)
 	if err == nil {
 		err = unix.Fallocate(int(f.Fd()), 0, 0, int64(have-leave))
@@ -356,12 +353,12 @@ func slow(t *testing.T, b *node, calls string, micros int) (stop func()) {
 	t.Helper()
 	inject := fmt.Sprintf("inject=%s:delay_enter=%d", calls, micros)
 	cmd := exec.Command("strace", "-f", "-q", "-o", "/dev/null", "-e", "trace="+calls, "-e", inject,
-		"-p", fmt.Sprint(b.Cmd.Process.Pid))
+		"-p", fmt.Sprint(b.Process.Cmd.Process.Pid))
 	if err := cmd.Start(); err != nil {
 		skipUnsupported(t, "strace", err)
 	}
-	waitUntil(t, "the tracer is attached", func() bool {
-		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", b.Cmd.Process.Pid))
+	testwait.Until(t, "the tracer is attached", func() bool {
+		status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", b.Process.Cmd.Process.Pid))
 		return err == nil && !strings.Contains(string(status), "TracerPid:\t0\n")
 	})
 	return func() {

@@ -2,26 +2,14 @@ package drill
 
 import (
 	"fmt"
-	"io"
-	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
 	"testing"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testwait"
 )
-
-// notReadyReason returns the reason why a node is not ready.
-func (b *node) notReadyReason() string {
-	res, err := http.Get("http://" + b.ports[1] + "/readyz")
-	if err != nil {
-		return ""
-	}
-	defer func() { _ = res.Body.Close() }()
-	text, _ := io.ReadAll(res.Body) // a partial body is sufficient
-	return string(text)
-}
 
 // The sole founder restarts with an empty disk and the same configuration. It must join under a new
 // ID, even if the other brokers start later.
@@ -39,21 +27,20 @@ func TestFounderLosesItsDisk(t *testing.T) {
 func founderLosesItsDisk(t *testing.T, stopped, bucket bool) {
 	c := newCluster(t, 3)
 	first, others := c.nodes[0], c.nodes[1:]
-	list := fmt.Sprintf("join: [%s, %s]\n", others[0].ports[2], others[1].ports[2])
-	first.extra = "bootstrap: true\n"
+	first.bootstrapAlone()
 	for _, b := range others {
-		b.extra = "join: [" + first.ports[2] + "]\n"
+		b.joinOnly(first)
 	}
 	dir := t.TempDir()
 	if bucket {
 		for _, b := range c.nodes {
-			b.extra += fmt.Sprintf("bucket: %q\n", "dir:"+dir)
+			b.Bucket = "dir:" + dir
 		}
 	} else {
-		first.extra += list
+		first.Join = []string{others[0].RPC, others[1].RPC}
 	}
-	c.start()
-	waitUntil(t, "three vote everywhere", func() bool {
+	c.Start()
+	testwait.Until(t, "three vote everywhere", func() bool {
 		groups := c.status(others[0]).GetGroups()
 		for _, g := range groups {
 			if len(g.GetVoters()) < 3 {
@@ -63,44 +50,44 @@ func founderLosesItsDisk(t *testing.T, stopped, bucket bool) {
 		return len(groups) > 0
 	})
 	c.create(1)
-	cluster, old := c.status(others[0]).GetClusterId(), first.id
+	cluster, old := c.status(others[0]).GetClusterId(), first.ID
 	if bucket {
-		waitUntil(t, "the bucket knows three brokers", func() bool {
+		testwait.Until(t, "the bucket knows three brokers", func() bool {
 			record, err := os.ReadFile(filepath.Join(dir, cluster, "BROKERS"))
 			return err == nil && strings.Count(string(record), "127.0.0.1:") == 3
 		})
 	}
 
-	first.kill()
-	if err := os.RemoveAll(first.data); err != nil {
+	first.Kill()
+	if err := os.RemoveAll(first.Data); err != nil {
 		t.Fatal(err)
 	}
 	if stopped {
 		for _, b := range others {
-			b.kill()
+			b.Kill()
 		}
 	}
-	first.launch()
+	first.Launch()
 	if stopped {
-		waitUntil(t, "the founder says for whom it waits", func() bool {
-			text := first.notReadyReason()
-			return strings.Contains(text, others[0].ports[2]) && strings.Contains(text, others[1].ports[2]) &&
-				strings.Contains(text, "malachi cluster init --ignore-unreachable "+first.ports[2])
+		testwait.Until(t, "the founder says for whom it waits", func() bool {
+			text := fmt.Sprint(first.Ready())
+			return strings.Contains(text, others[0].RPC) && strings.Contains(text, others[1].RPC) &&
+				strings.Contains(text, "malachi cluster init --ignore-unreachable "+first.RPC)
 		})
 		for _, b := range others {
-			b.launch()
+			b.Launch()
 		}
 	}
 	for _, b := range c.nodes {
-		b.await()
+		b.Await()
 	}
-	if got := c.status(first).GetClusterId(); got != cluster || first.id == old {
-		t.Errorf("the founder was broker %s of cluster %s and is %s of %s", old, cluster, first.id, got)
+	if got := c.status(first).GetClusterId(); got != cluster || first.ID == old {
+		t.Errorf("the founder was broker %s of cluster %s and is %s of %s", old, cluster, first.ID, got)
 	}
 	if c.segmentsAt(first, topic) == nil {
 		t.Error("it does not know the topic")
 	}
-	if !strings.Contains(first.log.String(), "in cluster "+cluster+", which it joined at ") {
+	if !strings.Contains(first.Log.String(), "in cluster "+cluster+", which it joined at ") {
 		t.Error("it does not say that it has joined")
 	}
 }

@@ -13,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/tiering/manifest"
@@ -43,7 +45,7 @@ func (w *groupProgress) work(c *cluster, group string, most int) {
 		c.t.Error(err)
 		return
 	}
-	ctx, cancel := context.WithTimeout(c.t.Context(), waitTimeout)
+	ctx, cancel := context.WithTimeout(c.t.Context(), testwait.Limit)
 	defer cancel()
 	n := 0
 	for r, err := range m.Records(ctx) {
@@ -80,10 +82,7 @@ func (c *cluster) recorded(url, group string) bool {
 		c.t.Fatal(err)
 	}
 	defer func() { _ = b.Close() }()
-	segments, err := c.client().Admin().ListSegments(c.t.Context(), &v1.ListSegmentsRequest{Topic: topic})
-	if err != nil {
-		c.t.Fatal(err)
-	}
+	segments := testcluster.Call(c.t, c.client().Admin().ListSegments, &v1.ListSegmentsRequest{Topic: topic})
 	openBase := map[string]uint64{}
 	for _, seg := range segments.GetSegments() {
 		if seg.GetState() == v1.Segment_OPEN {
@@ -129,8 +128,8 @@ func TestGroupsResumeAfterRestore(t *testing.T) {
 	place := func() string { return "dir:" + t.TempDir() }
 	one := func(url string) *cluster {
 		c := newCluster(t, 1)
-		c.nodes[0].extra += fmt.Sprintf("bucket: %q\n", url)
-		c.start()
+		c.nodes[0].Bucket = url
+		c.Start()
 		return c
 	}
 	write := func(c *cluster, from, to int) {
@@ -163,10 +162,10 @@ func TestGroupsResumeAfterRestore(t *testing.T) {
 	if len(half.got) != 40 || len(all.got) != 8*13 || len(half.lost)+len(all.lost) > 0 {
 		t.Fatalf("%d and %d records, %v, %v", len(half.got), len(all.got), half.lost, all.lost)
 	}
-	waitUntil(t, "the bucket knows where the groups are", func() bool {
+	testwait.Until(t, "the bucket knows where the groups are", func() bool {
 		return c.recorded(url, "all") && c.recorded(url, "half")
 	})
-	c.nodes[0].kill()
+	c.nodes[0].Kill()
 
 	n := one(place())
 	admin := n.client().Admin()

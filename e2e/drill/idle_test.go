@@ -17,24 +17,24 @@ func TestIdleRangesRecoverWithoutWrites(t *testing.T) {
 	for _, b := range c.nodes {
 		smallDisk(t, b, "1500m")
 	}
-	c.start()
+	c.Start()
 	q := c.quiet(40, 2)
 	faults := []struct {
 		what string
 		do   func(b *node) (end func())
 	}{
-		{"killed", func(b *node) func() { b.kill(); return func() { b.launch(); b.await() } }},
-		{"paused", func(b *node) func() { b.signal(syscall.SIGSTOP); return func() { b.signal(syscall.SIGCONT) } }},
-		{"stopped", func(b *node) func() { b.stop(); return func() { b.launch(); b.await() } }},
+		{"killed", func(b *node) func() { b.Kill(); return func() { b.Launch(); b.Await() } }},
+		{"paused", func(b *node) func() { b.Signal(syscall.SIGSTOP); return func() { b.Signal(syscall.SIGCONT) } }},
+		{"stopped", func(b *node) func() { b.Stop(); return func() { b.Launch(); b.Await() } }},
 		{"full", func(b *node) func() { return fill(t, b, 16<<20) }},
 	}
 	for round := range 3 {
 		for i, fault := range faults {
 			victim := c.nodes[(i+round)%3]
-			t.Logf("node %d is %s", victim.number, fault.what)
+			t.Logf("node %d is %s", victim.Number, fault.what)
 			end := fault.do(victim)
 			q.checkAvailableWithout(victim)
-			t.Logf("node %d is back", victim.number)
+			t.Logf("node %d is back", victim.Number)
 			end()
 			q.checkAvailable()
 		}

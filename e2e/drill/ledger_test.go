@@ -13,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 const topic = "drill"
@@ -74,7 +76,7 @@ func (l *ledger) count() int {
 func (l *ledger) grow(t *testing.T, n int) {
 	t.Helper()
 	from := l.count()
-	waitUntil(t, fmt.Sprintf("%d more records are acknowledged", n), func() bool { return l.count() >= from+n })
+	testwait.Until(t, fmt.Sprintf("%d more records are acknowledged", n), func() bool { return l.count() >= from+n })
 }
 
 // gap is the longest time without an acknowledgement.
@@ -124,7 +126,7 @@ func (l *ledger) verifyRecords(got []entry) error {
 
 // read reads everything through one broker.
 func (c *cluster) read(b *node, page int) (got []entry, err error) {
-	ctx, cancel := context.WithTimeout(c.t.Context(), waitTimeout)
+	ctx, cancel := context.WithTimeout(c.t.Context(), testwait.Limit)
 	defer cancel()
 	err = consume(ctx, c.client(b), topic, client.ConsumeConfig{ExitAtEnd: true, MaxRecords: page},
 		func(e entry) { got = append(got, e) })
@@ -162,19 +164,19 @@ func (c *cluster) check(l *ledger) {
 		}
 		got, err := c.read(b, 500*(i+1))
 		if err != nil {
-			c.t.Errorf("reader at node %d: %v", b.number, err)
+			c.t.Errorf("reader at node %d: %v", b.Number, err)
 			continue
 		}
 		if err := l.verifyRecords(got); err != nil {
-			c.t.Errorf("reader at node %d: %v", b.number, err)
+			c.t.Errorf("reader at node %d: %v", b.Number, err)
 		}
 		twice := map[entry]int{}
 		for _, e := range got {
 			if twice[e]++; twice[e] == 2 {
-				c.t.Errorf("reader at node %d: record %d of key %s comes twice", b.number, e.n, e.key)
+				c.t.Errorf("reader at node %d: record %d of key %s comes twice", b.Number, e.n, e.key)
 			}
 		}
-		c.t.Logf("reader at node %d: %d records", b.number, len(got))
+		c.t.Logf("reader at node %d: %d records", b.Number, len(got))
 	}
 	c.t.Logf("%d acknowledged; the longest time without an acknowledgement was %v",
 		l.count(), l.gap().Round(time.Millisecond))
@@ -183,11 +185,9 @@ func (c *cluster) check(l *ledger) {
 // create makes the topic.
 func (c *cluster) create(ranges int32) {
 	c.t.Helper()
-	if _, err := c.client().Admin().CreateTopic(c.t.Context(), &v1.CreateTopicRequest{
-		Name: topic, InitialRanges: ranges,
-	}); err != nil {
-		c.t.Fatal(err)
-	}
+	testcluster.Call(c.t, c.client().Admin().CreateTopic, &v1.CreateTopicRequest{
+		Name: topic, Nonce: topic, InitialRanges: ranges,
+	})
 }
 
 func TestLedgerDetectsViolations(t *testing.T) {
@@ -230,7 +230,7 @@ var errNoFault = errors.New("the fault did not happen")
 func underLoad(t *testing.T, ranges int32, workers, records int) (c *cluster, l *ledger, stop func()) {
 	t.Helper()
 	c = newCluster(t, 3)
-	c.start()
+	c.Start()
 	c.create(ranges)
 	l = newLedger()
 	stop = c.load(l, workers)

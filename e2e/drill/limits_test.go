@@ -20,9 +20,9 @@ func TestGroupsAtTheLimitAreRestored(t *testing.T) {
 	start := func(brokers int, bucket string) *cluster {
 		c := newCluster(t, brokers)
 		for _, b := range c.nodes {
-			b.extra += fmt.Sprintf("bucket: %q\n", bucket)
+			b.Bucket = bucket
 		}
-		c.start()
+		c.Start()
 		return c
 	}
 	bucket := "dir:" + t.TempDir()
@@ -48,7 +48,7 @@ func TestGroupsAtTheLimitAreRestored(t *testing.T) {
 		t.Fatalf("one group past the limit: %v", err)
 	}
 	old.flush()
-	old.nodes[0].kill()
+	old.nodes[0].Kill()
 
 	sdk = start(3, "dir:"+t.TempDir()).client()
 	plan, err := sdk.Admin().PlanRestore(t.Context(), &v1.PlanRestoreRequest{From: bucket})

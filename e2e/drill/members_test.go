@@ -2,32 +2,26 @@ package drill
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
-	"strings"
 	"sync"
 	"time"
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
-const (
-	// membershipTimeout is the timeout for a membership change, which copies replicas and moves
-	// voters one at a time.
-	membershipTimeout = 3 * waitTimeout
-	// readableIn and writableIn bound what an idle range takes to serve again after a fault ended.
-	readableIn, writableIn = 15 * time.Second, 5 * time.Second
-)
+// readableIn and writableIn bound what an idle range takes to serve again after a fault ended.
+const readableIn, writableIn = 15 * time.Second, 5 * time.Second
 
 // addJoiners configures brokers that join the existing ones.
-func (c *cluster) addJoiners(n int, extra string) (out []*node) {
-	var at []string
-	for _, b := range c.nodes {
-		at = append(at, b.ports[2])
-	}
+func (c *cluster) addJoiners(n int) (out []*node) {
+	existing := c.nodes
 	for range n {
-		out = append(out, c.add("join: ["+strings.Join(at, ", ")+"]\n"+extra))
+		out = append(out, c.add(existing...))
 	}
 	return out
 }
@@ -35,32 +29,28 @@ func (c *cluster) addJoiners(n int, extra string) (out []*node) {
 // begin starts brokers concurrently and waits until they are ready.
 func begin(nodes ...*node) {
 	for _, b := range nodes {
-		b.launch()
+		b.Launch()
 	}
 	for _, b := range nodes {
-		b.await()
+		b.Await()
 	}
 }
 
 // replicas sets the replication factor of all topics through one broker.
 func (c *cluster) replicas(reported *node, n int32) {
 	c.t.Helper()
-	if _, err := c.client(reported).Admin().UpdatePolicy(c.t.Context(), &v1.UpdatePolicyRequest{
+	testcluster.Call(c.t, c.client(reported).Admin().UpdatePolicy, &v1.UpdatePolicyRequest{
 		Settings: &v1.PolicySettings{ReplicationFactor: &n},
-	}); err != nil {
-		c.t.Fatal(err)
-	}
+	})
 }
 
 // decommission removes brokers concurrently, through a broker that remains.
 func (c *cluster) decommission(reported *node, ids ...string) {
 	c.t.Helper()
 	for _, id := range ids {
-		if _, err := c.client(reported).Admin().SetBrokerState(c.t.Context(), &v1.SetBrokerStateRequest{
+		testcluster.Call(c.t, c.client(reported).Admin().SetBrokerState, &v1.SetBrokerStateRequest{
 			Broker: id, State: "decommissioning",
-		}); err != nil {
-			c.t.Fatalf("decommission %s: %v", id, err)
-		}
+		})
 	}
 }
 
@@ -68,21 +58,17 @@ func (c *cluster) decommission(reported *node, ids ...string) {
 func (c *cluster) leave(reported *node, nodes ...*node) {
 	c.t.Helper()
 	for _, b := range nodes {
-		c.decommission(reported, b.id)
+		c.decommission(reported, b.ID)
 	}
-	var waits string
-	defer func() {
-		if c.t.Failed() {
-			c.t.Logf("the decommission waits for: %s", waits)
+	testwait.NoError(c.t, "the decommissioned brokers exit", func() error {
+		if slices.ContainsFunc(nodes, (*node).Running) {
+			return fmt.Errorf("the brokers are %v", c.status(reported).GetBrokers())
 		}
-	}()
-	within(c.t, membershipTimeout, "the decommissioned brokers end", func() bool {
-		waits = fmt.Sprint(c.status(reported).GetBrokers())
-		return !slices.ContainsFunc(nodes, (*node).Running)
+		return nil
 	})
 	for _, b := range nodes {
-		if code := b.Cmd.ProcessState.ExitCode(); code != 0 {
-			c.t.Errorf("node %d was decommissioned and ends with exit code %d", b.number, code)
+		if code := b.Wait(); code != 0 {
+			c.t.Errorf("node %d was decommissioned and ends with exit code %d", b.Number, code)
 		}
 	}
 }
@@ -90,15 +76,11 @@ func (c *cluster) leave(reported *node, nodes ...*node) {
 // awaitConvergence waits until the cluster consists of these brokers and has no pending work.
 func (c *cluster) awaitConvergence(members ...*node) {
 	c.t.Helper()
-	var why string
-	defer func() {
-		if why != "" {
-			c.t.Logf("the cluster is not settled: %s", why)
+	testwait.NoError(c.t, fmt.Sprintf("a cluster of %d has nothing left to do", len(members)), func() error {
+		if why := c.pendingChange(members); why != "" {
+			return errors.New(why)
 		}
-	}()
-	within(c.t, membershipTimeout, fmt.Sprintf("a cluster of %d with nothing left to do", len(members)), func() bool {
-		why = c.pendingChange(members)
-		return why == ""
+		return nil
 	})
 }
 
@@ -106,7 +88,7 @@ func (c *cluster) awaitConvergence(members ...*node) {
 func (c *cluster) pendingChange(members []*node) string {
 	var ids []string
 	for _, b := range members {
-		ids = append(ids, b.id)
+		ids = append(ids, b.ID)
 	}
 	votes := 1
 	if len(members) >= 3 {
@@ -116,27 +98,27 @@ func (c *cluster) pendingChange(members []*node) string {
 	for _, b := range members {
 		s := c.status(b)
 		if s == nil {
-			return fmt.Sprintf("node %d does not answer", b.number)
+			return fmt.Sprintf("node %d does not answer", b.Number)
 		}
 		if len(s.GetBrokers()) != len(members) {
-			return fmt.Sprintf("node %d knows %d brokers", b.number, len(s.GetBrokers()))
+			return fmt.Sprintf("node %d knows %d brokers", b.Number, len(s.GetBrokers()))
 		}
 		for _, o := range s.GetBrokers() {
 			if !slices.Contains(ids, o.GetId()) || !o.GetAlive() || o.GetAdministrativeState() != "active" ||
 				len(o.GetWaits()) > 0 {
-				return fmt.Sprintf("node %d says %v", b.number, o)
+				return fmt.Sprintf("node %d says %v", b.Number, o)
 			}
 		}
 		if n := s.GetCopies(); n.GetShortSegments()+n.GetComing()+n.GetShortOpen() > 0 {
-			return fmt.Sprintf("node %d says that copies are missing: %v", b.number, n)
+			return fmt.Sprintf("node %d says that copies are missing: %v", b.Number, n)
 		}
 		for _, g := range s.GetGroups() {
-			if g.GetLeader() != b.id {
+			if g.GetLeader() != b.ID {
 				continue // its leader knows what it waits for
 			}
 			if len(g.GetVoters()) != votes || g.GetWaits() != "" ||
 				slices.ContainsFunc(g.GetVoters(), func(id string) bool { return !slices.Contains(ids, id) }) {
-				return fmt.Sprintf("node %d leads %v", b.number, g)
+				return fmt.Sprintf("node %d leads %v", b.Number, g)
 			}
 			groups[g.GetVnode()] = true
 		}
@@ -169,14 +151,12 @@ func (c *cluster) quiet(topics int, ranges int32) *idle {
 	i := &idle{c: c, s: c.client(), keys: 4*int(ranges) - 3, written: map[string]*ledger{}}
 	for n := range topics {
 		name := fmt.Sprintf("idle-%d", n)
-		if _, err := i.s.Admin().CreateTopic(c.t.Context(), &v1.CreateTopicRequest{
-			Name: name, InitialRanges: ranges,
-		}); err != nil {
-			c.t.Fatal(err)
-		}
+		testcluster.Call(c.t, i.s.Admin().CreateTopic, &v1.CreateTopicRequest{
+			Name: name, Nonce: name, InitialRanges: ranges,
+		})
 		i.written[name] = newLedger()
 	}
-	i.write(waitTimeout)
+	i.write(testwait.Limit)
 	return i
 }
 
@@ -223,12 +203,12 @@ func (i *idle) checkAvailableWithout(victim *node) {
 	var servers []string
 	for _, b := range i.c.nodes {
 		if b != victim {
-			servers = append(servers, "http://"+b.ports[0])
+			servers = append(servers, b.URL())
 		}
 	}
 	all := i.s
 	defer func() { i.s = all }()
-	i.s = i.c.clientOf(servers)
+	i.s = testcluster.OpenClient(i.c.t, client.Config{Servers: servers, RequestTimeout: 5 * time.Second})
 	i.checkAvailable()
 }
 
@@ -280,7 +260,7 @@ func (c *cluster) follow(l *ledger) (finish func()) {
 				c.t.Errorf("continuous consumer: %v", fault)
 			}
 		}()
-		waitUntil(c.t, "all is read by who read all the time", func() bool {
+		testwait.Until(c.t, "all is read by who read all the time", func() bool {
 			select {
 			case err := <-ended:
 				c.t.Fatalf("the continuous consumer stopped: %v", err)
@@ -323,11 +303,11 @@ func (c *cluster) votes(others []*node, of *node) (n int) {
 	led := 0
 	for _, b := range others {
 		for _, g := range c.status(b).GetGroups() {
-			if g.GetLeader() != b.id {
+			if g.GetLeader() != b.ID {
 				continue
 			}
 			led++
-			if slices.Contains(g.GetVoters(), of.id) {
+			if slices.Contains(g.GetVoters(), of.ID) {
 				n++
 			}
 		}
@@ -359,12 +339,10 @@ func (c *cluster) createUnreplicatedTopics() (names []string) {
 	}
 	for n := range 8 {
 		name := fmt.Sprintf("single-%d", n)
-		_, err := s.Admin().CreateTopic(c.t.Context(), &v1.CreateTopicRequest{
-			Name: name, InitialRanges: 1, Policy: "single",
+		testcluster.Call(c.t, s.Admin().CreateTopic, &v1.CreateTopicRequest{
+			Name: name, Nonce: name, InitialRanges: 1, Policy: "single",
 		})
-		if err == nil {
-			err = s.Produce(c.t.Context(), name, client.Record{Value: []byte("0")})
-		}
+		err := s.Produce(c.t.Context(), name, client.Record{Value: []byte("0")})
 		if err != nil {
 			c.t.Fatal(err)
 		}
@@ -380,7 +358,7 @@ func (c *cluster) topicsOnlyOn(topics []string, nodes []*node) map[string]string
 	for _, name := range topics {
 		for _, seg := range c.segments(name) {
 			if slices.ContainsFunc(nodes, func(b *node) bool {
-				return slices.Equal(seg.GetReplicas(), []string{b.id})
+				return slices.Equal(seg.GetReplicas(), []string{b.ID})
 			}) {
 				out[name] = "topic " + name + ", segment " + seg.GetId()
 			}

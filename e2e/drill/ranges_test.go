@@ -6,12 +6,13 @@ import (
 	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // ranges are the active ranges of the topic, the oldest first.
 func (c *cluster) ranges() (out []*v1.Range) {
 	c.t.Helper()
-	waitUntil(c.t, "a broker describes the topic", func() bool {
+	testwait.Until(c.t, "a broker describes the topic", func() bool {
 		for _, b := range c.nodes {
 			ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Second)
 			res, err := c.client(b).Admin().DescribeTopic(ctx, &v1.DescribeTopicRequest{Name: topic})
@@ -38,7 +39,7 @@ func (c *cluster) replace(ranges ...*v1.Range) {
 			c.t.Logf("the last answer: %v", last)
 		}
 	}()
-	waitUntil(c.t, "the ranges are replaced", func() bool {
+	testwait.Until(c.t, "the ranges are replaced", func() bool {
 		for _, b := range c.nodes {
 			ctx, cancel := context.WithTimeout(c.t.Context(), 12*time.Second)
 			if admin := c.client(b).Admin(); len(ranges) == 1 {

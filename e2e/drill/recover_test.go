@@ -15,6 +15,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // TestRecoverOnALaggingSurvivor recovers on a broker that missed a split, records,
@@ -25,14 +27,14 @@ func TestRecoverOnALaggingSurvivor(t *testing.T) {
 	c := newCluster(t, 3)
 	bucket := filepath.Join(t.TempDir(), "bucket")
 	for _, b := range c.nodes {
-		b.extra += fmt.Sprintf("bucket: %q\n", "dir:"+bucket)
+		b.Bucket = "dir:" + bucket
 	}
-	c.start()
+	c.Start()
 	c.awaitConvergence(c.nodes...)
 	survivor := c.nodes[2]
 	run := func(at *node, args ...string) {
 		t.Helper()
-		if out, err := exec.Command(c.binary, append(args, "--server", at.ports[0])...).CombinedOutput(); err != nil {
+		if out, err := exec.Command(c.binary, append(args, "--server", at.API)...).CombinedOutput(); err != nil {
 			t.Fatalf("%v: %v\n%s", args, err, out)
 		}
 	}
@@ -48,7 +50,7 @@ func TestRecoverOnALaggingSurvivor(t *testing.T) {
 	}
 	c.create(1)
 	write(1)
-	survivor.kill()
+	survivor.Kill()
 	run(c.nodes[0], "topic", "update", topic, "--ranges", "2")
 	write(2)
 	run(c.nodes[0], "policy", "create", "missed")
@@ -57,11 +59,11 @@ func TestRecoverOnALaggingSurvivor(t *testing.T) {
 	write(3) // only on the disks that are lost
 	cursorFile := filepath.Join(t.TempDir(), "cursor")
 	run(c.nodes[0], "consume", topic, "--exit-at-end", "--cursor-file", cursorFile)
-	c.nodes[0].kill()
-	c.nodes[1].kill()
+	c.nodes[0].Kill()
+	c.nodes[1].Kill()
 
 	recoverCluster := func() ([]byte, error) {
-		return exec.Command(c.binary, "cluster", "recover", "--yes", "--config", survivor.config()).CombinedOutput()
+		return exec.Command(c.binary, "cluster", "recover", "--yes", "--config", survivor.ConfigFile()).CombinedOutput()
 	}
 	if err := os.Rename(bucket, bucket+".unmounted"); err != nil {
 		t.Fatal(err)
@@ -111,7 +113,7 @@ func TestRecoverWithSeveralSurvivors(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-Z5")
 	c := newCluster(t, 3)
-	joiners := c.addJoiners(2, "")
+	joiners := c.addJoiners(2)
 	stale, lost := c.nodes[0], c.nodes[1:3]
 	begin(c.nodes[:3]...)
 	c.awaitConvergence(c.nodes[:3]...)
@@ -126,24 +128,22 @@ func TestRecoverWithSeveralSurvivors(t *testing.T) {
 		}
 	}
 	write(1)
-	stale.kill()
-	waitUntil(t, "the segment is sealed", func() bool {
+	stale.Kill()
+	testwait.Until(t, "the segment is sealed", func() bool {
 		_, err := c.client(lost...).Admin().RollTopic(t.Context(), &v1.RollTopicRequest{Topic: topic})
 		return err == nil
 	})
 	write(2)
 	for _, b := range joiners { // a linearizable read, so that they have applied the second segment
-		if _, err := c.client(b).Admin().ListSegments(t.Context(), &v1.ListSegmentsRequest{Topic: topic}); err != nil {
-			t.Fatal(err)
-		}
+		testcluster.Call(t, c.client(b).Admin().ListSegments, &v1.ListSegmentsRequest{Topic: topic})
 	}
 	for _, b := range c.nodes[1:] {
-		b.kill()
+		b.Kill()
 	}
 
 	left := append([]*node{stale}, joiners...)
 	recoverOn := func(b *node, more ...string) (string, error) {
-		args := []string{"cluster", "recover", "--config", b.config(), "--lost", lost[0].id + "," + lost[1].id}
+		args := []string{"cluster", "recover", "--config", b.ConfigFile(), "--lost", lost[0].ID + "," + lost[1].ID}
 		out, err := exec.Command(c.binary, append(args, more...)...).CombinedOutput()
 		return string(out), err
 	}
@@ -166,8 +166,8 @@ func TestRecoverWithSeveralSurvivors(t *testing.T) {
 			if slices.Contains(lost, other) {
 				step = "LOST"
 			}
-			if !regexp.MustCompile(`broker ` + other.id + ` \S+: ` + step).MatchString(out) {
-				t.Errorf("the step for broker %s is not %s:\n%s", other.id, step, out)
+			if !regexp.MustCompile(`broker ` + other.ID + ` \S+: ` + step).MatchString(out) {
+				t.Errorf("the step for broker %s is not %s:\n%s", other.ID, step, out)
 			}
 		}
 	}

@@ -18,6 +18,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )
 
@@ -94,11 +95,9 @@ func TestRequestsOfQuietTopics(t *testing.T) {
 	m := startMeter(t)
 	c := tiered(t, m.url)
 	s := c.client()
-	if _, err := s.Admin().UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
+	testcluster.Call(t, s.Admin().UpdatePolicy, &v1.UpdatePolicyRequest{
 		Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(age)},
-	}); err != nil {
-		t.Fatal(err)
-	}
+	})
 	ctx, stop := context.WithCancel(t.Context())
 	var consuming sync.WaitGroup
 	defer consuming.Wait()
@@ -141,8 +140,8 @@ func TestRequestsOfARestore(t *testing.T) {
 	const topics = 1000
 	m := startMeter(t)
 	old := newCluster(t, 1)
-	old.nodes[0].extra += fmt.Sprintf("bucket: %q\n", m.url)
-	old.start()
+	old.nodes[0].Bucket = m.url
+	old.Start()
 	s := old.client()
 	forTopics(t, topics, func(name string) error {
 		_, err := s.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: name})
@@ -154,13 +153,13 @@ func TestRequestsOfARestore(t *testing.T) {
 		}
 		return err
 	})
-	old.nodes[0].kill()
+	old.nodes[0].Kill()
 
 	c := newCluster(t, 1)
-	c.start()
+	c.Start()
 	m.reset(20 * time.Millisecond)
 	began := time.Now()
-	out, err := exec.Command(c.binary, "restore", "--from", m.url, "--yes", "--server", c.nodes[0].ports[0]).
+	out, err := exec.Command(c.binary, "restore", "--from", m.url, "--yes", "--server", c.nodes[0].API).
 		CombinedOutput()
 	took := time.Since(began)
 	for _, want := range []string{"planned 900 topics so far", "1000 topics restored"} {
@@ -178,13 +177,11 @@ func TestRequestsOfFolding(t *testing.T) {
 	m := startMeter(t)
 	c := newCluster(t, 3)
 	for _, n := range c.nodes {
-		n.extra += fmt.Sprintf("bucket: %q\nfold_after: 1s\n", m.url)
+		n.Bucket, n.FoldAfter = m.url, time.Second
 	}
-	c.start()
+	c.Start()
 	s := c.client()
-	if _, err := s.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t"}); err != nil {
-		t.Fatal(err)
-	}
+	testcluster.Call(t, s.Admin().CreateTopic, &v1.CreateTopicRequest{Name: "t", Nonce: "t"})
 	m.reset(0)
 	for range 3 * run {
 		err := s.Produce(t.Context(), "t", client.Record{Value: make([]byte, 100)})

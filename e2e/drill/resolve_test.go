@@ -13,6 +13,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/segment"
 )
@@ -48,27 +50,25 @@ func TestCorruptionOfAllReplicasIsResolved(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-R5", "INV-C4")
 	c := newCluster(t, 3)
-	c.start()
+	c.Start()
 	c.create(1)
 	age := func(d time.Duration) {
 		t.Helper()
-		if _, err := c.client().Admin().UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
+		testcluster.Call(t, c.client().Admin().UpdatePolicy, &v1.UpdatePolicyRequest{
 			Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(d)},
-		}); err != nil {
-			t.Fatal(err)
-		}
+		})
 	}
 	age(time.Second)
 	l := newLedger()
 	stop := c.load(l, 4)
-	waitUntil(t, "two segments are sealed", func() bool { return len(sealed(c.segments(topic))) >= 2 })
+	testwait.Until(t, "two segments are sealed", func() bool { return len(sealed(c.segments(topic))) >= 2 })
 	age(time.Hour)
 	stop()
 	other, seg := sealed(c.segments(topic))[0], sealed(c.segments(topic))[1]
 	file := func(b *node, s *v1.Segment) string { return segmentFile(t, b, s.GetId()) }
-	waitUntil(t, "all copies are finished", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
+	testwait.Until(t, "all copies are finished", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
 	for _, b := range c.nodes {
-		b.stop()
+		b.Stop()
 	}
 	missing := batchOver(t, file(c.nodes[0], seg), 4, 5)
 	for i, b := range c.nodes { // corrupt one shared position, and one distinct position per replica
@@ -79,10 +79,10 @@ func TestCorruptionOfAllReplicasIsResolved(t *testing.T) {
 		t.Fatal(errNoFault)
 	}
 	for _, b := range c.nodes {
-		b.launch()
+		b.Launch()
 	}
 	for _, b := range c.nodes {
-		b.await()
+		b.Await()
 	}
 	read := func() (records, lost uint64, err error) {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
@@ -121,7 +121,7 @@ func TestCorruptionOfAllReplicasIsResolved(t *testing.T) {
 		t.Fatal(err)
 	}
 	var records, lost uint64
-	waitUntil(t, "readers pass the loss", func() bool {
+	testwait.Until(t, "readers pass the loss", func() bool {
 		records, lost, err = read()
 		return err == nil
 	})
@@ -131,7 +131,7 @@ func TestCorruptionOfAllReplicasIsResolved(t *testing.T) {
 			records, lost, l.count(), missing.Records, missing.Base)
 	}
 	// Corruption at distinct positions needs no operator: every batch has an intact replica.
-	waitUntil(t, "the copies are identical again", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
+	testwait.Until(t, "the copies are identical again", func() bool { return same(c, []*v1.Segment{other, seg}, file) })
 }
 
 // Only the replica that serves reads is corrupt. All records must be readable after a short delay.
@@ -139,7 +139,7 @@ func TestCorruptOpenSegmentStaysReadable(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-C14")
 	c := newCluster(t, 3)
-	c.start()
+	c.Start()
 	c.create(1)
 	l := newLedger()
 	stop := c.load(l, 4)
@@ -147,7 +147,7 @@ func TestCorruptOpenSegmentStaysReadable(t *testing.T) {
 	stop()
 	name := segmentFile(t, c.primary(topic), c.segments(topic)[0].GetId())
 	var first int64
-	waitUntil(t, "the first batch is in the file", func() bool {
+	testwait.Until(t, "the first batch is in the file", func() bool {
 		b, err := os.ReadFile(name)
 		if err != nil {
 			t.Fatal(err)

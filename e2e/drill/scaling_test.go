@@ -1,6 +1,7 @@
 package drill
 
 import (
+	"fmt"
 	"maps"
 	"os"
 	"os/exec"
@@ -14,6 +15,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // Several brokers join and leave concurrently. The last remaining broker is not the founder.
@@ -21,9 +23,9 @@ func TestClusterGrowsAndShrinks(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1")
 	c := newCluster(t, 1)
-	c.addJoiners(2, "")
+	c.addJoiners(2)
 	if longDrills() {
-		c.addJoiners(4, "")
+		c.addJoiners(4)
 	}
 	all, last, began := c.nodes, c.nodes[len(c.nodes)-1], time.Now()
 	begin(all[0])
@@ -57,8 +59,8 @@ func TestEveryBrokerCanBeReplaced(t *testing.T) {
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-S18", "INV-D1")
 	c := newCluster(t, 3)
 	members := c.nodes[:3:3]
-	newcomers := c.addJoiners(3, "")
-	moved := c.addJoiners(1, "")[0]
+	newcomers := c.addJoiners(3)
+	moved := c.addJoiners(1)[0]
 	begin(members...)
 	u := c.use()
 	c.awaitConvergence(members...)
@@ -74,13 +76,13 @@ func TestEveryBrokerCanBeReplaced(t *testing.T) {
 		c.awaitConvergence(members...)
 	}
 	old := members[0]
-	old.stop()
-	if err := os.Rename(old.data, moved.data); err != nil {
+	old.Stop()
+	if err := os.Rename(old.Data, moved.Data); err != nil {
 		t.Fatal(err)
 	}
 	begin(moved)
-	if moved.id != old.id {
-		t.Errorf("broker %s was moved and is broker %s", old.id, moved.id)
+	if moved.ID != old.ID {
+		t.Errorf("broker %s was moved and is broker %s", old.ID, moved.ID)
 	}
 	members[0] = moved
 	u.checkAvailable()
@@ -95,7 +97,7 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1", "INV-D9", "INV-H2")
 	c := newCluster(t, 3)
-	c.start()
+	c.Start()
 	u := c.use()
 	c.awaitConvergence(c.nodes...)
 	victims := c.nodes
@@ -103,14 +105,14 @@ func TestEachDiskIsLostOnce(t *testing.T) {
 		victims = victims[:1]
 	}
 	for _, b := range victims {
-		old := b.id
-		b.kill()
-		if err := os.RemoveAll(b.data); err != nil {
+		old := b.ID
+		b.Kill()
+		if err := os.RemoveAll(b.Data); err != nil {
 			t.Fatal(err)
 		}
 		u.grow(t, 100)
 		begin(b)
-		if b.id == old {
+		if b.ID == old {
 			t.Fatalf("the empty directory is broker %s again", old)
 		}
 		u.checkAvailable()
@@ -128,19 +130,19 @@ func TestDeletedTopicDoesNotKeepALostBroker(t *testing.T) {
 	c, _, stop := underLoad(t, 1, 1, 10)
 	stop()
 	lost, admin := c.nodes[2], c.client(c.nodes[0]).Admin()
-	lost.kill()
+	lost.Kill()
 	lost.wipe()
-	waitUntil(t, "the topic is deleted", func() bool {
+	testwait.Until(t, "the topic is deleted", func() bool {
 		_, err := admin.DeleteTopic(t.Context(), &v1.DeleteTopicRequest{Name: topic})
 		return err == nil || connect.CodeOf(err) == connect.CodeNotFound // an earlier attempt succeeded
 	})
-	old := lost.id
+	old := lost.ID
 	begin(lost)
 	c.decommission(lost, old)
 	c.awaitConvergence(c.nodes...)
-	waitUntil(t, "the topic is removed", func() bool {
+	testwait.Until(t, "the topic is removed", func() bool {
 		return slices.ContainsFunc(c.nodes, func(b *node) bool {
-			return strings.Contains(b.log.String(), `msg="topic removed"`)
+			return strings.Contains(b.Log.String(), `msg="topic removed"`)
 		})
 	})
 }
@@ -152,15 +154,15 @@ func TestRecoveryAfterQuorumLoss(t *testing.T) {
 	inv.Covers(t, "INV-M14", "INV-M15", "INV-S18", "INV-D9", "INV-H2")
 	c := newCluster(t, 3)
 	lost, left := c.nodes[:2], c.nodes[2]
-	instead := c.addJoiners(2, "")
+	instead := c.addJoiners(2)
 	begin(c.nodes[:3]...)
 	u := c.use()
 	single := c.createUnreplicatedTopics()
 	c.awaitConvergence(c.nodes[:3]...)
 	u.end()
 	u.checkAvailable()
-	three := cluster{t: t, nodes: c.nodes[:3]}
-	waitUntil(t, "all copies hold the same", func() bool {
+	three := cluster{Cluster: c.Cluster, t: t, nodes: c.nodes[:3]}
+	testwait.Until(t, "all copies hold the same", func() bool {
 		return same(&three, c.segments(topic), func(b *node, s *v1.Segment) string {
 			return segmentFile(t, b, s.GetId())
 		})
@@ -171,18 +173,18 @@ func TestRecoveryAfterQuorumLoss(t *testing.T) {
 		t.Fatal(errNoFault)
 	}
 	for _, b := range lost {
-		b.kill()
-		if err := os.Rename(b.data, b.data+".aside"); err != nil {
+		b.Kill()
+		if err := os.Rename(b.Data, b.Data+".aside"); err != nil {
 			t.Fatal(err)
 		}
 	}
-	left.kill()
-	out, err := exec.Command(c.binary, "cluster", "recover", "--yes", "--config", left.config()).CombinedOutput()
+	left.Kill()
+	out, err := exec.Command(c.binary, "cluster", "recover", "--yes", "--config", left.ConfigFile()).CombinedOutput()
 	if err != nil {
 		t.Fatalf("recover: %v\n%s", err, out)
 	}
-	for _, word := range append(slices.Collect(maps.Values(gone)), "declared lost: "+lost[0].id,
-		"declared lost: "+lost[1].id) {
+	for _, word := range append(slices.Collect(maps.Values(gone)), "declared lost: "+lost[0].ID,
+		"declared lost: "+lost[1].ID) {
 		if !strings.Contains(string(out), word) {
 			t.Errorf("the recovery does not name %q:\n%s", word, out)
 		}
@@ -197,10 +199,10 @@ func TestRecoveryAfterQuorumLoss(t *testing.T) {
 	stop := c.load(u.ledger, 3)
 	u.grow(t, 200)
 	for _, b := range lost { // together they were a quorum
-		if err := os.Rename(b.data+".aside", b.data); err != nil {
+		if err := os.Rename(b.Data+".aside", b.Data); err != nil {
 			t.Fatal(err)
 		}
-		b.launch()
+		b.Launch()
 	}
 	for _, b := range lost {
 		b.awaitRejection(0, "recovery declared it lost", "was removed from the cluster")
@@ -218,9 +220,9 @@ func TestBrokerRejoinsAfterLongOutage(t *testing.T) {
 	inv.Covers(t, "INV-M13", "INV-M14", "INV-M15", "INV-S18", "INV-D1", "INV-H2")
 	c := newCluster(t, 4)
 	members := c.nodes[:4:4]
-	dead := c.add("")
+	dead := c.add()
 	for _, b := range members {
-		b.extra += "replace_after: 3s\n"
+		b.ReplaceAfter = 3 * time.Second
 	}
 	begin(members...)
 	u := c.use()
@@ -232,36 +234,36 @@ func TestBrokerRejoinsAfterLongOutage(t *testing.T) {
 	for _, how := range cases {
 		late := c.voter(members)
 		others := slices.DeleteFunc(slices.Clone(members), func(b *node) bool { return b == late })
-		t.Logf("%s: node %d", how, late.number)
-		late.kill()
-		late.extra = "replace_after: 3s\njoin: [" + dead.ports[2] + "]\n"
-		within(t, membershipTimeout, "its votes are given to others", func() bool { return c.votes(others, late) == 0 })
+		t.Logf("%s: node %d", how, late.Number)
+		late.Kill()
+		late.joinOnly(dead)
+		testwait.Until(t, "its votes are given to others", func() bool { return c.votes(others, late) == 0 })
 		u.grow(t, 100)
 		if how != "the others run" {
 			for _, b := range others {
-				b.signal(syscall.SIGKILL)
+				b.Signal(syscall.SIGKILL)
 			}
 			for _, b := range others {
-				<-b.Exited
+				b.Wait()
 			}
 		}
 		switch how {
 		case "it starts first":
-			late.launch()
-			waitUntil(t, "it says that it waits", func() bool { return late.notReadyReason() != "" })
+			late.Launch()
+			testwait.Until(t, "it says that it waits", func() bool { return fmt.Sprint(late.Ready()) != "" })
 			begin(others...)
 		case "it starts last":
 			begin(others...)
-			late.launch()
+			late.Launch()
 		case "all start at once":
 			for _, b := range members {
-				b.launch()
+				b.Launch()
 			}
 		default:
-			late.launch()
+			late.Launch()
 		}
 		for _, b := range members {
-			b.await()
+			b.Await()
 		}
 		u.checkAvailable()
 		u.grow(t, 100)

@@ -9,6 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // awaitRecovery waits until every broker that runs serves and no range is blocked.
@@ -16,10 +17,10 @@ func (c *cluster) awaitRecovery() {
 	c.t.Helper()
 	for _, b := range c.nodes {
 		if b.Running() {
-			waitUntil(c.t, fmt.Sprintf("node %d is ready again", b.number), b.ready)
+			testwait.NoError(c.t, fmt.Sprintf("node %d is ready again", b.Number), b.Ready)
 		}
 	}
-	waitUntil(c.t, "no range is blocked", func() bool {
+	testwait.Until(c.t, "no range is blocked", func() bool {
 		res, err := c.client(c.nodes[0]).Admin().ListBlockedRanges(c.t.Context(), &v1.ListBlockedRangesRequest{})
 		return err == nil && len(res.GetRanges()) == 0
 	})
@@ -30,9 +31,9 @@ func TestSlowFollowerDoesNotDelayWrites(t *testing.T) {
 	skipUnlessLong(t)
 	inv.Covers(t, "INV-D1")
 	c, l, stop := underLoad(t, 1, 6, 300)
-	victim := c.nodes[c.primary(topic).number%3]
+	victim := c.nodes[c.primary(topic).Number%3]
 	groups := func() (n float64) {
-		res, err := http.Get("http://" + victim.ports[1] + "/metrics")
+		res, err := http.Get(victim.OpsURL() + "/metrics")
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -55,7 +56,7 @@ func TestSlowFollowerDoesNotDelayWrites(t *testing.T) {
 		t.Errorf("the fault did not happen: the slow disk takes %.0f groups a second", rate)
 	}
 	t.Logf("with a slow follower, node %d: %.0f records acknowledged a second",
-		victim.number, float64(l.count()-from)/took)
+		victim.Number, float64(l.count()-from)/took)
 	fast()
 	c.awaitRecovery()
 	l.grow(t, 300)

@@ -2,7 +2,6 @@ package drill
 
 import (
 	"bytes"
-	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -13,6 +12,8 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/tiering/objectstore"
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
@@ -23,30 +24,27 @@ func tiered(t *testing.T, bucket string) *cluster {
 	t.Helper()
 	c := newCluster(t, 3)
 	for _, b := range c.nodes {
-		b.extra += fmt.Sprintf("bucket: %q\nproducer_expiry: 1ms\n", bucket)
+		b.Bucket, b.ProducerExpiry = bucket, time.Millisecond
 	}
-	c.start()
+	c.Start()
 	return c
 }
 
 func (c *cluster) evictAll() {
 	c.t.Helper()
 	bytes := uint64(64 << 10)
-	_, err := c.client().Admin().UpdatePolicy(c.t.Context(), &v1.UpdatePolicyRequest{
+	testcluster.Call(c.t, c.client().Admin().UpdatePolicy, &v1.UpdatePolicyRequest{
 		Name: "default", Settings: &v1.PolicySettings{
 			SegmentMaxBytes: &bytes, SegmentMaxAge: durationpb.New(2 * time.Second),
 			LocalRetentionMaxAge: &v1.MaxAge{Bound: &v1.MaxAge_Max{Max: durationpb.New(0)}},
 		},
 	})
-	if err != nil {
-		c.t.Fatal(err)
-	}
 }
 
 // flush returns once everything acknowledged is in the bucket.
 func (c *cluster) flush() {
 	c.t.Helper()
-	waitUntil(c.t, "all is in the bucket", func() bool {
+	testwait.Until(c.t, "all is in the bucket", func() bool {
 		_, err := c.client().Admin().FlushTopic(c.t.Context(), &v1.FlushTopicRequest{Topic: topic})
 		return err == nil
 	})
@@ -68,7 +66,7 @@ func (c *cluster) audit(url string) {
 			c.t.Logf("%d objects are recorded; a sweep says %v", objects, found)
 		}
 	}()
-	waitUntil(c.t, "record and bucket agree", func() bool { // recently sealed segments may still be uploading
+	testwait.Until(c.t, "record and bucket agree", func() bool { // recently sealed segments may still be uploading
 		objects = 0
 		for _, s := range c.segments(topic) {
 			if s.GetState() != v1.Segment_SEALED {
@@ -109,16 +107,15 @@ func TestTieringSurvivesCrashesAndOutages(t *testing.T) {
 	for i, b := range c.nodes {
 		resume := server.Pause(t)
 		l.grow(t, 500) // writes do not wait for a bucket
-		b.kill()
+		b.Kill()
 		l.grow(t, 300)
 		resume()
-		b.launch()
-		b.await()
+		b.Start()
 		l.grow(t, 500*(i+1))
 	}
 	stop()
 	c.flush()
-	waitUntil(t, "no copy is left on the brokers", func() bool {
+	testwait.Until(t, "no copy is left on the brokers", func() bool {
 		for _, s := range c.segments(topic) {
 			if s.GetState() == v1.Segment_SEALED && len(s.GetReplicas()) > 0 {
 				return false
@@ -129,8 +126,8 @@ func TestTieringSurvivesCrashesAndOutages(t *testing.T) {
 	c.audit(url)
 	c.check(l)
 	for _, b := range c.nodes {
-		b.kill()
-		if err := os.RemoveAll(b.data); err != nil {
+		b.Kill()
+		if err := os.RemoveAll(b.Data); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -179,13 +176,13 @@ func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 	stop()
 	c.flush()
 	closed := func() []*v1.Segment { return sealed(c.segments(topic)) }
-	waitUntil(t, "no copy is left on the brokers", func() bool {
+	testwait.Until(t, "no copy is left on the brokers", func() bool {
 		return !slices.ContainsFunc(closed(), func(s *v1.Segment) bool { return len(s.GetReplicas()) > 0 })
 	})
 	rotted, was := map[string]bool{}, map[string][]byte{}
 	segs := closed()
 	for _, b := range c.nodes { // they have the footers in memory
-		b.stop()
+		b.Stop()
 	}
 	for _, s := range segs {
 		key := s.GetObject().GetKey()
@@ -197,10 +194,10 @@ func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 		})
 	}
 	for _, b := range c.nodes {
-		b.launch()
+		b.Launch()
 	}
 	for _, b := range c.nodes {
-		b.await()
+		b.Await()
 	}
 	order := &v1.ResolveSegmentRequest{Topic: topic, Segment: segs[0].GetId()}
 	plan, err := c.client().Admin().ResolveSegment(t.Context(), order)
@@ -212,7 +209,7 @@ func TestCorruptObjectFootersAreRebuilt(t *testing.T) {
 		t.Error("readable records were declared lost")
 	}
 	c.check(l)
-	waitUntil(t, "all objects are rebuilt", func() bool {
+	testwait.Until(t, "all objects are rebuilt", func() bool {
 		return !slices.ContainsFunc(closed(), func(s *v1.Segment) bool { return rotted[s.GetObject().GetKey()] })
 	})
 	for _, s := range closed() {
