@@ -21,13 +21,14 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/rpc"
 )
 
 // metric returns the sum of the first broker's series that have a name and contain a label.
 func (c *cluster) metric(name, label string) (sum float64) {
-	_, text := c.get("http://"+c.configs[0].Ops+"/metrics", c.adminKey)
+	_, text := c.get(c.Brokers[0].OpsURL()+"/metrics", c.adminKey)
 	found := false
 	for line := range strings.Lines(text) {
 		if strings.HasPrefix(line, name+"{") && strings.Contains(line, label) {
@@ -43,7 +44,7 @@ func (c *cluster) metric(name, label string) (sum float64) {
 }
 
 func (c *cluster) awaitReserved(budget string, ok func(bytes float64) bool) {
-	c.eventually(func() error {
+	testwait.NoError(c.t, "the reserved bytes are as expected", func() error {
 		if n := c.metric("malachi_admission_reserved_bytes", budget); !ok(n) {
 			return fmt.Errorf("%v bytes are reserved in %s", n, budget)
 		}
@@ -67,7 +68,7 @@ func listPostPaths() (paths []string) {
 
 // sendRaw writes a request over HTTP/1.1 that announces size bytes, and sends only body.
 func (c *cluster) sendRaw(path, credential, contentType string, size int, body string) net.Conn {
-	conn, err := (&net.Dialer{}).DialContext(c.t.Context(), "tcp", c.configs[0].API)
+	conn, err := (&net.Dialer{}).DialContext(c.t.Context(), "tcp", c.Brokers[0].API)
 	check(c.t, err)
 	c.t.Cleanup(func() { _ = conn.Close() })
 	if credential != "" {
@@ -87,7 +88,7 @@ func (c *cluster) postFrame(path, credential string, message []byte) string {
 		contentType = "application/grpc+json"
 		body = append(binary.BigEndian.AppendUint32([]byte{flags}, uint32(len(message))), message...)
 	}
-	req, err := http.NewRequestWithContext(c.t.Context(), http.MethodPost, "http://"+c.configs[0].API+path,
+	req, err := http.NewRequestWithContext(c.t.Context(), http.MethodPost, c.Brokers[0].URL()+path,
 		io.MultiReader(bytes.NewReader(body)))
 	check(c.t, err)
 	req.Header = http.Header{"Content-Type": {contentType}, "Grpc-Encoding": {"gzip"}, rpc.TopicHeader: {"shop.a"}}
@@ -164,7 +165,7 @@ func TestOversizedRequestIsRefusedBeforeItsBody(t *testing.T) {
 		{api.ProduceServiceProduceProcedure, reader, 5000, "has no `write` grant"},
 		{"/v1/topics/shop.a/records", reader, 5000, "lacks the grant `write shop.a`"},
 	} {
-		c.eventually(func() error {
+		testwait.NoError(t, "the broker responds as expected", func() error {
 			res, err := http.ReadResponse(
 				bufio.NewReader(c.sendRaw(tc.path, tc.key, "application/json", tc.size, "")),
 				nil,
@@ -227,7 +228,7 @@ func TestRatesCountDecodedBytesOfAuthorizedCalls(t *testing.T) {
 	value := strings.Repeat("x", size)
 	charged := func(name string) float64 { return c.metric("malachi_user_"+name+"_bytes_total", `user="shop"`) }
 
-	c.eventually(func() error {
+	testwait.NoError(t, "the write is denied", func() error {
 		_, err := c.as(key, 0).Produce(t.Context(), record("bank.a", value))
 		if connect.CodeOf(err) != connect.CodePermissionDenied {
 			return fmt.Errorf("a write to another tenant's topic: %w", err)

@@ -100,7 +100,7 @@ func BenchmarkRevocation(b *testing.B) {
 	for b.Loop() {
 		key := c.addUser(tenant("shop"))
 		var streams sync.WaitGroup
-		for i := range c.configs {
+		for i := range c.Brokers {
 			stream, err := c.as(key, i).Subscribe(b.Context(), &v1.SubscribeRequest{Topic: "shop.a"})
 			check(b, err)
 			check(b, failure(stream.Receive()))

@@ -6,28 +6,25 @@ import (
 	"slices"
 	"strings"
 	"testing"
-	"time"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/access"
 )
 
 // The founder with the lowest address decides the mode, so it must not overrule the others.
 func TestFounderWithoutAdminKeysDoesNotOpenTheCluster(t *testing.T) {
 	t.Parallel()
-	c := startCluster(t, 0)
-	c.addBroker("a")
-	c.addBroker("a")
-	founders := []string{c.configs[0].RPC, c.configs[1].RPC}
+	c := newCluster(t, testcluster.New(t, 2))
+	founders := c.Brokers[0].Founders
 	lowest := slices.Index(founders, slices.Min(founders))
-	c.configs[lowest].AdminKeys = nil
-	for i := range founders {
-		cfg := &c.configs[i]
-		cfg.BootstrapExpect, cfg.Founders, cfg.Join = len(founders), founders, founders
-		c.start(i)
+	c.Brokers[lowest].AdminKeys = nil
+	for _, b := range c.Brokers {
+		b.Launch()
 	}
-	c.eventually(func() error {
-		status, body := c.get("http://"+c.configs[lowest].Ops+"/readyz", "")
+	testwait.NoError(t, "the founder reports the conflict", func() error {
+		status, body := c.get(c.Brokers[lowest].OpsURL()+"/readyz", "")
 		if status == http.StatusOK {
 			t.Fatal("the cluster was bootstrapped")
 		}
@@ -36,9 +33,9 @@ func TestFounderWithoutAdminKeysDoesNotOpenTheCluster(t *testing.T) {
 		}
 		return nil
 	})
-	c.stops[lowest]()
-	c.configs[lowest].AdminKeys = []access.KeyHash{c.adminHash}
-	c.start(lowest)
+	c.Brokers[lowest].Stop()
+	c.Brokers[lowest].AdminKeys = []access.KeyHash{c.adminHash}
+	c.Brokers[lowest].Launch()
 	if mode := asAdmin(c, caller.WhoAmI, &v1.WhoAmIRequest{}).GetMode(); mode != v1.AccessMode_ENFORCE {
 		t.Errorf("mode %v", mode)
 	}
@@ -47,16 +44,13 @@ func TestFounderWithoutAdminKeysDoesNotOpenTheCluster(t *testing.T) {
 func TestAdminKeysAfterTheBootstrapCauseAWarning(t *testing.T) {
 	t.Parallel()
 	const warning = "the cluster does not enforce access control"
-	c := startCluster(t, 0)
-	c.addBroker("a")
-	cfg := &c.configs[0]
-	cfg.Bootstrap, cfg.ElectionTimeout = true, 200*time.Millisecond
+	c := newCluster(t, testcluster.New(t, 1))
+	b := c.Brokers[0]
 	for _, keys := range [][]access.KeyHash{nil, {c.adminHash}} {
-		cfg.AdminKeys = keys
-		c.start(0)
-		c.awaitReady(0)
-		if c.stops[0](); strings.Contains(c.logs(), warning) != (keys != nil) {
-			t.Errorf("with %d admin keys: %s", len(keys), c.logs())
+		b.AdminKeys = keys
+		b.Start()
+		if b.Stop(); strings.Contains(b.Log.String(), warning) != (keys != nil) {
+			t.Errorf("with %d admin keys: %s", len(keys), &b.Log)
 		}
 	}
 }

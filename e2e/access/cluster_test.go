@@ -2,19 +2,13 @@
 package access
 
 import (
-	"bytes"
 	"context"
 	"crypto/rand"
-	"errors"
+	"fmt"
 	"io"
-	"log/slog"
 	"net/http"
-	"path/filepath"
-	"strconv"
 	"strings"
-	"sync"
 	"testing"
-	"time"
 
 	"connectrpc.com/connect/v2"
 	"connectrpc.com/connect/v2/connecthttp"
@@ -22,37 +16,18 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
-	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/broker"
 )
 
-// cluster runs brokers in this process. It was bootstrapped with adminKey.
+// cluster is bootstrapped with adminKey.
 type cluster struct {
+	*testcluster.Cluster
 	t         testing.TB
-	dir       string
 	adminKey  string
 	adminHash access.KeyHash
-	configs   []broker.Config
-	stops     []func()
 	http      *http.Transport // HTTP/2, which all protocols can use
-	level     slog.LevelVar
-
-	mu  sync.Mutex
-	log bytes.Buffer
-}
-
-func (c *cluster) Write(b []byte) (int, error) {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.log.Write(b)
-}
-
-func (c *cluster) logs() string {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.log.String()
 }
 
 func newKey(t testing.TB) (string, access.KeyHash) {
@@ -71,91 +46,28 @@ func check(t testing.TB, err error) {
 	}
 }
 
-// startCluster starts brokers in zone a. More can join with addBroker.
-func startCluster(t testing.TB, brokers int) *cluster {
+// newCluster configures the brokers of base for zone a, without starting them.
+func newCluster(t testing.TB, base *testcluster.Cluster) *cluster {
 	key, hash := newKey(t)
-	c := &cluster{t: t, adminKey: key, adminHash: hash, http: &http.Transport{Protocols: &http.Protocols{}}}
+	c := &cluster{base, t, key, hash, &http.Transport{Protocols: &http.Protocols{}}}
 	c.http.Protocols.SetUnencryptedHTTP2(true)
-	c.dir = t.TempDir()
-	var founders []string
-	for i := range brokers {
-		c.addBroker("a")
-		founders = append(founders, c.configs[i].RPC)
-	}
-	for i := range brokers {
-		if cfg := &c.configs[i]; brokers == 1 {
-			cfg.Bootstrap, cfg.ElectionTimeout = true, 200*time.Millisecond
-		} else {
-			cfg.BootstrapExpect, cfg.Founders, cfg.Join = brokers, founders, founders
-		}
-	}
-	t.Cleanup(func() {
-		c.http.CloseIdleConnections()
-		var stopping sync.WaitGroup
-		for _, stop := range c.stops {
-			stopping.Go(stop)
-		}
-		stopping.Wait()
-	})
-	for i := range brokers {
-		c.start(i)
-	}
-	for i := range brokers {
-		c.awaitReady(i)
+	t.Cleanup(c.http.CloseIdleConnections)
+	c.ClientConfig.Credential = client.StaticCredential(key)
+	for _, b := range c.Brokers {
+		c.configure(b, "a")
 	}
 	return c
 }
 
-// addBroker configures a broker, and returns its index.
-func (c *cluster) addBroker(zone string, join ...string) int {
-	p, i := testport.Reserve(c.t, 5), len(c.configs)
-	c.configs, c.stops = append(c.configs, broker.Config{
-		Data: filepath.Join(c.dir, strconv.Itoa(i)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3], Gossip: p[4],
-		Vnodes: 1, DiskReserve: 64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20, Join: join,
-		DrainGrace: time.Second, AdminKeys: []access.KeyHash{c.adminHash}, Attributes: map[string]string{"zone": zone},
-	}), append(c.stops, func() {})
-	return i
+func (c *cluster) configure(b *testcluster.Broker, zone string) {
+	b.Vnodes, b.AdminKeys, b.Attributes = 1, []access.KeyHash{c.adminHash}, map[string]string{"zone": zone}
 }
 
-// start runs a broker without waiting for it.
-func (c *cluster) start(i int) {
-	ctx, cancel := context.WithCancel(context.Background())
-	done := make(chan struct{})
-	c.stops[i] = func() { cancel(); <-done }
-	go func() {
-		defer close(done)
-		b, err := broker.Open(
-			ctx,
-			c.configs[i],
-			slog.New(slog.NewTextHandler(c, &slog.HandlerOptions{Level: &c.level})),
-		)
-		if err == nil {
-			err = b.Run(ctx)
-		}
-		if ctx.Err() == nil {
-			c.t.Errorf("broker %d: %v", i, err)
-		}
-	}()
-}
-
-func (c *cluster) awaitReady(i int) {
-	c.eventually(func() error {
-		if status, body := c.get("http://"+c.configs[i].Ops+"/readyz", ""); status != http.StatusOK {
-			return errors.New(body)
-		}
-		return nil
-	})
-}
-
-func (c *cluster) eventually(try func() error) {
-	c.t.Helper()
-	ctx, cancel := context.WithTimeout(c.t.Context(), 2*time.Minute)
-	defer cancel()
-	for err := try(); err != nil; err = try() {
-		if pause.For(ctx, 20*time.Millisecond) != nil {
-			c.t.Fatal(err)
-		}
-	}
+// startCluster starts brokers in this process.
+func startCluster(t testing.TB, brokers int) *cluster {
+	c := newCluster(t, testcluster.New(t, brokers))
+	c.Start()
+	return c
 }
 
 // get returns status 0 if there is no response.
@@ -197,7 +109,7 @@ type caller struct {
 
 func (c *cluster) as(credential string, broker int, options ...connecthttp.Option) caller {
 	cc := connect.NewClient(connecthttp.NewTransport(&http.Client{Transport: bearer{c.http, credential}},
-		"http://"+c.configs[broker].API, options...))
+		c.Brokers[broker].URL(), options...))
 	return caller{
 		cc, api.NewProduceServiceClient(cc), api.NewFetchServiceClient(cc), api.NewGroupServiceClient(cc),
 		api.NewAdminServiceClient(cc), api.NewAccessServiceClient(cc),
@@ -206,26 +118,20 @@ func (c *cluster) as(credential string, broker int, options ...connecthttp.Optio
 
 // sdk returns a client of all brokers.
 func (c *cluster) sdk(credential string) *client.Client {
-	cfg := client.Config{Credential: client.StaticCredential(credential)}
-	for _, b := range c.configs {
-		cfg.Servers = append(cfg.Servers, b.API)
-	}
-	sdk, err := client.New(cfg)
-	check(c.t, err)
-	c.t.Cleanup(func() { _ = sdk.Close(context.Background()) })
-	return sdk
+	return testcluster.OpenClient(
+		c.t,
+		client.Config{Servers: c.URLs(), Credential: client.StaticCredential(credential)},
+	)
 }
 
 // asAdmin repeats an idempotent call until it succeeds: an election can fail any one attempt.
 func asAdmin[Request, Response any](
 	c *cluster, method func(caller, context.Context, Request) (Response, error), request Request,
-) (response Response) {
+) Response {
 	c.t.Helper()
-	c.eventually(func() (err error) {
-		response, err = method(c.as(c.adminKey, 0), c.t.Context(), request)
-		return err
+	return testwait.Value(c.t, fmt.Sprintf("%T succeeds", request), func() (Response, error) {
+		return method(c.as(c.adminKey, 0), c.t.Context(), request)
 	})
-	return response
 }
 
 // addUser creates a user with a new key, and returns the key.

@@ -9,8 +9,6 @@ import (
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
-	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -20,38 +18,25 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	api "github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testhost"
 )
 
-// process is a broker in a process of its own, so that its memory can be measured. It needs Linux.
-type process struct {
+// measured is a broker in a process of its own, so that its memory can be measured. It needs Linux.
+type measured struct {
 	*cluster
 	pid int
 }
 
-func startProcess(b *testing.B) process {
-	key, hash := newKey(b)
-	dir, ports := b.TempDir(), testport.Reserve(b, 2)
-	program := filepath.Join(dir, "malachi")
-	if out, err := exec.Command("go", "build", "-o", program, "../../cmd/malachi").CombinedOutput(); err != nil {
-		b.Fatalf("%v: %s", err, out)
-	}
-	cmd := exec.Command(program, "dev", "--data", filepath.Join(dir, "data"), "--bucket", "none",
-		"--api", ports[0], "--ops", ports[1], "--admin-keys", hash.String())
-	check(b, cmd.Start())
-	b.Cleanup(func() { _, _ = cmd.Process.Kill(), cmd.Wait() })
-	c := &cluster{
-		t: b, adminKey: key, http: &http.Transport{Protocols: &http.Protocols{}},
-		configs: []broker.Config{{API: ports[0], Ops: ports[1]}},
-	}
-	c.http.Protocols.SetUnencryptedHTTP2(true)
+func startProcess(b *testing.B) measured {
+	c := newCluster(b, testcluster.NewProcesses(b, 1, testhost.Binary(b)))
+	c.Start()
 	c.addTopics("shop.a", "noisy.a")
-	return process{c, cmd.Process.Pid}
+	return measured{c, c.Brokers[0].Process.Cmd.Process.Pid}
 }
 
 // peakMemory returns the process's peak resident memory in MiB.
-func (p process) peakMemory() (mib float64) {
+func (p measured) peakMemory() (mib float64) {
 	status, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", p.pid))
 	check(p.t, err)
 	_, line, _ := strings.Cut(string(status), "VmHWM:")
@@ -62,7 +47,7 @@ func (p process) peakMemory() (mib float64) {
 
 // measureTenant writes and reads for some time, fails if a call does, and returns the latencies of
 // the writes in µs.
-func (p process) measureTenant(key string, size int, d time.Duration) (latencies []float64) {
+func (p measured) measureTenant(key string, size int, d time.Duration) (latencies []float64) {
 	shop, write, ctx := p.as(key, 0), record("shop.a", strings.Repeat("x", size)), p.t.Context()
 	for end := time.Now().Add(d); time.Now().Before(end); {
 		began := time.Now()
@@ -76,8 +61,8 @@ func (p process) measureTenant(key string, size int, d time.Duration) (latencies
 
 // hold sends a request that announces size bytes, and keeps its connection open for some time
 // without reading.
-func (p process) hold(ctx context.Context, path, header string, size int, body []byte, d time.Duration) {
-	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", p.configs[0].API)
+func (p measured) hold(ctx context.Context, path, header string, size int, body []byte, d time.Duration) {
+	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", p.Brokers[0].API)
 	if err != nil {
 		return
 	}
@@ -175,7 +160,7 @@ func BenchmarkLargeIngestion(b *testing.B) {
 	var sent atomic.Int64
 	post := func() (status int, _ error) {
 		req, err := http.NewRequestWithContext(b.Context(), http.MethodPost,
-			"http://"+p.configs[0].API+"/v1/topics/shop.a/records", countingReader{strings.NewReader(body), &sent})
+			p.Brokers[0].URL()+"/v1/topics/shop.a/records", countingReader{strings.NewReader(body), &sent})
 		if err != nil {
 			return 0, err
 		}

@@ -15,6 +15,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
@@ -61,7 +62,7 @@ func TestModesSwitchUnderLoad(t *testing.T) {
 			c.setMode(mode)
 			for i := range written {
 				before := written[i].Load()
-				c.eventually(func() error {
+				testwait.NoError(t, "the caller makes progress", func() error {
 					if written[i].Load() < before+2 && !stop.Load() {
 						return fmt.Errorf("caller %d is stuck in mode %v", i, mode)
 					}
@@ -82,8 +83,8 @@ func TestRevocationReachesEveryBroker(t *testing.T) {
 	c.addTopics("shop.a")
 	key := c.addUser(tenant("shop"))
 	var streams []func() (*v1.SubscribeResponse, error)
-	for i := range c.configs {
-		c.eventually(func() error {
+	for i := range c.Brokers {
+		testwait.NoError(t, "the subscription starts", func() error {
 			stream, err := c.as(key, i).Subscribe(ctx, &v1.SubscribeRequest{Topic: "shop.a"})
 			if err == nil {
 				_, err = stream.Receive()
@@ -96,14 +97,18 @@ func TestRevocationReachesEveryBroker(t *testing.T) {
 			return err
 		})
 	}
-	c.eventually(func() error { // a retry with the version that it read confirms again
-		out, err := c.as(c.adminKey, 0).
-			PutUser(ctx, &v1.PutUserRequest{User: tenant("shop"), ExpectVersion: new(uint64(2))})
-		if err == nil && len(out.GetUnconfirmedBrokers()) > 0 {
-			return fmt.Errorf("unconfirmed: %v", out.GetUnconfirmedBrokers())
-		}
-		return err
-	})
+	testwait.NoError(
+		t,
+		"all brokers confirm the change",
+		func() error { // a retry with the version that it read confirms again
+			out, err := c.as(c.adminKey, 0).
+				PutUser(ctx, &v1.PutUserRequest{User: tenant("shop"), ExpectVersion: new(uint64(2))})
+			if err == nil && len(out.GetUnconfirmedBrokers()) > 0 {
+				return fmt.Errorf("unconfirmed: %v", out.GetUnconfirmedBrokers())
+			}
+			return err
+		},
+	)
 	asAdmin(c, caller.Produce, record("shop.a", "after the revocation"))
 	for i, receive := range streams {
 		if page, err := receive(); err == nil && !page.GetHeartbeat() {
@@ -116,9 +121,9 @@ func TestRevocationReachesEveryBroker(t *testing.T) {
 		}
 		wantDenied(t, failure(c.as(key, i).Fetch(ctx, &v1.FetchRequest{Topic: "shop.a"})))
 	}
-	c.eventually(func() error {
+	testwait.NoError(t, "the status is complete", func() error {
 		status := asAdmin(c, caller.GetAccessStatus, &v1.GetAccessStatusRequest{})
-		for i := range c.configs {
+		for i := range c.Brokers {
 			_, _ = c.as(key, i).WhoAmI(ctx, &v1.WhoAmIRequest{})
 		}
 		if d := status.GetDenials(); len(d) != 1 || d[0].GetCount() < 3 || len(status.GetKeys()) != 2 ||
@@ -141,10 +146,10 @@ func wantDenied(t *testing.T, err error) {
 // brokers remain the voters of the root group. It returns the name of a topic in that shard.
 func (c *cluster) addShardInOtherZones() string {
 	awaitVoters := func(groups int) {
-		c.eventually(func() error {
+		testwait.NoError(c.t, "the voters are in place", func() error {
 			all := asAdmin(c, caller.GetClusterStatus, &v1.GetClusterStatusRequest{}).GetGroups()
 			if len(all) != groups || slices.ContainsFunc(all, func(g *v1.MetadataGroup) bool {
-				return len(g.GetVoters()) != 3 || len(g.GetNonVoting()) != len(c.configs)-3 || g.GetWaits() != ""
+				return len(g.GetVoters()) != 3 || len(g.GetNonVoting()) != len(c.Brokers)-3 || g.GetWaits() != ""
 			}) {
 				return fmt.Errorf("groups: %v", all)
 			}
@@ -153,16 +158,16 @@ func (c *cluster) addShardInOtherZones() string {
 	}
 	awaitVoters(2)
 	for _, zone := range []string{"b", "c"} {
-		i := c.addBroker(zone, c.configs[0].RPC)
-		c.start(i)
-		c.awaitReady(i)
+		b := c.Add(c.Brokers[0])
+		c.configure(b, zone)
+		b.Start()
 	}
 	awaitVoters(2)
 	for added := 1; ; added++ { // a shard's voters are the brokers that catch up first
 		asAdmin(c, caller.AddVnode, &v1.AddVnodeRequest{Nonce: fmt.Sprint(added)})
 		awaitVoters(2 + added)
 		var vnodes []*v1.Vnode
-		c.eventually(func() error {
+		testwait.NoError(c.t, "the split has finished", func() error {
 			if vnodes = asAdmin(c, caller.ListVnodes, &v1.ListVnodesRequest{}).GetVnodes(); slices.ContainsFunc(vnodes,
 				func(v *v1.Vnode) bool { return v.GetState() != v1.Vnode_ACTIVE }) {
 				return fmt.Errorf("vnodes: %v", vnodes)
@@ -191,7 +196,7 @@ func (c *cluster) survivesSecondAndThirdBroker(vnode int32) bool {
 	for _, g := range status.GetGroups() {
 		for _, b := range status.GetBrokers() {
 			if at := b.GetAddresses()["api"]; g.GetVnode() == vnode && slices.Contains(g.GetVoters(), b.GetId()) &&
-				at != c.configs[1].API && at != c.configs[2].API {
+				at != c.Brokers[1].API && at != c.Brokers[2].API {
 				left++
 			}
 		}
@@ -210,10 +215,10 @@ func TestKnownUsersWorkWhileRootHasNoQuorum(t *testing.T) {
 	c.addTopics(topic)
 	key := c.addUser(tenant("shop"))
 	shop, read := c.as(key, 0), &v1.FetchRequest{Topic: topic, MaxRecords: 1}
-	c.eventually(func() error { return failure(shop.Produce(ctx, record(topic, "before"))) })
+	testwait.NoError(t, "a write succeeds", func() error { return failure(shop.Produce(ctx, record(topic, "before"))) })
 
-	c.stops[2]()
-	c.eventually(func() error {
+	c.Brokers[2].Stop()
+	testwait.NoError(t, "only the stopped broker is unconfirmed", func() error {
 		out := asAdmin(c, caller.SetAccess, &v1.SetAccessRequest{RevokeTokens: true})
 		if len(out.GetUnconfirmedBrokers()) == 0 {
 			t.Fatal("a stopped broker confirmed a revocation")
@@ -222,7 +227,7 @@ func TestKnownUsersWorkWhileRootHasNoQuorum(t *testing.T) {
 		}
 		return nil
 	})
-	c.stops[1]()
+	c.Brokers[1].Stop()
 	unknown, _ := newKey(t)
 	wantCode(t, failure(c.as(unknown, 0).Fetch(ctx, read)), connect.CodeUnavailable)
 	token, err := shop.CreateToken(ctx, &v1.CreateTokenRequest{AllGrants: true})
@@ -230,17 +235,21 @@ func TestKnownUsersWorkWhileRootHasNoQuorum(t *testing.T) {
 	for _, credential := range []string{key, token.GetToken()} {
 		for _, i := range []int{0, 3, 4} {
 			own := c.as(credential, i)
-			c.eventually(func() error { return failure(own.Produce(ctx, record(topic, "without root"))) })
-			c.eventually(func() error { return failure(own.Fetch(ctx, read)) })
+			testwait.NoError(t, "a write succeeds", func() error {
+				return failure(own.Produce(ctx, record(topic, "without root")))
+			})
+			testwait.NoError(c.t, "a read succeeds", func() error { return failure(own.Fetch(ctx, read)) })
 		}
 	}
-	c.eventually(func() error { return failure(shop.Poll(ctx, &v1.PollRequest{Topic: topic, Group: "g"})) })
+	testwait.NoError(c.t, "a poll succeeds", func() error {
+		return failure(shop.Poll(ctx, &v1.PollRequest{Topic: topic, Group: "g"}))
+	})
 
 	// A broker that starts without a quorum cannot load the users.
-	c.stops[0]()
-	c.start(0)
-	metrics := "http://" + c.configs[0].Ops + "/metrics"
-	c.eventually(func() error {
+	c.Brokers[0].Stop()
+	c.Brokers[0].Launch()
+	metrics := c.Brokers[0].OpsURL() + "/metrics"
+	testwait.NoError(c.t, "metrics are served", func() error {
 		if status, body := c.get(metrics, c.adminKey); status != http.StatusOK {
 			return errors.New(body)
 		}
@@ -250,8 +259,8 @@ func TestKnownUsersWorkWhileRootHasNoQuorum(t *testing.T) {
 		t.Errorf("a starting broker serves metrics with status %d", status)
 	}
 	wantCode(t, failure(c.as("", 0).Fetch(ctx, read)), connect.CodeUnavailable)
-	c.start(1)
-	c.eventually(func() error { return failure(shop.Fetch(ctx, read)) })
+	c.Brokers[1].Launch()
+	testwait.NoError(c.t, "a read succeeds", func() error { return failure(shop.Fetch(ctx, read)) })
 	wantDenied(t, failure(c.as("", 0).Fetch(ctx, read)))
 }
 
@@ -269,7 +278,7 @@ func TestLimitsApplyToRealCalls(t *testing.T) {
 		wantCode(t, failure(shop.Produce(ctx, record("shop.a", "x"))), connect.CodeResourceExhausted)
 		read := &v1.FetchRequest{Topic: "shop.a", MaxRecords: 1}
 		check(t, failure(shop.Fetch(ctx, read)))
-		c.eventually(func() error { // the response is charged after it is sent
+		testwait.NoError(t, "the limit applies", func() error { // the response is charged after it is sent
 			if _, err := shop.Fetch(
 				ctx,
 				&v1.FetchRequest{Topic: "shop.none"},

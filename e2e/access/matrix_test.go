@@ -21,6 +21,7 @@ import (
 
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // allowed lists who may make each call about the topic shop.none and its group g, apart from
@@ -221,7 +222,7 @@ func TestUnauthenticatedCallsAreRefusedBeforeTheirBody(t *testing.T) {
 
 // rawPost speaks HTTP/1.1 like a simple client, which reads only after it has sent everything.
 func (c *cluster) rawPost(path string, length int, body []byte) (status int) {
-	conn, err := net.Dial("tcp", c.configs[0].API)
+	conn, err := net.Dial("tcp", c.Brokers[0].API)
 	if err != nil {
 		return 0
 	}
@@ -242,7 +243,7 @@ func TestSimpleClientSeesTheRefusalOfALargeRequest(t *testing.T) {
 	t.Parallel()
 	c := startCluster(t, 1)
 	attempts := 0 // a sender that the scheduler stalls is cut off
-	c.eventually(func() error {
+	testwait.NoError(t, "the call is refused", func() error {
 		status := c.rawPost("/malachi.v1.ProduceService/Produce", 8<<20, make([]byte, 8<<20))
 		if attempts++; status != http.StatusUnauthorized && attempts < 20 {
 			return fmt.Errorf("status %d", status)

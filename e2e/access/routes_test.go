@@ -57,7 +57,7 @@ func TestHTTPRoutesNeedTheirGrants(t *testing.T) {
 	inv.Covers(t, "INV-O4")
 	c := startCluster(t, 1)
 	c.addTopics("shop.a")
-	apiURL, opsURL := "http://"+c.configs[0].API, "http://"+c.configs[0].Ops
+	apiURL, opsURL := c.Brokers[0].URL(), c.Brokers[0].OpsURL()
 	post := func(path, key string) int {
 		req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, apiURL+path, strings.NewReader("{}"))
 		check(t, err)
@@ -127,7 +127,7 @@ func TestUploadThatOutlastsItsKeyStoresNothing(t *testing.T) {
 				revoked = err == nil
 			}
 		}})
-		req, err := http.NewRequestWithContext(ctx, http.MethodPost, "http://"+c.configs[0].API+path,
+		req, err := http.NewRequestWithContext(ctx, http.MethodPost, c.Brokers[0].URL()+path,
 			strings.NewReader(text))
 		check(t, err)
 		req.Header = http.Header{

@@ -19,6 +19,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 func tenant(prefix string) *v1.User {
@@ -157,7 +159,7 @@ func TestTokensAreNarrowAndShortLived(t *testing.T) {
 	for _, request := range []*v1.CreateTokenRequest{{}, {AllGrants: true, Lifetime: durationpb.New(13 * time.Hour)}} {
 		wantCode(t, failure(shop.CreateToken(ctx, request)), connect.CodeInvalidArgument)
 	}
-	c.eventually(func() error {
+	testwait.NoError(t, "the token expires", func() error {
 		if _, err := c.as(brief, 0).
 			WhoAmI(ctx, &v1.WhoAmIRequest{}); !strings.Contains(
 			fmt.Sprint(err),
@@ -168,10 +170,11 @@ func TestTokensAreNarrowAndShortLived(t *testing.T) {
 		return nil
 	})
 
-	c.stops[0]()
-	c.start(0)
-	c.awaitReady(0)
-	c.eventually(func() error { return failure(page.Produce(ctx, record("shop.a", "after a restart"))) })
+	c.Brokers[0].Stop()
+	c.Brokers[0].Start()
+	testwait.NoError(t, "a write succeeds", func() error {
+		return failure(page.Produce(ctx, record("shop.a", "after a restart")))
+	})
 	asAdmin(c, caller.SetAccess, &v1.SetAccessRequest{RevokeTokens: true})
 	wantCode(t, failure(page.Produce(ctx, record("shop.a", "x"))), connect.CodeUnauthenticated)
 	check(t, failure(c.as(create(time.Hour), 0).Produce(ctx, record("shop.a", "x"))))
@@ -218,7 +221,7 @@ func TestUserChangesAreCompareAndSet(t *testing.T) {
 // The credentials are used correctly, and pasted into every wrong place.
 func TestSecretsAppearNowhere(t *testing.T) {
 	inv.Covers(t, "INV-O3")
-	exported := &cluster{}
+	exported := &process.Log{}
 	collector := httptest.NewServer(http.HandlerFunc(func(_ http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
 		_, _ = exported.Write(append(body, r.URL.Path...))
@@ -230,7 +233,7 @@ func TestSecretsAppearNowhere(t *testing.T) {
 	t.Setenv("OTEL_BSP_SCHEDULE_DELAY", "10")
 	t.Setenv("OTEL_BLRP_SCHEDULE_DELAY", "10")
 	c, ctx := startCluster(t, 1), t.Context()
-	c.level.Set(slog.LevelDebug)
+	c.Brokers[0].LogLevel.Set(slog.LevelDebug)
 	c.addTopics("shop.a")
 	const payload = "the payload of a record"
 	key := c.addUser(tenant("shop"))
@@ -259,22 +262,22 @@ func TestSecretsAppearNowhere(t *testing.T) {
 	fmt.Fprint(&shown, asAdmin(c, caller.GetAccessStatus, &v1.GetAccessStatusRequest{}),
 		asAdmin(c, caller.ListUsers, &v1.ListUsersRequest{}))
 	for _, path := range []string{"/", "/metrics", "/debug/pprof/goroutine?debug=2", "/debug/pprof/cmdline"} {
-		status, body := c.get("http://"+c.configs[0].Ops+path, c.adminKey)
+		status, body := c.get(c.Brokers[0].OpsURL()+path, c.adminKey)
 		if shown.WriteString(body); status != http.StatusOK {
 			t.Errorf("%s: %d", path, status)
 		}
 	}
-	c.eventually(func() error { // the last call has reached each signal
+	testwait.NoError(t, "telemetry is exported", func() error { // the last call has reached each signal
 		_, _ = c.as(key, 0).Produce(ctx, record("shop.a", payload))
 		for _, want := range []string{"/v1/traces", "/v1/metrics", "/v1/logs", "GetAccessStatus", "access denied"} {
-			if !strings.Contains(exported.logs(), want) {
+			if !strings.Contains(exported.String(), want) {
 				return fmt.Errorf("the collector did not get %q", want)
 			}
 		}
 		return nil
 	})
-	c.stops[0]()
-	for place, text := range map[string]string{"responses": shown.String(), "log": c.logs(), "OTLP": exported.logs()} {
+	c.Brokers[0].Stop()
+	for place, text := range map[string]string{"responses": shown.String(), "log": c.Brokers[0].Log.String(), "OTLP": exported.String()} {
 		for i, secret := range append(secrets, payload) {
 			if strings.Contains(text, secret[len(secret)-20:]) {
 				t.Errorf("secret %d is in the %s", i, place)

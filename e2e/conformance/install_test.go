@@ -15,6 +15,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // sdk is one SDK in one runtime.
@@ -25,13 +26,13 @@ type sdk struct {
 	jobs     io.Writer // the adapter's stdin
 }
 
-// installation is a directory with the broker, the packages and the adapters.
+// installation is a directory with the packages and the adapters.
 type installation struct{ dir string }
 
 // installScripts run concurrently in the installation. The TypeScript adapter is compiled against
 // the package's declarations, as a user's program is.
 var installScripts = []string{
-	`cd "$ROOT" && go build -o "$OLDPWD" ./cmd/malachi ./e2e/conformance/adapter`,
+	`cd "$ROOT" && go build -o "$OLDPWD" ./e2e/conformance/adapter`,
 
 	`python3 -m venv venv
 	venv/bin/pip install -q --no-compile -c "$ROOT/sdk/python/requirements-dev.txt" "$SDK_PACKAGES"/*.whl
@@ -139,7 +140,7 @@ func startNginx(t *testing.T, locations ...string) (urls []string) {
 	cmd := exec.CommandContext(t.Context(), "nginx", "-p", dir, "-c", "nginx.conf", "-e", "error.log")
 	check(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Wait() })
-	waitUntil(t, "nginx listens", func() bool {
+	testwait.Until(t, "nginx listens", func() bool {
 		conn, err := net.Dial("tcp", addresses[len(addresses)-1])
 		return err == nil && conn.Close() == nil
 	})

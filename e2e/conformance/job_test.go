@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/conformance/protocol"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // trial is one scenario with one SDK, on a topic of its own.
@@ -46,7 +47,7 @@ func (t *trial) connectTo(servers ...string) {
 
 func (t *trial) createTopic(ranges int32) {
 	request := &v1.CreateTopicRequest{Name: t.topic, InitialRanges: ranges, Nonce: t.topic}
-	waitUntil(t.T, "the topic exists", func() bool {
+	testwait.Until(t.T, "the topic exists", func() bool {
 		_, err := t.client.Admin().CreateTopic(t.Context(), request)
 		return err == nil
 	})
@@ -168,7 +169,7 @@ func (j *job) hasEnded() bool {
 // await waits until done is true. It fails the test if the job ends first.
 func (j *job) await(what string, done func() bool) {
 	j.t.Helper()
-	waitUntil(j.t.T, j.Op+": "+what, func() bool {
+	testwait.Until(j.t.T, j.Op+": "+what, func() bool {
 		ended, ok := j.hasEnded(), done()
 		if ended && !ok {
 			j.t.Fatalf("%s ended before %s: %+v", j.Op, what, j.err)

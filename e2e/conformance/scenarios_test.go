@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/conformance/protocol"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 var scenarios = []struct {
@@ -41,7 +42,7 @@ func TestConformance(t *testing.T) {
 	in := install(t)
 	sdks := append(in.startNativeSDKs(t), in.startBrowserSDKs(t)...)
 	// A single broker has no elections, so nothing but a scenario's own fault disturbs it.
-	single := in.startCluster(t, 1)
+	single := startCluster(t, 1)
 	for _, scenario := range scenarios {
 		t.Run(scenario.name, func(t *testing.T) {
 			var all sync.WaitGroup
@@ -52,7 +53,7 @@ func TestConformance(t *testing.T) {
 		})
 	}
 	t.Run("kill", func(t *testing.T) {
-		c := in.startCluster(t, 3)
+		c := startCluster(t, 3)
 		var starting atomic.Int32 // SDKs that do not use the broker yet
 		starting.Store(int32(len(sdks)))
 		var all sync.WaitGroup
@@ -63,7 +64,7 @@ func TestConformance(t *testing.T) {
 				t.Run(s.name, func(t *testing.T) {
 					jobsSurviveABrokerKill(newTrial(t, c, s), func() {
 						busy()
-						waitUntil(t, "all SDKs use the broker", func() bool { return starting.Load() == 0 })
+						testwait.Until(t, "all SDKs use the broker", func() bool { return starting.Load() == 0 })
 						c.brokers[0].Kill()
 					})
 				})
@@ -136,7 +137,7 @@ func latestSkipsOnlyOldRecords(t *trial) {
 		select {
 		case <-resolved:
 			t.write(numbered(0, 3))
-		case <-time.After(waitTimeout):
+		case <-time.After(testwait.Limit):
 			t.Fatal("the consumer never asked for a cursor")
 		}
 	}()
@@ -159,7 +160,7 @@ func cursorsResumeAndReportGaps(t *trial) {
 	l.mustBeExact(t, 24)
 	_, err := t.client.Admin().TrimTopic(t.Context(), &v1.TrimTopicRequest{Topic: t.topic, All: true})
 	check(t.T, err)
-	waitUntil(t.T, "the broker reports the gap", func() bool {
+	testwait.Until(t.T, "the broker reports the gap", func() bool {
 		cfg := client.ConsumeConfig{From: client.Cursor(cursors[0]), ExitAtEnd: true, FailOnGap: true}
 		consumer, err := t.client.Consume(t.topic, cfg)
 		check(t.T, err)
@@ -382,7 +383,7 @@ func expiredTokensAreRenewed(t *trial) {
 	}
 	expired, valid := createToken(time.Second), createToken(time.Hour)
 	holder := openClient(t.T, expired, t.urls...)
-	waitUntil(t.T, "the token has expired", func() bool {
+	testwait.Until(t.T, "the token has expired", func() bool {
 		_, err := holder.Access().WhoAmI(t.Context(), &v1.WhoAmIRequest{})
 		return err != nil && client.AsError("who am I", err).Reason == v1.Reason_TOKEN_EXPIRED
 	})

@@ -21,7 +21,7 @@ func TestThroughput(t *testing.T) {
 	}
 	const count = 200_000
 	in := install(t)
-	sdks, c := in.startNativeSDKs(t), in.startCluster(t, 1)
+	sdks, c := in.startNativeSDKs(t), startCluster(t, 1)
 	pool := make([]byte, 4<<20) // larger than a batch, so that compression gains nothing
 	_, _ = rand.Read(pool)
 	ops := []string{"bench-produce", "bench-consume"}

@@ -3,14 +3,11 @@
 package kill
 
 import (
-	"context"
 	"fmt"
 	"math/rand/v2"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
-	"strings"
 	"sync"
 	"testing"
 	"time"
@@ -18,53 +15,9 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testhost"
 )
-
-// dev runs `malachi dev` on one data directory.
-type dev struct {
-	*process.Broker
-	t        *testing.T
-	binary   string
-	dir      string
-	api, ops string
-	log      process.Log
-}
-
-func build(t *testing.T) string {
-	t.Helper()
-	out := filepath.Join(t.TempDir(), "malachi")
-	if b, err := exec.CommandContext(t.Context(), "go", "build", "-o", out,
-		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
-		t.Fatalf("build: %v\n%s", err, b)
-	}
-	return out
-}
-
-func (p *dev) start() {
-	p.t.Helper()
-	cmd := exec.Command(p.binary, "dev", "--data", filepath.Join(p.dir, "data"), "--api", p.api, "--ops", p.ops)
-	cmd.Stderr = &p.log
-	var err error
-	if p.Broker, err = process.Start(cmd, filepath.Join(p.dir, "ready.json")); err != nil {
-		p.t.Fatal(err)
-	}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(p.t.Context()), 30*time.Second)
-	defer cancel()
-	n, err := p.Await(ctx)
-	if err != nil {
-		p.Kill()
-		p.t.Fatalf("%v:\n%s", err, &p.log)
-	}
-	p.api, p.ops = strings.TrimPrefix(n.API, "http://"), strings.TrimPrefix(n.Ops, "http://")
-}
-
-func (p *dev) kill() {
-	if !p.Running() {
-		p.t.Error("the fault did not happen: the broker had already exited")
-	}
-	p.Kill()
-}
 
 // ledger is what was acknowledged, per key.
 type ledger struct {
@@ -87,15 +40,14 @@ func TestKillUnderLoad(t *testing.T) {
 	if testing.Short() {
 		rounds = 2
 	}
-	p := &dev{t: t, binary: build(t), dir: t.TempDir(), api: "127.0.0.1:0", ops: "127.0.0.1:0"}
-	p.start()
-	c, err := client.New(client.Config{Servers: []string{"http://" + p.api}, MaxBatchRecords: 20})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if _, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "t", InitialRanges: 4}); err != nil {
-		t.Fatal(err)
-	}
+	cluster := testcluster.NewProcesses(t, 1, testhost.Binary(t))
+	cluster.ForbidErrors()
+	cluster.ClientConfig.MaxBatchRecords = 20
+	p := cluster.Brokers[0]
+	p.Bucket = "dir:" + filepath.Join(p.Dir, "bucket")
+	p.Start()
+	c := cluster.Client()
+	testcluster.Call(t, c.Admin().CreateTopic, &v1.CreateTopicRequest{Name: "t", InitialRanges: 4, Nonce: "t"})
 	l := &ledger{sent: map[string]int{}, acked: map[string]map[int]bool{}}
 	r := rand.New(rand.NewPCG(seed, 0))
 	for round := range rounds {
@@ -110,16 +62,11 @@ func TestKillUnderLoad(t *testing.T) {
 	if err := c.Close(t.Context()); err != nil {
 		t.Error(err)
 	}
-	p.kill()
-	for _, line := range strings.Split(p.log.String(), "\n") {
-		if strings.Contains(line, "level=ERROR") {
-			t.Errorf("unexpected error in the broker log: %s", line)
-		}
-	}
+	p.Kill()
 }
 
 // load writes until the broker has been killed in the middle and is back.
-func (l *ledger) load(t *testing.T, p *dev, c *client.Client, r *rand.Rand, round int) {
+func (l *ledger) load(t *testing.T, p *testcluster.Broker, c *client.Client, r *rand.Rand, round int) {
 	const records = 4000
 	killAt := records/4 + r.IntN(records/2)
 	dead := make(chan struct{})
@@ -127,7 +74,7 @@ func (l *ledger) load(t *testing.T, p *dev, c *client.Client, r *rand.Rand, roun
 	for n := range records {
 		if n == records*3/4+1 {
 			<-dead // the rest is written after the kill: the fault can't miss the load
-			p.start()
+			p.Start()
 		}
 		key := fmt.Sprintf("key-%d", r.IntN(40))
 		l.mu.Lock()
@@ -149,7 +96,7 @@ func (l *ledger) load(t *testing.T, p *dev, c *client.Client, r *rand.Rand, roun
 			l.acked[key][seq] = true
 			if acks++; acks == killAt {
 				go func() {
-					p.kill()
+					p.Kill()
 					close(dead)
 				}()
 			}

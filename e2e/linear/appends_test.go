@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // logState is the record count and ordered contents of one range.
@@ -200,7 +201,7 @@ func (h *logHistory) readAll(n *node, name string) []string {
 	h.c.t.Helper()
 	r := &reader{h: h, n: n, name: name}
 	var last error
-	h.c.eventually("everything is read", 2*time.Minute, func() bool {
+	testwait.Until(h.c.t, "everything is read", func() bool {
 		done, err := r.step(h.c.t.Context())
 		last = err
 		return done
@@ -225,7 +226,7 @@ func (h *logHistory) primary() (n *node, segments int) {
 			return nil, segments
 		}
 		for _, n := range h.c.nodes {
-			if n.id.String() == res.GetSegments()[segments-1].GetReplicas()[0] {
+			if n.ID == res.GetSegments()[segments-1].GetReplicas()[0] {
 				return n, segments
 			}
 		}
@@ -241,7 +242,7 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	inv.Covers(t, "INV-C13", "INV-H1")
 	c := newCluster(t)
 	c.create("log")
-	c.eventually("the policy is updated", 2*time.Minute, func() bool {
+	testwait.Until(c.t, "the policy is updated", func() bool {
 		_, err := c.nodes[0].admin.UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
 			Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(time.Second)},
 		})
@@ -273,13 +274,13 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	for range 2 {
 		c.more(w, 100)
 		var n *node
-		c.eventually("the range is served", 2*time.Minute, func() bool { n, _ = h.primary(); return n != nil })
-		c.stop(n)
+		testwait.Until(c.t, "the range is served", func() bool { n, _ = h.primary(); return n != nil })
+		n.Stop()
 		c.more(w, 100)
-		c.run(n)
+		n.Start()
 	}
 	c.more(w, 150)
-	c.eventually("four segments exist", 2*time.Minute, func() bool { _, n := h.primary(); return n >= 4 })
+	testwait.Until(c.t, "four segments exist", func() bool { _, n := h.primary(); return n >= 4 })
 	w.stop()
 	// Every reader must have seen a prefix of the final log. Tail reads are checked by the model.
 	var final []string

@@ -229,13 +229,13 @@ func TestTopicsAreLinearizable(t *testing.T) {
 	}
 	c.more(w, 100)
 	n := c.nodes[c.rand.IntN(brokers)]
-	c.stop(n)
+	n.Stop()
 	down := h.counts(refused)
 	c.more(w, 150)
 	if h.counts(refused) == down {
 		t.Error("the fault did not happen: no call was refused while a broker was down")
 	}
-	c.run(n)
+	n.Start()
 	c.more(w, 200)
 	w.stop()
 	t.Logf("%d operations; per kind and outcome %v", len(h.ops), h.outcomes)

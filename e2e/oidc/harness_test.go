@@ -15,12 +15,15 @@ import (
 	"path/filepath"
 	"regexp"
 	"strings"
-	"syscall"
 	"testing"
 
 	"golang.org/x/oauth2/clientcredentials"
 
 	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/access/oidc"
 )
 
 // site is an issuer, and a directory in which the CLI runs.
@@ -29,7 +32,7 @@ type site struct {
 	issuer, tokenURL, dir, program string
 }
 
-// prepare installs the issuer's packages, and returns the path of a new malachi binary.
+// prepare installs the issuer's packages, and returns the path of the malachi binary.
 func prepare(t *testing.T) string {
 	t.Helper()
 	if testing.Short() {
@@ -41,17 +44,13 @@ func prepare(t *testing.T) string {
 		}
 		t.Skip("install Node.js and npm to run it")
 	}
-	program := filepath.Join(t.TempDir(), "malachi")
-	commands := [][]string{{"go", "build", "-o", program, "../../cmd/malachi"}}
 	if _, err := os.Stat("node_modules/oidc-provider"); err != nil {
-		commands = append(commands, []string{"npm", "ci", "--omit=dev", "--no-audit", "--no-fund"})
-	}
-	for _, args := range commands {
-		if out, err := exec.CommandContext(t.Context(), args[0], args[1:]...).CombinedOutput(); err != nil {
-			t.Fatalf("%v: %v\n%s", args, err, out)
+		install := exec.CommandContext(t.Context(), "npm", "ci", "--omit=dev", "--no-audit", "--no-fund")
+		if out, err := install.CombinedOutput(); err != nil {
+			t.Fatalf("npm ci: %v\n%s", err, out)
 		}
 	}
-	return program
+	return testhost.Binary(t)
 }
 
 func newSite(t *testing.T, program string) *site {
@@ -126,30 +125,19 @@ func (s *site) saveToken(client, file string) string {
 }
 
 // startBroker bootstraps an enforcing cluster with these settings, and makes it the CLI's default.
-func (s *site) startBroker(api string, settings ...string) *process.Broker {
+func (s *site) startBroker(api string, settings oidc.Config) *testcluster.Broker {
 	s.Helper()
 	if _, err := os.Stat(filepath.Join(s.dir, "admin.key")); err != nil {
 		s.run(0, "key new admin.key")
 	}
-	data := s.TempDir()
-	cmd := s.command("server")
-	for _, setting := range append(settings,
-		"DATA="+filepath.Join(data, "data"), "BOOTSTRAP=true", "VNODES=1", "DISK_RESERVE=64MiB",
-		"JOURNAL_FILE_BYTES=16MiB", "JOURNAL_MAX_BYTES=64MiB", "API="+cmp.Or(api, "127.0.0.1:0"), "OPS=127.0.0.1:0",
-		"RPC=127.0.0.1:0", "RAFT=127.0.0.1:0", "GOSSIP=127.0.0.1:0", "OIDC_ISSUER="+s.issuer,
-		"ADMIN_KEYS="+strings.TrimSpace(s.run(0, "key hash admin.key"))) {
-		cmd.Env = append(cmd.Env, "MALACHI_"+setting)
-	}
-	var log process.Log
-	cmd.Stderr, cmd.SysProcAttr = &log, process.Apart(syscall.SIGKILL)
-	broker, err := process.Start(cmd, filepath.Join(data, "ready.json"))
+	hash, err := access.ParseKeyHash(strings.TrimSpace(s.run(0, "key hash admin.key")))
 	s.check(err)
-	s.Cleanup(broker.Kill)
-	node, err := broker.Await(s.Context())
-	if err != nil {
-		s.Fatalf("%v: %s", err, log.String())
-	}
-	s.run(0, "profile set here --server "+node.API)
+	broker := testcluster.NewProcesses(s.T, 1, s.program).Brokers[0]
+	settings.Issuer = s.issuer
+	broker.Dir, broker.API, broker.Vnodes = s.dir, cmp.Or(api, broker.API), 1
+	broker.OIDC, broker.AdminKeys = settings, []access.KeyHash{hash}
+	broker.Start()
+	s.run(0, "profile set here --server "+broker.URL())
 	s.run(0, "profile use here")
 	return broker
 }

@@ -18,6 +18,7 @@ import (
 
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/services/access/oidc"
 )
 
 // TestKeycloak follows the recipe in docs/oidc.md.
@@ -33,7 +34,7 @@ func TestKeycloak(t *testing.T) {
 	text, err := os.ReadFile("testdata/keycloak-realm.json")
 	s.check(err)
 	s.administer(server, "", strings.ReplaceAll(string(text), "REALM", realm))
-	s.startBroker("", "OIDC_CLIENT_ID=malachi")
+	s.startBroker("", oidc.Config{ClientID: "malachi"})
 	s.run(0, "user create ops --oidc realm_access.roles=sre --cluster operate"+asAdmin)
 
 	// By default, only the ID token is for the client, and only the access token has the roles.

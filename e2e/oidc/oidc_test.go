@@ -2,16 +2,17 @@ package oidc
 
 import (
 	"encoding/json"
+	"fmt"
 	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testwait"
+	"github.com/malachilog/malachi/services/access/oidc"
 )
 
 const asAdmin = " --key-file admin.key"
@@ -31,19 +32,18 @@ func TestRealIssuer(t *testing.T) {
 
 // eventually repeats a command until it exits with the code.
 func (s *site) eventually(code int, line string) {
-	for range 600 {
+	s.Helper()
+	testwait.Until(s, fmt.Sprintf("malachi %s exits with %d", line, code), func() bool {
 		cmd := s.command(line)
-		if _ = cmd.Run(); cmd.ProcessState.ExitCode() == code {
-			return
-		}
-		_ = pause.For(s.Context(), 100*time.Millisecond)
-	}
+		_ = cmd.Run()
+		return cmd.ProcessState.ExitCode() == code
+	})
 }
 
 func testClientCredentials(s *site) {
 	first := s.saveToken("robot", "first")
 	s.control("hang")
-	s.startBroker("", "OIDC_AUDIENCE=malachi")
+	s.startBroker("", oidc.Config{Audience: "malachi"})
 	s.run(0, "user create robots --oidc groups=robots --write t"+asAdmin)
 	s.run(0, "topic create t"+asAdmin)
 	s.run(0, "access status"+asAdmin, "has never fetched a signing key of "+s.issuer)
@@ -85,8 +85,9 @@ func testExtraIssuer(s *site) {
 	keys := other.submit(http.DefaultClient, other.issuer+"/jwks", nil)
 	s.check(os.WriteFile(filepath.Join(s.dir, "keys.json"), []byte(keys), 0o600))
 	other.control("down")
-	s.startBroker("", "OIDC_AUDIENCE=malachi",
-		"OIDC_EXTRA_ISSUERS="+other.issuer+"?audience=malachi&keys_file=keys.json")
+	s.startBroker("", oidc.Config{
+		Audience: "malachi", ExtraIssuers: []string{other.issuer + "?audience=malachi&keys_file=keys.json"},
+	})
 	s.run(0, "user create robots --oidc groups=robots"+asAdmin)
 	s.run(0, "whoami"+foreign, "No user has a condition", "`iss == "+other.issuer+" && ")
 	s.run(0, "user create typo --oidc 'sub=robot && groups=robots'"+asAdmin, "To require several claims")
@@ -126,7 +127,7 @@ func (s *site) writeLogin(path string, login map[string]string) {
 }
 
 func testDeviceLogin(s *site) {
-	s.startBroker("", "OIDC_AUDIENCE=malachi", "OIDC_CLIENT_ID=cli")
+	s.startBroker("", oidc.Config{Audience: "malachi", ClientID: "cli"})
 	s.run(0, "user create ops --oidc groups=sre --cluster operate"+asAdmin)
 	s.run(4, "cluster status")
 	s.login("ann")
@@ -176,7 +177,7 @@ func testDeviceLogin(s *site) {
 
 func testIDToken(s *site) {
 	api := testport.Reserve(s.T, 1)[0]
-	first := s.startBroker(api, "OIDC_CLIENT_ID=web", "OIDC_PUBLIC_CLIENT_SECRET=not-a-secret")
+	first := s.startBroker(api, oidc.Config{ClientID: "web", PublicClientSecret: "not-a-secret"})
 	s.login("ann")
 	s.run(0, "whoami", "No user has a condition", "  sub=ann", "the login uses the ID token")
 	s.run(0, "user create ops --oidc sub=ann --oidc sub=bob --cluster view"+asAdmin, "any of: sub=ann, sub=bob")
@@ -185,7 +186,7 @@ func testIDToken(s *site) {
 
 	// Another cluster at the same address would accept the token, but must not get it.
 	first.Kill()
-	s.startBroker(api, "OIDC_CLIENT_ID=web")
+	s.startBroker(api, oidc.Config{ClientID: "web"})
 	s.run(6, "whoami", "another cluster", "malachi logout")
 	if out := s.run(0, "logout"); strings.Contains(out, "did not revoke") {
 		s.Error(out)

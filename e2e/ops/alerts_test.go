@@ -1,12 +1,10 @@
 package ops
 
 import (
-	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"net/http"
 	"os"
 	"os/exec"
@@ -14,17 +12,14 @@ import (
 	"regexp"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
-	"time"
 
 	"go.yaml.in/yaml/v3"
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/internal/testrace"
-	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // asked is an expression of a panel or alert.
@@ -175,42 +170,6 @@ func TestUnknownMetricsAreDetected(t *testing.T) {
 	}
 }
 
-// startCluster starts three brokers with a bucket and returns their API and operations addresses.
-func startCluster(t *testing.T) (apis, ops []string) {
-	t.Helper()
-	ports := testport.Reserve(t, 15)
-	ctx, stop := context.WithCancel(context.WithoutCancel(t.Context()))
-	dir, founders := t.TempDir(), []string{ports[2], ports[7], ports[12]}
-	var running sync.WaitGroup
-	t.Cleanup(func() {
-		stop()
-		running.Wait()
-	})
-	for i := range 3 {
-		p := ports[5*i:]
-		apis, ops = append(apis, "http://"+p[0]), append(ops, "http://"+p[1])
-		cfg := broker.Config{
-			Data: filepath.Join(dir, fmt.Sprint("node", i)), API: p[0], Ops: p[1], RPC: p[2], Raft: p[3],
-			Gossip: p[4], Bucket: "dir:" + filepath.Join(dir, "bucket"),
-			BootstrapExpect: 3, Founders: founders, Join: founders, Vnodes: 4,
-			ElectionTimeout: testrace.ElectionTimeout(),
-			DiskReserve:     64 << 20, JournalFileBytes: 16 << 20, JournalMaxBytes: 128 << 20,
-			DrainGrace: 2 * time.Second,
-		}
-		running.Go(func() {
-			b, err := broker.Open(ctx, cfg, slog.New(slog.DiscardHandler))
-			if err == nil {
-				err = b.Run(ctx)
-			}
-			if err != nil && ctx.Err() == nil {
-				t.Errorf("broker %d: %v", i+1, err)
-				stop() // the others would wait for it
-			}
-		})
-	}
-	return apis, ops
-}
-
 var (
 	sampleIn = regexp.MustCompile(`(?m)^(\w+)(?:\{(.*)\})? \S+$`)
 	labelIn  = regexp.MustCompile(`(\w+)="`)
@@ -221,8 +180,7 @@ func scrape(t *testing.T, ops string, has map[string][]string) {
 	t.Helper()
 	res, err := http.Get(ops + "/metrics")
 	if err != nil {
-		t.Log(err) // still starting
-		return
+		t.Fatal(err)
 	}
 	defer func() { _ = res.Body.Close() }()
 	raw, err := io.ReadAll(res.Body)
@@ -245,37 +203,19 @@ func scrape(t *testing.T, ops string, has map[string][]string) {
 func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	t.Parallel()
 	all := append(panels(t), alerts(t)...)
-	apis, ops := startCluster(t)
-	c, err := client.New(client.Config{Servers: apis})
-	if err != nil {
+	bucket := "dir:" + t.TempDir()
+	cluster := testcluster.New(t, 3)
+	for _, b := range cluster.Brokers {
+		b.Bucket = bucket
+	}
+	cluster.Start()
+	c, ctx := cluster.Client(), t.Context()
+	testcluster.Call(t, c.Admin().CreateTopic, &v1.CreateTopicRequest{Name: "orders", Nonce: "the test's own"})
+	if err := c.Produce(ctx, "orders", client.Record{Value: []byte("coffee")}); err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() {
-		if err := c.Close(context.WithoutCancel(t.Context())); err != nil {
-			t.Error(err)
-		}
-	})
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	tick := time.NewTicker(100 * time.Millisecond)
-	defer tick.Stop()
-	retry := func(what string, do func() error) {
-		t.Helper()
-		for err := do(); err != nil; err = do() {
-			select {
-			case <-tick.C:
-			case <-ctx.Done():
-				t.Fatalf("%s: %v", what, err)
-			}
-		}
-	}
-	retry("create a topic", func() error {
-		_, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: "orders", Nonce: "the test's own"})
-		return err
-	})
-	retry("write", func() error { return c.Produce(ctx, "orders", client.Record{Value: []byte("coffee")}) })
 	at := &v1.PollRequest{Topic: "orders", Group: "bills", WaitMs: 100}
-	retry("read", func() error {
+	testwait.NoError(t, "the group reads the record", func() error {
 		out, err := c.Groups().Poll(ctx, at)
 		if err == nil && len(out.GetPage().GetRecords()) == 0 {
 			at.Member, at.Cursor = out.GetMember(), out.GetPage().GetCursor()
@@ -284,9 +224,9 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 		return err
 	})
 	has := map[string][]string{"malachi_tls_certificate_end_seconds": {}} // these brokers have none
-	retry("metrics", func() error {
-		for _, o := range ops {
-			scrape(t, o, has)
+	testwait.NoError(t, "all metrics exist", func() error {
+		for _, b := range cluster.Brokers {
+			scrape(t, b.OpsURL(), has)
 		}
 		var missing []string
 		for _, a := range all {

@@ -1,8 +1,8 @@
 package ops
 
 import (
-	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -13,13 +13,13 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-	"syscall"
 	"testing"
-	"time"
 
-	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/process"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 func prometheusTool(t *testing.T, name string) string {
@@ -205,75 +205,34 @@ func (p prometheus) view(tiles []tile, instance string) (map[string]string, erro
 	return view, nil
 }
 
-// startBrokerProcesses starts a cluster of three and returns their operations addresses.
-func startBrokerProcesses(t *testing.T) (brokers []*process.Broker, ops []string) {
-	t.Helper()
-	dir := t.TempDir()
-	if out, err := exec.CommandContext(t.Context(),
-		"go", "build", "-o", dir, "../../cmd/malachi").CombinedOutput(); err != nil {
-		t.Fatalf("build: %v\n%s", err, out)
-	}
-	ports := testport.Reserve(t, 15)
-	founders := strings.Join([]string{ports[2], ports[7], ports[12]}, ",")
-	for p := range slices.Chunk(ports, 5) {
-		data, log := filepath.Join(dir, fmt.Sprint("node", len(brokers))), &process.Log{}
-		cmd := exec.Command(filepath.Join(dir, "malachi"), "server")
-		cmd.Stderr, cmd.SysProcAttr = log, process.Apart(syscall.SIGKILL)
-		cmd.Env = []string{"AWS_EC2_METADATA_DISABLED=true"}
-		for _, setting := range []string{
-			"DATA=" + data, "API=" + p[0], "OPS=" + p[1], "RPC=" + p[2], "RAFT=" + p[3], "GOSSIP=" + p[4],
-			"BOOTSTRAP_EXPECT=3", "FOUNDERS=" + founders, "JOIN=" + founders, "VNODES=2", "DISK_RESERVE=64MiB",
-			"JOURNAL_FILE_BYTES=16MiB", "JOURNAL_MAX_BYTES=64MiB",
-		} {
-			cmd.Env = append(cmd.Env, "MALACHI_"+setting)
-		}
-		b, err := process.Start(cmd, data+".json")
-		if err != nil {
-			t.Fatal(err)
-		}
-		t.Cleanup(func() {
-			if b.Kill(); t.Failed() {
-				t.Log(log)
-			}
-		})
-		brokers, ops = append(brokers, b), append(ops, p[1])
-	}
-	return brokers, ops
-}
-
 func TestMonitoringShowsOutages(t *testing.T) {
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
 	}
 	t.Parallel()
 	binary, tiles := prometheusTool(t, "prometheus"), readTiles(t)
-	brokers, ops := startBrokerProcesses(t)
+	cluster := testcluster.NewProcesses(t, 3, testhost.Binary(t))
+	cluster.Start()
+	brokers := cluster.Brokers
+	ops := []string{brokers[0].Ops, brokers[1].Ops, brokers[2].Ops}
 	p := startPrometheus(t, binary, ops)
 	// await waits until the view matches the patterns. Tiles without one must match others.
 	await := func(state, others string, want map[string]string) {
 		t.Helper()
-		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Minute)
-		defer cancel()
 		for _, tile := range tiles {
 			if _, ok := want[tile.Title]; !ok {
 				want[tile.Title] = others
 			}
 		}
-		for {
+		testwait.NoError(t, "the dashboard shows: "+state, func() error {
 			view, err := p.view(tiles, ops[0])
-			var wrong []string
 			for key, pattern := range want {
 				if !regexp.MustCompile("^(" + pattern + ")$").MatchString(view[key]) {
-					wrong = append(wrong, fmt.Sprintf("%s: %q, want %q", key, view[key], pattern))
+					err = errors.Join(err, fmt.Errorf("%s: %q, want %q", key, view[key], pattern))
 				}
 			}
-			if err == nil && wrong == nil {
-				return
-			}
-			if pause.For(ctx, 200*time.Millisecond) != nil {
-				t.Fatalf("%s: %v\n%s", state, err, strings.Join(wrong, "\n"))
-			}
-		}
+			return err
+		})
 	}
 	const anyValue = `\w+ \d+` // other tests fill the disk too
 	await("healthy", `green \d+`, map[string]string{

@@ -15,6 +15,8 @@ import (
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/malachilog/malachi/internal/testhost"
 )
 
 // pageTimeout is the timeout for the whole page on a busy machine. It normally takes under a
@@ -61,11 +63,8 @@ func onOwnLoopback(commands string) string {
 // each.
 func runBlocks(t *testing.T, blocks []block) (printed []string) {
 	t.Helper()
+	testhost.TakeSlot(t)
 	dir := t.TempDir()
-	if out, err := exec.Command("go", "build", "-o", filepath.Join(dir, "bin", "malachi"),
-		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
-		t.Fatalf("build: %v\n%s", err, out)
-	}
 	var script strings.Builder
 	for i, b := range blocks {
 		fmt.Fprintf(&script, "exec > %s/%d.out 2>&1\n%s\n", dir, i, onOwnLoopback(b.commands))
@@ -204,6 +203,9 @@ func run(t *testing.T, dir, script string) {
 	t.Helper()
 	work := filepath.Join(dir, "work")
 	if err := os.Mkdir(work, 0o755); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.Symlink(filepath.Dir(testhost.Binary(t)), filepath.Join(dir, "bin")); err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), pageTimeout)

@@ -2,7 +2,6 @@ package ops
 
 import (
 	"os"
-	"os/exec"
 	"path/filepath"
 	"regexp"
 	"strings"
@@ -16,11 +15,6 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("make test ALL=1 runs it")
-	}
-	bin := t.TempDir()
-	if out, err := exec.Command("go", "build", "-o", filepath.Join(bin, "malachi"),
-		"github.com/malachilog/malachi/cmd/malachi").CombinedOutput(); err != nil {
-		t.Fatalf("build: %v\n%s", err, out)
 	}
 	for _, p := range []struct{ page, word, before, next, seen string }{
 		{page: "README.md", word: "printf", seen: `(?m)^one\ntwo$`},
@@ -60,9 +54,6 @@ func TestSingleBrokerExamplesWork(t *testing.T) {
 				t.Fatal("the page has no such commands")
 			}
 			dir, ports := t.TempDir(), testport.Reserve(t, 2)
-			if err := os.Symlink(bin, filepath.Join(dir, "bin")); err != nil {
-				t.Fatal(err)
-			}
 			_, rest, _ := strings.Cut(string(raw), p.word)
 			_, yaml, _ := strings.Cut(rest, "```yaml\n")
 			yaml, _, _ = strings.Cut(yaml, "```")

@@ -15,7 +15,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 func connectAs(t *testing.T, s *clienttest.Server, cfg client.Config) *client.Client {
@@ -59,9 +59,10 @@ func TestOneGrantCoversOneJob(t *testing.T) {
 	expired := issue(admin, time.Second)
 	stale := connectAs(t, s, client.Config{Credential: client.StaticCredential(expired), MinBackoff: time.Millisecond})
 	var err error
-	for ; err == nil; _ = pause.For(ctx, 50*time.Millisecond) {
+	testwait.Until(t, "the token is refused", func() bool {
 		_, err = stale.Access().WhoAmI(ctx, &v1.WhoAmIRequest{})
-	}
+		return err != nil
+	})
 	if !errors.Is(client.AsError("whoami", err), client.ErrTokenExpired) {
 		t.Fatal(err)
 	}

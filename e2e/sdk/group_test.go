@@ -10,6 +10,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // shared tracks the values that a group's members have received.
@@ -59,20 +60,6 @@ func write(t testing.TB, c *client.Client, keys, from, to int) {
 	}
 	if err := c.Produce(t.Context(), "orders", rs...); err != nil {
 		t.Fatal(err)
-	}
-}
-
-func until(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	tick := time.NewTicker(5 * time.Millisecond)
-	defer tick.Stop()
-	late := time.After(30 * time.Second)
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-late:
-			t.Fatal(what)
-		}
 	}
 }
 
@@ -127,24 +114,24 @@ func TestMembersShareATopic(t *testing.T) {
 	}
 	write(t, c, 97, 0, 1000)
 	leaveA, partsA := begin()
-	until(t, "the first member has not had all", func() bool { return all.len() == 1000 })
+	testwait.Until(t, "the first member has all records", func() bool { return all.len() == 1000 })
 	if got := partsA(); got != (client.Assigned{Ranges: 4, Members: 1}) {
 		t.Errorf("%+v", got)
 	}
 	leaveB, partsB := begin()
 	leaveC, partsC := begin()
-	until(t, "the ranges were not shared", func() bool {
+	testwait.Until(t, "the ranges are shared", func() bool {
 		return partsA().Ranges+partsB().Ranges+partsC().Ranges == 4 && partsB().Ranges > 0 && partsC().Ranges > 0
 	})
 	write(t, c, 97, 1000, 2000)
-	until(t, "not all came while three read", func() bool { return all.len() == 2000 })
+	testwait.Until(t, "three members have all records", func() bool { return all.len() == 2000 })
 	leaveA()
 	leaveB()
-	until(t, "the last member does not have all ranges", func() bool {
+	testwait.Until(t, "the last member has all ranges", func() bool {
 		return partsC() == client.Assigned{Ranges: 4, Members: 1}
 	})
 	write(t, c, 97, 2000, 3000)
-	until(t, "not all came to the last member", func() bool { return all.len() == 3000 })
+	testwait.Until(t, "the last member has all records", func() bool { return all.len() == 3000 })
 	leaveC()
 	running.Wait()
 	all.once(t, 3000)
@@ -242,13 +229,13 @@ func TestStaticMemberReplacesPredecessor(t *testing.T) {
 		return all, end
 	}
 	first, ended := begin()
-	until(t, "the first one has not had all", func() bool { return first.len() == 100 })
+	testwait.Until(t, "the first member has all records", func() bool { return first.len() == 100 })
 	second, _ := begin()
 	if err := <-ended; client.AsError("", err).Reason != v1.Reason_MEMBER_GONE {
 		t.Errorf("replaced member: %v", err)
 	}
 	write(t, c, 7, 100, 200)
-	until(t, "the second one does not have all ranges", func() bool { return second.len() >= 100 })
+	testwait.Until(t, "the second member has all ranges", func() bool { return second.len() >= 100 })
 	if first.len() != 100 {
 		t.Errorf("the first one continues: %d", first.len())
 	}
@@ -289,7 +276,7 @@ func TestManualCommitsDoNotBlockMerge(t *testing.T) {
 					}
 				}()
 			}
-			until(t, "both have a range", func() bool {
+			testwait.Until(t, "both have a range", func() bool {
 				g, err := c.Groups().DescribeGroup(t.Context(), &v1.DescribeGroupRequest{
 					Topic: "orders", Group: "bills",
 				})
@@ -298,7 +285,7 @@ func TestManualCommitsDoNotBlockMerge(t *testing.T) {
 					p[0].GetNextMember()+p[1].GetNextMember() == ""
 			})
 			write(t, c, 97, 0, 30)
-			until(t, "the first records did not come", func() bool { return all.len() == 30 })
+			testwait.Until(t, "the first records arrive", func() bool { return all.len() == 30 })
 			one := int32(1)
 			if _, err := c.Admin().UpdateTopic(t.Context(), &v1.UpdateTopicRequest{
 				Name: "orders", Ranges: &one,
@@ -306,7 +293,7 @@ func TestManualCommitsDoNotBlockMerge(t *testing.T) {
 				t.Fatal(err)
 			}
 			write(t, c, 97, 30, 130)
-			until(t, "the merged range has no reader", func() bool { return all.len() == 130 })
+			testwait.Until(t, "the merged range is consumed", func() bool { return all.len() == 130 })
 		})
 	}
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"log/slog"
 	"slices"
 	"sync/atomic"
 	"testing"
@@ -15,8 +14,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 )
 
@@ -35,39 +33,12 @@ func splitTopic(i int) string { return fmt.Sprintf("load-%d", i) }
 
 // startOneVnode runs three brokers with one vnode, and returns a client once all three vote.
 func startOneVnode(b *testing.B) *client.Client {
-	rpc, api := testport.Reserve(b, 3), testport.Reserve(b, 3)
-	ctx, stop := context.WithCancel(context.WithoutCancel(b.Context()))
-	var brokers errgroup.Group
-	for i := range rpc {
-		cfg := broker.Config{
-			Data: b.TempDir(), API: api[i], RPC: rpc[i], Ops: "127.0.0.1:0", Raft: "127.0.0.1:0", Gossip: "127.0.0.1:0",
-			BootstrapExpect: len(rpc), Founders: rpc, Vnodes: 1, DiskReserve: 64 << 20,
-		}
-		brokers.Go(func() error {
-			running, err := broker.Open(ctx, cfg, slog.New(slog.DiscardHandler))
-			if err != nil {
-				return err
-			}
-			return running.Run(ctx)
-		})
+	c := testcluster.New(b, 3)
+	for _, broker := range c.Brokers {
+		broker.Vnodes = 1
 	}
-	c, err := client.New(client.Config{Servers: api})
-	b.Cleanup(func() {
-		err := c.Close(ctx)
-		stop()
-		if err := errors.Join(err, brokers.Wait()); err != nil {
-			b.Error(err)
-		}
-	})
-	for deadline := time.Now().Add(time.Minute); err == nil && time.Now().Before(deadline); {
-		status, _ := c.Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{})
-		if g := status.GetGroups(); len(g) == 2 && len(g[0].GetVoters())+len(g[1].GetVoters()) == 6 {
-			return c
-		}
-		err = pause.For(ctx, 100*time.Millisecond)
-	}
-	b.Fatalf("the cluster did not start: %v", err)
-	return nil
+	c.Start()
+	return c.Client()
 }
 
 // repeat calls f with a counter until the load stops.

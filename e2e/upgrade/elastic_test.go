@@ -47,7 +47,7 @@ func sendBatch(t *testing.T, b *broker, producer byte, from, to int) bool {
 		t.Fatal(err)
 	}
 	api := malachiv1connect.NewProduceServiceClient(connectrpc.NewClient(connecthttp.NewTransport(http.DefaultClient,
-		b.api)))
+		b.URL())))
 	res, err := api.Produce(t.Context(), &v1.ProduceRequest{Topic: "elastic", Batches: [][]byte{data}})
 	if err != nil || res.GetResults()[0].GetError() != nil {
 		t.Fatal(res, err)

@@ -7,11 +7,11 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // The frozen topic "folded" and a vnode split are what feature level 5 added.
 const (
-	foldSettings   = "fold_segments: 2\nfold_after: 1s\n"
 	foldedSegments = 7 // at least four of them are folded
 	foldedRecords  = foldedSegments * keys
 )
@@ -27,7 +27,7 @@ func writeFoldedTopic(t *testing.T, b *broker, binary string) {
 			b.malachi(binary, "tiering", "flush")
 		}
 	}
-	until(t, "segments are folded", func() bool { return countFolded(t, c) >= 4 })
+	testwait.Until(t, "segments are folded", func() bool { return countFolded(t, c) >= 4 })
 }
 
 func countFolded(t *testing.T, c *client.Client) uint64 {

@@ -8,9 +8,9 @@ import (
 	"path/filepath"
 	"slices"
 	"strconv"
-	"strings"
 	"syscall"
 	"testing"
+	"time"
 
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
@@ -18,6 +18,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 var freeze = flag.String("freeze", "",
@@ -87,8 +89,10 @@ func TestFreeze(t *testing.T) {
 	}
 	t.Setenv("MALACHI_DATA", "/proc/self/cwd/data") // the Raft log records its absolute path
 	for _, end := range []syscall.Signal{syscall.SIGTERM, syscall.SIGKILL} {
-		b := newBroker(t, t.TempDir(), single+foldSettings+"admin_keys: [\""+hashTestKey(t, bootstrapKey)+"\"]\n")
-		b.start(*freeze)
+		b := newSingle(t, *freeze)
+		b.FoldSegments, b.FoldAfter = 2, time.Second
+		t.Setenv("MALACHI_ADMIN_KEYS", hashTestKey(t, bootstrapKey))
+		b.Start()
 		setAccess(t, connectAs(t, b, testKey(bootstrapKey)), &v1.SetAccessRequest{Mode: v1.AccessMode_OPEN})
 		b.malachi(*freeze, "policy", "create", "cold", "--local-retention-max-age", "0s")
 		b.malachi(*freeze, "policy", "create", "keep", "--segment-max-bytes", "64KiB", "--segment-max-age", "2h",
@@ -125,7 +129,7 @@ func TestFreeze(t *testing.T) {
 		splitVnode(t, b, *freeze)
 		b.malachi(*freeze, "tiering", "flush")
 		c := connect(t, "none", b)
-		until(t, "the copies of what is cold are gone", func() bool {
+		testwait.Until(t, "the copies of what is cold are gone", func() bool {
 			res, err := c.Admin().ListSegments(t.Context(), &v1.ListSegmentsRequest{Topic: "cold"})
 			return err == nil && slices.ContainsFunc(res.GetSegments(), func(s *v1.Segment) bool {
 				return s.GetObject() != nil && len(s.GetReplicas()) == 0
@@ -152,18 +156,18 @@ func TestFreeze(t *testing.T) {
 		}
 		s.Cursor = reader.Cursor()
 		s.Access = writeUsers(t, b)
-		b.signal(end)
-		b.exit()
+		b.Signal(end)
+		b.Wait()
 		body, err := json.MarshalIndent(s, "", " ")
 		if err == nil {
-			err = os.WriteFile(filepath.Join(b.dir, "said.json"), body, 0o600)
+			err = os.WriteFile(filepath.Join(b.Dir, "said.json"), body, 0o600)
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
 		pack(t, filepath.Join("testdata", *frozenVersion+map[syscall.Signal]string{
 			syscall.SIGTERM: "-stopped", syscall.SIGKILL: "-killed",
-		}[end]+".tar.zst"), b.dir)
+		}[end]+".tar.zst"), b.Dir)
 	}
 }
 
@@ -246,7 +250,7 @@ func read(t *testing.T, c *client.Client, topic string, from client.Start) (coun
 // The archives cover both graceful shutdowns and crashes.
 func TestOpensReleasedDataDirs(t *testing.T) {
 	inv.Covers(t, "INV-O8")
-	binary := present(t)
+	binary := testhost.Binary(t)
 	var names []string
 	for _, r := range releases {
 		names = append(names, r.version+"-stopped", r.version+"-killed")
@@ -255,8 +259,9 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			t.Setenv("MALACHI_PRODUCER_EXPIRY", "876000h") // however old the archive is
 			dir, before := frozen(t, name)
-			b := newBroker(t, dir, single)
-			b.start(binary)
+			b := newSingle(t, binary)
+			b.Dir = dir
+			b.Start()
 			if before.Level >= 6 {
 				checkUsers(t, b, before.Access)
 			}
@@ -291,7 +296,7 @@ func TestOpensReleasedDataDirs(t *testing.T) {
 				checkContains(t, "vnodes", describeVnodes(t, c), before.Vnodes)
 				checkFoldedTopic(t, c)
 			}
-			b.stop()
+			b.Stop()
 		})
 	}
 }
@@ -305,10 +310,11 @@ func TestRestoresReleasedBucket(t *testing.T) {
 }
 
 func restoreFrozenBucket(t *testing.T, version string) {
-	binary := present(t)
+	binary := testhost.Binary(t)
 	dir, before := frozen(t, version+"-killed")
-	b := newBroker(t, t.TempDir(), strings.ReplaceAll(single, bucket, bucket+"-of-its-own"))
-	b.start(binary)
+	b := newSingle(t, binary)
+	b.Bucket += "-of-its-own"
+	b.Start()
 	b.malachi(binary, "restore", "--from", "dir:"+filepath.Join(dir, "bucket"), "--yes")
 	c := connect(t, "none", b)
 	now := ask(t, c)

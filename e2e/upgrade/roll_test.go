@@ -18,7 +18,8 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -32,34 +33,19 @@ var releases = []struct {
 	{"0.3.0", "1990f4e", 6},
 }
 
-// buildRelease builds a commit of this repository. The path is empty if the clone lacks the commit.
-func buildRelease(release string) (string, error) {
+// buildRelease builds a commit of this repository. It skips the test if the clone lacks the commit.
+func buildRelease(t *testing.T, release string) string {
+	t.Helper()
 	if exec.Command("git", "cat-file", "-e", release+"^{commit}").Run() != nil {
-		return "", nil
+		t.Skipf("WARNING: no rolling upgrade was tried: commit %s is not in this clone (git fetch "+
+			"--unshallow brings it)", release)
 	}
-	dir := filepath.Join(binaries, release)
-	if err := os.MkdirAll(dir, 0o700); err != nil {
-		return "", err
-	}
+	dir := t.TempDir()
 	if out, err := exec.Command("sh", "-c",
 		"git -C ../.. archive "+release+" | tar -x -C "+dir).CombinedOutput(); err != nil {
-		return "", fmt.Errorf("unpack %s: %w\n%s", release, err, out)
+		t.Fatalf("unpack %s: %v\n%s", release, err, out)
 	}
-	return compile("malachi-"+release, dir)
-}
-
-// newCluster configures a three-broker cluster.
-func newCluster(t *testing.T) (all []*broker) {
-	t.Helper()
-	ports := testport.Reserve(t, 15)
-	list := "[" + strings.Join([]string{ports[2], ports[7], ports[12]}, ", ") + "]"
-	for i := 0; i < len(ports); i += 5 {
-		all = append(all, newBroker(t, t.TempDir(),
-			fmt.Sprintf(
-				"api: %s\nops: %s\nrpc: %s\nraft: %s\ngossip: %s\nbootstrap_expect: 3\nfounders: %s\njoin: %s\n",
-				ports[i], ports[i+1], ports[i+2], ports[i+3], ports[i+4], list, list)))
-	}
-	return all
+	return testhost.Build(t, release, dir, "-trimpath") // so that the directory does not force a rebuild
 }
 
 // load writes to a topic until stop is called, which returns how many records of each key were
@@ -154,38 +140,25 @@ func TestRollingUpgradeAndDowngrade(t *testing.T) {
 }
 
 func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
-	older, err := buildRelease(release)
-	if err != nil {
-		t.Fatal(err)
-	}
-	if older == "" {
-		t.Skipf("WARNING: no rolling upgrade was tried: commit %s is not in this clone (git fetch "+
-			"--unshallow brings it)", release)
-	}
-	newer := present(t)
-	all := newCluster(t)
-	for _, b := range all {
-		b.launch(older)
-	}
-	for _, b := range all {
-		b.await()
-	}
+	older, newer := buildRelease(t, release), testhost.Binary(t)
+	cluster, all := newCluster(t, 3, older)
+	cluster.Start()
 	all[0].malachi(older, "topic", "create", "roll", "--ranges", "4")
 	c := connect(t, "s2", all...)
 	acked, stop := load(t, c, "roll")
 	grow := func() {
 		t.Helper()
-		until(t, "writes continue", func(from int64) func() bool {
-			return func() bool { return acked.Load() >= from+50 }
-		}(acked.Load()))
+		from := acked.Load()
+		testwait.Until(t, "writes continue", func() bool { return acked.Load() >= from+50 })
 	}
 	roll := func(binary string, brokers ...*broker) {
 		t.Helper()
 		for _, b := range brokers {
 			grow()
-			b.stop()
+			b.Stop()
 			grow()
-			b.start(binary)
+			b.Binary = binary
+			b.Start()
 		}
 	}
 	level := func(to int32) error {
@@ -213,9 +186,10 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 	all[0].malachi(newer, "topic", "create", "of-the-newer")
 	grow()
 	if hasNextLevel {
-		all[1].stop()
+		all[1].Stop()
 		checkDowngradeIsRefused(t, all[1], older)
-		all[1].start(newer)
+		all[1].Binary = newer
+		all[1].Start()
 	}
 	counts := stop()
 	for _, b := range all {
@@ -231,12 +205,13 @@ func rollThereAndBack(t *testing.T, release string, nextLevel int32) {
 
 func checkDowngradeIsRefused(t *testing.T, stopped *broker, older string) {
 	t.Helper()
-	before := tree(t, filepath.Join(stopped.dir, "data"))
-	stopped.launch(older)
-	if code := stopped.exit(); code != exitDataDir {
+	before := tree(t, filepath.Join(stopped.Dir, "data"))
+	stopped.Binary = older
+	stopped.Launch()
+	if code := stopped.Wait(); code != exitDataDir {
 		t.Errorf("the release ends with exit code %d on a directory of a higher level, not %d", code, exitDataDir)
 	}
-	if tree(t, filepath.Join(stopped.dir, "data")) != before {
+	if tree(t, filepath.Join(stopped.Dir, "data")) != before {
 		t.Error("the release has changed a directory of a higher level")
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/access"
 )
 
@@ -44,7 +45,7 @@ type releasedAccess struct {
 
 func connectAs(t *testing.T, b *broker, credential string) *client.Client {
 	t.Helper()
-	return openClient(t, client.Config{Servers: []string{b.api}, Credential: client.StaticCredential(credential)})
+	return openClient(t, client.Config{Servers: []string{b.URL()}, Credential: client.StaticCredential(credential)})
 }
 
 func setAccess(t *testing.T, admin *client.Client, req *v1.SetAccessRequest) {
@@ -93,7 +94,7 @@ func writeUsers(t *testing.T, b *broker) *releasedAccess {
 	s := &releasedAccess{Users: describeUsers(t, admin), RevokedToken: createToken()}
 	setAccess(t, admin, &v1.SetAccessRequest{Mode: v1.AccessMode_ENFORCE, RevokeTokens: true})
 	s.Token = createToken()
-	until(t, "the token has expired", func() bool { return hasExpired(identify(t, b, s.Token)) })
+	testwait.Until(t, "the token has expired", func() bool { return hasExpired(identify(t, b, s.Token)) })
 	return s
 }
 

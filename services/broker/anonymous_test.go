@@ -1,17 +1,15 @@
 package broker_test
 
 import (
-	"crypto/tls"
 	"io"
 	"net/http"
 	"strings"
 	"testing"
 
-	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/broker"
 )
 
 const openWarning = "THE CLUSTER IS OPEN"
@@ -19,34 +17,19 @@ const openWarning = "THE CLUSTER IS OPEN"
 func TestCallerWithoutCredentialsGetsOnlyHealthFromAnyPort(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-O4")
-	files, pool := certificates(t)
-	gossipKeys, key := keyFile(t, 7), access.NewKey([32]byte{1})
-	hash, err := access.HashKey(key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	said := &logs{}
-	brokers, _ := startSecureCluster(t, files, []string{gossipKeys, gossipKeys, gossipKeys}, said, hash)
-	if said.has(openWarning) {
+	gossipKeys := keyFile(t, 7)
+	cluster := startSecureCluster(t, []string{gossipKeys, gossipKeys, gossipKeys}, access.NewKey([32]byte{1}))
+	if logged(cluster, openWarning) {
 		t.Error("an enforcing cluster is reported as open")
 	}
-	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}, ForceAttemptHTTP2: true}}
+	testcluster.Call(t, cluster.Client().Admin().CreateTopic, &v1.CreateTopicRequest{Name: "payroll", Nonce: "once"})
+	transport := cluster.ClientConfig.HTTPClient.Transport.(*http.Transport).Clone()
+	transport.ForceAttemptHTTP2 = true
+	hc := &http.Client{Transport: transport}
 	defer hc.CloseIdleConnections()
-	api, _ := brokers[0].URLs()
-	c, err := client.New(
-		client.Config{Servers: []string{api}, HTTPClient: hc, Credential: client.StaticCredential(key)},
-	)
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer c.Close(t.Context())
-	retryUntilOK(t, func() error {
-		_, err := c.Admin().CreateTopic(t.Context(), &v1.CreateTopicRequest{Name: "payroll", Nonce: "once"})
-		return err
-	})
 
 	const query = "?encoding=json&message=%7B%7D"
-	ports := brokers[0].SameAddresses(broker.Config{})
+	ports := cluster.Brokers[0].Config
 	open := map[string]string{
 		ports.API: "/ /grpc.health.v1.Health/Check /malachi.v1.AccessService/WhoAmI",
 		ports.Ops: "/ /livez /startupz /readyz", ports.RPC: "", ports.Raft: "", ports.Gossip: "",

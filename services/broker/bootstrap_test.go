@@ -1,14 +1,13 @@
 package broker_test
 
 import (
-	"bytes"
 	"context"
 	"log/slog"
 	"path/filepath"
 	"strings"
-	"sync"
 	"testing"
 
+	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/tiering/manifest"
@@ -16,28 +15,10 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore/bucketurl"
 )
 
-// lines is a log that a test reads.
-type lines struct {
-	mu  sync.Mutex
-	buf bytes.Buffer
-}
-
-func (l *lines) Write(b []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.buf.Write(b)
-}
-
-func (l *lines) String() string {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.buf.String()
-}
-
 // bootstrapWithBucket bootstraps a cluster with a bucket, and returns its status and log.
 func bootstrapWithBucket(t *testing.T, url string) (cluster, said string) {
 	t.Helper()
-	cfg, log := config(t.TempDir()), &lines{}
+	cfg, log := config(t.TempDir()), &process.Log{}
 	cfg.Bucket = url
 	b, err := broker.Open(t.Context(), cfg, slog.New(slog.NewTextHandler(log, nil)))
 	if err != nil {

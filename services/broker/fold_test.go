@@ -12,6 +12,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 const foldedSegments = 9
@@ -44,7 +45,7 @@ func TestFoldedHistoryOnARealBroker(t *testing.T) {
 	if err := os.Remove(filepath.Join(bucket, lost.GetObject().GetKey())); err != nil {
 		t.Fatal(err)
 	}
-	retryUntilOK(t, func() error { // refused until the evicted file is deleted
+	testwait.NoError(t, "the segment is resolved", func() error { // refused until the evicted file is deleted
 		_, err := c.Admin().ResolveSegment(t.Context(), &v1.ResolveSegmentRequest{
 			Topic: "t", Segment: lost.GetId(), LostFrom: new(lost.GetBase()),
 		})
@@ -82,12 +83,12 @@ func TestFoldedHistoryOnARealBroker(t *testing.T) {
 		t.Fatalf("the status lists %v, and the read returns %v", bad, err)
 	}
 	pauseTiering(t, c, false)
-	retryUntilOK(t, readsTheRest)
+	testwait.NoError(t, "the remaining records are read", readsTheRest)
 }
 
 func pauseTiering(t *testing.T, c *client.Client, paused bool) {
 	t.Helper()
-	retryUntilOK(t, func() error {
+	testwait.NoError(t, "tiering is paused or resumed", func() error {
 		_, err := c.Admin().SetTieringPaused(t.Context(), &v1.SetTieringPausedRequest{Paused: paused})
 		return err
 	})
@@ -112,24 +113,13 @@ func awaitTiering(
 	t *testing.T, c *client.Client, cond func(*v1.GetTieringStatusResponse) bool,
 ) (st *v1.GetTieringStatusResponse) {
 	t.Helper()
-	retryUntilOK(t, func() (err error) {
+	testwait.NoError(t, "the tiering status is as expected", func() (err error) {
 		if st, err = c.Admin().GetTieringStatus(t.Context(), &v1.GetTieringStatusRequest{}); err == nil && !cond(st) {
 			err = fmt.Errorf("tiering status: %v", st)
 		}
 		return err
 	})
 	return st
-}
-
-func retryUntilOK(t *testing.T, try func() error) {
-	t.Helper()
-	for end := time.Now().Add(3 * time.Minute); ; <-time.After(50 * time.Millisecond) {
-		if err := try(); err == nil {
-			return
-		} else if time.Now().After(end) {
-			t.Fatal(err)
-		}
-	}
 }
 
 // listByThrees returns the sealed segments.

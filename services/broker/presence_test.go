@@ -2,7 +2,6 @@ package broker_test
 
 import (
 	"bytes"
-	"crypto/tls"
 	"encoding/base64"
 	"fmt"
 	"io"
@@ -10,40 +9,25 @@ import (
 	"os"
 	"slices"
 	"strings"
+	"sync"
 	"testing"
-	"time"
-
-	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/services/broker"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M16")
-	files, pool := certificates(t)
 	keys := []string{keyFile(t, 1), keyFile(t, 1), keyFile(t, 1)}
-	brokers, _ := startSecureCluster(t, files, keys, &logs{})
-	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}}
+	cluster := startSecureCluster(t, keys, "")
+	brokers := cluster.Brokers
 	var clients []*client.Client
 	for _, b := range brokers {
-		api, _ := b.URLs()
-		c, err := client.New(client.Config{Servers: []string{api}, HTTPClient: hc, DeliveryTimeout: 20 * time.Second})
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer func() { _ = c.Close(t.Context()) }()
-		clients = append(clients, c)
-	}
-	tick := time.NewTicker(50 * time.Millisecond)
-	defer tick.Stop()
-	until := func(ok func() bool) {
-		for !ok() { // or the test runs out of time
-			<-tick.C
-		}
+		clients = append(clients, cluster.Client(b))
 	}
 	status := func(i int) *v1.GetClusterStatusResponse {
 		res, err := clients[i].Admin().GetClusterStatus(t.Context(), &v1.GetClusterStatusRequest{})
@@ -52,9 +36,8 @@ func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 		}
 		return res
 	}
-	ready := func(b *broker.Broker) (int, string) {
-		_, ops := b.URLs()
-		res, err := hc.Get(ops + "/readyz")
+	ready := func(b *testcluster.Broker) (int, string) {
+		res, err := cluster.ClientConfig.HTTPClient.Get(b.OpsURL() + "/readyz")
 		if err != nil {
 			return 0, err.Error()
 		}
@@ -67,10 +50,10 @@ func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 	}
 
 	odd := -1
-	until(func() bool {
+	testwait.Until(t, "vnode 0 has a leader", func() bool {
 		for _, g := range status(0).GetGroups() {
 			if g.GetVnode() == 0 {
-				odd = slices.IndexFunc(brokers, func(b *broker.Broker) bool { return b.ID().String() == g.GetLeader() })
+				odd = slices.IndexFunc(brokers, func(b *testcluster.Broker) bool { return b.ID == g.GetLeader() })
 			}
 		}
 		return odd >= 0
@@ -79,10 +62,10 @@ func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 	if err := os.WriteFile(keys[odd], []byte(wrong+"\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	until(func() bool { // gossip has given up, on both sides
+	testwait.Until(t, "gossip has given up on both sides", func() bool {
 		for i, b := range brokers {
 			for _, o := range status(i).GetBrokers() {
-				differ := o.GetId() != b.ID().String() && (i == odd || o.GetId() == brokers[odd].ID().String())
+				differ := o.GetId() != b.ID && (i == odd || o.GetId() == brokers[odd].ID)
 				if lost := !o.GetAlive() ||
 					strings.Contains(strings.Join(o.GetWaits(), ";"), "gossip"); lost != differ {
 					return false
@@ -93,26 +76,23 @@ func TestBrokersServeDespiteGossipKeyMismatch(t *testing.T) {
 		return strings.Contains(text, "gossip_keys")
 	})
 
-	var work errgroup.Group
+	var work sync.WaitGroup
 	for i, c := range clients {
-		work.Go(func() error {
+		work.Go(func() {
 			for n := range 24 {
 				name := fmt.Sprintf("t%d-%d", i, n)
-				if err := createInCluster(t.Context(), c, name, 1); err != nil {
-					return fmt.Errorf("create %s: %w", name, err)
-				}
+				create := &v1.CreateTopicRequest{Name: name, InitialRanges: 1, Nonce: name}
+				testcluster.Call(t, c.Admin().CreateTopic, create)
 				if err := c.Produce(t.Context(), name, client.Record{Value: []byte("x")}); err != nil {
-					return fmt.Errorf("write to %s: %w", name, err)
+					t.Errorf("write to %s: %v", name, err)
+					return
 				}
 			}
-			return nil
 		})
 	}
-	if err := work.Wait(); err != nil {
-		t.Error(err)
-	}
+	work.Wait()
 	for i, b := range brokers {
-		retryUntilOK(t, func() error { // an election can be in progress at any moment
+		testwait.NoError(t, "all brokers are online", func() error { // an election can be in progress at any moment
 			if code, text := ready(b); code != http.StatusOK {
 				return fmt.Errorf("broker %d is not ready: %s", i, text)
 			}

@@ -13,12 +13,13 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/services/broker"
 )
 
 func TestRequestIDMatchesInResponseErrorAndLog(t *testing.T) {
 	t.Parallel()
-	said := &logs{}
+	said := &process.Log{}
 	b, err := broker.Open(t.Context(), config(t.TempDir()),
 		slog.New(slog.NewTextHandler(said, &slog.HandlerOptions{Level: slog.LevelDebug})))
 	if err != nil {
@@ -56,7 +57,7 @@ func TestRequestIDMatchesInResponseErrorAndLog(t *testing.T) {
 			if err := res.Body.Close(); err != nil {
 				t.Error(err)
 			}
-			if !said.has("request_id=" + id) {
+			if !strings.Contains(said.String(), "request_id="+id) {
 				t.Errorf("no line of the log names %s", id)
 			}
 		}
@@ -64,7 +65,8 @@ func TestRequestIDMatchesInResponseErrorAndLog(t *testing.T) {
 	grpc := connect.NewClient(connecthttp.NewTransport(&http.Client{Transport: h2()}, url, connecthttp.WithGRPC()))
 	_, err = malachiv1connect.NewAdminServiceClient(grpc).DescribeTopic(t.Context(),
 		&v1.DescribeTopicRequest{Name: "nope"})
-	if id := client.AsError("describe", err).Metadata["request_id"]; id == "" || !said.has("request_id="+id) {
+	if id := client.AsError("describe", err).Metadata["request_id"]; id == "" ||
+		!strings.Contains(said.String(), "request_id="+id) {
 		t.Errorf("the error of a gRPC call has the id %q", id)
 	}
 }

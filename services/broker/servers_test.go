@@ -1,8 +1,6 @@
 package broker_test
 
 import (
-	"crypto/tls"
-	"net/http"
 	"slices"
 	"testing"
 
@@ -12,30 +10,21 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 func TestClientsDiscoverBrokersAndPrimaries(t *testing.T) {
 	t.Parallel()
-	files, pool := certificates(t)
 	keys := keyFile(t, 7)
-	brokers, _ := startSecureCluster(t, files, []string{keys, keys, keys}, &logs{})
-	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}}
-	var urls []string
+	cluster := startSecureCluster(t, []string{keys, keys, keys}, "")
+	urls := slices.Sorted(slices.Values(cluster.URLs()))
 	var clients []*connect.Client
-	for _, b := range brokers {
-		api, _ := b.URLs()
-		urls = append(urls, api)
-		clients = append(clients, connect.NewClient(connecthttp.NewTransport(hc, api)))
+	for _, url := range urls {
+		clients = append(clients, connect.NewClient(connecthttp.NewTransport(cluster.ClientConfig.HTTPClient, url)))
 	}
-	slices.Sort(urls)
-	c, err := client.New(client.Config{Servers: urls, HTTPClient: hc}) // its retries store the record once
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() { _ = c.Close(t.Context()) }()
-	if err := createInCluster(t.Context(), c, "t", 1); err != nil {
-		t.Fatal(err)
-	}
+	c := cluster.Client() // its retries store the record once
+	testcluster.Call(t, c.Admin().CreateTopic, &v1.CreateTopicRequest{Name: "t", InitialRanges: 1, Nonce: "t"})
 	if err := c.Produce(t.Context(), "t", client.Record{}); err != nil {
 		t.Fatal(err)
 	}
@@ -45,7 +34,7 @@ func TestClientsDiscoverBrokersAndPrimaries(t *testing.T) {
 		var cursor *v1.GetCursorResponse
 		var page *v1.FetchResponse
 		reader := malachiv1connect.NewFetchServiceClient(clients[i])
-		retryUntilOK(t, func() (err error) { // an election can fail any one call
+		testwait.NoError(t, "the broker responds", func() (err error) { // an election can fail any one call
 			routes, err = malachiv1connect.NewProduceServiceClient(clients[i]).GetRoutes(t.Context(),
 				&v1.GetRoutesRequest{Topic: "t"})
 			if err == nil {

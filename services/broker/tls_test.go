@@ -2,7 +2,6 @@ package broker_test
 
 import (
 	"bytes"
-	"context"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
@@ -14,7 +13,6 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"log/slog"
 	"math/big"
 	"net"
 	"net/http"
@@ -22,19 +20,13 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-	"sync"
 	"testing"
 	"time"
 
-	"connectrpc.com/connect/v2"
-
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
-	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/internal/testport"
-	"github.com/malachilog/malachi/internal/testrace"
+	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/services/access"
-	"github.com/malachilog/malachi/services/broker"
 	"github.com/malachilog/malachi/services/transport"
 )
 
@@ -90,24 +82,6 @@ func certificates(t *testing.T) (files transport.Files, pool *x509.CertPool) {
 	}, pool
 }
 
-// logs collects broker logs.
-type logs struct {
-	mu  sync.Mutex
-	buf bytes.Buffer
-}
-
-func (l *logs) Write(b []byte) (int, error) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return l.buf.Write(b)
-}
-
-func (l *logs) has(text string) bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return strings.Contains(l.buf.String(), text)
-}
-
 // keyFile is a file with one gossip key.
 func keyFile(t *testing.T, key byte) string {
 	t.Helper()
@@ -119,98 +93,45 @@ func keyFile(t *testing.T, key byte) string {
 	return path
 }
 
-// startSecureCluster bootstraps three brokers with the given security settings and one key file
-// each.
-func startSecureCluster(
-	t *testing.T, files transport.Files, keys []string, said *logs, adminKeys ...access.KeyHash,
-) (brokers []*broker.Broker, rpc []string) {
+// startSecureCluster starts three brokers with the given security settings and one key file each.
+// Its clients send adminKey, which may be empty.
+func startSecureCluster(t *testing.T, keys []string, adminKey string) *testcluster.Cluster {
 	t.Helper()
-	ports := testport.Reserve(t, 15)
-	rpc = []string{ports[2], ports[7], ports[12]}
-	log := slog.New(slog.NewTextHandler(said, nil))
-	ctx, cancel := context.WithCancel(context.WithoutCancel(t.Context()))
-	var running sync.WaitGroup
-	t.Cleanup(func() { cancel(); running.Wait() })
-	var opening sync.WaitGroup
-	brokers = make([]*broker.Broker, 3)
-	opening.Add(3)
-	for i := range 3 {
-		p := ports[5*i:]
-		cfg := config(t.TempDir())
-		cfg.Bootstrap, cfg.BootstrapExpect, cfg.Founders, cfg.Join = false, 3, rpc, rpc
-		for j, to := range []*string{&cfg.API, &cfg.Ops, &cfg.RPC, &cfg.Raft, &cfg.Gossip} {
-			_, port, err := net.SplitHostPort(p[j])
-			if err != nil {
-				t.Fatal(err)
-			}
-			*to = "0.0.0.0:" + port // as on machines of their own
+	c := testcluster.New(t, 3)
+	files, pool := certificates(t)
+	for i, b := range c.Brokers {
+		for _, listener := range []*string{&b.API, &b.Ops, &b.RPC, &b.Raft, &b.Gossip} {
+			*listener = strings.Replace(*listener, b.Host, "0.0.0.0", 1) // as on machines of their own
 		}
-		cfg.Advertise = "127.0.0.1"
-		cfg.TLS, cfg.GossipKeys, cfg.DrainGrace = files, keys[i], time.Second
-		cfg.AdminKeys, cfg.ElectionTimeout = adminKeys, testrace.ElectionTimeout()
-		running.Go(func() {
-			b, err := broker.Open(ctx, cfg, log)
-			brokers[i] = b
-			opening.Done()
-			if err != nil {
-				t.Errorf("open: %v", err)
-				cancel() // the others would wait for it
-				return
-			}
-			if err := b.Run(ctx); err != nil {
-				t.Errorf("run: %v", err)
-			}
-		})
+		b.Advertise, b.Vnodes, b.TLS, b.GossipKeys = b.Host, 1, files, keys[i]
+		if hash, err := access.HashKey(adminKey); err == nil {
+			b.AdminKeys = []access.KeyHash{hash}
+		}
 	}
-	opening.Wait()
-	if slices.Contains(brokers, nil) {
-		t.Fatal("not all brokers opened")
-	}
-	return brokers, rpc
+	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}}
+	t.Cleanup(hc.CloseIdleConnections)
+	c.ClientConfig = client.Config{HTTPClient: hc, Credential: client.StaticCredential(adminKey)}
+	c.Start()
+	return c
 }
 
-// createInCluster creates a topic, and repeats the request while an election makes it fail.
-func createInCluster(ctx context.Context, c *client.Client, name string, ranges int32) error {
-	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
-	defer cancel()
-	for {
-		_, err := c.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: name, InitialRanges: ranges, Nonce: name})
-		transient := err != nil && (connect.CodeOf(err) == connect.CodeUnavailable ||
-			client.AsError("create", err).OutcomeUnknown)
-		if !transient || pause.For(ctx, 50*time.Millisecond) != nil {
-			return err
-		}
-	}
+// logged reports whether any broker has logged the text.
+func logged(c *testcluster.Cluster, text string) bool {
+	return slices.ContainsFunc(c.Brokers, func(b *testcluster.Broker) bool {
+		return strings.Contains(b.Log.String(), text)
+	})
 }
 
 // Clients and peers without certificates are rejected.
 func TestClusterOverTLS(t *testing.T) {
 	t.Parallel()
-	files, pool := certificates(t)
 	keys := keyFile(t, 7)
-	said := &logs{}
-	brokers, rpc := startSecureCluster(t, files, []string{keys, keys, keys}, said)
-	if !said.has(openWarning) {
+	cluster := startSecureCluster(t, []string{keys, keys, keys}, "")
+	if !logged(cluster, openWarning) {
 		t.Error("no warning that the cluster is open")
 	}
-	hc := &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{RootCAs: pool}}}
-	var servers []string
-	for _, b := range brokers {
-		api, _ := b.URLs()
-		servers = append(servers, api)
-	}
-	c, err := client.New(client.Config{Servers: servers, HTTPClient: hc})
-	if err != nil {
-		t.Fatal(err)
-	}
-	defer func() {
-		if err := c.Close(context.WithoutCancel(t.Context())); err != nil {
-			t.Error(err)
-		}
-	}()
-	if err := createInCluster(t.Context(), c, "t", 4); err != nil {
-		t.Fatal(err)
-	}
+	c, hc, first := cluster.Client(), cluster.ClientConfig.HTTPClient, cluster.Brokers[0]
+	testcluster.Call(t, c.Admin().CreateTopic, &v1.CreateTopicRequest{Name: "t", InitialRanges: 4, Nonce: "t"})
 	for i := range 40 {
 		if err := c.Produce(t.Context(), "t", client.Record{Key: fmt.Append(nil, i), Value: []byte("x")}); err != nil {
 			t.Fatal(err)
@@ -231,8 +152,7 @@ func TestClusterOverTLS(t *testing.T) {
 		t.Errorf("read %d records of 40", n)
 	}
 
-	_, ops := brokers[0].URLs()
-	res, err := hc.Get(ops + "/metrics")
+	res, err := hc.Get(first.OpsURL() + "/metrics")
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -243,17 +163,18 @@ func TestClusterOverTLS(t *testing.T) {
 	}
 
 	// Plaintext is rejected with a one-line explanation.
-	if res, err := http.Get("http://" + brokers[0].APIAddr() + "/"); err == nil {
+	if res, err := http.Get(strings.Replace(first.URL(), "https", "http", 1)); err == nil {
 		_ = res.Body.Close()
 		if res.StatusCode != http.StatusBadRequest {
 			t.Errorf("a plaintext client is answered %s", res.Status)
 		}
 	}
-	if !said.has("without TLS") && !said.has("plaintext") && !said.has("no TLS") {
+	if !logged(cluster, "without TLS") && !logged(cluster, "plaintext") && !logged(cluster, "no TLS") {
 		t.Error("the plaintext client was not reported")
 	}
 	// A client without a certificate at a port for brokers.
-	conn, err := tls.Dial("tcp", rpc[0], &tls.Config{RootCAs: pool})
+	trust := hc.Transport.(*http.Transport).TLSClientConfig
+	conn, err := tls.Dial("tcp", first.Founders[0], trust)
 	if err == nil {
 		_, err = conn.Read(make([]byte, 1))
 		_ = conn.Close()
