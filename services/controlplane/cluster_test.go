@@ -685,7 +685,9 @@ func TestLostReplicaIsRefused(t *testing.T) {
 	inv.Covers(t, "INV-D9", "INV-M5")
 	cl := three(t)
 	partly := cl.nodes[1]
-	partly.kill()
+	for _, p := range cl.nodes { // a leader would make the Raft library panic on a recreated replica
+		p.kill()
+	}
 	all, err := filepath.Glob(filepath.Join(partly.cfg.Dir, "*"))
 	if err != nil {
 		t.Fatal(err)
@@ -697,9 +699,10 @@ func TestLostReplicaIsRefused(t *testing.T) {
 			}
 		}
 	}
-	if cp, err := partly.openAlone(t); !errors.Is(err, storage.ErrDataDirRefused) {
-		t.Fatalf("a directory that has lost its replicas: %v, %v", cp, err)
+	if _, err := partly.openAlone(t); !errors.Is(err, storage.ErrDataDirRefused) {
+		t.Fatalf("a directory that has lost its replicas: %v, want a refusal", err)
 	}
+	cl.start(cl.nodes[0], cl.nodes[2])
 	cl.nodes[0].create("after")
 }
 
@@ -1020,7 +1023,24 @@ func TestShrinkToOneVoterDuringReadKeepsReplicating(t *testing.T) {
 	}
 	cl.remove(cl.nodes[0], out)
 	out.kill()
-	cl.settled(1, 1) // the last other voter went while they read
+	// The last other voter leaves while they read. A follower that is added before the remaining
+	// voter has restarted may never hear from it.
+	testwait.Until(t, "every group has one voter and one follower", func() bool {
+		shrunk := 0
+		for _, p := range cl.running() {
+			for _, r := range p.cp.listReplicas() {
+				v, _ := p.cp.Reconciler.groups.getView(r.Shard)
+				if m := v.members; len(m.Voters) != 1 || m.Voters[0].Broker != p.id || len(m.Followers) != 1 {
+					continue
+				}
+				if shrunk++; v.hadOtherVoters {
+					t.Fatalf("group %d got a follower before its only voter restarted", r.Shard)
+				}
+			}
+		}
+		return shrunk == len(cl.nodes[0].cp.listReplicas())
+	})
+	cl.settled(1, 1)
 	cancel()
 	readers.Wait()
 	cl.settled(1, 1)

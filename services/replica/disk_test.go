@@ -48,6 +48,13 @@ func TestPrimaryWithBadDiskRequestsFailover(t *testing.T) {
 				return nil
 			})
 			c.must(p, seg, "in flight when it happens")
+			if primary := p.findPrimary(id); fault.why == replication.ReasonNoQuorum {
+				primary.mu.Lock()
+				why := primary.findFailoverReason(time.Now().Add(time.Second))
+				if primary.mu.Unlock(); why != fault.why {
+					t.Fatalf("after the produce deadline, the reason for a failover is %q, want %q", why, fault.why)
+				}
+			}
 			testwait.Until(c.t, "it asks for a pass", func() bool { return c.passes(fault.why) > 0 })
 			if serving, err := p.Ask(t.Context(), id); serving || err != nil {
 				t.Errorf("it says that it serves: %v", err)
