@@ -70,7 +70,8 @@ func TestScripts(t *testing.T) {
 		},
 		Cmds: map[string]func(*testscript.TestScript, bool, []string){
 			"code": cmdCode, "ready": cmdReady, "grab": cmdGrab, "newer": cmdNewer, "busy": cmdBusy, "cert": cmdCert,
-			"ports": func(ts *testscript.TestScript, _ bool, args []string) { cmdPorts(t, ts, args) },
+			"eventually": cmdEventually,
+			"ports":      func(ts *testscript.TestScript, _ bool, args []string) { cmdPorts(t, ts, args) },
 		},
 	})
 }
@@ -86,9 +87,16 @@ func cmdPorts(t *testing.T, ts *testscript.TestScript, args []string) {
 }
 
 // cmdCode is `code N word...`: run malachi with the words and demand exit code N.
-func cmdCode(ts *testscript.TestScript, neg bool, args []string) {
+func cmdCode(ts *testscript.TestScript, neg bool, args []string) { ts.Check(runForCode(ts, neg, args)) }
+
+// cmdEventually is `eventually N word...`: run malachi with the words until its exit code is N.
+func cmdEventually(ts *testscript.TestScript, neg bool, args []string) {
+	testwait.NoError(script{ts}, "the command has its exit code", func() error { return runForCode(ts, neg, args) })
+}
+
+func runForCode(ts *testscript.TestScript, neg bool, args []string) error {
 	if neg || len(args) == 0 {
-		ts.Fatalf("usage: code N word...")
+		ts.Fatalf("usage: code|eventually N word...")
 	}
 	want, err := strconv.Atoi(args[0])
 	ts.Check(err)
@@ -100,8 +108,9 @@ func cmdCode(ts *testscript.TestScript, neg bool, args []string) {
 		ts.Check(err)
 	}
 	if got != want {
-		ts.Fatalf("exit code %d, want %d", got, want)
+		return fmt.Errorf("exit code %d, want %d", got, want)
 	}
+	return nil
 }
 
 // script lets testwait fail a script.
