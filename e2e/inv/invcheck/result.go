@@ -7,9 +7,9 @@ import (
 	"strings"
 )
 
-// timeout matches the failures that a slow machine can cause: an expired wait of package testwait,
-// and an error that ends in a context's deadline.
-var timeout = regexp.MustCompile(`timed out waiting|deadline exceeded\s*$`)
+// notAnAssertion matches an expired wait, an error that ends in a context's deadline, and the
+// panics and flakes that package rapid reports as errors.
+var notAnAssertion = regexp.MustCompile(`timed out waiting|deadline exceeded\s*$|\[rapid\] (panic|flaky|only gen)`)
 
 // testResult is the outcome of one run of a test.
 type testResult struct {
@@ -42,7 +42,7 @@ func parseResult(test string, events []byte) (result testResult) {
 // assertionFailed reports whether the test itself found a wrong result. A panic or a timeout does
 // not count, and neither do the failures after a timeout, which it may have caused.
 func (r testResult) assertionFailed() bool {
-	return len(r.failures) > 0 && !timeout.MatchString(r.failures[0])
+	return len(r.failures) > 0 && !notAnAssertion.MatchString(r.failures[0])
 }
 
 func (r testResult) tail() string { return r.output[max(0, len(r.output)-2000):] }

@@ -7,6 +7,8 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"pgregory.net/rapid"
+
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -21,6 +23,8 @@ func TestSample(t *testing.T) {
 		panic("nil pointer")
 	case "panic":
 		panic("nil pointer")
+	case "property-panic":
+		rapid.Check(t, func(*rapid.T) { panic("nil pointer") })
 	case "exit":
 		os.Exit(1)
 	case "skip":
@@ -41,7 +45,7 @@ func TestOnlyAFailedAssertionDetectsAMutation(t *testing.T) {
 	r := runner{flags: "GOFLAGS=" + os.Getenv("GOFLAGS")}
 	for name, want := range map[string]bool{
 		"": false, "assertion": true, "assertion-then-panic": true,
-		"panic": false, "exit": false, "skip": false, "wait": false, "deadline": false,
+		"panic": false, "property-panic": false, "exit": false, "skip": false, "wait": false, "deadline": false,
 	} {
 		result := r.runTest(self, mutation{pkg: ".", test: "TestSample"}, name)
 		if result.assertionFailed() != want || result.passed != (name == "") {
