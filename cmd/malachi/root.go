@@ -20,7 +20,6 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/cmd/malachi/internal/top"
 	"github.com/malachilog/malachi/cmd/malachi/internal/users"
-	"github.com/malachilog/malachi/internal/version"
 )
 
 // run executes a command line and returns its exit code.
@@ -42,7 +41,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 			"Data goes to stdout, and messages to stderr.\n\n" + formatExitCodes(),
 		SilenceErrors: true,
 		SilenceUsage:  true,
-		Version:       version.WithCommit(),
+		Version:       buildVersion(),
 		Args:          flags.Subcommand,
 		RunE:          func(cmd *cobra.Command, _ []string) error { return cmd.Help() },
 	}

@@ -4,9 +4,9 @@ WORKDIR /src
 COPY go.mod go.sum ./
 RUN go mod download
 COPY . .
-ARG COMMIT=
+ARG COMMIT= VERSION=
 RUN CGO_ENABLED=0 go build -buildvcs=false -trimpath -o /malachi \
-    -ldflags "-X github.com/malachilog/malachi/internal/version.commit=$COMMIT" ./cmd/malachi
+    -ldflags "-X main.version=$VERSION -X github.com/malachilog/malachi/internal/version.commit=$COMMIT" ./cmd/malachi
 
 FROM alpine:3.22
 RUN adduser -D -u 10001 malachi && install -d -o malachi -g malachi /data
