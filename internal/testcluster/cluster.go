@@ -44,7 +44,9 @@ type Cluster struct {
 	expectedErrors []string
 }
 
-// New configures n founders that run in this process. It does not start them.
+// New configures n founders that run in this process, without starting them. It first waits for a
+// slot (see testhost.TakeSlot), unless n is 1. To grow a cluster from one broker, pass 0 and use
+// Add.
 func New(t testing.TB, n int) *Cluster {
 	t.Helper()
 	return NewProcesses(t, n, "")
@@ -53,13 +55,16 @@ func New(t testing.TB, n int) *Cluster {
 // NewProcesses is New for brokers that are processes of a binary, usually testhost.Binary.
 func NewProcesses(t testing.TB, n int, binary string) *Cluster {
 	t.Helper()
-	if n != 1 { // a single broker cannot lose an election
+	if n != 1 {
 		testhost.TakeSlot(t)
 	}
 	c := &Cluster{t: t, dir: t.TempDir(), binary: binary}
 	t.Cleanup(c.close)
 	for range n {
 		c.Add()
+	}
+	if n == 1 {
+		c.Brokers[0].ElectionTimeout = testhost.SoloElectionTimeout
 	}
 	SetFounders(c.Brokers...)
 	return c
@@ -174,8 +179,9 @@ func (c *Cluster) close() {
 			c.checkLog(b)
 		}
 	}
-	for _, b := range c.Brokers {
-		if log := b.Log.String(); c.t.Failed() {
+	if c.t.Failed() {
+		for _, b := range c.Brokers {
+			log := b.Log.String()
 			c.t.Logf("the last log lines of broker %d:\n%s", b.Number, log[max(0, len(log)-4000):])
 		}
 	}

@@ -18,6 +18,10 @@ import (
 // delays heartbeats enough to depose healthy leaders.
 const ElectionTimeout = time.Second
 
+// SoloElectionTimeout is for a broker that stays alone. It cannot be deposed, and waits for one
+// election whenever it starts.
+const SoloElectionTimeout = 300 * time.Millisecond
+
 // sharedDir creates and returns a directory that is the same for all test processes of this user.
 func sharedDir(t testing.TB, name string) string {
 	t.Helper()

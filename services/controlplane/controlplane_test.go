@@ -41,7 +41,7 @@ func newNode(t *testing.T) *node {
 	t.Helper()
 	return &node{
 		t: t,
-		cfg: Config{Dir: filepath.Join(t.TempDir(), "raft"), Vnodes: 4, ElectionTimeout: testhost.ElectionTimeout,
+		cfg: Config{Dir: filepath.Join(t.TempDir(), "raft"), Vnodes: 4, ElectionTimeout: testhost.SoloElectionTimeout,
 			CommandTimeout: 20 * time.Second},
 		id:   Identity{Cluster: storage.ClusterID{1, 2, 3}, Broker: 0xfedcba9876543210, Bootstrapping: true},
 		deps: Deps{Logger: slog.New(slog.NewTextHandler(t.Output(), nil))},
