@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/tiering/objectstore/objecttest"
 )
 
@@ -192,13 +193,9 @@ func TestRequestsOfFolding(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	for folded := uint64(0); folded < run; <-time.After(time.Second) {
-		st, err := s.Admin().GetTieringStatus(t.Context(), &v1.GetTieringStatusRequest{})
-		if err != nil {
-			t.Fatal(err)
-		}
-		folded = st.GetFoldedSegments()
-	}
+	testwait.Until(t, "a run of segments is folded", func() bool {
+		return testcluster.Call(t, s.Admin().GetTieringStatus, &v1.GetTieringStatusRequest{}).GetFoldedSegments() >= run
+	})
 	<-time.After(20 * time.Second)
 	st, err := s.Admin().GetTieringStatus(t.Context(), &v1.GetTieringStatusRequest{})
 	t.Logf("%d of %d segments folded (%v), requests: %v", st.GetFoldedSegments(), 3*run, err, m.reset(0))

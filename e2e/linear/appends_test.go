@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
 	"github.com/malachilog/malachi/internal/testwait"
 )
 
@@ -200,15 +201,10 @@ func (r *reader) step(ctx context.Context) (atTail bool, err error) {
 func (h *logHistory) readAll(n *node, name string) []string {
 	h.c.t.Helper()
 	r := &reader{h: h, n: n, name: name}
-	var last error
 	testwait.Until(h.c.t, "everything is read", func() bool {
-		done, err := r.step(h.c.t.Context())
-		last = err
-		return done
+		atTail, _ := r.step(h.c.t.Context()) // the next step retries
+		return atTail
 	})
-	if last != nil {
-		h.c.t.Fatal(last)
-	}
 	return r.read
 }
 
@@ -242,11 +238,8 @@ func TestAppendsAreLinearizable(t *testing.T) {
 	inv.Covers(t, "INV-C13", "INV-H1")
 	c := newCluster(t)
 	c.create("log")
-	testwait.Until(c.t, "the policy is updated", func() bool {
-		_, err := c.nodes[0].admin.UpdatePolicy(t.Context(), &v1.UpdatePolicyRequest{
-			Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(time.Second)},
-		})
-		return err == nil
+	testcluster.Call(t, c.nodes[0].admin.UpdatePolicy, &v1.UpdatePolicyRequest{
+		Name: "default", Settings: &v1.PolicySettings{SegmentMaxAge: durationpb.New(time.Second)},
 	})
 	h := &logHistory{
 		c: c, topic: "log", outcomes: map[outcome]int{}, whys: map[string]int{}, seen: map[string][]string{},

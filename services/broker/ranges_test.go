@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/client/clienttest"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testwait"
 )
 
 // Each key's records arrive once and in order, even from a cursor that predates the first split.
@@ -79,7 +80,7 @@ func TestSplitAndMergeUnderLoad(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(t.Context(), testwait.Limit)
 	defer cancel()
 	var read [keys]int
 	for rec, err := range reader.Records(ctx) {

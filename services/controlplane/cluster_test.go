@@ -985,8 +985,8 @@ func TestRemovedBrokerStops(t *testing.T) {
 			t.Fatalf("Run: %v", err)
 		}
 		out.ran <- err
-	case <-time.After(30 * time.Second):
-		t.Fatalf("it runs on: %+v", out.cp.RaftGroups())
+	case <-time.After(testwait.Limit):
+		t.Fatalf("timed out waiting until the removed broker stops: %+v", out.cp.RaftGroups())
 	}
 	out.kill()
 	cl.settled(3, 0)

@@ -1,7 +1,6 @@
 package controlplane
 
 import (
-	"context"
 	"errors"
 	"fmt"
 	"os"
@@ -13,6 +12,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/diskreserve"
 	"github.com/malachilog/malachi/storage"
 )
@@ -110,14 +110,7 @@ func TestRaftLogSurvivesFullDisk(t *testing.T) {
 	if err := errors.Join(os.Remove(filler), os.Remove(filler+"2")); err != nil {
 		t.Fatal(err)
 	}
-	patient, cancel := context.WithTimeout(t.Context(), 30*time.Second)
-	defer cancel()
-	for err != nil && patient.Err() == nil {
-		err = write(-1)
-	}
-	if err != nil {
-		t.Fatalf("there is space again, and still: %v", err)
-	}
+	testwait.NoError(t, "a write succeeds with space again", func() error { return write(-1) })
 	if err := c.host.Reserve.Fill(); err != nil || c.host.Reserve.IsLow() {
 		t.Errorf("no room is kept any more: %v", err)
 	}
