@@ -101,8 +101,8 @@ func checkDevRunning(dataDir string) error {
 	case errors.Is(err, errHeld):
 		return nil
 	case err == nil, errors.Is(err, fs.ErrNotExist):
-		return fmt.Errorf("no cluster is running in %s: start malachi dev --nodes 6 --zones 3, or name its --data: %w",
-			dataDir, storage.ErrUnavailable)
+		return fmt.Errorf("no cluster is running in %s: name its directory with --data, "+
+			"or start one with malachi dev --nodes 6 --zones 3: %w", dataDir, storage.ErrUnavailable)
 	}
 	return fmt.Errorf("check the nodes' directory: %w", err)
 }
