@@ -32,6 +32,7 @@ var pureImports = map[string]bool{
 	"maps":                             true,
 	"math":                             true,
 	"math/bits":                        true,
+	"reflect":                          true, // for struct fields, whose order is fixed
 	"slices":                           true,
 	"sort":                             true,
 	"strconv":                          true,
