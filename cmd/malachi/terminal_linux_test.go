@@ -99,7 +99,7 @@ func (s *screen) ended(t *testing.T, code <-chan int) int {
 	case got := <-code:
 		return got
 	case <-time.After(testwait.Limit):
-		t.Fatalf("still running; output:\n%s", s.text())
+		t.Fatalf("timed out waiting until it exits; output:\n%s", s.text())
 		return 0
 	}
 }

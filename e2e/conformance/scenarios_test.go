@@ -56,6 +56,7 @@ func TestConformance(t *testing.T) {
 		c := startCluster(t, 3)
 		var starting atomic.Int32 // SDKs that do not use the broker yet
 		starting.Store(int32(len(sdks)))
+		kill := sync.OnceFunc(c.brokers[0].Kill)
 		var all sync.WaitGroup
 		for _, s := range sdks {
 			busy := sync.OnceFunc(func() { starting.Add(-1) })
@@ -65,7 +66,7 @@ func TestConformance(t *testing.T) {
 					jobsSurviveABrokerKill(newTrial(t, c, s), func() {
 						busy()
 						testwait.Until(t, "all SDKs use the broker", func() bool { return starting.Load() == 0 })
-						c.brokers[0].Kill()
+						kill()
 					})
 				})
 			})
@@ -138,7 +139,7 @@ func latestSkipsOnlyOldRecords(t *trial) {
 		case <-resolved:
 			t.write(numbered(0, 3))
 		case <-time.After(testwait.Limit):
-			t.Fatal("the consumer never asked for a cursor")
+			t.Fatal("timed out waiting until the consumer asks for a cursor")
 		}
 	}()
 	consumer.await("it has the new records", l.has(3))

@@ -140,7 +140,11 @@ func (x *chaos) awaitVotersLeave(zone string, witness *node) {
 	if len(x.c.nodes)-len(x.brokersIn(zone)) < 3 {
 		return
 	}
+	began := time.Now()
 	testwait.Until(x.t, "the voters of zone "+zone+" are replaced", func() bool {
+		if time.Since(began) > stallLimit {
+			x.t.Fatalf("zone %s still has voters after %v", zone, stallLimit)
+		}
 		groups := x.readStatus(witness).GetGroups()
 		return len(groups) > 0 && !slices.ContainsFunc(groups, func(g *v1.MetadataGroup) bool {
 			return slices.ContainsFunc(x.brokersIn(zone), func(b *node) bool {

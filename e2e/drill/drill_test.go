@@ -168,6 +168,12 @@ func TestCloneWaitsForPeerVerification(t *testing.T) {
 	for _, b := range others {
 		b.Signal(syscall.SIGCONT)
 	}
+	testwait.Until(t, "the copy exits", func() bool {
+		if log := clone.Log.String(); strings.Contains(log, "waiting for a quorum of a metadata group") {
+			t.Fatalf("the copy has started its Raft replicas:\n%s", log)
+		}
+		return !clone.Running()
+	})
 	clone.awaitRejection(0, "a copy", "clone_or_rollback")
 	if !original.Running() {
 		t.Fatalf("the clone caused the original to exit:\n%s", original.Log.String())

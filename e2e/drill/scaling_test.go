@@ -1,8 +1,9 @@
 package drill
 
 import (
-	"fmt"
+	"errors"
 	"maps"
+	"net/url"
 	"os"
 	"os/exec"
 	"slices"
@@ -250,7 +251,11 @@ func TestBrokerRejoinsAfterLongOutage(t *testing.T) {
 		switch how {
 		case "it starts first":
 			late.Launch()
-			testwait.Until(t, "it says that it waits", func() bool { return fmt.Sprint(late.Ready()) != "" })
+			testwait.Until(t, "it says that it waits", func() bool {
+				err := late.Ready()
+				_, unreachable := errors.AsType[*url.Error](err)
+				return err != nil && !unreachable
+			})
 			begin(others...)
 		case "it starts last":
 			begin(others...)

@@ -73,7 +73,7 @@ func TestRetryAfterLostResponseIsDeduplicated(t *testing.T) {
 					t.Errorf("key %q, answer lost %v: %+v", key, lost, r)
 				}
 			case <-time.After(time.Minute):
-				t.Fatal("no result")
+				t.Fatal("timed out waiting for a result")
 			}
 			if err := c.Close(t.Context()); err != nil {
 				t.Error(err)

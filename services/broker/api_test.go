@@ -365,7 +365,7 @@ func TestLongPollWakesOnRecordOrTimesOut(t *testing.T) {
 			t.Fatalf("%v, %v", r.page, r.err)
 		}
 	case <-time.After(20 * time.Second):
-		t.Fatal("the waiting fetch was not woken")
+		t.Fatal("timed out waiting until the fetch is woken")
 	}
 }
 

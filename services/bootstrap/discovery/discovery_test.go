@@ -402,6 +402,12 @@ func TestSharedDNSNameAllowsJoinButNotBootstrap(t *testing.T) {
 		return []net.IPAddr{{IP: net.IPv4(127, 0, 0, 1)}, {IP: net.IPv6loopback}, {IP: net.IPv4(127, 0, 0, 2)}}, nil
 	}
 	end := p.settle(ctx)
+	testwait.Until(t, "it waits for the name or gives a result", func() bool {
+		return len(end) > 0 || strings.Contains(p.Waits(), "all hosts named")
+	})
+	if len(end) > 0 {
+		t.Fatalf("discovery ended with %+v before a cluster existed", <-end)
+	}
 	p.until(t, "all hosts named "+name, command(at[0], true))
 	other.SetAdmitter(&members{})
 	if err := other.marker.Join(storage.ClusterID{7}); err != nil {

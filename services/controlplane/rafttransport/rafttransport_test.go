@@ -197,6 +197,11 @@ func TestAcceptResumesAfterDescriptorExhaustion(t *testing.T) {
 	address := p.address()
 	p.listeners[0] = &exhaustedListener{p.listeners[0], 3}
 	tr, messages, _ := serve(t, p)
+	closed := &exhaustedListener{listen(t, nil).listeners[0], 3}
+	closed.Close()
+	if tr.(*tcpTransport).accept(closed); closed.times > 0 {
+		t.Fatal("the accept loop ended before its listener reported that it is closed")
+	}
 	c, err := tr.GetConnection(t.Context(), address)
 	if err != nil {
 		t.Fatal(err)
@@ -208,7 +213,7 @@ func TestAcceptResumesAfterDescriptorExhaustion(t *testing.T) {
 	select {
 	case <-messages:
 	case <-time.After(20 * time.Second):
-		t.Fatal("the port takes no connection any more")
+		t.Fatal("timed out waiting until the port accepts a connection")
 	}
 }
 
