@@ -4,7 +4,8 @@ SHELL := /bin/bash -o pipefail
 .DELETE_ON_ERROR:
 export GOTOOLCHAIN := go1.27.3
 # Builds, tests and tools use the settings of a release, so each dependency is compiled only once.
-export GOFLAGS := -buildvcs=false -trimpath
+# A release has no DWARF data; a debugger such as dlv makes its own build.
+export GOFLAGS := -buildvcs=false -trimpath -gcflags=all=-dwarf=false
 export CGO_ENABLED := 0
 
 VERSION := $(shell cat internal/version/VERSION)
@@ -73,6 +74,10 @@ RACE_FLAGS := -race -p 2 -exec 'env CGO_ENABLED=0 GORACE=atexit_sleep_ms=0'
 .PHONY: test
 test: .tools/gotestsum $(if $(ALL),.tools/versitygw) ## run the tests; ALL=1 adds the long ones, RACE=1 the race detector, TEST_FLAGS=-count=1 skips the cache
 	$(if $(RACE),CGO_ENABLED=1) $(GO_TEST) $(PARALLEL) $(if $(RACE),$(RACE_FLAGS)) $(if $(ALL),,-short) $(PKGS)
+
+.PHONY: precompile
+precompile: ## compile all packages and their tests
+	go list -export -test -deps ./... >/dev/null
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
 WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|floor|records)|e2e/(access|clients|drill|kill|linear|ops|sdk|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
@@ -171,10 +176,10 @@ sim: ## simulate replica sets: fixed and fresh seeds, or SEED=n STEPS=n with its
 
 DURATION ?= 3m
 .PHONY: chaos
-chaos: $(if $(BROKER),,build) .tools/versitygw ## random faults on a cluster (root, strace): DURATION=30m SEED=n TOPOLOGY=a,b,c,a,b FAULTS=kill,pause BROKER=binary
+chaos: $(if $(BROKER),,build) $(if $(NO_S3),,.tools/versitygw) ## random faults on a cluster (root, strace): DURATION=30m SEED=n TOPOLOGY=a,b,c,a,b FAULTS=kill,pause NO_S3=1 BROKER=binary
 	CI=true go test -count=1 -timeout 0 -v -exec $(CURDIR)/e2e/drill/isolate.sh -run '^TestChaos$$' ./e2e/drill -args \
 	  -broker=$(abspath $(or $(BROKER),bin/malachi)) -chaos.duration=$(DURATION) -chaos.seed=$(SEED) \
-	  -chaos.topology=$(TOPOLOGY) -chaos.faults=$(FAULTS)
+	  -chaos.topology=$(TOPOLOGY) -chaos.faults=$(FAULTS) $(if $(NO_S3),-chaos.no-s3)
 
 FUZZTIME ?= 10s
 .PHONY: fuzz

@@ -28,6 +28,7 @@ var (
 	chaosSeed     = flag.Uint64("chaos.seed", 0, "seed of the schedule; 0 picks one")
 	chaosFaults   = flag.String("chaos.faults", "", "comma-separated faults to inject; empty means all")
 	chaosTopology = flag.String("chaos.topology", "", "comma-separated zones, one per broker; empty means 3 brokers")
+	chaosNoS3     = flag.Bool("chaos.no-s3", false, "use a directory as the bucket, which has no outages")
 )
 
 const (
@@ -93,7 +94,7 @@ func TestChaos(t *testing.T) {
 	for began := time.Now(); !t.Failed() && (time.Since(began) < *chaosDuration || len(worst) < len(selected)); {
 		f := nextFault()
 		faults := []fault{f}
-		if other := nextOverlap(); f.admits(other) {
+		if other := nextOverlap(); f.admits(other) && !(*chaosNoS3 && other.name == bucketOutage.name) {
 			faults = []fault{other, f}
 		}
 		duration := faultDuration
@@ -130,7 +131,10 @@ func startChaos(t *testing.T, zones []string) *chaos {
 		x.seed = 1 + rand.Uint64N(1e6)
 	}
 	t.Logf("make chaos DURATION=%v SEED=%d TOPOLOGY=%s FAULTS=%s", *chaosDuration, x.seed, *chaosTopology, *chaosFaults)
-	x.bucket = startBucketProxy(t)
+	x.bucket = &bucketProxy{url: "dir:" + t.TempDir()}
+	if !*chaosNoS3 {
+		x.bucket = startBucketProxy(t)
+	}
 	for _, b := range x.c.nodes {
 		smallDisk(t, b, "900m")
 		b.Bucket, b.FoldSegments, b.FoldAfter = x.bucket.url, 2, time.Second

@@ -38,6 +38,9 @@ func TestSample(t *testing.T) {
 }
 
 func TestOnlyAFailedAssertionDetectsAMutation(t *testing.T) {
+	if testing.Short() {
+		t.Skip("it compiles test2json; make test ALL=1 runs it")
+	}
 	self, err := os.Executable()
 	if err != nil {
 		t.Fatal(err)

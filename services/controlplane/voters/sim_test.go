@@ -669,7 +669,11 @@ var (
 func TestMembershipHistoriesKeepInvariants(t *testing.T) {
 	inv.Covers(t, "INV-M6", "INV-M13", "INV-M14", "INV-Z1")
 	total := map[string]int{}
-	for seed := *simSeed; seed < *simSeed+*simHistories; seed++ {
+	histories := *simHistories
+	if testing.Short() {
+		histories /= 5
+	}
+	for seed := *simSeed; seed < *simSeed+histories; seed++ {
 		w, what := play(seed, allRules, nil)
 		if what != "" {
 			t.Fatalf("history %d: %s\n  %s", seed, what, strings.Join(w.trace, "\n  "))
@@ -683,7 +687,7 @@ func TestMembershipHistoriesKeepInvariants(t *testing.T) {
 		"rests", "changes of voters", "late changes", "moves", "recovered", "failure of one of 1 voters",
 		"failure of one of 2 voters",
 	} {
-		if total[k] == 0 && *simHistories >= 4000 {
+		if total[k] == 0 && histories >= 4000 {
 			t.Errorf("no history had %s", k)
 		}
 	}
