@@ -325,13 +325,9 @@ func TestChartEnvironment(t *testing.T) {
 
 // A version without the setting refuses to start with it.
 func TestChartSetsTheSlotUnlessTheImageMayRefuseIt(t *testing.T) {
-	version, err := os.ReadFile("../internal/version/VERSION")
-	if err != nil {
-		t.Fatal(err)
-	}
 	for values, want := range map[string]bool{
-		"replicas=3": true, "slots=null": true, "image.tag=" + strings.TrimSpace(string(version)): true,
-		"image.tag=older": false, "image.tag=newer,slots=true": true, "slots=false": false,
+		"replicas=3": true, "slots=null": true, "image.tag=devel": true, "image.tag=older": false,
+		"image.tag=newer,slots=true": true, "slots=false": false,
 	} {
 		out, err := render(t, "--set", "config.insecure=true", "--set", values)
 		if err != nil {

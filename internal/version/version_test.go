@@ -37,7 +37,7 @@ func TestBuildMetadataNamesTheCommit(t *testing.T) {
 func TestManifestsHaveTheVersion(t *testing.T) {
 	const npm = `("name": "@malachilog/client",\s+"version": ")[^"]*`
 	for path, pattern := range map[string]string{
-		"deploy/helm/malachi/Chart.yaml":   `(?m)^(version: |appVersion: ")[^"\n]*`,
+		"deploy/helm/malachi/Chart.yaml":   `(?m)^(version: ).*`,
 		"sdk/python/pyproject.toml":        `(?m)^(version = ")[^"]*`,
 		"sdk/typescript/package.json":      npm,
 		"sdk/typescript/package-lock.json": npm,

@@ -3,7 +3,7 @@ replicas: 3
 
 image:
   repository: malachi
-  tag: "" # default: the version of the chart
+  tag: "" # default: the chart's appVersion
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of secrets
 
