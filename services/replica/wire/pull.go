@@ -98,18 +98,22 @@ func (p *Puller) pull(ctx context.Context, want int, read func(context.Context, 
 		return err
 	}
 	most := min(want, shares*window.Limit()/sharesPerCall)
-	call, cancel := context.WithTimeout(ctx, window.Timeout(most))
+	began, timeout := time.Now(), window.Timeout(most)
+	call, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	began := time.Now()
 	size, err := read(call, r, most)
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
 	case err == nil:
 		p.window.Completed(size, time.Since(began))
-	case call.Err() != nil && ctx.Err() == nil:
+	case time.Since(began) >= timeout-time.Millisecond && ctx.Err() == nil:
+		// The other broker has the same deadline, rounded down to a millisecond, and may report it
+		// before call is canceled.
 		p.window.Failed()
 		p.stalls++
+		return fmt.Errorf("broker %s did not respond within %v: %w: %w",
+			p.from, timeout, storage.ErrUnavailable, context.DeadlineExceeded)
 	}
 	return err
 }
