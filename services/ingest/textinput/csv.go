@@ -21,6 +21,10 @@ const separators = ",;\t"
 // encoding/csv does not fit: it has no bound on the size of a row, and either refuses a quote in an
 // unquoted cell or accepts a missing closing quote.
 type CSV struct {
+	// Unquoted makes a quote an ordinary character. Set it before the first call of Next.
+	Unquoted bool
+
+	warning   error
 	lines     *Lines
 	separator byte
 	keyColumn string
@@ -43,6 +47,9 @@ func NewCSV(r io.Reader, separator byte, keyColumn string) *CSV {
 
 // Line returns the number of the line on which the last row began.
 func (c *CSV) Line() int { return c.line }
+
+// Warning describes the first sign that the rows so far were misread, or returns nil.
+func (c *CSV) Warning() error { return c.warning }
 
 // Key returns the key column of the last row, or nil if there is no such column.
 func (c *CSV) Key() []byte { return c.key }
@@ -107,6 +114,10 @@ func (c *CSV) readHeader() error {
 		seen[name] = true
 		c.names = append(c.names, name)
 	}
+	if len(c.names) == 1 && c.separator != '|' && strings.Contains(c.names[0], "|") {
+		c.warning = errors.New("the header has only one column, whose name contains |: " +
+			"if that separates the cells, use --separator '|'")
+	}
 	if c.keyIndex = slices.Index(c.names, c.keyColumn); c.keyColumn != "" && c.keyIndex < 0 {
 		return invalid("the header has no column %q for the key; its columns are %.200s",
 			c.keyColumn, fmt.Sprintf("%q", c.names))
@@ -163,7 +174,7 @@ func (c *CSV) detectSeparator(line []byte) (skip bool, _ error) {
 		if i := strings.IndexByte(separators, b); i >= 0 && !quoted {
 			counts[i]++
 		}
-		quoted = quoted != (b == '"')
+		quoted = quoted != (b == '"' && !c.Unquoted)
 	}
 	most := slices.Max(counts[:])
 	first := slices.Index(counts[:], most)
@@ -183,7 +194,7 @@ func (c *CSV) splitRow(rest []byte) (err error) {
 		cell := []byte{}
 		var text []byte
 		quoted, isQuoted := bytes.CutPrefix(bytes.TrimLeft(rest, " "), []byte(`"`))
-		if isQuoted {
+		if isQuoted = isQuoted && !c.Unquoted; isQuoted {
 			if cell, rest, err = c.readQuoted(quoted, &size); err != nil {
 				return err
 			}
@@ -195,7 +206,8 @@ func (c *CSV) splitRow(rest []byte) (err error) {
 		if !isQuoted {
 			cell = append(cell, text...)
 		} else if len(bytes.TrimSpace(text)) > 0 {
-			return invalid(`cell %d has text after its closing quote: write a quote within a cell as ""`,
+			return invalid(`cell %d has text after its closing quote: write a quote within a cell as "", `+
+				"or use --quote none",
 				len(c.cells)+1)
 		}
 		c.cells = append(c.cells, cell)
@@ -216,6 +228,10 @@ func (c *CSV) readQuoted(rest []byte, rowBytes *int) (cell, _ []byte, err error)
 			}
 			cell = append(cell, '"')
 			continue
+		}
+		if c.separator == '\t' && c.warning == nil { // many programs write TSV without quoting
+			c.warning = errors.New("a cell starts with a quote and continues on the next line: " +
+				"if quotes in this file are ordinary characters, use --quote none")
 		}
 		rest, err = c.lines.Next()
 		switch *rowBytes += len(rest) + 1; {

@@ -7,6 +7,7 @@ import (
 
 func TestKeyFieldWithDotsAndEncodings(t *testing.T) {
 	for line, want := range map[string]string{
+		`{"k8s.pod.name":"x","k8s.pod.n\u0061me":"f"}`:    "f",
 		`{"k8s.pod.name":"a"}`:                            "a",
 		`{"k8s":{"pod.name":"b"}}`:                        "b",
 		`{"k8s":1,"k8s.pod":{"name":"c"}}`:                "c",

@@ -27,8 +27,9 @@ type Lines struct {
 	maxBytes   int  // per line
 	n          int  // the line that Next returned last, from 1
 	buf        []byte
-	discarding bool // skipping the rest of an overlong line
-	wide       bool // the stream was UTF-16
+	discarding bool  // skipping the rest of an overlong line
+	wide       bool  // the stream was UTF-16
+	document   error // see Warning
 }
 
 // NewLines returns a reader of lines of at most the given number of bytes.
@@ -53,11 +54,20 @@ func (u *stickyErrorReader) Read(b []byte) (n int, err error) {
 // Line returns the number of the line that Next returned last, from 1.
 func (l *Lines) Line() int { return l.n }
 
+// Warning returns the result of CheckNotDocument, once Next has been called.
+func (l *Lines) Warning() error { return l.document }
+
 // Next returns the next line without its ending, valid until the following call. Reading can
 // continue only after an error for which IsLineError is true.
 func (l *Lines) Next() ([]byte, error) {
 	if l.n == 0 && !l.raw {
-		if l.detectUTF16(); l.anyCR {
+		l.detectUTF16()
+		head := l.peekHead()
+		if err := checkNotBinary(head); err != nil && !l.wide {
+			l.n++
+			return nil, err
+		}
+		if l.document = CheckNotDocument(head); l.anyCR {
 			l.r = bufio.NewReaderSize(&crLines{r: l.r}, lineBuffer)
 		}
 	}
@@ -78,9 +88,6 @@ func (l *Lines) Next() ([]byte, error) {
 
 // checkEncoding fails if the first line shows that the input cannot be read as text.
 func (l *Lines) checkEncoding(line []byte) error {
-	if bytes.HasPrefix(line, []byte("\x1f\x8b\x08")) {
-		return EncodingError{invalid("it is compressed with gzip: pipe the file through zcat")}
-	}
 	if name := l.unsupportedEncoding(line); name != "" {
 		return EncodingError{
 			invalid("it looks like %s: convert the file, such as with iconv -f %s -t UTF-8", name, name),

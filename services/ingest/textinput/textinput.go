@@ -1,16 +1,20 @@
 // Package textinput reads text as people and programs save it: lines in several encodings, CSV, and
-// keys in JSON objects. The produce command and the HTTP ingestion route share it, so a file gives
-// the same records either way. It starts no goroutines.
+// keys in JSON objects. The produce command and the HTTP ingestion route share it, so both split
+// lines and recognize other kinds of files in the same way. It starts no goroutines.
 //
 // Error messages refer to the offending line as "it". The caller adds the line number.
 package textinput
 
 import (
+	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 
 	"github.com/malachilog/malachi/storage"
 )
+
+// lenientJSON accepts what common encoders write.
+var lenientJSON = []jsontext.Options{jsontext.AllowDuplicateNames(true), jsontext.AllowInvalidUTF8(true)}
 
 // invalidError matches storage.ErrInvalid without printing it.
 type invalidError struct{ error }

@@ -20,6 +20,7 @@ type input struct {
 	format    string // "text", "csv", or "json" for one malachi.v1.Record per line
 	raw       bool
 	separator byte           // of CSV; 0 to detect it
+	unquoted  bool           // CSV cells are never quoted
 	csv       *textinput.CSV // set by open
 	keySep    string
 	keyField  string
@@ -33,12 +34,15 @@ var errBlank = errors.New("blank line")
 type lineReader interface {
 	Next() ([]byte, error)
 	Line() int
+	// Warning describes a sign that the input is being misread, or returns nil.
+	Warning() error
 }
 
 // open returns the reader of the lines for parseLine.
 func (in *input) open(r io.Reader) lineReader {
 	if in.format == "csv" {
 		in.csv = textinput.NewCSV(r, in.separator, in.keyField)
+		in.csv.Unquoted = in.unquoted
 		return in.csv
 	}
 	return textinput.NewLines(r, in.maxLineBytes(), in.raw)

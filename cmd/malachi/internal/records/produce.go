@@ -36,7 +36,7 @@ type produceFlags struct {
 	separator                   string
 	headers                     []string
 	raw, spread                 bool
-	format, onError             flags.Choice
+	format, onError, quote      flags.Choice
 	compression                 string
 	linger, timeout             time.Duration
 }
@@ -49,6 +49,7 @@ func Commands(std terminal.Streams) []*cobra.Command {
 func newProduce(std terminal.Streams) *cobra.Command {
 	f := produceFlags{
 		format: flags.NewChoice("text", "text", "json", "csv"), onError: flags.NewChoice("stop", "stop", "skip"),
+		quote: flags.NewChoice("double", "double", "none"),
 	}
 	cmd := &cobra.Command{
 		Use:               "produce TOPIC",
@@ -60,6 +61,8 @@ func newProduce(std terminal.Streams) *cobra.Command {
 Byte order marks and line endings are removed, and UTF-16 is converted to UTF-8.
 Other encodings are stored unchanged with a warning. An empty line becomes an
 empty value, or is ignored with --key-sep, --key-field and --input json.
+Compressed files, archives, other common binary files and JSON that spans lines
+are refused, unless --raw is given.
 
 With --input csv, the first row names the columns, and each further row becomes
 a JSON object of strings. Quoted cells may contain separators and newlines.
@@ -98,6 +101,7 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 		"",
 		"`CHARACTER` between CSV cells (default: comma, ; or \\t, from the header)",
 	)
+	fl.Var(&f.quote, "quote", "quoting of CSV cells; with none, a quote is an ordinary character")
 	fl.BoolVar(&f.raw, "raw", false, "store every byte between newlines")
 	fl.Var(&f.onError, "on-error", "action for an invalid line")
 	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
@@ -134,6 +138,8 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 		return nil, exit.Usage("--input csv cannot be used with --raw or --key-sep: name a column with --key-field")
 	case f.format.Value != "csv" && f.separator != "":
 		return nil, exit.Usage("--separator needs --input csv")
+	case f.format.Value != "csv" && cmd.Flags().Changed("quote"):
+		return nil, exit.Usage("--quote needs --input csv")
 	case cmd.Flags().Changed("key-sep") && f.keySep == "":
 		return nil, exit.Usage("--key-sep is empty: give the separator between key and value")
 	case cmd.Flags().Changed("key-field") && f.keyField == "":
@@ -153,6 +159,7 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 	}
 	expand := strings.NewReplacer(`\t`, "\t", `\0`, "\x00").Replace // shells do not expand these escapes
 	in := &input{format: f.format.Value, raw: f.raw, keySep: expand(f.keySep), keyField: f.keyField, template: r}
+	in.unquoted = f.quote.Value == "none"
 	if separator := expand(f.separator); len(separator) > 1 || strings.ContainsAny(separator, "\" \r\n\x00") {
 		return nil, exit.Usage(`--separator %q: want one character, such as ; or | or \t`, f.separator)
 	} else if separator != "" {
@@ -231,6 +238,7 @@ type job struct {
 	lines       lineReader
 	skip        bool // skip invalid lines
 	warned      bool // of a line that is not UTF-8
+	misread     bool // the reader's warning was printed
 	stderr      io.Writer
 	interactive bool                    // stdin is a terminal, so progress would overwrite the input
 	stop        context.CancelCauseFunc // ends the reading
@@ -303,6 +311,9 @@ func (j *job) sendLines(ctx context.Context) {
 			r, err = j.input.parseLine(line)
 		}
 		if err == nil {
+			err = j.checkWarning()
+		}
+		if err == nil {
 			j.warnOfEncoding(line)
 			err = j.send(ctx, r)
 		}
@@ -320,6 +331,21 @@ func (j *job) sendLines(ctx context.Context) {
 			return
 		}
 	}
+}
+
+// checkWarning prints the reader's warning once. It returns the warning instead if the input is a
+// JSON document, unless invalid lines are skipped: a log may start with such a document.
+func (j *job) checkWarning() error {
+	warning := j.lines.Warning()
+	if warning == nil || j.misread {
+		return nil
+	}
+	if !j.skip && errors.As(warning, new(textinput.EncodingError)) {
+		return warning
+	}
+	j.misread = true
+	terminal.Say(j.stderr, "malachi: warning: line %d: %v", j.lines.Line(), warning)
+	return nil
 }
 
 // warnOfEncoding reports the first line of text that consumers will receive as binary data.
