@@ -136,6 +136,18 @@ groups:
         annotations:
           summary: "Retention deleted {{ $value }} records of {{ $labels.topic }} before group {{ $labels.group }} committed them"
           runbook: docs/alerts.md#malachigrouprecordsexpired
+      - alert: MalachiIngestRejectsRecords
+        expr: sum by (malachi_cluster, cause) (increase(malachi_ingest_rejected_records_total[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Brokers left out records of log shippers ({{ $labels.cause }})"
+          runbook: docs/alerts.md#malachiingestrejectsrecords
+      - alert: MalachiIngestRefusesRequests
+        expr: sum by (malachi_cluster, cause) (increase(malachi_ingest_refused_requests_total{cause!="temporary"}[15m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Brokers refused requests of log shippers ({{ $labels.cause }})"
+          runbook: docs/alerts.md#malachiingestrefusesrequests
       - alert: MalachiClockWrong
         expr: malachi_clock_trusted_ratio == 0
         for: 10m

@@ -27,6 +27,8 @@ tests:
       - {series: 'malachi_tier_missing{instance="a"}', values: '1x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '4000x98 stale 4000x20'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x100 90 0x18'}
+      - {series: 'malachi_ingest_rejected_records_total{cause="too_large"}', values: '0x100 1x19'}
+      - {series: 'malachi_ingest_refused_requests_total{cause="not_found"}', values: '0x100 1x19'}
       - {series: 'malachi_clock_trusted_ratio{instance="a"}', values: '0x120'}
       - {series: 'malachi_tls_certificate_end_seconds{instance="a"}', values: '100000x120'}
       - {series: 'malachi_access_mode{instance="a", mode="audit"}', values: '1x120'}
@@ -48,6 +50,8 @@ tests:
           - {labels: '{alertname="MalachiDiskFull"}', value: 1}
           - {labels: '{alertname="MalachiGroupBehind"}', value: 1}
           - {labels: '{alertname="MalachiGroupRecordsExpired"}', value: 1}
+          - {labels: '{alertname="MalachiIngestRefusesRequests"}', value: 1}
+          - {labels: '{alertname="MalachiIngestRejectsRecords"}', value: 1}
           - {labels: '{alertname="MalachiNoLeader"}', value: 1}
           - {labels: '{alertname="MalachiObjectsMissing"}', value: 1}
           - {labels: '{alertname="MalachiQuorumSlow"}', value: 1}
@@ -80,6 +84,8 @@ tests:
       - {series: 'malachi_tier_missing{instance="a"}', values: '0x120'}
       - {series: 'malachi_group_lag_seconds{topic="orders", group="bills"}', values: '5x120'}
       - {series: 'malachi_group_expired_records{topic="orders", group="bills"}', values: '0x120'}
+      - {series: 'malachi_ingest_rejected_records_total{cause="invalid"}', values: '0x10 7x109'}
+      - {series: 'malachi_ingest_refused_requests_total{cause="temporary"}', values: '0+5x120'}
       - {series: 'malachi_clock_trusted_ratio{instance="a"}', values: '1x120'}
       - {series: 'malachi_tls_certificate_end_seconds{instance="a"}', values: '1000000x120'}
     promql_expr_test:

@@ -54,7 +54,7 @@ func (c *cluster) awaitReserved(budget string, ok func(bytes float64) bool) {
 
 // listPostPaths returns a path for every route of the API port that takes a body.
 func listPostPaths() (paths []string) {
-	services := ingest.Mount(rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}}, nil)
+	services := ingest.Mount(rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}}, nil, nil)
 	for _, pattern := range rpc.Patterns(services) {
 		path := strings.ReplaceAll(strings.TrimPrefix(pattern, "POST "), "{topic}", "shop.a")
 		if strings.HasPrefix(path, "/grpc.health.") {

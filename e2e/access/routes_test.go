@@ -26,7 +26,7 @@ import (
 
 func TestEveryRouteHasARule(t *testing.T) {
 	inv.Covers(t, "INV-O4")
-	guarded := rpc.Patterns(ingest.Mount(rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}}, nil))
+	guarded := rpc.Patterns(ingest.Mount(rpc.Services{Produce: api.UnimplementedProduceServiceHandler{}}, nil, nil))
 	operations := ops.New(ops.Config{}, ops.Deps{})
 	guarded = slices.AppendSeq(guarded, maps.Keys(operations.Guarded()))
 	for _, route := range guarded {

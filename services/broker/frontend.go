@@ -58,7 +58,7 @@ func (b *Broker) startFrontend() {
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
 		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
 		Admin:   malachiv1connect.UnimplementedAdminServiceHandler{},
-	}, nil), rpc.Deps{
+	}, nil, nil), rpc.Deps{
 		Admission: b.admission,
 		Logger:    b.log,
 		Health:    f.health,

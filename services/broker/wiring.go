@@ -162,7 +162,7 @@ func (b *Broker) wireAPI() {
 			Buckets:      b.cfg.allowedBuckets(),
 		}),
 	}
-	b.services = ingest.Mount(b.services, appender)
+	b.services = ingest.Mount(b.services, appender, ingest.NewReporter(b.log, b.telemetry))
 }
 
 func (b *Broker) registerGauges() error {

@@ -3,11 +3,13 @@
 // service.
 //
 //   - records.go is POST /v1/topics/{topic}/records.
-//   - otlp.go is OTLP over HTTP and gRPC, and otlpjson.go converts its log records.
+//   - otlp.go is OTLP over HTTP and gRPC, transcode.go decodes OTLP/JSON, and otlpjson.go converts
+//     log records to the JSON that is stored.
+//   - report.go counts and logs what is not stored.
 //   - status.go turns errors into HTTP responses.
 //
-// A request is validated completely before any record is stored, and succeeds only if all are. No
-// goroutine outlives a request.
+// A request is validated completely before any record is stored, and succeeds only if every record
+// is stored or reported as rejected. No goroutine outlives a request.
 package ingest
 
 import (
@@ -50,6 +52,7 @@ type Appender interface {
 // service serves the ingestion routes. It is safe for concurrent use.
 type service struct {
 	appender Appender
+	reporter *Reporter
 
 	// Each request borrows an identity for idempotent writes. They are reused, because ranges
 	// remember a limited number of producers and would otherwise forget those of applications.
@@ -63,17 +66,18 @@ type identity struct {
 }
 
 // Mount adds the ingestion routes to services.
-func Mount(services rpc.Services, appender Appender) rpc.Services {
-	s := &service{appender: appender}
-	services.Methods = append(services.Methods, s.exportMethod())
+func Mount(services rpc.Services, appender Appender, reporter *Reporter) rpc.Services {
+	s := &service{appender: appender, reporter: reporter}
+	services.Methods = append(services.Methods,
+		rpc.Method{Method: s.exportMethod(), Limit: storage.LimitBody, Refused: reporter.refused})
 	services.Routes = append(services.Routes,
 		rpc.Route{
 			Pattern: "POST /v1/topics/{topic}/records", Limit: storage.LimitBody, Workspace: maxChunkMemory,
-			Serve: s.serveRecords, Fail: writeJSONError,
+			Serve: s.serveRecords, Fail: writeJSONError, Refused: reporter.refused,
 		},
 		rpc.Route{
 			Pattern: "POST /v1/logs", Limit: storage.LimitBody, Workspace: maxChunkMemory,
-			Serve: s.serveLogs, Fail: writeOTLPError,
+			Serve: s.serveLogs, Fail: writeOTLPError, Refused: reporter.refused,
 		})
 	return services
 }

@@ -41,7 +41,7 @@ func serveLocally(t *testing.T, h http.Handler, path, contentType, body string) 
 func TestDecodedRecordsCountAgainstTheBodyBudget(t *testing.T) {
 	const tooMany = 30
 	body, p := strings.Repeat("x\n", storage.MaxBatchRecords), &hookProducer{}
-	h := rpc.Handler(ingest.Mount(noServices, p),
+	h := rpc.Handler(ingest.Mount(noServices, p, nil),
 		rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
 	for range 2 { // the second round shows that the memory was released
 		waiting, refused := 0, false
@@ -60,7 +60,7 @@ func TestDecodedRecordsCountAgainstTheBodyBudget(t *testing.T) {
 func TestDecodingOTLPJSONNeedsMemory(t *testing.T) {
 	body := fmt.Sprintf(`{"resourceLogs":[{"scopeLogs":[{"logRecords":[%s{}]}]}]}`, strings.Repeat("{},", 10_000))
 	var h http.Handler
-	services := ingest.Mount(noServices, &hookProducer{hook: func() {}})
+	services := ingest.Mount(noServices, &hookProducer{hook: func() {}}, nil)
 	services.Routes = append(services.Routes, rpc.Route{
 		Pattern: "POST /exhaust", Limit: storage.LimitBody,
 		Serve: func(_ http.ResponseWriter, r *http.Request, _ func() ([]byte, error)) error {

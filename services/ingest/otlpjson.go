@@ -10,6 +10,7 @@ import (
 	"math"
 	"strconv"
 	"time"
+	"unicode/utf8"
 
 	"google.golang.org/protobuf/encoding/protowire"
 
@@ -179,13 +180,13 @@ func (c *logConverter) find(message []byte, want tag) (found field) {
 }
 
 // findService returns the attribute service.name of a resource, or nil.
-func (c *logConverter) findService(resource []byte) []byte {
+func (c *logConverter) findService(resource []byte) (name []byte) {
 	for pair := range c.items(resource, listItem) {
 		if string(c.find(pair, pairKey).bytes) == "service.name" {
-			return c.find(c.find(pair, pairValue).bytes, valueString).bytes
+			name = c.find(c.find(pair, pairValue).bytes, valueString).bytes
 		}
 	}
-	return nil
+	return name
 }
 
 func (c *logConverter) write(text string) { c.out = append(c.out, text...) }
@@ -257,12 +258,38 @@ func (c *logConverter) writeScope(scope []byte) {
 	c.write("}")
 }
 
-// writeMap writes a repeated KeyValue field as an object.
+// keyOf returns the key of a KeyValue as writeString writes it.
+func (c *logConverter) keyOf(pair []byte) []byte {
+	key := c.find(pair, pairKey).bytes
+	if !utf8.Valid(key) && len(key) <= storage.MaxRecordBytes {
+		return bytes.Map(func(r rune) rune { return r }, key) // replaces each invalid byte
+	}
+	return key
+}
+
+// writeMap writes a repeated KeyValue field as an object. Of pairs with the same key it keeps the
+// last, because many JSON readers refuse repeated names.
 func (c *logConverter) writeMap(message []byte, pairs tag, depth int) {
-	c.write("{")
-	separator := ""
+	last, n, size := map[string]int{}, 0, 0
 	for pair := range c.items(message, pairs) {
-		if c.writeString(separator, c.find(pair, pairKey).bytes); c.rejection != nil {
+		key := c.keyOf(pair)
+		if _, repeated := last[string(key)]; !repeated {
+			size += len(key) + len(`"":0`)
+		}
+		if !c.checkSize(size) { // this also bounds the map
+			return
+		}
+		n++
+		last[string(key)] = n
+	}
+	c.write("{")
+	separator, n := "", 0
+	for pair := range c.items(message, pairs) {
+		key := c.keyOf(pair)
+		if n++; last[string(key)] != n {
+			continue
+		}
+		if c.writeString(separator, key); c.rejection != nil {
 			return
 		}
 		c.write(":")

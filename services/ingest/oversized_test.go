@@ -51,7 +51,7 @@ func frameBodies(bodies map[string][]byte) map[string][]byte {
 func TestEveryRouteRefusesAnOversizedBody(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-O7")
-	services := ingest.Mount(noServices, nil)
+	services := ingest.Mount(noServices, nil, nil)
 	h := rpc.Handler(services, rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
 	post := func(path, contentType, encodingHeader, encoding string, body []byte) *http.Response {
 		req := httptest.NewRequestWithContext(t.Context(), http.MethodPost, path, bytes.NewReader(body))
@@ -98,6 +98,8 @@ func TestEveryRouteRefusesAnOversizedBody(t *testing.T) {
 			expectStatus(pattern+"Check", small, http.StatusTooManyRequests)
 			expectStatus(pattern+"Check", paddedBodies(t, 1<<20), http.StatusTooManyRequests)
 			expectStatus(pattern+"Check", paddedBodies(t, 100), http.StatusOK)
+		case strings.HasPrefix(pattern, "/opentelemetry."): // has the limit of a body
+			expectRPCRefusal(pattern, frameBodies(paddedBodies(t, storage.LimitBody.Max+1<<20)))
 		default:
 			expectRPCRefusal(pattern, frames)
 		}

@@ -2,10 +2,12 @@ package ingest
 
 import (
 	"bytes"
+	"encoding/json"
 	"encoding/json/jsontext"
 	"errors"
 	"fmt"
 	"io"
+	"mime"
 	"net/http"
 	"net/url"
 	"strconv"
@@ -40,6 +42,17 @@ func mediaType(r *http.Request) string {
 	return strings.ToLower(strings.TrimSpace(name))
 }
 
+// decodeCharset converts a body from the charset of its Content-Type to UTF-8.
+func decodeCharset(r *http.Request, body []byte) ([]byte, error) {
+	_, params, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // malformed parameters declare nothing
+	return textinput.Decode(body, params["charset"], func(size int) error {
+		if size > storage.LimitBody.Max {
+			return storage.LimitBody.Exceeded(size)
+		}
+		return reserve(r.Context(), admission.From(r.Context()), size)
+	})
+}
+
 func parseFormat(mediaType string) (format, error) {
 	switch mediaType {
 	case "", "application/x-www-form-urlencoded", "application/octet-stream": // defaults of curl and others
@@ -72,25 +85,30 @@ func guessFormat(text []byte) format {
 	return textLines
 }
 
-// keying says where the keys of records come from. The zero value gives no keys.
-type keying struct {
-	constant []byte
-	field    string
+// options are the query parameters of a request.
+type options struct {
+	key      []byte
+	keyField string
+	skip     bool // skip invalid lines
 }
 
-func parseQuery(raw string) (k keying, _ error) {
+func parseQuery(raw string) (k options, _ error) {
 	query, err := url.ParseQuery(raw)
 	if err != nil {
 		return k, invalid("the query string is malformed: %v", err)
 	}
 	for name, values := range query {
 		switch {
+		case name == "on_error":
+			if k.skip = values[0] == "skip"; len(values) > 1 || !k.skip && values[0] != "stop" {
+				return k, invalid("on_error %.40q: want stop or skip, once", values[0])
+			}
 		case name != "key" && name != "key_field":
-			return k, invalid("query parameter %.40q: want key or key_field", name)
+			return k, invalid("query parameter %.40q: want key or key_field, or on_error", name)
 		case query.Has("key") && query.Has("key_field") || len(values) > 1:
 			return k, invalid("give only one key or key_field")
 		case name == "key":
-			k.constant = append([]byte{}, values[0]...)
+			k.key = append([]byte{}, values[0]...)
 		case values[0] == "" || len(values[0]) > maxKeyFieldBytes:
 			return k, invalid(
 				"key_field %.40q: want the name of a JSON field, of at most %d bytes",
@@ -98,22 +116,73 @@ func parseQuery(raw string) (k keying, _ error) {
 				maxKeyFieldBytes,
 			)
 		default:
-			k.field = values[0]
+			k.keyField = values[0]
 		}
 	}
 	return k, nil
 }
 
-func (k keying) makeRecord(value []byte) (r batch.Record, err error) {
-	r = batch.Record{Key: k.constant, Value: value}
-	if k.field != "" && len(value) <= storage.MaxRecordBytes { // a longer one is refused anyway
-		r.Key, err = textinput.KeyField(value, k.field)
+func (k options) makeRecord(value []byte) (r batch.Record, err error) {
+	r = batch.Record{Key: k.key, Value: value}
+	if k.keyField != "" && len(value) <= storage.MaxRecordBytes { // a longer one is refused anyway
+		if r.Key, err = textinput.KeyField(value, k.keyField); err != nil {
+			return r, err
+		}
 	}
-	return r, err
+	return r, batch.CheckRecord(&r)
+}
+
+// recordsResponse is the body of a successful response.
+type recordsResponse struct {
+	Stored     int    `json:"stored"`
+	Skipped    int    `json:"skipped,omitempty"`
+	FirstError string `json:"firstError,omitempty"`
+	Warning    string `json:"warning,omitempty"`
+}
+
+// lineHandler receives the errors of single lines, and returns nil to skip the line. line is a
+// function because finding the number can take long.
+type lineHandler func(line func() int, err error) error
+
+func stopAtLine(line func() int, err error) error { return wrapLineError(line(), err) }
+
+// skipLine is a lineHandler that skips every invalid line.
+func (r *rejections) skipLine(line func() int, err error) error {
+	if errors.As(err, new(*rpc.Error)) { // an error of the produce service
+		return err
+	}
+	r.add(err, func() string { return storage.Text(wrapLineError(line(), err)) })
+	return nil
+}
+
+// chooseFormat returns how to split text, given the format that the sender declared. The warning
+// says why lines of text may be fragments of JSON. That is no error, because a shipper's batch may
+// start with anything.
+func (k options) chooseFormat(declared format, text []byte) (_ format, warning error) {
+	form := declared
+	if form == unspecified && k.keyField != "" {
+		form = jsonValues
+	} else if form == unspecified {
+		form = guessFormat(text)
+	}
+	if form == textLines {
+		return form, textinput.CheckNotDocument(text)
+	}
+	if form != jsonValues || !k.skip {
+		return form, nil
+	}
+	// After a syntax error, only newlines show where the next record starts.
+	switch err := splitJSON(text, func([]byte) error { return nil }, stopAtLine); {
+	case err == nil:
+		return form, nil
+	case declared == unspecified && k.keyField == "":
+		return textLines, fmt.Errorf("it starts like JSON: %s", storage.Text(err))
+	}
+	return jsonLines, nil
 }
 
 func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func() ([]byte, error)) error {
-	keys, err := parseQuery(r.URL.RawQuery)
+	opts, err := parseQuery(r.URL.RawQuery)
 	if err != nil {
 		return err
 	}
@@ -123,61 +192,81 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	}
 	body, err := read()
 	if err == nil {
+		body, err = decodeCharset(r, body)
+	}
+	if err == nil {
 		err = reserve(r.Context(), admission.From(r.Context()), textinput.NormalizeMemory(body))
 	}
 	if err != nil {
 		return err
 	}
-	text, line, err := textinput.Normalize(body)
-	if err != nil {
+	var unreadable, skipped rejections
+	text, onError, line := body, lineHandler(stopAtLine), 0
+	if opts.skip {
+		onError = skipped.skipLine
+		text = textinput.NormalizeSkipping(body, func(line int, err error) {
+			_ = unreadable.skipLine(func() int { return line }, err) // it skips every error of a line
+		})
+	} else if text, line, err = textinput.Normalize(body); err != nil {
 		return wrapLineError(line, err)
 	}
-	if form == unspecified && keys.field != "" {
-		form = jsonValues
-	} else if form == unspecified {
-		form = guessFormat(text)
-	}
-	stored, err := s.store(r.Context(), r.PathValue("topic"), func(emit func(batch.Record) error) error {
+	form, warning := opts.chooseFormat(form, text)
+	var res recordsResponse
+	res.Stored, err = s.store(r.Context(), r.PathValue("topic"), func(emit func(batch.Record) error) error {
+		skipped = unreadable // the text may be read twice
 		each := func(value []byte) error {
-			record, err := keys.makeRecord(value)
+			record, err := opts.makeRecord(value)
 			if err != nil {
 				return err
 			}
 			return emit(record)
 		}
 		if form == jsonValues {
-			return splitJSON(text, each)
+			return splitJSON(text, each, onError)
 		}
-		return splitLines(text, form == jsonLines, each)
+		return splitLines(text, form == jsonLines, each, onError)
 	})
 	if err != nil {
 		return err
 	}
+	s.reporter.rejected(r.Context(), r.PathValue("topic"), skipped)
+	res.Skipped, res.FirstError = skipped.count(), skipped.first
+	if warning != nil {
+		res.Warning = "the body was stored line by line, but " + warning.Error()
+	}
 	w.Header().Set("Content-Type", "application/json")
-	_, _ = fmt.Fprintf(w, "{\"stored\":%d}\n", stored) // the sender retries without a response
+	_ = json.NewEncoder(w).Encode(res) // the sender retries without a response
 	return nil
 }
 
+var errNotJSONLine = errors.New("it is not one JSON value: " +
+	"send text as text/plain, and JSON that spans lines as application/json")
+
 // splitLines calls each for every line that is not blank.
-func splitLines(text []byte, requireJSON bool, each func([]byte) error) error {
+func splitLines(text []byte, requireJSON bool, each func([]byte) error, onError lineHandler) error {
 	n := 0
+	number := func() int { return n }
 	for line := range bytes.Lines(text) {
 		if n++; len(bytes.TrimSpace(line)) == 0 {
 			continue
 		}
-		if requireJSON && !jsontext.Value(line).IsValid(lenientJSON...) {
-			return wrapLineError(n, errors.New("it is not one JSON value: "+
-				"send text as text/plain, and JSON that spans lines as application/json"))
+		err := errNotJSONLine
+		if !requireJSON || jsontext.Value(line).IsValid(lenientJSON...) {
+			err = each(bytes.TrimSuffix(line, []byte("\n")))
 		}
-		if err := each(bytes.TrimSuffix(line, []byte("\n"))); err != nil {
-			return wrapLineError(n, err)
+		if err != nil {
+			err = onError(number, err)
+		}
+		if err != nil {
+			return err
 		}
 	}
 	return nil
 }
 
-// splitJSON calls each for every top-level value, or for its elements if it is an array.
-func splitJSON(text []byte, each func([]byte) error) error {
+// splitJSON calls each for every top-level value, or for its elements if it is an array. A syntax
+// error always ends it.
+func splitJSON(text []byte, each func([]byte) error, onError lineHandler) error {
 	lineAt := func(offset int) int { return 1 + bytes.Count(text[:min(offset, len(text))], []byte("\n")) }
 	dec := jsontext.NewDecoder(bytes.NewBuffer(text), lenientJSON...)
 	for {
@@ -201,7 +290,9 @@ func splitJSON(text []byte, each func([]byte) error) error {
 			return wrapLineError(lineAt(start), fmt.Errorf("invalid JSON: %w (on line %d); send text as text/plain",
 				syntax.Err, lineAt(int(syntax.ByteOffset))))
 		case err == nil && value != nil:
-			err = each(dropBlankLines(text[start : start+len(value)]))
+			if err = each(dropBlankLines(text[start : start+len(value)])); err != nil {
+				err = onError(func() int { return lineAt(start) }, err)
+			}
 		}
 		if err != nil {
 			return wrapLineError(lineAt(start), err)

@@ -162,11 +162,18 @@ func TestPermanentErrorsStoreNothing(t *testing.T) {
 		{curlType, "?key=a&key_field=b", "a", "", 400, "only one"},
 		{curlType, "?key_field=", "a", "", 400, "want the name"},
 		{"multipart/form-data; boundary=x", "", "a", "", 400, "want text/plain"},
-		{curlType, "", "a", "zstd", 400, "want gzip or none"},
+		{curlType, "", "a", "br", 400, "want zstd, deflate, gzip or none"},
+		{curlType, "", "a", "zstd", 400, "not valid zstd"},
+		{curlType, "", "a", "deflate", 400, "not valid deflate"},
+		{curlType, "", "PK\x03\x04\na", "", 400, "zip archive"},
+		{curlType, "", zipped[:len(zipped)-3], "", 400, "gzip"},
+		{"text/plain; charset=x", "", "a", "", 400, "not supported"},
+		{curlType, "?on_error=ignore", "a", "", 400, "want stop or skip"},
 		{curlType, "", "a", "gzip", 400, "not valid gzip"},
 		{curlType, "", zipped[:len(zipped)-3], "gzip", 400, "not valid gzip"},
 		{curlType, "", strings.Repeat(compress(t, mebibyte), 1000), "gzip", 413, "body_bytes"},
 		{curlType, "", strings.Repeat(mebibyte, 65), "", 413, "body_bytes"},
+		{curlType, "", strings.Repeat(compressZstd(t, mebibyte), 65), "zstd", 413, "produce --file"},
 	} {
 		res := post(t, p.url+c.query, c.contentType, c.body, "Content-Encoding", c.encoding)
 		if res.status != c.status || !strings.Contains(res.body, c.message) || res.header.Get("Retry-After") != "" {

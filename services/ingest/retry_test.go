@@ -43,7 +43,7 @@ func (p *scriptedProducer) Append(
 }
 
 func (p *scriptedProducer) handler() http.Handler {
-	return rpc.Handler(ingest.Mount(noServices, p),
+	return rpc.Handler(ingest.Mount(noServices, p, nil),
 		rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
 }
 

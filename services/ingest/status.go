@@ -11,6 +11,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
 )
 
 // permanentStatus has the statuses of errors that a retry does not fix.
@@ -42,6 +43,9 @@ func chooseStatus(header http.Header, err error) int {
 
 func writeJSONError(w http.ResponseWriter, _ *http.Request, err error) {
 	code, text, detail, _ := rpc.Describe(err)
+	if detail.GetMetadata()["limit"] == storage.LimitBody.Name {
+		text += "; malachi produce --file reads a file of any size"
+	}
 	w.Header().Set("Content-Type", "application/json")
 	w.WriteHeader(chooseStatus(w.Header(), err))
 	_ = json.NewEncoder(w).Encode(struct { // the status alone is correct

@@ -31,6 +31,7 @@ func TestSyslogNGRecipe(t *testing.T) {
 	const lines = 2500
 	line := func(i int) string { return fmt.Sprintf(`[%d] "quoted" \ Müller`, i) }
 	var log strings.Builder
+	log.WriteString("PK\x03\x04 makes the first batch look like an archive\n")
 	for i := range lines {
 		log.WriteString(line(i) + "\n")
 	}

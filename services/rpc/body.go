@@ -40,6 +40,8 @@ type body struct {
 
 	ctx    context.Context // of the admitted call
 	ticket *admission.Ticket
+	// ofMethod means that the body is the request of a Method.
+	ofMethod bool
 	// buffered means that the reader reserves its own buffer.
 	buffered bool
 	admitted time.Time

@@ -94,7 +94,11 @@ func (c binaryCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) 
 	if err != nil {
 		return err
 	}
-	if buf.Len() >= largeRequestBytes {
+	if b := bodyOf(ctx); b.ofMethod { // the message is copied, but not decoded
+		if err := b.ticket.Reserve(ctx, buf.Len()); err != nil {
+			return wrapRefusal(err)
+		}
+	} else if buf.Len() >= largeRequestBytes {
 		_, produce := msg.(*v1.ProduceRequest)
 		if err := countFields(buf.Bytes(), produce); err != nil {
 			return err

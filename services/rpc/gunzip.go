@@ -9,7 +9,10 @@ import (
 	"runtime"
 
 	"connectrpc.com/connect/v2/connectgzip"
+	"github.com/klauspost/compress/flate"
 	"github.com/klauspost/compress/gzip"
+	"github.com/klauspost/compress/zlib"
+	"github.com/klauspost/compress/zstd"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
@@ -17,6 +20,50 @@ import (
 
 // maxGzipRatio is the most by which deflate can shrink data.
 const maxGzipRatio = 1032
+
+// maxZstdWindow bounds the memory of a zstd decoder. RFC 9659 sets this limit for HTTP.
+const maxZstdWindow = 8 << 20
+
+// The supported values of Content-Encoding and Grpc-Encoding.
+const (
+	gzipEncoding    = "gzip"
+	zstdEncoding    = "zstd"
+	deflateEncoding = "deflate"
+)
+
+// isZlib reports whether data starts with the header of RFC 1950.
+func isZlib(data []byte) bool {
+	return len(data) >= 2 && data[0]&0x8f == 8 && binary.BigEndian.Uint16(data)%31 == 0
+}
+
+// detectEncoding returns the compression of a message, or "" if it has none. Only the message of a
+// Method may use zstd or deflate, because other protobuf messages can start like them.
+func detectEncoding(data []byte, ofMethod bool) string {
+	switch {
+	case isGzip(data):
+		return gzipEncoding
+	case ofMethod && bytes.HasPrefix(data, []byte("\x28\xb5\x2f\xfd")):
+		return zstdEncoding
+	case ofMethod && isZlib(data):
+		return deflateEncoding
+	}
+	return ""
+}
+
+// requestEncoding lets the requests of a Method use another compression, which the codec undoes as
+// with deferredGzip. The responses of a Method are never compressed.
+type requestEncoding string
+
+// Name implements connect.Compressor.
+func (e requestEncoding) Name() string { return string(e) }
+
+// Compress implements connect.Compressor.
+func (requestEncoding) Compress(io.Writer) (io.WriteCloser, error) { return nil, errors.ErrUnsupported }
+
+// Decompress implements connect.Compressor.
+func (requestEncoding) Decompress(src io.Reader) (io.ReadCloser, error) {
+	return io.NopCloser(src), nil
+}
 
 // isGzip reports whether data starts like gzip. No protobuf message or JSON text does.
 func isGzip(data []byte) bool { return bytes.HasPrefix(data, []byte("\x1f\x8b\x08")) }
@@ -54,23 +101,25 @@ func (g gunzip) openMessage(ctx context.Context, src io.Reader) (*bytes.Buffer, 
 		}
 		buf = bytes.NewBuffer(data)
 	}
-	ticket := bodyOf(ctx).ticket
+	ticket, encoding := bodyOf(ctx).ticket, detectEncoding(buf.Bytes(), bodyOf(ctx).ofMethod)
 	if ticket == nil {
 		return buf, nil
 	}
-	if !isGzip(buf.Bytes()) { // the message of a GET request has not passed through the body
+	if encoding == "" { // the message of a GET request has not passed through the body
 		return buf, wrapRefusal(ticket.Arrived(ctx, int64(buf.Len())))
 	}
-	plain, err := g.inflate(ctx, ticket, buf.Bytes(), 0)
+	plain, err := g.inflate(ctx, ticket, encoding, buf.Bytes(), 0)
 	return bytes.NewBuffer(plain), err
 }
 
 // inflate returns the decompressed data, within the ticket's limit and reservation. For large data
 // it also reserves workspace bytes.
-func (g gunzip) inflate(ctx context.Context, ticket *admission.Ticket, data []byte, workspace int64) ([]byte, error) {
-	// The trailer has the size of the last member, which is usually the only one.
+func (g gunzip) inflate(
+	ctx context.Context, ticket *admission.Ticket, encoding string, data []byte, workspace int64,
+) ([]byte, error) {
+	// The trailer of gzip has the size of the last member, which is usually the only one.
 	size := 0
-	if len(data) >= 4 {
+	if encoding == gzipEncoding && len(data) >= 4 {
 		size = min(int(binary.LittleEndian.Uint32(data[len(data)-4:])), maxGzipRatio*len(data))
 	}
 	if ticket.CheckSize(ctx, int64(size)) != nil {
@@ -86,12 +135,12 @@ func (g gunzip) inflate(ctx context.Context, ticket *admission.Ticket, data []by
 			return nil, wrapRefusal(err)
 		}
 		out := make([]byte, size)
-		actual, err := g.measure(data, out, ticket.MaxSize())
+		actual, err := g.measure(encoding, data, out, ticket.MaxSize())
 		if refusal := ticket.Arrived(ctx, actual); refusal != nil {
 			return nil, wrapRefusal(refusal)
 		}
 		if err != nil {
-			return nil, Fail(v1.Reason_INVALID_ARGUMENT, nil, "the body is not valid gzip: %v", err)
+			return nil, Fail(v1.Reason_INVALID_ARGUMENT, nil, "the body is not valid %s: %v", encoding, err)
 		}
 		if int(actual) <= size {
 			return out[:actual], nil
@@ -102,13 +151,26 @@ func (g gunzip) inflate(ctx context.Context, ticket *admission.Ticket, data []by
 
 // measure decompresses data into out as far as it fits, and returns its whole size. It stops
 // counting just above most. The input is buffered, so a reader is held only for CPU work.
-func (g gunzip) measure(data, out []byte, most int64) (int64, error) {
-	r := <-g
+func (g gunzip) measure(encoding string, data, out []byte, most int64) (int64, error) {
+	reused := <-g // this also limits the number of decoders for the other encodings
 	defer func() {
-		_ = r.Reset(bytes.NewReader(nil)) // it fails, but lets go of data
-		g <- r
+		_ = reused.Reset(bytes.NewReader(nil)) // it fails, but lets go of data
+		g <- reused
 	}()
-	if err := r.Reset(bytes.NewReader(data)); err != nil {
+	var r io.Reader
+	var err error
+	switch src := bytes.NewReader(data); {
+	case encoding == gzipEncoding:
+		r, err = reused, reused.Reset(src)
+	case encoding == zstdEncoding: // without concurrency it starts no goroutine, and needs no Close
+		r, err = zstd.NewReader(src, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true),
+			zstd.WithDecoderMaxWindow(maxZstdWindow), zstd.WithDecoderMaxMemory(maxZstdWindow))
+	case isZlib(data):
+		r, err = zlib.NewReader(src)
+	default: // some senders omit the zlib header
+		r = flate.NewReader(src)
+	}
+	if err != nil {
 		return 0, err
 	}
 	n := 0

@@ -43,8 +43,7 @@ type Services struct {
 	Group   malachiv1connect.GroupServiceHandler
 	Access  malachiv1connect.AccessServiceHandler
 	Routes  []Route
-	// Methods are RPCs of other projects' APIs, such as OTLP.
-	Methods []connect.Method
+	Methods []Method
 }
 
 // Deps are the handler's collaborators.
@@ -72,7 +71,8 @@ type Deps struct {
 // server holds what the calls of one handler share.
 type server struct {
 	Deps
-	gunzip gunzip
+	gunzip  gunzip
+	methods map[string]Method // by procedure
 }
 
 // Handler serves Connect, gRPC and gRPC-Web on one mux, with reflection, health and CORS.
@@ -111,7 +111,7 @@ func newRouter(s Services, d Deps) *router {
 	if d.Admission == nil {
 		d.Admission = admission.New(admission.Config{}, admission.Deps{})
 	}
-	shared := &server{d, newGunzip()}
+	shared := &server{d, newGunzip(), map[string]Method{}}
 	server := connect.NewServer(shared.intercept)
 	malachiv1connect.RegisterProduceServiceHandler(server, s.Produce)
 	malachiv1connect.RegisterFetchServiceHandler(server, s.Fetch)
@@ -119,7 +119,10 @@ func newRouter(s Services, d Deps) *router {
 	malachiv1connect.RegisterGroupServiceHandler(server, s.Group)
 	malachiv1connect.RegisterAccessServiceHandler(server,
 		cmp.Or[malachiv1connect.AccessServiceHandler](s.Access, malachiv1connect.UnimplementedAccessServiceHandler{}))
-	server.Register(s.Methods...)
+	for _, m := range s.Methods {
+		shared.methods[m.Spec.Procedure] = m
+		server.Register(m.Method)
+	}
 	grpcreflect.Register(server)
 	mux := &router{mux: http.NewServeMux(), wrap: requireContentType}
 	connecthttp.Mount(mux, server,
@@ -127,6 +130,14 @@ func newRouter(s Services, d Deps) *router {
 		connecthttp.WithCompressors(deferredGzip{connectgzip.New()}),
 		connecthttp.WithReadMaxBytes(storage.MaxRequestBytes+framingBytes),
 		connecthttp.WithConditionalOptions(func(spec connect.Spec) []connecthttp.Option {
+			if m, ok := shared.methods[spec.Procedure]; ok {
+				return []connecthttp.Option{
+					connecthttp.WithReadMaxBytes(m.Limit.Max + framingBytes),
+					connecthttp.WithCompressors(deferredGzip{connectgzip.New()},
+						requestEncoding(zstdEncoding), requestEncoding(deflateEncoding)),
+					connecthttp.WithCompressMinBytes(math.MaxInt),
+				}
+			}
 			switch spec.Procedure {
 			case malachiv1connect.ProduceServiceProduceProcedure, malachiv1connect.FetchServiceFetchProcedure,
 				malachiv1connect.FetchServiceSubscribeProcedure, malachiv1connect.GroupServicePollProcedure:

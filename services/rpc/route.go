@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -43,6 +44,18 @@ type Route struct {
 	Serve func(w http.ResponseWriter, r *http.Request, read func() ([]byte, error)) error
 	// Fail responds with an error of Serve or of a guard. See Describe.
 	Fail func(http.ResponseWriter, *http.Request, error)
+	// Refused, if not nil, is told of each such error.
+	Refused func(ctx context.Context, topic string, err error)
+}
+
+// Method is an RPC of another project's API, such as OTLP. Its handler must receive the request as
+// an emptypb.Empty, whose unknown fields are the undecoded message.
+type Method struct {
+	connect.Method
+	// Limit bounds the request.
+	Limit storage.Limit
+	// Refused, if not nil, is told of each call that fails.
+	Refused func(ctx context.Context, topic string, err error)
 }
 
 func (s *server) handleRoute(route Route) http.Handler {
@@ -66,7 +79,7 @@ func (s *server) handleRoute(route Route) http.Handler {
 		if r.ContentLength >= largeBodyBytes && r.ProtoMajor == 1 {
 			call.Patience = uploadPatience
 		}
-		if r.ContentLength >= largeBodyBytes && !saysGzip(r) { // otherwise the size is known only later
+		if r.ContentLength >= largeBodyBytes && contentEncoding(r) == "" { // otherwise the size is known only later
 			call.Workspace = route.Workspace + 1 // see readAll
 		}
 		err := s.serve(r.Context(), call, w.Header(), func(ctx context.Context, ticket *admission.Ticket) error {
@@ -86,38 +99,48 @@ func (s *server) handleRoute(route Route) http.Handler {
 			if code, _, _, _ := Describe(err); code == connect.CodeUnauthenticated {
 				w.Header().Set("WWW-Authenticate", "Bearer")
 			}
+			if route.Refused != nil {
+				route.Refused(r.Context(), cmp.Or(r.PathValue("topic"), r.Header.Get(TopicHeader)), err)
+			}
 			route.Fail(w, r, err)
 		}
 	})
 }
 
-func saysGzip(r *http.Request) bool {
-	encoding := r.Header.Get("Content-Encoding")
-	return strings.EqualFold(encoding, "gzip") || strings.EqualFold(encoding, "x-gzip")
+// contentEncoding returns the declared compression of a body, or "" if it has none.
+func contentEncoding(r *http.Request) string {
+	switch encoding := strings.ToLower(r.Header.Get("Content-Encoding")); encoding {
+	case "identity":
+		return ""
+	case "x-gzip":
+		return gzipEncoding
+	default:
+		return encoding
+	}
 }
 
-// readBody returns the body of a Route's request. It decompresses gzip, also without
+// readBody returns the decompressed body of a Route's request. It recognizes gzip also without
 // Content-Encoding. The bytes are valid until release is called, which is never nil.
 func (s *server) readBody(
 	ctx context.Context,
 	r *http.Request,
 	workspace int64,
 ) (data []byte, release func(), err error) {
-	encoding := strings.ToLower(r.Header.Get("Content-Encoding"))
-	if encoding != "" && encoding != "identity" && !saysGzip(r) {
-		return nil, func() {}, Fail(
-			v1.Reason_INVALID_ARGUMENT,
-			nil,
-			"Content-Encoding %.40q: want gzip or none",
-			encoding,
-		)
+	encoding := contentEncoding(r)
+	if encoding != "" && encoding != gzipEncoding && encoding != zstdEncoding && encoding != deflateEncoding {
+		return nil, func() {}, Fail(v1.Reason_INVALID_ARGUMENT, nil,
+			"Content-Encoding %.40q: want zstd, deflate, gzip or none", encoding)
 	}
 	b := bodyOf(ctx)
 	data, release, err = b.readAll()
-	if err == nil && (saysGzip(r) && len(data) > 0 || isGzip(data)) {
-		data, err = s.gunzip.inflate(ctx, b.ticket, data, workspace)
+	if err != nil || len(data) == 0 || encoding == "" && !isGzip(data) {
+		return data, release, err
 	}
-	return data, release, err
+	plain, err := s.gunzip.inflate(ctx, b.ticket, cmp.Or(encoding, gzipEncoding), data, workspace)
+	if e, ok := errors.AsType[*Error](err); ok && e.Reason == v1.Reason_INVALID_ARGUMENT && encoding == "" {
+		return data, release, nil // it only starts like gzip, so the route decides
+	}
+	return plain, release, err
 }
 
 // readAll allocates once for a body of known size, and doubles its buffer otherwise.

@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/http"
@@ -33,11 +34,16 @@ type admittedStream struct {
 	ctx    context.Context
 	info   *connect.CallInfo
 	ticket *admission.Ticket
+	limit  storage.Limit
 }
 
 // Receive implements connect.ServerStream.
 func (s *admittedStream) Receive(msg any) error {
 	if err := s.ServerStream.Receive(msg); err != nil {
+		if connect.CodeOf(err) == connect.CodeResourceExhausted && !errors.As(err, new(*Error)) &&
+			bodyOf(s.ctx).ofMethod {
+			return tooLarge(s.limit) // Connect's own error does not name the limit
+		}
 		return err
 	}
 	return s.ticket.Received(s.ctx, msg)
@@ -67,6 +73,10 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 			Stream: spec.StreamType != connect.StreamTypeUnary, Limit: storage.LimitRequest, Framing: framingBytes,
 			Patience: patience, ResponseCost: binaryCost,
 		}
+		method, ok := s.methods[spec.Procedure]
+		if ok {
+			call.Limit, bodyOf(ctx).ofMethod = method.Limit, true
+		}
 		if info.Codec == connect.CodecNameJSON {
 			call.ResponseCost = jsonCost
 		}
@@ -77,12 +87,15 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 			info.ResponseHeader().Set("X-Accel-Buffering", "no") // nginx buffers streams by default
 		}
 		err := s.serve(ctx, call, info.ResponseHeader(), func(ctx context.Context, ticket *admission.Ticket) error {
-			return next(ctx, spec, &admittedStream{stream, ctx, info, ticket})
+			return next(ctx, spec, &admittedStream{stream, ctx, info, ticket, call.Limit})
 		})
 		if err == nil {
 			return nil
 		}
 		ce, _ := toConnectError(err, requestID(ctx))
+		if method.Refused != nil {
+			method.Refused(ctx, call.Header.Get(TopicHeader), err)
+		}
 		if ce.Code() == connect.CodeUnauthenticated {
 			info.ResponseHeader().Set("WWW-Authenticate", "Bearer")
 		}

@@ -53,6 +53,8 @@ type Telemetry struct {
 	fetchPages     metric.Int64Counter
 	fetchRecords   metric.Int64Counter
 	fetchBytes     metric.Int64Counter
+	ingestRejected metric.Int64Counter
+	ingestRefused  metric.Int64Counter
 
 	flows  flows
 	topics topicCollector
@@ -134,12 +136,38 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 		{&t.fetchPages, "malachi.fetch.pages", "{page}", "Fetched pages."},
 		{&t.fetchRecords, "malachi.fetch.records", "{record}", "Fetched records."},
 		{&t.fetchBytes, "malachi.fetch.bytes", "By", "Fetched bytes."},
+		{
+			&t.ingestRejected, "malachi.ingest.rejected.records", "{record}",
+			"Records that a successful ingestion request left out, by cause.",
+		},
+		{&t.ingestRefused, "malachi.ingest.refused.requests", "{request}", "Failed ingestion requests, by cause."},
 	} {
 		if *c.to, err = m.Int64Counter(c.name, metric.WithUnit(c.unit), metric.WithDescription(c.about)); err != nil {
 			return nil, err
 		}
 	}
+	// An alert sees the first increase of a counter only if it was exported as zero before.
+	for _, cause := range []string{"invalid", "too_large"} {
+		t.IngestRejected(cause, 0)
+	}
+	for _, cause := range []string{"invalid", "too_large", "denied", "not_found", "temporary"} {
+		t.ingestRefused.Add(context.Background(), 0, withCause(cause))
+	}
 	return t, nil
+}
+
+func withCause(cause string) metric.AddOption {
+	return metric.WithAttributes(attribute.String("cause", cause))
+}
+
+// IngestRejected counts records that a successful ingestion request left out.
+func (t *Telemetry) IngestRejected(cause string, records int) {
+	t.ingestRejected.Add(context.Background(), int64(records), withCause(cause))
+}
+
+// IngestRefused counts one failed ingestion request.
+func (t *Telemetry) IngestRefused(cause string) {
+	t.ingestRefused.Add(context.Background(), 1, withCause(cause))
 }
 
 // diskLatencyBuckets are histogram bounds in seconds.

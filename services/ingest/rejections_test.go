@@ -1,0 +1,227 @@
+package ingest_test
+
+import (
+	"bytes"
+	"compress/flate"
+	"compress/zlib"
+	"encoding/binary"
+	"encoding/json"
+	"fmt"
+	"io"
+	"log/slog"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"connectrpc.com/grpchealth"
+	"github.com/klauspost/compress/zstd"
+	common "go.opentelemetry.io/proto/otlp/common/v1"
+
+	"github.com/malachilog/malachi/services/ingest"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+const exportPath = "/opentelemetry.proto.collector.logs.v1.LogsService/Export"
+
+func compressZstd(t *testing.T, text string) string {
+	t.Helper()
+	w, err := zstd.NewWriter(nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(w.EncodeAll([]byte(text), nil))
+}
+
+func compressDeflate(t *testing.T, text string, header bool) string {
+	t.Helper()
+	var out bytes.Buffer
+	var w io.WriteCloser = zlib.NewWriter(&out)
+	if !header {
+		w, _ = flate.NewWriter(&out, flate.BestSpeed)
+	}
+	if _, err := io.WriteString(w, text); err != nil || w.Close() != nil {
+		t.Fatal(err)
+	}
+	return out.String()
+}
+
+func exportFrame(t *testing.T, h http.Handler, topic, encoding, message string) (status string) {
+	t.Helper()
+	frame := append(binary.BigEndian.AppendUint32([]byte{1}, uint32(len(message))), message...)
+	req := httptest.NewRequestWithContext(t.Context(), http.MethodPost, exportPath, bytes.NewReader(frame))
+	req.ProtoMajor = 2
+	req.Header = http.Header{
+		"Content-Type": {"application/grpc"}, "Grpc-Encoding": {encoding}, rpc.TopicHeader: {topic},
+	}
+	w := recorder{httptest.NewRecorder()}
+	h.ServeHTTP(w, req)
+	res := w.Result()
+	defer res.Body.Close()
+	return res.Header.Get("Grpc-Status") + res.Trailer.Get("Grpc-Status")
+}
+
+func TestOneLineNeverCostsTheOthers(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	const a, b = `{"id":"a"}`, `{"id":"b"}`
+	for _, bad := range []string{
+		`{}`, `{"id":`, "[", "{", "]", "text", strings.Repeat("x", storage.MaxRecordBytes+1),
+		`{"id":"` + strings.Repeat("x", 1<<17) + `"}`, "\x1f\x8b\x08\x00", "PK\x03\x04", "\xff\xfea", "a\x00b\x00",
+	} {
+		for position := range 3 {
+			body := strings.Join(slices.Insert([]string{a, b}, position, bad), "\n") + "\n"
+			for _, contentType := range []string{curlType, "text/plain", ndjson, jsonType} {
+				res := post(t, p.url+"?key_field=id&on_error=skip", contentType, body)
+				want := fmt.Sprintf(`{"stored":2,"skipped":1,"firstError":"line %d: `, position+1)
+				if got := p.readNew(t); !strings.HasPrefix(res.body, want) ||
+					!slices.Equal(got, []string{"a=" + a, "b=" + b}) {
+					t.Errorf("%.40q as %s: %s stored %.40q", body, contentType, res.body, got)
+				}
+			}
+		}
+	}
+}
+
+func TestSkippedLinesAreCountedOnceInALargeBody(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	res := post(t, p.url+"?on_error=skip", ndjson, "x\n"+strings.Repeat("1\n", storage.MaxBatchRecords+1)+"x")
+	if !strings.HasPrefix(res.body, `{"stored":65537,"skipped":2,`) || len(p.readNew(t)) != 65537 {
+		t.Errorf("%+v", res)
+	}
+}
+
+func TestFragmentsAreNoPlainSuccess(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	for body, want := range map[string]string{
+		"[\n  {\"a\": 1}\n]\n":         `"warning":"the body was stored line by line, but it seems to be a JSON array`,
+		"PK\x03\x04\n\x01\x02\n\xff\n": `{"stored":0,"skipped":3,"firstError":"line 1: it seems to be a zip`,
+	} {
+		if res := post(t, p.url+"?on_error=skip", "text/plain", body); !strings.Contains(res.body, want) {
+			t.Errorf("%q: %s", body, res.body)
+		}
+	}
+	if res := post(t, p.url+"?on_error=skip", curlType, "[\n{},\n]"); !strings.Contains(res.body, "starts like JSON") {
+		t.Errorf("an invalid array: %s", res.body)
+	}
+}
+
+func TestEncodingsAndCharsets(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	for _, c := range []struct{ charset, encoding, body string }{
+		{"utf-8", "zstd", compressZstd(t, "café\n"+strings.Repeat(" ", 9<<20))},
+		{"utf-8", "deflate", compressDeflate(t, "café", true)},
+		{"utf-8", "deflate", compressDeflate(t, "café", false)},
+		{"ISO-8859-1", "", "caf\xe9"},
+		{"ISO-8859-1", "", "\ufeffcafé"},
+		{`"UTF-16BE"`, "", "\x00c\x00a\x00f\x00\xe9"},
+	} {
+		res := post(t, p.url, "text/plain; charset="+c.charset, c.body, "Content-Encoding", c.encoding)
+		if got := p.readNew(t); !slices.Equal(got, []string{"café"}) {
+			t.Errorf("%s %s: %s stored %q", c.charset, c.encoding, res.body, got)
+		}
+	}
+	const hugeWindow = "\x28\xb5\x2f\xfd\x00\x88\x09\x00\x00a" // 128 MiB
+	if res := post(t, p.url, "", hugeWindow, "Content-Encoding", "zstd"); !strings.Contains(res.body, "window") {
+		t.Errorf("%+v", res)
+	}
+}
+
+func TestOTLPOverGRPCAcceptsLargeAndCompressedRequests(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	bodies := slices.Repeat([]*common.AnyValue{textValue(strings.Repeat("x", 1100))}, 8192)
+	if _, err := exportOverGRPC(t, p.base, "logs", newExport("shop", bodies...)); len(p.readNew(t)) != len(bodies) {
+		t.Errorf("the records are not stored: %v", err)
+	}
+	appends, message := 0, marshal(t, newExport("shop", textValue("a")))
+	h := rpc.Handler(ingest.Mount(noServices, &hookProducer{hook: func() { appends++ }}, nil),
+		rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
+	for encoding, packed := range map[string]string{
+		"gzip": compress(t, message), "zstd": compressZstd(t, message), "deflate": compressDeflate(t, message, true),
+	} {
+		appends = 0
+		if status := exportFrame(t, h, "t", encoding, packed); status != "0" || appends != 1 {
+			t.Errorf("%s: status %s after %d appends", encoding, status, appends)
+		}
+	}
+}
+
+func TestOTLPJSONRecordsAreJudgedSingly(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	const rejected = ""
+	braces := strings.Repeat("{", 600_000)
+	var records, want []string
+	for _, c := range [][2]string{
+		{`{"attributes":[{"key":"v","value":{"intValue":18446744073709552000}}]}`, rejected},
+		{`7`, rejected},
+		{`{"traceId":"d269b633813fc60c"}`, `"trace_id":"d269b633813fc60c"`},
+		{`{"span_id":"7uGbfsPBsXQ="}`, `"span_id":"eee19b7ec3c1b174"`},
+		{`{"spanId":"19b7ec3c1b174"}`, `{"malachi.invalid_span_id":"19b7ec3c1b174"}`},
+		{`{"spanId":"","traceId":null}`, `"attributes":{},`},
+		{`{"attributes":[{"key":"a"},{"key":"b"},{"key":"a","value":{"intValue":2}}]}`, `{"b":null,"a":2}`},
+		{`{"body":{"stringValue":"\"` + braces + `"}}`, braces},
+		{`{"body":{"stringValue":"` + braces + `"}}`, braces},
+	} {
+		if records = append(records, c[0]); c[1] != rejected {
+			want = append(want, c[1])
+		}
+	}
+	res := post(t, p.base+"/v1/logs", jsonType, `{"resourceLogs":[{"scopeLogs":[{"logRecords":[`+
+		strings.Join(records, ",")+`]}]},{"scopeLogs":[{"logRecords":[{},{}]}],"resource":1}]}`,
+		rpc.TopicHeader, "logs")
+	var response struct {
+		PartialSuccess struct{ RejectedLogRecords, ErrorMessage string }
+	}
+	if err := json.Unmarshal([]byte(res.body), &response); err != nil ||
+		response.PartialSuccess.RejectedLogRecords != "4" ||
+		!strings.HasPrefix(response.PartialSuccess.ErrorMessage, "log record 0: it is not valid OTLP/JSON") {
+		t.Errorf("%+v", res)
+	}
+	if got := p.readNew(t); !slices.EqualFunc(got, want, strings.Contains) {
+		t.Errorf("stored %.300q", got)
+	}
+}
+
+type countedMetrics map[string]int
+
+func (m countedMetrics) IngestRejected(cause string, records int) { m["rejected "+cause] += records }
+
+func (m countedMetrics) IngestRefused(cause string) { m["refused "+cause]++ }
+
+func TestLossesAreCountedAndLoggedWithoutRecordData(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var log strings.Builder
+		metrics := countedMetrics{}
+		reporter := ingest.NewReporter(slog.New(slog.NewTextHandler(&log, nil)), metrics)
+		h := rpc.Handler(ingest.Mount(noServices, &hookProducer{hook: func() {}}, reporter),
+			rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker()})
+		const secret = `{"resourceLogs":[{"scopeLogs":[{"logRecords":[{},{"flags":"secret"}]}]}]}`
+		for range 3 {
+			serveLocally(t, h, "/v1/logs", jsonType, secret)
+			serveLocally(t, h, "/v1/topics/t/records", "text/plain", strings.Repeat("secret", 1<<18))
+			exportFrame(t, h, "", "gzip", compress(t, ""))
+		}
+		synctest.Sleep(time.Minute)
+		serveLocally(t, h, "/v1/topics/t/records?on_error=skip", ndjson, "1\nsecret\nsecret")
+		want := countedMetrics{
+			"rejected invalid": 5, "rejected too_large": 0, "refused too_large": 3, "refused invalid": 3,
+		}
+		if !maps.Equal(metrics, want) {
+			t.Errorf("counted %v", metrics)
+		}
+		if text := log.String(); strings.Count(text, "\n") != 4 || strings.Contains(text, "secret") ||
+			!strings.Contains(text, `topic=t cause=invalid error="line 2: it is not one JSON value" suppressed=2`) {
+			t.Errorf("logged %s", text)
+		}
+	})
+}

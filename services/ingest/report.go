@@ -1,0 +1,131 @@
+package ingest
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"regexp"
+	"sync"
+	"time"
+
+	"connectrpc.com/connect/v2"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+// logInterval is the least time between two warnings of the same kind and cause.
+const logInterval = 10 * time.Second
+
+// The causes of rejected records and refused requests, which are metric labels.
+const (
+	causeInvalid   = "invalid"
+	causeTooLarge  = "too_large"
+	causeDenied    = "denied"
+	causeNotFound  = "not_found"
+	causeTemporary = "temporary"
+)
+
+// Metrics counts what is not stored. See telemetry.Telemetry.
+type Metrics interface {
+	IngestRejected(cause string, records int)
+	IngestRefused(cause string)
+}
+
+// Reporter counts and logs rejected records and refused requests, which many senders do not show.
+// It is safe for concurrent use. A nil Reporter reports nothing.
+type Reporter struct {
+	log     *slog.Logger
+	metrics Metrics
+
+	mu       sync.Mutex
+	warnings map[[2]string]warningState // by message and cause
+}
+
+type warningState struct {
+	logged     time.Time
+	suppressed int
+}
+
+// NewReporter returns a Reporter that writes to log and metrics.
+func NewReporter(log *slog.Logger, metrics Metrics) *Reporter {
+	return &Reporter{log: log, metrics: metrics, warnings: map[[2]string]warningState{}}
+}
+
+// rejections are the records of one request that are left out.
+type rejections struct {
+	invalid, tooLarge int
+	first             string
+}
+
+func (r *rejections) count() int { return r.invalid + r.tooLarge }
+
+// add counts a record. describe is called only for the first one.
+func (r *rejections) add(err error, describe func() string) {
+	if r.count() == 0 {
+		r.first = describe()
+	}
+	if errors.Is(err, storage.ErrTooLarge) {
+		r.tooLarge++
+	} else {
+		r.invalid++
+	}
+}
+
+// rejected reports the records that a successful request left out.
+func (r *Reporter) rejected(ctx context.Context, topic string, records rejections) {
+	if r == nil || records.count() == 0 {
+		return
+	}
+	r.metrics.IngestRejected(causeInvalid, records.invalid)
+	r.metrics.IngestRejected(causeTooLarge, records.tooLarge)
+	cause := causeInvalid
+	if records.tooLarge > records.invalid {
+		cause = causeTooLarge
+	}
+	r.warn(ctx, "ingested records were rejected", cause, topic, records.first, "records", records.count())
+}
+
+// refused reports a request that failed.
+func (r *Reporter) refused(ctx context.Context, topic string, err error) {
+	if r == nil {
+		return
+	}
+	code, text, _, _ := rpc.Describe(err)
+	cause := causeInvalid
+	switch {
+	case rpc.Retryable(err):
+		cause = causeTemporary
+	case code == connect.CodeResourceExhausted:
+		cause = causeTooLarge
+	case code == connect.CodeUnauthenticated, code == connect.CodePermissionDenied:
+		cause = causeDenied
+	case code == connect.CodeNotFound:
+		cause = causeNotFound
+	}
+	r.metrics.IngestRefused(cause)
+	r.warn(ctx, "an ingestion request was refused", cause, topic, text)
+}
+
+// errorSummary matches the position and the first clause of an error message. The details after
+// that clause may quote a record, and are not logged.
+var errorSummary = regexp.MustCompile(`^((line|log record) \d+: )?[^:]{0,200}`)
+
+func (r *Reporter) warn(ctx context.Context, message, cause, topic, text string, attrs ...any) {
+	key, now := [2]string{message, cause}, time.Now()
+	r.mu.Lock()
+	state := r.warnings[key]
+	due := now.Sub(state.logged) >= logInterval
+	if due {
+		r.warnings[key] = warningState{logged: now}
+	} else {
+		r.warnings[key] = warningState{state.logged, state.suppressed + 1}
+	}
+	r.mu.Unlock()
+	if due {
+		const maxTopicBytes = 256 // the name has not been validated
+		r.log.WarnContext(ctx, message, append(attrs, "topic", access.Redact(topic[:min(len(topic), maxTopicBytes)]),
+			"cause", cause, "error", errorSummary.FindString(text), "suppressed", state.suppressed)...)
+	}
+}
