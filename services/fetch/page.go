@@ -48,6 +48,7 @@ type protoPage struct {
 	encoded         int  // bytes of the records with json payloads
 	values          int  // of json payloads, at most
 	ended           bool // there is no room or time for more
+	lastSlice       storage.Slice
 }
 
 // Reset implements Sink.
@@ -75,6 +76,7 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 			return taken, err
 		}
 	}
+	defer func() { p.addSpan(h, skip, taken.Records) }()
 	var d batch.Decoder // records alias its buffer until the page is sent: one each
 	if _, err := d.Open(e.Data); err != nil {
 		return taken, err
@@ -101,6 +103,25 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 		taken.Records, taken.Bytes = taken.Records+1, taken.Bytes+r.Bytes()
 	}
 	return taken, d.Err()
+}
+
+// addSpan tells a group member where the records that were taken from a batch are stored.
+func (p *protoPage) addSpan(h *batch.Header, skip, records uint32) {
+	if p.req.Part.Cursor == nil || records == 0 {
+		return
+	}
+	offset := uint64(h.Base) + uint64(skip)
+	if n := len(p.out.Spans); n > 0 && p.lastSlice == h.Slice {
+		if last := p.out.Spans[n-1]; last.Offset+uint64(last.Records) == offset {
+			last.Records += int32(records)
+			return
+		}
+	}
+	p.lastSlice = h.Slice
+	p.out.Spans = append(p.out.Spans, &v1.RecordSpan{
+		Slice: &v1.KeySlice{Prefix: h.Slice.Prefix, Depth: uint32(h.Slice.Depth)}, Offset: offset,
+		Records: int32(records),
+	})
 }
 
 // reserveRecord reports whether there is time and memory for one more record, and reserves the

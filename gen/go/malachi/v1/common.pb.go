@@ -164,7 +164,8 @@ const (
 	Reason_DATA_TRIMMED Reason = 61
 	// No replica of the data is intact. See `malachi segment verify` and `malachi segment resolve`.
 	Reason_DATA_CORRUPT Reason = 62
-	// The range already has a newer batch from this producer. Nothing was written.
+	// The range already has a newer batch from this producer, or other records under this sequence.
+	// Nothing was written to it. Give every new request a higher sequence.
 	Reason_STALE_SEQUENCE Reason = 80
 	// The producer ID is in use with a newer epoch. Nothing was written.
 	Reason_FENCED_PRODUCER Reason = 81

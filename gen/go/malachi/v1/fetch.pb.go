@@ -266,7 +266,10 @@ type FetchResponse struct {
 	// requested and known.
 	AtTail *bool `protobuf:"varint,5,opt,name=at_tail,json=atTail,proto3,oneof" json:"at_tail,omitempty"`
 	// Routing hint: base URL of the primary of most ranges read, if it is another broker.
-	Server        string `protobuf:"bytes,6,opt,name=server,proto3" json:"server,omitempty"`
+	Server string `protobuf:"bytes,6,opt,name=server,proto3" json:"server,omitempty"`
+	// Only from Poll: where `records` are stored, in the same order. A group member needs this to
+	// commit part of a page. Older brokers omit it.
+	Spans         []*RecordSpan `protobuf:"bytes,7,rep,name=spans,proto3" json:"spans,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -343,6 +346,77 @@ func (x *FetchResponse) GetServer() string {
 	return ""
 }
 
+func (x *FetchResponse) GetSpans() []*RecordSpan {
+	if x != nil {
+		return x.Spans
+	}
+	return nil
+}
+
+// Consecutive records of a page that have consecutive offsets in one range.
+type RecordSpan struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The slice to use in Delivered.
+	Slice *KeySlice `protobuf:"bytes,1,opt,name=slice,proto3" json:"slice,omitempty"`
+	// Offset of the first record.
+	Offset uint64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
+	// Number of records.
+	Records       int32 `protobuf:"varint,3,opt,name=records,proto3" json:"records,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordSpan) Reset() {
+	*x = RecordSpan{}
+	mi := &file_malachi_v1_fetch_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordSpan) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordSpan) ProtoMessage() {}
+
+func (x *RecordSpan) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_fetch_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordSpan.ProtoReflect.Descriptor instead.
+func (*RecordSpan) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *RecordSpan) GetSlice() *KeySlice {
+	if x != nil {
+		return x.Slice
+	}
+	return nil
+}
+
+func (x *RecordSpan) GetOffset() uint64 {
+	if x != nil {
+		return x.Offset
+	}
+	return 0
+}
+
+func (x *RecordSpan) GetRecords() int32 {
+	if x != nil {
+		return x.Records
+	}
+	return 0
+}
+
 type FetchedRecord struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Key     *Payload               `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -363,7 +437,7 @@ type FetchedRecord struct {
 
 func (x *FetchedRecord) Reset() {
 	*x = FetchedRecord{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[3]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -375,7 +449,7 @@ func (x *FetchedRecord) String() string {
 func (*FetchedRecord) ProtoMessage() {}
 
 func (x *FetchedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[3]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -388,7 +462,7 @@ func (x *FetchedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchedRecord.ProtoReflect.Descriptor instead.
 func (*FetchedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{3}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *FetchedRecord) GetKey() *Payload {
@@ -452,7 +526,7 @@ type RawBatch struct {
 
 func (x *RawBatch) Reset() {
 	*x = RawBatch{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -464,7 +538,7 @@ func (x *RawBatch) String() string {
 func (*RawBatch) ProtoMessage() {}
 
 func (x *RawBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -477,7 +551,7 @@ func (x *RawBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RawBatch.ProtoReflect.Descriptor instead.
 func (*RawBatch) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{4}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *RawBatch) GetData() []byte {
@@ -518,7 +592,7 @@ type SubscribeRequest struct {
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -530,7 +604,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -543,7 +617,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SubscribeRequest) GetTopic() string {
@@ -614,7 +688,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -626,7 +700,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -639,7 +713,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SubscribeResponse) GetPage() *FetchResponse {
@@ -676,7 +750,7 @@ type GetCursorRequest struct {
 
 func (x *GetCursorRequest) Reset() {
 	*x = GetCursorRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -688,7 +762,7 @@ func (x *GetCursorRequest) String() string {
 func (*GetCursorRequest) ProtoMessage() {}
 
 func (x *GetCursorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -701,7 +775,7 @@ func (x *GetCursorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCursorRequest.ProtoReflect.Descriptor instead.
 func (*GetCursorRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetCursorRequest) GetTopic() string {
@@ -739,10 +813,10 @@ func (x *GetCursorRequest) GetAllowStale() bool {
 	return false
 }
 
-// Progress within a partly consumed RAW page.
+// Progress within a partly consumed page.
 type Delivered struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The slice in the headers of the consumed batches.
+	// The slice in the headers of the consumed batches, or in their RecordSpan.
 	Slice *KeySlice `protobuf:"bytes,1,opt,name=slice,proto3" json:"slice,omitempty"`
 	// All records of those batches below this offset were consumed.
 	Offset        uint64 `protobuf:"varint,2,opt,name=offset,proto3" json:"offset,omitempty"`
@@ -752,7 +826,7 @@ type Delivered struct {
 
 func (x *Delivered) Reset() {
 	*x = Delivered{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -764,7 +838,7 @@ func (x *Delivered) String() string {
 func (*Delivered) ProtoMessage() {}
 
 func (x *Delivered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -777,7 +851,7 @@ func (x *Delivered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivered.ProtoReflect.Descriptor instead.
 func (*Delivered) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Delivered) GetSlice() *KeySlice {
@@ -805,7 +879,7 @@ type GetCursorResponse struct {
 
 func (x *GetCursorResponse) Reset() {
 	*x = GetCursorResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -817,7 +891,7 @@ func (x *GetCursorResponse) String() string {
 func (*GetCursorResponse) ProtoMessage() {}
 
 func (x *GetCursorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -830,7 +904,7 @@ func (x *GetCursorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCursorResponse.ProtoReflect.Descriptor instead.
 func (*GetCursorResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetCursorResponse) GetCursor() string {
@@ -868,7 +942,7 @@ type ReadLastRequest struct {
 
 func (x *ReadLastRequest) Reset() {
 	*x = ReadLastRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -880,7 +954,7 @@ func (x *ReadLastRequest) String() string {
 func (*ReadLastRequest) ProtoMessage() {}
 
 func (x *ReadLastRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -893,7 +967,7 @@ func (x *ReadLastRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLastRequest.ProtoReflect.Descriptor instead.
 func (*ReadLastRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ReadLastRequest) GetTopic() string {
@@ -949,7 +1023,7 @@ type ReadLastResponse struct {
 
 func (x *ReadLastResponse) Reset() {
 	*x = ReadLastResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -961,7 +1035,7 @@ func (x *ReadLastResponse) String() string {
 func (*ReadLastResponse) ProtoMessage() {}
 
 func (x *ReadLastResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -974,7 +1048,7 @@ func (x *ReadLastResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLastResponse.ProtoReflect.Descriptor instead.
 func (*ReadLastResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ReadLastResponse) GetRecords() []*FetchedRecord {
@@ -1036,16 +1110,22 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\fwant_at_tail\x18\t \x01(\bR\n" +
 	"wantAtTail\x12\x10\n" +
 	"\x03end\x18\n" +
-	" \x01(\tR\x03end\"\xf3\x01\n" +
+	" \x01(\tR\x03end\"\xa1\x02\n" +
 	"\rFetchResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.malachi.v1.FetchedRecordR\arecords\x12.\n" +
 	"\abatches\x18\x02 \x03(\v2\x14.malachi.v1.RawBatchR\abatches\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n" +
 	"\x04gaps\x18\x04 \x03(\v2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n" +
 	"\aat_tail\x18\x05 \x01(\bH\x00R\x06atTail\x88\x01\x01\x12\x16\n" +
-	"\x06server\x18\x06 \x01(\tR\x06serverB\n" +
+	"\x06server\x18\x06 \x01(\tR\x06server\x12,\n" +
+	"\x05spans\x18\a \x03(\v2\x16.malachi.v1.RecordSpanR\x05spansB\n" +
 	"\n" +
-	"\b_at_tail\"\xc2\x02\n" +
+	"\b_at_tail\"j\n" +
+	"\n" +
+	"RecordSpan\x12*\n" +
+	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
+	"\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n" +
+	"\arecords\x18\x03 \x01(\x05R\arecords\"\xc2\x02\n" +
 	"\rFetchedRecord\x12%\n" +
 	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x12)\n" +
 	"\x05value\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\x05value\x12,\n" +
@@ -1116,61 +1196,64 @@ func file_malachi_v1_fetch_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_fetch_proto_rawDescData
 }
 
-var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
+var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
 var file_malachi_v1_fetch_proto_goTypes = []any{
 	(*StartPosition)(nil),         // 0: malachi.v1.StartPosition
 	(*FetchRequest)(nil),          // 1: malachi.v1.FetchRequest
 	(*FetchResponse)(nil),         // 2: malachi.v1.FetchResponse
-	(*FetchedRecord)(nil),         // 3: malachi.v1.FetchedRecord
-	(*RawBatch)(nil),              // 4: malachi.v1.RawBatch
-	(*SubscribeRequest)(nil),      // 5: malachi.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),     // 6: malachi.v1.SubscribeResponse
-	(*GetCursorRequest)(nil),      // 7: malachi.v1.GetCursorRequest
-	(*Delivered)(nil),             // 8: malachi.v1.Delivered
-	(*GetCursorResponse)(nil),     // 9: malachi.v1.GetCursorResponse
-	(*ReadLastRequest)(nil),       // 10: malachi.v1.ReadLastRequest
-	(*ReadLastResponse)(nil),      // 11: malachi.v1.ReadLastResponse
-	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
-	(Encoding)(0),                 // 13: malachi.v1.Encoding
-	(*Gap)(nil),                   // 14: malachi.v1.Gap
-	(*Payload)(nil),               // 15: malachi.v1.Payload
-	(*Header)(nil),                // 16: malachi.v1.Header
-	(*KeySlice)(nil),              // 17: malachi.v1.KeySlice
+	(*RecordSpan)(nil),            // 3: malachi.v1.RecordSpan
+	(*FetchedRecord)(nil),         // 4: malachi.v1.FetchedRecord
+	(*RawBatch)(nil),              // 5: malachi.v1.RawBatch
+	(*SubscribeRequest)(nil),      // 6: malachi.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),     // 7: malachi.v1.SubscribeResponse
+	(*GetCursorRequest)(nil),      // 8: malachi.v1.GetCursorRequest
+	(*Delivered)(nil),             // 9: malachi.v1.Delivered
+	(*GetCursorResponse)(nil),     // 10: malachi.v1.GetCursorResponse
+	(*ReadLastRequest)(nil),       // 11: malachi.v1.ReadLastRequest
+	(*ReadLastResponse)(nil),      // 12: malachi.v1.ReadLastResponse
+	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
+	(Encoding)(0),                 // 14: malachi.v1.Encoding
+	(*Gap)(nil),                   // 15: malachi.v1.Gap
+	(*KeySlice)(nil),              // 16: malachi.v1.KeySlice
+	(*Payload)(nil),               // 17: malachi.v1.Payload
+	(*Header)(nil),                // 18: malachi.v1.Header
 }
 var file_malachi_v1_fetch_proto_depIdxs = []int32{
-	12, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
+	13, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
 	0,  // 1: malachi.v1.FetchRequest.start:type_name -> malachi.v1.StartPosition
-	13, // 2: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
-	3,  // 3: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
-	4,  // 4: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
-	14, // 5: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
-	15, // 6: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
-	15, // 7: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
-	16, // 8: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
-	12, // 9: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
-	12, // 10: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
-	0,  // 11: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
-	13, // 12: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
-	2,  // 13: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
-	0,  // 14: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
-	8,  // 15: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
-	17, // 16: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
-	13, // 17: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
-	3,  // 18: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
-	14, // 19: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
-	1,  // 20: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
-	5,  // 21: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
-	7,  // 22: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
-	10, // 23: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
-	2,  // 24: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
-	6,  // 25: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
-	9,  // 26: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
-	11, // 27: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
-	24, // [24:28] is the sub-list for method output_type
-	20, // [20:24] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	14, // 2: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
+	4,  // 3: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
+	5,  // 4: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
+	15, // 5: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
+	3,  // 6: malachi.v1.FetchResponse.spans:type_name -> malachi.v1.RecordSpan
+	16, // 7: malachi.v1.RecordSpan.slice:type_name -> malachi.v1.KeySlice
+	17, // 8: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
+	17, // 9: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
+	18, // 10: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
+	13, // 11: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
+	13, // 12: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
+	0,  // 13: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
+	14, // 14: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
+	2,  // 15: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
+	0,  // 16: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
+	9,  // 17: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
+	16, // 18: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
+	14, // 19: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
+	4,  // 20: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
+	15, // 21: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
+	1,  // 22: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
+	6,  // 23: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
+	8,  // 24: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
+	11, // 25: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
+	2,  // 26: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
+	7,  // 27: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
+	10, // 28: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
+	12, // 29: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
+	26, // [26:30] is the sub-list for method output_type
+	22, // [22:26] is the sub-list for method input_type
+	22, // [22:22] is the sub-list for extension type_name
+	22, // [22:22] is the sub-list for extension extendee
+	0,  // [0:22] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_fetch_proto_init() }
@@ -1186,14 +1269,14 @@ func file_malachi_v1_fetch_proto_init() {
 		(*StartPosition_Time)(nil),
 	}
 	file_malachi_v1_fetch_proto_msgTypes[2].OneofWrappers = []any{}
-	file_malachi_v1_fetch_proto_msgTypes[3].OneofWrappers = []any{}
+	file_malachi_v1_fetch_proto_msgTypes[4].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_fetch_proto_rawDesc), len(file_malachi_v1_fetch_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   12,
+			NumMessages:   13,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -318,7 +318,10 @@ type Assignment struct {
 	// Number of ranges that the member will get when their owners release them.
 	Coming int32 `protobuf:"varint,5,opt,name=coming,proto3" json:"coming,omitempty"`
 	// A rebalance or a merge is waiting for this member to commit the records it has fetched.
-	CommitWanted  bool `protobuf:"varint,6,opt,name=commit_wanted,json=commitWanted,proto3" json:"commit_wanted,omitempty"`
+	CommitWanted bool `protobuf:"varint,6,opt,name=commit_wanted,json=commitWanted,proto3" json:"commit_wanted,omitempty"`
+	// The previous owner of one of the ranges ended without leaving the group, perhaps because a
+	// record made it crash. See `CommitRequest.attempt`. Always false below feature level 8.
+	Interrupted   bool `protobuf:"varint,7,opt,name=interrupted,proto3" json:"interrupted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -391,6 +394,13 @@ func (x *Assignment) GetComing() int32 {
 func (x *Assignment) GetCommitWanted() bool {
 	if x != nil {
 		return x.CommitWanted
+	}
+	return false
+}
+
+func (x *Assignment) GetInterrupted() bool {
+	if x != nil {
+		return x.Interrupted
 	}
 	return false
 }
@@ -746,7 +756,11 @@ type CommitRequest struct {
 	Delivered []*Delivered `protobuf:"bytes,5,rep,name=delivered,proto3" json:"delivered,omitempty"`
 	// Optional: the cursor returned with the page that `delivered` refers to. With it, the broker can
 	// check the offsets without asking each range's primary.
-	Fetched       string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
+	Fetched string `protobuf:"bytes,6,opt,name=fetched,proto3" json:"fetched,omitempty"`
+	// The record of that page that the member processes next, by its slice and its own offset. All
+	// earlier records of its range are committed. If the member then ends without leaving the group
+	// or committing the record, the group counts one crash for that record. Needs feature level 8.
+	Attempt       *Delivered `protobuf:"bytes,7,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -823,12 +837,21 @@ func (x *CommitRequest) GetFetched() string {
 	return ""
 }
 
+func (x *CommitRequest) GetAttempt() *Delivered {
+	if x != nil {
+		return x.Attempt
+	}
+	return nil
+}
+
 type CommitResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The member's current assignment.
 	Assignment *Assignment `protobuf:"bytes,1,opt,name=assignment,proto3" json:"assignment,omitempty"`
 	// Lease on the member's ranges, as in PollResponse.
-	AliveMs       int32 `protobuf:"varint,2,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
+	AliveMs int32 `protobuf:"varint,2,opt,name=alive_ms,json=aliveMs,proto3" json:"alive_ms,omitempty"`
+	// With `attempt`: how many members have crashed while they processed that record.
+	Crashes       uint32 `protobuf:"varint,3,opt,name=crashes,proto3" json:"crashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -873,6 +896,13 @@ func (x *CommitResponse) GetAssignment() *Assignment {
 func (x *CommitResponse) GetAliveMs() int32 {
 	if x != nil {
 		return x.AliveMs
+	}
+	return 0
+}
+
+func (x *CommitResponse) GetCrashes() uint32 {
+	if x != nil {
+		return x.Crashes
 	}
 	return 0
 }
@@ -2115,7 +2145,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\balive_ms\x18\x04 \x01(\x05R\aaliveMs\x12\x1f\n" +
 	"\vend_applied\x18\x05 \x01(\bR\n" +
 	"endApplied\x12#\n" +
-	"\rsplit_pending\x18\x06 \x01(\bR\fsplitPending\"\xd0\x01\n" +
+	"\rsplit_pending\x18\x06 \x01(\bR\fsplitPending\"\xf2\x01\n" +
 	"\n" +
 	"Assignment\x12\x1e\n" +
 	"\n" +
@@ -2125,7 +2155,8 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x06ranges\x18\x03 \x03(\v2\x19.malachi.v1.AssignedRangeR\x06ranges\x12\x18\n" +
 	"\amembers\x18\x04 \x01(\x05R\amembers\x12\x16\n" +
 	"\x06coming\x18\x05 \x01(\x05R\x06coming\x12#\n" +
-	"\rcommit_wanted\x18\x06 \x01(\bR\fcommitWanted\"k\n" +
+	"\rcommit_wanted\x18\x06 \x01(\bR\fcommitWanted\x12 \n" +
+	"\vinterrupted\x18\a \x01(\bR\vinterrupted\"k\n" +
 	"\rAssignedRange\x12\x14\n" +
 	"\x05range\x18\x01 \x01(\tR\x05range\x12*\n" +
 	"\x05slice\x18\x02 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x18\n" +
@@ -2152,19 +2183,21 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\n" +
 	"assignment\x18\x01 \x01(\v2\x16.malachi.v1.AssignmentR\n" +
 	"assignment\x12\x19\n" +
-	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\"\xba\x01\n" +
+	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\"\xeb\x01\n" +
 	"\rCommitRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
 	"\x06member\x18\x03 \x01(\tR\x06member\x12\x16\n" +
 	"\x06cursor\x18\x04 \x01(\tR\x06cursor\x123\n" +
 	"\tdelivered\x18\x05 \x03(\v2\x15.malachi.v1.DeliveredR\tdelivered\x12\x18\n" +
-	"\afetched\x18\x06 \x01(\tR\afetched\"c\n" +
+	"\afetched\x18\x06 \x01(\tR\afetched\x12/\n" +
+	"\aattempt\x18\a \x01(\v2\x15.malachi.v1.DeliveredR\aattempt\"}\n" +
 	"\x0eCommitResponse\x126\n" +
 	"\n" +
 	"assignment\x18\x01 \x01(\v2\x16.malachi.v1.AssignmentR\n" +
 	"assignment\x12\x19\n" +
-	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\"\xb9\x01\n" +
+	"\balive_ms\x18\x02 \x01(\x05R\aaliveMs\x12\x18\n" +
+	"\acrashes\x18\x03 \x01(\rR\acrashes\"\xb9\x01\n" +
 	"\fLeaveRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x16\n" +
@@ -2339,44 +2372,45 @@ var file_malachi_v1_group_proto_depIdxs = []int32{
 	2,  // 8: malachi.v1.JoinResponse.assignment:type_name -> malachi.v1.Assignment
 	2,  // 9: malachi.v1.HeartbeatResponse.assignment:type_name -> malachi.v1.Assignment
 	27, // 10: malachi.v1.CommitRequest.delivered:type_name -> malachi.v1.Delivered
-	2,  // 11: malachi.v1.CommitResponse.assignment:type_name -> malachi.v1.Assignment
-	27, // 12: malachi.v1.LeaveRequest.delivered:type_name -> malachi.v1.Delivered
-	2,  // 13: malachi.v1.GetAssignmentResponse.assignment:type_name -> malachi.v1.Assignment
-	32, // 14: malachi.v1.ListGroupsRequest.page:type_name -> malachi.v1.PageRequest
-	18, // 15: malachi.v1.ListGroupsResponse.groups:type_name -> malachi.v1.GroupSummary
-	33, // 16: malachi.v1.GroupSummary.commit_time:type_name -> google.protobuf.Timestamp
-	33, // 17: malachi.v1.DescribeGroupResponse.commit_time:type_name -> google.protobuf.Timestamp
-	21, // 18: malachi.v1.DescribeGroupResponse.members:type_name -> malachi.v1.GroupMemberInfo
-	22, // 19: malachi.v1.DescribeGroupResponse.positions:type_name -> malachi.v1.GroupPositionInfo
-	31, // 20: malachi.v1.GroupPositionInfo.slice:type_name -> malachi.v1.KeySlice
-	28, // 21: malachi.v1.ResetGroupRequest.start:type_name -> malachi.v1.StartPosition
-	0,  // 22: malachi.v1.GroupService.Poll:input_type -> malachi.v1.PollRequest
-	4,  // 23: malachi.v1.GroupService.Join:input_type -> malachi.v1.JoinRequest
-	6,  // 24: malachi.v1.GroupService.Heartbeat:input_type -> malachi.v1.HeartbeatRequest
-	8,  // 25: malachi.v1.GroupService.Commit:input_type -> malachi.v1.CommitRequest
-	10, // 26: malachi.v1.GroupService.Leave:input_type -> malachi.v1.LeaveRequest
-	12, // 27: malachi.v1.GroupService.GetAssignment:input_type -> malachi.v1.GetAssignmentRequest
-	14, // 28: malachi.v1.GroupService.Reconcile:input_type -> malachi.v1.ReconcileRequest
-	16, // 29: malachi.v1.GroupService.ListGroups:input_type -> malachi.v1.ListGroupsRequest
-	19, // 30: malachi.v1.GroupService.DescribeGroup:input_type -> malachi.v1.DescribeGroupRequest
-	23, // 31: malachi.v1.GroupService.ResetGroup:input_type -> malachi.v1.ResetGroupRequest
-	25, // 32: malachi.v1.GroupService.DeleteGroup:input_type -> malachi.v1.DeleteGroupRequest
-	1,  // 33: malachi.v1.GroupService.Poll:output_type -> malachi.v1.PollResponse
-	5,  // 34: malachi.v1.GroupService.Join:output_type -> malachi.v1.JoinResponse
-	7,  // 35: malachi.v1.GroupService.Heartbeat:output_type -> malachi.v1.HeartbeatResponse
-	9,  // 36: malachi.v1.GroupService.Commit:output_type -> malachi.v1.CommitResponse
-	11, // 37: malachi.v1.GroupService.Leave:output_type -> malachi.v1.LeaveResponse
-	13, // 38: malachi.v1.GroupService.GetAssignment:output_type -> malachi.v1.GetAssignmentResponse
-	15, // 39: malachi.v1.GroupService.Reconcile:output_type -> malachi.v1.ReconcileResponse
-	17, // 40: malachi.v1.GroupService.ListGroups:output_type -> malachi.v1.ListGroupsResponse
-	20, // 41: malachi.v1.GroupService.DescribeGroup:output_type -> malachi.v1.DescribeGroupResponse
-	24, // 42: malachi.v1.GroupService.ResetGroup:output_type -> malachi.v1.ResetGroupResponse
-	26, // 43: malachi.v1.GroupService.DeleteGroup:output_type -> malachi.v1.DeleteGroupResponse
-	33, // [33:44] is the sub-list for method output_type
-	22, // [22:33] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	27, // 11: malachi.v1.CommitRequest.attempt:type_name -> malachi.v1.Delivered
+	2,  // 12: malachi.v1.CommitResponse.assignment:type_name -> malachi.v1.Assignment
+	27, // 13: malachi.v1.LeaveRequest.delivered:type_name -> malachi.v1.Delivered
+	2,  // 14: malachi.v1.GetAssignmentResponse.assignment:type_name -> malachi.v1.Assignment
+	32, // 15: malachi.v1.ListGroupsRequest.page:type_name -> malachi.v1.PageRequest
+	18, // 16: malachi.v1.ListGroupsResponse.groups:type_name -> malachi.v1.GroupSummary
+	33, // 17: malachi.v1.GroupSummary.commit_time:type_name -> google.protobuf.Timestamp
+	33, // 18: malachi.v1.DescribeGroupResponse.commit_time:type_name -> google.protobuf.Timestamp
+	21, // 19: malachi.v1.DescribeGroupResponse.members:type_name -> malachi.v1.GroupMemberInfo
+	22, // 20: malachi.v1.DescribeGroupResponse.positions:type_name -> malachi.v1.GroupPositionInfo
+	31, // 21: malachi.v1.GroupPositionInfo.slice:type_name -> malachi.v1.KeySlice
+	28, // 22: malachi.v1.ResetGroupRequest.start:type_name -> malachi.v1.StartPosition
+	0,  // 23: malachi.v1.GroupService.Poll:input_type -> malachi.v1.PollRequest
+	4,  // 24: malachi.v1.GroupService.Join:input_type -> malachi.v1.JoinRequest
+	6,  // 25: malachi.v1.GroupService.Heartbeat:input_type -> malachi.v1.HeartbeatRequest
+	8,  // 26: malachi.v1.GroupService.Commit:input_type -> malachi.v1.CommitRequest
+	10, // 27: malachi.v1.GroupService.Leave:input_type -> malachi.v1.LeaveRequest
+	12, // 28: malachi.v1.GroupService.GetAssignment:input_type -> malachi.v1.GetAssignmentRequest
+	14, // 29: malachi.v1.GroupService.Reconcile:input_type -> malachi.v1.ReconcileRequest
+	16, // 30: malachi.v1.GroupService.ListGroups:input_type -> malachi.v1.ListGroupsRequest
+	19, // 31: malachi.v1.GroupService.DescribeGroup:input_type -> malachi.v1.DescribeGroupRequest
+	23, // 32: malachi.v1.GroupService.ResetGroup:input_type -> malachi.v1.ResetGroupRequest
+	25, // 33: malachi.v1.GroupService.DeleteGroup:input_type -> malachi.v1.DeleteGroupRequest
+	1,  // 34: malachi.v1.GroupService.Poll:output_type -> malachi.v1.PollResponse
+	5,  // 35: malachi.v1.GroupService.Join:output_type -> malachi.v1.JoinResponse
+	7,  // 36: malachi.v1.GroupService.Heartbeat:output_type -> malachi.v1.HeartbeatResponse
+	9,  // 37: malachi.v1.GroupService.Commit:output_type -> malachi.v1.CommitResponse
+	11, // 38: malachi.v1.GroupService.Leave:output_type -> malachi.v1.LeaveResponse
+	13, // 39: malachi.v1.GroupService.GetAssignment:output_type -> malachi.v1.GetAssignmentResponse
+	15, // 40: malachi.v1.GroupService.Reconcile:output_type -> malachi.v1.ReconcileResponse
+	17, // 41: malachi.v1.GroupService.ListGroups:output_type -> malachi.v1.ListGroupsResponse
+	20, // 42: malachi.v1.GroupService.DescribeGroup:output_type -> malachi.v1.DescribeGroupResponse
+	24, // 43: malachi.v1.GroupService.ResetGroup:output_type -> malachi.v1.ResetGroupResponse
+	26, // 44: malachi.v1.GroupService.DeleteGroup:output_type -> malachi.v1.DeleteGroupResponse
+	34, // [34:45] is the sub-list for method output_type
+	23, // [23:34] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_group_proto_init() }

@@ -587,7 +587,8 @@ class Reason(Enum):
             DATA_CORRUPT = 62
             ```
         STALE_SEQUENCE:
-            The range already has a newer batch from this producer. Nothing was written.
+            The range already has a newer batch from this producer, or other records under this sequence.
+            Nothing was written to it. Give every new request a higher sequence.
 
             ```proto
             STALE_SEQUENCE = 80

@@ -159,7 +159,7 @@ class FetchRequest(Message[_FetchRequestFields]):
         want_at_tail: bool
         end: str
 
-_FetchResponseFields: TypeAlias = Literal["records", "batches", "cursor", "gaps", "at_tail", "server"]
+_FetchResponseFields: TypeAlias = Literal["records", "batches", "cursor", "gaps", "at_tail", "server", "spans"]
 
 class FetchResponse(Message[_FetchResponseFields]):
     """
@@ -205,9 +205,16 @@ class FetchResponse(Message[_FetchResponseFields]):
             ```proto
             string server = 6;
             ```
+        spans:
+            Only from Poll: where `records` are stored, in the same order. A group member needs this to
+            commit part of a page. Older brokers omit it.
+
+            ```proto
+            repeated malachi.v1.RecordSpan spans = 7;
+            ```
     """
 
-    __slots__ = ("records", "batches", "cursor", "gaps", "at_tail", "server")
+    __slots__ = ("records", "batches", "cursor", "gaps", "at_tail", "server", "spans")
 
     if TYPE_CHECKING:
 
@@ -220,6 +227,7 @@ class FetchResponse(Message[_FetchResponseFields]):
             gaps: list[Gap] | None = None,
             at_tail: bool | None = None,
             server: str = "",
+            spans: list[RecordSpan] | None = None,
         ) -> None:
             pass
 
@@ -229,6 +237,55 @@ class FetchResponse(Message[_FetchResponseFields]):
         gaps: list[Gap]
         at_tail: bool
         server: str
+        spans: list[RecordSpan]
+
+_RecordSpanFields: TypeAlias = Literal["slice", "offset", "records"]
+
+class RecordSpan(Message[_RecordSpanFields]):
+    """
+    Consecutive records of a page that have consecutive offsets in one range.
+
+    ```proto
+    message malachi.v1.RecordSpan
+    ```
+
+    Attributes:
+        slice:
+            The slice to use in Delivered.
+
+            ```proto
+            optional malachi.v1.KeySlice slice = 1;
+            ```
+        offset:
+            Offset of the first record.
+
+            ```proto
+            uint64 offset = 2;
+            ```
+        records:
+            Number of records.
+
+            ```proto
+            int32 records = 3;
+            ```
+    """
+
+    __slots__ = ("slice", "offset", "records")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            slice: KeySlice | None = None,
+            offset: int = 0,
+            records: int = 0,
+        ) -> None:
+            pass
+
+        slice: KeySlice | None
+        offset: int
+        records: int
 
 _FetchedRecordFields: TypeAlias = Literal["key", "value", "headers", "time", "append_time", "id", "value_bytes"]
 
@@ -533,7 +590,7 @@ _DeliveredFields: TypeAlias = Literal["slice", "offset"]
 
 class Delivered(Message[_DeliveredFields]):
     """
-    Progress within a partly consumed RAW page.
+    Progress within a partly consumed page.
 
     ```proto
     message malachi.v1.Delivered
@@ -541,7 +598,7 @@ class Delivered(Message[_DeliveredFields]):
 
     Attributes:
         slice:
-            The slice in the headers of the consumed batches.
+            The slice in the headers of the consumed batches, or in their RecordSpan.
 
             ```proto
             optional malachi.v1.KeySlice slice = 1;
@@ -734,7 +791,7 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
 
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\xca\x02\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end"\xf3\x01\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06serverB\n\n\x08_at_tail"\xc2\x02\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01B\x0e\n\x0c_value_bytes"A\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords"\xa4\x02\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\xc7\x01\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"E\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers"\xaf\x01\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes"\xc4\x01\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\xca\x02\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end"\xa1\x02\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06server\x12,\n\x05spans\x18\x07 \x03(\x0b2\x16.malachi.v1.RecordSpanR\x05spansB\n\n\x08_at_tail"j\n\nRecordSpan\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n\x07records\x18\x03 \x01(\x05R\x07records"\xc2\x02\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01B\x0e\n\x0c_value_bytes"A\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords"\xa4\x02\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\xc7\x01\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"E\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers"\xaf\x01\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes"\xc4\x01\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),
@@ -744,6 +801,7 @@ _DESC = file_desc(
         "StartPosition": StartPosition,
         "FetchRequest": FetchRequest,
         "FetchResponse": FetchResponse,
+        "RecordSpan": RecordSpan,
         "FetchedRecord": FetchedRecord,
         "RawBatch": RawBatch,
         "SubscribeRequest": SubscribeRequest,

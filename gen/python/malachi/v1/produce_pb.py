@@ -62,9 +62,10 @@ class ProduceRequest(Message[_ProduceRequestFields]):
         producer:
             Makes a request with `records` idempotent: a resend with the same `producer` and `sequence`
             stores only the records that are missing. Use a random string of 16 to 128 characters, and a
-            new one at each start of the program: different records under a sequence that was already used
-            are dropped as duplicates. Send one request at a time per producer and topic, and resend it
-            unchanged. Brokers below feature level 6 do not know this field; see `GetRoutesResponse.level`.
+            new one at each start of the program: a range that has stored other records under the same
+            sequence fails with STALE_SEQUENCE. Send one request at a time per producer and topic, and
+            resend it unchanged. Brokers below feature level 6 do not know this field; see
+            `GetRoutesResponse.level`.
 
             ```proto
             string producer = 5;

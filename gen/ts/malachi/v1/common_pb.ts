@@ -559,7 +559,8 @@ export enum Reason {
   DATA_CORRUPT = 62,
 
   /**
-   * The range already has a newer batch from this producer. Nothing was written.
+   * The range already has a newer batch from this producer, or other records under this sequence.
+   * Nothing was written to it. Give every new request a higher sequence.
    *
    * @generated from enum value: STALE_SEQUENCE = 80;
    */

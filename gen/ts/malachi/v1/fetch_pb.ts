@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/fetch.proto.
  */
 export const file_malachi_v1_fetch: GenFile = /*@__PURE__*/
-  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0IvABCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJEigKBXN0YXJ0GAMgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEhMKC21heF9yZWNvcmRzGAQgASgFEhEKCW1heF9ieXRlcxgFIAEoBRIPCgd3YWl0X21zGAYgASgFEiYKCGVuY29kaW5nGAcgASgOMhQubWFsYWNoaS52MS5FbmNvZGluZxITCgtmYWlsX29uX2dhcBgIIAEoCBIUCgx3YW50X2F0X3RhaWwYCSABKAgSCwoDZW5kGAogASgJIsMBCg1GZXRjaFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSJQoHYmF0Y2hlcxgCIAMoCzIULm1hbGFjaGkudjEuUmF3QmF0Y2gSDgoGY3Vyc29yGAMgASgJEh0KBGdhcHMYBCADKAsyDy5tYWxhY2hpLnYxLkdhcBIUCgdhdF90YWlsGAUgASgISACIAQESDgoGc2VydmVyGAYgASgJQgoKCF9hdF90YWlsIosCCg1GZXRjaGVkUmVjb3JkEiAKA2tleRgBIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIjCgdoZWFkZXJzGAMgAygLMhIubWFsYWNoaS52MS5IZWFkZXISKAoEdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAYgASgJEhgKC3ZhbHVlX2J5dGVzGAcgASgFSACIAQFCDgoMX3ZhbHVlX2J5dGVzIi4KCFJhd0JhdGNoEgwKBGRhdGEYASABKAwSFAoMc2tpcF9yZWNvcmRzGAIgASgFItYBChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLbWF4X3JlY29yZHMYBSABKAUSEQoJbWF4X2J5dGVzGAYgASgFEhMKC2ZhaWxfb25fZ2FwGAcgASgIEhQKDGhlYXJ0YmVhdF9tcxgIIAEoBSJPChFTdWJzY3JpYmVSZXNwb25zZRInCgRwYWdlGAEgASgLMhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlEhEKCWhlYXJ0YmVhdBgCIAEoCCKaAQoQR2V0Q3Vyc29yUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIoCgVzdGFydBgCIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIOCgZjdXJzb3IYAyABKAkSKAoJZGVsaXZlcmVkGAQgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSEwoLYWxsb3dfc3RhbGUYBSABKAgiQAoJRGVsaXZlcmVkEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIOCgZvZmZzZXQYAiABKAQiNAoRR2V0Q3Vyc29yUmVzcG9uc2USDgoGY3Vyc29yGAEgASgJEg8KB3NlcnZlcnMYAiADKAkigAEKD1JlYWRMYXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVjb3VudBgCIAEoBRIOCgZiZWZvcmUYAyABKAkSJgoIZW5jb2RpbmcYBCABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEhcKD21heF92YWx1ZV9ieXRlcxgFIAEoBSKWAQoQUmVhZExhc3RSZXNwb25zZRIqCgdyZWNvcmRzGAEgAygLMhkubWFsYWNoaS52MS5GZXRjaGVkUmVjb3JkEhQKDHN0YXJ0X2N1cnNvchgCIAEoCRIOCgZjdXJzb3IYAyABKAkSEQoJaGFzX29sZGVyGAQgASgIEh0KBGdhcHMYBSADKAsyDy5tYWxhY2hpLnYxLkdhcDK4AgoMRmV0Y2hTZXJ2aWNlEkEKBUZldGNoEhgubWFsYWNoaS52MS5GZXRjaFJlcXVlc3QaGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2UiA5ACARJKCglTdWJzY3JpYmUSHC5tYWxhY2hpLnYxLlN1YnNjcmliZVJlcXVlc3QaHS5tYWxhY2hpLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESTQoJR2V0Q3Vyc29yEhwubWFsYWNoaS52MS5HZXRDdXJzb3JSZXF1ZXN0Gh0ubWFsYWNoaS52MS5HZXRDdXJzb3JSZXNwb25zZSIDkAIBEkoKCFJlYWRMYXN0EhsubWFsYWNoaS52MS5SZWFkTGFzdFJlcXVlc3QaHC5tYWxhY2hpLnYxLlJlYWRMYXN0UmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
+  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0IvABCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJEigKBXN0YXJ0GAMgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEhMKC21heF9yZWNvcmRzGAQgASgFEhEKCW1heF9ieXRlcxgFIAEoBRIPCgd3YWl0X21zGAYgASgFEiYKCGVuY29kaW5nGAcgASgOMhQubWFsYWNoaS52MS5FbmNvZGluZxITCgtmYWlsX29uX2dhcBgIIAEoCBIUCgx3YW50X2F0X3RhaWwYCSABKAgSCwoDZW5kGAogASgJIuoBCg1GZXRjaFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSJQoHYmF0Y2hlcxgCIAMoCzIULm1hbGFjaGkudjEuUmF3QmF0Y2gSDgoGY3Vyc29yGAMgASgJEh0KBGdhcHMYBCADKAsyDy5tYWxhY2hpLnYxLkdhcBIUCgdhdF90YWlsGAUgASgISACIAQESDgoGc2VydmVyGAYgASgJEiUKBXNwYW5zGAcgAygLMhYubWFsYWNoaS52MS5SZWNvcmRTcGFuQgoKCF9hdF90YWlsIlIKClJlY29yZFNwYW4SIwoFc2xpY2UYASABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEg4KBm9mZnNldBgCIAEoBBIPCgdyZWNvcmRzGAMgASgFIosCCg1GZXRjaGVkUmVjb3JkEiAKA2tleRgBIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIjCgdoZWFkZXJzGAMgAygLMhIubWFsYWNoaS52MS5IZWFkZXISKAoEdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAYgASgJEhgKC3ZhbHVlX2J5dGVzGAcgASgFSACIAQFCDgoMX3ZhbHVlX2J5dGVzIi4KCFJhd0JhdGNoEgwKBGRhdGEYASABKAwSFAoMc2tpcF9yZWNvcmRzGAIgASgFItYBChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLbWF4X3JlY29yZHMYBSABKAUSEQoJbWF4X2J5dGVzGAYgASgFEhMKC2ZhaWxfb25fZ2FwGAcgASgIEhQKDGhlYXJ0YmVhdF9tcxgIIAEoBSJPChFTdWJzY3JpYmVSZXNwb25zZRInCgRwYWdlGAEgASgLMhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlEhEKCWhlYXJ0YmVhdBgCIAEoCCKaAQoQR2V0Q3Vyc29yUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIoCgVzdGFydBgCIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIOCgZjdXJzb3IYAyABKAkSKAoJZGVsaXZlcmVkGAQgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSEwoLYWxsb3dfc3RhbGUYBSABKAgiQAoJRGVsaXZlcmVkEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIOCgZvZmZzZXQYAiABKAQiNAoRR2V0Q3Vyc29yUmVzcG9uc2USDgoGY3Vyc29yGAEgASgJEg8KB3NlcnZlcnMYAiADKAkigAEKD1JlYWRMYXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVjb3VudBgCIAEoBRIOCgZiZWZvcmUYAyABKAkSJgoIZW5jb2RpbmcYBCABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEhcKD21heF92YWx1ZV9ieXRlcxgFIAEoBSKWAQoQUmVhZExhc3RSZXNwb25zZRIqCgdyZWNvcmRzGAEgAygLMhkubWFsYWNoaS52MS5GZXRjaGVkUmVjb3JkEhQKDHN0YXJ0X2N1cnNvchgCIAEoCRIOCgZjdXJzb3IYAyABKAkSEQoJaGFzX29sZGVyGAQgASgIEh0KBGdhcHMYBSADKAsyDy5tYWxhY2hpLnYxLkdhcDK4AgoMRmV0Y2hTZXJ2aWNlEkEKBUZldGNoEhgubWFsYWNoaS52MS5GZXRjaFJlcXVlc3QaGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2UiA5ACARJKCglTdWJzY3JpYmUSHC5tYWxhY2hpLnYxLlN1YnNjcmliZVJlcXVlc3QaHS5tYWxhY2hpLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESTQoJR2V0Q3Vyc29yEhwubWFsYWNoaS52MS5HZXRDdXJzb3JSZXF1ZXN0Gh0ubWFsYWNoaS52MS5HZXRDdXJzb3JSZXNwb25zZSIDkAIBEkoKCFJlYWRMYXN0EhsubWFsYWNoaS52MS5SZWFkTGFzdFJlcXVlc3QaHC5tYWxhY2hpLnYxLlJlYWRMYXN0UmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
 
 /**
  * A position at which to start reading. The default is earliest.
@@ -191,6 +191,14 @@ export type FetchResponse = Message<"malachi.v1.FetchResponse"> & {
    * @generated from field: string server = 6;
    */
   server: string;
+
+  /**
+   * Only from Poll: where `records` are stored, in the same order. A group member needs this to
+   * commit part of a page. Older brokers omit it.
+   *
+   * @generated from field: repeated malachi.v1.RecordSpan spans = 7;
+   */
+  spans: RecordSpan[];
 };
 
 /**
@@ -199,6 +207,41 @@ export type FetchResponse = Message<"malachi.v1.FetchResponse"> & {
  */
 export const FetchResponseSchema: GenMessage<FetchResponse> = /*@__PURE__*/
   messageDesc(file_malachi_v1_fetch, 2);
+
+/**
+ * Consecutive records of a page that have consecutive offsets in one range.
+ *
+ * @generated from message malachi.v1.RecordSpan
+ */
+export type RecordSpan = Message<"malachi.v1.RecordSpan"> & {
+  /**
+   * The slice to use in Delivered.
+   *
+   * @generated from field: malachi.v1.KeySlice slice = 1;
+   */
+  slice?: KeySlice | undefined;
+
+  /**
+   * Offset of the first record.
+   *
+   * @generated from field: uint64 offset = 2;
+   */
+  offset: bigint;
+
+  /**
+   * Number of records.
+   *
+   * @generated from field: int32 records = 3;
+   */
+  records: number;
+};
+
+/**
+ * Describes the message malachi.v1.RecordSpan.
+ * Use `create(RecordSpanSchema)` to create a new message.
+ */
+export const RecordSpanSchema: GenMessage<RecordSpan> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_fetch, 3);
 
 /**
  * @generated from message malachi.v1.FetchedRecord
@@ -254,7 +297,7 @@ export type FetchedRecord = Message<"malachi.v1.FetchedRecord"> & {
  * Use `create(FetchedRecordSchema)` to create a new message.
  */
 export const FetchedRecordSchema: GenMessage<FetchedRecord> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 3);
+  messageDesc(file_malachi_v1_fetch, 4);
 
 /**
  * @generated from message malachi.v1.RawBatch
@@ -280,7 +323,7 @@ export type RawBatch = Message<"malachi.v1.RawBatch"> & {
  * Use `create(RawBatchSchema)` to create a new message.
  */
 export const RawBatchSchema: GenMessage<RawBatch> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 4);
+  messageDesc(file_malachi_v1_fetch, 5);
 
 /**
  * @generated from message malachi.v1.SubscribeRequest
@@ -348,7 +391,7 @@ export type SubscribeRequest = Message<"malachi.v1.SubscribeRequest"> & {
  * Use `create(SubscribeRequestSchema)` to create a new message.
  */
 export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 5);
+  messageDesc(file_malachi_v1_fetch, 6);
 
 /**
  * @generated from message malachi.v1.SubscribeResponse
@@ -374,7 +417,7 @@ export type SubscribeResponse = Message<"malachi.v1.SubscribeResponse"> & {
  * Use `create(SubscribeResponseSchema)` to create a new message.
  */
 export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 6);
+  messageDesc(file_malachi_v1_fetch, 7);
 
 /**
  * @generated from message malachi.v1.GetCursorRequest
@@ -423,16 +466,16 @@ export type GetCursorRequest = Message<"malachi.v1.GetCursorRequest"> & {
  * Use `create(GetCursorRequestSchema)` to create a new message.
  */
 export const GetCursorRequestSchema: GenMessage<GetCursorRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 7);
+  messageDesc(file_malachi_v1_fetch, 8);
 
 /**
- * Progress within a partly consumed RAW page.
+ * Progress within a partly consumed page.
  *
  * @generated from message malachi.v1.Delivered
  */
 export type Delivered = Message<"malachi.v1.Delivered"> & {
   /**
-   * The slice in the headers of the consumed batches.
+   * The slice in the headers of the consumed batches, or in their RecordSpan.
    *
    * @generated from field: malachi.v1.KeySlice slice = 1;
    */
@@ -451,7 +494,7 @@ export type Delivered = Message<"malachi.v1.Delivered"> & {
  * Use `create(DeliveredSchema)` to create a new message.
  */
 export const DeliveredSchema: GenMessage<Delivered> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 8);
+  messageDesc(file_malachi_v1_fetch, 9);
 
 /**
  * @generated from message malachi.v1.GetCursorResponse
@@ -475,7 +518,7 @@ export type GetCursorResponse = Message<"malachi.v1.GetCursorResponse"> & {
  * Use `create(GetCursorResponseSchema)` to create a new message.
  */
 export const GetCursorResponseSchema: GenMessage<GetCursorResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 9);
+  messageDesc(file_malachi_v1_fetch, 10);
 
 /**
  * @generated from message malachi.v1.ReadLastRequest
@@ -525,7 +568,7 @@ export type ReadLastRequest = Message<"malachi.v1.ReadLastRequest"> & {
  * Use `create(ReadLastRequestSchema)` to create a new message.
  */
 export const ReadLastRequestSchema: GenMessage<ReadLastRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 10);
+  messageDesc(file_malachi_v1_fetch, 11);
 
 /**
  * @generated from message malachi.v1.ReadLastResponse
@@ -572,7 +615,7 @@ export type ReadLastResponse = Message<"malachi.v1.ReadLastResponse"> & {
  * Use `create(ReadLastResponseSchema)` to create a new message.
  */
 export const ReadLastResponseSchema: GenMessage<ReadLastResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 11);
+  messageDesc(file_malachi_v1_fetch, 12);
 
 /**
  * FetchService reads topics by cursor, without a consumer group.

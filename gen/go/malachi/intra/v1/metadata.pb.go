@@ -1169,7 +1169,9 @@ type WorkedPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    *CursorPosition        `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
 	// The member holds no fetched records after this position.
-	Idle          bool `protobuf:"varint,2,opt,name=idle,proto3" json:"idle,omitempty"`
+	Idle bool `protobuf:"varint,2,opt,name=idle,proto3" json:"idle,omitempty"`
+	// The member processes the record at this position next. Level 8.
+	Attempt       bool `protobuf:"varint,3,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1214,6 +1216,13 @@ func (x *WorkedPosition) GetAt() *CursorPosition {
 func (x *WorkedPosition) GetIdle() bool {
 	if x != nil {
 		return x.Idle
+	}
+	return false
+}
+
+func (x *WorkedPosition) GetAttempt() bool {
+	if x != nil {
+		return x.Attempt
 	}
 	return false
 }
@@ -1473,9 +1482,15 @@ type GroupPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    *CursorPosition        `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
 	// 1-based index into members, as is next; 0 means none.
-	Owner         uint32 `protobuf:"varint,2,opt,name=owner,proto3" json:"owner,omitempty"`
-	Next          uint32 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`
-	Since         uint64 `protobuf:"varint,4,opt,name=since,proto3" json:"since,omitempty"`
+	Owner uint32 `protobuf:"varint,2,opt,name=owner,proto3" json:"owner,omitempty"`
+	Next  uint32 `protobuf:"varint,3,opt,name=next,proto3" json:"next,omitempty"`
+	Since uint64 `protobuf:"varint,4,opt,name=since,proto3" json:"since,omitempty"`
+	// From level 8: the previous owner ended without leaving.
+	Interrupted bool `protobuf:"varint,5,opt,name=interrupted,proto3" json:"interrupted,omitempty"`
+	// From level 8: the owner has announced that it processes the record at this position.
+	Attempting bool `protobuf:"varint,6,opt,name=attempting,proto3" json:"attempting,omitempty"`
+	// From level 8: the number of owners that ended without leaving after such an announcement.
+	Crashes       uint32 `protobuf:"varint,7,opt,name=crashes,proto3" json:"crashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1534,6 +1549,27 @@ func (x *GroupPosition) GetNext() uint32 {
 func (x *GroupPosition) GetSince() uint64 {
 	if x != nil {
 		return x.Since
+	}
+	return 0
+}
+
+func (x *GroupPosition) GetInterrupted() bool {
+	if x != nil {
+		return x.Interrupted
+	}
+	return false
+}
+
+func (x *GroupPosition) GetAttempting() bool {
+	if x != nil {
+		return x.Attempting
+	}
+	return false
+}
+
+func (x *GroupPosition) GetCrashes() uint32 {
+	if x != nil {
+		return x.Crashes
 	}
 	return 0
 }
@@ -5616,10 +5652,11 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x14\n" +
 	"\x05beats\x18\f \x01(\x04R\x05beats\x12\x14\n" +
-	"\x05force\x18\r \x01(\bR\x05force\"Y\n" +
+	"\x05force\x18\r \x01(\bR\x05force\"s\n" +
 	"\x0eWorkedPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x12\n" +
-	"\x04idle\x18\x02 \x01(\bR\x04idle\"\xb3\x02\n" +
+	"\x04idle\x18\x02 \x01(\bR\x04idle\x12\x18\n" +
+	"\aattempt\x18\x03 \x01(\bR\aattempt\"\xb3\x02\n" +
 	"\vGroupRecord\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\fR\btopicUid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -5644,12 +5681,17 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
 	"\x05beats\x18\x03 \x01(\x04R\x05beats\x12\x1d\n" +
 	"\n" +
-	"session_ms\x18\x04 \x01(\rR\tsessionMs\"\x84\x01\n" +
+	"session_ms\x18\x04 \x01(\rR\tsessionMs\"\xe0\x01\n" +
 	"\rGroupPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\rR\x05owner\x12\x12\n" +
 	"\x04next\x18\x03 \x01(\rR\x04next\x12\x14\n" +
-	"\x05since\x18\x04 \x01(\x04R\x05since\"\f\n" +
+	"\x05since\x18\x04 \x01(\x04R\x05since\x12 \n" +
+	"\vinterrupted\x18\x05 \x01(\bR\vinterrupted\x12\x1e\n" +
+	"\n" +
+	"attempting\x18\x06 \x01(\bR\n" +
+	"attempting\x12\x18\n" +
+	"\acrashes\x18\a \x01(\rR\acrashes\"\f\n" +
 	"\n" +
 	"AdoptLevel\"\x95\x01\n" +
 	"\tInitVnode\x12\x14\n" +
