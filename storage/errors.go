@@ -57,9 +57,9 @@ var (
 	// ErrStaleRoute means that this broker does not serve the topic, range or segment. Retryable
 	// after a new route lookup.
 	ErrStaleRoute = sentinel("stale route")
-	// ErrStaleSequence means that the producer has already written a newer batch to the range.
-	// Nothing was appended.
-	ErrStaleSequence = sentinel("producer has already written a newer batch")
+	// ErrStaleSequence means that the producer has already written a newer batch to the range, or
+	// other records under the same sequence. Nothing was appended.
+	ErrStaleSequence = sentinel("producer has already used this sequence")
 	// ErrFencedProducer means that another process uses the producer ID with a newer epoch. Nothing
 	// was appended.
 	ErrFencedProducer = sentinel("producer is fenced by a newer epoch")

@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/producers"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
 // A producer's retry may reach a different primary. The first append to a segment therefore waits
@@ -23,6 +24,9 @@ import (
 const (
 	// The first and the longest delay between attempts to load the table.
 	firstPause, tablePause = 20 * time.Millisecond, 250 * time.Millisecond
+	// maxComparisons limits how many duplicates a broker compares with their originals at a time,
+	// in open and in sealed segments each. A comparison holds up to three batches in memory.
+	maxComparisons = 3
 )
 
 // heldAppend is an append that waits for the table.
@@ -148,50 +152,97 @@ func (p *primary) loadTableAndResume(ctx context.Context) {
 // checkSequence reports whether to append a batch. An error rejects it. For a duplicate, done
 // receives the outcome of the original. The caller must hold mu.
 func (p *primary) checkSequence(
-	now time.Time, h *batch.Header, done func(wire.Appended, error),
+	now time.Time, h *batch.Header, b []byte, done func(wire.Appended, error),
 ) (appendIt bool, err error) {
 	verdict, at := p.dedup.table.Classify(h)
 	switch verdict {
 	case producers.Stale:
-		return false, fmt.Errorf("producer sequence %d: %w", h.Sequence, storage.ErrStaleSequence)
+		return false, fmt.Errorf("sequence %d: %w, or written a newer batch", h.Sequence, storage.ErrStaleSequence)
 	case producers.Fenced:
 		return false, fmt.Errorf("producer epoch %d: %w", h.Epoch, storage.ErrFencedProducer)
 	case producers.PartialDuplicate:
 		return false, fmt.Errorf("producer sequence %d: %w", h.Sequence, storage.ErrResplit)
 	case producers.Duplicate:
-		return false, p.ackDuplicate(now, h, at, done)
+		return false, p.ackDuplicate(now, h, b, at, done)
 	}
 	return true, nil
 }
 
-// ackDuplicate gives a duplicate the outcome of its original. Called with mu held.
+// ackDuplicate gives a duplicate the outcome of its original, if their records are the same. Called
+// with mu held.
 func (p *primary) ackDuplicate(
-	now time.Time, h *batch.Header, at producers.Location, done func(wire.Appended, error),
+	now time.Time, h *batch.Header, b []byte, at producers.Location, done func(wire.Appended, error),
 ) error {
 	end := storage.EndAfter(at.Last, 1)
 	a := wire.Appended{
 		Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true,
 	}
-	here := at.Range == p.id.Range && at.Last >= p.base
-	if here && end > p.machine.Committed() { // the original is not committed yet
-		i := slices.IndexFunc(p.waiters, func(w waiter) bool { return w.a.End > end })
-		if i < 0 {
-			i = len(p.waiters)
+	here, quorum := at.Range == p.id.Range && at.Last >= p.base, p.quorum
+	verify := func(ctx context.Context) { // not on this goroutine: it reads, and done may take the lock
+		var err error
+		if !here {
+			err = p.s.history.CheckDurable(ctx, at, quorum)
 		}
-		p.waiters = slices.Insert(p.waiters, i, waiter{a: a, since: now, done: done})
+		if err == nil {
+			err = p.compareWithOriginal(ctx, b, at, here)
+		}
+		if err != nil {
+			a = wire.Appended{}
+		}
+		done(a, err)
+	}
+	if !here || end <= p.machine.Committed() {
+		if !p.s.work.Start(verify) {
+			return storage.ErrClosed
+		}
 		return nil
 	}
-	quorum := p.quorum
-	if !p.s.work.Start(func(ctx context.Context) { // done may take the lock
-		if !here {
-			if err := p.s.history.CheckDurable(ctx, at, quorum); err != nil {
-				done(wire.Appended{}, err)
-				return
-			}
+	i := slices.IndexFunc(p.waiters, func(w waiter) bool { return w.a.End > end })
+	if i < 0 {
+		i = len(p.waiters)
+	}
+	p.waiters = slices.Insert(p.waiters, i, waiter{a: a, since: now, done: func(_ wire.Appended, err error) {
+		if err == nil && !p.s.work.Start(verify) {
+			err = fmt.Errorf("%w: %w", storage.ErrOutcomeUnknown, storage.ErrClosed)
 		}
-		done(a, nil)
-	}) {
-		return storage.ErrClosed
+		if err != nil {
+			done(wire.Appended{}, err)
+		}
+	}})
+	return nil
+}
+
+// compareWithOriginal returns nil if all records of b are in the committed batch at a location.
+// here means that it is in this primary's segment.
+func (p *primary) compareWithOriginal(ctx context.Context, b []byte, at producers.Location, here bool) error {
+	ctx, cancel := context.WithTimeout(ctx, p.s.cfg.ProduceDeadline)
+	defer cancel()
+	slots := p.s.sealedComparisons // a slow peer or bucket must not delay the others
+	if here {
+		slots = p.s.localComparisons
+	}
+	select {
+	case slots <- struct{}{}:
+		defer func() { <-slots }()
+	case <-ctx.Done():
+		return fmt.Errorf("timed out waiting to compare a resent batch: %w", storage.ErrOutcomeUnknown)
+	}
+	alloc := func(n int) []byte { return make([]byte, n) }
+	var got []reader.Batch
+	if here { // if the segment has been sealed since, the history has the batch
+		got, _, _ = p.s.ReadCommitted(p.id, at.Last, storage.EndAfter(at.Last, 1), 1, alloc)
+	}
+	if len(got) == 0 {
+		var err error
+		if got, err = p.s.history.ReadOriginal(ctx, at, alloc); err != nil {
+			return err
+		}
+	}
+	switch same, err := producers.Contains(got[0].Data, b); {
+	case err != nil:
+		return fmt.Errorf("compare a resent batch: %s: %w", storage.Text(err), storage.ErrOutcomeUnknown)
+	case !same:
+		return fmt.Errorf("%w, for other records: give every new request a higher sequence", storage.ErrStaleSequence)
 	}
 	return nil
 }

@@ -415,10 +415,11 @@ func TestRollTakesProducerTableFromPreviousPrimary(t *testing.T) {
 			c.start(c.brokers[0], Config{}, 2)
 		}
 		seg = c.next(id.Range, 1, 2)
-		c.isDuplicate(<-early.send(c, 2, seg, 1), original.a)
+		busy.must(c, seg, 1000)
 		if read := h.bytes.Load(); restarted && read < history.PageBytes || !restarted && read > 0 {
 			t.Errorf("restarted %v: %d bytes of the segment were read", restarted, read)
 		}
+		c.isDuplicate(<-early.send(c, 2, seg, 1), original.a)
 	}
 }
 
@@ -468,4 +469,36 @@ func TestLongProducerExpiryIsHonoured(t *testing.T) {
 	c.end(seg, 1)
 	h.now += storage.Time(2 * time.Hour)
 	c.isDuplicate(<-s.send(c, 2, c.next(id.Range, 1, 2), 1), original.a)
+}
+
+// The original is uncommitted, then committed, then in a sealed segment, and then deleted.
+func TestOtherRecordsUnderAUsedSequenceAreRefused(t *testing.T) {
+	inv.Covers(t, "INV-P13")
+	h, c := newHistory(t, 2, Config{})
+	seg := c.next(id.Range, 2, 1, 2)
+	s, other := &stream{storage.ProducerID{1}, []string{"k"}}, &stream{storage.ProducerID{1}, []string{"other"}}
+	mustRefuse := func(when string, o outcome, unknown bool) {
+		t.Helper()
+		if !errors.Is(o.err, storage.ErrStaleSequence) || errors.Is(o.err, storage.ErrOutcomeUnknown) != unknown {
+			t.Errorf("%s: %+v", when, o)
+		}
+	}
+	c.brokers[1].gate.Lock()
+	first, early := s.send(c, 1, seg, 0), other.send(c, 1, seg, 0)
+	c.brokers[1].gate.Unlock()
+	original := <-first
+	mustRefuse("uncommitted", <-early, false)
+	mustRefuse("committed", <-other.send(c, 2, seg, 0), false)
+	c.end(seg, 1, 2)
+	seg = c.next(id.Range, 2, 2, 1)
+	mustRefuse("sealed", <-other.send(c, 1, seg, 0), false)
+	c.isDuplicate(<-s.send(c, 1, seg, 0), original.a)
+
+	h.away.Store(true)
+	o := <-other.send(c, 1, seg, 0)
+	if !errors.Is(o.err, storage.ErrOutcomeUnknown) || errors.Is(o.err, storage.ErrStaleSequence) {
+		t.Errorf("unreadable for now: %+v", o)
+	}
+	h.must(&metadata.AdvanceStart{TopicName: "t", Topic: id.Range.Topic, Range: id.Range, Start: 1, Time: h.now})
+	mustRefuse("deleted", <-other.send(c, 1, seg, 0), true)
 }

@@ -114,7 +114,7 @@ func (s *Service) newPrimary(h *segment.Header, machine *replication.Primary, o 
 // all followers. It takes ownership of b, which the caller has verified. done is called once a
 // quorum has fsynced the batch, with storage.ErrOutcomeUnknown if that cannot be determined, or
 // with storage.ErrFenced if the segment was sealed before the batch. A duplicate is not appended,
-// and gets the outcome of the original.
+// and gets the outcome of the original, or storage.ErrStaleSequence if its records differ.
 //
 // A returned error means that nothing was appended. done can receive the same errors:
 // storage.ErrStaleRoute (not served here), ErrFenced, ErrSealed, ErrOverloaded, ErrDiskFull,
@@ -170,7 +170,7 @@ func (p *primary) tryAppend(h batch.Header, b []byte, done func(wire.Appended, e
 	if p.dedup.table == nil || p.dedup.holding && !first {
 		return p.holdAppend(now, &h, b, done)
 	}
-	if appendIt, err := p.checkSequence(now, &h, done); !appendIt {
+	if appendIt, err := p.checkSequence(now, &h, b, done); !appendIt {
 		return err
 	}
 	// Write the table first, so that any log that has the batch also has the table.

@@ -137,6 +137,8 @@ type Service struct {
 	inflight            atomic.Int64  // over all segments
 	appended            atomic.Bool   // since the last maintenance
 	followerBufferBytes int64         // current limit per follower and segment; owned by Run
+	// Each has one slot per duplicate that is being compared with its original.
+	localComparisons, sealedComparisons chan struct{}
 
 	mu          sync.RWMutex
 	primaries   map[storage.SegmentID]*primary
@@ -169,6 +171,8 @@ func New(cfg Config, deps Deps) *Service {
 		cfg:                 cfg,
 		deps:                deps,
 		full:                make(chan struct{}, 1),
+		localComparisons:    make(chan struct{}, maxComparisons),
+		sealedComparisons:   make(chan struct{}, maxComparisons),
 		work:                tasks.NewGroup(),
 		closing:             make(chan struct{}),
 		primaries:           map[storage.SegmentID]*primary{},

@@ -56,7 +56,8 @@ type Verdict int
 const (
 	// New means that the batch should be appended.
 	New Verdict = iota
-	// Duplicate means that the whole batch is in the log, at one location.
+	// Duplicate means that the whole batch is in the log, at one location, unless the producer has
+	// reused the sequence: see Contains.
 	Duplicate
 	// Stale means that the producer has written a newer batch.
 	Stale
