@@ -50,6 +50,7 @@ type Position struct {
 	Owner MemberID // zero if unassigned
 	Next  MemberID // waiting for Owner to release it; zero if it is not revoked
 	Since uint64   // the generation in which the owner got it
+	Suspicion
 }
 
 // Group is the state of one consumer group. It is immutable, including its slices.
@@ -124,6 +125,8 @@ type Change struct {
 	Beats uint64
 	// Force evicts the members (Reset, Delete).
 	Force bool
+	// CountCrashes maintains each position's Suspicion. The feature level decides it.
+	CountCrashes bool
 }
 
 // Worked is an offset up to which a member has processed a range.
@@ -131,6 +134,8 @@ type Worked struct {
 	frontier.Position
 	// Idle means that the member holds no later records, so the position may be released.
 	Idle bool
+	// Attempt means that the member processes the record at this position next.
+	Attempt bool
 }
 
 // Apply returns the state after a change, without modifying g. A nil group, as argument or result,
@@ -201,6 +206,7 @@ func (e *edit) applyToMember(c *Change) error {
 		if e.Members[i].Beats != c.Beats {
 			return ErrMemberAlive
 		}
+		e.recordCrash(c, c.Member)
 		e.removeMember(i, MemberID{})
 		return nil
 	}
@@ -211,6 +217,7 @@ func (e *edit) applyToMember(c *Change) error {
 	}
 	e.Members[i].Beats++
 	if c.Kind == Leave {
+		e.recordLeave(c.Member)
 		e.removeMember(i, MemberID{})
 	}
 	return nil
@@ -240,6 +247,7 @@ func (e *edit) join(c *Change) error {
 	}
 	e.Members = append(e.Members, Member{ID: c.Member, Name: c.Name, SessionMS: c.SessionMS})
 	if i >= 0 {
+		e.recordCrash(c, e.Members[i].ID)
 		e.removeMember(i, c.Member)
 	}
 	return nil
@@ -351,10 +359,16 @@ func (e *edit) commit(c *Change, w Worked) error {
 		return fmt.Errorf("range %s: %w", w.Range, ErrNotOwner)
 	case w.Offset > e.Positions[i].Offset:
 		e.Positions[i].Offset, e.Committed = w.Offset, c.Time
+		e.Positions[i].Suspicion = Suspicion{}
 	}
 	if i, end = findOverlap(e.Positions, w.Slice); i < end {
-		if p := &e.Positions[i]; w.Idle && p.Position == w.Position && !p.Next.IsZero() {
+		switch p := &e.Positions[i]; {
+		case p.Position != w.Position:
+		case w.Idle && !p.Next.IsZero():
+			p.release()
 			e.transferOwnership(p)
+		case w.Attempt:
+			p.Attempting = true
 		}
 	}
 	return nil
@@ -397,6 +411,10 @@ func (e *edit) inheritOwners(old []Position, now []frontier.Position) []Position
 		first := true
 		from, to := findOverlap(old, p.Slice)
 		for _, o := range old[from:to] {
+			n.Interrupted = n.Interrupted || o.Interrupted
+			if o.Position == p {
+				n.Suspicion = o.Suspicion
+			}
 			switch {
 			case first:
 				n.Owner = o.Owner

@@ -6,6 +6,7 @@ import (
 	"io"
 	"math/rand/v2"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/malachilog/malachi/storage"
@@ -59,7 +60,7 @@ func applyRandomCommands(rng *rand.Rand, results io.Writer) {
 		if c.Kind == Act || c.Kind == Leave {
 			c.Generation = g.Generation - uint64(rng.IntN(5)/4)
 			for range rng.IntN(4) {
-				c.Worked = append(c.Worked, Worked{drawPosition(rng, l, g), rng.IntN(2) == 0})
+				c.Worked = append(c.Worked, Worked{Position: drawPosition(rng, l, g), Idle: rng.IntN(2) == 0})
 			}
 		}
 		next, err := Apply(g, &c, l)
@@ -68,7 +69,9 @@ func applyRandomCommands(rng *rand.Rand, results io.Writer) {
 			continue
 		}
 		g = next
-		_, _ = fmt.Fprintln(results, g.Version, g.Generation, g.Committed, g.Members, g.Positions)
+		// The release had no Suspicion, so only a zero one is left out.
+		positions := strings.ReplaceAll(fmt.Sprint(g.Positions), " "+fmt.Sprint(Suspicion{}), "")
+		_, _ = fmt.Fprintln(results, g.Version, g.Generation, g.Committed, g.Members, positions)
 	}
 }
 

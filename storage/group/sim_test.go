@@ -178,6 +178,7 @@ func newWorld(t *rapid.T) *world {
 }
 
 func (w *world) apply(c Change) error {
+	c.CountCrashes = true
 	g, err := Apply(w.record, &c, w.log)
 	if err != nil {
 		return err
@@ -231,6 +232,7 @@ func (w *world) join(name string) {
 		cfg.WorkTimeout = 10 * second
 	}
 	m := &consumer{State: member.New(cfg), cfg: cfg, id: MemberID{w.next}, name: name, next: map[storage.Position]int{}}
+	m.batching = w.drawFault("batches", 3)
 	start := frontier.Begin(topicUID, []frontier.Range{w.log.ranges[0].Range})
 	if err := w.apply(Change{
 		Kind: Join, Member: m.id, Name: name, SessionMS: uint32(session / 1e6), Start: start.Positions,

@@ -25,6 +25,8 @@ type consumer struct {
 	request  member.Request // of the Poll in flight
 	response *response      // to it; nil until a broker has served it
 	page     []fetched
+	batching bool
+	gathered []keyed
 
 	buffer  []keyed                  // handled, and not durable yet
 	next    map[storage.Position]int // what the application expects of each key
@@ -139,6 +141,7 @@ func (w *world) sendCall(m *consumer, serve func() (isMember bool)) error {
 	m.Renew(sent, session, member.Assignment{
 		Version: w.record.Version, Generation: w.record.Generation,
 		Revoked: len(m.revoked) > 0, CommitWanted: IsCommitAwaited(w.record, m.id, w.log),
+		Interrupted: IsInterrupted(w.record, m.id),
 	})
 	return nil
 }
@@ -170,6 +173,9 @@ func (w *world) runSteps(m *consumer, steps int) {
 		switch m.Next(w.readClock()) {
 		case member.Deliver:
 			w.deliverRecord(m)
+		case member.DeliverBatch:
+			m.MarkDelivered(member.Item{})
+			w.handleRecords(m, m.gathered...)
 		case member.Poll:
 			m.request, m.response = m.StartPoll(), nil
 			w.sendPoll(m)
@@ -225,8 +231,15 @@ func (w *world) deliverRecord(m *consumer) {
 	}
 	r := m.page[0]
 	m.page = m.page[1:]
+	m.gathered = m.gathered[:m.Gathered()]
 	w.checkOwner(m, r.keyed)
-	switch want := max(m.next[r.key], w.log.before(w.record, r.key)); {
+	want := max(m.next[r.key], w.log.before(w.record, r.key))
+	for _, o := range m.gathered {
+		if o.key == r.key {
+			want = o.n + 1
+		}
+	}
+	switch {
 	case w.owed[r.key]:
 		w.Fatalf("%+v follows lost records, and no gap was reported", r)
 	case r.n != want:
@@ -234,7 +247,20 @@ func (w *world) deliverRecord(m *consumer) {
 	case holdsKey(m.revoked, r.key) && (!m.cfg.Manual || m.cfg.CanFlush):
 		w.Fatalf("member %s got %+v after it learned that the range is revoked", m.id, r)
 	}
+	if m.batching {
+		m.gathered = append(m.gathered, r.keyed)
+		m.Gather(r.Item, w.readClock(), member.BatchLimits{Items: 4, Wait: 3 * second})
+		return
+	}
 	m.MarkDelivered(r.Item)
+	w.handleRecords(m, r.keyed)
+}
+
+// handleRecords is the application's handler, for one record or a batch.
+func (w *world) handleRecords(m *consumer, records ...keyed) {
+	for _, r := range records {
+		w.checkOwner(m, r)
+	}
 	switch {
 	case w.drawFault("panic", 10):
 		m.EndDelivery(member.Failed)
@@ -250,8 +276,10 @@ func (w *world) deliverRecord(m *consumer) {
 		}
 		fallthrough
 	default:
-		m.next[r.key] = r.n + 1
-		m.buffer = append(m.buffer, r.keyed)
+		for _, r := range records {
+			m.next[r.key] = r.n + 1
+		}
+		m.buffer = append(m.buffer, records...)
 		if !m.cfg.CanFlush && !m.cfg.Manual {
 			w.storeBuffer(m)
 		}

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/cespare/xxhash/v2"
@@ -53,7 +54,14 @@ func (id GroupID) Key() storage.TopicUID {
 // LevelGroups is the level that introduced ChangeGroups.
 const LevelGroups storage.Level = 3
 
+// LevelCrashes is the level from which groups count the crashes of their members.
+const LevelCrashes storage.Level = 8
+
 func (*ChangeGroups) isCommand() {}
+
+func announcesAttempt(c GroupChange) bool {
+	return slices.ContainsFunc(c.Worked, func(w group.Worked) bool { return w.Attempt })
+}
 
 type groupEntry struct {
 	GroupID
@@ -107,7 +115,9 @@ func (s *state) changeGroup(c *GroupChange) GroupResult {
 			Detail:  fmt.Sprintf("there are %d consumer groups already: delete some", s.groups.Len()),
 		}
 	}
-	now, err := group.Apply(old.group, &c.Change, Lineage{t})
+	change := c.Change
+	change.CountCrashes = s.level >= LevelCrashes
+	now, err := group.Apply(old.group, &change, Lineage{t})
 	if err != nil {
 		out := GroupResult{Outcome: groupOutcome(err)}
 		switch out.Outcome {
@@ -219,7 +229,7 @@ func groupsToProto(c *ChangeGroups) *intrav1.ChangeGroups {
 		}
 		for _, w := range g.Worked {
 			out.Worked = append(out.Worked, &intrav1.WorkedPosition{
-				At: frontier.PositionToProto(w.Position), Idle: w.Idle,
+				At: frontier.PositionToProto(w.Position), Idle: w.Idle, Attempt: w.Attempt,
 			})
 		}
 		p.Changes = append(p.Changes, out)
@@ -247,7 +257,7 @@ func (d *decoder) decodeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 		}
 		for _, w := range g.GetWorked() {
 			out.Worked = append(out.Worked, group.Worked{
-				Position: d.decodePosition(w.GetAt(), topic), Idle: w.GetIdle(),
+				Position: d.decodePosition(w.GetAt(), topic), Idle: w.GetIdle(), Attempt: w.GetAttempt(),
 			})
 		}
 		c.Changes = append(c.Changes, out)
@@ -284,6 +294,7 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 	for _, at := range g.Positions {
 		p.Positions = append(p.Positions, &intrav1.GroupPosition{
 			At: frontier.PositionToProto(at.Position), Owner: place[at.Owner], Next: place[at.Next], Since: at.Since,
+			Interrupted: at.Interrupted, Attempting: at.Attempting, Crashes: at.Crashes,
 		})
 	}
 	return p
@@ -321,6 +332,9 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 				Owner:    member(at.GetOwner()),
 				Next:     member(at.GetNext()),
 				Since:    at.GetSince(),
+				Suspicion: group.Suspicion{
+					Interrupted: at.GetInterrupted(), Attempting: at.GetAttempting(), Crashes: at.GetCrashes(),
+				},
 			})
 		}
 		e := groupEntry{id, g, storage.Time(p.IdleSince)}

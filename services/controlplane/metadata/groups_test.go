@@ -133,3 +133,44 @@ func TestGroupsAreImportedWithTheirTopic(t *testing.T) {
 		t.Errorf("a group of a topic that lives was restored: %+v", r)
 	}
 }
+
+// goldenCrashCommands replaces a member before the level is raised, and three times after it.
+func goldenCrashCommands() []Command {
+	attempt := func(n byte) Command {
+		worked := []group.Worked{{Position: at(0, 0, 0, 5), Attempt: true}}
+		return inGroup(group.Change{Kind: group.Act, Member: member(n), Generation: 9, Worked: worked})
+	}
+	return []Command{
+		initCommand(everything), create("bills", 1), open("bills", 1, 0, 0, 10), joining(1), joining(2),
+		&AdoptLevel{Level: LevelCrashes}, joining(3), attempt(3), attempt(3), joining(4), attempt(4), joining(5),
+		attempt(5),
+	}
+}
+
+func TestCrashesAreCountedFromTheirLevelAndSurviveASnapshot(t *testing.T) {
+	m := New(storage.CurrentLevel)
+	suspicion := func(m *Machine) group.Suspicion {
+		return m.View().Group(GroupID{uid(1), "readers"}).Positions[0].Suspicion
+	}
+	for _, c := range goldenCrashCommands() {
+		if _, raises := c.(*AdoptLevel); raises && suspicion(m) != (group.Suspicion{}) {
+			t.Errorf("below the level: %+v", suspicion(m))
+		}
+		entry, err := Encode(c)
+		if err == nil {
+			_, err = m.Apply(entry)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	restored := New(storage.CurrentLevel)
+	if err := restored.Restore(bytes.NewReader(snapshot(t, m))); err != nil {
+		t.Fatal(err)
+	}
+	if got, want := suspicion(
+		restored,
+	), (group.Suspicion{Interrupted: true, Attempting: true, Crashes: 2}); got != want {
+		t.Errorf("%+v, want %+v", got, want)
+	}
+}

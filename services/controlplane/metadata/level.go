@@ -35,6 +35,9 @@ func LevelOf(cmd Command) storage.Level {
 	case *ReplaceRanges:
 		return LevelReplace
 	case *ChangeGroups:
+		if slices.ContainsFunc(c.Changes, announcesAttempt) {
+			return LevelCrashes
+		}
 		return LevelGroups
 	case *ExpireGroups:
 		return LevelExpiry

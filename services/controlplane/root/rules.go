@@ -32,7 +32,9 @@ type rules struct {
 
 // byLevel holds the rules of each feature level. Released levels must never change. The package's
 // constants match the newest level.
-var byLevel = []rules{levelOne(), levelOne(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree()}
+var byLevel = []rules{
+	levelOne(), levelOne(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
+}
 
 func levelOne() rules {
 	return rules{

@@ -5,6 +5,8 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
 )
 
@@ -43,14 +45,41 @@ func (s *Service) Commit(ctx context.Context, req *v1.CommitRequest) (*v1.Commit
 	if err != nil {
 		return nil, err
 	}
+	attempt := req.GetAttempt()
+	if attempt != nil {
+		req.Delivered = append(req.Delivered, attempt)
+	}
 	done, err := s.parseCommit(ctx, m, req.GetCursor(), req)
 	if err != nil {
 		return nil, err
 	}
-	if err := s.commitWithRetry(ctx, m, group.Act, m.listCommits(done)); err != nil {
+	list := m.listCommits(done)
+	at, announced := findAttempt(done, attempt)
+	if announced {
+		list = func() []group.Worked { return group.ListAttempt(m.group, done, at, m.lineage()) }
+	}
+	if err := s.commitWithRetry(ctx, m, group.Act, list); err != nil {
 		return nil, err
 	}
-	return &v1.CommitResponse{Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds())}, nil
+	return &v1.CommitResponse{
+		Assignment: encodeAssignment(m), AliveMs: int32(m.alive.Milliseconds()),
+		Crashes: group.CountCrashes(m.group, at),
+	}, nil
+}
+
+// findAttempt returns the position of done that an attempt names. The attempt may be nil.
+func findAttempt(done group.Place, attempt *v1.Delivered) (at frontier.Position, found bool) {
+	named := storage.Slice{Prefix: attempt.GetSlice().GetPrefix(), Depth: uint8(attempt.GetSlice().GetDepth())}
+	if attempt == nil || !named.Valid() {
+		return at, false
+	}
+	from, to := done.FindOverlap(named)
+	for _, p := range done.Positions[from:to] {
+		if p.Offset == storage.Offset(attempt.GetOffset()) {
+			return p, true
+		}
+	}
+	return at, false
 }
 
 // listCommits returns what to record for done, given the group as m has it then.

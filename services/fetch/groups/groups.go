@@ -281,6 +281,7 @@ func encodeAssignment(m *member) *v1.Assignment {
 		Version:      m.group.Version,
 		Members:      int32(len(m.group.Members)),
 		CommitWanted: group.IsCommitAwaited(m.group, m.id, m.lineage()),
+		Interrupted:  group.IsInterrupted(m.group, m.id),
 	}
 	for _, p := range m.group.Positions {
 		if p.Owner == m.id {

@@ -53,12 +53,27 @@ type Item struct {
 	End storage.Offset
 }
 
+// advance moves m past an item of the page that ends at fetched.
+func (m *Mark) advance(item Item, fetched string) {
+	if item.End == 0 {
+		return
+	}
+	if m.Offsets == nil {
+		m.Offsets = map[storage.Slice]storage.Offset{}
+		m.Fetched = fetched
+	}
+	m.Offsets[item.Slice] = item.End
+}
+
 // Request is what a Poll, Commit or Leave call sends. It is read-only.
 type Request struct {
 	Member string // empty: join
 	Cursor string // where a Poll reads; empty: at the committed position
 	Commit Mark   // never empty once the member has joined
-	serial uint64 // of Commit
+	// Attempt is the record that a Commit announces, in the page that ends at Cursor. Its End is 0
+	// if there is none.
+	Attempt Item
+	serial  uint64 // of Commit
 }
 
 // Page describes the response to a Poll.
@@ -92,6 +107,8 @@ type State struct {
 	atEnd     bool
 
 	schedule
+	batch  gathering
+	search search
 }
 
 // New returns a member that has not joined yet.
@@ -107,6 +124,7 @@ func (s *State) Join(id, cursor string, now Clock) {
 
 // Resume starts a loop. The previous loop's pages and Poll are gone.
 func (s *State) Resume() {
+	s.batch = gathering{}
 	s.resuming = s.id != ""
 	s.urgent = !s.cfg.Manual
 	s.polling = false
@@ -122,7 +140,7 @@ func (s *State) BuildRequest() Request {
 // StartPoll returns the request for the next page.
 func (s *State) StartPoll() Request {
 	s.polling = true
-	if !s.inPage && !s.unflushed { // nothing is held, so there is nothing to drop
+	if !s.inPage && !s.unflushed && s.batch.items == 0 { // nothing is held, so there is nothing to drop
 		s.released = s.assignment.Generation
 	}
 	return s.BuildRequest()
@@ -146,8 +164,12 @@ func (s *State) AcceptPage(req Request, p Page) {
 // FinishPage records that the current page has no more items.
 func (s *State) FinishPage() {
 	s.inPage = false
-	s.processed = Mark{Cursor: s.fetched}
 	s.urgent = s.urgent || s.assignment.CommitWanted
+	if s.batch.items > 0 {
+		s.batch.end = Mark{Cursor: s.fetched}
+		return
+	}
+	s.processed = Mark{Cursor: s.fetched}
 	if !s.unflushed && s.flushed.Cursor != s.fetched {
 		s.MarkFlushed()
 	}
@@ -171,7 +193,7 @@ const (
 	Finished
 )
 
-// EndDelivery records the outcome for the delivered item.
+// EndDelivery records the outcome for the delivered item or batch.
 func (s *State) EndDelivery(outcome Outcome) {
 	switch {
 	case outcome == Finished:
@@ -179,6 +201,7 @@ func (s *State) EndDelivery(outcome Outcome) {
 	case outcome == Stopped && s.cfg.Manual: // the application may still acknowledge it
 	default:
 		s.pending = false
+		s.batch = gathering{}
 	}
 }
 
@@ -188,14 +211,12 @@ func (s *State) markProcessed() {
 	}
 	s.pending = false
 	s.unflushed = true
-	if s.delivered.End == 0 {
+	if s.batch.items == 0 {
+		s.processed.advance(s.delivered, s.fetched)
 		return
 	}
-	if s.processed.Offsets == nil {
-		s.processed.Offsets = map[storage.Slice]storage.Offset{}
-		s.processed.Fetched = s.fetched
-	}
-	s.processed.Offsets[s.delivered.Slice] = s.delivered.End
+	s.processed, s.batch = s.batch.end, gathering{}
+	s.urgent = s.urgent || !s.cfg.Manual // the next batch may take long
 }
 
 // MarkFlushed records that the output of all processed records is durable.
@@ -224,6 +245,7 @@ func (s *State) Rewind() (redelivers bool) {
 	redelivers = s.HasUnflushed()
 	s.fetched = ""
 	s.processed = s.flushed.clone()
+	s.batch = gathering{}
 	s.pending = false
 	s.unflushed = false
 	s.inPage = false

@@ -17,6 +17,8 @@ type Assignment struct {
 	Revoked bool
 	// CommitWanted: another member is waiting for a commit.
 	CommitWanted bool
+	// Interrupted: the previous owner of a range may have crashed.
+	Interrupted bool
 }
 
 // session is the member's standing in its group.
@@ -41,6 +43,7 @@ func (s *State) Renew(sent Clock, lease storage.Time, a Assignment) {
 	s.lastSent = max(s.lastSent, sent.Monotonic)
 	if a.Version >= s.assignment.Version {
 		s.assignment = a
+		s.search.observe(a)
 		s.urgent = s.urgent || a.Revoked || a.CommitWanted && !s.inPage
 	}
 }
@@ -68,6 +71,10 @@ func (s *State) NeedsHeartbeat(now Clock, pollInFlight bool) bool {
 	}
 	return s.id != "" && s.lost == nil && now.Monotonic-s.lastSent >= interval
 }
+
+// SetWorking restarts or stops the clock of WorkTimeout within a delivery that has several
+// attempts.
+func (s *State) SetWorking(now Clock, working bool) { s.working, s.workStart = working, now.Monotonic }
 
 // ExpireWork ends the membership with cause if the application has exceeded
 // WorkTimeout. If it reports true, the driver must send Leave.

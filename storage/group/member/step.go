@@ -11,6 +11,8 @@ type Step int
 const (
 	// Deliver the page's next item with MarkDelivered and EndDelivery, or call FinishPage.
 	Deliver Step = iota
+	// DeliverBatch of the gathered items, with MarkDelivered of a zero Item and EndDelivery.
+	DeliverBatch
 	// Poll in the background with the request of StartPoll.
 	Poll
 	// Wait for that Poll, at most for WaitLimit, and call AcceptPage.
@@ -50,7 +52,7 @@ func (s *State) Next(now Clock) Step {
 	}
 	s.blocking = blocking
 	step := s.chooseStep(now)
-	s.working = step == Deliver || step == Flush
+	s.working = step == Deliver || step == DeliverBatch || step == Flush
 	s.workStart = now.Monotonic
 	if step == Deliver || step == Wait { // an urgent commit would have come first
 		s.urgent = false
@@ -65,6 +67,8 @@ func (s *State) chooseStep(now Clock) Step {
 		return Rejoin
 	case s.id != "" && !s.HoldsLease(now):
 		return Heartbeat
+	case s.isBatchDue(now):
+		return DeliverBatch
 	case s.unflushed && (due && !s.cfg.Manual || s.urgent && s.cfg.CanFlush):
 		return Flush
 	case due && s.committed < s.serial:
@@ -96,10 +100,14 @@ func (s *State) mustAbandon(now Clock) bool {
 
 // WaitLimit is how long a Wait step may last.
 func (s *State) WaitLimit(now Clock) storage.Time {
+	limit := retryDelay
 	if s.unflushed && !s.cfg.Manual || s.committed < s.serial {
-		return min(s.commitDelay-(now.Monotonic-s.lastCommit), retryDelay)
+		limit = min(limit, s.commitDelay-(now.Monotonic-s.lastCommit))
 	}
-	return retryDelay
+	if s.batch.items > 0 {
+		limit = min(limit, s.batch.due-now.Monotonic)
+	}
+	return limit
 }
 
 // AtEnd reports whether the last page was read. The driver must then end the
