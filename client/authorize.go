@@ -197,7 +197,7 @@ func (t renewingTransport) NewClientStream(ctx context.Context, spec connect.Spe
 	s.renew = func(response any, err error) error {
 		pause := t.client.backoff()
 		for isTokenExpired(err) && pause.allowsRetry(AsError("call", err)) &&
-			pause.wait(ctx, 0, time.Now().Add(t.client.cfg.DeliveryTimeout)) {
+			pause.wait(ctx, nil, time.Now().Add(t.client.cfg.DeliveryTimeout)) {
 			err = connect.NewClient(t.next).CallUnary(ctx, spec, s.request, response)
 		}
 		return err

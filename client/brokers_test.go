@@ -163,7 +163,7 @@ func TestDataLossIsLoggedByDefault(t *testing.T) {
 	before := slog.Default()
 	slog.SetDefault(slog.New(slog.NewTextHandler(&log, nil)))
 	defer slog.SetDefault(before)
-	c := &Consumer{topic: "orders"}
+	c := &Consumer{client: &Client{}, topic: "orders"}
 	c.reportGap(&malachiv1.Gap{Kind: malachiv1.Gap_TRIMMED})
 	if log.Len() > 0 {
 		t.Errorf("reported retention: %s", &log)

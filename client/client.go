@@ -21,7 +21,8 @@
 //
 // Consume returns a Consumer: Records iterates over the topic, and Cursor is the position after the
 // last record yielded. ConsumeGroup returns a Member, which shares the topic with the other members
-// of its group and commits its position to the cluster.
+// of its group and commits its position to the cluster. It yields single records or batches, or
+// calls a handler with retries and a dead-letter topic.
 //
 // # Authentication
 //
@@ -35,6 +36,7 @@ import (
 	"crypto/tls"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"net/http"
 	"net/url"
@@ -123,8 +125,9 @@ type Config struct {
 	// RequestTimeout bounds one attempt of a call, not counting the wait of a long poll. The
 	// default is 10 s. The client fails over sooner from a broker that fails a health check.
 	RequestTimeout time.Duration
-	// DeliveryTimeout bounds the time from a batch's first record to its result, including queueing
-	// and retries. It also bounds how long a consumer retries. The default is 2 min.
+	// DeliveryTimeout is how long a record may take, including queueing and retries. Records of one
+	// batch share the deadline of the newest, which is at most a sixteenth of this time, or Linger,
+	// later. It also bounds how long a consumer retries. The default is 2 min.
 	DeliveryTimeout time.Duration
 	// MinBackoff and MaxBackoff bound the jittered exponential backoff between attempts. The
 	// defaults are 20 ms and 2 s. A longer retry delay from the broker takes precedence.
@@ -136,6 +139,12 @@ type Config struct {
 	// HTTPClient replaces the default HTTP/1.1 client, for proxies or tests. Its Timeout must be 0
 	// or exceed RequestTimeout plus the longest poll. Close does not close its connections.
 	HTTPClient *http.Client
+	// Logger gets warnings about failures that no caller sees, such as those of records without a
+	// callback, and about long retries. The default is slog.Default.
+	Logger *slog.Logger
+	// Tracer, if not nil, traces produced records and Member.Handle. Package client/tracing has one
+	// for OpenTelemetry.
+	Tracer Tracer
 }
 
 func (c Config) withDefaults() Config {
@@ -249,6 +258,9 @@ type Client struct {
 	bufs    sync.Pool // *pending
 	closed  atomic.Bool
 
+	unobserved unobservedFailures
+	warnings   *warnings
+
 	mu     sync.Mutex
 	topics map[string]*topic
 }
@@ -275,6 +287,7 @@ func New(cfg Config) (*Client, error) {
 		records: semaphore.NewWeighted(int64(cfg.MaxBufferedRecords)),
 		bufs:    sync.Pool{New: func() any { return new(pendingBatch) }},
 	}
+	c.warnings = newWarnings(c)
 	c.onClose = func(f func()) func() bool { return context.AfterFunc(ctx, f) }
 	c.start = func(run func(context.Context)) { c.lanes.Go(func() { run(ctx) }) }
 	hc := cfg.HTTPClient
@@ -385,36 +398,21 @@ func (c *Client) Cluster() string {
 	return ""
 }
 
-// Flush sends all buffered records and waits until each has a result. Failures go to the callers of
-// Produce and ProduceAsync: Flush returns only the error of ctx.
-func (c *Client) Flush(ctx context.Context) error {
-	var waits []<-chan struct{}
-	c.mu.Lock()
-	for _, t := range c.topics {
-		waits = append(waits, t.flush()...)
-	}
-	c.mu.Unlock()
-	for _, done := range waits {
-		select {
-		case <-done:
-		case <-ctx.Done():
-			return fmt.Errorf("flush: %w", context.Cause(ctx))
-		}
-	}
-	return nil
-}
-
 // Close rejects new records with ErrClosed, flushes, and stops the client's goroutines and
-// connections. If ctx ends first, Close returns its error, and the remaining records fail with
+// connections. It returns the error of Flush. If ctx ends first, the remaining records fail with
 // ErrClosed, plus ErrOutcomeUnknown if they were sent. The goroutines have exited in either case. A
 // second Close returns nil.
 func (c *Client) Close(ctx context.Context) error {
-	c.closed.Store(true)
+	again := c.closed.Swap(true)
 	err := c.Flush(ctx)
 	c.brokers.close()
 	c.abort()
 	c.lanes.Wait() // no lane starts any more: flush took every lane's lock after closed was set
 	c.close()
+	c.warnings.flush()
+	if again && errors.Is(err, ErrRecordFailed) {
+		return nil
+	}
 	return err
 }
 

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"fmt"
 	"iter"
-	"log/slog"
 	"maps"
 	"sync"
 	"time"
@@ -40,7 +39,7 @@ type ConsumeConfig struct {
 	// FailOnGap ends the iteration with an error instead of skipping expired or lost records.
 	FailOnGap bool
 	// OnGap is called on the loop's goroutine for each gap, before the next record. If it is nil,
-	// lost records cause a warning in the default logger of log/slog.
+	// lost records cause a warning in Config.Logger.
 	OnGap func(Gap)
 }
 
@@ -310,7 +309,7 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 			return page{FetchResponse: resp}
 		}
 		// The page is empty, but the broker could not confirm the end of the topic.
-		if !pause.wait(ctx, 0, deadline) {
+		if !pause.wait(ctx, nil, deadline) {
 			if ctx.Err() != nil {
 				return page{err: context.Cause(ctx)}
 			}
@@ -356,7 +355,7 @@ func (c *Client) retryFrom(
 			c.brokers.recordFailure(s, e)
 			s = c.brokers.pickAfter(ctx, s) // before the backoff, which may outlast the failed broker's penalty
 		}
-		if !pause.wait(ctx, e.RetryDelay, deadline) {
+		if !pause.wait(ctx, e, deadline) {
 			if ctx.Err() != nil {
 				return context.Cause(ctx)
 			}
@@ -374,7 +373,7 @@ func (c *Consumer) reportGap(g *malachiv1.Gap) {
 	case c.cfg.OnGap != nil:
 		c.cfg.OnGap(out)
 	case out.Lost:
-		slog.Warn("malachi: skipping lost records", "topic", c.topic, "range", out.Range, "offsets", out.Offsets)
+		c.client.warn("skipping lost records", "topic", c.topic, "range", out.Range, "offsets", out.Offsets)
 	}
 }
 

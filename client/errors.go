@@ -264,11 +264,13 @@ func (e *Error) Temporary() bool {
 // backoff is the wait between attempts.
 type backoff struct {
 	pause.Backoff
-	renewals int // retries after TOKEN_EXPIRED
+	client   *Client
+	since    time.Time // of the first failure
+	renewals int       // retries after TOKEN_EXPIRED
 }
 
 func (c *Client) backoff() backoff {
-	return backoff{Backoff: pause.Backoff{First: c.cfg.MinBackoff, Most: c.cfg.MaxBackoff}}
+	return backoff{Backoff: pause.Backoff{First: c.cfg.MinBackoff, Most: c.cfg.MaxBackoff}, client: c}
 }
 
 // allowsRetry reports whether another attempt should follow e. That attempt asks for the credential
@@ -287,15 +289,28 @@ func (e *Error) blamesBroker() bool {
 	return e.Reason != malachiv1.Reason_OVERLOADED && e.Reason != malachiv1.Reason_TOKEN_EXPIRED
 }
 
-// wait sleeps before the next attempt, at least as long as the server asked, up to the deadline at
-// most. It reports whether there is time for one more.
-func (b *backoff) wait(ctx context.Context, asked time.Duration, deadline time.Time) bool {
-	d := max(b.Next(), asked)
+// wait sleeps before the next attempt, at least as long as the server asked. It reports whether
+// there is time for one more before the deadline. The last failure may be nil.
+func (b *backoff) wait(ctx context.Context, last *Error, deadline time.Time) bool {
+	var asked time.Duration
+	if last != nil {
+		asked = last.RetryDelay
+		b.logLongRetry(last)
+	}
 	// An attempt that is cut off immediately would only make the outcome unknown.
-	if time.Until(deadline) < d+min(d, b.Most) {
+	left := time.Until(deadline) - min(b.Most, b.client.cfg.DeliveryTimeout/16)
+	if left <= asked {
 		return false
 	}
-	return pause.For(ctx, d) == nil
+	return pause.For(ctx, min(max(b.Next(), asked), left)) == nil
+}
+
+func (b *backoff) logLongRetry(last *Error) {
+	if b.since.IsZero() {
+		b.since = time.Now()
+	} else if took := time.Since(b.since); took > longRetry {
+		b.client.warnings.retries.add(1, "for", took.Round(time.Second), "error", last)
+	}
 }
 
 // Failure is one record that was not acknowledged.

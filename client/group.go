@@ -1,13 +1,14 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
 	"fmt"
 	"iter"
-	"log/slog"
 	"os"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -26,8 +27,9 @@ var (
 		Op: "consume", Code: connect.CodeFailedPrecondition, Reason: malachiv1.Reason_MEMBER_GONE,
 		Message: "processing took longer than the work timeout, so the member left its group",
 	}
-	// ErrRewound: the member returned to its last commit, because Records was
-	// called again or because other members waited a whole session for a commit.
+	// ErrRewound: the member returned to its last commit, because a loop was
+	// started again, its output has failed, or other members waited a whole session
+	// for a commit.
 	ErrRewound = errors.New("the member returned to its last commit")
 )
 
@@ -54,6 +56,8 @@ type GroupConfig struct {
 	// BeforeCommit, if not nil, flushes the application's buffered output. It runs
 	// on the loop's goroutine when a commit is due, and only while the member owns
 	// its ranges. After an error the records stay uncommitted, and it is retried.
+	// ErrRecordFailed from Client.Flush is final instead: the member returns to its
+	// last commit, and the loop ends with that error.
 	// With CommitManual it runs only for a rebalance, and may call Member.Commit.
 	BeforeCommit func() error
 	// OnLost, if not nil, must discard the application's buffered output: the
@@ -61,7 +65,7 @@ type GroupConfig struct {
 	// processed newer ones. It runs on the goroutine of the loop or of Leave,
 	// before any further record. The cause is ErrWorkTimeout, ErrRewound, or the
 	// *Error that ended the membership. If OnLost is nil, a lost membership is a
-	// warning in the default logger of log/slog.
+	// warning in Config.Logger.
 	OnLost func(cause error)
 	// OnAssign, if not nil, is called on the loop's goroutine when the member's assignment changes.
 	OnAssign func(Assigned)
@@ -102,7 +106,7 @@ type Assigned struct {
 }
 
 // Member consumes a topic as part of a consumer group, in which each range has one owner at a time.
-// It is not safe for concurrent use.
+// Only Stop is safe for concurrent use.
 type Member struct {
 	client *Client
 	group  string
@@ -114,6 +118,11 @@ type Member struct {
 	assigned     Assigned // as last reported to OnAssign
 	lossReported bool     // of the current membership
 	dropped      bool     // the last delivered records can no longer be committed
+
+	clears uint64 // of the client's failures, when the member last held no unflushed record
+
+	stop    func()
+	stopped <-chan struct{}
 
 	commits   int // explicit commits so far
 	stalledAt int // their number when abandonUncommitted last ran
@@ -144,6 +153,8 @@ func (c *Client) ConsumeGroup(topicName, group string, cfg GroupConfig) (*Member
 		cfg.Session = 30 * time.Second
 	}
 	m := &Member{client: c, group: group, name: cfg.Name, cfg: cfg, reader: reader}
+	stopped := make(chan struct{})
+	m.stop, m.stopped = sync.OnceFunc(func() { close(stopped) }), stopped
 	m.resetMembership()
 	if m.name == "" {
 		host, _ := os.Hostname() // only for display, so it may be empty
@@ -194,10 +205,48 @@ func (c *Client) ResetGroup(
 // after the last commit. Call Leave when done.
 func (m *Member) Records(ctx context.Context) iter.Seq2[Record, error] {
 	return func(yield func(Record, error) bool) {
-		loop := groupLoop{Member: m, yield: yield}
-		loop.run(ctx)
+		loop := groupLoop{Member: m}
+		loop.process = func(ctx context.Context, _ *membership, p *pageReader) (member.Outcome, error) {
+			return yieldOnce(ctx, yield, p.record, p.err)
+		}
+		if err := loop.run(ctx); err != nil {
+			yield(Record{}, err)
+		}
 	}
 }
+
+// BatchConfig limits the batches of Member.Batches. The zero value is valid.
+type BatchConfig struct {
+	// MaxRecords is the size of a full batch. The default is 500.
+	MaxRecords int
+	// MaxWait is how long a batch waits for more records after its first. The default is 1 s.
+	MaxWait time.Duration
+}
+
+// Batches is like Records, but yields slices of records, which are never empty.
+// A batch is yielded when it is full or has waited long enough, and earlier if a
+// rebalance needs a commit. It is processed or redelivered as a whole. With
+// CommitAuto, each is committed as soon as the loop's body has finished with it.
+func (m *Member) Batches(ctx context.Context, cfg BatchConfig) iter.Seq2[[]Record, error] {
+	return func(yield func([]Record, error) bool) {
+		if cfg.MaxRecords < 0 || cfg.MaxWait < 0 {
+			yield(nil, fmt.Errorf("group %s: a limit of BatchConfig is negative: %w", m.group, ErrInvalid))
+			return
+		}
+		loop := groupLoop{Member: m, yieldBatch: yield, limits: member.BatchLimits{
+			Items: cmp.Or(cfg.MaxRecords, 500), Wait: storage.Time(cmp.Or(cfg.MaxWait, time.Second)),
+		}}
+		if err := loop.run(ctx); err != nil {
+			yield(nil, err)
+		}
+	}
+}
+
+// Stop ends the member's loop without an error, after the current record or
+// batch, and makes later loops end immediately. Unlike a cancellation, it does
+// not interrupt the handler, so a Leave after it repeats no record. It may be
+// called from any goroutine.
+func (m *Member) Stop() { m.stop() }
 
 // Commit commits the records yielded so far and returns when the group has
 // recorded them. Inside the loop that includes the latest record. After the
@@ -275,8 +324,15 @@ func (m *Member) flushIfOwner(ctx context.Context, current *membership) error {
 func (m *Member) flushOutput(current *membership) (err error) {
 	if m.cfg.BeforeCommit != nil {
 		err = m.cfg.BeforeCommit()
+		if err == nil && m.clears != m.client.unobserved.clears.Load() &&
+			queryState(current, (*member.State).HasUnflushed) {
+			err = errFailureCleared
+		}
 	}
 	current.updateState(func(s *member.State) { s.EndFlush(current.readClock(), err) })
+	if errors.Is(err, ErrRecordFailed) { // a later flush must not commit the records whose output is lost
+		m.rewindPosition(current)
+	}
 	return err
 }
 
@@ -296,7 +352,7 @@ func (m *Member) reportLoss(cause error) {
 		m.cfg.OnLost(cause)
 		return
 	}
-	slog.Warn("malachi: a group member lost its ranges; uncommitted records are redelivered",
+	m.client.warn("a group member lost its ranges; uncommitted records are redelivered",
 		"topic", m.reader.topic, "group", m.group, "error", cause)
 }
 

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -19,11 +20,17 @@ import (
 // errLoopDone ends a groupLoop that has nothing more to yield.
 var errLoopDone = errors.New("the loop is done")
 
-// groupLoop is one call of Member.Records. It performs the steps that the state
-// machine chooses, on the application's goroutine.
+// groupLoop is one call of Records, Batches or Handle. It performs the steps that
+// the state machine chooses, on the application's goroutine.
 type groupLoop struct {
 	*Member
-	yield      func(Record, error) bool
+	// process hands the page's current item to the application. An error ends the loop.
+	process func(context.Context, *membership, *pageReader) (member.Outcome, error)
+	// Batches sets these instead.
+	yieldBatch func([]Record, error) bool
+	limits     member.BatchLimits
+	gathered   []Record
+
 	background sync.WaitGroup
 	page       *pageReader
 	poll       chan pollResult // receives one result; nil without a Poll
@@ -37,7 +44,8 @@ type pollResult struct {
 	err  error
 }
 
-func (l *groupLoop) run(ctx context.Context) {
+// run returns the error that the application has yet to receive.
+func (l *groupLoop) run(ctx context.Context) error {
 	defer l.background.Wait()
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer l.client.onClose(func() { cancel(ErrClosed) })()
@@ -49,16 +57,40 @@ func (l *groupLoop) run(ctx context.Context) {
 			l.current.Load().maintainSession(ctx)
 		}
 	})
-	err := l.prepareReading(ctx)
-	for err == nil {
-		if ctx.Err() != nil {
-			err = context.Cause(ctx)
-			break
+	// Stop interrupts the loop's own calls, but no handler.
+	calls, cancelCalls := context.WithCancelCause(ctx)
+	defer cancelCalls(nil)
+	l.background.Go(func() { cancelCalls(l.sleep(calls, math.MaxInt64)) })
+	err := l.prepareReading(calls)
+	for err == nil && !l.isStopped() {
+		if err = context.Cause(ctx); err == nil {
+			err = l.performStep(ctx, calls, l.current.Load())
 		}
-		err = l.performStep(ctx, l.current.Load())
 	}
-	if !errors.Is(err, errLoopDone) {
-		l.yield(Record{}, err)
+	if errors.Is(err, errLoopDone) {
+		return nil
+	}
+	return err
+}
+
+func (m *Member) isStopped() bool {
+	select {
+	case <-m.stopped:
+		return true
+	default:
+		return false
+	}
+}
+
+// sleep waits for d. After Stop it returns errLoopDone.
+func (m *Member) sleep(ctx context.Context, d time.Duration) error {
+	select {
+	case <-time.After(d):
+		return nil
+	case <-m.stopped:
+		return errLoopDone
+	case <-ctx.Done():
+		return context.Cause(ctx)
 	}
 }
 
@@ -89,17 +121,25 @@ func (l *groupLoop) prepareReading(ctx context.Context) error {
 	return nil
 }
 
-func (l *groupLoop) performStep(ctx context.Context, m *membership) error {
+// performStep gives the application appCtx, and uses ctx for its own calls.
+func (l *groupLoop) performStep(appCtx, ctx context.Context, m *membership) error {
 	var err error
 	switch queryState(m, func(s *member.State) member.Step { return s.Next(m.readClock()) }) {
 	case member.Deliver:
-		return l.deliverItem(ctx, m)
+		return l.deliverItem(appCtx, m)
+	case member.DeliverBatch:
+		return l.deliverBatch(appCtx, m)
 	case member.Poll:
 		l.startPoll(ctx, m)
 	case member.Wait:
 		err = l.awaitPage(m)
 	case member.Flush:
-		err = keepIfLast(m, l.flushOutput(m))
+		if err = l.flushOutput(m); errors.Is(err, ErrRecordFailed) {
+			return err
+		} else if err != nil {
+			l.client.warnings.failedFlushes.add(1, "topic", m.topic, "group", m.group, "error", err)
+		}
+		err = keepIfLast(m, err)
 	case member.Commit:
 		err = keepIfLast(m, m.sendCommit(ctx))
 	case member.Heartbeat:
@@ -136,23 +176,70 @@ func (l *groupLoop) deliverItem(ctx context.Context, m *membership) error {
 		m.updateState((*member.State).FinishPage)
 		return nil
 	}
+	item := member.Item{Slice: p.header.Slice, End: p.end}
+	if l.yieldBatch != nil {
+		return l.gatherItem(ctx, m, item)
+	}
+	return l.runDelivery(m, item, func() (member.Outcome, error) { return l.process(ctx, m, p) })
+}
+
+// gatherItem adds the page's current item to the batch. A damaged one is reported by itself, after
+// the records before it.
+func (l *groupLoop) gatherItem(ctx context.Context, m *membership, item member.Item) error {
+	if queryState(m, (*member.State).Gathered) == 0 {
+		l.gathered = nil
+	} else if l.page.err != nil {
+		l.page.repeat = true
+		return l.deliverBatch(ctx, m)
+	}
+	if l.page.err == nil {
+		l.gathered = append(l.gathered, l.page.record)
+	} else if !l.yieldBatch(nil, l.page.err) {
+		return errLoopDone
+	}
+	m.updateState(func(s *member.State) { s.Gather(item, m.readClock(), l.limits) })
+	return nil
+}
+
+func (l *groupLoop) deliverBatch(ctx context.Context, m *membership) error {
+	return l.runDelivery(m, member.Item{}, func() (member.Outcome, error) {
+		if len(l.gathered) == 0 {
+			return member.Finished, nil
+		}
+		return yieldOnce(ctx, l.yieldBatch, l.gathered, nil)
+	})
+}
+
+// runDelivery calls the application, and records the outcome.
+func (l *groupLoop) runDelivery(m *membership, item member.Item, deliver func() (member.Outcome, error)) (err error) {
+	m.updateState(func(s *member.State) {
+		if !s.HasUnflushed() {
+			l.clears = l.client.unobserved.clears.Load()
+		}
+		s.MarkDelivered(item)
+	})
 	l.dropped = false
-	m.updateState(func(s *member.State) { s.MarkDelivered(member.Item{Slice: p.header.Slice, End: p.end}) })
-	outcome := member.Failed // stays so if yield panics
+	outcome := member.Failed // stays so if it panics
 	defer m.updateState(func(s *member.State) { s.EndDelivery(outcome) })
-	if l.yield(p.record, p.err) {
+	outcome, err = deliver()
+	return err
+}
+
+// yieldOnce runs the body of the application's loop for a value, or for a damaged batch.
+func yieldOnce[T any](ctx context.Context, yield func(T, error) bool, value T, damage error) (member.Outcome, error) {
+	if yield(value, damage) {
 		if ctx.Err() == nil {
-			outcome = member.Finished
-			return nil
+			return member.Finished, nil
 		}
 		// The cancellation may have interrupted the handler. If it did not, the
 		// application can still commit the record when it receives this error.
-		l.yield(Record{}, context.Cause(ctx))
+		var none T
+		yield(none, context.Cause(ctx))
 	}
-	if p.err == nil {
-		outcome = member.Stopped
+	if damage != nil {
+		return member.Failed, errLoopDone
 	}
-	return errLoopDone
+	return member.Stopped, errLoopDone
 }
 
 func (l *groupLoop) startPoll(ctx context.Context, m *membership) {

@@ -25,6 +25,7 @@ type pendingBatch struct {
 	sequence uint64
 	keyless  storage.Position
 	opened   time.Time
+	newest   time.Time     // when its last record was added
 	full     bool          // takes no more records
 	done     chan struct{} // created by flush; closed once all results are delivered
 	wire     []byte        // the built batch, in builder or packed
@@ -82,22 +83,24 @@ func (l *lane) addRecord(r *Record, e entry) error {
 	if l.children.Load() != nil {
 		return errLaneSplit
 	}
-	b := l.scratch.convertRecord(r)
-	p := l.openBatch()
-	if p.builder.Records() > 0 && p.builder.Bytes()+b.Bytes() > c.cfg.MaxBatchBytes {
+	now := time.Now()
+	b := l.scratch.convertRecord(r, now)
+	p := l.openBatch(now)
+	aged := now.Sub(p.opened) > max(c.cfg.DeliveryTimeout/16, c.cfg.Linger) // r would extend its deadline
+	if p.builder.Records() > 0 && (aged || p.builder.Bytes()+b.Bytes() > c.cfg.MaxBatchBytes) {
 		l.sealBatch(p)
-		p = l.openBatch()
+		p = l.openBatch(now)
 	}
 	err := p.builder.Add(&b, p.keyless)
 	if errors.Is(err, batch.ErrFull) {
 		l.sealBatch(p)
-		p = l.openBatch()
+		p = l.openBatch(now)
 		err = p.builder.Add(&b, p.keyless)
 	}
 	if err != nil {
 		return fmt.Errorf("produce: %w", err)
 	}
-	p.entries = append(p.entries, e)
+	p.entries, p.newest = append(p.entries, e), now
 	p.cost += int64(bufferCost(r))
 	if len(p.entries) == c.cfg.MaxBatchRecords || p.builder.Bytes() >= c.cfg.MaxBatchBytes {
 		l.sealBatch(p)
@@ -109,13 +112,13 @@ func (l *lane) addRecord(r *Record, e entry) error {
 }
 
 // openBatch returns the batch that accepts records, creating it if necessary.
-func (l *lane) openBatch() *pendingBatch {
+func (l *lane) openBatch(now time.Time) *pendingBatch {
 	if n := len(l.queue); n > 0 && !l.queue[n-1].full {
 		return l.queue[n-1]
 	}
 	p := l.topic.client.bufs.Get().(*pendingBatch)
 	p.sequence = l.topic.nextSequence(l)
-	p.opened = time.Now()
+	p.opened = now
 	p.full = false
 	p.keyless = batch.KeylessPosition(l.id, p.sequence)
 	l.next = p.sequence + 1
@@ -259,7 +262,7 @@ var errPerRecord = errors.New("records failed individually")
 
 // completeBatch delivers r to the remaining records of p and recycles p.
 func (l *lane) completeBatch(p *pendingBatch, r Result) {
-	l.topic.client.completeEntries(p.entries, p.cost, r)
+	l.topic.completeEntries(p.entries, p.cost, r)
 	l.mu.Lock()
 	l.inFlight = nil
 	done := p.done
@@ -284,15 +287,22 @@ func (l *lane) completeBatch(p *pendingBatch, r Result) {
 
 // completeEntries releases buffer space before it delivers results, so that a callback can produce
 // again.
-func (c *Client) completeEntries(entries []entry, cost int64, r Result) {
-	c.bytes.Release(cost)
-	c.records.Release(int64(len(entries)))
+func (t *topic) completeEntries(entries []entry, cost int64, r Result) {
+	t.client.bytes.Release(cost)
+	t.client.records.Release(int64(len(entries)))
+	var cause error
+	unobserved := 0
 	for i := range entries {
+		own := r
 		if r.Err == errPerRecord {
-			entries[i].deliverResult(Result{Err: entries[i].failed})
-		} else {
-			entries[i].deliverResult(r)
+			own = Result{Err: entries[i].failed}
 		}
+		if !entries[i].deliverResult(own) && own.Err != nil {
+			unobserved, cause = unobserved+1, own.Err
+		}
+	}
+	if unobserved > 0 { // before the batch counts as flushed
+		t.client.reportUnobserved(t.name, unobserved, cause)
 	}
 }
 
@@ -305,7 +315,7 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 	if err := l.encodeBatch(p); err != nil {
 		return Result{Err: fmt.Errorf("produce: %w", err)}
 	}
-	deadline := p.opened.Add(c.cfg.DeliveryTimeout) // includes the time in the queue
+	deadline := p.newest.Add(c.cfg.DeliveryTimeout) // includes the time in the queue
 	if !time.Now().Before(deadline) {
 		return Result{
 			Err: &Error{
@@ -332,7 +342,7 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 			c.brokers.recordFailure(to, e)
 			to, l.preferred = nil, nil // another broker knows the new primary
 		}
-		if !pause.wait(ctx, e.RetryDelay, deadline) {
+		if !pause.wait(ctx, e, deadline) {
 			if ctx.Err() != nil {
 				return Result{Err: errors.Join(ErrClosed, p.combineOutcomes(e))}
 			}

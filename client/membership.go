@@ -50,6 +50,13 @@ func queryState[T any](m *membership, f func(*member.State) T) T {
 	return f(m.state)
 }
 
+// runWork limits f, but not the time after it, by the work timeout.
+func (m *membership) runWork(f func()) {
+	m.updateState(func(s *member.State) { s.SetWorking(m.readClock(), true) })
+	defer m.updateState(func(s *member.State) { s.SetWorking(m.readClock(), false) })
+	f()
+}
+
 // groupResponse is a response that renews the lease.
 type groupResponse interface {
 	GetAliveMs() int32
@@ -72,7 +79,8 @@ func (m *membership) callGroup(ctx context.Context, op string, limit time.Durati
 		m.updateState(func(s *member.State) {
 			s.Renew(sent, storage.Time(resp.GetAliveMs())*storage.Time(time.Millisecond), member.Assignment{
 				Version: a.GetVersion(), Generation: a.GetGeneration(), CommitWanted: a.GetCommitWanted(),
-				Revoked: slices.ContainsFunc(a.GetRanges(), (*malachiv1.AssignedRange).GetLeaving),
+				Interrupted: a.GetInterrupted(),
+				Revoked:     slices.ContainsFunc(a.GetRanges(), (*malachiv1.AssignedRange).GetLeaving),
 			})
 		})
 		return nil
@@ -131,16 +139,27 @@ func (m *membership) confirmLease(ctx context.Context) error {
 }
 
 func (m *membership) sendCommit(ctx context.Context) error {
-	req := queryState(m, (*member.State).BuildRequest)
+	_, err := m.commitRequest(ctx, queryState(m, (*member.State).BuildRequest))
+	return err
+}
+
+// commitRequest returns the number of crashes at the record that req announces, if any.
+func (m *membership) commitRequest(ctx context.Context, req member.Request) (crashes int, err error) {
+	commit := &malachiv1.CommitRequest{
+		Topic: m.topic, Group: m.group, Member: req.Member,
+		Cursor: req.Commit.Cursor, Delivered: encodeProgress(req.Commit.Offsets), Fetched: req.Commit.Fetched,
+	}
+	if a := req.Attempt; a.End > 0 {
+		commit.Attempt, commit.Fetched = encodeProgress(progress{a.Slice: a.End - 1})[0], req.Cursor
+	}
 	limit := m.client.cfg.RequestTimeout
-	err := m.callGroup(ctx, "commit", limit, func(ctx context.Context, s *server) (groupResponse, error) {
-		return s.groups.Commit(ctx, &malachiv1.CommitRequest{
-			Topic: m.topic, Group: m.group, Member: req.Member,
-			Cursor: req.Commit.Cursor, Delivered: encodeProgress(req.Commit.Offsets), Fetched: req.Commit.Fetched,
-		})
+	err = m.callGroup(ctx, "commit", limit, func(ctx context.Context, s *server) (groupResponse, error) {
+		resp, err := s.groups.Commit(ctx, commit)
+		crashes = int(resp.GetCrashes())
+		return resp, err
 	})
 	m.updateState(func(s *member.State) { s.EndCommit(m.readClock(), req, err) })
-	return err
+	return crashes, err
 }
 
 func (m *membership) sendLeave(ctx context.Context) error {

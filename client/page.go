@@ -25,6 +25,7 @@ type pageReader struct {
 	record Record
 	err    error
 	end    storage.Offset
+	repeat bool // readItem stays at the current item once
 }
 
 func (c *Consumer) openPage(page *malachiv1.FetchResponse) *pageReader {
@@ -36,6 +37,10 @@ func (c *Consumer) openPage(page *malachiv1.FetchResponse) *pageReader {
 
 // readItem moves to the next item and reports whether there is one.
 func (p *pageReader) readItem() bool {
+	if p.repeat {
+		p.repeat = false
+		return true
+	}
 	for p.err = nil; p.err == nil; {
 		switch {
 		case p.decoder == nil && len(p.batches) == 0:

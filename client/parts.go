@@ -87,7 +87,7 @@ func (l *lane) applyPartResults(p *pendingBatch, parts []*malachiv1.ProducePart)
 		return Result{}, err
 	}
 	for i := range outcomes {
-		l.topic.client.completeEntries(outcomes[i].done, outcomes[i].cost, outcomes[i].result)
+		l.topic.completeEntries(outcomes[i].done, outcomes[i].cost, outcomes[i].result)
 	}
 	return Result{}, next
 }

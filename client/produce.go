@@ -72,7 +72,7 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 	if err != nil {
 		return err
 	}
-	w := &waiter{done: make(chan struct{})}
+	w := &waiter{topic: t, done: make(chan struct{})}
 	w.left.Store(int64(len(records)) + 1)
 	var held heldLanes
 	for i := range records {
@@ -91,6 +91,7 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 		select {
 		case <-w.done: // at the same moment
 		default:
+			w.abandon()
 			return fmt.Errorf("produce: %w: %w", ErrOutcomeUnknown, context.Cause(ctx))
 		}
 	}
@@ -101,7 +102,8 @@ func (c *Client) Produce(ctx context.Context, topicName string, records ...Recor
 // on the first use of a topic; ctx bounds only that wait.
 //
 // Unless ProduceAsync returns an error, it calls then exactly once with the result. The callback
-// may be nil. It runs on the lane's goroutine and must not block on the client.
+// runs on the lane's goroutine and must not block on the client. If it is nil, a failure is logged
+// and makes Flush fail.
 func (c *Client) ProduceAsync(ctx context.Context, topicName string, record Record, then func(Result)) error {
 	if err := validateRecord(&record); err != nil {
 		return err
@@ -140,17 +142,33 @@ func validateRecord(r *Record) error {
 
 // waiter gathers the results of one Produce.
 type waiter struct {
-	left     atomic.Int64
-	done     chan struct{}
-	mu       sync.Mutex
-	failures []Failure
+	topic     *topic
+	left      atomic.Int64
+	done      chan struct{}
+	mu        sync.Mutex
+	failures  []Failure
+	abandoned bool // Produce has returned without them
 }
 
-func (w *waiter) recordFailure(i int, err error) {
+// recordFailure reports whether Produce will return the failure.
+func (w *waiter) recordFailure(i int, err error) (observed bool) {
 	w.mu.Lock()
 	w.failures = append(w.failures, Failure{i, err})
+	observed = !w.abandoned
 	w.mu.Unlock()
 	w.countDown(1)
+	return observed
+}
+
+// abandon makes the failures so far, and all later ones, unobserved.
+func (w *waiter) abandon() {
+	w.mu.Lock()
+	w.abandoned = true
+	failed := w.failures
+	w.mu.Unlock()
+	if len(failed) > 0 {
+		w.topic.client.reportUnobserved(w.topic.name, len(failed), failed[0].Err)
+	}
 }
 
 func (w *waiter) countDown(n int64) {
@@ -172,23 +190,29 @@ func (w *waiter) result(of int) error {
 
 // entry routes a record's result to its caller.
 type entry struct {
-	then   func(Result)
-	waiter *waiter
-	index  int32
-	failed *Error // error of the latest attempt
+	then    func(Result)
+	waiter  *waiter
+	endSpan func(error) // nil without a Tracer
+	index   int32
+	failed  *Error // error of the latest attempt
 }
 
-func (e *entry) deliverResult(r Result) {
+// deliverResult reports whether a caller or a callback gets r.
+func (e *entry) deliverResult(r Result) (observed bool) {
+	if e.endSpan != nil {
+		e.endSpan(r.Err)
+	}
 	switch {
+	case e.then != nil:
+		e.then(r)
 	case e.waiter == nil:
-		if e.then != nil {
-			e.then(r)
-		}
+		return false
 	case r.Err != nil:
-		e.waiter.recordFailure(int(e.index), r.Err)
+		return e.waiter.recordFailure(int(e.index), r.Err)
 	default:
 		e.waiter.countDown(1)
 	}
+	return true
 }
 
 // topic holds a topic's initial lanes, which may since have split: see lanesplit.go.
@@ -267,6 +291,21 @@ func (ls *heldLanes) release() {
 // enqueueRecord waits for room and puts r into its lane. held, if not nil, collects lanes that the
 // caller must release.
 func (t *topic) enqueueRecord(ctx context.Context, r *Record, e entry, held *heldLanes) error {
+	tracer := t.client.cfg.Tracer
+	if tracer == nil {
+		return t.bufferRecord(ctx, r, e, held)
+	}
+	var headers []Header
+	headers, e.endSpan = tracer.StartSend(ctx, t.name, *r)
+	traced, _ := withHeaders(*r, headers)
+	err := t.bufferRecord(ctx, &traced, e, held)
+	if err != nil {
+		e.endSpan(err)
+	}
+	return err
+}
+
+func (t *topic) bufferRecord(ctx context.Context, r *Record, e entry, held *heldLanes) error {
 	c := t.client
 	size := int64(bufferCost(r))
 	if !c.records.TryAcquire(1) {
@@ -348,10 +387,10 @@ type scratch struct {
 }
 
 // convertRecord returns r as a batch.Record, which is valid until the next call.
-func (s *scratch) convertRecord(r *Record) batch.Record {
+func (s *scratch) convertRecord(r *Record, now time.Time) batch.Record {
 	t := r.Time
 	if t.IsZero() {
-		t = time.Now()
+		t = now
 	}
 	s.headers, s.keys = s.headers[:0], s.keys[:0]
 	for i := range r.Headers {

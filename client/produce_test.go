@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"maps"
 	"math/rand/v2"
 	"net/http"
@@ -704,5 +705,86 @@ func TestValidateReportsAllProblems(t *testing.T) {
 	}
 	if err := (Config{Servers: []string{"http://127.0.0.1:4040"}}).Validate(); err != nil {
 		t.Errorf("defaults: %v", err)
+	}
+}
+
+// A record that joins a queued batch must not inherit its deadline.
+func TestEachRecordGetsItsOwnTimeout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const timeout = 10 * time.Second
+		var log strings.Builder
+		c, err := New(Config{
+			Servers: []string{"http://full"}, Lanes: 1, DeliveryTimeout: timeout,
+			Logger: slog.New(slog.NewTextHandler(&log, nil)),
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		c.brokers.all = []*server{
+			{produce: &fullServer{}, access: malachiv1connect.UnimplementedAccessServiceHandler{}},
+		}
+		for range 60 {
+			added := time.Now()
+			if err := c.ProduceAsync(t.Context(), "t", Record{Key: []byte("k")}, func(Result) {
+				if took := time.Since(added); took < timeout*8/10 || took > timeout*17/16 {
+					t.Errorf("a record failed after %v, with a timeout of %v", took, timeout)
+				}
+			}); err != nil {
+				t.Fatal(err)
+			}
+			time.Sleep(timeout / 40)
+		}
+		if err := c.Close(t.Context()); err != nil {
+			t.Errorf("the callbacks had the failures, but Close returned %v", err)
+		}
+		if n := strings.Count(log.String(), "is being retried"); n < 1 || n > 3 {
+			t.Errorf("want a few warnings about the retries, got:\n%s", &log)
+		}
+	})
+}
+
+func TestFlushFailsUntilAnUnobservedFailureIsCleared(t *testing.T) {
+	inv.Covers(t, "INV-P12")
+	for name, produce := range map[string]func(context.Context, *Client){
+		"no callback": func(ctx context.Context, c *Client) { _ = c.ProduceAsync(ctx, "t", Record{}, nil) },
+		"abandoned": func(ctx context.Context, c *Client) {
+			ctx, cancel := context.WithTimeout(ctx, time.Millisecond)
+			defer cancel()
+			_ = c.Produce(ctx, "t", Record{})
+		},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var log strings.Builder
+			c, err := New(Config{
+				Servers: []string{"http://full"}, DeliveryTimeout: 3 * time.Second,
+				Logger: slog.New(slog.NewTextHandler(&log, nil)),
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+			c.brokers.all = []*server{
+				{produce: &fullServer{}, access: malachiv1connect.UnimplementedAccessServiceHandler{}},
+			}
+			mustFail := func() {
+				if err := c.Flush(t.Context()); !errors.Is(err, ErrRecordFailed) || !errors.Is(err, ErrDiskFull) {
+					t.Errorf("%s: %v", name, err)
+				}
+			}
+			for range 2 {
+				produce(t.Context(), c)
+				var flushes sync.WaitGroup
+				for range 10 {
+					flushes.Go(mustFail)
+				}
+				flushes.Wait()
+				mustFail()
+				if c.ClearFailure() == nil || c.Flush(t.Context()) != nil {
+					t.Errorf("%s: the failure was not cleared", name)
+				}
+			}
+			if err := c.Close(t.Context()); err != nil || strings.Count(log.String(), "have failed") != 2 {
+				t.Errorf("%s: %v, and logged:\n%s", name, err, &log)
+			}
+		})
 	}
 }

@@ -92,6 +92,7 @@ func violations(all []pkg) (out []string) {
 		"github.com/hashicorp/memberlist":       {"services/membership"},
 		"github.com/hashicorp/terraform-plugin": {"terraform/provider"},
 		"go.opentelemetry.io/otel/sdk":          {"services/telemetry"},
+		"go.opentelemetry.io/otel/trace":        {"services/telemetry", "client/tracing"},
 		"github.com/prometheus/client_":         {"services/telemetry"},
 		"github.com/spf13/cobra":                {"cmd"},
 		"github.com/aws/":                       {"tiering/objectstore/s3store"},
@@ -134,11 +135,10 @@ func violations(all []pkg) (out []string) {
 					out = append(out, from+" imports "+to+": drivers are opened by tiering/objectstore/bucketurl")
 				case to == "tiering/objectstore/objecttest", to == "services/internal/fakecluster", to == tierTest:
 					out = append(out, from+" imports "+to+", which is for tests")
-				case from == "client" || from == "client/clienttest":
+				case from == "client" || strings.HasPrefix(from, "client/"):
 					allowed := strings.HasPrefix(to, "storage") || to == "services/rpc/codec" ||
-						to == "internal/pause" ||
-						from == "client/clienttest" &&
-							(to == "client" || to == "services/broker" || to == "services/access")
+						to == "internal/pause" || to == "client" ||
+						from == "client/clienttest" && (to == "services/broker" || to == "services/access")
 					if !allowed {
 						out = append(out,
 							from+" imports "+to+": the SDK may import only the API, storage and the codec")

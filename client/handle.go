@@ -1,0 +1,202 @@
+package client
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"runtime/debug"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/storage/group/member"
+)
+
+// DeadLetterPrefix starts the keys of the headers that describe a dead letter: "topic", "group" and
+// "id" name its source, "attempts" is a decimal number, and "error" is the last error's text.
+const DeadLetterPrefix = "malachi-dead-letter-"
+
+// maxErrorBytes limits the error header of a dead letter.
+const maxErrorBytes = 1024
+
+// errCrashed is the error of a record whose attempts all ended with its process.
+var errCrashed = errors.New("the process ended while it handled this record")
+
+// HandleConfig configures Member.Handle. The zero value is valid.
+type HandleConfig struct {
+	// MaxAttempts is how often a record is tried. The default is 3.
+	MaxAttempts int
+	// MinBackoff and MaxBackoff bound the jittered exponential backoff between attempts. The
+	// defaults are 100 ms and 10 s.
+	MinBackoff, MaxBackoff time.Duration
+	// DeadLetterTopic is an existing topic for the records whose attempts have all failed. Without
+	// it, such a record ends Handle.
+	DeadLetterTopic string
+}
+
+// Handle joins the group and calls handler for each record, until Stop is called,
+// ctx ends, or the end of GroupConfig.ExitAtEnd is reached. It then leaves the
+// group, so that the end of the process is not counted as a crash.
+//
+// If the handler returns an error or panics, the record is retried before any
+// later one, which keeps the order of its key. After the last attempt, Handle
+// stores the record in the dead-letter topic and continues. If there is none, or
+// that write fails, it returns an error and leaves the record uncommitted.
+//
+// With a dead-letter topic and feature level 8, an attempt that ends the process
+// counts too, once the group has traced the crashes to the record.
+func (m *Member) Handle(ctx context.Context, cfg HandleConfig, handler func(context.Context, Record) error) error {
+	cfg.MaxAttempts = cmp.Or(cfg.MaxAttempts, 3)
+	cfg.MinBackoff = cmp.Or(cfg.MinBackoff, min(100*time.Millisecond, cmp.Or(cfg.MaxBackoff, time.Hour)))
+	cfg.MaxBackoff = cmp.Or(cfg.MaxBackoff, max(10*time.Second, cfg.MinBackoff))
+	switch {
+	case cfg.MaxAttempts < 0 || cfg.MinBackoff < 0 || cfg.MaxBackoff < cfg.MinBackoff:
+		return fmt.Errorf("group %s: want a positive MaxAttempts, and 0 < MinBackoff <= MaxBackoff: %w",
+			m.group, ErrInvalid)
+	case m.cfg.Commit == CommitManual:
+		return fmt.Errorf("group %s: Handle commits by itself, so use CommitAuto: %w", m.group, ErrInvalid)
+	case cfg.DeadLetterTopic == m.reader.topic:
+		return fmt.Errorf("group %s: use another topic than its own for dead letters: %w", m.group, ErrInvalid)
+	case cfg.DeadLetterTopic != "":
+		if _, err := m.client.topicFor(ctx, cfg.DeadLetterTopic); err != nil {
+			return fmt.Errorf("dead-letter topic %s: %w", cfg.DeadLetterTopic, err)
+		}
+	}
+	m.reader.cfg.IDs = true
+	h := handling{Member: m, limits: cfg, handler: handler}
+	loop := groupLoop{Member: m, process: h.processItem}
+	err := loop.run(ctx)
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), m.cfg.Session)
+	defer cancel()
+	return errors.Join(err, m.Leave(ctx))
+}
+
+// handling is one call of Handle.
+type handling struct {
+	*Member
+	limits  HandleConfig
+	handler func(context.Context, Record) error
+}
+
+// processItem finishes an item only if the handler has succeeded, or its dead letter is stored.
+func (h *handling) processItem(ctx context.Context, m *membership, p *pageReader) (member.Outcome, error) {
+	if p.err != nil {
+		return member.Failed, p.err
+	}
+	err := h.processRecord(ctx, m, p.record)
+	switch {
+	case err == nil:
+		return member.Finished, nil
+	case queryState(m, (*member.State).Lost) != nil && !errors.Is(err, ErrRecordFailed):
+		return member.Failed, nil // the member rejoins, and the record is redelivered
+	}
+	return member.Failed, err
+}
+
+func (h *handling) processRecord(ctx context.Context, m *membership, r Record) error {
+	m.updateState(func(s *member.State) { s.SetWorking(m.readClock(), false) })
+	attempts, err := h.takePrecaution(ctx, m)
+	if err != nil {
+		return err
+	}
+	failure := errCrashed
+	backoff := pause.Backoff{First: h.limits.MinBackoff, Most: h.limits.MaxBackoff}
+	for attempts < h.limits.MaxAttempts {
+		m.runWork(func() { failure = h.callHandler(ctx, r) })
+		if ctx.Err() != nil { // the cancellation may have interrupted the handler
+			return context.Cause(ctx)
+		} else if failure == nil {
+			return nil
+		}
+		if attempts++; attempts < h.limits.MaxAttempts {
+			if err := h.sleep(ctx, backoff.Next()); err != nil {
+				return err
+			}
+		}
+		if err := m.confirmLease(ctx); err != nil {
+			return err
+		}
+	}
+	if h.limits.DeadLetterTopic == "" {
+		return fmt.Errorf("record %s failed %d times: %w", r.ID, attempts, failure)
+	}
+	return h.storeDeadLetter(ctx, r, attempts, failure)
+}
+
+// takePrecaution lets the group trace a crash to the delivered record, and returns the number of
+// crashes that it has caused so far.
+func (h *handling) takePrecaution(ctx context.Context, m *membership) (crashes int, err error) {
+	if h.limits.DeadLetterTopic == "" {
+		return 0, nil
+	}
+	build := (*member.State).BuildRequest
+	switch queryState(m, (*member.State).NextPrecaution) {
+	case member.Proceed:
+		return 0, nil
+	case member.Announce:
+		build = (*member.State).BuildAttempt
+	case member.Checkpoint:
+	}
+	for {
+		m.runWork(func() { err = h.flushIfOwner(ctx, m) })
+		if err == nil {
+			break
+		}
+		if errors.Is(err, ErrRecordFailed) || queryState(m, (*member.State).Lost) != nil {
+			return 0, err
+		}
+		h.client.warnings.failedFlushes.add(1, "topic", m.topic, "group", m.group, "error", err)
+		if err := h.sleep(ctx, time.Second); err != nil {
+			return 0, err
+		}
+	}
+	if crashes, err = m.commitRequest(ctx, queryState(m, build)); err != nil {
+		return 0, err
+	}
+	return crashes, m.confirmLease(ctx)
+}
+
+// callHandler makes one attempt, and turns a panic into an error.
+func (h *handling) callHandler(ctx context.Context, r Record) (err error) {
+	if tracer := h.client.cfg.Tracer; tracer != nil {
+		var end func(error)
+		ctx, end = tracer.StartProcess(ctx, h.reader.topic, h.group, r)
+		defer func() { end(err) }()
+	}
+	defer func() {
+		if p := recover(); p != nil {
+			err = fmt.Errorf("panic: %v\n%s", p, debug.Stack())
+		}
+	}()
+	return h.handler(ctx, r)
+}
+
+func (h *handling) storeDeadLetter(ctx context.Context, r Record, attempts int, failure error) error {
+	text := strings.ToValidUTF8(failure.Error(), "\uFFFD")
+	text = strings.ToValidUTF8(text[:min(len(text), maxErrorBytes)], "")
+	var headers []Header
+	var logged []any
+	for _, field := range [][2]string{
+		{"topic", h.reader.topic}, {"group", h.group}, {"id", r.ID}, {"attempts", strconv.Itoa(attempts)},
+		{"error", text},
+	} {
+		headers = append(headers, Header{Key: DeadLetterPrefix + field[0], Value: []byte(field[1])})
+		logged = append(logged, field[0], field[1])
+	}
+	r.Headers = slices.DeleteFunc(slices.Clone(r.Headers), func(h Header) bool {
+		return strings.HasPrefix(h.Key, DeadLetterPrefix)
+	})
+	letter, described := withHeaders(r, headers)
+	if err := h.client.Produce(ctx, h.limits.DeadLetterTopic, letter); err != nil {
+		return fmt.Errorf("store record %s in the dead-letter topic %s: %w", r.ID, h.limits.DeadLetterTopic, err)
+	}
+	if described {
+		h.client.warnings.deadLetters.add(1, logged...)
+	} else {
+		h.client.warn("a dead letter had no room for its headers, and was stored without them", logged...)
+	}
+	return nil
+}
