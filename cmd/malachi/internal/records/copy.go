@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"time"
 
@@ -21,6 +22,7 @@ type copyFlags struct {
 	from, until, cursorFile string
 	to                      session.Destination
 	follow, spread          bool
+	deadLetters             bool
 }
 
 func newCopy(std terminal.Streams) *cobra.Command {
@@ -36,11 +38,16 @@ command stops at the current end of the source, unless --follow is given.
 With --cursor-file, the next run resumes where this one stopped. After a crash,
 about the last second of records is copied again.
 
+With --dead-letters, FROM-TOPIC is a dead-letter topic. The records that came
+from TO-TOPIC are sent back without their dead-letter headers, and those of
+other topics are skipped. Use --cursor-file to send each of them once.
+
 The last line on stderr has the count and the cursor. Exit code 7 means that
 only some records were copied.`,
 		Example: `  malachi copy orders orders-test
   malachi copy orders orders --to-server https://other:4040 \
-    --cursor-file orders.cursor --follow`,
+    --cursor-file orders.cursor --follow
+  malachi copy orders-dead orders --dead-letters --cursor-file dead.cursor`,
 		Args: func(_ *cobra.Command, args []string) error {
 			if len(args) != 2 {
 				return exit.Usage("name two topics: malachi copy FROM-TOPIC TO-TOPIC")
@@ -58,6 +65,7 @@ only some records were copied.`,
 	fl.BoolVar(&f.follow, "follow", false, "wait for new records until Ctrl-C")
 	fl.StringVar(&f.cursorFile, "cursor-file", "", "resume from, and save the position to, this `FILE`")
 	fl.BoolVar(&f.spread, "spread", false, "spread keyless records over all ranges; keeps only per-key order")
+	fl.BoolVar(&f.deadLetters, "dead-letters", false, "send dead letters back to the topic that they came from")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if f.follow && f.until != "" {
 			return exit.Usage("--follow and --until are mutually exclusive")
@@ -97,7 +105,7 @@ func copyTopic(
 	if err != nil {
 		return err
 	}
-	w := &copier{session: target, topic: to}
+	w := &copier{session: target, topic: to, deadLetters: f.deadLetters}
 	defer target.Quit()
 	if err := checkCopyTarget(ctx, source, from, target, to); err != nil {
 		return err
@@ -119,6 +127,12 @@ func copyTopic(
 	}
 	stored := w.storedCount()
 	text := "copied " + terminal.Count(stored, "record")
+	if w.skipped > 0 {
+		text += "; skipped " + terminal.Count(w.skipped, "dead letter") + " of other topics"
+	}
+	if w.unlabeled > 0 {
+		text += "; " + terminal.Count(w.unlabeled, "record") + " named no source topic"
+	}
 	if flushed != nil {
 		return incompleteError(stored, text, flushed)
 	}
@@ -182,6 +196,10 @@ type copier struct {
 	session *session.Session
 	topic   string
 
+	deadLetters bool
+	skipped     int // dead letters of other topics
+	unlabeled   int // copied although they name no source
+
 	mu     sync.Mutex
 	stored int
 	failed error
@@ -191,11 +209,34 @@ func (w *copier) write(ctx context.Context, r *client.Record) error {
 	if err := w.failure(); err != nil {
 		return err
 	}
-	err := w.session.ProduceAsync(ctx, w.topic, *r, w.recordResult)
+	record := *r
+	if w.deadLetters {
+		var source string
+		if record.Headers, source = stripDeadLetter(r.Headers); source != "" && source != w.topic {
+			w.skipped++
+			return nil
+		} else if source == "" {
+			w.unlabeled++
+		}
+	}
+	err := w.session.ProduceAsync(ctx, w.topic, record, w.recordResult)
 	if err != nil {
 		w.recordResult(client.Result{Err: err})
 	}
 	return err
+}
+
+// stripDeadLetter returns the original headers of a dead letter, and its source topic. That is
+// empty if the record had no room for more headers.
+func stripDeadLetter(headers []client.Header) (original []client.Header, source string) {
+	for _, h := range headers {
+		if field, added := strings.CutPrefix(h.Key, client.DeadLetterPrefix); !added {
+			original = append(original, h)
+		} else if field == "topic" {
+			source = string(h.Value)
+		}
+	}
+	return original, source
 }
 
 func (w *copier) recordResult(r client.Result) {
