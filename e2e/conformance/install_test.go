@@ -36,7 +36,7 @@ var installScripts = []string{
 
 	`python3 -m venv venv
 	venv/bin/pip install -q --no-compile -c "$ROOT/sdk/python/requirements-dev.txt" "$SDK_PACKAGES"/*.whl
-	cp "$ROOT/sdk/python/conformance/adapter.py" .`,
+	cp "$ROOT/sdk/python/conformance/"*.py .`,
 
 	`tools=$ROOT/sdk/typescript/node_modules
 	echo '{"type":"module"}' >package.json
@@ -78,6 +78,7 @@ func (in installation) startNativeSDKs(t *testing.T) []sdk {
 		{name: "go", jobs: in.startAdapter(t, "./adapter")},
 		{name: "node", protocol: "connect", jobs: in.startAdapter(t, "node", "node.js")},
 		{name: "python", jobs: in.startAdapter(t, "venv/bin/python", "adapter.py")},
+		{name: "python-async", jobs: in.startAdapter(t, "venv/bin/python", "adapter_async.py")},
 	}
 }
 

@@ -2,6 +2,7 @@ package conformance
 
 import (
 	"cmp"
+	"crypto/rand"
 	"encoding/json"
 	"fmt"
 	"net/http"
@@ -46,7 +47,7 @@ func (t *trial) connectTo(servers ...string) {
 }
 
 func (t *trial) createTopic(ranges int32) {
-	request := &v1.CreateTopicRequest{Name: t.topic, InitialRanges: ranges, Nonce: t.topic}
+	request := &v1.CreateTopicRequest{Name: t.topic, InitialRanges: ranges, Nonce: rand.Text()}
 	testwait.Until(t.T, "the topic exists", func() bool {
 		_, err := t.client.Admin().CreateTopic(t.Context(), request)
 		return err == nil
@@ -62,16 +63,39 @@ func (t *trial) write(records []protocol.Record) {
 	check(t.T, t.client.Produce(t.Context(), t.topic, converted...))
 }
 
-// stored reads the topic with the suite's own client.
-func (t *trial) stored() *ledger {
+// read reads the topic with the suite's own client.
+func (t *trial) read() (records []protocol.Record) {
 	consumer, err := t.client.Consume(t.topic, client.ConsumeConfig{ExitAtEnd: true})
 	check(t.T, err)
-	var l ledger
 	for r, err := range consumer.Records(t.Context()) {
 		check(t.T, err)
-		l.add(protocol.Record{Key: r.Key, Value: r.Value})
+		records = append(records, protocol.FromClient(r))
+	}
+	return records
+}
+
+// stored is read for numbered records.
+func (t *trial) stored() *ledger {
+	var l ledger
+	for _, r := range t.read() {
+		l.add(r)
 	}
 	return &l
+}
+
+// sibling creates a second topic, and returns a trial for it.
+func (t *trial) sibling(suffix string) *trial {
+	other := *t
+	other.topic += "." + suffix
+	other.createTopic(1)
+	return &other
+}
+
+// deleteTopic may be called from a handler.
+func (t *trial) deleteTopic() {
+	if _, err := t.client.Admin().DeleteTopic(t.Context(), &v1.DeleteTopicRequest{Name: t.topic}); err != nil {
+		t.Error(err)
+	}
 }
 
 // job is a running protocol.Job. Its functions play the application, on the server's goroutines.
@@ -79,6 +103,7 @@ type job struct {
 	protocol.Job
 	next       func() []protocol.Record
 	handle     func(protocol.Record) protocol.Action
+	batch      func([]protocol.Record) protocol.Action
 	credential func() string // the default is the admin's key
 
 	t         *trial
@@ -138,6 +163,8 @@ func (j *job) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		reply.Records = j.next()
 	case "record":
 		reply.Action = j.handle(event.Record)
+	case "batch":
+		reply.Action = j.batch(event.Records)
 	case "ready":
 		j.ready = time.Now()
 	case "end":

@@ -15,6 +15,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/conformance/protocol"
+	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/testwait"
 )
@@ -34,11 +35,21 @@ var scenarios = []struct {
 	{"eviction", evictedMembersRejoin},
 	{"handler-throws", func(t *trial) { unprocessedRecordsAreRedelivered(t, protocol.Throw) }},
 	{"handler-is-canceled", func(t *trial) { unprocessedRecordsAreRedelivered(t, protocol.Cancel) }},
+	{"progress", progressIsCommittedWithinAPage},
+	{"stop", stopEndsAfterTheCurrentRecord},
+	{"manual-commit", onlyManualCommitsCount},
+	{"batches", batchesSpanPagesAndHaveATimeLimit},
+	{"output", outputIsStoredBeforeItsInputIsCommitted},
+	{"retries", failedRecordsAreRetriedInOrder},
+	{"dead-letter-fails", recordsWaitForTheirDeadLetters},
+	{"crashes", crashingRecordsBecomeDeadLetters},
+	{"flush", flushesFailAfterALostRecord},
 	{"producer-is-canceled", canceledWritesAreUnknown},
 	{"expired-token", expiredTokensAreRenewed},
 }
 
 func TestConformance(t *testing.T) {
+	inv.Covers(t, "INV-G13", "INV-P12")
 	in := install(t)
 	sdks := append(in.startNativeSDKs(t), in.startBrowserSDKs(t)...)
 	// A single broker has no elections, so nothing but a scenario's own fault disturbs it.
@@ -353,9 +364,7 @@ func unprocessedRecordsAreRedelivered(t *trial, action protocol.Action) {
 	member := t.start("group", job{handle: processed.add})
 	member.await("every record is processed", processed.has(15))
 	member.mustCancel()
-	if got := processed.list(); slices.Contains(got[5:], 4) {
-		t.Errorf("the first page was processed, but not committed: %v", got)
-	}
+	processed.mustBeExact(t, 15)
 }
 
 func canceledWritesAreUnknown(t *trial) {

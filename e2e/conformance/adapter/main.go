@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"iter"
 	"log"
+	"log/slog"
 	"net/http"
 	"os"
 	"strconv"
@@ -32,6 +33,7 @@ type job struct {
 	protocol.Job
 	url    string
 	client *client.Client
+	member *client.Member
 	cancel context.CancelFunc
 }
 
@@ -58,6 +60,7 @@ func (j *job) run() {
 	}()
 	var err error
 	cfg := client.Config{Servers: j.Servers, DisableDiscovery: !j.Discovery, Credential: j.credential()}
+	cfg.Logger = slog.New(slog.DiscardHandler)
 	if j.client, err = client.New(cfg); err == nil {
 		err = j.perform(ctx)
 		_ = j.client.Close(ctx)
@@ -106,16 +109,11 @@ func (j *job) perform(ctx context.Context) error {
 			return err
 		}
 		defer func() { j.Cursor = c.CursorAtPage() }()
-		return j.handle(c.Records(ctx), nil)
+		return j.loop(ctx, c.Records(ctx))
+	case "flush":
+		return j.flush(ctx)
 	case "group":
-		session := time.Duration(j.SessionMs) * time.Millisecond
-		cfg := client.GroupConfig{MaxRecords: j.MaxRecords, Session: session, OnLost: func(error) {}}
-		m, err := j.client.ConsumeGroup(j.Topic, "g", cfg)
-		if err != nil {
-			return err
-		}
-		err = j.handle(m.Records(ctx), func() error { return m.Commit(ctx) })
-		return errors.Join(err, m.Leave(context.WithoutCancel(ctx)))
+		return j.consumeGroup(ctx)
 	case "create":
 		if _, err := j.client.Admin().CreateTopic(ctx, &v1.CreateTopicRequest{Name: j.Topic}); err != nil {
 			return client.AsError("create topic", err)
@@ -129,40 +127,115 @@ func (j *job) perform(ctx context.Context) error {
 	return fmt.Errorf("unknown op %q", j.Op)
 }
 
+func (j *job) nextRecords() (records []client.Record) {
+	for _, r := range j.ask(protocol.Event{Type: "next"}).Records {
+		record := client.Record{Key: r.Key, Value: r.Value}
+		for _, h := range r.Headers {
+			record.Headers = append(record.Headers, client.Header(h))
+		}
+		records = append(records, record)
+	}
+	return records
+}
+
 func (j *job) produce(ctx context.Context) error {
 	for {
-		var records []client.Record
-		for _, r := range j.ask(protocol.Event{Type: "next"}).Records {
-			record := client.Record{Key: r.Key, Value: r.Value}
-			for _, h := range r.Headers {
-				record.Headers = append(record.Headers, client.Header(h))
-			}
-			records = append(records, record)
-		}
+		records := j.nextRecords()
 		if err := j.client.Produce(ctx, j.Topic, records...); err != nil || len(records) == 0 {
 			return err
 		}
 	}
 }
 
-// handle returns nil at the end of the topic, and after Stop.
-func (j *job) handle(records iter.Seq2[client.Record, error], commit func() error) error {
-	for r, err := range records {
+func (j *job) flush(ctx context.Context) error {
+	for {
+		records := j.nextRecords()
+		for _, r := range records {
+			if err := j.client.ProduceAsync(ctx, j.Topic, r, nil); err != nil {
+				return err
+			}
+		}
+		if err := j.client.Flush(ctx); len(records) == 0 {
+			return err
+		}
+	}
+}
+
+func (j *job) consumeGroup(ctx context.Context) (err error) {
+	cfg := client.GroupConfig{
+		MaxRecords: j.MaxRecords, Session: time.Duration(j.SessionMs) * time.Millisecond, Name: j.Name,
+		ExitAtEnd: j.ExitAtEnd,
+	}
+	if j.Manual {
+		cfg.Commit = client.CommitManual
+	}
+	if j.Output != "" {
+		cfg.BeforeCommit = func() error { return j.client.Flush(context.WithoutCancel(ctx)) }
+	}
+	if j.member, err = j.client.ConsumeGroup(j.Topic, "g", cfg); err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, j.member.Leave(context.WithoutCancel(ctx))) }()
+	switch {
+	case j.MaxAttempts > 0:
+		return j.member.Handle(ctx, client.HandleConfig{
+			MaxAttempts: j.MaxAttempts, DeadLetterTopic: j.DeadLetterTopic, MaxBackoff: time.Millisecond,
+		}, j.handleRecord)
+	case j.BatchRecords == 0:
+		return j.loop(ctx, j.member.Records(ctx))
+	}
+	limits := client.BatchConfig{MaxRecords: j.BatchRecords, MaxWait: time.Duration(j.BatchWaitMs) * time.Millisecond}
+	for records, err := range j.member.Batches(ctx, limits) {
+		if err == nil {
+			err = j.handle(ctx, "batch", records...)
+		}
 		if err != nil {
 			return err
 		}
-		event := protocol.Event{Type: "record", Record: protocol.Record{Key: r.Key, Value: r.Value}}
-		for _, h := range r.Headers {
-			event.Record.Headers = append(event.Record.Headers, protocol.Header(h))
+	}
+	return nil
+}
+
+func (j *job) loop(ctx context.Context, records iter.Seq2[client.Record, error]) error {
+	for r, err := range records {
+		if err == nil {
+			err = j.handleRecord(ctx, r)
 		}
-		switch j.ask(event).Action {
-		case protocol.Throw:
-			return errors.New("the handler failed")
-		case protocol.Cancel:
-			j.cancel()
-		case protocol.Stop:
-			return commit()
+		if err != nil {
+			return err
 		}
+	}
+	return nil
+}
+
+func (j *job) handleRecord(ctx context.Context, r client.Record) error {
+	return j.handle(ctx, "record", r)
+}
+
+// handle is the application's handler.
+func (j *job) handle(ctx context.Context, eventType string, records ...client.Record) error {
+	event := protocol.Event{Type: eventType}
+	for _, r := range records {
+		event.Record = protocol.FromClient(r)
+		event.Records = append(event.Records, event.Record)
+	}
+	action := j.ask(event).Action
+	switch action {
+	case protocol.Throw:
+		return errors.New("the handler failed")
+	case protocol.Cancel:
+		j.cancel()
+		return nil
+	case protocol.Stop:
+		j.member.Stop()
+	}
+	for i := 0; i < len(records) && j.Output != ""; i++ {
+		if err := j.client.ProduceAsync(ctx, j.Output, records[i], nil); err != nil {
+			return err
+		}
+	}
+	if action == protocol.Commit {
+		return j.member.Commit(ctx)
 	}
 	return nil
 }

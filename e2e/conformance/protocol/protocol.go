@@ -7,18 +7,25 @@
 //	start       first; the reply has the Job
 //	interrupt   in the background; the reply comes when there is an Action to apply
 //	credential  whenever the SDK asks for one; the reply has the Token
-//	next        produce: after the last records are durable; no Records end the job
+//	next        produce, flush: after the last records have a result; no Records end the job
 //	record      consume, group, subscribe: from the handler, which then applies the Action
+//	batch       group with BatchRecords: like record, with Records
 //	ready       benchmarks: the clock starts
 //	end         last, with the Error that ended the job, if any
 package protocol
 
-import v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+import (
+	"github.com/malachilog/malachi/client"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+)
 
 // Job is one use of an SDK.
 type Job struct {
-	// Op is produce, consume, group (named "g"), create (the topic), subscribe (only TypeScript),
-	// bench-produce or bench-consume.
+	// Op is produce, flush, consume, group (named "g"), create (the topic), subscribe (only
+	// TypeScript), bench-produce or bench-consume.
+	//
+	// A flush job buffers the records of each reply without a callback, flushes, and ignores a
+	// failure. It ends with the result of one more flush.
 	Op      string   `json:"op"`
 	Servers []string `json:"servers"`
 	// Discovery allows failover to the brokers that Servers advertise.
@@ -32,6 +39,18 @@ type Job struct {
 	Cursor    string `json:"cursor"`
 	ExitAtEnd bool   `json:"exitAtEnd"`
 	Latest    bool   `json:"latest"`
+	// These apply to group. Name is the member's static name, and Manual selects manual commits.
+	Name   string `json:"name"`
+	Manual bool   `json:"manual"`
+	// Output is a topic. The handler buffers a copy of each processed record for it, without a
+	// callback, and the member flushes before each commit.
+	Output string `json:"output"`
+	// BatchRecords, if not 0, selects the batch interface.
+	BatchRecords int `json:"batchRecords"`
+	BatchWaitMs  int `json:"batchWaitMs"`
+	// MaxAttempts, if not 0, selects the handler interface, with a backoff of 1 ms.
+	MaxAttempts     int    `json:"maxAttempts"`
+	DeadLetterTopic string `json:"deadLetterTopic"`
 	// Count is the number of 1 KiB records in a benchmark. They are slices of the first value in
 	// the reply to next, with 1,000 keys.
 	Count int `json:"count"`
@@ -39,9 +58,10 @@ type Job struct {
 
 // Event is a message from an adapter.
 type Event struct {
-	Type   string `json:"type"`
-	Record Record `json:"record"`
-	Error  *Error `json:"error"`
+	Type    string   `json:"type"`
+	Record  Record   `json:"record"`
+	Records []Record `json:"records"`
+	Error   *Error   `json:"error"`
 	// Cursor is where a consume job has ended.
 	Cursor string `json:"cursor"`
 }
@@ -58,12 +78,14 @@ type Reply struct {
 type Action string
 
 const (
-	// Throw fails the handler.
+	// Throw fails the handler, with the message "the handler failed".
 	Throw Action = "throw"
 	// Cancel cancels the job. A handler returns normally, but has not processed its record.
 	Cancel Action = "cancel"
-	// Stop makes a group member commit what it has processed, and leave.
+	// Stop calls the stop method of a group member. The handler then returns normally.
 	Stop Action = "stop"
+	// Commit calls the commit method of a group member.
+	Commit Action = "commit"
 )
 
 // Record has a nil Key if it has none.
@@ -71,6 +93,15 @@ type Record struct {
 	Key     []byte   `json:"key"`
 	Value   []byte   `json:"value"`
 	Headers []Header `json:"headers,omitempty"`
+}
+
+// FromClient converts a record of the Go SDK.
+func FromClient(r client.Record) Record {
+	out := Record{Key: r.Key, Value: r.Value}
+	for _, h := range r.Headers {
+		out.Headers = append(out.Headers, Header(h))
+	}
+	return out
 }
 
 // Header is one header of a Record.
