@@ -1,7 +1,7 @@
 import tseslint from "typescript-eslint";
 
 export default [
-  { ignores: ["**/dist/", "**/.build/", "**/gen/", "**/*.js"] },
+  { ignores: ["**/dist/", "**/.build/", "**/gen/", "**/packaging/", "**/*.js"] },
   ...tseslint.configs.strictTypeChecked,
   {
     languageOptions: { parserOptions: { project: "tsconfig.json", tsconfigRootDir: import.meta.dirname } },

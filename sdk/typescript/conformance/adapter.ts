@@ -12,7 +12,7 @@ import {
 } from "@malachilog/client";
 
 interface Job {
-  op: "produce" | "consume" | "group" | "subscribe" | "create" | "bench-produce" | "bench-consume";
+  op: "produce" | "flush" | "consume" | "group" | "subscribe" | "create" | "bench-produce" | "bench-consume";
   servers: string[];
   protocol: "connect" | "grpc-web";
   discovery: boolean;
@@ -22,6 +22,13 @@ interface Job {
   cursor: string;
   exitAtEnd: boolean;
   latest: boolean;
+  name: string;
+  manual: boolean;
+  output: string;
+  batchRecords: number;
+  batchWaitMs: number;
+  maxAttempts: number;
+  deadLetterTopic: string;
   count: number;
 }
 
@@ -35,11 +42,25 @@ interface Reply {
   job: Job;
   token: string;
   records?: WireRecord[];
-  action?: "throw" | "cancel" | "stop";
+  action?: "throw" | "cancel" | "stop" | "commit";
 }
 
 const fromBase64 = (data: string) => Uint8Array.from(atob(data), (c) => c.charCodeAt(0));
 const toBase64 = (data: Uint8Array) => btoa(Array.from(data, (byte) => String.fromCharCode(byte)).join(""));
+
+type Payload = Pick<ConsumerRecord, "key" | "value" | "headers">;
+
+const encode = ({ key, value, headers }: Payload) => ({
+  key: key && toBase64(key),
+  value: toBase64(value),
+  headers: headers.map((header) => ({ key: header.key, value: toBase64(header.value) })),
+});
+
+const decode = ({ key, value, headers = [] }: WireRecord) => ({
+  key: key === null ? null : fromBase64(key),
+  value: fromBase64(value),
+  headers: headers.map((header) => ({ key: header.key, value: fromBase64(header.value) })),
+});
 
 function describe(error: unknown) {
   if (!(error instanceof MalachiError)) return { message: String(error) };
@@ -59,35 +80,53 @@ export async function runJob(url: string): Promise<void> {
   const client = new Client({ servers, protocol, discovery, credential: async () => (await ask("credential")).token });
   const abort = new AbortController();
   const options = { maxRecords, exitAtEnd, signal: abort.signal, from: job.latest ? "latest" : "earliest" } as const;
-  const member = new GroupConsumer(client, topic, "g", { ...options, sessionMs: job.sessionMs });
+  const output = job.output ? new Producer(client, job.output) : undefined;
+  const member = new GroupConsumer(client, topic, "g", {
+    ...options,
+    sessionMs: job.sessionMs,
+    name: job.name,
+    commit: job.manual ? "manual" : "auto",
+    ...(output && { beforeCommit: () => output.flush() }),
+  });
   const consumer = new Consumer(client, topic, { ...options, cursor: job.cursor, failOnGap: true });
-  const act = ({ action }: Reply): void => {
+  const act = async ({ action }: Reply, records: readonly Payload[] = []): Promise<void> => {
     if (action === "throw") throw new Error("the handler failed");
-    if (action === "cancel") abort.abort();
+    if (action === "cancel") return abort.abort();
+    for (const record of records) await output?.enqueue(record);
     if (action === "stop") member.stop();
+    if (action === "commit") await member.commit();
   };
-  const handle = async ({ key, value, headers }: Pick<ConsumerRecord, "key" | "value" | "headers">): Promise<void> => {
-    const encoded = headers.map((header) => ({ key: header.key, value: toBase64(header.value) }));
-    act(await ask("record", { record: { key: key && toBase64(key), value: toBase64(value), headers: encoded } }));
-  };
+  const handle = async (record: Payload) => act(await ask("record", { record: encode(record) }), [record]);
   const ops: Record<Job["op"], () => Promise<unknown>> = {
     async produce() {
       const producer = new Producer(client, topic);
       for (let records; (records = (await ask("next")).records);) {
-        const decoded = records.map(({ key, value, headers = [] }) => ({
-          key: key === null ? undefined : fromBase64(key),
-          value: fromBase64(value),
-          headers: headers.map((header) => ({ key: header.key, value: fromBase64(header.value) })),
-        }));
-        await Promise.all(decoded.map((record) => producer.send(record, options)));
+        await Promise.all(records.map((record) => producer.send(decode(record), options)));
       }
       await producer.close();
+    },
+    async flush() {
+      const producer = new Producer(client, topic);
+      for (let records; (records = (await ask("next")).records);) {
+        for (const record of records) await producer.enqueue(decode(record));
+        await producer.flush().catch(() => undefined);
+      }
+      await producer.flush();
     },
     async consume() {
       for await (const record of consumer) await handle(record);
     },
     async group() {
-      for await (const record of member) await handle(record);
+      const { maxAttempts, deadLetterTopic } = job;
+      if (maxAttempts) {
+        await member.handle(handle, { maxAttempts, deadLetterTopic, minBackoffMs: 1, maxBackoffMs: 1 });
+      } else if (job.batchRecords) {
+        for await (const records of member.batches({ maxRecords: job.batchRecords, maxWaitMs: job.batchWaitMs })) {
+          await act(await ask("batch", { records: records.map(encode) }), records);
+        }
+      } else {
+        for await (const record of member) await handle(record);
+      }
     },
     async subscribe() {
       for await (const { page } of client.service(FetchService).subscribe({ topic }, options)) {

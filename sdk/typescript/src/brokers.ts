@@ -12,6 +12,9 @@ export interface Broker {
   checked: boolean;
 }
 
+/** One URL, several that are separated by commas, or a list. */
+export type Servers = string | URL | readonly (string | URL)[];
+
 /** The configured brokers, followed by the discovered ones. Calls stay with one until it fails. */
 export class Brokers {
   readonly #configured: Broker[];
@@ -21,9 +24,11 @@ export class Brokers {
   #current: Broker;
 
   /** With `hasSecret`, plain HTTP is allowed only on loopback. */
-  constructor(servers: readonly string[], connect: (url: string) => Transport, hasSecret: boolean) {
+  constructor(given: Servers, connect: (url: string) => Transport, hasSecret: boolean) {
     this.#connect = connect;
     this.#hasSecret = hasSecret;
+    const list: unknown[] = Array.isArray(given) ? given : typeof given === "string" ? given.split(",") : [given];
+    const servers = list.map((server) => String(server).trim());
     this.#configured = servers.map((server) => {
       const url = normalize(server);
       if (url === undefined) throw invalid(`servers has "${server}": use a URL such as https://broker1:4040`);

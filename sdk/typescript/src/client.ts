@@ -1,7 +1,10 @@
 import type { DescService } from "@bufbuild/protobuf";
 import { MethodOptions_IdempotencyLevel } from "@bufbuild/protobuf/wkt";
 import { createClient, type Client as ServiceClient, type Transport } from "@connectrpc/connect";
-import { type ClientOptions, Connection } from "./connection.js";
+import { checkOptions } from "./arguments.js";
+import { type ClientInput, Connection } from "./connection.js";
+import { invalid } from "./errors.js";
+import { follow } from "./wait.js";
 
 /**
  * A handle to one cluster, to share between producers, consumers and other calls. It does no I/O
@@ -12,7 +15,7 @@ export class Client {
   readonly connection: Connection;
   readonly #transport: Transport;
 
-  constructor(options: ClientOptions) {
+  constructor(options: ClientInput) {
     this.connection = new Connection(options);
     this.#transport = failoverTransport(this.connection);
   }
@@ -23,6 +26,11 @@ export class Client {
    * outcome, and a stream is not resumed once it has begun. End a stream with its `signal`.
    */
   service<T extends DescService>(service: T): ServiceClient<T> {
+    if ((service as Partial<DescService> | undefined)?.kind !== "service") {
+      throw invalid(
+        "the argument of service is not a service: use one that this package exports, such as AdminService",
+      );
+    }
     return createClient(service, this.#transport);
   }
 }
@@ -30,6 +38,7 @@ export class Client {
 function failoverTransport(connection: Connection): Transport {
   return {
     unary(method, signal, timeoutMs, headers, request) {
+      checkOptions({ signal });
       const atMostOnce = method.idempotency === MethodOptions_IdempotencyLevel.IDEMPOTENCY_UNKNOWN;
       const limits = { attemptMs: timeoutMs, retryMs: timeoutMs };
       return connection.unary(method, request, { signal, atMostOnce, headers: new Headers(headers), ...limits });
@@ -37,9 +46,11 @@ function failoverTransport(connection: Connection): Transport {
 
     async stream(method, signal, timeoutMs, headers, requests) {
       const sent = await collect(requests); // a retry needs them again
-      const options = { signal, retryMs: timeoutMs, headers: new Headers(headers) };
-      return connection.retry(options, async (broker, header) => {
-        const response = await broker.transport.stream(method, signal, timeoutMs, header, replay(sent));
+      const options = checkOptions({ signal, retryMs: timeoutMs, headers: new Headers(headers) });
+      // Connect would add an event listener to a shared signal for each stream.
+      const [call, unlisten] = follow(signal);
+      const opening = connection.retry(options, async (broker, header) => {
+        const response = await broker.transport.stream(method, call.signal, timeoutMs, header, replay(sent));
         const messages = response.message[Symbol.asyncIterator]();
         // Connect reports a refusal, such as an expired token, in place of the first message.
         const first = await messages.next();
@@ -48,10 +59,14 @@ function failoverTransport(connection: Connection): Transport {
             for (let next = first; !next.done; next = await messages.next()) yield next.value;
           } catch (thrown) {
             throw connection.recordFailure(broker, thrown, signal).withOutcome(false);
+          } finally {
+            unlisten();
           }
         }
         return { ...response, message: relay() };
       });
+      opening.catch(unlisten);
+      return opening;
     },
   };
 }

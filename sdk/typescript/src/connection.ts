@@ -1,16 +1,22 @@
 import { type DescMessage, type DescMethodUnary, isMessage, type MessageInitShape } from "@bufbuild/protobuf";
-import { Code, ConnectError, type UnaryResponse } from "@connectrpc/connect";
+import { Code, ConnectError, type Transport, type UnaryResponse } from "@connectrpc/connect";
 import { createConnectTransport, createGrpcWebTransport } from "@connectrpc/connect-web";
-import { type Broker, Brokers } from "./brokers.js";
+import { checkFunctions, checkOptions, describeType } from "./arguments.js";
+import { type Broker, Brokers, type Servers } from "./brokers.js";
+import type { Compressor } from "./compressor.js";
 import { type Credential, CredentialCache } from "./credential.js";
 import { canceled, checkRange, fromTransport, invalid, MalachiError } from "./errors.js";
 import { AccessService } from "./gen/malachi/v1/access_pb.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { GetCursorResponseSchema } from "./gen/malachi/v1/fetch_pb.js";
 import { GetRoutesResponseSchema } from "./gen/malachi/v1/produce_pb.js";
-import { type Abortable, abortable, backoffMs, sleep, throwIfAborted } from "./wait.js";
+import type { Logger } from "./log.js";
+import type { Tracer } from "./tracer.js";
+import { type Abortable, abortable, backoffMs, follow, sleep, throwIfAborted } from "./wait.js";
 
 const clusterHeader = "Malachi-Cluster";
+/** Retries are logged once they have lasted this long, and then at most once per interval. */
+const retryWarning = { afterMs: 5000, intervalMs: 30_000 };
 
 export interface ClientOptions {
   /** Base URLs of brokers or of a proxy. One reachable address is enough. */
@@ -29,7 +35,14 @@ export interface ClientOptions {
   requestTimeoutMs?: number;
   /** How long a call or a record is retried. The default is 2 minutes; `Infinity` is allowed. */
   retryTimeoutMs?: number;
+  /** Receives warnings, such as those about long retries. The default is `console`. */
+  logger?: Logger | undefined;
+  /** Creates spans for records. See `@malachilog/client/otel`. */
+  tracer?: Tracer | undefined;
 }
+
+/** The forms in which a client accepts {@link ClientOptions}. */
+export type ClientInput = Omit<ClientOptions, "servers"> & { servers: Servers };
 
 export interface CallOptions extends Abortable {
   /** Limit for one attempt. */
@@ -39,6 +52,8 @@ export interface CallOptions extends Abortable {
   /** The call must not be repeated after an unknown outcome. */
   atMostOnce?: boolean;
   headers?: Headers;
+  /** Compresses the request, if the protocol is Connect. */
+  compressor?: Compressor | undefined;
 }
 
 type Send<T> = (broker: Broker, headers: Headers, timeoutMs: number) => Promise<T>;
@@ -47,23 +62,44 @@ type Send<T> = (broker: Broker, headers: Headers, timeoutMs: number) => Promise<
 export class Connection {
   readonly requestTimeoutMs: number;
   readonly retryTimeoutMs: number;
+  readonly logger: Logger;
+  readonly tracer: Tracer | undefined;
+  readonly inBrowser = "document" in globalThis || "WorkerGlobalScope" in globalThis;
+  readonly #connect: (baseUrl: string, compressor?: Compressor) => Transport;
   readonly #brokers: Brokers;
   readonly #credential: CredentialCache | undefined;
   readonly #discovery: boolean;
   /** The first cluster ID seen. It goes with every call, and other clusters refuse those. */
   #cluster: string | null = null;
+  #warnAt = 0;
 
-  constructor(options: ClientOptions) {
-    const { credential, protocol = "connect" } = options;
+  constructor(options: ClientInput) {
+    const { protocol = "connect", fetch: customFetch } = checkOptions(options);
+    const credential = options.credential ?? undefined;
+    if (!["undefined", "string", "function"].includes(typeof credential)) {
+      throw invalid(`credential is ${describeType(credential)}: use a string, or a function that returns one`);
+    }
+    checkFunctions(options, "fetch");
+    this.logger = wrapLogger(options.logger ?? console);
+    this.tracer = options.tracer;
+    if (this.tracer && typeof this.tracer.startSend !== "function") {
+      throw invalid("tracer is not a Malachi tracer: use openTelemetry() from @malachilog/client/otel");
+    }
     if (!["connect", "grpc-web"].includes(protocol)) throw invalid(`protocol is ${protocol}: use connect or grpc-web`);
-    const createTransport = protocol === "connect" ? createConnectTransport : createGrpcWebTransport;
+    this.#connect = (baseUrl, compressor) => {
+      const settings = { baseUrl, useBinaryFormat: true, ...(customFetch && { fetch: customFetch }) };
+      if (protocol !== "connect") return createGrpcWebTransport(settings);
+      if (compressor)
+        settings.fetch = async (url, init) => (customFetch ?? fetch)(url, await compressor.compress(init ?? {}));
+      return createConnectTransport(settings);
+    };
     this.requestTimeoutMs = checkRange("requestTimeoutMs", options.requestTimeoutMs ?? 10_000, 1, 3_600_000);
     this.retryTimeoutMs = checkRange("retryTimeoutMs", options.retryTimeoutMs ?? 120_000, 1, Infinity);
-    this.#discovery = options.discovery ?? !("document" in globalThis || "WorkerGlobalScope" in globalThis);
+    this.#discovery = options.discovery ?? !this.inBrowser;
     this.#credential = credential === undefined ? undefined : new CredentialCache(credential, this.requestTimeoutMs);
     this.#brokers = new Brokers(
       options.servers,
-      (baseUrl) => createTransport({ baseUrl, useBinaryFormat: true, ...(options.fetch && { fetch: options.fetch }) }),
+      this.#connect,
       credential !== undefined && !options.allowInsecureCredential,
     );
   }
@@ -74,9 +110,13 @@ export class Connection {
     request: MessageInitShape<I>,
     options: CallOptions,
   ): Promise<UnaryResponse<I, O>> {
-    const response = await this.retry(options, ({ transport }, headers, timeoutMs) =>
-      transport.unary(method, options.signal, timeoutMs, headers, request),
-    );
+    const { compressor } = options;
+    const response = await this.retry(options, ({ url, transport }, headers, timeoutMs) => {
+      // Connect would add an event listener to a shared signal for each call.
+      const [{ signal }, unlisten] = follow(options.signal);
+      const sender = compressor ? this.#connect(url, compressor) : transport;
+      return sender.unary(method, signal, timeoutMs, headers, request).finally(unlisten);
+    });
     const message: unknown = response.message;
     if (
       this.#discovery &&
@@ -89,7 +129,8 @@ export class Connection {
 
   /** Calls `send` until it succeeds, fails permanently, or runs out of time. */
   async retry<T extends { header: Headers }>(options: CallOptions, send: Send<T>): Promise<T> {
-    const deadline = performance.now() + (options.retryMs ?? this.retryTimeoutMs);
+    const start = performance.now();
+    const deadline = start + (options.retryMs ?? this.retryTimeoutMs);
     for (let failures = 1; ; failures++) {
       try {
         return await this.#attempt(options, send);
@@ -98,9 +139,18 @@ export class Connection {
         const failure = options.atMostOnce ? error : error.withOutcome(false);
         const delay = Math.max(backoffMs(failures), error.retryDelayMs);
         if (!failure.temporary || failure.outcomeUnknown || performance.now() + delay >= deadline) throw failure;
+        this.reportRetry("a call", start, failure);
         await sleep(delay, options.signal);
       }
     }
+  }
+
+  /** Logs an operation that began at `start` and is about to be retried, if it has taken long. */
+  reportRetry(operation: string, start: number, error: MalachiError): void {
+    const now = performance.now();
+    if (now - start < retryWarning.afterMs || now < this.#warnAt) return;
+    this.#warnAt = now + retryWarning.intervalMs;
+    this.logger.warn(`still retrying ${operation} after ${Math.round((now - start) / 1000)} s: ${error.message}`);
   }
 
   /** Converts the error of a call to a broker, and fails over if the broker may be its cause. */
@@ -148,7 +198,9 @@ export class Connection {
    * then makes no outcome unknown, and a reassigned address never sees the credential.
    */
   async #probe(broker: Broker, signal: AbortSignal | undefined, timeoutMs: number): Promise<void> {
-    const headers = await broker.transport.unary(AccessService.method.whoAmI, signal, timeoutMs, undefined, {}).then(
+    const [call, unlisten] = follow(signal);
+    const probe = broker.transport.unary(AccessService.method.whoAmI, call.signal, timeoutMs, undefined, {});
+    const headers = await probe.finally(unlisten).then(
       (response) => response.header,
       (thrown: unknown) => {
         const error = fromTransport(thrown, broker.url);
@@ -164,4 +216,17 @@ export class Connection {
     }
     broker.checked = true;
   }
+}
+
+function wrapLogger(logger: Logger): Logger {
+  if (typeof logger.warn !== "function") throw invalid("logger has no warn method: use an object such as console");
+  return {
+    warn(message) {
+      try {
+        logger.warn(`malachi: ${message}`);
+      } catch {
+        console.warn(`malachi: ${message}`); // a failing logger must not stop a producer or a member
+      }
+    },
+  };
 }

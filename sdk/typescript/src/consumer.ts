@@ -1,6 +1,7 @@
 import { create } from "@bufbuild/protobuf";
-import { timestampFromDate } from "@bufbuild/protobuf/wkt";
+import { timestampFromMs } from "@bufbuild/protobuf/wkt";
 import { Code } from "@connectrpc/connect";
+import { checkName, connectionOf, toMilliseconds } from "./arguments.js";
 import type { Client } from "./client.js";
 import type { CallOptions, Connection } from "./connection.js";
 import { hasRecords, withEncodedRecords } from "./decoder.js";
@@ -12,8 +13,8 @@ import {
   type StartPosition,
   StartPositionSchema,
 } from "./gen/malachi/v1/fetch_pb.js";
-import { type ConsumerRecord, openPage, type PageOptions } from "./records.js";
-import { type Abortable, backoffMs, nextTurn, onAbort, sleep, throwIfAborted } from "./wait.js";
+import { checkPageOptions, type ConsumerRecord, openPage, type PageOptions } from "./records.js";
+import { type Abortable, backoffMs, follow, nextTurn, sleep, throwIfAborted } from "./wait.js";
 
 /** The long poll is short because a hung broker is noticed only once a poll is overdue. */
 export const pollWaitMs = 4000;
@@ -44,13 +45,14 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   readonly #start: StartPosition;
   readonly #fetchMethod = withEncodedRecords(FetchService.method.fetch);
   #cursor: string;
+  #ready: Promise<void> | undefined;
 
   constructor(client: Client, topic: string, options: ConsumerOptions = {}) {
-    this.#connection = client.connection;
-    this.#topic = topic;
-    this.#options = options;
+    this.#connection = connectionOf(client);
+    this.#topic = checkName("topic", topic);
+    this.#options = checkPageOptions(options);
     this.#start = startPosition(options.from);
-    this.#cursor = options.cursor ?? "";
+    this.#cursor = checkName("cursor", options.cursor ?? "");
   }
 
   /**
@@ -59,6 +61,18 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
    */
   get cursor(): string {
     return this.#cursor;
+  }
+
+  /** Resolves the start position now, so that `latest` includes every record that is sent later. */
+  ready(): Promise<void> {
+    this.#ready ??= this.#resolve(this.#cursor ? { cursor: this.#cursor } : { start: this.#start }).then(
+      (cursor) => void (this.#cursor = cursor),
+      (error: unknown) => {
+        this.#ready = undefined;
+        throw error;
+      },
+    );
+    return this.#ready;
   }
 
   async *[Symbol.asyncIterator](): AsyncGenerator<ConsumerRecord, void> {
@@ -73,11 +87,9 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   /** Yields whole pages. Save a page's cursor with its results to process it exactly once. */
   async *pages(): AsyncGenerator<Page, void> {
     const { signal, exitAtEnd } = this.#options;
-    // A retry from `latest` would skip records, so the start becomes a cursor first.
-    this.#cursor = await this.#resolve(this.#cursor ? { cursor: this.#cursor } : { start: this.#start });
+    await this.ready(); // a retry from `latest` would skip records
     const end = exitAtEnd ? await this.#resolve({ start: startPosition("latest") }) : "";
-    const fetching = new AbortController();
-    const unlisten = onAbort(signal, () => fetching.abort(signal?.reason));
+    const [fetching, unlisten] = follow(signal);
     try {
       for (let ahead: Promise<FetchResponse | undefined> | undefined; ;) {
         const page = await this.#fetch(this.#cursor, end, ahead);
@@ -88,7 +100,7 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
           ahead = this.#request(page.cursor, end, { signal: fetching.signal, retryMs: 0 }).catch(() => undefined);
         await nextTurn(); // sends that request, even if the loop's body never waits for I/O
         throwIfAborted(signal);
-        const records = openPage(page, this.#options);
+        const records = openPage(page, this.#options, this.#connection.logger);
         if (records.length > 0) yield { records, cursor: page.cursor };
         throwIfAborted(signal); // the abort may have interrupted the loop's body
         this.#cursor = page.cursor;
@@ -133,8 +145,9 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
 
 export function startPosition(from: Start = "earliest"): StartPosition {
   if (from === "earliest" || from === "latest") return create(StartPositionSchema, { at: { case: from, value: true } });
-  if (!(from instanceof Date) || Number.isNaN(from.getTime())) {
+  const ms = toMilliseconds(from);
+  if (Number.isNaN(ms)) {
     throw invalid(`from is ${String(from)}: use "earliest", "latest" or a Date, or pass a cursor as cursor`);
   }
-  return create(StartPositionSchema, { at: { case: "time", value: timestampFromDate(from) } });
+  return create(StartPositionSchema, { at: { case: "time", value: timestampFromMs(ms) } });
 }

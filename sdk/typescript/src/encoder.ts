@@ -1,24 +1,53 @@
 import { create, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { WireType } from "@bufbuild/protobuf/wire";
-import { timestampFromDate, TimestampSchema } from "@bufbuild/protobuf/wkt";
+import { timestampFromMs, TimestampSchema } from "@bufbuild/protobuf/wkt";
 import { Code } from "@connectrpc/connect";
+import { describeType, toMilliseconds } from "./arguments.js";
 import { invalid, MalachiError } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { type ProduceRequest, ProduceRequestSchema } from "./gen/malachi/v1/produce_pb.js";
+
+export interface Header {
+  key: string;
+  value: Uint8Array | string;
+}
 
 /** A record to write. Strings are stored as UTF-8. */
 export interface ProducerRecord {
   /** Records with the same key keep their order. An empty key is a key. */
   key?: Uint8Array | string | undefined;
   value: Uint8Array | string;
-  headers?: readonly { key: string; value: Uint8Array | string }[];
+  headers?: readonly Header[];
   /** The producer's timestamp. The default is the time of arrival at the broker. */
   time?: Date;
+}
+
+type Data = ArrayBufferView | ArrayBuffer | string;
+
+/** The forms in which a producer accepts a {@link ProducerRecord}. `null` counts as absent. */
+export interface RecordInput {
+  key?: Data | null | undefined;
+  value: Data;
+  /** A list of headers or of pairs, a `Map`, or an object, whose undefined values are left out. */
+  headers?:
+    | Iterable<{ key: string; value: Data } | readonly [string, Data]>
+    | Readonly<Record<string, Data | undefined>>
+    | null
+    | undefined;
+  /** A number is in milliseconds since the epoch. */
+  time?: Date | number | null | undefined;
+}
+
+interface Encoded {
+  /** A `Record` message with its length prefix. */
+  encoded: Uint8Array;
+  key: Uint8Array | undefined;
 }
 
 /** Field numbers in proto/malachi/v1. The tests decode the result with the generated code. */
 const field = { records: 2, key: 1, value: 2, headers: 3, time: 4, data: 1 } as const;
 const slabBytes = 64 << 10;
+const noHeaders: readonly Header[] = [];
 const utf8 = new TextEncoder();
 
 /**
@@ -32,15 +61,25 @@ export class RecordEncoder {
   #slab = new Uint8Array();
   #at = 0;
 
-  /** Returns a `Record` message with its length prefix, and the bytes of its key. */
-  encode(record: ProducerRecord): { encoded: Uint8Array; key: Uint8Array | undefined } {
-    const key = record.key === undefined ? undefined : this.#toBytes("key", record.key, 64 << 10);
+  /** Like `encode`, but returns nothing for a record that exceeds a limit. */
+  encodeIfFits(record: RecordInput): Encoded | undefined {
+    try {
+      return this.encode(record);
+    } catch (error) {
+      if (error instanceof MalachiError && error.reason === Reason.LIMIT_EXCEEDED) return undefined;
+      throw error;
+    }
+  }
+
+  encode(record: RecordInput): Encoded {
+    const list = listHeaders(record);
+    const key = record.key == null ? undefined : this.#toBytes("key", record.key, 64 << 10);
     const value = this.#toBytes("value", record.value, 1 << 20);
-    const time = record.time && encodeTime(record.time);
+    const time = record.time == null ? undefined : encodeTime(record.time);
     let content = (key?.length ?? 0) + value.length;
     let length = (key ? payloadSize(key) : 0) + payloadSize(value) + (time ? fieldSize(time.length) : 0);
-    checkLimit("header list", record.headers?.length ?? 0, 64, "entries");
-    const headers = (record.headers ?? []).map((header) => {
+    checkLimit("header list", list.length, 64, "entries");
+    const headers = list.map((header) => {
       const name = this.#toBytes("header key", header.key, 256);
       const data = this.#toBytes("header value", header.value, 1 << 20);
       const size = fieldSize(name.length) + payloadSize(data);
@@ -70,7 +109,7 @@ export class RecordEncoder {
     } else if (ArrayBuffer.isView(data)) {
       bytes = new Uint8Array(data.buffer, data.byteOffset, data.byteLength);
     } else if (typeof data !== "string") {
-      throw invalid(`the record's ${name} is of type ${typeof data}: use a string or a Uint8Array`);
+      bytes = viewBuffer(name, data);
     } else if (data.length > 64) {
       bytes = utf8.encode(data);
     } else {
@@ -114,6 +153,29 @@ export class RecordEncoder {
   }
 }
 
+function viewBuffer(name: string, data: unknown): Uint8Array {
+  if (Object.prototype.toString.call(data) === "[object ArrayBuffer]") return new Uint8Array(data as ArrayBuffer);
+  throw invalid(`the record's ${name} is ${describeType(data)}: use a string or a Uint8Array`);
+}
+
+/** Returns a record's headers as a list. Their keys and values are checked when they are encoded. */
+export function listHeaders(record: unknown): readonly Header[] {
+  if (typeof record !== "object" || record === null) {
+    throw invalid(`the record is ${describeType(record)}: use an object such as { key, value }`);
+  }
+  const { headers } = record as { headers?: unknown };
+  if (headers == null) return noHeaders;
+  if (typeof headers !== "object") {
+    throw invalid(`the record's headers are ${describeType(headers)}: use an object, or a list of { key, value }`);
+  }
+  const entries = Symbol.iterator in headers ? headers : Object.entries(headers).filter(([, v]) => v !== undefined);
+  return Array.from(entries as Iterable<unknown>, (entry) => {
+    if (Array.isArray(entry)) return { key: entry[0] as string, value: entry[1] as string };
+    if (typeof entry === "object" && entry !== null) return entry as Header;
+    throw invalid(`a header of the record is ${describeType(entry)}: use { key, value }`);
+  });
+}
+
 /** Returns a request with encoded records. Protobuf libraries copy unknown fields as they are. */
 export function produceRequest(
   fields: MessageInitShape<typeof ProduceRequestSchema>,
@@ -133,11 +195,10 @@ function payloadSize(data: Uint8Array): number {
   return fieldSize(fieldSize(data.length));
 }
 
-function encodeTime(time: Date): Uint8Array {
+function encodeTime(time: Date | number): Uint8Array {
+  const ms = toMilliseconds(time);
   // Brokers store 64 bits of nanoseconds.
-  if (time instanceof Date && Math.abs(time.getTime()) < 2 ** 63 / 1e6) {
-    return toBinary(TimestampSchema, timestampFromDate(time));
-  }
+  if (Math.abs(ms) < 2 ** 63 / 1e6) return toBinary(TimestampSchema, timestampFromMs(ms));
   throw invalid(`the record's time is ${String(time)}: use a Date from 1678 to 2261`);
 }
 

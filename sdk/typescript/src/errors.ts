@@ -40,6 +40,9 @@ const rejectionCodes: readonly Code[] = [
   Code.Unauthenticated,
 ];
 
+/** Marks the errors of every copy of this module, such as its ESM and CommonJS builds. */
+const brand = Symbol.for("@malachilog/client.MalachiError");
+
 /** The error of every operation of this package. Match it by `reason`, not by its message. */
 export class MalachiError extends Error {
   override readonly name = "MalachiError";
@@ -61,6 +64,13 @@ export class MalachiError extends Error {
     this.metadata = fields.metadata ?? {};
     this.retryDelayMs = fields.retryDelayMs ?? 0;
     this.outcomeUnknown = fields.outcomeUnknown ?? false;
+    Object.defineProperty(this, brand, { value: true });
+  }
+
+  /** @internal */
+  static override [Symbol.hasInstance](value: unknown): boolean {
+    if (this !== MalachiError) return super[Symbol.hasInstance](value);
+    return typeof value === "object" && value !== null && brand in value;
   }
 
   /** Whether a retry may succeed. With `outcomeUnknown`, it may apply a write twice. */
@@ -85,7 +95,9 @@ export function invalid(message: string): MalachiError {
 /** Returns an option's value, or throws if it is not an integer from `min` to `max`. */
 export function checkRange(name: string, value: number, min: number, max: number): number {
   if (value >= min && value <= max && Math.floor(value) === value) return value;
-  throw invalid(`${name} is ${value}: use an integer from ${min} to ${max}`);
+  throw invalid(
+    `${name} is ${typeof value === "number" ? value : `of type ${typeof value}`}: use an integer from ${min} to ${max}`,
+  );
 }
 
 export function canceled(signal: AbortSignal, outcomeUnknown = false): MalachiError {

@@ -1,16 +1,19 @@
 import { Code } from "@connectrpc/connect";
+import { checkFunctions, checkName, checkOptions, connectionOf } from "./arguments.js";
 import type { Client } from "./client.js";
 import type { Connection } from "./connection.js";
 import { pollWaitMs, type Start, startPosition } from "./consumer.js";
-import { withEncodedRecords } from "./decoder.js";
-import { checkRange, MalachiError } from "./errors.js";
+import { checkRange, invalid, MalachiError } from "./errors.js";
 import { Encoding, Reason } from "./gen/malachi/v1/common_pb.js";
-import type { StartPosition } from "./gen/malachi/v1/fetch_pb.js";
+import { FetchService, type StartPosition } from "./gen/malachi/v1/fetch_pb.js";
 import { GroupService } from "./gen/malachi/v1/group_pb.js";
 import { ProduceService } from "./gen/malachi/v1/produce_pb.js";
-import { Member } from "./member.js";
-import { type ConsumerRecord, openPage, type PageOptions } from "./records.js";
-import { type Abortable, leaseClock, onAbort, sleep, throwIfAborted } from "./wait.js";
+import { type Handler, type HandleOptions, Retrier } from "./handler.js";
+import type { Mark, MemberConfig, Request } from "./member.js";
+import { Membership } from "./membership.js";
+import { awaitMerge } from "./merge.js";
+import { checkPageOptions, type ConsumerRecord, type PageOptions } from "./records.js";
+import { type Abortable, abortable, follow, maxTimerMs, sleep, throwIfAborted } from "./wait.js";
 
 export interface GroupOptions extends PageOptions, Abortable {
   /** The start position of a new group. The default is `earliest`. */
@@ -19,124 +22,345 @@ export interface GroupOptions extends PageOptions, Abortable {
   name?: string;
   /** An unreachable member loses its ranges after this time. The default is 30 s. */
   sessionMs?: number;
-  /** Called when the member was evicted. It rejoins, and uncommitted records are redelivered. */
+  /**
+   * Called when uncommitted records will be redelivered, because the member was evicted or did not
+   * commit for a rebalance. The loop continues. By default, this causes a warning.
+   */
   onLost?: () => void;
+  /** With `manual`, the application calls `commit`. The default is `auto`. */
+  commit?: "auto" | "manual";
+  /** The interval of automatic commits. The default is 1 s. */
+  commitEveryMs?: number;
+  /**
+   * Makes the output of the processed records durable. It runs between records, before they are
+   * committed. If it fails, they are not committed, and the loop ends with its error.
+   */
+  beforeCommit?: () => unknown;
+  /** End the loop after the records that were acknowledged before it began. */
+  exitAtEnd?: boolean;
+}
+
+export interface BatchOptions {
+  /** The size of a full batch. The default is 500. */
+  maxRecords?: number;
+  /** How long a batch may take to fill after its first record has arrived. The default is 1 s. */
+  maxWaitMs?: number;
+}
+
+type Delivery = Pick<MemberConfig, "maxRecords" | "maxWaitMs" | "commitEach">;
+
+const singly: Delivery = { maxRecords: 1, maxWaitMs: 0, commitEach: false };
+
+/** The state of one running loop. */
+interface Loop {
+  membership: Membership;
+  /** Aborted by `stop`, by the application's signal, and when the loop ends. */
+  readonly interrupt: AbortController;
+  readonly deadLetterTopic: string | undefined;
+  /** The cursor at which reading ends, with `exitAtEnd`. */
+  end: string;
+  /** The poll in flight. Once it has ended, `accept` applies its page or throws its error. */
+  poll?: { readonly abort: AbortController; accept?: (options: PageOptions) => boolean } | undefined;
+  /** Consecutive polls that did not advance. */
+  idlePolls: number;
+  /** Rebalances that the application has ignored since its last commit. */
+  stalls: number;
+  /** Ends the current wait. */
+  wake?: () => void;
+  /** The explicit commits in progress. */
+  committing?: Promise<unknown> | undefined;
+  /** The failure of `beforeCommit`. */
+  failure?: { readonly error: unknown };
 }
 
 /**
  * Reads a topic as a member of a consumer group: at least once, and in order per key.
  *
- * A loop joins the group, and leaves it when it ends. A page is committed once the loop's body has
- * finished for all of its records. After `break`, an exception or an abort, it is redelivered.
+ * A loop joins the group, and leaves it when it ends. A record is processed once the loop's body has
+ * finished with it. After `break`, an exception or an abort, only the current one is redelivered.
  */
 export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
+  readonly #client: Client;
   readonly #connection: Connection;
   readonly #group: { topic: string; group: string };
   readonly #options: GroupOptions;
   readonly #join: { start: StartPosition; name: string; sessionMs: number };
-  readonly #pollMethod = withEncodedRecords(GroupService.method.poll);
-  readonly #now = leaseClock();
-  readonly #state = new Member<ConsumerRecord>();
-  /** Ends the long poll of the running loop, if there is one. */
-  #polling: AbortController | undefined;
-  /** An eviction has not been reported yet. */
-  #evicted = false;
+  readonly #config: Omit<MemberConfig, keyof Delivery>;
+  #loop: Loop | undefined;
+  #stopping = false;
 
   constructor(client: Client, topic: string, group: string, options: GroupOptions = {}) {
-    this.#connection = client.connection;
-    this.#group = { topic, group };
-    this.#options = options;
-    this.#join = {
-      start: startPosition(options.from),
-      // With a name, a retried join replaces the member whose response was lost.
-      name: options.name || `js-${crypto.getRandomValues(new Uint32Array(2)).join("")}`,
-      sessionMs: checkRange("sessionMs", options.sessionMs ?? 30_000, 1000, 600_000),
-    };
+    this.#client = client;
+    this.#connection = connectionOf(client);
+    this.#group = { topic: checkName("topic", topic), group: checkName("group", group) };
+    this.#options = checkPageOptions(options);
+    checkFunctions(options, "onLost", "beforeCommit");
+    const { commit = "auto" } = options;
+    if (!["auto", "manual"].includes(commit)) throw invalid(`commit is ${commit}: use "auto" or "manual"`);
+    const sessionMs = checkRange("sessionMs", options.sessionMs ?? 30_000, 1000, 600_000);
+    // With a name, a retried join replaces the member whose response was lost.
+    const name = options.name || `js-${crypto.getRandomValues(new Uint32Array(2)).join("")}`;
+    this.#join = { start: startPosition(options.from), name: checkName("name", name), sessionMs };
+    const commitEveryMs = checkRange("commitEveryMs", options.commitEveryMs ?? 1000, 1, maxTimerMs);
+    this.#config = { sessionMs, commitEveryMs, manual: commit === "manual", canFlush: !!options.beforeCommit };
   }
 
   async *[Symbol.asyncIterator](): AsyncGenerator<ConsumerRecord, void> {
-    for await (const records of this.#run(1)) yield* records;
+    for await (const records of this.#run(singly)) yield* records;
   }
 
   /** Yields the records page by page, for handlers that write them in bulk. */
   pages(): AsyncGenerator<readonly ConsumerRecord[], void> {
-    return this.#run(Infinity);
+    return this.#run({ ...singly, maxRecords: Infinity });
   }
 
-  /** Ends the loop after committing the current page. A shutdown then repeats no record. */
-  stop(): void {
-    this.#state.stop();
-    this.#polling?.abort();
+  /**
+   * Yields a batch when it is full, when its time is up, or when a rebalance needs a commit. A batch
+   * is never empty. With automatic commits, it is committed when the loop's body has finished.
+   */
+  batches(options: BatchOptions = {}): AsyncGenerator<readonly ConsumerRecord[], void> {
+    const { maxRecords = 500, maxWaitMs = 1000 } = checkOptions(options);
+    checkRange("maxRecords", maxRecords, 1, Infinity);
+    checkRange("maxWaitMs", maxWaitMs, 0, Infinity);
+    return this.#run({ maxRecords, maxWaitMs, commitEach: true });
   }
 
-  async *#run(maxRecords: number): AsyncGenerator<readonly ConsumerRecord[], void> {
-    if (this.#polling) throw new MalachiError(Code.FailedPrecondition, "another loop is using this consumer");
+  /**
+   * Calls the handler for each record until `stop`, and retries it in place when it throws. After the
+   * last attempt, the record goes to `deadLetterTopic`. Without one, this throws the handler's error.
+   */
+  async handle(handler: Handler, options: HandleOptions = {}): Promise<void> {
+    if (this.#config.manual) throw invalid('handle commits by itself: remove commit: "manual", or use a loop');
     const { signal } = this.#options;
-    const [polling, running] = [new AbortController(), new AbortController()];
-    const unlisten = onAbort(signal, () => polling.abort(signal?.reason));
-    const heartbeats = this.#keepAlive(running.signal);
-    this.#polling = polling;
-    let stopped = false;
+    const retrier = new Retrier(this.#client, this.#group, handler, options, signal);
     try {
-      while (!stopped) {
-        throwIfAborted(signal);
-        const step = this.#state.next(this.#now(), maxRecords);
-        if (step.kind === "deliver") {
-          const count = step.records.length; // the application may change the array
-          yield step.records;
-          throwIfAborted(signal); // the abort may have interrupted the loop's body
-          this.#state.finish(count);
-        } else if (step.kind === "stop") {
-          stopped = true;
-        } else if (step.kind === "heartbeat") {
-          await this.#heartbeat(step.member, signal);
-        } else {
-          await this.#poll(step.member, step.cursor, polling.signal);
-        }
+      for await (const [record] of this.#run(singly, options.deadLetterTopic)) {
+        const loop = this.#loop as Loop;
+        const { membership, interrupt } = loop;
+        const crashes = options.deadLetterTopic ? await this.#takePrecaution(loop) : 0;
+        const confirmLease = (): Promise<boolean> => membership.confirmLease(signal);
+        if (await retrier.process(record as ConsumerRecord, crashes, confirmLease, interrupt.signal)) continue;
+        if (this.#stopping) return; // otherwise the member was evicted, and rejoins
       }
     } finally {
+      await retrier.close();
+    }
+  }
+
+  /**
+   * Commits everything that the running loop has yielded, including the current record or batch.
+   * With automatic commits, it calls `beforeCommit` first. After an eviction it throws `MEMBER_GONE`.
+   */
+  async commit(): Promise<void> {
+    const loop = this.#loop;
+    if (!loop) throw new MalachiError(Code.FailedPrecondition, "no loop is running: call commit inside the loop");
+    const { membership } = loop;
+    const { state } = membership;
+    const commit = async (): Promise<void> => {
+      if (this.#config.manual) state.markFlushed(state.yielded);
+      else await this.#flush(loop, state.yielded, this.#options.signal);
+      await membership.commit(this.#options.signal);
+      if (state.lost) {
+        const text = "the membership has ended: its uncommitted records will be redelivered";
+        throw new MalachiError(Code.FailedPrecondition, text, { reason: Reason.MEMBER_GONE });
+      }
+      loop.stalls = 0;
+    };
+    const result = commit();
+    const committing = Promise.allSettled([loop.committing, result]).then(() => {
+      if (loop.committing === committing) loop.committing = undefined;
+      loop.wake?.();
+    });
+    loop.committing = committing;
+    await result;
+  }
+
+  /** Ends the loop after the current record, page or batch, and commits it unless commits are manual. */
+  stop(): void {
+    this.#stopping = true;
+    this.#loop?.membership.state.stop();
+    this.#loop?.interrupt.abort();
+  }
+
+  async *#run(delivery: Delivery, deadLetterTopic?: string): AsyncGenerator<ConsumerRecord[], void> {
+    if (this.#loop) throw new MalachiError(Code.FailedPrecondition, "another loop is using this consumer");
+    if (this.#stopping) return;
+    const { signal } = this.#options;
+    const join = (): Membership => new Membership(this.#connection, this.#group, { ...this.#config, ...delivery });
+    const [interrupt, unlisten] = follow(signal);
+    const loop: Loop = (this.#loop = {
+      membership: join(),
+      interrupt,
+      deadLetterTopic,
+      end: "",
+      idlePolls: 0,
+      stalls: 0,
+    });
+    const running = new AbortController();
+    const heartbeats = this.#keepAlive(loop, running.signal);
+    let outcome: "left" | "stopped" | "failed" = "left";
+    try {
+      for (;;) {
+        while (loop.committing) await loop.committing;
+        if (loop.failure) throw loop.failure.error;
+        throwIfAborted(signal);
+        const { membership } = loop;
+        const step = membership.state.next(membership.now());
+        if (step.kind === "stop") break;
+        // `stop` interrupts a call, but not those that it takes to finish a page without spans.
+        const callSignal = this.#stopping ? signal : interrupt.signal;
+        switch (step.kind) {
+          case "deliver":
+            yield step.records;
+            throwIfAborted(signal); // the abort may have interrupted the loop's body
+            membership.state.finish();
+            break;
+          case "poll":
+            await this.#startPoll(loop, step.request);
+            break;
+          case "wait":
+            await this.#awaitPage(loop, step.ms);
+            break;
+          case "flush":
+            await this.#flush(loop, step.mark, signal);
+            break;
+          case "commit":
+            await membership.commit(callSignal).catch(this.#unlessStopped);
+            break;
+          case "heartbeat":
+            await membership.heartbeat(callSignal).catch(this.#unlessStopped);
+            break;
+          case "abandon":
+            await this.#abandon(loop);
+            break;
+          case "rejoin":
+            await this.#reportEviction(loop).catch(this.#unlessStopped);
+            if (!interrupt.signal.aborted) loop.membership = join();
+        }
+      }
+      outcome = "stopped";
+    } catch (error) {
+      outcome = "failed";
+      throw error;
+    } finally {
       unlisten();
-      running.abort();
-      await heartbeats;
-      this.#polling = undefined;
-      await this.#leave(stopped ? this.#join.sessionMs : this.#connection.requestTimeoutMs).catch((error: unknown) => {
-        // Otherwise it would hide why the loop ended. The session expires in any case.
-        if (stopped) throw error;
+      interrupt.abort();
+      await this.#leave(loop, outcome).finally(async () => {
+        running.abort();
+        await heartbeats;
+        this.#loop = undefined;
       });
     }
   }
 
-  async #poll(member: string, cursor: string, signal: AbortSignal): Promise<void> {
-    const { maxRecords = 500, maxBytes = 0, failOnGap = false } = this.#options;
-    const page = { maxRecords, maxBytes, failOnGap, waitMs: pollWaitMs, encoding: Encoding.DATA };
-    const request = { ...this.#group, ...this.#join, ...page, member, cursor };
-    const sentAt = this.#now();
-    try {
-      if (!member) await this.#prepareJoin(signal);
+  /** Throws the error of a call, unless `stop` has interrupted it. */
+  readonly #unlessStopped = (error: unknown): void => {
+    if (!this.#stopping || !(error instanceof MalachiError) || error.code !== Code.Canceled) throw error;
+  };
+
+  async #startPoll(loop: Loop, request: Request): Promise<void> {
+    const { maxRecords = 500, maxBytes = 0, failOnGap = false, exitAtEnd = false, signal } = this.#options;
+    const { membership, interrupt } = loop;
+    const page = { maxRecords, maxBytes, failOnGap, encoding: Encoding.DATA, waitMs: exitAtEnd ? 0 : pollWaitMs };
+    const fields = { ...this.#join, ...page, end: loop.end, wantAtTail: exitAtEnd };
+    loop.poll?.abort.abort();
+    loop.poll = undefined;
+    if (!request.member) {
+      await this.#prepareJoin(loop).catch(this.#unlessStopped);
+      if (interrupt.signal.aborted) return;
       // An interrupted join would leave a member behind until its session expires.
-      const limits = { attemptMs: this.#connection.requestTimeoutMs + pollWaitMs };
-      const options = { ...limits, signal: member ? signal : this.#options.signal };
-      const { message } = await this.#connection.unary(this.#pollMethod, request, options);
-      const records = message.page ? openPage(message.page, this.#options) : [];
-      const lease = { member: message.member, sentAt, aliveMs: message.aliveMs };
-      this.#state.acceptPage(member, lease, records, message.page?.cursor ?? cursor);
-    } catch (error) {
-      if (!signal.aborted) this.#handleFailure(member, error);
+      (await membership.poll(request, fields, signal))(this.#options);
+      return;
     }
+    const [abort, unlisten] = follow(interrupt.signal);
+    const poll: Loop["poll"] = (loop.poll = { abort });
+    const send = async (): Promise<(options: PageOptions) => boolean> => {
+      // With an end, a poll is repeated only while the member waits for other members.
+      if (exitAtEnd && loop.idlePolls > 0) await sleep(Math.min(100 * loop.idlePolls, 1000), abort.signal);
+      return membership.poll(request, fields, abort.signal);
+    };
+    void send()
+      .catch((error: unknown) => (): boolean => {
+        throw error;
+      })
+      .then((accept) => {
+        unlisten();
+        poll.accept = accept;
+        loop.wake?.();
+      });
   }
 
-  /** Reports an eviction, and discovers the other brokers. */
-  async #prepareJoin(signal: AbortSignal | undefined): Promise<void> {
-    if (this.#evicted) {
-      this.#evicted = false;
-      this.#options.onLost?.();
-      if (this.#options.name) await this.#checkNameIsFree(signal);
+  async #awaitPage(loop: Loop, ms: number): Promise<void> {
+    if (!loop.poll?.accept) {
+      let timer: ReturnType<typeof setTimeout> | undefined;
+      await new Promise<void>((resolve) => (timer = setTimeout((loop.wake = resolve), ms)));
+      clearTimeout(timer);
     }
-    await this.#connection.unary(ProduceService.method.getRoutes, { topic: this.#group.topic }, { signal });
+    const accept = loop.poll?.accept;
+    if (!accept || loop.interrupt.signal.aborted || loop.committing) return;
+    loop.poll = undefined;
+    loop.idlePolls = accept(this.#options) ? 0 : loop.idlePolls + 1;
   }
 
-  /** Two consumers with one name would evict each other forever. */
-  async #checkNameIsFree(signal: AbortSignal | undefined): Promise<void> {
+  /** Discovers the other brokers, checks that the topics exist, and finds the end of the loop. */
+  async #prepareJoin(loop: Loop): Promise<void> {
+    const [{ topic }, { signal }] = [this.#group, loop.interrupt];
+    for (const name of loop.deadLetterTopic ? [topic, loop.deadLetterTopic] : [topic]) {
+      await this.#connection.unary(ProduceService.method.getRoutes, { topic: name }, { signal });
+    }
+    if (!this.#options.exitAtEnd || loop.end) return;
+    const request = { topic, start: startPosition("latest") };
+    loop.end = (await this.#connection.unary(FetchService.method.getCursor, request, { signal })).message.cursor;
+  }
+
+  /** Makes the output before the mark durable, unless the membership has ended. */
+  async #flush(loop: Loop, mark: Mark<ConsumerRecord>, signal: AbortSignal | undefined): Promise<void> {
+    const { membership } = loop;
+    const { beforeCommit } = this.#options;
+    if (loop.failure) throw loop.failure.error;
+    if (beforeCommit && membership.state.needsFlush(mark)) {
+      if (!(await membership.confirmLease(signal))) return;
+      try {
+        await beforeCommit();
+      } catch (error) {
+        membership.state.rewind();
+        loop.failure = { error };
+        throw error;
+      }
+    }
+    membership.state.markFlushed(mark);
+  }
+
+  /** Lets the group trace a crash to the delivered record. Returns how many it has counted. */
+  async #takePrecaution(loop: Loop): Promise<number> {
+    const { membership } = loop;
+    const location = membership.state.locateDelivered();
+    const precaution = location ? membership.search.next(location.slice) : "proceed";
+    if (precaution === "proceed") return 0;
+    await this.#flush(loop, membership.state.processed, this.#options.signal);
+    return membership.commit(this.#options.signal, precaution === "announce" ? location : undefined);
+  }
+
+  /**
+   * Follows a rewind for other members. That is enough to reassign a range, but not after a merge:
+   * two members that each wait for more records before they commit would deadlock. One of them then
+   * leaves until the group has passed the merge.
+   */
+  async #abandon(loop: Loop): Promise<void> {
+    this.#reportLoss("did not commit within a session of a rebalance");
+    // At random, so that both members do not always leave together.
+    if (++loop.stalls === 1 || Math.random() < 0.5) return;
+    loop.stalls = 0;
+    await loop.membership.leave(this.#connection.requestTimeoutMs).catch(() => undefined); // or it expires
+    await awaitMerge(this.#client, this.#group, this.#join.sessionMs, loop.interrupt.signal);
+  }
+
+  async #reportEviction({ membership, interrupt: { signal } }: Loop): Promise<void> {
+    if (!membership.evicted) return;
+    membership.evicted = false;
+    this.#reportLoss("was evicted");
+    if (!this.#options.name) return;
+    // Two consumers with one name would evict each other forever.
     const { message } = await this.#connection.unary(GroupService.method.describeGroup, this.#group, { signal });
     if (message.members.some(({ name }) => name === this.#join.name)) {
       const text = `another consumer has joined under the name ${this.#join.name}: give each its own name`;
@@ -144,47 +368,50 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     }
   }
 
-  async #heartbeat(member: string, signal: AbortSignal | undefined): Promise<void> {
-    // A hung broker must leave time to try another one within the session.
-    const attemptMs = Math.min(this.#connection.requestTimeoutMs, Math.max(Math.ceil(this.#join.sessionMs / 6), 500));
-    const request = { ...this.#group, member };
-    const sentAt = this.#now();
-    try {
-      const { message } = await this.#connection.unary(GroupService.method.heartbeat, request, { signal, attemptMs });
-      this.#state.renew({ member, sentAt, aliveMs: message.aliveMs });
-    } catch (error) {
-      this.#handleFailure(member, error);
-    }
+  #reportLoss(cause: string): void {
+    if (this.#options.onLost) this.#options.onLost();
+    else this.#warn(`${cause}; its uncommitted records will be redelivered`);
   }
 
-  async #keepAlive(signal: AbortSignal): Promise<void> {
+  #warn(text: string): void {
+    this.#connection.logger.warn(`a member of group ${this.#group.group} of topic ${this.#group.topic} ${text}`);
+  }
+
+  async #keepAlive(loop: Loop, signal: AbortSignal): Promise<void> {
     while (!signal.aborted) {
-      if (this.#state.needsHeartbeat(this.#now())) {
+      const { membership } = loop;
+      if (membership.state.needsHeartbeat(membership.now())) {
         // If this keeps failing, the lease expires and the loop gets the error from its own call.
-        await this.#heartbeat(this.#state.position.member, signal).catch(() => undefined);
+        await membership.heartbeat(signal).catch(() => undefined);
+        loop.wake?.();
       }
-      await sleep(this.#join.sessionMs / 12, signal);
+      await sleep(Math.min(this.#join.sessionMs / 12, 250), signal);
     }
   }
 
-  /** Ends the membership after an eviction, and throws any other error. */
-  #handleFailure(member: string, error: unknown): void {
-    if (!member || !isMemberGone(error)) throw error;
-    if (this.#state.lose(member)) this.#evicted = true;
-  }
-
-  async #leave(limitMs: number): Promise<void> {
-    const position = this.#state.position;
-    if (!this.#state.lose(position.member)) return;
-    const retryMs = Math.min(this.#connection.retryTimeoutMs, limitMs);
+  /** Flushes and commits the processed records, and leaves. It never hides why a loop has failed. */
+  async #leave(loop: Loop, outcome: "left" | "stopped" | "failed"): Promise<void> {
+    const { membership } = loop;
+    const stopped = outcome === "stopped" || (outcome === "left" && this.#stopping);
+    const limitMs = stopped ? this.#join.sessionMs : this.#connection.requestTimeoutMs;
+    const warn = (error: unknown): void => {
+      const cause = error instanceof MalachiError ? error.message : "beforeCommit failed";
+      this.#warn(`could not commit before it left: ${cause}`);
+    };
     try {
-      await this.#connection.unary(GroupService.method.leave, { ...this.#group, ...position }, { retryMs });
+      const limit = AbortSignal.timeout(limitMs);
+      if (loop.committing) await abortable(loop.committing, limit);
+      const mark = membership.state.finalMark;
+      if (mark) await this.#flush(loop, mark, limit);
     } catch (error) {
-      if (!isMemberGone(error)) throw error; // a retry gets that if the first attempt succeeded
+      if (outcome !== "stopped") warn(error); // an exception in the loop's body would hide it
+      if (outcome !== "failed") throw error;
+    } finally {
+      await membership.leave(limitMs).catch((error: unknown) => {
+        if (stopped && !loop.failure) throw error;
+        warn(error);
+      });
     }
+    if (membership.evicted && outcome !== "failed") this.#reportLoss("was evicted");
   }
-}
-
-function isMemberGone(error: unknown): boolean {
-  return error instanceof MalachiError && error.reason === Reason.MEMBER_GONE;
 }

@@ -46,7 +46,10 @@ interface Batch<T, F> {
   attempts: number;
   resendAt: number;
   readonly sequence: number;
-  readonly deadline: number;
+  /** When it stops taking items, so that a slow trickle cannot extend the deadline forever. */
+  readonly closeAt: number;
+  /** It counts from the newest item, so each item gets its full timeout. */
+  deadline: number;
 }
 
 export class Lane<T, F extends Fault> {
@@ -66,6 +69,7 @@ export class Lane<T, F extends Fault> {
     if (
       !batch ||
       batch.attempts > 0 ||
+      now > batch.closeAt ||
       batch.bytes + bytes > maxBatchBytes ||
       batch.entries.length >= maxBatchRecords
     ) {
@@ -75,12 +79,14 @@ export class Lane<T, F extends Fault> {
         attempts: 0,
         resendAt: now,
         sequence: ++this.#sequence,
-        deadline: now + timeoutMs,
+        closeAt: now + timeoutMs / 16,
+        deadline: 0,
       };
       this.#batches.push(batch);
     }
     batch.entries.push({ item, fault: undefined, stored: false, unknown: false });
     batch.bytes += bytes;
+    batch.deadline = now + timeoutMs;
   }
 
   /** Returns the next step. It must not be called while a request is in flight. */
@@ -114,8 +120,8 @@ export class Lane<T, F extends Fault> {
     });
     const mayResend = (entry: Entry<T, F>): boolean =>
       entry.fault?.temporary === true && (idempotent || !entry.unknown);
-    batch.resendAt = now + Math.max(delay, this.#config.backoffMs(batch.attempts));
-    if (!batch.entries.some(mayResend) || batch.resendAt >= batch.deadline) {
+    batch.resendAt = Math.min(now + Math.max(delay, this.#config.backoffMs(batch.attempts)), batch.deadline);
+    if (!batch.entries.some(mayResend) || batch.deadline <= now) {
       this.#batches.shift();
       return batch.entries;
     }

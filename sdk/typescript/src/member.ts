@@ -1,93 +1,363 @@
 /**
- * The state machine of a consumer group member. It decides what is delivered and committed. It does
- * no I/O and reads no clock.
+ * The state machine of one membership in a consumer group, as in Go's storage/group/member. It
+ * decides what is delivered and committed. It does no I/O and reads no clock.
  *
- * A poll commits the cursor that it carries, so the only cursor that ever leaves this machine is
- * that of a page whose records are all processed.
+ * A record passes these stages, and requests only ever carry the flushed position:
+ *
+ *     fetched    it is in a page that a broker returned
+ *     delivered  the application has received it
+ *     processed  the application has finished with it
+ *     flushed    the application's output is durable, so it may be committed
+ *     committed  the group has recorded it
  */
 
+/** Without a poll in flight, only a heartbeat can announce a rebalance. */
+const busyHeartbeatMs = 1000;
+
+export interface MemberConfig {
+  readonly sessionMs: number;
+  readonly commitEveryMs: number;
+  /** The application decides when to commit. */
+  readonly manual: boolean;
+  /** The application buffers output, and can be asked to flush it. */
+  readonly canFlush: boolean;
+  /** A delivery is due with this many records, or `maxWaitMs` after its first one arrived. */
+  readonly maxRecords: number;
+  readonly maxWaitMs: number;
+  /** Commit after each delivery, because the next one may take long. */
+  readonly commitEach: boolean;
+}
+
 export type Step<T> =
-  /** Call Poll, and pass the response to `acceptPage`. An empty `member` joins. */
-  | { kind: "poll"; member: string; cursor: string }
-  /** The lease is running out. Call Heartbeat, and pass the response to `renew`. */
-  | { kind: "heartbeat"; member: string }
   /** Hand the records to the application, and call `finish` only if it has processed them. */
-  | { kind: "deliver"; records: readonly T[] }
+  | { kind: "deliver"; records: T[] }
+  /** Drop any earlier poll, start one in the background, and pass its response to `acceptPage`. */
+  | { kind: "poll"; request: Request }
+  /** Wait for that poll, at most for `ms`. */
+  | { kind: "wait"; ms: number }
+  /** Flush the application's output, and call `markFlushed`. After a failure, call `rewind`. */
+  | { kind: "flush"; mark: Mark<T> }
+  /** Call Commit with `buildRequest`, and then `endCommit`. */
+  | { kind: "commit" }
+  /** The lease is running out. Call Heartbeat, and pass the response to `renew`. */
+  | { kind: "heartbeat" }
+  /** Other members have waited a whole session for a manual commit. The member has rewound. */
+  | { kind: "abandon" }
+  /** The membership is lost. Continue with a new `Member`. */
+  | { kind: "rejoin" }
+  /** Flush the mark of `finalMark`, if there is one, and leave. */
   | { kind: "stop" };
 
 /** The broker's promise that the member owns its ranges for `aliveMs` after it sent a request. */
 export interface Lease {
-  readonly member: string;
   readonly sentAt: number;
   readonly aliveMs: number;
 }
 
+export interface Assignment {
+  readonly version: bigint;
+  readonly generation: bigint;
+  /** Another member is waiting for one of the ranges. */
+  readonly revoked: boolean;
+  /** Another member is waiting for a commit. */
+  readonly commitWanted: boolean;
+}
+
+/** An offset in a slice of a range. */
+export interface Location {
+  readonly slice: string;
+  readonly offset: bigint;
+}
+
+export interface Page<T> {
+  readonly records: readonly T[];
+  /** Where runs of `records` start. Without them, only the whole page can be committed. */
+  readonly spans: readonly (Location & { readonly records: number })[];
+  readonly cursor: string;
+  readonly hasGaps: boolean;
+  /** A commit would let the group assign new ranges. */
+  readonly splitPending: boolean;
+  /** The member has read everything that it was asked to read. */
+  readonly last: boolean;
+}
+
+/** A cursor, the next offset of each slice that has advanced since, and the end of their page. */
+export interface Position {
+  readonly cursor: string;
+  readonly offsets: ReadonlyMap<string, bigint>;
+  readonly fetched: string;
+}
+
+/** What a Poll, Commit or Leave call sends. */
+export interface Request {
+  /** Empty to join. */
+  readonly member: string;
+  /** Where a poll reads. If it is empty, that is the committed position. */
+  readonly cursor: string;
+  readonly commit: Position;
+  readonly serial: number;
+}
+
+/** The point after `done` records of a page. A later mark has a higher serial. */
+export interface Mark<T> {
+  readonly start: Position;
+  readonly page: Pick<Page<T>, "records" | "spans" | "cursor">;
+  readonly done: number;
+  readonly serial: number;
+}
+
+function positionOf<T>({ start, page, done }: Mark<T>): Position {
+  if (done === page.records.length) return { cursor: page.cursor, offsets: new Map(), fetched: "" };
+  const offsets = new Map(start.offsets);
+  for (const { slice, offset, records } of page.spans) {
+    if (done > 0) offsets.set(slice, offset + BigInt(Math.min(done, records)));
+    done -= records;
+  }
+  return { cursor: start.cursor, offsets, fetched: offsets.size > 0 ? page.cursor : "" };
+}
+
 export class Member<T> {
+  readonly #config: MemberConfig;
   #id = "";
-  /** The cursor after the last completely processed page. */
-  #processed = "";
-  #page: { readonly records: readonly T[]; readonly cursor: string; done: number } | undefined;
-  #deliverUntil = -Infinity;
-  #renewAt = Infinity;
+  #lost = false;
+  #lease: Lease = { sentAt: -Infinity, aliveMs: 0 };
+  #assignment: Assignment = { version: 0n, generation: 0n, revoked: false, commitWanted: false };
+
+  #serial = 0;
+  /** The cursor after the current page. */
+  #fetched = "";
+  /** The end of the records that were taken from pages. */
+  #taken: Mark<T> = {
+    start: { cursor: "", offsets: new Map(), fetched: "" },
+    page: { records: [], spans: [], cursor: "" },
+    done: 0,
+    serial: 0,
+  };
+  #delivered: Mark<T> | undefined;
+  #processed = this.#taken;
+  #flushed = this.#taken;
+  #committedSerial = 0;
+  /** The serial of the last mark before which the application has seen records or gaps. */
+  #seenSerial = 0;
+  /** Taken records that are not delivered yet. They can span pages. */
+  #batch: T[] = [];
+  #batchDueAt = 0;
+
+  #inPage = false;
+  #polling = false;
+  #atEnd = false;
   #stopping = false;
+  #commitAt = Infinity;
+  /** Commit without waiting for `commitAt`. */
+  #urgent = false;
+  /** The member holds no record of a range that was revoked in this generation. */
+  #released = 0n;
+  /** Since when other members have been waiting for a flush. */
+  #blockingSince = Infinity;
 
-  /** The member ID, empty if there is no membership, and the cursor that is safe to commit. */
-  get position(): { member: string; cursor: string } {
-    return { member: this.#id, cursor: this.#processed };
+  constructor(config: MemberConfig) {
+    this.#config = config;
   }
 
-  /** Returns the next step, with at most `maxRecords` to deliver. */
-  next(now: number, maxRecords: number): Step<T> {
-    const page = this.#page;
-    if (!page) return this.#stopping ? { kind: "stop" } : { kind: "poll", ...this.position };
+  /** The member ID. It is empty before the join, and after the membership has ended. */
+  get id(): string {
+    return this.#lost ? "" : this.#id;
+  }
+
+  get lost(): boolean {
+    return this.#lost;
+  }
+
+  /** The end of the records that the application has finished. */
+  get processed(): Mark<T> {
+    return this.#processed;
+  }
+
+  /** What an explicit commit covers: it includes the current delivery. */
+  get yielded(): Mark<T> {
+    return this.#delivered ?? this.#processed;
+  }
+
+  /** What to flush before leaving, if anything. */
+  get finalMark(): Mark<T> | undefined {
+    return this.#unflushed && !this.#config.manual ? this.#processed : undefined;
+  }
+
+  get #unflushed(): boolean {
+    return this.#seenSerial > this.#flushed.serial;
+  }
+
+  /** Whether the application is part of the way through a page that has no spans. */
+  get #indivisible(): boolean {
+    const { page, done } = this.#processed;
+    return this.#fetched !== "" && page.spans.length === 0 && done > 0 && done < page.records.length;
+  }
+
+  /** Returns the next step. It must not be called during a delivery. */
+  next(now: number): Step<T> {
+    const { manual, canFlush, sessionMs, maxRecords } = this.#config;
+    const { revoked, commitWanted, generation } = this.#assignment;
+    const gathered = this.#batch.length;
+    if (this.#stopping && (this.#lost || !this.#indivisible)) return { kind: "stop" };
+    if (this.#lost) return { kind: "rejoin" };
+    if (this.#atEnd && gathered === 0) return { kind: "stop" };
+
+    const ending = this.#atEnd || (this.#stopping && !this.#inPage);
+    const batchDue = gathered > 0 && (gathered >= maxRecords || now >= this.#batchDueAt || this.#urgent || ending);
+    const commitDue = this.#urgent || now >= this.#commitAt;
+    const flushDue = this.#unflushed && commitDue && (!manual || (this.#urgent && canFlush));
     // After the lease, another member may own the ranges and be past these records.
-    if (now >= this.#deliverUntil) return { kind: "heartbeat", member: this.#id };
-    return { kind: "deliver", records: page.records.slice(page.done, page.done + maxRecords) };
+    if ((batchDue || flushDue) && !this.holdsLease(now)) return { kind: "heartbeat" };
+    if (batchDue) return this.#deliver();
+    if (flushDue) return { kind: "flush", mark: this.#processed };
+    if (commitDue && this.#committedSerial < this.#flushed.serial) return { kind: "commit" };
+
+    this.#blockingSince = this.#unflushed && commitWanted ? Math.min(this.#blockingSince, now) : Infinity;
+    // Before a merge, the others need the rest of the page processed anyway.
+    if (manual && !canFlush && now - this.#blockingSince > sessionMs && (revoked || !this.#inPage)) {
+      this.rewind();
+      return { kind: "abandon" };
+    }
+    // Only undelivered records keep a revoked range here.
+    if (revoked && this.#released !== generation && !this.#unflushed && !this.#indivisible) this.rewind();
+    this.#urgent = false;
+    if (this.#inPage) {
+      this.#gather(now);
+      return this.next(now);
+    }
+    if (!this.#polling) return this.#startPoll();
+    const uncommitted = (this.#unflushed && !manual) || this.#committedSerial < this.#flushed.serial;
+    const commitAt = uncommitted ? this.#commitAt : Infinity;
+    return { kind: "wait", ms: Math.min(now + 1000, commitAt, gathered > 0 ? this.#batchDueAt : Infinity) - now };
   }
 
-  /** Takes the response to a poll by `polledAs`. */
-  acceptPage(polledAs: string, lease: Lease, records: readonly T[], cursor: string): void {
-    if (polledAs !== this.#id) return; // the membership ended during the poll
-    this.#id = lease.member;
-    this.renew(lease);
-    this.#page = { records, cursor, done: 0 };
-    this.finish(0);
+  #gather(now: number): void {
+    const { start, page, done } = this.#taken;
+    const records = page.records.slice(done, done + this.#config.maxRecords - this.#batch.length);
+    if (this.#batch.length === 0) this.#batchDueAt = now + this.#config.maxWaitMs;
+    for (const record of records) this.#batch.push(record);
+    this.#taken = { start, page, done: done + records.length, serial: ++this.#serial };
+    this.#inPage = this.#taken.done < page.records.length;
+    if (!this.#inPage) this.#urgent ||= this.#assignment.commitWanted;
   }
 
-  /** Marks the next `count` records as processed. */
-  finish(count: number): void {
-    const page = this.#page;
-    if (!page) return; // the membership ended during the delivery
-    page.done += count;
-    if (page.done < page.records.length) return;
-    this.#processed = page.cursor;
-    this.#page = undefined;
+  #deliver(): Step<T> {
+    const records = this.#batch;
+    this.#batch = [];
+    this.#delivered = this.#taken;
+    return { kind: "deliver", records };
   }
 
-  renew({ member, sentAt, aliveMs }: Lease): void {
+  #startPoll(): Step<T> {
+    const { manual, canFlush } = this.#config;
+    if (!manual && !canFlush) this.markFlushed(this.#processed);
+    if (!this.#unflushed && this.#batch.length === 0) this.#released = this.#assignment.generation;
+    this.#polling = true;
+    return { kind: "poll", request: this.buildRequest() };
+  }
+
+  buildRequest(): Request {
+    const flushed = this.#flushed;
+    return { member: this.id, cursor: this.#fetched, commit: positionOf(flushed), serial: flushed.serial };
+  }
+
+  /** Takes the response to the last poll, after `renew`. Its gaps must have been reported. */
+  acceptPage(request: Request, member: string, page: Page<T>, now: number): void {
+    if (!this.#polling) return; // the member has rewound since
+    const joined = request.member === "";
+    this.#id = member;
+    this.#polling = false;
+    this.#committedSerial = Math.max(this.#committedSerial, request.serial);
+    this.#inPage = page.records.length > 0;
+    this.#atEnd = page.last && !this.#inPage && !joined;
+    this.#urgent ||= (page.splitPending && !this.#config.manual) || (!this.#inPage && this.#assignment.commitWanted);
+    if (this.#inPage || page.cursor !== this.#fetched) {
+      this.#taken = { start: positionOf(this.#taken), page, done: 0, serial: ++this.#serial };
+    }
+    this.#fetched = page.cursor;
+    if (!this.#inPage && this.#batch.length === 0) {
+      this.#processed = this.#taken;
+      if (page.hasGaps) this.#seenSerial = this.#taken.serial;
+      if (!this.#unflushed) this.markFlushed(this.#taken);
+    }
+    if (joined) this.endCommit(this.buildRequest(), now);
+  }
+
+  /** Marks the delivered records as processed. */
+  finish(): void {
+    if (!this.#delivered) return; // the member has rewound since
+    this.#processed = this.#delivered;
+    this.#seenSerial = this.#processed.serial;
+    this.#delivered = undefined;
+    this.#urgent ||= this.#config.commitEach && !this.#config.manual;
+  }
+
+  /** Whether the mark is after the flushed position. */
+  needsFlush(mark: Mark<T>): boolean {
+    return mark.serial > this.#flushed.serial;
+  }
+
+  /** Records that the output of all records before the mark is durable. */
+  markFlushed(mark: Mark<T>): void {
+    if (!this.needsFlush(mark)) return;
+    this.#flushed = mark;
+    this.#blockingSince = Infinity;
+  }
+
+  /** Records a successful Commit, after `renew`. */
+  endCommit(request: Request, now: number): void {
+    this.#committedSerial = Math.max(this.#committedSerial, request.serial);
+    this.#commitAt = now + this.#config.commitEveryMs;
+    this.#urgent &&= this.#unflushed; // the response may have announced a rebalance
+  }
+
+  /** Continues at the flushed position, and drops the page, the batch and the poll in flight. */
+  rewind(): void {
+    this.#taken = this.#processed = this.#flushed;
+    this.#seenSerial = 0;
+    this.#delivered = undefined;
+    this.#batch = [];
+    this.#fetched = "";
+    this.#inPage = this.#polling = this.#atEnd = false;
+    this.#blockingSince = Infinity;
+  }
+
+  /** Returns where the last delivered record is stored, if the broker has said so. */
+  locateDelivered(): Location | undefined {
+    let index = (this.#delivered?.done ?? 0) - 1;
+    for (const { slice, offset, records } of this.#delivered?.page.spans ?? []) {
+      if (index < records) return { slice, offset: offset + BigInt(index) };
+      index -= records;
+    }
+    return undefined;
+  }
+
+  /** Records a successful call. Responses may arrive in any order. */
+  renew(lease: Lease, assignment: Assignment): void {
+    if (lease.sentAt >= this.#lease.sentAt) this.#lease = lease;
+    if (assignment.version < this.#assignment.version) return;
+    this.#assignment = assignment;
+    this.#urgent ||= assignment.revoked || (assignment.commitWanted && !this.#inPage);
+  }
+
+  /** Whether the application may start more work on the member's ranges. */
+  holdsLease(now: number): boolean {
     // The second half is left for the last handler: one that blocks stops background heartbeats.
-    const deliverUntil = sentAt + aliveMs / 2;
-    if (member !== this.#id || deliverUntil <= this.#deliverUntil) return;
-    this.#deliverUntil = deliverUntil;
-    this.#renewAt = sentAt + aliveMs / 3;
+    return !this.#lost && now < this.#lease.sentAt + this.#lease.aliveMs / 2;
   }
 
   /** Whether a background heartbeat is due. */
   needsHeartbeat(now: number): boolean {
-    return now >= this.#renewAt;
+    const interval = Math.min(this.#lease.aliveMs / 3, this.#polling ? Infinity : busyHeartbeatMs);
+    return this.id !== "" && now >= this.#lease.sentAt + interval;
   }
 
-  /** Ends a membership and drops its page. Returns false if it had already ended. */
-  lose(member: string): boolean {
-    if (member === "" || member !== this.#id) return false;
-    this.#id = this.#processed = "";
-    this.#page = undefined;
-    this.#deliverUntil = -Infinity;
-    this.#renewAt = Infinity;
-    return true;
+  /** Ends the membership. */
+  lose(): void {
+    this.#lost = true;
   }
 
-  /** Makes the member stop after the current page. */
+  /** Makes the member stop after the current delivery, or after a page that has no spans. */
   stop(): void {
     this.#stopping = true;
   }

@@ -1,10 +1,13 @@
 import { Code } from "@connectrpc/connect";
+import { checkFunctions, checkName, checkOptions, connectionOf } from "./arguments.js";
 import type { Client } from "./client.js";
+import { Compressor } from "./compressor.js";
 import type { Connection } from "./connection.js";
-import { type ProducerRecord, produceRequest, RecordEncoder } from "./encoder.js";
-import { canceled, checkRange, fromProduceError, MalachiError } from "./errors.js";
+import { listHeaders, produceRequest, RecordEncoder, type RecordInput } from "./encoder.js";
+import { canceled, checkRange, fromProduceError, invalid, MalachiError } from "./errors.js";
 import { type ProduceResponse, ProduceService } from "./gen/malachi/v1/produce_pb.js";
 import { Lane } from "./lane.js";
+import { CountingLog } from "./log.js";
 import { type Abortable, abortable, backoffMs, nextTurn, onAbort, sleep, throwIfAborted } from "./wait.js";
 
 /** From this feature level, every broker deduplicates by producer and sequence. */
@@ -23,6 +26,11 @@ export interface ProducerOptions {
   maxBatchBytes?: number;
   /** `send` and `enqueue` wait while this much is unacknowledged. The default is 32 MiB. */
   maxBufferedBytes?: number;
+  /**
+   * Compress requests with gzip, unless the protocol is gRPC-Web. It is on, except in browsers,
+   * where a proxy on another origin must first allow the `Content-Encoding` header.
+   */
+  compression?: boolean;
 }
 
 export interface EnqueueOptions extends Abortable {
@@ -37,6 +45,7 @@ interface Pending {
   readonly sender: Sender;
   readonly onResult: EnqueueOptions["onResult"];
   readonly epoch: Epoch;
+  readonly endSpan: ((error: unknown) => void) | undefined;
 }
 
 /** The records between two calls of `flush`. */
@@ -65,8 +74,12 @@ export class Producer {
   #bufferedBytes = 0;
   #epoch: Epoch = { pending: 0 };
   #flushed = Promise.resolve();
-  /** The first failure of a record without `onResult`, until `flush` throws it. */
-  #unreported: MalachiError | undefined;
+  /** The first failure that no caller has observed, until `clearFailure`. */
+  #failure: MalachiError | undefined;
+  /** The waiting flushes. Each keeps its own copy of the failure, which cannot be cleared. */
+  readonly #flushes = new Set<{ failure: MalachiError | undefined }>();
+  readonly #failureLog: CountingLog;
+  readonly #compressor: Compressor | undefined;
   #level: number | undefined;
   #routesExpireAt = 0;
   #closed = false;
@@ -74,8 +87,12 @@ export class Producer {
   #turn: { readonly since: number; readonly done: Promise<void> } | undefined;
 
   constructor(client: Client, topic: string, options: ProducerOptions = {}) {
-    this.#connection = client.connection;
-    this.#topic = topic;
+    this.#connection = connectionOf(client);
+    this.#topic = checkName("topic", topic);
+    this.#failureLog = new CountingLog(this.#connection.logger, `failed records for topic ${topic}`);
+    const compression = checkOptions(options).compression ?? !this.#connection.inBrowser;
+    if (typeof compression !== "boolean") throw invalid("compression is not a boolean: use true for gzip, or false");
+    this.#compressor = compression ? new Compressor() : undefined;
     this.#maxBufferedBytes = checkRange("maxBufferedBytes", options.maxBufferedBytes ?? 32 << 20, 1, Infinity);
     const maxBatchBytes = checkRange("maxBatchBytes", options.maxBatchBytes ?? 960 << 10, 1, 4 << 20);
     this.#senders = Array.from({ length: checkRange("lanes", options.lanes ?? 2, 1, 64) }, () => ({
@@ -87,26 +104,36 @@ export class Producer {
 
   /**
    * Writes a record, and resolves when it is durable. Concurrent calls are batched in call order.
-   * An abort ends only the wait: a buffered record may still be stored.
+   * An abort ends only the wait: a buffered record may still be stored, or else fails `flush`.
    */
-  async send(record: ProducerRecord, { signal }: Abortable = {}): Promise<void> {
+  async send(record: RecordInput, options: Abortable = {}): Promise<void> {
+    const { signal } = checkOptions(options);
+    let failure: MalachiError | undefined;
     let onResult!: (error: MalachiError | undefined) => void;
-    const result = new Promise<MalachiError | undefined>((resolve) => (onResult = resolve));
+    const settled = new Promise<void>((resolve) => {
+      onResult = (error) => {
+        if (!signal?.aborted) failure = error;
+        else if (error) this.#recordUnobserved(error);
+        resolve();
+      };
+    });
     await this.enqueue(record, { signal, onResult });
-    const error = await abortable(result, signal, true);
-    if (error) throw error;
+    await abortable(settled, signal, true).catch((error: unknown) => {
+      throw failure ?? error;
+    });
+    if (failure) throw failure;
   }
 
   /**
    * Copies a record into the buffer, and waits only while that is full. If it throws, the record is
-   * not sent. A later failure goes to `onResult`, or without it to the next `flush` or `close`.
+   * not sent. A later failure goes to `onResult`. Without it, `flush` and `close` throw the failure.
    */
-  async enqueue(record: ProducerRecord, { signal, onResult }: EnqueueOptions = {}): Promise<void> {
+  async enqueue(record: RecordInput, options?: EnqueueOptions): Promise<void> {
+    if (options !== undefined) checkFunctions(checkOptions(options), "onResult");
+    const signal = options?.signal;
     throwIfAborted(signal);
     if (this.#closed) throw new MalachiError(Code.FailedPrecondition, "the producer is closed: create another");
-    const { encoded, key } = this.#encoder.encode(record);
-    const bytes = encoded.length + recordOverhead;
-    const pending = { encoded, bytes, sender: this.#pickSender(key), onResult, epoch: this.#epoch };
+    const pending = this.#prepare(record, options?.onResult);
     pending.epoch.pending++;
     if (this.#waiting.size === 0 && this.#fits(pending)) {
       const now = performance.now();
@@ -126,28 +153,62 @@ export class Producer {
         this.#waiting.delete(pending);
         this.#leaveEpoch(pending);
         this.#admitWaiting();
-        reject(canceled(signal));
+        const error = canceled(signal);
+        pending.endSpan?.(error);
+        reject(error);
       });
     });
   }
 
-  /** Waits for all earlier records. It throws the first failure that had no `onResult`. */
-  async flush({ signal }: Abortable = {}): Promise<void> {
+  /**
+   * Waits for all earlier records. Once a record has failed without `onResult` or a waiting `send`,
+   * every flush throws that failure, until `clearFailure`.
+   */
+  async flush(options: Abortable = {}): Promise<void> {
+    const { signal } = checkOptions(options);
     const epoch = this.#epoch;
     this.#epoch = { pending: 0 };
     const drained = epoch.pending > 0 ? new Promise<void>((resolve) => (epoch.onDrained = resolve)) : undefined;
     this.#flushed = this.#flushed.then(() => drained);
-    await abortable(this.#flushed, signal, true);
-    const error = this.#unreported;
-    this.#unreported = undefined;
-    if (error) throw error;
+    const flush = { failure: this.#failure };
+    this.#flushes.add(flush);
+    await abortable(this.#flushed, signal, true).finally(() => this.#flushes.delete(flush));
+    if (flush.failure) throw flush.failure;
+  }
+
+  /** Lets later flushes succeed again, and returns the failure that they would have thrown. */
+  clearFailure(): MalachiError | undefined {
+    const failure = this.#failure;
+    this.#failure = undefined;
+    return failure;
   }
 
   /** Flushes, and refuses further records. An abort stops sending and fails the remaining ones. */
-  async close({ signal }: Abortable = {}): Promise<void> {
+  async close(options: Abortable = {}): Promise<void> {
+    const { signal } = checkOptions(options);
     this.#closed = true;
     const unlisten = onAbort(signal, () => this.#abort.abort(signal?.reason));
-    await this.flush().finally(unlisten);
+    await this.flush().finally(() => {
+      unlisten();
+      this.#failureLog.flush();
+    });
+  }
+
+  /** Encodes a record. With a tracer, it starts the record's span, and adds its context if it fits. */
+  #prepare(record: RecordInput, onResult: Pending["onResult"]): Pending {
+    const { tracer } = this.#connection;
+    const headers = tracer && listHeaders(record);
+    const span = headers && tracer.startSend(this.#topic, headers);
+    try {
+      const plain = headers ? { key: record.key, value: record.value, time: record.time, headers } : record;
+      const traced = span && this.#encoder.encodeIfFits({ ...plain, headers: [...headers, ...span.headers] });
+      const { encoded, key } = traced ?? this.#encoder.encode(plain);
+      const bytes = encoded.length + recordOverhead;
+      return { encoded, bytes, sender: this.#pickSender(key), onResult, epoch: this.#epoch, endSpan: span?.end };
+    } catch (error) {
+      span?.end(error);
+      throw error;
+    }
   }
 
   /** A record larger than the whole buffer is admitted alone. */
@@ -184,6 +245,7 @@ export class Producer {
   async #run(sender: Sender): Promise<void> {
     const { lane, producer } = sender;
     const { signal } = this.#abort;
+    let batch = { sequence: 0, start: 0 };
     for (;;) {
       this.#admitWaiting();
       if (signal.aborted) {
@@ -205,8 +267,12 @@ export class Producer {
           break;
         }
         case "send": {
+          if (batch.sequence !== step.sequence) batch = { sequence: step.sequence, start: performance.now() };
           const [faults, idempotent] = await this.#attempt(producer, step.sequence, step.items);
-          for (const o of lane.finish(faults, idempotent, performance.now())) this.#settle(o.item, o.fault, o.unknown);
+          const outcomes = lane.finish(faults, idempotent, performance.now());
+          for (const o of outcomes) this.#settle(o.item, o.fault, o.unknown);
+          const retried = outcomes.length < step.items.length && faults.find((fault) => fault?.temporary);
+          if (retried) this.#connection.reportRetry(`a batch for topic ${this.#topic}`, batch.start, retried);
         }
       }
     }
@@ -224,7 +290,7 @@ export class Producer {
       const stamp = idempotent && { producer, sequence: BigInt(sequence) };
       const records = items.map((item) => item.encoded);
       const request = produceRequest({ topic: this.#topic, allowPartial: true, ...stamp }, records);
-      const options = { signal: this.#abort.signal, retryMs: 0, atMostOnce: true };
+      const options = { signal: this.#abort.signal, retryMs: 0, atMostOnce: true, compressor: this.#compressor };
       const { message } = await this.#connection.unary(ProduceService.method.produce, request, options);
       const errors = errorsByRecord(message, items.length);
       if (errors.some((error) => error?.code === Code.Unavailable)) this.#connection.failOver();
@@ -256,15 +322,22 @@ export class Producer {
     const error = fault?.withOutcome(unknown);
     this.#bufferedBytes -= pending.bytes;
     this.#leaveEpoch(pending);
+    pending.endSpan?.(error);
     try {
       if (pending.onResult) pending.onResult(error);
-      else this.#unreported ??= error;
+      else if (error) this.#recordUnobserved(error);
     } catch (thrown) {
       // As in any other callback it is an uncaught exception, but the lane continues.
       queueMicrotask(() => {
         throw thrown;
       });
     }
+  }
+
+  #recordUnobserved(error: MalachiError): void {
+    this.#failure ??= error;
+    for (const flush of this.#flushes) flush.failure ??= error;
+    this.#failureLog.add(error.message);
   }
 
   #leaveEpoch({ epoch }: Pending): void {

@@ -1,6 +1,9 @@
+import { checkFunctions, checkOptions } from "./arguments.js";
 import { decodeRecords } from "./decoder.js";
+import { checkRange, invalid } from "./errors.js";
 import { type Gap, Gap_Kind } from "./gen/malachi/v1/common_pb.js";
 import type { FetchResponse } from "./gen/malachi/v1/fetch_pb.js";
+import type { Logger } from "./log.js";
 
 /** A stored record. Its arrays are views that keep their page in memory. */
 export interface ConsumerRecord {
@@ -27,18 +30,29 @@ export interface PageOptions {
   onGap?: (gap: Gap) => void;
 }
 
+export function checkPageOptions<T extends PageOptions>(options: T): T {
+  checkFunctions<PageOptions>(checkOptions(options), "onGap");
+  checkRange("maxRecords", options.maxRecords ?? 0, 0, 2 ** 31 - 1);
+  checkRange("maxBytes", options.maxBytes ?? 0, 0, 2 ** 31 - 1);
+  return options;
+}
+
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /** Decodes a key or value as UTF-8. An absent key gives the empty string. */
-export function text(bytes: Uint8Array | undefined): string {
-  return decoder.decode(bytes);
+export function text(bytes: Uint8Array | null | undefined): string {
+  try {
+    return decoder.decode(bytes ?? undefined);
+  } catch {
+    throw invalid(`the argument of text is of type ${typeof bytes}: use a record's key or value`);
+  }
 }
 
 /** Reports the gaps of a page with encoded records, and returns its records. */
-export function openPage(page: FetchResponse, { onGap }: PageOptions): ConsumerRecord[] {
+export function openPage(page: FetchResponse, { onGap }: PageOptions, logger: Logger): ConsumerRecord[] {
   for (const gap of page.gaps) {
     if (onGap) onGap(gap);
-    else if (gap.kind === Gap_Kind.LOST) console.warn(`malachi: skipping lost records in range ${gap.range}`);
+    else if (gap.kind === Gap_Kind.LOST) logger.warn(`skipping lost records in range ${gap.range}`);
   }
   return decodeRecords(page);
 }

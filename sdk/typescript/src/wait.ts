@@ -1,5 +1,8 @@
 import { canceled } from "./errors.js";
 
+/** A timer with a longer delay fires at once. */
+export const maxTimerMs = 2 ** 31 - 1;
+
 /** The option that every waiting operation takes. */
 export interface Abortable {
   signal?: AbortSignal | undefined;
@@ -18,11 +21,29 @@ export function abortable<T>(promise: Promise<T>, signal: AbortSignal | undefine
   });
 }
 
+/** The waiters of a signal share one event listener, because Node.js warns about more than ten. */
+const waiters = new WeakMap<AbortSignal, Set<() => void>>();
+
+function notifyWaiters(this: AbortSignal): void {
+  for (const listener of waiters.get(this) ?? []) listener();
+}
+
 /** Calls `listener` on an abort, even an earlier one. The returned function removes it. */
 export function onAbort(signal: AbortSignal | undefined, listener: () => void): () => void {
   if (signal?.aborted) listener();
-  signal?.addEventListener("abort", listener, { once: true });
-  return () => signal?.removeEventListener("abort", listener);
+  if (!signal || signal.aborted) return () => undefined;
+  const listeners = waiters.get(signal) ?? new Set();
+  waiters.set(signal, listeners.add(listener));
+  if (listeners.size === 1) signal.addEventListener("abort", notifyWaiters);
+  return () => {
+    if (listeners.delete(listener) && listeners.size === 0) signal.removeEventListener("abort", notifyWaiters);
+  };
+}
+
+/** Returns a controller that is aborted with the signal, and a function that disconnects them. */
+export function follow(signal: AbortSignal | undefined): [AbortController, () => void] {
+  const controller = new AbortController();
+  return [controller, onAbort(signal, () => controller.abort(signal?.reason))];
 }
 
 /** Resolves after `ms`, or as soon as the signal is aborted. */

@@ -3,7 +3,7 @@ import { test } from "node:test";
 import { create, fromBinary, toBinary } from "@bufbuild/protobuf";
 import { EmptySchema, timestampDate } from "@bufbuild/protobuf/wkt";
 import { decodeRecords, withEncodedRecords } from "../src/decoder.js";
-import { FetchResponseSchema, GetCursorResponseSchema } from "../src/gen/malachi/v1/fetch_pb.js";
+import { FetchRequestSchema, FetchResponseSchema, GetCursorResponseSchema } from "../src/gen/malachi/v1/fetch_pb.js";
 import { GroupService, PollResponseSchema } from "../src/gen/malachi/v1/group_pb.js";
 import { Client, Consumer, type ConsumerRecord, GroupConsumer } from "../src/index.js";
 import { fakeFetch, refuse, reply } from "./fake.js";
@@ -76,4 +76,17 @@ test("stop ends a loop that cannot reach the cluster", async () => {
   const member: GroupConsumer = new GroupConsumer(new Client({ servers, fetch }), "t", "g");
   for await (const record of member) assert.fail(record.id);
   assert.equal(fetch.calls.length, 1);
+});
+
+test("ready fixes the start position before the loop begins", async () => {
+  let end = 0;
+  const fetch = fakeFetch(({ method, body }) => {
+    if (method !== "Fetch") return reply(GetCursorResponseSchema, { cursor: String(end) });
+    return reply(FetchResponseSchema, { records: [{ id: fromBinary(FetchRequestSchema, body).cursor }] });
+  });
+  const consumer = new Consumer(new Client({ servers, fetch }), "t", { from: "latest" });
+  await consumer.ready();
+  end++;
+  const first = await consumer[Symbol.asyncIterator]().next();
+  assert.equal(first.value?.id, "0");
 });

@@ -1,3 +1,4 @@
+import { gunzipSync } from "node:zlib";
 import { create, type DescMessage, fromBinary, type MessageInitShape, toBinary } from "@bufbuild/protobuf";
 import { type ErrorDetail, ErrorDetailSchema } from "../src/gen/malachi/v1/common_pb.js";
 import { type ProduceRequest, ProduceRequestSchema } from "../src/gen/malachi/v1/produce_pb.js";
@@ -7,6 +8,10 @@ export interface Call {
   host: string;
   method: string;
   headers: Headers;
+  /** The size of the body on the wire. */
+  bytes: number;
+  body: Uint8Array;
+  signal: AbortSignal;
   produce(): ProduceRequest;
 }
 
@@ -15,11 +20,16 @@ export function fakeFetch(handle: (call: Call) => Response | Promise<Response>):
   const calls: Call[] = [];
   const fake = async (url: unknown, init?: RequestInit): Promise<Response> => {
     const { host, pathname } = new URL(url as string);
+    const [headers, sent] = [new Headers(init?.headers), init?.body as Uint8Array];
+    const body = headers.get("Content-Encoding") === "gzip" ? gunzipSync(sent) : sent;
     const call = {
       host,
       method: pathname.split("/").at(-1) ?? "",
-      headers: new Headers(init?.headers),
-      produce: () => fromBinary(ProduceRequestSchema, init?.body as Uint8Array),
+      headers,
+      body,
+      bytes: sent.length,
+      signal: init?.signal as AbortSignal,
+      produce: () => fromBinary(ProduceRequestSchema, body),
     };
     calls.push(call);
     return handle(call);

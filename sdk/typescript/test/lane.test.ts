@@ -36,8 +36,12 @@ function run({ Lane }: typeof lanes, random: Random): void {
   const sent = new Map<number, string>();
   const upgradeAt = [0, 300, Infinity][random(3)] ?? 0;
   let [now, added] = [0, 0];
+  const addedAt: number[] = [];
   const addSome = (): void => {
-    for (let n = random(3); n > 0 && added < 40; n--) lane.add(added++, 1 + random(4), now);
+    for (let n = random(3); n > 0 && added < 40; n--) lane.add(added++, 1 + random(4), (addedAt[added - 1] = now));
+  };
+  const checkExpired = (item: number): void => {
+    assert(now >= (addedAt[item] ?? 0) + config.timeoutMs, "an item expires early");
   };
   while (outcomes.length < 40) {
     assert(now < 100_000, "an item never gets an outcome");
@@ -46,9 +50,13 @@ function run({ Lane }: typeof lanes, random: Random): void {
     if (random(4) === 0) delayed.shift()?.();
     if (random(200) === 0) outcomes.push(...lane.abort(permanent));
     const step = lane.next(now);
-    if (step.kind === "expire")
+    if (step.kind === "expire") {
+      step.items.forEach(checkExpired);
       outcomes.push(...step.items.map((item) => ({ item, fault: permanent, unknown: false })));
+    }
     if (step.kind !== "send") continue;
+    const [oldest = 0, newest = 0] = [step.items[0], step.items.at(-1)].map((item) => addedAt[item ?? 0]);
+    assert(newest - oldest <= config.timeoutMs / 16, "a batch stays open too long");
     const idempotent = now >= upgradeAt;
     if (idempotent) {
       assert.equal(step.items.join(), sent.get(step.sequence) ?? step.items.join(), "a sequence has two contents");
@@ -61,7 +69,11 @@ function run({ Lane }: typeof lanes, random: Random): void {
     if (network === 2 && idempotent) delayed.push(deliver);
     if (network > 2) faults = deliver();
     addSome();
-    outcomes.push(...lane.finish(faults, idempotent, now));
+    const finished = lane.finish(faults, idempotent, now);
+    for (const { item, fault, unknown } of finished) {
+      if (fault?.temporary && (idempotent || !unknown)) checkExpired(item);
+    }
+    outcomes.push(...finished);
   }
   for (const deliver of delayed) deliver();
   check(outcomes, broker.log);
@@ -92,4 +104,7 @@ simulate("src/lane.ts", run, {
   "a partial success is forgotten": ["entry.stored ||=", "entry.stored =", /failed item is stored/],
   "a sent batch expires as unsent": ["batch.attempts === 0 && ", "", /failed item is stored/],
   "a batch overtakes another": ["this.#batches.at(-1)", "this.#batches.find((b) => !b.attempts)", /out of order/],
+  "the deadline counts from the oldest item": ["batch.deadline = now", "batch.deadline ||= now", /expires early/],
+  "the last backoff is not waited for": ["batch.deadline <= now", "batch.deadline <= batch.resendAt", /expires early/],
+  "a batch never closes": ["now > batch.closeAt", "false", /open too long/],
 });

@@ -3,135 +3,289 @@ import { test } from "node:test";
 import * as members from "../src/member.js";
 import { type Random, simulate } from "./simulation.js";
 
-const [total, aliveMs] = [30, 100];
+const [total, aliveMs, slice] = [30, 100, "0/0"];
+const defaults = { sessionMs: aliveMs, commitEveryMs: 10, manual: false, canFlush: false };
+const singly = { maxRecords: 1, maxWaitMs: 0, commitEach: false };
+const settled = { version: 0n, generation: 0n, revoked: false, commitWanted: false };
+const noRecords = { records: [], spans: [], hasGaps: false, splitPending: false, last: false };
 
-/** A group with one range, whose records are their offsets. Its oldest member owns the range. */
+/**
+ * A group with one range, whose records are their offsets. Its oldest member owns the range, until a
+ * rebalance moves it to the back of the queue.
+ */
 class ModelGroup {
   committed = 0;
-  readonly processed = new Set<number>();
+  /** The records whose output is durable. */
+  readonly durable = new Set<number>();
   readonly #seenAt = new Map<string, number>();
+  readonly #spans: boolean;
   #joins = 0;
+  #version = 0n;
+  #revoked: string | undefined;
+
+  constructor(spans: boolean) {
+    this.#spans = spans;
+  }
 
   owner(now: number): string | undefined {
     for (const [id, seenAt] of this.#seenAt) if (now >= seenAt + aliveMs) this.#seenAt.delete(id);
     return [...this.#seenAt.keys()][0];
   }
 
-  /** Returns false for MEMBER_GONE. */
-  heartbeat(member: string, now: number): boolean {
+  rebalance(now: number): void {
+    this.#revoked = this.owner(now);
+    this.#version++;
+  }
+
+  /** Returns nothing for MEMBER_GONE. */
+  heartbeat(member: string, now: number): members.Assignment | undefined {
     this.owner(now);
-    return this.#seenAt.has(member) && Boolean(this.#seenAt.set(member, now));
+    if (!this.#seenAt.has(member)) return undefined;
+    this.#seenAt.set(member, now);
+    const revoked = this.#revoked === member;
+    return { version: this.#version, generation: this.#version, revoked, commitWanted: revoked };
   }
 
-  poll(member: string, cursor: string, now: number): { member: string; records: number[]; cursor: string } | undefined {
-    if (!member) {
-      assert.equal(cursor, "", "a join carries a cursor");
-      this.#seenAt.set((member = `m${++this.#joins}`), now);
-      return { member, records: [], cursor: "" };
+  commit({ member, commit }: members.Request, now: number): members.Assignment | undefined {
+    const offset = Number(commit.offsets.get(slice) ?? commit.cursor);
+    for (; this.owner(now) === member && this.committed < offset; this.committed++) {
+      assert(this.durable.has(this.committed), "a record is committed before its output is durable");
     }
-    if (!this.heartbeat(member, now)) return undefined;
-    if (this.owner(now) !== member) return { member, records: [], cursor: "" };
-    for (; this.committed < Number(cursor); this.committed++) {
-      assert(this.processed.has(this.committed), "an unprocessed record is committed");
-    }
-    const records = Array.from({ length: Math.min(3, total - this.committed) }, (_, i) => this.committed + i);
-    return { member, records, cursor: String(this.committed + records.length) };
+    return this.heartbeat(member, now);
   }
 
-  leave(member: string, cursor: string, now: number): void {
-    if (member) this.poll(member, cursor, now);
-    this.#seenAt.delete(member);
+  poll(request: members.Request, now: number) {
+    let { member } = request;
+    assert(member || request.cursor + request.commit.cursor === "", "a join carries a cursor");
+    if (!member) this.#seenAt.set((member = `m${++this.#joins}`), now);
+    if (!this.commit(request.member ? request : { ...request, member }, now)) return undefined;
+    const from = Math.max(Number(request.cursor), this.committed);
+    if (this.#revoked === member && from === this.committed) {
+      this.#seenAt.delete(member);
+      this.#revoked = undefined;
+      this.#seenAt.set(member, now);
+      this.#version++;
+    }
+    const reads = request.member !== "" && this.owner(now) === member && this.#revoked !== member;
+    const records = Array.from({ length: reads ? Math.min(4, total - from) : 0 }, (_, i) => from + i);
+    const spans = this.#spans && records.length > 0 ? [{ slice, offset: BigInt(from), records: records.length }] : [];
+    const page = { ...noRecords, records, spans, cursor: String(from + records.length) };
+    return { member, page, assignment: this.heartbeat(member, now) ?? settled };
+  }
+
+  leave(request: members.Request, now: number): void {
+    this.commit(request, now);
+    this.#seenAt.delete(request.member);
   }
 }
 
-/** A consumer. Its loop and its heartbeats each wait for at most one event. */
+type Event = (() => void) | undefined;
+
+/** A consumer. Its loop, its poll and its heartbeats each wait for at most one event. */
 interface Process {
-  state: members.Member<number>;
-  loop?: (() => void) | undefined;
-  background?: (() => void) | undefined;
+  readonly state: members.Member<number>;
+  /** The records whose output is not durable yet. */
+  buffered: number[];
+  /** The end of the records that the application has finished, if it may commit them. */
+  finished: number;
+  stopping?: boolean;
+  loop?: Event;
+  poll?: Event;
+  background?: Event;
 }
 
 function run({ Member }: typeof members, random: Random): void {
-  const group = new ModelGroup();
-  const processes: Process[] = [{ state: new Member() }, { state: new Member() }];
-  let now = 0;
+  const hasSpans = random(4) > 0;
+  const group = new ModelGroup(hasSpans);
+  const batches = { maxRecords: 1 + random(6), maxWaitMs: random(30), commitEach: true };
+  const delivery = [singly, { ...singly, maxRecords: Infinity }, batches][random(3)] ?? singly;
+  const config = { ...defaults, ...delivery, manual: random(3) === 0, canFlush: random(2) === 0 };
+  const start = (): Process => ({ state: new Member(config), buffered: [], finished: 0 });
+  const processes = [start(), start()];
+  const handled = new Set<number>();
+  let [now, faulty] = [0, true];
 
-  const heartbeat = ({ state }: Process, member: string): (() => void) => {
-    const lease = { member, sentAt: now, aliveMs };
-    return group.heartbeat(member, now) ? () => state.renew(lease) : () => state.lose(member);
-  };
-
-  const startStep = (process: Process, faulty: boolean): (() => void) | undefined => {
-    const { state } = process;
-    const step = state.next(now, 1 + random(3));
-    if (step.kind === "heartbeat") return heartbeat(process, step.member);
-    if (step.kind === "poll") {
-      const [sentAt, page] = [now, group.poll(step.member, step.cursor, now)];
-      if (faulty && random(8) === 0) return undefined; // the response is lost
-      if (!page) return () => state.lose(step.member);
-      return () => state.acceptPage(step.member, { member: page.member, sentAt, aliveMs }, page.records, page.cursor);
-    }
-    if (step.kind === "stop") {
-      group.leave(state.position.member, state.position.cursor, now);
-      process.state = new Member();
-      return undefined;
-    }
-    assert.equal(group.owner(now), state.position.member, "a record is delivered without ownership");
-    assert(
-      step.records.every((r, i) => i > 0 || r === 0 || group.processed.has(r - 1)),
-      "a record is skipped",
-    );
-    if (faulty && random(6) === 0) {
-      // The handler throws. The application leaves, or starts another loop.
-      const { member, cursor } = state.position;
-      if (random(2) && state.lose(member)) group.leave(member, cursor, now);
-      return undefined;
-    }
-    return () => {
-      for (const record of step.records) group.processed.add(record);
-      state.finish(step.records.length);
+  const respond = ({ state }: Process, assignment: members.Assignment | undefined, then?: () => void) => {
+    const lease = { sentAt: now, aliveMs };
+    return (): void => {
+      if (!assignment) return state.lose();
+      state.renew(lease, assignment);
+      then?.();
     };
+  };
+  const flush = (process: Process, mark: members.Mark<number>): void => {
+    const fails = faulty && config.canFlush && random(10) === 0;
+    if (fails) [process.stopping, process.finished] = [true, 0];
+    for (const record of process.buffered.splice(0)) if (!fails) group.durable.add(record);
+    if (!fails) return process.state.markFlushed(mark);
+    process.state.rewind();
+    process.state.stop();
+  };
+  const commit = (process: Process): Event => {
+    const request = process.state.buildRequest();
+    return respond(process, group.commit(request, now), () => process.state.endCommit(request, now));
+  };
+  /** Ends the loop. Unless the handler has failed, a later member must repeat nothing. */
+  const leave = (process: Process, stopped: boolean): void => {
+    const { state } = process;
+    if (state.finalMark) flush(process, state.finalMark);
+    const exact = !config.manual && state.id === group.owner(now) && (hasSpans || stopped);
+    group.leave(state.buildRequest(), now);
+    if (exact) assert(group.committed >= process.finished, "a finished record is repeated");
+    processes[processes.indexOf(process)] = start();
+  };
+  const deliver = (process: Process, records: number[]): Event => {
+    const { state } = process;
+    assert(!process.stopping || !hasSpans, "a record is delivered after stop");
+    assert(records.length > 0 && records.length <= config.maxRecords, "a delivery has the wrong size");
+    assert.equal(group.owner(now), state.id, "a record is delivered without ownership");
+    const [first = 0] = records;
+    assert(first === 0 || handled.has(first - 1), "a record is skipped");
+    if (faulty && random(12) === 0) return () => leave(process, false); // the handler throws
+    return () => {
+      for (const record of records) handled.add(record);
+      if (config.manual || config.canFlush) process.buffered.push(...records);
+      else for (const record of records) group.durable.add(record);
+      process.finished = first + records.length;
+      if ((config.manual && !faulty) || random(8) === 0) {
+        flush(process, state.yielded);
+        commit(process)?.();
+      }
+      state.finish();
+    };
+  };
+  const startStep = (process: Process): Event => {
+    const { state } = process;
+    const step = state.next(now);
+    if (step.kind === "deliver") return deliver(process, step.records);
+    if (step.kind === "heartbeat") return respond(process, group.heartbeat(state.id, now));
+    if (step.kind === "commit") return commit(process);
+    if (step.kind === "flush") {
+      assert(!config.manual || config.canFlush, "a manual member commits by itself");
+      if (config.canFlush) assert.equal(group.owner(now), state.id, "output is flushed without ownership");
+      return () => flush(process, step.mark);
+    }
+    if (step.kind === "stop") leave(process, true);
+    if (step.kind === "rejoin") processes[processes.indexOf(process)] = start();
+    if (step.kind === "poll") {
+      const response = group.poll(step.request, now);
+      const accept = () => response && state.acceptPage(step.request, response.member, response.page, now);
+      process.poll = respond(process, response?.assignment, accept);
+    }
+    if (step.kind === "wait") {
+      process.poll?.();
+      process.poll = undefined;
+    }
+    return undefined;
   };
 
   for (let turn = 0; group.committed < total; turn++) {
     assert(turn < 5000, "the group makes no progress");
-    const faulty = turn < 400;
+    faulty = turn < 400;
     const process = processes[random(2)] as Process;
-    now += faulty && random(12) === 0 ? random(2 * aliveMs) : 1;
-    if (faulty && random(100) === 0) process.state.stop();
+    now += faulty && random(24) === 0 ? random(2 * aliveMs) : 1;
+    if (faulty ? random(40) === 0 : turn % 1000 === 0) group.rebalance(now);
+    if (faulty && random(200) === 0) processes[random(2)] = start(); // a crash
+    if (faulty && random(60) === 0) {
+      process.stopping = true;
+      process.state.stop();
+    }
+    if (!processes.includes(process)) continue;
     const part = random(3) === 0 ? "background" : "loop";
     const event = process[part];
     process[part] = undefined;
     if (event) event();
-    else if (part === "loop") process.loop = startStep(process, faulty);
-    else if (process.state.needsHeartbeat(now)) process.background = heartbeat(process, process.state.position.member);
+    else if (part === "loop") process.loop = startStep(process);
+    else if (process.state.needsHeartbeat(now)) {
+      process.background = respond(process, group.heartbeat(process.state.id, now));
+    }
   }
 }
 
+/** Returns a member that has just received a page of eight records. */
+function withPage(config: Partial<members.MemberConfig> = {}): members.Member<number> {
+  const state = new members.Member<number>({ ...defaults, ...singly, ...config });
+  state.renew({ sentAt: 0, aliveMs }, settled);
+  const full = { records: [0, 1, 2, 3, 4, 5, 6, 7], spans: [{ slice, offset: 0n, records: 8 }], cursor: "8" };
+  for (const page of [{ cursor: "0" }, full]) {
+    assert.equal(state.next(0).kind, "poll");
+    state.acceptPage(state.buildRequest(), "m", { ...noRecords, ...page }, 0);
+  }
+  return state;
+}
+
 test("handlers that block background heartbeats keep the lease", () => {
-  const state = new members.Member<number>();
+  const state = withPage({ commitEveryMs: Infinity });
   let [now, sentAt] = [0, 0];
-  state.acceptPage("", { member: "m", sentAt, aliveMs }, [0, 1, 2, 3, 4, 5, 6, 7], "8");
-  for (let step; (step = state.next(now, 1)).kind !== "poll";) {
+  for (let step; (step = state.next(now)).kind !== "poll";) {
     if (step.kind === "heartbeat") {
-      state.renew({ member: "m", sentAt: (sentAt = now), aliveMs });
+      state.renew({ sentAt: (sentAt = now), aliveMs }, settled);
     } else {
       now += 0.45 * aliveMs;
-      state.finish(1);
+      state.finish();
       assert(now < sentAt + aliveMs, `the lease expired before ${now}`);
     }
   }
 });
 
+for (const [cause, now, revoked, then] of [
+  ["the interval", 10, false, "deliver"],
+  ["a rebalance", 1, true, "poll"],
+] as const) {
+  test(`${cause} causes a commit within a page`, () => {
+    const state = withPage();
+    assert.equal(state.next(0).kind, "deliver");
+    state.renew({ sentAt: 0, aliveMs }, { version: 1n, generation: 1n, revoked, commitWanted: revoked });
+    state.finish();
+    assert.equal(state.next(now).kind, "flush");
+    state.markFlushed(state.processed);
+    assert.equal(state.next(now).kind, "commit");
+    assert.deepEqual(state.buildRequest().commit, { cursor: "0", offsets: new Map([[slice, 1n]]), fetched: "8" });
+    state.endCommit(state.buildRequest(), now);
+    assert.equal(state.next(now).kind, then);
+  });
+}
+
+test("a batch is delivered when its time is up", () => {
+  const state = withPage({ maxRecords: 9, maxWaitMs: 30 });
+  assert.equal(state.next(0).kind, "poll");
+  assert.deepEqual(state.next(5), { kind: "wait", ms: 25 });
+  assert.deepEqual(state.next(30), { kind: "deliver", records: [0, 1, 2, 3, 4, 5, 6, 7] });
+});
+
+const early = /before its output is durable/;
+
 simulate("src/member.ts", run, {
   "a page is committed when it arrives": [
-    "this.finish(0);",
-    "this.finish(0); this.#processed = cursor;",
-    /unprocessed/,
+    "this.#fetched = page.cursor;",
+    "this.#fetched = page.cursor; this.#flushed = { ...this.#taken, done: page.records.length };",
+    early,
   ],
-  "a page is committed one record early": ["page.done < page", "page.done + 1 < page", /unprocessed/],
-  "a delivery counts as processed": ["page.done + maxRecords", "(page.done += maxRecords)", /unprocessed|skipped/],
-  "the lease is ignored": ["now >= this.#deliverUntil", "false", /without ownership/],
-  "the cursor survives an eviction": ["this.#id = this.#processed =", "this.#id =", /join carries/],
-  "an eviction is ignored": ['member === "" ||', "true ||", /no progress/],
+  "a page is committed one record early": ["if (done === page", "if (done + 1 >= page", early],
+  "an offset is committed one record early": ["Math.min(done, records)", "Math.min(done + 1, records)", early],
+  "a delivery counts as processed": [
+    "this.#delivered = this.#taken;",
+    "this.#delivered = this.#taken; this.finish();",
+    early,
+  ],
+  "a request carries unflushed records": ["const flushed = this.#flushed;", "const flushed = this.#processed;", early],
+  "a poll commits buffered output": ["if (!manual && !canFlush)", "if (!manual)", early],
+  "a poll commits for a manual member": ["if (!manual && !canFlush)", "if (!canFlush)", early],
+  "an empty page commits a gathered batch": ["!this.#inPage && this.#batch.length === 0", "!this.#inPage", early],
+  "an empty page commits buffered output": ["if (!this.#unflushed) this.mark", "this.mark", early],
+  "a failed flush is forgotten": [
+    "this.#taken = this.#processed = this.#flushed;",
+    "this.#flushed = this.#processed;",
+    early,
+  ],
+  "the lease is ignored": ["(batchDue || flushDue) &&", "flushDue &&", /delivered without ownership/],
+  "a flush ignores the lease": ["(batchDue || flushDue) &&", "batchDue &&", /flushed without ownership/],
+  "stop finishes the page": ["!this.#indivisible))", "!this.#inPage))", /after stop|repeated/],
+  "stop divides a page without spans": ["!this.#indivisible))", "true))", /repeated/],
+  "the cursor survives an eviction": [
+    'if (this.#lost) return { kind: "rejoin" };',
+    "if (this.#lost) return this.#startPoll();",
+    /join carries/,
+  ],
+  "an eviction is ignored": ["this.#lost = true;", "", /no progress/],
 });

@@ -1,9 +1,11 @@
 import assert from "node:assert/strict";
+import { randomBytes } from "node:crypto";
+import { getEventListeners } from "node:events";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import { GetRoutesResponseSchema, ProduceResponseSchema } from "../src/gen/malachi/v1/produce_pb.js";
 import { Client, Code, type MalachiError, Producer, type ProducerOptions, Reason, text } from "../src/index.js";
-import { type Call, fakeFetch, reply } from "./fake.js";
+import { type Call, fakeFetch, refuse, reply } from "./fake.js";
 
 function start(level: number, produce: (call: Call) => Response | Promise<Response>, options?: ProducerOptions) {
   const fetch = fakeFetch((call) =>
@@ -15,7 +17,10 @@ function start(level: number, produce: (call: Call) => Response | Promise<Respon
     fetch.calls
       .filter(({ method }) => method === "Produce")
       .map((call) => call.produce().records.map(({ value }) => text(value?.form.value as Uint8Array)));
-  return { producer: new Producer(new Client({ servers: ["https://a.test"], fetch }), "t", options), sent };
+  const warnings: string[] = [];
+  const logger = { warn: (line: string) => warnings.push(line) };
+  const producer = new Producer(new Client({ servers: ["https://a.test"], fetch, logger }), "t", options);
+  return { producer, sent, warnings, calls: fetch.calls };
 }
 
 const acknowledge = (call: Call): Response =>
@@ -49,6 +54,10 @@ test("flush reports a failure that had no callback, such as a response without r
   const { producer } = start(6, () => reply(ProduceResponseSchema, {}));
   await producer.enqueue({ value: "a" });
   await assert.rejects(producer.flush(), { code: Code.Internal, outcomeUnknown: true });
+  await assert.rejects(producer.flush(), { code: Code.Internal });
+  await assert.rejects(producer.close(), { code: Code.Internal });
+  assert.equal(producer.clearFailure()?.code, Code.Internal);
+  assert.equal(producer.clearFailure(), undefined);
   await producer.close();
   await assert.rejects(producer.send({ value: "b" }), /closed/);
 });
@@ -115,4 +124,86 @@ test("a loop that never waits for I/O lets requests complete before the buffer i
   }
   await producer.close();
   assert.equal(stored, 200);
+});
+
+test("every waiting flush reports a failure, even if it is cleared, and later records are sent", async () => {
+  const { producer, sent } = start(6, (call) => (sent().length === 1 ? refuse("not_found") : acknowledge(call)));
+  void producer.enqueue({ value: "a" });
+  void producer.enqueue({ value: "b" }, { onResult: () => producer.clearFailure() });
+  await Promise.all(
+    [producer.flush(), producer.flush()].map((flush) => assert.rejects(flush, { code: Code.NotFound })),
+  );
+  await producer.enqueue({ value: "c" });
+  await producer.close();
+  assert.deepEqual(sent(), [["a", "b"], ["c"]]);
+});
+
+test("the failure of a send fails a flush only if the send was abandoned", async () => {
+  const { producer } = start(6, () => setImmediate(refuse("not_found")));
+  await assert.rejects(producer.send({ value: "a" }), { code: Code.NotFound });
+  await producer.flush();
+  const abort = new AbortController();
+  const abandoned = producer.send({ value: "b" }, abort);
+  abort.abort();
+  await assert.rejects(abandoned, { code: Code.Canceled });
+  await assert.rejects(producer.flush(), { code: Code.NotFound });
+});
+
+test("unobserved failures are logged at once, after each interval, and on close", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] });
+  const { producer, warnings } = start(6, () => refuse("not_found"));
+  const counts = () => warnings.map((line) => /topic t: (\d+) /.exec(line)?.[1]);
+  for (const value of "abcd") await producer.enqueue({ value });
+  await assert.rejects(producer.flush());
+  assert.deepEqual(counts(), ["1"]);
+  t.mock.timers.tick(10_000);
+  for (const value of "ef") await producer.enqueue({ value });
+  await assert.rejects(producer.close());
+  assert.deepEqual(counts(), ["1", "3", "2"]);
+});
+
+test("a long retry is logged, at a limited rate", async (t) => {
+  let now = 0;
+  t.mock.method(performance, "now", () => (now += 50));
+  const { producer, warnings, sent } = start(6, (call) => {
+    now += 3000;
+    return sent().length < 5 ? refuse("unavailable") : acknowledge(call);
+  });
+  await producer.send({ value: "a" });
+  assert.equal(warnings.length, 1);
+  assert.match(warnings.join(), /^malachi: still retrying a batch for topic t after [67] s: .*refused$/);
+});
+
+for (const zlib of [true, false]) {
+  test(`JSON is compressed to under half, ${zlib ? "with" : "without"} zlib`, async (t) => {
+    if (!zlib && "getBuiltinModule" in process) t.mock.method(process, "getBuiltinModule", () => undefined);
+    const values = Array.from({ length: 200 }, (_, id) => JSON.stringify({ id, event: "page_view", path: `/p/${id}` }));
+    const sizes = [];
+    for (const compression of [true, false]) {
+      const { producer, calls, sent } = start(6, acknowledge, { compression });
+      await Promise.all(values.map((value) => producer.send({ value })));
+      assert.deepEqual(sent(), [values]);
+      sizes.push(calls.at(-1)?.bytes ?? 0);
+    }
+    assert(2 * (sizes[0] ?? 0) < (sizes[1] ?? 0), sizes.join());
+  });
+}
+
+test("compression skips small requests, and pauses after one that does not shrink", async () => {
+  const { producer, calls } = start(6, acknowledge);
+  const compressed = [];
+  for (const value of ["a".repeat(500), randomBytes(4096), ...Array<string>(10).fill("a".repeat(4096))]) {
+    await producer.send({ value });
+    compressed.push(Number(calls.at(-1)?.headers.has("Content-Encoding")));
+  }
+  assert.equal(compressed.join(""), "000000000011");
+});
+
+test("many lanes and a shared signal cause no listener warning, and leave no listener", async (t) => {
+  const warn = t.mock.method(process, "emitWarning");
+  const { producer } = start(6, (call) => setImmediate(acknowledge(call)), { lanes: 32 });
+  const { signal } = new AbortController();
+  await Promise.all(Array.from({ length: 200 }, (_, i) => producer.send({ key: String(i), value: "a" }, { signal })));
+  assert.equal(warn.mock.callCount(), 0);
+  assert.deepEqual(getEventListeners(signal, "abort"), []);
 });

@@ -1,0 +1,133 @@
+import { checkName, checkOptions } from "./arguments.js";
+import type { Client } from "./client.js";
+import type { Connection } from "./connection.js";
+import { RecordEncoder } from "./encoder.js";
+import { checkRange, invalid } from "./errors.js";
+import { CountingLog } from "./log.js";
+import { Producer } from "./producer.js";
+import type { ConsumerRecord } from "./records.js";
+import { maxTimerMs, sleep, throwIfAborted } from "./wait.js";
+
+const headerPrefix = "malachi-dead-letter-";
+const maxErrorBytes = 1024;
+
+/** Processes a record. It fails by throwing, or by returning a promise that rejects. */
+export type Handler = (record: ConsumerRecord) => unknown;
+
+export interface HandleOptions {
+  /** Attempts per record, including the first. The default is 3; `Infinity` is allowed. */
+  maxAttempts?: number;
+  /** The delay before the first retry, which then doubles. The default is 100 ms. */
+  minBackoffMs?: number;
+  /** The longest delay. The default is 10 s. */
+  maxBackoffMs?: number;
+  /** An existing topic for the records that have used up their attempts. */
+  deadLetterTopic?: string | undefined;
+}
+
+/** Runs a handler with retries, and sends the records that it keeps failing on to a topic. */
+export class Retrier {
+  readonly #connection: Connection;
+  readonly #source: { topic: string; group: string };
+  readonly #handler: Handler;
+  readonly #signal: AbortSignal | undefined;
+  readonly #maxAttempts: number;
+  readonly #minBackoffMs: number;
+  readonly #maxBackoffMs: number;
+  readonly #deadLetters: { topic: string; producer: Producer; log: CountingLog } | undefined;
+
+  constructor(
+    client: Client,
+    source: { topic: string; group: string },
+    handler: Handler,
+    options: HandleOptions,
+    signal: AbortSignal | undefined,
+  ) {
+    if (typeof handler !== "function") throw invalid(`the handler is of type ${typeof handler}: use a function`);
+    const { maxAttempts = 3, minBackoffMs = 100, deadLetterTopic: topic } = checkOptions(options);
+    const { maxBackoffMs = Math.max(10_000, minBackoffMs) } = options;
+    this.#connection = client.connection;
+    this.#source = source;
+    this.#handler = handler;
+    this.#signal = signal;
+    this.#maxAttempts = checkRange("maxAttempts", maxAttempts, 1, Infinity);
+    this.#minBackoffMs = checkRange("minBackoffMs", minBackoffMs, 0, maxTimerMs);
+    this.#maxBackoffMs = checkRange("maxBackoffMs", maxBackoffMs, 0, maxTimerMs);
+    if (!topic) return;
+    if (checkName("deadLetterTopic", topic) === source.topic) {
+      throw invalid(`deadLetterTopic is ${topic}, which the group reads: use another topic`);
+    }
+    const summary = `records of group ${source.group} sent from topic ${source.topic} to dead-letter topic ${topic}`;
+    const log = new CountingLog(this.#connection.logger, summary);
+    this.#deadLetters = { topic, log, producer: new Producer(client, topic, { lanes: 1 }) };
+  }
+
+  /**
+   * Returns true when the record is handled or its dead letter is durable, and false if the member was
+   * evicted or `interrupt` has ended the retries. Earlier crashes count as attempts.
+   */
+  async process(
+    record: ConsumerRecord,
+    crashes: number,
+    confirmLease: () => Promise<boolean>,
+    interrupt: AbortSignal,
+  ): Promise<boolean> {
+    const { tracer } = this.#connection;
+    const handler = this.#handler;
+    let failure: unknown = "the process ended while it handled this record";
+    let attempts = crashes;
+    let backoffMs = this.#minBackoffMs;
+    while (await confirmLease()) {
+      if (attempts >= this.#maxAttempts) {
+        await this.#sendDeadLetter(record, attempts, failure);
+        return true;
+      }
+      try {
+        await (tracer ? tracer.process(this.#source, record, () => handler(record)) : handler(record));
+        return true;
+      } catch (error) {
+        failure = error;
+      }
+      if (++attempts < this.#maxAttempts) {
+        await sleep(Math.min(backoffMs, this.#maxBackoffMs), interrupt);
+        backoffMs *= 2;
+      }
+      throwIfAborted(this.#signal); // the abort may be why the handler failed
+      if (interrupt.aborted && attempts < this.#maxAttempts) break;
+    }
+    return false;
+  }
+
+  async close(): Promise<void> {
+    this.#deadLetters?.log.flush();
+    // Only an aborted dead letter can remain, and its record is not committed.
+    await this.#deadLetters?.producer.close({ signal: this.#signal }).catch(() => undefined);
+  }
+
+  async #sendDeadLetter(record: ConsumerRecord, attempts: number, failure: unknown): Promise<void> {
+    if (!this.#deadLetters) throw failure;
+    const fields = { ...this.#source, id: record.id, attempts: String(attempts), error: describeFailure(failure) };
+    const added = Object.entries(fields).map(([name, value]) => ({ key: headerPrefix + name, value }));
+    const letter = {
+      ...record,
+      headers: [...record.headers.filter(({ key }) => !key.startsWith(headerPrefix)), ...added],
+    };
+    const fits = new RecordEncoder().encodeIfFits(letter) !== undefined;
+    await this.#deadLetters.producer.send(fits ? letter : record, { signal: this.#signal });
+    this.#deadLetters.log.add(`record ${record.id}, after ${attempts} attempts`);
+    if (!fits) this.#connection.logger.warn(`a dead letter had no room for these headers: ${JSON.stringify(fields)}`);
+  }
+}
+
+/** Returns what a handler threw as well-formed text of at most `maxErrorBytes`. */
+function describeFailure(failure: unknown): string {
+  let text: string;
+  try {
+    const isPlain = typeof failure === "object" && failure !== null && !("stack" in failure);
+    text = isPlain ? JSON.stringify(failure) : String(failure);
+  } catch {
+    text = "the handler threw a value that cannot be converted to text";
+  }
+  const bytes = new Uint8Array(maxErrorBytes);
+  return new TextDecoder().decode(bytes.subarray(0, new TextEncoder().encodeInto(text, bytes).written));
+}

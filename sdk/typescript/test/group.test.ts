@@ -1,0 +1,171 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { Code, type ConsumerRecord, GroupConsumer, type GroupOptions, Producer, Reason } from "../src/index.js";
+import { FakeGroup } from "./fakegroup.js";
+
+function start(options: GroupOptions = {}) {
+  const broker = new FakeGroup();
+  return { broker, member: new GroupConsumer(broker.client, "t", "g", { commitEveryMs: 1e9, ...options }) };
+}
+
+const failure = new Error("no luck");
+const retries = { minBackoffMs: 0, deadLetterTopic: "dead" };
+const failOn =
+  (failing: string, calls: string[] = []) =>
+  ({ id }: ConsumerRecord) => {
+    calls.push(id);
+    if (id === failing) throw failure;
+  };
+
+for (const [hasSpans, end] of [
+  [true, 6],
+  [false, 8],
+] as const) {
+  test(`stop commits the current ${hasSpans ? "record" : "page of an older broker"}`, async () => {
+    const { broker, member } = start();
+    broker.hasSpans = hasSpans;
+    let seen = 0;
+    for await (const { id } of member) if (++seen && id === "5") member.stop();
+    assert.deepEqual([seen, broker.committed], [end, end]);
+  });
+}
+
+for (const how of ["break", "throw", "abort"]) {
+  test(`after ${how}, the earlier records are flushed and committed`, async () => {
+    const abort = new AbortController();
+    const beforeCommit = () => producer.flush();
+    const { broker, member } = start({ signal: abort.signal, beforeCommit });
+    const producer: Producer = new Producer(broker.client, "out");
+    const loop = async () => {
+      for await (const record of member) {
+        if (record.id !== "5") await producer.enqueue(record);
+        else if (how === "break") break;
+        else if (how === "throw") throw failure;
+        else abort.abort();
+      }
+    };
+    await (how === "break" ? loop() : assert.rejects(loop(), how === "throw" ? failure : { code: Code.Canceled }));
+    assert.deepEqual([broker.produced.length, broker.committed], [5, 5]);
+  });
+}
+
+for (const how of ["end", "break", "commit"]) {
+  test(`a failure of beforeCommit at the ${how} commits nothing, and ends the loop`, async () => {
+    const { broker, member } = start({ exitAtEnd: true, beforeCommit: () => Promise.reject(failure) });
+    await assert.rejects(async () => {
+      for await (const { id } of member) {
+        if (id === "5" && how === "break") break;
+        if (id === "5" && how === "commit") await member.commit().catch(() => undefined);
+      }
+    }, failure);
+    assert.equal(broker.committed, 0);
+  });
+}
+
+test("a manual member commits only up to the record at which it calls commit", async () => {
+  const { broker, member } = start({ commit: "manual", exitAtEnd: true });
+  for await (const { id } of member) if (id === "1") await member.commit();
+  assert.equal(broker.committed, 2);
+  await assert.rejects(member.commit(), /no loop is running/);
+  await assert.rejects(
+    member.handle(() => undefined),
+    { code: Code.InvalidArgument },
+  );
+});
+
+test("a commit after an eviction fails, and the member logs it and rejoins", async () => {
+  const { broker, member } = start({ exitAtEnd: true });
+  broker.failNext.Commit = Reason.MEMBER_GONE;
+  const seen = [];
+  for await (const { id } of member) {
+    if (seen.push(id) === 2) await assert.rejects(member.commit(), { reason: Reason.MEMBER_GONE });
+  }
+  assert.equal(seen.join(""), "010123456789");
+  assert.match(broker.warnings.join(), /^malachi: a member of group g of topic t was evicted[^,]*$/);
+});
+
+test("batches span pages, and each is committed after its body", async () => {
+  const { broker, member } = start({ exitAtEnd: true });
+  const seen = [];
+  for await (const batch of member.batches({ maxRecords: 7, maxWaitMs: Infinity })) {
+    seen.push([batch.length, broker.committed]);
+  }
+  assert.deepEqual([...seen, broker.committed], [[7, 0], [3, 7], 10]);
+});
+
+test("an idle topic ends a batch by its time limit", async () => {
+  const { broker, member } = start();
+  broker.committed = 8;
+  for await (const batch of member.batches({ maxWaitMs: 5 })) {
+    assert.equal(batch.length, 2);
+    member.stop();
+  }
+  assert.equal(broker.committed, 10);
+});
+
+test("a record is retried in place, and then becomes a dead letter", async () => {
+  const { broker, member } = start({ exitAtEnd: true });
+  broker.headers = { "malachi-dead-letter-old": "1", kept: "2" };
+  const calls: string[] = [];
+  await member.handle(failOn("2", calls), retries);
+  assert.deepEqual([calls.join(""), broker.committed], ["012223456789", 10]);
+  const added = Object.entries({ topic: "t", group: "g", id: "2", attempts: "3", error: "Error: no luck" });
+  const headers = Object.fromEntries(added.map(([name, value]) => [`malachi-dead-letter-${name}`, value]));
+  assert.deepEqual(broker.produced, [{ value: "v2", kept: "2", ...headers }]);
+  assert.match(broker.warnings.join(), /dead-letter topic dead: 1 /);
+});
+
+test("a record stays uncommitted without an acknowledged dead letter", async () => {
+  const { broker, member } = start();
+  await assert.rejects(member.handle(failOn("2"), { minBackoffMs: 0 }), failure);
+  broker.failNext.Produce = Reason.TOPIC_NOT_FOUND;
+  await assert.rejects(member.handle(failOn("2"), retries), { reason: Reason.TOPIC_NOT_FOUND });
+  await assert.rejects(member.handle(failOn(""), { deadLetterTopic: "missing" }), { code: Code.NotFound });
+  await assert.rejects(member.handle(failOn(""), { deadLetterTopic: "t" }), { code: Code.InvalidArgument });
+  assert.equal(broker.committed, 2);
+});
+
+test("stop ends a backoff, and neither it nor an abort causes a dead letter", async () => {
+  const abort = new AbortController();
+  const [stopped, aborted] = [start(), start({ signal: abort.signal })];
+  const failAfter = (action: () => void) => () => {
+    action();
+    throw failure;
+  };
+  await stopped.member.handle(
+    failAfter(() => stopped.member.stop()),
+    { ...retries, minBackoffMs: 1e9 },
+  );
+  const handling = aborted.member.handle(
+    failAfter(() => abort.abort()),
+    { ...retries, maxAttempts: 1 },
+  );
+  await assert.rejects(handling, { code: Code.Canceled });
+  for (const { broker } of [stopped, aborted]) assert.deepEqual([broker.produced, broker.committed], [[], 0]);
+});
+
+test("crashes count as attempts", async () => {
+  for (const [crashes, expected, error] of [
+    [2, "0123456789", /no luck/],
+    [3, "023456789", /process ended/],
+  ] as const) {
+    const { broker, member } = start({ exitAtEnd: true });
+    broker.crashes = crashes;
+    const calls: string[] = [];
+    await member.handle(failOn("1", calls), retries);
+    assert.equal(calls.join(""), expected);
+    assert.match(broker.produced[0]?.["malachi-dead-letter-error"] ?? "", error);
+  }
+});
+
+test("a dead letter's error is cut, and a full record is sent unchanged", async () => {
+  for (const count of [0, 60]) {
+    const { broker, member } = start({ exitAtEnd: true });
+    broker.committed = 9;
+    broker.headers = Object.fromEntries(Array.from({ length: count }, (_, i) => [`h${i}`, ""]));
+    await member.handle(() => Promise.reject(new Error("é".repeat(2000))), retries);
+    const error = `Error: ${"é".repeat(508)}`;
+    assert.equal(broker.produced[0]?.["malachi-dead-letter-error"], count ? undefined : error);
+    assert.equal(broker.warnings.join().includes(error), count > 0);
+  }
+});
