@@ -108,7 +108,7 @@ stage_deployments() {
 
 stage_quickstarts() {
   need "the browser tests" browser
-  make quickstarts
+  make quickstarts sdk-package-check
 }
 
 # Each run prints its seed, which `make chaos SEED=n` repeats.

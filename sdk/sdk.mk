@@ -28,6 +28,10 @@ $(TS)/dist/index.js: $(TS)/node_modules $(wildcard $(TS)/*.json $(TS)/src/*.ts g
 sdk-packages: sdk-compile .tools/sdk-python ## build the npm package and the wheel into bin/sdk
 	PATH="$(PY_BIN):$$PATH" sdk/package.sh '$(SDK_VERSION)' '$(SDK_OUT)'
 
+.PHONY: sdk-package-check
+sdk-package-check: sdk-packages ## check the npm package with Jest, attw and tsc, as CommonJS projects use it
+	$(TS)/packaging/check.sh $(SDK_OUT)/malachilog-client-*.tgz
+
 .PHONY: sdk-fmt
 sdk-fmt: $(TS)/node_modules .tools/sdk-python ## format the SDKs and their examples
 	cd $(TS) && npm run -s format -- --write --log-level warn
