@@ -10,7 +10,9 @@ interface Zlib {
 
 /** Compresses the requests of one producer, for as long as that makes them smaller. */
 export class Compressor {
-  /** How many requests to send uncompressed, and how many after the next one that does not shrink. */
+  /**
+   * How many requests to send uncompressed, and how many after the next one that does not shrink.
+   */
   #skip = 0;
   #penalty = 2;
 

@@ -158,7 +158,9 @@ function viewBuffer(name: string, data: unknown): Uint8Array {
   throw invalid(`the record's ${name} is ${describeType(data)}: use a string or a Uint8Array`);
 }
 
-/** Returns a record's headers as a list. Their keys and values are checked when they are encoded. */
+/**
+ * Returns a record's headers as a list. Their keys and values are checked when they are encoded.
+ */
 export function listHeaders(record: unknown): readonly Header[] {
   if (typeof record !== "object" || record === null) {
     throw invalid(`the record is ${describeType(record)}: use an object such as { key, value }`);

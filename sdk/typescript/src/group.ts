@@ -76,8 +76,9 @@ interface Loop {
 /**
  * Reads a topic as a member of a consumer group: at least once, and in order per key.
  *
- * A loop joins the group, and leaves it when it ends. A record is processed once the loop's body has
- * finished with it. After `break`, an exception or an abort, only the current one is redelivered.
+ * A loop joins the group, and leaves it when it ends. A record is processed once the loop's body
+ * has finished with it. After `break`, an exception or an abort, only the current one is
+ * redelivered.
  */
 export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   readonly #client: Client;
@@ -115,8 +116,9 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   }
 
   /**
-   * Yields a batch when it is full, when its time is up, or when a rebalance needs a commit. A batch
-   * is never empty. With automatic commits, it is committed when the loop's body has finished.
+   * Yields a batch when it is full, when its time is up, or when a rebalance needs a commit. A
+   * batch is never empty. With automatic commits, it is committed when the loop's body has
+   * finished.
    */
   batches(options: BatchOptions = {}): AsyncGenerator<readonly ConsumerRecord[], void> {
     const { maxRecords = 500, maxWaitMs = 1000 } = checkOptions(options);
@@ -126,8 +128,9 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   }
 
   /**
-   * Calls the handler for each record until `stop`, and retries it in place when it throws. After the
-   * last attempt, the record goes to `deadLetterTopic`. Without one, this throws the handler's error.
+   * Calls the handler for each record until `stop`, and retries it in place when it throws. After
+   * the last attempt, the record goes to `deadLetterTopic`. Without one, this throws the handler's
+   * error.
    */
   async handle(handler: Handler, options: HandleOptions = {}): Promise<void> {
     if (this.#config.manual) throw invalid('handle commits by itself: remove commit: "manual", or use a loop');
@@ -149,7 +152,8 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
 
   /**
    * Commits everything that the running loop has yielded, including the current record or batch.
-   * With automatic commits, it calls `beforeCommit` first. After an eviction it throws `MEMBER_GONE`.
+   * With automatic commits, it calls `beforeCommit` first. After an eviction it throws
+   * `MEMBER_GONE`.
    */
   async commit(): Promise<void> {
     const loop = this.#loop;
@@ -175,7 +179,10 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     await result;
   }
 
-  /** Ends the loop after the current record, page or batch, and commits it unless commits are manual. */
+  /**
+   * Ends the loop after the current record, page or batch, and commits it unless commits are
+   * manual.
+   */
   stop(): void {
     this.#stopping = true;
     this.#loop?.membership.state.stop();
@@ -389,7 +396,9 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     }
   }
 
-  /** Flushes and commits the processed records, and leaves. It never hides why a loop has failed. */
+  /**
+   * Flushes and commits the processed records, and leaves. It never hides why a loop has failed.
+   */
   async #leave(loop: Loop, outcome: "left" | "stopped" | "failed"): Promise<void> {
     const { membership } = loop;
     const stopped = outcome === "stopped" || (outcome === "left" && this.#stopping);

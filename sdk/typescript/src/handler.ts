@@ -63,8 +63,8 @@ export class Retrier {
   }
 
   /**
-   * Returns true when the record is handled or its dead letter is durable, and false if the member was
-   * evicted or `interrupt` has ended the retries. Earlier crashes count as attempts.
+   * Returns true when the record is handled or its dead letter is durable, and false if the member
+   * was evicted or `interrupt` has ended the retries. Earlier crashes count as attempts.
    */
   async process(
     record: ConsumerRecord,

@@ -5,7 +5,9 @@ export interface Logger {
 
 const intervalMs = 10_000;
 
-/** Logs the first event at once, and then at most one line per interval, with the number of events. */
+/**
+ * Logs the first event at once, and then at most one line per interval, with the number of events.
+ */
 export class CountingLog {
   readonly #logger: Logger;
   readonly #summary: string;

@@ -65,7 +65,9 @@ export class Membership {
     return !this.state.lost;
   }
 
-  /** Commits the flushed position. Returns how many members have crashed on the announced record. */
+  /**
+   * Commits the flushed position. Returns how many members have crashed on the announced record.
+   */
   async commit(signal: AbortSignal | undefined, announced?: Location): Promise<number> {
     const request = this.state.buildRequest();
     if (!request.member) return 0;

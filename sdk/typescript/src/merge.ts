@@ -3,7 +3,9 @@ import { AdminService, Range_State } from "./gen/malachi/v1/admin_pb.js";
 import { GroupService } from "./gen/malachi/v1/group_pb.js";
 import { sleep } from "./wait.js";
 
-/** Waits, for at most ten sessions, until a group has no position in a retired range or no members. */
+/**
+ * Waits, for at most ten sessions, until a group has no position in a retired range or no members.
+ */
 export async function awaitMerge(
   client: Client,
   group: { topic: string; group: string },

@@ -126,7 +126,8 @@ export class Producer {
 
   /**
    * Copies a record into the buffer, and waits only while that is full. If it throws, the record is
-   * not sent. A later failure goes to `onResult`. Without it, `flush` and `close` throw the failure.
+   * not sent. A later failure goes to `onResult`. Without it, `flush` and `close` throw the
+   * failure.
    */
   async enqueue(record: RecordInput, options?: EnqueueOptions): Promise<void> {
     if (options !== undefined) checkFunctions(checkOptions(options), "onResult");
@@ -194,7 +195,9 @@ export class Producer {
     });
   }
 
-  /** Encodes a record. With a tracer, it starts the record's span, and adds its context if it fits. */
+  /**
+   * Encodes a record. With a tracer, it starts the record's span, and adds its context if it fits.
+   */
   #prepare(record: RecordInput, onResult: Pending["onResult"]): Pending {
     const { tracer } = this.#connection;
     const headers = tracer && listHeaders(record);

@@ -2,10 +2,10 @@
  * Finds the record that ends the process, which never gets to report its failure. This is a pure
  * state machine.
  *
- * A member that inherits a range from a crashed one announces each of its first records, so that the
- * group can count a crash against exactly that record. After those, it commits at intervals that
- * grow with the distance covered. Each further crash thus leaves the committed position closer to
- * the record.
+ * A member that inherits a range from a crashed one announces each of its first records, so that
+ * the group can count a crash against exactly that record. After those, it commits at intervals
+ * that grow with the distance covered. Each further crash thus leaves the committed position closer
+ * to the record.
  */
 
 /** The number of announced records per slice, and the ratio of distance to interval. */

@@ -10,8 +10,8 @@ const settled = { version: 0n, generation: 0n, revoked: false, commitWanted: fal
 const noRecords = { records: [], spans: [], hasGaps: false, splitPending: false, last: false };
 
 /**
- * A group with one range, whose records are their offsets. Its oldest member owns the range, until a
- * rebalance moves it to the back of the queue.
+ * A group with one range, whose records are their offsets. Its oldest member owns the range, until
+ * a rebalance moves it to the back of the queue.
  */
 class ModelGroup {
   committed = 0;
