@@ -91,8 +91,8 @@ export async function runJob(url: string): Promise<void> {
   const consumer = new Consumer(client, topic, { ...options, cursor: job.cursor, failOnGap: true });
   const act = async ({ action }: Reply, records: readonly Payload[] = []): Promise<void> => {
     if (action === "throw") throw new Error("the handler failed");
-    if (action === "cancel") return abort.abort();
-    for (const record of records) await output?.enqueue(record);
+    if (action === "cancel") abort.abort();
+    else for (const record of records) await output?.enqueue(record);
     if (action === "stop") member.stop();
     if (action === "commit") await member.commit();
   };

@@ -191,7 +191,6 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
 
   async *#run(delivery: Delivery, deadLetterTopic?: string): AsyncGenerator<ConsumerRecord[], void> {
     if (this.#loop) throw new MalachiError(Code.FailedPrecondition, "another loop is using this consumer");
-    if (this.#stopping) return;
     const { signal } = this.#options;
     const join = (): Membership => new Membership(this.#connection, this.#group, { ...this.#config, ...delivery });
     const [interrupt, unlisten] = follow(signal);
@@ -203,6 +202,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
       idlePolls: 0,
       stalls: 0,
     });
+    if (this.#stopping) this.stop();
     const running = new AbortController();
     const heartbeats = this.#keepAlive(loop, running.signal);
     let outcome: "left" | "stopped" | "failed" = "left";

@@ -123,8 +123,8 @@ export class Retrier {
 function describeFailure(failure: unknown): string {
   let text: string;
   try {
-    const isPlain = typeof failure === "object" && failure !== null && !("stack" in failure);
-    text = isPlain ? JSON.stringify(failure) : String(failure);
+    text = String(failure);
+    if (text === "[object Object]") text = JSON.stringify(failure);
   } catch {
     text = "the handler threw a value that cannot be converted to text";
   }

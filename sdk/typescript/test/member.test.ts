@@ -169,7 +169,9 @@ function run({ Member }: typeof members, random: Random): void {
     if (step.kind === "rejoin") processes[processes.indexOf(process)] = start();
     if (step.kind === "poll") {
       const response = group.poll(step.request, now);
-      const accept = () => response && state.acceptPage(step.request, response.member, response.page, now);
+      const accept = (): void => {
+        if (response) state.acceptPage(step.request, response.member, response.page, now);
+      };
       process.poll = respond(process, response?.assignment, accept);
     }
     if (step.kind === "wait") {
