@@ -18,5 +18,4 @@ plugins:
     exclude_types: [malachi.internal.v1]
   - local: .tools/protoc-gen-py/bin/protoc-gen-connectrpc
     out: gen/python
-    opt: io=sync
     exclude_types: [malachi.internal.v1]
