@@ -1,50 +1,33 @@
 """Runs the job at each URL on stdin, as e2e/conformance/protocol describes."""
 
-import json
+import contextlib
+import functools
 import sys
 import threading
-import urllib.request
-from base64 import b64decode, b64encode
-from collections.abc import Iterable
-from typing import Any
+from base64 import b64decode
 
-from malachi import Client, Code, Consumer, GroupConsumer, MalachiError, Producer, Record
+import jobs
+
+from malachi import Client, Consumer, GroupConsumer, MalachiError, Producer, Record
 from malachi.v1.admin_pb import CreateTopicRequest
 
 
 class Job:
     def __init__(self, url: str) -> None:
-        self.url = url
+        self.ask = functools.partial(jobs.ask, url)
         self.job = job = self.ask("start")["job"]
-        self.topic = self.job["topic"]
+        self.topic = job["topic"]
         self.cancel = threading.Event()
-        self.client = Client(
+        self.client = client = Client(
             job["servers"], discovery=job["discovery"], credential=lambda: self.ask("credential")["token"]
         )
-        self.member = GroupConsumer(
-            self.client,
-            self.topic,
-            "g",
-            session=job["sessionMs"] / 1000,
-            max_records=job["maxRecords"],
-            cancel=self.cancel,
-        )
-        self.consumer = Consumer(
-            self.client,
-            self.topic,
-            start="latest" if job["latest"] else "earliest",
-            cursor=job["cursor"],
-            max_records=job["maxRecords"],
-            exit_at_end=job["exitAtEnd"],
-            fail_on_gap=True,
-            cancel=self.cancel,
-        )
+        self.output = Producer(client, job["output"]) if job.get("output") else None
+        flush = self.output.flush if self.output else None
+        options = jobs.member_options(job)
+        self.member = GroupConsumer(client, self.topic, "g", before_commit=flush, cancel=self.cancel, **options)
+        self.consumer = Consumer(client, self.topic, cancel=self.cancel, **jobs.consumer_options(job))
 
-    def ask(self, kind: str, **fields: object) -> dict[str, Any]:
-        with urllib.request.urlopen(self.url, json.dumps({"type": kind, **fields}).encode()) as response:
-            return dict(json.load(response))
-
-    def act(self, reply: dict[str, Any]) -> None:
+    def act(self, reply: jobs.Message) -> None:
         match reply.get("action"):
             case "throw":
                 raise RuntimeError("the handler failed")
@@ -52,45 +35,54 @@ class Job:
                 self.cancel.set()
             case "stop":
                 self.member.stop()
+            case "commit":
+                self.member.commit()
 
     def run(self) -> None:
         threading.Thread(target=lambda: self.act(self.ask("interrupt")), daemon=True).start()
-        error: dict[str, object] | None = None
+        error = None
         try:
             with self.client:
                 getattr(self, self.job["op"].replace("-", "_"))()
-        except MalachiError as e:
-            canceled = e.code == Code.CANCELED
-            error = {"message": str(e), "canceled": canceled, "reason": e.reason, "unknown": e.outcome_unknown}
         except Exception as e:
-            error = {"message": repr(e)}
+            error = jobs.describe(e)
         self.ask("end", error=error, cursor=self.consumer.cursor)
 
-    def produce(self) -> None:
+    def produce(self, *ignored: type[Exception]) -> None:
         producer = Producer(self.client, self.topic)
         while records := self.ask("next").get("records"):
             for record in records:
-                key = None if record["key"] is None else b64decode(record["key"])
-                headers = [(header["key"], b64decode(header["value"])) for header in record.get("headers", [])]
-                producer.enqueue(b64decode(record["value"]), key=key, headers=headers)
-            producer.flush(cancel=self.cancel)
+                producer.enqueue(**jobs.decode(record))
+            with contextlib.suppress(*ignored):
+                producer.flush(cancel=self.cancel)
         producer.close()
 
-    def handle(self, records: Iterable[Record]) -> None:
-        for record in records:
-            encoded = {
-                "key": None if record.key is None else b64encode(record.key).decode(),
-                "value": b64encode(record.value).decode(),
-                "headers": [{"key": key, "value": b64encode(value).decode()} for key, value in record.headers],
-            }
-            self.act(self.ask("record", record=encoded))
+    def flush(self) -> None:
+        self.produce(MalachiError)
+
+    def process(self, records: list[Record], reply: jobs.Message) -> None:
+        if self.output and reply.get("action") not in ("throw", "cancel"):
+            for record in records:
+                self.output.enqueue(record.value, key=record.key, headers=record.headers)
+        self.act(reply)
+
+    def handle(self, record: Record) -> None:
+        self.process([record], self.ask("record", record=jobs.encode(record)))
 
     def consume(self) -> None:
-        self.handle(self.consumer)
+        for record in self.consumer:
+            self.handle(record)
 
     def group(self) -> None:
-        with self.member:
-            self.handle(self.member)
+        with self.member as member:
+            if self.job.get("maxAttempts"):
+                member.handle(self.handle, **jobs.handler_options(self.job))
+            elif self.job.get("batchRecords"):
+                for batch in member.batches(**jobs.batch_options(self.job)):
+                    self.process(batch, self.ask("batch", records=list(map(jobs.encode, batch))))
+            else:
+                for record in member:
+                    self.handle(record)
 
     def create(self) -> None:
         self.client.admin.create_topic(CreateTopicRequest(name=self.topic))

@@ -1,5 +1,6 @@
 """An HTTP server that stands in for a broker, for responses that a real one gives only rarely."""
 
+import gzip
 import json
 from base64 import b64encode
 from collections.abc import Callable
@@ -18,6 +19,7 @@ class Call:
     authorization: str | None
     cluster: str | None
     body: bytes
+    wire_bytes: int
 
 
 @dataclass
@@ -49,9 +51,14 @@ Serve = Callable[[Handler], FakeBroker]
 class _Request(BaseHTTPRequestHandler):
     server: FakeBroker
 
+    def log_message(self, *_: object) -> None:
+        pass
+
     def do_POST(self) -> None:
         body = self.rfile.read(int(self.headers["content-length"] or 0))
-        call = Call(self.path.split("/")[-1], self.headers["authorization"], self.headers["malachi-cluster"], body)
+        plain = gzip.decompress(body) if self.headers["content-encoding"] == "gzip" else body
+        method = self.path.split("/")[-1]
+        call = Call(method, self.headers["authorization"], self.headers["malachi-cluster"], plain, len(body))
         self.server.calls.append(call)
         match self.server.handle(call):
             case Refusal(code, detail):

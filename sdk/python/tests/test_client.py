@@ -117,6 +117,10 @@ def test_a_credential_function_that_hangs_times_out(serve: Serve) -> None:
         ({"servers": "http://a.test", "credential": "k"}, "would expose the credential"),
         ({"servers": "http://127.0.0.1.a.test", "credential": "k"}, "would expose the credential"),
         ({"servers": "https://a.test", "request_timeout": 0}, "request_timeout is 0"),
+        ({"servers": "https://a.test", "request_timeout": "1"}, "request_timeout is of type str"),
+        ({"servers": "https://a.test", "credential": b"k"}, "credential is of type bytes"),
+        ({"servers": "https://a.test", "ca_file": "missing.pem"}, "ca_file missing.pem is not a readable file"),
+        ({"servers": None}, "servers is of type NoneType"),
     ],
 )
 def test_bad_options_are_refused(arguments: dict[str, Any], message: str) -> None:

@@ -1,9 +1,11 @@
 import contextlib
+from typing import Any
 
 import pytest
 from fake import Call, Refusal, Serve
+from fake_group import FakeGroup
 
-from malachi import Client, GroupConsumer, MalachiError
+from malachi import Client, GroupConsumer, MalachiError, Reason, Record
 from malachi.v1.fetch_pb import FetchedRecord, FetchResponse
 from malachi.v1.group_pb import LeaveRequest, LeaveResponse, PollRequest, PollResponse
 
@@ -61,3 +63,101 @@ def test_stop_ends_a_loop_that_cannot_reach_the_cluster(serve: Serve) -> None:
     with Client(broker.url) as client, GroupConsumer(client, "t", "g") as member:
         assert list(member) == []
     assert len(broker.calls) == 1
+
+
+def test_stop_commits_the_current_record_and_leaves(serve: Serve) -> None:
+    group = FakeGroup(10)
+    with Client(serve(group).url) as client, GroupConsumer(client, "t", "g") as member:
+        for record in member:
+            if record.id == "1":
+                member.stop()
+        assert (group.committed, group.joined) == (2, False)
+
+
+def test_stop_finishes_the_page_of_an_older_broker(serve: Serve) -> None:
+    group = FakeGroup(10, spans=False)
+    with Client(serve(group).url) as client, GroupConsumer(client, "t", "g") as member:
+        for _ in member:
+            member.stop()
+    assert group.committed == FakeGroup.PAGE
+
+
+def test_a_failed_flush_commits_nothing(serve: Serve) -> None:
+    group, failures = FakeGroup(10), [OSError("the output is lost")]
+
+    def flush() -> None:
+        if failures:
+            raise failures.pop()
+
+    with Client(serve(group).url) as client:
+        with pytest.raises(OSError, match="lost"):
+            list(GroupConsumer(client, "t", "g", before_commit=flush, exit_at_end=True))
+        assert (group.committed, group.joined) == (0, False)
+        assert len(list(GroupConsumer(client, "t", "g", before_commit=flush, exit_at_end=True))) == 10
+        assert group.committed == 10
+
+
+def test_a_manual_commit_includes_the_current_record(serve: Serve) -> None:
+    group = FakeGroup(10)
+    with Client(serve(group).url) as client:
+        with GroupConsumer(client, "t", "g", commit="manual", exit_at_end=True) as member:
+            for record in member:
+                if record.id == "5":
+                    member.commit()
+        assert group.committed == 6
+        with pytest.raises(MalachiError) as raised:
+            member.commit()
+    assert raised.value.reason == Reason.MEMBER_GONE
+
+
+def test_batches_span_pages(serve: Serve) -> None:
+    group = FakeGroup(10)
+    with Client(serve(group).url) as client, GroupConsumer(client, "t", "g", exit_at_end=True) as member:
+        assert [(len(batch), group.committed) for batch in member.batches(max_records=6, max_wait=600)] == [
+            (6, 0),
+            (4, 6),
+        ]
+    assert group.committed == 10
+
+
+def fail_on_1(record: Record) -> None:
+    if record.id == "1":
+        raise ValueError("é" * 1000)
+
+
+def test_a_record_that_keeps_failing_becomes_a_dead_letter(serve: Serve) -> None:
+    group = FakeGroup(3)
+    with Client(serve(group).url) as client:
+        with pytest.raises(ValueError, match="é"):
+            GroupConsumer(client, "t", "g").handle(fail_on_1, min_backoff=0)
+        assert group.committed == 1
+        GroupConsumer(client, "t", "g", exit_at_end=True).handle(fail_on_1, min_backoff=0, dead_letter_topic="d")
+    values = {"topic": "t", "group": "g", "id": "1", "attempts": "3", "error": "ValueError: " + "é" * 506}
+    assert [r.headers for r in group.produced] == [
+        [(f"malachi-dead-letter-{k}", v.encode()) for k, v in values.items()]
+    ]
+    assert group.committed == 3
+
+
+def test_a_record_that_crashed_its_members_is_not_handled_again(serve: Serve) -> None:
+    group, handled = FakeGroup(3, crashes={1: 3}), list[Record]()
+    with Client(serve(group).url) as client:
+        GroupConsumer(client, "t", "g", exit_at_end=True).handle(handled.append, dead_letter_topic="d")
+    assert [record.id for record in handled] == ["0", "2"]
+    assert [r.headers[-1][1] for r in group.produced] == [b"the process ended while it handled this record"]
+
+
+def test_an_asynchronous_handler_is_refused(serve: Serve) -> None:
+    async def handler(_: Record) -> None:
+        pass
+
+    group = FakeGroup(3)
+    with Client(serve(group).url) as client, pytest.raises(MalachiError, match="use the asyncio classes"):
+        GroupConsumer(client, "t", "g").handle(handler, dead_letter_topic="d")
+    assert (group.committed, group.produced) == (0, [])
+
+
+@pytest.mark.parametrize("arguments", [{"commit": True}, {"before_commit": 1}, {"max_records": "5"}], ids=str)
+def test_wrong_types_are_refused(serve: Serve, arguments: dict[str, Any]) -> None:
+    with Client(serve(poll).url) as client, pytest.raises(MalachiError, match="INVALID_ARGUMENT"):
+        GroupConsumer(client, "t", "g", **arguments)

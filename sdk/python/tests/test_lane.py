@@ -52,12 +52,17 @@ def run(module: ModuleType, random: Random) -> None:
     outcomes: list[_lane.Outcome[int, Fault]] = []
     delayed: deque[tuple[int, list[int]]] = deque()  # requests that arrive after their timeout
     sent: dict[int, list[int]] = {}
+    added_at: dict[int, int] = {}
     upgrade_at = random.choice([0, 300, 1e9])
     unsent, now = deque(range(ITEMS)), 0
 
     def add_some() -> None:
         for _ in range(min(random.randrange(3), len(unsent))):
+            added_at[unsent[0]] = now
             lane.add(unsent.popleft(), random.randint(1, 4), now)
+
+    def check_timeout(items: list[int]) -> None:
+        assert all(now >= added_at[item] + 400 for item in items), "an item expires early"
 
     while len(outcomes) < ITEMS:
         assert now < 100_000, "an item never gets an outcome"
@@ -69,6 +74,7 @@ def run(module: ModuleType, random: Random) -> None:
             outcomes += lane.abort(PERMANENT)
         step = lane.next(now)
         if isinstance(step, module.Expire):
+            check_timeout(step.items)
             outcomes += [_lane.Outcome(item, PERMANENT) for item in step.items]
         if not isinstance(step, module.Send):
             continue
@@ -83,7 +89,9 @@ def run(module: ModuleType, random: Random) -> None:
             delayed.append((sequence, step.items))
         elif network > 2:
             faults = broker.produce(sequence, step.items)
-        outcomes += lane.finish(faults, now, idempotent=bool(sequence))
+        final = lane.finish(faults, now, idempotent=bool(sequence))
+        check_timeout([o.item for o in final if o.fault and o.fault.temporary and (sequence or not o.unknown)])
+        outcomes += final
     for request in delayed:
         broker.produce(*request)
     check(outcomes, broker.log)
@@ -107,6 +115,8 @@ def test_simulation() -> None:
 
 
 MUTATIONS = {
+    "a deadline counts from the first item": ("= now + self._timeout", "= batch.opened_at + self._timeout", "early"),
+    "the last backoff is skipped": ("or now >= batch.deadline", "or batch.resend_at >= batch.deadline", "early"),
     "a sent batch grows": ("batch.attempts > 0", "False", "two contents"),
     "a sequence is reused": ("self._sequence += 1", "self._sequence = 1", "two contents"),
     "a resend gets a new sequence": ("Send(batch.sequence,", "Send(int(now) + 1,", "stored twice|two contents"),
@@ -124,3 +134,10 @@ def test_negative_control(name: str) -> None:
     rule, broken, violation = MUTATIONS[name]
     with pytest.raises(AssertionError, match=violation):
         run_seeds(run, mutate(_lane, rule, broken))
+
+
+def test_a_trickle_of_items_does_not_extend_a_deadline_for_long() -> None:
+    lane: _lane.Lane[int, Fault] = _lane.Lane(max_bytes=99, max_records=99, timeout=160, backoff=lambda _: 1)
+    for now in 0, 10, 11:
+        lane.add(now, 1, now)
+    assert lane.next(170) == _lane.Expire([0, 10])

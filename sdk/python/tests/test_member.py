@@ -7,9 +7,9 @@ import pytest
 from simulation import mutate, run_seeds
 
 from malachi import _member
-from malachi._member import Lease
+from malachi._member import Assignment, Config, Member, Page, Precaution, Request, Shape
 
-TOTAL, ALIVE = 30, 100
+TOTAL, ALIVE, SLICE = 30, 100, (0, 0)
 
 Event = Callable[[], object] | None
 
@@ -17,10 +17,12 @@ Event = Callable[[], object] | None
 class ModelGroup:
     """A group with one range, whose records are their offsets. Its oldest member owns the range."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, spans: bool) -> None:
+        self.spans = spans
         self.now = 0
         self.committed = 0
         self.processed: set[int] = set()
+        self.flushed: set[int] = set()
         self.seen_at: dict[str, int] = {}
         self.ids = (f"m{n}" for n in itertools.count())
 
@@ -28,33 +30,38 @@ class ModelGroup:
         self.seen_at = {member: at for member, at in self.seen_at.items() if self.now < at + ALIVE}
         return next(iter(self.seen_at), None)
 
-    def heartbeat(self, member: str) -> Lease | None:
-        """Return None for MEMBER_GONE."""
+    def heartbeat(self, member: str) -> bool:
+        """Return False for MEMBER_GONE."""
         self.owner()
-        if member not in self.seen_at:
-            return None
-        self.seen_at[member] = self.now
-        return Lease(member, self.now, ALIVE)
+        if member in self.seen_at:
+            self.seen_at[member] = self.now
+        return member in self.seen_at
 
-    def poll(self, member: str, cursor: str) -> tuple[Lease, list[int], str] | None:
-        if not member:
-            assert not cursor, "a join carries a cursor"
+    def commit(self, request: Request) -> bool:
+        alive = self.heartbeat(request.member)
+        if self.owner() == request.member:
+            self.committed = max([self.committed, int(request.commit.cursor or 0), *request.commit.offsets.values()])
+            assert self.processed.issuperset(range(self.committed)), "an unprocessed record is committed"
+            assert self.flushed.issuperset(range(self.committed)), "an unflushed record is committed"
+        return alive
+
+    def poll(self, request: Request) -> tuple[str, Page[int]] | None:
+        if not (member := request.member):
+            assert not request.cursor, "a join carries a cursor"
             member = next(self.ids)
             self.seen_at[member] = self.now
-            return Lease(member, self.now, ALIVE), [], ""
-        if not (lease := self.heartbeat(member)):
+        elif not self.commit(request):
             return None
-        if self.owner() != member:
-            return lease, [], ""
-        self.committed = max(self.committed, int(cursor or 0))
-        assert self.processed.issuperset(range(self.committed)), "an unprocessed record is committed"
-        end = min(self.committed + 3, TOTAL)
-        return lease, list(range(self.committed, end)), str(end)
+        if not request.member or self.owner() != member:
+            return member, Page("0", [], [])
+        start = max(self.committed, int(request.cursor or 0))
+        records = list(range(start, end := min(start + 3, TOTAL)))
+        return member, Page(str(end), records, [(SLICE, r + 1) for r in records] if self.spans else [])
 
-    def leave(self, member: str, cursor: str) -> None:
-        if member:
-            self.poll(member, cursor)
-        self.seen_at.pop(member, None)
+    def leave(self, request: Request) -> None:
+        if request.member:
+            self.commit(request)
+        self.seen_at.pop(request.member, None)
 
 
 class Process:
@@ -62,8 +69,15 @@ class Process:
 
     def __init__(self, module: ModuleType, group: ModelGroup, random: Random) -> None:
         self.module, self.group, self.random = module, group, random
-        self.state: _member.Member[int] = module.Member()
+        self.config = Config(ALIVE, 20, manual=random.randrange(4) == 0, can_flush=bool(random.randrange(2)))
+        self.shape = Shape(random.randint(1, 4), random.choice([None, 10]))
         self.events: dict[str, Event] = {}
+        self.restart()
+
+    def restart(self) -> None:
+        self.state: Member[int] = self.module.Member(self.config)
+        self.output: list[int] = []  # buffered
+        self.stopping = False
 
     def advance(self, *, faulty: bool) -> None:
         part = self.random.choice(["loop", "loop", "background"])
@@ -71,56 +85,93 @@ class Process:
             event()
         elif part == "loop":
             self.events[part] = self.start_step(faulty=faulty)
-        elif self.state.needs_heartbeat(self.group.now):
-            self.events[part] = self.heartbeat(self.state.id)
+        elif self.state.needs_heartbeat(self.group.now, polling=False):
+            self.events[part] = self.respond(self.group.heartbeat(self.state.id))
 
-    def heartbeat(self, member: str) -> Event:
-        state, lease = self.state, self.group.heartbeat(member)
-        return lambda: state.renew(lease) if lease else state.lose(member)
+    def respond(self, alive: bool, then: Callable[[], object] = lambda: None) -> Event:
+        state, sent_at = self.state, self.group.now
+        assignment = Assignment(commit_wanted=self.random.randrange(10) == 0)
+
+        def receive() -> None:
+            state.lost |= not alive
+            if alive:
+                state.renew(sent_at, ALIVE, assignment)
+                then()
+
+        return receive
 
     def start_step(self, *, faulty: bool) -> Event:
         state, group = self.state, self.group
-        step = state.next(group.now, self.random.randint(1, 3))
-        if isinstance(step, self.module.Heartbeat):
-            return self.heartbeat(step.member)
-        if isinstance(step, self.module.Poll):
-            member, page = step.member, group.poll(step.member, step.cursor)
-            if faulty and self.random.randrange(8) == 0:  # the response is lost
-                return None
-            return lambda: state.accept_page(member, *page) if page else state.lose(member)
-        if not isinstance(step, self.module.Deliver):
-            group.leave(state.id, state.processed)
-            self.state = self.module.Member()
-            return None
-        return self.deliver(step.records, throws=faulty and self.random.randrange(6) == 0)
+        fails = faulty and self.random.randrange(7) == 0
+        match state.next(group.now, self.shape, stopping=self.stopping).name:
+            case "HEARTBEAT":
+                return self.respond(group.heartbeat(state.id))
+            case "POLL":
+                request = state.start_poll()
+                reply = group.poll(request)
+                event = self.respond(
+                    bool(reply), lambda: state.accept_page(request, *reply, group.now) if reply else None
+                )
+                return None if fails else event  # the response is lost
+            case "COMMIT":
+                request = state.build_request()
+                return self.respond(group.commit(request), lambda: state.end_commit(request, group.now))
+            case "DELIVER":
+                return self.deliver(state.deliver(self.shape), throws=fails)
+            case "FLUSH":
+                assert state.holds_lease(group.now), "output is flushed without a lease"
+                self.flush(fails=faulty and self.random.randrange(3) == 0 and self.config.can_flush)
+            case "REWIND" | "ABANDON":
+                state.rewind()
+            case "REJOIN":
+                self.restart()
+            case _:
+                self.leave()
+        return None
+
+    def flush(self, *, fails: bool) -> None:
+        output, self.output = self.output, []
+        if fails:
+            self.state.rewind()
+        else:
+            self.group.flushed.update(output)
+            self.state.mark_flushed()
+
+    def leave(self) -> None:
+        if self.state.needs_flush and not self.config.manual:
+            self.flush(fails=False)
+        self.group.leave(self.state.build_request())
+        self.restart()
 
     def deliver(self, records: list[int], *, throws: bool) -> Event:
         state, group = self.state, self.group
         assert group.owner() == state.id, "a record is delivered without ownership"
-        assert group.processed.issuperset(range(min(records, default=0))), "a record is skipped"
+        assert group.processed.issuperset(range(records[0])), "a record is skipped"
         if throws:  # the application leaves, or starts another loop
-            if self.random.randrange(2):
-                group.leave(state.id, state.processed)
-                state.lose(state.id)
+            self.random.choice([self.leave, state.resume])()
             return None
 
         def finish() -> None:
             group.processed.update(records)
-            state.finish(len(records))
+            self.output += records
+            if not self.config.can_flush and not self.config.manual:
+                group.flushed.update(records)
+            state.finish()
+            if self.config.manual and (self.random.randrange(3) == 0 or records[-1] == TOTAL - 1):
+                self.flush(fails=False)
 
         return finish
 
 
 def run(module: ModuleType, random: Random) -> None:
-    group = ModelGroup()
+    group = ModelGroup(spans=random.randrange(4) > 0)
     processes = [Process(module, group, random) for _ in range(2)]
     for turn in itertools.takewhile(lambda _: group.committed < TOTAL, itertools.count()):
         assert turn < 5000, "the group makes no progress"
-        faulty = turn < 400
+        faulty = turn < 200
         process = random.choice(processes)
         group.now += random.randrange(2 * ALIVE) if faulty and random.randrange(12) == 0 else 1
-        if faulty and random.randrange(100) == 0:
-            process.state.stop()
+        process.stopping |= faulty and random.randrange(100) == 0
         process.advance(faulty=faulty)
 
 
@@ -129,12 +180,34 @@ def test_simulation() -> None:
 
 
 MUTATIONS = {
-    "a page is committed when it arrives": ("self.finish(0)", "self.finish(0); self.processed = cursor", "unprocessed"),
-    "a page is committed one record early": ("page.done >= len", "page.done + 1 >= len", "unprocessed"),
-    "a delivery counts as processed": ("return Deliver(", "page.done += 1; return Deliver(", "unprocessed|skipped"),
-    "the lease is ignored": ("now >= self._owned_until", "False", "without ownership"),
-    "the cursor survives an eviction": ("self.id = self.processed =", "self.id =", "join carries"),
-    "an eviction is ignored": ("if not member or", "if True or", "no progress"),
+    "a page is committed when it arrives": (
+        "self._unflushed |= page.has_gaps",
+        "self._flushed = Mark(page.cursor)",
+        "unprocessed",
+    ),
+    "a page is committed one record early": ("page.done >= len", "page.done + 1 >= len", "unprocessed|skipped"),
+    "a delivery counts as processed": (
+        "self._pending = len(records)",
+        "self._pending = len(records); self.finish()",
+        "unprocessed|unflushed|skipped",
+    ),
+    "a place is one record ahead": ("page.done + count]", "page.done + count + 1]", "unprocessed|unflushed"),
+    "the lease is ignored": ("now < self._owned_until", "True", "without ownership"),
+    "a join carries a cursor": ('self._fetched = ""  #', 'self._fetched = "1"  #', "join carries"),
+    "an eviction is ignored": ("if self.lost:", "if False:", "no progress"),
+    "a request carries the processed position": (
+        "self._fetched, self._flushed,",
+        "self._fetched, self._processed,",
+        "unflushed",
+    ),
+    "a poll commits buffered output": ("manual and not self._config.can_flush:", "manual:", "unflushed"),
+    "a poll commits in manual mode": ("and not self._config.manual and not self", "and not self", "unflushed"),
+    "a failed flush keeps its position": ('self._fetched = ""\n', "pass\n", "unflushed|skipped"),
+    "a gathered record counts as processed": (
+        "self._advance(batch.end,",
+        "self._advance(self._flushed,",
+        "unprocessed",
+    ),
 }
 
 
@@ -143,3 +216,38 @@ def test_negative_control(name: str) -> None:
     rule, broken, violation = MUTATIONS[name]
     with pytest.raises(AssertionError, match=violation):
         run_seeds(run, mutate(_member, rule, broken))
+
+
+def member_with_page(records: int, assignment: Assignment) -> Member[int]:
+    state: Member[int] = Member(Config(session=30, commit_every=1))
+    state.renew(0, ALIVE, assignment)
+    page = Page("end", list(range(records)), [(SLICE, r + 1) for r in range(records)])
+    state.accept_page(state.start_poll(), "m", Page("start", [], []), 0)
+    state.accept_page(state.start_poll(), "m", page, 0)
+    return state
+
+
+@pytest.mark.parametrize("shape", [Shape(1), Shape(1, wait=60)])
+def test_a_rebalance_waits_for_one_record(shape: Shape) -> None:
+    state = member_with_page(10, Assignment())
+    assert state.next(0, shape, stopping=False).name == "DELIVER"
+    state.deliver(shape)
+    state.renew(0, ALIVE, Assignment(version=1, generation=1, revoked=True))
+    state.finish()
+    steps = []
+    for perform in state.mark_flushed, lambda: state.end_commit(state.build_request(), 0), state.rewind, state.resume:
+        steps.append(state.next(0, shape, stopping=False).name)
+        perform()
+    assert steps == ["FLUSH", "COMMIT", "REWIND", "POLL"]
+    assert state.start_poll().commit.offsets == {SLICE: 1}
+
+
+def test_a_crash_search_announces_the_first_records_and_then_commits_ever_less() -> None:
+    state, precautions = member_with_page(10_000, Assignment(interrupted=True)), []
+    while state.deliver(Shape(1)):
+        precautions.append(state.next_precaution())
+        state.finish()
+    assert precautions[:33] == [Precaution.ANNOUNCE] * 32 + [Precaution.CHECKPOINT]
+    commits = [offset for offset, precaution in enumerate(precautions) if precaution]
+    assert all(b - a <= 1 + a // 32 for a, b in itertools.pairwise(commits))
+    assert len(commits) < 300

@@ -1,15 +1,19 @@
 import contextlib
 import functools
 import itertools
+import json
+import logging
+import os
 import sys
 import threading
 from collections.abc import Iterator
 from types import FrameType
+from typing import Any
 
 import pytest
-from fake import Call, FakeBroker, Handler, Serve
+from fake import Call, FakeBroker, Handler, Refusal, Serve
 
-from malachi import Client, MalachiError, Producer, Reason
+from malachi import Client, MalachiError, Producer, Reason, _connection
 from malachi.v1.common_pb import ErrorDetail
 from malachi.v1.produce_pb import (
     GetRoutesResponse,
@@ -39,7 +43,7 @@ def sent(broker: FakeBroker) -> list[list[object]]:
 def produce_together(broker: FakeBroker, values: str) -> list[Reason | None]:
     """Send one request with a record for each letter, and return the reasons of their failures."""
     results: dict[str, MalachiError | None] = {}
-    with Client(broker.url) as client, Producer(client, "t") as producer, producer._changed:  # holds back the lane
+    with Client(broker.url) as client, Producer(client, "t") as producer, producer._changed.lock:  # holds back the lane
         for value in values:
             producer.enqueue(value, on_result=functools.partial(results.__setitem__, value))
     return [error.reason if (error := results[value]) else None for value in values]
@@ -68,6 +72,7 @@ def test_flush_reports_a_failure_that_had_no_callback(serve: Serve) -> None:
             producer.enqueue("a")
             with pytest.raises(MalachiError, match="does not cover every record; outcome unknown"):
                 producer.flush()
+            assert producer.clear_failure()
         with pytest.raises(MalachiError, match="closed"):
             producer.send("b")
 
@@ -156,3 +161,69 @@ def test_a_failed_flush_does_not_replace_an_interrupt(serve: Serve, caplog: pyte
     with Client(serve(at_level(6, lambda _: ProduceResponse())).url) as client, pytest.raises(KeyboardInterrupt):
         run(client)
     assert "could not write all records to topic t" in caplog.text
+
+
+def test_every_flush_fails_until_the_failure_is_cleared(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+    broker = serve(at_level(6, lambda _: Refusal("not_found")))
+    with Client(broker.url) as client, Producer(client, "t") as producer:
+        with pytest.raises(MalachiError):
+            producer.send("observed")
+        producer.flush()
+        for _ in range(3):
+            producer.enqueue("lost")
+            with pytest.raises(MalachiError, match="not_found"):
+                producer.flush()
+        broker.handle = at_level(6, acknowledge)
+        producer.send("later")
+        with pytest.raises(MalachiError, match="not_found"):
+            producer.flush()
+        assert producer.clear_failure()
+        assert producer.clear_failure() is None
+    assert [message.split(" to ")[0] for message in caplog.messages] == [f"could not write {n} records" for n in (1, 2)]
+
+
+def test_a_long_retry_is_logged_once(
+    serve: Serve, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_connection, "_QUIET_RETRY_SECONDS", 0)
+    refusals = [Refusal("unavailable")] * 2
+    broker = serve(at_level(6, lambda call: refusals.pop() if refusals else acknowledge(call)))
+    with Client(broker.url) as client, Producer(client, "t") as producer:
+        producer.send("a")
+    assert [(r.levelno, r.message[:33]) for r in caplog.records] == [
+        (logging.WARNING, "still retrying a write to topic t")
+    ]
+
+
+def test_requests_are_compressed_only_if_they_shrink(serve: Serve) -> None:
+    broker = serve(at_level(6, acknowledge))
+    events = "".join(json.dumps({"user": n, "action": "view", "page": f"/items/{n}"}) for n in range(1000))
+    with Client(broker.url) as client:
+        for value, compress in (events.encode(), True), (events.encode(), False), (os.urandom(50_000), True):
+            with Producer(client, "t", compress=compress) as producer:
+                producer.send(value)
+            assert sent(broker)[-1] == [value]
+    ratios = [call.wire_bytes / len(call.body) for call in broker.calls if call.method == "Produce"]
+    assert ratios[0] < 0.5
+    assert ratios[1:] == [1, 1]
+
+
+def test_an_idle_producer_has_no_thread(serve: Serve) -> None:
+    with Client(serve(at_level(6, acknowledge)).url) as client:
+        producer = Producer(client, "t")
+        producer.send("a")
+        for thread in threading.enumerate():
+            if thread.name == "malachi-producer":
+                thread.join(60)
+                assert not thread.is_alive()
+        producer.send("b")
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{"time": 1.5}, {"headers": 1}, {"headers": "ab"}, {"key": 1}, {"key": "\ud800"}, {"on_result": 1}, {"cancel": 1}],
+    ids=ascii,
+)
+def test_wrong_types_are_refused(serve: Serve, arguments: dict[str, Any]) -> None:
+    with Client(serve(acknowledge).url) as client, pytest.raises(MalachiError, match="INVALID_ARGUMENT"):
+        Producer(client, "t").enqueue("a", **arguments)

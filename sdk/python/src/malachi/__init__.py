@@ -2,16 +2,20 @@
 
 from connectrpc.code import Code
 
-from ._client import Client
-from ._consumer import Consumer, Page, Start
+from ._client import AsyncClient, Client
+from ._consumer import AsyncConsumer, Consumer, Page, Start
 from ._credential import Credential
 from ._errors import MalachiError
-from ._group import GroupConsumer
-from ._producer import Producer
+from ._group import AsyncGroupConsumer, GroupConsumer
+from ._producer import AsyncProducer, Producer
 from ._records import Record
 from .v1.common_pb import Gap, Reason
 
 __all__ = [
+    "AsyncClient",
+    "AsyncConsumer",
+    "AsyncGroupConsumer",
+    "AsyncProducer",
     "Client",
     "Code",
     "Consumer",

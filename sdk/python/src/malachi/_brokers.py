@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
 
-from ._errors import invalid
+from ._errors import check_type, invalid
+from ._process import reset_after_fork
 
 _MAX_DISCOVERED = 256
 
@@ -26,10 +27,11 @@ class Brokers:
     def __init__(self, servers: Sequence[str], *, has_secret: bool) -> None:
         """With `has_secret`, plain HTTP is allowed only on loopback."""
         self._has_secret = has_secret
-        self._lock = threading.Lock()
+        reset_after_fork(self)
         self._configured: list[Broker] = []
         self._discovered: list[Broker] = []
         for server in servers:
+            check_type("an element of servers", server, str, "a URL")
             if not (url := _normalize(server)):
                 raise invalid(f"servers has {server!r}: use a URL such as https://broker1:4040")
             if self._exposes_secret(url):
@@ -39,6 +41,9 @@ class Brokers:
         if not self._configured:
             raise invalid("servers is empty: give the URL of at least one broker")
         self.current = self._configured[0]
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
 
     def fail_over(self, failed: Broker) -> None:
         """Move on to the next broker, unless a concurrent call has done so."""
@@ -63,14 +68,22 @@ class Brokers:
 
     def _exposes_secret(self, url: str) -> bool:
         parts = urlsplit(url)
-        loopback = re.fullmatch(r"localhost|127(\.\d+){3}|::1", parts.hostname or "")
-        return self._has_secret and parts.scheme == "http" and not loopback
+        return self._has_secret and parts.scheme == "http" and not is_loopback(parts.hostname or "")
+
+
+def is_loopback(host: str) -> bool:
+    return bool(re.fullmatch(r"localhost|127(\.\d+){3}|::1", host))
 
 
 def _normalize(server: str) -> str | None:
     try:
         parts = urlsplit(server)
         valid = parts.scheme in ("http", "https") and parts.hostname and parts.port != 0 and "@" not in parts.netloc
+        (parts.hostname or "").encode("idna")
     except ValueError:
         return None
-    return f"{parts.scheme}://{parts.netloc}{parts.path.rstrip('/')}" if valid else None
+    return (
+        f"{parts.scheme}://{parts.netloc}{parts.path.rstrip('/')}"
+        if valid and not re.search(r"[\x00- ]", parts.netloc)
+        else None
+    )

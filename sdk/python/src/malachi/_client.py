@@ -1,12 +1,10 @@
 """The handle to a cluster."""
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from os import PathLike
-from pathlib import Path
-from typing import Self
+from typing import Any, NoReturn, Self, cast
 
-import pyqwest
 from connectrpc.code import Code
 from connectrpc.method import IdempotencyLevel
 from connectrpc.request import RequestContext
@@ -14,15 +12,22 @@ from connectrpc.request import RequestContext
 from ._brokers import Brokers
 from ._connection import Connection, Request, Response
 from ._credential import Credential, CredentialCache
-from ._errors import MalachiError, check_range
-from .v1.access_connect import AccessServiceClientSync
-from .v1.admin_connect import AdminServiceClientSync
-from .v1.fetch_connect import FetchServiceClientSync
-from .v1.group_connect import GroupServiceClientSync
+from ._errors import MalachiError, check_callbacks, check_range, check_type
+from ._http import Transport
+from ._runtime import THREADS, Runtime, Tasks, run
+from ._tracer import Tracer
+from .v1.access_connect import AccessServiceClient, AccessServiceClientSync
+from .v1.admin_connect import AdminServiceClient, AdminServiceClientSync
+from .v1.fetch_connect import FetchServiceClient, FetchServiceClientSync
+from .v1.group_connect import GroupServiceClient, GroupServiceClientSync
+
+# The interceptor makes every call. Without this placeholder, a generated client would create an
+# HTTP client with process-wide threads, which do not survive a fork.
+_NO_HTTP = cast(Any, object())
 
 
-class Client:
-    """A handle to one cluster, to share between threads. It does no I/O until the first call.
+class BaseClient:
+    """A handle to one cluster. It does no I/O until the first call, and works after a fork.
 
     `admin`, `groups`, `access` and `fetch` are the services of the API. Their calls carry the
     credential, fail over, and raise `MalachiError`. A call with side effects is not retried after
@@ -36,7 +41,10 @@ class Client:
         discovery: Fail over to the brokers that the cluster advertises.
         request_timeout: Limit for one attempt, in seconds.
         retry_timeout: How long a call or a record is retried, in seconds. `math.inf` is allowed.
+        tracer: Traces records. See `malachi.otel`.
     """
+
+    _new_runtime: Callable[[], Runtime]
 
     def __init__(
         self,
@@ -48,38 +56,50 @@ class Client:
         discovery: bool = True,
         request_timeout: float = 10,
         retry_timeout: float = 120,
+        tracer: Tracer | None = None,
     ) -> None:
         check_range("request_timeout", request_timeout, 0.001, 3600)
         check_range("retry_timeout", retry_timeout, 0.001, math.inf)
+        check_type("servers", servers, Sequence, "a URL or a list of URLs")
+        check_type("ca_file", ca_file, str | PathLike | None, "a path")
+        check_type("tracer", tracer, Tracer | None, "malachi.otel.Tracer()")
+        if not isinstance(credential, str):
+            check_callbacks(credential=credential)
         brokers = Brokers(
             [servers] if isinstance(servers, str) else servers,
             has_secret=credential is not None and not allow_insecure_credential,
         )
-        self._transport = pyqwest.SyncHTTPTransport(
-            tls_ca_cert=Path(ca_file).read_bytes() if ca_file else None,
-            tls_include_system_certs=not ca_file,
-            use_system_dns=True,
-            follow_redirects=False,
-        )
-        http = pyqwest.SyncClient(self._transport)
+        runtime = type(self)._new_runtime()
+        self._tracer = tracer
         self._connection = Connection(
-            http,
+            runtime,
+            Transport(runtime, ca_file),
             brokers,
-            None if credential is None else CredentialCache(credential, request_timeout),
+            None if credential is None else CredentialCache(runtime, credential, request_timeout),
             discovery=discovery,
             request_timeout=request_timeout,
             retry_timeout=retry_timeout,
         )
-        failover = [_Failover(self._connection)]
-        self.admin = AdminServiceClientSync("", http_client=http, interceptors=failover)
-        self.groups = GroupServiceClientSync("", http_client=http, interceptors=failover)
-        self.access = AccessServiceClientSync("", http_client=http, interceptors=failover)
-        self.fetch = FetchServiceClientSync("", http_client=http, interceptors=failover)
+        self._add_services(_Failover(self._connection))
+
+    def _add_services(self, failover: "_Failover") -> None:
+        raise NotImplementedError
+
+
+class Client(BaseClient):
+    """A handle to one cluster, to share between threads. `BaseClient` lists the arguments."""
+
+    _new_runtime = staticmethod(lambda: THREADS)
+
+    def _add_services(self, failover: "_Failover") -> None:
+        self.admin = AdminServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
+        self.groups = GroupServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
+        self.access = AccessServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
+        self.fetch = FetchServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
 
     def close(self) -> None:
         """Close the connections. Close producers and group consumers first."""
-        self._connection.closed = True
-        self._transport.close()
+        self._connection.close()
 
     def __enter__(self) -> Self:
         return self
@@ -88,15 +108,42 @@ class Client:
         self.close()
 
 
+class AsyncClient(BaseClient):
+    """`Client` for asyncio. Use it, and what is built on it, in one event loop at a time."""
+
+    _new_runtime = Tasks
+
+    def _add_services(self, failover: "_Failover") -> None:
+        self.admin = AdminServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
+        self.groups = GroupServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
+        self.access = AccessServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
+        self.fetch = FetchServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
+
+    async def close(self) -> None:
+        """Close the connections. Close producers and group consumers first."""
+        self._connection.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+
+def connection_of(client: BaseClient, kind: type[BaseClient], topic: str) -> Connection:
+    """Check the first two arguments of a producer or a consumer."""
+    check_type("client", client, kind, kind.__name__)
+    check_type("topic", topic, str, "a string")
+    return client._connection
+
+
 class _Failover:
     """An interceptor that sends the calls of a generated client through a connection."""
 
     def __init__(self, connection: Connection) -> None:
         self._connection = connection
 
-    def intercept_unary_sync(
-        self, _next: Callable[..., Response], request: Request, ctx: RequestContext[Request, Response], /
-    ) -> Response:
+    def _call(self, request: Request, ctx: RequestContext[Request, Response]) -> Coroutine[Any, Any, Response]:
         timeout = None if ctx.timeout_ms is None else max(ctx.timeout_ms, 1) / 1000
         return self._connection.call(
             ctx.method,
@@ -108,5 +155,24 @@ class _Failover:
             headers={k: v for k, v in ctx.request_headers.items() if not k.startswith(("content-", "connect-"))},
         )
 
+    def intercept_unary_sync(
+        self, _next: object, request: Request, ctx: RequestContext[Request, Response], /
+    ) -> Response:
+        return run(self._call(request, ctx))
+
+    async def intercept_unary(
+        self, _next: object, request: Request, ctx: RequestContext[Request, Response], /
+    ) -> Response:
+        return await self._call(request, ctx)
+
     def intercept_server_stream_sync(self, _next: Callable[..., Iterator[Response]], *_: object) -> Iterator[Response]:
-        raise MalachiError(Code.UNIMPLEMENTED, "this client has no streaming calls: use Consumer")
+        _refuse_stream()
+
+    def intercept_server_stream(
+        self, _next: Callable[..., AsyncIterator[Response]], *_: object
+    ) -> AsyncIterator[Response]:
+        _refuse_stream()
+
+
+def _refuse_stream() -> NoReturn:
+    raise MalachiError(Code.UNIMPLEMENTED, "this client has no streaming calls: use a consumer")

@@ -3,29 +3,33 @@
 import itertools
 import math
 import time
-from collections.abc import Callable, Mapping
-from threading import Event
-from typing import TypeVar
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, TypeVar, cast
 
-import pyqwest
-from connectrpc.client import ConnectClientSync, ResponseMetadata
 from connectrpc.code import Code
-from connectrpc.errors import ConnectError
 from connectrpc.method import IdempotencyLevel, MethodInfo, StreamType
+from protobuf import Message
 
 from ._brokers import Broker, Brokers
+from ._compression import Compressor
 from ._credential import CredentialCache
-from ._errors import MalachiError, from_transport
-from ._wait import backoff, raise_if_canceled, sleep
+from ._errors import MalachiError, check_type, from_response, invalid
+from ._http import HTTPResponse, Transport
+from ._process import check_fork
+from ._records import logger
+from ._runtime import Runtime
+from ._wait import Cancel, Throttle, backoff, raise_if_canceled
 from .v1.access_pb import WhoAmIRequest, WhoAmIResponse
 from .v1.common_pb import Reason
 from .v1.fetch_pb import GetCursorResponse
-from .v1.produce_pb import GetRoutesResponse
+from .v1.produce_pb import GetRoutesRequest, GetRoutesResponse
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
 
 _CLUSTER_HEADER = "malachi-cluster"
+_CONTENT_TYPE = "application/proto"
+_QUIET_RETRY_SECONDS = 5
 
 
 def method(service: str, name: str, request: type[Request], response: type[Response]) -> MethodInfo[Request, Response]:
@@ -41,6 +45,7 @@ def method(service: str, name: str, request: type[Request], response: type[Respo
 
 
 _WHO_AM_I = method("AccessService", "WhoAmI", WhoAmIRequest, WhoAmIResponse)
+GET_ROUTES = method("ProduceService", "GetRoutes", GetRoutesRequest, GetRoutesResponse)
 
 
 class Connection:
@@ -48,7 +53,8 @@ class Connection:
 
     def __init__(
         self,
-        http: pyqwest.SyncClient,
+        runtime: Runtime,
+        transport: Transport,
         brokers: Brokers,
         credential: CredentialCache | None,
         *,
@@ -59,95 +65,121 @@ class Connection:
         self.request_timeout = request_timeout
         self.retry_timeout = retry_timeout
         self.closed = False
-        self._http = http
+        self.runtime = runtime
+        self._transport = transport
+        self._retries = Throttle(30)
         self._brokers = brokers
         self._credential = credential
         self._discovery = discovery
         # The first cluster ID seen. It goes with every call, and other clusters refuse those.
         self._cluster: str | None = None
 
-    def call(
+    async def call(
         self,
         info: MethodInfo[Request, Response],
         request: Request,
         *,
-        cancel: Event | None = None,
+        cancel: Cancel | None = None,
         attempt_timeout: float | None = None,
         retry_timeout: float | None = None,
         at_most_once: bool = False,
         headers: Mapping[str, str] | None = None,
+        compressor: Compressor | None = None,
     ) -> Response:
         """Call until success, a permanent failure, or `retry_timeout`.
 
         A `retry_timeout` of 0 allows one attempt. With `at_most_once`, the call is not repeated
         after an unknown outcome.
         """
-        deadline = time.monotonic() + (self.retry_timeout if retry_timeout is None else retry_timeout)
+        check_fork()
+        started = time.monotonic()
+        deadline = started + (self.retry_timeout if retry_timeout is None else retry_timeout)
         timeout = attempt_timeout or self.request_timeout
+        body, headers = _encode(info, request), dict(headers or {})
+        if compressor and (compressed := await compressor.compress(body)):
+            body, headers["content-encoding"] = compressed, "gzip"
 
-        def send(broker: Broker, own_headers: Mapping[str, str]) -> Response:
-            return self._send(broker, info, request, {**(headers or {}), **own_headers}, timeout)
+        def send(broker: Broker, own_headers: Mapping[str, str]) -> Awaitable[HTTPResponse]:
+            return self._send(broker, info, body, {**headers, **own_headers}, timeout, cancel)
 
         for failures in itertools.count(1):
             raise_if_canceled(cancel)
             try:
-                response = self._attempt(send, timeout)
+                response = _decode(info, await self._attempt(send, timeout, cancel))
                 break
             except MalachiError as error:
                 error.outcome_unknown &= at_most_once
                 delay = max(backoff(failures), error.retry_delay)
                 if not error.temporary or error.outcome_unknown or time.monotonic() + delay >= deadline:
                     raise
-            sleep(delay, cancel)
+                self.report_retry(info.name, started, error)
+            await self.runtime.sleep(delay, cancel)
         if self._discovery and isinstance(response, GetRoutesResponse | GetCursorResponse) and response.servers:
             self._brokers.discover(list(response.servers))
         return response
+
+    def report_retry(self, operation: str, started: float, error: MalachiError) -> None:
+        """Log that an operation is retried, if that has gone on for a while."""
+        elapsed = time.monotonic() - started
+        if elapsed >= _QUIET_RETRY_SECONDS and self._retries.add():
+            logger.warning("still retrying %s after %d s: %s", operation, elapsed, error)
 
     def fail_over(self) -> None:
         """Move to the next broker, after a failure inside a successful response."""
         self._brokers.fail_over(self._brokers.current)
 
-    def _attempt(
-        self, send: Callable[[Broker, Mapping[str, str]], Response], timeout: float, *, may_renew: bool = True
-    ) -> Response:
+    def close(self) -> None:
+        self.closed = True
+        self._transport.close()
+
+    async def _attempt(
+        self,
+        send: Callable[[Broker, Mapping[str, str]], Awaitable[HTTPResponse]],
+        timeout: float,
+        cancel: Cancel | None,
+        *,
+        may_renew: bool = True,
+    ) -> bytes:
         if self.closed:
             raise MalachiError(Code.FAILED_PRECONDITION, "the client is closed: create another")
-        token = self._credential.get() if self._credential else None
+        token = await self._credential.get(cancel) if self._credential else None
         broker = self._brokers.current
         try:
             if not broker.checked:
-                self._probe(broker, min(timeout, self.request_timeout / 2))
+                await self._probe(broker, min(timeout, self.request_timeout / 2), cancel)
             headers = {_CLUSTER_HEADER: self._cluster} if self._cluster else {}
             if token:
                 headers["authorization"] = f"Bearer {token}"
-            with ResponseMetadata() as metadata:
-                response = send(broker, headers)
+            response = await send(broker, headers)
+            if failure := _error_of(response, broker):
+                raise failure
         except MalachiError as error:
             if error.code in (Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED):
                 self._brokers.fail_over(broker)
             if self._credential and token and error.code == Code.UNAUTHENTICATED:
                 self._credential.discard(token)
+                expired = error.reason == Reason.TOKEN_EXPIRED
                 # A key can be rotated and revoked while a long poll waits.
-                if may_renew and (error.reason == Reason.TOKEN_EXPIRED or self._credential.differs_from(token)):
-                    return self._attempt(send, timeout, may_renew=False)
+                if may_renew and (expired or await self._credential.differs_from(token, cancel)):
+                    return await self._attempt(send, timeout, cancel, may_renew=False)
             raise
-        self._cluster = self._cluster or metadata.headers.get(_CLUSTER_HEADER)
-        return response
+        self._cluster = self._cluster or response.headers.get(_CLUSTER_HEADER)
+        return response.body
 
-    def _probe(self, broker: Broker, timeout: float) -> None:
+    async def _probe(self, broker: Broker, timeout: float, cancel: Cancel | None) -> None:
         """Check, without a credential, that a broker is up and belongs to this cluster.
 
         A dead broker then makes no outcome unknown, and a reassigned address never sees the
         credential.
         """
-        with ResponseMetadata() as metadata:
-            try:
-                self._send(broker, _WHO_AM_I, WhoAmIRequest(), {}, timeout)
-            except MalachiError as error:
-                if error.temporary:  # older brokers have no WhoAmI
-                    error.outcome_unknown = False
-                    raise
-        cluster = metadata.headers.get(_CLUSTER_HEADER)
+        try:
+            response = await self._send(broker, _WHO_AM_I, b"", {}, timeout, cancel)
+            if (failure := _error_of(response, broker)) and failure.temporary:  # older brokers have no WhoAmI
+                raise failure
+        except MalachiError as error:
+            error.outcome_unknown = False
+            raise
+        cluster = response.headers.get(_CLUSTER_HEADER)
         if not broker.discovered:
             self._cluster = self._cluster or cluster
         if cluster != self._cluster if cluster else broker.discovered and self._credential:
@@ -155,18 +187,43 @@ class Connection:
             raise MalachiError(Code.UNAVAILABLE, message, reason=Reason.WRONG_CLUSTER)
         broker.checked = True
 
-    def _send(
+    async def _send(
         self,
         broker: Broker,
-        info: MethodInfo[Request, Response],
-        request: Request,
+        info: MethodInfo[Any, Any],
+        body: bytes,
         headers: Mapping[str, str],
         timeout: float,
-    ) -> Response:
-        # The default, gzip, would cost most of the throughput.
-        client = ConnectClientSync(broker.url, http_client=self._http, send_compression=None)
-        timeout_ms = math.ceil(timeout * 1000)
-        try:
-            return client.execute_unary(request=request, method=info, headers=headers, timeout_ms=timeout_ms)
-        except ConnectError as error:
-            raise from_transport(error, broker.url) from error.__cause__
+        cancel: Cancel | None,
+    ) -> HTTPResponse:
+        protocol = {
+            "content-type": _CONTENT_TYPE,
+            "connect-protocol-version": "1",
+            "connect-timeout-ms": str(math.ceil(timeout * 1000)),
+        }
+        path = f"/{info.service_name}/{info.name}"
+        return await self._transport.post(broker.url, path, {**headers, **protocol}, body, timeout, cancel)
+
+
+def _encode(info: MethodInfo[Request, Any], request: Request) -> bytes:
+    check_type("the request", request, info.input, info.input.__name__)
+    try:
+        return cast(Message[Any], request).to_binary()
+    except (TypeError, ValueError, OverflowError) as error:
+        raise invalid(str(error)) from error
+
+
+def _decode(info: MethodInfo[Any, Response], body: bytes) -> Response:
+    try:
+        return cast(Response, cast(type[Message[Any]], info.output).from_binary(body))
+    except (ValueError, EOFError) as error:
+        raise MalachiError(Code.INTERNAL, f"the response is not valid: {error}", outcome_unknown=True) from error
+
+
+def _error_of(response: HTTPResponse, broker: Broker) -> MalachiError | None:
+    if response.status != 200:
+        return from_response(response.status, response.body, broker.url)
+    if not (kind := response.headers.get("content-type", "")).startswith(_CONTENT_TYPE):
+        message = f"{broker.url} responded with the content type {kind!r}: check that it is a broker"
+        return MalachiError(Code.UNKNOWN, message, outcome_unknown=True)
+    return None

@@ -2,28 +2,28 @@
 
 import itertools
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from datetime import datetime
-from threading import Event
-from typing import Generic, Literal, TypeAlias, TypeVar
+from typing import ClassVar, Generic, Literal, TypeAlias, TypeVar
 
 from connectrpc.code import Code
 from protobuf import Oneof
 from protobuf.wkt import Timestamp
 
-from ._client import Client
-from ._connection import method
-from ._errors import MalachiError, invalid
-from ._records import Record, open_page, to_timestamp
-from ._wait import backoff, raise_if_canceled, sleep
+from ._client import AsyncClient, BaseClient, Client, connection_of
+from ._connection import Connection, method
+from ._errors import MalachiError, check_callbacks, check_count, check_type, invalid
+from ._records import Record, logger, to_timestamp
+from ._runtime import Runtime, run
+from ._wait import Cancel, backoff, raise_if_canceled
 from .v1.common_pb import Encoding, Gap
 from .v1.fetch_pb import FetchRequest, FetchResponse, GetCursorRequest, GetCursorResponse, StartPosition
 
 _FETCH = method("FetchService", "Fetch", FetchRequest, FetchResponse)
 _GET_CURSOR = method("FetchService", "GetCursor", GetCursorRequest, GetCursorResponse)
 
-# The long poll is short because a request cannot be interrupted.
+# The long poll is short because a hung broker is noticed only once a poll is overdue.
 POLL_WAIT_MS = 1000
 
 Start: TypeAlias = Literal["earliest", "latest"] | datetime
@@ -53,7 +53,17 @@ class Restarting(Generic[T]):
         return self._start()
 
 
-class Consumer:
+class AsyncRestarting(Generic[T]):
+    """`Restarting` for `async for`."""
+
+    def __init__(self, start: Callable[[], AsyncIterator[T]]) -> None:
+        self._start = start
+
+    def __aiter__(self) -> AsyncIterator[T]:
+        return self._start()
+
+
+class BaseConsumer:
     """Reads a whole topic, in order per key. It resumes automatically after failures.
 
     Args:
@@ -71,9 +81,11 @@ class Consumer:
             there, or another loop over this one, skips nothing but repeats a partly read page.
     """
 
+    _client_type: ClassVar[type[BaseClient]]
+
     def __init__(
         self,
-        client: Client,
+        client: BaseClient,
         topic: str,
         *,
         start: Start = "earliest",
@@ -82,11 +94,15 @@ class Consumer:
         max_records: int = 1000,
         max_bytes: int = 1 << 20,
         fail_on_gap: bool = False,
-        on_gap: Callable[[Gap], None] | None = None,
-        cancel: Event | None = None,
+        on_gap: Callable[[Gap], object] | None = None,
+        cancel: Cancel | None = None,
     ) -> None:
+        check_type("cursor", cursor, str | None, "a string")
+        check_count("max_records", max_records, 0)
+        check_count("max_bytes", max_bytes, 0)
+        check_callbacks(on_gap=on_gap)
         self.cursor = cursor or ""
-        self._connection = client._connection
+        self._connection = connection_of(client, self._client_type, topic)
         self._start = start_position(start)
         self._exit_at_end = exit_at_end
         self._on_gap = on_gap
@@ -101,8 +117,54 @@ class Consumer:
             wait_ms=0 if exit_at_end else POLL_WAIT_MS,
         )
 
+    async def _position(self) -> None:
+        # A retry from `latest` would skip records, so the start becomes a cursor first.
+        start = None if self.cursor else self._start
+        self.cursor = await get_cursor(self._connection, self._request.topic, start, self._cancel, self.cursor)
+
+    async def _begin(self) -> None:
+        await self._position()
+        if self._exit_at_end:
+            latest = start_position("latest")
+            self._request.end = await get_cursor(self._connection, self._request.topic, latest, self._cancel)
+
+    async def _next_page(self, finished: Page | None) -> Page | None:
+        """Move past the page that the loop has finished. Return the next one, if there is any."""
+        raise_if_canceled(self._cancel)  # the loop's body may have given up because of it
+        if finished:
+            self.cursor = finished.cursor
+        while True:
+            page = await self._fetch()
+            if records := await open_page(self._connection.runtime, page, self._on_gap):
+                return Page(records, page.cursor)
+            self.cursor = page.cursor
+            if self._exit_at_end and page.at_tail:
+                return None
+
+    async def _fetch(self) -> FetchResponse:
+        """Fetch a page. With an end, repeat until there is progress or the end is confirmed."""
+        self._request.cursor = self.cursor
+        timeout = self._connection.request_timeout + self._request.wait_ms / 1000
+        deadline = time.monotonic() + self._connection.retry_timeout
+        for failures in itertools.takewhile(lambda _: time.monotonic() < deadline, itertools.count(1)):
+            page = await self._connection.call(_FETCH, self._request, cancel=self._cancel, attempt_timeout=timeout)
+            if not self._exit_at_end or page.at_tail or page.cursor != self.cursor:
+                return page
+            await self._connection.runtime.sleep(backoff(failures), self._cancel)
+        raise MalachiError(Code.UNAVAILABLE, "no broker could confirm the end of the topic")
+
+
+class Consumer(BaseConsumer):
+    """Reads a whole topic, in order per key. `BaseConsumer` lists the arguments."""
+
+    _client_type = Client
+
+    def ready(self) -> None:
+        """Resolve the start position now, so that "latest" includes all records sent from now."""
+        run(self._position())
+
     def __iter__(self) -> Iterator[Record]:
-        for page in self.pages():
+        for page in self._read_pages():
             for record in page.records:
                 yield record
                 raise_if_canceled(self._cancel)
@@ -112,35 +174,53 @@ class Consumer:
         return Restarting(self._read_pages)
 
     def _read_pages(self) -> Iterator[Page]:
-        # A retry from `latest` would skip records, so the start becomes a cursor first.
-        self.cursor = self._resolve(None if self.cursor else self._start, self.cursor)
-        if self._exit_at_end:
-            self._request.end = self._resolve(start_position("latest"))
-        while True:
-            page = self._fetch()
-            records = open_page(page, self._on_gap)
-            if records:
-                yield Page(records, page.cursor)
-            raise_if_canceled(self._cancel)  # the loop's body may have given up because of it
-            self.cursor = page.cursor
-            if self._exit_at_end and not records and page.at_tail:
-                return
+        run(self._begin())
+        page = None
+        while page := run(self._next_page(page)):
+            yield page
 
-    def _resolve(self, start: StartPosition | None, cursor: str = "") -> str:
-        request = GetCursorRequest(topic=self._request.topic, start=start, cursor=cursor)
-        return self._connection.call(_GET_CURSOR, request, cancel=self._cancel).cursor
 
-    def _fetch(self) -> FetchResponse:
-        """Fetch a page. With an end, repeat until there is progress or the end is confirmed."""
-        self._request.cursor = self.cursor
-        timeout = self._connection.request_timeout + self._request.wait_ms / 1000
-        deadline = time.monotonic() + self._connection.retry_timeout
-        for failures in itertools.takewhile(lambda _: time.monotonic() < deadline, itertools.count(1)):
-            page = self._connection.call(_FETCH, self._request, cancel=self._cancel, attempt_timeout=timeout)
-            if not self._exit_at_end or page.at_tail or page.cursor != self.cursor:
-                return page
-            sleep(backoff(failures), self._cancel)
-        raise MalachiError(Code.UNAVAILABLE, "no broker could confirm the end of the topic")
+class AsyncConsumer(BaseConsumer):
+    """`Consumer` for asyncio."""
+
+    _client_type = AsyncClient
+
+    async def ready(self) -> None:
+        """Resolve the start position now, so that "latest" includes all records sent from now."""
+        await self._position()
+
+    async def __aiter__(self) -> AsyncIterator[Record]:
+        async for page in self._read_pages():
+            for record in page.records:
+                yield record
+                raise_if_canceled(self._cancel)
+
+    def pages(self) -> AsyncIterable[Page]:
+        """Yield whole pages. Save a page's cursor with its results to process it exactly once."""
+        return AsyncRestarting(self._read_pages)
+
+    async def _read_pages(self) -> AsyncIterator[Page]:
+        await self._begin()
+        page = None
+        while page := await self._next_page(page):
+            yield page
+
+
+async def get_cursor(
+    connection: Connection, topic: str, start: StartPosition | None, cancel: Cancel | None, cursor: str = ""
+) -> str:
+    request = GetCursorRequest(topic=topic, start=start, cursor=cursor)
+    return (await connection.call(_GET_CURSOR, request, cancel=cancel)).cursor
+
+
+async def open_page(runtime: Runtime, page: FetchResponse, on_gap: Callable[[Gap], object] | None) -> list[Record]:
+    """Report the gaps of a page with the DATA encoding, and return its records."""
+    for gap in page.gaps:
+        if on_gap:
+            await runtime.resolve(on_gap(gap))
+        elif gap.kind == Gap.Kind.LOST:
+            logger.warning("skipping lost records in range %s", gap.range)
+    return [Record(record) for record in page.records]
 
 
 def start_position(start: Start) -> StartPosition:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
-from collections.abc import Mapping
+import json
+from base64 import b64decode
+from collections.abc import Callable, Mapping
+from http.client import responses
+from types import UnionType
 
 from connectrpc.code import Code
-from connectrpc.errors import ConnectError
 
 from .v1.common_pb import ErrorDetail, Reason
 from .v1.produce_pb import ProduceError
@@ -36,6 +40,15 @@ _REJECTION_CODES = {
     Code.OUT_OF_RANGE,
     Code.UNIMPLEMENTED,
     Code.UNAUTHENTICATED,
+}
+
+# For responses without a Connect error, such as those of a proxy.
+_CODES_BY_STATUS = {
+    400: Code.INTERNAL,
+    401: Code.UNAUTHENTICATED,
+    403: Code.PERMISSION_DENIED,
+    404: Code.UNIMPLEMENTED,
+    **dict.fromkeys((429, 502, 503, 504), Code.UNAVAILABLE),
 }
 
 
@@ -95,24 +108,43 @@ def invalid(message: str) -> MalachiError:
 
 
 def check_range(name: str, value: float, low: float, high: float) -> None:
+    check_type(name, value, int | float, "a number")
     if not low <= value <= high:
         raise invalid(f"{name} is {value}: use {low} to {high}")
+
+
+def check_count(name: str, value: int, low: int, high: float = 2**31 - 1) -> None:
+    check_type(name, value, int, "an integer")
+    check_range(name, value, low, high)
+
+
+def check_type(name: str, value: object, kind: type | UnionType, expected: str) -> None:
+    if not isinstance(value, kind):
+        raise invalid(f"{name} is of type {type(value).__name__}: use {expected}")
+
+
+def check_callbacks(**callbacks: Callable[..., object] | None) -> None:
+    for name, callback in callbacks.items():
+        if callback is not None and not callable(callback):
+            raise invalid(f"{name} is of type {type(callback).__name__}: use a function")
 
 
 def canceled(*, outcome_unknown: bool = False) -> MalachiError:
     return MalachiError(Code.CANCELED, "the operation was canceled", outcome_unknown=outcome_unknown)
 
 
-def from_transport(error: ConnectError, server: str) -> MalachiError:
-    for packed in error.details:
-        if detail := packed.value(ErrorDetail):
-            return _from_detail(error.code, error.message, detail)
-    cause = error.__cause__
-    if isinstance(cause, TypeError | ValueError | OverflowError):  # from encoding the request
-        return invalid(error.message)
-    # The HTTP library raises ConnectionError only if it could not connect.
-    unknown = error.code not in _REJECTION_CODES and not isinstance(cause, ConnectionError)
-    return MalachiError(error.code, f"{server}: {error.message}", outcome_unknown=unknown)
+def from_response(status: int, body: bytes, server: str) -> MalachiError:
+    """Convert an HTTP response that is not a success."""
+    code, message = _CODES_BY_STATUS.get(status, Code.UNKNOWN), responses.get(status, f"HTTP status {status}")
+    with contextlib.suppress(ValueError, TypeError, LookupError, AttributeError, RecursionError):
+        error = json.loads(body)
+        if name := error.get("code"):
+            code = next((code for code in Code if code.value == name), Code.UNAVAILABLE)
+        message = str(error.get("message", message))
+        for detail in error.get("details") or ():
+            if detail["type"] == "malachi.v1.ErrorDetail":
+                return _from_detail(code, message, ErrorDetail.from_binary(b64decode(detail["value"] + "===")))
+    return MalachiError(code, f"{server}: {message}", outcome_unknown=code not in _REJECTION_CODES)
 
 
 def from_produce_error(error: ProduceError) -> MalachiError:

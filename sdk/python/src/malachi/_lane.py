@@ -43,6 +43,7 @@ class Send(Generic[T]):
 
     sequence: int
     items: list[T]
+    opened_at: float
 
 
 @dataclass
@@ -60,6 +61,7 @@ class Wait:
 @dataclass
 class _Batch(Generic[T, F]):
     sequence: int
+    opened_at: float
     deadline: float
     resend_at: float
     entries: list[Outcome[T, F]] = field(default_factory=list)
@@ -94,12 +96,14 @@ class Lane(Generic[T, F]):
             or batch.attempts > 0  # the broker would drop an addition to a sent batch as a duplicate
             or batch.size + size > self._max_bytes
             or len(batch.entries) >= self._max_records
+            or now - batch.opened_at > self._timeout / 16  # additions extend the deadline of earlier items
         ):
             self._sequence += 1
-            batch = _Batch(self._sequence, deadline=now + self._timeout, resend_at=now)
+            batch = _Batch(self._sequence, opened_at=now, deadline=now, resend_at=now)
             self._batches.append(batch)
         batch.entries.append(Outcome(item))
         batch.size += size
+        batch.deadline = now + self._timeout
 
     def next(self, now: float) -> Send[T] | Expire[T] | Wait | None:
         """Return the next step, if any. It must not be called while a request is in flight."""
@@ -113,7 +117,7 @@ class Lane(Generic[T, F]):
             self._batches.popleft()
             return Expire(items)
         batch.attempts += 1
-        return Send(batch.sequence, items)
+        return Send(batch.sequence, items, batch.opened_at)
 
     def finish(self, faults: Sequence[F | None], now: float, *, idempotent: bool) -> list[Outcome[T, F]]:
         """Take the fault of each item of the last request, and return the final outcomes.
@@ -133,8 +137,8 @@ class Lane(Generic[T, F]):
         def may_resend(entry: Outcome[T, F]) -> bool:
             return entry.fault is not None and entry.fault.temporary and (idempotent or not entry.unknown)
 
-        batch.resend_at = now + delay
-        if not any(map(may_resend, batch.entries)) or batch.resend_at >= batch.deadline:
+        batch.resend_at = min(now + delay, batch.deadline)
+        if not any(map(may_resend, batch.entries)) or now >= batch.deadline:
             self._batches.popleft()
             return batch.entries
         if idempotent:  # the broker recognizes a resend only if it is unchanged
@@ -144,7 +148,7 @@ class Lane(Generic[T, F]):
         return final
 
     def abort(self, fault: F) -> list[Outcome[T, F]]:
-        """Fail all remaining items. It must not be called while a request is in flight."""
+        """Fail all remaining items. A request in flight must be reported to `finish` first."""
         entries = [entry for batch in self._batches for entry in batch.entries]
         self._batches.clear()
         for entry in entries:

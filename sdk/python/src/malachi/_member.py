@@ -1,112 +1,337 @@
-"""The state machine of a consumer group member.
+"""The state machine of one membership in a consumer group.
 
-It decides what is delivered and committed. It does no I/O and reads no clock.
+It decides what is delivered and committed. It does no I/O and reads no clock. A record passes these
+stages, in order:
 
-A poll commits the cursor that it carries, so the only cursor that ever leaves this machine is that
-of a page whose records are all processed.
+    fetched    it is in a page that a broker returned
+    delivered  the application has received it
+    processed  the application has finished with it
+    flushed    the application's output is durable, so it may be committed
+    committed  the group has recorded it
+
+Requests only ever carry the flushed position.
 """
 
+import enum
 import math
-from dataclasses import dataclass
-from typing import Generic, TypeVar
+from dataclasses import dataclass, field, replace
+from typing import Generic, TypeAlias, TypeVar
 
 T = TypeVar("T")
 
+Slice: TypeAlias = tuple[int, int]
+Place: TypeAlias = tuple[Slice, int]
+"""The slice of a record's range, and the offset after the record."""
+
+# A member that is not polling has no other way to learn of a rebalance.
+_BUSY_HEARTBEAT = 1
+# In a crash search: the announced records per range, and the ratio of distance to commit interval.
+_NARROWING = 32
+
+
+class Step(enum.Enum):
+    DELIVER = enum.auto()  # `deliver`, then `finish` only if the application has processed them
+    POLL = enum.auto()  # `start_poll`, then `accept_page`
+    FLUSH = enum.auto()  # `mark_flushed` if the application's output is durable, or else `rewind`
+    COMMIT = enum.auto()  # `build_request`, then `end_commit`
+    HEARTBEAT = enum.auto()  # the lease has expired: `renew`
+    REWIND = enum.auto()  # `rewind`
+    ABANDON = enum.auto()  # `rewind`: others have waited a whole session for a manual commit
+    REJOIN = enum.auto()  # with a new Member
+    STOP = enum.auto()
+
+
+class Precaution(enum.Enum):
+    """What must happen before a record is handled, so that a crash is traced to it."""
+
+    CHECKPOINT = enum.auto()  # flush and commit
+    ANNOUNCE = enum.auto()  # flush and commit with `build_request(attempt=True)`
+
+
+@dataclass(frozen=True)
+class Config:
+    session: float
+    commit_every: float
+    manual: bool = False  # the application decides when to commit
+    can_flush: bool = False  # the application buffers output, and can be asked to flush it
+
+
+@dataclass(frozen=True)
+class Shape:
+    """How many records a delivery has at most, and how long a batch waits for more."""
+
+    records: int
+    wait: float | None = None  # None: deliveries do not span pages
+
 
 @dataclass
-class Poll:
-    """Call Poll, and pass the response to `accept_page`. An empty `member` joins."""
+class Mark:
+    """A position between two records."""
 
-    member: str
+    cursor: str = ""  # the start of a page
+    offsets: dict[Slice, int] = field(default_factory=dict)  # of the ranges that advanced in it
+    fetched: str = ""  # the end of that page, if there are offsets
+    # Records after this position are consumed, but the broker did not say where they are stored.
+    short: bool = False
+
+    def copy(self) -> "Mark":
+        return replace(self, offsets=dict(self.offsets))
+
+
+@dataclass
+class Request:
+    member: str  # empty: join
+    cursor: str  # where a poll reads; empty: at the committed position
+    commit: Mark
+    serial: int
+    attempt: Place | None = None
+
+
+@dataclass(frozen=True)
+class Assignment:
+    version: int = 0
+    generation: int = 0
+    revoked: bool = False  # another member is waiting for one of the ranges
+    commit_wanted: bool = False
+    interrupted: bool = False  # the previous owner of a range may have crashed
+
+
+@dataclass
+class Page(Generic[T]):
     cursor: str
-
-
-@dataclass
-class Heartbeat:
-    """The lease has expired. Call Heartbeat, and pass the response to `renew`."""
-
-    member: str
-
-
-@dataclass
-class Deliver(Generic[T]):
-    """Hand the records to the application, and call `finish` only if it has processed them."""
-
     records: list[T]
-
-
-@dataclass
-class Lease:
-    """The broker's promise that the member owns its ranges for a time after it sent a request."""
-
-    member: str
-    sent_at: float
-    seconds: float
-
-
-@dataclass
-class _Page(Generic[T]):
-    records: list[T]
-    cursor: str
+    places: list[Place]  # of each record; empty from older brokers
+    has_gaps: bool = False
+    split_pending: bool = False  # a commit would let the group assign new ranges
+    last: bool = False  # the member has read everything that it was asked to read
     done: int = 0
 
 
+@dataclass
+class _Batch(Generic[T]):
+    due: float
+    end: Mark  # becomes the processed position when the application has finished the batch
+    records: list[T] = field(default_factory=list)
+
+
 class Member(Generic[T]):
-    def __init__(self) -> None:
-        self.id = ""  # empty without a membership
-        self.processed = ""  # the cursor after the last completely processed page: safe to commit
-        self._page: _Page[T] | None = None
+    def __init__(self, config: Config) -> None:
+        self.id = ""  # empty before the join
+        self.lost = False
+        self._config = config
+        self._assignment = Assignment()
         self._owned_until = -math.inf
-        self._renew_at = math.inf
-        self.stopping = False
+        self._last_sent = -math.inf
 
-    def next(self, now: float, max_records: int) -> Poll | Heartbeat | Deliver[T] | None:
-        """Return the next step, with at most `max_records` to deliver, or None after `stop`."""
-        page = self._page
-        if not page:
-            return None if self.stopping else Poll(self.id, self.processed)
-        # Another member may own the ranges by now, and be past these records.
-        if now >= self._owned_until:
-            return Heartbeat(self.id)
-        return Deliver(page.records[page.done : page.done + max_records])
+        self._fetched = ""  # the cursor after the latest page
+        self._page: Page[T] | None = None  # while it has records that are not processed or gathered
+        self._batch: _Batch[T] | None = None
+        self._pending = 0  # records that are delivered and not processed
+        self._processed = Mark()
+        self._flushed = Mark()
+        self._unflushed = False  # the application has processed records or gaps after `_flushed`
+        self._serial = 0  # counts the changes of `_flushed`
+        self._committed = 0  # the highest serial that a broker has acknowledged
 
-    def accept_page(self, polled_as: str, lease: Lease, records: list[T], cursor: str) -> None:
-        if polled_as != self.id:  # the membership ended during the poll
+        self._commit_at = math.inf
+        self._urgent = False
+        self._at_end = False
+        self._resuming = False
+        self._released = 0  # the member holds no record of a range revoked in this generation
+        self._blocking_since = math.inf  # other members have been waiting for a flush
+
+        self._search: dict[Slice, tuple[int, int]] | None = None  # records seen, and next checkpoint
+        self._search_generation = 0
+        self._announced = False
+
+    def next(self, now: float, shape: Shape, *, stopping: bool) -> Step:
+        """Return the next step. It must not be called during a delivery."""
+        blocking = self._unflushed and self._assignment.commit_wanted
+        self._blocking_since = min(self._blocking_since, now) if blocking else math.inf
+        if stopping and (self.lost or not self._processed.short):  # or else finish the page
+            return Step.STOP
+        if self.lost:
+            return Step.REJOIN
+        if self.id and not self.holds_lease(now):  # another member may be past these records
+            return Step.HEARTBEAT
+        while not self._is_batch_due(now, shape, stopping):
+            if step := self._choose_duty(now):
+                return step
+            self._urgent = False
+            if not self._page:
+                return Step.POLL
+            if shape.wait is None:
+                break
+            self._gather(self._page, shape.records, now + shape.wait)
+        return Step.DELIVER
+
+    def _is_batch_due(self, now: float, shape: Shape, stopping: bool) -> bool:
+        if not self._batch or self._resuming:
+            return False
+        cannot_wait = self._urgent or self._at_end or stopping
+        return cannot_wait or len(self._batch.records) >= shape.records or now >= self._batch.due
+
+    def _choose_duty(self, now: float) -> Step | None:
+        """Return what must happen before more records are fetched or delivered."""
+        config, assignment = self._config, self._assignment
+        due = self._urgent or self._at_end or now >= self._commit_at
+        if self._unflushed and ((due and not config.manual) or (self._urgent and config.can_flush)):
+            return Step.FLUSH
+        if due and self._committed < self._serial:
+            return Step.COMMIT
+        if self._at_end:
+            return Step.STOP
+        # Only undelivered records keep a revoked range here.
+        holds_revoked = assignment.revoked and self._released != assignment.generation
+        if self._resuming or (holds_revoked and self._page and not self._unflushed and not self._processed.short):
+            return Step.REWIND
+        # Before a merge, the others need the rest of the page processed anyway.
+        overdue = now - self._blocking_since > config.session and (assignment.revoked or not self._page)
+        return Step.ABANDON if overdue and config.manual and not config.can_flush else None
+
+    def resume(self) -> None:
+        """Start a loop, at the first record that the previous one has not processed."""
+        self._pending = 0
+        self._at_end = False
+        if self._batch:
+            self._resuming = True
+            self._urgent = not self._config.manual
+
+    def start_poll(self) -> Request:
+        if self._unflushed and not self._config.manual and not self._config.can_flush:
+            self.mark_flushed()
+        if not self._unflushed and not self._batch:  # nothing is held, so there is nothing to drop
+            self._released = self._assignment.generation
+        return self.build_request()
+
+    def wait_limit(self, now: float) -> float:
+        """Return how long a poll may wait for records."""
+        flush_at = self._commit_at if self._unflushed and not self._config.manual else math.inf
+        return max(min(flush_at, self._batch.due if self._batch else math.inf) - now, 0)
+
+    def accept_page(self, request: Request, member: str, page: Page[T], now: float) -> None:
+        if not self.id:
+            self.id, self._flushed = member, Mark(page.cursor)
+            self._commit_at = now + self._config.commit_every
+        self._committed = max(self._committed, request.serial)
+        self._page, self._fetched = page, page.cursor
+        self._unflushed |= page.has_gaps
+        self._urgent |= page.split_pending and not self._config.manual
+        if not page.records:
+            self._at_end = page.last
+            self._finish_page()
+
+    def _finish_page(self) -> None:
+        self._page = None
+        self._urgent |= self._assignment.commit_wanted
+        if self._batch:
+            self._batch.end = Mark(self._fetched)
             return
-        self.id = lease.member
-        self.renew(lease)
-        self._page = _Page(records, cursor)
-        self.finish(0)
+        self._processed = Mark(self._fetched)
+        if not self._unflushed and self._flushed.cursor != self._fetched:
+            self.mark_flushed()
 
-    def finish(self, count: int) -> None:
-        """Mark the next `count` records as processed."""
-        page = self._page
-        if not page:  # the membership ended during the delivery
-            return
+    def _advance(self, mark: Mark, page: Page[T], count: int) -> None:
+        """Move a mark past the next records of the page."""
+        mark.offsets.update(page.places[page.done : page.done + count])
+        mark.fetched, mark.short = page.cursor if mark.offsets else "", not page.places
         page.done += count
         if page.done >= len(page.records):
-            self.processed = page.cursor
-            self._page = None
+            self._finish_page()
 
-    def renew(self, lease: Lease) -> None:
-        if lease.member == self.id and lease.sent_at + lease.seconds > self._owned_until:
-            self._owned_until = lease.sent_at + lease.seconds
-            self._renew_at = lease.sent_at + lease.seconds / 3
+    def _gather(self, page: Page[T], limit: int, due: float) -> None:
+        batch = self._batch = self._batch or _Batch(due, self._processed.copy())
+        records = page.records[page.done : page.done + limit - len(batch.records)]
+        batch.records += records
+        self._advance(batch.end, page, len(records))
 
-    def needs_heartbeat(self, now: float) -> bool:
-        """Whether a background heartbeat is due."""
-        return now >= self._renew_at
+    def deliver(self, shape: Shape) -> list[T]:
+        page = self._page or Page("", [], [])
+        records = list(self._batch.records) if self._batch else page.records[page.done : page.done + shape.records]
+        self._pending = len(records)
+        return records
 
-    def lose(self, member: str) -> bool:
-        """End a membership and drop its page. Return False if it had already ended."""
-        if not member or member != self.id:
-            return False
-        self.id = self.processed = ""
-        self._page = None
-        self._owned_until = -math.inf
-        self._renew_at = math.inf
-        return True
+    def finish(self) -> None:
+        """Mark the delivered records as processed."""
+        count, self._pending = self._pending, 0
+        if not count:
+            return
+        self._unflushed = True
+        if self._batch:
+            self._processed, self._batch = self._batch.end, None
+            self._urgent |= not self._config.manual  # the next batch may take long
+        elif self._page:
+            self._advance(self._processed, self._page, count)
 
-    def stop(self) -> None:
-        """Make the member stop after the current page."""
-        self.stopping = True
+    @property
+    def needs_flush(self) -> bool:
+        return self._unflushed
+
+    @property
+    def holds_records(self) -> bool:
+        """Whether the application has received records that may not be committed yet."""
+        return self._unflushed or self._pending > 0
+
+    def mark_flushed(self) -> None:
+        """Record that the output of all processed records is durable."""
+        self._flushed = self._processed.copy()
+        self._serial += 1
+        self._unflushed = False
+
+    def build_request(self, *, attempt: bool = False) -> Request:
+        """With `attempt`, announce the delivered record, which commits all earlier ones."""
+        request = Request(self.id, self._fetched, self._flushed, self._serial)
+        if attempt and self._page and not self._unflushed:
+            request.attempt = self._page.places[self._page.done]
+        return request
+
+    def end_commit(self, request: Request, now: float) -> None:
+        self._committed = max(self._committed, request.serial)
+        self._commit_at = now + self._config.commit_every
+        self._urgent &= self._unflushed or self._batch is not None  # the response may want more
+
+    def rewind(self) -> None:
+        """Continue at the flushed position."""
+        self._fetched = ""
+        self._processed = replace(self._flushed.copy(), short=False)
+        self._page = self._batch = None
+        self._pending = 0
+        self._unflushed = self._resuming = self._at_end = False
+
+    def renew(self, sent_at: float, seconds: float, assignment: Assignment) -> None:
+        """Record a successful call. The lease runs from when it was sent."""
+        self._owned_until = max(self._owned_until, sent_at + seconds)
+        self._last_sent = max(self._last_sent, sent_at)
+        if assignment.version < self._assignment.version:  # responses arrive in any order
+            return
+        self._assignment = assignment
+        self._urgent |= assignment.revoked or (assignment.commit_wanted and not self._page)
+        if assignment.interrupted and (self._search is None or self._search_generation != assignment.generation):
+            self._search, self._search_generation = {}, assignment.generation
+
+    def holds_lease(self, now: float) -> bool:
+        return not self.lost and now < self._owned_until
+
+    def needs_heartbeat(self, now: float, *, polling: bool) -> bool:
+        interval = min(self._config.session / 3, math.inf if polling else _BUSY_HEARTBEAT)
+        return bool(self.id) and not self.lost and now - self._last_sent >= interval
+
+    def next_precaution(self) -> Precaution | None:
+        """Call it once for each delivered record, if the member has a dead-letter topic.
+
+        A member that inherits a range from a crashed one announces its first records, so that the
+        group can count a crash against exactly one. After those, it commits at growing intervals.
+        Each further crash thus leaves the committed position much closer to the record.
+        """
+        if self._search is None or not self._page or not self._page.places:
+            return None
+        where, _ = self._page.places[self._page.done]
+        seen, due = self._search.get(where, (0, 0))
+        # Without a commit, a crash would be counted against the previous record.
+        precaution = Precaution.CHECKPOINT if self._announced else None
+        if seen < _NARROWING:
+            precaution = Precaution.ANNOUNCE
+        elif seen >= due:
+            precaution, due = Precaution.CHECKPOINT, seen + 1 + seen // _NARROWING
+        self._search[where], self._announced = (seen + 1, due), precaution is Precaution.ANNOUNCE
+        return precaution

@@ -1,86 +1,403 @@
-"""The producer: a bounded buffer, and one thread per lane."""
+"""The producer: a bounded buffer, and one worker for each lane that has records."""
 
+import contextlib
+import copy
+import inspect
 import math
 import secrets
-import threading
 import time as clock
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
-from threading import Event
-from typing import Self
+from typing import ClassVar, Self, TypeAlias
 
 from connectrpc.code import Code
 
-from ._client import Client
-from ._connection import method
-from ._errors import MalachiError, canceled, check_range, from_produce_error
+from ._client import AsyncClient, BaseClient, Client, connection_of
+from ._compression import Compressor
+from ._connection import GET_ROUTES, method
+from ._errors import MalachiError, canceled, check_count, check_range, from_produce_error, invalid
 from ._lane import Expire, Lane, Outcome, Send, Wait
-from ._records import Data, Headers, encode_record, logger
-from ._wait import backoff, raise_if_canceled
+from ._process import call_at_exit, check_fork, reset_after_fork
+from ._records import Data, Headers, _bytes_of, add_headers, encode_record, logger
+from ._runtime import THREADS, run
+from ._tracer import EndSpan
+from ._wait import Cancel, Throttle, When, backoff, raise_if_canceled
 from .v1.common_pb import Record
-from .v1.produce_pb import GetRoutesRequest, GetRoutesResponse, ProduceRequest, ProduceResponse
+from .v1.produce_pb import GetRoutesRequest, ProduceRequest, ProduceResponse
 
-GET_ROUTES = method("ProduceService", "GetRoutes", GetRoutesRequest, GetRoutesResponse)
 _PRODUCE = method("ProduceService", "Produce", ProduceRequest, ProduceResponse)
 
 # From this feature level, every broker deduplicates by producer and sequence.
 _IDEMPOTENT_LEVEL = 6
 _ROUTES_MAX_AGE = 60
-# A thread cannot wait for a condition and an event at once, so it checks the event this often.
-_CANCEL_INTERVAL = 0.05
+
+OnResult: TypeAlias = Callable[[MalachiError | None], object]
 
 
 @dataclass(slots=True)
 class _Pending:
     record: Record
     size: int
-    on_result: Callable[[MalachiError | None], None] | None
+    on_result: OnResult | None
+    end_span: EndSpan | None = None
 
 
-class Producer:
+@dataclass(eq=False)
+class _Track:
+    """A lane and its worker."""
+
+    lane: Lane[_Pending, MalachiError]
+    # The broker's deduplication key. It is never reused, so neither is a sequence.
+    producer: str = field(default_factory=lambda: secrets.token_hex(16))
+    # The sequence of the batch whose results are not yet reported.
+    working: float = math.inf
+    is_alive: Callable[[], bool] | None = None
+    idle: bool = False
+
+
+@dataclass(eq=False)
+class _Flush:
+    failure: MalachiError | None
+
+
+# The producers that have buffered records, or failures that are not logged yet.
+_unfinished: set["BaseProducer"] = set()
+
+
+class BaseProducer:
     """Writes records to a topic in batches, in order per key, and without duplicates.
 
-    It is safe for concurrent use. Close it, or use it in a `with` statement, or buffered records
-    are lost at exit.
+    After a fork, the child's producer is empty: the parent sends the records that it had buffered.
 
     Args:
         lanes: Concurrent requests. Each key stays in one lane, as do all keyless records.
         max_batch_bytes: The size of a request. The default fits the body limit of a default nginx.
         max_buffered_bytes: `send` and `enqueue` wait while this much is unacknowledged.
+        compress: Compress requests while that makes them smaller.
     """
+
+    _client_type: ClassVar[type[BaseClient]] = BaseClient
 
     def __init__(
         self,
-        client: Client,
+        client: BaseClient,
         topic: str,
         *,
         lanes: int = 2,
         max_batch_bytes: int = 960 << 10,
         max_buffered_bytes: int = 32 << 20,
+        compress: bool = True,
     ) -> None:
-        check_range("lanes", lanes, 1, 64)
+        check_count("lanes", lanes, 1, 64)
         check_range("max_batch_bytes", max_batch_bytes, 1, 4 << 20)
         check_range("max_buffered_bytes", max_buffered_bytes, 1, math.inf)
-        self._connection = client._connection
+        self._connection = connection_of(client, self._client_type, topic)
+        self._runtime = self._connection.runtime
+        self._tracer = client._tracer
         self._topic = topic
+        self._lane_count = lanes
+        self._max_batch_bytes = max_batch_bytes
         self._max_buffered_bytes = max_buffered_bytes
-        self._aborted = Event()
-        self._changed = threading.Condition()  # guards the following
-        self._lanes: list[Lane[_Pending, MalachiError]] = [
-            Lane(max_bytes=max_batch_bytes, max_records=8192, timeout=self._connection.retry_timeout, backoff=backoff)
-            for _ in range(lanes)
-        ]
-        self._buffered_bytes = 0
-        # For each lane, the sequence of the batch whose results are not yet reported.
-        self._working = dict.fromkeys(self._lanes, math.inf)
-        self._unreported: MalachiError | None = None  # the first failure without on_result
+        self._compressor = Compressor(self._runtime) if compress else None
         self._level: int | None = None
         self._routes_expire_at = 0.0
         self._closed = False
-        for lane in self._lanes:
-            threading.Thread(target=self._run, args=(lane,), name=f"malachi-producer-{topic}", daemon=True).start()
+        self._aborted = False
+        reset_after_fork(self)
+
+    def _reset(self) -> None:
+        _unfinished.discard(self)
+        self._changed = self._runtime.monitor()  # guards the following
+        timeout = self._connection.retry_timeout
+        self._tracks = [
+            _Track(Lane(max_bytes=self._max_batch_bytes, max_records=8192, timeout=timeout, backoff=backoff))
+            for _ in range(self._lane_count)
+        ]
+        self._buffered_bytes = 0
+        self._failure: MalachiError | None = None  # the first that nobody observed
+        self._unlogged: MalachiError | None = None  # the latest, until it is logged
+        self._failure_log = Throttle(10)
+        self._flushes: set[_Flush] = set()
+
+    def clear_failure(self) -> MalachiError | None:
+        """Return the failure that makes every flush fail, and let later flushes succeed again."""
+        with self._changed.lock:
+            failure, self._failure = self._failure, None
+        return failure
+
+    async def _send(self, record: Record, size: int, key: Data | None, cancel: Cancel | None) -> None:
+        results: list[MalachiError | None] = []
+        abandoned = False
+
+        def on_result(error: MalachiError | None) -> None:
+            with self._changed.lock:
+                results.append(error)
+                if error and abandoned:
+                    self._note_unobserved(error, 1)
+
+        buffered = False
+        try:
+            await self._add(self._prepare(record, size, cancel, on_result), key, cancel)
+            buffered = True
+            await self._changed.wait_until(lambda: bool(results), cancel)
+        except BaseException as error:
+            with self._changed.lock:
+                abandoned = True
+                if results and results[0]:
+                    self._note_unobserved(results[0], 1)
+            if buffered and isinstance(error, MalachiError):
+                error.outcome_unknown = True
+            raise
+        if results[0]:
+            raise results[0]
+
+    def _prepare(self, record: Record, size: int, cancel: Cancel | None, on_result: OnResult | None) -> _Pending:
+        check_fork()
+        if cancel is not None:
+            raise_if_canceled(cancel)
+        if on_result is not None and (not callable(on_result) or inspect.iscoroutinefunction(on_result)):
+            raise invalid("on_result must be a function that is not asynchronous")
+        if not self._tracer:
+            return _Pending(record, size, on_result)
+        headers = [(header.key, _bytes_of(header.value) or b"") for header in record.headers]
+        added, end_span = self._tracer.start_send(self._topic, headers)
+        return _Pending(record, add_headers(record, size, added) or size, on_result, end_span)
+
+    def _has_room(self, pending: _Pending) -> bool:
+        # A record larger than the whole buffer is admitted alone.
+        return not self._buffered_bytes or self._buffered_bytes + pending.size <= self._max_buffered_bytes
+
+    def _try_add(self, pending: _Pending, key: Data | None) -> bool:
+        track = self._tracks[zlib.crc32(key.encode() if isinstance(key, str) else key or b"") % self._lane_count]
+        with self._changed.lock:
+            if self._closed or not self._has_room(pending):
+                return False
+            newest = track.lane.newest
+            # KeyboardInterrupt can come at any point, so nothing counts the record before this.
+            track.lane.add(pending, pending.size, clock.monotonic())
+            self._buffered_bytes += pending.size
+            if track.lane.newest != newest or not track.is_alive or track.idle:
+                self._wake(track)
+        return True
+
+    async def _add(self, pending: _Pending, key: Data | None, cancel: Cancel | None) -> None:
+        try:
+            while not self._try_add(pending, key):
+                if self._closed:
+                    raise MalachiError(Code.FAILED_PRECONDITION, "the producer is closed: create another")
+                self._wake_all()
+                await self._changed.wait_until(lambda: self._closed or self._has_room(pending), cancel)
+        except BaseException as error:
+            if pending.end_span:
+                pending.end_span(error)
+            raise
+
+    def _wake(self, track: _Track) -> None:
+        """Make sure that a lane has a worker, and that it is awake. The caller holds the lock."""
+        _unfinished.add(self)
+        call_at_exit(_finish_all)
+        if not track.is_alive or not track.is_alive():
+            track.is_alive = self._runtime.spawn(
+                lambda: self._work(track), "malachi-producer", on_cancel=lambda: self._fail_remaining(track)
+            )
+        elif track.idle:
+            self._changed.notify()
+            track.idle = False
+
+    def _wake_all(self) -> None:
+        """An interrupted enqueue may not have woken its lane."""
+        with self._changed.lock:
+            for track in self._tracks:
+                if track.lane.oldest < math.inf:
+                    self._wake(track)
+
+    async def _flush(self, cancel: Cancel | None) -> None:
+        check_fork()
+        with self._changed.lock:
+            newest = {track: track.lane.newest for track in self._tracks}
+            flush = _Flush(self._failure)
+            self._flushes.add(flush)
+
+        def drained() -> bool:
+            return all(min(track.working, track.lane.oldest) > last for track, last in newest.items())
+
+        try:
+            self._wake_all()
+            await self._changed.wait_until(drained, cancel)
+        except MalachiError as error:
+            error.outcome_unknown = True
+            raise
+        finally:
+            with self._changed.lock:
+                self._flushes.discard(flush)
+        if flush.failure:
+            raise copy.copy(flush.failure) from flush.failure.__cause__  # each caller gets its own traceback
+
+    async def _close(self, cancel: Cancel | None) -> None:
+        check_fork()
+        with self._changed.lock:
+            self._closed = True
+            self._changed.notify()
+        try:
+            await self._flush(cancel)
+        finally:
+            self._abort()
+
+    def _abort(self) -> None:
+        """Make the workers fail the remaining records and end."""
+        with self._changed.lock:
+            self._closed = self._aborted = True
+            self._changed.notify()
+            self._log_failures(self._failure_log.take())
+
+    async def _exit(self, cause: BaseException | None) -> None:
+        try:
+            await self._close(None)
+        except MalachiError as error:
+            if cause is None:
+                raise
+            # It must not replace the exception, which may be a request to exit.
+            logger.error("could not write all records to topic %s: %s", self._topic, error)
+
+    async def _work(self, track: _Track) -> None:
+        """Perform a lane's steps until it is idle."""
+        while not self._aborted and await self._perform_step(track):
+            pass
+        if self._aborted:
+            self._fail_remaining(track)
+
+    def _fail_remaining(self, track: _Track) -> None:
+        with self._changed.lock:
+            track.working, track.is_alive = track.lane.oldest, None
+            outcomes = track.lane.abort(canceled())
+        self._settle(track, outcomes)
+
+    async def _perform_step(self, track: _Track) -> bool:
+        """Return False if the worker must end."""
+        lane = track.lane
+
+        def has_work() -> bool:
+            track.idle = lane.oldest == math.inf
+            return not track.idle or self._closed
+
+        await self._changed.wait_until(has_work, seconds=self._runtime.linger)
+        with self._changed.lock:
+            track.working, track.idle = lane.oldest, False
+            step = lane.next(clock.monotonic())
+            if step is None:
+                track.is_alive = None
+                return False
+        match step:
+            case Wait():
+                await self._changed.wait_until(lambda: self._aborted, seconds=step.seconds)
+            case Expire():
+                error = MalachiError(Code.DEADLINE_EXCEEDED, "not sent: retry_timeout expired in the queue")
+                self._settle(track, [Outcome(item, error) for item in step.items])
+            case Send():
+                await self._send_batch(track, step)
+        return True
+
+    async def _send_batch(self, track: _Track, step: Send[_Pending]) -> None:
+        """Send a request once, and report the results that are final."""
+        count, idempotent = len(step.items), False
+        faults: list[MalachiError | None] = [canceled(outcome_unknown=True)] * count
+        try:
+            idempotent = await self._read_level() >= _IDEMPOTENT_LEVEL
+            request = ProduceRequest(topic=self._topic, records=[p.record for p in step.items], allow_partial=True)
+            if idempotent:
+                request.producer, request.sequence = track.producer, step.sequence
+            response = await self._connection.call(
+                _PRODUCE, request, retry_timeout=0, at_most_once=True, compressor=self._compressor
+            )
+            faults = _errors_by_record(response, count)
+            if any(fault and fault.code == Code.UNAVAILABLE for fault in faults):
+                self._connection.fail_over()
+        except MalachiError as error:
+            faults = [error] * count
+        except BaseException as error:  # a dead thread would leave callers waiting forever
+            if self._runtime is not THREADS and not isinstance(error, Exception):
+                raise
+            logger.exception("unexpected error in a producer")
+            faults = [MalachiError(Code.INTERNAL, repr(error), outcome_unknown=True)] * count
+        finally:
+            with self._changed.lock:
+                outcomes = track.lane.finish(faults, clock.monotonic(), idempotent=idempotent)
+            if len(outcomes) < count and (fault := next(filter(None, faults), None)):
+                self._connection.report_retry(f"a write to topic {self._topic}", step.opened_at, fault)
+            self._settle(track, outcomes)
+
+    async def _read_level(self) -> int:
+        """Return the cluster's feature level, which never decreases, and discover brokers."""
+        with self._changed.lock:
+            if self._level is not None and clock.monotonic() < self._routes_expire_at:
+                return self._level
+            self._routes_expire_at = clock.monotonic() + _ROUTES_MAX_AGE
+        try:
+            routes = await self._connection.call(GET_ROUTES, GetRoutesRequest(topic=self._topic), retry_timeout=0)
+        except MalachiError:
+            if self._level is None:
+                raise
+            return self._level
+        with self._changed.lock:
+            self._level = max(self._level or 0, routes.level)
+            return self._level
+
+    def _settle(self, track: _Track, outcomes: list[Outcome[_Pending, MalachiError]]) -> None:
+        unobserved = []
+        for outcome in outcomes:
+            item = outcome.item
+            error = outcome.fault.with_outcome(unknown=outcome.unknown) if outcome.fault else None
+            if error and not item.on_result:
+                unobserved.append(error)
+            if item.end_span:
+                _call_back(item.end_span, error)
+            if item.on_result:
+                _call_back(item.on_result, error)
+        with self._changed.lock:
+            if unobserved:
+                self._note_unobserved(unobserved[0], len(unobserved))
+            self._buffered_bytes -= sum(outcome.item.size for outcome in outcomes)
+            track.working = math.inf
+            self._forget_if_finished()
+            self._changed.notify()
+
+    def _note_unobserved(self, error: MalachiError, count: int) -> None:
+        """Make every waiting and later flush fail. The caller holds the lock."""
+        self._failure = self._failure or error
+        for flush in self._flushes:
+            flush.failure = flush.failure or self._failure
+        self._unlogged = error
+        _unfinished.add(self)
+        self._log_failures(self._failure_log.add(count) or (self._failure_log.take() if self._aborted else 0))
+
+    def _log_failures(self, count: int) -> None:
+        if count:
+            logger.warning("could not write %d records to topic %s: %s", count, self._topic, self._unlogged)
+            self._unlogged = None
+            self._forget_if_finished()
+
+    def _forget_if_finished(self) -> None:
+        if self._buffered_bytes <= 0 and not self._unlogged:
+            _unfinished.discard(self)
+
+    def _finish_at_exit(self, overdue: Cancel) -> None:
+        if self._runtime is THREADS:  # tasks cannot run any more
+            with contextlib.suppress(MalachiError):  # it is logged
+                run(self._flush(overdue))
+        with self._changed.lock:
+            self._log_failures(self._failure_log.take())
+            if self._buffered_bytes > 0:
+                message = "exiting with %d bytes of unacknowledged records for topic %s: close the producer first"
+                logger.warning(message, self._buffered_bytes, self._topic)
+            _unfinished.discard(self)
+
+
+class Producer(BaseProducer):
+    """Writes records to a topic. It is safe for threads. `BaseProducer` lists the arguments."""
+
+    _client_type = Client
 
     def send(
         self,
@@ -89,18 +406,13 @@ class Producer:
         key: Data | None = None,
         headers: Headers = (),
         time: datetime | None = None,
-        cancel: Event | None = None,
+        cancel: Cancel | None = None,
     ) -> None:
         """Write a record, and return when it is durable. Strings are stored as UTF-8.
 
-        Setting `cancel` ends only the wait: a buffered record may still be stored.
+        Setting `cancel` ends only the wait: a buffered record is still sent, as by `enqueue`.
         """
-        results: list[MalachiError | None] = []
-        self.enqueue(value, key=key, headers=headers, time=time, cancel=cancel, on_result=results.append)
-        with self._changed:
-            self._wait_for(lambda: bool(results), cancel, outcome_unknown=True)
-        if results[0]:
-            raise results[0]
+        run(self._send(*encode_record(value, key, headers, time), key, cancel))
 
     def enqueue(
         self,
@@ -109,148 +421,91 @@ class Producer:
         key: Data | None = None,
         headers: Headers = (),
         time: datetime | None = None,
-        cancel: Event | None = None,
-        on_result: Callable[[MalachiError | None], None] | None = None,
+        cancel: Cancel | None = None,
+        on_result: OnResult | None = None,
     ) -> None:
         """Copy a record into the buffer, and wait only while that is full.
 
         If it raises, the record is not sent. A later failure goes to `on_result`, or without it to
-        the next `flush` or `close`. `on_result` gets None if the record is durable. It runs on the
-        producer's thread, and must not call the producer.
+        every `flush` and `close` until `clear_failure`. `on_result` gets None if the record is
+        durable. It runs on the producer's thread, and must not call the producer.
         """
-        raise_if_canceled(cancel)
         record, size = encode_record(value, key, headers, time)
-        lane = self._lanes[zlib.crc32(key.encode() if isinstance(key, str) else key or b"") % len(self._lanes)]
-        with self._changed:
-            # A record larger than the whole buffer is admitted alone.
-            room = max(self._max_buffered_bytes - size, 0)
-            self._wait_for(lambda: self._closed or self._buffered_bytes <= room, cancel, outcome_unknown=False)
-            if self._closed:
-                raise MalachiError(Code.FAILED_PRECONDITION, "the producer is closed: create another")
-            # KeyboardInterrupt can come at any point, so nothing counts the record before this.
-            lane.add(_Pending(record, size, on_result), size, clock.monotonic())
-            self._buffered_bytes += size
-            self._changed.notify_all()
+        pending = self._prepare(record, size, cancel, on_result)
+        if not self._try_add(pending, key):  # the usual case needs no coroutine
+            run(self._add(pending, key, cancel))
 
-    def flush(self, *, cancel: Event | None = None) -> None:
+    def flush(self, *, cancel: Cancel | None = None) -> None:
         """Wait for all earlier records. Raise the first failure that had no `on_result`."""
-        with self._changed:
-            newest = {lane: lane.newest for lane in self._lanes}
+        run(self._flush(cancel))
 
-            def drained() -> bool:
-                return all(min(self._working[lane], lane.oldest) > last for lane, last in newest.items())
-
-            self._changed.notify_all()  # an interrupted enqueue may not have woken its lane
-            self._wait_for(drained, cancel, outcome_unknown=True)
-            error, self._unreported = self._unreported, None
-        if error:
-            raise error
-
-    def close(self, *, cancel: Event | None = None) -> None:
+    def close(self, *, cancel: Cancel | None = None) -> None:
         """Flush, and refuse further records. Setting `cancel` fails the remaining ones."""
-        with self._changed:
-            self._closed = True
-        try:
-            self.flush(cancel=cancel)
-        finally:
-            self._aborted.set()
+        run(self._close(cancel))
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, _kind: object, cause: BaseException | None, _traceback: object) -> None:
-        try:
-            self.close()
-        except MalachiError as error:
-            if cause is None:
-                raise
-            # It must not replace the exception, which may be a request to exit.
-            logger.error("could not write all records to topic %s: %s", self._topic, error)
+        run(self._exit(cause))
 
-    def _wait_for(self, condition: Callable[[], bool], cancel: Event | None, *, outcome_unknown: bool) -> None:
-        while not condition():
-            if cancel and cancel.is_set():
-                raise canceled(outcome_unknown=outcome_unknown)
-            self._changed.wait(_CANCEL_INTERVAL if cancel else None)
 
-    def _run(self, lane: Lane[_Pending, MalachiError]) -> None:
-        """Perform a lane's steps until the producer is closed."""
-        # The broker's deduplication key. It is never reused, so neither is a sequence.
-        producer = secrets.token_hex(16)
-        while not self._aborted.is_set():
-            with self._changed:
-                self._changed.wait_for(lambda: lane.oldest < math.inf or self._closed)
-                self._working[lane] = lane.oldest
-                step = lane.next(clock.monotonic())
-            match step:
-                case None:
-                    return
-                case Wait():
-                    self._aborted.wait(step.seconds)
-                case Expire():
-                    error = MalachiError(Code.DEADLINE_EXCEEDED, "not sent: retry_timeout expired in the queue")
-                    self._settle(lane, [Outcome(item, error) for item in step.items])
-                case Send():
-                    faults, idempotent = self._attempt(producer, step)
-                    with self._changed:
-                        outcomes = lane.finish(faults, clock.monotonic(), idempotent=idempotent)
-                    self._settle(lane, outcomes)
-        with self._changed:
-            self._working[lane] = lane.oldest
-            outcomes = lane.abort(canceled())
-        self._settle(lane, outcomes)
+class AsyncProducer(BaseProducer):
+    """`Producer` for asyncio. Canceling a task has the effect that `cancel` has there."""
 
-    def _attempt(self, producer: str, step: Send[_Pending]) -> tuple[list[MalachiError | None], bool]:
-        """Send a request once. Return the error of each record, and whether a resend is safe."""
-        idempotent = False
-        try:
-            idempotent = self._read_level() >= _IDEMPOTENT_LEVEL
-            request = ProduceRequest(topic=self._topic, records=[p.record for p in step.items], allow_partial=True)
-            if idempotent:
-                request.producer, request.sequence = producer, step.sequence
-            response = self._connection.call(_PRODUCE, request, retry_timeout=0, at_most_once=True)
-            errors = _errors_by_record(response, len(step.items))
-        except MalachiError as error:
-            return [error] * len(step.items), idempotent
-        except BaseException as error:  # a dead thread would leave callers waiting forever
-            logger.exception("unexpected error in a producer")
-            return [MalachiError(Code.INTERNAL, repr(error), outcome_unknown=True)] * len(step.items), idempotent
-        if any(error and error.code == Code.UNAVAILABLE for error in errors):
-            self._connection.fail_over()
-        return errors, idempotent
+    _client_type = AsyncClient
 
-    def _read_level(self) -> int:
-        """Return the cluster's feature level, which never decreases, and discover brokers."""
-        with self._changed:
-            if self._level is not None and clock.monotonic() < self._routes_expire_at:
-                return self._level
-            self._routes_expire_at = clock.monotonic() + _ROUTES_MAX_AGE
-        try:
-            level = self._connection.call(GET_ROUTES, GetRoutesRequest(topic=self._topic), retry_timeout=0).level
-        except MalachiError:
-            if self._level is None:
-                raise
-            level = 0
-        with self._changed:
-            self._level = max(self._level or 0, level)
-            return self._level
+    async def send(
+        self, value: Data, *, key: Data | None = None, headers: Headers = (), time: datetime | None = None
+    ) -> None:
+        """Write a record, and return when it is durable."""
+        await self._send(*encode_record(value, key, headers, time), key, None)
 
-    def _settle(self, lane: Lane[_Pending, MalachiError], outcomes: list[Outcome[_Pending, MalachiError]]) -> None:
-        unreported = None
-        for outcome in outcomes:
-            error = outcome.fault.with_outcome(unknown=outcome.unknown) if outcome.fault else None
-            if not outcome.item.on_result:
-                unreported = unreported or error
-                continue
-            try:
-                outcome.item.on_result(error)
-            except BaseException:  # even SystemExit would end only this thread
-                logger.exception("on_result raised an exception")
-        with self._changed:
-            self._unreported = self._unreported or unreported
-            self._buffered_bytes -= sum(outcome.item.size for outcome in outcomes)
-            self._working[lane] = math.inf
-            self._changed.notify_all()
+    async def enqueue(
+        self,
+        value: Data,
+        *,
+        key: Data | None = None,
+        headers: Headers = (),
+        time: datetime | None = None,
+        on_result: OnResult | None = None,
+    ) -> None:
+        """Copy a record into the buffer. If it raises or is canceled, the record is not sent."""
+        if self._runtime.must_share():
+            await self._runtime.share()
+        record, size = encode_record(value, key, headers, time)
+        pending = self._prepare(record, size, None, on_result)
+        if not self._try_add(pending, key):
+            await self._add(pending, key, None)
+
+    async def flush(self) -> None:
+        """Wait for all earlier records. Raise the first failure that had no `on_result`."""
+        await self._flush(None)
+
+    async def close(self) -> None:
+        """Flush, and refuse further records. Canceling it fails the remaining ones."""
+        await self._close(None)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, _kind: object, cause: BaseException | None, _traceback: object) -> None:
+        await self._exit(cause)
+
+
+def _finish_all() -> None:
+    check_fork()
+    producers = list(_unfinished)
+    deadline = clock.monotonic() + max((producer._connection.request_timeout for producer in producers), default=0)
+    for producer in producers:
+        producer._finish_at_exit(When(lambda: clock.monotonic() >= deadline))
+
+
+def _call_back(callback: OnResult, error: MalachiError | None) -> None:
+    try:
+        callback(error)
+    except BaseException:  # even SystemExit would end only this worker
+        logger.exception("on_result raised an exception")
 
 
 def _errors_by_record(response: ProduceResponse, count: int) -> list[MalachiError | None]:

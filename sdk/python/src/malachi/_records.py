@@ -1,7 +1,7 @@
 """Conversion between records and their wire form."""
 
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Literal, TypeAlias
 
@@ -9,16 +9,17 @@ from connectrpc.code import Code
 from protobuf import Oneof
 from protobuf.wkt import Timestamp
 
-from ._errors import MalachiError, invalid
+from ._errors import MalachiError, check_type, invalid
 from .v1 import common_pb
-from .v1.common_pb import Gap, Header, Payload, Reason
-from .v1.fetch_pb import FetchedRecord, FetchResponse
+from .v1.common_pb import Header, Payload, Reason
+from .v1.fetch_pb import FetchedRecord
 
 Data: TypeAlias = bytes | bytearray | memoryview | str
 Headers: TypeAlias = Mapping[str, Data] | Iterable[tuple[str, Data]]
 
 # An upper bound on the protobuf framing of a record, and of each of its headers.
 _FRAMING_BYTES = 40
+_MAX_BYTES, _MAX_HEADERS = 1 << 20, 64
 
 logger = logging.getLogger("malachi")
 
@@ -64,18 +65,8 @@ class Record:
         return f"Record(key={self.key!r}, value={self.value!r}, headers={self.headers!r})"
 
 
-def open_page(page: FetchResponse, on_gap: Callable[[Gap], None] | None) -> list[Record]:
-    """Report the gaps of a page with the DATA encoding, and return its records."""
-    for gap in page.gaps:
-        if on_gap:
-            on_gap(gap)
-        elif gap.kind == Gap.Kind.LOST:
-            logger.warning("skipping lost records in range %s", gap.range)
-    return [Record(record) for record in page.records]
-
-
 def encode_record(
-    value: Data, key: Data | None, headers: Headers, time: datetime | None
+    value: Data, key: Data | None, headers: Headers, time: datetime | Timestamp | None
 ) -> tuple[common_pb.Record, int]:
     """Copy a record into its wire form, and estimate its encoded size.
 
@@ -89,19 +80,34 @@ def encode_record(
         size += _check_limit("key size", len(key), 64 << 10)
     count = 0
     if headers:
-        for name, data in headers.items() if isinstance(headers, Mapping) else headers:
+        check_type("headers", headers, Iterable, "a dict or a list of pairs")
+        for header in headers.items() if isinstance(headers, Mapping) else headers:
+            if not isinstance(header, tuple | list) or len(header) != 2:
+                raise invalid("headers has an element that is not a pair: use a dict or a list of pairs")
+            name, data = header
             encoded = _to_bytes("header value", data)
             size += _check_limit("header key size", len(_to_bytes("header key", name)), 256) + len(encoded)
             if not isinstance(name, str):
                 raise invalid(f"the record's header key is {name!r}: use str")
             record.headers.append(Header(key=name, value=_payload(encoded)))
-        count = _check_limit("header count", len(record.headers), 64)
+        count = _check_limit("header count", len(record.headers), _MAX_HEADERS)
     if time is not None:
-        record.time = to_timestamp("the record's time", time)
-    return record, _check_limit("size", size, 1 << 20) + _FRAMING_BYTES * (1 + count)
+        record.time = time if isinstance(time, Timestamp) else to_timestamp("the record's time", time)
+    return record, _check_limit("size", size, _MAX_BYTES) + _FRAMING_BYTES * (1 + count)
+
+
+def add_headers(record: common_pb.Record, size: int, headers: Mapping[str, bytes]) -> int | None:
+    """Add to a result of `encode_record`, and return its new size, or None if there is no room."""
+    count = len(record.headers) + len(headers)
+    size += sum(len(name) + len(value) + _FRAMING_BYTES for name, value in headers.items())
+    if count > _MAX_HEADERS or size - _FRAMING_BYTES * (1 + count) > _MAX_BYTES:
+        return None
+    record.headers.extend(Header(key=name, value=_payload(value)) for name, value in headers.items())
+    return size
 
 
 def to_timestamp(name: str, time: datetime) -> Timestamp:
+    check_type(name, time, datetime, "a datetime")
     if not 1678 <= time.year <= 2261:  # brokers store 64 bits of nanoseconds
         raise invalid(f"{name} is {time}: use 1678 to 2261")
     return Timestamp.from_datetime(time.astimezone())  # a naive time is local
@@ -111,7 +117,10 @@ def _to_bytes(name: str, data: object) -> bytes:
     if isinstance(data, bytes):
         return data
     if isinstance(data, str):
-        return data.encode()
+        try:
+            return data.encode()
+        except UnicodeEncodeError:
+            raise invalid(f"the record's {name} is not valid Unicode: use bytes") from None
     if isinstance(data, bytearray | memoryview):
         return bytes(data)
     raise invalid(f"the record's {name} is of type {type(data).__name__}: use bytes or str")

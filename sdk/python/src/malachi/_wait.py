@@ -4,34 +4,56 @@ import math
 import random
 import time
 from collections.abc import Callable
-from threading import Event
+from typing import Protocol
 
-from ._errors import canceled
+from ._errors import canceled, invalid
 
 
-class AlsoWhen(Event):
-    """Adds a condition to a `cancel` event. Unlike `set`, that is safe in a signal handler."""
+class Cancel(Protocol):
+    """A `threading.Event` or an `asyncio.Event`."""
 
-    def __init__(self, cancel: Event | None, condition: Callable[[], bool]) -> None:
-        super().__init__()
-        self._cancel = cancel or Event()
+    def is_set(self) -> bool: ...
+
+
+class When:
+    """A `Cancel` that is set while a condition holds."""
+
+    def __init__(self, condition: Callable[[], bool]) -> None:
         self._condition = condition
 
     def is_set(self) -> bool:
-        return self._cancel.is_set() or self._condition()
-
-    def wait(self, timeout: float | None = None) -> bool:
-        return self._cancel.wait(timeout)
+        return self._condition()
 
 
-def raise_if_canceled(cancel: Event | None) -> None:
-    if cancel and cancel.is_set():
+def raise_if_canceled(cancel: Cancel | None) -> None:
+    if cancel is None:
+        return
+    if not hasattr(cancel, "is_set"):
+        raise invalid(f"cancel is of type {type(cancel).__name__}: use an Event")
+    if cancel.is_set():
         raise canceled()
 
 
-def sleep(seconds: float, cancel: Event | None) -> None:
-    """Return after a time, or as soon as `cancel` is set."""
-    (cancel or Event()).wait(seconds)
+class Throttle:
+    """Counts events, and allows one log line about them per interval."""
+
+    def __init__(self, interval: float) -> None:
+        self._interval = interval
+        self._next_at = -math.inf
+        self._count = 0
+
+    def add(self, count: int = 1) -> int:
+        """Return the number of events to report now, or 0."""
+        self._count += count
+        if time.monotonic() < self._next_at:
+            return 0
+        self._next_at = time.monotonic() + self._interval
+        return self.take()
+
+    def take(self) -> int:
+        """Return the number of events that are not reported yet."""
+        count, self._count = self._count, 0
+        return count
 
 
 def backoff(failures: int) -> float:

@@ -1,0 +1,72 @@
+"""What the two adapters share: the messages of e2e/conformance/protocol."""
+
+import json
+import urllib.request
+from base64 import b64decode, b64encode
+from typing import Any
+
+from malachi import Code, MalachiError, Record
+
+Message = dict[str, Any]
+
+
+def ask(url: str, kind: str, **fields: object) -> Message:
+    with urllib.request.urlopen(url, json.dumps({"type": kind, **fields}).encode()) as response:
+        return dict(json.load(response))
+
+
+def consumer_options(job: Message) -> Message:
+    return {
+        "start": "latest" if job["latest"] else "earliest",
+        "cursor": job["cursor"],
+        "max_records": job["maxRecords"],
+        "exit_at_end": job["exitAtEnd"],
+        "fail_on_gap": True,
+    }
+
+
+def member_options(job: Message) -> Message:
+    return {
+        "session": job["sessionMs"] / 1000,
+        "max_records": job["maxRecords"],
+        "exit_at_end": job["exitAtEnd"],
+        "name": job.get("name"),
+        "commit": "manual" if job.get("manual") else "auto",
+    }
+
+
+def batch_options(job: Message) -> Message:
+    return {"max_records": job["batchRecords"], "max_wait": job["batchWaitMs"] / 1000}
+
+
+def handler_options(job: Message) -> Message:
+    return {
+        "max_attempts": job["maxAttempts"],
+        "min_backoff": 0.001,
+        "max_backoff": 0.001,
+        "dead_letter_topic": job["deadLetterTopic"] or None,
+    }
+
+
+def decode(record: Message) -> Message:
+    """Return the arguments of `enqueue`."""
+    return {
+        "value": b64decode(record["value"] or ""),
+        "key": None if record["key"] is None else b64decode(record["key"]),
+        "headers": [(header["key"], b64decode(header["value"])) for header in record.get("headers", [])],
+    }
+
+
+def encode(record: Record) -> Message:
+    return {
+        "key": None if record.key is None else b64encode(record.key).decode(),
+        "value": b64encode(record.value).decode(),
+        "headers": [{"key": key, "value": b64encode(value).decode()} for key, value in record.headers],
+    }
+
+
+def describe(error: BaseException) -> Message:
+    if not isinstance(error, MalachiError):
+        return {"message": repr(error)}
+    canceled = error.code == Code.CANCELED
+    return {"message": str(error), "canceled": canceled, "reason": error.reason, "unknown": error.outcome_unknown}

@@ -1,0 +1,174 @@
+"""The handler interface of a group member: retries and dead letters."""
+
+import math
+from collections.abc import Callable
+from contextlib import nullcontext
+
+from connectrpc.code import Code
+
+from ._connection import GET_ROUTES
+from ._errors import MalachiError, check_count, check_range, check_type, invalid
+from ._grouploop import BaseGroupConsumer
+from ._member import Precaution, Shape
+from ._producer import BaseProducer
+from ._records import Record, add_headers, encode_record, logger
+from ._runtime import NotAwaitedError
+from ._wait import Throttle, raise_if_canceled
+from .v1.produce_pb import GetRoutesRequest
+
+_PREFIX = "malachi-dead-letter-"
+_CRASHED = "the process ended while it handled this record"
+_MAX_ERROR_BYTES = 1024
+
+
+class Handling:
+    """One call of `handle`."""
+
+    def __init__(
+        self,
+        member: BaseGroupConsumer,
+        handler: Callable[[Record], object],
+        max_attempts: int,
+        min_backoff: float,
+        max_backoff: float,
+        dead_letter_topic: str | None,
+    ) -> None:
+        check_count("max_attempts", max_attempts, 1, math.inf)
+        check_range("min_backoff", min_backoff, 0, math.inf)
+        check_range("max_backoff", max_backoff, 0, math.inf)
+        check_type("dead_letter_topic", dead_letter_topic, str | None, "a string")
+        if not callable(handler):
+            raise invalid(f"handler is of type {type(handler).__name__}: use a function")
+        if member._config.manual:
+            raise invalid('handle commits automatically: remove commit="manual"')
+        if dead_letter_topic == member._topic:
+            raise invalid("dead_letter_topic is the topic that the member reads: use another")
+        self._member = member
+        self._handler = handler
+        self._max_attempts = max_attempts
+        self._min_backoff, self._max_backoff = min_backoff, max_backoff
+        self._topic = dead_letter_topic
+        self._producer = BaseProducer(member._client, dead_letter_topic, lanes=1) if dead_letter_topic else None
+        self._log = Throttle(10)
+
+    async def run(self) -> None:
+        member, cause = self._member, None
+        loop = member._begin_loop()
+        try:
+            if not await self._check_topic():
+                return
+            records, shape = None, Shape(1)
+            while records := records or await member._next_delivery(loop, shape):
+                processed = await self._process(records[0])
+                if not processed and member._stopping:
+                    break
+                records = member._finish_delivery(loop, shape) if processed else None
+        except BaseException as error:
+            cause = error
+            raise
+        finally:
+            self._log_dead_letters(self._log.take())
+            if self._producer:
+                self._producer._abort()
+            await member._end_loop(loop, cause)
+
+    def _is_stop(self, error: MalachiError) -> bool:
+        return error.code == Code.CANCELED and self._member._stopping
+
+    async def _check_topic(self) -> bool:
+        """Fail now if the dead-letter topic is missing. Return False after `stop`."""
+        try:
+            if self._topic:
+                request = GetRoutesRequest(topic=self._topic)
+                await self._member._connection.call(GET_ROUTES, request, cancel=self._member._cancel_or_stop)
+        except MalachiError as error:
+            if self._is_stop(error):
+                return False
+            raise
+        return True
+
+    async def _process(self, record: Record) -> bool:
+        """Return False if the record is given up, after `stop` or an eviction."""
+        member = self._member
+        attempts = await self._take_precaution() if self._producer else 0
+        if attempts is None:
+            return False
+        failure, delay = None, self._min_backoff
+        while attempts < self._max_attempts:
+            if failure is not None:
+                if not await self._pause(min(delay, self._max_backoff)):
+                    return False
+                delay *= 2
+            attempts += 1
+            if (failure := await self._attempt(record)) is None:
+                return True
+            raise_if_canceled(member._cancel)
+        if not self._producer:
+            raise failure or AssertionError("only a member with a dead-letter topic counts crashes")
+        if not await member._current.confirm_lease(member._cancel):
+            return False
+        reason = _CRASHED if failure is None else f"{type(failure).__name__}: {failure}"
+        await self._send_dead_letter(self._producer, record, attempts, reason)
+        return True
+
+    async def _attempt(self, record: Record) -> Exception | None:
+        member, tracer = self._member, self._member._client._tracer
+        try:
+            with tracer.process(member._topic, member._group, record) if tracer else nullcontext():
+                await member._runtime.resolve(self._handler(record))
+        except NotAwaitedError:
+            raise
+        except Exception as error:
+            return error
+        return None
+
+    async def _pause(self, seconds: float) -> bool:
+        """Wait before a retry, and return whether it may happen."""
+        member = self._member
+        try:
+            await member._runtime.sleep(seconds, member._cancel_or_stop)
+            return await member._current.confirm_lease(member._cancel_or_stop)
+        except MalachiError as error:
+            if self._is_stop(error):
+                return False
+            raise
+
+    async def _take_precaution(self) -> int | None:
+        """Return how often the delivered record has crashed a member, or None to give it up."""
+        member, current = self._member, self._member._current
+        with current.lock:
+            precaution = current.state.next_precaution()
+        if not precaution:
+            return 0
+        if current.state.needs_flush:
+            await member._flush(current)
+        try:
+            response = await current.commit(member._cancel_or_stop, attempt=precaution is Precaution.ANNOUNCE)
+            return response.crashes if response and await current.confirm_lease(member._cancel_or_stop) else None
+        except MalachiError as error:
+            if self._is_stop(error):
+                return None
+            raise
+
+    async def _send_dead_letter(self, producer: BaseProducer, record: Record, attempts: int, reason: str) -> None:
+        member = self._member
+        values = {
+            "topic": member._topic,
+            "group": member._group,
+            "id": record.id,
+            "attempts": str(attempts),
+            "error": reason.encode(errors="replace")[:_MAX_ERROR_BYTES].decode(errors="ignore"),
+        }
+        kept = [header for header in record.headers if not header[0].startswith(_PREFIX)]
+        letter, size = encode_record(record.value, record.key, kept, record._wire.time)
+        if grown := add_headers(letter, size, {_PREFIX + name: value.encode() for name, value in values.items()}):
+            size = grown
+        else:
+            letter, size = encode_record(record.value, record.key, record.headers, record._wire.time)
+            logger.warning("a dead letter for topic %s has no room for its headers: %s", self._topic, values)
+        await producer._send(letter, size, record.key, member._cancel)
+        self._log_dead_letters(self._log.add())
+
+    def _log_dead_letters(self, count: int) -> None:
+        if count:
+            logger.warning("group %s sent %d records to dead-letter topic %s", self._member._group, count, self._topic)

@@ -1,0 +1,18 @@
+"""The interface through which a client traces records, without depending on a library."""
+
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from typing import Protocol, TypeAlias, runtime_checkable
+
+from ._records import Record
+
+EndSpan: TypeAlias = Callable[[BaseException | None], None]
+
+
+@runtime_checkable
+class Tracer(Protocol):
+    def start_send(self, topic: str, headers: list[tuple[str, bytes]]) -> tuple[dict[str, bytes], EndSpan]:
+        """Start the span of a record. Return the headers to add, and the function that ends it."""
+
+    def process(self, topic: str, group: str, record: Record) -> AbstractContextManager[object]:
+        """Return the span in which a handler runs."""

@@ -1,0 +1,156 @@
+import contextlib
+import gzip
+import shutil
+import signal
+import socket
+import ssl
+import subprocess
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+from fake import Call, FakeBroker, Serve
+from protobuf.wkt import Empty
+
+from malachi import Client, MalachiError
+from malachi._proxy import find_proxy
+from malachi.v1.admin_pb import ListTopicsRequest, ListTopicsResponse
+from malachi.v1.common_pb import PageRequest
+
+OK = b"HTTP/1.1 200 OK\r\ncontent-type: application/proto\r\n"
+BODY = ListTopicsResponse(next_page_token="next").to_binary()
+
+
+@contextlib.contextmanager
+def responding(response: Iterable[bytes]) -> Iterator[tuple[str, list[bytes]]]:
+    """Serve one connection with raw bytes. Yield the URL and the request."""
+    requests: list[bytes] = []
+
+    def respond() -> None:
+        with contextlib.suppress(OSError), listener.accept()[0] as peer:
+            requests.append(peer.recv(1 << 16))
+            for part in response:
+                peer.sendall(part)
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        thread = threading.Thread(target=respond, daemon=True)
+        thread.start()
+        yield f"http://127.0.0.1:{listener.getsockname()[1]}", requests
+
+
+def call(url: str, timeout: float = 60) -> str:
+    with Client(url, credential="k", allow_insecure_credential=True, request_timeout=timeout, retry_timeout=0.001) as c:
+        return c.admin.list_topics(ListTopicsRequest()).next_page_token
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        OK + b"\r\n" + BODY,
+        b"HTTP/1.1 100 Continue\r\n\r\n" + OK + b"content-length: 6\r\n\r\n" + BODY,
+        OK + b"Transfer-Encoding: chunked\r\n\r\n1;x\r\n%b\r\n5\r\n%b\r\n0\r\na: b\r\n\r\n" % (BODY[:1], BODY[1:]),
+        OK + b"content-encoding: gzip\r\n\r\n" + gzip.compress(BODY),
+    ],
+    ids=["until the end", "length", "chunks", "gzip"],
+)
+def test_response_framing(response: bytes) -> None:
+    with responding(bytes([byte]) for byte in response) as (url, _):
+        assert call(url) == "next"
+
+
+BAD_RESPONSES: dict[str, Callable[[], bytes]] = {
+    "Temporary Redirect": lambda: b"HTTP/1.1 307 X\r\nlocation: /other\r\n\r\n",
+    "response exceeds": lambda: OK + b"content-length: 99999999999\r\n\r\n",
+    "exceeds 67108864": lambda: OK + b"content-encoding: gzip\r\n\r\n" + gzip.compress(bytes(65 << 20), 1),
+    "header exceeds": lambda: OK + b"a" * (1 << 20),
+    "invalid length": lambda: OK + b"content-length: -1\r\n\r\n",
+    "closed before the end": lambda: OK + b"content-length: 7\r\n\r\n" + BODY,
+    "not HTTP": lambda: b"SSH-2.0\r\n\r\n",
+    "not valid": lambda: OK + b"\r\n\xff\xff",
+    "content type 'text/html'": lambda: b"HTTP/1.1 200 OK\r\ncontent-type: text/html\r\n\r\n",
+}
+
+
+@pytest.mark.parametrize("message", BAD_RESPONSES)
+def test_bad_responses_are_errors(message: str) -> None:
+    with responding([BAD_RESPONSES[message]()]) as (url, _), pytest.raises(MalachiError, match=message):
+        call(url)
+
+
+def test_the_timeout_covers_a_response_that_never_ends() -> None:
+    endless = iter(lambda: b"HTTP/1.1 100 Continue\r\n\r\n", None)
+    with responding(endless) as (url, _), pytest.raises(MalachiError, match="deadline_exceeded"):
+        call(url, 0.05)
+
+
+@pytest.mark.parametrize("kind", [Exception, TimeoutError, KeyboardInterrupt])
+def test_an_exception_of_a_signal_handler_passes_through(serve: Serve, kind: type[BaseException]) -> None:
+    main, done = threading.get_ident(), threading.Event()
+
+    def interrupt(_: Call) -> None:
+        signal.pthread_kill(main, signal.SIGUSR1)
+        done.wait(60)
+
+    def on_signal(*_: object) -> None:
+        raise kind("from the handler")
+
+    previous = signal.signal(signal.SIGUSR1, on_signal)
+    try:
+        with pytest.raises(kind, match=r"^from the handler$"):
+            call(serve(interrupt).url, 5)
+    finally:
+        done.set()
+        signal.signal(signal.SIGUSR1, previous)
+
+
+def test_only_other_hosts_than_loopback_are_proxied(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    with responding([OK + b"\r\n" + BODY]) as (proxy, requests):
+        monkeypatch.setenv("http_proxy", proxy.replace("//", "//u:p@"))
+        monkeypatch.setenv("no_proxy", "")
+        assert call(serve(lambda _: Empty()).url) == ""
+        assert call("http://broker.test:4040") == "next"
+    assert requests[0].startswith(b"POST http://broker.test:4040/malachi.v1.AdminService/ListTopics ")
+    assert b"proxy-authorization: Basic dTpw\r\n" in requests[0]
+
+
+def test_a_proxy_for_https_does_not_see_the_credential(monkeypatch: pytest.MonkeyPatch) -> None:
+    with responding([b"HTTP/1.1 403 Forbidden\r\n\r\n"]) as (proxy, requests):
+        monkeypatch.setenv("https_proxy", proxy)
+        monkeypatch.setenv("no_proxy", "")
+        with pytest.raises(MalachiError, match=r"through the proxy 127\.0\.0\.1: .* 403"):
+            call("https://broker.test")
+    assert requests == [b"CONNECT broker.test:443 HTTP/1.1\r\nhost: broker.test:443\r\n\r\n"]
+
+
+@pytest.mark.parametrize(
+    ("host", "proxied"), [("a.test", False), ("b.a.test", False), ("ba.test", True), ("192.0.2.7", False)]
+)
+def test_no_proxy(host: str, proxied: bool) -> None:
+    assert (
+        bool(find_proxy(urlsplit(f"https://{host}"), {"all": "proxy.test", "no": ".a.test, 192.0.2.0/24"})) == proxied
+    )
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+def test_tls_checks_the_authority_and_the_name(tmp_path: Path) -> None:
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out ca -subj /CN=test"
+    subprocess.run([*command.split(), "-addext", "subjectAltName=DNS:localhost"], cwd=tmp_path, check=True)
+    context, large = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "x" * (1 << 20)
+    context.load_cert_chain(tmp_path / "ca", tmp_path / "key")
+    broker = FakeBroker(lambda call: ListTopicsResponse(next_page_token=large + str(len(call.body) > len(large))))
+    broker.socket = context.wrap_socket(broker.socket, server_side=True)
+    threading.Thread(target=broker.serve_forever, args=(0.01,)).start()
+
+    def call_with(host: str, ca_file: Path | None) -> str:
+        with Client(f"https://{host}:{broker.server_port}", ca_file=ca_file, retry_timeout=0.001) as client:
+            return client.admin.list_topics(ListTopicsRequest(page=PageRequest(page_token=large))).next_page_token
+
+    try:
+        assert call_with("localhost", tmp_path / "ca") == large + "True"
+        for host, ca_file in ("localhost", None), ("127.0.0.1", tmp_path / "ca"):
+            with pytest.raises(MalachiError, match=r"certificate verify failed(?!.*outcome unknown)"):
+                call_with(host, ca_file)
+    finally:
+        broker.stop()
