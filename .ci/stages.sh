@@ -108,7 +108,7 @@ stage_deployments() {
 
 stage_quickstarts() {
   need "the browser tests" browser
-  make quickstarts sdk-package-check
+  make quickstarts sdk-package-check python-apps
 }
 
 # Each run prints its seed, which `make chaos SEED=n` repeats.

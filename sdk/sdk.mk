@@ -55,6 +55,10 @@ sdk-test: sdk-compile .tools/sdk-python ## run the SDKs' unit tests and simulati
 conformance: .tools/gotestsum sdk-packages ## run all three SDKs against real brokers (chromium, nginx): NAME=Conformance/kill picks some
 	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run 'Test$(NAME)' ./e2e/conformance
 
+.PHONY: python-apps
+python-apps: .tools/gotestsum sdk-packages ## run the Python SDK under gunicorn, uvicorn, Celery, multiprocessing and OpenTelemetry
+	SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 -run TestPythonApps ./e2e/conformance -args -python-apps
+
 .PHONY: benchsdk
 benchsdk: sdk-packages ## compare the throughput of the three SDKs on one broker (RUNS=5)
 	SDK_PACKAGES=$(abspath $(SDK_OUT)) go test -count=1 -timeout 30m -v -run TestThroughput ./e2e/conformance \
