@@ -1,5 +1,6 @@
 import { Code } from "@connectrpc/connect";
 import { checkFunctions, checkName, checkOptions, connectionOf } from "./arguments.js";
+import { countClears, flushSince } from "./clears.js";
 import type { Client } from "./client.js";
 import type { Connection } from "./connection.js";
 import { pollWaitMs, type Start, startPosition } from "./consumer.js";
@@ -65,6 +66,8 @@ interface Loop {
   idlePolls: number;
   /** Rebalances that the application has ignored since its last commit. */
   stalls: number;
+  /** The result of `countClears` when the member last held no unflushed record. */
+  clears: number;
   /** Ends the current wait. */
   wake?: () => void;
   /** The explicit commits in progress. */
@@ -201,6 +204,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
       end: "",
       idlePolls: 0,
       stalls: 0,
+      clears: 0,
     });
     if (this.#stopping) this.stop();
     const running = new AbortController();
@@ -212,6 +216,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
         if (loop.failure) throw loop.failure.error;
         throwIfAborted(signal);
         const { membership } = loop;
+        if (!membership.state.needsFlush(membership.state.processed)) loop.clears = countClears();
         const step = membership.state.next(membership.now());
         if (step.kind === "stop") break;
         // `stop` interrupts a call, but not those that it takes to finish a page without spans.
@@ -328,7 +333,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     if (beforeCommit && membership.state.needsFlush(mark)) {
       if (!(await membership.confirmLease(signal))) return;
       try {
-        await beforeCommit();
+        await flushSince(loop.clears, beforeCommit);
       } catch (error) {
         membership.state.rewind();
         loop.failure = { error };

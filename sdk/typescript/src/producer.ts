@@ -1,5 +1,6 @@
 import { Code } from "@connectrpc/connect";
 import { checkFunctions, checkName, checkOptions, connectionOf } from "./arguments.js";
+import { type Clear, recordClear, reportFlush } from "./clears.js";
 import type { Client } from "./client.js";
 import { Compressor } from "./compressor.js";
 import type { Connection } from "./connection.js";
@@ -76,6 +77,7 @@ export class Producer {
   #flushed = Promise.resolve();
   /** The first failure that no caller has observed, until `clearFailure`. */
   #failure: MalachiError | undefined;
+  #lastClear: Clear | undefined;
   /** The waiting flushes. Each keeps its own copy of the failure, which cannot be cleared. */
   readonly #flushes = new Set<{ failure: MalachiError | undefined }>();
   readonly #failureLog: CountingLog;
@@ -167,6 +169,7 @@ export class Producer {
    */
   async flush(options: Abortable = {}): Promise<void> {
     const { signal } = checkOptions(options);
+    if (this.#lastClear) reportFlush(this.#lastClear);
     const epoch = this.#epoch;
     this.#epoch = { pending: 0 };
     const drained = epoch.pending > 0 ? new Promise<void>((resolve) => (epoch.onDrained = resolve)) : undefined;
@@ -177,10 +180,14 @@ export class Producer {
     if (flush.failure) throw flush.failure;
   }
 
-  /** Lets later flushes succeed again, and returns the failure that they would have thrown. */
+  /**
+   * Lets later flushes succeed again, and returns the failure that they would have thrown. A group
+   * member that holds unflushed records still fails if its `beforeCommit` flushes this producer.
+   */
   clearFailure(): MalachiError | undefined {
     const failure = this.#failure;
     this.#failure = undefined;
+    if (failure) this.#lastClear = recordClear(failure);
     return failure;
   }
 

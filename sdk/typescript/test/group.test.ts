@@ -169,3 +169,22 @@ test("a dead letter's error is cut, and a full record is sent unchanged", async 
     assert.equal(broker.warnings.join().includes(error), count > 0);
   }
 });
+
+test("a cleared failure ends only the loops whose output it may have been", async () => {
+  const output = new FakeGroup();
+  const [shared, other] = [new Producer(output.client, "out"), new Producer(output.client, "other")];
+  const { broker, member } = start({ exitAtEnd: true, beforeCommit: () => shared.flush() });
+  const loop = async (failing: Producer) => {
+    for await (const record of member) {
+      if (record.id !== "5") continue;
+      output.failNext.Produce = Reason.TOPIC_NOT_FOUND;
+      await failing.enqueue(record);
+      await assert.rejects(failing.flush());
+      failing.clearFailure();
+    }
+  };
+  await assert.rejects(loop(shared), { reason: Reason.TOPIC_NOT_FOUND });
+  assert.equal(broker.committed, 0);
+  await loop(other);
+  assert.equal(broker.committed, 10);
+});
