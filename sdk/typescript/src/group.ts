@@ -34,7 +34,8 @@ export interface GroupOptions extends PageOptions, Abortable {
   commitEveryMs?: number;
   /**
    * Makes the output of the processed records durable. It runs between records, before they are
-   * committed. If it fails, they are not committed, and the loop ends with its error.
+   * committed. If it fails, they are not committed, and the loop ends with its error. With
+   * automatic commits it must not await `commit`, which would wait for it in turn.
    */
   beforeCommit?: () => unknown;
   /** End the loop after the records that were acknowledged before it began. */
@@ -72,6 +73,8 @@ interface Loop {
   wake?: () => void;
   /** The explicit commits in progress. */
   committing?: Promise<unknown> | undefined;
+  /** Resolves when the flushes so far have ended. */
+  flushing: Promise<unknown>;
   /** The failure of `beforeCommit`. */
   failure?: { readonly error: unknown };
 }
@@ -205,6 +208,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
       idlePolls: 0,
       stalls: 0,
       clears: 0,
+      flushing: Promise.resolve(),
     });
     if (this.#stopping) this.stop();
     const running = new AbortController();
@@ -326,21 +330,26 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   }
 
   /** Makes the output before the mark durable, unless the membership has ended. */
-  async #flush(loop: Loop, mark: Mark<ConsumerRecord>, signal: AbortSignal | undefined): Promise<void> {
+  #flush(loop: Loop, mark: Mark<ConsumerRecord>, signal: AbortSignal | undefined): Promise<void> {
     const { membership } = loop;
     const { beforeCommit } = this.#options;
-    if (loop.failure) throw loop.failure.error;
-    if (beforeCommit && membership.state.needsFlush(mark)) {
-      if (!(await membership.confirmLease(signal))) return;
-      try {
-        await flushSince(loop.clears, beforeCommit);
-      } catch (error) {
-        membership.state.rewind();
-        loop.failure = { error };
-        throw error;
+    // A concurrent call of `beforeCommit` could succeed while an earlier one is still writing.
+    const result = loop.flushing.then(async () => {
+      if (loop.failure) throw loop.failure.error;
+      if (beforeCommit && membership.state.needsFlush(mark)) {
+        if (!(await membership.confirmLease(signal))) return;
+        try {
+          await flushSince(loop.clears, beforeCommit);
+        } catch (error) {
+          membership.state.rewind();
+          loop.failure = { error };
+          throw error;
+        }
       }
-    }
-    membership.state.markFlushed(mark);
+      membership.state.markFlushed(mark);
+    });
+    loop.flushing = result.catch(() => undefined);
+    return result;
   }
 
   /** Lets the group trace a crash to the delivered record. Returns how many it has counted. */

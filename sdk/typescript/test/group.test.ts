@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setImmediate } from "node:timers/promises";
 import { Code, type ConsumerRecord, GroupConsumer, type GroupOptions, Producer, Reason } from "../src/index.js";
 import { FakeGroup } from "./fakegroup.js";
 
@@ -187,4 +188,21 @@ test("a cleared failure ends only the loops whose output it may have been", asyn
   assert.equal(broker.committed, 0);
   await loop(other);
   assert.equal(broker.committed, 10);
+});
+
+test("a commit waits for the flush of a concurrent one", async () => {
+  const buffer: string[] = [];
+  const beforeCommit = async () => {
+    if (buffer.splice(0).length === 0) return;
+    await setImmediate();
+    throw failure;
+  };
+  const { broker, member } = start({ beforeCommit });
+  await assert.rejects(async () => {
+    for await (const { id } of member) {
+      buffer.push(id);
+      await Promise.allSettled([member.commit(), member.commit()]);
+    }
+  }, failure);
+  assert.equal(broker.committed, 0);
 });
