@@ -140,15 +140,17 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
    */
   async handle(handler: Handler, options: HandleOptions = {}): Promise<void> {
     if (this.#config.manual) throw invalid('handle commits by itself: remove commit: "manual", or use a loop');
-    const { signal } = this.#options;
-    const retrier = new Retrier(this.#client, this.#group, handler, options, signal);
+    const retrier = new Retrier(this.#client, this.#group, handler, options, this.#options.signal);
     try {
       for await (const [record] of this.#run(singly, options.deadLetterTopic)) {
         const loop = this.#loop as Loop;
-        const { membership, interrupt } = loop;
         const crashes = options.deadLetterTopic ? await this.#takePrecaution(loop) : 0;
-        const confirmLease = (): Promise<boolean> => membership.confirmLease(signal);
-        if (await retrier.process(record as ConsumerRecord, crashes, confirmLease, interrupt.signal)) continue;
+        if (crashes === undefined) return;
+        const confirmLease = async (): Promise<boolean> => {
+          if (loop.failure) throw loop.failure.error; // the handler's commit failed, not its record
+          return (await loop.membership.confirmLease(this.#callSignal(loop)).catch(this.#unlessStopped)) ?? false;
+        };
+        if (await retrier.process(record as ConsumerRecord, crashes, confirmLease, loop.interrupt.signal)) continue;
         if (this.#stopping) return; // otherwise the member was evicted, and rejoins
       }
     } finally {
@@ -223,8 +225,6 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
         if (!membership.state.needsFlush(membership.state.processed)) loop.clears = countClears();
         const step = membership.state.next(membership.now());
         if (step.kind === "stop") break;
-        // `stop` interrupts a call, but not those that it takes to finish a page without spans.
-        const callSignal = this.#stopping ? signal : interrupt.signal;
         switch (step.kind) {
           case "deliver":
             yield step.records;
@@ -241,10 +241,10 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
             await this.#flush(loop, step.mark, signal);
             break;
           case "commit":
-            await membership.commit(callSignal).catch(this.#unlessStopped);
+            await membership.commit(this.#callSignal(loop)).catch(this.#unlessStopped);
             break;
           case "heartbeat":
-            await membership.heartbeat(callSignal).catch(this.#unlessStopped);
+            await membership.heartbeat(this.#callSignal(loop)).catch(this.#unlessStopped);
             break;
           case "abandon":
             await this.#abandon(loop);
@@ -269,8 +269,13 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     }
   }
 
+  /** `stop` interrupts a call, but not those that it takes to finish a page without spans. */
+  #callSignal(loop: Loop): AbortSignal | undefined {
+    return this.#stopping ? this.#options.signal : loop.interrupt.signal;
+  }
+
   /** Throws the error of a call, unless `stop` has interrupted it. */
-  readonly #unlessStopped = (error: unknown): void => {
+  readonly #unlessStopped = (error: unknown): undefined => {
     if (!this.#stopping || !(error instanceof MalachiError) || error.code !== Code.Canceled) throw error;
   };
 
@@ -352,14 +357,18 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     return result;
   }
 
-  /** Lets the group trace a crash to the delivered record. Returns how many it has counted. */
-  async #takePrecaution(loop: Loop): Promise<number> {
+  /**
+   * Lets the group trace a crash to the delivered record. Returns how many it has counted, or
+   * nothing if `stop` has interrupted the call.
+   */
+  async #takePrecaution(loop: Loop): Promise<number | undefined> {
     const { membership } = loop;
     const location = membership.state.locateDelivered();
     const precaution = location ? membership.search.next(location.slice) : "proceed";
     if (precaution === "proceed") return 0;
     await this.#flush(loop, membership.state.processed, this.#options.signal);
-    return membership.commit(this.#options.signal, precaution === "announce" ? location : undefined);
+    const announced = precaution === "announce" ? location : undefined;
+    return membership.commit(this.#callSignal(loop), announced).catch(this.#unlessStopped);
   }
 
   /**

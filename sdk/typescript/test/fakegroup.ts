@@ -17,6 +17,10 @@ export class FakeGroup {
   crashes = 0;
   /** The reason with which it refuses the next call of a method. */
   readonly failNext: Record<string, Reason | undefined> = {};
+  /** Replaces the responses of a method. */
+  readonly responders: Record<string, (call: Call) => Response> = {};
+  /** The methods that were called, in order. */
+  readonly methods: string[] = [];
   headers: Record<string, string> = {};
   readonly produced: Record<string, string>[] = [];
   readonly warnings: string[] = [];
@@ -29,6 +33,9 @@ export class FakeGroup {
   }
 
   #respond(call: Call): Response | Promise<Response> {
+    this.methods.push(call.method);
+    const responder = this.responders[call.method];
+    if (responder) return responder(call);
     const reason = this.failNext[call.method];
     this.failNext[call.method] = undefined;
     if (reason) return refuse("not_found", create(ErrorDetailSchema, { reason }));

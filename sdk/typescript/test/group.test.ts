@@ -2,6 +2,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { setImmediate } from "node:timers/promises";
 import { Code, type ConsumerRecord, GroupConsumer, type GroupOptions, Producer, Reason } from "../src/index.js";
+import { refuse } from "./fake.js";
 import { FakeGroup } from "./fakegroup.js";
 
 function start(options: GroupOptions = {}) {
@@ -205,4 +206,46 @@ test("a commit waits for the flush of a concurrent one", async () => {
     }
   }, failure);
   assert.equal(broker.committed, 0);
+});
+
+test("a handler's commit that fails in beforeCommit causes no dead letter", async () => {
+  const { broker, member } = start({ beforeCommit: () => Promise.reject(failure) });
+  await assert.rejects(
+    member.handle(() => member.commit(), retries),
+    failure,
+  );
+  assert.deepEqual([broker.produced, broker.committed], [[], 0]);
+});
+
+for (const [call, method, crashes, expected] of [
+  ["the announcement of a record", "Commit", 1, 0],
+  ["the lease renewal before a retry", "Heartbeat", 0, 1],
+] as const) {
+  test(`stop interrupts ${call}`, async (t) => {
+    let [now, attempts] = [0, 0];
+    t.mock.method(performance, "now", () => now);
+    const { broker, member } = start();
+    broker.crashes = crashes;
+    broker.responders[method] = () => {
+      member.stop();
+      return refuse("unavailable");
+    };
+    await member.handle(() => {
+      attempts++;
+      now += 600_000;
+      throw failure;
+    }, retries);
+    assert.deepEqual([attempts, broker.produced, broker.committed], [expected, [], 0]);
+    assert.equal(broker.methods.at(-1), "Leave");
+  });
+}
+
+test("an announcement is retried, and a failed handle leaves so that no crash is counted", async () => {
+  const { broker, member } = start();
+  broker.crashes = 1;
+  broker.failNext.Commit = Reason.NO_QUORUM;
+  broker.failNext.Produce = Reason.TOPIC_NOT_FOUND;
+  const calls: string[] = [];
+  await assert.rejects(member.handle(failOn("2", calls), retries), { reason: Reason.TOPIC_NOT_FOUND });
+  assert.deepEqual([calls.join(""), broker.committed, broker.methods.at(-1)], ["01222", 2, "Leave"]);
 });
