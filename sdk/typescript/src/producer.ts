@@ -157,7 +157,7 @@ export class Producer {
         this.#leaveEpoch(pending);
         this.#admitWaiting();
         const error = canceled(signal);
-        pending.endSpan?.(error);
+        notify(pending.endSpan, error);
         reject(error);
       });
     });
@@ -332,16 +332,9 @@ export class Producer {
     const error = fault?.withOutcome(unknown);
     this.#bufferedBytes -= pending.bytes;
     this.#leaveEpoch(pending);
-    pending.endSpan?.(error);
-    try {
-      if (pending.onResult) pending.onResult(error);
-      else if (error) this.#recordUnobserved(error);
-    } catch (thrown) {
-      // As in any other callback it is an uncaught exception, but the lane continues.
-      queueMicrotask(() => {
-        throw thrown;
-      });
-    }
+    notify(pending.endSpan, error);
+    if (pending.onResult) notify(pending.onResult, error);
+    else if (error) this.#recordUnobserved(error);
   }
 
   #recordUnobserved(error: MalachiError): void {
@@ -352,6 +345,17 @@ export class Producer {
 
   #leaveEpoch({ epoch }: Pending): void {
     if (--epoch.pending === 0) epoch.onDrained?.();
+  }
+}
+
+/** As in any other callback, an exception is uncaught. The producer continues. */
+function notify(callback: Pending["onResult"], error: MalachiError | undefined): void {
+  try {
+    callback?.(error);
+  } catch (thrown) {
+    queueMicrotask(() => {
+      throw thrown;
+    });
   }
 }
 

@@ -78,3 +78,24 @@ test("the span of a failed record has its reason", async () => {
     ["TOPIC_NOT_FOUND", "LIMIT_EXCEEDED"],
   );
 });
+
+test("an exception at the end of a span neither hides a failure nor stops the lane", async (t) => {
+  const uncaught: unknown[] = [];
+  t.mock.method(globalThis, "queueMicrotask", (callback: () => void) => {
+    Promise.resolve()
+      .then(callback)
+      .catch((error: unknown) => uncaught.push(error));
+  });
+  const thrown = new Error("the span processor failed");
+  const end = () => {
+    throw thrown;
+  };
+  const broker = new FakeGroup({ tracer: { ...openTelemetry(), startSend: () => ({ headers: [], end }) } });
+  const producer = new Producer(broker.client, "t");
+  broker.failNext.Produce = Reason.TOPIC_NOT_FOUND;
+  await producer.enqueue({ value: "a" });
+  await assert.rejects(producer.flush(), { reason: Reason.TOPIC_NOT_FOUND });
+  await producer.send({ value: "b" });
+  assert.deepEqual(broker.produced, [{ value: "b" }]);
+  assert.equal(uncaught[0], thrown);
+});
