@@ -13,6 +13,7 @@ const payload = (value: string) => ({ form: { case: "data", value: Buffer.from(v
 export class FakeGroup {
   committed = 0;
   hasSpans = true;
+  commitWanted = false;
   /** The crashes that it reports for record 1. */
   crashes = 0;
   /** The reason with which it refuses the next call of a method. */
@@ -39,7 +40,7 @@ export class FakeGroup {
     const reason = this.failNext[call.method];
     this.failNext[call.method] = undefined;
     if (reason) return refuse("not_found", create(ErrorDetailSchema, { reason }));
-    const lease = { aliveMs: 600_000, assignment: { interrupted: this.crashes > 0 } };
+    const lease = { aliveMs: 600_000, assignment: { interrupted: this.crashes > 0, commitWanted: this.commitWanted } };
     switch (call.method) {
       case "Poll":
         return this.#poll(call, lease);
