@@ -82,7 +82,9 @@ export class FakeGroup {
     const count = member ? Math.min(4, 10 - from) : 0;
     if (member && count === 0 && !wantAtTail) {
       return new Promise((_, reject) => {
-        signal.addEventListener("abort", () => reject(signal.reason as Error));
+        signal.addEventListener("abort", () => {
+          reject(signal.reason as Error);
+        });
       });
     }
     const headers = Object.entries(this.headers).map(([key, value]) => ({ key, value: payload(value) }));
