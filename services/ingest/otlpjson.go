@@ -75,6 +75,8 @@ type field struct {
 type logConverter struct {
 	out       []byte
 	malformed bool
+	// pending is the least size of the members that the open objects have yet to write.
+	pending int
 	// rejection says why the JSON in out cannot be stored.
 	rejection error
 }
@@ -200,7 +202,7 @@ func (c *logConverter) writeString(prefix string, s []byte) {
 
 // checkSize reports whether n more bytes may fit in a record, and rejects the record otherwise.
 func (c *logConverter) checkSize(n int) bool {
-	if c.rejection == nil && len(c.out)+n > storage.MaxRecordBytes {
+	if c.rejection == nil && len(c.out)+c.pending+n > storage.MaxRecordBytes {
 		c.rejection = storage.LimitRecord.Exceeded(0)
 	}
 	return c.rejection == nil
@@ -270,13 +272,15 @@ func (c *logConverter) keyOf(pair []byte) []byte {
 // writeMap writes a repeated KeyValue field as an object. Of pairs with the same key it keeps the
 // last, because many JSON readers refuse repeated names.
 func (c *logConverter) writeMap(message []byte, pairs tag, depth int) {
-	last, n, size := map[string]int{}, 0, 0
+	const memberOverhead = len(`"":0`)
+	defer func(outer int) { c.pending = outer }(c.pending)
+	last, n := map[string]int{}, 0
 	for pair := range c.items(message, pairs) {
 		key := c.keyOf(pair)
 		if _, repeated := last[string(key)]; !repeated {
-			size += len(key) + len(`"":0`)
+			c.pending += len(key) + memberOverhead
 		}
-		if !c.checkSize(size) { // this also bounds the map
+		if !c.checkSize(0) { // this also bounds the maps of all levels together
 			return
 		}
 		n++
@@ -289,6 +293,7 @@ func (c *logConverter) writeMap(message []byte, pairs tag, depth int) {
 		if n++; last[string(key)] != n {
 			continue
 		}
+		c.pending -= len(key) + memberOverhead
 		if c.writeString(separator, key); c.rejection != nil {
 			return
 		}
