@@ -80,15 +80,41 @@ func (deferredGzip) Decompress(src io.Reader) (io.ReadCloser, error) {
 	return io.NopCloser(src), nil
 }
 
-// gunzip decompresses requests. It reuses its readers, and limits how many work at a time.
-type gunzip chan *gzip.Reader
+// gunzip decompresses requests. It reuses its decoders, and limits how many work at a time.
+type gunzip chan *decoder
 
 func newGunzip() gunzip {
 	g := make(gunzip, runtime.GOMAXPROCS(0))
 	for range cap(g) {
-		g <- new(gzip.Reader)
+		g <- new(decoder)
 	}
 	return g
+}
+
+// decoder decompresses one request at a time.
+type decoder struct {
+	src  bytes.Reader
+	gzip gzip.Reader
+	// zstd is created on first use. It keeps its window, because a frame of a few bytes can demand
+	// maxZstdWindow.
+	zstd *zstd.Decoder
+}
+
+// open returns a reader of the decompressed data, which is valid until the next call.
+func (d *decoder) open(encoding string, data []byte) (_ io.Reader, err error) {
+	switch d.src.Reset(data); {
+	case encoding == gzipEncoding:
+		return &d.gzip, d.gzip.Reset(&d.src)
+	case encoding == zstdEncoding && d.zstd != nil:
+		return d.zstd, d.zstd.Reset(&d.src)
+	case encoding == zstdEncoding: // without concurrency it starts no goroutine, and needs no Close
+		d.zstd, err = zstd.NewReader(&d.src, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true),
+			zstd.WithDecoderMaxWindow(maxZstdWindow), zstd.WithDecoderMaxMemory(maxZstdWindow))
+		return d.zstd, err
+	case isZlib(data):
+		return zlib.NewReader(&d.src)
+	}
+	return flate.NewReader(&d.src), nil // some senders omit the zlib header
 }
 
 // openMessage returns the plain bytes of a message that Connect has received.
@@ -152,24 +178,12 @@ func (g gunzip) inflate(
 // measure decompresses data into out as far as it fits, and returns its whole size. It stops
 // counting just above most. The input is buffered, so a reader is held only for CPU work.
 func (g gunzip) measure(encoding string, data, out []byte, most int64) (int64, error) {
-	reused := <-g // this also limits the number of decoders for the other encodings
+	d := <-g
 	defer func() {
-		_ = reused.Reset(bytes.NewReader(nil)) // it fails, but lets go of data
-		g <- reused
+		d.src.Reset(nil) // lets go of data
+		g <- d
 	}()
-	var r io.Reader
-	var err error
-	switch src := bytes.NewReader(data); {
-	case encoding == gzipEncoding:
-		r, err = reused, reused.Reset(src)
-	case encoding == zstdEncoding: // without concurrency it starts no goroutine, and needs no Close
-		r, err = zstd.NewReader(src, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true),
-			zstd.WithDecoderMaxWindow(maxZstdWindow), zstd.WithDecoderMaxMemory(maxZstdWindow))
-	case isZlib(data):
-		r, err = zlib.NewReader(src)
-	default: // some senders omit the zlib header
-		r = flate.NewReader(src)
-	}
+	r, err := d.open(encoding, data)
 	if err != nil {
 		return 0, err
 	}
