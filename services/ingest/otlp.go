@@ -60,12 +60,14 @@ func (s *service) serveLogs(w http.ResponseWriter, r *http.Request, read func() 
 	}
 	request := logRequest{message: body}
 	if form == jsonType {
-		if body, err = decodeCharset(r, body); err != nil {
+		decoded, err := decodeCharset(r, body)
+		if err != nil {
 			return err
 		}
-		if request, err = transcodeJSON(r.Context(), body); err != nil {
+		if request, err = transcodeJSON(r.Context(), decoded.Text); err != nil {
 			return err
 		}
+		request.checkCharset = decoded.Check
 	}
 	res, err := s.export(r.Context(), r.Header.Get(rpc.TopicHeader), request)
 	if err == nil {
@@ -103,6 +105,9 @@ func (s *service) export(
 		return convertLogs(request.message, func(r batch.Record, rejection error) error {
 			if index++; index < len(request.undecodable) && request.undecodable[index] {
 				rejection = request.firstError
+			}
+			if rejection == nil && request.checkCharset != nil {
+				rejection = request.checkCharset(r.Value)
 			}
 			if rejection == nil {
 				return emit(r)

@@ -43,7 +43,7 @@ func mediaType(r *http.Request) string {
 }
 
 // decodeCharset converts a body from the charset of its Content-Type to UTF-8.
-func decodeCharset(r *http.Request, body []byte) ([]byte, error) {
+func decodeCharset(r *http.Request, body []byte) (textinput.Decoded, error) {
 	_, params, _ := mime.ParseMediaType(r.Header.Get("Content-Type")) // malformed parameters declare nothing
 	return textinput.Decode(body, params["charset"], func(size int) error {
 		if size > storage.LimitBody.Max {
@@ -191,23 +191,24 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 		return err
 	}
 	body, err := read()
-	if err == nil {
-		body, err = decodeCharset(r, body)
+	if err != nil {
+		return err
 	}
+	decoded, err := decodeCharset(r, body)
 	if err == nil {
-		err = reserve(r.Context(), admission.From(r.Context()), textinput.NormalizeMemory(body))
+		err = reserve(r.Context(), admission.From(r.Context()), textinput.NormalizeMemory(decoded.Text))
 	}
 	if err != nil {
 		return err
 	}
 	var unreadable, skipped rejections
-	text, onError, line := body, lineHandler(stopAtLine), 0
+	text, onError, line := decoded.Text, lineHandler(stopAtLine), 0
 	if opts.skip {
 		onError = skipped.skipLine
-		text = textinput.NormalizeSkipping(body, func(line int, err error) {
+		text = textinput.NormalizeSkipping(text, func(line int, err error) {
 			_ = unreadable.skipLine(func() int { return line }, err) // it skips every error of a line
 		})
-	} else if text, line, err = textinput.Normalize(body); err != nil {
+	} else if text, line, err = textinput.Normalize(text); err != nil {
 		return wrapLineError(line, err)
 	}
 	form, warning := opts.chooseFormat(form, text)
@@ -215,6 +216,9 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	res.Stored, err = s.store(r.Context(), r.PathValue("topic"), func(emit func(batch.Record) error) error {
 		skipped = unreadable // the text may be read twice
 		each := func(value []byte) error {
+			if err := decoded.Check(value); err != nil {
+				return err
+			}
 			record, err := opts.makeRecord(value)
 			if err != nil {
 				return err

@@ -122,6 +122,12 @@ func TestEncodingsAndCharsets(t *testing.T) {
 		{"utf-8", "deflate", compressDeflate(t, "café", false)},
 		{"ISO-8859-1", "", "caf\xe9"},
 		{"ISO-8859-1", "", "\ufeffcafé"},
+		{"ISO-8859-1", "", "café"},
+		{"latin-1", "", "caf\xe9"},
+		{"utf-16", "", "café"},
+		{"utf_8", "", "café"},
+		{"cp437", "", "café"},
+		{"ISO-2022-JP", "", "café"},
 		{`"UTF-16BE"`, "", "\x00c\x00a\x00f\x00\xe9"},
 	} {
 		res := post(t, p.url, "text/plain; charset="+c.charset, c.body, "Content-Encoding", c.encoding)
@@ -132,6 +138,34 @@ func TestEncodingsAndCharsets(t *testing.T) {
 	const hugeWindow = "\x28\xb5\x2f\xfd\x00\x88\x09\x00\x00a" // 128 MiB
 	if res := post(t, p.url, "", hugeWindow, "Content-Encoding", "zstd"); !strings.Contains(res.body, "window") {
 		t.Errorf("%+v", res)
+	}
+}
+
+func TestUndecodableBytesCostOnlyTheirRecord(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	for _, c := range []struct {
+		charset, body, want string
+		skipped             bool
+	}{
+		{"shift_jis", "\x82\xa0\n\x82", "あ", true},
+		{"windows-1253", "\xe1\n\xd2", "α", true},
+		{"utf-16le", "a\x00\n\x00\x3d\xd8", "a", true},
+		{"cp437", "a\ncaf\x82", "a", true},
+		{"utf-16le", "a\x00\xfd\xff", "a\ufffd", false},
+		{"ISO-2022-JP", "\x1b$B$\"\x1b(B", "あ", false},
+		{"ISO-8859-1", "é\x00", "é\x00", false},
+	} {
+		res := post(t, p.url+"?on_error=skip", "text/plain; charset="+c.charset, c.body)
+		if got := p.readNew(t); !slices.Equal(got, []string{c.want}) ||
+			strings.Contains(res.body, `"skipped":1,"firstError":"line 2: `) != c.skipped {
+			t.Errorf("%q in %s: %s stored %q", c.body, c.charset, res.body, got)
+		}
+	}
+	res := post(t, p.base+"/v1/logs", jsonType+"; charset=windows-1253", `{"resourceLogs":[{"scopeLogs":[{"logRecords":[`+
+		"{\"body\":{\"stringValue\":\"\xe1\"}},{\"body\":{\"stringValue\":\"\xd2\"}}]}]}]}", rpc.TopicHeader, "logs")
+	if got := p.readBodies(t); !slices.Equal(got, []string{`"α"`}) || !strings.Contains(res.body, "log record 1: ") {
+		t.Errorf("%s stored %q", res.body, got)
 	}
 }
 

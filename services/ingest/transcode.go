@@ -45,6 +45,8 @@ type logRequest struct {
 	// firstError is the reason for the first of them.
 	undecodable []bool
 	firstError  error
+	// checkCharset, if not nil, rejects a record with bytes that were not converted to UTF-8.
+	checkCharset func(record []byte) error
 }
 
 // transcodeJSON converts an OTLP/JSON request to the binary encoding, and overwrites text. It
