@@ -79,6 +79,7 @@ func guessFormat(text []byte) format {
 	elements = bytes.TrimSpace(elements)
 	switch start := string(bytes.TrimSpace(firstLine[:min(len(firstLine), 80)])); {
 	case start == "[", start == "{", isArray && (bytes.HasPrefix(elements, []byte("{")) || string(elements) == "]"),
+		textinput.CheckNotDocument(text) != nil,
 		strings.HasPrefix(start, "{") && jsontext.Value(text).IsValid(lenientJSON...):
 		return jsonValues
 	}

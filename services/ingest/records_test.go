@@ -152,6 +152,7 @@ func TestPermanentErrorsStoreNothing(t *testing.T) {
 		{jsonType, "", "[1,\n2\n", "", 400, "line 2: the body ends"},
 		{curlType, "", "[{},\n{},]", "", 400, "line 2: invalid JSON"},
 		{curlType, "", "{\n\"a\": 1", "", 400, "line 1: the body ends"},
+		{curlType, "", "{\"a\": [\n1,\n2", "", 400, "line 1: the body ends"},
 		{jsonType, "", "[1,]", "", 400, "line 1: invalid JSON"},
 		{jsonType, "", "1\n]", "", 400, "line 2: invalid JSON"},
 		{jsonType, "?key_field=id", "[{\"id\":1},\n{}]", "", 400, "line 2: it has no field id"},

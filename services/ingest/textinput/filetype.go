@@ -1,15 +1,16 @@
 package textinput
 
 import (
+	"bufio"
 	"bytes"
-	"encoding/json/jsontext"
-	"errors"
-	"io"
 	"strings"
+
+	"github.com/malachilog/malachi/storage"
 )
 
-// headBytes is how much of the input is examined to recognize a file type.
-const headBytes = 512
+// maxHeadBytes is the most input that is examined to recognize a file type. It has room for the
+// longest record and the start of the next.
+const maxHeadBytes = storage.MaxRecordBytes + lineBuffer
 
 const (
 	extractFirst = "extract its files first"
@@ -58,59 +59,20 @@ func checkNotBinary(head []byte) error {
 	return nil
 }
 
-// CheckNotDocument returns an EncodingError if the input starts with a JSON array or object that
-// spans lines. Its lines would be fragments.
-func CheckNotDocument(head []byte) error {
-	first, rest := cutFirstLine(head)
-	if !opensDocument(first) || len(rest) == 0 {
-		return nil
-	}
-	for dec := jsontext.NewDecoder(bytes.NewReader(trimHead(head)), lenientJSON...); ; {
-		_, err := dec.ReadToken()
-		if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
-			break
-		} else if err != nil {
-			return nil
-		}
-	}
-	if first[0] == '{' {
-		return EncodingError{invalid("it seems to be a JSON object that spans lines: convert the file with jq -c .")}
-	}
-	return EncodingError{invalid("it seems to be a JSON array that spans lines: convert the file with jq -c '.[]'")}
-}
-
-func trimHead(head []byte) []byte {
-	return bytes.TrimSpace(bytes.TrimPrefix(head[:min(len(head), headBytes)], []byte("\ufeff")))
-}
-
-// cutFirstLine returns the first line that is not blank, and what follows it.
-func cutFirstLine(head []byte) (first, rest []byte) {
-	head = trimHead(head)
-	if i := bytes.IndexAny(head, "\r\n"); i >= 0 {
-		return bytes.TrimSpace(head[:i]), head[i:]
-	}
-	return head, nil
-}
-
-// opensDocument reports whether a line is a lone brace, or the incomplete start of a JSON array.
-func opensDocument(line []byte) bool {
-	if !bytes.HasPrefix(line, []byte("[")) {
-		return string(line) == "{"
-	}
-	_, err := jsontext.NewDecoder(bytes.NewReader(line), lenientJSON...).ReadValue()
-	return errors.Is(err, io.ErrUnexpectedEOF)
-}
-
-// peekHead returns the start of the input. It waits for a second line only if the first opens a
-// JSON document, so that interactive input does not block.
+// peekHead returns the start of the input. It waits for more than one line only if the first may
+// open a JSON document, so that interactive input does not block.
 func (l *Lines) peekHead() []byte {
-	for {
-		head, _ := l.r.Peek(min(l.r.Buffered(), headBytes))
-		first, rest := cutFirstLine(head)
-		if len(head) == headBytes || bytes.ContainsAny(head, "\r\n") && (len(rest) > 0 || !opensDocument(first)) {
-			return head
+	for seen := 0; ; {
+		head, _ := l.r.Peek(l.r.Buffered())
+		if end := bytes.LastIndexAny(head[seen:], "\r\n"); end >= 0 {
+			if _, certain := startsDocument(head[:seen+end]); certain {
+				return head
+			}
 		}
-		if head, err := l.r.Peek(len(head) + 1); err != nil {
+		if seen = len(head); seen == l.r.Size() {
+			l.r = bufio.NewReaderSize(l.r, maxHeadBytes) // does nothing if it has that size
+		}
+		if head, err := l.r.Peek(seen + 1); err != nil {
 			return head
 		}
 	}

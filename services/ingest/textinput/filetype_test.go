@@ -30,13 +30,46 @@ func TestBinaryFilesAreNamed(t *testing.T) {
 }
 
 func TestJSONDocumentsAreRecognized(t *testing.T) {
+	long := `{"a":"` + strings.Repeat("x", lineBuffer) + `"}`
 	for text, want := range map[string]bool{
 		"[\n  {\n    \"a\": 1\n  }\n]\n": true, "\ufeff[{\"a\":1},\r\n{}]": true, "{\n\"a\": 1}": true,
 		"[1]\n[2]\n": false, "[INFO] a\n[INFO] b\n": false, "[\nstarted\n": false, "{\"a\":\n{}\n": false, "[\n": false,
+
+		"{\"a\": 1,\n \"b\": 2}":    true,
+		"{\"Records\": [\n{}\n]}\n": true,
+		"{\"a\":\r1}":               true,
+		"[" + long + ",\n{}]":       true,
+		"[\n  {a: 1},\n  {}\n]":     true,
+		"[{\"a\" 1},\n{},\n{}]":     true,
+
+		"[\ntest\n":               false,
+		"{\"a\":\"cut\n{}\n{}\n":  false,
+		"{\"a\":[\n{}\n{}\n":      false,
+		"{},\n{},\n":              false,
+		"{main} a,\n{main} b,\n":  false,
+		long + "\n" + long + "\n": false,
 	} {
-		l := NewLines(iotest.OneByteReader(strings.NewReader(text)), 1000, false)
-		if _, err := l.Next(); err != nil || (l.Warning() != nil) != want {
-			t.Errorf("%q: %v, warning %v", text, err, l.Warning())
+		for _, r := range []io.Reader{strings.NewReader(text), iotest.OneByteReader(strings.NewReader(text))} {
+			l := NewLines(r, 2*lineBuffer, false)
+			if _, err := l.Next(); err != nil || (l.Warning() != nil) != want {
+				t.Errorf("%.40q: %v, warning %v", text, err, l.Warning())
+			}
+		}
+	}
+}
+
+type forbiddenReader struct{ t *testing.T }
+
+func (r forbiddenReader) Read([]byte) (int, error) {
+	r.t.Error("the reader waits for more input")
+	return 0, io.EOF
+}
+
+func TestAnOrdinaryFirstLineIsReturnedAtOnce(t *testing.T) {
+	for _, want := range []string{"", "a", `{"a":1}`, "[1]", "[INFO] a"} {
+		l := NewLines(io.MultiReader(strings.NewReader(want+"\n"), forbiddenReader{t}), 100, false)
+		if line, err := l.Next(); err != nil || string(line) != want {
+			t.Errorf("got %q, %v, want %q", line, err, want)
 		}
 	}
 }
