@@ -158,28 +158,32 @@ func (r *rejections) skipLine(line func() int, err error) error {
 
 // chooseFormat returns how to split text, given the format that the sender declared. The warning
 // says why lines of text may be fragments of JSON. That is no error, because a shipper's batch may
-// start with anything.
-func (k options) chooseFormat(declared format, text []byte) (_ format, warning error) {
+// start with anything. A JSON document with a syntax error is an error even if lines are skipped,
+// because its records cannot be separated or counted.
+func (k options) chooseFormat(declared format, text []byte) (_ format, warning, err error) {
 	form := declared
 	if form == unspecified && k.keyField != "" {
 		form = jsonValues
 	} else if form == unspecified {
 		form = guessFormat(text)
 	}
-	if form == textLines {
-		return form, textinput.CheckNotDocument(text)
-	}
-	if form != jsonValues || !k.skip {
-		return form, nil
+	discard := func([]byte) error { return nil }
+	switch {
+	case form == textLines:
+		return form, textinput.CheckNotDocument(text), nil
+	case form == jsonLines && k.skip && textinput.CheckNotDocument(text) != nil:
+		return form, nil, splitLines(text, true, discard, stopAtLine)
+	case form == jsonLines || !k.skip:
+		return form, nil, nil
 	}
 	// After a syntax error, only newlines show where the next record starts.
-	switch err := splitJSON(text, func([]byte) error { return nil }, stopAtLine); {
-	case err == nil:
-		return form, nil
+	switch err := splitJSON(text, discard, stopAtLine); {
+	case err == nil || !textinput.HasOneRecordPerLine(text):
+		return form, nil, err
 	case declared == unspecified && k.keyField == "":
-		return textLines, fmt.Errorf("it starts like JSON: %s", storage.Text(err))
+		return textLines, fmt.Errorf("it starts like JSON: %s", storage.Text(err)), nil
 	}
-	return jsonLines, nil
+	return jsonLines, nil, nil
 }
 
 func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func() ([]byte, error)) error {
@@ -206,13 +210,19 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	text, onError, line := decoded.Text, lineHandler(stopAtLine), 0
 	if opts.skip {
 		onError = skipped.skipLine
-		text = textinput.NormalizeSkipping(text, func(line int, err error) {
-			_ = unreadable.skipLine(func() int { return line }, err) // it skips every error of a line
+		text, line, err = textinput.NormalizeSkipping(text, func(err error) {
+			_ = unreadable.skipLine(func() int { return 1 }, err) // it skips every error of a line
 		})
-	} else if text, line, err = textinput.Normalize(text); err != nil {
+	} else {
+		text, line, err = textinput.Normalize(text)
+	}
+	if err != nil {
 		return wrapLineError(line, err)
 	}
-	form, warning := opts.chooseFormat(form, text)
+	form, warning, err := opts.chooseFormat(form, text)
+	if err != nil {
+		return err
+	}
 	var res recordsResponse
 	res.Stored, err = s.store(r.Context(), r.PathValue("topic"), func(emit func(batch.Record) error) error {
 		skipped = unreadable // the text may be read twice
@@ -249,14 +259,17 @@ var errNotJSONLine = errors.New("it is not one JSON value: " +
 
 // splitLines calls each for every line that is not blank.
 func splitLines(text []byte, requireJSON bool, each func([]byte) error, onError lineHandler) error {
-	n := 0
+	n, isJSON := 0, true
 	number := func() int { return n }
 	for line := range bytes.Lines(text) {
 		if n++; len(bytes.TrimSpace(line)) == 0 {
 			continue
 		}
+		if requireJSON { // an indented value after an invalid line is part of a larger value
+			isJSON = (isJSON || !textinput.IsIndented(line)) && jsontext.Value(line).IsValid(lenientJSON...)
+		}
 		err := errNotJSONLine
-		if !requireJSON || jsontext.Value(line).IsValid(lenientJSON...) {
+		if isJSON {
 			err = each(bytes.TrimSuffix(line, []byte("\n")))
 		}
 		if err != nil {

@@ -1,6 +1,7 @@
 package ingest_test
 
 import (
+	"archive/zip"
 	"bytes"
 	"compress/flate"
 	"compress/zlib"
@@ -100,16 +101,64 @@ func TestSkippedLinesAreCountedOnceInALargeBody(t *testing.T) {
 func TestFragmentsAreNoPlainSuccess(t *testing.T) {
 	t.Parallel()
 	p := newTopic(t)
-	for body, want := range map[string]string{
-		"[\n  {\"a\": 1}\n]\n":         `"warning":"the body was stored line by line, but it seems to be a JSON array`,
-		"PK\x03\x04\n\x01\x02\n\xff\n": `{"stored":0,"skipped":3,"firstError":"line 1: it seems to be a zip`,
+	for _, c := range []struct{ contentType, body, want string }{
+		{"text/plain", "[\n  {\"a\": 1}\n]\n", `"warning":"the body was stored line by line, but it seems to be a JSON array`},
+		{curlType, "[\nstarted\n", "starts like JSON"},
+		{ndjson, "{}\n{\n  \"a\": [\n    1\n  ]\n}\n{}\n", `{"stored":2,"skipped":5,`},
+		{jsonType, "[INFO] started\n{\"a\":\"cut\n{}\n", `{"stored":1,"skipped":2,`},
+		{jsonType, `{"a":"cut`, `{"stored":0,"skipped":1,`},
 	} {
-		if res := post(t, p.url+"?on_error=skip", "text/plain", body); !strings.Contains(res.body, want) {
-			t.Errorf("%q: %s", body, res.body)
+		if res := post(t, p.url+"?on_error=skip", c.contentType, c.body); !strings.Contains(res.body, c.want) {
+			t.Errorf("%q: %s", c.body, res.body)
 		}
 	}
-	if res := post(t, p.url+"?on_error=skip", curlType, "[\n{},\n]"); !strings.Contains(res.body, "starts like JSON") {
-		t.Errorf("an invalid array: %s", res.body)
+}
+
+func TestSkippingDoesNotSplitDocumentsOrArchives(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	expectRefusal := func(body string, contentTypes ...string) {
+		t.Helper()
+		for _, contentType := range contentTypes {
+			want, got := post(t, p.url, contentType, body), post(t, p.url+"?on_error=skip", contentType, body)
+			if got.status != http.StatusBadRequest || got.body != want.body {
+				t.Errorf("%.40q as %s: got %s, want %s", body, contentType, got.body, want.body)
+			}
+		}
+	}
+	const object = `{"id":1}`
+	expectRefusal("["+strings.Repeat(object+",", 999)+"{]", curlType, jsonType)
+	expectRefusal("[1,2,,3]", jsonType)
+	expectRefusal(object+object+"{", jsonType)
+	expectRefusal("["+object+","+object+"]\nx\n", curlType, jsonType)
+	expectRefusal(object+"\n{\n  \"a\": [\n    1\n  ],\n}\n", jsonType)
+	for _, document := range []string{
+		"[\n{},\n]", "[\n  {id: 1},\n  " + object + "\n]\n", "{\"Records\": [\n" + object + ",\n" + object + "\n",
+		"\xff\xfe[\x001\x00,\x002", // truncated UTF-16
+	} {
+		expectRefusal(document, curlType, jsonType, ndjson)
+	}
+
+	var log, archive strings.Builder
+	for i := range 2000 {
+		fmt.Fprintln(&log, "request", i*7919)
+	}
+	w := zip.NewWriter(&archive)
+	file, err := w.CreateHeader(&zip.FileHeader{Name: "app.log", Method: zip.Store})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := io.WriteString(file, log.String()); err != nil || w.Close() != nil {
+		t.Fatal("cannot write the archive")
+	}
+	zipped := compress(t, log.String())
+	for _, body := range []string{
+		archive.String(), zipped[:len(zipped)/2], zipped[:20], zipped[:20] + "\nab", "PK\x03\x04\n\x01\x02\n\xff\n",
+	} {
+		expectRefusal(body, curlType, "text/plain", ndjson)
+	}
+	if got := p.readNew(t); len(got) > 0 {
+		t.Errorf("stored %.40q", got)
 	}
 }
 

@@ -5,6 +5,7 @@ import (
 	"encoding/json/jsontext"
 	"errors"
 	"io"
+	"regexp"
 	"strings"
 )
 
@@ -18,6 +19,29 @@ func CheckNotDocument(head []byte) error {
 		return EncodingError{invalid("it seems to be a JSON object that spans lines: convert the file with jq -c .")}
 	}
 	return EncodingError{invalid("it seems to be a JSON array that spans lines: convert the file with jq -c '.[]'")}
+}
+
+// arrayStart matches the start of a JSON array, but not a prefix such as [INFO] or [12:00].
+var arrayStart = regexp.MustCompile(`^\[\s*(\{\s*"|\{.*\}\s*,|[\["]|-?[\d.]+\s*,)`)
+
+// HasOneRecordPerLine reports whether JSON text with syntax errors can be read line by line. It
+// cannot if a value spans lines, or if a line has an array or several objects.
+func HasOneRecordPerLine(text []byte) bool {
+	for len(text) > 0 {
+		line, rest := cutLine(text)
+		if line = bytes.TrimSpace(line); bytes.HasPrefix(line, []byte("[")) && arrayStart.Match(line) {
+			return false
+		}
+		if !jsontext.Value(line).IsValid(lenientJSON...) {
+			several := bytes.HasPrefix(line, []byte("{")) &&
+				(bytes.Contains(line, []byte("}{")) || bytes.Contains(line, []byte("} {")))
+			if found, _ := startsDocument(text); found || several {
+				return false
+			}
+		}
+		text = rest
+	}
+	return true
 }
 
 // startsDocument reports whether text starts with a JSON array or object that spans lines, valid or

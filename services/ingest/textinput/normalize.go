@@ -22,36 +22,47 @@ func NormalizeMemory(text []byte) int {
 // Normalize returns text as UTF-8 with LF line endings and without byte order marks, as Lines reads
 // it. Lines keep their numbers. It overwrites text. After an error, line is where it is.
 func Normalize(text []byte) (_ []byte, line int, err error) {
-	out := normalize(text, isUTF16(text), func(n int, cause error) bool {
-		line, err = n, cause
-		return false
-	})
-	return out, line, err
-}
-
-// NormalizeSkipping is like Normalize, but calls skip for each line that it cannot read, and leaves
-// that line empty. If the first line shows that the input is not text, that line is skipped, and so
-// is every other that is not UTF-8 text. One damaged line thus does not affect the lines after it.
-func NormalizeSkipping(text []byte, skip func(line int, err error)) []byte {
-	// Newlines without zero bytes mean that only the first line looks like UTF-16.
-	wide := isUTF16(text) && (!bytes.Contains(text, []byte("\n")) ||
-		bytes.Contains(text, []byte("\n\x00")) || bytes.Contains(text, []byte("\x00\n")))
-	return normalize(text, wide, func(line int, err error) bool {
-		skip(line, err)
-		return true
-	})
-}
-
-// normalize returns nil as soon as skip returns false.
-func normalize(text []byte, wide bool, skip func(line int, err error) bool) []byte {
-	if wide {
-		return convertUTF16(text, skip)
+	if isUTF16(text) {
+		return convertUTF16(text)
 	}
-	notText := checkNotBinary(text)
+	return trimLines(text)
+}
+
+// NormalizeSkipping is like Normalize, but tolerates a first line that looks like the start of a
+// binary file if all other lines are text. It then calls skip, and leaves that line empty.
+func NormalizeSkipping(text []byte, skip func(err error)) (_ []byte, line int, err error) {
+	first, rest, found := bytes.Cut(text, []byte("\n"))
+	// Newlines without zero bytes mean that only the first line looks like UTF-16.
+	if isUTF16(text) && (!found || bytes.Contains(text, []byte("\n\x00")) || bytes.Contains(text, []byte("\x00\n"))) {
+		return convertUTF16(text)
+	}
+	out, line, err := trimLines(text)
+	if err == nil || !isText(rest) {
+		return out, line, err
+	}
+	skip(err)
+	return trimLines(text[len(first):])
+}
+
+// isText reports whether b is lines of UTF-8 text, and too long to be so by chance.
+func isText(b []byte) bool {
+	const minBytes = 16
+	for line := range bytes.SplitSeq(b, []byte("\n")) {
+		if isBinary(line) || !utf8.Valid(line) {
+			return false
+		}
+	}
+	return len(b) >= minBytes
+}
+
+// trimLines is Normalize for text that is not UTF-16. Only the first line can cause an error.
+func trimLines(text []byte) (_ []byte, line int, err error) {
+	if err := checkNotBinary(text); err != nil {
+		return nil, 1, err
+	}
 	switch {
-	case notText == nil && bytes.IndexByte(text, '\r') < 0 && bytes.IndexByte(text, 0) < 0 &&
-		!bytes.Contains(text, []byte("\ufeff")):
-		return text
+	case bytes.IndexByte(text, '\r') < 0 && bytes.IndexByte(text, 0) < 0 && !bytes.Contains(text, []byte("\ufeff")):
+		return text, 0, nil
 	case bytes.IndexByte(text, '\n') < 0 && hasCRLines(text):
 		for i, b := range text {
 			if b == '\r' {
@@ -63,36 +74,26 @@ func normalize(text []byte, wide bool, skip func(line int, err error) bool) []by
 	out := text[:0] // never overtakes the line being read, because lines only shrink
 	for raw := range bytes.Lines(text) {
 		ended, trimmed := raw[len(raw)-1] == '\n', l.trimLine(raw)
-		if l.n++; l.n == 1 && notText == nil {
-			notText = l.checkEncoding(trimmed)
-		}
-		if notText != nil && (l.n == 1 || isBinary(trimmed) || !utf8.Valid(trimmed)) {
-			if trimmed = nil; !skip(l.n, notText) {
-				return nil
+		if l.n++; l.n == 1 {
+			if err := l.checkEncoding(trimmed); err != nil {
+				return nil, 1, err
 			}
 		}
 		if out = append(out, trimmed...); ended {
 			out = append(out, '\n')
 		}
 	}
-	return out
+	return out, 0, nil
 }
 
-func convertUTF16(text []byte, skip func(line int, err error) bool) []byte {
+func convertUTF16(text []byte) (_ []byte, line int, err error) {
 	out := make([]byte, 0, len(text)/2+1)
-	var notText error
 	for l := NewLines(bytes.NewReader(text), 2*len(text), false); ; {
 		next, err := l.Next()
-		switch {
-		case errors.Is(err, io.EOF):
-			return out
-		case errors.As(err, new(EncodingError)):
-			notText = err
-		case notText != nil && isBinary(next):
-			next, err = nil, notText
-		}
-		if err != nil && !skip(l.Line(), err) {
-			return nil
+		if errors.Is(err, io.EOF) {
+			return out, 0, nil
+		} else if err != nil {
+			return nil, l.Line(), err
 		}
 		out = append(append(out, next...), '\n')
 	}
