@@ -143,7 +143,11 @@ groups:
           summary: "Brokers left out records of log shippers ({{ $labels.cause }})"
           runbook: docs/alerts.md#malachiingestrejectsrecords
       - alert: MalachiIngestRefusesRequests
-        expr: sum by (malachi_cluster, cause) (increase(malachi_ingest_refused_requests_total{cause!="temporary"}[15m])) > 0
+        # Anyone who reaches the port can cause a denial, so denials count only if they continue.
+        expr: >-
+          sum by (malachi_cluster, cause) (increase(malachi_ingest_refused_requests_total{cause!~"temporary|denied"}[15m])) > 0
+          or (sum by (malachi_cluster, cause) (increase(malachi_ingest_refused_requests_total{cause="denied"}[5m])) > 0
+          and sum by (malachi_cluster, cause) (increase(malachi_ingest_refused_requests_total{cause="denied"}[10m] offset 5m)) > 0)
         labels: {severity: warning}
         annotations:
           summary: "Brokers refused requests of log shippers ({{ $labels.cause }})"

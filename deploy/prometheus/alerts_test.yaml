@@ -104,6 +104,16 @@ tests:
       - expr: max_over_time(count(ALERTS{alertstate="firing"})[35m:15s])
         eval_time: 35m
         exp_samples: []
+  - name: denied ingestion requests fire an alert only if they continue
+    interval: 1m
+    input_series:
+      - {series: 'malachi_ingest_refused_requests_total{malachi_cluster="once", cause="denied"}', values: '0x10 1x29'}
+      - {series: 'malachi_ingest_refused_requests_total{malachi_cluster="always", cause="denied"}', values: '0+1x40'}
+    promql_expr_test:
+      - expr: count by (malachi_cluster) (max_over_time(ALERTS{alertname="MalachiIngestRefusesRequests"}[40m]))
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{malachi_cluster="always"}', value: 1}
   - name: a healthy cluster hides no fault of another
     interval: 1m
     input_series:

@@ -5,6 +5,7 @@ import (
 	"bytes"
 	"compress/flate"
 	"compress/zlib"
+	"context"
 	"encoding/binary"
 	"encoding/json"
 	"fmt"
@@ -23,6 +24,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 	common "go.opentelemetry.io/proto/otlp/common/v1"
 
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
@@ -307,4 +309,29 @@ func TestLossesAreCountedAndLoggedWithoutRecordData(t *testing.T) {
 			t.Errorf("logged %s", text)
 		}
 	})
+}
+
+// guestGate admits every caller as a guest.
+type guestGate struct{ admission.Pass }
+
+func (g guestGate) Admit(ctx context.Context, _ admission.Call) (context.Context, admission.Pass, error) {
+	return ctx, g, nil
+}
+
+func (guestGate) Terms() admission.Terms { return admission.Terms{Guest: true} }
+
+func (guestGate) End(_ context.Context, err error) error { return err }
+
+// A message is decoded before it is authorized.
+func TestAMalformedExportOfAGuestCountsAsDenied(t *testing.T) {
+	for want, gate := range map[string]admission.Gate{"refused invalid": nil, "refused denied": guestGate{}} {
+		metrics, log := countedMetrics{}, slog.New(slog.DiscardHandler)
+		h := rpc.Handler(ingest.Mount(noServices, nil, ingest.NewReporter(log, metrics)), rpc.Deps{
+			Logger: log, Health: grpchealth.NewStaticChecker(),
+			Admission: admission.New(admission.Config{}, admission.Deps{Gate: gate}),
+		})
+		if exportFrame(t, h, "t", "gzip", compress(t, "\xff")); !maps.Equal(metrics, countedMetrics{want: 1}) {
+			t.Errorf("counted %v, want %s", metrics, want)
+		}
+	}
 }

@@ -5,18 +5,26 @@ import (
 	"errors"
 	"log/slog"
 	"regexp"
+	"strings"
 	"sync"
 	"time"
 
 	"connectrpc.com/connect/v2"
 
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 )
 
-// logInterval is the least time between two warnings of the same kind and cause.
-const logInterval = 10 * time.Second
+const (
+	// logInterval is the least time between two warnings with the same message, cause and topic.
+	logInterval = 10 * time.Second
+	// maxLoggedTopics is how many topics get a warning with the same message and cause within
+	// logInterval. It bounds memory and the log, because a refused request can name any topic.
+	maxLoggedTopics = 100
+)
 
 // The causes of rejected records and refused requests, which are metric labels.
 const (
@@ -24,6 +32,7 @@ const (
 	causeTooLarge  = "too_large"
 	causeDenied    = "denied"
 	causeNotFound  = "not_found"
+	causeInternal  = "internal"
 	causeTemporary = "temporary"
 )
 
@@ -40,8 +49,11 @@ type Reporter struct {
 	metrics Metrics
 
 	mu       sync.Mutex
-	warnings map[[2]string]warningState // by message and cause
+	warnings map[[2]string]*topicWarnings // by message and cause
 }
+
+// topicWarnings is ordered by the time of the last warning.
+type topicWarnings = lru.Map[string, *warningState]
 
 type warningState struct {
 	logged     time.Time
@@ -50,7 +62,7 @@ type warningState struct {
 
 // NewReporter returns a Reporter that writes to log and metrics.
 func NewReporter(log *slog.Logger, metrics Metrics) *Reporter {
-	return &Reporter{log: log, metrics: metrics, warnings: map[[2]string]warningState{}}
+	return &Reporter{log: log, metrics: metrics, warnings: map[[2]string]*topicWarnings{}}
 }
 
 // rejections are the records of one request that are left out.
@@ -92,17 +104,24 @@ func (r *Reporter) refused(ctx context.Context, topic string, err error) {
 	if r == nil {
 		return
 	}
-	code, text, _, _ := rpc.Describe(err)
+	code, text, detail, known := rpc.Describe(err)
+	if sent, ok := errors.AsType[*connect.Error](err); ok && !known {
+		code, text = sent.Code(), sent.Message()
+	}
 	cause := causeInvalid
 	switch {
-	case rpc.Retryable(err):
+	case rpc.Retryable(err), code == connect.CodeUnavailable, code == connect.CodeCanceled,
+		code == connect.CodeDeadlineExceeded:
 		cause = causeTemporary
+	case code == connect.CodeUnauthenticated, code == connect.CodePermissionDenied,
+		rpc.IsGuest(ctx), detail.GetReason() == v1.Reason_WRONG_CLUSTER: // anyone can cause these
+		cause = causeDenied
 	case code == connect.CodeResourceExhausted:
 		cause = causeTooLarge
-	case code == connect.CodeUnauthenticated, code == connect.CodePermissionDenied:
-		cause = causeDenied
 	case code == connect.CodeNotFound:
 		cause = causeNotFound
+	case code == connect.CodeInternal:
+		cause = causeInternal
 	}
 	r.metrics.IngestRefused(cause)
 	r.warn(ctx, "an ingestion request was refused", cause, topic, text)
@@ -113,19 +132,34 @@ func (r *Reporter) refused(ctx context.Context, topic string, err error) {
 var errorSummary = regexp.MustCompile(`^((line|log record) \d+: )?[^:]{0,200}`)
 
 func (r *Reporter) warn(ctx context.Context, message, cause, topic, text string, attrs ...any) {
-	key, now := [2]string{message, cause}, time.Now()
+	const maxTopicBytes = 256 // the name has not been validated
+	topic = topic[:min(len(topic), maxTopicBytes)]
+	if suppressed, due := r.countWarning([2]string{message, cause}, topic); due {
+		r.log.WarnContext(ctx, message, append(attrs, "topic", access.Redact(topic),
+			"cause", cause, "error", errorSummary.FindString(text), "suppressed", suppressed)...)
+	}
+}
+
+// countWarning reports whether a warning is due, and how many were suppressed since the last one.
+func (r *Reporter) countWarning(kind [2]string, topic string) (suppressed int, due bool) {
 	r.mu.Lock()
-	state := r.warnings[key]
-	due := now.Sub(state.logged) >= logInterval
-	if due {
-		r.warnings[key] = warningState{logged: now}
-	} else {
-		r.warnings[key] = warningState{state.logged, state.suppressed + 1}
+	defer r.mu.Unlock()
+	if r.warnings[kind] == nil {
+		r.warnings[kind] = new(topicWarnings)
 	}
-	r.mu.Unlock()
-	if due {
-		const maxTopicBytes = 256 // the name has not been validated
-		r.log.WarnContext(ctx, message, append(attrs, "topic", access.Redact(topic[:min(len(topic), maxTopicBytes)]),
-			"cause", cause, "error", errorSummary.FindString(text), "suppressed", state.suppressed)...)
+	topics, now := r.warnings[kind], time.Now()
+	switch state := topics.Peek(topic); {
+	case state != nil && now.Sub(state.logged) < logInterval:
+		state.suppressed++
+		return 0, false
+	case state != nil:
+		suppressed = state.suppressed
+	case topics.Len() == maxLoggedTopics:
+		if now.Sub(topics.Oldest().logged) < logInterval {
+			return 0, false
+		}
+		topics.RemoveOldest()
 	}
+	topics.Put(strings.Clone(topic), &warningState{logged: now})
+	return suppressed, true
 }

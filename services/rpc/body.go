@@ -78,6 +78,12 @@ func bodyOf(ctx context.Context) *body {
 	return &body{ended: true}
 }
 
+// IsGuest reports whether the request that ctx belongs to was admitted without a suitable grant.
+func IsGuest(ctx context.Context) bool {
+	ticket := bodyOf(ctx).ticket
+	return ticket != nil && ticket.IsGuest()
+}
+
 // admit passes a call through admission, and lets its body be read.
 func (b *body) admit(
 	ctx context.Context, c *admission.Controller, call admission.Call,

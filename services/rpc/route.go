@@ -54,7 +54,7 @@ type Method struct {
 	connect.Method
 	// Limit bounds the request.
 	Limit storage.Limit
-	// Refused, if not nil, is told of each call that fails.
+	// Refused, if not nil, is told of each call that fails. err is the *connect.Error that is sent.
 	Refused func(ctx context.Context, topic string, err error)
 }
 

@@ -94,7 +94,7 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 		}
 		ce, _ := toConnectError(err, requestID(ctx))
 		if method.Refused != nil {
-			method.Refused(ctx, call.Header.Get(TopicHeader), err)
+			method.Refused(ctx, call.Header.Get(TopicHeader), ce)
 		}
 		if ce.Code() == connect.CodeUnauthenticated {
 			info.ResponseHeader().Set("WWW-Authenticate", "Bearer")

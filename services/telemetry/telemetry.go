@@ -150,7 +150,7 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 	for _, cause := range []string{"invalid", "too_large"} {
 		t.IngestRejected(cause, 0)
 	}
-	for _, cause := range []string{"invalid", "too_large", "denied", "not_found", "temporary"} {
+	for _, cause := range []string{"invalid", "too_large", "denied", "not_found", "internal", "temporary"} {
 		t.ingestRefused.Add(context.Background(), 0, withCause(cause))
 	}
 	return t, nil
