@@ -69,7 +69,9 @@ type identity struct {
 func Mount(services rpc.Services, appender Appender, reporter *Reporter) rpc.Services {
 	s := &service{appender: appender, reporter: reporter}
 	services.Methods = append(services.Methods,
-		rpc.Method{Method: s.exportMethod(), Limit: storage.LimitBody, Refused: reporter.refused})
+		rpc.Method{
+			Method: s.exportMethod(), Limit: storage.LimitBody, Workspace: maxChunkMemory, Refused: reporter.refused,
+		})
 	services.Routes = append(services.Routes,
 		rpc.Route{
 			Pattern: "POST /v1/topics/{topic}/records", Limit: storage.LimitBody, Workspace: maxChunkMemory,

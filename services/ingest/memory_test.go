@@ -1,15 +1,21 @@
 package ingest_test
 
 import (
+	"bytes"
 	"context"
+	"encoding/binary"
 	"fmt"
+	"io"
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"testing"
+	"testing/iotest"
 
 	"connectrpc.com/grpchealth"
+	common "go.opentelemetry.io/proto/otlp/common/v1"
 
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/ingest"
@@ -77,5 +83,34 @@ func TestDecodingOTLPJSONNeedsMemory(t *testing.T) {
 	serveLocally(t, h, "/exhaust", "", "")
 	if status := serveLocally(t, h, "/v1/logs", jsonType, body); status != http.StatusOK {
 		t.Errorf("status %d with memory", status)
+	}
+}
+
+// hookReader is an empty reader that calls a function when it is read.
+type hookReader func()
+
+func (r hookReader) Read([]byte) (int, error) {
+	r()
+	return 0, io.EOF
+}
+
+// Requests that reserve in pieces can each hold a part of the budget, and all fail.
+func TestALargeGRPCExportIsReservedBeforeItIsRead(t *testing.T) {
+	bodies := slices.Repeat([]*common.AnyValue{textValue(strings.Repeat("x", 1000))}, 2000)
+	message := marshal(t, newExport("shop", bodies...))
+	c := admission.New(admission.Config{}, admission.Deps{})
+	var reserved []int64 // after the prefix, and when the records are stored
+	note := func() { reserved = append(reserved, c.Reserved()["requests"]) }
+	h := rpc.Handler(ingest.Mount(noServices, &hookProducer{hook: note}, nil),
+		rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker(), Admission: c})
+	prefix := binary.BigEndian.AppendUint32([]byte{0}, uint32(len(message)))
+	req := httptest.NewRequestWithContext(t.Context(), http.MethodPost, exportPath,
+		io.MultiReader(iotest.OneByteReader(bytes.NewReader(prefix)), hookReader(note), strings.NewReader(message)))
+	req.ProtoMajor = 2
+	req.Header = http.Header{"Content-Type": {"application/grpc"}, rpc.TopicHeader: {"t"}}
+	h.ServeHTTP(recorder{httptest.NewRecorder()}, req)
+	if len(reserved) != 2 || reserved[0] < int64(2*len(message)) || reserved[1] != reserved[0] ||
+		c.Reserved()["requests"] != 0 {
+		t.Errorf("reserved %v for %d bytes, and %v afterwards", reserved, len(message), c.Reserved())
 	}
 }

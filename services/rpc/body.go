@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"io"
 	"net/http"
@@ -42,6 +43,8 @@ type body struct {
 	ticket *admission.Ticket
 	// ofMethod means that the body is the request of a Method.
 	ofMethod bool
+	// frame, if not nil, announces the size of that request.
+	frame *frame
 	// buffered means that the reader reserves its own buffer.
 	buffered bool
 	admitted time.Time
@@ -50,6 +53,13 @@ type body struct {
 	extraDiscard time.Duration
 	read         int64
 	ended        bool
+}
+
+// frame is the start of a gRPC request, which has no Content-Length.
+type frame struct {
+	prefix    [5]byte // a compression flag and the length
+	workspace int64
+	prepaid   bool
 }
 
 type bodyKey struct{}
@@ -101,7 +111,7 @@ func (b *body) admit(
 // reads.
 func (b *body) extendDeadline() error {
 	now := time.Now()
-	if b.ticket != nil && b.size > 0 &&
+	if b.ticket != nil && (b.size > 0 || b.frame != nil && b.frame.prepaid) &&
 		now.Sub(b.admitted) > bodyIdleTimeout+time.Duration(b.read/minBodyRate)*time.Second {
 		return os.ErrDeadlineExceeded
 	}
@@ -134,6 +144,9 @@ func (b *body) Read(p []byte) (int, error) {
 		}
 	}
 	refusal := b.ticket.Arrived(b.ctx, b.read)
+	if refusal == nil && b.frame != nil {
+		refusal = b.prepayFrame(p[:n])
+	}
 	if refusal == nil && !b.buffered {
 		refusal = b.ticket.Reserve(b.ctx, n)
 	}
@@ -141,6 +154,24 @@ func (b *body) Read(p []byte) (int, error) {
 		return 0, wrapRefusal(refusal)
 	}
 	return n, err
+}
+
+// prepayFrame takes the bytes that were read last. When they complete the prefix of a large
+// message, it reserves the memory for that message at once, as admission does for a Content-Length.
+func (b *body) prepayFrame(last []byte) error {
+	f, before := b.frame, b.read-int64(len(last))
+	if before >= int64(len(f.prefix)) {
+		return nil
+	}
+	copy(f.prefix[before:], last)
+	size := int64(binary.BigEndian.Uint32(f.prefix[1:]))
+	if b.read < int64(len(f.prefix)) || size < largeBodyBytes || size > b.ticket.MaxSize() {
+		return nil
+	}
+	if f.prepaid = true; f.prefix[0] == 0 { // otherwise the plain size is known only later
+		size += size + f.workspace // the codec copies the message
+	}
+	return b.ticket.Prepay(b.ctx, int64(len(last))+size)
 }
 
 // discard lets an HTTP/1.1 client finish sending a request that was refused. Many read the response

@@ -54,6 +54,8 @@ type Method struct {
 	connect.Method
 	// Limit bounds the request.
 	Limit storage.Limit
+	// Workspace is the most memory that the handler reserves besides the request.
+	Workspace int64
 	// Refused, if not nil, is told of each call that fails. err is the *connect.Error that is sent.
 	Refused func(ctx context.Context, topic string, err error)
 }

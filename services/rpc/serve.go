@@ -76,6 +76,9 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 		method, ok := s.methods[spec.Procedure]
 		if ok {
 			call.Limit, bodyOf(ctx).ofMethod = method.Limit, true
+			if info.Protocol != connect.ProtocolNameConnect {
+				bodyOf(ctx).frame = &frame{workspace: method.Workspace}
+			}
 		}
 		if info.Codec == connect.CodecNameJSON {
 			call.ResponseCost = jsonCost
