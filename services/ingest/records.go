@@ -210,7 +210,7 @@ func (s *service) serveRecords(w http.ResponseWriter, r *http.Request, read func
 	text, onError, line := decoded.Text, lineHandler(stopAtLine), 0
 	if opts.skip {
 		onError = skipped.skipLine
-		text, line, err = textinput.NormalizeSkipping(text, func(err error) {
+		text, line, err = decoded.NormalizeSkipping(func(err error) {
 			_ = unreadable.skipLine(func() int { return 1 }, err) // it skips every error of a line
 		})
 	} else {

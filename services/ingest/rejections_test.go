@@ -108,6 +108,7 @@ func TestFragmentsAreNoPlainSuccess(t *testing.T) {
 		{curlType, "[\nstarted\n", "starts like JSON"},
 		{ndjson, "{}\n{\n  \"a\": [\n    1\n  ]\n}\n{}\n", `{"stored":2,"skipped":5,`},
 		{jsonType, "[INFO] started\n{\"a\":\"cut\n{}\n", `{"stored":1,"skipped":2,`},
+		{jsonType, "\xff\xfe[\x001\x00,\x00\"\x00\x3d\xd8\"\x00]\x00", `{"stored":1,"skipped":1,`}, // damaged UTF-16
 		{jsonType, `{"a":"cut`, `{"stored":0,"skipped":1,`},
 	} {
 		if res := post(t, p.url+"?on_error=skip", c.contentType, c.body); !strings.Contains(res.body, c.want) {
@@ -136,7 +137,6 @@ func TestSkippingDoesNotSplitDocumentsOrArchives(t *testing.T) {
 	expectRefusal(object+"\n{\n  \"a\": [\n    1\n  ],\n}\n", jsonType)
 	for _, document := range []string{
 		"[\n{},\n]", "[\n  {id: 1},\n  " + object + "\n]\n", "{\"Records\": [\n" + object + ",\n" + object + "\n",
-		"\xff\xfe[\x001\x00,\x002", // truncated UTF-16
 	} {
 		expectRefusal(document, curlType, jsonType, ndjson)
 	}
@@ -202,6 +202,7 @@ func TestUndecodableBytesCostOnlyTheirRecord(t *testing.T) {
 		{"shift_jis", "\x82\xa0\n\x82", "あ", true},
 		{"windows-1253", "\xe1\n\xd2", "α", true},
 		{"utf-16le", "a\x00\n\x00\x3d\xd8", "a", true},
+		{"utf-16", "\xff\xfea\x00\n\x00b", "a", true},
 		{"cp437", "a\ncaf\x82", "a", true},
 		{"utf-16le", "a\x00\xfd\xff", "a\ufffd", false},
 		{"ISO-2022-JP", "\x1b$B$\"\x1b(B", "あ", false},

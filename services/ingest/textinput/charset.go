@@ -10,6 +10,9 @@ import (
 	"golang.org/x/text/encoding/htmlindex"
 )
 
+// labelSeparators removes the characters in which spellings of a charset differ.
+var labelSeparators = strings.NewReplacer("-", "", "_", "")
+
 // Decoded is the result of Decode.
 type Decoded struct {
 	Text []byte
@@ -29,7 +32,7 @@ func (d Decoded) Check(record []byte) error {
 // result before allocating it. A byte order mark overrides the declaration. So does valid UTF-8,
 // because many HTTP libraries declare a default charset whatever they send.
 func Decode(text []byte, charset string, reserve func(bytes int) error) (Decoded, error) {
-	compact := strings.NewReplacer("-", "", "_", "").Replace(strings.ToLower(charset))
+	compact := labelSeparators.Replace(strings.ToLower(charset))
 	switch compact {
 	case "", "utf8", "usascii", "ascii", "binary", "unknown8bit": // the last two are from file --mime
 		return Decoded{Text: text}, nil

@@ -58,7 +58,8 @@ func (l *Lines) Line() int { return l.n }
 func (l *Lines) Warning() error { return l.document }
 
 // Next returns the next line without its ending, valid until the following call. Reading can
-// continue only after an error for which IsLineError is true.
+// continue only after an error for which IsLineError is true. A line of damaged UTF-16 is returned
+// with its error.
 func (l *Lines) Next() ([]byte, error) {
 	if l.n == 0 && !l.raw {
 		l.detectUTF16()
@@ -81,7 +82,7 @@ func (l *Lines) Next() ([]byte, error) {
 		}
 	}
 	if l.wide && !utf8.Valid(line) {
-		return nil, invalid("it has an incomplete UTF-16 character: the file is truncated or corrupt")
+		return line, invalid("it has an incomplete UTF-16 character: the file is truncated or corrupt")
 	}
 	return line, nil
 }

@@ -23,18 +23,20 @@ func NormalizeMemory(text []byte) int {
 // it. Lines keep their numbers. It overwrites text. After an error, line is where it is.
 func Normalize(text []byte) (_ []byte, line int, err error) {
 	if isUTF16(text) {
-		return convertUTF16(text)
+		return convertUTF16(text, nil)
 	}
 	return trimLines(text)
 }
 
 // NormalizeSkipping is like Normalize, but tolerates a first line that looks like the start of a
-// binary file if all other lines are text. It then calls skip, and leaves that line empty.
-func NormalizeSkipping(text []byte, skip func(err error)) (_ []byte, line int, err error) {
+// binary file if all other lines are text. It then calls skip, and leaves that line empty. Damaged
+// UTF-16 is left to Check, because a record can span lines.
+func (d *Decoded) NormalizeSkipping(skip func(err error)) (_ []byte, line int, err error) {
+	text := d.Text
 	first, rest, found := bytes.Cut(text, []byte("\n"))
 	// Newlines without zero bytes mean that only the first line looks like UTF-16.
 	if isUTF16(text) && (!found || bytes.Contains(text, []byte("\n\x00")) || bytes.Contains(text, []byte("\x00\n"))) {
-		return convertUTF16(text)
+		return convertUTF16(text, func(err error) { d.failure = err })
 	}
 	out, line, err := trimLines(text)
 	if err == nil || !isText(rest) {
@@ -86,13 +88,17 @@ func trimLines(text []byte) (_ []byte, line int, err error) {
 	return out, 0, nil
 }
 
-func convertUTF16(text []byte) (_ []byte, line int, err error) {
+// convertUTF16 keeps damaged lines if onDamage is not nil.
+func convertUTF16(text []byte, onDamage func(error)) (_ []byte, line int, err error) {
 	out := make([]byte, 0, len(text)/2+1)
 	for l := NewLines(bytes.NewReader(text), 2*len(text), false); ; {
 		next, err := l.Next()
-		if errors.Is(err, io.EOF) {
+		switch {
+		case errors.Is(err, io.EOF):
 			return out, 0, nil
-		} else if err != nil {
+		case err != nil && next != nil && onDamage != nil:
+			onDamage(err)
+		case err != nil:
 			return nil, l.Line(), err
 		}
 		out = append(append(out, next...), '\n')
