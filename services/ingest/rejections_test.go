@@ -103,8 +103,9 @@ func TestSkippedLinesAreCountedOnceInALargeBody(t *testing.T) {
 func TestFragmentsAreNoPlainSuccess(t *testing.T) {
 	t.Parallel()
 	p := newTopic(t)
+	const warning = `"warning":"the body was stored line by line, but it seems to be a JSON array`
 	for _, c := range []struct{ contentType, body, want string }{
-		{"text/plain", "[\n  {\"a\": 1}\n]\n", `"warning":"the body was stored line by line, but it seems to be a JSON array`},
+		{"text/plain", "[\n  {\"a\": 1}\n]\n", warning},
 		{curlType, "[\nstarted\n", "starts like JSON"},
 		{ndjson, "{}\n{\n  \"a\": [\n    1\n  ]\n}\n{}\n", `{"stored":2,"skipped":5,`},
 		{jsonType, "[INFO] started\n{\"a\":\"cut\n{}\n", `{"stored":1,"skipped":2,`},
@@ -214,8 +215,10 @@ func TestUndecodableBytesCostOnlyTheirRecord(t *testing.T) {
 			t.Errorf("%q in %s: %s stored %q", c.body, c.charset, res.body, got)
 		}
 	}
-	res := post(t, p.base+"/v1/logs", jsonType+"; charset=windows-1253", `{"resourceLogs":[{"scopeLogs":[{"logRecords":[`+
-		"{\"body\":{\"stringValue\":\"\xe1\"}},{\"body\":{\"stringValue\":\"\xd2\"}}]}]}]}", rpc.TopicHeader, "logs")
+	res := post(t, p.base+"/v1/logs", jsonType+"; charset=windows-1253",
+		`{"resourceLogs":[{"scopeLogs":[{"logRecords":[`+
+			"{\"body\":{\"stringValue\":\"\xe1\"}},{\"body\":{\"stringValue\":\"\xd2\"}}]}]}]}",
+		rpc.TopicHeader, "logs")
 	if got := p.readBodies(t); !slices.Equal(got, []string{`"α"`}) || !strings.Contains(res.body, "log record 1: ") {
 		t.Errorf("%s stored %q", res.body, got)
 	}
