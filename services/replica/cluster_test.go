@@ -112,7 +112,8 @@ func (c *cluster) start(b *node, cfg Config, boot storage.Boot) {
 		return nil
 	})
 	store, err := rangelog.Open(rangelog.Config{
-		Journal: journal.Config{FileBytes: 256 << 10, MaxBytes: 4 << 20}, DiskReserve: 1,
+		// A burst must fit in one file: the journal refuses appends while it prepares the next.
+		Journal: journal.Config{FileBytes: 2 << 20, MaxBytes: 16 << 20}, DiskReserve: 1,
 		ReserveTimeout: time.Second / 2,
 	},
 		rangelog.Deps{FS: b.disk, Logger: slog.New(slog.DiscardHandler), NewJournalID: journal.ID{byte(b.id)}})
