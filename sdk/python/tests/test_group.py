@@ -5,7 +5,7 @@ import pytest
 from fake import Call, Refusal, Serve
 from fake_group import FakeGroup
 
-from malachi import Client, GroupConsumer, MalachiError, Reason, Record
+from malachi import Client, GroupConsumer, MalachiError, Producer, Reason, Record
 from malachi.v1.fetch_pb import FetchedRecord, FetchResponse
 from malachi.v1.group_pb import LeaveRequest, LeaveResponse, PollRequest, PollResponse
 
@@ -95,6 +95,25 @@ def test_a_failed_flush_commits_nothing(serve: Serve) -> None:
         assert (group.committed, group.joined) == (0, False)
         assert len(list(GroupConsumer(client, "t", "g", before_commit=flush, exit_at_end=True))) == 10
         assert group.committed == 10
+
+
+def test_a_failure_that_someone_else_has_cleared_commits_nothing(serve: Serve) -> None:
+    group, output = FakeGroup(3), serve(lambda _: Refusal("not_found"))
+    with Client(serve(group).url) as client, Client(output.url) as other, Producer(other, "out") as producer:
+        member = GroupConsumer(client, "t", "g", before_commit=producer.flush, exit_at_end=True)
+
+        def lose_output(record: Record) -> None:
+            producer.enqueue(record.id)
+            with contextlib.suppress(MalachiError):  # as another member would
+                producer.flush()
+            producer.clear_failure()
+
+        with pytest.raises(MalachiError, match="failure was cleared"):
+            member.handle(lose_output)
+        assert group.committed == 0
+        output.handle = group
+        member.handle(lambda record: producer.enqueue(record.id))
+    assert (group.committed, len(group.produced)) == (3, 3)
 
 
 def test_a_manual_commit_includes_the_current_record(serve: Serve) -> None:

@@ -19,6 +19,7 @@ from ._errors import MalachiError, check_callbacks, check_count, check_range, ch
 from ._member import Config, Page, Shape, Step
 from ._membership import Membership, locate_records
 from ._process import check_fork, reset_after_fork
+from ._producer import BaseProducer
 from ._records import Record, logger
 from ._wait import Cancel, When, raise_if_canceled
 from .v1 import group_pb as pb
@@ -119,6 +120,7 @@ class BaseGroupConsumer:
         self._current = Membership(self._connection, self._template, self._config)
         self._loop = object()  # identifies the latest loop
         self._dropped = False  # the last delivered records can no longer be committed
+        self._last_clear = BaseProducer._last_clear  # when the member last held no record
 
     def stop(self) -> None:
         """End the loop after the current record, page or batch. A shutdown repeats no record."""
@@ -161,6 +163,8 @@ class BaseGroupConsumer:
             self._check_loop(loop)
             current = self._current
             with current.lock:
+                if not current.state.holds_records:
+                    self._last_clear = BaseProducer._last_clear
                 step = current.state.next(current.now(), shape, stopping=self._stopping)
                 if step is Step.DELIVER:
                     self._dropped = False
@@ -222,6 +226,9 @@ class BaseGroupConsumer:
         try:
             if self._before_commit:
                 await self._runtime.resolve(self._before_commit())
+                if self._last_clear is not BaseProducer._last_clear:
+                    message = "a producer's failure was cleared, so output may be lost: read the records again"
+                    raise MalachiError(Code.ABORTED, message)
         except BaseException:  # a second call might succeed without the output that this one lost
             with current.lock:
                 current.state.rewind()

@@ -79,6 +79,9 @@ class BaseProducer:
     """
 
     _client_type: ClassVar[type[BaseClient]] = BaseClient
+    # Replaced whenever any producer's failure is cleared. A group member cannot tell which
+    # producers have its output.
+    _last_clear: ClassVar[object] = object()
 
     def __init__(
         self,
@@ -122,8 +125,14 @@ class BaseProducer:
         self._flushes: set[_Flush] = set()
 
     def clear_failure(self) -> MalachiError | None:
-        """Return the failure that makes every flush fail, and let later flushes succeed again."""
+        """Return the failure that makes every flush fail, and let later flushes succeed again.
+
+        A group member with `before_commit` that holds unflushed records still fails, because their
+        output may be lost.
+        """
         with self._changed.lock:
+            if self._failure:
+                BaseProducer._last_clear = object()
             failure, self._failure = self._failure, None
         return failure
 
