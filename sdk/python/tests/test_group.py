@@ -166,6 +166,23 @@ def test_a_record_that_crashed_its_members_is_not_handled_again(serve: Serve) ->
     assert [r.headers[-1][1] for r in group.produced] == [b"the process ended while it handled this record"]
 
 
+def test_handle_leaves_after_an_error_so_that_no_crash_is_counted(serve: Serve) -> None:
+    group = FakeGroup(3, crashes={0: 0})
+    broker = serve(lambda call: Refusal("permission_denied") if call.method == "Produce" else group(call))
+    with Client(broker.url) as client, GroupConsumer(client, "t", "g") as member:
+        with pytest.raises(MalachiError, match="permission_denied"):
+            member.handle(fail_on_1, min_backoff=0, dead_letter_topic="d")
+        assert (group.committed, group.joined) == (1, False)
+
+
+def test_an_announcement_is_retried(serve: Serve) -> None:
+    group, refusals, handled = FakeGroup(3, crashes={0: 0}), [Refusal("unavailable")], list[Record]()
+    broker = serve(lambda call: refusals.pop() if call.method == "Commit" and refusals else group(call))
+    with Client(broker.url) as client:
+        GroupConsumer(client, "t", "g", exit_at_end=True).handle(handled.append, dead_letter_topic="d")
+    assert (refusals, len(handled), group.committed, group.produced) == ([], 3, 3, [])
+
+
 def test_an_asynchronous_handler_is_refused(serve: Serve) -> None:
     async def handler(_: Record) -> None:
         pass

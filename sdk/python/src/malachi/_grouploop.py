@@ -133,9 +133,9 @@ class BaseGroupConsumer:
             self._current.state.resume()
         return self._loop
 
-    async def _end_loop(self, loop: object, cause: BaseException | None) -> None:
+    async def _end_loop(self, loop: object, cause: BaseException | None, *, leaves: bool = False) -> None:
         # Otherwise the heartbeats would keep the ranges of a member that nobody reads.
-        leaves = not self._in_with or (self._stopping and cause is None and not self._config.manual)
+        leaves |= not self._in_with or (self._stopping and cause is None and not self._config.manual)
         if leaves and loop is self._loop and not sys.is_finalizing():
             await self._leave(cause)
 

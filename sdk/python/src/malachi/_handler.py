@@ -70,7 +70,8 @@ class Handling:
             self._log_dead_letters(self._log.take())
             if self._producer:
                 self._producer._abort()
-            await member._end_loop(loop, cause)
+            # If the member ended later without leaving, an announced record would count as a crash.
+            await member._end_loop(loop, cause, leaves=True)
 
     def _is_stop(self, error: MalachiError) -> bool:
         return error.code == Code.CANCELED and self._member._stopping
