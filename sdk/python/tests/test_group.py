@@ -65,6 +65,16 @@ def test_stop_ends_a_loop_that_cannot_reach_the_cluster(serve: Serve) -> None:
     assert len(broker.calls) == 1
 
 
+def test_stop_ends_a_loop_that_cannot_join(serve: Serve) -> None:
+    def refuse(_: Call) -> Refusal:
+        member.stop()
+        return Refusal("unavailable")
+
+    broker = serve(lambda call: refuse(call) if call.method == "Poll" else poll(call))
+    with Client(broker.url) as client, GroupConsumer(client, "t", "g") as member:
+        assert list(member) == []
+
+
 def test_stop_commits_the_current_record_and_leaves(serve: Serve) -> None:
     group = FakeGroup(10)
     with Client(serve(group).url) as client, GroupConsumer(client, "t", "g") as member:
@@ -74,9 +84,10 @@ def test_stop_commits_the_current_record_and_leaves(serve: Serve) -> None:
         assert (group.committed, group.joined) == (2, False)
 
 
-def test_stop_finishes_the_page_of_an_older_broker(serve: Serve) -> None:
+@pytest.mark.parametrize("commit_every", [0, 600])
+def test_stop_finishes_the_page_of_an_older_broker(serve: Serve, commit_every: float) -> None:
     group = FakeGroup(10, spans=False)
-    with Client(serve(group).url) as client, GroupConsumer(client, "t", "g") as member:
+    with Client(serve(group).url) as client, GroupConsumer(client, "t", "g", commit_every=commit_every) as member:
         for _ in member:
             member.stop()
     assert group.committed == FakeGroup.PAGE

@@ -183,13 +183,14 @@ class BaseGroupConsumer:
         return None
 
     async def _perform(self, step: Step, current: Membership) -> None:
+        cancel = self._cancel if current.state.must_finish_page else self._cancel_or_stop
         match step:
             case Step.POLL:
                 await self._poll(current)
             case Step.COMMIT:
-                await current.commit(self._cancel_or_stop)
+                await current.commit(cancel)
             case Step.HEARTBEAT:
-                await current.heartbeat(self._cancel_or_stop)
+                await current.heartbeat(cancel)
             case Step.REWIND:
                 await self._rewind(current)
             case Step.ABANDON:

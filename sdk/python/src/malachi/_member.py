@@ -148,7 +148,7 @@ class Member(Generic[T]):
         """Return the next step. It must not be called during a delivery."""
         blocking = self._unflushed and self._assignment.commit_wanted
         self._blocking_since = min(self._blocking_since, now) if blocking else math.inf
-        if stopping and (self.lost or not self._processed.short):  # or else finish the page
+        if stopping and (self.lost or not self.must_finish_page):
             return Step.STOP
         if self.lost:
             return Step.REJOIN
@@ -262,6 +262,11 @@ class Member(Generic[T]):
             self._urgent |= not self._config.manual  # the next batch may take long
         elif self._page:
             self._advance(self._processed, self._page, count)
+
+    @property
+    def must_finish_page(self) -> bool:
+        """Whether stopping now would repeat records, because the broker commits only pages."""
+        return self._processed.short
 
     @property
     def needs_flush(self) -> bool:

@@ -94,7 +94,8 @@ class Membership:
         with self.lock:
             request = self.state.build_request()
         if self._join_interrupted:  # a join under the same name replaces the member whose ID is unknown
-            request.member = (await self._connection.call(_POLL, self._template, retry_timeout=0)).member
+            with contextlib.suppress(MalachiError):  # it has nothing to commit, and its session expires
+                request.member = (await self._connection.call(_POLL, self._template, retry_timeout=0)).member
         if not request.member or self.state.lost:
             return
         try:
