@@ -71,6 +71,38 @@ def test_records_that_the_event_loop_leaves_behind_are_logged(serve: Serve, capl
     assert "could not write 1 records to topic t" in caplog.text
 
 
+@pytest.mark.parametrize("then", ["close", "commit", "loop"])
+def test_nothing_overlaps_with_the_flush_of_an_abandoned_loop(serve: Serve, then: str) -> None:
+    events = []
+
+    async def main() -> None:
+        flushing = asyncio.Event()
+
+        async def flush() -> None:
+            events.append("flush")
+            flushing.set()
+            for _ in range(10):  # lets other tasks run
+                await asyncio.sleep(0)
+            events.append("flushed")
+
+        async with AsyncClient(serve(FakeGroup(3)).url) as client:
+            member = AsyncGroupConsumer(client, "t", "g", before_commit=flush, commit_every=600, exit_at_end=True)
+            async for record in member:
+                if record.id == "1":
+                    break
+            await flushing.wait()
+            if then == "commit":
+                with pytest.raises(MalachiError, match="redelivered"):
+                    await member.commit()
+            if then == "loop":
+                async for record in member:
+                    events.append(record.id)
+            await member.close()
+
+    asyncio.run(main())
+    assert events == ["flush", "flushed"] + (["1", "2", "flush", "flushed"] if then == "loop" else [])
+
+
 class CanceledAtWait:
     """Runs a coroutine, and cancels its task at one of its waits."""
 

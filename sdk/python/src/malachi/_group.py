@@ -1,5 +1,6 @@
 """The synchronous and the asyncio interface of a consumer group member."""
 
+import asyncio
 import math
 import sys
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
@@ -90,6 +91,20 @@ class AsyncGroupConsumer(BaseGroupConsumer):
 
     _client_type = AsyncClient
 
+    def _reset(self) -> None:
+        super()._reset()
+        # asyncio finalizes an abandoned loop in a task of its own. Its flush must not overlap with
+        # another flush or loop, or it would commit records whose output is still buffered.
+        self._turn = asyncio.Lock()
+
+    async def _leave(self, cause: BaseException | None) -> None:
+        async with self._turn:
+            await super()._leave(cause)
+
+    async def _wait_for_leave(self) -> None:
+        async with self._turn:
+            pass
+
     def __aiter__(self) -> AsyncIterator[Record]:
         return self._run(_RECORD, _only)
 
@@ -112,11 +127,13 @@ class AsyncGroupConsumer(BaseGroupConsumer):
         dead_letter_topic: str | None = None,
     ) -> None:
         """Await a function for each record, as `GroupConsumer.handle` describes."""
+        await self._wait_for_leave()
         await Handling(self, handler, max_attempts, min_backoff, max_backoff, dead_letter_topic).run()
 
     async def commit(self) -> None:
         """Commit all records that were yielded so far, including the current one."""
-        await self._commit()
+        async with self._turn:
+            await self._commit()
 
     async def close(self) -> None:
         """Commit the processed records, unless commits are manual, and leave the group."""
@@ -130,6 +147,7 @@ class AsyncGroupConsumer(BaseGroupConsumer):
         await self._close(cause)
 
     async def _run(self, shape: Shape, present: Callable[[list[Record]], T]) -> AsyncIterator[T]:
+        await self._wait_for_leave()
         loop, cause = self._begin_loop(), None
         try:
             records = None
