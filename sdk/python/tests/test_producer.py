@@ -145,6 +145,39 @@ def test_flush_returns_after_an_interrupt_anywhere_in_enqueue(serve: Serve, over
     assert sent(broker)[-1] == [b"a"]
 
 
+def test_an_interrupt_while_a_worker_starts_leaves_one_worker(
+    serve: Serve, overdue: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    arrived, gate, start = threading.Event(), threading.Event(), threading.Thread.start
+    workers: list[threading.Thread] = []
+
+    def hold(call: Call) -> ProduceResponse:
+        if not arrived.is_set():
+            arrived.set()
+            gate.wait(60)
+        return acknowledge(call)
+
+    def interrupt_first(thread: threading.Thread) -> None:
+        start(thread)
+        if thread.name == "malachi-producer":
+            workers.append(thread)
+            if len(workers) == 1:
+                raise KeyboardInterrupt
+
+    monkeypatch.setattr(threading.Thread, "start", interrupt_first)
+    broker = serve(at_level(6, hold))
+    with Client(broker.url, request_timeout=600) as client:
+        producer = Producer(client, "t")
+        with pytest.raises(KeyboardInterrupt):
+            producer.enqueue("a")
+        arrived.wait(60)
+        producer.enqueue("b")
+        workers[1].join(60)
+        gate.set()
+        producer.close(cancel=overdue)
+    assert sent(broker) == [[b"a"], [b"b"]]
+
+
 def test_a_lane_survives_an_exit_in_on_result(serve: Serve, overdue: threading.Event) -> None:
     with Client(serve(at_level(6, acknowledge)).url) as client:
         producer = Producer(client, "t")

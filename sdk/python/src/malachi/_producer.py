@@ -54,6 +54,9 @@ class _Track:
     # The sequence of the batch whose results are not yet reported.
     working: float = math.inf
     is_alive: Callable[[], bool] | None = None
+    # Identifies the worker that performs the lane's steps. If a signal interrupts the start of a
+    # thread, `is_alive` misses it, and a second one starts.
+    owner: object = None
     idle: bool = False
 
 
@@ -176,7 +179,7 @@ class BaseProducer:
 
     def _has_room(self, pending: _Pending) -> bool:
         # A record larger than the whole buffer is admitted alone.
-        return not self._buffered_bytes or self._buffered_bytes + pending.size <= self._max_buffered_bytes
+        return self._buffered_bytes <= 0 or self._buffered_bytes + pending.size <= self._max_buffered_bytes
 
     def _try_add(self, pending: _Pending, key: Data | None) -> bool:
         track = self._tracks[zlib.crc32(key.encode() if isinstance(key, str) else key or b"") % self._lane_count]
@@ -211,7 +214,7 @@ class BaseProducer:
             track.is_alive = self._runtime.spawn(
                 lambda: self._work(track), "malachi-producer", on_cancel=lambda: self._fail_remaining(track)
             )
-        elif track.idle:
+        if track.idle:
             self._changed.notify()
             track.idle = False
 
@@ -272,10 +275,19 @@ class BaseProducer:
 
     async def _work(self, track: _Track) -> None:
         """Perform a lane's steps until it is idle."""
-        while not self._aborted and await self._perform_step(track):
-            pass
-        if self._aborted:
-            self._fail_remaining(track)
+        worker = object()
+        with self._changed.lock:
+            if track.owner:
+                return
+            track.owner = worker
+        try:
+            while not self._aborted and await self._perform_step(track):
+                pass
+            if self._aborted and track.owner is worker:
+                self._fail_remaining(track)
+        finally:
+            if track.owner is worker:
+                track.owner = None
 
     def _fail_remaining(self, track: _Track) -> None:
         with self._changed.lock:
@@ -296,7 +308,7 @@ class BaseProducer:
             track.working, track.idle = lane.oldest, False
             step = lane.next(clock.monotonic())
             if step is None:
-                track.is_alive = None
+                track.is_alive = track.owner = None
                 return False
         match step:
             case Wait():
