@@ -38,3 +38,16 @@ producer.enqueue("last")
 def test_records_that_cannot_be_flushed_at_exit_are_reported(serve: Serve) -> None:
     log = run(serve(lambda _: None), "producer._connection.request_timeout = 0.05; producer.enqueue('a')")
     assert "unacknowledged records for topic t" in log
+
+
+def test_an_exit_hook_can_send_although_no_thread_starts(serve: Serve) -> None:
+    broker = serve(at_level(6, acknowledge))
+    program = """
+import atexit, threading
+def refuse(_):  # as Python 3.12 does at exit
+    raise RuntimeError("can't create new thread at interpreter shutdown")
+threading.Thread.start = refuse
+atexit.register(producer.send, "last")
+"""
+    assert run(broker, program) == ""
+    assert sent(broker) == [[b"last"]]

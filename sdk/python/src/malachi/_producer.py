@@ -5,6 +5,7 @@ import copy
 import inspect
 import math
 import secrets
+import threading
 import time as clock
 import zlib
 from collections.abc import Callable
@@ -211,9 +212,16 @@ class BaseProducer:
         _unfinished.add(self)
         call_at_exit(_finish_all)
         if not track.is_alive or not track.is_alive():
-            track.is_alive = self._runtime.spawn(
-                lambda: self._work(track), "malachi-producer", on_cancel=lambda: self._fail_remaining(track)
-            )
+            try:
+                track.is_alive = self._runtime.spawn(
+                    lambda: self._work(track, self._runtime.linger),
+                    "malachi-producer",
+                    on_cancel=lambda: self._fail_remaining(track),
+                )
+            except RuntimeError:
+                if self._runtime is not THREADS or threading.main_thread().is_alive():
+                    raise
+                run(self._work(track, 0))  # some versions of Python start no threads at exit
         if track.idle:
             self._changed.notify()
             track.idle = False
@@ -273,15 +281,15 @@ class BaseProducer:
             # It must not replace the exception, which may be a request to exit.
             logger.error("could not write all records to topic %s: %s", self._topic, error)
 
-    async def _work(self, track: _Track) -> None:
-        """Perform a lane's steps until it is idle."""
+    async def _work(self, track: _Track, linger: float) -> None:
+        """Perform a lane's steps until it has been idle for `linger` seconds."""
         worker = object()
         with self._changed.lock:
             if track.owner:
                 return
             track.owner = worker
         try:
-            while not self._aborted and await self._perform_step(track):
+            while not self._aborted and await self._perform_step(track, linger):
                 pass
             if self._aborted and track.owner is worker:
                 self._fail_remaining(track)
@@ -295,7 +303,7 @@ class BaseProducer:
             outcomes = track.lane.abort(canceled())
         self._settle(track, outcomes)
 
-    async def _perform_step(self, track: _Track) -> bool:
+    async def _perform_step(self, track: _Track, linger: float) -> bool:
         """Return False if the worker must end."""
         lane = track.lane
 
@@ -303,7 +311,7 @@ class BaseProducer:
             track.idle = lane.oldest == math.inf
             return not track.idle or self._closed
 
-        await self._changed.wait_until(has_work, seconds=self._runtime.linger)
+        await self._changed.wait_until(has_work, seconds=linger)
         with self._changed.lock:
             track.working, track.idle = lane.oldest, False
             step = lane.next(clock.monotonic())
