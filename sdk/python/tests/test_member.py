@@ -156,6 +156,9 @@ class Process:
             self.output += records
             if not self.config.can_flush and not self.config.manual:
                 group.flushed.update(records)
+            if self.shape.records == 1 and not self.stopping and (following := state.advance(group.now)):
+                self.events["loop"] = self.deliver(following, throws=False)
+                return
             state.finish()
             if self.config.manual and (self.random.randrange(3) == 0 or records[-1] == TOTAL - 1):
                 self.flush(fails=False)
@@ -193,6 +196,12 @@ MUTATIONS = {
     ),
     "a place is one record ahead": ("page.done + count]", "page.done + count + 1]", "unprocessed|unflushed"),
     "the lease is ignored": ("now < self._owned_until", "True", "without ownership"),
+    "the shortcut ignores the lease": (
+        " or now >= self._commit_at or not self.holds_lease(now):",
+        ":",
+        "without ownership",
+    ),
+    "the shortcut is one record ahead": ("= end, page.cursor", "= end + 1, page.cursor", "unprocessed|unflushed"),
     "a join carries a cursor": ('self._fetched = ""  #', 'self._fetched = "1"  #', "join carries"),
     "an eviction is ignored": ("if self.lost:", "if False:", "no progress"),
     "a request carries the processed position": (
@@ -233,6 +242,7 @@ def test_a_rebalance_waits_for_one_record(shape: Shape) -> None:
     assert state.next(0, shape, stopping=False).name == "DELIVER"
     state.deliver(shape)
     state.renew(0, ALIVE, Assignment(version=1, generation=1, revoked=True))
+    assert state.advance(0) is None
     state.finish()
     steps = []
     for perform in state.mark_flushed, lambda: state.end_commit(state.build_request(), 0), state.rewind, state.resume:

@@ -146,14 +146,15 @@ class BaseGroupConsumer:
 
     def _finish_delivery(self, loop: object, shape: Shape) -> list[Record] | None:
         """Return the next delivery if it is at hand, as it is for most records."""
-        self._check_loop(loop)  # the loop's body may have given up after a cancellation
-        current, state = self._current, self._current.state
+        if self._cancel is not None or loop is not self._loop:
+            self._check_loop(loop)  # the loop's body may have given up after a cancellation
+        current = self._current
+        usual = shape.records == 1 and not self._stopping and not self._runtime.must_share()
         with current.lock:
-            state.finish()
-            if self._runtime.must_share():
-                return None
-            step = state.next(current.now(), shape, stopping=self._stopping)
-            return state.deliver(shape) if step is Step.DELIVER else None
+            if usual and (records := current.state.advance(current.now())):
+                return records
+            current.state.finish()
+        return None
 
     async def _next_delivery(self, loop: object, shape: Shape) -> list[Record] | None:
         """Return None at the end of the loop."""

@@ -263,6 +263,23 @@ class Member(Generic[T]):
         elif self._page:
             self._advance(self._processed, self._page, count)
 
+    def advance(self, now: float) -> list[T] | None:
+        """Do `finish`, `next` and `deliver` at once, for a loop over single records.
+
+        It covers only the usual case, in which nothing is due. Otherwise it has no effect.
+        """
+        page, mark = self._page, self._processed
+        if not page or not self._pending or self._batch or page.done + 1 == len(page.records):
+            return None
+        if self._urgent or self._config.manual or now >= self._commit_at or not self.holds_lease(now):
+            return None
+        self._unflushed, mark.short = True, not page.places
+        if page.places:
+            where, end = page.places[page.done]
+            mark.offsets[where], mark.fetched = end, page.cursor
+        page.done += 1
+        return [page.records[page.done]]
+
     @property
     def must_finish_page(self) -> bool:
         """Whether stopping now would repeat records, because the broker commits only pages."""
