@@ -14,7 +14,7 @@ import pytest
 from fake import Call, FakeBroker, Serve
 from protobuf.wkt import Empty
 
-from malachi import Client, MalachiError
+from malachi import Client, MalachiError, _proxy
 from malachi._proxy import find_proxy
 from malachi.v1.admin_pb import ListTopicsRequest, ListTopicsResponse
 from malachi.v1.common_pb import PageRequest
@@ -24,15 +24,16 @@ BODY = ListTopicsResponse(next_page_token="next").to_binary()
 
 
 @contextlib.contextmanager
-def responding(response: Iterable[bytes]) -> Iterator[tuple[str, list[bytes]]]:
-    """Serve one connection with raw bytes. Yield the URL and the request."""
+def responding(*responses: Iterable[bytes]) -> Iterator[tuple[str, list[bytes]]]:
+    """Serve one connection with raw bytes. Yield the URL and the requests."""
     requests: list[bytes] = []
 
     def respond() -> None:
         with contextlib.suppress(OSError), listener.accept()[0] as peer:
-            requests.append(peer.recv(1 << 16))
-            for part in response:
-                peer.sendall(part)
+            for response in responses:
+                requests.append(peer.recv(1 << 16))
+                for part in response:
+                    peer.sendall(part)
 
     with socket.create_server(("127.0.0.1", 0)) as listener:
         thread = threading.Thread(target=respond, daemon=True)
@@ -122,6 +123,52 @@ def test_a_proxy_for_https_does_not_see_the_credential(monkeypatch: pytest.Monke
         with pytest.raises(MalachiError, match=r"through the proxy 127\.0\.0\.1: .* 403"):
             call("https://broker.test")
     assert requests == [b"CONNECT broker.test:443 HTTP/1.1\r\nhost: broker.test:443\r\n\r\n"]
+
+
+GRANTED_4, GRANTED_5 = b"\0\x5a" + bytes(6), b"\5\0\0\1" + bytes(6)
+
+
+@pytest.mark.parametrize(
+    ("prefix", "dialog"),
+    [
+        ("socks4://", {b"\4\1\0\1\x7f\0\0\1\0": GRANTED_4}),
+        ("socks4a://u@", {b"\4\1\0\1\0\0\0\1u\0localhost\0": GRANTED_4}),
+        ("socks5://", {b"\5\1\0": b"\5\0", b"\5\1\0\1\x7f\0\0\1\0\1": GRANTED_5}),
+        (
+            "socks5h://u:p%40@",
+            {b"\5\2\0\2": b"\5\2", b"\1\1u\2p@": b"\1\0", b"\5\1\0\3\x09localhost\0\1": b"\5\0\0\3\1a\0\0"},
+        ),
+    ],
+)
+def test_socks(monkeypatch: pytest.MonkeyPatch, prefix: str, dialog: dict[bytes, bytes]) -> None:
+    replies = [[bytes([byte]) for byte in reply] for reply in dialog.values()]
+    with responding(*replies, [OK + b"\r\n" + BODY]) as (proxy, requests):
+        proxy_loopback(monkeypatch, proxy.replace("http://", prefix))
+        assert call("http://localhost:1") == "next"
+    assert requests[:-1] == list(dialog)
+    assert requests[-1].startswith(b"POST /malachi.v1.")
+    assert b"proxy-authorization" not in requests[-1]
+
+
+def test_https_stays_encrypted_in_a_socks_tunnel(monkeypatch: pytest.MonkeyPatch) -> None:
+    with responding([b"\5\0"], [GRANTED_5], []) as (proxy, requests):
+        proxy_loopback(monkeypatch, proxy.replace("http", "socks5h"))
+        with pytest.raises(MalachiError):
+            call("https://localhost:1")
+    assert requests[2].startswith(b"\x16\3")  # a TLS handshake
+
+
+def test_a_refusal_of_a_socks_proxy_is_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    with responding([b"\5\0"], [b"\5\2\0\1" + bytes(6)]) as (proxy, _):
+        proxy_loopback(monkeypatch, proxy.replace("http", "socks5h"))
+        with pytest.raises(MalachiError, match=r"SOCKS status 2$"):
+            call("http://localhost:1")
+
+
+def proxy_loopback(monkeypatch: pytest.MonkeyPatch, proxy: str) -> None:
+    monkeypatch.setattr(_proxy, "is_loopback", lambda _: False)
+    for name, value in {"http_proxy": proxy, "https_proxy": proxy, "no_proxy": ""}.items():
+        monkeypatch.setenv(name, value)
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,7 @@ from ._errors import MalachiError, invalid
 from ._process import reset_after_fork
 from ._proxy import find_proxy
 from ._runtime import Expired, Runtime, check_deadline
+from ._socks import SOCKS_SCHEMES, open_tunnel
 from ._stream import Limit, Stream, StreamError, TLSStream, connect, is_network_error
 from ._wait import Cancel
 
@@ -86,7 +87,7 @@ class Transport:
         proxy = find_proxy(url, self._proxies)
         target = quote(url.path, safe="/%:@!$&'()*+,;=") + path
         headers = {**headers, "host": _authority(url), "accept-encoding": "gzip", "content-length": str(len(body))}
-        if proxy and url.scheme == "http":
+        if proxy and proxy.scheme not in SOCKS_SCHEMES and url.scheme == "http":
             target, headers = f"http://{_authority(url)}{target}", headers | _proxy_credential(proxy)
         request = _format_head(f"POST {target}", headers) + body
         stream = None
@@ -129,13 +130,17 @@ class Transport:
         stream = await connect(self._runtime, first.hostname or "", _port(first), limit)
         try:
             stream = await self._secure(stream, first, limit)
-            if proxy and url.scheme == "https":
+            if proxy and proxy.scheme in SOCKS_SCHEMES:
+                read = _Reader(stream, limit).read_exactly
+                await open_tunnel(stream, read, proxy, url.hostname or "", _port(url), limit)
+            elif proxy and url.scheme == "https":
                 target = _authority(url) if url.port else f"{_authority(url)}:443"
                 await stream.write(
                     _format_head(f"CONNECT {target}", {"host": target} | _proxy_credential(proxy)), limit
                 )
-                if (status := (await _Reader(stream, limit).read_head()).status) != 200:
+                if (status := (await _Reader(stream, limit).read_head()).status) // 100 != 2:
                     raise StreamError(f"the proxy refused the connection with HTTP status {status}")
+            if proxy:
                 stream = await self._secure(stream, url, limit)
         except BaseException:
             stream.close()
@@ -186,7 +191,7 @@ class _Reader:
         elif "chunked" in response.headers.get("transfer-encoding", "").lower():
             body = await self._read_chunks()
         elif length := response.headers.get("content-length"):
-            body = await self._read_exactly(_parse_size(length, 10))
+            body = await self.read_exactly(_parse_size(length, 10))
         else:
             while await self._fill():
                 _check_size(len(self._buffer))
@@ -199,8 +204,8 @@ class _Reader:
         body = bytearray()
         while size := _parse_size((await self._read_until(b"\r\n")).decode("latin-1").partition(";")[0], 16):
             _check_size(len(body) + size)
-            body += await self._read_exactly(size)
-            await self._read_exactly(2)
+            body += await self.read_exactly(size)
+            await self.read_exactly(2)
         while await self._read_until(b"\r\n"):  # trailers
             pass
         return bytes(body)
@@ -210,9 +215,9 @@ class _Reader:
             if len(self._buffer) > _MAX_HEAD_BYTES:
                 raise StreamError(f"the response's header exceeds {_MAX_HEAD_BYTES} bytes")
             await self._fill_or_fail()
-        return (await self._read_exactly(at + len(end)))[:at]
+        return (await self.read_exactly(at + len(end)))[:at]
 
-    async def _read_exactly(self, size: int) -> bytes:
+    async def read_exactly(self, size: int) -> bytes:
         while len(self._buffer) < size:
             await self._fill_or_fail()
         data = bytes(memoryview(self._buffer)[:size])
@@ -268,7 +273,7 @@ def _authority(url: SplitResult) -> str:
 
 
 def _port(url: SplitResult) -> int:
-    return url.port or (443 if url.scheme == "https" else 80)
+    return url.port or {"http": 80, "https": 443}.get(url.scheme, 1080)
 
 
 def _proxy_credential(proxy: SplitResult) -> dict[str, str]:

@@ -7,6 +7,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from ._brokers import is_loopback
 from ._errors import invalid
+from ._socks import SOCKS_SCHEMES
 
 
 def find_proxy(url: SplitResult, proxies: Mapping[str, str]) -> SplitResult | None:
@@ -18,10 +19,10 @@ def find_proxy(url: SplitResult, proxies: Mapping[str, str]) -> SplitResult | No
         return None
     with contextlib.suppress(ValueError):
         proxy = urlsplit(setting if "://" in setting else f"http://{setting}")
-        if proxy.scheme in ("http", "https") and proxy.hostname and proxy.port != 0:
+        if proxy.scheme in ("http", "https", *SOCKS_SCHEMES) and proxy.hostname and proxy.port != 0:
             return proxy
     # The setting may contain a password, so the error does not quote it.
-    raise invalid(f"the proxy for {url.scheme} is not an http or https URL: change it, or add the broker to no_proxy")
+    raise invalid(f"the proxy for {url.scheme} is not an HTTP or SOCKS URL: change it, or add the broker to no_proxy")
 
 
 def _matches(url: SplitResult, entry: str) -> bool:

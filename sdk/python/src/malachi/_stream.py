@@ -103,7 +103,7 @@ class TLSStream(Stream):
 
 async def connect(runtime: Runtime, host: str, port: int, limit: Limit) -> Stream:
     """Try the addresses of a host in turn, each with its share of the remaining time."""
-    *others, last = await _look_up(runtime, host, port, limit)
+    *others, last = await look_up(runtime, host, port, limit)
     for index, address in enumerate(others):
         share = (limit.deadline - time.monotonic()) / (len(others) + 1 - index)
         try:
@@ -114,13 +114,13 @@ async def connect(runtime: Runtime, host: str, port: int, limit: Limit) -> Strea
     return await _connect_to(runtime, last, limit)
 
 
-async def _look_up(runtime: Runtime, host: str, port: int, limit: Limit) -> list[Any]:
-    def look_up(flags: int = 0) -> list[Any]:
+async def look_up(runtime: Runtime, host: str, port: int, limit: Limit) -> list[Any]:
+    def resolve(flags: int = 0) -> list[Any]:
         return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags)
 
     with contextlib.suppress(socket.gaierror):
-        return look_up(socket.AI_NUMERICHOST)
-    return (await runtime.offload(look_up, "malachi-dns", limit.deadline, limit.cancel)).result()
+        return resolve(socket.AI_NUMERICHOST)
+    return (await runtime.offload(resolve, "malachi-dns", limit.deadline, limit.cancel)).result()
 
 
 async def _connect_to(runtime: Runtime, address: tuple[Any, ...], limit: Limit) -> Stream:
