@@ -201,3 +201,27 @@ def test_tls_checks_the_authority_and_the_name(tmp_path: Path) -> None:
                 call_with(host, ca_file)
     finally:
         broker.stop()
+
+
+@pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
+@pytest.mark.parametrize("named", [True, False])
+def test_tls_trusts_an_intermediate_authority_and_ignores_the_common_name(tmp_path: Path, named: bool) -> None:
+    def issue(name: str, options: str) -> None:
+        key = f"-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout {name}.key"
+        command = f"openssl req -x509 {key} -out {name} -subj /CN={name} {options}"
+        subprocess.run(command.split(), cwd=tmp_path, check=True)
+
+    issue("root", "")
+    issue("middle", "-CA root -CAkey root.key")
+    issue("localhost", "-CA middle -CAkey middle.key" + " -addext subjectAltName=DNS:localhost" * named)
+    context, broker = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), FakeBroker(lambda _: Empty())
+    context.load_cert_chain(tmp_path / "localhost", tmp_path / "localhost.key")
+    broker.socket = context.wrap_socket(broker.socket, server_side=True)
+    threading.Thread(target=broker.serve_forever, args=(0.01,)).start()
+    client = Client(f"https://localhost:{broker.server_port}", ca_file=tmp_path / "middle", retry_timeout=0.001)
+    try:
+        with client, contextlib.nullcontext() if named else pytest.raises(MalachiError, match="Hostname mismatch"):
+            client.admin.list_topics(ListTopicsRequest())
+    finally:
+        broker.stop()
+    assert len(broker.calls) == named

@@ -71,6 +71,8 @@ class Transport:
         if not self._tls:
             context = ssl.create_default_context(cafile=self._ca_file)
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # it refuses many private CAs that Go accepts
+            context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # ca_file may hold an intermediate CA
+            context.hostname_checks_common_name = False
             self._tls = context
         return self._tls
 
@@ -149,7 +151,7 @@ class Transport:
 
     async def _secure(self, stream: Stream, url: SplitResult, limit: Limit) -> Stream:
         if url.scheme == "https":
-            stream = TLSStream(stream, self._load_tls(), url.hostname or "")
+            stream = TLSStream(stream, self._load_tls(), (url.hostname or "").rstrip("."))
             await stream.handshake(limit)
         return stream
 
