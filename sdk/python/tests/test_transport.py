@@ -1,5 +1,7 @@
 import contextlib
 import gzip
+import math
+import select
 import shutil
 import signal
 import socket
@@ -14,9 +16,11 @@ import pytest
 from fake import Call, FakeBroker, Serve
 from protobuf.wkt import Empty
 
-from malachi import Client, MalachiError, _proxy
+from malachi import Client, Consumer, MalachiError, _proxy
 from malachi._proxy import find_proxy
-from malachi.v1.admin_pb import ListTopicsRequest, ListTopicsResponse
+from malachi._runtime import THREADS, run
+from malachi._stream import Limit, Stream
+from malachi.v1.admin_pb import CreateTopicRequest, ListTopicsRequest, ListTopicsResponse
 from malachi.v1.common_pb import PageRequest
 
 OK = b"HTTP/1.1 200 OK\r\ncontent-type: application/proto\r\n"
@@ -65,6 +69,7 @@ BAD_RESPONSES: dict[str, Callable[[], bytes]] = {
     "Temporary Redirect": lambda: b"HTTP/1.1 307 X\r\nlocation: /other\r\n\r\n",
     "response exceeds": lambda: OK + b"content-length: 99999999999\r\n\r\n",
     "exceeds 67108864": lambda: OK + b"content-encoding: gzip\r\n\r\n" + gzip.compress(bytes(65 << 20), 1),
+    "one complete gzip": lambda: OK + b"content-encoding: gzip\r\n\r\n" + gzip.compress(BODY) * 2,
     "header exceeds": lambda: OK + b"a" * (1 << 20),
     "invalid length": lambda: OK + b"content-length: -1\r\n\r\n",
     "closed before the end": lambda: OK + b"content-length: 7\r\n\r\n" + BODY,
@@ -78,6 +83,40 @@ BAD_RESPONSES: dict[str, Callable[[], bytes]] = {
 def test_bad_responses_are_errors(message: str) -> None:
     with responding([BAD_RESPONSES[message]()]) as (url, _), pytest.raises(MalachiError, match=message):
         call(url)
+
+
+EMPTY = OK + b"content-length: 0\r\n\r\n"
+
+
+def test_a_write_that_is_lost_on_a_reused_connection_has_an_unknown_outcome() -> None:
+    with responding([EMPTY], []) as (url, requests), Client(url) as client:
+        Consumer(client, "t").ready()
+        with pytest.raises(MalachiError, match="outcome unknown"):
+            client.admin.create_topic(CreateTopicRequest())
+    assert [b"user-agent: " in request for request in requests] == [True, True]
+
+
+def test_a_connection_that_the_server_has_closed_is_not_reused(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    broker = serve(lambda _: Empty())
+    # It promises to keep the connection, and closes it.
+    monkeypatch.setattr(broker.RequestHandlerClass, "respond", lambda request, *_: request.wfile.write(EMPTY))
+    with Client(broker.url, retry_timeout=0.001) as client:
+        for _ in range(2):
+            client.admin.create_topic(CreateTopicRequest())
+            select.select([client._connection._transport._idle[0].stream.socket], [], [], 60)
+    assert len(broker.calls) == 2
+
+
+@pytest.mark.skipif(not hasattr(socket, "MSG_NOSIGNAL"), reason="needs MSG_NOSIGNAL")
+def test_a_write_to_a_closed_connection_raises_no_signal() -> None:
+    ours, theirs = socket.socketpair()
+    theirs.close()
+    previous = signal.signal(signal.SIGPIPE, lambda *_: pytest.fail("SIGPIPE"))
+    try:
+        with ours, pytest.raises(BrokenPipeError):
+            run(Stream(THREADS, ours).write(b"a", Limit(math.inf, None)))
+    finally:
+        signal.signal(signal.SIGPIPE, previous)
 
 
 def test_the_timeout_covers_a_response_that_never_ends() -> None:

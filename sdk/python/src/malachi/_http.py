@@ -89,6 +89,7 @@ class Transport:
         proxy = find_proxy(url, self._proxies)
         target = quote(url.path, safe="/%:@!$&'()*+,;=") + path
         headers = {**headers, "host": _authority(url), "accept-encoding": "gzip", "content-length": str(len(body))}
+        headers.setdefault("user-agent", "malachi-python")  # some firewalls refuse requests without one
         if proxy and proxy.scheme not in SOCKS_SCHEMES and url.scheme == "http":
             target, headers = f"http://{_authority(url)}{target}", headers | _proxy_credential(proxy)
         request = _format_head(f"POST {target}", headers) + body
@@ -256,8 +257,8 @@ def _gunzip(data: bytes) -> bytes:
     except zlib.error as error:
         raise StreamError(f"the response is not valid gzip: {error}") from error
     _check_size(len(body))
-    if data and not decompressor.eof:
-        raise StreamError("the compressed response is incomplete")
+    if (data and not decompressor.eof) or decompressor.unused_data:
+        raise StreamError("the response is not one complete gzip stream")
     return body
 
 

@@ -16,6 +16,8 @@ from ._wait import Cancel
 T = TypeVar("T")
 
 _READ_BYTES = 256 << 10
+# Command-line programs often let SIGPIPE end the process.
+_NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
 
 
 class StreamError(Exception):
@@ -44,7 +46,7 @@ class Stream:
         rest = memoryview(data)
         while rest:
             try:
-                rest = rest[self.socket.send(rest) :]
+                rest = rest[self.socket.send(rest, _NO_SIGPIPE) :]
             except BlockingIOError:
                 await self.runtime.wait_socket(self.socket, limit.deadline, limit.cancel, write=True)
 
