@@ -2,6 +2,7 @@ import itertools
 import json
 import socket
 import threading
+from fractions import Fraction
 from pathlib import Path
 from typing import Any
 
@@ -134,3 +135,11 @@ def test_bad_requests_are_not_retried(serve: Serve) -> None:
             client.admin.create_topic(CreateTopicRequest(initial_ranges=1 << 40))
         with pytest.raises(MalachiError, match="start is 'newest'"):
             Consumer(client, "t", start="newest")  # type: ignore[arg-type]
+
+
+def test_servers_may_be_a_set_and_a_number_of_any_real_type(serve: Serve) -> None:
+    broker = serve(lambda _: Empty())
+    arguments: dict[str, Any] = {"servers": {broker.url}, "request_timeout": Fraction(60)}
+    with Client(**arguments) as client:
+        client.admin.list_topics(ListTopicsRequest())
+    assert len(broker.calls) == 1

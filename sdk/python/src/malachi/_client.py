@@ -1,7 +1,7 @@
 """The handle to a cluster."""
 
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
 from os import PathLike
 from typing import Any, NoReturn, Self, cast
 
@@ -60,7 +60,7 @@ class BaseClient:
     ) -> None:
         check_range("request_timeout", request_timeout, 0.001, 3600)
         check_range("retry_timeout", retry_timeout, 0.001, math.inf)
-        check_type("servers", servers, Sequence, "a URL or a list of URLs")
+        check_type("servers", servers, Collection, "a URL or a list of URLs")
         check_type("ca_file", ca_file, str | PathLike | None, "a path")
         check_type("tracer", tracer, Tracer | None, "malachi.otel.Tracer()")
         if not isinstance(credential, str):

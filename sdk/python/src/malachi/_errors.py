@@ -8,6 +8,7 @@ import json
 from base64 import b64decode
 from collections.abc import Callable, Mapping
 from http.client import responses
+from numbers import Integral, Real
 from types import UnionType
 
 from connectrpc.code import Code
@@ -108,13 +109,13 @@ def invalid(message: str) -> MalachiError:
 
 
 def check_range(name: str, value: float, low: float, high: float) -> None:
-    check_type(name, value, int | float, "a number")
+    check_type(name, value, Real, "a number")
     if not low <= value <= high:
         raise invalid(f"{name} is {value}: use {low} to {high}")
 
 
 def check_count(name: str, value: int, low: int, high: float = 2**31 - 1) -> None:
-    check_type(name, value, int, "an integer")
+    check_type(name, value, Integral, "an integer")
     check_range(name, value, low, high)
 
 
