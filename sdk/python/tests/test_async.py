@@ -10,8 +10,9 @@ from fake_group import FakeGroup
 from protobuf.wkt import Empty
 from test_producer import acknowledge, at_level, sent
 
-from malachi import AsyncClient, AsyncGroupConsumer, AsyncProducer, Client, MalachiError, Record, _runtime
+from malachi import AsyncClient, AsyncGroupConsumer, AsyncProducer, Client, MalachiError, Reason, Record, _runtime
 from malachi.v1.admin_pb import ListTopicsRequest
+from malachi.v1.common_pb import ErrorDetail
 
 
 def test_concurrent_calls_share_one_call_of_the_credential_function(serve: Serve) -> None:
@@ -101,6 +102,25 @@ def test_nothing_overlaps_with_the_flush_of_an_abandoned_loop(serve: Serve, then
 
     asyncio.run(main())
     assert events == ["flush", "flushed"] + (["1", "2", "flush", "flushed"] if then == "loop" else [])
+
+
+def test_on_lost_may_close_a_member_that_is_leaving(serve: Serve) -> None:
+    group, gone, events = FakeGroup(3), Refusal("not_found", ErrorDetail(reason=Reason.MEMBER_GONE)), []
+
+    async def main() -> None:
+        async def on_lost() -> None:
+            await member.close()
+            events.append("closed")
+
+        broker = serve(lambda call: gone if call.method == "Commit" else group(call))
+        async with asyncio.timeout(60), AsyncClient(broker.url) as client:
+            async with AsyncGroupConsumer(client, "t", "g", on_lost=on_lost, commit="manual") as member:
+                await anext(aiter(member))
+                with pytest.raises(MalachiError, match="redelivered"):
+                    await member.commit()
+
+    asyncio.run(main())
+    assert events == ["closed"]
 
 
 class CanceledAtWait:

@@ -1,6 +1,7 @@
 """The synchronous and the asyncio interface of a consumer group member."""
 
 import asyncio
+import contextlib
 import math
 import sys
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
@@ -93,16 +94,31 @@ class AsyncGroupConsumer(BaseGroupConsumer):
 
     def _reset(self) -> None:
         super()._reset()
-        # asyncio finalizes an abandoned loop in a task of its own. Its flush must not overlap with
-        # another flush or loop, or it would commit records whose output is still buffered.
         self._turn = asyncio.Lock()
+        self._holder: object = None  # the task whose turn it is
+
+    @contextlib.asynccontextmanager
+    async def _take_turn(self) -> AsyncIterator[None]:
+        """Exclude the task in which asyncio finalizes an abandoned loop.
+
+        If its flush overlapped with another flush or loop, buffered output would count as durable.
+        """
+        if self._holder is asyncio.current_task():  # a callback, such as on_lost, calls the member
+            yield
+            return
+        async with self._turn:
+            self._holder = asyncio.current_task()
+            try:
+                yield
+            finally:
+                self._holder = None
 
     async def _leave(self, cause: BaseException | None) -> None:
-        async with self._turn:
+        async with self._take_turn():
             await super()._leave(cause)
 
     async def _wait_for_leave(self) -> None:
-        async with self._turn:
+        async with self._take_turn():
             pass
 
     def __aiter__(self) -> AsyncIterator[Record]:
@@ -132,7 +148,7 @@ class AsyncGroupConsumer(BaseGroupConsumer):
 
     async def commit(self) -> None:
         """Commit all records that were yielded so far, including the current one."""
-        async with self._turn:
+        async with self._take_turn():
             await self._commit()
 
     async def close(self) -> None:
