@@ -732,7 +732,7 @@ func TestEachRecordGetsItsOwnTimeout(t *testing.T) {
 			}); err != nil {
 				t.Fatal(err)
 			}
-			time.Sleep(timeout / 40)
+			<-time.After(timeout / 40) // on the fake clock
 		}
 		if err := c.Close(t.Context()); err != nil {
 			t.Errorf("the callbacks had the failures, but Close returned %v", err)

@@ -39,7 +39,8 @@ func TestWarningsAreLimitedPerTopic(t *testing.T) {
 				r.refused(t.Context(), strconv.Itoa(1000*round+i), invalid("bad"))
 			}
 			r.rejected(t.Context(), "rare", rejections{invalid: 1})
-			if text := log.String(); strings.Count(text, "\n") != maxLoggedTopics+1 || !strings.Contains(text, "=rare") {
+			if text := log.String(); strings.Count(text, "\n") != maxLoggedTopics+1 ||
+				!strings.Contains(text, "=rare") {
 				t.Errorf("logged %d lines", strings.Count(text, "\n"))
 			}
 		}
