@@ -105,7 +105,7 @@ def test_nothing_overlaps_with_the_flush_of_an_abandoned_loop(serve: Serve, then
 
 
 def test_on_lost_may_close_a_member_that_is_leaving(serve: Serve) -> None:
-    group, gone, events = FakeGroup(3), Refusal("not_found", ErrorDetail(reason=Reason.MEMBER_GONE)), []
+    group, gone, events = FakeGroup(3), Refusal("not_found", ErrorDetail(reason=Reason.MEMBER_GONE)), list[str]()
 
     async def main() -> None:
         async def on_lost() -> None:
@@ -113,11 +113,14 @@ def test_on_lost_may_close_a_member_that_is_leaving(serve: Serve) -> None:
             events.append("closed")
 
         broker = serve(lambda call: gone if call.method == "Commit" else group(call))
-        async with asyncio.timeout(60), AsyncClient(broker.url) as client:
-            async with AsyncGroupConsumer(client, "t", "g", on_lost=on_lost, commit="manual") as member:
-                await anext(aiter(member))
-                with pytest.raises(MalachiError, match="redelivered"):
-                    await member.commit()
+        async with (
+            asyncio.timeout(60),
+            AsyncClient(broker.url) as client,
+            AsyncGroupConsumer(client, "t", "g", on_lost=on_lost, commit="manual") as member,
+        ):
+            await anext(aiter(member))
+            with pytest.raises(MalachiError, match="redelivered"):
+                await member.commit()
 
     asyncio.run(main())
     assert events == ["closed"]

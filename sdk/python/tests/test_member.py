@@ -117,7 +117,7 @@ class Process:
                 request = state.build_request()
                 return self.respond(group.commit(request), lambda: state.end_commit(request, group.now))
             case "DELIVER":
-                return self.deliver(state.deliver(self.shape), throws=fails)
+                return self.deliver(state.deliver(self.shape), faulty=faulty)
             case "FLUSH":
                 assert state.holds_lease(group.now), "output is flushed without a lease"
                 self.flush(fails=faulty and self.random.randrange(3) == 0 and self.config.can_flush)
@@ -143,11 +143,11 @@ class Process:
         self.group.leave(self.state.build_request())
         self.restart()
 
-    def deliver(self, records: list[int], *, throws: bool) -> Event:
+    def deliver(self, records: list[int], *, faulty: bool) -> Event:
         state, group = self.state, self.group
         assert group.owner() == state.id, "a record is delivered without ownership"
         assert group.processed.issuperset(range(records[0])), "a record is skipped"
-        if throws:  # the application leaves, or starts another loop
+        if faulty and self.random.randrange(7) == 0:  # the application throws, and leaves or starts another loop
             self.random.choice([self.leave, state.resume])()
             return None
 
@@ -157,7 +157,7 @@ class Process:
             if not self.config.can_flush and not self.config.manual:
                 group.flushed.update(records)
             if self.shape.records == 1 and not self.stopping and (following := state.advance(group.now)):
-                self.events["loop"] = self.deliver(following, throws=False)
+                self.events["loop"] = self.deliver(following, faulty=faulty)
                 return
             state.finish()
             if self.config.manual and (self.random.randrange(3) == 0 or records[-1] == TOTAL - 1):
