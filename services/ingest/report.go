@@ -11,7 +11,6 @@ import (
 
 	"connectrpc.com/connect/v2"
 
-	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/lru"
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/rpc"
@@ -104,7 +103,7 @@ func (r *Reporter) refused(ctx context.Context, topic string, err error) {
 	if r == nil {
 		return
 	}
-	code, text, detail, known := rpc.Describe(err)
+	code, text, _, known := rpc.Describe(err)
 	if sent, ok := errors.AsType[*connect.Error](err); ok && !known {
 		code, text = sent.Code(), sent.Message()
 	}
@@ -114,7 +113,7 @@ func (r *Reporter) refused(ctx context.Context, topic string, err error) {
 		code == connect.CodeDeadlineExceeded:
 		cause = causeTemporary
 	case code == connect.CodeUnauthenticated, code == connect.CodePermissionDenied,
-		rpc.IsGuest(ctx), detail.GetReason() == v1.Reason_WRONG_CLUSTER: // anyone can cause these
+		rpc.IsGuest(ctx): // a gRPC message is decoded before it is authorized
 		cause = causeDenied
 	case code == connect.CodeResourceExhausted:
 		cause = causeTooLarge

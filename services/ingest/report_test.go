@@ -62,7 +62,7 @@ func TestCausesOfRefusals(t *testing.T) {
 		{invalid("bad"), causeInvalid},
 		{errors.New("a bug"), causeInternal},
 		{&rpc.Error{Reason: v1.Reason_INTERNAL}, causeInternal},
-		{&rpc.Error{Reason: v1.Reason_WRONG_CLUSTER}, causeDenied},
+		{&rpc.Error{Reason: v1.Reason_WRONG_CLUSTER}, causeTemporary},
 		{context.Canceled, causeTemporary},
 		{connect.NewError(connect.CodeInvalidArgument, "bad"), causeInvalid},
 		{connect.NewError(connect.CodeCanceled, "canceled"), causeTemporary},
