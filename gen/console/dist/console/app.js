@@ -267,8 +267,8 @@ the application's output or the shipper's \`key_field\`.
 
 In the last 15 minutes, a broker refused an [ingestion](ingestion.md) request with a permanent
 error. Most senders then drop the whole batch, and syslog-ng can resend it without end. Requests
-without a valid credential or grant have the cause \`denied\`, and fire the alert only if they occurred
-both in the last 5 minutes and in the 10 minutes before.
+without a valid credential or grant have the cause \`denied\`, and fire the alert only if they
+occurred both in the last 5 minutes and in the 10 minutes before.
 
 Search the broker logs for \`an ingestion request was refused\`, which names the topic and the error.
 For \`not_found\`, create the topic. For \`denied\`, check the sender's key and its \`write\` grant. For
