@@ -120,7 +120,7 @@ def test_a_credential_function_that_hangs_times_out(serve: Serve) -> None:
         ({"servers": "https://a.test", "request_timeout": 0}, "request_timeout is 0"),
         ({"servers": "https://a.test", "request_timeout": "1"}, "request_timeout is of type str"),
         ({"servers": "https://a.test", "credential": b"k"}, "credential is of type bytes"),
-        ({"servers": "https://a.test", "ca_file": "missing.pem"}, "ca_file missing.pem is not a readable file"),
+        ({"servers": "https://a.test", "ca_file": __file__}, "is not a readable file of PEM certificates"),
         ({"servers": None}, "servers is of type NoneType"),
     ],
 )
@@ -143,3 +143,8 @@ def test_servers_may_be_a_set_and_a_number_of_any_real_type(serve: Serve) -> Non
     with Client(**arguments) as client:
         client.admin.list_topics(ListTopicsRequest())
     assert len(broker.calls) == 1
+
+
+def test_missing_ca_file_is_named() -> None:
+    with pytest.raises(FileNotFoundError, match="missing"):
+        Client("https://a.test", ca_file="missing.pem")

@@ -58,6 +58,8 @@ class Transport:
         if ca_file:
             try:
                 self._load_tls()
+            except (FileNotFoundError, PermissionError) as error:  # released programs catch these
+                raise type(error)(error.errno, error.strerror, str(ca_file)) from None
             except OSError as error:
                 raise invalid(f"ca_file {ca_file} is not a readable file of PEM certificates: {error}") from error
         weakref.finalize(self, _close_all, self._idle).atexit = False
