@@ -392,10 +392,12 @@ func TestRepeatedSplitsAndMergesReadHistoryOnce(t *testing.T) {
 			h.must(&metadata.ReplaceRanges{TopicName: "t", Topic: id.Range.Topic, Ranges: all})
 		}
 	}
-	c.isDuplicate(<-s.send(c, 2, c.next(h.topic().Owners()[0].ID, 1, 2), 1), original.a)
+	last := c.next(h.topic().Owners()[0].ID, 1, 2)
+	(&stream{storage.ProducerID{9}, []string{"k"}}).must(c, last, 1)
 	if read, all := h.bytes.Load(), int64(h.topic().Range(id.Range).Closed[0].DataBytes); read > all {
 		t.Errorf("%d bytes were read of a segment of %d", read, all)
 	}
+	c.isDuplicate(<-s.send(c, 2, last, 1), original.a)
 }
 
 func TestRollTakesProducerTableFromPreviousPrimary(t *testing.T) {
