@@ -13,7 +13,7 @@ PATH=$project/node_modules/.bin:$PATH
 
 attw "$package" --entrypoints . otel v1/admin_pb
 for module in commonjs node16; do
-  tsc --noEmit --strict --target es2022 --types '' --module $module usage.ts
+  tsc --noEmit --strict --target es2022 --typeRoots no-types --module $module usage.ts
 done
 jest --no-cache --testRegex 'test\.cjs$'
 
