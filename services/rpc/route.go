@@ -44,7 +44,7 @@ type Route struct {
 	Serve func(w http.ResponseWriter, r *http.Request, read func() ([]byte, error)) error
 	// Fail responds with an error of Serve or of a guard. See Describe.
 	Fail func(http.ResponseWriter, *http.Request, error)
-	// Refused, if not nil, is told of each such error.
+	// Refused, if not nil, receives each such error.
 	Refused func(ctx context.Context, topic string, err error)
 }
 
@@ -56,7 +56,7 @@ type Method struct {
 	Limit storage.Limit
 	// Workspace is the most memory that the handler reserves besides the request.
 	Workspace int64
-	// Refused, if not nil, is told of each call that fails. err is the *connect.Error that is sent.
+	// Refused, if not nil, is called for each call that fails. err is the *connect.Error that is sent.
 	Refused func(ctx context.Context, topic string, err error)
 }
 
