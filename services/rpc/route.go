@@ -56,7 +56,7 @@ type Method struct {
 	Limit storage.Limit
 	// Workspace is the most memory that the handler reserves besides the request.
 	Workspace int64
-	// Refused, if not nil, is called for each call that fails. err is the *connect.Error that is sent.
+	// Refused, if not nil, receives each failed call. err is the *connect.Error that is sent.
 	Refused func(ctx context.Context, topic string, err error)
 }
 
