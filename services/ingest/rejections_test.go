@@ -339,3 +339,60 @@ func TestAMalformedExportOfAGuestCountsAsDenied(t *testing.T) {
 		}
 	}
 }
+
+func TestRefusalsBeforeAdmissionAreCountedAndLogged(t *testing.T) {
+	const records, page, grpcType = "/v1/topics/t/records", "https://other.example", "application/grpc"
+	for _, c := range []struct{ method, url, header, value, want string }{
+		{"POST", "http://other.example" + records, "", "", `allowed_hosts does not include \"other.example\"`},
+		{"POST", "http://other.example/v1/logs", "", "", "allowed_hosts"},
+		{"POST", "http://other.example" + exportPath, "", "", "allowed_hosts"},
+		{"POST", records, "Origin", page, "allowed_origins"},
+		{"POST", "/v1/logs", "Origin", page, "allowed_origins"},
+		{"OPTIONS", records, "Origin", page, "allowed_origins"},
+		{"POST", exportPath, "Grpc-Encoding", "snappy", `compression \"snappy\"`},
+		{"POST", exportPath, "Content-Type", "text/plain", `Content-Type \"text/plain\"`},
+		{"POST", exportPath, "Grpc-Timeout", "soon", "timeout"},
+		// These lose no records.
+		{"POST", exportPath, "", "", ""},
+		{"POST", records, "Content-Type", "text/plain", ""},
+		{"OPTIONS", records, "Origin", "http://localhost:3000", ""},
+		{"GET", "http://other.example" + records, "", "", ""},
+		{"POST", "http://other.example/malachi.v1.AdminService/ListTopics", "", "", ""},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			var log strings.Builder
+			metrics := countedMetrics{}
+			reporter := ingest.NewReporter(slog.New(slog.NewTextHandler(&log, nil)), metrics)
+			h := rpc.Handler(ingest.Mount(noServices, &hookProducer{hook: func() {}}, reporter), rpc.Deps{
+				Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker(),
+				Hosts: rpc.Hosts{"example.com"}, // the default of httptest
+			})
+			body := "a line"
+			if c.url == exportPath {
+				message := marshal(t, newExport("shop", textValue("a")))
+				body = string(binary.BigEndian.AppendUint32([]byte{0}, uint32(len(message)))) + message
+			}
+			const requests = 300
+			for i := range requests { // each names another topic
+				topic := fmt.Sprint("t", i)
+				url := strings.Replace(c.url, "/t/", "/"+topic+"/", 1)
+				req := httptest.NewRequestWithContext(t.Context(), c.method, url, strings.NewReader(body))
+				req.ProtoMajor = 2
+				req.Header = http.Header{"Content-Type": {grpcType}, "Access-Control-Request-Method": {"POST"}}
+				if url == c.url {
+					req.Header.Set(rpc.TopicHeader, topic)
+				}
+				req.Header.Set(c.header, c.value)
+				h.ServeHTTP(recorder{httptest.NewRecorder()}, req)
+			}
+			want, lines := countedMetrics{"refused denied": requests}, 100
+			if c.want == "" {
+				want, lines = nil, 0
+			}
+			if text := log.String(); !maps.Equal(metrics, want) || strings.Count(text, "\n") != lines ||
+				!strings.Contains(text, c.want) || lines > 0 && !strings.Contains(text, "topic=t7 ") {
+				t.Errorf("%v: counted %v and logged %.300s", c, metrics, text)
+			}
+		})
+	}
+}

@@ -91,7 +91,7 @@ func Handler(s Services, d Deps) http.Handler {
 	for pattern, page := range d.Pages {
 		pages.Handle(pattern, page)
 	}
-	return assignRequestID(
+	return assignRequestID(watchRefusals(s, d.Origins,
 		d.Hosts.Restrict(
 			withStreamWriteTimeout(guardBodies(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if r.Method == http.MethodPost { // spares the data path a second lookup
@@ -101,7 +101,7 @@ func Handler(s Services, d Deps) http.Handler {
 				}
 			})), d.Closing),
 		),
-	)
+	))
 }
 
 // Patterns lists all that Handler serves: procedures, service prefixes and HTTP routes.

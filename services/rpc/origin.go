@@ -58,14 +58,17 @@ func (o Origins) allow(origin string) bool {
 func (o Origins) rejectCrossSite(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if o.isCrossSite(r) {
-			denyCrossSite(w)
+			denyCrossSite(w, r)
 			return
 		}
 		next.ServeHTTP(w, r)
 	})
 }
 
-func denyCrossSite(w http.ResponseWriter) {
+const foreignOriginText = "the origin of the web page is not in allowed_origins"
+
+func denyCrossSite(w http.ResponseWriter, r *http.Request) {
+	reportDenial(r.Context(), foreignOriginText)
 	http.Error(
 		w,
 		"cross-origin request denied: see allowed_origins in the broker's configuration",
@@ -135,6 +138,7 @@ func (h Hosts) Restrict(next http.Handler) http.Handler {
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if host := normalizeHost(r.Host); !h.allow(host) {
+			reportDenial(r.Context(), "allowed_hosts does not include %.100q", host)
 			http.Error(w,
 				fmt.Sprintf("This broker does not serve the host %.253q. If that is one of its names, "+
 					"such as that of a proxy, add it to allowed_hosts in its configuration, "+

@@ -44,8 +44,8 @@ type Route struct {
 	Serve func(w http.ResponseWriter, r *http.Request, read func() ([]byte, error)) error
 	// Fail responds with an error of Serve or of a guard. See Describe.
 	Fail func(http.ResponseWriter, *http.Request, error)
-	// Refused, if not nil, receives each such error.
-	Refused func(ctx context.Context, topic string, err error)
+	// Refused, if not nil, receives each such error, and the refusals of a host or an origin.
+	Refused RefusalFunc
 }
 
 // Method is an RPC of another project's API, such as OTLP. Its handler must receive the request as
@@ -56,8 +56,8 @@ type Method struct {
 	Limit storage.Limit
 	// Workspace is the most memory that the handler reserves besides the request.
 	Workspace int64
-	// Refused, if not nil, receives each failed call. err is the *connect.Error that is sent.
-	Refused func(ctx context.Context, topic string, err error)
+	// Refused, if not nil, receives each failed call as a *connect.Error.
+	Refused RefusalFunc
 }
 
 func (s *server) handleRoute(route Route) http.Handler {
@@ -66,7 +66,7 @@ func (s *server) handleRoute(route Route) http.Handler {
 	}
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if s.Origins.isForeignPage(r) {
-			denyCrossSite(w)
+			denyCrossSite(w, r)
 			return
 		}
 		call := admission.Call{
@@ -97,12 +97,10 @@ func (s *server) handleRoute(route Route) http.Handler {
 				return data, ticket.Received(ctx, r) // the body can take any time
 			})
 		})
+		reportOutcome(r.Context(), err)
 		if err != nil {
 			if code, _, _, _ := Describe(err); code == connect.CodeUnauthenticated {
 				w.Header().Set("WWW-Authenticate", "Bearer")
-			}
-			if route.Refused != nil {
-				route.Refused(r.Context(), cmp.Or(r.PathValue("topic"), r.Header.Get(TopicHeader)), err)
 			}
 			route.Fail(w, r, err)
 		}

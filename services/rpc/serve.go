@@ -73,8 +73,7 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 			Stream: spec.StreamType != connect.StreamTypeUnary, Limit: storage.LimitRequest, Framing: framingBytes,
 			Patience: patience, ResponseCost: binaryCost,
 		}
-		method, ok := s.methods[spec.Procedure]
-		if ok {
+		if method, ok := s.methods[spec.Procedure]; ok {
 			call.Limit, bodyOf(ctx).ofMethod = method.Limit, true
 			if info.Protocol != connect.ProtocolNameConnect {
 				bodyOf(ctx).frame = &frame{workspace: method.Workspace}
@@ -93,12 +92,11 @@ func (s *server) intercept(next connect.ServerFunc) connect.ServerFunc {
 			return next(ctx, spec, &admittedStream{stream, ctx, info, ticket, call.Limit})
 		})
 		if err == nil {
+			reportOutcome(ctx, nil)
 			return nil
 		}
 		ce, _ := toConnectError(err, requestID(ctx))
-		if method.Refused != nil {
-			method.Refused(ctx, call.Header.Get(TopicHeader), ce)
-		}
+		reportOutcome(ctx, ce)
 		if ce.Code() == connect.CodeUnauthenticated {
 			info.ResponseHeader().Set("WWW-Authenticate", "Bearer")
 		}
