@@ -2,6 +2,7 @@ package ingest_test
 
 import (
 	"bytes"
+	"compress/gzip"
 	"context"
 	"encoding/binary"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"log/slog"
 	"net/http"
 	"net/http/httptest"
+	"runtime"
 	"slices"
 	"strings"
 	"testing"
@@ -113,4 +115,56 @@ func TestALargeGRPCExportIsReservedBeforeItIsRead(t *testing.T) {
 		c.Reserved()["requests"] != 0 {
 		t.Errorf("reserved %v for %d bytes, and %v afterwards", reserved, len(message), c.Reserved())
 	}
+}
+
+// Connect's buffer doubles, so a message just above a power of two takes twice its size.
+func TestTheSpareCapacityOfAGRPCExportIsReserved(t *testing.T) {
+	if testing.Short() {
+		t.Skip("converts two large requests")
+	}
+	const size = 33 << 20
+	message := marshal(t, newExport("shop", slices.Repeat([]*common.AnyValue{
+		textValue(strings.Repeat("x", size/64)),
+	}, 64)...))
+	var packed strings.Builder
+	w, _ := gzip.NewWriterLevel(&packed, gzip.NoCompression)
+	if _, err := io.WriteString(w, message); err != nil || w.Close() != nil {
+		t.Fatal(err)
+	}
+	readMemory := func() (m runtime.MemStats) {
+		runtime.GC()
+		runtime.GC() // empties the pools
+		runtime.ReadMemStats(&m)
+		return m
+	}
+	for compressed, sent := range []string{message, packed.String()} {
+		c, appends := admission.New(admission.Config{}, admission.Deps{}), 0
+		h := rpc.Handler(ingest.Mount(noServices, &hookProducer{hook: func() { appends++ }}, nil),
+			rpc.Deps{Logger: slog.New(slog.DiscardHandler), Health: grpchealth.NewStaticChecker(), Admission: c})
+		before, received := readMemory(), runtime.MemStats{}
+		checkBuffer := func() {
+			received = readMemory()
+			if used := int64(received.HeapAlloc - before.HeapAlloc); used > c.Reserved()["requests"] {
+				t.Errorf("compressed %d: %d bytes are in use, and %v reserved", compressed, used, c.Reserved())
+			}
+		}
+		checkDecoded := func() { // Connect looks for the end of the body after it has decoded the message
+			if allocated := readMemory().TotalAlloc - received.TotalAlloc; compressed == 0 && allocated > size/2 {
+				t.Errorf("decoding allocated %d bytes", allocated)
+			}
+		}
+		req := httptest.NewRequestWithContext(t.Context(), http.MethodPost, exportPath, io.MultiReader(
+			bytes.NewReader(binary.BigEndian.AppendUint32([]byte{byte(compressed)}, uint32(len(sent)))),
+			strings.NewReader(sent[:len(sent)-1]), hookReader(checkBuffer),
+			strings.NewReader(sent[len(sent)-1:]), hookReader(checkDecoded)))
+		req.ProtoMajor = 2
+		req.Header = http.Header{
+			"Content-Type": {"application/grpc"}, "Grpc-Encoding": {"gzip"}, rpc.TopicHeader: {"t"},
+		}
+		if h.ServeHTTP(recorder{httptest.NewRecorder()}, req); appends == 0 {
+			t.Errorf("compressed %d: nothing was stored", compressed)
+		}
+		runtime.KeepAlive(sent)
+	}
+	runtime.KeepAlive(message)
 }

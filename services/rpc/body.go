@@ -26,6 +26,8 @@ const (
 	discardTimeout     = 5 * time.Second
 	discardIdleTimeout = 250 * time.Millisecond
 	discardRate        = 256 << 10
+	// bufferGrowth is the memory per byte of a message in Connect's buffer, which grows by doubling.
+	bufferGrowth = 2
 )
 
 var errNotAdmitted = errors.New("read a request body before its admission")
@@ -148,7 +150,11 @@ func (b *body) Read(p []byte) (int, error) {
 		refusal = b.prepayFrame(p[:n])
 	}
 	if refusal == nil && !b.buffered {
-		refusal = b.ticket.Reserve(b.ctx, n)
+		memory := n
+		if b.ofMethod {
+			memory *= bufferGrowth
+		}
+		refusal = b.ticket.Reserve(b.ctx, memory)
 	}
 	if refusal != nil {
 		return 0, wrapRefusal(refusal)
@@ -168,10 +174,11 @@ func (b *body) prepayFrame(last []byte) error {
 	if b.read < int64(len(f.prefix)) || size < largeBodyBytes || size > b.ticket.MaxSize() {
 		return nil
 	}
+	memory := bufferGrowth * (int64(len(last)) + size)
 	if f.prepaid = true; f.prefix[0] == 0 { // otherwise the plain size is known only later
-		size += size + f.workspace // the codec copies the message
+		memory += f.workspace
 	}
-	return b.ticket.Prepay(b.ctx, int64(len(last))+size)
+	return b.ticket.Prepay(b.ctx, memory)
 }
 
 // discard lets an HTTP/1.1 client finish sending a request that was refused. Many read the response

@@ -14,6 +14,8 @@ import (
 
 	"connectrpc.com/connect/v2/connectproto"
 	"google.golang.org/protobuf/encoding/protowire"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/emptypb"
 	"google.golang.org/protobuf/types/known/structpb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -94,17 +96,32 @@ func (c binaryCodec) UnmarshalRead(ctx context.Context, src io.Reader, msg any) 
 	if err != nil {
 		return err
 	}
-	if b := bodyOf(ctx); b.ofMethod { // the message is copied, but not decoded
-		if err := b.ticket.Reserve(ctx, buf.Len()); err != nil {
-			return wrapRefusal(err)
-		}
-	} else if buf.Len() >= largeRequestBytes {
+	if m, ok := msg.(*emptypb.Empty); ok && bodyOf(ctx).ofMethod {
+		return keepUndecoded(buf, m)
+	}
+	if buf.Len() >= largeRequestBytes {
 		_, produce := msg.(*v1.ProduceRequest)
 		if err := countFields(buf.Bytes(), produce); err != nil {
 			return err
 		}
 	}
 	return c.Codec.UnmarshalRead(ctx, buf, msg)
+}
+
+// keepUndecoded makes the message in buf the unknown fields of m. It takes over the buffer, because
+// a copy would need more memory than is reserved.
+func keepUndecoded(buf *bytes.Buffer, m *emptypb.Empty) error {
+	data := buf.Bytes()
+	if err := (proto.UnmarshalOptions{DiscardUnknown: true}).Unmarshal(data, m); err != nil {
+		return err
+	}
+	if cap(data) > bufferGrowth*len(data) { // a large buffer from Connect's pool
+		data = bytes.Clone(data)
+	} else {
+		*buf = bytes.Buffer{}
+	}
+	m.ProtoReflect().SetUnknown(data)
+	return nil
 }
 
 // countFields rejects a message, or a record of a produce request, with too many fields. It leaves

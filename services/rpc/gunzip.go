@@ -62,7 +62,18 @@ func (requestEncoding) Compress(io.Writer) (io.WriteCloser, error) { return nil,
 
 // Decompress implements connect.Compressor.
 func (requestEncoding) Decompress(src io.Reader) (io.ReadCloser, error) {
-	return io.NopCloser(src), nil
+	return passThrough{src}, nil
+}
+
+// passThrough is a decompressor that changes nothing. Connect copies its output to a second buffer.
+type passThrough struct{ io.Reader }
+
+// Close frees a large first buffer, because only one is reserved.
+func (p passThrough) Close() error {
+	if buf, ok := p.Reader.(*bytes.Buffer); ok && buf.Cap() >= largeBodyBytes {
+		*buf = bytes.Buffer{}
+	}
+	return nil
 }
 
 // isGzip reports whether data starts like gzip. No protobuf message or JSON text does.
@@ -77,7 +88,7 @@ func (deferredGzip) Decompress(src io.Reader) (io.ReadCloser, error) {
 	if buffered, ok := src.(*bytes.Buffer); ok && !isGzip(buffered.Bytes()) {
 		return nil, gzip.ErrHeader
 	}
-	return io.NopCloser(src), nil
+	return passThrough{src}, nil
 }
 
 // gunzip decompresses requests. It reuses its decoders, and limits how many work at a time.
