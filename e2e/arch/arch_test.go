@@ -78,7 +78,8 @@ func service(path string) string {
 // shared lists the packages that any service may import. All others are connected only in
 // services/broker.
 var shared = []string{
-	"services/rpc", "services/rpc/codec", "services/controlplane", "services/controlplane/metadata",
+	"services/rpc", "services/rpc/codec", "services/rpc/decompress",
+	"services/controlplane", "services/controlplane/metadata",
 	"services/controlplane/root", "services/controlplane/watch",
 	"services/controlplane/recovery", "services/replica", "services/repair",
 	"services/repair/heal", "services/transport", "services/replica/wire",

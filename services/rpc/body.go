@@ -26,7 +26,7 @@ const (
 	discardTimeout     = 5 * time.Second
 	discardIdleTimeout = 250 * time.Millisecond
 	discardRate        = 256 << 10
-	// bufferGrowth is the memory per byte of a message in Connect's buffer, which grows by doubling.
+	// bufferGrowth is the memory per message byte in Connect's buffer, which grows by doubling.
 	bufferGrowth = 2
 )
 

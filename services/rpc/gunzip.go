@@ -6,49 +6,17 @@ import (
 	"encoding/binary"
 	"errors"
 	"io"
-	"runtime"
 
 	"connectrpc.com/connect/v2/connectgzip"
-	"github.com/klauspost/compress/flate"
 	"github.com/klauspost/compress/gzip"
-	"github.com/klauspost/compress/zlib"
-	"github.com/klauspost/compress/zstd"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/rpc/decompress"
 )
 
 // maxGzipRatio is the most by which deflate can shrink data.
 const maxGzipRatio = 1032
-
-// maxZstdWindow bounds the memory of a zstd decoder. RFC 9659 sets this limit for HTTP.
-const maxZstdWindow = 8 << 20
-
-// The supported values of Content-Encoding and Grpc-Encoding.
-const (
-	gzipEncoding    = "gzip"
-	zstdEncoding    = "zstd"
-	deflateEncoding = "deflate"
-)
-
-// isZlib reports whether data starts with the header of RFC 1950.
-func isZlib(data []byte) bool {
-	return len(data) >= 2 && data[0]&0x8f == 8 && binary.BigEndian.Uint16(data)%31 == 0
-}
-
-// detectEncoding returns the compression of a message, or "" if it has none. Only the message of a
-// Method may use zstd or deflate, because other protobuf messages can start like them.
-func detectEncoding(data []byte, ofMethod bool) string {
-	switch {
-	case isGzip(data):
-		return gzipEncoding
-	case ofMethod && bytes.HasPrefix(data, []byte("\x28\xb5\x2f\xfd")):
-		return zstdEncoding
-	case ofMethod && isZlib(data):
-		return deflateEncoding
-	}
-	return ""
-}
 
 // requestEncoding lets the requests of a Method use another compression, which the codec undoes as
 // with deferredGzip. The responses of a Method are never compressed.
@@ -76,57 +44,22 @@ func (p passThrough) Close() error {
 	return nil
 }
 
-// isGzip reports whether data starts like gzip. No protobuf message or JSON text does.
-func isGzip(data []byte) bool { return bytes.HasPrefix(data, []byte("\x1f\x8b\x08")) }
-
 // deferredGzip is Connect's gzip compressor, but leaves decompression to the codecs. Connect gives
 // a decompressor no context, so it could not reserve memory or apply the caller's limit.
 type deferredGzip struct{ *connectgzip.Compressor }
 
 // Decompress implements connect.Compressor.
 func (deferredGzip) Decompress(src io.Reader) (io.ReadCloser, error) {
-	if buffered, ok := src.(*bytes.Buffer); ok && !isGzip(buffered.Bytes()) {
+	if buffered, ok := src.(*bytes.Buffer); ok && !decompress.IsGzip(buffered.Bytes()) {
 		return nil, gzip.ErrHeader
 	}
 	return passThrough{src}, nil
 }
 
-// gunzip decompresses requests. It reuses its decoders, and limits how many work at a time.
-type gunzip chan *decoder
+// gunzip decompresses requests within their reservations.
+type gunzip decompress.Pool
 
-func newGunzip() gunzip {
-	g := make(gunzip, runtime.GOMAXPROCS(0))
-	for range cap(g) {
-		g <- new(decoder)
-	}
-	return g
-}
-
-// decoder decompresses one request at a time.
-type decoder struct {
-	src  bytes.Reader
-	gzip gzip.Reader
-	// zstd is created on first use. It keeps its window, because a frame of a few bytes can demand
-	// maxZstdWindow.
-	zstd *zstd.Decoder
-}
-
-// open returns a reader of the decompressed data, which is valid until the next call.
-func (d *decoder) open(encoding string, data []byte) (_ io.Reader, err error) {
-	switch d.src.Reset(data); {
-	case encoding == gzipEncoding:
-		return &d.gzip, d.gzip.Reset(&d.src)
-	case encoding == zstdEncoding && d.zstd != nil:
-		return d.zstd, d.zstd.Reset(&d.src)
-	case encoding == zstdEncoding: // without concurrency it starts no goroutine, and needs no Close
-		d.zstd, err = zstd.NewReader(&d.src, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true),
-			zstd.WithDecoderMaxWindow(maxZstdWindow), zstd.WithDecoderMaxMemory(maxZstdWindow))
-		return d.zstd, err
-	case isZlib(data):
-		return zlib.NewReader(&d.src)
-	}
-	return flate.NewReader(&d.src), nil // some senders omit the zlib header
-}
+func newGunzip() gunzip { return gunzip(decompress.NewPool()) }
 
 // openMessage returns the plain bytes of a message that Connect has received.
 func (g gunzip) openMessage(ctx context.Context, src io.Reader) (*bytes.Buffer, error) {
@@ -138,7 +71,7 @@ func (g gunzip) openMessage(ctx context.Context, src io.Reader) (*bytes.Buffer, 
 		}
 		buf = bytes.NewBuffer(data)
 	}
-	ticket, encoding := bodyOf(ctx).ticket, detectEncoding(buf.Bytes(), bodyOf(ctx).ofMethod)
+	ticket, encoding := bodyOf(ctx).ticket, decompress.Detect(buf.Bytes(), bodyOf(ctx).ofMethod)
 	if ticket == nil {
 		return buf, nil
 	}
@@ -156,11 +89,11 @@ func (g gunzip) inflate(
 ) ([]byte, error) {
 	// The trailer of gzip has the size of the last member, which is usually the only one.
 	size := 0
-	if encoding == gzipEncoding && len(data) >= 4 {
+	if encoding == decompress.Gzip && len(data) >= 4 {
 		size = min(int(binary.LittleEndian.Uint32(data[len(data)-4:])), maxGzipRatio*len(data))
 	}
 	if ticket.CheckSize(ctx, int64(size)) != nil {
-		size = 0 // too large, or not a trailer: measure tells which
+		size = 0 // too large, or not a trailer: Measure tells which
 	}
 	for {
 		if size >= largeBodyBytes {
@@ -172,7 +105,7 @@ func (g gunzip) inflate(
 			return nil, wrapRefusal(err)
 		}
 		out := make([]byte, size)
-		actual, err := g.measure(encoding, data, out, ticket.MaxSize())
+		actual, err := decompress.Pool(g).Measure(encoding, data, out, ticket.MaxSize())
 		if refusal := ticket.Arrived(ctx, actual); refusal != nil {
 			return nil, wrapRefusal(refusal)
 		}
@@ -184,29 +117,4 @@ func (g gunzip) inflate(
 		}
 		size = int(actual)
 	}
-}
-
-// measure decompresses data into out as far as it fits, and returns its whole size. It stops
-// counting just above most. The input is buffered, so a reader is held only for CPU work.
-func (g gunzip) measure(encoding string, data, out []byte, most int64) (int64, error) {
-	d := <-g
-	defer func() {
-		d.src.Reset(nil) // lets go of data
-		g <- d
-	}()
-	r, err := d.open(encoding, data)
-	if err != nil {
-		return 0, err
-	}
-	n := 0
-	for n < len(out) {
-		m, err := r.Read(out[n:])
-		if n += m; errors.Is(err, io.EOF) {
-			return int64(n), nil
-		} else if err != nil {
-			return int64(n), err
-		}
-	}
-	rest, err := io.Copy(io.Discard, io.LimitReader(r, most+1-int64(n)))
-	return int64(n) + rest, err
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/rpc/codec"
+	"github.com/malachilog/malachi/services/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -134,7 +135,7 @@ func newRouter(s Services, d Deps) *router {
 				return []connecthttp.Option{
 					connecthttp.WithReadMaxBytes(m.Limit.Max + framingBytes),
 					connecthttp.WithCompressors(deferredGzip{connectgzip.New()},
-						requestEncoding(zstdEncoding), requestEncoding(deflateEncoding)),
+						requestEncoding(decompress.Zstd), requestEncoding(decompress.Deflate)),
 					connecthttp.WithCompressMinBytes(math.MaxInt),
 				}
 			}

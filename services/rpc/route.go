@@ -14,6 +14,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -113,7 +114,7 @@ func contentEncoding(r *http.Request) string {
 	case "identity":
 		return ""
 	case "x-gzip":
-		return gzipEncoding
+		return decompress.Gzip
 	default:
 		return encoding
 	}
@@ -127,16 +128,16 @@ func (s *server) readBody(
 	workspace int64,
 ) (data []byte, release func(), err error) {
 	encoding := contentEncoding(r)
-	if encoding != "" && encoding != gzipEncoding && encoding != zstdEncoding && encoding != deflateEncoding {
+	if encoding != "" && encoding != decompress.Gzip && encoding != decompress.Zstd && encoding != decompress.Deflate {
 		return nil, func() {}, Fail(v1.Reason_INVALID_ARGUMENT, nil,
 			"Content-Encoding %.40q: want zstd, deflate, gzip or none", encoding)
 	}
 	b := bodyOf(ctx)
 	data, release, err = b.readAll()
-	if err != nil || len(data) == 0 || encoding == "" && !isGzip(data) {
+	if err != nil || len(data) == 0 || encoding == "" && !decompress.IsGzip(data) {
 		return data, release, err
 	}
-	plain, err := s.gunzip.inflate(ctx, b.ticket, cmp.Or(encoding, gzipEncoding), data, workspace)
+	plain, err := s.gunzip.inflate(ctx, b.ticket, cmp.Or(encoding, decompress.Gzip), data, workspace)
 	if e, ok := errors.AsType[*Error](err); ok && e.Reason == v1.Reason_INVALID_ARGUMENT && encoding == "" {
 		return data, release, nil // it only starts like gzip, so the route decides
 	}

@@ -1,4 +1,4 @@
-package rpc
+package decompress
 
 import (
 	"runtime"
@@ -7,14 +7,14 @@ import (
 
 func TestZstdWindowIsReused(t *testing.T) {
 	const frame = "\x28\xb5\x2f\xfd\x00\x68\x09\x00\x00a" // declares a window of 8 MiB
-	g := make(gunzip, 1)
-	g <- new(decoder)
+	p := make(Pool, 1)
+	p <- new(decoder)
 	decode := func() {
 		out := make([]byte, 1)
-		if _, err := g.measure(zstdEncoding, []byte(frame[:len(frame)-1]), out, 100); err == nil {
+		if _, err := p.Measure(Zstd, []byte(frame[:len(frame)-1]), out, 100); err == nil {
 			t.Error("a truncated frame is accepted")
 		}
-		if n, err := g.measure(zstdEncoding, []byte(frame), out, 100); n != 1 || err != nil || string(out) != "a" {
+		if n, err := p.Measure(Zstd, []byte(frame), out, 100); n != 1 || err != nil || string(out) != "a" {
 			t.Errorf("got %d bytes, %q, %v", n, out, err)
 		}
 	}
