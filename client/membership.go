@@ -76,11 +76,15 @@ func (m *membership) callGroup(ctx context.Context, op string, limit time.Durati
 		}
 		m.server.Store(s)
 		a := resp.GetAssignment()
+		owned := make([]storage.Slice, len(a.GetRanges()))
+		for i, r := range a.GetRanges() {
+			owned[i] = storage.Slice{Prefix: r.GetSlice().GetPrefix(), Depth: uint8(r.GetSlice().GetDepth())}
+		}
 		m.updateState(func(s *member.State) {
 			s.Renew(sent, storage.Time(resp.GetAliveMs())*storage.Time(time.Millisecond), member.Assignment{
 				Version: a.GetVersion(), Generation: a.GetGeneration(), CommitWanted: a.GetCommitWanted(),
-				Interrupted: a.GetInterrupted(),
-				Revoked:     slices.ContainsFunc(a.GetRanges(), (*malachiv1.AssignedRange).GetLeaving),
+				Interrupted: a.GetInterrupted(), Owned: owned,
+				Revoked: slices.ContainsFunc(a.GetRanges(), (*malachiv1.AssignedRange).GetLeaving),
 			})
 		})
 		return nil

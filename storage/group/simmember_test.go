@@ -133,7 +133,11 @@ func (w *world) sendCall(m *consumer, serve func() (isMember bool)) error {
 		w.now += 5 * second
 	}
 	m.revoked = nil
+	var owned []storage.Slice
 	for _, p := range w.record.Positions {
+		if p.Owner == m.id {
+			owned = append(owned, p.Slice)
+		}
 		if p.Owner == m.id && !p.Next.IsZero() {
 			m.revoked = append(m.revoked, p.Slice)
 		}
@@ -141,7 +145,7 @@ func (w *world) sendCall(m *consumer, serve func() (isMember bool)) error {
 	m.Renew(sent, session, member.Assignment{
 		Version: w.record.Version, Generation: w.record.Generation,
 		Revoked: len(m.revoked) > 0, CommitWanted: IsCommitAwaited(w.record, m.id, w.log),
-		Interrupted: IsInterrupted(w.record, m.id),
+		Interrupted: IsInterrupted(w.record, m.id), Owned: owned,
 	})
 	return nil
 }

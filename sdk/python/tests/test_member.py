@@ -261,3 +261,15 @@ def test_a_crash_search_announces_the_first_records_and_then_commits_ever_less()
     commits = [offset for offset, precaution in enumerate(precautions) if precaution]
     assert all(b - a <= 1 + a // 32 for a, b in itertools.pairwise(commits))
     assert len(commits) < 300
+
+
+@pytest.mark.parametrize("kept", [True, False])
+def test_a_rebalance_restarts_the_crash_search_only_for_an_acquired_range(kept: bool) -> None:
+    state = member_with_page(100, Assignment(interrupted=True))
+    for _ in range(40):
+        state.deliver(Shape(1))
+        state.next_precaution()
+        state.finish()
+    state.renew(0, ALIVE, Assignment(1, 1, owned=frozenset([SLICE] if kept else [])))
+    state.renew(0, ALIVE, Assignment(2, 2, interrupted=True, owned=frozenset([SLICE])))
+    assert (state.next_precaution() is Precaution.ANNOUNCE) != kept

@@ -5,6 +5,7 @@ import { MalachiError } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import type { DeliveredSchema } from "./gen/malachi/v1/fetch_pb.js";
 import { type Assignment, GroupService, type PollRequestSchema } from "./gen/malachi/v1/group_pb.js";
+import type { KeySlice } from "./gen/malachi/v1/produce_pb.js";
 import { type Location, Member, type MemberConfig, type Position, type Request } from "./member.js";
 import { type ConsumerRecord, openPage, type PageOptions } from "./records.js";
 import { CrashSearch } from "./search.js";
@@ -44,9 +45,7 @@ export class Membership {
       if (!response) return false;
       const { page, member, splitPending, assignment } = response;
       const cursor = page?.cursor ?? request.cursor;
-      const spans = (page?.spans ?? []).map(({ slice, offset, records }) => {
-        return { slice: `${slice?.prefix ?? 0}/${slice?.depth ?? 0}`, offset, records };
-      });
+      const spans = (page?.spans ?? []).map((s) => ({ slice: nameSlice(s), offset: s.offset, records: s.records }));
       const records = page ? openPage(page, options, this.#connection.logger) : [];
       const flags = { splitPending, hasGaps: !!page?.gaps.length, last: !!page?.atTail && !assignment?.coming };
       this.state.acceptPage(request, member, { records, spans, cursor, ...flags }, this.now());
@@ -110,7 +109,7 @@ export class Membership {
       const { version = 0n, generation = 0n, commitWanted = false, ranges = [] } = message.assignment ?? {};
       const revoked = ranges.some(({ leaving }) => leaving);
       this.state.renew({ sentAt, aliveMs: message.aliveMs }, { version, generation, commitWanted, revoked });
-      if (message.assignment) this.search.observe(message.assignment);
+      if (message.assignment) this.search.observe(message.assignment, ranges.map(nameSlice));
       return message;
     } catch (error) {
       if (!joined || !isMemberGone(error)) throw error;
@@ -122,6 +121,10 @@ export class Membership {
 }
 
 type Delivered = MessageInitShape<typeof DeliveredSchema>;
+
+function nameSlice({ slice }: { slice?: KeySlice | undefined }): string {
+  return `${slice?.prefix ?? 0}/${slice?.depth ?? 0}`;
+}
 
 function encodeLocation({ slice, offset }: Location): Delivered {
   const [prefix = 0, depth = 0] = slice.split("/").map(Number);

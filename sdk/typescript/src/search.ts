@@ -19,11 +19,15 @@ export class CrashSearch {
   #slices: Map<string, { seen: number; due: number }> | undefined;
   #announced = false;
 
-  /** Starts the search again if the member may have inherited a range. */
-  observe({ interrupted, generation }: { interrupted: boolean; generation: bigint }): void {
-    if (!interrupted || generation <= this.#generation) return;
+  /**
+   * Starts the search if the member may have inherited a range. A rebalance resets it only for the
+   * slices that the member has lost, because another owner may crash before they return.
+   */
+  observe({ interrupted, generation }: { interrupted: boolean; generation: bigint }, owned: readonly string[]): void {
+    if (interrupted) this.#slices ??= new Map();
+    if (generation <= this.#generation) return;
     this.#generation = generation;
-    this.#slices = new Map();
+    for (const slice of this.#slices?.keys() ?? []) if (!owned.includes(slice)) this.#slices?.delete(slice);
   }
 
   /** Returns the precaution for the next record. Call it once for each. */

@@ -1,6 +1,11 @@
 package member
 
-import "github.com/malachilog/malachi/storage"
+import (
+	"maps"
+	"slices"
+
+	"github.com/malachilog/malachi/storage"
+)
 
 // A record that ends the process never gets to report its failure. A member that inherits a range
 // from a crashed one therefore searches for it. It announces each of the first records of a range,
@@ -13,17 +18,22 @@ import "github.com/malachilog/malachi/storage"
 const narrowing = 32
 
 type search struct {
-	generation uint64                     // in which it started
+	generation uint64                     // of the latest assignment
 	ranges     map[storage.Slice]progress // nil unless the member is searching
 	announced  bool                       // the previous record was
 }
 
 type progress struct{ seen, due int }
 
-// observe starts the search again if the member may have inherited a range.
+// observe starts the search if the member may have inherited a range. A rebalance resets it only
+// for the ranges that the member has lost, because another owner may crash before they return.
 func (s *search) observe(a Assignment) {
-	if a.Interrupted && (s.ranges == nil || s.generation != a.Generation) {
-		s.generation, s.ranges = a.Generation, map[storage.Slice]progress{}
+	if a.Interrupted && s.ranges == nil {
+		s.ranges = map[storage.Slice]progress{}
+	}
+	if s.generation != a.Generation {
+		s.generation = a.Generation
+		maps.DeleteFunc(s.ranges, func(r storage.Slice, _ progress) bool { return !slices.Contains(a.Owned, r) })
 	}
 }
 

@@ -19,6 +19,8 @@ type Assignment struct {
 	CommitWanted bool
 	// Interrupted: the previous owner of a range may have crashed.
 	Interrupted bool
+	// Owned has the slices of the member's ranges.
+	Owned []storage.Slice
 }
 
 // session is the member's standing in its group.

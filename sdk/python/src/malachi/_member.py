@@ -94,6 +94,7 @@ class Assignment:
     revoked: bool = False  # another member is waiting for one of the ranges
     commit_wanted: bool = False
     interrupted: bool = False  # the previous owner of a range may have crashed
+    owned: frozenset[Slice] = frozenset()
 
 
 @dataclass
@@ -141,7 +142,6 @@ class Member(Generic[T]):
         self._blocking_since = math.inf  # other members have been waiting for a flush
 
         self._search: dict[Slice, tuple[int, int]] | None = None  # records seen, and next checkpoint
-        self._search_generation = 0
         self._announced = False
 
     def next(self, now: float, shape: Shape, *, stopping: bool) -> Step:
@@ -326,10 +326,13 @@ class Member(Generic[T]):
         self._last_sent = max(self._last_sent, sent_at)
         if assignment.version < self._assignment.version:  # responses arrive in any order
             return
+        if self._search and assignment.generation != self._assignment.generation:
+            # A lost range is searched again if it returns, because another owner may have crashed.
+            self._search = {where: at for where, at in self._search.items() if where in assignment.owned}
         self._assignment = assignment
         self._urgent |= assignment.revoked or (assignment.commit_wanted and not self._page)
-        if assignment.interrupted and (self._search is None or self._search_generation != assignment.generation):
-            self._search, self._search_generation = {}, assignment.generation
+        if assignment.interrupted and self._search is None:
+            self._search = {}
 
     def holds_lease(self, now: float) -> bool:
         return not self.lost and now < self._owned_until

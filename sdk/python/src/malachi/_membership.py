@@ -147,9 +147,8 @@ class Membership:
             self.state.lost = True
             return None
         a = response.assignment or pb.Assignment()
-        assignment = Assignment(
-            a.version, a.generation, any(r.leaving for r in a.ranges), a.commit_wanted, a.interrupted
-        )
+        revoked, owned = any(r.leaving for r in a.ranges), frozenset(_decode_slice(r.slice) for r in a.ranges)
+        assignment = Assignment(a.version, a.generation, revoked, a.commit_wanted, a.interrupted, owned)
         with self.lock:
             self.state.renew(sent_at, response.alive_ms / 1000, assignment)
         return response
@@ -161,9 +160,13 @@ def locate_records(page: FetchResponse) -> list[Place]:
         return []
     places: list[Place] = []
     for span in page.spans:
-        where = (span.slice.prefix, span.slice.depth) if span.slice else (0, 0)
+        where = _decode_slice(span.slice)
         places += [(where, end) for end in range(span.offset + 1, span.offset + span.records + 1)]
     return places
+
+
+def _decode_slice(where: KeySlice | None) -> Slice:
+    return (where.prefix, where.depth) if where else (0, 0)
 
 
 def _encode_offsets(offsets: dict[Slice, int]) -> list[Delivered]:
