@@ -95,6 +95,11 @@ func onlyManualCommitsCount(t *trial) {
 	t.start("group", job{Job: protocol.Job{Manual: true}, handle: handle}).mustSucceed()
 	l.mustBeExact(t, 18)
 	t.mustResumeAt(7)
+
+	var rest ledger
+	handle = rest.actAt(map[int]protocol.Action{12: protocol.Stop})
+	t.start("group", job{Job: protocol.Job{Manual: true, CommitAfterLoop: true}, handle: handle}).mustSucceed()
+	t.mustResumeAt(13)
 }
 
 func batchesSpanPagesAndHaveATimeLimit(t *trial) {

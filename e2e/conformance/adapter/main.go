@@ -182,7 +182,10 @@ func (j *job) consumeGroup(ctx context.Context) (err error) {
 			MaxAttempts: j.MaxAttempts, DeadLetterTopic: j.DeadLetterTopic, MaxBackoff: time.Millisecond,
 		}, j.handleRecord)
 	case j.BatchRecords == 0:
-		return j.loop(ctx, j.member.Records(ctx))
+		if err := j.loop(ctx, j.member.Records(ctx)); err != nil || !j.CommitAfterLoop {
+			return err
+		}
+		return j.member.Commit(ctx)
 	}
 	limits := client.BatchConfig{MaxRecords: j.BatchRecords, MaxWait: time.Duration(j.BatchWaitMs) * time.Millisecond}
 	for records, err := range j.member.Batches(ctx, limits) {

@@ -42,6 +42,8 @@ type Job struct {
 	// These apply to group. Name is the member's static name, and Manual selects manual commits.
 	Name   string `json:"name"`
 	Manual bool   `json:"manual"`
+	// CommitAfterLoop commits once the loop over single records has ended without an error.
+	CommitAfterLoop bool `json:"commitAfterLoop"`
 	// Output is a topic. The handler buffers a copy of each processed record for it, without a
 	// callback, and the member flushes before each commit.
 	Output string `json:"output"`

@@ -83,6 +83,8 @@ class Job:
             else:
                 for record in member:
                     self.handle(record)
+                if self.job.get("commitAfterLoop"):
+                    member.commit()
 
     def create(self) -> None:
         self.client.admin.create_topic(CreateTopicRequest(name=self.topic))

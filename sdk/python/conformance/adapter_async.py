@@ -101,6 +101,8 @@ class Job:
             else:
                 async for record in member:
                     await self.handle(record)
+                if self.job.get("commitAfterLoop"):
+                    await member.commit()
 
     async def create(self) -> None:
         await self.client.admin.create_topic(CreateTopicRequest(name=self.topic))

@@ -86,15 +86,15 @@ def test_nothing_overlaps_with_the_flush_of_an_abandoned_loop(serve: Serve, then
                 await asyncio.sleep(0)
             events.append("flushed")
 
-        async with AsyncClient(serve(FakeGroup(3)).url) as client:
+        async with AsyncClient(serve(group := FakeGroup(3)).url) as client:
             member = AsyncGroupConsumer(client, "t", "g", before_commit=flush, commit_every=600, exit_at_end=True)
             async for record in member:
                 if record.id == "1":
                     break
             await flushing.wait()
             if then == "commit":
-                with pytest.raises(MalachiError, match="redelivered"):
-                    await member.commit()
+                await member.commit()
+                assert group.committed == 1  # without the record at which the loop stopped
             if then == "loop":
                 async for record in member:
                     events.append(record.id)

@@ -1,11 +1,12 @@
+import asyncio
 import contextlib
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from fake import Call, Refusal, Serve
 from fake_group import FakeGroup
 
-from malachi import Client, GroupConsumer, MalachiError, Producer, Reason, Record
+from malachi import AsyncClient, AsyncGroupConsumer, Client, GroupConsumer, MalachiError, Producer, Reason, Record
 from malachi.v1.fetch_pb import FetchedRecord, FetchResponse
 from malachi.v1.group_pb import LeaveRequest, LeaveResponse, PollRequest, PollResponse
 
@@ -138,6 +139,59 @@ def test_a_manual_commit_includes_the_current_record(serve: Serve) -> None:
         with pytest.raises(MalachiError) as raised:
             member.commit()
     assert raised.value.reason == Reason.MEMBER_GONE
+
+
+@pytest.mark.parametrize("in_with", [True, False])
+@pytest.mark.parametrize(("how", "committed"), [("end", 10), ("stop", 6), ("break", 5), ("raise", 5)])
+def test_a_manual_commit_after_the_loop_covers_the_finished_records(
+    serve: Serve, in_with: bool, how: str, committed: int
+) -> None:
+    group = FakeGroup(10)
+    with Client(serve(group).url) as client:
+        member = GroupConsumer(client, "t", "g", commit="manual", exit_at_end=True)
+        with member if in_with else contextlib.nullcontext():
+            with contextlib.suppress(RuntimeError):
+                for record in member:
+                    match record.id, how:
+                        case "5", "stop":
+                            member.stop()
+                        case "5", "break":
+                            break
+                        case "5", "raise":
+                            raise RuntimeError
+            assert group.committed == 0
+            member.commit()
+            assert (group.committed, group.joined) == (committed, in_with)
+
+
+@pytest.mark.parametrize("commit", ["auto", "manual"])
+def test_a_commit_directly_after_an_asynchronous_loop_omits_the_failed_record(
+    serve: Serve, commit: Literal["auto", "manual"]
+) -> None:
+    group = FakeGroup(10)
+
+    async def consume() -> None:
+        async with (
+            AsyncClient(serve(group).url) as client,
+            AsyncGroupConsumer(client, "t", "g", commit=commit) as member,
+        ):
+            with contextlib.suppress(RuntimeError):
+                async for record in member:
+                    if record.id == "5":
+                        raise RuntimeError
+            await member.commit()
+
+    asyncio.run(consume())
+    assert group.committed == 5
+
+
+def test_a_second_loop_without_with_repeats_what_a_manual_member_has_not_committed(serve: Serve) -> None:
+    group = FakeGroup(10)
+    with Client(serve(group).url) as client:
+        member = GroupConsumer(client, "t", "g", commit="manual", exit_at_end=True)
+        assert [len(list(member)) for _ in range(2)] == [10, 10]
+        member.close()
+    assert (group.committed, group.joined) == (0, False)
 
 
 def test_batches_span_pages(serve: Serve) -> None:

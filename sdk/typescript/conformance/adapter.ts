@@ -24,6 +24,7 @@ interface Job {
   latest: boolean;
   name: string;
   manual: boolean;
+  commitAfterLoop: boolean;
   output: string;
   batchRecords: number;
   batchWaitMs: number;
@@ -125,7 +126,12 @@ export async function runJob(url: string): Promise<void> {
           await act(await ask("batch", { records: records.map(encode) }), records);
         }
       } else {
-        for await (const record of member) await handle(record);
+        try {
+          for await (const record of member) await handle(record);
+          if (job.commitAfterLoop) await member.commit();
+        } finally {
+          await member.leave();
+        }
       }
     },
     async subscribe() {

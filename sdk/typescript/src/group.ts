@@ -14,7 +14,7 @@ import type { Mark, MemberConfig, Request } from "./member.js";
 import { Membership } from "./membership.js";
 import { awaitMerge } from "./merge.js";
 import { checkPageOptions, type ConsumerRecord, type PageOptions } from "./records.js";
-import { type Abortable, abortable, follow, maxTimerMs, sleep, throwIfAborted } from "./wait.js";
+import { type Abortable, abortable, follow, maxTimerMs, onAbort, sleep, throwIfAborted } from "./wait.js";
 
 export interface GroupOptions extends PageOptions, Abortable {
   /** The start position of a new group. The default is `earliest`. */
@@ -35,7 +35,8 @@ export interface GroupOptions extends PageOptions, Abortable {
   /**
    * Makes the output of the processed records durable. It runs between records, before they are
    * committed. If it fails, they are not committed, and the loop ends with its error. With
-   * automatic commits it must not await `commit`, which would wait for it in turn.
+   * automatic commits it must not await `commit`, which would wait for it in turn. After `stop` or
+   * an abort, it fails if it takes another 30 s, or `sessionMs` if that is longer.
    */
   beforeCommit?: () => unknown;
   /** End the loop after the records that were acknowledged before it began. */
@@ -53,10 +54,15 @@ type Delivery = Pick<MemberConfig, "maxRecords" | "maxWaitMs" | "commitEach">;
 
 const singly: Delivery = { maxRecords: 1, maxWaitMs: 0, commitEach: false };
 
+/** The least time that `beforeCommit` gets after `stop` or an abort. */
+const minFlushLimitMs = 30_000;
+
 /** The state of one running loop. */
 interface Loop {
   membership: Membership;
-  /** Aborted by `stop`, by the application's signal, and when the loop ends. */
+  /** Aborted by `stop`, and by the application's signal. */
+  readonly shutdown: AbortController;
+  /** Aborted with `shutdown`, and when the loop ends. */
   readonly interrupt: AbortController;
   readonly deadLetterTopic: string | undefined;
   /** The cursor at which reading ends, with `exitAtEnd`. */
@@ -84,7 +90,8 @@ interface Loop {
  *
  * A loop joins the group, and leaves it when it ends. A record is processed once the loop's body
  * has finished with it. After `break`, an exception or an abort, only the current one is
- * redelivered.
+ * redelivered. If the loop ends with records that need a manual commit, the member leaves only with
+ * `commit` or `leave`.
  */
 export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   readonly #client: Client;
@@ -94,6 +101,8 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   readonly #join: { start: StartPosition; name: string; sessionMs: number };
   readonly #config: Omit<MemberConfig, keyof Delivery>;
   #loop: Loop | undefined;
+  /** The last membership of the latest loop that has ended. */
+  #previous: Membership | undefined;
   #stopping = false;
 
   constructor(client: Client, topic: string, group: string, options: GroupOptions = {}) {
@@ -162,20 +171,19 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
    * Commits everything that the running loop has yielded, including the current record or batch.
    * With automatic commits, it calls `beforeCommit` first. After an eviction it throws
    * `MEMBER_GONE`.
+   *
+   * After the loop, it commits the records that the loop's body has finished, and leaves the group.
    */
   async commit(): Promise<void> {
     const loop = this.#loop;
-    if (!loop) throw new MalachiError(Code.FailedPrecondition, "no loop is running: call commit inside the loop");
+    if (!loop) return this.#commitAfterLoop();
     const { membership } = loop;
     const { state } = membership;
     const commit = async (): Promise<void> => {
       if (this.#config.manual) state.markFlushed(state.yielded);
       else await this.#flush(loop, state.yielded, this.#options.signal);
       await membership.commit(this.#options.signal);
-      if (state.lost) {
-        const text = "the membership has ended: its uncommitted records will be redelivered";
-        throw new MalachiError(Code.FailedPrecondition, text, { reason: Reason.MEMBER_GONE });
-      }
+      if (state.lost) throw memberGone();
       loop.stalls = 0;
     };
     const result = commit();
@@ -194,16 +202,38 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   stop(): void {
     this.#stopping = true;
     this.#loop?.membership.state.stop();
-    this.#loop?.interrupt.abort();
+    this.#loop?.shutdown.abort();
+  }
+
+  /**
+   * Leaves the group after a loop that has ended with records that need a manual commit. They are
+   * redelivered. Otherwise it does nothing.
+   */
+  async leave(): Promise<void> {
+    await this.#previous?.leave(this.#connection.requestTimeoutMs);
+  }
+
+  async #commitAfterLoop(): Promise<void> {
+    const membership = this.#previous;
+    if (!membership) return;
+    const { state } = membership;
+    if (state.id) {
+      state.markFlushed(state.processed);
+      await membership.commit(this.#options.signal);
+      await membership.leave(this.#connection.requestTimeoutMs).catch(() => undefined); // or it expires
+    }
+    if (membership.evicted || state.needsFlush(state.processed)) throw memberGone();
   }
 
   async *#run(delivery: Delivery, deadLetterTopic?: string): AsyncGenerator<ConsumerRecord[], void> {
     if (this.#loop) throw new MalachiError(Code.FailedPrecondition, "another loop is using this consumer");
     const { signal } = this.#options;
     const join = (): Membership => new Membership(this.#connection, this.#group, { ...this.#config, ...delivery });
-    const [interrupt, unlisten] = follow(signal);
+    const [shutdown, unlisten] = follow(signal);
+    const [interrupt] = follow(shutdown.signal);
     const loop: Loop = (this.#loop = {
       membership: join(),
+      shutdown,
       interrupt,
       deadLetterTopic,
       end: "",
@@ -217,6 +247,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     const heartbeats = this.#keepAlive(loop, running.signal);
     let outcome: "left" | "stopped" | "failed" = "left";
     try {
+      await this.leave().catch(() => undefined); // or the join replaces that member
       for (;;) {
         while (loop.committing) await loop.committing;
         if (loop.failure) throw loop.failure.error;
@@ -259,11 +290,12 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
       outcome = "failed";
       throw error;
     } finally {
-      unlisten();
       interrupt.abort();
-      await this.#leave(loop, outcome).finally(async () => {
+      await this.#endLoop(loop, outcome).finally(async () => {
+        unlisten();
         running.abort();
         await heartbeats;
+        this.#previous = loop.membership;
         this.#loop = undefined;
       });
     }
@@ -344,7 +376,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
       if (beforeCommit && membership.state.needsFlush(mark)) {
         if (!(await membership.confirmLease(signal))) return;
         try {
-          await flushSince(loop.clears, beforeCommit);
+          await flushSince(loop.clears, () => this.#limitFlush(loop, beforeCommit));
         } catch (error) {
           membership.state.rewind();
           loop.failure = { error };
@@ -355,6 +387,25 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     });
     loop.flushing = result.catch(() => undefined);
     return result;
+  }
+
+  /** Keeps a flush that hangs from blocking a shutdown. The flush itself cannot be canceled. */
+  async #limitFlush({ shutdown }: Loop, flush: () => unknown): Promise<void> {
+    const limitMs = Math.max(this.#join.sessionMs, minFlushLimitMs);
+    let timer: ReturnType<typeof setTimeout> | undefined;
+    let unlisten = (): void => undefined;
+    const overdue = new Promise<never>((_, reject) => {
+      const text = `beforeCommit took over ${limitMs} ms during a shutdown: its records will be redelivered`;
+      unlisten = onAbort(shutdown.signal, () => {
+        timer = setTimeout(() => reject(new MalachiError(Code.DeadlineExceeded, text)), limitMs);
+      });
+    });
+    try {
+      await Promise.race([flush(), overdue]);
+    } finally {
+      unlisten();
+      clearTimeout(timer);
+    }
   }
 
   /**
@@ -422,8 +473,11 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   /**
    * Flushes and commits the processed records, and leaves. It never hides why a loop has failed.
    */
-  async #leave(loop: Loop, outcome: "left" | "stopped" | "failed"): Promise<void> {
+  async #endLoop(loop: Loop, outcome: "left" | "stopped" | "failed"): Promise<void> {
     const { membership } = loop;
+    const { state } = membership;
+    // The application may still commit.
+    if (this.#config.manual && outcome !== "failed" && state.id && state.needsFlush(state.processed)) return;
     const stopped = outcome === "stopped" || (outcome === "left" && this.#stopping);
     const limitMs = stopped ? this.#join.sessionMs : this.#connection.requestTimeoutMs;
     const warn = (error: unknown): void => {
@@ -433,7 +487,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     try {
       const limit = AbortSignal.timeout(limitMs);
       if (loop.committing) await abortable(loop.committing, limit);
-      const mark = membership.state.finalMark;
+      const mark = state.finalMark;
       if (mark) await this.#flush(loop, mark, limit);
     } catch (error) {
       if (outcome !== "stopped") warn(error); // an exception in the loop's body would hide it
@@ -446,4 +500,9 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     }
     if (membership.evicted && outcome !== "failed") this.#reportLoss("was evicted");
   }
+}
+
+function memberGone(): MalachiError {
+  const text = "the membership has ended: its uncommitted records will be redelivered";
+  return new MalachiError(Code.FailedPrecondition, text, { reason: Reason.MEMBER_GONE });
 }

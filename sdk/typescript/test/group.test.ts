@@ -68,12 +68,62 @@ test("a manual member commits only up to the record at which it calls commit", a
   const { broker, member } = start({ commit: "manual", exitAtEnd: true });
   for await (const { id } of member) if (id === "1") await member.commit();
   assert.equal(broker.committed, 2);
-  await assert.rejects(member.commit(), /no loop is running/);
+  await member.leave();
+  await assert.rejects(member.commit(), { reason: Reason.MEMBER_GONE });
+  assert.deepEqual([broker.committed, broker.methods.at(-1)], [2, "Leave"]);
   await assert.rejects(
     member.handle(() => undefined),
     { code: Code.InvalidArgument },
   );
 });
+
+for (const [how, committed] of Object.entries({ end: 10, stop: 6, break: 5, throw: 5 })) {
+  test(`a manual commit after the loop's ${how} covers the finished records, and leaves`, async () => {
+    const { broker, member } = start({ commit: "manual", exitAtEnd: true });
+    const loop = async () => {
+      for await (const { id } of member) {
+        if (id !== "5") continue;
+        if (how === "stop") member.stop();
+        if (how === "break") break;
+        if (how === "throw") throw failure;
+      }
+    };
+    await (how === "throw" ? assert.rejects(loop(), failure) : loop());
+    assert.equal(broker.committed, 0);
+    await member.commit();
+    await member.commit();
+    assert.deepEqual([broker.committed, ...broker.methods.slice(-2)], [committed, "Commit", "Leave"]);
+  });
+}
+
+test("a second loop repeats what a manual member has not committed, and an eviction fails its commit", async () => {
+  const { broker, member } = start({ commit: "manual", exitAtEnd: true });
+  const seen = [];
+  for (let i = 0; i < 2; i++) for await (const { id } of member) seen.push(id);
+  assert.deepEqual([seen.length, broker.methods.filter((name) => name === "Leave").length], [20, 1]);
+  broker.failNext.Commit = Reason.MEMBER_GONE;
+  for (let i = 0; i < 2; i++) await assert.rejects(member.commit(), { reason: Reason.MEMBER_GONE });
+});
+
+for (const how of ["stop", "abort"]) {
+  for (const hangs of [false, true]) {
+    test(`after ${how}, a beforeCommit that ${hangs ? "hangs is given up" : "is slow still commits"}`, async (t) => {
+      t.mock.timers.enable({ apis: ["setTimeout"] });
+      const abort = new AbortController();
+      const beforeCommit = async () => {
+        t.mock.timers.tick(100_000); // there is no limit yet
+        if (how === "stop") member.stop();
+        else abort.abort();
+        t.mock.timers.tick(hangs ? 30_000 : 29_999);
+        await (hangs ? new Promise(() => undefined) : setImmediate());
+      };
+      const { broker, member } = start({ exitAtEnd: true, signal: abort.signal, beforeCommit });
+      const handling = member.handle(() => undefined);
+      await (hangs ? assert.rejects(handling, { code: Code.DeadlineExceeded }) : handling);
+      assert.deepEqual([broker.committed, broker.methods.at(-1)], [hangs ? 0 : 10, "Leave"]);
+    });
+  }
+}
 
 test("a commit after an eviction fails, and the member logs it and rejoins", async () => {
   const { broker, member } = start({ exitAtEnd: true });

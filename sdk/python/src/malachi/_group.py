@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import math
 import sys
+import weakref
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Iterator
 from typing import Self, TypeVar
 
@@ -55,7 +56,7 @@ class GroupConsumer(BaseGroupConsumer):
         run(Handling(self, handler, max_attempts, min_backoff, max_backoff, dead_letter_topic).run())
 
     def commit(self) -> None:
-        """Commit all records that were yielded so far, including the current one."""
+        """Commit the finished records, and inside the loop also the current one."""
         run(self._commit())
 
     def close(self) -> None:
@@ -70,7 +71,8 @@ class GroupConsumer(BaseGroupConsumer):
         run(self._close(cause))
 
     def _run(self, shape: Shape, present: Callable[[list[Record]], T]) -> Iterator[T]:
-        loop, cause = self._begin_loop(), None
+        loop, cause = object(), None
+        run(self._begin_loop(loop))
         try:
             records = None
             while records := records or run(self._next_delivery(loop, shape)):
@@ -147,7 +149,7 @@ class AsyncGroupConsumer(BaseGroupConsumer):
         await Handling(self, handler, max_attempts, min_backoff, max_backoff, dead_letter_topic).run()
 
     async def commit(self) -> None:
-        """Commit all records that were yielded so far, including the current one."""
+        """Commit the finished records, and inside the loop also the current one."""
         async with self._take_turn():
             await self._commit()
 
@@ -162,9 +164,17 @@ class AsyncGroupConsumer(BaseGroupConsumer):
     async def __aexit__(self, _kind: object, cause: BaseException | None, _traceback: object) -> None:
         await self._close(cause)
 
-    async def _run(self, shape: Shape, present: Callable[[list[Record]], T]) -> AsyncIterator[T]:
+    def _run(self, shape: Shape, present: Callable[[list[Record]], T]) -> AsyncIterator[T]:
+        loop = object()
+        iterator = self._iterate(loop, shape, present)
+        # asyncio finalizes the generator too late for a commit that directly follows the loop.
+        weakref.finalize(iterator, self._drop_delivery, loop).atexit = False
+        return iterator
+
+    async def _iterate(self, loop: object, shape: Shape, present: Callable[[list[Record]], T]) -> AsyncIterator[T]:
         await self._wait_for_leave()
-        loop, cause = self._begin_loop(), None
+        await self._begin_loop(loop)
+        cause = None
         try:
             records = None
             while records := records or await self._next_delivery(loop, shape):

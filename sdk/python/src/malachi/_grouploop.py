@@ -40,6 +40,9 @@ class BaseGroupConsumer:
     exception or a cancellation, the current record is redelivered. Only `stop` may be called from
     another thread or task.
 
+    Without `with`, if the loop ends with records that need a manual commit, the member leaves only
+    with `commit` or `close`.
+
     Args:
         start: The start position of a new group.
         name: A static identity. A restart under the same name gets its ranges back immediately.
@@ -120,23 +123,39 @@ class BaseGroupConsumer:
         self._current = Membership(self._connection, self._template, self._config)
         self._loop = object()  # identifies the latest loop
         self._dropped = False  # the last delivered records can no longer be committed
+        self._lingering = False  # the loop has ended, and the membership remains only for a commit
         self._last_clear = BaseProducer._last_clear  # when the member last held no record
 
     def stop(self) -> None:
         """End the loop after the current record, page or batch. A shutdown repeats no record."""
         self._stopping = True  # one assignment, so that a signal handler may call it
 
-    def _begin_loop(self) -> object:
+    async def _begin_loop(self, loop: object) -> None:
         check_fork()
-        self._loop, self._end = object(), ""
+        if self._lingering:
+            with contextlib.suppress(MalachiError):  # the join replaces that member
+                await self._leave(None)
+        self._loop, self._end = loop, ""
         with self._current.lock:
             self._current.state.resume()
-        return self._loop
+
+    def _drop_delivery(self, loop: object) -> None:
+        """Keep a later commit from including a record for which the loop's body may have raised."""
+        if loop is self._loop:
+            with self._current.lock:
+                self._current.state.drop_delivery()
 
     async def _end_loop(self, loop: object, cause: BaseException | None, *, leaves: bool = False) -> None:
         # Otherwise the heartbeats would keep the ranges of a member that nobody reads.
         leaves |= not self._in_with or (self._stopping and cause is None and not self._config.manual)
-        if leaves and loop is self._loop and not sys.is_finalizing():
+        if loop is not self._loop or sys.is_finalizing():
+            return
+        self._drop_delivery(loop)
+        failed = cause is not None and not isinstance(cause, GeneratorExit)
+        if leaves and self._config.manual and self._current.state.needs_flush and not failed:
+            self._lingering = True
+            self._current.stop_heartbeats()
+        elif leaves:
             await self._leave(cause)
 
     def _check_loop(self, loop: object) -> None:
@@ -255,6 +274,9 @@ class BaseGroupConsumer:
                     state.mark_flushed()
             self._stalls = 0
             if await current.commit(self._cancel):
+                if self._lingering:
+                    with contextlib.suppress(MalachiError):  # the session expires
+                        await self._leave(None)
                 return
         message = "the member no longer holds these records: they are redelivered"
         raise MalachiError(Code.FAILED_PRECONDITION, message, reason=Reason.MEMBER_GONE)
@@ -290,6 +312,7 @@ class BaseGroupConsumer:
         old.stop_heartbeats()
         if self._current is old:
             self._dropped |= old.state.holds_records
+            self._lingering = False
             self._current = Membership(self._connection, self._template, self._config)
 
     async def _report_loss(self, what: str) -> None:

@@ -53,7 +53,8 @@ class Handling:
 
     async def run(self) -> None:
         member, cause = self._member, None
-        loop = member._begin_loop()
+        loop = object()
+        await member._begin_loop(loop)
         try:
             if not await self._check_topic():
                 return

@@ -197,6 +197,10 @@ class Member(Generic[T]):
             self._resuming = True
             self._urgent = not self._config.manual
 
+    def drop_delivery(self) -> None:
+        """Record that the loop has ended before the delivered records were processed."""
+        self._pending = 0
+
     def start_poll(self) -> Request:
         if self._unflushed and not self._config.manual and not self._config.can_flush:
             self.mark_flushed()
