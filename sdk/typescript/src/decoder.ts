@@ -12,6 +12,15 @@ const field = { records: 1, key: 1, value: 2, headers: 3, time: 4, appendTime: 5
 const timestampField = { seconds: 1, nanos: 2 } as const;
 const empty = new Uint8Array();
 
+/** The `Timestamp` message from which a record's time was rounded, and the result of that. */
+const exactTimes = new WeakMap<Date, { encoded: Uint8Array; ms: number }>();
+
+/** Returns the `Timestamp` of a time that was decoded with `keepExactTimes`, and is unchanged. */
+export function findExactTime(time: Date | number): Uint8Array | undefined {
+  const exact = typeof time === "number" ? undefined : exactTimes.get(time);
+  return exact?.ms === Number(time) ? exact.encoded : undefined;
+}
+
 /** Returns a method whose pages keep their records encoded, as unknown fields. */
 export function withEncodedRecords<I extends DescMessage, O extends DescMessage>(
   method: DescMethodUnary<I, O>,
@@ -32,34 +41,41 @@ export function hasRecords({ $unknown = [] }: FetchResponse): boolean {
   return $unknown.some(({ no }) => no === field.records);
 }
 
-/** Takes a page from a method of {@link withEncodedRecords}. */
-export function decodeRecords({ $unknown = [] }: FetchResponse): ConsumerRecord[] {
+/** Takes a page from a method of {@link withEncodedRecords}. `keepExactTimes` slows it down. */
+export function decodeRecords({ $unknown = [] }: FetchResponse, keepExactTimes = false): ConsumerRecord[] {
   let reader: BinaryReader | undefined;
   return $unknown
     .filter(({ no }) => no === field.records)
     .map(({ data }) => {
       reader ??= new BinaryReader(new Uint8Array(data.buffer)); // all records are views of one response
       reader.pos = data.byteOffset;
-      return readRecord(reader);
+      return readRecord(reader, keepExactTimes);
     });
 }
 
-function readRecord(reader: BinaryReader): ConsumerRecord {
+function readRecord(reader: BinaryReader, keepExactTime: boolean): ConsumerRecord {
   const headers = [];
   let key: Uint8Array | undefined;
   let value: Uint8Array = empty;
   let [time, appendTime, id] = [0, 0, ""];
+  let encodedTime: Uint8Array | undefined;
   for (const end = reader.uint32() + reader.pos; reader.pos < end;) {
     const tag = reader.uint32();
     if (tag >>> 3 === field.key) key = readPayload(reader);
     else if (tag >>> 3 === field.value) value = readPayload(reader);
     else if (tag >>> 3 === field.headers) headers.push(readHeader(reader));
-    else if (tag >>> 3 === field.time) time = readMilliseconds(reader);
-    else if (tag >>> 3 === field.appendTime) appendTime = readMilliseconds(reader);
+    else if (tag >>> 3 === field.time) {
+      const start = reader.pos;
+      if (keepExactTime) encodedTime = reader.bytes();
+      reader.pos = start;
+      time = readMilliseconds(reader);
+    } else if (tag >>> 3 === field.appendTime) appendTime = readMilliseconds(reader);
     else if (tag >>> 3 === field.id) id = reader.string();
     else skip(reader, tag);
   }
-  return { key, value, headers, time: new Date(time), appendTime: new Date(appendTime), id };
+  const record = { key, value, headers, time: new Date(time), appendTime: new Date(appendTime), id };
+  if (encodedTime) exactTimes.set(record.time, { encoded: encodedTime, ms: time });
+  return record;
 }
 
 function readHeader(reader: BinaryReader): { key: string; value: Uint8Array } {

@@ -3,6 +3,7 @@ import { WireType } from "@bufbuild/protobuf/wire";
 import { timestampFromMs, TimestampSchema } from "@bufbuild/protobuf/wkt";
 import { Code } from "@connectrpc/connect";
 import { describeType, toMilliseconds } from "./arguments.js";
+import { findExactTime } from "./decoder.js";
 import { invalid, MalachiError } from "./errors.js";
 import { Reason } from "./gen/malachi/v1/common_pb.js";
 import { type ProduceRequest, ProduceRequestSchema } from "./gen/malachi/v1/produce_pb.js";
@@ -75,7 +76,7 @@ export class RecordEncoder {
     const list = listHeaders(record);
     const key = record.key == null ? undefined : this.#toBytes("key", record.key, 64 << 10);
     const value = this.#toBytes("value", record.value, 1 << 20);
-    const time = record.time == null ? undefined : encodeTime(record.time);
+    const time = record.time == null ? undefined : (findExactTime(record.time) ?? encodeTime(record.time));
     let content = (key?.length ?? 0) + value.length;
     let length = (key ? payloadSize(key) : 0) + payloadSize(value) + (time ? fieldSize(time.length) : 0);
     checkLimit("header list", list.length, 64, "entries");

@@ -228,7 +228,8 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   async *#run(delivery: Delivery, deadLetterTopic?: string): AsyncGenerator<ConsumerRecord[], void> {
     if (this.#loop) throw new MalachiError(Code.FailedPrecondition, "another loop is using this consumer");
     const { signal } = this.#options;
-    const join = (): Membership => new Membership(this.#connection, this.#group, { ...this.#config, ...delivery });
+    const config = { ...this.#config, ...delivery };
+    const join = (): Membership => new Membership(this.#connection, this.#group, config, !!deadLetterTopic);
     const [shutdown, unlisten] = follow(signal);
     const [interrupt] = follow(shutdown.signal);
     const loop: Loop = (this.#loop = {

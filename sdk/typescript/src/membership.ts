@@ -23,13 +23,21 @@ export class Membership {
   readonly #connection: Connection;
   readonly #group: { topic: string; group: string };
   readonly #sessionMs: number;
+  /** Dead letters need them. */
+  readonly #keepExactTimes: boolean;
   readonly #pollMethod = withEncodedRecords(GroupService.method.poll);
 
-  constructor(connection: Connection, group: { topic: string; group: string }, config: MemberConfig) {
+  constructor(
+    connection: Connection,
+    group: { topic: string; group: string },
+    config: MemberConfig,
+    keepExactTimes: boolean,
+  ) {
     this.state = new Member(config);
     this.#connection = connection;
     this.#group = group;
     this.#sessionMs = config.sessionMs;
+    this.#keepExactTimes = keepExactTimes;
   }
 
   /**
@@ -46,7 +54,7 @@ export class Membership {
       const { page, member, splitPending, assignment } = response;
       const cursor = page?.cursor ?? request.cursor;
       const spans = (page?.spans ?? []).map((s) => ({ slice: nameSlice(s), offset: s.offset, records: s.records }));
-      const records = page ? openPage(page, options, this.#connection.logger) : [];
+      const records = page ? openPage(page, options, this.#connection.logger, this.#keepExactTimes) : [];
       const flags = { splitPending, hasGaps: !!page?.gaps.length, last: !!page?.atTail && !assignment?.coming };
       this.state.acceptPage(request, member, { records, spans, cursor, ...flags }, this.now());
       return cursor !== request.cursor;

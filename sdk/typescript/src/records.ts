@@ -49,10 +49,15 @@ export function text(bytes: Uint8Array | null | undefined): string {
 }
 
 /** Reports the gaps of a page with encoded records, and returns its records. */
-export function openPage(page: FetchResponse, { onGap }: PageOptions, logger: Logger): ConsumerRecord[] {
+export function openPage(
+  page: FetchResponse,
+  { onGap }: PageOptions,
+  logger: Logger,
+  keepExactTimes = false,
+): ConsumerRecord[] {
   for (const gap of page.gaps) {
     if (onGap) onGap(gap);
     else if (gap.kind === Gap_Kind.LOST) logger.warn(`skipping lost records in range ${gap.range}`);
   }
-  return decodeRecords(page);
+  return decodeRecords(page, keepExactTimes);
 }

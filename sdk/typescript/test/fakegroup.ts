@@ -1,5 +1,5 @@
 import { create, fromBinary } from "@bufbuild/protobuf";
-import { EmptySchema } from "@bufbuild/protobuf/wkt";
+import { EmptySchema, type Timestamp } from "@bufbuild/protobuf/wkt";
 import { ErrorDetailSchema } from "../src/gen/malachi/v1/common_pb.js";
 import { type Delivered, GetCursorResponseSchema } from "../src/gen/malachi/v1/fetch_pb.js";
 import * as pb from "../src/gen/malachi/v1/group_pb.js";
@@ -24,6 +24,9 @@ export class FakeGroup {
   readonly methods: string[] = [];
   headers: Record<string, string> = {};
   readonly produced: Record<string, string>[] = [];
+  /** The time of every fetched record, and those of the produced ones. */
+  readonly time = { seconds: 1_700_000_000n, nanos: 999_654_321 };
+  readonly producedTimes: (Timestamp | undefined)[] = [];
   readonly warnings: string[] = [];
   readonly client: Client;
 
@@ -60,7 +63,8 @@ export class FakeGroup {
         return reply(GetCursorResponseSchema, { cursor: "10" });
       case "Produce": {
         const { records } = call.produce();
-        for (const { value, headers } of records) {
+        for (const { value, headers, time } of records) {
+          this.producedTimes.push(time);
           const entries = [{ key: "value", value }, ...headers].map((h) => [
             h.key,
             text(h.value?.form.value as Uint8Array),
@@ -92,6 +96,7 @@ export class FakeGroup {
       id: `${from + i}`,
       value: payload(`v${from + i}`),
       headers,
+      time: this.time,
     }));
     const spans = this.hasSpans && count > 0 ? [{ slice: {}, offset: BigInt(from), records: count }] : [];
     const page = { records, spans, cursor: String(from + count), atTail: wantAtTail && count === 0 };

@@ -167,6 +167,17 @@ test("a record is retried in place, and then becomes a dead letter", async () =>
   assert.match(broker.warnings.join(), /dead-letter topic dead: 1 /);
 });
 
+test("a dead letter keeps its exact time, but a time that the handler has changed is sent as changed", async () => {
+  const { broker, member } = start({ exitAtEnd: true });
+  broker.committed = 8;
+  await member.handle(({ id, time }) => {
+    if (id === "9") time.setTime(1000);
+    throw failure;
+  }, retries);
+  const times = broker.producedTimes.map((time) => ({ seconds: time?.seconds, nanos: time?.nanos }));
+  assert.deepEqual(times, [broker.time, { seconds: 1n, nanos: 0 }]);
+});
+
 test("a record stays uncommitted without an acknowledged dead letter", async () => {
   const { broker, member } = start();
   await assert.rejects(member.handle(failOn("2"), { minBackoffMs: 0 }), failure);
