@@ -1,3 +1,4 @@
+import asyncio
 import contextlib
 import gzip
 import math
@@ -7,19 +8,24 @@ import signal
 import socket
 import ssl
 import subprocess
+import sys
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
 from fake import Call, FakeBroker, Serve
 from protobuf.wkt import Empty
 
-from malachi import Client, Consumer, MalachiError, _proxy
+from malachi import Client, Consumer, MalachiError, _http, _proxy, _stream
 from malachi._proxy import find_proxy
-from malachi._runtime import THREADS, run
-from malachi._stream import Limit, Stream
+from malachi._runtime import THREADS, Expired, Tasks, run
+from malachi._stream import Limit, Stream, connect
+from malachi._wait import When
 from malachi.v1.admin_pb import CreateTopicRequest, ListTopicsRequest, ListTopicsResponse
 from malachi.v1.common_pb import PageRequest
 
@@ -117,6 +123,77 @@ def test_a_write_to_a_closed_connection_raises_no_signal() -> None:
             run(Stream(THREADS, ours).write(b"a", Limit(math.inf, None)))
     finally:
         signal.signal(signal.SIGPIPE, previous)
+
+
+def bind_loopback(stack: contextlib.ExitStack, behavior: str, *, ipv6: bool) -> socket.socket:
+    """Return a socket that accepts, refuses or drops connections. IPv4 is the fallback."""
+    try:
+        sock = stack.enter_context(socket.socket(socket.AF_INET6 if ipv6 else socket.AF_INET))
+        sock.bind(("::1" if ipv6 else "127.0.0.1", 0))
+    except OSError:
+        if not ipv6:
+            raise
+        return bind_loopback(stack, behavior, ipv6=False)
+    if behavior != "refuses":
+        sock.listen(0)
+    if behavior == "drops":  # Linux ignores connection requests while the backlog is full
+        stack.enter_context(socket.create_connection(sock.getsockname()[:2]))
+        select.select([sock], [], [], 60)
+    return sock
+
+
+def connect_to(
+    monkeypatch: pytest.MonkeyPatch, socks: list[socket.socket], timeout: float, asynchronous: bool
+) -> object:
+    """Connect to a host with the addresses of the sockets, and return the one that was reached."""
+    addresses = [(sock.family, sock.type, 0, "", sock.getsockname()) for sock in socks]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: addresses)
+    start = time.monotonic()
+    limit = Limit(start + timeout, When(lambda: time.monotonic() > start + 30))
+    connecting = connect(Tasks() if asynchronous else THREADS, "localhost", 1, limit)
+    with (asyncio.run(connecting) if asynchronous else run(connecting)).socket as sock:
+        return sock.getpeername()
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs the backlog of Linux")
+@pytest.mark.parametrize("asynchronous", [False, True])
+class TestSeveralAddresses:
+    @pytest.mark.parametrize("behavior", ["refuses", "drops"])
+    def test_the_next_is_reached_however_long_the_timeout_is(
+        self, monkeypatch: pytest.MonkeyPatch, asynchronous: bool, behavior: str
+    ) -> None:
+        with contextlib.ExitStack() as stack:
+            socks = [bind_loopback(stack, behavior, ipv6=True), bind_loopback(stack, "accepts", ipv6=False)]
+            assert connect_to(monkeypatch, socks, 3600, asynchronous) == socks[1].getsockname()
+
+    def test_a_slow_one_is_not_given_up(self, monkeypatch: pytest.MonkeyPatch, asynchronous: bool) -> None:
+        with contextlib.ExitStack() as stack:
+            socks = [bind_loopback(stack, "drops", ipv6=True), bind_loopback(stack, "refuses", ipv6=False)]
+            start_connecting = _stream._start_connecting
+
+            def recover_at_second_attempt(address: tuple[Any, ...]) -> socket.socket:
+                if address[4] == socks[1].getsockname():
+                    socks[0].accept()[0].close()
+                return start_connecting(address)
+
+            monkeypatch.setattr(_stream, "_start_connecting", recover_at_second_attempt)
+            assert connect_to(monkeypatch, socks, 3600, asynchronous) == socks[0].getsockname()
+
+    @pytest.mark.parametrize(
+        ("behavior", "timeout", "error"), [("refuses", 3600, ConnectionRefusedError), ("drops", 0.01, Expired)]
+    )
+    def test_all_can_fail(
+        self, monkeypatch: pytest.MonkeyPatch, asynchronous: bool, behavior: str, timeout: float, error: type[Exception]
+    ) -> None:
+        with contextlib.ExitStack() as stack:
+            socks = [bind_loopback(stack, behavior, ipv6=ipv6) for ipv6 in (True, False)]
+            with pytest.raises(error):
+                connect_to(monkeypatch, socks, timeout, asynchronous)
+
+
+def test_address_families_alternate() -> None:
+    addresses = [(6, "a"), (6, "b"), (6, "c"), (4, "d")]
+    assert "".join(name for _, name in _stream._alternate_families(addresses)) == "adbc"
 
 
 def test_the_timeout_covers_a_response_that_never_ends() -> None:
@@ -220,7 +297,7 @@ def test_no_proxy(host: str, proxied: bool) -> None:
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="needs openssl")
-def test_tls_checks_the_authority_and_the_name(tmp_path: Path) -> None:
+def test_tls_checks_the_authority_and_the_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key -out ca -subj /CN=test"
     subprocess.run([*command.split(), "-addext", "subjectAltName=DNS:localhost"], cwd=tmp_path, check=True)
     context, large = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), "x" * (1 << 20)
@@ -233,11 +310,19 @@ def test_tls_checks_the_authority_and_the_name(tmp_path: Path) -> None:
         with Client(f"https://{host}:{broker.server_port}", ca_file=ca_file, retry_timeout=0.001) as client:
             return client.admin.list_topics(ListTopicsRequest(page=PageRequest(page_token=large))).next_page_token
 
+    monkeypatch.setattr(_http, "sys", SimpleNamespace(platform="linux"))
     try:
         assert call_with("localhost", tmp_path / "ca") == large + "True"
         for host, ca_file in ("localhost", None), ("127.0.0.1", tmp_path / "ca"):
             with pytest.raises(MalachiError, match=r"certificate verify failed(?!.*outcome unknown)"):
                 call_with(host, ca_file)
+        for platform in "darwin", "win32":
+            monkeypatch.setattr(_http, "sys", SimpleNamespace(platform=platform))
+            monkeypatch.setitem(sys.modules, "truststore", None)  # ca_file replaces the system's CAs
+            assert call_with("localhost", tmp_path / "ca")
+            system = SimpleNamespace(SSLContext=lambda _: ssl.create_default_context(cafile=tmp_path / "ca"))
+            monkeypatch.setitem(sys.modules, "truststore", system)
+            assert call_with("localhost", None)
     finally:
         broker.stop()
 

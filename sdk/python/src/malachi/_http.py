@@ -2,6 +2,7 @@
 
 import re
 import ssl
+import sys
 import threading
 import time
 import urllib.request
@@ -71,7 +72,14 @@ class Transport:
 
     def _load_tls(self) -> ssl.SSLContext:
         if not self._tls:
-            context = ssl.create_default_context(cafile=self._ca_file)
+            context: ssl.SSLContext
+            if not self._ca_file and sys.platform in ("darwin", "win32"):
+                # OpenSSL does not read the keychain, nor the roots that Windows fetches on demand.
+                import truststore
+
+                context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+            else:
+                context = ssl.create_default_context(cafile=self._ca_file)
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # it refuses many private CAs that Go accepts
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # ca_file may hold an intermediate CA
             context.hostname_checks_common_name = False

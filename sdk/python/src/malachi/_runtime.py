@@ -24,6 +24,7 @@ from ._wait import Cancel, raise_if_canceled
 
 T = TypeVar("T")
 Work: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
+Sockets: TypeAlias = list[socket.socket]
 
 # A signal handler cannot safely take a lock to wake a waiter, so waits check `cancel` this often.
 _CANCEL_INTERVAL = 0.05
@@ -105,8 +106,10 @@ class Runtime(ABC):
         """
 
     @abstractmethod
-    async def wait_socket(self, sock: socket.socket, deadline: float, cancel: Cancel | None, *, write: bool) -> None:
-        """Wait until a socket is readable or writable."""
+    async def wait_sockets(
+        self, socks: Sockets, deadline: float, cancel: Cancel | None, *, write: bool
+    ) -> socket.socket:
+        """Wait until one of the sockets is readable or writable, and return it."""
 
     @abstractmethod
     async def resolve(self, result: T | Awaitable[T], timeout: float | None = None) -> T:
@@ -173,11 +176,15 @@ class _Threads(Runtime):
         thread.start()
         return thread.is_alive
 
-    async def wait_socket(self, sock: socket.socket, deadline: float, cancel: Cancel | None, *, write: bool) -> None:
+    async def wait_sockets(
+        self, socks: Sockets, deadline: float, cancel: Cancel | None, *, write: bool
+    ) -> socket.socket:
         with selectors.DefaultSelector() as selector:
-            selector.register(sock, selectors.EVENT_WRITE if write else selectors.EVENT_READ)
-            while not selector.select(_next_wait(deadline, cancel)):
+            for sock in socks:
+                selector.register(sock, selectors.EVENT_WRITE if write else selectors.EVENT_READ)
+            while not (ready := selector.select(_next_wait(deadline, cancel))):
                 check_deadline(deadline, cancel)
+            return cast(socket.socket, ready[0][0].fileobj)
 
     async def resolve(self, result: T | Awaitable[T], timeout: float | None = None) -> T:
         if inspect.isawaitable(result):
@@ -242,24 +249,27 @@ class Tasks(Runtime):
         task.add_done_callback(lambda _: on_cancel() if task.cancelled() else None)
         return lambda: not task.done()
 
-    async def wait_socket(self, sock: socket.socket, deadline: float, cancel: Cancel | None, *, write: bool) -> None:
-        loop, woken, ready = asyncio.get_running_loop(), asyncio.Event(), False
+    async def wait_sockets(
+        self, socks: Sockets, deadline: float, cancel: Cancel | None, *, write: bool
+    ) -> socket.socket:
+        loop, woken, ready = asyncio.get_running_loop(), asyncio.Event(), Sockets()
 
-        def on_ready() -> None:
-            nonlocal ready
-            ready = True
+        def on_ready(sock: socket.socket) -> None:
+            ready.append(sock)
             woken.set()
 
-        (loop.add_writer if write else loop.add_reader)(sock.fileno(), on_ready)
         try:
+            for sock in socks:
+                (loop.add_writer if write else loop.add_reader)(sock.fileno(), on_ready, sock)
             while True:
                 await _wait_event(woken, _next_wait(deadline, cancel))
                 if ready:
-                    return
+                    return ready[0]
                 check_deadline(deadline, cancel)
                 woken.clear()
         finally:  # before the socket is closed, and its descriptor reused
-            (loop.remove_writer if write else loop.remove_reader)(sock.fileno())
+            for sock in socks:
+                (loop.remove_writer if write else loop.remove_reader)(sock.fileno())
 
     async def resolve(self, result: T | Awaitable[T], timeout: float | None = None) -> T:
         if not inspect.isawaitable(result):

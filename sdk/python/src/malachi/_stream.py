@@ -2,6 +2,7 @@
 
 import contextlib
 import errno
+import itertools
 import os
 import socket
 import ssl
@@ -10,12 +11,14 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from ._runtime import Expired, Runtime, check_deadline
+from ._runtime import Expired, Runtime, Sockets, check_deadline
 from ._wait import Cancel
 
 T = TypeVar("T")
 
 _READ_BYTES = 256 << 10
+# How long an attempt to connect may take before the next address is tried too.
+_ATTEMPT_DELAY = 0.25
 # Command-line programs often let SIGPIPE end the process.
 _NO_SIGPIPE = getattr(socket, "MSG_NOSIGNAL", 0)
 
@@ -48,14 +51,14 @@ class Stream:
             try:
                 rest = rest[self.socket.send(rest, _NO_SIGPIPE) :]
             except BlockingIOError:
-                await self.runtime.wait_socket(self.socket, limit.deadline, limit.cancel, write=True)
+                await self.runtime.wait_sockets([self.socket], limit.deadline, limit.cancel, write=True)
 
     async def read(self, limit: Limit) -> bytes:
         """Return some bytes, or none at the end."""
         while True:
             with contextlib.suppress(BlockingIOError):
                 return self.socket.recv(_READ_BYTES)
-            await self.runtime.wait_socket(self.socket, limit.deadline, limit.cancel, write=False)
+            await self.runtime.wait_sockets([self.socket], limit.deadline, limit.cancel, write=False)
 
     def is_idle(self) -> bool:
         """Report whether the peer has neither closed the connection nor sent anything."""
@@ -104,16 +107,40 @@ class TLSStream(Stream):
 
 
 async def connect(runtime: Runtime, host: str, port: int, limit: Limit) -> Stream:
-    """Try the addresses of a host in turn, each with its share of the remaining time."""
-    *others, last = await look_up(runtime, host, port, limit)
-    for index, address in enumerate(others):
-        share = (limit.deadline - time.monotonic()) / (len(others) + 1 - index)
-        try:
-            return await _connect_to(runtime, address, Limit(time.monotonic() + share, limit.cancel))
-        except (OSError, Expired) as error:
-            if isinstance(error, OSError) and not is_network_error(error):
-                raise
-    return await _connect_to(runtime, last, limit)
+    """Connect to the first address of a host that responds, as RFC 8305 describes.
+
+    An attempt starts when the previous one has failed or is slow. A slow one continues meanwhile.
+    """
+    addresses = _alternate_families(await look_up(runtime, host, port, limit))
+    pending: Sockets = []
+    try:
+        while True:
+            try:
+                if addresses:
+                    pending.append(_start_connecting(addresses.pop(0)))
+                deadline = min(limit.deadline, time.monotonic() + _ATTEMPT_DELAY) if addresses else limit.deadline
+                sock = await runtime.wait_sockets(pending, deadline, limit.cancel, write=True)
+                status = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+                pending.remove(sock)
+                if not status:
+                    return Stream(runtime, sock)
+                sock.close()
+                raise OSError(status, os.strerror(status))
+            except Expired:
+                check_deadline(limit.deadline, limit.cancel)
+            except OSError as error:
+                if not is_network_error(error) or not (addresses or pending):
+                    raise
+    finally:
+        for sock in pending:
+            sock.close()
+
+
+def _alternate_families(addresses: list[Any]) -> list[Any]:
+    """If one family is unreachable, all of its addresses are."""
+    first = [address for address in addresses if address[0] == addresses[0][0]]
+    others = [address for address in addresses if address[0] != addresses[0][0]]
+    return [address for pair in itertools.zip_longest(first, others) for address in pair if address]
 
 
 async def look_up(runtime: Runtime, host: str, port: int, limit: Limit) -> list[Any]:
@@ -125,18 +152,15 @@ async def look_up(runtime: Runtime, host: str, port: int, limit: Limit) -> list[
     return (await runtime.offload(resolve, "malachi-dns", limit.deadline, limit.cancel)).result()
 
 
-async def _connect_to(runtime: Runtime, address: tuple[Any, ...], limit: Limit) -> Stream:
+def _start_connecting(address: tuple[Any, ...]) -> socket.socket:
     sock = socket.socket(*address[:3])
     try:
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         status = sock.connect_ex(address[4])
-        if status in (errno.EINPROGRESS, errno.EWOULDBLOCK, errno.EINTR):
-            await runtime.wait_socket(sock, limit.deadline, limit.cancel, write=True)
-            status = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
-        if status:
+        if status not in (0, errno.EINPROGRESS, errno.EWOULDBLOCK, errno.EINTR):
             raise OSError(status, os.strerror(status))
     except BaseException:
         sock.close()
         raise
-    return Stream(runtime, sock)
+    return sock
