@@ -5,7 +5,9 @@ PY_BIN := $(CURDIR)/.tools/sdk-python/bin
 PY_SOURCES := sdk/python examples/python
 RUFF := $(PY_BIN)/ruff --config=sdk/python/pyproject.toml
 SDK_OUT ?= bin/sdk
-SDK_VERSION ?= $(VERSION)
+# As in tools/release, a development version gets the commit's time, so that later builds upgrade it.
+COMMIT_TIME = $(shell TZ=UTC0 git log -1 --no-show-signature --format=%cd --date=format-local:%Y%m%d%H%M%S)
+SDK_VERSION ?= $(if $(COMMIT),$(VERSION:-dev=-dev.$(COMMIT_TIME)+$(subst -,.,$(COMMIT))),$(VERSION))
 
 $(TS)/node_modules: $(TS)/package-lock.json
 	cd $(TS) && npm ci --ignore-scripts --no-audit --no-fund --loglevel=error

@@ -53,6 +53,18 @@ func TestPackageVersion(t *testing.T) {
 	}
 }
 
+func TestMakeGivesSDKPackagesTheSameDevelopmentVersion(t *testing.T) {
+	r := release{root: "../.."}
+	if err := r.describe(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	want := "sdk/package.sh '" + packageVersion("1.2.3-dev", r.commit, r.made) + "'"
+	got := run(t, []string{"TZ=Asia/Tokyo"}, "make", "-C", r.root, "--dry-run", "sdk-packages", "VERSION=1.2.3-dev")
+	if !strings.Contains(got, want) {
+		t.Errorf("want %s in:\n%s", want, got)
+	}
+}
+
 func TestLaterPackagesUpgradeEarlierOnes(t *testing.T) {
 	if !hasTool(t, "dpkg", "dpkg") || !hasTool(t, "rpm", "rpm") {
 		return
