@@ -42,6 +42,7 @@ async function stall(
     seen += id;
     if (id === "1") clock.now += 2 * sessionMs;
   }
+  await member.leave();
   assert.deepEqual([losses, broker.committed], [2, 0]);
   const calls = broker.methods.filter((method) => ["Poll", "Leave", "DescribeGroup"].includes(method)).join(" ");
   assert.match(calls, /^(Poll )+Leave( DescribeGroup)+(( Poll)+ Leave)?$/);
