@@ -22,6 +22,7 @@ import (
 	"github.com/malachilog/malachi/e2e/inv"
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testport"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/storage"
@@ -712,7 +713,7 @@ func TestValidateReportsAllProblems(t *testing.T) {
 func TestEachRecordGetsItsOwnTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const timeout = 10 * time.Second
-		var log strings.Builder
+		var log process.Log
 		c, err := New(Config{
 			Servers: []string{"http://full"}, Lanes: 1, DeliveryTimeout: timeout,
 			Logger: slog.New(slog.NewTextHandler(&log, nil)),
@@ -754,7 +755,7 @@ func TestFlushFailsUntilAnUnobservedFailureIsCleared(t *testing.T) {
 		},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			var log strings.Builder
+			var log process.Log
 			c, err := New(Config{
 				Servers: []string{"http://full"}, DeliveryTimeout: 3 * time.Second,
 				Logger: slog.New(slog.NewTextHandler(&log, nil)),

@@ -24,6 +24,7 @@ import (
 	"github.com/klauspost/compress/zstd"
 	common "go.opentelemetry.io/proto/otlp/common/v1"
 
+	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/rpc"
@@ -289,7 +290,7 @@ func (m countedMetrics) IngestRefused(cause string) { m["refused "+cause]++ }
 
 func TestLossesAreCountedAndLoggedWithoutRecordData(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var log strings.Builder
+		var log process.Log
 		metrics := countedMetrics{}
 		reporter := ingest.NewReporter(slog.New(slog.NewTextHandler(&log, nil)), metrics)
 		h := rpc.Handler(ingest.Mount(noServices, &hookProducer{hook: func() {}}, reporter),
@@ -360,7 +361,7 @@ func TestRefusalsBeforeAdmissionAreCountedAndLogged(t *testing.T) {
 		{"POST", "http://other.example/malachi.v1.AdminService/ListTopics", "", "", ""},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			var log strings.Builder
+			var log process.Log
 			metrics := countedMetrics{}
 			reporter := ingest.NewReporter(slog.New(slog.NewTextHandler(&log, nil)), metrics)
 			h := rpc.Handler(ingest.Mount(noServices, &hookProducer{hook: func() {}}, reporter), rpc.Deps{
