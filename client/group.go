@@ -276,23 +276,37 @@ func (m *Member) Commit(ctx context.Context) error {
 }
 
 // Leave ends the membership after the loop, so that other members get its ranges
-// immediately. With CommitAuto it commits the processed records first.
+// immediately. With CommitAuto it commits the processed records first. If no broker
+// responds, it fails after the session timeout, or Config.RequestTimeout if that
+// is longer. The uncommitted records are then redelivered.
 func (m *Member) Leave(ctx context.Context) error {
 	current := m.current.Load()
 	if queryState(current, (*member.State).ID) == "" {
 		return nil
 	}
 	defer m.resetMembership() // the loop may run again
+	limit := max(m.cfg.Session, m.client.cfg.RequestTimeout)
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	overdue := time.AfterFunc(limit, func() {
+		cancel(&Error{Op: "leave", Code: connect.CodeUnavailable, Reason: malachiv1.Reason_UNAVAILABLE,
+			Message: fmt.Sprintf("the group was unavailable for %v: uncommitted records are redelivered", limit)})
+	})
+	defer overdue.Stop()
 	var flushErr error
 	if m.cfg.Commit == CommitAuto && queryState(current, (*member.State).HasUnflushed) {
-		flushErr = m.flushIfOwner(ctx, current)
+		if flushErr = current.confirmLease(ctx); flushErr == nil {
+			overdue.Stop() // a slow flush must leave time for the commit
+			flushErr = m.flushOutput(current)
+			overdue.Reset(limit)
+		}
 	}
 	if cause := queryState(current, (*member.State).Lost); cause != nil {
 		m.reportLoss(cause)
 		flushErr = nil
 	}
 	err := current.sendLeave(ctx)
-	if endsMembership(err) {
+	if endsMembership(err) || errors.Is(err, flushErr) {
 		err = nil
 	}
 	return errors.Join(flushErr, err)

@@ -8,6 +8,7 @@ import (
 	"net/http/httptest"
 	"slices"
 	"strconv"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -33,6 +34,9 @@ type fakeGroup struct {
 	committed   uint64
 	refusals    int      // of the next announcements
 	announced   []uint64 // including the refused ones
+	crashes     uint32   // at the first record
+	evicted     bool     // until the next join
+	down        bool
 }
 
 func startFakeGroup(t *testing.T, records int, cfg GroupConfig) (*fakeGroup, *Member) {
@@ -57,7 +61,10 @@ func startFakeGroup(t *testing.T, records int, cfg GroupConfig) (*fakeGroup, *Me
 }
 
 func (g *fakeGroup) RoundTrip(r *http.Request) (*http.Response, error) {
-	w := httptest.NewRecorder()
+	w, down := httptest.NewRecorder(), false
+	if g.set(func() { down = g.down }); down {
+		return nil, syscall.ECONNREFUSED
+	}
 	g.mux.ServeHTTP(w, r)
 	return w.Result(), nil
 }
@@ -89,6 +96,7 @@ func (g *fakeGroup) Poll(_ context.Context, r *malachiv1.PollRequest) (*malachiv
 	}
 	if r.GetMember() == "" {
 		g.joins++
+		g.evicted = false
 	} else {
 		for _, b := range g.ranges[0].batches[from:] {
 			page.Batches = append(page.Batches, &malachiv1.RawBatch{Data: b})
@@ -107,6 +115,9 @@ func (g *fakeGroup) Heartbeat(context.Context, *malachiv1.HeartbeatRequest) (*ma
 func (g *fakeGroup) Commit(_ context.Context, r *malachiv1.CommitRequest) (*malachiv1.CommitResponse, error) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+	if g.evicted {
+		return nil, detailed(connect.CodeFailedPrecondition, malachiv1.Reason_MEMBER_GONE)
+	}
 	if r.GetAttempt() != nil {
 		g.announced = append(g.announced, r.GetAttempt().GetOffset())
 		if g.refusals--; g.refusals >= 0 {
@@ -114,7 +125,10 @@ func (g *fakeGroup) Commit(_ context.Context, r *malachiv1.CommitRequest) (*mala
 		}
 	}
 	g.commitLocked(r.GetCursor(), r.GetDelivered())
-	return &malachiv1.CommitResponse{AliveMs: fakeLeaseMs}, nil
+	if g.committed > 0 {
+		g.crashes = 0
+	}
+	return &malachiv1.CommitResponse{AliveMs: fakeLeaseMs, Crashes: g.crashes}, nil
 }
 
 func (g *fakeGroup) Leave(_ context.Context, r *malachiv1.LeaveRequest) (*malachiv1.LeaveResponse, error) {
@@ -191,6 +205,43 @@ func TestBatchesKeepOrderAroundDamagedBatch(t *testing.T) {
 		}
 		if want := []string{"01", "damaged 2", "34"}; !slices.Equal(got, want) || g.committed != 5 {
 			t.Errorf("got %q, want %q; %d committed", got, want, g.committed)
+		}
+	})
+}
+
+func TestSuccessDuringEvictionCountsUnlessOutputIsBuffered(t *testing.T) {
+	for want, flush := range map[string]func() error{"01": nil, "001": func() error { return nil }} {
+		synctest.Test(t, func(t *testing.T) {
+			g, m := startFakeGroup(t, 2, GroupConfig{BeforeCommit: flush, OnLost: func(error) {}})
+			g.interrupted = true
+			handled := ""
+			err := m.Handle(t.Context(), HandleConfig{DeadLetterTopic: "dead"}, func(_ context.Context, r Record) error {
+				if handled += string(r.Value); handled == "0" {
+					g.set(func() { g.evicted, g.crashes = true, 1 })
+				}
+				return nil
+			})
+			if err != nil || handled != want || g.joins != 2 || g.committed != 2 {
+				t.Errorf("handled %q, want %q; %d joins, %d committed: %v", handled, want, g.joins, g.committed, err)
+			}
+		})
+	}
+}
+
+func TestLeaveRetriesForOneSessionAfterItsFlush(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const session, flushTime = 45 * time.Second, time.Minute
+		g, m := startFakeGroup(t, 2, GroupConfig{
+			Session: session, BeforeCommit: func() error { return pause.For(t.Context(), flushTime) },
+		})
+		for range m.Records(t.Context()) {
+			m.Stop()
+		}
+		g.set(func() { g.down = true })
+		start := time.Now()
+		err := m.Leave(t.Context())
+		if took := time.Since(start); took != flushTime+session || !hasReason(err, malachiv1.Reason_UNAVAILABLE) {
+			t.Errorf("Leave returned after %v of simulated time: %v", took, err)
 		}
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/group/member"
 )
 
@@ -22,8 +23,9 @@ const DeadLetterPrefix = "malachi-dead-letter-"
 // maxErrorBytes limits the error header of a dead letter.
 const maxErrorBytes = 1024
 
-// errCrashed is the error of a record whose attempts all ended with its process.
-var errCrashed = errors.New("the process ended while it handled this record")
+// errCrashed is the error of a record whose attempts all ended with the loss of its member.
+var errCrashed = errors.New(
+	"the process ended while it handled this record, or sent no heartbeat within the session timeout")
 
 // HandleConfig configures Member.Handle. The zero value is valid.
 type HandleConfig struct {
@@ -66,12 +68,10 @@ func (m *Member) Handle(ctx context.Context, cfg HandleConfig, handler func(cont
 		}
 	}
 	m.reader.cfg.IDs = true
-	h := handling{Member: m, limits: cfg, handler: handler}
+	h := handling{Member: m, limits: cfg, handler: handler, succeeded: map[storage.Slice]string{}}
 	loop := groupLoop{Member: m, process: h.processItem}
 	err := loop.run(ctx)
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), m.cfg.Session)
-	defer cancel()
-	return errors.Join(err, m.Leave(ctx))
+	return errors.Join(err, m.Leave(context.WithoutCancel(ctx)))
 }
 
 // handling is one call of Handle.
@@ -79,6 +79,9 @@ type handling struct {
 	*Member
 	limits  HandleConfig
 	handler func(context.Context, Record) error
+	// succeeded has the ID of each range's last record whose handling is complete. A crash that the
+	// group counts against such a record was an eviction.
+	succeeded map[storage.Slice]string
 }
 
 // processItem finishes an item only if the handler has succeeded, or its dead letter is stored.
@@ -86,7 +89,7 @@ func (h *handling) processItem(ctx context.Context, m *membership, p *pageReader
 	if p.err != nil {
 		return member.Failed, p.err
 	}
-	err := h.processRecord(ctx, m, p.record)
+	err := h.processRecord(ctx, m, p.header.Slice, p.record)
 	switch {
 	case err == nil:
 		return member.Finished, nil
@@ -96,10 +99,10 @@ func (h *handling) processItem(ctx context.Context, m *membership, p *pageReader
 	return member.Failed, err
 }
 
-func (h *handling) processRecord(ctx context.Context, m *membership, r Record) error {
+func (h *handling) processRecord(ctx context.Context, m *membership, from storage.Slice, r Record) error {
 	m.updateState(func(s *member.State) { s.SetWorking(m.readClock(), false) })
 	attempts, err := h.takePrecaution(ctx, m)
-	if err != nil {
+	if err != nil || attempts > 0 && h.succeeded[from] == r.ID {
 		return err
 	}
 	failure := errCrashed
@@ -109,6 +112,9 @@ func (h *handling) processRecord(ctx context.Context, m *membership, r Record) e
 		if ctx.Err() != nil { // the cancellation may have interrupted the handler
 			return context.Cause(ctx)
 		} else if failure == nil {
+			if h.cfg.BeforeCommit == nil { // or an eviction discards the handler's buffered output
+				h.succeeded[from] = r.ID
+			}
 			return nil
 		}
 		if attempts++; attempts < h.limits.MaxAttempts {

@@ -257,7 +257,8 @@ func crashingRecordsBecomeDeadLetters(t *trial) {
 	if !l.has(count - 1)() {
 		t.Errorf("only %v were processed", l.list())
 	}
-	t.mustHaveDeadLetter(dead, poison, attempts, "the process ended while it handled this record")
+	t.mustHaveDeadLetter(dead, poison, attempts,
+		"the process ended while it handled this record, or sent no heartbeat within the session timeout")
 }
 
 // The job ignores the first flush that fails. Its last flush has nothing to wait for.
