@@ -228,6 +228,7 @@ func (b *Broker) openDataDir() (err error) {
 	if err != nil {
 		return err
 	}
+	b.store.SetLevel(m.Level)
 	if rec := b.store.Recovery(); rec.Entries > 1 {
 		b.log.Info("journal replayed",
 			"groups", rec.Groups, "entries", rec.Entries, "segments", rec.Segments, "damaged", len(rec.Damaged))

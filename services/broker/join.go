@@ -244,6 +244,9 @@ func (b *Broker) applyInitialPolicy(ctx context.Context) error {
 // data directory before changing it.
 func (b *Broker) saveFeatureLevel(l storage.Level) error {
 	_, err := b.dir.Update(func(m *datadir.Marker) { m.Level = max(m.Level, l) })
+	if err == nil {
+		b.store.SetLevel(l)
+	}
 	return err
 }
 

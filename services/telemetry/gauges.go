@@ -166,6 +166,8 @@ func (t *Telemetry) Observe(g Gauges) error {
 	})
 	s.addCounter("malachi.journal.bytes", "By", "Bytes written to the journal, padding included.",
 		func(l *snapshot) uint64 { return l.journal.Bytes })
+	s.addCounter("malachi.journal.placed", "By", "Bytes of large appends that were written only to segment files.",
+		func(l *snapshot) uint64 { return l.journal.Placed })
 	s.addCounter("malachi.journal.barriers", "{barrier}", "Journal fsyncs or equivalent durable writes.",
 		func(l *snapshot) uint64 { return l.journal.Barriers })
 	s.addGauge("malachi.journal.pending", "By", "Bytes journaled and not yet in segment files.",

@@ -55,13 +55,16 @@ const (
 	KindSealed     Kind = 6
 	KindDropped    Kind = 7 // No data. Written before the file is removed. Ends the replay of this segment.
 	KindCheckpoint Kind = 8 // Data: a Checkpoint.
+	KindPlaced     Kind = 9 // Data: a Placed. Only on disk, where it replaces the entries of a Run.
 )
 
-func (k Kind) valid() bool { return k >= KindOpen && k <= KindCheckpoint }
+func (k Kind) valid() bool { return k >= KindOpen && k <= KindPlaced }
 
 // String is the kind's name in FORMAT.md.
 func (k Kind) String() string {
-	names := [...]string{"?", "open", "append", "recovered", "fence", "cut", "sealed", "dropped", "checkpoint"}
+	names := [...]string{
+		"?", "open", "append", "recovered", "fence", "cut", "sealed", "dropped", "checkpoint", "placed",
+	}
 	if int(k) >= len(names) {
 		k = 0
 	}

@@ -7,7 +7,8 @@
 // durable groups in order from Next.
 //
 // After a crash, the journal holds every entry whose Done was called with nil, in append order, and
-// possibly some later entries. FORMAT.md specifies the layout and the numbered recovery steps.
+// possibly some later entries. Of large appends it holds only the edges and the location; see
+// Placer. FORMAT.md specifies the layout and the numbered recovery steps.
 //
 // The first failed write or barrier is permanent: every later Append fails with
 // storage.ErrStorageFailed (INV-D8).
@@ -43,6 +44,8 @@ type Config struct {
 	// GroupBytes is where a group stops growing; one larger entry makes a group of its own. Default
 	// 4 MiB, at most what one file holds.
 	GroupBytes int
+	// PlaceBytes is the smallest Extent.Body that is worth a barrier of its own. Default 128 KiB.
+	PlaceBytes int64
 	// IdleClose is the idle time after which the writer appends an empty group, so that corruption
 	// of the last group can be distinguished from a torn write. Default 50 ms.
 	IdleClose time.Duration
@@ -57,6 +60,7 @@ func (c *Config) setDefaults() {
 	set(&c.FileBytes, 64<<20)
 	set(&c.MaxBytes, 1<<30)
 	set(&c.MaxPending, 64<<20)
+	set(&c.PlaceBytes, 128<<10)
 	if c.GroupBytes == 0 {
 		c.GroupBytes = 4 << 20
 	}
@@ -73,7 +77,7 @@ func (c Config) Validate() error {
 		errs = append(errs, fmt.Errorf("journal file size %d: want a multiple of %d between %d and %d: %w",
 			c.FileBytes, blockSize, minFileBytes, maxFileBytes, storage.ErrInvalid))
 	}
-	if c.MaxPending < 0 || c.GroupBytes < 0 || c.IdleClose < 0 {
+	if c.MaxPending < 0 || c.GroupBytes < 0 || c.PlaceBytes < 0 || c.IdleClose < 0 {
 		errs = append(errs, fmt.Errorf("journal setting below zero: %w", storage.ErrInvalid))
 	}
 	if c.MaxBytes < 4*c.FileBytes {
@@ -89,6 +93,11 @@ type Entry struct {
 	Segment storage.SegmentID
 	// Data is copied by Append. The consumer owns the journal's copy until it calls Applied.
 	Data []byte
+	// Extent, if set, locates a KindAppend in its segment file and allows the Placer to write it
+	// there. All later appends of the segment must have one too.
+	Extent Extent
+	// Placed is set for the consumer: the part of the file that the Placer has already written.
+	Placed Span
 	// Done, if not nil, is called once by the writer, in append order: with nil after the barrier,
 	// or with storage.ErrStorageFailed if durability is unknown. It must not block and may call
 	// Append.
@@ -107,6 +116,7 @@ type Group struct {
 type Stats struct {
 	Groups, Entries, Bytes uint64 // written; Bytes on the device, padding included
 	Appended               uint64 // bytes of client appends that were queued
+	Placed                 uint64 // bytes of them that were written only to segment files
 	Barriers               uint64 // device barriers: one per group, two per prepared file
 	LastGroup              uint64 // number of the newest durable group
 	FilesInUse, FilesFree  int
@@ -120,6 +130,7 @@ type group struct {
 	n       int    // filled, group header space included
 	entries []Entry
 	bytes   int64 // of entry data
+	placed  int64 // bytes of it that the Placer has written
 }
 
 // maxLent is how many groups the consumer may hold with the buffers they were written from. A
@@ -158,6 +169,8 @@ type Journal struct {
 	lastEmpty    bool // the newest group is an empty one
 
 	onWritten func(took time.Duration) // see ObserveWrites
+	place     Placer
+	shortBuf  []byte // for a group without its placed bytes; owned by the writer
 }
 
 // file is one journal file.
@@ -380,10 +393,14 @@ func (j *Journal) WriteGroup() (bool, error) {
 	began := time.Now()
 	j.mu.Unlock()
 
-	size := 0
+	stored, size := g, 0
 	if err == nil {
-		size = sealGroup(g.buf, g.n, j.id, number, len(g.entries))
-		err = j.writeDurably(f, g.buf[:size], pos)
+		g.pointEntriesAt(g.buf)
+		stored, err = j.placeRuns(g)
+	}
+	if err == nil {
+		size = sealGroup(stored.buf, stored.n, j.id, number, len(stored.entries))
+		err = j.writeDurably(f, stored.buf[:size], pos)
 	}
 	if err != nil {
 		return false, j.fail(err, g)
@@ -393,7 +410,8 @@ func (j *Journal) WriteGroup() (bool, error) {
 	}
 	j.mu.Lock()
 	j.seq = number
-	j.recordWrite(f, number, size, len(g.entries))
+	f.pos -= int64(roundUp(g.n) - size) // the blocks that placing has saved
+	j.recordWrite(f, number, size, g)
 	j.lastEmpty = len(g.entries) == 0
 	lend := j.lent < maxLent
 	if lend {
@@ -453,14 +471,15 @@ func (j *Journal) writeDurably(f *file, b []byte, pos int64) error {
 }
 
 // recordWrite updates the file's group numbers and the statistics. Called with mu held.
-func (j *Journal) recordWrite(f *file, number uint64, size, entries int) {
+func (j *Journal) recordWrite(f *file, number uint64, size int, g *group) {
 	f.last = number
 	if f.first == 0 {
 		f.first = number
 	}
 	j.stats.Groups++
 	j.stats.Barriers++
-	j.stats.Entries += uint64(entries)
+	j.stats.Entries += uint64(len(g.entries))
+	j.stats.Placed += uint64(g.placed)
 	j.stats.Bytes += uint64(size)
 }
 
@@ -494,21 +513,24 @@ func (g *group) runCallbacks(err error) {
 	}
 }
 
+// pointEntriesAt makes the entries' Data refer to buf, which is g.buf or a copy of it.
+func (g *group) pointEntriesAt(buf []byte) {
+	pos := groupHeaderSize
+	for i := range g.entries {
+		pos += entryHeaderSize
+		end := pos + len(g.entries[i].Data)
+		g.entries[i].Data = buf[pos:end:end]
+		pos = end
+	}
+}
+
 // publishGroup passes a durable group to the consumer, lending it the write buffer or a copy.
 func (j *Journal) publishGroup(g *group, number uint64, lend bool) {
 	out := Group{Number: number, Entries: g.entries, bytes: g.bytes}
-	data := g.buf[:g.n]
 	if lend {
 		out.lent = g
 	} else {
-		data = bytes.Clone(data)
-	}
-	pos := groupHeaderSize
-	for i := range out.Entries {
-		pos += entryHeaderSize
-		end := pos + len(out.Entries[i].Data)
-		out.Entries[i].Data = data[pos:end:end]
-		pos = end
+		g.pointEntriesAt(bytes.Clone(g.buf[:g.n]))
 	}
 	g.entries = nil
 	j.mu.Lock()
@@ -522,7 +544,7 @@ func (j *Journal) publishGroup(g *group, number uint64, lend bool) {
 // recycleBuffer keeps a group's buffer for reuse. Several are kept, so that filling, writing and
 // consuming can overlap. Called with mu held.
 func (j *Journal) recycleBuffer(g *group) {
-	g.n, g.bytes = groupHeaderSize, 0
+	*g = group{buf: g.buf, n: groupHeaderSize}
 	if len(j.spare) < maxLent+1 && len(g.buf) <= roundUp(j.cfg.GroupBytes) {
 		j.spare = append(j.spare, g)
 	}

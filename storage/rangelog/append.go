@@ -323,19 +323,22 @@ func (s *Store) tryAppendBatch(
 	if pos > r.reserved.Load() {
 		return pos, nil
 	}
-	kind := journal.KindAppend
-	if from == replication.FromSealer {
-		kind = journal.KindRecovered
-	}
-	err = s.j.Append(journal.Entry{Kind: kind, Segment: r.id, Data: b, Done: func(err error) {
+	digest := segment.Chain(r.queuedDigest, b)
+	e := journal.Entry{Kind: journal.KindAppend, Segment: r.id, Data: b, Done: func(err error) {
 		r.markDurable(end, err)
 		done(err)
-	}})
-	if err != nil {
+	}}
+	switch {
+	case from == replication.FromSealer:
+		e.Kind = journal.KindRecovered
+	case s.placing.Load() && r.m.OpenDurable(): // data in a file that recovery does not know would count as damage
+		e.Extent = journal.Extent{Span: journal.Span{From: r.queuedPos, To: pos}, End: end, Digest: digest}
+	}
+	if err := s.j.Append(e); err != nil {
 		return 0, err
 	}
 	r.m.Extended(end)
-	r.queuedPos, r.queuedDigest, r.queuedTime = pos, segment.Chain(r.queuedDigest, b), h.AppendTime
+	r.queuedPos, r.queuedDigest, r.queuedTime = pos, digest, h.AppendTime
 	return 0, nil
 }
 

@@ -4,6 +4,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
+	"math"
 	"path"
 	"sort"
 	"sync"
@@ -20,6 +22,8 @@ import (
 const (
 	// joinBytes is the maximum size of a coalesced write.
 	joinBytes = 256 << 10
+	// largeBytes is the size from which copying a batch costs more than a write of its own.
+	largeBytes = 32 << 10
 )
 
 // Run applies durable commit groups to the segment files and takes checkpoints until ctx is done.
@@ -139,33 +143,44 @@ func (s *Store) applyEntries(g journal.Group) error {
 	return nil
 }
 
-// applyBatches writes consecutive batches of one replica and makes them readable. Small batches are
-// coalesced; large ones are not copied.
+// applyBatches writes a replica's consecutive batches of one group, and makes them readable.
 func (s *Store) applyBatches(r *replica, entries []journal.Entry) error {
-	for len(entries) > 0 {
-		n, size := 1, len(entries[0].Data)
-		for n < len(entries) && size+len(entries[n].Data) <= joinBytes {
-			size += len(entries[n].Data)
-			n++
-		}
-		data := entries[0].Data
-		if n > 1 {
-			data = s.joined[:0]
-			for _, e := range entries[:n] {
-				data = append(data, e.Data...)
-			}
-			s.joined = data
-		}
-		if err := s.applyBytes(r, data); err != nil {
+	for data := range joinEntries(entries, &s.joined) {
+		if err := s.applyBytes(r, data, entries[len(entries)-1].Placed); err != nil {
 			return err
 		}
-		entries = entries[n:]
 	}
 	return nil
 }
 
-// applyBytes writes whole batches at the end of what was applied.
-func (s *Store) applyBytes(r *replica, data []byte) error {
+// joinEntries yields the entries' data. Small entries are coalesced in buf; large ones are not
+// copied.
+func joinEntries(entries []journal.Entry, buf *[]byte) iter.Seq[[]byte] {
+	return func(yield func([]byte) bool) {
+		for len(entries) > 0 {
+			n, size := 1, len(entries[0].Data)
+			for n < len(entries) && len(entries[n].Data) < largeBytes && size+len(entries[n].Data) <= joinBytes {
+				size += len(entries[n].Data)
+				n++
+			}
+			data := entries[0].Data
+			if n > 1 {
+				data = (*buf)[:0]
+				for _, e := range entries[:n] {
+					data = append(data, e.Data...)
+				}
+				*buf = data
+			}
+			if !yield(data) {
+				return
+			}
+			entries = entries[n:]
+		}
+	}
+}
+
+// applyBytes writes whole batches at the end of what was applied, except for the placed bytes.
+func (s *Store) applyBytes(r *replica, data []byte, placed journal.Span) error {
 	r.mu.Lock()
 	pos, damaged := r.tally.Pos, r.m.Damaged() // only the applier moves the tally
 	r.mu.Unlock()
@@ -173,8 +188,10 @@ func (s *Store) applyBytes(r *replica, data []byte) error {
 		return nil // an earlier truncation failed; preserve the file
 	}
 	err := s.retryWhileOutOfDescriptors(func() error {
-		_, err := r.file.WriteAt(data, pos)
-		return err
+		if err := writeWithin(r.file, journal.Span{To: placed.From}, data, pos); err != nil {
+			return err
+		}
+		return writeWithin(r.file, journal.Span{From: placed.To, To: math.MaxInt64}, data, pos)
 	})
 	if err != nil {
 		return fmt.Errorf("write %s: %w", r.name, err)

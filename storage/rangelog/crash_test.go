@@ -103,7 +103,8 @@ func (c *script) over() bool { return c.forgiving && (c.s == nil || c.s.Failed()
 
 func crashConfig() Config {
 	return Config{
-		Journal: journal.Config{FileBytes: 64 << 10, MaxBytes: 256 << 10, GroupBytes: 16 << 10}, DiskReserve: 1,
+		Journal:     journal.Config{FileBytes: 64 << 10, MaxBytes: 256 << 10, GroupBytes: 16 << 10, PlaceBytes: 1},
+		DiskReserve: 1,
 	}
 }
 

@@ -20,9 +20,9 @@ import (
 	"github.com/malachilog/malachi/storage/vfs/memfs"
 )
 
-// faultRun runs the whole script with mutating operation n failing, and judges what is left. It
+// faultRun runs a script's parts with mutating operation n failing, and judges what is left. It
 // reports whether the fault happened.
-func faultRun(t *testing.T, direct bool, n int, effect faultfs.Effect) (fired bool) {
+func faultRun(t *testing.T, direct bool, n int, effect faultfs.Effect, parts ...func(*script)) (fired bool) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newScript(t, direct)
 		c.forgiving = true
@@ -56,9 +56,9 @@ func faultRun(t *testing.T, direct bool, n int, effect faultfs.Effect) (fired bo
 		}
 		if c.open() {
 			afterFailure("open")
-			for i, part := range []func(){c.part1, c.part2, c.part3} {
+			for i, part := range parts {
 				if !c.over() {
-					part()
+					part(c)
 					afterFailure(fmt.Sprintf("part %d", i+1))
 				}
 			}
@@ -152,7 +152,7 @@ func TestFailEachOperation(t *testing.T) {
 					step = 13
 				}
 				n := 0
-				for faultRun(t, direct, n, effect) {
+				for faultRun(t, direct, n, effect, (*script).part1, (*script).part2, (*script).part3) {
 					n += step
 				}
 				if n < 150 {

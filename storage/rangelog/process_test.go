@@ -151,7 +151,7 @@ func TestMain(m *testing.M) {
 
 func killConfig() Config {
 	return Config{
-		Journal: journal.Config{FileBytes: 1 << 20, MaxBytes: 8 << 20}, DiskReserve: 1,
+		Journal: journal.Config{FileBytes: 1 << 20, MaxBytes: 8 << 20, PlaceBytes: 1}, DiskReserve: 1,
 		CheckpointEvery: 20 * time.Millisecond,
 	}
 }
@@ -166,6 +166,7 @@ func appendForEver(dir string) error {
 	if err != nil {
 		return err
 	}
+	s.SetLevel(journal.LevelPlaced)
 	ran := make(chan error, 1)
 	go func() { ran <- s.Run(context.Background()) }()
 	seq, err := strconv.Atoi(os.Getenv(helperVar + "_SEQ"))

@@ -45,6 +45,7 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 	}
 	s.j = j
 	j.ObserveWrites(deps.OnBarrier)
+	j.SetPlacer(s.placeBodies)
 	if deps.OnFound != nil {
 		if err := deps.OnFound(found.Last); err != nil {
 			return nil, errors.Join(fmt.Errorf("recover: %w", err), s.Close())
@@ -148,8 +149,8 @@ func forEachParallel(n int, fn func(i int) error) error {
 }
 
 // recoverReplica opens the file of a checkpointed segment. Bytes past the checkpoint are ignored,
-// because replay rewrites those that were acknowledged. If the file contradicts the checkpoint, it
-// is preserved and the replica is marked as damaged.
+// because replay rewrites or locates those that were acknowledged. If the file contradicts the
+// checkpoint, it is preserved and the replica is marked as damaged.
 func (s *Store) recoverReplica(r *replica, n journal.SegmentCheckpoint) error {
 	if err := r.openCheckpointedFile(s.fs, s.files, n); err != nil {
 		if !errors.Is(err, storage.ErrCorrupt) && !vfs.IsNotExist(err) {
@@ -219,12 +220,16 @@ func (s *Store) replayEntry(k journal.Kind, id storage.SegmentID, data []byte) e
 			r.missing = nil
 		}
 		return nil
+	case k != journal.KindRecovered && r.fenceApplied:
+		return fmt.Errorf("append after the fence: %w", storage.ErrCorrupt)
+	case k == journal.KindPlaced:
+		return r.replayPlaced(data)
 	}
-	return s.replayBatch(r, k, data)
+	return r.replayBatch(data)
 }
 
-// replayOpen creates the file of a segment opened after the checkpoint. An existing file can hold
-// only data that replay rewrites.
+// replayOpen creates the file of a segment opened after the checkpoint. An existing file is kept,
+// because it can hold placed bytes.
 func (s *Store) replayOpen(header []byte) error {
 	raw := append([]byte(nil), header...)
 	h, _, err := segment.ParseHeader(raw)
@@ -251,16 +256,13 @@ func (s *Store) replayOpen(header []byte) error {
 
 // replayBatch rewrites a journaled batch. A checkpoint reflects exactly the commit groups before
 // it, so the batch must start at the replica's end.
-func (s *Store) replayBatch(r *replica, k journal.Kind, data []byte) error {
+func (r *replica) replayBatch(data []byte) error {
 	h, err := batch.ParseHeader(data)
 	if err != nil {
 		return err
 	}
 	if h.Base != r.tally.End.Next() || h.Size() != len(data) {
 		return fmt.Errorf("batch at %d of %d bytes, end is %d: %w", h.Base, h.Size(), r.tally.End, storage.ErrCorrupt)
-	}
-	if k == journal.KindAppend && r.fenceApplied {
-		return fmt.Errorf("append after the fence: %w", storage.ErrCorrupt)
 	}
 	if _, err := r.file.WriteAt(data, r.tally.Pos); err != nil {
 		return err
@@ -272,8 +274,9 @@ func (s *Store) replayBatch(r *replica, k journal.Kind, data []byte) error {
 }
 
 // checkLostJournalTail detects acknowledged commit groups missing from the end of the journal,
-// which the journal cannot distinguish from a torn write. Only durable entries reach a segment
-// file, so a valid batch that continues past the recovered end proves such a loss.
+// which the journal cannot distinguish from a torn write. The first header of a group's appends
+// reaches the segment file only when the group is durable, so a valid batch that continues past the
+// recovered end proves such a loss.
 func (r *replica) checkLostJournalTail() error {
 	if r.file == nil || r.m.Damaged() != nil || r.matchesCheckpoint() {
 		return nil

@@ -4,7 +4,8 @@
 //
 // An append is acknowledged once it is durable in the journal. The applier goroutine then writes it
 // to the segment file without fsync, which makes it readable. A checkpoint fsyncs the segment files
-// and lets the journal recycle its own.
+// and lets the journal recycle its own. Large appends are placed instead: the journal's writer
+// fsyncs their whole blocks in the segment file, and journals only the rest.
 //
 // Run owns the journal's writer, the applier and the checkpointer. All methods are safe for
 // concurrent use. The lock order is replica.admin, Store.applyMu, Store.mu, replica.mu, then the
@@ -90,6 +91,9 @@ type Store struct {
 	hot                    hotPages
 	changedSinceCheckpoint bool // checkpoint entries do not count
 
+	placing  atomic.Bool // see SetLevel
+	placeBuf []byte      // like joined; owned by the journal's writer
+
 	dirMu         sync.Mutex // making and removing of directories
 	checkpointing atomic.Bool
 	diskFull      atomic.Bool
@@ -116,6 +120,8 @@ type replica struct {
 	header segment.Header
 	raw    []byte // complete header bytes
 	name   string // of the file
+
+	nameDurable bool // the file's directories are fsynced; owned by the journal's writer
 
 	reserved atomic.Int64
 	ioMu     sync.RWMutex // keeps the file open: held shared over reads and syncs, exclusively to close it

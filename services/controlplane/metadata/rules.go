@@ -37,6 +37,7 @@ type rules struct {
 // constants match the newest level.
 var byLevel = []rules{
 	levelOne(), levelTwo(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
+	levelThree(),
 }
 
 func levelOne() rules {

@@ -69,6 +69,7 @@ type expected struct {
 	digest       storage.Digest
 	dropped      bool // a leftover file is ignored
 	seen         bool
+	placed       []journal.Placed // since the checkpoint, without Head and Tail
 }
 
 // verifier is one run of Verify.
@@ -81,9 +82,9 @@ type verifier struct {
 
 // Verify checks every batch under segments/ and every commit group that recovery would replay. It
 // is read-only (INV-R6) and does not trust file names. The directory must not be in use. A live
-// segment must match the latest checkpoint; later bytes are ignored. fn, if not nil, is called
-// after each file. The report is valid even on error and lists the damage of each file. Errors: the
-// first *FileDamage, read errors, storage.ErrNewerFormat.
+// segment must match the latest checkpoint and the placed entries; other bytes are ignored. fn, if
+// not nil, is called after each file. The report is valid even on error and lists the damage of
+// each file. Errors: the first *FileDamage, read errors, storage.ErrNewerFormat.
 func Verify(fsys vfs.FS, fn func(name string, so Report)) (Report, error) {
 	return (&verifier{fs: fsys, fn: fn, want: map[storage.SegmentID]*expected{}}).run()
 }
@@ -140,10 +141,13 @@ func (v *verifier) verifyEntry(k journal.Kind, id storage.SegmentID, data []byte
 		var h batch.Header
 		h, err = batch.Verify(data)
 		v.countBatch(&h)
+	case journal.KindPlaced:
+		err = v.expectPlaced(w, data)
 	case journal.KindCut:
 		var end storage.End
 		if end, err = journal.ParseCut(data); err == nil {
 			w.keep = min(w.keep, end)
+			w.placed = slices.DeleteFunc(w.placed, func(p journal.Placed) bool { return p.End > end })
 		}
 	case journal.KindSealed:
 		w.sealed = true
@@ -152,6 +156,39 @@ func (v *verifier) verifyEntry(k journal.Kind, id storage.SegmentID, data []byte
 		w.dropped = true
 	}
 	return err
+}
+
+// expectPlaced counts placed batches, and notes their body for verifyFile.
+func (v *verifier) expectPlaced(w *expected, data []byte) error {
+	p, err := journal.ParsePlaced(data)
+	if err != nil {
+		return err
+	}
+	first, err := batch.ParseHeader(p.Head)
+	if err != nil {
+		return err
+	}
+	v.r.Batches += uint64(p.Batches)
+	v.r.Records += uint64(p.End.Next() - first.Base)
+	v.r.Bytes += p.Len()
+	p.Head, p.Tail = nil, nil
+	w.placed = append(w.placed, p)
+	return nil
+}
+
+// verifyPlaced checks the bytes of a live segment that the journal locates but does not hold.
+func (w *expected) verifyPlaced(name string, f vfs.File) error {
+	if w.dropped || w.sealed {
+		return nil
+	}
+	for _, p := range w.placed {
+		if err := p.VerifyBody(f); errors.Is(err, storage.ErrCorrupt) {
+			return &FileDamage{name, p.Body().From, err}
+		} else if err != nil {
+			return AsFileDamage(name, err)
+		}
+	}
+	return nil
 }
 
 func (v *verifier) countBatch(h *batch.Header) {
@@ -209,8 +246,11 @@ func (v *verifier) verifyFile(name string) (err error) {
 	w := v.want[id]
 	if named && w != nil {
 		w.seen = true
+		if err := w.verifyPlaced(name, f); err != nil {
+			return err
+		}
 		if w.dropped || !w.sealed && !w.checkpointed {
-			// Dropped, or opened after the checkpoint and fully in the journal.
+			// Dropped, or opened after the checkpoint, so that the journal holds the rest.
 			return nil
 		}
 	}
@@ -294,7 +334,7 @@ func (v *verifier) verifySealed(name string, f vfs.File, size int64, w *expected
 func (v *verifier) reportMissingFiles() {
 	var names []string
 	for id, w := range v.want {
-		if !w.seen && !w.dropped && (w.checkpointed || w.sealed) {
+		if !w.seen && !w.dropped && (w.checkpointed || w.sealed || len(w.placed) > 0) {
 			names = append(names, FileName(id))
 		}
 	}
