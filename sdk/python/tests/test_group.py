@@ -7,6 +7,7 @@ from fake import Call, Refusal, Serve
 from fake_group import FakeGroup
 
 from malachi import AsyncClient, AsyncGroupConsumer, Client, GroupConsumer, MalachiError, Producer, Reason, Record
+from malachi.v1.common_pb import ErrorDetail
 from malachi.v1.fetch_pb import FetchedRecord, FetchResponse
 from malachi.v1.group_pb import LeaveRequest, LeaveResponse, PollRequest, PollResponse
 
@@ -228,7 +229,33 @@ def test_a_record_that_crashed_its_members_is_not_handled_again(serve: Serve) ->
     with Client(serve(group).url) as client:
         GroupConsumer(client, "t", "g", exit_at_end=True).handle(handled.append, dead_letter_topic="d")
     assert [record.id for record in handled] == ["0", "2"]
-    assert [r.headers[-1][1] for r in group.produced] == [b"the process ended while it handled this record"]
+    assert [r.headers[-1][1] for r in group.produced] == [
+        b"the process ended while it handled this record, or sent no heartbeat within the session timeout"
+    ]
+
+
+@pytest.mark.parametrize(
+    ("buffers", "crashes", "dead"), [(False, 1, [b"2"]), (False, 3, [b"2"]), (True, 3, [b"1", b"2"])]
+)
+def test_an_eviction_is_no_crash_if_the_handler_succeeded(
+    serve: Serve, caplog: pytest.LogCaptureFixture, buffers: bool, crashes: int, dead: list[bytes]
+) -> None:
+    group, refusals, handled = FakeGroup(4, crashes={2: 3}), list[Refusal](), list[str]()
+
+    def handler(record: Record) -> None:
+        handled.append(record.id)
+        if handled == ["0", "1"]:
+            group.crashes[1] = crashes
+            refusals.append(Refusal("not_found", ErrorDetail(reason=Reason.MEMBER_GONE)))
+
+    with Client(
+        serve(lambda call: refusals.pop() if call.method == "Commit" and refusals else group(call)).url
+    ) as client:
+        member = GroupConsumer(client, "t", "g", exit_at_end=True, before_commit=(lambda: None) if buffers else None)
+        member.handle(handler, dead_letter_topic="d")
+    assert (handled, group.committed) == (["0", "1", "3"], 4)
+    assert [dict(r.headers)["malachi-dead-letter-id"] for r in group.produced] == dead
+    assert "a blocked event loop" in caplog.text
 
 
 def test_handle_leaves_after_an_error_so_that_no_crash_is_counted(serve: Serve) -> None:

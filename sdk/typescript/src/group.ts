@@ -57,6 +57,8 @@ const singly: Delivery = { maxRecords: 1, maxWaitMs: 0, commitEach: false };
 /** The least time that `beforeCommit` gets after `stop` or an abort. */
 const minFlushLimitMs = 30_000;
 
+const evicted = "was evicted (likely cause: a blocked event loop, or no connection, for longer than the session)";
+
 /** The state of one running loop. */
 interface Loop {
   membership: Membership;
@@ -150,17 +152,23 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   async handle(handler: Handler, options: HandleOptions = {}): Promise<void> {
     if (this.#config.manual) throw invalid('handle commits by itself: remove commit: "manual", or use a loop');
     const retrier = new Retrier(this.#client, this.#group, handler, options, this.#options.signal);
+    // Per range, the ID of the last announced record for which the handler succeeded.
+    const succeeded = new Map<string, string>();
     try {
-      for await (const [record] of this.#run(singly, options.deadLetterTopic)) {
+      for await (const records of this.#run(singly, options.deadLetterTopic)) {
+        const record = records[0] as ConsumerRecord;
         const loop = this.#loop as Loop;
-        const crashes = options.deadLetterTopic ? await this.#takePrecaution(loop) : 0;
+        const { crashes, slice } = options.deadLetterTopic ? await this.#takePrecaution(loop) : { crashes: 0 };
         if (crashes === undefined) return;
+        // The group counts an eviction as a crash. Buffered output may have been discarded with it.
+        if (crashes > 0 && slice && succeeded.get(slice) === record.id && !this.#config.canFlush) continue;
         const confirmLease = async (): Promise<boolean> => {
           if (loop.failure) throw loop.failure.error; // the handler's commit failed, not its record
           return (await loop.membership.confirmLease(this.#callSignal(loop)).catch(this.#unlessStopped)) ?? false;
         };
-        if (await retrier.process(record as ConsumerRecord, crashes, confirmLease, loop.interrupt.signal)) continue;
-        if (this.#stopping) return; // otherwise the member was evicted, and rejoins
+        const outcome = await retrier.process(record, crashes, confirmLease, loop.interrupt.signal);
+        if (outcome === "handled" && slice) succeeded.set(slice, record.id);
+        if (outcome === "abandoned" && this.#stopping) return; // an evicted member rejoins instead
       }
     } finally {
       await retrier.close();
@@ -410,17 +418,18 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   }
 
   /**
-   * Lets the group trace a crash to the delivered record. Returns how many it has counted, or
-   * nothing if `stop` has interrupted the call.
+   * Lets the group trace a crash to the delivered record. Returns how many it has counted, unless
+   * `stop` has interrupted the call, and the record's slice if it was announced.
    */
-  async #takePrecaution(loop: Loop): Promise<number | undefined> {
+  async #takePrecaution(loop: Loop): Promise<{ crashes: number | undefined; slice?: string | undefined }> {
     const { membership } = loop;
     const location = membership.state.locateDelivered();
     const precaution = location ? membership.search.next(location.slice) : "proceed";
-    if (precaution === "proceed") return 0;
+    if (precaution === "proceed") return { crashes: 0 };
     await this.#flush(loop, membership.state.processed, this.#options.signal);
     const announced = precaution === "announce" ? location : undefined;
-    return membership.commit(this.#callSignal(loop), announced).catch(this.#unlessStopped);
+    const crashes = await membership.commit(this.#callSignal(loop), announced).catch(this.#unlessStopped);
+    return { crashes, slice: announced?.slice };
   }
 
   /**
@@ -440,7 +449,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   async #reportEviction({ membership, interrupt: { signal } }: Loop): Promise<void> {
     if (!membership.evicted) return;
     membership.evicted = false;
-    this.#reportLoss("was evicted");
+    this.#reportLoss(evicted);
     if (!this.#options.name) return;
     // Two consumers with one name would evict each other forever.
     const { message } = await this.#connection.unary(GroupService.method.describeGroup, this.#group, { signal });
@@ -499,7 +508,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
         warn(error);
       });
     }
-    if (membership.evicted && outcome !== "failed") this.#reportLoss("was evicted");
+    if (membership.evicted && outcome !== "failed") this.#reportLoss(evicted);
   }
 }
 

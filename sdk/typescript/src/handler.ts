@@ -10,6 +10,7 @@ import { maxTimerMs, sleep, throwIfAborted } from "./wait.js";
 
 const headerPrefix = "malachi-dead-letter-";
 const maxErrorBytes = 1024;
+const crashed = "the process ended while it handled this record, or sent no heartbeat within the session timeout";
 
 /** Processes a record. It fails by throwing, or by returning a promise that rejects. */
 export type Handler = (record: ConsumerRecord) => unknown;
@@ -63,7 +64,7 @@ export class Retrier {
   }
 
   /**
-   * Returns true when the record is handled or its dead letter is durable, and false if the member
+   * Returns when the record is handled or its dead letter is durable. It is abandoned if the member
    * was evicted or `interrupt` has ended the retries. Earlier crashes count as attempts.
    */
   async process(
@@ -71,20 +72,20 @@ export class Retrier {
     crashes: number,
     confirmLease: () => Promise<boolean>,
     interrupt: AbortSignal,
-  ): Promise<boolean> {
+  ): Promise<"handled" | "dead" | "abandoned"> {
     const { tracer } = this.#connection;
     const handler = this.#handler;
-    let failure: unknown = "the process ended while it handled this record";
+    let failure: unknown = crashed;
     let attempts = crashes;
     let backoffMs = this.#minBackoffMs;
     while (await confirmLease()) {
       if (attempts >= this.#maxAttempts) {
         await this.#sendDeadLetter(record, attempts, failure);
-        return true;
+        return "dead";
       }
       try {
         await (tracer ? tracer.process(this.#source, record, () => handler(record)) : handler(record));
-        return true;
+        return "handled";
       } catch (error) {
         failure = error;
       }
@@ -95,7 +96,7 @@ export class Retrier {
       throwIfAborted(this.#signal); // the abort may be why the handler failed
       if (interrupt.aborted && attempts < this.#maxAttempts) break;
     }
-    return false;
+    return "abandoned";
   }
 
   async close(): Promise<void> {

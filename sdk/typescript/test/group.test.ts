@@ -133,7 +133,10 @@ test("a commit after an eviction fails, and the member logs it and rejoins", asy
     if (seen.push(id) === 2) await assert.rejects(member.commit(), { reason: Reason.MEMBER_GONE });
   }
   assert.equal(seen.join(""), "010123456789");
-  assert.match(broker.warnings.join(), /^malachi: a member of group g of topic t was evicted[^,]*$/);
+  assert.match(
+    broker.warnings.join("\n"),
+    /^malachi: a member of group g of topic t was evicted.*blocked event loop.*$/,
+  );
 });
 
 test("batches span pages, and each is committed after its body", async () => {
@@ -210,7 +213,11 @@ test("stop ends a backoff, and neither it nor an abort causes a dead letter", as
 test("crashes count as attempts", async () => {
   for (const [crashes, expected, error] of [
     [2, "0123456789", /no luck/],
-    [3, "023456789", /process ended/],
+    [
+      3,
+      "023456789",
+      /^the process ended while it handled this record, or sent no heartbeat within the session timeout$/,
+    ],
   ] as const) {
     const { broker, member } = start({ exitAtEnd: true });
     broker.crashes = crashes;
@@ -218,6 +225,24 @@ test("crashes count as attempts", async () => {
     await member.handle(failOn("1", calls), retries);
     assert.equal(calls.join(""), expected);
     assert.match(broker.produced[0]?.["malachi-dead-letter-error"] ?? "", error);
+  }
+});
+
+test("an eviction is no crash if the handler succeeded, unless its output was buffered", async () => {
+  for (const [options, crashes, dead] of [
+    [{}, 2, 0],
+    [{}, 3, 0],
+    [{ beforeCommit: () => undefined }, 3, 1],
+  ] as const) {
+    const { broker, member } = start({ exitAtEnd: true, ...options });
+    broker.crashes = 1;
+    let calls = "";
+    await member.handle(({ id }) => {
+      if ((calls += id) !== "01") return;
+      broker.crashes = crashes;
+      broker.failNext.Commit = Reason.MEMBER_GONE;
+    }, retries);
+    assert.deepEqual([calls, broker.produced.length, broker.committed], ["0123456789", dead, 10]);
   }
 });
 

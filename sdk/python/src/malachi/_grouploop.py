@@ -31,6 +31,8 @@ from .v1.produce_pb import GetRoutesRequest
 _DESCRIBE_GROUP = method("GroupService", "DescribeGroup", pb.DescribeGroupRequest, pb.DescribeGroupResponse)
 _DESCRIBE_TOPIC = method("AdminService", "DescribeTopic", DescribeTopicRequest, DescribeTopicResponse)
 
+_EVICTED = "was evicted (likely cause: a blocked event loop or process, or no connection, for longer than the session)"
+
 
 class BaseGroupConsumer:
     """Reads a topic as a member of a consumer group: at least once, and in order per key.
@@ -301,7 +303,7 @@ class BaseGroupConsumer:
                 self._replace_membership(current)
                 await current.leave(limit)
             if state.lost:
-                await self._report_loss("was evicted")
+                await self._report_loss(_EVICTED)
         except Exception as error:
             if cause is None:
                 raise
@@ -323,7 +325,7 @@ class BaseGroupConsumer:
 
     async def _prepare_rejoin(self) -> None:
         self._replace_membership(self._current)
-        await self._report_loss("was evicted")
+        await self._report_loss(_EVICTED)
         # Two consumers with one name would evict each other forever.
         if self._name and any(member.name == self._name for member in (await self._describe_group()).members):
             message = f"another consumer has joined under the name {self._name}: give each its own name"

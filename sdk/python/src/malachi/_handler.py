@@ -9,7 +9,7 @@ from connectrpc.code import Code
 from ._connection import GET_ROUTES
 from ._errors import MalachiError, check_count, check_range, check_type, invalid
 from ._grouploop import BaseGroupConsumer
-from ._member import Precaution, Shape
+from ._member import Precaution, Shape, Slice
 from ._producer import BaseProducer
 from ._records import Record, add_headers, encode_record, logger
 from ._runtime import NotAwaitedError
@@ -17,7 +17,7 @@ from ._wait import Throttle, raise_if_canceled
 from .v1.produce_pb import GetRoutesRequest
 
 _PREFIX = "malachi-dead-letter-"
-_CRASHED = "the process ended while it handled this record"
+_CRASHED = "the process ended while it handled this record, or sent no heartbeat within the session timeout"
 _MAX_ERROR_BYTES = 1024
 
 
@@ -50,6 +50,8 @@ class Handling:
         self._topic = dead_letter_topic
         self._producer = BaseProducer(member._client, dead_letter_topic, lanes=1) if dead_letter_topic else None
         self._log = Throttle(10)
+        # Per range, the ID of the last announced record for which the handler succeeded.
+        self._succeeded: dict[Slice, str] = {}
 
     async def run(self) -> None:
         member, cause = self._member, None
@@ -91,10 +93,14 @@ class Handling:
 
     async def _process(self, record: Record) -> bool:
         """Return False if the record is given up, after `stop` or an eviction."""
-        member = self._member
+        member, state = self._member, self._member._current.state
         attempts = await self._take_precaution() if self._producer else 0
         if attempts is None:
             return False
+        announced = state.announced
+        # The group counts an eviction as a crash. Buffered output may have been discarded with it.
+        if attempts and announced and self._succeeded.get(announced) == record.id and not member._config.can_flush:
+            return True
         failure, delay = None, self._min_backoff
         while attempts < self._max_attempts:
             if failure is not None:
@@ -103,6 +109,8 @@ class Handling:
                 delay *= 2
             attempts += 1
             if (failure := await self._attempt(record)) is None:
+                if announced:
+                    self._succeeded[announced] = record.id
                 return True
             raise_if_canceled(member._cancel)
         if not self._producer:

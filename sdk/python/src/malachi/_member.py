@@ -142,7 +142,7 @@ class Member(Generic[T]):
         self._blocking_since = math.inf  # other members have been waiting for a flush
 
         self._search: dict[Slice, tuple[int, int]] | None = None  # records seen, and next checkpoint
-        self._announced = False
+        self.announced: Slice | None = None  # the range, if the latest precaution was ANNOUNCE
 
     def next(self, now: float, shape: Shape, *, stopping: bool) -> Step:
         """Return the next step. It must not be called during a delivery."""
@@ -357,10 +357,11 @@ class Member(Generic[T]):
         where, _ = self._page.places[self._page.done]
         seen, due = self._search.get(where, (0, 0))
         # Without a commit, a crash would be counted against the previous record.
-        precaution = Precaution.CHECKPOINT if self._announced else None
+        precaution = Precaution.CHECKPOINT if self.announced else None
         if seen < _NARROWING:
             precaution = Precaution.ANNOUNCE
         elif seen >= due:
             precaution, due = Precaution.CHECKPOINT, seen + 1 + seen // _NARROWING
-        self._search[where], self._announced = (seen + 1, due), precaution is Precaution.ANNOUNCE
+        self._search[where] = seen + 1, due
+        self.announced = where if precaution is Precaution.ANNOUNCE else None
         return precaution
