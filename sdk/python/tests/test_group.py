@@ -267,6 +267,43 @@ def test_handle_leaves_after_an_error_so_that_no_crash_is_counted(serve: Serve) 
         assert (group.committed, group.joined) == (1, False)
 
 
+@pytest.mark.parametrize("asynchronous", [True, False])
+@pytest.mark.parametrize("in_with", [True, False])
+@pytest.mark.parametrize(
+    ("error", "topic", "crashed"),
+    [
+        *((SystemExit(status), "d", True) for status in (1, 255, "bad record")),
+        *((SystemExit(status), "d", False) for status in (None, 0, 143)),
+        (SystemExit(1), None, False),
+        (KeyboardInterrupt(), "d", False),
+        (asyncio.CancelledError(), "d", False),
+    ],
+    ids=repr,
+)
+def test_an_exit_of_the_handler_is_a_crash_unless_it_is_a_shutdown(
+    serve: Serve, asynchronous: bool, in_with: bool, error: BaseException, topic: str | None, crashed: bool
+) -> None:
+    url = serve(group := FakeGroup(3, crashes={0: 0})).url
+
+    def handler(record: Record) -> None:
+        if record.id == "1":
+            raise error
+
+    def consume() -> None:
+        member = GroupConsumer(Client(url), "t", "g")
+        with member if in_with else contextlib.nullcontext():
+            member.handle(handler, dead_letter_topic=topic)
+
+    async def consume_async() -> None:
+        member = AsyncGroupConsumer(AsyncClient(url), "t", "g")
+        async with member if in_with else contextlib.nullcontext():
+            await member.handle(handler, dead_letter_topic=topic)
+
+    with pytest.raises(type(error)):
+        asyncio.run(consume_async()) if asynchronous else consume()
+    assert (group.committed, group.joined, group.produced) == (1, crashed, [])
+
+
 def test_an_announcement_is_retried(serve: Serve) -> None:
     group, refusals, handled = FakeGroup(3, crashes={0: 0}), [Refusal("unavailable")], list[Record]()
     broker = serve(lambda call: refusals.pop() if call.method == "Commit" and refusals else group(call))

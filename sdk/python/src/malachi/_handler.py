@@ -1,6 +1,7 @@
 """The handler interface of a group member: retries and dead letters."""
 
 import math
+import signal
 from collections.abc import Callable
 from contextlib import nullcontext
 
@@ -128,6 +129,11 @@ class Handling:
                 await member._runtime.resolve(self._handler(record))
         except NotAwaitedError:
             raise
+        except SystemExit as error:
+            if self._producer and not _is_shutdown(error):
+                # The group counts a crash only if the member does not leave, here or in `close`.
+                member._replace_membership(member._current)
+            raise
         except Exception as error:
             return error
         return None
@@ -182,3 +188,8 @@ class Handling:
     def _log_dead_letters(self, count: int) -> None:
         if count:
             logger.warning("group %s sent %d records to dead-letter topic %s", self._member._group, count, self._topic)
+
+
+def _is_shutdown(error: SystemExit) -> bool:
+    """Signal handlers raise inside the running handler, so only the status tells them apart."""
+    return error.code in (None, 0, *range(129, 128 + signal.NSIG))
