@@ -10,7 +10,17 @@ from fake_group import FakeGroup
 from protobuf.wkt import Empty
 from test_producer import acknowledge, at_level, sent
 
-from malachi import AsyncClient, AsyncGroupConsumer, AsyncProducer, Client, MalachiError, Reason, Record, _runtime
+from malachi import (
+    AsyncClient,
+    AsyncConsumer,
+    AsyncGroupConsumer,
+    AsyncProducer,
+    Client,
+    MalachiError,
+    Reason,
+    Record,
+    _runtime,
+)
 from malachi.v1.admin_pb import ListTopicsRequest
 from malachi.v1.common_pb import ErrorDetail
 
@@ -32,6 +42,36 @@ def test_concurrent_calls_share_one_call_of_the_credential_function(serve: Serve
 def test_the_two_interfaces_cannot_be_mixed() -> None:
     with pytest.raises(MalachiError, match="client is of type Client: use AsyncClient"):
         AsyncProducer(Client("http://127.0.0.1:1"), "t")
+
+
+def test_a_second_event_loop_is_refused_until_the_first_has_finished(serve: Serve) -> None:
+    client = AsyncClient(serve(group := FakeGroup(3)).url)
+    producer, member = AsyncProducer(client, "t"), AsyncGroupConsumer(client, "t", "g", exit_at_end=True)
+
+    async def intrude() -> None:
+        for call in (
+            producer.enqueue("refused"),
+            producer.send("refused"),
+            producer.flush(),
+            producer.close(),
+            anext(aiter(member)),
+            member.handle(print),
+            member.commit(),
+            member.close(),
+            anext(aiter(AsyncConsumer(client, "t"))),
+            client.admin.list_topics(ListTopicsRequest()),
+        ):
+            with pytest.raises(MalachiError, match=r"another event loop.*its own client"):
+                await call
+
+    with asyncio.Runner() as first:
+        first.run(producer.send("a"))
+        first.run(asyncio.to_thread(asyncio.run, intrude()))
+        first.run(producer.enqueue("b"))
+        asyncio.run(intrude())  # the first loop has stopped, with a record in its buffer
+        first.run(producer.flush())
+        asyncio.run(member.handle(lambda record: producer.send(record.id)))
+    assert b"".join(record.value for record in group.produced) == b"ab012"
 
 
 def test_the_failure_of_a_canceled_send_fails_every_waiting_flush(serve: Serve) -> None:

@@ -92,6 +92,7 @@ class Connection:
         after an unknown outcome.
         """
         check_fork()
+        self.runtime.check_caller()
         started = time.monotonic()
         deadline = started + (self.retry_timeout if retry_timeout is None else retry_timeout)
         timeout = attempt_timeout or self.request_timeout

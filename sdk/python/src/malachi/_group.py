@@ -105,6 +105,7 @@ class AsyncGroupConsumer(BaseGroupConsumer):
 
         If its flush overlapped with another flush or loop, buffered output would count as durable.
         """
+        self._runtime.check_caller()
         if self._holder is asyncio.current_task():  # a callback, such as on_lost, calls the member
             yield
             return

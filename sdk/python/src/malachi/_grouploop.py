@@ -284,6 +284,7 @@ class BaseGroupConsumer:
         raise MalachiError(Code.FAILED_PRECONDITION, message, reason=Reason.MEMBER_GONE)
 
     async def _close(self, cause: BaseException | None) -> None:
+        self._runtime.check_caller()
         self._closed = True
         await self._leave(cause)
 

@@ -257,6 +257,7 @@ class BaseProducer:
 
     async def _close(self, cancel: Cancel | None) -> None:
         check_fork()
+        self._runtime.check_caller()
         with self._changed.lock:
             self._closed = True
             self._changed.notify()
@@ -488,6 +489,7 @@ class AsyncProducer(BaseProducer):
         self, value: Data, *, key: Data | None = None, headers: Headers = (), time: datetime | None = None
     ) -> None:
         """Write a record, and return when it is durable."""
+        self._runtime.check_caller()
         await self._send(*encode_record(value, key, headers, time), key, None)
 
     async def enqueue(
@@ -500,6 +502,7 @@ class AsyncProducer(BaseProducer):
         on_result: OnResult | None = None,
     ) -> None:
         """Copy a record into the buffer. If it raises or is canceled, the record is not sent."""
+        self._runtime.check_caller()
         if self._runtime.must_share():
             await self._runtime.share()
         record, size = encode_record(value, key, headers, time)
@@ -509,6 +512,7 @@ class AsyncProducer(BaseProducer):
 
     async def flush(self) -> None:
         """Wait for all earlier records. Raise the first failure that had no `on_result`."""
+        self._runtime.check_caller()
         await self._flush(None)
 
     async def close(self) -> None:

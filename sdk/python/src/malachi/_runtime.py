@@ -20,6 +20,7 @@ from typing import Any, TypeAlias, TypeVar, cast
 from connectrpc.code import Code
 
 from ._errors import MalachiError, canceled
+from ._process import check_fork, reset_after_fork
 from ._wait import Cancel, raise_if_canceled
 
 T = TypeVar("T")
@@ -96,13 +97,18 @@ class Runtime(ABC):
     linger: float
 
     @abstractmethod
+    def check_caller(self) -> None:
+        """Raise an error if the caller must not use this runtime now."""
+
+    @abstractmethod
     def monitor(self) -> Monitor: ...
 
     @abstractmethod
-    def spawn(self, work: Work, name: str, on_cancel: Callable[[], None] = lambda: None) -> Callable[[], bool]:
+    def spawn(self, work: Work, name: str, on_cancel: Callable[[], None] | None = None) -> Callable[[], bool]:
         """Start a worker, and return a function that says whether it is alive.
 
-        `on_cancel` runs if others cancel the worker, as the end of `asyncio.run` does.
+        A worker that holds records needs `on_cancel`. It runs if others cancel the worker, as the
+        end of `asyncio.run` does.
         """
 
     @abstractmethod
@@ -168,10 +174,13 @@ class _ThreadMonitor(Monitor):
 class _Threads(Runtime):
     linger = 1
 
+    def check_caller(self) -> None:
+        pass
+
     def monitor(self) -> Monitor:
         return _ThreadMonitor()
 
-    def spawn(self, work: Work, name: str, on_cancel: Callable[[], None] = lambda: None) -> Callable[[], bool]:
+    def spawn(self, work: Work, name: str, on_cancel: Callable[[], None] | None = None) -> Callable[[], bool]:
         thread = threading.Thread(target=lambda: run(work()), name=name, daemon=True)
         thread.start()
         return thread.is_alive
@@ -230,23 +239,45 @@ async def _wait_event(event: asyncio.Event, seconds: float) -> None:
 
 
 class Tasks(Runtime):
-    """It keeps nothing that is bound to an event loop between calls."""
+    """It serves one event loop at a time, because a task cannot wake those of another loop."""
 
     linger = 0
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()  # the loop's references are weak
         self._share_at = 0.0
+        reset_after_fork(self)
+
+    def _reset(self) -> None:
+        self._lock = threading.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._writers: set[asyncio.Task[None]] = set()
+
+    def check_caller(self) -> None:
+        if (loop := asyncio.get_running_loop()) is self._loop:
+            return
+        check_fork()
+        with self._lock:
+            if self._loop and (self._loop.is_running() or not all(task.done() for task in list(self._writers))):
+                raise MalachiError(
+                    Code.FAILED_PRECONDITION,
+                    "this AsyncClient belongs to another event loop, which is still running or has unflushed records: "
+                    "give each loop its own client, producers and consumers, or use the synchronous classes",
+                )
+            self._loop = loop
 
     def monitor(self) -> Monitor:
         return _TaskMonitor()
 
-    def spawn(self, work: Work, name: str, on_cancel: Callable[[], None] = lambda: None) -> Callable[[], bool]:
+    def spawn(self, work: Work, name: str, on_cancel: Callable[[], None] | None = None) -> Callable[[], bool]:
         # Not create_task, whose factory may be eager: the caller must record the worker first.
         task = asyncio.Task(work(), name=name, context=contextvars.Context())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(lambda _: on_cancel() if task.cancelled() else None)
+        if on_cancel:
+            self._writers.add(task)
+            task.add_done_callback(self._writers.discard)
+            task.add_done_callback(lambda _: on_cancel() if task.cancelled() else None)
         return lambda: not task.done()
 
     async def wait_sockets(
