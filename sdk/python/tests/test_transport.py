@@ -21,7 +21,7 @@ import pytest
 from fake import Call, FakeBroker, Serve
 from protobuf.wkt import Empty
 
-from malachi import Client, Consumer, MalachiError, _http, _proxy, _stream
+from malachi import Client, Consumer, MalachiError, _http, _proxy, _stream, _trust
 from malachi._proxy import find_proxy
 from malachi._runtime import THREADS, Expired, Tasks, run
 from malachi._stream import Limit, Stream, connect
@@ -316,6 +316,19 @@ def test_tls_checks_the_authority_and_the_name(tmp_path: Path, monkeypatch: pyte
         for host, ca_file in ("localhost", None), ("127.0.0.1", tmp_path / "ca"):
             with pytest.raises(MalachiError, match=r"certificate verify failed(?!.*outcome unknown)"):
                 call_with(host, ca_file)
+        for name in "SSL_CERT_FILE", "SSL_CERT_DIR":
+            monkeypatch.delenv(name, raising=False)
+        for name, path in ("_BUNDLES", tmp_path / "ca"), ("_DIRECTORIES", tmp_path):
+            with monkeypatch.context() as patch:
+                patch.setattr(_trust, name, (tmp_path / "missing", path))
+                assert call_with("localhost", None)
+                patch.setenv("SSL_CERT_FILE", str(tmp_path / "missing"))  # it replaces those paths
+                with pytest.raises(MalachiError, match="certificate verify failed"):
+                    call_with("localhost", None)
+        for name, value in ("SSL_CERT_FILE", f"{tmp_path}/ca"), ("SSL_CERT_DIR", f"{tmp_path}/missing:{tmp_path}"):
+            with monkeypatch.context() as patch:
+                patch.setenv(name, value)
+                assert call_with("localhost", None)
         for platform in "darwin", "win32":
             monkeypatch.setattr(_http, "sys", SimpleNamespace(platform=platform))
             monkeypatch.setitem(sys.modules, "truststore", None)  # ca_file replaces the system's CAs

@@ -22,6 +22,7 @@ from ._proxy import find_proxy
 from ._runtime import Expired, Runtime, check_deadline
 from ._socks import SOCKS_SCHEMES, open_tunnel
 from ._stream import Limit, Stream, StreamError, TLSStream, connect, is_network_error
+from ._trust import add_system_cas
 from ._wait import Cancel
 
 _MAX_HEAD_BYTES = 64 << 10
@@ -80,6 +81,8 @@ class Transport:
                 context = truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             else:
                 context = ssl.create_default_context(cafile=self._ca_file)
+                if not self._ca_file:
+                    add_system_cas(context)
             context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # it refuses many private CAs that Go accepts
             context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # ca_file may hold an intermediate CA
             context.hostname_checks_common_name = False
