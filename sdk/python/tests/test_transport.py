@@ -318,9 +318,12 @@ def test_tls_checks_the_authority_and_the_name(tmp_path: Path, monkeypatch: pyte
                 call_with(host, ca_file)
         for name in "SSL_CERT_FILE", "SSL_CERT_DIR":
             monkeypatch.delenv(name, raising=False)
-        for name, path in ("_BUNDLES", tmp_path / "ca"), ("_DIRECTORIES", tmp_path):
+        (hashed := tmp_path / "hashed").mkdir()
+        shutil.copy(tmp_path / "ca", hashed / "ca.pem")
+        subprocess.run(["openssl", "rehash", hashed], check=True)
+        for name, path in ("_BUNDLES", tmp_path / "ca"), ("_DIRECTORIES", tmp_path), ("_DIRECTORIES", hashed):
             with monkeypatch.context() as patch:
-                patch.setattr(_trust, name, (tmp_path / "missing", path))
+                patch.setattr(_trust, name, (f"{tmp_path}/missing", str(path)))
                 assert call_with("localhost", None)
                 patch.setenv("SSL_CERT_FILE", str(tmp_path / "missing"))  # it replaces those paths
                 with pytest.raises(MalachiError, match="certificate verify failed"):

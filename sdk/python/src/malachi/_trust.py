@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import re
 import ssl
 
 _BUNDLES = (
@@ -14,6 +15,7 @@ _BUNDLES = (
     "/opt/etc/ssl/certs/ca-certificates.crt",
 )
 _DIRECTORIES = ("/etc/ssl/certs", "/etc/pki/tls/certs", "/etc/security/certificates")
+_HASHED = re.compile(r"/[0-9a-f]{8}\.[0-9]+$")
 
 
 def add_system_cas(context: ssl.SSLContext) -> None:
@@ -29,6 +31,9 @@ def add_system_cas(context: ssl.SSLContext) -> None:
     for directory in directories:
         with contextlib.suppress(OSError):
             paths += (os.path.join(directory, name) for name in os.listdir(directory))
-    for path in filter(os.path.isfile, set(map(os.path.realpath, paths))):
+            context.load_verify_locations(capath=directory)
+    # Parsing is slow, so skip the files that OpenSSL has read or reads on demand.
+    known = [ssl.get_default_verify_paths().cafile or "", *filter(_HASHED.search, paths)]
+    for path in filter(os.path.isfile, set(map(os.path.realpath, paths)) - set(map(os.path.realpath, known))):
         with contextlib.suppress(OSError):  # it is unreadable, or has no certificate
             context.load_verify_locations(path)
