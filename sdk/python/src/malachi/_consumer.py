@@ -167,7 +167,8 @@ class Consumer(BaseConsumer):
         for page in self._read_pages():
             for record in page.records:
                 yield record
-                raise_if_canceled(self._cancel)
+                if self._cancel is not None:
+                    raise_if_canceled(self._cancel)
 
     def pages(self) -> Iterable[Page]:
         """Yield whole pages. Save a page's cursor with its results to process it exactly once."""
@@ -193,7 +194,8 @@ class AsyncConsumer(BaseConsumer):
         async for page in self._read_pages():
             for record in page.records:
                 yield record
-                raise_if_canceled(self._cancel)
+                if self._cancel is not None:
+                    raise_if_canceled(self._cancel)
 
     def pages(self) -> AsyncIterable[Page]:
         """Yield whole pages. Save a page's cursor with its results to process it exactly once."""

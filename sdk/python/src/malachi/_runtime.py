@@ -65,7 +65,7 @@ class Monitor(ABC):
     """A reentrant lock, and a way to wait for changes of the state that it guards."""
 
     def __init__(self) -> None:
-        self.lock = threading.Condition()
+        self.lock = threading.RLock()
 
     @abstractmethod
     def notify(self) -> None:
@@ -163,12 +163,16 @@ class Runtime(ABC):
 
 
 class _ThreadMonitor(Monitor):
+    def __init__(self) -> None:
+        super().__init__()
+        self._condition = threading.Condition(self.lock)
+
     def notify(self) -> None:
-        self.lock.notify_all()
+        self._condition.notify_all()
 
     async def _wait(self, done: Callable[[], bool], seconds: float) -> None:
         with self.lock:
-            self.lock.wait_for(done, seconds)
+            self._condition.wait_for(done, seconds)
 
 
 class _Threads(Runtime):

@@ -68,7 +68,8 @@ def lease_clock() -> Callable[[], float]:
     def now() -> float:
         nonlocal offset
         monotonic = time.monotonic()
-        offset = max(offset, time.time() - monotonic)
+        if (ahead := time.time() - monotonic) > offset:
+            offset = ahead
         return monotonic + offset
 
     return now
