@@ -1,5 +1,7 @@
 /** A smaller body fits in one packet anyway. */
 const minBytes = 1024;
+/** Random data is the slowest to compress, so a sample decides. */
+const sampleBytes = 16 << 10;
 const maxSkipped = 256;
 
 type Bytes = Uint8Array<ArrayBuffer>;
@@ -20,8 +22,9 @@ export class Compressor {
   async compress(init: RequestInit): Promise<RequestInit> {
     const plain = init.body as Bytes;
     if (plain.length < minBytes || this.#skip-- > 0) return init;
-    const body = await gzip(plain);
-    if (body.length > 0.9 * plain.length) {
+    let body = await shrink(plain.subarray(0, sampleBytes));
+    if (body && plain.length > sampleBytes) body = await shrink(plain);
+    if (!body) {
       this.#skip = this.#penalty = Math.min(4 * this.#penalty, maxSkipped);
       return init;
     }
@@ -30,6 +33,11 @@ export class Compressor {
     headers.set("Content-Encoding", "gzip");
     return { ...init, headers, body };
   }
+}
+
+async function shrink(data: Bytes): Promise<Bytes | undefined> {
+  const compressed = await gzip(data);
+  return compressed.length > 0.9 * data.length ? undefined : compressed;
 }
 
 async function gzip(data: Bytes): Promise<Bytes> {

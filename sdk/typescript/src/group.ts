@@ -124,7 +124,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
   }
 
   async *[Symbol.asyncIterator](): AsyncGenerator<ConsumerRecord, void> {
-    for await (const records of this.#run(singly)) yield* records;
+    for await (const records of this.#run(singly)) yield records[0] as ConsumerRecord;
   }
 
   /** Yields the records page by page, for handlers that write them in bulk. */
