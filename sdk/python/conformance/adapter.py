@@ -103,6 +103,14 @@ class Job:
         if size != self.job["count"] * 1024:
             raise RuntimeError(f"read {size} bytes")
 
+    def bench_group(self) -> None:
+        self.ask("ready")
+        remaining = self.job["count"] * 1024
+        with GroupConsumer(self.client, self.topic, "g") as member:
+            for record in member:
+                if not (remaining := remaining - len(record.value)):
+                    member.stop()
+
 
 for line in sys.stdin:
     threading.Thread(target=Job(line.strip()).run, daemon=True).start()

@@ -121,6 +121,14 @@ class Job:
         if size != self.job["count"] * 1024:
             raise RuntimeError(f"read {size} bytes")
 
+    async def bench_group(self) -> None:
+        await self.ask("ready")
+        remaining = self.job["count"] * 1024
+        async with AsyncGroupConsumer(self.client, self.topic, "g") as member:
+            async for record in member:
+                if not (remaining := remaining - len(record.value)):
+                    member.stop()
+
 
 loop = asyncio.new_event_loop()
 threading.Thread(target=loop.run_forever, daemon=True).start()

@@ -12,7 +12,7 @@ import {
 } from "@malachilog/client";
 
 interface Job {
-  op: "produce" | "flush" | "consume" | "group" | "subscribe" | "create" | "bench-produce" | "bench-consume";
+  op: "produce" | "flush" | "consume" | "group" | "subscribe" | "create" | `bench-${"produce" | "consume" | "group"}`;
   servers: string[];
   protocol: "connect" | "grpc-web";
   discovery: boolean;
@@ -157,6 +157,12 @@ export async function runJob(url: string): Promise<void> {
       await ask("ready");
       for await (const { value } of new Consumer(client, topic, { exitAtEnd: true })) bytes += value.length;
       if (bytes !== job.count * 1024) throw new Error(`read ${bytes} bytes`);
+    },
+    async "bench-group"() {
+      const reader = new GroupConsumer(client, topic, "g");
+      let remaining = job.count * 1024;
+      await ask("ready");
+      for await (const { value } of reader) if ((remaining -= value.length) === 0) reader.stop();
     },
   };
   void ask("interrupt").then(act);
