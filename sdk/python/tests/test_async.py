@@ -74,6 +74,15 @@ def test_a_second_event_loop_is_refused_until_the_first_has_finished(serve: Serv
     assert b"".join(record.value for record in group.produced) == b"ab012"
 
 
+def test_a_loop_that_was_closed_with_unflushed_records_is_named(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    producer = AsyncProducer(AsyncClient(serve(FakeGroup(0)).url), "t")
+    with asyncio.Runner() as first, monkeypatch.context() as patch:
+        first.run(producer.enqueue("a"))
+        patch.setattr(first.get_loop(), "is_closed", lambda: True)  # a real close would leak its task
+        with pytest.raises(MalachiError, match="closed with unflushed records, which may be lost"):
+            asyncio.run(producer.flush())
+
+
 def test_the_failure_of_a_canceled_send_fails_every_waiting_flush(serve: Serve) -> None:
     arrived, gate = threading.Event(), threading.Event()
 

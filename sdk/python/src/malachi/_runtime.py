@@ -263,6 +263,12 @@ class Tasks(Runtime):
         check_fork()
         with self._lock:
             if self._loop and (self._loop.is_running() or not all(task.done() for task in list(self._writers))):
+                if self._loop.is_closed():
+                    raise MalachiError(
+                        Code.FAILED_PRECONDITION,
+                        "the event loop of this AsyncClient was closed with unflushed records, which may be lost: "
+                        "create a new client, and flush or close its producers before you close their loop",
+                    )
                 raise MalachiError(
                     Code.FAILED_PRECONDITION,
                     "this AsyncClient belongs to another event loop, which is still running or has unflushed records: "
