@@ -37,6 +37,7 @@ Workloads:
   idle      memory and CPU with -topics topics of one record each
   backlog   reading -backlog bytes after a restart, and again from the cache
   rate      -rate records/s to one topic, with a consumer
+  mixed     -rate records/s to three groups, while -backlog is read from the bucket
   topics    -rate records/s to -topics topics
   failover  the longest write after the leader is killed
 

@@ -31,6 +31,7 @@ func goals() []goal {
 		{"against the bare loop", "w4", Records, Malachi, Loop, atLeast, 0.6},
 		{"device bytes per payload byte", "steady", Amplification, Malachi, "", atMost, 3.5},
 		{"with TLS and authorization, against without", "w2", Megabytes, MalachiTLS, Malachi, atLeast, 0.75},
+		{"delivery p99 beside a consumer of the bucket, against without", "mixed", Slowdown, Malachi, "", atMost, 1.5},
 		{"resident MB", "idle", ResidentMB, Malachi, "", atMost, 250},
 		{"cores", "idle", ServerCores, Malachi, "", atMost, 0.05},
 	}

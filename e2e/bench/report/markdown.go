@@ -110,6 +110,10 @@ func (rs Results) Markdown() string {
 			{"acknowledgement p50", "rate", P50}, {"acknowledgement p99", "rate", P99},
 			{"delivery p99", "rate", Delivery + P99}, {"acknowledgement p99, many topics", "topics", P99},
 		}),
+		figures("Three consumer groups at the tail, and a consumer of the bucket", []column{
+			{"delivery p99, ms", "mixed", Delivery + P99}, {"without that consumer, ms", "mixed", UndisturbedP99},
+			{"read from the bucket, MB/s", "mixed", ColdRead},
+		}),
 		figures("Backlog and failover", []column{
 			{"cold read, MB/s", "backlog", ColdRead}, {"warm read, MB/s", "backlog", WarmRead},
 			{"longest write after the leader is killed, s", "failover", PauseSeconds},

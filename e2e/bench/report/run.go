@@ -34,6 +34,9 @@ const (
 	ColdRead      = "cold_read_mb_per_s"
 	WarmRead      = "warm_read_mb_per_s"
 	PauseSeconds  = "longest_write_s"
+
+	UndisturbedP99 = "undisturbed_delivery_p99_ms"
+	Slowdown       = "delivery_p99_slowdown"
 )
 
 // The targets. Another build of Malachi has "=" and its name appended.

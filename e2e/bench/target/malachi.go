@@ -2,7 +2,10 @@ package target
 
 import (
 	"context"
+	"crypto/rand"
+	"errors"
 	"fmt"
+	"iter"
 	"net/http"
 	"os"
 	"path/filepath"
@@ -157,7 +160,25 @@ func (m *Malachi) Consume(ctx context.Context, topic string, f func([]byte) bool
 	if err != nil {
 		return err
 	}
-	for r, err := range consumer.Records(ctx) {
+	return passValues(ctx, consumer.Records(ctx), f)
+}
+
+// ConsumeInNewGroup is Consume as the only member of a consumer group.
+func (m *Malachi) ConsumeInNewGroup(ctx context.Context, topic string, f func([]byte) bool) error {
+	c, err := client.New(m.user)
+	if err != nil {
+		return err
+	}
+	defer closeClient(c)
+	member, err := c.ConsumeGroup(topic, strings.ToLower(rand.Text()), client.GroupConfig{})
+	if err != nil {
+		return err
+	}
+	return errors.Join(passValues(ctx, member.Records(ctx), f), member.Leave(ctx))
+}
+
+func passValues(ctx context.Context, records iter.Seq2[client.Record, error], f func([]byte) bool) error {
+	for r, err := range records {
 		if err != nil || !f(r.Value) {
 			return err
 		}

@@ -39,28 +39,43 @@ func measureManyTopics(ctx context.Context, cfg Config, c target.Cluster) (repor
 }
 
 // measureDelivery writes to one topic at a fixed rate while a consumer reads it.
-func measureDelivery(ctx context.Context, cfg Config, c target.Cluster) (m report.Metrics, _ error) {
-	w, err := closedLoop{producers: 1, size: 1024}.open(ctx, c, 1)
+func measureDelivery(ctx context.Context, cfg Config, c target.Cluster) (report.Metrics, error) {
+	return measureTail(ctx, cfg, c, 1, c.(target.Store).Consume)
+}
+
+// consumer calls f with each record of a topic, until f returns false.
+type consumer func(ctx context.Context, topic string, f func(value []byte) bool) error
+
+// measureTail writes to a new topic at a fixed rate, while each consumer reads all of it.
+func measureTail(
+	ctx context.Context, cfg Config, c target.Cluster, producers int, consumers ...consumer,
+) (m report.Metrics, _ error) {
+	w, err := closedLoop{producers: producers, size: 1024}.open(ctx, c, 1)
 	if err != nil {
 		return nil, err
 	}
 	defer w.close()
-	w.senders[0].stamped = true
+	for _, s := range w.senders {
+		s.stamped = true
+	}
 	warmup, counted := fixedRate(cfg, cfg.Warmup), fixedRate(cfg, cfg.Duration)
 	ctx, cancel := context.WithTimeout(ctx, cfg.Warmup+cfg.Duration+2*patience)
 	defer cancel()
-	var read int64
-	delivery := load.NewRecorder()
+	var deliveries []*load.Recorder
 	g, running := errgroup.WithContext(ctx)
-	g.Go(func() error {
-		return c.(target.Store).Consume(running, w.topics[0], func(value []byte) bool {
-			read++
-			if read > warmup.Records {
-				delivery.Record(time.Since(time.Unix(0, int64(binary.LittleEndian.Uint64(value)))))
-			}
-			return read < warmup.Records+counted.Records
+	for _, consume := range consumers {
+		read, delivery := int64(0), load.NewRecorder()
+		deliveries = append(deliveries, delivery)
+		g.Go(func() error {
+			return consume(running, w.topics[0], func(value []byte) bool {
+				read++
+				if read > warmup.Records {
+					delivery.Record(time.Since(time.Unix(0, int64(binary.LittleEndian.Uint64(value)))))
+				}
+				return read < warmup.Records+counted.Records
+			})
 		})
-	})
+	}
 	g.Go(func() (err error) {
 		if err = w.warmUp(running, warmup); err == nil {
 			m, err = w.measure(running, cfg.Dir, counted)
@@ -70,7 +85,7 @@ func measureDelivery(ctx context.Context, cfg Config, c target.Cluster) (m repor
 	if err := g.Wait(); err != nil {
 		return nil, err
 	}
-	addLatencies(m, report.Delivery, load.Summary(delivery))
+	addLatencies(m, report.Delivery, load.Summary(deliveries...))
 	return m, w.checkCounts(ctx)
 }
 

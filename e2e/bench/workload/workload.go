@@ -61,6 +61,7 @@ func All() []Workload {
 		{Name: "idle", Reads: true, Run: measureIdle},
 		{Name: "backlog", Reads: true, Restarts: true, Run: measureBacklog},
 		{Name: "rate", Reads: true, Run: measureDelivery},
+		{Name: "mixed", Reads: true, Tiers: true, Run: measureMixed},
 		{Name: "topics", Reads: true, Run: measureManyTopics},
 		{Name: "failover", Reads: true, Restarts: true, Run: measureFailover},
 	}
