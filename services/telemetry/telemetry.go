@@ -113,7 +113,7 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 			&t.quorum, "malachi.quorum.wait",
 			"Time from the arrival of a batch at the primary until a quorum has fsynced it.", diskLatencyBuckets,
 		},
-		{&t.barrier, "malachi.journal.barrier.duration", "Fsync latency of journal group commits.", diskLatencyBuckets},
+		{&t.barrier, "malachi.journal.barrier.duration", "Write and fsync latency of group commits.", diskLatencyBuckets},
 		{
 			&t.requests, "malachi.bucket.request.duration",
 			"Duration of bucket requests by operation, outcome and price class. For gets, time to first byte.",

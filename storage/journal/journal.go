@@ -117,7 +117,7 @@ type Stats struct {
 	Groups, Entries, Bytes uint64 // written; Bytes on the device, padding included
 	Appended               uint64 // bytes of client appends that were queued
 	Placed                 uint64 // bytes of them that were written only to segment files
-	Barriers               uint64 // device barriers: one per group, two per prepared file
+	Barriers               uint64 // device barriers: one per group and placed run, two per prepared file
 	LastGroup              uint64 // number of the newest durable group
 	FilesInUse, FilesFree  int
 	Pending                int64 // bytes appended and not yet applied
@@ -130,7 +130,7 @@ type group struct {
 	n       int    // filled, group header space included
 	entries []Entry
 	bytes   int64 // of entry data
-	placed  int64 // bytes of it that the Placer has written
+	placed  []*Run
 }
 
 // maxLent is how many groups the consumer may hold with the buffers they were written from. A
@@ -479,7 +479,10 @@ func (j *Journal) recordWrite(f *file, number uint64, size int, g *group) {
 	j.stats.Groups++
 	j.stats.Barriers++
 	j.stats.Entries += uint64(len(g.entries))
-	j.stats.Placed += uint64(g.placed)
+	for _, r := range g.placed {
+		j.stats.Barriers++
+		j.stats.Placed += uint64(r.Body().Len())
+	}
 	j.stats.Bytes += uint64(size)
 }
 

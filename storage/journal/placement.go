@@ -70,8 +70,8 @@ func (j *Journal) placeRuns(g *group) (*group, error) {
 	placed := make(map[storage.SegmentID]*Run, len(runs))
 	for _, r := range runs {
 		placed[r.Segment] = r
-		g.placed += r.Body().Len()
 	}
+	g.placed = runs
 	short := &group{buf: j.shortBuf, n: groupHeaderSize}
 	for i, e := range g.entries {
 		if r := placed[e.Segment]; r != nil && e.Extent.Len() > 0 {

@@ -145,7 +145,7 @@ func (s *Store) applyEntries(g journal.Group) error {
 
 // applyBatches writes a replica's consecutive batches of one group, and makes them readable.
 func (s *Store) applyBatches(r *replica, entries []journal.Entry) error {
-	for data := range joinEntries(entries, &s.joined) {
+	for data := range s.joinEntries(entries) {
 		if err := s.applyBytes(r, data, entries[len(entries)-1].Placed); err != nil {
 			return err
 		}
@@ -153,10 +153,11 @@ func (s *Store) applyBatches(r *replica, entries []journal.Entry) error {
 	return nil
 }
 
-// joinEntries yields the entries' data. Small entries are coalesced in buf; large ones are not
-// copied.
-func joinEntries(entries []journal.Entry, buf *[]byte) iter.Seq[[]byte] {
+// joinEntries yields the entries' data. Small entries are coalesced; large ones are not copied.
+func (s *Store) joinEntries(entries []journal.Entry) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
+		buf := s.joinBuffers.Get().(*[]byte)
+		defer s.joinBuffers.Put(buf)
 		for len(entries) > 0 {
 			n, size := 1, len(entries[0].Data)
 			for n < len(entries) && len(entries[n].Data) < largeBytes && size+len(entries[n].Data) <= joinBytes {

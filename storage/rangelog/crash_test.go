@@ -123,7 +123,7 @@ func (c *script) open() bool {
 	if !c.check(err) {
 		return false
 	}
-	c.s = s
+	c.s, s.placeWorkers = s, 1
 	return true
 }
 

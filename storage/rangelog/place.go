@@ -3,6 +3,7 @@ package rangelog
 import (
 	"errors"
 	"fmt"
+	"slices"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/journal"
@@ -18,59 +19,45 @@ func (s *Store) SetLevel(l storage.Level) {
 	}
 }
 
-// placeBodies is the journal's Placer. The bytes pass through the page cache, where consumers and
-// uploads find them.
-func (s *Store) placeBodies(runs []*journal.Run) (placed []*journal.Run, err error) {
-	var files []vfs.File
-	defer func() {
-		for _, f := range files {
-			err = errors.Join(err, f.Close())
+// placeBodies is the journal's Placer. The runs are written concurrently, so that their fsyncs can
+// share a commit of the file system and a flush of the device.
+func (s *Store) placeBodies(runs []*journal.Run) ([]*journal.Run, error) {
+	err := forEachWithin(s.placeWorkers, len(runs), func(i int) error {
+		if err := s.placeBody(runs[i]); isOutOfDescriptors(err) {
+			runs[i] = nil
+		} else if err != nil {
+			return fmt.Errorf("write segment %s: %w", runs[i].Segment, err)
 		}
-	}()
-	for _, run := range runs {
-		f, err := s.openForPlacing(s.lookup(run.Segment))
-		if isOutOfDescriptors(err) {
-			break
-		}
-		if err == nil {
-			files = append(files, f)
-			err = s.writeBody(f, run)
-		}
-		if err != nil {
-			return nil, fmt.Errorf("write segment %s: %w", run.Segment, err)
-		}
-	}
-	for i, f := range files {
-		if err := f.Sync(); err != nil {
-			return nil, fmt.Errorf("sync segment %s: %w", runs[i].Segment, err)
-		}
-	}
-	return runs[:len(files)], nil
+		return nil
+	})
+	return slices.DeleteFunc(runs, func(r *journal.Run) bool { return r == nil }), err
 }
 
-// openForPlacing makes the file's name durable, and opens it. The kernel reports a write error once
-// per descriptor, so on a shared one a checkpoint's fsync could consume the error (INV-D8).
-func (s *Store) openForPlacing(r *replica) (vfs.File, error) {
+// placeBody makes a run's body durable in reserved space. The bytes pass through the page cache,
+// where consumers and uploads find them.
+func (s *Store) placeBody(run *journal.Run) (err error) {
+	r := s.lookup(run.Segment)
 	if !r.nameDurable {
 		if err := s.syncParentDirs(r.name); err != nil {
-			return nil, err
+			return err
 		}
 		r.nameDurable = true
 	}
-	return s.fs.OpenWrite(r.name)
-}
-
-// writeBody writes into reserved space, and starts the writeback so that those of a group overlap.
-func (s *Store) writeBody(f vfs.File, run *journal.Run) error {
-	body, pos := run.Body(), run.From
-	for data := range joinEntries(run.Entries, &s.placeBuf) {
-		if err := writeWithin(f, body, data, pos); err != nil {
+	// The kernel reports a write error once per descriptor, so on a shared one a checkpoint's fsync
+	// could consume the error (INV-D8).
+	f, err := s.fs.OpenWrite(r.name)
+	if err != nil {
+		return err
+	}
+	defer func() { err = errors.Join(err, f.Close()) }()
+	pos := run.From
+	for data := range s.joinEntries(run.Entries) {
+		if err := writeWithin(f, run.Body(), data, pos); err != nil {
 			return err
 		}
 		pos += int64(len(data))
 	}
-	f.StartWriteback(body.From, body.Len())
-	return nil
+	return f.Sync()
 }
 
 // writeWithin writes the part of data, which belongs at pos, that is inside span.

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"sync"
 	"testing"
 	"testing/synctest"
 
@@ -190,6 +191,45 @@ func TestLargeAppendIsJournaledWhereItCannotBePlaced(t *testing.T) {
 	}
 }
 
+// Each fsync waits until all have begun. One that fails then fails the whole group.
+func TestSegmentsOfOneGroupAreSyncedConcurrently(t *testing.T) {
+	ids := []storage.SegmentID{segA, segB, segC}
+	for _, failure := range []error{nil, faultfs.ErrInjected} {
+		scripted(t, func(c *script) {
+			c.s.placeWorkers = diskWorkers
+			c.s.SetLevel(journal.LevelPlaced)
+			for _, id := range ids {
+				c.create(id, 0)
+				c.extendTo(id, vfs.BlockSize-200)
+			}
+			c.flush()
+			var begun sync.WaitGroup
+			begun.Add(len(ids))
+			c.fs.Inject(func(op faultfs.Op) error {
+				if op.Kind != faultfs.Sync {
+					return nil
+				}
+				begun.Done()
+				if begun.Wait(); op.Name == layout.FileName(segB) {
+					return failure
+				}
+				return nil
+			})
+			acked := c.w.acked
+			for _, id := range ids {
+				c.extendTo(id, 2*vfs.BlockSize)
+			}
+			_, err := c.s.j.WriteGroup()
+			wantErr(c.t, "write", err, failure)
+			if (c.w.acked > acked) != (failure == nil) {
+				c.t.Errorf("with the error %v, %d appends were acknowledged", failure, c.w.acked-acked)
+			}
+			_, err = recoverWorld(c.m.CrashClone(nil), c.w)
+			c.check(err)
+		})
+	}
+}
+
 // Damage to a placed body affects only its replica, and is never taken for a torn write, not even
 // in the journal's last group.
 func TestDamagedPlacedBodyIsReported(t *testing.T) {
@@ -201,6 +241,8 @@ func TestDamagedPlacedBodyIsReported(t *testing.T) {
 		if err != nil || report.Records != 7 || report.Batches != 7 {
 			c.t.Errorf("without damage: %+v, %v", report, err)
 		}
+		dump := func(m vfs.FS) error { return layout.Dump(m, segA, func(layout.Piece) error { return nil }) }
+		c.check(dump(c.m))
 		for what, damage := range map[string]func(*memfs.FS){
 			"first group": func(m *memfs.FS) { rot(c.t, m, name, vfs.BlockSize) },
 			"last group":  func(m *memfs.FS) { rot(c.t, m, name, 7*vfs.BlockSize-1) },
@@ -210,6 +252,9 @@ func TestDamagedPlacedBodyIsReported(t *testing.T) {
 			damage(m)
 			_, err := layout.Verify(m, nil)
 			wantErr(c.t, what+", offline", err, storage.ErrCorrupt)
+			if dump(m) == nil {
+				c.t.Errorf("%s: the dump reports no damage", what)
+			}
 			s, err := openOn(m)
 			c.check(err)
 			wantErr(c.t, what, s.Rejoin(context.Background(), segA), storage.ErrDamaged)

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"sort"
 	"sync"
-	"sync/atomic"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -35,6 +34,8 @@ func Open(cfg Config, deps Deps) (*Store, error) {
 		busy:         map[storage.SegmentID]struct{}{},
 		unsyncedDirs: map[string]struct{}{},
 		failedSignal: make(chan struct{}),
+		placeWorkers: diskWorkers,
+		joinBuffers:  sync.Pool{New: func() any { return new([]byte) }},
 	}
 	s.files = openfiles.New(s.fs, cfg.OpenFiles, s.fail)
 	s.recovered.Damaged = map[storage.SegmentID]error{}
@@ -124,28 +125,6 @@ func (s *Store) replay(found *journal.Recovered) error {
 		}
 	}
 	return err
-}
-
-// forEachParallel calls fn for 0 to n-1, concurrently if n is large, because a cold start mostly
-// waits for the disk.
-func forEachParallel(n int, fn func(i int) error) error {
-	const few, atOnce = 64, 16
-	workers := atOnce
-	if n < few {
-		workers = 1
-	}
-	var wg sync.WaitGroup
-	var next atomic.Int64
-	errs := make([]error, workers)
-	for w := range workers {
-		wg.Go(func() {
-			for i := next.Add(1) - 1; i < int64(n) && errs[w] == nil; i = next.Add(1) - 1 {
-				errs[w] = fn(int(i))
-			}
-		})
-	}
-	wg.Wait()
-	return errors.Join(errs...)
 }
 
 // recoverReplica opens the file of a checkpointed segment. Bytes past the checkpoint are ignored,

@@ -86,13 +86,13 @@ type Store struct {
 	// applyMu is held while a commit group is applied and while a checkpoint is captured, so a
 	// checkpoint never reflects part of a group.
 	applyMu                sync.Mutex
-	joined                 []byte // small batches copied together for one write; guarded by applyMu
 	applied                uint64 // newest group that was applied
 	hot                    hotPages
 	changedSinceCheckpoint bool // checkpoint entries do not count
 
-	placing  atomic.Bool // see SetLevel
-	placeBuf []byte      // like joined; owned by the journal's writer
+	placing      atomic.Bool // see SetLevel
+	placeWorkers int         // 1 in tests that need a fixed order of file operations
+	joinBuffers  sync.Pool   // of *[]byte
 
 	dirMu         sync.Mutex // making and removing of directories
 	checkpointing atomic.Bool

@@ -19,7 +19,8 @@ type Piece struct {
 }
 
 // Dump calls fn with a segment file's header, each valid batch, and the footer if present. It
-// writes nothing. Errors: storage.ErrUnknownSegment, or *FileDamage after the last valid piece.
+// writes nothing, and omits batches that a replay of the journal has yet to complete. Errors:
+// storage.ErrUnknownSegment, or *FileDamage after the last valid piece.
 func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 	name := FileName(id)
 	f, err := fsys.Open(name)
@@ -50,8 +51,20 @@ func Dump(fsys vfs.FS, id storage.SegmentID, fn func(Piece) error) (err error) {
 	err = segment.Scan(f, &t, limit, func(b *batch.Header, _ []byte) error {
 		return fn(Piece{Pos: t.Pos - int64(b.Size()), Batch: b})
 	})
+	if errors.Is(err, storage.ErrCorrupt) && awaitsReplay(fsys, id, f, t.Pos) {
+		return nil
+	}
 	if err != nil || ferr != nil {
 		return AsFileDamage(name, err)
 	}
 	return fn(Piece{Pos: footer.Pos, Footer: &footer})
+}
+
+// awaitsReplay reports whether recovery will complete or truncate the file from pos on.
+func awaitsReplay(fsys vfs.FS, id storage.SegmentID, f vfs.File, pos int64) bool {
+	v := &verifier{fs: fsys, want: map[storage.SegmentID]*expected{}}
+	_, err := v.readJournal()
+	w := v.want[id]
+	return err == nil && w != nil && !w.sealed && !w.dropped && pos >= w.checkpoint.Pos &&
+		w.verifyPlaced(FileName(id), f) == nil
 }
