@@ -188,7 +188,10 @@ type ProduceResult struct {
 	Parts []*ProducePart `protobuf:"bytes,8,rep,name=parts,proto3" json:"parts,omitempty"`
 	// Number of ranges that the batch spanned, or 0 for one. An SDK can use it as a hint to send
 	// narrower batches.
-	Ranges        int32 `protobuf:"varint,9,opt,name=ranges,proto3" json:"ranges,omitempty"`
+	Ranges int32 `protobuf:"varint,9,opt,name=ranges,proto3" json:"ranges,omitempty"`
+	// Routing hint, with `producer` and a `Malachi-Zone` header: a `sequence` for the next request
+	// that is likely to send its keyless records to a primary in that zone. Otherwise 0.
+	NextSequence  uint64 `protobuf:"varint,10,opt,name=next_sequence,json=nextSequence,proto3" json:"next_sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -282,6 +285,13 @@ func (x *ProduceResult) GetParts() []*ProducePart {
 func (x *ProduceResult) GetRanges() int32 {
 	if x != nil {
 		return x.Ranges
+	}
+	return 0
+}
+
+func (x *ProduceResult) GetNextSequence() uint64 {
+	if x != nil {
+		return x.NextSequence
 	}
 	return 0
 }
@@ -542,7 +552,12 @@ func (x *GetRoutesResponse) GetLevel() uint32 {
 type Route struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The part of the keyspace that this entry covers.
-	Slice         *KeySlice `protobuf:"bytes,1,opt,name=slice,proto3" json:"slice,omitempty"`
+	Slice *KeySlice `protobuf:"bytes,1,opt,name=slice,proto3" json:"slice,omitempty"`
+	// With a `Malachi-Zone` header: keyless records should prefer this range, because its primary is
+	// in that zone or is not chosen yet.
+	Preferred bool `protobuf:"varint,2,opt,name=preferred,proto3" json:"preferred,omitempty"`
+	// With a `Malachi-Zone` header: base URL of the range's primary, if it has one.
+	Server        string `protobuf:"bytes,3,opt,name=server,proto3" json:"server,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -582,6 +597,20 @@ func (x *Route) GetSlice() *KeySlice {
 		return x.Slice
 	}
 	return nil
+}
+
+func (x *Route) GetPreferred() bool {
+	if x != nil {
+		return x.Preferred
+	}
+	return false
+}
+
+func (x *Route) GetServer() string {
+	if x != nil {
+		return x.Server
+	}
+	return ""
 }
 
 // A part of the keyspace: the keys whose xxhash64 starts with a bit prefix.
@@ -653,7 +682,7 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\bproducer\x18\x05 \x01(\tR\bproducer\x12\x1a\n" +
 	"\bsequence\x18\x06 \x01(\x04R\bsequence\"F\n" +
 	"\x0fProduceResponse\x123\n" +
-	"\aresults\x18\x01 \x03(\v2\x19.malachi.v1.ProduceResultR\aresults\"\xd9\x02\n" +
+	"\aresults\x18\x01 \x03(\v2\x19.malachi.v1.ProduceResultR\aresults\"\xfe\x02\n" +
 	"\rProduceResult\x12!\n" +
 	"\frecord_count\x18\x01 \x01(\x05R\vrecordCount\x12\x14\n" +
 	"\x05index\x18\x02 \x01(\x05R\x05index\x12%\n" +
@@ -664,7 +693,9 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\tduplicate\x18\x06 \x01(\bR\tduplicate\x12\x16\n" +
 	"\x06server\x18\a \x01(\tR\x06server\x12-\n" +
 	"\x05parts\x18\b \x03(\v2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n" +
-	"\x06ranges\x18\t \x01(\x05R\x06ranges\"\xa1\x01\n" +
+	"\x06ranges\x18\t \x01(\x05R\x06ranges\x12#\n" +
+	"\rnext_sequence\x18\n" +
+	" \x01(\x04R\fnextSequence\"\xa1\x01\n" +
 	"\vProducePart\x12%\n" +
 	"\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n" +
 	"\x05error\x18\x02 \x01(\v2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n" +
@@ -681,9 +712,11 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\x06routes\x18\x02 \x03(\v2\x11.malachi.v1.RouteR\x06routes\x12!\n" +
 	"\fmeta_version\x18\x03 \x01(\x04R\vmetaVersion\x12\x18\n" +
 	"\aservers\x18\x04 \x03(\tR\aservers\x12\x14\n" +
-	"\x05level\x18\x05 \x01(\rR\x05level\"3\n" +
+	"\x05level\x18\x05 \x01(\rR\x05level\"i\n" +
 	"\x05Route\x12*\n" +
-	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\"8\n" +
+	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x1c\n" +
+	"\tpreferred\x18\x02 \x01(\bR\tpreferred\x12\x16\n" +
+	"\x06server\x18\x03 \x01(\tR\x06server\"8\n" +
 	"\bKeySlice\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n" +
 	"\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n" +

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/produce.proto.
  */
 export const file_malachi_v1_produce: GenFile = /*@__PURE__*/
-  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEikAEKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIPCgdiYXRjaGVzGAMgAygMEhUKDWFsbG93X3BhcnRpYWwYBCABKAgSEAoIcHJvZHVjZXIYBSABKAkSEAoIc2VxdWVuY2UYBiABKAQiPQoPUHJvZHVjZVJlc3BvbnNlEioKB3Jlc3VsdHMYASADKAsyGS5tYWxhY2hpLnYxLlByb2R1Y2VSZXN1bHQigQIKDVByb2R1Y2VSZXN1bHQSFAoMcmVjb3JkX2NvdW50GAEgASgFEg0KBWluZGV4GAIgASgFEhYKDnJlY29yZF9pbmRleGVzGAMgAygFEicKBWVycm9yGAQgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3ISLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhEKCWR1cGxpY2F0ZRgGIAEoCBIOCgZzZXJ2ZXIYByABKAkSJgoFcGFydHMYCCADKAsyFy5tYWxhY2hpLnYxLlByb2R1Y2VQYXJ0Eg4KBnJhbmdlcxgJIAEoBSJ/CgtQcm9kdWNlUGFydBIWCg5yZWNvcmRfaW5kZXhlcxgBIAMoBRInCgVlcnJvchgCIAEoCzIYLm1hbGFjaGkudjEuUHJvZHVjZUVycm9yEi8KC2FwcGVuZF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJWCgxQcm9kdWNlRXJyb3ISDAoEY29kZRgBIAEoCRIPCgdtZXNzYWdlGAIgASgJEicKBmRldGFpbBgDIAEoCzIXLm1hbGFjaGkudjEuRXJyb3JEZXRhaWwiIQoQR2V0Um91dGVzUmVxdWVzdBINCgV0b3BpYxgBIAEoCSJ/ChFHZXRSb3V0ZXNSZXNwb25zZRIRCgl0b3BpY191aWQYASABKAkSIQoGcm91dGVzGAIgAygLMhEubWFsYWNoaS52MS5Sb3V0ZRIUCgxtZXRhX3ZlcnNpb24YAyABKAQSDwoHc2VydmVycxgEIAMoCRINCgVsZXZlbBgFIAEoDSIsCgVSb3V0ZRIjCgVzbGljZRgBIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2UiKQoIS2V5U2xpY2USDgoGcHJlZml4GAEgASgNEg0KBWRlcHRoGAIgASgNMqMBCg5Qcm9kdWNlU2VydmljZRJCCgdQcm9kdWNlEhoubWFsYWNoaS52MS5Qcm9kdWNlUmVxdWVzdBobLm1hbGFjaGkudjEuUHJvZHVjZVJlc3BvbnNlEk0KCUdldFJvdXRlcxIcLm1hbGFjaGkudjEuR2V0Um91dGVzUmVxdWVzdBodLm1hbGFjaGkudjEuR2V0Um91dGVzUmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEikAEKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIPCgdiYXRjaGVzGAMgAygMEhUKDWFsbG93X3BhcnRpYWwYBCABKAgSEAoIcHJvZHVjZXIYBSABKAkSEAoIc2VxdWVuY2UYBiABKAQiPQoPUHJvZHVjZVJlc3BvbnNlEioKB3Jlc3VsdHMYASADKAsyGS5tYWxhY2hpLnYxLlByb2R1Y2VSZXN1bHQimAIKDVByb2R1Y2VSZXN1bHQSFAoMcmVjb3JkX2NvdW50GAEgASgFEg0KBWluZGV4GAIgASgFEhYKDnJlY29yZF9pbmRleGVzGAMgAygFEicKBWVycm9yGAQgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3ISLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhEKCWR1cGxpY2F0ZRgGIAEoCBIOCgZzZXJ2ZXIYByABKAkSJgoFcGFydHMYCCADKAsyFy5tYWxhY2hpLnYxLlByb2R1Y2VQYXJ0Eg4KBnJhbmdlcxgJIAEoBRIVCg1uZXh0X3NlcXVlbmNlGAogASgEIn8KC1Byb2R1Y2VQYXJ0EhYKDnJlY29yZF9pbmRleGVzGAEgAygFEicKBWVycm9yGAIgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3ISLwoLYXBwZW5kX3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlYKDFByb2R1Y2VFcnJvchIMCgRjb2RlGAEgASgJEg8KB21lc3NhZ2UYAiABKAkSJwoGZGV0YWlsGAMgASgLMhcubWFsYWNoaS52MS5FcnJvckRldGFpbCIhChBHZXRSb3V0ZXNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJIn8KEUdldFJvdXRlc1Jlc3BvbnNlEhEKCXRvcGljX3VpZBgBIAEoCRIhCgZyb3V0ZXMYAiADKAsyES5tYWxhY2hpLnYxLlJvdXRlEhQKDG1ldGFfdmVyc2lvbhgDIAEoBBIPCgdzZXJ2ZXJzGAQgAygJEg0KBWxldmVsGAUgASgNIk8KBVJvdXRlEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIRCglwcmVmZXJyZWQYAiABKAgSDgoGc2VydmVyGAMgASgJIikKCEtleVNsaWNlEg4KBnByZWZpeBgBIAEoDRINCgVkZXB0aBgCIAEoDTKjAQoOUHJvZHVjZVNlcnZpY2USQgoHUHJvZHVjZRIaLm1hbGFjaGkudjEuUHJvZHVjZVJlcXVlc3QaGy5tYWxhY2hpLnYxLlByb2R1Y2VSZXNwb25zZRJNCglHZXRSb3V0ZXMSHC5tYWxhY2hpLnYxLkdldFJvdXRlc1JlcXVlc3QaHS5tYWxhY2hpLnYxLkdldFJvdXRlc1Jlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.ProduceRequest
@@ -167,6 +167,14 @@ export type ProduceResult = Message<"malachi.v1.ProduceResult"> & {
    * @generated from field: int32 ranges = 9;
    */
   ranges: number;
+
+  /**
+   * Routing hint, with `producer` and a `Malachi-Zone` header: a `sequence` for the next request
+   * that is likely to send its keyless records to a primary in that zone. Otherwise 0.
+   *
+   * @generated from field: uint64 next_sequence = 10;
+   */
+  nextSequence: bigint;
 };
 
 /**
@@ -318,6 +326,21 @@ export type Route = Message<"malachi.v1.Route"> & {
    * @generated from field: malachi.v1.KeySlice slice = 1;
    */
   slice?: KeySlice | undefined;
+
+  /**
+   * With a `Malachi-Zone` header: keyless records should prefer this range, because its primary is
+   * in that zone or is not chosen yet.
+   *
+   * @generated from field: bool preferred = 2;
+   */
+  preferred: boolean;
+
+  /**
+   * With a `Malachi-Zone` header: base URL of the range's primary, if it has one.
+   *
+   * @generated from field: string server = 3;
+   */
+  server: string;
 };
 
 /**
