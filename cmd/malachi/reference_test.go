@@ -166,6 +166,7 @@ func metricsPage(t *testing.T) string {
 	m.Fetched(storage.TopicUID{1}, 1, 1, 0, nil)
 	m.Committed(0)
 	m.Barrier(0)
+	m.Transferred("read", "a", "b", 1)
 	m.Requested("put", nil, 0)
 	w := httptest.NewRecorder()
 	m.Handler().ServeHTTP(w, httptest.NewRequest(http.MethodGet, "/metrics", nil))

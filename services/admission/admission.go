@@ -39,6 +39,8 @@ type Call struct {
 	Route  string
 	Peer   string // IP address and port
 	Header interface{ Get(string) string }
+	// Zone is the caller's zone as it was sent, or "".
+	Zone string
 	// Request is the *http.Request of an HTTP route, whose names are known before its body.
 	Request any
 	// Stream means that the call can send more than one response.
@@ -121,6 +123,13 @@ func (fixedTerms) Allowance() (int, time.Duration)              { return math.Ma
 func (fixedTerms) Charge(int)                                   {}
 func (fixedTerms) End(_ context.Context, err error) error       { return err }
 
+// Zones locates callers and counts their traffic. See zones.Map for the contracts.
+type Zones interface {
+	Resolve(hint string) string
+	Recommend(zone string) string
+	Count(purpose, zone string, sent, received int)
+}
+
 // Config holds the sizes of the memory budgets, in bytes. Zero values stand for the defaults.
 type Config struct{ RequestBytes, ResponseBytes int64 }
 
@@ -128,6 +137,8 @@ type Config struct{ RequestBytes, ResponseBytes int64 }
 type Deps struct {
 	// Gate decides about every call that is not public. Nil admits all.
 	Gate Gate
+	// Zones is used only for authorized calls. Nil ignores the zones of callers.
+	Zones Zones
 	// WhileHealthy returns a context that is canceled, with the error to report, while this broker
 	// must not serve records.
 	WhileHealthy func() context.Context

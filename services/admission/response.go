@@ -91,6 +91,7 @@ func (t *Ticket) Sent(ctx context.Context, bytes int) {
 	}
 	t.Charge(bytes)
 	t.charged = 0
+	t.countTraffic("fetch", bytes, 0)
 	for t.call.Stream {
 		_, wait := t.Allowance()
 		if wait == 0 {

@@ -231,8 +231,36 @@ func (t *Ticket) Charge(total int) {
 func (t *Ticket) End(ctx context.Context, err error) error {
 	if t.authorized && t.terms.Flow == Writes {
 		t.Charge(int(t.arrived)) // a body that was authorized by its headers, and then failed
+		onWire := t.arrived
+		if t.call.Size > 0 { // arrived may be the decompressed size
+			onWire = min(onWire, t.call.Size)
+		}
+		t.countTraffic("produce", 0, int(onWire))
 	}
 	t.releaseRequest()
 	t.ReleaseResponse()
 	return t.pass.End(ctx, err)
+}
+
+// Zone returns the caller's zone, or "" unless it has named one that has a broker.
+func (t *Ticket) Zone() string {
+	if t.call.Zone == "" || t.controller.deps.Zones == nil {
+		return ""
+	}
+	return t.controller.deps.Zones.Resolve(t.call.Zone)
+}
+
+// ZoneServer returns the base URL of a broker in the caller's zone, or "" if the caller should stay
+// with this one. Guests learn no addresses, and a stream has sent its headers already.
+func (t *Ticket) ZoneServer() string {
+	if t.terms.Guest || t.call.Stream || t.Zone() == "" {
+		return ""
+	}
+	return t.controller.deps.Zones.Recommend(t.Zone())
+}
+
+func (t *Ticket) countTraffic(purpose string, sent, received int) {
+	if t.controller != nil && t.controller.deps.Zones != nil {
+		t.controller.deps.Zones.Count(purpose, t.Zone(), sent, received)
+	}
 }

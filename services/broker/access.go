@@ -43,7 +43,8 @@ func (b *Broker) startGate() {
 	}
 	b.gate = gate.New(gate.Config{AdminKeys: b.cfg.AdminKeys}, deps)
 	b.admission = admission.New(admission.Config{}, admission.Deps{
-		Gate: b.gate, Closing: b.closing, WhileHealthy: func() context.Context { return b.health.WhileHealthy() },
+		Zones: &b.zones,
+		Gate:  b.gate, Closing: b.closing, WhileHealthy: func() context.Context { return b.health.WhileHealthy() },
 	})
 	b.background.Go(func() error { b.gate.Run(b.backgroundCtx); return nil })
 }

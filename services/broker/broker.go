@@ -44,6 +44,7 @@ import (
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/services/users"
+	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/datadir"
 	"github.com/malachilog/malachi/storage/journal"
@@ -67,6 +68,7 @@ type Broker struct {
 	replicas     *replica.Service
 	copies       *heal.Copies
 	router       *router.Router
+	zones        zones.Map
 	coord        *coordinator.Coordinator
 	repair       *repair.Service
 	decommission *decommission.Service

@@ -18,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/services/router"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/telemetry"
+	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/storage/replication"
@@ -25,6 +26,11 @@ import (
 
 // wireServices creates the services and connects them.
 func (b *Broker) wireServices(context.Context) error {
+	b.zones = zones.Map{
+		Own: b.cfg.Attributes[zones.Attribute], State: b.cp.CachedState, Impaired: b.isImpaired, API: b.apiURLOf,
+		Observe: b.telemetry.Transferred,
+	}
+	b.net.peers.Count = b.zones.CountPeer
 	b.wireAccess()
 	b.wireDataPath()
 	b.wireAPI()
@@ -99,6 +105,7 @@ func (b *Broker) wireDataPath() {
 		Peers:       b.net.peers,
 		Cold:        b.tier.Buckets,
 		Impaired:    b.isImpaired,
+		Near:        b.zones.IsNear,
 		Damaged:     b.repair.Upkeep.Damaged,
 		RequestSeal: b.coord.RequestSeal,
 	})
@@ -111,6 +118,7 @@ func (b *Broker) wireAPI() {
 		Self:       b.self,
 		Topics:     b.cp,
 		Replicas:   b.router,
+		InZone:     router.InZone{Router: b.router},
 		ReadFolded: b.tier.Buckets.Page,
 		API:        b.apiURLOf,
 		Servers:    b.listAPIURLs,
@@ -134,6 +142,7 @@ func (b *Broker) wireAPI() {
 		Topics:      b.cp,
 		Heads:       b.coord,
 		Router:      b.router,
+		ZoneOf:      b.zones.Of,
 		API:         b.apiURLOf,
 		Servers:     b.listAPIURLs,
 		Level:       func() storage.Level { return b.cp.CachedState().Level },

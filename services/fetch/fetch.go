@@ -79,6 +79,8 @@ type Deps struct {
 	Self     storage.BrokerID
 	Topics   Topics
 	Replicas Replicas
+	// InZone replaces Replicas for the pages of callers that name their zone.
+	InZone Replicas
 	// ReadFolded returns the segments of a folded entry, from its page in the bucket.
 	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
 	// API returns a broker's base URL, or "", and Servers those of all brokers. If nil, responses
@@ -367,7 +369,9 @@ func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Front
 
 // finishPage completes the result, and reports the page to the metrics and traces.
 func (s *Service) finishPage(t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) {
-	b.result.Server = s.preferredServer(t, f)
+	if b.ticket.Zone() == "" { // the primary may be in another zone
+		b.result.Server = s.preferredServer(t, f)
+	}
 	if s.deps.Observe != nil && !b.opts.Part.Uncounted {
 		s.deps.Observe(t.UID, b.records, b.bytes, time.Since(b.began), nil)
 	}

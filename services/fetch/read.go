@@ -348,7 +348,7 @@ func (s *Service) readPosition(
 		if b.onlyGrown && seg.State == metadata.SegmentOpen && !s.deps.Replicas.Grown(seg, p.Offset) {
 			return nil
 		}
-		got, limit, err := b.readAt(ctx, s.deps.Replicas, seg, p.Offset)
+		got, limit, err := b.readAt(ctx, s.chooseReplicas(b.ticket), seg, p.Offset)
 		if err != nil {
 			return s.asBlockedError(r,
 				fmt.Errorf("fetch from topic %s: %w", t.Name, s.confirmMissingObject(ctx, t, seg, err)))
@@ -364,6 +364,9 @@ func (s *Service) readPosition(
 				Cause:  errNotApplied,
 			}
 		}
+		if seg.State == metadata.SegmentOpen && b.ticket.Zone() != "" {
+			end = min(end, limit.Next()) // more commits during each wait for a follower, so do not chase the end
+		}
 		for _, e := range got {
 			if b.full() || e.Header.Base >= end {
 				return nil
@@ -374,6 +377,13 @@ func (s *Service) readPosition(
 		}
 	}
 	return nil
+}
+
+func (s *Service) chooseReplicas(ticket *admission.Ticket) Replicas {
+	if ticket.Zone() != "" {
+		return s.deps.InZone
+	}
+	return s.deps.Replicas
 }
 
 // readAt reads a segment, skipping primaries that already timed out so that they delay other ranges

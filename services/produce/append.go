@@ -79,7 +79,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 		defer cancel()
 	}
 	for {
-		writes, err := s.parseRequest(t, &req)
+		writes, err := s.parseRequest(t, &req, ticket.Zone())
 		if err != nil {
 			return nil, err
 		}
@@ -90,7 +90,11 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 		ticket.Charge(decoded)
 		c := newCall(s, t, writes, strict)
 		if c.run(ctx); !c.topicDeleted {
-			return s.collectResults(t.UID, writes, strict, began)
+			results, err := s.collectResults(t.UID, writes, strict, began)
+			if err == nil && req.Producer != "" {
+				results[0].NextSequence = s.suggestSequence(t, ticket.Zone(), writes[0].header.Producer, req.Sequence)
+			}
+			return results, err
 		}
 		// The name came from the cache and may belong to a new topic by now. What
 		// went into the deleted one is gone, so the whole request is repeated.

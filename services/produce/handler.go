@@ -43,6 +43,7 @@ func (s *Service) Produce(ctx context.Context, req *v1.ProduceRequest) (*v1.Prod
 func (s *Service) resultToProto(r *Result) *v1.ProduceResult {
 	out := &v1.ProduceResult{
 		RecordCount: int32(r.Records), Index: int32(r.Index), RecordIndexes: r.Indexes, Ranges: int32(len(r.Parts)),
+		NextSequence: r.NextSequence,
 	}
 	if r.Err == nil {
 		out.AppendTime, out.Duplicate = rpc.Timestamp(r.AppendTime), r.Duplicate
@@ -84,10 +85,13 @@ func (s *Service) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.
 	if s.deps.Level != nil {
 		out.Level = uint32(s.deps.Level())
 	}
+	zone := admission.From(ctx).Zone()
 	for _, r := range t.Owners() {
-		out.Routes = append(out.Routes, &v1.Route{
-			Slice: &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)},
-		})
+		route := &v1.Route{Slice: &v1.KeySlice{Prefix: r.Slice.Prefix, Depth: uint32(r.Slice.Depth)}}
+		if route.Preferred = s.isPreferred(r, zone); zone != "" && r.Open != nil {
+			route.Server = s.deps.API(r.Open.Primary())
+		}
+		out.Routes = append(out.Routes, route)
 	}
 	return out, nil
 }

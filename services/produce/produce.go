@@ -5,6 +5,7 @@
 //   - send.go routes a batch to the primary of its range, and splits it if it spans ranges.
 //   - call.go waits for the outcomes and retries in order.
 //   - classify.go decides which errors are retried.
+//   - zone.go steers keyless records to a primary in the caller's zone.
 //   - result.go collects the outcomes.
 //
 // No state or goroutine outlives a request. A batch that falls within one range is not re-encoded.
@@ -58,6 +59,8 @@ type Deps struct {
 	// they are nil, responses carry no routing hints.
 	API     func(storage.BrokerID) string
 	Servers func() []string
+	// ZoneOf returns a broker's zone. It and API are required for callers that name their zone.
+	ZoneOf func(storage.BrokerID) string
 	// CheckQuorum, if not nil, fails if too few brokers are reachable to commit a write to a topic.
 	CheckQuorum func(topic string) error
 	// Level, if not nil, returns the cluster's feature level.

@@ -4,7 +4,6 @@ import (
 	"crypto/sha256"
 	"errors"
 	"fmt"
-	"math/rand/v2"
 	"unicode/utf8"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -22,7 +21,7 @@ const (
 
 // parseRequest validates a request and converts it to writes. One invalid record or batch rejects
 // the whole request before anything is appended.
-func (s *Service) parseRequest(t *metadata.Topic, req *Request) ([]*write, error) {
+func (s *Service) parseRequest(t *metadata.Topic, req *Request, zone string) ([]*write, error) {
 	idempotent := req.Producer != "" || req.Sequence != 0
 	switch {
 	case req.countRecords() > 0 && len(req.Batches) > 0:
@@ -41,7 +40,7 @@ func (s *Service) parseRequest(t *metadata.Topic, req *Request) ([]*write, error
 	if idempotent {
 		return fromIdempotentRecords(req, now)
 	}
-	return fromRecords(t, req.Records, now)
+	return fromRecords(t, req.Records, s.chooseKeyless(t, zone), now)
 }
 
 func fromBatches(batches [][]byte) ([]*write, error) {
@@ -83,9 +82,8 @@ func wrapBatchError(i int, err error) error {
 }
 
 // fromRecords builds one batch per range, ordered by each range's first record. All keyless records
-// of a request go to one random position.
-func fromRecords(t *metadata.Topic, records Records, now storage.Time) ([]*write, error) {
-	keyless := storage.Position(rand.Uint64())
+// of a request go to the position keyless.
+func fromRecords(t *metadata.Topic, records Records, keyless storage.Position, now storage.Time) ([]*write, error) {
 	var writes []*write
 	builders := map[storage.RangeID]*builder{}
 	for i := range records.Len() {

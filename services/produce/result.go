@@ -23,6 +23,8 @@ type Result struct {
 	Duplicate  bool
 	// Primary is the broker that took them, or 0 if they were split.
 	Primary storage.BrokerID
+	// NextSequence, if not 0, keeps the keyless records of the producer's next request in its zone.
+	NextSequence uint64
 	// Parts has the outcome per range, if they were split.
 	Parts []Result
 }

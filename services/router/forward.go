@@ -216,7 +216,9 @@ func (f *forwarder) takeBatches() (taken []forwardedBatch, size int64) {
 
 func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []forwardedBatch) {
 	req := &intrav1.ForwardRequest{From: uint64(f.router.cfg.Self), Boot: uint64(f.router.cfg.Boot), Number: number}
+	size := 0
 	for _, b := range batches {
+		size += len(b.data)
 		req.Batches = append(req.Batches, &intrav1.ForwardedBatch{Segment: rpc.SegmentKey(b.id), Batch: b.data})
 	}
 	ctx, cancel := context.WithTimeout(ctx, f.router.cfg.ProduceDeadline+wire.ReorderWait)
@@ -240,6 +242,7 @@ func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []fo
 		}
 		return
 	}
+	f.router.deps.Peers.Count("forward", f.to, size, 0)
 	for i, b := range batches {
 		a := res.GetAnswers()[i]
 		b.done(wire.Appended{

@@ -66,16 +66,19 @@ func joinReadErrors(errs []error) error {
 	return errors.Join(errs...)
 }
 
-// orderReplicas returns the replicas of a segment with this broker first and impaired brokers last.
+// orderReplicas returns the replicas of a segment with this broker first, then those in its zone,
+// and impaired brokers last.
 func (r *Router) orderReplicas(seg *metadata.Segment) []storage.BrokerID {
 	far := func(b storage.BrokerID) int {
 		switch {
 		case b == r.cfg.Self:
 			return 0
 		case r.deps.Impaired(b):
-			return 2
+			return 3
+		case r.deps.Near(b):
+			return 1
 		}
-		return 1
+		return 2
 	}
 	return slices.SortedStableFunc(slices.Values(seg.Replicas), func(a, b storage.BrokerID) int {
 		return cmp.Compare(far(a), far(b))

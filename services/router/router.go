@@ -3,7 +3,8 @@
 //
 // An open segment is written and read at its primary. A sealed segment is read from the nearest
 // replica, or else from object storage. Appends to a remote primary are batched (forward.go), and
-// consumers that wait on the same remote segment share one long poll (tails.go).
+// consumers that wait on the same remote segment share one long poll (tails.go). InZone reads
+// open segments from a follower instead, if that keeps the records in this broker's zone (zone.go).
 //
 // Run owns all goroutines. A Router keeps no durable state and is safe for concurrent use.
 package router
@@ -45,7 +46,7 @@ type Local interface {
 	Watch(storage.SegmentID, chan<- struct{}) (cancel func())
 }
 
-// Store reads this broker's replicas of sealed segments.
+// Store reads this broker's replicas.
 type Store interface {
 	Read(
 		id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
@@ -71,6 +72,8 @@ type Deps struct {
 	Cold Cold
 	// Impaired reports whether a call to a broker is likely to fail.
 	Impaired func(storage.BrokerID) bool
+	// Near reports whether a broker is in this broker's zone.
+	Near func(storage.BrokerID) bool
 	// Damaged is called when the local replica of a sealed segment is corrupt or missing.
 	Damaged func(storage.SegmentID)
 	// RequestSeal asks the coordinator to seal a segment.
@@ -83,6 +86,8 @@ type Router struct {
 	deps  Deps
 	work  *tasks.Group
 	tails *tails
+
+	lagging, hung penalties // of followers in this zone
 
 	mu         sync.Mutex
 	forwarders map[forwarderKey]*forwarder

@@ -83,8 +83,9 @@ func Handler(s Services, d Deps) http.Handler {
 		AllowOriginFunc: d.Origins.allow,
 		AllowedMethods:  connectcors.AllowedMethods(),
 		AllowedHeaders:  []string{"*"}, // such as traceparent; the origin decides
-		ExposedHeaders:  append(connectcors.ExposedHeaders(), requestIDHeader, codec.ClusterHeader),
-		MaxAge:          7200,
+		ExposedHeaders: append(connectcors.ExposedHeaders(),
+			requestIDHeader, codec.ClusterHeader, codec.ZoneServerHeader),
+		MaxAge: 7200,
 	})
 	api := browsers.Handler(d.Origins.rejectCrossSite(newRouter(s, d).mux))
 	pages := http.NewServeMux()

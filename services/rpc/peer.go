@@ -253,6 +253,10 @@ func toPeerConnectError(err error) error {
 // Peers dials other brokers. Safe for concurrent use. A broker's address is asked for at every
 // call, so it may change at any time.
 type Peers struct {
+	// Count receives the bytes of batches that a call moved. Only the calling side reports them, so
+	// each hop counts once. It may be replaced before the first such call.
+	Count func(purpose string, peer storage.BrokerID, sent, received int)
+
 	// Address returns host:port of a broker's peer port, if known. It must not block.
 	address func(storage.BrokerID) (string, bool)
 	scheme  string
@@ -304,6 +308,7 @@ func NewPeers(address func(storage.BrokerID) (string, bool), t *http.Transport) 
 		dialStream = (&tls.Dialer{Config: t.TLSClientConfig}).DialContext
 	}
 	return &Peers{
+		Count:   func(string, storage.BrokerID, int, int) {},
 		address: address,
 		dial:    dialStream,
 		scheme:  scheme,

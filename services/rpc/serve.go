@@ -54,6 +54,9 @@ func (s *admittedStream) Send(msg any) error {
 	if err := s.ticket.Sending(s.ctx); err != nil {
 		return err
 	}
+	if server := s.ticket.ZoneServer(); server != "" {
+		s.info.ResponseHeader().Set(codec.ZoneServerHeader, server)
+	}
 	if err := s.ServerStream.Send(msg); err != nil {
 		return err
 	}
@@ -140,6 +143,7 @@ func (s *server) serve(
 	if s.Refuse != nil {
 		return s.Refuse()
 	}
+	call.Zone = call.Header.Get(codec.ZoneHeader)
 	inner, cancel := withResponseMargin(ctx)
 	defer cancel()
 	inner, ticket, err := b.admit(inner, s.Admission, call)

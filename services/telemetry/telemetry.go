@@ -55,6 +55,7 @@ type Telemetry struct {
 	fetchBytes     metric.Int64Counter
 	ingestRejected metric.Int64Counter
 	ingestRefused  metric.Int64Counter
+	networkBytes   metric.Int64Counter
 
 	flows  flows
 	topics topicCollector
@@ -64,8 +65,9 @@ type Telemetry struct {
 }
 
 type (
-	callKey    struct{ procedure, code string }
-	requestKey struct{ operation, outcome string }
+	callKey     struct{ procedure, code string }
+	transferKey struct{ purpose, from, to string }
+	requestKey  struct{ operation, outcome string }
 )
 
 // New creates the instruments, and exporters if the environment names an OpenTelemetry collector.
@@ -136,6 +138,10 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 		{&t.fetchPages, "malachi.fetch.pages", "{page}", "Fetched pages."},
 		{&t.fetchRecords, "malachi.fetch.records", "{record}", "Fetched records."},
 		{&t.fetchBytes, "malachi.fetch.bytes", "By", "Fetched bytes."},
+		{
+			&t.networkBytes, "malachi.network.bytes", "By",
+			"Bytes of records on the network, by purpose and pair of zones. Only brokers with a zone count them.",
+		},
 		{
 			&t.ingestRejected, "malachi.ingest.rejected.records", "{record}",
 			"Records that a successful ingestion request left out, by cause.",
@@ -262,6 +268,18 @@ func (t *Telemetry) Fetched(topic storage.TopicUID, records, bytes int, took tim
 	t.fetchPages.Add(context.Background(), 1)
 	t.fetchRecords.Add(context.Background(), int64(records))
 	t.fetchBytes.Add(context.Background(), int64(bytes))
+}
+
+// Transferred counts bytes that went from one zone to another, or within one.
+func (t *Telemetry) Transferred(purpose, from, to string, bytes int) {
+	key := transferKey{purpose, from, to}
+	o, ok := t.options.Load(key)
+	if !ok {
+		o, _ = t.options.LoadOrStore(key, metric.WithAttributeSet(attribute.NewSet(
+			attribute.String("purpose", purpose), attribute.String("from_zone", from),
+			attribute.String("to_zone", to))))
+	}
+	t.networkBytes.Add(context.Background(), int64(bytes), o.(metric.MeasurementOption))
 }
 
 // Handler serves the Prometheus text format.

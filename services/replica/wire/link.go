@@ -76,7 +76,16 @@ func (l *Link) callNumbered(
 	if err != nil {
 		return nil, err
 	}
+	l.countSent(appends)
 	return checkAnswers(res, len(appends))
+}
+
+func (l *Link) countSent(appends []*intrav1.SegmentAppend) {
+	n := 0
+	for _, a := range appends {
+		n += sumBytes(a.GetBatches())
+	}
+	l.Peers.Count("replicate", l.To, n, 0)
 }
 
 func checkAnswers(res *intrav1.ShipResponse, appends int) ([]*intrav1.SegmentAnswer, error) {
@@ -90,6 +99,7 @@ func checkAnswers(res *intrav1.ShipResponse, appends int) ([]*intrav1.SegmentAns
 // blocks while it writes. Calls must not overlap.
 func (l *Link) Ship(appends []*intrav1.SegmentAppend, done Shipped) {
 	if s := l.currentStream(); s != nil {
+		l.countSent(appends)
 		s.send(appends, done)
 		return
 	}

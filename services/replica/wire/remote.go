@@ -46,6 +46,7 @@ type Prefix struct {
 // Remote is a client for the replicas of another broker. A call without a response fails with
 // storage.ErrUnavailable.
 type Remote struct {
+	peers  *rpc.Peers
 	broker storage.BrokerID
 	client intrav1connect.ReplicaServiceClient
 }
@@ -56,7 +57,7 @@ func NewRemote(peers *rpc.Peers, b storage.BrokerID) (*Remote, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &Remote{broker: b, client: intrav1connect.NewReplicaServiceClient(c)}, nil
+	return &Remote{peers: peers, broker: b, client: intrav1connect.NewReplicaServiceClient(c)}, nil
 }
 
 func (r *Remote) wrapError(ctx context.Context, err error) error {
@@ -137,6 +138,11 @@ func (r *Remote) Read(
 	if err != nil {
 		return nil, 0, r.wrapError(ctx, err)
 	}
+	purpose := "read"
+	if req.GetFenced() {
+		purpose = "repair"
+	}
+	r.peers.Count(purpose, r.broker, 0, sumBytes(res.GetBatches()))
 	for _, b := range res.GetBatches() {
 		h, err := batch.Verify(b) // checked at every hop
 		if err != nil {
@@ -145,6 +151,13 @@ func (r *Remote) Read(
 		batches = append(batches, reader.Batch{Header: h, Data: b})
 	}
 	return batches, storage.End(res.GetEnd()), nil
+}
+
+func sumBytes(batches [][]byte) (n int) {
+	for _, b := range batches {
+		n += len(b)
+	}
+	return n
 }
 
 // Tail long-polls for a committed end past req.Beyond.
@@ -166,6 +179,7 @@ func (r *Remote) ReadRaw(
 	res, err := r.client.ReadRaw(ctx, &intrav1.ReadRawRequest{
 		Segment: rpc.SegmentKey(id), Position: pos, MaxBytes: uint32(n),
 	})
+	r.peers.Count("repair", r.broker, 0, len(res.GetData()))
 	return res.GetData(), res.GetTotal(), r.wrapError(ctx, err)
 }
 

@@ -1,0 +1,71 @@
+package router
+
+import (
+	"slices"
+	"testing"
+	"testing/synctest"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+)
+
+func isEven(b storage.BrokerID) bool { return b%2 == 0 }
+
+func TestNearestHealthyReplicaIsChosen(t *testing.T) {
+	type set = []storage.BrokerID
+	r := New(Config{Self: 2}, Deps{Near: isEven, Impaired: func(b storage.BrokerID) bool { return b == 6 }})
+	for _, c := range []struct {
+		replicas, sealedOrder set
+		follower              storage.BrokerID
+	}{
+		{set{1, 4, 2}, set{2, 4, 1}, 2},
+		{set{1, 6, 4}, set{4, 1, 6}, 4},
+		{set{1, 6, 3}, set{1, 3, 6}, 0},
+		{set{4, 2, 1}, set{2, 4, 1}, 0},
+	} {
+		seg := &metadata.Segment{State: metadata.SegmentOpen, Replicas: c.replicas}
+		follower, _ := chooseFollower(seg, 2, isEven, r.deps.Impaired)
+		if order := r.orderReplicas(seg); follower != c.follower || !slices.Equal(order, c.sealedOrder) {
+			t.Errorf("%+v: got follower %d and order %v", c, follower, order)
+		}
+	}
+}
+
+// emptyReplica never has a record.
+type emptyReplica struct {
+	Local
+	onRead func()
+}
+
+func (*emptyReplica) Watch(storage.SegmentID, chan<- struct{}) func() { return func() {} }
+
+func (e *emptyReplica) Read(
+	storage.SegmentID, storage.Offset, storage.End, int, func(int) []byte,
+) ([]reader.Batch, error) {
+	e.onRead()
+	return nil, nil
+}
+
+func TestSlowFollowerDelaysOnlyOneRead(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		tries := 0
+		replica := &emptyReplica{onRead: func() { tries++ }}
+		r := New(Config{Self: 2}, Deps{Local: replica, Store: replica})
+		defer r.work.Stop()
+		read := followerRead{broker: 2, committed: 1}
+		if r.readFollower(t.Context(), read); tries < 2 {
+			t.Error("the first read did not wait for the follower")
+		}
+		tries = 0
+		if r.readFollower(t.Context(), read); tries != 1 || r.hung.has(2) {
+			t.Errorf("the next read made %d tries; hung: %v", tries, r.hung.has(2))
+		}
+		disk := make(chan struct{})
+		defer close(disk)
+		replica.onRead = func() { <-disk }
+		if r.readFollower(t.Context(), read); !r.hung.has(2) {
+			t.Error("a hung disk is not avoided")
+		}
+	})
+}
