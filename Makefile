@@ -176,6 +176,11 @@ STEPS ?= 500
 sim: ## simulate replica sets: fixed and fresh seeds, or SEED=n STEPS=n with its trace
 	go test -count=1 -timeout 15m -run '^TestSimulation$$' -v ./storage/replication -args -sim.seed=$(SEED) -sim.steps=$(STEPS)
 
+.PHONY: zone-traffic
+zone-traffic: build ## count the bytes on the links between three zones (root, tc)
+	CI=true go test -count=1 -v -exec $(CURDIR)/e2e/drill/isolate.sh -run '^TestZoneTraffic$$' ./e2e/drill -args \
+	  -broker=$(abspath bin/malachi) -zone-traffic
+
 DURATION ?= 3m
 .PHONY: chaos
 chaos: $(if $(BROKER),,build) $(if $(NO_S3),,.tools/versitygw) ## random faults on a cluster (root, strace): DURATION=30m SEED=n TOPOLOGY=a,b,c,a,b FAULTS=kill,pause NO_S3=1 BROKER=binary

@@ -57,6 +57,7 @@ type server struct {
 	reportedDown bool      // OnServerChange has reported it unreachable
 	avoidUntil   time.Time // other brokers are preferred until then
 	nextProbe    time.Time
+	failedAt     time.Time // of the last call that it failed
 	probing      bool
 }
 
@@ -78,6 +79,8 @@ type brokers struct {
 	all        []*server
 	configured int // length of the configured prefix of all
 	closed     bool
+
+	local *server // recommended for the client's zone, or nil
 }
 
 // pick returns the healthiest broker. Different values of n spread the load.
@@ -204,6 +207,9 @@ func (b *brokers) recordFailure(s *server, e *Error) {
 	if errors.As(e, new(credentialError)) {
 		return
 	}
+	b.mu.Lock()
+	s.failedAt = time.Now()
+	b.mu.Unlock()
 	if e.local {
 		b.markUnreachable(s, e)
 	} else if e.Code == connect.CodeUnavailable {

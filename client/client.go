@@ -80,6 +80,10 @@ type Config struct {
 	// DisableDiscovery restricts the client to Servers, for example behind a tunnel or a load
 	// balancer.
 	DisableDiscovery bool
+	// Zone is the client's availability zone, as in the brokers' attribute "zone". Consumers then
+	// read from replicas in that zone, and keyless records prefer its primaries. "auto" means the
+	// zone of whichever broker gets a call. A zone without brokers has no effect.
+	Zone string
 	// Credential, if not nil, returns the API key or token to send, or "" for none. It is called
 	// concurrently before each attempt of each call, so it should cache a token and replace it
 	// shortly before it expires. After TOKEN_EXPIRED the client retries up to five times. An error
@@ -205,6 +209,9 @@ func (c Config) Validate() error {
 			errs = append(errs, fmt.Errorf("client config: server %.200q: %w: %w", s, ErrPlaintext, ErrInvalid))
 		}
 	}
+	if strings.ContainsFunc(c.Zone, func(r rune) bool { return r < ' ' || r > '~' }) {
+		bad("client config: Zone is %.40q, want printable ASCII", c.Zone)
+	}
 	d := c.withDefaults()
 	within := func(name string, v, low, high int) {
 		if v < low || v > high {
@@ -317,6 +324,7 @@ func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *b
 	if cfg.Cluster != "" {
 		pin.id.Store(&cfg.Cluster)
 	}
+	var b *brokers
 	dial := func(base string, configured bool) *server {
 		var sender connecthttp.HTTPClient = pin
 		if cfg.Credential != nil {
@@ -326,6 +334,9 @@ func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *b
 			sender = &authorizer{
 				pin: pin, credential: cfg.Credential, base: base, trusted: configured && cfg.Cluster == "",
 			}
+		}
+		if cfg.Zone != "" {
+			sender = &zoneSender{next: sender, brokers: b, zone: cfg.Zone, base: base}
 		}
 		conn := connecthttp.NewTransport(sender, base, options...)
 		callers := connect.NewClient(conn)
@@ -338,7 +349,7 @@ func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *b
 			access:  malachiv1connect.NewAccessServiceClient(callers),
 		}
 	}
-	b := &brokers{
+	b = &brokers{
 		dial: func(base string) *server { return dial(base, false) }, run: run, onChange: cfg.OnServerChange,
 		pin: pin, fixed: cfg.DisableDiscovery, fixedCluster: cfg.Cluster != "", configured: len(cfg.Servers),
 	}

@@ -332,7 +332,7 @@ func (c *Client) retryFrom(
 ) error {
 	deadline := time.Now().Add(c.cfg.DeliveryTimeout)
 	pause := c.backoff()
-	s := first
+	s := c.brokers.preferLocal(first)
 	if s == nil {
 		s = c.brokers.pick(0)
 	}

@@ -326,7 +326,7 @@ func (l *lane) sendWithRetries(ctx context.Context, p *pendingBatch) Result {
 	}
 	l.watchdog = watchdog{brokers: c.brokers}
 	pause := c.backoff()
-	to := l.preferred
+	to := l.chooseServer(p)
 	for {
 		if to == nil {
 			to = c.brokers.pick(l.index)

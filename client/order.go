@@ -24,6 +24,9 @@ func (t *topic) chooseOrderedLane(depth int) {
 
 // nextSequence returns the sequence number of a lane's next batch.
 func (t *topic) nextSequence(l *lane) uint64 {
+	if z := t.zoneRoutes.Load(); z != nil && l.keyless {
+		return z.chooseSequence(l.id, l.next)
+	}
 	s := l.next
 	for t.orderedLane != nil && l.slice.Covers(t.orderedSlice) &&
 		!t.orderedSlice.Holds(batch.KeylessPosition(l.id, s)) {

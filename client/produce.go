@@ -228,6 +228,9 @@ type topic struct {
 	turn         atomic.Uint32 // which keyless lane collects now
 	orderedLane  *lane         // with KeylessInOrder, it or a descendant gets keyless records
 	orderedSlice storage.Slice // with KeylessInOrder, the position of keyless records
+
+	zoneRoutes atomic.Pointer[zoneRoutes] // nil without Config.Zone
+	refreshing atomic.Bool                // zoneRoutes is being fetched
 }
 
 // openLanes fetches the topic's ranges and creates matching lanes.
@@ -250,6 +253,9 @@ func (t *topic) openLanes(ctx context.Context) error {
 	if t.client.cfg.KeylessInOrder {
 		t.chooseOrderedLane(depth)
 		return nil
+	}
+	if t.client.cfg.Zone != "" {
+		t.zoneRoutes.Store(&zoneRoutes{routes, time.Now()})
 	}
 	for i := range t.client.cfg.Lanes {
 		t.keyless = append(t.keyless, newLane(t, uint32(i), true))

@@ -59,6 +59,8 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		"`FILE` with an API key or token (default: $MALACHI_KEY_FILE, $MALACHI_KEY, or the profile's)")
 	root.PersistentFlags().Bool("allow-plaintext", false,
 		"send the key without TLS beyond loopback (default: $MALACHI_ALLOW_PLAINTEXT)")
+	root.PersistentFlags().String("zone", "",
+		"`NAME` of this client's availability zone, to keep its traffic there (default: $MALACHI_ZONE)")
 	root.PersistentFlags().Bool("no-discovery", false,
 		"use only the brokers of --server, not the addresses that they advertise")
 	root.AddCommand(server.Commands(std, root.Version)...)

@@ -144,6 +144,7 @@ func (at target) configure(cmd *cobra.Command, cfg client.Config) (_ client.Conf
 	if cfg.TLS, err = at.tlsConfig(); err != nil {
 		return cfg, err
 	}
+	cfg.Zone, _ = FlagOrEnv(cmd, "zone", "MALACHI_ZONE")
 	fixed, _ := FlagOrEnv(cmd, "no-discovery", "")
 	cfg.DisableDiscovery, cfg.AllowPlaintext = fixed == "true", at.plaintext
 	if err := at.key.configure(&cfg); err != nil {
