@@ -38,6 +38,7 @@ class FakeBroker(ThreadingHTTPServer):
         self.handle = handle
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.cluster = "ours"
+        self.zone_servers: dict[str, str] = {}
         self.calls: list[Call] = []
 
     def stop(self) -> None:
@@ -74,5 +75,7 @@ class _Request(BaseHTTPRequestHandler):
         self.send_header("content-length", str(len(body)))
         if self.server.cluster:
             self.send_header("malachi-cluster", self.server.cluster)
+        if local := self.server.zone_servers.get(self.headers["malachi-zone"] or ""):
+            self.send_header("malachi-zone-server", local)
         self.end_headers()
         self.wfile.write(body)

@@ -2,6 +2,8 @@ import type { Transport } from "@connectrpc/connect";
 import { invalid } from "./errors.js";
 
 const maxDiscovered = 256;
+/** How long a recommendation of a broker is ignored after that broker has failed. */
+const failoverHoldMs = 60_000;
 
 export interface Broker {
   readonly url: string;
@@ -10,6 +12,7 @@ export interface Broker {
   readonly discovered: boolean;
   /** It has responded for the right cluster, and not failed since. Otherwise it is probed first. */
   checked: boolean;
+  failedAt?: number;
 }
 
 /** One URL, several that are separated by commas, or a list. */
@@ -49,9 +52,24 @@ export class Brokers {
   /** Moves on to the next broker, unless a concurrent call has done so. */
   failOver(failed: Broker): void {
     failed.checked = false;
+    failed.failedAt = performance.now();
     if (failed !== this.#current) return;
     const all = [...this.#configured, ...this.#discovered];
     this.#current = all[(all.indexOf(failed) + 1) % all.length] ?? failed;
+  }
+
+  /** Moves to a known broker that `from` has recommended, unless a concurrent call has moved on. */
+  follow(from: Broker, server: string): void {
+    const url = normalize(server);
+    const to = [...this.#configured, ...this.#discovered].find((broker) => broker.url === url);
+    if (!to || from !== this.#current) return;
+    if (performance.now() - (to.failedAt ?? -Infinity) > failoverHoldMs) this.#current = to;
+  }
+
+  /** Adds one discovered broker. */
+  add(server: string): void {
+    const known = this.#discovered.map(({ url }) => url);
+    if (!known.includes(normalize(server) ?? "")) this.discover([...known, server]);
   }
 
   /** Replaces the discovered brokers. A client that uses TLS never adds a plaintext address. */

@@ -15,6 +15,8 @@ import type { Tracer } from "./tracer.js";
 import { type Abortable, abortable, backoffMs, follow, sleep, throwIfAborted } from "./wait.js";
 
 const clusterHeader = "Malachi-Cluster";
+const zoneHeader = "Malachi-Zone";
+const zoneServerHeader = "Malachi-Zone-Server";
 /** Retries are logged once they have lasted this long, and then at most once per interval. */
 const retryWarning = { afterMs: 5000, intervalMs: 30_000 };
 
@@ -27,6 +29,8 @@ export interface ClientOptions {
   allowInsecureCredential?: boolean;
   /** Fail over to the brokers that the cluster advertises. It is on, except in browsers. */
   discovery?: boolean;
+  /** The availability zone in which to keep reads and keyless records, or `auto` for the broker's. */
+  zone?: string | undefined;
   /** The default is `connect`. */
   protocol?: "connect" | "grpc-web";
   /** Replaces the global `fetch`, for example to add tracing headers. */
@@ -69,6 +73,7 @@ export class Connection {
   readonly #brokers: Brokers;
   readonly #credential: CredentialCache | undefined;
   readonly #discovery: boolean;
+  readonly #zone: string;
   /** The first cluster ID seen. It goes with every call, and other clusters refuse those. */
   #cluster: string | null = null;
   #warnAt = 0;
@@ -95,6 +100,10 @@ export class Connection {
     };
     this.requestTimeoutMs = checkRange("requestTimeoutMs", options.requestTimeoutMs ?? 10_000, 1, 3_600_000);
     this.retryTimeoutMs = checkRange("retryTimeoutMs", options.retryTimeoutMs ?? 120_000, 1, Infinity);
+    this.#zone = options.zone ?? "";
+    if (typeof this.#zone !== "string" || /[^ -~]/.test(this.#zone)) {
+      throw invalid("zone is not printable ASCII: use a name such as us-east-1a");
+    }
     this.#discovery = options.discovery ?? !this.inBrowser;
     this.#credential = credential === undefined ? undefined : new CredentialCache(credential, this.requestTimeoutMs);
     this.#brokers = new Brokers(
@@ -175,9 +184,15 @@ export class Connection {
       if (!broker.checked) await this.#probe(broker, signal, Math.min(attemptMs, this.requestTimeoutMs / 2));
       const headers = new Headers(options.headers);
       if (this.#cluster) headers.set(clusterHeader, this.#cluster);
+      if (this.#zone) headers.set(zoneHeader, this.#zone);
       if (token) headers.set("Authorization", `Bearer ${token}`);
       const response = await send(broker, headers, attemptMs);
       this.#cluster ??= response.header.get(clusterHeader);
+      const local = response.header.get(zoneServerHeader);
+      if (local) {
+        if (this.#discovery) this.#brokers.add(local);
+        this.#brokers.follow(broker, local);
+      }
       return response;
     } catch (thrown) {
       const error = this.recordFailure(broker, thrown, signal);

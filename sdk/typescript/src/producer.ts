@@ -59,6 +59,8 @@ interface Sender {
   readonly lane: Lane<Pending, MalachiError>;
   /** The broker's deduplication key. It is never reused, so neither is a sequence. */
   readonly producer: string;
+  /** Added to the lane's sequences, to keep keyless records in the client's zone. */
+  skipped?: number;
   running: boolean;
 }
 
@@ -253,7 +255,7 @@ export class Producer {
 
   /** Performs a lane's steps until it is idle. */
   async #run(sender: Sender): Promise<void> {
-    const { lane, producer } = sender;
+    const { lane } = sender;
     const { signal } = this.#abort;
     let batch = { sequence: 0, start: 0 };
     for (;;) {
@@ -278,7 +280,7 @@ export class Producer {
         }
         case "send": {
           if (batch.sequence !== step.sequence) batch = { sequence: step.sequence, start: performance.now() };
-          const [faults, idempotent] = await this.#attempt(producer, step.sequence, step.items);
+          const [faults, idempotent] = await this.#attempt(sender, step.sequence, step.items);
           const outcomes = lane.finish(faults, idempotent, performance.now());
           for (const o of outcomes) this.#settle(o.item, o.fault, o.unknown);
           const retried = outcomes.length < step.items.length && faults.find((fault) => fault?.temporary);
@@ -289,21 +291,22 @@ export class Producer {
   }
 
   /** Sends a request once. Returns the error of each record, and whether a resend is safe. */
-  async #attempt(
-    producer: string,
-    sequence: number,
-    items: Pending[],
-  ): Promise<[(MalachiError | undefined)[], boolean]> {
+  async #attempt(sender: Sender, sequence: number, items: Pending[]): Promise<[(MalachiError | undefined)[], boolean]> {
     let idempotent = false;
     try {
       idempotent = (await this.#readLevel()) >= idempotentLevel;
-      const stamp = idempotent && { producer, sequence: BigInt(sequence) };
+      const { producer, skipped = 0 } = sender;
+      const stamp = idempotent && { producer, sequence: BigInt(sequence + skipped) };
       const records = items.map((item) => item.encoded);
       const request = produceRequest({ topic: this.#topic, allowPartial: true, ...stamp }, records);
       const options = { signal: this.#abort.signal, retryMs: 0, atMostOnce: true, compressor: this.#compressor };
       const { message } = await this.#connection.unary(ProduceService.method.produce, request, options);
       const errors = errorsByRecord(message, items.length);
       if (errors.some((error) => error?.code === Code.Unavailable)) this.#connection.failOver();
+      // A resend must keep its sequence, so skip only after the whole batch is stored.
+      if (!errors.some(Boolean)) {
+        sender.skipped = Math.max(skipped, Number(message.results[0]?.nextSequence ?? 0) - sequence - 1);
+      }
       return [errors, idempotent];
     } catch (error) {
       return [items.map(() => error as MalachiError), idempotent];

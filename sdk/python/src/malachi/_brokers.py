@@ -1,7 +1,9 @@
 """The addresses of a cluster, and the choice between them."""
 
+import math
 import re
 import threading
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from urllib.parse import urlsplit
@@ -10,6 +12,8 @@ from ._errors import check_type, invalid
 from ._process import reset_after_fork
 
 _MAX_DISCOVERED = 256
+# How long a recommendation of a broker is ignored after that broker has failed.
+_FAILOVER_HOLD_SECONDS = 60
 
 
 @dataclass(eq=False)
@@ -19,6 +23,7 @@ class Broker:
     discovered: bool
     # It has responded for the right cluster, and not failed since. Otherwise it is probed first.
     checked: bool = False
+    failed_at: float = -math.inf
 
 
 class Brokers:
@@ -49,9 +54,24 @@ class Brokers:
         """Move on to the next broker, unless a concurrent call has done so."""
         with self._lock:
             failed.checked = False
+            failed.failed_at = time.monotonic()
             if failed is self.current:
                 known = self._configured + self._discovered
                 self.current = known[(known.index(failed) + 1) % len(known) if failed in known else 0]
+
+    def follow(self, source: Broker, server: str) -> None:
+        """Move to a known broker that `source` recommends, unless another call has moved on."""
+        url = _normalize(server)
+        with self._lock:
+            to = next((broker for broker in self._configured + self._discovered if broker.url == url), None)
+            if to and source is self.current and time.monotonic() - to.failed_at > _FAILOVER_HOLD_SECONDS:
+                self.current = to
+
+    def add(self, server: str) -> None:
+        """Add one discovered broker."""
+        known = [broker.url for broker in self._discovered]
+        if _normalize(server) not in known:
+            self.discover([*known, server])
 
     def discover(self, servers: Sequence[str]) -> None:
         """Replace the discovered brokers. A client that uses TLS never adds a plaintext address."""

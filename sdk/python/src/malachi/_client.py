@@ -12,7 +12,7 @@ from connectrpc.request import RequestContext
 from ._brokers import Brokers
 from ._connection import Connection, Request, Response
 from ._credential import Credential, CredentialCache
-from ._errors import MalachiError, check_callbacks, check_range, check_type
+from ._errors import MalachiError, check_callbacks, check_range, check_type, invalid
 from ._http import Transport
 from ._runtime import THREADS, Runtime, Tasks, run
 from ._tracer import Tracer
@@ -39,6 +39,8 @@ class BaseClient:
         allow_insecure_credential: Send it over plain HTTP to hosts other than loopback.
         ca_file: PEM certificates to trust instead of the system's.
         discovery: Fail over to the brokers that the cluster advertises.
+        zone: This client's availability zone, or `auto` for its broker's. Reads and keyless
+            records then stay in it.
         request_timeout: Limit for one attempt, in seconds.
         retry_timeout: How long a call or a record is retried, in seconds. `math.inf` is allowed.
         tracer: Traces records. See `malachi.otel`.
@@ -54,6 +56,7 @@ class BaseClient:
         allow_insecure_credential: bool = False,
         ca_file: str | PathLike[str] | None = None,
         discovery: bool = True,
+        zone: str | None = None,
         request_timeout: float = 10,
         retry_timeout: float = 120,
         tracer: Tracer | None = None,
@@ -63,6 +66,9 @@ class BaseClient:
         check_type("servers", servers, Collection, "a URL or a list of URLs")
         check_type("ca_file", ca_file, str | PathLike | None, "a path")
         check_type("tracer", tracer, Tracer | None, "malachi.otel.Tracer()")
+        check_type("zone", zone, str | None, "a name")
+        if zone and not (zone.isascii() and zone.isprintable()):
+            raise invalid("zone is not printable ASCII: use a name such as us-east-1a")
         if not isinstance(credential, str):
             check_callbacks(credential=credential)
         brokers = Brokers(
@@ -77,6 +83,7 @@ class BaseClient:
             brokers,
             None if credential is None else CredentialCache(runtime, credential, request_timeout),
             discovery=discovery,
+            zone=zone,
             request_timeout=request_timeout,
             retry_timeout=retry_timeout,
         )

@@ -28,6 +28,8 @@ Request = TypeVar("Request")
 Response = TypeVar("Response")
 
 _CLUSTER_HEADER = "malachi-cluster"
+_ZONE_HEADER = "malachi-zone"
+_ZONE_SERVER_HEADER = "malachi-zone-server"
 _CONTENT_TYPE = "application/proto"
 _QUIET_RETRY_SECONDS = 5
 
@@ -59,6 +61,7 @@ class Connection:
         credential: CredentialCache | None,
         *,
         discovery: bool,
+        zone: str | None,
         request_timeout: float,
         retry_timeout: float,
     ) -> None:
@@ -71,6 +74,7 @@ class Connection:
         self._brokers = brokers
         self._credential = credential
         self._discovery = discovery
+        self._zone = zone
         # The first cluster ID seen. It goes with every call, and other clusters refuse those.
         self._cluster: str | None = None
 
@@ -149,6 +153,8 @@ class Connection:
             if not broker.checked:
                 await self._probe(broker, min(timeout, self.request_timeout / 2), cancel)
             headers = {_CLUSTER_HEADER: self._cluster} if self._cluster else {}
+            if self._zone:
+                headers[_ZONE_HEADER] = self._zone
             if token:
                 headers["authorization"] = f"Bearer {token}"
             response = await send(broker, headers)
@@ -165,7 +171,14 @@ class Connection:
                     return await self._attempt(send, timeout, cancel, may_renew=False)
             raise
         self._cluster = self._cluster or response.headers.get(_CLUSTER_HEADER)
+        self._follow_zone(broker, response)
         return response.body
+
+    def _follow_zone(self, broker: Broker, response: HTTPResponse) -> None:
+        if local := response.headers.get(_ZONE_SERVER_HEADER):
+            if self._discovery:
+                self._brokers.add(local)
+            self._brokers.follow(broker, local)
 
     async def _probe(self, broker: Broker, timeout: float, cancel: Cancel | None) -> None:
         """Check, without a credential, that a broker is up and belongs to this cluster.

@@ -52,6 +52,8 @@ class _Track:
     lane: Lane[_Pending, MalachiError]
     # The broker's deduplication key. It is never reused, so neither is a sequence.
     producer: str = field(default_factory=lambda: secrets.token_hex(16))
+    # Added to the lane's sequences, to keep keyless records in the client's zone.
+    skipped: int = 0
     # The sequence of the batch whose results are not yet reported.
     working: float = math.inf
     is_alive: Callable[[], bool] | None = None
@@ -337,11 +339,14 @@ class BaseProducer:
             idempotent = await self._read_level() >= _IDEMPOTENT_LEVEL
             request = ProduceRequest(topic=self._topic, records=[p.record for p in step.items], allow_partial=True)
             if idempotent:
-                request.producer, request.sequence = track.producer, step.sequence
+                request.producer, request.sequence = track.producer, step.sequence + track.skipped
             response = await self._connection.call(
                 _PRODUCE, request, retry_timeout=0, at_most_once=True, compressor=self._compressor
             )
             faults = _errors_by_record(response, count)
+            # A resend must keep its sequence, so skip only after the whole batch is stored.
+            if not any(faults):
+                track.skipped = max(track.skipped, response.results[0].next_sequence - step.sequence - 1)
             if any(fault and fault.code == Code.UNAVAILABLE for fault in faults):
                 self._connection.fail_over()
         except MalachiError as error:

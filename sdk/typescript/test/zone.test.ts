@@ -1,0 +1,39 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { GetRoutesResponseSchema, ProduceResponseSchema } from "../src/gen/malachi/v1/produce_pb.js";
+import { Client, Producer, ProduceService, Reason } from "../src/index.js";
+import { fakeFetch, reply } from "./fake.js";
+
+const servers = ["https://far"];
+
+test("a client moves to its zone, except without discovery or after a failure there", async () => {
+  for (const discovery of [true, false]) {
+    let down = false;
+    const fetch = fakeFetch(({ host, headers }) => {
+      if (host === "near" && down) throw new TypeError("fetch failed");
+      const response = reply(GetRoutesResponseSchema, {});
+      if (host === "far" && headers.get("Malachi-Zone") === "b") {
+        response.headers.set("Malachi-Zone-Server", "https://near");
+      }
+      return response;
+    });
+    const produce = new Client({ servers, fetch, discovery, zone: "b" }).service(ProduceService);
+    for (down of [false, false, true, false]) await produce.getRoutes({});
+    const hosts = fetch.calls.filter(({ method }) => method === "GetRoutes").map(({ host }) => host);
+    assert.equal(hosts.join(), discovery ? "far,near,near,far,far" : "far,far,far,far");
+  }
+});
+
+test("a new batch takes the suggested sequence, and a resend keeps its own", async () => {
+  const sequences: bigint[] = [];
+  const blocked = { code: "unavailable", detail: { reason: Reason.RANGE_BLOCKED } };
+  const fetch = fakeFetch((call) => {
+    if (call.method !== "Produce") return reply(GetRoutesResponseSchema, call.method === "WhoAmI" ? {} : { level: 6 });
+    const { sequence } = call.produce();
+    const error = sequences.push(sequence) === 2 ? blocked : undefined;
+    return reply(ProduceResponseSchema, { results: [{ recordCount: 1, nextSequence: sequence + 3n, error }] });
+  });
+  const producer = new Producer(new Client({ servers, fetch, zone: "b" }), "t");
+  for (const value of "abc") await producer.send({ value });
+  assert.deepEqual(sequences, [1n, 4n, 4n, 7n]);
+});
