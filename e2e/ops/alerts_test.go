@@ -206,7 +206,7 @@ func TestPanelsAndAlertsHaveTheirMetrics(t *testing.T) {
 	bucket := "dir:" + t.TempDir()
 	cluster := testcluster.New(t, 3)
 	for _, b := range cluster.Brokers {
-		b.Bucket = bucket
+		b.Bucket, b.Attributes = bucket, map[string]string{"zone": fmt.Sprint(b.Number)}
 	}
 	cluster.Start()
 	c, ctx := cluster.Client(), t.Context()

@@ -10,3 +10,4 @@ config:
   admin_keys: ["sha256:ffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffffff"]
   attributes:
     rack: r7
+zoneAffinity: true

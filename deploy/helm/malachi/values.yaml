@@ -55,6 +55,8 @@ zones: false
 # With zones, pods stay Pending unless nodes are available in this many. Set it to 3, because fewer
 # do not tolerate a zone failure. By default, any number of zones is accepted.
 minZones: null
+# The client Service prefers the ready brokers of the client's zone. Needs Kubernetes 1.35.
+zoneAffinity: false
 
 # Use each pod's name as its broker's slot, so that a pod with a new disk replaces the old broker.
 # Earlier versions refuse the setting, so the default is true only for the chart's own image.tag.

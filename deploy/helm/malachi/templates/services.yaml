@@ -5,6 +5,9 @@ metadata:
   name: {{ .Release.Name }}
   labels: {{- include "malachi.labels" . | nindent 4 }}
 spec:
+  {{- if .Values.zoneAffinity }}
+  trafficDistribution: PreferSameZone
+  {{- end }}
   selector: {{- include "malachi.selector" . | nindent 4 }}
   ports:
     - {name: api, port: {{ .Values.ports.api }}, targetPort: api}

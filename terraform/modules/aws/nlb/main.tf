@@ -6,7 +6,7 @@ terraform {
   required_providers {
     aws = {
       source  = "hashicorp/aws"
-      version = ">= 5.0"
+      version = ">= 5.23"
     }
   }
 }
@@ -49,6 +49,12 @@ variable "tls" {
   description = "Whether the brokers use TLS."
 }
 
+variable "zone_affinity" {
+  type        = bool
+  default     = false
+  description = "Connect clients to the brokers of their own zone while it has a healthy one. Each broker's zone needs a subnet."
+}
+
 variable "tags" {
   type    = map(string)
   default = {}
@@ -67,7 +73,8 @@ resource "aws_lb" "this" {
   load_balancer_type               = "network"
   subnets                          = var.subnets
   security_groups                  = var.security_groups
-  enable_cross_zone_load_balancing = true
+  enable_cross_zone_load_balancing = !var.zone_affinity
+  dns_record_client_routing_policy = var.zone_affinity ? "availability_zone_affinity" : "any_availability_zone"
   tags                             = var.tags
   lifecycle {
     ignore_changes = [name]

@@ -36,3 +36,18 @@ run "ready_brokers_only" {
     error_message = "Callers refuse a certificate for ${output.subject_alt_name}."
   }
 }
+
+run "zone_affinity" {
+  variables {
+    name            = "malachi"
+    vpc             = "vpc-1"
+    security_groups = ["sg-1"]
+    subnets         = ["subnet-a"]
+    addresses       = { a-0 = "10.0.0.7" }
+    zone_affinity   = true
+  }
+  assert {
+    condition     = !aws_lb.this.enable_cross_zone_load_balancing && aws_lb.this.dns_record_client_routing_policy == "availability_zone_affinity"
+    error_message = "Connections leave their zone."
+  }
+}
