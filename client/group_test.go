@@ -215,12 +215,16 @@ func TestSuccessDuringEvictionCountsUnlessOutputIsBuffered(t *testing.T) {
 			g, m := startFakeGroup(t, 2, GroupConfig{BeforeCommit: flush, OnLost: func(error) {}})
 			g.interrupted = true
 			handled := ""
-			err := m.Handle(t.Context(), HandleConfig{DeadLetterTopic: "dead"}, func(_ context.Context, r Record) error {
-				if handled += string(r.Value); handled == "0" {
-					g.set(func() { g.evicted, g.crashes = true, 1 })
-				}
-				return nil
-			})
+			err := m.Handle(
+				t.Context(),
+				HandleConfig{DeadLetterTopic: "dead"},
+				func(_ context.Context, r Record) error {
+					if handled += string(r.Value); handled == "0" {
+						g.set(func() { g.evicted, g.crashes = true, 1 })
+					}
+					return nil
+				},
+			)
 			if err != nil || handled != want || g.joins != 2 || g.committed != 2 {
 				t.Errorf("handled %q, want %q; %d joins, %d committed: %v", handled, want, g.joins, g.committed, err)
 			}
