@@ -4,6 +4,8 @@ package codec
 // a request in which it names another cluster.
 const ClusterHeader = "Malachi-Cluster"
 
-// ZoneHeader carries a client's zone. A broker in another zone responds with ZoneServerHeader, the
-// base URL of a broker in the client's zone.
-const ZoneHeader, ZoneServerHeader = "Malachi-Zone", "Malachi-Zone-Server"
+// ZoneHeader carries a client's zone.
+const ZoneHeader = "Malachi-Zone"
+
+// ZoneServerHeader names a broker of that zone, by its base URL, in responses from other zones.
+const ZoneServerHeader = "Malachi-Zone-Server"
