@@ -35,7 +35,7 @@ var harmless = arguments{
 	"nlb.name": "other", "nlb.vpc": "vpc-0123456789abcdef0",
 	"nlb.subnets":   `${concat(values(var.subnets), ["subnet-0123456789abcdef0"])}`,
 	"nlb.addresses": map[string]any{"other": "10.0.0.9"}, "nlb.security_groups": []string{"sg-0123456789abcdef0"},
-	"nlb.tls": false, "nlb.tags": map[string]any{"team": "logs"},
+	"nlb.tls": false, "nlb.zone_affinity": true, "nlb.tags": map[string]any{"team": "logs"},
 }
 
 // destructive has changes that must fail the plan of a deployment with two brokers per zone.
