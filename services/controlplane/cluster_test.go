@@ -1023,8 +1023,10 @@ func TestShrinkToOneVoterDuringReadKeepsReplicating(t *testing.T) {
 	}
 	cl.remove(cl.nodes[0], out)
 	out.kill()
-	// The last other voter leaves while they read. A follower that is added before the remaining
-	// voter has restarted may never hear from it.
+	// The last other voter leaves while they read, and the follower may never hear from the
+	// remaining voter unless that restarts. The restart follows a read of the members, so a view
+	// may still be waiting for it, but not after further reads.
+	reads := map[uint64][]time.Time{}
 	testwait.Until(t, "every group has one voter and one follower", func() bool {
 		shrunk := 0
 		for _, p := range cl.running() {
@@ -1033,9 +1035,14 @@ func TestShrinkToOneVoterDuringReadKeepsReplicating(t *testing.T) {
 				if m := v.members; len(m.Voters) != 1 || m.Voters[0].Broker != p.id || len(m.Followers) != 1 {
 					continue
 				}
-				if shrunk++; v.hadOtherVoters {
-					t.Fatalf("group %d got a follower before its only voter restarted", r.Shard)
+				if !v.hadOtherVoters {
+					shrunk++
+					continue
 				}
+				if reads[r.Shard] = slices.Compact(append(reads[r.Shard], v.read)); len(reads[r.Shard]) > 3 {
+					t.Fatalf("the only voter of group %d does not restart", r.Shard)
+				}
+				p.cp.Reconciler.groups.updateView(r.Shard, func(v *groupView) { v.dirty = true })
 			}
 		}
 		return shrunk == len(cl.nodes[0].cp.listReplicas())
