@@ -483,36 +483,35 @@ func ignoreMissing(err error) error {
 	return err
 }
 
+// writeBlankFile fills a new file in small durable steps, which delay concurrent commit groups only
+// briefly. It bypasses the page cache, from which each group would have to evict its blocks.
 func (j *Journal) writeBlankFile(name string) (err error) {
-	f, err := j.fs.Create(name)
+	created, err := j.fs.Create(name)
+	if err != nil {
+		return err
+	}
+	if err := errors.Join(created.Allocate(0, j.cfg.FileBytes), created.Close()); err != nil {
+		return err
+	}
+	f, direct, err := j.fs.OpenDirect(name)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
-	if err := f.Allocate(0, j.cfg.FileBytes); err != nil {
-		return err
+	step := int64(directFillStep)
+	if !direct {
+		step = cachedFillStep
 	}
-	chunk := vfs.AlignedBuffer(int(min(1<<20, j.cfg.FileBytes)))
+	blank, chunk := &file{name: name, f: f, direct: direct}, vfs.AlignedBuffer(int(min(step, j.cfg.FileBytes)))
 	encodeFileHeader(chunk[:blockSize], j.id, j.cfg.FileBytes)
-	for pos := int64(0); pos < j.cfg.FileBytes; pos += int64(len(chunk)) {
-		if rest := j.cfg.FileBytes - pos; rest < int64(len(chunk)) {
-			chunk = chunk[:rest]
-		}
-		if _, err := f.WriteAt(chunk, pos); err != nil {
+	for pos := int64(0); pos < j.cfg.FileBytes; pos += step {
+		if err := j.writeDurably(blank, chunk[:min(step, j.cfg.FileBytes-pos)], pos); err != nil {
 			return err
 		}
-		if pos == 0 {
-			clear(chunk[:blockSize])
-		}
-		if next := pos + int64(len(chunk)); next%fillStep == 0 && next < j.cfg.FileBytes {
-			if err := f.Sync(); err != nil {
-				return err
-			}
-		}
+		clear(chunk[:blockSize])
 	}
-	return f.Sync()
+	return nil
 }
 
-// fillStep is the fsync interval, in bytes, while filling a new file. It bounds the delay for
-// concurrent group commits.
-const fillStep = 4 << 20
+// Bytes per barrier while a new file is filled. Without direct I/O, as on macOS, barriers are slow.
+const directFillStep, cachedFillStep = 1 << 20, 4 << 20

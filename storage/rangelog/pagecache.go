@@ -4,8 +4,11 @@ import "github.com/malachilog/malachi/storage/vfs"
 
 const (
 	// writebackStep is how much is written to a file before the system is asked to start writing it
-	// out, so that a checkpoint's sync finds little left to do.
-	writebackStep = 4 << 20
+	// out, so that a checkpoint's sync finds little left to do. It is small, because commit groups
+	// wait behind that write, on all replicas at the same time.
+	writebackStep = 256 << 10
+	// evictStep is the size of the chunks that leave the page cache.
+	evictStep = 4 << 20
 	// hotBytes bounds the recently written data that stays in the page cache for tailing consumers,
 	// per broker. A log is mostly read once, soon after the write. Without a bound it would evict
 	// everything else and keep touching new pages, which costs several times the copy on VMs that
@@ -29,10 +32,10 @@ func (s *Store) trackWriteback(r *replica, pos, end int64) {
 		return
 	}
 	r.file.StartWriteback(first*writebackStep, (last-first)*writebackStep)
-	for i := first; i < last; i++ {
-		s.hot.steps = append(s.hot.steps, hotStep{r.name, i * writebackStep})
+	for i := pos / evictStep; i < end/evictStep; i++ {
+		s.hot.steps = append(s.hot.steps, hotStep{r.name, i * evictStep})
 	}
-	for len(s.hot.steps) > hotBytes/writebackStep {
+	for len(s.hot.steps) > hotBytes/evictStep {
 		s.hot.steps[0].dropFromCache(s.fs)
 		s.hot.steps = s.hot.steps[1:]
 	}
@@ -44,6 +47,6 @@ func (h hotStep) dropFromCache(fs vfs.FS) {
 	if err != nil {
 		return // removed; reads report any other problem
 	}
-	f.DropCached(h.at, writebackStep)
+	f.DropCached(h.at, evictStep)
 	_ = f.Close() // nothing was written through it
 }

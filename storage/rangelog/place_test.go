@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"io/fs"
+	"path"
 	"sync"
 	"testing"
 	"testing/synctest"
@@ -268,7 +269,7 @@ func TestLostPlacedGroupFailsRecovery(t *testing.T) {
 	scripted(t, func(c *script) {
 		var groups []faultfs.Op
 		c.fs.Inject(func(op faultfs.Op) error {
-			if op.Kind == faultfs.Write && op.Direct {
+			if op.Kind == faultfs.Write && path.Ext(op.Name) == ".wal" {
 				groups = append(groups, op)
 			}
 			return nil
