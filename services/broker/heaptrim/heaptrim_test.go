@@ -6,16 +6,19 @@ import (
 	"sync"
 	"testing"
 	"testing/synctest"
+	"time"
 )
 
 func TestOnlyAnIdleHeapThatHasGrownIsTrimmed(t *testing.T) {
 	const samples = 80
 	for name, c := range map[string]struct {
 		live, perInterval, appends uint64
+		cpu                        time.Duration
 		want                       int
 	}{
 		"busy":                {live: 40 << 20, perInterval: idleBytes, want: 0},
 		"busy follower":       {live: 40 << 20, appends: 1, want: 0},
+		"serving reads":       {live: 40 << 20, cpu: idleCPU, want: 0},
 		"idle":                {live: 40 << 20, perInterval: 0, want: 1},
 		"slowly growing":      {live: 40 << 20, perInterval: 1 << 20, want: 8},
 		"large, same garbage": {live: 1 << 30, perInterval: 1 << 20, want: 1},
@@ -28,6 +31,7 @@ func TestOnlyAnIdleHeapThatHasGrownIsTrimmed(t *testing.T) {
 				if reads++; reads == samples {
 					stop()
 				}
+				heap.cpu += c.cpu
 				heap.appended += c.appends
 				heap.allocated += c.perInterval
 				heap.retained += c.perInterval
