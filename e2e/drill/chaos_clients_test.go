@@ -79,11 +79,16 @@ func (x *chaos) startClients() (stopWriters func()) {
 	}
 }
 
-// newSDK returns a client with default settings that prefers the n-th broker.
+// newSDK returns a client with default settings that prefers the n-th broker. Two in three
+// name that broker's zone.
 func (x *chaos) newSDK(n int) *client.Client {
 	urls := x.c.URLs()
 	n %= len(urls)
-	return testcluster.OpenClient(x.c.t, client.Config{Servers: append(urls[n:], urls[:n]...)})
+	cfg := client.Config{Servers: append(urls[n:], urls[:n]...)}
+	if n%3 != 0 {
+		cfg.Zone = x.c.nodes[n].zone
+	}
+	return testcluster.OpenClient(x.c.t, cfg)
 }
 
 func (x *chaos) writeWithSDK(writing context.Context, s *client.Client, h *history, key string, every time.Duration) {
@@ -167,10 +172,18 @@ type cursorReader struct {
 func (x *chaos) newCursorReader(h *history, name string) *cursorReader {
 	r := &cursorReader{view: h.newView(name)}
 	for _, url := range x.c.URLs() {
-		conn := connect.NewClient(connecthttp.NewTransport(http.DefaultClient, url))
+		conn := connect.NewClient(connecthttp.NewTransport(r, url))
 		r.brokers = append(r.brokers, malachiv1connect.NewFetchServiceClient(conn))
 	}
 	return r
+}
+
+// Do implements connecthttp.HTTPClient. Every other round of calls reads in the broker's zone.
+func (r *cursorReader) Do(req *http.Request) (*http.Response, error) {
+	if r.calls/len(r.brokers)%2 == 1 {
+		req.Header.Set("Malachi-Zone", "auto")
+	}
+	return http.DefaultClient.Do(req)
 }
 
 // fetchPage checks one page and returns it, or nil if the call failed.

@@ -7,6 +7,7 @@ import (
 	"net/http"
 	"regexp"
 	"strconv"
+	"strings"
 	"testing"
 
 	"connectrpc.com/connect/v2"
@@ -80,6 +81,7 @@ func TestOnlyReplicationCrossesZones(t *testing.T) {
 				return nil
 			})
 			checkPlainRecordsStayLocal(t, c, topic)
+			checkIngestionAndReadLastStayLocal(t, c, topic)
 		})
 	}
 }
@@ -160,6 +162,41 @@ func checkPlainRecordsStayLocal(t *testing.T, c *testcluster.Cluster, topic stri
 			}
 			if share := (readCrossings(t, c)["forward"] - before) / (3 * perZone * size); share > 0.4 {
 				return fmt.Errorf("idempotent %v: %.2f of the bytes were forwarded to another zone", idempotent, share)
+			}
+			return nil
+		})
+	}
+}
+
+func checkIngestionAndReadLastStayLocal(t *testing.T, c *testcluster.Cluster, topic string) {
+	t.Helper()
+	const calls, size = 48, 1 << 10
+	var line strings.Builder
+	for line.Len() < size {
+		line.WriteString(rand.Text())
+	}
+	for _, call := range []struct{ purpose, path, body string }{
+		{"forward", "/v1/topics/" + topic + "/records", fmt.Sprintf(`{"line":%q}`, line.String())},
+		{"read", malachiv1connect.FetchServiceReadLastProcedure, fmt.Sprintf(`{"topic":%q,"count":1}`, topic)},
+	} {
+		testwait.NoError(t, call.path+" stays in its zone", func() error {
+			before := readCrossings(t, c)[call.purpose]
+			for i := range calls {
+				req, err := http.NewRequest(http.MethodPost, c.URLs()[i%3]+call.path, strings.NewReader(call.body))
+				if err != nil {
+					return err
+				}
+				req.Header = http.Header{"Content-Type": {"application/json"}, "Malachi-Zone": {"auto"}}
+				res, err := http.DefaultClient.Do(req)
+				if err != nil {
+					return err
+				}
+				if _ = res.Body.Close(); res.StatusCode != http.StatusOK {
+					return fmt.Errorf("status %s", res.Status)
+				}
+			}
+			if share := (readCrossings(t, c)[call.purpose] - before) / (calls * size); share > 0.3 {
+				return fmt.Errorf("%.2f of the bytes crossed zones", share)
 			}
 			return nil
 		})

@@ -8,6 +8,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -234,14 +235,9 @@ func (b *backwardReader) findSegment(ctx context.Context, t *rangeTail) (*metada
 func (b *backwardReader) read(
 	ctx context.Context, t *rangeTail, seg *metadata.Segment, from storage.Offset, maxBytes int,
 ) ([]reader.Batch, error) {
+	replicas := b.s.chooseReplicas(admission.From(ctx))
 	for {
-		got, limit, err := b.s.deps.Replicas.Read(
-			ctx,
-			seg,
-			from,
-			maxBytes,
-			func(n int) []byte { return make([]byte, n) },
-		)
+		got, limit, err := replicas.Read(ctx, seg, from, maxBytes, func(n int) []byte { return make([]byte, n) })
 		if err == nil && !limit.Holds(from) {
 			err = storage.ErrStaleRoute
 		}

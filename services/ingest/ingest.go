@@ -47,6 +47,7 @@ const (
 type Appender interface {
 	Append(ctx context.Context, ticket *admission.Ticket, topic string, req produce.Request) ([]produce.Result, error)
 	CheckTopic(ctx context.Context, topic string) error
+	ChooseSequence(topic, zone, producer string, last uint64) uint64
 }
 
 // service serves the ingestion routes. It is safe for concurrent use.
@@ -164,7 +165,7 @@ func (s *service) store(ctx context.Context, topic string, records source) (int,
 	defer s.returnIdentity(id)
 	stored := 0
 	flush := func() error {
-		id.sequence++
+		id.sequence = s.appender.ChooseSequence(topic, ticket.Zone(), id.name, id.sequence)
 		req := produce.Request{Records: &next, Producer: id.name, Sequence: id.sequence, BrokerNamed: true}
 		if err := s.appendChunk(ctx, topic, req, stored > 0); err != nil {
 			return err

@@ -32,6 +32,8 @@ type hookProducer struct {
 	hook func()
 }
 
+func (*hookProducer) ChooseSequence(_, _, _ string, last uint64) uint64 { return last + 1 }
+
 func (p *hookProducer) Append(context.Context, *admission.Ticket, string, produce.Request) ([]produce.Result, error) {
 	p.hook()
 	return nil, nil

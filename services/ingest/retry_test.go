@@ -32,6 +32,8 @@ type scriptedProducer struct {
 	names     []string
 }
 
+func (*scriptedProducer) ChooseSequence(_, _, _ string, last uint64) uint64 { return last + 1 }
+
 func (p *scriptedProducer) Append(
 	_ context.Context,
 	_ *admission.Ticket,

@@ -127,9 +127,7 @@ func fromIdempotentRecords(req *Request, now storage.Time) ([]*write, error) {
 			"producer has %d characters: use a random string of %d to %d, such as a UUID",
 			n, minProducerLength, maxProducerLength)
 	}
-	// Consumers can see the ID. The hash keeps them from sending records under it.
-	sum := sha256.Sum256([]byte(req.scope + req.Producer))
-	options := batch.Options{Codec: batch.CodecS2, Producer: storage.ProducerID(sum[:16]), Sequence: req.Sequence}
+	options := batch.Options{Codec: batch.CodecS2, Producer: deriveID(req.scope + req.Producer), Sequence: req.Sequence}
 	keyless := batch.KeylessPosition(options.Producer, options.Sequence)
 	b := builder{write: &write{}}
 	for i := range req.Records.Len() {
@@ -145,6 +143,13 @@ func fromIdempotentRecords(req *Request, now storage.Time) ([]*write, error) {
 		return nil, err
 	}
 	return []*write{b.write}, nil
+}
+
+// deriveID returns the ID of a named producer. Consumers can see it, and the hash keeps them from
+// sending records under it.
+func deriveID(name string) storage.ProducerID {
+	sum := sha256.Sum256([]byte(name))
+	return storage.ProducerID(sum[:16])
 }
 
 // builder builds the batch of one write.

@@ -1,9 +1,11 @@
 package router
 
 import (
+	"context"
 	"slices"
 	"testing"
 	"testing/synctest"
+	"time"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
@@ -66,6 +68,15 @@ func TestSlowFollowerDelaysOnlyOneRead(t *testing.T) {
 		replica.onRead = func() { <-disk }
 		if r.readFollower(t.Context(), read); !r.hung.has(2) {
 			t.Error("a hung disk is not avoided")
+		}
+		<-time.After(hungPenalty)
+		impatient, cancel := context.WithTimeout(t.Context(), hungAfter/2)
+		defer cancel()
+		if r.readFollower(impatient, read); r.hung.has(2) {
+			t.Error("the penalty did not end, or a short deadline caused another")
+		}
+		if <-time.After(hungAfter); !r.hung.has(2) {
+			t.Error("a hung disk is not avoided after a read with a short deadline")
 		}
 	})
 }
