@@ -68,3 +68,22 @@ func TestPageIsASecondOfTheRateButAtLeastOneBatch(t *testing.T) {
 		}
 	}
 }
+
+func TestBatchesFromOtherBrokersCountAgainstTheBudget(t *testing.T) {
+	f := newFakes(t) // like a remote replica, it does not use the caller's buffers
+	f.add(t, 2)
+	f.committed, f.written = 2, 2
+	s, ticket := f.service(), (&fakecluster.Caller{Grants: mayRead}).Ticket(t)
+	for n := 1 << 30; n > 0; n /= 2 {
+		ticket.ReserveResponse(n)
+	}
+	topic, at, err := s.ResolveStart(t.Context(), "t", "", nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	b := &pageBuilder{ticket: ticket, sink: &wholeBatches{}, opts: Options{MaxBytes: 1 << 20}}
+	b.reset(t.Context())
+	if _, err := s.readRanges(t.Context(), topic, &at, b); !errors.Is(err, storage.ErrOverloaded) {
+		t.Errorf("a read without memory returned %v", err)
+	}
+}

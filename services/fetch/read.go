@@ -392,18 +392,40 @@ func (b *pageBuilder) readAt(
 	ctx context.Context, from Replicas, seg *metadata.Segment, at storage.Offset,
 ) ([]reader.Batch, storage.End, error) {
 	if seg.State != metadata.SegmentOpen { // any replica can serve it
-		return from.Read(ctx, seg, at, b.room(), b.ticket.Scratch)
+		return b.readReserved(ctx, from, seg, at)
 	}
 	if err := b.unresponsive[seg.Primary()]; err != nil {
 		return nil, 0, err
 	}
 	began := time.Now()
-	got, limit, err := from.Read(ctx, seg, at, b.room(), b.ticket.Scratch)
+	got, limit, err := b.readReserved(ctx, from, seg, at)
 	if errors.Is(err, storage.ErrUnavailable) && time.Since(began) >= unresponsiveAfter {
 		if b.unresponsive == nil {
 			b.unresponsive = map[storage.BrokerID]error{}
 		}
 		b.unresponsive[seg.Primary()] = err
+	}
+	return got, limit, err
+}
+
+// readReserved reads a segment, and reserves the batches until the response is sent. Those from
+// another broker, a follower or a cache do not arrive in the ticket's buffers.
+func (b *pageBuilder) readReserved(
+	ctx context.Context, from Replicas, seg *metadata.Segment, at storage.Offset,
+) ([]reader.Batch, storage.End, error) {
+	unreserved := 0
+	got, limit, err := from.Read(ctx, seg, at, b.room(), func(n int) []byte {
+		buf := b.ticket.Scratch(n)
+		unreserved -= len(buf)
+		return buf
+	})
+	for i := range got {
+		unreserved += len(got[i].Data)
+	}
+	if !b.ticket.ReserveResponse(b.ticket.CostOf(unreserved)) {
+		b.scanned += unreserved // the transfer counts against the caller's rate
+		b.ticket.Charge(b.scanned)
+		return nil, 0, fmt.Errorf("no memory for a page: %w", storage.ErrOverloaded)
 	}
 	return got, limit, err
 }
