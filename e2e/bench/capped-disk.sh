@@ -28,4 +28,6 @@ echo "$(cat "/sys/block/${device##*/}/dev") $1" >"$group/blkio.throttle.write_bp
 (
   echo "$BASHPID" >"$group/cgroup.procs"
   exec "$2" -dir "$dir/disk" "${@:3}"
-)
+) &
+trap 'kill $!; wait $!' INT TERM HUP # the disk cannot be unmounted while the benchmark runs
+wait $!

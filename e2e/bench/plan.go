@@ -12,10 +12,10 @@ import (
 )
 
 // defaultPlan measures the project's targets in every round, and other comparisons once.
-const defaultPlan = "w1,w2,w3,w4,backlog:malachi " +
+const defaultPlan = "w1,w2,w3,w4,backlog,rate:malachi " +
 	"w1:loop,nats-fsync w2,w3:loop,kafka,nats w2:malachi-tls w4:loop " +
 	"w1,w2,w3,w4:kafka-fsync@1 w2,w3,w4:nats-fsync@1 w1,w4:kafka@1,nats@1 " +
-	"steady,idle,rate,mixed,topics:malachi@1 backlog,rate,topics:nats-fsync@1"
+	"steady,idle,mixed,topics:malachi@1 backlog,rate,topics:nats-fsync@1"
 
 // system is a target on the command line.
 type system struct {

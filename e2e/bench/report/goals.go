@@ -1,8 +1,12 @@
 package report
 
-import "fmt"
+import (
+	"fmt"
+	"strings"
+)
 
-// goal is a limit for a figure, or for its ratio to the same figure of a base.
+// goal is a limit for a figure, or for its ratio to the same figure of a base, which is a
+// target or WORKLOAD:TARGET.
 type goal struct {
 	what                           string
 	workload, metric, target, base string
@@ -21,14 +25,16 @@ const (
 func goals() []goal {
 	return []goal{
 		{"p50 against the bare loop", "w1", P50, Malachi, Loop, atMost, 1.6},
+		{"p99 against the bare loop", "w1", P99, Malachi, Loop, atMost, 2.5},
 		{"p50 against NATS with fsync", "w1", P50, Malachi, NATSFsync, atMost, 0.7},
 		{"against the bare loop", "w2", Megabytes, Malachi, Loop, atLeast, 0.7},
-		{"against Kafka without fsync", "w2", Megabytes, Malachi, Kafka, above, 1},
+		{"against Kafka without fsync", "w2", Megabytes, Malachi, Kafka, atLeast, 1.2},
 		{"against NATS without fsync", "w2", Megabytes, Malachi, NATS, above, 1},
 		{"against the bare loop", "w3", Megabytes, Malachi, Loop, atLeast, 0.6},
-		{"against Kafka without fsync", "w3", Megabytes, Malachi, Kafka, above, 1},
+		{"against Kafka without fsync", "w3", Megabytes, Malachi, Kafka, atLeast, 1.1},
 		{"against NATS without fsync", "w3", Megabytes, Malachi, NATS, above, 1},
-		{"against the bare loop", "w4", Records, Malachi, Loop, atLeast, 0.6},
+		{"against the bare loop", "w4", Records, Malachi, Loop, atLeast, 0.65},
+		{"p50 against one record at a time", "rate", P50, Malachi, "w1:" + Malachi, atMost, 1.4},
 		{"device bytes per payload byte", "steady", Amplification, Malachi, "", atMost, 3.5},
 		{"with TLS and authorization, against without", "w2", Megabytes, MalachiTLS, Malachi, atLeast, 0.75},
 		{"delivery p99 beside a consumer of the bucket, against without", "mixed", Slowdown, Malachi, "", atMost, 1.5},
@@ -68,7 +74,9 @@ func (rs Results) goalTable() table {
 	measured := false
 	for _, g := range goals() {
 		s := rs.figure(g.workload, g.target, g.metric)
-		if g.base != "" {
+		if workload, base, found := strings.Cut(g.base, ":"); found {
+			s = rs.ratioAcross(g.workload, g.target, workload, base, g.metric)
+		} else if g.base != "" {
 			s = rs.ratio(g.workload, g.target, g.base, g.metric)
 		}
 		measured = measured || s.rounds > 0

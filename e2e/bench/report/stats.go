@@ -70,6 +70,11 @@ func (rs Results) figure(workload, target, metric string) summary {
 
 // ratio divides the target's figure by that of base within each round that has both.
 func (rs Results) ratio(workload, target, base, metric string) summary {
+	return rs.ratioAcross(workload, target, workload, base, metric)
+}
+
+// ratioAcross is ratio with a base that ran another workload.
+func (rs Results) ratioAcross(workload, target, baseWorkload, base, metric string) summary {
 	var ratios []float64
 	for _, r := range rs {
 		v, ok := r.value(workload, target, metric)
@@ -77,7 +82,8 @@ func (rs Results) ratio(workload, target, base, metric string) summary {
 			continue
 		}
 		for _, b := range rs {
-			if d, ok := b.value(workload, base, metric); ok && d != 0 && b.Started == r.Started && b.Round == r.Round {
+			d, ok := b.value(baseWorkload, base, metric)
+			if ok && d != 0 && b.Started == r.Started && b.Round == r.Round {
 				ratios = append(ratios, v/d)
 			}
 		}

@@ -14,7 +14,8 @@ import (
 )
 
 // measureMixed measures the delivery from two producers to three consumer groups, first alone and
-// then while another consumer reads a backlog from the bucket as fast as it can.
+// then while another consumer reads a backlog from the bucket as fast as it can. A backlog under
+// 512 MiB may be served from the brokers' caches instead.
 func measureMixed(ctx context.Context, cfg Config, c target.Cluster) (m report.Metrics, _ error) {
 	cluster := c.(*target.Malachi)
 	backlog, evicted, err := fillBucket(ctx, cfg, cluster)
