@@ -51,6 +51,7 @@ type server struct {
 	fetch   malachiv1connect.FetchServiceClient
 	groups  malachiv1connect.GroupServiceClient
 	access  malachiv1connect.AccessServiceClient
+	bundler bundler
 
 	// Guarded by brokers.mu.
 	failures     int       // consecutive; above 0, calls go to other brokers

@@ -150,6 +150,8 @@ func (c *cutter) Write(b []byte) (int, error) {
 	panic(http.ErrAbortHandler)
 }
 
+func (c *cutter) Flush() { c.ResponseWriter.(http.Flusher).Flush() }
+
 func detailed(code connect.Code, reason malachiv1.Reason) error {
 	d, err := connectproto.NewErrorDetail(&malachiv1.ErrorDetail{
 		Reason: reason, RetryDelay: durationpb.New(time.Millisecond),

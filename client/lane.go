@@ -363,7 +363,11 @@ func (l *lane) encodeBatch(p *pendingBatch) (err error) {
 // sendOnce makes one attempt, bounded by deadline. On failure it records the error in the batch's
 // remaining entries.
 func (l *lane) sendOnce(ctx context.Context, s *server, p *pendingBatch, deadline time.Time) (Result, *Error) {
-	r, err := l.callProduce(ctx, s, len(p.entries), deadline)
+	r, err := l.submitBatch(ctx, s, p, deadline)
+	if err == nil {
+		l.topic.client.brokers.markReachable(s)
+		err = checkResult(r, len(p.entries))
+	}
 	if err == nil && r.GetError() != nil {
 		if len(r.GetParts()) > 0 {
 			return l.applyPartResults(p, r.GetParts())
@@ -371,8 +375,7 @@ func (l *lane) sendOnce(ctx context.Context, s *server, p *pendingBatch, deadlin
 		err = batchError(r.GetError())
 	}
 	if err != nil {
-		l.hadUnknownOutcome = l.hadUnknownOutcome || err.OutcomeUnknown
-		p.recordFailure(err)
+		l.recordFailure(p, err)
 		return Result{}, err
 	}
 	l.spansRanges = l.spansRanges || r.GetRanges() > 1
@@ -380,6 +383,12 @@ func (l *lane) sendOnce(ctx context.Context, s *server, p *pendingBatch, deadlin
 		l.preferred = l.topic.client.brokers.findHealthy(r.GetServer())
 	}
 	return storedResult(r.GetAppendTime(), r.GetDuplicate()), nil
+}
+
+// recordFailure notes a failed attempt to send p.
+func (l *lane) recordFailure(p *pendingBatch, err *Error) {
+	l.hadUnknownOutcome = l.hadUnknownOutcome || err.OutcomeUnknown
+	p.recordFailure(err)
 }
 
 func storedResult(at *timestamppb.Timestamp, duplicate bool) Result {
@@ -390,10 +399,8 @@ func storedResult(at *timestamppb.Timestamp, duplicate bool) Result {
 	return out
 }
 
-// callProduce sends the lane's request and validates its single result.
-func (l *lane) callProduce(
-	ctx context.Context, s *server, records int, deadline time.Time,
-) (*malachiv1.ProduceResult, *Error) {
+// callProduce sends the lane's request and returns its single result.
+func (l *lane) callProduce(ctx context.Context, s *server, deadline time.Time) (*malachiv1.ProduceResult, *Error) {
 	var resp *malachiv1.ProduceResponse
 	timeout := min(l.topic.client.cfg.RequestTimeout, time.Until(deadline))
 	err := l.watchdog.callWithin(ctx, s, 0, timeout, func(ctx context.Context, s *server) (err error) {
@@ -403,16 +410,19 @@ func (l *lane) callProduce(
 	if err != nil {
 		return nil, AsError("produce", err)
 	}
-	l.topic.client.brokers.markReachable(s)
 	if len(resp.GetResults()) != 1 {
 		return nil, invalidResponse("%d results for one batch", len(resp.GetResults()))
 	}
-	r := resp.GetResults()[0]
+	return resp.GetResults()[0], nil
+}
+
+// checkResult returns an error if a successful result does not match its batch.
+func checkResult(r *malachiv1.ProduceResult, records int) *Error {
 	if r.GetError() == nil && (int(r.GetRecordCount()) != records || r.GetIndex() != 0) {
-		return nil, invalidResponse("result covers %d records of batch %d, but %d were sent",
+		return invalidResponse("result covers %d records of batch %d, but %d were sent",
 			r.GetRecordCount(), r.GetIndex(), records)
 	}
-	return r, nil
+	return nil
 }
 
 // invalidResponse returns a non-retryable error with an unknown outcome.

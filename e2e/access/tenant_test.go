@@ -79,7 +79,13 @@ func TestTenantCannotReachAnotherTenant(t *testing.T) {
 	}
 
 	check(t, failure(shop.CreateTopic(ctx, &v1.CreateTopicRequest{Name: "shop.c", Policy: "week"})))
+	many, err := shop.ProduceMany(ctx, &v1.ProduceManyRequest{
+		Topics: []string{"shop.a", "bank.a"}, Batches: make([][]byte, 2),
+	})
+	check(t, err)
+	defer func() { _ = many.Close() }()
 	for grant, err := range map[string]error{
+		"write bank.a":  failure(many.Receive()),
 		"policy vault":  failure(shop.CreateTopic(ctx, &v1.CreateTopicRequest{Name: "shop.d", Policy: "vault"})),
 		"policy none":   failure(shop.UpdateTopic(ctx, &v1.UpdateTopicRequest{Name: "shop.a", Policy: new("none")})),
 		"cluster view":  failure(shop.PreviewPolicy(ctx, &v1.PreviewPolicyRequest{Name: "week"})),

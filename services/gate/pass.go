@@ -38,7 +38,7 @@ type pass struct {
 	recorded bool // a denial of this call is in the audit log
 	excused  bool // the call would have ended in the enforce mode, so it needs no further checks
 
-	watch   *time.Timer // nil unless the call is a stream that has not ended
+	watch   *time.Timer // nil unless the call is a stream of reads that has not ended
 	cancel  context.CancelFunc
 	revoked error // why the timer canceled the stream
 }
@@ -67,7 +67,7 @@ func (p *pass) admit(ctx context.Context) (context.Context, error) {
 				p.caller.May(access.Need{Actions: p.rule.actions, Name: topic, Group: group, AnyGroup: group == ""})
 		})
 	}
-	if p.call.Stream {
+	if p.call.Stream && p.rule.flow != writes {
 		ctx, p.cancel = context.WithCancel(ctx)
 		stream := ctx
 		p.watch = time.AfterFunc(recheckInterval, func() { p.recheck(stream) })

@@ -80,6 +80,9 @@ var rules = map[string]*rule{
 	api.ProduceServiceProduceProcedure: {
 		actions: anyOf(access.Write), needs: onTopic, check: checkBatches, flow: writes,
 	},
+	api.ProduceServiceProduceManyProcedure: {
+		actions: anyOf(access.Write), needs: onEachTopic, check: checkBatches, flow: writes,
+	},
 	api.ProduceServiceGetRoutesProcedure: {
 		actions: anyOf(access.Write, access.Read, access.Manage, access.View), needs: ifNamed(onTopic),
 	},
@@ -220,8 +223,8 @@ func onTopicHeader(actions []access.Action, _ any, call admission.Call) []access
 }
 
 func onEachTopic(actions []access.Action, request any, _ admission.Call) (needs []access.Need) {
-	names := request.(*v1.GetTopicStatsRequest).GetTopics()
-	if len(names) > 1000 { // far more than the handler accepts
+	names := request.(interface{ GetTopics() []string }).GetTopics()
+	if len(names) > 1000 { // far more than the handlers accept
 		return []access.Need{{Actions: view.actions}}
 	}
 	for _, name := range names {
@@ -261,7 +264,7 @@ func onTopicAndPolicy(actions []access.Action, request any, call admission.Call)
 // checkBatches keeps tokens from sending batches. A batch carries a producer ID of the sender's
 // choice, with which it could fence another producer or make its records count as duplicates.
 func checkBatches(caller access.Caller, request any) error {
-	if caller.Kind == access.ByToken && len(request.(*v1.ProduceRequest).GetBatches()) > 0 {
+	if caller.Kind == access.ByToken && len(request.(interface{ GetBatches() [][]byte }).GetBatches()) > 0 {
 		return &access.Denial{
 			Cause: access.NotPermitted,
 			Text:  "a token can send `records` but not `batches`: give the Go producer or the CLI an API key",

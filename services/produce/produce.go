@@ -1,6 +1,7 @@
 // Package produce appends records to topics. Any broker accepts any request.
 //
 //   - append.go is the entry for all protocols, and handler.go adapts the public ProduceService.
+//   - many.go appends to several topics in one call.
 //   - request.go validates the request and turns it into batches.
 //   - send.go routes a batch to the primary of its range, and splits it if it spans ranges.
 //   - call.go waits for the outcomes and retries in order.

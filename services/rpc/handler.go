@@ -142,7 +142,8 @@ func newRouter(s Services, d Deps) *router {
 			}
 			switch spec.Procedure {
 			case malachiv1connect.ProduceServiceProduceProcedure, malachiv1connect.FetchServiceFetchProcedure,
-				malachiv1connect.FetchServiceSubscribeProcedure, malachiv1connect.GroupServicePollProcedure:
+				malachiv1connect.FetchServiceSubscribeProcedure, malachiv1connect.GroupServicePollProcedure,
+				malachiv1connect.ProduceServiceProduceManyProcedure:
 				// Producers already compress batches, and gzip makes these responses many times
 				// slower.
 				return []connecthttp.Option{connecthttp.WithCompressMinBytes(math.MaxInt)}

@@ -167,6 +167,108 @@ func (x *ProduceResponse) GetResults() []*ProduceResult {
 	return nil
 }
 
+type ProduceManyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The topic of each batch. A name may repeat.
+	Topics []string `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// Up to 64 encoded batches, with at most 8 MiB in total before compression. They are appended in
+	// no particular order, so send at most one per producer. A request without batches tests whether
+	// the broker has this call.
+	Batches       [][]byte `protobuf:"bytes,2,rep,name=batches,proto3" json:"batches,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProduceManyRequest) Reset() {
+	*x = ProduceManyRequest{}
+	mi := &file_malachi_v1_produce_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProduceManyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProduceManyRequest) ProtoMessage() {}
+
+func (x *ProduceManyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_produce_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProduceManyRequest.ProtoReflect.Descriptor instead.
+func (*ProduceManyRequest) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ProduceManyRequest) GetTopics() []string {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *ProduceManyRequest) GetBatches() [][]byte {
+	if x != nil {
+		return x.Batches
+	}
+	return nil
+}
+
+type ProduceManyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Results of some batches, identified by `index`. Check the `error` of each. If the stream breaks,
+	// batches without a result may be stored.
+	Results       []*ProduceResult `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ProduceManyResponse) Reset() {
+	*x = ProduceManyResponse{}
+	mi := &file_malachi_v1_produce_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ProduceManyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ProduceManyResponse) ProtoMessage() {}
+
+func (x *ProduceManyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_produce_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ProduceManyResponse.ProtoReflect.Descriptor instead.
+func (*ProduceManyResponse) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *ProduceManyResponse) GetResults() []*ProduceResult {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
 type ProduceResult struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Number of records that this result covers.
@@ -198,7 +300,7 @@ type ProduceResult struct {
 
 func (x *ProduceResult) Reset() {
 	*x = ProduceResult{}
-	mi := &file_malachi_v1_produce_proto_msgTypes[2]
+	mi := &file_malachi_v1_produce_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -210,7 +312,7 @@ func (x *ProduceResult) String() string {
 func (*ProduceResult) ProtoMessage() {}
 
 func (x *ProduceResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_produce_proto_msgTypes[2]
+	mi := &file_malachi_v1_produce_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -223,7 +325,7 @@ func (x *ProduceResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProduceResult.ProtoReflect.Descriptor instead.
 func (*ProduceResult) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{2}
+	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ProduceResult) GetRecordCount() int32 {
@@ -311,7 +413,7 @@ type ProducePart struct {
 
 func (x *ProducePart) Reset() {
 	*x = ProducePart{}
-	mi := &file_malachi_v1_produce_proto_msgTypes[3]
+	mi := &file_malachi_v1_produce_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -323,7 +425,7 @@ func (x *ProducePart) String() string {
 func (*ProducePart) ProtoMessage() {}
 
 func (x *ProducePart) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_produce_proto_msgTypes[3]
+	mi := &file_malachi_v1_produce_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -336,7 +438,7 @@ func (x *ProducePart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProducePart.ProtoReflect.Descriptor instead.
 func (*ProducePart) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{3}
+	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *ProducePart) GetRecordIndexes() []int32 {
@@ -372,7 +474,7 @@ type ProduceError struct {
 
 func (x *ProduceError) Reset() {
 	*x = ProduceError{}
-	mi := &file_malachi_v1_produce_proto_msgTypes[4]
+	mi := &file_malachi_v1_produce_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -384,7 +486,7 @@ func (x *ProduceError) String() string {
 func (*ProduceError) ProtoMessage() {}
 
 func (x *ProduceError) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_produce_proto_msgTypes[4]
+	mi := &file_malachi_v1_produce_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -397,7 +499,7 @@ func (x *ProduceError) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProduceError.ProtoReflect.Descriptor instead.
 func (*ProduceError) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{4}
+	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *ProduceError) GetCode() string {
@@ -431,7 +533,7 @@ type GetRoutesRequest struct {
 
 func (x *GetRoutesRequest) Reset() {
 	*x = GetRoutesRequest{}
-	mi := &file_malachi_v1_produce_proto_msgTypes[5]
+	mi := &file_malachi_v1_produce_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -443,7 +545,7 @@ func (x *GetRoutesRequest) String() string {
 func (*GetRoutesRequest) ProtoMessage() {}
 
 func (x *GetRoutesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_produce_proto_msgTypes[5]
+	mi := &file_malachi_v1_produce_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -456,7 +558,7 @@ func (x *GetRoutesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRoutesRequest.ProtoReflect.Descriptor instead.
 func (*GetRoutesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GetRoutesRequest) GetTopic() string {
@@ -486,7 +588,7 @@ type GetRoutesResponse struct {
 
 func (x *GetRoutesResponse) Reset() {
 	*x = GetRoutesResponse{}
-	mi := &file_malachi_v1_produce_proto_msgTypes[6]
+	mi := &file_malachi_v1_produce_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -498,7 +600,7 @@ func (x *GetRoutesResponse) String() string {
 func (*GetRoutesResponse) ProtoMessage() {}
 
 func (x *GetRoutesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_produce_proto_msgTypes[6]
+	mi := &file_malachi_v1_produce_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -511,7 +613,7 @@ func (x *GetRoutesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRoutesResponse.ProtoReflect.Descriptor instead.
 func (*GetRoutesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *GetRoutesResponse) GetTopicUid() string {
@@ -564,7 +666,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_malachi_v1_produce_proto_msgTypes[7]
+	mi := &file_malachi_v1_produce_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -576,7 +678,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_produce_proto_msgTypes[7]
+	mi := &file_malachi_v1_produce_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -589,7 +691,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Route) GetSlice() *KeySlice {
@@ -626,7 +728,7 @@ type KeySlice struct {
 
 func (x *KeySlice) Reset() {
 	*x = KeySlice{}
-	mi := &file_malachi_v1_produce_proto_msgTypes[8]
+	mi := &file_malachi_v1_produce_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -638,7 +740,7 @@ func (x *KeySlice) String() string {
 func (*KeySlice) ProtoMessage() {}
 
 func (x *KeySlice) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_produce_proto_msgTypes[8]
+	mi := &file_malachi_v1_produce_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -651,7 +753,7 @@ func (x *KeySlice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeySlice.ProtoReflect.Descriptor instead.
 func (*KeySlice) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_produce_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *KeySlice) GetPrefix() uint32 {
@@ -682,6 +784,11 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\bproducer\x18\x05 \x01(\tR\bproducer\x12\x1a\n" +
 	"\bsequence\x18\x06 \x01(\x04R\bsequence\"F\n" +
 	"\x0fProduceResponse\x123\n" +
+	"\aresults\x18\x01 \x03(\v2\x19.malachi.v1.ProduceResultR\aresults\"F\n" +
+	"\x12ProduceManyRequest\x12\x16\n" +
+	"\x06topics\x18\x01 \x03(\tR\x06topics\x12\x18\n" +
+	"\abatches\x18\x02 \x03(\fR\abatches\"J\n" +
+	"\x13ProduceManyResponse\x123\n" +
 	"\aresults\x18\x01 \x03(\v2\x19.malachi.v1.ProduceResultR\aresults\"\xfe\x02\n" +
 	"\rProduceResult\x12!\n" +
 	"\frecord_count\x18\x01 \x01(\x05R\vrecordCount\x12\x14\n" +
@@ -719,9 +826,10 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\x06server\x18\x03 \x01(\tR\x06server\"8\n" +
 	"\bKeySlice\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n" +
-	"\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n" +
+	"\x05depth\x18\x02 \x01(\rR\x05depth2\xf5\x01\n" +
 	"\x0eProduceService\x12B\n" +
-	"\aProduce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12M\n" +
+	"\aProduce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12P\n" +
+	"\vProduceMany\x12\x1e.malachi.v1.ProduceManyRequest\x1a\x1f.malachi.v1.ProduceManyResponse0\x01\x12M\n" +
 	"\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse\"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 
 var (
@@ -736,41 +844,46 @@ func file_malachi_v1_produce_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_produce_proto_rawDescData
 }
 
-var file_malachi_v1_produce_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_malachi_v1_produce_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_malachi_v1_produce_proto_goTypes = []any{
 	(*ProduceRequest)(nil),        // 0: malachi.v1.ProduceRequest
 	(*ProduceResponse)(nil),       // 1: malachi.v1.ProduceResponse
-	(*ProduceResult)(nil),         // 2: malachi.v1.ProduceResult
-	(*ProducePart)(nil),           // 3: malachi.v1.ProducePart
-	(*ProduceError)(nil),          // 4: malachi.v1.ProduceError
-	(*GetRoutesRequest)(nil),      // 5: malachi.v1.GetRoutesRequest
-	(*GetRoutesResponse)(nil),     // 6: malachi.v1.GetRoutesResponse
-	(*Route)(nil),                 // 7: malachi.v1.Route
-	(*KeySlice)(nil),              // 8: malachi.v1.KeySlice
-	(*Record)(nil),                // 9: malachi.v1.Record
-	(*timestamppb.Timestamp)(nil), // 10: google.protobuf.Timestamp
-	(*ErrorDetail)(nil),           // 11: malachi.v1.ErrorDetail
+	(*ProduceManyRequest)(nil),    // 2: malachi.v1.ProduceManyRequest
+	(*ProduceManyResponse)(nil),   // 3: malachi.v1.ProduceManyResponse
+	(*ProduceResult)(nil),         // 4: malachi.v1.ProduceResult
+	(*ProducePart)(nil),           // 5: malachi.v1.ProducePart
+	(*ProduceError)(nil),          // 6: malachi.v1.ProduceError
+	(*GetRoutesRequest)(nil),      // 7: malachi.v1.GetRoutesRequest
+	(*GetRoutesResponse)(nil),     // 8: malachi.v1.GetRoutesResponse
+	(*Route)(nil),                 // 9: malachi.v1.Route
+	(*KeySlice)(nil),              // 10: malachi.v1.KeySlice
+	(*Record)(nil),                // 11: malachi.v1.Record
+	(*timestamppb.Timestamp)(nil), // 12: google.protobuf.Timestamp
+	(*ErrorDetail)(nil),           // 13: malachi.v1.ErrorDetail
 }
 var file_malachi_v1_produce_proto_depIdxs = []int32{
-	9,  // 0: malachi.v1.ProduceRequest.records:type_name -> malachi.v1.Record
-	2,  // 1: malachi.v1.ProduceResponse.results:type_name -> malachi.v1.ProduceResult
-	4,  // 2: malachi.v1.ProduceResult.error:type_name -> malachi.v1.ProduceError
-	10, // 3: malachi.v1.ProduceResult.append_time:type_name -> google.protobuf.Timestamp
-	3,  // 4: malachi.v1.ProduceResult.parts:type_name -> malachi.v1.ProducePart
-	4,  // 5: malachi.v1.ProducePart.error:type_name -> malachi.v1.ProduceError
-	10, // 6: malachi.v1.ProducePart.append_time:type_name -> google.protobuf.Timestamp
-	11, // 7: malachi.v1.ProduceError.detail:type_name -> malachi.v1.ErrorDetail
-	7,  // 8: malachi.v1.GetRoutesResponse.routes:type_name -> malachi.v1.Route
-	8,  // 9: malachi.v1.Route.slice:type_name -> malachi.v1.KeySlice
-	0,  // 10: malachi.v1.ProduceService.Produce:input_type -> malachi.v1.ProduceRequest
-	5,  // 11: malachi.v1.ProduceService.GetRoutes:input_type -> malachi.v1.GetRoutesRequest
-	1,  // 12: malachi.v1.ProduceService.Produce:output_type -> malachi.v1.ProduceResponse
-	6,  // 13: malachi.v1.ProduceService.GetRoutes:output_type -> malachi.v1.GetRoutesResponse
-	12, // [12:14] is the sub-list for method output_type
-	10, // [10:12] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	11, // 0: malachi.v1.ProduceRequest.records:type_name -> malachi.v1.Record
+	4,  // 1: malachi.v1.ProduceResponse.results:type_name -> malachi.v1.ProduceResult
+	4,  // 2: malachi.v1.ProduceManyResponse.results:type_name -> malachi.v1.ProduceResult
+	6,  // 3: malachi.v1.ProduceResult.error:type_name -> malachi.v1.ProduceError
+	12, // 4: malachi.v1.ProduceResult.append_time:type_name -> google.protobuf.Timestamp
+	5,  // 5: malachi.v1.ProduceResult.parts:type_name -> malachi.v1.ProducePart
+	6,  // 6: malachi.v1.ProducePart.error:type_name -> malachi.v1.ProduceError
+	12, // 7: malachi.v1.ProducePart.append_time:type_name -> google.protobuf.Timestamp
+	13, // 8: malachi.v1.ProduceError.detail:type_name -> malachi.v1.ErrorDetail
+	9,  // 9: malachi.v1.GetRoutesResponse.routes:type_name -> malachi.v1.Route
+	10, // 10: malachi.v1.Route.slice:type_name -> malachi.v1.KeySlice
+	0,  // 11: malachi.v1.ProduceService.Produce:input_type -> malachi.v1.ProduceRequest
+	2,  // 12: malachi.v1.ProduceService.ProduceMany:input_type -> malachi.v1.ProduceManyRequest
+	7,  // 13: malachi.v1.ProduceService.GetRoutes:input_type -> malachi.v1.GetRoutesRequest
+	1,  // 14: malachi.v1.ProduceService.Produce:output_type -> malachi.v1.ProduceResponse
+	3,  // 15: malachi.v1.ProduceService.ProduceMany:output_type -> malachi.v1.ProduceManyResponse
+	8,  // 16: malachi.v1.ProduceService.GetRoutes:output_type -> malachi.v1.GetRoutesResponse
+	14, // [14:17] is the sub-list for method output_type
+	11, // [11:14] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_produce_proto_init() }
@@ -785,7 +898,7 @@ func file_malachi_v1_produce_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_produce_proto_rawDesc), len(file_malachi_v1_produce_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

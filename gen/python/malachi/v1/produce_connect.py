@@ -19,10 +19,10 @@ from connectrpc.server import ConnectASGIApplication, ConnectWSGIApplication, DE
 from protobuf import DescService
 
 from . import produce_pb
-from .produce_pb import GetRoutesRequest, GetRoutesResponse, ProduceRequest, ProduceResponse
+from .produce_pb import GetRoutesRequest, GetRoutesResponse, ProduceManyRequest, ProduceManyResponse, ProduceRequest, ProduceResponse
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterable, Mapping
+    from collections.abc import AsyncGenerator, AsyncIterator, Iterable, Iterator, Mapping
 
     from connectrpc.codec import Codec
     from connectrpc.compression import Compression
@@ -42,6 +42,15 @@ class ProduceService(Protocol):
         its deadline (default 10 s, at most 60 s). If it fails after the append was attempted, the
         second error detail is a ProduceResponse with the result of each record; over gRPC and gRPC-Web
         that detail is omitted above 4 KiB.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    def produce_many(self, request: ProduceManyRequest, ctx: RequestContext[ProduceManyRequest, ProduceManyResponse], /) -> AsyncIterator[ProduceManyResponse]:
+        """
+        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+        Results are streamed as they become known, so a blocked range delays only its own batches. If
+        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+        one open call, and holds its share of the request memory until the last result.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -80,6 +89,17 @@ class ProduceServiceASGIApplication(ConnectASGIApplication[ProduceService]):
                         stream_type=StreamType.UNARY,
                     ),
                     function=svc.produce,
+                ),
+                "/malachi.v1.ProduceService/ProduceMany": Endpoint.server_stream(
+                    method=MethodInfo(
+                        name="ProduceMany",
+                        service_name="malachi.v1.ProduceService",
+                        input=ProduceManyRequest,
+                        output=ProduceManyResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.SERVER_STREAM,
+                    ),
+                    function=svc.produce_many,
                 ),
                 "/malachi.v1.ProduceService/GetRoutes": Endpoint.unary(
                     method=MethodInfo(
@@ -137,6 +157,32 @@ class ProduceServiceClient(ConnectClient):
             headers=headers,
             timeout_ms=timeout_ms,
         )
+    def produce_many(
+        self,
+        request: ProduceManyRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> AsyncIterator[ProduceManyResponse]:
+        """
+        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+        Results are streamed as they become known, so a blocked range delays only its own batches. If
+        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+        one open call, and holds its share of the request memory until the last result.
+        """
+        return self.execute_server_stream(
+            request=request,
+            method=MethodInfo(
+                name="ProduceMany",
+                service_name="malachi.v1.ProduceService",
+                input=ProduceManyRequest,
+                output=ProduceManyResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.SERVER_STREAM,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
     async def get_routes(
         self,
         request: GetRoutesRequest,
@@ -179,6 +225,15 @@ class ProduceServiceSync(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
+    def produce_many(self, request: ProduceManyRequest, ctx: RequestContext[ProduceManyRequest, ProduceManyResponse], /) -> Iterator[ProduceManyResponse]:
+        """
+        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+        Results are streamed as they become known, so a blocked range delays only its own batches. If
+        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+        one open call, and holds its share of the request memory until the last result.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
     def get_routes(self, request: GetRoutesRequest, ctx: RequestContext[GetRoutesRequest, GetRoutesResponse], /) -> GetRoutesResponse:
         """
         GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
@@ -212,6 +267,17 @@ class ProduceServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.produce,
+                ),
+                "/malachi.v1.ProduceService/ProduceMany": EndpointSync.server_stream(
+                    method=MethodInfo(
+                        name="ProduceMany",
+                        service_name="malachi.v1.ProduceService",
+                        input=ProduceManyRequest,
+                        output=ProduceManyResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.SERVER_STREAM,
+                    ),
+                    function=service.produce_many,
                 ),
                 "/malachi.v1.ProduceService/GetRoutes": EndpointSync.unary(
                     method=MethodInfo(
@@ -265,6 +331,32 @@ class ProduceServiceClientSync(ConnectClientSync):
                 output=ProduceResponse,
                 idempotency_level=IdempotencyLevel.UNKNOWN,
                 stream_type=StreamType.UNARY,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+    def produce_many(
+        self,
+        request: ProduceManyRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> Iterator[ProduceManyResponse]:
+        """
+        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+        Results are streamed as they become known, so a blocked range delays only its own batches. If
+        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+        one open call, and holds its share of the request memory until the last result.
+        """
+        return self.execute_server_stream(
+            request=request,
+            method=MethodInfo(
+                name="ProduceMany",
+                service_name="malachi.v1.ProduceService",
+                input=ProduceManyRequest,
+                output=ProduceManyResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.SERVER_STREAM,
             ),
             headers=headers,
             timeout_ms=timeout_ms,

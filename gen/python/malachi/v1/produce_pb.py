@@ -134,6 +134,77 @@ class ProduceResponse(Message[_ProduceResponseFields]):
 
         results: list[ProduceResult]
 
+_ProduceManyRequestFields: TypeAlias = Literal["topics", "batches"]
+
+class ProduceManyRequest(Message[_ProduceManyRequestFields]):
+    """
+    ```proto
+    message malachi.v1.ProduceManyRequest
+    ```
+
+    Attributes:
+        topics:
+            The topic of each batch. A name may repeat.
+
+            ```proto
+            repeated string topics = 1;
+            ```
+        batches:
+            Up to 64 encoded batches, with at most 8 MiB in total before compression. They are appended in
+            no particular order, so send at most one per producer. A request without batches tests whether
+            the broker has this call.
+
+            ```proto
+            repeated bytes batches = 2;
+            ```
+    """
+
+    __slots__ = ("topics", "batches")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            topics: list[str] | None = None,
+            batches: list[bytes] | None = None,
+        ) -> None:
+            pass
+
+        topics: list[str]
+        batches: list[bytes]
+
+_ProduceManyResponseFields: TypeAlias = Literal["results"]
+
+class ProduceManyResponse(Message[_ProduceManyResponseFields]):
+    """
+    ```proto
+    message malachi.v1.ProduceManyResponse
+    ```
+
+    Attributes:
+        results:
+            Results of some batches, identified by `index`. Check the `error` of each. If the stream breaks,
+            batches without a result may be stored.
+
+            ```proto
+            repeated malachi.v1.ProduceResult results = 1;
+            ```
+    """
+
+    __slots__ = ("results",)
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            results: list[ProduceResult] | None = None,
+        ) -> None:
+            pass
+
+        results: list[ProduceResult]
+
 _ProduceResultFields: TypeAlias = Literal["record_count", "index", "record_indexes", "error", "append_time", "duplicate", "server", "parts", "ranges", "next_sequence"]
 
 class ProduceResult(Message[_ProduceResultFields]):
@@ -512,7 +583,7 @@ class KeySlice(Message[_KeySliceFields]):
 
 
 _DESC = file_desc(
-    b'\n\x18malachi/v1/produce.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xcb\x01\n\x0eProduceRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x18\n\x07batches\x18\x03 \x03(\x0cR\x07batches\x12#\n\rallow_partial\x18\x04 \x01(\x08R\x0callowPartial\x12\x1a\n\x08producer\x18\x05 \x01(\tR\x08producer\x12\x1a\n\x08sequence\x18\x06 \x01(\x04R\x08sequence"F\n\x0fProduceResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"\xfe\x02\n\rProduceResult\x12!\n\x0crecord_count\x18\x01 \x01(\x05R\x0brecordCount\x12\x14\n\x05index\x18\x02 \x01(\x05R\x05index\x12%\n\x0erecord_indexes\x18\x03 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x06 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x07 \x01(\tR\x06server\x12-\n\x05parts\x18\x08 \x03(\x0b2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n\x06ranges\x18\t \x01(\x05R\x06ranges\x12#\n\rnext_sequence\x18\n \x01(\x04R\x0cnextSequence"\xa1\x01\n\x0bProducePart\x12%\n\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime"m\n\x0cProduceError\x12\x12\n\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12/\n\x06detail\x18\x03 \x01(\x0b2\x17.malachi.v1.ErrorDetailR\x06detail"(\n\x10GetRoutesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"\xae\x01\n\x11GetRoutesResponse\x12\x1b\n\ttopic_uid\x18\x01 \x01(\tR\x08topicUid\x12)\n\x06routes\x18\x02 \x03(\x0b2\x11.malachi.v1.RouteR\x06routes\x12!\n\x0cmeta_version\x18\x03 \x01(\x04R\x0bmetaVersion\x12\x18\n\x07servers\x18\x04 \x03(\tR\x07servers\x12\x14\n\x05level\x18\x05 \x01(\rR\x05level"i\n\x05Route\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x1c\n\tpreferred\x18\x02 \x01(\x08R\tpreferred\x12\x16\n\x06server\x18\x03 \x01(\tR\x06server"8\n\x08KeySlice\x12\x16\n\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n\x0eProduceService\x12B\n\x07Produce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12M\n\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x18malachi/v1/produce.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xcb\x01\n\x0eProduceRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12,\n\x07records\x18\x02 \x03(\x0b2\x12.malachi.v1.RecordR\x07records\x12\x18\n\x07batches\x18\x03 \x03(\x0cR\x07batches\x12#\n\rallow_partial\x18\x04 \x01(\x08R\x0callowPartial\x12\x1a\n\x08producer\x18\x05 \x01(\tR\x08producer\x12\x1a\n\x08sequence\x18\x06 \x01(\x04R\x08sequence"F\n\x0fProduceResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"F\n\x12ProduceManyRequest\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\x18\n\x07batches\x18\x02 \x03(\x0cR\x07batches"J\n\x13ProduceManyResponse\x123\n\x07results\x18\x01 \x03(\x0b2\x19.malachi.v1.ProduceResultR\x07results"\xfe\x02\n\rProduceResult\x12!\n\x0crecord_count\x18\x01 \x01(\x05R\x0brecordCount\x12\x14\n\x05index\x18\x02 \x01(\x05R\x05index\x12%\n\x0erecord_indexes\x18\x03 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x04 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x1c\n\tduplicate\x18\x06 \x01(\x08R\tduplicate\x12\x16\n\x06server\x18\x07 \x01(\tR\x06server\x12-\n\x05parts\x18\x08 \x03(\x0b2\x17.malachi.v1.ProducePartR\x05parts\x12\x16\n\x06ranges\x18\t \x01(\x05R\x06ranges\x12#\n\rnext_sequence\x18\n \x01(\x04R\x0cnextSequence"\xa1\x01\n\x0bProducePart\x12%\n\x0erecord_indexes\x18\x01 \x03(\x05R\rrecordIndexes\x12.\n\x05error\x18\x02 \x01(\x0b2\x18.malachi.v1.ProduceErrorR\x05error\x12;\n\x0bappend_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime"m\n\x0cProduceError\x12\x12\n\x04code\x18\x01 \x01(\tR\x04code\x12\x18\n\x07message\x18\x02 \x01(\tR\x07message\x12/\n\x06detail\x18\x03 \x01(\x0b2\x17.malachi.v1.ErrorDetailR\x06detail"(\n\x10GetRoutesRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic"\xae\x01\n\x11GetRoutesResponse\x12\x1b\n\ttopic_uid\x18\x01 \x01(\tR\x08topicUid\x12)\n\x06routes\x18\x02 \x03(\x0b2\x11.malachi.v1.RouteR\x06routes\x12!\n\x0cmeta_version\x18\x03 \x01(\x04R\x0bmetaVersion\x12\x18\n\x07servers\x18\x04 \x03(\tR\x07servers\x12\x14\n\x05level\x18\x05 \x01(\rR\x05level"i\n\x05Route\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x1c\n\tpreferred\x18\x02 \x01(\x08R\tpreferred\x12\x16\n\x06server\x18\x03 \x01(\tR\x06server"8\n\x08KeySlice\x12\x16\n\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n\x05depth\x18\x02 \x01(\rR\x05depth2\xf5\x01\n\x0eProduceService\x12B\n\x07Produce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12P\n\x0bProduceMany\x12\x1e.malachi.v1.ProduceManyRequest\x1a\x1f.malachi.v1.ProduceManyResponse0\x01\x12M\n\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),
@@ -520,6 +591,8 @@ _DESC = file_desc(
     {
         "ProduceRequest": ProduceRequest,
         "ProduceResponse": ProduceResponse,
+        "ProduceManyRequest": ProduceManyRequest,
+        "ProduceManyResponse": ProduceManyResponse,
         "ProduceResult": ProduceResult,
         "ProducePart": ProducePart,
         "ProduceError": ProduceError,

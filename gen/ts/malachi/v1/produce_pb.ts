@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/produce.proto.
  */
 export const file_malachi_v1_produce: GenFile = /*@__PURE__*/
-  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEikAEKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIPCgdiYXRjaGVzGAMgAygMEhUKDWFsbG93X3BhcnRpYWwYBCABKAgSEAoIcHJvZHVjZXIYBSABKAkSEAoIc2VxdWVuY2UYBiABKAQiPQoPUHJvZHVjZVJlc3BvbnNlEioKB3Jlc3VsdHMYASADKAsyGS5tYWxhY2hpLnYxLlByb2R1Y2VSZXN1bHQimAIKDVByb2R1Y2VSZXN1bHQSFAoMcmVjb3JkX2NvdW50GAEgASgFEg0KBWluZGV4GAIgASgFEhYKDnJlY29yZF9pbmRleGVzGAMgAygFEicKBWVycm9yGAQgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3ISLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEhEKCWR1cGxpY2F0ZRgGIAEoCBIOCgZzZXJ2ZXIYByABKAkSJgoFcGFydHMYCCADKAsyFy5tYWxhY2hpLnYxLlByb2R1Y2VQYXJ0Eg4KBnJhbmdlcxgJIAEoBRIVCg1uZXh0X3NlcXVlbmNlGAogASgEIn8KC1Byb2R1Y2VQYXJ0EhYKDnJlY29yZF9pbmRleGVzGAEgAygFEicKBWVycm9yGAIgASgLMhgubWFsYWNoaS52MS5Qcm9kdWNlRXJyb3ISLwoLYXBwZW5kX3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlYKDFByb2R1Y2VFcnJvchIMCgRjb2RlGAEgASgJEg8KB21lc3NhZ2UYAiABKAkSJwoGZGV0YWlsGAMgASgLMhcubWFsYWNoaS52MS5FcnJvckRldGFpbCIhChBHZXRSb3V0ZXNSZXF1ZXN0Eg0KBXRvcGljGAEgASgJIn8KEUdldFJvdXRlc1Jlc3BvbnNlEhEKCXRvcGljX3VpZBgBIAEoCRIhCgZyb3V0ZXMYAiADKAsyES5tYWxhY2hpLnYxLlJvdXRlEhQKDG1ldGFfdmVyc2lvbhgDIAEoBBIPCgdzZXJ2ZXJzGAQgAygJEg0KBWxldmVsGAUgASgNIk8KBVJvdXRlEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIRCglwcmVmZXJyZWQYAiABKAgSDgoGc2VydmVyGAMgASgJIikKCEtleVNsaWNlEg4KBnByZWZpeBgBIAEoDRINCgVkZXB0aBgCIAEoDTKjAQoOUHJvZHVjZVNlcnZpY2USQgoHUHJvZHVjZRIaLm1hbGFjaGkudjEuUHJvZHVjZVJlcXVlc3QaGy5tYWxhY2hpLnYxLlByb2R1Y2VSZXNwb25zZRJNCglHZXRSb3V0ZXMSHC5tYWxhY2hpLnYxLkdldFJvdXRlc1JlcXVlc3QaHS5tYWxhY2hpLnYxLkdldFJvdXRlc1Jlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEikAEKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIPCgdiYXRjaGVzGAMgAygMEhUKDWFsbG93X3BhcnRpYWwYBCABKAgSEAoIcHJvZHVjZXIYBSABKAkSEAoIc2VxdWVuY2UYBiABKAQiPQoPUHJvZHVjZVJlc3BvbnNlEioKB3Jlc3VsdHMYASADKAsyGS5tYWxhY2hpLnYxLlByb2R1Y2VSZXN1bHQiNQoSUHJvZHVjZU1hbnlSZXF1ZXN0Eg4KBnRvcGljcxgBIAMoCRIPCgdiYXRjaGVzGAIgAygMIkEKE1Byb2R1Y2VNYW55UmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLm1hbGFjaGkudjEuUHJvZHVjZVJlc3VsdCKYAgoNUHJvZHVjZVJlc3VsdBIUCgxyZWNvcmRfY291bnQYASABKAUSDQoFaW5kZXgYAiABKAUSFgoOcmVjb3JkX2luZGV4ZXMYAyADKAUSJwoFZXJyb3IYBCABKAsyGC5tYWxhY2hpLnYxLlByb2R1Y2VFcnJvchIvCgthcHBlbmRfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEQoJZHVwbGljYXRlGAYgASgIEg4KBnNlcnZlchgHIAEoCRImCgVwYXJ0cxgIIAMoCzIXLm1hbGFjaGkudjEuUHJvZHVjZVBhcnQSDgoGcmFuZ2VzGAkgASgFEhUKDW5leHRfc2VxdWVuY2UYCiABKAQifwoLUHJvZHVjZVBhcnQSFgoOcmVjb3JkX2luZGV4ZXMYASADKAUSJwoFZXJyb3IYAiABKAsyGC5tYWxhY2hpLnYxLlByb2R1Y2VFcnJvchIvCgthcHBlbmRfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiVgoMUHJvZHVjZUVycm9yEgwKBGNvZGUYASABKAkSDwoHbWVzc2FnZRgCIAEoCRInCgZkZXRhaWwYAyABKAsyFy5tYWxhY2hpLnYxLkVycm9yRGV0YWlsIiEKEEdldFJvdXRlc1JlcXVlc3QSDQoFdG9waWMYASABKAkifwoRR2V0Um91dGVzUmVzcG9uc2USEQoJdG9waWNfdWlkGAEgASgJEiEKBnJvdXRlcxgCIAMoCzIRLm1hbGFjaGkudjEuUm91dGUSFAoMbWV0YV92ZXJzaW9uGAMgASgEEg8KB3NlcnZlcnMYBCADKAkSDQoFbGV2ZWwYBSABKA0iTwoFUm91dGUSIwoFc2xpY2UYASABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEhEKCXByZWZlcnJlZBgCIAEoCBIOCgZzZXJ2ZXIYAyABKAkiKQoIS2V5U2xpY2USDgoGcHJlZml4GAEgASgNEg0KBWRlcHRoGAIgASgNMvUBCg5Qcm9kdWNlU2VydmljZRJCCgdQcm9kdWNlEhoubWFsYWNoaS52MS5Qcm9kdWNlUmVxdWVzdBobLm1hbGFjaGkudjEuUHJvZHVjZVJlc3BvbnNlElAKC1Byb2R1Y2VNYW55Eh4ubWFsYWNoaS52MS5Qcm9kdWNlTWFueVJlcXVlc3QaHy5tYWxhY2hpLnYxLlByb2R1Y2VNYW55UmVzcG9uc2UwARJNCglHZXRSb3V0ZXMSHC5tYWxhY2hpLnYxLkdldFJvdXRlc1JlcXVlc3QaHS5tYWxhY2hpLnYxLkdldFJvdXRlc1Jlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.ProduceRequest
@@ -100,6 +100,54 @@ export const ProduceResponseSchema: GenMessage<ProduceResponse> = /*@__PURE__*/
   messageDesc(file_malachi_v1_produce, 1);
 
 /**
+ * @generated from message malachi.v1.ProduceManyRequest
+ */
+export type ProduceManyRequest = Message<"malachi.v1.ProduceManyRequest"> & {
+  /**
+   * The topic of each batch. A name may repeat.
+   *
+   * @generated from field: repeated string topics = 1;
+   */
+  topics: string[];
+
+  /**
+   * Up to 64 encoded batches, with at most 8 MiB in total before compression. They are appended in
+   * no particular order, so send at most one per producer. A request without batches tests whether
+   * the broker has this call.
+   *
+   * @generated from field: repeated bytes batches = 2;
+   */
+  batches: Uint8Array[];
+};
+
+/**
+ * Describes the message malachi.v1.ProduceManyRequest.
+ * Use `create(ProduceManyRequestSchema)` to create a new message.
+ */
+export const ProduceManyRequestSchema: GenMessage<ProduceManyRequest> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_produce, 2);
+
+/**
+ * @generated from message malachi.v1.ProduceManyResponse
+ */
+export type ProduceManyResponse = Message<"malachi.v1.ProduceManyResponse"> & {
+  /**
+   * Results of some batches, identified by `index`. Check the `error` of each. If the stream breaks,
+   * batches without a result may be stored.
+   *
+   * @generated from field: repeated malachi.v1.ProduceResult results = 1;
+   */
+  results: ProduceResult[];
+};
+
+/**
+ * Describes the message malachi.v1.ProduceManyResponse.
+ * Use `create(ProduceManyResponseSchema)` to create a new message.
+ */
+export const ProduceManyResponseSchema: GenMessage<ProduceManyResponse> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_produce, 3);
+
+/**
  * @generated from message malachi.v1.ProduceResult
  */
 export type ProduceResult = Message<"malachi.v1.ProduceResult"> & {
@@ -182,7 +230,7 @@ export type ProduceResult = Message<"malachi.v1.ProduceResult"> & {
  * Use `create(ProduceResultSchema)` to create a new message.
  */
 export const ProduceResultSchema: GenMessage<ProduceResult> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_produce, 2);
+  messageDesc(file_malachi_v1_produce, 4);
 
 /**
  * The outcome for the part of a batch that belongs to one range.
@@ -217,7 +265,7 @@ export type ProducePart = Message<"malachi.v1.ProducePart"> & {
  * Use `create(ProducePartSchema)` to create a new message.
  */
 export const ProducePartSchema: GenMessage<ProducePart> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_produce, 3);
+  messageDesc(file_malachi_v1_produce, 5);
 
 /**
  * @generated from message malachi.v1.ProduceError
@@ -246,7 +294,7 @@ export type ProduceError = Message<"malachi.v1.ProduceError"> & {
  * Use `create(ProduceErrorSchema)` to create a new message.
  */
 export const ProduceErrorSchema: GenMessage<ProduceError> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_produce, 4);
+  messageDesc(file_malachi_v1_produce, 6);
 
 /**
  * @generated from message malachi.v1.GetRoutesRequest
@@ -265,7 +313,7 @@ export type GetRoutesRequest = Message<"malachi.v1.GetRoutesRequest"> & {
  * Use `create(GetRoutesRequestSchema)` to create a new message.
  */
 export const GetRoutesRequestSchema: GenMessage<GetRoutesRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_produce, 5);
+  messageDesc(file_malachi_v1_produce, 7);
 
 /**
  * @generated from message malachi.v1.GetRoutesResponse
@@ -314,7 +362,7 @@ export type GetRoutesResponse = Message<"malachi.v1.GetRoutesResponse"> & {
  * Use `create(GetRoutesResponseSchema)` to create a new message.
  */
 export const GetRoutesResponseSchema: GenMessage<GetRoutesResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_produce, 6);
+  messageDesc(file_malachi_v1_produce, 8);
 
 /**
  * @generated from message malachi.v1.Route
@@ -348,7 +396,7 @@ export type Route = Message<"malachi.v1.Route"> & {
  * Use `create(RouteSchema)` to create a new message.
  */
 export const RouteSchema: GenMessage<Route> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_produce, 7);
+  messageDesc(file_malachi_v1_produce, 9);
 
 /**
  * A part of the keyspace: the keys whose xxhash64 starts with a bit prefix.
@@ -376,7 +424,7 @@ export type KeySlice = Message<"malachi.v1.KeySlice"> & {
  * Use `create(KeySliceSchema)` to create a new message.
  */
 export const KeySliceSchema: GenMessage<KeySlice> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_produce, 8);
+  messageDesc(file_malachi_v1_produce, 10);
 
 /**
  * ProduceService writes records. A write is acknowledged after a quorum of replicas has fsynced it.
@@ -398,6 +446,19 @@ export const ProduceService: GenService<{
     methodKind: "unary";
     input: typeof ProduceRequestSchema;
     output: typeof ProduceResponseSchema;
+  },
+  /**
+   * ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+   * Results are streamed as they become known, so a blocked range delays only its own batches. If
+   * the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+   * one open call, and holds its share of the request memory until the last result.
+   *
+   * @generated from rpc malachi.v1.ProduceService.ProduceMany
+   */
+  produceMany: {
+    methodKind: "server_streaming";
+    input: typeof ProduceManyRequestSchema;
+    output: typeof ProduceManyResponseSchema;
   },
   /**
    * GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per

@@ -26,6 +26,8 @@ const (
 const (
 	// ProduceServiceProduceProcedure is the procedure name of the ProduceService's Produce RPC.
 	ProduceServiceProduceProcedure = "/malachi.v1.ProduceService/Produce"
+	// ProduceServiceProduceManyProcedure is the procedure name of the ProduceService's ProduceMany RPC.
+	ProduceServiceProduceManyProcedure = "/malachi.v1.ProduceService/ProduceMany"
 	// ProduceServiceGetRoutesProcedure is the procedure name of the ProduceService's GetRoutes RPC.
 	ProduceServiceGetRoutesProcedure = "/malachi.v1.ProduceService/GetRoutes"
 )
@@ -36,6 +38,13 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_malachi_v1_produce_proto.Services().ByName("ProduceService").Methods().ByName("Produce"),
 			Procedure:  ProduceServiceProduceProcedure,
+		}
+	})
+	produceServiceProduceManySpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeServer,
+			Schema:     v1.File_malachi_v1_produce_proto.Services().ByName("ProduceService").Methods().ByName("ProduceMany"),
+			Procedure:  ProduceServiceProduceManyProcedure,
 		}
 	})
 	produceServiceGetRoutesSpec = sync.OnceValue(func() connect.Spec {
@@ -57,6 +66,11 @@ type ProduceServiceClient interface {
 	// second error detail is a ProduceResponse with the result of each record; over gRPC and gRPC-Web
 	// that detail is omitted above 4 KiB.
 	Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error)
+	// ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+	// Results are streamed as they become known, so a blocked range delays only its own batches. If
+	// the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+	// one open call, and holds its share of the request memory until the last result.
+	ProduceMany(context.Context, *v1.ProduceManyRequest) (ProduceServiceProduceManyClientStream, error)
 	// GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
 	// range. A stale route costs an extra hop but does not affect correctness.
 	GetRoutes(context.Context, *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error)
@@ -68,6 +82,27 @@ func NewProduceServiceClient(client *connect.Client) ProduceServiceClient {
 	return &produceServiceClient{client: client}
 }
 
+// ProduceServiceProduceManyClientStream is the client stream for the ProduceService's ProduceMany
+// RPC.
+type ProduceServiceProduceManyClientStream struct {
+	stream connect.ClientStream
+}
+
+// Receive returns the next response message from the server.
+func (s ProduceServiceProduceManyClientStream) Receive() (*v1.ProduceManyResponse, error) {
+	var res v1.ProduceManyResponse
+	if err := s.stream.Receive(&res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+// Close releases the stream's resources. It is idempotent and is typically deferred to clean up a
+// stream abandoned before io.EOF.
+func (s ProduceServiceProduceManyClientStream) Close() error {
+	return s.stream.Close()
+}
+
 // ProduceServiceHandler is an implementation of the malachi.v1.ProduceService service.
 type ProduceServiceHandler interface {
 	// Produce appends records, or batches built by an SDK, to one topic.
@@ -77,6 +112,11 @@ type ProduceServiceHandler interface {
 	// second error detail is a ProduceResponse with the result of each record; over gRPC and gRPC-Web
 	// that detail is omitted above 4 KiB.
 	Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error)
+	// ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+	// Results are streamed as they become known, so a blocked range delays only its own batches. If
+	// the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+	// one open call, and holds its share of the request memory until the last result.
+	ProduceMany(context.Context, *v1.ProduceManyRequest, ProduceServiceProduceManyServerStream) error
 	// GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
 	// range. A stale route costs an extra hop but does not affect correctness.
 	GetRoutes(context.Context, *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error)
@@ -88,8 +128,25 @@ func RegisterProduceServiceHandler(server *connect.Server, svc ProduceServiceHan
 	adapter := produceServiceHandler{svc: svc}
 	server.Register(
 		connect.Method{Spec: produceServiceProduceSpec(), Handler: adapter.produce},
+		connect.Method{Spec: produceServiceProduceManySpec(), Handler: adapter.produceMany},
 		connect.Method{Spec: produceServiceGetRoutesSpec(), Handler: adapter.getRoutes},
 	)
+}
+
+// ProduceServiceProduceManyServerStream is the server stream for the ProduceService's ProduceMany
+// RPC.
+type ProduceServiceProduceManyServerStream struct {
+	stream connect.ServerStream
+}
+
+// SendHeaders flushes the response headers without a message. The first Send does this implicitly.
+func (s ProduceServiceProduceManyServerStream) SendHeaders() error {
+	return s.stream.SendHeaders()
+}
+
+// Send sends a response message to the client.
+func (s ProduceServiceProduceManyServerStream) Send(res *v1.ProduceManyResponse) error {
+	return s.stream.Send(res)
 }
 
 // UnimplementedProduceServiceHandler returns CodeUnimplemented from all methods.
@@ -97,6 +154,10 @@ type UnimplementedProduceServiceHandler struct{}
 
 func (UnimplementedProduceServiceHandler) Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.ProduceService.Produce is not implemented")
+}
+
+func (UnimplementedProduceServiceHandler) ProduceMany(context.Context, *v1.ProduceManyRequest, ProduceServiceProduceManyServerStream) error {
+	return connect.NewError(connect.CodeUnimplemented, "malachi.v1.ProduceService.ProduceMany is not implemented")
 }
 
 func (UnimplementedProduceServiceHandler) GetRoutes(context.Context, *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error) {
@@ -113,6 +174,14 @@ func (c *produceServiceClient) Produce(ctx context.Context, req *v1.ProduceReque
 		return nil, err
 	}
 	return &res, nil
+}
+
+func (c *produceServiceClient) ProduceMany(ctx context.Context, req *v1.ProduceManyRequest) (ProduceServiceProduceManyClientStream, error) {
+	stream, err := c.client.CallServerStream(ctx, produceServiceProduceManySpec(), req)
+	if err != nil {
+		return ProduceServiceProduceManyClientStream{}, err
+	}
+	return ProduceServiceProduceManyClientStream{stream: stream}, nil
 }
 
 func (c *produceServiceClient) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error) {
@@ -135,6 +204,14 @@ func (h produceServiceHandler) produce(ctx context.Context, _ connect.Spec, stre
 		return err
 	}
 	return stream.Send(res)
+}
+
+func (h produceServiceHandler) produceMany(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ProduceManyRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	return h.svc.ProduceMany(ctx, &req, ProduceServiceProduceManyServerStream{stream: stream})
 }
 
 func (h produceServiceHandler) getRoutes(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {

@@ -1,0 +1,117 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"connectrpc.com/connect/v2"
+
+	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+)
+
+// bundlingServer answers a bundle with the given results and error.
+type bundlingServer struct {
+	*fake
+	stores  bool
+	indexes []int32
+	err     error
+	bundles atomic.Int32
+}
+
+func (s *bundlingServer) ProduceMany(
+	_ context.Context, req *malachiv1.ProduceManyRequest, stream malachiv1connect.ProduceServiceProduceManyServerStream,
+) error {
+	if s.bundles.Add(1); s.stores {
+		if _, err := s.apply(req.GetBatches()[0]); err != nil {
+			return err
+		}
+	}
+	for _, i := range s.indexes {
+		results := []*malachiv1.ProduceResult{{Index: i, RecordCount: 1}}
+		if err := stream.Send(&malachiv1.ProduceManyResponse{Results: results}); err != nil {
+			return err
+		}
+	}
+	return s.err
+}
+
+// openBusy returns a client that bundles every first attempt.
+func (s *bundlingServer) openBusy(t *testing.T) *Client {
+	s.fake = newFake(0)
+	c := open(t, s.serveAs(t, s), func(cfg *Config) { cfg.DeliveryTimeout = time.Hour })
+	c.brokers.all[0].bundler.inFlight.Store(bundleAbove)
+	c.brokers.all[0].bundler.works = true
+	return c
+}
+
+func TestBatchOfAFailedBundleIsResentAlone(t *testing.T) {
+	for name, s := range map[string]*bundlingServer{
+		"another topic denied": {err: detailed(connect.CodePermissionDenied, malachiv1.Reason_PERMISSION_DENIED)},
+		"overloaded":           {err: detailed(connect.CodeResourceExhausted, malachiv1.Reason_OVERLOADED)},
+		"no result":            {stores: true},
+		"wrong index":          {stores: true, indexes: []int32{1}},
+	} {
+		c := s.openBusy(t)
+		err := c.Produce(t.Context(), "t", Record{Key: []byte("k")})
+		if got := readAll(t, c)["k"]; err != nil || len(got) != 1 || s.bundles.Load() != 1 {
+			t.Errorf("%s: %d records after %d bundles: %v", name, len(got), s.bundles.Load(), err)
+		}
+		if paused := !c.brokers.all[0].bundler.works; paused != (name != "overloaded") {
+			t.Errorf("%s: bundles paused: %v", name, paused)
+		}
+	}
+}
+
+func TestUnknownOutcomeOfABundleSurvivesARejection(t *testing.T) {
+	s := &bundlingServer{stores: true}
+	c := s.openBusy(t)
+	s.set(func() { s.faults = func(int) fault { return invalid } })
+	if err := c.Produce(t.Context(), "t", Record{}); !errors.Is(err, ErrOutcomeUnknown) {
+		t.Errorf("the record is stored, but Produce returned: %v", err)
+	}
+}
+
+func TestBrokenBundleKeepsTheResultsThatArrived(t *testing.T) {
+	s := &bundlingServer{indexes: []int32{1}, err: connect.NewError(connect.CodePermissionDenied, "from a proxy")}
+	c := s.openBusy(t)
+	first, second := make(chan bundledResult, 1), make(chan bundledResult, 1)
+	c.sendBundle(t.Context(), c.brokers.all[0], &bundle{lanes: []chan<- bundledResult{first, second}})
+	if r := <-first; r.err == nil || !r.err.OutcomeUnknown {
+		t.Errorf("the batch without a result got %+v", r)
+	}
+	if r := <-second; r.err != nil || checkResult(r.result, 1) != nil {
+		t.Errorf("the batch with a result got %+v", r)
+	}
+}
+
+// earlierVersion answers ProduceMany as a broker without that call does.
+type earlierVersion struct{ http.Transport }
+
+func (e *earlierVersion) RoundTrip(req *http.Request) (*http.Response, error) {
+	if req.URL.Path == malachiv1connect.ProduceServiceProduceManyProcedure {
+		return &http.Response{StatusCode: http.StatusHTTPVersionNotSupported, Body: http.NoBody}, req.Body.Close()
+	}
+	return e.Transport.RoundTrip(req)
+}
+
+func TestBrokerWithoutBundlesIsNotTakenForUnreachable(t *testing.T) {
+	broker := &earlierVersion{}
+	t.Cleanup(broker.CloseIdleConnections)
+	c := open(t, newFake(0).serve(t), func(cfg *Config) {
+		cfg.DeliveryTimeout, cfg.HTTPClient = time.Hour, &http.Client{Transport: broker}
+		cfg.OnServerChange = func(change ServerChange) { t.Errorf("reported %+v", change) }
+	})
+	s := c.brokers.all[0]
+	s.bundler.inFlight.Store(bundleAbove)
+	for range 2 {
+		if err := c.Produce(t.Context(), "t", Record{}); err != nil {
+			t.Error(err)
+		}
+		c.sendBundle(t.Context(), s, &bundle{})
+	}
+}
