@@ -51,6 +51,7 @@ type server struct {
 	fetch   malachiv1connect.FetchServiceClient
 	groups  malachiv1connect.GroupServiceClient
 	access  malachiv1connect.AccessServiceClient
+	bundles malachiv1connect.BundleServiceClient
 	bundler bundler
 
 	// Guarded by brokers.mu.

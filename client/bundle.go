@@ -104,7 +104,7 @@ func (c *Client) sendBundle(ctx context.Context, s *server, b *bundle) {
 // exchange makes the call and delivers results as they arrive. It returns nil only if every batch
 // has one.
 func (b *bundle) exchange(ctx context.Context, s *server) error {
-	stream, err := s.produce.ProduceMany(ctx, &b.request)
+	stream, err := s.bundles.ProduceMany(ctx, &b.request)
 	if err != nil {
 		return err
 	}

@@ -24,7 +24,7 @@ type bundlingServer struct {
 }
 
 func (s *bundlingServer) ProduceMany(
-	_ context.Context, req *malachiv1.ProduceManyRequest, stream malachiv1connect.ProduceServiceProduceManyServerStream,
+	_ context.Context, req *malachiv1.ProduceManyRequest, stream malachiv1connect.BundleServiceProduceManyServerStream,
 ) error {
 	if s.bundles.Add(1); s.stores {
 		if _, err := s.apply(req.GetBatches()[0]); err != nil {
@@ -89,18 +89,18 @@ func TestBrokenBundleKeepsTheResultsThatArrived(t *testing.T) {
 	}
 }
 
-// earlierVersion answers ProduceMany as a broker without that call does.
-type earlierVersion struct{ http.Transport }
+// refusingProxy answers ProduceMany with a status that would count as an outage.
+type refusingProxy struct{ http.Transport }
 
-func (e *earlierVersion) RoundTrip(req *http.Request) (*http.Response, error) {
-	if req.URL.Path == malachiv1connect.ProduceServiceProduceManyProcedure {
+func (e *refusingProxy) RoundTrip(req *http.Request) (*http.Response, error) {
+	if req.URL.Path == malachiv1connect.BundleServiceProduceManyProcedure {
 		return &http.Response{StatusCode: http.StatusHTTPVersionNotSupported, Body: http.NoBody}, req.Body.Close()
 	}
 	return e.Transport.RoundTrip(req)
 }
 
 func TestBrokerWithoutBundlesIsNotTakenForUnreachable(t *testing.T) {
-	broker := &earlierVersion{}
+	broker := &refusingProxy{}
 	t.Cleanup(broker.CloseIdleConnections)
 	c := open(t, newFake(0).serve(t), func(cfg *Config) {
 		cfg.DeliveryTimeout, cfg.HTTPClient = time.Hour, &http.Client{Transport: broker}

@@ -344,6 +344,7 @@ func newBrokers(cfg Config, hc *http.Client, run func(func(context.Context))) *b
 			base:    base,
 			conn:    conn,
 			produce: malachiv1connect.NewProduceServiceClient(callers),
+			bundles: malachiv1connect.NewBundleServiceClient(callers),
 			fetch:   malachiv1connect.NewFetchServiceClient(callers),
 			groups:  malachiv1connect.NewGroupServiceClient(callers),
 			access:  malachiv1connect.NewAccessServiceClient(callers),

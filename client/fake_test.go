@@ -110,6 +110,9 @@ func (f *fake) serveAs(t testing.TB, produce malachiv1connect.ProduceServiceHand
 	t.Helper()
 	s := connect.NewServer()
 	malachiv1connect.RegisterProduceServiceHandler(s, produce)
+	if bundles, ok := produce.(malachiv1connect.BundleServiceHandler); ok {
+		malachiv1connect.RegisterBundleServiceHandler(s, bundles)
+	}
 	malachiv1connect.RegisterFetchServiceHandler(s, f)
 	mux := http.NewServeMux()
 	connecthttp.Mount(mux, s, connecthttp.WithCodecs(codec.New(), connectproto.NewJSONCodec()),

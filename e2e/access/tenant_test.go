@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/e2e/inv"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/internal/process"
 	"github.com/malachilog/malachi/internal/testwait"
 )
@@ -79,7 +80,7 @@ func TestTenantCannotReachAnotherTenant(t *testing.T) {
 	}
 
 	check(t, failure(shop.CreateTopic(ctx, &v1.CreateTopicRequest{Name: "shop.c", Policy: "week"})))
-	many, err := shop.ProduceMany(ctx, &v1.ProduceManyRequest{
+	many, err := malachiv1connect.NewBundleServiceClient(shop.Client).ProduceMany(ctx, &v1.ProduceManyRequest{
 		Topics: []string{"shop.a", "bank.a"}, Batches: make([][]byte, 2),
 	})
 	check(t, err)

@@ -29,7 +29,7 @@ func (b *bundleCutter) RoundTrip(req *http.Request) (*http.Response, error) {
 		<-b.cut
 	}
 	res, err := b.Transport.RoundTrip(req)
-	if req.URL.Path == malachiv1connect.ProduceServiceProduceManyProcedure && b.bundles.Add(1) == 3 {
+	if req.URL.Path == malachiv1connect.BundleServiceProduceManyProcedure && b.bundles.Add(1) == 3 {
 		defer close(b.cut)
 		if err == nil {
 			_, _ = io.Copy(io.Discard, res.Body)

@@ -40,7 +40,7 @@ type frontend struct {
 
 var publicServices = []string{
 	"", malachiv1connect.ProduceServiceName, malachiv1connect.FetchServiceName, malachiv1connect.AdminServiceName,
-	malachiv1connect.GroupServiceName, malachiv1connect.AccessServiceName,
+	malachiv1connect.GroupServiceName, malachiv1connect.AccessServiceName, malachiv1connect.BundleServiceName,
 }
 
 // startFrontend starts serving both ports.

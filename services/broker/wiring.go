@@ -152,6 +152,7 @@ func (b *Broker) wireAPI() {
 	})
 	b.services = rpc.Services{
 		Produce: appender,
+		Bundle:  appender,
 		Fetch:   pages,
 		Group:   b.groups,
 		Access:  b.users,

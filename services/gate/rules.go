@@ -80,7 +80,7 @@ var rules = map[string]*rule{
 	api.ProduceServiceProduceProcedure: {
 		actions: anyOf(access.Write), needs: onTopic, check: checkBatches, flow: writes,
 	},
-	api.ProduceServiceProduceManyProcedure: {
+	api.BundleServiceProduceManyProcedure: {
 		actions: anyOf(access.Write), needs: onEachTopic, check: checkBatches, flow: writes,
 	},
 	api.ProduceServiceGetRoutesProcedure: {

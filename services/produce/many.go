@@ -24,7 +24,7 @@ const (
 // ProduceMany appends batches to any topics, all of which the gate has authorized. The proto file
 // documents the contract.
 func (s *Service) ProduceMany(
-	ctx context.Context, req *v1.ProduceManyRequest, stream malachiv1connect.ProduceServiceProduceManyServerStream,
+	ctx context.Context, req *v1.ProduceManyRequest, stream malachiv1connect.BundleServiceProduceManyServerStream,
 ) error {
 	if err := admitMany(ctx, admission.From(ctx), req); err != nil {
 		return err

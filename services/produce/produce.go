@@ -74,7 +74,7 @@ type Deps struct {
 	Trace func(topic storage.TopicUID, b []byte, began time.Time, appended storage.Time)
 }
 
-// Service implements malachiv1connect.ProduceServiceHandler.
+// Service implements malachiv1connect.ProduceServiceHandler and BundleServiceHandler.
 type Service struct{ deps Deps }
 
 // New returns the service.

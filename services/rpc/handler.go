@@ -39,6 +39,7 @@ The web console is turned off (disable_console).
 // Services holds the public services.
 type Services struct {
 	Produce malachiv1connect.ProduceServiceHandler
+	Bundle  malachiv1connect.BundleServiceHandler
 	Fetch   malachiv1connect.FetchServiceHandler
 	Admin   malachiv1connect.AdminServiceHandler
 	Group   malachiv1connect.GroupServiceHandler
@@ -116,6 +117,8 @@ func newRouter(s Services, d Deps) *router {
 	shared := &server{d, newGunzip(), map[string]Method{}}
 	server := connect.NewServer(shared.intercept)
 	malachiv1connect.RegisterProduceServiceHandler(server, s.Produce)
+	malachiv1connect.RegisterBundleServiceHandler(server,
+		cmp.Or[malachiv1connect.BundleServiceHandler](s.Bundle, malachiv1connect.UnimplementedBundleServiceHandler{}))
 	malachiv1connect.RegisterFetchServiceHandler(server, s.Fetch)
 	malachiv1connect.RegisterAdminServiceHandler(server, s.Admin)
 	malachiv1connect.RegisterGroupServiceHandler(server, s.Group)
@@ -143,7 +146,7 @@ func newRouter(s Services, d Deps) *router {
 			switch spec.Procedure {
 			case malachiv1connect.ProduceServiceProduceProcedure, malachiv1connect.FetchServiceFetchProcedure,
 				malachiv1connect.FetchServiceSubscribeProcedure, malachiv1connect.GroupServicePollProcedure,
-				malachiv1connect.ProduceServiceProduceManyProcedure:
+				malachiv1connect.BundleServiceProduceManyProcedure:
 				// Producers already compress batches, and gzip makes these responses many times
 				// slower.
 				return []connecthttp.Option{connecthttp.WithCompressMinBytes(math.MaxInt)}

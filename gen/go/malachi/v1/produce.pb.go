@@ -826,11 +826,12 @@ const file_malachi_v1_produce_proto_rawDesc = "" +
 	"\x06server\x18\x03 \x01(\tR\x06server\"8\n" +
 	"\bKeySlice\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\rR\x06prefix\x12\x14\n" +
-	"\x05depth\x18\x02 \x01(\rR\x05depth2\xf5\x01\n" +
+	"\x05depth\x18\x02 \x01(\rR\x05depth2\xa3\x01\n" +
 	"\x0eProduceService\x12B\n" +
-	"\aProduce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12P\n" +
-	"\vProduceMany\x12\x1e.malachi.v1.ProduceManyRequest\x1a\x1f.malachi.v1.ProduceManyResponse0\x01\x12M\n" +
-	"\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse\"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
+	"\aProduce\x12\x1a.malachi.v1.ProduceRequest\x1a\x1b.malachi.v1.ProduceResponse\x12M\n" +
+	"\tGetRoutes\x12\x1c.malachi.v1.GetRoutesRequest\x1a\x1d.malachi.v1.GetRoutesResponse\"\x03\x90\x02\x012a\n" +
+	"\rBundleService\x12P\n" +
+	"\vProduceMany\x12\x1e.malachi.v1.ProduceManyRequest\x1a\x1f.malachi.v1.ProduceManyResponse0\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 
 var (
 	file_malachi_v1_produce_proto_rawDescOnce sync.Once
@@ -874,11 +875,11 @@ var file_malachi_v1_produce_proto_depIdxs = []int32{
 	9,  // 9: malachi.v1.GetRoutesResponse.routes:type_name -> malachi.v1.Route
 	10, // 10: malachi.v1.Route.slice:type_name -> malachi.v1.KeySlice
 	0,  // 11: malachi.v1.ProduceService.Produce:input_type -> malachi.v1.ProduceRequest
-	2,  // 12: malachi.v1.ProduceService.ProduceMany:input_type -> malachi.v1.ProduceManyRequest
-	7,  // 13: malachi.v1.ProduceService.GetRoutes:input_type -> malachi.v1.GetRoutesRequest
+	7,  // 12: malachi.v1.ProduceService.GetRoutes:input_type -> malachi.v1.GetRoutesRequest
+	2,  // 13: malachi.v1.BundleService.ProduceMany:input_type -> malachi.v1.ProduceManyRequest
 	1,  // 14: malachi.v1.ProduceService.Produce:output_type -> malachi.v1.ProduceResponse
-	3,  // 15: malachi.v1.ProduceService.ProduceMany:output_type -> malachi.v1.ProduceManyResponse
-	8,  // 16: malachi.v1.ProduceService.GetRoutes:output_type -> malachi.v1.GetRoutesResponse
+	8,  // 15: malachi.v1.ProduceService.GetRoutes:output_type -> malachi.v1.GetRoutesResponse
+	3,  // 16: malachi.v1.BundleService.ProduceMany:output_type -> malachi.v1.ProduceManyResponse
 	14, // [14:17] is the sub-list for method output_type
 	11, // [11:14] is the sub-list for method input_type
 	11, // [11:11] is the sub-list for extension type_name
@@ -900,7 +901,7 @@ func file_malachi_v1_produce_proto_init() {
 			NumEnums:      0,
 			NumMessages:   11,
 			NumExtensions: 0,
-			NumServices:   1,
+			NumServices:   2,
 		},
 		GoTypes:           file_malachi_v1_produce_proto_goTypes,
 		DependencyIndexes: file_malachi_v1_produce_proto_depIdxs,

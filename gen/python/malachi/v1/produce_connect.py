@@ -45,15 +45,6 @@ class ProduceService(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
-    def produce_many(self, request: ProduceManyRequest, ctx: RequestContext[ProduceManyRequest, ProduceManyResponse], /) -> AsyncIterator[ProduceManyResponse]:
-        """
-        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
-        Results are streamed as they become known, so a blocked range delays only its own batches. If
-        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
-        one open call, and holds its share of the request memory until the last result.
-        """
-        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
-
     async def get_routes(self, request: GetRoutesRequest, ctx: RequestContext[GetRoutesRequest, GetRoutesResponse], /) -> GetRoutesResponse:
         """
         GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
@@ -89,17 +80,6 @@ class ProduceServiceASGIApplication(ConnectASGIApplication[ProduceService]):
                         stream_type=StreamType.UNARY,
                     ),
                     function=svc.produce,
-                ),
-                "/malachi.v1.ProduceService/ProduceMany": Endpoint.server_stream(
-                    method=MethodInfo(
-                        name="ProduceMany",
-                        service_name="malachi.v1.ProduceService",
-                        input=ProduceManyRequest,
-                        output=ProduceManyResponse,
-                        idempotency_level=IdempotencyLevel.UNKNOWN,
-                        stream_type=StreamType.SERVER_STREAM,
-                    ),
-                    function=svc.produce_many,
                 ),
                 "/malachi.v1.ProduceService/GetRoutes": Endpoint.unary(
                     method=MethodInfo(
@@ -157,32 +137,6 @@ class ProduceServiceClient(ConnectClient):
             headers=headers,
             timeout_ms=timeout_ms,
         )
-    def produce_many(
-        self,
-        request: ProduceManyRequest,
-        *,
-        headers: Headers | Mapping[str, str] | None = None, 
-        timeout_ms: int | None = None,
-    ) -> AsyncIterator[ProduceManyResponse]:
-        """
-        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
-        Results are streamed as they become known, so a blocked range delays only its own batches. If
-        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
-        one open call, and holds its share of the request memory until the last result.
-        """
-        return self.execute_server_stream(
-            request=request,
-            method=MethodInfo(
-                name="ProduceMany",
-                service_name="malachi.v1.ProduceService",
-                input=ProduceManyRequest,
-                output=ProduceManyResponse,
-                idempotency_level=IdempotencyLevel.UNKNOWN,
-                stream_type=StreamType.SERVER_STREAM,
-            ),
-            headers=headers,
-            timeout_ms=timeout_ms,
-        )
     async def get_routes(
         self,
         request: GetRoutesRequest,
@@ -225,15 +179,6 @@ class ProduceServiceSync(Protocol):
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
-    def produce_many(self, request: ProduceManyRequest, ctx: RequestContext[ProduceManyRequest, ProduceManyResponse], /) -> Iterator[ProduceManyResponse]:
-        """
-        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
-        Results are streamed as they become known, so a blocked range delays only its own batches. If
-        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
-        one open call, and holds its share of the request memory until the last result.
-        """
-        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
-
     def get_routes(self, request: GetRoutesRequest, ctx: RequestContext[GetRoutesRequest, GetRoutesResponse], /) -> GetRoutesResponse:
         """
         GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
@@ -267,17 +212,6 @@ class ProduceServiceWSGIApplication(ConnectWSGIApplication):
                         stream_type=StreamType.UNARY,
                     ),
                     function=service.produce,
-                ),
-                "/malachi.v1.ProduceService/ProduceMany": EndpointSync.server_stream(
-                    method=MethodInfo(
-                        name="ProduceMany",
-                        service_name="malachi.v1.ProduceService",
-                        input=ProduceManyRequest,
-                        output=ProduceManyResponse,
-                        idempotency_level=IdempotencyLevel.UNKNOWN,
-                        stream_type=StreamType.SERVER_STREAM,
-                    ),
-                    function=service.produce_many,
                 ),
                 "/malachi.v1.ProduceService/GetRoutes": EndpointSync.unary(
                     method=MethodInfo(
@@ -335,32 +269,6 @@ class ProduceServiceClientSync(ConnectClientSync):
             headers=headers,
             timeout_ms=timeout_ms,
         )
-    def produce_many(
-        self,
-        request: ProduceManyRequest,
-        *,
-        headers: Headers | Mapping[str, str] | None = None, 
-        timeout_ms: int | None = None,
-    ) -> Iterator[ProduceManyResponse]:
-        """
-        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
-        Results are streamed as they become known, so a blocked range delays only its own batches. If
-        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
-        one open call, and holds its share of the request memory until the last result.
-        """
-        return self.execute_server_stream(
-            request=request,
-            method=MethodInfo(
-                name="ProduceMany",
-                service_name="malachi.v1.ProduceService",
-                input=ProduceManyRequest,
-                output=ProduceManyResponse,
-                idempotency_level=IdempotencyLevel.UNKNOWN,
-                stream_type=StreamType.SERVER_STREAM,
-            ),
-            headers=headers,
-            timeout_ms=timeout_ms,
-        )
     def get_routes(
         self,
         request: GetRoutesRequest,
@@ -386,4 +294,173 @@ class ProduceServiceClientSync(ConnectClientSync):
             headers=headers,
             timeout_ms=timeout_ms,
             use_get=use_get,
+        )
+class BundleService(Protocol):
+    """
+    BundleService writes the small batches of many topics in one call.
+    """
+    def produce_many(self, request: ProduceManyRequest, ctx: RequestContext[ProduceManyRequest, ProduceManyResponse], /) -> AsyncIterator[ProduceManyResponse]:
+        """
+        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+        Results are streamed as they become known, so a blocked range delays only its own batches. If
+        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+        one open call, and holds its share of the request memory until the last result.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    @classmethod
+    def desc(cls) -> DescService:
+        """Returns the descriptor for this service."""
+        return next(s for s in produce_pb.desc().services if s.type_name == 'malachi.v1.BundleService')
+
+class BundleServiceASGIApplication(ConnectASGIApplication[BundleService]):
+    def __init__(
+        self,
+        service: BundleService | AsyncGenerator[BundleService],
+        *,
+        interceptors: Iterable[Interceptor] = (),
+        read_max_bytes: int | None = DEFAULT_READ_MAX_BYTES,
+        compressions: Iterable[Compression] | None = None,
+        codecs: Iterable[Codec] | None = None,
+    ) -> None:
+        super().__init__(
+            service=service,
+            endpoints=lambda svc: {
+                "/malachi.v1.BundleService/ProduceMany": Endpoint.server_stream(
+                    method=MethodInfo(
+                        name="ProduceMany",
+                        service_name="malachi.v1.BundleService",
+                        input=ProduceManyRequest,
+                        output=ProduceManyResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.SERVER_STREAM,
+                    ),
+                    function=svc.produce_many,
+                ),
+            },
+            interceptors=interceptors,
+            read_max_bytes=read_max_bytes,
+            compressions=compressions,
+            codecs=codecs,
+        )
+
+    @property
+    def path(self) -> str:
+        """Returns the URL path to mount the application to when serving multiple applications."""
+        return "/malachi.v1.BundleService"
+
+
+class BundleServiceClient(ConnectClient):
+    """
+    BundleService writes the small batches of many topics in one call.
+    """
+    def produce_many(
+        self,
+        request: ProduceManyRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> AsyncIterator[ProduceManyResponse]:
+        """
+        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+        Results are streamed as they become known, so a blocked range delays only its own batches. If
+        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+        one open call, and holds its share of the request memory until the last result.
+        """
+        return self.execute_server_stream(
+            request=request,
+            method=MethodInfo(
+                name="ProduceMany",
+                service_name="malachi.v1.BundleService",
+                input=ProduceManyRequest,
+                output=ProduceManyResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.SERVER_STREAM,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
+        )
+
+class BundleServiceSync(Protocol):
+    """
+    BundleService writes the small batches of many topics in one call.
+    """
+    def produce_many(self, request: ProduceManyRequest, ctx: RequestContext[ProduceManyRequest, ProduceManyResponse], /) -> Iterator[ProduceManyResponse]:
+        """
+        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+        Results are streamed as they become known, so a blocked range delays only its own batches. If
+        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+        one open call, and holds its share of the request memory until the last result.
+        """
+        raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
+
+    @classmethod
+    def desc(cls) -> DescService:
+        """Returns the descriptor for this service."""
+        return next(s for s in produce_pb.desc().services if s.type_name == 'malachi.v1.BundleService')
+
+class BundleServiceWSGIApplication(ConnectWSGIApplication):
+    def __init__(
+        self,
+        service: BundleServiceSync,
+        interceptors: Iterable[InterceptorSync] = (),
+        read_max_bytes: int | None = DEFAULT_READ_MAX_BYTES,
+        compressions: Iterable[Compression] | None = None,
+        codecs: Iterable[Codec] | None = None,
+    ) -> None:
+        super().__init__(
+            endpoints={
+                "/malachi.v1.BundleService/ProduceMany": EndpointSync.server_stream(
+                    method=MethodInfo(
+                        name="ProduceMany",
+                        service_name="malachi.v1.BundleService",
+                        input=ProduceManyRequest,
+                        output=ProduceManyResponse,
+                        idempotency_level=IdempotencyLevel.UNKNOWN,
+                        stream_type=StreamType.SERVER_STREAM,
+                    ),
+                    function=service.produce_many,
+                ),
+            },
+            interceptors=interceptors,
+            read_max_bytes=read_max_bytes,
+            compressions=compressions,
+            codecs=codecs,
+        )
+
+    @property
+    def path(self) -> str:
+        """Returns the URL path to mount the application to when serving multiple applications."""
+        return "/malachi.v1.BundleService"
+
+
+class BundleServiceClientSync(ConnectClientSync):
+    """
+    BundleService writes the small batches of many topics in one call.
+    """
+    def produce_many(
+        self,
+        request: ProduceManyRequest,
+        *,
+        headers: Headers | Mapping[str, str] | None = None, 
+        timeout_ms: int | None = None,
+    ) -> Iterator[ProduceManyResponse]:
+        """
+        ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+        Results are streamed as they become known, so a blocked range delays only its own batches. If
+        the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+        one open call, and holds its share of the request memory until the last result.
+        """
+        return self.execute_server_stream(
+            request=request,
+            method=MethodInfo(
+                name="ProduceMany",
+                service_name="malachi.v1.BundleService",
+                input=ProduceManyRequest,
+                output=ProduceManyResponse,
+                idempotency_level=IdempotencyLevel.UNKNOWN,
+                stream_type=StreamType.SERVER_STREAM,
+            ),
+            headers=headers,
+            timeout_ms=timeout_ms,
         )

@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/produce.proto.
  */
 export const file_malachi_v1_produce: GenFile = /*@__PURE__*/
-  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEikAEKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIPCgdiYXRjaGVzGAMgAygMEhUKDWFsbG93X3BhcnRpYWwYBCABKAgSEAoIcHJvZHVjZXIYBSABKAkSEAoIc2VxdWVuY2UYBiABKAQiPQoPUHJvZHVjZVJlc3BvbnNlEioKB3Jlc3VsdHMYASADKAsyGS5tYWxhY2hpLnYxLlByb2R1Y2VSZXN1bHQiNQoSUHJvZHVjZU1hbnlSZXF1ZXN0Eg4KBnRvcGljcxgBIAMoCRIPCgdiYXRjaGVzGAIgAygMIkEKE1Byb2R1Y2VNYW55UmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLm1hbGFjaGkudjEuUHJvZHVjZVJlc3VsdCKYAgoNUHJvZHVjZVJlc3VsdBIUCgxyZWNvcmRfY291bnQYASABKAUSDQoFaW5kZXgYAiABKAUSFgoOcmVjb3JkX2luZGV4ZXMYAyADKAUSJwoFZXJyb3IYBCABKAsyGC5tYWxhY2hpLnYxLlByb2R1Y2VFcnJvchIvCgthcHBlbmRfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEQoJZHVwbGljYXRlGAYgASgIEg4KBnNlcnZlchgHIAEoCRImCgVwYXJ0cxgIIAMoCzIXLm1hbGFjaGkudjEuUHJvZHVjZVBhcnQSDgoGcmFuZ2VzGAkgASgFEhUKDW5leHRfc2VxdWVuY2UYCiABKAQifwoLUHJvZHVjZVBhcnQSFgoOcmVjb3JkX2luZGV4ZXMYASADKAUSJwoFZXJyb3IYAiABKAsyGC5tYWxhY2hpLnYxLlByb2R1Y2VFcnJvchIvCgthcHBlbmRfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiVgoMUHJvZHVjZUVycm9yEgwKBGNvZGUYASABKAkSDwoHbWVzc2FnZRgCIAEoCRInCgZkZXRhaWwYAyABKAsyFy5tYWxhY2hpLnYxLkVycm9yRGV0YWlsIiEKEEdldFJvdXRlc1JlcXVlc3QSDQoFdG9waWMYASABKAkifwoRR2V0Um91dGVzUmVzcG9uc2USEQoJdG9waWNfdWlkGAEgASgJEiEKBnJvdXRlcxgCIAMoCzIRLm1hbGFjaGkudjEuUm91dGUSFAoMbWV0YV92ZXJzaW9uGAMgASgEEg8KB3NlcnZlcnMYBCADKAkSDQoFbGV2ZWwYBSABKA0iTwoFUm91dGUSIwoFc2xpY2UYASABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEhEKCXByZWZlcnJlZBgCIAEoCBIOCgZzZXJ2ZXIYAyABKAkiKQoIS2V5U2xpY2USDgoGcHJlZml4GAEgASgNEg0KBWRlcHRoGAIgASgNMvUBCg5Qcm9kdWNlU2VydmljZRJCCgdQcm9kdWNlEhoubWFsYWNoaS52MS5Qcm9kdWNlUmVxdWVzdBobLm1hbGFjaGkudjEuUHJvZHVjZVJlc3BvbnNlElAKC1Byb2R1Y2VNYW55Eh4ubWFsYWNoaS52MS5Qcm9kdWNlTWFueVJlcXVlc3QaHy5tYWxhY2hpLnYxLlByb2R1Y2VNYW55UmVzcG9uc2UwARJNCglHZXRSb3V0ZXMSHC5tYWxhY2hpLnYxLkdldFJvdXRlc1JlcXVlc3QaHS5tYWxhY2hpLnYxLkdldFJvdXRlc1Jlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChhtYWxhY2hpL3YxL3Byb2R1Y2UucHJvdG8SCm1hbGFjaGkudjEikAEKDlByb2R1Y2VSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEiMKB3JlY29yZHMYAiADKAsyEi5tYWxhY2hpLnYxLlJlY29yZBIPCgdiYXRjaGVzGAMgAygMEhUKDWFsbG93X3BhcnRpYWwYBCABKAgSEAoIcHJvZHVjZXIYBSABKAkSEAoIc2VxdWVuY2UYBiABKAQiPQoPUHJvZHVjZVJlc3BvbnNlEioKB3Jlc3VsdHMYASADKAsyGS5tYWxhY2hpLnYxLlByb2R1Y2VSZXN1bHQiNQoSUHJvZHVjZU1hbnlSZXF1ZXN0Eg4KBnRvcGljcxgBIAMoCRIPCgdiYXRjaGVzGAIgAygMIkEKE1Byb2R1Y2VNYW55UmVzcG9uc2USKgoHcmVzdWx0cxgBIAMoCzIZLm1hbGFjaGkudjEuUHJvZHVjZVJlc3VsdCKYAgoNUHJvZHVjZVJlc3VsdBIUCgxyZWNvcmRfY291bnQYASABKAUSDQoFaW5kZXgYAiABKAUSFgoOcmVjb3JkX2luZGV4ZXMYAyADKAUSJwoFZXJyb3IYBCABKAsyGC5tYWxhY2hpLnYxLlByb2R1Y2VFcnJvchIvCgthcHBlbmRfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASEQoJZHVwbGljYXRlGAYgASgIEg4KBnNlcnZlchgHIAEoCRImCgVwYXJ0cxgIIAMoCzIXLm1hbGFjaGkudjEuUHJvZHVjZVBhcnQSDgoGcmFuZ2VzGAkgASgFEhUKDW5leHRfc2VxdWVuY2UYCiABKAQifwoLUHJvZHVjZVBhcnQSFgoOcmVjb3JkX2luZGV4ZXMYASADKAUSJwoFZXJyb3IYAiABKAsyGC5tYWxhY2hpLnYxLlByb2R1Y2VFcnJvchIvCgthcHBlbmRfdGltZRgDIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXAiVgoMUHJvZHVjZUVycm9yEgwKBGNvZGUYASABKAkSDwoHbWVzc2FnZRgCIAEoCRInCgZkZXRhaWwYAyABKAsyFy5tYWxhY2hpLnYxLkVycm9yRGV0YWlsIiEKEEdldFJvdXRlc1JlcXVlc3QSDQoFdG9waWMYASABKAkifwoRR2V0Um91dGVzUmVzcG9uc2USEQoJdG9waWNfdWlkGAEgASgJEiEKBnJvdXRlcxgCIAMoCzIRLm1hbGFjaGkudjEuUm91dGUSFAoMbWV0YV92ZXJzaW9uGAMgASgEEg8KB3NlcnZlcnMYBCADKAkSDQoFbGV2ZWwYBSABKA0iTwoFUm91dGUSIwoFc2xpY2UYASABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEhEKCXByZWZlcnJlZBgCIAEoCBIOCgZzZXJ2ZXIYAyABKAkiKQoIS2V5U2xpY2USDgoGcHJlZml4GAEgASgNEg0KBWRlcHRoGAIgASgNMqMBCg5Qcm9kdWNlU2VydmljZRJCCgdQcm9kdWNlEhoubWFsYWNoaS52MS5Qcm9kdWNlUmVxdWVzdBobLm1hbGFjaGkudjEuUHJvZHVjZVJlc3BvbnNlEk0KCUdldFJvdXRlcxIcLm1hbGFjaGkudjEuR2V0Um91dGVzUmVxdWVzdBodLm1hbGFjaGkudjEuR2V0Um91dGVzUmVzcG9uc2UiA5ACATJhCg1CdW5kbGVTZXJ2aWNlElAKC1Byb2R1Y2VNYW55Eh4ubWFsYWNoaS52MS5Qcm9kdWNlTWFueVJlcXVlc3QaHy5tYWxhY2hpLnYxLlByb2R1Y2VNYW55UmVzcG9uc2UwAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * @generated from message malachi.v1.ProduceRequest
@@ -448,19 +448,6 @@ export const ProduceService: GenService<{
     output: typeof ProduceResponseSchema;
   },
   /**
-   * ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
-   * Results are streamed as they become known, so a blocked range delays only its own batches. If
-   * the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
-   * one open call, and holds its share of the request memory until the last result.
-   *
-   * @generated from rpc malachi.v1.ProduceService.ProduceMany
-   */
-  produceMany: {
-    methodKind: "server_streaming";
-    input: typeof ProduceManyRequestSchema;
-    output: typeof ProduceManyResponseSchema;
-  },
-  /**
    * GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
    * range. A stale route costs an extra hop but does not affect correctness.
    *
@@ -473,4 +460,26 @@ export const ProduceService: GenService<{
   },
 }> = /*@__PURE__*/
   serviceDesc(file_malachi_v1_produce, 0);
+
+/**
+ * BundleService writes the small batches of many topics in one call.
+ *
+ * @generated from service malachi.v1.BundleService
+ */
+export const BundleService: GenService<{
+  /**
+   * ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+   * Results are streamed as they become known, so a blocked range delays only its own batches. If
+   * the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+   * one open call, and holds its share of the request memory until the last result.
+   *
+   * @generated from rpc malachi.v1.BundleService.ProduceMany
+   */
+  produceMany: {
+    methodKind: "server_streaming";
+    input: typeof ProduceManyRequestSchema;
+    output: typeof ProduceManyResponseSchema;
+  },
+}> = /*@__PURE__*/
+  serviceDesc(file_malachi_v1_produce, 1);
 

@@ -14,6 +14,8 @@ import (
 const (
 	// ProduceServiceName is the fully-qualified name of the ProduceService service.
 	ProduceServiceName = "malachi.v1.ProduceService"
+	// BundleServiceName is the fully-qualified name of the BundleService service.
+	BundleServiceName = "malachi.v1.BundleService"
 )
 
 // These constants are the procedure names of the RPCs defined in this package. They're exposed at
@@ -26,10 +28,10 @@ const (
 const (
 	// ProduceServiceProduceProcedure is the procedure name of the ProduceService's Produce RPC.
 	ProduceServiceProduceProcedure = "/malachi.v1.ProduceService/Produce"
-	// ProduceServiceProduceManyProcedure is the procedure name of the ProduceService's ProduceMany RPC.
-	ProduceServiceProduceManyProcedure = "/malachi.v1.ProduceService/ProduceMany"
 	// ProduceServiceGetRoutesProcedure is the procedure name of the ProduceService's GetRoutes RPC.
 	ProduceServiceGetRoutesProcedure = "/malachi.v1.ProduceService/GetRoutes"
+	// BundleServiceProduceManyProcedure is the procedure name of the BundleService's ProduceMany RPC.
+	BundleServiceProduceManyProcedure = "/malachi.v1.BundleService/ProduceMany"
 )
 
 var (
@@ -38,13 +40,6 @@ var (
 			StreamType: connect.StreamTypeUnary,
 			Schema:     v1.File_malachi_v1_produce_proto.Services().ByName("ProduceService").Methods().ByName("Produce"),
 			Procedure:  ProduceServiceProduceProcedure,
-		}
-	})
-	produceServiceProduceManySpec = sync.OnceValue(func() connect.Spec {
-		return connect.Spec{
-			StreamType: connect.StreamTypeServer,
-			Schema:     v1.File_malachi_v1_produce_proto.Services().ByName("ProduceService").Methods().ByName("ProduceMany"),
-			Procedure:  ProduceServiceProduceManyProcedure,
 		}
 	})
 	produceServiceGetRoutesSpec = sync.OnceValue(func() connect.Spec {
@@ -66,11 +61,6 @@ type ProduceServiceClient interface {
 	// second error detail is a ProduceResponse with the result of each record; over gRPC and gRPC-Web
 	// that detail is omitted above 4 KiB.
 	Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error)
-	// ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
-	// Results are streamed as they become known, so a blocked range delays only its own batches. If
-	// the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
-	// one open call, and holds its share of the request memory until the last result.
-	ProduceMany(context.Context, *v1.ProduceManyRequest) (ProduceServiceProduceManyClientStream, error)
 	// GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
 	// range. A stale route costs an extra hop but does not affect correctness.
 	GetRoutes(context.Context, *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error)
@@ -82,27 +72,6 @@ func NewProduceServiceClient(client *connect.Client) ProduceServiceClient {
 	return &produceServiceClient{client: client}
 }
 
-// ProduceServiceProduceManyClientStream is the client stream for the ProduceService's ProduceMany
-// RPC.
-type ProduceServiceProduceManyClientStream struct {
-	stream connect.ClientStream
-}
-
-// Receive returns the next response message from the server.
-func (s ProduceServiceProduceManyClientStream) Receive() (*v1.ProduceManyResponse, error) {
-	var res v1.ProduceManyResponse
-	if err := s.stream.Receive(&res); err != nil {
-		return nil, err
-	}
-	return &res, nil
-}
-
-// Close releases the stream's resources. It is idempotent and is typically deferred to clean up a
-// stream abandoned before io.EOF.
-func (s ProduceServiceProduceManyClientStream) Close() error {
-	return s.stream.Close()
-}
-
 // ProduceServiceHandler is an implementation of the malachi.v1.ProduceService service.
 type ProduceServiceHandler interface {
 	// Produce appends records, or batches built by an SDK, to one topic.
@@ -112,11 +81,6 @@ type ProduceServiceHandler interface {
 	// second error detail is a ProduceResponse with the result of each record; over gRPC and gRPC-Web
 	// that detail is omitted above 4 KiB.
 	Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error)
-	// ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
-	// Results are streamed as they become known, so a blocked range delays only its own batches. If
-	// the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
-	// one open call, and holds its share of the request memory until the last result.
-	ProduceMany(context.Context, *v1.ProduceManyRequest, ProduceServiceProduceManyServerStream) error
 	// GetRoutes returns the brokers and the topic's active ranges, so that an SDK can batch per
 	// range. A stale route costs an extra hop but does not affect correctness.
 	GetRoutes(context.Context, *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error)
@@ -128,25 +92,8 @@ func RegisterProduceServiceHandler(server *connect.Server, svc ProduceServiceHan
 	adapter := produceServiceHandler{svc: svc}
 	server.Register(
 		connect.Method{Spec: produceServiceProduceSpec(), Handler: adapter.produce},
-		connect.Method{Spec: produceServiceProduceManySpec(), Handler: adapter.produceMany},
 		connect.Method{Spec: produceServiceGetRoutesSpec(), Handler: adapter.getRoutes},
 	)
-}
-
-// ProduceServiceProduceManyServerStream is the server stream for the ProduceService's ProduceMany
-// RPC.
-type ProduceServiceProduceManyServerStream struct {
-	stream connect.ServerStream
-}
-
-// SendHeaders flushes the response headers without a message. The first Send does this implicitly.
-func (s ProduceServiceProduceManyServerStream) SendHeaders() error {
-	return s.stream.SendHeaders()
-}
-
-// Send sends a response message to the client.
-func (s ProduceServiceProduceManyServerStream) Send(res *v1.ProduceManyResponse) error {
-	return s.stream.Send(res)
 }
 
 // UnimplementedProduceServiceHandler returns CodeUnimplemented from all methods.
@@ -154,10 +101,6 @@ type UnimplementedProduceServiceHandler struct{}
 
 func (UnimplementedProduceServiceHandler) Produce(context.Context, *v1.ProduceRequest) (*v1.ProduceResponse, error) {
 	return nil, connect.NewError(connect.CodeUnimplemented, "malachi.v1.ProduceService.Produce is not implemented")
-}
-
-func (UnimplementedProduceServiceHandler) ProduceMany(context.Context, *v1.ProduceManyRequest, ProduceServiceProduceManyServerStream) error {
-	return connect.NewError(connect.CodeUnimplemented, "malachi.v1.ProduceService.ProduceMany is not implemented")
 }
 
 func (UnimplementedProduceServiceHandler) GetRoutes(context.Context, *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error) {
@@ -174,14 +117,6 @@ func (c *produceServiceClient) Produce(ctx context.Context, req *v1.ProduceReque
 		return nil, err
 	}
 	return &res, nil
-}
-
-func (c *produceServiceClient) ProduceMany(ctx context.Context, req *v1.ProduceManyRequest) (ProduceServiceProduceManyClientStream, error) {
-	stream, err := c.client.CallServerStream(ctx, produceServiceProduceManySpec(), req)
-	if err != nil {
-		return ProduceServiceProduceManyClientStream{}, err
-	}
-	return ProduceServiceProduceManyClientStream{stream: stream}, nil
 }
 
 func (c *produceServiceClient) GetRoutes(ctx context.Context, req *v1.GetRoutesRequest) (*v1.GetRoutesResponse, error) {
@@ -206,14 +141,6 @@ func (h produceServiceHandler) produce(ctx context.Context, _ connect.Spec, stre
 	return stream.Send(res)
 }
 
-func (h produceServiceHandler) produceMany(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
-	var req v1.ProduceManyRequest
-	if err := stream.Receive(&req); err != nil {
-		return err
-	}
-	return h.svc.ProduceMany(ctx, &req, ProduceServiceProduceManyServerStream{stream: stream})
-}
-
 func (h produceServiceHandler) getRoutes(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
 	var req v1.GetRoutesRequest
 	if err := stream.Receive(&req); err != nil {
@@ -224,4 +151,113 @@ func (h produceServiceHandler) getRoutes(ctx context.Context, _ connect.Spec, st
 		return err
 	}
 	return stream.Send(res)
+}
+
+var (
+	bundleServiceProduceManySpec = sync.OnceValue(func() connect.Spec {
+		return connect.Spec{
+			StreamType: connect.StreamTypeServer,
+			Schema:     v1.File_malachi_v1_produce_proto.Services().ByName("BundleService").Methods().ByName("ProduceMany"),
+			Procedure:  BundleServiceProduceManyProcedure,
+		}
+	})
+)
+
+// BundleServiceClient is a client for the malachi.v1.BundleService service.
+type BundleServiceClient interface {
+	// ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+	// Results are streamed as they become known, so a blocked range delays only its own batches. If
+	// the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+	// one open call, and holds its share of the request memory until the last result.
+	ProduceMany(context.Context, *v1.ProduceManyRequest) (BundleServiceProduceManyClientStream, error)
+}
+
+// NewBundleServiceClient constructs a client for the malachi.v1.BundleService service. Multiple
+// service clients may share a single connect.Client.
+func NewBundleServiceClient(client *connect.Client) BundleServiceClient {
+	return &bundleServiceClient{client: client}
+}
+
+// BundleServiceProduceManyClientStream is the client stream for the BundleService's ProduceMany
+// RPC.
+type BundleServiceProduceManyClientStream struct {
+	stream connect.ClientStream
+}
+
+// Receive returns the next response message from the server.
+func (s BundleServiceProduceManyClientStream) Receive() (*v1.ProduceManyResponse, error) {
+	var res v1.ProduceManyResponse
+	if err := s.stream.Receive(&res); err != nil {
+		return nil, err
+	}
+	return &res, nil
+}
+
+// Close releases the stream's resources. It is idempotent and is typically deferred to clean up a
+// stream abandoned before io.EOF.
+func (s BundleServiceProduceManyClientStream) Close() error {
+	return s.stream.Close()
+}
+
+// BundleServiceHandler is an implementation of the malachi.v1.BundleService service.
+type BundleServiceHandler interface {
+	// ProduceMany appends batches built by an SDK to any topics, as concurrent calls of Produce would.
+	// Results are streamed as they become known, so a blocked range delays only its own batches. If
+	// the caller may not write to one of the topics, the call fails and nothing is stored. It counts as
+	// one open call, and holds its share of the request memory until the last result.
+	ProduceMany(context.Context, *v1.ProduceManyRequest, BundleServiceProduceManyServerStream) error
+}
+
+// RegisterBundleServiceHandler registers svc as the malachi.v1.BundleService implementation on
+// server.
+func RegisterBundleServiceHandler(server *connect.Server, svc BundleServiceHandler) {
+	adapter := bundleServiceHandler{svc: svc}
+	server.Register(
+		connect.Method{Spec: bundleServiceProduceManySpec(), Handler: adapter.produceMany},
+	)
+}
+
+// BundleServiceProduceManyServerStream is the server stream for the BundleService's ProduceMany
+// RPC.
+type BundleServiceProduceManyServerStream struct {
+	stream connect.ServerStream
+}
+
+// SendHeaders flushes the response headers without a message. The first Send does this implicitly.
+func (s BundleServiceProduceManyServerStream) SendHeaders() error {
+	return s.stream.SendHeaders()
+}
+
+// Send sends a response message to the client.
+func (s BundleServiceProduceManyServerStream) Send(res *v1.ProduceManyResponse) error {
+	return s.stream.Send(res)
+}
+
+// UnimplementedBundleServiceHandler returns CodeUnimplemented from all methods.
+type UnimplementedBundleServiceHandler struct{}
+
+func (UnimplementedBundleServiceHandler) ProduceMany(context.Context, *v1.ProduceManyRequest, BundleServiceProduceManyServerStream) error {
+	return connect.NewError(connect.CodeUnimplemented, "malachi.v1.BundleService.ProduceMany is not implemented")
+}
+
+type bundleServiceClient struct {
+	client *connect.Client
+}
+
+func (c *bundleServiceClient) ProduceMany(ctx context.Context, req *v1.ProduceManyRequest) (BundleServiceProduceManyClientStream, error) {
+	stream, err := c.client.CallServerStream(ctx, bundleServiceProduceManySpec(), req)
+	if err != nil {
+		return BundleServiceProduceManyClientStream{}, err
+	}
+	return BundleServiceProduceManyClientStream{stream: stream}, nil
+}
+
+type bundleServiceHandler struct{ svc BundleServiceHandler }
+
+func (h bundleServiceHandler) produceMany(ctx context.Context, _ connect.Spec, stream connect.ServerStream) error {
+	var req v1.ProduceManyRequest
+	if err := stream.Receive(&req); err != nil {
+		return err
+	}
+	return h.svc.ProduceMany(ctx, &req, BundleServiceProduceManyServerStream{stream: stream})
 }
