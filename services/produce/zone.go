@@ -45,7 +45,10 @@ func (s *Service) suggestSequence(t *metadata.Topic, zone string, id storage.Pro
 // ChooseSequence returns the sequence for the next request of a producer that the broker has named.
 // It is above last, and prefers the caller's zone.
 func (s *Service) ChooseSequence(topic, zone, producer string, last uint64) uint64 {
-	if t, ok := s.deps.Topics.CachedTopic(topic); ok && zone != "" {
+	if zone == "" {
+		return last + 1
+	}
+	if t, ok := s.deps.Topics.CachedTopic(topic); ok {
 		return max(last+1, s.suggestSequence(t, zone, deriveID(producer), last))
 	}
 	return last + 1
