@@ -25,6 +25,12 @@ var (
 	LimitGuest     = Limit{"guest_request_bytes", "request that needs no credential", "bytes", 4 << 10}
 )
 
+// The limits of a filter.
+var (
+	LimitFilter        = Limit{"filter_bytes", "filter", "bytes", 128 << 10}
+	LimitFilterHeaders = Limit{"filter_headers", "filter", "headers", 16}
+)
+
 // The limits of an ingestion request.
 var (
 	LimitBody        = Limit{"body_bytes", "uncompressed body", "bytes", 64 << 20}

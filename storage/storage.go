@@ -247,7 +247,7 @@ const (
 	FirstLevel Level = 1
 	// CurrentLevel is the highest level this build supports, and the level of clusters it
 	// bootstraps. In an older cluster, the build writes at that cluster's level.
-	CurrentLevel Level = 9
+	CurrentLevel Level = 10
 )
 
 // ProducerID names a producer's stream: 128 random bits for unnamed ones. The zero value means

@@ -7,7 +7,7 @@ import (
 )
 
 // Decoder reads the records of one batch after another. The zero value is ready. Not safe for
-// concurrent use.
+// concurrent use. A copy continues from the same record, until either one opens another batch.
 type Decoder struct {
 	buf  []byte // decompressed payload, reused
 	w    recordReader

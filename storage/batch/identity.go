@@ -21,7 +21,7 @@ func NewIdentities(h *Header) *Identities {
 	return &Identities{header: h, countByPosition: map[storage.Position]uint64{}}
 }
 
-// Next returns the ID of r. It must be called for every record of the batch, in order.
+// Next returns the ID of r. Next or Skip must be called for every record of the batch, in order.
 func (n *Identities) Next(r *Record) string {
 	h, id := n.header, make([]byte, 0, 48)
 	if h.Producer.IsZero() { // these IDs are always shorter, so the two forms cannot collide
@@ -33,10 +33,7 @@ func (n *Identities) Next(r *Record) string {
 	}
 	// The record's index is not stable, because a retried batch may be split differently. Records
 	// with the same position always stay together.
-	at := h.KeylessPosition()
-	if r.Key != nil {
-		at = storage.PositionOfKey(r.Key)
-	}
+	at := n.positionOf(r)
 	id = append(id, h.Producer[:]...)
 	id = binary.BigEndian.AppendUint64(id, uint64(at))
 	id = binary.AppendUvarint(id, uint64(h.Epoch))
@@ -44,4 +41,20 @@ func (n *Identities) Next(r *Record) string {
 	id = binary.AppendUvarint(id, n.countByPosition[at])
 	n.countByPosition[at]++
 	return base64.RawURLEncoding.EncodeToString(id)
+}
+
+// Skip passes over a record whose ID is not needed.
+func (n *Identities) Skip(r *Record) {
+	if n.header.Producer.IsZero() {
+		n.recordsSeen++
+	} else {
+		n.countByPosition[n.positionOf(r)]++
+	}
+}
+
+func (n *Identities) positionOf(r *Record) storage.Position {
+	if r.Key == nil {
+		return n.header.KeylessPosition()
+	}
+	return storage.PositionOfKey(r.Key)
 }

@@ -1,6 +1,7 @@
 package batch
 
 import (
+	"bytes"
 	"encoding/binary"
 	"fmt"
 	"math"
@@ -37,6 +38,15 @@ func (r *Record) Bytes() int {
 		n += len(r.Headers[i].Key) + len(r.Headers[i].Value)
 	}
 	return n
+}
+
+// Clone returns a copy that shares no memory with r.
+func (r *Record) Clone() *Record {
+	out := &Record{Key: bytes.Clone(r.Key), Value: bytes.Clone(r.Value), Time: r.Time}
+	for _, h := range r.Headers {
+		out.Headers = append(out.Headers, RecordHeader{bytes.Clone(h.Key), bytes.Clone(h.Value)})
+	}
+	return out
 }
 
 // KeylessPosition is where the records without a key of a producer's batch live: xxhash64 (seed 0)

@@ -1,0 +1,83 @@
+// Package filter selects records by key, headers, value and time. Brokers and the Go client share
+// it, so that both select the same records.
+//
+// The package does no I/O. A Filter is safe for concurrent use; a Scanner is not.
+package filter
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+// Filter matches the records that meet all of its conditions. A nil field is no condition, and a
+// nil Filter matches every record.
+type Filter struct {
+	// Key and KeyPrefix never match a record without a key, even if they are empty.
+	Key, KeyPrefix []byte
+	// Headers must each be present. A nil Value matches any value.
+	Headers []batch.RecordHeader
+	// Contains is a substring of the value. With UnescapeJSON, it may instead be a substring of the
+	// value after its JSON escape sequences are decoded.
+	Contains     []byte
+	UnescapeJSON bool
+	// From (inclusive) and Until (exclusive) bound the producer's timestamp.
+	From, Until *storage.Time
+}
+
+// Check validates a filter. Errors: *storage.LimitError, storage.ErrInvalid.
+func (f *Filter) Check() error {
+	size := len(f.Key) + len(f.KeyPrefix) + len(f.Contains)
+	for _, h := range f.Headers {
+		size += len(h.Key) + len(h.Value)
+	}
+	switch {
+	case len(f.Headers) > storage.LimitFilterHeaders.Max:
+		return storage.LimitFilterHeaders.Exceeded(len(f.Headers))
+	case size > storage.LimitFilter.Max:
+		return storage.LimitFilter.Exceeded(size)
+	case f.From != nil && f.Until != nil && *f.From > *f.Until:
+		return fmt.Errorf("the filter's time span ends before it starts: swap the two times: %w", storage.ErrInvalid)
+	}
+	return nil
+}
+
+// Match reports whether r meets all conditions.
+func (f *Filter) Match(r *batch.Record) bool {
+	switch {
+	case f == nil:
+		return true
+	case f.Key != nil && (r.Key == nil || !bytes.Equal(r.Key, f.Key)),
+		f.KeyPrefix != nil && (r.Key == nil || !bytes.HasPrefix(r.Key, f.KeyPrefix)),
+		f.From != nil && r.Time < *f.From,
+		f.Until != nil && r.Time >= *f.Until:
+		return false
+	}
+	for _, want := range f.Headers {
+		if !slices.ContainsFunc(r.Headers, func(h batch.RecordHeader) bool {
+			return bytes.Equal(h.Key, want.Key) && (want.Value == nil || bytes.Equal(h.Value, want.Value))
+		}) {
+			return false
+		}
+	}
+	return bytes.Contains(r.Value, f.Contains) || f.UnescapeJSON && containsUnescaped(r.Value, f.Contains)
+}
+
+// HasKey reports whether the filter selects a single key.
+func (f *Filter) HasKey() bool { return f != nil && f.Key != nil }
+
+// Bound converts a time to a value for From or Until. It clamps a time that no record can have.
+func Bound(unixSeconds int64, nanos int) *storage.Time {
+	const second, earliest, latest = 1_000_000_000, -1 << 63, 1<<63 - 1
+	t := storage.Time(unixSeconds*second + int64(nanos))
+	switch {
+	case unixSeconds > latest/second || unixSeconds > 0 && t < 0:
+		t = latest
+	case unixSeconds < earliest/second-1 || unixSeconds < 0 && t > 0:
+		t = earliest
+	}
+	return &t
+}
