@@ -13,6 +13,7 @@ import (
 
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/filter"
 )
 
 // ConsumeConfig configures a Consumer. The zero value starts at the earliest record and follows the
@@ -41,6 +42,11 @@ type ConsumeConfig struct {
 	// OnGap is called on the loop's goroutine for each gap, before the next record. If it is nil,
 	// lost records cause a warning in Config.Logger.
 	OnGap func(Gap)
+	// Filter selects the records. Resume a cursor with the same filter.
+	Filter Filter
+	// OnPage is called on the loop's goroutine after each page, when Cursor has passed it. Use it to
+	// save the position while a filter matches nothing. Its error ends the iteration.
+	OnPage func() error
 }
 
 // Gap describes records that the consumer skipped because they no longer exist.
@@ -74,9 +80,11 @@ func (e *BatchError) Unwrap() error { return e.Err }
 
 // Consumer reads a topic from a position. It is not safe for concurrent use.
 type Consumer struct {
-	client *Client
-	topic  string
-	cfg    ConsumeConfig
+	client   *Client
+	topic    string
+	cfg      ConsumeConfig
+	filter   *filter.Filter // may be nil
+	encoding malachiv1.Encoding
 
 	start  *malachiv1.StartPosition // nil once resolved to a cursor
 	began  time.Time                // when Records was first called
@@ -111,6 +119,10 @@ func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error)
 	if _, _, _, err := cfg.Until.decode(); err != nil {
 		errs = append(errs, fmt.Errorf("consume %s: Until: %w", topicName, err))
 	}
+	compiled, err := cfg.Filter.compile()
+	if err != nil {
+		errs = append(errs, fmt.Errorf("topic %s: %w", topicName, err))
+	}
 	if len(errs) > 0 {
 		return nil, errors.Join(errs...)
 	}
@@ -124,7 +136,10 @@ func (c *Client) Consume(topicName string, cfg ConsumeConfig) (*Consumer, error)
 		cfg.Wait = maxPollWait
 	}
 	cfg.ExitAtEnd = cfg.ExitAtEnd || cfg.Until != Start{}
-	return &Consumer{client: c, topic: topicName, cfg: cfg, start: start, cursor: cursor, done: done}, nil
+	return &Consumer{
+		client: c, topic: topicName, cfg: cfg, filter: compiled, encoding: malachiv1.Encoding_RAW,
+		start: start, cursor: cursor, done: done,
+	}, nil
 }
 
 // Cursor returns the exact position after the last record yielded. A consumer that starts there
@@ -164,11 +179,7 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 		var fetching sync.WaitGroup
 		defer fetching.Wait()
 		defer cancel(nil)
-		err := c.findEnd(ctx)
-		if err == nil {
-			err = c.resolveStart(ctx, c.client.cfg.RequestTimeout)
-		}
-		if err != nil {
+		if err := c.resolveBounds(ctx); err != nil {
 			yield(Record{}, err)
 			return
 		}
@@ -190,8 +201,23 @@ func (c *Consumer) Records(ctx context.Context) iter.Seq2[Record, error] {
 				return
 			}
 			c.advancePage(p.GetCursor())
+			if c.cfg.OnPage == nil {
+				continue
+			}
+			if err := c.cfg.OnPage(); err != nil {
+				yield(Record{}, err)
+				return
+			}
 		}
 	}
+}
+
+// resolveBounds resolves the end and then the start of an iteration.
+func (c *Consumer) resolveBounds(ctx context.Context) error {
+	if err := c.findEnd(ctx); err != nil {
+		return err
+	}
+	return c.resolveStart(ctx, c.client.cfg.RequestTimeout)
 }
 
 // resolveStart converts the start position into a broker cursor. Every later position then has a
@@ -272,7 +298,8 @@ func (c *Consumer) fetchPage(ctx context.Context, cursor string) page {
 		MaxRecords: int32(c.cfg.MaxRecords),
 		MaxBytes:   int32(c.cfg.MaxBytes),
 		WaitMs:     int32(c.cfg.Wait.Milliseconds()),
-		Encoding:   malachiv1.Encoding_RAW,
+		Encoding:   c.encoding,
+		Filter:     encodeFilter(c.filter),
 		FailOnGap:  c.cfg.FailOnGap,
 		WantAtTail: c.cfg.ExitAtEnd,
 		End:        c.end,

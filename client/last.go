@@ -21,16 +21,7 @@ func (c *Client) FindLast(ctx context.Context, topic string, n int) (from, until
 		req := &malachiv1.ReadLastRequest{
 			Topic: topic, Count: int32(min(n, maxLastPage)), Before: from.token, MaxValueBytes: 1,
 		}
-		var page *malachiv1.ReadLastResponse
-		err := c.retry(
-			ctx,
-			"find last records",
-			c.cfg.RequestTimeout,
-			func(ctx context.Context, s *server) (err error) {
-				page, err = s.fetch.ReadLast(ctx, req)
-				return err
-			},
-		)
+		page, err := c.readLast(ctx, "find last records", req)
 		if err != nil {
 			return Start{}, Start{}, err
 		}
@@ -42,4 +33,14 @@ func (c *Client) FindLast(ctx context.Context, topic string, n int) (from, until
 		more = n > 0 && page.GetHasOlder()
 	}
 	return from, until, nil
+}
+
+func (c *Client) readLast(
+	ctx context.Context, op string, req *malachiv1.ReadLastRequest,
+) (page *malachiv1.ReadLastResponse, err error) {
+	err = c.retry(ctx, op, c.cfg.RequestTimeout, func(ctx context.Context, s *server) (err error) {
+		page, err = s.fetch.ReadLast(ctx, req)
+		return err
+	})
+	return page, err
 }

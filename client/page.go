@@ -6,12 +6,14 @@ import (
 	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/filter"
 )
 
 // pageReader decodes the records of a page one at a time.
 type pageReader struct {
 	topic   string
 	ids     bool
+	filter  *filter.Filter        // may be nil
 	batches []*malachiv1.RawBatch // not opened yet
 
 	header  batch.Header
@@ -32,7 +34,7 @@ func (c *Consumer) openPage(page *malachiv1.FetchResponse) *pageReader {
 	for _, g := range page.GetGaps() {
 		c.reportGap(g)
 	}
-	return &pageReader{topic: c.topic, ids: c.cfg.IDs, batches: page.GetBatches()}
+	return &pageReader{topic: c.topic, ids: c.cfg.IDs, filter: c.filter, batches: page.GetBatches()}
 }
 
 // readItem moves to the next item and reports whether there is one.
@@ -54,7 +56,7 @@ func (p *pageReader) readItem() bool {
 			if p.ids {
 				id = p.names.Next(&p.raw)
 			}
-			if p.end++; p.end > p.from {
+			if p.end++; p.end > p.from && p.filter.Match(&p.raw) {
 				p.record = toRecord(&p.raw, time.Unix(0, int64(p.header.AppendTime)))
 				p.record.ID = id
 				return true

@@ -28,7 +28,7 @@ type Record struct {
 	// AppendTime is when the broker accepted the record. Produce ignores it.
 	AppendTime time.Time
 	// ID identifies the record across redeliveries, and across a duplicate stored after the
-	// deduplication window. It is set only with ConsumeConfig.IDs. Produce ignores it.
+	// deduplication window. A consumer sets it only with ConsumeConfig.IDs. Produce ignores it.
 	ID string
 }
 

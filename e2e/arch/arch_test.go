@@ -78,7 +78,7 @@ func service(path string) string {
 // shared lists the packages that any service may import. All others are connected only in
 // services/broker.
 var shared = []string{
-	"services/rpc", "services/rpc/codec", "services/rpc/decompress",
+	"services/rpc", "services/rpc/codec", "services/rpc/decompress", "services/rpc/httperror",
 	"services/controlplane", "services/controlplane/metadata",
 	"services/controlplane/root", "services/controlplane/watch",
 	"services/controlplane/recovery", "services/replica", "services/repair",
@@ -106,7 +106,7 @@ func violations(all []pkg) (out []string) {
 		"storage", "storage/batch", "storage/frontier", "storage/group", "storage/group/member", "storage/producers",
 		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
-		"services/access", "services/decommission/succession", "storage/replication/catchup",
+		"services/access", "services/decommission/succession", "storage/replication/catchup", "storage/filter",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch pools encoders. root uses durations, and a separate test checks that it never reads the

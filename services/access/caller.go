@@ -24,6 +24,8 @@ type Proof struct {
 	Key     KeyHash // the key, or the key that created the token
 	Subject string
 	Expires storage.Time // 0: never
+	// KeyLimit is set for a token that can read only some records.
+	KeyLimit *KeyLimit
 
 	// These are of an OIDC token.
 	Claims      []string // as "claim=value"

@@ -1,6 +1,7 @@
 package access
 
 import (
+	"bytes"
 	"crypto/hmac"
 	"crypto/sha256"
 	"encoding/base64"
@@ -40,6 +41,26 @@ type Token struct {
 	Expires storage.Time
 	Subject string
 	Scope   Grants
+	// KeyLimit, if not nil, limits the records that the token can read. It needs LevelKeyLimit.
+	KeyLimit *KeyLimit
+}
+
+// LevelKeyLimit is the feature level from which a token can have a KeyLimit.
+const LevelKeyLimit storage.Level = 10
+
+// KeyLimit is one record key, or all keys with a prefix.
+type KeyLimit struct {
+	Key    []byte
+	Prefix bool
+}
+
+// Covers reports whether a filter by a key and a key prefix can match only keys within the limit.
+// Either is nil if the filter does not have it.
+func (l *KeyLimit) Covers(key, prefix []byte) bool {
+	if key != nil { // even without matches, the scanned bytes would reveal another key's writes
+		return bytes.Equal(key, l.Key) || l.Prefix && bytes.HasPrefix(key, l.Key)
+	}
+	return l.Prefix && prefix != nil && bytes.HasPrefix(prefix, l.Key)
 }
 
 // Sign returns the text of the token: the prefix, and its claims and their HMAC-SHA-256 in base64.
@@ -54,16 +75,22 @@ func (t Token) Sign(secret Secret) (string, error) {
 	if err := t.Scope.validate(MaxGrants); err != nil {
 		return "", err
 	}
-	claims, err := proto.Marshal(&intrav1.TokenClaims{
-		Key: t.Key[:], Expires: int64(t.Expires), Subject: t.Subject, Grants: t.Scope.records(),
-	})
+	m := &intrav1.TokenClaims{Key: t.Key[:], Expires: int64(t.Expires), Subject: t.Subject}
+	advice := "request fewer grants"
+	if l := t.KeyLimit; l != nil {
+		m.KeyLimit = &intrav1.KeyLimitClaims{Grants: t.Scope.records(), Key: l.Key, Prefix: l.Prefix}
+		advice += " or a shorter key"
+	} else {
+		m.Grants = t.Scope.records()
+	}
+	claims, err := proto.Marshal(m)
 	if err != nil {
 		return "", fmt.Errorf("encode the token: %w", err)
 	}
 	text := TokenPrefix + base64.RawURLEncoding.EncodeToString(append(claims, secret.sign(claims)...))
 	if len(text) > MaxTokenBytes {
-		return "", fmt.Errorf("the token would have %d bytes, but at most %d are allowed: request fewer grants: %w",
-			len(text), MaxTokenBytes, storage.ErrTooLarge)
+		return "", fmt.Errorf("the token would have %d bytes, but at most %d are allowed: %s: %w",
+			len(text), MaxTokenBytes, advice, storage.ErrTooLarge)
 	}
 	return text, nil
 }
@@ -87,8 +114,12 @@ func ProveToken(text string, secret Secret) (*Proof, error) {
 	if proto.Unmarshal(signed, &claims) != nil || len(claims.Key) != sha256.Size || claims.Expires <= 0 {
 		return nil, errMalformedToken
 	}
-	return &Proof{
+	p := &Proof{
 		Kind: ByToken, Key: KeyHash(claims.Key), Expires: storage.Time(claims.Expires), Subject: claims.Subject,
 		scope: grantsOf(claims.Grants), secret: secret,
-	}, nil
+	}
+	if l := claims.KeyLimit; l != nil {
+		p.scope, p.KeyLimit = grantsOf(l.Grants), &KeyLimit{Key: l.Key, Prefix: l.Prefix}
+	}
+	return p, nil
 }

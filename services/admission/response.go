@@ -46,6 +46,12 @@ func (t *Ticket) Scratch(n int) []byte {
 	return b
 }
 
+// Temporary returns a ticket for buffers that the call frees before it responds, with
+// ReleaseResponse. They count against the same account.
+func (t *Ticket) Temporary() *Ticket {
+	return &Ticket{controller: t.controller, call: t.call, pass: t.pass, terms: t.terms}
+}
+
 // CostOf returns the memory that n bytes of data take together with their encoded form.
 func (t *Ticket) CostOf(n int) int { return n * int(t.call.ResponseCost) }
 

@@ -59,6 +59,9 @@ func (t *Ticket) adoptTerms() {
 	}
 }
 
+// Owner identifies the user, or else the connection, against which the call's resources count.
+func (t *Ticket) Owner() string { return t.terms.Account.Owner }
+
 // IsGuest reports whether no user with a suitable grant answers for the call.
 func (t *Ticket) IsGuest() bool { return t.terms.Guest }
 

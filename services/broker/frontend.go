@@ -14,6 +14,7 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/console"
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/ingest"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/services/rpc/codec"
@@ -53,12 +54,13 @@ func (b *Broker) startFrontend() {
 	}
 	b.setHealth(grpchealth.StatusNotServing)
 	b.setStartupStep("the broker is starting")
-	// The ingestion routes must exist too: after a 404, senders drop their data.
-	starting := rpc.Handler(ingest.Mount(rpc.Services{
+	// The HTTP routes must exist too: after a 404, senders drop their data, and readers take a key
+	// to be absent.
+	starting := rpc.Handler(ingest.Mount(fetch.Mount(rpc.Services{
 		Produce: malachiv1connect.UnimplementedProduceServiceHandler{},
 		Fetch:   malachiv1connect.UnimplementedFetchServiceHandler{},
 		Admin:   malachiv1connect.UnimplementedAdminServiceHandler{},
-	}, nil, nil), rpc.Deps{
+	}, nil), nil, nil), rpc.Deps{
 		Admission: b.admission,
 		Logger:    b.log,
 		Health:    f.health,

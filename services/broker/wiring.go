@@ -172,7 +172,7 @@ func (b *Broker) wireAPI() {
 			Buckets:      b.cfg.allowedBuckets(),
 		}),
 	}
-	b.services = ingest.Mount(b.services, appender, ingest.NewReporter(b.log, b.telemetry))
+	b.services = ingest.Mount(fetch.Mount(b.services, pages), appender, ingest.NewReporter(b.log, b.telemetry))
 }
 
 func (b *Broker) registerGauges() error {

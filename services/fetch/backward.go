@@ -1,14 +1,19 @@
 package fetch
 
 import (
+	"cmp"
 	"context"
 	"fmt"
+	"math"
+	"runtime/debug"
 	"slices"
+	"sync"
 	"time"
+
+	"golang.org/x/sync/errgroup"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/pause"
-	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -21,6 +26,8 @@ const (
 	windowBytes = 256 << 10
 	// maxHeldBytes bounds the batches that are kept for later. Beyond it, only their headers are.
 	maxHeldBytes = 16 << 20
+	// maxTailLoads is how many ranges a broker reads concurrently, besides one for each call.
+	maxTailLoads = 32
 	// applyPollInterval is the wait for a committed batch that is not readable yet.
 	applyPollInterval = 2 * time.Millisecond
 )
@@ -29,10 +36,17 @@ const (
 // enters a range only after all of that range's children are exhausted, so every step is a valid
 // cursor and keys stay in order whatever the brokers' clocks say.
 type backwardReader struct {
-	s         *Service
-	topic     *metadata.Topic
-	tails     []*rangeTail
+	s          *Service
+	topic      *metadata.Topic
+	replicas   Replicas
+	mayMatchIn func(storage.Slice) bool // other ranges count as exhausted
+	byKey      bool
+	tails      []*rangeTail
+	settled    int // how many tails were exhausted when enterParents last found nothing to do
+
+	mu        sync.Mutex // guards these while tails are loaded
 	heldBytes int
+	readBytes int
 	gaps      []*v1.Gap
 }
 
@@ -49,17 +63,35 @@ func (t *rangeTail) exhausted() bool { return t.offset <= t.r.Start }
 
 func (t *rangeTail) last() *reader.Batch { return &t.batches[len(t.batches)-1] }
 
+// latestTime bounds the append times before the offset, from the metadata alone.
+func (t *rangeTail) latestTime() storage.Time {
+	if seg := t.r.SegmentAt(t.offset - 1); seg != nil && seg.State != metadata.SegmentOpen {
+		return seg.SealTime
+	}
+	return math.MaxInt64
+}
+
 // newBackwardReader starts at end, whose positions must each cover a whole range of t.
-func newBackwardReader(s *Service, t *metadata.Topic, end frontier.Frontier) *backwardReader {
-	b := &backwardReader{s: s, topic: t}
+func newBackwardReader(s *Service, t *metadata.Topic, end frontier.Frontier, page *lastPage) *backwardReader {
+	b := &backwardReader{
+		s: s, topic: t, replicas: s.chooseReplicas(page.ticket), mayMatchIn: page.scanner.MayMatchIn,
+		byKey: page.filter.HasKey(),
+	}
 	for _, p := range end.Positions {
-		tail := &rangeTail{r: t.Range(p.Range), offset: p.Offset}
+		tail := b.newTail(t.Range(p.Range), p.Offset)
 		if tail.r.Restored { // the cursor may be past what was restored
 			tail.offset = min(tail.offset, tail.r.SealedEnd.Next())
 		}
 		b.tails = append(b.tails, tail)
 	}
 	return b
+}
+
+func (b *backwardReader) newTail(r *metadata.Range, offset storage.Offset) *rangeTail {
+	if !b.mayMatchIn(r.Slice) {
+		offset = r.Start
+	}
+	return &rangeTail{r: r, offset: offset}
 }
 
 func (b *backwardReader) frontier() frontier.Frontier {
@@ -73,20 +105,71 @@ func (b *backwardReader) frontier() frontier.Frontier {
 
 // findNewest returns the tail whose last batch was appended last, or nil at the start of the topic.
 // wanted is how many more records the caller needs.
-func (b *backwardReader) findNewest(ctx context.Context, wanted int) (newest *rangeTail, _ error) {
-	for moved := true; moved; moved = b.enterParents() {
+func (b *backwardReader) findNewest(ctx context.Context, wanted int) (*rangeTail, error) {
+	for {
+		var newest *rangeTail
+		var unloaded []*rangeTail
+		exhausted := 0
 		for _, t := range b.tails {
-			if err := b.loadDataBatch(ctx, t, wanted); err != nil {
-				return nil, err
+			switch {
+			case t.exhausted() && b.byKey && t.r.Start > 0 && b.mayMatchIn(t.r.Slice):
+				// Ranges are trimmed one at a time, so a parent could bring back an older value.
+				return nil, nil
+			case t.exhausted():
+				exhausted++
+			case len(t.batches) == 0 || t.last().Header.Kind != batch.KindData:
+				unloaded = append(unloaded, t)
+			case newest == nil || t.last().Header.AppendTime >= newest.last().Header.AppendTime:
+				newest = t
 			}
 		}
-	}
-	for _, t := range b.tails {
-		if !t.exhausted() && (newest == nil || t.last().Header.AppendTime >= newest.last().Header.AppendTime) {
-			newest = t
+		if exhausted != b.settled && b.enterParents() {
+			b.settled = 0
+			continue
+		}
+		b.settled = exhausted
+		if newest != nil { // a range that was sealed earlier need not be read yet
+			unloaded = slices.DeleteFunc(unloaded, func(t *rangeTail) bool {
+				return t.latestTime() < newest.last().Header.AppendTime
+			})
+		}
+		if len(unloaded) == 0 {
+			return newest, nil
+		}
+		if err := b.loadNewestTails(ctx, unloaded, wanted); err != nil {
+			return nil, err
 		}
 	}
-	return newest, nil
+}
+
+// loadNewestTails loads one of the tails, and concurrently as many more as there are free slots.
+// Each may need a request to the bucket.
+func (b *backwardReader) loadNewestTails(ctx context.Context, tails []*rangeTail, wanted int) error {
+	slices.SortStableFunc(tails, func(x, y *rangeTail) int { return cmp.Compare(y.latestTime(), x.latestTime()) })
+	if len(tails) == 1 {
+		return b.loadDataBatch(ctx, tails[0], wanted)
+	}
+	loads, ctx := errgroup.WithContext(ctx)
+	load := func(t *rangeTail) (err error) {
+		defer func() {
+			if cause := recover(); cause != nil { // as on the call's own goroutine, it ends only the call
+				err = fmt.Errorf("panic: %v\n%s", cause, debug.Stack())
+			}
+		}()
+		return b.loadDataBatch(ctx, t, wanted)
+	}
+	loads.Go(func() error { return load(tails[0]) })
+	for _, t := range tails[1:min(len(tails), 1+maxTailLoads)] {
+		select {
+		case b.s.loadSlots <- struct{}{}:
+			loads.Go(func() error {
+				defer func() { <-b.s.loadSlots }()
+				return load(t)
+			})
+		default:
+		}
+	}
+	return loads.Wait()
 }
 
 // enterParents replaces exhausted ranges with the ends of their parents, and reports whether it
@@ -110,7 +193,7 @@ func (b *backwardReader) enterParents() (moved bool) {
 		}
 		for _, p := range t.r.Parents {
 			parent := b.topic.Range(p.Range)
-			entered = append(entered, &rangeTail{r: parent, offset: parent.SealedEnd.Next()})
+			entered = append(entered, b.newTail(parent, parent.SealedEnd.Next()))
 			for _, child := range parent.Children {
 				replaced[child] = true
 			}
@@ -122,6 +205,8 @@ func (b *backwardReader) enterParents() (moved bool) {
 
 // moveTo moves a tail back to an offset, and forgets the batches from there on.
 func (b *backwardReader) moveTo(t *rangeTail, offset storage.Offset) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
 	t.offset = offset
 	for len(t.batches) > 0 && t.last().Header.Base >= offset {
 		b.heldBytes -= len(t.last().Data)
@@ -135,7 +220,9 @@ func (b *backwardReader) skipLost(t *rangeTail, from storage.Offset, countKnown 
 	if countKnown {
 		gap.Offsets = new(uint64(t.offset - from))
 	}
+	b.mu.Lock()
 	b.gaps = append(b.gaps, gap)
+	b.mu.Unlock()
 	b.moveTo(t, from)
 }
 
@@ -180,7 +267,8 @@ func (b *backwardReader) loadWindow(ctx context.Context, t *rangeTail, wanted in
 		}
 	} else if t.readRecords > 0 {
 		recordBytes := t.readBytes/t.readRecords + 1
-		records := min(wanted, 2*t.readRecords, windowBytes/recordBytes, int(t.offset-seg.Base))
+		window := min(windowBytes, maxHeldBytes/2/(len(b.tails)-b.settled))
+		records := min(wanted, 2*t.readRecords, window/recordBytes, int(t.offset-seg.Base))
 		if records > 1 {
 			from, maxBytes = t.offset-storage.Offset(records), 2*records*recordBytes
 		}
@@ -189,12 +277,15 @@ func (b *backwardReader) loadWindow(ctx context.Context, t *rangeTail, wanted in
 	if err == nil && got[len(got)-1].Header.End().Next() < t.offset { // the guess was too far back
 		got, err = b.read(ctx, t, seg, t.offset-1, 1)
 	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
 	for _, e := range got {
 		if e.Header.Base >= t.offset {
 			break
 		}
 		t.readRecords += int(e.Header.Records)
 		t.readBytes += len(e.Data)
+		b.readBytes += len(e.Data)
 		if b.heldBytes+len(e.Data) > maxHeldBytes {
 			e.Data = nil
 		} else if len(got) > 1 {
@@ -235,9 +326,8 @@ func (b *backwardReader) findSegment(ctx context.Context, t *rangeTail) (*metada
 func (b *backwardReader) read(
 	ctx context.Context, t *rangeTail, seg *metadata.Segment, from storage.Offset, maxBytes int,
 ) ([]reader.Batch, error) {
-	replicas := b.s.chooseReplicas(admission.From(ctx))
 	for {
-		got, limit, err := replicas.Read(ctx, seg, from, maxBytes, func(n int) []byte { return make([]byte, n) })
+		got, limit, err := b.replicas.Read(ctx, seg, from, maxBytes, func(n int) []byte { return make([]byte, n) })
 		if err == nil && !limit.Holds(from) {
 			err = storage.ErrStaleRoute
 		}

@@ -9,6 +9,7 @@ import (
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage/filter"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
@@ -21,6 +22,8 @@ type Options struct {
 	Wait time.Duration
 	// FailOnGap makes a gap an error. WantTail asks for Result.AtTail.
 	FailOnGap, WantTail bool
+	// Filter, if not nil, selects the records. The page may then be empty before the tail.
+	Filter *filter.Filter
 	// Part restricts the read, and ends its wait early.
 	Part Part
 }
@@ -33,7 +36,18 @@ type Sink interface {
 	// Add takes the records of a data batch after the first skip. It may stop early only if it is
 	// then Full. The batch is valid until the ticket's response is released.
 	Add(b *reader.Batch, skip uint32) (Taken, error)
+	// AddMatches replaces Add in a filtered read, and counts only matches as taken. It must copy
+	// what it keeps. If it fails, it has taken nothing.
+	AddMatches(b *reader.Batch, m Matches) (Taken, error)
 	Full() bool
+}
+
+// Matches are the records of a batch that a filter has selected.
+type Matches struct {
+	Scanner *filter.Scanner
+	Indexes []uint32 // at least one
+	// Damage is why the batch cannot be decoded. Indexes then has only its first unread record.
+	Damage error
 }
 
 // Taken is what a Sink took of a batch.
@@ -50,6 +64,8 @@ type Result struct {
 	AtTail *bool
 	// Server is the base URL of a broker that is closer to the next records, or "".
 	Server string
+	// Scanned is the number of bytes that were charged.
+	Scanned int
 }
 
 // Read passes the committed batches from f on to a sink, for any protocol, and advances f on
@@ -66,7 +82,11 @@ func (s *Service) Read(
 		_, err := s.confirmFailure(ctx, t, func(t *metadata.Topic) error {
 			next := *f // a failed attempt must not move the cursor
 			next.Positions = slices.Clone(f.Positions)
-			*b = pageBuilder{opts: o, ticket: ticket, sink: sink}
+			*b = pageBuilder{opts: o, ticket: ticket, sink: sink, buffers: ticket}
+			if o.Filter != nil {
+				b.scanner, b.buffers = filter.NewScanner(o.Filter), ticket.Temporary()
+				defer b.buffers.ReleaseResponse()
+			}
 			err := s.readPage(ctx, t, &next, b)
 			if err == nil {
 				*f = next
@@ -79,5 +99,6 @@ func (s *Service) Read(
 		return err
 	})
 	ticket.Charge(b.scanned) // before the page is sent, which a stalled consumer never lets finish
+	b.result.Scanned = b.scanned
 	return b.result, err
 }

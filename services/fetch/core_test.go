@@ -15,7 +15,10 @@ import (
 )
 
 // wholeBatches is the Sink of another protocol. It counts each batch as a kilobyte scanned.
-type wholeBatches struct{ batches int }
+type wholeBatches struct {
+	Sink    // it takes no filtered reads
+	batches int
+}
 
 func (s *wholeBatches) Reset(time.Time) { s.batches = 0 }
 func (s *wholeBatches) Full() bool      { return false }
@@ -81,7 +84,7 @@ func TestBatchesFromOtherBrokersCountAgainstTheBudget(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	b := &pageBuilder{ticket: ticket, sink: &wholeBatches{}, opts: Options{MaxBytes: 1 << 20}}
+	b := &pageBuilder{ticket: ticket, buffers: ticket, sink: &wholeBatches{}, opts: Options{MaxBytes: 1 << 20}}
 	b.reset(t.Context())
 	if _, err := s.readRanges(t.Context(), topic, &at, b); !errors.Is(err, storage.ErrOverloaded) {
 		t.Errorf("a read without memory returned %v", err)

@@ -1,8 +1,8 @@
 // Package fetch reads committed records by cursor, fairly over a topic's ranges, and waits for
 // more. Read is the entry for all protocols, and the public FetchService is an adapter on it.
 //
-// A Service holds no state between calls; a stream lives as long as its call. It starts no
-// goroutine. Cursors are checked, never trusted.
+// A Service holds no state between calls; streams and goroutines end with their call.
+// Cursors are checked, never trusted.
 package fetch
 
 import (
@@ -103,7 +103,8 @@ type Deps struct {
 // Service implements malachiv1connect.FetchServiceHandler.
 type Service struct {
 	deps      Deps
-	lastSlots chan struct{} // limits concurrent ReadLast calls, and thereby their memory
+	lastSlots *callSlots    // limits concurrent ReadLast calls, and thereby their memory
+	loadSlots chan struct{} // limits the goroutines on which those calls read further ranges
 }
 
 // New returns the service.
@@ -111,7 +112,9 @@ func New(deps Deps) *Service {
 	if deps.Now == nil {
 		deps.Now = time.Now
 	}
-	return &Service{deps: deps, lastSlots: make(chan struct{}, maxLastCalls)}
+	return &Service{
+		deps: deps, lastSlots: newCallSlots(), loadSlots: make(chan struct{}, maxTailLoads),
+	}
 }
 
 // request is a checked FetchRequest.
@@ -150,7 +153,8 @@ func (s *Service) parseRequest(ctx context.Context, req *v1.FetchRequest) (r req
 	}
 	r.Wait, r.encoding = time.Duration(wait)*time.Millisecond, resolveEncoding(ctx, req.GetEncoding())
 	r.FailOnGap, r.WantTail = req.GetFailOnGap(), req.GetWantAtTail()
-	return r, nil
+	r.Filter, err = parseFilter(req.GetFilter())
+	return r, err
 }
 
 // Fetch returns a page.
@@ -193,7 +197,7 @@ func (s *Service) readPage(
 	// wake it.
 	for waited := r.Wait >= pollInterval; ; {
 		// Watch before reading: what arrives in between wakes the wait.
-		w, t, err := s.watchLatest(t, f, r.Wait > 0 || patient)
+		w, t, err := s.watchLatest(t, b.selectPositions(f), r.Wait > 0 || patient)
 		if err != nil {
 			return err
 		}
@@ -216,7 +220,8 @@ func (s *Service) readPage(
 			s.finishPage(t, f, b)
 			return nil
 		}
-		if r.Part.reachedEnd(t, f) {
+		// A scan that has advanced does not extend its wait for a range that was blocked.
+		if r.Part.reachedEnd(t, f) || patient && blocked == nil && b.scanned > 0 && time.Until(over) <= 0 {
 			w.cancel()
 			return s.emptyPage(ctx, t, f, b)
 		}
@@ -232,7 +237,7 @@ func (s *Service) readPage(
 			continue
 		}
 		look := maxWait
-		if blocked != nil || !s.allRangesNotify(t, f) {
+		if blocked != nil || !s.allRangesNotify(t, b.selectPositions(f)) {
 			look = pollInterval
 		}
 		more, err := s.waitForChange(ctx, &r.Part, w, waiting, look)
@@ -242,12 +247,24 @@ func (s *Service) readPage(
 			return err
 		}
 		if !more {
-			if blocked != nil {
-				return blocked
-			}
-			return s.emptyPage(ctx, t, f, b)
+			return s.endWait(ctx, t, f, b, blocked)
 		}
 	}
+}
+
+// endWait completes a page without records. A scan keeps its progress, and leaves it to the next
+// call to report a blocked range.
+func (s *Service) endWait(
+	ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder, blocked error,
+) error {
+	switch {
+	case blocked == nil:
+		return s.emptyPage(ctx, t, f, b)
+	case b.scanned == 0:
+		return blocked
+	}
+	s.finishPage(t, f, b)
+	return nil
 }
 
 // endOffset returns the offset at which reading from p must stop.
@@ -269,7 +286,7 @@ func (r *Part) reachedEnd(t *metadata.Topic, f *frontier.Frontier) bool {
 // page includes writes acknowledged before the fetch.
 func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) error {
 	var w watches
-	s.watchSegments(&w, t, f)
+	s.watchSegments(&w, t, b.selectPositions(f))
 	defer w.cancel()
 	over := time.NewTimer(applyGrace)
 	defer over.Stop()
@@ -370,7 +387,7 @@ func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Front
 // finishPage completes the result, and reports the page to the metrics and traces.
 func (s *Service) finishPage(t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) {
 	if b.ticket.Zone() == "" { // the primary may be in another zone
-		b.result.Server = s.preferredServer(t, f)
+		b.result.Server = s.preferredServer(t, b.selectPositions(f))
 	}
 	if s.deps.Observe != nil && !b.opts.Part.Uncounted {
 		s.deps.Observe(t.UID, b.records, b.bytes, time.Since(b.began), nil)
@@ -393,7 +410,7 @@ func (s *Service) emptyPage(
 		if err != nil {
 			return err
 		}
-		if tail, known := s.atTail(ctx, now, f); known {
+		if tail, known := s.atTail(ctx, now, b.selectPositions(f)); known {
 			b.result.AtTail = &tail
 		}
 	}
@@ -477,6 +494,7 @@ func (s *Service) Subscribe(
 		MaxRecords: req.GetMaxRecords(),
 		MaxBytes:   req.GetMaxBytes(),
 		FailOnGap:  req.GetFailOnGap(),
+		Filter:     req.GetFilter(),
 	})
 	if err != nil {
 		return err

@@ -1,10 +1,12 @@
 package fetch
 
 import (
-	"bytes"
 	"context"
+	"errors"
 	"fmt"
+	"math"
 	"slices"
+	"time"
 	"unicode/utf8"
 
 	"connectrpc.com/connect/v2"
@@ -16,6 +18,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/filter"
 	"github.com/malachilog/malachi/storage/frontier"
 )
 
@@ -23,31 +26,39 @@ import (
 const (
 	defaultLastRecords = 100
 	maxLastRecords     = 1000
-	// maxLastBytes bounds the response, and maxLastDecodedBytes the batches decoded for it. The
-	// first record is always returned.
-	maxLastBytes        = 2 << 20
-	maxLastDecodedBytes = 64 << 20
-	maxLastCalls        = 16
+	// maxLastBytes bounds the response. The first record is always returned.
+	maxLastBytes = 2 << 20
 )
 
 // lastPage collects the records of a ReadLast response, newest first.
 type lastPage struct {
 	ticket               *admission.Ticket
+	filter               *filter.Filter // may be nil
+	scanner              *filter.Scanner
+	budget               scanBudget
 	count, maxValueBytes int
 	encoding             v1.Encoding
 	binary               bool // the response is binary protobuf
 	records              []*v1.FetchedRecord
-	bytes, decodedBytes  int
+	bytes, scanned       int
 	values               int  // of json payloads, at most
-	ended                bool // a record did not fit
+	ended                bool // a record did not fit, or the budget is exhausted
 }
 
 func (p *lastPage) full() bool {
-	return p.ended || len(p.records) == p.count || p.decodedBytes >= maxLastDecodedBytes
+	return p.ended || len(p.records) == p.count || p.scanned >= maxScanBytes
+}
+
+// wanted returns how many more records to read.
+func (p *lastPage) wanted() int {
+	if p.filter != nil {
+		return math.MaxInt
+	}
+	return p.count - len(p.records)
 }
 
 func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest) (*lastPage, error) {
-	r, err := s.parseRequest(ctx, &v1.FetchRequest{Encoding: req.GetEncoding()})
+	r, err := s.parseRequest(ctx, &v1.FetchRequest{Encoding: req.GetEncoding(), Filter: req.GetFilter()})
 	if err != nil {
 		return nil, err
 	}
@@ -55,6 +66,8 @@ func (s *Service) parseLastRequest(ctx context.Context, req *v1.ReadLastRequest)
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "encoding RAW: want TEXT, JSON or DATA")
 	}
 	p := &lastPage{ticket: admission.From(ctx), encoding: r.encoding, binary: codecOf(ctx) == connect.CodecNameProto}
+	p.filter, p.scanner = r.Filter, filter.NewScanner(r.Filter)
+	p.budget.left, _ = p.ticket.Allowance()
 	if p.count, err = parseLimit("count", req.GetCount(), defaultLastRecords, maxLastRecords); err != nil {
 		return nil, err
 	}
@@ -73,48 +86,42 @@ func (s *Service) ReadLast(ctx context.Context, req *v1.ReadLastRequest) (out *v
 		out, err = s.readLast(ctx, req, page)
 		return err
 	})
-	page.ticket.Charge(page.decodedBytes)
+	page.ticket.Charge(page.scanned)
 	return out, err
 }
 
 func (s *Service) readLast(ctx context.Context, req *v1.ReadLastRequest, page *lastPage) (*v1.ReadLastResponse, error) {
 	ctx, cancel := context.WithTimeout(ctx, grace)
 	defer cancel()
-	t, end, err := s.resolveLastEnd(ctx, req.GetTopic(), req.GetBefore())
+	t, end, err := s.resolveLastEnd(ctx, req.GetTopic(), req.GetBefore(), page.scanner)
 	if err != nil {
 		return nil, err
 	}
-	select {
-	case s.lastSlots <- struct{}{}:
-		defer func() { <-s.lastSlots }()
-	case <-ctx.Done():
-		return nil, fmt.Errorf("too many concurrent ReadLast calls: %w", storage.ErrOverloaded)
+	release, err := s.lastSlots.acquire(ctx, page.ticket.Owner())
+	if err != nil {
+		return nil, err
 	}
-	out, start := &v1.ReadLastResponse{}, end
-	for walk := newBackwardReader(s, t, end); ; {
-		newest, err := walk.findNewest(ctx, page.count-len(page.records))
-		if err != nil {
-			return nil, err
-		}
-		if out.HasOlder = newest != nil; !out.HasOlder {
-			out.Gaps = walk.gaps
-		}
-		if !out.HasOlder || page.full() {
-			break
-		}
-		data, err := walk.readLastBatch(ctx, newest)
-		if err != nil {
-			return nil, err
-		}
-		taken, err := page.addBatch(data, newest.offset)
-		if err != nil {
-			return nil, fmt.Errorf("read topic %s, range %s: %w", t.Name, newest.r.ID, err)
-		}
-		walk.moveTo(newest, newest.offset-storage.Offset(taken))
-		start, out.Gaps = walk.frontier(), walk.gaps
+	defer release()
+	out, walk := &v1.ReadLastResponse{}, newBackwardReader(s, t, end, page)
+	start, err := page.fill(ctx, walk, out)
+	if err != nil && out.ScannedTo != nil { // keep the matches: the next call reports the error
+		start, out.Gaps, out.HasOlder, err = new(walk.frontier()), walk.gaps, true, nil
 	}
-	if len(page.records) > 0 { // the walk may have entered the parents of ranges that are trimmed
-		skipExpired(t, &start)
+	if page.filter != nil {
+		page.scanned = max(page.scanned, walk.readBytes)
+		out.ScannedBytes = new(int64(page.scanned))
+	}
+	if err != nil && errors.Is(ctx.Err(), context.DeadlineExceeded) {
+		return nil, rpc.Fail(v1.Reason_UNAVAILABLE, nil,
+			"reading topic %s backwards timed out, because a broker or the bucket is slow: try again", t.Name)
+	}
+	if err != nil {
+		return nil, err
+	}
+	if start == nil {
+		start = &end
+	} else { // the walk may have entered the parents of ranges that are trimmed
+		skipExpired(t, start)
 	}
 	slices.Reverse(page.records)
 	out.Records = page.records
@@ -125,11 +132,69 @@ func (s *Service) readLast(ctx context.Context, req *v1.ReadLastRequest, page *l
 	return out, err
 }
 
+// fill walks backwards until the page is full or the topic starts. It returns the position from
+// which to continue, or nil if that has not changed.
+func (p *lastPage) fill(
+	ctx context.Context, walk *backwardReader, out *v1.ReadLastResponse,
+) (start *frontier.Frontier, _ error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	overdue := time.AfterFunc(2*grace, cancel)
+	defer overdue.Stop()
+	for {
+		newest, err := walk.findNewest(ctx, p.wanted())
+		if err != nil {
+			return nil, err
+		}
+		if out.HasOlder = newest != nil; !out.HasOlder {
+			out.Gaps = walk.gaps
+		}
+		if !out.HasOlder || p.full() {
+			return start, nil
+		}
+		h, had := newest.last().Header, len(p.records)
+		unread := uint32(0)
+		if p.scanner.MayMatch(&h) {
+			data, err := walk.readLastBatch(ctx, newest)
+			if err != nil {
+				return nil, err
+			}
+			if unread, err = p.addBatch(data, uint32(newest.offset-h.Base), h.AppendTime); err != nil {
+				return nil, fmt.Errorf("read topic %s, range %s: %w", walk.topic.Name, newest.r.ID, err)
+			}
+		}
+		cost := scanCost(p.scanner, &h)
+		p.scanned += cost
+		walk.moveTo(newest, h.Base+storage.Offset(unread))
+		if p.filter != nil {
+			if out.ScannedTo == nil { // there is now progress to return, so do not wait long for more
+				overdue.Reset(2 * maxScanTime)
+			}
+			p.ended, out.ScannedTo = p.budget.spend(cost) || p.ended, rpc.Timestamp(h.AppendTime)
+		}
+		if len(p.records) > had || p.full() {
+			start, out.Gaps = new(walk.frontier()), walk.gaps
+		}
+		if p.filter != nil && p.full() { // a lookup must not wait for, or fail on, data that it does not need
+			return start, nil
+		}
+	}
+}
+
 // resolveLastEnd returns the position from which to read backwards. It always rereads the topic,
 // because stale metadata could lack the segments before a cursor.
-func (s *Service) resolveLastEnd(ctx context.Context, name, before string) (*metadata.Topic, frontier.Frontier, error) {
-	t, f, err := s.resolveStart(ctx, name, "", &v1.StartPosition{At: &v1.StartPosition_Latest{Latest: before == ""}})
-	if err != nil || before == "" {
+func (s *Service) resolveLastEnd(
+	ctx context.Context, name, before string, scanner *filter.Scanner,
+) (*metadata.Topic, frontier.Frontier, error) {
+	t, f, err := s.resolveStart(ctx, name, "", nil)
+	if err != nil {
+		return nil, f, err
+	}
+	if before == "" {
+		if f, err = s.latestFrontier(ctx, t, scanner.MayMatchIn); err == nil {
+			err = f.Check()
+		}
+		skipExpired(t, &f)
 		return t, f, err
 	}
 	if f, err = s.ParseCursor(t, before); err != nil {
@@ -141,52 +206,39 @@ func (s *Service) resolveLastEnd(ctx context.Context, name, before string) (*met
 				"before: cannot read backwards from this cursor: use start_cursor of an earlier response")
 		}
 	}
-	return t, f, s.CheckOffsets(ctx, t, f)
+	return t, f, s.CheckOffsets(ctx, t, f, f.Within(func(s storage.Slice) bool { return !scanner.MayMatchIn(s) }))
 }
 
-// addBatch adds the records of a batch that precede an offset, newest first, while they fit. It
-// returns how many it added.
-func (p *lastPage) addBatch(data []byte, before storage.Offset) (taken int, _ error) {
-	var d batch.Decoder
-	h, err := d.Open(data)
+// addBatch adds the matches among the first n records of a batch, newest first, while they fit. It
+// returns how many records remain for the next page.
+func (p *lastPage) addBatch(data []byte, n uint32, appended storage.Time) (unread uint32, _ error) {
+	indexes, err := p.scanner.Scan(data, 0, n)
 	if err != nil {
 		return 0, err
 	}
-	p.decodedBytes += int(h.PlainBytes)
-	type candidate struct {
-		record batch.Record
-		id     string
+	if excess := len(indexes) - (p.count - len(p.records)); excess > 0 {
+		unread, indexes = indexes[excess], indexes[excess:]
 	}
-	var candidates []candidate
-	var r batch.Record
-	last, ids := int(before-h.Base), batch.NewIdentities(&h)
-	for i := 0; i < last && d.Next(&r); i++ {
-		if id := ids.Next(&r); last-i <= p.count-len(p.records) {
-			c := candidate{r, id}
-			c.record.Headers = slices.Clone(r.Headers) // the decoder reuses the slice
-			candidates = append(candidates, c)
-		}
-	}
-	if err := d.Err(); err != nil {
-		return 0, err
+	var candidates []filter.Match
+	for m := range p.scanner.Records(indexes) {
+		c := *m
+		c.Headers = slices.Clone(m.Headers)
+		candidates = append(candidates, c)
 	}
 	for _, c := range slices.Backward(candidates) {
-		if err := p.addRecord(&c.record, c.id, h.AppendTime); err != nil || p.ended {
-			return taken, err
+		if err := p.addRecord(&c.Record, c.ID, appended); err != nil || p.ended {
+			return c.Index + 1, err
 		}
-		taken++
 	}
-	return taken, nil
+	return unread, nil
 }
 
 // addRecord adds a copy of a record, so that the page does not retain whole batches. It sets ended
 // instead if the record does not fit.
 func (p *lastPage) addRecord(r *batch.Record, id string, appended storage.Time) error {
 	size := len(r.Value)
-	r.Key, r.Value = bytes.Clone(r.Key), bytes.Clone(truncateText(r.Value, p.maxValueBytes))
-	for i, h := range r.Headers {
-		r.Headers[i].Value = bytes.Clone(h.Value)
-	}
+	r.Value = truncateText(r.Value, p.maxValueBytes)
+	r = r.Clone()
 	values := 0
 	if p.encoding == v1.Encoding_JSON {
 		values = rpc.JSONValues(r)
@@ -196,6 +248,9 @@ func (p *lastPage) addRecord(r *batch.Record, id string, appended storage.Time) 
 		return nil
 	}
 	if !p.ticket.ReserveResponse(values*rpc.ValueBytes + p.ticket.CostOf(r.Bytes())) {
+		if p.ended = len(p.records) > 0; p.ended { // an error must not leave a batch partly taken
+			return nil
+		}
 		return fmt.Errorf("no memory for the response: %w", storage.ErrOverloaded)
 	}
 	out := rpc.RecordTo(r, appended, p.encoding)

@@ -1,6 +1,7 @@
 package fetch
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"time"
@@ -32,6 +33,9 @@ func (s *Service) fetchPage(
 		cursor = func() (string, error) { return r.Part.Cursor(*f) }
 	}
 	page.out.Gaps, page.out.AtTail, page.out.Server = result.Gaps, result.AtTail, result.Server
+	if r.Filter != nil {
+		page.out.ScannedBytes = new(int64(result.Scanned))
+	}
 	page.out.Cursor, err = cursor()
 	return page.out, err
 }
@@ -92,17 +96,52 @@ func (p *protoPage) Add(e *reader.Batch, skip uint32) (taken Taken, err error) {
 		if ok, err := p.reserveRecord(&r); !ok {
 			return taken, err
 		}
-		rec := rpc.RecordTo(&r, h.AppendTime, p.req.encoding)
-		rec.Id = id
-		if p.binary && p.req.encoding == v1.Encoding_JSON { // several times the stored size
-			rpc.MakePortable(rec, &r)
-			p.encoded += proto.Size(rec)
-		}
-		p.out.Records = append(p.out.Records, rec)
-		p.records, p.bytes = p.records+1, p.bytes+r.Bytes()
+		p.addRecord(&r, id, h.AppendTime)
 		taken.Records, taken.Bytes = taken.Records+1, taken.Bytes+r.Bytes()
 	}
 	return taken, d.Err()
+}
+
+// AddMatches implements Sink. RAW passes a damaged batch on, so that the client can report and skip
+// it as it does without a filter.
+func (p *protoPage) AddMatches(e *reader.Batch, m Matches) (taken Taken, _ error) {
+	if p.req.encoding == v1.Encoding_RAW {
+		if ok, err := p.reserve(p.ticket.CostOf(len(e.Data))); !ok {
+			return taken, err
+		}
+		p.out.Batches = append(p.out.Batches, &v1.RawBatch{Data: bytes.Clone(e.Data), SkipRecords: int32(m.Indexes[0])})
+		p.records, p.bytes = p.records+len(m.Indexes), p.bytes+len(e.Data)
+		return Taken{Records: uint32(len(m.Indexes)), Bytes: len(e.Data)}, nil
+	}
+	if m.Damage != nil {
+		return taken, m.Damage
+	}
+	for r := range m.Scanner.Records(m.Indexes) {
+		ok, err := p.reserve(p.ticket.CostOf(r.Bytes()))
+		if ok {
+			ok, err = p.reserveRecord(&r.Record)
+		}
+		if !ok {
+			return taken, err
+		}
+		p.addRecord(r.Clone(), r.ID, e.Header.AppendTime)
+		if taken.Records, taken.Bytes = taken.Records+1, taken.Bytes+r.Bytes(); p.Full() {
+			break
+		}
+	}
+	return taken, nil
+}
+
+// addRecord adds a record, whose bytes must not change until the page is sent.
+func (p *protoPage) addRecord(r *batch.Record, id string, appended storage.Time) {
+	rec := rpc.RecordTo(r, appended, p.req.encoding)
+	rec.Id = id
+	if p.binary && p.req.encoding == v1.Encoding_JSON { // several times the stored size
+		rpc.MakePortable(rec, r)
+		p.encoded += proto.Size(rec)
+	}
+	p.out.Records = append(p.out.Records, rec)
+	p.records, p.bytes = p.records+1, p.bytes+r.Bytes()
 }
 
 // addSpan tells a group member where the records that were taken from a batch are stored.
@@ -143,8 +182,8 @@ func (p *protoPage) reserveRecord(r *batch.Record) (bool, error) {
 }
 
 // reserve takes memory for the response. Without it, the page ends, or fails if it is empty.
-func (p *protoPage) reserve(bytes int) (bool, error) {
-	if p.ticket.ReserveResponse(bytes) {
+func (p *protoPage) reserve(n int) (bool, error) {
+	if p.ticket.ReserveResponse(n) {
 		return true, nil
 	}
 	if p.ended = p.records > 0; p.ended {

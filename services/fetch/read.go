@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/filter"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 	"github.com/malachilog/malachi/tiering/coldread"
@@ -48,7 +49,7 @@ func (s *Service) frontierAtStart(
 	case at != nil && at.CheckValid() != nil:
 		return f, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "start time is not a valid timestamp")
 	case s.meansLatest(start):
-		f, err = s.latestFrontier(ctx, t)
+		f, err = s.latestFrontier(ctx, t, func(storage.Slice) bool { return true })
 	case at != nil && at.GetSeconds() >= 0: // earlier times mean the oldest record, and may overflow storage.Time
 		for moved := true; moved && err == nil; moved = skipExpired(t, &f) {
 			// Continue in the children of ranges that ended earlier.
@@ -85,14 +86,18 @@ func skipExpired(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 	}
 }
 
-// latestFrontier is the end of everything acknowledged before the call. It fails unless every range
-// responds.
-func (s *Service) latestFrontier(ctx context.Context, t *metadata.Topic) (frontier.Frontier, error) {
+// latestFrontier is the end of everything acknowledged before the call. It fails unless every
+// wanted range responds. The others are not asked, and end at their sealed segments.
+func (s *Service) latestFrontier(
+	ctx context.Context, t *metadata.Topic, wanted func(storage.Slice) bool,
+) (_ frontier.Frontier, err error) {
 	f := frontier.Frontier{Topic: t.UID}
 	for _, r := range t.Owners() {
-		end, err := s.readEnd(ctx, r)
-		if err != nil {
-			return f, err
+		end := r.SealedEnd
+		if wanted(r.Slice) {
+			if end, err = s.readEnd(ctx, r); err != nil {
+				return f, err
+			}
 		}
 		f.Positions = append(f.Positions, frontier.Position{Range: r.ID, Slice: r.Slice, Offset: end.Next()})
 	}
@@ -232,6 +237,14 @@ type pageBuilder struct {
 	opts   Options
 	ticket *admission.Ticket
 	sink   Sink
+	// buffers holds the batches that are read. A scan releases them before each further read.
+	buffers *admission.Ticket
+
+	// These are used only with a filter.
+	scanner        *filter.Scanner
+	budget         scanBudget
+	scanEnded      bool // the budget is exhausted
+	decodeReserved int  // bytes for the scanner's buffer
 
 	began        time.Time
 	allowance    int // bytes after which no further batch is scanned
@@ -248,19 +261,38 @@ type pageBuilder struct {
 
 // reset begins an attempt with an empty page.
 func (b *pageBuilder) reset(ctx context.Context) {
-	*b = pageBuilder{opts: b.opts, ticket: b.ticket, sink: b.sink, began: time.Now()}
+	*b = pageBuilder{
+		opts: b.opts, ticket: b.ticket, sink: b.sink, buffers: b.buffers, scanner: b.scanner, began: time.Now(),
+		scanned: b.scanned, // the attempts of a long poll share one budget
+	}
 	b.allowance, _ = b.ticket.Allowance()
+	b.budget.left = min(b.allowance, maxScanBytes) - b.scanned
 	deadline, _ := ctx.Deadline()
 	b.sink.Reset(deadline)
 }
 
-func (b *pageBuilder) empty() bool { return b.records == 0 && len(b.result.Gaps) == 0 && !b.moved }
+func (b *pageBuilder) empty() bool {
+	return b.records == 0 && len(b.result.Gaps) == 0 && !b.moved && !b.scanEnded
+}
 
 // full is checked between batches. The allowance never cuts one, or each page would scan it again.
-func (b *pageBuilder) full() bool { return b.sink.Full() || b.room() <= 0 }
+func (b *pageBuilder) full() bool { return b.sink.Full() || b.scanEnded || b.room() <= 0 }
 
 // room returns how many more bytes to read.
-func (b *pageBuilder) room() int { return min(b.opts.MaxBytes-b.bytes, b.allowance-b.scanned) }
+func (b *pageBuilder) room() int {
+	if b.scanner != nil {
+		return min(scanReadBytes, max(b.budget.left, 1))
+	}
+	return min(b.opts.MaxBytes-b.bytes, b.allowance-b.scanned)
+}
+
+// progress grows whenever a range has had its turn.
+func (b *pageBuilder) progress() int {
+	if b.scanner != nil {
+		return b.scanned
+	}
+	return b.records
+}
 
 // readRanges fills the page in one round-robin pass over the positions. The next page starts after
 // the last range that had data, so none starves. blocked explains a range that could not be read;
@@ -276,13 +308,20 @@ func (s *Service) readRanges(
 		b.moved = true // a page may contain only ranges of the preceding cursor; see advanceByDelivered
 		return nil, nil
 	}
+	if b.skipOtherKeys(t, f) {
+		b.moved = true
+		return nil, nil
+	}
 	n := len(f.Positions)
 	first := int(f.Rotation)
 	for k := range n {
 		i := (first + k) % n
-		before := b.records
+		if b.scanner != nil && !b.scanner.MayMatchIn(f.Positions[i].Slice) {
+			continue
+		}
+		before := b.progress()
 		err := s.readPosition(ctx, t, f, &f.Positions[i], b)
-		if b.records > before {
+		if b.progress() > before {
 			f.Rotation = uint32((i + 1) % n)
 		}
 		var gap *rpc.Error
@@ -298,6 +337,10 @@ func (s *Service) readRanges(
 		if b.full() {
 			break
 		}
+	}
+	if b.scanner != nil && b.empty() {
+		b.moved = f.Resolve(metadata.Lineage{Topic: t}) // a range has ended without a match
+		b.releaseScan()
 	}
 	return blocked, nil
 }
@@ -364,8 +407,8 @@ func (s *Service) readPosition(
 				Cause:  errNotApplied,
 			}
 		}
-		if seg.State == metadata.SegmentOpen && b.ticket.Zone() != "" {
-			end = min(end, limit.Next()) // more commits during each wait for a follower, so do not chase the end
+		if seg.State == metadata.SegmentOpen && (b.ticket.Zone() != "" || b.scanner != nil) {
+			end = min(end, limit.Next()) // more can commit during each read, so do not chase the end
 		}
 		for _, e := range got {
 			if b.full() || e.Header.Base >= end {
@@ -413,16 +456,19 @@ func (b *pageBuilder) readAt(
 func (b *pageBuilder) readReserved(
 	ctx context.Context, from Replicas, seg *metadata.Segment, at storage.Offset,
 ) ([]reader.Batch, storage.End, error) {
+	if b.scanner != nil {
+		b.buffers.ReleaseResponse()
+	}
 	unreserved := 0
 	got, limit, err := from.Read(ctx, seg, at, b.room(), func(n int) []byte {
-		buf := b.ticket.Scratch(n)
+		buf := b.buffers.Scratch(n)
 		unreserved -= len(buf)
 		return buf
 	})
 	for i := range got {
 		unreserved += len(got[i].Data)
 	}
-	if !b.ticket.ReserveResponse(b.ticket.CostOf(unreserved)) {
+	if !b.buffers.ReserveResponse(b.ticket.CostOf(unreserved)) {
 		b.scanned += unreserved // the transfer counts against the caller's rate
 		b.ticket.Charge(b.scanned)
 		return nil, 0, fmt.Errorf("no memory for a page: %w", storage.ErrOverloaded)
@@ -478,6 +524,9 @@ func (b *pageBuilder) addBatch(e *reader.Batch, p *frontier.Position) error {
 	if h.Kind == batch.KindControl {
 		p.Offset, b.moved = h.End().Next(), true
 		return nil
+	}
+	if b.scanner != nil {
+		return b.scanBatch(e, skip, p)
 	}
 	if b.first == nil {
 		b.first = e.Data

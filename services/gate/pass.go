@@ -257,6 +257,11 @@ func (p *pass) decide(ctx context.Context) (unmet access.Need, err error) {
 			return n, err
 		}
 	}
+	if p.caller.KeyLimit != nil && p.rule.flow == reads && p.request != nil {
+		if err := checkKeyLimit(p.caller.KeyLimit, p.call.Route, p.request); err != nil {
+			return unmet, err
+		}
+	}
 	if err := p.checkHeaders(); err != nil || p.request == nil || p.rule.check == nil {
 		return unmet, err
 	}

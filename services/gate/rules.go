@@ -91,6 +91,7 @@ var rules = map[string]*rule{
 	"POST /v1/logs":                   exportLogs,
 	"/opentelemetry.proto.collector.logs.v1.LogsService/Export": exportLogs,
 
+	keyRoute:                           read,
 	api.FetchServiceFetchProcedure:     read,
 	api.FetchServiceSubscribeProcedure: read,
 	api.FetchServiceReadLastProcedure:  read,
@@ -278,7 +279,7 @@ func checkTokenRequest(caller access.Caller, request any) error {
 	if caller.Kind != access.ByKey {
 		return &access.Denial{Cause: access.NotPermitted, Text: "a token cannot create tokens: use an API key"}
 	}
-	grants, _ := ParseGrants(request.(*v1.CreateTokenRequest).GetGrants()) // the handler reports errors
+	grants, _, _ := ParseTokenScope(request.(*v1.CreateTokenRequest)) // the handler reports errors
 	for _, g := range grants {
 		if err := caller.Check(access.Need{Actions: anyOf(g.Action), Name: g.Name, Group: g.Group}); err != nil {
 			return err

@@ -13,10 +13,10 @@
 package ingest
 
 import (
-	"cmp"
 	"context"
 	"crypto/rand"
 	"fmt"
+	"math"
 	"sync"
 	"time"
 
@@ -102,8 +102,11 @@ func (s *service) returnIdentity(id *identity) {
 	s.idle = append(s.idle, id)
 }
 
-// source passes each record of a request to emit, which may keep its bytes. A time of 0 means now.
-// It gives the same records each time it is called.
+// arrivalTime is the Time of a record that has none of its own. 0 is a valid time.
+const arrivalTime storage.Time = math.MinInt64
+
+// source passes each record of a request to emit, which may keep its bytes. It gives the same
+// records each time it is called.
 type source func(emit func(batch.Record) error) error
 
 // chunk collects the records of one append. It implements produce.Records.
@@ -126,7 +129,9 @@ func (c *chunk) Len() int { return len(c.records) }
 
 func (c *chunk) At(i int, now storage.Time) (batch.Record, error) {
 	r := c.records[i]
-	r.Time = cmp.Or(r.Time, now)
+	if r.Time == arrivalTime {
+		r.Time = now
+	}
 	return r, nil
 }
 

@@ -97,7 +97,7 @@ func convertLogs(request []byte, each func(r batch.Record, rejection error) erro
 			scopeJSON, scopeRejection := bytes.Clone(c.out), c.rejection
 			for log := range c.items(scopeLogs, groupItem) {
 				c.out, c.rejection = c.out[:0], scopeRejection
-				r := batch.Record{Key: service, Time: c.writeLog(log)}
+				r := batch.Record{Key: service, Time: cmp.Or(c.writeLog(log), arrivalTime)}
 				if c.rejection == nil {
 					r.Value = bytes.Join([][]byte{c.out, resourceJSON, scopeJSON, []byte("}")}, nil)
 					c.rejection = batch.CheckRecord(&r)

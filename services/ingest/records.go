@@ -21,8 +21,8 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// maxKeyFieldBytes bounds key_field, because the work per record grows with its length.
-const maxKeyFieldBytes = 256
+// maxFieldBytes bounds key_field and time_field, because their length adds to the work per record.
+const maxFieldBytes = 256
 
 // format is how a body is divided into records.
 type format int
@@ -88,10 +88,13 @@ func guessFormat(text []byte) format {
 
 // options are the query parameters of a request.
 type options struct {
-	key      []byte
-	keyField string
-	skip     bool // skip invalid lines
+	key                 []byte
+	keyField, timeField string
+	skip                bool // skip invalid lines
 }
+
+// needsJSON reports whether every record must be a JSON object.
+func (k options) needsJSON() bool { return k.keyField != "" || k.timeField != "" }
 
 func parseQuery(raw string) (k options, _ error) {
 	query, err := url.ParseQuery(raw)
@@ -104,18 +107,19 @@ func parseQuery(raw string) (k options, _ error) {
 			if k.skip = values[0] == "skip"; len(values) > 1 || !k.skip && values[0] != "stop" {
 				return k, invalid("on_error %.40q: want stop or skip, once", values[0])
 			}
-		case name != "key" && name != "key_field":
-			return k, invalid("query parameter %.40q: want key or key_field, or on_error", name)
+		case name != "key" && name != "key_field" && name != "time_field":
+			return k, invalid("query parameter %.40q: want key or key_field, time_field, or on_error", name)
+		case name == "time_field" && len(values) > 1:
+			return k, invalid("give only one time_field")
 		case query.Has("key") && query.Has("key_field") || len(values) > 1:
 			return k, invalid("give only one key or key_field")
 		case name == "key":
 			k.key = append([]byte{}, values[0]...)
-		case values[0] == "" || len(values[0]) > maxKeyFieldBytes:
-			return k, invalid(
-				"key_field %.40q: want the name of a JSON field, of at most %d bytes",
-				values[0],
-				maxKeyFieldBytes,
-			)
+		case values[0] == "" || len(values[0]) > maxFieldBytes:
+			return k, invalid("%s %.40q: want the name of a JSON field, of at most %d bytes",
+				name, values[0], maxFieldBytes)
+		case name == "time_field":
+			k.timeField = values[0]
 		default:
 			k.keyField = values[0]
 		}
@@ -124,11 +128,18 @@ func parseQuery(raw string) (k options, _ error) {
 }
 
 func (k options) makeRecord(value []byte) (r batch.Record, err error) {
-	r = batch.Record{Key: k.key, Value: value}
+	r = batch.Record{Key: k.key, Value: value, Time: arrivalTime}
 	if k.keyField != "" && len(value) <= storage.MaxRecordBytes { // a longer one is refused anyway
 		if r.Key, err = textinput.KeyField(value, k.keyField); err != nil {
 			return r, err
 		}
+	}
+	if k.timeField != "" && len(value) <= storage.MaxRecordBytes {
+		t, err := textinput.TimeField(value, k.timeField)
+		if err != nil {
+			return r, err
+		}
+		r.Time = storage.Time(t.UnixNano())
 	}
 	return r, batch.CheckRecord(&r)
 }
@@ -162,7 +173,7 @@ func (r *rejections) skipLine(line func() int, err error) error {
 // because its records cannot be separated or counted.
 func (k options) chooseFormat(declared format, text []byte) (_ format, warning, err error) {
 	form := declared
-	if form == unspecified && k.keyField != "" {
+	if form == unspecified && k.needsJSON() {
 		form = jsonValues
 	} else if form == unspecified {
 		form = guessFormat(text)
@@ -180,7 +191,7 @@ func (k options) chooseFormat(declared format, text []byte) (_ format, warning, 
 	switch err := splitJSON(text, discard, stopAtLine); {
 	case err == nil || !textinput.HasOneRecordPerLine(text):
 		return form, nil, err
-	case declared == unspecified && k.keyField == "":
+	case declared == unspecified && !k.needsJSON():
 		return textLines, fmt.Errorf("it starts like JSON: %s", storage.Text(err)), nil
 	}
 	return jsonLines, nil, nil

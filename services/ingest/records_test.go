@@ -134,6 +134,33 @@ func TestBodiesBecomeRecords(t *testing.T) {
 	}
 }
 
+func TestTimeFieldSetsTheTimestamp(t *testing.T) {
+	t.Parallel()
+	p := newTopic(t)
+	res := post(t, p.url+"?time_field=at&key_field=id&on_error=skip", curlType, `{"id":1,"at":1769860800123}
+{"id":1,"at":"noon"}
+{"id":1}
+{"id":1,"at":"1970-01-01 00:00:00"}`)
+	if !strings.HasPrefix(res.body, `{"stored":2,"skipped":2,"firstError":"line 2: its field at is not a time`) {
+		t.Errorf("%d %s", res.status, res.body)
+	}
+	post(t, p.url+"?key=1", curlType, "gets the time of arrival")
+	c, err := p.client.Consume("logs", client.ConsumeConfig{ExitAtEnd: true})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var got []int64
+	for r, err := range c.Records(t.Context()) {
+		if err != nil {
+			t.Fatal(err)
+		}
+		got = append(got, r.Time.UnixMilli())
+	}
+	if len(got) != 3 || got[0] != 1769860800123 || got[1] != 0 || got[2] <= 0 {
+		t.Errorf("the timestamps are %v", got)
+	}
+}
+
 func TestPermanentErrorsStoreNothing(t *testing.T) {
 	t.Parallel()
 	p := newTopic(t)
@@ -162,6 +189,11 @@ func TestPermanentErrorsStoreNothing(t *testing.T) {
 		{curlType, "?keyfield=id", "a", "", 400, "want key or key_field"},
 		{curlType, "?key=a&key_field=b", "a", "", 400, "only one"},
 		{curlType, "?key_field=", "a", "", 400, "want the name"},
+		{curlType, "?time_field=", "a", "", 400, "want the name"},
+		{curlType, "?time_field=a&time_field=b", "a", "", 400, "only one time_field"},
+		{curlType, "?time_field=at", "text", "", 400, "line 1: invalid JSON"},
+		{curlType, "?time_field=at", "{\"at\":1769860800}\n{}", "", 400, "line 2: it has no field at for the time"},
+		{curlType, "?time_field=at", `{"at":"noon"}`, "", 400, "INVALID_RECORD"},
 		{"multipart/form-data; boundary=x", "", "a", "", 400, "want text/plain"},
 		{curlType, "", "a", "br", 400, "want zstd, deflate, gzip or none"},
 		{curlType, "", "a", "zstd", 400, "not valid zstd"},

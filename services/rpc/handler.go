@@ -85,7 +85,7 @@ func Handler(s Services, d Deps) http.Handler {
 		AllowedMethods:  connectcors.AllowedMethods(),
 		AllowedHeaders:  []string{"*"}, // such as traceparent; the origin decides
 		ExposedHeaders: append(connectcors.ExposedHeaders(),
-			requestIDHeader, codec.ClusterHeader, codec.ZoneServerHeader),
+			requestIDHeader, codec.ClusterHeader, codec.ZoneServerHeader, GapHeader),
 		MaxAge: 7200,
 	})
 	api := browsers.Handler(d.Origins.rejectCrossSite(newRouter(s, d).mux))

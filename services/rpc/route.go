@@ -21,6 +21,9 @@ import (
 // TopicHeader names the topic of a request whose protocol has no field for it.
 const TopicHeader = "Malachi-Topic"
 
+// GapHeader tells the client of an HTTP route that records were lost.
+const GapHeader = "Malachi-Gap"
+
 const (
 	// A body of largeBodyBytes or more reserves its route's workspace at admission.
 	largeBodyBytes = 1 << 20

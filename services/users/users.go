@@ -15,6 +15,7 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/rpc"
@@ -77,6 +78,7 @@ func (s *Service) WhoAmI(ctx context.Context, _ *v1.WhoAmIRequest) (*v1.WhoAmIRe
 		ExpireTime: timeToProto(earlier(c.Expires, c.KeyExpires)),
 		Oidc:       s.cfg.OIDC,
 		Claims:     c.Claims,
+		ReadKeys:   gate.ReadKeysToProto(c),
 		Hints:      s.deps.Issuers.Explain(c.Proof),
 	}
 	for _, u := range c.Users {
@@ -98,7 +100,10 @@ func earlier(a, b storage.Time) storage.Time {
 
 // CreateToken signs a token. It needs no quorum, once the cluster has a secret.
 func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (*v1.CreateTokenResponse, error) {
-	scope, err := gate.ParseGrants(req.GetGrants())
+	scope, limit, err := gate.ParseTokenScope(req)
+	if err == nil && limit != nil {
+		err = s.checkLevel(ctx, access.LevelKeyLimit)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -128,7 +133,7 @@ func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (
 	}
 	c := gate.Caller(ctx)
 	token := access.Token{
-		Key: c.Key, Subject: req.GetSubject(), Scope: scope.Sorted(),
+		Key: c.Key, Subject: req.GetSubject(), Scope: scope.Sorted(), KeyLimit: limit,
 		Expires: earlier(storage.Time(time.Now().Add(lifetime).UnixNano()), c.KeyExpires),
 	}
 	text, err := token.Sign(st.Secret())
@@ -136,6 +141,18 @@ func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (
 		return nil, err
 	}
 	return &v1.CreateTokenResponse{Token: text, ExpireTime: timeToProto(token.Expires)}, nil
+}
+
+// checkLevel fails if the cluster is below a feature level. It needs a quorum only to fail.
+func (s *Service) checkLevel(ctx context.Context, needs storage.Level) error {
+	if s.deps.ControlPlane.CachedState().Level >= needs {
+		return nil
+	}
+	st, err := s.deps.ControlPlane.ReadState(ctx)
+	if err == nil && st.Level < needs {
+		return &controlplane.LevelError{Needs: needs, Cluster: st.Level}
+	}
+	return err
 }
 
 // change is ControlPlane.ChangeAccess, and gives the cluster its token secret with the first one.

@@ -8,6 +8,7 @@ import (
 	"io"
 	"slices"
 	"strings"
+	"time"
 	"unicode/utf8"
 
 	"github.com/malachilog/malachi/storage"
@@ -23,6 +24,8 @@ const separators = ",;\t"
 type CSV struct {
 	// Unquoted makes a quote an ordinary character. Set it before the first call of Next.
 	Unquoted bool
+	// TimeColumn names the column for Time. Set it before the first call of Next.
+	TimeColumn string
 
 	warning   error
 	lines     *Lines
@@ -30,6 +33,7 @@ type CSV struct {
 	keyColumn string
 	names     []string // of the columns; empty for one that must have no values
 	keyIndex  int
+	timeIndex int
 	padded    bool // the header has a space after each separator, so cells do not begin with one
 	line      int
 	cells     [][]byte
@@ -53,6 +57,9 @@ func (c *CSV) Warning() error { return c.warning }
 
 // Key returns the key column of the last row, or nil if there is no such column.
 func (c *CSV) Key() []byte { return c.key }
+
+// Time parses the TimeColumn of the row that Next has just returned, as TimeField does.
+func (c *CSV) Time() (time.Time, error) { return parseTime(c.cells[c.timeIndex], c.TimeColumn) }
 
 // Next returns the next row, valid until the following call. It skips rows of empty cells. Reading
 // can continue only after an error for which IsLineError is true.
@@ -101,7 +108,7 @@ func trimEmpty[T string | []byte](cells []T) []T {
 	return cells
 }
 
-func (c *CSV) readHeader() error {
+func (c *CSV) readHeader() (err error) {
 	if err := c.readRow(); err != nil {
 		return err
 	}
@@ -118,11 +125,20 @@ func (c *CSV) readHeader() error {
 		c.warning = errors.New("the header has only one column, whose name contains |: " +
 			"if that separates the cells, use --separator '|'")
 	}
-	if c.keyIndex = slices.Index(c.names, c.keyColumn); c.keyColumn != "" && c.keyIndex < 0 {
-		return invalid("the header has no column %q for the key; its columns are %.200s",
-			c.keyColumn, fmt.Sprintf("%q", c.names))
+	if c.keyIndex, err = c.findColumn(c.keyColumn, "key"); err == nil {
+		c.timeIndex, err = c.findColumn(c.TimeColumn, "time")
 	}
-	return nil
+	return err
+}
+
+// findColumn returns the index of a column, which must exist unless name is empty.
+func (c *CSV) findColumn(name, purpose string) (int, error) {
+	i := slices.Index(c.names, name)
+	if name != "" && i < 0 {
+		return 0, invalid("the header has no column %q for the %s; its columns are %.200s",
+			name, purpose, fmt.Sprintf("%q", c.names))
+	}
+	return i, nil
 }
 
 // readRow reads the cells of the next row that has any text.

@@ -16,16 +16,9 @@ import (
 // KeyField returns the string, number or boolean at a dotted path, for use as a key. Integers
 // below 2^53 are normalized, so that 5, 5.0 and 5e0 are the same key.
 func KeyField(object []byte, path string) ([]byte, error) {
-	at, isObject := findField(object, path)
-	if !isObject {
-		const advice = "it is not a complete JSON object: write one per line (jq -c '.[]' converts an array)"
-		if err := json.Unmarshal(object, new(json.RawMessage)); err != nil {
-			return nil, invalid("%s: %w", advice, err)
-		}
-		return nil, invalid("%s", advice)
-	}
-	if !utf8.Valid(at) || at == nil && !utf8.Valid(object) {
-		return nil, invalid("%s", NotUTF8)
+	at, err := readField(object, path)
+	if err != nil {
+		return nil, err
 	}
 	if at == nil {
 		return nil, invalid("it has no field %s for the key", path)
@@ -41,6 +34,22 @@ func KeyField(object []byte, path string) ([]byte, error) {
 		return nil, invalid("its key field %s is not a string, number or boolean", path)
 	}
 	return normalizeInteger(bytes.Clone(at)), nil
+}
+
+// readField returns the JSON value at a dotted path, or nil if there is none.
+func readField(object []byte, path string) ([]byte, error) {
+	at, isObject := findField(object, path)
+	if !isObject {
+		const advice = "it is not a complete JSON object: write one per line (jq -c '.[]' converts an array)"
+		if err := json.Unmarshal(object, new(json.RawMessage)); err != nil {
+			return nil, invalid("%s: %w", advice, err)
+		}
+		return nil, invalid("%s", advice)
+	}
+	if !utf8.Valid(at) || at == nil && !utf8.Valid(object) {
+		return nil, invalid("%s", NotUTF8)
+	}
+	return at, nil
 }
 
 // normalizeInteger returns the plain digits of a JSON number that is an integer below 2^53, and

@@ -1,6 +1,6 @@
 // Package textinput reads text as people and programs save it: lines in several encodings, CSV, and
-// keys in JSON objects. The produce command and the HTTP ingestion route share it, so both split
-// lines and recognize other kinds of files in the same way. It starts no goroutines.
+// keys and times in JSON objects. The produce command and the HTTP ingestion route share it, so
+// both split lines and recognize other kinds of files in the same way. It starts no goroutines.
 //
 // Error messages refer to the offending line as "it". The caller adds the line number.
 package textinput

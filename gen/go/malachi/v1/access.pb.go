@@ -574,7 +574,9 @@ type WhoAmIResponse struct {
 	// The claims of an OIDC token that conditions can match, as sorted `CLAIM=VALUE`.
 	Claims []string `protobuf:"bytes,9,rep,name=claims,proto3" json:"claims,omitempty"`
 	// Why an OIDC token may match fewer users than expected, as text for people.
-	Hints         []string `protobuf:"bytes,10,rep,name=hints,proto3" json:"hints,omitempty"`
+	Hints []string `protobuf:"bytes,10,rep,name=hints,proto3" json:"hints,omitempty"`
+	// Set if the credential is a token that can read only some record keys.
+	ReadKeys      *ReadKeys `protobuf:"bytes,11,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -679,6 +681,13 @@ func (x *WhoAmIResponse) GetHints() []string {
 	return nil
 }
 
+func (x *WhoAmIResponse) GetReadKeys() *ReadKeys {
+	if x != nil {
+		return x.ReadKeys
+	}
+	return nil
+}
+
 // How to sign in with OIDC.
 type OidcSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -772,14 +781,17 @@ func (x *OidcSettings) GetPrompt() string {
 
 type CreateTokenRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The caller must have each of these grants. Either this or `all_grants` is required.
+	// The caller must have each of these grants. Set exactly one of this, `all_grants` and
+	// `read_keys`.
 	Grants *Grants `protobuf:"bytes,1,opt,name=grants,proto3" json:"grants,omitempty"`
 	// Give the token whatever grants the caller's user has at the time of each call.
 	AllGrants bool `protobuf:"varint,2,opt,name=all_grants,json=allGrants,proto3" json:"all_grants,omitempty"`
 	// 1 second to 12 hours; the default is 15 minutes.
 	Lifetime *durationpb.Duration `protobuf:"bytes,3,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
 	// Who the token is for, up to 256 bytes. It appears in the audit log.
-	Subject       string `protobuf:"bytes,4,opt,name=subject,proto3" json:"subject,omitempty"`
+	Subject string `protobuf:"bytes,4,opt,name=subject,proto3" json:"subject,omitempty"`
+	// Let the token read only some record keys. It needs feature level 10.
+	ReadKeys      *ReadKeys `protobuf:"bytes,5,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -842,6 +854,108 @@ func (x *CreateTokenRequest) GetSubject() string {
 	return ""
 }
 
+func (x *CreateTokenRequest) GetReadKeys() *ReadKeys {
+	if x != nil {
+		return x.ReadKeys
+	}
+	return nil
+}
+
+// A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
+// `key_prefix` is within the limit, and cannot use the RAW encoding.
+type ReadKeys struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Topic names or patterns, as in `Grants.read`.
+	Topics []string `protobuf:"bytes,1,rep,name=topics,proto3" json:"topics,omitempty"`
+	// Types that are valid to be assigned to Keys:
+	//
+	//	*ReadKeys_Key
+	//	*ReadKeys_KeyPrefix
+	Keys          isReadKeys_Keys `protobuf_oneof:"keys"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadKeys) Reset() {
+	*x = ReadKeys{}
+	mi := &file_malachi_v1_access_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadKeys) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadKeys) ProtoMessage() {}
+
+func (x *ReadKeys) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_access_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadKeys.ProtoReflect.Descriptor instead.
+func (*ReadKeys) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ReadKeys) GetTopics() []string {
+	if x != nil {
+		return x.Topics
+	}
+	return nil
+}
+
+func (x *ReadKeys) GetKeys() isReadKeys_Keys {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *ReadKeys) GetKey() *Payload {
+	if x != nil {
+		if x, ok := x.Keys.(*ReadKeys_Key); ok {
+			return x.Key
+		}
+	}
+	return nil
+}
+
+func (x *ReadKeys) GetKeyPrefix() *Payload {
+	if x != nil {
+		if x, ok := x.Keys.(*ReadKeys_KeyPrefix); ok {
+			return x.KeyPrefix
+		}
+	}
+	return nil
+}
+
+type isReadKeys_Keys interface {
+	isReadKeys_Keys()
+}
+
+type ReadKeys_Key struct {
+	// Only this key.
+	Key *Payload `protobuf:"bytes,2,opt,name=key,proto3,oneof"`
+}
+
+type ReadKeys_KeyPrefix struct {
+	// Only keys that start with this prefix, which must not be empty.
+	KeyPrefix *Payload `protobuf:"bytes,3,opt,name=key_prefix,json=keyPrefix,proto3,oneof"`
+}
+
+func (*ReadKeys_Key) isReadKeys_Keys() {}
+
+func (*ReadKeys_KeyPrefix) isReadKeys_Keys() {}
+
 type CreateTokenResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The secret, which starts with `mlt_`. Holders can read its grants and subject.
@@ -854,7 +968,7 @@ type CreateTokenResponse struct {
 
 func (x *CreateTokenResponse) Reset() {
 	*x = CreateTokenResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_v1_access_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -866,7 +980,7 @@ func (x *CreateTokenResponse) String() string {
 func (*CreateTokenResponse) ProtoMessage() {}
 
 func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[8]
+	mi := &file_malachi_v1_access_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -879,7 +993,7 @@ func (x *CreateTokenResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTokenResponse.ProtoReflect.Descriptor instead.
 func (*CreateTokenResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *CreateTokenResponse) GetToken() string {
@@ -908,7 +1022,7 @@ type PutUserRequest struct {
 
 func (x *PutUserRequest) Reset() {
 	*x = PutUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_v1_access_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -920,7 +1034,7 @@ func (x *PutUserRequest) String() string {
 func (*PutUserRequest) ProtoMessage() {}
 
 func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[9]
+	mi := &file_malachi_v1_access_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -933,7 +1047,7 @@ func (x *PutUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserRequest.ProtoReflect.Descriptor instead.
 func (*PutUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *PutUserRequest) GetUser() *User {
@@ -963,7 +1077,7 @@ type PutUserResponse struct {
 
 func (x *PutUserResponse) Reset() {
 	*x = PutUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_v1_access_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -975,7 +1089,7 @@ func (x *PutUserResponse) String() string {
 func (*PutUserResponse) ProtoMessage() {}
 
 func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[10]
+	mi := &file_malachi_v1_access_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -988,7 +1102,7 @@ func (x *PutUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutUserResponse.ProtoReflect.Descriptor instead.
 func (*PutUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PutUserResponse) GetUser() *User {
@@ -1016,7 +1130,7 @@ type DeleteUserRequest struct {
 
 func (x *DeleteUserRequest) Reset() {
 	*x = DeleteUserRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_v1_access_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1028,7 +1142,7 @@ func (x *DeleteUserRequest) String() string {
 func (*DeleteUserRequest) ProtoMessage() {}
 
 func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[11]
+	mi := &file_malachi_v1_access_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1041,7 +1155,7 @@ func (x *DeleteUserRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserRequest.ProtoReflect.Descriptor instead.
 func (*DeleteUserRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DeleteUserRequest) GetName() string {
@@ -1068,7 +1182,7 @@ type DeleteUserResponse struct {
 
 func (x *DeleteUserResponse) Reset() {
 	*x = DeleteUserResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1080,7 +1194,7 @@ func (x *DeleteUserResponse) String() string {
 func (*DeleteUserResponse) ProtoMessage() {}
 
 func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[12]
+	mi := &file_malachi_v1_access_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1093,7 +1207,7 @@ func (x *DeleteUserResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteUserResponse.ProtoReflect.Descriptor instead.
 func (*DeleteUserResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DeleteUserResponse) GetUnconfirmedBrokers() []string {
@@ -1114,7 +1228,7 @@ type ListUsersRequest struct {
 
 func (x *ListUsersRequest) Reset() {
 	*x = ListUsersRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1126,7 +1240,7 @@ func (x *ListUsersRequest) String() string {
 func (*ListUsersRequest) ProtoMessage() {}
 
 func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[13]
+	mi := &file_malachi_v1_access_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1139,7 +1253,7 @@ func (x *ListUsersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersRequest.ProtoReflect.Descriptor instead.
 func (*ListUsersRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{13}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListUsersRequest) GetPage() *PageRequest {
@@ -1167,7 +1281,7 @@ type ListUsersResponse struct {
 
 func (x *ListUsersResponse) Reset() {
 	*x = ListUsersResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1179,7 +1293,7 @@ func (x *ListUsersResponse) String() string {
 func (*ListUsersResponse) ProtoMessage() {}
 
 func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[14]
+	mi := &file_malachi_v1_access_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1192,7 +1306,7 @@ func (x *ListUsersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListUsersResponse.ProtoReflect.Descriptor instead.
 func (*ListUsersResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{14}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListUsersResponse) GetUsers() []*User {
@@ -1220,7 +1334,7 @@ type SetAccessRequest struct {
 
 func (x *SetAccessRequest) Reset() {
 	*x = SetAccessRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1232,7 +1346,7 @@ func (x *SetAccessRequest) String() string {
 func (*SetAccessRequest) ProtoMessage() {}
 
 func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[15]
+	mi := &file_malachi_v1_access_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1245,7 +1359,7 @@ func (x *SetAccessRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessRequest.ProtoReflect.Descriptor instead.
 func (*SetAccessRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{15}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *SetAccessRequest) GetMode() AccessMode {
@@ -1274,7 +1388,7 @@ type SetAccessResponse struct {
 
 func (x *SetAccessResponse) Reset() {
 	*x = SetAccessResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1286,7 +1400,7 @@ func (x *SetAccessResponse) String() string {
 func (*SetAccessResponse) ProtoMessage() {}
 
 func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[16]
+	mi := &file_malachi_v1_access_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1299,7 +1413,7 @@ func (x *SetAccessResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetAccessResponse.ProtoReflect.Descriptor instead.
 func (*SetAccessResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{16}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *SetAccessResponse) GetMode() AccessMode {
@@ -1324,7 +1438,7 @@ type GetAccessStatusRequest struct {
 
 func (x *GetAccessStatusRequest) Reset() {
 	*x = GetAccessStatusRequest{}
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1336,7 +1450,7 @@ func (x *GetAccessStatusRequest) String() string {
 func (*GetAccessStatusRequest) ProtoMessage() {}
 
 func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[17]
+	mi := &file_malachi_v1_access_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1349,7 +1463,7 @@ func (x *GetAccessStatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusRequest.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{17}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
 }
 
 type GetAccessStatusResponse struct {
@@ -1370,7 +1484,7 @@ type GetAccessStatusResponse struct {
 
 func (x *GetAccessStatusResponse) Reset() {
 	*x = GetAccessStatusResponse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1496,7 @@ func (x *GetAccessStatusResponse) String() string {
 func (*GetAccessStatusResponse) ProtoMessage() {}
 
 func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[18]
+	mi := &file_malachi_v1_access_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1509,7 @@ func (x *GetAccessStatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetAccessStatusResponse.ProtoReflect.Descriptor instead.
 func (*GetAccessStatusResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{18}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *GetAccessStatusResponse) GetMode() AccessMode {
@@ -1454,7 +1568,7 @@ type Denial struct {
 
 func (x *Denial) Reset() {
 	*x = Denial{}
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1466,7 +1580,7 @@ func (x *Denial) String() string {
 func (*Denial) ProtoMessage() {}
 
 func (x *Denial) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[19]
+	mi := &file_malachi_v1_access_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1479,7 +1593,7 @@ func (x *Denial) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Denial.ProtoReflect.Descriptor instead.
 func (*Denial) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{19}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Denial) GetUser() string {
@@ -1543,7 +1657,7 @@ type KeyUse struct {
 
 func (x *KeyUse) Reset() {
 	*x = KeyUse{}
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1555,7 +1669,7 @@ func (x *KeyUse) String() string {
 func (*KeyUse) ProtoMessage() {}
 
 func (x *KeyUse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_access_proto_msgTypes[20]
+	mi := &file_malachi_v1_access_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1568,7 +1682,7 @@ func (x *KeyUse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyUse.ProtoReflect.Descriptor instead.
 func (*KeyUse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_access_proto_rawDescGZIP(), []int{20}
+	return file_malachi_v1_access_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *KeyUse) GetUser() string {
@@ -1624,7 +1738,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"open_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n" +
 	"\x06ranges\x18\x04 \x01(\rR\x06ranges\"\x0f\n" +
-	"\rWhoAmIRequest\"\xd7\x03\n" +
+	"\rWhoAmIRequest\"\x8a\x04\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +
 	"\n" +
@@ -1639,7 +1753,8 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x04oidc\x18\b \x01(\v2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n" +
 	"\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n" +
 	"\x05hints\x18\n" +
-	" \x03(\tR\x05hints\"F\n" +
+	" \x03(\tR\x05hints\x121\n" +
+	"\tread_keys\x18\v \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\"F\n" +
 	"\n" +
 	"Credential\x12\x1a\n" +
 	"\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\a\n" +
@@ -1652,13 +1767,20 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\baudience\x18\x03 \x01(\tR\baudience\x12\x16\n" +
 	"\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n" +
 	"\rclient_secret\x18\x05 \x01(\tR\fclientSecret\x12\x16\n" +
-	"\x06prompt\x18\x06 \x01(\tR\x06prompt\"\xb0\x01\n" +
+	"\x06prompt\x18\x06 \x01(\tR\x06prompt\"\xe3\x01\n" +
 	"\x12CreateTokenRequest\x12*\n" +
 	"\x06grants\x18\x01 \x01(\v2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n" +
 	"\n" +
 	"all_grants\x18\x02 \x01(\bR\tallGrants\x125\n" +
 	"\blifetime\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\blifetime\x12\x18\n" +
-	"\asubject\x18\x04 \x01(\tR\asubject\"h\n" +
+	"\asubject\x18\x04 \x01(\tR\asubject\x121\n" +
+	"\tread_keys\x18\x05 \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\"\x89\x01\n" +
+	"\bReadKeys\x12\x16\n" +
+	"\x06topics\x18\x01 \x03(\tR\x06topics\x12'\n" +
+	"\x03key\x18\x02 \x01(\v2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n" +
+	"\n" +
+	"key_prefix\x18\x03 \x01(\v2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n" +
+	"\x04keys\"h\n" +
 	"\x13CreateTokenResponse\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12;\n" +
 	"\vexpire_time\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
@@ -1741,7 +1863,7 @@ func file_malachi_v1_access_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_v1_access_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 21)
+var file_malachi_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_malachi_v1_access_proto_goTypes = []any{
 	(ClusterRole)(0),                // 0: malachi.v1.ClusterRole
 	(AccessMode)(0),                 // 1: malachi.v1.AccessMode
@@ -1754,68 +1876,74 @@ var file_malachi_v1_access_proto_goTypes = []any{
 	(*WhoAmIResponse)(nil),          // 8: malachi.v1.WhoAmIResponse
 	(*OidcSettings)(nil),            // 9: malachi.v1.OidcSettings
 	(*CreateTokenRequest)(nil),      // 10: malachi.v1.CreateTokenRequest
-	(*CreateTokenResponse)(nil),     // 11: malachi.v1.CreateTokenResponse
-	(*PutUserRequest)(nil),          // 12: malachi.v1.PutUserRequest
-	(*PutUserResponse)(nil),         // 13: malachi.v1.PutUserResponse
-	(*DeleteUserRequest)(nil),       // 14: malachi.v1.DeleteUserRequest
-	(*DeleteUserResponse)(nil),      // 15: malachi.v1.DeleteUserResponse
-	(*ListUsersRequest)(nil),        // 16: malachi.v1.ListUsersRequest
-	(*ListUsersResponse)(nil),       // 17: malachi.v1.ListUsersResponse
-	(*SetAccessRequest)(nil),        // 18: malachi.v1.SetAccessRequest
-	(*SetAccessResponse)(nil),       // 19: malachi.v1.SetAccessResponse
-	(*GetAccessStatusRequest)(nil),  // 20: malachi.v1.GetAccessStatusRequest
-	(*GetAccessStatusResponse)(nil), // 21: malachi.v1.GetAccessStatusResponse
-	(*Denial)(nil),                  // 22: malachi.v1.Denial
-	(*KeyUse)(nil),                  // 23: malachi.v1.KeyUse
-	(*timestamppb.Timestamp)(nil),   // 24: google.protobuf.Timestamp
-	(*durationpb.Duration)(nil),     // 25: google.protobuf.Duration
-	(*PageRequest)(nil),             // 26: malachi.v1.PageRequest
+	(*ReadKeys)(nil),                // 11: malachi.v1.ReadKeys
+	(*CreateTokenResponse)(nil),     // 12: malachi.v1.CreateTokenResponse
+	(*PutUserRequest)(nil),          // 13: malachi.v1.PutUserRequest
+	(*PutUserResponse)(nil),         // 14: malachi.v1.PutUserResponse
+	(*DeleteUserRequest)(nil),       // 15: malachi.v1.DeleteUserRequest
+	(*DeleteUserResponse)(nil),      // 16: malachi.v1.DeleteUserResponse
+	(*ListUsersRequest)(nil),        // 17: malachi.v1.ListUsersRequest
+	(*ListUsersResponse)(nil),       // 18: malachi.v1.ListUsersResponse
+	(*SetAccessRequest)(nil),        // 19: malachi.v1.SetAccessRequest
+	(*SetAccessResponse)(nil),       // 20: malachi.v1.SetAccessResponse
+	(*GetAccessStatusRequest)(nil),  // 21: malachi.v1.GetAccessStatusRequest
+	(*GetAccessStatusResponse)(nil), // 22: malachi.v1.GetAccessStatusResponse
+	(*Denial)(nil),                  // 23: malachi.v1.Denial
+	(*KeyUse)(nil),                  // 24: malachi.v1.KeyUse
+	(*timestamppb.Timestamp)(nil),   // 25: google.protobuf.Timestamp
+	(*durationpb.Duration)(nil),     // 26: google.protobuf.Duration
+	(*Payload)(nil),                 // 27: malachi.v1.Payload
+	(*PageRequest)(nil),             // 28: malachi.v1.PageRequest
 }
 var file_malachi_v1_access_proto_depIdxs = []int32{
 	0,  // 0: malachi.v1.Grants.cluster:type_name -> malachi.v1.ClusterRole
 	3,  // 1: malachi.v1.User.grants:type_name -> malachi.v1.Grants
 	5,  // 2: malachi.v1.User.keys:type_name -> malachi.v1.ApiKey
 	6,  // 3: malachi.v1.User.limits:type_name -> malachi.v1.UserLimits
-	24, // 4: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
+	25, // 4: malachi.v1.ApiKey.expire_time:type_name -> google.protobuf.Timestamp
 	1,  // 5: malachi.v1.WhoAmIResponse.mode:type_name -> malachi.v1.AccessMode
 	2,  // 6: malachi.v1.WhoAmIResponse.credential:type_name -> malachi.v1.WhoAmIResponse.Credential
 	3,  // 7: malachi.v1.WhoAmIResponse.grants:type_name -> malachi.v1.Grants
-	24, // 8: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
+	25, // 8: malachi.v1.WhoAmIResponse.expire_time:type_name -> google.protobuf.Timestamp
 	9,  // 9: malachi.v1.WhoAmIResponse.oidc:type_name -> malachi.v1.OidcSettings
-	3,  // 10: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
-	25, // 11: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
-	24, // 12: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
-	4,  // 13: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
-	4,  // 14: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
-	26, // 15: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
-	4,  // 16: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
-	1,  // 17: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
-	1,  // 18: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
-	1,  // 19: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
-	22, // 20: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
-	23, // 21: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
-	3,  // 22: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
-	24, // 23: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
-	24, // 24: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
-	7,  // 25: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
-	10, // 26: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
-	12, // 27: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
-	14, // 28: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
-	16, // 29: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
-	18, // 30: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
-	20, // 31: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
-	8,  // 32: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
-	11, // 33: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
-	13, // 34: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
-	15, // 35: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
-	17, // 36: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
-	19, // 37: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
-	21, // 38: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
-	32, // [32:39] is the sub-list for method output_type
-	25, // [25:32] is the sub-list for method input_type
-	25, // [25:25] is the sub-list for extension type_name
-	25, // [25:25] is the sub-list for extension extendee
-	0,  // [0:25] is the sub-list for field type_name
+	11, // 10: malachi.v1.WhoAmIResponse.read_keys:type_name -> malachi.v1.ReadKeys
+	3,  // 11: malachi.v1.CreateTokenRequest.grants:type_name -> malachi.v1.Grants
+	26, // 12: malachi.v1.CreateTokenRequest.lifetime:type_name -> google.protobuf.Duration
+	11, // 13: malachi.v1.CreateTokenRequest.read_keys:type_name -> malachi.v1.ReadKeys
+	27, // 14: malachi.v1.ReadKeys.key:type_name -> malachi.v1.Payload
+	27, // 15: malachi.v1.ReadKeys.key_prefix:type_name -> malachi.v1.Payload
+	25, // 16: malachi.v1.CreateTokenResponse.expire_time:type_name -> google.protobuf.Timestamp
+	4,  // 17: malachi.v1.PutUserRequest.user:type_name -> malachi.v1.User
+	4,  // 18: malachi.v1.PutUserResponse.user:type_name -> malachi.v1.User
+	28, // 19: malachi.v1.ListUsersRequest.page:type_name -> malachi.v1.PageRequest
+	4,  // 20: malachi.v1.ListUsersResponse.users:type_name -> malachi.v1.User
+	1,  // 21: malachi.v1.SetAccessRequest.mode:type_name -> malachi.v1.AccessMode
+	1,  // 22: malachi.v1.SetAccessResponse.mode:type_name -> malachi.v1.AccessMode
+	1,  // 23: malachi.v1.GetAccessStatusResponse.mode:type_name -> malachi.v1.AccessMode
+	23, // 24: malachi.v1.GetAccessStatusResponse.denials:type_name -> malachi.v1.Denial
+	24, // 25: malachi.v1.GetAccessStatusResponse.keys:type_name -> malachi.v1.KeyUse
+	3,  // 26: malachi.v1.Denial.missing:type_name -> malachi.v1.Grants
+	25, // 27: malachi.v1.Denial.last_time:type_name -> google.protobuf.Timestamp
+	25, // 28: malachi.v1.KeyUse.last_time:type_name -> google.protobuf.Timestamp
+	7,  // 29: malachi.v1.AccessService.WhoAmI:input_type -> malachi.v1.WhoAmIRequest
+	10, // 30: malachi.v1.AccessService.CreateToken:input_type -> malachi.v1.CreateTokenRequest
+	13, // 31: malachi.v1.AccessService.PutUser:input_type -> malachi.v1.PutUserRequest
+	15, // 32: malachi.v1.AccessService.DeleteUser:input_type -> malachi.v1.DeleteUserRequest
+	17, // 33: malachi.v1.AccessService.ListUsers:input_type -> malachi.v1.ListUsersRequest
+	19, // 34: malachi.v1.AccessService.SetAccess:input_type -> malachi.v1.SetAccessRequest
+	21, // 35: malachi.v1.AccessService.GetAccessStatus:input_type -> malachi.v1.GetAccessStatusRequest
+	8,  // 36: malachi.v1.AccessService.WhoAmI:output_type -> malachi.v1.WhoAmIResponse
+	12, // 37: malachi.v1.AccessService.CreateToken:output_type -> malachi.v1.CreateTokenResponse
+	14, // 38: malachi.v1.AccessService.PutUser:output_type -> malachi.v1.PutUserResponse
+	16, // 39: malachi.v1.AccessService.DeleteUser:output_type -> malachi.v1.DeleteUserResponse
+	18, // 40: malachi.v1.AccessService.ListUsers:output_type -> malachi.v1.ListUsersResponse
+	20, // 41: malachi.v1.AccessService.SetAccess:output_type -> malachi.v1.SetAccessResponse
+	22, // 42: malachi.v1.AccessService.GetAccessStatus:output_type -> malachi.v1.GetAccessStatusResponse
+	36, // [36:43] is the sub-list for method output_type
+	29, // [29:36] is the sub-list for method input_type
+	29, // [29:29] is the sub-list for extension type_name
+	29, // [29:29] is the sub-list for extension extendee
+	0,  // [0:29] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_access_proto_init() }
@@ -1824,15 +1952,19 @@ func file_malachi_v1_access_proto_init() {
 		return
 	}
 	file_malachi_v1_common_proto_init()
-	file_malachi_v1_access_proto_msgTypes[9].OneofWrappers = []any{}
-	file_malachi_v1_access_proto_msgTypes[11].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[8].OneofWrappers = []any{
+		(*ReadKeys_Key)(nil),
+		(*ReadKeys_KeyPrefix)(nil),
+	}
+	file_malachi_v1_access_proto_msgTypes[10].OneofWrappers = []any{}
+	file_malachi_v1_access_proto_msgTypes[12].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_access_proto_rawDesc), len(file_malachi_v1_access_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   21,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

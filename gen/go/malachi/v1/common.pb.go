@@ -201,6 +201,8 @@ const (
 	Reason_USER_NOT_FOUND Reason = 123
 	// A user with this name already exists.
 	Reason_USER_EXISTS Reason = 124
+	// The topic retains no record with this key.
+	Reason_RECORD_NOT_FOUND Reason = 125
 	// Internal error. Search the broker's log for the request ID.
 	Reason_INTERNAL Reason = 100
 	// The broker does not implement the call. It may be older than the client.
@@ -259,6 +261,7 @@ var (
 		122: "PERMISSION_DENIED",
 		123: "USER_NOT_FOUND",
 		124: "USER_EXISTS",
+		125: "RECORD_NOT_FOUND",
 		100: "INTERNAL",
 		101: "UNIMPLEMENTED",
 	}
@@ -312,6 +315,7 @@ var (
 		"PERMISSION_DENIED":   122,
 		"USER_NOT_FOUND":      123,
 		"USER_EXISTS":         124,
+		"RECORD_NOT_FOUND":    125,
 		"INTERNAL":            100,
 		"UNIMPLEMENTED":       101,
 	}
@@ -875,7 +879,7 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\x04TEXT\x10\x01\x12\b\n" +
 	"\x04JSON\x10\x02\x12\b\n" +
 	"\x04DATA\x10\x03\x12\a\n" +
-	"\x03RAW\x10\x04*\xdd\a\n" +
+	"\x03RAW\x10\x04*\xf3\a\n" +
 	"\x06Reason\x12\x16\n" +
 	"\x12REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
 	"\x10INVALID_ARGUMENT\x10\x01\x12\x16\n" +
@@ -928,7 +932,8 @@ const file_malachi_v1_common_proto_rawDesc = "" +
 	"\rTOKEN_EXPIRED\x10y\x12\x15\n" +
 	"\x11PERMISSION_DENIED\x10z\x12\x12\n" +
 	"\x0eUSER_NOT_FOUND\x10{\x12\x0f\n" +
-	"\vUSER_EXISTS\x10|\x12\f\n" +
+	"\vUSER_EXISTS\x10|\x12\x14\n" +
+	"\x10RECORD_NOT_FOUND\x10}\x12\f\n" +
 	"\bINTERNAL\x10d\x12\x11\n" +
 	"\rUNIMPLEMENTED\x10eB;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3"
 

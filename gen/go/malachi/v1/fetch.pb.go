@@ -124,6 +124,108 @@ func (*StartPosition_Latest) isStartPosition_At() {}
 
 func (*StartPosition_Time) isStartPosition_At() {}
 
+// Selects records. All fields that are set must match, and bytes are compared exactly. A call scans
+// about 64 MiB or for one second at most, and then returns the advanced cursor even if nothing
+// matched. Resume from that cursor with the same filter.
+type Filter struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The whole key. Only the ranges that can hold it are read.
+	Key *Payload `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The start of the key. Records without a key never match.
+	KeyPrefix *Payload `protobuf:"bytes,2,opt,name=key_prefix,json=keyPrefix,proto3" json:"key_prefix,omitempty"`
+	// Up to 16 headers that the record must have. One without a value matches any value.
+	Headers []*Header `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
+	// A substring of the value.
+	Contains *Payload `protobuf:"bytes,4,opt,name=contains,proto3" json:"contains,omitempty"`
+	// The earliest producer timestamp, inclusive.
+	TimeFrom *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=time_from,json=timeFrom,proto3" json:"time_from,omitempty"`
+	// The latest producer timestamp, exclusive.
+	TimeUntil *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=time_until,json=timeUntil,proto3" json:"time_until,omitempty"`
+	// Also look for `contains` after decoding the JSON escape sequences in the value.
+	UnescapeJson  bool `protobuf:"varint,7,opt,name=unescape_json,json=unescapeJson,proto3" json:"unescape_json,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Filter) Reset() {
+	*x = Filter{}
+	mi := &file_malachi_v1_fetch_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Filter) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Filter) ProtoMessage() {}
+
+func (x *Filter) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_fetch_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Filter.ProtoReflect.Descriptor instead.
+func (*Filter) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *Filter) GetKey() *Payload {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *Filter) GetKeyPrefix() *Payload {
+	if x != nil {
+		return x.KeyPrefix
+	}
+	return nil
+}
+
+func (x *Filter) GetHeaders() []*Header {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
+}
+
+func (x *Filter) GetContains() *Payload {
+	if x != nil {
+		return x.Contains
+	}
+	return nil
+}
+
+func (x *Filter) GetTimeFrom() *timestamppb.Timestamp {
+	if x != nil {
+		return x.TimeFrom
+	}
+	return nil
+}
+
+func (x *Filter) GetTimeUntil() *timestamppb.Timestamp {
+	if x != nil {
+		return x.TimeUntil
+	}
+	return nil
+}
+
+func (x *Filter) GetUnescapeJson() bool {
+	if x != nil {
+		return x.UnescapeJson
+	}
+	return false
+}
+
 type FetchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
@@ -147,14 +249,16 @@ type FetchRequest struct {
 	// If the page is empty, report `at_tail`.
 	WantAtTail bool `protobuf:"varint,9,opt,name=want_at_tail,json=wantAtTail,proto3" json:"want_at_tail,omitempty"`
 	// Optional cursor at which to stop reading. Batches are not split at this position.
-	End           string `protobuf:"bytes,10,opt,name=end,proto3" json:"end,omitempty"`
+	End string `protobuf:"bytes,10,opt,name=end,proto3" json:"end,omitempty"`
+	// Return only matching records. RAW returns the whole batches that contain a match.
+	Filter        *Filter `protobuf:"bytes,11,opt,name=filter,proto3" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchRequest) Reset() {
 	*x = FetchRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[1]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -166,7 +270,7 @@ func (x *FetchRequest) String() string {
 func (*FetchRequest) ProtoMessage() {}
 
 func (x *FetchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[1]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -179,7 +283,7 @@ func (x *FetchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchRequest.ProtoReflect.Descriptor instead.
 func (*FetchRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{1}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *FetchRequest) GetTopic() string {
@@ -252,6 +356,13 @@ func (x *FetchRequest) GetEnd() string {
 	return ""
 }
 
+func (x *FetchRequest) GetFilter() *Filter {
+	if x != nil {
+		return x.Filter
+	}
+	return nil
+}
+
 type FetchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Ordered per key. There is no order between keys.
@@ -269,14 +380,17 @@ type FetchResponse struct {
 	Server string `protobuf:"bytes,6,opt,name=server,proto3" json:"server,omitempty"`
 	// Only from Poll: where `records` are stored, in the same order. A group member needs this to
 	// commit part of a page. Older brokers omit it.
-	Spans         []*RecordSpan `protobuf:"bytes,7,rep,name=spans,proto3" json:"spans,omitempty"`
+	Spans []*RecordSpan `protobuf:"bytes,7,rep,name=spans,proto3" json:"spans,omitempty"`
+	// Bytes that the filter scanned, which count against the read rate. Unset if no filter was
+	// applied: older brokers ignore it.
+	ScannedBytes  *int64 `protobuf:"varint,8,opt,name=scanned_bytes,json=scannedBytes,proto3,oneof" json:"scanned_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *FetchResponse) Reset() {
 	*x = FetchResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[2]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -288,7 +402,7 @@ func (x *FetchResponse) String() string {
 func (*FetchResponse) ProtoMessage() {}
 
 func (x *FetchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[2]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -301,7 +415,7 @@ func (x *FetchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchResponse.ProtoReflect.Descriptor instead.
 func (*FetchResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{2}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *FetchResponse) GetRecords() []*FetchedRecord {
@@ -353,6 +467,13 @@ func (x *FetchResponse) GetSpans() []*RecordSpan {
 	return nil
 }
 
+func (x *FetchResponse) GetScannedBytes() int64 {
+	if x != nil && x.ScannedBytes != nil {
+		return *x.ScannedBytes
+	}
+	return 0
+}
+
 // Consecutive records of a page that have consecutive offsets in one range.
 type RecordSpan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -368,7 +489,7 @@ type RecordSpan struct {
 
 func (x *RecordSpan) Reset() {
 	*x = RecordSpan{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[3]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -380,7 +501,7 @@ func (x *RecordSpan) String() string {
 func (*RecordSpan) ProtoMessage() {}
 
 func (x *RecordSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[3]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -393,7 +514,7 @@ func (x *RecordSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecordSpan.ProtoReflect.Descriptor instead.
 func (*RecordSpan) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{3}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *RecordSpan) GetSlice() *KeySlice {
@@ -437,7 +558,7 @@ type FetchedRecord struct {
 
 func (x *FetchedRecord) Reset() {
 	*x = FetchedRecord{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -449,7 +570,7 @@ func (x *FetchedRecord) String() string {
 func (*FetchedRecord) ProtoMessage() {}
 
 func (x *FetchedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[4]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -462,7 +583,7 @@ func (x *FetchedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FetchedRecord.ProtoReflect.Descriptor instead.
 func (*FetchedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{4}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *FetchedRecord) GetKey() *Payload {
@@ -526,7 +647,7 @@ type RawBatch struct {
 
 func (x *RawBatch) Reset() {
 	*x = RawBatch{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -538,7 +659,7 @@ func (x *RawBatch) String() string {
 func (*RawBatch) ProtoMessage() {}
 
 func (x *RawBatch) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[5]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -551,7 +672,7 @@ func (x *RawBatch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RawBatch.ProtoReflect.Descriptor instead.
 func (*RawBatch) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{5}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *RawBatch) GetData() []byte {
@@ -585,14 +706,16 @@ type SubscribeRequest struct {
 	// Fail with DATA_TRIMMED or DATA_LOST instead of skipping a gap.
 	FailOnGap bool `protobuf:"varint,7,opt,name=fail_on_gap,json=failOnGap,proto3" json:"fail_on_gap,omitempty"`
 	// Heartbeat interval while idle, 100 to 60000; 0 means 10000.
-	HeartbeatMs   int32 `protobuf:"varint,8,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
+	HeartbeatMs int32 `protobuf:"varint,8,opt,name=heartbeat_ms,json=heartbeatMs,proto3" json:"heartbeat_ms,omitempty"`
+	// Return only matching records, as in FetchRequest. Heartbeats carry the advanced cursor.
+	Filter        *Filter `protobuf:"bytes,9,opt,name=filter,proto3" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SubscribeRequest) Reset() {
 	*x = SubscribeRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -604,7 +727,7 @@ func (x *SubscribeRequest) String() string {
 func (*SubscribeRequest) ProtoMessage() {}
 
 func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[6]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -617,7 +740,7 @@ func (x *SubscribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeRequest.ProtoReflect.Descriptor instead.
 func (*SubscribeRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{6}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SubscribeRequest) GetTopic() string {
@@ -676,6 +799,13 @@ func (x *SubscribeRequest) GetHeartbeatMs() int32 {
 	return 0
 }
 
+func (x *SubscribeRequest) GetFilter() *Filter {
+	if x != nil {
+		return x.Filter
+	}
+	return nil
+}
+
 type SubscribeResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The next page. Use its cursor to resume after a disconnect.
@@ -688,7 +818,7 @@ type SubscribeResponse struct {
 
 func (x *SubscribeResponse) Reset() {
 	*x = SubscribeResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -700,7 +830,7 @@ func (x *SubscribeResponse) String() string {
 func (*SubscribeResponse) ProtoMessage() {}
 
 func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[7]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,7 +843,7 @@ func (x *SubscribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SubscribeResponse.ProtoReflect.Descriptor instead.
 func (*SubscribeResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{7}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SubscribeResponse) GetPage() *FetchResponse {
@@ -750,7 +880,7 @@ type GetCursorRequest struct {
 
 func (x *GetCursorRequest) Reset() {
 	*x = GetCursorRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -762,7 +892,7 @@ func (x *GetCursorRequest) String() string {
 func (*GetCursorRequest) ProtoMessage() {}
 
 func (x *GetCursorRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[8]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -775,7 +905,7 @@ func (x *GetCursorRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCursorRequest.ProtoReflect.Descriptor instead.
 func (*GetCursorRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{8}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GetCursorRequest) GetTopic() string {
@@ -826,7 +956,7 @@ type Delivered struct {
 
 func (x *Delivered) Reset() {
 	*x = Delivered{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +968,7 @@ func (x *Delivered) String() string {
 func (*Delivered) ProtoMessage() {}
 
 func (x *Delivered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[9]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +981,7 @@ func (x *Delivered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivered.ProtoReflect.Descriptor instead.
 func (*Delivered) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{9}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Delivered) GetSlice() *KeySlice {
@@ -879,7 +1009,7 @@ type GetCursorResponse struct {
 
 func (x *GetCursorResponse) Reset() {
 	*x = GetCursorResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -891,7 +1021,7 @@ func (x *GetCursorResponse) String() string {
 func (*GetCursorResponse) ProtoMessage() {}
 
 func (x *GetCursorResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[10]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -904,7 +1034,7 @@ func (x *GetCursorResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetCursorResponse.ProtoReflect.Descriptor instead.
 func (*GetCursorResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{10}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *GetCursorResponse) GetCursor() string {
@@ -936,13 +1066,16 @@ type ReadLastRequest struct {
 	// Truncate longer values to this size, at a character boundary; 0 means no limit. A truncated
 	// value is never returned as `json`.
 	MaxValueBytes int32 `protobuf:"varint,5,opt,name=max_value_bytes,json=maxValueBytes,proto3" json:"max_value_bytes,omitempty"`
+	// Return only matching records. An empty response means "no match" only if `has_older` is false.
+	// With `key`, the search ends at the newest trimmed position of the key's ranges.
+	Filter        *Filter `protobuf:"bytes,6,opt,name=filter,proto3" json:"filter,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadLastRequest) Reset() {
 	*x = ReadLastRequest{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -954,7 +1087,7 @@ func (x *ReadLastRequest) String() string {
 func (*ReadLastRequest) ProtoMessage() {}
 
 func (x *ReadLastRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[11]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -967,7 +1100,7 @@ func (x *ReadLastRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLastRequest.ProtoReflect.Descriptor instead.
 func (*ReadLastRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{11}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ReadLastRequest) GetTopic() string {
@@ -1005,6 +1138,13 @@ func (x *ReadLastRequest) GetMaxValueBytes() int32 {
 	return 0
 }
 
+func (x *ReadLastRequest) GetFilter() *Filter {
+	if x != nil {
+		return x.Filter
+	}
+	return nil
+}
+
 type ReadLastResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Oldest first, by append time. Records with the same key are always in order.
@@ -1013,17 +1153,22 @@ type ReadLastResponse struct {
 	StartCursor string `protobuf:"bytes,2,opt,name=start_cursor,json=startCursor,proto3" json:"start_cursor,omitempty"`
 	// The position after the last record. Pass it to Subscribe or Fetch for newer records.
 	Cursor string `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
-	// Whether there are retained records before `start_cursor`.
+	// Whether there are retained records before `start_cursor`. With a filter, whether the search
+	// has stopped before it was certain to be complete.
 	HasOlder bool `protobuf:"varint,4,opt,name=has_older,json=hasOlder,proto3" json:"has_older,omitempty"`
 	// Lost records that were skipped.
-	Gaps          []*Gap `protobuf:"bytes,5,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	Gaps []*Gap `protobuf:"bytes,5,rep,name=gaps,proto3" json:"gaps,omitempty"`
+	// As in FetchResponse.
+	ScannedBytes *int64 `protobuf:"varint,6,opt,name=scanned_bytes,json=scannedBytes,proto3,oneof" json:"scanned_bytes,omitempty"`
+	// With a filter: the append time of the last batch that was scanned, if any.
+	ScannedTo     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=scanned_to,json=scannedTo,proto3" json:"scanned_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ReadLastResponse) Reset() {
 	*x = ReadLastResponse{}
-	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1180,7 @@ func (x *ReadLastResponse) String() string {
 func (*ReadLastResponse) ProtoMessage() {}
 
 func (x *ReadLastResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_fetch_proto_msgTypes[12]
+	mi := &file_malachi_v1_fetch_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1193,7 @@ func (x *ReadLastResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLastResponse.ProtoReflect.Descriptor instead.
 func (*ReadLastResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{12}
+	return file_malachi_v1_fetch_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ReadLastResponse) GetRecords() []*FetchedRecord {
@@ -1086,6 +1231,20 @@ func (x *ReadLastResponse) GetGaps() []*Gap {
 	return nil
 }
 
+func (x *ReadLastResponse) GetScannedBytes() int64 {
+	if x != nil && x.ScannedBytes != nil {
+		return *x.ScannedBytes
+	}
+	return 0
+}
+
+func (x *ReadLastResponse) GetScannedTo() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ScannedTo
+	}
+	return nil
+}
+
 var File_malachi_v1_fetch_proto protoreflect.FileDescriptor
 
 const file_malachi_v1_fetch_proto_rawDesc = "" +
@@ -1096,7 +1255,17 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\bearliest\x18\x01 \x01(\bH\x00R\bearliest\x12\x18\n" +
 	"\x06latest\x18\x02 \x01(\bH\x00R\x06latest\x120\n" +
 	"\x04time\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n" +
-	"\x02at\"\xca\x02\n" +
+	"\x02at\"\xdb\x02\n" +
+	"\x06Filter\x12%\n" +
+	"\x03key\x18\x01 \x01(\v2\x13.malachi.v1.PayloadR\x03key\x122\n" +
+	"\n" +
+	"key_prefix\x18\x02 \x01(\v2\x13.malachi.v1.PayloadR\tkeyPrefix\x12,\n" +
+	"\aheaders\x18\x03 \x03(\v2\x12.malachi.v1.HeaderR\aheaders\x12/\n" +
+	"\bcontains\x18\x04 \x01(\v2\x13.malachi.v1.PayloadR\bcontains\x127\n" +
+	"\ttime_from\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\btimeFrom\x129\n" +
+	"\n" +
+	"time_until\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n" +
+	"\runescape_json\x18\a \x01(\bR\funescapeJson\"\xf6\x02\n" +
 	"\fFetchRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +
@@ -1110,7 +1279,8 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\fwant_at_tail\x18\t \x01(\bR\n" +
 	"wantAtTail\x12\x10\n" +
 	"\x03end\x18\n" +
-	" \x01(\tR\x03end\"\xa1\x02\n" +
+	" \x01(\tR\x03end\x12*\n" +
+	"\x06filter\x18\v \x01(\v2\x12.malachi.v1.FilterR\x06filter\"\xdd\x02\n" +
 	"\rFetchResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.malachi.v1.FetchedRecordR\arecords\x12.\n" +
 	"\abatches\x18\x02 \x03(\v2\x14.malachi.v1.RawBatchR\abatches\x12\x16\n" +
@@ -1118,9 +1288,11 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x04gaps\x18\x04 \x03(\v2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n" +
 	"\aat_tail\x18\x05 \x01(\bH\x00R\x06atTail\x88\x01\x01\x12\x16\n" +
 	"\x06server\x18\x06 \x01(\tR\x06server\x12,\n" +
-	"\x05spans\x18\a \x03(\v2\x16.malachi.v1.RecordSpanR\x05spansB\n" +
+	"\x05spans\x18\a \x03(\v2\x16.malachi.v1.RecordSpanR\x05spans\x12(\n" +
+	"\rscanned_bytes\x18\b \x01(\x03H\x01R\fscannedBytes\x88\x01\x01B\n" +
 	"\n" +
-	"\b_at_tail\"j\n" +
+	"\b_at_tailB\x10\n" +
+	"\x0e_scanned_bytes\"j\n" +
 	"\n" +
 	"RecordSpan\x12*\n" +
 	"\x05slice\x18\x01 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
@@ -1139,7 +1311,7 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\f_value_bytes\"A\n" +
 	"\bRawBatch\x12\x12\n" +
 	"\x04data\x18\x01 \x01(\fR\x04data\x12!\n" +
-	"\fskip_records\x18\x02 \x01(\x05R\vskipRecords\"\xa4\x02\n" +
+	"\fskip_records\x18\x02 \x01(\x05R\vskipRecords\"\xd0\x02\n" +
 	"\x10SubscribeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n" +
@@ -1149,7 +1321,8 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"maxRecords\x12\x1b\n" +
 	"\tmax_bytes\x18\x06 \x01(\x05R\bmaxBytes\x12\x1e\n" +
 	"\vfail_on_gap\x18\a \x01(\bR\tfailOnGap\x12!\n" +
-	"\fheartbeat_ms\x18\b \x01(\x05R\vheartbeatMs\"`\n" +
+	"\fheartbeat_ms\x18\b \x01(\x05R\vheartbeatMs\x12*\n" +
+	"\x06filter\x18\t \x01(\v2\x12.malachi.v1.FilterR\x06filter\"`\n" +
 	"\x11SubscribeResponse\x12-\n" +
 	"\x04page\x18\x01 \x01(\v2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n" +
 	"\theartbeat\x18\x02 \x01(\bR\theartbeat\"\xc7\x01\n" +
@@ -1165,19 +1338,24 @@ const file_malachi_v1_fetch_proto_rawDesc = "" +
 	"\x06offset\x18\x02 \x01(\x04R\x06offset\"E\n" +
 	"\x11GetCursorResponse\x12\x16\n" +
 	"\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n" +
-	"\aservers\x18\x02 \x03(\tR\aservers\"\xaf\x01\n" +
+	"\aservers\x18\x02 \x03(\tR\aservers\"\xdb\x01\n" +
 	"\x0fReadLastRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n" +
 	"\x06before\x18\x03 \x01(\tR\x06before\x120\n" +
 	"\bencoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\bencoding\x12&\n" +
-	"\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\"\xc4\x01\n" +
+	"\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n" +
+	"\x06filter\x18\x06 \x01(\v2\x12.malachi.v1.FilterR\x06filter\"\xbb\x02\n" +
 	"\x10ReadLastResponse\x123\n" +
 	"\arecords\x18\x01 \x03(\v2\x19.malachi.v1.FetchedRecordR\arecords\x12!\n" +
 	"\fstart_cursor\x18\x02 \x01(\tR\vstartCursor\x12\x16\n" +
 	"\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n" +
 	"\thas_older\x18\x04 \x01(\bR\bhasOlder\x12#\n" +
-	"\x04gaps\x18\x05 \x03(\v2\x0f.malachi.v1.GapR\x04gaps2\xb8\x02\n" +
+	"\x04gaps\x18\x05 \x03(\v2\x0f.malachi.v1.GapR\x04gaps\x12(\n" +
+	"\rscanned_bytes\x18\x06 \x01(\x03H\x00R\fscannedBytes\x88\x01\x01\x129\n" +
+	"\n" +
+	"scanned_to\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tscannedToB\x10\n" +
+	"\x0e_scanned_bytes2\xb8\x02\n" +
 	"\fFetchService\x12A\n" +
 	"\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse\"\x03\x90\x02\x01\x12J\n" +
 	"\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n" +
@@ -1196,64 +1374,75 @@ func file_malachi_v1_fetch_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_fetch_proto_rawDescData
 }
 
-var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_malachi_v1_fetch_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_malachi_v1_fetch_proto_goTypes = []any{
 	(*StartPosition)(nil),         // 0: malachi.v1.StartPosition
-	(*FetchRequest)(nil),          // 1: malachi.v1.FetchRequest
-	(*FetchResponse)(nil),         // 2: malachi.v1.FetchResponse
-	(*RecordSpan)(nil),            // 3: malachi.v1.RecordSpan
-	(*FetchedRecord)(nil),         // 4: malachi.v1.FetchedRecord
-	(*RawBatch)(nil),              // 5: malachi.v1.RawBatch
-	(*SubscribeRequest)(nil),      // 6: malachi.v1.SubscribeRequest
-	(*SubscribeResponse)(nil),     // 7: malachi.v1.SubscribeResponse
-	(*GetCursorRequest)(nil),      // 8: malachi.v1.GetCursorRequest
-	(*Delivered)(nil),             // 9: malachi.v1.Delivered
-	(*GetCursorResponse)(nil),     // 10: malachi.v1.GetCursorResponse
-	(*ReadLastRequest)(nil),       // 11: malachi.v1.ReadLastRequest
-	(*ReadLastResponse)(nil),      // 12: malachi.v1.ReadLastResponse
-	(*timestamppb.Timestamp)(nil), // 13: google.protobuf.Timestamp
-	(Encoding)(0),                 // 14: malachi.v1.Encoding
-	(*Gap)(nil),                   // 15: malachi.v1.Gap
-	(*KeySlice)(nil),              // 16: malachi.v1.KeySlice
-	(*Payload)(nil),               // 17: malachi.v1.Payload
-	(*Header)(nil),                // 18: malachi.v1.Header
+	(*Filter)(nil),                // 1: malachi.v1.Filter
+	(*FetchRequest)(nil),          // 2: malachi.v1.FetchRequest
+	(*FetchResponse)(nil),         // 3: malachi.v1.FetchResponse
+	(*RecordSpan)(nil),            // 4: malachi.v1.RecordSpan
+	(*FetchedRecord)(nil),         // 5: malachi.v1.FetchedRecord
+	(*RawBatch)(nil),              // 6: malachi.v1.RawBatch
+	(*SubscribeRequest)(nil),      // 7: malachi.v1.SubscribeRequest
+	(*SubscribeResponse)(nil),     // 8: malachi.v1.SubscribeResponse
+	(*GetCursorRequest)(nil),      // 9: malachi.v1.GetCursorRequest
+	(*Delivered)(nil),             // 10: malachi.v1.Delivered
+	(*GetCursorResponse)(nil),     // 11: malachi.v1.GetCursorResponse
+	(*ReadLastRequest)(nil),       // 12: malachi.v1.ReadLastRequest
+	(*ReadLastResponse)(nil),      // 13: malachi.v1.ReadLastResponse
+	(*timestamppb.Timestamp)(nil), // 14: google.protobuf.Timestamp
+	(*Payload)(nil),               // 15: malachi.v1.Payload
+	(*Header)(nil),                // 16: malachi.v1.Header
+	(Encoding)(0),                 // 17: malachi.v1.Encoding
+	(*Gap)(nil),                   // 18: malachi.v1.Gap
+	(*KeySlice)(nil),              // 19: malachi.v1.KeySlice
 }
 var file_malachi_v1_fetch_proto_depIdxs = []int32{
-	13, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
-	0,  // 1: malachi.v1.FetchRequest.start:type_name -> malachi.v1.StartPosition
-	14, // 2: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
-	4,  // 3: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
-	5,  // 4: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
-	15, // 5: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
-	3,  // 6: malachi.v1.FetchResponse.spans:type_name -> malachi.v1.RecordSpan
-	16, // 7: malachi.v1.RecordSpan.slice:type_name -> malachi.v1.KeySlice
-	17, // 8: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
-	17, // 9: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
-	18, // 10: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
-	13, // 11: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
-	13, // 12: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
-	0,  // 13: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
-	14, // 14: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
-	2,  // 15: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
-	0,  // 16: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
-	9,  // 17: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
-	16, // 18: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
-	14, // 19: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
-	4,  // 20: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
-	15, // 21: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
-	1,  // 22: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
-	6,  // 23: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
-	8,  // 24: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
-	11, // 25: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
-	2,  // 26: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
-	7,  // 27: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
-	10, // 28: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
-	12, // 29: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
-	26, // [26:30] is the sub-list for method output_type
-	22, // [22:26] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	14, // 0: malachi.v1.StartPosition.time:type_name -> google.protobuf.Timestamp
+	15, // 1: malachi.v1.Filter.key:type_name -> malachi.v1.Payload
+	15, // 2: malachi.v1.Filter.key_prefix:type_name -> malachi.v1.Payload
+	16, // 3: malachi.v1.Filter.headers:type_name -> malachi.v1.Header
+	15, // 4: malachi.v1.Filter.contains:type_name -> malachi.v1.Payload
+	14, // 5: malachi.v1.Filter.time_from:type_name -> google.protobuf.Timestamp
+	14, // 6: malachi.v1.Filter.time_until:type_name -> google.protobuf.Timestamp
+	0,  // 7: malachi.v1.FetchRequest.start:type_name -> malachi.v1.StartPosition
+	17, // 8: malachi.v1.FetchRequest.encoding:type_name -> malachi.v1.Encoding
+	1,  // 9: malachi.v1.FetchRequest.filter:type_name -> malachi.v1.Filter
+	5,  // 10: malachi.v1.FetchResponse.records:type_name -> malachi.v1.FetchedRecord
+	6,  // 11: malachi.v1.FetchResponse.batches:type_name -> malachi.v1.RawBatch
+	18, // 12: malachi.v1.FetchResponse.gaps:type_name -> malachi.v1.Gap
+	4,  // 13: malachi.v1.FetchResponse.spans:type_name -> malachi.v1.RecordSpan
+	19, // 14: malachi.v1.RecordSpan.slice:type_name -> malachi.v1.KeySlice
+	15, // 15: malachi.v1.FetchedRecord.key:type_name -> malachi.v1.Payload
+	15, // 16: malachi.v1.FetchedRecord.value:type_name -> malachi.v1.Payload
+	16, // 17: malachi.v1.FetchedRecord.headers:type_name -> malachi.v1.Header
+	14, // 18: malachi.v1.FetchedRecord.time:type_name -> google.protobuf.Timestamp
+	14, // 19: malachi.v1.FetchedRecord.append_time:type_name -> google.protobuf.Timestamp
+	0,  // 20: malachi.v1.SubscribeRequest.start:type_name -> malachi.v1.StartPosition
+	17, // 21: malachi.v1.SubscribeRequest.encoding:type_name -> malachi.v1.Encoding
+	1,  // 22: malachi.v1.SubscribeRequest.filter:type_name -> malachi.v1.Filter
+	3,  // 23: malachi.v1.SubscribeResponse.page:type_name -> malachi.v1.FetchResponse
+	0,  // 24: malachi.v1.GetCursorRequest.start:type_name -> malachi.v1.StartPosition
+	10, // 25: malachi.v1.GetCursorRequest.delivered:type_name -> malachi.v1.Delivered
+	19, // 26: malachi.v1.Delivered.slice:type_name -> malachi.v1.KeySlice
+	17, // 27: malachi.v1.ReadLastRequest.encoding:type_name -> malachi.v1.Encoding
+	1,  // 28: malachi.v1.ReadLastRequest.filter:type_name -> malachi.v1.Filter
+	5,  // 29: malachi.v1.ReadLastResponse.records:type_name -> malachi.v1.FetchedRecord
+	18, // 30: malachi.v1.ReadLastResponse.gaps:type_name -> malachi.v1.Gap
+	14, // 31: malachi.v1.ReadLastResponse.scanned_to:type_name -> google.protobuf.Timestamp
+	2,  // 32: malachi.v1.FetchService.Fetch:input_type -> malachi.v1.FetchRequest
+	7,  // 33: malachi.v1.FetchService.Subscribe:input_type -> malachi.v1.SubscribeRequest
+	9,  // 34: malachi.v1.FetchService.GetCursor:input_type -> malachi.v1.GetCursorRequest
+	12, // 35: malachi.v1.FetchService.ReadLast:input_type -> malachi.v1.ReadLastRequest
+	3,  // 36: malachi.v1.FetchService.Fetch:output_type -> malachi.v1.FetchResponse
+	8,  // 37: malachi.v1.FetchService.Subscribe:output_type -> malachi.v1.SubscribeResponse
+	11, // 38: malachi.v1.FetchService.GetCursor:output_type -> malachi.v1.GetCursorResponse
+	13, // 39: malachi.v1.FetchService.ReadLast:output_type -> malachi.v1.ReadLastResponse
+	36, // [36:40] is the sub-list for method output_type
+	32, // [32:36] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_fetch_proto_init() }
@@ -1268,15 +1457,16 @@ func file_malachi_v1_fetch_proto_init() {
 		(*StartPosition_Latest)(nil),
 		(*StartPosition_Time)(nil),
 	}
-	file_malachi_v1_fetch_proto_msgTypes[2].OneofWrappers = []any{}
-	file_malachi_v1_fetch_proto_msgTypes[4].OneofWrappers = []any{}
+	file_malachi_v1_fetch_proto_msgTypes[3].OneofWrappers = []any{}
+	file_malachi_v1_fetch_proto_msgTypes[5].OneofWrappers = []any{}
+	file_malachi_v1_fetch_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_fetch_proto_rawDesc), len(file_malachi_v1_fetch_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

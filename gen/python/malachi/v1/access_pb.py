@@ -18,11 +18,11 @@ from protobuf.wkt.google.protobuf import duration_pb, timestamp_pb
 from . import common_pb
 
 if TYPE_CHECKING:
-    from protobuf import DescFile
+    from protobuf import DescFile, Oneof
     from protobuf.wkt.google.protobuf.duration_pb import Duration
     from protobuf.wkt.google.protobuf.timestamp_pb import Timestamp
 
-    from .common_pb import PageRequest
+    from .common_pb import PageRequest, Payload
 
 
 _GrantsFields: TypeAlias = Literal["write", "read", "consume", "manage", "policy", "cluster"]
@@ -295,7 +295,7 @@ class WhoAmIRequest(Message[_WhoAmIRequestFields]):
         ) -> None:
             pass
 
-_WhoAmIResponseFields: TypeAlias = Literal["mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints"]
+_WhoAmIResponseFields: TypeAlias = Literal["mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys"]
 
 class WhoAmIResponse(Message[_WhoAmIResponseFields]):
     """
@@ -361,9 +361,15 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             ```proto
             repeated string hints = 10;
             ```
+        read_keys:
+            Set if the credential is a token that can read only some record keys.
+
+            ```proto
+            optional malachi.v1.ReadKeys read_keys = 11;
+            ```
     """
 
-    __slots__ = ("mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints")
+    __slots__ = ("mode", "credential", "users", "grants", "key_id", "subject", "expire_time", "oidc", "claims", "hints", "read_keys")
 
     if TYPE_CHECKING:
 
@@ -380,6 +386,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
             oidc: OidcSettings | None = None,
             claims: list[str] | None = None,
             hints: list[str] | None = None,
+            read_keys: ReadKeys | None = None,
         ) -> None:
             pass
 
@@ -393,6 +400,7 @@ class WhoAmIResponse(Message[_WhoAmIResponseFields]):
         oidc: OidcSettings | None
         claims: list[str]
         hints: list[str]
+        read_keys: ReadKeys | None
 
     class Credential(Enum):
         """
@@ -504,7 +512,7 @@ class OidcSettings(Message[_OidcSettingsFields]):
         client_secret: str
         prompt: str
 
-_CreateTokenRequestFields: TypeAlias = Literal["grants", "all_grants", "lifetime", "subject"]
+_CreateTokenRequestFields: TypeAlias = Literal["grants", "all_grants", "lifetime", "subject", "read_keys"]
 
 class CreateTokenRequest(Message[_CreateTokenRequestFields]):
     """
@@ -514,7 +522,8 @@ class CreateTokenRequest(Message[_CreateTokenRequestFields]):
 
     Attributes:
         grants:
-            The caller must have each of these grants. Either this or `all_grants` is required.
+            The caller must have each of these grants. Set exactly one of this, `all_grants` and
+            `read_keys`.
 
             ```proto
             optional malachi.v1.Grants grants = 1;
@@ -537,9 +546,15 @@ class CreateTokenRequest(Message[_CreateTokenRequestFields]):
             ```proto
             string subject = 4;
             ```
+        read_keys:
+            Let the token read only some record keys. It needs feature level 10.
+
+            ```proto
+            optional malachi.v1.ReadKeys read_keys = 5;
+            ```
     """
 
-    __slots__ = ("grants", "all_grants", "lifetime", "subject")
+    __slots__ = ("grants", "all_grants", "lifetime", "subject", "read_keys")
 
     if TYPE_CHECKING:
 
@@ -550,6 +565,7 @@ class CreateTokenRequest(Message[_CreateTokenRequestFields]):
             all_grants: bool = False,
             lifetime: Duration | None = None,
             subject: str = "",
+            read_keys: ReadKeys | None = None,
         ) -> None:
             pass
 
@@ -557,6 +573,46 @@ class CreateTokenRequest(Message[_CreateTokenRequestFields]):
         all_grants: bool
         lifetime: Duration | None
         subject: str
+        read_keys: ReadKeys | None
+
+_ReadKeysFields: TypeAlias = Literal["topics", "key", "key_prefix"]
+
+class ReadKeys(Message[_ReadKeysFields]):
+    """
+    A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
+    `key_prefix` is within the limit, and cannot use the RAW encoding.
+
+    ```proto
+    message malachi.v1.ReadKeys
+    ```
+
+    Attributes:
+        topics:
+            Topic names or patterns, as in `Grants.read`.
+
+            ```proto
+            repeated string topics = 1;
+            ```
+        keys:
+            ```proto
+            oneof keys
+            ```
+    """
+
+    __slots__ = ("topics", "keys")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            topics: list[str] | None = None,
+            keys: Oneof[Literal["key"], Payload] | Oneof[Literal["key_prefix"], Payload] | None = None,
+        ) -> None:
+            pass
+
+        topics: list[str]
+        keys: Oneof[Literal["key"], Payload] | Oneof[Literal["key_prefix"], Payload] | None
 
 _CreateTokenResponseFields: TypeAlias = Literal["token", "expire_time"]
 
@@ -1163,7 +1219,7 @@ class AccessMode(Enum):
 
 
 _DESC = file_desc(
-    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xaf\x01\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster"\xcc\x01\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"\x0f\n\rWhoAmIRequest"\xd7\x03\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints"F\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\xb0\x01\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"f\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"S\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name"c\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x032\xb0\x04\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x17malachi/v1/access.proto\x12\nmalachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto"\xaf\x01\n\x06Grants\x12\x14\n\x05write\x18\x01 \x03(\tR\x05write\x12\x12\n\x04read\x18\x02 \x03(\tR\x04read\x12\x18\n\x07consume\x18\x03 \x03(\tR\x07consume\x12\x16\n\x06manage\x18\x04 \x03(\tR\x06manage\x12\x16\n\x06policy\x18\x05 \x03(\tR\x06policy\x121\n\x07cluster\x18\x06 \x01(\x0e2\x17.malachi.v1.ClusterRoleR\x07cluster"\xcc\x01\n\x04User\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x06grants\x18\x02 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.ApiKeyR\x04keys\x12.\n\x06limits\x18\x04 \x01(\x0b2\x16.malachi.v1.UserLimitsR\x06limits\x12\x12\n\x04oidc\x18\x05 \x03(\tR\x04oidc\x12\x18\n\x07version\x18\x06 \x01(\x04R\x07version"i\n\x06ApiKey\x12\x12\n\x04hash\x18\x01 \x01(\tR\x04hash\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12\x0e\n\x02id\x18\x03 \x01(\tR\x02id"\xab\x01\n\nUserLimits\x123\n\x16write_bytes_per_second\x18\x01 \x01(\x04R\x13writeBytesPerSecond\x121\n\x15read_bytes_per_second\x18\x02 \x01(\x04R\x12readBytesPerSecond\x12\x1d\n\nopen_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n\x06ranges\x18\x04 \x01(\rR\x06ranges"\x0f\n\rWhoAmIRequest"\x8a\x04\n\x0eWhoAmIResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n\ncredential\x18\x02 \x01(\x0e2%.malachi.v1.WhoAmIResponse.CredentialR\ncredential\x12\x14\n\x05users\x18\x03 \x03(\tR\x05users\x12*\n\x06grants\x18\x04 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x15\n\x06key_id\x18\x05 \x01(\tR\x05keyId\x12\x18\n\x07subject\x18\x06 \x01(\tR\x07subject\x12;\n\x0bexpire_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime\x12,\n\x04oidc\x18\x08 \x01(\x0b2\x18.malachi.v1.OidcSettingsR\x04oidc\x12\x16\n\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n\x05hints\x18\n \x03(\tR\x05hints\x121\n\tread_keys\x18\x0b \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys"F\n\nCredential\x12\x1a\n\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\x07\n\x03KEY\x10\x01\x12\t\n\x05TOKEN\x10\x02\x12\x08\n\x04OIDC\x10\x03"\xb4\x01\n\x0cOidcSettings\x12\x16\n\x06issuer\x18\x01 \x01(\tR\x06issuer\x12\x1b\n\tclient_id\x18\x02 \x01(\tR\x08clientId\x12\x1a\n\x08audience\x18\x03 \x01(\tR\x08audience\x12\x16\n\x06scopes\x18\x04 \x03(\tR\x06scopes\x12#\n\rclient_secret\x18\x05 \x01(\tR\x0cclientSecret\x12\x16\n\x06prompt\x18\x06 \x01(\tR\x06prompt"\xe3\x01\n\x12CreateTokenRequest\x12*\n\x06grants\x18\x01 \x01(\x0b2\x12.malachi.v1.GrantsR\x06grants\x12\x1d\n\nall_grants\x18\x02 \x01(\x08R\tallGrants\x125\n\x08lifetime\x18\x03 \x01(\x0b2\x19.google.protobuf.DurationR\x08lifetime\x12\x18\n\x07subject\x18\x04 \x01(\tR\x07subject\x121\n\tread_keys\x18\x05 \x01(\x0b2\x14.malachi.v1.ReadKeysR\x08readKeys"\x89\x01\n\x08ReadKeys\x12\x16\n\x06topics\x18\x01 \x03(\tR\x06topics\x12\'\n\x03key\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\x03key\x124\n\nkey_prefix\x18\x03 \x01(\x0b2\x13.malachi.v1.PayloadH\x00R\tkeyPrefixB\x06\n\x04keys"h\n\x13CreateTokenResponse\x12\x14\n\x05token\x18\x01 \x01(\tR\x05token\x12;\n\x0bexpire_time\x18\x02 \x01(\x0b2\x1a.google.protobuf.TimestampR\nexpireTime"u\n\x0ePutUserRequest\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"h\n\x0fPutUserResponse\x12$\n\x04user\x18\x01 \x01(\x0b2\x10.malachi.v1.UserR\x04user\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"f\n\x11DeleteUserRequest\x12\x12\n\x04name\x18\x01 \x01(\tR\x04name\x12*\n\x0eexpect_version\x18\x02 \x01(\x04H\x00R\rexpectVersion\x88\x01\x01B\x11\n\x0f_expect_version"E\n\x12DeleteUserResponse\x12/\n\x13unconfirmed_brokers\x18\x01 \x03(\tR\x12unconfirmedBrokers"S\n\x10ListUsersRequest\x12+\n\x04page\x18\x01 \x01(\x0b2\x17.malachi.v1.PageRequestR\x04page\x12\x12\n\x04name\x18\x02 \x01(\tR\x04name"c\n\x11ListUsersResponse\x12&\n\x05users\x18\x01 \x03(\x0b2\x10.malachi.v1.UserR\x05users\x12&\n\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken"c\n\x10SetAccessRequest\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12#\n\rrevoke_tokens\x18\x02 \x01(\x08R\x0crevokeTokens"p\n\x11SetAccessResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12/\n\x13unconfirmed_brokers\x18\x02 \x03(\tR\x12unconfirmedBrokers"\x18\n\x16GetAccessStatusRequest"\xe8\x01\n\x17GetAccessStatusResponse\x12*\n\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12,\n\x07denials\x18\x02 \x03(\x0b2\x12.malachi.v1.DenialR\x07denials\x12&\n\x04keys\x18\x03 \x03(\x0b2\x12.malachi.v1.KeyUseR\x04keys\x12/\n\x13unreachable_brokers\x18\x04 \x03(\tR\x12unreachableBrokers\x12\x1a\n\x08warnings\x18\x05 \x03(\tR\x08warnings"\xeb\x01\n\x06Denial\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n\x07address\x18\x02 \x01(\tR\x07address\x12,\n\x07missing\x18\x03 \x01(\x0b2\x12.malachi.v1.GrantsR\x07missing\x12\x18\n\x07message\x18\x04 \x01(\tR\x07message\x12\x1c\n\tprocedure\x18\x05 \x01(\tR\tprocedure\x12\x14\n\x05count\x18\x06 \x01(\x04R\x05count\x127\n\tlast_time\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime"l\n\x06KeyUse\x12\x12\n\x04user\x18\x01 \x01(\tR\x04user\x12\x15\n\x06key_id\x18\x02 \x01(\tR\x05keyId\x127\n\tlast_time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08lastTime*M\n\x0bClusterRole\x12\x1c\n\x18CLUSTER_ROLE_UNSPECIFIED\x10\x00\x12\x08\n\x04VIEW\x10\x01\x12\x0b\n\x07OPERATE\x10\x02\x12\t\n\x05ADMIN\x10\x03*K\n\nAccessMode\x12\x1b\n\x17ACCESS_MODE_UNSPECIFIED\x10\x00\x12\x08\n\x04OPEN\x10\x01\x12\t\n\x05AUDIT\x10\x02\x12\x0b\n\x07ENFORCE\x10\x032\xb0\x04\n\rAccessService\x12D\n\x06WhoAmI\x12\x19.malachi.v1.WhoAmIRequest\x1a\x1a.malachi.v1.WhoAmIResponse"\x03\x90\x02\x01\x12N\n\x0bCreateToken\x12\x1e.malachi.v1.CreateTokenRequest\x1a\x1f.malachi.v1.CreateTokenResponse\x12B\n\x07PutUser\x12\x1a.malachi.v1.PutUserRequest\x1a\x1b.malachi.v1.PutUserResponse\x12K\n\nDeleteUser\x12\x1d.malachi.v1.DeleteUserRequest\x1a\x1e.malachi.v1.DeleteUserResponse\x12M\n\tListUsers\x12\x1c.malachi.v1.ListUsersRequest\x1a\x1d.malachi.v1.ListUsersResponse"\x03\x90\x02\x01\x12H\n\tSetAccess\x12\x1c.malachi.v1.SetAccessRequest\x1a\x1d.malachi.v1.SetAccessResponse\x12_\n\x0fGetAccessStatus\x12".malachi.v1.GetAccessStatusRequest\x1a#.malachi.v1.GetAccessStatusResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         duration_pb.desc(),
         timestamp_pb.desc(),
@@ -1179,6 +1235,7 @@ _DESC = file_desc(
         "WhoAmIResponse.Credential": WhoAmIResponse.Credential,
         "OidcSettings": OidcSettings,
         "CreateTokenRequest": CreateTokenRequest,
+        "ReadKeys": ReadKeys,
         "CreateTokenResponse": CreateTokenResponse,
         "PutUserRequest": PutUserRequest,
         "PutUserResponse": PutUserResponse,

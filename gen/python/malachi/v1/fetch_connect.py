@@ -55,7 +55,7 @@ class FetchService(Protocol):
     async def read_last(self, request: ReadLastRequest, ctx: RequestContext[ReadLastRequest, ReadLastResponse], /) -> ReadLastResponse:
         """
         ReadLast returns the most recently appended records of a topic, and pages backwards from there.
-        Its cost depends on the number of ranges, not on the size of the topic.
+        Without a filter, its cost depends on the number of ranges, not on the size of the topic.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -221,7 +221,7 @@ class FetchServiceClient(ConnectClient):
     ) -> ReadLastResponse:
         """
         ReadLast returns the most recently appended records of a topic, and pages backwards from there.
-        Its cost depends on the number of ranges, not on the size of the topic.
+        Without a filter, its cost depends on the number of ranges, not on the size of the topic.
         """
         return await self.execute_unary(
             request=request,
@@ -263,7 +263,7 @@ class FetchServiceSync(Protocol):
     def read_last(self, request: ReadLastRequest, ctx: RequestContext[ReadLastRequest, ReadLastResponse], /) -> ReadLastResponse:
         """
         ReadLast returns the most recently appended records of a topic, and pages backwards from there.
-        Its cost depends on the number of ranges, not on the size of the topic.
+        Without a filter, its cost depends on the number of ranges, not on the size of the topic.
         """
         raise ConnectError(Code.UNIMPLEMENTED, 'Not implemented')
 
@@ -427,7 +427,7 @@ class FetchServiceClientSync(ConnectClientSync):
     ) -> ReadLastResponse:
         """
         ReadLast returns the most recently appended records of a topic, and pages backwards from there.
-        Its cost depends on the number of ranges, not on the size of the topic.
+        Without a filter, its cost depends on the number of ranges, not on the size of the topic.
         """
         return self.execute_unary(
             request=request,

@@ -55,7 +55,89 @@ class StartPosition(Message[_StartPositionFields]):
 
         at: Oneof[Literal["earliest"], bool] | Oneof[Literal["latest"], bool] | Oneof[Literal["time"], Timestamp] | None
 
-_FetchRequestFields: TypeAlias = Literal["topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end"]
+_FilterFields: TypeAlias = Literal["key", "key_prefix", "headers", "contains", "time_from", "time_until", "unescape_json"]
+
+class Filter(Message[_FilterFields]):
+    """
+    Selects records. All fields that are set must match, and bytes are compared exactly. A call scans
+    about 64 MiB or for one second at most, and then returns the advanced cursor even if nothing
+    matched. Resume from that cursor with the same filter.
+
+    ```proto
+    message malachi.v1.Filter
+    ```
+
+    Attributes:
+        key:
+            The whole key. Only the ranges that can hold it are read.
+
+            ```proto
+            optional malachi.v1.Payload key = 1;
+            ```
+        key_prefix:
+            The start of the key. Records without a key never match.
+
+            ```proto
+            optional malachi.v1.Payload key_prefix = 2;
+            ```
+        headers:
+            Up to 16 headers that the record must have. One without a value matches any value.
+
+            ```proto
+            repeated malachi.v1.Header headers = 3;
+            ```
+        contains:
+            A substring of the value.
+
+            ```proto
+            optional malachi.v1.Payload contains = 4;
+            ```
+        time_from:
+            The earliest producer timestamp, inclusive.
+
+            ```proto
+            optional google.protobuf.Timestamp time_from = 5;
+            ```
+        time_until:
+            The latest producer timestamp, exclusive.
+
+            ```proto
+            optional google.protobuf.Timestamp time_until = 6;
+            ```
+        unescape_json:
+            Also look for `contains` after decoding the JSON escape sequences in the value.
+
+            ```proto
+            bool unescape_json = 7;
+            ```
+    """
+
+    __slots__ = ("key", "key_prefix", "headers", "contains", "time_from", "time_until", "unescape_json")
+
+    if TYPE_CHECKING:
+
+        def __init__(
+            self,
+            *,
+            key: Payload | None = None,
+            key_prefix: Payload | None = None,
+            headers: list[Header] | None = None,
+            contains: Payload | None = None,
+            time_from: Timestamp | None = None,
+            time_until: Timestamp | None = None,
+            unescape_json: bool = False,
+        ) -> None:
+            pass
+
+        key: Payload | None
+        key_prefix: Payload | None
+        headers: list[Header]
+        contains: Payload | None
+        time_from: Timestamp | None
+        time_until: Timestamp | None
+        unescape_json: bool
+
+_FetchRequestFields: TypeAlias = Literal["topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter"]
 
 class FetchRequest(Message[_FetchRequestFields]):
     """
@@ -126,9 +208,15 @@ class FetchRequest(Message[_FetchRequestFields]):
             ```proto
             string end = 10;
             ```
+        filter:
+            Return only matching records. RAW returns the whole batches that contain a match.
+
+            ```proto
+            optional malachi.v1.Filter filter = 11;
+            ```
     """
 
-    __slots__ = ("topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end")
+    __slots__ = ("topic", "cursor", "start", "max_records", "max_bytes", "wait_ms", "encoding", "fail_on_gap", "want_at_tail", "end", "filter")
 
     if TYPE_CHECKING:
 
@@ -145,6 +233,7 @@ class FetchRequest(Message[_FetchRequestFields]):
             fail_on_gap: bool = False,
             want_at_tail: bool = False,
             end: str = "",
+            filter: Filter | None = None,
         ) -> None:
             pass
 
@@ -158,8 +247,9 @@ class FetchRequest(Message[_FetchRequestFields]):
         fail_on_gap: bool
         want_at_tail: bool
         end: str
+        filter: Filter | None
 
-_FetchResponseFields: TypeAlias = Literal["records", "batches", "cursor", "gaps", "at_tail", "server", "spans"]
+_FetchResponseFields: TypeAlias = Literal["records", "batches", "cursor", "gaps", "at_tail", "server", "spans", "scanned_bytes"]
 
 class FetchResponse(Message[_FetchResponseFields]):
     """
@@ -212,9 +302,16 @@ class FetchResponse(Message[_FetchResponseFields]):
             ```proto
             repeated malachi.v1.RecordSpan spans = 7;
             ```
+        scanned_bytes:
+            Bytes that the filter scanned, which count against the read rate. Unset if no filter was
+            applied: older brokers ignore it.
+
+            ```proto
+            optional int64 scanned_bytes = 8;
+            ```
     """
 
-    __slots__ = ("records", "batches", "cursor", "gaps", "at_tail", "server", "spans")
+    __slots__ = ("records", "batches", "cursor", "gaps", "at_tail", "server", "spans", "scanned_bytes")
 
     if TYPE_CHECKING:
 
@@ -228,6 +325,7 @@ class FetchResponse(Message[_FetchResponseFields]):
             at_tail: bool | None = None,
             server: str = "",
             spans: list[RecordSpan] | None = None,
+            scanned_bytes: int | None = None,
         ) -> None:
             pass
 
@@ -238,6 +336,7 @@ class FetchResponse(Message[_FetchResponseFields]):
         at_tail: bool
         server: str
         spans: list[RecordSpan]
+        scanned_bytes: int
 
 _RecordSpanFields: TypeAlias = Literal["slice", "offset", "records"]
 
@@ -398,7 +497,7 @@ class RawBatch(Message[_RawBatchFields]):
         data: bytes
         skip_records: int
 
-_SubscribeRequestFields: TypeAlias = Literal["topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms"]
+_SubscribeRequestFields: TypeAlias = Literal["topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter"]
 
 class SubscribeRequest(Message[_SubscribeRequestFields]):
     """
@@ -455,9 +554,15 @@ class SubscribeRequest(Message[_SubscribeRequestFields]):
             ```proto
             int32 heartbeat_ms = 8;
             ```
+        filter:
+            Return only matching records, as in FetchRequest. Heartbeats carry the advanced cursor.
+
+            ```proto
+            optional malachi.v1.Filter filter = 9;
+            ```
     """
 
-    __slots__ = ("topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms")
+    __slots__ = ("topic", "cursor", "start", "encoding", "max_records", "max_bytes", "fail_on_gap", "heartbeat_ms", "filter")
 
     if TYPE_CHECKING:
 
@@ -472,6 +577,7 @@ class SubscribeRequest(Message[_SubscribeRequestFields]):
             max_bytes: int = 0,
             fail_on_gap: bool = False,
             heartbeat_ms: int = 0,
+            filter: Filter | None = None,
         ) -> None:
             pass
 
@@ -483,6 +589,7 @@ class SubscribeRequest(Message[_SubscribeRequestFields]):
         max_bytes: int
         fail_on_gap: bool
         heartbeat_ms: int
+        filter: Filter | None
 
 _SubscribeResponseFields: TypeAlias = Literal["page", "heartbeat"]
 
@@ -662,7 +769,7 @@ class GetCursorResponse(Message[_GetCursorResponseFields]):
         cursor: str
         servers: list[str]
 
-_ReadLastRequestFields: TypeAlias = Literal["topic", "count", "before", "encoding", "max_value_bytes"]
+_ReadLastRequestFields: TypeAlias = Literal["topic", "count", "before", "encoding", "max_value_bytes", "filter"]
 
 class ReadLastRequest(Message[_ReadLastRequestFields]):
     """
@@ -704,9 +811,16 @@ class ReadLastRequest(Message[_ReadLastRequestFields]):
             ```proto
             int32 max_value_bytes = 5;
             ```
+        filter:
+            Return only matching records. An empty response means "no match" only if `has_older` is false.
+            With `key`, the search ends at the newest trimmed position of the key's ranges.
+
+            ```proto
+            optional malachi.v1.Filter filter = 6;
+            ```
     """
 
-    __slots__ = ("topic", "count", "before", "encoding", "max_value_bytes")
+    __slots__ = ("topic", "count", "before", "encoding", "max_value_bytes", "filter")
 
     if TYPE_CHECKING:
 
@@ -718,6 +832,7 @@ class ReadLastRequest(Message[_ReadLastRequestFields]):
             before: str = "",
             encoding: Encoding | None = None,
             max_value_bytes: int = 0,
+            filter: Filter | None = None,
         ) -> None:
             pass
 
@@ -726,8 +841,9 @@ class ReadLastRequest(Message[_ReadLastRequestFields]):
         before: str
         encoding: Encoding
         max_value_bytes: int
+        filter: Filter | None
 
-_ReadLastResponseFields: TypeAlias = Literal["records", "start_cursor", "cursor", "has_older", "gaps"]
+_ReadLastResponseFields: TypeAlias = Literal["records", "start_cursor", "cursor", "has_older", "gaps", "scanned_bytes", "scanned_to"]
 
 class ReadLastResponse(Message[_ReadLastResponseFields]):
     """
@@ -755,7 +871,8 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
             string cursor = 3;
             ```
         has_older:
-            Whether there are retained records before `start_cursor`.
+            Whether there are retained records before `start_cursor`. With a filter, whether the search
+            has stopped before it was certain to be complete.
 
             ```proto
             bool has_older = 4;
@@ -766,9 +883,21 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
             ```proto
             repeated malachi.v1.Gap gaps = 5;
             ```
+        scanned_bytes:
+            As in FetchResponse.
+
+            ```proto
+            optional int64 scanned_bytes = 6;
+            ```
+        scanned_to:
+            With a filter: the append time of the last batch that was scanned, if any.
+
+            ```proto
+            optional google.protobuf.Timestamp scanned_to = 7;
+            ```
     """
 
-    __slots__ = ("records", "start_cursor", "cursor", "has_older", "gaps")
+    __slots__ = ("records", "start_cursor", "cursor", "has_older", "gaps", "scanned_bytes", "scanned_to")
 
     if TYPE_CHECKING:
 
@@ -780,6 +909,8 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
             cursor: str = "",
             has_older: bool = False,
             gaps: list[Gap] | None = None,
+            scanned_bytes: int | None = None,
+            scanned_to: Timestamp | None = None,
         ) -> None:
             pass
 
@@ -788,10 +919,12 @@ class ReadLastResponse(Message[_ReadLastResponseFields]):
         cursor: str
         has_older: bool
         gaps: list[Gap]
+        scanned_bytes: int
+        scanned_to: Timestamp | None
 
 
 _DESC = file_desc(
-    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\xca\x02\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end"\xa1\x02\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06server\x12,\n\x05spans\x18\x07 \x03(\x0b2\x16.malachi.v1.RecordSpanR\x05spansB\n\n\x08_at_tail"j\n\nRecordSpan\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n\x07records\x18\x03 \x01(\x05R\x07records"\xc2\x02\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01B\x0e\n\x0c_value_bytes"A\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords"\xa4\x02\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\xc7\x01\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"E\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers"\xaf\x01\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes"\xc4\x01\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
+    b'\n\x16malachi/v1/fetch.proto\x12\nmalachi.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto"\x7f\n\rStartPosition\x12\x1c\n\x08earliest\x18\x01 \x01(\x08H\x00R\x08earliest\x12\x18\n\x06latest\x18\x02 \x01(\x08H\x00R\x06latest\x120\n\x04time\x18\x03 \x01(\x0b2\x1a.google.protobuf.TimestampH\x00R\x04timeB\x04\n\x02at"\xdb\x02\n\x06Filter\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x122\n\nkey_prefix\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\tkeyPrefix\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12/\n\x08contains\x18\x04 \x01(\x0b2\x13.malachi.v1.PayloadR\x08contains\x127\n\ttime_from\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\x08timeFrom\x129\n\ntime_until\x18\x06 \x01(\x0b2\x1a.google.protobuf.TimestampR\ttimeUntil\x12#\n\runescape_json\x18\x07 \x01(\x08R\x0cunescapeJson"\xf6\x02\n\x0cFetchRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x1f\n\x0bmax_records\x18\x04 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x05 \x01(\x05R\x08maxBytes\x12\x17\n\x07wait_ms\x18\x06 \x01(\x05R\x06waitMs\x120\n\x08encoding\x18\x07 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1e\n\x0bfail_on_gap\x18\x08 \x01(\x08R\tfailOnGap\x12 \n\x0cwant_at_tail\x18\t \x01(\x08R\nwantAtTail\x12\x10\n\x03end\x18\n \x01(\tR\x03end\x12*\n\x06filter\x18\x0b \x01(\x0b2\x12.malachi.v1.FilterR\x06filter"\xdd\x02\n\rFetchResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12.\n\x07batches\x18\x02 \x03(\x0b2\x14.malachi.v1.RawBatchR\x07batches\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12#\n\x04gaps\x18\x04 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12\x1c\n\x07at_tail\x18\x05 \x01(\x08H\x00R\x06atTail\x88\x01\x01\x12\x16\n\x06server\x18\x06 \x01(\tR\x06server\x12,\n\x05spans\x18\x07 \x03(\x0b2\x16.malachi.v1.RecordSpanR\x05spans\x12(\n\rscanned_bytes\x18\x08 \x01(\x03H\x01R\x0cscannedBytes\x88\x01\x01B\n\n\x08_at_tailB\x10\n\x0e_scanned_bytes"j\n\nRecordSpan\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset\x12\x18\n\x07records\x18\x03 \x01(\x05R\x07records"\xc2\x02\n\rFetchedRecord\x12%\n\x03key\x18\x01 \x01(\x0b2\x13.malachi.v1.PayloadR\x03key\x12)\n\x05value\x18\x02 \x01(\x0b2\x13.malachi.v1.PayloadR\x05value\x12,\n\x07headers\x18\x03 \x03(\x0b2\x12.malachi.v1.HeaderR\x07headers\x12.\n\x04time\x18\x04 \x01(\x0b2\x1a.google.protobuf.TimestampR\x04time\x12;\n\x0bappend_time\x18\x05 \x01(\x0b2\x1a.google.protobuf.TimestampR\nappendTime\x12\x0e\n\x02id\x18\x06 \x01(\tR\x02id\x12$\n\x0bvalue_bytes\x18\x07 \x01(\x05H\x00R\nvalueBytes\x88\x01\x01B\x0e\n\x0c_value_bytes"A\n\x08RawBatch\x12\x12\n\x04data\x18\x01 \x01(\x0cR\x04data\x12!\n\x0cskip_records\x18\x02 \x01(\x05R\x0bskipRecords"\xd0\x02\n\x10SubscribeRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n\x06cursor\x18\x02 \x01(\tR\x06cursor\x12/\n\x05start\x18\x03 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12\x1f\n\x0bmax_records\x18\x05 \x01(\x05R\nmaxRecords\x12\x1b\n\tmax_bytes\x18\x06 \x01(\x05R\x08maxBytes\x12\x1e\n\x0bfail_on_gap\x18\x07 \x01(\x08R\tfailOnGap\x12!\n\x0cheartbeat_ms\x18\x08 \x01(\x05R\x0bheartbeatMs\x12*\n\x06filter\x18\t \x01(\x0b2\x12.malachi.v1.FilterR\x06filter"`\n\x11SubscribeResponse\x12-\n\x04page\x18\x01 \x01(\x0b2\x19.malachi.v1.FetchResponseR\x04page\x12\x1c\n\theartbeat\x18\x02 \x01(\x08R\theartbeat"\xc7\x01\n\x10GetCursorRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12/\n\x05start\x18\x02 \x01(\x0b2\x19.malachi.v1.StartPositionR\x05start\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x123\n\tdelivered\x18\x04 \x03(\x0b2\x15.malachi.v1.DeliveredR\tdelivered\x12\x1f\n\x0ballow_stale\x18\x05 \x01(\x08R\nallowStale"O\n\tDelivered\x12*\n\x05slice\x18\x01 \x01(\x0b2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n\x06offset\x18\x02 \x01(\x04R\x06offset"E\n\x11GetCursorResponse\x12\x16\n\x06cursor\x18\x01 \x01(\tR\x06cursor\x12\x18\n\x07servers\x18\x02 \x03(\tR\x07servers"\xdb\x01\n\x0fReadLastRequest\x12\x14\n\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n\x05count\x18\x02 \x01(\x05R\x05count\x12\x16\n\x06before\x18\x03 \x01(\tR\x06before\x120\n\x08encoding\x18\x04 \x01(\x0e2\x14.malachi.v1.EncodingR\x08encoding\x12&\n\x0fmax_value_bytes\x18\x05 \x01(\x05R\rmaxValueBytes\x12*\n\x06filter\x18\x06 \x01(\x0b2\x12.malachi.v1.FilterR\x06filter"\xbb\x02\n\x10ReadLastResponse\x123\n\x07records\x18\x01 \x03(\x0b2\x19.malachi.v1.FetchedRecordR\x07records\x12!\n\x0cstart_cursor\x18\x02 \x01(\tR\x0bstartCursor\x12\x16\n\x06cursor\x18\x03 \x01(\tR\x06cursor\x12\x1b\n\thas_older\x18\x04 \x01(\x08R\x08hasOlder\x12#\n\x04gaps\x18\x05 \x03(\x0b2\x0f.malachi.v1.GapR\x04gaps\x12(\n\rscanned_bytes\x18\x06 \x01(\x03H\x00R\x0cscannedBytes\x88\x01\x01\x129\n\nscanned_to\x18\x07 \x01(\x0b2\x1a.google.protobuf.TimestampR\tscannedToB\x10\n\x0e_scanned_bytes2\xb8\x02\n\x0cFetchService\x12A\n\x05Fetch\x12\x18.malachi.v1.FetchRequest\x1a\x19.malachi.v1.FetchResponse"\x03\x90\x02\x01\x12J\n\tSubscribe\x12\x1c.malachi.v1.SubscribeRequest\x1a\x1d.malachi.v1.SubscribeResponse0\x01\x12M\n\tGetCursor\x12\x1c.malachi.v1.GetCursorRequest\x1a\x1d.malachi.v1.GetCursorResponse"\x03\x90\x02\x01\x12J\n\x08ReadLast\x12\x1b.malachi.v1.ReadLastRequest\x1a\x1c.malachi.v1.ReadLastResponse"\x03\x90\x02\x01B;Z9github.com/malachilog/malachi/gen/go/malachi/v1;malachiv1b\x06proto3',
     [
         timestamp_pb.desc(),
         common_pb.desc(),
@@ -799,6 +932,7 @@ _DESC = file_desc(
     ],
     {
         "StartPosition": StartPosition,
+        "Filter": Filter,
         "FetchRequest": FetchRequest,
         "FetchResponse": FetchResponse,
         "RecordSpan": RecordSpan,

@@ -6,7 +6,7 @@ import type { GenEnum, GenFile, GenMessage, GenService } from "@bufbuild/protobu
 import { enumDesc, fileDesc, messageDesc, serviceDesc } from "@bufbuild/protobuf/codegenv2";
 import type { Duration, Timestamp } from "@bufbuild/protobuf/wkt";
 import { file_google_protobuf_duration, file_google_protobuf_timestamp } from "@bufbuild/protobuf/wkt";
-import type { PageRequest } from "./common_pb.js";
+import type { PageRequest, Payload } from "./common_pb.js";
 import { file_malachi_v1_common } from "./common_pb.js";
 import type { Message } from "@bufbuild/protobuf";
 
@@ -14,7 +14,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/access.proto.
  */
 export const file_malachi_v1_access: GenFile = /*@__PURE__*/
-  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSKAAQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlIqEBCgRVc2VyEgwKBG5hbWUYASABKAkSIgoGZ3JhbnRzGAIgASgLMhIubWFsYWNoaS52MS5HcmFudHMSIAoEa2V5cxgDIAMoCzISLm1hbGFjaGkudjEuQXBpS2V5EiYKBmxpbWl0cxgEIAEoCzIWLm1hbGFjaGkudjEuVXNlckxpbWl0cxIMCgRvaWRjGAUgAygJEg8KB3ZlcnNpb24YBiABKAQiUwoGQXBpS2V5EgwKBGhhc2gYASABKAkSLwoLZXhwaXJlX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAMgASgJIm8KClVzZXJMaW1pdHMSHgoWd3JpdGVfYnl0ZXNfcGVyX3NlY29uZBgBIAEoBBIdChVyZWFkX2J5dGVzX3Blcl9zZWNvbmQYAiABKAQSEgoKb3Blbl9jYWxscxgDIAEoDRIOCgZyYW5nZXMYBCABKA0iDwoNV2hvQW1JUmVxdWVzdCKFAwoOV2hvQW1JUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRI5CgpjcmVkZW50aWFsGAIgASgOMiUubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZS5DcmVkZW50aWFsEg0KBXVzZXJzGAMgAygJEiIKBmdyYW50cxgEIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEg4KBmtleV9pZBgFIAEoCRIPCgdzdWJqZWN0GAYgASgJEi8KC2V4cGlyZV90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBImCgRvaWRjGAggASgLMhgubWFsYWNoaS52MS5PaWRjU2V0dGluZ3MSDgoGY2xhaW1zGAkgAygJEg0KBWhpbnRzGAogAygJIkYKCkNyZWRlbnRpYWwSGgoWQ1JFREVOVElBTF9VTlNQRUNJRklFRBAAEgcKA0tFWRABEgkKBVRPS0VOEAISCAoET0lEQxADInoKDE9pZGNTZXR0aW5ncxIOCgZpc3N1ZXIYASABKAkSEQoJY2xpZW50X2lkGAIgASgJEhAKCGF1ZGllbmNlGAMgASgJEg4KBnNjb3BlcxgEIAMoCRIVCg1jbGllbnRfc2VjcmV0GAUgASgJEg4KBnByb21wdBgGIAEoCSKKAQoSQ3JlYXRlVG9rZW5SZXF1ZXN0EiIKBmdyYW50cxgBIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEhIKCmFsbF9ncmFudHMYAiABKAgSKwoIbGlmZXRpbWUYAyABKAsyGS5nb29nbGUucHJvdG9idWYuRHVyYXRpb24SDwoHc3ViamVjdBgEIAEoCSJVChNDcmVhdGVUb2tlblJlc3BvbnNlEg0KBXRva2VuGAEgASgJEi8KC2V4cGlyZV90aW1lGAIgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJgCg5QdXRVc2VyUmVxdWVzdBIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIk4KD1B1dFVzZXJSZXNwb25zZRIeCgR1c2VyGAEgASgLMhAubWFsYWNoaS52MS5Vc2VyEhsKE3VuY29uZmlybWVkX2Jyb2tlcnMYAiADKAkiUQoRRGVsZXRlVXNlclJlcXVlc3QSDAoEbmFtZRgBIAEoCRIbCg5leHBlY3RfdmVyc2lvbhgCIAEoBEgAiAEBQhEKD19leHBlY3RfdmVyc2lvbiIxChJEZWxldGVVc2VyUmVzcG9uc2USGwoTdW5jb25maXJtZWRfYnJva2VycxgBIAMoCSJHChBMaXN0VXNlcnNSZXF1ZXN0EiUKBHBhZ2UYASABKAsyFy5tYWxhY2hpLnYxLlBhZ2VSZXF1ZXN0EgwKBG5hbWUYAiABKAkiTQoRTGlzdFVzZXJzUmVzcG9uc2USHwoFdXNlcnMYASADKAsyEC5tYWxhY2hpLnYxLlVzZXISFwoPbmV4dF9wYWdlX3Rva2VuGAIgASgJIk8KEFNldEFjY2Vzc1JlcXVlc3QSJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIVCg1yZXZva2VfdG9rZW5zGAIgASgIIlYKEVNldEFjY2Vzc1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSGwoTdW5jb25maXJtZWRfYnJva2VycxgCIAMoCSIYChZHZXRBY2Nlc3NTdGF0dXNSZXF1ZXN0IrUBChdHZXRBY2Nlc3NTdGF0dXNSZXNwb25zZRIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEiMKB2RlbmlhbHMYAiADKAsyEi5tYWxhY2hpLnYxLkRlbmlhbBIgCgRrZXlzGAMgAygLMhIubWFsYWNoaS52MS5LZXlVc2USGwoTdW5yZWFjaGFibGVfYnJva2VycxgEIAMoCRIQCgh3YXJuaW5ncxgFIAMoCSKuAQoGRGVuaWFsEgwKBHVzZXIYASABKAkSDwoHYWRkcmVzcxgCIAEoCRIjCgdtaXNzaW5nGAMgASgLMhIubWFsYWNoaS52MS5HcmFudHMSDwoHbWVzc2FnZRgEIAEoCRIRCglwcm9jZWR1cmUYBSABKAkSDQoFY291bnQYBiABKAQSLQoJbGFzdF90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCJVCgZLZXlVc2USDAoEdXNlchgBIAEoCRIOCgZrZXlfaWQYAiABKAkSLQoJbGFzdF90aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcCpNCgtDbHVzdGVyUm9sZRIcChhDTFVTVEVSX1JPTEVfVU5TUEVDSUZJRUQQABIICgRWSUVXEAESCwoHT1BFUkFURRACEgkKBUFETUlOEAMqSwoKQWNjZXNzTW9kZRIbChdBQ0NFU1NfTU9ERV9VTlNQRUNJRklFRBAAEggKBE9QRU4QARIJCgVBVURJVBACEgsKB0VORk9SQ0UQAzKwBAoNQWNjZXNzU2VydmljZRJECgZXaG9BbUkSGS5tYWxhY2hpLnYxLldob0FtSVJlcXVlc3QaGi5tYWxhY2hpLnYxLldob0FtSVJlc3BvbnNlIgOQAgESTgoLQ3JlYXRlVG9rZW4SHi5tYWxhY2hpLnYxLkNyZWF0ZVRva2VuUmVxdWVzdBofLm1hbGFjaGkudjEuQ3JlYXRlVG9rZW5SZXNwb25zZRJCCgdQdXRVc2VyEhoubWFsYWNoaS52MS5QdXRVc2VyUmVxdWVzdBobLm1hbGFjaGkudjEuUHV0VXNlclJlc3BvbnNlEksKCkRlbGV0ZVVzZXISHS5tYWxhY2hpLnYxLkRlbGV0ZVVzZXJSZXF1ZXN0Gh4ubWFsYWNoaS52MS5EZWxldGVVc2VyUmVzcG9uc2USTQoJTGlzdFVzZXJzEhwubWFsYWNoaS52MS5MaXN0VXNlcnNSZXF1ZXN0Gh0ubWFsYWNoaS52MS5MaXN0VXNlcnNSZXNwb25zZSIDkAIBEkgKCVNldEFjY2VzcxIcLm1hbGFjaGkudjEuU2V0QWNjZXNzUmVxdWVzdBodLm1hbGFjaGkudjEuU2V0QWNjZXNzUmVzcG9uc2USXwoPR2V0QWNjZXNzU3RhdHVzEiIubWFsYWNoaS52MS5HZXRBY2Nlc3NTdGF0dXNSZXF1ZXN0GiMubWFsYWNoaS52MS5HZXRBY2Nlc3NTdGF0dXNSZXNwb25zZSIDkAIBQjtaOWdpdGh1Yi5jb20vbWFsYWNoaWxvZy9tYWxhY2hpL2dlbi9nby9tYWxhY2hpL3YxO21hbGFjaGl2MWIGcHJvdG8z", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
+  fileDesc("ChdtYWxhY2hpL3YxL2FjY2Vzcy5wcm90bxIKbWFsYWNoaS52MSKAAQoGR3JhbnRzEg0KBXdyaXRlGAEgAygJEgwKBHJlYWQYAiADKAkSDwoHY29uc3VtZRgDIAMoCRIOCgZtYW5hZ2UYBCADKAkSDgoGcG9saWN5GAUgAygJEigKB2NsdXN0ZXIYBiABKA4yFy5tYWxhY2hpLnYxLkNsdXN0ZXJSb2xlIqEBCgRVc2VyEgwKBG5hbWUYASABKAkSIgoGZ3JhbnRzGAIgASgLMhIubWFsYWNoaS52MS5HcmFudHMSIAoEa2V5cxgDIAMoCzISLm1hbGFjaGkudjEuQXBpS2V5EiYKBmxpbWl0cxgEIAEoCzIWLm1hbGFjaGkudjEuVXNlckxpbWl0cxIMCgRvaWRjGAUgAygJEg8KB3ZlcnNpb24YBiABKAQiUwoGQXBpS2V5EgwKBGhhc2gYASABKAkSLwoLZXhwaXJlX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAMgASgJIm8KClVzZXJMaW1pdHMSHgoWd3JpdGVfYnl0ZXNfcGVyX3NlY29uZBgBIAEoBBIdChVyZWFkX2J5dGVzX3Blcl9zZWNvbmQYAiABKAQSEgoKb3Blbl9jYWxscxgDIAEoDRIOCgZyYW5nZXMYBCABKA0iDwoNV2hvQW1JUmVxdWVzdCKuAwoOV2hvQW1JUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRI5CgpjcmVkZW50aWFsGAIgASgOMiUubWFsYWNoaS52MS5XaG9BbUlSZXNwb25zZS5DcmVkZW50aWFsEg0KBXVzZXJzGAMgAygJEiIKBmdyYW50cxgEIAEoCzISLm1hbGFjaGkudjEuR3JhbnRzEg4KBmtleV9pZBgFIAEoCRIPCgdzdWJqZWN0GAYgASgJEi8KC2V4cGlyZV90aW1lGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBImCgRvaWRjGAggASgLMhgubWFsYWNoaS52MS5PaWRjU2V0dGluZ3MSDgoGY2xhaW1zGAkgAygJEg0KBWhpbnRzGAogAygJEicKCXJlYWRfa2V5cxgLIAEoCzIULm1hbGFjaGkudjEuUmVhZEtleXMiRgoKQ3JlZGVudGlhbBIaChZDUkVERU5USUFMX1VOU1BFQ0lGSUVEEAASBwoDS0VZEAESCQoFVE9LRU4QAhIICgRPSURDEAMiegoMT2lkY1NldHRpbmdzEg4KBmlzc3VlchgBIAEoCRIRCgljbGllbnRfaWQYAiABKAkSEAoIYXVkaWVuY2UYAyABKAkSDgoGc2NvcGVzGAQgAygJEhUKDWNsaWVudF9zZWNyZXQYBSABKAkSDgoGcHJvbXB0GAYgASgJIrMBChJDcmVhdGVUb2tlblJlcXVlc3QSIgoGZ3JhbnRzGAEgASgLMhIubWFsYWNoaS52MS5HcmFudHMSEgoKYWxsX2dyYW50cxgCIAEoCBIrCghsaWZldGltZRgDIAEoCzIZLmdvb2dsZS5wcm90b2J1Zi5EdXJhdGlvbhIPCgdzdWJqZWN0GAQgASgJEicKCXJlYWRfa2V5cxgFIAEoCzIULm1hbGFjaGkudjEuUmVhZEtleXMicQoIUmVhZEtleXMSDgoGdG9waWNzGAEgAygJEiIKA2tleRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZEgAEikKCmtleV9wcmVmaXgYAyABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWRIAEIGCgRrZXlzIlUKE0NyZWF0ZVRva2VuUmVzcG9uc2USDQoFdG9rZW4YASABKAkSLwoLZXhwaXJlX3RpbWUYAiABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wImAKDlB1dFVzZXJSZXF1ZXN0Eh4KBHVzZXIYASABKAsyEC5tYWxhY2hpLnYxLlVzZXISGwoOZXhwZWN0X3ZlcnNpb24YAiABKARIAIgBAUIRCg9fZXhwZWN0X3ZlcnNpb24iTgoPUHV0VXNlclJlc3BvbnNlEh4KBHVzZXIYASABKAsyEC5tYWxhY2hpLnYxLlVzZXISGwoTdW5jb25maXJtZWRfYnJva2VycxgCIAMoCSJRChFEZWxldGVVc2VyUmVxdWVzdBIMCgRuYW1lGAEgASgJEhsKDmV4cGVjdF92ZXJzaW9uGAIgASgESACIAQFCEQoPX2V4cGVjdF92ZXJzaW9uIjEKEkRlbGV0ZVVzZXJSZXNwb25zZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAEgAygJIkcKEExpc3RVc2Vyc1JlcXVlc3QSJQoEcGFnZRgBIAEoCzIXLm1hbGFjaGkudjEuUGFnZVJlcXVlc3QSDAoEbmFtZRgCIAEoCSJNChFMaXN0VXNlcnNSZXNwb25zZRIfCgV1c2VycxgBIAMoCzIQLm1hbGFjaGkudjEuVXNlchIXCg9uZXh0X3BhZ2VfdG9rZW4YAiABKAkiTwoQU2V0QWNjZXNzUmVxdWVzdBIkCgRtb2RlGAEgASgOMhYubWFsYWNoaS52MS5BY2Nlc3NNb2RlEhUKDXJldm9rZV90b2tlbnMYAiABKAgiVgoRU2V0QWNjZXNzUmVzcG9uc2USJAoEbW9kZRgBIAEoDjIWLm1hbGFjaGkudjEuQWNjZXNzTW9kZRIbChN1bmNvbmZpcm1lZF9icm9rZXJzGAIgAygJIhgKFkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QitQEKF0dldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlEiQKBG1vZGUYASABKA4yFi5tYWxhY2hpLnYxLkFjY2Vzc01vZGUSIwoHZGVuaWFscxgCIAMoCzISLm1hbGFjaGkudjEuRGVuaWFsEiAKBGtleXMYAyADKAsyEi5tYWxhY2hpLnYxLktleVVzZRIbChN1bnJlYWNoYWJsZV9icm9rZXJzGAQgAygJEhAKCHdhcm5pbmdzGAUgAygJIq4BCgZEZW5pYWwSDAoEdXNlchgBIAEoCRIPCgdhZGRyZXNzGAIgASgJEiMKB21pc3NpbmcYAyABKAsyEi5tYWxhY2hpLnYxLkdyYW50cxIPCgdtZXNzYWdlGAQgASgJEhEKCXByb2NlZHVyZRgFIAEoCRINCgVjb3VudBgGIAEoBBItCglsYXN0X3RpbWUYByABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wIlUKBktleVVzZRIMCgR1c2VyGAEgASgJEg4KBmtleV9pZBgCIAEoCRItCglsYXN0X3RpbWUYAyABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wKk0KC0NsdXN0ZXJSb2xlEhwKGENMVVNURVJfUk9MRV9VTlNQRUNJRklFRBAAEggKBFZJRVcQARILCgdPUEVSQVRFEAISCQoFQURNSU4QAypLCgpBY2Nlc3NNb2RlEhsKF0FDQ0VTU19NT0RFX1VOU1BFQ0lGSUVEEAASCAoET1BFThABEgkKBUFVRElUEAISCwoHRU5GT1JDRRADMrAECg1BY2Nlc3NTZXJ2aWNlEkQKBldob0FtSRIZLm1hbGFjaGkudjEuV2hvQW1JUmVxdWVzdBoaLm1hbGFjaGkudjEuV2hvQW1JUmVzcG9uc2UiA5ACARJOCgtDcmVhdGVUb2tlbhIeLm1hbGFjaGkudjEuQ3JlYXRlVG9rZW5SZXF1ZXN0Gh8ubWFsYWNoaS52MS5DcmVhdGVUb2tlblJlc3BvbnNlEkIKB1B1dFVzZXISGi5tYWxhY2hpLnYxLlB1dFVzZXJSZXF1ZXN0GhsubWFsYWNoaS52MS5QdXRVc2VyUmVzcG9uc2USSwoKRGVsZXRlVXNlchIdLm1hbGFjaGkudjEuRGVsZXRlVXNlclJlcXVlc3QaHi5tYWxhY2hpLnYxLkRlbGV0ZVVzZXJSZXNwb25zZRJNCglMaXN0VXNlcnMSHC5tYWxhY2hpLnYxLkxpc3RVc2Vyc1JlcXVlc3QaHS5tYWxhY2hpLnYxLkxpc3RVc2Vyc1Jlc3BvbnNlIgOQAgESSAoJU2V0QWNjZXNzEhwubWFsYWNoaS52MS5TZXRBY2Nlc3NSZXF1ZXN0Gh0ubWFsYWNoaS52MS5TZXRBY2Nlc3NSZXNwb25zZRJfCg9HZXRBY2Nlc3NTdGF0dXMSIi5tYWxhY2hpLnYxLkdldEFjY2Vzc1N0YXR1c1JlcXVlc3QaIy5tYWxhY2hpLnYxLkdldEFjY2Vzc1N0YXR1c1Jlc3BvbnNlIgOQAgFCO1o5Z2l0aHViLmNvbS9tYWxhY2hpbG9nL21hbGFjaGkvZ2VuL2dvL21hbGFjaGkvdjE7bWFsYWNoaXYxYgZwcm90bzM", [file_google_protobuf_duration, file_google_protobuf_timestamp, file_malachi_v1_common]);
 
 /**
  * What a caller may do. Grants only allow. A pattern is a name, a prefix followed by `*`, or `*`.
@@ -292,6 +292,13 @@ export type WhoAmIResponse = Message<"malachi.v1.WhoAmIResponse"> & {
    * @generated from field: repeated string hints = 10;
    */
   hints: string[];
+
+  /**
+   * Set if the credential is a token that can read only some record keys.
+   *
+   * @generated from field: malachi.v1.ReadKeys read_keys = 11;
+   */
+  readKeys?: ReadKeys | undefined;
 };
 
 /**
@@ -401,7 +408,8 @@ export const OidcSettingsSchema: GenMessage<OidcSettings> = /*@__PURE__*/
  */
 export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
   /**
-   * The caller must have each of these grants. Either this or `all_grants` is required.
+   * The caller must have each of these grants. Set exactly one of this, `all_grants` and
+   * `read_keys`.
    *
    * @generated from field: malachi.v1.Grants grants = 1;
    */
@@ -427,6 +435,13 @@ export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
    * @generated from field: string subject = 4;
    */
   subject: string;
+
+  /**
+   * Let the token read only some record keys. It needs feature level 10.
+   *
+   * @generated from field: malachi.v1.ReadKeys read_keys = 5;
+   */
+  readKeys?: ReadKeys | undefined;
 };
 
 /**
@@ -435,6 +450,49 @@ export type CreateTokenRequest = Message<"malachi.v1.CreateTokenRequest"> & {
  */
 export const CreateTokenRequestSchema: GenMessage<CreateTokenRequest> = /*@__PURE__*/
   messageDesc(file_malachi_v1_access, 7);
+
+/**
+ * A `read` grant that is limited to some record keys. Each read must have a filter whose `key` or
+ * `key_prefix` is within the limit, and cannot use the RAW encoding.
+ *
+ * @generated from message malachi.v1.ReadKeys
+ */
+export type ReadKeys = Message<"malachi.v1.ReadKeys"> & {
+  /**
+   * Topic names or patterns, as in `Grants.read`.
+   *
+   * @generated from field: repeated string topics = 1;
+   */
+  topics: string[];
+
+  /**
+   * @generated from oneof malachi.v1.ReadKeys.keys
+   */
+  keys: {
+    /**
+     * Only this key.
+     *
+     * @generated from field: malachi.v1.Payload key = 2;
+     */
+    value: Payload;
+    case: "key";
+  } | {
+    /**
+     * Only keys that start with this prefix, which must not be empty.
+     *
+     * @generated from field: malachi.v1.Payload key_prefix = 3;
+     */
+    value: Payload;
+    case: "keyPrefix";
+  } | { case: undefined; value?: undefined };
+};
+
+/**
+ * Describes the message malachi.v1.ReadKeys.
+ * Use `create(ReadKeysSchema)` to create a new message.
+ */
+export const ReadKeysSchema: GenMessage<ReadKeys> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_access, 8);
 
 /**
  * @generated from message malachi.v1.CreateTokenResponse
@@ -460,7 +518,7 @@ export type CreateTokenResponse = Message<"malachi.v1.CreateTokenResponse"> & {
  * Use `create(CreateTokenResponseSchema)` to create a new message.
  */
 export const CreateTokenResponseSchema: GenMessage<CreateTokenResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 8);
+  messageDesc(file_malachi_v1_access, 9);
 
 /**
  * @generated from message malachi.v1.PutUserRequest
@@ -485,7 +543,7 @@ export type PutUserRequest = Message<"malachi.v1.PutUserRequest"> & {
  * Use `create(PutUserRequestSchema)` to create a new message.
  */
 export const PutUserRequestSchema: GenMessage<PutUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 9);
+  messageDesc(file_malachi_v1_access, 10);
 
 /**
  * @generated from message malachi.v1.PutUserResponse
@@ -512,7 +570,7 @@ export type PutUserResponse = Message<"malachi.v1.PutUserResponse"> & {
  * Use `create(PutUserResponseSchema)` to create a new message.
  */
 export const PutUserResponseSchema: GenMessage<PutUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 10);
+  messageDesc(file_malachi_v1_access, 11);
 
 /**
  * @generated from message malachi.v1.DeleteUserRequest
@@ -536,7 +594,7 @@ export type DeleteUserRequest = Message<"malachi.v1.DeleteUserRequest"> & {
  * Use `create(DeleteUserRequestSchema)` to create a new message.
  */
 export const DeleteUserRequestSchema: GenMessage<DeleteUserRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 11);
+  messageDesc(file_malachi_v1_access, 12);
 
 /**
  * @generated from message malachi.v1.DeleteUserResponse
@@ -555,7 +613,7 @@ export type DeleteUserResponse = Message<"malachi.v1.DeleteUserResponse"> & {
  * Use `create(DeleteUserResponseSchema)` to create a new message.
  */
 export const DeleteUserResponseSchema: GenMessage<DeleteUserResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 12);
+  messageDesc(file_malachi_v1_access, 13);
 
 /**
  * @generated from message malachi.v1.ListUsersRequest
@@ -579,7 +637,7 @@ export type ListUsersRequest = Message<"malachi.v1.ListUsersRequest"> & {
  * Use `create(ListUsersRequestSchema)` to create a new message.
  */
 export const ListUsersRequestSchema: GenMessage<ListUsersRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 13);
+  messageDesc(file_malachi_v1_access, 14);
 
 /**
  * @generated from message malachi.v1.ListUsersResponse
@@ -603,7 +661,7 @@ export type ListUsersResponse = Message<"malachi.v1.ListUsersResponse"> & {
  * Use `create(ListUsersResponseSchema)` to create a new message.
  */
 export const ListUsersResponseSchema: GenMessage<ListUsersResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 14);
+  messageDesc(file_malachi_v1_access, 15);
 
 /**
  * @generated from message malachi.v1.SetAccessRequest
@@ -627,7 +685,7 @@ export type SetAccessRequest = Message<"malachi.v1.SetAccessRequest"> & {
  * Use `create(SetAccessRequestSchema)` to create a new message.
  */
 export const SetAccessRequestSchema: GenMessage<SetAccessRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 15);
+  messageDesc(file_malachi_v1_access, 16);
 
 /**
  * @generated from message malachi.v1.SetAccessResponse
@@ -653,7 +711,7 @@ export type SetAccessResponse = Message<"malachi.v1.SetAccessResponse"> & {
  * Use `create(SetAccessResponseSchema)` to create a new message.
  */
 export const SetAccessResponseSchema: GenMessage<SetAccessResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 16);
+  messageDesc(file_malachi_v1_access, 17);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusRequest
@@ -666,7 +724,7 @@ export type GetAccessStatusRequest = Message<"malachi.v1.GetAccessStatusRequest"
  * Use `create(GetAccessStatusRequestSchema)` to create a new message.
  */
 export const GetAccessStatusRequestSchema: GenMessage<GetAccessStatusRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 17);
+  messageDesc(file_malachi_v1_access, 18);
 
 /**
  * @generated from message malachi.v1.GetAccessStatusResponse
@@ -712,7 +770,7 @@ export type GetAccessStatusResponse = Message<"malachi.v1.GetAccessStatusRespons
  * Use `create(GetAccessStatusResponseSchema)` to create a new message.
  */
 export const GetAccessStatusResponseSchema: GenMessage<GetAccessStatusResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 18);
+  messageDesc(file_malachi_v1_access, 19);
 
 /**
  * Repeated denials of one caller for one cause.
@@ -771,7 +829,7 @@ export type Denial = Message<"malachi.v1.Denial"> & {
  * Use `create(DenialSchema)` to create a new message.
  */
 export const DenialSchema: GenMessage<Denial> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 19);
+  messageDesc(file_malachi_v1_access, 20);
 
 /**
  * The most recent use of an API key or of one of its tokens.
@@ -800,7 +858,7 @@ export type KeyUse = Message<"malachi.v1.KeyUse"> & {
  * Use `create(KeyUseSchema)` to create a new message.
  */
 export const KeyUseSchema: GenMessage<KeyUse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_access, 20);
+  messageDesc(file_malachi_v1_access, 21);
 
 /**
  * Each role includes the previous one.

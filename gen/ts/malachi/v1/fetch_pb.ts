@@ -16,7 +16,7 @@ import type { Message } from "@bufbuild/protobuf";
  * Describes the file malachi/v1/fetch.proto.
  */
 export const file_malachi_v1_fetch: GenFile = /*@__PURE__*/
-  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0IvABCgxGZXRjaFJlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJEigKBXN0YXJ0GAMgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEhMKC21heF9yZWNvcmRzGAQgASgFEhEKCW1heF9ieXRlcxgFIAEoBRIPCgd3YWl0X21zGAYgASgFEiYKCGVuY29kaW5nGAcgASgOMhQubWFsYWNoaS52MS5FbmNvZGluZxITCgtmYWlsX29uX2dhcBgIIAEoCBIUCgx3YW50X2F0X3RhaWwYCSABKAgSCwoDZW5kGAogASgJIuoBCg1GZXRjaFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSJQoHYmF0Y2hlcxgCIAMoCzIULm1hbGFjaGkudjEuUmF3QmF0Y2gSDgoGY3Vyc29yGAMgASgJEh0KBGdhcHMYBCADKAsyDy5tYWxhY2hpLnYxLkdhcBIUCgdhdF90YWlsGAUgASgISACIAQESDgoGc2VydmVyGAYgASgJEiUKBXNwYW5zGAcgAygLMhYubWFsYWNoaS52MS5SZWNvcmRTcGFuQgoKCF9hdF90YWlsIlIKClJlY29yZFNwYW4SIwoFc2xpY2UYASABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEg4KBm9mZnNldBgCIAEoBBIPCgdyZWNvcmRzGAMgASgFIosCCg1GZXRjaGVkUmVjb3JkEiAKA2tleRgBIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIiCgV2YWx1ZRgCIAEoCzITLm1hbGFjaGkudjEuUGF5bG9hZBIjCgdoZWFkZXJzGAMgAygLMhIubWFsYWNoaS52MS5IZWFkZXISKAoEdGltZRgEIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLwoLYXBwZW5kX3RpbWUYBSABKAsyGi5nb29nbGUucHJvdG9idWYuVGltZXN0YW1wEgoKAmlkGAYgASgJEhgKC3ZhbHVlX2J5dGVzGAcgASgFSACIAQFCDgoMX3ZhbHVlX2J5dGVzIi4KCFJhd0JhdGNoEgwKBGRhdGEYASABKAwSFAoMc2tpcF9yZWNvcmRzGAIgASgFItYBChBTdWJzY3JpYmVSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLbWF4X3JlY29yZHMYBSABKAUSEQoJbWF4X2J5dGVzGAYgASgFEhMKC2ZhaWxfb25fZ2FwGAcgASgIEhQKDGhlYXJ0YmVhdF9tcxgIIAEoBSJPChFTdWJzY3JpYmVSZXNwb25zZRInCgRwYWdlGAEgASgLMhkubWFsYWNoaS52MS5GZXRjaFJlc3BvbnNlEhEKCWhlYXJ0YmVhdBgCIAEoCCKaAQoQR2V0Q3Vyc29yUmVxdWVzdBINCgV0b3BpYxgBIAEoCRIoCgVzdGFydBgCIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhIOCgZjdXJzb3IYAyABKAkSKAoJZGVsaXZlcmVkGAQgAygLMhUubWFsYWNoaS52MS5EZWxpdmVyZWQSEwoLYWxsb3dfc3RhbGUYBSABKAgiQAoJRGVsaXZlcmVkEiMKBXNsaWNlGAEgASgLMhQubWFsYWNoaS52MS5LZXlTbGljZRIOCgZvZmZzZXQYAiABKAQiNAoRR2V0Q3Vyc29yUmVzcG9uc2USDgoGY3Vyc29yGAEgASgJEg8KB3NlcnZlcnMYAiADKAkigAEKD1JlYWRMYXN0UmVxdWVzdBINCgV0b3BpYxgBIAEoCRINCgVjb3VudBgCIAEoBRIOCgZiZWZvcmUYAyABKAkSJgoIZW5jb2RpbmcYBCABKA4yFC5tYWxhY2hpLnYxLkVuY29kaW5nEhcKD21heF92YWx1ZV9ieXRlcxgFIAEoBSKWAQoQUmVhZExhc3RSZXNwb25zZRIqCgdyZWNvcmRzGAEgAygLMhkubWFsYWNoaS52MS5GZXRjaGVkUmVjb3JkEhQKDHN0YXJ0X2N1cnNvchgCIAEoCRIOCgZjdXJzb3IYAyABKAkSEQoJaGFzX29sZGVyGAQgASgIEh0KBGdhcHMYBSADKAsyDy5tYWxhY2hpLnYxLkdhcDK4AgoMRmV0Y2hTZXJ2aWNlEkEKBUZldGNoEhgubWFsYWNoaS52MS5GZXRjaFJlcXVlc3QaGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2UiA5ACARJKCglTdWJzY3JpYmUSHC5tYWxhY2hpLnYxLlN1YnNjcmliZVJlcXVlc3QaHS5tYWxhY2hpLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESTQoJR2V0Q3Vyc29yEhwubWFsYWNoaS52MS5HZXRDdXJzb3JSZXF1ZXN0Gh0ubWFsYWNoaS52MS5HZXRDdXJzb3JSZXNwb25zZSIDkAIBEkoKCFJlYWRMYXN0EhsubWFsYWNoaS52MS5SZWFkTGFzdFJlcXVlc3QaHC5tYWxhY2hpLnYxLlJlYWRMYXN0UmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
+  fileDesc("ChZtYWxhY2hpL3YxL2ZldGNoLnByb3RvEgptYWxhY2hpLnYxImcKDVN0YXJ0UG9zaXRpb24SEgoIZWFybGllc3QYASABKAhIABIQCgZsYXRlc3QYAiABKAhIABIqCgR0aW1lGAMgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEgAQgQKAmF0IpUCCgZGaWx0ZXISIAoDa2V5GAEgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEicKCmtleV9wcmVmaXgYAiABKAsyEy5tYWxhY2hpLnYxLlBheWxvYWQSIwoHaGVhZGVycxgDIAMoCzISLm1hbGFjaGkudjEuSGVhZGVyEiUKCGNvbnRhaW5zGAQgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEi0KCXRpbWVfZnJvbRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASLgoKdGltZV91bnRpbBgGIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASFQoNdW5lc2NhcGVfanNvbhgHIAEoCCKUAgoMRmV0Y2hSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg4KBmN1cnNvchgCIAEoCRIoCgVzdGFydBgDIAEoCzIZLm1hbGFjaGkudjEuU3RhcnRQb3NpdGlvbhITCgttYXhfcmVjb3JkcxgEIAEoBRIRCgltYXhfYnl0ZXMYBSABKAUSDwoHd2FpdF9tcxgGIAEoBRImCghlbmNvZGluZxgHIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSEwoLZmFpbF9vbl9nYXAYCCABKAgSFAoMd2FudF9hdF90YWlsGAkgASgIEgsKA2VuZBgKIAEoCRIiCgZmaWx0ZXIYCyABKAsyEi5tYWxhY2hpLnYxLkZpbHRlciKYAgoNRmV0Y2hSZXNwb25zZRIqCgdyZWNvcmRzGAEgAygLMhkubWFsYWNoaS52MS5GZXRjaGVkUmVjb3JkEiUKB2JhdGNoZXMYAiADKAsyFC5tYWxhY2hpLnYxLlJhd0JhdGNoEg4KBmN1cnNvchgDIAEoCRIdCgRnYXBzGAQgAygLMg8ubWFsYWNoaS52MS5HYXASFAoHYXRfdGFpbBgFIAEoCEgAiAEBEg4KBnNlcnZlchgGIAEoCRIlCgVzcGFucxgHIAMoCzIWLm1hbGFjaGkudjEuUmVjb3JkU3BhbhIaCg1zY2FubmVkX2J5dGVzGAggASgDSAGIAQFCCgoIX2F0X3RhaWxCEAoOX3NjYW5uZWRfYnl0ZXMiUgoKUmVjb3JkU3BhbhIjCgVzbGljZRgBIAEoCzIULm1hbGFjaGkudjEuS2V5U2xpY2USDgoGb2Zmc2V0GAIgASgEEg8KB3JlY29yZHMYAyABKAUiiwIKDUZldGNoZWRSZWNvcmQSIAoDa2V5GAEgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEiIKBXZhbHVlGAIgASgLMhMubWFsYWNoaS52MS5QYXlsb2FkEiMKB2hlYWRlcnMYAyADKAsyEi5tYWxhY2hpLnYxLkhlYWRlchIoCgR0aW1lGAQgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcBIvCgthcHBlbmRfdGltZRgFIAEoCzIaLmdvb2dsZS5wcm90b2J1Zi5UaW1lc3RhbXASCgoCaWQYBiABKAkSGAoLdmFsdWVfYnl0ZXMYByABKAVIAIgBAUIOCgxfdmFsdWVfYnl0ZXMiLgoIUmF3QmF0Y2gSDAoEZGF0YRgBIAEoDBIUCgxza2lwX3JlY29yZHMYAiABKAUi+gEKEFN1YnNjcmliZVJlcXVlc3QSDQoFdG9waWMYASABKAkSDgoGY3Vyc29yGAIgASgJEigKBXN0YXJ0GAMgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEiYKCGVuY29kaW5nGAQgASgOMhQubWFsYWNoaS52MS5FbmNvZGluZxITCgttYXhfcmVjb3JkcxgFIAEoBRIRCgltYXhfYnl0ZXMYBiABKAUSEwoLZmFpbF9vbl9nYXAYByABKAgSFAoMaGVhcnRiZWF0X21zGAggASgFEiIKBmZpbHRlchgJIAEoCzISLm1hbGFjaGkudjEuRmlsdGVyIk8KEVN1YnNjcmliZVJlc3BvbnNlEicKBHBhZ2UYASABKAsyGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2USEQoJaGVhcnRiZWF0GAIgASgIIpoBChBHZXRDdXJzb3JSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEigKBXN0YXJ0GAIgASgLMhkubWFsYWNoaS52MS5TdGFydFBvc2l0aW9uEg4KBmN1cnNvchgDIAEoCRIoCglkZWxpdmVyZWQYBCADKAsyFS5tYWxhY2hpLnYxLkRlbGl2ZXJlZBITCgthbGxvd19zdGFsZRgFIAEoCCJACglEZWxpdmVyZWQSIwoFc2xpY2UYASABKAsyFC5tYWxhY2hpLnYxLktleVNsaWNlEg4KBm9mZnNldBgCIAEoBCI0ChFHZXRDdXJzb3JSZXNwb25zZRIOCgZjdXJzb3IYASABKAkSDwoHc2VydmVycxgCIAMoCSKkAQoPUmVhZExhc3RSZXF1ZXN0Eg0KBXRvcGljGAEgASgJEg0KBWNvdW50GAIgASgFEg4KBmJlZm9yZRgDIAEoCRImCghlbmNvZGluZxgEIAEoDjIULm1hbGFjaGkudjEuRW5jb2RpbmcSFwoPbWF4X3ZhbHVlX2J5dGVzGAUgASgFEiIKBmZpbHRlchgGIAEoCzISLm1hbGFjaGkudjEuRmlsdGVyIvQBChBSZWFkTGFzdFJlc3BvbnNlEioKB3JlY29yZHMYASADKAsyGS5tYWxhY2hpLnYxLkZldGNoZWRSZWNvcmQSFAoMc3RhcnRfY3Vyc29yGAIgASgJEg4KBmN1cnNvchgDIAEoCRIRCgloYXNfb2xkZXIYBCABKAgSHQoEZ2FwcxgFIAMoCzIPLm1hbGFjaGkudjEuR2FwEhoKDXNjYW5uZWRfYnl0ZXMYBiABKANIAIgBARIuCgpzY2FubmVkX3RvGAcgASgLMhouZ29vZ2xlLnByb3RvYnVmLlRpbWVzdGFtcEIQCg5fc2Nhbm5lZF9ieXRlczK4AgoMRmV0Y2hTZXJ2aWNlEkEKBUZldGNoEhgubWFsYWNoaS52MS5GZXRjaFJlcXVlc3QaGS5tYWxhY2hpLnYxLkZldGNoUmVzcG9uc2UiA5ACARJKCglTdWJzY3JpYmUSHC5tYWxhY2hpLnYxLlN1YnNjcmliZVJlcXVlc3QaHS5tYWxhY2hpLnYxLlN1YnNjcmliZVJlc3BvbnNlMAESTQoJR2V0Q3Vyc29yEhwubWFsYWNoaS52MS5HZXRDdXJzb3JSZXF1ZXN0Gh0ubWFsYWNoaS52MS5HZXRDdXJzb3JSZXNwb25zZSIDkAIBEkoKCFJlYWRMYXN0EhsubWFsYWNoaS52MS5SZWFkTGFzdFJlcXVlc3QaHC5tYWxhY2hpLnYxLlJlYWRMYXN0UmVzcG9uc2UiA5ACAUI7WjlnaXRodWIuY29tL21hbGFjaGlsb2cvbWFsYWNoaS9nZW4vZ28vbWFsYWNoaS92MTttYWxhY2hpdjFiBnByb3RvMw", [file_google_protobuf_timestamp, file_malachi_v1_common, file_malachi_v1_produce]);
 
 /**
  * A position at which to start reading. The default is earliest.
@@ -60,6 +60,71 @@ export type StartPosition = Message<"malachi.v1.StartPosition"> & {
  */
 export const StartPositionSchema: GenMessage<StartPosition> = /*@__PURE__*/
   messageDesc(file_malachi_v1_fetch, 0);
+
+/**
+ * Selects records. All fields that are set must match, and bytes are compared exactly. A call scans
+ * about 64 MiB or for one second at most, and then returns the advanced cursor even if nothing
+ * matched. Resume from that cursor with the same filter.
+ *
+ * @generated from message malachi.v1.Filter
+ */
+export type Filter = Message<"malachi.v1.Filter"> & {
+  /**
+   * The whole key. Only the ranges that can hold it are read.
+   *
+   * @generated from field: malachi.v1.Payload key = 1;
+   */
+  key?: Payload | undefined;
+
+  /**
+   * The start of the key. Records without a key never match.
+   *
+   * @generated from field: malachi.v1.Payload key_prefix = 2;
+   */
+  keyPrefix?: Payload | undefined;
+
+  /**
+   * Up to 16 headers that the record must have. One without a value matches any value.
+   *
+   * @generated from field: repeated malachi.v1.Header headers = 3;
+   */
+  headers: Header[];
+
+  /**
+   * A substring of the value.
+   *
+   * @generated from field: malachi.v1.Payload contains = 4;
+   */
+  contains?: Payload | undefined;
+
+  /**
+   * The earliest producer timestamp, inclusive.
+   *
+   * @generated from field: google.protobuf.Timestamp time_from = 5;
+   */
+  timeFrom?: Timestamp | undefined;
+
+  /**
+   * The latest producer timestamp, exclusive.
+   *
+   * @generated from field: google.protobuf.Timestamp time_until = 6;
+   */
+  timeUntil?: Timestamp | undefined;
+
+  /**
+   * Also look for `contains` after decoding the JSON escape sequences in the value.
+   *
+   * @generated from field: bool unescape_json = 7;
+   */
+  unescapeJson: boolean;
+};
+
+/**
+ * Describes the message malachi.v1.Filter.
+ * Use `create(FilterSchema)` to create a new message.
+ */
+export const FilterSchema: GenMessage<Filter> = /*@__PURE__*/
+  messageDesc(file_malachi_v1_fetch, 1);
 
 /**
  * @generated from message malachi.v1.FetchRequest
@@ -136,6 +201,13 @@ export type FetchRequest = Message<"malachi.v1.FetchRequest"> & {
    * @generated from field: string end = 10;
    */
   end: string;
+
+  /**
+   * Return only matching records. RAW returns the whole batches that contain a match.
+   *
+   * @generated from field: malachi.v1.Filter filter = 11;
+   */
+  filter?: Filter | undefined;
 };
 
 /**
@@ -143,7 +215,7 @@ export type FetchRequest = Message<"malachi.v1.FetchRequest"> & {
  * Use `create(FetchRequestSchema)` to create a new message.
  */
 export const FetchRequestSchema: GenMessage<FetchRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 1);
+  messageDesc(file_malachi_v1_fetch, 2);
 
 /**
  * @generated from message malachi.v1.FetchResponse
@@ -199,6 +271,14 @@ export type FetchResponse = Message<"malachi.v1.FetchResponse"> & {
    * @generated from field: repeated malachi.v1.RecordSpan spans = 7;
    */
   spans: RecordSpan[];
+
+  /**
+   * Bytes that the filter scanned, which count against the read rate. Unset if no filter was
+   * applied: older brokers ignore it.
+   *
+   * @generated from field: optional int64 scanned_bytes = 8;
+   */
+  scannedBytes?: bigint | undefined;
 };
 
 /**
@@ -206,7 +286,7 @@ export type FetchResponse = Message<"malachi.v1.FetchResponse"> & {
  * Use `create(FetchResponseSchema)` to create a new message.
  */
 export const FetchResponseSchema: GenMessage<FetchResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 2);
+  messageDesc(file_malachi_v1_fetch, 3);
 
 /**
  * Consecutive records of a page that have consecutive offsets in one range.
@@ -241,7 +321,7 @@ export type RecordSpan = Message<"malachi.v1.RecordSpan"> & {
  * Use `create(RecordSpanSchema)` to create a new message.
  */
 export const RecordSpanSchema: GenMessage<RecordSpan> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 3);
+  messageDesc(file_malachi_v1_fetch, 4);
 
 /**
  * @generated from message malachi.v1.FetchedRecord
@@ -297,7 +377,7 @@ export type FetchedRecord = Message<"malachi.v1.FetchedRecord"> & {
  * Use `create(FetchedRecordSchema)` to create a new message.
  */
 export const FetchedRecordSchema: GenMessage<FetchedRecord> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 4);
+  messageDesc(file_malachi_v1_fetch, 5);
 
 /**
  * @generated from message malachi.v1.RawBatch
@@ -323,7 +403,7 @@ export type RawBatch = Message<"malachi.v1.RawBatch"> & {
  * Use `create(RawBatchSchema)` to create a new message.
  */
 export const RawBatchSchema: GenMessage<RawBatch> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 5);
+  messageDesc(file_malachi_v1_fetch, 6);
 
 /**
  * @generated from message malachi.v1.SubscribeRequest
@@ -384,6 +464,13 @@ export type SubscribeRequest = Message<"malachi.v1.SubscribeRequest"> & {
    * @generated from field: int32 heartbeat_ms = 8;
    */
   heartbeatMs: number;
+
+  /**
+   * Return only matching records, as in FetchRequest. Heartbeats carry the advanced cursor.
+   *
+   * @generated from field: malachi.v1.Filter filter = 9;
+   */
+  filter?: Filter | undefined;
 };
 
 /**
@@ -391,7 +478,7 @@ export type SubscribeRequest = Message<"malachi.v1.SubscribeRequest"> & {
  * Use `create(SubscribeRequestSchema)` to create a new message.
  */
 export const SubscribeRequestSchema: GenMessage<SubscribeRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 6);
+  messageDesc(file_malachi_v1_fetch, 7);
 
 /**
  * @generated from message malachi.v1.SubscribeResponse
@@ -417,7 +504,7 @@ export type SubscribeResponse = Message<"malachi.v1.SubscribeResponse"> & {
  * Use `create(SubscribeResponseSchema)` to create a new message.
  */
 export const SubscribeResponseSchema: GenMessage<SubscribeResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 7);
+  messageDesc(file_malachi_v1_fetch, 8);
 
 /**
  * @generated from message malachi.v1.GetCursorRequest
@@ -466,7 +553,7 @@ export type GetCursorRequest = Message<"malachi.v1.GetCursorRequest"> & {
  * Use `create(GetCursorRequestSchema)` to create a new message.
  */
 export const GetCursorRequestSchema: GenMessage<GetCursorRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 8);
+  messageDesc(file_malachi_v1_fetch, 9);
 
 /**
  * Progress within a partly consumed page.
@@ -494,7 +581,7 @@ export type Delivered = Message<"malachi.v1.Delivered"> & {
  * Use `create(DeliveredSchema)` to create a new message.
  */
 export const DeliveredSchema: GenMessage<Delivered> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 9);
+  messageDesc(file_malachi_v1_fetch, 10);
 
 /**
  * @generated from message malachi.v1.GetCursorResponse
@@ -518,7 +605,7 @@ export type GetCursorResponse = Message<"malachi.v1.GetCursorResponse"> & {
  * Use `create(GetCursorResponseSchema)` to create a new message.
  */
 export const GetCursorResponseSchema: GenMessage<GetCursorResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 10);
+  messageDesc(file_malachi_v1_fetch, 11);
 
 /**
  * @generated from message malachi.v1.ReadLastRequest
@@ -561,6 +648,14 @@ export type ReadLastRequest = Message<"malachi.v1.ReadLastRequest"> & {
    * @generated from field: int32 max_value_bytes = 5;
    */
   maxValueBytes: number;
+
+  /**
+   * Return only matching records. An empty response means "no match" only if `has_older` is false.
+   * With `key`, the search ends at the newest trimmed position of the key's ranges.
+   *
+   * @generated from field: malachi.v1.Filter filter = 6;
+   */
+  filter?: Filter | undefined;
 };
 
 /**
@@ -568,7 +663,7 @@ export type ReadLastRequest = Message<"malachi.v1.ReadLastRequest"> & {
  * Use `create(ReadLastRequestSchema)` to create a new message.
  */
 export const ReadLastRequestSchema: GenMessage<ReadLastRequest> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 11);
+  messageDesc(file_malachi_v1_fetch, 12);
 
 /**
  * @generated from message malachi.v1.ReadLastResponse
@@ -596,7 +691,8 @@ export type ReadLastResponse = Message<"malachi.v1.ReadLastResponse"> & {
   cursor: string;
 
   /**
-   * Whether there are retained records before `start_cursor`.
+   * Whether there are retained records before `start_cursor`. With a filter, whether the search
+   * has stopped before it was certain to be complete.
    *
    * @generated from field: bool has_older = 4;
    */
@@ -608,6 +704,20 @@ export type ReadLastResponse = Message<"malachi.v1.ReadLastResponse"> & {
    * @generated from field: repeated malachi.v1.Gap gaps = 5;
    */
   gaps: Gap[];
+
+  /**
+   * As in FetchResponse.
+   *
+   * @generated from field: optional int64 scanned_bytes = 6;
+   */
+  scannedBytes?: bigint | undefined;
+
+  /**
+   * With a filter: the append time of the last batch that was scanned, if any.
+   *
+   * @generated from field: google.protobuf.Timestamp scanned_to = 7;
+   */
+  scannedTo?: Timestamp | undefined;
 };
 
 /**
@@ -615,7 +725,7 @@ export type ReadLastResponse = Message<"malachi.v1.ReadLastResponse"> & {
  * Use `create(ReadLastResponseSchema)` to create a new message.
  */
 export const ReadLastResponseSchema: GenMessage<ReadLastResponse> = /*@__PURE__*/
-  messageDesc(file_malachi_v1_fetch, 12);
+  messageDesc(file_malachi_v1_fetch, 13);
 
 /**
  * FetchService reads topics by cursor, without a consumer group.
@@ -655,7 +765,7 @@ export const FetchService: GenService<{
   },
   /**
    * ReadLast returns the most recently appended records of a topic, and pages backwards from there.
-   * Its cost depends on the number of ranges, not on the size of the topic.
+   * Without a filter, its cost depends on the number of ranges, not on the size of the topic.
    *
    * @generated from rpc malachi.v1.FetchService.ReadLast
    */

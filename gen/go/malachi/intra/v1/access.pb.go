@@ -614,10 +614,12 @@ func (x *KeyRecord) GetExpires() int64 {
 type TokenClaims struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Hash of the key that created the token.
-	Key           []byte         `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
-	Expires       int64          `protobuf:"fixed64,2,opt,name=expires,proto3" json:"expires,omitempty"`
-	Subject       string         `protobuf:"bytes,3,opt,name=subject,proto3" json:"subject,omitempty"`
-	Grants        []*GrantRecord `protobuf:"bytes,4,rep,name=grants,proto3" json:"grants,omitempty"`
+	Key     []byte         `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	Expires int64          `protobuf:"fixed64,2,opt,name=expires,proto3" json:"expires,omitempty"`
+	Subject string         `protobuf:"bytes,3,opt,name=subject,proto3" json:"subject,omitempty"`
+	Grants  []*GrantRecord `protobuf:"bytes,4,rep,name=grants,proto3" json:"grants,omitempty"`
+	// Set instead of `grants`, so that a broker that does not know the limit allows nothing.
+	KeyLimit      *KeyLimitClaims `protobuf:"bytes,5,opt,name=key_limit,json=keyLimit,proto3" json:"key_limit,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -680,6 +682,75 @@ func (x *TokenClaims) GetGrants() []*GrantRecord {
 	return nil
 }
 
+func (x *TokenClaims) GetKeyLimit() *KeyLimitClaims {
+	if x != nil {
+		return x.KeyLimit
+	}
+	return nil
+}
+
+// The grants of a token that can read only some record keys. Since feature level 10.
+type KeyLimitClaims struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Grants []*GrantRecord         `protobuf:"bytes,1,rep,name=grants,proto3" json:"grants,omitempty"`
+	Key    []byte                 `protobuf:"bytes,2,opt,name=key,proto3" json:"key,omitempty"`
+	// Whether `key` is a prefix.
+	Prefix        bool `protobuf:"varint,3,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyLimitClaims) Reset() {
+	*x = KeyLimitClaims{}
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyLimitClaims) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyLimitClaims) ProtoMessage() {}
+
+func (x *KeyLimitClaims) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_access_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyLimitClaims.ProtoReflect.Descriptor instead.
+func (*KeyLimitClaims) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_access_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *KeyLimitClaims) GetGrants() []*GrantRecord {
+	if x != nil {
+		return x.Grants
+	}
+	return nil
+}
+
+func (x *KeyLimitClaims) GetKey() []byte {
+	if x != nil {
+		return x.Key
+	}
+	return nil
+}
+
+func (x *KeyLimitClaims) GetPrefix() bool {
+	if x != nil {
+		return x.Prefix
+	}
+	return false
+}
+
 var File_malachi_internal_v1_access_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_access_proto_rawDesc = "" +
@@ -733,12 +804,17 @@ const file_malachi_internal_v1_access_proto_rawDesc = "" +
 	"\x05group\x18\x03 \x01(\tR\x05group\"9\n" +
 	"\tKeyRecord\x12\x12\n" +
 	"\x04hash\x18\x01 \x01(\fR\x04hash\x12\x18\n" +
-	"\aexpires\x18\x02 \x01(\x10R\aexpires\"\x8d\x01\n" +
+	"\aexpires\x18\x02 \x01(\x10R\aexpires\"\xcf\x01\n" +
 	"\vTokenClaims\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\fR\x03key\x12\x18\n" +
 	"\aexpires\x18\x02 \x01(\x10R\aexpires\x12\x18\n" +
 	"\asubject\x18\x03 \x01(\tR\asubject\x128\n" +
-	"\x06grants\x18\x04 \x03(\v2 .malachi.internal.v1.GrantRecordR\x06grants2\xe6\x01\n" +
+	"\x06grants\x18\x04 \x03(\v2 .malachi.internal.v1.GrantRecordR\x06grants\x12@\n" +
+	"\tkey_limit\x18\x05 \x01(\v2#.malachi.internal.v1.KeyLimitClaimsR\bkeyLimit\"t\n" +
+	"\x0eKeyLimitClaims\x128\n" +
+	"\x06grants\x18\x01 \x03(\v2 .malachi.internal.v1.GrantRecordR\x06grants\x12\x10\n" +
+	"\x03key\x18\x02 \x01(\fR\x03key\x12\x16\n" +
+	"\x06prefix\x18\x03 \x01(\bR\x06prefix2\xe6\x01\n" +
 	"\x11AccessPeerService\x12f\n" +
 	"\rConfirmAccess\x12).malachi.internal.v1.ConfirmAccessRequest\x1a*.malachi.internal.v1.ConfirmAccessResponse\x12i\n" +
 	"\x0eGetAccessUsage\x12*.malachi.internal.v1.GetAccessUsageRequest\x1a+.malachi.internal.v1.GetAccessUsageResponseB?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
@@ -755,7 +831,7 @@ func file_malachi_internal_v1_access_proto_rawDescGZIP() []byte {
 	return file_malachi_internal_v1_access_proto_rawDescData
 }
 
-var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
+var file_malachi_internal_v1_access_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*ConfirmAccessRequest)(nil),   // 0: malachi.internal.v1.ConfirmAccessRequest
 	(*ConfirmAccessResponse)(nil),  // 1: malachi.internal.v1.ConfirmAccessResponse
@@ -767,28 +843,31 @@ var file_malachi_internal_v1_access_proto_goTypes = []any{
 	(*GrantRecord)(nil),            // 7: malachi.internal.v1.GrantRecord
 	(*KeyRecord)(nil),              // 8: malachi.internal.v1.KeyRecord
 	(*TokenClaims)(nil),            // 9: malachi.internal.v1.TokenClaims
-	nil,                            // 10: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
-	(*v1.Denial)(nil),              // 11: malachi.v1.Denial
-	(*v1.KeyUse)(nil),              // 12: malachi.v1.KeyUse
+	(*KeyLimitClaims)(nil),         // 10: malachi.internal.v1.KeyLimitClaims
+	nil,                            // 11: malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	(*v1.Denial)(nil),              // 12: malachi.v1.Denial
+	(*v1.KeyUse)(nil),              // 13: malachi.v1.KeyUse
 }
 var file_malachi_internal_v1_access_proto_depIdxs = []int32{
-	11, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
-	12, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
-	10, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
+	12, // 0: malachi.internal.v1.GetAccessUsageResponse.denials:type_name -> malachi.v1.Denial
+	13, // 1: malachi.internal.v1.GetAccessUsageResponse.keys:type_name -> malachi.v1.KeyUse
+	11, // 2: malachi.internal.v1.GetAccessUsageResponse.oidc_missing_keys:type_name -> malachi.internal.v1.GetAccessUsageResponse.OidcMissingKeysEntry
 	6,  // 3: malachi.internal.v1.ChangeAccess.put:type_name -> malachi.internal.v1.UserRecord
 	6,  // 4: malachi.internal.v1.AccessRecord.users:type_name -> malachi.internal.v1.UserRecord
 	7,  // 5: malachi.internal.v1.UserRecord.grants:type_name -> malachi.internal.v1.GrantRecord
 	8,  // 6: malachi.internal.v1.UserRecord.keys:type_name -> malachi.internal.v1.KeyRecord
 	7,  // 7: malachi.internal.v1.TokenClaims.grants:type_name -> malachi.internal.v1.GrantRecord
-	0,  // 8: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
-	2,  // 9: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
-	1,  // 10: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
-	3,  // 11: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
-	10, // [10:12] is the sub-list for method output_type
-	8,  // [8:10] is the sub-list for method input_type
-	8,  // [8:8] is the sub-list for extension type_name
-	8,  // [8:8] is the sub-list for extension extendee
-	0,  // [0:8] is the sub-list for field type_name
+	10, // 8: malachi.internal.v1.TokenClaims.key_limit:type_name -> malachi.internal.v1.KeyLimitClaims
+	7,  // 9: malachi.internal.v1.KeyLimitClaims.grants:type_name -> malachi.internal.v1.GrantRecord
+	0,  // 10: malachi.internal.v1.AccessPeerService.ConfirmAccess:input_type -> malachi.internal.v1.ConfirmAccessRequest
+	2,  // 11: malachi.internal.v1.AccessPeerService.GetAccessUsage:input_type -> malachi.internal.v1.GetAccessUsageRequest
+	1,  // 12: malachi.internal.v1.AccessPeerService.ConfirmAccess:output_type -> malachi.internal.v1.ConfirmAccessResponse
+	3,  // 13: malachi.internal.v1.AccessPeerService.GetAccessUsage:output_type -> malachi.internal.v1.GetAccessUsageResponse
+	12, // [12:14] is the sub-list for method output_type
+	10, // [10:12] is the sub-list for method input_type
+	10, // [10:10] is the sub-list for extension type_name
+	10, // [10:10] is the sub-list for extension extendee
+	0,  // [0:10] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_access_proto_init() }
@@ -802,7 +881,7 @@ func file_malachi_internal_v1_access_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_access_proto_rawDesc), len(file_malachi_internal_v1_access_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   11,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

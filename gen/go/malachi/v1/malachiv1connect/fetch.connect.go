@@ -77,7 +77,7 @@ type FetchServiceClient interface {
 	// GetCursor returns the cursor for a position without reading records.
 	GetCursor(context.Context, *v1.GetCursorRequest) (*v1.GetCursorResponse, error)
 	// ReadLast returns the most recently appended records of a topic, and pages backwards from there.
-	// Its cost depends on the number of ranges, not on the size of the topic.
+	// Without a filter, its cost depends on the number of ranges, not on the size of the topic.
 	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
 }
 
@@ -116,7 +116,7 @@ type FetchServiceHandler interface {
 	// GetCursor returns the cursor for a position without reading records.
 	GetCursor(context.Context, *v1.GetCursorRequest) (*v1.GetCursorResponse, error)
 	// ReadLast returns the most recently appended records of a topic, and pages backwards from there.
-	// Its cost depends on the number of ranges, not on the size of the topic.
+	// Without a filter, its cost depends on the number of ranges, not on the size of the topic.
 	ReadLast(context.Context, *v1.ReadLastRequest) (*v1.ReadLastResponse, error)
 }
 

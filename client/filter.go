@@ -1,0 +1,111 @@
+package client
+
+import (
+	"fmt"
+	"time"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	malachiv1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/filter"
+)
+
+// Filter selects records on the broker. All fields that are set must match, and bytes are compared
+// exactly. The zero value matches every record.
+type Filter struct {
+	// Key and KeyPrefix apply unless they are nil, and never match a record without a key. With Key,
+	// the broker reads only the ranges that can hold it.
+	Key, KeyPrefix []byte
+	// Headers must each be present, and are limited to 16. A nil Value matches any value.
+	Headers []Header
+	// Contains is a substring of the value.
+	Contains []byte
+	// UnescapeJSON also looks for Contains after decoding the JSON escape sequences in the value.
+	UnescapeJSON bool
+	// TimeFrom (inclusive) and TimeUntil (exclusive) bound Record.Time.
+	TimeFrom, TimeUntil time.Time
+}
+
+// IsZero reports whether the filter has no condition.
+func (f *Filter) IsZero() bool {
+	return f.Key == nil && f.KeyPrefix == nil && len(f.Headers) == 0 && len(f.Contains) == 0 &&
+		f.TimeFrom.IsZero() && f.TimeUntil.IsZero()
+}
+
+// Matcher returns a function that applies the filter in this process, for example to the records
+// of a consumer group. Its error wraps ErrInvalid or ErrTooLarge.
+func (f *Filter) Matcher() (func(*Record) bool, error) {
+	compiled, err := f.compile()
+	if err != nil {
+		return nil, err
+	}
+	return func(r *Record) bool { return matchRecord(compiled, r) }, nil
+}
+
+func matchRecord(f *filter.Filter, r *Record) bool {
+	stored := batch.Record{Key: r.Key, Value: r.Value, Time: storage.Time(r.Time.UnixNano())}
+	if f != nil && len(f.Headers) > 0 {
+		stored.Headers = toStoredHeaders(r.Headers)
+	}
+	return f.Match(&stored)
+}
+
+func toStoredHeaders(headers []Header) (out []batch.RecordHeader) {
+	for _, h := range headers {
+		out = append(out, batch.RecordHeader{Key: []byte(h.Key), Value: h.Value})
+	}
+	return out
+}
+
+// compile returns nil for the zero value. The client applies the result to all that it receives,
+// because a batch also holds other records, and older brokers ignore filters.
+func (f *Filter) compile() (*filter.Filter, error) {
+	if f.IsZero() {
+		return nil, nil
+	}
+	for _, h := range f.Headers {
+		if !utf8.ValidString(h.Key) {
+			return nil, fmt.Errorf("the filter's header key %q is not UTF-8: %w", h.Key, ErrInvalid)
+		}
+	}
+	bound := func(t time.Time) *storage.Time {
+		if t.IsZero() {
+			return nil
+		}
+		return filter.Bound(t.Unix(), t.Nanosecond())
+	}
+	out := &filter.Filter{
+		Key: f.Key, KeyPrefix: f.KeyPrefix, Headers: toStoredHeaders(f.Headers), Contains: f.Contains,
+		UnescapeJSON: f.UnescapeJSON, From: bound(f.TimeFrom), Until: bound(f.TimeUntil),
+	}
+	return out, out.Check()
+}
+
+func encodeFilter(f *filter.Filter) *malachiv1.Filter {
+	if f == nil {
+		return nil
+	}
+	payload := func(b []byte) *malachiv1.Payload {
+		if b == nil {
+			return nil
+		}
+		return &malachiv1.Payload{Form: &malachiv1.Payload_Data{Data: b}}
+	}
+	timestamp := func(t *storage.Time) *timestamppb.Timestamp {
+		if t == nil {
+			return nil
+		}
+		return timestamppb.New(time.Unix(0, int64(*t)))
+	}
+	m := &malachiv1.Filter{
+		Key: payload(f.Key), KeyPrefix: payload(f.KeyPrefix), Contains: payload(f.Contains),
+		UnescapeJson: f.UnescapeJSON, TimeFrom: timestamp(f.From), TimeUntil: timestamp(f.Until),
+	}
+	for _, h := range f.Headers {
+		m.Headers = append(m.Headers, &malachiv1.Header{Key: string(h.Key), Value: payload(h.Value)})
+	}
+	return m
+}

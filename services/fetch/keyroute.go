@@ -1,0 +1,91 @@
+package fetch
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"time"
+
+	"google.golang.org/protobuf/encoding/protojson"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/services/rpc/httperror"
+	"github.com/malachilog/malachi/storage"
+)
+
+// maxLookupTime is how long the key route starts further scans.
+const maxLookupTime = 10 * time.Second
+
+// Mount adds the HTTP route for the last record of a key to services.
+func Mount(services rpc.Services, s *Service) rpc.Services {
+	services.Routes = append(services.Routes, rpc.Route{
+		Pattern: "GET /v1/topics/{topic}/keys/{key...}", Limit: storage.LimitGuest, Serve: s.serveKey,
+		Fail: func(w http.ResponseWriter, _ *http.Request, err error) { httperror.WriteJSON(w, err, "") },
+	})
+	return services
+}
+
+func (s *Service) serveKey(w http.ResponseWriter, r *http.Request, _ func() ([]byte, error)) error {
+	ctx := r.Context()
+	ticket := admission.From(ctx)
+	w.Header().Set("Cache-Control", "no-store")
+	record, lost, err := s.findLastOfKey(ctx, r.PathValue("topic"), r.PathValue("key"), r.URL.Query().Get("before"))
+	if err == nil {
+		err = ticket.Sending(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	if lost {
+		w.Header().Set(rpc.GapHeader, v1.Gap_LOST.String())
+	}
+	if record == nil {
+		return rpc.Fail(v1.Reason_RECORD_NOT_FOUND, nil, "topic %s has no record with this key", r.PathValue("topic"))
+	}
+	body, err := protojson.Marshal(record)
+	if err != nil {
+		return fmt.Errorf("encode record: %w", err)
+	}
+	if !ticket.ReserveResponse(len(body)) { // a slow client holds it
+		return fmt.Errorf("no memory for the response: %w", storage.ErrOverloaded)
+	}
+	w.Header().Set("Content-Type", "application/json")
+	w.Header().Set("X-Content-Type-Options", "nosniff")
+	_, _ = w.Write(append(body, '\n')) // a failure means that the client has gone
+	ticket.Sent(ctx, len(body))
+	return nil
+}
+
+// findLastOfKey returns nil only after it has searched the key's whole history. lost reports that
+// the search has passed lost records.
+func (s *Service) findLastOfKey(
+	ctx context.Context, topic, key, before string,
+) (_ *v1.FetchedRecord, lost bool, _ error) {
+	req := &v1.ReadLastRequest{
+		Topic: topic, Before: before, Count: 1, Encoding: v1.Encoding_TEXT,
+		Filter: &v1.Filter{Key: &v1.Payload{Form: &v1.Payload_Data{Data: []byte(key)}}},
+	}
+	ticket, scanned := admission.From(ctx), 0
+	for deadline := time.Now().Add(maxLookupTime); ; {
+		page, err := s.ReadLast(ctx, req)
+		if err != nil {
+			return nil, false, err
+		}
+		scanned += int(page.GetScannedBytes())
+		ticket.Charge(scanned)
+		if lost = lost || len(page.GetGaps()) > 0; len(page.GetRecords()) > 0 {
+			return page.GetRecords()[0], lost, nil
+		}
+		if !page.GetHasOlder() {
+			return nil, lost, nil
+		}
+		if _, debt := ticket.Allowance(); debt > 0 || time.Now().After(deadline) {
+			return nil, false, rpc.Fail(v1.Reason_UNAVAILABLE, map[string]string{"before": page.GetStartCursor()},
+				"the lookup reached its time limit or the caller's read rate before it found the key: "+
+					"to continue, pass `before` of this error as a query parameter")
+		}
+		req.Before = page.GetStartCursor()
+	}
+}
