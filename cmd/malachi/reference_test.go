@@ -207,6 +207,7 @@ func limitsPage(*testing.T) string {
 	for _, l := range []storage.Limit{
 		storage.LimitRecord, storage.LimitKey, storage.LimitHeaders, storage.LimitHeaderKey, storage.LimitJSONDepth,
 		storage.LimitRecords, storage.LimitBatch, storage.LimitRequest, storage.LimitFields, storage.LimitCursor,
+		storage.LimitFilter, storage.LimitFilterHeaders,
 		storage.LimitGuest, storage.LimitBody, storage.LimitOTLPBytes, storage.LimitOTLPObjects,
 		metadata.LimitLabels, metadata.LimitLabelKey, metadata.LimitLabelValue,
 	} {

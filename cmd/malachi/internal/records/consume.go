@@ -1,7 +1,6 @@
 package records
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -21,14 +20,14 @@ import (
 )
 
 type consumeFlags struct {
-	from, until                       string
-	count, last                       int64
-	exitAtEnd, follow, failOnGap, raw bool
-	format, grep, key, cursorFile     string
-	merge                             flags.Choice
-	group, member                     string
-	fromGiven                         bool
-	session, workTimeout              time.Duration
+	from, until                  string
+	count, last                  int64
+	exitAtEnd, follow, failOnGap bool
+	grep, cursorFile             string
+	merge                        flags.Choice
+	group, member                string
+	fromGiven                    bool
+	session, workTimeout         time.Duration
 }
 
 var consumeHelp = `Print the records of topics, and wait for new ones until Ctrl-C. Use
@@ -43,6 +42,9 @@ includes "topic". On a terminal, control characters are escaped. A --format
 template can contain:
 
   ` + strings.Join(templateHelp[:], "\n  ") + `
+
+Without a group, the broker applies the filters, and of --grep the literal text
+at its start. To find the newest matches, use "malachi get" or "malachi search".
 
 Records are ordered per key. --merge sorts across ranges and topics: it reads
 everything first, and spills to $TMPDIR above ` + fmt.Sprint(mergeMemory>>20) + ` MiB.
@@ -60,7 +62,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		Use:               "consume TOPIC...",
 		ValidArgsFunction: completeTopics,
 		SuggestFor: []string{
-			"tail", "cat", "read", "get", "fetch", "subscribe", "sub", "follow", "watch", "export",
+			"tail", "cat", "read", "fetch", "subscribe", "sub", "follow", "watch", "export",
 		},
 		Short: "Read records",
 		Long:  consumeHelp,
@@ -78,12 +80,11 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		"or an append time such as 2026-01-31T12:00:00Z, yesterday or -15m")
 	fl.StringVar(&f.until, "until", "", "stop before this append `TIME`; a future time means now")
 	fl.VarP(flags.Count(&f.count, 0), "count", "n", "stop after `N` records of each topic")
-	fl.Var(flags.Count(&f.last, 0), "last", "start `N` records before the end; --key and --grep then select among them")
+	fl.Var(flags.Count(&f.last, 0), "last", "start `N` records before the end; filters then select among them")
 	fl.BoolVar(&f.exitAtEnd, "exit-at-end", false, "stop at the current end of the topic")
 	fl.BoolVar(&f.follow, "follow", false,
 		"wait for new records until Ctrl-C (the default without -n, --last, --until and --exit-at-end)")
 	fl.BoolVar(&f.failOnGap, "fail-on-gap", false, "fail if records have expired or were lost, instead of warning")
-	fl.StringVar(&f.key, "key", "", "only records with this key")
 	fl.StringVar(&f.grep, "grep", "", "only records whose value matches this regular `EXPRESSION`")
 	fl.StringVar(&f.cursorFile,
 		"cursor-file", "", "resume from, and save the position to, this `FILE`; a saved position overrides --from")
@@ -94,11 +95,9 @@ func newConsume(std terminal.Streams) *cobra.Command {
 	fl.Var(flags.Duration(&f.workTimeout, 0), "work-timeout",
 		"leave the group when the output blocks for this long, and rejoin when it drains; 0 means no limit")
 	fl.Var(&f.merge, "merge", "sort by producer timestamp or by append time; needs --exit-at-end or --until")
-	fl.StringVar(&f.format, "format", "", "output `TEMPLATE`, such as '%t %k %v'")
-	fl.BoolVar(&f.raw, "raw", false, "do not escape control characters on a terminal")
-	out := flags.Output(cmd, "output format", "text", "json")
+	parseFilter, output := flags.Filter(cmd), addOutputFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if err := f.validate(fl.Changed, out.Value); err != nil {
+		if err := f.validate(fl.Changed); err != nil {
 			return err
 		}
 		now := time.Now()
@@ -110,22 +109,32 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		keep, err := f.buildFilter(fl.Changed("key"))
+		filter, err := parseFilter(now)
 		if err != nil {
 			return err
 		}
-		format, err := f.recordFormat(out.Value, terminal.Is(std.Out), len(args) > 1)
+		keep, err := f.completeFilter(&filter)
+		if err != nil {
+			return err
+		}
+		format, err := output.recordFormat(terminal.Is(std.Out), len(args) > 1)
 		if err != nil {
 			return err
 		}
 		reportParsedTime(std.Err, "--from", f.from, now)
 		reportParsedTime(std.Err, "--until", f.until, now)
+		if f.last > 0 && keep != nil {
+			terminal.Say(std.Err, "malachi: filters select among the last %s; for the newest matches, "+
+				"use malachi get or malachi search", terminal.Count(f.last, "record"))
+		}
 		r := reader{
 			keep:   keep,
 			format: format,
 			count:  f.count,
 			last:   int(f.last),
-			config: client.ConsumeConfig{From: start, Until: until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap},
+			config: client.ConsumeConfig{
+				From: start, Until: until, ExitAtEnd: f.exitAtEnd, FailOnGap: f.failOnGap, Filter: filter,
+			},
 		}
 		return runConsume(cmd, std, args, f, r)
 	}
@@ -133,7 +142,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 }
 
 // validate rejects conflicting flags, and sets those that --last implies.
-func (f *consumeFlags) validate(given func(flag string) bool, output string) error {
+func (f *consumeFlags) validate(given func(flag string) bool) error {
 	if f.last > 0 && !f.follow {
 		if f.exitAtEnd = true; f.merge.Value == "" && f.count == 0 {
 			f.merge.Value = "arrival"
@@ -152,8 +161,6 @@ func (f *consumeFlags) validate(given func(flag string) bool, output string) err
 		return exit.Usage("--follow and --until are mutually exclusive")
 	case f.merge.Value != "" && (!f.hasFixedEnd() || f.count > 0):
 		return exit.Usage("--merge needs --exit-at-end or --until, and cannot be used with -n")
-	case f.format != "" && output == "json":
-		return exit.Usage("--format and -o json are mutually exclusive")
 	}
 	return f.checkGroup(given)
 }
@@ -166,40 +173,27 @@ func completeTopics(cmd *cobra.Command, _ []string, word string) ([]cobra.Comple
 // hasFixedEnd reports whether --exit-at-end or --until was given.
 func (f *consumeFlags) hasFixedEnd() bool { return f.exitAtEnd || f.until != "" }
 
-// buildFilter returns the predicate for --key and --grep, or nil if there is none.
-func (f *consumeFlags) buildFilter(keyed bool) (func(*client.Record) bool, error) {
-	if !keyed && f.grep == "" {
+// completeFilter adds the literal prefix of --grep to the broker's filter. It returns the predicate
+// for all filter flags, or nil if there are none. Only the predicate applies to a group.
+func (f *consumeFlags) completeFilter(filter *client.Filter) (func(*client.Record) bool, error) {
+	if filter.IsZero() && f.grep == "" {
 		return nil, nil
 	}
 	expression, err := regexp.Compile(f.grep)
 	if err != nil {
 		return nil, exit.Usage("--grep %q: %w", f.grep, err)
 	}
-	return func(r *client.Record) bool {
-		return (!keyed || r.Key != nil && string(r.Key) == f.key) && expression.Match(r.Value)
-	}, nil
-}
-
-// recordFormat returns the output formatter. The argument person says whether stdout is a terminal.
-func (f *consumeFlags) recordFormat(output string, person, severalTopics bool) (recordFormat, error) {
-	show := func(b []byte) []byte { return b }
-	if person && !f.raw {
-		show = terminal.Visible
-	}
-	if output == "json" {
-		return jsonFormat(show, severalTopics), nil
-	}
-	return textFormat(cmp.Or(f.format, "%v"), show)
+	literal, _ := expression.LiteralPrefix()
+	filter.Contains = []byte(literal)
+	match, err := filter.Matcher()
+	return func(r *client.Record) bool { return match(r) && expression.Match(r.Value) }, err
 }
 
 // parseUntil reads --until.
 func parseUntil(s string, now time.Time) (client.Start, error) {
-	if s == "" {
-		return client.Start{}, nil
-	}
-	t, err := parseTime(s, now)
-	if err != nil {
-		return client.Start{}, exit.Usage("--until %q: %w", s, err)
+	t, err := flags.OptionalTime("--until", s, now)
+	if err != nil || s == "" {
+		return client.Start{}, err
 	}
 	return client.At(t), nil
 }

@@ -2,6 +2,7 @@ package records
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"strconv"
@@ -9,16 +10,48 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 )
 
 // recordFormat appends the output form of a record to b.
 type recordFormat func(b []byte, topic string, r *client.Record) ([]byte, error)
+
+// outputFlags say how a command prints records.
+type outputFlags struct {
+	template string
+	raw      bool
+	kind     *flags.Choice
+}
+
+func addOutputFlags(cmd *cobra.Command) *outputFlags {
+	f := &outputFlags{kind: flags.Output(cmd, "output format", "text", "json")}
+	cmd.Flags().StringVar(&f.template, "format", "", "output `TEMPLATE`, such as '%t %k %v'")
+	cmd.Flags().BoolVar(&f.raw, "raw", false, "do not escape control characters on a terminal")
+	return f
+}
+
+// recordFormat returns the output formatter. The argument person says whether stdout is a terminal.
+func (f *outputFlags) recordFormat(person, severalTopics bool) (recordFormat, error) {
+	show := func(b []byte) []byte { return b }
+	if person && !f.raw {
+		show = terminal.Visible
+	}
+	if f.kind.Value != "json" {
+		return textFormat(cmp.Or(f.template, "%v"), show)
+	}
+	if f.template != "" {
+		return nil, exit.Usage("--format and -o json are mutually exclusive")
+	}
+	return jsonFormat(show, severalTopics), nil
+}
 
 // recordField extracts the value of a template placeholder.
 type recordField func(topic string, r *client.Record) []byte

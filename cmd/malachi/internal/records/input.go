@@ -24,6 +24,7 @@ type input struct {
 	csv       *textinput.CSV // set by open
 	keySep    string
 	keyField  string
+	timeField string
 	template  client.Record // key and headers of all records
 }
 
@@ -42,7 +43,7 @@ type lineReader interface {
 func (in *input) open(r io.Reader) lineReader {
 	if in.format == "csv" {
 		in.csv = textinput.NewCSV(r, in.separator, in.keyField)
-		in.csv.Unquoted = in.unquoted
+		in.csv.Unquoted, in.csv.TimeColumn = in.unquoted, in.timeField
 		return in.csv
 	}
 	return textinput.NewLines(r, in.maxLineBytes(), in.raw)
@@ -60,6 +61,21 @@ func (in *input) maxLineBytes() int {
 // parseLine converts a line to a record that shares its memory. It returns errBlank for a line to
 // ignore.
 func (in *input) parseLine(line []byte) (client.Record, error) {
+	r, err := in.parseContent(line)
+	switch {
+	case in.timeField == "" || err != nil:
+	case in.format == "csv":
+		r.Time, err = in.csv.Time()
+	case len(bytes.TrimSpace(line)) == 0:
+		err = errBlank
+	default:
+		r.Time, err = textinput.TimeField(r.Value, in.timeField)
+	}
+	return r, err
+}
+
+// parseContent is parseLine without --time-field.
+func (in *input) parseContent(line []byte) (client.Record, error) {
 	r := in.template
 	r.Value = line
 	switch {

@@ -3,6 +3,7 @@ package records
 import (
 	"errors"
 	"fmt"
+	"io"
 	"reflect"
 	"strings"
 	"testing"
@@ -59,6 +60,44 @@ func TestKeysAreExtractedFromLines(t *testing.T) {
 		}
 		if got != c.key {
 			t.Errorf("%s: key %s, want %s", c.line, got, c.key)
+		}
+	}
+}
+
+func TestTimesAreExtractedFromLines(t *testing.T) {
+	for _, c := range []struct {
+		in         input
+		text, want string
+	}{
+		{input{}, "{\"at\":1769860800}\n \n{}\ntext", "@1769860800 blank invalid invalid"},
+		{input{keyField: "id"}, "{\"at\":1769860800,\"id\":7}\n{\"at\":1769860800}", "7@1769860800 invalid"},
+		{input{keySep: ":"}, "k:{\"at\":1769860800}\nk:", "k@1769860800 invalid"},
+		{input{format: "csv", keyField: "id"}, "id,at\n1,\n2\n3,2026-01-31 12:00", "invalid invalid 3@1769860800"},
+		{input{format: "csv"}, "id\n1", `the header has no column "at" for the time; its columns are ["id"]`},
+	} {
+		c.in.timeField = "at"
+		var got []string
+		for lines, more := c.in.open(strings.NewReader(c.text)), true; more; {
+			var r client.Record
+			line, err := lines.Next()
+			if err == nil {
+				r, err = c.in.parseLine(line)
+			}
+			switch {
+			case err == nil:
+				got = append(got, fmt.Sprintf("%s@%d", r.Key, r.Time.Unix()))
+			case errors.Is(err, errBlank):
+				got = append(got, "blank")
+			case isLineError(err):
+				got = append(got, "invalid")
+			case errors.Is(err, io.EOF):
+				more = false
+			default:
+				got, more = append(got, err.Error()), false
+			}
+		}
+		if strings.Join(got, " ") != c.want {
+			t.Errorf("%q: got %q, want %s", c.text, got, c.want)
 		}
 	}
 }

@@ -33,7 +33,7 @@ const stopGrace = 10 * time.Second
 
 type produceFlags struct {
 	file, key, keySep, keyField string
-	separator                   string
+	separator, timeField        string
 	headers                     []string
 	raw, spread                 bool
 	format, onError, quote      flags.Choice
@@ -43,7 +43,7 @@ type produceFlags struct {
 
 // Commands returns the produce, consume, copy and group commands.
 func Commands(std terminal.Streams) []*cobra.Command {
-	return []*cobra.Command{newProduce(std), newConsume(std), newCopy(std), newGroup(std)}
+	return []*cobra.Command{newProduce(std), newConsume(std), newGet(std), newSearch(std), newCopy(std), newGroup(std)}
 }
 
 func newProduce(std terminal.Streams) *cobra.Command {
@@ -60,12 +60,15 @@ func newProduce(std terminal.Streams) *cobra.Command {
 
 Byte order marks and line endings are removed, and UTF-16 is converted to UTF-8.
 Other encodings are stored unchanged with a warning. An empty line becomes an
-empty value, or is ignored with --key-sep, --key-field and --input json.
-Compressed files, archives, other common binary files and JSON that spans lines
-are refused, unless --raw is given.
+empty value, or is ignored with --key-sep, --key-field, --time-field and
+--input json. Compressed files, archives, other common binary files and JSON
+that spans lines are refused, unless --raw is given.
 
 With --input csv, the first row names the columns, and each further row becomes
 a JSON object of strings. Quoted cells may contain separators and newlines.
+
+--time-field accepts RFC 3339 and similar formats, and Unix times in seconds,
+milliseconds, microseconds or nanoseconds. A time without a zone is UTC.
 
 Input order is preserved within each range, and all records without a key go to
 one range, unless --spread is given.
@@ -80,6 +83,7 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 			"  malachi produce orders --file orders.txt --key-sep : --header source=import\n" +
 			"  malachi produce orders --file orders.jsonl --key-field customer.id\n" +
 			"  malachi produce orders --file orders.csv --input csv --key-field id\n" +
+			"  malachi produce logs --file app.jsonl --time-field time\n" +
 			"  tail -F app.log | malachi produce logs --on-error skip",
 		Args: flags.OneArg("topic"),
 	}
@@ -94,6 +98,7 @@ only some were stored. A record with an unknown outcome may be in the topic.`,
 		"",
 		"take the key from this JSON `FIELD`, such as id or user.id, or CSV column",
 	)
+	fl.StringVar(&f.timeField, "time-field", "", "take the timestamp from this JSON `FIELD` or CSV column")
 	fl.Var(&f.format, "input", "text for values, json for records from consume -o json, or csv for a table")
 	fl.StringVar(
 		&f.separator,
@@ -144,6 +149,10 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 		return nil, exit.Usage("--key-sep is empty: give the separator between key and value")
 	case cmd.Flags().Changed("key-field") && f.keyField == "":
 		return nil, exit.Usage("--key-field is empty: name the field that holds the key")
+	case cmd.Flags().Changed("time-field") && f.timeField == "":
+		return nil, exit.Usage("--time-field is empty: name the field that holds the time")
+	case f.timeField != "" && f.format.Value == "json":
+		return nil, exit.Usage("--time-field and --input json are mutually exclusive: omit --input for JSON Lines")
 	case cmd.Flags().Changed("key"):
 		r.Key = []byte(f.key) // empty is a key too
 	}
@@ -159,7 +168,7 @@ func (f *produceFlags) input(cmd *cobra.Command) (*input, error) {
 	}
 	expand := strings.NewReplacer(`\t`, "\t", `\0`, "\x00").Replace // shells do not expand these escapes
 	in := &input{format: f.format.Value, raw: f.raw, keySep: expand(f.keySep), keyField: f.keyField, template: r}
-	in.unquoted = f.quote.Value == "none"
+	in.unquoted, in.timeField = f.quote.Value == "none", f.timeField
 	if separator := expand(f.separator); len(separator) > 1 || strings.ContainsAny(separator, "\" \r\n\x00") {
 		return nil, exit.Usage(`--separator %q: want one character, such as ; or | or \t`, f.separator)
 	} else if separator != "" {

@@ -35,6 +35,8 @@ type reader struct {
 	consumer *client.Consumer
 	n        int64 // records that were written
 	damaged  int
+	saved    string // the cursor that was saved last, at savedAt
+	savedAt  time.Time
 	record   client.Record // reused, as is line, to avoid an allocation per record
 	line     []byte
 }
@@ -76,6 +78,9 @@ func readTopics(ctx context.Context, topics []string, as reader, from *cursorFil
 			if err := r.seekLast(ctx); err != nil {
 				return nil, err
 			}
+		}
+		if r.cursors != nil && !r.config.Filter.IsZero() {
+			r.config.OnPage = r.saveScanProgress
 		}
 		var err error
 		if r.consumer, err = r.session.Consume(topic, r.config); err != nil {
@@ -170,11 +175,20 @@ func (r *reader) writeItem(record client.Record, failure error) (enough bool, er
 	return r.n == r.count, nil
 }
 
+// saveScanProgress saves a cursor that the broker's filter has advanced.
+func (r *reader) saveScanProgress() error {
+	if time.Since(r.savedAt) < saveEvery || r.consumer.Cursor() == r.saved {
+		return nil
+	}
+	return r.saveCursor()
+}
+
 func (r *reader) saveCursor() error {
 	if err := r.flush(); err != nil {
 		return err
 	}
-	return r.cursors.save(r.topic, r.consumer.Cursor())
+	r.saved, r.savedAt = r.consumer.Cursor(), time.Now()
+	return r.cursors.save(r.topic, r.saved)
 }
 
 // explainReadError adds advice to API errors and interrupts, and returns local errors unchanged.

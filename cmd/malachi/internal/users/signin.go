@@ -53,6 +53,10 @@ func identityTable(me *v1.WhoAmIResponse) func(row func(...any)) {
 		row("USER", "CREDENTIAL", "SUBJECT", "EXPIRES", "ACCESS MODE", "GRANTS")
 		row(strings.Join(me.GetUsers(), ","), cmp.Or(kinds[me.GetCredential()], "none"), me.GetSubject(),
 			me.GetExpireTime(), formatMode(me.GetMode()), formatGrants(me.GetGrants()))
+		if me.GetReadKeys() != nil {
+			row()
+			row(describeKeyLimit(me.GetReadKeys()))
+		}
 		if matchesNoUser(me) {
 			row()
 			row("No user has a condition that this token meets. An admin can add one with")

@@ -2,6 +2,8 @@ package users
 
 import (
 	"context"
+	"fmt"
+	"slices"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -13,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/internal/values"
+	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/gate"
 )
 
@@ -24,7 +27,8 @@ for a web page. Send it like a key. "malachi produce" and the Go producer need a
 key, because a token cannot send batches.
 
 ` + patternHelp,
-		Example: "  malachi token create --read shop.orders --for 15m --subject ann",
+		Example: "  malachi token create --read shop.orders --for 15m --subject ann\n" +
+			"  malachi token create --read shop.orders --record-key-prefix ann/",
 	}
 	f := addGrantFlags(cmd)
 	var lifetime time.Duration
@@ -32,6 +36,8 @@ key, because a token cannot send batches.
 	cmd.Flags().Var(flags.Duration(&lifetime, 15*time.Minute), "for", "lifetime of the token: 1s to 12h")
 	cmd.Flags().StringVar(&req.Subject, "subject", "", "`NAME` of the token's holder, for the audit log")
 	cmd.Flags().BoolVar(&req.AllGrants, "all-grants", false, "give the token all grants of your user")
+	cmd.Flags().String("record-key", "", "limit --read to records with this `KEY`")
+	cmd.Flags().String("record-key-prefix", "", "limit --read to records whose key starts with this `TEXT`")
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = withSession(func(ctx context.Context, s *session.Session, _ []string) error {
 		grants, err := f.parse()
@@ -45,6 +51,9 @@ key, because a token cannot send batches.
 		case len(grants) > 0:
 			req.Grants = gate.GrantsToProto(grants)
 		}
+		if err := limitKeys(cmd, req, grants); err != nil {
+			return err
+		}
 		req.Lifetime = durationpb.New(lifetime)
 		resp, err := session.AskAccess(ctx, s, "create token", api.CreateToken, req)
 		if err != nil {
@@ -54,4 +63,32 @@ key, because a token cannot send batches.
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) { row(resp.GetToken()) })
 	})
 	return flags.Group("token", "Create short-lived tokens", cmd)
+}
+
+// limitKeys applies --record-key or --record-key-prefix to a request.
+func limitKeys(cmd *cobra.Command, req *v1.CreateTokenRequest, grants access.Grants) error {
+	key, prefix := cmd.Flag("record-key"), cmd.Flag("record-key-prefix")
+	switch {
+	case !key.Changed && !prefix.Changed:
+		return nil
+	case key.Changed && prefix.Changed:
+		return exit.Usage("--record-key and --record-key-prefix are mutually exclusive")
+	case req.GetAllGrants() || slices.ContainsFunc(grants, func(g access.Grant) bool { return g.Action != access.Read }):
+		return exit.Usage("a token that is limited to some keys can have only --read grants: create two tokens")
+	}
+	text := &v1.Payload{Form: &v1.Payload_Data{Data: []byte(key.Value.String() + prefix.Value.String())}}
+	req.ReadKeys = &v1.ReadKeys{Topics: req.GetGrants().GetRead(), Keys: &v1.ReadKeys_Key{Key: text}}
+	if req.Grants = nil; prefix.Changed {
+		req.ReadKeys.Keys = &v1.ReadKeys_KeyPrefix{KeyPrefix: text}
+	}
+	return nil
+}
+
+// describeKeyLimit returns a sentence for whoami.
+func describeKeyLimit(m *v1.ReadKeys) string {
+	relation, key := "is", m.GetKey()
+	if key == nil {
+		relation, key = "starts with", m.GetKeyPrefix()
+	}
+	return fmt.Sprintf("The token reads only records whose key %s %q.", relation, key.GetText()+string(key.GetData()))
 }

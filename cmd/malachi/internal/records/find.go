@@ -1,0 +1,188 @@
+package records
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"iter"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+)
+
+func newGet(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "get TOPIC KEY", Short: "Print the last record of a key",
+		Long: `Print the last record of a key, or with --history all of its retained records,
+oldest first. The broker scans only the ranges that can hold the key.
+
+The output formats are those of consume. Exit code 3 means that the topic or the
+record does not exist. An incomplete lookup has another exit code. Records that
+were declared lost are skipped with a warning.`,
+		Example:           "  malachi get orders anna\n  malachi get orders anna --history --format '%a %v'",
+		Args:              flags.TopicAnd("key", 1),
+		ValidArgsFunction: session.CompleteTopic,
+	}
+	history := cmd.Flags().Bool("history", false, "print all records of the key")
+	output := addOutputFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		f := finder{std: std, output: output, topic: args[0]}
+		key := []byte(args[1])
+		n, err := f.run(cmd, func(ctx context.Context, c *client.Client) iter.Seq2[client.Record, error] {
+			if *history {
+				return c.History(ctx, f.topic, key, client.HistoryConfig{OnGap: f.reportGap})
+			}
+			return f.search(ctx, c, client.SearchConfig{Filter: client.Filter{Key: key}, Limit: 1})
+		})
+		if err == nil && n == 0 {
+			return fmt.Errorf("topic %s has no record with the key %q: %w", f.topic, key, exit.ErrNothingHere)
+		}
+		return err
+	}
+	return cmd
+}
+
+func newSearch(std terminal.Streams) *cobra.Command {
+	cmd := &cobra.Command{
+		Use: "search TOPIC TEXT", Short: "Find records that contain a text, newest first",
+		SuggestFor: []string{"find", "grep"},
+		Long: `Print the records whose value contains TEXT, newest first. The broker scans the
+topic, and sends only the matches. The comparison is case-sensitive, and also
+finds text that JSON has escaped. An empty TEXT matches every value.
+
+--from and --until refer to append times, and limit what is scanned.
+--time-from and --time-until refer to the records' own timestamps.
+
+The output formats are those of consume. Exit code 3 means that the topic does
+not exist or that no record matches, and 7 that the search was interrupted.`,
+		Example: "  malachi search logs req-4711 -n 1\n" +
+			"  malachi search logs timeout --from -1h --key-prefix api- --format '%t %k %v'",
+		Args:              flags.TopicAnd("text", 1),
+		ValidArgsFunction: session.CompleteTopic,
+	}
+	var cfg client.SearchConfig
+	fl := cmd.Flags()
+	from := fl.String("from", "", "search back to this append `TIME`, such as yesterday or -15m")
+	until := fl.String("until", "", "start before this append `TIME`")
+	fl.VarP(flags.Count(&cfg.Limit, 0), "count", "n", "stop after `N` matches")
+	parseFilter, output := flags.Filter(cmd), addOutputFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
+		if fl.Changed("count") && cfg.Limit < 1 {
+			return exit.Usage("-n %d: want at least 1", cfg.Limit)
+		}
+		now := time.Now()
+		if cfg.Filter, err = parseFilter(now); err != nil {
+			return err
+		}
+		if cfg.From, err = flags.OptionalTime("--from", *from, now); err != nil {
+			return err
+		}
+		if cfg.Until, err = flags.OptionalTime("--until", *until, now); err != nil {
+			return err
+		}
+		reportParsedTime(std.Err, "--from", *from, now)
+		reportParsedTime(std.Err, "--until", *until, now)
+		f := finder{std: std, output: output, topic: args[0]}
+		cfg.Filter.Contains, cfg.Filter.UnescapeJSON = []byte(args[1]), true
+		n, err := f.run(cmd, func(ctx context.Context, c *client.Client) iter.Seq2[client.Record, error] {
+			return f.search(ctx, c, cfg)
+		})
+		if err == nil && n == 0 {
+			return fmt.Errorf("no record of topic %s matches: %w", f.topic, exit.ErrNothingHere)
+		}
+		if err == nil && n == cfg.Limit {
+			terminal.Say(std.Err, "malachi: stopped after %s; older ones may match too", terminal.Count(n, "record"))
+		}
+		return err
+	}
+	return cmd
+}
+
+// finder prints the results of get and search.
+type finder struct {
+	std    terminal.Streams
+	output *outputFlags
+	topic  string
+
+	out      *recordWriter
+	progress string // how far the search has come
+	shown    bool   // the progress line is on the terminal
+}
+
+// run prints the records of find, and returns their number.
+func (f *finder) run(
+	cmd *cobra.Command, find func(context.Context, *client.Client) iter.Seq2[client.Record, error],
+) (n int, err error) {
+	format, err := f.output.recordFormat(terminal.Is(f.std.Out), false)
+	if err != nil {
+		return 0, err
+	}
+	s, err := session.Open(cmd, client.Config{})
+	if err != nil {
+		return 0, err
+	}
+	defer s.Quit()
+	ctx := cmd.Context()
+	if err := s.Check(ctx, f.topic, session.CallTimeout); err != nil {
+		return 0, err
+	}
+	f.out = newRecordWriter(f.std.Out, chooseBufferSize(f.std.Out, false))
+	defer f.clearProgress()
+	var line []byte
+	for r, err := range find(ctx, s.Client) {
+		if f.clearProgress(); err != nil {
+			_ = f.out.flush() // the failed search is the more useful error
+			return n, f.explainFailure(ctx, s, cmd.Name(), err)
+		}
+		if line, err = format(line[:0], f.topic, &r); err == nil {
+			err = f.out.write(line)
+		}
+		if err != nil {
+			return n, err
+		}
+		n++
+	}
+	return n, f.out.flush()
+}
+
+func (f *finder) search(ctx context.Context, c *client.Client, cfg client.SearchConfig) iter.Seq2[client.Record, error] {
+	cfg.OnGap, cfg.OnProgress = f.reportGap, f.showProgress
+	return c.Search(ctx, f.topic, cfg)
+}
+
+func (f *finder) reportGap(g client.Gap) {
+	f.clearProgress()
+	terminal.Say(f.std.Err, "malachi: gap: %s", gapText(g))
+}
+
+func (f *finder) explainFailure(ctx context.Context, s *session.Session, op string, err error) error {
+	if f.progress != "" {
+		terminal.Say(f.std.Err, "malachi: %s; older records were not searched", f.progress)
+	}
+	if ctx.Err() != nil {
+		return fmt.Errorf("%s: %w: %w", op, exit.ErrPartly, exit.ErrInterrupted)
+	}
+	return explainReadError(ctx, s, op, err)
+}
+
+func (f *finder) showProgress(reached time.Time, scanned int64) {
+	f.progress = fmt.Sprintf("searched %s, back to %s",
+		terminal.Size(uint64(scanned)), reached.Local().Format(time.RFC3339))
+	if f.shown = terminal.Is(f.std.Err); f.shown {
+		f.out.recordError(f.out.flushNow()) // records must not follow on the same line
+		_, _ = io.WriteString(f.std.Err, terminal.ClearLine+f.progress)
+	}
+}
+
+func (f *finder) clearProgress() {
+	if f.shown {
+		f.shown = false
+		_, _ = io.WriteString(f.std.Err, terminal.ClearLine)
+	}
+}
