@@ -28,6 +28,7 @@ var scenarios = []struct {
 	{"errors", errorsAreTyped},
 	{"latest", latestSkipsOnlyOldRecords},
 	{"cursor", cursorsResumeAndReportGaps},
+	{"filters", filtersSelectRecords},
 	{"lost-response", lostResponsesRepeatNothing},
 	{"split-and-merge", resendsSurviveSplitsAndMerges},
 	{"rebalance", rebalancesRepeatNothing},

@@ -99,6 +99,9 @@ func (j *job) perform(ctx context.Context) error {
 		return j.produce(ctx)
 	case "consume":
 		cfg := client.ConsumeConfig{MaxRecords: j.MaxRecords, ExitAtEnd: j.ExitAtEnd, FailOnGap: true}
+		if j.Filter != nil {
+			cfg.Filter = convertFilter(j.Filter)
+		}
 		if j.Latest {
 			cfg.From = client.Latest()
 		} else if j.Cursor != "" {
@@ -110,6 +113,14 @@ func (j *job) perform(ctx context.Context) error {
 		}
 		defer func() { j.Cursor = c.CursorAtPage() }()
 		return j.loop(ctx, c.Records(ctx))
+	case "get":
+		r, found, err := j.client.Get(ctx, j.Topic, j.Filter.Key)
+		if !found {
+			return err
+		}
+		return j.handleRecord(ctx, r)
+	case "history":
+		return j.loop(ctx, j.client.History(ctx, j.Topic, j.Filter.Key, client.HistoryConfig{}))
 	case "flush":
 		return j.flush(ctx)
 	case "group":
@@ -125,6 +136,20 @@ func (j *job) perform(ctx context.Context) error {
 		return j.benchConsume(ctx)
 	}
 	return fmt.Errorf("unknown op %q", j.Op)
+}
+
+func convertFilter(f *protocol.Filter) client.Filter {
+	out := client.Filter{Key: f.Key, KeyPrefix: f.KeyPrefix, Contains: f.Contains}
+	for _, h := range f.Headers {
+		out.Headers = append(out.Headers, client.Header(h))
+	}
+	if f.FromMs != 0 {
+		out.TimeFrom = time.UnixMilli(f.FromMs)
+	}
+	if f.UntilMs != 0 {
+		out.TimeUntil = time.UnixMilli(f.UntilMs)
+	}
+	return out
 }
 
 func (j *job) nextRecords() (records []client.Record) {

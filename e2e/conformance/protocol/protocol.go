@@ -8,7 +8,7 @@
 //	interrupt   in the background; the reply comes when there is an Action to apply
 //	credential  whenever the SDK asks for one; the reply has the Token
 //	next        produce, flush: after the last records have a result; no Records end the job
-//	record      consume, group, subscribe: from the handler, which then applies the Action
+//	record      all ops that read: from the handler, which then applies the Action
 //	batch       group with BatchRecords: like record, with Records
 //	ready       benchmarks: the clock starts
 //	end         last, with the Error that ended the job, if any
@@ -21,8 +21,8 @@ import (
 
 // Job is one use of an SDK.
 type Job struct {
-	// Op is produce, flush, consume, group (named "g"), create (the topic), subscribe (only
-	// TypeScript), bench-produce, bench-consume or bench-group (not in Go).
+	// Op is produce, flush, consume, get, history, group (named "g"), create (the topic), subscribe
+	// (only TypeScript), bench-produce, bench-consume or bench-group (not in Go).
 	//
 	// A flush job buffers the records of each reply without a callback, flushes, and ignores a
 	// failure. It ends with the result of one more flush.
@@ -39,6 +39,8 @@ type Job struct {
 	Cursor    string `json:"cursor"`
 	ExitAtEnd bool   `json:"exitAtEnd"`
 	Latest    bool   `json:"latest"`
+	// Filter applies to consume. For get and history, it holds the key.
+	Filter *Filter `json:"filter,omitempty"`
 	// These apply to group. Name is the member's static name, and Manual selects manual commits.
 	Name   string `json:"name"`
 	Manual bool   `json:"manual"`
@@ -56,6 +58,16 @@ type Job struct {
 	// Count is the number of 1 KiB records in a benchmark. They are slices of the first value in
 	// the reply to next, with 1,000 keys.
 	Count int `json:"count"`
+}
+
+// Filter selects records. A nil slice or a time of 0 is no condition.
+type Filter struct {
+	Key       []byte   `json:"key"`
+	KeyPrefix []byte   `json:"keyPrefix"`
+	Headers   []Header `json:"headers,omitempty"`
+	Contains  []byte   `json:"contains"`
+	FromMs    int64    `json:"fromMs"`
+	UntilMs   int64    `json:"untilMs"`
 }
 
 // Event is a message from an adapter.

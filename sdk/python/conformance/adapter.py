@@ -73,6 +73,14 @@ class Job:
         for record in self.consumer:
             self.handle(record)
 
+    def get(self) -> None:
+        if record := self.client.get(self.topic, b64decode(self.job["filter"]["key"])):
+            self.handle(record)
+
+    def history(self) -> None:
+        for record in self.client.history(self.topic, b64decode(self.job["filter"]["key"])):
+            self.handle(record)
+
     def group(self) -> None:
         with self.member as member:
             if self.job.get("maxAttempts"):

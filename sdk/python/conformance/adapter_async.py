@@ -91,6 +91,14 @@ class Job:
         async for record in self.consumer:
             await self.handle(record)
 
+    async def get(self) -> None:
+        if record := await self.client.get(self.topic, b64decode(self.job["filter"]["key"])):
+            await self.handle(record)
+
+    async def history(self) -> None:
+        async for record in self.client.history(self.topic, b64decode(self.job["filter"]["key"])):
+            await self.handle(record)
+
     async def group(self) -> None:
         async with self.member as member:
             if self.job.get("maxAttempts"):

@@ -3,9 +3,10 @@
 import json
 import urllib.request
 from base64 import b64decode, b64encode
+from datetime import UTC, datetime
 from typing import Any
 
-from malachi import Code, MalachiError, Record
+from malachi import Code, Filter, MalachiError, Record
 
 Message = dict[str, Any]
 
@@ -22,7 +23,25 @@ def consumer_options(job: Message) -> Message:
         "max_records": job["maxRecords"],
         "exit_at_end": job["exitAtEnd"],
         "fail_on_gap": True,
+        "filter": decode_filter(job["filter"]) if "filter" in job else None,
     }
+
+
+def decode_filter(fields: Message) -> Filter:
+    def data(text: str | None) -> bytes | None:
+        return None if text is None else b64decode(text)
+
+    def time(ms: int) -> datetime | None:
+        return datetime.fromtimestamp(ms / 1000, UTC) if ms else None
+
+    return Filter(
+        key=data(fields["key"]),
+        key_prefix=data(fields["keyPrefix"]),
+        headers=[(header["key"], data(header["value"])) for header in fields.get("headers", [])],
+        contains=data(fields["contains"]),
+        time_from=time(fields["fromMs"]),
+        time_until=time(fields["untilMs"]),
+    )
 
 
 def member_options(job: Message) -> Message:

@@ -12,7 +12,7 @@ import {
 } from "@malachilog/client";
 
 interface Job {
-  op: "produce" | "flush" | "consume" | "group" | "subscribe" | "create" | `bench-${"produce" | "consume" | "group"}`;
+  op: "produce" | "flush" | "consume" | "get" | "history" | "group" | "subscribe" | "create" | `bench-${"produce" | "consume" | "group"}`;
   servers: string[];
   protocol: "connect" | "grpc-web";
   discovery: boolean;
@@ -22,6 +22,7 @@ interface Job {
   cursor: string;
   exitAtEnd: boolean;
   latest: boolean;
+  filter?: WireFilter;
   name: string;
   manual: boolean;
   commitAfterLoop: boolean;
@@ -31,6 +32,15 @@ interface Job {
   maxAttempts: number;
   deadLetterTopic: string;
   count: number;
+}
+
+interface WireFilter {
+  key: string | null;
+  keyPrefix: string | null;
+  contains: string | null;
+  headers?: { key: string; value: string | null }[];
+  fromMs: number;
+  untilMs: number;
 }
 
 interface WireRecord {
@@ -63,6 +73,18 @@ const decode = ({ key, value, headers = [] }: WireRecord) => ({
   headers: headers.map((header) => ({ key: header.key, value: fromBase64(header.value) })),
 });
 
+function decodeFilter({ key, keyPrefix, contains, headers, fromMs, untilMs }: WireFilter) {
+  const bytes = (data: string | null) => (data === null ? undefined : fromBase64(data));
+  return {
+    key: bytes(key),
+    keyPrefix: bytes(keyPrefix),
+    contains: bytes(contains),
+    headers: headers?.map((header) => ({ key: header.key, value: bytes(header.value) })),
+    timeFrom: fromMs ? new Date(fromMs) : undefined,
+    timeUntil: untilMs ? new Date(untilMs) : undefined,
+  };
+}
+
 function describe(error: unknown) {
   if (!(error instanceof MalachiError)) return { message: String(error) };
   return {
@@ -89,7 +111,8 @@ export async function runJob(url: string): Promise<void> {
     commit: job.manual ? "manual" : "auto",
     ...(output && { beforeCommit: () => output.flush() }),
   });
-  const consumer = new Consumer(client, topic, { ...options, cursor: job.cursor, failOnGap: true });
+  const filter = job.filter && decodeFilter(job.filter);
+  const consumer = new Consumer(client, topic, { ...options, cursor: job.cursor, failOnGap: true, filter });
   const act = async ({ action }: Reply, records: readonly Payload[] = []): Promise<void> => {
     if (action === "throw") throw new Error("the handler failed");
     if (action === "cancel") abort.abort();
@@ -116,6 +139,13 @@ export async function runJob(url: string): Promise<void> {
     },
     async consume() {
       for await (const record of consumer) await handle(record);
+    },
+    async get() {
+      const record = await client.get(topic, filter?.key as Uint8Array);
+      if (record) await handle(record);
+    },
+    async history() {
+      for await (const record of client.history(topic, filter?.key as Uint8Array)) await handle(record);
     },
     async group() {
       const { maxAttempts, deadLetterTopic } = job;

@@ -1,9 +1,13 @@
 import type { DescService } from "@bufbuild/protobuf";
 import { MethodOptions_IdempotencyLevel } from "@bufbuild/protobuf/wkt";
 import { createClient, type Client as ServiceClient, type Transport } from "@connectrpc/connect";
-import { checkOptions } from "./arguments.js";
+import { checkName, checkOptions } from "./arguments.js";
 import { type ClientInput, Connection } from "./connection.js";
+import { Consumer, type HistoryOptions } from "./consumer.js";
 import { invalid } from "./errors.js";
+import { copyBytes } from "./filter.js";
+import { findLast, type GetOptions } from "./lookup.js";
+import type { ConsumerRecord } from "./records.js";
 import { follow } from "./wait.js";
 
 /**
@@ -18,6 +22,20 @@ export class Client {
   constructor(options: ClientInput) {
     this.connection = new Connection(options);
     this.#transport = failoverTransport(this.connection);
+  }
+
+  /**
+   * Returns the last record of a key, or `undefined` if the topic retains none. It reflects every
+   * write that was acknowledged before the call. An incomplete lookup throws.
+   */
+  async get(topic: string, key: Uint8Array | string, options: GetOptions = {}): Promise<ConsumerRecord | undefined> {
+    return findLast(this.connection, checkName("topic", topic), copyBytes("key", key), options);
+  }
+
+  /** Returns a consumer of a key's records, oldest first, up to the end as of its loop's start. */
+  history(topic: string, key: Uint8Array | string, options: HistoryOptions = {}): Consumer {
+    const filter = { key: copyBytes("key", key) };
+    return new Consumer(this, topic, { ...checkOptions(options), filter, exitAtEnd: true });
   }
 
   /**

@@ -69,6 +69,8 @@ export class Connection {
   readonly logger: Logger;
   readonly tracer: Tracer | undefined;
   readonly inBrowser = "document" in globalThis || "WorkerGlobalScope" in globalThis;
+  /** Discovery is on, but no response has listed the brokers yet. */
+  needsDiscovery: boolean;
   readonly #connect: (baseUrl: string, compressor?: Compressor) => Transport;
   readonly #brokers: Brokers;
   readonly #credential: CredentialCache | undefined;
@@ -104,7 +106,7 @@ export class Connection {
     if (typeof this.#zone !== "string" || /[^ -~]/.test(this.#zone)) {
       throw invalid("zone is not printable ASCII: use a name such as us-east-1a");
     }
-    this.#discovery = options.discovery ?? !this.inBrowser;
+    this.needsDiscovery = this.#discovery = options.discovery ?? !this.inBrowser;
     this.#credential = credential === undefined ? undefined : new CredentialCache(credential, this.requestTimeoutMs);
     this.#brokers = new Brokers(
       options.servers,
@@ -132,6 +134,7 @@ export class Connection {
       (isMessage(message, GetRoutesResponseSchema) || isMessage(message, GetCursorResponseSchema))
     ) {
       this.#brokers.discover(message.servers);
+      this.needsDiscovery = false;
     }
     return response;
   }

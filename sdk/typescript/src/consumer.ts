@@ -6,6 +6,7 @@ import type { Client } from "./client.js";
 import type { CallOptions, Connection } from "./connection.js";
 import { hasRecords, withEncodedRecords } from "./decoder.js";
 import { invalid, MalachiError } from "./errors.js";
+import { type Filter, Matcher } from "./filter.js";
 import { Encoding } from "./gen/malachi/v1/common_pb.js";
 import {
   type FetchResponse,
@@ -29,9 +30,14 @@ export interface ConsumerOptions extends PageOptions, Abortable {
   cursor?: string | undefined;
   /** End the iteration after the records that were acknowledged before it began. */
   exitAtEnd?: boolean;
+  /** Read only the matching records. Resume from a cursor with the same filter. */
+  filter?: Filter | undefined;
 }
 
+export type HistoryOptions = Omit<ConsumerOptions, "exitAtEnd" | "filter">;
+
 export interface Page {
+  /** With a filter, this is empty if the cursor has only passed other records. */
   readonly records: readonly ConsumerRecord[];
   /** The position after these records. */
   readonly cursor: string;
@@ -43,6 +49,7 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   readonly #topic: string;
   readonly #options: ConsumerOptions;
   readonly #start: StartPosition;
+  readonly #matcher: Matcher | undefined;
   readonly #fetchMethod = withEncodedRecords(FetchService.method.fetch);
   #cursor: string;
   #ready: Promise<void> | undefined;
@@ -52,6 +59,7 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
     this.#topic = checkName("topic", topic);
     this.#options = checkPageOptions(options);
     this.#start = startPosition(options.from);
+    this.#matcher = options.filter === undefined ? undefined : new Matcher(options.filter);
     this.#cursor = checkName("cursor", options.cursor ?? "");
   }
 
@@ -100,8 +108,10 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
           ahead = this.#request(page.cursor, end, { signal: fetching.signal, retryMs: 0 }).catch(() => undefined);
         await nextTurn(); // sends that request, even if the loop's body never waits for I/O
         throwIfAborted(signal);
-        const records = openPage(page, this.#options, this.#connection.logger);
-        if (records.length > 0) yield { records, cursor: page.cursor };
+        const { logger } = this.#connection;
+        const records = this.#matcher?.openPage(page, this.#options, logger) ?? openPage(page, this.#options, logger);
+        // If matches are rare, a saved cursor would otherwise fall behind the topic's retention.
+        if (records.length > 0 || (this.#matcher && page.cursor !== this.#cursor)) yield { records, cursor: page.cursor };
         throwIfAborted(signal); // the abort may have interrupted the loop's body
         this.#cursor = page.cursor;
         if (last) return;
@@ -136,7 +146,7 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
   async #request(cursor: string, end: string, options: CallOptions): Promise<FetchResponse> {
     const { maxRecords = 0, maxBytes = 0, failOnGap = false } = this.#options;
     const waitMs = end ? 0 : pollWaitMs;
-    const position = { topic: this.#topic, cursor, end, wantAtTail: end !== "" };
+    const position = { topic: this.#topic, cursor, end, wantAtTail: end !== "", filter: this.#matcher?.message };
     const request = { ...position, maxRecords, maxBytes, failOnGap, waitMs, encoding: Encoding.DATA };
     const attemptMs = this.#connection.requestTimeoutMs + waitMs;
     return (await this.#connection.unary(this.#fetchMethod, request, { ...options, attemptMs })).message;

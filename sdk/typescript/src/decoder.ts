@@ -4,8 +4,8 @@
  */
 import type { DescMessage, DescMethodUnary } from "@bufbuild/protobuf";
 import { BinaryReader } from "@bufbuild/protobuf/wire";
-import { type FetchResponse, FetchResponseSchema } from "./gen/malachi/v1/fetch_pb.js";
-import type { ConsumerRecord } from "./records.js";
+import { type FetchResponse, FetchResponseSchema, ReadLastResponseSchema } from "./gen/malachi/v1/fetch_pb.js";
+import type { ConsumerRecord, EncodedPage } from "./records.js";
 
 /** Field numbers in proto/malachi/v1. The tests encode the input with the generated code. */
 const field = { records: 1, key: 1, value: 2, headers: 3, time: 4, appendTime: 5, id: 6, data: 1 } as const;
@@ -30,7 +30,9 @@ export function withEncodedRecords<I extends DescMessage, O extends DescMessage>
 
 function hideRecords<T extends DescMessage>(schema: T): T {
   const page: DescMessage = FetchResponseSchema;
-  if (schema === page) return { ...schema, fields: page.fields.filter(({ number }) => number !== field.records) };
+  if ([page, ReadLastResponseSchema].includes(schema)) {
+    return { ...schema, fields: schema.fields.filter(({ number }) => number !== field.records) };
+  }
   return {
     ...schema,
     fields: schema.fields.map((f) => (f.message === page ? { ...f, message: hideRecords(page) } : f)),
@@ -42,7 +44,7 @@ export function hasRecords({ $unknown = [] }: FetchResponse): boolean {
 }
 
 /** Takes a page from a method of {@link withEncodedRecords}. `keepExactTimes` slows it down. */
-export function decodeRecords({ $unknown = [] }: FetchResponse, keepExactTimes = false): ConsumerRecord[] {
+export function decodeRecords({ $unknown = [] }: EncodedPage, keepExactTimes = false): ConsumerRecord[] {
   let reader: BinaryReader | undefined;
   return $unknown
     .filter(({ no }) => no === field.records)

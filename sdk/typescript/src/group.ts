@@ -113,6 +113,7 @@ export class GroupConsumer implements AsyncIterable<ConsumerRecord> {
     this.#group = { topic: checkName("topic", topic), group: checkName("group", group) };
     this.#options = checkPageOptions(options);
     checkFunctions(options, "onLost", "beforeCommit");
+    if ("filter" in options && options.filter) throw invalid("a group cannot have a filter: use a Consumer");
     const { commit = "auto" } = options;
     if (!["auto", "manual"].includes(commit)) throw invalid(`commit is ${commit}: use "auto" or "manual"`);
     const sessionMs = checkRange("sessionMs", options.sessionMs ?? 30_000, 1000, 600_000);

@@ -2,7 +2,7 @@ import { checkFunctions, checkOptions } from "./arguments.js";
 import { decodeRecords } from "./decoder.js";
 import { checkRange, invalid } from "./errors.js";
 import { type Gap, Gap_Kind } from "./gen/malachi/v1/common_pb.js";
-import type { FetchResponse } from "./gen/malachi/v1/fetch_pb.js";
+import type { FetchResponse, ReadLastResponse } from "./gen/malachi/v1/fetch_pb.js";
 import type { Logger } from "./log.js";
 
 /** A stored record. Its arrays are views that keep their page in memory. */
@@ -48,9 +48,12 @@ export function text(bytes: Uint8Array | null | undefined): string {
   }
 }
 
+/** A response of a method from `withEncodedRecords`. */
+export type EncodedPage = FetchResponse | ReadLastResponse;
+
 /** Reports the gaps of a page with encoded records, and returns its records. */
 export function openPage(
-  page: FetchResponse,
+  page: EncodedPage,
   { onGap }: PageOptions,
   logger: Logger,
   keepExactTimes = false,

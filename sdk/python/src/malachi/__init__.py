@@ -6,6 +6,7 @@ from ._client import AsyncClient, Client
 from ._consumer import AsyncConsumer, Consumer, Page, Start
 from ._credential import Credential
 from ._errors import MalachiError
+from ._filter import Filter
 from ._group import AsyncGroupConsumer, GroupConsumer
 from ._producer import AsyncProducer, Producer
 from ._records import Record
@@ -20,6 +21,7 @@ __all__ = [
     "Code",
     "Consumer",
     "Credential",
+    "Filter",
     "Gap",
     "GroupConsumer",
     "MalachiError",

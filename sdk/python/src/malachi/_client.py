@@ -3,7 +3,7 @@
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Coroutine, Iterator, Sequence
 from os import PathLike
-from typing import Any, NoReturn, Self, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Self, TypedDict, Unpack, cast
 
 from connectrpc.code import Code
 from connectrpc.method import IdempotencyLevel
@@ -13,6 +13,10 @@ from ._brokers import Brokers
 from ._connection import Connection, Request, Response
 from ._credential import Credential, CredentialCache
 from ._errors import MalachiError, check_callbacks, check_range, check_type, invalid
+from ._fetch import OnGap, find_last
+from ._filter import filter_by_key
+from ._records import Data, Record
+from ._wait import Cancel
 from ._http import Transport
 from ._runtime import THREADS, Runtime, Tasks, run
 from ._tracer import Tracer
@@ -21,9 +25,24 @@ from .v1.admin_connect import AdminServiceClient, AdminServiceClientSync
 from .v1.fetch_connect import FetchServiceClient, FetchServiceClientSync
 from .v1.group_connect import GroupServiceClient, GroupServiceClientSync
 
+if TYPE_CHECKING:
+    from ._consumer import AsyncConsumer, Consumer, Start
+
 # The interceptor makes every call. Without this placeholder, a generated client would create an
 # HTTP client with process-wide threads, which do not survive a fork.
 _NO_HTTP = cast(Any, object())
+
+
+class _HistoryOptions(TypedDict, total=False):
+    """The arguments of `BaseConsumer` that `history` passes on."""
+
+    start: "Start"
+    cursor: str | None
+    max_records: int
+    max_bytes: int
+    fail_on_gap: bool
+    on_gap: OnGap
+    cancel: Cancel | None
 
 
 class BaseClient:
@@ -104,6 +123,20 @@ class Client(BaseClient):
         self.access = AccessServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
 
+    def get(self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None) -> Record | None:
+        """Return the last record of a key, or None if the topic retains none.
+
+        It reflects every write that was acknowledged before the call. An incomplete lookup raises.
+        The other arguments are as in `BaseConsumer`.
+        """
+        return run(find_last(self._connection, topic, key, fail_on_gap, on_gap, cancel))
+
+    def history(self, topic: str, key: Data, **options: Unpack[_HistoryOptions]) -> "Consumer":
+        """Return a consumer of a key's records, oldest first, with `exit_at_end`."""
+        from ._consumer import Consumer  # that module imports this one
+
+        return Consumer(self, topic, filter=filter_by_key(key), exit_at_end=True, **options)
+
     def close(self) -> None:
         """Close the connections. Close producers and group consumers first."""
         self._connection.close()
@@ -125,6 +158,16 @@ class AsyncClient(BaseClient):
         self.groups = GroupServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.access = AccessServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
+
+    async def get(self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None) -> Record | None:
+        """`Client.get` for asyncio."""
+        return await find_last(self._connection, topic, key, fail_on_gap, on_gap, cancel)
+
+    def history(self, topic: str, key: Data, **options: Unpack[_HistoryOptions]) -> "AsyncConsumer":
+        """`Client.history` for `async for`."""
+        from ._consumer import AsyncConsumer  # that module imports this one
+
+        return AsyncConsumer(self, topic, filter=filter_by_key(key), exit_at_end=True, **options)
 
     async def close(self) -> None:
         """Close the connections. Close producers and group consumers first."""

@@ -68,6 +68,7 @@ class Connection:
         self.request_timeout = request_timeout
         self.retry_timeout = retry_timeout
         self.closed = False
+        self.needs_discovery = discovery  # until a response has listed the brokers
         self.runtime = runtime
         self._transport = transport
         self._retries = Throttle(30)
@@ -119,8 +120,10 @@ class Connection:
                     raise
                 self.report_retry(info.name, started, error)
             await self.runtime.sleep(delay, cancel)
-        if self._discovery and isinstance(response, GetRoutesResponse | GetCursorResponse) and response.servers:
-            self._brokers.discover(list(response.servers))
+        if self._discovery and isinstance(response, GetRoutesResponse | GetCursorResponse):
+            self.needs_discovery = False
+            if response.servers:
+                self._brokers.discover(list(response.servers))
         return response
 
     def report_retry(self, operation: str, started: float, error: MalachiError) -> None:

@@ -14,6 +14,8 @@ from protobuf.wkt import Timestamp
 from ._client import AsyncClient, BaseClient, Client, connection_of
 from ._connection import Connection, method
 from ._errors import MalachiError, check_callbacks, check_count, check_type, invalid
+from ._fetch import get_cursor, open_page
+from ._filter import Filter
 from ._records import Record, logger, to_timestamp
 from ._runtime import Runtime, run
 from ._wait import Cancel, backoff, raise_if_canceled
@@ -21,7 +23,6 @@ from .v1.common_pb import Encoding, Gap
 from .v1.fetch_pb import FetchRequest, FetchResponse, GetCursorRequest, GetCursorResponse, StartPosition
 
 _FETCH = method("FetchService", "Fetch", FetchRequest, FetchResponse)
-_GET_CURSOR = method("FetchService", "GetCursor", GetCursorRequest, GetCursorResponse)
 
 # The long poll is short because a hung broker is noticed only once a poll is overdue.
 POLL_WAIT_MS = 1000
@@ -35,6 +36,7 @@ T = TypeVar("T")
 @dataclass(frozen=True)
 class Page:
     records: list[Record]
+    """With a filter, this is empty if the cursor has only passed other records."""
     cursor: str
     """The position after these records."""
 
@@ -70,6 +72,7 @@ class BaseConsumer:
         start: The start position.
         cursor: A saved cursor. If it is not empty, it overrides `start`.
         exit_at_end: End the loop after the records that were acknowledged before it began.
+        filter: Read only the matching records. Resume from a cursor with the same filter.
         max_records: Maximum records per page.
         max_bytes: Maximum payload bytes per page.
         fail_on_gap: Raise DATA_TRIMMED or DATA_LOST instead of skipping a gap.
@@ -91,6 +94,7 @@ class BaseConsumer:
         start: Start = "earliest",
         cursor: str | None = None,
         exit_at_end: bool = False,
+        filter: Filter | None = None,
         max_records: int = 1000,
         max_bytes: int = 1 << 20,
         fail_on_gap: bool = False,
@@ -98,6 +102,7 @@ class BaseConsumer:
         cancel: Cancel | None = None,
     ) -> None:
         check_type("cursor", cursor, str | None, "a string")
+        check_type("filter", filter, Filter | None, "malachi.Filter")
         check_count("max_records", max_records, 0)
         check_count("max_bytes", max_bytes, 0)
         check_callbacks(on_gap=on_gap)
@@ -105,10 +110,12 @@ class BaseConsumer:
         self._connection = connection_of(client, self._client_type, topic)
         self._start = start_position(start)
         self._exit_at_end = exit_at_end
+        self._filter = filter
         self._on_gap = on_gap
         self._cancel = cancel
         self._request = FetchRequest(
             topic=topic,
+            filter=filter._wire if filter else None,
             max_records=max_records,
             max_bytes=max_bytes,
             fail_on_gap=fail_on_gap,
@@ -135,7 +142,9 @@ class BaseConsumer:
             self.cursor = finished.cursor
         while True:
             page = await self._fetch()
-            if records := await open_page(self._connection.runtime, page, self._on_gap):
+            records = await open_page(self._connection.runtime, page, self._on_gap, self._filter)
+            # If matches are rare, a saved cursor would otherwise fall behind the topic's retention.
+            if records or (self._filter and page.cursor != self.cursor):
                 return Page(records, page.cursor)
             self.cursor = page.cursor
             if self._exit_at_end and page.at_tail:
@@ -206,23 +215,6 @@ class AsyncConsumer(BaseConsumer):
         page = None
         while page := await self._next_page(page):
             yield page
-
-
-async def get_cursor(
-    connection: Connection, topic: str, start: StartPosition | None, cancel: Cancel | None, cursor: str = ""
-) -> str:
-    request = GetCursorRequest(topic=topic, start=start, cursor=cursor)
-    return (await connection.call(_GET_CURSOR, request, cancel=cancel)).cursor
-
-
-async def open_page(runtime: Runtime, page: FetchResponse, on_gap: Callable[[Gap], object] | None) -> list[Record]:
-    """Report the gaps of a page with the DATA encoding, and return its records."""
-    for gap in page.gaps:
-        if on_gap:
-            await runtime.resolve(on_gap(gap))
-        elif gap.kind == Gap.Kind.LOST:
-            logger.warning("skipping lost records in range %s", gap.range)
-    return [Record(record) for record in page.records]
 
 
 def start_position(start: Start) -> StartPosition:

@@ -14,8 +14,9 @@ from connectrpc.code import Code
 
 from ._client import BaseClient, connection_of
 from ._connection import GET_ROUTES, method
-from ._consumer import Start, get_cursor, open_page, start_position
+from ._consumer import Start, start_position
 from ._errors import MalachiError, check_callbacks, check_count, check_range, check_type, invalid
+from ._fetch import get_cursor, open_page
 from ._member import Config, Page, Shape, Step
 from ._membership import Membership, locate_records
 from ._process import check_fork, reset_after_fork

@@ -72,11 +72,11 @@ def encode_record(
 
     It checks the broker's limits, because one invalid record would fail its whole batch.
     """
-    value = _to_bytes("value", value)
-    record, size = common_pb.Record(value=_payload(value)), len(value)
+    value = to_bytes("value", value)
+    record, size = common_pb.Record(value=to_payload(value)), len(value)
     if key is not None:
-        key = _to_bytes("key", key)
-        record.key = _payload(key)
+        key = to_bytes("key", key)
+        record.key = to_payload(key)
         size += _check_limit("key size", len(key), 64 << 10)
     count = 0
     if headers:
@@ -85,11 +85,11 @@ def encode_record(
             if not isinstance(header, tuple | list) or len(header) != 2:
                 raise invalid("headers has an element that is not a pair: use a dict or a list of pairs")
             name, data = header
-            encoded = _to_bytes("header value", data)
-            size += _check_limit("header key size", len(_to_bytes("header key", name)), 256) + len(encoded)
+            encoded = to_bytes("header value", data)
+            size += _check_limit("header key size", len(to_bytes("header key", name)), 256) + len(encoded)
             if not isinstance(name, str):
                 raise invalid(f"the record's header key is {name!r}: use str")
-            record.headers.append(Header(key=name, value=_payload(encoded)))
+            record.headers.append(Header(key=name, value=to_payload(encoded)))
         count = _check_limit("header count", len(record.headers), _MAX_HEADERS)
     if time is not None:
         record.time = time if isinstance(time, Timestamp) else to_timestamp("the record's time", time)
@@ -102,7 +102,7 @@ def add_headers(record: common_pb.Record, size: int, headers: Mapping[str, bytes
     size += sum(len(name) + len(value) + _FRAMING_BYTES for name, value in headers.items())
     if count > _MAX_HEADERS or size - _FRAMING_BYTES * (1 + count) > _MAX_BYTES:
         return None
-    record.headers.extend(Header(key=name, value=_payload(value)) for name, value in headers.items())
+    record.headers.extend(Header(key=name, value=to_payload(value)) for name, value in headers.items())
     return size
 
 
@@ -113,17 +113,17 @@ def to_timestamp(name: str, time: datetime) -> Timestamp:
     return Timestamp.from_datetime(time.astimezone())  # a naive time is local
 
 
-def _to_bytes(name: str, data: object) -> bytes:
+def to_bytes(name: str, data: object, owner: str = "record") -> bytes:
     if isinstance(data, bytes):
         return data
     if isinstance(data, str):
         try:
             return data.encode()
         except UnicodeEncodeError:
-            raise invalid(f"the record's {name} is not valid Unicode: use bytes") from None
+            raise invalid(f"the {owner}'s {name} is not valid Unicode: use bytes") from None
     if isinstance(data, bytearray | memoryview):
         return bytes(data)
-    raise invalid(f"the record's {name} is of type {type(data).__name__}: use bytes or str")
+    raise invalid(f"the {owner}'s {name} is of type {type(data).__name__}: use bytes or str")
 
 
 def _check_limit(name: str, actual: int, limit: int) -> int:
@@ -133,7 +133,7 @@ def _check_limit(name: str, actual: int, limit: int) -> int:
     raise MalachiError(Code.RESOURCE_EXHAUSTED, message, reason=Reason.LIMIT_EXCEEDED)
 
 
-def _payload(data: bytes) -> Payload:
+def to_payload(data: bytes) -> Payload:
     form: Oneof[Literal["data"], bytes] = Oneof("data", data)
     return Payload(form=form)
 

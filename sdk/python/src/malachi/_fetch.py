@@ -1,0 +1,71 @@
+"""The reads that the client and both kinds of consumer share."""
+
+from collections.abc import Callable
+from datetime import datetime
+from typing import Literal, TypeAlias
+
+from connectrpc.code import Code
+
+from ._connection import Connection, method
+from ._errors import MalachiError, check_callbacks, check_type
+from ._filter import Filter, filter_by_key
+from ._records import Data, Record, logger
+from ._runtime import Runtime
+from ._wait import Cancel
+from .v1.common_pb import Encoding, Gap, Reason
+from .v1.fetch_pb import FetchResponse, GetCursorRequest, GetCursorResponse, ReadLastRequest, ReadLastResponse, StartPosition
+
+_GET_CURSOR = method("FetchService", "GetCursor", GetCursorRequest, GetCursorResponse)
+_READ_LAST = method("FetchService", "ReadLast", ReadLastRequest, ReadLastResponse)
+
+# The page size for a broker that ignores filters.
+_MAX_COUNT = 1000
+
+OnGap: TypeAlias = Callable[[Gap], object] | None
+
+
+async def get_cursor(
+    connection: Connection, topic: str, start: StartPosition | None, cancel: Cancel | None, cursor: str = ""
+) -> str:
+    request = GetCursorRequest(topic=topic, start=start, cursor=cursor)
+    return (await connection.call(_GET_CURSOR, request, cancel=cancel)).cursor
+
+
+async def open_page(
+    runtime: Runtime, page: FetchResponse | ReadLastResponse, on_gap: OnGap, filter: Filter | None = None
+) -> list[Record]:
+    """Report the gaps of a page with the DATA encoding, and return its matching records."""
+    for gap in page.gaps:
+        if on_gap:
+            await runtime.resolve(on_gap(gap))
+        elif gap.kind == Gap.Kind.LOST:
+            logger.warning("skipping lost records in range %s", gap.range)
+    records = [Record(record) for record in page.records]
+    if filter and not page.has_field("scanned_bytes"):  # older brokers ignore the filter
+        return [record for record in records if filter._matches(record)]
+    return records
+
+
+async def find_last(
+    connection: Connection, topic: str, key: Data, fail_on_gap: bool, on_gap: OnGap, cancel: Cancel | None
+) -> Record | None:
+    """Search backwards until the key is found or the start of the topic is reached."""
+    check_type("topic", topic, str, "a string")
+    check_callbacks(on_gap=on_gap)
+    by_key = filter_by_key(key)
+    if connection.needs_discovery:
+        await get_cursor(connection, topic, None, cancel)
+    request = ReadLastRequest(topic=topic, count=1, filter=by_key._wire, encoding=Encoding.DATA)
+    while True:
+        page = await connection.call(_READ_LAST, request, cancel=cancel)
+        if fail_on_gap and (lost := [gap.range for gap in page.gaps if gap.kind == Gap.Kind.LOST]):
+            message = f"the key's last record may be among the lost records of range {lost[0]}"
+            raise MalachiError(Code.DATA_LOSS, f"{message}: omit fail_on_gap to skip them", reason=Reason.DATA_LOST)
+        if records := await open_page(connection.runtime, page, on_gap, by_key):
+            return records[-1]
+        if not page.has_older:
+            return None
+        if page.start_cursor == request.before:
+            raise MalachiError(Code.UNAVAILABLE, "the lookup is incomplete, because the broker made no progress: retry")
+        request.before = page.start_cursor
+        request.count = 1 if page.has_field("scanned_bytes") else _MAX_COUNT

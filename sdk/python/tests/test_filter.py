@@ -1,0 +1,126 @@
+import asyncio
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+from fake import FakeBroker, Refusal, Serve
+from protobuf.wkt import Timestamp
+
+from malachi import AsyncClient, Client, Consumer, Filter, Gap, MalachiError
+from malachi._records import to_payload as data
+from malachi.v1.common_pb import Header
+from malachi.v1.fetch_pb import FetchedRecord, FetchRequest, FetchResponse, GetCursorResponse, ReadLastRequest, ReadLastResponse
+
+SECOND = datetime.fromtimestamp(1, UTC)
+LOST = ReadLastResponse(gaps=[Gap(kind=Gap.Kind.LOST, range="r")], scanned_bytes=1)
+
+
+def keyed(key: bytes, name: str) -> FetchedRecord:
+    return FetchedRecord(key=data(key), id=name)
+
+
+def serve_pages(serve: Serve, *pages: FetchResponse | ReadLastResponse) -> FakeBroker:
+    """Give the pages in turn, and then fail."""
+    rest, failure = iter(pages), Refusal("internal")
+    return serve(lambda call: GetCursorResponse(cursor="0") if call.method == "GetCursor" else next(rest, failure))
+
+
+@pytest.mark.parametrize(
+    ("selection", "want"),
+    [
+        (Filter(contains=""), "abcd"),
+        (Filter(key=""), "b"),
+        (Filter(key=b"k"), "c"),
+        (Filter(key_prefix=""), "bcd"),
+        (Filter(key_prefix="k", contains="a"), "d"),
+        (Filter(contains="ab"), "a"),
+        (Filter(headers={"h": None}), "bc"),
+        (Filter(headers={"h": ""}), "b"),
+        (Filter(headers=[("h", "1"), ("h", "2")]), "c"),
+        (Filter(headers={"h": None, "x": None}), ""),
+        (Filter(time_from=SECOND), "b"),
+        (Filter(time_until=SECOND), "acd"),
+        (Filter(time_until=datetime.fromtimestamp(0, UTC)), ""),
+    ],
+)
+def test_the_pages_of_an_older_broker_are_filtered_in_the_client(serve: Serve, selection: Filter, want: str) -> None:
+    records = [
+        FetchedRecord(id="a", value=data(b"aab"), time=Timestamp(nanos=999_999_999)),
+        FetchedRecord(id="b", key=data(b""), headers=[Header(key="h", value=data(b""))], time=Timestamp(seconds=1)),
+        FetchedRecord(id="c", key=data(b"k"), headers=[Header(key="h", value=data(v)) for v in (b"1", b"2")]),
+        FetchedRecord(id="d", key=data(b"k2"), value=data(b"ba")),
+    ]
+    broker = serve_pages(serve, FetchResponse(records=records, cursor="1"), FetchResponse(cursor="1", at_tail=True))
+    with Client(broker.url) as client:
+        assert "".join(record.id for record in Consumer(client, "t", filter=selection, exit_at_end=True)) == want
+
+
+def test_a_page_without_a_match_advances_the_cursor(serve: Serve, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("malachi._consumer.backoff", lambda _: pytest.fail("it backed off"))
+    broker = serve_pages(
+        serve,
+        FetchResponse(cursor="1", scanned_bytes=1),
+        FetchResponse(cursor="2", records=[keyed(b"other", "a")]),
+        FetchResponse(cursor="3", scanned_bytes=1, records=[keyed(b"k", "b")]),
+        FetchResponse(cursor="3", scanned_bytes=0, at_tail=True),
+    )
+    with Client(broker.url) as client:
+        assert [(p.cursor, len(p.records)) for p in client.history("t", "k").pages()] == [("1", 0), ("2", 0), ("3", 1)]
+    requests = [FetchRequest.from_binary(call.body) for call in broker.calls if call.method == "Fetch"]
+    assert [request.cursor for request in requests] == ["0", "1", "2", "3"]
+    assert all(request.end and request.filter and request.filter.key == data(b"k") for request in requests)
+
+
+def test_get_continues_backwards_with_larger_pages_on_an_older_broker(serve: Serve) -> None:
+    broker = serve_pages(
+        serve,
+        ReadLastResponse(start_cursor="3", has_older=True, scanned_bytes=0),
+        ReadLastResponse(start_cursor="2", has_older=True, records=[keyed(b"other", "d")]),
+        ReadLastResponse(has_older=True, records=[keyed(b"k", "a"), keyed(b"k", "b"), keyed(b"other", "c")]),
+        ReadLastResponse(),
+    )
+    with Client(broker.url) as client:
+        record = client.get("t", "k")
+        assert record
+        assert (record.id, client.get("t", "k")) == ("b", None)
+    assert [call.method for call in broker.calls] == ["GetCursor"] + 4 * ["ReadLast"]
+    requests = [ReadLastRequest.from_binary(call.body) for call in broker.calls[1:]]
+    assert [(request.before, request.count) for request in requests] == [("", 1), ("3", 1), ("2", 1000), ("", 1)]
+    assert all(request.filter and request.filter.key == data(b"k") for request in requests)
+
+
+@pytest.mark.parametrize(("pages", "message"), [(1, "internal"), (2, "no progress")])
+def test_an_incomplete_lookup_is_an_error(serve: Serve, pages: int, message: str) -> None:
+    broker = serve_pages(serve, *pages * [ReadLastResponse(start_cursor="1", has_older=True, scanned_bytes=1)])
+    with Client(broker.url) as client, pytest.raises(MalachiError, match=message):
+        client.get("t", "k")
+
+
+def test_get_reports_lost_records(serve: Serve, caplog: pytest.LogCaptureFixture) -> None:
+    async def main() -> None:
+        gaps: asyncio.Queue[Gap] = asyncio.Queue()
+        async with AsyncClient(serve_pages(serve, LOST, LOST, LOST).url) as client:
+            await client.get("t", "k")
+            await client.get("t", "k", on_gap=gaps.put)
+            with pytest.raises(MalachiError, match="DATA_LOST"):
+                await client.get("t", "k", fail_on_gap=True)
+        assert gaps.get_nowait().range == "r"
+
+    asyncio.run(main())
+    assert caplog.messages.count("skipping lost records in range r") == 1
+
+
+def test_bad_keys_and_filters_are_refused(serve: Serve) -> None:
+    with Client(serve_pages(serve).url) as client:
+        calls: list[tuple[Any, dict[str, Any]]] = [
+            (client.get, {"topic": "t", "key": None}),
+            (client.history, {"topic": "t", "key": None}),
+            (Consumer, {"client": client, "topic": "t", "filter": {"key": "k"}}),
+            (Filter, {"key": 1}),
+            (Filter, {"headers": ["id"]}),
+            (Filter, {"time_from": "today"}),
+            (Filter, {"time_from": SECOND, "time_until": SECOND.replace(second=0)}),
+        ]
+        for function, arguments in calls:
+            with pytest.raises(MalachiError, match="INVALID_ARGUMENT"):
+                function(**arguments)

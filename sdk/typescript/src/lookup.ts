@@ -1,0 +1,43 @@
+import { Code } from "@connectrpc/connect";
+import type { Connection } from "./connection.js";
+import { withEncodedRecords } from "./decoder.js";
+import { MalachiError } from "./errors.js";
+import { Matcher } from "./filter.js";
+import { Encoding, Gap_Kind, Reason } from "./gen/malachi/v1/common_pb.js";
+import { FetchService } from "./gen/malachi/v1/fetch_pb.js";
+import { checkPageOptions, type ConsumerRecord, type PageOptions } from "./records.js";
+import type { Abortable } from "./wait.js";
+
+export type GetOptions = Pick<PageOptions, "failOnGap" | "onGap"> & Abortable;
+
+/** The page size for a broker that ignores filters. */
+const maxCount = 1000;
+const readLast = withEncodedRecords(FetchService.method.readLast);
+
+/** Searches backwards until it finds the key or reaches the start of the topic. */
+export async function findLast(
+  connection: Connection,
+  topic: string,
+  key: Uint8Array,
+  options: GetOptions,
+): Promise<ConsumerRecord | undefined> {
+  const { signal, failOnGap } = checkPageOptions(options);
+  const matcher = new Matcher({ key });
+  if (connection.needsDiscovery) await connection.unary(FetchService.method.getCursor, { topic }, { signal });
+  for (let before = "", count = 1; ;) {
+    const request = { topic, before, count, filter: matcher.message, encoding: Encoding.DATA };
+    const { message: page } = await connection.unary(readLast, request, { signal });
+    const lost = page.gaps.find(({ kind }) => kind === Gap_Kind.LOST);
+    if (lost && failOnGap) {
+      const message = `the key's last record may be among the lost records of range ${lost.range}`;
+      throw new MalachiError(Code.DataLoss, `${message}: omit failOnGap to skip them`, { reason: Reason.DATA_LOST });
+    }
+    const record = matcher.openPage(page, options, connection.logger).at(-1);
+    if (record || !page.hasOlder) return record;
+    if (page.startCursor === before) {
+      throw new MalachiError(Code.Unavailable, "the lookup is incomplete, because the broker made no progress: retry");
+    }
+    before = page.startCursor;
+    count = page.scannedBytes === undefined ? maxCount : 1;
+  }
+}

@@ -1,0 +1,106 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { fromBinary, type MessageInitShape } from "@bufbuild/protobuf";
+import {
+  FetchRequestSchema,
+  FetchResponseSchema,
+  GetCursorResponseSchema,
+  ReadLastRequestSchema,
+  ReadLastResponseSchema,
+} from "../src/gen/malachi/v1/fetch_pb.js";
+import { Client, Code, Consumer, type Filter, Gap_Kind, Reason, text } from "../src/index.js";
+import { fakeFetch, refuse, reply } from "./fake.js";
+
+const data = (value: string) => ({ form: { case: "data", value: new TextEncoder().encode(value) } }) as const;
+const keyed = (key: string, id: string) => ({ key: data(key), id });
+const page = (fields: MessageInitShape<typeof FetchResponseSchema>) => reply(FetchResponseSchema, fields);
+const last = (fields: MessageInitShape<typeof ReadLastResponseSchema>) => reply(ReadLastResponseSchema, fields);
+
+/** Gives the responses in turn, and then fails. */
+function serve(...responses: Response[]) {
+  const warnings: string[] = [];
+  const fetch = fakeFetch(({ method }) =>
+    method === "GetCursor"
+      ? reply(GetCursorResponseSchema, { cursor: "0" })
+      : (responses.shift() ?? refuse("internal")),
+  );
+  const client = new Client({ servers: "https://a.test", fetch, logger: { warn: (line) => warnings.push(line) } });
+  const bodies = (name: string) => fetch.calls.filter(({ method }) => method === name).map(({ body }) => body);
+  return { client, bodies, warnings };
+}
+
+test("the pages of an older broker are filtered in the client", async () => {
+  const records = [
+    { id: "a", value: data("aab"), time: { nanos: 999_999_999 } },
+    { ...keyed("", "b"), headers: [{ key: "h", value: data("") }], time: { seconds: 1n } },
+    { ...keyed("k", "c"), headers: ["1", "2"].map((value) => ({ key: "h", value: data(value) })) },
+    { ...keyed("ké", "d"), value: data("ba") },
+  ];
+  const cases: [Filter, string][] = [
+    [{ contains: "" }, "abcd"],
+    [{ key: "" }, "b"],
+    [{ key: Buffer.from("k") }, "c"],
+    [{ keyPrefix: "" }, "bcd"],
+    [{ keyPrefix: "k", contains: "a" }, "d"],
+    [{ contains: "ab" }, "a"],
+    [{ headers: [{ key: "h" }] }, "bc"],
+    [{ headers: [{ key: "h", value: "" }] }, "b"],
+    [{ headers: [{ key: "h", value: "2" }] }, "c"],
+    [{ headers: [{ key: "h" }, { key: "x" }] }, ""],
+    [{ timeFrom: new Date(1000) }, "b"],
+    [{ timeUntil: new Date(1000) }, "acd"],
+  ];
+  for (const [filter, want] of cases) {
+    const { client } = serve(page({ records, cursor: "1" }), page({ cursor: "1", atTail: true }));
+    let got = "";
+    for await (const { id } of new Consumer(client, "t", { filter, exitAtEnd: true })) got += id;
+    assert.equal(got, want, JSON.stringify(filter));
+  }
+});
+
+test("a page without a match advances the cursor, without a backoff or an end", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] }); // a backoff would never finish
+  const { client, bodies } = serve(
+    page({ cursor: "1", scannedBytes: 1n }),
+    page({ cursor: "2", records: [keyed("other", "a")] }),
+    page({ cursor: "3", scannedBytes: 1n, records: [keyed("k", "b")] }),
+    page({ cursor: "3", scannedBytes: 0n, atTail: true }),
+  );
+  const seen = [];
+  for await (const { cursor, records } of client.history("t", "k").pages()) seen.push(`${cursor}:${records.length}`);
+  assert.deepEqual(seen, ["1:0", "2:0", "3:1"]);
+  for (const [i, body] of bodies("Fetch").entries()) {
+    const { cursor, end, filter } = fromBinary(FetchRequestSchema, body);
+    assert.deepEqual([cursor, end, text(filter?.key?.form.value as Uint8Array)], [String(i), "0", "k"]);
+  }
+});
+
+test("get continues backwards, with larger pages on an older broker", async () => {
+  const { client, bodies } = serve(
+    last({ startCursor: "3", hasOlder: true, scannedBytes: 0n }),
+    last({ startCursor: "2", hasOlder: true, records: [keyed("other", "d")] }),
+    last({ startCursor: "1", hasOlder: true, records: [keyed("k", "a"), keyed("k", "b"), keyed("other", "c")] }),
+    last({}),
+  );
+  assert.equal((await client.get("t", "k"))?.id, "b");
+  assert.equal(await client.get("t", "k"), undefined);
+  const requests = bodies("ReadLast").map((body) => fromBinary(ReadLastRequestSchema, body));
+  assert.equal(requests.map(({ before, count }) => `${before}:${count}`).join(" "), ":1 3:1 2:1000 :1");
+  assert.ok(requests.every(({ filter }) => filter?.key));
+  assert.equal(bodies("GetCursor").length, 1, "brokers are discovered once");
+});
+
+test("an incomplete lookup is an error", async () => {
+  const partial = () => last({ startCursor: "1", hasOlder: true, scannedBytes: 1n });
+  await assert.rejects(serve(partial()).client.get("t", "k"), { code: Code.Internal });
+  await assert.rejects(serve(partial(), partial()).client.get("t", "k"), { code: Code.Unavailable });
+});
+
+test("get reports lost records", async () => {
+  const lost = () => last({ gaps: [{ kind: Gap_Kind.LOST, range: "r" }], scannedBytes: 1n });
+  const { client, warnings } = serve(lost(), lost(), lost());
+  await client.get("t", "k");
+  await client.get("t", "k", { onGap: ({ range }) => warnings.push(range) });
+  await assert.rejects(client.get("t", "k", { failOnGap: true }), { reason: Reason.DATA_LOST });
+  assert.deepEqual(warnings, ["malachi: skipping lost records in range r", "r"]);
+});
