@@ -80,7 +80,7 @@ precompile: ## compile all packages and their tests
 	go list -export -test -deps ./... >/dev/null
 
 # Packages whose tests start brokers, or wait for elections and timeouts.
-WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|floor|records)|e2e/(access|clients|drill|kill|linear|ops|sdk|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
+WAITING := gen/|client|deploy|cmd/malachi$$|cmd/malachi/internal/(bench|export|floor|records)|e2e/(access|clients|drill|kill|linear|ops|sdk|upgrade)|services/(bootstrap/discovery|broker|controlplane|membership|rpc|tier)$$|services/controlplane/(metadata|voters|root)|tiering/(coldread|doctor|objectstore)
 
 .PHONY: check
 check: ## vet, and the tests that take seconds; unchanged packages are cached
@@ -137,6 +137,12 @@ $(KEYCLOAK_HOME)/.built:
 .PHONY: quickstarts
 quickstarts: .tools/gotestsum .tools/grpcurl sdk-packages ## run examples/ and the quick starts of docs/clients.md (python3, node, npm, chromium)
 	PATH=$(CURDIR)/.tools:$$PATH SDK_PACKAGES=$(abspath $(SDK_OUT)) $(GO_TEST) -count=1 ./e2e/clients
+
+# Reads the files of `malachi export` in its tests. Needs python3.
+DUCKDB_VERSION := 2.0.0
+.tools/duckdb: .tools/versions/duckdb/$(DUCKDB_VERSION)
+	python3 -m venv $@ && $@/bin/pip install -q --only-binary :all: duckdb==$(DUCKDB_VERSION) || { rm -rf $@; exit 1; }
+	@touch $@
 
 include tools/tools.mk sdk/sdk.mk console/console.mk
 

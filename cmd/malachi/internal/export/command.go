@@ -1,0 +1,184 @@
+package export
+
+import (
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
+	"github.com/malachilog/malachi/cmd/malachi/internal/session"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/storage"
+)
+
+const help = `Write the records of a topic to Parquet or JSON Lines files, in one directory
+per append date (UTC), such as date=2026-01-31.
+
+The position is stored in the destination. Run the same command again to export
+newer records, or to resume after a crash: each record is written exactly once.
+A destination holds one topic, format and filter.
+
+Exit code 5 means a conflict with another export, 7 an interrupt before the end,
+and 8 that the export skipped records that were trimmed, lost or damaged.`
+
+type options struct {
+	to, from, until, contains string
+	format                    flags.Choice
+	follow                    bool
+	interval                  time.Duration
+	parseFilter               func(now time.Time) (client.Filter, error)
+}
+
+// New returns the export command.
+func New(std terminal.Streams) *cobra.Command {
+	o := options{format: flags.NewChoice("parquet", "parquet", "jsonl")}
+	cmd := &cobra.Command{
+		Use:   "export TOPIC --to DIR|URL",
+		Short: "Write records to Parquet or JSON Lines files",
+		Long:  help,
+		Example: "  malachi export orders --to orders\n" +
+			"  malachi export orders --to s3://lake/orders --follow\n" +
+			"  malachi export logs --to errors --format jsonl --contains ERROR --from -24h",
+		Args:              flags.OneArg("topic"),
+		ValidArgsFunction: session.CompleteTopic,
+		RunE:              func(cmd *cobra.Command, args []string) error { return o.run(cmd, std, args[0]) },
+	}
+	fl := cmd.Flags()
+	fl.Var(flags.Path(&o.to, ""), "to", "`DESTINATION`: a directory, or a bucket URL such as s3://bucket/prefix")
+	fl.Var(&o.format, "format", "file format")
+	fl.StringVar(&o.from, "from", "earliest",
+		"start `POSITION` of a new export: earliest, latest, or an append time such as yesterday or -15m")
+	fl.StringVar(&o.until, "until", "", "stop before this append `TIME`; a future time means now")
+	fl.BoolVar(&o.follow, "follow", false, "export new records until Ctrl-C")
+	fl.Var(flags.Duration(&o.interval, 5*time.Minute), "interval", "how often to write the buffered records")
+	fl.StringVar(&o.contains, "contains", "", "only records whose value contains this `TEXT`, even if JSON-escaped")
+	o.parseFilter = flags.Filter(cmd)
+	return cmd
+}
+
+// parse validates the flags, and returns what to read.
+func (o *options) parse(now time.Time) (cfg client.ConsumeConfig, err error) {
+	switch {
+	case o.to == "":
+		return cfg, exit.Usage("malachi export: --to is required: pass a directory or a bucket URL")
+	case o.follow && o.until != "":
+		return cfg, exit.Usage("--follow and --until are mutually exclusive")
+	}
+	cfg.ExitAtEnd = !o.follow
+	if o.from == "latest" {
+		cfg.From = client.Latest()
+	} else if o.from != "earliest" {
+		if cfg.From, err = parseAppendTime("--from", o.from, now); err != nil {
+			return cfg, fmt.Errorf("%w; or earliest or latest", err)
+		}
+	}
+	if cfg.Until, err = parseAppendTime("--until", o.until, now); err != nil {
+		return cfg, err
+	}
+	if cfg.Filter, err = o.parseFilter(now); err != nil {
+		return cfg, err
+	}
+	if o.contains != "" {
+		cfg.Filter.Contains = []byte(o.contains)
+		cfg.Filter.UnescapeJSON = true
+	}
+	_, err = cfg.Filter.Matcher() // an invalid filter must not reach the first commit
+	return cfg, err
+}
+
+func parseAppendTime(flag, text string, now time.Time) (client.Start, error) {
+	t, err := flags.OptionalTime(flag, text, now)
+	if err != nil || text == "" {
+		return client.Start{}, err
+	}
+	return client.At(t), nil
+}
+
+// formatFilter returns the canonical flags of a filter. Commits store the result, so it is frozen.
+func formatFilter(f *client.Filter) string {
+	var words []string
+	add := func(set bool, flag, value string) {
+		if set {
+			words = append(words, fmt.Sprintf("--%s %+q", flag, value))
+		}
+	}
+	add(f.Key != nil, "key", string(f.Key))
+	add(f.KeyPrefix != nil, "key-prefix", string(f.KeyPrefix))
+	add(len(f.Contains) > 0, "contains", string(f.Contains))
+	add(!f.TimeFrom.IsZero(), "time-from", f.TimeFrom.UTC().Format(time.RFC3339Nano))
+	add(!f.TimeUntil.IsZero(), "time-until", f.TimeUntil.UTC().Format(time.RFC3339Nano))
+	for _, h := range f.Headers {
+		add(h.Value == nil, "header", h.Key)
+		add(h.Value != nil, "header", h.Key+"="+string(h.Value))
+	}
+	slices.Sort(words)
+	return strings.Join(words, " ")
+}
+
+func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) error {
+	ctx := cmd.Context()
+	cfg, err := o.parse(time.Now())
+	if err != nil {
+		return err
+	}
+	s, err := session.Open(cmd, client.Config{})
+	if err != nil {
+		return err
+	}
+	defer s.Quit()
+	if err := s.Check(ctx, topic, session.CallTimeout); err != nil {
+		return err
+	}
+	bucket, err := openDestination(ctx, o.to)
+	if err != nil {
+		return err
+	}
+	defer func() { _ = bucket.Close() }() // every put is already durable
+	say := func(format string, args ...any) { terminal.Say(std.Err, "malachi: "+format, args...) }
+	e := exporter{
+		log: commitLog{
+			store: bucketStore{bucket}, run: rand.Text(), warn: say,
+			spec: spec{Topic: topic, Format: o.format.Value, Filter: formatFilter(&cfg.Filter)},
+		},
+		consume: func(cfg client.ConsumeConfig) (consumer, error) { return s.Consume(topic, cfg) },
+		now:     time.Now, interval: o.interval, maxBuffer: maxBuffer,
+	}
+	resumed, err := e.open(ctx, cfg.From)
+	if err != nil {
+		return o.explainError(s, err)
+	}
+	if resumed && cmd.Flags().Changed("from") {
+		say("resuming the export in %s; --from applies only to a new export", o.to)
+	}
+	interrupted, err := e.run(ctx, cfg)
+	if err != nil {
+		return o.explainError(s, err)
+	}
+	say("exported %s in %s to %s",
+		terminal.Count(e.total.records, "record"), terminal.Count(e.total.files, "file"), o.to)
+	switch {
+	case e.total.gaps > 0:
+		return fmt.Errorf("records are missing: skipped %s, listed in %s: %w",
+			terminal.Count(e.total.gaps, "gap"), commitPrefix, exit.ErrCheck)
+	case interrupted && !o.follow:
+		return fmt.Errorf("%w: %w; run the command again to resume", exit.ErrPartly, exit.ErrInterrupted)
+	}
+	return nil
+}
+
+func (o *options) explainError(s *session.Session, err error) error {
+	e, ok := errors.AsType[*client.Error](err)
+	if ok && (e.Reason == v1.Reason_INVALID_CURSOR || e.Reason == v1.Reason_BEYOND_END) {
+		return fmt.Errorf("the export in %s belongs to another cluster, or the topic was recreated or restored: "+
+			"check --server, or pass another --to (%s): %w", o.to, e.Reason, storage.ErrConflict)
+	}
+	return fmt.Errorf("export to %s: %w", o.to, exit.Explain(s.Server, err))
+}

@@ -1,0 +1,169 @@
+// Package export implements `malachi export`, which writes a topic to Parquet or JSON Lines files.
+//
+// Each record is in the files exactly once, despite crashes and concurrent exporters. All state is
+// in the destination; FORMAT.md describes it and the commit protocol. The package starts no
+// goroutines.
+package export
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/storage"
+)
+
+// maxBuffer bounds the rows of one commit, in bytes. JSON escapes can make a file six times as
+// large, which still fits objectstore.MaxPut.
+const maxBuffer = 32 << 20
+
+// consumer is a client.Consumer, or a simulated one.
+type consumer interface {
+	Records(ctx context.Context) iter.Seq2[client.Record, error]
+	Cursor() string
+	CursorAtPage() string
+}
+
+// exporter buffers records and decides when to commit them. It is used for one run.
+type exporter struct {
+	log       commitLog
+	consume   func(client.ConsumeConfig) (consumer, error)
+	now       func() time.Time
+	interval  time.Duration
+	maxBuffer int
+
+	rows      map[string][]row // by date
+	gaps      []gap
+	buffered  int // bytes of rows and gaps
+	flushedAt time.Time
+
+	total struct{ records, files, gaps int } // committed by this run
+}
+
+// open resumes the export, or starts it at from.
+func (e *exporter) open(ctx context.Context, from client.Start) (resumed bool, err error) {
+	e.rows = map[string][]row{}
+	e.flushedAt = e.now()
+	if err := e.log.resume(ctx); err != nil || e.log.last.Number > 0 {
+		return err == nil, err
+	}
+	// The first commit fixes the start, because a rerun would resolve "latest" or "-1h" differently.
+	// A read that ends before the first record turns it into a cursor.
+	c, err := e.consume(client.ConsumeConfig{From: from, Until: client.At(time.Unix(0, 0)), OnGap: e.addTopicGap})
+	if err != nil {
+		return false, err
+	}
+	for _, err = range c.Records(ctx) {
+		break
+	}
+	if err != nil {
+		return false, err
+	}
+	if err := e.flush(ctx, c.CursorAtPage()); err != nil {
+		return false, err
+	}
+	return false, e.log.loadCommit(ctx, e.log.last.Number) // tests the store
+}
+
+// run exports from the last commit to the end that cfg sets. If ctx is canceled first, it commits
+// what it has read, and reports that it was interrupted.
+func (e *exporter) run(ctx context.Context, cfg client.ConsumeConfig) (interrupted bool, err error) {
+	writing := context.WithoutCancel(ctx)
+	var c consumer
+	cfg.From = client.Cursor(e.log.last.Cursor)
+	cfg.IDs = true
+	cfg.OnGap = e.addTopicGap
+	cfg.OnPage = func() error {
+		if e.buffered < e.maxBuffer && e.now().Sub(e.flushedAt) < e.interval {
+			return nil
+		}
+		return e.flush(writing, c.Cursor())
+	}
+	if c, err = e.consume(cfg); err != nil {
+		return false, err
+	}
+	for record, err := range c.Records(ctx) {
+		switch bad, damaged := errors.AsType[*client.BatchError](err); {
+		case err == nil:
+			e.addRecord(&record)
+		case damaged && !errors.Is(err, storage.ErrNewerFormat): // a newer version can export that batch
+			e.log.warn("%v", bad)
+			e.addGap(gap{Kind: "damaged", Offsets: -1})
+		case ctx.Err() != nil && errors.Is(err, context.Cause(ctx)):
+			return true, e.flush(writing, c.Cursor())
+		default:
+			return false, err
+		}
+		// A compressed page can expand far beyond the limit, so this cannot wait for its end.
+		if e.buffered >= e.maxBuffer {
+			if err := e.flush(writing, c.Cursor()); err != nil {
+				return false, err
+			}
+		}
+	}
+	return false, e.flush(writing, c.Cursor())
+}
+
+func (e *exporter) addRecord(record *client.Record) {
+	r, size := newRow(record)
+	date := r.AppendTime.Format(time.DateOnly)
+	e.rows[date] = append(e.rows[date], r)
+	e.buffered += size
+}
+
+func (e *exporter) addTopicGap(g client.Gap) {
+	kind := "trimmed"
+	if g.Lost {
+		kind = "lost"
+	}
+	size := "an unknown number of offsets"
+	if g.Offsets >= 0 {
+		size = terminal.Count(g.Offsets, "offset")
+	}
+	e.log.warn("gap: %s of range %s: %s", size, g.Range, kind)
+	e.addGap(gap{Kind: kind, Range: g.Range, Offsets: g.Offsets})
+}
+
+func (e *exporter) addGap(g gap) {
+	e.gaps = append(e.gaps, g)
+	e.buffered += rowOverhead
+}
+
+// flush commits the buffer, which must hold exactly the records between the last commit and cursor.
+func (e *exporter) flush(ctx context.Context, cursor string) error {
+	e.flushedAt = e.now()
+	if e.buffered == 0 && cursor == e.log.last.Cursor {
+		return nil
+	}
+	write := writeParquet
+	if e.log.spec.Format == "jsonl" {
+		write = writeJSONLines
+	}
+	var files []file
+	records := 0
+	for _, date := range slices.Sorted(maps.Keys(e.rows)) {
+		var b bytes.Buffer
+		if err := write(&b, e.rows[date]); err != nil {
+			return fmt.Errorf("encode the records of %s: %w", date, err)
+		}
+		files = append(files, file{date: date, data: b.Bytes()})
+		records += len(e.rows[date])
+		delete(e.rows, date)
+	}
+	if err := e.log.append(ctx, cursor, files, e.gaps); err != nil {
+		return err
+	}
+	e.total.records += records
+	e.total.files += len(files)
+	e.total.gaps += len(e.gaps)
+	e.gaps = nil
+	e.buffered = 0
+	return nil
+}

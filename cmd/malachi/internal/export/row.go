@@ -1,0 +1,77 @@
+package export
+
+import (
+	"bytes"
+	"encoding/json"
+	"io"
+	"time"
+	"unicode/utf8"
+
+	"github.com/parquet-go/parquet-go"
+
+	"github.com/malachilog/malachi/client"
+)
+
+// row is the schema of both formats. A key or value is in the text column if it is valid UTF-8, so
+// that queries need no conversion, and otherwise in the bytes column.
+type row struct {
+	Key        *string   `json:"key" parquet:"key"`
+	KeyBytes   []byte    `json:"key_bytes" parquet:"key_bytes,optional"`
+	Value      *string   `json:"value" parquet:"value"`
+	ValueBytes []byte    `json:"value_bytes" parquet:"value_bytes,optional"`
+	Headers    []header  `json:"headers" parquet:"headers,list"`
+	Time       time.Time `json:"time" parquet:"time,timestamp(microsecond)"`
+	AppendTime time.Time `json:"append_time" parquet:"append_time,timestamp(microsecond)"`
+	ID         string    `json:"id" parquet:"id"`
+}
+
+type header struct {
+	Key        string  `json:"key" parquet:"key"`
+	Value      *string `json:"value" parquet:"value"`
+	ValueBytes []byte  `json:"value_bytes" parquet:"value_bytes,optional"`
+}
+
+// The approximate memory of an empty row and an empty header, in bytes.
+const (
+	rowOverhead    = 224
+	headerOverhead = 64
+)
+
+// newRow copies a record, which would keep its whole page in memory, and returns the copy's size.
+func newRow(r *client.Record) (out row, size int) {
+	out = row{Headers: make([]header, len(r.Headers)), Time: r.Time.UTC(), AppendTime: r.AppendTime.UTC(), ID: r.ID}
+	if r.Key != nil {
+		out.Key, out.KeyBytes = copyPayload(r.Key)
+	}
+	out.Value, out.ValueBytes = copyPayload(r.Value)
+	for i, h := range r.Headers {
+		text, binary := copyPayload(h.Value)
+		out.Headers[i] = header{Key: h.Key, Value: text, ValueBytes: binary}
+		size += headerOverhead + len(h.Key) + len(h.Value)
+	}
+	return out, size + rowOverhead + len(r.Key) + len(r.Value)
+}
+
+func copyPayload(b []byte) (text *string, binary []byte) {
+	if utf8.Valid(b) {
+		return new(string(b)), nil
+	}
+	return nil, bytes.Clone(b)
+}
+
+func writeParquet(w io.Writer, rows []row) error {
+	// The bounds of a value column would repeat whole values in the metadata, uncompressed.
+	return parquet.Write(w, rows, parquet.Compression(&parquet.Zstd), parquet.DataPageStatistics(false),
+		parquet.SkipPageBounds("value"), parquet.SkipPageBounds("value_bytes"))
+}
+
+func writeJSONLines(w io.Writer, rows []row) error {
+	encoder := json.NewEncoder(w)
+	encoder.SetEscapeHTML(false)
+	for i := range rows {
+		if err := encoder.Encode(&rows[i]); err != nil {
+			return err
+		}
+	}
+	return nil
+}
