@@ -162,6 +162,7 @@ var All = []Setting{
 		Name:  "group_max_idle",
 		Usage: "delete a consumer group that has had no members for this long, such as 7d, or off",
 	},
+	{Name: "key_index", Usage: "index keys, so that reads by key need no scan: on or off"},
 }
 
 // KeepNothing reports whether s has a retention of 0, which deletes every segment when it is

@@ -43,6 +43,7 @@ import (
 	"github.com/malachilog/malachi/services/stats"
 	"github.com/malachilog/malachi/services/telemetry"
 	"github.com/malachilog/malachi/services/tier"
+	"github.com/malachilog/malachi/services/tier/keys"
 	"github.com/malachilog/malachi/services/users"
 	"github.com/malachilog/malachi/services/zones"
 	"github.com/malachilog/malachi/storage"
@@ -75,6 +76,7 @@ type Broker struct {
 	slot         *decommission.Slot
 	ops          *ops.Server
 	tier         *tier.Service
+	keyIndex     *keys.Service
 	node         *bootstrap.Node
 	joined       discovery.Outcome // how this start found its cluster
 	members      *membership.Membership

@@ -27,6 +27,12 @@ import (
 func TestFilteredReadsEqualAFullScan(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-K1")
+	t.Run("scanned", func(t *testing.T) { compareFilteredReads(t, false) })
+	t.Run("indexed", func(t *testing.T) { compareFilteredReads(t, true) })
+}
+
+func compareFilteredReads(t *testing.T, indexed bool) {
+	t.Parallel()
 	seed := rand.Uint64()
 	t.Log("seed", seed)
 	cfg := config(t.TempDir())
@@ -40,9 +46,12 @@ func TestFilteredReadsEqualAFullScan(t *testing.T) {
 		h.check(c.Admin().RollTopic(ctx, &v1.RollTopicRequest{Topic: "t"}))
 	}
 	awaitTiering(t, c, func(st *v1.GetTieringStatusResponse) bool { return st.GetFoldedSegments() > 0 })
+	if h.indexed = indexed; indexed {
+		h.enableKeyIndex()
+	}
 	h.resize(4, 2)
 	middle := timestamppb.Now()
-	h.resize(3, 1, 2+h.random.Int32N(5))
+	h.resize(4, 1, 2<<h.random.Int32N(3))
 	h.compare()
 
 	h.check(c.Admin().TrimTopic(ctx, &v1.TrimTopicRequest{Topic: "t", Before: middle}))
@@ -51,7 +60,9 @@ func TestFilteredReadsEqualAFullScan(t *testing.T) {
 	testwait.Value(t, "the topic is flushed", func() (*v1.FlushTopicResponse, error) {
 		return c.Admin().FlushTopic(ctx, &v1.FlushTopicRequest{Topic: "t"})
 	})
-	plan, err := c.Admin().PlanRestore(ctx, &v1.PlanRestoreRequest{From: cfg.Bucket})
+	cluster, err := c.Admin().GetClusterStatus(ctx, &v1.GetClusterStatusRequest{})
+	h.check(cluster, err)
+	plan, err := c.Admin().PlanRestore(ctx, &v1.PlanRestoreRequest{From: cfg.Bucket, Cluster: cluster.GetClusterId()})
 	h.check(plan, err)
 	h.topic = "restored"
 	h.check(c.Admin().RestoreTopic(ctx, &v1.RestoreTopicRequest{
@@ -62,10 +73,11 @@ func TestFilteredReadsEqualAFullScan(t *testing.T) {
 }
 
 type filterHistory struct {
-	t      *testing.T
-	c      *client.Client
-	topic  string
-	random *rand.Rand
+	t       testing.TB
+	c       *client.Client
+	topic   string
+	random  *rand.Rand
+	indexed bool
 }
 
 func (h *filterHistory) check(_ any, err error) {
@@ -147,7 +159,10 @@ func (h *filterHistory) compare() {
 	}
 	api := malachiv1connect.NewFetchServiceClient(
 		connect.NewClient(connecthttp.NewTransport(http.DefaultClient, apiURL(h.t, h.c))))
-	for range 20 {
+	for i := range 20 {
+		if h.indexed && i == 5 { // the first reads run while the index is being built
+			h.awaitKeyIndex()
+		}
 		f, m, want := h.pickFilter(all)
 		h.expect(fmt.Sprint("Consume ", m), h.consume(f), want)
 		found := h.collect(h.c.Search(ctx, h.topic, client.SearchConfig{Filter: f}))

@@ -30,7 +30,7 @@ func config(dir string) broker.Config {
 }
 
 // apiURL is where a client's broker listens.
-func apiURL(t *testing.T, c *client.Client) string {
+func apiURL(t testing.TB, c *client.Client) string {
 	t.Helper()
 	u, ok := urls.Load(c)
 	if !ok {

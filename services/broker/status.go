@@ -39,7 +39,7 @@ func (b *Broker) newClusterView() *admin.ClusterView {
 func (b *Broker) newStats(pages *fetch.Service) *stats.Service {
 	return stats.New(stats.Deps{
 		Self: b.self, ReadTopic: b.cp.ReadTopic, Segment: b.store.Info,
-		Others: b.listPeers, Offline: b.isAbsent, Peers: b.net.peers,
+		Others: b.listPeers, Offline: b.isAbsent, Peers: b.net.peers, KeyIndex: b.keyIndex,
 		CountSealed: func(ctx context.Context, r *metadata.Range) uint64 {
 			return pages.CountBacklog(ctx, r, r.Start, false).Records
 		},

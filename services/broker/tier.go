@@ -5,13 +5,16 @@ import (
 	"strings"
 	"time"
 
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/services/clock"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/repair/yield"
 	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/services/tier"
 	"github.com/malachilog/malachi/services/tier/fold"
+	"github.com/malachilog/malachi/services/tier/keys"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/replication"
@@ -46,6 +49,17 @@ func (b *Broker) newTier() *tier.Service {
 		Close: func(id storage.SegmentID) { b.coord.RequestSeal(id, replication.ReasonFlush) },
 		Committed: func(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
 			return b.router.Committed(ctx, seg)
+		},
+	})
+}
+
+func (b *Broker) newKeyIndex(pacer *yield.Pacer) *keys.Service {
+	return keys.New(keys.Deps{
+		Topics: b.tier.Topics, Buckets: b.tier.Buckets, ControlPlane: b.cp, Read: b.router.Read,
+		Committed: b.replicas.Committed, FS: b.fs, DiskFull: b.store.DiskFull, Rest: pacer.Rest, Logger: b.log,
+		Peer: func(id storage.BrokerID) (keys.Peer, error) {
+			peer, err := b.net.peers.Client(id)
+			return intrav1connect.NewKeyIndexServiceClient(peer), err
 		},
 	})
 }

@@ -109,6 +109,7 @@ func (b *Broker) wireDataPath() {
 		Damaged:     b.repair.Upkeep.Damaged,
 		RequestSeal: b.coord.RequestSeal,
 	})
+	b.keyIndex = b.newKeyIndex(pacer)
 }
 
 // wireAPI creates the services behind the public API.
@@ -120,6 +121,7 @@ func (b *Broker) wireAPI() {
 		Replicas:   b.router,
 		InZone:     router.InZone{Router: b.router},
 		ReadFolded: b.tier.Buckets.Page,
+		Narrow:     b.keyIndex.Narrow,
 		API:        b.apiURLOf,
 		Servers:    b.listAPIURLs,
 		Blocked:    b.coord.Blocked,

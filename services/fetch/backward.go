@@ -40,7 +40,7 @@ type backwardReader struct {
 	topic      *metadata.Topic
 	replicas   Replicas
 	mayMatchIn func(storage.Slice) bool // other ranges count as exhausted
-	byKey      bool
+	key        []byte                   // of the filter, or nil
 	tails      []*rangeTail
 	settled    int // how many tails were exhausted when enterParents last found nothing to do
 
@@ -75,7 +75,9 @@ func (t *rangeTail) latestTime() storage.Time {
 func newBackwardReader(s *Service, t *metadata.Topic, end frontier.Frontier, page *lastPage) *backwardReader {
 	b := &backwardReader{
 		s: s, topic: t, replicas: s.chooseReplicas(page.ticket), mayMatchIn: page.scanner.MayMatchIn,
-		byKey: page.filter.HasKey(),
+	}
+	if page.filter.HasKey() {
+		b.key = page.filter.Key
 	}
 	for _, p := range end.Positions {
 		tail := b.newTail(t.Range(p.Range), p.Offset)
@@ -112,7 +114,7 @@ func (b *backwardReader) findNewest(ctx context.Context, wanted int) (*rangeTail
 		exhausted := 0
 		for _, t := range b.tails {
 			switch {
-			case t.exhausted() && b.byKey && t.r.Start > 0 && b.mayMatchIn(t.r.Slice):
+			case t.exhausted() && b.key != nil && t.r.Start > 0 && b.mayMatchIn(t.r.Slice):
 				// Ranges are trimmed one at a time, so a parent could bring back an older value.
 				return nil, nil
 			case t.exhausted():
@@ -251,6 +253,9 @@ func (b *backwardReader) loadDataBatch(ctx context.Context, t *rangeTail, wanted
 // only be read forwards, so it guesses where to start: first at the last batch, and then twice as
 // far back as it has come.
 func (b *backwardReader) loadWindow(ctx context.Context, t *rangeTail, wanted int) error {
+	if b.skipByIndex(ctx, t); t.exhausted() {
+		return nil
+	}
 	seg, err := b.findSegment(ctx, t)
 	if err != nil {
 		return err

@@ -19,6 +19,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/keyindex"
 	"github.com/malachilog/malachi/storage/rangelog/reader"
 )
 
@@ -83,6 +84,8 @@ type Deps struct {
 	InZone Replicas
 	// ReadFolded returns the segments of a folded entry, from its page in the bucket.
 	ReadFolded func(context.Context, *metadata.Segment) (metadata.Page, error)
+	// Narrow, if not nil, advances a query over offsets that have neither its key nor a gap.
+	Narrow func(context.Context, storage.RangeID, *keyindex.Query) (indexed bool)
 	// API returns a broker's base URL, or "", and Servers those of all brokers. If nil, responses
 	// do not mention other brokers.
 	API     func(storage.BrokerID) string

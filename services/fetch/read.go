@@ -243,8 +243,11 @@ type pageBuilder struct {
 	// These are used only with a filter.
 	scanner        *filter.Scanner
 	budget         scanBudget
-	scanEnded      bool // the budget is exhausted
-	decodeReserved int  // bytes for the scanner's buffer
+	scanEnded      bool              // the budget is exhausted
+	decodeReserved int               // bytes for the scanner's buffer
+	indexed        bool              // the filter has a key, and the topic a key index
+	skippedTo      frontier.Position // by the key index, most recently
+	sparseSince    int               // scanned, when the index last skipped sparseOffsets
 
 	began        time.Time
 	allowance    int // bytes after which no further batch is scanned
@@ -280,6 +283,9 @@ func (b *pageBuilder) full() bool { return b.sink.Full() || b.scanEnded || b.roo
 
 // room returns how many more bytes to read.
 func (b *pageBuilder) room() int {
+	if b.indexed {
+		return max(1, min(scanReadBytes, b.budget.left, b.scanned-b.sparseSince))
+	}
 	if b.scanner != nil {
 		return min(scanReadBytes, max(b.budget.left, 1))
 	}
@@ -367,6 +373,9 @@ func (s *Service) readPosition(
 		p.Offset = r.Start
 	}
 	for !b.full() && p.Offset < end {
+		if s.skipByIndex(ctx, b, r, p, end) {
+			continue
+		}
 		seg, err := s.segmentAt(ctx, t, r, p.Offset)
 		if err != nil {
 			return s.asBlockedError(r, err)

@@ -42,9 +42,16 @@ type Deps struct {
 	// Flow returns a topic's rates on this broker. The zero UID selects all topics.
 	Flow func(storage.TopicUID) (produced, fetched Rate)
 	// Others returns all other brokers, and Offline reports whether one is not worth asking.
-	Others  func() []storage.BrokerID
-	Offline func(storage.BrokerID) bool
-	Peers   *rpc.Peers
+	Others   func() []storage.BrokerID
+	Offline  func(storage.BrokerID) bool
+	Peers    *rpc.Peers
+	KeyIndex KeyIndex // may be nil
+}
+
+// KeyIndex counts the offsets that are not indexed yet.
+type KeyIndex interface {
+	CountLocalBacklog(storage.TopicUID) uint64
+	CountEvictedBacklog(*metadata.Topic) (n uint64, on bool)
 }
 
 // Service implements admin.Stats and intrav1connect.StatsServiceHandler.
@@ -70,8 +77,28 @@ func (s *Service) GetTopicStats(ctx context.Context, req *v1.GetTopicStatsReques
 			shares[id] = report.GetTopics()[i]
 		}
 		out.Topics = append(out.Topics, s.sumTopic(ctx, t, shares))
+		out.Topics[i].UnindexedOffsets = s.sumUnindexed(t, shares)
 	}
 	return out, nil
+}
+
+// sumUnindexed returns nil without a key index, or if a share is missing. Other brokers take over
+// the share of an offline one.
+func (s *Service) sumUnindexed(t *metadata.Topic, shares map[storage.BrokerID]*intrav1.TopicMeasure) *uint64 {
+	if s.deps.KeyIndex == nil {
+		return nil
+	}
+	n, on := s.deps.KeyIndex.CountEvictedBacklog(t)
+	if !on {
+		return nil
+	}
+	for _, id := range append(s.deps.Others(), s.deps.Self) {
+		if shares[id] == nil && !s.deps.Offline(id) {
+			return nil
+		}
+		n += shares[id].GetUnindexed()
+	}
+	return &n
 }
 
 // GetClusterStats sums the rates of all topics over all brokers.
@@ -220,6 +247,9 @@ func (s *Service) Measure(_ context.Context, req *intrav1.MeasureRequest) (*intr
 		share := &intrav1.TopicMeasure{
 			ProducedRecords: produced.Records, ProducedBytes: produced.Bytes,
 			FetchedRecords: fetched.Records, FetchedBytes: fetched.Bytes,
+		}
+		if s.deps.KeyIndex != nil {
+			share.Unindexed = s.deps.KeyIndex.CountLocalBacklog(storage.TopicUID(query.GetUid()))
 		}
 		for _, key := range query.GetOpen() {
 			id, err := rpc.ParseSegmentKey(key)

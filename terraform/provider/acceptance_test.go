@@ -108,7 +108,7 @@ func TestPolicySettingsUpdateInPlace(t *testing.T) {
 		"tiering_delay":           {"0", "1h"},
 		"local_retention_max_age": {"1d", "off"}, "local_retention_max_bytes": {"2 GiB", "1000 MB"},
 		"split_bytes_per_second": {"off", "1MiB"}, "split_records_per_second": {"1000", "off"},
-		"max_ranges": {"16", "1"}, "group_max_idle": {"7d", "off"},
+		"max_ranges": {"16", "1"}, "group_max_idle": {"7d", "off"}, "key_index": {"true", "false"},
 	}
 	if names := slices.Sorted(maps.Keys(values)); len(names) != len(settings.All) {
 		t.Fatalf("%d settings are tried, of %d", len(names), len(settings.All))

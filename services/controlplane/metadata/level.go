@@ -39,6 +39,8 @@ func LevelOf(cmd Command) storage.Level {
 			return LevelCrashes
 		}
 		return LevelGroups
+	case *SetKeyRuns:
+		return LevelKeyRuns
 	case *ExpireGroups:
 		return LevelExpiry
 	case splitCommand:

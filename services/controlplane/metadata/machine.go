@@ -209,6 +209,8 @@ func (s *state) apply(cmd Command) Result {
 		return s.advanceStart(c)
 	case *ForgetSegments:
 		return s.forgetSegments(c)
+	case *SetKeyRuns:
+		return s.setKeyRuns(c)
 	case *CorrectTimes:
 		return s.correctTimes(c)
 	case *Fold:
@@ -258,6 +260,8 @@ func topicName(cmd Command) string {
 	case *AdvanceStart:
 		return c.TopicName
 	case *ForgetSegments:
+		return c.TopicName
+	case *SetKeyRuns:
 		return c.TopicName
 	case *CorrectTimes:
 		return c.TopicName

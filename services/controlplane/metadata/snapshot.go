@@ -141,7 +141,7 @@ func rangeToProto(r *Range) *intrav1.RangeRecord {
 		SliceDepth: uint32(r.Slice.Depth), State: intrav1.RangeState(r.State), NextSegment: r.NextSegment,
 		Start:     uint64(r.Start),
 		SealedEnd: uint64(r.SealedEnd), Segments: uint32(r.Len()), Restored: r.Restored,
-		NextTimeline: uint64(r.NextTimeline)}
+		NextTimeline: uint64(r.NextTimeline), Keys: keyRunsToProto(r.Keys)}
 	for _, pa := range r.Parents {
 		p.Parents = append(p.Parents, &intrav1.RangeParent{Range: rangeKey(pa.Range), SlicePrefix: pa.Slice.Prefix,
 			SliceDepth: uint32(pa.Slice.Depth), End: uint64(pa.End)})
@@ -441,7 +441,7 @@ func (d *decoder) decodeRange(p *intrav1.RangeRecord, topic storage.TopicUID) *R
 		Slice: storage.Slice{Prefix: p.SlicePrefix, Depth: uint8(min(p.SliceDepth, 255))}, State: RangeState(p.State),
 		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment,
 		Restored:     p.Restored,
-		NextTimeline: storage.Timeline(p.NextTimeline)}
+		NextTimeline: storage.Timeline(p.NextTimeline), Keys: decodeKeyRuns(p.Keys)}
 	for _, pa := range p.Parents {
 		r.Parents = append(r.Parents, Parent{Range: d.rangeID(pa.Range), End: storage.End(pa.End),
 			Slice: storage.Slice{Prefix: pa.SlicePrefix, Depth: uint8(min(pa.SliceDepth, 255))}})

@@ -389,6 +389,10 @@ func tierToProto(cmd Command, p *intrav1.MetadataCommand) bool {
 			ForgetSegments: &intrav1.ForgetSegments{TopicName: c.TopicName, TopicUid: c.Topic[:],
 				Range: rangeKey(c.Range), BeforeSeq: c.BeforeSeq},
 		}
+	case *SetKeyRuns:
+		p.Body = &intrav1.MetadataCommand_SetKeyRuns{SetKeyRuns: &intrav1.SetKeyRuns{
+			TopicName: c.TopicName, Range: rangeKey(c.Range), Keys: keyRunsToProto(c.Keys),
+		}}
 	case *CorrectTimes:
 		p.Body = &intrav1.MetadataCommand_CorrectTimes{
 			CorrectTimes: &intrav1.CorrectTimes{TopicName: c.TopicName, TopicUid: c.Topic[:], Beyond: int64(c.Beyond),
@@ -456,6 +460,9 @@ func (d *decoder) decodeTierCommand(body any) Command {
 			Range:     d.rangeID(c.Range),
 			BeforeSeq: c.BeforeSeq,
 		}
+	case *intrav1.MetadataCommand_SetKeyRuns:
+		c := b.SetKeyRuns
+		return &SetKeyRuns{TopicName: c.TopicName, Range: d.rangeID(c.Range), Keys: decodeKeyRuns(c.Keys)}
 	case *intrav1.MetadataCommand_CorrectTimes:
 		c := b.CorrectTimes
 		return &CorrectTimes{

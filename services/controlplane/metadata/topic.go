@@ -326,6 +326,8 @@ type Range struct {
 	Closed []*Segment
 	// Open is the active segment, or nil.
 	Open *Segment
+	// Keys lists the key index runs in the bucket.
+	Keys KeyRuns
 }
 
 // Len returns the number of entries, including open and abandoned segments.

@@ -74,6 +74,8 @@ type Policy struct {
 
 	// GroupMaxIdle is how long a consumer group without members is kept.
 	GroupMaxIdle tiering.Limit[time.Duration]
+	// KeyIndex enables the key index.
+	KeyIndex bool
 
 	unresolved bool
 }

@@ -38,6 +38,7 @@ type Settings struct {
 	SplitRecordsPerSecond  *tiering.Limit[uint64]        `name:"split_records_per_second" level:"3"`
 	MaxRanges              *int                          `name:"max_ranges" level:"3"`
 	GroupMaxIdle           *tiering.Limit[time.Duration] `name:"group_max_idle" level:"4"`
+	KeyIndex               *bool                         `name:"key_index" level:"10"`
 }
 
 // setting describes one field of Settings.

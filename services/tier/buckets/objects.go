@@ -136,7 +136,8 @@ func (bs *Buckets) Read(
 		return nil, err
 	}
 	b.Reads.Reset()
-	if pace, near := b.Cold.NearEnd(o, got[len(got)-1].Header.End().Next()); near {
+	// A read of a single batch is a lookup, which does not continue in the next segment.
+	if pace, near := b.Cold.NearEnd(o, got[len(got)-1].Header.End().Next()); near && maxBytes > 1 {
 		bs.readAhead(ctx, seg, pace)
 	}
 	return got, nil

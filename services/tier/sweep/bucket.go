@@ -38,6 +38,7 @@ type options struct {
 	// return a DeleteReason only if it can never be undone.
 	Classify      func(tiering.Name) verdict
 	ClassifyPage  func(storage.RangeID, page.Ref) verdict
+	ClassifyRun   func(tiering.RunName) verdict
 	ClassifyTopic func(storage.TopicUID) verdict
 	// Resume limits the listings of objects and pages, and is advanced.
 	Resume *cursors
@@ -99,6 +100,11 @@ func sweepBucket(ctx context.Context, b objectstore.Bucket, o options) (Report, 
 	s := &sweeper{b: b, o: o, partial: o.Resume.isPartial()}
 	err := s.sweepData(ctx, o.Resume, tiering.SegmentPrefix(o.Cluster), page.Prefix(o.Cluster))
 	s.partial = s.partial || o.Resume.isPartial()
+	if err == nil {
+		err = o.Resume.runs.each(ctx, b, tiering.RunPrefix(o.Cluster), func(run objectstore.Info) error {
+			return s.sweepRun(ctx, run)
+		})
+	}
 	if err == nil {
 		err = s.sweepUploads(ctx)
 	}
@@ -179,12 +185,13 @@ func (s *sweeper) withinGrace(at time.Time) bool { return !at.IsZero() && s.o.No
 
 // sweepUploads aborts obsolete multipart uploads.
 func (s *sweeper) sweepUploads(ctx context.Context) error {
-	return objectstore.EachUpload(ctx, s.b, tiering.SegmentPrefix(s.o.Cluster), func(u objectstore.UploadInfo) error {
-		n, err := tiering.ParseKey(s.o.Cluster, u.Key)
-		if err != nil {
-			return nil
+	return objectstore.EachUpload(ctx, s.b, s.o.Cluster.String()+"/", func(u objectstore.UploadInfo) error {
+		var v verdict
+		if n, err := tiering.ParseKey(s.o.Cluster, u.Key); err == nil {
+			v = s.o.Classify(n)
+		} else if n, ok := tiering.ParseRunKey(s.o.Cluster, u.Key); ok {
+			v = s.o.ClassifyRun(n)
 		}
-		v := s.o.Classify(n)
 		if v.DeleteReason == "" || s.withinGrace(u.Started) {
 			return nil
 		}

@@ -96,7 +96,9 @@ func (s *Service) sweepLoop(ctx context.Context) {
 		}
 		swept, err := s.sweepAll(ctx, false, func(url string) *cursors {
 			if resume[url] == nil {
-				resume[url] = &cursors{cursor{limit: segmentsPerSweep}, cursor{limit: pagesPerSweep}}
+				resume[url] = &cursors{
+					cursor{limit: segmentsPerSweep}, cursor{limit: pagesPerSweep}, cursor{limit: runsPerSweep},
+				}
 			}
 			return resume[url]
 		})
@@ -190,6 +192,7 @@ func (s *Service) sweepOne(ctx context.Context, url string, dryRun bool, resume 
 		Cluster:       s.buckets.Cluster,
 		Classify:      judge,
 		ClassifyPage:  judgePage,
+		ClassifyRun:   s.classifyRun,
 		Resume:        resume,
 		ClassifyTopic: s.classifyTopic,
 		Grace:         s.cfg.Grace,

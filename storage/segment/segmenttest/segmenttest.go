@@ -27,6 +27,21 @@ func Build(t testing.TB, id storage.SegmentID, base storage.Offset, n int) Seale
 // BuildAt is Build with the append time of the batches.
 func BuildAt(t testing.TB, id storage.SegmentID, base storage.Offset, n int, at storage.Time) Sealed {
 	t.Helper()
+	return build(t, id, base, n, at, nil)
+}
+
+// BuildKeyed is Build with the key of each offset. If keyOf is nil, all records have the same key.
+func BuildKeyed(
+	t testing.TB, id storage.SegmentID, base storage.Offset, n int, keyOf func(storage.Offset) []byte,
+) Sealed {
+	t.Helper()
+	return build(t, id, base, n, 5, keyOf)
+}
+
+func build(
+	t testing.TB, id storage.SegmentID, base storage.Offset, n int, at storage.Time, keyOf func(storage.Offset) []byte,
+) Sealed {
+	t.Helper()
 	h := segment.Header{ID: id, Topic: "t", Base: base, CreateTime: 1}
 	file, err := h.Encode()
 	if err != nil {
@@ -35,8 +50,12 @@ func BuildAt(t testing.TB, id storage.SegmentID, base storage.Offset, n int, at 
 	tally := segment.NewTally(h, len(file))
 	for i := range n {
 		var b batch.Builder
-		for range 7 {
-			if err := b.Add(&batch.Record{Key: []byte("k"), Value: bytes.Repeat([]byte{byte(i)}, 100)}, 0); err != nil {
+		for k := range storage.Offset(7) {
+			key := []byte("k")
+			if keyOf != nil {
+				key = keyOf(tally.End.Next() + k)
+			}
+			if err := b.Add(&batch.Record{Key: key, Value: bytes.Repeat([]byte{byte(i)}, 100)}, 0); err != nil {
 				t.Fatal(err)
 			}
 		}

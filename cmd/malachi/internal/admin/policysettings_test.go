@@ -26,7 +26,7 @@ func TestPolicyFlagsRoundTrip(t *testing.T) {
 		"tiering_delay":         {"1d2h", "0s"}, "local_retention_max_age": {"200ms", "0s", "off"},
 		"local_retention_max_bytes": {"64MB", "0B", "off"},
 		"split_bytes_per_second":    {"64MiB", "0B", "off"}, "split_records_per_second": {"5000", "0", "off"},
-		"max_ranges": {"16", "0"}, "group_max_idle": {"7d", "0s", "off"},
+		"max_ranges": {"16", "0"}, "group_max_idle": {"7d", "0s", "off"}, "key_index": {"on", "off"},
 	}
 	var names []string
 	for _, f := range settings.All {

@@ -145,9 +145,22 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 			topicTableWithVnode(resp)(row)
 			row()
 			rangeTable(resp.GetRanges()...)(row)
+			_ = addStats(cmd.Context(), s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
+			if stats := resp.GetTopic().GetStats(); stats != nil && stats.UnindexedOffsets != nil {
+				row()
+				row("Key index: " + describeIndexProgress(stats.GetUnindexedOffsets(), stats.GetRecords()))
+			}
 		})
 	}
 	return cmd
+}
+
+func describeIndexProgress(left, total uint64) string {
+	if left == 0 {
+		return "complete"
+	}
+	total = max(total, left)
+	return fmt.Sprintf("%d%% of the records; reads by key scan the rest", 100*(total-left)/total)
 }
 
 func newTopicUpdate(std terminal.Streams) *cobra.Command {

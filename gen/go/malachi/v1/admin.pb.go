@@ -751,9 +751,12 @@ type TopicStats struct {
 	// Acknowledged writes through all brokers.
 	Produced *Throughput `protobuf:"bytes,4,opt,name=produced,proto3" json:"produced,omitempty"`
 	// Reads through all brokers.
-	Fetched       *Throughput `protobuf:"bytes,5,opt,name=fetched,proto3" json:"fetched,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Fetched *Throughput `protobuf:"bytes,5,opt,name=fetched,proto3" json:"fetched,omitempty"`
+	// Number of offsets that the key index does not cover yet. Unset if the policy has no `key_index`,
+	// or if a broker that is online did not respond.
+	UnindexedOffsets *uint64 `protobuf:"varint,6,opt,name=unindexed_offsets,json=unindexedOffsets,proto3,oneof" json:"unindexed_offsets,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *TopicStats) Reset() {
@@ -819,6 +822,13 @@ func (x *TopicStats) GetFetched() *Throughput {
 		return x.Fetched
 	}
 	return nil
+}
+
+func (x *TopicStats) GetUnindexedOffsets() uint64 {
+	if x != nil && x.UnindexedOffsets != nil {
+		return *x.UnindexedOffsets
+	}
+	return 0
 }
 
 type GetClusterStatsRequest struct {
@@ -3057,7 +3067,10 @@ type PolicySettings struct {
 	MaxRanges *int32 `protobuf:"varint,19,opt,name=max_ranges,json=maxRanges,proto3,oneof" json:"max_ranges,omitempty"`
 	// Delete a consumer group that has had no members for this long. Off by default; needs feature
 	// level 4.
-	GroupMaxIdle  *MaxAge `protobuf:"bytes,20,opt,name=group_max_idle,json=groupMaxIdle,proto3" json:"group_max_idle,omitempty"`
+	GroupMaxIdle *MaxAge `protobuf:"bytes,20,opt,name=group_max_idle,json=groupMaxIdle,proto3" json:"group_max_idle,omitempty"`
+	// Index the keys of records, so that a read by key needs no scan. Off by default; needs feature
+	// level 10.
+	KeyIndex      *bool `protobuf:"varint,21,opt,name=key_index,json=keyIndex,proto3,oneof" json:"key_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3230,6 +3243,13 @@ func (x *PolicySettings) GetGroupMaxIdle() *MaxAge {
 		return x.GroupMaxIdle
 	}
 	return nil
+}
+
+func (x *PolicySettings) GetKeyIndex() bool {
+	if x != nil && x.KeyIndex != nil {
+		return *x.KeyIndex
+	}
+	return false
 }
 
 // An age limit.
@@ -4903,17 +4923,19 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06topics\x18\x01 \x03(\tR\x06topics\"x\n" +
 	"\x15GetTopicStatsResponse\x12.\n" +
 	"\x06topics\x18\x01 \x03(\v2\x16.malachi.v1.TopicStatsR\x06topics\x12/\n" +
-	"\x13unreachable_brokers\x18\x02 \x03(\tR\x12unreachableBrokers\"\xd8\x01\n" +
+	"\x13unreachable_brokers\x18\x02 \x03(\tR\x12unreachableBrokers\"\xa0\x02\n" +
 	"\n" +
 	"TopicStats\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x1d\n" +
 	"\arecords\x18\x02 \x01(\x04H\x00R\arecords\x88\x01\x01\x12\x19\n" +
 	"\x05bytes\x18\x03 \x01(\x04H\x01R\x05bytes\x88\x01\x01\x122\n" +
 	"\bproduced\x18\x04 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\x120\n" +
-	"\afetched\x18\x05 \x01(\v2\x16.malachi.v1.ThroughputR\afetchedB\n" +
+	"\afetched\x18\x05 \x01(\v2\x16.malachi.v1.ThroughputR\afetched\x120\n" +
+	"\x11unindexed_offsets\x18\x06 \x01(\x04H\x02R\x10unindexedOffsets\x88\x01\x01B\n" +
 	"\n" +
 	"\b_recordsB\b\n" +
-	"\x06_bytes\"\x18\n" +
+	"\x06_bytesB\x14\n" +
+	"\x12_unindexed_offsets\"\x18\n" +
 	"\x16GetClusterStatsRequest\"\xb0\x01\n" +
 	"\x17GetClusterStatsResponse\x122\n" +
 	"\bproduced\x18\x01 \x01(\v2\x16.malachi.v1.ThroughputR\bproduced\x120\n" +
@@ -5115,7 +5137,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x19ListBlockedRangesResponse\x120\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x18.malachi.v1.BlockedRangeR\x06ranges\x12+\n" +
 	"\x11unanswered_vnodes\x18\x02 \x03(\x05R\x10unansweredVnodes\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xfd\t\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xad\n" +
+	"\n" +
 	"\x0ePolicySettings\x122\n" +
 	"\x12replication_factor\x18\x01 \x01(\x05H\x00R\x11replicationFactor\x88\x01\x01\x12&\n" +
 	"\fmin_replicas\x18\x02 \x01(\x05H\x01R\vminReplicas\x88\x01\x01\x12\x17\n" +
@@ -5140,7 +5163,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"max_ranges\x18\x13 \x01(\x05H\n" +
 	"R\tmaxRanges\x88\x01\x01\x128\n" +
-	"\x0egroup_max_idle\x18\x14 \x01(\v2\x12.malachi.v1.MaxAgeR\fgroupMaxIdleB\x15\n" +
+	"\x0egroup_max_idle\x18\x14 \x01(\v2\x12.malachi.v1.MaxAgeR\fgroupMaxIdle\x12 \n" +
+	"\tkey_index\x18\x15 \x01(\bH\vR\bkeyIndex\x88\x01\x01B\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\a\n" +
 	"\x05_acksB\f\n" +
@@ -5154,7 +5178,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\b_tieringB\x11\n" +
 	"\x0f_tiering_bucketB\x18\n" +
 	"\x16_tiering_storage_classB\r\n" +
-	"\v_max_ranges\"T\n" +
+	"\v_max_rangesB\f\n" +
+	"\n" +
+	"_key_index\"T\n" +
 	"\x06MaxAge\x12\x12\n" +
 	"\x03off\x18\x01 \x01(\bH\x00R\x03off\x12-\n" +
 	"\x03max\x18\x02 \x01(\v2\x19.google.protobuf.DurationH\x00R\x03maxB\a\n" +

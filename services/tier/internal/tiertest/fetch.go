@@ -37,7 +37,7 @@ func (b *Broker) FetchAll(topic string) (out []string) {
 func (b *Broker) Fetcher() *fetch.Service {
 	from := bucketReader{Broker: b}
 	return fetch.New(fetch.Deps{
-		Self: b.ID, Topics: from, Replicas: from, ReadFolded: b.Service.Buckets.Page,
+		Self: b.ID, Topics: from, Replicas: from, ReadFolded: b.Service.Buckets.Page, Narrow: b.Narrow,
 		Blocked: func(storage.RangeID) string { return "" },
 	})
 }

@@ -24,6 +24,7 @@ import (
 	"github.com/malachilog/malachi/services/tier/buckets"
 	"github.com/malachilog/malachi/services/tier/fold"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/keyindex"
 	"github.com/malachilog/malachi/storage/segment/segmenttest"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/objectstore"
@@ -51,6 +52,8 @@ type World struct {
 	Mounted atomic.Pointer[memstore.Store] // over what was there
 	Policy  tiering.Policy
 	Buckets map[string]string // by topic, in place of the policy's
+	// RecordKey, if not nil, returns the key of the record at an offset.
+	RecordKey func(storage.Offset) []byte
 
 	VnodeDown atomic.Bool // ReadAll fails
 	CatchUp   func()      // applies what a linearizable read of root reveals
@@ -89,6 +92,8 @@ type Broker struct {
 	Own       *memstore.Store
 	Unmounted bool           // its directory is not a bucket yet
 	Stale     *metadata.View // see cached
+	// Narrow, if not nil, is the key index of Fetcher.
+	Narrow func(context.Context, storage.RangeID, *keyindex.Query) bool
 
 	Service *tier.Service
 	stop    context.CancelFunc
@@ -283,7 +288,7 @@ func (w *World) Seal(t *metadata.Topic, k, n int, set ...storage.BrokerID) *meta
 		Header:            []byte("header"),
 		Time:              at,
 	}).Segment
-	made := segmenttest.Build(w.T, seg.ID, seg.Base, n)
+	made := segmenttest.BuildKeyed(w.T, seg.ID, seg.Base, n, w.RecordKey)
 	w.Do(func() {
 		w.Made[seg.ID] = made
 		for _, b := range set {

@@ -507,6 +507,7 @@ type MetadataCommand struct {
 	//	*MetadataCommand_ExpireGroups
 	//	*MetadataCommand_Fold
 	//	*MetadataCommand_Unfold
+	//	*MetadataCommand_SetKeyRuns
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -808,6 +809,15 @@ func (x *MetadataCommand) GetUnfold() *Unfold {
 	return nil
 }
 
+func (x *MetadataCommand) GetSetKeyRuns() *SetKeyRuns {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_SetKeyRuns); ok {
+			return x.SetKeyRuns
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -924,6 +934,10 @@ type MetadataCommand_Unfold struct {
 	Unfold *Unfold `protobuf:"bytes,26,opt,name=unfold,proto3,oneof"`
 }
 
+type MetadataCommand_SetKeyRuns struct {
+	SetKeyRuns *SetKeyRuns `protobuf:"bytes,33,opt,name=set_key_runs,json=setKeyRuns,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -980,6 +994,222 @@ func (*MetadataCommand_Fold) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_Unfold) isMetadataCommand_Body() {}
 
+func (*MetadataCommand_SetKeyRuns) isMetadataCommand_Body() {}
+
+// Replaces a range's list of key index runs with its next version; from level 10.
+type SetKeyRuns struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	TopicName     string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
+	Range         *RangeKey              `protobuf:"bytes,2,opt,name=range,proto3" json:"range,omitempty"`
+	Keys          *KeyRuns               `protobuf:"bytes,3,opt,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetKeyRuns) Reset() {
+	*x = SetKeyRuns{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetKeyRuns) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetKeyRuns) ProtoMessage() {}
+
+func (x *SetKeyRuns) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetKeyRuns.ProtoReflect.Descriptor instead.
+func (*SetKeyRuns) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *SetKeyRuns) GetTopicName() string {
+	if x != nil {
+		return x.TopicName
+	}
+	return ""
+}
+
+func (x *SetKeyRuns) GetRange() *RangeKey {
+	if x != nil {
+		return x.Range
+	}
+	return nil
+}
+
+func (x *SetKeyRuns) GetKeys() *KeyRuns {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+type KeyRuns struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Version       uint64                 `protobuf:"varint,1,opt,name=version,proto3" json:"version,omitempty"`
+	Runs          []*KeyRun              `protobuf:"bytes,2,rep,name=runs,proto3" json:"runs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyRuns) Reset() {
+	*x = KeyRuns{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyRuns) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyRuns) ProtoMessage() {}
+
+func (x *KeyRuns) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyRuns.ProtoReflect.Descriptor instead.
+func (*KeyRuns) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *KeyRuns) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *KeyRuns) GetRuns() []*KeyRun {
+	if x != nil {
+		return x.Runs
+	}
+	return nil
+}
+
+// See storage/keyindex/FORMAT.md.
+type KeyRun struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	From          uint64                 `protobuf:"varint,1,opt,name=from,proto3" json:"from,omitempty"`
+	To            uint64                 `protobuf:"varint,2,opt,name=to,proto3" json:"to,omitempty"`
+	RootAt        uint64                 `protobuf:"varint,3,opt,name=root_at,json=rootAt,proto3" json:"root_at,omitempty"`
+	RootBytes     uint32                 `protobuf:"varint,4,opt,name=root_bytes,json=rootBytes,proto3" json:"root_bytes,omitempty"`
+	RootCrc       uint32                 `protobuf:"fixed32,5,opt,name=root_crc,json=rootCrc,proto3" json:"root_crc,omitempty"`
+	Version       uint64                 `protobuf:"varint,6,opt,name=version,proto3" json:"version,omitempty"`
+	Nonce         uint64                 `protobuf:"fixed64,7,opt,name=nonce,proto3" json:"nonce,omitempty"`
+	Bucket        string                 `protobuf:"bytes,8,opt,name=bucket,proto3" json:"bucket,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyRun) Reset() {
+	*x = KeyRun{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyRun) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyRun) ProtoMessage() {}
+
+func (x *KeyRun) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyRun.ProtoReflect.Descriptor instead.
+func (*KeyRun) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *KeyRun) GetFrom() uint64 {
+	if x != nil {
+		return x.From
+	}
+	return 0
+}
+
+func (x *KeyRun) GetTo() uint64 {
+	if x != nil {
+		return x.To
+	}
+	return 0
+}
+
+func (x *KeyRun) GetRootAt() uint64 {
+	if x != nil {
+		return x.RootAt
+	}
+	return 0
+}
+
+func (x *KeyRun) GetRootBytes() uint32 {
+	if x != nil {
+		return x.RootBytes
+	}
+	return 0
+}
+
+func (x *KeyRun) GetRootCrc() uint32 {
+	if x != nil {
+		return x.RootCrc
+	}
+	return 0
+}
+
+func (x *KeyRun) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
+func (x *KeyRun) GetNonce() uint64 {
+	if x != nil {
+		return x.Nonce
+	}
+	return 0
+}
+
+func (x *KeyRun) GetBucket() string {
+	if x != nil {
+		return x.Bucket
+	}
+	return ""
+}
+
 // A sequence of consumer group changes. Each is applied or refused independently.
 type ChangeGroups struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -990,7 +1220,7 @@ type ChangeGroups struct {
 
 func (x *ChangeGroups) Reset() {
 	*x = ChangeGroups{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1002,7 +1232,7 @@ func (x *ChangeGroups) String() string {
 func (*ChangeGroups) ProtoMessage() {}
 
 func (x *ChangeGroups) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[1]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1015,7 +1245,7 @@ func (x *ChangeGroups) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChangeGroups.ProtoReflect.Descriptor instead.
 func (*ChangeGroups) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{1}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *ChangeGroups) GetChanges() []*GroupChange {
@@ -1046,7 +1276,7 @@ type GroupChange struct {
 
 func (x *GroupChange) Reset() {
 	*x = GroupChange{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1058,7 +1288,7 @@ func (x *GroupChange) String() string {
 func (*GroupChange) ProtoMessage() {}
 
 func (x *GroupChange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[2]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1071,7 +1301,7 @@ func (x *GroupChange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupChange.ProtoReflect.Descriptor instead.
 func (*GroupChange) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{2}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *GroupChange) GetTopicName() string {
@@ -1178,7 +1408,7 @@ type WorkedPosition struct {
 
 func (x *WorkedPosition) Reset() {
 	*x = WorkedPosition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1190,7 +1420,7 @@ func (x *WorkedPosition) String() string {
 func (*WorkedPosition) ProtoMessage() {}
 
 func (x *WorkedPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[3]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1203,7 +1433,7 @@ func (x *WorkedPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WorkedPosition.ProtoReflect.Descriptor instead.
 func (*WorkedPosition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{3}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *WorkedPosition) GetAt() *CursorPosition {
@@ -1246,7 +1476,7 @@ type GroupRecord struct {
 
 func (x *GroupRecord) Reset() {
 	*x = GroupRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1258,7 +1488,7 @@ func (x *GroupRecord) String() string {
 func (*GroupRecord) ProtoMessage() {}
 
 func (x *GroupRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[4]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1271,7 +1501,7 @@ func (x *GroupRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupRecord.ProtoReflect.Descriptor instead.
 func (*GroupRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{4}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *GroupRecord) GetTopicUid() []byte {
@@ -1347,7 +1577,7 @@ type ExpireGroups struct {
 
 func (x *ExpireGroups) Reset() {
 	*x = ExpireGroups{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1359,7 +1589,7 @@ func (x *ExpireGroups) String() string {
 func (*ExpireGroups) ProtoMessage() {}
 
 func (x *ExpireGroups) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[5]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1372,7 +1602,7 @@ func (x *ExpireGroups) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ExpireGroups.ProtoReflect.Descriptor instead.
 func (*ExpireGroups) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{5}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ExpireGroups) GetTopicName() string {
@@ -1422,7 +1652,7 @@ type GroupMember struct {
 
 func (x *GroupMember) Reset() {
 	*x = GroupMember{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1434,7 +1664,7 @@ func (x *GroupMember) String() string {
 func (*GroupMember) ProtoMessage() {}
 
 func (x *GroupMember) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[6]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1447,7 +1677,7 @@ func (x *GroupMember) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupMember.ProtoReflect.Descriptor instead.
 func (*GroupMember) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{6}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *GroupMember) GetId() []byte {
@@ -1497,7 +1727,7 @@ type GroupPosition struct {
 
 func (x *GroupPosition) Reset() {
 	*x = GroupPosition{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1509,7 +1739,7 @@ func (x *GroupPosition) String() string {
 func (*GroupPosition) ProtoMessage() {}
 
 func (x *GroupPosition) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[7]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1522,7 +1752,7 @@ func (x *GroupPosition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupPosition.ProtoReflect.Descriptor instead.
 func (*GroupPosition) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{7}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GroupPosition) GetAt() *CursorPosition {
@@ -1583,7 +1813,7 @@ type AdoptLevel struct {
 
 func (x *AdoptLevel) Reset() {
 	*x = AdoptLevel{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1595,7 +1825,7 @@ func (x *AdoptLevel) String() string {
 func (*AdoptLevel) ProtoMessage() {}
 
 func (x *AdoptLevel) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[8]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1608,7 +1838,7 @@ func (x *AdoptLevel) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdoptLevel.ProtoReflect.Descriptor instead.
 func (*AdoptLevel) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{8}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{11}
 }
 
 // The first command of a shard. It assigns the shard's arcs of the hash ring.
@@ -1624,7 +1854,7 @@ type InitVnode struct {
 
 func (x *InitVnode) Reset() {
 	*x = InitVnode{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1636,7 +1866,7 @@ func (x *InitVnode) String() string {
 func (*InitVnode) ProtoMessage() {}
 
 func (x *InitVnode) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[9]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1649,7 +1879,7 @@ func (x *InitVnode) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InitVnode.ProtoReflect.Descriptor instead.
 func (*InitVnode) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{9}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *InitVnode) GetVnode() uint32 {
@@ -1691,7 +1921,7 @@ type HashArc struct {
 
 func (x *HashArc) Reset() {
 	*x = HashArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1703,7 +1933,7 @@ func (x *HashArc) String() string {
 func (*HashArc) ProtoMessage() {}
 
 func (x *HashArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[10]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1716,7 +1946,7 @@ func (x *HashArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HashArc.ProtoReflect.Descriptor instead.
 func (*HashArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{10}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *HashArc) GetFirst() uint64 {
@@ -1751,7 +1981,7 @@ type CreateTopic struct {
 
 func (x *CreateTopic) Reset() {
 	*x = CreateTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1763,7 +1993,7 @@ func (x *CreateTopic) String() string {
 func (*CreateTopic) ProtoMessage() {}
 
 func (x *CreateTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[11]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1776,7 +2006,7 @@ func (x *CreateTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateTopic.ProtoReflect.Descriptor instead.
 func (*CreateTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{11}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CreateTopic) GetNonce() []byte {
@@ -1845,7 +2075,7 @@ type Label struct {
 
 func (x *Label) Reset() {
 	*x = Label{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1857,7 +2087,7 @@ func (x *Label) String() string {
 func (*Label) ProtoMessage() {}
 
 func (x *Label) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[12]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1870,7 +2100,7 @@ func (x *Label) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Label.ProtoReflect.Descriptor instead.
 func (*Label) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{12}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Label) GetKey() string {
@@ -1904,7 +2134,7 @@ type UpdateTopic struct {
 
 func (x *UpdateTopic) Reset() {
 	*x = UpdateTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1916,7 +2146,7 @@ func (x *UpdateTopic) String() string {
 func (*UpdateTopic) ProtoMessage() {}
 
 func (x *UpdateTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[13]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1929,7 +2159,7 @@ func (x *UpdateTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateTopic.ProtoReflect.Descriptor instead.
 func (*UpdateTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{13}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *UpdateTopic) GetName() string {
@@ -2003,7 +2233,7 @@ type DeleteTopic struct {
 
 func (x *DeleteTopic) Reset() {
 	*x = DeleteTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2015,7 +2245,7 @@ func (x *DeleteTopic) String() string {
 func (*DeleteTopic) ProtoMessage() {}
 
 func (x *DeleteTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[14]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2028,7 +2258,7 @@ func (x *DeleteTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteTopic.ProtoReflect.Descriptor instead.
 func (*DeleteTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{14}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteTopic) GetName() string {
@@ -2076,7 +2306,7 @@ type ForgetTopic struct {
 
 func (x *ForgetTopic) Reset() {
 	*x = ForgetTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2088,7 +2318,7 @@ func (x *ForgetTopic) String() string {
 func (*ForgetTopic) ProtoMessage() {}
 
 func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[15]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2101,7 +2331,7 @@ func (x *ForgetTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetTopic.ProtoReflect.Descriptor instead.
 func (*ForgetTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{15}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ForgetTopic) GetName() string {
@@ -2129,7 +2359,7 @@ type RangeKey struct {
 
 func (x *RangeKey) Reset() {
 	*x = RangeKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2141,7 +2371,7 @@ func (x *RangeKey) String() string {
 func (*RangeKey) ProtoMessage() {}
 
 func (x *RangeKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[16]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2154,7 +2384,7 @@ func (x *RangeKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeKey.ProtoReflect.Descriptor instead.
 func (*RangeKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{16}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *RangeKey) GetTopic() []byte {
@@ -2188,7 +2418,7 @@ type SegmentKey struct {
 
 func (x *SegmentKey) Reset() {
 	*x = SegmentKey{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2200,7 +2430,7 @@ func (x *SegmentKey) String() string {
 func (*SegmentKey) ProtoMessage() {}
 
 func (x *SegmentKey) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[17]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2213,7 +2443,7 @@ func (x *SegmentKey) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentKey.ProtoReflect.Descriptor instead.
 func (*SegmentKey) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{17}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *SegmentKey) GetRange() *RangeKey {
@@ -2251,7 +2481,7 @@ type OpenSegment struct {
 
 func (x *OpenSegment) Reset() {
 	*x = OpenSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2263,7 +2493,7 @@ func (x *OpenSegment) String() string {
 func (*OpenSegment) ProtoMessage() {}
 
 func (x *OpenSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[18]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2276,7 +2506,7 @@ func (x *OpenSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenSegment.ProtoReflect.Descriptor instead.
 func (*OpenSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{18}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *OpenSegment) GetTopicName() string {
@@ -2389,7 +2619,7 @@ type SealSegment struct {
 
 func (x *SealSegment) Reset() {
 	*x = SealSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2401,7 +2631,7 @@ func (x *SealSegment) String() string {
 func (*SealSegment) ProtoMessage() {}
 
 func (x *SealSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[19]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2414,7 +2644,7 @@ func (x *SealSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SealSegment.ProtoReflect.Descriptor instead.
 func (*SealSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{19}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *SealSegment) GetTopicName() string {
@@ -2532,7 +2762,7 @@ type ReplaceRanges struct {
 
 func (x *ReplaceRanges) Reset() {
 	*x = ReplaceRanges{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2544,7 +2774,7 @@ func (x *ReplaceRanges) String() string {
 func (*ReplaceRanges) ProtoMessage() {}
 
 func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[20]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2557,7 +2787,7 @@ func (x *ReplaceRanges) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReplaceRanges.ProtoReflect.Descriptor instead.
 func (*ReplaceRanges) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{20}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ReplaceRanges) GetTopicName() string {
@@ -2619,7 +2849,7 @@ type UpdateReplicas struct {
 
 func (x *UpdateReplicas) Reset() {
 	*x = UpdateReplicas{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2631,7 +2861,7 @@ func (x *UpdateReplicas) String() string {
 func (*UpdateReplicas) ProtoMessage() {}
 
 func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[21]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2644,7 +2874,7 @@ func (x *UpdateReplicas) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateReplicas.ProtoReflect.Descriptor instead.
 func (*UpdateReplicas) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{21}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UpdateReplicas) GetTopicName() string {
@@ -2732,7 +2962,7 @@ type ResolveSegment struct {
 
 func (x *ResolveSegment) Reset() {
 	*x = ResolveSegment{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2744,7 +2974,7 @@ func (x *ResolveSegment) String() string {
 func (*ResolveSegment) ProtoMessage() {}
 
 func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[22]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2757,7 +2987,7 @@ func (x *ResolveSegment) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegment.ProtoReflect.Descriptor instead.
 func (*ResolveSegment) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{22}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ResolveSegment) GetTopicName() string {
@@ -2847,7 +3077,7 @@ type RaiseAttempt struct {
 
 func (x *RaiseAttempt) Reset() {
 	*x = RaiseAttempt{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2859,7 +3089,7 @@ func (x *RaiseAttempt) String() string {
 func (*RaiseAttempt) ProtoMessage() {}
 
 func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[23]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2872,7 +3102,7 @@ func (x *RaiseAttempt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseAttempt.ProtoReflect.Descriptor instead.
 func (*RaiseAttempt) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{23}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RaiseAttempt) GetTopicName() string {
@@ -2932,7 +3162,7 @@ type MarkTiered struct {
 
 func (x *MarkTiered) Reset() {
 	*x = MarkTiered{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2944,7 +3174,7 @@ func (x *MarkTiered) String() string {
 func (*MarkTiered) ProtoMessage() {}
 
 func (x *MarkTiered) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[24]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2957,7 +3187,7 @@ func (x *MarkTiered) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkTiered.ProtoReflect.Descriptor instead.
 func (*MarkTiered) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{24}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *MarkTiered) GetTopicName() string {
@@ -3037,7 +3267,7 @@ type ForgetObject struct {
 
 func (x *ForgetObject) Reset() {
 	*x = ForgetObject{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3049,7 +3279,7 @@ func (x *ForgetObject) String() string {
 func (*ForgetObject) ProtoMessage() {}
 
 func (x *ForgetObject) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[25]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3062,7 +3292,7 @@ func (x *ForgetObject) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetObject.ProtoReflect.Descriptor instead.
 func (*ForgetObject) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{25}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *ForgetObject) GetTopicName() string {
@@ -3108,7 +3338,7 @@ type DropLocal struct {
 
 func (x *DropLocal) Reset() {
 	*x = DropLocal{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3120,7 +3350,7 @@ func (x *DropLocal) String() string {
 func (*DropLocal) ProtoMessage() {}
 
 func (x *DropLocal) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[26]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3133,7 +3363,7 @@ func (x *DropLocal) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropLocal.ProtoReflect.Descriptor instead.
 func (*DropLocal) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{26}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DropLocal) GetTopicName() string {
@@ -3186,7 +3416,7 @@ type AdvanceStart struct {
 
 func (x *AdvanceStart) Reset() {
 	*x = AdvanceStart{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3198,7 +3428,7 @@ func (x *AdvanceStart) String() string {
 func (*AdvanceStart) ProtoMessage() {}
 
 func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[27]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3211,7 +3441,7 @@ func (x *AdvanceStart) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AdvanceStart.ProtoReflect.Descriptor instead.
 func (*AdvanceStart) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{27}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *AdvanceStart) GetTopicName() string {
@@ -3268,7 +3498,7 @@ type CorrectTimes struct {
 
 func (x *CorrectTimes) Reset() {
 	*x = CorrectTimes{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3280,7 +3510,7 @@ func (x *CorrectTimes) String() string {
 func (*CorrectTimes) ProtoMessage() {}
 
 func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[28]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3293,7 +3523,7 @@ func (x *CorrectTimes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CorrectTimes.ProtoReflect.Descriptor instead.
 func (*CorrectTimes) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{28}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CorrectTimes) GetTopicName() string {
@@ -3359,7 +3589,7 @@ type ForgetSegments struct {
 
 func (x *ForgetSegments) Reset() {
 	*x = ForgetSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3371,7 +3601,7 @@ func (x *ForgetSegments) String() string {
 func (*ForgetSegments) ProtoMessage() {}
 
 func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[29]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3384,7 +3614,7 @@ func (x *ForgetSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ForgetSegments.ProtoReflect.Descriptor instead.
 func (*ForgetSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{29}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ForgetSegments) GetTopicName() string {
@@ -3430,7 +3660,7 @@ type Fold struct {
 
 func (x *Fold) Reset() {
 	*x = Fold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3442,7 +3672,7 @@ func (x *Fold) String() string {
 func (*Fold) ProtoMessage() {}
 
 func (x *Fold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[30]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3455,7 +3685,7 @@ func (x *Fold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fold.ProtoReflect.Descriptor instead.
 func (*Fold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{30}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Fold) GetTopicName() string {
@@ -3509,7 +3739,7 @@ type Unfold struct {
 
 func (x *Unfold) Reset() {
 	*x = Unfold{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3521,7 +3751,7 @@ func (x *Unfold) String() string {
 func (*Unfold) ProtoMessage() {}
 
 func (x *Unfold) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[31]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3534,7 +3764,7 @@ func (x *Unfold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unfold.ProtoReflect.Descriptor instead.
 func (*Unfold) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{31}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Unfold) GetTopicName() string {
@@ -3592,7 +3822,7 @@ type ImportTopic struct {
 
 func (x *ImportTopic) Reset() {
 	*x = ImportTopic{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3604,7 +3834,7 @@ func (x *ImportTopic) String() string {
 func (*ImportTopic) ProtoMessage() {}
 
 func (x *ImportTopic) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[32]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3617,7 +3847,7 @@ func (x *ImportTopic) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportTopic.ProtoReflect.Descriptor instead.
 func (*ImportTopic) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{32}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ImportTopic) GetTopic() *TopicRecord {
@@ -3649,7 +3879,7 @@ type ImportSegments struct {
 
 func (x *ImportSegments) Reset() {
 	*x = ImportSegments{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3661,7 +3891,7 @@ func (x *ImportSegments) String() string {
 func (*ImportSegments) ProtoMessage() {}
 
 func (x *ImportSegments) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[33]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3674,7 +3904,7 @@ func (x *ImportSegments) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSegments.ProtoReflect.Descriptor instead.
 func (*ImportSegments) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{33}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *ImportSegments) GetTopicName() string {
@@ -3725,7 +3955,7 @@ type FinishImport struct {
 
 func (x *FinishImport) Reset() {
 	*x = FinishImport{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3737,7 +3967,7 @@ func (x *FinishImport) String() string {
 func (*FinishImport) ProtoMessage() {}
 
 func (x *FinishImport) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[34]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3750,7 +3980,7 @@ func (x *FinishImport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FinishImport.ProtoReflect.Descriptor instead.
 func (*FinishImport) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{34}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *FinishImport) GetTopicName() string {
@@ -3804,7 +4034,7 @@ type MetadataResult struct {
 
 func (x *MetadataResult) Reset() {
 	*x = MetadataResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3816,7 +4046,7 @@ func (x *MetadataResult) String() string {
 func (*MetadataResult) ProtoMessage() {}
 
 func (x *MetadataResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[35]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3829,7 +4059,7 @@ func (x *MetadataResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataResult.ProtoReflect.Descriptor instead.
 func (*MetadataResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{35}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *MetadataResult) GetOutcome() Outcome {
@@ -3905,7 +4135,7 @@ type GroupResult struct {
 
 func (x *GroupResult) Reset() {
 	*x = GroupResult{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3917,7 +4147,7 @@ func (x *GroupResult) String() string {
 func (*GroupResult) ProtoMessage() {}
 
 func (x *GroupResult) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[36]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3930,7 +4160,7 @@ func (x *GroupResult) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GroupResult.ProtoReflect.Descriptor instead.
 func (*GroupResult) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{36}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *GroupResult) GetOutcome() Outcome {
@@ -3992,7 +4222,7 @@ type SegmentRecord struct {
 
 func (x *SegmentRecord) Reset() {
 	*x = SegmentRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4004,7 +4234,7 @@ func (x *SegmentRecord) String() string {
 func (*SegmentRecord) ProtoMessage() {}
 
 func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[37]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4017,7 +4247,7 @@ func (x *SegmentRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecord.ProtoReflect.Descriptor instead.
 func (*SegmentRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{37}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *SegmentRecord) GetSeq() uint32 {
@@ -4230,7 +4460,7 @@ type FoldedRecord struct {
 
 func (x *FoldedRecord) Reset() {
 	*x = FoldedRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4242,7 +4472,7 @@ func (x *FoldedRecord) String() string {
 func (*FoldedRecord) ProtoMessage() {}
 
 func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[38]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4255,7 +4485,7 @@ func (x *FoldedRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoldedRecord.ProtoReflect.Descriptor instead.
 func (*FoldedRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{38}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *FoldedRecord) GetSpan() *PageSpan {
@@ -4309,7 +4539,7 @@ type PageSpan struct {
 
 func (x *PageSpan) Reset() {
 	*x = PageSpan{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4321,7 +4551,7 @@ func (x *PageSpan) String() string {
 func (*PageSpan) ProtoMessage() {}
 
 func (x *PageSpan) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[39]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4334,7 +4564,7 @@ func (x *PageSpan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageSpan.ProtoReflect.Descriptor instead.
 func (*PageSpan) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{39}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *PageSpan) GetPageFirst() uint32 {
@@ -4416,7 +4646,7 @@ type ObjectRecord struct {
 
 func (x *ObjectRecord) Reset() {
 	*x = ObjectRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4428,7 +4658,7 @@ func (x *ObjectRecord) String() string {
 func (*ObjectRecord) ProtoMessage() {}
 
 func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[40]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4441,7 +4671,7 @@ func (x *ObjectRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ObjectRecord.ProtoReflect.Descriptor instead.
 func (*ObjectRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{40}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *ObjectRecord) GetAttempt() uint32 {
@@ -4505,7 +4735,7 @@ type LossRecord struct {
 
 func (x *LossRecord) Reset() {
 	*x = LossRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4517,7 +4747,7 @@ func (x *LossRecord) String() string {
 func (*LossRecord) ProtoMessage() {}
 
 func (x *LossRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[41]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4530,7 +4760,7 @@ func (x *LossRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LossRecord.ProtoReflect.Descriptor instead.
 func (*LossRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{41}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *LossRecord) GetLostFrom() uint64 {
@@ -4612,7 +4842,7 @@ type LostPlace struct {
 
 func (x *LostPlace) Reset() {
 	*x = LostPlace{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4624,7 +4854,7 @@ func (x *LostPlace) String() string {
 func (*LostPlace) ProtoMessage() {}
 
 func (x *LostPlace) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[42]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4637,7 +4867,7 @@ func (x *LostPlace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LostPlace.ProtoReflect.Descriptor instead.
 func (*LostPlace) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{42}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *LostPlace) GetPosition() uint64 {
@@ -4687,7 +4917,7 @@ type RangeParent struct {
 
 func (x *RangeParent) Reset() {
 	*x = RangeParent{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4699,7 +4929,7 @@ func (x *RangeParent) String() string {
 func (*RangeParent) ProtoMessage() {}
 
 func (x *RangeParent) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[43]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4712,7 +4942,7 @@ func (x *RangeParent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeParent.ProtoReflect.Descriptor instead.
 func (*RangeParent) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{43}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RangeParent) GetRange() *RangeKey {
@@ -4759,14 +4989,16 @@ type RangeRecord struct {
 	// A restore sealed the range. Any records past its end are lost.
 	Restored bool `protobuf:"varint,11,opt,name=restored,proto3" json:"restored,omitempty"`
 	// The timeline in which a sealing range continues; from level 4.
-	NextTimeline  uint64 `protobuf:"fixed64,12,opt,name=next_timeline,json=nextTimeline,proto3" json:"next_timeline,omitempty"`
+	NextTimeline uint64 `protobuf:"fixed64,12,opt,name=next_timeline,json=nextTimeline,proto3" json:"next_timeline,omitempty"`
+	// From level 10.
+	Keys          *KeyRuns `protobuf:"bytes,13,opt,name=keys,proto3" json:"keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *RangeRecord) Reset() {
 	*x = RangeRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4778,7 +5010,7 @@ func (x *RangeRecord) String() string {
 func (*RangeRecord) ProtoMessage() {}
 
 func (x *RangeRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[44]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4791,7 +5023,7 @@ func (x *RangeRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RangeRecord.ProtoReflect.Descriptor instead.
 func (*RangeRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{44}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *RangeRecord) GetTimeline() uint64 {
@@ -4878,6 +5110,13 @@ func (x *RangeRecord) GetNextTimeline() uint64 {
 	return 0
 }
 
+func (x *RangeRecord) GetKeys() *KeyRuns {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
 // A chunk of the preceding range's segments in a snapshot, sorted by seq. Only the last can be
 // open.
 type SegmentRecords struct {
@@ -4889,7 +5128,7 @@ type SegmentRecords struct {
 
 func (x *SegmentRecords) Reset() {
 	*x = SegmentRecords{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4901,7 +5140,7 @@ func (x *SegmentRecords) String() string {
 func (*SegmentRecords) ProtoMessage() {}
 
 func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[45]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4914,7 +5153,7 @@ func (x *SegmentRecords) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentRecords.ProtoReflect.Descriptor instead.
 func (*SegmentRecords) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{45}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *SegmentRecords) GetSegments() []*SegmentRecord {
@@ -4934,7 +5173,7 @@ type AppliedUpdate struct {
 
 func (x *AppliedUpdate) Reset() {
 	*x = AppliedUpdate{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4946,7 +5185,7 @@ func (x *AppliedUpdate) String() string {
 func (*AppliedUpdate) ProtoMessage() {}
 
 func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[46]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4959,7 +5198,7 @@ func (x *AppliedUpdate) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AppliedUpdate.ProtoReflect.Descriptor instead.
 func (*AppliedUpdate) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{46}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *AppliedUpdate) GetNonce() []byte {
@@ -5008,7 +5247,7 @@ type TopicRecord struct {
 
 func (x *TopicRecord) Reset() {
 	*x = TopicRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5020,7 +5259,7 @@ func (x *TopicRecord) String() string {
 func (*TopicRecord) ProtoMessage() {}
 
 func (x *TopicRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[47]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5033,7 +5272,7 @@ func (x *TopicRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TopicRecord.ProtoReflect.Descriptor instead.
 func (*TopicRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{47}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *TopicRecord) GetUid() []byte {
@@ -5169,7 +5408,7 @@ type TombstoneRecord struct {
 
 func (x *TombstoneRecord) Reset() {
 	*x = TombstoneRecord{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5181,7 +5420,7 @@ func (x *TombstoneRecord) String() string {
 func (*TombstoneRecord) ProtoMessage() {}
 
 func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[48]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5194,7 +5433,7 @@ func (x *TombstoneRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TombstoneRecord.ProtoReflect.Descriptor instead.
 func (*TombstoneRecord) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{48}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *TombstoneRecord) GetUid() []byte {
@@ -5264,7 +5503,7 @@ type MetadataSnapshotHeader struct {
 
 func (x *MetadataSnapshotHeader) Reset() {
 	*x = MetadataSnapshotHeader{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5276,7 +5515,7 @@ func (x *MetadataSnapshotHeader) String() string {
 func (*MetadataSnapshotHeader) ProtoMessage() {}
 
 func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[49]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5289,7 +5528,7 @@ func (x *MetadataSnapshotHeader) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataSnapshotHeader.ProtoReflect.Descriptor instead.
 func (*MetadataSnapshotHeader) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{49}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *MetadataSnapshotHeader) GetLevel() uint32 {
@@ -5381,7 +5620,7 @@ type GiveArc struct {
 
 func (x *GiveArc) Reset() {
 	*x = GiveArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5393,7 +5632,7 @@ func (x *GiveArc) String() string {
 func (*GiveArc) ProtoMessage() {}
 
 func (x *GiveArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[50]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5406,7 +5645,7 @@ func (x *GiveArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GiveArc.ProtoReflect.Descriptor instead.
 func (*GiveArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{50}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *GiveArc) GetTarget() uint32 {
@@ -5444,7 +5683,7 @@ type TakeArc struct {
 
 func (x *TakeArc) Reset() {
 	*x = TakeArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5456,7 +5695,7 @@ func (x *TakeArc) String() string {
 func (*TakeArc) ProtoMessage() {}
 
 func (x *TakeArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[51]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5469,7 +5708,7 @@ func (x *TakeArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TakeArc.ProtoReflect.Descriptor instead.
 func (*TakeArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{51}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *TakeArc) GetChecksum() uint64 {
@@ -5510,7 +5749,7 @@ type DropArc struct {
 
 func (x *DropArc) Reset() {
 	*x = DropArc{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5522,7 +5761,7 @@ func (x *DropArc) String() string {
 func (*DropArc) ProtoMessage() {}
 
 func (x *DropArc) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[52]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5535,7 +5774,7 @@ func (x *DropArc) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DropArc.ProtoReflect.Descriptor instead.
 func (*DropArc) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{52}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *DropArc) GetTarget() uint32 {
@@ -5556,7 +5795,7 @@ type BuriedTopics struct {
 
 func (x *BuriedTopics) Reset() {
 	*x = BuriedTopics{}
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -5568,7 +5807,7 @@ func (x *BuriedTopics) String() string {
 func (*BuriedTopics) ProtoMessage() {}
 
 func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[53]
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -5581,7 +5820,7 @@ func (x *BuriedTopics) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BuriedTopics.ProtoReflect.Descriptor instead.
 func (*BuriedTopics) Descriptor() ([]byte, []int) {
-	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{53}
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *BuriedTopics) GetUids() []byte {
@@ -5595,7 +5834,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/cursor.proto\"\xd6\x0f\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a malachi/internal/v1/cursor.proto\"\x9b\x10\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -5630,8 +5869,29 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\rchange_groups\x18\x17 \x01(\v2!.malachi.internal.v1.ChangeGroupsH\x00R\fchangeGroups\x12H\n" +
 	"\rexpire_groups\x18\x18 \x01(\v2!.malachi.internal.v1.ExpireGroupsH\x00R\fexpireGroups\x12/\n" +
 	"\x04fold\x18\x19 \x01(\v2\x19.malachi.internal.v1.FoldH\x00R\x04fold\x125\n" +
-	"\x06unfold\x18\x1a \x01(\v2\x1b.malachi.internal.v1.UnfoldH\x00R\x06unfoldB\x06\n" +
-	"\x04body\"J\n" +
+	"\x06unfold\x18\x1a \x01(\v2\x1b.malachi.internal.v1.UnfoldH\x00R\x06unfold\x12C\n" +
+	"\fset_key_runs\x18! \x01(\v2\x1f.malachi.internal.v1.SetKeyRunsH\x00R\n" +
+	"setKeyRunsB\x06\n" +
+	"\x04body\"\x92\x01\n" +
+	"\n" +
+	"SetKeyRuns\x12\x1d\n" +
+	"\n" +
+	"topic_name\x18\x01 \x01(\tR\ttopicName\x123\n" +
+	"\x05range\x18\x02 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\x05range\x120\n" +
+	"\x04keys\x18\x03 \x01(\v2\x1c.malachi.internal.v1.KeyRunsR\x04keys\"T\n" +
+	"\aKeyRuns\x12\x18\n" +
+	"\aversion\x18\x01 \x01(\x04R\aversion\x12/\n" +
+	"\x04runs\x18\x02 \x03(\v2\x1b.malachi.internal.v1.KeyRunR\x04runs\"\xc7\x01\n" +
+	"\x06KeyRun\x12\x12\n" +
+	"\x04from\x18\x01 \x01(\x04R\x04from\x12\x0e\n" +
+	"\x02to\x18\x02 \x01(\x04R\x02to\x12\x17\n" +
+	"\aroot_at\x18\x03 \x01(\x04R\x06rootAt\x12\x1d\n" +
+	"\n" +
+	"root_bytes\x18\x04 \x01(\rR\trootBytes\x12\x19\n" +
+	"\broot_crc\x18\x05 \x01(\aR\arootCrc\x12\x18\n" +
+	"\aversion\x18\x06 \x01(\x04R\aversion\x12\x14\n" +
+	"\x05nonce\x18\a \x01(\x06R\x05nonce\x12\x16\n" +
+	"\x06bucket\x18\b \x01(\tR\x06bucket\"J\n" +
 	"\fChangeGroups\x12:\n" +
 	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\xbc\x03\n" +
 	"\vGroupChange\x12\x1d\n" +
@@ -5993,7 +6253,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fslice_prefix\x18\x02 \x01(\rR\vslicePrefix\x12\x1f\n" +
 	"\vslice_depth\x18\x03 \x01(\rR\n" +
 	"sliceDepth\x12\x10\n" +
-	"\x03end\x18\x04 \x01(\x04R\x03end\"\xa7\x03\n" +
+	"\x03end\x18\x04 \x01(\x04R\x03end\"\xd9\x03\n" +
 	"\vRangeRecord\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
@@ -6009,7 +6269,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\bsegments\x18\n" +
 	" \x01(\rR\bsegments\x12\x1a\n" +
 	"\brestored\x18\v \x01(\bR\brestored\x12#\n" +
-	"\rnext_timeline\x18\f \x01(\x06R\fnextTimeline\"P\n" +
+	"\rnext_timeline\x18\f \x01(\x06R\fnextTimeline\x120\n" +
+	"\x04keys\x18\r \x01(\v2\x1c.malachi.internal.v1.KeyRunsR\x04keys\"P\n" +
 	"\x0eSegmentRecords\x12>\n" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
@@ -6155,7 +6416,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 54)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -6165,152 +6426,160 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(RangeState)(0),                // 5: malachi.internal.v1.RangeState
 	(TopicState)(0),                // 6: malachi.internal.v1.TopicState
 	(*MetadataCommand)(nil),        // 7: malachi.internal.v1.MetadataCommand
-	(*ChangeGroups)(nil),           // 8: malachi.internal.v1.ChangeGroups
-	(*GroupChange)(nil),            // 9: malachi.internal.v1.GroupChange
-	(*WorkedPosition)(nil),         // 10: malachi.internal.v1.WorkedPosition
-	(*GroupRecord)(nil),            // 11: malachi.internal.v1.GroupRecord
-	(*ExpireGroups)(nil),           // 12: malachi.internal.v1.ExpireGroups
-	(*GroupMember)(nil),            // 13: malachi.internal.v1.GroupMember
-	(*GroupPosition)(nil),          // 14: malachi.internal.v1.GroupPosition
-	(*AdoptLevel)(nil),             // 15: malachi.internal.v1.AdoptLevel
-	(*InitVnode)(nil),              // 16: malachi.internal.v1.InitVnode
-	(*HashArc)(nil),                // 17: malachi.internal.v1.HashArc
-	(*CreateTopic)(nil),            // 18: malachi.internal.v1.CreateTopic
-	(*Label)(nil),                  // 19: malachi.internal.v1.Label
-	(*UpdateTopic)(nil),            // 20: malachi.internal.v1.UpdateTopic
-	(*DeleteTopic)(nil),            // 21: malachi.internal.v1.DeleteTopic
-	(*ForgetTopic)(nil),            // 22: malachi.internal.v1.ForgetTopic
-	(*RangeKey)(nil),               // 23: malachi.internal.v1.RangeKey
-	(*SegmentKey)(nil),             // 24: malachi.internal.v1.SegmentKey
-	(*OpenSegment)(nil),            // 25: malachi.internal.v1.OpenSegment
-	(*SealSegment)(nil),            // 26: malachi.internal.v1.SealSegment
-	(*ReplaceRanges)(nil),          // 27: malachi.internal.v1.ReplaceRanges
-	(*UpdateReplicas)(nil),         // 28: malachi.internal.v1.UpdateReplicas
-	(*ResolveSegment)(nil),         // 29: malachi.internal.v1.ResolveSegment
-	(*RaiseAttempt)(nil),           // 30: malachi.internal.v1.RaiseAttempt
-	(*MarkTiered)(nil),             // 31: malachi.internal.v1.MarkTiered
-	(*ForgetObject)(nil),           // 32: malachi.internal.v1.ForgetObject
-	(*DropLocal)(nil),              // 33: malachi.internal.v1.DropLocal
-	(*AdvanceStart)(nil),           // 34: malachi.internal.v1.AdvanceStart
-	(*CorrectTimes)(nil),           // 35: malachi.internal.v1.CorrectTimes
-	(*ForgetSegments)(nil),         // 36: malachi.internal.v1.ForgetSegments
-	(*Fold)(nil),                   // 37: malachi.internal.v1.Fold
-	(*Unfold)(nil),                 // 38: malachi.internal.v1.Unfold
-	(*ImportTopic)(nil),            // 39: malachi.internal.v1.ImportTopic
-	(*ImportSegments)(nil),         // 40: malachi.internal.v1.ImportSegments
-	(*FinishImport)(nil),           // 41: malachi.internal.v1.FinishImport
-	(*MetadataResult)(nil),         // 42: malachi.internal.v1.MetadataResult
-	(*GroupResult)(nil),            // 43: malachi.internal.v1.GroupResult
-	(*SegmentRecord)(nil),          // 44: malachi.internal.v1.SegmentRecord
-	(*FoldedRecord)(nil),           // 45: malachi.internal.v1.FoldedRecord
-	(*PageSpan)(nil),               // 46: malachi.internal.v1.PageSpan
-	(*ObjectRecord)(nil),           // 47: malachi.internal.v1.ObjectRecord
-	(*LossRecord)(nil),             // 48: malachi.internal.v1.LossRecord
-	(*LostPlace)(nil),              // 49: malachi.internal.v1.LostPlace
-	(*RangeParent)(nil),            // 50: malachi.internal.v1.RangeParent
-	(*RangeRecord)(nil),            // 51: malachi.internal.v1.RangeRecord
-	(*SegmentRecords)(nil),         // 52: malachi.internal.v1.SegmentRecords
-	(*AppliedUpdate)(nil),          // 53: malachi.internal.v1.AppliedUpdate
-	(*TopicRecord)(nil),            // 54: malachi.internal.v1.TopicRecord
-	(*TombstoneRecord)(nil),        // 55: malachi.internal.v1.TombstoneRecord
-	(*MetadataSnapshotHeader)(nil), // 56: malachi.internal.v1.MetadataSnapshotHeader
-	(*GiveArc)(nil),                // 57: malachi.internal.v1.GiveArc
-	(*TakeArc)(nil),                // 58: malachi.internal.v1.TakeArc
-	(*DropArc)(nil),                // 59: malachi.internal.v1.DropArc
-	(*BuriedTopics)(nil),           // 60: malachi.internal.v1.BuriedTopics
-	(*CursorPosition)(nil),         // 61: malachi.internal.v1.CursorPosition
+	(*SetKeyRuns)(nil),             // 8: malachi.internal.v1.SetKeyRuns
+	(*KeyRuns)(nil),                // 9: malachi.internal.v1.KeyRuns
+	(*KeyRun)(nil),                 // 10: malachi.internal.v1.KeyRun
+	(*ChangeGroups)(nil),           // 11: malachi.internal.v1.ChangeGroups
+	(*GroupChange)(nil),            // 12: malachi.internal.v1.GroupChange
+	(*WorkedPosition)(nil),         // 13: malachi.internal.v1.WorkedPosition
+	(*GroupRecord)(nil),            // 14: malachi.internal.v1.GroupRecord
+	(*ExpireGroups)(nil),           // 15: malachi.internal.v1.ExpireGroups
+	(*GroupMember)(nil),            // 16: malachi.internal.v1.GroupMember
+	(*GroupPosition)(nil),          // 17: malachi.internal.v1.GroupPosition
+	(*AdoptLevel)(nil),             // 18: malachi.internal.v1.AdoptLevel
+	(*InitVnode)(nil),              // 19: malachi.internal.v1.InitVnode
+	(*HashArc)(nil),                // 20: malachi.internal.v1.HashArc
+	(*CreateTopic)(nil),            // 21: malachi.internal.v1.CreateTopic
+	(*Label)(nil),                  // 22: malachi.internal.v1.Label
+	(*UpdateTopic)(nil),            // 23: malachi.internal.v1.UpdateTopic
+	(*DeleteTopic)(nil),            // 24: malachi.internal.v1.DeleteTopic
+	(*ForgetTopic)(nil),            // 25: malachi.internal.v1.ForgetTopic
+	(*RangeKey)(nil),               // 26: malachi.internal.v1.RangeKey
+	(*SegmentKey)(nil),             // 27: malachi.internal.v1.SegmentKey
+	(*OpenSegment)(nil),            // 28: malachi.internal.v1.OpenSegment
+	(*SealSegment)(nil),            // 29: malachi.internal.v1.SealSegment
+	(*ReplaceRanges)(nil),          // 30: malachi.internal.v1.ReplaceRanges
+	(*UpdateReplicas)(nil),         // 31: malachi.internal.v1.UpdateReplicas
+	(*ResolveSegment)(nil),         // 32: malachi.internal.v1.ResolveSegment
+	(*RaiseAttempt)(nil),           // 33: malachi.internal.v1.RaiseAttempt
+	(*MarkTiered)(nil),             // 34: malachi.internal.v1.MarkTiered
+	(*ForgetObject)(nil),           // 35: malachi.internal.v1.ForgetObject
+	(*DropLocal)(nil),              // 36: malachi.internal.v1.DropLocal
+	(*AdvanceStart)(nil),           // 37: malachi.internal.v1.AdvanceStart
+	(*CorrectTimes)(nil),           // 38: malachi.internal.v1.CorrectTimes
+	(*ForgetSegments)(nil),         // 39: malachi.internal.v1.ForgetSegments
+	(*Fold)(nil),                   // 40: malachi.internal.v1.Fold
+	(*Unfold)(nil),                 // 41: malachi.internal.v1.Unfold
+	(*ImportTopic)(nil),            // 42: malachi.internal.v1.ImportTopic
+	(*ImportSegments)(nil),         // 43: malachi.internal.v1.ImportSegments
+	(*FinishImport)(nil),           // 44: malachi.internal.v1.FinishImport
+	(*MetadataResult)(nil),         // 45: malachi.internal.v1.MetadataResult
+	(*GroupResult)(nil),            // 46: malachi.internal.v1.GroupResult
+	(*SegmentRecord)(nil),          // 47: malachi.internal.v1.SegmentRecord
+	(*FoldedRecord)(nil),           // 48: malachi.internal.v1.FoldedRecord
+	(*PageSpan)(nil),               // 49: malachi.internal.v1.PageSpan
+	(*ObjectRecord)(nil),           // 50: malachi.internal.v1.ObjectRecord
+	(*LossRecord)(nil),             // 51: malachi.internal.v1.LossRecord
+	(*LostPlace)(nil),              // 52: malachi.internal.v1.LostPlace
+	(*RangeParent)(nil),            // 53: malachi.internal.v1.RangeParent
+	(*RangeRecord)(nil),            // 54: malachi.internal.v1.RangeRecord
+	(*SegmentRecords)(nil),         // 55: malachi.internal.v1.SegmentRecords
+	(*AppliedUpdate)(nil),          // 56: malachi.internal.v1.AppliedUpdate
+	(*TopicRecord)(nil),            // 57: malachi.internal.v1.TopicRecord
+	(*TombstoneRecord)(nil),        // 58: malachi.internal.v1.TombstoneRecord
+	(*MetadataSnapshotHeader)(nil), // 59: malachi.internal.v1.MetadataSnapshotHeader
+	(*GiveArc)(nil),                // 60: malachi.internal.v1.GiveArc
+	(*TakeArc)(nil),                // 61: malachi.internal.v1.TakeArc
+	(*DropArc)(nil),                // 62: malachi.internal.v1.DropArc
+	(*BuriedTopics)(nil),           // 63: malachi.internal.v1.BuriedTopics
+	(*CursorPosition)(nil),         // 64: malachi.internal.v1.CursorPosition
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
-	16, // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
-	57, // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
-	58, // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
-	59, // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
-	18, // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
-	20, // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
-	21, // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
-	22, // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
-	25, // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
-	26, // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
-	28, // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
-	29, // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
-	30, // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
-	31, // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
-	32, // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
-	33, // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
-	34, // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
-	36, // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
-	39, // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
-	40, // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
-	41, // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
-	35, // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
-	15, // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
-	27, // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
-	8,  // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
-	12, // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
-	37, // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
-	38, // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
-	9,  // 28: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,  // 29: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	61, // 30: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	10, // 31: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	61, // 32: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	13, // 33: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	14, // 34: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	61, // 35: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	17, // 36: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	19, // 37: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	19, // 38: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	23, // 39: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	23, // 40: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	24, // 41: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,  // 42: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	25, // 43: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	23, // 44: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	26, // 45: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	24, // 46: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,  // 47: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	24, // 48: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	49, // 49: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	24, // 50: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	24, // 51: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	24, // 52: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	24, // 53: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	23, // 54: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	23, // 55: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	23, // 56: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	44, // 57: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	23, // 58: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	44, // 59: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	54, // 60: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	51, // 61: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	23, // 62: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	44, // 63: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,  // 64: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	44, // 65: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	44, // 66: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	43, // 67: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,  // 68: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,  // 69: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,  // 70: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	48, // 71: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	47, // 72: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	45, // 73: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	46, // 74: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	49, // 75: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	23, // 76: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,  // 77: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	50, // 78: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	44, // 79: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	19, // 80: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,  // 81: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	53, // 82: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	17, // 83: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	17, // 84: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	85, // [85:85] is the sub-list for method output_type
-	85, // [85:85] is the sub-list for method input_type
-	85, // [85:85] is the sub-list for extension type_name
-	85, // [85:85] is the sub-list for extension extendee
-	0,  // [0:85] is the sub-list for field type_name
+	19, // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
+	60, // 1: malachi.internal.v1.MetadataCommand.give_arc:type_name -> malachi.internal.v1.GiveArc
+	61, // 2: malachi.internal.v1.MetadataCommand.take_arc:type_name -> malachi.internal.v1.TakeArc
+	62, // 3: malachi.internal.v1.MetadataCommand.drop_arc:type_name -> malachi.internal.v1.DropArc
+	21, // 4: malachi.internal.v1.MetadataCommand.create_topic:type_name -> malachi.internal.v1.CreateTopic
+	23, // 5: malachi.internal.v1.MetadataCommand.update_topic:type_name -> malachi.internal.v1.UpdateTopic
+	24, // 6: malachi.internal.v1.MetadataCommand.delete_topic:type_name -> malachi.internal.v1.DeleteTopic
+	25, // 7: malachi.internal.v1.MetadataCommand.forget_topic:type_name -> malachi.internal.v1.ForgetTopic
+	28, // 8: malachi.internal.v1.MetadataCommand.open_segment:type_name -> malachi.internal.v1.OpenSegment
+	29, // 9: malachi.internal.v1.MetadataCommand.seal_segment:type_name -> malachi.internal.v1.SealSegment
+	31, // 10: malachi.internal.v1.MetadataCommand.update_replicas:type_name -> malachi.internal.v1.UpdateReplicas
+	32, // 11: malachi.internal.v1.MetadataCommand.resolve_segment:type_name -> malachi.internal.v1.ResolveSegment
+	33, // 12: malachi.internal.v1.MetadataCommand.raise_attempt:type_name -> malachi.internal.v1.RaiseAttempt
+	34, // 13: malachi.internal.v1.MetadataCommand.mark_tiered:type_name -> malachi.internal.v1.MarkTiered
+	35, // 14: malachi.internal.v1.MetadataCommand.forget_object:type_name -> malachi.internal.v1.ForgetObject
+	36, // 15: malachi.internal.v1.MetadataCommand.drop_local:type_name -> malachi.internal.v1.DropLocal
+	37, // 16: malachi.internal.v1.MetadataCommand.advance_start:type_name -> malachi.internal.v1.AdvanceStart
+	39, // 17: malachi.internal.v1.MetadataCommand.forget_segments:type_name -> malachi.internal.v1.ForgetSegments
+	42, // 18: malachi.internal.v1.MetadataCommand.import_topic:type_name -> malachi.internal.v1.ImportTopic
+	43, // 19: malachi.internal.v1.MetadataCommand.import_segments:type_name -> malachi.internal.v1.ImportSegments
+	44, // 20: malachi.internal.v1.MetadataCommand.finish_import:type_name -> malachi.internal.v1.FinishImport
+	38, // 21: malachi.internal.v1.MetadataCommand.correct_times:type_name -> malachi.internal.v1.CorrectTimes
+	18, // 22: malachi.internal.v1.MetadataCommand.adopt_level:type_name -> malachi.internal.v1.AdoptLevel
+	30, // 23: malachi.internal.v1.MetadataCommand.replace_ranges:type_name -> malachi.internal.v1.ReplaceRanges
+	11, // 24: malachi.internal.v1.MetadataCommand.change_groups:type_name -> malachi.internal.v1.ChangeGroups
+	15, // 25: malachi.internal.v1.MetadataCommand.expire_groups:type_name -> malachi.internal.v1.ExpireGroups
+	40, // 26: malachi.internal.v1.MetadataCommand.fold:type_name -> malachi.internal.v1.Fold
+	41, // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
+	8,  // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
+	26, // 29: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	9,  // 30: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	10, // 31: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	12, // 32: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,  // 33: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	64, // 34: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	13, // 35: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	64, // 36: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	16, // 37: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	17, // 38: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	64, // 39: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	20, // 40: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	22, // 41: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	22, // 42: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	26, // 43: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	26, // 44: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	27, // 45: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,  // 46: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	28, // 47: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	26, // 48: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	29, // 49: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	27, // 50: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,  // 51: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	27, // 52: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	52, // 53: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	27, // 54: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	27, // 55: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	27, // 56: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	27, // 57: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	26, // 58: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	26, // 59: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	26, // 60: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	47, // 61: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	26, // 62: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	47, // 63: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	57, // 64: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	54, // 65: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	26, // 66: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47, // 67: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,  // 68: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	47, // 69: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	47, // 70: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	46, // 71: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,  // 72: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,  // 73: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,  // 74: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	51, // 75: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	50, // 76: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	48, // 77: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	49, // 78: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	52, // 79: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	26, // 80: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,  // 81: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	53, // 82: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	9,  // 83: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	47, // 84: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	22, // 85: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,  // 86: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	56, // 87: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	20, // 88: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	20, // 89: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	90, // [90:90] is the sub-list for method output_type
+	90, // [90:90] is the sub-list for method input_type
+	90, // [90:90] is the sub-list for extension type_name
+	90, // [90:90] is the sub-list for extension extendee
+	0,  // [0:90] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -6348,15 +6617,16 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_ExpireGroups)(nil),
 		(*MetadataCommand_Fold)(nil),
 		(*MetadataCommand_Unfold)(nil),
+		(*MetadataCommand_SetKeyRuns)(nil),
 	}
-	file_malachi_internal_v1_metadata_proto_msgTypes[13].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[16].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   54,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

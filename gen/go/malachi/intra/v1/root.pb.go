@@ -2017,7 +2017,9 @@ type UpdatePolicy struct {
 	SplitRecordsPerSecond *PolicyBound `protobuf:"bytes,23,opt,name=split_records_per_second,json=splitRecordsPerSecond,proto3" json:"split_records_per_second,omitempty"`
 	MaxRanges             *uint32      `protobuf:"varint,24,opt,name=max_ranges,json=maxRanges,proto3,oneof" json:"max_ranges,omitempty"`
 	// From level 4.
-	GroupMaxIdle  *PolicyBound `protobuf:"bytes,25,opt,name=group_max_idle,json=groupMaxIdle,proto3" json:"group_max_idle,omitempty"`
+	GroupMaxIdle *PolicyBound `protobuf:"bytes,25,opt,name=group_max_idle,json=groupMaxIdle,proto3" json:"group_max_idle,omitempty"`
+	// From level 10.
+	KeyIndex      *bool `protobuf:"varint,26,opt,name=key_index,json=keyIndex,proto3,oneof" json:"key_index,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2225,6 +2227,13 @@ func (x *UpdatePolicy) GetGroupMaxIdle() *PolicyBound {
 		return x.GroupMaxIdle
 	}
 	return nil
+}
+
+func (x *UpdatePolicy) GetKeyIndex() bool {
+	if x != nil && x.KeyIndex != nil {
+		return *x.KeyIndex
+	}
+	return false
 }
 
 // A limit: off, or a value in bytes, nanoseconds or records, which may be 0.
@@ -3020,7 +3029,7 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"generation\"M\n" +
 	"\x0eRetireReplicas\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x06R\x02id\x12+\n" +
-	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\"\xf4\v\n" +
+	"\x11expect_generation\x18\x02 \x01(\rR\x10expectGeneration\"\xa4\f\n" +
 	"\fUpdatePolicy\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12%\n" +
 	"\x0eexpect_version\x18\x02 \x01(\x04R\rexpectVersion\x122\n" +
@@ -3050,7 +3059,8 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\n" +
 	"max_ranges\x18\x18 \x01(\rH\n" +
 	"R\tmaxRanges\x88\x01\x01\x12F\n" +
-	"\x0egroup_max_idle\x18\x19 \x01(\v2 .malachi.internal.v1.PolicyBoundR\fgroupMaxIdleB\x15\n" +
+	"\x0egroup_max_idle\x18\x19 \x01(\v2 .malachi.internal.v1.PolicyBoundR\fgroupMaxIdle\x12 \n" +
+	"\tkey_index\x18\x1a \x01(\bH\vR\bkeyIndex\x88\x01\x01B\x15\n" +
 	"\x13_replication_factorB\x0f\n" +
 	"\r_min_replicasB\f\n" +
 	"\n" +
@@ -3063,7 +3073,9 @@ const file_malachi_internal_v1_root_proto_rawDesc = "" +
 	"\x0f_tiering_bucketB\x18\n" +
 	"\x16_tiering_storage_classB\x10\n" +
 	"\x0e_tiering_delayB\r\n" +
-	"\v_max_ranges\"5\n" +
+	"\v_max_rangesB\f\n" +
+	"\n" +
+	"_key_index\"5\n" +
 	"\vPolicyBound\x12\x10\n" +
 	"\x03off\x18\x01 \x01(\bR\x03off\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value\"_\n" +

@@ -175,8 +175,10 @@ type TopicMeasure struct {
 	ProducedBytes   float64 `protobuf:"fixed64,5,opt,name=produced_bytes,json=producedBytes,proto3" json:"produced_bytes,omitempty"`
 	FetchedRecords  float64 `protobuf:"fixed64,6,opt,name=fetched_records,json=fetchedRecords,proto3" json:"fetched_records,omitempty"`
 	FetchedBytes    float64 `protobuf:"fixed64,7,opt,name=fetched_bytes,json=fetchedBytes,proto3" json:"fetched_bytes,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Offsets that the broker has yet to add to the key index.
+	Unindexed     uint64 `protobuf:"varint,8,opt,name=unindexed,proto3" json:"unindexed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *TopicMeasure) Reset() {
@@ -258,6 +260,13 @@ func (x *TopicMeasure) GetFetchedBytes() float64 {
 	return 0
 }
 
+func (x *TopicMeasure) GetUnindexed() uint64 {
+	if x != nil {
+		return x.Unindexed
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_stats_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_stats_proto_rawDesc = "" +
@@ -270,7 +279,7 @@ const file_malachi_internal_v1_stats_proto_rawDesc = "" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x123\n" +
 	"\x04open\x18\x02 \x03(\v2\x1f.malachi.internal.v1.SegmentKeyR\x04open\"L\n" +
 	"\x0fMeasureResponse\x129\n" +
-	"\x06topics\x18\x01 \x03(\v2!.malachi.internal.v1.TopicMeasureR\x06topics\"\xfe\x01\n" +
+	"\x06topics\x18\x01 \x03(\v2!.malachi.internal.v1.TopicMeasureR\x06topics\"\x9c\x02\n" +
 	"\fTopicMeasure\x12\x18\n" +
 	"\aoffsets\x18\x01 \x01(\x04R\aoffsets\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x04R\x05bytes\x12\x1e\n" +
@@ -280,7 +289,8 @@ const file_malachi_internal_v1_stats_proto_rawDesc = "" +
 	"\x10produced_records\x18\x04 \x01(\x01R\x0fproducedRecords\x12%\n" +
 	"\x0eproduced_bytes\x18\x05 \x01(\x01R\rproducedBytes\x12'\n" +
 	"\x0ffetched_records\x18\x06 \x01(\x01R\x0efetchedRecords\x12#\n" +
-	"\rfetched_bytes\x18\a \x01(\x01R\ffetchedBytes2i\n" +
+	"\rfetched_bytes\x18\a \x01(\x01R\ffetchedBytes\x12\x1c\n" +
+	"\tunindexed\x18\b \x01(\x04R\tunindexed2i\n" +
 	"\fStatsService\x12Y\n" +
 	"\aMeasure\x12#.malachi.internal.v1.MeasureRequest\x1a$.malachi.internal.v1.MeasureResponse\"\x03\x90\x02\x01B?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 

@@ -1,0 +1,63 @@
+package fetch
+
+import (
+	"context"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/keyindex"
+)
+
+const (
+	// lookupCost is how many scanned bytes a successful use of the key index counts for.
+	lookupCost = 4 << 10
+	// A read by key takes one batch at first, and after the index has skipped sparseOffsets.
+	// Otherwise its reads double, so that a frequent key is read as fast as by a scan.
+	sparseOffsets = 1024
+)
+
+// skipByIndex moves p towards end, over the offsets that the key index rules out. It reports
+// whether p has moved.
+func (s *Service) skipByIndex(
+	ctx context.Context, b *pageBuilder, r *metadata.Range, p *frontier.Position, end storage.Offset,
+) bool {
+	if s.deps.Narrow == nil || !b.opts.Filter.HasKey() || b.skippedTo == *p {
+		return false
+	}
+	if r.Open == nil || b.onlyGrown && !s.deps.Replicas.Grown(r.Open, p.Offset) {
+		end = min(end, r.SealedEnd.Next())
+	}
+	q := keyindex.Query{
+		Span: keyindex.Span{From: p.Offset, To: end}, Position: storage.PositionOfKey(b.opts.Filter.Key),
+	}
+	if b.indexed = s.deps.Narrow(ctx, p.Range, &q); q.From == p.Offset {
+		return false
+	}
+	b.scanned += lookupCost
+	if q.From-p.Offset >= sparseOffsets {
+		b.sparseSince = b.scanned
+	}
+	p.Offset = q.From
+	b.skippedTo, b.scanEnded = *p, b.budget.spend(lookupCost)
+	return true
+}
+
+// skipByIndex moves a tail back over the offsets that the key index rules out.
+func (b *backwardReader) skipByIndex(ctx context.Context, t *rangeTail) {
+	if b.s.deps.Narrow == nil || b.key == nil {
+		return
+	}
+	q := keyindex.Query{
+		Span: keyindex.Span{From: t.r.Start, To: t.offset}, Position: storage.PositionOfKey(b.key), Backward: true,
+	}
+	if b.s.deps.Narrow(ctx, t.r.ID, &q); q.To == t.offset {
+		return
+	}
+	if t.offset-q.To >= sparseOffsets {
+		t.readRecords, t.readBytes = 0, 0
+	}
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	t.offset, b.readBytes = q.To, b.readBytes+lookupCost
+}

@@ -1,0 +1,53 @@
+package keys
+
+import (
+	"sync"
+
+	"github.com/malachilog/malachi/internal/lru"
+	"github.com/malachilog/malachi/storage/keyindex"
+)
+
+const (
+	// maxCachedBytes holds the filters of about 80 million keys.
+	maxCachedBytes = 128 << 20
+	// cachedBlockOverhead is the cost of a block's key and bookkeeping.
+	cachedBlockOverhead = 400
+)
+
+// blockCache holds the most recently used blocks of local runs and of those in buckets.
+type blockCache struct {
+	mu     sync.Mutex
+	blocks lru.Map[blockID, []byte]
+	bytes  int
+}
+
+type blockID struct {
+	run string // file name or object key
+	keyindex.Block
+}
+
+// loader returns a function that reads the blocks of a run through the cache.
+func (c *blockCache) loader(run string, read keyindex.ReadFunc) func(keyindex.Block) ([]byte, error) {
+	return func(b keyindex.Block) (data []byte, err error) {
+		id := blockID{run, b}
+		c.mu.Lock()
+		data = c.blocks.Get(id)
+		c.mu.Unlock()
+		if data != nil {
+			return data, nil
+		}
+		if data, err = b.Read(read); err != nil {
+			return nil, err
+		}
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if c.blocks.Peek(id) == nil {
+			c.blocks.Put(id, data)
+			c.bytes += len(data) + cachedBlockOverhead
+		}
+		for c.bytes > maxCachedBytes {
+			c.bytes -= len(c.blocks.RemoveOldest()) + cachedBlockOverhead
+		}
+		return data, nil
+	}
+}

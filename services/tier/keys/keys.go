@@ -1,0 +1,173 @@
+// Package keys maintains the key index of the topics whose policy sets key_index, and tells readers
+// of one key which offsets they can skip. The index has two parts:
+//
+//   - A segment with replicas is indexed by the first live one, in memory and in files (local.go).
+//   - Uploaded segments are indexed by a few large runs in the bucket, which the metadata lists
+//     (plan.go, merged.go). They serve the segments that have been evicted.
+//
+// Both are built from committed records, off the write path. Those records never change, so an
+// index can be incomplete but not stale. Readers scan whatever it does not cover, and a missing or
+// corrupt run is built again. Nothing is fsynced, because every block has a checksum.
+//
+// Run owns the goroutines. No mutex is held during I/O.
+package keys
+
+import (
+	"context"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/tier/buckets"
+	"github.com/malachilog/malachi/services/tier/topics"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/keyindex"
+	"github.com/malachilog/malachi/storage/rangelog/reader"
+	"github.com/malachilog/malachi/storage/vfs"
+)
+
+// ControlPlane records the runs in the bucket.
+type ControlPlane interface {
+	Tier(context.Context, metadata.TierCommand) (*metadata.Segment, error)
+	ReadState(context.Context) (*root.State, error)
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
+}
+
+// Peer is the Service of another broker.
+type Peer interface {
+	SkipOtherKeys(context.Context, *intrav1.SkipOtherKeysRequest) (*intrav1.SkipOtherKeysResponse, error)
+}
+
+// Deps are a Service's collaborators.
+type Deps struct {
+	Topics       *topics.View
+	Buckets      *buckets.Buckets
+	ControlPlane ControlPlane
+	// Read returns committed batches of a segment, from any source, and its readable end.
+	Read func(
+		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
+	) ([]reader.Batch, storage.End, error)
+	// Committed returns the committed end of an open segment whose primary is this broker.
+	Committed func(storage.SegmentID) (storage.End, error)
+	Peer      func(storage.BrokerID) (Peer, error)
+	FS        vfs.FS // the data directory
+	DiskFull  func() bool
+	// Rest yields to producers after a step of background work.
+	Rest   func(ctx context.Context, began time.Time)
+	Logger *slog.Logger
+}
+
+// Service is one broker's share of the key index. It is safe for concurrent use.
+type Service struct {
+	deps    Deps
+	topics  *topics.View
+	local   *localIndex
+	blocks  blockCache
+	buffers sync.Pool // of *scanBuffers
+
+	failed      failures
+	brokenRuns  chan brokenRun // found by lookups
+	lastWarning atomic.Int64
+}
+
+// New returns the service. It does no I/O.
+func New(deps Deps) *Service {
+	s := &Service{deps: deps, topics: deps.Topics, brokenRuns: make(chan brokenRun, 64)}
+	s.local = newLocalIndex(s)
+	return s
+}
+
+// Run maintains the index until ctx is done.
+func (s *Service) Run(ctx context.Context) {
+	s.local.loadFiles(ctx)
+	due := newWorkSet[storage.RangeID]()
+	var loops sync.WaitGroup
+	loops.Go(func() { s.local.run(ctx) })
+	loops.Go(func() { s.maintainRuns(ctx, due) })
+	s.topics.ScanLoop(ctx, func(ctx context.Context, t *metadata.Topic) {
+		s.local.reconcile(ctx, t)
+		on, _ := s.readSetting(t)
+		for _, r := range t.Ranges() {
+			if (on || len(r.Keys.Runs) > 0) && s.maintains(r.ID) {
+				due.add(r.ID)
+			}
+		}
+	}, s.local.removeDeletedTopics, nil)
+	loops.Wait()
+}
+
+// readSetting returns a topic's cached key_index. It is neither on nor off while the policy is
+// unknown.
+func (s *Service) readSetting(t *metadata.Topic) (on, off bool) {
+	p, resolved := s.topics.CachedState().PolicyOf(t.Policy)
+	return resolved && p.KeyIndex, resolved && !p.KeyIndex
+}
+
+// findRange returns a range from the cached metadata, or nil.
+func (s *Service) findRange(id storage.RangeID) (*metadata.Topic, *metadata.Range) {
+	if t := s.topics.Active(id.Topic); t != nil {
+		return t, t.Range(id)
+	}
+	return nil, nil
+}
+
+// indexerOf returns the broker that indexes a segment locally, or 0.
+func (s *Service) indexerOf(seg *metadata.Segment) storage.BrokerID {
+	if seg.State == metadata.SegmentOpen {
+		return seg.Primary()
+	}
+	return s.topics.FirstLiveReplica(seg)
+}
+
+// spanOf returns the offsets of an entry, without a lost tail. Those of an open segment have no end.
+func spanOf(seg *metadata.Segment) keyindex.Span {
+	if seg.State == metadata.SegmentOpen {
+		return keyindex.Span{From: seg.Base, To: storage.MaxOffset}
+	}
+	end, _, _ := seg.Remaining()
+	return keyindex.Span{From: seg.Base, To: end.Next()}
+}
+
+// CountEvictedBacklog returns the number of a topic's evicted offsets that no run covers, and false
+// if the topic has no key index.
+func (s *Service) CountEvictedBacklog(t *metadata.Topic) (n uint64, on bool) {
+	if on, _ = s.readSetting(t); !on {
+		return 0, false
+	}
+	for _, r := range t.Ranges() {
+		for _, seg := range r.Closed {
+			if seg.DeleteTime() != 0 || s.indexerOf(seg) != 0 {
+				continue
+			}
+			n += spanOf(seg).Len()
+			for _, run := range r.Keys.Runs {
+				n -= run.Within(spanOf(seg)).Len()
+			}
+		}
+	}
+	return n, true
+}
+
+// CountLocalBacklog returns the number of a topic's offsets that this broker has yet to index.
+func (s *Service) CountLocalBacklog(uid storage.TopicUID) (n uint64) {
+	if t := s.topics.Active(uid); t != nil {
+		for seg := range s.local.assignedSegments(t) {
+			n += s.local.findBacklog(seg).Len()
+		}
+	}
+	return n
+}
+
+// warn logs a failure, unless another one was logged recently.
+func (s *Service) warn(ctx context.Context, subject string, err error) {
+	if now := time.Now().UnixNano(); ctx.Err() == nil && now-s.lastWarning.Load() > int64(pause.WarnInterval) {
+		s.lastWarning.Store(now)
+		s.deps.Logger.WarnContext(ctx, "a part of the key index is unavailable; reads by key scan it until a retry succeeds",
+			"part", subject, "error", err)
+	}
+}

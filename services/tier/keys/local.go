@@ -1,0 +1,341 @@
+package keys
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"iter"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/keyindex"
+)
+
+const (
+	// followInterval is how often new records are indexed. A lookup indexes up to catchUpBytes
+	// itself, which saves later lookups from scanning them.
+	followInterval = 250 * time.Millisecond
+	catchUpBytes   = 4 << 20
+	// maxEntries is the total size of the tables at which the larger ones are written out early.
+	maxEntries = 8 * tableEntries
+)
+
+// localIndex indexes the segments of which this broker is the first live replica.
+type localIndex struct {
+	s       *Service
+	pending *workSet[storage.SegmentID]
+
+	mu      sync.Mutex
+	byTopic map[storage.TopicUID]map[storage.SegmentID]*segmentIndex
+}
+
+// segmentIndex covers a prefix of a segment: with runs, and then with a table.
+type segmentIndex struct {
+	busy   atomic.Bool // held by the one goroutine that may change the index or its files
+	broken atomic.Bool // a run is missing or corrupt
+
+	mu    sync.RWMutex
+	runs  []runFile
+	table *keyindex.Table // may be nil
+}
+
+func newLocalIndex(s *Service) *localIndex {
+	return &localIndex{
+		s: s, pending: newWorkSet[storage.SegmentID](),
+		byTopic: map[storage.TopicUID]map[storage.SegmentID]*segmentIndex{},
+	}
+}
+
+func (l *localIndex) find(id storage.SegmentID) *segmentIndex {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.byTopic[id.Range.Topic][id]
+}
+
+func (l *localIndex) findOrAdd(id storage.SegmentID) *segmentIndex {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.byTopic[id.Range.Topic] == nil {
+		l.byTopic[id.Range.Topic] = map[storage.SegmentID]*segmentIndex{}
+	}
+	if l.byTopic[id.Range.Topic][id] == nil {
+		l.byTopic[id.Range.Topic][id] = &segmentIndex{}
+	}
+	return l.byTopic[id.Range.Topic][id]
+}
+
+// findSegment returns a segment from the cached metadata, or nil.
+func (l *localIndex) findSegment(id storage.SegmentID) (*metadata.Range, *metadata.Segment) {
+	if _, r := l.s.findRange(id.Range); r != nil {
+		return r, r.Segment(id.Seq)
+	}
+	return nil, nil
+}
+
+// assignedSegments yields the segments of a topic that this broker must index.
+func (l *localIndex) assignedSegments(t *metadata.Topic) iter.Seq[*metadata.Segment] {
+	return func(yield func(*metadata.Segment) bool) {
+		if on, _ := l.s.readSetting(t); !on {
+			return
+		}
+		for _, r := range t.Ranges() {
+			for _, seg := range append(slices.Clip(r.Closed), r.Open) {
+				if l.isAssigned(seg) && !yield(seg) {
+					return
+				}
+			}
+		}
+	}
+}
+
+func (l *localIndex) isAssigned(seg *metadata.Segment) bool {
+	return seg != nil && seg.DeleteTime() == 0 && l.s.indexerOf(seg) == l.s.topics.Self
+}
+
+// findBacklog returns the committed offsets of a segment that are not indexed.
+func (l *localIndex) findBacklog(seg *metadata.Segment) keyindex.Span {
+	backlog := spanOf(seg)
+	if seg.State == metadata.SegmentOpen {
+		end, _ := l.s.deps.Committed(seg.ID) // 0 while it is being opened or sealed
+		backlog.To = end.Next()
+	}
+	if x := l.find(seg.ID); x != nil {
+		x.mu.RLock()
+		defer x.mu.RUnlock()
+		for _, run := range x.runs {
+			if run.From != backlog.From { // a file did not survive a crash
+				x.broken.Store(true)
+			}
+			backlog.From = run.To
+		}
+		if x.broken.Load() {
+			backlog.From = seg.Base
+		} else if x.table != nil {
+			backlog.From = x.table.To
+		}
+	}
+	return backlog
+}
+
+// reconcile schedules the segments of a topic that need indexing, and removes unneeded indexes.
+func (l *localIndex) reconcile(ctx context.Context, t *metadata.Topic) {
+	for seg := range l.assignedSegments(t) {
+		if seg.State == metadata.SegmentOpen || l.findBacklog(seg).Len() > 0 {
+			l.findOrAdd(seg.ID)
+			l.pending.add(seg.ID)
+		}
+	}
+	_, off := l.s.readSetting(t)
+	l.removeIf(ctx, t.UID, func(id storage.SegmentID) bool {
+		r := t.Range(id.Range)
+		if r == nil || id.Seq >= r.NextSegment { // the metadata is older than the file
+			return false
+		}
+		seg := r.Segment(id.Seq)
+		return off || seg == nil || seg.DeleteTime() != 0 || !slices.Contains(seg.Replicas, l.s.topics.Self)
+	})
+}
+
+func (l *localIndex) removeDeletedTopics(ctx context.Context) {
+	l.mu.Lock()
+	uids := slices.Collect(maps.Keys(l.byTopic))
+	l.mu.Unlock()
+	for _, uid := range uids {
+		name := metadata.Name{Segment: storage.SegmentID{Range: storage.RangeID{Topic: uid}}, OfTopic: true}
+		if why, _ := l.s.topics.ObsoleteReason(name); why != "" {
+			l.removeIf(ctx, uid, func(storage.SegmentID) bool { return true })
+		}
+	}
+}
+
+// removeIf removes indexes of a topic. It leaves those that are busy to a later call.
+func (l *localIndex) removeIf(ctx context.Context, uid storage.TopicUID, unneeded func(storage.SegmentID) bool) {
+	l.mu.Lock()
+	indexes := maps.Clone(l.byTopic[uid])
+	l.mu.Unlock()
+	for id, x := range indexes {
+		if !unneeded(id) || !x.busy.CompareAndSwap(false, true) { // it stays busy, so that it stays empty
+			continue
+		}
+		l.clear(ctx, x)
+		l.mu.Lock()
+		if delete(l.byTopic[uid], id); len(l.byTopic[uid]) == 0 {
+			delete(l.byTopic, uid)
+		}
+		l.mu.Unlock()
+	}
+}
+
+// clear empties an index that the caller has marked as busy.
+func (l *localIndex) clear(ctx context.Context, x *segmentIndex) {
+	x.mu.Lock()
+	runs := x.runs
+	x.runs, x.table = nil, nil
+	x.broken.Store(false)
+	x.mu.Unlock()
+	for _, run := range runs {
+		l.removeFile(ctx, run.name)
+	}
+}
+
+// run indexes the pending segments in rounds: first the open ones, and then for a while the sealed
+// ones, newest first.
+func (l *localIndex) run(ctx context.Context) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-l.pending.added:
+		}
+		open, sealed, flushAt := l.takePending()
+		behind := false
+		for _, seg := range open {
+			behind = l.step(ctx, seg.ID, flushAt) || behind
+		}
+		began := time.Now()
+		for _, seg := range sealed {
+			l.pending.add(seg.ID)
+			for more := true; more && time.Since(began) < followInterval; {
+				at := time.Now()
+				more = l.step(ctx, seg.ID, tableEntries)
+				l.s.deps.Rest(ctx, at)
+			}
+		}
+		if !behind {
+			_ = pause.For(ctx, followInterval-time.Since(began)) // the loop ends with ctx
+		}
+	}
+}
+
+// takePending returns the segments that have work left, and the size at which to write out the
+// table of an open one. Open segments stay pending.
+func (l *localIndex) takePending() (open, sealed []*metadata.Segment, flushAt int) {
+	entries := 0
+	for _, id := range l.pending.takeAll() {
+		_, seg := l.findSegment(id)
+		x := l.find(id)
+		if x == nil || seg == nil {
+			continue
+		}
+		x.mu.RLock()
+		unsaved := x.table != nil
+		if unsaved {
+			entries += x.table.Entries()
+		}
+		x.mu.RUnlock()
+		if seg.State == metadata.SegmentOpen {
+			open = append(open, seg)
+			l.pending.add(id)
+		} else if unsaved || l.isAssigned(seg) && l.findBacklog(seg).Len() > 0 {
+			sealed = append(sealed, seg)
+		}
+	}
+	slices.SortFunc(sealed, func(a, b *metadata.Segment) int { return cmp.Compare(b.SealTime, a.SealTime) })
+	if entries >= maxEntries {
+		return open, sealed, min(tableEntries, 1+maxEntries/(len(open)+1))
+	}
+	return open, sealed, tableEntries
+}
+
+// step indexes a part of a segment, and reports whether to continue at once.
+func (l *localIndex) step(ctx context.Context, id storage.SegmentID, flushAt int) (more bool) {
+	r, seg := l.findSegment(id)
+	x := l.find(id)
+	if x == nil || seg == nil || ctx.Err() != nil || l.s.failed.has(id) || l.s.deps.DiskFull() ||
+		!x.busy.CompareAndSwap(false, true) {
+		return false
+	}
+	defer x.busy.Store(false)
+	backlog := l.findBacklog(seg)
+	if x.broken.Load() {
+		l.clear(ctx, x)
+		return true
+	}
+	if x.table == nil {
+		if backlog.Len() == 0 {
+			return false
+		}
+		x.mu.Lock()
+		x.table = keyindex.NewTable(r.Slice, backlog.From)
+		x.mu.Unlock()
+	}
+	scanned, err := l.s.scan(ctx, seg, x.table, &x.mu, backlog.To, stepBytes)
+	if seg.State == metadata.SegmentOpen {
+		err = nil // a primary that cannot read its segment has it sealed
+	}
+	more = scanned > 0 && x.table.To < backlog.To
+	if x.table.Entries() >= flushAt || err != nil || seg.State != metadata.SegmentOpen && !more {
+		err = errors.Join(err, l.flush(ctx, id, x))
+	}
+	if err != nil {
+		l.s.failed.add(id)
+		l.s.warn(ctx, "segment "+id.String(), err)
+	}
+	return more && err == nil
+}
+
+// flush replaces the table with a run. It drops the table after a failure too, to bound memory.
+func (l *localIndex) flush(ctx context.Context, id storage.SegmentID, x *segmentIndex) (err error) {
+	runs := x.runs
+	if x.table.Len() > 0 {
+		var run runFile
+		if run, err = l.writeFile(ctx, id, x.table); err == nil {
+			runs = append(runs, run)
+		}
+	}
+	x.mu.Lock()
+	defer x.mu.Unlock()
+	x.runs, x.table = runs, nil
+	return err
+}
+
+// narrow advances q as far as the index of one segment allows.
+func (l *localIndex) narrow(ctx context.Context, id storage.SegmentID, q *keyindex.Query) {
+	x := l.find(id)
+	if x == nil || x.broken.Load() {
+		return
+	}
+	l.catchUp(ctx, id, x)
+	for {
+		x.mu.RLock()
+		if x.table != nil {
+			x.table.Narrow(q)
+		}
+		runs := x.runs
+		x.mu.RUnlock()
+		i := slices.IndexFunc(runs, func(run runFile) bool { return q.IsIn(run.Span) })
+		if i < 0 {
+			return
+		}
+		if err := runs[i].Narrow(q, l.s.blocks.loader(runs[i].name, l.fileReader(runs[i].name))); err != nil {
+			l.s.warn(ctx, runs[i].name, err)
+			if !errors.Is(err, storage.ErrOverloaded) {
+				x.broken.Store(true)
+				l.pending.add(id)
+			}
+		}
+		if q.IsIn(runs[i].Span) {
+			return
+		}
+	}
+}
+
+// catchUp extends the table of an open segment, unless another goroutine is doing so.
+func (l *localIndex) catchUp(ctx context.Context, id storage.SegmentID, x *segmentIndex) {
+	_, seg := l.findSegment(id)
+	if seg == nil || seg.State != metadata.SegmentOpen {
+		return
+	}
+	if backlog := l.findBacklog(seg); backlog.Len() > 0 && x.busy.CompareAndSwap(false, true) {
+		defer x.busy.Store(false)
+		if x.table != nil {
+			_, _ = l.s.scan(ctx, seg, x.table, &x.mu, backlog.To, catchUpBytes) // the reader scans the rest
+		}
+	}
+}

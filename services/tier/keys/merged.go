@@ -1,0 +1,191 @@
+package keys
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/keyindex"
+)
+
+// maxBuildTime is when a build settles for a shorter run, so that other ranges get their turn.
+const maxBuildTime = 10 * time.Second
+
+// maintains reports whether this broker is the one that changes the runs of a range. Brokers that
+// disagree only waste work, because each change names the version of the list.
+func (s *Service) maintains(id storage.RangeID) bool {
+	chosen, highest := storage.BrokerID(0), storage.Position(0)
+	for _, b := range s.topics.CachedState().Brokers {
+		if b.State != root.BrokerActive || b.ID != s.topics.Self && s.topics.IsDown(b.ID) {
+			continue
+		}
+		if rank := storage.PositionOfKey([]byte(id.String() + b.ID.String())); rank >= highest {
+			chosen, highest = b.ID, rank
+		}
+	}
+	return chosen == s.topics.Self
+}
+
+// maintainRuns makes one change at a time, and lets the ranges take turns.
+func (s *Service) maintainRuns(ctx context.Context, due *workSet[storage.RangeID]) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case broken := <-s.brokenRuns:
+			s.dropBrokenRun(ctx, broken)
+		case <-due.added:
+		}
+		for _, id := range due.takeAll() {
+			changed, err := s.changeRuns(ctx, id)
+			if err != nil && !errors.Is(err, storage.ErrConflict) { // the next scan tries again
+				s.failed.add(id)
+				s.warn(ctx, "range "+id.String(), err)
+			} else if changed {
+				due.add(id)
+			}
+		}
+	}
+}
+
+// changeRuns makes the next change to the runs of a range, if there is one.
+func (s *Service) changeRuns(ctx context.Context, id storage.RangeID) (changed bool, _ error) {
+	t, r := s.findRange(id)
+	if r == nil || ctx.Err() != nil || s.failed.has(id) || !s.maintains(id) || s.plan(t, r).action == actionNone {
+		return false, nil
+	}
+	// A dropped run is deleted, so the plan must not rest on cached metadata.
+	t, err := s.deps.ControlPlane.ReadTopic(ctx, t.Name)
+	if err == nil {
+		_, err = s.deps.ControlPlane.ReadState(ctx)
+	}
+	if err != nil || t.UID != id.Topic {
+		return false, err
+	}
+	r = t.Range(id)
+	c := s.plan(t, r)
+	var made []metadata.KeyRun
+	switch c.action {
+	case actionNone:
+		return false, nil
+	case actionDrop:
+	case actionMerge, actionBuild:
+		run := metadata.KeyRun{Version: r.Keys.Version + 1, Nonce: rand.Uint64(), Bucket: s.topics.Policy(t).Bucket}
+		if err := s.writeObject(ctx, run.Bucket, s.keyOf(id, run), func(out io.Writer) (err error) {
+			if c.action == actionMerge {
+				run.Run, err = s.mergeRuns(ctx, out, r, r.Keys.Runs[c.first:c.end])
+			} else {
+				run.Run, err = s.buildRun(ctx, out, r, c.span)
+			}
+			return err
+		}); err != nil {
+			return false, err
+		}
+		made = append(made, run)
+	}
+	err = s.replaceRuns(ctx, t, r, c.first, c.end, made)
+	return err == nil, err
+}
+
+// plan is planChange under a topic's policy.
+func (s *Service) plan(t *metadata.Topic, r *metadata.Range) change {
+	on, off := s.readSetting(t)
+	if off && len(r.Keys.Runs) > 0 {
+		return change{action: actionDrop, end: len(r.Keys.Runs)}
+	}
+	if !on || s.topics.Paused() {
+		return change{}
+	}
+	policy, c := s.topics.Policy(t), planChange(r)
+	if !policy.Tiering && c.action != actionDrop {
+		return change{}
+	}
+	return c
+}
+
+func (s *Service) replaceRuns(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, first, end int, with []metadata.KeyRun,
+) error {
+	_, err := s.deps.ControlPlane.Tier(ctx, &metadata.SetKeyRuns{TopicName: t.Name, Range: r.ID, Keys: metadata.KeyRuns{
+		Version: r.Keys.Version + 1, Runs: slices.Concat(r.Keys.Runs[:first], with, r.Keys.Runs[end:]),
+	}})
+	return err
+}
+
+// buildRun indexes a prefix of a span. It keeps its progress if a segment is unreadable.
+func (s *Service) buildRun(
+	ctx context.Context, out io.Writer, r *metadata.Range, span keyindex.Span,
+) (_ keyindex.Run, err error) {
+	table, deadline := keyindex.NewTable(r.Slice, span.From), time.Now().Add(maxBuildTime)
+	rested, unrested := time.Now(), 0
+	for err == nil && table.To < span.To && table.Entries() < tableEntries && time.Now().Before(deadline) {
+		seg := r.SegmentAt(table.To)
+		if seg.State == metadata.SegmentFolded {
+			var p metadata.Page
+			if p, err = s.deps.Buckets.Page(ctx, seg); err != nil {
+				break
+			}
+			seg = p.At(p.IndexAt(table.To))
+		}
+		var scanned int
+		scanned, err = s.scan(ctx, seg, table, &sync.Mutex{}, min(span.To, seg.End.Next()), stepBytes)
+		if unrested += scanned; unrested >= stepBytes {
+			s.deps.Rest(ctx, rested)
+			rested, unrested = time.Now(), 0
+		}
+	}
+	if table.Len() == 0 {
+		return keyindex.Run{}, fmt.Errorf("index offset %d: %w", span.From, errors.Join(err, storage.ErrUnavailable))
+	}
+	return table.WriteRun(out)
+}
+
+func (s *Service) mergeRuns(
+	ctx context.Context, out io.Writer, r *metadata.Range, runs []metadata.KeyRun,
+) (keyindex.Run, error) {
+	sources := make([]keyindex.Source, len(runs))
+	for i, run := range runs {
+		sources[i] = keyindex.Source{Run: run.Run, Read: s.objectReader(ctx, run.Bucket, s.keyOf(r.ID, run))}
+	}
+	merged, err := keyindex.Merge(out, sources, r.Start)
+	if failed, ok := errors.AsType[*keyindex.SourceError](err); ok {
+		s.reportIfBroken(r.ID, runs[failed.Index], err)
+	}
+	return merged, err
+}
+
+// brokenRun is a run whose object is missing or corrupt.
+type brokenRun struct {
+	of  storage.RangeID
+	run metadata.KeyRun
+	why error
+}
+
+func (s *Service) reportIfBroken(id storage.RangeID, run metadata.KeyRun, err error) {
+	if errors.Is(err, storage.ErrCorrupt) {
+		select {
+		case s.brokenRuns <- brokenRun{id, run, err}:
+		default: // a later read reports it again
+		}
+	}
+}
+
+// dropBrokenRun leaves a gap in the list, which is then indexed again.
+func (s *Service) dropBrokenRun(ctx context.Context, b brokenRun) {
+	t, r := s.findRange(b.of)
+	if r == nil || s.topics.Paused() {
+		return
+	}
+	if i := slices.Index(r.Keys.Runs, b.run); i >= 0 && s.replaceRuns(ctx, t, r, i, i+1, nil) == nil {
+		s.deps.Logger.WarnContext(ctx, "rebuilding a missing or corrupt key index object",
+			"topic", t.Name, "object", s.keyOf(b.of, b.run), "error", b.why)
+	}
+}

@@ -1,0 +1,104 @@
+package keys
+
+import (
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage/keyindex"
+)
+
+const (
+	// Uploaded segments get a run once there are this many of them or of their bytes, or once one
+	// has been evicted.
+	dueSegments = 16
+	dueBytes    = 128 << 20
+	// maxBuildSegments bounds the work that is lost if a build fails.
+	maxBuildSegments = 1024
+	// mergeRatio is how much larger a run must be than its successor to stay unmerged.
+	mergeRatio = 3
+	// maxRunBytes and maxMergedRuns bound the time and the memory of one merge.
+	maxRunBytes   = 64 << 30
+	maxMergedRuns = 16
+)
+
+type action uint8
+
+const (
+	actionNone action = iota
+	actionDrop
+	actionMerge
+	actionBuild
+)
+
+// change replaces the runs from first to before end in the list of a range.
+type change struct {
+	action     action
+	first, end int
+	span       keyindex.Span // to build; the run may cover only a prefix
+}
+
+// planChange returns the next change to the runs of a range. It is pure.
+func planChange(r *metadata.Range) change {
+	runs := r.Keys.Runs
+	if len(runs) > 0 && runs[0].To <= r.Start {
+		return change{action: actionDrop, end: 1}
+	}
+	if len(runs) > 0 && (keyindex.Span{From: runs[0].From, To: r.Start}).Len() > runs[0].Len()/2 {
+		return change{action: actionMerge, end: 1} // drops the expired entries
+	}
+	if c := planMerge(r); c.action != actionNone || len(runs) == metadata.MaxKeyRuns {
+		return c
+	}
+	from := r.Start
+	for i := 0; ; i++ {
+		gap := keyindex.Span{From: from, To: r.SealedEnd.Next()}
+		if i < len(runs) {
+			gap.To = runs[i].From
+		}
+		if span := planBuild(r, gap, i < len(runs) || r.State == metadata.RangeSealed); span.Len() > 0 {
+			return change{action: actionBuild, first: i, end: i, span: span}
+		}
+		if i == len(runs) {
+			return change{}
+		}
+		from = runs[i].To
+	}
+}
+
+// planMerge keeps the sizes of adjacent runs falling geometrically, so that their number grows with
+// the logarithm of the history. A range that has ended gets a single run.
+func planMerge(r *metadata.Range) change {
+	runs := r.Keys.Runs
+	for end := len(runs); end > 1; end-- {
+		first, bytes := end-1, runs[end-1].Bytes()
+		final := r.State == metadata.RangeSealed && runs[end-1].To == r.SealedEnd.Next()
+		for first > 0 && end-first < maxMergedRuns {
+			older := runs[first-1]
+			if older.To != runs[first].From || bytes+older.Bytes() > maxRunBytes ||
+				!final && older.Bytes() > mergeRatio*bytes {
+				break
+			}
+			first, bytes = first-1, bytes+older.Bytes()
+		}
+		if end-first > 1 {
+			return change{action: actionMerge, first: first, end: end}
+		}
+	}
+	return change{}
+}
+
+// planBuild returns the uploaded prefix of a gap between runs, if that is due. A final gap does not
+// grow.
+func planBuild(r *metadata.Range, gap keyindex.Span, final bool) keyindex.Span {
+	span, due := keyindex.Span{From: gap.From, To: gap.From}, final
+	for segments, bytes := 0, uint64(0); span.To < gap.To && segments < maxBuildSegments; {
+		seg := r.SegmentAt(span.To)
+		if seg == nil || seg.Object == nil && seg.HasData() {
+			break
+		}
+		span.To, segments, bytes = min(gap.To, seg.End.Next()), segments+seg.Count(), bytes+seg.DataBytes
+		due = due || len(seg.Replicas) == 0 || segments >= dueSegments || bytes >= dueBytes
+	}
+	if !due {
+		return keyindex.Span{}
+	}
+	return span
+}
