@@ -9,7 +9,14 @@ from protobuf.wkt import Timestamp
 from malachi import AsyncClient, Client, Consumer, Filter, Gap, MalachiError
 from malachi._records import to_payload as data
 from malachi.v1.common_pb import Header
-from malachi.v1.fetch_pb import FetchedRecord, FetchRequest, FetchResponse, GetCursorResponse, ReadLastRequest, ReadLastResponse
+from malachi.v1.fetch_pb import (
+    FetchedRecord,
+    FetchRequest,
+    FetchResponse,
+    GetCursorResponse,
+    ReadLastRequest,
+    ReadLastResponse,
+)
 
 SECOND = datetime.fromtimestamp(1, UTC)
 LOST = ReadLastResponse(gaps=[Gap(kind=Gap.Kind.LOST, range="r")], scanned_bytes=1)

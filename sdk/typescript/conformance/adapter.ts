@@ -12,7 +12,16 @@ import {
 } from "@malachilog/client";
 
 interface Job {
-  op: "produce" | "flush" | "consume" | "get" | "history" | "group" | "subscribe" | "create" | `bench-${"produce" | "consume" | "group"}`;
+  op:
+    | "produce"
+    | "flush"
+    | "consume"
+    | "get"
+    | "history"
+    | "group"
+    | "subscribe"
+    | "create"
+    | `bench-${"produce" | "consume" | "group"}`;
   servers: string[];
   protocol: "connect" | "grpc-web";
   discovery: boolean;

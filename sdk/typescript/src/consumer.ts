@@ -111,7 +111,8 @@ export class Consumer implements AsyncIterable<ConsumerRecord> {
         const { logger } = this.#connection;
         const records = this.#matcher?.openPage(page, this.#options, logger) ?? openPage(page, this.#options, logger);
         // If matches are rare, a saved cursor would otherwise fall behind the topic's retention.
-        if (records.length > 0 || (this.#matcher && page.cursor !== this.#cursor)) yield { records, cursor: page.cursor };
+        if (records.length > 0 || (this.#matcher && page.cursor !== this.#cursor))
+          yield { records, cursor: page.cursor };
         throwIfAborted(signal); // the abort may have interrupted the loop's body
         this.#cursor = page.cursor;
         if (last) return;

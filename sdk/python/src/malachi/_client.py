@@ -15,11 +15,11 @@ from ._credential import Credential, CredentialCache
 from ._errors import MalachiError, check_callbacks, check_range, check_type, invalid
 from ._fetch import OnGap, find_last
 from ._filter import filter_by_key
-from ._records import Data, Record
-from ._wait import Cancel
 from ._http import Transport
+from ._records import Data, Record
 from ._runtime import THREADS, Runtime, Tasks, run
 from ._tracer import Tracer
+from ._wait import Cancel
 from .v1.access_connect import AccessServiceClient, AccessServiceClientSync
 from .v1.admin_connect import AdminServiceClient, AdminServiceClientSync
 from .v1.fetch_connect import FetchServiceClient, FetchServiceClientSync
@@ -123,7 +123,9 @@ class Client(BaseClient):
         self.access = AccessServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClientSync("", http_client=_NO_HTTP, interceptors=[failover])
 
-    def get(self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None) -> Record | None:
+    def get(
+        self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None
+    ) -> Record | None:
         """Return the last record of a key, or None if the topic retains none.
 
         It reflects every write that was acknowledged before the call. An incomplete lookup raises.
@@ -159,7 +161,9 @@ class AsyncClient(BaseClient):
         self.access = AccessServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
         self.fetch = FetchServiceClient("", http_client=_NO_HTTP, interceptors=[failover])
 
-    async def get(self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None) -> Record | None:
+    async def get(
+        self, topic: str, key: Data, *, fail_on_gap: bool = False, on_gap: OnGap = None, cancel: Cancel | None = None
+    ) -> Record | None:
         """`Client.get` for asyncio."""
         return await find_last(self._connection, topic, key, fail_on_gap, on_gap, cancel)
 

@@ -12,15 +12,15 @@ from protobuf import Oneof
 from protobuf.wkt import Timestamp
 
 from ._client import AsyncClient, BaseClient, Client, connection_of
-from ._connection import Connection, method
+from ._connection import method
 from ._errors import MalachiError, check_callbacks, check_count, check_type, invalid
 from ._fetch import get_cursor, open_page
 from ._filter import Filter
-from ._records import Record, logger, to_timestamp
-from ._runtime import Runtime, run
+from ._records import Record, to_timestamp
+from ._runtime import run
 from ._wait import Cancel, backoff, raise_if_canceled
 from .v1.common_pb import Encoding, Gap
-from .v1.fetch_pb import FetchRequest, FetchResponse, GetCursorRequest, GetCursorResponse, StartPosition
+from .v1.fetch_pb import FetchRequest, FetchResponse, StartPosition
 
 _FETCH = method("FetchService", "Fetch", FetchRequest, FetchResponse)
 

@@ -1,8 +1,7 @@
 """The reads that the client and both kinds of consumer share."""
 
 from collections.abc import Callable
-from datetime import datetime
-from typing import Literal, TypeAlias
+from typing import TypeAlias
 
 from connectrpc.code import Code
 
@@ -13,7 +12,14 @@ from ._records import Data, Record, logger
 from ._runtime import Runtime
 from ._wait import Cancel
 from .v1.common_pb import Encoding, Gap, Reason
-from .v1.fetch_pb import FetchResponse, GetCursorRequest, GetCursorResponse, ReadLastRequest, ReadLastResponse, StartPosition
+from .v1.fetch_pb import (
+    FetchResponse,
+    GetCursorRequest,
+    GetCursorResponse,
+    ReadLastRequest,
+    ReadLastResponse,
+    StartPosition,
+)
 
 _GET_CURSOR = method("FetchService", "GetCursor", GetCursorRequest, GetCursorResponse)
 _READ_LAST = method("FetchService", "ReadLast", ReadLastRequest, ReadLastResponse)
