@@ -11,8 +11,8 @@
 // directory, because the writer may have been killed before it did. After a failed directory fsync,
 // writes and Head return ErrUnavailable, while reads continue.
 //
-// Several processes may share the directory. Subdirectories are never removed, so they cannot
-// vanish under a put. No checksums are stored, so verification reads the file.
+// Several processes may share the directory. A store never removes subdirectories, and recreates
+// those that a user has deleted. No checksums are stored, so verification reads the file.
 //
 // There are no goroutines. Lock waits poll every few milliseconds.
 package dirstore
@@ -330,7 +330,11 @@ func (s *Store) syncDir(dir string) error {
 // makeDir creates a directory and its parents durably. It syncs existing ones once too, because
 // their creator may have crashed before syncing.
 func (s *Store) makeDir(dir string) error {
+	_, err := s.fs.Stat(dir)
 	s.mu.Lock()
+	if vfs.IsNotExist(err) && dir != "." { // a user has deleted it
+		delete(s.syncedDirs, dir)
+	}
 	done := s.syncedDirs[dir]
 	s.mu.Unlock()
 	if done {

@@ -67,3 +67,18 @@ func TestSuiteInMemory(t *testing.T) {
 		return open(t, memfs.New(memfs.Options{})), gone
 	}})
 }
+
+func TestPutRecreatesADeletedDirectory(t *testing.T) {
+	dir := t.TempDir()
+	s := open(t, osFS(t, dir))
+	defer s.Close()
+	for range 2 {
+		_, err := s.Put(t.Context(), "a/b/c", objectstore.ContentOf([]byte("x")), objectstore.PutOptions{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := os.RemoveAll(filepath.Join(dir, "a")); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
