@@ -46,7 +46,7 @@ func parseTime(text []byte, name string) (t time.Time, _ error) {
 	}
 	if !ok {
 		return time.Time{}, invalid("its field %s is not a time: use RFC 3339, such as 2026-01-31T12:00:00Z, or a "+
-			"Unix time from 1974 to %d in seconds, milliseconds, microseconds or nanoseconds", name, lastYear)
+			"Unix time from 2002 to %d in seconds, milliseconds, microseconds or nanoseconds", name, lastYear)
 	}
 	if year := t.Year(); year < firstYear || year > lastYear {
 		return time.Time{}, invalid("its field %s is out of range: use a time from %d to %d", name, firstYear, lastYear)
@@ -76,8 +76,8 @@ func parseCalendarTime(text string) (time.Time, bool) {
 	return time.Time{}, false
 }
 
-// parseUnixTime infers the unit from the number of digits, which is unambiguous from March 1973 on.
-// Smaller numbers are more likely durations, or dates such as 20260131.
+// parseUnixTime infers the unit from the number of digits. Numbers of other lengths are more likely
+// durations, dates such as 20260131 or 202601311200, or the 18-digit ticks of .NET and Windows.
 func parseUnixTime(text string) (time.Time, bool) {
 	if strings.ContainsAny(text, "eE") { // only then, because a float cannot hold nanoseconds
 		f, err := strconv.ParseFloat(text, 64)
@@ -90,7 +90,7 @@ func parseUnixTime(text string) (time.Time, bool) {
 	whole = strings.TrimLeft(whole, "0")
 	var nanoDigits int
 	switch len(whole) {
-	case 9, 12, 15, 18: // until September 2001
+	case 9: // seconds until September 2001
 		nanoDigits = 18
 	case 10, 13, 16, 19:
 		nanoDigits = 19
