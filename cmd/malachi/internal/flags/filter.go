@@ -1,6 +1,7 @@
 package flags
 
 import (
+	"io"
 	"strings"
 	"time"
 
@@ -8,11 +9,12 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/values"
 )
 
 // Filter adds the flags that select records by key, header and timestamp. The returned function
-// parses them.
+// parses them, and prints how it interpreted the times.
 func Filter(cmd *cobra.Command) func(now time.Time) (client.Filter, error) {
 	fl := cmd.Flags()
 	key := fl.String("key", "", "only records with this key")
@@ -42,6 +44,8 @@ func Filter(cmd *cobra.Command) func(now time.Time) (client.Filter, error) {
 			return f, err
 		}
 		f.TimeUntil, err = OptionalTime("--time-until", *until, now)
+		reportTime(cmd.ErrOrStderr(), "timestamp", "--time-from", *from, now)
+		reportTime(cmd.ErrOrStderr(), "timestamp", "--time-until", *until, now)
 		return f, err
 	}
 }
@@ -56,4 +60,21 @@ func OptionalTime(flag, text string, now time.Time) (time.Time, error) {
 		return t, exit.Usage("%s %q: %w", flag, text, err)
 	}
 	return t, nil
+}
+
+// ReportAppendTime prints how a flag's value was interpreted, if it is a time.
+func ReportAppendTime(w io.Writer, flag, text string, now time.Time) {
+	reportTime(w, "append time", flag, text, now)
+}
+
+func reportTime(w io.Writer, kind, flag, text string, now time.Time) {
+	t, err := values.Time(text, now)
+	if err != nil {
+		return
+	}
+	zone := ""
+	if t.Location() == now.Location() {
+		zone = " (local time)"
+	}
+	terminal.Say(w, "malachi: %s %s: using %s %s%s", flag, text, kind, t.Format(time.RFC3339), zone)
 }

@@ -62,7 +62,7 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		Use:               "consume TOPIC...",
 		ValidArgsFunction: completeTopics,
 		SuggestFor: []string{
-			"tail", "cat", "read", "fetch", "subscribe", "sub", "follow", "watch", "export",
+			"tail", "cat", "read", "fetch", "subscribe", "sub", "follow", "watch",
 		},
 		Short: "Read records",
 		Long:  consumeHelp,
@@ -121,8 +121,8 @@ func newConsume(std terminal.Streams) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		reportParsedTime(std.Err, "--from", f.from, now)
-		reportParsedTime(std.Err, "--until", f.until, now)
+		flags.ReportAppendTime(std.Err, "--from", f.from, now)
+		flags.ReportAppendTime(std.Err, "--until", f.until, now)
 		if f.last > 0 && keep != nil {
 			terminal.Say(std.Err, "malachi: filters select among the last %s; for the newest matches, "+
 				"use malachi get or malachi search", terminal.Count(f.last, "record"))

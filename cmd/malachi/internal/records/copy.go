@@ -12,6 +12,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/session"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
@@ -79,8 +80,8 @@ only some records were copied.`,
 		if err != nil {
 			return err
 		}
-		reportParsedTime(std.Err, "--from", f.from, now)
-		reportParsedTime(std.Err, "--until", f.until, now)
+		flags.ReportAppendTime(std.Err, "--from", f.from, now)
+		flags.ReportAppendTime(std.Err, "--until", f.until, now)
 		return copyTopic(cmd, std, args[0], args[1], f, client.ConsumeConfig{
 			From: start, Until: until, ExitAtEnd: !f.follow,
 		})

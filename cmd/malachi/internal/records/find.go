@@ -86,8 +86,8 @@ not exist or that no record matches, and 7 that the search was interrupted.`,
 		if cfg.Until, err = flags.OptionalTime("--until", *until, now); err != nil {
 			return err
 		}
-		reportParsedTime(std.Err, "--from", *from, now)
-		reportParsedTime(std.Err, "--until", *until, now)
+		flags.ReportAppendTime(std.Err, "--from", *from, now)
+		flags.ReportAppendTime(std.Err, "--until", *until, now)
 		f := finder{std: std, output: output, topic: args[0]}
 		cfg.Filter.Contains, cfg.Filter.UnescapeJSON = []byte(args[1]), true
 		n, err := f.run(cmd, func(ctx context.Context, c *client.Client) iter.Seq2[client.Record, error] {

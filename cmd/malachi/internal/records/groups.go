@@ -194,7 +194,7 @@ automatically and continue from the new position.`,
 		if err != nil {
 			return err
 		}
-		reportParsedTime(std.Err, "--to", to, now)
+		flags.ReportAppendTime(std.Err, "--to", to, now)
 		s, err := session.Open(cmd, client.Config{})
 		if err != nil {
 			return err

@@ -3,14 +3,12 @@ package records
 import (
 	"errors"
 	"fmt"
-	"io"
 	"regexp"
 	"time"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
-	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
 	"github.com/malachilog/malachi/internal/values"
 )
 
@@ -48,16 +46,3 @@ func parsePosition(flag, s string, now time.Time) (client.Start, error) {
 
 // parseTime parses a time, in the local zone by default.
 func parseTime(s string, now time.Time) (time.Time, error) { return values.Time(s, now) }
-
-// reportParsedTime prints how a flag's value was interpreted, if it is a time.
-func reportParsedTime(w io.Writer, flag, s string, now time.Time) {
-	t, err := parseTime(s, now)
-	if err != nil {
-		return
-	}
-	zone := ""
-	if t.Location() == now.Location() {
-		zone = " (local time)"
-	}
-	terminal.Say(w, "malachi: %s %s: using append time %s%s", flag, s, t.Format(time.RFC3339), zone)
-}

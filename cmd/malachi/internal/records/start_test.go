@@ -9,6 +9,7 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 )
 
 func TestParseStart(t *testing.T) {
@@ -50,7 +51,7 @@ func TestParsedTimeIsReported(t *testing.T) {
 		"earliest":             "",
 	} {
 		var out bytes.Buffer
-		if reportParsedTime(&out, "--from", in, now); out.String() != want {
+		if flags.ReportAppendTime(&out, "--from", in, now); out.String() != want {
 			t.Errorf("%s: %s", in, out.String())
 		}
 	}
