@@ -124,8 +124,8 @@ func formatFilter(f *client.Filter) string {
 }
 
 func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) error {
-	ctx := cmd.Context()
-	cfg, err := o.parse(time.Now())
+	ctx, now := cmd.Context(), time.Now()
+	cfg, err := o.parse(now)
 	if err != nil {
 		return err
 	}
@@ -155,9 +155,12 @@ func (o *options) run(cmd *cobra.Command, std terminal.Streams, topic string) er
 	if err != nil {
 		return o.explainError(s, err)
 	}
-	if resumed && cmd.Flags().Changed("from") {
+	if !resumed {
+		flags.ReportAppendTime(std.Err, "--from", o.from, now)
+	} else if cmd.Flags().Changed("from") {
 		say("resuming the export in %s; --from applies only to a new export", o.to)
 	}
+	flags.ReportAppendTime(std.Err, "--until", o.until, now)
 	interrupted, err := e.run(ctx, cfg)
 	if err != nil {
 		return o.explainError(s, err)

@@ -17,12 +17,16 @@ import (
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/cmd/malachi/internal/terminal"
+	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/storage"
 )
 
 // maxBuffer bounds the rows of one commit, in bytes. JSON escapes can make a file six times as
 // large, which still fits objectstore.MaxPut.
 const maxBuffer = 32 << 20
+
+// retryDelay is the pause after a read has exhausted the client's own retries.
+const retryDelay = time.Second
 
 // consumer is a client.Consumer, or a simulated one.
 type consumer interface {
@@ -72,43 +76,67 @@ func (e *exporter) open(ctx context.Context, from client.Start) (resumed bool, e
 	return false, e.log.loadCommit(ctx, e.log.last.Number) // tests the store
 }
 
-// run exports from the last commit to the end that cfg sets. If ctx is canceled first, it commits
-// what it has read, and reports that it was interrupted.
+// run exports from the last commit to the end that cfg sets. If ctx is canceled or a read fails,
+// it commits what it has read. Without an end, it retries temporary read errors indefinitely.
 func (e *exporter) run(ctx context.Context, cfg client.ConsumeConfig) (interrupted bool, err error) {
+	for {
+		readErr, err := e.exportRecords(ctx, cfg)
+		if err != nil || readErr == nil {
+			return false, err
+		}
+		if ctx.Err() != nil && errors.Is(readErr, context.Cause(ctx)) {
+			return true, nil
+		}
+		if failure, ok := errors.AsType[*client.Error](readErr); cfg.ExitAtEnd || !ok || !failure.Temporary() {
+			return false, readErr
+		}
+		e.log.warn("%v; retrying", readErr)
+		if pause.For(ctx, retryDelay) != nil {
+			return true, nil
+		}
+	}
+}
+
+// exportRecords reads from the last commit until the end or readErr, and commits what it has read.
+// After err, the buffer no longer matches the cursor, and the exporter must not be used.
+func (e *exporter) exportRecords(ctx context.Context, cfg client.ConsumeConfig) (readErr, err error) {
 	writing := context.WithoutCancel(ctx)
 	var c consumer
+	var flushErr error
 	cfg.From = client.Cursor(e.log.last.Cursor)
 	cfg.IDs = true
 	cfg.OnGap = e.addTopicGap
 	cfg.OnPage = func() error {
-		if e.buffered < e.maxBuffer && e.now().Sub(e.flushedAt) < e.interval {
-			return nil
+		if e.buffered >= e.maxBuffer || e.now().Sub(e.flushedAt) >= e.interval {
+			flushErr = e.flush(writing, c.Cursor())
 		}
-		return e.flush(writing, c.Cursor())
+		return flushErr
 	}
 	if c, err = e.consume(cfg); err != nil {
-		return false, err
+		return nil, err
 	}
 	for record, err := range c.Records(ctx) {
 		switch bad, damaged := errors.AsType[*client.BatchError](err); {
 		case err == nil:
 			e.addRecord(&record)
-		case damaged && !errors.Is(err, storage.ErrNewerFormat): // a newer version can export that batch
+		case flushErr != nil: // the failed flush has emptied the buffer
+			return nil, flushErr
+		case errors.Is(err, storage.ErrNewerFormat): // the cursor is past a batch that a newer version can export
+			return nil, err
+		case damaged:
 			e.log.warn("%v", bad)
 			e.addGap(gap{Kind: "damaged", Offsets: -1})
-		case ctx.Err() != nil && errors.Is(err, context.Cause(ctx)):
-			return true, e.flush(writing, c.Cursor())
 		default:
-			return false, err
+			return err, e.flush(writing, c.Cursor())
 		}
 		// A compressed page can expand far beyond the limit, so this cannot wait for its end.
 		if e.buffered >= e.maxBuffer {
 			if err := e.flush(writing, c.Cursor()); err != nil {
-				return false, err
+				return nil, err
 			}
 		}
 	}
-	return false, e.flush(writing, c.Cursor())
+	return nil, e.flush(writing, c.Cursor())
 }
 
 func (e *exporter) addRecord(record *client.Record) {

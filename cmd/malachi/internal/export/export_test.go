@@ -1,6 +1,7 @@
 package export
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -12,7 +13,11 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
+
+	"connectrpc.com/connect/v2"
+	"github.com/parquet-go/parquet-go"
 
 	"github.com/malachilog/malachi/client"
 	"github.com/malachilog/malachi/client/clienttest"
@@ -114,12 +119,14 @@ func TestResumesInsideABatch(t *testing.T) {
 func TestReadErrorsNeverSkipRecordsSilently(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
+	outage := &client.Error{Code: connect.CodeUnavailable}
 	for _, c := range []struct {
 		err, want error
 		cursor    string
 		gaps      int
 	}{
 		{context.Canceled, nil, "1", 0},
+		{outage, outage, "1", 0},
 		{&client.BatchError{Err: storage.ErrCorrupt}, nil, "1", 1},
 		{&client.BatchError{Err: storage.ErrNewerFormat}, storage.ErrNewerFormat, "0", 0},
 	} {
@@ -127,6 +134,38 @@ func TestReadErrorsNeverSkipRecordsSilently(t *testing.T) {
 		err := runExport(ctx, e)
 		if !errors.Is(err, c.want) || e.log.last.Cursor != c.cursor || len(e.log.last.Gaps) != c.gaps {
 			t.Errorf("after %v: error %v, commit %+v", c.err, err, e.log.last)
+		}
+	}
+}
+
+func TestFollowRetriesTemporaryReadErrors(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		e := newExporter(t, memstore.New(memstore.Config{}), "jsonl", script{})
+		_, err := e.open(t.Context(), client.Earliest())
+		check(t, err)
+		denied := &client.Error{Code: connect.CodePermissionDenied}
+		reads := map[client.Start]*script{
+			client.Cursor("0"): {records: []client.Record{{}}, err: &client.Error{Code: connect.CodeUnavailable}},
+			client.Cursor("1"): {records: []client.Record{{}}, err: denied, yielded: 1},
+		}
+		e.consume = func(cfg client.ConsumeConfig) (consumer, error) { return reads[cfg.From], nil }
+		if _, err := e.run(t.Context(), client.ConsumeConfig{}); !errors.Is(err, denied) || e.total.records != 2 {
+			t.Errorf("exported %d records, and ended with %v", e.total.records, err)
+		}
+	})
+}
+
+// DuckDB does not depend on the column index, but other engines skip pages by it.
+func TestParquetColumnIndexCoversTheValues(t *testing.T) {
+	var b bytes.Buffer
+	check(t, writeParquet(&b, []row{{Value: new("m"), ValueBytes: []byte("m")}}))
+	f, err := parquet.OpenFile(bytes.NewReader(b.Bytes()), int64(b.Len()))
+	check(t, err)
+	for _, name := range []string{"value", "value_bytes"} {
+		index, err := f.RowGroups()[0].ColumnChunks()[f.Root().Column(name).Index()].ColumnIndex()
+		check(t, err)
+		if low, high := index.MinValue(0).String(), index.MaxValue(0).String(); low > "m" || high < "m" {
+			t.Errorf("%s has the bounds %q and %q", name, low, high)
 		}
 	}
 }

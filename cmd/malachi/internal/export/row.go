@@ -60,9 +60,9 @@ func copyPayload(b []byte) (text *string, binary []byte) {
 }
 
 func writeParquet(w io.Writer, rows []row) error {
-	// The bounds of a value column would repeat whole values in the metadata, uncompressed.
-	return parquet.Write(w, rows, parquet.Compression(&parquet.Zstd), parquet.DataPageStatistics(false),
-		parquet.SkipPageBounds("value"), parquet.SkipPageBounds("value_bytes"))
+	// Page statistics would repeat whole values, uncompressed. Do not add SkipPageBounds: it writes
+	// empty bounds to the column index, so engines that use the index skip matching rows.
+	return parquet.Write(w, rows, parquet.Compression(&parquet.Zstd), parquet.DataPageStatistics(false))
 }
 
 func writeJSONLines(w io.Writer, rows []row) error {
