@@ -11,6 +11,7 @@ import (
 
 	"github.com/malachilog/malachi/cmd/malachi/internal/admin"
 	"github.com/malachilog/malachi/cmd/malachi/internal/exit"
+	"github.com/malachilog/malachi/cmd/malachi/internal/export"
 	"github.com/malachilog/malachi/cmd/malachi/internal/flags"
 	"github.com/malachilog/malachi/cmd/malachi/internal/offline"
 	"github.com/malachilog/malachi/cmd/malachi/internal/records"
@@ -65,6 +66,7 @@ func newRoot(std terminal.Streams) *cobra.Command {
 		"use only the brokers of --server, not the addresses that they advertise")
 	root.AddCommand(server.Commands(std, root.Version)...)
 	root.AddCommand(records.Commands(std)...)
+	root.AddCommand(export.New(std))
 	root.AddCommand(admin.Commands(std)...)
 	root.AddCommand(users.Commands(std)...)
 	root.AddCommand(offline.NewDoctor(std), support.NewDebug(std, root.Version), top.New(std), session.NewProfile(std),
