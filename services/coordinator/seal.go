@@ -467,6 +467,9 @@ func (p *sealRun) proposeSeal(ctx context.Context, out replication.Outcome) erro
 		Reason:    sealReasons[p.why],
 		Gone:      p.gone,
 	}
+	if v := p.votes[out.Holder]; v.End == out.End && c.deps.ControlPlane.CachedState().Level >= metadata.LevelControls {
+		cmd.Controls = uint8(min(v.Controls, metadata.MaxControls))
+	}
 	if p.hook != nil && len(p.gone) == 0 {
 		p.releaseSlot()
 		if p.hook(ctx, &cmd) {

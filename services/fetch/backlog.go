@@ -7,15 +7,15 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Backlog counts the offsets after a position. Lost offsets are not counted.
+// Backlog counts the records after a position. Lost records are not counted.
 type Backlog struct {
 	Records uint64 // still readable
-	Expired uint64 // deleted by retention
+	Expired uint64 // offsets deleted by retention
 	// Incomplete: Records lacks an open segment whose end is unknown.
 	Incomplete bool
 }
 
-// CountBacklog counts a range's offsets from an offset on. It asks the primary
+// CountBacklog counts a range's records from an offset on. It asks the primary
 // of the open segment for its end only if askPrimary is set.
 func (s *Service) CountBacklog(ctx context.Context, r *metadata.Range, from storage.Offset, askPrimary bool) Backlog {
 	b := Backlog{Expired: dropUnusedOffsets(countOffsets(from, r.Start))}
@@ -25,17 +25,43 @@ func (s *Service) CountBacklog(ctx context.Context, r *metadata.Range, from stor
 		seg := r.Closed[i]
 		b.Records -= countLost(seg, from)
 		if seg.Base < from {
-			break
+			break // its first control batch is before from, and the offsets of any others are unknown
+		}
+		if seg.Loss() == nil { // otherwise they may be among the lost offsets
+			b.Records -= seg.CountControls()
 		}
 	}
 	b.Incomplete = r.Open != nil
 	if r.Open != nil && askPrimary {
-		if end, err := s.deps.Replicas.Committed(ctx, r.Open); err == nil {
-			b.Records += countOffsets(max(from, r.Open.Base), end.Next())
+		if n, err := s.countOpen(ctx, r.Open, from); err == nil {
+			b.Records += n
 			b.Incomplete = false
 		}
 	}
 	return b
+}
+
+// controlLister is a Replicas that can locate the control batches of an open segment.
+type controlLister interface {
+	CommittedControls(context.Context, *metadata.Segment) (storage.End, []storage.Offset, error)
+}
+
+// countOpen counts the committed records of an open segment from an offset on.
+func (s *Service) countOpen(ctx context.Context, seg *metadata.Segment, from storage.Offset) (n uint64, err error) {
+	var end storage.End
+	var controls []storage.Offset
+	if lister, ok := s.deps.Replicas.(controlLister); ok {
+		end, controls, err = lister.CommittedControls(ctx, seg)
+	} else {
+		end, err = s.deps.Replicas.Committed(ctx, seg)
+	}
+	n = countOffsets(max(from, seg.Base), end.Next())
+	for _, o := range controls {
+		if o >= from && end.Holds(o) {
+			n--
+		}
+	}
+	return n, err
 }
 
 func countOffsets(from, to storage.Offset) uint64 { return uint64(max(from, to) - from) }

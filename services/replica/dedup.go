@@ -42,6 +42,7 @@ type heldAppend struct {
 type dedupState struct {
 	table      *producers.Table // nil until loaded
 	sinceTable int64            // bytes appended since the table was last written to the segment
+	written    []storage.Offset // of the tables in the segment; append-only
 
 	holding    bool // new appends queue after the held ones, to preserve order
 	held       []heldAppend
@@ -264,9 +265,22 @@ func (p *primary) maybeWriteTable(now time.Time) error {
 		if err := p.writeBatch(now, &h, b, func(wire.Appended, error) {}); err != nil {
 			return err
 		}
+		p.dedup.written = append(p.dedup.written, h.Base)
 	}
 	p.dedup.sinceTable = 0
 	return nil
+}
+
+// ControlOffsets returns the offsets of a segment's control batches, including uncommitted ones, or
+// nil if it is not served here. The result is read-only.
+func (s *Service) ControlOffsets(id storage.SegmentID) []storage.Offset {
+	p := s.findPrimary(id)
+	if p == nil {
+		return nil
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.dedup.written
 }
 
 // captureTable returns the final table of a fenced segment, for a successor on this broker. The

@@ -238,6 +238,7 @@ func (v *Server) Fence(ctx context.Context, req *intrav1.FenceRequest) (*intrav1
 		vote, err := v.s.Fence(ctx, id, req.GetHeader())
 		return &intrav1.FenceResponse{
 			End: uint64(vote.End), Bytes: vote.Pos, Digest: uint64(vote.Digest), LastAppend: int64(vote.LastAppend),
+			Controls: vote.Controls,
 		}, err
 	})
 }
@@ -312,6 +313,13 @@ func (v *Server) Tail(ctx context.Context, req *intrav1.TailRequest) (*intrav1.T
 		end, err := v.s.Committed(id)
 		if err != nil {
 			return nil, err
+		}
+		if req.GetWaitMs() == 0 {
+			out := &intrav1.TailResponse{Committed: uint64(end)}
+			for _, o := range v.s.ControlOffsets(id) {
+				out.Controls = append(out.Controls, uint64(o))
+			}
+			return out, nil
 		}
 		if uint64(end) > req.GetBeyond() {
 			return &intrav1.TailResponse{Committed: uint64(end)}, nil

@@ -186,18 +186,35 @@ func (r *Router) readCommittedEnd(ctx context.Context, seg *metadata.Segment, co
 		}
 		return r.readLocalEnd(seg)
 	}
+	end, _, err := r.readRemoteEnd(ctx, seg, contact)
+	return end, err
+}
+
+// CommittedControls is like Committed, and also returns the offsets of the control batches.
+// They are read-only, and can be past the end.
+func (r *Router) CommittedControls(ctx context.Context, seg *metadata.Segment) (storage.End, []storage.Offset, error) {
+	if seg.Primary() != r.cfg.Self {
+		return r.readRemoteEnd(ctx, seg, false)
+	}
+	end, err := r.readLocalEnd(seg)
+	return end, r.deps.Local.ControlOffsets(seg.ID), err
+}
+
+func (r *Router) readRemoteEnd(
+	ctx context.Context, seg *metadata.Segment, contact bool,
+) (storage.End, []storage.Offset, error) {
 	there, err := wire.NewRemote(r.deps.Peers, seg.Primary())
 	if err != nil {
-		return 0, err
+		return 0, nil, err
 	}
 	ctx, cancel := context.WithTimeout(ctx, r.chooseTimeout(seg.Primary()))
 	defer cancel()
-	end, err := there.Tail(ctx, &intrav1.TailRequest{Segment: rpc.SegmentKey(seg.ID), Contact: contact})
+	end, controls, err := there.ReadEnd(ctx, seg.ID, contact)
 	r.reportPrimaryFailure(seg.ID, err)
 	if err != nil {
-		return r.treatUnopenedAsEmpty(seg, err)
+		end, err = r.treatUnopenedAsEmpty(seg, err)
 	}
-	return end, nil
+	return end, controls, err
 }
 
 // treatUnopenedAsEmpty maps storage.ErrUnknownSegment from a primary to the end of an empty

@@ -41,6 +41,7 @@ type Local interface {
 		id storage.SegmentID, from storage.Offset, limit storage.End, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
 	Committed(storage.SegmentID) (storage.End, error)
+	ControlOffsets(storage.SegmentID) []storage.Offset
 	Contact(context.Context, storage.SegmentID) error
 	OffsetAt(storage.SegmentID, storage.Time) (storage.Offset, error)
 	Watch(storage.SegmentID, chan<- struct{}) (cancel func())

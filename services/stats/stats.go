@@ -35,7 +35,7 @@ type Rate struct{ Records, Bytes float64 }
 type Deps struct {
 	Self      storage.BrokerID
 	ReadTopic func(ctx context.Context, name string) (*metadata.Topic, error)
-	// CountSealed returns the number of retained offsets in the sealed segments of a range.
+	// CountSealed returns the number of retained records in the sealed segments of a range.
 	CountSealed func(context.Context, *metadata.Range) uint64
 	// Segment describes a replica on this broker.
 	Segment func(storage.SegmentID) (rangelog.Info, error)
@@ -225,7 +225,7 @@ func (s *Service) sumTopic(
 		complete = complete && (r.Open == nil || shares[r.Open.Primary()] != nil)
 	}
 	for _, share := range shares {
-		records += share.GetOffsets()
+		records += share.GetOffsets() - share.GetControls()
 		bytes += share.GetBytes()
 		complete = complete && !share.GetIncomplete()
 		addRates(out.Produced, out.Fetched, share)
@@ -258,7 +258,9 @@ func (s *Service) Measure(_ context.Context, req *intrav1.MeasureRequest) (*intr
 			}
 			switch info, err := s.deps.Segment(id); {
 			case err == nil:
-				share.Offsets += uint64(info.End.Next() - info.Base)
+				offsets := uint64(info.End.Next() - info.Base)
+				share.Offsets += offsets
+				share.Controls += min(info.Controls, offsets)
 				share.Bytes += uint64(info.Bytes)
 			case !errors.Is(err, storage.ErrUnknownSegment): // that one is not opened yet, and empty
 				share.Incomplete = true

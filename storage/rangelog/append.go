@@ -339,6 +339,9 @@ func (s *Store) tryAppendBatch(
 	}
 	r.m.Extended(end)
 	r.queuedPos, r.queuedDigest, r.queuedTime = pos, digest, h.AppendTime
+	if h.Kind == batch.KindControl {
+		r.controls++
+	}
 	return 0, nil
 }
 

@@ -25,6 +25,7 @@ type Vote struct {
 	Header []byte // the complete header; not to be changed
 	// LastAppend is the append time of the last batch below End; 0 if there is none.
 	LastAppend storage.Time
+	Controls   uint64 // number of control batches below End
 }
 
 // Fence makes the replica permanently reject appends, and returns its state once the fence and all
@@ -83,6 +84,7 @@ func (s *Store) fenceResponse(r *replica) (Vote, error) {
 	}
 	return Vote{
 		End: r.m.Queued(), Pos: r.queuedPos, Digest: r.queuedDigest, Header: r.raw, LastAppend: r.queuedTime,
+		Controls: r.controls,
 	}, nil
 }
 
@@ -188,6 +190,7 @@ func (s *Store) verifyRestarted(r *replica) error {
 		r.mu.Lock()
 		r.m.Verified()
 		r.tally, r.queuedTime = t, t.LastAppend
+		r.controls = countControls(&t)
 		r.mu.Unlock()
 	case errors.Is(err, storage.ErrCorrupt):
 		s.markDamaged(r, err)
@@ -339,6 +342,7 @@ func (s *Store) queueCut(r *replica, t segment.Tally, done func(error)) error {
 		r.queuedPos = t.Pos
 		r.queuedDigest = t.Digest
 		r.queuedTime = t.LastAppend
+		r.controls = countControls(&t)
 	}
 	return err
 }

@@ -135,6 +135,7 @@ type replica struct {
 	queuedPos    int64
 	queuedDigest storage.Digest
 	queuedTime   storage.Time // append time of the newest batch
+	controls     uint64       // queued control batches; 0 after a restart, until the file is verified
 	// tally is what the applier has written to the file.
 	tally        segment.Tally
 	fenceApplied bool
@@ -324,6 +325,8 @@ type Info struct {
 	Bytes   int64        // header and batches
 	First   storage.Time // append time of its first batch; 0: it has none
 	Damaged error
+	// Controls counts the offsets without a record. It can include a batch that is not durable yet.
+	Controls uint64
 }
 
 // Info returns the state of one replica. storage.ErrUnknownSegment if it is not here.
@@ -335,7 +338,7 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 			return Info{}, fmt.Errorf("segment %s: %w", id, storage.ErrUnknownSegment)
 		}
 		return Info{ID: id, State: r.m.State().String(), Base: r.header.Base, End: r.m.Durable(), Written: r.tally.End,
-			Bytes: r.tally.Pos, First: r.tally.FirstAppend, Damaged: r.m.Damaged()}, nil
+			Bytes: r.tally.Pos, First: r.tally.FirstAppend, Damaged: r.m.Damaged(), Controls: r.controls}, nil
 	}
 	sf, err := s.sealed.Get(s.fs, id)
 	if err != nil {
@@ -345,8 +348,12 @@ func (s *Store) Info(id storage.SegmentID) (Info, error) {
 	t := sf.Tally
 	return Info{
 		ID: id, State: "sealed", Base: t.Base, End: t.End, Written: t.End, Bytes: t.Pos, First: t.FirstAppend,
+		Controls: countControls(&t),
 	}, nil
 }
+
+// countControls returns the number of offsets without a record, in a tally of all batches.
+func countControls(t *segment.Tally) uint64 { return uint64(t.End.Next()-t.Base) - t.DataRecords }
 
 // Live returns the ids of the replicas that are neither sealed nor dropped, in no order.
 func (s *Store) Live() []storage.SegmentID {

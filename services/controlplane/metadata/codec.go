@@ -101,7 +101,7 @@ func sealToProto(c *SealSegment) *intrav1.SealSegment {
 		End:       uint64(c.End),
 		DataBytes: c.DataBytes, Digest: uint64(c.Digest), ProducerTableDigest: uint64(c.ProducerTableDigest),
 		ProducerTableBytes: c.ProducerTableBytes, Votes: brokersToProto(c.Votes), Time: int64(c.Time),
-		Reason: intrav1.SealReason(c.Reason), Gone: brokersToProto(c.Gone)}
+		Reason: intrav1.SealReason(c.Reason), Gone: brokersToProto(c.Gone), Controls: uint32(c.Controls)}
 	if c.Next != nil {
 		p.Next = openToProto(c.Next)
 	}
@@ -275,6 +275,7 @@ func (d *decoder) decodeSeal(c *intrav1.SealSegment) *SealSegment {
 		End:     storage.End(c.End), DataBytes: c.DataBytes, Digest: storage.Digest(c.Digest),
 		ProducerTableDigest: storage.Digest(c.ProducerTableDigest), ProducerTableBytes: c.ProducerTableBytes,
 		Votes: brokersFromProto(c.Votes), Time: storage.Time(c.Time), Reason: SealReason(c.Reason)}
+	s.Controls = uint8(min(c.Controls, MaxControls))
 	if len(c.Gone) > 0 {
 		s.Gone = brokersFromProto(c.Gone)
 	}
@@ -341,6 +342,7 @@ func segmentToProto(s *Segment) *intrav1.SegmentRecord {
 	if s.State != SegmentOpen {
 		p.End = uint64(s.End)
 		p.DataBytes = s.DataBytes
+		p.Controls = uint32(s.controls)
 		p.Digest = uint64(s.Digest)
 		p.SealTime = int64(s.SealTime)
 		p.SealReason = intrav1.SealReason(s.SealReason)
@@ -399,6 +401,7 @@ func (d *decoder) decodeSegment(p *intrav1.SegmentRecord, rng storage.RangeID) *
 		storage.Time(p.SealTime)
 	s.SealReason = SealReason(p.SealReason)
 	s.Thin = p.Thin
+	s.controls = uint8(min(p.Controls, MaxControls))
 	s.ReplicaVersion = uint32(p.ReplicaVersion)
 	more.ProducerTableDigest, more.ProducerTableBytes = storage.Digest(p.ProducerTableDigest), p.ProducerTableBytes
 	more.SealNonce, more.DeleteTime = Nonce(d.id(p.SealNonce)), storage.Time(p.DeleteTime)

@@ -108,6 +108,8 @@ type SealSegment struct {
 	// Gone lists replicas that an operator declared lost (SealOperator only). Each counts as a vote
 	// for the base, and a possible loss after the end is recorded.
 	Gone []storage.BrokerID
+	// Controls is the number of control batches, or 0 if it is unknown. It requires LevelControls.
+	Controls uint8
 }
 
 // ReplicaChange is a step in the lifecycle of a sealed segment's replica.

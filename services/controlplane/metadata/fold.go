@@ -111,7 +111,7 @@ func (s *state) fold(c *Fold) Result {
 		res.Outcome, res.Detail = OutcomeInvalid, "the folded entry does not match the entries that it replaces"
 		return res
 	}
-	return s.replaceEntries(t, r, from, to, c.Entry)
+	return s.replaceEntries(t, r, from, to, shareControls(old, c.Entry)...)
 }
 
 func (s *state) unfold(c *Unfold) Result {
@@ -136,7 +136,7 @@ func (s *state) unfold(c *Unfold) Result {
 		return res
 	}
 	at := r.closedIndex(c.Seq)
-	return s.replaceEntries(t, r, at, at+1, c.Entries...)
+	return s.replaceEntries(t, r, at, at+1, shareControls([]*Segment{old}, c.Entries...)...)
 }
 
 // covers reports whether parts are ordered, within the seqs of whole, and hold each of its offsets
@@ -218,6 +218,7 @@ func foldedToProto(s *Segment) *intrav1.SegmentRecord {
 		Seq: s.ID.Seq, State: intrav1.SegmentState(s.State), Base: uint64(s.Base), End: uint64(s.End),
 		DataBytes: s.DataBytes, CreateTime: int64(s.CreateTime), SealTime: int64(s.SealTime),
 		DeleteTime: int64(s.DeleteTime()), Folded: &intrav1.FoldedRecord{Span: f.ToProto(), Bucket: f.Bucket},
+		Controls: f.controls,
 	}
 	if o := f.Origin; o != nil {
 		p.Folded.OriginCluster, p.Folded.OriginTopic = o.Cluster[:], o.Topic[:]
@@ -240,6 +241,7 @@ func (d *decoder) decodeFolded(p *intrav1.SegmentRecord, rng storage.RangeID) *S
 		End: storage.End(p.End), DataBytes: p.DataBytes, CreateTime: storage.Time(p.CreateTime),
 		SealTime: storage.Time(p.SealTime),
 	}.With(Details{
-		DeleteTime: storage.Time(p.DeleteTime), Folded: &Folded{Span: span, Place: d.interner.internPlace(at)},
+		DeleteTime: storage.Time(p.DeleteTime),
+		Folded:     &Folded{Span: span, Place: d.interner.internPlace(at), controls: p.Controls},
 	})
 }

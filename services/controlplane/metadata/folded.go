@@ -18,6 +18,8 @@ import (
 type Folded struct {
 	page.Span
 	*Place // of the page and of the segments' objects; never nil
+
+	controls uint32 // see Segment.CountControls
 }
 
 // Folded returns the details of a folded entry, or nil for any other.

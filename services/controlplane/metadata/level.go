@@ -21,7 +21,7 @@ const LevelAdopt storage.Level = 2
 // reject them.
 func LevelOf(cmd Command) storage.Level {
 	switch c := cmd.(type) {
-	case *InitVnode, *CreateTopic, *UpdateTopic, *DeleteTopic, *ForgetTopic, *OpenSegment, *SealSegment,
+	case *InitVnode, *CreateTopic, *UpdateTopic, *DeleteTopic, *ForgetTopic, *OpenSegment,
 		*UpdateReplicas, *ResolveSegment, *RaiseAttempt, *MarkTiered,
 		*ForgetObject, *DropLocal, *AdvanceStart, *ForgetSegments, *CorrectTimes, *ImportTopic, *FinishImport:
 		return storage.FirstLevel
@@ -32,7 +32,15 @@ func LevelOf(cmd Command) storage.Level {
 		return storage.FirstLevel
 	case *Fold, *Unfold:
 		return LevelFold
+	case *SealSegment:
+		if c.hasControls() {
+			return LevelControls
+		}
+		return storage.FirstLevel
 	case *ReplaceRanges:
+		if slices.ContainsFunc(c.Seals, (*SealSegment).hasControls) {
+			return LevelControls
+		}
 		return LevelReplace
 	case *ChangeGroups:
 		if slices.ContainsFunc(c.Changes, announcesAttempt) {

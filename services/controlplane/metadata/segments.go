@@ -174,6 +174,7 @@ func applySeal(r *Range, seg *Segment, c *SealSegment) *Segment {
 	sealed.DataBytes = c.DataBytes
 	sealed.Digest = c.Digest
 	sealed.LocalWanted = MaxReplicas
+	sealed.controls = uint8(min(uint64(c.Controls), sealed.countOffsets()))
 	// With lost replicas, the operator has accepted the risk.
 	sealed.Thin = len(c.Gone) == 0 && countVotes(seg, c.Votes, nil) < int(seg.Quorum)
 	d.SealNonce = c.Nonce

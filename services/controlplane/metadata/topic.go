@@ -153,6 +153,8 @@ type Segment struct {
 	// Thin means that fewer than Quorum replicas had all the data at the seal. Acknowledged records
 	// are unaffected, but pending ones must not be acknowledged based on End.
 	Thin bool
+
+	controls uint8 // see CountControls; one byte fits in the padding
 }
 
 // Object is the one object that holds a segment, data and footer.

@@ -93,7 +93,7 @@ func (r *Remote) Fence(ctx context.Context, id storage.SegmentID, header []byte)
 		return rangelog.Vote{}, r.wrapError(ctx, err)
 	}
 	return rangelog.Vote{End: storage.End(res.GetEnd()), Pos: res.GetBytes(), Digest: storage.Digest(res.GetDigest()),
-		LastAppend: storage.Time(res.GetLastAppend())}, nil
+		LastAppend: storage.Time(res.GetLastAppend()), Controls: res.GetControls()}, nil
 }
 
 // Extend calls replica.Service.Extend.
@@ -164,6 +164,18 @@ func sumBytes(batches [][]byte) (n int) {
 func (r *Remote) Tail(ctx context.Context, req *intrav1.TailRequest) (storage.End, error) {
 	res, err := r.client.Tail(ctx, req)
 	return storage.End(res.GetCommitted()), r.wrapError(ctx, err)
+}
+
+// ReadEnd returns the committed end without waiting, and replica.Service.ControlOffsets. With
+// contact, the primary first contacts a quorum.
+func (r *Remote) ReadEnd(
+	ctx context.Context, id storage.SegmentID, contact bool,
+) (end storage.End, controls []storage.Offset, err error) {
+	res, err := r.client.Tail(ctx, &intrav1.TailRequest{Segment: rpc.SegmentKey(id), Contact: contact})
+	for _, o := range res.GetControls() {
+		controls = append(controls, storage.Offset(o))
+	}
+	return storage.End(res.GetCommitted()), controls, r.wrapError(ctx, err)
 }
 
 // OffsetAt calls replica.Service.OffsetAt.

@@ -29,9 +29,8 @@ func newTopicList(std terminal.Streams) *cobra.Command {
 		Short:      "List topics with their size and rates",
 		Long: `List topics by name, with their size and rates.
 
-RECORDS includes up to one internal entry per segment. SIZE is after compression
-and before replication. IN/S and OUT/S are the records written and read per
-second, over about ten seconds.`,
+SIZE is after compression and before replication. IN/S and OUT/S are the records
+written and read per second, over about ten seconds.`,
 		Args: flags.NoArgs,
 	}
 	cmd.Flags().StringVar(&prefix, "prefix", "", "list only topics with this name prefix")

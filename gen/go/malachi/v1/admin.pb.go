@@ -742,8 +742,8 @@ type TopicStats struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Number of retained offsets: the records, and up to one internal entry per segment. Unset if the
-	// primary of a range did not respond.
+	// Number of retained records. It can be slightly high for segments that were restored, or sealed
+	// below feature level 10. Unset if the primary of a range did not respond.
 	Records *uint64 `protobuf:"varint,2,opt,name=records,proto3,oneof" json:"records,omitempty"`
 	// Size of the retained segments, local or tiered, after compression and before replication. Unset
 	// if the primary of a range did not respond.

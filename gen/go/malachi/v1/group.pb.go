@@ -1524,7 +1524,7 @@ type DescribeGroupResponse struct {
 	// Committed position in each range.
 	Positions []*GroupPositionInfo `protobuf:"bytes,7,rep,name=positions,proto3" json:"positions,omitempty"`
 	// Records after the committed position, including those in ranges that the group has not reached.
-	// It counts offsets, so it can be slightly high; 0 is exact. Unset if a range is unreachable.
+	// It can be approximate in sealed segments; 0 is exact. Unset if a range is unreachable.
 	Lag *uint64 `protobuf:"varint,8,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
 	// Age of the oldest uncommitted record.
 	LagMs *int64 `protobuf:"varint,9,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`

@@ -484,8 +484,8 @@ class TopicStats(Message[_TopicStatsFields]):
             string topic = 1;
             ```
         records:
-            Number of retained offsets: the records, and up to one internal entry per segment. Unset if the
-            primary of a range did not respond.
+            Number of retained records. It can be slightly high for segments that were restored, or sealed
+            below feature level 10. Unset if the primary of a range did not respond.
 
             ```proto
             optional uint64 records = 2;

@@ -1193,7 +1193,7 @@ class DescribeGroupResponse(Message[_DescribeGroupResponseFields]):
             ```
         lag:
             Records after the committed position, including those in ranges that the group has not reached.
-            It counts offsets, so it can be slightly high; 0 is exact. Unset if a range is unreachable.
+            It can be approximate in sealed segments; 0 is exact. Unset if a range is unreachable.
 
             ```proto
             optional uint64 lag = 8;

@@ -356,8 +356,8 @@ export type TopicStats = Message<"malachi.v1.TopicStats"> & {
   topic: string;
 
   /**
-   * Number of retained offsets: the records, and up to one internal entry per segment. Unset if the
-   * primary of a range did not respond.
+   * Number of retained records. It can be slightly high for segments that were restored, or sealed
+   * below feature level 10. Unset if the primary of a range did not respond.
    *
    * @generated from field: optional uint64 records = 2;
    */

@@ -910,7 +910,7 @@ export type DescribeGroupResponse = Message<"malachi.v1.DescribeGroupResponse"> 
 
   /**
    * Records after the committed position, including those in ranges that the group has not reached.
-   * It counts offsets, so it can be slightly high; 0 is exact. Unset if a range is unreachable.
+   * It can be approximate in sealed segments; 0 is exact. Unset if a range is unreachable.
    *
    * @generated from field: optional uint64 lag = 8;
    */

@@ -2612,7 +2612,9 @@ type SealSegment struct {
 	Next *OpenSegment `protobuf:"bytes,13,opt,name=next,proto3" json:"next,omitempty"`
 	// Replicas that an operator declared lost (reason OPERATOR). They count as fence responses at the
 	// base offset, and anything they held past the end is recorded as lost.
-	Gone          []uint64 `protobuf:"fixed64,14,rep,packed,name=gone,proto3" json:"gone,omitempty"`
+	Gone []uint64 `protobuf:"fixed64,14,rep,packed,name=gone,proto3" json:"gone,omitempty"`
+	// Number of control batches in the segment. Level 10.
+	Controls      uint32 `protobuf:"varint,15,opt,name=controls,proto3" json:"controls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2743,6 +2745,13 @@ func (x *SealSegment) GetGone() []uint64 {
 		return x.Gone
 	}
 	return nil
+}
+
+func (x *SealSegment) GetControls() uint32 {
+	if x != nil {
+		return x.Controls
+	}
+	return 0
 }
 
 // Seals ranges and creates their children: a split or a merge. Level 3.
@@ -4215,7 +4224,9 @@ type SegmentRecord struct {
 	// Fewer replicas than the quorum were complete when the segment was sealed.
 	Thin bool `protobuf:"varint,27,opt,name=thin,proto3" json:"thin,omitempty"`
 	// Set only in state FOLDED.
-	Folded        *FoldedRecord `protobuf:"bytes,28,opt,name=folded,proto3" json:"folded,omitempty"`
+	Folded *FoldedRecord `protobuf:"bytes,28,opt,name=folded,proto3" json:"folded,omitempty"`
+	// Number of control batches; 0 if unknown. From level 10.
+	Controls      uint32 `protobuf:"varint,29,opt,name=controls,proto3" json:"controls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4444,6 +4455,13 @@ func (x *SegmentRecord) GetFolded() *FoldedRecord {
 		return x.Folded
 	}
 	return nil
+}
+
+func (x *SegmentRecord) GetControls() uint32 {
+	if x != nil {
+		return x.Controls
+	}
+	return 0
 }
 
 // The page of a folded entry, and the location that it shares with its segments' objects.
@@ -6018,7 +6036,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fprimary_boot\x18\n" +
 	" \x01(\x04R\vprimaryBoot\x12\x16\n" +
 	"\x06header\x18\v \x01(\fR\x06header\x12\x12\n" +
-	"\x04time\x18\f \x01(\x10R\x04time\"\xf6\x03\n" +
+	"\x04time\x18\f \x01(\x10R\x04time\"\x92\x04\n" +
 	"\vSealSegment\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -6036,7 +6054,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x04time\x18\v \x01(\x10R\x04time\x127\n" +
 	"\x06reason\x18\f \x01(\x0e2\x1f.malachi.internal.v1.SealReasonR\x06reason\x124\n" +
 	"\x04next\x18\r \x01(\v2 .malachi.internal.v1.OpenSegmentR\x04next\x12\x12\n" +
-	"\x04gone\x18\x0e \x03(\x06R\x04gone\"\xd3\x01\n" +
+	"\x04gone\x18\x0e \x03(\x06R\x04gone\x12\x1a\n" +
+	"\bcontrols\x18\x0f \x01(\rR\bcontrols\"\xd3\x01\n" +
 	"\rReplaceRanges\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -6168,7 +6187,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06groups\x18\t \x03(\v2 .malachi.internal.v1.GroupResultR\x06groups\"]\n" +
 	"\vGroupResult\x126\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x1c.malachi.internal.v1.OutcomeR\aoutcome\x12\x16\n" +
-	"\x06detail\x18\x02 \x01(\tR\x06detail\"\x89\b\n" +
+	"\x06detail\x18\x02 \x01(\tR\x06detail\"\xa5\b\n" +
 	"\rSegmentRecord\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\rR\x03seq\x127\n" +
 	"\x05state\x18\x02 \x01(\x0e2!.malachi.internal.v1.SegmentStateR\x05state\x12\x12\n" +
@@ -6204,7 +6223,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"deleteTime\x12\x1c\n" +
 	"\tuploading\x18\x1a \x01(\bR\tuploading\x12\x12\n" +
 	"\x04thin\x18\x1b \x01(\bR\x04thin\x129\n" +
-	"\x06folded\x18\x1c \x01(\v2!.malachi.internal.v1.FoldedRecordR\x06folded\"\xa3\x01\n" +
+	"\x06folded\x18\x1c \x01(\v2!.malachi.internal.v1.FoldedRecordR\x06folded\x12\x1a\n" +
+	"\bcontrols\x18\x1d \x01(\rR\bcontrols\"\xa3\x01\n" +
 	"\fFoldedRecord\x121\n" +
 	"\x04span\x18\x01 \x01(\v2\x1d.malachi.internal.v1.PageSpanR\x04span\x12\x16\n" +
 	"\x06bucket\x18\x02 \x01(\tR\x06bucket\x12%\n" +

@@ -1016,11 +1016,13 @@ func (x *FenceRequest) GetHeader() []byte {
 }
 
 type FenceResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	End           uint64                 `protobuf:"varint,1,opt,name=end,proto3" json:"end,omitempty"`
-	Bytes         int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
-	Digest        uint64                 `protobuf:"fixed64,3,opt,name=digest,proto3" json:"digest,omitempty"`
-	LastAppend    int64                  `protobuf:"fixed64,4,opt,name=last_append,json=lastAppend,proto3" json:"last_append,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	End        uint64                 `protobuf:"varint,1,opt,name=end,proto3" json:"end,omitempty"`
+	Bytes      int64                  `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Digest     uint64                 `protobuf:"fixed64,3,opt,name=digest,proto3" json:"digest,omitempty"`
+	LastAppend int64                  `protobuf:"fixed64,4,opt,name=last_append,json=lastAppend,proto3" json:"last_append,omitempty"`
+	// Number of control batches below end.
+	Controls      uint64 `protobuf:"varint,5,opt,name=controls,proto3" json:"controls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1079,6 +1081,13 @@ func (x *FenceResponse) GetDigest() uint64 {
 func (x *FenceResponse) GetLastAppend() int64 {
 	if x != nil {
 		return x.LastAppend
+	}
+	return 0
+}
+
+func (x *FenceResponse) GetControls() uint64 {
+	if x != nil {
+		return x.Controls
 	}
 	return 0
 }
@@ -1580,8 +1589,10 @@ func (x *TailRequest) GetContact() bool {
 }
 
 type TailResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Committed     uint64                 `protobuf:"varint,1,opt,name=committed,proto3" json:"committed,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Committed uint64                 `protobuf:"varint,1,opt,name=committed,proto3" json:"committed,omitempty"`
+	// Offsets of the segment's control batches, including uncommitted ones. Unset in a long poll.
+	Controls      []uint64 `protobuf:"varint,2,rep,packed,name=controls,proto3" json:"controls,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1621,6 +1632,13 @@ func (x *TailResponse) GetCommitted() uint64 {
 		return x.Committed
 	}
 	return 0
+}
+
+func (x *TailResponse) GetControls() []uint64 {
+	if x != nil {
+		return x.Controls
+	}
+	return nil
 }
 
 type OffsetAtRequest struct {
@@ -2417,13 +2435,14 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\rDrainResponse\"a\n" +
 	"\fFenceRequest\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x16\n" +
-	"\x06header\x18\x02 \x01(\fR\x06header\"p\n" +
+	"\x06header\x18\x02 \x01(\fR\x06header\"\x8c\x01\n" +
 	"\rFenceResponse\x12\x10\n" +
 	"\x03end\x18\x01 \x01(\x04R\x03end\x12\x14\n" +
 	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x16\n" +
 	"\x06digest\x18\x03 \x01(\x06R\x06digest\x12\x1f\n" +
 	"\vlast_append\x18\x04 \x01(\x10R\n" +
-	"lastAppend\"t\n" +
+	"lastAppend\x12\x1a\n" +
+	"\bcontrols\x18\x05 \x01(\x04R\bcontrols\"t\n" +
 	"\rExtendRequest\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x16\n" +
 	"\x06holder\x18\x02 \x01(\x06R\x06holder\x12\x10\n" +
@@ -2453,9 +2472,10 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x16\n" +
 	"\x06beyond\x18\x02 \x01(\x04R\x06beyond\x12\x17\n" +
 	"\await_ms\x18\x03 \x01(\rR\x06waitMs\x12\x18\n" +
-	"\acontact\x18\x04 \x01(\bR\acontact\",\n" +
+	"\acontact\x18\x04 \x01(\bR\acontact\"H\n" +
 	"\fTailResponse\x12\x1c\n" +
-	"\tcommitted\x18\x01 \x01(\x04R\tcommitted\"`\n" +
+	"\tcommitted\x18\x01 \x01(\x04R\tcommitted\x12\x1a\n" +
+	"\bcontrols\x18\x02 \x03(\x04R\bcontrols\"`\n" +
 	"\x0fOffsetAtRequest\x129\n" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x12\n" +
 	"\x04time\x18\x02 \x01(\x10R\x04time\"*\n" +

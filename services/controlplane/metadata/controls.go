@@ -1,0 +1,60 @@
+package metadata
+
+import (
+	"math"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// LevelControls is the feature level from which a seal records the number of control batches.
+const LevelControls storage.Level = 10
+
+// MaxControls is the highest recorded number of control batches in a segment: enough for 63 GiB.
+const MaxControls = math.MaxUint8
+
+func (c *SealSegment) hasControls() bool { return c.Controls > 0 }
+
+// CountControls returns how many offsets of a sealed or folded entry are control batches. It is 0
+// for segments that were restored, or sealed below LevelControls, and an estimate after an Unfold.
+// Use it only for statistics.
+func (s *Segment) CountControls() uint64 {
+	if f := s.Folded(); f != nil {
+		return uint64(f.controls)
+	}
+	return uint64(s.controls)
+}
+
+func (s *Segment) countOffsets() uint64 { return uint64(s.End.Next() - s.Base) }
+
+// shareControls returns copies of parts that have the control batches of the entries they replace.
+// Pages do not store the counts, so each segment gets an equal share. Later ones get the remainder,
+// because a range usually has one in each segment but its first. The result is part of the Raft
+// log's meaning and must not change.
+func shareControls(replaced []*Segment, parts ...*Segment) []*Segment {
+	var controls, segments uint64
+	for _, s := range replaced {
+		controls += s.CountControls()
+	}
+	if controls == 0 {
+		return parts
+	}
+	for _, s := range parts {
+		segments += uint64(s.CountWithData())
+	}
+	out := make([]*Segment, len(parts))
+	for i, s := range parts {
+		n, offsets := uint64(s.CountWithData()), s.countOffsets()
+		// Each segment keeps a record, so that an estimate never turns a group's lag into 0.
+		share := min(controls*n/max(segments, 1), offsets-min(n, offsets), n*MaxControls)
+		controls, segments = controls-share, segments-n
+		part, d := *s, s.Details()
+		if d.Folded == nil {
+			part.controls = uint8(share)
+		} else {
+			d.Folded = new(*d.Folded)
+			d.Folded.controls = uint32(share)
+		}
+		out[i] = part.With(d)
+	}
+	return out
+}
