@@ -54,8 +54,8 @@ func parseTime(text []byte, name string) (t time.Time, _ error) {
 	return t, nil
 }
 
-// rfc3339Variant captures the year, month, day, hour and minute, seconds, and the offset's hours and
-// minutes. Zone names such as CST are ambiguous, so they need an offset before them.
+// rfc3339Variant captures the year, month, day, hour and minute, seconds, and the offset's hours
+// and minutes. Zone names such as CST are ambiguous, so they need an offset before them.
 var rfc3339Variant = regexp.MustCompile(`(?i)^(\d{4})[-/](\d\d)[-/](\d\d)` +
 	`(?:[T ](\d\d?:\d\d)(:\d\d(?:[.,]\d+)?)? ?(?:Z|UTC|GMT|([+-]\d\d)(?::?(\d\d))?(?: [A-Z]{3,5})?)?)?$`)
 

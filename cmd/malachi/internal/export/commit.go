@@ -28,8 +28,8 @@ var errOtherExporter = fmt.Errorf("another exporter is writing to this destinati
 
 // store is all the I/O of the commit protocol. Its errors are those of package objectstore.
 type store interface {
-	// create stores an object atomically and durably, or returns ErrExists. After another error, the
-	// object may exist or appear later.
+	// create stores an object atomically and durably, or returns ErrExists. After another error,
+	// the object may exist or appear later.
 	create(ctx context.Context, key string, data []byte) error
 	read(ctx context.Context, key string) ([]byte, error)
 	// exists reports true only for a durable object.
@@ -178,7 +178,8 @@ func (l *commitLog) loadCommit(ctx context.Context, number int64) error {
 // append commits and publishes the files that hold the records from the last cursor to this one.
 func (l *commitLog) append(ctx context.Context, cursor string, files []file, gaps []gap) error {
 	c := commit{Version: stateVersion, spec: l.spec, Number: l.last.Number + 1, Run: l.run, Cursor: cursor, Gaps: gaps}
-	// The files are durable before the commit, so recovery never reads their records from the topic.
+	// The files are durable before the commit, so recovery never reads their records from the
+	// topic.
 	for _, f := range files {
 		c.Dates = append(c.Dates, f.date)
 		if err := l.createOnce(ctx, c.stagedKey(f.date), f.data); err != nil {
@@ -189,7 +190,8 @@ func (l *commitLog) append(ctx context.Context, cursor string, files []file, gap
 	if err != nil {
 		return err
 	}
-	// This is the commit point. Only one exporter gets each number, and only its files are published.
+	// This is the commit point. Only one exporter gets each number, and only its files are
+	// published.
 	if err := l.createOnce(ctx, commitKey(c.Number), append(data, '\n')); err != nil {
 		return err
 	}

@@ -58,8 +58,8 @@ func (e *exporter) open(ctx context.Context, from client.Start) (resumed bool, e
 	if err := e.log.resume(ctx); err != nil || e.log.last.Number > 0 {
 		return err == nil, err
 	}
-	// The first commit fixes the start, because a rerun would resolve "latest" or "-1h" differently.
-	// A read that ends before the first record turns it into a cursor.
+	// The first commit fixes the start, because a rerun would resolve "latest" or "-1h"
+	// differently. A read that ends before the first record turns it into a cursor.
 	c, err := e.consume(client.ConsumeConfig{From: from, Until: client.At(time.Unix(0, 0)), OnGap: e.addTopicGap})
 	if err != nil {
 		return false, err
