@@ -62,6 +62,9 @@ func (x *chaos) startClients() (stopWriters func()) {
 		x.writers.Go(func() { x.writeWithHTTP(writing, h, i) })
 
 		consumer := x.newSDK(i + 1)
+		if !h.expires {
+			x.background.Go(func() { x.lookUpKeys(consumer, h) })
+		}
 		tail := h.newView("sdk-read")
 		hopper := x.newCursorReader(h, "hop-read")
 		h.live = append(h.live, tail, hopper.view)
@@ -158,6 +161,32 @@ func (x *chaos) readWithSDK(ctx context.Context, s *client.Client, v *view) {
 		}
 	}
 	x.reportFailure("consume", err)
+}
+
+// lookUpKeys reads the last record of one key after another, and sometimes its history. Both must
+// include what was acknowledged before.
+func (x *chaos) lookUpKeys(s *client.Client, h *history) {
+	ctx, keys := x.t.Context(), spreadKeys(sdkWriter)
+	for i := 0; pause.For(ctx, writeInterval) == nil; i++ {
+		key, v := keys[i%len(keys)], h.newView("key-read")
+		acked := map[string]int{key: h.copyAcked()[key]}
+		r, found, err := s.Get(ctx, h.topic, []byte(key))
+		if err == nil && i%25 == 0 {
+			for r, err = range s.History(ctx, h.topic, []byte(key), client.HistoryConfig{OnGap: v.checkGap}) {
+				if err == nil {
+					v.checkRecord(key, string(r.Value))
+				}
+			}
+		} else if found {
+			v.next[key] = decodeNumber(string(r.Value))
+			v.checkRecord(key, string(r.Value))
+		}
+		if err == nil {
+			v.checkEnd(acked)
+		} else if ctx.Err() == nil {
+			v.checkError(err)
+		}
+	}
 }
 
 // cursorReader takes its cursor to the next broker on every call.

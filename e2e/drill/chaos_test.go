@@ -150,7 +150,7 @@ func startChaos(t *testing.T, zones []string) *chaos {
 	}
 	x.startBrokers()
 	x.updatePolicy(&v1.UpdatePolicyRequest{Settings: &v1.PolicySettings{
-		SegmentMaxAge: durationpb.New(segmentAge), LocalRetentionMaxAge: maxAge(20 * time.Second),
+		SegmentMaxAge: durationpb.New(segmentAge), LocalRetentionMaxAge: maxAge(20 * time.Second), KeyIndex: new(true),
 	}})
 	x.createPolicy(expiringPolicy, &v1.PolicySettings{LocalRetentionMaxAge: maxAge(segmentAge)})
 	x.createPolicy(twoReplicasPolicy, &v1.PolicySettings{ReplicationFactor: new(int32(2))})
