@@ -41,20 +41,9 @@ func (s *Service) CountBacklog(ctx context.Context, r *metadata.Range, from stor
 	return b
 }
 
-// controlLister is a Replicas that can locate the control batches of an open segment.
-type controlLister interface {
-	CommittedControls(context.Context, *metadata.Segment) (storage.End, []storage.Offset, error)
-}
-
 // countOpen counts the committed records of an open segment from an offset on.
 func (s *Service) countOpen(ctx context.Context, seg *metadata.Segment, from storage.Offset) (n uint64, err error) {
-	var end storage.End
-	var controls []storage.Offset
-	if lister, ok := s.deps.Replicas.(controlLister); ok {
-		end, controls, err = lister.CommittedControls(ctx, seg)
-	} else {
-		end, err = s.deps.Replicas.Committed(ctx, seg)
-	}
+	end, controls, err := s.deps.Replicas.CommittedControls(ctx, seg)
 	n = countOffsets(max(from, seg.Base), end.Next())
 	for _, o := range controls {
 		if o >= from && end.Holds(o) {

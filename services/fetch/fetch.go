@@ -67,6 +67,8 @@ type Replicas interface {
 		ctx context.Context, seg *metadata.Segment, from storage.Offset, maxBytes int, alloc func(n int) []byte,
 	) ([]reader.Batch, storage.End, error)
 	Committed(ctx context.Context, seg *metadata.Segment) (storage.End, error)
+	// CommittedControls is Committed with the offsets of the control batches.
+	CommittedControls(ctx context.Context, seg *metadata.Segment) (storage.End, []storage.Offset, error)
 	// Latest is Committed, confirmed by a quorum after the call began.
 	Latest(ctx context.Context, seg *metadata.Segment) (storage.End, error)
 	OffsetAt(ctx context.Context, seg *metadata.Segment, at storage.Time) (storage.Offset, error)

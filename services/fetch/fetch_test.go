@@ -80,6 +80,11 @@ func (f *fakes) Changed(storage.TopicUID) (<-chan struct{}, func()) { return nil
 func (f *fakes) Committed(context.Context, *metadata.Segment) (storage.End, error) {
 	return f.committed, f.broken
 }
+
+func (f *fakes) CommittedControls(ctx context.Context, seg *metadata.Segment) (storage.End, []storage.Offset, error) {
+	end, err := f.Committed(ctx, seg)
+	return end, nil, err
+}
 func (f *fakes) Latest(context.Context, *metadata.Segment) (storage.End, error) {
 	return f.committed, f.broken
 }

@@ -264,6 +264,11 @@ func (stuck) Committed(ctx context.Context, _ *metadata.Segment) (storage.End, e
 	return 0, storage.ErrUnavailable
 }
 
+func (s stuck) CommittedControls(ctx context.Context, seg *metadata.Segment) (storage.End, []storage.Offset, error) {
+	end, err := s.Committed(ctx, seg)
+	return end, nil, err
+}
+
 // TestStuckBrokerIsAskedOnce: a broker hangs that is the primary of many ranges. A group is
 // described all the same, without its lag.
 func TestStuckBrokerIsAskedOnce(t *testing.T) {

@@ -50,6 +50,11 @@ func (w *written) Committed(context.Context, *metadata.Segment) (storage.End, er
 	return storage.EndBefore(storage.Offset(len(w.batches))), nil
 }
 
+func (w *written) CommittedControls(ctx context.Context, seg *metadata.Segment) (storage.End, []storage.Offset, error) {
+	end, err := w.Committed(ctx, seg)
+	return end, nil, err
+}
+
 func (w *written) Read(
 	_ context.Context, _ *metadata.Segment, from storage.Offset, _ int, _ func(int) []byte,
 ) ([]rangereader.Batch, storage.End, error) {
