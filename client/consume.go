@@ -44,8 +44,8 @@ type ConsumeConfig struct {
 	OnGap func(Gap)
 	// Filter selects the records. Resume a cursor with the same filter.
 	Filter Filter
-	// OnPage is called on the loop's goroutine after each page, when Cursor has passed it. Use it to
-	// save the position while a filter matches nothing. Its error ends the iteration.
+	// OnPage is called on the loop's goroutine after each page, when Cursor has passed it. Use it
+	// to save the position while a filter matches nothing. Its error ends the iteration.
 	OnPage func() error
 }
 

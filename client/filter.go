@@ -16,8 +16,8 @@ import (
 // Filter selects records on the broker. All fields that are set must match, and bytes are compared
 // exactly. The zero value matches every record.
 type Filter struct {
-	// Key and KeyPrefix apply unless they are nil, and never match a record without a key. With Key,
-	// the broker reads only the ranges that can hold it.
+	// Key and KeyPrefix apply unless they are nil, and never match a record without a key. With
+	// Key, the broker reads only the ranges that can hold it.
 	Key, KeyPrefix []byte
 	// Headers must each be present, and are limited to 16. A nil Value matches any value.
 	Headers []Header

@@ -91,9 +91,9 @@ func (b *pageBuilder) selectPositions(f *frontier.Frontier) *frontier.Frontier {
 	return new(f.Within(b.scanner.MayMatchIn))
 }
 
-// skipOtherKeys moves the positions that cannot hold the filter's key as far as the metadata allows,
-// without reading. A merged range thus never waits for its other parent, and the cursor keeps its
-// usual format. It reports whether f has entered other ranges.
+// skipOtherKeys moves the positions that cannot hold the filter's key as far as the metadata
+// allows, without reading. A merged range thus never waits for its other parent, and the cursor
+// keeps its usual format. It reports whether f has entered other ranges.
 func (b *pageBuilder) skipOtherKeys(t *metadata.Topic, f *frontier.Frontier) (moved bool) {
 	for ; b.opts.Filter.HasKey(); moved = true {
 		for i, p := range f.Positions {

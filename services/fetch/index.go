@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	// lookupCost is how many scanned bytes a successful use of the key index counts for.
-	lookupCost = 4 << 10
+	// skipCost is the least that a skip counts for: the size of the smallest batch.
+	skipCost = storage.BatchHeaderBytes
 	// A read by key takes one batch at first, and after the index has skipped sparseOffsets.
 	// Otherwise its reads double, so that a frequent key is read as fast as by a scan.
 	sparseOffsets = 1024
@@ -31,15 +31,16 @@ func (s *Service) skipByIndex(
 	q := keyindex.Query{
 		Span: keyindex.Span{From: p.Offset, To: end}, Position: storage.PositionOfKey(b.opts.Filter.Key),
 	}
-	if b.indexed = s.deps.Narrow(ctx, p.Range, &q); q.From == p.Offset {
+	b.indexed = s.deps.Narrow(ctx, p.Range, &q)
+	b.scanned, b.sparseSince = b.scanned+q.Cost, b.sparseSince+q.Cost
+	if q.From == p.Offset {
 		return false
 	}
-	b.scanned += lookupCost
-	if q.From-p.Offset >= sparseOffsets {
+	if b.scanned += skipCost; q.From-p.Offset >= sparseOffsets {
 		b.sparseSince = b.scanned
 	}
 	p.Offset = q.From
-	b.skippedTo, b.scanEnded = *p, b.budget.spend(lookupCost)
+	b.skippedTo, b.scanEnded = *p, b.budget.spend(skipCost+q.Cost)
 	return true
 }
 
@@ -51,13 +52,10 @@ func (b *backwardReader) skipByIndex(ctx context.Context, t *rangeTail) {
 	q := keyindex.Query{
 		Span: keyindex.Span{From: t.r.Start, To: t.offset}, Position: storage.PositionOfKey(b.key), Backward: true,
 	}
-	if b.s.deps.Narrow(ctx, t.r.ID, &q); q.To == t.offset {
-		return
-	}
-	if t.offset-q.To >= sparseOffsets {
+	if b.s.deps.Narrow(ctx, t.r.ID, &q); t.offset-q.To >= sparseOffsets {
 		t.readRecords, t.readBytes = 0, 0
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	t.offset, b.readBytes = q.To, b.readBytes+lookupCost
+	t.offset, b.readBytes = q.To, b.readBytes+q.Cost
 }

@@ -8,7 +8,8 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Concurrent ReadLast calls per broker, and per account. A scan holds its slot for a second or more.
+// Concurrent ReadLast calls per broker, and per account. A scan holds its slot for a second or
+// more.
 const (
 	maxLastCalls        = 16
 	maxAccountLastCalls = 8

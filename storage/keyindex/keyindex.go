@@ -49,7 +49,12 @@ func AppendEntries(to []Entry, d *batch.Decoder, h *batch.Header, data []byte) [
 			return entries
 		}
 	}
-	return append(to, Entry{anyKey, h.Base}, Entry{anyKey, h.End().Next() - 1})
+	return AppendUnknown(to, Span{h.Base, h.End().Next()})
+}
+
+// AppendUnknown appends entries that stop every lookup at a span, which must not be empty.
+func AppendUnknown(to []Entry, s Span) []Entry {
+	return append(to, Entry{anyKey, s.From}, Entry{anyKey, s.To - 1})
 }
 
 // Span is the offsets from From (inclusive) to To (exclusive) of one range.
@@ -70,6 +75,8 @@ type Query struct {
 	Span
 	Position storage.Position
 	Backward bool
+	// Cost is the work that the search has caused, in bytes.
+	Cost int
 }
 
 // Next returns the next offset to examine. The span must not be empty.

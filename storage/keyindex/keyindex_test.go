@@ -76,7 +76,7 @@ func TestTablesRunsAndMergesAgreeWithAScan(t *testing.T) {
 		}
 		for i := range 600 {
 			a, b := storage.Offset(random.IntN(int(size)+3)), storage.Offset(random.IntN(int(size)+3))
-			q := Query{Span{min(a, b), max(a, b)}, log[random.IntN(int(size))] + storage.Position(i%5/4), i%2 == 0}
+			q := Query{Span{min(a, b), max(a, b)}, log[random.IntN(int(size))] + storage.Position(i%5/4), i%2 == 0, 0}
 			want, inTable, inRun := q, q, q
 			for want.IsIn(covered) && log[want.Next()] != q.Position && log[want.Next()] != anyKey {
 				want.Skip(1)

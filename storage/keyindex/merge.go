@@ -25,7 +25,8 @@ func (e *SourceError) Error() string { return e.Err.Error() }
 func (e *SourceError) Unwrap() error { return e.Err }
 
 // Merge writes one run for the offsets of adjacent runs from start on. It holds one section of each
-// in memory. Errors: *SourceError, storage.ErrInvalid (the runs are not adjacent), and those of out.
+// in memory. Errors: *SourceError, storage.ErrInvalid (the runs are not adjacent), and those of
+// out.
 func Merge(out io.Writer, sources []Source, start storage.Offset) (Run, error) {
 	w := &writer{out: out, span: Span{max(start, sources[0].From), sources[len(sources)-1].To}}
 	var readers []*runReader

@@ -116,9 +116,6 @@ func (t Topic) WithRecoveredRanges(ranges []*Range, now storage.Time) *Topic {
 	t.segments = 0
 	for _, r := range ranges {
 		t.segments += r.Len()
-		if r.Keys.Version > 0 { // the lost brokers may have replaced the runs, with later versions
-			r.Keys = KeyRuns{Version: r.Keys.Version + 1<<20}
-		}
 	}
 	withChildren(ranges)
 	for _, r := range ownersOf(ranges) {

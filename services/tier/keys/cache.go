@@ -26,8 +26,11 @@ type blockID struct {
 	keyindex.Block
 }
 
-// loader returns a function that reads the blocks of a run through the cache.
-func (c *blockCache) loader(run string, read keyindex.ReadFunc) func(keyindex.Block) ([]byte, error) {
+// loader returns a function that reads the blocks of a run through the cache, and charges q for
+// each miss.
+func (c *blockCache) loader(
+	q *keyindex.Query, run string, read keyindex.ReadFunc,
+) func(keyindex.Block) ([]byte, error) {
 	return func(b keyindex.Block) (data []byte, err error) {
 		id := blockID{run, b}
 		c.mu.Lock()
@@ -39,6 +42,7 @@ func (c *blockCache) loader(run string, read keyindex.ReadFunc) func(keyindex.Bl
 		if data, err = b.Read(read); err != nil {
 			return nil, err
 		}
+		q.Cost += len(data)
 		c.mu.Lock()
 		defer c.mu.Unlock()
 		if c.blocks.Peek(id) == nil {

@@ -70,7 +70,8 @@ type Service struct {
 	blocks  blockCache
 	buffers sync.Pool // of *scanBuffers
 
-	failed      failures
+	failed      failures       // brokers, runs, segments and ranges
+	unreadable  failures       // segments and former buckets, which builds and merges work around
 	brokenRuns  chan brokenRun // found by lookups
 	lastWarning atomic.Int64
 }
@@ -78,6 +79,7 @@ type Service struct {
 // New returns the service. It does no I/O.
 func New(deps Deps) *Service {
 	s := &Service{deps: deps, topics: deps.Topics, brokenRuns: make(chan brokenRun, 64)}
+	s.failed.retryAfter, s.unreadable.retryAfter = 10*time.Second, 10*time.Minute
 	s.local = newLocalIndex(s)
 	return s
 }
@@ -124,7 +126,8 @@ func (s *Service) indexerOf(seg *metadata.Segment) storage.BrokerID {
 	return s.topics.FirstLiveReplica(seg)
 }
 
-// spanOf returns the offsets of an entry, without a lost tail. Those of an open segment have no end.
+// spanOf returns the offsets of an entry, without a lost tail. Those of an open segment have no
+// end.
 func spanOf(seg *metadata.Segment) keyindex.Span {
 	if seg.State == metadata.SegmentOpen {
 		return keyindex.Span{From: seg.Base, To: storage.MaxOffset}

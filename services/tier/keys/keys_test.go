@@ -55,10 +55,12 @@ func TestIndexSimulation(t *testing.T) {
 						b.Stale = nil
 					}
 				})
-				w.Await("exact", func() bool {
-					tiertest.Pass(time.Minute)
-					return w.isExact()
-				})
+				tiertest.Pass(15 * time.Minute) // for the last evictions
+				for minutes := 0; !w.isExact(); minutes++ {
+					if tiertest.Pass(time.Minute); minutes == 30 {
+						t.Fatalf("the index of %v stays incomplete: %+v", w.retained(), w.rng().Keys)
+					}
+				}
 				w.awaitIndexed()
 				report, runs := w.MustSweep(), w.rng().Keys.Runs
 				stored := tiertest.KeysWith(t, w.Store, "/k1/")
@@ -182,7 +184,43 @@ func TestLookupStopsAtALossThatIsNewerThanTheIndex(t *testing.T) {
 		if w.awaitIndexed(); !w.isExact() {
 			t.Fatal("the rebuilt index stops before the loss")
 		}
+		s, q := w.service(brokers[0]), keyindex.Query{Span: w.retained(), Position: 1}
+		if s.narrowInBucket(t.Context(), w.rng(), &q); q.From != seg.Base {
+			t.Fatalf("without the metadata, the rebuilt index skips to %d instead of %d", q.From, seg.Base)
+		}
 	})
+}
+
+func TestUnreadableHistoryDoesNotHoldUpLaterRecords(t *testing.T) {
+	t.Parallel()
+	for name, fault := range map[string]func(*world){
+		"missing object": func(w *world) {
+			w.setIndex(false)
+			tiertest.Pass(time.Minute)
+			tiertest.DeleteKeysWith(w.T, w.Store, "-1-1.seg")
+		},
+		"former bucket": func(w *world) {
+			w.LeaveBucket("mem:/new")
+			w.Store.Inject(memstore.Fault{Kind: memstore.Internal500})
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inWorld(t, func(_ *testing.T, w *world) {
+				w.sealIndexed(6)
+				fault(w)
+				w.start(brokers...)
+				w.setIndex(true)
+				for range 2 {
+					end := w.Seal(w.topic, 0, 30, brokers[0]).End.Next()
+					w.Seal(w.topic, 0, 1, brokers[0])
+					w.Await("indexed", func() bool {
+						runs := w.rng().Keys.Runs
+						return len(runs) > 0 && runs[len(runs)-1].To >= end
+					})
+				}
+			})
+		})
+	}
 }
 
 func TestReplacedRunCannotBeListedAgain(t *testing.T) {
@@ -243,7 +281,7 @@ func TestRunsStayFewAsTheHistoryGrows(t *testing.T) {
 	const segments = 100_000
 	for at := storage.Offset(0); at < segments; at += dueSegments {
 		add(keyindex.Span{From: at, To: at + dueSegments})
-		if c := planChange(r); c.action == actionMerge {
+		if c := planChange(r, allReadable); c.action == actionMerge {
 			from := r.Keys.Runs[c.first].From
 			r.Keys.Runs = r.Keys.Runs[:c.first]
 			add(keyindex.Span{From: from, To: at + dueSegments})
@@ -281,7 +319,8 @@ func (w *world) appendFolded(r *metadata.Range, segments int) {
 	r.Closed = append(r.Closed, metadata.NewFolded(r.ID, ref, 0, &metadata.Place{Bucket: "mem:/"}, p.Entries))
 }
 
-// Each record has its own key. Every lookup finds a segment and a page that no earlier one has read.
+// Each record has its own key. Every lookup finds a segment and a page that no earlier one has
+// read.
 func TestLookupInALongHistoryMakesFewRequests(t *testing.T) {
 	inWorld(t, func(t *testing.T, w *world) {
 		segments := 100_000

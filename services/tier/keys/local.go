@@ -30,6 +30,7 @@ const (
 type localIndex struct {
 	s       *Service
 	pending *workSet[storage.SegmentID]
+	entries atomic.Int64 // in all tables
 
 	mu      sync.Mutex
 	byTopic map[storage.TopicUID]map[storage.SegmentID]*segmentIndex
@@ -176,7 +177,8 @@ func (l *localIndex) removeIf(ctx context.Context, uid storage.TopicUID, unneede
 func (l *localIndex) clear(ctx context.Context, x *segmentIndex) {
 	x.mu.Lock()
 	runs := x.runs
-	x.runs, x.table = nil, nil
+	x.runs = nil
+	l.dropTable(x)
 	x.broken.Store(false)
 	x.mu.Unlock()
 	for _, run := range runs {
@@ -193,17 +195,17 @@ func (l *localIndex) run(ctx context.Context) {
 			return
 		case <-l.pending.added:
 		}
-		open, sealed, flushAt := l.takePending()
+		open, sealed := l.takePending()
 		behind := false
 		for _, seg := range open {
-			behind = l.step(ctx, seg.ID, flushAt) || behind
+			behind = l.step(ctx, seg.ID, maxEntries/len(open)) || behind
 		}
 		began := time.Now()
 		for _, seg := range sealed {
 			l.pending.add(seg.ID)
 			for more := true; more && time.Since(began) < followInterval; {
 				at := time.Now()
-				more = l.step(ctx, seg.ID, tableEntries)
+				more = l.step(ctx, seg.ID, 0)
 				l.s.deps.Rest(ctx, at)
 			}
 		}
@@ -213,10 +215,8 @@ func (l *localIndex) run(ctx context.Context) {
 	}
 }
 
-// takePending returns the segments that have work left, and the size at which to write out the
-// table of an open one. Open segments stay pending.
-func (l *localIndex) takePending() (open, sealed []*metadata.Segment, flushAt int) {
-	entries := 0
+// takePending returns the segments that have work left. Open segments stay pending.
+func (l *localIndex) takePending() (open, sealed []*metadata.Segment) {
 	for _, id := range l.pending.takeAll() {
 		_, seg := l.findSegment(id)
 		x := l.find(id)
@@ -225,9 +225,6 @@ func (l *localIndex) takePending() (open, sealed []*metadata.Segment, flushAt in
 		}
 		x.mu.RLock()
 		unsaved := x.table != nil
-		if unsaved {
-			entries += x.table.Entries()
-		}
 		x.mu.RUnlock()
 		if seg.State == metadata.SegmentOpen {
 			open = append(open, seg)
@@ -237,14 +234,12 @@ func (l *localIndex) takePending() (open, sealed []*metadata.Segment, flushAt in
 		}
 	}
 	slices.SortFunc(sealed, func(a, b *metadata.Segment) int { return cmp.Compare(b.SealTime, a.SealTime) })
-	if entries >= maxEntries {
-		return open, sealed, min(tableEntries, 1+maxEntries/(len(open)+1))
-	}
-	return open, sealed, tableEntries
+	return open, sealed
 }
 
-// step indexes a part of a segment, and reports whether to continue at once.
-func (l *localIndex) step(ctx context.Context, id storage.SegmentID, flushAt int) (more bool) {
+// step indexes a part of a segment, and reports whether to continue at once. share is how many
+// entries its table may keep while memory is short.
+func (l *localIndex) step(ctx context.Context, id storage.SegmentID, share int) (more bool) {
 	r, seg := l.findSegment(id)
 	x := l.find(id)
 	if x == nil || seg == nil || ctx.Err() != nil || l.s.failed.has(id) || l.s.deps.DiskFull() ||
@@ -265,12 +260,13 @@ func (l *localIndex) step(ctx context.Context, id storage.SegmentID, flushAt int
 		x.table = keyindex.NewTable(r.Slice, backlog.From)
 		x.mu.Unlock()
 	}
-	scanned, err := l.s.scan(ctx, seg, x.table, &x.mu, backlog.To, stepBytes)
+	scanned, err := l.extend(ctx, seg, x, backlog.To, stepBytes)
 	if seg.State == metadata.SegmentOpen {
 		err = nil // a primary that cannot read its segment has it sealed
 	}
 	more = scanned > 0 && x.table.To < backlog.To
-	if x.table.Entries() >= flushAt || err != nil || seg.State != metadata.SegmentOpen && !more {
+	full := x.table.Entries() >= tableEntries || x.table.Entries() > share && l.entries.Load() > maxEntries
+	if full || err != nil || seg.State != metadata.SegmentOpen && !more {
 		err = errors.Join(err, l.flush(ctx, id, x))
 	}
 	if err != nil {
@@ -291,8 +287,27 @@ func (l *localIndex) flush(ctx context.Context, id storage.SegmentID, x *segment
 	}
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.runs, x.table = runs, nil
+	x.runs = runs
+	l.dropTable(x)
 	return err
+}
+
+// dropTable is called with x.mu held.
+func (l *localIndex) dropTable(x *segmentIndex) {
+	if x.table != nil {
+		l.entries.Add(-int64(x.table.Entries()))
+		x.table = nil
+	}
+}
+
+// extend is Service.scan for an index that the caller has marked as busy.
+func (l *localIndex) extend(
+	ctx context.Context, seg *metadata.Segment, x *segmentIndex, end storage.Offset, maxBytes int,
+) (scanned int, err error) {
+	had := x.table.Entries()
+	scanned, err = l.s.scan(ctx, seg, x.table, &x.mu, end, maxBytes)
+	l.entries.Add(int64(x.table.Entries() - had))
+	return scanned, err
 }
 
 // narrow advances q as far as the index of one segment allows.
@@ -313,7 +328,7 @@ func (l *localIndex) narrow(ctx context.Context, id storage.SegmentID, q *keyind
 		if i < 0 {
 			return
 		}
-		if err := runs[i].Narrow(q, l.s.blocks.loader(runs[i].name, l.fileReader(runs[i].name))); err != nil {
+		if err := runs[i].Narrow(q, l.s.blocks.loader(q, runs[i].name, l.fileReader(runs[i].name))); err != nil {
 			l.s.warn(ctx, runs[i].name, err)
 			if !errors.Is(err, storage.ErrOverloaded) {
 				x.broken.Store(true)
@@ -334,8 +349,8 @@ func (l *localIndex) catchUp(ctx context.Context, id storage.SegmentID, x *segme
 	}
 	if backlog := l.findBacklog(seg); backlog.Len() > 0 && x.busy.CompareAndSwap(false, true) {
 		defer x.busy.Store(false)
-		if x.table != nil {
-			_, _ = l.s.scan(ctx, seg, x.table, &x.mu, backlog.To, catchUpBytes) // the reader scans the rest
+		if x.table != nil && l.entries.Load() < maxEntries+tableEntries {
+			_, _ = l.extend(ctx, seg, x, backlog.To, catchUpBytes) // the reader scans the rest
 		}
 	}
 }

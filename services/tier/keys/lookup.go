@@ -20,6 +20,8 @@ const (
 	runTimeout    = 3 * time.Second
 	// lookupSegments is how many local segments are searched with one request to each broker.
 	lookupSegments = 256
+	// probeCost is how many bytes a scan covers in the time that it takes to rule out a segment.
+	probeCost = 512
 )
 
 // Narrow advances q over offsets of a range that have no record of its key, and no loss. It stops
@@ -58,6 +60,7 @@ func (s *Service) Narrow(ctx context.Context, id storage.RangeID, q *keyindex.Qu
 		}
 	}
 	q.Skip(absent.Len())
+	q.Cost = rest.Cost
 	return true
 }
 
@@ -71,7 +74,8 @@ func (s *Service) narrowInBucket(ctx context.Context, r *metadata.Range, q *keyi
 	call, cancel := context.WithTimeout(ctx, runTimeout)
 	defer cancel()
 	key := s.keyOf(r.ID, run)
-	if err := run.Narrow(q, s.blocks.loader(key, s.objectReader(call, run.Bucket, key))); err != nil && ctx.Err() == nil {
+	err := run.Narrow(q, s.blocks.loader(q, key, s.objectReader(call, run.Bucket, key)))
+	if err != nil && ctx.Err() == nil {
 		s.failed.add(run)
 		s.warn(ctx, key, err)
 		s.reportIfBroken(r.ID, run, err)
@@ -102,9 +106,10 @@ func (s *Service) narrowInReplicas(ctx context.Context, r *metadata.Range, q *ke
 	for _, broker := range order {
 		n, asked := skippable[broker]
 		if !asked {
-			n = s.askBroker(ctx, broker, &intrav1.SkipOtherKeysRequest{
+			resp := s.askBroker(ctx, broker, &intrav1.SkipOtherKeysRequest{
 				Range: rpc.RangeKey(r.ID), Position: uint64(q.Position), Backward: q.Backward, Spans: spans[broker],
 			})
+			n, q.Cost = resp.GetSkipped(), q.Cost+int(resp.GetCost())
 		}
 		size := spans[broker][0].GetTo() - spans[broker][0].GetFrom()
 		if q.Skip(min(n, size)); n < size {
@@ -115,10 +120,12 @@ func (s *Service) narrowInReplicas(ctx context.Context, r *metadata.Range, q *ke
 	return len(order) > 0
 }
 
-// askBroker returns the number of offsets to skip, which is 0 after a failure.
-func (s *Service) askBroker(ctx context.Context, id storage.BrokerID, req *intrav1.SkipOtherKeysRequest) uint64 {
+// askBroker returns nil after a failure.
+func (s *Service) askBroker(
+	ctx context.Context, id storage.BrokerID, req *intrav1.SkipOtherKeysRequest,
+) *intrav1.SkipOtherKeysResponse {
 	if s.failed.has(id) {
-		return 0
+		return nil
 	}
 	peer, err := Peer(s), error(nil)
 	if id != s.topics.Self {
@@ -134,7 +141,7 @@ func (s *Service) askBroker(ctx context.Context, id storage.BrokerID, req *intra
 		s.failed.add(id)
 		s.warn(ctx, "broker "+id.String(), err)
 	}
-	return resp.GetSkipped()
+	return resp
 }
 
 // SkipOtherKeys implements intrav1connect.KeyIndexServiceHandler.
@@ -150,9 +157,11 @@ func (s *Service) SkipOtherKeys(
 		span := keyindex.Span{From: storage.Offset(m.GetFrom()), To: storage.Offset(m.GetTo())}
 		q := keyindex.Query{Span: span, Position: storage.Position(req.GetPosition()), Backward: req.GetBackward()}
 		s.local.narrow(ctx, storage.SegmentID{Range: id, Seq: m.GetSeq()}, &q)
+		out.Cost += uint64(q.Cost)
 		if out.Skipped += span.Len() - q.Len(); q.Len() > 0 || time.Since(began) > peerTimeout/2 {
 			break
 		}
+		out.Cost += probeCost
 	}
 	return out, nil
 }

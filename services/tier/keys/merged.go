@@ -104,7 +104,7 @@ func (s *Service) plan(t *metadata.Topic, r *metadata.Range) change {
 	if !on || s.topics.Paused() {
 		return change{}
 	}
-	policy, c := s.topics.Policy(t), planChange(r)
+	policy, c := s.topics.Policy(t), planChange(r, s.unreadable.has)
 	if !policy.Tiering && c.action != actionDrop {
 		return change{}
 	}
@@ -143,6 +143,10 @@ func (s *Service) buildRun(
 		}
 	}
 	if table.Len() == 0 {
+		seg := r.SegmentAt(span.From)
+		if s.unreadable.add(seg.ID); seg.Place() != nil {
+			s.avoidFormerBucket(r.ID, seg.Place().Bucket, err)
+		}
 		return keyindex.Run{}, fmt.Errorf("index offset %d: %w", span.From, errors.Join(err, storage.ErrUnavailable))
 	}
 	return table.WriteRun(out)
@@ -151,15 +155,34 @@ func (s *Service) buildRun(
 func (s *Service) mergeRuns(
 	ctx context.Context, out io.Writer, r *metadata.Range, runs []metadata.KeyRun,
 ) (keyindex.Run, error) {
-	sources := make([]keyindex.Source, len(runs))
+	sources, rested, unrested := make([]keyindex.Source, len(runs)), time.Now(), 0
 	for i, run := range runs {
-		sources[i] = keyindex.Source{Run: run.Run, Read: s.objectReader(ctx, run.Bucket, s.keyOf(r.ID, run))}
+		read := s.objectReader(ctx, run.Bucket, s.keyOf(r.ID, run))
+		sources[i] = keyindex.Source{Run: run.Run, Read: func(at uint64, n int) ([]byte, error) {
+			if s.topics.Paused() {
+				return nil, fmt.Errorf("tiering is paused: %w", storage.ErrConflict)
+			}
+			if unrested += n; unrested >= partBytes {
+				s.deps.Rest(ctx, rested)
+				rested, unrested = time.Now(), 0
+			}
+			return read(at, n)
+		}}
 	}
 	merged, err := keyindex.Merge(out, sources, r.Start)
 	if failed, ok := errors.AsType[*keyindex.SourceError](err); ok {
 		s.reportIfBroken(r.ID, runs[failed.Index], err)
+		s.avoidFormerBucket(r.ID, runs[failed.Index].Bucket, err)
 	}
 	return merged, err
+}
+
+// avoidFormerBucket marks a bucket as unreadable if it is unreachable, and new runs go elsewhere.
+func (s *Service) avoidFormerBucket(id storage.RangeID, url string, err error) {
+	if t, _ := s.findRange(id); t != nil && errors.Is(err, storage.ErrUnavailable) &&
+		s.topics.Place(url).URL != s.topics.Place(s.topics.Policy(t).Bucket).URL {
+		s.unreadable.add(url)
+	}
 }
 
 // brokenRun is a run whose object is missing or corrupt.

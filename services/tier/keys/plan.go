@@ -35,16 +35,18 @@ type change struct {
 	span       keyindex.Span // to build; the run may cover only a prefix
 }
 
-// planChange returns the next change to the runs of a range. It is pure.
-func planChange(r *metadata.Range) change {
+// planChange returns the next change to the runs of a range. It is pure. It works around the
+// segment IDs and bucket URLs that are unreadable, so that they do not hold up later records.
+func planChange(r *metadata.Range, unreadable func(any) bool) change {
 	runs := r.Keys.Runs
 	if len(runs) > 0 && runs[0].To <= r.Start {
 		return change{action: actionDrop, end: 1}
 	}
-	if len(runs) > 0 && (keyindex.Span{From: runs[0].From, To: r.Start}).Len() > runs[0].Len()/2 {
+	if len(runs) > 0 && (keyindex.Span{From: runs[0].From, To: r.Start}).Len() > runs[0].Len()/2 &&
+		!unreadable(runs[0].Bucket) {
 		return change{action: actionMerge, end: 1} // drops the expired entries
 	}
-	if c := planMerge(r); c.action != actionNone || len(runs) == metadata.MaxKeyRuns {
+	if c := planMerge(r, unreadable); c.action != actionNone || len(runs) == metadata.MaxKeyRuns {
 		return c
 	}
 	from := r.Start
@@ -52,6 +54,13 @@ func planChange(r *metadata.Range) change {
 		gap := keyindex.Span{From: from, To: r.SealedEnd.Next()}
 		if i < len(runs) {
 			gap.To = runs[i].From
+		}
+		for gap.Len() > 0 {
+			seg := r.SegmentAt(gap.From)
+			if seg == nil || !unreadable(seg.ID) && (seg.Place() == nil || !unreadable(seg.Place().Bucket)) {
+				break
+			}
+			gap.From = seg.End.Next()
 		}
 		if span := planBuild(r, gap, i < len(runs) || r.State == metadata.RangeSealed); span.Len() > 0 {
 			return change{action: actionBuild, first: i, end: i, span: span}
@@ -65,14 +74,14 @@ func planChange(r *metadata.Range) change {
 
 // planMerge keeps the sizes of adjacent runs falling geometrically, so that their number grows with
 // the logarithm of the history. A range that has ended gets a single run.
-func planMerge(r *metadata.Range) change {
+func planMerge(r *metadata.Range, unreadable func(any) bool) change {
 	runs := r.Keys.Runs
 	for end := len(runs); end > 1; end-- {
 		first, bytes := end-1, runs[end-1].Bytes()
 		final := r.State == metadata.RangeSealed && runs[end-1].To == r.SealedEnd.Next()
-		for first > 0 && end-first < maxMergedRuns {
+		for first > 0 && end-first < maxMergedRuns && !unreadable(runs[first].Bucket) {
 			older := runs[first-1]
-			if older.To != runs[first].From || bytes+older.Bytes() > maxRunBytes ||
+			if older.To != runs[first].From || bytes+older.Bytes() > maxRunBytes || unreadable(older.Bucket) ||
 				!final && older.Bytes() > mergeRatio*bytes {
 				break
 			}

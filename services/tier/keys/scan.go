@@ -44,10 +44,11 @@ func (s *Service) scan(
 		table.Add(entries, to)
 	}
 	more := func() bool { return table.To < end && scanned < maxBytes && table.Entries() < tableEntries }
-	lost := listLosses(seg) // lookups stop there because of the metadata
+	lost := listLosses(seg)
 	for more() {
 		if i := slices.IndexFunc(lost, func(l keyindex.Span) bool { return l.Holds(table.To) }); i >= 0 {
-			add(nil, min(lost[i].To, end))
+			span := keyindex.Span{From: table.To, To: min(lost[i].To, end)}
+			add(keyindex.AppendUnknown(nil, span), span.To) // a reader's metadata may not have the loss yet
 			continue
 		}
 		got, _, err := s.deps.Read(ctx, seg, table.To, readBytes, func(n int) []byte {

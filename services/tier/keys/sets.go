@@ -38,19 +38,17 @@ func (w *workSet[K]) takeAll() []K {
 	return items
 }
 
-// retryAfter is how long a failed broker, run, segment or range is left alone.
-const retryAfter = 10 * time.Second
-
 // failures remembers what has failed within retryAfter.
 type failures struct {
-	mu sync.Mutex
-	at lru.Map[any, time.Time]
+	retryAfter time.Duration
+	mu         sync.Mutex
+	at         lru.Map[any, time.Time]
 }
 
 func (f *failures) add(subject any) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	for f.at.Len() > 0 && time.Since(f.at.Oldest()) >= retryAfter {
+	for f.at.Len() > 0 && time.Since(f.at.Oldest()) >= f.retryAfter {
 		f.at.RemoveOldest()
 	}
 	f.at.Put(subject, time.Now())
@@ -59,5 +57,5 @@ func (f *failures) add(subject any) {
 func (f *failures) has(subject any) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	return f.at.Len() > 0 && time.Since(f.at.Peek(subject)) < retryAfter
+	return f.at.Len() > 0 && time.Since(f.at.Peek(subject)) < f.retryAfter
 }

@@ -136,7 +136,7 @@ func (w *world) awaitIndexed() {
 		for _, id := range brokers {
 			n += w.service(id).CountLocalBacklog(w.topic.UID)
 		}
-		return n == 0 && planChange(w.rng()).action == actionNone
+		return n == 0 && planChange(w.rng(), allReadable).action == actionNone
 	})
 }
 
@@ -155,7 +155,7 @@ func (w *world) lookUp(id storage.BrokerID, key []byte, span keyindex.Span, back
 	if w.service(id).Narrow(w.T.Context(), w.id, &got); got.Len() < want.Len() {
 		w.T.Fatalf("key %s: the index narrows %v to %v, but a scan to %v", key, span, got.Span, want.Span)
 	}
-	return got == want
+	return got.Span == want.Span
 }
 
 func (w *world) retained() keyindex.Span {
@@ -178,3 +178,5 @@ func (w *world) listFiles(id storage.BrokerID) (names []string) {
 	}
 	return names
 }
+
+func allReadable(any) bool { return false }

@@ -55,6 +55,9 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 			rm.own = &metadata.Range{}
 			added.Ranges++
 		}
+		if rm.own.Keys.Version > 0 { // the index is built again, and the sweep deletes all earlier runs
+			r.Keys.Version = t.MetaVersion
+		}
 		if err := rm.mergeRange(); err != nil {
 			return nil, added, fmt.Errorf("topic %s: %w", t.Name, err)
 		}

@@ -100,8 +100,8 @@ func sweepBucket(ctx context.Context, b objectstore.Bucket, o options) (Report, 
 	s := &sweeper{b: b, o: o, partial: o.Resume.isPartial()}
 	err := s.sweepData(ctx, o.Resume, tiering.SegmentPrefix(o.Cluster), page.Prefix(o.Cluster))
 	s.partial = s.partial || o.Resume.isPartial()
-	if err == nil {
-		err = o.Resume.runs.each(ctx, b, tiering.RunPrefix(o.Cluster), func(run objectstore.Info) error {
+	if err == nil { // few runs are live, so this listing needs no budget
+		err = objectstore.Each(ctx, b, tiering.RunPrefix(o.Cluster), func(run objectstore.Info) error {
 			return s.sweepRun(ctx, run)
 		})
 	}

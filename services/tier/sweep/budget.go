@@ -7,16 +7,15 @@ import (
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
-// A periodic sweep lists at most this many segment objects, pages and key index runs of a bucket, so
-// that its cost does not grow with the history.
+// A periodic sweep lists at most this many segment objects and pages of a bucket, which is 100 list
+// requests, so that its cost does not grow with the history.
 const (
 	segmentsPerSweep = 80 * objectstore.MaxList
 	pagesPerSweep    = 20 * objectstore.MaxList
-	runsPerSweep     = 80 * objectstore.MaxList
 )
 
 // cursors holds where the next periodic sweep of a bucket resumes.
-type cursors struct{ segments, pages, runs cursor }
+type cursors struct{ segments, pages cursor }
 
 // cursor spreads a listing over several sweeps.
 type cursor struct {

@@ -96,9 +96,7 @@ func (s *Service) sweepLoop(ctx context.Context) {
 		}
 		swept, err := s.sweepAll(ctx, false, func(url string) *cursors {
 			if resume[url] == nil {
-				resume[url] = &cursors{
-					cursor{limit: segmentsPerSweep}, cursor{limit: pagesPerSweep}, cursor{limit: runsPerSweep},
-				}
+				resume[url] = &cursors{cursor{limit: segmentsPerSweep}, cursor{limit: pagesPerSweep}}
 			}
 			return resume[url]
 		})

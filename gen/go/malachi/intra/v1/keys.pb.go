@@ -153,7 +153,9 @@ func (x *SegmentSpan) GetTo() uint64 {
 type SkipOtherKeysResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The number of offsets, over all spans, before the first one that may have the key.
-	Skipped       uint64 `protobuf:"varint,1,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	Skipped uint64 `protobuf:"varint,1,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	// Bytes to charge to the reader.
+	Cost          uint64 `protobuf:"varint,2,opt,name=cost,proto3" json:"cost,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -195,6 +197,13 @@ func (x *SkipOtherKeysResponse) GetSkipped() uint64 {
 	return 0
 }
 
+func (x *SkipOtherKeysResponse) GetCost() uint64 {
+	if x != nil {
+		return x.Cost
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_keys_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_keys_proto_rawDesc = "" +
@@ -208,9 +217,10 @@ const file_malachi_internal_v1_keys_proto_rawDesc = "" +
 	"\vSegmentSpan\x12\x10\n" +
 	"\x03seq\x18\x01 \x01(\rR\x03seq\x12\x12\n" +
 	"\x04from\x18\x02 \x01(\x04R\x04from\x12\x0e\n" +
-	"\x02to\x18\x03 \x01(\x04R\x02to\"1\n" +
+	"\x02to\x18\x03 \x01(\x04R\x02to\"E\n" +
 	"\x15SkipOtherKeysResponse\x12\x18\n" +
-	"\askipped\x18\x01 \x01(\x04R\askipped2~\n" +
+	"\askipped\x18\x01 \x01(\x04R\askipped\x12\x12\n" +
+	"\x04cost\x18\x02 \x01(\x04R\x04cost2~\n" +
 	"\x0fKeyIndexService\x12k\n" +
 	"\rSkipOtherKeys\x12).malachi.internal.v1.SkipOtherKeysRequest\x1a*.malachi.internal.v1.SkipOtherKeysResponse\"\x03\x90\x02\x01B?Z=github.com/malachilog/malachi/gen/go/malachi/intra/v1;intrav1b\x06proto3"
 
