@@ -24,12 +24,13 @@ test("records are paged, filtered, found by time and downloaded", async ({ ui, p
   await expect(page.getByText("200 records, newest first")).toBeVisible();
   expect(valuesIn(await ui.download())).toEqual(numbered(200, 1450).map((r) => r.value));
 
-  await page.getByLabel("Filter by text").fill("RECORD-7.");
+  await page.getByLabel("Search values").fill("record-7.");
   await expect(ui.records).toHaveText([/record-7\./]);
-  await page.getByLabel("Filter by key").fill("k8");
+  await page.getByLabel("Key or prefix").fill("k8");
   await expect(page.getByText("No record matches")).toBeVisible();
-  await page.getByLabel("Filter by text").clear();
-  await page.getByLabel("Jump to").fill(new Date(second * 1000).toISOString().slice(0, 19).replace(/:00$/, ""));
+  await page.getByLabel("Search values").clear();
+  await page.getByLabel("Jump to").fill(new Date(second * 1000).toISOString().slice(0, 19));
+  await page.keyboard.press("Enter");
   await expect(ui.records.first()).toContainText("record-148.");
   await page.reload();
   await expect(ui.records).toHaveCount(15);

@@ -35,9 +35,11 @@ devTest("an open broker needs no sign-in, and the page follows failures and chan
 
   await expect(() => admin.createTopic({ name: "first", ifNotExists: true })).toPass();
   await page.goto(`${url}/#topics/first?until=%2B275760-09-13`); // as typed by hand
+  await button("Pause").click(); // an empty topic is tailed
   await button("Produce").click();
   await page.getByRole("dialog").getByLabel("Value").fill("hello");
   await button("Produce").click();
+  await button("Done").click();
   await expect(records).toHaveText([/hello/]);
 
   // A tail must not start without the first page.

@@ -1,23 +1,39 @@
-import { Producer } from "@malachilog/client";
+import { type ConsumerRecord, Producer, type ProducerRecord } from "@malachilog/client";
 import type { ReactNode } from "react";
 import { patientClient } from "../api/client";
 import { parsePairs } from "../lib/pairs";
 import { ActionForm } from "../ui/Dialog";
-import { Field, TextField } from "../ui/elements";
+import { Field, Notice, TextField } from "../ui/elements";
 
 /** Dispatched on the window when this page has stored a record. */
 export const producedEvent = "malachi-produced";
+
+/** Stores a record, and returns the confirmation. */
+async function produce(topic: string, record: ProducerRecord): Promise<ReactNode> {
+  const producer = new Producer(patientClient, topic);
+  await producer.enqueue(record);
+  await producer.close({ signal: AbortSignal.timeout(20_000) });
+  dispatchEvent(new Event(producedEvent));
+  return <Notice tone="good">The record was stored in {topic}.</Notice>;
+}
+
+export function ProduceAgain({ topic, record }: { topic: string; record: ConsumerRecord }): ReactNode {
+  const { key, value, headers } = record;
+  return (
+    <ActionForm submit="Produce" action={(field) => produce(field("topic").trim(), { key, value, headers })}>
+      <p>This appends a record with exactly the same key, value and headers, and a new time and ID.</p>
+      <TextField label="Topic" name="topic" defaultValue={topic} required autoFocus />
+    </ActionForm>
+  );
+}
 
 export function Produce({ topic }: { topic: string }): ReactNode {
   return (
     <ActionForm
       submit="Produce"
-      action={async (field) => {
+      action={(field) => {
         const headers = parsePairs(field("headers")).map(([key, value]) => ({ key, value }));
-        const producer = new Producer(patientClient, topic);
-        await producer.enqueue({ key: field("key") || undefined, value: field("value"), headers });
-        await producer.close({ signal: AbortSignal.timeout(20_000) });
-        dispatchEvent(new Event(producedEvent));
+        return produce(topic, { key: field("key") || undefined, value: field("value"), headers });
       }}
     >
       <TextField label="Key" name="key" hint="Optional. Records with the same key keep their order." />

@@ -1,46 +1,113 @@
 import type { ConsumerRecord } from "@malachilog/client";
-import { Download } from "lucide-react";
+import { useQuery } from "@tanstack/react-query";
+import { ChevronDown, ChevronUp, Download } from "lucide-react";
 import { type ReactNode, useMemo, useState } from "react";
+import { Link } from "wouter";
+import { useCaller } from "../api/caller";
 import { download } from "../lib/download";
 import { formatBytes, formatTime, visible } from "../lib/format";
+import { setParams } from "../lib/location";
 import { Dialog } from "../ui/Dialog";
-import { Choice, Code, Facts, Notice } from "../ui/elements";
-import { decodeText, hexDump, indentJson, isJson, lenient, preview } from "./payload";
+import { Choice, Code, Empty, Facts, Notice } from "../ui/elements";
+import { Loaded } from "../ui/Loaded";
+import { CopyButton } from "./CopyButton";
+import { toJsonLine } from "./export";
+import { printKey } from "./filter";
+import { decodeReadable, decodeText, hexDump, indentJson, isJson, lenient, preview } from "./payload";
+import { ProduceAgain } from "./Produce";
+import { findRecord, recordsPath, referenceOf } from "./read";
+import { formatZone } from "./time";
 
 /** More than this would make the layout slow. */
 const shownBytes = 32 << 10;
 
 type View = "JSON" | "Text" | "Hex";
 
-export function RecordDialog({ record, onClose }: { record: ConsumerRecord; onClose: () => void }): ReactNode {
-  const mono = (bytes: Uint8Array): ReactNode => <span className="mono">{preview(bytes, 1024)}</span>;
+export function openRecord(record: ConsumerRecord): void {
+  setParams({ record: referenceOf(record) });
+}
+
+/** Shows the record that the URL names. It reads the record unless it is one of the rows. */
+export function RecordDialog(props: { topic: string; reference: string; rows: readonly ConsumerRecord[] }): ReactNode {
+  const { topic, reference, rows } = props;
+  const caller = useCaller();
+  const [producing, setProducing] = useState(false);
+  const index = rows.findIndex((row) => referenceOf(row) === reference);
+  const query = useQuery<ConsumerRecord | null>({
+    queryKey: ["record", topic, reference],
+    queryFn: ({ signal }) => findRecord(topic, reference, signal),
+    initialData: () => rows[index],
+    staleTime: "static",
+    refetchInterval: false,
+    gcTime: 0,
+  });
+  const step = (label: string, icon: ReactNode, to: ConsumerRecord | undefined): ReactNode =>
+    index >= 0 && (
+      <button className="icon" aria-label={label} title={label} disabled={!to} onClick={() => to && openRecord(to)}>
+        {icon}
+      </button>
+    );
+  const link = (): string => new URL(`#${recordsPath(topic, { record: reference })}`, location.href).href;
   return (
-    <Dialog title="Record" wide onClose={onClose}>
-      <div className="form">
-        <Facts
-          rows={[
-            ["Key", record.key ? mono(record.key) : <span className="unknown">none</span>],
-            ["Appended", formatTime(record.appendTime, 23)],
-            ["Producer time", formatTime(record.time, 23)],
-            ["ID", <span className="mono">{record.id}</span>],
-          ]}
-        />
-        {record.headers.length > 0 && (
-          <section aria-label="Headers">
-            <h3>Headers</h3>
-            <Facts rows={record.headers.map((h) => [visible(h.key), mono(h.value)])} />
-          </section>
-        )}
-        <Value bytes={record.value} />
-      </div>
+    <Dialog title={producing ? "Produce again" : "Record"} wide={!producing} onClose={() => setParams({ record: "" })}>
+      <Loaded query={query}>
+        {(record) =>
+          !record ? (
+            <Empty title="This record was not found">It has expired or was deleted, or the link is incomplete.</Empty>
+          ) : producing ? (
+            <ProduceAgain topic={topic} record={record} />
+          ) : (
+            <div className="form">
+              <div className="row">
+                {step("Previous record", <ChevronUp />, rows[index - 1])}
+                {step("Next record", <ChevronDown />, rows[index + 1])}
+                <CopyButton label="Copy link" text={link} />
+                <CopyButton label="Copy record" text={() => toJsonLine(record)} />
+                {caller.can("write") && <button onClick={() => setProducing(true)}>Produce again</button>}
+              </div>
+              <Contents key={reference} topic={topic} record={record} />
+            </div>
+          )
+        }
+      </Loaded>
     </Dialog>
+  );
+}
+
+function Contents({ topic, record }: { topic: string; record: ConsumerRecord }): ReactNode {
+  const mono = (bytes: Uint8Array): ReactNode => <span className="mono">{preview(bytes, 1024)}</span>;
+  const zoned = (time: Date): string => `${formatTime(time, 23)} ${formatZone(time)}`;
+  return (
+    <>
+      <Facts
+        rows={[
+          ["Key", record.key ? mono(record.key) : <span className="unknown">none</span>],
+          [
+            "History",
+            record.key && <Link href={recordsPath(topic, { key: printKey(record.key) })}>Records with this key</Link>,
+          ],
+          ["Appended", zoned(record.appendTime)],
+          ["Producer time", zoned(record.time)],
+          ["ID", <span className="mono">{record.id}</span>],
+        ]}
+      />
+      {record.headers.length > 0 && (
+        <section aria-label="Headers">
+          <h3>Headers</h3>
+          <Facts rows={record.headers.map((h) => [visible(h.key), mono(h.value)])} />
+        </section>
+      )}
+      <Value bytes={record.value} />
+    </>
   );
 }
 
 function Value({ bytes }: { bytes: Uint8Array }): ReactNode {
   const text = useMemo(() => decodeText(bytes), [bytes]);
   const views = useMemo((): View[] => (isJson(text) ? ["JSON", "Text", "Hex"] : ["Text", "Hex"]), [text]);
-  const [view, setView] = useState(text === undefined ? "Hex" : views[0]);
+  const [view, setView] = useState(() =>
+    (text ?? decodeReadable(bytes.subarray(0, shownBytes))) === undefined ? "Hex" : views[0],
+  );
   const [content, complete] = useMemo((): [ReactNode, boolean] => {
     if (view === "JSON") {
       const { tokens, complete } = indentJson(text ?? "", shownBytes);
@@ -70,6 +137,7 @@ function Value({ bytes }: { bytes: Uint8Array }): ReactNode {
           Value <small>{formatBytes(bytes.length)}</small>
         </h3>
         <Choice label="View" options={views} value={view} onChange={setView} />
+        {text !== undefined && <CopyButton label="Copy value" text={() => text} />}
         <button
           className="icon"
           aria-label="Download the value"

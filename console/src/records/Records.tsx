@@ -1,46 +1,49 @@
 import { useVirtualizer } from "@tanstack/react-virtual";
-import { Download, Pause, Play, RefreshCw } from "lucide-react";
-import { memo, type ReactNode, useEffect, useRef, useState } from "react";
+import { memo, type ReactNode, useEffect, useMemo, useRef, useState } from "react";
 import { download } from "../lib/download";
-import { formatBytes, formatCount, formatTime, plural } from "../lib/format";
+import { formatBytes, formatTime, plural } from "../lib/format";
 import { setParams, useParam } from "../lib/location";
 import { FirstRecord } from "../topics/FirstRecord";
 import { Badge, Card, Empty, Notice } from "../ui/elements";
 import { Failure, Loading } from "../ui/Loaded";
-import { SearchBox } from "../ui/Table";
 import { toJsonLine } from "./export";
-import { Feed, type FeedState, type Row } from "./feed";
+import { Feed, type FeedState, initialState, type Query, type Row } from "./feed";
+import { compileSearch } from "./filter";
 import { preview } from "./payload";
 import { producedEvent } from "./Produce";
-import { RecordDialog } from "./RecordDialog";
+import { openRecord, RecordDialog } from "./RecordDialog";
+import { formatZone, parseTime } from "./time";
+import { Toolbar } from "./Toolbar";
 import "./records.css";
 
-/** Returns undefined unless the text is a time that brokers accept. */
-function parseTime(text: string): Date | undefined {
-  const time = new Date(text);
-  return time.getTime() > 0 && time.getFullYear() <= 2200 ? time : undefined;
+function useUrlQuery(topic: string): Query {
+  const [from, until] = [useParam("from"), useParam("until")];
+  const [key, text, header] = [useParam("key"), useParam("q"), useParam("header")];
+  return useMemo(
+    () => ({
+      topic,
+      forwards: from !== "",
+      time: parseTime(from || until),
+      search: compileSearch({ key, text, header }),
+    }),
+    [topic, from, until, key, text, header],
+  );
 }
 
-/** Runs the feed that the URL describes. `reload` starts it again. */
-function useFeed(topic: string): { state: FeedState | undefined; feed: Feed | undefined; reload: () => void } {
-  const [until, key, text, live] = [useParam("until"), useParam("key"), useParam("q"), useParam("live")];
-  const [feed, setFeed] = useState<Feed>();
-  const [state, setState] = useState<FeedState>();
+/** Runs the feed of a query. `reload` starts it again. */
+function useFeed(query: Query, live: boolean): { state: FeedState; feed: Feed | undefined; reload: () => void } {
+  const [latest, setLatest] = useState<{ query: Query; feed: Feed; state: FeedState }>();
   const [reloads, setReloads] = useState(0);
   useEffect(() => {
     const stop = new AbortController();
-    const query = { topic, key, text, until: parseTime(until) };
-    const created = new Feed(query, stop.signal, setState);
-    const start = (): void => {
-      setFeed(created);
-      created.loadOlder();
-    };
-    const timer = setTimeout(start, key || text ? 250 : 0); // waits for the next keystroke
+    const feed: Feed = new Feed(query, stop.signal, (state) => setLatest({ query, feed, state }));
+    const timer = setTimeout(() => feed.loadMore(), query.search ? 250 : 0); // waits for the next keystroke
     return () => {
       clearTimeout(timer);
       stop.abort();
     };
-  }, [topic, until, key, text, reloads]);
+  }, [query, reloads]);
+  const { feed, state } = latest?.query === query ? latest : { feed: undefined, state: initialState };
   useEffect(() => {
     const stop = new AbortController();
     if (live) feed?.tail(stop.signal);
@@ -51,86 +54,73 @@ function useFeed(topic: string): { state: FeedState | undefined; feed: Feed | un
 }
 
 export function Records({ topic }: { topic: string }): ReactNode {
-  const [until, live] = [parseTime(useParam("until")), useParam("live") !== ""];
-  const filtered = useParam("key") + useParam("q") !== "";
-  const { state, feed, reload } = useFeed(topic);
-  const [selected, setSelected] = useState<Row>();
-  const rows = state?.rows ?? [];
-  const jump = (local: string): void => setParams({ until: parseTime(local)?.toISOString() ?? "", live: "" });
+  const query = useUrlQuery(topic);
+  const { forwards, search } = query;
+  const [live, selected] = [useParam("live") !== "" && !forwards, useParam("record")];
+  const { state, feed, reload } = useFeed(query, live);
+  const { rows, loading } = state;
+  const isTopicEmpty = state.complete && rows.length + state.droppedOlder === 0 && !search && !query.time;
+  useEffect(() => {
+    if (isTopicEmpty) setParams({ live: "1", from: "" }); // so that the first records appear
+  }, [isTopicEmpty]);
+  const save = (): void => download(`${topic}.jsonl`, (forwards ? rows : rows.toReversed()).map(toJsonLine));
+  // Older records would not adjoin the list once a tail has dropped some.
+  const canLoad = !state.complete && !live && (forwards || state.droppedOlder === 0);
+  const order = !forwards ? "newest first" : search?.filter.key ? "oldest first" : "oldest first in each range";
   return (
     <Card>
-      <div className="card-head toolbar">
-        <button className={live ? "" : "accent"} onClick={() => setParams({ live: live ? "" : "1", until: "" })}>
-          {live ? <Pause /> : <Play />} {live ? "Pause" : "Live tail"}
-        </button>
-        <SearchBox param="key" label="Filter by key" />
-        <SearchBox param="q" label="Filter by text" />
-        <TimeInput value={until ? formatTime(until).replace(" ", "T") : ""} onChange={jump} />
-        <button className="icon" aria-label="Reload" title="Reload" onClick={reload}>
-          <RefreshCw />
-        </button>
-        <button
-          className="icon"
-          aria-label="Download as JSON Lines"
-          title="Download as JSON Lines"
-          disabled={rows.length === 0}
-          onClick={() => download(`${topic}.jsonl`, rows.map(toJsonLine).reverse())}
-        >
-          <Download />
-        </button>
-      </div>
-      {state?.error !== undefined && <Failure error={state.error} onRetry={reload} />}
-      {state && <Losses state={state} />}
+      <Toolbar query={query} live={live} onReload={reload} onDownload={rows.length > 0 ? save : undefined} />
+      {state.error !== undefined && <Failure error={state.error} onRetry={reload} />}
+      <Losses state={state} />
       {rows.length > 0 ? (
-        <RecordList
-          rows={rows}
-          onSelect={setSelected}
-          onScrollAway={() => live && setParams({ live: "" })}
-          live={live}
-        />
-      ) : !state || state.loading ? (
-        <Loading />
-      ) : state.error ? null : filtered || until || state.hasOlder || state.searched > 0 ? (
-        <Empty
-          title={filtered ? "No record matches" : until ? "No records up to this time" : "Waiting for new records"}
-        />
-      ) : (
+        <RecordList rows={rows} onScrollAway={() => live && setParams({ live: "" })} live={live} />
+      ) : isTopicEmpty ? (
         <FirstRecord topic={topic} />
+      ) : (
+        state.error === undefined && <NoRows query={query} state={state} live={live} />
       )}
       <div className="card-foot">
         <span>
-          {live && !state?.error && <Badge tone="good">live</Badge>} {plural(rows.length, "record")}, newest first
-          {filtered && state && `; searched ${formatCount(state.searched)}`}
+          {live && !state.error && <Badge tone="good">live</Badge>} {plural(rows.length, "record")}, {order}
+          {search && describeProgress(query, state)}
         </span>
-        {state?.hasOlder && !live && (
-          <button disabled={state.loading} onClick={() => feed?.loadOlder()}>
-            {filtered ? "Search older" : "Load older"}
-          </button>
-        )}
+        {canLoad &&
+          (loading && search ? (
+            <button disabled={!feed} onClick={() => feed?.stop()}>
+              Stop
+            </button>
+          ) : (
+            <button disabled={loading} onClick={() => feed?.loadMore()}>
+              {search ? "Search" : "Load"} {forwards ? "newer" : "older"}
+            </button>
+          ))}
       </div>
-      {selected && <RecordDialog record={selected} onClose={() => setSelected(undefined)} />}
+      {selected && <RecordDialog topic={topic} reference={selected} rows={rows} />}
     </Card>
   );
 }
 
-/** Keeps what is being typed while it is not yet a complete time. */
-function TimeInput({ value, onChange }: { value: string; onChange: (value: string) => void }): ReactNode {
-  const input = useRef<HTMLInputElement>(null);
-  useEffect(() => {
-    if (input.current && document.activeElement !== input.current) input.current.value = value;
-  }, [value]);
-  return (
-    <label className="inline">
-      Jump to
-      <input
-        ref={input}
-        type="datetime-local"
-        step={1}
-        min="1970-01-02T00:00"
-        max="2200-01-01T00:00"
-        onChange={({ target }) => target.validity.valid && onChange(target.value)}
-      />
-    </label>
+function describeProgress({ forwards }: Query, { complete, scannedBytes, scannedTo }: FeedState): string {
+  const searched = `; searched ${formatBytes(scannedBytes)}`;
+  if (complete) return `${searched}, ${forwards ? "to the end" : "back to the start"}`;
+  return scannedTo ? `${searched}, back to ${formatTime(scannedTo)} ${formatZone(scannedTo)}` : `${searched} so far`;
+}
+
+/** Only a read that left nothing out may say that there is no record. */
+function NoRows({ query, state, live }: { query: Query; state: FeedState; live: boolean }): ReactNode {
+  if (state.loading) return query.search ? <Empty title="Searching…" /> : <Loading />;
+  if (!state.complete || state.skippedAhead || state.droppedOlder > 0) {
+    return live || !query.search ? (
+      <Empty title="Waiting for new records" />
+    ) : (
+      <Empty title="The search is incomplete">Records that it has not read may match.</Empty>
+    );
+  }
+  const period = query.time ? ` ${query.forwards ? "after" : "up to"} this time` : "";
+  return query.search ? (
+    <Empty title={`No record matches${period}`}>Searches are case-sensitive.</Empty>
+  ) : (
+    <Empty title={`No records${period}`} />
   );
 }
 
@@ -153,12 +143,7 @@ function Losses({ state }: { state: FeedState }): ReactNode {
 
 const rowHeight = 34;
 
-function RecordList(props: {
-  rows: readonly Row[];
-  live: boolean;
-  onSelect: (row: Row) => void;
-  onScrollAway: () => void;
-}): ReactNode {
+function RecordList(props: { rows: readonly Row[]; live: boolean; onScrollAway: () => void }): ReactNode {
   const scroller = useRef<HTMLDivElement>(null);
   const list = useVirtualizer({
     count: props.rows.length,
@@ -172,12 +157,15 @@ function RecordList(props: {
   return (
     // Scrolling down pauses the tail, which would otherwise move the rows away.
     <div
-      className="records"
+      className={props.rows.some((row) => row.key) ? "records" : "records keyless"}
       ref={scroller}
       onScroll={(event) => event.currentTarget.scrollTop > rowHeight && props.onScrollAway()}
     >
       <div className="record head" aria-hidden>
-        <span>Time</span>
+        <span>
+          <span className="detail">Time in </span>
+          {formatZone(props.rows[list.range?.startIndex ?? 0]?.appendTime ?? new Date())}
+        </span>
         <span>Key</span>
         <span>Value</span>
         <span>Size</span>
@@ -192,7 +180,7 @@ function RecordList(props: {
               aria-setsize={props.rows.length}
               aria-posinset={index + 1}
             >
-              <RecordRow row={row} onSelect={props.onSelect} />
+              <RecordRow row={row} />
             </li>
           );
         })}
@@ -201,10 +189,10 @@ function RecordList(props: {
   );
 }
 
-const RecordRow = memo(function RecordRow({ row, onSelect }: { row: Row; onSelect: (row: Row) => void }): ReactNode {
+const RecordRow = memo(function RecordRow({ row }: { row: Row }): ReactNode {
   const time = formatTime(row.appendTime, 23);
   return (
-    <button className="record" onClick={() => onSelect(row)}>
+    <button className="record" onClick={() => openRecord(row)}>
       <span className="muted">
         <span className="detail">{time.slice(0, 11)}</span>
         {time.slice(11, 19)}

@@ -1,16 +1,19 @@
-import { timestampDate, timestampFromDate } from "@bufbuild/protobuf/wkt";
-import { Consumer, type ConsumerRecord, type Gap, MalachiError } from "@malachilog/client";
-import { Encoding, type Payload } from "@malachilog/client/v1/common_pb";
-import type { FetchedRecord } from "@malachilog/client/v1/fetch_pb";
+import { timestampDate } from "@bufbuild/protobuf/wkt";
+import { type ConsumerRecord, FetchService, MalachiError } from "@malachilog/client";
+import { Encoding } from "@malachilog/client/v1/common_pb";
+import type { FetchResponse, ReadLastResponse } from "@malachilog/client/v1/fetch_pb";
 import { fetcher, patientClient } from "../api/client";
-import { lenient } from "./payload";
+import type { Search } from "./filter";
+import { decodeRecord, getCursor, readBetween, sleep } from "./read";
 
 /** What the page keeps in memory. */
 export const maxRows = 5000;
 const maxBytes = 32 << 20;
-/** One request for older records ends when it has found enough, or has searched this much. */
-const [wantedRows, wantedBytes, searchRecords, searchBytes] = [100, 8 << 20, 20_000, 64 << 20];
-const tailPage = { maxRecords: 2000, maxBytes: 2 << 20 };
+/** A request for more records ends when it has found this much. */
+const [wantedRows, wantedBytes] = [100, 8 << 20];
+/** The page size once the browser has had to discard records that do not match. */
+const siftedRecords = 1000;
+const tailPage = { maxRecords: 2000, maxBytes: 2 << 20, waitMs: 2000, encoding: Encoding.DATA };
 /** The tail reads at most this often while it keeps up, which also limits rendering. */
 const tailIntervalMs = 200;
 /** After this long with only full pages, the tail skips to the end of the topic. */
@@ -19,11 +22,10 @@ const retryMs = 2000;
 
 export interface Query {
   topic: string;
-  /** Show records up to this append time instead of the newest. */
-  until: Date | undefined;
-  /** Case-insensitive parts of the key, and of the key, value or headers. */
-  key: string;
-  text: string;
+  forwards: boolean;
+  /** The append time at which to start, instead of an end of the topic. */
+  time: Date | undefined;
+  search: Search | undefined;
 }
 
 export interface Row extends ConsumerRecord {
@@ -33,12 +35,15 @@ export interface Row extends ConsumerRecord {
 }
 
 export interface FeedState {
-  /** Newest first. */
+  /** In the direction of the query. */
   rows: readonly Row[];
   loading: boolean;
   error?: unknown;
-  hasOlder: boolean;
-  searched: number;
+  /** The broker has confirmed that there is nothing more in the direction of the query. */
+  complete: boolean;
+  scannedBytes: number;
+  /** The append time that a backward search has reached. */
+  scannedTo?: Date | undefined;
   /** Rows that were discarded to bound the memory, at the older and the newer end. */
   droppedOlder: number;
   droppedNewer: number;
@@ -48,41 +53,55 @@ export interface FeedState {
   gaps: number;
 }
 
-/** A bounded window on a topic's records, which grows backwards on request and forwards while live. */
+export const initialState: FeedState = {
+  rows: [],
+  loading: true,
+  complete: false,
+  scannedBytes: 0,
+  droppedOlder: 0,
+  droppedNewer: 0,
+  skippedAhead: false,
+  gaps: 0,
+};
+
+/** A bounded window on a topic's records, which grows on request, and at the newer end while live. */
 export class Feed {
-  state: FeedState = {
-    rows: [],
-    loading: true,
-    hasOlder: false,
-    searched: 0,
-    droppedOlder: 0,
-    droppedNewer: 0,
-    skippedAhead: false,
-    gaps: 0,
-  };
+  state = initialState;
   readonly #query: Query;
   readonly #signal: AbortSignal;
   readonly #onChange: (state: FeedState) => void;
   #serial = 0;
+  #pageRecords = wantedRows;
   /** The cursors before the oldest and after the newest record that was read. */
   #start: string | undefined;
   #end: string | undefined;
   /** Reads are queued, so that a tail starts where the first page ends. */
   #reading = Promise.resolve();
+  #loading = new AbortController();
+  #tailing: AbortSignal | undefined;
 
   constructor(query: Query, signal: AbortSignal, onChange: (state: FeedState) => void) {
-    this.#query = { ...query, key: query.key.toLowerCase(), text: query.text.toLowerCase() };
+    this.#query = query;
     this.#signal = signal;
     this.#onChange = onChange;
   }
 
-  loadOlder(): void {
+  /** Reads until it has enough rows, reaches an end of the topic, or is stopped. */
+  loadMore(): void {
+    this.#loading = new AbortController();
+    const signal = AbortSignal.any([this.#loading.signal, this.#signal]);
     this.#update({ loading: true, error: undefined });
-    this.#enqueue(this.#signal, () => this.#retryOlder().finally(() => this.#update({ loading: false })));
+    this.#enqueue(signal, () => this.#load(signal).finally(() => this.#update({ loading: false })));
+  }
+
+  stop(): void {
+    this.#loading.abort();
   }
 
   /** Adds new records until the signal is aborted. A later call continues where this one stopped. */
   tail(signal: AbortSignal): void {
+    this.#tailing = signal;
+    if (this.#end === undefined && this.#loading.signal.aborted) this.loadMore(); // stopped before its first page
     this.#enqueue(signal, () => this.#follow(AbortSignal.any([signal, this.#signal])));
   }
 
@@ -92,86 +111,87 @@ export class Feed {
     });
   }
 
-  /** Shows a temporary failure, and reads on when it has passed. */
-  async #retryOlder(): Promise<void> {
+  /** Shows a temporary failure, and continues when it has passed. */
+  async #load(signal: AbortSignal): Promise<void> {
+    const { forwards, search } = this.#query;
+    const dropped = forwards ? "droppedOlder" : "droppedNewer";
+    const found: Row[] = [];
     for (;;) {
       try {
-        await this.#readOlder();
+        for await (const matches of forwards ? this.#readNewer(signal) : this.#readOlder(signal)) {
+          found.push(...matches);
+          const all = [...this.state.rows, ...matches];
+          const rows = fit(all.toReversed()).reverse();
+          this.#update({ rows, [dropped]: this.state[dropped] + all.length - rows.length, error: undefined });
+          if (found.length >= wantedRows || sizeOf(found) >= wantedBytes) break;
+          if (search && this.#tailing?.aborted === false) break; // a tail must not wait for a long search
+        }
         return;
       } catch (error) {
-        if (!(error instanceof MalachiError && error.temporary)) throw error;
+        if (signal.aborted || !(error instanceof MalachiError && error.temporary)) throw error;
         this.#update({ error });
-        await new Promise((resolve) => setTimeout(resolve, retryMs));
+        await sleep(retryMs);
       }
     }
   }
 
-  async #readOlder(): Promise<void> {
-    const { topic, until, key, text } = this.#query;
-    const options = { signal: this.#signal };
-    if (until && this.#start === undefined) {
-      const time = timestampFromDate(new Date(until.getTime() + 1000)); // includes that second
-      this.#start = (await fetcher.getCursor({ topic, start: { at: { case: "time", value: time } } }, options)).cursor;
-    }
-    const found: Row[] = [];
-    const read = { records: 0, bytes: 0, calls: 0 };
-    const isEnough = (): boolean =>
-      found.length >= wantedRows ||
-      sizeOf(found) >= wantedBytes ||
-      read.records >= searchRecords ||
-      read.bytes >= searchBytes ||
-      read.calls >= 100;
-    do {
-      const request = { topic, before: this.#start, count: key || text ? 1000 : wantedRows, encoding: Encoding.DATA };
-      const page = await fetcher.readLast(request, options);
+  async *#readOlder(signal: AbortSignal): AsyncGenerator<Row[], void> {
+    const { topic, time, search } = this.#query;
+    if (time) this.#start ??= await getCursor(topic, time.getTime() + 1000, signal); // includes that second
+    while (!this.state.complete) {
+      const request = { topic, before: this.#start, count: this.#pageRecords, filter: search?.filter };
+      const page = await fetcher.readLast({ ...request, encoding: Encoding.DATA }, { signal });
       [this.#start, this.#end] = [page.startCursor, this.#end ?? page.cursor];
-      const records = page.records.map(decodeRecord);
-      const matches = this.#select(records, page.gaps);
-      found.push(...matches);
-      read.records += records.length;
-      read.bytes += records.reduce((sum, r) => sum + r.value.length, 0);
-      read.calls++;
-      const all = [...this.state.rows, ...matches];
-      const rows = fit(all.toReversed()).reverse();
-      const droppedNewer = this.state.droppedNewer + all.length - rows.length;
-      this.#update({ rows, hasOlder: page.hasOlder, droppedNewer, error: undefined });
-    } while (this.state.hasOlder && !isEnough());
+      const reached = page.scannedTo ?? page.records[0]?.appendTime;
+      const scannedTo = reached ? timestampDate(reached) : this.state.scannedTo;
+      this.state = { ...this.state, complete: !page.hasOlder, scannedTo };
+      yield this.#select(page).reverse();
+    }
+  }
+
+  async *#readNewer(signal: AbortSignal): AsyncGenerator<Row[], void> {
+    const { topic, time, search } = this.#query;
+    this.#end ??= await getCursor(topic, time?.getTime() ?? "earliest", signal);
+    const end = await getCursor(topic, "latest", signal);
+    const request = { topic, cursor: this.#end, end, maxRecords: this.#pageRecords, filter: search?.filter };
+    for await (const page of readBetween(request, signal)) {
+      this.#end = page.cursor;
+      this.state = { ...this.state, complete: page.atTail === true };
+      yield this.#select(page, sortByTime(page.records.map(decodeRecord)));
+    }
   }
 
   async #follow(signal: AbortSignal): Promise<void> {
-    if (this.#end === undefined && !this.state.skippedAhead) return; // the first page failed, and its error stays
-    if (this.state.droppedNewer > 0) this.#update({ rows: [], droppedNewer: 0, hasOlder: false }); // no hole in the list
-    for (;;) {
-      const onGap = (): void => this.#update({ gaps: this.state.gaps + 1 });
-      const consumer = new Consumer(patientClient, this.#query.topic, {
-        ...tailPage,
-        from: "latest",
-        cursor: this.#end,
-        signal,
-        onGap,
-      });
-      let behindSince: number | undefined;
-      for await (const { records, cursor } of consumer.pages()) {
-        this.#end = cursor;
-        // A page has no order between keys. The sort is stable, so it keeps the order of each key.
-        const inOrder = records.toSorted((a, b) => a.appendTime.getTime() - b.appendTime.getTime());
-        const all = [...this.#select(inOrder, []), ...this.state.rows];
-        const rows = fit(all);
-        const droppedOlder = this.state.droppedOlder + all.length - rows.length;
-        this.#update({ rows, droppedOlder, hasOlder: this.state.hasOlder && droppedOlder === 0, error: undefined });
-        const bytes = records.reduce((sum, r) => sum + r.value.length, 0);
-        const isFull = records.length >= tailPage.maxRecords || bytes >= tailPage.maxBytes / 2;
-        behindSince = isFull ? (behindSince ?? performance.now()) : undefined;
-        if (
-          behindSince !== undefined &&
-          performance.now() - behindSince > maxBehindMs &&
-          (await this.#isFarBehind(inOrder, signal))
-        )
-          break;
-        await new Promise((resolve) => setTimeout(resolve, isFull ? 0 : tailIntervalMs));
+    if (this.#end === undefined) return; // the first page failed, and its error stays
+    if (this.state.droppedNewer > 0) {
+      // The list must not have a hole.
+      this.#update({ rows: [], droppedNewer: 0, droppedOlder: this.state.rows.length + this.state.droppedNewer });
+    }
+    const { topic, search } = this.#query;
+    const patient = patientClient.service(FetchService);
+    for (let behindSince: number | undefined; ;) {
+      const page: FetchResponse = await patient.fetch(
+        { ...tailPage, topic, cursor: this.#end, filter: search?.filter },
+        { signal },
+      );
+      this.#end = page.cursor;
+      const records = sortByTime(page.records.map(decodeRecord));
+      const all = [...this.#select(page, records).reverse(), ...this.state.rows];
+      const rows = fit(all);
+      this.#update({ rows, droppedOlder: this.state.droppedOlder + all.length - rows.length, error: undefined });
+      const isFull = records.length >= tailPage.maxRecords || valueBytesOf(records) >= tailPage.maxBytes / 2;
+      behindSince = isFull ? (behindSince ?? performance.now()) : undefined;
+      if (
+        behindSince !== undefined &&
+        performance.now() - behindSince > maxBehindMs &&
+        (await this.#isFarBehind(records, signal))
+      ) {
+        this.#end = (
+          await patient.getCursor({ topic, start: { at: { case: "latest", value: true } } }, { signal })
+        ).cursor;
+        this.#update({ skippedAhead: true });
       }
-      this.#end = undefined;
-      this.#update({ skippedAhead: true });
+      await sleep(isFull ? 0 : tailIntervalMs);
     }
   }
 
@@ -184,18 +204,14 @@ export class Feed {
     );
   }
 
-  /** Filters records, and returns them newest first. */
-  #select(records: readonly ConsumerRecord[], gaps: readonly Gap[]): Row[] {
-    const { key, text } = this.#query;
-    const has = (bytes: Uint8Array | undefined, part: string): boolean =>
-      lenient.decode(bytes).toLowerCase().includes(part);
-    const hasText = (r: ConsumerRecord): boolean =>
-      has(r.value, text) ||
-      has(r.key, text) ||
-      r.headers.some((h) => h.key.toLowerCase().includes(text) || has(h.value, text));
-    const matches = records.filter((r) => (!key || has(r.key, key)) && (!text || hasText(r)));
-    this.state = { ...this.state, searched: this.state.searched + records.length, gaps: this.state.gaps + gaps.length };
-    return matches.reverse().map((r) => toRow(r, this.#serial++, matches.length < records.length));
+  /** Accounts for a page, and returns its matches. */
+  #select(page: FetchResponse | ReadLastResponse, records = page.records.map(decodeRecord)): Row[] {
+    const matches = records.filter((r) => this.#query.search?.matches(r, page.scannedBytes !== undefined) ?? true);
+    const sifted = matches.length < records.length;
+    if (sifted) this.#pageRecords = siftedRecords;
+    const scannedBytes = this.state.scannedBytes + Number(page.scannedBytes ?? valueBytesOf(records));
+    this.state = { ...this.state, scannedBytes, gaps: this.state.gaps + page.gaps.length };
+    return matches.map((r) => toRow(r, this.#serial++, sifted));
   }
 
   #update(change: Partial<FeedState>): void {
@@ -216,6 +232,15 @@ function toRow(record: ConsumerRecord, serial: number, copy: boolean): Row {
   return { ...record, key: key?.slice(), value: value.slice(), headers: copied, serial, bytes };
 }
 
+/** A fetched page has no order between keys. The sort is stable, so it keeps the order of each key. */
+function sortByTime(records: ConsumerRecord[]): ConsumerRecord[] {
+  return records.sort((a, b) => a.appendTime.getTime() - b.appendTime.getTime());
+}
+
+function valueBytesOf(records: readonly ConsumerRecord[]): number {
+  return records.reduce((sum, r) => sum + r.value.length, 0);
+}
+
 function sizeOf(rows: readonly Row[]): number {
   return rows.reduce((sum, row) => sum + row.bytes, 0);
 }
@@ -225,17 +250,4 @@ function fit(rows: Row[]): Row[] {
   let bytes = 0;
   const over = rows.findIndex((row, i) => (bytes += row.bytes) > maxBytes || i === maxRows);
   return over < 0 ? rows : rows.slice(0, over);
-}
-
-function decodeRecord(r: FetchedRecord): ConsumerRecord {
-  const bytes = (p: Payload | undefined): Uint8Array | undefined =>
-    p?.form.case === "data" ? p.form.value : undefined;
-  return {
-    id: r.id,
-    key: bytes(r.key),
-    value: bytes(r.value) ?? new Uint8Array(),
-    headers: r.headers.map((h) => ({ key: h.key, value: bytes(h.value) ?? new Uint8Array() })),
-    time: r.time ? timestampDate(r.time) : new Date(0),
-    appendTime: r.appendTime ? timestampDate(r.appendTime) : new Date(0),
-  };
 }

@@ -13,7 +13,16 @@ export function decodeText(bytes: Uint8Array): string | undefined {
   }
 }
 
-function toHex(bytes: Uint8Array): string {
+/** Like decodeText, but it accepts text with some invalid bytes, such as Latin-1, and marks those. */
+export function decodeReadable(bytes: Uint8Array): string | undefined {
+  const valid = decodeText(bytes);
+  if (valid !== undefined) return valid;
+  if (bytes.some((b) => b < 0x20 && !"\t\n\r\x1b".includes(String.fromCharCode(b)))) return undefined;
+  const text = lenient.decode(bytes);
+  return text.replaceAll("\ufffd", "").length >= 0.75 * text.length ? text : undefined;
+}
+
+export function toHex(bytes: Uint8Array): string {
   return Array.from(bytes, (b) => b.toString(16).padStart(2, "0")).join(" ");
 }
 
@@ -21,7 +30,7 @@ function toHex(bytes: Uint8Array): string {
 export function preview(bytes: Uint8Array, limit = 300): string {
   let end = Math.min(limit, bytes.length);
   while (end > limit - 4 && ((bytes[end] ?? 0) & 0xc0) === 0x80) end--; // not within a character
-  const text = decodeText(bytes.subarray(0, end));
+  const text = decodeReadable(bytes.subarray(0, end));
   if (text === undefined) return `0x ${toHex(bytes.subarray(0, limit / 4))}${bytes.length > limit / 4 ? "…" : ""}`;
   return visible(text) + (end < bytes.length ? "…" : "");
 }
@@ -56,7 +65,8 @@ export function indentJson(text: string, limit: number): { tokens: Token[]; comp
   let [depth, length] = [0, 0];
   const newline = (): string => `\n${"  ".repeat(Math.min(depth, 40))}`;
   for (const match of text.matchAll(/("[^"\\]*(?:\\.[^"\\]*)*")(\s*:)?|\{\s*\}|\[\s*\]|[{}[\],]|[^\s{}[\],]+/g)) {
-    const [whole, quoted, colon] = match;
+    const [whole, stored, colon] = match;
+    const quoted = stored?.includes("\\") ? JSON.stringify(JSON.parse(stored)) : stored; // only the necessary escapes
     let token: Token;
     if (quoted) token = colon ? ["name", `${quoted}: `] : ["string", quoted];
     else if (whole === ",") token = ["", `,${newline()}`];

@@ -1,0 +1,76 @@
+import { create } from "@bufbuild/protobuf";
+import type { ConsumerRecord } from "@malachilog/client";
+import { type Filter, FilterSchema } from "@malachilog/client/v1/fetch_pb";
+import { visible } from "../lib/format";
+import { decodeText, lenient, toHex } from "./payload";
+
+/** The conditions as typed. An empty one matches every record. */
+export interface Conditions {
+  /** The whole key, a prefix that ends in `*`, or the whole key in hex, such as `0x ff 00`. */
+  key: string;
+  /** A substring of the value. */
+  text: string;
+  /** NAME or NAME=VALUE. */
+  header: string;
+}
+
+export interface Search {
+  filter: Filter;
+  /** Checks what the broker has not. One of version 0.3.0 or earlier checks nothing. */
+  matches: (record: ConsumerRecord, brokerFiltered: boolean) => boolean;
+}
+
+const hexKey = /^0x( [0-9a-f]{2})*$/;
+const encode = (text: string): Uint8Array => new TextEncoder().encode(text);
+
+/** Returns the condition that selects exactly this key. */
+export function printKey(key: Uint8Array): string {
+  const text = decodeText(key);
+  return text && text === visible(text) && !text.endsWith("*") && !hexKey.test(text) ? text : `0x ${toHex(key)}`.trim();
+}
+
+function parseKey(text: string): { key?: Uint8Array; prefix?: Uint8Array } {
+  if (hexKey.test(text)) return { key: Uint8Array.from(text.split(" ").slice(1), (byte) => parseInt(byte, 16)) };
+  if (text.endsWith("*")) return { prefix: encode(text.slice(0, -1)) };
+  return text ? { key: encode(text) } : {};
+}
+
+/** Returns undefined if there is no condition. */
+export function compileSearch({ key: typedKey, text, header }: Conditions): Search | undefined {
+  if (!typedKey && !text && !header) return undefined;
+  const { key, prefix } = parseKey(typedKey);
+  const [name = "", typedValue] = header.split(/=(.*)/s);
+  const value = typedValue === undefined ? undefined : encode(typedValue);
+
+  // Text from the JSON view has spaces that the record may lack. The broker looks for one part
+  // between them, preferably not a field's name, which every record is likely to have.
+  const parts = text.split(/(?<=":)\s+|(?<=[,{[])\s+(?=")/).filter(Boolean);
+  const rank = (part: string): number => (part.endsWith('":') ? 0 : part.length);
+  const [rarest] = parts.toSorted((a, b) => rank(b) - rank(a));
+  const pattern = new RegExp(parts.map((part) => part.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")).join("\\s*"));
+  const hasText = (stored: string): boolean => pattern.test(stored) || pattern.test(unescapeJson(stored));
+
+  const payload = (value: Uint8Array | undefined) => value && ({ form: { case: "data", value } } as const);
+  return {
+    filter: create(FilterSchema, {
+      key: payload(key),
+      keyPrefix: payload(prefix),
+      headers: header ? [{ key: name, value: payload(value) }] : [],
+      ...(rarest && { contains: payload(encode(rarest)), unescapeJson: true }),
+    }),
+    matches: (r, brokerFiltered) =>
+      (brokerFiltered && parts.length <= 1) ||
+      ((!key || equals(r.key, key)) &&
+        (!prefix || equals(r.key?.subarray(0, prefix.length), prefix)) &&
+        (!header || r.headers.some((h) => h.key === name && (!value || equals(h.value, value)))) &&
+        (!text || hasText(lenient.decode(r.value)))),
+  };
+}
+
+function unescapeJson(text: string): string {
+  return text.replace(/\\(u[0-9a-fA-F]{4}|["\\/bfnrt])/g, (sequence) => JSON.parse(`"${sequence}"`) as string);
+}
+
+function equals(bytes: Uint8Array | undefined, wanted: Uint8Array): boolean {
+  return bytes?.length === wanted.length && bytes.every((byte, i) => byte === wanted[i]);
+}
