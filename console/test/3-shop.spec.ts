@@ -165,10 +165,10 @@ test("the storage map shows splits, merges, tiers and groups", async ({ ui, page
 
 test("groups show their lag and stuck members, and a reset is previewed", async ({ ui, page, cluster }) => {
   await ui.open("/groups");
-  await expect(ui.rows("groups").filter({ hasText: "analytics" })).toHaveText(/no members[\d,]{5}.*\d (s|min)/);
+  await expect(ui.rows("groups").filter({ hasText: "analytics" })).toHaveText(/[\d,]{5}.*\d (s|min)no members/);
   await ui.inspect("groups");
   await page.getByRole("link", { name: "billing" }).click();
-  await expect(ui.rows("members")).toHaveText([/billing-\dactive\d/, /billing-\dactive\d/]);
+  await expect(ui.rows("members")).toHaveText([/billing-\dactive#\d/, /billing-\dactive#\d/]);
   await ui.go(`/groups/${topic}/search-index`);
   await expect(async () => {
     await cluster.ensureMember(topic, "search-index", "indexer-1");

@@ -46,7 +46,7 @@ export class Caller {
     return this.canSeePolicies || this.can("consume");
   }
 
-  /** Whether the caller may see a topic's segments and list its groups. */
+  /** Whether the caller may see a topic's segments and all of its groups. */
   canInspect(topic: string): boolean {
     return this.can("view") || this.can("manage", topic);
   }
@@ -61,15 +61,6 @@ export class Caller {
       const [topics, groups] = pattern.split("/");
       return matches(topics, name) && matches(groups, group);
     });
-  }
-
-  /** The groups of a topic that the caller's grants name exactly. */
-  namedGroups(topic: string): string[] {
-    const names = (this.me.grants?.consume ?? []).flatMap((pattern) => {
-      const [topics, group = "*"] = pattern.split("/");
-      return matches(topics, topic) && !group.endsWith("*") ? [group] : [];
-    });
-    return [...new Set(names)];
   }
 }
 

@@ -1,6 +1,5 @@
 import type { DescribeGroupResponse, GroupMemberInfo } from "@malachilog/client/v1/group_pb";
-import { useQuery } from "@tanstack/react-query";
-import type { ReactNode } from "react";
+import { type ReactNode, useState } from "react";
 import { Link } from "wouter";
 import { useCaller } from "../api/caller";
 import { groups, slow } from "../api/client";
@@ -8,24 +7,22 @@ import { formatAge, formatCount, formatSlice, formatTime, plural, visible } from
 import { navigate } from "../lib/location";
 import { Runbook } from "../overview/Runbook";
 import { ActionForm, DialogButton } from "../ui/Dialog";
-import { Badge, Card, Empty, Known, Notice, Page, Stat, Stats } from "../ui/elements";
+import { Badge, Card, Empty, Facts, Known, Notice, Page, Stat, Stats } from "../ui/elements";
 import { dataOf, Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
+import { isStuck, useGroup } from "./describe";
 import { lagMsOf } from "./Groups";
+import { NextRecord } from "./NextRecord";
 import { ResetGroup } from "./ResetGroup";
 
-/** As in `malachi group describe`. */
-const stuckAfterMs = 10_000;
-const isStuck = (member: GroupMemberInfo): boolean => member.stalledMs >= stuckAfterMs;
-const rangeNumber = (id: string): string => id.slice(id.lastIndexOf("-") + 1);
+const trendMs = 60_000;
+/** Each may need a read from the bucket. */
+const maxNextRecords = 8;
+const rangeNumber = (id: string): string => `#${id.slice(id.lastIndexOf("-") + 1)}`;
 
 export function Group({ topic, group }: { topic: string; group: string }): ReactNode {
   const caller = useCaller();
-  const query = useQuery({
-    queryKey: ["group", topic, group],
-    queryFn: ({ signal }) => groups.describeGroup({ topic, group }, { signal }),
-    refetchInterval: 3000,
-  });
+  const query = useGroup(topic, group, 3000);
   const described = dataOf(query);
   const actions = described && (caller.can("manage", topic) || caller.can("consume", topic, group)) && (
     <>
@@ -48,12 +45,54 @@ export function Group({ topic, group }: { topic: string; group: string }): React
   );
   return (
     <Page title={group} parent={["Consumer groups", "/groups"]} actions={actions}>
-      <Loaded query={query}>{(g) => <Description group={g} />}</Loaded>
+      <Loaded query={query}>
+        {(g) => <Description key={`${topic}/${group}`} group={g} time={query.dataUpdatedAt} />}
+      </Loaded>
     </Page>
   );
 }
 
-function Description({ group: g }: { group: DescribeGroupResponse }): ReactNode {
+/** Describes how the lag has changed in the last minute, or since the page was opened. */
+function useLagTrend(lag: bigint | undefined, time: number): string | undefined {
+  const [samples, setSamples] = useState([{ lag, time }]);
+  if (samples.at(-1)?.time !== time) setSamples([...samples.filter((s) => time - s.time <= trendMs), { lag, time }]);
+  const [first] = samples;
+  if (lag === undefined || first?.lag === undefined || first.time === time) return undefined;
+  const [change, period] = [lag - first.lag, formatAge(time - first.time)];
+  if (change === 0n) return `same as ${period} ago`;
+  return change > 0n ? `up ${formatCount(change)} in ${period}` : `down ${formatCount(-change)} in ${period}`;
+}
+
+/** Shows where the group waits: in the ranges of stuck members, or in all if it has no members. */
+function NextRecords({ group: g }: { group: DescribeGroupResponse }): ReactNode {
+  const caller = useCaller();
+  const stuck = new Set(g.members.filter(isStuck).map((m) => m.member));
+  const waiting = g.positions.filter((p) => p.lag && (g.members.length === 0 || stuck.has(p.member)));
+  const [limit, setLimit] = useState(maxNextRecords);
+  if (waiting.length === 0 || !caller.can("read", g.topic)) return null;
+  return (
+    <Card
+      title="First uncommitted records"
+      actions={waiting.length > limit && <button onClick={() => setLimit(limit + maxNextRecords)}>More ranges</button>}
+    >
+      <Facts
+        rows={waiting
+          .slice(0, limit)
+          .map((p) => [`Range ${rangeNumber(p.range)}`, <NextRecord group={g} position={p} />])}
+      />
+    </Card>
+  );
+}
+
+/** The lag in ranges that the group has not reached. Several positions can report the same range. */
+function laterLagOf({ lag, positions }: DescribeGroupResponse): bigint {
+  const byRange = new Map(positions.map((p) => [p.range, p.lag ?? 0n]));
+  return lag === undefined ? 0n : [...byRange.values()].reduce((rest, n) => rest - n, lag);
+}
+
+function Description({ group: g, time }: { group: DescribeGroupResponse; time: number }): ReactNode {
+  const trend = useLagTrend(g.lag, time);
+  const laterLag = laterLagOf(g);
   const stuck = g.members.filter(isStuck).length;
   const nameOf = (id: string): string => visible(g.members.find((m) => m.member === id)?.name || id);
   const rangesOf = (m: GroupMemberInfo): string[] => [
@@ -75,7 +114,7 @@ function Description({ group: g }: { group: DescribeGroupResponse }): ReactNode 
         <Stat label="Topic">
           <Link href={`/topics/${g.topic}`}>{g.topic}</Link>
         </Stat>
-        <Stat label="Lag in records">
+        <Stat label="Lag in records" note={trend}>
           <Known value={g.lag} format={formatCount} />
         </Stat>
         <Stat label="Lag in time">
@@ -83,6 +122,7 @@ function Description({ group: g }: { group: DescribeGroupResponse }): ReactNode 
         </Stat>
         <Stat label="Last commit">{g.commitTime ? formatTime(g.commitTime) : "never"}</Stat>
       </Stats>
+      <NextRecords group={g} />
       <Card title="Members">
         <Table
           name="members"
@@ -132,6 +172,12 @@ function Description({ group: g }: { group: DescribeGroupResponse }): ReactNode 
             },
           ]}
         />
+        {laterLag > 0n && (
+          <div className="card-foot">
+            <span>Later ranges, after a split or merge</span>
+            <span>{formatCount(laterLag)}</span>
+          </div>
+        )}
       </Card>
     </>
   );

@@ -1,60 +1,49 @@
-import { Code } from "@malachilog/client";
 import type { GroupSummary } from "@malachilog/client/v1/group_pb";
 import { useQuery } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { Link } from "wouter";
-import { type Caller, useCaller } from "../api/caller";
 import { groups, listAll } from "../api/client";
-import { hasCode, queryClient, topicsQuery } from "../api/queries";
 import { formatAge, formatCount, formatTime, plural } from "../lib/format";
 import { useParam } from "../lib/location";
 import { Badge, Card, Empty, Known, Page } from "../ui/elements";
 import { Loaded } from "../ui/Loaded";
 import { type Column, SearchBox, Table } from "../ui/Table";
-
-type Row = Pick<GroupSummary, "topic" | "name" | "members" | "lag" | "lagMs" | "commitTime">;
-
-/** Lists the groups that the caller may see, of one topic or of all. */
-async function listGroups(caller: Caller, topic: string, signal: AbortSignal): Promise<Row[]> {
-  if (topic ? caller.canInspect(topic) : caller.can("view")) {
-    return listAll(
-      (page) => groups.listGroups({ topic, page, withLag: true }, { signal }),
-      (r) => r.groups,
-      200,
-    );
-  }
-  const rows: Row[] = [];
-  if (!topic) {
-    const topics = await queryClient.query({ ...topicsQuery, staleTime: 15_000 });
-    for (const { name } of topics) rows.push(...(await listGroups(caller, name, signal)));
-    return rows;
-  }
-  // A consumer may describe its own groups, but not list any.
-  for (const name of caller.namedGroups(topic)) {
-    await groups.describeGroup({ topic, group: name }, { signal }).then(
-      (g) => rows.push({ ...g, name, members: g.members.length }),
-      (error: unknown) => {
-        if (!hasCode(error, Code.NotFound)) throw error;
-      },
-    );
-  }
-  return rows;
-}
+import { isStuck, stuckAfterMs, useGroup } from "./describe";
+import "./groups.css";
 
 /** A group without lag has no oldest uncommitted record, and so no age. */
-export function lagMsOf({ lag, lagMs }: Pick<Row, "lag" | "lagMs">): bigint | undefined {
+export function lagMsOf({ lag, lagMs }: Pick<GroupSummary, "lag" | "lagMs">): bigint | undefined {
   return lag === 0n ? 0n : lagMs;
 }
 
-const columns: Column<Row>[] = [
+/** A summary cannot distinguish a stuck member from a slow one, so this describes the group. */
+function StuckBadge({ group }: { group: GroupSummary }): ReactNode {
+  const { data } = useGroup(group.topic, group.name, 10_000);
+  return data?.members.some(isStuck) && <Badge tone="bad">stuck</Badge>;
+}
+
+const columns: Column<GroupSummary>[] = [
   {
     header: "Group",
     sort: (g) => g.name,
     cell: (g) => (
       <div className="name">
-        <Link href={`/groups/${g.topic}/${g.name}`}>{g.name}</Link>
+        <Link href={`/groups/${g.topic}/${g.name}`}>{g.name}</Link>{" "}
+        {g.members > 0 && (g.lagMs ?? 0) >= stuckAfterMs && <StuckBadge group={g} />}
       </div>
     ),
+  },
+  {
+    header: "Lag in records",
+    numeric: true,
+    sort: (g) => g.lag,
+    cell: (g) => <Known value={g.lag} format={formatCount} />,
+  },
+  { header: "Lag in time", numeric: true, sort: lagMsOf, cell: (g) => <Known value={lagMsOf(g)} format={formatAge} /> },
+  {
+    header: "Members",
+    sort: (g) => g.members,
+    cell: (g) => (g.members > 0 ? plural(g.members, "member") : <span className="muted">no members</span>),
   },
   {
     header: "Topic",
@@ -65,22 +54,6 @@ const columns: Column<Row>[] = [
       </Link>
     ),
   },
-  {
-    header: "Members",
-    sort: (g) => g.members,
-    cell: (g) => (
-      <Badge tone={g.members > 0 ? "good" : "neutral"}>
-        {g.members > 0 ? plural(g.members, "member") : "no members"}
-      </Badge>
-    ),
-  },
-  {
-    header: "Lag in records",
-    numeric: true,
-    sort: (g) => g.lag,
-    cell: (g) => <Known value={g.lag} format={formatCount} />,
-  },
-  { header: "Lag in time", numeric: true, sort: lagMsOf, cell: (g) => <Known value={lagMsOf(g)} format={formatAge} /> },
   {
     header: "Last commit",
     sort: (g) => g.commitTime?.seconds,
@@ -97,11 +70,15 @@ export function Groups(): ReactNode {
 }
 
 export function GroupList({ topic }: { topic: string }): ReactNode {
-  const caller = useCaller();
   const search = useParam("q").trim().toLowerCase();
   const query = useQuery({
     queryKey: ["groups", topic],
-    queryFn: ({ signal }) => listGroups(caller, topic, signal),
+    queryFn: ({ signal }) =>
+      listAll(
+        (page) => groups.listGroups({ topic, page, withLag: true }, { signal }),
+        (r) => r.groups,
+        200,
+      ),
     refetchInterval: ({ state }) => Math.max(5000, (state.data?.length ?? 0) * 50), // lag is measured for each
   });
   return (
