@@ -2,18 +2,12 @@ package broker
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"net"
 	"path/filepath"
 	"slices"
 	"sync"
 	"time"
 
-	"connectrpc.com/connect/v2"
-
-	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
-	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/health"
 	"github.com/malachilog/malachi/services/membership"
@@ -113,45 +107,7 @@ func (b *Broker) probeHealth(ctx context.Context, id storage.BrokerID) (health.R
 	if err != nil {
 		return health.Report{}, err
 	}
-	res, err := intrav1connect.NewHealthServiceClient(c).Probe(ctx, &intrav1.ProbeRequest{})
-	if connect.CodeOf(err) == connect.CodeUnimplemented { // it is starting, or an older version
-		return health.Report{}, nil
-	}
-	if err != nil {
-		return health.Report{}, err
-	}
-	report := health.Report{DiskStalled: res.GetDiskStalled(), SegmentsBehind: int(res.GetSegmentsBehind())}
-	for _, peer := range res.GetUnreachable() {
-		report.Unreachable = append(report.Unreachable, storage.BrokerID(peer))
-	}
-	// A broker opens replicas only while it can reach their metadata leader.
-	if address, known := b.members.RaftAddress(id); known {
-		err = probePort(ctx, address)
-	}
-	return report, err
-}
-
-// probePort fails if address accepts no TCP connection. It ignores a DNS
-// failure, which does not affect the connections that are already open.
-func probePort(ctx context.Context, address string) error {
-	conn, err := (&net.Dialer{}).DialContext(ctx, "tcp", address)
-	if _, unresolved := errors.AsType[*net.DNSError](err); unresolved {
-		return nil
-	}
-	if err != nil {
-		return err
-	}
-	return conn.Close()
-}
-
-// Probe handles another broker's health probe.
-func (m *monitor) Probe(context.Context, *intrav1.ProbeRequest) (*intrav1.ProbeResponse, error) {
-	report := m.Report()
-	res := &intrav1.ProbeResponse{DiskStalled: report.DiskStalled, SegmentsBehind: uint32(report.SegmentsBehind)}
-	for _, peer := range report.Unreachable {
-		res.Unreachable = append(res.Unreachable, uint64(peer))
-	}
-	return res, nil
+	return health.ProbePeer(ctx, c, func() (string, bool) { return b.members.RaftAddress(id) })
 }
 
 // checkQuorum fails if this broker is in a minority that is too small to commit
