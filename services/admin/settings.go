@@ -182,6 +182,11 @@ func parseSettings(p *v1.PolicySettings) (s root.Settings, faults []string) {
 			}
 		}
 	}
+	// A bucket would refuse every upload, and the CLI would show the class like the keyword.
+	if class := p.GetTieringStorageClass(); class == "own" || class == "inherit" {
+		faults = append(faults, fmt.Sprintf("tiering_storage_class: %q is a keyword, not a storage class: "+
+			`send "" for the bucket's class, or unset the setting to inherit it`, class))
+	}
 	if p.GetTieringBucket() != "" {
 		t, err := bucketurl.Parse(p.GetTieringBucket())
 		if err == nil && t.Dir != nil && !filepath.IsAbs(t.Dir.Path) {
