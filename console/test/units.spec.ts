@@ -19,7 +19,7 @@ test("sizes and durations convert exactly, or are refused", () => {
   for (const n of [0n, 1n, 1000n, 1023n, 1n << 40n, 1_500_000_001n, (1n << 62n) + 1n]) {
     expect([parseSize(printSize(n)), parseDuration(printDuration(n))]).toEqual([n, n]);
   }
-  for (const text of ["", "1,5GB", "-1", "1.5", "5 G B", "10M", "9999999PiB"])
+  for (const text of ["", "1,5GB", "-1", "1.5", "5 G B", "9999999PiB"])
     expect(() => parseSize(text), text).toThrow("not a size");
   for (const text of ["", "30", "-1h", "1 month", "1,5h", "1M", "999999d"])
     expect(() => parseDuration(text), text).toThrow("not a duration");

@@ -103,7 +103,7 @@ function SettingRow(props: {
         <span className="mono">{field.name}</span>
         <small>{help}</small>
       </div>
-      <strong>{visible(printSetting(policy.effective, field).replace(/^""$/, "none") || "automatic")}</strong>
+      <strong>{visible(printSetting(policy.effective, field) || "automatic")}</strong>
       <Badge tone={origin === "policy" ? "good" : "neutral"}>
         {{ policy: "set here", default: "from default" }[origin] ?? origin}
       </Badge>

@@ -1,6 +1,7 @@
 // Converts policy settings to and from the text that the CLI uses.
 import { create, type DescField, isFieldSet } from "@bufbuild/protobuf";
 import type { Duration } from "@bufbuild/protobuf/wkt";
+import { Code, MalachiError } from "@malachilog/client";
 import { type PolicySettings, PolicySettingsSchema } from "@malachilog/client/v1/admin_pb";
 import { parseCount, parseDuration, parseSize, printDuration, printSize } from "../lib/units";
 
@@ -12,15 +13,18 @@ interface Kind {
 }
 
 const count: Kind = { parse: (text) => Number(parseCount(text)), print: String };
-const rate: Kind = { parse: (text) => parseCount(text, 2n ** 63n), print: String };
+const rate: Kind = { parse: (text) => parseCount(text, 2n ** 63n - 1n), print: String };
 const size: Kind = { parse: parseSize, print: printSize };
 const duration: Kind = {
   parse: (text) => ({ seconds: parseDuration(text) / 10n ** 9n, nanos: Number(parseDuration(text) % 10n ** 9n) }),
   print: (d: Duration) => printDuration(d.seconds * 10n ** 9n + BigInt(d.nanos)),
 };
-/** An empty field means "inherit", so the empty string is written as "". */
-const name: Kind = { parse: (text) => (text === '""' ? "" : text), print: (text: string) => text || '""' };
-const oneOf = (...options: string[]): Kind => ({ ...name, options });
+/** A string, with a keyword that stands for the empty one. */
+const nameOr = (keyword: string): Kind => ({
+  parse: (text) => (text === keyword ? "" : text),
+  print: (text: string) => text || keyword,
+});
+const oneOf = (...options: string[]): Kind => ({ parse: String, print: String, options });
 const toggle: Kind = {
   parse: (text) => text === "on",
   print: (on: boolean) => (on ? "on" : "off"),
@@ -28,7 +32,9 @@ const toggle: Kind = {
 };
 const orOff = (kind: Kind): Kind => ({
   parse: (text) => ({
-    bound: text.toLowerCase() === "off" ? { case: "off", value: true } : { case: "max", value: kind.parse(text) },
+    bound: /^(off|never|none|unlimited|forever)$/i.test(text)
+      ? { case: "off", value: true }
+      : { case: "max", value: kind.parse(text) },
   }),
   print: ({ bound }: { bound: { case: string; value: never } }) =>
     bound.case === "max" ? kind.print(bound.value) : "off",
@@ -50,8 +56,8 @@ export const sections: Record<string, Setting[]> = {
   ],
   "Tiered storage": [
     setting(field.tiering, toggle, "Upload sealed segments to the bucket"),
-    setting(field.tieringBucket, name, `Bucket URL instead of the brokers' own; "" for none`),
-    setting(field.tieringStorageClass, name, `Storage class instead of the bucket's; "" for none`),
+    setting(field.tieringBucket, nameOr("own"), "Bucket URL, or own for the brokers' bucket"),
+    setting(field.tieringStorageClass, nameOr("own"), "Storage class, or own for the bucket's default"),
     setting(field.tieringDelay, duration, "Time between sealing and uploading"),
     setting(field.localRetentionMaxAge, orOff(duration), "Evict uploaded segments from the brokers at this age"),
     setting(field.localRetentionMaxBytes, orOff(size), "Evict uploaded segments of a topic beyond this size"),
@@ -60,7 +66,7 @@ export const sections: Record<string, Setting[]> = {
     setting(field.replicationFactor, count, "Replicas per segment"),
     setting(field.acks, oneOf("quorum", "all"), "Replicas that must fsync a write"),
     setting(field.minReplicas, count, "Live replicas required to open a segment"),
-    setting(field.spreadBy, name, "Broker attribute that defines failure domains"),
+    setting(field.spreadBy, nameOr("off"), "Broker attribute that defines failure domains, or off"),
     setting(field.minDomains, count, "Failure domains per replica set"),
     setting(field.placement, oneOf("soft", "hard"), "With hard, writes wait if there are too few domains"),
   ],
@@ -86,16 +92,16 @@ export interface Change {
   unset: string[];
 }
 
-/** Converts edited texts, by setting name. An empty text makes the setting inherited. */
+/** Converts edited texts, by setting name. An empty text or "inherit" makes the setting inherited. */
 export function parseChange(edits: Record<string, string>): Change {
   const [values, unset] = [{} as Record<string, unknown>, [] as string[]];
   for (const { field, parse } of all) {
     const text = edits[field.name]?.trim();
     try {
-      if (text) values[field.localName] = parse(text);
-      else if (text === "") unset.push(field.name);
+      if (text === "" || text === "inherit") unset.push(field.name);
+      else if (text) values[field.localName] = parse(text);
     } catch (cause) {
-      throw new Error(`${field.name}: ${(cause as Error).message}`, { cause });
+      throw new MalachiError(Code.InvalidArgument, `${field.name}: ${(cause as Error).message}`);
     }
   }
   return { settings: create(PolicySettingsSchema, values), unset };
