@@ -576,7 +576,9 @@ type WhoAmIResponse struct {
 	// Why an OIDC token may match fewer users than expected, as text for people.
 	Hints []string `protobuf:"bytes,10,rep,name=hints,proto3" json:"hints,omitempty"`
 	// Set if the credential is a token that can read only some record keys.
-	ReadKeys      *ReadKeys `protobuf:"bytes,11,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
+	ReadKeys *ReadKeys `protobuf:"bytes,11,opt,name=read_keys,json=readKeys,proto3" json:"read_keys,omitempty"`
+	// The broker's `cluster_name` setting. While the mode is ENFORCE, it needs a credential.
+	ClusterName   string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -686,6 +688,13 @@ func (x *WhoAmIResponse) GetReadKeys() *ReadKeys {
 		return x.ReadKeys
 	}
 	return nil
+}
+
+func (x *WhoAmIResponse) GetClusterName() string {
+	if x != nil {
+		return x.ClusterName
+	}
+	return ""
 }
 
 // How to sign in with OIDC.
@@ -1738,7 +1747,7 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\n" +
 	"open_calls\x18\x03 \x01(\rR\topenCalls\x12\x16\n" +
 	"\x06ranges\x18\x04 \x01(\rR\x06ranges\"\x0f\n" +
-	"\rWhoAmIRequest\"\x8a\x04\n" +
+	"\rWhoAmIRequest\"\xad\x04\n" +
 	"\x0eWhoAmIResponse\x12*\n" +
 	"\x04mode\x18\x01 \x01(\x0e2\x16.malachi.v1.AccessModeR\x04mode\x12E\n" +
 	"\n" +
@@ -1754,7 +1763,8 @@ const file_malachi_v1_access_proto_rawDesc = "" +
 	"\x06claims\x18\t \x03(\tR\x06claims\x12\x14\n" +
 	"\x05hints\x18\n" +
 	" \x03(\tR\x05hints\x121\n" +
-	"\tread_keys\x18\v \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\"F\n" +
+	"\tread_keys\x18\v \x01(\v2\x14.malachi.v1.ReadKeysR\breadKeys\x12!\n" +
+	"\fcluster_name\x18\f \x01(\tR\vclusterName\"F\n" +
 	"\n" +
 	"Credential\x12\x1a\n" +
 	"\x16CREDENTIAL_UNSPECIFIED\x10\x00\x12\a\n" +

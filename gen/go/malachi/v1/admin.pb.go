@@ -133,6 +133,117 @@ func (Segment_State) EnumDescriptor() ([]byte, []int) {
 	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{29, 0}
 }
 
+type ClusterHealth_State int32
+
+const (
+	ClusterHealth_STATE_UNSPECIFIED ClusterHealth_State = 0
+	// No problem was found.
+	ClusterHealth_HEALTHY ClusterHealth_State = 1
+	// There is a problem. Writes may be unaffected.
+	ClusterHealth_DEGRADED ClusterHealth_State = 2
+	// No topic accepts writes.
+	ClusterHealth_DOWN ClusterHealth_State = 3
+)
+
+// Enum value maps for ClusterHealth_State.
+var (
+	ClusterHealth_State_name = map[int32]string{
+		0: "STATE_UNSPECIFIED",
+		1: "HEALTHY",
+		2: "DEGRADED",
+		3: "DOWN",
+	}
+	ClusterHealth_State_value = map[string]int32{
+		"STATE_UNSPECIFIED": 0,
+		"HEALTHY":           1,
+		"DEGRADED":          2,
+		"DOWN":              3,
+	}
+)
+
+func (x ClusterHealth_State) Enum() *ClusterHealth_State {
+	p := new(ClusterHealth_State)
+	*p = x
+	return p
+}
+
+func (x ClusterHealth_State) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ClusterHealth_State) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_admin_proto_enumTypes[2].Descriptor()
+}
+
+func (ClusterHealth_State) Type() protoreflect.EnumType {
+	return &file_malachi_v1_admin_proto_enumTypes[2]
+}
+
+func (x ClusterHealth_State) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ClusterHealth_State.Descriptor instead.
+func (ClusterHealth_State) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32, 0}
+}
+
+type ClusterHealth_Writes int32
+
+const (
+	// Some metadata shards did not report whether their ranges accept writes.
+	ClusterHealth_WRITES_UNSPECIFIED ClusterHealth_Writes = 0
+	// Nothing is known to prevent writes.
+	ClusterHealth_WORKING ClusterHealth_Writes = 1
+	// Some writes wait or fail.
+	ClusterHealth_IMPAIRED ClusterHealth_Writes = 2
+	// All writes fail.
+	ClusterHealth_FAILING ClusterHealth_Writes = 3
+)
+
+// Enum value maps for ClusterHealth_Writes.
+var (
+	ClusterHealth_Writes_name = map[int32]string{
+		0: "WRITES_UNSPECIFIED",
+		1: "WORKING",
+		2: "IMPAIRED",
+		3: "FAILING",
+	}
+	ClusterHealth_Writes_value = map[string]int32{
+		"WRITES_UNSPECIFIED": 0,
+		"WORKING":            1,
+		"IMPAIRED":           2,
+		"FAILING":            3,
+	}
+)
+
+func (x ClusterHealth_Writes) Enum() *ClusterHealth_Writes {
+	p := new(ClusterHealth_Writes)
+	*p = x
+	return p
+}
+
+func (x ClusterHealth_Writes) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ClusterHealth_Writes) Descriptor() protoreflect.EnumDescriptor {
+	return file_malachi_v1_admin_proto_enumTypes[3].Descriptor()
+}
+
+func (ClusterHealth_Writes) Type() protoreflect.EnumType {
+	return &file_malachi_v1_admin_proto_enumTypes[3]
+}
+
+func (x ClusterHealth_Writes) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ClusterHealth_Writes.Descriptor instead.
+func (ClusterHealth_Writes) EnumDescriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32, 1}
+}
+
 type Topic struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -2159,7 +2270,9 @@ type GetClusterStatusRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Pagination of the brokers, followed by the Raft groups; unset returns all. The other fields are
 	// on every page.
-	Page          *PageRequest `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
+	Page *PageRequest `protobuf:"bytes,1,opt,name=page,proto3" json:"page,omitempty"`
+	// Also assess the cluster's health, which queries every broker and metadata shard.
+	IncludeHealth bool `protobuf:"varint,2,opt,name=include_health,json=includeHealth,proto3" json:"include_health,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2201,6 +2314,13 @@ func (x *GetClusterStatusRequest) GetPage() *PageRequest {
 	return nil
 }
 
+func (x *GetClusterStatusRequest) GetIncludeHealth() bool {
+	if x != nil {
+		return x.IncludeHealth
+	}
+	return false
+}
+
 type GetClusterStatusResponse struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -2220,7 +2340,11 @@ type GetClusterStatusResponse struct {
 	// Whether callers need grants.
 	AccessMode AccessMode `protobuf:"varint,9,opt,name=access_mode,json=accessMode,proto3,enum=malachi.v1.AccessMode" json:"access_mode,omitempty"`
 	// Which broker or zone can fail now.
-	Redundancy    *Redundancy `protobuf:"bytes,10,opt,name=redundancy,proto3" json:"redundancy,omitempty"`
+	Redundancy *Redundancy `protobuf:"bytes,10,opt,name=redundancy,proto3" json:"redundancy,omitempty"`
+	// Set with `include_health`, unless the broker is too old to assess it.
+	Health *ClusterHealth `protobuf:"bytes,11,opt,name=health,proto3" json:"health,omitempty"`
+	// The responding broker's `cluster_name` setting, if any.
+	ClusterName   string `protobuf:"bytes,12,opt,name=cluster_name,json=clusterName,proto3" json:"cluster_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2325,6 +2449,183 @@ func (x *GetClusterStatusResponse) GetRedundancy() *Redundancy {
 	return nil
 }
 
+func (x *GetClusterStatusResponse) GetHealth() *ClusterHealth {
+	if x != nil {
+		return x.Health
+	}
+	return nil
+}
+
+func (x *GetClusterStatusResponse) GetClusterName() string {
+	if x != nil {
+		return x.ClusterName
+	}
+	return ""
+}
+
+// The health of the cluster, as the responding broker sees it.
+type ClusterHealth struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	State ClusterHealth_State    `protobuf:"varint,1,opt,name=state,proto3,enum=malachi.v1.ClusterHealth_State" json:"state,omitempty"`
+	// Whether writes work.
+	Writes ClusterHealth_Writes `protobuf:"varint,2,opt,name=writes,proto3,enum=malachi.v1.ClusterHealth_Writes" json:"writes,omitempty"`
+	// Human-readable effects of the causes, starting with whether writes work.
+	Summary string `protobuf:"bytes,3,opt,name=summary,proto3" json:"summary,omitempty"`
+	// The problems, starting with those that affect writes. One that follows from another is omitted.
+	Causes        []*HealthCause `protobuf:"bytes,4,rep,name=causes,proto3" json:"causes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ClusterHealth) Reset() {
+	*x = ClusterHealth{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ClusterHealth) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ClusterHealth) ProtoMessage() {}
+
+func (x *ClusterHealth) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ClusterHealth.ProtoReflect.Descriptor instead.
+func (*ClusterHealth) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *ClusterHealth) GetState() ClusterHealth_State {
+	if x != nil {
+		return x.State
+	}
+	return ClusterHealth_STATE_UNSPECIFIED
+}
+
+func (x *ClusterHealth) GetWrites() ClusterHealth_Writes {
+	if x != nil {
+		return x.Writes
+	}
+	return ClusterHealth_WRITES_UNSPECIFIED
+}
+
+func (x *ClusterHealth) GetSummary() string {
+	if x != nil {
+		return x.Summary
+	}
+	return ""
+}
+
+func (x *ClusterHealth) GetCauses() []*HealthCause {
+	if x != nil {
+		return x.Causes
+	}
+	return nil
+}
+
+// A reason why the cluster is not healthy.
+type HealthCause struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Human-readable description.
+	Text string `protobuf:"bytes,1,opt,name=text,proto3" json:"text,omitempty"`
+	// Name of the alert whose runbook applies, such as "MalachiBrokerDown"; empty if there is none.
+	Alert string `protobuf:"bytes,2,opt,name=alert,proto3" json:"alert,omitempty"`
+	// The underlying error, if any.
+	Detail string `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
+	// ID of the affected broker, if any.
+	Broker string `protobuf:"bytes,4,opt,name=broker,proto3" json:"broker,omitempty"`
+	// Name of an affected topic, if any.
+	Topic string `protobuf:"bytes,5,opt,name=topic,proto3" json:"topic,omitempty"`
+	// Name of an affected consumer group of `topic`, if any.
+	Group         string `protobuf:"bytes,6,opt,name=group,proto3" json:"group,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *HealthCause) Reset() {
+	*x = HealthCause{}
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *HealthCause) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*HealthCause) ProtoMessage() {}
+
+func (x *HealthCause) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use HealthCause.ProtoReflect.Descriptor instead.
+func (*HealthCause) Descriptor() ([]byte, []int) {
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *HealthCause) GetText() string {
+	if x != nil {
+		return x.Text
+	}
+	return ""
+}
+
+func (x *HealthCause) GetAlert() string {
+	if x != nil {
+		return x.Alert
+	}
+	return ""
+}
+
+func (x *HealthCause) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
+}
+
+func (x *HealthCause) GetBroker() string {
+	if x != nil {
+		return x.Broker
+	}
+	return ""
+}
+
+func (x *HealthCause) GetTopic() string {
+	if x != nil {
+		return x.Topic
+	}
+	return ""
+}
+
+func (x *HealthCause) GetGroup() string {
+	if x != nil {
+		return x.Group
+	}
+	return ""
+}
+
 // Fault tolerance of the cluster, as the responding broker sees it.
 type Redundancy struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2342,7 +2643,7 @@ type Redundancy struct {
 
 func (x *Redundancy) Reset() {
 	*x = Redundancy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2354,7 +2655,7 @@ func (x *Redundancy) String() string {
 func (*Redundancy) ProtoMessage() {}
 
 func (x *Redundancy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[32]
+	mi := &file_malachi_v1_admin_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2367,7 +2668,7 @@ func (x *Redundancy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Redundancy.ProtoReflect.Descriptor instead.
 func (*Redundancy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{32}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *Redundancy) GetImprovable() *RedundancyCounts {
@@ -2407,7 +2708,7 @@ type FailureImpact struct {
 
 func (x *FailureImpact) Reset() {
 	*x = FailureImpact{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2419,7 +2720,7 @@ func (x *FailureImpact) String() string {
 func (*FailureImpact) ProtoMessage() {}
 
 func (x *FailureImpact) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[33]
+	mi := &file_malachi_v1_admin_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2432,7 +2733,7 @@ func (x *FailureImpact) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FailureImpact.ProtoReflect.Descriptor instead.
 func (*FailureImpact) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{33}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *FailureImpact) GetName() string {
@@ -2471,7 +2772,7 @@ type RedundancyCounts struct {
 
 func (x *RedundancyCounts) Reset() {
 	*x = RedundancyCounts{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2483,7 +2784,7 @@ func (x *RedundancyCounts) String() string {
 func (*RedundancyCounts) ProtoMessage() {}
 
 func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[34]
+	mi := &file_malachi_v1_admin_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2496,7 +2797,7 @@ func (x *RedundancyCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RedundancyCounts.ProtoReflect.Descriptor instead.
 func (*RedundancyCounts) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{34}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *RedundancyCounts) GetRaftGroups() int64 {
@@ -2539,7 +2840,7 @@ type Copies struct {
 
 func (x *Copies) Reset() {
 	*x = Copies{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2551,7 +2852,7 @@ func (x *Copies) String() string {
 func (*Copies) ProtoMessage() {}
 
 func (x *Copies) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[35]
+	mi := &file_malachi_v1_admin_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2564,7 +2865,7 @@ func (x *Copies) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Copies.ProtoReflect.Descriptor instead.
 func (*Copies) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{35}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Copies) GetShortSegments() int64 {
@@ -2636,7 +2937,7 @@ type Broker struct {
 
 func (x *Broker) Reset() {
 	*x = Broker{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2648,7 +2949,7 @@ func (x *Broker) String() string {
 func (*Broker) ProtoMessage() {}
 
 func (x *Broker) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[36]
+	mi := &file_malachi_v1_admin_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2661,7 +2962,7 @@ func (x *Broker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Broker.ProtoReflect.Descriptor instead.
 func (*Broker) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{36}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Broker) GetId() string {
@@ -2783,7 +3084,7 @@ type MetadataGroup struct {
 
 func (x *MetadataGroup) Reset() {
 	*x = MetadataGroup{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2795,7 +3096,7 @@ func (x *MetadataGroup) String() string {
 func (*MetadataGroup) ProtoMessage() {}
 
 func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[37]
+	mi := &file_malachi_v1_admin_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2808,7 +3109,7 @@ func (x *MetadataGroup) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MetadataGroup.ProtoReflect.Descriptor instead.
 func (*MetadataGroup) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{37}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *MetadataGroup) GetVnode() int32 {
@@ -2867,7 +3168,7 @@ type BlockedRange struct {
 
 func (x *BlockedRange) Reset() {
 	*x = BlockedRange{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2879,7 +3180,7 @@ func (x *BlockedRange) String() string {
 func (*BlockedRange) ProtoMessage() {}
 
 func (x *BlockedRange) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[38]
+	mi := &file_malachi_v1_admin_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2892,7 +3193,7 @@ func (x *BlockedRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BlockedRange.ProtoReflect.Descriptor instead.
 func (*BlockedRange) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{38}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *BlockedRange) GetTopic() string {
@@ -2926,7 +3227,7 @@ type ListBlockedRangesRequest struct {
 
 func (x *ListBlockedRangesRequest) Reset() {
 	*x = ListBlockedRangesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2938,7 +3239,7 @@ func (x *ListBlockedRangesRequest) String() string {
 func (*ListBlockedRangesRequest) ProtoMessage() {}
 
 func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[39]
+	mi := &file_malachi_v1_admin_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2951,7 +3252,7 @@ func (x *ListBlockedRangesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesRequest.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{39}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *ListBlockedRangesRequest) GetPage() *PageRequest {
@@ -2974,7 +3275,7 @@ type ListBlockedRangesResponse struct {
 
 func (x *ListBlockedRangesResponse) Reset() {
 	*x = ListBlockedRangesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2986,7 +3287,7 @@ func (x *ListBlockedRangesResponse) String() string {
 func (*ListBlockedRangesResponse) ProtoMessage() {}
 
 func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[40]
+	mi := &file_malachi_v1_admin_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2999,7 +3300,7 @@ func (x *ListBlockedRangesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListBlockedRangesResponse.ProtoReflect.Descriptor instead.
 func (*ListBlockedRangesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{40}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *ListBlockedRangesResponse) GetRanges() []*BlockedRange {
@@ -3077,7 +3378,7 @@ type PolicySettings struct {
 
 func (x *PolicySettings) Reset() {
 	*x = PolicySettings{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3089,7 +3390,7 @@ func (x *PolicySettings) String() string {
 func (*PolicySettings) ProtoMessage() {}
 
 func (x *PolicySettings) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[41]
+	mi := &file_malachi_v1_admin_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3102,7 +3403,7 @@ func (x *PolicySettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicySettings.ProtoReflect.Descriptor instead.
 func (*PolicySettings) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{41}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *PolicySettings) GetReplicationFactor() int32 {
@@ -3266,7 +3567,7 @@ type MaxAge struct {
 
 func (x *MaxAge) Reset() {
 	*x = MaxAge{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3278,7 +3579,7 @@ func (x *MaxAge) String() string {
 func (*MaxAge) ProtoMessage() {}
 
 func (x *MaxAge) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[42]
+	mi := &file_malachi_v1_admin_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3291,7 +3592,7 @@ func (x *MaxAge) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxAge.ProtoReflect.Descriptor instead.
 func (*MaxAge) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{42}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *MaxAge) GetBound() isMaxAge_Bound {
@@ -3350,7 +3651,7 @@ type MaxBytes struct {
 
 func (x *MaxBytes) Reset() {
 	*x = MaxBytes{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3362,7 +3663,7 @@ func (x *MaxBytes) String() string {
 func (*MaxBytes) ProtoMessage() {}
 
 func (x *MaxBytes) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[43]
+	mi := &file_malachi_v1_admin_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3375,7 +3676,7 @@ func (x *MaxBytes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxBytes.ProtoReflect.Descriptor instead.
 func (*MaxBytes) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{43}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *MaxBytes) GetBound() isMaxBytes_Bound {
@@ -3434,7 +3735,7 @@ type MaxCount struct {
 
 func (x *MaxCount) Reset() {
 	*x = MaxCount{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3446,7 +3747,7 @@ func (x *MaxCount) String() string {
 func (*MaxCount) ProtoMessage() {}
 
 func (x *MaxCount) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[44]
+	mi := &file_malachi_v1_admin_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3459,7 +3760,7 @@ func (x *MaxCount) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MaxCount.ProtoReflect.Descriptor instead.
 func (*MaxCount) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{44}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *MaxCount) GetBound() isMaxCount_Bound {
@@ -3523,7 +3824,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3535,7 +3836,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[45]
+	mi := &file_malachi_v1_admin_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3548,7 +3849,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{45}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Policy) GetName() string {
@@ -3603,7 +3904,7 @@ type ListPoliciesRequest struct {
 
 func (x *ListPoliciesRequest) Reset() {
 	*x = ListPoliciesRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3615,7 +3916,7 @@ func (x *ListPoliciesRequest) String() string {
 func (*ListPoliciesRequest) ProtoMessage() {}
 
 func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[46]
+	mi := &file_malachi_v1_admin_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3628,7 +3929,7 @@ func (x *ListPoliciesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesRequest.ProtoReflect.Descriptor instead.
 func (*ListPoliciesRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{46}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ListPoliciesRequest) GetPage() *PageRequest {
@@ -3650,7 +3951,7 @@ type ListPoliciesResponse struct {
 
 func (x *ListPoliciesResponse) Reset() {
 	*x = ListPoliciesResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3662,7 +3963,7 @@ func (x *ListPoliciesResponse) String() string {
 func (*ListPoliciesResponse) ProtoMessage() {}
 
 func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[47]
+	mi := &file_malachi_v1_admin_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3675,7 +3976,7 @@ func (x *ListPoliciesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListPoliciesResponse.ProtoReflect.Descriptor instead.
 func (*ListPoliciesResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{47}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *ListPoliciesResponse) GetPolicies() []*Policy {
@@ -3706,7 +4007,7 @@ type CreatePolicyRequest struct {
 
 func (x *CreatePolicyRequest) Reset() {
 	*x = CreatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3718,7 +4019,7 @@ func (x *CreatePolicyRequest) String() string {
 func (*CreatePolicyRequest) ProtoMessage() {}
 
 func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[48]
+	mi := &file_malachi_v1_admin_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3731,7 +4032,7 @@ func (x *CreatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*CreatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{48}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *CreatePolicyRequest) GetName() string {
@@ -3764,7 +4065,7 @@ type CreatePolicyResponse struct {
 
 func (x *CreatePolicyResponse) Reset() {
 	*x = CreatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3776,7 +4077,7 @@ func (x *CreatePolicyResponse) String() string {
 func (*CreatePolicyResponse) ProtoMessage() {}
 
 func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[49]
+	mi := &file_malachi_v1_admin_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3789,7 +4090,7 @@ func (x *CreatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*CreatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{49}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *CreatePolicyResponse) GetPolicy() *Policy {
@@ -3809,7 +4110,7 @@ type DescribePolicyRequest struct {
 
 func (x *DescribePolicyRequest) Reset() {
 	*x = DescribePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3821,7 +4122,7 @@ func (x *DescribePolicyRequest) String() string {
 func (*DescribePolicyRequest) ProtoMessage() {}
 
 func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[50]
+	mi := &file_malachi_v1_admin_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3834,7 +4135,7 @@ func (x *DescribePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DescribePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{50}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *DescribePolicyRequest) GetName() string {
@@ -3853,7 +4154,7 @@ type DescribePolicyResponse struct {
 
 func (x *DescribePolicyResponse) Reset() {
 	*x = DescribePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3865,7 +4166,7 @@ func (x *DescribePolicyResponse) String() string {
 func (*DescribePolicyResponse) ProtoMessage() {}
 
 func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[51]
+	mi := &file_malachi_v1_admin_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3878,7 +4179,7 @@ func (x *DescribePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DescribePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{51}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *DescribePolicyResponse) GetPolicy() *Policy {
@@ -3904,7 +4205,7 @@ type UpdatePolicyRequest struct {
 
 func (x *UpdatePolicyRequest) Reset() {
 	*x = UpdatePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3916,7 +4217,7 @@ func (x *UpdatePolicyRequest) String() string {
 func (*UpdatePolicyRequest) ProtoMessage() {}
 
 func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[52]
+	mi := &file_malachi_v1_admin_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3929,7 +4230,7 @@ func (x *UpdatePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyRequest.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{52}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *UpdatePolicyRequest) GetName() string {
@@ -3969,7 +4270,7 @@ type UpdatePolicyResponse struct {
 
 func (x *UpdatePolicyResponse) Reset() {
 	*x = UpdatePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3981,7 +4282,7 @@ func (x *UpdatePolicyResponse) String() string {
 func (*UpdatePolicyResponse) ProtoMessage() {}
 
 func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[53]
+	mi := &file_malachi_v1_admin_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3994,7 +4295,7 @@ func (x *UpdatePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdatePolicyResponse.ProtoReflect.Descriptor instead.
 func (*UpdatePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{53}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *UpdatePolicyResponse) GetPolicy() *Policy {
@@ -4017,7 +4318,7 @@ type DeletePolicyRequest struct {
 
 func (x *DeletePolicyRequest) Reset() {
 	*x = DeletePolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4029,7 +4330,7 @@ func (x *DeletePolicyRequest) String() string {
 func (*DeletePolicyRequest) ProtoMessage() {}
 
 func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[54]
+	mi := &file_malachi_v1_admin_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4042,7 +4343,7 @@ func (x *DeletePolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyRequest.ProtoReflect.Descriptor instead.
 func (*DeletePolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{54}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *DeletePolicyRequest) GetName() string {
@@ -4074,7 +4375,7 @@ type DeletePolicyResponse struct {
 
 func (x *DeletePolicyResponse) Reset() {
 	*x = DeletePolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4086,7 +4387,7 @@ func (x *DeletePolicyResponse) String() string {
 func (*DeletePolicyResponse) ProtoMessage() {}
 
 func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[55]
+	mi := &file_malachi_v1_admin_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4099,7 +4400,7 @@ func (x *DeletePolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeletePolicyResponse.ProtoReflect.Descriptor instead.
 func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{55}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
 }
 
 // Previews a policy change for all affected topics, or the binding of one topic to the policy.
@@ -4123,7 +4424,7 @@ type PreviewPolicyRequest struct {
 
 func (x *PreviewPolicyRequest) Reset() {
 	*x = PreviewPolicyRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4135,7 +4436,7 @@ func (x *PreviewPolicyRequest) String() string {
 func (*PreviewPolicyRequest) ProtoMessage() {}
 
 func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[56]
+	mi := &file_malachi_v1_admin_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4148,7 +4449,7 @@ func (x *PreviewPolicyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyRequest.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{56}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *PreviewPolicyRequest) GetName() string {
@@ -4205,7 +4506,7 @@ type PreviewPolicyResponse struct {
 
 func (x *PreviewPolicyResponse) Reset() {
 	*x = PreviewPolicyResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4217,7 +4518,7 @@ func (x *PreviewPolicyResponse) String() string {
 func (*PreviewPolicyResponse) ProtoMessage() {}
 
 func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[57]
+	mi := &file_malachi_v1_admin_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4230,7 +4531,7 @@ func (x *PreviewPolicyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreviewPolicyResponse.ProtoReflect.Descriptor instead.
 func (*PreviewPolicyResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{57}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *PreviewPolicyResponse) GetTopics() []*PolicyEffect {
@@ -4263,7 +4564,7 @@ type PolicyEffect struct {
 
 func (x *PolicyEffect) Reset() {
 	*x = PolicyEffect{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4275,7 +4576,7 @@ func (x *PolicyEffect) String() string {
 func (*PolicyEffect) ProtoMessage() {}
 
 func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[58]
+	mi := &file_malachi_v1_admin_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4288,7 +4589,7 @@ func (x *PolicyEffect) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PolicyEffect.ProtoReflect.Descriptor instead.
 func (*PolicyEffect) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{58}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
 }
 
 func (x *PolicyEffect) GetTopic() string {
@@ -4330,7 +4631,7 @@ type SegmentSum struct {
 
 func (x *SegmentSum) Reset() {
 	*x = SegmentSum{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4342,7 +4643,7 @@ func (x *SegmentSum) String() string {
 func (*SegmentSum) ProtoMessage() {}
 
 func (x *SegmentSum) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[59]
+	mi := &file_malachi_v1_admin_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4355,7 +4656,7 @@ func (x *SegmentSum) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentSum.ProtoReflect.Descriptor instead.
 func (*SegmentSum) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{59}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *SegmentSum) GetSegments() int64 {
@@ -4384,7 +4685,7 @@ type SetBrokerStateRequest struct {
 
 func (x *SetBrokerStateRequest) Reset() {
 	*x = SetBrokerStateRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4396,7 +4697,7 @@ func (x *SetBrokerStateRequest) String() string {
 func (*SetBrokerStateRequest) ProtoMessage() {}
 
 func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[60]
+	mi := &file_malachi_v1_admin_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4409,7 +4710,7 @@ func (x *SetBrokerStateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateRequest.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{60}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *SetBrokerStateRequest) GetBroker() string {
@@ -4435,7 +4736,7 @@ type SetBrokerStateResponse struct {
 
 func (x *SetBrokerStateResponse) Reset() {
 	*x = SetBrokerStateResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4447,7 +4748,7 @@ func (x *SetBrokerStateResponse) String() string {
 func (*SetBrokerStateResponse) ProtoMessage() {}
 
 func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[61]
+	mi := &file_malachi_v1_admin_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4460,7 +4761,7 @@ func (x *SetBrokerStateResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetBrokerStateResponse.ProtoReflect.Descriptor instead.
 func (*SetBrokerStateResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{61}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *SetBrokerStateResponse) GetBroker() *Broker {
@@ -4480,7 +4781,7 @@ type ClearFailedRequest struct {
 
 func (x *ClearFailedRequest) Reset() {
 	*x = ClearFailedRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4492,7 +4793,7 @@ func (x *ClearFailedRequest) String() string {
 func (*ClearFailedRequest) ProtoMessage() {}
 
 func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[62]
+	mi := &file_malachi_v1_admin_proto_msgTypes[64]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4505,7 +4806,7 @@ func (x *ClearFailedRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedRequest.ProtoReflect.Descriptor instead.
 func (*ClearFailedRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{62}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
 }
 
 func (x *ClearFailedRequest) GetBroker() string {
@@ -4523,7 +4824,7 @@ type ClearFailedResponse struct {
 
 func (x *ClearFailedResponse) Reset() {
 	*x = ClearFailedResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4535,7 +4836,7 @@ func (x *ClearFailedResponse) String() string {
 func (*ClearFailedResponse) ProtoMessage() {}
 
 func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[63]
+	mi := &file_malachi_v1_admin_proto_msgTypes[65]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4548,7 +4849,7 @@ func (x *ClearFailedResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ClearFailedResponse.ProtoReflect.Descriptor instead.
 func (*ClearFailedResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{63}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
 }
 
 type ResolveSegmentRequest struct {
@@ -4568,7 +4869,7 @@ type ResolveSegmentRequest struct {
 
 func (x *ResolveSegmentRequest) Reset() {
 	*x = ResolveSegmentRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4580,7 +4881,7 @@ func (x *ResolveSegmentRequest) String() string {
 func (*ResolveSegmentRequest) ProtoMessage() {}
 
 func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[64]
+	mi := &file_malachi_v1_admin_proto_msgTypes[66]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4593,7 +4894,7 @@ func (x *ResolveSegmentRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentRequest.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{64}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
 }
 
 func (x *ResolveSegmentRequest) GetTopic() string {
@@ -4640,7 +4941,7 @@ type ResolveSegmentResponse struct {
 
 func (x *ResolveSegmentResponse) Reset() {
 	*x = ResolveSegmentResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4652,7 +4953,7 @@ func (x *ResolveSegmentResponse) String() string {
 func (*ResolveSegmentResponse) ProtoMessage() {}
 
 func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[65]
+	mi := &file_malachi_v1_admin_proto_msgTypes[67]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4665,7 +4966,7 @@ func (x *ResolveSegmentResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveSegmentResponse.ProtoReflect.Descriptor instead.
 func (*ResolveSegmentResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{65}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
 }
 
 func (x *ResolveSegmentResponse) GetSegment() *Segment {
@@ -4715,7 +5016,7 @@ type SegmentCopy struct {
 
 func (x *SegmentCopy) Reset() {
 	*x = SegmentCopy{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4727,7 +5028,7 @@ func (x *SegmentCopy) String() string {
 func (*SegmentCopy) ProtoMessage() {}
 
 func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[66]
+	mi := &file_malachi_v1_admin_proto_msgTypes[68]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4740,7 +5041,7 @@ func (x *SegmentCopy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SegmentCopy.ProtoReflect.Descriptor instead.
 func (*SegmentCopy) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{66}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
 }
 
 func (x *SegmentCopy) GetBroker() string {
@@ -4788,7 +5089,7 @@ type RaiseLevelRequest struct {
 
 func (x *RaiseLevelRequest) Reset() {
 	*x = RaiseLevelRequest{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4800,7 +5101,7 @@ func (x *RaiseLevelRequest) String() string {
 func (*RaiseLevelRequest) ProtoMessage() {}
 
 func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[67]
+	mi := &file_malachi_v1_admin_proto_msgTypes[69]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4813,7 +5114,7 @@ func (x *RaiseLevelRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelRequest.ProtoReflect.Descriptor instead.
 func (*RaiseLevelRequest) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{67}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{69}
 }
 
 func (x *RaiseLevelRequest) GetLevel() int32 {
@@ -4833,7 +5134,7 @@ type RaiseLevelResponse struct {
 
 func (x *RaiseLevelResponse) Reset() {
 	*x = RaiseLevelResponse{}
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4845,7 +5146,7 @@ func (x *RaiseLevelResponse) String() string {
 func (*RaiseLevelResponse) ProtoMessage() {}
 
 func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_malachi_v1_admin_proto_msgTypes[68]
+	mi := &file_malachi_v1_admin_proto_msgTypes[70]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4858,7 +5159,7 @@ func (x *RaiseLevelResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RaiseLevelResponse.ProtoReflect.Descriptor instead.
 func (*RaiseLevelResponse) Descriptor() ([]byte, []int) {
-	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{68}
+	return file_malachi_v1_admin_proto_rawDescGZIP(), []int{70}
 }
 
 func (x *RaiseLevelResponse) GetLevel() int32 {
@@ -5054,9 +5355,10 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x04_endB\b\n" +
 	"\x06_bytesB\f\n" +
 	"\n" +
-	"_lost_from\"F\n" +
+	"_lost_from\"m\n" +
 	"\x17GetClusterStatusRequest\x12+\n" +
-	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\"\xa7\x03\n" +
+	"\x04page\x18\x01 \x01(\v2\x17.malachi.v1.PageRequestR\x04page\x12%\n" +
+	"\x0einclude_health\x18\x02 \x01(\bR\rincludeHealth\"\xfd\x03\n" +
 	"\x18GetClusterStatusResponse\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x14\n" +
@@ -5072,7 +5374,31 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"redundancy\x18\n" +
 	" \x01(\v2\x16.malachi.v1.RedundancyR\n" +
-	"redundancy\"\xb0\x01\n" +
+	"redundancy\x121\n" +
+	"\x06health\x18\v \x01(\v2\x19.malachi.v1.ClusterHealthR\x06health\x12!\n" +
+	"\fcluster_name\x18\f \x01(\tR\vclusterName\"\xda\x02\n" +
+	"\rClusterHealth\x125\n" +
+	"\x05state\x18\x01 \x01(\x0e2\x1f.malachi.v1.ClusterHealth.StateR\x05state\x128\n" +
+	"\x06writes\x18\x02 \x01(\x0e2 .malachi.v1.ClusterHealth.WritesR\x06writes\x12\x18\n" +
+	"\asummary\x18\x03 \x01(\tR\asummary\x12/\n" +
+	"\x06causes\x18\x04 \x03(\v2\x17.malachi.v1.HealthCauseR\x06causes\"C\n" +
+	"\x05State\x12\x15\n" +
+	"\x11STATE_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aHEALTHY\x10\x01\x12\f\n" +
+	"\bDEGRADED\x10\x02\x12\b\n" +
+	"\x04DOWN\x10\x03\"H\n" +
+	"\x06Writes\x12\x16\n" +
+	"\x12WRITES_UNSPECIFIED\x10\x00\x12\v\n" +
+	"\aWORKING\x10\x01\x12\f\n" +
+	"\bIMPAIRED\x10\x02\x12\v\n" +
+	"\aFAILING\x10\x03\"\x93\x01\n" +
+	"\vHealthCause\x12\x12\n" +
+	"\x04text\x18\x01 \x01(\tR\x04text\x12\x14\n" +
+	"\x05alert\x18\x02 \x01(\tR\x05alert\x12\x16\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\x12\x16\n" +
+	"\x06broker\x18\x04 \x01(\tR\x06broker\x12\x14\n" +
+	"\x05topic\x18\x05 \x01(\tR\x05topic\x12\x14\n" +
+	"\x05group\x18\x06 \x01(\tR\x05group\"\xb0\x01\n" +
 	"\n" +
 	"Redundancy\x12<\n" +
 	"\n" +
@@ -5342,281 +5668,289 @@ func file_malachi_v1_admin_proto_rawDescGZIP() []byte {
 	return file_malachi_v1_admin_proto_rawDescData
 }
 
-var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 75)
+var file_malachi_v1_admin_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_malachi_v1_admin_proto_msgTypes = make([]protoimpl.MessageInfo, 77)
 var file_malachi_v1_admin_proto_goTypes = []any{
 	(Range_State)(0),                  // 0: malachi.v1.Range.State
 	(Segment_State)(0),                // 1: malachi.v1.Segment.State
-	(*Topic)(nil),                     // 2: malachi.v1.Topic
-	(*CreateTopicRequest)(nil),        // 3: malachi.v1.CreateTopicRequest
-	(*CreateTopicResponse)(nil),       // 4: malachi.v1.CreateTopicResponse
-	(*ListTopicsRequest)(nil),         // 5: malachi.v1.ListTopicsRequest
-	(*ListTopicsResponse)(nil),        // 6: malachi.v1.ListTopicsResponse
-	(*DescribeTopicRequest)(nil),      // 7: malachi.v1.DescribeTopicRequest
-	(*DescribeTopicResponse)(nil),     // 8: malachi.v1.DescribeTopicResponse
-	(*GetTopicStatsRequest)(nil),      // 9: malachi.v1.GetTopicStatsRequest
-	(*GetTopicStatsResponse)(nil),     // 10: malachi.v1.GetTopicStatsResponse
-	(*TopicStats)(nil),                // 11: malachi.v1.TopicStats
-	(*GetClusterStatsRequest)(nil),    // 12: malachi.v1.GetClusterStatsRequest
-	(*GetClusterStatsResponse)(nil),   // 13: malachi.v1.GetClusterStatsResponse
-	(*Throughput)(nil),                // 14: malachi.v1.Throughput
-	(*Range)(nil),                     // 15: malachi.v1.Range
-	(*SplitRangeRequest)(nil),         // 16: malachi.v1.SplitRangeRequest
-	(*SplitRangeResponse)(nil),        // 17: malachi.v1.SplitRangeResponse
-	(*MergeRangesRequest)(nil),        // 18: malachi.v1.MergeRangesRequest
-	(*MergeRangesResponse)(nil),       // 19: malachi.v1.MergeRangesResponse
-	(*UpdateTopicRequest)(nil),        // 20: malachi.v1.UpdateTopicRequest
-	(*LabelSet)(nil),                  // 21: malachi.v1.LabelSet
-	(*UpdateTopicResponse)(nil),       // 22: malachi.v1.UpdateTopicResponse
-	(*DeleteTopicRequest)(nil),        // 23: malachi.v1.DeleteTopicRequest
-	(*DeleteTopicResponse)(nil),       // 24: malachi.v1.DeleteTopicResponse
-	(*RollTopicRequest)(nil),          // 25: malachi.v1.RollTopicRequest
-	(*RollTopicResponse)(nil),         // 26: malachi.v1.RollTopicResponse
-	(*TrimTopicRequest)(nil),          // 27: malachi.v1.TrimTopicRequest
-	(*TrimTopicResponse)(nil),         // 28: malachi.v1.TrimTopicResponse
-	(*ListSegmentsRequest)(nil),       // 29: malachi.v1.ListSegmentsRequest
-	(*ListSegmentsResponse)(nil),      // 30: malachi.v1.ListSegmentsResponse
-	(*Segment)(nil),                   // 31: malachi.v1.Segment
-	(*GetClusterStatusRequest)(nil),   // 32: malachi.v1.GetClusterStatusRequest
-	(*GetClusterStatusResponse)(nil),  // 33: malachi.v1.GetClusterStatusResponse
-	(*Redundancy)(nil),                // 34: malachi.v1.Redundancy
-	(*FailureImpact)(nil),             // 35: malachi.v1.FailureImpact
-	(*RedundancyCounts)(nil),          // 36: malachi.v1.RedundancyCounts
-	(*Copies)(nil),                    // 37: malachi.v1.Copies
-	(*Broker)(nil),                    // 38: malachi.v1.Broker
-	(*MetadataGroup)(nil),             // 39: malachi.v1.MetadataGroup
-	(*BlockedRange)(nil),              // 40: malachi.v1.BlockedRange
-	(*ListBlockedRangesRequest)(nil),  // 41: malachi.v1.ListBlockedRangesRequest
-	(*ListBlockedRangesResponse)(nil), // 42: malachi.v1.ListBlockedRangesResponse
-	(*PolicySettings)(nil),            // 43: malachi.v1.PolicySettings
-	(*MaxAge)(nil),                    // 44: malachi.v1.MaxAge
-	(*MaxBytes)(nil),                  // 45: malachi.v1.MaxBytes
-	(*MaxCount)(nil),                  // 46: malachi.v1.MaxCount
-	(*Policy)(nil),                    // 47: malachi.v1.Policy
-	(*ListPoliciesRequest)(nil),       // 48: malachi.v1.ListPoliciesRequest
-	(*ListPoliciesResponse)(nil),      // 49: malachi.v1.ListPoliciesResponse
-	(*CreatePolicyRequest)(nil),       // 50: malachi.v1.CreatePolicyRequest
-	(*CreatePolicyResponse)(nil),      // 51: malachi.v1.CreatePolicyResponse
-	(*DescribePolicyRequest)(nil),     // 52: malachi.v1.DescribePolicyRequest
-	(*DescribePolicyResponse)(nil),    // 53: malachi.v1.DescribePolicyResponse
-	(*UpdatePolicyRequest)(nil),       // 54: malachi.v1.UpdatePolicyRequest
-	(*UpdatePolicyResponse)(nil),      // 55: malachi.v1.UpdatePolicyResponse
-	(*DeletePolicyRequest)(nil),       // 56: malachi.v1.DeletePolicyRequest
-	(*DeletePolicyResponse)(nil),      // 57: malachi.v1.DeletePolicyResponse
-	(*PreviewPolicyRequest)(nil),      // 58: malachi.v1.PreviewPolicyRequest
-	(*PreviewPolicyResponse)(nil),     // 59: malachi.v1.PreviewPolicyResponse
-	(*PolicyEffect)(nil),              // 60: malachi.v1.PolicyEffect
-	(*SegmentSum)(nil),                // 61: malachi.v1.SegmentSum
-	(*SetBrokerStateRequest)(nil),     // 62: malachi.v1.SetBrokerStateRequest
-	(*SetBrokerStateResponse)(nil),    // 63: malachi.v1.SetBrokerStateResponse
-	(*ClearFailedRequest)(nil),        // 64: malachi.v1.ClearFailedRequest
-	(*ClearFailedResponse)(nil),       // 65: malachi.v1.ClearFailedResponse
-	(*ResolveSegmentRequest)(nil),     // 66: malachi.v1.ResolveSegmentRequest
-	(*ResolveSegmentResponse)(nil),    // 67: malachi.v1.ResolveSegmentResponse
-	(*SegmentCopy)(nil),               // 68: malachi.v1.SegmentCopy
-	(*RaiseLevelRequest)(nil),         // 69: malachi.v1.RaiseLevelRequest
-	(*RaiseLevelResponse)(nil),        // 70: malachi.v1.RaiseLevelResponse
-	nil,                               // 71: malachi.v1.Topic.LabelsEntry
-	nil,                               // 72: malachi.v1.CreateTopicRequest.LabelsEntry
-	nil,                               // 73: malachi.v1.LabelSet.LabelsEntry
-	nil,                               // 74: malachi.v1.Broker.AddressesEntry
-	nil,                               // 75: malachi.v1.Broker.AttributesEntry
-	nil,                               // 76: malachi.v1.Policy.OriginsEntry
-	(*timestamppb.Timestamp)(nil),     // 77: google.protobuf.Timestamp
-	(*PageRequest)(nil),               // 78: malachi.v1.PageRequest
-	(*KeySlice)(nil),                  // 79: malachi.v1.KeySlice
-	(*StoredObject)(nil),              // 80: malachi.v1.StoredObject
-	(AccessMode)(0),                   // 81: malachi.v1.AccessMode
-	(*durationpb.Duration)(nil),       // 82: google.protobuf.Duration
-	(*GetStorageMapRequest)(nil),      // 83: malachi.v1.GetStorageMapRequest
-	(*ListVnodesRequest)(nil),         // 84: malachi.v1.ListVnodesRequest
-	(*SplitVnodeRequest)(nil),         // 85: malachi.v1.SplitVnodeRequest
-	(*AddVnodeRequest)(nil),           // 86: malachi.v1.AddVnodeRequest
-	(*CancelVnodeSplitRequest)(nil),   // 87: malachi.v1.CancelVnodeSplitRequest
-	(*GetTieringStatusRequest)(nil),   // 88: malachi.v1.GetTieringStatusRequest
-	(*SetTieringPausedRequest)(nil),   // 89: malachi.v1.SetTieringPausedRequest
-	(*ReclaimBucketRequest)(nil),      // 90: malachi.v1.ReclaimBucketRequest
-	(*MoveBucketRequest)(nil),         // 91: malachi.v1.MoveBucketRequest
-	(*FlushTopicRequest)(nil),         // 92: malachi.v1.FlushTopicRequest
-	(*SweepBucketsRequest)(nil),       // 93: malachi.v1.SweepBucketsRequest
-	(*PlanRestoreRequest)(nil),        // 94: malachi.v1.PlanRestoreRequest
-	(*RestorePoliciesRequest)(nil),    // 95: malachi.v1.RestorePoliciesRequest
-	(*RestoreTopicRequest)(nil),       // 96: malachi.v1.RestoreTopicRequest
-	(*AdoptTopicRequest)(nil),         // 97: malachi.v1.AdoptTopicRequest
-	(*GetStorageMapResponse)(nil),     // 98: malachi.v1.GetStorageMapResponse
-	(*ListVnodesResponse)(nil),        // 99: malachi.v1.ListVnodesResponse
-	(*SplitVnodeResponse)(nil),        // 100: malachi.v1.SplitVnodeResponse
-	(*AddVnodeResponse)(nil),          // 101: malachi.v1.AddVnodeResponse
-	(*CancelVnodeSplitResponse)(nil),  // 102: malachi.v1.CancelVnodeSplitResponse
-	(*GetTieringStatusResponse)(nil),  // 103: malachi.v1.GetTieringStatusResponse
-	(*SetTieringPausedResponse)(nil),  // 104: malachi.v1.SetTieringPausedResponse
-	(*ReclaimBucketResponse)(nil),     // 105: malachi.v1.ReclaimBucketResponse
-	(*MoveBucketResponse)(nil),        // 106: malachi.v1.MoveBucketResponse
-	(*FlushTopicResponse)(nil),        // 107: malachi.v1.FlushTopicResponse
-	(*SweepBucketsResponse)(nil),      // 108: malachi.v1.SweepBucketsResponse
-	(*PlanRestoreResponse)(nil),       // 109: malachi.v1.PlanRestoreResponse
-	(*RestorePoliciesResponse)(nil),   // 110: malachi.v1.RestorePoliciesResponse
-	(*RestoreTopicResponse)(nil),      // 111: malachi.v1.RestoreTopicResponse
-	(*AdoptTopicResponse)(nil),        // 112: malachi.v1.AdoptTopicResponse
+	(ClusterHealth_State)(0),          // 2: malachi.v1.ClusterHealth.State
+	(ClusterHealth_Writes)(0),         // 3: malachi.v1.ClusterHealth.Writes
+	(*Topic)(nil),                     // 4: malachi.v1.Topic
+	(*CreateTopicRequest)(nil),        // 5: malachi.v1.CreateTopicRequest
+	(*CreateTopicResponse)(nil),       // 6: malachi.v1.CreateTopicResponse
+	(*ListTopicsRequest)(nil),         // 7: malachi.v1.ListTopicsRequest
+	(*ListTopicsResponse)(nil),        // 8: malachi.v1.ListTopicsResponse
+	(*DescribeTopicRequest)(nil),      // 9: malachi.v1.DescribeTopicRequest
+	(*DescribeTopicResponse)(nil),     // 10: malachi.v1.DescribeTopicResponse
+	(*GetTopicStatsRequest)(nil),      // 11: malachi.v1.GetTopicStatsRequest
+	(*GetTopicStatsResponse)(nil),     // 12: malachi.v1.GetTopicStatsResponse
+	(*TopicStats)(nil),                // 13: malachi.v1.TopicStats
+	(*GetClusterStatsRequest)(nil),    // 14: malachi.v1.GetClusterStatsRequest
+	(*GetClusterStatsResponse)(nil),   // 15: malachi.v1.GetClusterStatsResponse
+	(*Throughput)(nil),                // 16: malachi.v1.Throughput
+	(*Range)(nil),                     // 17: malachi.v1.Range
+	(*SplitRangeRequest)(nil),         // 18: malachi.v1.SplitRangeRequest
+	(*SplitRangeResponse)(nil),        // 19: malachi.v1.SplitRangeResponse
+	(*MergeRangesRequest)(nil),        // 20: malachi.v1.MergeRangesRequest
+	(*MergeRangesResponse)(nil),       // 21: malachi.v1.MergeRangesResponse
+	(*UpdateTopicRequest)(nil),        // 22: malachi.v1.UpdateTopicRequest
+	(*LabelSet)(nil),                  // 23: malachi.v1.LabelSet
+	(*UpdateTopicResponse)(nil),       // 24: malachi.v1.UpdateTopicResponse
+	(*DeleteTopicRequest)(nil),        // 25: malachi.v1.DeleteTopicRequest
+	(*DeleteTopicResponse)(nil),       // 26: malachi.v1.DeleteTopicResponse
+	(*RollTopicRequest)(nil),          // 27: malachi.v1.RollTopicRequest
+	(*RollTopicResponse)(nil),         // 28: malachi.v1.RollTopicResponse
+	(*TrimTopicRequest)(nil),          // 29: malachi.v1.TrimTopicRequest
+	(*TrimTopicResponse)(nil),         // 30: malachi.v1.TrimTopicResponse
+	(*ListSegmentsRequest)(nil),       // 31: malachi.v1.ListSegmentsRequest
+	(*ListSegmentsResponse)(nil),      // 32: malachi.v1.ListSegmentsResponse
+	(*Segment)(nil),                   // 33: malachi.v1.Segment
+	(*GetClusterStatusRequest)(nil),   // 34: malachi.v1.GetClusterStatusRequest
+	(*GetClusterStatusResponse)(nil),  // 35: malachi.v1.GetClusterStatusResponse
+	(*ClusterHealth)(nil),             // 36: malachi.v1.ClusterHealth
+	(*HealthCause)(nil),               // 37: malachi.v1.HealthCause
+	(*Redundancy)(nil),                // 38: malachi.v1.Redundancy
+	(*FailureImpact)(nil),             // 39: malachi.v1.FailureImpact
+	(*RedundancyCounts)(nil),          // 40: malachi.v1.RedundancyCounts
+	(*Copies)(nil),                    // 41: malachi.v1.Copies
+	(*Broker)(nil),                    // 42: malachi.v1.Broker
+	(*MetadataGroup)(nil),             // 43: malachi.v1.MetadataGroup
+	(*BlockedRange)(nil),              // 44: malachi.v1.BlockedRange
+	(*ListBlockedRangesRequest)(nil),  // 45: malachi.v1.ListBlockedRangesRequest
+	(*ListBlockedRangesResponse)(nil), // 46: malachi.v1.ListBlockedRangesResponse
+	(*PolicySettings)(nil),            // 47: malachi.v1.PolicySettings
+	(*MaxAge)(nil),                    // 48: malachi.v1.MaxAge
+	(*MaxBytes)(nil),                  // 49: malachi.v1.MaxBytes
+	(*MaxCount)(nil),                  // 50: malachi.v1.MaxCount
+	(*Policy)(nil),                    // 51: malachi.v1.Policy
+	(*ListPoliciesRequest)(nil),       // 52: malachi.v1.ListPoliciesRequest
+	(*ListPoliciesResponse)(nil),      // 53: malachi.v1.ListPoliciesResponse
+	(*CreatePolicyRequest)(nil),       // 54: malachi.v1.CreatePolicyRequest
+	(*CreatePolicyResponse)(nil),      // 55: malachi.v1.CreatePolicyResponse
+	(*DescribePolicyRequest)(nil),     // 56: malachi.v1.DescribePolicyRequest
+	(*DescribePolicyResponse)(nil),    // 57: malachi.v1.DescribePolicyResponse
+	(*UpdatePolicyRequest)(nil),       // 58: malachi.v1.UpdatePolicyRequest
+	(*UpdatePolicyResponse)(nil),      // 59: malachi.v1.UpdatePolicyResponse
+	(*DeletePolicyRequest)(nil),       // 60: malachi.v1.DeletePolicyRequest
+	(*DeletePolicyResponse)(nil),      // 61: malachi.v1.DeletePolicyResponse
+	(*PreviewPolicyRequest)(nil),      // 62: malachi.v1.PreviewPolicyRequest
+	(*PreviewPolicyResponse)(nil),     // 63: malachi.v1.PreviewPolicyResponse
+	(*PolicyEffect)(nil),              // 64: malachi.v1.PolicyEffect
+	(*SegmentSum)(nil),                // 65: malachi.v1.SegmentSum
+	(*SetBrokerStateRequest)(nil),     // 66: malachi.v1.SetBrokerStateRequest
+	(*SetBrokerStateResponse)(nil),    // 67: malachi.v1.SetBrokerStateResponse
+	(*ClearFailedRequest)(nil),        // 68: malachi.v1.ClearFailedRequest
+	(*ClearFailedResponse)(nil),       // 69: malachi.v1.ClearFailedResponse
+	(*ResolveSegmentRequest)(nil),     // 70: malachi.v1.ResolveSegmentRequest
+	(*ResolveSegmentResponse)(nil),    // 71: malachi.v1.ResolveSegmentResponse
+	(*SegmentCopy)(nil),               // 72: malachi.v1.SegmentCopy
+	(*RaiseLevelRequest)(nil),         // 73: malachi.v1.RaiseLevelRequest
+	(*RaiseLevelResponse)(nil),        // 74: malachi.v1.RaiseLevelResponse
+	nil,                               // 75: malachi.v1.Topic.LabelsEntry
+	nil,                               // 76: malachi.v1.CreateTopicRequest.LabelsEntry
+	nil,                               // 77: malachi.v1.LabelSet.LabelsEntry
+	nil,                               // 78: malachi.v1.Broker.AddressesEntry
+	nil,                               // 79: malachi.v1.Broker.AttributesEntry
+	nil,                               // 80: malachi.v1.Policy.OriginsEntry
+	(*timestamppb.Timestamp)(nil),     // 81: google.protobuf.Timestamp
+	(*PageRequest)(nil),               // 82: malachi.v1.PageRequest
+	(*KeySlice)(nil),                  // 83: malachi.v1.KeySlice
+	(*StoredObject)(nil),              // 84: malachi.v1.StoredObject
+	(AccessMode)(0),                   // 85: malachi.v1.AccessMode
+	(*durationpb.Duration)(nil),       // 86: google.protobuf.Duration
+	(*GetStorageMapRequest)(nil),      // 87: malachi.v1.GetStorageMapRequest
+	(*ListVnodesRequest)(nil),         // 88: malachi.v1.ListVnodesRequest
+	(*SplitVnodeRequest)(nil),         // 89: malachi.v1.SplitVnodeRequest
+	(*AddVnodeRequest)(nil),           // 90: malachi.v1.AddVnodeRequest
+	(*CancelVnodeSplitRequest)(nil),   // 91: malachi.v1.CancelVnodeSplitRequest
+	(*GetTieringStatusRequest)(nil),   // 92: malachi.v1.GetTieringStatusRequest
+	(*SetTieringPausedRequest)(nil),   // 93: malachi.v1.SetTieringPausedRequest
+	(*ReclaimBucketRequest)(nil),      // 94: malachi.v1.ReclaimBucketRequest
+	(*MoveBucketRequest)(nil),         // 95: malachi.v1.MoveBucketRequest
+	(*FlushTopicRequest)(nil),         // 96: malachi.v1.FlushTopicRequest
+	(*SweepBucketsRequest)(nil),       // 97: malachi.v1.SweepBucketsRequest
+	(*PlanRestoreRequest)(nil),        // 98: malachi.v1.PlanRestoreRequest
+	(*RestorePoliciesRequest)(nil),    // 99: malachi.v1.RestorePoliciesRequest
+	(*RestoreTopicRequest)(nil),       // 100: malachi.v1.RestoreTopicRequest
+	(*AdoptTopicRequest)(nil),         // 101: malachi.v1.AdoptTopicRequest
+	(*GetStorageMapResponse)(nil),     // 102: malachi.v1.GetStorageMapResponse
+	(*ListVnodesResponse)(nil),        // 103: malachi.v1.ListVnodesResponse
+	(*SplitVnodeResponse)(nil),        // 104: malachi.v1.SplitVnodeResponse
+	(*AddVnodeResponse)(nil),          // 105: malachi.v1.AddVnodeResponse
+	(*CancelVnodeSplitResponse)(nil),  // 106: malachi.v1.CancelVnodeSplitResponse
+	(*GetTieringStatusResponse)(nil),  // 107: malachi.v1.GetTieringStatusResponse
+	(*SetTieringPausedResponse)(nil),  // 108: malachi.v1.SetTieringPausedResponse
+	(*ReclaimBucketResponse)(nil),     // 109: malachi.v1.ReclaimBucketResponse
+	(*MoveBucketResponse)(nil),        // 110: malachi.v1.MoveBucketResponse
+	(*FlushTopicResponse)(nil),        // 111: malachi.v1.FlushTopicResponse
+	(*SweepBucketsResponse)(nil),      // 112: malachi.v1.SweepBucketsResponse
+	(*PlanRestoreResponse)(nil),       // 113: malachi.v1.PlanRestoreResponse
+	(*RestorePoliciesResponse)(nil),   // 114: malachi.v1.RestorePoliciesResponse
+	(*RestoreTopicResponse)(nil),      // 115: malachi.v1.RestoreTopicResponse
+	(*AdoptTopicResponse)(nil),        // 116: malachi.v1.AdoptTopicResponse
 }
 var file_malachi_v1_admin_proto_depIdxs = []int32{
-	77,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
-	71,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
-	11,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
-	72,  // 3: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
-	2,   // 4: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
-	78,  // 5: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
-	2,   // 6: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
-	78,  // 7: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
-	2,   // 8: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
-	15,  // 9: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
-	11,  // 10: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
-	14,  // 11: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
-	14,  // 12: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
-	14,  // 13: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
-	14,  // 14: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
-	79,  // 15: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
+	81,  // 0: malachi.v1.Topic.create_time:type_name -> google.protobuf.Timestamp
+	75,  // 1: malachi.v1.Topic.labels:type_name -> malachi.v1.Topic.LabelsEntry
+	13,  // 2: malachi.v1.Topic.stats:type_name -> malachi.v1.TopicStats
+	76,  // 3: malachi.v1.CreateTopicRequest.labels:type_name -> malachi.v1.CreateTopicRequest.LabelsEntry
+	4,   // 4: malachi.v1.CreateTopicResponse.topic:type_name -> malachi.v1.Topic
+	82,  // 5: malachi.v1.ListTopicsRequest.page:type_name -> malachi.v1.PageRequest
+	4,   // 6: malachi.v1.ListTopicsResponse.topics:type_name -> malachi.v1.Topic
+	82,  // 7: malachi.v1.DescribeTopicRequest.page:type_name -> malachi.v1.PageRequest
+	4,   // 8: malachi.v1.DescribeTopicResponse.topic:type_name -> malachi.v1.Topic
+	17,  // 9: malachi.v1.DescribeTopicResponse.ranges:type_name -> malachi.v1.Range
+	13,  // 10: malachi.v1.GetTopicStatsResponse.topics:type_name -> malachi.v1.TopicStats
+	16,  // 11: malachi.v1.TopicStats.produced:type_name -> malachi.v1.Throughput
+	16,  // 12: malachi.v1.TopicStats.fetched:type_name -> malachi.v1.Throughput
+	16,  // 13: malachi.v1.GetClusterStatsResponse.produced:type_name -> malachi.v1.Throughput
+	16,  // 14: malachi.v1.GetClusterStatsResponse.fetched:type_name -> malachi.v1.Throughput
+	83,  // 15: malachi.v1.Range.slice:type_name -> malachi.v1.KeySlice
 	0,   // 16: malachi.v1.Range.state:type_name -> malachi.v1.Range.State
-	15,  // 17: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
-	15,  // 18: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
-	21,  // 19: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
-	73,  // 20: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
-	2,   // 21: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
-	77,  // 22: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
-	61,  // 23: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
-	78,  // 24: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
-	31,  // 25: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
+	17,  // 17: malachi.v1.SplitRangeResponse.ranges:type_name -> malachi.v1.Range
+	17,  // 18: malachi.v1.MergeRangesResponse.range:type_name -> malachi.v1.Range
+	23,  // 19: malachi.v1.UpdateTopicRequest.labels:type_name -> malachi.v1.LabelSet
+	77,  // 20: malachi.v1.LabelSet.labels:type_name -> malachi.v1.LabelSet.LabelsEntry
+	4,   // 21: malachi.v1.UpdateTopicResponse.topic:type_name -> malachi.v1.Topic
+	81,  // 22: malachi.v1.TrimTopicRequest.before:type_name -> google.protobuf.Timestamp
+	65,  // 23: malachi.v1.TrimTopicResponse.deleted:type_name -> malachi.v1.SegmentSum
+	82,  // 24: malachi.v1.ListSegmentsRequest.page:type_name -> malachi.v1.PageRequest
+	33,  // 25: malachi.v1.ListSegmentsResponse.segments:type_name -> malachi.v1.Segment
 	1,   // 26: malachi.v1.Segment.state:type_name -> malachi.v1.Segment.State
-	77,  // 27: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
-	77,  // 28: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
-	80,  // 29: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
-	78,  // 30: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
-	38,  // 31: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
-	39,  // 32: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
-	37,  // 33: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
-	81,  // 34: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
-	34,  // 35: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
-	36,  // 36: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
-	35,  // 37: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
-	35,  // 38: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
-	36,  // 39: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
-	82,  // 40: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
-	74,  // 41: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
-	75,  // 42: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
-	78,  // 43: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
-	40,  // 44: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
-	82,  // 45: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
-	44,  // 46: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
-	45,  // 47: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	82,  // 48: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
-	44,  // 49: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
-	45,  // 50: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
-	45,  // 51: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
-	46,  // 52: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
-	44,  // 53: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
-	82,  // 54: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
-	43,  // 55: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
-	43,  // 56: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
-	76,  // 57: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
-	78,  // 58: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
-	47,  // 59: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
-	43,  // 60: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	47,  // 61: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	47,  // 62: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
-	43,  // 63: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	47,  // 64: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
-	43,  // 65: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
-	78,  // 66: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
-	60,  // 67: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
-	61,  // 68: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
-	61,  // 69: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
-	61,  // 70: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
-	38,  // 71: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
-	31,  // 72: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
-	68,  // 73: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
-	3,   // 74: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
-	5,   // 75: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
-	7,   // 76: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
-	9,   // 77: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
-	12,  // 78: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
-	83,  // 79: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
-	20,  // 80: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
-	23,  // 81: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
-	25,  // 82: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
-	27,  // 83: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
-	29,  // 84: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
-	41,  // 85: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
-	32,  // 86: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
-	48,  // 87: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
-	50,  // 88: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
-	52,  // 89: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
-	54,  // 90: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
-	56,  // 91: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
-	58,  // 92: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
-	62,  // 93: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
-	64,  // 94: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
-	66,  // 95: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
-	16,  // 96: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
-	18,  // 97: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
-	69,  // 98: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
-	84,  // 99: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
-	85,  // 100: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
-	86,  // 101: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
-	87,  // 102: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
-	88,  // 103: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
-	89,  // 104: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
-	90,  // 105: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
-	91,  // 106: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
-	92,  // 107: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
-	93,  // 108: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
-	94,  // 109: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
-	95,  // 110: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
-	96,  // 111: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
-	97,  // 112: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
-	4,   // 113: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
-	6,   // 114: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
-	8,   // 115: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
-	10,  // 116: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
-	13,  // 117: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
-	98,  // 118: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
-	22,  // 119: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
-	24,  // 120: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
-	26,  // 121: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
-	28,  // 122: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
-	30,  // 123: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
-	42,  // 124: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
-	33,  // 125: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
-	49,  // 126: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
-	51,  // 127: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
-	53,  // 128: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
-	55,  // 129: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
-	57,  // 130: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
-	59,  // 131: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
-	63,  // 132: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
-	65,  // 133: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
-	67,  // 134: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
-	17,  // 135: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
-	19,  // 136: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
-	70,  // 137: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
-	99,  // 138: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
-	100, // 139: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
-	101, // 140: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
-	102, // 141: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
-	103, // 142: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
-	104, // 143: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
-	105, // 144: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
-	106, // 145: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
-	107, // 146: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
-	108, // 147: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
-	109, // 148: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
-	110, // 149: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
-	111, // 150: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
-	112, // 151: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
-	113, // [113:152] is the sub-list for method output_type
-	74,  // [74:113] is the sub-list for method input_type
-	74,  // [74:74] is the sub-list for extension type_name
-	74,  // [74:74] is the sub-list for extension extendee
-	0,   // [0:74] is the sub-list for field type_name
+	81,  // 27: malachi.v1.Segment.create_time:type_name -> google.protobuf.Timestamp
+	81,  // 28: malachi.v1.Segment.seal_time:type_name -> google.protobuf.Timestamp
+	84,  // 29: malachi.v1.Segment.object:type_name -> malachi.v1.StoredObject
+	82,  // 30: malachi.v1.GetClusterStatusRequest.page:type_name -> malachi.v1.PageRequest
+	42,  // 31: malachi.v1.GetClusterStatusResponse.brokers:type_name -> malachi.v1.Broker
+	43,  // 32: malachi.v1.GetClusterStatusResponse.groups:type_name -> malachi.v1.MetadataGroup
+	41,  // 33: malachi.v1.GetClusterStatusResponse.copies:type_name -> malachi.v1.Copies
+	85,  // 34: malachi.v1.GetClusterStatusResponse.access_mode:type_name -> malachi.v1.AccessMode
+	38,  // 35: malachi.v1.GetClusterStatusResponse.redundancy:type_name -> malachi.v1.Redundancy
+	36,  // 36: malachi.v1.GetClusterStatusResponse.health:type_name -> malachi.v1.ClusterHealth
+	2,   // 37: malachi.v1.ClusterHealth.state:type_name -> malachi.v1.ClusterHealth.State
+	3,   // 38: malachi.v1.ClusterHealth.writes:type_name -> malachi.v1.ClusterHealth.Writes
+	37,  // 39: malachi.v1.ClusterHealth.causes:type_name -> malachi.v1.HealthCause
+	40,  // 40: malachi.v1.Redundancy.improvable:type_name -> malachi.v1.RedundancyCounts
+	39,  // 41: malachi.v1.Redundancy.brokers:type_name -> malachi.v1.FailureImpact
+	39,  // 42: malachi.v1.Redundancy.zones:type_name -> malachi.v1.FailureImpact
+	40,  // 43: malachi.v1.FailureImpact.stops:type_name -> malachi.v1.RedundancyCounts
+	86,  // 44: malachi.v1.Broker.absent:type_name -> google.protobuf.Duration
+	78,  // 45: malachi.v1.Broker.addresses:type_name -> malachi.v1.Broker.AddressesEntry
+	79,  // 46: malachi.v1.Broker.attributes:type_name -> malachi.v1.Broker.AttributesEntry
+	82,  // 47: malachi.v1.ListBlockedRangesRequest.page:type_name -> malachi.v1.PageRequest
+	44,  // 48: malachi.v1.ListBlockedRangesResponse.ranges:type_name -> malachi.v1.BlockedRange
+	86,  // 49: malachi.v1.PolicySettings.segment_max_age:type_name -> google.protobuf.Duration
+	48,  // 50: malachi.v1.PolicySettings.retention_max_age:type_name -> malachi.v1.MaxAge
+	49,  // 51: malachi.v1.PolicySettings.retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	86,  // 52: malachi.v1.PolicySettings.tiering_delay:type_name -> google.protobuf.Duration
+	48,  // 53: malachi.v1.PolicySettings.local_retention_max_age:type_name -> malachi.v1.MaxAge
+	49,  // 54: malachi.v1.PolicySettings.local_retention_max_bytes:type_name -> malachi.v1.MaxBytes
+	49,  // 55: malachi.v1.PolicySettings.split_bytes_per_second:type_name -> malachi.v1.MaxBytes
+	50,  // 56: malachi.v1.PolicySettings.split_records_per_second:type_name -> malachi.v1.MaxCount
+	48,  // 57: malachi.v1.PolicySettings.group_max_idle:type_name -> malachi.v1.MaxAge
+	86,  // 58: malachi.v1.MaxAge.max:type_name -> google.protobuf.Duration
+	47,  // 59: malachi.v1.Policy.settings:type_name -> malachi.v1.PolicySettings
+	47,  // 60: malachi.v1.Policy.effective:type_name -> malachi.v1.PolicySettings
+	80,  // 61: malachi.v1.Policy.origins:type_name -> malachi.v1.Policy.OriginsEntry
+	82,  // 62: malachi.v1.ListPoliciesRequest.page:type_name -> malachi.v1.PageRequest
+	51,  // 63: malachi.v1.ListPoliciesResponse.policies:type_name -> malachi.v1.Policy
+	47,  // 64: malachi.v1.CreatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	51,  // 65: malachi.v1.CreatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	51,  // 66: malachi.v1.DescribePolicyResponse.policy:type_name -> malachi.v1.Policy
+	47,  // 67: malachi.v1.UpdatePolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	51,  // 68: malachi.v1.UpdatePolicyResponse.policy:type_name -> malachi.v1.Policy
+	47,  // 69: malachi.v1.PreviewPolicyRequest.settings:type_name -> malachi.v1.PolicySettings
+	82,  // 70: malachi.v1.PreviewPolicyRequest.page:type_name -> malachi.v1.PageRequest
+	64,  // 71: malachi.v1.PreviewPolicyResponse.topics:type_name -> malachi.v1.PolicyEffect
+	65,  // 72: malachi.v1.PolicyEffect.deleted:type_name -> malachi.v1.SegmentSum
+	65,  // 73: malachi.v1.PolicyEffect.uploaded:type_name -> malachi.v1.SegmentSum
+	65,  // 74: malachi.v1.PolicyEffect.evicted:type_name -> malachi.v1.SegmentSum
+	42,  // 75: malachi.v1.SetBrokerStateResponse.broker:type_name -> malachi.v1.Broker
+	33,  // 76: malachi.v1.ResolveSegmentResponse.segment:type_name -> malachi.v1.Segment
+	72,  // 77: malachi.v1.ResolveSegmentResponse.copies:type_name -> malachi.v1.SegmentCopy
+	5,   // 78: malachi.v1.AdminService.CreateTopic:input_type -> malachi.v1.CreateTopicRequest
+	7,   // 79: malachi.v1.AdminService.ListTopics:input_type -> malachi.v1.ListTopicsRequest
+	9,   // 80: malachi.v1.AdminService.DescribeTopic:input_type -> malachi.v1.DescribeTopicRequest
+	11,  // 81: malachi.v1.AdminService.GetTopicStats:input_type -> malachi.v1.GetTopicStatsRequest
+	14,  // 82: malachi.v1.AdminService.GetClusterStats:input_type -> malachi.v1.GetClusterStatsRequest
+	87,  // 83: malachi.v1.AdminService.GetStorageMap:input_type -> malachi.v1.GetStorageMapRequest
+	22,  // 84: malachi.v1.AdminService.UpdateTopic:input_type -> malachi.v1.UpdateTopicRequest
+	25,  // 85: malachi.v1.AdminService.DeleteTopic:input_type -> malachi.v1.DeleteTopicRequest
+	27,  // 86: malachi.v1.AdminService.RollTopic:input_type -> malachi.v1.RollTopicRequest
+	29,  // 87: malachi.v1.AdminService.TrimTopic:input_type -> malachi.v1.TrimTopicRequest
+	31,  // 88: malachi.v1.AdminService.ListSegments:input_type -> malachi.v1.ListSegmentsRequest
+	45,  // 89: malachi.v1.AdminService.ListBlockedRanges:input_type -> malachi.v1.ListBlockedRangesRequest
+	34,  // 90: malachi.v1.AdminService.GetClusterStatus:input_type -> malachi.v1.GetClusterStatusRequest
+	52,  // 91: malachi.v1.AdminService.ListPolicies:input_type -> malachi.v1.ListPoliciesRequest
+	54,  // 92: malachi.v1.AdminService.CreatePolicy:input_type -> malachi.v1.CreatePolicyRequest
+	56,  // 93: malachi.v1.AdminService.DescribePolicy:input_type -> malachi.v1.DescribePolicyRequest
+	58,  // 94: malachi.v1.AdminService.UpdatePolicy:input_type -> malachi.v1.UpdatePolicyRequest
+	60,  // 95: malachi.v1.AdminService.DeletePolicy:input_type -> malachi.v1.DeletePolicyRequest
+	62,  // 96: malachi.v1.AdminService.PreviewPolicy:input_type -> malachi.v1.PreviewPolicyRequest
+	66,  // 97: malachi.v1.AdminService.SetBrokerState:input_type -> malachi.v1.SetBrokerStateRequest
+	68,  // 98: malachi.v1.AdminService.ClearFailed:input_type -> malachi.v1.ClearFailedRequest
+	70,  // 99: malachi.v1.AdminService.ResolveSegment:input_type -> malachi.v1.ResolveSegmentRequest
+	18,  // 100: malachi.v1.AdminService.SplitRange:input_type -> malachi.v1.SplitRangeRequest
+	20,  // 101: malachi.v1.AdminService.MergeRanges:input_type -> malachi.v1.MergeRangesRequest
+	73,  // 102: malachi.v1.AdminService.RaiseLevel:input_type -> malachi.v1.RaiseLevelRequest
+	88,  // 103: malachi.v1.AdminService.ListVnodes:input_type -> malachi.v1.ListVnodesRequest
+	89,  // 104: malachi.v1.AdminService.SplitVnode:input_type -> malachi.v1.SplitVnodeRequest
+	90,  // 105: malachi.v1.AdminService.AddVnode:input_type -> malachi.v1.AddVnodeRequest
+	91,  // 106: malachi.v1.AdminService.CancelVnodeSplit:input_type -> malachi.v1.CancelVnodeSplitRequest
+	92,  // 107: malachi.v1.AdminService.GetTieringStatus:input_type -> malachi.v1.GetTieringStatusRequest
+	93,  // 108: malachi.v1.AdminService.SetTieringPaused:input_type -> malachi.v1.SetTieringPausedRequest
+	94,  // 109: malachi.v1.AdminService.ReclaimBucket:input_type -> malachi.v1.ReclaimBucketRequest
+	95,  // 110: malachi.v1.AdminService.MoveBucket:input_type -> malachi.v1.MoveBucketRequest
+	96,  // 111: malachi.v1.AdminService.FlushTopic:input_type -> malachi.v1.FlushTopicRequest
+	97,  // 112: malachi.v1.AdminService.SweepBuckets:input_type -> malachi.v1.SweepBucketsRequest
+	98,  // 113: malachi.v1.AdminService.PlanRestore:input_type -> malachi.v1.PlanRestoreRequest
+	99,  // 114: malachi.v1.AdminService.RestorePolicies:input_type -> malachi.v1.RestorePoliciesRequest
+	100, // 115: malachi.v1.AdminService.RestoreTopic:input_type -> malachi.v1.RestoreTopicRequest
+	101, // 116: malachi.v1.AdminService.AdoptTopic:input_type -> malachi.v1.AdoptTopicRequest
+	6,   // 117: malachi.v1.AdminService.CreateTopic:output_type -> malachi.v1.CreateTopicResponse
+	8,   // 118: malachi.v1.AdminService.ListTopics:output_type -> malachi.v1.ListTopicsResponse
+	10,  // 119: malachi.v1.AdminService.DescribeTopic:output_type -> malachi.v1.DescribeTopicResponse
+	12,  // 120: malachi.v1.AdminService.GetTopicStats:output_type -> malachi.v1.GetTopicStatsResponse
+	15,  // 121: malachi.v1.AdminService.GetClusterStats:output_type -> malachi.v1.GetClusterStatsResponse
+	102, // 122: malachi.v1.AdminService.GetStorageMap:output_type -> malachi.v1.GetStorageMapResponse
+	24,  // 123: malachi.v1.AdminService.UpdateTopic:output_type -> malachi.v1.UpdateTopicResponse
+	26,  // 124: malachi.v1.AdminService.DeleteTopic:output_type -> malachi.v1.DeleteTopicResponse
+	28,  // 125: malachi.v1.AdminService.RollTopic:output_type -> malachi.v1.RollTopicResponse
+	30,  // 126: malachi.v1.AdminService.TrimTopic:output_type -> malachi.v1.TrimTopicResponse
+	32,  // 127: malachi.v1.AdminService.ListSegments:output_type -> malachi.v1.ListSegmentsResponse
+	46,  // 128: malachi.v1.AdminService.ListBlockedRanges:output_type -> malachi.v1.ListBlockedRangesResponse
+	35,  // 129: malachi.v1.AdminService.GetClusterStatus:output_type -> malachi.v1.GetClusterStatusResponse
+	53,  // 130: malachi.v1.AdminService.ListPolicies:output_type -> malachi.v1.ListPoliciesResponse
+	55,  // 131: malachi.v1.AdminService.CreatePolicy:output_type -> malachi.v1.CreatePolicyResponse
+	57,  // 132: malachi.v1.AdminService.DescribePolicy:output_type -> malachi.v1.DescribePolicyResponse
+	59,  // 133: malachi.v1.AdminService.UpdatePolicy:output_type -> malachi.v1.UpdatePolicyResponse
+	61,  // 134: malachi.v1.AdminService.DeletePolicy:output_type -> malachi.v1.DeletePolicyResponse
+	63,  // 135: malachi.v1.AdminService.PreviewPolicy:output_type -> malachi.v1.PreviewPolicyResponse
+	67,  // 136: malachi.v1.AdminService.SetBrokerState:output_type -> malachi.v1.SetBrokerStateResponse
+	69,  // 137: malachi.v1.AdminService.ClearFailed:output_type -> malachi.v1.ClearFailedResponse
+	71,  // 138: malachi.v1.AdminService.ResolveSegment:output_type -> malachi.v1.ResolveSegmentResponse
+	19,  // 139: malachi.v1.AdminService.SplitRange:output_type -> malachi.v1.SplitRangeResponse
+	21,  // 140: malachi.v1.AdminService.MergeRanges:output_type -> malachi.v1.MergeRangesResponse
+	74,  // 141: malachi.v1.AdminService.RaiseLevel:output_type -> malachi.v1.RaiseLevelResponse
+	103, // 142: malachi.v1.AdminService.ListVnodes:output_type -> malachi.v1.ListVnodesResponse
+	104, // 143: malachi.v1.AdminService.SplitVnode:output_type -> malachi.v1.SplitVnodeResponse
+	105, // 144: malachi.v1.AdminService.AddVnode:output_type -> malachi.v1.AddVnodeResponse
+	106, // 145: malachi.v1.AdminService.CancelVnodeSplit:output_type -> malachi.v1.CancelVnodeSplitResponse
+	107, // 146: malachi.v1.AdminService.GetTieringStatus:output_type -> malachi.v1.GetTieringStatusResponse
+	108, // 147: malachi.v1.AdminService.SetTieringPaused:output_type -> malachi.v1.SetTieringPausedResponse
+	109, // 148: malachi.v1.AdminService.ReclaimBucket:output_type -> malachi.v1.ReclaimBucketResponse
+	110, // 149: malachi.v1.AdminService.MoveBucket:output_type -> malachi.v1.MoveBucketResponse
+	111, // 150: malachi.v1.AdminService.FlushTopic:output_type -> malachi.v1.FlushTopicResponse
+	112, // 151: malachi.v1.AdminService.SweepBuckets:output_type -> malachi.v1.SweepBucketsResponse
+	113, // 152: malachi.v1.AdminService.PlanRestore:output_type -> malachi.v1.PlanRestoreResponse
+	114, // 153: malachi.v1.AdminService.RestorePolicies:output_type -> malachi.v1.RestorePoliciesResponse
+	115, // 154: malachi.v1.AdminService.RestoreTopic:output_type -> malachi.v1.RestoreTopicResponse
+	116, // 155: malachi.v1.AdminService.AdoptTopic:output_type -> malachi.v1.AdoptTopicResponse
+	117, // [117:156] is the sub-list for method output_type
+	78,  // [78:117] is the sub-list for method input_type
+	78,  // [78:78] is the sub-list for extension type_name
+	78,  // [78:78] is the sub-list for extension extendee
+	0,   // [0:78] is the sub-list for field type_name
 }
 
 func init() { file_malachi_v1_admin_proto_init() }
@@ -5635,29 +5969,29 @@ func file_malachi_v1_admin_proto_init() {
 	file_malachi_v1_admin_proto_msgTypes[13].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[18].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[29].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[41].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[42].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[43].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[44].OneofWrappers = []any{
 		(*MaxAge_Off)(nil),
 		(*MaxAge_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[43].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[45].OneofWrappers = []any{
 		(*MaxBytes_Off)(nil),
 		(*MaxBytes_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[44].OneofWrappers = []any{
+	file_malachi_v1_admin_proto_msgTypes[46].OneofWrappers = []any{
 		(*MaxCount_Off)(nil),
 		(*MaxCount_Max)(nil),
 	}
-	file_malachi_v1_admin_proto_msgTypes[64].OneofWrappers = []any{}
-	file_malachi_v1_admin_proto_msgTypes[65].OneofWrappers = []any{}
 	file_malachi_v1_admin_proto_msgTypes[66].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[67].OneofWrappers = []any{}
+	file_malachi_v1_admin_proto_msgTypes[68].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_v1_admin_proto_rawDesc), len(file_malachi_v1_admin_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   75,
+			NumEnums:      4,
+			NumMessages:   77,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
