@@ -367,7 +367,7 @@ func TestChartWorksAsSubchart(t *testing.T) {
 
 // settings are boundary values that both the chart and the broker must accept.
 var settings = []string{
-	`{"attributes": {"rack": "r7"}, "eager_heads": false, "disable_console": true, "profiling": true, "vnodes": 1, "election_timeout": "100ms", "replace_after": "1s", "split_after": "100ms",
+	`{"attributes": {"rack": "r7"}, "eager_heads": false, "cluster_name": "staging", "disable_console": true, "profiling": true, "vnodes": 1, "election_timeout": "100ms", "replace_after": "1s", "split_after": "100ms",
 	  "segment_max_bytes": "64KiB", "segment_max_age": "1s", "journal_file_bytes": "16MiB", "journal_max_bytes": "64MiB", "disk_reserve": "1MiB",
 	  "bucket": "s3://logs/a?region=eu-central-1", "allowed_buckets": ["s3://logs"], "allowed_origins": ["https://app.example.net"], "allowed_hosts": ["logs.example.net"],
 	  "producer_expiry": "1s", "delete_grace": "1s", "drain_grace": "1s", "log_level": "debug", "otlp_endpoint": "https://collector:4317/x",

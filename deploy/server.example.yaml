@@ -175,6 +175,10 @@ journal_max_bytes: 1GiB
 # The scopes that `malachi login` requests. Default: openid, profile, email and offline_access.
 # oidc_scopes: [openid, profile, email, offline_access, groups]
 
+# A name such as `production`, shown in the console and by `malachi cluster status`. Give every
+# broker the same one, of at most 64 bytes.
+# cluster_name: production
+
 # Do not serve the web console on `api`.
 disable_console: false
 

@@ -74,6 +74,8 @@ type Deps struct {
 	Local        Local
 	Tier         Tier
 	Restore      Restore
+	Examiner     *Examiner
+	ClusterName  string
 	// Sweep garbage-collects the buckets. See sweep.Service.Buckets.
 	Sweep func(ctx context.Context, dryRun bool) ([]sweep.Swept, error)
 	// Plan returns the uploads, evictions and deletions that a policy would cause for a topic.

@@ -165,11 +165,9 @@ type statusEntry struct {
 	add func()
 }
 
-// GetClusterStatus describes the cluster. A partitioned broker returns its cached view and marks it
+// describeCluster describes the cluster. A partitioned broker returns its cached view and marks it
 // as such, because that is when operators need it most.
-func (s *Service) GetClusterStatus(
-	ctx context.Context, req *v1.GetClusterStatusRequest,
-) (*v1.GetClusterStatusResponse, error) {
+func (s *Service) describeCluster(ctx context.Context, page *v1.PageRequest) (*v1.GetClusterStatusResponse, error) {
 	st := s.deps.ControlPlane.Status()
 	call, cancel := context.WithTimeout(ctx, rootReadTimeout)
 	defer cancel()
@@ -190,6 +188,8 @@ func (s *Service) GetClusterStatus(
 		Copies:     s.deps.Peers.Copies(),
 		Redundancy: s.deps.Peers.Redundancy(states),
 		AccessMode: v1.AccessMode(s.deps.ControlPlane.CachedState().Access.Mode()),
+
+		ClusterName: s.deps.ClusterName,
 	}
 	var parts []statusEntry
 	for _, b := range brokers {
@@ -219,7 +219,7 @@ func (s *Service) GetClusterStatus(
 			out.Groups = append(out.Groups, m)
 		}})
 	}
-	parts, out.NextPageToken, err = selectPage(req.GetPage(), "c:", parts, func(p statusEntry) string { return p.key },
+	parts, out.NextPageToken, err = selectPage(page, "c:", parts, func(p statusEntry) string { return p.key },
 		strings.Compare)
 	for _, p := range parts {
 		p.add()

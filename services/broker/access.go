@@ -64,5 +64,6 @@ func (b *Broker) wireAccess() {
 	}
 	b.users = users.New(users.Config{
 		Self: b.self, AdminKeys: b.cfg.AdminKeys, MutualTLS: b.net.usesMutualTLS(), OIDC: b.cfg.OIDC.SignInSettings(),
+		ClusterName: b.cfg.ClusterName,
 	}, users.Deps{ControlPlane: b.cp, Gate: b.gate, Peers: b.net.peers, Issuers: b.oidc})
 }

@@ -21,6 +21,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/malachilog/malachi/services/access/oidc"
+	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
@@ -91,6 +92,7 @@ type Broker struct {
 	oidc         *oidc.Verifier
 	users        *users.Service
 	stats        *stats.Service
+	examiner     *admin.Examiner
 	telemetry    *telemetry.Telemetry
 	net          network
 	frontend     frontend

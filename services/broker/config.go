@@ -11,6 +11,7 @@ import (
 	"strconv"
 	"strings"
 	"time"
+	"unicode/utf8"
 
 	"github.com/malachilog/malachi/internal/version"
 	"github.com/malachilog/malachi/services/access"
@@ -101,6 +102,8 @@ type Config struct {
 	// AllowedHosts lists extra Host header values, such as a proxy's, for listeners on loopback.
 	// Advertise and loopback names are always allowed. Other listeners accept any host.
 	AllowedHosts []string
+	// ClusterName is shown in the console and in the cluster status. It may be empty.
+	ClusterName string
 	// DisableConsole turns off the web console on the API port.
 	DisableConsole bool
 	// Profiling serves profiles on the operations port to callers of other machines, too.
@@ -199,6 +202,9 @@ func (c Config) Validate() error {
 	}
 	faults = append(faults, c.validateNetwork()...)
 	faults = append(faults, c.OIDC.Validate(), root.ValidateSlot(c.Slot, c.Attributes))
+	if len(c.ClusterName) > 64 || !utf8.ValidString(c.ClusterName) {
+		fault("cluster_name: want at most 64 bytes of UTF-8")
+	}
 	if c.Vnodes < 0 || c.Vnodes > root.MaxVnodes {
 		fault("vnodes %d: want 1 to %d", c.Vnodes, root.MaxVnodes)
 	}

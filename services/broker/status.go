@@ -5,6 +5,7 @@ import (
 
 	"context"
 
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/services/admin"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -48,6 +49,22 @@ func (b *Broker) newStats(pages *fetch.Service) *stats.Service {
 			return stats.Rate(w), stats.Rate(r)
 		},
 	})
+}
+
+func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
+	return &admin.Examiner{
+		View: view, Tier: b.tier, Trends: b.telemetry, Ready: b.Ready,
+		DiskReserve: b.store.CheckSpace, CertificateEnds: b.net.certificateExpiry(),
+		Lags: func() (out []*intrav1.LaggingGroup, measured bool) {
+			all := b.groups.Lags()
+			for _, l := range all {
+				out = append(out, &intrav1.LaggingGroup{
+					Topic: l.Topic, Group: l.Group, LagSeconds: int64(l.Oldest.Seconds()), ExpiredRecords: l.Expired,
+				})
+			}
+			return out, all != nil
+		},
+	}
 }
 
 // attachOps gives the operations port access to the services, once all of them exist.

@@ -138,6 +138,7 @@ func (b *Broker) wireAPI() {
 		Probe: b.node.ProbeBroker, ReadSurvey: b.surveyor().Read, Logger: b.log,
 	})
 	view := b.newClusterView()
+	b.examiner = b.newExaminer(view)
 	b.stats = b.newStats(pages)
 	appender := produce.New(produce.Deps{
 		Self:        b.self,
@@ -165,6 +166,8 @@ func (b *Broker) wireAPI() {
 			Stats:        b.stats,
 			Peers:        view,
 			Local:        view,
+			Examiner:     b.examiner,
+			ClusterName:  b.cfg.ClusterName,
 			Tier:         b.tier,
 			Restore:      b.tier.Restore,
 			Sweep:        b.tier.Sweep.SweepBuckets,

@@ -48,3 +48,12 @@ func (p *fillEstimator) timeToFull(now time.Time, free, reserve uint64) time.Dur
 	}
 	return time.Duration(min(float64(free-reserve)/p.consumed*float64(p.span), float64(maxTimeToFull)))
 }
+
+// EstimateDiskLeft adds a sample and returns the time until only the reserve is free. It is known
+// once the samples span half of the averaging window, so that a burst of writes does not decide it.
+func (t *Telemetry) EstimateDiskLeft(free, reserve uint64) (left time.Duration, known bool) {
+	left = t.disk.timeToFull(time.Now(), free, reserve)
+	t.disk.mu.Lock()
+	defer t.disk.mu.Unlock()
+	return left, t.disk.span >= fillRateWindow/2
+}

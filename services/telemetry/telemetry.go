@@ -60,6 +60,7 @@ type Telemetry struct {
 	flows  flows
 	topics topicCollector
 	disk   fillEstimator
+	recent recentCounts
 
 	options sync.Map // callKey or outcome -> metric.MeasurementOption, so that recording allocates nothing
 }
@@ -168,11 +169,13 @@ func withCause(cause string) metric.AddOption {
 
 // IngestRejected counts records that a successful ingestion request left out.
 func (t *Telemetry) IngestRejected(cause string, records int) {
+	t.recent.add(time.Now(), func(m *minuteCounts) { m.rejected += uint64(records) })
 	t.ingestRejected.Add(context.Background(), int64(records), withCause(cause))
 }
 
 // IngestRefused counts one failed ingestion request.
 func (t *Telemetry) IngestRefused(cause string) {
+	t.recent.addRefusal(time.Now(), cause)
 	t.ingestRefused.Add(context.Background(), 1, withCause(cause))
 }
 
@@ -191,6 +194,7 @@ func newResource(cfg Config) *resource.Resource {
 
 // Committed records how long a batch waited for its quorum.
 func (t *Telemetry) Committed(waited time.Duration) {
+	t.recent.addCommit(time.Now(), waited)
 	t.quorum.Record(context.Background(), waited.Seconds())
 }
 
@@ -241,6 +245,7 @@ func (t *Telemetry) Produced(topic storage.TopicUID, records, bytes int, outcome
 			metric.WithAttributeSet(attribute.NewSet(attribute.String("outcome", outcome))))
 	}
 	now, written := time.Now(), outcome == "ok"
+	t.recent.addBatch(now, outcome)
 	t.flows.add(topic, now, func(f *flow) {
 		if written {
 			f.written.add(now, records, bytes)

@@ -48,6 +48,8 @@ type Config struct {
 	AdminKeys []access.KeyHash
 	MutualTLS bool
 	OIDC      *v1.OidcSettings // nil without an issuer
+	// ClusterName is withheld from anonymous callers while access control is enforced.
+	ClusterName string
 }
 
 // Deps are the collaborators of a Service.
@@ -80,6 +82,9 @@ func (s *Service) WhoAmI(ctx context.Context, _ *v1.WhoAmIRequest) (*v1.WhoAmIRe
 		Claims:     c.Claims,
 		ReadKeys:   gate.ReadKeysToProto(c),
 		Hints:      s.deps.Issuers.Explain(c.Proof),
+	}
+	if out.Mode != v1.AccessMode_ENFORCE || out.Credential != v1.WhoAmIResponse_CREDENTIAL_UNSPECIFIED {
+		out.ClusterName = s.cfg.ClusterName
 	}
 	for _, u := range c.Users {
 		out.Users = append(out.Users, u.Name)

@@ -37,7 +37,7 @@ type lagCache struct {
 }
 
 // Lags returns recently measured lags for the groups that this broker coordinates. The first call
-// after an idle period returns none. Groups with an unavailable range are omitted.
+// after an idle period returns nil. Groups with an unavailable range are omitted.
 func (s *Service) Lags() []Lag {
 	s.lags.lastRequested.Store(s.deps.Now().UnixNano())
 	if now := s.lags.latest.Load(); now != nil {

@@ -157,6 +157,7 @@ var settings = []setting{
 		}
 		return nil
 	}},
+	{"cluster_name", stringSetter(func(c *serverConfig) *string { return &c.ClusterName })},
 	{"disable_console", boolSetter(func(c *serverConfig) *bool { return &c.DisableConsole })},
 	{"profiling", boolSetter(func(c *serverConfig) *bool { return &c.Profiling })},
 	{"log_level", func(c *serverConfig, s string) error {

@@ -1,0 +1,203 @@
+// Package diagnosis assesses the health of a cluster for the console and the CLI. It applies the
+// thresholds of deploy/prometheus/alerts.yaml, and omits problems that follow from others. The
+// package is pure.
+package diagnosis
+
+import (
+	"cmp"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"time"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/values"
+)
+
+// Evidence is what one broker knows about the cluster.
+type Evidence struct {
+	// Status lists all brokers and Raft groups.
+	Status  *v1.GetClusterStatusResponse
+	Blocked *v1.ListBlockedRangesResponse
+	// Reports holds the observations of the brokers that returned them, by broker ID.
+	Reports map[string]*intrav1.ExamineResponse
+	// MinReplicas is the number of brokers that the default policy needs to open a segment.
+	MinReplicas   int
+	TieringPaused bool
+}
+
+// assessment holds the facts that several checks share, and the causes found so far.
+type assessment struct {
+	Evidence
+	live       map[string]bool // the brokers that respond
+	writable   int             // brokers whose storage accepts records
+	leaderless int             // metadata shards without a leader or a quorum
+	rootLost   bool            // the same for the root group
+	quorumLost bool            // a Raft group has too few live voters
+	causes     []*v1.HealthCause
+}
+
+// Assess returns the health that the evidence shows. The result can name any topic or consumer
+// group, so it is only for callers with the cluster role "view".
+func Assess(e Evidence) *v1.ClusterHealth {
+	a := &assessment{Evidence: e, live: map[string]bool{}}
+	a.countQuorums()
+	a.checkBrokers()
+	brokersExplain := len(a.causes) > 0
+	a.checkWrites()
+	if !brokersExplain {
+		a.checkReplication()
+	}
+	a.checkHosts()
+	a.checkTiering()
+	a.checkGroups()
+	a.checkIngestion()
+
+	writes, summary := a.describeWrites()
+	out := &v1.ClusterHealth{State: v1.ClusterHealth_HEALTHY, Writes: writes, Summary: summary, Causes: a.causes}
+	if short := a.describeUnderReplication(); short != "" && brokersExplain && a.leaderless == 0 {
+		out.Summary += " " + short
+	}
+	out.Summary += a.describeUnchecked()
+	switch {
+	case writes == v1.ClusterHealth_FAILING:
+		out.State = v1.ClusterHealth_DOWN
+	case writes != v1.ClusterHealth_WORKING || len(a.causes) > 0:
+		out.State = v1.ClusterHealth_DEGRADED
+	}
+	return out
+}
+
+func (a *assessment) countQuorums() {
+	for _, b := range a.Status.GetBrokers() {
+		if b.GetAlive() && b.GetState() != "" {
+			a.live[b.GetId()] = true
+			if b.GetState() == "serving" || b.GetState() == "degraded" {
+				a.writable++
+			}
+		}
+	}
+	for _, g := range a.Status.GetGroups() {
+		// The cached leader outlives the quorum, so the voters are counted too.
+		live := slices.DeleteFunc(slices.Clone(g.GetVoters()), func(id string) bool { return !a.live[id] })
+		lost := len(g.GetVoters()) > 0 && 2*len(live) <= len(g.GetVoters())
+		a.quorumLost = a.quorumLost || lost
+		switch {
+		case !lost && g.GetLeader() != "":
+		case g.GetVnode() < 0:
+			a.rootLost = true
+		default:
+			a.leaderless++
+		}
+	}
+}
+
+func (a *assessment) describeWrites() (writes v1.ClusterHealth_Writes, text string) {
+	shards := int(a.Status.GetVnodes())
+	writes = v1.ClusterHealth_IMPAIRED
+	switch {
+	case a.leaderless > 0 && a.leaderless >= shards:
+		return v1.ClusterHealth_FAILING, "Writes fail: no metadata shard has a leader that this broker can reach."
+	case a.writable == 0:
+		return v1.ClusterHealth_FAILING, "Writes fail: no broker can store records."
+	case a.leaderless > 0:
+		text = fmt.Sprintf("Writes to some topics fail: there is no leader for %d of %d metadata shards.",
+			a.leaderless, shards)
+	case a.writable < a.MinReplicas:
+		text = fmt.Sprintf("Writes under the default policy fail: it needs %d brokers, and only %d can store records.",
+			a.MinReplicas, a.writable)
+	case len(a.Blocked.GetRanges()) > 0:
+		text = "Writes to some keys wait or fail."
+	case a.areBatchesFailing():
+		text = "Some writes fail."
+	case len(a.Blocked.GetUnansweredVnodes()) > 0:
+		writes, text = v1.ClusterHealth_WRITES_UNSPECIFIED, "Writes could not be checked for some topics."
+	default:
+		writes, text = v1.ClusterHealth_WORKING, "Writes work."
+	}
+	if a.rootLost {
+		text += " Brokers, policies and users cannot be changed."
+	}
+	return writes, text
+}
+
+func (a *assessment) describeUnderReplication() string {
+	switch n := a.Status.GetCopies().GetShortSegments() + a.Status.GetCopies().GetShortOpen(); n {
+	case 0:
+		return ""
+	case 1:
+		return "1 segment is under-replicated."
+	default:
+		return fmt.Sprintf("%d segments are under-replicated.", n)
+	}
+}
+
+// describeUnchecked says which evidence is missing. That alone is no problem: it happens in every
+// rolling upgrade.
+func (a *assessment) describeUnchecked() (text string) {
+	silent, lagUnknown := 0, false
+	for id := range a.live {
+		if a.Reports[id] == nil {
+			silent++
+		}
+		lagUnknown = lagUnknown || a.Reports[id].GetLagUnknown()
+	}
+	if silent > 0 {
+		text += fmt.Sprintf(" %s could not be fully checked.", count(silent, "broker"))
+	}
+	if lagUnknown {
+		text += " Consumer lag is not measured yet."
+	}
+	return text
+}
+
+func (a *assessment) add(alert, format string, args ...any) *v1.HealthCause {
+	c := &v1.HealthCause{Alert: alert, Text: fmt.Sprintf(format, args...)}
+	a.causes = append(a.causes, c)
+	return c
+}
+
+func (a *assessment) addBroker(b *v1.Broker, alert, predicate, detail string) {
+	c := a.add(alert, "Broker %s %s.", a.nameBroker(b), predicate)
+	c.Broker = b.GetId()
+	c.Detail = detail
+}
+
+// nameBroker returns a broker's host, with the port if any brokers share a host.
+func (a *assessment) nameBroker(b *v1.Broker) string {
+	hostOf := func(b *v1.Broker) string {
+		host, _, _ := net.SplitHostPort(b.GetAddresses()["api"])
+		return host
+	}
+	hosts := map[string]bool{}
+	for _, other := range a.Status.GetBrokers() {
+		hosts[hostOf(other)] = true
+	}
+	if len(hosts) < len(a.Status.GetBrokers()) {
+		return cmp.Or(b.GetAddresses()["api"], b.GetId())
+	}
+	return cmp.Or(hostOf(b), b.GetId())
+}
+
+func describeWaits(b *v1.Broker) string { return strings.Join(b.GetWaits(), "; ") }
+
+func count[N int | uint64](n N, noun string) string {
+	if n == 1 {
+		return "1 " + noun
+	}
+	return fmt.Sprintf("%d %ss", n, noun)
+}
+
+// formatSeconds formats a duration with at most two units.
+func formatSeconds(seconds int64) string {
+	d := time.Duration(seconds) * time.Second
+	switch {
+	case d >= values.Day:
+		d = d.Truncate(time.Hour)
+	case d >= time.Hour:
+		d = d.Truncate(time.Minute)
+	}
+	return values.DurationText(d)
+}

@@ -1,0 +1,149 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"sync"
+	"time"
+
+	"connectrpc.com/connect/v2"
+	"golang.org/x/sync/errgroup"
+	"google.golang.org/protobuf/proto"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/admin/diagnosis"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// examineTimeout bounds the wait for the observations of other brokers.
+	examineTimeout = 2 * time.Second
+	// lagTimeout bounds the wait for consumer lag, which is measured only on demand.
+	lagTimeout      = time.Second
+	lagPollInterval = 20 * time.Millisecond
+)
+
+// GetClusterStatus describes the cluster, and assesses its health on request. Neither needs a
+// metadata quorum.
+func (s *Service) GetClusterStatus(
+	ctx context.Context, req *v1.GetClusterStatusRequest,
+) (out *v1.GetClusterStatusResponse, err error) {
+	if !req.GetIncludeHealth() {
+		return s.describeCluster(ctx, req.GetPage())
+	}
+	policy, _ := s.deps.ControlPlane.CachedState().NamedPolicy(root.DefaultPolicy)
+	e := diagnosis.Evidence{MinReplicas: policy.EffectiveMinReplicas(), TieringPaused: s.deps.Tier.Paused()}
+	var calls errgroup.Group // in an outage, each call uses up its timeout
+	calls.Go(func() (err error) {
+		e.Status, err = s.describeCluster(ctx, nil)
+		return err
+	})
+	calls.Go(func() (err error) {
+		e.Blocked, err = s.ListBlockedRanges(ctx, &v1.ListBlockedRangesRequest{})
+		return err
+	})
+	if req.GetPage() != nil {
+		calls.Go(func() (err error) {
+			out, err = s.describeCluster(ctx, req.GetPage())
+			return err
+		})
+	}
+	e.Reports = s.deps.Examiner.examineAll(ctx)
+	if err := calls.Wait(); err != nil {
+		return nil, err
+	}
+	out = cmp.Or(out, e.Status)
+	out.Health = diagnosis.Assess(e)
+	return out, nil
+}
+
+// Trends provides a broker's recent history. See package telemetry.
+type Trends interface {
+	RecentMinutes() []*intrav1.MinuteCounts
+	EstimateDiskLeft(free, reserve uint64) (left time.Duration, known bool)
+}
+
+// Examiner collects the evidence of health that only individual brokers have. It implements
+// intrav1connect.DiagnosisServiceHandler, and is safe for concurrent use.
+type Examiner struct {
+	View        *ClusterView
+	Tier        Tier
+	Trends      Trends
+	Ready       func() error
+	DiskReserve func() uint64
+	// Lags returns the lag of the consumer groups that this broker coordinates.
+	Lags func() (groups []*intrav1.LaggingGroup, measured bool)
+	// CertificateEnds is nil without TLS.
+	CertificateEnds func() time.Time
+}
+
+// Examine returns this broker's observations.
+func (x *Examiner) Examine(ctx context.Context, _ *intrav1.ExamineRequest) (*intrav1.ExamineResponse, error) {
+	return x.examineSelf(ctx), nil
+}
+
+func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
+	state := x.View.deps.State()
+	if state.Name == "disk_hung" { // the other checks could touch the disk
+		return &intrav1.ExamineResponse{}
+	}
+	tier := x.Tier.Status()
+	out := &intrav1.ExamineResponse{
+		ClockFault:           tier.Clock,
+		OldestWaitingSeconds: int64(tier.Oldest.Seconds()),
+		MissingObjects:       uint64(tier.Missing),
+		BucketFaults:         map[string]string{},
+		Minutes:              x.Trends.RecentMinutes(),
+	}
+	for _, b := range tier.Buckets {
+		if fault := cmp.Or(b.Failing, b.ReadFault, b.Fault); fault != "" {
+			out.BucketFaults[b.URL] = fault
+		}
+	}
+	if err := x.Ready(); err != nil {
+		out.NotReady = storage.Text(err)
+	}
+	if state.DiskTotal > 0 {
+		if left, known := x.Trends.EstimateDiskLeft(state.DiskFree, x.DiskReserve()); known {
+			out.DiskLeftSeconds = proto.Int64(int64(left.Seconds()))
+		}
+	}
+	if x.CertificateEnds != nil {
+		out.CertificateLeftSeconds = proto.Int64(int64(time.Until(x.CertificateEnds()).Seconds()))
+	}
+	ctx, cancel := context.WithTimeout(ctx, lagTimeout)
+	defer cancel()
+	groups, measured := x.Lags()
+	for !measured && pause.For(ctx, lagPollInterval) == nil {
+		groups, measured = x.Lags()
+	}
+	out.LagUnknown = !measured
+	for _, g := range groups {
+		if diagnosis.IsLagging(g) {
+			out.Groups = append(out.Groups, g)
+		}
+	}
+	return out
+}
+
+// examineAll returns the observations of the brokers that respond, by broker ID.
+func (x *Examiner) examineAll(ctx context.Context) map[string]*intrav1.ExamineResponse {
+	out := map[string]*intrav1.ExamineResponse{x.View.deps.Self.String(): x.examineSelf(ctx)}
+	ctx, cancel := context.WithTimeout(ctx, examineTimeout)
+	defer cancel()
+	var mu sync.Mutex
+	x.View.callLivePeers(func(id storage.BrokerID, c *connect.Client) {
+		report, err := intrav1connect.NewDiagnosisServiceClient(c).Examine(ctx, &intrav1.ExamineRequest{})
+		if err != nil {
+			return // the assessment says that a report is missing
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		out[id.String()] = report
+	})
+	return out
+}
