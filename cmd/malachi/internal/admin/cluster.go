@@ -96,8 +96,11 @@ refuses if one of them already belongs to a cluster or is unreachable.`,
 
 func newClusterStatus(std terminal.Streams) *cobra.Command {
 	cmd := &cobra.Command{
-		Use: "status", Short: "Show brokers, replication and metadata shards", Args: flags.NoArgs,
-		Long: `Show the brokers, replication health, and the metadata's Raft groups.
+		Use: "status", Short: "Show health, brokers, replication and metadata shards", Args: flags.NoArgs,
+		Long: `Show the cluster's health, brokers, replication and Raft groups.
+
+The first line says whether writes work. Each PROBLEM is a cause, with the name
+of its runbook in docs/alerts.md. The exit code does not depend on the health.
 
 "Can fail now" names the brokers and zones of which any one can fail without
 stopping a topic. The REDUNDANCY table counts what the others would stop, and
@@ -109,11 +112,13 @@ UNDER-REPLICATED OPEN counts open segments with too few current replicas.`,
 	}
 	out := flags.MessageOutput(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		resp, err := clusterStatus(cmd)
+		req := &v1.GetClusterStatusRequest{IncludeHealth: true}
+		resp, err := session.Call(cmd, "cluster status", api.GetClusterStatus, req)
 		if err != nil {
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
+			healthTable(resp, row)
 			row("CLUSTER", "LEVEL", "BROKERS", "SHARDS", "VERSION", "ACCESS")
 			mode := max(resp.GetAccessMode(), v1.AccessMode_OPEN) // older versions report none
 			row(resp.GetClusterId(), resp.GetLevel(), len(resp.GetBrokers()), resp.GetVnodes(), resp.GetVersion(),
@@ -141,6 +146,22 @@ UNDER-REPLICATED OPEN counts open segments with too few current replicas.`,
 		})
 	}
 	return cmd
+}
+
+func healthTable(status *v1.GetClusterStatusResponse, row func(...any)) {
+	health := status.GetHealth()
+	if health == nil { // an older version
+		return
+	}
+	line := health.GetState().String() + ": " + health.GetSummary()
+	if name := status.GetClusterName(); name != "" {
+		line = name + " is " + line
+	}
+	row(line)
+	for _, c := range health.GetCauses() {
+		row("PROBLEM: " + terminal.CauseLine(c))
+	}
+	row()
 }
 
 func clusterStatus(cmd *cobra.Command) (*v1.GetClusterStatusResponse, error) {

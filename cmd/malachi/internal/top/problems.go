@@ -17,8 +17,31 @@ func (s *sample) stateOf(b *v1.Broker) string {
 	return cmp.Or(b.GetState(), "away")
 }
 
-// listProblems describes what is wrong in a sample.
+const lagIncomplete = "the lag of consumer groups that are not listed is unknown"
+
+// listProblems returns the causes that the broker found, and says which figures are incomplete.
 func (s *sample) listProblems() (problems []string) {
+	if s.health == nil {
+		return s.inferProblems()
+	}
+	for _, c := range s.health.GetCauses() {
+		problems = append(problems, terminal.CauseLine(c))
+	}
+	incomplete := len(s.missing) > 0
+	for _, b := range s.brokers {
+		if why := s.missing[b.GetId()]; why != "" && b.GetState() != "" {
+			problems = append(problems, fmt.Sprintf("broker %s: %s", b.GetId(), why))
+		}
+		incomplete = incomplete || s.byBroker[b.GetId()].series[seriesID("malachi_metadata_leaderless")].value > 0
+	}
+	if incomplete {
+		problems = append(problems, lagIncomplete)
+	}
+	return problems
+}
+
+// inferProblems describes what is wrong in a sample from a broker that does not assess health.
+func (s *sample) inferProblems() (problems []string) {
 	add := func(format string, args ...any) { problems = append(problems, fmt.Sprintf(format, args...)) }
 	blocked := 0
 	incomplete := len(s.missing) > 0
@@ -46,7 +69,7 @@ func (s *sample) listProblems() (problems []string) {
 		add("redundancy is being restored: see malachi cluster status")
 	}
 	if incomplete {
-		add("the lag of consumer groups that are not listed is unknown")
+		add(lagIncomplete)
 	}
 	return problems
 }

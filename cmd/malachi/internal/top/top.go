@@ -105,6 +105,10 @@ type View struct {
 	// ToBucketBytes and ToBucketSeconds are the size and age of the upload backlog.
 	ToBucketBytes   float64 `json:"toBucketBytes"`
 	ToBucketSeconds float64 `json:"toBucketSeconds"`
+	// Health is HEALTHY, DEGRADED or DOWN, and Summary says whether writes work. Older brokers
+	// report neither.
+	Health  string `json:"health,omitempty"`
+	Summary string `json:"summary,omitempty"`
 	// Problems say what is wrong with the cluster, and which figures are therefore incomplete.
 	Problems []string `json:"problems,omitempty"`
 }
@@ -142,6 +146,7 @@ type sample struct {
 	missing    map[string]string
 	replicas   *v1.Copies
 	improvable *v1.RedundancyCounts
+	health     *v1.ClusterHealth // nil if the broker is too old to assess it
 }
 
 // scrape holds one broker's metrics. Each has its own timestamp, so that a slow broker does not
@@ -159,7 +164,7 @@ const (
 func takeSample(ctx context.Context, s *session.Session, retries int) (*sample, error) {
 	readStatus := func() (*v1.GetClusterStatusResponse, error) {
 		return session.Ask(ctx, s, "top", malachiv1connect.AdminServiceClient.GetClusterStatus,
-			&v1.GetClusterStatusRequest{})
+			&v1.GetClusterStatusRequest{IncludeHealth: true})
 	}
 	st, err := readStatus()
 	for ; err != nil && retries > 0 && ctx.Err() == nil; retries-- { // the client moves on to the next broker
@@ -172,6 +177,7 @@ func takeSample(ctx context.Context, s *session.Session, retries int) (*sample, 
 		return s.GetOpsPage(ctx, b.GetAddresses()["ops"], "/metrics", 64<<20)
 	})
 	now.replicas, now.improvable = st.GetCopies(), st.GetRedundancy().GetImprovable()
+	now.health = st.GetHealth()
 	return now, nil
 }
 
@@ -215,6 +221,10 @@ func scrapeBrokers(
 // ratesSince computes the view for the interval since an earlier sample.
 func (s *sample) ratesSince(before *sample, rows int) View {
 	out := View{Problems: s.listProblems()}
+	if s.health != nil {
+		out.Health = s.health.GetState().String()
+		out.Summary = s.health.GetSummary()
+	}
 	topics, groups := map[string]*Topic{}, map[[2]string]*Group{}
 	for _, b := range s.brokers {
 		now, was := s.byBroker[b.GetId()].series, before.byBroker[b.GetId()].series
@@ -293,6 +303,10 @@ func printView(std terminal.Streams, format string, live bool, v View) error {
 		terminal.Say(std.Out, "%s%s", clearScreen, time.Now().Format(time.TimeOnly))
 	}
 	return terminal.ShowTable(std.Out, func(row func(...any)) {
+		if v.Health != "" {
+			row(v.Health + ": " + v.Summary)
+			row(" ")
+		}
 		row("BROKER", "STATE", "WRITTEN", "READ", "PRIMARIES", "DISK FREE")
 		for _, b := range v.Brokers {
 			if b.Missing != "" {

@@ -108,3 +108,16 @@ func TestProblemsAreShown(t *testing.T) {
 		}
 	}
 }
+
+func TestTheBrokersAssessmentReplacesInferredProblems(t *testing.T) {
+	s := sampled(t, time.Now(), map[string]string{"a": "malachi_ranges_blocked 2\n"})
+	s.health = &v1.ClusterHealth{
+		State:  v1.ClusterHealth_DOWN,
+		Causes: []*v1.HealthCause{{Text: "Full.", Broker: "a", Alert: "MalachiDiskFull"}},
+	}
+	v := s.ratesSince(s, 10)
+	got := strings.Join(v.Problems, "\n")
+	if v.Health != "DOWN" || !strings.HasPrefix(got, "Full. (ID a; runbook") || strings.Contains(got, "blocked") {
+		t.Errorf("%+v", v)
+	}
+}
