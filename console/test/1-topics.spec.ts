@@ -61,3 +61,41 @@ test("topics are searched, sorted, resized and deleted", async ({ ui, page, clus
   await expect(page.getByRole("alert")).toContainText("sort.a");
   await expect(ui.button("Produce")).toBeHidden();
 });
+
+test("a topic's labels and policy are changed, after a preview", async ({ ui, page, cluster }) => {
+  await cluster.addTopic("rebound", { labels: { team: "a" } });
+  await cluster.produce("rebound", numbered(10));
+  await expect(() => cluster.admin.rollTopic({ topic: "rebound" })).toPass();
+  await cluster.admin.createPolicy({
+    name: "tiny",
+    settings: { retentionMaxBytes: { bound: { case: "max", value: 0n } } },
+  });
+  await ui.open("/topics/rebound/details");
+  await ui.fact("Labels").getByRole("button").click();
+  await expect(ui.dialog.getByRole("textbox")).toHaveValue("team=a");
+  await cluster.admin.updateTopic({ name: "rebound", labels: { labels: { team: "other" } } });
+  await ui.button("Save").click();
+  await expect(ui.dialog.getByRole("alert")).toContainText("changed in the meantime");
+  await ui.button("Cancel").click();
+  await expect(ui.fact("Labels")).toContainText("team=other");
+  await ui.fact("Labels").getByRole("button").click();
+  await ui.dialog.getByRole("textbox").fill("team=b\nquery=x=1");
+  await ui.button("Save").click();
+  await expect(ui.fact("Labels")).toContainText("query=x=1team=b");
+
+  await ui.fact("Policy").getByRole("button").click();
+  await expect(ui.button("Apply")).toBeDisabled();
+  await ui.dialog.getByRole("combobox").selectOption("tiny");
+  await expect(ui.fact("Deleted")).toHaveText(/^[1-9]/);
+  await ui.inspect("topic-policy");
+  await ui.confirm("rebound", "Apply");
+  await ui.fact("Policy").getByRole("link", { name: "tiny" }).click();
+
+  await page.getByRole("textbox", { name: "tiering_storage_class" }).fill("own");
+  await ui.button("Preview").click();
+  await ui.button("Apply").click();
+  await expect(page.getByRole("group", { name: "Setting tiering_storage_class" })).toContainText("ownset here");
+  expect((await cluster.admin.describePolicy({ name: "tiny" })).policy?.settings?.tieringStorageClass).toBe("");
+  await cluster.admin.deleteTopic({ name: "rebound" });
+  await cluster.admin.deletePolicy({ name: "tiny", force: true });
+});

@@ -1,5 +1,5 @@
 import type { Policy, PolicyEffect } from "@malachilog/client/v1/admin_pb";
-import { useQuery } from "@tanstack/react-query";
+import { useQuery, type UseQueryResult } from "@tanstack/react-query";
 import type { ReactNode } from "react";
 import { admin, slow } from "../api/client";
 import { formatBytes, plural, visible } from "../lib/format";
@@ -35,11 +35,10 @@ export function ReviewChange({
     refetchInterval: false,
     gcTime: 0,
   });
-  const deletes = preview.data && sum(preview.data, "deleted", "segments") > 0n;
   return (
     <ActionForm
       submit="Apply"
-      confirm={deletes ? name : undefined}
+      confirm={deletesRecords(preview.data) ? name : undefined}
       disabled={!preview.isSuccess}
       action={async () => {
         await admin.updatePolicy({ name, expectVersion: version, ...parseChange(edits) }, slow);
@@ -47,34 +46,44 @@ export function ReviewChange({
       }}
     >
       <Facts rows={Object.entries(edits).map(([setting, text]) => [setting, visible(text.trim()) || "inherit"])} />
-      <Loaded query={preview}>
-        {(topics) => (
-          <>
-            <Stats>
-              {kinds.map((kind) => (
-                <Stat key={kind} label={effects[kind]} note={plural(sum(topics, kind, "segments"), "segment")}>
-                  {formatBytes(sum(topics, kind, "bytes"))}
-                </Stat>
-              ))}
-            </Stats>
-            <Table
-              name="effects"
-              rows={topics}
-              rowId={(t) => t.topic}
-              empty={<p className="muted">No stored data is affected now.</p>}
-              columns={[
-                { header: "Topic", cell: (t) => t.topic },
-                ...kinds.map((kind) => ({
-                  header: effects[kind],
-                  numeric: true,
-                  cell: (t: PolicyEffect) => formatBytes(sum([t], kind, "bytes")),
-                })),
-              ]}
-            />
-            {deletes && <Notice tone="warn">Deleted records cannot be read again.</Notice>}
-          </>
-        )}
-      </Loaded>
+      <Effects preview={preview} />
     </ActionForm>
+  );
+}
+
+export function deletesRecords(topics: PolicyEffect[] = []): boolean {
+  return sum(topics, "deleted", "segments") > 0n;
+}
+
+export function Effects({ preview }: { preview: UseQueryResult<PolicyEffect[]> }): ReactNode {
+  return (
+    <Loaded query={preview}>
+      {(topics) => (
+        <>
+          <Stats>
+            {kinds.map((kind) => (
+              <Stat key={kind} label={effects[kind]} note={plural(sum(topics, kind, "segments"), "segment")}>
+                {formatBytes(sum(topics, kind, "bytes"))}
+              </Stat>
+            ))}
+          </Stats>
+          <Table
+            name="effects"
+            rows={topics}
+            rowId={(t) => t.topic}
+            empty={<p className="muted">No stored data is affected now.</p>}
+            columns={[
+              { header: "Topic", cell: (t) => t.topic },
+              ...kinds.map((kind) => ({
+                header: effects[kind],
+                numeric: true,
+                cell: (t: PolicyEffect) => formatBytes(sum([t], kind, "bytes")),
+              })),
+            ]}
+          />
+          {deletesRecords(topics) && <Notice tone="warn">Deleted records cannot be read again.</Notice>}
+        </>
+      )}
+    </Loaded>
   );
 }

@@ -13,7 +13,7 @@ import { DialogButton } from "../ui/Dialog";
 import { Badge, Card, Empty, Facts, Known, Page, Stat, Stats } from "../ui/elements";
 import { dataOf, Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
-import { DeleteTopic, ProtectTopic, ResizeTopic } from "./forms";
+import { BindTopic, DeleteTopic, LabelTopic, ProtectTopic, ResizeTopic } from "./forms";
 import { useTopicStats } from "./stats";
 
 export function Topic({ name, tab }: { name: string; tab: string | undefined }): ReactNode {
@@ -108,37 +108,33 @@ function Figures({ name, described }: { name: string; described: DescribeTopicRe
 function Details({ described: { topic, ranges } }: { described: DescribeTopicResponse }): ReactNode {
   const caller = useCaller();
   if (!topic) return null;
-  const labels = Object.entries(topic.labels).toSorted();
-  const protection = (
-    <div className="row">
-      {topic.deletionProtection ? "On" : "Off"}
+  const labels = Object.entries(topic.labels)
+    .toSorted()
+    .map(([k, v]) => (
+      <div key={k} className="mono">
+        {visible(`${k}=${v}`)}
+      </div>
+    ));
+  const policy = caller.canSeePolicies ? <Link href={`/policies/${topic.policy}`}>{topic.policy}</Link> : topic.policy;
+  const changeable = (title: string, value: ReactNode, form: ReactNode): [string, ReactNode] => [
+    title,
+    <div className="row actions">
+      <div>{value}</div>
       {caller.can("manage", topic.name) && (
-        <DialogButton label="Change" title="Deletion protection" kind="link">
-          <ProtectTopic topic={topic} />
+        <DialogButton label="Change" title={`${title} of ${topic.name}`} kind="link">
+          {form}
         </DialogButton>
       )}
-    </div>
-  );
+    </div>,
+  ];
   return (
     <>
       <Card title="Settings">
         <Facts
           rows={[
-            [
-              "Policy",
-              caller.canSeePolicies ? <Link href={`/policies/${topic.policy}`}>{topic.policy}</Link> : topic.policy,
-            ],
-            [
-              "Labels",
-              labels.length
-                ? labels.map(([k, v]) => (
-                    <div key={k} className="mono">
-                      {visible(`${k}=${v}`)}
-                    </div>
-                  ))
-                : "None",
-            ],
-            ["Deletion protection", protection],
+            changeable("Policy", policy, <BindTopic topic={topic} />),
+            changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
+            changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
             ["Created", topic.createTime && formatTime(topic.createTime)],
             ["UID", <span className="mono">{topic.uid}</span>],
           ]}

@@ -6,8 +6,9 @@ import { admin, slow } from "../api/client";
 import { policiesQuery } from "../api/queries";
 import { navigate } from "../lib/location";
 import { parsePairs } from "../lib/pairs";
+import { deletesRecords, Effects } from "../policies/ReviewChange";
 import { ActionForm } from "../ui/Dialog";
-import { Checkbox, Field, TextField } from "../ui/elements";
+import { Checkbox, Field, Notice, TextField } from "../ui/elements";
 
 function RangesField({ initial, max, hint }: { initial: number; max: number; hint: string }): ReactNode {
   const counts = Array.from({ length: Math.log2(max) + 1 }, (_, i) => 2 ** i);
@@ -24,9 +25,34 @@ function RangesField({ initial, max, hint }: { initial: number; max: number; hin
   );
 }
 
-export function CreateTopic(): ReactNode {
+function PolicyField({ current, onChange }: { current: string; onChange?: (name: string) => void }): ReactNode {
   const caller = useCaller();
   const policies = useQuery(policiesQuery).data?.map((p) => p.name) ?? [];
+  const names = new Set([current, "default", ...policies.filter((name) => caller.can("policy", name))]);
+  return (
+    <Field label="Policy">
+      {(control) => (
+        <select name="policy" onChange={(event) => onChange?.(event.target.value)} {...control}>
+          {[...names].map((name) => (
+            <option key={name}>{name}</option>
+          ))}
+        </select>
+      )}
+    </Field>
+  );
+}
+
+function LabelsField({ initial = "" }: { initial?: string }): ReactNode {
+  const rows = Math.min(12, initial.split("\n").length + 1);
+  return (
+    <Field label="Labels" hint="One NAME=VALUE per line">
+      {(control) => <textarea name="labels" rows={rows} spellCheck={false} defaultValue={initial} {...control} />}
+    </Field>
+  );
+}
+
+export function CreateTopic(): ReactNode {
+  const caller = useCaller();
   const patterns = caller.can("manage", "*") ? undefined : caller.me.grants?.manage.join(", ");
   return (
     <ActionForm
@@ -53,18 +79,8 @@ export function CreateTopic(): ReactNode {
         hint={patterns ? `Must match ${patterns}` : "Letters, digits, . _ and -"}
       />
       <RangesField initial={1} max={256} hint="Busy ranges split automatically, so 1 is a good start." />
-      <Field label="Policy">
-        {(control) => (
-          <select name="policy" {...control}>
-            {["default", ...policies.filter((p) => p !== "default" && caller.can("policy", p))].map((name) => (
-              <option key={name}>{name}</option>
-            ))}
-          </select>
-        )}
-      </Field>
-      <Field label="Labels" hint="One NAME=VALUE per line">
-        {(control) => <textarea name="labels" rows={2} spellCheck={false} {...control} />}
-      </Field>
+      <PolicyField current="default" />
+      <LabelsField />
       <Checkbox label="Protect from deletion" name="protect" />
     </ActionForm>
   );
@@ -83,6 +99,71 @@ export function ResizeTopic({ topic }: { topic: Topic }): ReactNode {
         max={2048}
         hint="Ranges split and merge online. No data moves, and cursors stay valid."
       />
+    </ActionForm>
+  );
+}
+
+/**
+ * Returns the topic's current version, unless its policy or labels have changed since it was shown.
+ * The version that was shown would not do, because brokers raise it too.
+ */
+async function readVersion(shown: Topic): Promise<bigint> {
+  const describe = (t: Topic): string => JSON.stringify([t.uid, t.policy, Object.entries(t.labels).toSorted()]);
+  const { topic } = await admin.describeTopic({ name: shown.name, page: { pageSize: 1 } }, slow);
+  if (!topic || describe(topic) !== describe(shown)) {
+    throw new Error("The topic was changed in the meantime. Close this dialog and start again.");
+  }
+  return topic.metaVersion;
+}
+
+/** Shows what another policy would do to the topic's data, and binds the topic to it. */
+export function BindTopic({ topic }: { topic: Topic }): ReactNode {
+  const [shown] = useState(topic);
+  const { name, policy: current } = shown;
+  const [policy, setPolicy] = useState(current);
+  const preview = useQuery({
+    queryKey: ["binding", name, policy],
+    queryFn: async ({ signal }) =>
+      (await admin.previewPolicy({ name: policy, topic: name }, { signal, ...slow })).topics,
+    enabled: policy !== current,
+    refetchInterval: false,
+    gcTime: 0,
+  });
+  return (
+    <ActionForm
+      submit="Apply"
+      confirm={deletesRecords(preview.data) ? name : undefined}
+      disabled={!preview.isSuccess}
+      action={async () => {
+        await admin.updateTopic({ name, policy, expectMetaVersion: await readVersion(shown) }, slow);
+      }}
+    >
+      <PolicyField current={current} onChange={setPolicy} />
+      {policy !== current && <Effects preview={preview} />}
+    </ActionForm>
+  );
+}
+
+export function LabelTopic({ topic }: { topic: Topic }): ReactNode {
+  const [shown] = useState(topic);
+  const { name, labels } = shown;
+  const pairs = Object.entries(labels).toSorted();
+  const isEditable = pairs.every(
+    ([key, value]) => key === key.trim() && !key.includes("=") && !/[\r\n]/.test(key + value),
+  );
+  return (
+    <ActionForm
+      submit="Save"
+      disabled={!isEditable}
+      action={async (field) => {
+        const labels = Object.fromEntries(parsePairs(field("labels")));
+        await admin.updateTopic({ name, labels: { labels }, expectMetaVersion: await readVersion(shown) }, slow);
+      }}
+    >
+      <LabelsField initial={pairs.map((pair) => pair.join("=")).join("\n")} />
+      {!isEditable && (
+        <Notice tone="warn">A label cannot be written as one NAME=VALUE line. Use the API instead.</Notice>
+      )}
     </ActionForm>
   );
 }
