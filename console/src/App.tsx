@@ -10,8 +10,10 @@ import { findPostponedRenewal, whoAmIQuery } from "./api/queries";
 import { loadSession, signOut } from "./api/session";
 import { Group } from "./groups/Group";
 import { Groups } from "./groups/Groups";
+import { visible } from "./lib/format";
 import { toggleTheme } from "./lib/theme";
 import { Overview } from "./overview/Overview";
+import { HealthLink } from "./overview/Verdict";
 import { Policies } from "./policies/Policies";
 import { Policy } from "./policies/Policy";
 import { Topic } from "./topics/Topic";
@@ -53,6 +55,12 @@ function Shell({ error }: { error: Error | null }): ReactNode {
     <div className="shell">
       <header className="sidebar">
         <Logo />
+        <div className="cluster">
+          {caller.me.clusterName && <strong>{visible(caller.me.clusterName)}</strong>}
+          {!caller.me.clusterName && <strong title="Set cluster_name to name this cluster">{location.host}</strong>}
+          {caller.can("view") && <HealthLink />}
+          <small>Times in {Intl.DateTimeFormat().resolvedOptions().timeZone}</small>
+        </div>
         <nav aria-label="Main">
           {caller.can("view") && item("/", "Overview", Activity)}
           {item("/topics", "Topics", Layers)}

@@ -1,7 +1,7 @@
 // The open single broker of `malachi dev`, which is what most people see first.
 import { AdminService, Client } from "@malachilog/client";
 import { expect, test } from "@playwright/test";
-import { spawn } from "node:child_process";
+import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, mkdtempSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
@@ -61,4 +61,23 @@ devTest("an open broker needs no sign-in, and the page follows failures and chan
   await page.unroute(/DescribeTopic/);
   await expect(page.getByRole("dialog")).toBeHidden();
   await expect(page.getByText("Write your first record")).toBeVisible();
+});
+
+devTest("the overview leads to a group that has lost records", async ({ page, url }) => {
+  const client = new Client({ servers: [url], requestTimeoutMs: 60_000 });
+  const admin = client.service(AdminService);
+  await expect(() => admin.createTopic({ name: "orders", ifNotExists: true })).toPass();
+  const cli = (...args: string[]) =>
+    execFileSync(program, ["--server", url, ...args], {
+      input: args[0] === "produce" ? "a\n" : undefined,
+      stdio: "pipe",
+    });
+  cli("produce", "orders");
+  cli("group", "reset", "orders", "billing", "--to", "earliest");
+  await admin.trimTopic({ topic: "orders", all: true });
+  await page.goto(url);
+  const health = page.getByRole("region", { name: "Health" });
+  await expect(health).toContainText("Consumer group billing of topic orders lost");
+  await health.getByRole("link", { name: "Show group" }).click();
+  await expect(page.getByRole("heading", { level: 1 })).toContainText("billing");
 });

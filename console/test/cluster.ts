@@ -57,6 +57,7 @@ export class Cluster {
         bootstrap_expect: "3",
         founders,
         join: founders,
+        cluster_name: "staging",
         vnodes: "4",
         disk_reserve: "64MiB",
         journal_file_bytes: "16MiB",

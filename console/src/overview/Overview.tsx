@@ -2,40 +2,29 @@ import { durationMs } from "@bufbuild/protobuf/wkt";
 import type { Broker, GetClusterStatusResponse } from "@malachilog/client/v1/admin_pb";
 import type { GetTieringStatusResponse } from "@malachilog/client/v1/tiering_pb";
 import { useQuery } from "@tanstack/react-query";
-import { CircleCheck, CircleX, TriangleAlert } from "lucide-react";
 import type { ReactNode } from "react";
+import { useCaller } from "../api/caller";
 import { admin } from "../api/client";
-import { clusterQuery, describeError, findPostponedRenewal, nameBrokers, topicsQuery } from "../api/queries";
+import { nameBrokers, topicsQuery } from "../api/queries";
 import { formatAge, formatBytes, formatCount, plural, visible } from "../lib/format";
 import { FirstRecord } from "../topics/FirstRecord";
 import { Badge, Card, Known, Page, Stat, Stats } from "../ui/elements";
-import { Loaded, Loading } from "../ui/Loaded";
+import { Loaded } from "../ui/Loaded";
 import { Table } from "../ui/Table";
-import { assess, type Health } from "./health";
+import { BrokerAction } from "./BrokerAction";
 import "./overview.css";
 import { describeTolerated } from "./redundancy";
-import { InlineMarkdown, Runbook } from "./Runbook";
 import { Throughput } from "./Throughput";
+import { healthQuery, Verdict } from "./Verdict";
 
 export function Overview(): ReactNode {
-  const cluster = useQuery(clusterQuery);
+  const cluster = useQuery(healthQuery);
   const topics = useQuery({ ...topicsQuery, refetchInterval: 60_000 });
-  const blocked = useQuery({ queryKey: ["blocked"], queryFn: ({ signal }) => admin.listBlockedRanges({}, { signal }) });
   const tiering = useQuery({ queryKey: ["tiering"], queryFn: ({ signal }) => admin.getTieringStatus({}, { signal }) });
-  let health: Health | undefined;
-  if (findPostponedRenewal(cluster.error)) {
-    health = undefined; // it says nothing about the cluster
-  } else if (cluster.error) {
-    const cause = `The status cannot be read from this broker: ${describeError(cluster.error)}. Other brokers may still serve.`;
-    health = { state: "Down", problems: [{ cause, alert: "ClusterDown" }] };
-  } else if (cluster.data) {
-    health = assess(cluster.data, blocked.error ?? blocked.data, tiering.error ?? tiering.data);
-    if (health.state === "Healthy" && (blocked.isPending || tiering.isPending)) health = undefined;
-  }
   const status = cluster.isError ? undefined : cluster.data;
   return (
     <Page title="Overview">
-      {health ? <Verdict health={health} /> : <Loading />}
+      <Verdict query={cluster} />
       <Stats>
         <Stat label="Brokers online" note={status && `version ${status.version}, feature level ${status.level}`}>
           <Known
@@ -64,29 +53,6 @@ export function Overview(): ReactNode {
         <Loaded query={cluster}>{(data) => <Brokers cluster={data} />}</Loaded>
       </Card>
     </Page>
-  );
-}
-
-function Verdict({ health: { state, problems } }: { health: Health }): ReactNode {
-  const [tone, Icon] = (
-    { Healthy: ["good", CircleCheck], Degraded: ["warn", TriangleAlert], Down: ["bad", CircleX] } as const
-  )[state];
-  return (
-    <section className={`verdict ${tone}`} aria-label="Health">
-      <Icon />
-      <div>
-        <h2 aria-live="polite">{state}</h2>
-        {problems.length === 0 && <p>All brokers are serving, and every segment has its replicas.</p>}
-        <ul>
-          {problems.map(({ cause, alert }, i) => (
-            <li key={`${i}${alert ?? ""}`}>
-              <InlineMarkdown text={visible(cause)} />
-              {alert && <Runbook alert={alert} />}
-            </li>
-          ))}
-        </ul>
-      </div>
-    </section>
   );
 }
 
@@ -131,11 +97,13 @@ function Tolerance({ cluster: { brokers, redundancy } }: { cluster: GetClusterSt
   if (!redundancy) return null; // an older version
   const parts = [describeTolerated("broker", redundancy.brokers, nameBrokers(brokers))];
   if (redundancy.zones.length > 0) parts.push(describeTolerated("zone", redundancy.zones));
-  return <p>Can fail now: {visible(parts.join("; "))}.</p>;
+  return <p className="tolerance">Can fail now: {visible(parts.join("; "))}.</p>;
 }
 
 function Brokers({ cluster }: { cluster: GetClusterStatusResponse }): ReactNode {
   const name = nameBrokers(cluster.brokers);
+  const action = { header: "Action", cell: (b: Broker) => <BrokerAction broker={b} name={visible(name(b.id))} /> };
+  const actions = useCaller().can("operate") ? [action] : [];
   return (
     <Table
       name="brokers"
@@ -148,6 +116,7 @@ function Brokers({ cluster }: { cluster: GetClusterStatusResponse }): ReactNode 
         { header: "Disk", cell: (b) => <Known value={b.diskTotalBytes > 0 ? b : undefined} format={formatDisk} /> },
         { header: "Version", cell: (b) => <Known value={b.version || undefined} format={visible} /> },
         { header: "ID", cell: (b) => <span className="mono muted">{b.id}</span> },
+        ...actions,
       ]}
     />
   );
