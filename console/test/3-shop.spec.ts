@@ -204,6 +204,7 @@ test("a policy change is previewed before it deletes anything", async ({ ui, pag
   await ui.inspect("policy");
   await ui.button("Preview").click();
   await expect(ui.dialog.getByRole("alert")).toContainText('retention_max_bytes: "1 potato" is not a size');
+  await expect(ui.button("Retry")).toBeHidden();
   await expect(ui.button("Apply")).toBeDisabled();
   await ui.button("Cancel").click();
   await row("retention_max_bytes").getByRole("textbox").fill("0");

@@ -1,4 +1,4 @@
-import { Code } from "@malachilog/client";
+import { Code, MalachiError } from "@malachilog/client";
 import type { UseQueryResult } from "@tanstack/react-query";
 import { Component, type ReactNode } from "react";
 import { describeError, hasCode } from "../api/queries";
@@ -6,10 +6,21 @@ import { formatTime, visible } from "../lib/format";
 import { Notice } from "./elements";
 
 export function Failure({ error, onRetry }: { error: unknown; onRetry?: () => void }): ReactNode {
+  const text = visible(describeError(error), { keepLines: true });
+  // An outage arrives as a chain of causes, which only an operator needs.
+  const isLongOutage =
+    error instanceof MalachiError && error.code === Code.Unavailable && !error.outcomeUnknown && text.length > 160;
   return (
     <Notice tone="bad">
-      {visible(describeError(error), { keepLines: true })}{" "}
-      {onRetry && (
+      {isLongOutage ? (
+        <details>
+          <summary>The cluster cannot serve this request right now.</summary>
+          {text}
+        </details>
+      ) : (
+        text
+      )}{" "}
+      {onRetry && !hasCode(error, Code.InvalidArgument) && (
         <button className="link" onClick={onRetry}>
           Retry
         </button>
