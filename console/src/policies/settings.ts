@@ -62,6 +62,7 @@ export const sections: Record<string, Setting[]> = {
     setting(field.localRetentionMaxAge, orOff(duration), "Evict uploaded segments from the brokers at this age"),
     setting(field.localRetentionMaxBytes, orOff(size), "Evict uploaded segments of a topic beyond this size"),
   ],
+  Keys: [setting(field.keyIndex, toggle, "Index keys, so that reads by key need no scan")],
   Replication: [
     setting(field.replicationFactor, count, "Replicas per segment"),
     setting(field.acks, oneOf("quorum", "all"), "Replicas that must fsync a write"),
