@@ -174,8 +174,16 @@ func (h *filterHistory) compare() {
 		var forward, backward []*v1.FetchedRecord
 		for page := (&v1.FetchResponse{}); !page.GetAtTail(); forward = append(forward, page.GetRecords()...) {
 			var err error
-			page, err = api.Fetch(ctx,
-				&v1.FetchRequest{Topic: h.topic, Cursor: page.GetCursor(), Filter: m, MaxRecords: size, WantAtTail: true})
+			page, err = api.Fetch(
+				ctx,
+				&v1.FetchRequest{
+					Topic:      h.topic,
+					Cursor:     page.GetCursor(),
+					Filter:     m,
+					MaxRecords: size,
+					WantAtTail: true,
+				},
+			)
 			h.check(page, err)
 		}
 		for page := (&v1.ReadLastResponse{HasOlder: true}); page.GetHasOlder(); {
@@ -244,6 +252,13 @@ func (h *filterHistory) expect(what string, got, want []client.Record) {
 		return out.String()
 	}
 	if format(got) != format(want) {
-		h.t.Fatalf("%s: got %d records, want %d:\n%.900s\n\n%.900s", what, len(got), len(want), format(got), format(want))
+		h.t.Fatalf(
+			"%s: got %d records, want %d:\n%.900s\n\n%.900s",
+			what,
+			len(got),
+			len(want),
+			format(got),
+			format(want),
+		)
 	}
 }

@@ -72,7 +72,12 @@ func (h *filterHistory) writeUniqueKeys(first, n, valueBytes int) float64 {
 	ctx, began := h.t.Context(), time.Now()
 	for i := first; i < first+n; i++ {
 		value := values[i*valueBytes%(len(values)-valueBytes):][:valueBytes]
-		if err := h.c.ProduceAsync(ctx, h.topic, client.Record{Key: []byte(strconv.Itoa(i)), Value: value}, nil); err != nil {
+		if err := h.c.ProduceAsync(
+			ctx,
+			h.topic,
+			client.Record{Key: []byte(strconv.Itoa(i)), Value: value},
+			nil,
+		); err != nil {
 			h.t.Fatal(err)
 		}
 	}

@@ -24,7 +24,8 @@ func (h *filterHistory) enableKeyIndex() {
 func (h *filterHistory) awaitKeyIndex() {
 	testwait.Until(h.t, "the key index is complete", func() bool {
 		stats, err := h.c.Admin().GetTopicStats(h.t.Context(), &v1.GetTopicStatsRequest{Topics: []string{h.topic}})
-		return err == nil && stats.GetTopics()[0].UnindexedOffsets != nil && stats.GetTopics()[0].GetUnindexedOffsets() == 0
+		return err == nil && stats.GetTopics()[0].UnindexedOffsets != nil &&
+			stats.GetTopics()[0].GetUnindexedOffsets() == 0
 	})
 }
 
@@ -49,12 +50,15 @@ func TestKeyIndexReplacesTheScanOnEveryBroker(t *testing.T) {
 	h.enableKeyIndex()
 	h.awaitKeyIndex()
 	for _, url := range cluster.URLs() {
-		api := malachiv1connect.NewFetchServiceClient(connect.NewClient(connecthttp.NewTransport(http.DefaultClient, url)))
+		api := malachiv1connect.NewFetchServiceClient(
+			connect.NewClient(connecthttp.NewTransport(http.DefaultClient, url)),
+		)
 		for key, want := range map[string]int{"0": 2, "9999": 2, "15000": 1, "absent": 0} {
 			filter := &v1.Filter{Key: &v1.Payload{Form: &v1.Payload_Text{Text: key}}}
 			testwait.NoError(t, "the broker uses the index", func() error {
 				last, err := api.ReadLast(ctx, &v1.ReadLastRequest{Topic: "t", Filter: filter})
-				if err != nil || len(last.GetRecords()) != want || last.GetHasOlder() || last.GetScannedBytes() > 200_000 {
+				if err != nil || len(last.GetRecords()) != want || last.GetHasOlder() ||
+					last.GetScannedBytes() > 200_000 {
 					return fmt.Errorf("ReadLast of %s: %v: %w", key, last, err)
 				}
 				page, err := api.Fetch(ctx, &v1.FetchRequest{Topic: "t", Filter: filter})

@@ -33,7 +33,12 @@ func parseFilter(m *v1.Filter) (_ *filter.Filter, err error) {
 	parseBytes := func(name string, p *v1.Payload) []byte {
 		b, bad := rpc.Bytes(p)
 		if bad == nil && p != nil && b == nil { // ignoring it would match every record
-			bad = rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "filter.%s is an empty object: set text, data or json", name)
+			bad = rpc.Fail(
+				v1.Reason_INVALID_ARGUMENT,
+				nil,
+				"filter.%s is an empty object: set text, data or json",
+				name,
+			)
 		}
 		err = cmp.Or(err, bad)
 		return b

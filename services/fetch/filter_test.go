@@ -215,7 +215,10 @@ func TestScanKeepsItsProgressWhenALaterReadFails(t *testing.T) {
 		if err != nil || len(last.GetRecords()) != 1 || !last.GetHasOlder() {
 			t.Fatal(last, err)
 		}
-		last, err = s.ReadLast(t.Context(), &v1.ReadLastRequest{Topic: "t", Filter: filter, Before: last.GetStartCursor()})
+		last, err = s.ReadLast(
+			t.Context(),
+			&v1.ReadLastRequest{Topic: "t", Filter: filter, Before: last.GetStartCursor()},
+		)
 		if err == nil {
 			t.Errorf("the next ReadLast returns %v", last)
 		}

@@ -170,7 +170,13 @@ func (s *Service) CountLocalBacklog(uid storage.TopicUID) (n uint64) {
 func (s *Service) warn(ctx context.Context, subject string, err error) {
 	if now := time.Now().UnixNano(); ctx.Err() == nil && now-s.lastWarning.Load() > int64(pause.WarnInterval) {
 		s.lastWarning.Store(now)
-		s.deps.Logger.WarnContext(ctx, "a part of the key index is unavailable; reads by key scan it until a retry succeeds",
-			"part", subject, "error", err)
+		s.deps.Logger.WarnContext(
+			ctx,
+			"a part of the key index is unavailable; reads by key scan it until a retry succeeds",
+			"part",
+			subject,
+			"error",
+			err,
+		)
 	}
 }

@@ -91,6 +91,7 @@ func (w *world) injectFault(random *rand.Rand) {
 			_ = w.disks[id].Remove(names[random.IntN(len(names))]) // the broker may have removed it
 		}
 	case fault == 2 && object != "":
+		w.Store.Heal() // so that this request cannot hang
 		w.Store.Delete(w.T.Context(), []string{object})
 		w.start(id)
 	case fault == 3 && object != "":
@@ -275,7 +276,10 @@ func TestLargeRunIsUploadedInParts(t *testing.T) {
 func TestRunsStayFewAsTheHistoryGrows(t *testing.T) {
 	r, most, written := &metadata.Range{}, 0, uint64(0)
 	add := func(span keyindex.Span) {
-		r.Keys.Runs = append(r.Keys.Runs, metadata.KeyRun{Run: keyindex.Run{Span: span, Root: keyindex.Block{At: span.Len()}}})
+		r.Keys.Runs = append(
+			r.Keys.Runs,
+			metadata.KeyRun{Run: keyindex.Run{Span: span, Root: keyindex.Block{At: span.Len()}}},
+		)
 		written += span.Len()
 	}
 	const segments = 100_000
@@ -288,7 +292,12 @@ func TestRunsStayFewAsTheHistoryGrows(t *testing.T) {
 		}
 		most = max(most, len(r.Keys.Runs))
 	}
-	if t.Logf("at most %d runs; each entry is written %d times", most, written/segments); most > 8 || written > 15*segments {
+	if t.Logf(
+		"at most %d runs; each entry is written %d times",
+		most,
+		written/segments,
+	); most > 8 ||
+		written > 15*segments {
 		t.Fail()
 	}
 }
@@ -296,7 +305,12 @@ func TestRunsStayFewAsTheHistoryGrows(t *testing.T) {
 // appendFolded adds segments that are only in the bucket, as one folded entry.
 func (w *world) appendFolded(r *metadata.Range, segments int) {
 	put := func(key string, data []byte) {
-		if _, err := w.Store.Put(w.T.Context(), key, objectstore.ContentOf(data), objectstore.PutOptions{}); err != nil {
+		if _, err := w.Store.Put(
+			w.T.Context(),
+			key,
+			objectstore.ContentOf(data),
+			objectstore.PutOptions{},
+		); err != nil {
 			w.T.Fatal(err)
 		}
 	}
@@ -306,8 +320,18 @@ func (w *world) appendFolded(r *metadata.Range, segments int) {
 		made := segmenttest.BuildKeyed(w.T, id, base, 1, w.RecordKey)
 		put(tiering.Name{Segment: id, Base: base, Attempt: 1}.Key(w.Cluster), made.File)
 		p.Entries = append(p.Entries, page.Entry{
-			Seq: id.Seq, Base: base, End: made.End, DataBytes: uint64(made.Bytes), Digest: made.Digest, CreateTime: 1,
-			SealTime: 9, SealReason: 1, Quorum: 1, ReplicationFactor: 1, Attempt: 1, ObjectBytes: uint64(len(made.File)),
+			Seq:               id.Seq,
+			Base:              base,
+			End:               made.End,
+			DataBytes:         uint64(made.Bytes),
+			Digest:            made.Digest,
+			CreateTime:        1,
+			SealTime:          9,
+			SealReason:        1,
+			Quorum:            1,
+			ReplicationFactor: 1,
+			Attempt:           1,
+			ObjectBytes:       uint64(len(made.File)),
 		})
 		r.NextSegment, r.SealedEnd = r.NextSegment+1, made.End
 	}
@@ -344,7 +368,10 @@ func TestLookupInALongHistoryMakesFewRequests(t *testing.T) {
 			got, err := w.Brokers[brokers[1]].Fetcher().ReadLast(t.Context(), &v1.ReadLastRequest{
 				Topic: w.topic.Name, Count: 1, Filter: &v1.Filter{Key: &v1.Payload{Form: &v1.Payload_Data{Data: key}}},
 			})
-			if found := len(got.GetRecords()) == 1; err != nil || found != (o < 7*segments) || !found && got.GetHasOlder() {
+			if found := len(
+				got.GetRecords(),
+			) == 1; err != nil || found != (o < 7*segments) ||
+				!found && got.GetHasOlder() {
 				t.Fatalf("key %s: %v, %v", key, got, err)
 			}
 			tiertest.Pass(0) // for read-ahead

@@ -151,7 +151,11 @@ func (f *finder) run(
 	return n, f.out.flush()
 }
 
-func (f *finder) search(ctx context.Context, c *client.Client, cfg client.SearchConfig) iter.Seq2[client.Record, error] {
+func (f *finder) search(
+	ctx context.Context,
+	c *client.Client,
+	cfg client.SearchConfig,
+) iter.Seq2[client.Record, error] {
 	cfg.OnGap, cfg.OnProgress = f.reportGap, f.showProgress
 	return c.Search(ctx, f.topic, cfg)
 }
