@@ -78,7 +78,9 @@ func (s *Scanner) Records(indexes []uint32) iter.Seq[*Match] {
 		pass, ids, m := s.decoder, batch.NewIdentities(&s.header), &Match{}
 		for left := indexes; len(left) > 0 && pass.Next(&m.Record); m.Index++ {
 			if m.Index != left[0] {
-				ids.Skip(&m.Record)
+				if s.affectsIDs(&m.Record) {
+					ids.Skip(&m.Record)
+				}
 				continue
 			}
 			if m.ID, left = ids.Next(&m.Record), left[1:]; !yield(m) {
@@ -86,4 +88,10 @@ func (s *Scanner) Records(indexes []uint32) iter.Seq[*Match] {
 			}
 		}
 	}
+}
+
+// affectsIDs reports whether the IDs of later matches can depend on a record. With a producer, an
+// ID counts only the records at the same position, and counting all others would dominate a lookup.
+func (s *Scanner) affectsIDs(r *batch.Record) bool {
+	return !s.filter.HasKey() || s.header.Producer.IsZero() || r.Key == nil || storage.PositionOfKey(r.Key) == s.key
 }
