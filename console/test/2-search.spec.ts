@@ -34,6 +34,7 @@ test("a search finds the same records whether or not the broker filters", async 
       "header=type=a=b": [/:4711/],
       "q=absent": [],
       'q="order": 4711,': [/:4711/],
+      'q=  "order": 4711,': [/:4711/],
     })) {
       await ui.go(`/topics/searched/records?${params}`);
       await expect(ui.records, params).toHaveText(found);

@@ -111,7 +111,9 @@ function NoRows({ query, state, live }: { query: Query; state: FeedState; live: 
   if (state.loading) return query.search ? <Empty title="Searching…" /> : <Loading />;
   if (!state.complete || state.skippedAhead || state.droppedOlder > 0) {
     return live || !query.search ? (
-      <Empty title="Waiting for new records" />
+      <Empty title="Waiting for new records">
+        {query.search && "Older records may match too. Pause to search them."}
+      </Empty>
     ) : (
       <Empty title="The search is incomplete">Records that it has not read may match.</Empty>
     );

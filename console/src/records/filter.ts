@@ -21,6 +21,7 @@ export interface Search {
 }
 
 const hexKey = /^0x( [0-9a-f]{2})*$/;
+const escapes = /\\(?:u[0-9a-fA-F]{4}|["\\/bfnrt])/g;
 const encode = (text: string): Uint8Array => new TextEncoder().encode(text);
 
 /** Returns the condition that selects exactly this key. */
@@ -44,11 +45,17 @@ export function compileSearch({ key: typedKey, text, header }: Conditions): Sear
 
   // Text from the JSON view has spaces that the record may lack. The broker looks for one part
   // between them, preferably not a field's name, which every record is likely to have.
-  const parts = text.split(/(?<=":)\s+|(?<=[,{[])\s+(?=")/).filter(Boolean);
+  const parts = (
+    text.includes('":') ? text.trim().split(/(?<=":|[,{[])\s+|\s+(?=[}\]])/) : text.split(/(?<=[,{[])\s+(?=")/)
+  ).filter(Boolean);
   const rank = (part: string): number => (part.endsWith('":') ? 0 : part.length);
-  const [rarest] = parts.toSorted((a, b) => rank(b) - rank(a));
-  const pattern = new RegExp(parts.map((part) => part.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")).join("\\s*"));
-  const hasText = (stored: string): boolean => pattern.test(stored) || pattern.test(unescapeJson(stored));
+  // The JSON view decodes only some escape sequences, so the broker gets none.
+  const [rarest = ""] = parts.flatMap((part) => part.split(escapes)).toSorted((a, b) => rank(b) - rank(a));
+  const compile = (texts: string[]): RegExp =>
+    new RegExp(texts.map((part) => part.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&")).join("\\s*"));
+  const [typed, unescaped] = [compile(parts), compile(parts.map(unescapeJson))];
+  const hasText = (stored: string): boolean =>
+    typed.test(stored) || [typed, unescaped].some((pattern) => pattern.test(unescapeJson(stored)));
 
   const payload = (value: Uint8Array | undefined) => value && ({ form: { case: "data", value } } as const);
   return {
@@ -59,7 +66,7 @@ export function compileSearch({ key: typedKey, text, header }: Conditions): Sear
       ...(rarest && { contains: payload(encode(rarest)), unescapeJson: true }),
     }),
     matches: (r, brokerFiltered) =>
-      (brokerFiltered && parts.length <= 1) ||
+      (brokerFiltered && rarest === text) ||
       ((!key || equals(r.key, key)) &&
         (!prefix || equals(r.key?.subarray(0, prefix.length), prefix)) &&
         (!header || r.headers.some((h) => h.key === name && (!value || equals(h.value, value)))) &&
@@ -68,7 +75,7 @@ export function compileSearch({ key: typedKey, text, header }: Conditions): Sear
 }
 
 function unescapeJson(text: string): string {
-  return text.replace(/\\(u[0-9a-fA-F]{4}|["\\/bfnrt])/g, (sequence) => JSON.parse(`"${sequence}"`) as string);
+  return text.replace(escapes, (sequence) => JSON.parse(`"${sequence}"`) as string);
 }
 
 function equals(bytes: Uint8Array | undefined, wanted: Uint8Array): boolean {
