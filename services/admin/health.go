@@ -100,6 +100,9 @@ func (x *Examiner) examineSelf(ctx context.Context) *intrav1.ExamineResponse {
 		Minutes:              x.Trends.RecentMinutes(),
 	}
 	for _, b := range tier.Buckets {
+		if !b.ReadFailedRecently { // there may be no later read to clear it
+			b.ReadFault = ""
+		}
 		if fault := cmp.Or(b.Failing, b.ReadFault, b.Fault); fault != "" {
 			out.BucketFaults[b.URL] = fault
 		}

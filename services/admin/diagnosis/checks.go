@@ -24,6 +24,8 @@ const (
 	minFreePercent = 5
 	// sustainedMinutes is how long a rate must stay above its threshold, which a failover does not.
 	sustainedMinutes = 3
+	// minFailedBatches is how many failures without a success show that writes fail.
+	minFailedBatches = 10
 	// maxGroups limits the consumer groups that are named.
 	maxGroups = 5
 )
@@ -210,16 +212,23 @@ func (a *assessment) sum(counter func(*minute) uint64, from, to int) (total uint
 	return total
 }
 
-// isSustained reports whether too many events were bad in each of the last complete minutes.
+// isSustained reports whether too many events were bad in each of the last complete minutes that
+// had any. The newest of those must be recent.
 func (a *assessment) isSustained(bad, all func(*minute) uint64) bool {
-	for age := 1; age <= sustainedMinutes; age++ {
-		if float64(a.sum(bad, age, age+1)) <= maxBadShare*float64(a.sum(all, age, age+1)) {
+	minutes := 0
+	for age := 1; age < 15 && minutes < sustainedMinutes; age++ {
+		if total := a.sum(all, age, age+1); float64(a.sum(bad, age, age+1)) > maxBadShare*float64(total) {
+			minutes++
+		} else if total > 0 || minutes == 0 && age == sustainedMinutes {
 			return false
 		}
 	}
-	return true
+	return minutes == sustainedMinutes
 }
 
+// areBatchesFailing does not wait for sustainedMinutes if no batch succeeds.
 func (a *assessment) areBatchesFailing() bool {
-	return a.isSustained((*minute).GetFailedBatches, (*minute).GetBatches)
+	failed := a.sum((*minute).GetFailedBatches, 0, 2)
+	return failed >= minFailedBatches && failed == a.sum((*minute).GetBatches, 0, 2) ||
+		a.isSustained((*minute).GetFailedBatches, (*minute).GetBatches)
 }

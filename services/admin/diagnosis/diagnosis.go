@@ -66,6 +66,8 @@ func Assess(e Evidence) *v1.ClusterHealth {
 		out.State = v1.ClusterHealth_DOWN
 	case writes != v1.ClusterHealth_WORKING || len(a.causes) > 0:
 		out.State = v1.ClusterHealth_DEGRADED
+	case a.describeUnchecked() != "":
+		out.State = v1.ClusterHealth_STATE_UNSPECIFIED
 	}
 	return out
 }
@@ -82,7 +84,7 @@ func (a *assessment) countQuorums() {
 	for _, g := range a.Status.GetGroups() {
 		// The cached leader outlives the quorum, so the voters are counted too.
 		live := slices.DeleteFunc(slices.Clone(g.GetVoters()), func(id string) bool { return !a.live[id] })
-		lost := len(g.GetVoters()) > 0 && 2*len(live) <= len(g.GetVoters())
+		lost := len(g.GetVoters()) > 0 && 2*len(live) <= len(g.GetVoters()) && !a.arePeersOnlySlow()
 		a.quorumLost = a.quorumLost || lost
 		switch {
 		case !lost && g.GetLeader() != "":
@@ -94,12 +96,21 @@ func (a *assessment) countQuorums() {
 	}
 }
 
+// arePeersOnlySlow reports whether most brokers did not respond in time, although all are online
+// and every metadata shard has answered.
+func (a *assessment) arePeersOnlySlow() bool {
+	return 2*len(a.live) <= len(a.Status.GetBrokers()) && len(a.Blocked.GetUnansweredVnodes()) == 0 &&
+		!slices.ContainsFunc(a.Status.GetBrokers(), func(b *v1.Broker) bool { return !b.GetAlive() })
+}
+
 func (a *assessment) describeWrites() (writes v1.ClusterHealth_Writes, text string) {
 	shards := int(a.Status.GetVnodes())
 	writes = v1.ClusterHealth_IMPAIRED
 	switch {
 	case a.leaderless > 0 && a.leaderless >= shards:
 		return v1.ClusterHealth_FAILING, "Writes fail: no metadata shard has a leader that this broker can reach."
+	case a.arePeersOnlySlow():
+		writes, text = v1.ClusterHealth_WRITES_UNSPECIFIED, "Writes could not be checked."
 	case a.writable == 0:
 		return v1.ClusterHealth_FAILING, "Writes fail: no broker can store records."
 	case a.leaderless > 0:

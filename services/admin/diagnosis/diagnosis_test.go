@@ -89,8 +89,8 @@ var cases = []struct {
 	faults     []fault
 }{
 	{"HEALTHY", "Writes work.", nil},
-	{"HEALTHY", "1 broker could not be fully checked", []fault{oldBroker}},
-	{"HEALTHY", "lag is not measured", []fault{reports(&report{LagUnknown: true})}},
+	{"STATE_UNSPECIFIED", "1 broker could not be fully checked", []fault{oldBroker}},
+	{"STATE_UNSPECIFIED", "lag is not measured", []fault{reports(&report{LagUnknown: true})}},
 	{"HEALTHY", "", []fault{lags(3600, 0), reports(&report{OldestWaitingSeconds: 14400})}},
 	{"HEALTHY", "", []fault{lasting(3, failing)}},
 	{"HEALTHY", "", []fault{lasting(5, &minute{DeniedRequests: 1})}},
@@ -120,6 +120,10 @@ var cases = []struct {
 	{"DEGRADED NoLeader", "Writes work. Brokers, policies", []fault{noRoot}},
 	{"DEGRADED NoLeader", "Writes could not be checked", []fault{silent}},
 	{"DEGRADED WritesFail", "Some writes fail", []fault{lasting(4, failing)}},
+	{"DEGRADED WritesFail", "", []fault{lasting(1, &minute{Batches: 10, FailedBatches: 10})}},
+	{"DEGRADED WritesFail", "", []fault{reports(&report{Minutes: slices.Repeat([]*minute{{}, failing}, 3)})}},
+	{"HEALTHY", "", []fault{lasting(4, &minute{}), lasting(4, failing)}},
+	{"DEGRADED BrokerDown BrokerDown", "could not be checked", []fault{inState("", 1, 2)}},
 	{"DEGRADED QuorumSlow", "", []fault{lasting(4, &minute{Commits: 100, SlowCommits: 2})}},
 	{"DEGRADED RedundancyLow", "", []fault{improvable}},
 	{"DEGRADED DiskFillsSoon", "in 1h", []fault{reports(&report{DiskLeftSeconds: proto.Int64(3601)})}},

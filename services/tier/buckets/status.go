@@ -20,6 +20,8 @@ type Status struct {
 	Failing string
 	// ReadFault is the last cold read error, cleared on success.
 	ReadFault string
+	// ReadFailedRecently is set for about five minutes after ReadFault.
+	ReadFailedRecently bool
 	// Fault describes why the bucket is unusable or, for the default bucket, why it failed its
 	// health check.
 	Fault string
@@ -58,10 +60,11 @@ func (bs *Buckets) statusLocked() (out []Status) {
 			continue // it has moved since
 		}
 		st := Status{
-			URL:       at.URL,
-			Cold:      b.Cold.Stats(),
-			Failing:   errorText(b.Writes.LastError()),
-			ReadFault: errorText(b.Reads.LastError()),
+			URL:                at.URL,
+			Cold:               b.Cold.Stats(),
+			Failing:            errorText(b.Writes.LastError()),
+			ReadFault:          errorText(b.Reads.LastError()),
+			ReadFailedRecently: b.Reads.IsOpen(time.Now().Add(-5 * time.Minute)),
 		}
 		if b.Taken() {
 			st.Fault = claim.ErrTaken.Error() + ": " + claim.Help

@@ -153,7 +153,7 @@ func healthTable(status *v1.GetClusterStatusResponse, row func(...any)) {
 	if health == nil { // an older version
 		return
 	}
-	line := health.GetState().String() + ": " + health.GetSummary()
+	line := terminal.HealthState(health) + ": " + health.GetSummary()
 	if name := status.GetClusterName(); name != "" {
 		line = name + " is " + line
 	}

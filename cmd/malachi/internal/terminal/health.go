@@ -23,3 +23,11 @@ func CauseLine(c *v1.HealthCause) string {
 	}
 	return c.GetText() + " (" + strings.Join(notes, "; ") + ")"
 }
+
+// HealthState returns HEALTHY, DEGRADED, DOWN or UNKNOWN.
+func HealthState(h *v1.ClusterHealth) string {
+	if h.GetState() == v1.ClusterHealth_STATE_UNSPECIFIED {
+		return "UNKNOWN"
+	}
+	return h.GetState().String()
+}

@@ -105,8 +105,8 @@ type View struct {
 	// ToBucketBytes and ToBucketSeconds are the size and age of the upload backlog.
 	ToBucketBytes   float64 `json:"toBucketBytes"`
 	ToBucketSeconds float64 `json:"toBucketSeconds"`
-	// Health is HEALTHY, DEGRADED or DOWN, and Summary says whether writes work. Older brokers
-	// report neither.
+	// Health is HEALTHY, DEGRADED, DOWN or UNKNOWN, and Summary says whether writes work. Older
+	// brokers report neither.
 	Health  string `json:"health,omitempty"`
 	Summary string `json:"summary,omitempty"`
 	// Problems say what is wrong with the cluster, and which figures are therefore incomplete.
@@ -222,7 +222,7 @@ func scrapeBrokers(
 func (s *sample) ratesSince(before *sample, rows int) View {
 	out := View{Problems: s.listProblems()}
 	if s.health != nil {
-		out.Health = s.health.GetState().String()
+		out.Health = terminal.HealthState(s.health)
 		out.Summary = s.health.GetSummary()
 	}
 	topics, groups := map[string]*Topic{}, map[[2]string]*Group{}
