@@ -368,6 +368,10 @@ func replicasAgree(t *rapid.T, tally map[string]int) {
 				c.ExpectVersion = a.State().TieringVersion
 			case *PauseTiering:
 				c.ExpectVersion = a.State().TieringVersion
+			case *UpdatePolicy:
+				c.ExpectVersion = a.State().PolicyVersion
+			case *DeletePolicy:
+				c.Name, c.ExpectVersion = a.State().Policies[0].Name, a.State().PolicyVersion
 			}
 		}
 		before := a.State()
