@@ -23,6 +23,7 @@ func readEveryWay(ctx context.Context, as caller, f *v1.Filter, encoding v1.Enco
 		for _, r := range records {
 			values = append(values, r.GetValue().GetText())
 		}
+		slices.Sort(values) // different keys have no order
 		if err != nil {
 			values = append(values, connect.CodeOf(err).String())
 		}

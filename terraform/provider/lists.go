@@ -90,11 +90,12 @@ var lists = []list{
 	{
 		name: "malachi_cluster", about: "Cluster-wide properties.", of: &v1.GetClusterStatusResponse{},
 		fields: map[string]string{
-			"access_mode": "`open`, `audit` or `enforce`; null if the broker is too old to report it.",
-			"cluster_id":  "Cluster ID.",
-			"level":       "Feature level.",
-			"vnodes":      "Number of metadata shards.",
-			"version":     "Software version of the responding broker.",
+			"access_mode":  "`open`, `audit` or `enforce`; null if the broker is too old to report it.",
+			"cluster_name": "The `cluster_name` setting of the responding broker.",
+			"cluster_id":   "Cluster ID.",
+			"level":        "Feature level.",
+			"vnodes":       "Number of metadata shards.",
+			"version":      "Software version of the responding broker.",
 		},
 		fetchPage: fetchClusterStatus,
 	},

@@ -128,7 +128,7 @@ func typeText(t attr.Type) string {
 
 func TestDataSourcesExposeEveryField(t *testing.T) {
 	omitted := map[string][]string{
-		"malachi_cluster": {"brokers", "groups", "copies", "redundancy", "next_page_token"},
+		"malachi_cluster": {"brokers", "groups", "copies", "redundancy", "health", "next_page_token"},
 		"malachi_topics":  {"stats"}, // only the CLI sets it
 	}
 	for _, l := range lists {
