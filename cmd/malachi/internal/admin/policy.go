@@ -60,6 +60,9 @@ func newPolicyCreate(std terminal.Streams) *cobra.Command {
 		resp, err := session.Call(cmd, "create policy", api.CreatePolicy, &v1.CreatePolicyRequest{
 			Name: args[0], Settings: set,
 		})
+		if err == nil {
+			err = checkSupported(set, resp.GetPolicy())
+		}
 		if err != nil {
 			return err
 		}
@@ -172,12 +175,26 @@ A retention of 0 deletes all records, and needs confirmation or --yes.`,
 		resp, err := session.Call(cmd, "update policy", api.UpdatePolicy, &v1.UpdatePolicyRequest{
 			Name: args[0], ExpectVersion: version, Settings: set, Unset: unset,
 		})
+		if err == nil {
+			err = checkSupported(set, resp.GetPolicy())
+		}
 		if err != nil {
 			return err
 		}
 		return terminal.Show(std.Out, out.Value, resp, policyTable(resp.GetPolicy()))
 	}
 	return cmd
+}
+
+// checkSupported fails if the broker has ignored a setting, because its version does not know it.
+func checkSupported(sent *v1.PolicySettings, saved *v1.Policy) error {
+	for _, f := range settings.All {
+		if f.IsSet(sent) && saved.GetOrigins()[f.Name] == "" {
+			return fmt.Errorf("policy %s was saved without %s, which the broker's version does not support: "+
+				"upgrade the cluster, then run `malachi policy update`", saved.GetName(), f.Name)
+		}
+	}
+	return nil
 }
 
 // confirmUpdate asks before an update that leaves a policy with a retention of 0, set by it or
