@@ -353,10 +353,7 @@ func TestLookupInALongHistoryMakesFewRequests(t *testing.T) {
 		}
 		w.RecordKey = func(o storage.Offset) []byte { return fmt.Append(nil, o) }
 		w.Fold.After, w.ScrubEvery, w.SweepEvery = 1e6*time.Hour, 1e4*time.Hour, 1e4*time.Hour
-		w.start(brokers...)
-		w.MustSweep() // claims the bucket
-		w.stop(brokers...)
-		for range 100 {
+		for range 100 { // before any manifest is written, because this does not raise the topic's version
 			w.appendFolded(w.rng(), segments/100)
 		}
 		w.start(brokers...)

@@ -249,6 +249,7 @@ func (l *localIndex) step(ctx context.Context, id storage.SegmentID, share int) 
 	defer x.busy.Store(false)
 	backlog := l.findBacklog(seg)
 	if x.broken.Load() {
+		l.s.deps.Logger.WarnContext(ctx, "rebuilding a missing or corrupt key index file", "segment", id.String())
 		l.clear(ctx, x)
 		return true
 	}
