@@ -118,7 +118,7 @@ func (c Brokers) addToRoot(ctx context.Context, b root.Broker) error {
 		if err != nil {
 			return err
 		}
-		ms, err := c.core.host.Membership(ctx, raft.RootShard)
+		ms, err := c.core.host.AwaitMembership(ctx, raft.RootShard)
 		if err == nil {
 			if _, there := ms.Find(b.ID); there {
 				return nil

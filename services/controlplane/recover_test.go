@@ -133,7 +133,8 @@ func TestRecoverWithoutPositionsRecoversEachGroupOnce(t *testing.T) {
 	var positions []recovery.Position
 	for _, p := range left {
 		done, err := p.recovered(lost, true)
-		if !done.Uncompared || errors.Is(err, storage.ErrConflict) != (len(done.Recovered) == 0) {
+		if idle := len(done.Recovered) == 0; !done.Uncompared || errors.Is(err, storage.ErrConflict) != idle ||
+			err != nil && !idle {
 			t.Fatalf("%+v, %v", done, err)
 		}
 		for _, shard := range done.Recovered {

@@ -445,28 +445,3 @@ func Pause(ctx context.Context, err error) bool {
 		return ctx.Err() == nil
 	}
 }
-
-// Read retries a linearizable read until it succeeds or ctx ends. It returns storage.ErrUnavailable
-// without a quorum.
-func (h *Host) Read(ctx context.Context, shard uint64) (any, error) {
-	ctx, cancel := h.WithCommandTimeout(ctx)
-	defer cancel()
-	for {
-		attempt, stop := context.WithTimeout(ctx, ReadAttempt)
-		v, err := h.nh.SyncRead(attempt, shard, nil)
-		stop()
-		if err == nil {
-			return v, nil
-		}
-		if errors.Is(err, dragonboat.ErrClosed) {
-			return nil, storage.ErrClosed
-		}
-		if errors.Is(err, storage.ErrNewerFormat) || errors.Is(err, storage.ErrClosed) ||
-			errors.Is(err, storage.ErrCorrupt) {
-			return nil, err // the state machine has stopped
-		}
-		if !Pause(ctx, err) {
-			return nil, requestError(ctx, err, false)
-		}
-	}
-}

@@ -9,10 +9,20 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// Membership reads a group's members linearizably.
+// Membership reads a group's members linearizably. It gives up after ReadAttempt, so that a group
+// without a quorum does not delay work on the others.
 func (h *Host) Membership(ctx context.Context, shard uint64) (voters.Members, error) {
 	ctx, cancel := context.WithTimeout(ctx, ReadAttempt)
 	defer cancel()
+	return h.readMembership(ctx, shard)
+}
+
+// AwaitMembership is like Membership, but retries as Read does.
+func (h *Host) AwaitMembership(ctx context.Context, shard uint64) (voters.Members, error) {
+	return retryRead(ctx, h, func(ctx context.Context) (voters.Members, error) { return h.readMembership(ctx, shard) })
+}
+
+func (h *Host) readMembership(ctx context.Context, shard uint64) (voters.Members, error) {
 	m, err := h.nh.SyncGetShardMembership(ctx, shard)
 	if err != nil {
 		return voters.Members{}, err

@@ -131,8 +131,9 @@ func Run(ctx context.Context, cfg Config, deps Deps, order Request) (out Report,
 
 var errUnchanged = errors.New("the recovery was declined, or is left to other survivors")
 
-// recoverElection is a short election timeout, because all voters are in this process.
-const recoverElection = 300 * time.Millisecond
+// recoverElection replaces the configured election timeout, because all voters are in this process.
+// They share one disk, and each must sync its vote in that time.
+const recoverElection = time.Second
 
 // survivor runs the surviving broker's replicas, with stand-ins for the other voters.
 type survivor struct {
@@ -350,7 +351,7 @@ func (s *survivor) takeOver(ctx context.Context, shard uint64) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute)
 	defer cancel()
 	for {
-		ms, err := s.node.Host().Membership(ctx, shard)
+		ms, err := s.node.Host().AwaitMembership(ctx, shard)
 		if err == nil {
 			i := slices.IndexFunc(ms.Voters, func(r voters.Replica) bool { return r.Broker != s.cfg.ID.Broker })
 			if i < 0 {
