@@ -111,8 +111,11 @@ func TestRaftLogSurvivesFullDisk(t *testing.T) {
 		t.Fatal(err)
 	}
 	testwait.NoError(t, "a write succeeds with space again", func() error { return write(-1) })
-	if err := c.host.Reserve.Fill(); err != nil || c.host.Reserve.IsLow() {
-		t.Errorf("no room is kept any more: %v", err)
-	}
+	testwait.NoError(t, "the reserve is refilled", func() error { // a blocked flush may not have retried yet
+		if err := c.host.Reserve.Fill(); err != nil || !c.host.Reserve.IsLow() {
+			return err
+		}
+		return storage.ErrDiskFull
+	})
 	n.create(c, "new")
 }
