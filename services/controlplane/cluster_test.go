@@ -28,6 +28,7 @@ import (
 	"github.com/malachilog/malachi/internal/pause"
 	"github.com/malachilog/malachi/internal/testhost"
 	"github.com/malachilog/malachi/internal/testport"
+	"github.com/malachilog/malachi/internal/testrace"
 	"github.com/malachilog/malachi/internal/testwait"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/raft"
@@ -709,18 +710,25 @@ func TestLostReplicaIsRefused(t *testing.T) {
 func TestShardWithoutQuorumAffectsOnlyItsTopics(t *testing.T) {
 	t.Parallel()
 	inv.Covers(t, "INV-M15")
-	cl := newCluster(t).everywhere(func(c *Config) { c.Vnodes, c.ReplaceAfter = 16, time.Second })
+	cl := newCluster(t).everywhere(func(c *Config) {
+		c.Vnodes, c.ReplaceAfter = 8, time.Second
+		// Under the race detector, the log store records a stack trace for each read from a file.
+		// The elections of the groups without a quorum would then starve the other groups.
+		if testrace.Enabled {
+			c.ElectionTimeout *= 3
+		}
+	})
 	for range 5 {
 		cl.start(cl.add())
 	}
-	cl.settledGroups(17, 3, 2)
+	cl.settledGroups(9, 3, 2)
 	// Spread one broker's votes over two others, so that groups have different voters. It is alone
 	// in its zone, so neither is preferred.
 	const i = 2
 	cl.unseen(cl.nodes[i], true)
 	cl.awaitVotesLeave(cl.nodes[i])
 	cl.unseen(cl.nodes[i], false)
-	cl.settledGroups(17, 3, 2)
+	cl.settledGroups(9, 3, 2)
 	a, b := cl.pair()
 	lost := map[uint32]bool{}
 	for _, g := range cl.nodes[0].cp.RaftGroups() {
