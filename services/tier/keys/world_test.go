@@ -79,8 +79,11 @@ func (w *world) start(ids ...storage.BrokerID) {
 		}
 		s := New(Deps{
 			Topics: b.Service.Topics, Buckets: b.Service.Buckets, ControlPlane: b, FS: w.disks[id],
-			Committed: func(storage.SegmentID) (storage.End, error) { return 0, storage.ErrUnknownSegment },
-			DiskFull:  func() bool { return false }, Rest: func(context.Context, time.Time) {},
+			Committed: func(id storage.SegmentID) (end storage.End, _ error) {
+				w.Do(func() { end = w.Made[id].End })
+				return end, nil
+			},
+			DiskFull: func() bool { return false }, Rest: func(context.Context, time.Time) {},
 			Logger: slog.New(slog.DiscardHandler),
 			Peer: func(id storage.BrokerID) (Peer, error) {
 				if peer := w.service(id); peer != nil {
