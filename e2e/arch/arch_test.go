@@ -158,8 +158,8 @@ func violations(all []pkg) (out []string) {
 						from+" imports "+to+": the provider may import only the API, the SDK and name validation")
 				case rank(from) > 0 && rank(to) > rank(from):
 					out = append(out, from+" imports "+to+", which is in a higher layer")
-				case rank(from) == 3 && rank(to) == 3 && from != "services/broker" && !slices.Contains(shared, to) &&
-					service(from) != service(to):
+				case rank(from) == 3 && rank(to) == 3 && service(from) != "services/broker" &&
+					!slices.Contains(shared, to) && service(from) != service(to):
 					out = append(out, from+" imports "+to+": only services/broker may connect services")
 				}
 				continue

@@ -25,6 +25,7 @@ import (
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/bootstrap"
 	"github.com/malachilog/malachi/services/bootstrap/discovery"
+	"github.com/malachilog/malachi/services/broker/config"
 	"github.com/malachilog/malachi/services/clock"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
@@ -55,6 +56,9 @@ import (
 	"github.com/malachilog/malachi/storage/rangelog"
 	"github.com/malachilog/malachi/storage/vfs"
 )
+
+// Config is a broker's settings.
+type Config = config.Config
 
 // Broker is an open broker.
 type Broker struct {
@@ -195,7 +199,7 @@ func (b *Broker) explainDiskFull(err error) error {
 	}
 	if b.dir == nil || !b.dir.Marker().Journal {
 		return fmt.Errorf("%w: not enough space for the first start: %s; free some space and restart (%w)",
-			storage.ErrDiskFull, b.cfg.describeInitialSpace(), err)
+			storage.ErrDiskFull, b.cfg.DescribeInitialSpace(), err)
 	}
 	return fmt.Errorf("%w: not enough space to start: free about 16 MiB and restart; no data is lost (%w)",
 		storage.ErrDiskFull, err)

@@ -68,7 +68,7 @@ func (b *Broker) startFrontend() {
 		Health:    f.health,
 		Pages:     f.pages,
 		Origins:   b.cfg.AllowedOrigins,
-		Hosts:     b.cfg.allowedHosts(b.cfg.API),
+		Hosts:     b.cfg.HostAllowlist(b.cfg.API),
 		Refuse: func() error {
 			err := b.checkStarted()
 			if err == nil { // startup completed during this request
@@ -95,7 +95,7 @@ func (b *Broker) startFrontend() {
 	f.api.Protocols.SetHTTP2(true)
 	f.api.Protocols.SetUnencryptedHTTP2(true) // gRPC without TLS
 	f.ops = &http.Server{
-		Handler:     b.cfg.allowedHosts(b.cfg.Ops).Restrict(b.identifyCluster(b.ops.Handler())),
+		Handler:     b.cfg.HostAllowlist(b.cfg.Ops).Restrict(b.identifyCluster(b.ops.Handler())),
 		ReadTimeout: 10 * time.Second,
 		IdleTimeout: 2 * time.Minute,
 		ConnState:   b.net.opsIdle.Track,
@@ -159,7 +159,7 @@ func (b *Broker) serveAPI() {
 		Pages:     b.frontend.pages,
 		Closing:   b.closing,
 		Origins:   b.cfg.AllowedOrigins,
-		Hosts:     b.cfg.allowedHosts(b.cfg.API),
+		Hosts:     b.cfg.HostAllowlist(b.cfg.API),
 	})
 	h := http.Handler(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		select {

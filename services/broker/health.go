@@ -43,7 +43,7 @@ func (b *Broker) monitorHealth(ctx context.Context) {
 	var disks sync.WaitGroup
 	defer disks.Wait()
 	disks.Go(func() { b.health.data.Run(ctx, b.cfg.Data) })
-	if dir := b.cfg.raftDir(); filepath.Dir(dir) != filepath.Clean(b.cfg.Data) {
+	if dir := b.cfg.RaftPath(); filepath.Dir(dir) != filepath.Clean(b.cfg.Data) {
 		disks.Go(func() { b.health.raft.Run(ctx, dir) })
 	}
 	b.health.Run(ctx)

@@ -39,7 +39,7 @@ func (b *Broker) rpcAddress(id storage.BrokerID) (string, bool) {
 // bootstrapOrJoin opens the inter-broker port, waits until this broker belongs to a cluster, and
 // starts gossip.
 func (b *Broker) bootstrapOrJoin(ctx context.Context) (err error) {
-	if err := b.cfg.checkRaftDir(bootstrap.IsMember(b.dir)); err != nil {
+	if err := b.cfg.CheckRaftDir(bootstrap.IsMember(b.dir)); err != nil {
 		return err
 	}
 	n := &b.net
@@ -149,7 +149,7 @@ func (b *Broker) openControlPlane(ctx context.Context) error {
 		return err
 	}
 	cfg := controlplane.Config{
-		Dir:             b.cfg.raftDir(),
+		Dir:             b.cfg.RaftPath(),
 		RaftAddress:     b.net.raft,
 		Vnodes:          b.cfg.Vnodes,
 		ElectionTimeout: b.cfg.ElectionTimeout,

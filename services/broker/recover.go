@@ -82,7 +82,7 @@ func Recover(ctx context.Context, cfg Config, log *slog.Logger, req RecoverReque
 		out, planErr = r.makePlan(ctx, found)
 		return planErr == nil && req.Decide(out)
 	}
-	plane := controlplane.Config{Dir: cfg.raftDir(), Vnodes: cfg.Vnodes}
+	plane := controlplane.Config{Dir: cfg.RaftPath(), Vnodes: cfg.Vnodes}
 	done, err := controlplane.Recover(ctx, plane, id, controlplane.Deps{Logger: log}, order)
 	if out.Merged == nil {
 		out.Report = done
@@ -142,7 +142,7 @@ func (r *recoverer) surveyBuckets(ctx context.Context, m recovery.Metadata) *res
 	}()
 	open := func(ctx context.Context, url string) (objectstore.Bucket, error) {
 		// A bucket that the cluster has not claimed may be named by a manifest alone.
-		if err := r.b.cfg.allowedBuckets().Allow(url); err != nil && m.Root.Claim(url).Epoch == 0 {
+		if err := r.b.cfg.BucketAllowlist().Allow(url); err != nil && m.Root.Claim(url).Epoch == 0 {
 			return nil, err
 		}
 		b, err := bootstrap.OpenBucketReadOnly(ctx, url)
@@ -199,11 +199,4 @@ func restoreOwnership(dir string) error {
 		}
 		return os.Lchown(path, int(st.Uid), int(st.Gid))
 	})
-}
-
-func (c Config) raftDir() string {
-	if c.RaftDir != "" {
-		return c.RaftDir
-	}
-	return filepath.Join(c.Data, "raft")
 }

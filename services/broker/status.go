@@ -70,7 +70,7 @@ func (b *Broker) newExaminer(view *admin.ClusterView) *admin.Examiner {
 // attachOps gives the operations port access to the services, once all of them exist.
 func (b *Broker) attachOps() {
 	b.ops.Attach(ops.Broker{
-		ID: b.self, Console: b.consoleURL(), RaftDir: b.cfg.raftDir(),
+		ID: b.self, Console: b.consoleURL(), RaftDir: b.cfg.RaftPath(),
 		ControlPlane: b.cp, Health: b.health, Presence: b.presence, Store: b.store,
 		Running: b.ready.Load, RaftFull: b.raftFull.Load, Settled: b.repair.Upkeep.Settled,
 		Slot: b.slot, Survey: b.surveyor().Cached,

@@ -202,7 +202,7 @@ func (b *Broker) wireAPI() {
 			ReadFolded:   b.tier.Buckets.Page,
 			Plan:         b.previewTiering,
 			Version:      b.cfg.Version,
-			Buckets:      b.cfg.allowedBuckets(),
+			Buckets:      b.cfg.BucketAllowlist(),
 			OwnBucket:    b.tier.Topics.Bucket,
 			Fetch:        pages.Fetch,
 		}),

@@ -1,4 +1,4 @@
-package broker
+package config
 
 import (
 	"cmp"
@@ -26,7 +26,7 @@ func (c Config) Check(ctx context.Context) error {
 	c = c.WithDefaults()
 	member, err := c.checkDataDir()
 	if err == nil {
-		err = c.checkRaftDir(member)
+		err = c.CheckRaftDir(member)
 	}
 	return errors.Join(transport.Check(c.TLS, c.Host(), c.BrokerNames, c.GossipKeys), err,
 		c.checkAddresses(ctx, member), c.OIDC.Check())
@@ -61,24 +61,24 @@ func (c Config) checkDataDir() (member bool, err error) {
 	}
 	if free, _, err := fs.Space("."); err == nil && !m.Journal && free < c.initialDiskBytes() {
 		return false, fmt.Errorf("data directory %s: %w: %d MiB are free; %s",
-			c.Data, storage.ErrDiskFull, free>>20, c.describeInitialSpace())
+			c.Data, storage.ErrDiskFull, free>>20, c.DescribeInitialSpace())
 	}
 	return m.Cluster != "", nil
 }
 
-// checkRaftDir rejects a used Raft directory with a new data directory. The control plane would
+// CheckRaftDir rejects a used Raft directory with a new data directory. The control plane would
 // too, but only after the cluster has registered the new broker.
-func (c Config) checkRaftDir(member bool) error {
+func (c Config) CheckRaftDir(member bool) error {
 	if member {
 		return nil
 	}
-	of, err := controlplane.ReadDirOwner(c.raftDir())
+	of, err := controlplane.ReadDirOwner(c.RaftPath())
 	if err == nil && of != "" {
 		err = fmt.Errorf("it holds the metadata of %.80q, but the data directory %s is new: correct the paths, "+
 			"or empty both", of, c.Data)
 	}
 	if err != nil {
-		return fmt.Errorf("raft_dir %s: %w: %w", c.raftDir(), storage.ErrDataDirRefused, err)
+		return fmt.Errorf("raft_dir %s: %w: %w", c.RaftPath(), storage.ErrDataDirRefused, err)
 	}
 	return nil
 }
@@ -87,7 +87,8 @@ func (c Config) checkRaftDir(member bool) error {
 // metadata.
 func (c Config) initialDiskBytes() uint64 { return 2*uint64(c.journalFileBytes()) + 16<<20 }
 
-func (c Config) describeInitialSpace() string {
+// DescribeInitialSpace says how much disk space a first start needs.
+func (c Config) DescribeInitialSpace() string {
 	return fmt.Sprintf("a new data directory needs %d MiB, "+
 		"mostly for two journal files of %d MiB (journal_file_bytes, minimum 16MiB)", c.initialDiskBytes()>>20,
 		c.journalFileBytes()>>20)

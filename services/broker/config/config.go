@@ -1,4 +1,5 @@
-package broker
+// Package config holds a broker's settings, and checks them before a start.
+package config
 
 import (
 	"cmp"
@@ -178,16 +179,16 @@ func (c Config) commonListenHost() (name string) {
 	return strings.ToLower(name)
 }
 
-// allowedBuckets returns the bucket allowlist, including the default bucket.
-func (c Config) allowedBuckets() admin.Buckets {
+// BucketAllowlist returns the bucket allowlist, including the default bucket.
+func (c Config) BucketAllowlist() admin.Buckets {
 	if len(c.AllowedBuckets) == 0 || c.Bucket == "" {
 		return c.AllowedBuckets
 	}
 	return append(slices.Clone(c.AllowedBuckets), c.Bucket)
 }
 
-// allowedHosts returns the Host header values that a listener accepts.
-func (c Config) allowedHosts(listen string) rpc.Hosts {
+// HostAllowlist returns the Host header values that a listener accepts.
+func (c Config) HostAllowlist(listen string) rpc.Hosts {
 	return rpc.HostsOf(listen, c.Advertise, c.AllowedHosts)
 }
 
@@ -368,4 +369,12 @@ func (c Config) validateBootstrap() (faults []error) {
 			c.BootstrapExpect, named, named)
 	}
 	return faults
+}
+
+// RaftPath returns the directory of the Raft log.
+func (c Config) RaftPath() string {
+	if c.RaftDir != "" {
+		return c.RaftDir
+	}
+	return filepath.Join(c.Data, "raft")
 }
