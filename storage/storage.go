@@ -206,6 +206,9 @@ type BrokerID uint64
 // String is 16 lower-case hex digits.
 func (b BrokerID) String() string { return fmt.Sprintf("%016x", uint64(b)) }
 
+// NodeID returns the number by which Kafka clients know the broker: the low 30 bits of its ID.
+func (b BrokerID) NodeID() int32 { return int32(b & (1<<30 - 1)) }
+
 // ParseBrokerID parses the output of BrokerID.String.
 func ParseBrokerID(s string) (BrokerID, error) {
 	n, err := strconv.ParseUint(s, 16, 64)
@@ -247,9 +250,11 @@ const (
 	FirstLevel Level = 1
 	// LevelBatchV2 allows version 2 of the batch format, which has tombstones.
 	LevelBatchV2 Level = 11
+	// LevelKafkaProducers allows batches of Kafka producers, and version 2 of the producer table.
+	LevelKafkaProducers Level = 13
 	// CurrentLevel is the highest level this build supports, and the level of clusters it
 	// bootstraps. In an older cluster, the build writes at that cluster's level.
-	CurrentLevel Level = 12
+	CurrentLevel Level = 13
 )
 
 // ProducerID names a producer's stream: 128 random bits for unnamed ones. The zero value means

@@ -36,9 +36,15 @@ func (a admitter) Admit(ctx context.Context, n discovery.Applicant) (discovery.A
 	if err := a.rejectClone(ctx, n); err != nil {
 		return discovery.Admission{}, err
 	}
+	if err := checkNodeID(a.registry.CachedState(), n.Broker); err != nil {
+		return discovery.Admission{}, err
+	}
 	addresses := map[string]string{"rpc": n.RPC, "raft": n.Raft, "api": n.API, "gossip": n.Gossip}
 	if n.Start.Ops != "" {
 		addresses["ops"] = n.Start.Ops
+	}
+	if n.Start.Kafka != "" {
+		addresses["kafka"] = n.Start.Kafka
 	}
 	admitted, err := a.registry.Admit(ctx, controlplane.AdmitRequest{
 		Broker: n.Broker, Addresses: addresses, Attributes: n.Attributes, Level: n.Level,
@@ -57,6 +63,18 @@ func (a admitter) Admit(ctx context.Context, n discovery.Applicant) (discovery.A
 		})
 	}
 	return out, nil
+}
+
+// checkNodeID rejects a new broker that Kafka clients could not tell from an existing one.
+func checkNodeID(st *root.State, id storage.BrokerID) error {
+	_, known := st.Broker(id)
+	for _, other := range st.Brokers {
+		if !known && other.ID.NodeID() == id.NodeID() {
+			return fmt.Errorf("the new broker %s has the same Kafka node ID as broker %s: "+
+				"empty its data directory and restart it: %w", id, other.ID, storage.ErrDataDirRefused)
+		}
+	}
+	return nil
 }
 
 // rejectClone rejects a broker whose id still responds at a different registered address, which

@@ -106,6 +106,7 @@ func (n *Node) registerStart(ctx context.Context, c *connect.Client, proof uint6
 		RaftAddress:   addresses["raft"],
 		ApiAddress:    addresses["api"],
 		GossipAddress: addresses["gossip"],
+		KafkaAddress:  addresses["kafka"],
 		OpsAddress:    addresses["ops"],
 		Level:         uint32(storage.CurrentLevel),
 		Attributes:    n.cfg.Attributes,

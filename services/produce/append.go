@@ -20,12 +20,18 @@ import (
 // so cannot fence its backend. Brokers that disagreed about that would store a retry twice.
 const levelScopedProducers storage.Level = 7
 
-// Request is what to append: either batches or records.
+// Request is what to append: batches, records or a transcoded batch.
 type Request struct {
 	// Batches are encoded by the sender. They must stay unchanged, because a primary can keep them.
 	Batches [][]byte
 	// Records are encoded by the broker. It may be nil.
 	Records Records
+	// Transcoded is one batch that this broker has built from a Kafka batch, so it is not validated
+	// again. Like records, it waits for failovers. A pinned one goes whole to the range at its
+	// position.
+	Transcoded []byte
+	// CheckRange, if not nil, can refuse each range that a batch is about to be sent to.
+	CheckRange func(*metadata.Topic, *metadata.Range) error
 	// Producer and Sequence make records idempotent.
 	Producer string
 	Sequence uint64
@@ -70,7 +76,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 	if scope := ticket.ProducerScope(); scope != "" && !req.BrokerNamed && s.deps.Level() >= levelScopedProducers {
 		req.scope = scope
 	}
-	strict := req.countRecords() > 0 && !req.AllowPartial
+	strict := req.countRecords() > 0 && !req.AllowPartial || req.Transcoded != nil
 	limit := defaultDeadline
 	at, bounded := ctx.Deadline()
 	if strict && bounded {
@@ -95,7 +101,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 			return nil, err
 		}
 		c := newCall(s, t, writes, strict)
-		c.conditional = req.conditional
+		c.conditional, c.checkRange = req.conditional, req.CheckRange
 		if c.run(ctx); c.conditional != nil && c.conditional.refusal != nil {
 			return nil, c.conditional.refusal // it does not count as a failed write
 		}
@@ -121,7 +127,7 @@ func (s *Service) Append(ctx context.Context, ticket *admission.Ticket, topic st
 		for i, b := range req.Batches {
 			fresh[i] = bytes.Clone(b)
 		}
-		req.Batches = fresh
+		req.Batches, req.Transcoded = fresh, bytes.Clone(req.Transcoded)
 	}
 }
 
@@ -131,7 +137,7 @@ func (s *Service) checkWritable(ctx context.Context, ticket *admission.Ticket, t
 	if err := ticket.Authorize(ctx, access.Write, topic); err != nil {
 		return err
 	}
-	if err := ticket.CheckHealth(); err != nil || len(req.Batches) == 0 {
+	if err := ticket.CheckHealth(); err != nil || len(req.Batches) == 0 && req.Transcoded == nil {
 		return err
 	}
 	// An SDK tries another broker. Plain records wait for the others to return.
@@ -157,6 +163,9 @@ func (s *Service) checkWritable(ctx context.Context, ticket *admission.Ticket, t
 
 // checkFeatures refuses a request that needs a higher feature level or another policy.
 func (s *Service) checkFeatures(ctx context.Context, t *metadata.Topic, req *Request, writes []*write) error {
+	if req.Transcoded != nil {
+		return s.requireLevel(ctx, storage.LevelKafkaProducers)
+	}
 	if slices.ContainsFunc(writes, func(w *write) bool { return w.header.Version > 1 }) {
 		if err := s.requireLevel(ctx, storage.LevelBatchV2); err != nil {
 			return fmt.Errorf("write a tombstone: %w", err)

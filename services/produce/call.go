@@ -2,6 +2,7 @@ package produce
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,6 +10,7 @@ import (
 	"sync"
 
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/replica/wire"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 	"github.com/malachilog/malachi/storage/producers"
@@ -30,6 +32,7 @@ type write struct {
 	awaitsSegment bool              // see startSegmentLookup
 	appendTime    storage.Time      // set once written
 	base          storage.Offset    // likewise, unless the write is conditional
+	storedIn      storage.RangeID   // the range of base
 	duplicate     bool              // an earlier attempt stored it
 	err           error             // the final error, or the latest retriable one
 }
@@ -54,10 +57,11 @@ type call struct {
 	name           string // of the topic
 	strict         bool   // every record must be stored, so a blocked range is waited for
 	writes         []*write
-	conditional    *conditional // may be nil
-	pending        int          // writes and parts without an outcome
-	retries        []*write     // to send in the next round
-	retriesChanged bool         // some retries may have become ready
+	conditional    *conditional                                 // may be nil
+	checkRange     func(*metadata.Topic, *metadata.Range) error // may be nil
+	pending        int                                          // writes and parts without an outcome
+	retries        []*write                                     // to send in the next round
+	retriesChanged bool                                         // some retries may have become ready
 	inFlight       map[storage.RangeID]rangeInFlight
 
 	topicDeleted bool // a write was rejected for that reason
@@ -81,11 +85,9 @@ type rangeInFlight struct {
 
 // appendResult is a primary's response to a write.
 type appendResult struct {
-	w         *write
-	base      storage.Offset
-	at        storage.Time
-	duplicate bool
-	err       error
+	w *write
+	wire.Appended
+	err error
 }
 
 // lookupResult is the result of looking up a range's next segment. With neither segment nor error,
@@ -193,7 +195,8 @@ func (c *call) drainResults() {
 		c.inFlight[r] = left
 		switch {
 		case a.err == nil:
-			a.w.base, a.w.appendTime, a.w.duplicate = a.base, a.at, a.duplicate
+			a.w.base, a.w.appendTime, a.w.duplicate = a.Base, a.AppendTime, a.Duplicate
+			a.w.storedIn = cmp.Or(a.OriginalRange, r)
 			c.finishWrite(a.w, written, nil)
 		case c.handleFailure(a.w, a.err, stageCommit):
 			// The next primary stamps it, and this one may still be sending it to its followers.

@@ -636,7 +636,7 @@ func TestPartIsResplitAfterRangeSplit(t *testing.T) {
 	first := &write{indexes: high.mapRecordIndexes([]uint32{0}), segment: to}
 	second := &write{indexes: high.mapRecordIndexes([]uint32{1}), segment: to}
 	c.replaceWithParts(high, []*write{first, second})
-	for _, a := range []appendResult{{w: first, at: 1}, {w: second, at: 1}, {w: low, err: storage.ErrDiskFull}} {
+	for _, a := range []appendResult{{w: first, Appended: wire.Appended{AppendTime: 1}}, {w: second, Appended: wire.Appended{AppendTime: 1}}, {w: low, err: storage.ErrDiskFull}} {
 		if c.pending == 0 {
 			t.Fatal("it is over, and a part has no answer")
 		}

@@ -24,6 +24,9 @@ const (
 func (s *Service) parseRequest(t *metadata.Topic, req *Request, zone string) ([]*write, error) {
 	idempotent := req.Producer != "" || req.Sequence != 0
 	switch {
+	case req.Transcoded != nil:
+		h, err := batch.ParseHeader(req.Transcoded)
+		return []*write{{header: h, data: req.Transcoded}}, err
 	case req.countRecords() > 0 && len(req.Batches) > 0:
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "send either records or batches, not both")
 	case len(req.Batches) > 0 && idempotent:

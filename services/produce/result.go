@@ -21,6 +21,9 @@ type Result struct {
 	// AppendTime is the latest of the records. Duplicate means that an earlier request stored them.
 	AppendTime storage.Time
 	Duplicate  bool
+	// Range and Base locate the first record, unless the records were split or conditional.
+	Range storage.RangeID
+	Base  storage.Offset
 	// Primary is the broker that took them, or 0 if they were split.
 	Primary storage.BrokerID
 	// NextSequence, if not 0, keeps the keyless records of the producer's next request in its zone.
@@ -106,6 +109,7 @@ func (w *write) summarize() (r Result, someStored bool) {
 			r.Err = p.err
 		}
 	}
+	r.Range, r.Base = w.storedIn, w.base
 	if w.segment != nil {
 		r.Primary = w.segment.Primary()
 	}

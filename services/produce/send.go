@@ -68,7 +68,10 @@ func (c *call) findRange(w *write) (*metadata.Topic, *metadata.Range, error) {
 	if r == nil {
 		return nil, nil, fmt.Errorf("topic %s has no range for this key: %w", t.Name, storage.ErrStaleRoute)
 	}
-	return t, r, nil
+	if c.checkRange != nil {
+		err = c.checkRange(t, r)
+	}
+	return t, r, err
 }
 
 // slicesOf returns the slices of the ranges that a write spans.
@@ -127,11 +130,12 @@ func (c *call) appendToPrimary(ctx context.Context, r *metadata.Range, head *met
 	if c.conditional != nil { // the call has no other write, so it can wait here
 		c.markInFlight(w, r)
 		a, err := c.appendIf(ctx, r, w)
-		c.postResult(appendResult{w, 0, storage.Time(a.GetAppendTime()), a.GetDuplicate(), err})
+		stored := wire.Appended{AppendTime: storage.Time(a.GetAppendTime()), Duplicate: a.GetDuplicate()}
+		c.postResult(appendResult{w, stored, err})
 		return nil
 	}
 	err := c.s.deps.Router.Append(head, w.data, func(a wire.Appended, err error) {
-		c.postResult(appendResult{w, a.Base, a.AppendTime, a.Duplicate, err})
+		c.postResult(appendResult{w, a, err})
 	})
 	if err == nil {
 		c.markInFlight(w, r)

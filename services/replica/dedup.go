@@ -160,6 +160,8 @@ func (p *primary) checkSequence(
 ) (appendIt bool, err error) {
 	verdict, at := p.dedup.table.Classify(h)
 	switch verdict {
+	case producers.OutOfOrder:
+		return false, fmt.Errorf("sequence %d: %w, or skipped one", uint32(h.Sequence), storage.ErrStaleSequence)
 	case producers.Stale:
 		return false, fmt.Errorf("sequence %d: %w, or written a newer batch", h.Sequence, storage.ErrStaleSequence)
 	case producers.Fenced:
@@ -180,6 +182,7 @@ func (p *primary) ackDuplicate(
 	end := storage.EndAfter(at.Last, 1)
 	a := wire.Appended{
 		Base: end.Next() - storage.Offset(h.Records), End: end, AppendTime: at.AppendTime, Duplicate: true,
+		OriginalRange: at.Range,
 	}
 	here, quorum := at.Range == p.id.Range && at.Last >= p.base, p.quorum
 	verify := func(ctx context.Context) { // not on this goroutine: it reads, and done may take the lock

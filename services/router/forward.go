@@ -245,13 +245,16 @@ func (f *forwarder) sendRequest(ctx context.Context, number uint64, batches []fo
 	f.router.deps.Peers.Count("forward", f.to, size, 0)
 	for i, b := range batches {
 		a := res.GetAnswers()[i]
-		b.done(wire.Appended{
+		appended := wire.Appended{
 			Base:       storage.Offset(a.GetBase()),
 			End:        storage.End(a.GetEnd()),
 			AppendTime: storage.Time(a.GetAppendTime()),
 			Duplicate:  a.GetDuplicate(),
-		},
-			rpc.FromPeer(f.to, a.GetError()))
+		}
+		if appended.Duplicate {
+			appended.OriginalRange, _ = rpc.ParseRangeKey(a.GetOriginalRange()) // older versions send none
+		}
+		b.done(appended, rpc.FromPeer(f.to, a.GetError()))
 	}
 }
 

@@ -44,6 +44,9 @@ type Options struct {
 // Reset forgets all records and keeps the memory.
 func (b *Builder) Reset() { *b = Builder{buf: b.buf[:0]} }
 
+// Grow makes room for n more bytes of records, so that adding them allocates nothing.
+func (b *Builder) Grow(n int) { b.buf = slices.Grow(b.buf, HeaderSize+n) }
+
 // Records is the number of records added since the last Reset.
 func (b *Builder) Records() int { return b.records }
 

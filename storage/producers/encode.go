@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"slices"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
@@ -11,17 +12,37 @@ import (
 
 // The value of a control record that holds a table: magic, version, marks.
 const (
-	magic     = "MPRD"
-	version   = 1
-	markBytes = 61
-	fence     = 1 << 7 // in the byte of the slice's depth
+	magic      = "MPRD"
+	version    = 2  // the newest; a table without a Kafka mark is written in version 1
+	markBytes  = 61 // version 2 adds countBytes
+	countBytes = 2
+	fence      = 1 << 7 // in the byte of the slice's depth
+	kafka      = 1 << 6 // likewise, from version 2
 )
+
+// chooseVersion returns the lowest version that can hold the table.
+func (t *Table) chooseVersion() byte {
+	for s := t.oldest; s != nil; s = s.newer {
+		if slices.ContainsFunc(s.marks, func(m Mark) bool { return m.KafkaRecords > 0 }) {
+			return 2
+		}
+	}
+	return 1
+}
+
+func sizeOfMark(version byte) int {
+	if version == 1 {
+		return markBytes
+	}
+	return markBytes + countBytes
+}
 
 // Encode returns the control batch that holds the table, for a range of this slice. It is not
 // stamped yet.
 func (t *Table) Encode(of storage.Slice) ([]byte, error) {
-	value := append(make([]byte, 0, len(magic)+1+t.marks*markBytes), magic...)
-	value = append(value, version)
+	v := t.chooseVersion()
+	value := append(make([]byte, 0, len(magic)+1+t.marks*sizeOfMark(v)), magic...)
+	value = append(value, v)
 	le := binary.LittleEndian
 	for s := t.oldest; s != nil; s = s.newer {
 		for _, m := range s.marks {
@@ -32,12 +53,18 @@ func (t *Table) Encode(of storage.Slice) ([]byte, error) {
 			if m.Fence {
 				depth |= fence
 			}
+			if m.KafkaRecords > 0 {
+				depth |= kafka
+			}
 			value = append(value, depth)
 			value = le.AppendUint32(value, m.Slice.Prefix)
 			value = le.AppendUint64(value, uint64(m.Range.Timeline))
 			value = le.AppendUint32(value, m.Range.Seq)
 			value = le.AppendUint64(value, uint64(m.Last))
 			value = le.AppendUint64(value, uint64(m.AppendTime))
+			if v > 1 {
+				value = le.AppendUint16(value, uint16(max(m.KafkaRecords, 1)-1))
+			}
 		}
 	}
 	var b batch.Builder
@@ -71,15 +98,15 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 	switch {
 	case !ok:
 		return false, nil
-	case len(value) == 0 || value[0] == 0 || value[0] == version && len(value)%markBytes != 1 ||
-		len(value) > 1+Max*markBytes:
+	case len(value) == 0 || value[0] == 0 || value[0] <= version && len(value)%sizeOfMark(value[0]) != 1 ||
+		len(value) > 1+Max*sizeOfMark(value[0]):
 		return false, fmt.Errorf("producer table of %d bytes: %w", len(value), storage.ErrInvalid)
 	case value[0] > version:
 		return false, fmt.Errorf("producer table version %d, this build supports %d: %w",
 			value[0], version, storage.ErrNewerFormat)
 	}
 	next := NewTable()
-	for b := value[1:]; len(b) > 0; b = b[markBytes:] {
+	for b := value[1:]; len(b) > 0; b = b[sizeOfMark(value[0]):] {
 		le := binary.LittleEndian
 		m := Mark{
 			Fence:    b[28]&fence != 0,
@@ -92,6 +119,10 @@ func (t *Table) Read(of storage.RangeID, h *batch.Header, raw []byte) (whole boo
 				},
 				Last: storage.Offset(le.Uint64(b[45:])), AppendTime: storage.Time(le.Uint64(b[53:])),
 			},
+		}
+		if value[0] > 1 && b[28]&kafka != 0 {
+			m.Slice.Depth &^= kafka
+			m.KafkaRecords = uint32(le.Uint16(b[markBytes:])) + 1
 		}
 		id := storage.ProducerID(b[:16])
 		if !m.Slice.Valid() || id.IsZero() || m.Last > storage.MaxOffset {

@@ -17,7 +17,8 @@ import (
 )
 
 // Max is the capacity of a table, in marks. A producer has one mark, or several if its latest batch
-// was split. The least recently active producer is evicted first.
+// was split. A Kafka producer has five times as many. The least recently active producer is evicted
+// first.
 const Max = 16384
 
 // maxMarksPerProducer is enough for a batch that spans all ranges of a topic. The oldest marks are
@@ -47,6 +48,8 @@ type Mark struct {
 	Slice    storage.Slice
 	Epoch    uint32
 	Sequence uint64
+	// KafkaRecords is the number of records in a Kafka batch, and 0 for other batches.
+	KafkaRecords uint32
 	Location
 }
 
@@ -66,6 +69,8 @@ const (
 	// PartialDuplicate means that part of the batch may be in the log while the rest is missing or
 	// elsewhere. Split it with Halves and classify each part.
 	PartialDuplicate
+	// OutOfOrder means that a Kafka batch follows a gap, or is too old to be recognized.
+	OutOfOrder
 )
 
 // Table is the deduplication state of one range. Create it with NewTable or Join.
@@ -92,6 +97,9 @@ func (t *Table) Len() int { return t.marks }
 // is the original's location. A batch without a producer ID is New.
 func (t *Table) Classify(h *batch.Header) (v Verdict, at Location) {
 	s := t.byProducer[h.Producer]
+	if s != nil && h.Kafka {
+		return s.classifyKafka(h)
+	}
 	if s == nil || h.Producer.IsZero() || s.marks[0].Epoch < h.Epoch {
 		return New, Location{}
 	}
@@ -122,8 +130,12 @@ func (t *Table) Record(of storage.RangeID, h *batch.Header) {
 	if h.Kind != batch.KindData || h.Producer.IsZero() {
 		return
 	}
-	t.addMark(h.Producer, Mark{Slice: h.Slice, Epoch: h.Epoch, Sequence: h.Sequence,
-		Location: Location{Range: of, Last: h.Base + storage.Offset(h.Records) - 1, AppendTime: h.AppendTime}})
+	m := Mark{Slice: h.Slice, Epoch: h.Epoch, Sequence: h.Sequence,
+		Location: Location{Range: of, Last: h.Base + storage.Offset(h.Records) - 1, AppendTime: h.AppendTime}}
+	if h.Kafka {
+		m.KafkaRecords = h.Records
+	}
+	t.addMark(h.Producer, m)
 }
 
 // addMark makes m the newest mark.
@@ -140,14 +152,18 @@ func (t *Table) addMark(id storage.ProducerID, m Mark) {
 		return // an old epoch, or a redundant fence
 	}
 	t.marks -= len(s.marks)
-	// A newer batch for the same keys supersedes the older one.
+	// A newer batch for the same keys supersedes the older one, unless a Kafka producer sent it.
 	s.marks = slices.DeleteFunc(s.marks, func(o Mark) bool {
-		return o.Epoch < m.Epoch || o.Fence || m.Slice.Covers(o.Slice) && o.Sequence <= m.Sequence
+		superseded := o.Sequence == m.Sequence || o.Sequence < m.Sequence && m.KafkaRecords == 0
+		return o.Epoch < m.Epoch || o.Fence || m.Slice.Covers(o.Slice) && superseded
 	})
 	if len(s.marks) == maxMarksPerProducer {
 		s.marks = slices.Delete(s.marks, 0, 1)
 	}
 	s.marks = append(s.marks, m)
+	if m.KafkaRecords > 0 {
+		s.dropOutsideWindow()
+	}
 	t.marks += len(s.marks)
 	for t.marks > Max && t.oldest != s {
 		t.marks -= len(t.oldest.marks)

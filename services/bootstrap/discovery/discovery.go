@@ -134,6 +134,7 @@ type Start struct {
 	JournalGroup uint64   // the journal's last commit group before this start
 	Nonce        [16]byte // random; distinguishes a data directory from its clone
 	Ops          string   // address of the operations port
+	Kafka        string   // address of the Kafka listener, or ""
 }
 
 // Admission is the response to an admitted broker.

@@ -66,6 +66,7 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 	}
 	for _, a := range []string{
 		req.GetRpcAddress(), req.GetRaftAddress(), req.GetApiAddress(), req.GetGossipAddress(), req.GetOpsAddress(),
+		req.GetKafkaAddress(),
 	} {
 		if len(a) > maxAddress {
 			return nil, fmt.Errorf("an address is longer than %d bytes: %w", maxAddress, storage.ErrTooLarge)
@@ -83,6 +84,7 @@ func (s *Service) Join(ctx context.Context, req *intrav1.JoinRequest) (*intrav1.
 	if req.GetBoot() > 0 {
 		n.Start = Start{
 			Boot: storage.Boot(req.GetBoot()), JournalGroup: req.GetJournalGroup(), Ops: req.GetOpsAddress(),
+			Kafka: req.GetKafkaAddress(),
 		}
 		if copy(n.Start.Nonce[:], req.GetStart()) < len(n.Start.Nonce) {
 			return nil, fmt.Errorf("the start nonce must have 16 bytes: %w", storage.ErrInvalid)

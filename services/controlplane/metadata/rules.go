@@ -37,7 +37,7 @@ type rules struct {
 // constants match the newest level.
 var byLevel = []rules{
 	levelOne(), levelTwo(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
-	levelThree(), levelThree(), levelThree(), levelThree(),
+	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
 }
 
 func levelOne() rules {

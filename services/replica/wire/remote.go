@@ -249,12 +249,18 @@ type Appended struct {
 	AppendTime storage.Time
 	// Duplicate is set if an earlier attempt stored the batch.
 	Duplicate bool
+	// OriginalRange is the range of a duplicate's offsets. It can be an ancestor.
+	OriginalRange storage.RangeID
 }
 
 // Answer encodes the outcome of an append for another broker.
 func (a Appended) Answer(err error) *intrav1.ForwardAnswer {
-	return &intrav1.ForwardAnswer{
+	answer := &intrav1.ForwardAnswer{
 		Error: rpc.PeerError(err), Base: uint64(a.Base), End: uint64(a.End), AppendTime: int64(a.AppendTime),
 		Duplicate: a.Duplicate,
 	}
+	if a.Duplicate {
+		answer.OriginalRange = rpc.RangeKey(a.OriginalRange)
+	}
+	return answer
 }

@@ -235,10 +235,12 @@ type JoinRequest struct {
 	// Set by a restarting broker: its boot number, its previous journal position, and a random
 	// 16-byte start token. The member registers them, so that a cloned data directory is refused
 	// before it participates.
-	Boot          uint64 `protobuf:"varint,8,opt,name=boot,proto3" json:"boot,omitempty"`
-	JournalGroup  uint64 `protobuf:"varint,9,opt,name=journal_group,json=journalGroup,proto3" json:"journal_group,omitempty"`
-	Start         []byte `protobuf:"bytes,10,opt,name=start,proto3" json:"start,omitempty"`
-	OpsAddress    string `protobuf:"bytes,11,opt,name=ops_address,json=opsAddress,proto3" json:"ops_address,omitempty"`
+	Boot         uint64 `protobuf:"varint,8,opt,name=boot,proto3" json:"boot,omitempty"`
+	JournalGroup uint64 `protobuf:"varint,9,opt,name=journal_group,json=journalGroup,proto3" json:"journal_group,omitempty"`
+	Start        []byte `protobuf:"bytes,10,opt,name=start,proto3" json:"start,omitempty"`
+	OpsAddress   string `protobuf:"bytes,11,opt,name=ops_address,json=opsAddress,proto3" json:"ops_address,omitempty"`
+	// Empty if the broker has no Kafka listener.
+	KafkaAddress  string `protobuf:"bytes,12,opt,name=kafka_address,json=kafkaAddress,proto3" json:"kafka_address,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -346,6 +348,13 @@ func (x *JoinRequest) GetStart() []byte {
 func (x *JoinRequest) GetOpsAddress() string {
 	if x != nil {
 		return x.OpsAddress
+	}
+	return ""
+}
+
+func (x *JoinRequest) GetKafkaAddress() string {
+	if x != nil {
+		return x.KafkaAddress
 	}
 	return ""
 }
@@ -758,7 +767,7 @@ const file_malachi_internal_v1_cluster_proto_rawDesc = "" +
 	" \x01(\x04R\rdiskFreeBytes\x12(\n" +
 	"\x10disk_total_bytes\x18\v \x01(\x04R\x0ediskTotalBytes\x12\x14\n" +
 	"\x05start\x18\f \x01(\fR\x05start\x12$\n" +
-	"\x0ehas_admin_keys\x18\r \x01(\bR\fhasAdminKeys\"\xc8\x03\n" +
+	"\x0ehas_admin_keys\x18\r \x01(\bR\fhasAdminKeys\"\xed\x03\n" +
 	"\vJoinRequest\x12\x16\n" +
 	"\x06broker\x18\x01 \x01(\x06R\x06broker\x12\x1f\n" +
 	"\vrpc_address\x18\x02 \x01(\tR\n" +
@@ -776,7 +785,8 @@ const file_malachi_internal_v1_cluster_proto_rawDesc = "" +
 	"\x05start\x18\n" +
 	" \x01(\fR\x05start\x12\x1f\n" +
 	"\vops_address\x18\v \x01(\tR\n" +
-	"opsAddress\x1a=\n" +
+	"opsAddress\x12#\n" +
+	"\rkafka_address\x18\f \x01(\tR\fkafkaAddress\x1a=\n" +
 	"\x0fAttributesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x93\x02\n" +

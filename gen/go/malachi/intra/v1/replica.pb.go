@@ -610,7 +610,9 @@ type ForwardAnswer struct {
 	End        uint64                 `protobuf:"varint,3,opt,name=end,proto3" json:"end,omitempty"`
 	AppendTime int64                  `protobuf:"fixed64,4,opt,name=append_time,json=appendTime,proto3" json:"append_time,omitempty"`
 	// The batch was already stored.
-	Duplicate     bool `protobuf:"varint,5,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
+	Duplicate bool `protobuf:"varint,5,opt,name=duplicate,proto3" json:"duplicate,omitempty"`
+	// The range that has the original of a duplicate; from level 13.
+	OriginalRange *RangeKey `protobuf:"bytes,6,opt,name=original_range,json=originalRange,proto3" json:"original_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -678,6 +680,13 @@ func (x *ForwardAnswer) GetDuplicate() bool {
 		return x.Duplicate
 	}
 	return false
+}
+
+func (x *ForwardAnswer) GetOriginalRange() *RangeKey {
+	if x != nil {
+		return x.OriginalRange
+	}
+	return nil
 }
 
 type OpenReplicaRequest struct {
@@ -2410,14 +2419,15 @@ const file_malachi_internal_v1_replica_proto_rawDesc = "" +
 	"\asegment\x18\x01 \x01(\v2\x1f.malachi.internal.v1.SegmentKeyR\asegment\x12\x14\n" +
 	"\x05batch\x18\x02 \x01(\fR\x05batch\"O\n" +
 	"\x0fForwardResponse\x12<\n" +
-	"\aanswers\x18\x01 \x03(\v2\".malachi.internal.v1.ForwardAnswerR\aanswers\"\xaa\x01\n" +
+	"\aanswers\x18\x01 \x03(\v2\".malachi.internal.v1.ForwardAnswerR\aanswers\"\xf0\x01\n" +
 	"\rForwardAnswer\x124\n" +
 	"\x05error\x18\x01 \x01(\v2\x1e.malachi.internal.v1.PeerErrorR\x05error\x12\x12\n" +
 	"\x04base\x18\x02 \x01(\x04R\x04base\x12\x10\n" +
 	"\x03end\x18\x03 \x01(\x04R\x03end\x12\x1f\n" +
 	"\vappend_time\x18\x04 \x01(\x10R\n" +
 	"appendTime\x12\x1c\n" +
-	"\tduplicate\x18\x05 \x01(\bR\tduplicate\"j\n" +
+	"\tduplicate\x18\x05 \x01(\bR\tduplicate\x12D\n" +
+	"\x0eoriginal_range\x18\x06 \x01(\v2\x1d.malachi.internal.v1.RangeKeyR\roriginalRange\"j\n" +
 	"\x12OpenReplicaRequest\x12\x16\n" +
 	"\x06header\x18\x01 \x01(\fR\x06header\x12\x10\n" +
 	"\x03set\x18\x02 \x03(\x06R\x03set\x12\x16\n" +
@@ -2624,6 +2634,7 @@ var file_malachi_internal_v1_replica_proto_goTypes = []any{
 	(*ClearFailedRequest)(nil),  // 40: malachi.internal.v1.ClearFailedRequest
 	(*ClearFailedResponse)(nil), // 41: malachi.internal.v1.ClearFailedResponse
 	(*SegmentKey)(nil),          // 42: malachi.internal.v1.SegmentKey
+	(*RangeKey)(nil),            // 43: malachi.internal.v1.RangeKey
 }
 var file_malachi_internal_v1_replica_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.PeerError.refusal:type_name -> malachi.internal.v1.Refusal
@@ -2635,61 +2646,62 @@ var file_malachi_internal_v1_replica_proto_depIdxs = []int32{
 	42, // 6: malachi.internal.v1.ForwardedBatch.segment:type_name -> malachi.internal.v1.SegmentKey
 	9,  // 7: malachi.internal.v1.ForwardResponse.answers:type_name -> malachi.internal.v1.ForwardAnswer
 	1,  // 8: malachi.internal.v1.ForwardAnswer.error:type_name -> malachi.internal.v1.PeerError
-	42, // 9: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 10: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 11: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 12: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 13: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 14: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 15: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 16: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 17: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 18: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 19: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 20: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 21: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	42, // 22: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,  // 23: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
-	6,  // 24: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
-	10, // 25: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
-	12, // 26: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
-	14, // 27: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
-	16, // 28: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
-	18, // 29: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
-	20, // 30: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
-	22, // 31: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
-	24, // 32: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
-	26, // 33: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
-	28, // 34: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
-	30, // 35: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
-	32, // 36: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
-	36, // 37: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
-	34, // 38: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
-	38, // 39: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
-	40, // 40: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
-	4,  // 41: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
-	8,  // 42: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
-	11, // 43: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
-	13, // 44: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
-	15, // 45: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
-	17, // 46: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
-	19, // 47: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
-	21, // 48: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
-	23, // 49: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
-	25, // 50: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
-	27, // 51: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
-	29, // 52: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
-	31, // 53: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
-	33, // 54: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
-	37, // 55: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
-	35, // 56: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
-	39, // 57: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
-	41, // 58: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
-	41, // [41:59] is the sub-list for method output_type
-	23, // [23:41] is the sub-list for method input_type
-	23, // [23:23] is the sub-list for extension type_name
-	23, // [23:23] is the sub-list for extension extendee
-	0,  // [0:23] is the sub-list for field type_name
+	43, // 9: malachi.internal.v1.ForwardAnswer.original_range:type_name -> malachi.internal.v1.RangeKey
+	42, // 10: malachi.internal.v1.AskRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 11: malachi.internal.v1.DrainRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 12: malachi.internal.v1.FenceRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 13: malachi.internal.v1.ExtendRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 14: malachi.internal.v1.SealRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 15: malachi.internal.v1.DropRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 16: malachi.internal.v1.ReadRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 17: malachi.internal.v1.TailRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 18: malachi.internal.v1.OffsetAtRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 19: malachi.internal.v1.CopyRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 20: malachi.internal.v1.ReadRawRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 21: malachi.internal.v1.ProducersRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 22: malachi.internal.v1.PrefixRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	42, // 23: malachi.internal.v1.SeeObjectRequest.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,  // 24: malachi.internal.v1.ReplicaService.Ship:input_type -> malachi.internal.v1.ShipRequest
+	6,  // 25: malachi.internal.v1.ReplicaService.Forward:input_type -> malachi.internal.v1.ForwardRequest
+	10, // 26: malachi.internal.v1.ReplicaService.OpenReplica:input_type -> malachi.internal.v1.OpenReplicaRequest
+	12, // 27: malachi.internal.v1.ReplicaService.Ask:input_type -> malachi.internal.v1.AskRequest
+	14, // 28: malachi.internal.v1.ReplicaService.Drain:input_type -> malachi.internal.v1.DrainRequest
+	16, // 29: malachi.internal.v1.ReplicaService.Fence:input_type -> malachi.internal.v1.FenceRequest
+	18, // 30: malachi.internal.v1.ReplicaService.Extend:input_type -> malachi.internal.v1.ExtendRequest
+	20, // 31: malachi.internal.v1.ReplicaService.Seal:input_type -> malachi.internal.v1.SealRequest
+	22, // 32: malachi.internal.v1.ReplicaService.Drop:input_type -> malachi.internal.v1.DropRequest
+	24, // 33: malachi.internal.v1.ReplicaService.Read:input_type -> malachi.internal.v1.ReadRequest
+	26, // 34: malachi.internal.v1.ReplicaService.Tail:input_type -> malachi.internal.v1.TailRequest
+	28, // 35: malachi.internal.v1.ReplicaService.OffsetAt:input_type -> malachi.internal.v1.OffsetAtRequest
+	30, // 36: malachi.internal.v1.ReplicaService.Copy:input_type -> malachi.internal.v1.CopyRequest
+	32, // 37: malachi.internal.v1.ReplicaService.ReadRaw:input_type -> malachi.internal.v1.ReadRawRequest
+	36, // 38: malachi.internal.v1.ReplicaService.Prefix:input_type -> malachi.internal.v1.PrefixRequest
+	34, // 39: malachi.internal.v1.ReplicaService.Producers:input_type -> malachi.internal.v1.ProducersRequest
+	38, // 40: malachi.internal.v1.ReplicaService.SeeObject:input_type -> malachi.internal.v1.SeeObjectRequest
+	40, // 41: malachi.internal.v1.ReplicaService.ClearFailed:input_type -> malachi.internal.v1.ClearFailedRequest
+	4,  // 42: malachi.internal.v1.ReplicaService.Ship:output_type -> malachi.internal.v1.ShipResponse
+	8,  // 43: malachi.internal.v1.ReplicaService.Forward:output_type -> malachi.internal.v1.ForwardResponse
+	11, // 44: malachi.internal.v1.ReplicaService.OpenReplica:output_type -> malachi.internal.v1.OpenReplicaResponse
+	13, // 45: malachi.internal.v1.ReplicaService.Ask:output_type -> malachi.internal.v1.AskResponse
+	15, // 46: malachi.internal.v1.ReplicaService.Drain:output_type -> malachi.internal.v1.DrainResponse
+	17, // 47: malachi.internal.v1.ReplicaService.Fence:output_type -> malachi.internal.v1.FenceResponse
+	19, // 48: malachi.internal.v1.ReplicaService.Extend:output_type -> malachi.internal.v1.ExtendResponse
+	21, // 49: malachi.internal.v1.ReplicaService.Seal:output_type -> malachi.internal.v1.SealResponse
+	23, // 50: malachi.internal.v1.ReplicaService.Drop:output_type -> malachi.internal.v1.DropResponse
+	25, // 51: malachi.internal.v1.ReplicaService.Read:output_type -> malachi.internal.v1.ReadResponse
+	27, // 52: malachi.internal.v1.ReplicaService.Tail:output_type -> malachi.internal.v1.TailResponse
+	29, // 53: malachi.internal.v1.ReplicaService.OffsetAt:output_type -> malachi.internal.v1.OffsetAtResponse
+	31, // 54: malachi.internal.v1.ReplicaService.Copy:output_type -> malachi.internal.v1.CopyResponse
+	33, // 55: malachi.internal.v1.ReplicaService.ReadRaw:output_type -> malachi.internal.v1.ReadRawResponse
+	37, // 56: malachi.internal.v1.ReplicaService.Prefix:output_type -> malachi.internal.v1.PrefixResponse
+	35, // 57: malachi.internal.v1.ReplicaService.Producers:output_type -> malachi.internal.v1.ProducersResponse
+	39, // 58: malachi.internal.v1.ReplicaService.SeeObject:output_type -> malachi.internal.v1.SeeObjectResponse
+	41, // 59: malachi.internal.v1.ReplicaService.ClearFailed:output_type -> malachi.internal.v1.ClearFailedResponse
+	42, // [42:60] is the sub-list for method output_type
+	24, // [24:42] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_replica_proto_init() }

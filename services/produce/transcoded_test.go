@@ -1,0 +1,66 @@
+package produce
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"testing"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/replica/wire"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+type atLevel storage.Level
+
+func (l atLevel) CachedState() *root.State                       { return &root.State{Level: storage.Level(l)} }
+func (l atLevel) ReadState(context.Context) (*root.State, error) { return l.CachedState(), nil }
+
+// fixedAnswer is a Router that records where batches go.
+type fixedAnswer struct {
+	wire.Appended
+	ranges []storage.RangeID
+}
+
+func (r *fixedAnswer) Append(seg *metadata.Segment, _ []byte, done func(wire.Appended, error)) error {
+	r.ranges = append(r.ranges, seg.ID.Range)
+	done(r.Appended, nil)
+	return nil
+}
+
+func TestPinnedBatchGoesWholeToItsPosition(t *testing.T) {
+	inv.Covers(t, "INV-W2")
+	w, router := newWorld(t, 4), &fixedAnswer{Appended: wire.Appended{Base: 7}}
+	var b batch.Builder
+	for i := range 4 {
+		b.Add(&batch.Record{Key: []byte(w.keyIn(i))}, 0)
+	}
+	data, _ := b.Build(nil, batch.Options{Pinned: true, Slice: storage.Slice{Prefix: 1, Depth: 1}})
+	send := func(level atLevel, refusal error) ([]Result, error) {
+		s := New(Deps{Self: self, Topics: w, Heads: w, Router: router, Cluster: level})
+		return s.Append(t.Context(), admission.Internal(), "t", Request{
+			Transcoded: data, CheckRange: func(*metadata.Topic, *metadata.Range) error { return refusal },
+		})
+	}
+	if _, err := send(12, nil); !errors.Is(err, storage.ErrConflict) {
+		t.Errorf("below the feature level: %v", err)
+	}
+	if _, err := send(13, storage.ErrStaleRoute); !errors.Is(err, storage.ErrStaleRoute) {
+		t.Errorf("to a refused range: %v", err)
+	}
+	got, err := send(13, nil)
+	if want := w.rangeAt(
+		2,
+	); err != nil || got[0].Range != want || got[0].Base != 7 ||
+		!slices.Equal(router.ranges, []storage.RangeID{want}) {
+		t.Errorf("got %+v, %v, sent to %v", got, err, router.ranges)
+	}
+	router.Duplicate, router.OriginalRange = true, storage.RangeID{Seq: 99}
+	if got, err := send(13, nil); err != nil || got[0].Range != router.OriginalRange {
+		t.Errorf("a duplicate got %+v, %v", got, err)
+	}
+}
