@@ -43,6 +43,7 @@ in_background() { compile nice -n 19 "$@"; }
 stage_packages() {
   need "the browser tests" browser
   need "the chaos tests" fault_tools
+  need "the Kafka client tests" package kcat kcat
   compile make .tools/gotestsum .tools/sdk-python e2e/oidc/node_modules
 }
 

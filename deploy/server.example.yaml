@@ -42,6 +42,16 @@ gossip: 127.0.0.1:4044
 # Default: the listen address or, with `tls_ca`, the host name that all listeners share.
 # advertise: broker1.example.net
 
+# Listen address for Kafka clients. It uses TLS if the API does. Default: none.
+# kafka: 127.0.0.1:9092
+
+# Host and port at which Kafka clients reach this broker. Each broker needs its own. Default:
+# `advertise` with the port of `kafka`.
+# kafka_advertise: broker1.example.net:9092
+
+# Create a missing topic when a Kafka client with the `manage` grant asks for it.
+kafka_auto_create: false
+
 # Bootstrap a single-broker cluster if the data directory is empty. Without `bootstrap`,
 # `bootstrap_expect` or `join`, an empty broker waits for `malachi cluster init` and logs the full
 # command. Default: `false`.

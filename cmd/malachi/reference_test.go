@@ -143,6 +143,8 @@ func metricsPage(t *testing.T) string {
 		t.Fatal(err)
 	}
 	if err := m.Observe(telemetry.Gauges{
+		KafkaConnections: func() int64 { return 0 },
+
 		Reserved:   func() map[string]int64 { return map[string]int64{"requests": 0} },
 		AccessMode: func() access.Mode { return access.Open },
 		Users:      func() []gate.UserUsage { return []gate.UserUsage{{User: "u"}} },
@@ -163,6 +165,7 @@ func metricsPage(t *testing.T) string {
 		t.Fatal(err)
 	}
 	m.Call("Produce", "ok", 0)
+	m.KafkaRequest("Produce", "NONE", 0)
 	m.Produced(storage.TopicUID{1}, 1, 1, "ok", 0)
 	m.ProducedIf("ok", false)
 	m.Fetched(storage.TopicUID{1}, 1, 1, 0, nil)

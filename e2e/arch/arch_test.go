@@ -96,6 +96,7 @@ func violations(all []pkg) (out []string) {
 		"go.opentelemetry.io/otel/sdk":          {"services/telemetry"},
 		"go.opentelemetry.io/otel/trace":        {"services/telemetry", "client/tracing"},
 		"github.com/prometheus/client_":         {"services/telemetry"},
+		"github.com/twmb/franz-go":              {"services/kafka"},
 		"github.com/spf13/cobra":                {"cmd"},
 		"cloud.google.com/":                     {"tiering/objectstore/gcsstore"},
 		"google.golang.org/api/":                {"tiering/objectstore/gcsstore"},
@@ -187,6 +188,8 @@ func TestImportsFollowLayering(t *testing.T) {
 
 func TestImportCheckReportsEachViolation(t *testing.T) {
 	bad := []pkg{
+		{ImportPath: module + "/services/broker", Imports: []string{"github.com/twmb/franz-go/pkg/kmsg"}},
+		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/kafka/records"}},
 		{ImportPath: module + "/storage/journal", Imports: []string{module + "/services/rpc"}},
 		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/fetch"}},
 		{ImportPath: module + "/services/fetch", Imports: []string{"github.com/lni/dragonboat/v4"}},

@@ -35,7 +35,7 @@ var ErrBudget = fmt.Errorf("too many request bytes are in flight: %w", storage.E
 
 // Call describes a request before its body is read.
 type Call struct {
-	// Route is the procedure of an RPC, or the pattern of an HTTP route.
+	// Route is the procedure of an RPC, the pattern of an HTTP route, or "kafka/" and an API.
 	Route  string
 	Peer   string // IP address and port
 	Header interface{ Get(string) string }
@@ -83,6 +83,8 @@ type Terms struct {
 	Flow  Flow
 	// ProducerScope is the namespace of the caller's producer names, or "" for the shared one.
 	ProducerScope string
+	// Expires is when the caller's credential expires, or 0.
+	Expires storage.Time
 }
 
 // Gate identifies, authorizes and meters calls. Package gate implements it.

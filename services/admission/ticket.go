@@ -190,6 +190,22 @@ func (t *Ticket) Authorize(ctx context.Context, action access.Action, topic stri
 	return t.pass.Authorize(ctx, access.Need{Actions: []access.Action{action}, Name: topic})
 }
 
+// Require is Authorize for any need.
+func (t *Ticket) Require(ctx context.Context, need access.Need) error {
+	return t.pass.Authorize(ctx, need)
+}
+
+// Expires returns when the caller's credential expires, or 0.
+func (t *Ticket) Expires() storage.Time { return t.terms.Expires }
+
+// Prepaid returns a ticket for a part of the call that runs on another goroutine. The call must
+// have reserved and charged that part already.
+func (t *Ticket) Prepaid() *Ticket {
+	part := t.Temporary()
+	part.Waive()
+	return part
+}
+
 // CheckHealth returns a retryable error while this broker is degraded. Otherwise a client would
 // stay with a broker that serves some of its ranges, and never get the others.
 func (t *Ticket) CheckHealth() error {

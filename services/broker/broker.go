@@ -33,6 +33,7 @@ import (
 	"github.com/malachilog/malachi/services/decommission"
 	"github.com/malachilog/malachi/services/fetch/groups"
 	"github.com/malachilog/malachi/services/gate"
+	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/ops"
 	"github.com/malachilog/malachi/services/redundancy"
@@ -95,6 +96,7 @@ type Broker struct {
 	health       *monitor
 	services     rpc.Services
 	groups       *groups.Service
+	kafka        *kafka.Server // nil if the listener is off
 	gate         *gate.Gate
 	admission    *admission.Controller
 	oidc         *oidc.Verifier
@@ -355,6 +357,9 @@ func (b *Broker) SameAddresses(cfg Config) Config {
 	cfg.RPC = b.net.rpc.Addr().String()
 	cfg.Raft = b.net.raft
 	cfg.Gossip = b.net.gossip
+	if b.net.kafka != nil {
+		cfg.Kafka = b.net.kafka.Addr().String()
+	}
 	return cfg
 }
 

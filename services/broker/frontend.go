@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -177,6 +178,11 @@ func (b *Broker) serveAPI() {
 
 // drainAPI waits for in-flight requests until ctx is done, and then aborts the rest.
 func (b *Broker) drainAPI(ctx context.Context) {
+	if b.kafka != nil {
+		var drain sync.WaitGroup
+		defer drain.Wait()
+		drain.Go(func() { b.kafka.Drain(ctx) })
+	}
 	err := b.frontend.api.Shutdown(ctx)
 	if err == nil {
 		return

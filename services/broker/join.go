@@ -253,13 +253,17 @@ func (b *Broker) saveFeatureLevel(l storage.Level) error {
 // advertisedAddresses returns this broker's advertised addresses by listener name.
 func (b *Broker) advertisedAddresses() map[string]string {
 	n := &b.net
-	return map[string]string{
+	addresses := map[string]string{
 		"api":    n.advertisedAddress(n.api.Addr().String()),
 		"ops":    n.advertisedAddress(n.ops.Addr().String()),
 		"rpc":    n.advertisedAddress(n.rpc.Addr().String()),
 		"raft":   n.advertisedAddress(n.raft),
 		"gossip": n.advertisedAddress(n.gossip),
 	}
+	if n.kafka != nil {
+		addresses["kafka"] = b.KafkaAddr()
+	}
+	return addresses
 }
 
 // Cluster returns the cluster id as text, and notes if this start bootstrapped or joined the

@@ -36,6 +36,7 @@ type network struct {
 	keys   *transport.KeyFile
 	// Plain TCP listeners.
 	api, ops, rpc net.Listener
+	kafka         net.Listener                          // nil if it is off
 	raft, gossip  string                                // addresses for libraries that listen for themselves
 	dialer        *transport.Dialer                     // for Raft and RPC
 	members       atomic.Pointer[membership.Membership] // for the dialer; nil until gossip starts
@@ -90,7 +91,15 @@ func (n *network) open(deps transport.Deps) (err error) {
 			return err
 		}
 	}
-	n.api = &connlimit.Listener{Listener: n.api, Limit: connlimit.MaxClients(), Log: deps.Logger}
+	clients := &connlimit.Listener{Listener: n.api, Limit: connlimit.MaxClients(), Log: deps.Logger}
+	n.api = clients
+	if n.cfg.Kafka != "" {
+		l, err := listen("kafka", n.cfg.Kafka)
+		if err != nil {
+			return err
+		}
+		n.kafka = clients.Share(l)
+	}
 	n.ops = &connlimit.Listener{Listener: n.ops, Limit: connlimit.MaxClients() / 8, Idle: &n.opsIdle, Log: deps.Logger}
 	for _, l := range []struct {
 		to         *string
@@ -237,7 +246,7 @@ func (n *network) close() (errs []error) {
 	if n.peers != nil {
 		n.peers.Close()
 	}
-	for _, l := range []net.Listener{n.api, n.ops, n.rpc} {
+	for _, l := range []net.Listener{n.api, n.ops, n.rpc, n.kafka} {
 		if l != nil {
 			if err := l.Close(); err != nil && !errors.Is(err, net.ErrClosed) {
 				errs = append(errs, err)

@@ -52,6 +52,7 @@ func (b *Broker) Run(ctx context.Context) (err error) {
 	loops.Go(func() error { b.groups.RunLagLoop(loopsCtx); return nil })
 	loops.Go(func() error { heaptrim.Run(loopsCtx, func() uint64 { return b.store.Stats().Appended }); return nil })
 	<-b.coord.Running()
+	loops.Go(func() error { b.serveKafka(loopsCtx); return nil })
 	b.setHealth(grpchealth.StatusServing)
 	close(b.frontend.running)
 	b.ready.Store(true)

@@ -208,6 +208,7 @@ func (b *Broker) wireAPI() {
 		}),
 	}
 	b.connectCompaction(appender)
+	b.wireKafka(appender)
 	b.services = ingest.Mount(keyroute.Mount(b.services, pages), appender, ingest.NewReporter(b.log, b.telemetry))
 }
 
@@ -255,5 +256,7 @@ func (b *Broker) registerGauges() error {
 		Groups:          b.groupLags,
 		TopicName:       b.topicName,
 		CertificateEnds: b.net.certificateExpiry(),
+
+		KafkaConnections: b.kafka.Connections,
 	})
 }

@@ -1,6 +1,7 @@
 package gate
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"slices"
@@ -28,15 +29,16 @@ type pass struct {
 	open          *meter // where the call counts as open, or nil
 
 	// mu is held while authorizing, because a stream is also checked by a timer.
-	mu       sync.Mutex
-	began    time.Time // when the headers arrived, and then when the request was complete
-	proof    *access.Proof
-	caller   access.Caller
-	mode     access.Mode
-	request  any // nil before Received
-	needs    []access.Need
-	recorded bool // a denial of this call is in the audit log
-	excused  bool // the call would have ended in the enforce mode, so it needs no further checks
+	mu        sync.Mutex
+	began     time.Time // when the headers arrived, and then when the request was complete
+	proof     *access.Proof
+	caller    access.Caller
+	mode      access.Mode
+	request   any // nil before Received
+	needs     []access.Need
+	recorded  bool // a denial of this call is in the audit log
+	refreshed bool // an itemized call has read the current state, which serves all its items
+	excused   bool // the call would have ended in the enforce mode, so it needs no further checks
 
 	watch   *time.Timer // nil unless the call is a stream of reads that has not ended
 	cancel  context.CancelFunc
@@ -106,6 +108,9 @@ func (p *pass) Terms() admission.Terms {
 	if p.caller.Proof != nil && p.caller.Kind == access.ByToken && p.rule.flow == writes {
 		terms.ProducerScope = p.caller.Name() + "\x00" + p.caller.Subject + "\x00"
 	}
+	if c := p.caller; c.Proof != nil {
+		terms.Expires = min(cmp.Or(c.Expires, c.KeyExpires), cmp.Or(c.KeyExpires, c.Expires))
+	}
 	if p.rule.flow != unlimited {
 		terms.Flow = p.rule.flow
 	}
@@ -140,7 +145,7 @@ func (p *pass) Received(ctx context.Context, request any) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.began = time.Now() // a caller can hold back its request for any time
-	p.request = request
+	p.request, p.refreshed = request, false
 	if p.rule.needs != nil {
 		p.needs = p.rule.needs(p.rule.actions, request, p.call)
 	}
@@ -154,6 +159,9 @@ func (p *pass) Received(ctx context.Context, request any) error {
 func (p *pass) Authorize(ctx context.Context, need access.Need) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
+	if p.rule.itemized {
+		return p.authorizeItem(ctx, need)
+	}
 	if slices.ContainsFunc(p.needs, func(met access.Need) bool {
 		return met.Name == need.Name && met.AnyName == need.AnyName && slices.Equal(met.Actions, need.Actions)
 	}) && !p.recorded {
@@ -161,6 +169,18 @@ func (p *pass) Authorize(ctx context.Context, need access.Need) error {
 	}
 	p.needs = append(p.needs, need)
 	return p.authorize(ctx)
+}
+
+// authorizeItem decides and audits one need on its own. Sending checks those that were met again.
+// The caller holds mu.
+func (p *pass) authorizeItem(ctx context.Context, need access.Need) error {
+	met := p.needs
+	p.needs, p.recorded, p.excused = []access.Need{need}, false, false
+	err := p.authorize(ctx)
+	if p.needs = met; err == nil {
+		p.needs = append(met, need)
+	}
+	return err
 }
 
 // Sending implements admission.Pass.
@@ -204,11 +224,12 @@ func (p *pass) authorize(ctx context.Context) error {
 		return nil
 	}
 	denial, _ := errors.AsType[*access.Denial](err)
-	if denial != nil && denial.Cause != access.TokenExpired && p.isEnforced() {
+	if denial != nil && denial.Cause != access.TokenExpired && p.isEnforced() && !p.refreshed {
 		// A cached state never justifies a denial: the key or the grant may be new.
 		if err := p.gate.refresh.Wait(ctx); err != nil {
 			return unverified(ctx, denial)
 		}
+		p.refreshed = p.rule.itemized
 		unmet, err = p.decide(ctx)
 		denial, _ = errors.AsType[*access.Denial](err)
 	}

@@ -33,6 +33,7 @@ type rule struct {
 	audited     bool // it changes something, and is written to the audit log
 	commits     bool // it commits and renews a session, so it is served in debt, without records
 	listsTopics bool // the handler shows only topics and groups for which the caller has one of actions
+	itemized    bool // the handler authorizes each name, and a denial fails only that item
 	onlyReads   bool // it needs a grant that can delete, which must not be suggested for it
 }
 
@@ -183,6 +184,15 @@ var rules = map[string]*rule{
 	"/grpc.reflection.v1.ServerReflection/ServerReflectionInfo":      signedIn,
 	"/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo": signedIn,
 
+	// The Kafka listener. ApiVersions and SaslHandshake precede authentication.
+	"kafka/SASLAuthenticate": {flow: unlimited},
+	"kafka/Metadata":         {actions: onAnyTopicGrant, needs: perItem, itemized: true, listsTopics: true},
+	"kafka/FindCoordinator":  {actions: onAnyTopicGrant, needs: perItem, itemized: true},
+	"kafka/InitProducerID":   {actions: anyOf(access.Write), needs: perItem, itemized: true},
+	"kafka/Produce":          {actions: anyOf(access.Write), needs: perItem, itemized: true, flow: writes},
+	"kafka/Fetch":            {actions: read.actions, needs: perItem, itemized: true, flow: reads},
+	"kafka/ListOffsets":      {actions: read.actions, needs: perItem, itemized: true},
+
 	// The operations port.
 	"GET /metrics":  view,
 	"/debug/pprof/": {actions: anyOf(access.Admin), needs: onCluster, onlyReads: true},
@@ -200,6 +210,9 @@ func HasRule(route string) bool { return rules[route] != nil }
 func onCluster(actions []access.Action, _ any, _ admission.Call) []access.Need {
 	return []access.Need{{Actions: actions}}
 }
+
+// perItem is for itemized rules, whose needs come from the handler.
+func perItem([]access.Action, any, admission.Call) []access.Need { return nil }
 
 func onAnyName(actions []access.Action, _ any, _ admission.Call) []access.Need {
 	return []access.Need{{Actions: actions, AnyName: true}}

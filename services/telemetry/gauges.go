@@ -33,6 +33,8 @@ type Gauges struct {
 	Short func() (segments int, missing int64)
 	// Reserved returns the memory that calls hold, by budget.
 	Reserved func() map[string]int64
+	// KafkaConnections returns the open connections of the Kafka listener.
+	KafkaConnections func() int64
 	// AccessMode says whether grants are checked.
 	AccessMode func() access.Mode
 	// Users returns what each user has been charged.
@@ -229,6 +231,10 @@ func (t *Telemetry) Observe(g Gauges) error {
 	if ends := g.CertificateEnds; ends != nil {
 		s.addGauge("malachi.tls.certificate_end", "s", "Expiry time of the TLS certificate, as a Unix timestamp.",
 			func(*snapshot) int64 { return max(0, ends().Unix()) })
+	}
+	if g.KafkaConnections != nil {
+		s.addGauge("malachi.kafka.connections", "{connection}", "Open connections of the Kafka listener.",
+			func(*snapshot) int64 { return g.KafkaConnections() })
 	}
 	s.addCompaction()
 	s.addRedundancy(g.Survey)

@@ -44,6 +44,7 @@ type Telemetry struct {
 	logs     *logs   // nil if disabled
 
 	calls          metric.Float64Histogram
+	kafkaRequests  metric.Float64Histogram
 	quorum         metric.Float64Histogram
 	barrier        metric.Float64Histogram
 	requests       metric.Float64Histogram
@@ -113,6 +114,11 @@ func New(cfg Config, log *slog.Logger) (*Telemetry, error) {
 		{
 			&t.calls, "malachi.rpc.duration", "Server-side duration of API calls.",
 			[]float64{.0005, .001, .0025, .005, .01, .025, .05, .1, .25, .5, 1, 2.5, 5, 10, 30, 60},
+		},
+		{
+			&t.kafkaRequests, "malachi.kafka.request.duration",
+			"Duration of Kafka requests, by API and first error code.",
+			[]float64{.001, .005, .025, .1, .5, 2.5, 10, 60},
 		},
 		{
 			&t.quorum, "malachi.quorum.wait",
@@ -241,6 +247,17 @@ func (t *Telemetry) Call(procedure, code string, took time.Duration) {
 			attribute.String("rpc.method", procedure), attribute.String("rpc.connect_rpc.error_code", code))))
 	}
 	t.calls.Record(context.Background(), took.Seconds(), o.(metric.MeasurementOption))
+}
+
+// KafkaRequest records one request of the Kafka listener.
+func (t *Telemetry) KafkaRequest(api, code string, took time.Duration) {
+	key := callKey{api, code} // unlike a procedure, an API name has no slash
+	o, ok := t.options.Load(key)
+	if !ok {
+		o, _ = t.options.LoadOrStore(key, metric.WithAttributeSet(attribute.NewSet(
+			attribute.String("api", api), attribute.String("error", code))))
+	}
+	t.kafkaRequests.Record(context.Background(), took.Seconds(), o.(metric.MeasurementOption))
 }
 
 // Produced records the outcome of one batch.

@@ -101,8 +101,11 @@ func (c Config) journalFileBytes() int64 { return cmp.Or(c.JournalFileBytes, 64<
 func (c Config) checkAddresses(ctx context.Context, member bool) error {
 	var faults []error
 	for _, l := range []struct{ name, addr string }{
-		{"api", c.API}, {"ops", c.Ops}, {"rpc", c.RPC}, {"raft", c.Raft}, {"gossip", c.Gossip},
+		{"api", c.API}, {"ops", c.Ops}, {"rpc", c.RPC}, {"raft", c.Raft}, {"gossip", c.Gossip}, {"kafka", c.Kafka},
 	} {
+		if l.addr == "" {
+			continue
+		}
 		host, port, err := net.SplitHostPort(l.addr)
 		if err != nil {
 			return err // already checked by Validate

@@ -44,6 +44,13 @@ type Config struct {
 	// Advertise is the host under which other brokers and clients reach the listeners. Default: the
 	// listeners' own; required if one of them listens on every interface.
 	Advertise string
+	// Kafka is the host:port of the Kafka listener. Default: none.
+	Kafka string
+	// KafkaAdvertise is the host:port at which Kafka clients reach this broker, and no other.
+	// Default: Advertise with the listener's port.
+	KafkaAdvertise string
+	// KafkaAutoCreate lets Kafka clients create a topic by asking for its metadata.
+	KafkaAutoCreate bool
 	// Bootstrap lets an uninitialized broker bootstrap a single-broker cluster. With Join, it first
 	// waits until all those brokers report that they have no cluster.
 	Bootstrap bool
@@ -293,6 +300,13 @@ func (c Config) validateNetwork() (faults []error) {
 	} else if ip := net.ParseIP(c.Advertise); ip != nil && ip.IsUnspecified() {
 		fault("advertise %q is a wildcard address: use this machine's host name or IP address", c.Advertise)
 	}
+	if host, _, _ := net.SplitHostPort(c.KafkaAdvertise); c.KafkaAdvertise != "" &&
+		(!hostport.IsAddress(c.KafkaAdvertise) || net.ParseIP(host).IsUnspecified()) {
+		fault("kafka_advertise %q: want the host:port at which Kafka clients reach this broker", c.KafkaAdvertise)
+	}
+	if c.Kafka == "" && (c.KafkaAdvertise != "" || c.KafkaAutoCreate) {
+		fault("kafka_advertise and kafka_auto_create need the listener: set kafka, for example to 127.0.0.1:9092")
+	}
 	ports := map[string]string{}
 	for i, a := range []struct {
 		name, addr string
@@ -303,10 +317,18 @@ func (c Config) validateNetwork() (faults []error) {
 		{"rpc", c.RPC, mutual},
 		{"raft", c.Raft, mutual},
 		{"gossip", c.Gossip, c.GossipKeys != ""},
+		{"kafka", c.Kafka, secure},
 	} {
+		usualPort, advertised := 4040+i, c.Advertise
+		if a.name == "kafka" {
+			if a.addr == "" {
+				continue
+			}
+			usualPort, advertised = 9092, cmp.Or(c.KafkaAdvertise, c.Advertise)
+		}
 		host, port, err := net.SplitHostPort(a.addr)
 		if err != nil {
-			_, address := hostport.Suggest(a.addr, strconv.Itoa(4040+i)) // the default
+			_, address := hostport.Suggest(a.addr, strconv.Itoa(usualPort))
 			fault("%s %q: want host:port, such as %s", a.name, a.addr, address)
 			continue
 		}
@@ -314,7 +336,7 @@ func (c Config) validateNetwork() (faults []error) {
 			fault("%s %q: specify a host, because an empty one would listen on every interface", a.name, a.addr)
 			continue
 		}
-		if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() && c.Advertise == "" {
+		if ip := net.ParseIP(host); ip != nil && ip.IsUnspecified() && advertised == "" {
 			fault("%s %q listens on every interface: set advertise to the host that others should connect to",
 				a.name, a.addr)
 		}

@@ -30,9 +30,22 @@ type Listener struct {
 }
 
 // Accept implements net.Listener.
-func (l *Listener) Accept() (net.Conn, error) {
+func (l *Listener) Accept() (net.Conn, error) { return l.acceptFrom(l.Listener) }
+
+// Share returns a listener whose connections count against the limit of l.
+func (l *Listener) Share(other net.Listener) net.Listener { return sharedListener{other, l} }
+
+type sharedListener struct {
+	net.Listener
+	limit *Listener
+}
+
+// Accept implements net.Listener.
+func (s sharedListener) Accept() (net.Conn, error) { return s.limit.acceptFrom(s.Listener) }
+
+func (l *Listener) acceptFrom(source net.Listener) (net.Conn, error) {
 	for {
-		c, err := l.Listener.Accept()
+		c, err := source.Accept()
 		if err != nil {
 			return nil, err
 		}

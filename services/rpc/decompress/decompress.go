@@ -1,5 +1,5 @@
-// Package decompress decodes gzip, zstd and deflate into a buffer that the caller provides. It is
-// safe for concurrent use, and starts no goroutines.
+// Package decompress decodes gzip, zstd, deflate and LZ4 into a buffer that the caller provides. It
+// is safe for concurrent use, and starts no goroutines.
 package decompress
 
 import (
@@ -13,6 +13,7 @@ import (
 	"github.com/klauspost/compress/gzip"
 	"github.com/klauspost/compress/zlib"
 	"github.com/klauspost/compress/zstd"
+	"github.com/pierrec/lz4/v4"
 )
 
 // maxZstdWindow bounds the memory of a zstd decoder. RFC 9659 sets this limit for HTTP.
@@ -24,6 +25,9 @@ const (
 	Zstd    = "zstd"
 	Deflate = "deflate"
 )
+
+// LZ4 is the LZ4 frame format, which only Kafka batches use.
+const LZ4 = "lz4"
 
 // isZlib reports whether data starts with the header of RFC 1950.
 func isZlib(data []byte) bool {
@@ -66,6 +70,7 @@ type decoder struct {
 	// zstd is created on first use. It keeps its window, because a frame of a few bytes can demand
 	// maxZstdWindow.
 	zstd *zstd.Decoder
+	lz4  *lz4.Reader
 }
 
 // open returns a reader of the decompressed data, which is valid until the next call.
@@ -79,6 +84,12 @@ func (d *decoder) open(encoding string, data []byte) (_ io.Reader, err error) {
 		d.zstd, err = zstd.NewReader(&d.src, zstd.WithDecoderConcurrency(1), zstd.WithDecoderLowmem(true),
 			zstd.WithDecoderMaxWindow(maxZstdWindow), zstd.WithDecoderMaxMemory(maxZstdWindow))
 		return d.zstd, err
+	case encoding == LZ4:
+		if d.lz4 == nil {
+			d.lz4 = lz4.NewReader(nil)
+		}
+		d.lz4.Reset(&d.src)
+		return d.lz4, nil
 	case isZlib(data):
 		return zlib.NewReader(&d.src)
 	}

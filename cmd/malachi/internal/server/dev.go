@@ -28,6 +28,7 @@ import (
 type devFlags struct {
 	version                                     string // of this build
 	data, api, ops, readyFile, logLevel, bucket string
+	kafka                                       string
 	nodes, zones                                int
 	hosts, adminKeys                            []string
 }
@@ -61,6 +62,12 @@ and a cluster also uses 5002 to 5004.`,
 			if f.nodes != 1 && !cmd.Flags().Changed("data") {
 				f.data = devNodesDir
 			}
+			if f.kafka == "" && !cmd.Flags().Changed("api") {
+				f.kafka = f.findKafkaAddress(std)
+			}
+			if f.kafka = defaultToLoopback(f.kafka); f.kafka == "none" {
+				f.kafka = ""
+			}
 			return runDev(cmd.Context(), f, std)
 		},
 	}
@@ -69,6 +76,8 @@ and a cluster also uses 5002 to 5004.`,
 		"data", "data directory, created if missing; --nodes changes the default to "+devNodesDir)
 	fl.StringVar(&f.api, "api", "127.0.0.1:4040", "API address; port 0 picks a free port")
 	fl.StringVar(&f.ops, "ops", "", "operations address (default: the API port plus 1)")
+	fl.StringVar(&f.kafka, "kafka", "",
+		"Kafka address, or none (default: port 9092 if it is free and --api is not set)")
 	fl.Var(flags.Path(&f.readyFile, ""), "ready-file", "write the broker's addresses to this `FILE` when it is ready")
 	fl.StringVar(&f.bucket, "bucket", "", "bucket `URL` for tiered storage, or none (default: \"bucket\" in --data)")
 	fl.StringSliceVar(&f.hosts, "allowed-hosts", nil,
@@ -83,6 +92,21 @@ and a cluster also uses 5002 to 5004.`,
 		newZoneCommand(startZone, "Restart the brokers of one zone of a local cluster", std),
 	)
 	return cmd
+}
+
+// findKafkaAddress returns Kafka's usual address, or "" if the port of any node is taken.
+func (f devFlags) findKafkaAddress(std terminal.Streams) string {
+	const usual = "127.0.0.1:9092"
+	for i := range min(f.nodes, 9) {
+		addr, _ := offsetPort(usual, 100*i) // always in range
+		l, err := net.Listen("tcp", addr)
+		if err != nil {
+			terminal.Say(std.Err, "The Kafka listener is off, because %s is in use. Choose a port with --kafka.", addr)
+			return ""
+		}
+		_ = l.Close() // the broker binds it
+	}
+	return usual
 }
 
 // offsetPort adds by to the port of addr. Port 0 stays 0.
@@ -119,7 +143,7 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 			return err
 		}
 	}
-	for _, addr := range []string{defaultToLoopback(f.api), defaultToLoopback(f.ops)} {
+	for _, addr := range []string{defaultToLoopback(f.api), defaultToLoopback(f.ops), f.kafka} {
 		if host, _, err := net.SplitHostPort(addr); err == nil && !transport.IsLoopback(host) {
 			return exit.Usage("%s: dev serves only loopback; for others use malachi server", addr)
 		}
@@ -142,6 +166,7 @@ func runDev(ctx context.Context, f devFlags, std terminal.Streams) error {
 			Data:            f.data,
 			API:             defaultToLoopback(f.api),
 			Ops:             defaultToLoopback(f.ops),
+			Kafka:           f.kafka,
 			RPC:             "127.0.0.1:0",
 			Raft:            "127.0.0.1:0",
 			Gossip:          "127.0.0.1:0",
@@ -178,6 +203,9 @@ func (f devFlags) bucketURL() string {
 func (f devFlags) restartCommand(b *broker.Broker) string {
 	words := []string{
 		files.Program(), "dev", "--data", files.Absolute(f.data), "--api", b.APIAddr(), "--ops", b.OpsAddr(),
+	}
+	if f.kafka != "" {
+		words = append(words, "--kafka", b.KafkaAddr())
 	}
 	if f.bucket != "" {
 		words = append(words, "--bucket", f.bucket)
@@ -262,6 +290,9 @@ func (f devFlags) printGreeting(b *broker.Broker, std terminal.Streams) {
 	}
 	for _, line := range lines {
 		terminal.Say(std.Err, "%s", strings.TrimRight("  "+line, " "))
+	}
+	if f.kafka != "" {
+		terminal.Say(std.Err, "\nKafka clients connect to %s.", b.KafkaAddr())
 	}
 	terminal.Say(std.Err, "\nConsole: %s/  Stop with Ctrl-C.", api)
 }

@@ -143,6 +143,13 @@ func planNodes(f devFlags) ([]*devNode, error) {
 			"join: [" + strings.Join(founders, ", ") + "]",
 			fmt.Sprintf("slot: node%d", n.number), "vnodes: 4", "disk_reserve: 64MiB", "log_level: " + f.logLevel, "",
 		}, "\n")
+		if f.kafka != "" {
+			addr, err := ports.pick(f.kafka, 100*(n.number-1))
+			if err != nil {
+				return nil, err
+			}
+			text += "kafka: " + strconv.Quote(addr) + "\n"
+		}
 		if n.zone != "" {
 			text += "attributes: [zone=" + n.zone + "]\n"
 		}

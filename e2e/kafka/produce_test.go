@@ -1,0 +1,197 @@
+package kafka
+
+import (
+	"bytes"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"github.com/twmb/franz-go/pkg/kversion"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testwait"
+)
+
+const keys = 50
+
+func numbered(topic string, i int) *kgo.Record {
+	return &kgo.Record{Topic: topic, Key: fmt.Append(nil, i%keys), Value: fmt.Appendf(nil, "%0100d", i)}
+}
+
+// wantNumbered checks that a topic has the first n numbered records, once each and in key order.
+func (c *cluster) wantNumbered(topic string, n int) {
+	c.t.Helper()
+	var seen [keys]int
+	for _, r := range c.read(topic) {
+		key, _ := strconv.Atoi(string(r.Key))
+		if want := numbered(topic, key+keys*seen[key]); !bytes.Equal(r.Value, want.Value) {
+			c.t.Fatalf("got %s, want %s", r.Value, want.Value)
+		}
+		seen[key]++
+	}
+	c.wantCount(topic, n)
+}
+
+func TestFranzProducesWithEveryCodec(t *testing.T) {
+	t.Parallel()
+	c, n := start(t, testcluster.New(t, 1), "a", "b"), 0
+	for _, options := range [][]kgo.Opt{
+		{kgo.ProducerBatchCompression(kgo.NoCompression())},
+		{kgo.ProducerBatchCompression(kgo.GzipCompression())},
+		{kgo.ProducerBatchCompression(kgo.SnappyCompression())},
+		{kgo.ProducerBatchCompression(kgo.Lz4Compression())},
+		{kgo.ProducerBatchCompression(kgo.ZstdCompression())},
+		{kgo.MaxVersions(kversion.V0_11_0())},
+		{kgo.DisableIdempotentWrite(), kgo.RequiredAcks(kgo.LeaderAck())},
+		{kgo.DisableIdempotentWrite(), kgo.RequiredAcks(kgo.NoAck())},
+	} {
+		var all []*kgo.Record
+		for ; len(all) < 1000; n++ {
+			all = append(all, numbered("a", n), numbered("b", n))
+		}
+		check(t, c.connect(options...).ProduceSync(t.Context(), all...).FirstErr())
+	}
+	for _, topic := range []string{"a", "b"} {
+		testwait.Until(t, "the records without acks arrive", func() bool { return len(c.read(topic)) >= n })
+		c.wantNumbered(topic, n)
+	}
+}
+
+func (c *cluster) resize(topic string, ranges int32) {
+	testcluster.Call(c.t, c.native.Admin().UpdateTopic, &v1.UpdateTopicRequest{Name: topic, Ranges: &ranges})
+}
+
+func TestResentBatchesAreStoredOnce(t *testing.T) {
+	inv.Covers(t, "INV-W2")
+	t.Parallel()
+	c := start(t, testcluster.New(t, 3), "t")
+	send := func(broker int, epoch int16, number int) (err error) {
+		var all []kmsg.Record
+		for i := range keys {
+			r := numbered("t", number*keys+i)
+			all = append(all, kmsg.Record{Key: r.Key, Value: r.Value})
+		}
+		testwait.Until(t, "the outcome is final", func() bool {
+			err = c.dial(broker).produce(request("t", epoch, int32(number*keys), all...))
+			return !kerr.IsRetriable(err)
+		})
+		return err
+	}
+	check(t, send(0, 1, 0))
+	for broker, ranges := range []int32{8, 1, 2} {
+		for number := 1; number <= 5; number++ {
+			check(t, send(broker, 1, number))
+		}
+		c.resize("t", ranges)
+	}
+	wantError(t, send(0, 1, 0), kerr.OutOfOrderSequenceNumber)
+	wantError(t, send(1, 0, 6), kerr.InvalidProducerEpoch)
+	c.wantNumbered("t", 6*keys)
+}
+
+func TestProducerSurvivesTheLossOfEachBroker(t *testing.T) {
+	inv.Covers(t, "INV-W2")
+	if testing.Short() {
+		t.Skip("kills three brokers")
+	}
+	t.Parallel()
+	c := start(t, testcluster.NewProcesses(t, 3, testhost.Binary(t)), "t")
+	k, n := c.connect(kgo.ProducerBatchMaxBytes(4096)), 0
+	for i, b := range c.Brokers {
+		const count = 5000
+		started := make(chan struct{})
+		for j := range count {
+			k.Produce(t.Context(), numbered("t", n+j), func(_ *kgo.Record, err error) {
+				if err != nil {
+					t.Error(err)
+				}
+				if j == 200 {
+					close(started)
+				}
+			})
+		}
+		n += count
+		<-started
+		b.Kill()
+		began, waiting := time.Now(), k.BufferedProduceRecords()
+		check(t, k.Flush(t.Context()))
+		t.Logf("%d records were stored within %v of the kill", waiting, time.Since(began))
+		b.Start()
+		c.resize("t", 2<<i)
+	}
+	c.wantNumbered("t", n)
+	res, err := kmsg.NewPtrMetadataRequest().RequestWith(t.Context(), k)
+	if err != nil || len(res.Brokers) < 2 {
+		t.Errorf("restarted brokers are not listed: %+v, %v", res, err)
+	}
+}
+
+func TestBadInputStoresNothing(t *testing.T) {
+	inv.Covers(t, "INV-W2")
+	t.Parallel()
+	c, good := start(t, testcluster.New(t, 1), "t"), kmsg.Record{Value: []byte("v")}
+	corrupt := request("t", 0, 0, good)
+	corrupt.Topics[0].Partitions[0].Records[62]++
+	for want, req := range map[error]kmsg.Request{
+		kerr.CorruptMessage:          corrupt,
+		kerr.MessageTooLarge:         request("t", 0, 0, good, kmsg.Record{Value: make([]byte, 2<<20)}),
+		kerr.InvalidRecord:           request("t", 0, 0, good, kmsg.Record{Key: make([]byte, 65<<10)}),
+		kerr.InvalidTimestamp:        request("t", 0, 0, good, kmsg.Record{TimestampDelta64: 1 << 60}),
+		kerr.UnknownTopicOrPartition: request("missing", 0, 0, good),
+		kerr.InvalidTopicException:   request("a b", 0, 0, good),
+	} {
+		w, next := c.dial(0), request("t", 0, 2, good)
+		wantError(t, w.produce(req, next), want)
+		wantError(t, w.produce(next), io.EOF) // a later batch does not pass the failed one
+	}
+	for input, cause := range map[string]string{
+		"GET / HTTP/1.1\r\n\r\n":                           "an HTTP client called the Kafka port",
+		"\x16\x03\x01 a client hello":                      "a peer with TLS called a port without TLS",
+		"\x7f\x00\x00\x00\x00\x00\x00\x08\x00\x00\x00\x01": "oversized request",
+	} {
+		w := c.dial(0)
+		io.WriteString(w, input)
+		io.ReadAll(w)
+		c.awaitLog(cause)
+	}
+	_, _, err := c.connect(kgo.TransactionalID("x")).ProducerID(t.Context())
+	wantError(t, err, kerr.TransactionalIDAuthorizationFailed)
+	wantError(t, c.connect(kgo.ConsumeTopics("t")).PollFetches(t.Context()).Err(), kerr.TopicAuthorizationFailed)
+	c.awaitLog("cannot read an elastic topic")
+	c.wantCount("t", 0)
+}
+
+func TestKcatProduces(t *testing.T) {
+	if _, err := exec.LookPath("kcat"); err != nil && os.Getenv("CI") != "true" {
+		t.Skip("kcat is not installed")
+	}
+	t.Parallel()
+	c, n := startEnforcing(t, "t"), 0
+	key := c.addUser(&v1.User{Name: "writer", Grants: &v1.Grants{Write: []string{"t"}}})
+	for i, codec := range []string{"none", "gzip", "snappy", "lz4", "zstd"} {
+		var lines bytes.Buffer
+		for ; n < 500*(i+1); n++ {
+			r := numbered("t", n)
+			fmt.Fprintf(&lines, "%s:%s\n", r.Key, r.Value)
+		}
+		cmd := exec.CommandContext(t.Context(), "kcat", "-P", "-b", c.seeds[0], "-t", "t", "-K:", "-d", "msg",
+			"-X", "compression.codec="+codec, "-X", fmt.Sprint("enable.idempotence=", i%2 == 0),
+			"-X", "security.protocol=SASL_PLAINTEXT", "-X", "sasl.mechanism=PLAIN",
+			"-X", "sasl.username=any", "-X", "sasl.password="+key)
+		cmd.Stdin = &lines
+		if out, err := cmd.CombinedOutput(); err != nil || i > 0 && !bytes.Contains(out, []byte(", "+codec+")")) {
+			t.Fatalf("%s: %v\n%s", codec, err, out)
+		}
+	}
+	c.wantNumbered("t", n)
+}

@@ -1,0 +1,40 @@
+package broker
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/services/rpc/stall"
+)
+
+// wireKafka creates the Kafka listener's server, if it is configured. The public API must exist.
+func (b *Broker) wireKafka(appender *produce.Service) {
+	if b.net.kafka == nil {
+		return
+	}
+	b.kafka = kafka.New(kafka.Config{
+		Self: b.self, Advertise: b.KafkaAddr(), AutoCreate: b.cfg.KafkaAutoCreate,
+	}, kafka.Deps{
+		Admission: b.admission, ControlPlane: b.cp, Produce: appender, Admin: b.services.Admin,
+		Brokers: b.listPlacementBrokers, Observe: b.telemetry.KafkaRequest, Logger: b.log,
+	})
+}
+
+func (b *Broker) serveKafka(ctx context.Context) {
+	if b.kafka != nil {
+		b.kafka.Run(
+			ctx,
+			b.net.wrapClientListener(stall.GuardListener(b.net.kafka, b.closing), "kafka", b.transportDeps()),
+		)
+	}
+}
+
+// KafkaAddr returns the advertised address of the Kafka listener, or "" if it is off.
+func (b *Broker) KafkaAddr() string {
+	if b.net.kafka == nil {
+		return ""
+	}
+	return cmp.Or(b.cfg.KafkaAdvertise, b.net.advertisedAddress(b.net.kafka.Addr().String()))
+}

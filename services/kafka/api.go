@@ -1,0 +1,121 @@
+package kafka
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/gate"
+)
+
+// maxFieldBytes is the default limit of a request, and that of a Produce request without its
+// records.
+const maxFieldBytes = 256 << 10
+
+// API describes how one kind of request is served.
+type API struct {
+	// Min and Max are the supported versions.
+	Min, Max int16
+	// MaxBytes limits a request. Default 256 KiB. Decoding reserves 128 times its size, so it
+	// must not exceed 2 MiB.
+	MaxBytes int
+
+	public bool // it precedes authentication
+	// countRecordBytes validates a body, and returns how much of it is not decoded by kmsg. Such a
+	// body is pooled.
+	countRecordBytes func(kmsg.Request, []byte) (int, error)
+
+	route string
+	serve func(context.Context, *Call, kmsg.Request, kmsg.Response) error
+}
+
+// Register serves an API, in place of any earlier handler, and adds it to ApiVersions. Call it
+// before Run. The API needs a rule in package gate, under "kafka/" and its name in kmsg.
+//
+// The handler authorizes each name with the call's ticket, and fills in the response, which has
+// its version and defaults. An error closes the connection without a response.
+func Register[Request kmsg.Request, Response kmsg.Response](
+	s *Server, api API, handler func(context.Context, *Call, Request, Response) error,
+) {
+	var none Request
+	key := kmsg.Key(none.Key())
+	api.route, api.MaxBytes = "kafka/"+key.Name(), cmp.Or(api.MaxBytes, maxFieldBytes)
+	if _, matches := key.Response().(Response); !matches || !api.public && !gate.HasRule(api.route) {
+		panic(api.route + " has no rule in package gate, or the wrong response type")
+	}
+	api.serve = func(ctx context.Context, c *Call, req kmsg.Request, res kmsg.Response) error {
+		return handler(ctx, c, req.(Request), res.(Response))
+	}
+	s.apis[key] = &api
+}
+
+// Call is one request in progress. Only its handler's goroutine may use it.
+type Call struct {
+	Ticket *admission.Ticket
+	// ClientID is the client's own, unverified name. Peer is its IP address and port.
+	ClientID, Peer string
+	// Draining is closed when the broker shuts down. A handler that waits must then respond.
+	Draining <-chan struct{}
+	// ResponseBytes may be set to the size of a large response, so that it is allocated once.
+	ResponseBytes int
+
+	conn     *conn
+	failure  *kerr.Error // the first one in the response
+	silent   bool        // send no response
+	hangUp   bool        // close the connection after the response
+	releases []func()
+}
+
+// borrow returns a buffer that is valid until the response is sent.
+func (c *Call) borrow(n int) []byte {
+	b, release := admission.Borrow(n)
+	c.releases = append(c.releases, release)
+	return b
+}
+
+// Warn logs a constant message about the client, at most once a minute. It is for causes that the
+// protocol cannot report.
+func (c *Call) Warn(ctx context.Context, message string, args ...any) {
+	name := fmt.Sprintf("%.100s", access.Redact(c.ClientID))
+	c.conn.server.warn(ctx, message, append(args, "peer", c.Peer, "client_id", name)...)
+}
+
+// CallNative calls a method of Malachi's own API for the client, with the grants, limits and audit
+// event of that procedure.
+func CallNative[Request, Response any](
+	ctx context.Context, c *Call, procedure string, method func(context.Context, Request) (Response, error),
+	request Request,
+) (response Response, _ error) {
+	ctx, ticket, err := c.conn.server.deps.Admission.Admit(ctx, c.conn.describeCall(procedure))
+	if err != nil {
+		return response, err
+	}
+	if err = ticket.Received(ctx, request); err == nil {
+		response, err = method(ctx, request)
+	}
+	return response, ticket.End(ctx, err)
+}
+
+func (s *Server) listVersions(
+	_ context.Context,
+	_ *Call,
+	req *kmsg.ApiVersionsRequest,
+	res *kmsg.ApiVersionsResponse,
+) error {
+	if req.Version > s.apis[kmsg.ApiVersions].Max { // the client asks again in a listed version
+		res.Version, res.ErrorCode = 0, kerr.UnsupportedVersion.Code
+	}
+	for _, key := range slices.Sorted(maps.Keys(s.apis)) {
+		res.ApiKeys = append(res.ApiKeys, kmsg.ApiVersionsResponseApiKey{
+			ApiKey: key.Int16(), MinVersion: s.apis[key].Min, MaxVersion: s.apis[key].Max,
+		})
+	}
+	return nil
+}

@@ -1,0 +1,311 @@
+package kafka
+
+import (
+	"bufio"
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/tls"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"runtime"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kbin"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// idleTimeout is Kafka's default of connections.max.idle.ms. Clients close a minute earlier.
+	idleTimeout = 10 * time.Minute
+	// A body must arrive within bodyTimeout, plus a second for each minBodyRate bytes. bodyTimeout
+	// also limits a TLS handshake.
+	bodyTimeout, minBodyRate = 30 * time.Second, 64 << 10
+	// admitTimeout is how long a request is delayed for its user's limits or for memory.
+	admitTimeout = time.Minute
+	// lingerTimeout is how long a closing connection waits for its client to read a response.
+	lingerTimeout = time.Second
+
+	// prefixBytes are the size, API key, version and correlation ID of a request.
+	prefixBytes = 12
+	// decodeCost bounds the memory that kmsg allocates for one byte. The worst case is an array of
+	// empty elements with one tag each.
+	decodeCost = 128
+	// responseCost counts a byte of records as read, as converted and as encoded.
+	responseCost = 3
+)
+
+var (
+	errHangUp    = errors.New("the connection ends after this response")
+	errHTTP      = errors.New("an HTTP client called the Kafka port: give it the API address")
+	errMalformed = fmt.Errorf("the request is malformed: %w", storage.ErrInvalid)
+)
+
+// conn is one client connection. Its goroutine owns it.
+type conn struct {
+	server *Server
+	socket net.Conn
+	in     *bufio.Reader
+	peer   string
+	session
+}
+
+func (s *Server) serveConn(ctx context.Context, socket net.Conn) {
+	s.connections.Add(1)
+	defer s.connections.Add(-1)
+	defer func() { _ = socket.Close() }()
+	defer context.AfterFunc(ctx, func() { _ = socket.Close() })()
+	defer context.AfterFunc(s.draining, func() { _ = socket.SetReadDeadline(time.Now()) })()
+	c := &conn{server: s, socket: socket, in: bufio.NewReader(socket), peer: socket.RemoteAddr().String()}
+	defer func() { // as net/http does, so that one request cannot end the broker
+		if cause := recover(); cause != nil {
+			stack := make([]byte, 16<<10)
+			s.deps.Logger.ErrorContext(ctx, "panic in a Kafka request", "peer", c.peer, "error", cause,
+				"stack", string(stack[:runtime.Stack(stack, false)]))
+		}
+	}()
+	var err error
+	if secure, ok := socket.(*tls.Conn); ok {
+		c.setReadTimeout(bodyTimeout)
+		err = secure.HandshakeContext(ctx)
+	}
+	for err == nil && s.draining.Err() == nil {
+		err = c.serveRequest(ctx)
+	}
+	c.logEnd(ctx, err)
+	// Closing with unread requests resets the connection, which can discard the last response.
+	if half, ok := socket.(interface{ CloseWrite() error }); ok && half.CloseWrite() == nil {
+		_ = socket.SetReadDeadline(time.Now().Add(lingerTimeout))
+		_, _ = io.Copy(io.Discard, socket)
+	}
+}
+
+// logEnd logs why a connection ends, unless that is routine.
+func (c *conn) logEnd(ctx context.Context, err error) {
+	_, network := errors.AsType[*net.OpError](err)
+	_, denied := errors.AsType[*access.Denial](err)
+	message := "closed a Kafka connection"
+	switch {
+	case err == nil, network, errors.Is(err, errHangUp), errors.Is(err, io.EOF), errors.Is(err, io.ErrUnexpectedEOF),
+		c.server.draining.Err() != nil:
+		return
+	case denied:
+		message += " that was denied: check the client's SASL settings and grants"
+	case errors.Is(err, errHTTP):
+		message += " that used another protocol"
+	case errors.Is(err, storage.ErrTooLarge):
+		message += " for an oversized request: lower the client's maximum request size"
+	}
+	c.server.warn(ctx, message, "peer", c.peer, "error", err)
+}
+
+func (c *conn) setReadTimeout(d time.Duration) {
+	_ = c.socket.SetReadDeadline(time.Now().Add(d)) // the read reports a closed socket
+	if c.server.draining.Err() != nil {             // its deadline may just have been overwritten
+		_ = c.socket.SetReadDeadline(time.Now())
+	}
+}
+
+func (c *conn) readBody(b []byte) error {
+	if c.in.Buffered() < len(b) {
+		c.setReadTimeout(bodyTimeout + time.Duration(len(b)/minBodyRate)*time.Second)
+	}
+	_, err := io.ReadFull(c.in, b)
+	return err
+}
+
+// frame is a request of which only the prefix has been read.
+type frame struct {
+	api         *API
+	request     kmsg.Request // empty, but with its version
+	correlation int32
+	size        int // of the rest
+}
+
+func (c *conn) readPrefix() (f frame, _ error) {
+	c.setReadTimeout(idleTimeout)
+	prefix, err := c.in.Peek(prefixBytes)
+	if err != nil {
+		return f, err
+	}
+	in := kbin.Reader{Src: prefix}
+	f.size = int(in.Int32()) + 4 - prefixBytes
+	key, version := kmsg.Key(in.Int16()), in.Int16()
+	f.api, f.correlation = c.server.apis[key], in.Int32()
+	switch {
+	case prefix[0] == 0x16: // a TLS handshake, which the listener has logged
+		return f, errHangUp
+	case len(bytes.TrimLeft(prefix[:3], "ABCDEFGHIJKLMNOPQRSTUVWXYZ")) == 0:
+		return f, errHTTP
+	case f.size < 0:
+		return f, errMalformed
+	case f.api == nil || version < f.api.Min || version > f.api.Max && key != kmsg.ApiVersions:
+		return f, fmt.Errorf("version %d of API %d (%s) is not supported", version, key, key.Name())
+	case f.size > f.api.MaxBytes:
+		return f, limitRequest(key.Name(), f.api.MaxBytes).Exceeded(f.size)
+	case c.mechanism != "" && key != kmsg.SASLAuthenticate:
+		return f, fmt.Errorf("the client sent %s during SASL authentication", key.Name())
+	}
+	f.request = key.Request()
+	f.request.SetVersion(version)
+	_, err = c.in.Discard(prefixBytes)
+	return f, err
+}
+
+func limitRequest(name string, most int) storage.Limit {
+	limit := storage.LimitRequest
+	limit.Subject, limit.Max = name+" request", most
+	return limit
+}
+
+func (c *conn) describeCall(route string) admission.Call {
+	return admission.Call{
+		Route: route, Peer: c.peer, Header: c.credential, Limit: storage.LimitRequest, Patience: time.Second,
+		ResponseCost: responseCost,
+	}
+}
+
+// serveRequest serves the next request. An error ends the connection.
+func (c *conn) serveRequest(ctx context.Context) (err error) {
+	if c.bareToken {
+		return c.authenticateBare(ctx)
+	}
+	f, err := c.readPrefix()
+	if err != nil {
+		return err
+	}
+	call, began := &Call{Peer: c.peer, Draining: c.server.draining.Done(), conn: c}, time.Now()
+	defer func() {
+		c.server.deps.Observe(kmsg.NameForKey(f.request.Key()), call.nameOutcome(err), time.Since(began))
+	}()
+	if f.request.Key() == kmsg.SASLAuthenticate.Int16() {
+		// Like HTTP headers, a credential is read before anyone can be charged for it.
+		call.Ticket = admission.Internal()
+		return c.serveAdmitted(ctx, call, f)
+	}
+	described := c.describeCall(f.api.route)
+	described.Public, described.Size = f.api.public, int64(f.size)
+	if f.api.countRecordBytes != nil {
+		described.Workspace = 2 * described.Size
+	}
+	var admitted context.Context
+	if err := c.delayWhileOverloaded(func() (err error) {
+		admitted, call.Ticket, err = c.server.deps.Admission.Admit(ctx, described)
+		return err
+	}); err != nil {
+		return err
+	}
+	defer func() { err = call.Ticket.End(admitted, err) }()
+	return c.serveAdmitted(admitted, call, f)
+}
+
+// delayWhileOverloaded repeats a step of admission. Kafka clients expect a quota to delay them, and
+// have no error for it.
+func (c *conn) delayWhileOverloaded(step func() error) error {
+	for began := time.Now(); ; {
+		err := step()
+		if err == nil {
+			return nil
+		}
+		_, _, detail, _ := rpc.Describe(err)
+		if detail.GetReason() != v1.Reason_OVERLOADED || time.Since(began) > admitTimeout ||
+			pause.For(c.server.draining, detail.GetRetryDelay().AsDuration()) != nil {
+			return err
+		}
+	}
+}
+
+func (c *conn) serveAdmitted(ctx context.Context, call *Call, f frame) error {
+	defer func() {
+		for _, release := range call.releases {
+			release()
+		}
+	}()
+	if err := c.readRequest(ctx, call, f); err != nil {
+		return err
+	}
+	// A degraded broker still responds, so that each partition gets its error.
+	err := c.delayWhileOverloaded(func() error { return call.Ticket.Received(ctx, f.request) })
+	if err != nil && !errors.Is(err, call.Ticket.CheckHealth()) {
+		return err
+	}
+	response := f.request.ResponseKind()
+	if err = f.api.serve(ctx, call, f.request, response); err == nil && !call.silent {
+		err = c.writeResponse(ctx, call, f.correlation, response)
+	}
+	if err == nil && call.hangUp {
+		return errHangUp
+	}
+	return err
+}
+
+func (c *conn) readRequest(ctx context.Context, call *Call, f frame) error {
+	if err := cmp.Or(call.Ticket.Arrived(ctx, int64(f.size)), call.Ticket.Reserve(ctx, f.size)); err != nil {
+		return err
+	}
+	var in kbin.Reader
+	if f.api.countRecordBytes != nil {
+		in.Src = call.borrow(f.size)
+	} else {
+		in.Src = make([]byte, f.size) // the handler may keep parts of it
+	}
+	if err := c.readBody(in.Src); err != nil || f.request.GetVersion() > f.api.Max {
+		return err
+	}
+	if id := in.NullableString(); id != nil {
+		call.ClientID = *id
+	}
+	if f.request.IsFlexible() {
+		kmsg.SkipTags(&in)
+	}
+	fields := len(in.Src)
+	if f.api.countRecordBytes != nil {
+		n, err := f.api.countRecordBytes(f.request, in.Src)
+		if err != nil {
+			return err
+		}
+		if fields -= n; fields > maxFieldBytes {
+			return limitRequest("partition list of a", maxFieldBytes).Exceeded(fields)
+		}
+	}
+	if err := call.Ticket.Reserve(ctx, fields*decodeCost); err != nil {
+		return err
+	}
+	if !in.Ok() || f.request.ReadFrom(in.Src) != nil {
+		return fmt.Errorf("%s: %w", f.api.route, errMalformed)
+	}
+	return nil
+}
+
+func (c *conn) writeResponse(ctx context.Context, call *Call, correlation int32, response kmsg.Response) error {
+	if err := call.Ticket.Sending(ctx); err != nil {
+		return err
+	}
+	if throttled, ok := response.(kmsg.SetThrottleResponse); ok {
+		_, wait := call.Ticket.Allowance()
+		throttled.SetThrottle(int32(wait.Milliseconds()))
+	}
+	out := make([]byte, 4, 256)
+	if call.ResponseBytes > cap(out) {
+		out = call.borrow(call.ResponseBytes)[:4]
+	}
+	out = kbin.AppendInt32(out, correlation)
+	if response.IsFlexible() && response.Key() != kmsg.ApiVersions.Int16() { // whose header never has tags
+		out = append(out, 0)
+	}
+	out = response.AppendTo(out)
+	binary.BigEndian.PutUint32(out, uint32(len(out)-4))
+	_, err := c.socket.Write(out)
+	call.Ticket.Sent(ctx, len(out))
+	return err
+}

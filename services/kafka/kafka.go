@@ -1,0 +1,145 @@
+// Package kafka serves the Kafka protocol as an adapter over Malachi's services.
+//
+//   - conn.go frames and admits requests, and api.go dispatches them. Register adds an API.
+//   - sasl.go takes a connection's credential, which is checked again for each request.
+//   - metadata.go and nodes.go describe topics and brokers.
+//   - produce.go appends, and unsupported.go refuses consumers and transactions.
+//   - errors.go assigns Kafka's error codes.
+//
+// Run owns one goroutine per connection, which serves one request at a time. Nothing is durable.
+package kafka
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/placement"
+	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/services/rpc/decompress"
+	"github.com/malachilog/malachi/storage"
+)
+
+// Config holds the settings of a Server.
+type Config struct {
+	Self storage.BrokerID
+	// Advertise is the host:port at which clients reach this listener.
+	Advertise string
+	// AutoCreate lets a Metadata request create a topic.
+	AutoCreate bool
+}
+
+// ControlPlane provides the metadata.
+type ControlPlane interface {
+	CachedState() *root.State
+	CachedTopic(name string) (*metadata.Topic, bool)
+	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
+	CheckContact(topic string) error
+}
+
+// Deps are the collaborators of a Server. All are required.
+type Deps struct {
+	Admission    *admission.Controller
+	ControlPlane ControlPlane
+	Produce      *produce.Service
+	Admin        malachiv1connect.AdminServiceHandler
+	// Brokers returns the registered brokers with their health.
+	Brokers func() []placement.Broker
+	// Observe is called for each request, with the name of its first error code.
+	Observe func(api, code string, took time.Duration)
+	Logger  *slog.Logger
+}
+
+// Server is the Kafka listener of one broker.
+type Server struct {
+	cfg         Config
+	deps        Deps
+	apis        map[kmsg.Key]*API
+	decoders    decompress.Pool
+	nodes       atomic.Pointer[Nodes]
+	connections atomic.Int64
+	warnedAt    sync.Map // message -> time.Time
+
+	draining   context.Context
+	startDrain context.CancelFunc
+	stopped    chan struct{}
+}
+
+// New returns a server with the APIs for producers. It starts nothing.
+func New(cfg Config, deps Deps) *Server {
+	s := &Server{
+		cfg: cfg, deps: deps, apis: map[kmsg.Key]*API{}, decoders: decompress.NewPool(), stopped: make(chan struct{}),
+	}
+	s.draining, s.startDrain = context.WithCancel(context.Background())
+	Register(s, API{Max: 3, public: true}, s.listVersions)
+	Register(s, API{Max: 1, public: true}, chooseMechanism)
+	Register(s, API{Max: 2, MaxBytes: maxSASLBytes}, authenticate)
+	Register(s, API{Max: 12}, s.describeTopics)
+	Register(s, API{Max: 4}, initProducer)
+	// librdkafka compresses only if Produce starts at version 0, and uses the current batch format
+	// only if Fetch is listed.
+	Register(s, API{Max: 11, MaxBytes: storage.MaxRequestBytes, countRecordBytes: countRecordBytes}, s.produce)
+	Register(s, API{Min: 4, Max: 12}, refuseFetch)
+	Register(s, API{Min: 1, Max: 6}, refuseListOffsets)
+	Register(s, API{Max: 3}, RefuseCoordinator)
+	return s
+}
+
+// Run serves l until it is drained, or until ctx is done, which aborts the requests in progress. It
+// closes l.
+func (s *Server) Run(ctx context.Context, l net.Listener) {
+	defer close(s.stopped)
+	defer context.AfterFunc(ctx, s.startDrain)()
+	defer context.AfterFunc(s.draining, func() { _ = l.Close() })()
+	var conns sync.WaitGroup
+	defer conns.Wait()
+	for {
+		switch socket, err := l.Accept(); {
+		case err == nil:
+			conns.Go(func() { s.serveConn(ctx, socket) })
+		case errors.Is(err, net.ErrClosed):
+			return
+		default: // for example, no file descriptor is free
+			s.warn(ctx, "failed to accept a Kafka connection", "error", err)
+			_ = pause.For(ctx, 100*time.Millisecond)
+		}
+	}
+}
+
+// Drain closes each connection after its current request, and waits for that until ctx is done.
+func (s *Server) Drain(ctx context.Context) {
+	s.startDrain()
+	select {
+	case <-s.stopped:
+	case <-ctx.Done():
+	}
+}
+
+// Connections returns the number of open connections. A nil Server has none.
+func (s *Server) Connections() int64 {
+	if s == nil {
+		return 0
+	}
+	return s.connections.Load()
+}
+
+// warn logs a constant message as a warning once a minute, and otherwise at the debug level.
+func (s *Server) warn(ctx context.Context, message string, args ...any) {
+	level := slog.LevelDebug
+	if last, ok := s.warnedAt.Load(message); !ok || time.Since(last.(time.Time)) >= time.Minute {
+		s.warnedAt.Store(message, time.Now())
+		level = slog.LevelWarn
+	}
+	s.deps.Logger.Log(ctx, level, message, args...)
+}

@@ -1,0 +1,96 @@
+package kafka
+
+import (
+	"encoding/binary"
+	"net"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// nodesMaxAge is how long a view of the brokers is reused.
+const nodesMaxAge = 250 * time.Millisecond
+
+// Nodes is a view of the live brokers that have a Kafka listener. It is read-only, and includes
+// this broker.
+type Nodes struct {
+	Brokers []kmsg.MetadataResponseBroker
+
+	leaders []storage.BrokerID // the healthy ones, or all if none is
+	taken   time.Time
+}
+
+// Nodes returns a recent view of the brokers.
+func (s *Server) Nodes() *Nodes {
+	if n := s.nodes.Load(); n != nil && time.Since(n.taken) < nodesMaxAge {
+		return n
+	}
+	n, state := &Nodes{taken: time.Now()}, s.deps.ControlPlane.CachedState()
+	var all []storage.BrokerID
+	for _, b := range s.deps.Brokers() {
+		registered, _ := state.Broker(b.ID)
+		address := registered.Addresses["kafka"]
+		if b.ID == s.cfg.Self {
+			address = s.cfg.Advertise
+		}
+		host, port, _ := net.SplitHostPort(address)
+		number, err := strconv.ParseUint(port, 10, 16)
+		if err != nil || b.Absent {
+			continue
+		}
+		node := kmsg.MetadataResponseBroker{NodeID: b.ID.NodeID(), Host: host, Port: int32(number)}
+		if zone := b.Attributes["zone"]; zone != "" {
+			node.Rack = &zone
+		}
+		n.Brokers, all = append(n.Brokers, node), append(all, b.ID)
+		if !b.Draining && !b.Degraded {
+			n.leaders = append(n.leaders, b.ID)
+		}
+	}
+	if n.leaders == nil {
+		n.leaders = all
+	}
+	s.nodes.Store(n)
+	return n
+}
+
+// Find returns the address of a broker, unless it is offline or has no listener.
+func (n *Nodes) Find(id storage.BrokerID) (kmsg.MetadataResponseBroker, bool) {
+	for _, b := range n.Brokers {
+		if b.NodeID == id.NodeID() {
+			return b, true
+		}
+	}
+	return kmsg.MetadataResponseBroker{}, false
+}
+
+// Leader returns the broker that clients should use for a partition, by rendezvous hashing. It is
+// not the primary, which changes with each segment and would reorder the requests in flight.
+func (n *Nodes) Leader(topic storage.TopicUID, partition int32) (leader storage.BrokerID) {
+	var key [28]byte
+	copy(key[:], topic[:])
+	binary.BigEndian.PutUint32(key[16:], uint32(partition))
+	var best uint64
+	for _, id := range n.leaders {
+		binary.BigEndian.PutUint64(key[20:], uint64(id))
+		if score := xxhash.Sum64(key[:]); score >= best {
+			leader, best = id, score
+		}
+	}
+	return leader
+}
+
+// CheckServing returns NOT_LEADER_OR_FOLLOWER if clients should move to another broker. Any other
+// broker serves all partitions, so brokers need not agree on the leaders.
+func (c *Call) CheckServing() error {
+	if s := c.conn.server; c.Ticket.CheckHealth() != nil || !slices.Contains(s.Nodes().leaders, s.cfg.Self) {
+		return Fail(kerr.NotLeaderForPartition, "this broker is degraded or draining: use another one")
+	}
+	return nil
+}

@@ -1,0 +1,179 @@
+package kafka
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kbin"
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/kafka/records"
+	"github.com/malachilog/malachi/services/produce"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// maxConcurrentAppends limits the partitions of one request that are written at a time.
+	maxConcurrentAppends = 256
+	// maxDecodedBytes limits the work for one request. The client retries the batches beyond it.
+	maxDecodedBytes = 64 << 20
+	// The bounds of a request's timeout. The upper one lets a client hear of a blocked range before
+	// its own usual timeout of 30 s.
+	minProduceTimeout, maxProduceTimeout = time.Second, 20 * time.Second
+)
+
+// initProducer serves InitProducerId. The ID is random, so nothing is stored.
+func initProducer(
+	ctx context.Context,
+	c *Call,
+	req *kmsg.InitProducerIDRequest,
+	res *kmsg.InitProducerIDResponse,
+) error {
+	err := c.Ticket.Require(ctx, access.Need{Actions: []access.Action{access.Write}, AnyName: true})
+	switch _, denied := errors.AsType[*access.Denial](err); {
+	case req.TransactionalID != nil && *req.TransactionalID != "":
+		err = c.refuseTransaction(ctx)
+	case denied:
+		err = kerr.ClusterAuthorizationFailed
+	case err != nil:
+		err = kerr.CoordinatorNotAvailable
+	default:
+		res.ProducerID = rand.Int64()
+	}
+	res.ErrorCode, _ = c.Report(ctx, err)
+	return nil
+}
+
+// countRecordBytes walks a Produce request without allocating, because kmsg sizes each array by
+// its declared length.
+func countRecordBytes(req kmsg.Request, body []byte) (n int, _ error) {
+	in := &kbin.Reader{Src: body}
+	readLength, readShortLength, skipTags := in.Int32, func() int32 { return int32(in.Int16()) }, func() {}
+	if req.IsFlexible() {
+		readLength = func() int32 { return int32(in.Uvarint()) - 1 }
+		readShortLength, skipTags = readLength, func() { kmsg.SkipTags(in) }
+	}
+	skip := func(length int32) int { return len(in.Span(int(max(length, 0)))) }
+	if req.GetVersion() >= 3 {
+		skip(readShortLength()) // the transactional ID
+	}
+	skip(2 + 4) // acks and the timeout
+	for topics := readLength(); topics > 0 && in.Ok(); topics-- {
+		skip(readShortLength())
+		for partitions := readLength(); partitions > 0 && in.Ok(); partitions-- {
+			skip(4)
+			n += skip(readLength())
+			skipTags()
+		}
+		skipTags()
+	}
+	if !in.Ok() {
+		return 0, errMalformed
+	}
+	return n, nil
+}
+
+// write is the batch for one partition of a request.
+type write struct {
+	topic      string
+	request    produce.Request
+	idempotent bool
+	response   *kmsg.ProduceResponseTopicPartition
+	err        error
+}
+
+// produce serves Produce. Every value of acks waits for a quorum.
+func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest, res *kmsg.ProduceResponse) error {
+	timeout := time.Duration(req.TimeoutMillis) * time.Millisecond
+	ctx, cancel := context.WithTimeout(ctx, min(max(timeout, minProduceTimeout), maxProduceTimeout))
+	defer cancel()
+	writes := s.prepareWrites(ctx, c, req, res)
+	var appends errgroup.Group
+	appends.SetLimit(maxConcurrentAppends)
+	for i, w := range writes {
+		switch ticket := c.Ticket.Prepaid(); {
+		case w.err != nil:
+		case i == len(writes)-1:
+			s.appendBatch(ctx, ticket, w)
+		default:
+			appends.Go(func() error { s.appendBatch(ctx, ticket, w); return nil })
+		}
+	}
+	_ = appends.Wait() // each write has its own error
+	c.silent = req.Acks == 0
+	for _, w := range writes {
+		if w.response.ErrorCode, w.response.ErrorMessage = c.Report(ctx, w.err); w.err == nil {
+			continue
+		}
+		// The producer's next batches may be on this connection, and must not pass this one.
+		// It resends them in order on a new connection. Without acks, only this signals a failure.
+		c.hangUp = c.hangUp || w.idempotent || c.silent
+		c.Warn(ctx, "a batch of a Kafka producer failed",
+			"topic", access.Quote(w.topic), "error", *w.response.ErrorMessage)
+	}
+	return nil
+}
+
+func (s *Server) appendBatch(ctx context.Context, ticket *admission.Ticket, w *write) {
+	_, w.err = s.deps.Produce.Append(ctx, ticket, w.topic, w.request)
+}
+
+// prepareWrites authorizes, converts and charges the batches, and adds their entries to res.
+func (s *Server) prepareWrites(
+	ctx context.Context,
+	c *Call,
+	req *kmsg.ProduceRequest,
+	res *kmsg.ProduceResponse,
+) (writes []*write) {
+	refusal := c.CheckServing()
+	switch {
+	case req.TransactionID != nil && *req.TransactionID != "":
+		refusal = c.refuseTransaction(ctx)
+	case req.Acks < -1 || req.Acks > 1:
+		refusal = kerr.InvalidRequiredAcks
+	}
+	importer := records.Importer{
+		Decoders: s.decoders, Borrow: c.borrow, Now: storage.Time(time.Now().UnixNano()),
+		Reserve: func(n int) error { return c.Ticket.Reserve(ctx, n) },
+	}
+	for _, topic := range req.Topics {
+		err := refusal
+		if err == nil {
+			_, err = c.FindTopic(ctx, topic.Topic, access.Write)
+		}
+		entries := make([]kmsg.ProduceResponseTopicPartition, len(topic.Partitions))
+		res.Topics = append(res.Topics, kmsg.ProduceResponseTopic{Topic: topic.Topic, Partitions: entries})
+		for i, p := range topic.Partitions {
+			entries[i].Default()
+			entries[i].Partition, entries[i].BaseOffset = p.Partition, -1 // an elastic topic has no offsets
+			w := &write{
+				topic:      topic.Topic,
+				idempotent: records.IsIdempotent(p.Records),
+				response:   &entries[i],
+				err:        err,
+			}
+			if writes = append(writes, w); err == nil {
+				w.request, w.err = convertBatch(c, &importer, p)
+			}
+		}
+	}
+	c.Ticket.Charge(importer.Decoded)
+	return writes
+}
+
+func convertBatch(c *Call, importer *records.Importer, p kmsg.ProduceRequestTopicPartition) (produce.Request, error) {
+	switch {
+	case p.Partition < 0 || p.Partition >= elasticPartitions:
+		return produce.Request{}, Fail(kerr.UnknownTopicOrPartition, "the topic has only partition 0")
+	case importer.Decoded > maxDecodedBytes:
+		return produce.Request{}, admission.ErrBudget
+	}
+	b, err := importer.Import(p.Records, records.Target{Scope: c.Ticket.ProducerScope()})
+	return produce.Request{Transcoded: b}, wrapBatchError(err)
+}

@@ -1,0 +1,214 @@
+package records
+
+import (
+	"bytes"
+	"crypto/sha256"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"hash/crc32"
+	"math"
+	"math/rand/v2"
+	"sync"
+
+	"github.com/twmb/franz-go/pkg/kbin"
+
+	"github.com/malachilog/malachi/services/rpc/decompress"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/batch"
+)
+
+// Target says where a Kafka batch goes.
+type Target struct {
+	// Pinned keeps the batch whole in Partition. Otherwise its records are routed by key.
+	Pinned    bool
+	Partition int32
+	// Floor separates the sequences of a topic's conversions.
+	Floor uint64
+	// Scope is the caller's namespace of producers.
+	Scope string
+}
+
+// deriveID returns the stored ID of a Kafka producer, which numbers each partition separately.
+// Brokers of all versions must agree on it, or a retry would be stored twice.
+func (t Target) deriveID(producer []byte) storage.ProducerID {
+	if !t.Pinned {
+		t.Partition = -1
+	}
+	b := append(make([]byte, 0, 128), "\xffkafka"...) // not UTF-8, unlike a native producer's name
+	b = binary.BigEndian.AppendUint32(append(b, producer...), uint32(t.Partition))
+	b = binary.BigEndian.AppendUint64(b, t.Floor)
+	sum := sha256.Sum256(append(b, t.Scope...))
+	return storage.ProducerID(sum[:16])
+}
+
+// Importer converts the batches of one request. It is not safe for concurrent use.
+type Importer struct {
+	Decoders decompress.Pool
+	// Reserve is called before memory is allocated. Its error fails the batch.
+	Reserve func(bytes int) error
+	// Borrow returns a buffer that stays valid while the Importer is used.
+	Borrow func(bytes int) []byte
+	// Now is the time of records without a timestamp.
+	Now storage.Time
+	// Decoded counts the uncompressed bytes so far, including those of refused batches.
+	Decoded int
+
+	buffer []byte
+}
+
+// Import converts exactly one Kafka batch. The result shares no memory with it, and is compressed
+// if the input is. Errors: those of this package and of Reserve, batch.ErrUnknownCodec,
+// storage.ErrTooLarge and storage.ErrInvalid.
+func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
+	if err := checkHeader(b); err != nil {
+		return nil, err
+	}
+	be, codec := binary.BigEndian, b[offAttributes+1]&codecMask
+	payload, err := im.decompress(codec, b[headerBytes:])
+	if err != nil {
+		return nil, err
+	}
+	src := source{payload, int(be.Uint32(b[offCount:])), int64(be.Uint64(b[offFirstTime:])), im.Now}
+	options, keyless := batch.Options{Pinned: to.Pinned}, storage.Position(rand.Uint64())
+	if to.Pinned {
+		options.Slice = PartitionSlice(to.Partition)
+	}
+	if IsIdempotent(b) {
+		var sum uint32
+		if err := src.forEach(func(r *batch.Record) error {
+			sum = crc32.Update(crc32.Update(sum, castagnoli, r.Key), castagnoli, r.Value)
+			return nil
+		}); err != nil {
+			return nil, err
+		}
+		options.Kafka, options.Producer = true, to.deriveID(b[offProducer:offEpoch])
+		options.Epoch = uint32(be.Uint16(b[offEpoch:]))
+		options.Sequence = uint64(sum)<<32 | uint64(be.Uint32(b[offSequence:]))
+		keyless = batch.KeylessPosition(options.Producer, options.Sequence)
+	}
+	if codec == codecNone {
+		return im.build(new(workspace), src, options, keyless)
+	}
+	if options.Codec = batch.CodecS2; codec == codecZstd || codec == codecGzip {
+		options.Codec = batch.CodecZstd // the producer prefers size to speed
+	}
+	w := workspaces.Get().(*workspace)
+	defer workspaces.Put(w)
+	out, err := im.build(w, src, options, keyless)
+	return bytes.Clone(out), err
+}
+
+// workspace holds a batch while it is built.
+type workspace struct {
+	builder    batch.Builder
+	compressed []byte
+}
+
+var workspaces = sync.Pool{New: func() any { return new(workspace) }}
+
+// build returns a batch that aliases w.
+func (im *Importer) build(w *workspace, src source, o batch.Options, keyless storage.Position) ([]byte, error) {
+	if src.count > len(src.payload) {
+		return nil, errMalformed
+	}
+	size := len(src.payload) + src.count*binary.MaxVarintLen64 // only a time delta can grow
+	// The second copy is for compressing or splitting it.
+	if err := im.Reserve(2 * (batch.HeaderSize + size)); err != nil {
+		return nil, err
+	}
+	w.builder.Reset()
+	w.builder.Grow(size)
+	switch err := src.forEach(func(r *batch.Record) error { return w.builder.Add(r, keyless) }); {
+	case errors.Is(err, batch.ErrFull):
+		return nil, storage.LimitBatch.Exceeded(0)
+	case err != nil:
+		return nil, err
+	}
+	return w.builder.View(&w.compressed, o)
+}
+
+func checkHeader(b []byte) error {
+	if len(b) > offMagic && b[offMagic] < magic {
+		return ErrOldFormat
+	}
+	if len(b) < headerBytes {
+		return ErrChecksum
+	}
+	be := binary.BigEndian
+	size, count := offLeaderEpoch+int64(be.Uint32(b[offLength:])), be.Uint32(b[offCount:])
+	switch {
+	case b[offMagic] != magic || size < int64(len(b)):
+		return invalid("send exactly one batch of magic 2 for each partition")
+	case size > int64(len(b)) || crc32.Checksum(b[offAttributes:], castagnoli) != be.Uint32(b[offCRC:]):
+		return ErrChecksum
+	case be.Uint16(b[offAttributes:])&(flagTransactional|flagControl) != 0:
+		return invalid("transactional and control batches are not supported")
+	case count > storage.MaxBatchRecords:
+		return storage.LimitRecords.Exceeded(int(count))
+	case count == 0 || be.Uint32(b[offLastDelta:]) != count-1:
+		return invalid("the record count of the batch does not match its offsets")
+	case IsIdempotent(b) && (int8(b[offEpoch]) < 0 || int8(b[offSequence]) < 0):
+		return invalid("the batch has a producer ID, but no epoch or sequence")
+	}
+	return nil
+}
+
+var errMalformed = invalid("the records of the batch are malformed")
+
+// source is the uncompressed records of a Kafka batch. They are not decoded with kmsg, which
+// allocates for each record, and for any number of headers that a record declares.
+type source struct {
+	payload   []byte
+	count     int
+	firstTime int64
+	now       storage.Time
+}
+
+// forEach visits the records. Each is valid only during its visit.
+func (s source) forEach(visit func(*batch.Record) error) error {
+	in := kbin.Reader{Src: s.payload}
+	var r batch.Record
+	for i := range s.count {
+		err := s.decodeRecord(in.VarintBytes(), &r)
+		if err == nil {
+			err = visit(&r)
+		}
+		if err != nil {
+			return fmt.Errorf("record %d: %w", i, err)
+		}
+	}
+	if len(in.Src) > 0 {
+		return errMalformed
+	}
+	return nil
+}
+
+func (s source) decodeRecord(b []byte, r *batch.Record) error {
+	in := kbin.Reader{Src: b}
+	in.Int8() // attributes, of which none is defined
+	millis := s.firstTime + in.Varlong()
+	in.Varint() // the offset delta; the primary assigns offsets
+	r.Key = in.VarintBytes()
+	r.Value = in.VarintBytes()
+	r.Tombstone, r.Headers = r.Value == nil, r.Headers[:0]
+	headers := in.Varint()
+	if headers > storage.MaxHeaders {
+		return storage.LimitHeaders.Exceeded(int(headers))
+	}
+	for range headers {
+		key, value := in.VarintBytes(), in.VarintBytes()
+		r.Headers = append(r.Headers, batch.RecordHeader{Key: key, Value: value, Null: value == nil})
+	}
+	switch {
+	case !in.Ok() || len(in.Src) > 0 || headers < 0:
+		return errMalformed
+	case millis == noTimestamp:
+		r.Time = s.now
+	case millis < 0 || millis > math.MaxInt64/nanosPerMilli:
+		return ErrTimestamp
+	default:
+		r.Time = storage.Time(millis * nanosPerMilli)
+	}
+	return nil
+}

@@ -1,0 +1,65 @@
+// Package records converts between Kafka's record batches (magic 2) and Malachi's batches, so that
+// only one format is stored. It does no I/O and starts no goroutines.
+package records
+
+import (
+	"encoding/binary"
+	"fmt"
+	"hash/crc32"
+	"math/bits"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// Byte offsets of the fields in the header of a Kafka batch, which starts with its base offset.
+const (
+	offLength      = 8
+	offLeaderEpoch = 12 // the length counts from here
+	offMagic       = 16
+	offCRC         = 17
+	offAttributes  = 21 // the CRC covers the rest from here
+	offLastDelta   = 23
+	offFirstTime   = 27
+	offMaxTime     = 35
+	offProducer    = 43
+	offEpoch       = 51
+	offSequence    = 53
+	offCount       = 57
+	headerBytes    = 61
+)
+
+// The attributes of a Kafka batch.
+const (
+	codecMask         = 7
+	flagTransactional = 1 << 4
+	flagControl       = 1 << 5
+)
+
+const (
+	magic         = 2
+	nanosPerMilli = 1_000_000
+	noTimestamp   = -1
+)
+
+var castagnoli = crc32.MakeTable(crc32.Castagnoli)
+
+// Errors for which Kafka has its own codes. Other malformed batches are storage.ErrInvalid.
+var (
+	ErrChecksum  = invalid("the batch is truncated or fails its checksum")
+	ErrOldFormat = invalid("message formats before Kafka 0.11 are not supported: upgrade the client")
+	ErrTimestamp = invalid("the timestamp is not between the years 1970 and 2262: send Unix milliseconds")
+)
+
+func invalid(text string) error { return fmt.Errorf("%s: %w", text, storage.ErrInvalid) }
+
+// PartitionSlice returns the widest slice that starts at the position of a partition, which is its
+// number with the bits reversed. The partition must be from 0 to 2^storage.MaxDepth - 1.
+func PartitionSlice(partition int32) storage.Slice {
+	depth := bits.Len32(uint32(partition))
+	return storage.Slice{Prefix: bits.Reverse32(uint32(partition)) >> (32 - depth), Depth: uint8(depth)}
+}
+
+// IsIdempotent reports whether a Kafka batch names a producer. The batch need not be valid.
+func IsIdempotent(b []byte) bool {
+	return len(b) >= headerBytes && int64(binary.BigEndian.Uint64(b[offProducer:])) >= 0
+}
