@@ -188,7 +188,7 @@ func (s *stream) must(c *cluster, seg *metadata.Segment, number uint64) {
 
 func (c *cluster) isDuplicate(o outcome, of wire.Appended) {
 	c.t.Helper()
-	if of.Duplicate = true; o.err != nil || o.a != of {
+	if of.Duplicate, of.OriginalRange = true, o.a.OriginalRange; o.err != nil || o.a != of {
 		c.t.Errorf("sent again: %+v, want %+v", o, of)
 	}
 }
@@ -370,6 +370,9 @@ func TestPartlyWrittenBatchIsResplitAfterMerge(t *testing.T) {
 		t.Errorf("what came behind it gets before its parts: %+v", o)
 	}
 	c.isDuplicate(<-part.send(c, 2, seg, 1), original.a)
+	if o := <-part.send(c, 2, seg, 1); o.a.OriginalRange != low.ID {
+		t.Errorf("the original is in %s, want the parent %s", o.a.OriginalRange, low.ID)
+	}
 	if o := <-(&stream{s.id, s.keys[1:]}).send(c, 2, seg, 1); o.err != nil || o.a.Duplicate {
 		t.Errorf("the other part: %+v", o)
 	}
