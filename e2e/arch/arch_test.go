@@ -85,7 +85,7 @@ var shared = []string{
 	"services/repair/heal", "services/transport", "services/replica/wire",
 	"services/placement", "services/redundancy", "services/tier", "services/tier/restore", "services/tier/sweep",
 	"services/access", "services/access/refresh", "services/gate", "services/admission", "services/produce",
-	"services/tier/compact",
+	"services/tier/compact", "services/fetch",
 }
 
 func violations(all []pkg) (out []string) {
@@ -115,7 +115,7 @@ func violations(all []pkg) (out []string) {
 		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
 		"services/access", "services/decommission/succession", "storage/replication/catchup", "storage/filter",
-		"storage/keyindex", "storage/compaction", "storage/condition",
+		"storage/keyindex", "storage/compaction", "storage/condition", "storage/partition",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch and condition pool codecs. root uses durations, and a separate test checks that it
@@ -125,7 +125,10 @@ func violations(all []pkg) (out []string) {
 		"storage/replication/catchup": "time", "storage/condition": "sync",
 	}
 	// To the Terraform provider.
-	known := []string{"client", "storage", "services/transport", "services/controlplane/metadata", "services/access"}
+	known := []string{
+		"client", "storage", "storage/partition", "services/transport", "services/controlplane/metadata",
+		"services/access",
+	}
 	for _, p := range all {
 		from := strings.TrimPrefix(p.ImportPath, module+"/")
 		for _, imp := range p.Imports {

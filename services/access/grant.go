@@ -79,7 +79,14 @@ func (g Grant) Validate() error {
 }
 
 func isPattern(p string) bool {
+	if rest, ok := strings.CutPrefix(p, "_"); ok && Redact(p) == p {
+		p = "0" + rest // unlike a user name, it may start with _
+	}
 	return p == "*" || isName(strings.TrimSuffix(p, "*"), storage.MaxTopicName, "._-")
+}
+
+func (g Grant) hasLeadingUnderscore() bool {
+	return strings.HasPrefix(g.Name, "_") || strings.HasPrefix(g.Group, "_")
 }
 
 // isName reports whether s starts with a letter or digit, continues with those or punctuation, and

@@ -6,6 +6,7 @@ import (
 	"slices"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Limits of the state. Replicas must agree on them, so a change needs a new feature level.
@@ -87,6 +88,8 @@ func (u *User) Validate() error {
 // Level returns the feature level that storing the user requires.
 func (u *User) Level() storage.Level {
 	switch {
+	case slices.ContainsFunc(u.Grants, Grant.hasLeadingUnderscore):
+		return partition.Level
 	case u.Limits.Ranges > 0:
 		return LevelRanges
 	case slices.ContainsFunc(u.Claims, isAllOf):

@@ -116,6 +116,7 @@ func (s *Service) CreateTopic(ctx context.Context, req *v1.CreateTopicRequest) (
 	t, err := s.deps.ControlPlane.CreateTopic(ctx, controlplane.NewTopic{
 		Name: req.GetName(), InitialRanges: int(req.GetInitialRanges()), Labels: req.GetLabels(),
 		DeletionProtection: req.GetDeletionProtection(), Policy: req.GetPolicy(), Nonce: nonceOf(req.GetNonce()),
+		Partitions: int(req.GetKafkaPartitions()),
 	})
 	existed := req.GetIfNotExists() && errors.Is(err, storage.ErrTopicExists)
 	if existed {
@@ -149,6 +150,7 @@ func topicToProto(t *metadata.Topic) *v1.Topic {
 		DeletionProtection: t.DeletionProtection,
 		InitialRanges:      int32(t.InitialRanges),
 		ActiveRanges:       int32(len(t.Owners())),
+		KafkaPartitions:    int32(t.Partitions.Count),
 	}
 }
 
@@ -202,14 +204,14 @@ func (s *Service) DescribeTopic(ctx context.Context, req *v1.DescribeTopicReques
 	if err != nil {
 		return nil, err
 	}
-	out := &v1.DescribeTopicResponse{Topic: topicToProto(t), NextPageToken: next, Ranges: s.rangesOf(ctx, ranges)}
+	out := &v1.DescribeTopicResponse{Topic: topicToProto(t), NextPageToken: next, Ranges: s.rangesOf(ctx, t, ranges)}
 	if vnode, ok := s.deps.ControlPlane.VnodeOfTopic(t.UID); ok {
 		out.Vnode = new(int32(vnode))
 	}
 	return out, nil
 }
 
-func (s *Service) rangesOf(ctx context.Context, ranges []*metadata.Range) []*v1.Range {
+func (s *Service) rangesOf(ctx context.Context, t *metadata.Topic, ranges []*metadata.Range) []*v1.Range {
 	var open []*metadata.Segment
 	for _, r := range ranges {
 		if r.Open != nil {
@@ -219,7 +221,11 @@ func (s *Service) rangesOf(ctx context.Context, ranges []*metadata.Range) []*v1.
 	committed := s.deps.Local.Committed(ctx, open)
 	out := make([]*v1.Range, 0, len(ranges))
 	for _, r := range ranges {
-		out = append(out, s.rangeOf(r, committed))
+		described := s.rangeOf(r, committed)
+		if t.Partitions.Count > 0 {
+			described.KafkaPartition, described.KafkaBaseOffset = new(r.Partition.Number), new(r.Partition.Base)
+		}
+		out = append(out, described)
 	}
 	return out
 }
@@ -270,13 +276,12 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	}
 	u.Policy = req.Policy
 	of := u.Labels != nil || u.DeletionProtection != nil || u.Policy != nil
-	if !of && req.Ranges == nil {
+	if !of && req.Ranges == nil && req.KafkaPartitions == nil {
 		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "update topic %s: the request sets nothing to change",
 			req.GetName())
 	}
-	if n := req.GetRanges(); req.Ranges != nil && metadata.ValidRanges(int64(n)) != nil {
-		return nil, rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges: want a power of two, 1 to %d",
-			n, metadata.MaxActiveRanges)
+	if err := validateResize(req); err != nil {
+		return nil, err
 	}
 	var t *metadata.Topic
 	var err error
@@ -289,10 +294,7 @@ func (s *Service) UpdateTopic(ctx context.Context, req *v1.UpdateTopicRequest) (
 	if err != nil {
 		return nil, err
 	}
-	if req.Ranges == nil {
-		return &v1.UpdateTopicResponse{Topic: topicToProto(t)}, nil
-	}
-	return s.resizeTopic(ctx, t, int(req.GetRanges()))
+	return s.resizeTopic(ctx, t, req)
 }
 
 // DeleteTopic deletes a topic.

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/root"
 	"github.com/malachilog/malachi/services/rpc"
@@ -52,8 +53,7 @@ type Peers interface {
 	ClearFailed(context.Context, storage.BrokerID) error
 	// Resolve inspects a segment or accepts its data loss. See repair.Service.Resolve.
 	Resolve(ctx context.Context, id storage.SegmentID, lostFrom *storage.Offset, giveUp bool) (Resolution, error)
-	// Replace splits one range or merges two. See coordinator.Coordinator.Replace.
-	Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error)
+	resize.Coordinator
 	// TopicName is the name of a topic, or its uid.
 	TopicName(storage.TopicUID) string
 }

@@ -2,18 +2,17 @@ package admin
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"math/bits"
 	"slices"
 	"strconv"
 
-	"golang.org/x/sync/errgroup"
-
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admin/resize"
+	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // SplitRange replaces a range by its halves.
@@ -78,80 +77,47 @@ func (s *Service) replaceRanges(ctx context.Context, name string, named ...strin
 			into = append(into, r)
 		}
 	}
-	return s.rangesOf(ctx, into), nil
+	return s.rangesOf(ctx, t, into), nil
 }
 
-// resizeConcurrency limits the concurrent splits or merges of a resize.
-const resizeConcurrency = 4
+// validateResize checks the numbers of ranges and partitions in a request.
+func validateResize(req *v1.UpdateTopicRequest) error {
+	switch n := req.GetRanges(); {
+	case req.Ranges == nil:
+	case metadata.ValidRanges(int64(n)) != nil:
+		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "%d ranges: want a power of two, 1 to %d",
+			n, metadata.MaxActiveRanges)
+	case req.GetKafkaPartitions() > 0:
+		return rpc.Fail(v1.Reason_INVALID_ARGUMENT, nil, "give either ranges or Kafka partitions")
+	}
+	return metadata.ValidPartitions(int64(req.GetKafkaPartitions()))
+}
 
-// resizeTopic splits and merges until a topic has n equally wide ranges. It replans after each
-// step, so it tolerates concurrent changes.
-func (s *Service) resizeTopic(ctx context.Context, t *metadata.Topic, n int) (*v1.UpdateTopicResponse, error) {
-	out, uid := &v1.UpdateTopicResponse{}, t.UID
-	for {
-		steps := planResizeStep(t.Owners(), uint8(bits.TrailingZeros(uint(n))))
-		if len(steps) == 0 {
-			out.Topic = topicToProto(t)
-			return out, nil
-		}
-		failed := make([]error, len(steps))
-		var group errgroup.Group
-		group.SetLimit(resizeConcurrency)
-		for i, ids := range steps {
-			group.Go(func() error {
-				_, failed[i] = s.deps.Peers.Replace(ctx, ids...)
-				return failed[i]
-			})
-		}
-		_ = group.Wait() // the errors are in failed
-		next, err := s.readTopic(ctx, t.Name)
-		if err == nil && next.UID != uid {
-			err = fmt.Errorf("topic %s was deleted meanwhile: %w", t.Name, storage.ErrTopicNotFound)
-		}
+// resizeTopic gives a topic the partitions and then the ranges that a request asks for.
+func (s *Service) resizeTopic(
+	ctx context.Context, t *metadata.Topic, req *v1.UpdateTopicRequest,
+) (*v1.UpdateTopicResponse, error) {
+	if req.GetKafkaPartitions() > 0 { // before any range is merged
+		state, err := s.deps.Cluster.ReadState(ctx)
 		if err != nil {
 			return nil, err
 		}
-		for i, ids := range steps {
-			switch {
-			case failed[i] != nil:
-				err = failed[i]
-			case len(ids) == 1:
-				out.Splits++
-			default:
-				out.Merges++
-			}
-		}
-		if err != nil && next.MetaVersion == t.MetaVersion { // no progress
-			advice := "; repeat the request to continue"
-			if errors.Is(err, storage.ErrTooLarge) {
-				advice = ""
-			}
-			return nil, fmt.Errorf("resize of topic %s stopped at %d ranges%s: %w",
-				t.Name, len(t.Owners()), advice, err)
-		}
-		t = next
-	}
-}
-
-// planResizeStep returns the pairs to merge, or if there are none, the ranges to split. Merging
-// first keeps the range count at or below the larger of its old and new values.
-func planResizeStep(owners []*metadata.Range, depth uint8) (steps [][]storage.RangeID) {
-	for i, r := range owners {
-		if i > 0 && r.Slice.Depth > depth {
-			if _, halves := owners[i-1].Slice.MergeWith(r.Slice); halves {
-				steps = append(steps, []storage.RangeID{owners[i-1].ID, r.ID})
-			}
+		if state.Level < partition.Level {
+			return nil, &controlplane.LevelError{Needs: partition.Level, Cluster: state.Level}
 		}
 	}
-	if len(steps) > 0 {
-		return steps
+	job := resize.Job{Topic: t, Coordinator: s.deps.Peers, ReadTopic: s.readTopic}
+	var err error
+	if req.KafkaPartitions != nil {
+		err = job.Run(ctx, resize.ToPartitions(int(req.GetKafkaPartitions())))
 	}
-	for _, r := range owners {
-		if r.Slice.Depth < depth {
-			steps = append(steps, []storage.RangeID{r.ID})
-		}
+	if err == nil && req.Ranges != nil {
+		err = job.Run(ctx, resize.ToRanges(int(req.GetRanges())))
 	}
-	return steps
+	if err != nil {
+		return nil, err
+	}
+	return &v1.UpdateTopicResponse{Topic: topicToProto(job.Topic), Splits: job.Splits, Merges: job.Merges}, nil
 }
 
 // findRange looks up a range by id, or by sequence number in the newest timeline. It returns nil if

@@ -14,6 +14,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/intra/v1/intrav1connect"
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/admin/resize"
 	"github.com/malachilog/malachi/services/controlplane"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
@@ -39,7 +40,7 @@ type Shards interface {
 type Coordinator interface {
 	Blocked(storage.RangeID) string
 	AllBlocked() map[storage.RangeID]string
-	Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error)
+	resize.Coordinator
 }
 
 // ViewDeps are the collaborators of a ClusterView.
@@ -83,6 +84,11 @@ func (cv *ClusterView) Version(id storage.BrokerID) string { return cv.deps.Vers
 
 // Waits implements Peers.
 func (cv *ClusterView) Waits(b root.Broker) []string { return cv.deps.Waits(b) }
+
+// Repartition implements Peers.
+func (cv *ClusterView) Repartition(ctx context.Context, partitions uint32, ids ...storage.RangeID) error {
+	return cv.deps.Coordinator.Repartition(ctx, partitions, ids...)
+}
 
 // Replace implements Peers.
 func (cv *ClusterView) Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error) {

@@ -19,6 +19,7 @@ type Topics struct{ core *Core }
 type NewTopic struct {
 	Name               string
 	InitialRanges      int // 0 means 1
+	Partitions         int // 0 means elastic
 	Labels             map[string]string
 	DeletionProtection bool
 	Policy             string // name of the policy that it is bound to; empty: "default"
@@ -61,14 +62,17 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 		n.InitialRanges = 1
 	}
 	if err := errors.Join(metadata.ValidTopicName(n.Name), metadata.ValidInitialRanges(n.InitialRanges),
-		metadata.ValidLabels(n.Labels)); err != nil {
+		metadata.ValidLabels(n.Labels), metadata.ValidPartitions(int64(n.Partitions))); err != nil {
 		return nil, err
+	}
+	if n.Partitions > 0 && n.InitialRanges > 1 {
+		return nil, fmt.Errorf("give either ranges or Kafka partitions: %w", storage.ErrInvalid)
 	}
 	if err := c.checkDiskSpace(); err != nil {
 		return nil, err
 	}
 	cmd := &metadata.CreateTopic{Nonce: n.Nonce, Name: n.Name, InitialRanges: n.InitialRanges, Labels: n.Labels,
-		DeletionProtection: n.DeletionProtection, Time: c.core.now()}
+		DeletionProtection: n.DeletionProtection, Partitions: n.Partitions, Time: c.core.now()}
 	var err error
 	if cmd.Policy, err = c.resolvePolicyName(ctx, n.Policy); err != nil {
 		return nil, err
@@ -79,7 +83,7 @@ func (c Topics) createTopic(ctx context.Context, n NewTopic) (*metadata.Topic, e
 	if _, err := io.ReadFull(c.core.deps.Rand, cmd.UID[:]); err != nil {
 		return nil, fmt.Errorf("generate a uid: %w", err)
 	}
-	return c.core.quota.Apply(ctx, c.core, quota.Change{Topic: n.Name, Initial: n.InitialRanges},
+	return c.core.quota.Apply(ctx, c.core, quota.Change{Topic: n.Name, Initial: max(n.InitialRanges, n.Partitions)},
 		func() (*metadata.Topic, error) { return c.claimName(ctx, n.Name, cmd.Nonce, cmd) })
 }
 
@@ -250,7 +254,11 @@ func (c Topics) ForgetTopic(ctx context.Context, name string, uid storage.TopicU
 // (a range was already replaced, or has a different open segment), storage.ErrInvalid, *LevelError,
 // and those of Segments.OpenSegment.
 func (c Topics) ReplaceRanges(ctx context.Context, cmd metadata.ReplaceRanges) (*metadata.Topic, error) {
-	t, err := c.core.quota.Apply(ctx, c.core, quota.Change{Topic: cmd.TopicName, Replaced: cmd.Ranges},
+	change := quota.Change{Topic: cmd.TopicName}
+	if !cmd.Converts() {
+		change.Replaced = cmd.Ranges
+	}
+	t, err := c.core.quota.Apply(ctx, c.core, change,
 		func() (*metadata.Topic, error) { return c.changeTopic(ctx, cmd.TopicName, &cmd) })
 	if err != nil {
 		return nil, fmt.Errorf("replace ranges of topic %s: %w", cmd.TopicName, err)

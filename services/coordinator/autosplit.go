@@ -15,7 +15,7 @@ func (c *Coordinator) splitThresholds(topic storage.TopicUID) (r autosplit.Rates
 		return r
 	}
 	policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
-	if len(t.Owners()) < policy.MaxRanges {
+	if len(t.Owners()) < policy.MaxRanges && !t.IsPinned() {
 		r.Bytes, r.Records = policy.SplitBytesPerSecond, policy.SplitRecordsPerSecond
 	}
 	return r
@@ -29,7 +29,7 @@ func (c *Coordinator) startAutoSplit(id storage.RangeID) {
 			return
 		}
 		policy, _ := c.deps.ControlPlane.CachedPolicyOf(t)
-		into, err := c.replaceUpTo(ctx, policy.MaxRanges, []storage.RangeID{id})
+		into, err := c.replace(ctx, terms{atMost: uint32(policy.MaxRanges)}, []storage.RangeID{id})
 		if err != nil {
 			c.log.InfoContext(ctx, "failed to split a busy range", "topic", t.Name, "range", id.String(), "error", err)
 			return

@@ -76,7 +76,18 @@ func findLastSegment(t *metadata.Topic, r *metadata.Range) *metadata.Segment {
 func (c *Coordinator) placeSegment(id storage.SegmentID, policy root.Policy) ([]storage.BrokerID, error) {
 	rules := policy.PlacementRules()
 	rules.Avoid = c.listAvoided(id.Range)
-	return placement.Choose(placement.KeyOfSegment(id), c.deps.Brokers(), policy.ReplicationFactor, rules)
+	return placement.Choose(c.chooseKey(id), c.deps.Brokers(), policy.ReplicationFactor, rules)
+}
+
+// chooseKey returns the placement key of a segment. All segments of a partition share one, so that
+// their primary is the broker that Kafka clients connect to.
+func (c *Coordinator) chooseKey(id storage.SegmentID) uint64 {
+	if t, ok := c.deps.ControlPlane.CachedTopicByUID(id.Range.Topic); ok && t.Partitions.Count > 0 {
+		if r := t.Range(id.Range); r != nil {
+			return placement.KeyOfPartition(t.UID, r.Partition.Number)
+		}
+	}
+	return placement.KeyOfSegment(id)
 }
 
 // avoidFor is how long placement prefers other brokers after one has failed a range.

@@ -34,19 +34,30 @@ type sealHook func(context.Context, *metadata.SealSegment) (recorded bool)
 // (they were replaced differently), storage.ErrInvalid, storage.ErrTooLarge (too many ranges),
 // *controlplane.LevelError, storage.ErrTopicNotFound, storage.ErrUnavailable.
 func (c *Coordinator) Replace(ctx context.Context, ids ...storage.RangeID) ([]storage.RangeID, error) {
-	return c.replaceUpTo(ctx, 0, ids)
+	return c.replace(ctx, terms{}, ids)
 }
 
-// replaceUpTo is like Replace, but fails if the topic would have more than most ranges. 0 means the
-// general limit.
-func (c *Coordinator) replaceUpTo(ctx context.Context, most int, ids []storage.RangeID) ([]storage.RangeID, error) {
+// Repartition is like Replace, for a step that leaves the topic with a number of partitions. See
+// metadata.ReplaceRanges.
+func (c *Coordinator) Repartition(ctx context.Context, partitions uint32, ids ...storage.RangeID) error {
+	_, err := c.replace(ctx, terms{partitions: &partitions}, ids)
+	return err
+}
+
+// terms holds the optional fields of metadata.ReplaceRanges.
+type terms struct {
+	atMost     uint32
+	partitions *uint32
+}
+
+func (c *Coordinator) replace(ctx context.Context, on terms, ids []storage.RangeID) ([]storage.RangeID, error) {
 	if len(ids) == 0 {
 		return nil, fmt.Errorf("no range given: %w", storage.ErrInvalid)
 	}
 	ctx, cancel := context.WithTimeout(ctx, replaceTimeout)
 	defer cancel()
 	for {
-		next, err := c.replaceAtCoordinator(ctx, most, ids)
+		next, err := c.replaceAtCoordinator(ctx, on, ids)
 		if !errors.Is(err, storage.ErrStaleRoute) || pause.For(ctx, 50*time.Millisecond) != nil {
 			return next, err
 		}
@@ -54,7 +65,7 @@ func (c *Coordinator) replaceUpTo(ctx context.Context, most int, ids []storage.R
 }
 
 func (c *Coordinator) replaceAtCoordinator(
-	ctx context.Context, most int, ids []storage.RangeID,
+	ctx context.Context, on terms, ids []storage.RangeID,
 ) ([]storage.RangeID, error) {
 	uid := ids[0].Topic
 	b, ok := c.deps.ControlPlane.CoordinatorOf(uid)
@@ -65,13 +76,13 @@ func (c *Coordinator) replaceAtCoordinator(
 		}
 		return nil, fmt.Errorf("the topic's metadata has no leader: %w", storage.ErrStaleRoute)
 	case b == c.cfg.Self:
-		return c.replaceLocally(ctx, most, ids)
+		return c.replaceLocally(ctx, on, ids)
 	}
 	client, err := c.coordinatorClient(b)
 	if err != nil {
 		return nil, err
 	}
-	req := &intrav1.ReplaceRangesRequest{AtMost: uint32(most)}
+	req := &intrav1.ReplaceRangesRequest{AtMost: on.atMost, Partitions: on.partitions}
 	for _, id := range ids {
 		req.Ranges = append(req.Ranges, rpc.RangeKey(id))
 	}
@@ -97,7 +108,7 @@ func parseRanges(keys []*intrav1.RangeKey) (ids []storage.RangeID, err error) {
 	return ids, nil
 }
 
-func (c *Coordinator) replaceLocally(ctx context.Context, most int, ids []storage.RangeID) ([]storage.RangeID, error) {
+func (c *Coordinator) replaceLocally(ctx context.Context, on terms, ids []storage.RangeID) ([]storage.RangeID, error) {
 	ctx, cancel := context.WithTimeout(ctx, ensureOpenTimeout)
 	defer cancel()
 	for try := 1; ; try++ {
@@ -109,7 +120,7 @@ func (c *Coordinator) replaceLocally(ctx context.Context, most int, ids []storag
 		if err != nil {
 			return nil, err
 		}
-		next, final, err := c.replaceOnce(ctx, t, most, ids)
+		next, final, err := c.replaceOnce(ctx, t, on, ids)
 		switch {
 		case err == nil:
 			into := next.Range(ids[0]).Children
@@ -126,9 +137,11 @@ func (c *Coordinator) replaceLocally(ctx context.Context, most int, ids []storag
 // replaceOnce seals the open segments and replaces the ranges in one command. final means that a
 // retry cannot succeed.
 func (c *Coordinator) replaceOnce(
-	ctx context.Context, t *metadata.Topic, most int, ids []storage.RangeID,
+	ctx context.Context, t *metadata.Topic, on terms, ids []storage.RangeID,
 ) (next *metadata.Topic, final bool, err error) {
-	cmd := metadata.ReplaceRanges{TopicName: t.Name, Topic: t.UID, Ranges: ids, AtMost: uint32(most)}
+	cmd := metadata.ReplaceRanges{
+		TopicName: t.Name, Topic: t.UID, Ranges: ids, AtMost: on.atMost, Partitions: on.partitions,
+	}
 	var open []storage.SegmentID
 	for _, id := range ids {
 		r := t.Range(id)
@@ -275,7 +288,7 @@ func (s *Server) ReplaceRanges(
 	if len(ids) == 0 || !s.c.isCoordinatorOf(ids[0].Topic) {
 		return nil, fmt.Errorf("the topic is coordinated elsewhere: %w", storage.ErrStaleRoute)
 	}
-	next, err := s.c.replaceLocally(ctx, int(req.GetAtMost()), ids)
+	next, err := s.c.replaceLocally(ctx, terms{req.GetAtMost(), req.Partitions}, ids)
 	if err != nil {
 		return nil, err
 	}

@@ -102,7 +102,7 @@ func newBackwardReader(s *Service, t *metadata.Topic, end frontier.Frontier, pag
 }
 
 func (b *backwardReader) newTail(r *metadata.Range, offset storage.Offset) *rangeTail {
-	if !b.mayMatchIn(r.Slice) {
+	if !b.mayMatchIn(r.KeySlice()) {
 		offset = r.Start
 	}
 	return &rangeTail{r: r, offset: offset}
@@ -126,8 +126,7 @@ func (b *backwardReader) findNewest(ctx context.Context, wanted int) (*rangeTail
 		exhausted := 0
 		for _, t := range b.tails {
 			switch {
-			case t.exhausted() && b.key != nil && t.r.Start > 0 && b.mayMatchIn(t.r.Slice):
-				// Ranges are trimmed one at a time, so a parent could bring back an older value.
+			case t.exhausted() && b.hidesParents(t.r) && !t.r.Partition.Pinned: // no sibling has the key
 				return nil, nil
 			case t.exhausted():
 				exhausted++
@@ -186,12 +185,18 @@ func (b *backwardReader) loadNewestTails(ctx context.Context, tails []*rangeTail
 	return loads.Wait()
 }
 
+// hidesParents reports whether a read by key must not continue before a range. Ranges are trimmed
+// one at a time, so a parent could bring back an older value.
+func (b *backwardReader) hidesParents(r *metadata.Range) bool {
+	return b.key != nil && r.Start > 0 && b.mayMatchIn(r.KeySlice())
+}
+
 // enterParents replaces exhausted ranges with the ends of their parents, and reports whether it
 // replaced any.
 func (b *backwardReader) enterParents() (moved bool) {
 	exhausted := map[storage.RangeID]bool{}
 	for _, t := range b.tails {
-		if t.exhausted() {
+		if t.exhausted() && !b.hidesParents(t.r) {
 			exhausted[t.r.ID] = true
 		}
 	}

@@ -205,7 +205,7 @@ func (s *Service) readPage(
 	// wake it.
 	for waited := r.Wait >= pollInterval; ; {
 		// Watch before reading: what arrives in between wakes the wait.
-		w, t, err := s.watchLatest(t, b.selectPositions(f), r.Wait > 0 || patient)
+		w, t, err := s.watchLatest(t, b.selectPositions(t, f), r.Wait > 0 || patient)
 		if err != nil {
 			return err
 		}
@@ -245,7 +245,7 @@ func (s *Service) readPage(
 			continue
 		}
 		look := maxWait
-		if blocked != nil || !s.allRangesNotify(t, b.selectPositions(f)) {
+		if blocked != nil || !s.allRangesNotify(t, b.selectPositions(t, f)) {
 			look = pollInterval
 		}
 		more, err := s.waitForChange(ctx, &r.Part, w, waiting, look)
@@ -294,7 +294,7 @@ func (r *Part) reachedEnd(t *metadata.Topic, f *frontier.Frontier) bool {
 // page includes writes acknowledged before the fetch.
 func (s *Service) awaitApplied(ctx context.Context, t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) error {
 	var w watches
-	s.watchSegments(&w, t, b.selectPositions(f))
+	s.watchSegments(&w, t, b.selectPositions(t, f))
 	defer w.cancel()
 	over := time.NewTimer(applyGrace)
 	defer over.Stop()
@@ -395,7 +395,7 @@ func (s *Service) watchSegments(w *watches, t *metadata.Topic, f *frontier.Front
 // finishPage completes the result, and reports the page to the metrics and traces.
 func (s *Service) finishPage(t *metadata.Topic, f *frontier.Frontier, b *pageBuilder) {
 	if b.ticket.Zone() == "" { // the primary may be in another zone
-		b.result.Server = s.preferredServer(t, b.selectPositions(f))
+		b.result.Server = s.preferredServer(t, b.selectPositions(t, f))
 	}
 	if s.deps.Observe != nil && !b.opts.Part.Uncounted {
 		s.deps.Observe(t.UID, b.records, b.bytes, time.Since(b.began), nil)
@@ -418,7 +418,7 @@ func (s *Service) emptyPage(
 		if err != nil {
 			return err
 		}
-		if tail, known := s.atTail(ctx, now, b.selectPositions(f)); known {
+		if tail, known := s.atTail(ctx, now, b.selectPositions(now, f)); known {
 			b.result.AtTail = &tail
 		}
 	}

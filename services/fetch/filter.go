@@ -88,12 +88,18 @@ func scanCost(s *filter.Scanner, h *batch.Header) int {
 	return h.Size()
 }
 
+// mayMatchAt reports whether a position can lead to a match. A pinned range can hold any key.
+func mayMatchAt(s *filter.Scanner, t *metadata.Topic, p frontier.Position) bool {
+	r := t.Range(p.Range)
+	return s.MayMatchIn(p.Slice) || r != nil && r.Partition.Pinned
+}
+
 // selectPositions returns the part of f that can have matches.
-func (b *pageBuilder) selectPositions(f *frontier.Frontier) *frontier.Frontier {
+func (b *pageBuilder) selectPositions(t *metadata.Topic, f *frontier.Frontier) *frontier.Frontier {
 	if !b.opts.Filter.HasKey() {
 		return f
 	}
-	return new(f.Within(b.scanner.MayMatchIn))
+	return new(f.Select(func(p frontier.Position) bool { return mayMatchAt(b.scanner, t, p) }))
 }
 
 // skipOtherKeys moves the positions that cannot hold the filter's key as far as the metadata
@@ -103,7 +109,7 @@ func (b *pageBuilder) skipOtherKeys(t *metadata.Topic, f *frontier.Frontier) (mo
 	for ; b.opts.Filter.HasKey(); moved = true {
 		for i, p := range f.Positions {
 			r := t.Range(p.Range)
-			if r == nil || b.scanner.MayMatchIn(p.Slice) {
+			if r == nil || mayMatchAt(b.scanner, t, p) {
 				continue
 			}
 			to := b.opts.Part.endOffset(t, p)

@@ -200,7 +200,8 @@ func (s *Service) resolveLastEnd(
 				"before: cannot read backwards from this cursor: use start_cursor of an earlier response")
 		}
 	}
-	return t, f, s.CheckOffsets(ctx, t, f, f.Within(func(s storage.Slice) bool { return !scanner.MayMatchIn(s) }))
+	unread := f.Select(func(p frontier.Position) bool { return !mayMatchAt(scanner, t, p) })
+	return t, f, s.CheckOffsets(ctx, t, f, unread)
 }
 
 // addNewest adds the matches of a tail that have its next append time, newest first, while they

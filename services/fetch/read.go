@@ -95,7 +95,7 @@ func (s *Service) latestFrontier(
 	f := frontier.Frontier{Topic: t.UID}
 	for _, r := range t.Owners() {
 		end := r.SealedEnd
-		if wanted(r.Slice) {
+		if wanted(r.KeySlice()) {
 			if end, err = s.readEnd(ctx, r); err != nil {
 				return f, err
 			}
@@ -323,7 +323,7 @@ func (s *Service) readRanges(
 	first := int(f.Rotation)
 	for k := range n {
 		i := (first + k) % n
-		if b.scanner != nil && !b.scanner.MayMatchIn(f.Positions[i].Slice) {
+		if b.scanner != nil && !mayMatchAt(b.scanner, t, f.Positions[i]) {
 			continue
 		}
 		before := b.progress()

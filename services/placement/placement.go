@@ -104,6 +104,24 @@ func KeyOfSegment(id storage.SegmentID) uint64 {
 	return xxhash.Sum64(b[:])
 }
 
+// KeyOfPartition returns the placement key of a Kafka partition's leader and segments.
+func KeyOfPartition(topic storage.TopicUID, number int32) uint64 {
+	var b [20]byte
+	copy(b[:], topic[:])
+	binary.LittleEndian.PutUint32(b[16:], uint32(number))
+	return xxhash.Sum64(b[:])
+}
+
+// ChooseFirst returns the broker that Choose makes the primary if all are healthy, or 0 for none.
+func ChooseFirst(key uint64, brokers []storage.BrokerID) (first storage.BrokerID) {
+	for _, id := range brokers {
+		if first == 0 || score(key, id) > score(key, first) {
+			first = id
+		}
+	}
+	return first
+}
+
 // KeyOfGroup is the key under which the voters of a Raft group are chosen.
 func KeyOfGroup(group uint64) uint64 {
 	var b [16]byte

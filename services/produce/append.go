@@ -45,6 +45,19 @@ type Request struct {
 	conditional *conditional // nil unless the call is ProduceIf
 }
 
+// ErrConverted refuses a write whose topic has just become partitioned or elastic.
+var ErrConverted = fmt.Errorf("the topic was converted during the write: try again: %w", storage.ErrUnavailable)
+
+// requirePinned returns a Request.CheckRange that accepts only one kind of range.
+func requirePinned(pinned bool) func(*metadata.Topic, *metadata.Range) error {
+	return func(_ *metadata.Topic, r *metadata.Range) error {
+		if r.Partition.Pinned != pinned {
+			return ErrConverted
+		}
+		return nil
+	}
+}
+
 // Records is a list of records in the form of any protocol.
 type Records interface {
 	Len() int
@@ -176,6 +189,9 @@ func (s *Service) checkFeatures(ctx context.Context, t *metadata.Topic, req *Req
 	}
 	if err := s.requireLevel(ctx, levelConditions); err != nil {
 		return fmt.Errorf("conditional append: %w", err)
+	}
+	if err := s.requireElastic(ctx, t); err != nil {
+		return err
 	}
 	return s.requireKeyIndex(ctx, t)
 }

@@ -65,7 +65,7 @@ func (s *Service) ProduceIf(ctx context.Context, req *v1.ProduceIfRequest) (*v1.
 	cond := &conditional{ticket: ticket, key: key, lastID: req.GetIfLastId()}
 	results, err := s.Append(ctx, ticket, req.GetTopic(), Request{
 		Records: protoRecords(req.GetRecords()), Producer: req.GetProducer(), Sequence: req.GetSequence(),
-		conditional: cond,
+		conditional: cond, CheckRange: requirePinned(false),
 	})
 	if s.deps.ObserveCondition != nil {
 		s.deps.ObserveCondition(nameOutcome(err), cond.readHistory)
@@ -106,6 +106,19 @@ func parseConditional(req *v1.ProduceIfRequest) (key []byte, _ error) {
 		key = own
 	}
 	return key, nil
+}
+
+// requireElastic refuses a topic in which no single primary sees all writes of a key.
+func (s *Service) requireElastic(ctx context.Context, t *metadata.Topic) error {
+	if !t.IsPinned() {
+		return nil
+	}
+	if now, err := s.deps.Topics.ReadTopic(ctx, t.Name); err != nil || !now.IsPinned() {
+		return err
+	}
+	return rpc.Fail(v1.Reason_CONFLICT, map[string]string{"topic": t.Name},
+		"a conditional append needs an elastic topic, because Kafka producers can write a key to any partition: "+
+			"use another topic, or run `malachi topic update %s --kafka-partitions 0`", t.Name)
 }
 
 // requireKeyIndex returns an error unless a topic's policy sets key_index.

@@ -8,13 +8,13 @@ import (
 	"github.com/malachilog/malachi/storage/batch"
 )
 
-// AppendMarker appends a key's erase marker, and returns its location. The caller checks the grant
-// and the feature level.
+// AppendMarker appends a key's erase marker to a range that can hold the key, or to a successor,
+// and returns its location. The caller checks the grant and the feature level.
 func (s *Service) AppendMarker(
-	ctx context.Context, t *metadata.Topic, key []byte,
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte,
 ) (storage.RangeID, storage.Offset, error) {
 	marker := batch.Record{Key: append([]byte{}, key...), Tombstone: true, Erase: true} // an empty key is not nil
-	w, err := s.appendOwn(ctx, t, batch.KindData, &marker, 0)
+	w, err := s.appendOwn(ctx, t, batch.Options{Pinned: r.Partition.Pinned, Slice: r.Slice}, &marker, 0)
 	if err != nil {
 		return storage.RangeID{}, 0, err
 	}
@@ -24,13 +24,13 @@ func (s *Service) AppendMarker(
 // Checkpoint makes a range's primary write its producer table to the open segment, which it does
 // before the segment's first batch. Consumers do not see the batch.
 func (s *Service) Checkpoint(ctx context.Context, t *metadata.Topic, r *metadata.Range) error {
-	_, err := s.appendOwn(ctx, t, batch.KindControl, &batch.Record{}, r.Slice.First())
+	_, err := s.appendOwn(ctx, t, batch.Options{Kind: batch.KindControl}, &batch.Record{}, r.Slice.First())
 	return err
 }
 
 // appendOwn appends a record that no client may write.
 func (s *Service) appendOwn(
-	ctx context.Context, t *metadata.Topic, kind batch.Kind, r *batch.Record, keyless storage.Position,
+	ctx context.Context, t *metadata.Topic, o batch.Options, r *batch.Record, keyless storage.Position,
 ) (_ *write, err error) {
 	ctx, cancel := context.WithTimeout(ctx, defaultDeadline)
 	defer cancel()
@@ -40,12 +40,16 @@ func (s *Service) appendOwn(
 		return nil, err
 	}
 	w := &write{}
-	if w.data, err = b.Build(nil, batch.Options{Kind: kind}); err != nil {
+	if w.data, err = b.Build(nil, o); err != nil {
 		return nil, err
 	}
 	if w.header, err = batch.ParseHeader(w.data); err != nil {
 		return nil, err
 	}
-	newCall(s, t, []*write{w}, true).run(ctx)
+	c := newCall(s, t, []*write{w}, true)
+	if o.Pinned {
+		c.checkRange = requirePinned(true)
+	}
+	c.run(ctx)
 	return w, requireAllStored([]*write{w}, w.state != rejected)
 }

@@ -19,7 +19,7 @@ func TestDistinctKeysNeverSupersedeEachOther(t *testing.T) {
 	inv.Covers(t, "INV-K3")
 	const keys = 50_000
 	p := newPass(keys)
-	r := p.AddRange(0, 0)
+	r := p.AddRange(Branch{}, 0, 0)
 	for o := range storage.Offset(2 * keys) {
 		r.Scan(fmt.Append(nil, o%keys), o)
 	}
@@ -32,7 +32,7 @@ func TestDistinctKeysNeverSupersedeEachOther(t *testing.T) {
 
 func TestErasureSparesAKeyWithTheSamePosition(t *testing.T) {
 	inv.Covers(t, "INV-K3")
-	r, erased := newPass(0).AddRange(0, 0), DigestOf([]byte("a"))
+	r, erased := newPass(0).AddRange(Branch{}, 0, 0), DigestOf([]byte("a"))
 	erased.Position = storage.PositionOfKey([]byte("b"))
 	if r.Erase(erased, 5); r.Judge(&batch.Record{Key: []byte("b")}, 0) != Keep {
 		t.Fatal("another key is erased")
@@ -42,10 +42,10 @@ func TestErasureSparesAKeyWithTheSamePosition(t *testing.T) {
 // A loss of unknown size skips 2^40 offsets.
 func TestScanStopsBeforeItsNumbersOverflow(t *testing.T) {
 	p, rec := newPass(10), &batch.Record{Key: []byte{}}
-	parent := p.AddRange(0, 0)
+	parent := p.AddRange(Branch{}, 0, 0)
 	parent.Scan(rec.Key, 0)
 	parent.SkipTo(1 << 40)
-	child := p.AddRange(0, 0)
+	child := p.AddRange(Branch{}, 0, 0)
 	child.Scan(rec.Key, 3)
 	child.Scan(rec.Key, 1<<40)
 	got := []Verdict{parent.Judge(rec, 0), child.Judge(rec, 3), child.Judge(rec, 1<<40)}
@@ -57,7 +57,7 @@ func TestScanStopsBeforeItsNumbersOverflow(t *testing.T) {
 func TestWriterKeepsLossesAndSplitsLongSpans(t *testing.T) {
 	var file bytes.Buffer
 	header := segment.Header{Topic: "t"}
-	w, err := NewWriter(&file, header, newPass(0).AddRange(0, 0))
+	w, err := NewWriter(&file, header, newPass(0).AddRange(Branch{}, 0, 0))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -18,16 +18,18 @@ const (
 // MapBytes returns the memory that a Pass needs for a number of keys.
 func MapBytes(keys uint64) uint64 { return (keys/7 + 1) * 8 * slotBytes }
 
-// keyMap is a hash table with linear probing, which is at most seven eighths full.
+// keyMap is a hash table with linear probing, which is at most seven eighths full. A key can have
+// several numbers.
 type keyMap struct {
 	slots  []byte
 	used   int
 	salted []byte // the salt, followed by the last key
 }
 
-// put sets a key's number, which must not be 0. It reports false if there is no room.
-func (m *keyMap) put(key []byte, n uint32) bool {
-	slot, sum := m.findSlot(key)
+// put gives a key a number, which must not be 0, in place of the first that it replaces. It reports
+// false if there is no room.
+func (m *keyMap) put(key []byte, n uint32, replaces func(uint32) bool) bool {
+	slot, sum := m.findSlot(key, replaces)
 	if numberIn(slot) == 0 {
 		if m.used == len(m.slots)/slotBytes/8*7 {
 			return false
@@ -39,16 +41,16 @@ func (m *keyMap) put(key []byte, n uint32) bool {
 	return true
 }
 
-// get returns a key's number, or 0.
-func (m *keyMap) get(key []byte) uint32 {
+// contains reports whether a key has a number that matches.
+func (m *keyMap) contains(key []byte, matches func(uint32) bool) bool {
 	if m.used == 0 {
-		return 0
+		return false
 	}
-	slot, _ := m.findSlot(key)
-	return numberIn(slot)
+	slot, _ := m.findSlot(key, matches)
+	return numberIn(slot) != 0
 }
 
-func (m *keyMap) findSlot(key []byte) ([]byte, [sumBytes]byte) {
+func (m *keyMap) findSlot(key []byte, matches func(uint32) bool) ([]byte, [sumBytes]byte) {
 	m.salted = append(m.salted[:saltBytes], key...)
 	whole := sha256.Sum256(m.salted)
 	sum, count := [sumBytes]byte(whole[:]), uint64(len(m.slots)/slotBytes)
@@ -56,7 +58,8 @@ func (m *keyMap) findSlot(key []byte) ([]byte, [sumBytes]byte) {
 		if i == count {
 			i = 0
 		}
-		if slot := m.slots[i*slotBytes:][:slotBytes]; numberIn(slot) == 0 || [sumBytes]byte(slot) == sum {
+		slot := m.slots[i*slotBytes:][:slotBytes]
+		if n := numberIn(slot); n == 0 || [sumBytes]byte(slot) == sum && matches(n) {
 			return slot, sum
 		}
 	}

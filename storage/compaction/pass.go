@@ -2,21 +2,23 @@ package compaction
 
 import (
 	"math"
+	"slices"
+	"sort"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
 )
 
 // Pass decides which records one pass keeps. The caller adds the ranges with ancestors first, and
-// scans each before adding the next. The ranges that hold a key descend from one another, so that
-// is also the order of the key's records. A Pass is not safe for concurrent use.
+// scans each before adding the next. A record supersedes only those of its own range and of that
+// range's ancestors. A Pass is not safe for concurrent use.
 type Pass struct {
 	newest  keyMap // the numbers ascend with the ranges and their offsets
 	highest uint64 // of those numbers
-	ranges  int
+	ranges  []*RangePass
 	full    bool
 
-	erased    map[KeyDigest]marker
+	erased    map[KeyDigest][]marker
 	positions map[storage.Position]bool // of the erased keys; saves most digests
 }
 
@@ -30,17 +32,32 @@ type marker struct {
 func NewPass(memory []byte, salt [saltBytes]byte) *Pass {
 	return &Pass{
 		newest: keyMap{slots: memory, salted: salt[:]},
-		erased: map[KeyDigest]marker{}, positions: map[storage.Position]bool{},
+		erased: map[KeyDigest][]marker{}, positions: map[storage.Position]bool{},
 	}
 }
 
 // Full reports whether the pass can scan no more records.
 func (p *Pass) Full() bool { return p.full }
 
+// Branch locates a range among the others that hold one of its keys. Elastic ones all descend from
+// one another, but each partition can have its own records of the key.
+type Branch struct {
+	Slice storage.Slice
+	// Conversions counts the changes between pinned and elastic ranges up to this one.
+	Conversions int
+}
+
+// isRelated reports whether two ranges that hold the same key are one, or one descends from the
+// other. A conversion passes through a single range, and merged pinned ranges never split.
+func (b Branch) isRelated(other Branch) bool {
+	return b.Conversions != other.Conversions || b.Slice.Overlaps(other.Slice)
+}
+
 // RangePass is the part of a Pass for one range.
 type RangePass struct {
 	pass        *Pass
 	index       int
+	branch      Branch
 	firstNumber uint64 // of the offset from
 	from, to    storage.Offset
 	purgeBefore storage.Offset
@@ -48,11 +65,20 @@ type RangePass struct {
 
 // AddRange adds a range whose scan begins at an offset. The caller may scan it only if all of its
 // ancestors are clean or scanned to their ends. Tombstones below purgeBefore are removed.
-func (p *Pass) AddRange(from, purgeBefore storage.Offset) *RangePass {
-	p.ranges++
-	return &RangePass{
-		pass: p, index: p.ranges, firstNumber: p.highest + 1, from: from, to: from, purgeBefore: purgeBefore,
+func (p *Pass) AddRange(branch Branch, from, purgeBefore storage.Offset) *RangePass {
+	r := &RangePass{
+		pass: p, index: len(p.ranges), branch: branch, firstNumber: p.highest + 1, from: from, to: from,
+		purgeBefore: purgeBefore,
 	}
+	p.ranges = append(p.ranges, r)
+	return r
+}
+
+// isRelatedTo reports whether the scanned record with a number is in a related range.
+func (r *RangePass) isRelatedTo(n uint32) bool {
+	all := r.pass.ranges
+	after := sort.Search(len(all), func(i int) bool { return all[i].firstNumber > uint64(n) })
+	return r.branch.isRelated(all[after-1].branch)
 }
 
 func (r *RangePass) numberOf(o storage.Offset) uint64 { return r.firstNumber + uint64(o-r.from) }
@@ -64,7 +90,7 @@ func (r *RangePass) Scan(key []byte, o storage.Offset) {
 		return
 	}
 	r.to = o
-	if n := r.numberOf(o); key != nil && (n > math.MaxUint32 || !p.newest.put(key, uint32(n))) {
+	if n := r.numberOf(o); key != nil && (n > math.MaxUint32 || !p.newest.put(key, uint32(n), r.isRelatedTo)) {
 		p.full = true
 		return
 	}
@@ -85,13 +111,11 @@ func (r *RangePass) Scanned() storage.Offset { return r.to }
 
 // Erase removes the records of a key that precede an offset of the range.
 func (r *RangePass) Erase(key KeyDigest, before storage.Offset) {
-	if old, ok := r.pass.erased[key]; !ok || !r.precedes(before, old) {
-		r.pass.erased[key], r.pass.positions[key.Position] = marker{r, before}, true
-	}
+	r.pass.erased[key], r.pass.positions[key.Position] = append(r.pass.erased[key], marker{r, before}), true
 }
 
 func (r *RangePass) precedes(o storage.Offset, m marker) bool {
-	return r.index < m.in.index || r == m.in && o < m.offset
+	return r.index < m.in.index && r.branch.isRelated(m.in.branch) || r == m.in && o < m.offset
 }
 
 // Verdict says whether a record is kept, or why it is removed.
@@ -117,7 +141,8 @@ func (r *RangePass) Judge(rec *batch.Record, o storage.Offset) Verdict {
 	}
 	// A clean record is older than every scanned one of its key, because the ancestors of its range
 	// are clean as well.
-	if newest := uint64(r.pass.newest.get(rec.Key)); newest > 0 && (o < r.from || r.numberOf(o) < newest) {
+	supersedes := func(n uint32) bool { return (o < r.from || r.numberOf(o) < uint64(n)) && r.isRelatedTo(n) }
+	if r.pass.newest.contains(rec.Key, supersedes) {
 		return Superseded
 	}
 	if rec.Tombstone && o < r.purgeBefore {
@@ -130,6 +155,5 @@ func (r *RangePass) isErased(key []byte, o storage.Offset) bool {
 	if len(r.pass.erased) == 0 || !r.pass.positions[storage.PositionOfKey(key)] {
 		return false
 	}
-	m, ok := r.pass.erased[DigestOf(key)]
-	return ok && r.precedes(o, m)
+	return slices.ContainsFunc(r.pass.erased[DigestOf(key)], func(m marker) bool { return r.precedes(o, m) })
 }

@@ -110,7 +110,8 @@ func DigestOf(key []byte) KeyDigest { return KeyDigest{storage.PositionOfKey(key
 
 // Range is the compaction state of a range.
 type Range struct {
-	// Clean is the offset below which no record has an older one of its key, in any range.
+	// Clean is the offset below which no record has an older one of its key, in this range or an
+	// ancestor.
 	Clean storage.Offset
 	// Wanted is the offset up to which an operator has asked for a pass.
 	Wanted storage.Offset

@@ -36,7 +36,8 @@ func (s *Scanner) MayMatchIn(slice storage.Slice) bool {
 // MayMatch reports whether a batch can hold a match, judging by its header. FirstTime is not the
 // earliest time of a batch, so Until excludes none.
 func (s *Scanner) MayMatch(h *batch.Header) bool {
-	if s.filter.HasKey() && !h.Pinned && (s.key < h.Lowest || s.key > h.Highest) {
+	anyKey := h.Pinned || h.Kind == batch.KindSparse // which may have replaced pinned ones
+	if s.filter.HasKey() && !anyKey && (s.key < h.Lowest || s.key > h.Highest) {
 		return false
 	}
 	if s.filter.HasKey() && h.Version > 1 { // an erase marker counts whatever its time is

@@ -53,9 +53,14 @@ func isAhead(p, at Position, v View) bool {
 
 // Within returns the positions of f whose slices satisfy holds.
 func (f *Frontier) Within(holds func(storage.Slice) bool) Frontier {
+	return f.Select(func(p Position) bool { return holds(p.Slice) })
+}
+
+// Select returns the positions of f that satisfy keep.
+func (f *Frontier) Select(keep func(Position) bool) Frontier {
 	out := Frontier{Topic: f.Topic}
 	for _, p := range f.Positions {
-		if holds(p.Slice) {
+		if keep(p) {
 			out.Positions = append(out.Positions, p)
 		}
 	}

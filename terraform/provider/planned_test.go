@@ -79,6 +79,24 @@ func TestOnlyLoweringRangesMerges(t *testing.T) {
 	wantDepths(t, c, 1, 1)
 }
 
+func TestPartitionsGrowAndConvert(t *testing.T) {
+	w, c := start(t)
+	orders := func(ranges, partitions any) string {
+		return ordersWithRanges(fmt.Sprintf("%v\n  kafka_partitions = %v", ranges, partitions))
+	}
+	w.apply(orders("null", 2))
+	w.apply(orders("null", 3))
+	w.apply(orders("null", "null"))
+	wantDepths(t, c, 1, 2, 2)
+	w.configure(orders("null", 2))
+	w.wants(w.plan(1), "cannot be reduced")
+	w.wants(w.apply(orders(4, 0)), "will become elastic")
+	wantDepths(t, c, 2, 2, 2, 2)
+	w.apply(orders("null", 1))
+	w.plan(0)
+	wantDepths(t, c, 0)
+}
+
 func TestImportMergesNoRanges(t *testing.T) {
 	w, c := start(t, "orders")
 	const block = "import {\n  to = malachi_topic.orders\n  id = \"orders\"\n}\n"

@@ -26,11 +26,13 @@ import (
 
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 type topicModel struct {
 	Name               types.String `tfsdk:"name"`
 	Ranges             types.Int64  `tfsdk:"ranges"`
+	KafkaPartitions    types.Int64  `tfsdk:"kafka_partitions"`
 	Labels             types.Map    `tfsdk:"labels"`
 	DeletionProtection types.Bool   `tfsdk:"deletion_protection"`
 	Policy             types.String `tfsdk:"policy"`
@@ -55,7 +57,7 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 				Required:      true,
 				Validators:    []validator.String{rule(metadata.ValidTopicName)},
 				PlanModifiers: []planmodifier.String{stringplanmodifier.RequiresReplace()},
-				Description: "1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or digit. " +
+				Description: "1 to 249 letters, digits, `.`, `_` or `-`, not starting with `.` or `-`. " +
 					"A change replaces the topic and deletes its records.",
 			},
 			"ranges": schema.Int64Attribute{
@@ -66,6 +68,12 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 					"Defaults to 1. " +
 					"Raising it splits ranges if the topic has fewer. Lowering it merges the topic into that many. " +
 					"Automatic splits are not drift.",
+			},
+			"kafka_partitions": schema.Int64Attribute{
+				Optional: true,
+				Description: "Number of Kafka partitions, 1 to 2048, instead of `ranges`. Raising it converts the topic " +
+					"or adds partitions. 0 makes the topic elastic, which invalidates all Kafka offsets. " +
+					"If it is unset, the partitions are not managed.",
 			},
 			"labels": schema.MapAttribute{
 				Optional:    true,
@@ -107,6 +115,7 @@ func (*topic) ValidateConfig(
 			resp.Diagnostics.AddAttributeError(path.Root("ranges"), errorText(err), "")
 		}
 	}
+	validatePartitions(ctx, req.Config, ranges, &resp.Diagnostics)
 	known := map[string]string{}
 	for key, v := range labels.Elements() {
 		if v.IsNull() {
@@ -151,6 +160,9 @@ func (t *topic) ModifyPlan(ctx context.Context, req resource.ModifyPlanRequest, 
 		} else if !next.Policy.Equal(now.Policy) {
 			t.planBind(ctx, now.Name.ValueString(), next.Policy.ValueString(), &resp.Diagnostics)
 		}
+		if !next.KafkaPartitions.Equal(now.KafkaPartitions) {
+			t.planPartitions(ctx, next, &resp.Diagnostics)
+		}
 		if !next.Ranges.Equal(now.Ranges) {
 			t.planRanges(ctx, now, next, req.Private, &resp.Diagnostics)
 		}
@@ -162,6 +174,9 @@ func (t *topic) planCreate(ctx context.Context, next topicModel, diags *diag.Dia
 		if err := metadata.ValidInitialRanges(int(n.ValueInt64())); err != nil {
 			diags.AddAttributeError(path.Root("ranges"), strings.TrimPrefix(errorText(err), "initial_"), "")
 		}
+	}
+	if next.KafkaPartitions.ValueInt64() > 0 {
+		t.cluster.requireLevel(ctx, partition.Level, diags)
 	}
 	if next.Name.IsUnknown() {
 		return
@@ -285,6 +300,7 @@ func (t *topic) Create(ctx context.Context, req resource.CreateRequest, resp *re
 	call := &v1.CreateTopicRequest{
 		Name: m.Name.ValueString(), InitialRanges: int32(m.Ranges.ValueInt64()), Labels: labels,
 		DeletionProtection: m.DeletionProtection.ValueBool(), Policy: m.Policy.ValueString(), Nonce: rand.Text(),
+		KafkaPartitions: int32(m.KafkaPartitions.ValueInt64()),
 	}
 	made, err := callWithRetry(ctx, t.cluster, callTimeout, "create topic",
 		func(ctx context.Context) (*v1.CreateTopicResponse, error) {
@@ -308,6 +324,9 @@ func (m *topicModel) setFromTopic(t *v1.Topic) {
 	m.DeletionProtection, m.Policy = types.BoolValue(t.GetDeletionProtection()), types.StringValue(t.GetPolicy())
 	m.UID, m.CreateTime = types.StringValue(t.GetUid()),
 		types.StringValue(t.GetCreateTime().AsTime().Format(time.RFC3339Nano))
+	if !m.KafkaPartitions.IsNull() {
+		m.KafkaPartitions = types.Int64Value(int64(t.GetKafkaPartitions()))
+	}
 	if m.Ranges.IsNull() || m.Ranges.IsUnknown() {
 		m.Ranges = rangesOf(t)
 	}
@@ -389,6 +408,12 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 	if merge {
 		call.Ranges, most = new(int32(next.Ranges.ValueInt64())), longCall
 	}
+	if n := next.KafkaPartitions; !n.IsNull() && !n.Equal(now.KafkaPartitions) {
+		call.KafkaPartitions, most = new(int32(n.ValueInt64())), longCall
+		if n.ValueInt64() == 0 && found.GetTopic().GetKafkaPartitions() > 0 { // that leaves one range
+			call.Ranges = new(int32(next.Ranges.ValueInt64()))
+		}
+	}
 	if proto.Size(call) > 0 {
 		call.Name = now.Name.ValueString()
 		_, err = callWithRetry(ctx, t.cluster, most, "update topic",
@@ -396,7 +421,7 @@ func (t *topic) update(ctx context.Context, now, next topicModel, merge bool) er
 				return t.cluster.Admin().UpdateTopic(ctx, call)
 			})
 	}
-	if err != nil || merge || next.Ranges.Equal(now.Ranges) {
+	if err != nil || call.Ranges != nil || next.Ranges.Equal(now.Ranges) {
 		return err
 	}
 	return t.growTopic(ctx, found, int(next.Ranges.ValueInt64()))

@@ -43,6 +43,9 @@ func (t *Topic) Check() error {
 		if err := r.check(); err != nil {
 			return err
 		}
+		if !t.Partitions.Allows(r.Partition, r.Slice, r.State.Closed()) {
+			return invalid("range %s does not fit the partitions of the topic", r.ID)
+		}
 		segments += len(r.Segments)
 	}
 	if segments > MaxSegments {

@@ -15,19 +15,21 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/page"
 )
 
 const (
-	magic            = 0x31464e414d434c4d // "MLCMANF1"
-	formatVersion    = 1
-	foldedVersion    = 2 // of a topic with folded entries
-	compactedVersion = 3 // of a topic with compaction state
-	kindTopic        = 1
-	kindCluster      = 2
-	kindGroups       = 3
-	headBytes        = 16
-	groupsVersion    = 1
+	magic              = 0x31464e414d434c4d // "MLCMANF1"
+	formatVersion      = 1
+	foldedVersion      = 2 // of a topic with folded entries
+	compactedVersion   = 3 // of a topic with compaction state
+	partitionedVersion = 4 // of a topic that is or was partitioned
+	kindTopic          = 1
+	kindCluster        = 2
+	kindGroups         = 3
+	headBytes          = 16
+	groupsVersion      = 1
 	// maxMessages bounds what a body may hold: an empty message takes two bytes there and a hundred
 	// in memory.
 	maxMessages = 1 << 20
@@ -124,7 +126,7 @@ func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	le := binary.LittleEndian
 	n, newest := len(b), uint16(formatVersion)
 	if kind == kindTopic {
-		newest = compactedVersion
+		newest = partitionedVersion
 	}
 	switch {
 	case n < headBytes+4 || n > MaxBytes || le.Uint64(b) != magic || le.Uint32(b[12:]) != uint32(n):
@@ -213,7 +215,8 @@ func topicToProto(t *Topic) (*intrav1.TopicManifest, error) {
 	p := &intrav1.TopicManifest{ClusterId: t.Cluster[:], Uid: t.UID[:], Name: t.Name, MetaVersion: t.MetaVersion,
 		State: intrav1.ManifestTopicState(t.State), CreateTime: int64(t.CreateTime),
 		DeletionProtection: t.DeletionProtection,
-		InitialRanges:      uint32(t.InitialRanges), Policy: t.Policy, Compaction: t.Compaction.ToProto()}
+		InitialRanges:      uint32(t.InitialRanges), Policy: t.Policy, Compaction: t.Compaction.ToProto(),
+		Partitions: t.Partitions.ToProto()}
 	for _, k := range slices.Sorted(maps.Keys(t.Labels)) {
 		p.Labels = append(p.Labels, &intrav1.Label{Key: k, Value: t.Labels[k]})
 	}
@@ -246,6 +249,7 @@ func rangeToProto(r *Range, buckets *interner[string], origins *interner[Origin]
 		Timeline: uint64(r.ID.Timeline), Seq: r.ID.Seq, SlicePrefix: r.Slice.Prefix, SliceDepth: uint32(r.Slice.Depth),
 		State: intrav1.ManifestRangeState(r.State), Start: uint64(r.Start), SealedEnd: uint64(r.SealedEnd),
 		NextSegment: r.NextSegment, Restored: r.Restored, Compaction: r.Compaction.ToProto(),
+		Partition: r.Partition.ToProto(),
 	}
 	for _, pa := range r.Parents {
 		p.Parents = append(p.Parents, &intrav1.ManifestParent{Timeline: uint64(pa.Range.Timeline), Seq: pa.Range.Seq,
@@ -333,6 +337,7 @@ func topicFromProto(p *intrav1.TopicManifest) (*Topic, error) {
 		InitialRanges:      int(min(p.InitialRanges, 1<<20)),
 		Policy:             p.Policy,
 		Compaction:         compaction.TopicFromProto(p.Compaction),
+		Partitions:         partition.TopicFromProto(p.Partitions),
 	}
 	for i, l := range p.Labels {
 		if t.Labels == nil {
@@ -391,6 +396,7 @@ func (d *decoder) rangeOf(p *intrav1.ManifestRange, topic storage.TopicUID) Rang
 		NextSegment: p.NextSegment,
 		Restored:    p.Restored,
 		Compaction:  compaction.RangeFromProto(p.Compaction),
+		Partition:   partition.RangeFromProto(p.Partition),
 	}
 	for _, pa := range p.Parents {
 		r.Parents = append(r.Parents, Parent{

@@ -14,6 +14,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering"
 	"github.com/malachilog/malachi/tiering/page"
 )
@@ -60,6 +61,7 @@ type Topic struct {
 	Ranges             []Range // by (timeline, seq), stubs included
 	Groups             []Group // by name
 	Compaction         compaction.Topic
+	Partitions         partition.Topic
 }
 
 // RangeState is a range's lifecycle state.
@@ -110,6 +112,7 @@ type Range struct {
 	NextSegment uint32
 	Restored    bool // sealed by a restore; data past SealedEnd is lost
 	Compaction  compaction.Range
+	Partition   partition.Range
 	// Segments is ordered by seq. Those entirely below Start are deleted. Only the last can be
 	// open.
 	Segments []Segment
@@ -239,6 +242,9 @@ func (t *Topic) PageKey(r storage.RangeID, f *Folded) string {
 // formatVersion returns the lowest file version that can hold t. It depends only on the content, so
 // that every writer of a snapshot produces the same file.
 func (t *Topic) formatVersion() uint16 {
+	if t.Partitions.Epoch > 0 {
+		return partitionedVersion
+	}
 	if t.Compaction.Attempt > 0 {
 		return compactedVersion
 	}

@@ -21,6 +21,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // freeze writes fixtures that do not exist yet. One that exists is never written again: it is what
@@ -230,6 +231,26 @@ func TestFrozenCompaction(t *testing.T) {
 	}
 }
 
+func TestPartitionedTopicIsFrozen(t *testing.T) {
+	want := sampleTopic()
+	want.Groups, want.Ranges, want.Partitions = nil, nil, partition.Topic{Count: 3, Epoch: 2, Floor: 70}
+	for i := range int32(3) {
+		want.Ranges = append(want.Ranges, Range{
+			ID: rid(0, uint32(i)), Slice: partition.SliceOf(i, 3), State: RangeActive,
+			Partition: partition.Range{Pinned: true, Number: i, Base: 90},
+		})
+	}
+	file := frozen(t, "topic-v4", want)
+	if got, err := DecodeTopic(file); err != nil || !cmp.Equal(want, got) || !bytes.Equal(file, encode(t, got)) {
+		t.Fatalf("%v, %s", err, cmp.Diff(want, got))
+	}
+	for _, want.Partitions.Count = range []int{2, 4} {
+		if want.Check() == nil {
+			t.Errorf("three ranges pass for %d partitions", want.Partitions.Count)
+		}
+	}
+}
+
 func TestDecodeDetectsEveryBitFlip(t *testing.T) {
 	file := encode(t, sampleTopic())
 	for i := range file {
@@ -272,7 +293,7 @@ func TestNewerIsRefused(t *testing.T) {
 	if _, err := DecodeTopic(resealed(1, body)); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := DecodeTopic(resealed(compactedVersion+1, body)); !errors.Is(err, storage.ErrNewerFormat) {
+	if _, err := DecodeTopic(resealed(partitionedVersion+1, body)); !errors.Is(err, storage.ErrNewerFormat) {
 		t.Errorf("a newer file: %v", err)
 	}
 	none := sampleTopic()

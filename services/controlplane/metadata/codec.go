@@ -29,6 +29,7 @@ func Encode(cmd Command) ([]byte, error) {
 			Uid:                c.UID[:],
 			Name:               c.Name,
 			InitialRanges:      uint32(c.InitialRanges),
+			Partitions:         uint32(c.Partitions),
 			Labels:             labelsToProto(c.Labels),
 			DeletionProtection: c.DeletionProtection,
 			Time:               int64(c.Time),
@@ -138,7 +139,7 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 	case *intrav1.MetadataCommand_CreateTopic:
 		c := b.CreateTopic
 		cmd = &CreateTopic{Nonce: Nonce(d.id(c.Nonce)), UID: storage.TopicUID(d.id(c.Uid)), Name: c.Name,
-			InitialRanges: int(c.InitialRanges), Labels: d.decodeLabels(c.Labels),
+			InitialRanges: int(c.InitialRanges), Partitions: int(c.Partitions), Labels: d.decodeLabels(c.Labels),
 			DeletionProtection: c.DeletionProtection,
 			Time:               storage.Time(c.Time), Policy: c.Policy}
 	case *intrav1.MetadataCommand_UpdateTopic:

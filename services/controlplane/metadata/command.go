@@ -34,6 +34,7 @@ type CreateTopic struct {
 	UID                storage.TopicUID
 	Name               string
 	InitialRanges      int
+	Partitions         int // if not 0, the topic has that many partitions instead
 	Labels             map[string]string
 	DeletionProtection bool
 	Policy             string // empty means "default"

@@ -119,7 +119,7 @@ func (r *Range) FirstDirty() storage.Offset { return max(r.Compaction.Clean, r.S
 func (c RequestErasure) applyTo(t *Topic, now storage.Time) Result {
 	id, all := c.Range(t.UID), t.Compaction.Erasures
 	switch r := t.Range(id); {
-	case r == nil || !r.Slice.Holds(c.Key.Position):
+	case r == nil || !r.KeySlice().Holds(c.Key.Position):
 		return reject(OutcomeInvalid, "the key is not in this range")
 	case t.FindErasure(id, c.Marker) != nil:
 		return Result{Outcome: OutcomeOK, Already: true}

@@ -213,7 +213,7 @@ func goldenLogs() map[string][]Command {
 		"level1-restored": goldenRestoredCommands(), "level1-times": goldenTimesCommands(),
 		"level1-places": goldenPlacesCommands(), "level3-ranges": goldenRangesCommands(),
 		"level3-groups": goldenGroupsCommands(), "level4-expiry": goldenExpiryCommands(),
-		"level8-crashes": goldenCrashCommands(),
+		"level8-crashes": goldenCrashCommands(), "level14-partitions": goldenPartitionCommands(),
 	}
 }
 

@@ -12,7 +12,7 @@ import (
 // restarts the import. A UID of an existing or deleted topic is rejected.
 type ImportTopic struct {
 	// Only UID, Name, Nonce, CreateTime, Labels, DeletionProtection, InitialRanges, Policy,
-	// Compaction and RestoreTime are used.
+	// Compaction, Partitions and RestoreTime are used.
 	Topic  *Topic
 	Ranges []*Range
 }
@@ -89,6 +89,7 @@ func (s *state) importTopic(c *ImportTopic) Result {
 		InitialRanges:      t.InitialRanges,
 		Policy:             t.Policy,
 		Compaction:         t.Compaction,
+		Partitions:         t.Partitions,
 		MetaVersion:        1,
 		State:              TopicImporting,
 		ranges:             c.Ranges,

@@ -3,9 +3,11 @@ package metadata
 import (
 	"fmt"
 	"slices"
+	"strings"
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // AdoptLevel switches a vnode to the rules of the cluster's feature level, which the root group
@@ -21,6 +23,9 @@ const LevelAdopt storage.Level = 2
 // Fields and values added later require their own level, because an older version would ignore or
 // reject them.
 func LevelOf(cmd Command) storage.Level {
+	if needsPartitionLevel(cmd) {
+		return partition.Level
+	}
 	switch c := cmd.(type) {
 	case *InitVnode, *CreateTopic, *UpdateTopic, *DeleteTopic, *ForgetTopic, *OpenSegment,
 		*UpdateReplicas, *ResolveSegment, *RaiseAttempt, *MarkTiered,
@@ -65,6 +70,25 @@ func LevelOf(cmd Command) storage.Level {
 		return max(c.Level, LevelAdopt)
 	}
 	panic(fmt.Sprintf("metadata: no level of %T", cmd))
+}
+
+// needsPartitionLevel reports whether a command has partitions, or a new name that starts with _.
+func needsPartitionLevel(cmd Command) bool {
+	switch c := cmd.(type) {
+	case *CreateTopic:
+		return c.Partitions > 0 || strings.HasPrefix(c.Name, "_")
+	case *ImportTopic:
+		return c.Topic != nil && c.Topic.needsPartitionLevel()
+	case *ReplaceRanges:
+		return c.Partitions != nil
+	case *ChangeGroups:
+		return slices.ContainsFunc(c.Changes, func(g GroupChange) bool { return strings.HasPrefix(g.Group, "_") })
+	}
+	return false
+}
+
+func (t *Topic) needsPartitionLevel() bool {
+	return t.Partitions.Epoch > 0 || strings.HasPrefix(t.Name, "_")
 }
 
 func (s *state) adoptLevel(c *AdoptLevel) Result {

@@ -10,6 +10,7 @@ import (
 	"github.com/google/btree"
 
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // MaxTopics bounds the topics of one vnode, deleting ones included.
@@ -153,9 +154,15 @@ func (m *Machine) Apply(entry []byte) (Result, error) {
 	if cmd == nil {
 		return Result{Outcome: OutcomeInvalid, Detail: "malformed command", RingVersion: m.st.ringVersion}, nil
 	}
+	before := m.st.level
+	if level >= partition.Level && needsPartitionLevel(cmd) { // the vnode may not have adopted the level yet
+		m.st.level = max(m.st.level, partition.Level)
+	}
 	r := m.st.apply(cmd)
 	if r.Outcome == OutcomeOK && !r.Already {
 		m.st.level = max(m.st.level, level)
+	} else {
+		m.st.level = before
 	}
 	r.RingVersion = m.st.ringVersion
 	return r, nil

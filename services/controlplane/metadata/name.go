@@ -29,7 +29,11 @@ func (r *rules) validBinding(policy string) error {
 }
 
 func (r *rules) validName(of, name string) error {
-	const allowed = "name has 1 to 249 characters of A-Z a-z 0-9 . _ - and begins with a letter or digit"
+	allowed := "name has 1 to 249 characters of A-Z a-z 0-9 . _ - and begins with a letter or digit"
+	underscore := r.leadingUnderscore && of != "policy"
+	if underscore {
+		allowed += ", or with _"
+	}
 	switch {
 	case name == "":
 		return fmt.Errorf("the %s name is empty: a %s %s: %w", of, of, allowed, storage.ErrInvalid)
@@ -39,7 +43,7 @@ func (r *rules) validName(of, name string) error {
 	}
 	for i := range len(name) {
 		c := name[i]
-		alnum := c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9'
+		alnum := c >= 'a' && c <= 'z' || c >= 'A' && c <= 'Z' || c >= '0' && c <= '9' || c == '_' && underscore
 		if !alnum && (i == 0 || c != '.' && c != '_' && c != '-') {
 			return fmt.Errorf("%s name %.40q, character %d: a %s %s: %w",
 				of, name, i+1, of, allowed, storage.ErrInvalid)

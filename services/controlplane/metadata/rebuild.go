@@ -8,6 +8,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // LevelSealing is the level from which a snapshot may hold sealing ranges.
@@ -77,6 +78,9 @@ func (b *Rebuild) Put(t *Topic) {
 	}
 	if slices.ContainsFunc(t.owners, func(r *Range) bool { return r.State == RangeSealing }) {
 		b.st.level = max(b.st.level, LevelSealing)
+	}
+	if t.needsPartitionLevel() {
+		b.st.level = max(b.st.level, partition.Level)
 	}
 	if t.Compaction.Attempt > 0 {
 		b.st.level = max(b.st.level, compaction.Level)
@@ -153,7 +157,10 @@ func (t *Topic) endSealingRange(r *Range, now storage.Time) {
 	r.Children = []storage.RangeID{id}
 	at, _ := t.rangeIndex(id)
 	parents := []Parent{{Range: r.ID, Slice: r.Slice, End: r.SealedEnd}}
-	t.ranges = slices.Insert(t.ranges, at, &Range{ID: id, Slice: r.Slice, State: RangeActive, Parents: parents})
+	t.ranges = slices.Insert(t.ranges, at, &Range{
+		ID: id, Slice: r.Slice, State: RangeActive, Parents: parents,
+		Partition: t.Partitions.Continue(r.Partition, r.SealedEnd),
+	})
 }
 
 // AppendLostTail adds seg to an unpublished range as a sealed segment that has

@@ -15,6 +15,9 @@ type ReplaceRanges struct {
 	Ranges    []storage.RangeID // one or two, by position
 	Seals     []*SealSegment    // for the ranges' open segments, without Next
 	AtMost    uint32            // limit on the resulting active ranges, or 0 for the maximum
+	// Partitions, if set, is the number of partitions afterwards. 1 pins the only range of an
+	// elastic topic, a higher number splits off one partition, and 0 merges or unpins pinned ranges.
+	Partitions *uint32
 }
 
 // LevelReplace is the level that introduced ReplaceRanges.
@@ -39,6 +42,9 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 	}
 	rules := rulesOf(max(s.level, LevelReplace)) // the vnode may not have adopted the level yet
 	into, detail := successorSlices(old)
+	if c.Converts() {
+		into, detail = []storage.Slice{old[0].Slice}, ""
+	}
 	switch ended := slices.ContainsFunc(old, func(r *Range) bool { return r.State == RangeSealed }); {
 	case detail != "":
 		return no(OutcomeInvalid, detail)
@@ -50,6 +56,8 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 		return no(OutcomeConflict, "the range is being sealed after a cluster recovery: retry with its successor")
 	case t.State != TopicActive:
 		return no(OutcomeConflict, "the topic is being deleted")
+	case t.checkPartitioning(c) != "":
+		return no(OutcomeInvalid, t.checkPartitioning(c))
 	case len(t.owners)+len(into)-len(old) > rules.maxActiveRanges:
 		return no(OutcomeLimit, "the topic has reached the limit of active ranges: malachi topic update "+t.Name+
 			" --ranges 1024 merges some")
@@ -78,10 +86,15 @@ func (s *state) replaceRanges(c *ReplaceRanges) Result {
 		at, _ := t.rangeIndex(r.ID)
 		next.ranges[at] = ended
 	}
+	added := make([]*Range, len(into))
 	for k, slice := range into {
 		id := storage.RangeID{Topic: t.UID, Timeline: old[0].ID.Timeline, Seq: seq + 1 + uint32(k)}
 		at, _ := next.rangeIndex(id)
-		next.ranges = slices.Insert(next.ranges, at, &Range{ID: id, Slice: slice, State: RangeActive, Parents: parents})
+		added[k] = &Range{ID: id, Slice: slice, State: RangeActive, Parents: parents}
+		next.ranges = slices.Insert(next.ranges, at, added[k])
+	}
+	if !next.placeSuccessors(c, added) {
+		return no(OutcomeLimit, "the topic has no Kafka offsets left: move its records with malachi copy")
 	}
 	next.owners = ownersOf(next.ranges)
 	s.put(&next)
@@ -173,7 +186,12 @@ func withChildren(ranges []*Range) {
 }
 
 func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
-	p := &intrav1.ReplaceRanges{TopicName: c.TopicName, TopicUid: c.Topic[:], AtMost: c.AtMost}
+	p := &intrav1.ReplaceRanges{
+		TopicName:  c.TopicName,
+		TopicUid:   c.Topic[:],
+		AtMost:     c.AtMost,
+		Partitions: c.Partitions,
+	}
 	for _, id := range c.Ranges {
 		p.Ranges = append(p.Ranges, rangeKey(id))
 	}
@@ -184,7 +202,9 @@ func replaceToProto(c *ReplaceRanges) *intrav1.ReplaceRanges {
 }
 
 func (d *decoder) decodeReplace(p *intrav1.ReplaceRanges) *ReplaceRanges {
-	c := &ReplaceRanges{TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost}
+	c := &ReplaceRanges{
+		TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), AtMost: p.AtMost, Partitions: p.Partitions,
+	}
 	for _, id := range p.Ranges {
 		c.Ranges = append(c.Ranges, d.rangeID(id))
 	}

@@ -7,11 +7,12 @@ import (
 // rules holds the limits that commands are checked against. They depend on the feature level, not
 // on the binary, so that replicas on different versions cannot diverge.
 type rules struct {
-	maxName          int // of topics and policies
-	maxInitialRanges int
-	maxLabels        int
-	maxLabelKey      int
-	maxLabelValue    int
+	maxName           int  // of topics and policies
+	leadingUnderscore bool // in the names of topics and groups
+	maxInitialRanges  int
+	maxLabels         int
+	maxLabelKey       int
+	maxLabelValue     int
 
 	maxTopics        int
 	maxActiveRanges  int // that own a part of the keyspace
@@ -37,7 +38,7 @@ type rules struct {
 // constants match the newest level.
 var byLevel = []rules{
 	levelOne(), levelTwo(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
-	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
+	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelFourteen(),
 }
 
 func levelOne() rules {
@@ -72,6 +73,12 @@ func levelThree() rules {
 	r.maxActiveRanges = MaxActiveRanges
 	r.maxRanges = MaxRanges
 	r.maxGroups = MaxGroups
+	return r
+}
+
+func levelFourteen() rules {
+	r := levelThree()
+	r.leadingUnderscore = true
 	return r
 }
 

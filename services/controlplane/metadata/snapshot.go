@@ -15,6 +15,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
@@ -127,7 +128,8 @@ func topicToProto(t *Topic) *intrav1.TopicRecord {
 		InitialRanges: uint32(t.InitialRanges),
 		MetaVersion:   t.MetaVersion, State: intrav1.TopicState(t.State), DeleteTime: int64(t.DeleteTime),
 		Ranges: uint32(len(t.ranges)), CreatedWith: t.createdWith, Policy: t.Policy, RestoreTime: int64(t.RestoreTime),
-		CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto()}
+		CorrectedUntil: int64(t.CorrectedUntil), Compaction: t.Compaction.ToProto(),
+		Partitions: t.Partitions.ToProto()}
 	if !t.DeleteNonce.IsZero() {
 		p.DeleteNonce = t.DeleteNonce[:]
 	}
@@ -143,7 +145,7 @@ func rangeToProto(r *Range) *intrav1.RangeRecord {
 		Start:     uint64(r.Start),
 		SealedEnd: uint64(r.SealedEnd), Segments: uint32(r.Len()), Restored: r.Restored,
 		NextTimeline: uint64(r.NextTimeline), Keys: keyRunsToProto(r.Keys), Compaction: r.Compaction.ToProto(),
-		Retired: r.Retired.ToProto()}
+		Retired: r.Retired.ToProto(), Partition: r.Partition.ToProto()}
 	for _, pa := range r.Parents {
 		p.Parents = append(p.Parents, &intrav1.RangeParent{Range: rangeKey(pa.Range), SlicePrefix: pa.Slice.Prefix,
 			SliceDepth: uint32(pa.Slice.Depth), End: uint64(pa.End)})
@@ -425,6 +427,7 @@ func (d *decoder) decodeTopic(p *intrav1.TopicRecord) *Topic {
 		RestoreTime:        storage.Time(p.RestoreTime),
 		CorrectedUntil:     storage.Time(p.CorrectedUntil),
 		Compaction:         compaction.TopicFromProto(p.Compaction),
+		Partitions:         partition.TopicFromProto(p.Partitions),
 	}
 	if len(p.DeleteNonce) > 0 {
 		t.DeleteNonce = Nonce(d.id(p.DeleteNonce))
@@ -443,7 +446,7 @@ func (d *decoder) decodeRange(p *intrav1.RangeRecord, topic storage.TopicUID) *R
 	r := &Range{ID: storage.RangeID{Topic: topic, Timeline: storage.Timeline(p.Timeline), Seq: p.Seq},
 		Slice: storage.Slice{Prefix: p.SlicePrefix, Depth: uint8(min(p.SliceDepth, 255))}, State: RangeState(p.State),
 		Start: storage.Offset(p.Start), SealedEnd: storage.End(p.SealedEnd), NextSegment: p.NextSegment,
-		Restored:     p.Restored,
+		Restored: p.Restored, Partition: partition.RangeFromProto(p.Partition),
 		NextTimeline: storage.Timeline(p.NextTimeline), Keys: decodeKeyRuns(p.Keys),
 		Compaction: compaction.RangeFromProto(p.Compaction), Retired: compaction.RetiredFromProto(p.Retired)}
 	for _, pa := range p.Parents {

@@ -6,6 +6,7 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Nonce is a random 128-bit request ID that stays the same across retries.
@@ -342,6 +343,8 @@ type Range struct {
 	// Compaction is the progress of compaction, and Retired says when it replaced which objects.
 	Compaction compaction.Range
 	Retired    compaction.Retired
+	// Partition is its place in a Kafka partition.
+	Partition partition.Range
 }
 
 // Len returns the number of entries, including open and abandoned segments.
@@ -419,6 +422,7 @@ type Topic struct {
 	DeleteNonce        Nonce
 	DeleteTime         storage.Time
 	Compaction         compaction.Topic
+	Partitions         partition.Topic
 
 	createdWith uint64 // hash of the settings at creation
 	segments    int

@@ -26,6 +26,9 @@ func (s *state) createTopic(c *CreateTopic) Result {
 	if err := s.rules().validInitialRanges(c.InitialRanges); err != nil {
 		return reject(OutcomeInvalid, err.Error())
 	}
+	if err := ValidPartitions(int64(c.Partitions)); err != nil {
+		return reject(OutcomeInvalid, err.Error())
+	}
 	if err := s.rules().validLabels(c.Labels); err != nil {
 		return reject(OutcomeInvalid, err.Error())
 	}
@@ -65,6 +68,9 @@ func (s *state) createTopic(c *CreateTopic) Result {
 		t.ranges[i] = &Range{ID: storage.RangeID{Topic: c.UID, Seq: uint32(i)}, State: RangeActive,
 			Slice: storage.Slice{Prefix: uint32(i), Depth: depth}}
 	}
+	if c.Partitions > 0 {
+		t.createPartitions(c.Partitions)
+	}
 	t.owners = ownersOf(t.ranges)
 	s.put(t)
 	s.nonces.ReplaceOrInsert(nonceEntry{name: c.Name, nonce: c.Nonce, uid: c.UID})
@@ -78,7 +84,7 @@ func settingsHash(c *CreateTopic) uint64 {
 	num := func(n int) {
 		_, _ = h.Write([]byte{byte(n), byte(n >> 8), byte(n >> 16), byte(n >> 24)})
 	}
-	num(c.InitialRanges)
+	num(c.InitialRanges | c.Partitions<<16)
 	if c.DeletionProtection {
 		num(1)
 	} else {

@@ -61,8 +61,10 @@ type Peer = intrav1connect.CompactionServiceHandler
 
 // Appender appends the records that only brokers may write.
 type Appender interface {
-	// AppendMarker appends a key's erase marker, and returns its location.
-	AppendMarker(ctx context.Context, t *metadata.Topic, key []byte) (storage.RangeID, storage.Offset, error)
+	// AppendMarker appends a key's erase marker to a range or a successor, and returns its location.
+	AppendMarker(
+		ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte,
+	) (storage.RangeID, storage.Offset, error)
 	// Checkpoint makes a range's primary write its producer table to the open segment.
 	Checkpoint(context.Context, *metadata.Topic, *metadata.Range) error
 }

@@ -30,17 +30,36 @@ func (s *Service) CheckErasable(ctx context.Context, name string, uid storage.To
 	case t.DeletionProtection:
 		return nil, fmt.Errorf("topic %s is protected: to erase a key, "+
 			"run `malachi topic update %s --deletion-protection=false` first: %w", name, name, storage.ErrConflict)
-	case len(t.Compaction.Incomplete()) >= compaction.MaxErasures:
+	case len(t.Compaction.Incomplete())+len(findHolders(t, nil)) > compaction.MaxErasures:
 		return nil, fmt.Errorf("topic %s has %d incomplete erasures: retry when `malachi topic describe %s` "+
-			"shows fewer: %w", name, compaction.MaxErasures, name, storage.ErrConflict)
+			"shows fewer: %w", name, len(t.Compaction.Incomplete()), name, storage.ErrConflict)
 	}
 	return t, nil
 }
 
+// findHolders returns the active ranges that can hold a key.
+func findHolders(t *metadata.Topic, key []byte) []*metadata.Range {
+	if t.IsPinned() {
+		return t.Owners()
+	}
+	return []*metadata.Range{t.RangeAt(storage.PositionOfKey(key))}
+}
+
 // Erase starts the erasure of all records that a key has now, and returns its ID. t must come from
 // CheckErasable. After an error, the key may be deleted but not erased; repeating the call is safe.
+//
+// A partitioned topic gets one erasure for each partition. The ID is that of the last to complete.
 func (s *Service) Erase(ctx context.Context, t *metadata.Topic, key []byte) (id uint64, err error) {
-	r, marker, err := s.Broker.AppendMarker(ctx, t, key)
+	for _, r := range findHolders(t, key) {
+		if id, err = s.eraseIn(ctx, t, r, key); err != nil {
+			return 0, err
+		}
+	}
+	return id, nil
+}
+
+func (s *Service) eraseIn(ctx context.Context, t *metadata.Topic, in *metadata.Range, key []byte) (uint64, error) {
+	r, marker, err := s.Broker.AppendMarker(ctx, t, in, key)
 	if err != nil {
 		return 0, err
 	}

@@ -105,7 +105,7 @@ func (p *pass) scanRanges(ctx context.Context, rules *compaction.Pass) (map[stor
 	p.totalBytes.Store(p.plan.dirtyBytes + 2*(p.plan.cleanBytes+p.plan.dirtyBytes))
 	work := map[storage.RangeID]*rangeWork{}
 	for _, r := range p.plan.ranges {
-		w := &rangeWork{rangePlan: r, rules: rules.AddRange(r.FirstDirty(), r.purge)}
+		w := &rangeWork{rangePlan: r, rules: rules.AddRange(r.branch, r.FirstDirty(), r.purge)}
 		if work[r.ID] = w; !p.plan.compacts || rules.Full() {
 			continue
 		}

@@ -48,6 +48,7 @@ type plan struct {
 // rangePlan is the part of a plan for one range.
 type rangePlan struct {
 	*metadata.Range
+	branch compaction.Branch
 	wanted storage.Offset // an operator is waiting for the records before it
 	// horizon is the end of the segments that a pass may read and replace. It is 0 unless all
 	// ancestors are whole: sealed, and with the horizon at their end.
@@ -90,10 +91,15 @@ func (p *plan) addRange(r *metadata.Range) {
 	if p.byID[r.ID] != nil {
 		return
 	}
+	branch := compaction.Branch{Slice: r.Slice}
 	for _, from := range r.Parents {
 		p.addRange(p.topic.Range(from.Range))
+		parent := p.byID[from.Range]
+		if branch.Conversions = parent.branch.Conversions; parent.Partition.Pinned != r.Partition.Pinned {
+			branch.Conversions++
+		}
 	}
-	p.byID[r.ID] = &rangePlan{Range: r}
+	p.byID[r.ID] = &rangePlan{Range: r, branch: branch}
 	p.ranges = append(p.ranges, p.byID[r.ID])
 }
 
@@ -207,13 +213,17 @@ func (p *plan) planErasures() {
 			return
 		}
 		p.erasures = append(p.erasures, e)
-		for {
-			r.repair = max(r.repair, end)
-			i := slices.IndexFunc(r.Parents, func(pa metadata.Parent) bool { return pa.Slice.Holds(e.Key.Position) })
-			if i < 0 {
-				break
-			}
-			r, end = p.byID[r.Parents[i].Range], r.Parents[i].End.Next()
+		r.repair = max(r.repair, end)
+		p.repairAncestors(r, e.Key.Position, map[*rangePlan]bool{})
+	}
+}
+
+// repairAncestors marks the ancestors of a range that can hold a key.
+func (p *plan) repairAncestors(r *rangePlan, key storage.Position, seen map[*rangePlan]bool) {
+	for _, from := range r.Parents {
+		if parent := p.byID[from.Range]; !seen[parent] && parent.KeySlice().Holds(key) {
+			seen[parent], parent.repair = true, from.End.Next()
+			p.repairAncestors(parent, key, seen)
 		}
 	}
 }

@@ -68,9 +68,6 @@ func (p *pass) readRecords(
 // records that supersede others.
 func (p *pass) readBatches(ctx context.Context, seg *metadata.Segment, fn func(*batch.Header, []byte) error) error {
 	err := p.scanObject(ctx, seg, func(h *batch.Header, raw []byte) error {
-		if h.Pinned { // its keys can also be in unrelated ranges
-			return fmt.Errorf("the batch at offset %d is pinned: %w", h.Base, storage.ErrNewerFormat)
-		}
 		if err := fn(h, raw); err != nil {
 			return err
 		}

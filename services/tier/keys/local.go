@@ -258,7 +258,7 @@ func (l *localIndex) step(ctx context.Context, id storage.SegmentID, share int) 
 			return false
 		}
 		x.mu.Lock()
-		x.table = keyindex.NewTable(r.Slice, backlog.From)
+		x.table = keyindex.NewTable(r.KeySlice(), backlog.From)
 		x.mu.Unlock()
 	}
 	scanned, err := l.extend(ctx, seg, x, backlog.To, stepBytes)

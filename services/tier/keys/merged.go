@@ -124,7 +124,7 @@ func (s *Service) replaceRuns(
 func (s *Service) buildRun(
 	ctx context.Context, out io.Writer, r *metadata.Range, span keyindex.Span,
 ) (_ keyindex.Run, err error) {
-	table, deadline := keyindex.NewTable(r.Slice, span.From), time.Now().Add(maxBuildTime)
+	table, deadline := keyindex.NewTable(r.KeySlice(), span.From), time.Now().Add(maxBuildTime)
 	rested, unrested := time.Now(), 0
 	for err == nil && table.To < span.To && table.Entries() < tableEntries && time.Now().Before(deadline) {
 		seg := r.SegmentAt(table.To)

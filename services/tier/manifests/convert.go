@@ -20,6 +20,7 @@ func FromTopic(cluster storage.ClusterID, t *metadata.Topic) *manifest.Topic {
 		InitialRanges:      t.InitialRanges,
 		Policy:             t.Policy,
 		Compaction:         t.Compaction,
+		Partitions:         t.Partitions,
 	}
 	if t.State == metadata.TopicDeleting {
 		m.State = manifest.TopicDeleting
@@ -39,6 +40,7 @@ func rangeOf(r *metadata.Range) manifest.Range {
 		NextSegment: r.NextSegment,
 		Restored:    r.Restored,
 		Compaction:  r.Compaction,
+		Partition:   r.Partition,
 	}
 	switch r.State {
 	case metadata.RangeActive:

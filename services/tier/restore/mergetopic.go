@@ -45,6 +45,7 @@ func (m *merger) mergeTopic(own *metadata.Topic, found *backup) (_ *metadata.Top
 		passes := t.Compaction
 		*t = *own
 		t.Compaction = passes
+		t.Partitions = plan.State.Partitions
 		t.Labels = state.Labels
 		t.Policy = state.Policy
 		t.DeletionProtection = state.DeletionProtection

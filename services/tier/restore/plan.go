@@ -8,6 +8,7 @@ import (
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/tier/rebuild"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 	"github.com/malachilog/malachi/tiering/manifest"
 )
 
@@ -102,6 +103,7 @@ func Plan(in Input) (*Topic, error) {
 		}
 	}
 	var next []manifest.Range
+	var extent partition.Extent
 	for i := range m.Ranges {
 		p.from = &m.Ranges[i]
 		r := p.planRange()
@@ -110,6 +112,12 @@ func Plan(in Input) (*Topic, error) {
 			next = append(next, p.successor(&r, len(next)))
 		}
 		state.Ranges = append(state.Ranges, r)
+		extent.Add(r.Partition, r.SealedEnd)
+	}
+	state.Partitions = state.Partitions.AfterRestore(extent)
+	for i, r := range next {
+		parent := state.Range(r.Parents[0].Range)
+		next[i].Partition = state.Partitions.Continue(parent.Partition, parent.SealedEnd)
 	}
 	state.Ranges = append(state.Ranges, next...)
 	slices.SortFunc(state.Ranges, func(a, b manifest.Range) int { return manifest.CompareRanges(a.ID, b.ID) })

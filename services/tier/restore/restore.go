@@ -486,6 +486,7 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 		InitialRanges:      m.InitialRanges,
 		Policy:             m.Policy,
 		Compaction:         m.Compaction,
+		Partitions:         m.Partitions,
 	}
 	if c := &t.Compaction; c.Attempt > 0 {
 		c.Attempt += min(passLeap, math.MaxUint32-c.Attempt)
@@ -502,6 +503,7 @@ func toMetadata(p *Topic) (*metadata.Topic, []*metadata.Range) {
 			NextSegment: r.NextSegment,
 			Restored:    r.Restored,
 			Compaction:  r.Compaction,
+			Partition:   r.Partition,
 		}
 		if r.State.Closed() {
 			out.State = metadata.RangeSealed

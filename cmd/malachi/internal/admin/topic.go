@@ -8,6 +8,7 @@ import (
 	"crypto/rand"
 	"fmt"
 	"maps"
+	"slices"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -62,6 +63,7 @@ func parseLabels(words []string) (map[string]string, error) {
 func newTopicCreate(std terminal.Streams) *cobra.Command {
 	var (
 		ranges      int32
+		partitions  int32
 		labels      []string
 		protect     bool
 		policy      string
@@ -74,6 +76,8 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		Args:    flags.OneArg("topic"),
 	}
 	cmd.Flags().Var(flags.Count(&ranges, 1), "ranges", "initial number of ranges: a power of two, 1 to 256")
+	cmd.Flags().Var(flags.Count(&partitions, 0), "kafka-partitions",
+		"number of partitions for Kafka consumers, 1 to 2048; 0 for an elastic topic")
 	cmd.Flags().StringArrayVar(&labels, "label", nil, "a label, `key=value`; may be repeated")
 	cmd.Flags().BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion")
 	cmd.Flags().StringVar(&policy, "policy", "default", "policy for replication, retention and tiering")
@@ -90,6 +94,7 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		req := &v1.CreateTopicRequest{
 			Name:               args[0],
 			InitialRanges:      ranges,
+			KafkaPartitions:    partitions,
 			Labels:             l,
 			DeletionProtection: protect,
 			Policy:             policy,
@@ -102,11 +107,17 @@ func newTopicCreate(std terminal.Streams) *cobra.Command {
 		}
 		if resp.GetExisted() {
 			terminal.Say(std.Err, "topic %s already exists, and was not changed", args[0])
+		} else if resp.GetTopic().GetKafkaPartitions() < partitions {
+			return errNoPartitions
 		}
 		return terminal.Show(std.Out, out.Value, resp, topicTable(resp.GetTopic()))
 	}
 	return cmd
 }
+
+// errNoPartitions reports a broker that has ignored --kafka-partitions.
+var errNoPartitions = fmt.Errorf("the topic is elastic, because the broker is too old for partitions: "+
+	"upgrade the cluster, and run `malachi topic update TOPIC --kafka-partitions N`: %w", storage.ErrConflict)
 
 // topicTable renders one row per topic.
 func topicTable(topics ...*v1.Topic) func(row func(...any)) {
@@ -147,6 +158,7 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 			topicTableWithVnode(resp)(row)
 			row()
 			rangeTable(resp.GetRanges()...)(row)
+			addPartitionRows(resp, row)
 			_ = addStats(cmd.Context(), s, []*v1.Topic{resp.GetTopic()}) // older brokers have none
 			if stats := resp.GetTopic().GetStats(); stats != nil && stats.UnindexedOffsets != nil {
 				row()
@@ -156,6 +168,25 @@ func newTopicDescribe(std terminal.Streams) *cobra.Command {
 		})
 	}
 	return cmd
+}
+
+// addPartitionRows lists the partitions of a topic, if it has any.
+func addPartitionRows(d *v1.DescribeTopicResponse, row func(...any)) {
+	heads := slices.DeleteFunc(slices.Clone(d.GetRanges()), func(r *v1.Range) bool {
+		return r.KafkaPartition == nil || r.GetState() == v1.Range_SEALED
+	})
+	slices.SortFunc(heads, func(a, b *v1.Range) int { return int(a.GetKafkaPartition() - b.GetKafkaPartition()) })
+	for i, r := range heads {
+		if i == 0 {
+			row()
+			row("KAFKA PARTITION", "RANGE SEQ", "END OFFSET")
+		}
+		end := r.CommittedEnd
+		if end != nil {
+			end = new(*end + uint64(r.GetKafkaBaseOffset()))
+		}
+		row(r.GetKafkaPartition(), r.GetSeq(), end)
+	}
 }
 
 func describeIndexProgress(left, total uint64) string {
@@ -172,6 +203,7 @@ func newTopicUpdate(std terminal.Streams) *cobra.Command {
 		protect       bool
 		expect        uint64
 		ranges        int32
+		partitions    int32
 	)
 	cmd := &cobra.Command{
 		Use:               "update TOPIC",
@@ -181,7 +213,11 @@ func newTopicUpdate(std terminal.Streams) *cobra.Command {
 
 --ranges splits and merges the topic into equal ranges. Producers and consumers
 keep running, and per-key order is preserved. Repeat an interrupted command to
-resume it.`,
+resume it.
+
+--kafka-partitions converts the topic so that Kafka consumers can read it, or
+adds partitions. Its earlier records are in partition 0. 0 makes the topic
+elastic again, which invalidates all Kafka offsets.`,
 		Example: `  malachi topic update orders --ranges 8
   malachi topic update orders --label team=shop --unset-label owner
   malachi topic update orders --deletion-protection=false`,
@@ -189,6 +225,7 @@ resume it.`,
 	}
 	fl := cmd.Flags()
 	fl.Var(flags.Count(&ranges, 0), "ranges", "new number of ranges: a power of two, 1 to 2048")
+	fl.Var(flags.Count(&partitions, 0), "kafka-partitions", "new number of Kafka partitions, 1 to 2048; 0 for none")
 	fl.StringArrayVar(&labels, "label", nil, "set a label, `key=value`; other labels stay; may be repeated")
 	fl.StringArrayVar(&unset, "unset-label", nil, "remove the label with this `key`; may be repeated")
 	fl.BoolVar(&protect, "deletion-protection", false, "protect the topic from deletion; =false removes the protection")
@@ -206,7 +243,11 @@ resume it.`,
 		if fl.Changed("ranges") {
 			req.Ranges = &ranges
 		}
-		if req.Ranges == nil && req.DeletionProtection == nil && len(set) == 0 && len(unset) == 0 {
+		if fl.Changed("kafka-partitions") {
+			req.KafkaPartitions = &partitions
+		}
+		resizes := req.Ranges != nil || req.KafkaPartitions != nil
+		if !resizes && req.DeletionProtection == nil && len(set) == 0 && len(unset) == 0 {
 			return exit.Usage("nothing to change: pass --ranges, --label, --unset-label or --deletion-protection")
 		}
 		s, err := session.Open(cmd, client.Config{})
@@ -220,12 +261,15 @@ resume it.`,
 			}
 		}
 		most := session.CallTimeout
-		if req.Ranges != nil {
+		if resizes {
 			most = session.LongCall
 		}
 		resp, err := session.AskFor(cmd.Context(), s, most, "update topic", api.UpdateTopic, req)
 		if err != nil {
 			return err
+		}
+		if resp.GetTopic().GetKafkaPartitions() < partitions {
+			return errNoPartitions
 		}
 		if req.Ranges != nil {
 			terminal.Say(std.Err, "%s", describeResize(resp))

@@ -263,9 +263,11 @@ type Topic struct {
 	// Number of ranges that currently accept writes.
 	ActiveRanges int32 `protobuf:"varint,9,opt,name=active_ranges,json=activeRanges,proto3" json:"active_ranges,omitempty"`
 	// Set by `malachi topic list`, from GetTopicStats. Brokers leave it unset.
-	Stats         *TopicStats `protobuf:"bytes,10,opt,name=stats,proto3" json:"stats,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Stats *TopicStats `protobuf:"bytes,10,opt,name=stats,proto3" json:"stats,omitempty"`
+	// Number of Kafka partitions; 0 if the topic is elastic.
+	KafkaPartitions int32 `protobuf:"varint,11,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Topic) Reset() {
@@ -368,9 +370,16 @@ func (x *Topic) GetStats() *TopicStats {
 	return nil
 }
 
+func (x *Topic) GetKafkaPartitions() int32 {
+	if x != nil {
+		return x.KafkaPartitions
+	}
+	return 0
+}
+
 type CreateTopicRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// 1 to 249 characters of A-Z a-z 0-9 . _ -, beginning with a letter or digit.
+	// 1 to 249 characters of A-Z a-z 0-9 . _ -, beginning with a letter, a digit or `_`.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// A power of two, 1 to 256; 0 means 1.
 	InitialRanges int32             `protobuf:"varint,2,opt,name=initial_ranges,json=initialRanges,proto3" json:"initial_ranges,omitempty"`
@@ -382,9 +391,12 @@ type CreateTopicRequest struct {
 	// Name of the topic's policy; empty means "default".
 	Policy string `protobuf:"bytes,6,opt,name=policy,proto3" json:"policy,omitempty"`
 	// If the name is taken, return that topic unchanged instead of TOPIC_EXISTS.
-	IfNotExists   bool `protobuf:"varint,7,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	IfNotExists bool `protobuf:"varint,7,opt,name=if_not_exists,json=ifNotExists,proto3" json:"if_not_exists,omitempty"`
+	// 1 to 2048 creates a partitioned topic, which Kafka consumers can read. It excludes
+	// `initial_ranges`, and needs feature level 14.
+	KafkaPartitions int32 `protobuf:"varint,8,opt,name=kafka_partitions,json=kafkaPartitions,proto3" json:"kafka_partitions,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *CreateTopicRequest) Reset() {
@@ -464,6 +476,13 @@ func (x *CreateTopicRequest) GetIfNotExists() bool {
 		return x.IfNotExists
 	}
 	return false
+}
+
+func (x *CreateTopicRequest) GetKafkaPartitions() int32 {
+	if x != nil {
+		return x.KafkaPartitions
+	}
+	return 0
 }
 
 type CreateTopicResponse struct {
@@ -1118,9 +1137,13 @@ type Range struct {
 	// Number of the range in its topic.
 	Seq uint32 `protobuf:"varint,11,opt,name=seq,proto3" json:"seq,omitempty"`
 	// IDs of the ranges that replaced this one, in keyspace order.
-	Children      []string `protobuf:"bytes,12,rep,name=children,proto3" json:"children,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Children []string `protobuf:"bytes,12,rep,name=children,proto3" json:"children,omitempty"`
+	// The Kafka partition that has the range's records; unset if the topic is elastic.
+	KafkaPartition *int32 `protobuf:"varint,13,opt,name=kafka_partition,json=kafkaPartition,proto3,oneof" json:"kafka_partition,omitempty"`
+	// The Kafka offset of the range's offset 0; unset if the topic is elastic.
+	KafkaBaseOffset *int64 `protobuf:"varint,14,opt,name=kafka_base_offset,json=kafkaBaseOffset,proto3,oneof" json:"kafka_base_offset,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Range) Reset() {
@@ -1235,6 +1258,20 @@ func (x *Range) GetChildren() []string {
 		return x.Children
 	}
 	return nil
+}
+
+func (x *Range) GetKafkaPartition() int32 {
+	if x != nil && x.KafkaPartition != nil {
+		return *x.KafkaPartition
+	}
+	return 0
+}
+
+func (x *Range) GetKafkaBaseOffset() int64 {
+	if x != nil && x.KafkaBaseOffset != nil {
+		return *x.KafkaBaseOffset
+	}
+	return 0
 }
 
 type SplitRangeRequest struct {
@@ -1447,9 +1484,12 @@ type UpdateTopicRequest struct {
 	Policy *string `protobuf:"bytes,5,opt,name=policy,proto3,oneof" json:"policy,omitempty"`
 	// Splits and merges the topic into this many equal ranges: a power of two, 1 to 2048. The other
 	// changes are applied first. Repeat an interrupted call to resume it.
-	Ranges        *int32 `protobuf:"varint,6,opt,name=ranges,proto3,oneof" json:"ranges,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Ranges *int32 `protobuf:"varint,6,opt,name=ranges,proto3,oneof" json:"ranges,omitempty"`
+	// 1 to 2048 converts an elastic topic to a partitioned one, or adds partitions. 0 makes the topic
+	// elastic, and is applied before `ranges`. Repeat an interrupted call to resume it.
+	KafkaPartitions *int32 `protobuf:"varint,7,opt,name=kafka_partitions,json=kafkaPartitions,proto3,oneof" json:"kafka_partitions,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *UpdateTopicRequest) Reset() {
@@ -1520,6 +1560,13 @@ func (x *UpdateTopicRequest) GetPolicy() string {
 func (x *UpdateTopicRequest) GetRanges() int32 {
 	if x != nil && x.Ranges != nil {
 		return *x.Ranges
+	}
+	return 0
+}
+
+func (x *UpdateTopicRequest) GetKafkaPartitions() int32 {
+	if x != nil && x.KafkaPartitions != nil {
+		return *x.KafkaPartitions
 	}
 	return 0
 }
@@ -5279,7 +5326,7 @@ var File_malachi_v1_admin_proto protoreflect.FileDescriptor
 const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x16malachi/v1/admin.proto\x12\n" +
-	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xc2\x03\n" +
+	"malachi.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17malachi/v1/access.proto\x1a\x17malachi/v1/common.proto\x1a\x18malachi/v1/produce.proto\x1a\x1bmalachi/v1/storagemap.proto\x1a\x18malachi/v1/tiering.proto\x1a\x16malachi/v1/vnode.proto\"\xed\x03\n" +
 	"\x05Topic\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\tR\x03uid\x12;\n" +
@@ -5292,10 +5339,11 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x06policy\x18\b \x01(\tR\x06policy\x12#\n" +
 	"\ractive_ranges\x18\t \x01(\x05R\factiveRanges\x12,\n" +
 	"\x05stats\x18\n" +
-	" \x01(\v2\x16.malachi.v1.TopicStatsR\x05stats\x1a9\n" +
+	" \x01(\v2\x16.malachi.v1.TopicStatsR\x05stats\x12)\n" +
+	"\x10kafka_partitions\x18\v \x01(\x05R\x0fkafkaPartitions\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd1\x02\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xfc\x02\n" +
 	"\x12CreateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12%\n" +
 	"\x0einitial_ranges\x18\x02 \x01(\x05R\rinitialRanges\x12B\n" +
@@ -5303,7 +5351,8 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x13deletion_protection\x18\x04 \x01(\bR\x12deletionProtection\x12\x14\n" +
 	"\x05nonce\x18\x05 \x01(\tR\x05nonce\x12\x16\n" +
 	"\x06policy\x18\x06 \x01(\tR\x06policy\x12\"\n" +
-	"\rif_not_exists\x18\a \x01(\bR\vifNotExists\x1a9\n" +
+	"\rif_not_exists\x18\a \x01(\bR\vifNotExists\x12)\n" +
+	"\x10kafka_partitions\x18\b \x01(\x05R\x0fkafkaPartitions\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"X\n" +
@@ -5350,7 +5399,7 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"Throughput\x12,\n" +
 	"\x12records_per_second\x18\x01 \x01(\x01R\x10recordsPerSecond\x12(\n" +
-	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xd7\x03\n" +
+	"\x10bytes_per_second\x18\x02 \x01(\x01R\x0ebytesPerSecond\"\xe0\x04\n" +
 	"\x05Range\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12*\n" +
 	"\x05slice\x18\x02 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12-\n" +
@@ -5366,7 +5415,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\fclosed_bytes\x18\n" +
 	" \x01(\x04R\vclosedBytes\x12\x10\n" +
 	"\x03seq\x18\v \x01(\rR\x03seq\x12\x1a\n" +
-	"\bchildren\x18\f \x03(\tR\bchildren\"C\n" +
+	"\bchildren\x18\f \x03(\tR\bchildren\x12,\n" +
+	"\x0fkafka_partition\x18\r \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12/\n" +
+	"\x11kafka_base_offset\x18\x0e \x01(\x03H\x02R\x0fkafkaBaseOffset\x88\x01\x01\"C\n" +
 	"\x05State\x12\x15\n" +
 	"\x11STATE_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
@@ -5374,7 +5425,9 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\aSEALING\x10\x02\x12\n" +
 	"\n" +
 	"\x06SEALED\x10\x03B\x10\n" +
-	"\x0e_committed_end\"?\n" +
+	"\x0e_committed_endB\x12\n" +
+	"\x10_kafka_partitionB\x14\n" +
+	"\x12_kafka_base_offset\"?\n" +
 	"\x11SplitRangeRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05range\x18\x02 \x01(\tR\x05range\"?\n" +
@@ -5384,17 +5437,19 @@ const file_malachi_v1_admin_proto_rawDesc = "" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x16\n" +
 	"\x06ranges\x18\x02 \x03(\tR\x06ranges\">\n" +
 	"\x13MergeRangesResponse\x12'\n" +
-	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xa4\x02\n" +
+	"\x05range\x18\x01 \x01(\v2\x11.malachi.v1.RangeR\x05range\"\xe9\x02\n" +
 	"\x12UpdateTopicRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12.\n" +
 	"\x13expect_meta_version\x18\x02 \x01(\x04R\x11expectMetaVersion\x12,\n" +
 	"\x06labels\x18\x03 \x01(\v2\x14.malachi.v1.LabelSetR\x06labels\x124\n" +
 	"\x13deletion_protection\x18\x04 \x01(\bH\x00R\x12deletionProtection\x88\x01\x01\x12\x1b\n" +
 	"\x06policy\x18\x05 \x01(\tH\x01R\x06policy\x88\x01\x01\x12\x1b\n" +
-	"\x06ranges\x18\x06 \x01(\x05H\x02R\x06ranges\x88\x01\x01B\x16\n" +
+	"\x06ranges\x18\x06 \x01(\x05H\x02R\x06ranges\x88\x01\x01\x12.\n" +
+	"\x10kafka_partitions\x18\a \x01(\x05H\x03R\x0fkafkaPartitions\x88\x01\x01B\x16\n" +
 	"\x14_deletion_protectionB\t\n" +
 	"\a_policyB\t\n" +
-	"\a_ranges\"\x7f\n" +
+	"\a_rangesB\x13\n" +
+	"\x11_kafka_partitions\"\x7f\n" +
 	"\bLabelSet\x128\n" +
 	"\x06labels\x18\x01 \x03(\v2 .malachi.v1.LabelSet.LabelsEntryR\x06labels\x1a9\n" +
 	"\vLabelsEntry\x12\x10\n" +

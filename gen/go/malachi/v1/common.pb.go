@@ -95,8 +95,8 @@ const (
 	Reason_REASON_UNSPECIFIED Reason = 0
 	// An argument is invalid. The message names it.
 	Reason_INVALID_ARGUMENT Reason = 1
-	// A topic name must have 1 to 249 letters, digits, `.`, `_` or `-`, and start with a letter or
-	// digit.
+	// A topic name must have 1 to 249 letters, digits, `.`, `_` or `-`, and must not start with `.`
+	// or `-`.
 	Reason_INVALID_TOPIC_NAME Reason = 2
 	// The cursor is malformed or belongs to another topic. Use an unmodified cursor or a start
 	// position.

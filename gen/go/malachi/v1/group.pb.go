@@ -26,8 +26,8 @@ type PollRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
 	Topic string `protobuf:"bytes,1,opt,name=topic,proto3" json:"topic,omitempty"`
-	// Consumer group name: 1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or
-	// digit.
+	// Consumer group name: 1 to 249 letters, digits, `.`, `_` or `-`, not starting with `.` or
+	// `-`.
 	Group string `protobuf:"bytes,2,opt,name=group,proto3" json:"group,omitempty"`
 	// Member ID from an earlier response; empty joins the group.
 	Member string `protobuf:"bytes,3,opt,name=member,proto3" json:"member,omitempty"`

@@ -411,8 +411,8 @@ class Reason(Enum):
             INVALID_ARGUMENT = 1
             ```
         INVALID_TOPIC_NAME:
-            A topic name must have 1 to 249 letters, digits, `.`, `_` or `-`, and start with a letter or
-            digit.
+            A topic name must have 1 to 249 letters, digits, `.`, `_` or `-`, and must not start with `.`
+            or `-`.
 
             ```proto
             INVALID_TOPIC_NAME = 2

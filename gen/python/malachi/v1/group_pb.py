@@ -42,8 +42,8 @@ class PollRequest(Message[_PollRequestFields]):
             string topic = 1;
             ```
         group:
-            Consumer group name: 1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or
-            digit.
+            Consumer group name: 1 to 249 letters, digits, `.`, `_` or `-`, not starting with `.` or
+            `-`.
 
             ```proto
             string group = 2;

@@ -351,8 +351,8 @@ export enum Reason {
   INVALID_ARGUMENT = 1,
 
   /**
-   * A topic name must have 1 to 249 letters, digits, `.`, `_` or `-`, and start with a letter or
-   * digit.
+   * A topic name must have 1 to 249 letters, digits, `.`, `_` or `-`, and must not start with `.`
+   * or `-`.
    *
    * @generated from enum value: INVALID_TOPIC_NAME = 2;
    */

@@ -32,8 +32,8 @@ export type PollRequest = Message<"malachi.v1.PollRequest"> & {
   topic: string;
 
   /**
-   * Consumer group name: 1 to 249 letters, digits, `.`, `_` or `-`, starting with a letter or
-   * digit.
+   * Consumer group name: 1 to 249 letters, digits, `.`, `_` or `-`, not starting with `.` or
+   * `-`.
    *
    * @generated from field: string group = 2;
    */

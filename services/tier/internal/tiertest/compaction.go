@@ -45,10 +45,15 @@ func (w *World) BuildBatch(o batch.Options, records ...batch.Record) []byte {
 func (w *World) AppendMarker(
 	_ context.Context,
 	t *metadata.Topic,
+	r *metadata.Range,
 	key []byte,
 ) (storage.RangeID, storage.Offset, error) {
 	marker := batch.Record{Key: key, Tombstone: true, Erase: true}
-	seg := w.SealBatches(t, storage.PositionOfKey(key), w.BuildBatch(batch.Options{}, marker))
+	at, o := storage.PositionOfKey(key), batch.Options{}
+	if r.Partition.Pinned {
+		at, o = r.Slice.First(), batch.Options{Pinned: true, Slice: r.Slice}
+	}
+	seg := w.SealBatches(t, at, w.BuildBatch(o, marker))
 	return seg.ID.Range, seg.Base, nil
 }
 

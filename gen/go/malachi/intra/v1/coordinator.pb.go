@@ -539,7 +539,9 @@ type ReplaceRangesRequest struct {
 	// One range to split, or two to merge, in keyspace order.
 	Ranges []*RangeKey `protobuf:"bytes,1,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// Maximum number of active ranges afterwards; 0 uses the hard limit.
-	AtMost        uint32 `protobuf:"varint,2,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
+	AtMost uint32 `protobuf:"varint,2,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
+	// Number of partitions afterwards, if the replacement changes it; from level 14.
+	Partitions    *uint32 `protobuf:"varint,3,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -584,6 +586,13 @@ func (x *ReplaceRangesRequest) GetRanges() []*RangeKey {
 func (x *ReplaceRangesRequest) GetAtMost() uint32 {
 	if x != nil {
 		return x.AtMost
+	}
+	return 0
+}
+
+func (x *ReplaceRangesRequest) GetPartitions() uint32 {
+	if x != nil && x.Partitions != nil {
+		return *x.Partitions
 	}
 	return 0
 }
@@ -670,10 +679,14 @@ const file_malachi_internal_v1_coordinator_proto_rawDesc = "" +
 	"\fverified_end\x18\x03 \x01(\x04H\x00R\vverifiedEnd\x88\x01\x01\x12\x16\n" +
 	"\x06intact\x18\x04 \x01(\bR\x06intact\x12\x14\n" +
 	"\x05fault\x18\x05 \x01(\tR\x05faultB\x0f\n" +
-	"\r_verified_end\"f\n" +
+	"\r_verified_end\"\x9a\x01\n" +
 	"\x14ReplaceRangesRequest\x125\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x1d.malachi.internal.v1.RangeKeyR\x06ranges\x12\x17\n" +
-	"\aat_most\x18\x02 \x01(\rR\x06atMost\"N\n" +
+	"\aat_most\x18\x02 \x01(\rR\x06atMost\x12#\n" +
+	"\n" +
+	"partitions\x18\x03 \x01(\rH\x00R\n" +
+	"partitions\x88\x01\x01B\r\n" +
+	"\v_partitions\"N\n" +
 	"\x15ReplaceRangesResponse\x125\n" +
 	"\x06ranges\x18\x01 \x03(\v2\x1d.malachi.internal.v1.RangeKeyR\x06ranges2\xe9\x03\n" +
 	"\x12CoordinatorService\x12]\n" +
@@ -748,6 +761,7 @@ func file_malachi_internal_v1_coordinator_proto_init() {
 	file_malachi_internal_v1_coordinator_proto_msgTypes[7].OneofWrappers = []any{}
 	file_malachi_internal_v1_coordinator_proto_msgTypes[8].OneofWrappers = []any{}
 	file_malachi_internal_v1_coordinator_proto_msgTypes[9].OneofWrappers = []any{}
+	file_malachi_internal_v1_coordinator_proto_msgTypes[10].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{

@@ -134,7 +134,7 @@ const (
 	ManifestSegmentState_MANIFEST_SEGMENT_STATE_OPEN        ManifestSegmentState = 1
 	ManifestSegmentState_MANIFEST_SEGMENT_STATE_SEALED      ManifestSegmentState = 2
 	ManifestSegmentState_MANIFEST_SEGMENT_STATE_ABANDONED   ManifestSegmentState = 3
-	// Only in format version 2.
+	// From format version 2.
 	ManifestSegmentState_MANIFEST_SEGMENT_STATE_FOLDED ManifestSegmentState = 4
 )
 
@@ -206,8 +206,10 @@ type TopicManifest struct {
 	Ranges []*ManifestRange `protobuf:"bytes,13,rep,name=ranges,proto3" json:"ranges,omitempty"`
 	// An encoded GroupFrontiers.
 	Groups *ManifestSection `protobuf:"bytes,14,opt,name=groups,proto3" json:"groups,omitempty"`
-	// Only in format version 3.
-	Compaction    *TopicCompaction `protobuf:"bytes,15,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// From format version 3.
+	Compaction *TopicCompaction `protobuf:"bytes,15,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// From format version 4.
+	Partitions    *TopicPartitions `protobuf:"bytes,16,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -347,6 +349,13 @@ func (x *TopicManifest) GetCompaction() *TopicCompaction {
 	return nil
 }
 
+func (x *TopicManifest) GetPartitions() *TopicPartitions {
+	if x != nil {
+		return x.Partitions
+	}
+	return nil
+}
+
 // The cluster and topic in an object's key.
 type ManifestOrigin struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -417,8 +426,10 @@ type ManifestRange struct {
 	Segments []*ManifestSegment `protobuf:"bytes,10,rep,name=segments,proto3" json:"segments,omitempty"`
 	// A restore sealed the range. Any records past its end are lost.
 	Restored bool `protobuf:"varint,11,opt,name=restored,proto3" json:"restored,omitempty"`
-	// Only in format version 3.
-	Compaction    *RangeCompaction `protobuf:"bytes,12,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// From format version 3.
+	Compaction *RangeCompaction `protobuf:"bytes,12,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// From format version 4.
+	Partition     *RangePartition `protobuf:"bytes,13,opt,name=partition,proto3" json:"partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -537,6 +548,13 @@ func (x *ManifestRange) GetCompaction() *RangeCompaction {
 	return nil
 }
 
+func (x *ManifestRange) GetPartition() *RangePartition {
+	if x != nil {
+		return x.Partition
+	}
+	return nil
+}
+
 type ManifestParent struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Timeline      uint64                 `protobuf:"fixed64,1,opt,name=timeline,proto3" json:"timeline,omitempty"`
@@ -629,7 +647,7 @@ type ManifestSegment struct {
 	Object  *ManifestObject `protobuf:"bytes,10,opt,name=object,proto3" json:"object,omitempty"`
 	// Set only in state FOLDED.
 	Folded *ManifestFolded `protobuf:"bytes,11,opt,name=folded,proto3" json:"folded,omitempty"`
-	// Only in format version 3.
+	// From format version 3.
 	Compacted     *CompactedSegment `protobuf:"bytes,12,opt,name=compacted,proto3" json:"compacted,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1497,7 +1515,7 @@ var File_malachi_internal_v1_manifest_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a\"malachi/internal/v1/metadata.proto\"\x94\x05\n" +
+	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a\"malachi/internal/v1/metadata.proto\"\xda\x05\n" +
 	"\rTopicManifest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x10\n" +
@@ -1518,11 +1536,14 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\x06groups\x18\x0e \x01(\v2$.malachi.internal.v1.ManifestSectionR\x06groups\x12D\n" +
 	"\n" +
 	"compaction\x18\x0f \x01(\v2$.malachi.internal.v1.TopicCompactionR\n" +
-	"compaction\"L\n" +
+	"compaction\x12D\n" +
+	"\n" +
+	"partitions\x18\x10 \x01(\v2$.malachi.internal.v1.TopicPartitionsR\n" +
+	"partitions\"L\n" +
 	"\x0eManifestOrigin\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x1b\n" +
-	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\"\xfb\x03\n" +
+	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\"\xbe\x04\n" +
 	"\rManifestRange\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
@@ -1540,7 +1561,8 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\brestored\x18\v \x01(\bR\brestored\x12D\n" +
 	"\n" +
 	"compaction\x18\f \x01(\v2$.malachi.internal.v1.RangeCompactionR\n" +
-	"compaction\"\x94\x01\n" +
+	"compaction\x12A\n" +
+	"\tpartition\x18\r \x01(\v2#.malachi.internal.v1.RangePartitionR\tpartition\"\x94\x01\n" +
 	"\x0eManifestParent\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
@@ -1674,10 +1696,12 @@ var file_malachi_internal_v1_manifest_proto_goTypes = []any{
 	(*ManifestSetting)(nil),   // 18: malachi.internal.v1.ManifestSetting
 	(*Label)(nil),             // 19: malachi.internal.v1.Label
 	(*TopicCompaction)(nil),   // 20: malachi.internal.v1.TopicCompaction
-	(*RangeCompaction)(nil),   // 21: malachi.internal.v1.RangeCompaction
-	(*CompactedSegment)(nil),  // 22: malachi.internal.v1.CompactedSegment
-	(*PageSpan)(nil),          // 23: malachi.internal.v1.PageSpan
-	(*Cursor)(nil),            // 24: malachi.internal.v1.Cursor
+	(*TopicPartitions)(nil),   // 21: malachi.internal.v1.TopicPartitions
+	(*RangeCompaction)(nil),   // 22: malachi.internal.v1.RangeCompaction
+	(*RangePartition)(nil),    // 23: malachi.internal.v1.RangePartition
+	(*CompactedSegment)(nil),  // 24: malachi.internal.v1.CompactedSegment
+	(*PageSpan)(nil),          // 25: malachi.internal.v1.PageSpan
+	(*Cursor)(nil),            // 26: malachi.internal.v1.Cursor
 }
 var file_malachi_internal_v1_manifest_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.TopicManifest.state:type_name -> malachi.internal.v1.ManifestTopicState
@@ -1686,27 +1710,29 @@ var file_malachi_internal_v1_manifest_proto_depIdxs = []int32{
 	5,  // 3: malachi.internal.v1.TopicManifest.ranges:type_name -> malachi.internal.v1.ManifestRange
 	11, // 4: malachi.internal.v1.TopicManifest.groups:type_name -> malachi.internal.v1.ManifestSection
 	20, // 5: malachi.internal.v1.TopicManifest.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	1,  // 6: malachi.internal.v1.ManifestRange.state:type_name -> malachi.internal.v1.ManifestRangeState
-	6,  // 7: malachi.internal.v1.ManifestRange.parents:type_name -> malachi.internal.v1.ManifestParent
-	7,  // 8: malachi.internal.v1.ManifestRange.segments:type_name -> malachi.internal.v1.ManifestSegment
-	21, // 9: malachi.internal.v1.ManifestRange.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	2,  // 10: malachi.internal.v1.ManifestSegment.state:type_name -> malachi.internal.v1.ManifestSegmentState
-	9,  // 11: malachi.internal.v1.ManifestSegment.loss:type_name -> malachi.internal.v1.ManifestLoss
-	10, // 12: malachi.internal.v1.ManifestSegment.object:type_name -> malachi.internal.v1.ManifestObject
-	8,  // 13: malachi.internal.v1.ManifestSegment.folded:type_name -> malachi.internal.v1.ManifestFolded
-	22, // 14: malachi.internal.v1.ManifestSegment.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	23, // 15: malachi.internal.v1.ManifestFolded.span:type_name -> malachi.internal.v1.PageSpan
-	13, // 16: malachi.internal.v1.GroupFrontiers.groups:type_name -> malachi.internal.v1.GroupFrontier
-	24, // 17: malachi.internal.v1.GroupFrontier.frontier:type_name -> malachi.internal.v1.Cursor
-	15, // 18: malachi.internal.v1.GroupsManifest.groups:type_name -> malachi.internal.v1.GroupPlace
-	24, // 19: malachi.internal.v1.GroupPlace.frontier:type_name -> malachi.internal.v1.Cursor
-	17, // 20: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
-	18, // 21: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
-	22, // [22:22] is the sub-list for method output_type
-	22, // [22:22] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	21, // 6: malachi.internal.v1.TopicManifest.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	1,  // 7: malachi.internal.v1.ManifestRange.state:type_name -> malachi.internal.v1.ManifestRangeState
+	6,  // 8: malachi.internal.v1.ManifestRange.parents:type_name -> malachi.internal.v1.ManifestParent
+	7,  // 9: malachi.internal.v1.ManifestRange.segments:type_name -> malachi.internal.v1.ManifestSegment
+	22, // 10: malachi.internal.v1.ManifestRange.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	23, // 11: malachi.internal.v1.ManifestRange.partition:type_name -> malachi.internal.v1.RangePartition
+	2,  // 12: malachi.internal.v1.ManifestSegment.state:type_name -> malachi.internal.v1.ManifestSegmentState
+	9,  // 13: malachi.internal.v1.ManifestSegment.loss:type_name -> malachi.internal.v1.ManifestLoss
+	10, // 14: malachi.internal.v1.ManifestSegment.object:type_name -> malachi.internal.v1.ManifestObject
+	8,  // 15: malachi.internal.v1.ManifestSegment.folded:type_name -> malachi.internal.v1.ManifestFolded
+	24, // 16: malachi.internal.v1.ManifestSegment.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	25, // 17: malachi.internal.v1.ManifestFolded.span:type_name -> malachi.internal.v1.PageSpan
+	13, // 18: malachi.internal.v1.GroupFrontiers.groups:type_name -> malachi.internal.v1.GroupFrontier
+	26, // 19: malachi.internal.v1.GroupFrontier.frontier:type_name -> malachi.internal.v1.Cursor
+	15, // 20: malachi.internal.v1.GroupsManifest.groups:type_name -> malachi.internal.v1.GroupPlace
+	26, // 21: malachi.internal.v1.GroupPlace.frontier:type_name -> malachi.internal.v1.Cursor
+	17, // 22: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
+	18, // 23: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
+	24, // [24:24] is the sub-list for method output_type
+	24, // [24:24] is the sub-list for method input_type
+	24, // [24:24] is the sub-list for extension type_name
+	24, // [24:24] is the sub-list for extension extendee
+	0,  // [0:24] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_manifest_proto_init() }

@@ -1991,7 +1991,9 @@ type CreateTopic struct {
 	DeletionProtection bool     `protobuf:"varint,6,opt,name=deletion_protection,json=deletionProtection,proto3" json:"deletion_protection,omitempty"`
 	Time               int64    `protobuf:"fixed64,7,opt,name=time,proto3" json:"time,omitempty"`
 	// Name of the topic's policy; empty means "default".
-	Policy        string `protobuf:"bytes,8,opt,name=policy,proto3" json:"policy,omitempty"`
+	Policy string `protobuf:"bytes,8,opt,name=policy,proto3" json:"policy,omitempty"`
+	// From level 14.
+	Partitions    uint32 `protobuf:"varint,9,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2080,6 +2082,13 @@ func (x *CreateTopic) GetPolicy() string {
 		return x.Policy
 	}
 	return ""
+}
+
+func (x *CreateTopic) GetPartitions() uint32 {
+	if x != nil {
+		return x.Partitions
+	}
+	return 0
 }
 
 type Label struct {
@@ -2781,7 +2790,9 @@ type ReplaceRanges struct {
 	// Seals of the ranges' open segments, without successors.
 	Seals []*SealSegment `protobuf:"bytes,4,rep,name=seals,proto3" json:"seals,omitempty"`
 	// Maximum number of active ranges afterwards; 0 uses the hard limit.
-	AtMost        uint32 `protobuf:"varint,5,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
+	AtMost uint32 `protobuf:"varint,5,opt,name=at_most,json=atMost,proto3" json:"at_most,omitempty"`
+	// Number of partitions afterwards, if the replacement changes it; from level 14.
+	Partitions    *uint32 `protobuf:"varint,6,opt,name=partitions,proto3,oneof" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2847,6 +2858,13 @@ func (x *ReplaceRanges) GetSeals() []*SealSegment {
 func (x *ReplaceRanges) GetAtMost() uint32 {
 	if x != nil {
 		return x.AtMost
+	}
+	return 0
+}
+
+func (x *ReplaceRanges) GetPartitions() uint32 {
+	if x != nil && x.Partitions != nil {
+		return *x.Partitions
 	}
 	return 0
 }
@@ -5037,8 +5055,10 @@ type RangeRecord struct {
 	// From level 10.
 	Keys *KeyRuns `protobuf:"bytes,13,opt,name=keys,proto3" json:"keys,omitempty"`
 	// From level 12.
-	Compaction    *RangeCompaction  `protobuf:"bytes,14,opt,name=compaction,proto3" json:"compaction,omitempty"`
-	Retired       []*RetiredObjects `protobuf:"bytes,15,rep,name=retired,proto3" json:"retired,omitempty"`
+	Compaction *RangeCompaction  `protobuf:"bytes,14,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	Retired    []*RetiredObjects `protobuf:"bytes,15,rep,name=retired,proto3" json:"retired,omitempty"`
+	// From level 14.
+	Partition     *RangePartition `protobuf:"bytes,16,opt,name=partition,proto3" json:"partition,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5178,6 +5198,13 @@ func (x *RangeRecord) GetRetired() []*RetiredObjects {
 	return nil
 }
 
+func (x *RangeRecord) GetPartition() *RangePartition {
+	if x != nil {
+		return x.Partition
+	}
+	return nil
+}
+
 // A chunk of the preceding range's segments in a snapshot, sorted by seq. Only the last can be
 // open.
 type SegmentRecords struct {
@@ -5303,7 +5330,9 @@ type TopicRecord struct {
 	// The latest CorrectTimes.until that was applied.
 	CorrectedUntil int64 `protobuf:"fixed64,17,opt,name=corrected_until,json=correctedUntil,proto3" json:"corrected_until,omitempty"`
 	// From level 12.
-	Compaction    *TopicCompaction `protobuf:"bytes,18,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	Compaction *TopicCompaction `protobuf:"bytes,18,opt,name=compaction,proto3" json:"compaction,omitempty"`
+	// From level 14.
+	Partitions    *TopicPartitions `protobuf:"bytes,19,opt,name=partitions,proto3" json:"partitions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5460,6 +5489,13 @@ func (x *TopicRecord) GetCorrectedUntil() int64 {
 func (x *TopicRecord) GetCompaction() *TopicCompaction {
 	if x != nil {
 		return x.Compaction
+	}
+	return nil
+}
+
+func (x *TopicRecord) GetPartitions() *TopicPartitions {
+	if x != nil {
+		return x.Partitions
 	}
 	return nil
 }
@@ -6371,6 +6407,126 @@ func (x *CompleteErasures) GetUnreachedBuckets() uint32 {
 	return 0
 }
 
+type TopicPartitions struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Count         uint32                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	Epoch         uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Floor         int64                  `protobuf:"varint,3,opt,name=floor,proto3" json:"floor,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TopicPartitions) Reset() {
+	*x = TopicPartitions{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TopicPartitions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TopicPartitions) ProtoMessage() {}
+
+func (x *TopicPartitions) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[63]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TopicPartitions.ProtoReflect.Descriptor instead.
+func (*TopicPartitions) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{63}
+}
+
+func (x *TopicPartitions) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+func (x *TopicPartitions) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *TopicPartitions) GetFloor() int64 {
+	if x != nil {
+		return x.Floor
+	}
+	return 0
+}
+
+type RangePartition struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Pinned        bool                   `protobuf:"varint,1,opt,name=pinned,proto3" json:"pinned,omitempty"`
+	Number        int32                  `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
+	Base          int64                  `protobuf:"varint,3,opt,name=base,proto3" json:"base,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RangePartition) Reset() {
+	*x = RangePartition{}
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RangePartition) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RangePartition) ProtoMessage() {}
+
+func (x *RangePartition) ProtoReflect() protoreflect.Message {
+	mi := &file_malachi_internal_v1_metadata_proto_msgTypes[64]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RangePartition.ProtoReflect.Descriptor instead.
+func (*RangePartition) Descriptor() ([]byte, []int) {
+	return file_malachi_internal_v1_metadata_proto_rawDescGZIP(), []int{64}
+}
+
+func (x *RangePartition) GetPinned() bool {
+	if x != nil {
+		return x.Pinned
+	}
+	return false
+}
+
+func (x *RangePartition) GetNumber() int32 {
+	if x != nil {
+		return x.Number
+	}
+	return 0
+}
+
+func (x *RangePartition) GetBase() int64 {
+	if x != nil {
+		return x.Base
+	}
+	return 0
+}
+
 var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
@@ -6504,7 +6660,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"cluster_id\x18\x04 \x01(\fR\tclusterId\"3\n" +
 	"\aHashArc\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x06R\x05first\x12\x12\n" +
-	"\x04last\x18\x02 \x01(\x06R\x04last\"\x81\x02\n" +
+	"\x04last\x18\x02 \x01(\x06R\x04last\"\xa1\x02\n" +
 	"\vCreateTopic\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12\x10\n" +
 	"\x03uid\x18\x02 \x01(\fR\x03uid\x12\x12\n" +
@@ -6513,7 +6669,10 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06labels\x18\x05 \x03(\v2\x1a.malachi.internal.v1.LabelR\x06labels\x12/\n" +
 	"\x13deletion_protection\x18\x06 \x01(\bR\x12deletionProtection\x12\x12\n" +
 	"\x04time\x18\a \x01(\x10R\x04time\x12\x16\n" +
-	"\x06policy\x18\b \x01(\tR\x06policy\"/\n" +
+	"\x06policy\x18\b \x01(\tR\x06policy\x12\x1e\n" +
+	"\n" +
+	"partitions\x18\t \x01(\rR\n" +
+	"partitions\"/\n" +
 	"\x05Label\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value\"\xb9\x02\n" +
@@ -6579,14 +6738,18 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06reason\x18\f \x01(\x0e2\x1f.malachi.internal.v1.SealReasonR\x06reason\x124\n" +
 	"\x04next\x18\r \x01(\v2 .malachi.internal.v1.OpenSegmentR\x04next\x12\x12\n" +
 	"\x04gone\x18\x0e \x03(\x06R\x04gone\x12\x1a\n" +
-	"\bcontrols\x18\x0f \x01(\rR\bcontrols\"\xd3\x01\n" +
+	"\bcontrols\x18\x0f \x01(\rR\bcontrols\"\x87\x02\n" +
 	"\rReplaceRanges\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
 	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\x125\n" +
 	"\x06ranges\x18\x03 \x03(\v2\x1d.malachi.internal.v1.RangeKeyR\x06ranges\x126\n" +
 	"\x05seals\x18\x04 \x03(\v2 .malachi.internal.v1.SealSegmentR\x05seals\x12\x17\n" +
-	"\aat_most\x18\x05 \x01(\rR\x06atMost\"\xc2\x02\n" +
+	"\aat_most\x18\x05 \x01(\rR\x06atMost\x12#\n" +
+	"\n" +
+	"partitions\x18\x06 \x01(\rH\x00R\n" +
+	"partitions\x88\x01\x01B\r\n" +
+	"\v_partitions\"\xc2\x02\n" +
 	"\x0eUpdateReplicas\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -6798,7 +6961,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fslice_prefix\x18\x02 \x01(\rR\vslicePrefix\x12\x1f\n" +
 	"\vslice_depth\x18\x03 \x01(\rR\n" +
 	"sliceDepth\x12\x10\n" +
-	"\x03end\x18\x04 \x01(\x04R\x03end\"\xde\x04\n" +
+	"\x03end\x18\x04 \x01(\x04R\x03end\"\xa1\x05\n" +
 	"\vRangeRecord\x12\x1a\n" +
 	"\btimeline\x18\x01 \x01(\x06R\btimeline\x12\x10\n" +
 	"\x03seq\x18\x02 \x01(\rR\x03seq\x12!\n" +
@@ -6819,12 +6982,13 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
 	"compaction\x18\x0e \x01(\v2$.malachi.internal.v1.RangeCompactionR\n" +
 	"compaction\x12=\n" +
-	"\aretired\x18\x0f \x03(\v2#.malachi.internal.v1.RetiredObjectsR\aretired\"P\n" +
+	"\aretired\x18\x0f \x03(\v2#.malachi.internal.v1.RetiredObjectsR\aretired\x12A\n" +
+	"\tpartition\x18\x10 \x01(\v2#.malachi.internal.v1.RangePartitionR\tpartition\"P\n" +
 	"\x0eSegmentRecords\x12>\n" +
 	"\bsegments\x18\x01 \x03(\v2\".malachi.internal.v1.SegmentRecordR\bsegments\"H\n" +
 	"\rAppliedUpdate\x12\x14\n" +
 	"\x05nonce\x18\x01 \x01(\fR\x05nonce\x12!\n" +
-	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\xb7\x05\n" +
+	"\fmeta_version\x18\x02 \x01(\x04R\vmetaVersion\"\xfd\x05\n" +
 	"\vTopicRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -6848,7 +7012,10 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0fcorrected_until\x18\x11 \x01(\x10R\x0ecorrectedUntil\x12D\n" +
 	"\n" +
 	"compaction\x18\x12 \x01(\v2$.malachi.internal.v1.TopicCompactionR\n" +
-	"compaction\"\xb4\x01\n" +
+	"compaction\x12D\n" +
+	"\n" +
+	"partitions\x18\x13 \x01(\v2$.malachi.internal.v1.TopicPartitionsR\n" +
+	"partitions\"\xb4\x01\n" +
 	"\x0fTombstoneRecord\x12\x10\n" +
 	"\x03uid\x18\x01 \x01(\fR\x03uid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -6922,7 +7089,15 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x10CompleteErasures\x12\x18\n" +
 	"\athrough\x18\x01 \x01(\x04R\athrough\x12!\n" +
 	"\fkept_objects\x18\x02 \x01(\rR\vkeptObjects\x12+\n" +
-	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets*\x9e\x02\n" +
+	"\x11unreached_buckets\x18\x03 \x01(\rR\x10unreachedBuckets\"S\n" +
+	"\x0fTopicPartitions\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\rR\x05count\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x14\n" +
+	"\x05floor\x18\x03 \x01(\x03R\x05floor\"T\n" +
+	"\x0eRangePartition\x12\x16\n" +
+	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
+	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +
+	"\x04base\x18\x03 \x01(\x03R\x04base*\x9e\x02\n" +
 	"\x0fGroupChangeKind\x12!\n" +
 	"\x1dGROUP_CHANGE_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16GROUP_CHANGE_KIND_JOIN\x10\x01\x12\x19\n" +
@@ -7006,7 +7181,7 @@ func file_malachi_internal_v1_metadata_proto_rawDescGZIP() []byte {
 }
 
 var file_malachi_internal_v1_metadata_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 63)
+var file_malachi_internal_v1_metadata_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
 var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(GroupChangeKind)(0),           // 0: malachi.internal.v1.GroupChangeKind
 	(SealReason)(0),                // 1: malachi.internal.v1.SealReason
@@ -7078,12 +7253,14 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*FinishPass)(nil),             // 67: malachi.internal.v1.FinishPass
 	(*FinishedRange)(nil),          // 68: malachi.internal.v1.FinishedRange
 	(*CompleteErasures)(nil),       // 69: malachi.internal.v1.CompleteErasures
-	(*CursorPosition)(nil),         // 70: malachi.internal.v1.CursorPosition
-	(*CompactedSegment)(nil),       // 71: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 72: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 73: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 74: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 75: malachi.internal.v1.ErasureRecord
+	(*TopicPartitions)(nil),        // 70: malachi.internal.v1.TopicPartitions
+	(*RangePartition)(nil),         // 71: malachi.internal.v1.RangePartition
+	(*CursorPosition)(nil),         // 72: malachi.internal.v1.CursorPosition
+	(*CompactedSegment)(nil),       // 73: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 74: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 75: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 76: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 77: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	19,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
@@ -7121,12 +7298,12 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	10,  // 32: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
 	12,  // 33: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
 	0,   // 34: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	70,  // 35: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	72,  // 35: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
 	13,  // 36: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	70,  // 37: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	72,  // 37: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
 	16,  // 38: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
 	17,  // 39: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	70,  // 40: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	72,  // 40: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
 	20,  // 41: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
 	22,  // 42: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
 	22,  // 43: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
@@ -7165,36 +7342,38 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	51,  // 76: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
 	50,  // 77: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
 	48,  // 78: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	71,  // 79: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	73,  // 79: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
 	49,  // 80: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
 	52,  // 81: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
 	26,  // 82: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
 	5,   // 83: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
 	53,  // 84: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
 	9,   // 85: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	72,  // 86: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	73,  // 87: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	47,  // 88: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	22,  // 89: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 90: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	56,  // 91: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	74,  // 92: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	20,  // 93: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	20,  // 94: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	75,  // 95: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	65,  // 96: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	66,  // 97: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	67,  // 98: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	69,  // 99: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	26,  // 100: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 101: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	68,  // 102: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	26,  // 103: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	104, // [104:104] is the sub-list for method output_type
-	104, // [104:104] is the sub-list for method input_type
-	104, // [104:104] is the sub-list for extension type_name
-	104, // [104:104] is the sub-list for extension extendee
-	0,   // [0:104] is the sub-list for field type_name
+	74,  // 86: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	75,  // 87: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	71,  // 88: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	47,  // 89: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	22,  // 90: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 91: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	56,  // 92: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	76,  // 93: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	70,  // 94: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	20,  // 95: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	20,  // 96: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	77,  // 97: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	65,  // 98: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	66,  // 99: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	67,  // 100: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	69,  // 101: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	26,  // 102: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 103: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	68,  // 104: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	26,  // 105: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	106, // [106:106] is the sub-list for method output_type
+	106, // [106:106] is the sub-list for method input_type
+	106, // [106:106] is the sub-list for extension type_name
+	106, // [106:106] is the sub-list for extension extendee
+	0,   // [0:106] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -7237,6 +7416,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_Compact)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[16].OneofWrappers = []any{}
+	file_malachi_internal_v1_metadata_proto_msgTypes[23].OneofWrappers = []any{}
 	file_malachi_internal_v1_metadata_proto_msgTypes[57].OneofWrappers = []any{
 		(*Compact_RequestPass)(nil),
 		(*Compact_RequestErasure)(nil),
@@ -7251,7 +7431,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_malachi_internal_v1_metadata_proto_rawDesc), len(file_malachi_internal_v1_metadata_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   63,
+			NumMessages:   65,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1,4 +1,4 @@
-package admin
+package resize
 
 import (
 	"math/rand/v2"

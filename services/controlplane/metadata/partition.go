@@ -1,0 +1,183 @@
+package metadata
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+// ValidPartitions returns storage.ErrInvalid unless a topic can have n partitions.
+func ValidPartitions(n int64) error {
+	if n < 0 || n > partition.Max {
+		return fmt.Errorf("%d Kafka partitions: want 1 to %d, or 0 for an elastic topic: %w",
+			n, partition.Max, storage.ErrInvalid)
+	}
+	return nil
+}
+
+// KeySlice returns the part of the keyspace that the keys of the range's records can be in.
+func (r *Range) KeySlice() storage.Slice {
+	if r.Partition.Pinned {
+		return storage.Slice{}
+	}
+	return r.Slice
+}
+
+// IsPinned reports whether the active ranges are pinned: the topic is partitioned, or has not
+// finished becoming elastic.
+func (t *Topic) IsPinned() bool { return len(t.owners) > 0 && t.owners[0].Partition.Pinned }
+
+// Partition lists the ranges of a Kafka partition by offset. Its methods use Kafka offsets.
+type Partition []*Range
+
+// Partition returns a partition of the topic, or nil if there is no such partition. It allocates.
+func (t *Topic) Partition(number int32) (p Partition) {
+	if number < 0 || int(number) >= t.Partitions.Count {
+		return nil
+	}
+	head := t.RangeAt(partition.PositionOf(number))
+	if number == 0 { // it also has all ranges from before the conversion
+		for _, r := range t.ranges {
+			if r.Partition.Number == 0 && r != head {
+				p = append(p, r)
+			}
+		}
+		slices.SortFunc(p, func(a, b *Range) int {
+			return cmp.Or(cmp.Compare(a.Partition.Base, b.Partition.Base), cmp.Compare(a.SealedEnd, b.SealedEnd))
+		})
+		return append(p, head)
+	}
+	for r := head; r.Partition.Number == number; r = t.Range(r.Parents[0].Range) {
+		if p = append(p, r); len(r.Parents) == 0 {
+			break
+		}
+	}
+	slices.Reverse(p)
+	return p
+}
+
+// Head returns the range that takes the partition's writes.
+func (p Partition) Head() *Range { return p[len(p)-1] }
+
+// Start returns the log start offset, which only retention and trims raise.
+func (p Partition) Start() int64 {
+	start := p[0].Partition.Base
+	for _, r := range p {
+		if r.Start > 0 {
+			start = r.Partition.OffsetOf(r.Start)
+		}
+		if r.SealedEnd.Holds(r.Start) {
+			break
+		}
+	}
+	return start
+}
+
+// SealedEnd returns the offset after the sealed segments. Only the primary of the head's open
+// segment knows of later records.
+func (p Partition) SealedEnd() int64 { return p.Head().Partition.OffsetOf(p.Head().SealedEnd.Next()) }
+
+// Locate returns the range, and the offset in it, at which a read from a Kafka offset continues. It
+// skips expired offsets and those between ranges. The result can be past the end of the head.
+func (p Partition) Locate(offset int64) (r *Range, at storage.Offset) {
+	for _, r = range p {
+		at = max(storage.Offset(max(offset, r.Partition.Base)-r.Partition.Base), r.Start)
+		if r.SealedEnd.Holds(at) {
+			break
+		}
+	}
+	return r, at
+}
+
+// createPartitions gives an unpublished topic its first ranges.
+func (t *Topic) createPartitions(count int) {
+	t.Partitions, t.ranges = partition.Topic{Count: count, Epoch: 1}, nil
+	for i := range int32(count) {
+		t.ranges = append(t.ranges, &Range{
+			ID: storage.RangeID{Topic: t.UID, Seq: uint32(i)}, State: RangeActive, Slice: partition.SliceOf(i, count),
+			Partition: partition.Range{Pinned: true, Number: i},
+		})
+	}
+}
+
+// Converts reports whether the command replaces one range by one, to pin or unpin it.
+func (c *ReplaceRanges) Converts() bool {
+	return len(c.Ranges) == 1 && c.Partitions != nil && *c.Partitions <= 1
+}
+
+// checkPartitioning returns why the topic's partitioning forbids a replacement, or "".
+func (t *Topic) checkPartitioning(c *ReplaceRanges) string {
+	count, merges, allowed := t.Partitions.Count, len(c.Ranges) == 2, false
+	switch {
+	case c.Partitions == nil && count > 0:
+		return "the ranges of a partitioned topic are its Kafka partitions: `malachi topic update " + t.Name +
+			" --kafka-partitions N` adds some, or makes the topic elastic if N is 0"
+	case c.Partitions == nil && t.IsPinned() && !merges:
+		return "the topic has not finished becoming elastic: run `malachi topic update " + t.Name +
+			" --kafka-partitions 0`"
+	case c.Partitions == nil:
+		allowed = true
+	case *c.Partitions == 0:
+		allowed = t.IsPinned() && (merges || len(t.owners) == 1)
+	case *c.Partitions == 1:
+		allowed = !t.IsPinned() && len(t.owners) == 1
+	case int(*c.Partitions) == count+1:
+		allowed = !merges && t.Range(c.Ranges[0]).Partition.Number == partition.NextToSplit(count)
+	}
+	if !allowed {
+		return "the replacement does not lead to that number of partitions"
+	}
+	return ""
+}
+
+// placeSuccessors updates the partitioning of an unpublished topic, in which c has just added the
+// ranges. It returns false if the topic has no offsets left.
+func (t *Topic) placeSuccessors(c *ReplaceRanges, added []*Range) bool {
+	parent := t.Range(c.Ranges[0])
+	switch {
+	case c.Partitions == nil || *c.Partitions == 0:
+		t.Partitions.Count = 0
+		// Until all are merged, a sibling can still hold earlier records of this range's keys.
+		added[0].Partition.Pinned = parent.Partition.Pinned && added[0].Slice.Depth > 0
+	case *c.Partitions == 1:
+		added[0].Partition.Pinned = true
+		return t.numberHistory(added[0].ID)
+	default:
+		added[0].Partition = t.Partitions.Continue(parent.Partition, parent.SealedEnd)
+		added[1].Partition = partition.Range{Pinned: true, Number: int32(t.Partitions.Count), Base: t.Partitions.Floor}
+		t.Partitions.Count++
+	}
+	return true
+}
+
+// numberHistory puts all ranges of an unpublished topic into partition 0. Parents come first, which
+// keeps the order of each key. head must be the only active range.
+func (t *Topic) numberHistory(head storage.RangeID) (ok bool) {
+	var extent partition.Extent
+	timelines := map[storage.Timeline]bool{}
+	for _, r := range t.ranges {
+		extent.Add(r.Partition, r.SealedEnd)
+		timelines[r.ID.Timeline] = true
+	}
+	if t.Partitions, ok = t.Partitions.AfterConversion(extent, len(timelines)-1); !ok {
+		return false
+	}
+	next, numbered := t.Partitions.Floor, map[storage.RangeID]bool{}
+	var number func(storage.RangeID)
+	number = func(id storage.RangeID) {
+		r := t.editRange(id)
+		numbered[id] = true
+		for _, from := range r.Parents {
+			if !numbered[from.Range] {
+				number(from.Range)
+			}
+		}
+		r.Partition.Number, r.Partition.Base = 0, next
+		next += int64(r.SealedEnd)
+	}
+	number(head)
+	return true
+}

@@ -1,0 +1,35 @@
+package fetch
+
+import (
+	"context"
+	"math"
+
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
+)
+
+// ReadRange is Read for a protocol that has offsets instead of cursors. It reads one range without
+// waiting, and returns how far the sink has got, even with an error. The caller checks the grant,
+// charges the ticket, and confirms a final error if t came from the cache.
+func (s *Service) ReadRange(
+	ctx context.Context, ticket *admission.Ticket, t *metadata.Topic, from frontier.Position, o Options, sink Sink,
+) (next storage.Offset, _ Result, err error) {
+	f := frontier.Frontier{Topic: t.UID, Positions: []frontier.Position{from}, Since: math.MaxUint32}
+	b := &pageBuilder{opts: o, ticket: ticket, sink: sink, buffers: ticket}
+	b.reset(ctx)
+	err = s.readPosition(ctx, t, &f, &f.Positions[0], b)
+	s.finishPage(t, &frontier.Frontier{}, b)
+	return f.Positions[0].Offset, b.result, err
+}
+
+// SeekRange returns the first retained offset of a range that was appended at or after a time, or
+// else the range's end.
+func (s *Service) SeekRange(
+	ctx context.Context, t *metadata.Topic, r *metadata.Range, at storage.Time,
+) (storage.Offset, error) {
+	f := frontier.Frontier{Positions: []frontier.Position{{Range: r.ID}}}
+	err := s.seekTime(ctx, t, &f, at)
+	return max(f.Positions[0].Offset, r.Start), err
+}

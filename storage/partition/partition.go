@@ -1,0 +1,150 @@
+// Package partition defines how the ranges of a topic form Kafka partitions, and what the metadata
+// and the manifests record about that. It does no I/O.
+//
+// A partition is a sequence of ranges, of which the last is active. Its offsets are those of its
+// ranges plus their bases, so they ascend but need not be consecutive.
+package partition
+
+import (
+	"math"
+	"math/bits"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
+)
+
+const (
+	// Level is the feature level that introduced partitioned topics, and names that start with _.
+	Level storage.Level = 14
+	// Max limits the partitions of a topic.
+	Max = 2048
+	// MaxOffset bounds the offsets that a conversion or a restore may assign. The rest is for appends.
+	MaxOffset = math.MaxInt64 / 2
+	// Jump exceeds the offsets that a partition is assumed to use between a backup and its restore,
+	// including several losses of unknown size, which take 2^40 each.
+	Jump = 1 << 44
+)
+
+// Topic is the partitioning of a topic. It is zero unless the topic has ever been partitioned.
+type Topic struct {
+	// Count is the number of partitions, or 0 if the topic is elastic.
+	Count int
+	// Epoch counts how often the topic has become partitioned. Each time, all its records get new
+	// and higher offsets.
+	Epoch uint32
+	// Floor is the first offset of a new partition. A restore raises it above all lost offsets.
+	Floor int64
+}
+
+// Range is the place of a range in a partition.
+type Range struct {
+	// Pinned means that the range can hold any key, whatever its slice is. It never changes. Pinned
+	// and other ranges follow each other only through a range with the whole keyspace.
+	Pinned bool
+	// Number is its partition, and Base is the partition's offset for the range's offset 0. They
+	// apply only while the topic is partitioned.
+	Number int32
+	Base   int64
+}
+
+// OffsetOf converts an offset of the range to one of its partition.
+func (r Range) OffsetOf(o storage.Offset) int64 { return r.Base + int64(o) }
+
+// Continue returns the place of the range that follows r, which ends at end, in its partition.
+func (t Topic) Continue(r Range, end storage.End) Range {
+	if t.Count == 0 {
+		return Range{Pinned: r.Pinned}
+	}
+	return Range{Pinned: true, Number: r.Number, Base: max(add(r.Base, uint64(end)), t.Floor)}
+}
+
+// Extent summarizes the ranges of a topic. Its values stop at MaxOffset.
+type Extent struct {
+	// Highest is the highest end of any range in its partition, and Length is the sum of their ends.
+	Highest, Length int64
+}
+
+// Add includes a range.
+func (e *Extent) Add(r Range, end storage.End) {
+	e.Highest, e.Length = max(e.Highest, add(r.Base, uint64(end))), add(e.Length, uint64(end))
+}
+
+// skipLost returns an offset above those of a lost history, even if it renumbered all records.
+func (e Extent) skipLost(from int64) int64 { return add(from, uint64(e.Length+Jump)) }
+
+// AfterRestore returns t as a restore or a cluster recovery leaves it.
+func (t Topic) AfterRestore(e Extent) Topic {
+	if t.Epoch > 0 {
+		t.Floor = e.skipLost(max(t.Floor, e.Highest))
+	}
+	return t
+}
+
+// AfterConversion returns t with one partition, which starts at Floor, unless the offsets are used
+// up. restores is how often the topic was restored or recovered.
+func (t Topic) AfterConversion(e Extent, restores int) (_ Topic, ok bool) {
+	if t.Epoch > 0 {
+		t.Floor = max(t.Floor, e.Highest) + 1
+	} else {
+		for range restores { // they may have lost a conversion, but could not record a floor
+			t.Floor = e.skipLost(t.Floor)
+		}
+	}
+	return Topic{Count: 1, Epoch: t.Epoch + 1, Floor: t.Floor}, add(t.Floor, uint64(e.Length)) < MaxOffset/2
+}
+
+func add(offset int64, n uint64) int64 { return min(offset+int64(min(n, MaxOffset)), MaxOffset) }
+
+// PositionOf returns the position that a partition always holds: its number with the bits reversed.
+func PositionOf(number int32) storage.Position {
+	return storage.Position(bits.Reverse64(uint64(number)))
+}
+
+// SliceOf returns the slice of a partition in a topic that has count of them.
+func SliceOf(number int32, count int) storage.Slice {
+	depth := bits.Len32(uint32(number))
+	for int(number)+1<<depth < count {
+		depth++
+	}
+	return storage.Slice{Prefix: uint32(PositionOf(number) >> (64 - depth)), Depth: uint8(depth)}
+}
+
+// NextToSplit returns the partition whose upper half becomes partition count, which is not 0.
+func NextToSplit(count int) int32 { return int32(count - 1<<(bits.Len(uint(count))-1)) }
+
+// ToProto returns nil for the zero value, so that older versions can read an elastic topic.
+func (t Topic) ToProto() *intrav1.TopicPartitions {
+	if t == (Topic{}) {
+		return nil
+	}
+	return &intrav1.TopicPartitions{Count: uint32(t.Count), Epoch: t.Epoch, Floor: t.Floor}
+}
+
+// TopicFromProto is the inverse of Topic.ToProto.
+func TopicFromProto(p *intrav1.TopicPartitions) Topic {
+	return Topic{Count: int(p.GetCount()), Epoch: p.GetEpoch(), Floor: p.GetFloor()}
+}
+
+// ToProto returns nil for the zero value.
+func (r Range) ToProto() *intrav1.RangePartition {
+	if r == (Range{}) {
+		return nil
+	}
+	return &intrav1.RangePartition{Pinned: r.Pinned, Number: r.Number, Base: r.Base}
+}
+
+// RangeFromProto is the inverse of Range.ToProto.
+func RangeFromProto(p *intrav1.RangePartition) Range {
+	return Range{Pinned: p.GetPinned(), Number: p.GetNumber(), Base: p.GetBase()}
+}
+
+// Allows reports whether t is valid, and can have a range with this place and slice.
+func (t Topic) Allows(r Range, slice storage.Slice, sealed bool) bool {
+	switch {
+	case t.Epoch == 0:
+		return t == Topic{} && r == Range{}
+	case t.Count > Max || min(t.Floor, r.Base, int64(r.Number)) < 0 || max(t.Floor, r.Base) >= MaxOffset:
+		return false
+	}
+	return t.Count == 0 || int(r.Number) < t.Count && (sealed || r.Pinned && slice == SliceOf(r.Number, t.Count))
+}
