@@ -4,13 +4,14 @@ import (
 	"cmp"
 	"context"
 
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/kafka"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc/stall"
 )
 
 // wireKafka creates the Kafka listener's server, if it is configured. The public API must exist.
-func (b *Broker) wireKafka(appender *produce.Service) {
+func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 	if b.net.kafka == nil {
 		return
 	}
@@ -18,6 +19,7 @@ func (b *Broker) wireKafka(appender *produce.Service) {
 		Self: b.self, Advertise: b.KafkaAddr(), AutoCreate: b.cfg.KafkaAutoCreate,
 	}, kafka.Deps{
 		Admission: b.admission, ControlPlane: b.cp, Produce: appender, Admin: b.services.Admin,
+		Fetch: pages, Replicas: b.router,
 		Brokers: b.listPlacementBrokers, Observe: b.telemetry.KafkaRequest, Logger: b.log,
 	})
 }

@@ -208,7 +208,7 @@ func (b *Broker) wireAPI() {
 		}),
 	}
 	b.connectCompaction(appender)
-	b.wireKafka(appender)
+	b.wireKafka(appender, pages)
 	b.services = ingest.Mount(keyroute.Mount(b.services, pages), appender, ingest.NewReporter(b.log, b.telemetry))
 }
 
@@ -258,5 +258,6 @@ func (b *Broker) registerGauges() error {
 		CertificateEnds: b.net.certificateExpiry(),
 
 		KafkaConnections: b.kafka.Connections,
+		KafkaJumps:       b.kafka.Jumps,
 	})
 }

@@ -40,7 +40,11 @@ func (s *script) Write(b []byte) (int, error)   { s.written += len(b); return le
 func (*script) SetReadDeadline(time.Time) error { return nil }
 
 // noQuorum is a control plane with an empty cache that cannot be read.
-type noQuorum struct{}
+type noQuorum struct{ ControlPlane }
+
+func (noQuorum) ReadAll(context.Context) (*metadata.Catalog, error) {
+	return nil, storage.ErrUnavailable
+}
 
 func (noQuorum) CachedState() *root.State                   { return &root.State{} }
 func (noQuorum) CachedTopic(string) (*metadata.Topic, bool) { return nil, false }

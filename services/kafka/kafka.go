@@ -3,7 +3,8 @@
 //   - conn.go frames and admits requests, and api.go dispatches them. Register adds an API.
 //   - sasl.go takes a connection's credential, which is checked again for each request.
 //   - metadata.go and nodes.go describe topics and brokers.
-//   - produce.go appends, and unsupported.go refuses consumers and transactions.
+//   - produce.go appends, and unsupported.go refuses groups and transactions.
+//   - partitions.go resolves partitions, fetch.go reads them, and offsets.go searches them.
 //   - errors.go assigns Kafka's error codes.
 //
 // Run owns one goroutine per connection, which serves one request at a time. Nothing is durable.
@@ -25,6 +26,7 @@ import (
 	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc/decompress"
@@ -43,9 +45,9 @@ type Config struct {
 // ControlPlane provides the metadata.
 type ControlPlane interface {
 	CachedState() *root.State
-	CachedTopic(name string) (*metadata.Topic, bool)
-	ReadTopic(ctx context.Context, name string) (*metadata.Topic, error)
-	CheckContact(topic string) error
+	CachedTopics(vnode uint32) []*metadata.Topic
+	ReadAll(context.Context) (*metadata.Catalog, error)
+	fetch.Topics
 }
 
 // Deps are the collaborators of a Server. All are required.
@@ -53,6 +55,8 @@ type Deps struct {
 	Admission    *admission.Controller
 	ControlPlane ControlPlane
 	Produce      *produce.Service
+	Fetch        *fetch.Service
+	Replicas     fetch.Replicas
 	Admin        malachiv1connect.AdminServiceHandler
 	// Brokers returns the registered brokers with their health.
 	Brokers func() []placement.Broker
@@ -69,6 +73,7 @@ type Server struct {
 	decoders    decompress.Pool
 	nodes       atomic.Pointer[Nodes]
 	connections atomic.Int64
+	jumps       atomic.Uint64
 	warnedAt    sync.Map // message -> time.Time
 
 	draining   context.Context
@@ -76,7 +81,7 @@ type Server struct {
 	stopped    chan struct{}
 }
 
-// New returns a server with the APIs for producers. It starts nothing.
+// New returns a server with the APIs for producers and consumers. It starts nothing.
 func New(cfg Config, deps Deps) *Server {
 	s := &Server{
 		cfg: cfg, deps: deps, apis: map[kmsg.Key]*API{}, decoders: decompress.NewPool(), stopped: make(chan struct{}),
@@ -87,11 +92,10 @@ func New(cfg Config, deps Deps) *Server {
 	Register(s, API{Max: 2, MaxBytes: maxSASLBytes}, authenticate)
 	Register(s, API{Max: 12}, s.describeTopics)
 	Register(s, API{Max: 4}, initProducer)
-	// librdkafka compresses only if Produce starts at version 0, and uses the current batch format
-	// only if Fetch is listed.
+	// librdkafka compresses only if Produce starts at version 0.
 	Register(s, API{Max: 11, MaxBytes: storage.MaxRequestBytes, countRecordBytes: countRecordBytes}, s.produce)
-	Register(s, API{Min: 4, Max: 12}, refuseFetch)
-	Register(s, API{Min: 1, Max: 6}, refuseListOffsets)
+	Register(s, API{Min: 4, Max: 12}, s.fetch)
+	Register(s, API{Min: 1, Max: 6}, s.listOffsets)
 	Register(s, API{Max: 3}, RefuseCoordinator)
 	return s
 }
@@ -132,6 +136,14 @@ func (s *Server) Connections() int64 {
 		return 0
 	}
 	return s.connections.Load()
+}
+
+// Jumps returns how often a consumer has skipped lost or expired offsets. It is 0 for a nil Server.
+func (s *Server) Jumps() uint64 {
+	if s == nil {
+		return 0
+	}
+	return s.jumps.Load()
 }
 
 // warn logs a constant message as a warning once a minute, and otherwise at the debug level.

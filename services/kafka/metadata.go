@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"github.com/twmb/franz-go/pkg/kerr"
@@ -12,16 +13,20 @@ import (
 	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
 	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
 	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
 	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/rpc"
 	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 const (
 	// metadataTimeout bounds the reads and topic creations of one request.
 	metadataTimeout = 5 * time.Second
-	// elasticPartitions is the number of partitions that an elastic topic shows.
-	elasticPartitions = 1
+	// listTimeout is how long a list of all topics waits for the metadata shards.
+	listTimeout = time.Second
+	// partitionMemory is what a partition takes in a response.
+	partitionMemory = 256
 )
 
 // FindTopic returns a topic, possibly from the cache, if the caller has a grant for one of the
@@ -37,12 +42,7 @@ func (c *Call) FindTopic(ctx context.Context, name string, actions ...access.Act
 	if t, ok := topics.CachedTopic(name); ok {
 		return t, nil
 	}
-	if err := topics.CheckContact(name); err != nil {
-		return nil, err
-	}
-	ctx, cancel := context.WithTimeout(ctx, metadataTimeout)
-	defer cancel()
-	return topics.ReadTopic(ctx, name)
+	return c.conn.server.ReadTopic(ctx, name)
 }
 
 // describeTopics serves Metadata. It shows an elastic topic only if asked by name, so that no
@@ -58,6 +58,13 @@ func (s *Server) describeTopics(
 	nodes := s.Nodes()
 	res.Brokers, res.ClusterID = nodes.Brokers, new(s.deps.ControlPlane.CachedState().Cluster.String())
 	res.ControllerID = nodes.Leader(storage.TopicUID{}, 0).NodeID() // any broker can act as one
+	if req.Topics == nil || req.Version == 0 && len(req.Topics) == 0 {
+		for _, t := range s.listPartitioned(ctx) {
+			if err := c.addTopic(res, nodes, t); err != nil {
+				return err
+			}
+		}
+	}
 	for _, asked := range req.Topics {
 		out := kmsg.NewMetadataResponseTopic()
 		out.Topic, out.TopicID = cmp.Or(asked.Topic, new("")), asked.TopicID
@@ -65,18 +72,47 @@ func (s *Server) describeTopics(
 		if err != nil && rpc.Retryable(err) {
 			err = kerr.LeaderNotAvailable
 		}
-		if out.ErrorCode, _ = c.Report(ctx, err); err == nil {
-			out.TopicID = t.UID
-			for i := range int32(elasticPartitions) {
-				leader := []int32{nodes.Leader(t.UID, i).NodeID()}
-				out.Partitions = append(out.Partitions, kmsg.MetadataResponseTopicPartition{
-					Partition: i, Leader: leader[0], LeaderEpoch: -1, Replicas: leader, ISR: leader,
-				})
-			}
+		if out.ErrorCode, _ = c.Report(ctx, err); err != nil {
+			res.Topics = append(res.Topics, out)
+		} else if err := c.addTopic(res, nodes, t); err != nil {
+			return err
 		}
-		res.Topics = append(res.Topics, out)
 	}
 	return nil
+}
+
+func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.Topic) error {
+	if !c.Ticket.ReserveResponse(int(countShown(t)-1) * partitionMemory) {
+		return errNoMemory
+	}
+	out := kmsg.NewMetadataResponseTopic()
+	out.Topic, out.TopicID = new(t.Name), t.UID
+	for i := range countShown(t) {
+		leader := []int32{nodes.Leader(t.UID, i).NodeID()}
+		out.Partitions = append(out.Partitions, kmsg.MetadataResponseTopicPartition{
+			Partition: i, Leader: leader[0], LeaderEpoch: -1, Replicas: leader, ISR: leader,
+		})
+	}
+	res.Topics = append(res.Topics, out)
+	return nil
+}
+
+// listPartitioned returns the partitioned topics that the caller may see. The response cannot report
+// an outage, and some clients need it for any work, so it falls back on the cache.
+func (s *Server) listPartitioned(ctx context.Context) (topics []*metadata.Topic) {
+	ctx, cancel := context.WithTimeout(ctx, listTimeout)
+	defer cancel()
+	if all, err := s.deps.ControlPlane.ReadAll(ctx); err == nil {
+		topics = slices.Collect(all.Topics())
+	} else {
+		for _, v := range s.deps.ControlPlane.CachedState().Ring.Vnodes {
+			topics = append(topics, s.deps.ControlPlane.CachedTopics(v.ID)...)
+		}
+	}
+	visible := admission.ListFilter(ctx)
+	return slices.DeleteFunc(topics, func(t *metadata.Topic) bool {
+		return t.Partitions.Count == 0 || !visible(t.Name, "")
+	})
 }
 
 func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name *string, create bool) (*metadata.Topic, error) {
@@ -92,8 +128,12 @@ func (s *Server) findOrCreateTopic(ctx context.Context, c *Call, name *string, c
 			"run `malachi topic create`, or set kafka_auto_create", "topic", access.Redact(*name))
 		return nil, err
 	}
+	req := &v1.CreateTopicRequest{Name: *name, IfNotExists: true}
+	if s.deps.ControlPlane.CachedState().Level >= partition.Level {
+		req.KafkaPartitions = 1
+	}
 	if _, err := CallNative(ctx, c, malachiv1connect.AdminServiceCreateTopicProcedure, s.deps.Admin.CreateTopic,
-		&v1.CreateTopicRequest{Name: *name, IfNotExists: true}); err != nil {
+		req); err != nil {
 		return nil, err
 	}
 	return s.deps.ControlPlane.ReadTopic(ctx, *name)

@@ -1,16 +1,15 @@
 package kafka
 
 import (
-	"encoding/binary"
 	"net"
 	"slices"
 	"strconv"
 	"time"
 
-	"github.com/cespare/xxhash/v2"
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
 
+	"github.com/malachilog/malachi/services/placement"
 	"github.com/malachilog/malachi/storage"
 )
 
@@ -71,19 +70,9 @@ func (n *Nodes) Find(id storage.BrokerID) (kmsg.MetadataResponseBroker, bool) {
 }
 
 // Leader returns the broker that clients should use for a partition, by rendezvous hashing. It is
-// not the primary, which changes with each segment and would reorder the requests in flight.
-func (n *Nodes) Leader(topic storage.TopicUID, partition int32) (leader storage.BrokerID) {
-	var key [28]byte
-	copy(key[:], topic[:])
-	binary.BigEndian.PutUint32(key[16:], uint32(partition))
-	var best uint64
-	for _, id := range n.leaders {
-		binary.BigEndian.PutUint64(key[20:], uint64(id))
-		if score := xxhash.Sum64(key[:]); score >= best {
-			leader, best = id, score
-		}
-	}
-	return leader
+// usually the primary, but does not follow it: each change can reorder the requests in flight.
+func (n *Nodes) Leader(topic storage.TopicUID, partition int32) storage.BrokerID {
+	return placement.ChooseFirst(placement.KeyOfPartition(topic, partition), n.leaders)
 }
 
 // CheckServing returns NOT_LEADER_OR_FOLLOWER if clients should move to another broker. Any other

@@ -13,6 +13,7 @@ import (
 
 	"github.com/malachilog/malachi/services/access"
 	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
 	"github.com/malachilog/malachi/services/kafka/records"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/storage"
@@ -82,6 +83,7 @@ func countRecordBytes(req kmsg.Request, body []byte) (n int, _ error) {
 // write is the batch for one partition of a request.
 type write struct {
 	topic      string
+	target     *metadata.Topic // that the batch was built for
 	request    produce.Request
 	idempotent bool
 	response   *kmsg.ProduceResponseTopicPartition
@@ -121,7 +123,19 @@ func (s *Server) produce(ctx context.Context, c *Call, req *kmsg.ProduceRequest,
 }
 
 func (s *Server) appendBatch(ctx context.Context, ticket *admission.Ticket, w *write) {
-	_, w.err = s.deps.Produce.Append(ctx, ticket, w.topic, w.request)
+	routed, built := w.target, w.target.Partitions
+	w.request.CheckRange = func(t *metadata.Topic, _ *metadata.Range) error {
+		routed = t
+		if now := t.Partitions; t.UID != w.target.UID || now.Epoch != built.Epoch || now.Count < built.Count {
+			return produce.ErrConverted
+		}
+		return nil
+	}
+	results, err := s.deps.Produce.Append(ctx, ticket, w.topic, w.request)
+	if w.err = err; err == nil && built.Count > 0 {
+		// The original of a duplicate can be in an earlier range of the partition.
+		w.response.BaseOffset = routed.Range(results[0].Range).Partition.OffsetOf(results[0].Base)
+	}
 }
 
 // prepareWrites authorizes, converts and charges the batches, and adds their entries to res.
@@ -143,9 +157,10 @@ func (s *Server) prepareWrites(
 		Reserve: func(n int) error { return c.Ticket.Reserve(ctx, n) },
 	}
 	for _, topic := range req.Topics {
+		var t *metadata.Topic
 		err := refusal
 		if err == nil {
-			_, err = c.FindTopic(ctx, topic.Topic, access.Write)
+			t, err = s.findTarget(ctx, c, topic)
 		}
 		entries := make([]kmsg.ProduceResponseTopicPartition, len(topic.Partitions))
 		res.Topics = append(res.Topics, kmsg.ProduceResponseTopic{Topic: topic.Topic, Partitions: entries})
@@ -154,12 +169,13 @@ func (s *Server) prepareWrites(
 			entries[i].Partition, entries[i].BaseOffset = p.Partition, -1 // an elastic topic has no offsets
 			w := &write{
 				topic:      topic.Topic,
+				target:     t,
 				idempotent: records.IsIdempotent(p.Records),
 				response:   &entries[i],
 				err:        err,
 			}
 			if writes = append(writes, w); err == nil {
-				w.request, w.err = convertBatch(c, &importer, p)
+				w.request, w.err = convertBatch(c, &importer, t, p)
 			}
 		}
 	}
@@ -167,13 +183,31 @@ func (s *Server) prepareWrites(
 	return writes
 }
 
-func convertBatch(c *Call, importer *records.Importer, p kmsg.ProduceRequestTopicPartition) (produce.Request, error) {
-	switch {
-	case p.Partition < 0 || p.Partition >= elasticPartitions:
-		return produce.Request{}, Fail(kerr.UnknownTopicOrPartition, "the topic has only partition 0")
-	case importer.Decoded > maxDecodedBytes:
+// findTarget returns the topic to write to. The cache may lack a new partition.
+func (s *Server) findTarget(ctx context.Context, c *Call, topic kmsg.ProduceRequestTopic) (*metadata.Topic, error) {
+	t, err := c.FindTopic(ctx, topic.Topic, access.Write)
+	for _, p := range topic.Partitions {
+		if err == nil && p.Partition >= countShown(t) {
+			return s.ReadTopic(ctx, topic.Topic)
+		}
+	}
+	return t, err
+}
+
+func convertBatch(
+	c *Call, importer *records.Importer, t *metadata.Topic, p kmsg.ProduceRequestTopicPartition,
+) (produce.Request, error) {
+	if err := checkNumber(t, p.Partition); err != nil {
+		return produce.Request{}, err
+	}
+	if importer.Decoded > maxDecodedBytes {
 		return produce.Request{}, admission.ErrBudget
 	}
-	b, err := importer.Import(p.Records, records.Target{Scope: c.Ticket.ProducerScope()})
+	b, err := importer.Import(p.Records, records.Target{
+		Pinned:    t.Partitions.Count > 0,
+		Partition: p.Partition,
+		Epoch:     t.Partitions.Epoch,
+		Scope:     c.Ticket.ProducerScope(),
+	})
 	return produce.Request{Transcoded: b}, wrapBatchError(err)
 }

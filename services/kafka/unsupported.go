@@ -5,8 +5,6 @@ import (
 
 	"github.com/twmb/franz-go/pkg/kerr"
 	"github.com/twmb/franz-go/pkg/kmsg"
-
-	"github.com/malachilog/malachi/services/access"
 )
 
 // refuseTransaction returns an authorization error, because some clients retry any other until
@@ -33,50 +31,5 @@ func RefuseCoordinator(
 	}
 	res.NodeID, res.Port = -1, -1
 	res.ErrorCode, res.ErrorMessage = c.Report(ctx, err)
-	return nil
-}
-
-// refuseRead returns the code for a read of a topic. The response has no message, so the cause is
-// logged.
-func (c *Call) refuseRead(ctx context.Context, topic string, refusal error) int16 {
-	_, err := c.FindTopic(ctx, topic, access.Read)
-	if err == nil {
-		c.Warn(ctx, "a Kafka consumer cannot read an elastic topic: consume with a Malachi client", "topic", topic)
-		err = refusal
-	}
-	code, _ := c.Report(ctx, err)
-	return code
-}
-
-func refuseFetch(ctx context.Context, c *Call, req *kmsg.FetchRequest, res *kmsg.FetchResponse) error {
-	for _, topic := range req.Topics {
-		out, entry := kmsg.FetchResponseTopic{Topic: topic.Topic}, kmsg.NewFetchResponseTopicPartition()
-		entry.ErrorCode = c.refuseRead(ctx, topic.Topic, kerr.InvalidTopicException)
-		entry.HighWatermark, entry.RecordBatches = -1, []byte{}
-		for _, p := range topic.Partitions {
-			entry.Partition = p.Partition
-			out.Partitions = append(out.Partitions, entry)
-		}
-		res.Topics = append(res.Topics, out)
-	}
-	return nil
-}
-
-func refuseListOffsets(
-	ctx context.Context,
-	c *Call,
-	req *kmsg.ListOffsetsRequest,
-	res *kmsg.ListOffsetsResponse,
-) error {
-	for _, topic := range req.Topics {
-		out, entry := kmsg.ListOffsetsResponseTopic{Topic: topic.Topic}, kmsg.NewListOffsetsResponseTopicPartition()
-		// The Java consumer would retry INVALID_TOPIC_EXCEPTION without end.
-		entry.ErrorCode = c.refuseRead(ctx, topic.Topic, kerr.TopicAuthorizationFailed)
-		for _, p := range topic.Partitions {
-			entry.Partition = p.Partition
-			out.Partitions = append(out.Partitions, entry)
-		}
-		res.Topics = append(res.Topics, out)
-	}
 	return nil
 }

@@ -35,6 +35,8 @@ type Gauges struct {
 	Reserved func() map[string]int64
 	// KafkaConnections returns the open connections of the Kafka listener.
 	KafkaConnections func() int64
+	// KafkaJumps counts the gaps that Kafka consumers have crossed. KafkaConnections requires it.
+	KafkaJumps func() uint64
 	// AccessMode says whether grants are checked.
 	AccessMode func() access.Mode
 	// Users returns what each user has been charged.
@@ -235,6 +237,9 @@ func (t *Telemetry) Observe(g Gauges) error {
 	if g.KafkaConnections != nil {
 		s.addGauge("malachi.kafka.connections", "{connection}", "Open connections of the Kafka listener.",
 			func(*snapshot) int64 { return g.KafkaConnections() })
+		s.addCounter("malachi.kafka.offset_jumps", "{jump}",
+			"Times that a Kafka consumer skipped lost or expired offsets without an error.",
+			func(*snapshot) uint64 { return g.KafkaJumps() })
 	}
 	s.addCompaction()
 	s.addRedundancy(g.Survey)

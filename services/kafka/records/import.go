@@ -16,6 +16,7 @@ import (
 	"github.com/malachilog/malachi/services/rpc/decompress"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/batch"
+	"github.com/malachilog/malachi/storage/partition"
 )
 
 // Target says where a Kafka batch goes.
@@ -23,8 +24,8 @@ type Target struct {
 	// Pinned keeps the batch whole in Partition. Otherwise its records are routed by key.
 	Pinned    bool
 	Partition int32
-	// Floor separates the sequences of a topic's conversions.
-	Floor uint64
+	// Epoch separates the sequences of a topic's conversions.
+	Epoch uint32
 	// Scope is the caller's namespace of producers.
 	Scope string
 }
@@ -37,7 +38,7 @@ func (t Target) deriveID(producer []byte) storage.ProducerID {
 	}
 	b := append(make([]byte, 0, 128), "\xffkafka"...) // not UTF-8, unlike a native producer's name
 	b = binary.BigEndian.AppendUint32(append(b, producer...), uint32(t.Partition))
-	b = binary.BigEndian.AppendUint64(b, t.Floor)
+	b = binary.BigEndian.AppendUint64(b, uint64(t.Epoch))
 	sum := sha256.Sum256(append(b, t.Scope...))
 	return storage.ProducerID(sum[:16])
 }
@@ -72,7 +73,7 @@ func (im *Importer) Import(b []byte, to Target) ([]byte, error) {
 	src := source{payload, int(be.Uint32(b[offCount:])), int64(be.Uint64(b[offFirstTime:])), im.Now}
 	options, keyless := batch.Options{Pinned: to.Pinned}, storage.Position(rand.Uint64())
 	if to.Pinned {
-		options.Slice = PartitionSlice(to.Partition)
+		options.Slice = partition.SliceOf(to.Partition, int(to.Partition)+1) // the widest that it can have
 	}
 	if IsIdempotent(b) {
 		var sum uint32

@@ -6,7 +6,6 @@ import (
 	"encoding/binary"
 	"fmt"
 	"hash/crc32"
-	"math/bits"
 
 	"github.com/malachilog/malachi/storage"
 )
@@ -51,13 +50,6 @@ var (
 )
 
 func invalid(text string) error { return fmt.Errorf("%s: %w", text, storage.ErrInvalid) }
-
-// PartitionSlice returns the widest slice that starts at the position of a partition, which is its
-// number with the bits reversed. The partition must be from 0 to 2^storage.MaxDepth - 1.
-func PartitionSlice(partition int32) storage.Slice {
-	depth := bits.Len32(uint32(partition))
-	return storage.Slice{Prefix: bits.Reverse32(uint32(partition)) >> (32 - depth), Depth: uint8(depth)}
-}
 
 // IsIdempotent reports whether a Kafka batch names a producer. The batch need not be valid.
 func IsIdempotent(b []byte) bool {

@@ -102,7 +102,7 @@ func TestRoundTripKeepsEveryByte(t *testing.T) {
 
 func TestTargetsHaveTheirOwnProducersAndPositions(t *testing.T) {
 	seen := map[storage.ProducerID]bool{}
-	for _, to := range []Target{{}, {Scope: "s"}, {Floor: 1}, {Pinned: true}, {Pinned: true, Partition: 6}} {
+	for _, to := range []Target{{}, {Scope: "s"}, {Epoch: 1}, {Pinned: true}, {Pinned: true, Partition: 6}} {
 		stored, _ := newImporter(new(int)).Import(encode(7, samples...), to)
 		h, err := batch.Check(stored)
 		want := uint64(crc32.Checksum([]byte("kvdeleted"), castagnoli))<<32 | 7

@@ -1,0 +1,297 @@
+package kafka
+
+import (
+	"bytes"
+	"fmt"
+	"maps"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kgo"
+	"github.com/twmb/franz-go/pkg/kmsg"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/malachilog/malachi/client"
+	"github.com/malachilog/malachi/e2e/inv"
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/internal/testcluster"
+	"github.com/malachilog/malachi/internal/testhost"
+	"github.com/malachilog/malachi/internal/testwait"
+)
+
+func (c *cluster) roll(topic string) {
+	testcluster.Call(c.t, c.native.Admin().RollTopic, &v1.RollTopicRequest{Topic: topic})
+}
+
+func (c *cluster) writeNative(topic string, from, to int) {
+	var all []client.Record
+	for _, r := range spread(topic, from, to, 1) {
+		all = append(all, client.Record{Key: r.Key, Value: r.Value})
+	}
+	check(c.t, c.native.Produce(c.t.Context(), topic, all...))
+}
+
+func (c *cluster) wantLast(topic string, want *kgo.Record) {
+	c.t.Helper()
+	if got, _, err := c.native.Get(c.t.Context(), topic, want.Key); err != nil || !bytes.Equal(got.Value, want.Value) {
+		c.t.Fatalf("key %s has %q, want %q: %v", want.Key, got.Value, want.Value, err)
+	}
+}
+
+// wantKcat checks that kcat reads exactly these records, and notices the end.
+func (c *cluster) wantKcat(topic string, want ledger) {
+	c.t.Helper()
+	if _, err := exec.LookPath("kcat"); err != nil && os.Getenv("CI") != "true" {
+		return
+	}
+	out, err := exec.CommandContext(c.t.Context(), "kcat", "-C", "-b", c.seeds[0], "-t", topic, "-e",
+		"-X", "check.crcs=true", "-f", `%p %o %s\n`).Output()
+	check(c.t, err)
+	var got []*kgo.Record
+	for line := range strings.Lines(string(out)) {
+		r := &kgo.Record{}
+		fmt.Sscan(line, &r.Partition, &r.Offset, &r.Value)
+		got = append(got, r)
+	}
+	want.wantEqual(c.t, got)
+}
+
+func TestConsumersSeeTheAcknowledgedOffsets(t *testing.T) {
+	inv.Covers(t, "INV-W1", "INV-W3")
+	t.Parallel()
+	c, acked := start(t, testcluster.New(t, 3), "elastic"), ledger{}
+	c.createPartitioned("_t", 3)
+	k := c.connect(kgo.ConsumeRegex(), kgo.ConsumeTopics(".*"), kgo.MetadataMaxAge(time.Second))
+	for i, partitions := range []int{3, 3, 5} {
+		c.repartition("_t", int32(partitions))
+		sent := c.send(spread("_t", 200*i, 200*(i+1), partitions)...)
+		ledger{}.add(sent...).wantEqual(t, c.poll(k, len(sent)))
+		acked.add(sent...)
+		c.roll("_t")
+	}
+	acked.wantEqual(t, c.fetchAll("_t", 5))
+	c.wantKcat("_t", acked)
+	c.wantCount("_t", 600)
+
+	end := c.findOffset("_t", 1, latest)
+	testcluster.Call(t, c.native.Admin().TrimTopic, &v1.TrimTopicRequest{Topic: "_t", All: true})
+	if first := c.findOffset("_t", 1, earliest); first != end {
+		t.Fatalf("a trimmed partition is from %d to %d", first, end)
+	}
+	for at, want := range map[place]error{
+		{1, end - 1}: kerr.OffsetOutOfRange, {1, end}: nil, {1, end + 1}: kerr.OffsetOutOfRange,
+		{5, 0}: kerr.UnknownTopicOrPartition, {-1, 0}: kerr.UnknownTopicOrPartition,
+	} {
+		page, _ := c.dial(0).fetch("_t", at, 1)
+		wantError(t, page.Err, want)
+	}
+}
+
+func TestResentBatchKeepsItsOffset(t *testing.T) {
+	inv.Covers(t, "INV-W1", "INV-W2")
+	t.Parallel()
+	c := start(t, testcluster.New(t, 1), "t")
+	c.writeNative("t", 0, keys)
+	c.repartition("t", 1)
+	send := func(partition, sequence int32) kmsg.ProduceResponseTopicPartition {
+		req := request("t", 0, sequence, kmsg.Record{Key: []byte("a")}, kmsg.Record{Key: []byte("b")})
+		req.Topics[0].Partitions[0].Partition = partition
+		return c.dial(0).call(req).(*kmsg.ProduceResponse).Topics[0].Partitions[0]
+	}
+	first := send(0, 0)
+	wantError(t, kerr.ErrorForCode(send(1, 0).ErrorCode), kerr.UnknownTopicOrPartition)
+	c.repartition("t", 3)
+	if again := send(0, 0); again.BaseOffset != first.BaseOffset || first.BaseOffset < keys {
+		t.Fatalf("%+v was resent as %+v", first, again)
+	}
+	wantError(t, kerr.ErrorForCode(send(0, 3).ErrorCode), kerr.OutOfOrderSequenceNumber)
+	send(1, 0) // a new partition inherits no sequence
+	c.wantCount("t", keys+4)
+}
+
+func TestTopicConvertsInBothDirections(t *testing.T) {
+	inv.Covers(t, "INV-W1")
+	t.Parallel()
+	c := start(t, testcluster.New(t, 3), "t")
+	testcluster.Call(t, c.native.Admin().UpdatePolicy,
+		&v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{KeyIndex: new(true)}})
+	for i, ranges := range []int32{2, 4} {
+		c.writeNative("t", 100*i, 100*(i+1))
+		c.resize("t", ranges)
+	}
+	c.repartition("t", 3)
+	sent := c.send(spread("t", 200, 300, 3)...)
+	for _, r := range sent[keys:] {
+		c.wantLast("t", r)
+	}
+	ledger{}.add(c.fetchAll("t", 1)[:200]...).add(sent...).wantEqual(t, c.fetchAll("t", 3))
+	lock := func() error {
+		_, err := c.native.ProduceIf(t.Context(), "t", client.IfAbsent(), client.Record{Key: []byte("lock")})
+		return err
+	}
+	if err := lock(); !strings.Contains(fmt.Sprint(err), "needs an elastic topic") {
+		t.Fatalf("a conditional append: %v", err)
+	}
+	old := place{0, c.findOffset("t", 0, latest)}
+
+	c.repartition("t", 0)
+	page, _ := c.dial(0).fetch("t", old, 1)
+	wantError(t, page.Err, kerr.InvalidTopicException)
+	c.awaitLog("malachi topic update t --kafka-partitions")
+	c.resize("t", 2)
+	c.wantLast("t", sent[99])
+	c.writeNative("t", 300, 400)
+	c.wantNumbered("t", 400)
+	check(t, lock())
+
+	c.repartition("t", 2)
+	page, _ = c.dial(0).fetch("t", old, 1)
+	wantError(t, page.Err, kerr.OffsetOutOfRange)
+	history, last := c.fetchAll("t", 1), map[string][]byte{}
+	for _, r := range history {
+		if bytes.Compare(r.Value, last[string(r.Key)]) < 0 {
+			t.Fatalf("key %s is out of order at offset %d", r.Key, r.Offset)
+		}
+		last[string(r.Key)] = r.Value
+	}
+	member, err := c.native.ConsumeGroup("t", "_g", client.GroupConfig{ExitAtEnd: true})
+	check(t, err)
+	n := 0
+	for _, err := range member.Records(t.Context()) {
+		check(t, err)
+		n++
+	}
+	if n != 401 || len(history) != 401 {
+		t.Fatalf("a native group read %d records, and partition 0 has %d", n, len(history))
+	}
+}
+
+func TestOffsetsAreFoundByRecordTime(t *testing.T) {
+	t.Parallel()
+	c, all := start(t, testcluster.New(t, 1)), spread("t", 0, 9000, 1)
+	c.createPartitioned("t", 1)
+	for i, r := range all[:8999] {
+		r.Timestamp = time.UnixMilli(int64(10 * (i + 1)))
+	}
+	c.send(all[:6000]...)
+	c.repartition("t", 2)
+	c.send(all[6000:]...)
+	for millis, want := range map[int64]int64{
+		0: 0, 55_555: all[5555].Offset, 70_010: all[7000].Offset, all[8999].Timestamp.UnixMilli(): all[8999].Offset,
+		1 << 42: -1, 1 << 62: -1,
+	} {
+		if got := c.findOffset("t", 0, millis); got != want {
+			t.Errorf("time %d is at offset %d, want %d", millis, got, want)
+		}
+	}
+}
+
+func (c *cluster) awaitCompaction(topic string) {
+	testwait.Until(c.t, "the passes are done", func() bool {
+		s := testcluster.Call(c.t, c.native.Compaction().GetCompaction, &v1.GetCompactionRequest{Topic: topic})
+		return !s.GetPassRequested() &&
+			!slices.ContainsFunc(
+				s.GetErasures(),
+				func(e *v1.Erasure) bool { return e.GetState() == v1.Erasure_REWRITING },
+			)
+	})
+}
+
+func TestOffsetsSurviveCompactionAndRestore(t *testing.T) {
+	inv.Covers(t, "INV-W1", "INV-W3")
+	t.Parallel()
+	base, bucket := testcluster.New(t, 1), "dir:"+t.TempDir()
+	base.Brokers[0].Bucket = bucket
+	c, kept := start(t, base), ledger{}
+	testcluster.Call(
+		t,
+		c.native.Admin().UpdatePolicy,
+		&v1.UpdatePolicyRequest{Name: "default", Settings: &v1.PolicySettings{
+			Compaction: new(true), KeyIndex: new(true), TieringDelay: durationpb.New(0),
+		}},
+	)
+	c.createPartitioned("t", 3)
+	for partition := range 3 { // each has all keys
+		all := spread("t", 200*partition, 200*(partition+1), 1)
+		for _, r := range all {
+			r.Partition = int32(partition)
+		}
+		kept.add(c.send(all...)[200-keys+1:]...)
+		kept[place{int32(partition), 200}] = "" // the marker of key 0
+	}
+	testcluster.Call(t, c.native.Compaction().EraseKey,
+		&v1.EraseKeyRequest{Topic: "t", Key: &v1.Payload{Form: &v1.Payload_Text{Text: "0"}}})
+	testcluster.Call(t, c.native.Compaction().CompactTopic, &v1.CompactTopicRequest{Topic: "t"})
+	c.awaitCompaction("t")
+	kept.wantEqual(t, c.fetchAll("t", 3))
+	c.wantKcat("t", kept)
+	for i := 590; i < 600; i++ {
+		c.wantLast("t", numbered("t", i))
+	}
+
+	testcluster.Call(t, c.native.Admin().FlushTopic, &v1.FlushTopicRequest{Topic: "t"})
+	c.send(spread("t", 600, 700, 3)...) // these never reach the bucket
+	checkpoint := place{0, c.findOffset("t", 0, latest)}
+	uid := testcluster.Call(t, c.native.Admin().DescribeTopic, &v1.DescribeTopicRequest{Name: "t"}).GetTopic().GetUid()
+	restored := start(t, testcluster.New(t, 1))
+	testcluster.Call(t, restored.native.Admin().RestoreTopic,
+		&v1.RestoreTopicRequest{From: bucket, Cluster: c.native.Cluster(), Uid: uid})
+	kept.wantEqual(t, restored.fetchAll("t", 3))
+	restored.wantKcat("t", kept)
+	later := ledger{}.add(restored.send(spread("t", 700, 800, 1)...)...)
+	later.wantEqual(t, restored.fetchFrom("t", checkpoint))
+	restored.awaitLog("a Kafka consumer skipped offsets")
+	maps.Copy(kept, later)
+	kept.wantEqual(t, restored.poll(restored.connect(kgo.ConsumeTopics("t")), len(kept)))
+}
+
+func TestConsumerSurvivesTheLossOfEachBroker(t *testing.T) {
+	inv.Covers(t, "INV-W1", "INV-W4")
+	if testing.Short() {
+		t.Skip("kills three brokers")
+	}
+	t.Parallel()
+	c := start(t, testcluster.NewProcesses(t, 3, testhost.Binary(t)))
+	c.createPartitioned("t", 6)
+	k := c.connect(kgo.ProducerBatchMaxBytes(1024), kgo.ConsumeTopics("t"),
+		kgo.ConsumeResetOffset(kgo.NoResetOffset().AtStart()))
+	const count = 6000
+	for i, b := range c.Brokers {
+		sent := spread("t", i*count, (i+1)*count, 1)
+		for _, r := range sent {
+			k.Produce(t.Context(), r, nil)
+		}
+		got := c.poll(k, 200)
+		b.Kill()
+		began, left := time.Now(), count-len(got)
+		got = append(got, c.poll(k, left)...)
+		t.Logf("%d records were consumed within %v of the kill", left, time.Since(began))
+		check(t, k.Flush(t.Context()))
+		ledger{}.add(sent...).wantEqual(t, got)
+		b.Start()
+	}
+	c.wantNumbered("t", 3*count)
+}
+
+func TestConsumerNeedsTheReadGrant(t *testing.T) {
+	inv.Covers(t, "INV-W6")
+	t.Parallel()
+	c := startEnforcing(t)
+	for _, topic := range []string{"_own", "written", "other"} {
+		c.createPartitioned(topic, 1)
+		c.writeNative(topic, 0, 1)
+	}
+	key := c.addUser(&v1.User{Name: "reader", Grants: &v1.Grants{Read: []string{"_*"}, Write: []string{"written"}}})
+	c.poll(c.connect(withKey(key), kgo.ConsumeTopics("_own")), 1)
+	w, _ := c.signIn(key)
+	page, _ := w.fetch("written", place{}, 1)
+	wantError(t, page.Err, kerr.TopicAuthorizationFailed)
+	if listed := w.call(&kmsg.MetadataRequest{Version: 8}).(*kmsg.MetadataResponse).Topics; len(listed) != 2 {
+		t.Errorf("listed %+v", listed)
+	}
+}

@@ -1,0 +1,86 @@
+package kafka
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/internal/fakecluster"
+	"github.com/malachilog/malachi/storage"
+)
+
+// staleCache has an old version of a topic. It cannot be read if fresh is nil.
+type staleCache struct {
+	noQuorum
+	cached, fresh *metadata.Topic
+}
+
+func (c staleCache) CachedTopic(string) (*metadata.Topic, bool) { return c.cached, true }
+func (c staleCache) CachedActiveTopic(storage.TopicUID) (*metadata.Topic, error) {
+	return c.cached, nil
+}
+func (staleCache) Changed(storage.TopicUID) (<-chan struct{}, func()) { return nil, func() {} }
+func (c staleCache) ReadTopic(context.Context, string) (*metadata.Topic, error) {
+	if c.fresh == nil {
+		return nil, storage.ErrUnavailable
+	}
+	return c.fresh, nil
+}
+
+// deposed is a primary that has an empty segment, and no quorum.
+type deposed struct{ fetch.Replicas }
+
+func (deposed) Watch(*metadata.Segment, storage.End, chan<- struct{}) func() { return func() {} }
+func (deposed) Latest(context.Context, *metadata.Segment) (storage.End, error) {
+	return 0, storage.ErrFenced
+}
+func (deposed) Committed(_ context.Context, seg *metadata.Segment) (storage.End, error) {
+	return storage.EndBefore(seg.Base), nil
+}
+
+func TestOnlyConfirmedStateRefusesAFetch(t *testing.T) {
+	inv.Covers(t, "INV-W4")
+	brokers := []storage.BrokerID{fakecluster.BrokerA, fakecluster.BrokerB, fakecluster.BrokerC}
+	w := fakecluster.New(t, brokers...)
+	elastic := w.AddTopic("t")
+	w.AddSealed(elastic, brokers...)
+	w.MustApply(&metadata.ReplaceRanges{
+		TopicName:  "t",
+		Topic:      elastic.UID,
+		Ranges:     []storage.RangeID{elastic.Owners()[0].ID},
+		Partitions: new(uint32(1)),
+	})
+	ten := w.Topic(elastic.UID)
+	w.AddSealed(ten, brokers...)
+	twenty := w.Topic(elastic.UID)
+	w.AddOpen(twenty, 2, brokers...)
+	open := w.Topic(elastic.UID)
+	for i, c := range []struct {
+		cached, fresh *metadata.Topic
+		offset        int64
+		want          string
+	}{
+		{elastic, ten, 10, "NONE"},
+		{ten, twenty, 20, "NONE"},
+		{ten, nil, 20, "NOT_LEADER_FOR_PARTITION"},
+		{open, open, 21, "NOT_LEADER_FOR_PARTITION"},
+		{ten, twenty, 21, "OFFSET_OUT_OF_RANGE"},
+		{ten, ten, -1, "OFFSET_OUT_OF_RANGE"},
+		{elastic, elastic, 0, "INVALID_TOPIC_EXCEPTION"},
+	} {
+		s, got := newServer(), ""
+		s.deps.ControlPlane, s.deps.Replicas = staleCache{cached: c.cached, fresh: c.fresh}, deposed{}
+		s.deps.Observe = func(_, code string, _ time.Duration) { got = code }
+		play(t, s, format(&kmsg.FetchRequest{Topics: []kmsg.FetchRequestTopic{
+			{Topic: "t", Partitions: []kmsg.FetchRequestTopicPartition{{FetchOffset: c.offset}}},
+		}}, 11))
+		if got != c.want {
+			t.Errorf("case %d: got %s, want %s", i, got, c.want)
+		}
+	}
+}
