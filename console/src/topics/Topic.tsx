@@ -34,7 +34,7 @@ export function Topic({ name, tab }: { name: string; tab: string | undefined }):
   const topic = dataOf(query)?.topic;
   const actions = topic && (
     <>
-      {caller.can("manage", name) && (
+      {caller.can("manage", name) && !topic.kafkaPartitions && (
         <DialogButton label="Resize" title={`Resize ${name}`}>
           <ResizeTopic topic={topic} />
         </DialogButton>
@@ -117,6 +117,11 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
       </div>
     ));
   const policy = caller.canSeePolicies ? <Link href={`/policies/${topic.policy}`}>{topic.policy}</Link> : topic.policy;
+  const conversion = (
+    <>
+      None. For Kafka consumers, run <code>malachi topic update {topic.name} --kafka-partitions 1</code>
+    </>
+  );
   const changeable = (title: string, value: ReactNode, form: ReactNode): [string, ReactNode] => [
     title,
     <div className="row actions">
@@ -136,6 +141,7 @@ function Details({ described: { topic, ranges } }: { described: DescribeTopicRes
             changeable("Policy", policy, <BindTopic topic={topic} />),
             changeable("Labels", labels.length ? labels : "None", <LabelTopic topic={topic} />),
             changeable("Deletion protection", topic.deletionProtection ? "On" : "Off", <ProtectTopic topic={topic} />),
+            ["Kafka partitions", topic.kafkaPartitions || conversion],
             ["Created", topic.createTime && formatTime(topic.createTime)],
             ["UID", <span className="mono">{topic.uid}</span>],
           ]}
