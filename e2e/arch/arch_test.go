@@ -194,7 +194,7 @@ func TestImportCheckReportsEachViolation(t *testing.T) {
 		{ImportPath: module + "/services/broker", Imports: []string{"github.com/twmb/franz-go/pkg/kmsg"}},
 		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/kafka/records"}},
 		{ImportPath: module + "/storage/journal", Imports: []string{module + "/services/rpc"}},
-		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/fetch"}},
+		{ImportPath: module + "/services/produce", Imports: []string{module + "/services/admin"}},
 		{ImportPath: module + "/services/fetch", Imports: []string{"github.com/lni/dragonboat/v4"}},
 		{ImportPath: module + "/storage/frontier", Imports: []string{"time"}},
 		{ImportPath: module + "/client", Imports: []string{module + "/services/broker"}},

@@ -92,6 +92,27 @@ func TestConsumersSeeTheAcknowledgedOffsets(t *testing.T) {
 	}
 }
 
+func TestPartitionsAreAddedUnderLoad(t *testing.T) {
+	inv.Covers(t, "INV-W1", "INV-W2")
+	t.Parallel()
+	c := start(t, testcluster.New(t, 3))
+	c.createPartitioned("t", 2)
+	k := c.connect(kgo.ProducerBatchMaxBytes(512), kgo.RecordPartitioner(kgo.ManualPartitioner()),
+		kgo.ConsumeTopics("t"), kgo.ConsumeResetOffset(kgo.NoResetOffset().AtStart()))
+	sent := spread("t", 0, 3000, 2)
+	for _, r := range sent {
+		k.Produce(t.Context(), r, nil)
+	}
+	var got []*kgo.Record
+	for n := range int32(8) {
+		got = append(got, c.poll(k, min(1, len(sent)-len(got)))...)
+		c.repartition("t", 3+n)
+	}
+	check(t, k.Flush(t.Context()))
+	ledger{}.add(sent...).wantEqual(t, append(got, c.poll(k, len(sent)-len(got))...))
+	c.wantNumbered("t", len(sent))
+}
+
 func TestResentBatchKeepsItsOffset(t *testing.T) {
 	inv.Covers(t, "INV-W1", "INV-W2")
 	t.Parallel()

@@ -25,7 +25,7 @@ const (
 	pollInterval = time.Second
 	// readTimeout is how long a request may read, besides its wait.
 	readTimeout = 10 * time.Second
-	// slowRead is how long a primary may take to fail before a request stops asking it, and how long
+	// slowRead is how long a primary may take to fail before a request skips it, and how long
 	// a request with records keeps reading other partitions.
 	slowRead = 500 * time.Millisecond
 	// entryBytes bounds the encoding of a topic or a partition, without its name and records.
@@ -135,7 +135,7 @@ func (f *fetchCall) poll(ctx context.Context, minBytes int, deadline time.Time) 
 		w.wait(ctx, f.Draining, wait) && time.Now().Before(deadline)
 }
 
-// readConfirmed returns a final error only for metadata that is not older than the request (INV-W4).
+// readConfirmed returns a final error only if the metadata is as new as the request (INV-W4).
 func (f *fetchCall) readConfirmed(ctx context.Context, r *read, w *watcher) error {
 	r.topic.Topic = w.watchTopic(r.topic.Topic)
 	err := f.readPartition(ctx, r, w)
@@ -190,7 +190,7 @@ func (f *fetchCall) readPartition(ctx context.Context, r *read, w *watcher) erro
 	return err
 }
 
-// askPrimary returns the committed end of a segment. A broker that hangs delays a request only once.
+// askPrimary returns the committed end of a segment. A hung broker delays a request only once.
 func (f *fetchCall) askPrimary(ctx context.Context, seg *metadata.Segment) (storage.End, error) {
 	if err := f.unresponsive[seg.Primary()]; err != nil {
 		return 0, err

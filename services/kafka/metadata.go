@@ -97,7 +97,7 @@ func (c *Call) addTopic(res *kmsg.MetadataResponse, nodes *Nodes, t *metadata.To
 	return nil
 }
 
-// listPartitioned returns the partitioned topics that the caller may see. The response cannot report
+// listPartitioned returns the partitioned topics visible to the caller. The response cannot report
 // an outage, and some clients need it for any work, so it falls back on the cache.
 func (s *Server) listPartitioned(ctx context.Context) (topics []*metadata.Topic) {
 	ctx, cancel := context.WithTimeout(ctx, listTimeout)

@@ -18,7 +18,7 @@ const (
 	Level storage.Level = 14
 	// Max limits the partitions of a topic.
 	Max = 2048
-	// MaxOffset bounds the offsets that a conversion or a restore may assign. The rest is for appends.
+	// MaxOffset bounds the offsets that conversions and restores assign. The rest is for appends.
 	MaxOffset = math.MaxInt64 / 2
 	// Jump exceeds the offsets that a partition is assumed to use between a backup and its restore,
 	// including several losses of unknown size, which take 2^40 each.
@@ -60,7 +60,7 @@ func (t Topic) Continue(r Range, end storage.End) Range {
 
 // Extent summarizes the ranges of a topic. Its values stop at MaxOffset.
 type Extent struct {
-	// Highest is the highest end of any range in its partition, and Length is the sum of their ends.
+	// Highest is the highest end of a range in its partition, and Length is the sum of their ends.
 	Highest, Length int64
 }
 

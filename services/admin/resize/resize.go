@@ -1,4 +1,4 @@
-// Package resize changes the number of a topic's ranges or partitions by splits and merges. It plans
+// Package resize changes a topic's number of ranges or partitions by splits and merges. It plans
 // each round from the topic alone, so it tolerates concurrent changes and can be resumed by anyone.
 package resize
 

@@ -16,7 +16,7 @@ type ReplaceRanges struct {
 	Seals     []*SealSegment    // for the ranges' open segments, without Next
 	AtMost    uint32            // limit on the resulting active ranges, or 0 for the maximum
 	// Partitions, if set, is the number of partitions afterwards. 1 pins the only range of an
-	// elastic topic, a higher number splits off one partition, and 0 merges or unpins pinned ranges.
+	// elastic topic, a higher number adds one partition, and 0 merges or unpins pinned ranges.
 	Partitions *uint32
 }
 

@@ -61,7 +61,7 @@ type Peer = intrav1connect.CompactionServiceHandler
 
 // Appender appends the records that only brokers may write.
 type Appender interface {
-	// AppendMarker appends a key's erase marker to a range or a successor, and returns its location.
+	// AppendMarker appends an erase marker to a range or a successor, and returns its location.
 	AppendMarker(
 		ctx context.Context, t *metadata.Topic, r *metadata.Range, key []byte,
 	) (storage.RangeID, storage.Offset, error)

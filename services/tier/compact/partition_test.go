@@ -30,7 +30,7 @@ type partitioned struct {
 	// values and ends hold all that Kafka clients could ever have seen, also of a lost history.
 	values map[place]string
 	ends   map[int32]int64
-	// erased is the length of the twin when a key was last erased, and compacted when all were compacted.
+	// erased is the length of the twin when a key was last erased, and compacted at the last pass.
 	erased    map[string]int
 	compacted int
 }
