@@ -48,8 +48,11 @@ func TestPartitionSimulation(t *testing.T) {
 		seeds = 16
 	}
 	for seed := range seeds {
-		t.Run(fmt.Sprint(seed), func(t *testing.T) {
-			bubble(t, func(_ *testing.T, f *fixture) {
+		t.Run(fmt.Sprint(seed), func(run *testing.T) {
+			bubble(run, func(_ *testing.T, f *fixture) {
+				if t.Failed() {
+					return // one failed seed is enough
+				}
 				s := &partitioned{
 					simulation: &simulation{fixture: f, rng: rand.New(rand.NewPCG(seed, 41))},
 					values:     map[place]string{}, ends: map[int32]int64{}, erased: map[string]int{}, goal: 3,
