@@ -71,8 +71,9 @@ func (*topic) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource
 			},
 			"kafka_partitions": schema.Int64Attribute{
 				Optional: true,
-				Description: "Number of Kafka partitions, 1 to 2048, instead of `ranges`. Raising it converts the topic " +
-					"or adds partitions. 0 makes the topic elastic, which invalidates all Kafka offsets. " +
+				Description: "Number of Kafka partitions, 1 to 2048, instead of `ranges`. " +
+					"Raising it converts the topic or adds partitions. " +
+					"0 makes the topic elastic, which invalidates all Kafka offsets. " +
 					"If it is unset, the partitions are not managed.",
 			},
 			"labels": schema.MapAttribute{
