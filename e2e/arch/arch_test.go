@@ -115,7 +115,7 @@ func violations(all []pkg) (out []string) {
 		"storage/replication", "services/controlplane/metadata", "services/controlplane/root",
 		"services/controlplane/voters", "services/controlplane/split", "services/placement", "tiering", "tiering/page",
 		"services/access", "services/decommission/succession", "storage/replication/catchup", "storage/filter",
-		"storage/keyindex", "storage/compaction", "storage/condition", "storage/partition",
+		"storage/keyindex", "storage/compaction", "storage/condition", "storage/partition", "storage/group/classic",
 	}
 	impure := []string{"os", "net", "net/http", "time", "math/rand", "math/rand/v2", "crypto/rand", "sync", "context"}
 	// batch and condition pool codecs. root uses durations, and a separate test checks that it

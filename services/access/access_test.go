@@ -118,7 +118,7 @@ func TestInvalidUsersAreRefusedWithoutEchoingSecrets(t *testing.T) {
 		"list":               {Name: "u", Grants: Grants{{Read, "a,b", ""}}},
 		"key as pattern":     {Name: "u", Grants: Grants{{Read, key, ""}}},
 		"no group":           {Name: "u", Grants: Grants{{Consume, "a", ""}}},
-		"unknown action":     {Name: "u", Grants: Grants{{Admin + 1, "", ""}}},
+		"unknown action":     {Name: "u", Grants: Grants{{Group + 1, "", ""}}},
 	} {
 		if err := u.Validate(); !errors.Is(err, storage.ErrInvalid) || strings.Contains(err.Error(), key[4:]) {
 			t.Errorf("%s: %v", name, err)

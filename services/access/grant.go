@@ -27,18 +27,22 @@ const (
 	View
 	Operate // includes View
 	Admin   // includes everything
+	Group   // the use of a Kafka group, whose name is cluster-wide
 )
+
+// LevelGroup is the feature level that introduced the Group action.
+const LevelGroup storage.Level = 15
 
 // String returns the name of the action as users type it.
 func (a Action) String() string {
-	if a < Write || a > Admin {
+	if a < Write || a > Group {
 		return "unknown"
 	}
-	return [...]string{"write", "read", "consume", "manage", "policy", "view", "operate", "admin"}[a-Write]
+	return [...]string{"write", "read", "consume", "manage", "policy", "view", "operate", "admin", "group"}[a-Write]
 }
 
 // OnCluster reports whether the action applies to the cluster instead of a name.
-func (a Action) OnCluster() bool { return a >= View }
+func (a Action) OnCluster() bool { return a >= View && a <= Admin }
 
 func (a Action) includes(b Action) bool {
 	return a == b || a == Admin || a == Operate && b == View || a == Consume && b == Read
@@ -47,7 +51,7 @@ func (a Action) includes(b Action) bool {
 // Grant allows one action. Name and Group are patterns: a name, or a prefix followed by "*".
 type Grant struct {
 	Action Action
-	Name   string // of topics or policies; empty for the cluster
+	Name   string // of topics, policies or Kafka groups; empty for the cluster
 	Group  string // only for Consume
 }
 
@@ -67,7 +71,7 @@ func ParseGrant(action Action, pattern string) (Grant, error) {
 // Validate checks the action and the patterns. Errors: storage.ErrInvalid.
 func (g Grant) Validate() error {
 	switch {
-	case g.Action < Write || g.Action > Admin:
+	case g.Action < Write || g.Action > Group:
 		return invalid("unknown action %d", g.Action)
 	case g.Action.OnCluster() && g.Name+g.Group != "", g.Action != Consume && g.Group != "":
 		return invalid("%s takes no such pattern", g.Action)
@@ -202,6 +206,11 @@ func (gs Grants) Meet(n Need) bool {
 		}
 	}
 	return false
+}
+
+// HasGroup reports whether the grants need LevelGroup.
+func (gs Grants) HasGroup() bool {
+	return slices.ContainsFunc(gs, func(g Grant) bool { return g.Action == Group })
 }
 
 // Sorted returns a sorted copy without duplicates.

@@ -32,6 +32,7 @@ func (c ConsumerGroups) expireTopicGroups(ctx context.Context, view *metadata.Vi
 	}
 	cmd := &metadata.ExpireGroups{TopicName: t.Name, Topic: t.UID, Policy: t.Policy, Time: c.core.now(),
 		MaxIdle: storage.Time(cached.GroupMaxIdle.Value)}
+	c.findAbandoned(ctx, view, cmd)
 	marked, deleted := view.PreviewExpiry(cmd)
 	if marked+deleted == 0 {
 		return nil

@@ -89,6 +89,7 @@ func (c Topics) importGroups(
 		n, size := 0, 0
 		for n < len(groups) && (n == 0 || size < importBytes) {
 			size += segmentBytes + len(groups[n].Start)*positionBytes
+			size += len(groups[n].Offsets)*positionBytes + groups[n].Offsets.CountMetadata()
 			n++
 		}
 		res, err := c.core.applyRangeCommand(ctx, name, &metadata.ChangeGroups{Changes: groups[:n]}, storage.RangeID{})

@@ -50,8 +50,10 @@ var pureImports = map[string]bool{
 	"github.com/malachilog/malachi/storage":                        true,
 	"github.com/malachilog/malachi/storage/frontier":               true,
 	"github.com/malachilog/malachi/storage/group":                  true,
+	"github.com/malachilog/malachi/storage/group/classic":          true,
 	"github.com/malachilog/malachi/storage/keyindex":               true,
 	"github.com/malachilog/malachi/storage/compaction":             true,
+	"github.com/malachilog/malachi/storage/partition":              true,
 	"github.com/malachilog/malachi/tiering":                        true,
 	"github.com/malachilog/malachi/tiering/page":                   true,
 }
@@ -104,7 +106,7 @@ func TestStateMachinesArePure(t *testing.T) {
 	inv.Covers(t, "INV-M2")
 	pure := []string{
 		"metadata", "root", "../access", "../placement", "../../storage/frontier", "../../storage/group",
-		"../../tiering/page",
+		"../../tiering/page", "../../storage/group/classic",
 	}
 	for _, dir := range pure {
 		names, err := filepath.Glob(filepath.Join(dir, "*.go"))

@@ -8,9 +8,12 @@ import (
 	"github.com/malachilog/malachi/storage"
 )
 
-// patternLists returns the lists of a message, indexed by action from access.Write.
+// patternLists returns the lists of a message, indexed by action. Other actions have nil.
 func patternLists(m *v1.Grants) []*[]string {
-	return []*[]string{&m.Write, &m.Read, &m.Consume, &m.Manage, &m.Policy}
+	return []*[]string{
+		access.Write: &m.Write, access.Read: &m.Read, access.Consume: &m.Consume, access.Manage: &m.Manage,
+		access.Policy: &m.Policy, access.Group: &m.Group,
+	}
 }
 
 // ParseGrants converts the grants of a request. Errors: storage.ErrInvalid, storage.ErrTooLarge.
@@ -19,12 +22,15 @@ func ParseGrants(m *v1.Grants) (out access.Grants, _ error) {
 		return nil, nil
 	}
 	for i, patterns := range patternLists(m) {
+		if patterns == nil {
+			continue
+		}
 		if len(out)+len(*patterns) > access.MaxGrants {
 			return nil, fmt.Errorf("at most %d grants are allowed: use prefixes such as shop.*: %w",
 				access.MaxGrants, storage.ErrTooLarge)
 		}
 		for _, pattern := range *patterns {
-			g, err := access.ParseGrant(access.Write+access.Action(i), pattern)
+			g, err := access.ParseGrant(access.Action(i), pattern)
 			if err != nil {
 				return nil, err
 			}
@@ -47,7 +53,7 @@ func GrantsToProto(grants access.Grants) *v1.Grants {
 		if g.Action.OnCluster() {
 			m.Cluster = max(m.Cluster, v1.ClusterRole_VIEW+v1.ClusterRole(g.Action-access.View))
 		} else {
-			patterns := patternLists(m)[g.Action-access.Write]
+			patterns := patternLists(m)[g.Action]
 			*patterns = append(*patterns, g.Pattern())
 		}
 	}

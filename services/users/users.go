@@ -109,6 +109,9 @@ func (s *Service) CreateToken(ctx context.Context, req *v1.CreateTokenRequest) (
 	if err == nil && limit != nil {
 		err = s.checkLevel(ctx, access.LevelKeyLimit)
 	}
+	if err == nil && scope.HasGroup() {
+		err = s.checkLevel(ctx, access.LevelGroup)
+	}
 	if err != nil {
 		return nil, err
 	}

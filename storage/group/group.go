@@ -60,6 +60,7 @@ type Group struct {
 	Members    []Member     // in the order in which they joined
 	Positions  []Position   // a whole frontier, in keyspace order
 	Committed  storage.Time // when a position last advanced
+	Offsets    Offsets      // only in a Kafka group, whose members package classic manages
 }
 
 // Limits of a group.
@@ -104,6 +105,8 @@ const (
 	Arrange Kind = 7
 	// Restore replaces the group with one from a backup, without members.
 	Restore Kind = 8
+	// Store sets offsets of a Kafka group, also backwards, and creates the group if necessary.
+	Store Kind = 9
 )
 
 // Change is one change of a group.
@@ -127,6 +130,8 @@ type Change struct {
 	Force bool
 	// CountCrashes maintains each position's Suspicion. The feature level decides it.
 	CountCrashes bool
+	// Offsets are those of a Kafka group (Store, Restore).
+	Offsets Offsets
 }
 
 // Worked is an offset up to which a member has processed a range.
@@ -142,8 +147,12 @@ type Worked struct {
 // is one that does not exist.
 func Apply(g *Group, c *Change, v frontier.View) (*Group, error) {
 	switch {
+	case len(c.Offsets) > 0:
+		return storeOffsets(g, c)
 	case c.Kind == Restore:
 		g = &Group{}
+	case g.IsKafka() && c.Kind != Delete:
+		return nil, ErrOtherKind
 	case g != nil:
 		next := *g
 		next.Members, next.Positions = slices.Clone(g.Members), slices.Clone(g.Positions)

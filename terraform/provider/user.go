@@ -69,6 +69,7 @@ func (*user) Schema(_ context.Context, _ resource.SchemaRequest, resp *resource.
 			"write":   grantSet(access.Write, "Topic patterns to produce to."),
 			"read":    grantSet(access.Read, "Topic patterns to read without a consumer group."),
 			"consume": grantSet(access.Consume, "`TOPIC/GROUP` patterns to consume as a group member."),
+			"group":   grantSet(access.Group, "Patterns of Kafka groups to use. Needs feature level 15."),
 			"manage":  grantSet(access.Manage, "Topic patterns to create, change and delete, with their groups."),
 			"policy":  grantSet(access.Policy, "Patterns of policies that topics may be bound to, besides `default`."),
 			"cluster": schema.StringAttribute{

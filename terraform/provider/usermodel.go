@@ -21,6 +21,7 @@ type userModel struct {
 	Write     []string     `tfsdk:"write"`
 	Read      []string     `tfsdk:"read"`
 	Consume   []string     `tfsdk:"consume"`
+	Group     []string     `tfsdk:"group"`
 	Manage    []string     `tfsdk:"manage"`
 	Policy    []string     `tfsdk:"policy"`
 	Cluster   types.String `tfsdk:"cluster"`
@@ -88,6 +89,7 @@ func (m userModel) toAPI() (*v1.User, error) {
 		Name: m.Name, Oidc: m.OIDC,
 		Grants: &v1.Grants{
 			Write: m.Write, Read: m.Read, Consume: m.Consume, Manage: m.Manage, Policy: m.Policy, Cluster: role,
+			Group: m.Group,
 		},
 		Limits: &v1.UserLimits{
 			WriteBytesPerSecond: write, ReadBytesPerSecond: read, OpenCalls: uint32(m.OpenCalls.ValueInt64()),
@@ -110,6 +112,7 @@ func (m userModel) refreshedFrom(u *v1.User) userModel {
 		Write:     refreshList(m.Write, g.GetWrite()),
 		Read:      refreshList(m.Read, g.GetRead()),
 		Consume:   refreshList(m.Consume, g.GetConsume()),
+		Group:     refreshList(m.Group, g.GetGroup()),
 		Manage:    refreshList(m.Manage, g.GetManage()),
 		Policy:    refreshList(m.Policy, g.GetPolicy()),
 		OIDC:      refreshList(m.OIDC, u.GetOidc()),

@@ -128,6 +128,9 @@ func decodeFile(b []byte, kind uint16, body proto.Message) error {
 	if kind == kindTopic {
 		newest = partitionedVersion
 	}
+	if kind == kindGroups {
+		newest = offsetsVersion
+	}
 	switch {
 	case n < headBytes+4 || n > MaxBytes || le.Uint64(b) != magic || le.Uint32(b[12:]) != uint32(n):
 		return corrupt("magic or length")

@@ -2,6 +2,7 @@ package manifest
 
 import (
 	"context"
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -9,6 +10,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/tiering/objectstore"
 )
 
@@ -26,7 +28,8 @@ type Groups struct {
 // than the topic's manifest.
 type GroupPosition struct {
 	Group
-	Committed storage.Time // time of the last commit
+	Committed storage.Time  // time of the last commit
+	Offsets   group.Offsets // of a Kafka group, whose frontier has no positions
 }
 
 // Ref identifies this backup in a bucket.
@@ -44,7 +47,11 @@ func (g *Groups) Check() error {
 		if !isValidText(p.Name, 1, MaxName) || i > 0 && g.Groups[i-1].Name >= p.Name || p.Frontier.Topic != g.Topic {
 			return invalid("group %.40q has no name, is out of order, or belongs to another topic", p.Name)
 		}
-		if err := p.Frontier.Check(); err != nil {
+		check := p.Frontier.Check
+		if len(p.Offsets) > 0 {
+			check = p.Offsets.Check
+		}
+		if err := check(); err != nil {
 			return invalid("group %.40q: %v", p.Name, err)
 		}
 	}
@@ -62,7 +69,7 @@ func (g *Groups) Encode() ([]byte, error) {
 	return g.encodeChunked()
 }
 
-// encodeChunk returns a version 1 file with some of g's groups.
+// encodeChunk returns an unchunked file with some of g's groups.
 func (g *Groups) encodeChunk(groups []GroupPosition) ([]byte, error) {
 	p := &intrav1.GroupsManifest{ClusterId: g.Cluster[:], TopicUid: g.Topic[:], Version: g.Version}
 	for i := range groups {
@@ -72,9 +79,17 @@ func (g *Groups) encodeChunk(groups []GroupPosition) ([]byte, error) {
 			Generation: at.Generation,
 			Frontier:   cursorToProto(&at.Frontier),
 			CommitTime: int64(at.Committed),
+			Offsets:    at.Offsets.ToProto(),
 		})
 	}
-	return encodeFile(formatVersion, kindGroups, p)
+	return encodeFile(chooseChunkVersion(groups), kindGroups, p)
+}
+
+func chooseChunkVersion(groups []GroupPosition) uint16 {
+	if slices.ContainsFunc(groups, func(g GroupPosition) bool { return len(g.Offsets) > 0 }) {
+		return offsetsVersion
+	}
+	return formatVersion
 }
 
 // DecodeGroups reads what Groups.Encode wrote. Errors: storage.ErrCorrupt, storage.ErrNewerFormat.
@@ -93,7 +108,7 @@ func DecodeGroups(b []byte) (*Groups, error) {
 	return g, nil
 }
 
-// decodeChunk reads a version 1 file. The caller checks the result.
+// decodeChunk reads an unchunked file. The caller checks the result.
 func decodeChunk(b []byte) (*Groups, error) {
 	var p intrav1.GroupsManifest
 	if err := decodeFile(b, kindGroups, &p); err != nil {
@@ -105,9 +120,11 @@ func decodeChunk(b []byte) (*Groups, error) {
 		place := d.group(&intrav1.GroupFrontier{
 			Name: at.GetName(), Generation: at.GetGeneration(), Frontier: at.GetFrontier(),
 		}, g.Topic)
-		g.Groups = append(g.Groups, GroupPosition{Group: place, Committed: storage.Time(at.GetCommitTime())})
+		g.Groups = append(g.Groups, GroupPosition{
+			Group: place, Committed: storage.Time(at.GetCommitTime()), Offsets: group.OffsetsFromProto(at.GetOffsets()),
+		})
 	}
-	if d.bad {
+	if d.bad || binary.LittleEndian.Uint16(b[8:]) != chooseChunkVersion(g.Groups) {
 		return nil, corrupt("malformed groups")
 	}
 	return g, nil

@@ -24,6 +24,7 @@ const hints = {
   write: "Topics, such as shop.*",
   read: "Topics, without a group",
   consume: "TOPIC/GROUP; includes read",
+  group: "Kafka groups; also needs consume",
   manage: "Topics, without their records",
   policy: "Policies for managed topics",
 };

@@ -2,7 +2,7 @@ import { ClusterRole, type Grants } from "@malachilog/client/v1/access_pb";
 import type { ReactNode } from "react";
 import { Badge } from "../ui/elements";
 
-export const actions = ["write", "read", "consume", "manage", "policy"] as const;
+export const actions = ["write", "read", "consume", "group", "manage", "policy"] as const;
 
 export function listGrants(grants: Grants | undefined): string[] {
   const role = grants?.cluster ? [`cluster ${ClusterRole[grants.cluster].toLowerCase()}`] : [];

@@ -1,4 +1,4 @@
-import type { DescribeGroupResponse, GroupMemberInfo } from "@malachilog/client/v1/group_pb";
+import type { DescribeGroupResponse, GroupMemberInfo, GroupPositionInfo } from "@malachilog/client/v1/group_pb";
 import { type ReactNode, useState } from "react";
 import { Link } from "wouter";
 import { useCaller } from "../api/caller";
@@ -19,6 +19,7 @@ const trendMs = 60_000;
 /** Each may need a read from the bucket. */
 const maxNextRecords = 8;
 const rangeNumber = (id: string): string => `#${id.slice(id.lastIndexOf("-") + 1)}`;
+const placeOf = (p: GroupPositionInfo): string => p.kafkaPartition?.toString() ?? rangeNumber(p.range);
 
 export function Group({ topic, group }: { topic: string; group: string }): ReactNode {
   const caller = useCaller();
@@ -69,7 +70,7 @@ function NextRecords({ group: g }: { group: DescribeGroupResponse }): ReactNode 
   const stuck = new Set(g.members.filter(isStuck).map((m) => m.member));
   const waiting = g.positions.filter((p) => p.lag && (g.members.length === 0 || stuck.has(p.member)));
   const [limit, setLimit] = useState(maxNextRecords);
-  if (waiting.length === 0 || !caller.can("read", g.topic)) return null;
+  if (waiting.length === 0 || g.kafka || !caller.can("read", g.topic)) return null;
   return (
     <Card
       title="First uncommitted records"
@@ -96,7 +97,7 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
   const stuck = g.members.filter(isStuck).length;
   const nameOf = (id: string): string => visible(g.members.find((m) => m.member === id)?.name || id);
   const rangesOf = (m: GroupMemberInfo): string[] => [
-    ...new Set(g.positions.filter((p) => p.member === m.member).map((p) => rangeNumber(p.range))),
+    ...new Set(g.positions.filter((p) => p.member === m.member).map(placeOf)),
   ];
   return (
     <>
@@ -145,7 +146,7 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
                   <Badge tone={m.ranges > 0 ? "good" : "neutral"}>{m.ranges > 0 ? "active" : "idle"}</Badge>
                 ),
             },
-            { header: "Ranges", cell: (m) => rangesOf(m).join(", ") || "none" },
+            { header: g.kafka ? "Partitions" : "Ranges", cell: (m) => rangesOf(m).join(", ") || "none" },
             { header: "Session timeout", numeric: true, cell: (m) => formatAge(m.sessionMs) },
           ]}
         />
@@ -156,14 +157,14 @@ function Description({ group: g, time }: { group: DescribeGroupResponse; time: n
           rows={g.positions}
           rowId={(p) => `${p.range} ${p.slice?.depth ?? 0} ${p.slice?.prefix ?? 0}`}
           columns={[
-            { header: "Range", cell: (p) => rangeNumber(p.range) },
-            { header: "Keyspace", cell: (p) => formatSlice(p.slice) },
+            { header: g.kafka ? "Partition" : "Range", cell: placeOf },
+            ...(g.kafka ? [] : [{ header: "Keyspace", cell: (p: GroupPositionInfo) => formatSlice(p.slice) }]),
             {
               header: "Owner",
               sort: (p) => p.member,
               cell: (p) => (nameOf(p.member) || "none") + (p.nextMember && ` → ${nameOf(p.nextMember)}`),
             },
-            { header: "Committed offset", numeric: true, cell: (p) => formatCount(p.offset) },
+            { header: "Committed offset", numeric: true, cell: (p) => formatCount(p.kafkaOffset ?? p.offset) },
             {
               header: "Lag",
               numeric: true,

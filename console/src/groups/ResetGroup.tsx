@@ -12,7 +12,7 @@ import { Loaded } from "../ui/Loaded";
 const targets = ["Earliest", "Latest", "A time"] as const;
 
 export function ResetGroup({ described }: { described: DescribeGroupResponse }): ReactNode {
-  const { topic, group, members } = described;
+  const { topic, group, members, kafka } = described;
   const [target, setTarget] = useState<(typeof targets)[number]>("Earliest");
   const [time, setTime] = useState("");
   let at: StartPosition["at"] | undefined;
@@ -73,7 +73,8 @@ export function ResetGroup({ described }: { described: DescribeGroupResponse }):
           </Loaded>
         </section>
       )}
-      {members.length > 0 && (
+      {members.length > 0 && kafka && <p>Stop the Kafka consumers first. They cannot be evicted.</p>}
+      {members.length > 0 && !kafka && (
         <Checkbox name="force" required label={`Evict ${plural(members.length, "active member")}`} />
       )}
     </ActionForm>

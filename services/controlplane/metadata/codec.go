@@ -10,6 +10,7 @@ import (
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/storage/group/classic"
 )
 
 var deterministic = proto.MarshalOptions{Deterministic: true}
@@ -69,6 +70,10 @@ func Encode(cmd Command) ([]byte, error) {
 		p.Body = &intrav1.MetadataCommand_ChangeGroups{ChangeGroups: groupsToProto(c)}
 	case *ExpireGroups:
 		p.Body = &intrav1.MetadataCommand_ExpireGroups{ExpireGroups: expiryToProto(c)}
+	case *PutKafkaGroup:
+		p.Body = &intrav1.MetadataCommand_PutKafkaGroup{PutKafkaGroup: &intrav1.PutKafkaGroup{
+			Name: c.Name, Expect: c.Expect, Record: c.Record.ToProto(),
+		}}
 	case *Compact:
 		p.Body = &intrav1.MetadataCommand_Compact{Compact: compactToProto(c)}
 	case *AdoptLevel:
@@ -83,6 +88,9 @@ func Encode(cmd Command) ([]byte, error) {
 		return nil, fmt.Errorf("encode %T: %w: %w", cmd, storage.ErrInvalid, err)
 	}
 	most := MaxCommandBytes
+	if p.GetPutKafkaGroup() != nil {
+		most = maxFrame // it becomes one frame of a snapshot
+	}
 	switch cmd.(type) {
 	case *ImportTopic, *Compact: // they can list every range
 		most = maxImportBytes
@@ -193,6 +201,9 @@ func decode(entry []byte, understood storage.Level, st *state) (Command, storage
 		cmd = d.decodeGroups(b.ChangeGroups)
 	case *intrav1.MetadataCommand_ExpireGroups:
 		cmd = d.decodeExpiry(b.ExpireGroups)
+	case *intrav1.MetadataCommand_PutKafkaGroup:
+		put := b.PutKafkaGroup
+		cmd = &PutKafkaGroup{put.GetName(), put.GetExpect(), classic.RecordFromProto(put.GetRecord())}
 	default:
 		if cmd = d.decodeTierCommand(b); cmd != nil {
 			break

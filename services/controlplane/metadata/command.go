@@ -319,7 +319,7 @@ const (
 	MaxReplicas      = 16
 	MaxGroups        = 100_000 // per vnode
 	// MaxCommandBytes limits an encoded command, except ImportTopic, which carries all ranges of a
-	// topic.
+	// topic, and PutKafkaGroup.
 	MaxCommandBytes = 512 << 10
 	maxImportBytes  = 16 << 20
 )

@@ -1,6 +1,8 @@
 package metadata
 
 import (
+	"slices"
+
 	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
 	"github.com/malachilog/malachi/storage"
 )
@@ -17,28 +19,39 @@ type ExpireGroups struct {
 	// Policy is where MaxIdle was read. The topic must still be bound to it.
 	Policy        string
 	Time, MaxIdle storage.Time
+	// Abandoned names the Kafka groups that have had no members for MaxIdle. No others are deleted.
+	Abandoned []string
 }
 
 func (*ExpireGroups) isCommand() {}
 
 // PreviewExpiry counts the groups that c would mark and delete.
 func (v *View) PreviewExpiry(c *ExpireGroups) (marked, deleted int) {
-	unmarked, expired := v.st.findIdleGroups(c)
+	unmarked, expired, _ := v.st.findIdleGroups(c)
 	return len(unmarked), len(expired)
 }
 
-func (s *state) findIdleGroups(c *ExpireGroups) (unmarked, expired []groupEntry) {
+// ListIdleKafkaGroups returns the groups that c would also delete if they were in c.Abandoned.
+func (v *View) ListIdleKafkaGroups(c *ExpireGroups) []string {
+	_, _, kept := v.st.findIdleGroups(c)
+	return kept
+}
+
+func (s *state) findIdleGroups(c *ExpireGroups) (unmarked, expired []groupEntry, kept []string) {
 	s.eachGroup(c.Topic, "", func(e groupEntry) bool {
 		switch {
 		case len(e.group.Members) > 0:
 		case e.idleSince == 0:
 			unmarked = append(unmarked, e)
-		case c.Time-e.idleSince >= c.MaxIdle:
+		case c.Time-e.idleSince < c.MaxIdle:
+		case e.group.IsKafka() && !slices.Contains(c.Abandoned, e.Name):
+			kept = append(kept, e.Name)
+		default:
 			expired = append(expired, e)
 		}
 		return true
 	})
-	return unmarked, expired
+	return unmarked, expired, kept
 }
 
 func (s *state) expireGroups(c *ExpireGroups) Result {
@@ -51,7 +64,7 @@ func (s *state) expireGroups(c *ExpireGroups) Result {
 	case t.Policy != c.Policy:
 		return reject(OutcomeConflict, "the topic is bound to another policy")
 	}
-	unmarked, expired := s.findIdleGroups(c)
+	unmarked, expired, _ := s.findIdleGroups(c)
 	for _, e := range unmarked {
 		e.idleSince = c.Time
 		s.groups.ReplaceOrInsert(e)
@@ -64,10 +77,10 @@ func (s *state) expireGroups(c *ExpireGroups) Result {
 
 func expiryToProto(c *ExpireGroups) *intrav1.ExpireGroups {
 	return &intrav1.ExpireGroups{TopicName: c.TopicName, TopicUid: c.Topic[:], Policy: c.Policy,
-		Time: int64(c.Time), MaxIdle: int64(c.MaxIdle)}
+		Time: int64(c.Time), MaxIdle: int64(c.MaxIdle), Abandoned: c.Abandoned}
 }
 
 func (d *decoder) decodeExpiry(p *intrav1.ExpireGroups) *ExpireGroups {
 	return &ExpireGroups{TopicName: p.TopicName, Topic: storage.TopicUID(d.id(p.TopicUid)), Policy: p.Policy,
-		Time: storage.Time(p.Time), MaxIdle: storage.Time(p.MaxIdle)}
+		Time: storage.Time(p.Time), MaxIdle: storage.Time(p.MaxIdle), Abandoned: p.Abandoned}
 }

@@ -213,7 +213,8 @@ func goldenLogs() map[string][]Command {
 		"level1-restored": goldenRestoredCommands(), "level1-times": goldenTimesCommands(),
 		"level1-places": goldenPlacesCommands(), "level3-ranges": goldenRangesCommands(),
 		"level3-groups": goldenGroupsCommands(), "level4-expiry": goldenExpiryCommands(),
-		"level8-crashes": goldenCrashCommands(), "level14-partitions": goldenPartitionCommands(),
+		"level8-crashes":      goldenCrashCommands(),
+		"level15-kafkagroups": goldenKafkaGroupCommands(), "level14-partitions": goldenPartitionCommands(),
 	}
 }
 

@@ -220,6 +220,7 @@ func groupsToProto(c *ChangeGroups) *intrav1.ChangeGroups {
 			Generation: g.Generation,
 			Beats:      g.Beats,
 			Force:      g.Force,
+			Offsets:    g.Offsets.ToProto(),
 		}
 		if !g.Member.IsZero() {
 			out.Member = g.Member[:]
@@ -247,7 +248,8 @@ func (d *decoder) decodeGroups(p *intrav1.ChangeGroups) *ChangeGroups {
 			Group:     g.GetGroup(),
 			Change: group.Change{Kind: group.Kind(min(max(g.GetKind(), 0), 255)),
 				Time: storage.Time(g.GetTime()), Name: g.GetName(), SessionMS: g.GetSessionMs(),
-				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce()},
+				Generation: g.GetGeneration(), Beats: g.GetBeats(), Force: g.GetForce(),
+				Offsets: group.OffsetsFromProto(g.GetOffsets())},
 		}
 		if len(g.GetMember()) > 0 {
 			out.Member = group.MemberID(d.id(g.GetMember()))
@@ -284,6 +286,7 @@ func groupToProto(e groupEntry) *intrav1.GroupRecord {
 		TopicUid: e.Topic[:], Name: e.Name, Version: g.Version, Generation: g.Generation, Committed: int64(g.Committed),
 	}
 	p.IdleSince = int64(e.idleSince)
+	p.Offsets = g.Offsets.ToProto()
 	place := map[group.MemberID]uint32{}
 	for i, m := range g.Members {
 		place[m.ID] = uint32(i) + 1
@@ -309,6 +312,7 @@ func (r *frameReader) readGroups(st *state, n uint64) error {
 		d := decoder{}
 		id := GroupID{storage.TopicUID(d.id(p.TopicUid)), p.Name}
 		g := &group.Group{Version: p.Version, Generation: p.Generation, Committed: storage.Time(p.Committed)}
+		g.Offsets = group.OffsetsFromProto(p.Offsets)
 		for _, m := range p.Members {
 			g.Members = append(g.Members, group.Member{
 				ID:        group.MemberID(d.id(m.GetId())),

@@ -7,6 +7,7 @@ import (
 
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/compaction"
+	"github.com/malachilog/malachi/storage/group"
 	"github.com/malachilog/malachi/storage/partition"
 )
 
@@ -23,6 +24,9 @@ const LevelAdopt storage.Level = 2
 // Fields and values added later require their own level, because an older version would ignore or
 // reject them.
 func LevelOf(cmd Command) storage.Level {
+	if needsKafkaGroupLevel(cmd) {
+		return group.LevelKafka
+	}
 	if needsPartitionLevel(cmd) {
 		return partition.Level
 	}

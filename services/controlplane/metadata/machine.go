@@ -54,6 +54,7 @@ type state struct {
 	compacted       *btree.BTreeG[storage.TopicUID]
 	nonces          *btree.BTreeG[nonceEntry]
 	groups          *btree.BTreeG[groupEntry]
+	kafkaGroups     *btree.BTreeG[kafkaEntry]
 
 	outgoing *View      // the frozen state of an arc that is moving to another vnode
 	incoming []*TakeArc // the chunks that a new vnode has received; append-only
@@ -76,6 +77,7 @@ func newState() state {
 		compacted:       btree.NewG(degree, func(a, b storage.TopicUID) bool { return bytes.Compare(a[:], b[:]) < 0 }),
 		nonces:          btree.NewG(degree, lessNonces),
 		groups:          btree.NewG(degree, lessGroups),
+		kafkaGroups:     btree.NewG(degree, func(a, b kafkaEntry) bool { return a.name < b.name }),
 		interner:        newInterner(),
 	}
 }
@@ -96,6 +98,7 @@ func (s *state) clone() state {
 	c.byName, c.byUID, c.deleting = s.byName.Clone(), s.byUID.Clone(), s.deleting.Clone()
 	c.importing, c.tombs, c.nonces = s.importing.Clone(), s.tombs.Clone(), s.nonces.Clone()
 	c.tombstonesByAge, c.compacted, c.groups = s.tombstonesByAge.Clone(), s.compacted.Clone(), s.groups.Clone()
+	c.kafkaGroups = s.kafkaGroups.Clone()
 	return c
 }
 
@@ -234,6 +237,8 @@ func (s *state) apply(cmd Command) Result {
 		return s.finishImport(c)
 	case *ExpireGroups:
 		return s.expireGroups(c)
+	case *PutKafkaGroup:
+		return s.putKafkaGroup(c)
 	}
 	panic(fmt.Sprintf("metadata: no application of %T", cmd))
 }
@@ -269,6 +274,8 @@ func topicName(cmd Command) string {
 		return c.TopicName
 	case *ExpireGroups:
 		return c.TopicName
+	case *PutKafkaGroup:
+		return c.Name
 	}
 	return ""
 }

@@ -23,6 +23,7 @@ type Rebuild struct{ st state }
 func (v *View) Rebuild(level storage.Level) *Rebuild {
 	b := &Rebuild{st: v.st.clone()}
 	b.st.level = max(b.st.level, level)
+	b.st.recoverKafkaGroups(v)
 	return b
 }
 
@@ -100,6 +101,9 @@ func (b *Rebuild) PutGroup(id GroupID, restore *group.Change) error {
 	}
 	b.st.groups.ReplaceOrInsert(groupEntry{GroupID: id, group: g})
 	b.st.level = max(b.st.level, LevelGroups)
+	if g.IsKafka() {
+		b.st.level = max(b.st.level, group.LevelKafka)
+	}
 	return nil
 }
 

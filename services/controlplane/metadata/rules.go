@@ -38,7 +38,7 @@ type rules struct {
 // constants match the newest level.
 var byLevel = []rules{
 	levelOne(), levelTwo(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelThree(),
-	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelFourteen(),
+	levelThree(), levelThree(), levelThree(), levelThree(), levelThree(), levelFourteen(), levelFourteen(),
 }
 
 func levelOne() rules {

@@ -20,19 +20,20 @@ import (
 
 // A snapshot is a sequence of frames: a 1-byte kind, a 4-byte little-endian length, and the
 // payload. The order is: header; topics by UID, each followed by its ranges and their segments;
-// tombstones; compacted tombstones; consumer groups; the state of a split; and an end frame with
-// the CRC32C of all preceding bytes. The encoding is deterministic. The header carries the feature
-// level, so an older version stops before it can misread anything.
+// tombstones; compacted tombstones; consumer groups; Kafka memberships; the state of a split; and
+// an end frame with the CRC32C of all preceding bytes. The encoding is deterministic. The header
+// carries the feature level, so an older version stops before it can misread anything.
 const (
-	frameHeader    = 1
-	frameTopic     = 2
-	frameRange     = 3
-	frameSegments  = 4
-	frameTombstone = 5
-	frameEnd       = 6
-	frameBuried    = 7
-	frameGroup     = 8
-	frameChunk     = 18
+	frameHeader     = 1
+	frameTopic      = 2
+	frameRange      = 3
+	frameSegments   = 4
+	frameTombstone  = 5
+	frameEnd        = 6
+	frameBuried     = 7
+	frameGroup      = 8
+	frameKafkaGroup = 9
+	frameChunk      = 18
 
 	frameSegmentBytes = 256 << 10 // a frame of segments is closed at this size
 	maxFrame          = 1 << 20
@@ -91,7 +92,7 @@ func (v *View) WriteSnapshot(out io.Writer) error {
 func (w *frameWriter) writeState(st *state) {
 	h := &intrav1.MetadataSnapshotHeader{Level: uint32(st.level), Vnode: st.vnode, RingVersion: st.ringVersion,
 		Arcs: arcsToProto(st.arcs), Topics: uint64(st.byUID.Len()), Tombstones: uint64(st.tombs.Len()),
-		Buried: uint64(st.compacted.Len()),
+		Buried: uint64(st.compacted.Len()), KafkaGroups: uint64(st.kafkaGroups.Len()),
 		Groups: uint64(st.groups.Len()), Outgoing: st.outgoing != nil, IncomingChunks: uint32(len(st.incoming))}
 	if !st.cluster.IsZero() {
 		h.ClusterId = st.cluster[:]
@@ -111,6 +112,7 @@ func (w *frameWriter) writeState(st *state) {
 	})
 	w.writeCompacted(st)
 	w.writeGroups(st)
+	w.writeKafkaGroups(st)
 	w.writeSplit(st)
 }
 
@@ -310,6 +312,9 @@ func (r *frameReader) readState(understood storage.Level) (state, error) {
 		return state{}, err
 	}
 	if err := r.readGroups(&st, h.Groups); err != nil {
+		return state{}, err
+	}
+	if err := r.readKafkaGroups(&st, h.KafkaGroups); err != nil {
 		return state{}, err
 	}
 	if uint64(st.byUID.Len()) != h.Topics || uint64(st.tombs.Len()) != h.Tombstones ||

@@ -107,8 +107,12 @@ func (s *state) cut(c *GiveArc) (rest, part state) {
 	return rest, part
 }
 
-// copyTopics adds everything that belongs to a topic name to the state that ownerOf returns for it.
+// copyTopics adds everything that belongs to a name to the state that ownerOf returns for it.
 func (s *state) copyTopics(ownerOf func(name string) *state) {
+	s.kafkaGroups.Ascend(func(e kafkaEntry) bool {
+		ownerOf(e.name).kafkaGroups.ReplaceOrInsert(e)
+		return true
+	})
 	s.byUID.Ascend(func(e uidEntry) bool {
 		owner := ownerOf(e.topic.Name)
 		owner.put(e.topic)

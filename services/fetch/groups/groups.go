@@ -24,6 +24,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
 )
 
 // defaultSession is the default session timeout.
@@ -42,6 +43,8 @@ type Records interface {
 	Vnodes() []uint32
 	Leader(vnode uint32) bool
 	CachedGroups(vnode uint32, yield func(controlplane.NamedGroup) bool)
+	ReadKafkaGroup(ctx context.Context, name string) (classic.Record, error)
+	CachedKafkaGroup(name string) classic.Record
 }
 
 // Deps are the service's collaborators.

@@ -15,6 +15,7 @@ import (
 	"github.com/malachilog/malachi/storage"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
 )
 
 // cluster has the metadata of one topic without records, and changes groups in it as Raft does: a
@@ -53,6 +54,14 @@ func (c *cluster) apply(cmd metadata.Command) metadata.Result {
 		c.t.Fatalf("%T: %+v, %v", cmd, r, err)
 	}
 	return r
+}
+
+func (c *cluster) CachedKafkaGroup(name string) classic.Record {
+	return c.machine.View().KafkaGroup(name)
+}
+
+func (c *cluster) ReadKafkaGroup(_ context.Context, name string) (classic.Record, error) {
+	return c.CachedKafkaGroup(name), nil
 }
 
 func (c *cluster) ChangeGroup(_ context.Context, change metadata.GroupChange) (*group.Group, error) {

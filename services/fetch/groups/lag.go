@@ -90,7 +90,7 @@ func (s *Service) measureAllLags(
 	seen, out := make(map[metadata.GroupID]*lagReport, len(all)), make([]Lag, 0, len(all))
 	for _, g := range all {
 		id := metadata.GroupID{Topic: g.Topic.UID, Name: g.Name}
-		lag := s.measureLag(ctx, g.Topic, committedFrontier(g.Topic, g.Group))
+		lag := s.measureGroup(ctx, g.Topic, s.present(g.Topic, g.Name, g.Group))
 		if lag.total.Incomplete {
 			continue
 		}

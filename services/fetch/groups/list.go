@@ -41,9 +41,12 @@ func (s *Service) ListGroups(ctx context.Context, req *v1.ListGroupsRequest) (*v
 		return nil, err
 	}
 	out := &v1.ListGroupsResponse{}
-	for _, g := range groups {
+	for i := range groups {
+		g := &groups[i]
+		g.Group = s.present(g.Topic, g.Name, g.Group)
 		out.Groups = append(out.Groups, &v1.GroupSummary{
 			Topic: g.Topic.Name, Name: g.Name, Members: int32(len(g.Members)), CommitTime: encodeTime(g.Committed),
+			Kafka: g.IsKafka(),
 		})
 	}
 	if more {
@@ -123,7 +126,7 @@ func (s *Service) addLags(ctx context.Context, groups []controlplane.NamedGroup,
 	all.SetLimit(listLagConcurrency)
 	for i, g := range groups {
 		all.Go(func() error {
-			lag := s.measureLag(ctx, g.Topic, committedFrontier(g.Topic, g.Group))
+			lag := s.measureGroup(ctx, g.Topic, g.Group)
 			if summaries[i].Lag = encodeLag(lag.total); lag.total.Incomplete {
 				return nil
 			}

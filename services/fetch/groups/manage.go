@@ -39,18 +39,21 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 	if err != nil {
 		return nil, err
 	}
-	f := committedFrontier(t, g)
+	g = s.present(t, req.GetGroup(), g)
 	out := &v1.DescribeGroupResponse{
 		Topic:      t.Name,
 		Group:      req.GetGroup(),
 		Generation: g.Generation,
 		Version:    g.Version,
 		CommitTime: encodeTime(g.Committed),
+		Kafka:      g.IsKafka(),
 	}
-	if out.Cursor, err = f.Token(); err != nil {
-		return nil, err
+	if f := committedFrontier(t, g); !g.IsKafka() {
+		if out.Cursor, err = f.Token(); err != nil {
+			return nil, err
+		}
 	}
-	lag := s.measureLag(ctx, t, f)
+	lag := s.measureGroup(ctx, t, g)
 	out.Lag = encodeLag(lag.total)
 	out.Expired = lag.total.Expired
 	if !lag.total.Incomplete {
@@ -67,6 +70,10 @@ func (s *Service) DescribeGroup(ctx context.Context, req *v1.DescribeGroupReques
 			Offset:     uint64(p.Offset),
 			Member:     p.Owner.String(),
 			NextMember: p.Next.String(),
+		}
+		if g.IsKafka() {
+			o := g.Offsets.Find(t.Range(p.Range).Partition.Number)
+			info.KafkaPartition, info.KafkaOffset = &o.Partition, &o.Next
 		}
 		info.Lag = encodeLag(lag.ranges[p.Range])
 		info.Expired = lag.ranges[p.Range].Expired
@@ -114,15 +121,17 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	if err := s.deps.Fetch.CheckOffsets(ctx, t, f); errors.Is(err, storage.ErrBeyondEnd) {
 		return nil, err
 	}
-	lag := s.measureLag(ctx, t, f)
+	change, lag, err := s.planReset(ctx, t, f, req)
+	if err != nil {
+		return nil, err
+	}
 	out.Lag = encodeLag(lag.total)
 	out.Expired = lag.total.Expired
 	if req.GetDryRun() {
 		return out, nil
 	}
 	_, err = s.deps.Records.ChangeGroup(ctx, metadata.GroupChange{
-		TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(),
-		Change: group.Change{Kind: group.Reset, Start: f.Positions, Force: req.GetForce()},
+		TopicName: t.Name, Topic: t.UID, Group: req.GetGroup(), Change: change,
 	})
 	if err != nil {
 		return nil, fmt.Errorf("reset group %.250q: %w", req.GetGroup(), err)
@@ -130,9 +139,22 @@ func (s *Service) ResetGroup(ctx context.Context, req *v1.ResetGroupRequest) (*v
 	return out, nil
 }
 
+// planReset returns the change that moves a group to f, and the lag afterwards.
+func (s *Service) planReset(
+	ctx context.Context, t *metadata.Topic, f frontier.Frontier, req *v1.ResetGroupRequest,
+) (group.Change, *lagReport, error) {
+	if s.deps.Records.CachedGroup(metadata.GroupID{Topic: t.UID, Name: req.GetGroup()}).IsKafka() {
+		return s.planKafkaReset(ctx, t, f, req)
+	}
+	return group.Change{Kind: group.Reset, Start: f.Positions, Force: req.GetForce()}, s.measureLag(ctx, t, f), nil
+}
+
 // DeleteGroup deletes a group and its position.
 func (s *Service) DeleteGroup(ctx context.Context, req *v1.DeleteGroupRequest) (*v1.DeleteGroupResponse, error) {
 	t, g, err := s.deps.Records.ReadGroup(ctx, req.GetTopic(), req.GetGroup())
+	if g.IsKafka() && !req.GetForce() {
+		err = s.checkStopped(ctx, t.Name, req.GetGroup())
+	}
 	if err != nil {
 		return nil, err
 	}

@@ -31,11 +31,23 @@ type lagReport struct {
 func (s *Service) measureLag(ctx context.Context, t *metadata.Topic, f frontier.Frontier) *lagReport {
 	lineage := metadata.Lineage{Topic: t}
 	f.Recover(lineage) // as the group does when it starts at f
-	out := &lagReport{at: f, ranges: map[storage.RangeID]fetch.Backlog{}}
+	out := s.measureRanges(ctx, t, func(r *metadata.Range) (storage.Offset, bool) {
+		from := f.Bound(frontier.Position{Range: r.ID, Slice: r.Slice}, lineage)
+		return from, from <= storage.MaxOffset // otherwise the group has read all of it
+	})
+	out.at = f
+	return out
+}
+
+// measureRanges counts the records of each range for which findStart returns an offset.
+func (s *Service) measureRanges(
+	ctx context.Context, t *metadata.Topic, findStart func(*metadata.Range) (storage.Offset, bool),
+) *lagReport {
+	out := &lagReport{ranges: map[storage.RangeID]fetch.Backlog{}}
 	silent := map[storage.BrokerID]bool{} // each is waited for once, not once per range
 	for _, r := range t.Ranges() {
-		from := f.Bound(frontier.Position{Range: r.ID, Slice: r.Slice}, lineage)
-		if from > storage.MaxOffset { // the group has read all of it
+		from, ok := findStart(r)
+		if !ok {
 			continue
 		}
 		began := time.Now()
@@ -44,11 +56,15 @@ func (s *Service) measureLag(ctx context.Context, t *metadata.Topic, f frontier.
 			silent[r.Open.Primary()] = true
 		}
 		out.ranges[r.ID] = b
-		out.total.Records += b.Records
-		out.total.Expired += b.Expired
-		out.total.Incomplete = out.total.Incomplete || b.Incomplete
+		addBacklog(&out.total, b)
 	}
 	return out
+}
+
+func addBacklog(sum *fetch.Backlog, b fetch.Backlog) {
+	sum.Records += b.Records
+	sum.Expired += b.Expired
+	sum.Incomplete = sum.Incomplete || b.Incomplete
 }
 
 // measureAge returns how long the oldest record of a backlog has waited. That

@@ -44,8 +44,8 @@ func (s *Service) sampleProgress() {
 	now, samples := s.deps.Now(), map[group.MemberID]sample{}
 	for _, v := range s.deps.Records.Vnodes() {
 		s.deps.Records.CachedGroups(v, func(g controlplane.NamedGroup) bool {
-			if len(g.Members) > 0 {
-				s.progress.sampleGroup(g.Group, now, samples)
+			if len(g.Members) > 0 || g.IsKafka() && len(s.deps.Records.CachedKafkaGroup(g.Name).Members) > 0 {
+				s.progress.sampleGroup(s.present(g.Topic, g.Name, g.Group), now, samples)
 			}
 			return true
 		})

@@ -242,7 +242,7 @@ func (s *Service) runPass(ctx context.Context, cached *metadata.Topic) error {
 	}
 	for _, g := range groups {
 		in.topic = g.Topic // it has all ranges that the positions name
-		in.groups = append(in.groups, manifests.PositionOf(g.Name, g.Group).Frontier)
+		in.groups = append(in.groups, manifests.PositionOf(t.UID, g.Name, g.Group))
 	}
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()

@@ -11,6 +11,7 @@ import (
 	"github.com/malachilog/malachi/storage/compaction"
 	"github.com/malachilog/malachi/storage/frontier"
 	"github.com/malachilog/malachi/tiering"
+	"github.com/malachilog/malachi/tiering/manifest"
 )
 
 // A pass starts by itself once a topic has as many new bytes as compacted ones, so it writes about
@@ -27,7 +28,7 @@ type planInput struct {
 	policy tiering.Policy
 	now    storage.Time
 	minAge time.Duration
-	groups []frontier.Frontier // the committed positions
+	groups []manifest.GroupPosition
 }
 
 // plan is the work that is due on a topic. Making it does no I/O.
@@ -252,8 +253,12 @@ func (p *plan) planCompaction() {
 // hasGroupBefore reports whether a consumer group has yet to commit an offset. Unlike a cursor, its
 // position cannot tell whether it has missed a tombstone.
 func (p *plan) hasGroupBefore(r *rangePlan, o storage.Offset) bool {
-	return slices.ContainsFunc(p.groups, func(f frontier.Frontier) bool {
-		return f.Bound(frontier.Position{Range: r.ID, Slice: r.Slice}, metadata.Lineage{Topic: p.topic}) < o
+	return slices.ContainsFunc(p.groups, func(g manifest.GroupPosition) bool {
+		if len(g.Offsets) > 0 {
+			from, _ := p.topic.FindUncommitted(r.Range, g.Offsets)
+			return from < o
+		}
+		return g.Frontier.Bound(frontier.Position{Range: r.ID, Slice: r.Slice}, metadata.Lineage{Topic: p.topic}) < o
 	})
 }
 

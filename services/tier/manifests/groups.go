@@ -50,6 +50,9 @@ func (p *groupBackup) isCurrent(g controlplane.NamedGroup) bool {
 	}
 	old := p.groups[i].Group
 	return old == g.Group || old.Generation == g.Generation &&
+		slices.EqualFunc(old.Offsets, g.Offsets, func(a, b group.Offset) bool {
+			return a == b || clampOffset(g.Topic, a) == clampOffset(g.Topic, b)
+		}) &&
 		slices.EqualFunc(old.Positions, g.Positions, func(a, b group.Position) bool {
 			return clampToSealed(g.Topic, a.Position) == clampToSealed(g.Topic, b.Position)
 		})
@@ -63,6 +66,14 @@ func clampToSealed(t *metadata.Topic, p frontier.Position) frontier.Position {
 		p.Offset = min(p.Offset, r.SealedEnd.Next()+1)
 	}
 	return p
+}
+
+// clampOffset is clampToSealed for a Kafka group.
+func clampOffset(t *metadata.Topic, o group.Offset) group.Offset {
+	if p := t.Partition(o.Partition); p != nil && o.Next > p.SealedEnd() {
+		return group.Offset{Partition: o.Partition, Next: p.SealedEnd() + 1}
+	}
+	return o
 }
 
 // enqueueChangedGroups queues the topics whose consumer groups differ from their backup.
@@ -184,7 +195,7 @@ func (s *Service) readGroupPositions(
 		if g.Topic.UID != t.UID {
 			return nil, nil, fmt.Errorf("topic %s was deleted and recreated: %w", t.Name, storage.ErrTopicNotFound)
 		}
-		out = append(out, PositionOf(g.Name, g.Group))
+		out = append(out, PositionOf(t.UID, g.Name, g.Group))
 	}
 	if level := s.topics.CachedState().Level; level < manifest.LevelChunks && manifest.NeedsChunks(out) {
 		tooLow := &controlplane.LevelError{Needs: manifest.LevelChunks, Cluster: level}
@@ -194,8 +205,9 @@ func (s *Service) readGroupPositions(
 }
 
 // PositionOf converts a group's committed position to its manifest form.
-func PositionOf(name string, g *group.Group) manifest.GroupPosition {
+func PositionOf(topic storage.TopicUID, name string, g *group.Group) manifest.GroupPosition {
 	f := group.SelectPositions(g, func(*group.Position) bool { return true })
+	f.Topic = topic
 	at := manifest.Group{Name: name, Generation: g.Generation, Frontier: f}
-	return manifest.GroupPosition{Group: at, Committed: g.Committed}
+	return manifest.GroupPosition{Group: at, Committed: g.Committed, Offsets: g.Offsets}
 }

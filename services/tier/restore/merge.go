@@ -259,7 +259,7 @@ func (m *merger) mergeGroups(
 		return true
 	}
 	v.GroupsOf(t.UID, "", "", func(name string, g *group.Group) bool {
-		put(manifests.PositionOf(name, g))
+		put(manifests.PositionOf(t.UID, name, g))
 		return true
 	})
 	for _, g := range saved {

@@ -345,7 +345,10 @@ func (s *Service) importTopic(ctx context.Context, t *metadata.Topic, ranges []*
 }
 
 func restoreGroup(g manifest.GroupPosition) group.Change {
-	return group.Change{Kind: group.Restore, Start: g.Frontier.Positions, Generation: g.Generation, Time: g.Committed}
+	return group.Change{
+		Kind: group.Restore, Start: g.Frontier.Positions, Offsets: g.Offsets, Generation: g.Generation,
+		Time: g.Committed,
+	}
 }
 
 // errRefused marks a bucket that the caller may not use.

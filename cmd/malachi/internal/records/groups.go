@@ -74,7 +74,7 @@ func newGroupDescribe(std terminal.Streams) *cobra.Command {
 		SuggestFor: []string{"describe", "lag", "show"},
 		Short:      "Show a group's members, positions and lag",
 		Long: `Show the committed offset, lag and owner of each range, and the next owner
-during a rebalance.
+during a rebalance. A Kafka group is shown by partition.
 
 The summary gives the total lag, including ranges that the group has not
 reached, and the age of the oldest uncommitted record. It warns of stalled
@@ -92,6 +92,13 @@ members, and of records that expired before the group committed them.`,
 			return err
 		}
 		err = terminal.Show(std.Out, out.Value, resp, func(row func(...any)) {
+			if resp.GetKafka() {
+				row("PARTITION", "OFFSET", "LAG", "MEMBER")
+				for _, p := range resp.GetPositions() {
+					row(p.GetKafkaPartition(), p.GetKafkaOffset(), p.Lag, memberText(resp, p.GetMember()))
+				}
+				return
+			}
 			row("RANGE", "OFFSET", "LAG", "MEMBER", "NEXT")
 			for _, p := range resp.GetPositions() {
 				row(p.GetRange(), p.GetOffset(), p.Lag, memberText(resp, p.GetMember()),

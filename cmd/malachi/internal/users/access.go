@@ -163,7 +163,7 @@ func writeDenials(row func(...any), title string, denials []*v1.Denial) {
 		)
 	}
 	if slices.ContainsFunc(slices.Concat(slices.Collect(maps.Values(missing))...), func(g access.Grant) bool {
-		return g.Action == access.Manage || g.Action >= access.Operate
+		return g.Action == access.Manage || g.Action == access.Operate || g.Action == access.Admin
 	}) {
 		row(
 			"Check before you run these: --manage can delete the topic, and --cluster operate or admin affects all users.",

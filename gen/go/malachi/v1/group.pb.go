@@ -1386,7 +1386,9 @@ type GroupSummary struct {
 	// With `with_lag`: as in DescribeGroupResponse. Unset if a range did not respond in time.
 	Lag *uint64 `protobuf:"varint,5,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
 	// With `with_lag`: age of the oldest uncommitted record; unset if unknown.
-	LagMs         *int64 `protobuf:"varint,6,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
+	LagMs *int64 `protobuf:"varint,6,opt,name=lag_ms,json=lagMs,proto3,oneof" json:"lag_ms,omitempty"`
+	// Kafka consumers use the group.
+	Kafka         bool `protobuf:"varint,7,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1461,6 +1463,13 @@ func (x *GroupSummary) GetLagMs() int64 {
 		return *x.LagMs
 	}
 	return 0
+}
+
+func (x *GroupSummary) GetKafka() bool {
+	if x != nil {
+		return x.Kafka
+	}
+	return false
 }
 
 type DescribeGroupRequest struct {
@@ -1541,7 +1550,10 @@ type DescribeGroupResponse struct {
 	Cursor string `protobuf:"bytes,10,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	// Records that retention deleted before the group committed them, counted in offsets. They are
 	// not part of `lag`. The count returns to 0 when the group commits past the gap.
-	Expired       uint64 `protobuf:"varint,11,opt,name=expired,proto3" json:"expired,omitempty"`
+	Expired uint64 `protobuf:"varint,11,opt,name=expired,proto3" json:"expired,omitempty"`
+	// Kafka consumers use the group. It has one position for each partition with a committed offset,
+	// and no `cursor`.
+	Kafka         bool `protobuf:"varint,12,opt,name=kafka,proto3" json:"kafka,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1653,6 +1665,13 @@ func (x *DescribeGroupResponse) GetExpired() uint64 {
 	return 0
 }
 
+func (x *DescribeGroupResponse) GetKafka() bool {
+	if x != nil {
+		return x.Kafka
+	}
+	return false
+}
+
 type GroupMemberInfo struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Member ID from Join or Poll.
@@ -1750,7 +1769,11 @@ type GroupPositionInfo struct {
 	// Records in this range after the committed position; unset if the range is unreachable.
 	Lag *uint64 `protobuf:"varint,6,opt,name=lag,proto3,oneof" json:"lag,omitempty"`
 	// Records of this range that retention deleted before the group committed them.
-	Expired       uint64 `protobuf:"varint,7,opt,name=expired,proto3" json:"expired,omitempty"`
+	Expired uint64 `protobuf:"varint,7,opt,name=expired,proto3" json:"expired,omitempty"`
+	// In a Kafka group: the partition. `lag` and `expired` then cover all its ranges.
+	KafkaPartition *int32 `protobuf:"varint,8,opt,name=kafka_partition,json=kafkaPartition,proto3,oneof" json:"kafka_partition,omitempty"`
+	// In a Kafka group: the offset as it was committed.
+	KafkaOffset   *int64 `protobuf:"varint,9,opt,name=kafka_offset,json=kafkaOffset,proto3,oneof" json:"kafka_offset,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1834,6 +1857,20 @@ func (x *GroupPositionInfo) GetExpired() uint64 {
 	return 0
 }
 
+func (x *GroupPositionInfo) GetKafkaPartition() int32 {
+	if x != nil && x.KafkaPartition != nil {
+		return *x.KafkaPartition
+	}
+	return 0
+}
+
+func (x *GroupPositionInfo) GetKafkaOffset() int64 {
+	if x != nil && x.KafkaOffset != nil {
+		return *x.KafkaOffset
+	}
+	return 0
+}
+
 type ResetGroupRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Topic name.
@@ -1846,7 +1883,7 @@ type ResetGroupRequest struct {
 	//	*ResetGroupRequest_Cursor
 	To isResetGroupRequest_To `protobuf_oneof:"to"`
 	// Evict active members instead of failing with GROUP_HAS_MEMBERS. The Go client and the CLI
-	// rejoin at the new position.
+	// rejoin at the new position. Kafka consumers cannot be evicted.
 	Force bool `protobuf:"varint,5,opt,name=force,proto3" json:"force,omitempty"`
 	// Report the result without changing the group.
 	DryRun        bool `protobuf:"varint,6,opt,name=dry_run,json=dryRun,proto3" json:"dry_run,omitempty"`
@@ -2238,7 +2275,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\bwith_lag\x18\x04 \x01(\bR\awithLag\"n\n" +
 	"\x12ListGroupsResponse\x120\n" +
 	"\x06groups\x18\x01 \x03(\v2\x18.malachi.v1.GroupSummaryR\x06groups\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xd5\x01\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xeb\x01\n" +
 	"\fGroupSummary\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x18\n" +
 	"\amembers\x18\x02 \x01(\x05R\amembers\x12;\n" +
@@ -2246,12 +2283,13 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"commitTime\x12\x14\n" +
 	"\x05topic\x18\x04 \x01(\tR\x05topic\x12\x15\n" +
 	"\x03lag\x18\x05 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x1a\n" +
-	"\x06lag_ms\x18\x06 \x01(\x03H\x01R\x05lagMs\x88\x01\x01B\x06\n" +
+	"\x06lag_ms\x18\x06 \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x14\n" +
+	"\x05kafka\x18\a \x01(\bR\x05kafkaB\x06\n" +
 	"\x04_lagB\t\n" +
 	"\a_lag_ms\"B\n" +
 	"\x14DescribeGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
-	"\x05group\x18\x02 \x01(\tR\x05group\"\xa6\x03\n" +
+	"\x05group\x18\x02 \x01(\tR\x05group\"\xbc\x03\n" +
 	"\x15DescribeGroupResponse\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x12\x1e\n" +
@@ -2267,7 +2305,8 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\x06lag_ms\x18\t \x01(\x03H\x01R\x05lagMs\x88\x01\x01\x12\x16\n" +
 	"\x06cursor\x18\n" +
 	" \x01(\tR\x06cursor\x12\x18\n" +
-	"\aexpired\x18\v \x01(\x04R\aexpiredB\x06\n" +
+	"\aexpired\x18\v \x01(\x04R\aexpired\x12\x14\n" +
+	"\x05kafka\x18\f \x01(\bR\x05kafkaB\x06\n" +
 	"\x04_lagB\t\n" +
 	"\a_lag_ms\"\x93\x01\n" +
 	"\x0fGroupMemberInfo\x12\x16\n" +
@@ -2277,7 +2316,7 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"session_ms\x18\x03 \x01(\x05R\tsessionMs\x12\x16\n" +
 	"\x06ranges\x18\x04 \x01(\x05R\x06ranges\x12\x1d\n" +
 	"\n" +
-	"stalled_ms\x18\x05 \x01(\x03R\tstalledMs\"\xdf\x01\n" +
+	"stalled_ms\x18\x05 \x01(\x03R\tstalledMs\"\xda\x02\n" +
 	"\x11GroupPositionInfo\x12\x14\n" +
 	"\x05range\x18\x01 \x01(\tR\x05range\x12*\n" +
 	"\x05slice\x18\x02 \x01(\v2\x14.malachi.v1.KeySliceR\x05slice\x12\x16\n" +
@@ -2286,8 +2325,12 @@ const file_malachi_v1_group_proto_rawDesc = "" +
 	"\vnext_member\x18\x05 \x01(\tR\n" +
 	"nextMember\x12\x15\n" +
 	"\x03lag\x18\x06 \x01(\x04H\x00R\x03lag\x88\x01\x01\x12\x18\n" +
-	"\aexpired\x18\a \x01(\x04R\aexpiredB\x06\n" +
-	"\x04_lag\"\xc1\x01\n" +
+	"\aexpired\x18\a \x01(\x04R\aexpired\x12,\n" +
+	"\x0fkafka_partition\x18\b \x01(\x05H\x01R\x0ekafkaPartition\x88\x01\x01\x12&\n" +
+	"\fkafka_offset\x18\t \x01(\x03H\x02R\vkafkaOffset\x88\x01\x01B\x06\n" +
+	"\x04_lagB\x12\n" +
+	"\x10_kafka_partitionB\x0f\n" +
+	"\r_kafka_offset\"\xc1\x01\n" +
 	"\x11ResetGroupRequest\x12\x14\n" +
 	"\x05topic\x18\x01 \x01(\tR\x05topic\x12\x14\n" +
 	"\x05group\x18\x02 \x01(\tR\x05group\x121\n" +

@@ -1225,7 +1225,9 @@ type GroupPlace struct {
 	// The committed position in the manifest's topic.
 	Frontier *Cursor `protobuf:"bytes,3,opt,name=frontier,proto3" json:"frontier,omitempty"`
 	// Time of the last commit.
-	CommitTime    int64 `protobuf:"fixed64,4,opt,name=commit_time,json=commitTime,proto3" json:"commit_time,omitempty"`
+	CommitTime int64 `protobuf:"fixed64,4,opt,name=commit_time,json=commitTime,proto3" json:"commit_time,omitempty"`
+	// A Kafka group has these instead of positions; from format version 3.
+	Offsets       []*KafkaOffset `protobuf:"bytes,5,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1286,6 +1288,13 @@ func (x *GroupPlace) GetCommitTime() int64 {
 		return x.CommitTime
 	}
 	return 0
+}
+
+func (x *GroupPlace) GetOffsets() []*KafkaOffset {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
 }
 
 // A snapshot of the cluster-wide settings in the root group. It contains no secrets.
@@ -1515,7 +1524,7 @@ var File_malachi_internal_v1_manifest_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a\"malachi/internal/v1/metadata.proto\"\xda\x05\n" +
+	"\"malachi/internal/v1/manifest.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\x1a\"malachi/internal/v1/metadata.proto\"\xda\x05\n" +
 	"\rTopicManifest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x10\n" +
@@ -1618,7 +1627,7 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x1b\n" +
 	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\x12\x18\n" +
 	"\aversion\x18\x03 \x01(\x04R\aversion\x127\n" +
-	"\x06groups\x18\x04 \x03(\v2\x1f.malachi.internal.v1.GroupPlaceR\x06groups\"\x9a\x01\n" +
+	"\x06groups\x18\x04 \x03(\v2\x1f.malachi.internal.v1.GroupPlaceR\x06groups\"\xd6\x01\n" +
 	"\n" +
 	"GroupPlace\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1e\n" +
@@ -1627,7 +1636,8 @@ const file_malachi_internal_v1_manifest_proto_rawDesc = "" +
 	"generation\x127\n" +
 	"\bfrontier\x18\x03 \x01(\v2\x1b.malachi.internal.v1.CursorR\bfrontier\x12\x1f\n" +
 	"\vcommit_time\x18\x04 \x01(\x10R\n" +
-	"commitTime\"\xa1\x01\n" +
+	"commitTime\x12:\n" +
+	"\aoffsets\x18\x05 \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\"\xa1\x01\n" +
 	"\x0fClusterManifest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\fR\tclusterId\x12\x18\n" +
@@ -1702,6 +1712,7 @@ var file_malachi_internal_v1_manifest_proto_goTypes = []any{
 	(*CompactedSegment)(nil),  // 24: malachi.internal.v1.CompactedSegment
 	(*PageSpan)(nil),          // 25: malachi.internal.v1.PageSpan
 	(*Cursor)(nil),            // 26: malachi.internal.v1.Cursor
+	(*KafkaOffset)(nil),       // 27: malachi.internal.v1.KafkaOffset
 }
 var file_malachi_internal_v1_manifest_proto_depIdxs = []int32{
 	0,  // 0: malachi.internal.v1.TopicManifest.state:type_name -> malachi.internal.v1.ManifestTopicState
@@ -1726,13 +1737,14 @@ var file_malachi_internal_v1_manifest_proto_depIdxs = []int32{
 	26, // 19: malachi.internal.v1.GroupFrontier.frontier:type_name -> malachi.internal.v1.Cursor
 	15, // 20: malachi.internal.v1.GroupsManifest.groups:type_name -> malachi.internal.v1.GroupPlace
 	26, // 21: malachi.internal.v1.GroupPlace.frontier:type_name -> malachi.internal.v1.Cursor
-	17, // 22: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
-	18, // 23: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
-	24, // [24:24] is the sub-list for method output_type
-	24, // [24:24] is the sub-list for method input_type
-	24, // [24:24] is the sub-list for extension type_name
-	24, // [24:24] is the sub-list for extension extendee
-	0,  // [0:24] is the sub-list for field type_name
+	27, // 22: malachi.internal.v1.GroupPlace.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	17, // 23: malachi.internal.v1.ClusterManifest.policies:type_name -> malachi.internal.v1.ManifestPolicy
+	18, // 24: malachi.internal.v1.ManifestPolicy.settings:type_name -> malachi.internal.v1.ManifestSetting
+	25, // [25:25] is the sub-list for method output_type
+	25, // [25:25] is the sub-list for method input_type
+	25, // [25:25] is the sub-list for extension type_name
+	25, // [25:25] is the sub-list for extension extendee
+	0,  // [0:25] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_manifest_proto_init() }
@@ -1742,6 +1754,7 @@ func file_malachi_internal_v1_manifest_proto_init() {
 	}
 	file_malachi_internal_v1_compaction_proto_init()
 	file_malachi_internal_v1_cursor_proto_init()
+	file_malachi_internal_v1_kafkagroup_proto_init()
 	file_malachi_internal_v1_metadata_proto_init()
 	file_malachi_internal_v1_manifest_proto_msgTypes[15].OneofWrappers = []any{
 		(*ManifestSetting_Text)(nil),

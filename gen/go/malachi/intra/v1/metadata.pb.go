@@ -33,6 +33,8 @@ const (
 	GroupChangeKind_GROUP_CHANGE_KIND_DELETE      GroupChangeKind = 6
 	GroupChangeKind_GROUP_CHANGE_KIND_ARRANGE     GroupChangeKind = 7
 	GroupChangeKind_GROUP_CHANGE_KIND_RESTORE     GroupChangeKind = 8
+	// From level 15.
+	GroupChangeKind_GROUP_CHANGE_KIND_STORE GroupChangeKind = 9
 )
 
 // Enum value maps for GroupChangeKind.
@@ -47,6 +49,7 @@ var (
 		6: "GROUP_CHANGE_KIND_DELETE",
 		7: "GROUP_CHANGE_KIND_ARRANGE",
 		8: "GROUP_CHANGE_KIND_RESTORE",
+		9: "GROUP_CHANGE_KIND_STORE",
 	}
 	GroupChangeKind_value = map[string]int32{
 		"GROUP_CHANGE_KIND_UNSPECIFIED": 0,
@@ -58,6 +61,7 @@ var (
 		"GROUP_CHANGE_KIND_DELETE":      6,
 		"GROUP_CHANGE_KIND_ARRANGE":     7,
 		"GROUP_CHANGE_KIND_RESTORE":     8,
+		"GROUP_CHANGE_KIND_STORE":       9,
 	}
 )
 
@@ -509,6 +513,7 @@ type MetadataCommand struct {
 	//	*MetadataCommand_Unfold
 	//	*MetadataCommand_SetKeyRuns
 	//	*MetadataCommand_Compact
+	//	*MetadataCommand_PutKafkaGroup
 	Body          isMetadataCommand_Body `protobuf_oneof:"body"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -828,6 +833,15 @@ func (x *MetadataCommand) GetCompact() *Compact {
 	return nil
 }
 
+func (x *MetadataCommand) GetPutKafkaGroup() *PutKafkaGroup {
+	if x != nil {
+		if x, ok := x.Body.(*MetadataCommand_PutKafkaGroup); ok {
+			return x.PutKafkaGroup
+		}
+	}
+	return nil
+}
+
 type isMetadataCommand_Body interface {
 	isMetadataCommand_Body()
 }
@@ -953,6 +967,11 @@ type MetadataCommand_Compact struct {
 	Compact *Compact `protobuf:"bytes,34,opt,name=compact,proto3,oneof"`
 }
 
+type MetadataCommand_PutKafkaGroup struct {
+	// From level 15.
+	PutKafkaGroup *PutKafkaGroup `protobuf:"bytes,35,opt,name=put_kafka_group,json=putKafkaGroup,proto3,oneof"`
+}
+
 func (*MetadataCommand_InitVnode) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_GiveArc) isMetadataCommand_Body() {}
@@ -1012,6 +1031,8 @@ func (*MetadataCommand_Unfold) isMetadataCommand_Body() {}
 func (*MetadataCommand_SetKeyRuns) isMetadataCommand_Body() {}
 
 func (*MetadataCommand_Compact) isMetadataCommand_Body() {}
+
+func (*MetadataCommand_PutKafkaGroup) isMetadataCommand_Body() {}
 
 // Replaces a range's list of key index runs with its next version; from level 10.
 type SetKeyRuns struct {
@@ -1273,20 +1294,22 @@ func (x *ChangeGroups) GetChanges() []*GroupChange {
 }
 
 type GroupChange struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	TopicName     string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
-	TopicUid      []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
-	Group         string                 `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
-	Kind          GroupChangeKind        `protobuf:"varint,4,opt,name=kind,proto3,enum=malachi.internal.v1.GroupChangeKind" json:"kind,omitempty"`
-	Time          int64                  `protobuf:"varint,5,opt,name=time,proto3" json:"time,omitempty"`
-	Member        []byte                 `protobuf:"bytes,6,opt,name=member,proto3" json:"member,omitempty"`
-	Name          string                 `protobuf:"bytes,7,opt,name=name,proto3" json:"name,omitempty"`
-	SessionMs     uint32                 `protobuf:"varint,8,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
-	Start         []*CursorPosition      `protobuf:"bytes,9,rep,name=start,proto3" json:"start,omitempty"`
-	Worked        []*WorkedPosition      `protobuf:"bytes,10,rep,name=worked,proto3" json:"worked,omitempty"`
-	Generation    uint64                 `protobuf:"varint,11,opt,name=generation,proto3" json:"generation,omitempty"`
-	Beats         uint64                 `protobuf:"varint,12,opt,name=beats,proto3" json:"beats,omitempty"`
-	Force         bool                   `protobuf:"varint,13,opt,name=force,proto3" json:"force,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	TopicName  string                 `protobuf:"bytes,1,opt,name=topic_name,json=topicName,proto3" json:"topic_name,omitempty"`
+	TopicUid   []byte                 `protobuf:"bytes,2,opt,name=topic_uid,json=topicUid,proto3" json:"topic_uid,omitempty"`
+	Group      string                 `protobuf:"bytes,3,opt,name=group,proto3" json:"group,omitempty"`
+	Kind       GroupChangeKind        `protobuf:"varint,4,opt,name=kind,proto3,enum=malachi.internal.v1.GroupChangeKind" json:"kind,omitempty"`
+	Time       int64                  `protobuf:"varint,5,opt,name=time,proto3" json:"time,omitempty"`
+	Member     []byte                 `protobuf:"bytes,6,opt,name=member,proto3" json:"member,omitempty"`
+	Name       string                 `protobuf:"bytes,7,opt,name=name,proto3" json:"name,omitempty"`
+	SessionMs  uint32                 `protobuf:"varint,8,opt,name=session_ms,json=sessionMs,proto3" json:"session_ms,omitempty"`
+	Start      []*CursorPosition      `protobuf:"bytes,9,rep,name=start,proto3" json:"start,omitempty"`
+	Worked     []*WorkedPosition      `protobuf:"bytes,10,rep,name=worked,proto3" json:"worked,omitempty"`
+	Generation uint64                 `protobuf:"varint,11,opt,name=generation,proto3" json:"generation,omitempty"`
+	Beats      uint64                 `protobuf:"varint,12,opt,name=beats,proto3" json:"beats,omitempty"`
+	Force      bool                   `protobuf:"varint,13,opt,name=force,proto3" json:"force,omitempty"`
+	// From level 15.
+	Offsets       []*KafkaOffset `protobuf:"bytes,14,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1412,6 +1435,13 @@ func (x *GroupChange) GetForce() bool {
 	return false
 }
 
+func (x *GroupChange) GetOffsets() []*KafkaOffset {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
+
 type WorkedPosition struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	At    *CursorPosition        `protobuf:"bytes,1,opt,name=at,proto3" json:"at,omitempty"`
@@ -1486,7 +1516,9 @@ type GroupRecord struct {
 	Positions []*GroupPosition `protobuf:"bytes,6,rep,name=positions,proto3" json:"positions,omitempty"`
 	Committed int64            `protobuf:"varint,7,opt,name=committed,proto3" json:"committed,omitempty"`
 	// When ExpireGroups first found the group without members; from level 4.
-	IdleSince     int64 `protobuf:"varint,8,opt,name=idle_since,json=idleSince,proto3" json:"idle_since,omitempty"`
+	IdleSince int64 `protobuf:"varint,8,opt,name=idle_since,json=idleSince,proto3" json:"idle_since,omitempty"`
+	// A Kafka group has these instead of members and positions; from level 15.
+	Offsets       []*KafkaOffset `protobuf:"bytes,9,rep,name=offsets,proto3" json:"offsets,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1577,6 +1609,13 @@ func (x *GroupRecord) GetIdleSince() int64 {
 	return 0
 }
 
+func (x *GroupRecord) GetOffsets() []*KafkaOffset {
+	if x != nil {
+		return x.Offsets
+	}
+	return nil
+}
+
 // Marks the memberless groups of a topic as idle, and deletes those that have been idle for
 // max_idle. Level 4.
 type ExpireGroups struct {
@@ -1587,7 +1626,9 @@ type ExpireGroups struct {
 	Policy string `protobuf:"bytes,3,opt,name=policy,proto3" json:"policy,omitempty"`
 	Time   int64  `protobuf:"varint,4,opt,name=time,proto3" json:"time,omitempty"`
 	// In nanoseconds.
-	MaxIdle       int64 `protobuf:"varint,5,opt,name=max_idle,json=maxIdle,proto3" json:"max_idle,omitempty"`
+	MaxIdle int64 `protobuf:"varint,5,opt,name=max_idle,json=maxIdle,proto3" json:"max_idle,omitempty"`
+	// The Kafka groups that have had no members for max_idle; from level 15.
+	Abandoned     []string `protobuf:"bytes,6,rep,name=abandoned,proto3" json:"abandoned,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1655,6 +1696,13 @@ func (x *ExpireGroups) GetMaxIdle() int64 {
 		return x.MaxIdle
 	}
 	return 0
+}
+
+func (x *ExpireGroups) GetAbandoned() []string {
+	if x != nil {
+		return x.Abandoned
+	}
+	return nil
 }
 
 type GroupMember struct {
@@ -5599,6 +5647,8 @@ type MetadataSnapshotHeader struct {
 	Buried uint64 `protobuf:"varint,8,opt,name=buried,proto3" json:"buried,omitempty"`
 	// Number of consumer groups in the frames after those; from level 3.
 	Groups uint64 `protobuf:"varint,9,opt,name=groups,proto3" json:"groups,omitempty"`
+	// Number of Kafka memberships in the frames after those; from level 15.
+	KafkaGroups uint64 `protobuf:"varint,10,opt,name=kafka_groups,json=kafkaGroups,proto3" json:"kafka_groups,omitempty"`
 	// The state of an outgoing arc follows the groups, with a header of its own; from level 5.
 	Outgoing bool `protobuf:"varint,19,opt,name=outgoing,proto3" json:"outgoing,omitempty"`
 	// Number of TakeArc frames after that; from level 5.
@@ -5696,6 +5746,13 @@ func (x *MetadataSnapshotHeader) GetBuried() uint64 {
 func (x *MetadataSnapshotHeader) GetGroups() uint64 {
 	if x != nil {
 		return x.Groups
+	}
+	return 0
+}
+
+func (x *MetadataSnapshotHeader) GetKafkaGroups() uint64 {
+	if x != nil {
+		return x.KafkaGroups
 	}
 	return 0
 }
@@ -6531,7 +6588,7 @@ var File_malachi_internal_v1_metadata_proto protoreflect.FileDescriptor
 
 const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\n" +
-	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\"\xd5\x10\n" +
+	"\"malachi/internal/v1/metadata.proto\x12\x13malachi.internal.v1\x1a$malachi/internal/v1/compaction.proto\x1a malachi/internal/v1/cursor.proto\x1a$malachi/internal/v1/kafkagroup.proto\"\xa3\x11\n" +
 	"\x0fMetadataCommand\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12?\n" +
 	"\n" +
@@ -6569,7 +6626,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x06unfold\x18\x1a \x01(\v2\x1b.malachi.internal.v1.UnfoldH\x00R\x06unfold\x12C\n" +
 	"\fset_key_runs\x18! \x01(\v2\x1f.malachi.internal.v1.SetKeyRunsH\x00R\n" +
 	"setKeyRuns\x128\n" +
-	"\acompact\x18\" \x01(\v2\x1c.malachi.internal.v1.CompactH\x00R\acompactB\x06\n" +
+	"\acompact\x18\" \x01(\v2\x1c.malachi.internal.v1.CompactH\x00R\acompact\x12L\n" +
+	"\x0fput_kafka_group\x18# \x01(\v2\".malachi.internal.v1.PutKafkaGroupH\x00R\rputKafkaGroupB\x06\n" +
 	"\x04body\"\x92\x01\n" +
 	"\n" +
 	"SetKeyRuns\x12\x1d\n" +
@@ -6591,7 +6649,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x05nonce\x18\a \x01(\x06R\x05nonce\x12\x16\n" +
 	"\x06bucket\x18\b \x01(\tR\x06bucket\"J\n" +
 	"\fChangeGroups\x12:\n" +
-	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\xbc\x03\n" +
+	"\achanges\x18\x01 \x03(\v2 .malachi.internal.v1.GroupChangeR\achanges\"\xf8\x03\n" +
 	"\vGroupChange\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
@@ -6610,11 +6668,12 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"generation\x18\v \x01(\x04R\n" +
 	"generation\x12\x14\n" +
 	"\x05beats\x18\f \x01(\x04R\x05beats\x12\x14\n" +
-	"\x05force\x18\r \x01(\bR\x05force\"s\n" +
+	"\x05force\x18\r \x01(\bR\x05force\x12:\n" +
+	"\aoffsets\x18\x0e \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\"s\n" +
 	"\x0eWorkedPosition\x123\n" +
 	"\x02at\x18\x01 \x01(\v2#.malachi.internal.v1.CursorPositionR\x02at\x12\x12\n" +
 	"\x04idle\x18\x02 \x01(\bR\x04idle\x12\x18\n" +
-	"\aattempt\x18\x03 \x01(\bR\aattempt\"\xb3\x02\n" +
+	"\aattempt\x18\x03 \x01(\bR\aattempt\"\xef\x02\n" +
 	"\vGroupRecord\x12\x1b\n" +
 	"\ttopic_uid\x18\x01 \x01(\fR\btopicUid\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x18\n" +
@@ -6626,14 +6685,16 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\tpositions\x18\x06 \x03(\v2\".malachi.internal.v1.GroupPositionR\tpositions\x12\x1c\n" +
 	"\tcommitted\x18\a \x01(\x03R\tcommitted\x12\x1d\n" +
 	"\n" +
-	"idle_since\x18\b \x01(\x03R\tidleSince\"\x91\x01\n" +
+	"idle_since\x18\b \x01(\x03R\tidleSince\x12:\n" +
+	"\aoffsets\x18\t \x03(\v2 .malachi.internal.v1.KafkaOffsetR\aoffsets\"\xaf\x01\n" +
 	"\fExpireGroups\x12\x1d\n" +
 	"\n" +
 	"topic_name\x18\x01 \x01(\tR\ttopicName\x12\x1b\n" +
 	"\ttopic_uid\x18\x02 \x01(\fR\btopicUid\x12\x16\n" +
 	"\x06policy\x18\x03 \x01(\tR\x06policy\x12\x12\n" +
 	"\x04time\x18\x04 \x01(\x03R\x04time\x12\x19\n" +
-	"\bmax_idle\x18\x05 \x01(\x03R\amaxIdle\"f\n" +
+	"\bmax_idle\x18\x05 \x01(\x03R\amaxIdle\x12\x1c\n" +
+	"\tabandoned\x18\x06 \x03(\tR\tabandoned\"f\n" +
 	"\vGroupMember\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x14\n" +
@@ -7023,7 +7084,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\fdelete_nonce\x18\x04 \x01(\fR\vdeleteNonce\x12\x1f\n" +
 	"\vdelete_time\x18\x05 \x01(\x10R\n" +
 	"deleteTime\x12!\n" +
-	"\fmeta_version\x18\x06 \x01(\x04R\vmetaVersion\"\xe5\x02\n" +
+	"\fmeta_version\x18\x06 \x01(\x04R\vmetaVersion\"\x88\x03\n" +
 	"\x16MetadataSnapshotHeader\x12\x14\n" +
 	"\x05level\x18\x01 \x01(\rR\x05level\x12\x14\n" +
 	"\x05vnode\x18\x02 \x01(\rR\x05vnode\x12!\n" +
@@ -7036,7 +7097,9 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"tombstones\x18\a \x01(\x04R\n" +
 	"tombstones\x12\x16\n" +
 	"\x06buried\x18\b \x01(\x04R\x06buried\x12\x16\n" +
-	"\x06groups\x18\t \x01(\x04R\x06groups\x12\x1a\n" +
+	"\x06groups\x18\t \x01(\x04R\x06groups\x12!\n" +
+	"\fkafka_groups\x18\n" +
+	" \x01(\x04R\vkafkaGroups\x12\x1a\n" +
 	"\boutgoing\x18\x13 \x01(\bR\boutgoing\x12'\n" +
 	"\x0fincoming_chunks\x18\x14 \x01(\rR\x0eincomingChunks\"t\n" +
 	"\aGiveArc\x12\x16\n" +
@@ -7097,7 +7160,7 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x0eRangePartition\x12\x16\n" +
 	"\x06pinned\x18\x01 \x01(\bR\x06pinned\x12\x16\n" +
 	"\x06number\x18\x02 \x01(\x05R\x06number\x12\x12\n" +
-	"\x04base\x18\x03 \x01(\x03R\x04base*\x9e\x02\n" +
+	"\x04base\x18\x03 \x01(\x03R\x04base*\xbb\x02\n" +
 	"\x0fGroupChangeKind\x12!\n" +
 	"\x1dGROUP_CHANGE_KIND_UNSPECIFIED\x10\x00\x12\x1a\n" +
 	"\x16GROUP_CHANGE_KIND_JOIN\x10\x01\x12\x19\n" +
@@ -7107,7 +7170,8 @@ const file_malachi_internal_v1_metadata_proto_rawDesc = "" +
 	"\x17GROUP_CHANGE_KIND_RESET\x10\x05\x12\x1c\n" +
 	"\x18GROUP_CHANGE_KIND_DELETE\x10\x06\x12\x1d\n" +
 	"\x19GROUP_CHANGE_KIND_ARRANGE\x10\a\x12\x1d\n" +
-	"\x19GROUP_CHANGE_KIND_RESTORE\x10\b*\xbb\x03\n" +
+	"\x19GROUP_CHANGE_KIND_RESTORE\x10\b\x12\x1b\n" +
+	"\x17GROUP_CHANGE_KIND_STORE\x10\t*\xbb\x03\n" +
 	"\n" +
 	"SealReason\x12\x1b\n" +
 	"\x17SEAL_REASON_UNSPECIFIED\x10\x00\x12\x14\n" +
@@ -7255,12 +7319,14 @@ var file_malachi_internal_v1_metadata_proto_goTypes = []any{
 	(*CompleteErasures)(nil),       // 69: malachi.internal.v1.CompleteErasures
 	(*TopicPartitions)(nil),        // 70: malachi.internal.v1.TopicPartitions
 	(*RangePartition)(nil),         // 71: malachi.internal.v1.RangePartition
-	(*CursorPosition)(nil),         // 72: malachi.internal.v1.CursorPosition
-	(*CompactedSegment)(nil),       // 73: malachi.internal.v1.CompactedSegment
-	(*RangeCompaction)(nil),        // 74: malachi.internal.v1.RangeCompaction
-	(*RetiredObjects)(nil),         // 75: malachi.internal.v1.RetiredObjects
-	(*TopicCompaction)(nil),        // 76: malachi.internal.v1.TopicCompaction
-	(*ErasureRecord)(nil),          // 77: malachi.internal.v1.ErasureRecord
+	(*PutKafkaGroup)(nil),          // 72: malachi.internal.v1.PutKafkaGroup
+	(*CursorPosition)(nil),         // 73: malachi.internal.v1.CursorPosition
+	(*KafkaOffset)(nil),            // 74: malachi.internal.v1.KafkaOffset
+	(*CompactedSegment)(nil),       // 75: malachi.internal.v1.CompactedSegment
+	(*RangeCompaction)(nil),        // 76: malachi.internal.v1.RangeCompaction
+	(*RetiredObjects)(nil),         // 77: malachi.internal.v1.RetiredObjects
+	(*TopicCompaction)(nil),        // 78: malachi.internal.v1.TopicCompaction
+	(*ErasureRecord)(nil),          // 79: malachi.internal.v1.ErasureRecord
 }
 var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	19,  // 0: malachi.internal.v1.MetadataCommand.init_vnode:type_name -> malachi.internal.v1.InitVnode
@@ -7293,87 +7359,90 @@ var file_malachi_internal_v1_metadata_proto_depIdxs = []int32{
 	41,  // 27: malachi.internal.v1.MetadataCommand.unfold:type_name -> malachi.internal.v1.Unfold
 	8,   // 28: malachi.internal.v1.MetadataCommand.set_key_runs:type_name -> malachi.internal.v1.SetKeyRuns
 	64,  // 29: malachi.internal.v1.MetadataCommand.compact:type_name -> malachi.internal.v1.Compact
-	26,  // 30: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
-	9,   // 31: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
-	10,  // 32: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
-	12,  // 33: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
-	0,   // 34: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
-	72,  // 35: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
-	13,  // 36: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
-	72,  // 37: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	16,  // 38: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
-	17,  // 39: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
-	72,  // 40: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
-	20,  // 41: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
-	22,  // 42: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
-	22,  // 43: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
-	26,  // 44: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 45: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
-	27,  // 46: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	1,   // 47: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
-	28,  // 48: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
-	26,  // 49: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
-	29,  // 50: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
-	27,  // 51: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
-	2,   // 52: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
-	27,  // 53: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
-	52,  // 54: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
-	27,  // 55: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 56: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 57: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
-	27,  // 58: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
-	26,  // 59: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 60: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
-	26,  // 61: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 62: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
-	26,  // 63: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 64: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
-	57,  // 65: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
-	54,  // 66: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
-	26,  // 67: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 68: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
-	3,   // 69: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
-	47,  // 70: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
-	47,  // 71: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
-	46,  // 72: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
-	3,   // 73: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
-	4,   // 74: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
-	1,   // 75: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
-	51,  // 76: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
-	50,  // 77: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
-	48,  // 78: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
-	73,  // 79: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
-	49,  // 80: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
-	52,  // 81: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
-	26,  // 82: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
-	5,   // 83: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
-	53,  // 84: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
-	9,   // 85: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
-	74,  // 86: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
-	75,  // 87: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
-	71,  // 88: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
-	47,  // 89: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
-	22,  // 90: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
-	6,   // 91: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
-	56,  // 92: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
-	76,  // 93: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
-	70,  // 94: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
-	20,  // 95: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
-	20,  // 96: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
-	77,  // 97: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
-	65,  // 98: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
-	66,  // 99: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
-	67,  // 100: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
-	69,  // 101: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
-	26,  // 102: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
-	47,  // 103: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
-	68,  // 104: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
-	26,  // 105: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
-	106, // [106:106] is the sub-list for method output_type
-	106, // [106:106] is the sub-list for method input_type
-	106, // [106:106] is the sub-list for extension type_name
-	106, // [106:106] is the sub-list for extension extendee
-	0,   // [0:106] is the sub-list for field type_name
+	72,  // 30: malachi.internal.v1.MetadataCommand.put_kafka_group:type_name -> malachi.internal.v1.PutKafkaGroup
+	26,  // 31: malachi.internal.v1.SetKeyRuns.range:type_name -> malachi.internal.v1.RangeKey
+	9,   // 32: malachi.internal.v1.SetKeyRuns.keys:type_name -> malachi.internal.v1.KeyRuns
+	10,  // 33: malachi.internal.v1.KeyRuns.runs:type_name -> malachi.internal.v1.KeyRun
+	12,  // 34: malachi.internal.v1.ChangeGroups.changes:type_name -> malachi.internal.v1.GroupChange
+	0,   // 35: malachi.internal.v1.GroupChange.kind:type_name -> malachi.internal.v1.GroupChangeKind
+	73,  // 36: malachi.internal.v1.GroupChange.start:type_name -> malachi.internal.v1.CursorPosition
+	13,  // 37: malachi.internal.v1.GroupChange.worked:type_name -> malachi.internal.v1.WorkedPosition
+	74,  // 38: malachi.internal.v1.GroupChange.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	73,  // 39: malachi.internal.v1.WorkedPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	16,  // 40: malachi.internal.v1.GroupRecord.members:type_name -> malachi.internal.v1.GroupMember
+	17,  // 41: malachi.internal.v1.GroupRecord.positions:type_name -> malachi.internal.v1.GroupPosition
+	74,  // 42: malachi.internal.v1.GroupRecord.offsets:type_name -> malachi.internal.v1.KafkaOffset
+	73,  // 43: malachi.internal.v1.GroupPosition.at:type_name -> malachi.internal.v1.CursorPosition
+	20,  // 44: malachi.internal.v1.InitVnode.arcs:type_name -> malachi.internal.v1.HashArc
+	22,  // 45: malachi.internal.v1.CreateTopic.labels:type_name -> malachi.internal.v1.Label
+	22,  // 46: malachi.internal.v1.UpdateTopic.labels:type_name -> malachi.internal.v1.Label
+	26,  // 47: malachi.internal.v1.SegmentKey.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 48: malachi.internal.v1.OpenSegment.range:type_name -> malachi.internal.v1.RangeKey
+	27,  // 49: malachi.internal.v1.SealSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	1,   // 50: malachi.internal.v1.SealSegment.reason:type_name -> malachi.internal.v1.SealReason
+	28,  // 51: malachi.internal.v1.SealSegment.next:type_name -> malachi.internal.v1.OpenSegment
+	26,  // 52: malachi.internal.v1.ReplaceRanges.ranges:type_name -> malachi.internal.v1.RangeKey
+	29,  // 53: malachi.internal.v1.ReplaceRanges.seals:type_name -> malachi.internal.v1.SealSegment
+	27,  // 54: malachi.internal.v1.UpdateReplicas.segment:type_name -> malachi.internal.v1.SegmentKey
+	2,   // 55: malachi.internal.v1.UpdateReplicas.change:type_name -> malachi.internal.v1.ReplicaChange
+	27,  // 56: malachi.internal.v1.ResolveSegment.segment:type_name -> malachi.internal.v1.SegmentKey
+	52,  // 57: malachi.internal.v1.ResolveSegment.places:type_name -> malachi.internal.v1.LostPlace
+	27,  // 58: malachi.internal.v1.RaiseAttempt.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 59: malachi.internal.v1.MarkTiered.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 60: malachi.internal.v1.ForgetObject.segment:type_name -> malachi.internal.v1.SegmentKey
+	27,  // 61: malachi.internal.v1.DropLocal.segment:type_name -> malachi.internal.v1.SegmentKey
+	26,  // 62: malachi.internal.v1.AdvanceStart.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 63: malachi.internal.v1.ForgetSegments.range:type_name -> malachi.internal.v1.RangeKey
+	26,  // 64: malachi.internal.v1.Fold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 65: malachi.internal.v1.Fold.entry:type_name -> malachi.internal.v1.SegmentRecord
+	26,  // 66: malachi.internal.v1.Unfold.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 67: malachi.internal.v1.Unfold.entries:type_name -> malachi.internal.v1.SegmentRecord
+	57,  // 68: malachi.internal.v1.ImportTopic.topic:type_name -> malachi.internal.v1.TopicRecord
+	54,  // 69: malachi.internal.v1.ImportTopic.ranges:type_name -> malachi.internal.v1.RangeRecord
+	26,  // 70: malachi.internal.v1.ImportSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 71: malachi.internal.v1.ImportSegments.segments:type_name -> malachi.internal.v1.SegmentRecord
+	3,   // 72: malachi.internal.v1.MetadataResult.outcome:type_name -> malachi.internal.v1.Outcome
+	47,  // 73: malachi.internal.v1.MetadataResult.segment:type_name -> malachi.internal.v1.SegmentRecord
+	47,  // 74: malachi.internal.v1.MetadataResult.next:type_name -> malachi.internal.v1.SegmentRecord
+	46,  // 75: malachi.internal.v1.MetadataResult.groups:type_name -> malachi.internal.v1.GroupResult
+	3,   // 76: malachi.internal.v1.GroupResult.outcome:type_name -> malachi.internal.v1.Outcome
+	4,   // 77: malachi.internal.v1.SegmentRecord.state:type_name -> malachi.internal.v1.SegmentState
+	1,   // 78: malachi.internal.v1.SegmentRecord.seal_reason:type_name -> malachi.internal.v1.SealReason
+	51,  // 79: malachi.internal.v1.SegmentRecord.loss:type_name -> malachi.internal.v1.LossRecord
+	50,  // 80: malachi.internal.v1.SegmentRecord.object:type_name -> malachi.internal.v1.ObjectRecord
+	48,  // 81: malachi.internal.v1.SegmentRecord.folded:type_name -> malachi.internal.v1.FoldedRecord
+	75,  // 82: malachi.internal.v1.SegmentRecord.compacted:type_name -> malachi.internal.v1.CompactedSegment
+	49,  // 83: malachi.internal.v1.FoldedRecord.span:type_name -> malachi.internal.v1.PageSpan
+	52,  // 84: malachi.internal.v1.LossRecord.places:type_name -> malachi.internal.v1.LostPlace
+	26,  // 85: malachi.internal.v1.RangeParent.range:type_name -> malachi.internal.v1.RangeKey
+	5,   // 86: malachi.internal.v1.RangeRecord.state:type_name -> malachi.internal.v1.RangeState
+	53,  // 87: malachi.internal.v1.RangeRecord.parents:type_name -> malachi.internal.v1.RangeParent
+	9,   // 88: malachi.internal.v1.RangeRecord.keys:type_name -> malachi.internal.v1.KeyRuns
+	76,  // 89: malachi.internal.v1.RangeRecord.compaction:type_name -> malachi.internal.v1.RangeCompaction
+	77,  // 90: malachi.internal.v1.RangeRecord.retired:type_name -> malachi.internal.v1.RetiredObjects
+	71,  // 91: malachi.internal.v1.RangeRecord.partition:type_name -> malachi.internal.v1.RangePartition
+	47,  // 92: malachi.internal.v1.SegmentRecords.segments:type_name -> malachi.internal.v1.SegmentRecord
+	22,  // 93: malachi.internal.v1.TopicRecord.labels:type_name -> malachi.internal.v1.Label
+	6,   // 94: malachi.internal.v1.TopicRecord.state:type_name -> malachi.internal.v1.TopicState
+	56,  // 95: malachi.internal.v1.TopicRecord.updates:type_name -> malachi.internal.v1.AppliedUpdate
+	78,  // 96: malachi.internal.v1.TopicRecord.compaction:type_name -> malachi.internal.v1.TopicCompaction
+	70,  // 97: malachi.internal.v1.TopicRecord.partitions:type_name -> malachi.internal.v1.TopicPartitions
+	20,  // 98: malachi.internal.v1.MetadataSnapshotHeader.arcs:type_name -> malachi.internal.v1.HashArc
+	20,  // 99: malachi.internal.v1.GiveArc.arc:type_name -> malachi.internal.v1.HashArc
+	79,  // 100: malachi.internal.v1.Compact.request_erasure:type_name -> malachi.internal.v1.ErasureRecord
+	65,  // 101: malachi.internal.v1.Compact.begin_pass:type_name -> malachi.internal.v1.BeginPass
+	66,  // 102: malachi.internal.v1.Compact.replace_segments:type_name -> malachi.internal.v1.ReplaceSegments
+	67,  // 103: malachi.internal.v1.Compact.finish_pass:type_name -> malachi.internal.v1.FinishPass
+	69,  // 104: malachi.internal.v1.Compact.complete_erasures:type_name -> malachi.internal.v1.CompleteErasures
+	26,  // 105: malachi.internal.v1.ReplaceSegments.range:type_name -> malachi.internal.v1.RangeKey
+	47,  // 106: malachi.internal.v1.ReplaceSegments.entry:type_name -> malachi.internal.v1.SegmentRecord
+	68,  // 107: malachi.internal.v1.FinishPass.ranges:type_name -> malachi.internal.v1.FinishedRange
+	26,  // 108: malachi.internal.v1.FinishedRange.range:type_name -> malachi.internal.v1.RangeKey
+	109, // [109:109] is the sub-list for method output_type
+	109, // [109:109] is the sub-list for method input_type
+	109, // [109:109] is the sub-list for extension type_name
+	109, // [109:109] is the sub-list for extension extendee
+	0,   // [0:109] is the sub-list for field type_name
 }
 
 func init() { file_malachi_internal_v1_metadata_proto_init() }
@@ -7383,6 +7452,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 	}
 	file_malachi_internal_v1_compaction_proto_init()
 	file_malachi_internal_v1_cursor_proto_init()
+	file_malachi_internal_v1_kafkagroup_proto_init()
 	file_malachi_internal_v1_metadata_proto_msgTypes[0].OneofWrappers = []any{
 		(*MetadataCommand_InitVnode)(nil),
 		(*MetadataCommand_GiveArc)(nil),
@@ -7414,6 +7484,7 @@ func file_malachi_internal_v1_metadata_proto_init() {
 		(*MetadataCommand_Unfold)(nil),
 		(*MetadataCommand_SetKeyRuns)(nil),
 		(*MetadataCommand_Compact)(nil),
+		(*MetadataCommand_PutKafkaGroup)(nil),
 	}
 	file_malachi_internal_v1_metadata_proto_msgTypes[16].OneofWrappers = []any{}
 	file_malachi_internal_v1_metadata_proto_msgTypes[23].OneofWrappers = []any{}

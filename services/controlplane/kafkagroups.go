@@ -1,0 +1,74 @@
+package controlplane
+
+import (
+	"context"
+
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group/classic"
+)
+
+// PutKafkaGroup stores or deletes the membership of a Kafka group, and sets its time. Errors:
+// storage.ErrConflict, storage.ErrTooLarge, *LevelError, storage.ErrUnavailable,
+// storage.ErrOutcomeUnknown.
+func (c ConsumerGroups) PutKafkaGroup(ctx context.Context, cmd metadata.PutKafkaGroup) error {
+	cmd.Record.Time = c.core.now()
+	return c.core.applyCommand(ctx, cmd.Name, &cmd)
+}
+
+// ReadKafkaGroup reads a membership linearizably. It is zero if none is stored. Errors:
+// storage.ErrUnavailable, storage.ErrStaleRoute.
+func (c ConsumerGroups) ReadKafkaGroup(ctx context.Context, name string) (record classic.Record, err error) {
+	err = c.core.atOwner(ctx, name, func(r *vnodeReplica) (stale bool, _ error) {
+		v, err := c.core.readVnode(ctx, r)
+		if err != nil {
+			return false, err
+		}
+		record = v.KafkaGroup(name)
+		return !v.Owns(name), nil
+	})
+	return record, err
+}
+
+// CachedKafkaGroup returns a membership as this broker has applied it.
+func (c ConsumerGroups) CachedKafkaGroup(name string) classic.Record {
+	if view, _ := c.core.routes.Load().Cached(name); view != nil {
+		return view.KafkaGroup(name)
+	}
+	return classic.Record{}
+}
+
+// CachedKafkaGroups yields all memberships. During a split it can omit or repeat some.
+func (c ConsumerGroups) CachedKafkaGroups(yield func(string, classic.Record) bool) {
+	for _, r := range c.core.routes.Load().vnodes {
+		for name, record := range r.view.Load().KafkaGroups {
+			if !yield(name, record) {
+				return
+			}
+		}
+	}
+}
+
+// LeaderOfName returns the last known leader of the shard that owns a name. There is none while a
+// split moves the name.
+func (c *Core) LeaderOfName(name string) (storage.BrokerID, bool) {
+	if view, frozen := c.routes.Load().Cached(name); view != nil && !frozen {
+		return c.LeaderOf(view.Vnode())
+	}
+	return 0, false
+}
+
+// findAbandoned fills in cmd.Abandoned. The memberships can be in other shards, and one that cannot
+// be read keeps its group.
+func (c ConsumerGroups) findAbandoned(ctx context.Context, view *metadata.View, cmd *metadata.ExpireGroups) {
+	const most = 1000 // so that the command stays small
+	isAbandoned := func(r classic.Record) bool { return len(r.Members) == 0 && cmd.Time-r.Time >= cmd.MaxIdle }
+	for _, name := range view.ListIdleKafkaGroups(cmd) {
+		if len(cmd.Abandoned) == most || !isAbandoned(c.CachedKafkaGroup(name)) || c.core.CheckContact(name) != nil {
+			continue
+		}
+		if r, err := c.ReadKafkaGroup(ctx, name); err == nil && isAbandoned(r) {
+			cmd.Abandoned = append(cmd.Abandoned, name)
+		}
+	}
+}

@@ -1,0 +1,180 @@
+package metadata
+
+import (
+	"iter"
+	"slices"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
+)
+
+// The members of a Kafka group are stored in the shard that owns the group's name. Its offsets are
+// stored with each topic, as a group.Group.
+
+// PutKafkaGroup replaces the membership of a Kafka group if that has the stamp Expect, which is 0
+// for none. A zero Record deletes it. It is idempotent.
+type PutKafkaGroup struct {
+	Name   string
+	Expect uint64
+	Record classic.Record
+}
+
+func (*PutKafkaGroup) isCommand() {}
+
+type kafkaEntry struct {
+	name   string
+	record classic.Record
+}
+
+func (s *state) putKafkaGroup(c *PutKafkaGroup) Result {
+	rules := rulesOf(max(s.level, group.LevelKafka))
+	old, exists := s.kafkaGroups.Get(kafkaEntry{name: c.Name})
+	switch {
+	case rules.validName("group", c.Name) != nil:
+		return reject(OutcomeInvalid, "malformed group name")
+	case old.record.Stamp == c.Record.Stamp:
+		return Result{Outcome: OutcomeOK, Already: true}
+	case old.record.Stamp != c.Expect:
+		return reject(OutcomeConflict, "another coordinator has changed the group")
+	case !exists && s.kafkaGroups.Len() >= rules.maxGroups:
+		return reject(OutcomeLimit, "there are too many Kafka groups: delete some")
+	case c.Record.Stamp == 0:
+		s.kafkaGroups.Delete(old)
+	default:
+		s.kafkaGroups.ReplaceOrInsert(kafkaEntry{c.Name, c.Record})
+	}
+	return Result{Outcome: OutcomeOK}
+}
+
+func needsKafkaGroupLevel(cmd Command) bool {
+	switch c := cmd.(type) {
+	case *PutKafkaGroup:
+		return true
+	case *ChangeGroups:
+		return slices.ContainsFunc(c.Changes, func(g GroupChange) bool { return len(g.Offsets) > 0 })
+	case *ExpireGroups:
+		return len(c.Abandoned) > 0
+	}
+	return false
+}
+
+// KafkaGroup returns the membership of a Kafka group, which is zero if none is stored.
+func (v *View) KafkaGroup(name string) classic.Record {
+	e, _ := v.st.kafkaGroups.Get(kafkaEntry{name: name})
+	return e.record
+}
+
+// KafkaGroups yields the stored memberships by name.
+func (v *View) KafkaGroups(yield func(string, classic.Record) bool) {
+	v.st.kafkaGroups.Ascend(func(e kafkaEntry) bool { return yield(e.name, e.record) })
+}
+
+// KafkaGroups yields the stored memberships of all shards.
+func (c *Catalog) KafkaGroups(yield func(string, classic.Record) bool) {
+	for i, v := range c.views {
+		for name, r := range v.KafkaGroups {
+			if c.owns(i, name) && !yield(name, r) {
+				return
+			}
+		}
+	}
+}
+
+// KafkaOffsets returns the committed offsets of all Kafka groups, by group and topic name.
+func (c *Catalog) KafkaOffsets() map[string]map[string]group.Offsets {
+	all := map[string]map[string]group.Offsets{}
+	for t, v := range c.TopicsWithGroups() {
+		v.GroupsOf(t.UID, "", "", func(name string, g *group.Group) bool {
+			if g.IsKafka() {
+				if all[name] == nil {
+					all[name] = map[string]group.Offsets{}
+				}
+				all[name][t.Name] = g.Offsets
+			}
+			return true
+		})
+	}
+	return all
+}
+
+// KafkaOffsetsOf yields the committed offsets of one Kafka group, by topic name.
+func (c *Catalog) KafkaOffsetsOf(name string) iter.Seq2[string, group.Offsets] {
+	return func(yield func(string, group.Offsets) bool) {
+		for t, v := range c.TopicsWithGroups() {
+			if g := v.Group(GroupID{t.UID, name}); g.IsKafka() && !yield(t.Name, g.Offsets) {
+				return
+			}
+		}
+	}
+}
+
+// FindUncommitted returns the first offset of a range that a Kafka group has not committed. It
+// returns 0 and false if the group has no offset in that partition.
+func (t *Topic) FindUncommitted(r *Range, committed group.Offsets) (storage.Offset, bool) {
+	if t.Partitions.Count == 0 { // the offsets will never be valid again
+		return storage.MaxOffset + 1, false
+	}
+	next := committed.Find(r.Partition.Number).Next
+	return storage.Offset(max(next, r.Partition.Base) - r.Partition.Base), next >= 0
+}
+
+// OffsetsAt returns the highest offset of each partition that skips no record after f.
+func (t *Topic) OffsetsAt(f frontier.Frontier) (out group.Offsets) {
+	f.Recover(Lineage{t})
+	for number := range int32(t.Partitions.Count) {
+		p := t.Partition(number)
+		next := p.Head().Partition.Base
+		for _, r := range p {
+			at := f.Bound(frontier.Position{Range: r.ID, Slice: r.Slice}, Lineage{t})
+			from, to := f.FindOverlap(r.Slice)
+			for _, part := range f.Positions[from:to] { // the slowest slice decides
+				if part.Range == r.ID {
+					at = min(at, part.Offset)
+				}
+			}
+			if r.SealedEnd.Holds(at) || r == p.Head() && at <= storage.MaxOffset {
+				next = r.Partition.OffsetOf(at)
+				break
+			}
+		}
+		out = append(out, group.Offset{Partition: number, Next: max(next, p.Start())})
+	}
+	return out
+}
+
+// recoverKafkaGroups removes the members of v's Kafka groups, which may be outdated. They get the
+// whole of group_max_idle to return.
+func (s *state) recoverKafkaGroups(v *View) {
+	for name, r := range v.KafkaGroups {
+		s.kafkaGroups.ReplaceOrInsert(kafkaEntry{name, r.AfterRecovery()})
+	}
+	for id, g := range v.Groups {
+		if g.IsKafka() {
+			s.groups.ReplaceOrInsert(groupEntry{GroupID: id, group: g})
+		}
+	}
+}
+
+func (w *frameWriter) writeKafkaGroups(st *state) {
+	st.kafkaGroups.Ascend(func(e kafkaEntry) bool {
+		w.writeFrame(frameKafkaGroup, &intrav1.PutKafkaGroup{Name: e.name, Record: e.record.ToProto()})
+		return w.err == nil
+	})
+}
+
+func (r *frameReader) readKafkaGroups(st *state, n uint64) error {
+	for range n {
+		var p intrav1.PutKafkaGroup
+		if err := r.readFrame(frameKafkaGroup, &p); err != nil {
+			return err
+		}
+		e := kafkaEntry{p.Name, classic.RecordFromProto(p.Record)}
+		if _, twice := st.kafkaGroups.ReplaceOrInsert(e); twice || e.record.Stamp == 0 {
+			return corrupt("Kafka group %.40q", p.Name)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,98 @@
+package groups
+
+import (
+	"cmp"
+	"context"
+	"crypto/sha256"
+	"slices"
+	"strings"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/fetch"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/frontier"
+	"github.com/malachilog/malachi/storage/group"
+)
+
+// present returns a group for display. A Kafka group gets the members of its last rebalance, and a
+// position for each partition that it has committed. These need not form a frontier.
+func (s *Service) present(t *metadata.Topic, name string, g *group.Group) *group.Group {
+	if !g.IsKafka() {
+		return g
+	}
+	shown, record := *g, s.deps.Records.CachedKafkaGroup(name)
+	shown.Generation = uint64(record.Generation)
+	owners := map[int32]group.MemberID{}
+	for _, c := range record.ListConsumers(t.Name) {
+		sum := sha256.Sum256(append(t.UID[:], c.ID...)) // progress is tracked by ID, and per topic
+		m := group.Member{
+			ID: group.MemberID(sum[:]), Name: strings.ToValidUTF8(cmp.Or(c.Instance, c.ID), "?"),
+			SessionMS: uint32(c.SessionMS),
+		}
+		shown.Members = append(shown.Members, m)
+		for _, number := range c.Partitions {
+			owners[number] = m.ID
+		}
+	}
+	for _, o := range g.Offsets {
+		if p := t.Partition(o.Partition); p != nil && o.Next >= 0 {
+			r, at := p.Locate(o.Next)
+			shown.Positions = append(shown.Positions, group.Position{
+				Position: frontier.Position{Range: r.ID, Slice: r.Slice, Offset: at}, Owner: owners[o.Partition],
+			})
+		}
+	}
+	return &shown
+}
+
+// measureGroup measures the lag of a result of present. In a Kafka group, the range of a position
+// stands for its whole partition.
+func (s *Service) measureGroup(ctx context.Context, t *metadata.Topic, g *group.Group) *lagReport {
+	if !g.IsKafka() {
+		return s.measureLag(ctx, t, committedFrontier(t, g))
+	}
+	lag := s.measureRanges(ctx, t, func(r *metadata.Range) (storage.Offset, bool) {
+		return t.FindUncommitted(r, g.Offsets)
+	})
+	lag.at = committedFrontier(t, g)
+	for _, p := range lag.at.Positions {
+		var sum fetch.Backlog
+		for _, r := range t.Partition(t.Range(p.Range).Partition.Number) {
+			addBacklog(&sum, lag.ranges[r.ID])
+		}
+		lag.ranges[p.Range] = sum
+	}
+	// An offset can be past the end, where measureAge could not read.
+	lag.at.Positions = slices.DeleteFunc(lag.at.Positions, func(p frontier.Position) bool {
+		return lag.ranges[p.Range].Records == 0
+	})
+	return lag
+}
+
+// checkStopped fails if a Kafka group has consumers of the topic.
+func (s *Service) checkStopped(ctx context.Context, topic, name string) error {
+	record, err := s.deps.Records.ReadKafkaGroup(ctx, name)
+	if err == nil && len(record.ListConsumers(topic)) > 0 {
+		return &rpc.Error{
+			Reason: v1.Reason_GROUP_HAS_MEMBERS, Cause: group.ErrMembers,
+			Text: "group " + name + " has Kafka consumers, which cannot be evicted: stop them first",
+		}
+	}
+	return err
+}
+
+// planKafkaReset is planReset for a Kafka group.
+func (s *Service) planKafkaReset(
+	ctx context.Context, t *metadata.Topic, f frontier.Frontier, req *v1.ResetGroupRequest,
+) (change group.Change, lag *lagReport, err error) {
+	if t.Partitions.Count == 0 {
+		return change, nil, group.ErrOtherKind
+	}
+	change = group.Change{Kind: group.Store, Offsets: t.OffsetsAt(f)}
+	if lag = s.measureGroup(ctx, t, &group.Group{Offsets: change.Offsets}); !req.GetDryRun() {
+		err = s.checkStopped(ctx, t.Name, req.GetGroup())
+	}
+	return change, lag, err
+}

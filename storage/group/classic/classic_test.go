@@ -1,0 +1,124 @@
+package classic_test
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/malachilog/malachi/e2e/inv"
+	. "github.com/malachilog/malachi/storage/group/classic"
+)
+
+func newMember(id, instance string) Member {
+	return Member{
+		ID:          id,
+		Instance:    instance,
+		SessionMS:   10_000,
+		RebalanceMS: 5000,
+		Protocols:   []Protocol{{Name: "range"}},
+	}
+}
+
+func loadStable(members ...Member) *Group {
+	return Load(Record{Stamp: 1, Generation: 1, ProtocolType: ConsumerType, Protocol: "range", Members: members}, 0)
+}
+
+func flush(g *Group) { g.Flush(func(uint64, Record) (uint64, error) { return 1, nil }) }
+
+// join returns the reply, which is filled in when it is sent.
+func join(g *Group, m Member) *Reply {
+	out := &Reply{}
+	g.Join(Join{Member: m, ProtocolType: ConsumerType, NewID: "new"}, func(r Reply) { *out = r }, 0)
+	flush(g)
+	return out
+}
+
+func want(t *testing.T, got, want error) {
+	t.Helper()
+	if !errors.Is(got, want) {
+		t.Errorf("got %v, want %v", got, want)
+	}
+}
+
+func TestRefusedJoinCausesNoRebalance(t *testing.T) {
+	g := loadStable(newMember("a", "static"))
+	for refusal, spoil := range map[error]func(*Member){
+		ErrSession:       func(m *Member) { m.SessionMS = 1 },
+		ErrProtocol:      func(m *Member) { m.Protocols[0].Name = "other" },
+		ErrFull:          func(m *Member) { m.Protocols[0].Metadata = strings.Repeat("x", MaxBytes) },
+		ErrUnknownMember: func(m *Member) { m.ID = "b" },
+		ErrFenced:        func(m *Member) { m.ID, m.Instance = "b", "static" },
+	} {
+		m := newMember("", "")
+		spoil(&m)
+		want(t, join(g, m).Err, refusal)
+		want(t, g.Heartbeat(Caller{ID: "a", Generation: 1}, 0), nil)
+	}
+}
+
+func TestOnlyCurrentMembersCommit(t *testing.T) {
+	inv.Covers(t, "INV-W7")
+	g, outsider := loadStable(newMember("a", "static")), Caller{Generation: -1}
+	want(t, g.CheckCommit(outsider, 0), ErrUnknownMember)
+	join(g, newMember("", "static"))
+	want(t, g.CheckCommit(Caller{"a", "static", 1}, 0), ErrFenced)
+	want(t, g.Leave("a", "static", 0), ErrFenced)
+	want(t, g.CheckCommit(Caller{"new", "static", 1}, 0), nil)
+	r := join(g, newMember("new", "static"))
+	want(t, g.CheckCommit(Caller{"new", "static", 1}, 0), ErrGeneration)
+	want(t, g.CheckCommit(Caller{"new", "static", r.Generation}, 0), ErrRebalancing)
+	want(t, g.Delete(), ErrNotEmpty)
+	want(t, g.Leave("", "static", 0), nil)
+	want(t, g.CheckCommit(outsider, 0), nil)
+}
+
+func TestRebalanceRemovesMembersThatOnlyHeartbeat(t *testing.T) {
+	g := loadStable(newMember("a", ""))
+	r := join(g, newMember("", ""))
+	want(t, g.Heartbeat(Caller{ID: "a", Generation: 1}, 4*second), ErrRebalancing)
+	want(t, g.CheckCommit(Caller{ID: "a", Generation: 1}, 4*second), nil)
+	g.Tick(5 * second)
+	if flush(g); r.Leader != "new" || len(r.Members) != 1 {
+		t.Fatalf("%+v", r)
+	}
+	want(t, g.Heartbeat(Caller{ID: "new", Generation: r.Generation}, 9*second), nil)
+	if g.Tick(10 * second); g.State() != Empty {
+		t.Error("a leader that does not sync stays")
+	}
+}
+
+func TestRecordStaysWithinItsLimit(t *testing.T) {
+	var members []Member
+	for i := range MaxMembers {
+		members = append(members, newMember(fmt.Sprint(i), ""))
+	}
+	want(t, join(loadStable(members...), newMember("", "")).Err, ErrFull)
+	if n := proto.Size(Record{Stamp: 1, Members: members}.ToProto()); n > MaxMembers*members[0].Size() {
+		t.Errorf("the record has %d bytes", n)
+	}
+	g := loadStable(members[0])
+	r := join(g, members[0])
+	huge := map[string]string{"0": strings.Repeat("x", MaxBytes)}
+	g.Sync(Sync{Caller: Caller{ID: "0", Generation: r.Generation}, Assignments: huge}, func(got Reply) { *r = got }, 0)
+	flush(g)
+	want(t, r.Err, ErrFull)
+}
+
+func TestConsumersAreFoundByTopic(t *testing.T) {
+	const subscription = "\x00\x01\x00\x00\x00\x01\x00\x01t"
+	const assignment = subscription + "\x00\x00\x00\x01\x00\x00\x01\x02"
+	list := func(n int, topic string) []Consumer {
+		m := Member{Protocols: []Protocol{{Metadata: assignment[:n]}}, Assignment: assignment[:n]}
+		return Record{ProtocolType: ConsumerType, Members: []Member{m}}.ListConsumers(topic)
+	}
+	for n := range len(assignment) + 1 {
+		if slices.Equal(list(n, "t")[0].Partitions, []int32{258}) != (n == len(assignment)) ||
+			(list(n, "other") != nil) != (n < len(subscription)) {
+			t.Errorf("wrong result for the first %d bytes", n)
+		}
+	}
+}

@@ -1,0 +1,69 @@
+package classic
+
+// ConsumerType is the protocol type of ordinary consumers.
+const ConsumerType = "consumer"
+
+// Consumer is a member with its partitions of one topic.
+type Consumer struct {
+	Member
+	Partitions []int32
+}
+
+// ListConsumers returns the members that may read a topic, including each one whose subscription
+// has an unknown format.
+func (r Record) ListConsumers(topic string) (out []Consumer) {
+	for _, m := range r.Members {
+		subscription, _ := m.FindMetadata(r.Protocol)
+		if r.ProtocolType != ConsumerType {
+			out = append(out, Consumer{Member: m})
+		} else if own := listAssigned(m.Assignment, topic); len(own) > 0 || maySubscribe(subscription, topic) {
+			out = append(out, Consumer{m, own})
+		}
+	}
+	return out
+}
+
+// maySubscribe reads the start of a subscription, which all versions share.
+func maySubscribe(subscription, topic string) bool {
+	in := reader{rest: subscription}
+	in.take(2) // the version
+	for n := in.takeNumber(4); n > 0 && !in.short; n-- {
+		if in.take(in.takeNumber(2)) == topic {
+			return true
+		}
+	}
+	return in.short
+}
+
+// listAssigned does the same for an assignment.
+func listAssigned(assignment, topic string) (partitions []int32) {
+	in := reader{rest: assignment}
+	in.take(2)
+	for n := in.takeNumber(4); n > 0 && !in.short; n-- {
+		name := in.take(in.takeNumber(2))
+		numbers := reader{rest: in.take(4 * in.takeNumber(4))}
+		for name == topic && numbers.rest != "" {
+			partitions = append(partitions, int32(numbers.takeNumber(4)))
+		}
+	}
+	return partitions
+}
+
+type reader struct {
+	rest  string
+	short bool
+}
+
+func (r *reader) take(n int64) (s string) {
+	if r.short = r.short || n > int64(len(r.rest)); !r.short {
+		s, r.rest = r.rest[:n], r.rest[n:]
+	}
+	return s
+}
+
+func (r *reader) takeNumber(size int64) (n int64) {
+	for _, b := range []byte(r.take(size)) {
+		n = n<<8 | int64(b)
+	}
+	return n
+}

@@ -1,0 +1,249 @@
+package classic
+
+import (
+	"cmp"
+	"slices"
+
+	"github.com/malachilog/malachi/storage"
+)
+
+// gatherTime is how long a group that was empty waits for one more member, so that consumers that
+// start together need one rebalance.
+const gatherTime = 500 * millisecond
+
+// offerTime is how long a client has to join with its new member ID.
+const offerTime = 10_000 * millisecond
+
+// Join is a request to join. ID is empty for a new member, and for a static one that has restarted.
+type Join struct {
+	Member
+	ProtocolType string
+	// NewID is the unique ID that such a member gets.
+	NewID string
+	// ConfirmsID means that the client understands ErrIDRequired. A lost reply then leaves no member
+	// behind for the others to wait for.
+	ConfirmsID bool
+	// SkipsAssignment means that the client understands Reply.Assigned.
+	SkipsAssignment bool
+}
+
+// Join adds or updates a member. If that takes a rebalance, w waits for all other members.
+func (g *Group) Join(j Join, w Waiter, now storage.Time) {
+	m, err := g.checkJoin(j)
+	isNew := j.ID == ""
+	if err == nil && isNew {
+		if j.ID = j.NewID; j.Instance == "" && j.ConfirmsID {
+			g.offered[j.ID], err = now+offerTime, ErrIDRequired
+		}
+	}
+	if err != nil {
+		g.outbox = append(g.outbox, delivery{w, Reply{Err: err, MemberID: j.ID}})
+		return
+	}
+	if m == nil {
+		m = g.addMember(j, now)
+	}
+	was := m.Member
+	if isNew {
+		g.answer(m, Reply{Err: ErrFenced}, now)
+		g.storeInstance(j.Instance, j.ID)
+	}
+	j.Instance, j.Assignment = was.Instance, was.Assignment
+	m.Member, m.heard = j.Member, now
+	if g.protocolType != j.ProtocolType || g.needsRebalance(m, was) {
+		g.protocolType = j.ProtocolType
+		g.beginJoining(now)
+		g.await(m, w, now)
+		g.finishJoining(false, now)
+		return
+	}
+	reply := g.describeGeneration(m)
+	if isNew {
+		g.unsaved = new(g.Describe())
+		if m == g.members[0] && !j.SkipsAssignment { // as a follower, it computes no assignment
+			reply.Leader, reply.Members, reply.Assigned = was.ID, nil, false
+		}
+	}
+	g.outbox = append(g.outbox, delivery{w, reply})
+}
+
+// checkJoin returns the member that a join updates or replaces, or nil if it adds one.
+func (g *Group) checkJoin(j Join) (*session, error) {
+	m, err := g.find(j.ID, j.Instance)
+	_, offered := g.offered[j.ID]
+	size, others := j.Size()+len(j.NewID)-len(j.ID), 0
+	for _, o := range g.members {
+		if o == m {
+			size += len(o.Assignment)
+		} else {
+			size += o.Size()
+			others++
+		}
+	}
+	switch {
+	case j.SessionMS < MinSessionMS || j.SessionMS > MaxSessionMS:
+		return nil, ErrSession
+	case err != nil && j.ID != "" && (!offered || j.Instance != ""):
+		return nil, err
+	case j.ProtocolType == "", len(j.ProtocolType) > MaxName, others > 0 && j.ProtocolType != g.protocolType,
+		len(j.Protocols) > MaxProtocols, len(g.listShared(j.Protocols, m)) == 0:
+		return nil, ErrProtocol
+	case size > MaxBytes, others >= MaxMembers, j.ID == "" && len(g.offered) >= 2*MaxMembers:
+		return nil, ErrFull
+	}
+	return m, nil
+}
+
+func (g *Group) addMember(j Join, now storage.Time) *session {
+	if g.state == Empty || now < g.gatherUntil {
+		g.gatherUntil = now + gatherTime
+	}
+	delete(g.offered, j.ID)
+	g.beginJoining(now)
+	m := &session{Member: j.Member}
+	g.members = append(g.members, m)
+	return m
+}
+
+// storeInstance records the new ID of a static member, even during a rebalance. Otherwise the next
+// coordinator would fence it, which is fatal for a client.
+func (g *Group) storeInstance(instance, id string) {
+	i := slices.IndexFunc(g.stored.Members, func(m Member) bool { return m.Instance == instance })
+	if instance != "" && i >= 0 {
+		g.unsaved = new(g.stored)
+		g.unsaved.Members = slices.Clone(g.stored.Members)
+		g.unsaved.Members[i].ID = id
+	}
+}
+
+// needsRebalance reports whether the current generation cannot answer a member's join.
+func (g *Group) needsRebalance(m *session, was Member) bool {
+	switch {
+	case g.state == Joining:
+		return true
+	case m.ID != was.ID: // while Syncing, the leader assigns to the old ID
+		return g.state == Syncing || g.electProtocol() != g.protocol
+	}
+	// The leader joins when it sees new partitions.
+	return !slices.Equal(m.Protocols, was.Protocols) || g.state == Stable && m == g.members[0]
+}
+
+// listShared returns the names of those protocols that all members support, apart from one.
+func (g *Group) listShared(protocols []Protocol, except *session) (names []string) {
+	for _, p := range protocols {
+		if len(p.Name) <= MaxName && !slices.ContainsFunc(g.members, func(m *session) bool {
+			_, ok := m.FindMetadata(p.Name)
+			return !ok && m != except
+		}) {
+			names = append(names, p.Name)
+		}
+	}
+	return names
+}
+
+// electProtocol returns the shared protocol that most members prefer. checkJoin ensures that there
+// is one.
+func (g *Group) electProtocol() string {
+	shared, votes := g.listShared(g.members[0].Protocols, nil), map[string]int{}
+	for _, m := range g.members {
+		first := slices.IndexFunc(m.Protocols, func(p Protocol) bool { return slices.Contains(shared, p.Name) })
+		votes[m.Protocols[first].Name]++
+	}
+	return slices.MaxFunc(shared, func(a, b string) int { return cmp.Compare(votes[a], votes[b]) })
+}
+
+func (g *Group) beginJoining(now storage.Time) {
+	if g.state == Joining {
+		return
+	}
+	g.state, g.began = Joining, now
+	for _, m := range g.members {
+		m.Assignment = ""
+		g.answer(m, Reply{Err: ErrRebalancing}, now)
+	}
+}
+
+// finishJoining starts the next generation once all members have joined, or if it is overdue.
+func (g *Group) finishJoining(overdue bool, now storage.Time) {
+	if g.state != Joining {
+		return
+	}
+	if len(g.members) == 0 {
+		g.state, g.protocol = Empty, ""
+		g.generation = advance(g.generation, 1)
+		g.unsaved = new(g.Describe())
+		return
+	}
+	leader := slices.IndexFunc(g.members, func(m *session) bool { return m.waiter != nil })
+	missing := slices.ContainsFunc(g.members, func(m *session) bool { return m.waiter == nil })
+	if leader < 0 || !overdue && (missing || now < g.gatherUntil) {
+		return
+	}
+	g.members[0], g.members[leader] = g.members[leader], g.members[0]
+	g.state, g.began = Syncing, now
+	g.generation, g.protocol = advance(g.generation, 1), g.electProtocol()
+	// A coordinator that reused this number could accept assignments for the wrong members.
+	g.unsaved = new(g.Describe())
+	for _, m := range g.members {
+		g.answer(m, g.describeGeneration(m), now)
+	}
+}
+
+func (g *Group) describeGeneration(m *session) Reply {
+	r := Reply{
+		MemberID: m.ID, Leader: g.members[0].ID, Generation: g.generation, ProtocolType: g.protocolType,
+		Protocol: g.protocol, Assignment: m.Assignment,
+	}
+	if m == g.members[0] {
+		r.Members, r.Assigned = g.Describe().Members, g.state == Stable
+	}
+	return r
+}
+
+// Sync is a request for the caller's assignment.
+type Sync struct {
+	Caller
+	// ProtocolType and Protocol are checked unless they are empty.
+	ProtocolType, Protocol string
+	// Assignments are the leader's, by member ID.
+	Assignments map[string]string
+}
+
+// Sync answers w once the leader's assignments are stored.
+func (g *Group) Sync(s Sync, w Waiter, now storage.Time) {
+	m, err := g.renewSession(s.Caller, now)
+	switch {
+	case err != nil:
+	case g.state == Joining:
+		err = ErrRebalancing
+	case cmp.Or(s.ProtocolType, g.protocolType) != g.protocolType, cmp.Or(s.Protocol, g.protocol) != g.protocol:
+		err = ErrProtocol
+	case g.state == Syncing && m == g.members[0]:
+		err = g.assign(s.Assignments, now)
+	}
+	if err != nil {
+		g.outbox = append(g.outbox, delivery{w, Reply{Err: err}})
+		return
+	}
+	if g.await(m, w, now); g.state == Stable {
+		g.answer(m, g.describeGeneration(m), now)
+	}
+}
+
+func (g *Group) assign(assignments map[string]string, now storage.Time) error {
+	size := 0
+	for _, m := range g.members {
+		m.Assignment = assignments[m.ID]
+		size += m.Size()
+	}
+	if size > MaxBytes {
+		g.beginJoining(now)
+		return ErrFull
+	}
+	g.state = Stable
+	g.unsaved = new(g.Describe())
+	for _, m := range g.members {
+		g.answer(m, g.describeGeneration(m), now)
+	}
+	return nil
+}

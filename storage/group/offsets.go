@@ -1,0 +1,108 @@
+package group
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	intrav1 "github.com/malachilog/malachi/gen/go/malachi/intra/v1"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/partition"
+)
+
+// LevelKafka is the feature level that introduced Kafka groups.
+const LevelKafka storage.Level = 15
+
+// Limits of the metadata of one offset, and of all that a group has in a topic, in bytes.
+const MaxMetadata, MaxTotalMetadata = 4 << 10, 128 << 10
+
+// ErrOtherKind means that Kafka and native consumers have used one group name in one topic.
+var ErrOtherKind = fmt.Errorf("a group cannot have both Kafka and native consumers in one topic: "+
+	"use another name, or delete the group: %w", storage.ErrInvalid)
+
+// Offset is what a Kafka consumer has committed for a partition. It can be outside the log.
+type Offset struct {
+	Partition int32
+	Next      int64 // a negative one counts as no commit
+	Metadata  string
+}
+
+// Offsets is sorted by partition, except in a Change.
+type Offsets []Offset
+
+// IsKafka reports whether g, which may be nil, has offsets instead of members and positions.
+func (g *Group) IsKafka() bool { return g != nil && len(g.Offsets) > 0 }
+
+func (all Offsets) search(number int32) (int, bool) {
+	return slices.BinarySearchFunc(all, number, func(o Offset, n int32) int { return cmp.Compare(o.Partition, n) })
+}
+
+// Find returns the offset of a partition. Next is -1 if there is none.
+func (all Offsets) Find(number int32) Offset {
+	if i, ok := all.search(number); ok {
+		return all[i]
+	}
+	return Offset{Partition: number, Next: -1}
+}
+
+// CountMetadata returns the bytes of metadata.
+func (all Offsets) CountMetadata() (n int) {
+	for _, o := range all {
+		n += len(o.Metadata)
+	}
+	return n
+}
+
+// Check returns storage.ErrInvalid or storage.ErrTooLarge unless a group can have these offsets.
+func (all Offsets) Check() error {
+	for i, o := range all {
+		if o.Partition < 0 || o.Partition >= partition.Max || i > 0 && all[i-1].Partition >= o.Partition ||
+			len(o.Metadata) > MaxMetadata {
+			return fmt.Errorf("offset of partition %d: %w", o.Partition, storage.ErrInvalid)
+		}
+	}
+	if n := all.CountMetadata(); n > MaxTotalMetadata {
+		return fmt.Errorf("%d bytes of offset metadata, limit %d: %w", n, MaxTotalMetadata, storage.ErrTooLarge)
+	}
+	return nil
+}
+
+// storeOffsets applies a change that has offsets.
+func storeOffsets(g *Group, c *Change) (*Group, error) {
+	switch {
+	case c.Kind != Store && c.Kind != Restore:
+		return nil, fmt.Errorf("offsets in a change of kind %d: %w", c.Kind, storage.ErrInvalid)
+	case g == nil || c.Kind == Restore:
+		g = &Group{}
+	case !g.IsKafka():
+		return nil, ErrOtherKind
+	}
+	all := slices.Clone(g.Offsets)
+	for _, o := range c.Offsets {
+		if i, ok := all.search(o.Partition); ok {
+			all[i] = o
+		} else {
+			all = slices.Insert(all, i, o)
+		}
+	}
+	if err := all.Check(); err != nil {
+		return nil, err
+	}
+	return &Group{Version: g.Version + 1, Committed: c.Time, Offsets: all}, nil
+}
+
+// ToProto returns the stored form.
+func (all Offsets) ToProto() (out []*intrav1.KafkaOffset) {
+	for _, o := range all {
+		out = append(out, &intrav1.KafkaOffset{Partition: o.Partition, Offset: o.Next, Metadata: []byte(o.Metadata)})
+	}
+	return out
+}
+
+// OffsetsFromProto is the inverse of Offsets.ToProto.
+func OffsetsFromProto(stored []*intrav1.KafkaOffset) (all Offsets) {
+	for _, p := range stored {
+		all = append(all, Offset{p.GetPartition(), p.GetOffset(), string(p.GetMetadata())})
+	}
+	return all
+}

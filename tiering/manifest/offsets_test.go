@@ -1,0 +1,39 @@
+package manifest
+
+import (
+	"fmt"
+	"reflect"
+	"strings"
+	"testing"
+
+	"github.com/malachilog/malachi/storage/group"
+)
+
+func offsetsAt(name string, offsets ...group.Offset) GroupPosition {
+	g := placeAt(name, 0)
+	g.Frontier.Positions, g.Offsets = nil, offsets
+	return g
+}
+
+func TestFrozenKafkaOffsets(t *testing.T) {
+	want := sampleGroups(4)
+	want.Groups = append(want.Groups, offsetsAt("k", group.Offset{Partition: 2, Next: 1 << 44, Metadata: "\xff"}))
+	file := frozen(t, "groups-v3", want)
+	if got, err := DecodeGroups(file); err != nil || !reflect.DeepEqual(got, want) || file[8] != offsetsVersion {
+		t.Fatalf("%+v, %v", got, err)
+	}
+}
+
+func TestOffsetMetadataCountsTowardsAChunk(t *testing.T) {
+	var offsets group.Offsets
+	for i := range int32(group.MaxTotalMetadata / group.MaxMetadata) {
+		offsets = append(offsets, group.Offset{Partition: i, Metadata: strings.Repeat("x", group.MaxMetadata)})
+	}
+	want := sampleGroups(4)
+	for i := range MaxBytes / group.MaxTotalMetadata {
+		want.Groups = append(want.Groups, offsetsAt(fmt.Sprintf("k%04d", i), offsets...))
+	}
+	if got, err := DecodeGroups(encode(t, want)); err != nil || !reflect.DeepEqual(got, want) {
+		t.Fatal("the groups differ: ", err)
+	}
+}
