@@ -159,6 +159,15 @@ func (t *Ticket) hold(ctx context.Context, total, step int64) error {
 	return nil
 }
 
+// Shrink reduces the reservation to the size of the request. It is for a call that has dropped most
+// of the decoded form, and now waits for other calls, which need memory too.
+func (t *Ticket) Shrink() {
+	if spare := t.held - t.arrived; spare > 0 && !t.terms.Guest {
+		t.controller.requests.release(t.terms.Account, spare)
+		t.held, t.needed = t.arrived, t.arrived
+	}
+}
+
 func (t *Ticket) releaseRequest() {
 	if t.terms.Guest {
 		t.controller.guests.release(t.terms.Account, t.held)

@@ -34,6 +34,7 @@ import (
 	"github.com/malachilog/malachi/services/fetch/groups"
 	"github.com/malachilog/malachi/services/gate"
 	"github.com/malachilog/malachi/services/kafka"
+	kafkagroups "github.com/malachilog/malachi/services/kafka/groups"
 	"github.com/malachilog/malachi/services/membership"
 	"github.com/malachilog/malachi/services/ops"
 	"github.com/malachilog/malachi/services/redundancy"
@@ -97,6 +98,7 @@ type Broker struct {
 	services     rpc.Services
 	groups       *groups.Service
 	kafka        *kafka.Server // nil if the listener is off
+	kafkaGroups  *kafkagroups.Service
 	gate         *gate.Gate
 	admission    *admission.Controller
 	oidc         *oidc.Verifier

@@ -3,9 +3,11 @@ package broker
 import (
 	"cmp"
 	"context"
+	"sync"
 
 	"github.com/malachilog/malachi/services/fetch"
 	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/services/kafka/groups"
 	"github.com/malachilog/malachi/services/produce"
 	"github.com/malachilog/malachi/services/rpc/stall"
 )
@@ -22,10 +24,17 @@ func (b *Broker) wireKafka(appender *produce.Service, pages *fetch.Service) {
 		Fetch: pages, Replicas: b.router,
 		Brokers: b.listPlacementBrokers, Observe: b.telemetry.KafkaRequest, Logger: b.log,
 	})
+	b.kafkaGroups = groups.New(
+		b.self,
+		groups.Deps{Server: b.kafka, ControlPlane: b.cp, Native: b.groups, Logger: b.log},
+	)
 }
 
 func (b *Broker) serveKafka(ctx context.Context) {
 	if b.kafka != nil {
+		var coordinator sync.WaitGroup
+		defer coordinator.Wait()
+		coordinator.Go(func() { b.kafkaGroups.Run(ctx) })
 		b.kafka.Run(
 			ctx,
 			b.net.wrapClientListener(stall.GuardListener(b.net.kafka, b.closing), "kafka", b.transportDeps()),

@@ -74,6 +74,10 @@ var (
 	session     = &rule{actions: anyOf(access.Consume), needs: onTopic, flow: unlimited}
 	changeGroup = &rule{actions: anyOf(access.Consume, access.Manage), needs: onTopic, audited: true}
 
+	// Joins are unlimited too: a rebalance ends only when those of all members are open at once.
+	kafkaMember    = &rule{actions: anyOf(access.Group), needs: perItem, itemized: true, flow: unlimited}
+	seeKafkaGroups = &rule{actions: anyOf(access.View, access.Group), needs: perItem, itemized: true, listsTopics: true}
+
 	changeAccess = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, audited: true}
 	seeAccess    = &rule{actions: anyOf(access.Admin), needs: onCluster, everyMode: true, onlyReads: true}
 )
@@ -187,11 +191,21 @@ var rules = map[string]*rule{
 	// The Kafka listener. ApiVersions and SaslHandshake precede authentication.
 	"kafka/SASLAuthenticate": {flow: unlimited},
 	"kafka/Metadata":         {actions: onAnyTopicGrant, needs: perItem, itemized: true, listsTopics: true},
-	"kafka/FindCoordinator":  {actions: onAnyTopicGrant, needs: perItem, itemized: true},
 	"kafka/InitProducerID":   {actions: anyOf(access.Write), needs: perItem, itemized: true},
 	"kafka/Produce":          {actions: anyOf(access.Write), needs: perItem, itemized: true, flow: writes},
 	"kafka/Fetch":            {actions: read.actions, needs: perItem, itemized: true, flow: reads},
 	"kafka/ListOffsets":      {actions: read.actions, needs: perItem, itemized: true, flow: reads},
+
+	"kafka/FindCoordinator": {actions: append(anyOf(access.Group), onAnyTopicGrant...), needs: perItem, itemized: true},
+	"kafka/JoinGroup":       kafkaMember,
+	"kafka/SyncGroup":       kafkaMember,
+	"kafka/Heartbeat":       kafkaMember,
+	"kafka/LeaveGroup":      kafkaMember,
+	"kafka/OffsetCommit":    kafkaMember,
+	"kafka/OffsetFetch":     {actions: seeGroup, needs: perItem, itemized: true, listsTopics: true},
+	"kafka/ListGroups":      seeKafkaGroups,
+	"kafka/DescribeGroups":  seeKafkaGroups,
+	"kafka/DeleteGroups":    kafkaMember, // its native calls are limited
 
 	// The operations port.
 	"GET /metrics":  view,

@@ -3,7 +3,7 @@
 //   - conn.go frames and admits requests, and api.go dispatches them. Register adds an API.
 //   - sasl.go takes a connection's credential, which is checked again for each request.
 //   - metadata.go and nodes.go describe topics and brokers.
-//   - produce.go appends, and unsupported.go refuses groups and transactions.
+//   - produce.go appends, and unsupported.go refuses transactions.
 //   - partitions.go resolves partitions, fetch.go reads them, and offsets.go searches them.
 //   - errors.go assigns Kafka's error codes.
 //
@@ -96,7 +96,6 @@ func New(cfg Config, deps Deps) *Server {
 	Register(s, API{Max: 11, MaxBytes: storage.MaxRequestBytes, countRecordBytes: countRecordBytes}, s.produce)
 	Register(s, API{Min: 4, Max: 12}, s.fetch)
 	Register(s, API{Min: 1, Max: 6}, s.listOffsets)
-	Register(s, API{Max: 3}, RefuseCoordinator)
 	return s
 }
 

@@ -22,7 +22,7 @@ func RefuseCoordinator(
 	req *kmsg.FindCoordinatorRequest,
 	res *kmsg.FindCoordinatorResponse,
 ) error {
-	const transaction, text = 1, "Malachi does not support this kind of Kafka group: consume with a Malachi client"
+	const transaction, text = 1, "Malachi does not support this kind of Kafka group: use a classic consumer group"
 	err := Fail(kerr.GroupAuthorizationFailed, text)
 	if req.CoordinatorType == transaction {
 		err = c.refuseTransaction(ctx)

@@ -1,0 +1,164 @@
+// Package groups serves the consumer group APIs of the Kafka protocol.
+//
+//   - coordinator.go runs a classic.Group for each group that this broker coordinates, and run.go
+//     applies their timeouts.
+//   - members.go serves membership, offsets.go commits, and manage.go the calls of tools.
+//
+// Offsets and generations are durable in the metadata before a client is told of them. Run
+// owns the background goroutines.
+package groups
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+	"sync"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane/metadata"
+	"github.com/malachilog/malachi/services/controlplane/root"
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/services/rpc"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
+)
+
+// metadataTimeout bounds the reads and commands of one step.
+const metadataTimeout = 5 * time.Second
+
+// Memberships stores the members of groups.
+type Memberships interface {
+	ReadKafkaGroup(ctx context.Context, name string) (classic.Record, error)
+	PutKafkaGroup(context.Context, metadata.PutKafkaGroup) error
+	CachedKafkaGroup(name string) classic.Record
+	CachedKafkaGroups(yield func(string, classic.Record) bool)
+	LeaderOfName(name string) (storage.BrokerID, bool)
+	CheckContact(name string) error
+}
+
+// ControlPlane provides the metadata.
+type ControlPlane interface {
+	Memberships
+	CachedState() *root.State
+	ReadAll(context.Context) (*metadata.Catalog, error)
+	ReadGroup(ctx context.Context, topic, name string) (*metadata.Topic, *group.Group, error)
+	ChangeGroup(context.Context, metadata.GroupChange) (*group.Group, error)
+}
+
+// Deps are the collaborators of a Service. All are required.
+type Deps struct {
+	Server       *kafka.Server
+	ControlPlane ControlPlane
+	Native       malachiv1connect.GroupServiceHandler
+	Logger       *slog.Logger
+}
+
+// Service is the group coordinator of one broker.
+type Service struct {
+	self    storage.BrokerID
+	deps    Deps
+	started time.Time
+	slots   sync.Map // group name -> *slot
+}
+
+// New adds the group APIs to the server. It starts nothing.
+func New(self storage.BrokerID, deps Deps) *Service {
+	s := &Service{self: self, deps: deps, started: time.Now()}
+	kafka.Register(deps.Server, kafka.API{Max: 3}, s.findCoordinator)
+	kafka.Register(deps.Server, kafka.API{Max: 9}, s.join)
+	kafka.Register(deps.Server, kafka.API{Max: 5, MaxBytes: classic.MaxBytes}, s.sync)
+	kafka.Register(deps.Server, kafka.API{Max: 4}, s.heartbeat)
+	kafka.Register(deps.Server, kafka.API{Max: 5}, s.leave)
+	kafka.Register(deps.Server, kafka.API{Min: 2, Max: 8}, s.commit)
+	kafka.Register(deps.Server, kafka.API{Min: 1, Max: 7}, s.fetchOffsets)
+	kafka.Register(deps.Server, kafka.API{Max: 4}, s.listGroups)
+	kafka.Register(deps.Server, kafka.API{Max: 5}, s.describeGroups)
+	kafka.Register(deps.Server, kafka.API{Max: 2}, s.deleteGroups)
+	return s
+}
+
+// authorize checks a group's name, and that the caller has the group grant or one of the others.
+func authorize(ctx context.Context, c *kafka.Call, name string, others ...access.Action) error {
+	if metadata.ValidTopicName(name) != nil {
+		const text = "a Kafka group.id must have 1 to 249 characters of A-Z a-z 0-9 . _ - and not begin with . or -"
+		c.Warn(ctx, text)
+		return kafka.Fail(kerr.InvalidGroupID, text)
+	}
+	err := c.Ticket.Require(ctx, access.Need{Actions: append([]access.Action{access.Group}, others...), Name: name})
+	if denial, ok := errors.AsType[*access.Denial](err); ok {
+		return kafka.Fail(kerr.GroupAuthorizationFailed, "%s", denial.Text)
+	}
+	return err
+}
+
+var errNoMemory = errors.New("no memory is free for the response")
+
+// refusals assigns Kafka's codes. The responses have no messages, so some causes are logged.
+var refusals = []struct {
+	cause  error
+	code   *kerr.Error
+	logged bool
+}{
+	{classic.ErrUnknownMember, kerr.UnknownMemberID, false},
+	{classic.ErrIDRequired, kerr.MemberIDRequired, false},
+	{classic.ErrGeneration, kerr.IllegalGeneration, false},
+	{classic.ErrRebalancing, kerr.RebalanceInProgress, false},
+	{classic.ErrClosed, kerr.NotCoordinator, false},
+	{classic.ErrNotEmpty, kerr.NonEmptyGroup, false},
+	{classic.ErrFenced, kerr.FencedInstanceID, true},
+	{classic.ErrProtocol, kerr.InconsistentGroupProtocol, true},
+	{classic.ErrSession, kerr.InvalidSessionTimeout, true},
+	{classic.ErrFull, kerr.GroupMaxSizeReached, true},
+	{group.ErrOtherKind, kerr.InconsistentGroupProtocol, true},
+	{group.ErrMembers, kerr.NonEmptyGroup, false},
+	{storage.ErrTooLarge, kerr.InvalidCommitOffsetSize, true},
+}
+
+// report returns the code for an error about a group, or 0 for nil.
+func report(ctx context.Context, c *kafka.Call, name string, err error) int16 {
+	for _, r := range refusals {
+		if errors.Is(err, r.cause) {
+			if r.logged {
+				c.Warn(
+					ctx,
+					"refused a Kafka group request with "+r.code.Message,
+					"group",
+					access.Redact(name),
+					"error",
+					err,
+				)
+			}
+			err = r.code
+		}
+	}
+	if isTransient(err) {
+		err = kerr.NotCoordinator // all clients retry this one, in all group APIs
+	}
+	code, _ := c.Report(ctx, err)
+	return code
+}
+
+func isTransient(err error) bool {
+	_, coded := errors.AsType[*kerr.Error](err)
+	return err != nil && !coded && (rpc.Retryable(err) || errors.Is(err, storage.ErrOutcomeUnknown) ||
+		errors.Is(err, context.DeadlineExceeded) || errors.Is(err, context.Canceled))
+}
+
+func orEmpty(s *string) string {
+	if s == nil {
+		return ""
+	}
+	return *s
+}
+
+func orNull(s string) *string {
+	if s == "" {
+		return nil
+	}
+	return &s
+}

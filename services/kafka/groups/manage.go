@@ -1,0 +1,188 @@
+package groups
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	v1 "github.com/malachilog/malachi/gen/go/malachi/v1"
+	"github.com/malachilog/malachi/gen/go/malachi/v1/malachiv1connect"
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/admission"
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/storage"
+	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
+)
+
+// manageTimeout bounds a request about many groups. The client retries those that are left.
+const manageTimeout = 20 * time.Second
+
+// dead is the state of a group that does not exist.
+const dead classic.State = "Dead"
+
+// inspect returns the current membership of a group that this broker coordinates.
+func (s *Service) inspect(ctx context.Context, name string) (state classic.State, r classic.Record, err error) {
+	err = s.apply(ctx, name, classic.Caller{}, func(g *classic.Group) error {
+		state, r = g.State(), g.Describe()
+		return nil
+	})
+	return state, r, err
+}
+
+// listGroups serves ListGroups. Clients ask each broker for the groups that it coordinates.
+func (s *Service) listGroups(
+	ctx context.Context, c *kafka.Call, req *kmsg.ListGroupsRequest, res *kmsg.ListGroupsResponse,
+) error {
+	groups, err := s.listCoordinated(ctx)
+	if err != nil {
+		res.ErrorCode = report(ctx, c, "", kerr.CoordinatorLoadInProgress)
+	}
+	res.Groups = slices.DeleteFunc(groups, func(g kmsg.ListGroupsResponseGroup) bool {
+		return len(req.StatesFilter) > 0 &&
+			!slices.ContainsFunc(
+				req.StatesFilter,
+				func(state string) bool { return strings.EqualFold(state, g.GroupState) },
+			)
+	})
+	if !c.Ticket.ReserveResponse(len(res.Groups) * entryMemory) {
+		return errNoMemory
+	}
+	return nil
+}
+
+func (s *Service) listCoordinated(ctx context.Context) (out []kmsg.ListGroupsResponseGroup, _ error) {
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return nil, err
+	}
+	records, visible := maps.Collect(all.KafkaGroups), admission.ListFilter(ctx)
+	names := slices.AppendSeq(slices.Collect(maps.Keys(records)), maps.Keys(all.KafkaOffsets()))
+	slices.Sort(names)
+	for _, name := range slices.Compact(names) {
+		broker := s.locate(name)
+		if broker == 0 {
+			return nil, classic.ErrClosed
+		}
+		if broker != s.self || !visible(name, "") {
+			continue
+		}
+		state, r := classic.Empty, records[name]
+		if _, loaded := s.slots.Load(name); loaded || len(r.Members) > 0 {
+			if state, r, err = s.inspect(ctx, name); err != nil {
+				return nil, err
+			}
+		}
+		out = append(
+			out,
+			kmsg.ListGroupsResponseGroup{Group: name, ProtocolType: r.ProtocolType, GroupState: string(state)},
+		)
+	}
+	return out, nil
+}
+
+// listTopics returns the topics in which a group has offsets.
+func (s *Service) listTopics(ctx context.Context, name string) ([]string, error) {
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return nil, err
+	}
+	return slices.Sorted(maps.Keys(maps.Collect(all.KafkaOffsetsOf(name)))), nil
+}
+
+// findGroup is inspect for a client. A group exists if it has a membership or offsets.
+func (s *Service) findGroup(
+	ctx context.Context, c *kafka.Call, name string, others ...access.Action,
+) (state classic.State, r classic.Record, err error) {
+	if err := authorize(ctx, c, name, others...); err != nil {
+		return "", r, err
+	}
+	if state, r, err = s.inspect(ctx, name); err != nil || state != classic.Empty || r.Generation != 0 {
+		return state, r, err
+	}
+	topics, err := s.listTopics(ctx, name)
+	if len(topics) == 0 {
+		state = dead
+	}
+	return state, r, err
+}
+
+func (s *Service) describeGroups(
+	ctx context.Context, c *kafka.Call, req *kmsg.DescribeGroupsRequest, res *kmsg.DescribeGroupsResponse,
+) error {
+	ctx, cancel := context.WithTimeout(ctx, manageTimeout)
+	defer cancel()
+	for _, name := range req.Groups {
+		state, r, err := s.findGroup(ctx, c, name, access.View)
+		out := kmsg.NewDescribeGroupsResponseGroup()
+		out.Group, out.ErrorCode = name, report(ctx, c, name, err)
+		if out.State, out.ProtocolType = string(state), r.ProtocolType; state == classic.Stable {
+			out.Protocol = r.Protocol
+		}
+		for _, m := range r.Members {
+			if !c.Ticket.ReserveResponse(entryMemory + 2*m.Size()) {
+				return errNoMemory
+			}
+			subscription, _ := m.FindMetadata(out.Protocol)
+			out.Members = append(out.Members, kmsg.DescribeGroupsResponseGroupMember{
+				MemberID: m.ID, InstanceID: orNull(m.Instance), ClientID: m.ClientID, ClientHost: m.Host,
+				ProtocolMetadata: []byte(subscription), MemberAssignment: []byte(m.Assignment),
+			})
+		}
+		res.Groups = append(res.Groups, out)
+	}
+	return nil
+}
+
+func (s *Service) deleteGroups(
+	ctx context.Context, c *kafka.Call, req *kmsg.DeleteGroupsRequest, res *kmsg.DeleteGroupsResponse,
+) error {
+	ctx, cancel := context.WithTimeout(ctx, manageTimeout)
+	defer cancel()
+	for _, name := range req.Groups {
+		err := s.deleteGroup(ctx, c, name)
+		if _, denied := errors.AsType[*access.Denial](err); denied {
+			err = kerr.GroupAuthorizationFailed
+		}
+		res.Groups = append(
+			res.Groups,
+			kmsg.DeleteGroupsResponseGroup{Group: name, ErrorCode: report(ctx, c, name, err)},
+		)
+	}
+	return nil
+}
+
+// deleteGroup deletes the offsets and then the membership, so a retry finds what is left.
+func (s *Service) deleteGroup(ctx context.Context, c *kafka.Call, name string) error {
+	switch state, _, err := s.findGroup(ctx, c, name); {
+	case err != nil:
+		return err
+	case state == dead:
+		return kerr.GroupIDNotFound
+	case state != classic.Empty:
+		return classic.ErrNotEmpty
+	}
+	topics, err := s.listTopics(ctx, name)
+	if err != nil {
+		return err
+	}
+	for _, topic := range topics { // a denial must delete nothing
+		if err := authorizeOffsets(ctx, c, topic, name, access.Manage); err != nil {
+			return err
+		}
+	}
+	for _, topic := range topics {
+		_, err := kafka.CallNative(ctx, c, malachiv1connect.GroupServiceDeleteGroupProcedure, s.deps.Native.DeleteGroup,
+			&v1.DeleteGroupRequest{Topic: topic, Group: name})
+		if err != nil && !errors.Is(err, group.ErrNoGroup) && !errors.Is(err, storage.ErrTopicNotFound) {
+			return err
+		}
+	}
+	return s.apply(ctx, name, classic.Caller{}, (*classic.Group).Delete)
+}

@@ -1,0 +1,173 @@
+package groups
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"fmt"
+	"net"
+
+	"github.com/twmb/franz-go/pkg/kerr"
+	"github.com/twmb/franz-go/pkg/kmsg"
+
+	"github.com/malachilog/malachi/services/access"
+	"github.com/malachilog/malachi/services/controlplane"
+	"github.com/malachilog/malachi/services/kafka"
+	"github.com/malachilog/malachi/storage/group"
+	"github.com/malachilog/malachi/storage/group/classic"
+)
+
+func (s *Service) findCoordinator(
+	ctx context.Context, c *kafka.Call, req *kmsg.FindCoordinatorRequest, res *kmsg.FindCoordinatorResponse,
+) error {
+	if req.CoordinatorType != 0 {
+		return kafka.RefuseCoordinator(ctx, c, req, res)
+	}
+	err := authorize(ctx, c, req.CoordinatorKey, access.View)
+	broker := s.locate(req.CoordinatorKey)
+	node, ok := s.deps.Server.Nodes().Find(broker)
+	switch level := s.deps.ControlPlane.CachedState().Level; {
+	case err != nil && !isTransient(err):
+	case level < group.LevelKafka:
+		tooLow := &controlplane.LevelError{Needs: group.LevelKafka, Cluster: level}
+		err = kafka.Fail(kerr.CoordinatorNotAvailable, "%v", tooLow)
+		c.Warn(ctx, "a Kafka client is waiting to use a consumer group", "error", err)
+	case err != nil || broker == 0 || !ok:
+		err = kerr.CoordinatorNotAvailable
+	default:
+		res.NodeID, res.Host, res.Port = node.NodeID, node.Host, node.Port
+		return nil
+	}
+	res.NodeID, res.Port = -1, -1
+	res.ErrorCode, res.ErrorMessage = c.Report(ctx, err)
+	return nil
+}
+
+// applyFor is apply for a client, which needs the group grant.
+func (s *Service) applyFor(
+	ctx context.Context, c *kafka.Call, name string, who classic.Caller, step func(*classic.Group) error,
+) error {
+	if err := authorize(ctx, c, name); err != nil {
+		return err
+	}
+	return s.apply(ctx, name, who, step)
+}
+
+// await starts a join or a sync, and waits for its reply.
+func (s *Service) await(
+	ctx context.Context, c *kafka.Call, name string, who classic.Caller, start func(*classic.Group, classic.Waiter),
+) classic.Reply {
+	replied := make(chan classic.Reply, 1)
+	if err := s.applyFor(ctx, c, name, who, func(g *classic.Group) error {
+		start(g, func(r classic.Reply) { replied <- r })
+		return nil
+	}); err != nil {
+		return classic.Reply{Err: err}
+	}
+	c.Ticket.Shrink()
+	select {
+	case r := <-replied:
+		return r
+	case <-c.Draining:
+	case <-ctx.Done():
+	}
+	return classic.Reply{Err: classic.ErrClosed}
+}
+
+func parseJoin(c *kafka.Call, req *kmsg.JoinGroupRequest) classic.Join {
+	client := fmt.Sprintf("%.200s", access.Redact(c.ClientID))
+	host, _, _ := net.SplitHostPort(c.Peer)
+	j := classic.Join{
+		Member: classic.Member{
+			ID: req.MemberID, Instance: orEmpty(req.InstanceID), ClientID: client, Host: "/" + host,
+			SessionMS:   req.SessionTimeoutMillis,
+			RebalanceMS: cmp.Or(max(req.RebalanceTimeoutMillis, 0), req.SessionTimeoutMillis),
+		},
+		ProtocolType: req.ProtocolType, ConfirmsID: req.Version >= 4, SkipsAssignment: req.Version >= 9,
+	}
+	// A static leader recognizes its former ID by this prefix.
+	j.NewID = fmt.Sprintf("%.249s-%s", cmp.Or(j.Instance, client), rand.Text())
+	for _, p := range req.Protocols {
+		j.Protocols = append(j.Protocols, classic.Protocol{Name: p.Name, Metadata: string(p.Metadata)})
+	}
+	return j
+}
+
+func (s *Service) join(
+	ctx context.Context,
+	c *kafka.Call,
+	req *kmsg.JoinGroupRequest,
+	res *kmsg.JoinGroupResponse,
+) error {
+	j := parseJoin(c, req)
+	*req = kmsg.JoinGroupRequest{Group: req.Group, MemberID: req.MemberID} // frees the rest for the wait
+	who := classic.Caller{ID: j.ID, Instance: j.Instance}
+	r := s.await(ctx, c, req.Group, who, func(g *classic.Group, w classic.Waiter) { g.Join(j, w, s.now()) })
+	res.MemberID = cmp.Or(r.MemberID, req.MemberID)
+	if res.ErrorCode = report(ctx, c, req.Group, r.Err); r.Err != nil {
+		return nil //nolint:nilerr // the response has the error
+	}
+	res.Generation, res.LeaderID, res.SkipAssignment = r.Generation, r.Leader, r.Assigned
+	res.ProtocolType, res.Protocol = &r.ProtocolType, &r.Protocol
+	for _, m := range r.Members {
+		if !c.Ticket.ReserveResponse(2 * m.Size()) {
+			return errNoMemory
+		}
+		subscription, _ := m.FindMetadata(r.Protocol)
+		res.Members = append(res.Members, kmsg.JoinGroupResponseMember{
+			MemberID: m.ID, InstanceID: orNull(m.Instance), ProtocolMetadata: []byte(subscription),
+		})
+	}
+	return nil
+}
+
+func (s *Service) sync(
+	ctx context.Context,
+	c *kafka.Call,
+	req *kmsg.SyncGroupRequest,
+	res *kmsg.SyncGroupResponse,
+) error {
+	in := classic.Sync{
+		Caller:       classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation},
+		ProtocolType: orEmpty(req.ProtocolType), Protocol: orEmpty(req.Protocol), Assignments: map[string]string{},
+	}
+	for _, a := range req.GroupAssignment {
+		in.Assignments[a.MemberID] = string(a.MemberAssignment)
+	}
+	*req = kmsg.SyncGroupRequest{Group: req.Group} // frees the rest for the wait
+	r := s.await(ctx, c, req.Group, in.Caller, func(g *classic.Group, w classic.Waiter) { g.Sync(in, w, s.now()) })
+	if !c.Ticket.ReserveResponse(2 * len(r.Assignment)) {
+		return errNoMemory
+	}
+	res.ErrorCode, res.MemberAssignment = report(ctx, c, req.Group, r.Err), []byte(r.Assignment)
+	res.ProtocolType, res.Protocol = orNull(r.ProtocolType), orNull(r.Protocol)
+	return nil
+}
+
+func (s *Service) heartbeat(
+	ctx context.Context, c *kafka.Call, req *kmsg.HeartbeatRequest, res *kmsg.HeartbeatResponse,
+) error {
+	who := classic.Caller{ID: req.MemberID, Instance: orEmpty(req.InstanceID), Generation: req.Generation}
+	err := s.applyFor(ctx, c, req.Group, who, func(g *classic.Group) error { return g.Heartbeat(who, s.now()) })
+	res.ErrorCode = report(ctx, c, req.Group, err)
+	return nil
+}
+
+func (s *Service) leave(
+	ctx context.Context, c *kafka.Call, req *kmsg.LeaveGroupRequest, res *kmsg.LeaveGroupResponse,
+) error {
+	err := s.applyFor(ctx, c, req.Group, classic.Caller{}, func(g *classic.Group) error {
+		if req.Version < 3 {
+			return g.Leave(req.MemberID, "", s.now())
+		}
+		for _, m := range req.Members {
+			err := g.Leave(m.MemberID, orEmpty(m.InstanceID), s.now())
+			res.Members = append(res.Members, kmsg.LeaveGroupResponseMember{
+				MemberID: m.MemberID, InstanceID: m.InstanceID, ErrorCode: report(ctx, c, req.Group, err),
+			})
+		}
+		return nil
+	})
+	res.ErrorCode = report(ctx, c, req.Group, err)
+	return nil
+}

@@ -1,0 +1,90 @@
+package groups
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/malachilog/malachi/internal/pause"
+	"github.com/malachilog/malachi/storage/group/classic"
+)
+
+const (
+	tickInterval  = 100 * time.Millisecond
+	adoptInterval = 2 * time.Second
+	// A group without members and offsets is deleted after one to two sweepIntervals.
+	sweepInterval = 10 * time.Minute
+)
+
+// Run expires the sessions and the unused groups that this broker coordinates, until ctx is done.
+func (s *Service) Run(ctx context.Context) {
+	var running sync.WaitGroup
+	defer running.Wait()
+	running.Go(func() {
+		for pause.For(ctx, adoptInterval) == nil {
+			s.adoptGroups(ctx)
+		}
+	})
+	running.Go(func() {
+		for unused := map[uint64]bool{}; pause.For(ctx, sweepInterval) == nil; {
+			unused = s.sweep(ctx, unused)
+		}
+	})
+	for pause.For(ctx, tickInterval) == nil {
+		for _, found := range s.slots.Range {
+			held := found.(*slot)
+			select {
+			case held.turn <- struct{}{}:
+				s.tick(ctx, held, &running)
+			default: // the heartbeats that wait for their turn go first
+			}
+		}
+	}
+}
+
+// tick applies a group's timeouts, and ends the turn.
+func (s *Service) tick(ctx context.Context, held *slot, running *sync.WaitGroup) {
+	if !s.isCurrent(held) {
+		s.endTurn(held, false)
+		return
+	}
+	if expired := held.group.Tick(s.now()); len(expired) > 0 {
+		s.deps.Logger.InfoContext(ctx, "Kafka group members removed after their session or rebalance timeout",
+			"group", held.name, "members", len(expired), "first", expired[0])
+	}
+	finish := func() { s.endTurn(held, s.flush(ctx, held) == nil) }
+	if held.group.NeedsStore() {
+		running.Go(finish)
+	} else {
+		finish()
+	}
+}
+
+// adoptGroups loads the groups of a former coordinator, so that their sessions expire even if no
+// member returns.
+func (s *Service) adoptGroups(ctx context.Context) {
+	for name, record := range s.deps.ControlPlane.CachedKafkaGroups {
+		if _, loaded := s.slots.Load(name); !loaded && len(record.Members) > 0 && s.locate(name) == s.self {
+			_ = s.apply(ctx, name, classic.Caller{}, func(*classic.Group) error { return nil }) // retried next time
+		}
+	}
+}
+
+// sweep returns the stamps of the groups without members and offsets, and deletes those that the
+// previous sweep has found too.
+func (s *Service) sweep(ctx context.Context, before map[uint64]bool) map[uint64]bool {
+	all, err := s.deps.ControlPlane.ReadAll(ctx)
+	if err != nil {
+		return before
+	}
+	unused, offsets := map[uint64]bool{}, all.KafkaOffsets()
+	for name, record := range all.KafkaGroups {
+		if len(record.Members) > 0 || offsets[name] != nil {
+			continue
+		}
+		if unused[record.Stamp] = true; before[record.Stamp] {
+			_ = s.apply(ctx, name, classic.Caller{}, (*classic.Group).Delete) // retried next time
+		}
+	}
+	return unused
+}
